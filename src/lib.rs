@@ -74,7 +74,8 @@
 //!   [`types::Stamp`]; the batch waits for the greatest ([`coordinator::CommitQueue`]).
 //! - **No lock and no reactor waits for a device.** What would have to is an answer (`Cold`, `Stalled`), and the coordinator
 //!   waits for it without holding anything up: for a job of the pool, or for room in memory, at most ten seconds.
-//! - **No lock is held across an await**, but for the two that let one topology at a time be proposed and adopted. Locks
+//! - **No lock is held across an await**, but for the two that let one topology at a time be proposed and adopted, and those
+//!   that let one command at a time write or recover a journal. Locks
 //!   over several keys are taken and released between two awaits. What takes longer and has to be alone, as `EXEC` with a
 //!   `KEYS` or a `FLUSHDB`, has no lock: other writes are told to wait, reads go on ([`storage::Hold`]).
 //! - **Commands of a connection take effect in their order**, and replies leave in that order. In a cluster a run of one command on
@@ -130,7 +131,7 @@
 //!    the node (`server/progress.rs`), the list of visitors (`server/guests.rs`), the keys that are on their way to another name
 //!    (`coordinator/reserved.rs`), who waits for an element (`replica/waiting.rs`), which elements have to be fetched
 //!    (`replica/elements/lacking.rs`) and the purge rounds under way (`replica/rounds.rs`), all three
-//!    under a shard too, who listens to a channel and who watches all commands, and under either of them the outbox of a connection,
+//!    under a shard too, as is an arc's backlog (`replica/journal`) and inside that its ballots, who listens to a channel and who watches all commands, and under either of them the outbox of a connection,
 //!    what is known of the machine's clock and the file that keeps it (`replica`), the set of peers,
 //!    one peer's queue and requests and inside that its round trips, the accounts, the queue and the marks of `hints` (the
 //!    accounts under a shard too), and under any of them the list of files to remove.
@@ -159,6 +160,8 @@
 //! - **lead**: the one member that computes from old values of an arc, by its **ballot**; a version that it makes is **computed**, and
 //!   stands right behind the plain write that it comes from, its **base**. To **settle** a key is to write what it shows once more by the
 //!   ballot at hand, so that every member takes it.
+//! - **journal**: a cell of each arc with the records that commands on several keys have made, until a majority holds them at their keys;
+//!   **entry**: the commands of one write to it; **backlog**: the entries that a lead has computed and not written to their keys yet.
 //! - **grave**: what a delete leaves where there are several replicas: a version without a value, which hides older ones that come
 //!   late. **tombstone**: a record that shows nothing at any time: without versions, or with a grave on top.
 //! - **purge floor**: the time up to which every replica is known to have a delete.
@@ -244,7 +247,8 @@
 //! command encloses its own answer (`coordinator/enclosed.rs`).
 //!
 //! A command or a transaction on several keys of one slot (MSETNX, RENAME, EXEC) runs at the first live member of the slot's list, under
-//! the locks of all of them, as on a node that is alone (`coordinator/replicated/united.rs`, `server/joint.rs`).
+//! the locks of all of them, as on a node that is alone (`coordinator/replicated/united.rs`, `server/joint.rs`). What it makes of
+//! them goes to a majority in one value first, so that all of it holds or nothing (`coordinator/replicated/journal`).
 //!
 //! What is asked about all keys (SCAN, KEYS, RANDOMKEY, DBSIZE) is put together from what several members tell, in
 //! `coordinator/pages`. How many answers suffice is decided by the plain values of [`quorum`], who holds what by the
@@ -273,7 +277,7 @@
 //!
 //! Each beside the code that reads and writes it, with a diagram: the engine's keys `replica/key.rs`; records
 //! `causality/format.rs`; the log `storage/log/format.rs`, its notes `storage/note.rs`; tables `storage/table/format.rs`;
-//! the manifest `storage/manifest/format.rs`; the topology `ring/format.rs`; counters `storage/tally.rs`; the ledger
+//! the manifest `storage/manifest/format.rs`; journals `replica/journal/format.rs`; the topology `ring/format.rs`; counters `storage/tally.rs`; the ledger
 //! `ledger/format.rs`; what a life leaves to the next of its clocks `replica/almanac.rs`; messages between nodes
 //! `wire/format.rs`; what `DUMP` answers `command/keys/dump/payload.rs`; a dump file of Redis `node/import/dump.rs`. `tests/data/` has
 //! golden files, which a change of format must not alter but add to.

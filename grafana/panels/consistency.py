@@ -89,12 +89,14 @@ def build() -> Dashboard:
                 Text(
                     "Detours",
                     "passed on: to a copy of the key, INCR to the first; normal. asked twice: one was slow. "
-                    "taken over: another node computes INCR and its kind. Normal is near 0.",
+                    "taken over: another node computes INCR and its kind. "
+                    "completed: keys of transactions that it found half done. Normal is near 0.",
                     units.OpsPerSecond,
                 ),
                 Query(f"sum({rate('annulus_forwarded_commands_total')})", "passed on"),
                 Query(f"sum({rate('annulus_hedges_total')})", "asked twice"),
                 Query(f"sum({rate('annulus_takeovers_total')})", "taken over"),
+                Query(f"sum({rate('annulus_completed_keys_total')})", "completed"),
                 width=6,
             ),
         ],

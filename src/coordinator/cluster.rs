@@ -19,6 +19,7 @@ use crate::coordinator::accord::News;
 use crate::coordinator::forward::coordinates;
 use crate::coordinator::leads::Leads;
 use crate::coordinator::quorums::Quorums;
+use crate::coordinator::replicated::Journals;
 use crate::coordinator::succession::{Age, Succession};
 use crate::hints::Hints;
 use crate::membership::Format;
@@ -180,6 +181,10 @@ pub struct ClusterStats {
     pub takeovers: AtomicU64,
     /// Keys that were written once more so that every member takes them.
     pub settled: AtomicU64,
+    /// Commands that went by way of a journal.
+    pub journaled: AtomicU64,
+    /// Keys that were written from a journal that an earlier lead had left.
+    pub completed: AtomicU64,
     /// Operations refused because too few members could be reached.
     pub unavailable: AtomicU64,
     /// Operations that too few members answered in time.
@@ -213,6 +218,7 @@ pub struct Cluster {
     view: ArcSwap<View>,
     succession: Succession,
     leads: Leads,
+    journals: Journals,
     members: Arc<dyn Members>,
     hints: Arc<dyn KeepHints>,
     options: ClusterOptions,
@@ -231,7 +237,7 @@ impl Cluster {
     pub fn new(parts: ClusterParts) -> Arc<Self> {
         let ClusterParts { me, dc, topology, members, hints, options } = parts;
         let seating = Seating::new(topology.members(), &dc);
-        let leads = Leads::new(topology.layout().arcs());
+        let (leads, journals) = (Leads::new(topology.layout().arcs()), Journals::new(topology.layout().arcs()));
         Arc::new_cyclic(|itself| Cluster {
             itself: Weak::clone(itself),
             me,
@@ -239,6 +245,7 @@ impl Cluster {
             view: ArcSwap::from_pointee(View::new(me, topology, seating)),
             succession: Succession::default(),
             leads,
+            journals,
             members,
             hints,
             options,
@@ -265,6 +272,10 @@ impl Cluster {
 
     pub(super) fn leads(&self) -> &Leads {
         &self.leads
+    }
+
+    pub(super) fn journals(&self) -> &Journals {
+        &self.journals
     }
 
     pub(super) fn succession(&self) -> &Succession {
@@ -577,7 +588,7 @@ impl View {
 impl ClusterStats {
     /// All counts, by the names that people see.
     #[must_use]
-    pub fn counted(&self) -> [(&'static str, u64); 12] {
+    pub fn counted(&self) -> [(&'static str, u64); 14] {
         let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("reads", of(&self.reads)),
@@ -590,6 +601,8 @@ impl ClusterStats {
             ("forwarded", of(&self.forwarded)),
             ("takeovers", of(&self.takeovers)),
             ("settled", of(&self.settled)),
+            ("journaled", of(&self.journaled)),
+            ("completed", of(&self.completed)),
             ("unavailable", of(&self.unavailable)),
             ("timeouts", of(&self.timeouts)),
         ]

@@ -2,7 +2,8 @@
 //! promised.
 //!
 //! There is no election. Commands go to the first live member of an arc's list; a node that is to compute and has no ballot takes the
-//! next turn, promises it by itself and asks with it. Nothing is copied: what the last lead has left is found key by key.
+//! next turn, promises it by itself and asks with it. Nothing is copied: what the last lead has left is found key by key, and in
+//! the journal of the arc.
 //!
 //! ```text
 //! take     the next turn, at once for all arcs that are this node's to lead; the others are asked to promise it beforehand
@@ -30,7 +31,7 @@ use crate::coordinator::{Batch, Coordinator, Levels};
 use crate::membership::Format;
 use crate::peer::Terms;
 use crate::quorum::Level;
-use crate::replica::{Action, Change, Current, Draft, Effect, Failure, Inputs, Params, Settling, decode_key};
+use crate::replica::{Action, Change, Current, Draft, Effect, Failure, History, Inputs, Params, Settling, decode_key};
 use crate::types::{ArcId, Database, NodeNumber};
 use crate::wire::{self, Message, Reason, Refusal, RefusedFrame};
 
@@ -60,6 +61,8 @@ enum Request {
     Promise(Vec<(ArcId, Ballot)>),
     /// See to it that a majority holds what is shown of these keys, and every member takes it.
     Settle(Vec<Key>),
+    /// Lead this arc, and tell which entries of its journal count.
+    History(ArcId),
 }
 
 /// The arcs that this node leads.
@@ -96,7 +99,7 @@ impl Leads {
 }
 
 /// Does something alone for as long as it lives.
-struct Taking<'a>(&'a AtomicBool);
+pub(super) struct Taking<'a>(pub(super) &'a AtomicBool);
 
 impl Drop for Taking<'_> {
     fn drop(&mut self) {
@@ -131,7 +134,7 @@ impl Coordinator {
     /// The ballot by which this node leads `arc`, if it does.
     pub(super) fn ballot(&self, cluster: &Cluster, arc: ArcId) -> Option<Ballot> {
         let own = cluster.leads().own(arc)?;
-        (self.replica.promised(arc) == Some(own) && self.replica.outbid(arc) <= Some(own)).then_some(own)
+        self.replica.leads(arc, own).then_some(own)
     }
 
     /// Takes the next turn on `arc`, and on all others that this node is to lead and does not. To be called without a view.
@@ -193,7 +196,7 @@ impl Coordinator {
     }
 
     async fn ask_member(&self, cluster: &Cluster, node: NodeNumber, request: &Request) -> Option<Vec<u8>> {
-        let bytes = postcard::to_allocvec(request).expect("plain values are encoded into memory");
+        let bytes = encode(request);
         let (now, epoch) = (Instant::now(), cluster.view().topology.epoch());
         let terms = Terms { epoch, time: self.replica.reading(), now, deadline: now + cluster.options().timeout };
         let answer = cluster.members().ask(node, &Message::cold(TOPIC, &bytes), &terms).ok()?.await.ok()?;
@@ -207,21 +210,27 @@ impl Coordinator {
     pub(super) async fn hear_of_leads(&self, cluster: &Cluster, bytes: &[u8]) -> Message {
         let refused =
             |reason, text: &str| Message::refused(&RefusedFrame { refusal: Refusal { reason, text }, help: &[] });
-        match postcard::from_bytes(bytes) {
-            Ok(Request::Promise(asked)) => match self.promise(cluster, asked).await {
-                Ok(greater) => {
-                    let bytes = postcard::to_allocvec(&greater).expect("plain values are encoded into memory");
-                    Message::cold_answer(TOPIC, &bytes)
-                }
-                Err(failure) => refused(Reason::Failed, &failure.to_string()),
-            },
-            Ok(Request::Settle(keys)) => match self.settle_here(cluster, keys, (Settling::Always, Level::Quorum)).await
-            {
-                Ok(()) => Message::cold_answer(TOPIC, &[]),
-                Err(failure) => refused(Reason::Failed, &failure.to_string()),
-            },
-            Err(_) => refused(Reason::Malformed, "no message about leads"),
+        let answer = match postcard::from_bytes(bytes) {
+            Ok(Request::Promise(asked)) => self.promise(cluster, asked).await.map(|greater| encode(&greater)),
+            Ok(Request::Settle(keys)) => {
+                self.settle_here(cluster, keys, (Settling::Always, Level::Quorum)).await.map(|()| Vec::new())
+            }
+            Ok(Request::History(arc)) => Box::pin(self.history(cluster, arc)).await.map(|history| encode(&history)),
+            Err(_) => return refused(Reason::Malformed, "no message about leads"),
+        };
+        match answer {
+            Ok(bytes) => Message::cold_answer(TOPIC, &bytes),
+            Err(failure) => refused(Reason::Failed, &failure.to_string()),
         }
+    }
+
+    /// Has whoever is to lead `arc` recover its journal, and tell which entries count.
+    pub(super) async fn ask_history(&self, cluster: &Cluster, arc: ArcId) -> Option<History> {
+        let first = *cluster.changers(cluster.view().placement(arc)).first()?;
+        if first == cluster.me() {
+            return self.history(cluster, arc).await.ok();
+        }
+        postcard::from_bytes(&self.ask_member(cluster, first, &Request::History(arc)).await?).ok()
     }
 
     /// Promises what is `asked` for, unless more was promised: then that is the answer.
@@ -291,7 +300,9 @@ impl Coordinator {
                 let end = asking.len();
                 self.replicate_segment(cluster, &mut asking, &[], end).await;
             }
-            asking.failure(0, asking.len()).map_or(Ok(()), |failure| Err(failure.clone()))
+            asking.failure(0, asking.len()).map_or(Ok(()), |failure| Err(failure.clone()))?;
+            // The copy here was counted as one of those that hold it.
+            self.await_durable(asking.position(), None).await
         })
     }
 
@@ -316,7 +327,11 @@ impl Coordinator {
     }
 }
 
-fn key_of(cell: &[u8]) -> Option<Key> {
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_allocvec(value).expect("plain values are encoded into memory")
+}
+
+pub(super) fn key_of(cell: &[u8]) -> Option<Key> {
     let key = decode_key(cell)?;
     Some((key.database, key.key.to_vec()))
 }

@@ -55,7 +55,7 @@ use crate::coordinator::reserved::Reserved;
 use crate::env::Pool;
 use crate::replica::{Applied, Failure, KeySet, Locked, Locking, ROOM, Replica};
 use crate::storage::Fetched;
-use crate::types::Database;
+use crate::types::{Database, Stamp};
 
 /// How far a batch got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -294,6 +294,18 @@ impl Coordinator {
             Request::Global(..) => Applied::Busy,
         };
         batch.note(applied).is_none()
+    }
+
+    /// Waits until `position` is durable: in the `queue` of a reactor, or else by a sync on the pool.
+    async fn await_durable(&self, position: Stamp, queue: Option<&Arc<CommitQueue>>) -> Result<(), Failure> {
+        if let Some(queue) = queue {
+            return queue.wait(position).await.map_err(|unsettled| Failure::Storage(unsettled.to_string().into()));
+        }
+        if self.replica.engine().durable() >= position {
+            return Ok(());
+        }
+        let engine = Arc::clone(self.replica.engine());
+        self.on_pool(move || Ok(engine.sync_to(position)?)).await
     }
 
     async fn fetch_some(&self, keys: Vec<Vec<u8>>) -> Result<Vec<Fetched>, Failure> {

@@ -85,8 +85,11 @@ impl Format {
     /// Forwarded commands whose replies come with what came of them.
     pub const VERDICTS: Format = Format(21);
 
+    /// The journals of arcs, and the question what they hold.
+    pub const JOURNALS: Format = Format(22);
+
     /// All that this release reads.
-    const ALL: [Format; 22] = [
+    const ALL: [Format; 23] = [
         Format::ASKER_FIRST,
         Format::GRAVES,
         Format::TIME,
@@ -109,6 +112,7 @@ impl Format {
         Format::REFERENCES,
         Format::ONLY_SLOTS,
         Format::VERDICTS,
+        Format::JOURNALS,
     ];
 
     fn bit(self) -> u64 {

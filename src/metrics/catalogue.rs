@@ -241,6 +241,17 @@ topics! {
             &[],
             "Keys that were written once more, because a replica held what another one had computed before it was taken over."
         );
+        JOURNALED = counter(
+            "annulus_journaled_commands_total",
+            &[],
+            "Transactions, scripts and commands on several keys that this node put into a journal, so that all of each takes effect or none."
+        );
+        COMPLETED = counter(
+            "annulus_completed_keys_total",
+            &[],
+            "Keys that this node wrote from a journal when it took over: their transaction was decided, and its node did not finish it. \
+             Normal is none, but for a few when a node dies or arcs move."
+        );
         HINTS = gauge("annulus_hints", &["node"], "Writes kept for a member that missed them, one per key.");
         HINTS_BYTES = gauge("annulus_hints_bytes", &["node"], "Bytes of the writes kept for a member that missed them.");
         HINTS_AGE = gauge("annulus_hints_age_seconds", &["node"], "How long the oldest write for a member has been kept, at most.");

@@ -44,6 +44,7 @@ pub(super) async fn run(services: Arc<Services>, admin: Arc<NodeAdmin>, stopping
         admin.note_moves();
         services.coordinator.settle_waiting();
         if tick.is_multiple_of(SLOW_TICKS) {
+            services.coordinator.tend_journals();
             tell_damage(&admin, &mut told);
             concerns = tell_changes(&concerns, admin.concerns());
             let now = (services.stats.total_calls(), clock.monotonic());

@@ -20,7 +20,7 @@ use crate::codec::{DecodeError, Reader, put_bytes, put_u16, put_u64, put_varint}
 use crate::repair::sums;
 use crate::replica::PurgeStep;
 use crate::storage::ScanRange;
-use crate::types::{ArcId, DATABASES, Database, Incarnation};
+use crate::types::{ArcId, Database, Incarnation};
 use crate::wire::{self, Frame, Message};
 
 /// The topic of these messages.
@@ -251,7 +251,7 @@ impl<'a> Answer<'a> {
 fn read_told<'a>(reader: &mut Reader<'a>) -> Option<Told<'a>> {
     let database = Database(reader.u8().ok()?);
     let (key, record) = (reader.prefixed().ok()?, reader.prefixed().ok()?);
-    (database.0 < DATABASES).then_some(Told { database, key, record })
+    database.is_stored().then_some(Told { database, key, record })
 }
 
 #[cfg(test)]

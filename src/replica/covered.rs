@@ -31,6 +31,8 @@ impl<C: Cells> Site<'_, C> {
     ) -> Result<Applied, Failure> {
         let (at_ms, expiry) = (self.at_ms(), self.kept(expiry));
         self.alter(|site, old, draft| {
+            // Its dot would cover what the backlog has, unseen.
+            site.check_backlog(draft.key())?;
             let (dot, floor) = (dot_after(site, old, token), site.purge_floor());
             let plan = if expiry.is_some_and(|expiry| expiry <= at_ms) {
                 let end = if site.replica.digs_graves() { bury_covered } else { remove_covered };
@@ -53,6 +55,7 @@ impl<C: Cells> Site<'_, C> {
     pub(super) fn remove_covered(&mut self, token: &Context, buries: bool) -> Result<Applied, Failure> {
         let at_ms = self.at_ms();
         self.alter(|site, old, draft| {
+            site.check_backlog(draft.key())?;
             // A value that a delete hides is one that VGET shows.
             let existed = if old.unexpired(at_ms).next().is_some() { Existed::Yes } else { Existed::No };
             let outcome = Outcome::Deleted(existed);

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use crate::causality::{Actor, Ballot, Time};
 use crate::ledger::{self, ArcFacts};
+use crate::replica::journal::Backlog;
 use crate::replica::{FRESH_MS, Failure, Replica};
 use crate::ring::{ArcPlacement, Topology};
 use crate::storage::{ScanLimit, ScanRange};
@@ -39,6 +40,10 @@ pub(super) struct Holding {
     pub(super) promised: Mutex<Option<Ballot>>,
     /// The greatest that was heard of.
     pub(super) heard: Mutex<Option<Ballot>>,
+    /// What was computed here and waits for the journal.
+    pub(super) backlog: Mutex<Backlog>,
+    /// Whether the journal is known to hold no record.
+    pub(super) is_journal_empty: AtomicBool,
     /// By whom it is filled, see [`Replica::has_compared`].
     pub(super) filler: AtomicU64,
     /// Purge rounds want to know what is learned up to this time; zero if there is none.
@@ -198,14 +203,9 @@ impl Replica {
 
     /// Whether the lists of `arc` have changed since `epoch`. Looked at under the lock of its keys.
     #[inline]
-    pub(super) fn has_moved(&self, arc: ArcId, epoch: Epoch) -> bool {
-        self.holding(arc).is_some_and(|arc| arc.changed.load(Ordering::Acquire) > epoch.0)
-    }
-
-    /// The same of any of `arcs`, for who holds the locks of all keys that matter.
     #[must_use]
-    pub fn have_moved(&self, mut arcs: impl Iterator<Item = ArcId>, epoch: Epoch) -> bool {
-        arcs.any(|arc| self.has_moved(arc, epoch))
+    pub fn has_moved(&self, arc: ArcId, epoch: Epoch) -> bool {
+        self.holding(arc).is_some_and(|arc| arc.changed.load(Ordering::Acquire) > epoch.0)
     }
 
     /// Whether this replica may lack versions of `arc` that its records cover, or that it once acknowledged.

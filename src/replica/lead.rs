@@ -21,7 +21,7 @@ use std::sync::atomic::Ordering;
 
 use crate::causality::{Ballot, Plan, Record, RecordView, Source, Time, Version, merge, replace_greatest};
 use crate::replica::elements::reference::is_reference;
-use crate::replica::holdings::raise;
+use crate::replica::holdings::{Holding, raise};
 use crate::replica::operation::Outcome;
 use crate::replica::site::Steady;
 use crate::replica::{Failure, Replica};
@@ -63,6 +63,8 @@ pub enum Settling {
     IfNeeded,
     /// Always.
     Always,
+    /// Always, and of a long collection only those are sent the elements who lack them.
+    Briefly,
     /// Always, and only if it still is what was computed from this, or from what came of it.
     IfStill(Source),
 }
@@ -82,6 +84,17 @@ impl Replica {
         let holding = self.holding(arc)?;
         let (promised, heard) = (*holding.promised.lock(), *holding.heard.lock());
         promised.max(heard)
+    }
+
+    /// Whether something may be computed by `ballot`: it is promised here, and no greater one was heard of.
+    #[inline]
+    #[must_use]
+    pub fn leads(&self, arc: ArcId, ballot: Ballot) -> bool {
+        let leads = |holding: &Holding| {
+            let promised = *holding.promised.lock();
+            promised == Some(ballot) && *holding.heard.lock() <= promised
+        };
+        self.holding(arc).is_some_and(leads)
     }
 
     /// Others have promised `ballot`, or computed by it.
@@ -187,13 +200,18 @@ impl Steady<'_> {
         lead.floor.max(self.purge_floor()).max(self.flushed)
     }
 
+    /// For a command on `cell` alone that depends on what it holds: it has to be planned anew if the backlog has a record of that.
+    pub(super) fn check_backlog(&self, cell: &[u8]) -> Result<(), Failure> {
+        if self.replica.is_in_backlog(self.arc, cell) { Err(Failure::Deposed) } else { Ok(()) }
+    }
+
     /// What this node and those who were asked hold together; `None` if that is `mine`.
     ///
     /// # Errors
     /// [`Failure::Deposed`] if somebody has computed by a greater ballot; [`Failure::Moved`] if they have to be asked again.
     #[cold]
     pub(super) fn gather(&self, lead: &Lead<'_>, mine: &RecordView<'_>) -> Result<Option<Record>, Failure> {
-        if self.replica.promised(self.arc) != Some(lead.ballot) {
+        if !self.replica.leads(self.arc, lead.ballot) {
             return Err(Failure::Deposed);
         }
         let mut together = None;

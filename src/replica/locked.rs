@@ -38,6 +38,17 @@ impl KeySet {
         KeySet { access, bytes: Vec::new(), ends: Vec::new() }
     }
 
+    /// These engine keys.
+    #[must_use]
+    pub fn of_cells<'a>(access: Access, cells: impl IntoIterator<Item = &'a [u8]>) -> KeySet {
+        let mut keys = KeySet::new(access);
+        for cell in cells {
+            keys.bytes.extend_from_slice(cell);
+            keys.ends.push(keys.bytes.len());
+        }
+        keys
+    }
+
     /// Forgets all keys and takes those of `operations`, in their order.
     pub fn refill<'a>(
         &mut self,
@@ -73,13 +84,14 @@ impl KeySet {
 
 /// Keys locked together; what is done takes effect at [`Locked::commit`], or not at all.
 pub struct Locked<'a> {
-    transaction: Transaction<'a>,
+    pub(super) transaction: Transaction<'a>,
     /// Elements that have to be fetched; the operations that are about them have come to nothing.
-    lacks: Vec<Vec<u8>>,
+    pub(super) lacks: Vec<Vec<u8>>,
     /// The ballot by which others let this replica compute from the keys, and up to when they have purged.
-    led: Option<(Ballot, Time)>,
+    pub(super) led: Option<(Ballot, Time)>,
     /// What was done to long collections, by their engine keys, if others have to be told.
     trails: BTreeMap<Vec<u8>, Trail>,
+    has_written: bool,
 }
 
 /// What came of locking.
@@ -122,7 +134,13 @@ impl Locked<'_> {
         !self.lacks.is_empty()
     }
 
-    /// What has to be fetched for that.
+    /// Whether an operation has changed something of which other replicas have to be told.
+    #[must_use]
+    pub fn has_written(&self) -> bool {
+        self.has_written
+    }
+
+    /// What has to be fetched for operations that lack elements.
     #[must_use]
     pub fn take_lacks(&mut self) -> Vec<Vec<u8>> {
         std::mem::take(&mut self.lacks)
@@ -178,9 +196,13 @@ impl Replica {
     pub fn lock<'a>(&'a self, keys: &'a KeySet, fetched: &[Fetched]) -> Result<Locking<'a>, Failure> {
         let mut refs: SmallVec<[&[u8]; 4]> = keys.keys().collect();
         Ok(match self.engine.begin(&refs, fetched, (keys.access, ROOM))? {
-            Begin::Ready(transaction) => {
-                Locking::Ready(Locked { transaction, lacks: Vec::new(), led: None, trails: BTreeMap::new() })
-            }
+            Begin::Ready(transaction) => Locking::Ready(Locked {
+                transaction,
+                lacks: Vec::new(),
+                led: None,
+                trails: BTreeMap::new(),
+                has_written: false,
+            }),
             Begin::Cold => {
                 refs.sort_unstable();
                 refs.dedup();
@@ -205,6 +227,7 @@ impl Replica {
         let applied = self.apply_under(locked, operation, work);
         let after = state_of(&mut locked.transaction, &key);
         if after != before {
+            locked.has_written = true;
             locked.trails.entry(key).or_default().follow(before, after, std::mem::take(&mut scratch.news));
         }
         applied

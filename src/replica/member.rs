@@ -272,6 +272,9 @@ impl Replica {
             site.store(&merged.plan, draft);
             Ok((Outcome::Written, Verdict::Put))
         })?;
+        if database == Database::JOURNALS {
+            self.note_journal(arc);
+        }
         Ok(match taken(applied)? {
             Taken::Stored(_) if is_deposed => {
                 // Whoever sends what it has just computed is told, and asks anew.
@@ -330,6 +333,9 @@ impl Replica {
             site.store(&merged.plan, draft);
             Ok((Outcome::Written, Verdict::Put))
         })?;
+        if database == Database::JOURNALS {
+            self.note_journal(arc);
+        }
         if is_deposed {
             self.note_unsettled(cell);
             return Ok(Taken::Deposed);
@@ -363,7 +369,7 @@ impl Replica {
 }
 
 /// What became of a record that was merged.
-fn taken(applied: Applied) -> Result<Taken, Failure> {
+pub(super) fn taken(applied: Applied) -> Result<Taken, Failure> {
     match applied {
         Applied::Done { position, .. } => Ok(Taken::Stored(position)),
         Applied::Failed { failure, .. } => Err(failure),

@@ -29,6 +29,7 @@ mod garbage;
 mod graves;
 mod held;
 mod holdings;
+mod journal;
 mod key;
 mod lead;
 mod locked;
@@ -57,6 +58,7 @@ pub use expiry::bucket_of;
 pub use failure::Failure;
 pub use floors::PurgeFloors;
 pub use held::Held;
+pub use journal::{Changes, Entry, Fate, Footing, History, Journal, Journaled};
 pub use key::{CellKey, cursor_at, decode_key};
 pub use lead::{Lead, Majority, Settling};
 pub use locked::{Compared, KeySet, Locked, Locking, ROOM, WatchedKey};
@@ -492,7 +494,8 @@ impl Replica {
 
     #[inline]
     fn flush_time(&self, database: Database) -> Time {
-        Time(self.flush_times[usize::from(database.0 % DATABASES)].load(Ordering::Acquire))
+        // Journals are never flushed.
+        self.flush_times.get(usize::from(database.0)).map_or(Time::ZERO, |time| Time(time.load(Ordering::Acquire)))
     }
 }
 

@@ -81,7 +81,8 @@ impl Replica {
     }
 
     fn close(&self, runner: NodeNumber, time: Time, arcs: &[ArcId]) -> Result<Vec<bool>, Failure> {
-        let can_close = |arc: &ArcId| self.is_whole(*arc) && time > self.fence(*arc);
+        let is_complete = |arc: ArcId| self.oldest_journaled(arc).is_none_or(|oldest| oldest > time);
+        let can_close = |arc: &ArcId| self.is_whole(*arc) && time > self.fence(*arc) && is_complete(*arc);
         let closed: Vec<bool> = arcs.iter().map(can_close).collect();
         let done = || arcs.iter().zip(&closed).filter(|(_, is_closed)| **is_closed).map(|(arc, _)| *arc);
         self.hlc.pass(time);

@@ -321,7 +321,11 @@ impl<'a, C: Cells> Site<'a, C> {
                 let follows = lead.is_some();
                 let steady = Steady { replica, arc, now, raw, seen, told, flushed, follows, lead };
                 let mut old = raw.after_flush(flushed);
-                let together = lead.as_ref().map_or(Ok(None), |lead| steady.gather(lead, &old))?;
+                let together = lead.as_ref().map_or(Ok(None), |lead| {
+                    // Under the locks of several keys nothing is planned, and the backlog shows.
+                    planned.map_or(Ok(()), |_| steady.check_backlog(draft.key()))?;
+                    steady.gather(lead, &old)
+                })?;
                 if let Some(record) = &together {
                     old = record.view();
                 }
@@ -332,7 +336,7 @@ impl<'a, C: Cells> Site<'a, C> {
                     None => decide(&steady, &old, draft).map(|(outcome, verdict)| (Ok(outcome), verdict))?,
                     Some(lead) => steady.settle(lead, &old, decide(&steady, &old, draft), draft)?,
                 };
-                if decided.1 == Verdict::Put && draft.only_relief() && gives_back(&old, draft.record()) {
+                if decided.1 == Verdict::Put && draft.only_relief() && gives_back(database, &old, draft.record()) {
                     decided.1 = Verdict::Relieve;
                 }
                 if let Some(others) = &mut others {
@@ -671,9 +675,12 @@ impl Steady<'_> {
 
 /// Whether the record `new` has fewer values than `old`, or none, and no other, or a shorter collection in the place of one: those are
 /// deletes, and their copies from other replicas. They go on while the disk is full, as Redis lets them in beyond `maxmemory`. Another
-/// expiry writes the value once more: many of those would use up what is kept for deletes.
+/// expiry writes the value once more: many of those would use up what is kept for deletes. A journal goes on too: deletes may lie in it.
 #[cold]
-fn gives_back(old: &RecordView<'_>, new: &[u8]) -> bool {
+fn gives_back(database: Database, old: &RecordView<'_>, new: &[u8]) -> bool {
+    if database == Database::JOURNALS {
+        return true;
+    }
     let Ok(new) = raw_view(Some(new)) else { return false };
     let is_old = |version: Version<'_>| old.values().any(|other| other.has_value_of(&version));
     let is_shorter = |version: Version<'_>| {

@@ -272,6 +272,8 @@ fn consistency(board: &mut Board, report: &Report<'_>) {
             "relayed" => Some(&metrics::RELAYED),
             "forwarded" => Some(&metrics::FORWARDED),
             "takeovers" => Some(&metrics::TAKEOVERS),
+            "journaled" => Some(&metrics::JOURNALED),
+            "completed" => Some(&metrics::COMPLETED),
             "settled" => Some(&metrics::SETTLED),
             _ => None,
         };

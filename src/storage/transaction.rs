@@ -273,6 +273,14 @@ impl<'a> Transaction<'a> {
         found.expect("a cell lies in the shard of its key")
     }
 
+    /// Whether the changes so far could take effect. If not, the transaction has to be dropped.
+    ///
+    /// # Errors
+    /// As [`Transaction::commit`].
+    pub fn check(&mut self) -> Result<(), Error> {
+        self.refusal.take().map_or(Ok(()), Err)
+    }
+
     /// Makes all changes take effect. The stamp of the last, or of the newest record among the keys if there is none.
     ///
     /// # Errors

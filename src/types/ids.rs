@@ -12,6 +12,15 @@ use crate::types::{DATABASES, SLOTS, SPREAD_DATABASES, Slot};
 pub struct Database(pub u8);
 
 impl Database {
+    /// Where the journals of arcs lie: members keep it alike as they do all others, and no client can choose it.
+    pub const JOURNALS: Database = Database(DATABASES);
+
+    /// Whether members may hold records of it.
+    #[must_use]
+    pub fn is_stored(self) -> bool {
+        self <= Database::JOURNALS
+    }
+
     /// The slot of all its keys, if it has one for all: a different arc for each such database.
     #[inline]
     #[must_use]

@@ -13,6 +13,14 @@ pub const SLOTS: u16 = 16_384;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slot(pub u16);
 
+impl Slot {
+    /// A key that is spread to this slot: the CRC, run backwards over two bytes.
+    #[must_use]
+    pub fn some_key(self) -> [u8; 2] {
+        (0..16).fold(self.0, |crc, _| if crc & 1 == 0 { crc >> 1 } else { (crc ^ 0x1021) >> 1 | 0x8000 }).to_be_bytes()
+    }
+}
+
 /// An arc's index: the run of consecutive slots that is owned, moved and repaired as one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ArcId(pub u16);
@@ -205,6 +213,11 @@ mod tests {
         );
         assert!(ArcLayout::new(1000).is_err());
         assert_eq!(ArcLayout::default().arcs(), 1024);
+    }
+
+    #[test]
+    fn each_slot_has_a_key() {
+        (0..SLOTS).map(Slot).for_each(|slot| assert_eq!(slot_of(Database::JOURNALS, &slot.some_key()), slot));
     }
 
     #[test]

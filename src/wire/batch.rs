@@ -131,3 +131,10 @@ pub(super) fn read_database(reader: &mut Reader<'_>) -> Result<Database, WireErr
     let database = reader.u8()?;
     if database < DATABASES { Ok(Database(database)) } else { Err(WireError::value("database", database)) }
 }
+
+/// Reads the database of a record, which may be that of the journals.
+#[inline]
+pub(super) fn read_stored_database(reader: &mut Reader<'_>) -> Result<Database, WireError> {
+    let database = Database(reader.u8()?);
+    if database.is_stored() { Ok(database) } else { Err(WireError::value("database", database.0)) }
+}

@@ -29,7 +29,7 @@
 use crate::causality::{Actor, Ballot, Dot, MAX_ACTORS, MAX_VERSIONS, RecordView, Source, Time};
 use crate::codec::{Reader, put_bytes, put_u64, put_varint};
 use crate::types::Database;
-use crate::wire::batch::read_database;
+use crate::wire::batch::read_stored_database;
 use crate::wire::frame::read_time;
 use crate::wire::{Kind, Put, Refusal, Take, WireError};
 
@@ -102,7 +102,7 @@ impl<'a> Take<'a> for ReadItem<'a> {
             RECORD => Wants::Record,
             _ => return Err(WireError::value("extent of a read", first)),
         };
-        let database = read_database(reader)?;
+        let database = read_stored_database(reader)?;
         let ballot = if first & BALLOT != 0 { Some(read_ballot(reader)?) } else { None };
         Ok(ReadItem { wants, database, key: reader.prefixed()?, ballot })
     }

@@ -11,7 +11,7 @@
 use crate::causality::Time;
 use crate::codec::{Reader, put_bytes, put_u64};
 use crate::types::Database;
-use crate::wire::batch::read_database;
+use crate::wire::batch::read_stored_database;
 use crate::wire::frame::read_time;
 use crate::wire::{Kind, Put, Refusal, Take, WireError};
 
@@ -89,7 +89,7 @@ impl<'a> Take<'a> for WriteItem<'a> {
             7 => Origin::HintRelay,
             _ => return Err(WireError::value("origin of a write", first)),
         };
-        let database = read_database(reader)?;
+        let database = read_stored_database(reader)?;
         let fence = if first & FENCED != 0 { read_fence(reader)? } else { Time::ZERO };
         Ok(WriteItem { origin, database, fence, key: reader.prefixed()?, record: reader.prefixed()? })
     }

@@ -86,6 +86,10 @@
 //! | who filled an arc does not count at once | `replica::lead::whoever_fills_an_arc_may_give_anything_and_has_to_be_compared_with_again` |
 //! | nothing is computed from what a greater ballot has made | `replica::lead::who_finds_what_a_greater_ballot_has_made_computes_nothing_from_it` |
 //! | nor from what the fence refuses | `replica::lead::nothing_is_computed_from_what_the_fence_refuses` |
+//! | several keys are written once a majority has them in the journal, which a new lead recovers first | `journals::a_script_whose_node_is_cut_off_holds_for_all_its_keys_or_none`, `transfers::what_moves_between_keys_of_one_slot_is_always_in_one_of_them` |
+//! | a journal is completed though no client asks | `journals::a_move_between_long_lists_that_was_decided_is_completed_though_its_node_is_dead` |
+//! | whoever computes from a key of the backlog is shown that, or waits | `journals::transactions_on_the_same_keys_share_their_rounds_and_let_others_in` |
+//! | nothing is purged behind what a journal holds | `replica::rounds::no_round_begins_behind_a_record_that_waits_in_the_journal` |
 //! | **4 reads** | |
 //! | what is shown is held by R members first | `a_value_that_was_read_is_read_again_though_its_writer_is_gone`, `quorum::a_value_that_was_read_is_read_again`, `coordinator::a_read_does_not_go_back_behind_another` |
 //! | "ignored" is no holding | `quorum::ignored_does_not_count_and_a_further_member_is_written_to` |
@@ -139,6 +143,7 @@ mod gossip;
 mod hangs;
 mod histories;
 mod history;
+mod journals;
 mod key;
 mod linear;
 mod links;

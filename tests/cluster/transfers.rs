@@ -9,10 +9,12 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use crate::answers::{Answer, ask, request};
-use crate::faults::{Dice, Kind, NAMES, Script, object, script_of};
+use crate::churn::{Disks, churn};
+use crate::company::{Company, LENGTH};
+use crate::faults::{Dice, Kind, Script, object, script_of};
 use crate::net::ip;
 use crate::registers::wanted;
-use crate::trio::{PORT, Trio};
+use crate::trio::PORT;
 use crate::world::Host;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -21,6 +23,8 @@ const CLIENTS: u64 = 3;
 const KEYS: u64 = 4;
 /// What all keys hold together is always nothing.
 const SHOW: &[&str] = &["MGET 0 1 2 3"];
+/// Elements that each of two lists begins with: too many for one cell.
+const JOBS: usize = 60;
 
 /// What clients saw.
 #[derive(Default)]
@@ -52,15 +56,15 @@ fn sum(answer: &Answer) -> Option<i64> {
 }
 
 /// Has things change their place, and looks whether all are there.
-async fn client(host: Host, seen: Rc<Seen>, mut dice: Dice) {
+async fn client(host: Host, seen: Rc<Seen>, company: Company, mut dice: Dice) {
     while !seen.is_over.get() {
         sleep(Duration::from_millis(dice.below(30))).await;
-        let (node, from, to) = (NAMES[dice.below(3) as usize], dice.below(KEYS), dice.below(KEYS));
+        let (node, from, to) = (company.any_node(&mut dice), dice.below(KEYS), dice.below(KEYS));
         let [taken, given] = [format!("DECR {from}"), format!("INCR {to}")];
         let script = format!(
             "EVAL redis.call('decr',KEYS[1])_redis.call('incr',KEYS[2])_return_redis.call('mget','0','1','2','3') 2 {from} {to}"
         );
-        let answer = match dice.below(3) {
+        let answer = match dice.below(6) {
             0 => last_of(&host, node, &["MULTI", &taken, &given, SHOW[0], "EXEC"]).await.and_then(
                 |answer| match answer {
                     Answer::List(mut list) => list.pop(),
@@ -68,6 +72,14 @@ async fn client(host: Host, seen: Rc<Seen>, mut dice: Dice) {
                 },
             ),
             1 => last_of(&host, node, &[&script]).await,
+            2 => last_of(&host, node, &[&format!("INCRBY {from} 0"), &format!("LSET l{} 0 {to:040}", from % 2)]).await,
+            3 | 4 => {
+                let moved = format!("LMOVE l{} l{} LEFT RIGHT", from % 2, 1 - from % 2);
+                let count = format!(
+                    "EVAL return_{{tostring(redis.call('llen',KEYS[1])+#redis.call('lrange',KEYS[2],0,-1)-2*{JOBS})}} 2 l0 l1"
+                );
+                last_of(&host, node, &[&moved, &count]).await
+            }
             _ => {
                 last_of(&host, node, &["EVAL return_redis.call('mget',KEYS[1],KEYS[2],KEYS[3],KEYS[4]) 4 0 1 2 3"])
                     .await
@@ -85,13 +97,17 @@ async fn client(host: Host, seen: Rc<Seen>, mut dice: Dice) {
 }
 
 /// What clients saw under `script`, and what happened.
-fn run(seed: u64, script: &Script) -> (Rc<Seen>, String) {
-    let (mut trio, seen) = (Trio::found(seed), Rc::<Seen>::default());
+fn run(seed: u64, script: &Script, company: Company) -> (Rc<Seen>, String) {
+    let (mut trio, seen) = (company.found(seed, &[]), Rc::<Seen>::default());
     // Until each knows that all know scripts, and these databases.
     trio.world.pass(2 * SECOND);
+    let jobs = (0..JOBS).map(|job| format!("{job:040}")).collect::<Vec<_>>().join(" ");
+    let filled = trio.ask(0, &format!("SELECT 16\r\nRPUSH l0 {jobs}\r\nRPUSH l1 {jobs}"));
+    assert_eq!(filled, format!("+OK\r\n:{JOBS}\r\n:{JOBS}\r\n"));
     for number in 0..CLIENTS {
         let (dice, shared) = (Dice(seed.wrapping_mul(53).wrapping_add(number)), Rc::clone(&seen));
-        trio.world.host(&format!("client-{number}"), move |host| client(host, Rc::clone(&shared), Dice(dice.0)));
+        trio.world
+            .host(&format!("client-{number}"), move |host| client(host, Rc::clone(&shared), company, Dice(dice.0)));
     }
     trio.play(script);
     trio.mend(script);
@@ -101,16 +117,18 @@ fn run(seed: u64, script: &Script) -> (Rc<Seen>, String) {
     (seen, trio.world.events.text())
 }
 
-#[test]
-fn what_moves_between_keys_of_one_slot_is_always_in_one_of_them() {
-    let (first, count) = (wanted("ANNULUS_CLUSTER_SEED", 0), wanted("ANNULUS_CLUSTER_SEEDS", 2));
+fn check_transfers(usual: u64, company: Company) {
+    let (first, count) = (wanted("ANNULUS_CLUSTER_SEED", 41), wanted("ANNULUS_CLUSTER_SEEDS", usual));
     let mut shown = 0;
     for seed in first..first + count {
-        let script = script_of(seed, FAULTS, &[Kind::Deaths, Kind::Links, Kind::Stops]);
-        let (seen, text) = run(seed, &script);
+        let script = match company {
+            Company::Churn => churn(seed, LENGTH, Disks::OneIsLost),
+            _ => script_of(seed, FAULTS, &[Kind::Deaths, Kind::Links, Kind::Stops]),
+        };
+        let (seen, text) = run(seed, &script, company);
         if let Some(flaw) = seen.flaw.take() {
             object((seed, script), (flaw, text), |script| {
-                let (seen, text) = run(seed, script);
+                let (seen, text) = run(seed, script, company);
                 (seen.flaw.take(), text)
             });
         }
@@ -118,4 +136,14 @@ fn what_moves_between_keys_of_one_slot_is_always_in_one_of_them() {
     }
     println!("{count} runs: {shown} sums");
     assert!(shown > 100 * count, "{shown}");
+}
+
+#[test]
+fn what_moves_between_keys_of_one_slot_is_always_in_one_of_them() {
+    check_transfers(2, Company::Nobody);
+}
+
+#[test]
+fn what_moves_between_keys_of_one_slot_is_in_one_of_them_while_members_come_and_go() {
+    check_transfers(1, Company::Churn);
 }

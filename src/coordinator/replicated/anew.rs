@@ -38,7 +38,7 @@ impl Replicating<'_> {
                 Err(failure) => Err(failure),
             };
             match outcome {
-                Err(Failure::Moved) => self.put_off(index, &mut again),
+                Err(Failure::Moved | Failure::Deposed) => self.put_off(index, &mut again),
                 outcome => self.batch.settle(index, outcome),
             }
         }

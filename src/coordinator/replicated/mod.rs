@@ -24,6 +24,8 @@
 
 mod anew;
 mod flight;
+mod gathered;
+mod journal;
 mod pass;
 mod plan;
 mod question;
@@ -51,8 +53,9 @@ use crate::coordinator::{Batch, Coordinator, FETCH_KEYS, Patience};
 use crate::peer::Terms;
 use crate::quorum::{Contexts, Level};
 use crate::replica::{Action, Applied, Failure, Lead, Operation, Outcome, Replica, Replication, Settling};
-use crate::types::{Database, Epoch, slot_of};
+use crate::types::{ArcId, Database, Epoch, slot_of};
 
+pub(super) use journal::Journals;
 pub(super) use relay::Onward;
 pub(super) use round::digest_of;
 
@@ -157,6 +160,7 @@ impl<'a> Replicating<'a> {
     /// rest has to be planned anew.
     async fn run_by_view(&mut self, end: usize) -> Option<Epoch> {
         let (mut segment, mut moved) = (self.prepare(self.batch.done()..end).await, None);
+        let claims = if segment.computes { self.await_backlogs(&mut segment).await } else { Vec::new() };
         let mut spread = Spread::new(self.cluster, segment.terms);
         let mut elsewhere = Vec::new();
         let (first, held) = (self.batch.done(), self.batch.arena_bytes());
@@ -198,6 +202,7 @@ impl<'a> Replicating<'a> {
                 break;
             }
         }
+        drop(claims);
         let passed: Vec<usize> = elsewhere.iter().map(|(index, _)| *index).collect();
         let undone = self.spread(spread, elsewhere).await;
         if !undone.is_empty() {
@@ -246,7 +251,7 @@ impl<'a> Replicating<'a> {
                 self.cluster.succeed().await;
                 continue;
             }
-            if let Some(arc) = segment.lacks_lead.filter(|_| !self.is_late()) {
+            if let Some(arc) = segment.lacks_lead.filter(|_| !self.is_late() && !self.batch.recovers) {
                 drop(segment);
                 if let Err(failure) = self.coordinator.take_lead(self.cluster, arc).await {
                     tracing::warn!(%failure, "this node cannot take over what is computed from old values");
@@ -254,15 +259,17 @@ impl<'a> Replicating<'a> {
                 }
                 continue;
             }
+            if !segment.unrecovered.is_empty() && !self.is_late() {
+                let arcs = std::mem::take(&mut segment.unrecovered);
+                drop(segment);
+                self.recover(arcs, &mut deposed).await;
+                continue;
+            }
             // Asking changes nothing, so it can begin anew.
             let end = self.ask_all(&mut segment).await;
             if end == End::Answered && segment.questions.iter().any(Question::is_deposed) && !self.is_late() {
                 drop(segment);
-                deposed += 1;
-                if deposed > 1 {
-                    // Two that each take themselves for the first take turns, each for long enough to get something done.
-                    sleep(TURN + Duration::from_millis(self.coordinator.replica.draw() % 100)).await;
-                }
+                self.give_way(&mut deposed).await;
                 continue;
             }
             let unsettled = self.unsettled(&segment);
@@ -289,6 +296,28 @@ impl<'a> Replicating<'a> {
                 }
                 return segment;
             }
+        }
+    }
+
+    /// Has the journals of `arcs` recovered, or waits a little if that cannot be done now.
+    async fn recover(&self, mut arcs: Vec<ArcId>, deposed: &mut usize) {
+        arcs.sort_unstable();
+        arcs.dedup();
+        match self.coordinator.recover(self.cluster, arcs, self.batch.commit()).await {
+            Ok(()) => {}
+            Err(Failure::Deposed) => self.give_way(deposed).await,
+            Err(failure) => {
+                tracing::debug!(%failure, "what the last lead has left in a journal cannot be completed now");
+                sleep(REFUSED_PAUSE).await;
+            }
+        }
+    }
+
+    /// Counts that this node was `deposed`. Two that each take themselves for the first take turns, each for long enough to get something done.
+    async fn give_way(&self, deposed: &mut usize) {
+        *deposed += 1;
+        if *deposed > 1 {
+            sleep(TURN + Duration::from_millis(self.coordinator.replica.draw() % 100)).await;
         }
     }
 

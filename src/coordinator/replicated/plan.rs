@@ -30,6 +30,10 @@ pub(super) struct Segment<'a> {
     pub(super) computes: bool,
     /// An arc that this node has yet to lead to compute that.
     pub(super) lacks_lead: Option<ArcId>,
+    /// Arcs whose journals it has yet to recover for that.
+    pub(super) unrecovered: Vec<ArcId>,
+    /// Whether it is a part of doing so.
+    recovers: bool,
     /// Whether another ballot than that of this node was promised when it asked last.
     pub(super) was_deposed: bool,
     /// Held while it is computed.
@@ -105,6 +109,8 @@ impl<'a> Segment<'a> {
             is_late: false,
             computes: false,
             lacks_lead: None,
+            unrecovered: Vec::new(),
+            recovers: false,
             was_deposed: false,
             under_way: None,
             is_conditional: false,
@@ -125,6 +131,7 @@ impl<'a> Segment<'a> {
         let mut known: HashMap<(Database, &[u8]), Cell, FixedState> = HashMap::default();
         let is_alone = operations.len() == 1;
         (self.is_conditional, self.is_routed) = (batch.expected.is_some(), batch.is_routed);
+        self.recovers = batch.recovers;
         self.plans.reserve(operations.len());
         for index in operations {
             let Some(operation) = batch.requests.get(index).and_then(Request::cell) else { break };
@@ -173,11 +180,7 @@ impl<'a> Segment<'a> {
                 return Err(Failure::NotFirst);
             }
             if self.cluster.has_ballots() {
-                ballot = coordinator.ballot(self.cluster, arc);
-                if ballot.is_none() {
-                    self.lacks_lead = Some(arc);
-                    return Err(Failure::Deposed);
-                }
+                ballot = Some(self.ballot(coordinator, arc)?);
             }
         }
         let (last, level) = match &wanted {
@@ -199,6 +202,21 @@ impl<'a> Segment<'a> {
             self.questions[question].ask_for_versions();
         }
         Ok(Planned::Here(Here { cell: cell.number, arc, question: Some(question) }))
+    }
+
+    /// The ballot by which this node may compute on `arc`; else it is noted what that takes.
+    fn ballot(&mut self, coordinator: &Coordinator, arc: ArcId) -> Result<Ballot, Failure> {
+        let cluster = self.cluster;
+        match coordinator.ballot(cluster, arc) {
+            None => self.lacks_lead = Some(arc),
+            Some(ballot)
+                if cluster.journals().is_recovered(arc, ballot) || self.recovers || !cluster.has_journals() =>
+            {
+                return Ok(ballot);
+            }
+            Some(_) => self.unrecovered.push(arc),
+        }
+        Err(Failure::Deposed)
     }
 
     /// What has to be asked of the members `order`, nearest first.

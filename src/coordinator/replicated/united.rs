@@ -1,85 +1,62 @@
-//! A command on several keys of one slot, at the member where all meets that computes from them: it runs under the locks of all
-//! its keys, as on a node that is alone.
+//! A command on keys of one slot, at the member where all meets that computes from them: it runs under the locks of all its keys, as on a
+//! node that is alone.
 //!
 //! ```text
-//! gather   the records here come to hold what a majority holds
-//! run      all keys are locked, and the command goes by the records here
+//! gather   what a majority holds
+//! run      all keys are locked and show that, and the backlog; the command goes by them
 //! leave    what a majority may not hold yet is copied before the locks go
 //! share    and is sent to the other members, until as many hold it as its level says
 //! ```
 //!
+//! A command that has several keys and writes, or that was shown something of the backlog, leaves the keys as they are, and goes by way of the
+//! `journal`. One written key is enough for that: it must not show much later, when what it was computed from has changed.
+//!
 //! Invariant: what the command was shown, and what it wrote, is held by as many members as its level asks for when it is answered.
-//! Left out: which member that is ([`Coordinator::changers`]), and commands on keys of several slots. Also that all of it holds or nothing
-//! where this member is cut off before a majority has the records: whoever takes over settles each key by itself, and what was computed from
-//! one of them meanwhile takes the place of its part alone.
+//! Left out: which member that is ([`Coordinator::changers`]), and commands on keys of several slots.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::causality::{Ballot, Context, Record, RecordView, Time, Version};
-use crate::coordinator::cluster::{Cluster, ClusterStats, View};
-use crate::coordinator::leads::LOOK;
-use crate::coordinator::replicated::plan::Planned;
-use crate::coordinator::replicated::question::Learned;
+use crate::causality::{RecordView, Time};
+use crate::coordinator::cluster::{Cluster, ClusterStats};
+use crate::coordinator::replicated::gathered::{Gathered, Known};
 use crate::coordinator::replicated::spread::{Deposed, Spread, Written};
-use crate::coordinator::replicated::{Replicating, SEGMENT_OPERATIONS, TAKEN_OVER, is_at_most_a_majority};
+use crate::coordinator::replicated::{TAKEN_OVER, is_at_most_a_majority};
 use crate::coordinator::request::cells;
 use crate::coordinator::{Batch, Coordinator};
 use crate::peer::Terms;
 use crate::quorum::Level;
-use crate::replica::{Action, Failure, KeySet, Lead, Locked, Majority, Params, Replica, Settling};
-use crate::storage::Access;
-use crate::types::Database;
+use crate::replica::{Entry, Failure, Fate, Footing, Journaled, KeySet, Locked, Replica, Settling};
+use crate::storage::{Access, Fetched};
+use crate::types::{ArcId, Database};
 
-/// Keys whose records here hold what a majority holds.
-struct Gathered {
-    keys: Vec<Known>,
-    view: Arc<View>,
-    terms: Terms,
-    level: Level,
-    /// Held until it has been computed.
-    _under_way: Option<Arc<()>>,
-}
-
-/// A key, and what a majority holds of it.
-struct Known {
-    database: Database,
-    key: Vec<u8>,
-    held: Context,
-    /// By what right it is computed from, with the record that was found; the one here holds it already if there is none.
-    led: Option<Led>,
-}
-
-/// What has to be put together with the record here, under its lock.
-struct Led {
-    record: Record,
-    fence: Time,
-    is_alike: bool,
-    ballot: Ballot,
-    floor: Time,
-}
-
-impl Led {
-    fn of(lead: &Lead<'_>) -> Option<Led> {
-        let Lead { ballot, floor, found, .. } = *lead;
-        let Majority { record, fence, is_alike } = found?;
-        Some(Led { record: record.clone(), fence, is_alike, ballot, floor })
-    }
-
-    fn lead(&self) -> Lead<'_> {
-        let Led { record, fence, is_alike, ballot, floor } = self;
-        let found = Majority { record, fence: *fence, is_alike: *is_alike };
-        Lead { ballot: *ballot, floor: *floor, found: Some(found), settling: Settling::IfNeeded }
-    }
-}
+const NOT_IN_TIME: &str = "the keys could not be locked in time; the command was not carried out";
+const UNDECIDED: &str =
+    "too few replicas of the keys answered in time; all of the command may still take effect, or none of it";
 
 /// The record of a key as it was left.
-struct Left<'a> {
-    known: &'a Known,
+struct Left {
+    key: (Database, Vec<u8>),
     fence: Time,
     record: Vec<u8>,
+}
+
+/// How the locks of a command have ended.
+enum Ran {
+    /// It has given up.
+    Off,
+    /// These elements have to be fetched first.
+    Lacks(Vec<Vec<u8>>),
+    /// These long collections have to be written once more first.
+    Stale(Vec<(Database, Vec<u8>)>),
+    /// It has only read.
+    Read(Vec<Left>),
+    /// It has written to its keys.
+    Written(Vec<Left>),
+    /// It is in the backlog.
+    Deferred(Arc<Entry>, Vec<Left>),
 }
 
 impl Coordinator {
@@ -88,7 +65,7 @@ impl Coordinator {
     /// held than there is room for; then nothing was done.
     ///
     /// # Errors
-    /// Why it was not carried out, or not on as many members as its level asks for. [`Failure::Long`]: elements had to be fetched for it,
+    /// Why it was not carried out, or not on as many members as its level asks for. [`Failure::Long`]: nothing was done,
     /// and all has to begin again.
     pub async fn unite(
         &self,
@@ -103,126 +80,109 @@ impl Coordinator {
         let named = distinct(keys.iter().map(|(database, key)| (*database, &**key)).chain(planned));
         let mut locks = KeySet::new(Access::Change);
         named.iter().for_each(|(database, key)| locks.add(*database, key));
-        let arcs = || named.iter().map(|(database, key)| self.replica.arc_of(*database, key));
+        let arc = named.first().map(|(database, key)| self.replica.arc_of(*database, key)).unwrap_or_default();
         let until = Instant::now() + cluster.options().timeout;
-        let mut gathered = self.gather(cluster, batch, &named).await?;
-        let left = {
-            let mut locked = loop {
-                let Some(mut locked) = self.lock(&locks).await? else { return Ok(false) };
-                if !self.replica.have_moved(arcs(), gathered.terms.epoch) {
-                    match self.join(&mut locked, batch, &gathered) {
-                        Ok(()) => break locked,
-                        Err(Failure::Moved | Failure::Deposed) if Instant::now() < until => {}
-                        Err(failure) => return Err(failure),
-                    }
-                }
+        let (gathered, ran) = loop {
+            let gathered = self.gather(cluster, batch, &named).await?;
+            self.await_admission(cluster, arc, gathered.terms.deadline).await;
+            let Some(mut locked) = self.lock(&locks).await? else { return Ok(false) };
+            let footings = match self.join(&mut locked, batch, (arc, &gathered)) {
                 // What a majority holds is another majority's by now.
-                drop(locked);
-                gathered = self.gather(cluster, batch, &named).await?;
+                Err(Failure::Moved | Failure::Deposed) if Instant::now() < until => continue,
+                Err(Failure::Long) => break (gathered, Ran::Lacks(locked.take_lacks())),
+                joined => joined?,
             };
             if Instant::now() >= gathered.terms.deadline {
-                let told = "the keys could not be locked in time; the command was not carried out";
-                return Err(Failure::TimedOut(told.into()));
+                return Err(Failure::TimedOut(NOT_IN_TIME.into()));
             }
-            let is_done = run(&mut locked, batch);
-            let lacks = locked.take_lacks();
-            if !lacks.is_empty() {
-                Err(lacks)
-            } else if is_done {
-                let left = self.leave(&mut locked, batch, &gathered)?;
-                batch.raise_position(locked.commit()?);
-                Ok(left)
-            } else {
-                return Ok(true);
-            }
+            let ran = match run(&mut locked, batch) {
+                _ if locked.lacks_elements() => Ran::Lacks(locked.take_lacks()),
+                true => self.release(cluster, (locked, footings), batch, (arc, &gathered))?,
+                false => Ran::Off,
+            };
+            break (gathered, ran);
         };
-        match left {
-            Ok(left) => self.share(cluster, batch, (&gathered, left)).await?,
-            Err(lacks) => {
-                self.fetch_beside(batch, lacks).await?;
-                return Err(Failure::Long);
-            }
-        }
-        Ok(true)
+        self.conclude(cluster, batch, gathered, ran).await.map(|()| true)
     }
 
-    /// Fetches elements for a batch that has some already.
-    async fn fetch_beside(&self, batch: &mut Batch, mut lacks: Vec<Vec<u8>>) -> Result<(), Failure> {
-        lacks.extend(batch.fetched.iter().map(|fetched| fetched.key().to_vec()));
+    /// Fetches elements beside those that were before.
+    pub(super) async fn fetch_beside(
+        &self,
+        fetched: &mut Vec<Fetched>,
+        mut lacks: Vec<Vec<u8>>,
+    ) -> Result<(), Failure> {
+        lacks.extend(fetched.iter().map(|fetched| fetched.key().to_vec()));
         lacks.sort_unstable();
         lacks.dedup();
-        batch.fetched = self.fetch_some(lacks).await?;
+        *fetched = self.fetch_some(lacks).await?;
         Ok(())
     }
 
-    /// Puts what others hold together with the records here, if that was left to be done under the locks.
-    fn join(&self, locked: &mut Locked<'_>, batch: &mut Batch, gathered: &Gathered) -> Result<(), Failure> {
+    /// Puts the backlog and what others hold together with the records here; what each key that has a lead held without the others.
+    fn join(
+        &self,
+        locked: &mut Locked<'_>,
+        batch: &mut Batch,
+        (arc, gathered): (ArcId, &Gathered),
+    ) -> Result<Vec<Footing>, Failure> {
+        if self.replica.has_moved(arc, gathered.terms.epoch) {
+            return Err(Failure::Moved);
+        }
+        let mut footings = Vec::with_capacity(gathered.keys.len());
         for Known { database, key, led, .. } in &gathered.keys {
             if let Some(led) = led {
-                let position = self.replica.join_locked(locked, &Replica::cell(*database, key), led.lead())?;
-                batch.raise_position(position);
+                let cell = Replica::cell(*database, key);
+                footings.push(self.replica.show_backlog(locked, (arc, &cell), &batch.fetched)?);
+                batch.raise_position(self.replica.join_locked(locked, &cell, led.lead())?);
             }
         }
-        Ok(())
+        Ok(footings)
     }
 
-    /// Has the records of `keys` here hold what a majority holds.
-    async fn gather(
+    /// Ends the locks of a command that has run.
+    fn release(
         &self,
         cluster: &Cluster,
+        (mut locked, footings): (Locked<'_>, Vec<Footing>),
         batch: &mut Batch,
-        keys: &[(Database, Vec<u8>)],
-    ) -> Result<Gathered, Failure> {
-        let levels = batch.levels(batch.done());
-        let mut known = Vec::with_capacity(keys.len());
-        loop {
-            let some = keys[known.len()..].iter().take(SEGMENT_OPERATIONS).map(|(database, key)| (*database, &key[..]));
-            let mut asking = Batch::on_each(
-                (batch.now(), levels),
-                some,
-                Action::Change(LOOK, Params { kind: None, ..Params::default() }),
-            );
-            asking.compute_as_first();
-            if let Some(receipt) = batch.receipt() {
-                asking.tell(0, Arc::clone(receipt));
+        (arc, gathered): (ArcId, &Gathered),
+    ) -> Result<Ran, Failure> {
+        let has_written = locked.has_written();
+        let writes_several = has_written && footings.len() > 1 && cluster.has_journals();
+        if !writes_several && !footings.iter().any(|footing| footing.is_in_backlog) {
+            let left = self.leave(&mut locked, batch, gathered)?;
+            batch.raise_position(locked.commit()?);
+            return Ok(if has_written { Ran::Written(left) } else { Ran::Read(left) });
+        }
+        if footings.len() < gathered.keys.len() {
+            // Ballots came into use while the keys were asked for.
+            return Err(Failure::Long);
+        }
+        let (mut made, mut stale) = (Journaled::default(), Vec::new());
+        for (Known { database, key, held, .. }, footing) in gathered.keys.iter().zip(footings) {
+            let cell = Replica::cell(*database, key);
+            match self.replica.journal_locked(&mut locked, (cell, footing, held), &batch.fetched, &mut made) {
+                Ok(true) => {}
+                Ok(false) => stale.push((*database, key.clone())),
+                Err(Failure::Long) => return Ok(Ran::Lacks(locked.take_lacks())),
+                Err(failure) => return Err(failure),
             }
-            let end = asking.len();
-            let mut asked = Replicating::new(self, cluster, &mut asking, &[]);
-            let segment = asked.prepare(asked.batch.done()..end).await;
-            if segment.is_late {
-                return Err(asked.too_late());
-            }
-            for plan in &segment.plans {
-                let question = match plan {
-                    Ok(Planned::Here(here)) => here.question.and_then(|question| segment.questions.get(question)),
-                    Ok(Planned::Elsewhere(_)) => None,
-                    Err(failure) => return Err(failure.clone()),
-                };
-                let Some(Learned::Record(record, _)) = question.map(|question| question.learned()).transpose()? else {
-                    return Err(Failure::Unavailable("the replicas of the key are changing; try again".into()));
-                };
-                let (database, key) = keys[known.len()].clone();
-                let lead = question.and_then(|question| question.lead(Settling::IfNeeded));
-                let led = lead.as_ref().and_then(Led::of);
-                let is_held = led.as_ref().is_none_or(|led| led.is_alike);
-                let held = if is_held { record.view().context() } else { Context::new() };
-                known.push(Known { database, key, held, led });
-            }
-            let (view, terms, under_way) = (Arc::clone(&segment.view), segment.terms, segment.under_way.clone());
-            batch.raise_position(asking.position());
-            if known.len() == keys.len() {
-                return Ok(Gathered { keys: known, view, terms, level: levels.write, _under_way: under_way });
-            }
+        }
+        if !stale.is_empty() {
+            return Ok(Ran::Stale(stale));
+        }
+        // An entry goes to a majority, for all of its commands: who asks for more, or for a receipt, sends its own records once more.
+        let wants_more = !is_at_most_a_majority(gathered.level) || batch.receipt().is_some();
+        let left = if wants_more { self.leave(&mut locked, batch, gathered)? } else { Vec::new() };
+        ClusterStats::add(&cluster.stats().journaled, 1);
+        match self.replica.defer(locked, arc, made) {
+            Err(Failure::Deposed) => Err(Failure::Long),
+            entry => Ok(Ran::Deferred(entry?, left)),
         }
     }
 
     /// The records that are not as a majority has them, be it that the command wrote them or that somebody else did before.
-    fn leave<'a>(
-        &self,
-        locked: &mut Locked<'_>,
-        batch: &mut Batch,
-        gathered: &'a Gathered,
-    ) -> Result<Vec<Left<'a>>, Failure> {
+    fn leave(&self, locked: &mut Locked<'_>, batch: &mut Batch, gathered: &Gathered) -> Result<Vec<Left>, Failure> {
         let mut left = Vec::new();
         for known in &gathered.keys {
             let fence = self.replica.fence(self.replica.arc_of(known.database, &known.key));
@@ -234,50 +194,104 @@ impl Coordinator {
                 self.replica.tell_locked(locked, &Replica::cell(known.database, &known.key), &is_held, &mut record)?;
             batch.raise_position(position);
             if !record.is_empty() {
-                left.push(Left { known, fence, record });
+                left.push(Left { key: (known.database, known.key.clone()), fence, record });
             }
         }
         Ok(left)
     }
 
-    /// Whether all keys of a command but those that were `settled` are as they were when it began.
-    async fn are_untouched(
+    /// Does what is left once the locks have gone.
+    async fn conclude(
         &self,
         cluster: &Cluster,
         batch: &mut Batch,
-        gathered: &Gathered,
-        settled: &[(Database, Vec<u8>)],
-    ) -> bool {
-        let is_left =
-            |known: &&Known| settled.iter().all(|(database, key)| (*database, key) != (known.database, &known.key));
-        let left: Vec<&Known> = gathered.keys.iter().filter(is_left).collect();
-        let keys: Vec<_> = left.iter().map(|known| (known.database, known.key.clone())).collect();
-        if keys.is_empty() {
-            return true;
-        }
-        let Ok(now) = self.gather(cluster, batch, &keys).await else { return false };
-        let dot = |known: &Known| known.greatest().map(|greatest| greatest.dot);
-        left.iter().zip(&now.keys).all(|(before, now)| dot(before) == dot(now))
+        gathered: Gathered,
+        ran: Ran,
+    ) -> Result<(), Failure> {
+        let Gathered { keys, view, terms, level, under_way: _under_way, .. } = gathered;
+        // Only without ballots the next lead waits for who holds a view; and this node may have to ask it.
+        let _view = Some(view).filter(|_| !cluster.has_ballots());
+        let deposed = match ran {
+            Ran::Off => return Ok(()),
+            Ran::Lacks(lacks) => return self.fetch_beside(&mut batch.fetched, lacks).await.and(Err(Failure::Long)),
+            Ran::Stale(keys) => {
+                return match self.settle_here(cluster, keys, (Settling::Briefly, Level::Quorum)).await {
+                    // Whoever begins again is told the same before anything has run.
+                    Ok(()) | Err(Failure::Unavailable(_) | Failure::NotFirst | Failure::Deposed | Failure::Moved) => {
+                        Err(Failure::Long)
+                    }
+                    failed => failed,
+                };
+            }
+            Ran::Read(left) => {
+                let deposed = self.share(cluster, batch, (terms, level), left).await?;
+                if deposed.is_empty() {
+                    return Ok(());
+                }
+                // What it has read of different keys may not fit together any more.
+                drop(self.settle_deposed(cluster, deposed).await);
+                return Err(Failure::Long);
+            }
+            Ran::Written(left) => match self.share(cluster, batch, (terms, level), left).await? {
+                deposed if deposed.is_empty() || keys.len() == 1 => deposed,
+                _ => return Err(Failure::TimedOut(TAKEN_OVER.into())),
+            },
+            Ran::Deferred(entry, left) => {
+                match self.commit_entry(cluster, (&entry, terms.deadline), batch.commit()).await {
+                    Fate::Done => {}
+                    Fate::Void if Instant::now() < terms.deadline => return Err(Failure::Long),
+                    Fate::Void => return Err(Failure::TimedOut(NOT_IN_TIME.into())),
+                    Fate::Unknown => return Err(Failure::TimedOut(UNDECIDED.into())),
+                }
+                return self.share_done(cluster, batch, (terms, level), left).await;
+            }
+        };
+        self.settle_deposed(cluster, deposed).await
     }
 
-    /// Waits until the other members hold what was left, as many as the level says.
+    /// Writes once more what a greater ballot has kept from a majority, if nothing has replaced it.
+    async fn settle_deposed(&self, cluster: &Cluster, deposed: Vec<Deposed>) -> Result<(), Failure> {
+        let mut is_done = true;
+        for Deposed { key, source, level, .. } in deposed {
+            is_done &= self.settle_here(cluster, vec![key], (Settling::IfStill(source), level)).await.is_ok();
+        }
+        if is_done { Ok(()) } else { Err(Failure::TimedOut(TAKEN_OVER.into())) }
+    }
+
+    /// Shares what a majority holds already, or has replaced.
+    async fn share_done(
+        &self,
+        cluster: &Cluster,
+        batch: &mut Batch,
+        (terms, level): (Terms, Level),
+        left: Vec<Left>,
+    ) -> Result<(), Failure> {
+        let shared = self.share(cluster, batch, (terms, level), left).await;
+        if is_at_most_a_majority(level) {
+            return Ok(());
+        }
+        let keys = shared?.into_iter().map(|deposed| deposed.key).collect();
+        let settled = self.settle_here(cluster, keys, (Settling::Always, level)).await;
+        settled.map_err(|_| Failure::TimedOut(TAKEN_OVER.into()))
+    }
+
+    /// Waits until the other members hold what was left, as many as the level says; what a greater ballot has kept from them.
     async fn share(
         &self,
         cluster: &Cluster,
         batch: &mut Batch,
-        (gathered, left): (&Gathered, Vec<Left<'_>>),
-    ) -> Result<(), Failure> {
+        (terms, level): (Terms, Level),
+        left: Vec<Left>,
+    ) -> Result<Vec<Deposed>, Failure> {
         if left.is_empty() {
-            return Ok(());
+            return Ok(Vec::new());
         }
-        let Gathered { view, terms, level, .. } = gathered;
         ClusterStats::add(&cluster.stats().writes, left.len() as u64);
-        let mut spread = Spread::new(cluster, *terms);
-        for (index, Left { known, fence, record }) in left.into_iter().enumerate() {
+        let view = cluster.view();
+        let mut spread = Spread::new(cluster, Terms { epoch: view.topology.epoch(), ..terms });
+        for (index, Left { key: (database, ref key), fence, record }) in left.into_iter().enumerate() {
             let before = spread.records().len();
             spread.records().extend_from_slice(&record);
-            let Known { database, key, .. } = known;
-            let (database, level) = (*database, *level);
             let origin = self.replica.origin_of(&record, cluster.options().max_skew);
             let written =
                 Written { index, cell: index, database, key, before, level, fence, origin, is_informed: true };
@@ -290,23 +304,7 @@ impl Coordinator {
             commit.begin(batch.position());
         }
         let undone = spread.finish().await;
-        let (mut is_done, mut settled) = (true, Vec::new());
-        for Deposed { key, source, level, .. } in undone.deposed {
-            settled.push(key.clone());
-            is_done &= self.settle_here(cluster, vec![key], (Settling::IfStill(source), level)).await.is_ok();
-        }
-        // Only now: what was read has to be as it was when what was written can be seen.
-        if !is_done || !settled.is_empty() && !self.are_untouched(cluster, batch, gathered, &settled).await {
-            return Err(Failure::TimedOut(TAKEN_OVER.into()));
-        }
-        undone.failed.into_iter().next().map_or(Ok(()), |(_, failure)| Err(failure))
-    }
-}
-
-impl Known {
-    /// What was shown of it.
-    fn greatest(&self) -> Option<Version<'_>> {
-        self.led.as_ref().and_then(|led| led.record.view().greatest())
+        undone.failed.into_iter().next().map_or(Ok(undone.deposed), |(_, failure)| Err(failure))
     }
 }
 

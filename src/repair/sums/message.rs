@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::codec::{Reader, put_u16, put_u64, put_varint};
 use crate::storage::{LEAVES, Leaves};
-use crate::types::{ArcId, DATABASES, SLOTS};
+use crate::types::{ArcId, Database, SLOTS};
 
 /// What is asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -124,7 +124,7 @@ pub(super) fn read_leaves(bytes: &[u8]) -> Option<Leaves> {
     let mut reader = Reader::new(bytes);
     let mut leaves = Leaves::new();
     for _ in 0..reader.varint().ok()? {
-        let database = reader.u8().ok().filter(|database| *database < DATABASES)?;
+        let database = reader.u8().ok().filter(|database| Database(*database).is_stored())?;
         let count = usize::try_from(reader.varint().ok()?).ok()?;
         let is_possible = count <= usize::from(SLOTS) * LEAVES && 8 * count <= reader.remaining();
         let sums = is_possible.then(|| (0..count).map(|_| reader.u64().ok()).collect::<Option<Vec<_>>>())??;

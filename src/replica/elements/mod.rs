@@ -15,7 +15,7 @@ pub(super) mod reference;
 pub(super) mod shared;
 mod showing;
 mod sorted;
-mod taking;
+pub(super) mod taking;
 
 use std::sync::atomic::Ordering;
 

@@ -102,7 +102,7 @@ impl Replica {
             before = state_of(transaction, key);
             trail.follow(begun, before, News::Nothing);
         }
-        if lead.is_some_and(|lead| lead.settling != Settling::IfNeeded) {
+        if lead.is_some_and(|lead| matches!(lead.settling, Settling::Always | Settling::IfStill(_))) {
             // Somebody lacks what others were told.
             return match self.put_whole((transaction, key), (fetched, &mut lacks), record) {
                 Ok(position) => Applied::Done { outcome: Outcome::Changed(Answer::Nil), position: position.max(shown) },
@@ -110,7 +110,7 @@ impl Replica {
             };
         }
         scratch.news = News::Nothing;
-        let lead = lead.map(|lead| Lead { found: None, ..lead });
+        let lead = lead.map(|lead| Lead { found: None, settling: Settling::IfNeeded, ..lead });
         let others = (Replication { seen, told, held, record: &mut own, expected, epoch }, lead);
         let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication: None, lead: None };
         let applied = match self.apply_by((transaction, key), operation, (work, others)) {

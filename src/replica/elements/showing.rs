@@ -100,7 +100,7 @@ impl Replica {
     ///
     /// # Errors
     /// As above.
-    pub(super) fn put_whole<S: Scene>(
+    pub(in crate::replica) fn put_whole<S: Scene>(
         &self,
         (scene, key): (&mut S, &[u8]),
         (fetched, lacks): Supply<'_>,

@@ -1,9 +1,9 @@
 //! A replica's part in purge rounds.
 
-use crate::causality::{Context, Record, Time};
+use crate::causality::{Ballot, Context, Record, Time};
 use crate::replica::tests::life::Life;
 use crate::replica::tests::member::{REPAIR, member, set, take};
-use crate::replica::{Origin, PurgeStep, Taken};
+use crate::replica::{Changes, History, Journal, Origin, PurgeStep, Replica, Taken};
 use crate::ring::Topology;
 use crate::types::{Database, NodeNumber};
 
@@ -60,4 +60,20 @@ fn what_somebody_has_kept_for_long_is_refused_once_a_round_has_begun() {
     assert_eq!(ask(&life, &[PurgeStep::Close]), [true]);
     assert!(matches!(take(&life, "k", &written(3).view(), kept), Taken::Ignored(_)));
     assert!(matches!(take(&life, "k", &written(3).view(), REPAIR), Taken::Stored(_)), "another member holds it");
+}
+
+#[test]
+fn no_round_begins_behind_a_record_that_waits_in_the_journal() {
+    let life = late();
+    let arc = life.replica.arc_of(Database(0), b"k");
+    let promised = life.replica.promised(arc).expect("it goes by some lists");
+    let ballot = Ballot::after(Some(promised), promised.epoch(), NodeNumber(1)).expect("a turn");
+    life.replica.promise(&[(arc, ballot)]).expect("a sound disk");
+    let mut changes = Changes::default();
+    changes.push(Replica::cell(Database(0), b"k"), written(2).as_bytes().to_vec());
+    for (changes, may_close) in [(changes, false), (Changes::default(), true)] {
+        let value = Journal::encode(&History::default(), &changes);
+        drop(life.replica.write_journal((arc, ballot), &value, &[], &mut Vec::new()).expect("a sound disk"));
+        assert_eq!(ask(&life, &[PurgeStep::Close]), [may_close]);
+    }
 }

@@ -1,0 +1,191 @@
+//! What a journal holds, and its bytes.
+//!
+//! ```text
+//! version u8 = 1 | count, varint | count x (ballot, two u64 | number of its last entry, varint) | to the end: engine key, record, each prefixed
+//! ```
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::causality::{Ballot, RecordView, Time, has_kinds};
+use crate::codec::{Reader, put_bytes, put_u64, put_varint};
+use crate::replica::{Failure, Next, behind, decode_key};
+
+const VERSION: u8 = 1;
+/// Ballots that are remembered. Whoever asks about one does so within the time of a command.
+const BALLOTS: usize = 8;
+
+/// The value of a journal.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Journal {
+    /// Which entries count.
+    pub history: History,
+    /// The records of the last one, until a majority is known to hold them at their keys.
+    pub changes: Changes,
+}
+
+/// Of the last ballots that wrote entries, the number of the last entry: it counts, and so do all before it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct History(BTreeMap<Ballot, u64>);
+
+/// Records by their engine keys. A key has several only where each begins with what the one before leads to.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Changes {
+    records: BTreeMap<Vec<u8>, Vec<Vec<u8>>>,
+    bytes: usize,
+}
+
+impl Journal {
+    /// What the record of a journal's cell shows; `None` if nobody has begun one.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    pub fn of(record: &RecordView<'_>) -> Result<Option<Journal>, Failure> {
+        let Some(version) = record.greatest().filter(|version| !version.is_grave()) else { return Ok(None) };
+        let unreadable = || Failure::Storage("the journal of the key's arc cannot be read".into());
+        Journal::decode(version.payload).map(Some).ok_or_else(unreadable)
+    }
+
+    /// The bytes of a journal with these parts.
+    #[must_use]
+    pub fn encode(history: &History, changes: &Changes) -> Vec<u8> {
+        let mut out = vec![VERSION];
+        put_varint(&mut out, history.0.len() as u64);
+        for (ballot, last) in &history.0 {
+            ballot.words().into_iter().for_each(|word| put_u64(&mut out, word));
+            put_varint(&mut out, *last);
+        }
+        for (cell, record) in changes.iter() {
+            put_bytes(&mut out, cell);
+            put_bytes(&mut out, record);
+        }
+        out
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Journal> {
+        let (mut reader, mut journal) = (Reader::new(bytes.strip_prefix(&[VERSION])?), Journal::default());
+        for _ in 0..reader.varint().ok()? {
+            let ballot = Ballot::of_words([reader.u64().ok()?, reader.u64().ok()?])?;
+            journal.history.note(ballot, reader.varint().ok()?);
+        }
+        while !reader.is_empty() {
+            let (cell, record) = (reader.prefixed().ok()?, reader.prefixed().ok()?);
+            decode_key(cell).and(RecordView::decode(record).ok())?;
+            journal.changes.bytes += record.len();
+            journal.changes.records.entry(cell.to_vec()).or_default().push(record.to_vec());
+        }
+        Some(journal)
+    }
+}
+
+impl History {
+    /// The entry `number` of `ballot` counts.
+    pub fn note(&mut self, ballot: Ballot, number: u64) {
+        self.0.insert(ballot, number);
+        if self.0.len() > BALLOTS {
+            self.0.pop_first();
+        }
+    }
+
+    /// Whether the entry `number` of `ballot` counts, as a later lead tells; `None` if that is forgotten.
+    #[must_use]
+    pub fn has(&self, ballot: Ballot, number: u64) -> Option<bool> {
+        let is_forgotten = self.0.len() == BALLOTS && self.0.keys().all(|known| *known > ballot);
+        (!is_forgotten).then(|| self.0.get(&ballot).is_some_and(|last| number <= *last))
+    }
+}
+
+impl Changes {
+    /// Adds a record of `cell` that was made from those before it, in the place of the last if it can say what that one does.
+    pub fn push(&mut self, cell: Vec<u8>, mut record: Vec<u8>) {
+        let records = self.records.entry(cell).or_default();
+        let next = records.last().filter(|_| has_kinds(&record)).map_or(Next::Alone, |last| behind(last, &record));
+        if next != Next::Behind {
+            self.bytes -= records.pop().map_or(0, |last| last.len());
+        }
+        if let Next::Joined(both) = next {
+            record = both;
+        }
+        self.bytes += record.len();
+        records.push(record);
+    }
+
+    /// Adds all of `later`.
+    pub fn append(&mut self, later: Changes) {
+        for (cell, records) in later.records {
+            records.into_iter().for_each(|record| self.push(cell.clone(), record));
+        }
+    }
+
+    /// The records of `cell`, in their order.
+    #[must_use]
+    pub fn of(&self, cell: &[u8]) -> &[Vec<u8>] {
+        self.records.get(cell).map_or(&[], Vec::as_slice)
+    }
+
+    /// Each engine key once.
+    pub fn cells(&self) -> impl Iterator<Item = &[u8]> {
+        self.records.keys().map(Vec::as_slice)
+    }
+
+    /// Each record behind its engine key.
+    pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.records.iter().flat_map(|(cell, records)| records.iter().map(move |record| (&cell[..], &record[..])))
+    }
+
+    /// Whether there is no record.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.records.is_empty()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn oldest(&self) -> Option<Time> {
+        self.iter().filter_map(|(_, record)| Some(RecordView::decode(record).ok()?.newest_time())).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{BALLOTS, Journal};
+    use crate::causality::{Ballot, Time};
+
+    fn ballot(turn: u64) -> Ballot {
+        Ballot::of_words([1, turn]).expect("a ballot")
+    }
+
+    /// A plain write of `value` by the actor 1.
+    fn record(time: u64, value: &[u8]) -> Vec<u8> {
+        [&[1][..], &1_u64.to_le_bytes(), &time.to_le_bytes(), value].concat()
+    }
+
+    #[test]
+    fn a_journal_has_the_last_record_of_a_key_and_keeps_its_bytes() {
+        let (mut journal, cell) = (Journal::default(), b"\0\0\0hash\x01k");
+        journal.history.note(ballot(2), 3);
+        journal.changes.push(cell.to_vec(), record(5, b"first"));
+        journal.changes.push(cell.to_vec(), record(6, b"v"));
+        let bytes = Journal::encode(&journal.history, &journal.changes);
+        let head = b"\x01\x01\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03";
+        assert_eq!(bytes, [&head[..], b"\x09", cell, b"\x12", &record(6, b"v")].concat());
+        assert_eq!(journal.changes.oldest(), Some(Time(6)));
+        assert_eq!(Journal::decode(&bytes), Some(journal));
+        for length in (0..bytes.len()).filter(|length| *length != head.len()) {
+            assert_eq!(Journal::decode(&bytes[..length]), None, "{length} bytes");
+        }
+    }
+
+    #[test]
+    fn a_history_tells_what_it_has_forgotten_from_what_does_not_count() {
+        let mut history = Journal::default().history;
+        history.note(ballot(2), 7);
+        let told = [(2, 7), (2, 8), (1, 1), (3, 1)].map(|(turn, number)| history.has(ballot(turn), number));
+        assert_eq!(told, [true, false, false, false].map(Some));
+        (0..BALLOTS as u64).for_each(|later| history.note(ballot(10 + 2 * later), 1));
+        assert_eq!((history.has(ballot(2), 7), history.has(ballot(11), 1)), (None, Some(false)));
+    }
+}
