@@ -1,9 +1,9 @@
 //! What members can do for each other while they go by different topologies: whatever is about keys whose lists are the same in both
 //! ([`Known::agrees`]).
 //!
-//! Questions and records say since when nothing of what they are about has changed, for as long as others may not have heard of the
+//! Questions, records and commands say since when nothing of what they are about has changed, for as long as others may not have heard of the
 //! topology here; at any other time they say its epoch, which costs nothing. Whoever has refused that is told the epoch from then on.
-//! Commands, and what is asked about all keys, need the same topology.
+//! Commands need their lists in the same order too. Whole transactions, and what is asked about all keys, need the same topology.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,34 +12,46 @@ use tokio::time::Instant;
 
 use crate::coordinator::cluster::{Cluster, View};
 use crate::membership::Format;
-use crate::ring::{Known, Topology};
+use crate::ring::{ArcPlacement, Known, Topology};
 use crate::types::{Epoch, NodeNumber, slot_of};
-use crate::wire::{Frame, Kind, Message, each_key};
+use crate::wire::{Frame, KeysAmong, Kind, Message, each_key};
 
 /// By then all members that can be reached go by a new topology.
 const KNOWN_TO_ALL: Duration = Duration::from_secs(5);
 
-/// When a topology came, and since when nothing was flushed.
+/// When a topology came, and since when nothing was flushed and no list was put in another order.
 pub(super) struct News {
     begun: Instant,
     flushed: Epoch,
+    ordered: Epoch,
+    /// The oldest topology that others may still go by. No older one is said: who has started since knows nothing of it.
+    oldest: Epoch,
 }
 
 impl News {
     /// What is known of a topology that another one may have come before.
     pub(super) fn of(topology: &Topology, before: Option<&View>) -> News {
-        let is_flushed = |before: &&View| before.topology.flushes() != topology.flushes();
-        let flushed =
-            before.filter(|before| !is_flushed(before)).map_or(topology.epoch(), |before| before.news.flushed);
-        News { begun: Instant::now(), flushed }
+        let (begun, epoch) = (Instant::now(), topology.epoch());
+        let Some(View { topology: last, news, .. }) = before else {
+            return News { begun, flushed: epoch, ordered: epoch, oldest: epoch };
+        };
+        let is_reordered =
+            |(was, is): (&ArcPlacement, &ArcPlacement)| was.changed == is.changed && !was.nodes().eq(is.nodes());
+        News {
+            begun,
+            flushed: if last.flushes() == topology.flushes() { news.flushed } else { epoch },
+            ordered: if last.arcs().iter().zip(topology.arcs()).any(is_reordered) { epoch } else { news.ordered },
+            oldest: if begun < news.begun + KNOWN_TO_ALL { news.oldest } else { last.epoch() },
+        }
     }
 }
 
 impl View {
     /// What is known here of what a message is about; `None` if that is not only keys.
-    fn known(&self, kind: Kind, body: &[u8]) -> Option<Known> {
-        let mut changed = self.news.flushed;
-        let is_all = each_key(kind, body, &mut |database, key| {
+    fn known(&self, kind: Kind, body: &[u8], keys_among: KeysAmong) -> Option<Known> {
+        let News { flushed, ordered, .. } = self.news;
+        let mut changed = if kind == Kind::Forward { flushed.max(ordered) } else { flushed };
+        let is_all = each_key(kind, body, keys_among, &mut |database, key| {
             changed = changed.max(self.topology.at(slot_of(database, key)).changed);
         });
         is_all.then(|| Known { epoch: self.topology.epoch(), changed })
@@ -64,16 +76,18 @@ impl Cluster {
     #[cold]
     pub(super) fn said(&self, node: NodeNumber, message: &Message, epoch: Epoch) -> Epoch {
         let view = self.view();
-        if view.topology.epoch() != epoch || !self.members().reads(node, Format::ARC_EPOCHS) {
+        let format = if message.kind() == Kind::Write { Format::ARC_EPOCHS } else { Format::COMMAND_EPOCHS };
+        if view.topology.epoch() != epoch || !self.members().reads(node, format) {
             return epoch;
         }
-        view.known(message.kind(), message.body()).map_or(epoch, |known| known.changed)
+        let known = view.known(message.kind(), message.body(), self.options().keys_among);
+        known.map_or(epoch, |known| known.changed.max(view.news.oldest))
     }
 
     /// Whether what a request is about is the same here as for whoever has sent it.
     #[cold]
     pub(super) fn agrees(&self, request: &Frame) -> bool {
-        let known = self.view().known(request.header.kind, &request.body);
+        let known = self.view().known(request.header.kind, &request.body, self.options().keys_among);
         known.is_some_and(|known| known.agrees(request.header.epoch))
     }
 }

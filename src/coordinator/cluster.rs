@@ -28,7 +28,7 @@ use crate::repair::Courier;
 use crate::replica::Failure;
 use crate::ring::{ArcPlacement, Topology};
 use crate::types::{ArcId, DATABASES, Database, Epoch, NodeNumber, SPREAD_DATABASES};
-use crate::wire::Message;
+use crate::wire::{KeysAmong, Message};
 
 pub use crate::repair::Answering;
 
@@ -155,6 +155,8 @@ pub struct ClusterOptions {
     pub timeout: Duration,
     /// How far ahead of the clock here the dot of a fresh write may lie.
     pub max_skew: Duration,
+    /// Finds the keys of a forwarded command.
+    pub keys_among: KeysAmong,
 }
 
 /// Counts since the start.

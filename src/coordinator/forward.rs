@@ -69,6 +69,16 @@ struct Bundle<'a> {
     message: &'a Message,
     terms: &'a Terms,
     wanted: Wanted<'a>,
+    /// Whether members may go by an older topology, and none has refused yet.
+    has_news: bool,
+}
+
+impl Bundle<'_> {
+    /// The terms on which `node` is asked.
+    fn terms_for(&self, cluster: &Cluster, node: NodeNumber) -> Terms {
+        let epoch = if self.has_news { cluster.said(node, self.message, self.terms.epoch) } else { self.terms.epoch };
+        Terms { epoch, ..*self.terms }
+    }
 }
 
 /// What has to come back: so many replies, and perhaps a receipt.
@@ -160,12 +170,13 @@ impl Coordinator {
         ClusterStats::add(&cluster.stats().forwarded, count as u64);
         let begun = Instant::now();
         let deadline = begun + cluster.options().timeout + MARGIN;
+        let mut has_news = cluster.has_news(begun);
         loop {
             let epoch = cluster.view().topology.epoch();
             // By the time it is seen how long the message was under way; a clock that is wrong had better say nothing.
             let time = if cluster.trusts_clock() { self.replica.reading() } else { Time::ZERO };
             let terms = Terms { epoch, time, now: Instant::now(), deadline };
-            let bundle = Bundle { message: &message, terms: &terms, wanted: Wanted { count, receipt } };
+            let bundle = Bundle { message: &message, terms: &terms, wanted: Wanted { count, receipt }, has_news };
             let told = match repeat {
                 Repeat::IfUnsent => self.tell_one(cluster, members, bundle).await,
                 Repeat::IfSlow => self.ask_some(cluster, members, bundle).await,
@@ -185,6 +196,7 @@ impl Coordinator {
                 }
                 Told::NotNow | Told::Nobody => return Some(refuse_all(count, &cluster.nobody())),
             }
+            has_news = false;
             tokio::time::sleep(AGAIN).await;
         }
     }
@@ -204,14 +216,19 @@ impl Coordinator {
                 told = Told::NotNow;
                 continue;
             }
-            let answer = match cluster.members().ask(*node, bundle.message, bundle.terms) {
+            let terms = bundle.terms_for(cluster, *node);
+            let answer = match cluster.members().ask(*node, bundle.message, &terms) {
                 Ok(answering) => answering.await,
                 Err(error) => Err(error),
             };
             match answer {
                 Ok(frame) => match self.replies(cluster, (*node, &frame), bundle.wanted) {
                     Some(replies) => return Told::Done(replies),
-                    None => (told, is_apart) = (Told::NotNow, is_apart || frame.header.epoch != bundle.terms.epoch),
+                    // It goes by this very topology and cannot vouch for the older one: no reason for the next to take over.
+                    None if terms.epoch < frame.header.epoch && frame.header.epoch == bundle.terms.epoch => {
+                        return Told::NotNow;
+                    }
+                    None => (told, is_apart) = (Told::NotNow, is_apart || frame.header.epoch != terms.epoch),
                 },
                 Err(error) if error.may_have_left() => {
                     let text = format!("{} {error}; the command may still take effect", cluster.name(*node));
@@ -230,8 +247,9 @@ impl Coordinator {
         let mut asked = FuturesUnordered::new();
         let (mut told, mut is_apart) = (Told::Nobody, false);
         for (index, node) in members.iter().enumerate() {
-            let Ok(answering) = cluster.members().ask(*node, bundle.message, bundle.terms) else { continue };
-            asked.push(async move { (*node, answering.await) });
+            let terms = bundle.terms_for(cluster, *node);
+            let Ok(answering) = cluster.members().ask(*node, bundle.message, &terms) else { continue };
+            asked.push(async move { (*node, terms.epoch, answering.await) });
             let is_last = index + 1 == members.len();
             loop {
                 let pace = cluster.members().pace(*node);
@@ -239,11 +257,11 @@ impl Coordinator {
                 let patience =
                     if is_last && !is_apart { bundle.terms.deadline - bundle.terms.now } else { pace.patience() };
                 match timeout(patience, asked.next()).await {
-                    Ok(Some((from, Ok(frame)))) => match self.replies(cluster, (from, &frame), bundle.wanted) {
+                    Ok(Some((from, said, Ok(frame)))) => match self.replies(cluster, (from, &frame), bundle.wanted) {
                         Some(replies) => return Told::Done(replies),
-                        None => (told, is_apart) = (Told::NotNow, is_apart || frame.header.epoch != bundle.terms.epoch),
+                        None => (told, is_apart) = (Told::NotNow, is_apart || frame.header.epoch != said),
                     },
-                    Ok(Some((_, Err(_)))) => told = Told::NotNow,
+                    Ok(Some((.., Err(_)))) => told = Told::NotNow,
                     Ok(None) => break,
                     Err(_) if is_last || cluster.members().pace(*node).hangs() => break,
                     Err(_) => {}

@@ -85,8 +85,11 @@ impl Format {
     /// Forwarded commands whose replies come with what came of them.
     pub const VERDICTS: Format = Format(21);
 
+    /// Forwarded commands, and questions with a ballot, that say the last epoch that changed their keys' lists.
+    pub const COMMAND_EPOCHS: Format = Format(23);
+
     /// All that this release reads.
-    const ALL: [Format; 22] = [
+    const ALL: [Format; 23] = [
         Format::ASKER_FIRST,
         Format::GRAVES,
         Format::TIME,
@@ -109,6 +112,7 @@ impl Format {
         Format::REFERENCES,
         Format::ONLY_SLOTS,
         Format::VERDICTS,
+        Format::COMMAND_EPOCHS,
     ];
 
     fn bit(self) -> u64 {

@@ -8,7 +8,7 @@
 //! | to join, under its own name | yes | yes | yes |
 //! | for a newer topology | no | yes: it learns that it was removed | yes |
 //! | for votes on the next topology, to take part in gossip | no | no | yes |
-//! | for records, keys, commands and comparisons of arcs | no | no | yes, if it goes by the same topology, or for records by one with the same lists |
+//! | for records, keys, commands and comparisons of arcs | no | no | yes, if it goes by the same topology, or for records and commands by one with the same lists |
 //!
 //! A node without a cluster has proved no more than what the door asks for: on loopback nothing at all.
 

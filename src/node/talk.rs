@@ -151,6 +151,7 @@ impl Talk {
             options: ClusterOptions {
                 timeout: settings.duration("request-timeout").min(LONGEST_REQUEST),
                 max_skew: settings.duration("max-clock-skew"),
+                keys_among: ForwardedService::keys_among,
             },
         });
         cluster.await_time();

@@ -90,6 +90,12 @@ impl ForwardedService {
         ForwardedService { services, clock, commit, scripting }
     }
 
+    /// Where the keys stand among the arguments of a forwarded command; nowhere in a whole transaction.
+    #[must_use]
+    pub fn keys_among(args: Args<'_>) -> Vec<usize> {
+        resolve(args).map(|resolved| resolved.command.keys_among(args).collect()).unwrap_or_default()
+    }
+
     /// Answers a question that all members were asked.
     #[must_use]
     pub fn hear(&self, question: &[u8]) -> Option<Message> {

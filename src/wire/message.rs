@@ -1,7 +1,7 @@
 //! Every message as one value: what is sent, and what is read of a frame.
 
 use crate::codec::Reader;
-use crate::types::Database;
+use crate::types::{Args, Database};
 use crate::wire::page::read_count;
 use crate::wire::{
     Command, CountAsk, Frame, Items, Kind, PageAnswer, PageAsk, ReadAnswer, ReadItem, Refusal, RefusedFrame, Reply,
@@ -113,18 +113,28 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Shows each key that a request for records is about, or for some to be merged; `false` if it is another one, or asks for promises.
-pub fn each_key(kind: Kind, body: &[u8], see: &mut dyn FnMut(Database, &[u8])) -> bool {
+/// Where the keys stand among the arguments of a command, which only the table of commands knows.
+pub type KeysAmong = fn(Args<'_>) -> Vec<usize>;
+
+/// Shows each key that a request for records, for some to be merged, or for commands is about; `false` if it is another one, or has a
+/// command that names no key.
+pub fn each_key(kind: Kind, body: &[u8], keys_among: KeysAmong, see: &mut dyn FnMut(Database, &[u8])) -> bool {
     match kind {
-        Kind::Read => Items::decode(body).is_ok_and(|mut items| {
-            items.all(|item: ReadItem<'_>| {
-                see(item.database, item.key);
-                item.ballot.is_none()
-            })
-        }),
+        Kind::Read => {
+            Items::decode(body).map(|items| items.for_each(|item: ReadItem<'_>| see(item.database, item.key))).is_ok()
+        }
         Kind::Write => {
             Items::decode(body).map(|items| items.for_each(|item: WriteItem<'_>| see(item.database, item.key))).is_ok()
         }
+        Kind::Forward => Items::decode(body).is_ok_and(|mut items| {
+            items.all(|command: Command<'_>| {
+                let spans: Vec<_> = command.arguments.spans().collect();
+                let args = Args::new(body, &spans);
+                let keys = keys_among(args);
+                keys.iter().for_each(|key| see(command.database, args.get(*key)));
+                !keys.is_empty()
+            })
+        }),
         _ => false,
     }
 }

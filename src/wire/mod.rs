@@ -31,7 +31,7 @@ pub use error::WireError;
 pub use format::{BODY_LIMIT, FRAME_LIMIT, FRAME_OVERHEAD, FRAME_TARGET, ITEMS_LIMIT, Kind, TEXT_LIMIT};
 pub use forward::{Arguments, Command, Enclosed, Forwarded, Protocol, Reply, Seen};
 pub use frame::{Frame, Frames, Header, put_frame};
-pub use message::{Answer, Message, Request, each_key};
+pub use message::{Answer, KeysAmong, Message, Request, each_key};
 pub use page::{CountAsk, PageAnswer, PageAsk, PageKeys, SlotSet, count_answer};
 pub use read::{Digest, DigestOf, DigestVersion, ReadAnswer, ReadItem, Wants};
 pub use refusal::{Reason, Refusal, RefusedFrame};

@@ -189,12 +189,23 @@ fn moves_go_as_fast_as_they_may() {
     assert!(held(&mut cluster) > 50 && moved(&mut cluster) > 700_000, "{}", cluster.world.events.text());
 }
 
-/// The members hear of a topology one after the other, far from each other, and all that it changes is who is a member.
 #[test]
 fn epochs_of_other_arcs_disturb_nobody() {
+    check_undisturbed(|count| if count % 4 == 0 { format!("SET k{count} v") } else { format!("GET k{count}") });
+}
+
+#[test]
+fn epochs_of_other_arcs_disturb_no_command_that_is_forwarded_or_computes() {
+    check_undisturbed(|count| format!("INCR k{count}"));
+}
+
+/// The members hear of a topology one after the other, far from each other, and all that it changes is who is a member.
+fn check_undisturbed(command: fn(usize) -> String) {
     const ROUND_TRIP: Duration = Duration::from_millis(100);
     let mut cluster = Cluster::of(3, 953, &[]);
     cluster.world.pass(8 * SECOND);
+    // Each node takes the lead of its arcs.
+    (0..30).for_each(|key| drop(cluster.ask(0, &format!("INCR first{key}"))));
     for (one, other) in [(0, 1), (0, 2), (1, 2)] {
         cluster.strike(Fault::Delay(one, other, ROUND_TRIP.as_millis() as u64 / 2));
     }
@@ -202,8 +213,7 @@ fn epochs_of_other_arcs_disturb_nobody() {
     let (mut asked, mut slowest, mut count) = (Vec::new(), Duration::ZERO, 0);
     while cluster.world.events.count(name(new), "serves") == 0 || !asked.is_empty() {
         if cluster.world.events.count(name(new), "serves") == 0 {
-            let command = if count % 4 == 0 { format!("SET k{count} v") } else { format!("GET k{count}") };
-            asked.push((cluster.world.elapsed(), cluster.begin(count % 3, &command)));
+            asked.push((cluster.world.elapsed(), cluster.begin(count % 3, &command(count))));
             count += 1;
         }
         cluster.world.pass(SECOND / 200);
@@ -215,6 +225,6 @@ fn epochs_of_other_arcs_disturb_nobody() {
     }
     let epoch_of = |told: &str| told.lines().find(|line| line.starts_with("cluster_epoch:")).map(str::to_owned);
     assert_ne!(epoch_of(&epoch), epoch_of(&cluster.ask(0, "INFO cluster")));
-    // A write asks first what there is.
+    // A write asks first what there is, or is forwarded with that.
     assert!(slowest < 2 * ROUND_TRIP + ROUND_TRIP / 2, "{slowest:?}\n{}", cluster.world.events.text());
 }

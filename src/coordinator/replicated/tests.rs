@@ -456,7 +456,11 @@ impl Member {
             topology: Arc::clone(topology),
             members: Arc::clone(wires) as Arc<dyn Members>,
             hints: Arc::clone(&hints) as Arc<dyn KeepHints>,
-            options: ClusterOptions { timeout: TIMEOUT, max_skew: Duration::from_millis(500) },
+            options: ClusterOptions {
+                timeout: TIMEOUT,
+                max_skew: Duration::from_millis(500),
+                keys_among: |_| Vec::new(),
+            },
         });
         let coordinator = Arc::new(Coordinator::of_cluster(replica, pool, Arc::clone(&cluster)));
         let service = Arc::new(MemberService::new(Arc::clone(&coordinator), cluster, Arc::clone(&queue)));
