@@ -1,6 +1,6 @@
 //! Asks a running node what any client may ask: for `annulus status`, `leave`, `import` and `local`.
 
-use std::io;
+use std::{fmt, io};
 
 use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::OwnedFrame;
@@ -18,6 +18,47 @@ const ANSWER_LIMIT: usize = 16 << 20;
 pub(super) struct Client {
     stream: Box<dyn Stream>,
 }
+
+/// An error reply of a node.
+#[derive(Debug)]
+pub(super) struct Refused {
+    code: Code,
+    text: String,
+}
+
+/// What the code of an error reply, its first word, means to who asks. Codes are part of the protocol; the rest is for people.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Code {
+    Password,
+    Unavailable,
+    Other,
+}
+
+impl Refused {
+    fn of(reply: &str) -> Refused {
+        let code = match reply.split(' ').next() {
+            Some("NOAUTH" | "WRONGPASS") => Code::Password,
+            Some("UNAVAILABLE") => Code::Unavailable,
+            _ => Code::Other,
+        };
+        Refused { code, text: plain(reply).to_string() }
+    }
+
+    /// Whether `error` is a node's reply that it reaches too few others.
+    pub(super) fn is_unavailable(error: &io::Error) -> bool {
+        let refused = error.get_ref().and_then(|source| source.downcast_ref::<Refused>());
+        refused.is_some_and(|refused| refused.code == Code::Unavailable)
+    }
+}
+
+impl fmt::Display for Refused {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let hint = if self.code == Code::Password { " Give the password of clients with --requirepass." } else { "" };
+        write!(formatter, "{}{hint}", self.text)
+    }
+}
+
+impl std::error::Error for Refused {}
 
 impl Client {
     /// Connects to the node at `place` (`HOST:PORT`), and logs in if there is a password.
@@ -41,11 +82,7 @@ impl Client {
                 return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed before an answer"));
             }
             match decode(&received).map_err(|_| strange())? {
-                Some((OwnedFrame::Error(text), _)) => {
-                    let is_password = text.starts_with("NOAUTH") || text.starts_with("WRONGPASS");
-                    let hint = if is_password { " Give the password of clients with --requirepass." } else { "" };
-                    return Err(io::Error::other(format!("{}{hint}", plain(&text))));
-                }
+                Some((OwnedFrame::Error(text), _)) => return Err(io::Error::other(Refused::of(&text))),
                 Some((frame, _)) => return Ok(frame),
                 None => {}
             }
@@ -126,4 +163,21 @@ fn value(frame: OwnedFrame) -> Value {
 /// A value as people read it.
 pub(super) fn text(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::Refused;
+
+    #[test]
+    fn an_error_is_judged_by_the_code_of_a_reply_alone() {
+        let is_unavailable = |reply| Refused::is_unavailable(&io::Error::other(Refused::of(reply)));
+        assert_eq!(
+            ["UNAVAILABLE too few", "UNAVAILABLES", "ERR UNAVAILABLE"].map(is_unavailable),
+            [true, false, false]
+        );
+        assert!(!Refused::is_unavailable(&io::Error::other("UNAVAILABLE does not answer")));
+    }
 }

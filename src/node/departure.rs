@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::env::os::OsDisk;
 use crate::ledger::Ledger;
-use crate::node::client::Client;
+use crate::node::client::{Client, Refused};
 use crate::node::error::Error;
 use crate::node::survey::{Survey, ask};
 use crate::ring::Topology;
@@ -123,7 +123,7 @@ impl Departure {
         loop {
             let asking = async { Client::connect(&self.place, &self.password).await?.call(words).await };
             match timeout(PATIENCE, asking).await.unwrap_or_else(|_| Err(late(&self.place))) {
-                Err(error) if error.to_string().starts_with("UNAVAILABLE") && waited < PATIENCE => {
+                Err(error) if Refused::is_unavailable(&error) && waited < PATIENCE => {
                     sleep(LOOK).await;
                     waited += LOOK;
                 }
