@@ -99,6 +99,13 @@ enum Told {
 }
 
 impl Coordinator {
+    /// Whether this node has no others to forward to or to ask. That stays as it was at its start.
+    #[inline]
+    #[must_use]
+    pub fn is_alone(&self) -> bool {
+        self.cluster().is_none()
+    }
+
     /// The members that may carry out the command whose operations are `range`, best first; `None` if this node may. All of
     /// the operations are on one key.
     #[must_use]

@@ -117,7 +117,7 @@ pub(super) fn check_levels(settings: &Settings, topology: &Topology) -> Result<(
 /// Says which wishes have to wait until a cluster can move its data.
 fn warn_of_what_stays(settings: &Settings, topology: &Topology, member: &Member) {
     let (zone, weight) = (settings.text("zone"), settings.count("weight"));
-    if is_given(settings, "zone") && zone != member.zone && topology.members().len() > 1 {
+    if is_given(settings, "zone") && zone != member.zone && topology.has_several() {
         let old = &member.zone;
         tracing::warn!(
             old,

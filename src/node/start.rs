@@ -116,11 +116,11 @@ impl Node {
         let talk = Talk::begin(&env, settings, parts)?;
         talk.settle(&candidate, settings).await?;
         let (agreement, gossip) = (Arc::clone(&talk.agreement), Arc::clone(&talk.gossip));
-        let env = if agreement.current().topology().members().len() < 2 {
-            env
-        } else {
+        let env = if agreement.current().topology().has_several() {
             // From here on only gossip asks what this machine's clock shows.
             Env { clock: Arc::<Timekeeper>::clone(replica.timekeeper()), ..env }
+        } else {
+            env
         };
         let buffers = Buffers::new(settings.bytes("connection-buffers-max") as usize);
         let parts = AdminParts {
@@ -183,7 +183,7 @@ fn settled(settings: &Settings, ledger: &Ledger) -> Result<Settings, Error> {
 
 /// Whether there are other members, who may know what this one has lost.
 fn has_others(ledger: &Ledger) -> Result<bool, Error> {
-    Ok(known(ledger)?.is_some_and(|topology| topology.members().len() > 1))
+    Ok(known(ledger)?.is_some_and(|topology| topology.has_several()))
 }
 
 /// The topology that the node went by.

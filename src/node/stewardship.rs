@@ -78,7 +78,7 @@ impl Stewardship {
         let is_live = |id| id == self.me || self.peers.get(&id).is_some_and(|peer| peer.is_connected());
         let live = topology.members().iter().filter(|member| is_live(member.id));
         let (live, know_order) = (live.map(|member| member.number).collect(), self.gossip.is_agreed(Format::ORDER));
-        let can_move = topology.members().len() > 1
+        let can_move = topology.has_several()
             && (self.gossip.is_agreed(Format::MOVES) || are_ready(&self.gossip, topology, Format::MOVES));
         let moves = can_move.then(|| seen(&self.gossip, topology, self.admin.replica.stored_bytes()));
         Sight { now, live, know_order, moves }

@@ -124,7 +124,7 @@ impl Talk {
     /// What the members miss is kept by `admin`. May wait for the disk.
     pub(super) fn cluster(&self, admin: &NodeAdmin, settings: &Settings) -> Result<Option<Arc<Cluster>>, Error> {
         let topology = self.agreement.current().topology();
-        if topology.members().len() < 2 {
+        if !topology.has_several() {
             return Ok(None);
         }
         let (agreement, gossip, peers) =
@@ -167,7 +167,7 @@ impl Talk {
     /// Whether this node can be what the topology says: one of several has to be reachable, and to prove a secret. One that
     /// is alone makes the topology say where it is now, before it serves anybody.
     pub(super) async fn settle(&self, candidate: &Candidate, settings: &Settings) -> Result<(), Error> {
-        if self.agreement.current().topology().members().len() > 1 {
+        if self.agreement.current().topology().has_several() {
             Ok(settings.check_among_peers(self.addresses.peers)?)
         } else {
             Ok(self.agreement.present(candidate).await?)

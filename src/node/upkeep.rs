@@ -38,7 +38,7 @@ pub(super) async fn run(services: Arc<Services>, admin: Arc<NodeAdmin>, stopping
             let is_given_up = admin.replica.setback().is_some_and(|setback| setback.cause == Cause::GivenUp);
             return Some(if is_given_up { Ending::GivenUp } else { Ending::Left });
         }
-        if admin.cluster.get().is_none() && topology.members().len() > 1 {
+        if admin.cluster.get().is_none() && topology.has_several() {
             return Some(Ending::Accompanied);
         }
         admin.note_moves();

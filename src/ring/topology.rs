@@ -69,6 +69,12 @@ impl Topology {
         &self.members
     }
 
+    /// Whether there are several members. A node that starts without others is *alone* until it starts again.
+    #[must_use]
+    pub fn has_several(&self) -> bool {
+        self.members.len() > 1
+    }
+
     /// The member with this number.
     #[must_use]
     pub fn member(&self, number: NodeNumber) -> Option<&Member> {

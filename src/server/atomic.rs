@@ -47,7 +47,7 @@ impl Connection {
     pub(super) async fn run_atomic(&mut self, work: &mut Work, resolved: Resolved, spans: Range<usize>) -> Verdict {
         let Work { input, spans: all, batch, output, entries, replies, .. } = work;
         let reactor = &*self.reactor;
-        let is_alone = reactor.services.coordinator.cluster().is_none();
+        let is_alone = reactor.services.coordinator.is_alone();
         let (session, services) = (&mut self.session, &*reactor.services);
         let before = output.len();
         let mut stage = Stage { session, services, batch, output, is_alone, is_counted: true };
@@ -96,7 +96,7 @@ impl Connection {
         let is_atomic = |entry: &Entry| entry.step.command().is_some_and(|one| one.command.flags.has(Flags::ATOMIC));
         let is_among_them = session.queue.is_some() || work.entries.last().is_some_and(is_atomic);
         (self.held.is_some() || is_among_them && work.input.len() > self.scanner.consumed())
-            && coordinator.cluster().is_none()
+            && coordinator.is_alone()
             && !session.is_restricted()
             && !session.receipts.are_kept()
             && !coordinator.replica().waiting().is_noticed()
@@ -185,7 +185,7 @@ impl Reactor {
 
     /// Runs one command whose keys are locked together; what came of it.
     pub(super) async fn run_alone(&self, stage: &mut Stage<'_>, part: &Part<'_>) -> Verdict {
-        if self.services.coordinator.cluster().is_some() {
+        if !self.services.coordinator.is_alone() {
             return self.run_on_several(stage, part).await;
         }
         let before = stage.output.len();
@@ -194,7 +194,7 @@ impl Reactor {
     }
 
     async fn run_parts(&self, stage: &mut Stage<'_>, parts: &[Part<'_>], watched: &[Watched]) -> Watch {
-        if self.services.coordinator.cluster().is_some() {
+        if !self.services.coordinator.is_alone() {
             return self.run_apart(stage, parts, watched).await;
         }
         if parts.iter().any(needs_all) {

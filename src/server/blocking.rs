@@ -142,7 +142,7 @@ impl Connection {
         let _blocked = Blocked(Arc::clone(&client));
         let over = sleep_until(Instant::now() + timeout.unwrap_or(FOR_EVER));
         tokio::pin!(over);
-        let is_alone = services.coordinator.cluster().is_none();
+        let is_alone = services.coordinator.is_alone();
         let (mut woken, mut verdict) = (Woken::Again, Verdict::Nothing);
         loop {
             let tried = match woken {
@@ -224,7 +224,7 @@ impl Connection {
         batch.clear(reactor.services.coordinator.replica().now_at(reactor.clock.monotonic()));
         batch.commit_in(&reactor.commit);
         output.clear();
-        let is_alone = reactor.services.coordinator.cluster().is_none();
+        let is_alone = reactor.services.coordinator.is_alone();
         let (session, services) = (&mut self.session, &*reactor.services);
         let mut stage = Stage { session, services, batch, output, is_alone, is_counted: false };
         reactor.run_alone(&mut stage, &Part { resolved, args: made.args() }).await

@@ -217,7 +217,7 @@ impl Connection {
             let args = Args::new(&work.input, &work.spans[spans.clone()]);
             let Some(step) = self.admit(args) else { break };
             if let EntryStep::Finish(resolved) = step
-                && resolved.command.is_alone(spans.len(), || self.reactor.services.coordinator.cluster().is_some())
+                && resolved.command.is_alone(spans.len(), || !self.reactor.services.coordinator.is_alone())
             {
                 if !work.entries.is_empty() {
                     self.held = Some(spans);
@@ -359,7 +359,7 @@ impl Connection {
     }
 
     async fn run_batch(&mut self, work: &mut Work) -> Result<(), Ended> {
-        if self.reactor.services.coordinator.cluster().is_some() {
+        if !self.reactor.services.coordinator.is_alone() {
             return self.run_replicated(work).await;
         }
         let planned = work.batch.arena_bytes();

@@ -37,7 +37,7 @@ impl Connection {
         let coordinator = &self.reactor.services.coordinator;
         let Command { keys, counter, group, .. } = resolved.command;
         let is_alone = resolved.command.flags.has(Flags::ALONE);
-        if coordinator.cluster().is_none() || keys.last != keys.first || *counter > 0 || is_alone {
+        if coordinator.is_alone() || keys.last != keys.first || *counter > 0 || is_alone {
             return EntryStep::Finish(resolved);
         }
         let as_of = coordinator.epoch();

@@ -75,7 +75,7 @@ impl Reactor {
             return None;
         }
         let coordinator = &self.services.coordinator;
-        let needs_one_slot = part.resolved.command.flags.has(Flags::ONE_SLOT) && coordinator.cluster().is_some();
+        let needs_one_slot = part.resolved.command.flags.has(Flags::ONE_SLOT) && !coordinator.is_alone();
         if needs_one_slot && !is_united(stage.session.database, part.resolved.command, part.args) {
             stage.refuse(part, &CROSS_SLOT);
             return None;

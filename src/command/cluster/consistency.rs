@@ -217,7 +217,7 @@ pub(in crate::command) fn choose(planning: &mut Planning<'_>, command: &Command)
         return Ok(());
     };
     planning.session.levels.end_next();
-    if planning.services.coordinator.cluster().is_some() {
+    if !planning.services.coordinator.is_alone() {
         // Whether the replicas of its key can meet it, the coordinator finds out.
         return Ok(());
     }

@@ -44,7 +44,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
 
 fn plan_mget(planning: &mut Planning<'_>, args: Args<'_>) -> Result<()> {
     *planning.batch.carried() = Carried::default();
-    let is_alone = planning.services.coordinator.cluster().is_none();
+    let is_alone = planning.services.coordinator.is_alone();
     plan_part(planning.batch, args, (planning.session.database, if is_alone { FIRST_KEYS } else { PART_KEYS }));
     Ok(())
 }

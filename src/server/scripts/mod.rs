@@ -143,7 +143,7 @@ impl<'a> Attempts<'a> {
     pub(super) fn learn(&mut self, keys: Vec<(Database, Vec<u8>)>) -> bool {
         self.learned.extend(keys);
         self.count += 1;
-        let is_alone = self.scripting.services.coordinator.cluster().is_none();
+        let is_alone = self.scripting.services.coordinator.is_alone();
         self.count < if is_alone { ATTEMPTS } else { ATTEMPTS_ON_SEVERAL }
     }
 }
