@@ -135,7 +135,7 @@ groups:
             or
             max by (job, instance) (annulus_hints_age_seconds) > 3600
             or
-            max by (job, instance) (annulus_copies_alike_age_seconds) > 600
+            annulus_copies_overdue_arcs > 0
           ) * on (job, instance) group_left (name) annulus_node_info
           unless on (job) avg by (job, node) (annulus_cluster_node_up) < 0.5
         for: 1h

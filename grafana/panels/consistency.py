@@ -45,7 +45,7 @@ def build() -> Dashboard:
             ),
             figure(
                 Text("Copies known to be alike", "How long ago all were. Normal is below 20 s, but for minutes after a start.", units.Seconds),
-                f"max({gauge('annulus_copies_alike_age_seconds')})",
+                f"max({gauge('annulus_copies_synced_age_seconds')})",
                 steps=[(600, "orange")],
                 none="alone",
             ),

@@ -15,6 +15,7 @@ use crate::ring::Change;
 use crate::session::OutputLimit;
 use crate::status::{ClusterStatus, Identity, Status};
 use crate::topology::Journal;
+use crate::types::ArcId;
 
 /// What commands ask of the node above them.
 pub trait Admin: Send + Sync {
@@ -39,6 +40,8 @@ pub trait Admin: Send + Sync {
     fn change(&self, changes: Vec<Change>) -> Awaited;
     /// The moves of arcs that this node has seen.
     fn moves(&self) -> Journal;
+    /// Up to when the copy here of `arc` is known to be alike with all others, in milliseconds, if it is compared with any.
+    fn synced_ms(&self, arc: ArcId) -> Option<u64>;
     /// Starts a graceful stop, as SIGTERM does: replies that are due are still sent. Returns at once.
     fn shut_down(&self);
 }

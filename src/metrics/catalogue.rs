@@ -266,9 +266,15 @@ topics! {
         ALIKE = gauge(
             "annulus_copies_alike_age_seconds",
             &["node"],
-            "How long ago all copies here were last known to be those of a member: what was written before that lies at both. Of two \
-             members the one that joined first tells it. Normal is below 20."
+            "How long ago all copies here were last known to be those of a member: what was written before that lies at both. Normal is \
+             below 20."
         );
+        SYNCED_AGE = gauge(
+            "annulus_copies_synced_age_seconds",
+            &[],
+            "How long ago the arc that is most behind was synced: its copy here was alike with all others. Normal is below 20."
+        );
+        OVERDUE_ARCS = gauge("annulus_copies_overdue_arcs", &[], "Arcs here that were not synced for more than 10 minutes. Normal is 0.");
         EXCHANGE_ARCS = counter("annulus_exchange_arcs_total", &[], "Arcs whose copies were compared with those of another member.");
         EXCHANGE_RECORDS = counter(
             "annulus_exchange_records_total",

@@ -31,6 +31,7 @@ use crate::session::{OutputLimit, Registry};
 use crate::status::{ClusterStatus, HintsStatus, Identity, Status};
 use crate::storage::Options;
 use crate::topology::{Agreement, Journal};
+use crate::types::ArcId;
 use crate::worker::Runner;
 
 /// The node, as commands see it.
@@ -283,6 +284,10 @@ impl Admin for NodeAdmin {
     fn moves(&self) -> Journal {
         self.note_moves();
         self.journal.lock().clone()
+    }
+
+    fn synced_ms(&self, arc: ArcId) -> Option<u64> {
+        self.keeping.get()?.synced_ms(arc)
     }
 
     fn shut_down(&self) {

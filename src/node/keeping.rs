@@ -10,6 +10,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use crate::causality::Hlc;
 use crate::config::Settings;
@@ -25,7 +26,7 @@ use crate::repair::{
 use crate::replica::Replica;
 use crate::status::{ExchangeStatus, HintsStatus};
 use crate::topology::Current;
-use crate::types::NodeNumber;
+use crate::types::{ArcId, NodeNumber};
 use crate::worker::{Runner, Waker, Worker};
 
 /// The hints' files in the data directory.
@@ -148,9 +149,18 @@ impl Keeping {
         alike.iter().map(|(node, alike_ms)| (*node, now_ms.saturating_sub(*alike_ms) as f64 / 1000.0)).collect()
     }
 
+    /// As of when `arc` is synced, if it is compared here.
+    pub(super) fn synced_ms(&self, arc: ArcId) -> Option<u64> {
+        self.summed.synced.lock().as_of_ms(arc)
+    }
+
     /// What can be told of it at `now_ms`.
     pub(super) fn status(&self, now_ms: u64) -> HintsStatus {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let (synced_ms, age_ms, overdue_arcs) = {
+            let synced = self.summed.synced.lock();
+            (synced.least_ms(), synced.age_ms(now_ms), synced.overdue(now_ms))
+        };
         HintsStatus {
             store: self.hints.stats(),
             now_ms,
@@ -161,6 +171,9 @@ impl Keeping {
             exchange: ExchangeStatus {
                 left: self.compared.left.lock().clone(),
                 alike_seconds: self.alike_seconds(),
+                synced_ms,
+                synced_age: Duration::from_millis(age_ms),
+                overdue_arcs,
                 arcs: load(&self.compared.arcs),
                 received: load(&self.compared.received),
                 sent: load(&self.compared.sent),

@@ -97,8 +97,11 @@ fn refusals(admin: &NodeAdmin, settings: &Settings) -> Vec<String> {
 fn warnings(admin: &NodeAdmin, settings: &Settings) -> Vec<String> {
     let clocks = clock_warning(admin.gossip.view().clock());
     let copies = admin.cluster.get().zip(admin.hints_status());
+    let overdue = copies.as_ref().map(|(_, hints)| hints.exchange.overdue_arcs).filter(|arcs| *arcs > 0);
+    let overdue =
+        overdue.map(|arcs| format!("the copies of {arcs} arcs were not found alike for more than 10 minutes"));
     let doubt = copies.map(|(cluster, hints)| doubt::notices(&admin.replica, cluster, &hints)).into_iter().flatten();
-    let notices = clocks.into_iter().chain(doubt).chain(admin.replica.clock_notice());
+    let notices = clocks.into_iter().chain(doubt).chain(overdue).chain(admin.replica.clock_notice());
     estrangements(admin, settings).into_iter().chain(lost_sight(admin)).chain(notices).collect()
 }
 

@@ -45,7 +45,7 @@ pub use mail::Bell;
 pub use message::{TOPIC, ask_life, told_life};
 pub use moving::Moves;
 pub use purging::{Purging, PurgingParts};
-pub use sums::{Sums, SumsParts, SumsStats};
+pub use sums::{Sums, SumsParts, SumsStats, Synced};
 
 /// An answer on its way.
 pub type Answering = Pin<Box<dyn Future<Output = Result<Frame, CallError>> + Send>>;

@@ -299,6 +299,8 @@ fn hints(board: &mut Board, status: &HintsStatus, topology: &Topology) {
             board.gauge(&metrics::ALIKE, &labels, *seconds);
         }
     }
+    board.gauge(&metrics::SYNCED_AGE, &[], status.exchange.synced_age.as_secs_f64());
+    board.gauge(&metrics::OVERDUE_ARCS, &[], status.exchange.overdue_arcs as f64);
     let ExchangeStatus { arcs, received, sent, received_bytes, sent_bytes, .. } = status.exchange;
     board.count(&metrics::EXCHANGE_ARCS, &[], arcs);
     for (direction, records, bytes) in [("received", received, received_bytes), ("sent", sent, sent_bytes)] {

@@ -272,6 +272,12 @@ pub struct ExchangeStatus {
     pub left: BTreeMap<NodeNumber, u64>,
     /// Seconds since the copies here were last known to be those of a member, of the arc where that is longest.
     pub alike_seconds: BTreeMap<NodeNumber, f64>,
+    /// As of when all arcs here are synced, in milliseconds: zero if some never was, nothing if none is compared.
+    pub synced_ms: Option<u64>,
+    /// The longest that an arc has waited to be found alike at all its members.
+    pub synced_age: Duration,
+    /// Arcs that have waited for more than ten minutes.
+    pub overdue_arcs: usize,
     /// Arcs that were compared since the start, with one member each.
     pub arcs: u64,
     /// Records that this node lacked.

@@ -173,6 +173,7 @@ mod single;
 mod sites;
 mod stage;
 mod steps;
+mod synced;
 mod time;
 mod transactions;
 mod transfers;

@@ -47,7 +47,7 @@ fn nodes_write_every_metric_of_the_catalogue() {
         ["hints", "handoff", "exchange", "coordinated", "peer", "copies", "move"].iter().any(|word| name.contains(word))
     };
     let (several, others): (Vec<_>, Vec<_>) = missing(&alone.http("/metrics")).into_iter().partition(of_several);
-    assert_eq!((several.len(), others), (26, vec![never_salvaged]), "{several:?}");
+    assert_eq!((several.len(), others), (28, vec![never_salvaged]), "{several:?}");
 }
 
 /// What Prometheus's own tool has against old names is known. CI has the tool; where it is missing there is nothing to ask.

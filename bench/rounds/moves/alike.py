@@ -1,4 +1,4 @@
-"""What it takes two nodes to find that their copies are alike: they compare sums every 10 seconds.
+"""What it takes two nodes to find that their copies are alike: each asks the other for its sums every 10 seconds.
 
 Metrics count what a node sends by itself and the answers to it, whatever that is for. So a comparison is what they grow by from one
 look to the next where no gossip was sent, and more was asked than answered: a ping is answered by as much. What else is like that
@@ -43,7 +43,7 @@ def measure(sizes: Sizes, directory: pathlib.Path, flags: list[str]) -> dict:
 
 
 def asker(cluster: Members) -> int | None:
-    """Where the node tells its metrics that compares, which is the one that joined first; nothing unless the copies were just found alike."""
+    """Where a node tells its metrics that has just found the copies alike, if one has."""
     for node in cluster.servers:
         told = Metrics(node.http_port)
         if "annulus_copies_alike_age_seconds{" in told.text and told.sum("annulus_copies_alike_age_seconds") < FRESH_SECONDS:

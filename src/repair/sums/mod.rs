@@ -1,7 +1,7 @@
 //! Finds out within seconds whether the copies here and those of other members are alike, without reading them.
 //!
 //! Each node knows what the records of each arc add up to ([`Replica::sum_of`]). After a start it has to find what lies there first, at a
-//! pace that nobody notices. Of two members the one with the lower number asks:
+//! pace that nobody notices. Each member asks each other one, so that all know how far they are [`Synced`]:
 //!
 //! ```text
 //! arcs     do all arcs that both hold add up to the same? Those that do not are asked about again at once: mostly something was under way
@@ -9,11 +9,14 @@
 //! parts    that differ alike twice are compared record by record, see [`Doubts`]
 //! ```
 //!
+//! Of two members the one with the lower number has parts compared; the other one only if they go on differing.
+//!
 //! Invariant: copies count as alike up to a moment only if each arc was found so at that moment or later.
 //! Left out: deletes, and values that expire, which add nothing. Rounds through all arcs compare them.
 
 mod message;
 mod suspect;
+mod synced;
 #[cfg(test)]
 pub(in crate::repair) mod tests;
 
@@ -42,6 +45,7 @@ use crate::wire::{Answer, Frame, Message, Reason};
 use crate::worker::{Field, Work, Worker};
 
 pub(super) use crate::repair::sums::message::{ARCS, LEAVES_OF, Question, answer_arcs, answer_leaves};
+pub use crate::repair::sums::synced::Synced;
 
 /// From one question about all arcs to the next.
 const ROUND: Duration = Duration::from_secs(10);
@@ -54,6 +58,8 @@ const REST: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long leaves that were compared in vain are left alone.
 const SETTLED: Duration = Duration::from_secs(24 * 3600);
+/// For how many rounds a difference is left to the member with the lower number.
+const DEFERRED: u32 = 12;
 /// More parts of an arc than that are compared as one.
 const PARTS: usize = 32;
 
@@ -84,6 +90,8 @@ pub struct SumsParts {
 pub struct SumsStats {
     /// Up to when the copies here and at each member are known to be alike, in milliseconds of the nodes' time.
     pub alike_ms: Mutex<BTreeMap<NodeNumber, u64>>,
+    /// The same of each arc, with all its members.
+    pub synced: Mutex<Synced>,
     /// Arcs of which not all has been found yet.
     pub unknown: AtomicU64,
     /// Parts of arcs that differed, and were compared.
@@ -98,6 +106,7 @@ pub struct Sums {
     /// The arc that is being added up.
     next: u16,
     walks_at: Duration,
+    told_at: Duration,
     pairs: BTreeMap<NodeNumber, Pair>,
 }
 
@@ -114,6 +123,8 @@ struct Pair {
     next_at: Duration,
     round_at: Duration,
     suspects: BTreeMap<ArcId, Suspect>,
+    /// In how many rounds in a row arcs were found to differ.
+    differed: BTreeMap<ArcId, u32>,
     /// What was compared and differs all the same.
     settled: BTreeMap<ArcId, BTreeMap<Leaf, u64>>,
     forget_at: Duration,
@@ -133,7 +144,15 @@ impl Sums {
         parts.replica.keep_sums();
         let stats = Arc::new(SumsStats::default());
         stats.unknown.store(u64::from(parts.replica.layout().arcs()), Ordering::Relaxed);
-        Sums { parts, stats, bell: Arc::default(), next: 0, walks_at: Duration::ZERO, pairs: BTreeMap::new() }
+        Sums {
+            parts,
+            stats,
+            bell: Arc::default(),
+            next: 0,
+            walks_at: Duration::ZERO,
+            told_at: Duration::ZERO,
+            pairs: BTreeMap::new(),
+        }
     }
 
     /// What it knows.
@@ -256,8 +275,13 @@ impl Sums {
                 let settled = pair.settled.get(&arc).unwrap_or(&none);
                 let found = suspect.look(&differences(&mine, &theirs), settled);
                 if !found.is_empty() {
-                    self.doubt(node, arc, &found);
+                    let rounds = pair.differed.entry(arc).or_default();
+                    *rounds += 1;
+                    if self.parts.me < node || *rounds > DEFERRED {
+                        self.doubt(node, arc, &found);
+                    }
                 } else if suspect.is_cleared() {
+                    pair.differed.remove(&arc);
                     pair.shared.entry(arc).and_modify(|alike_ms| *alike_ms = suspect.since_ms);
                 } else {
                     suspect.next_at = now + REST;
@@ -287,6 +311,9 @@ impl Sums {
             (least > 0).then_some((*node, least))
         });
         *self.stats.alike_ms.lock() = alike.collect();
+        let arcs = self.pairs.values().flat_map(|pair| &pair.shared).map(|(arc, alike_ms)| (*arc, *alike_ms));
+        let now_ms = self.parts.replica.reading().wall_ms();
+        self.stats.synced.lock().update(arcs, now_ms);
     }
 }
 
@@ -343,6 +370,7 @@ impl Pair {
         for (arc, sum) in mine {
             match theirs.get(arc) {
                 Some(their) if their == sum => {
+                    self.differed.remove(arc);
                     self.shared.entry(*arc).and_modify(|alike_ms| *alike_ms = at_ms.max(*alike_ms));
                 }
                 Some(_) => self.open.push(*arc),
@@ -367,14 +395,18 @@ impl Worker for Sums {
         let now = self.parts.clock.monotonic();
         let mut pause = self.walk(now);
         let topology = Arc::clone(&self.parts.topology.borrow());
-        let others = topology.members().iter().map(|member| member.number).filter(|node| *node > self.parts.me);
+        let others = topology.members().iter().map(|member| member.number).filter(|node| *node != self.parts.me);
         let mut pairs: BTreeMap<NodeNumber, Pair> =
             others.map(|node| (node, self.pairs.remove(&node).unwrap_or_default())).collect();
         for (node, pair) in &mut pairs {
             pause = pause.min(self.step(*node, pair, (&topology, now)));
         }
         self.pairs = pairs;
-        self.tell();
+        // The walk, and suspects, take many short steps.
+        if pause >= REST || now >= self.told_at + REST {
+            self.told_at = now;
+            self.tell();
+        }
         if pause.is_zero() { Work::Busy } else { Work::Idle(pause) }
     }
 

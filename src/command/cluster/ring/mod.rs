@@ -116,7 +116,7 @@ fn finish_ring(finishing: &mut Finishing<'_>) -> Next {
     let ring = Ring::of(finishing);
     let status = finishing.services.admin.status();
     let reply = &mut finishing.reply;
-    reply.map(8);
+    reply.map(9);
     let topology = &ring.topology;
     number(reply, "epoch", topology.epoch().0);
     number(reply, "nodes", topology.members().len() as u64);
@@ -131,6 +131,7 @@ fn finish_ring(finishing: &mut Finishing<'_>) -> Next {
     reply.bulk(b"progress");
     reply.array(progress.len());
     progress.iter().for_each(|line| reply.bulk(line.as_bytes()));
+    synced(reply, status.hints.and_then(|hints| hints.exchange.synced_ms));
     Next::Done
 }
 
@@ -177,7 +178,7 @@ fn finish_key(finishing: &mut Finishing<'_>) -> Next {
     let holders: Vec<&Member> = ring.topology.list_from(arc, &dc).collect();
     let purged = finishing.services.coordinator.replica().floor(arc).wall_ms();
     let reply = &mut finishing.reply;
-    reply.map(7);
+    reply.map(8);
     number(reply, "slot", u64::from(slot.0));
     number(reply, "arc", u64::from(arc.0));
     number(reply, "first-slot", u64::from(first));
@@ -191,7 +192,16 @@ fn finish_key(finishing: &mut Finishing<'_>) -> Next {
         finishing.reply.map(WHO);
         ring.who(&mut finishing.reply, (member, clients));
     }
+    synced(&mut finishing.reply, finishing.services.admin.synced_ms(arc));
     Next::Done
+}
+
+fn synced(reply: &mut Reply<'_>, as_of_ms: Option<u64>) {
+    reply.bulk(b"synced-as-of");
+    match as_of_ms {
+        Some(ms) => reply.integer(ms as i64),
+        None => reply.null(),
+    }
 }
 
 fn text(reply: &mut Reply<'_>, field: &str, value: &str) {
