@@ -159,7 +159,8 @@ impl Purging {
             let arc = ArcId(self.next);
             let placement = topology.arc(arc);
             let waited = now.saturating_sub(*self.tried.entry(arc).or_insert(now));
-            if self.is_mine(placement) && self.is_due(arc, is_little || waited >= SELDOM) {
+            let is_due = self.is_mine(placement) && self.is_due(arc, is_little || waited >= SELDOM);
+            if is_due && !self.parts.hints.keeps_any_for(&[arc]) {
                 let nodes: BTreeSet<NodeNumber> = placement.nodes().collect();
                 if arcs.is_empty() {
                     members = nodes;
@@ -170,7 +171,7 @@ impl Purging {
             }
             self.next += 1;
         }
-        if arcs.is_empty() || self.parts.hints.keeps_any_for(&arcs) {
+        if arcs.is_empty() {
             return None;
         }
         let time = Time::from_ms(self.parts.replica.reading().wall_ms().saturating_sub(GRACE.as_millis() as u64));

@@ -101,6 +101,8 @@
 //! | **7 purging** | |
 //! | a round begins again when a member has learned something old, or was started again | `replica::rounds::whoever_learns_something_old_during_a_round_has_it_begin_again`, `replica::rounds::whoever_was_started_again_during_a_round_has_it_begin_again` |
 //! | what was kept for long is refused once a round has begun | `replica::rounds::what_somebody_has_kept_for_long_is_refused_once_a_round_has_begun` |
+//! | all members are compared before they fence | `repair::purges::all_members_get_what_one_has_before_an_arc_is_fenced` |
+//! | an arc is closed for its newcomer | `replica::rounds::a_newcomer_to_an_arc_refuses_what_somebody_has_kept_for_long` |
 //! | old entries of a context go though its key is always written | `causality::faded::an_entry_stays_until_the_floor_has_come_to_what_replaced_its_versions` |
 //! | **8 topology** | |
 //! | promises are synced before they are given | `paxos::a_promise_outlives_a_crash`, `paxos::nothing_is_said_before_it_is_synced`, `topology::a_vote_outlives_a_loss_of_power` |
@@ -116,7 +118,7 @@
 //! | nothing is written that was planned by older lists | `replica::member::nothing_is_written_that_was_planned_by_older_lists_of_its_arc` |
 //! | nodes agree on the lists of an arc, not on all of them | `ring::accord::whoever_agrees_has_the_same_lists_and_no_other_epoch_disturbs`, `moves::epochs_of_other_arcs_disturb_nobody` |
 //! | who leaves is a member until all that it kept is delivered | `topology::steward::who_joins_is_filled_step_by_step_and_who_leaves_is_gone_at_last` |
-//! | who has dropped an arc writes under another name | `replica::member::whoever_has_dropped_an_arc_covers_nothing_of_what_it_had_written_there` |
+//! | who has dropped an arc writes under another name | `replica::member::whoever_has_dropped_an_arc_covers_nothing_of_what_it_had_written_there`, `replica::member::an_arc_that_was_handed_over_and_comes_back_brings_a_new_name_for_all_arcs` |
 //! | who lost an arc and is given it again drops what it had | `node::adoption::what_a_node_had_of_an_arc_before_it_was_given_it_anew_is_gone` |
 
 #![expect(clippy::unwrap_used, reason = "what fails here fails the test")]

@@ -57,6 +57,17 @@ impl Side {
         assert!(matches!(taken, Ok(Taken::Stored(_))), "{key}");
     }
 
+    /// What it keeps for others.
+    pub(in crate::repair) fn hints(&self, topology: watch::Receiver<Arc<Topology>>) -> Arc<Hints> {
+        let settings = Settings {
+            dir: Path::new("data/hints").into(),
+            durability: Durability::None,
+            max_bytes: 1 << 20,
+            max_age: Duration::from_secs(3600),
+        };
+        Hints::open(Parts { env: self.machine.env(), topology, settings }).expect("a sound disk")
+    }
+
     /// How others reach it.
     pub(in crate::repair) fn way(&self) -> Way {
         Way { replica: Arc::clone(&self.replica), copies: Arc::clone(&self.copies) }
@@ -137,13 +148,7 @@ fn copies_that_differ_find_out_and_only_what_differs_is_compared() {
     let (_sender, topology) = watch::channel(Arc::new(topology));
     let way = || Arc::new(two.way());
     let env = one.machine.env();
-    let settings = Settings {
-        dir: Path::new("data/hints").into(),
-        durability: Durability::None,
-        max_bytes: 1 << 20,
-        max_age: Duration::from_secs(3600),
-    };
-    let hints = Hints::open(Parts { env: env.clone(), topology: topology.clone(), settings }).expect("a sound disk");
+    let hints = one.hints(topology.clone());
     let mut exchange = Exchange::new(ExchangeParts {
         me: NodeNumber(1),
         hints,

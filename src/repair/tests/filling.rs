@@ -1,24 +1,21 @@
 //! A newcomer gets arcs from members of which one may have lost something, while another one is down.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::hints::{Hints, Parts, Settings};
 use crate::peer::{CallError, Terms};
 use crate::repair::sums::tests::{Side, Way};
 use crate::repair::{Answering, Courier, Exchange, ExchangeParts};
 use crate::ring::{Change, Topology};
-use crate::storage::Durability;
 use crate::types::NodeNumber;
 use crate::wire::Message;
 use crate::worker::{Work, Worker as _};
 
 /// The ways to the members that are up.
-struct Ways(BTreeMap<NodeNumber, Way>);
+pub(super) struct Ways(pub(super) BTreeMap<NodeNumber, Way>);
 
 impl Courier for Ways {
     fn is_reachable(&self, node: NodeNumber) -> bool {
@@ -62,13 +59,7 @@ fn who_may_have_lost_something_stands_for_no_majority_of_those_who_fill_an_arc()
     let [one, two, new] = [1, 2, 4].map(|number| Side::new(number, &topology));
     [&one, &two].into_iter().for_each(|side| (0..50).for_each(|key| side.put(&format!("k{key}"), 5)));
     let (env, (_sender, topology)) = (new.machine.env(), watch::channel(topology));
-    let settings = Settings {
-        dir: Path::new("data/hints").into(),
-        durability: Durability::None,
-        max_bytes: 1 << 20,
-        max_age: Duration::from_secs(3600),
-    };
-    let hints = Hints::open(Parts { env: env.clone(), topology: topology.clone(), settings }).expect("a sound disk");
+    let hints = new.hints(topology.clone());
     let mut exchange = Exchange::new(ExchangeParts {
         me: NodeNumber(4),
         hints,

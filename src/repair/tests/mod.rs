@@ -1,6 +1,7 @@
-//! Hints on their way to members that a test lets answer, or not; in `filling`, arcs on their way.
+//! Hints on their way to members that a test lets answer, or not; in `filling`, arcs on their way; in `purges`, rounds.
 
 mod filling;
+mod purges;
 
 use std::collections::BTreeSet;
 use std::future::{pending, ready};

@@ -230,6 +230,22 @@ fn whoever_has_dropped_an_arc_covers_nothing_of_what_it_had_written_there() {
 }
 
 #[test]
+fn an_arc_that_was_handed_over_and_comes_back_brings_a_new_name_for_all_arcs() {
+    let life = member(1);
+    let (me, arc) = (life.ledger.facts().node_number, life.replica.arc_of(Database(0), b"k"));
+    let first = Topology::of_equals_in(life.replica.layout(), 2, 2);
+    life.replica.adopt_lists(&first).expect("nothing has to go");
+    set(&life, "k", b"old", &Context::new());
+    let name = life.replica.actor();
+    life.replica.adopt_lists(&first.with_arcs_moved(me, 0)).expect("nothing has to go");
+    life.replica.drop_arcs(&[arc]).expect("a sound disk");
+    assert_eq!((life.get(0, "k"), life.replica.actor()), (None, name), "giving away costs no name");
+    life.ledger.update(|facts| facts.stale = [arc].into()).expect("a sound disk");
+    life.replica.adopt_lists(&first.with_arcs_given_anew(me, 0)).expect("a sound disk");
+    assert_ne!(life.replica.actor(), name, "nothing lies here of what it wrote, but others hold it");
+}
+
+#[test]
 fn nothing_is_written_that_was_planned_by_older_lists_of_its_arc() {
     let life = member(1);
     let topology = Topology::of_equals_in(life.replica.layout(), 2, 2);

@@ -4,7 +4,7 @@ use crate::causality::{Context, Record, Time};
 use crate::replica::tests::life::Life;
 use crate::replica::tests::member::{REPAIR, member, set, take};
 use crate::replica::{Origin, PurgeStep, Taken};
-use crate::ring::Topology;
+use crate::ring::{Change, Topology};
 use crate::types::{Database, NodeNumber};
 
 /// A member whose clock is a minute ahead of what others have written.
@@ -60,4 +60,18 @@ fn what_somebody_has_kept_for_long_is_refused_once_a_round_has_begun() {
     assert_eq!(ask(&life, &[PurgeStep::Close]), [true]);
     assert!(matches!(take(&life, "k", &written(3).view(), kept), Taken::Ignored(_)));
     assert!(matches!(take(&life, "k", &written(3).view(), REPAIR), Taken::Stored(_)), "another member holds it");
+}
+
+/// The others may have deleted and forgotten it, and their fence has yet to come.
+#[test]
+fn a_newcomer_to_an_arc_refuses_what_somebody_has_kept_for_long() {
+    let (life, kept) = (member(1), Origin { is_kept: true, ..REPAIR });
+    let me = life.ledger.facts().node_number;
+    let without = Topology::of_equals_in(life.replica.layout(), 2, 2).with_arcs_moved(me, 0);
+    let coming = without.apply(&Change::Weight(me, 100)).and_then(|heavy| heavy.apply(&Change::Placed));
+    life.replica.join_others();
+    life.advance(60_000);
+    life.replica.adopt_lists(&coming.expect("it may come")).expect("a sound disk");
+    assert!(matches!(take(&life, "k", &written(2).view(), kept), Taken::Ignored(_)));
+    assert!(matches!(take(&life, "k", &written(2).view(), REPAIR), Taken::Stored(_)), "another member holds it");
 }
