@@ -222,8 +222,8 @@ pub static SPECS: &[Spec] = &[
         "move-bandwidth",
         Kind::Bytes(0, 64 * GB),
         "0",
-        "Bytes per second that this node reads, gets or sends for keys that come to it from others, or go to them. 0: as many as it \
-         can.",
+        "Bytes per second that this node reads, gets or sends for keys that come to it from others, or go to them. 0: what clients \
+         leave, and no less than repair-bandwidth.",
     )
     .changes(),
     Spec::new(

@@ -67,6 +67,8 @@ impl Key {
     pub const MOVES: Key = Key(11);
     /// How busy it is against what it may use, and, of the steward, how many nodes there should be.
     pub const SCALING: Key = Key(12);
+    /// Whether it has clients, and whether moves delay them.
+    pub const CLIENTS: Key = Key(13);
 
     /// Part `part` of its purge floors: split, so that one that rises does not send all others along.
     #[must_use]

@@ -152,7 +152,7 @@ topics! {
         MOVE_BANDWIDTH = gauge(
             "annulus_move_bandwidth_bytes",
             &[],
-            "How many of those a second may have, as move-bandwidth says; 0 if there is no limit."
+            "How many of those a second may have, as move-bandwidth says or clients leave; 0 if there is no limit."
         );
         ARC_MOVES = counter(
             "annulus_arc_moves_total",

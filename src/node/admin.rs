@@ -172,6 +172,14 @@ impl NodeAdmin {
         self.journal.lock().note(&topology, self.env.clock.wall_ms());
     }
 
+    /// Unless a limit is set, lets moves take the bytes a second that `pace` answers; it is told the least.
+    pub(super) fn pace_moves(&self, pace: impl FnOnce(u64) -> u64) {
+        let settings = self.settings.lock();
+        if let Some(keeping) = self.keeping.get().filter(|_| settings.bytes("move-bandwidth") == 0) {
+            keeping.limit_moves(pace(settings.bytes("repair-bandwidth")));
+        }
+    }
+
     /// How many arcs do not lie where they should yet, and how many moves have arrived and were called off.
     pub(super) fn moves_left(&self) -> (u32, (u64, u64)) {
         self.note_moves();
@@ -225,7 +233,7 @@ impl NodeAdmin {
         self.tunables.message_limit.change(new.message_limit);
         self.tunables.slowlog_slower_than_us.store(new.slowlog_slower_than_us.into_inner(), Ordering::Relaxed);
         *self.password.write() = password(settings);
-        if let Some(keeping) = self.keeping.get() {
+        if let Some(keeping) = self.keeping.get().filter(|_| is_other("move-bandwidth")) {
             keeping.limit_moves(settings.bytes("move-bandwidth"));
         }
         Ok(())

@@ -30,6 +30,7 @@ mod maintenance;
 mod membership;
 mod memory;
 mod moving;
+mod pacing;
 mod ports;
 mod process;
 mod reach;

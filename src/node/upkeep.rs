@@ -1,4 +1,4 @@
-//! What a node looks after by itself once in a while: its store's health, idle connections, the rate of commands.
+//! What a node looks after by itself once in a while: its store's health, idle connections, the rate of commands, the pace of moves.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use crate::ledger::Cause;
 use crate::node::Ending;
 use crate::node::admin::NodeAdmin;
 use crate::node::error::salvage_hint;
+use crate::node::pacing::Pacing;
 use crate::session::{Client, Registry};
 
 /// How often the store is asked whether it failed.
@@ -24,6 +25,7 @@ pub(super) async fn run(services: Arc<Services>, admin: Arc<NodeAdmin>, stopping
     let clock = Arc::clone(&admin.env.clock);
     let mut last = (services.stats.total_calls(), clock.monotonic());
     let (mut told, mut concerns) = (BTreeSet::new(), BTreeSet::new());
+    let mut pacing = Pacing::default();
     for tick in 1_u32.. {
         tokio::select! {
             biased;
@@ -50,6 +52,7 @@ pub(super) async fn run(services: Arc<Services>, admin: Arc<NodeAdmin>, stopping
             let elapsed_ms = now.1.saturating_sub(last.1).as_millis().max(1) as u64;
             admin.note_rate(now.0.saturating_sub(last.0) * 1000 / elapsed_ms);
             last = now;
+            pacing.look(&admin, &services.stats);
             let idle_ms = admin.tunables().idle_timeout_ms.load(Ordering::Relaxed);
             close_idle(&services.registry, clock.wall_ms(), idle_ms);
         }

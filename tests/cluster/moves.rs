@@ -190,6 +190,25 @@ fn moves_go_as_fast_as_they_may() {
 }
 
 #[test]
+fn moves_give_way_to_the_clients_of_another_node() {
+    let mut cluster = Cluster::of(3, 954, &[("repair-bandwidth", "1MB")]);
+    cluster.world.pass(3 * SECOND);
+    let (value, gets) = ("x".repeat(100_000), ["GET none"; 50].join("\n"));
+    (0..60).for_each(|key| cluster.tell(key % 3, &format!("SET k{key} {value}")));
+    let (new, end) = (cluster.join(0), cluster.world.elapsed() + MOVED);
+    let mut moved = Vec::new();
+    while moved.len() < 20 {
+        assert!(cluster.world.elapsed() < end, "nothing moves:\n{}", cluster.world.events.text());
+        cluster.ask(0, &gets);
+        cluster.world.pass(SECOND / 10);
+        let told = cluster.try_ask(new, "INFO cluster").unwrap_or_default();
+        let bytes = told.lines().find_map(|line| line.strip_prefix("moved_bytes:")?.parse::<u64>().ok());
+        moved.extend(bytes.filter(|bytes| *bytes > 0));
+    }
+    assert!(moved[19] < 3_500_000, "in two seconds: {moved:?}");
+}
+
+#[test]
 fn epochs_of_other_arcs_disturb_nobody() {
     check_undisturbed(|count| if count % 4 == 0 { format!("SET k{count} v") } else { format!("GET k{count}") });
 }
