@@ -5,6 +5,8 @@ part of what was measured is quiet.
 """
 
 import concurrent.futures
+import contextlib
+import dataclasses
 import pathlib
 import statistics
 import threading
@@ -60,16 +62,36 @@ def offer(cluster: Members, sizes: Sizes, keys: int) -> dict:
     return {**found, "moving_share": watch.share()}
 
 
+@contextlib.contextmanager
+def loaded(cluster: Members, sizes: Sizes, keys: int) -> Iterator[None]:
+    """The same load, unmeasured, while the block runs: a move that begins without clients takes all that there is."""
+    is_over = threading.Event()
+
+    def work() -> None:
+        while not is_over.is_set():
+            offer(cluster, dataclasses.replace(sizes, seconds=1), keys)
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        working = pool.submit(work)
+        try:
+            yield
+        finally:
+            is_over.set()
+        working.result()
+
+
 def play(cluster: Members, sizes: Sizes, keys: int) -> Iterator[dict]:
     """A node joins and leaves: latencies of each move, beside those right before it."""
     gigabytes = sizes.latency_bytes / 1e9
     quiet = offer(cluster, sizes, keys)
-    newcomer = cluster.join()
+    with loaded(cluster, sizes, keys):
+        newcomer = cluster.join()
     yield {"change": "join", "quiet": quiet, "moving": offer(cluster, sizes, keys)}
     cluster.settle(gigabytes)
     cluster.rest()
     quiet = offer(cluster, sizes, keys)
-    cluster.leave(newcomer)
+    with loaded(cluster, sizes, keys):
+        cluster.leave(newcomer)
     yield {"change": "leave", "quiet": quiet, "moving": offer(cluster, sizes, keys)}
     cluster.part(newcomer, gigabytes)
     cluster.rest()

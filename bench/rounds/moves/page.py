@@ -33,7 +33,7 @@ def markdown(parts: dict[str, dict]) -> str:
 
 
 def machines(shown: dict[str, dict]) -> list[tuple[str, str]]:
-    """On what each part was measured, with the flags that choose those parts."""
+    """On what each part was measured, with the flags that choose those parts and their sizes."""
     by_machine = sorted(shown, key=lambda name: shown[name]["machine"])
     groups = [(machine, list(names)) for machine, names in itertools.groupby(by_machine, key=lambda name: shown[name]["machine"])]
-    return [(machine, "".join(f" --only {name}" for name in names)) for machine, names in groups]
+    return [(machine, "".join(" ".join([" --only", name, *shown[name]["flags"]]) for name in names)) for machine, names in groups]

@@ -1,7 +1,7 @@
 """How long after many deletes the tables are smaller, and until when copies remember the deletes.
 
 Values go as soon as tables are merged with the deletes; those go once all copies are known to have them, which is found out where they
-are a quarter of what lies there: so values are short. Both take deletes that have left memory; the last ones stay there while all is quiet.
+are a quarter of what lies there: so values are short. Both take deletes that have left memory; the last ones do after some quiet minutes.
 """
 
 import pathlib

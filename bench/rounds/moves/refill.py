@@ -7,7 +7,7 @@ from rounds.moves import arrival, filling
 from rounds.moves.members import Members
 from rounds.moves.sizes import Sizes
 
-GOAL_SECONDS = 300
+GOAL_SECONDS_PER_GB = 30
 
 
 def measure(sizes: Sizes, directory: pathlib.Path, flags: list[str]) -> dict:
@@ -28,5 +28,6 @@ def rows(found: dict) -> list[tuple[str, str, str]]:
     """What, how much, and whether that is good enough."""
     rate, seconds = found["received_bytes"] / found["moving_seconds"] / 1e6, found["seconds"]
     what = f"an empty node in the place of one of three that held {found['bytes'] / 1e9:,.1f} GB: until it has all again"
-    verdict = "met" if seconds <= GOAL_SECONDS else "missed"
-    return [(what, f"**{seconds:,.0f} s**, {rate:,.0f} MB a second", f"at most {GOAL_SECONDS} s: {verdict}")]
+    goal = GOAL_SECONDS_PER_GB * found["bytes"] / 1e9
+    verdict = "met" if seconds <= goal else "missed"
+    return [(what, f"**{seconds:,.0f} s**, {rate:,.0f} MB a second", f"at most {goal:,.0f} s: {verdict}")]

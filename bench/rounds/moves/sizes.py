@@ -27,6 +27,11 @@ class Sizes:
     alike_keys: int = size(10_000_000, "keys of two nodes that are alike")
     durability: str = size("sync", "durability of the nodes")
 
+    def flags(self) -> list[str]:
+        """The options that choose these sizes."""
+        chosen = [field.name for field in dataclasses.fields(self) if getattr(self, field.name) != field.default]
+        return [f"--{name.replace('_', '-')} {getattr(self, name)}" for name in chosen]
+
     def disk_bytes(self, part: str) -> float:
         """About the most room that a part takes."""
         copies = {
