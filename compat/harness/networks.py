@@ -47,7 +47,8 @@ def enter(binary: pathlib.Path) -> bool:
 def found() -> None:
     """Makes the bridge that joins all networks; this one is on it, too."""
     ip("link", "set", "lo", "up")
-    ip("link", "add", BRIDGE, "type", "bridge")
+    # Without an address of its own it takes that of a port, and when that goes nodes answer to nobody for half a minute.
+    ip("link", "add", BRIDGE, "address", "02:00:00:00:00:01", "type", "bridge")
     ip("address", "add", "10.77.0.1/16", "dev", BRIDGE)
     ip("link", "set", BRIDGE, "up")
 
