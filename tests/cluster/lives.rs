@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::faults::{Fault, name};
+use crate::machine::Death;
+use crate::purging::{now_ms, purged_until};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// How long nodes may take to give away all that they hold.
@@ -81,7 +83,7 @@ fn commands_find_who_holds_their_keys_while_all_who_did_leave() {
 #[test]
 fn a_node_that_was_away_when_it_was_removed_ends_when_it_is_back() {
     let mut cluster = filled(4, 961);
-    cluster.strike(Fault::Die(3, crate::machine::Death::Kill));
+    cluster.strike(Fault::Die(3, Death::Kill));
     cluster.world.pass(10 * SECOND);
     cluster.leave(0, &[3]);
     let is_gone = |cluster: &mut Cluster| cluster.ask(0, "INFO cluster").contains("cluster_nodes:3\r");
@@ -125,10 +127,60 @@ fn who_replaces_a_lost_node_and_is_lost_too_is_replaced() {
     check(&mut cluster);
 }
 
+/// Waits until what `node` answers to `command` is as it should be.
+#[track_caller]
+fn wait(cluster: &mut Cluster, (node, command): (usize, &str), is_so: impl Fn(&str) -> bool) {
+    let end = cluster.world.elapsed() + LEFT;
+    while !is_so(&cluster.ask(node, command)) {
+        assert!(cluster.world.elapsed() < end, "{}", cluster.world.events.text());
+        cluster.world.pass(SECOND / 10);
+    }
+}
+
+fn is_still(ring: &str) -> bool {
+    ring.contains("moving-arcs\r\n:0\r\n")
+}
+
+#[test]
+fn a_steward_dies_in_the_middle_of_a_step() {
+    let mut cluster = filled(4, 968);
+    cluster.leave(1, &[0]);
+    wait(&mut cluster, (1, "RING"), |ring| !is_still(ring));
+    cluster.strike(Fault::Die(0, Death::Power));
+    wait(&mut cluster, (1, "INFO cluster"), |told| told.contains("cluster_nodes:3\r"));
+    for node in 1..4 {
+        assert!((0..KEYS).all(|key| cluster.held(node, &format!("k{key}")) == Some(key.to_string())), "{node}");
+    }
+}
+
+#[test]
+fn a_deleted_key_stays_deleted_through_join_leave_and_purge() {
+    let mut cluster = Cluster::of(3, 969, &[("purge-interval", "1s")]);
+    let keys: Vec<String> = (0..10).map(|key| format!("k{key}")).collect();
+    keys.iter().for_each(|key| cluster.tell(0, &format!("SET {key} v")));
+    cluster.world.pass(5 * SECOND);
+    // The third keeps the values while its place goes to a newcomer and the deletes are forgotten.
+    let new = cluster.join(0);
+    cluster.world.until(LEFT, |events| events.count(name(new), "serves") == 1);
+    cluster.strike(Fault::Die(2, Death::Kill));
+    cluster.world.pass(6 * SECOND);
+    assert_eq!(cluster.ask(0, &format!("DEL {}", keys.join(" "))), ":10\r\n");
+    let deleted_ms = now_ms(&mut cluster) + 1000;
+    cluster.leave(0, &[2]);
+    for key in &keys {
+        wait(&mut cluster, (new, &format!("RING KEY {key}")), |told| purged_until(told) >= Some(deleted_ms));
+    }
+    cluster.strike(Fault::Start(2));
+    cluster.wait_until_ended(2, LEFT);
+    for node in cluster.nodes() {
+        assert!(keys.iter().all(|key| cluster.held(node, key).is_none()), "{node}");
+    }
+}
+
 /// Begins a node anew that has ended because it is not alone any more.
 fn begin_anew(cluster: &mut Cluster, node: usize) {
     cluster.world.until(10 * SECOND, |events| events.count(name(node), "ended: Accompanied") == 1);
-    cluster.strike(Fault::Die(node, crate::machine::Death::Kill));
+    cluster.strike(Fault::Die(node, Death::Kill));
     cluster.strike(Fault::Start(node));
 }
 
@@ -147,7 +199,7 @@ fn a_lone_node_becomes_three() {
         cluster.world.pass(SECOND);
     }
     // Now two of three are enough, whichever they are.
-    cluster.strike(Fault::Die(0, crate::machine::Death::Power));
+    cluster.strike(Fault::Die(0, Death::Power));
     cluster.world.pass(10 * SECOND);
     for key in 0..KEYS {
         assert_eq!(cluster.get(1 + key % 2, &format!("k{key}")), Some(key.to_string()), "k{key}");
@@ -179,8 +231,8 @@ fn newcomers_that_die_take_nothing_from_a_lone_node() {
     let mut cluster = filled(1, 965);
     let second = cluster.join(0);
     cluster.world.until(10 * SECOND, |events| events.count("one", "ended: Accompanied") == 1);
-    cluster.strike(Fault::Die(second, crate::machine::Death::Power));
-    cluster.strike(Fault::Die(0, crate::machine::Death::Power));
+    cluster.strike(Fault::Die(second, Death::Power));
+    cluster.strike(Fault::Die(0, Death::Power));
     cluster.strike(Fault::Start(0));
     cluster.world.until(10 * SECOND, |events| events.count("one", "serves") == 2);
     for key in 0..KEYS {

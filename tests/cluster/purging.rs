@@ -20,7 +20,7 @@ pub(crate) fn purged_until(told: &str) -> Option<u64> {
     lines.nth(1)?.strip_prefix(':')?.parse().ok()
 }
 
-fn now_ms(trio: &mut Trio) -> u64 {
+pub(crate) fn now_ms(trio: &mut Trio) -> u64 {
     let told = trio.ask(0, "TIME");
     told.lines().nth(2).and_then(|line| line.parse::<u64>().ok()).unwrap_or_else(|| panic!("{told}")) * 1000
 }
