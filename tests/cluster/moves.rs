@@ -193,8 +193,8 @@ fn moves_go_as_fast_as_they_may() {
 fn moves_give_way_to_the_clients_of_another_node() {
     let mut cluster = Cluster::of(3, 954, &[("repair-bandwidth", "1MB")]);
     cluster.world.pass(3 * SECOND);
-    let (value, gets) = ("x".repeat(100_000), ["GET none"; 50].join("\n"));
-    (0..60).for_each(|key| cluster.tell(key % 3, &format!("SET k{key} {value}")));
+    let (value, gets) = ("x".repeat(50_000), ["GET none"; 50].join("\n"));
+    (0..120).for_each(|key| cluster.tell(key % 3, &format!("SET k{key} {value}")));
     let (new, end) = (cluster.join(0), cluster.world.elapsed() + MOVED);
     let mut moved = Vec::new();
     while moved.len() < 20 {
@@ -229,16 +229,20 @@ fn check_undisturbed(command: fn(usize) -> String) {
         cluster.strike(Fault::Delay(one, other, ROUND_TRIP.as_millis() as u64 / 2));
     }
     let (new, epoch) = (cluster.join(0), cluster.ask(0, "INFO cluster"));
+    // Who was not heard of just now is pinged before a write is forwarded.
+    let lively = cluster.world.elapsed() + 3 * ROUND_TRIP;
     let (mut asked, mut slowest, mut count) = (Vec::new(), Duration::ZERO, 0);
     while cluster.world.events.count(name(new), "serves") == 0 || !asked.is_empty() {
         if cluster.world.events.count(name(new), "serves") == 0 {
-            asked.push((cluster.world.elapsed(), cluster.begin(count % 3, &command(count))));
-            count += 1;
+            for node in 0..3 {
+                asked.push((cluster.world.elapsed(), cluster.begin(node, &command(count))));
+                count += 1;
+            }
         }
         cluster.world.pass(SECOND / 200);
         let now = cluster.world.elapsed();
         asked.retain(|(begun, answer)| {
-            slowest = slowest.max(now - *begun);
+            slowest = slowest.max(now.saturating_sub(lively.max(*begun)));
             !answer.is_answered()
         });
     }
