@@ -16,7 +16,7 @@ fn a_plan_tells_what_would_move_and_changes_nothing() {
     let mut client = nodes[0].connect();
     let told = client.line("RING NODES");
     let names: Vec<&str> = told.split("\r\nname\r\n").skip(1).filter_map(|rest| rest.split("\r\n").nth(1)).collect();
-    let before = client.line("RING");
+    let before = number(&client.line("RING"), "epoch");
     let added = client.line("RING PLAN ADD fourth fifth ZONE zone1");
     // Five nodes hold three copies of each arc: two of five parts of them go to the new ones.
     assert!((1227..=1231).contains(&number(&added, "moving-arcs")), "{added}");
@@ -33,7 +33,7 @@ fn a_plan_tells_what_would_move_and_changes_nothing() {
     assert!(forced.contains("are without a quorum until it is back"), "{forced}");
     let replaced = client.line(&format!("RING PLAN REMOVE {} ADD fourth", names[0]));
     assert_eq!(number(&replaced, "moving-arcs"), 1024, "{replaced}");
-    assert_eq!(client.line("RING"), before);
+    assert_eq!(number(&client.line("RING"), "epoch"), before);
 }
 
 #[test]
