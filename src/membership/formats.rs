@@ -88,8 +88,11 @@ impl Format {
     /// The journals of arcs, and the question what they hold.
     pub const JOURNALS: Format = Format(22);
 
+    /// Forwarded commands, and questions with a ballot, that say the last epoch that changed their keys' lists.
+    pub const COMMAND_EPOCHS: Format = Format(23);
+
     /// All that this release reads.
-    const ALL: [Format; 23] = [
+    const ALL: [Format; 24] = [
         Format::ASKER_FIRST,
         Format::GRAVES,
         Format::TIME,
@@ -113,6 +116,7 @@ impl Format {
         Format::ONLY_SLOTS,
         Format::VERDICTS,
         Format::JOURNALS,
+        Format::COMMAND_EPOCHS,
     ];
 
     fn bit(self) -> u64 {

@@ -189,32 +189,65 @@ fn moves_go_as_fast_as_they_may() {
     assert!(held(&mut cluster) > 50 && moved(&mut cluster) > 700_000, "{}", cluster.world.events.text());
 }
 
-/// The members hear of a topology one after the other, far from each other, and all that it changes is who is a member.
+#[test]
+fn moves_give_way_to_the_clients_of_another_node() {
+    let mut cluster = Cluster::of(3, 954, &[("repair-bandwidth", "1MB")]);
+    cluster.world.pass(3 * SECOND);
+    let (value, gets) = ("x".repeat(50_000), ["GET none"; 50].join("\n"));
+    (0..120).for_each(|key| cluster.tell(key % 3, &format!("SET k{key} {value}")));
+    let (new, end) = (cluster.join(0), cluster.world.elapsed() + MOVED);
+    let mut moved = Vec::new();
+    while moved.len() < 20 {
+        assert!(cluster.world.elapsed() < end, "nothing moves:\n{}", cluster.world.events.text());
+        cluster.ask(0, &gets);
+        cluster.world.pass(SECOND / 10);
+        let told = cluster.try_ask(new, "INFO cluster").unwrap_or_default();
+        let bytes = told.lines().find_map(|line| line.strip_prefix("moved_bytes:")?.parse::<u64>().ok());
+        moved.extend(bytes.filter(|bytes| *bytes > 0));
+    }
+    assert!(moved[19] < 3_500_000, "in two seconds: {moved:?}");
+}
+
 #[test]
 fn epochs_of_other_arcs_disturb_nobody() {
+    check_undisturbed(|count| if count % 4 == 0 { format!("SET k{count} v") } else { format!("GET k{count}") });
+}
+
+#[test]
+fn epochs_of_other_arcs_disturb_no_command_that_is_forwarded_or_computes() {
+    check_undisturbed(|count| format!("INCR k{count}"));
+}
+
+/// The members hear of a topology one after the other, far from each other, and all that it changes is who is a member.
+fn check_undisturbed(command: fn(usize) -> String) {
     const ROUND_TRIP: Duration = Duration::from_millis(100);
     let mut cluster = Cluster::of(3, 953, &[]);
     cluster.world.pass(8 * SECOND);
+    // Each node takes the lead of its arcs.
+    (0..30).for_each(|key| drop(cluster.ask(0, &format!("INCR first{key}"))));
     for (one, other) in [(0, 1), (0, 2), (1, 2)] {
         cluster.strike(Fault::Delay(one, other, ROUND_TRIP.as_millis() as u64 / 2));
     }
     let (new, epoch) = (cluster.join(0), cluster.ask(0, "INFO cluster"));
+    // Who was not heard of just now is pinged before a write is forwarded.
+    let lively = cluster.world.elapsed() + 3 * ROUND_TRIP;
     let (mut asked, mut slowest, mut count) = (Vec::new(), Duration::ZERO, 0);
     while cluster.world.events.count(name(new), "serves") == 0 || !asked.is_empty() {
         if cluster.world.events.count(name(new), "serves") == 0 {
-            let command = if count % 4 == 0 { format!("SET k{count} v") } else { format!("GET k{count}") };
-            asked.push((cluster.world.elapsed(), cluster.begin(count % 3, &command)));
-            count += 1;
+            for node in 0..3 {
+                asked.push((cluster.world.elapsed(), cluster.begin(node, &command(count))));
+                count += 1;
+            }
         }
         cluster.world.pass(SECOND / 200);
         let now = cluster.world.elapsed();
         asked.retain(|(begun, answer)| {
-            slowest = slowest.max(now - *begun);
+            slowest = slowest.max(now.saturating_sub(lively.max(*begun)));
             !answer.is_answered()
         });
     }
     let epoch_of = |told: &str| told.lines().find(|line| line.starts_with("cluster_epoch:")).map(str::to_owned);
     assert_ne!(epoch_of(&epoch), epoch_of(&cluster.ask(0, "INFO cluster")));
-    // A write asks first what there is.
+    // A write asks first what there is, or is forwarded with that.
     assert!(slowest < 2 * ROUND_TRIP + ROUND_TRIP / 2, "{slowest:?}\n{}", cluster.world.events.text());
 }
