@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::codec::{Reader, put_bytes, varint_len};
 use crate::storage::memtable::entries::{Entries, Inserted, Position, Tag};
-use crate::storage::memtable::prefetch::prefetch_bytes;
+use crate::storage::memtable::prefetch::{prefetch, prefetch_bytes};
 use crate::types::Stamp;
 
 /// Entries that a leaf has room for.
@@ -145,6 +145,8 @@ struct Leaf {
 #[derive(Debug)]
 struct Listed {
     first: u64,
+    /// The [`tail`] of the key that it was made with, if that has the prefix of the leaf before: only a hint.
+    tail: u64,
     leaf: Box<Leaf>,
 }
 
@@ -250,8 +252,7 @@ impl Tree {
         let mut leaf = self.leaves.partition_point(|listed| listed.first < probe.prefix);
         let ties = self.leaves[leaf..].partition_point(|listed| listed.first == probe.prefix);
         if ties > 0 {
-            let tied = &self.leaves[leaf..leaf + ties];
-            leaf += tied.partition_point(|listed| !self.is_from(listed.leaf.positions[0], probe.key));
+            leaf += self.leaves_before(&self.leaves[leaf..leaf + ties], probe.key);
         }
         let leaf = leaf.saturating_sub(1);
         let Some(Listed { leaf: leaf_entries, .. }) = self.leaves.get(leaf) else {
@@ -261,9 +262,20 @@ impl Tree {
         let ties = leaf_entries.prefixes()[index..].iter().take_while(|prefix| **prefix == probe.prefix).count();
         if ties > 0 {
             let tied = &leaf_entries.positions()[index..index + ties];
+            // Side by side, where the search would wait for one after the other.
+            tied.iter().filter_map(|position| self.entry(*position)?.bytes.first()).for_each(prefetch);
             index += tied.partition_point(|position| !self.is_from(*position, probe.key));
         }
         Place { leaf, index }
+    }
+
+    /// How many of the leaves with the prefix of `key` begin before it. The chunks of a collection fill thousands of them and differ in
+    /// their last bytes alone, so a guess by these saves three waits for memory at each step.
+    fn leaves_before(&self, tied: &[Listed], key: &[u8]) -> usize {
+        let is_before = |listed: &Listed| !self.is_from(listed.leaf.positions[0], key);
+        let (before, behind) = tied.split_at(tied.partition_point(|listed| listed.tail < tail(key)));
+        let is_right = before.last().is_none_or(is_before) && !behind.first().is_some_and(is_before);
+        if is_right { before.len() } else { tied.partition_point(is_before) }
     }
 
     /// The entry at `place`, or the first of the next leaf past a leaf's end; moves `place` there.
@@ -309,7 +321,7 @@ impl Tree {
     /// Names an entry at its place in key order.
     fn list(&mut self, Place { leaf: place, index }: Place, prefix: u64, position: Position) {
         if self.leaves.is_empty() {
-            self.leaves.push(Listed { first: prefix, leaf: Leaf::new() });
+            self.leaves.push(Listed { first: prefix, tail: 0, leaf: Leaf::new() });
         }
         let listed = &mut self.leaves[place];
         listed.leaf.insert(index, prefix, position);
@@ -318,7 +330,9 @@ impl Tree {
             // Ascending inserts leave full leaves behind.
             let keep = if index + 1 == LEAF_ENTRIES { LEAF_ENTRIES - 1 } else { LEAF_ENTRIES / 2 };
             let leaf = listed.leaf.split(keep);
-            self.leaves.insert(place + 1, Listed { first: leaf.prefixes[0], leaf });
+            let tied = Some(leaf.positions[0]).filter(|_| leaf.prefixes[0] == listed.first);
+            let tail = tied.and_then(|position| self.entry(position)).map_or(0, |entry| tail(entry.key()));
+            self.leaves.insert(place + 1, Listed { first: leaf.prefixes[0], tail, leaf });
         }
     }
 
@@ -326,6 +340,11 @@ impl Tree {
     fn is_from(&self, position: Position, key: &[u8]) -> bool {
         self.entry(position).is_some_and(|entry| entry.key() >= key)
     }
+}
+
+/// The last 8 bytes of a key.
+fn tail(key: &[u8]) -> u64 {
+    key.last_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
 #[cfg(test)]
@@ -374,5 +393,15 @@ mod tests {
         check(|random| format!("the same first bytes {}", random % 1_500).into_bytes());
         check(|random| vec![0; (random % 40) as usize]);
         check(|random| random.wrapping_mul(0x9E37_79B9_7F4A_7C15).to_be_bytes()[..(random % 9) as usize].to_vec());
+    }
+
+    #[test]
+    fn keys_of_one_prefix_are_in_order_whatever_their_tails_say() {
+        let key =
+            |number: u64| [*b"the same", (number % 3).to_be_bytes(), (number * 7919 % 5003).to_be_bytes()].concat();
+        let (mut tree, mut keys) = (Tree::default(), (0..5000).map(key).collect::<Vec<_>>());
+        keys.iter().for_each(|key| drop(tree.put(None, Entry::of(key, b"", Stamp(0)))));
+        keys.sort_unstable();
+        assert!(tree.iter_from(tree.seek(&Probe::new(b""))).map(Entry::key).eq(keys.iter().map(Vec::as_slice)));
     }
 }

@@ -57,8 +57,8 @@ impl<T> Fence<T> {
     pub(crate) fn floor_index(&self, key: &[u8]) -> Option<usize> {
         let probe = prefix(key);
         let mut after = self.prefixes.partition_point(|prefix| *prefix < probe);
-        while self.prefixes.get(after) == Some(&probe) && self.key(after) <= key {
-            after += 1;
+        if self.prefixes.get(after) == Some(&probe) {
+            after = self.first_behind(after, key);
         }
         after.checked_sub(1)
     }
@@ -67,6 +67,17 @@ impl<T> Fence<T> {
     #[inline]
     pub(crate) fn floor(&self, key: &[u8]) -> Option<&T> {
         self.items.get(self.floor_index(key)?)
+    }
+
+    /// Index of the first item from `start` on that begins behind `key`. By halving: all chunks of a collection have one prefix.
+    fn first_behind(&self, mut start: usize, key: &[u8]) -> usize {
+        let probe = prefix(key);
+        let mut end = self.prefixes.partition_point(|prefix| *prefix <= probe);
+        while start < end {
+            let middle = start.midpoint(end);
+            if self.key(middle) <= key { start = middle + 1 } else { end = middle }
+        }
+        start
     }
 
     fn key(&self, index: usize) -> &[u8] {
@@ -93,6 +104,15 @@ mod tests {
     fn the_prefix_of_a_short_key_is_padded() {
         assert_eq!(prefix(b"ab"), u64::from_be_bytes(*b"ab\0\0\0\0\0\0"));
         assert_eq!(prefix(b"abcdefghij"), u64::from_be_bytes(*b"abcdefgh"));
+    }
+
+    /// A search that went through them one by one would make 20 billion comparisons here.
+    #[test]
+    fn many_keys_of_one_prefix_are_searched_by_halving() {
+        let key = |number: u64| [*b"the same", number.to_be_bytes()].concat();
+        let mut fence = Fence::new();
+        (0..200_000).for_each(|number| fence.push(&key(2 * number), number));
+        (0..200_000).for_each(|number| assert_eq!(fence.floor(&key(2 * number + number % 2)), Some(&number)));
     }
 
     #[test]
