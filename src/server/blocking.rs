@@ -250,15 +250,21 @@ impl Reactor {
     /// Runs a command that takes from the first of its keys that has something, whose keys are of several slots: at one after the other.
     pub(super) async fn run_in_turn(&self, stage: &mut Stage<'_>, part: &Part<'_>) -> Verdict {
         let (before, command): (usize, &Command) = (stage.output.len(), part.resolved.command);
+        // The reply tells whether there was something, be it wanted or not.
+        let (wished, mut verdict) = (std::mem::take(&mut stage.session.replies), Verdict::Nothing);
         for key in command.keys_among(part.args) {
             stage.output.truncate(before);
             let made = command.on_one_key(part.args, key);
             let one = Part { resolved: part.resolved, args: made.args() };
-            let verdict = Box::pin(self.run_on_several(stage, &one)).await;
+            verdict = Box::pin(self.run_on_several(stage, &one)).await;
             if verdict != Verdict::Nothing {
-                return verdict;
+                break;
             }
         }
-        Verdict::Nothing
+        stage.session.replies = wished;
+        if !wished.are_wanted() {
+            stage.output.truncate(before);
+        }
+        verdict
     }
 }

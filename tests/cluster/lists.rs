@@ -55,3 +55,14 @@ fn an_element_moves_within_a_slot_and_is_never_in_two_hands() {
     assert_eq!((taken.len(), trio.ask(2, "LLEN done{q}")), (30, ":30\r\n".to_owned()));
     assert_eq!(trio.ask(0, "LMPOP 2 none done{q} RIGHT"), "*2\r\n$7\r\ndone{q}\r\n*1\r\n$2\r\n29\r\n");
 }
+
+#[test]
+fn a_client_that_wants_no_replies_pops_from_the_first_list_that_has_something() {
+    let mut trio = trio(93);
+    for node in 0..3 {
+        assert_eq!((trio.ask(0, "RPUSH jobs a"), trio.ask(0, "RPUSH later b")), (":1\r\n".into(), ":1\r\n".into()));
+        let _unanswered = trio.begin(node, "CLIENT REPLY OFF\r\nLMPOP 3 urgent jobs later LEFT");
+        trio.world.pass(Duration::from_secs(1));
+        assert_eq!((trio.ask(0, "DEL jobs"), trio.ask(0, "DEL later")), (":0\r\n".into(), ":1\r\n".into()), "{node}");
+    }
+}
