@@ -145,8 +145,36 @@ impl<'a> Reader<'a> {
                 self.offset += 1;
                 Ok(u64::from(byte))
             }
-            _ => self.long_varint(),
+            _ => {
+                // On a copy, so that the reader of a loop can stay in registers.
+                let mut copy = *self;
+                let value = copy.long_varint();
+                self.offset = copy.offset;
+                value
+            }
         }
+    }
+
+    /// The same, unrolled in place: for loops over integers that mostly take several bytes.
+    ///
+    /// # Errors
+    /// Those of [`Reader::varint`].
+    #[inline(always)]
+    pub fn wide_varint(&mut self) -> Result<u64, DecodeError> {
+        if let Some(bytes) = self.bytes.get(self.offset..).and_then(<[u8]>::first_chunk::<6>) {
+            let mut value = 0;
+            for (index, &byte) in bytes.iter().enumerate() {
+                value |= u64::from(byte & 0x7f) << (7 * index);
+                if byte < 0x80 {
+                    if byte == 0 && index > 0 {
+                        break;
+                    }
+                    self.offset += index + 1;
+                    return Ok(value);
+                }
+            }
+        }
+        self.varint()
     }
 
     /// A length as variable-length integer, then that many bytes.
@@ -193,6 +221,7 @@ impl<'a> Reader<'a> {
     }
 
     #[cold]
+    #[inline]
     fn short(&self, needed: u64) -> DecodeError {
         DecodeError::Short { offset: self.offset, needed, remaining: self.remaining() }
     }
@@ -233,6 +262,15 @@ mod tests {
         assert_eq!(reader.prefixed(), Ok(&b"abc"[..]));
         assert_eq!(reader.prefixed(), Ok(&b""[..]));
         assert_eq!(reader.remaining(), 4);
+    }
+
+    #[test]
+    fn both_ways_read_the_same_varints() {
+        for (len, last, behind) in (0..11).flat_map(|len| [(len, 0, 8), (len, 1, 0), (len, 0x7f, 8)]) {
+            let bytes = [vec![0xa5; len], vec![last], vec![1; behind]].concat();
+            let (mut wide, mut plain) = (Reader::new(&bytes), Reader::new(&bytes));
+            assert_eq!((wide.wide_varint(), wide.offset()), (plain.varint(), plain.offset()), "{bytes:?}");
+        }
     }
 
     #[test]

@@ -49,6 +49,9 @@ pub trait Chunks {
     /// Says that these will be looked for too.
     fn expect(&mut self, numbers: impl Iterator<Item = i64>);
 
+    /// Says that these are looked at next, so that the processor can fetch them side by side.
+    fn approach(&mut self, _numbers: impl Iterator<Item = i64>) {}
+
     /// Makes a chunk where there is none.
     fn write(&mut self, number: i64, cell: Vec<u8>);
 

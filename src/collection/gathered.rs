@@ -5,6 +5,9 @@ use std::marker::PhantomData;
 use crate::collection::named::put_head;
 use crate::collection::{Element, Form};
 
+/// Room for the elements of most buckets.
+const USUAL_BYTES: usize = 512;
+
 /// The elements so far; nobody has put one twice who wants a set or a hash of them.
 #[derive(Debug)]
 pub(super) struct Gathered<F> {
@@ -18,7 +21,7 @@ pub(super) struct Gathered<F> {
 impl<F: Form> Gathered<F> {
     /// None yet. Those that have expired `now_ms` will be left out.
     pub(super) fn new(now_ms: u64) -> Self {
-        Gathered { now_ms, count: 0, is_fleeting: false, elements: Vec::new(), form: PhantomData }
+        Gathered { now_ms, count: 0, is_fleeting: false, elements: Vec::with_capacity(USUAL_BYTES), form: PhantomData }
     }
 
     /// Adds an element.

@@ -21,7 +21,7 @@ pub enum Fields {}
 impl Form for Fields {
     const MAY_EXPIRE: bool = true;
 
-    #[inline]
+    #[inline(always)]
     fn read<'a>(reader: &mut Reader<'a>) -> Result<Element<'a>, Unreadable> {
         let number = reader.varint()?;
         let name = reader.bytes(usize::try_from(number / 2).map_err(|_| Unreadable)?)?;

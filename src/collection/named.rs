@@ -124,9 +124,41 @@ impl<'a, F: Form> Named<'a, F> {
     /// What lies before it cannot be read.
     #[inline]
     pub fn get(&self, name: &[u8]) -> Result<Option<Element<'a>>, Unreadable> {
-        self.elements()
-            .find(|element| element.is_ok_and(|element| element.name == name) || element.is_err())
-            .transpose()
+        Ok(self.locate(name)?.map(|(element, _)| element))
+    }
+
+    /// The same with where it lies.
+    #[inline]
+    fn locate(&self, name: &[u8]) -> Result<Option<(Element<'a>, Range<usize>)>, Unreadable> {
+        let mut reader = Reader::new(self.elements);
+        for _ in 0..self.count {
+            let (start, element) = (reader.offset(), F::read(&mut reader)?);
+            // Names mostly begin alike, so their last bytes save most calls of `memcmp`.
+            if element.name.last() == name.last() && element.name == name {
+                return Ok(Some((element, start..reader.offset())));
+            }
+        }
+        if reader.is_empty() { Ok(None) } else { Err(Unreadable) }
+    }
+
+    /// Appends the collection with `next`, or nothing, in the place of the element with this name; how many elements it has then.
+    #[inline]
+    pub(super) fn with_one(
+        &self,
+        name: &[u8],
+        next: Option<Element<'_>>,
+        out: &mut Vec<u8>,
+    ) -> Result<usize, Unreadable> {
+        let place = self.locate(name)?.map(|(_, place)| place);
+        let count = self.count - usize::from(place.is_some()) + usize::from(next.is_some());
+        let place = place.unwrap_or(self.elements.len()..self.elements.len());
+        put_head(out, count, self.is_fleeting || is_fleeting(next.as_slice()));
+        out.extend_from_slice(self.elements.get(..place.start).unwrap_or_default());
+        if let Some(next) = next {
+            F::put(out, next);
+        }
+        out.extend_from_slice(self.elements.get(place.end..).unwrap_or_default());
+        Ok(count)
     }
 
     /// For each of `wanted` the element that has its name.
@@ -147,6 +179,9 @@ impl<'a, F: Form> Named<'a, F> {
     /// # Errors
     /// What would have to be read to know cannot be.
     pub fn with(&self, given: &Wanted<'_>, out: &mut Vec<u8>) -> Result<usize, Unreadable> {
+        if let [only] = given.elements() {
+            return Ok(self.with_one(only.name, Some(*only), out)? - self.count);
+        }
         let hits = self.find(given)?;
         let added = given.len() - hits.len();
         let mut is_known: SmallVec<[bool; FEW]> = SmallVec::from_elem(false, given.len());

@@ -22,7 +22,6 @@ use crate::collection::buckets::Buckets;
 use crate::collection::chunks::{CHUNK, Chunks, Lack};
 use crate::collection::gathered::Gathered;
 use crate::collection::page::{PART_MOST, WHOLE, hash};
-use crate::collection::wanted::FEW;
 use crate::collection::{Draws, Element, Form, Named, Unreadable, Wanted};
 
 /// First byte of the value in the key's cell. No set, hash or sorted set of the short form begins with it.
@@ -137,27 +136,41 @@ impl<F: Form> Spread<F> {
         Some(due.min(since)).filter(|due| *due != NEVER)
     }
 
+    /// The number of the chunk in which a name is looked for.
+    #[must_use]
+    pub fn bucket_of(&self, name: &[u8]) -> i64 {
+        self.buckets.of(hash(name))
+    }
+
+    /// The element with this name, expired or not.
+    pub(super) fn get<'c>(&self, name: &[u8], chunks: &'c mut impl Chunks) -> Result<Option<Element<'c>>, Lack> {
+        Ok(open::<F>(chunks.look(self.bucket_of(name))?)?.get(name)?)
+    }
+
     /// The elements that are there `now_ms` with the names that are wanted, as a value of the short form.
     ///
     /// # Errors
     /// A bucket cannot be had.
     pub fn pick(&self, wanted: &Wanted<'_>, now_ms: u64, chunks: &mut impl Chunks) -> Result<Vec<u8>, Lack> {
         if let [Element { name, .. }] = wanted.elements() {
-            let mut gathered = Gathered::<F>::new(now_ms);
-            let bucket = open::<F>(chunks.look(self.buckets.of(hash(name)))?)?;
-            bucket.get(name)?.into_iter().for_each(|element| gathered.put(element));
-            return Ok(gathered.finish());
+            let found = self.get(name, chunks)?.filter(|element| element.expiry.is_none_or(|expiry| expiry > now_ms));
+            let mut value = Vec::with_capacity(found.map_or(0, |found| found.name.len() + found.value.len()) + BESIDE);
+            Named::<F>::put_all(&mut value, found.as_slice());
+            return Ok(value);
         }
-        let names = wanted.elements().iter().map(|element| element.name);
-        let mut names: SmallVec<[(i64, &[u8]); FEW]> = names.map(|name| (self.buckets.of(hash(name)), name)).collect();
+        let mut names: Vec<_> =
+            wanted.elements().iter().map(|element| (self.bucket_of(element.name), element.name)).collect();
         names.sort_by_key(|(number, _)| *number);
-        let (mut gathered, mut rest) = (Gathered::<F>::new(now_ms), &names[..]);
-        while let Some((number, _)) = rest.first().copied() {
-            let (here, later) = rest.split_at(rest.partition_point(|(other, _)| *other <= number));
-            let cell = chunks.find(number).inspect_err(|_| chunks.expect(later.iter().map(|(number, _)| *number)))?;
-            let found = open::<F>(cell.as_deref())?.get_all(&Wanted::names(here.iter().map(|(_, name)| *name)))?;
-            found.into_iter().flatten().for_each(|element| gathered.put(element));
-            rest = later;
+        chunks.approach(names.iter().map(|(number, _)| *number));
+        let (mut gathered, mut rest) = (Gathered::<F>::new(now_ms), names.into_iter());
+        while let Some((number, name)) = rest.next() {
+            match chunks.look(number) {
+                Ok(cell) => open::<F>(cell)?.get(name)?.into_iter().for_each(|element| gathered.put(element)),
+                Err(lack) => {
+                    chunks.expect(rest.map(|(number, _)| number));
+                    return Err(lack);
+                }
+            }
         }
         Ok(gathered.finish())
     }
@@ -261,9 +274,32 @@ impl<F: Form> Spread<F> {
     ///
     /// # Errors
     /// A bucket cannot be had.
-    pub fn change(&mut self, before: &[u8], after: &[u8], chunks: &mut impl Chunks) -> Result<(), Lack> {
-        let all = |value| Named::<F>::of(Some(value)).and_then(|named| named.elements().collect::<Result<_, _>>());
-        let (before, after): (Wanted<'_>, Wanted<'_>) = (all(before)?, all(after)?);
+    pub fn change<'a>(&mut self, before: &'a [u8], after: &'a [u8], chunks: &mut impl Chunks) -> Result<(), Lack> {
+        let (before, after) = (Named::<F>::of(Some(before))?, Named::<F>::of(Some(after))?);
+        if before.len() > 1 || after.len() > 1 {
+            let all = |named: Named<'a, F>| named.elements().collect::<Result<Wanted<'a>, _>>();
+            return self.change_many(&all(before)?, &all(after)?, chunks);
+        }
+        self.change_one(before.elements().next().transpose()?, after.elements().next().transpose()?, chunks)
+    }
+
+    /// The same for what most commands are about: one element, or none.
+    pub(super) fn change_one(
+        &mut self,
+        old: Option<Element<'_>>,
+        new: Option<Element<'_>>,
+        chunks: &mut impl Chunks,
+    ) -> Result<(), Lack> {
+        if let Some(old) = old.filter(|old| new.is_none_or(|new| new.name != old.name)) {
+            self.edit(&[(self.bucket_of(old.name), old.name, None)], chunks)?;
+        }
+        if let Some(new) = new.filter(|new| old != Some(*new)) {
+            self.edit(&[(self.bucket_of(new.name), new.name, Some(new))], chunks)?;
+        }
+        self.resize(chunks)
+    }
+
+    fn change_many(&mut self, before: &Wanted<'_>, after: &Wanted<'_>, chunks: &mut impl Chunks) -> Result<(), Lack> {
         let is_old = |element: &Element<'_>| {
             before.place(element.name).and_then(|place| before.elements().get(place)) == Some(element)
         };
@@ -287,20 +323,20 @@ impl<F: Form> Spread<F> {
     fn edit(&mut self, edits: &[Edit<'_>], chunks: &mut impl Chunks) -> Result<(), Lack> {
         let Some((number, ..)) = edits.first().copied() else { return Ok(()) };
         let cell = chunks.find(number)?;
-        let (mut kept, mut rest) = (Vec::new(), open::<F>(cell.as_deref())?);
-        let old = rest.len();
-        if edits.iter().any(|(.., next)| next.is_none()) {
-            let gone = edits.iter().filter(|(.., next)| next.is_none());
-            rest.without(&Wanted::names(gone.map(|(_, name, _)| *name)), &mut kept)?;
-            rest = Named::of(Some(&kept))?;
-        }
-        let new: Wanted<'_> = edits.iter().filter_map(|(.., next)| *next).collect();
-        let longer = new.elements().iter().map(|element| element.name.len() + element.value.len() + BESIDE);
-        let old_bytes = cell.as_ref().map_or(0, Vec::len);
+        let bucket = open::<F>(cell.as_deref())?;
+        let (old, old_bytes) = (bucket.len(), cell.as_ref().map_or(0, Vec::len));
+        let new = || edits.iter().filter_map(|(.., next)| *next);
+        let longer = new().map(|element| element.name.len() + element.value.len() + BESIDE);
         let mut next = Vec::with_capacity(old_bytes + longer.sum::<usize>() + BESIDE);
         next.push(CHUNK);
-        let count = rest.len() + rest.with(&new, &mut next)?;
-        let first = new.elements().iter().filter_map(|element| element.expiry).min();
+        let count = if let [(_, name, element)] = edits {
+            bucket.with_one(name, *element, &mut next)?
+        } else {
+            let (gone, mut kept) = (edits.iter().filter(|(.., next)| next.is_none()), Vec::new());
+            let gone = bucket.without(&Wanted::names(gone.map(|(_, name, _)| *name)), &mut kept)?;
+            old - gone + Named::<F>::of(Some(&kept))?.with(&new().collect(), &mut next)?
+        };
+        let first = new().filter_map(|element| element.expiry).min();
         self.due[1] = self.due[1].min(first.unwrap_or(NEVER));
         self.count = self.count - old + count;
         self.bytes -= old_bytes;
@@ -357,9 +393,12 @@ impl<F: Form> Spread<F> {
             }
             let Some((number, new)) = self.buckets.add() else { break };
             let cell = chunks.find(number)?;
-            let elements = open::<F>(cell.as_deref())?.elements().collect::<Result<Vec<_>, _>>()?;
-            let (low, high): (Vec<_>, Vec<_>) =
-                elements.into_iter().partition(|element| i64::from(hash(element.name)) < new);
+            let bucket = open::<F>(cell.as_deref())?;
+            let (mut low, mut high) = (Vec::with_capacity(bucket.len()), Vec::with_capacity(bucket.len()));
+            for element in bucket.elements() {
+                let element = element?;
+                if i64::from(hash(element.name)) < new { low.push(element) } else { high.push(element) }
+            }
             if !high.is_empty() {
                 self.put((number, cell.as_deref()), low.into_iter(), chunks);
                 self.put((new, None), high.into_iter(), chunks);

@@ -13,7 +13,8 @@ pub(super) const FEW: usize = 8;
 /// Elements with different names, in the order in which they were named first.
 #[derive(Clone, Debug, Default)]
 pub struct Wanted<'a> {
-    elements: SmallVec<[Element<'a>; FEW]>,
+    /// Few lie in place, for the whole is moved several times in each command.
+    elements: SmallVec<[Element<'a>; 2]>,
     /// Where each name stands, once there are more than [`FEW`]. Clients choose the names, so nobody may know who meets whom in it.
     places: Option<HashMap<&'a [u8], usize, RandomState>>,
 }
@@ -74,6 +75,7 @@ impl<'a> Wanted<'a> {
         }
     }
 
+    #[inline]
     fn push(&mut self, element: Element<'a>) {
         let place = self.elements.len();
         self.elements.push(element);

@@ -26,9 +26,18 @@ pub(super) fn element_key(key: &[u8], edition: u64, number: i64) -> Vec<u8> {
         *database += ELEMENTS;
     }
     cell.extend_from_slice(&edition.to_be_bytes());
-    // In the order of the numbers.
-    cell.extend_from_slice(&(number.cast_unsigned() ^ 1 << 63).to_be_bytes());
+    cell.extend_from_slice(&[0; 8]);
+    renumber(&mut cell, number);
     cell
+}
+
+/// Makes the engine key of an element that of another one of its edition.
+#[inline]
+pub(super) fn renumber(cell: &mut [u8], number: i64) {
+    if let Some(last) = cell.last_chunk_mut() {
+        // In the order of the numbers.
+        *last = (number.cast_unsigned() ^ 1 << 63).to_be_bytes();
+    }
 }
 
 /// Whether the engine key is that of an element.

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use crate::command::{Command, CommandError, Flags, Next, Resolved, SlowBatch, SlowLog, resolve, say_announced};
 use crate::coordinator::{Advanced, Lookups, Unsettled};
-use crate::replica::LOOK_AHEAD;
 use crate::resp::{Reply, Scanned};
 use crate::server::connection::{Connection, Ended};
 use crate::server::receipts::last_on_keys;
@@ -371,14 +370,16 @@ impl Connection {
             }
             let first = work.entries[index].operations.start;
             if first >= looked_until {
-                work.batch.look_ahead(self.reactor.services.coordinator.replica(), &work.input, first);
-                looked_until = first + LOOK_AHEAD;
+                looked_until = work.go_ahead(self.reactor.services.coordinator.replica(), index..told.unwrap_or(count));
             }
             self.run_entry(work, index).await?;
             if work.output.len() > self.output_limit() {
                 self.deliver(work).await?;
             }
-            if work.batch.arena_bytes() > planned + ARENA_BYTES {
+            // Answers of a streak stay until the last of them is shown.
+            if work.batch.arena_bytes() > planned + ARENA_BYTES
+                && work.batch.done() <= work.entries[index].operations.end
+            {
                 work.batch.truncate_arena(planned);
             }
         }

@@ -15,6 +15,7 @@
 //! Invariant: an idle connection holds no buffers: they come from its reactor's pool when bytes arrive.
 
 mod accepting;
+mod ahead;
 mod apart;
 mod atomic;
 mod blocking;

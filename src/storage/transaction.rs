@@ -12,7 +12,7 @@ use parking_lot::MutexGuard;
 use smallvec::{SmallVec, smallvec};
 
 use crate::storage::draft::{Draft, Fetched, Read, Verdict};
-use crate::storage::engine::{Change, Counts, Engine, Insert, See, Shared, growth};
+use crate::storage::engine::{Ahead, Change, Counts, Engine, Insert, See, Shared, growth};
 use crate::storage::error::Error;
 use crate::storage::log::Growth;
 use crate::storage::memtable::{Look, Position, Probe, Shard};
@@ -242,6 +242,19 @@ impl<'a> Transaction<'a> {
         })
     }
 
+    /// As [`Engine::approach`], for such a cell.
+    #[must_use]
+    pub fn approach(&self, cell: &[u8]) -> Ahead {
+        let ahead = Ahead { shard: self.locked_index(cell), tag: Probe::new(cell).tag() };
+        self.shards[ahead.shard].1.approach(ahead.tag);
+        ahead
+    }
+
+    /// As [`Engine::arrive`].
+    pub fn arrive(&self, ahead: Ahead) {
+        self.shards[ahead.shard].1.arrive(ahead.tag);
+    }
+
     /// Stages a record for such a cell. It is let in if the change of the key is that it belongs to. `keys` is by how much the cells of
     /// its slot and database get more.
     pub fn put_beside(&mut self, cell: Vec<u8>, record: &[u8], keys: i8) {
@@ -250,14 +263,15 @@ impl<'a> Transaction<'a> {
         draft.value(record.len()).extend_from_slice(record);
         draft.note.keys = keys;
         let (entry, note) = draft.into_entry();
-        let replaced = self.beside.get(&cell).map_or(0, |staged| staged.entry.len());
+        let place = self.beside.entry(cell);
+        let replaced = if let Entry::Occupied(staged) = &place { staged.get().entry.len() } else { 0 };
         if self.refusal.is_none() {
             self.refusal = self.share.stage(&self.shared.staged_bytes, entry.len(), replaced).err();
         }
         if self.refusal.is_some() {
             return;
         }
-        match self.beside.entry(cell) {
+        match place {
             Entry::Occupied(mut staged) => drop(staged.get_mut().follow((entry, note))),
             Entry::Vacant(place) => _ = place.insert(Staged { entry, note }),
         }
@@ -297,7 +311,7 @@ impl<'a> Transaction<'a> {
         let others = beside.values().zip(&growths).map(|(staged, growth)| (&staged.note, &*staged.entry, *growth));
         let records = records.chain(others);
         let rotated = self.shared.log.append_all((&[], self.share.bytes()), records, |each| appended.push(each));
-        let (mut old, mut counts) = (Vec::new(), Counts::default());
+        let (mut old, mut counts) = (Vec::with_capacity(beside.len()), Counts::default());
         let (of_keys, of_others) = appended.split_at(staged.len());
         for (Changed { key, staged: Staged { entry, note }, .. }, appended) in staged.into_iter().zip(of_keys) {
             let key = &self.keys[key];

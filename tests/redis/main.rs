@@ -45,6 +45,7 @@ mod sets;
 mod several;
 mod sorted;
 mod strangers;
+mod streaks;
 mod streams;
 mod strings;
 mod upgrade;

@@ -61,7 +61,27 @@ impl<'a> Branch<'a> {
 
     /// All children, in their order; an error is the last that comes.
     pub(super) fn children(self) -> impl Iterator<Item = Result<Found, Unreadable>> {
-        let (mut reader, mut before) = (Reader::new(self.numbers), 0);
+        self.rest(Reader::new(self.numbers), 0)
+    }
+
+    /// Those from the one on that has the element at `place`.
+    pub(super) fn children_from(
+        self,
+        place: usize,
+    ) -> Result<impl Iterator<Item = Result<Found, Unreadable>>, Unreadable> {
+        let (mut reader, mut before) = (Reader::new(self.numbers), 0_usize);
+        while !reader.is_empty() {
+            let mut behind = reader;
+            let end = before.saturating_add(Self::pass(&mut behind, 1)?);
+            if end > place {
+                break;
+            }
+            (reader, before) = (behind, end);
+        }
+        Ok(self.rest(reader, before))
+    }
+
+    fn rest(self, mut reader: Reader<'a>, mut before: usize) -> impl Iterator<Item = Result<Found, Unreadable>> {
         std::iter::from_fn(move || {
             if reader.is_empty() {
                 return None;
@@ -76,22 +96,22 @@ impl<'a> Branch<'a> {
     }
 
     /// The next child, if so many elements lie in those before it.
-    #[inline]
+    #[inline(always)]
     fn child(&self, reader: &mut Reader<'a>, before: usize) -> Result<Found, Unreadable> {
-        let number = i64::try_from(reader.varint()?).ok().and_then(|number| number.checked_add(NUMBERS));
+        let number = i64::try_from(reader.wide_varint()?).ok().and_then(|number| number.checked_add(NUMBERS));
         let start = reader.offset();
-        let count = usize::try_from(reader.varint()?).map_err(|_| Unreadable)?;
+        let count = usize::try_from(reader.wide_varint()?).map_err(|_| Unreadable)?;
         let place = self.start + start..self.start + reader.offset();
         Ok(Found { number: number.ok_or(Unreadable)?, count, before, place })
     }
 
     /// How many elements the next `children` have, or all that are left.
-    #[inline]
+    #[inline(always)]
     fn pass(reader: &mut Reader<'a>, children: usize) -> Result<usize, Unreadable> {
         let (mut count, mut left) = (0_u64, children);
         while left > 0 && !reader.is_empty() {
-            reader.varint()?;
-            count = count.saturating_add(reader.varint()?);
+            reader.wide_varint()?;
+            count = count.saturating_add(reader.wide_varint()?);
             left -= 1;
         }
         usize::try_from(count).map_err(|_| Unreadable)
@@ -105,7 +125,9 @@ impl<'a> Branch<'a> {
     /// The last child whose bound `is_before`, or the first if none is: that one may have elements before its own bound.
     pub(super) fn search(self, is_before: impl Fn(Scored<'_>) -> bool) -> Result<Option<Found>, Unreadable> {
         let mut index = 0_usize;
-        for bound in self.bounds.elements().skip(1) {
+        let mut bounds = self.bounds.elements();
+        bounds.next().transpose()?;
+        for bound in bounds {
             let Element { score, member, .. } = bound?;
             if !is_before((score, member)) {
                 break;

@@ -149,13 +149,13 @@ pub struct Elements<'a> {
 }
 
 impl<'a> Elements<'a> {
-    #[inline]
+    #[inline(always)]
     fn read(&mut self) -> Result<Element<'a>, Unreadable> {
         let start = self.reader.offset();
         let header = self.reader.varint()?;
         let member = self.reader.bytes(usize::try_from(header / 2).map_err(|_| Unreadable)?)?;
         let score = match header % 2 {
-            1 => unzigzag(self.reader.varint()?) as f64,
+            1 => unzigzag(self.reader.wide_varint()?) as f64,
             _ => f64::from_le_bytes(self.reader.array()?),
         };
         if score.is_nan() { Err(Unreadable) } else { Ok(Element { member, score, start, end: self.reader.offset() }) }
@@ -165,7 +165,7 @@ impl<'a> Elements<'a> {
 impl<'a> Iterator for Elements<'a> {
     type Item = Result<Element<'a>, Unreadable>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         if self.left == 0 {
             // More than was announced, told once.
@@ -215,6 +215,7 @@ fn zigzag(number: i64) -> u64 {
     (number << 1 ^ number >> 63) as u64
 }
 
+#[inline]
 fn unzigzag(number: u64) -> i64 {
     (number >> 1) as i64 ^ -((number & 1) as i64)
 }

@@ -7,7 +7,7 @@
 
 use std::ops;
 
-use crate::codec::{Reader, put_bytes};
+use crate::codec::{MAX_VARINT_LEN, Reader, put_bytes};
 use crate::collection::chunks::{Chunks, Lack};
 use crate::collection::sorted::range::counted;
 use crate::collection::sorted::tree::{Edit, Tree};
@@ -21,6 +21,7 @@ enum Rated {}
 impl Form for Rated {
     const MAY_EXPIRE: bool = false;
 
+    #[inline]
     fn read<'a>(reader: &mut Reader<'a>) -> Result<collection::Element<'a>, Unreadable> {
         let (name, value) = (reader.prefixed()?, reader.bytes(size_of::<f64>())?);
         Ok(collection::Element { value, ..collection::Element::named(name) })
@@ -91,7 +92,20 @@ impl Ranked {
     /// # Errors
     /// A chunk cannot be had.
     pub fn pick(&self, wanted: &Wanted<'_>, chunks: &mut impl Chunks) -> Result<Vec<u8>, Lack> {
-        Ok(sorted(&self.members.pick(wanted, 0, chunks)?)?)
+        match wanted.elements() {
+            [only] => Ok(alone(self.get(only.name, chunks)?)),
+            _ => Ok(sorted(&self.members.pick(wanted, 0, chunks)?)?),
+        }
+    }
+
+    fn get<'a>(&self, member: &'a [u8], chunks: &mut impl Chunks) -> Result<Option<Scored<'a>>, Lack> {
+        Ok(self.members.get(member, chunks)?.map(|found| (score_of(found), member)))
+    }
+
+    /// As [`Spread::bucket_of`].
+    #[must_use]
+    pub fn bucket_of(&self, member: &[u8]) -> i64 {
+        self.members.bucket_of(member)
     }
 
     /// As [`Spread::draw`].
@@ -136,10 +150,9 @@ impl Ranked {
     /// # Errors
     /// A chunk cannot be had.
     pub fn rank(&self, member: &[u8], chunks: &mut impl Chunks) -> Result<Option<(Vec<u8>, usize)>, Lack> {
-        let value = self.pick(&Wanted::names(std::iter::once(member)), chunks)?;
-        let Some(found) = all(&value)?.first().copied() else { return Ok(None) };
+        let Some(found) = self.get(member, chunks)? else { return Ok(None) };
         let rank = self.tree.rank(|scored| order(scored, found).is_lt(), chunks)?;
-        Ok(Some((value, rank)))
+        Ok(Some((alone(Some(found)), rank)))
     }
 
     /// Puts the elements of `after` in the place of those of `before`, which was shown; both are of the short form.
@@ -158,11 +171,19 @@ impl Ranked {
             }
         }
         edits.extend(old.map(|gone| (gone, false)));
-        let part = |is_there| {
-            let elements = edits.iter().filter(|(_, there)| *there == is_there).map(|(element, _)| *element);
-            rated(&elements.collect::<Vec<_>>())
-        };
-        self.members.change(&part(false), &part(true), chunks)?;
+        let part = |is_there| edits.iter().filter(move |(_, there)| *there == is_there).map(|(element, _)| *element);
+        if part(false).nth(1).is_some() || part(true).nth(1).is_some() {
+            let [gone, new] = [false, true].map(|is_there| rated(&part(is_there).collect::<Vec<_>>()));
+            self.members.change(&gone, &new, chunks)?;
+        } else {
+            let new = part(true).next().map(|(score, name)| (name, score.to_le_bytes()));
+            let new = new.as_ref().map(|(name, value)| collection::Element { name, value, expiry: None });
+            self.members.change_one(
+                part(false).next().map(|(_, name)| collection::Element::named(name)),
+                new,
+                chunks,
+            )?;
+        }
         self.tree.edit(&edits, chunks)
     }
 
@@ -181,6 +202,17 @@ fn element((score, member): Scored<'_>) -> Element<'_> {
     Element { member, score, start: 0, end: 0 }
 }
 
+fn score_of(member: collection::Element<'_>) -> f64 {
+    member.value.try_into().map(f64::from_le_bytes).unwrap_or_default()
+}
+
+/// A value of the short form with one element, or none.
+fn alone(element: Option<Scored<'_>>) -> Vec<u8> {
+    let mut value = Vec::with_capacity(element.map_or(0, |(_, member)| member.len()) + 2 * MAX_VARINT_LEN);
+    encode(element.as_slice(), &mut value);
+    value
+}
+
 fn all(value: &[u8]) -> Result<Vec<Scored<'_>>, Unreadable> {
     SortedSet::read(value)?.elements().map(|element| element.map(|element| (element.score, element.member))).collect()
 }
@@ -197,9 +229,8 @@ fn rated(elements: &[Scored<'_>]) -> Vec<u8> {
 
 /// The same in their order, as a value of the short form.
 fn sorted(members: &[u8]) -> Result<Vec<u8>, Unreadable> {
-    let scored = |member: collection::Element<'_>| member.value.try_into().map(f64::from_le_bytes).unwrap_or_default();
     let members = Named::<Rated>::of(Some(members))?.elements();
-    let elements: Result<Vec<Scored<'_>>, _> = members.map(|member| member.map(|it| (scored(it), it.name))).collect();
+    let elements: Result<Vec<Scored<'_>>, _> = members.map(|member| member.map(|it| (score_of(it), it.name))).collect();
     let (mut elements, mut value) = (elements?, Vec::new());
     elements.sort_by(|one, another| order(*one, *another));
     encode(&elements, &mut value);

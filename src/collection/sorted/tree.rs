@@ -124,12 +124,10 @@ impl Tree {
         chunks: &mut impl Chunks,
     ) -> Result<(), Lack> {
         let mut is_cold = false;
-        for child in branch.children() {
+        for child in branch.children_from(places.start)? {
             let Found { number, count, before, .. } = child?;
             if before >= places.end {
                 break;
-            } else if before + count <= places.start {
-                continue;
             }
             let inside = places.start.max(before) - before..places.end.min(before + count) - before;
             // What is missing is gone through to the end, so that all of it is fetched together.
@@ -175,9 +173,10 @@ impl Tree {
             let above = std::mem::replace(&mut number, found.number);
             path.push((above, cell, found));
         }
-        let mut next = vec![CHUNK];
-        let is_done = edit_one(&leaf(chunks.look(number)?.ok_or(Unreadable)?)?, edit, &mut next)?;
-        if !is_done || next.len() > self.full || next.len() < self.full / SHORT {
+        let mut next = Vec::with_capacity(self.full);
+        next.push(CHUNK);
+        let is_done = edit_one(&leaf(&chunks.read(number)?)?, edit, &mut next)?;
+        if !is_done || next.len() > self.full || !is_there && next.len() < self.full / SHORT {
             return Ok(false);
         }
         chunks.replace(number, next);
@@ -353,11 +352,15 @@ impl Tree {
 
 impl Slice {
     fn add(&mut self, set: &SortedSet<'_>, places: Range<usize>) -> Result<(), Unreadable> {
-        let found = set.slice(places)?;
-        if let (Some(first), Some(last)) = (found.first(), found.last()) {
-            self.count += found.len();
-            self.elements.extend_from_slice(set.elements.get(first.start..last.end).unwrap_or_default());
+        let (mut elements, mut bytes) = (set.elements(), 0..0);
+        for place in 0..places.end {
+            bytes.end = elements.next().ok_or(Unreadable)??.end;
+            if place < places.start {
+                bytes.start = bytes.end;
+            }
         }
+        self.count += places.len();
+        self.elements.extend_from_slice(set.elements.get(bytes).unwrap_or_default());
         Ok(())
     }
 }

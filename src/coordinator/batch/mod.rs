@@ -161,6 +161,16 @@ impl Batch {
         }
     }
 
+    /// Carries out those of the next operations before `until` that make a streak ([`Replica::apply_streak`]), on a node that is alone.
+    pub fn run_streak(&mut self, replica: &Replica, input: &[u8], until: usize) {
+        let Results { plan, outcomes, .. } = &mut self.results;
+        let (arena, scratch, fetched) = (&mut plan.arena, &mut self.scratch, &*self.fetched);
+        let work = Workspace { input, arena, scratch, fetched, now: plan.now, replication: None, lead: None };
+        let operations = plan.requests[outcomes.len()..until].iter().map_while(Request::cell);
+        let position = replica.apply_streak(operations, work, outcomes);
+        self.raise_position(position);
+    }
+
     /// The keys that operations of `range` need from disk, as far as there are so many: that of the first in any case.
     pub(super) fn cold_keys(&mut self, replica: &Replica, input: &[u8], range: Range<usize>) -> Vec<Vec<u8>> {
         let lacks = self.scratch.take_lacks();

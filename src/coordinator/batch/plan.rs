@@ -184,7 +184,7 @@ impl Plan {
 
     /// Operation `index`, if it is on one cell.
     #[inline]
-    pub(in crate::coordinator) fn cell(&self, index: usize) -> Option<Operation> {
+    pub(crate) fn cell(&self, index: usize) -> Option<Operation> {
         self.requests.get(index).and_then(Request::cell).copied()
     }
 

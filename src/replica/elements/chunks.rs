@@ -6,12 +6,14 @@ use crate::collection::Unreadable;
 use crate::collection::chunks::{Chunks, Lack};
 use crate::replica::Failure;
 use crate::replica::elements::{GONE, Scene, Trouble};
-use crate::replica::key::element_key;
+use crate::replica::key::{element_key, renumber};
 use crate::storage::{Fetched, Read};
 use crate::types::Kind;
 
 /// Chunks that are fetched together, at most.
 const EXPECTED: usize = 1 << 18;
+/// Chunks that are kept at hand, at most.
+const SEEN: usize = 128;
 
 /// The chunks that an operation works on.
 pub(super) struct Elements<'a, S> {
@@ -21,8 +23,10 @@ pub(super) struct Elements<'a, S> {
     lacks: &'a mut Vec<Vec<u8>>,
     pub(super) key: &'a [u8],
     edition: u64,
-    /// The chunk that was looked at last, which is often changed next.
-    seen: Option<(i64, Option<Vec<u8>>)>,
+    /// The engine key of the chunk that was asked for last.
+    cell: Vec<u8>,
+    /// Chunks that were looked at, which are often changed or looked at again.
+    seen: Vec<(i64, Option<Vec<u8>>)>,
     changed: Changed,
     /// Bytes that may still be read.
     room: usize,
@@ -47,13 +51,20 @@ impl<'a, S: Scene> Elements<'a, S> {
         (key, edition): (&'a [u8], u64),
         room: usize,
     ) -> Self {
-        Elements { scene, fetched, lacks, key, edition, seen: None, changed: Changed::new(), room, failure: None }
+        let (cell, seen, changed) = (element_key(key, edition, 0), Vec::new(), Changed::new());
+        Elements { scene, fetched, lacks, key, edition, cell, seen, changed, room, failure: None }
     }
 
     /// Goes over to another edition, which has no chunks yet.
     pub(super) fn begin(&mut self, edition: u64) {
         self.changed.clear();
-        (self.seen, self.edition) = (None, edition);
+        self.seen.clear();
+        (self.cell, self.edition) = (element_key(self.key, edition, 0), edition);
+    }
+
+    /// Bytes that may still be read.
+    pub(super) fn room(&self) -> usize {
+        self.room
     }
 
     /// How long the chunks are on average that were made.
@@ -83,20 +94,20 @@ impl<'a, S: Scene> Elements<'a, S> {
 
     /// A cell as it was before.
     fn fetch(&mut self, number: i64) -> Result<Option<Vec<u8>>, Lack> {
-        let cell = element_key(self.key, self.edition, number);
+        renumber(&mut self.cell, number);
         let mut found = None;
         let see = &mut |record: Option<&[u8]>| found = record.filter(|record| *record != GONE).map(<[u8]>::to_vec);
-        match self.scene.read_element(&cell, self.fetched, see) {
+        match self.scene.read_element(&self.cell, self.fetched, see) {
             Ok(Read::Done(_)) => {
-                if Fetched::find(self.fetched, &cell).is_some() {
-                    self.lacks.push(cell);
+                if Fetched::find(self.fetched, &self.cell).is_some() {
+                    self.lacks.push(self.cell.clone());
                 }
                 let room = self.room.checked_sub(found.as_ref().map_or(0, Vec::len));
                 self.room = room.ok_or_else(|| self.fail(Failure::Long))?;
                 Ok(found)
             }
             Ok(Read::Cold) => {
-                self.lacks.push(cell);
+                self.lacks.push(self.cell.clone());
                 Err(Lack::Cold)
             }
             Err(error) => Err(self.fail(error.into())),
@@ -109,18 +120,21 @@ impl<S: Scene> Chunks for Elements<'_, S> {
         if !self.changed.is_empty() && self.changed.contains_key(&number) {
             return Ok(self.changed.get(&number).and_then(|(_, cell)| cell.as_deref()));
         }
-        if self.seen.as_ref().is_none_or(|(seen, _)| *seen != number) {
-            self.seen = Some((number, self.fetch(number)?));
+        if let Some(index) = self.seen.iter().position(|(seen, _)| *seen == number) {
+            return Ok(self.seen[index].1.as_deref());
         }
-        Ok(self.seen.as_ref().and_then(|(_, cell)| cell.as_deref()))
+        let cell = self.fetch(number)?;
+        self.seen.truncate(SEEN - 1);
+        self.seen.push((number, cell));
+        Ok(self.seen.last().and_then(|(_, cell)| cell.as_deref()))
     }
 
     fn find(&mut self, number: i64) -> Result<Option<Vec<u8>>, Lack> {
         if let Some((_, cell)) = self.changed.get(&number) {
             return Ok(cell.clone());
         }
-        match self.seen.take_if(|(seen, _)| *seen == number) {
-            Some((_, cell)) => Ok(cell),
+        match self.seen.iter().position(|(seen, _)| *seen == number) {
+            Some(index) => Ok(self.seen.swap_remove(index).1),
             None => self.fetch(number),
         }
     }
@@ -128,6 +142,15 @@ impl<S: Scene> Chunks for Elements<'_, S> {
     fn expect(&mut self, numbers: impl Iterator<Item = i64>) {
         let cells = numbers.take(EXPECTED).map(|number| element_key(self.key, self.edition, number));
         self.lacks.extend(cells);
+    }
+
+    fn approach(&mut self, numbers: impl Iterator<Item = i64>) {
+        let approach = |number| {
+            renumber(&mut self.cell, number);
+            self.scene.approach(&self.cell)
+        };
+        let ahead: Vec<_> = numbers.take(SEEN).map(approach).collect();
+        ahead.into_iter().flatten().for_each(|ahead| self.scene.arrive(ahead));
     }
 
     fn write(&mut self, number: i64, cell: Vec<u8>) {

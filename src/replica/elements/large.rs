@@ -65,6 +65,21 @@ impl Large {
         }
     }
 
+    /// The chunk that an operation looks into first, if it names an element.
+    pub(super) fn first_chunk(&self, ask: &Ask<'_>) -> Option<i64> {
+        let name = match ask.reach {
+            Reach::Name | Reach::Rank => ask.inputs.operand,
+            Reach::Names | Reach::Pairs => ask.inputs.items().next()??,
+            _ => return None,
+        };
+        match self {
+            Large::List(_) => None,
+            Large::Set(set) => Some(set.bucket_of(name)),
+            Large::Hash(hash) => Some(hash.bucket_of(name)),
+            Large::SortedSet(set) => Some(set.bucket_of(name)),
+        }
+    }
+
     /// What an operation asks for.
     pub(super) fn open(&mut self, ask: &Ask<'_>, chunks: &mut impl Chunks) -> Result<Window, Lack> {
         match self {
@@ -100,14 +115,14 @@ impl Large {
     pub(super) fn close(
         &mut self,
         ask: &Ask<'_>,
-        (window, part): (&Window, Vec<u8>),
+        (window, part): (&Window, &[u8]),
         chunks: &mut impl Chunks,
     ) -> Result<(), Lack> {
         match self {
-            Large::List(list) => lists::close(list, ask, (window, part), chunks),
-            Large::Set(set) => set.change(&window.value, &part, chunks),
-            Large::Hash(hash) => hash.change(&window.value, &part, chunks),
-            Large::SortedSet(set) => set.change(&window.value, &part, chunks),
+            Large::List(list) => lists::close(list, ask, (window, part.to_vec()), chunks),
+            Large::Set(set) => set.change(&window.value, part, chunks),
+            Large::Hash(hash) => hash.change(&window.value, part, chunks),
+            Large::SortedSet(set) => set.change(&window.value, part, chunks),
         }
     }
 

@@ -12,35 +12,40 @@ pub(super) mod lacking;
 mod large;
 mod lists;
 pub(super) mod reference;
+mod scene;
 pub(super) mod shared;
 mod showing;
 mod sorted;
+mod streak;
 mod taking;
+mod trouble;
+mod writing;
 
 use std::sync::atomic::Ordering;
 
 use crate::causality::Time;
 use crate::collection::chunks::CHUNK;
 use crate::collection::long::Window;
-use crate::collection::{Unreadable, edition, element_bytes, has_chunks, hidden_chunks, longest};
+use crate::collection::{edition, element_bytes, has_chunks, hidden_chunks, longest};
 use crate::replica::answer::{Whole, whole};
 use crate::replica::apply::{Applied, Workspace, beside_answers, bytes_of};
-use crate::replica::cells::{Cells, OfHold, See};
 use crate::replica::elements::chunks::{Elements, Written};
 use crate::replica::elements::large::{Ask, Large};
 use crate::replica::elements::reference::News;
 use crate::replica::elements::shared::{Supply, changes_of};
-use crate::replica::key::{ELEMENTS, element_key};
+use crate::replica::key::ELEMENTS;
 use crate::replica::operation::{
     Action, Answer, Change, Current, Draft, Effect, Existed, Found, Inputs, Operation, Outcome, Params, Reach,
 };
 use crate::replica::site::{Site, view};
 use crate::replica::{Failure, Moment, ROOM, Replica};
-use crate::storage::{self, Access, Begin, Fetched, Read, Transaction, Update, Verdict};
+use crate::storage::{Access, Begin, Read};
 use crate::types::{Database, Kind, Span, Stamp};
 
 pub(super) use lists::{end_of, wanted};
+pub(super) use scene::Scene;
 pub(super) use shared::MOST_SHARED;
+pub(super) use trouble::Trouble;
 
 /// A longer collection is split, if nothing else is said.
 pub(super) const INLINE_BYTES: usize = 4096;
@@ -52,52 +57,6 @@ const LIST_LEAST: usize = 64;
 pub(super) const BESIDE_BYTES: usize = 8 << 10;
 /// What is left in the cell of a chunk that is gone.
 pub(super) const GONE: &[u8] = &[CHUNK];
-
-/// Cells with those of their elements.
-pub(super) trait Scene: Cells {
-    fn read_element(&mut self, cell: &[u8], fetched: &[Fetched], see: See<'_>) -> Result<Read, storage::Error>;
-    /// Whether the cell can be written without anything being fetched.
-    fn is_writable(&mut self, cell: &[u8]) -> Result<bool, storage::Error>;
-    /// Writes a cell; `keys` is by how much the elements of its slot get more.
-    fn put_element(&mut self, cell: Vec<u8>, record: &[u8], keys: i8) -> Result<(), storage::Error>;
-}
-
-impl Scene for Transaction<'_> {
-    fn read_element(&mut self, cell: &[u8], fetched: &[Fetched], see: See<'_>) -> Result<Read, storage::Error> {
-        self.read_beside(cell, fetched, see)
-    }
-
-    fn is_writable(&mut self, _: &[u8]) -> Result<bool, storage::Error> {
-        Ok(true)
-    }
-
-    fn put_element(&mut self, cell: Vec<u8>, record: &[u8], keys: i8) -> Result<(), storage::Error> {
-        self.put_beside(cell, record, keys);
-        Ok(())
-    }
-}
-
-impl Scene for OfHold<'_> {
-    fn read_element(&mut self, cell: &[u8], fetched: &[Fetched], see: See<'_>) -> Result<Read, storage::Error> {
-        self.hold.read(cell, Fetched::find(fetched, cell), see)
-    }
-
-    fn is_writable(&mut self, cell: &[u8]) -> Result<bool, storage::Error> {
-        Ok(self.hold.read(cell, Fetched::find(self.fetched, cell), &mut |_| ())? != Read::Cold)
-    }
-
-    fn put_element(&mut self, cell: Vec<u8>, record: &[u8], keys: i8) -> Result<(), storage::Error> {
-        let put = &mut |_: Option<&[u8]>, draft: &mut storage::Draft<'_>| {
-            draft.value(record.len()).extend_from_slice(record);
-            draft.note.keys = keys;
-            Verdict::Relieve
-        };
-        match self.hold.update(&cell, Fetched::find(self.fetched, &cell), put)? {
-            Update::Done(_) => Ok(()),
-            Update::Cold | Update::Stalled => unreachable!("the cell was found to be writable"),
-        }
-    }
-}
 
 /// From what length on values are split.
 #[derive(Clone, Copy, Debug)]
@@ -113,47 +72,6 @@ impl Pieces {
     pub(super) fn new(inline_bytes: usize, pair_bytes: usize) -> Pieces {
         let list = (inline_bytes / LIST_PART).max(LIST_LEAST);
         Pieces { list: list.min(pair_bytes / 2), other: inline_bytes.min(pair_bytes / 2), shared: MOST_SHARED }
-    }
-}
-
-/// Why an operation did nothing.
-pub(super) enum Trouble {
-    /// Something has to be fetched first.
-    Cold,
-    Failed(Failure),
-}
-
-impl Trouble {
-    /// Why nothing was done by somebody who cannot fetch anything.
-    pub(super) fn into_failure(self) -> Failure {
-        match self {
-            Trouble::Cold => Failure::Moved,
-            Trouble::Failed(failure) => failure,
-        }
-    }
-}
-
-impl From<Failure> for Trouble {
-    fn from(failure: Failure) -> Self {
-        Trouble::Failed(failure)
-    }
-}
-
-impl From<storage::Error> for Trouble {
-    fn from(error: storage::Error) -> Self {
-        Trouble::Failed(error.into())
-    }
-}
-
-impl From<Unreadable> for Trouble {
-    fn from(unreadable: Unreadable) -> Self {
-        Trouble::Failed(unreadable.into())
-    }
-}
-
-impl From<Unreadable> for Failure {
-    fn from(_: Unreadable) -> Self {
-        Failure::Refused("the stored value cannot be read".into())
     }
 }
 
@@ -391,10 +309,10 @@ impl Replica {
             (Effect::Write | Effect::Remove, Some(mut large)) if params.reach.leaves_part() => {
                 let part =
                     if effect == Effect::Write { std::mem::take(&mut left.value) } else { large::NOTHING.to_vec() };
-                self.check_pair(elements.key.len() + longest(kind, &part)?)?;
+                self.check_elements(elements.key, (kind, &part))?;
                 let before = large.len();
                 left.news = self.news_of(kind, ask, &window, &part)?;
-                large.close(ask, (&window, part), elements).map_err(|lack| elements.trouble(lack))?;
+                large.close(ask, (&window, &part), elements).map_err(|lack| elements.trouble(lack))?;
                 return self.settled(left, (&mut large, before), ask.own_ms, elements);
             }
             (Effect::Write | Effect::Replace, _) if self.is_split(kind, left.value.len()) => {
@@ -432,7 +350,7 @@ impl Replica {
         (kind, value): (Kind, &[u8]),
         (now, newest): (Moment, Time),
     ) -> Result<(Vec<u8>, Written), Trouble> {
-        self.check_pair(elements.key.len() + longest(kind, value)?)?;
+        self.check_elements(elements.key, (kind, value))?;
         self.check_shared(value.len())?;
         let edition = self.hlc.next(now.own_ms(), self.hlc.last().max(newest)).0;
         elements.begin(edition);
@@ -440,6 +358,11 @@ impl Replica {
         // Nothing has expired yet that was shown, or is to be stored.
         let header = large.and_then(|mut large| large.encode(0, elements)).map_err(|lack| elements.trouble(lack))?;
         Ok((header.unwrap_or_default(), elements.finish(kind)))
+    }
+
+    /// Refuses a value with an element that is longer than allowed.
+    fn check_elements(&self, key: &[u8], (kind, value): (Kind, &[u8])) -> Result<(), Failure> {
+        self.check_pair(key.len() + value.len()).or_else(|_| self.check_pair(key.len() + longest(kind, value)?))
     }
 
     /// What is left of a collection that had `before` elements.
@@ -461,49 +384,6 @@ impl Replica {
         Ok(Left { effect, value, is_less, chunks, ..left })
     }
 
-    /// Writes the key's cell by `step`, and its chunks.
-    fn write_long<S: Scene>(
-        &self,
-        mut site: Site<'_, S>,
-        (written, lacks): (Written, &mut Vec<Vec<u8>>),
-        step: impl FnOnce(&mut Site<'_, S>) -> Result<Applied, Failure>,
-    ) -> Result<Applied, Trouble> {
-        let cells = self.prepared(site.scene(), written, lacks)?;
-        let applied = step(&mut site)?;
-        if matches!(applied, Applied::Done { .. }) {
-            put_cells(site.scene().0, cells)?;
-        }
-        Ok(applied)
-    }
-
-    /// The cells of chunks, all of which can be written.
-    fn prepared<S: Scene>(
-        &self,
-        (scene, key): (&mut S, &[u8]),
-        Written { kind, edition, changed }: Written,
-        lacks: &mut Vec<Vec<u8>>,
-    ) -> Result<Vec<Cell>, Trouble> {
-        let (mut cells, mut cold) = (Vec::with_capacity(changed.len()), Vec::new());
-        for (number, (was_there, cell)) in changed {
-            if !was_there && cell.is_none() {
-                continue;
-            }
-            let place = element_key(key, edition, number);
-            if kind == Kind::List {
-                self.check_pair((place.len() + cell.as_ref().map_or(0, Vec::len)).saturating_sub(BESIDE_BYTES))?;
-            }
-            match scene.is_writable(&place)? {
-                true => cells.push((place, i8::from(cell.is_some()) - i8::from(was_there), cell)),
-                false => cold.push(place),
-            }
-        }
-        if !cold.is_empty() {
-            lacks.append(&mut cold);
-            return Err(Trouble::Cold);
-        }
-        Ok(cells)
-    }
-
     /// How many cells of elements there are, or were until they became garbage.
     #[must_use]
     pub fn elements(&self) -> u64 {
@@ -516,16 +396,6 @@ impl Whole {
     fn is_large(&self) -> bool {
         has_chunks(self.kind, &self.value)
     }
-}
-
-/// A chunk's cell, by how much there are more of them then, and what it holds; nothing if the chunk is gone.
-type Cell = (Vec<u8>, i8, Option<Vec<u8>>);
-
-fn put_cells(scene: &mut impl Scene, cells: Vec<Cell>) -> Result<(), Trouble> {
-    for (place, keys, cell) in cells {
-        scene.put_element(place, cell.as_deref().unwrap_or(GONE), keys)?;
-    }
-    Ok(())
 }
 
 /// What an operation asks for of a value.

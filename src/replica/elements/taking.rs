@@ -10,7 +10,8 @@ use crate::replica::elements::chunks::Elements;
 use crate::replica::elements::large::{Ask, Large, NOTHING};
 use crate::replica::elements::reference::{Base, Reference, is_large, is_reference};
 use crate::replica::elements::shared::Supply;
-use crate::replica::elements::{Scene, Trouble, put_cells};
+use crate::replica::elements::writing::put_cells;
+use crate::replica::elements::{Scene, Trouble};
 use crate::replica::key::key_head;
 use crate::replica::member::Taken;
 use crate::replica::operation::{Inputs, Reach};
@@ -208,7 +209,7 @@ fn amend(large: &mut Large, (kind, told): (Kind, &[u8]), chunks: &mut impl Chunk
         if large.carry_out(&ask, &mut Vec::new(), chunks)?.is_none() {
             let window = large.open(&ask, chunks)?;
             let part = edit.apply(kind, &window.value, window.before)?;
-            large.close(&ask, (&window, part), chunks)?;
+            large.close(&ask, (&window, &part), chunks)?;
         }
     }
     Ok(())

@@ -12,8 +12,9 @@ pub type See<'a> = &'a mut dyn FnMut(Option<&[u8]>);
 /// A key that is needed soon, on its way from memory to the processor.
 #[derive(Clone, Copy, Debug)]
 pub struct Ahead {
-    shard: usize,
-    tag: Tag,
+    /// An index of all shards, or of those that a transaction has locked.
+    pub(crate) shard: usize,
+    pub(crate) tag: Tag,
 }
 
 impl Engine {

@@ -13,34 +13,22 @@
 //! Invariant: edges are short, whatever elements are like: the key's cell is written with each change.
 //! Invariant: a chunk keeps its first position and its number of elements. A list that was written anew has another edition.
 
+mod head;
+
 use std::ops::Range;
 
-use crate::codec::{Reader, put_bytes, put_u64, put_varint, varint_len};
+use crate::codec::{Reader, put_bytes, put_varint, varint_len};
 use crate::collection::Unreadable;
 use crate::collection::chunks::{CHUNK, Chunks, Lack};
 use crate::collection::list::{End, List, join, push};
+use crate::collection::long::head::{is_edge, is_short, put_head};
 
-/// An edge of so few elements becomes a chunk only once it is very long.
-const EDGE_ELEMENTS: usize = 4;
-/// What stands before the edges in a head, at most.
-const HEAD_BYTES: usize = 56;
-/// What is taken for the length of elements of which none is seen.
-const LONG_BYTES: usize = 1024;
+pub use head::{Head, Part, edition, long_count};
+
 /// Guesses by the length of chunks before the search only halves.
 const GUESSES: usize = 4;
 
-/// What lies in the cell of a long list's key, as it lies there.
-#[derive(Clone, Debug)]
-pub struct Head<'a> {
-    count: usize,
-    edition: u64,
-    first: i64,
-    chunks: Range<i64>,
-    left: &'a [u8],
-    right: &'a [u8],
-}
-
-/// The same to be changed.
+/// A [`Head`] to be changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LongList {
     /// From what length on lists are split. Edges and chunks are half as long at most, and twice as long if they have few elements;
@@ -63,159 +51,6 @@ pub struct Window {
     pub before: usize,
     /// Those that lie behind them.
     pub after: usize,
-}
-
-/// The same where they lie in the key's cell.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Part<'a> {
-    /// The elements.
-    pub value: &'a [u8],
-    /// Those that lie before them.
-    pub before: usize,
-    /// Those that lie behind them.
-    pub after: usize,
-}
-
-/// How many elements a long list has; `None` if `value` is no long list.
-#[inline]
-#[must_use]
-pub fn long_count(value: &[u8]) -> Option<usize> {
-    // The lowest bit of the number stands in its first byte.
-    if value.first().is_none_or(|byte| byte % 2 == 0) {
-        return None;
-    }
-    Reader::new(value).varint().ok().and_then(|count| usize::try_from(count / 2).ok())
-}
-
-/// The edition of a long list.
-///
-/// # Errors
-/// The value is none.
-pub fn edition(value: &[u8]) -> Result<u64, Unreadable> {
-    let mut reader = Reader::new(value);
-    if reader.varint()? % 2 == 1 { Ok(reader.u64()?) } else { Err(Unreadable) }
-}
-
-impl<'a> Head<'a> {
-    /// The head that a value is.
-    ///
-    /// # Errors
-    /// It is none.
-    #[inline]
-    pub fn read(value: &'a [u8]) -> Result<Head<'a>, Unreadable> {
-        let mut reader = Reader::new(value);
-        let doubled = reader.varint()?;
-        let (edition, first, start) = (reader.u64()?, unzigzag(reader.varint()?), unzigzag(reader.varint()?));
-        let end = i64::try_from(reader.varint()?).ok().and_then(|count| start.checked_add(count)).ok_or(Unreadable)?;
-        let (left, right) = (reader.prefixed()?, reader.rest());
-        let count = usize::try_from(doubled / 2).map_err(|_| Unreadable)?;
-        let head = Head { count, edition, first, chunks: start..end, left, right };
-        if doubled % 2 == 1 && count_of(left)? + count_of(right)? <= count { Ok(head) } else { Err(Unreadable) }
-    }
-
-    /// Number of elements.
-    #[must_use]
-    pub fn count(&self) -> usize {
-        self.count
-    }
-
-    /// About how many bytes lie in chunks, going by the elements that lie here, and the number of chunks.
-    #[must_use]
-    pub fn hidden_bytes(&self) -> (usize, u64) {
-        let chunks = self.chunks.end.abs_diff(self.chunks.start);
-        let shown = self.shown();
-        let bytes = match (self.left.len() + self.right.len()).checked_div(shown) {
-            Some(each) => self.count.saturating_sub(shown).saturating_mul(each),
-            // Each of them is too long for an edge.
-            None => usize::try_from(chunks).unwrap_or(usize::MAX).saturating_mul(LONG_BYTES),
-        };
-        (bytes, chunks)
-    }
-
-    /// How many elements lie here.
-    #[must_use]
-    pub fn shown(&self) -> usize {
-        [self.left, self.right].map(|edge| count_of(edge).unwrap_or_default()).iter().sum()
-    }
-
-    fn edge(&self, end: End) -> &'a [u8] {
-        if end == End::Left { self.left } else { self.right }
-    }
-
-    /// The elements that lie here at an end, if `wanted` do.
-    ///
-    /// # Errors
-    /// The edge cannot be read.
-    #[inline]
-    pub fn outermost(&self, end: End, wanted: usize) -> Result<Option<Part<'a>>, Unreadable> {
-        let value = self.edge(end);
-        let found = count_of(value)?;
-        let hidden = self.count - found;
-        let (before, after) = if end == End::Left { (0, hidden) } else { (hidden, 0) };
-        Ok((found >= wanted).then_some(Part { value, before, after }))
-    }
-
-    /// The edge in which all of `places` lie.
-    ///
-    /// # Errors
-    /// An edge cannot be read.
-    pub fn around(&self, places: &Range<usize>) -> Result<Option<Part<'a>>, Unreadable> {
-        let left = self.outermost(End::Left, places.end)?;
-        if left.is_some() {
-            return Ok(left);
-        }
-        Ok(self.outermost(End::Right, 0)?.filter(|right| right.before <= places.start))
-    }
-
-    /// Makes of `value`, which takes the place of the edge at an end, what takes the place of the head; or says that this is about
-    /// chunks, or about all that is left.
-    ///
-    /// # Errors
-    /// An edge cannot be read.
-    #[inline]
-    pub fn enclose(&self, end: End, piece: usize, value: &mut Vec<u8>) -> Result<bool, Unreadable> {
-        let (before, now, len) = (count_of(self.edge(end))?, count_of(value)?, value.len());
-        let count = self.count - before + now;
-        let beside = if end == End::Left { self.right.len() } else { self.left.len() };
-        if !is_edge((now, len), piece) || is_short(&self.chunks, len + beside, piece) {
-            return Ok(false);
-        }
-        value.reserve(len + beside + HEAD_BYTES);
-        let first = if end == End::Left { self.first + before as i64 - now as i64 } else { self.first };
-        put_head(&Head { count, first, chunks: self.chunks.clone(), ..*self }, value);
-        if end == End::Left {
-            put_varint(value, len as u64);
-            value.extend_from_within(..len);
-            value.extend_from_slice(self.right);
-        } else {
-            put_bytes(value, self.left);
-            value.extend_from_within(..len);
-        }
-        value.drain(..len);
-        Ok(true)
-    }
-}
-
-/// Whether so many elements and bytes are an edge.
-#[inline]
-fn is_edge((count, bytes): (usize, usize), piece: usize) -> bool {
-    bytes <= piece / 2 || count <= EDGE_ELEMENTS && bytes <= 2 * piece
-}
-
-/// Whether a list with these chunks, and edges of so many bytes, lies in one cell as a short list.
-#[inline]
-fn is_short(chunks: &Range<i64>, edges: usize, piece: usize) -> bool {
-    chunks.is_empty() && edges <= piece / 2
-}
-
-/// Appends a head without its edges.
-#[inline]
-fn put_head(head: &Head<'_>, out: &mut Vec<u8>) {
-    put_varint(out, 2 * head.count as u64 + 1);
-    put_u64(out, head.edition);
-    put_varint(out, zigzag(head.first));
-    put_varint(out, zigzag(head.chunks.start));
-    put_varint(out, head.chunks.end.abs_diff(head.chunks.start));
 }
 
 impl LongList {
@@ -276,6 +111,17 @@ impl LongList {
     /// # Errors
     /// A chunk cannot be had.
     pub fn open(&mut self, end: End, wanted: usize, chunks: &mut impl Chunks) -> Result<Window, Lack> {
+        if self.edge(end)?.count() < wanted {
+            self.widen(end, wanted, chunks)?;
+        }
+        let value = if end == End::Left { self.left.clone() } else { self.right.clone() };
+        let hidden = self.count.saturating_sub(count_of(&value)?);
+        let (before, after) = if end == End::Left { (0, hidden) } else { (hidden, 0) };
+        Ok(Window { value, before, after })
+    }
+
+    /// Takes chunks into the edge at an end until it has `wanted` elements, or all there are.
+    fn widen(&mut self, end: End, wanted: usize, chunks: &mut impl Chunks) -> Result<(), Lack> {
         let mut parts =
             vec![std::mem::replace(if end == End::Left { &mut self.left } else { &mut self.right }, vec![0])];
         let mut found = count_of(&parts[0])?;
@@ -308,15 +154,8 @@ impl LongList {
         if end == End::Right {
             parts.reverse();
         }
-        let value = joined(&parts)?;
-        let hidden = self.count - count_of(&value)?.min(self.count);
-        if end == End::Left {
-            self.left.clone_from(&value)
-        } else {
-            self.right.clone_from(&value)
-        }
-        let (before, after) = if end == End::Left { (0, hidden) } else { (hidden, 0) };
-        Ok(Window { value, before, after })
+        *if end == End::Left { &mut self.left } else { &mut self.right } = joined(&parts)?;
+        Ok(())
     }
 
     /// Puts `elements` in the place of the edge at an end.
@@ -573,155 +412,4 @@ fn unzigzag(number: u64) -> i64 {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::{Head, LongList, Window, long_count};
-    use crate::collection::chunks::tests::Cells;
-    use crate::collection::list::{End, List, push};
-    use proptest::collection::vec;
-    use proptest::prelude::{ProptestConfig, Strategy, any, prop_assert_eq, prop_oneof, proptest};
-    use std::ops::Range;
-
-    fn list(elements: &[Vec<u8>]) -> Vec<u8> {
-        let mut value = Vec::new();
-        push(List::default(), End::Right, elements.iter().map(|element| &element[..]), &mut value);
-        value
-    }
-
-    fn elements(value: &[u8]) -> Vec<Vec<u8>> {
-        let list = List::read(value).expect("a list");
-        list.elements().map(|element| element.expect("readable").to_vec()).collect()
-    }
-
-    #[test]
-    fn the_format_is_that_of_every_release() {
-        let (b, c, d) = ([b'b'; 30], [b'c'; 30], [b'd'; 30]);
-        let value = list(&[b"a".to_vec(), b.to_vec(), c.to_vec(), d.to_vec(), b"e".to_vec(), b"f".to_vec()]);
-        let mut cells = Cells::default();
-        let mut long = LongList::split((7, 64), List::read(&value).expect("a list"), &mut cells).expect("readable");
-        long.close(End::Left, list(&[b"z".to_vec()]), &mut cells).expect("readable");
-        let mut value = Vec::new();
-        long.encode(&mut value).expect("readable");
-        let golden: &[&[u8]] = &[b"\x0f", b"\x07\0\0\0\0\0\0\0", b"\x01\x00\x02", b"\x03\x02\x01z", b"\x02\x01f"];
-        assert_eq!(value, golden.concat());
-        assert_eq!(cells.0[&0], [b"\x80\x00\x08\x01a\x1e", &b[..], b"\x1e", &c, b"\x1e", &d].concat());
-        assert_eq!(cells.0[&1], b"\x80\x08\x02\x01e");
-    }
-
-    #[derive(Clone, Debug)]
-    enum Act {
-        Push(End, Vec<Vec<u8>>),
-        Pop(End, usize),
-        Read(usize, usize),
-        Keep(usize, usize),
-        Set(usize, Vec<u8>),
-    }
-
-    fn acts() -> impl Strategy<Value = Vec<Act>> {
-        let end = || prop_oneof![Just(End::Left), Just(End::Right)];
-        use proptest::strategy::Just;
-        let element = (any::<u8>(), prop_oneof![4 => 0..40_usize, 1 => 0..1500_usize]);
-        let element = element.prop_map(|(byte, len)| vec![byte; len]).boxed();
-        vec(
-            prop_oneof![
-                6 => (end(), vec(element.clone(), 1..30)).prop_map(|(end, elements)| Act::Push(end, elements)),
-                4 => (end(), 0..60_usize).prop_map(|(end, count)| Act::Pop(end, count)),
-                3 => any::<(usize, usize)>().prop_map(|(start, end)| Act::Read(start, end)),
-                1 => any::<(usize, usize)>().prop_map(|(start, end)| Act::Keep(start, end)),
-                2 => (any::<usize>(), element).prop_map(|(place, element)| Act::Set(place, element)),
-            ],
-            1..40,
-        )
-    }
-
-    fn places(start: usize, end: usize, count: usize) -> Range<usize> {
-        let (start, end) = (start % count, end % count);
-        start.min(end)..start.max(end) + 1
-    }
-
-    /// What a command does at an end of a list.
-    fn act(list: &mut Vec<Vec<u8>>, (end, wanted): (End, usize), more: &[Vec<u8>]) {
-        match end {
-            End::Left if !more.is_empty() => drop(list.splice(0..0, more.iter().rev().cloned())),
-            End::Right if !more.is_empty() => list.extend(more.iter().cloned()),
-            End::Left => drop(list.drain(..wanted.min(list.len()))),
-            End::Right => list.truncate(list.len().saturating_sub(wanted)),
-        }
-    }
-
-    /// What that leaves of a list if only the key's cell is looked at, where that is enough.
-    fn enclosed(long: &LongList, (end, wanted): (End, usize), more: &[Vec<u8>]) -> Option<LongList> {
-        let mut value = Vec::new();
-        long.encode(&mut value).expect("readable");
-        long_count(&value)?;
-        let head = Head::read(&value).expect("a head");
-        let mut edge = elements(head.outermost(end, wanted).expect("readable")?.value);
-        act(&mut edge, (end, wanted), more);
-        let mut value = list(&edge);
-        let is_enough = head.enclose(end, long.piece, &mut value).expect("readable");
-        is_enough.then(|| LongList::read(&value, long.piece).expect("a long list"))
-    }
-
-    /// Does with a window what a command does with a short list.
-    fn change(long: &mut LongList, cells: &mut Cells, at: (End, usize), model: &mut Vec<Vec<u8>>, more: &[Vec<u8>]) {
-        let (enclosed, (end, wanted)) = (enclosed(long, at, more), at);
-        let Window { value, before, after } = long.open(end, wanted, cells).expect("all chunks are there");
-        let mut window = elements(&value);
-        assert_eq!(model[before..model.len() - after], window[..]);
-        assert!(window.len() >= wanted.min(model.len()));
-        act(&mut window, at, more);
-        act(model, at, more);
-        long.close(end, list(&window), cells).expect("readable");
-        assert!(enclosed.is_none_or(|enclosed| enclosed == *long));
-    }
-
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(300))]
-
-        #[test]
-        fn a_long_list_is_a_list(begin in vec(vec(any::<u8>(), 0..30), 1..100), acts in acts(), piece in 64..1100_usize) {
-            let mut cells = Cells::default();
-            let mut model = begin;
-            let value = list(&model);
-            let mut long = LongList::split((7, piece), List::read(&value).expect("a list"), &mut cells).expect("readable");
-            for act in acts {
-                match act {
-                    Act::Push(end, more) => change(&mut long, &mut cells, (end, 0), &mut model, &more),
-                    Act::Pop(end, count) => change(&mut long, &mut cells, (end, count), &mut model, &[]),
-                    _ if model.is_empty() => {}
-                    Act::Read(start, end) => {
-                        let places = places(start, end, model.len());
-                        let Window { value, before, after } = long.part(places.clone(), &mut cells).expect("there");
-                        let window = elements(&value);
-                        prop_assert_eq!(before + window.len() + after, model.len());
-                        prop_assert_eq!(&window[places.start - before..places.end - before], &model[places]);
-                    }
-                    Act::Keep(start, end) => {
-                        let places = places(start, end, model.len());
-                        long.keep(places.clone(), &mut cells).expect("there");
-                        model = model[places].to_vec();
-                    }
-                    Act::Set(place, element) => {
-                        let place = place % model.len();
-                        let Window { value, before, .. } = long.part(place..place + 1, &mut cells).expect("there");
-                        let mut window = elements(&value);
-                        window[place - before].clone_from(&element);
-                        long.replace(before, list(&window), &mut cells).expect("there");
-                        model[place] = element;
-                    }
-                }
-                prop_assert_eq!(long.count(), model.len());
-                let mut value = Vec::new();
-                long.encode(&mut value).expect("readable");
-                match long_count(&value) {
-                    Some(count) => {
-                        prop_assert_eq!(count, model.len());
-                        prop_assert_eq!(&LongList::read(&value, piece).expect("a long list"), &long);
-                    }
-                    None => prop_assert_eq!((elements(&value), cells.0.len()), (model.clone(), 0)),
-                }
-            }
-            let whole = long.part(0..model.len(), &mut cells).expect("there").value;
-            prop_assert_eq!(elements(&whole), model);
-        }
-    }
-}
+mod tests;

@@ -1,0 +1,100 @@
+//! Pipelines of one command on one collection: they answer as they do one by one, and write less.
+
+use rustix::process::Signal;
+
+use crate::server::{Connection, Server};
+
+fn pipeline(client: &mut Connection, lines: &[String]) -> Vec<String> {
+    client.send_bytes((lines.join("\r\n") + "\r\n").as_bytes());
+    lines.iter().map(|_| String::from_utf8_lossy(&client.reply()).into_owned()).collect()
+}
+
+/// So many lines, with other numbers in the place of `#` each.
+fn lines(line: &str, count: usize) -> Vec<String> {
+    (0..count).map(|number| line.replace('#', &(number * 7 % 61).to_string())).collect()
+}
+
+fn logged(client: &mut Connection) -> u64 {
+    let info = client.line("INFO everything");
+    info.lines().find_map(|line| line.split_once("log_bytes:")?.1.parse().ok()).expect("INFO tells it")
+}
+
+#[test]
+fn a_pipeline_answers_and_leaves_what_its_commands_do_one_by_one() {
+    ["64", "4096"].into_iter().for_each(compare);
+}
+
+fn compare(inline_bytes: &str) {
+    let mut server = Server::with(&["--collection-inline-max", inline_bytes, "--durability", "none"]);
+    let (mut together, mut apart) = (server.connect(), server.connect());
+    apart.line("SELECT 1");
+    let long = format!("RPUSH l #{}", "x".repeat(5000));
+    let looks = ["LRANGE l 0 -1", "SORT s ALPHA", "ZRANGE z 0 -1 WITHSCORES", "HLEN h", "HGET h f7", "EXPIRETIME z"];
+    let steps = [
+        "RPUSH l a# b#",
+        "LPUSH l c#",
+        "LSET l # d#",
+        "LPOP l 0",
+        "RPOP l",
+        "LPOP l 3",
+        &long,
+        "LPOP l",
+        "RPUSH l e#",
+        "SADD s m# n#",
+        "SREM s m#",
+        "SADD s# other",
+        "SISMEMBER s n#",
+        "SREM s n#",
+        "SADD s o#",
+        "HSET h f# #",
+        "HSET h f14 text",
+        "HINCRBY h f# 2",
+        "HDEL h f1#",
+        "HEXPIREAT h 4102444800 FIELDS 1 f2#",
+        "HEXPIREAT h 1 FIELDS 1 f#",
+        "SADD h m#",
+        "ZADD z # m#",
+        "ZPOPMIN z",
+        "ZADD z # m# 1# n#",
+        "EXPIREAT z 4102444800",
+        "ZINCRBY z -#.5 m#",
+        "ZRANK z m#",
+        "ZREVRANGE z # 70",
+        "ZREMRANGEBYSCORE z # #",
+        "ZREM z m1#",
+    ];
+    for step in steps {
+        // Another key in the middle ends a streak.
+        let other = step.replacen(' ', " other-", 1);
+        let lines = [lines(step, 70), lines(&other, 2), lines(step, 30), looks.map(String::from).to_vec()].concat();
+        for (line, reply) in lines.iter().zip(pipeline(&mut together, &lines)) {
+            assert_eq!(reply, apart.line(line), "{line} in {step}");
+        }
+    }
+    let left = looks.map(|line| apart.line(line));
+    server.signal(Signal::KILL);
+    server.wait_until_it_ends();
+    server.start_again(&[]);
+    assert_eq!(looks.map(|line| server.connect().line(line)), left);
+}
+
+#[test]
+fn a_pipeline_writes_the_cell_of_the_key_once() {
+    let server = Server::start();
+    let mut client = server.connect();
+    pipeline(&mut client, &lines("RPUSH l #", 1000));
+    let before = logged(&mut client);
+    pipeline(&mut client, &lines("RPUSH l #", 64));
+    let bytes = logged(&mut client) - before;
+    assert!(bytes < 2000, "{bytes}");
+}
+
+#[test]
+fn an_element_that_is_refused_takes_no_others_with_it() {
+    let server = Server::with(&["--collection-inline-max", "64", "--max-pair-bytes", "4096"]);
+    let mut client = server.connect();
+    pipeline(&mut client, &lines("SADD s m#", 61));
+    let replies = pipeline(&mut client, &["a", &"x".repeat(5000), "b"].map(|member| format!("SADD s {member}")));
+    assert_eq!([&replies[0], &replies[1][..1], &replies[2]], [":1\r\n", "-", ":1\r\n"]);
+    assert_eq!(client.number("SCARD s"), 63);
+}
