@@ -19,6 +19,7 @@ VALUE_BYTES = 100
 CONNECTIONS = 50
 QUIET_SHARE = 0.05
 QUIET_SECONDS = 20
+LOOK_SECONDS = 0.3
 CLIENTS = ROOT / "bench"
 
 
@@ -49,12 +50,12 @@ def fill(port, keys=KEYS, prefix=b"key:"):
     connection.close()
 
 
-def wait_quiet(servers):
+def wait_quiet(servers, look_seconds=LOOK_SECONDS):
     """Waits until no server works in the background, some seconds at most."""
     deadline = time.monotonic() + QUIET_SECONDS
     while time.monotonic() < deadline:
         before, start = [server.cpu_seconds() for server in servers], time.monotonic()
-        time.sleep(0.3)
+        time.sleep(look_seconds)
         used = [after - was for after, was in zip([server.cpu_seconds() for server in servers], before, strict=True)]
         limit = QUIET_SHARE * (time.monotonic() - start)
         if all(one <= limit * server.process_count for one, server in zip(used, servers, strict=True)):
@@ -99,12 +100,12 @@ def run(command):
     return done.stdout
 
 
-def measure(server, others, commands, load):
+def measure(server, others, commands, load, look_seconds=LOOK_SECONDS):
     """One measurement: `load(server)` with CPU per command and resident memory beside it."""
-    wait_quiet([server, *others])
+    wait_quiet([server, *others], look_seconds)
     before = server.cpu_seconds()
     found = load(server)
-    wait_quiet([server])
+    wait_quiet([server], look_seconds)
     if commands:
         found["cpu_us"] = (server.cpu_seconds() - before) / commands * 1e6
     found["resident_mb"] = server.resident_bytes() / 1e6

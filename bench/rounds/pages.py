@@ -64,12 +64,11 @@ def figures(records: dict[str, dict]) -> dict[str, str]:
     of_engines = records["engines"]
     scale = of_engines["scale"]
     command = f"bench/engines/run{'' if scale == 1 else f' --scale {scale:g}'}"
-    # Its table stands on a page once the whole work was recorded.
-    of_types = {name: section(found, found["command"], types_table.markdown) for name, found in records.items() if name == "types"}
-    return of_types | {
+    return {
         "headline": headline(records),
         # With its heading: there is none before something was measured.
         "moves": moves.section(records["moves"]["parts"]) if "moves" in records else "",
+        "types": section(records["types"], "bench/types", types_table.markdown) if "types" in records else "`bench/types` measures them.\n",
         "redis": section(records["redis"], "bench/redis", table.markdown),
         "redis-memory": section(records["redis-memory"], "bench/redis --memory", memory.markdown),
         "cluster": section(records["cluster"], "bench/cluster", table.markdown),

@@ -112,7 +112,7 @@ def listen(port: int, count: int, ready: multiprocessing.synchronize.Event) -> N
 
 def rows(scale: float) -> list[Row]:
     """All of them; `scale` 1 is the whole work."""
-    one, many = int(50_000 * scale), int(200_000 * scale)
+    one, many = int(30_000 * scale), int(200_000 * scale)
     ranges = [asked(f"LRANGE_{count}", many // count * 10, 1, 1.0, "LRANGE", "letters", "0", str(count - 1)) for count in (100, 300, 500, 600)]
     return [
         *(line(name, one, 1, 1.0) for name in LINES),
@@ -124,7 +124,7 @@ def rows(scale: float) -> list[Row]:
         asked("ZRANK of 1000000", many // 2, 16, 0.5, "ZRANK", "ranks", "member:__rand_int__"),
         asked("ZREVRANGE 0 9 of 1000000", many // 2, 16, 0.5, "ZREVRANGE", "ranks", "0", "9"),
         publish(one, 1),
-        publish(one // 10, 100),
+        publish(one // 4, 100),
         unlock(one, 1, 1.0),
         unlock(many, 16, 0.7),
     ]
@@ -137,8 +137,6 @@ def fill(server: Server) -> None:
     for first in range(0, MANY, 1000):
         pairs = ((b"%d" % (number * 7919 % MANY), b"member:%012d" % number) for number in range(first, first + 1000))
         connection.call("ZADD", "ranks", *(word for pair in pairs for word in pair))
-    # The first of these counts the members.
-    connection.call("ZRANK", "ranks", b"member:%012d" % 0)
     if connection.call("SCRIPT", "LOAD", UNLOCK)[1] != sha1(UNLOCK):
         raise RuntimeError("the script has another name")
     connection.close()

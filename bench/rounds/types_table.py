@@ -7,20 +7,35 @@ from rounds.table import title
 
 def markdown(found: dict) -> str:
     """All that was measured."""
-    return "\n".join([*of_rows(found), "", *of_memory(found["memory"]), "", *of_large(found["large"])]) + "\n"
+    return "\n".join([*of_rows(found), "", *of_trio(found["trio"]), "", *of_memory(found["memory"]), "", *of_large(found["large"])]) + "\n"
 
 
 def of_rows(found: dict) -> list[str]:
     """Rates and CPU beside Redis."""
-    names = found["names"]
-    lines = [
+    return [
         f"`everysec`, {found['connections']} connections, {found['rounds']} rounds, in turn; medians. Loads in capitals are those of",
-        "`redis-benchmark`; with `-r` they go to a million members of one collection. Each unlock script deletes a key that holds the right value.",
+        "`redis-benchmark`; with `-r` they draw from a million members for one collection. Each unlock script deletes a key that holds the right value.",
         "",
+        *compared(found["names"], found["rows"]),
+    ]
+
+
+def of_trio(rows: list[dict]) -> list[str]:
+    """Small collections beside strings."""
+    return [
+        "Three nodes, `sync`, `QUORUM`, all clients at one node: changes of small collections beside SET. CPU is that of all three.",
+        "",
+        *compared(["the load", "SET"], rows),
+    ]
+
+
+def compared(names: list[str], rows: list[dict]) -> list[str]:
+    """A table of rates and CPU, with their ratios."""
+    lines = [
         f"| load | {names[0]}, a second | {names[1]}, a second | ratio | goal | {names[0]}, server CPU each, us | {names[1]}, server CPU each, us | ratio |",
         "| --- | ---: | ---: | ---: | --- | ---: | ---: | ---: |",
     ]
-    for row in found["rows"]:
+    for row in rows:
         rates, costs = ratios(row, "rate"), ratios(row, "cpu_us")
         verdict = f"at least {row['goal']}: {'met' if statistics.median(rates) >= row['goal'] else 'missed'}"
         cells = [
