@@ -16,6 +16,7 @@ PORT, CLUSTER_PORT = int(sys.argv[1]), int(sys.argv[2])
 LOADS = "ping,set,get,incr,mset"
 REQUESTS = 20_000
 RESULTS = 6  # ping is two loads: inline and multibulk
+PLAIN_REQUESTS, PLAIN_RESULTS = 2_000, 20
 
 
 def benchmark(port, *words):
@@ -39,6 +40,16 @@ def check_load(port, *words):
     counted = sum(int(admin.call("GET", key)[1]) for key in keys(admin) if key.startswith(b"counter:"))
     if not REQUESTS <= counted <= REQUESTS + 50 * 16:
         raise AssertionError(f"INCR counted {counted} of {REQUESTS}")
+
+
+def check_plain(port: int) -> None:
+    """Without -t every load of redis-benchmark runs, and its list has what was pushed for LRANGE."""
+    admin = Connection(port)
+    admin.call("FLUSHALL")
+    command = ["redis-benchmark", "-p", str(port), "-n", str(PLAIN_REQUESTS), "-q"]
+    told = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=300, check=True).stdout
+    expect(told.count("requests per second"), PLAIN_RESULTS, "count of results")
+    expect(admin.call("LLEN", "mylist"), (":", PLAIN_REQUESTS), "LLEN")
 
 
 def keys(admin):
@@ -70,6 +81,7 @@ def check_cluster(*words):
 def main():
     """Runs each way of benchmarking."""
     report = Report()
+    report.run("all loads", check_plain, PORT)
     report.run("one command at a time", check_load, PORT)
     report.run("pipelines of 16", check_load, PORT, "-P", "16")
     report.run("RESP3", check_load, PORT, "-3")
