@@ -64,11 +64,18 @@ impl<'a> Branch<'a> {
         self.rest(Reader::new(self.numbers), 0)
     }
 
-    /// Those from the one on that has the element at `place`.
+    /// Those from the one on that has the element at `place`, of `count` in all. It is looked for from the nearer end.
     pub(super) fn children_from(
         self,
         place: usize,
+        count: usize,
     ) -> Result<impl Iterator<Item = Result<Found, Unreadable>>, Unreadable> {
+        let (reader, before) = if place <= count / 2 { self.seek(place)? } else { self.seek_back(place, count)? };
+        Ok(self.rest(reader, before))
+    }
+
+    /// Where that child stands, and how many elements lie before it.
+    fn seek(self, place: usize) -> Result<(Reader<'a>, usize), Unreadable> {
         let (mut reader, mut before) = (Reader::new(self.numbers), 0_usize);
         while !reader.is_empty() {
             let mut behind = reader;
@@ -78,7 +85,21 @@ impl<'a> Branch<'a> {
             }
             (reader, before) = (behind, end);
         }
-        Ok(self.rest(reader, before))
+        Ok((reader, before))
+    }
+
+    fn seek_back(self, place: usize, count: usize) -> Result<(Reader<'a>, usize), Unreadable> {
+        let (mut front, mut before) = (self.numbers, count);
+        while before > place && !front.is_empty() {
+            // A child is two varints, and only the last byte of a varint lacks the top bit.
+            let mut ends = front.iter().enumerate().rev().filter(|(_, byte)| **byte < 0x80);
+            let (others, last) = front.split_at(ends.nth(2).map_or(0, |(end, _)| end + 1));
+            before = before.checked_sub(Self::pass(&mut Reader::new(last), 1)?).ok_or(Unreadable)?;
+            front = others;
+        }
+        let mut reader = Reader::new(self.numbers);
+        reader.bytes(front.len())?;
+        Ok((reader, before))
     }
 
     fn rest(self, mut reader: Reader<'a>, mut before: usize) -> impl Iterator<Item = Result<Found, Unreadable>> {

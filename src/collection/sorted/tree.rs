@@ -109,7 +109,7 @@ impl Tree {
     /// The elements in some places, as a value of the short form.
     pub(super) fn slice(&self, places: Range<usize>, chunks: &mut impl Chunks) -> Result<Vec<u8>, Lack> {
         let mut slice = Slice::default();
-        self.gather((Branch::read(&self.root)?, self.height), places, &mut slice, chunks)?;
+        self.gather((Branch::read(&self.root)?, self.height, self.count()?), places, &mut slice, chunks)?;
         let mut value = Vec::with_capacity(slice.elements.len() + 10);
         put_varint(&mut value, 2 * slice.count as u64);
         value.extend_from_slice(&slice.elements);
@@ -118,13 +118,13 @@ impl Tree {
 
     fn gather(
         &self,
-        (branch, height): (Branch<'_>, u32),
+        (branch, height, count): (Branch<'_>, u32, usize),
         places: Range<usize>,
         slice: &mut Slice,
         chunks: &mut impl Chunks,
     ) -> Result<(), Lack> {
         let mut is_cold = false;
-        for child in branch.children_from(places.start)? {
+        for child in branch.children_from(places.start, count)? {
             let Found { number, count, before, .. } = child?;
             if before >= places.end {
                 break;
@@ -133,9 +133,9 @@ impl Tree {
             // What is missing is gone through to the end, so that all of it is fetched together.
             let gathered = match height {
                 0 => chunks.look(number).and_then(|cell| Ok(slice.add(&leaf(cell.ok_or(Unreadable)?)?, inside)?)),
-                _ => {
-                    chunks.read(number).and_then(|cell| self.gather((inner(&cell)?, height - 1), inside, slice, chunks))
-                }
+                _ => chunks
+                    .read(number)
+                    .and_then(|cell| self.gather((inner(&cell)?, height - 1, count), inside, slice, chunks)),
             };
             match gathered {
                 Err(Lack::Cold) => is_cold = true,
@@ -558,6 +558,7 @@ mod tests {
         any_bytes::check(vec![tree.root], |bytes| {
             let Ok(branch) = Branch::read(bytes) else { return };
             let _ = (branch.decode(), branch.search(|(score, _)| score < 3.0), branch.children().count());
+            let _ = [3, 30].map(|place| branch.children_from(place, 40).map(Iterator::count));
         });
     }
 }
