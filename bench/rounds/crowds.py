@@ -1,5 +1,7 @@
 """Many elements: the memory that they take in many sets, and one collection that grows."""
 
+import collections
+import itertools
 import time
 from collections.abc import Callable, Iterator
 
@@ -14,6 +16,7 @@ JOB_BYTES = 400
 PARTS = 10
 # Elements that are sent together, and commands that may be under way.
 TOGETHER, AHEAD = 100, 400
+MOST_REPEATED = 30
 
 
 def resident(server: Server, members: int) -> float:
@@ -27,19 +30,20 @@ def resident(server: Server, members: int) -> float:
         server.kill()
 
 
-def grow(server: Server, name: str, elements: int, request: Callable[[range], bytes]) -> dict:
+def grow(server: Server, name: str, elements: int, request: Callable[[range], list[bytes]]) -> dict:
     """Fills one collection in ten parts: what each costs the server, and the most memory meanwhile."""
     server.start()
     try:
         budget = pressure.figures(Connection(server.port, 120))["budget_bytes"] + pressure.SLACK_BYTES
-        costs, begun, part = [], time.monotonic(), elements // PARTS
+        costs, begun, part, busy = [], time.monotonic(), elements // PARTS, 0
         with pressure.Watch(server) as watch:
             for first in range(0, elements, part):
                 before = server.cpu_seconds()
-                send(server, (request(range(start, start + TOGETHER)) for start in range(first, first + part, TOGETHER)))
+                busy += send(server, (request(range(start, start + TOGETHER)) for start in range(first, first + part, TOGETHER)))
                 costs.append(server.cpu_seconds() - before)
         seconds = time.monotonic() - begun
-        return {"name": name, "elements": elements, "seconds": seconds, "cpu_seconds": costs, "peak_mb": watch.found()["peak_mb"], "budget_mb": budget / 1e6}
+        memory = {"peak_mb": watch.found()["peak_mb"], "budget_mb": budget / 1e6}
+        return {"name": name, "elements": elements, "seconds": seconds, "cpu_seconds": costs, "busy": busy, **memory}
     finally:
         server.kill()
 
@@ -52,33 +56,31 @@ def large(make: Callable[[str], Server], scale: float) -> list[dict]:
     ]
 
 
-def sadd(key: bytes, numbers: range) -> bytes:
+def sadd(key: bytes, numbers: range) -> list[bytes]:
     """Adds members of 16 bytes to a set, all at once."""
-    return encode((b"SADD", key, *(b"member%010d" % number for number in numbers)))
+    return [encode((b"SADD", key, *(b"member%010d" % number for number in numbers)))]
 
 
-def lpush(numbers: range) -> bytes:
+def lpush(numbers: range) -> list[bytes]:
     """Adds jobs to a list, one by one."""
-    return b"".join(encode((b"LPUSH", b"jobs", b"%0*d" % (JOB_BYTES, number))) for number in numbers)
+    return [encode((b"LPUSH", b"jobs", b"%0*d" % (JOB_BYTES, number))) for number in numbers]
 
 
-def send(server: Server, requests: Iterator[bytes]) -> None:
-    """Sends pipelines of commands that are answered with numbers, some ahead of their replies."""
+def send(server: Server, pipelines: Iterator[list[bytes]]) -> int:
+    """Sends commands that are answered with numbers, some ahead of their replies; how often one was answered BUSY and sent again."""
     connection = Connection(server.port, 300)
-    waiting = 0
-    for request in requests:
-        connection.send(request)
-        waiting += request.count(b"\r\n*") + 1
-        if waiting > AHEAD:
-            waiting -= take(connection)
-    while waiting:
-        waiting -= take(connection)
+    waiting, repeated = collections.deque(), 0
+    with connection.stream.makefile("rb") as replies:
+        for commands in itertools.chain(pipelines, [[]]):
+            connection.send(b"".join(commands))
+            waiting.extend(commands)
+            while len(waiting) > (AHEAD if commands else 0):
+                command, reply = waiting.popleft(), replies.readline()
+                if reply.startswith(b"-BUSY") and repeated < MOST_REPEATED:
+                    repeated += 1
+                    connection.send(command)
+                    waiting.append(command)
+                elif not reply.startswith(b":"):
+                    raise RuntimeError(f"answered {reply!r}")
     connection.close()
-
-
-def take(connection: Connection) -> int:
-    """How many replies have come."""
-    data = connection.stream.recv(1 << 16)
-    if not data or b"-" in data:
-        raise RuntimeError(f"answered {data[:200]!r}")
-    return data.count(b"\n")
+    return repeated

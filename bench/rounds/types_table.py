@@ -76,12 +76,12 @@ def of_large(found: list[dict]) -> list[str]:
     lines = [
         "One collection, filled on an empty node in ten equal parts: were it slower the longer it is, the last would cost more than the first.",
         "",
-        "| collection | elements | filled in, s | server CPU of the first, the median, the last part, s | most resident memory, MB | goal |",
-        "| --- | ---: | ---: | ---: | ---: | --- |",
+        "| collection | elements | filled in, s | `BUSY` replies | server CPU of the first, the median, the last part, s | most resident memory, MB | goal |",
+        "| --- | ---: | ---: | ---: | ---: | ---: | --- |",
     ]
     for one in found:
         costs, peak, budget = one["cpu_seconds"], one["peak_mb"], one["budget_mb"]
         verdict = f"at most {budget:,.0f}, all budgets and 64 MB: {'met' if peak <= budget else 'missed'}"
         parts = ", ".join(f"{cost:.2f}" for cost in (costs[0], statistics.median(costs), costs[-1]))
-        lines.append(f"| {one['name']} | {one['elements']:,} | {one['seconds']:.1f} | {parts} | {peak:,.0f} | {verdict} |")
+        lines.append(f"| {one['name']} | {one['elements']:,} | {one['seconds']:.1f} | {one['busy']} | {parts} | {peak:,.0f} | {verdict} |")
     return lines
