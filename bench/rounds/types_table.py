@@ -7,20 +7,35 @@ from rounds.table import title
 
 def markdown(found: dict) -> str:
     """All that was measured."""
-    return "\n".join([*of_rows(found), "", *of_memory(found["memory"]), "", *of_large(found["large"])]) + "\n"
+    return "\n".join([*of_rows(found), "", *of_trio(found["trio"]), "", *of_memory(found["memory"]), "", *of_large(found["large"])]) + "\n"
 
 
 def of_rows(found: dict) -> list[str]:
     """Rates and CPU beside Redis."""
-    names = found["names"]
-    lines = [
+    return [
         f"`everysec`, {found['connections']} connections, {found['rounds']} rounds, in turn; medians. Loads in capitals are those of",
-        "`redis-benchmark`; with `-r` they go to a million members of one collection. Each unlock script deletes a key that holds the right value.",
+        "`redis-benchmark`; with `-r` they draw from a million members for one collection. Each unlock script deletes a key that holds the right value.",
         "",
+        *compared(found["names"], found["rows"]),
+    ]
+
+
+def of_trio(rows: list[dict]) -> list[str]:
+    """Small collections beside strings."""
+    return [
+        "Three nodes, `sync`, `QUORUM`, all clients at one node: changes of small collections beside SET. CPU is that of all three.",
+        "",
+        *compared(["the load", "SET"], rows),
+    ]
+
+
+def compared(names: list[str], rows: list[dict]) -> list[str]:
+    """A table of rates and CPU, with their ratios."""
+    lines = [
         f"| load | {names[0]}, a second | {names[1]}, a second | ratio | goal | {names[0]}, server CPU each, us | {names[1]}, server CPU each, us | ratio |",
         "| --- | ---: | ---: | ---: | --- | ---: | ---: | ---: |",
     ]
-    for row in found["rows"]:
+    for row in rows:
         rates, costs = ratios(row, "rate"), ratios(row, "cpu_us")
         verdict = f"at least {row['goal']}: {'met' if statistics.median(rates) >= row['goal'] else 'missed'}"
         cells = [
@@ -61,12 +76,12 @@ def of_large(found: list[dict]) -> list[str]:
     lines = [
         "One collection, filled on an empty node in ten equal parts: were it slower the longer it is, the last would cost more than the first.",
         "",
-        "| collection | elements | filled in, s | server CPU of the first, the median, the last part, s | most resident memory, MB | goal |",
-        "| --- | ---: | ---: | ---: | ---: | --- |",
+        "| collection | elements | filled in, s | `BUSY` replies | server CPU of the first, the median, the last part, s | most resident memory, MB | goal |",
+        "| --- | ---: | ---: | ---: | ---: | ---: | --- |",
     ]
     for one in found:
         costs, peak, budget = one["cpu_seconds"], one["peak_mb"], one["budget_mb"]
         verdict = f"at most {budget:,.0f}, all budgets and 64 MB: {'met' if peak <= budget else 'missed'}"
         parts = ", ".join(f"{cost:.2f}" for cost in (costs[0], statistics.median(costs), costs[-1]))
-        lines.append(f"| {one['name']} | {one['elements']:,} | {one['seconds']:.1f} | {parts} | {peak:,.0f} | {verdict} |")
+        lines.append(f"| {one['name']} | {one['elements']:,} | {one['seconds']:.1f} | {one['busy']} | {parts} | {peak:,.0f} | {verdict} |")
     return lines

@@ -109,7 +109,7 @@ impl Tree {
     /// The elements in some places, as a value of the short form.
     pub(super) fn slice(&self, places: Range<usize>, chunks: &mut impl Chunks) -> Result<Vec<u8>, Lack> {
         let mut slice = Slice::default();
-        self.gather((Branch::read(&self.root)?, self.height), places, &mut slice, chunks)?;
+        self.gather((Branch::read(&self.root)?, self.height, self.count()?), places, &mut slice, chunks)?;
         let mut value = Vec::with_capacity(slice.elements.len() + 10);
         put_varint(&mut value, 2 * slice.count as u64);
         value.extend_from_slice(&slice.elements);
@@ -118,26 +118,24 @@ impl Tree {
 
     fn gather(
         &self,
-        (branch, height): (Branch<'_>, u32),
+        (branch, height, count): (Branch<'_>, u32, usize),
         places: Range<usize>,
         slice: &mut Slice,
         chunks: &mut impl Chunks,
     ) -> Result<(), Lack> {
         let mut is_cold = false;
-        for child in branch.children() {
+        for child in branch.children_from(places.start, count)? {
             let Found { number, count, before, .. } = child?;
             if before >= places.end {
                 break;
-            } else if before + count <= places.start {
-                continue;
             }
             let inside = places.start.max(before) - before..places.end.min(before + count) - before;
             // What is missing is gone through to the end, so that all of it is fetched together.
             let gathered = match height {
                 0 => chunks.look(number).and_then(|cell| Ok(slice.add(&leaf(cell.ok_or(Unreadable)?)?, inside)?)),
-                _ => {
-                    chunks.read(number).and_then(|cell| self.gather((inner(&cell)?, height - 1), inside, slice, chunks))
-                }
+                _ => chunks
+                    .read(number)
+                    .and_then(|cell| self.gather((inner(&cell)?, height - 1, count), inside, slice, chunks)),
             };
             match gathered {
                 Err(Lack::Cold) => is_cold = true,
@@ -175,9 +173,10 @@ impl Tree {
             let above = std::mem::replace(&mut number, found.number);
             path.push((above, cell, found));
         }
-        let mut next = vec![CHUNK];
-        let is_done = edit_one(&leaf(chunks.look(number)?.ok_or(Unreadable)?)?, edit, &mut next)?;
-        if !is_done || next.len() > self.full || next.len() < self.full / SHORT {
+        let mut next = Vec::with_capacity(self.full);
+        next.push(CHUNK);
+        let is_done = edit_one(&leaf(&chunks.read(number)?)?, edit, &mut next)?;
+        if !is_done || next.len() > self.full || !is_there && next.len() < self.full / SHORT {
             return Ok(false);
         }
         chunks.replace(number, next);
@@ -353,11 +352,15 @@ impl Tree {
 
 impl Slice {
     fn add(&mut self, set: &SortedSet<'_>, places: Range<usize>) -> Result<(), Unreadable> {
-        let found = set.slice(places)?;
-        if let (Some(first), Some(last)) = (found.first(), found.last()) {
-            self.count += found.len();
-            self.elements.extend_from_slice(set.elements.get(first.start..last.end).unwrap_or_default());
+        let (mut elements, mut bytes) = (set.elements(), 0..0);
+        for place in 0..places.end {
+            bytes.end = elements.next().ok_or(Unreadable)??.end;
+            if place < places.start {
+                bytes.start = bytes.end;
+            }
         }
+        self.count += places.len();
+        self.elements.extend_from_slice(set.elements.get(bytes).unwrap_or_default());
         Ok(())
     }
 }
@@ -555,6 +558,7 @@ mod tests {
         any_bytes::check(vec![tree.root], |bytes| {
             let Ok(branch) = Branch::read(bytes) else { return };
             let _ = (branch.decode(), branch.search(|(score, _)| score < 3.0), branch.children().count());
+            let _ = [3, 30].map(|place| branch.children_from(place, 40).map(Iterator::count));
         });
     }
 }
