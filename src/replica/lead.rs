@@ -63,7 +63,7 @@ pub enum Settling {
     IfNeeded,
     /// Always.
     Always,
-    /// Always, and of a long collection only those are sent the elements who lack them.
+    /// Always, for the journal: on a full disk too, and of a long collection only those are sent the elements who lack them.
     Briefly,
     /// Always, and only if it still is what was computed from this, or from what came of it.
     IfStill(Source),
@@ -265,7 +265,7 @@ impl Steady<'_> {
         };
         let Some(plan) = self.settled(lead, old)? else { return Ok((decided, Verdict::Keep)) };
         self.store_written(plan, draft);
-        Ok((decided, Verdict::Put))
+        Ok((decided, if lead.settling == Settling::Briefly { Verdict::Relieve } else { Verdict::Put }))
     }
 
     /// What shows the same as `old`, and is taken by every member; `None` if a majority holds that.

@@ -14,6 +14,7 @@ use crate::codec::{Items, put_item};
 use crate::command::Flags;
 use crate::coordinator::{Cluster, Repeat, Replied};
 use crate::membership::Format;
+use crate::quorum::Level;
 use crate::replica::{Compared, Failure, Fingerprint};
 use crate::server::atomic::{REPLY_BYTES, Watch, key_of, queued_parts};
 use crate::server::connection::Reactor;
@@ -131,7 +132,11 @@ impl Reactor {
                         sleep(AGAIN).await;
                         continue;
                     }
-                    End::Apart | End::NotFirst => return None,
+                    End::NotFirst => {
+                        stage.refuse_all(parts, &Failure::NotFirst);
+                        return Some(Watch::Unchanged);
+                    }
+                    End::Apart => return None,
                 }
             }
             if buffer.is_empty() {
@@ -148,7 +153,8 @@ impl Reactor {
             }
             match replied {
                 Ok(Replied { verdict: Verdict::Changed, .. }) => return Some(Watch::Changed),
-                Ok(Replied { verdict: Verdict::Apart | Verdict::NotFirst, .. }) => return None,
+                Ok(Replied { verdict: Verdict::Apart, .. }) => return None,
+                Ok(Replied { verdict: Verdict::NotFirst, .. }) => stage.refuse_all(parts, &Failure::NotFirst),
                 // Whoever was not asked for a verdict tells so that it did not run.
                 Ok(reply) if reply.bytes.is_empty() => return None,
                 Ok(reply) => stage.output.extend_from_slice(&reply.bytes),
@@ -183,7 +189,7 @@ impl Stage<'_> {
         for _ in 0..FETCHES {
             match self.try_whole(parts, watched).await {
                 Ok(end) => return end,
-                // Elements had to be fetched.
+                // Elements had to be fetched, or the lead has changed.
                 Err(Failure::Long) => {
                     self.output.truncate(before);
                     drop(self.batch.take_announced());
@@ -195,7 +201,7 @@ impl Stage<'_> {
                 }
             }
         }
-        End::Apart
+        End::NotFirst
     }
 
     async fn try_whole(&mut self, parts: &[Part<'_>], watched: &[Watched]) -> Result<End, Failure> {
@@ -205,6 +211,8 @@ impl Stage<'_> {
             keys.map(move |index| (database, part.args.get(index).to_vec()))
         });
         let keys: Vec<_> = named.chain(watched.iter().map(|key| (key.database, key.key.clone()))).collect();
+        let needs_majority =
+            matches!(self.batch.levels(self.batch.len()).write, Level::Quorum | Level::EachQuorum | Level::All);
         let Stage { session, services, batch, output, is_counted, .. } = self;
         let (is_counted, services, mut watch) = (*is_counted, *services, Watch::Unchanged);
         let united = services.coordinator.unite(batch, &[], &keys, |locked, batch| {
@@ -226,8 +234,9 @@ impl Stage<'_> {
         });
         Ok(match united.await {
             Ok(true) => End::Ran(watch),
+            Ok(false) => End::Apart,
             // At a level that needs no majority each command may still be carried out.
-            Ok(false) | Err(Failure::Unavailable(_)) => End::Apart,
+            Err(Failure::Unavailable(_)) if !needs_majority => End::Apart,
             Err(Failure::NotFirst | Failure::Deposed | Failure::Moved) => End::NotFirst,
             Err(failure) => return Err(failure),
         })

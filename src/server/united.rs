@@ -21,7 +21,7 @@ const CROSS_SLOT: CommandError = CommandError::text(
 );
 const TOO_LARGE: CommandError = CommandError::text("ERR the keys hold more than there is room for at once");
 
-/// So often a command begins again because elements of its keys had to be fetched.
+/// So often a command begins again because elements of its keys had to be fetched, or their lead has changed.
 pub(super) const FETCHES: usize = 64;
 
 /// A key and its database.
@@ -108,19 +108,22 @@ impl Reactor {
 impl Stage<'_> {
     /// Runs a command here that was given to this member by its key.
     pub(super) async fn run_at_home(&mut self, part: &Part<'_>) {
-        let (command, args) = (part.resolved.command, part.args);
-        let services = self.services;
-        let database = self.session.database;
-        let reservation = match home(database, command, args).filter(|_| command.flags.has(Flags::TAKES)) {
-            Some((database, key)) => Some(services.coordinator.reserve(database, key).await),
-            None => None,
-        };
-        if is_united(database, command, args) {
+        if is_united(self.session.database, part.resolved.command, part.args) {
             self.run_united(part).await;
         } else {
-            self.run(part, NO_LIMIT).await;
+            self.run_in_steps(part).await;
         }
-        drop(reservation);
+    }
+
+    /// Runs a command without locks; nobody computes from a key meanwhile that it takes away.
+    async fn run_in_steps(&mut self, part: &Part<'_>) {
+        let (command, services) = (part.resolved.command, self.services);
+        let _reservation =
+            match home(self.session.database, command, part.args).filter(|_| command.flags.has(Flags::TAKES)) {
+                Some((database, key)) => Some(services.coordinator.reserve(database, key).await),
+                None => None,
+            };
+        self.run(part, NO_LIMIT).await;
     }
 
     /// Runs a command on keys of one slot here, under the locks of all of them.
@@ -131,7 +134,7 @@ impl Stage<'_> {
                 Some(Err(Failure::Long)) => self.output.truncate(before),
                 // The locks would hold too much.
                 Some(Ok(false)) if part.resolved.command.flags.has(Flags::ONE_SLOT) => break,
-                Some(Ok(false)) => return self.run(part, NO_LIMIT).await,
+                Some(Ok(false)) => return self.run_in_steps(part).await,
                 Some(Err(failure)) => {
                     self.output.truncate(before);
                     return self.refuse(part, &CommandError::from(&failure));

@@ -84,7 +84,7 @@ impl Coordinator {
             let end = asking.len();
             let mut asked = Replicating::new(self, cluster, &mut asking, &[]);
             let segment = asked.prepare(asked.batch.done()..end).await;
-            if segment.is_late {
+            if segment.is_late || asked.is_late() {
                 return Err(asked.too_late());
             }
             for plan in &segment.plans {

@@ -160,7 +160,8 @@ impl<'a> Replicating<'a> {
     /// rest has to be planned anew.
     async fn run_by_view(&mut self, end: usize) -> Option<Epoch> {
         let (mut segment, mut moved) = (self.prepare(self.batch.done()..end).await, None);
-        let claims = if segment.computes { self.await_backlogs(&mut segment).await } else { Vec::new() };
+        let is_plain = !segment.computes && segment.by_token.is_empty();
+        let claims = if is_plain { Vec::new() } else { self.await_backlogs(&mut segment).await };
         let mut spread = Spread::new(self.cluster, segment.terms);
         let mut elsewhere = Vec::new();
         let (first, held) = (self.batch.done(), self.batch.arena_bytes());

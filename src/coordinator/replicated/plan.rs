@@ -12,7 +12,7 @@ use crate::coordinator::request::Request;
 use crate::coordinator::{Batch, Coordinator, Levels};
 use crate::peer::Terms;
 use crate::quorum::{Level, Purpose, QueryQuorum, ReadQuorum, Requirement};
-use crate::replica::{Action, Failure, Operation};
+use crate::replica::{Action, Failure, Operand, Operation};
 use crate::types::{ArcId, Database, NodeNumber, slot_of, spread_slot};
 
 /// One segment under way.
@@ -28,6 +28,8 @@ pub(super) struct Segment<'a> {
     pub(super) is_late: bool,
     /// Whether something depends on what is there.
     pub(super) computes: bool,
+    /// The keys that are written in the place of what a token names.
+    pub(super) by_token: Vec<(Database, Operand)>,
     /// An arc that this node has yet to lead to compute that.
     pub(super) lacks_lead: Option<ArcId>,
     /// Arcs whose journals it has yet to recover for that.
@@ -108,6 +110,7 @@ impl<'a> Segment<'a> {
             plans,
             is_late: false,
             computes: false,
+            by_token: Vec::new(),
             lacks_lead: None,
             unrecovered: Vec::new(),
             recovers: false,
@@ -184,7 +187,12 @@ impl<'a> Segment<'a> {
             }
         }
         let (last, level) = match &wanted {
-            Wanted::Nothing => return Ok(Planned::Here(Here { cell: cell.number, arc, question: None })),
+            Wanted::Nothing => {
+                if matches!(operation.action, Action::ReplaceCovered { .. } | Action::RemoveCovered { .. }) {
+                    self.by_token.push((operation.database, operation.key));
+                }
+                return Ok(Planned::Here(Here { cell: cell.number, arc, question: None }));
+            }
             Wanted::Query(_) => (&mut cell.query, levels.write),
             Wanted::Read(_) => (&mut cell.read, levels.read),
             Wanted::Merge(_) => (&mut cell.merge, Level::Quorum),

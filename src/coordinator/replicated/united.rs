@@ -147,6 +147,11 @@ impl Coordinator {
         batch: &mut Batch,
         (arc, gathered): (ArcId, &Gathered),
     ) -> Result<Ran, Failure> {
+        let first = gathered.keys.first().and_then(|known| known.led.as_ref());
+        if first.is_some_and(|led| !self.replica.leads(arc, led.ballot)) {
+            // Its later operations may have been refused for that.
+            return Err(Failure::Long);
+        }
         let has_written = locked.has_written();
         let writes_several = has_written && footings.len() > 1 && cluster.has_journals();
         if !writes_several && !footings.iter().any(|footing| footing.is_in_backlog) {

@@ -140,7 +140,9 @@ impl Changes {
         self.records.is_empty()
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    /// Of all records together.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
         self.bytes
     }
 

@@ -13,7 +13,7 @@ use crate::replica::elements::taking::Local;
 use crate::replica::key::key_head;
 use crate::replica::member::taken;
 use crate::replica::site::{Site, raw_view};
-use crate::replica::{Changes, Entry, Failure, Lead, Locked, Majority, Outcome, Replica, Taken, put_record};
+use crate::replica::{Changes, Entry, Failure, Lead, Locked, Outcome, Replica, Settling, Taken, put_record};
 use crate::storage::{Fetched, Verdict};
 use crate::types::{ArcId, Kind, Stamp};
 
@@ -138,7 +138,7 @@ impl Replica {
             return Err(Failure::Moved);
         };
         self.redo(locked, (cell, records), fetched)?;
-        self.join_locked(locked, cell, Lead { found: Some(Majority { is_alike: false, ..found }), ..lead })?;
+        self.join_locked(locked, cell, Lead { settling: Settling::Briefly, ..lead })?;
         self.whole_locked(locked, cell, fetched)
     }
 
@@ -168,7 +168,10 @@ impl Replica {
         let (Locked { transaction, lacks, .. }, now) = (locked, self.now());
         let (_, database) = key_head(cell).unwrap_or_default();
         let theirs = theirs.after_flush(self.flush_time(database));
-        let local = match self.localized((transaction, cell), &theirs, (fetched, lacks), now).map_err(to_fetch)? {
+        let local = self.localized((transaction, cell), &theirs, (fetched, lacks), now).map_err(to_fetch)?;
+        // It names the elements that were at hand too.
+        lacks.clear();
+        let local = match local {
             Local::Same => None,
             Local::Record(record) => Some(record),
             Local::Lacking => return Ok(Taken::Lacking),

@@ -175,7 +175,7 @@ impl Stage<'_> {
         attempts: &Attempts<'_>,
         keys: &[(Database, Vec<u8>)],
     ) -> Result<(), Setback> {
-        let before = self.output.len();
+        let (before, announced) = (self.output.len(), self.batch.announced_bytes());
         let Stage { session, services, batch, output, is_counted, .. } = self;
         let (is_counted, services) = (*is_counted, *services);
         if keys.is_empty() {
@@ -198,6 +198,7 @@ impl Stage<'_> {
             Err(failure) => CommandError::from(&failure),
         };
         self.output.truncate(before);
+        self.batch.forget_announced(announced);
         self.refuse(part, &refusal);
         Ok(())
     }

@@ -125,14 +125,16 @@ impl Coordinator {
 }
 
 impl<'a> Replicating<'a> {
-    /// Waits until no backlog has a key that the segment computes from. Before it writes anything: a backlog may rest on what is not sent yet.
+    /// Waits until no backlog has a key that the segment depends on. Before it writes anything: a backlog may rest on what is not sent yet.
     pub(super) async fn await_backlogs(&self, segment: &mut Segment<'_>) -> Vec<Claim<'a>> {
         let (replica, mut claims) = (&self.coordinator.replica, Vec::new());
-        for question in segment.questions.iter().filter(|question| question.ballot.is_some()) {
-            let key = self.batch.operand(question.key, self.input);
-            let arc = replica.arc_of(question.database, key);
-            let is_free =
-                || !replica.has_backlog(arc) || !replica.is_in_backlog(arc, &Replica::cell(question.database, key));
+        let computed = segment.questions.iter().filter(|question| question.ballot.is_some());
+        for (database, key) in
+            computed.map(|question| (question.database, question.key)).chain(segment.by_token.iter().copied())
+        {
+            let key = self.batch.operand(key, self.input);
+            let arc = replica.arc_of(database, key);
+            let is_free = || !replica.has_backlog(arc) || !replica.is_in_backlog(arc, &Replica::cell(database, key));
             if !is_free() {
                 let journal = self.cluster.journals().of(arc);
                 journal.claims.fetch_add(1, Ordering::AcqRel);

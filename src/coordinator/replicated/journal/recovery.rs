@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
 
-use crate::causality::{RecordView, Time};
+use crate::causality::{RecordView, Time, Version};
 use crate::coordinator::cluster::{Cluster, ClusterStats};
 use crate::coordinator::leads::{Taking, key_of};
 use crate::coordinator::replicated::gathered::{Known, Led};
@@ -21,6 +21,7 @@ use crate::quorum::Level;
 use crate::replica::{Changes, Failure, History, Journal, KeySet, Locked};
 use crate::storage::{Access, Fetched};
 use crate::types::{ArcId, Database, Stamp};
+use crate::wire::FRAME_TARGET;
 
 /// How long a journal holds an entry before members see to it.
 const LINGER_MS: u64 = 1000;
@@ -133,8 +134,12 @@ impl Writer<'_> {
         // Asked for anew: another command may have got half way with another majority.
         let key = [self.coordinator.key_of_journal(self.arc)];
         let known = self.coordinator.gather_to_recover(self.cluster, &key).await?;
-        let Journal { history, changes } = Journal::of(&self.led(&known[0])?.record.view())?.unwrap_or_default();
-        self.write_journal(&history, &changes).await?;
+        let record = self.led(&known[0])?.record.view();
+        let Journal { history, changes } = Journal::of(&record)?.unwrap_or_default();
+        let is_own = |version: Version<'_>| version.source.is_some_and(|source| source.ballot == self.ballot);
+        if !record.greatest().is_some_and(|version| is_own(version) && known[0].held.covers(version.dot)) {
+            self.write_journal(&history, &changes).await?;
+        }
         if !changes.is_empty() {
             self.complete(&changes).await?;
             self.write_journal(&history, &Changes::default()).await?;
@@ -161,8 +166,11 @@ impl Writer<'_> {
             (record, position) = self.change(&KeySet::of_cells(Access::Change, [cell]), roll).await?;
             written.push(cell.to_vec(), record);
             ClusterStats::add(&self.cluster.stats().completed, 1);
+            if written.bytes() >= FRAME_TARGET {
+                self.share(std::mem::take(&mut written).iter(), position).await?;
+            }
         }
-        replica.call_waiting(&written);
+        replica.call_waiting(changes);
         self.share(written.iter(), position).await
     }
 
