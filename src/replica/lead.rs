@@ -205,12 +205,20 @@ impl Steady<'_> {
         if self.replica.is_in_backlog(self.arc, cell) { Err(Failure::Deposed) } else { Ok(()) }
     }
 
-    /// What this node and those who were asked hold together; `None` if that is `mine`.
+    /// What this node and those who were asked hold together; `None` if that is `mine`. `alone` is the cell of a command that is not
+    /// shown the backlog.
     ///
     /// # Errors
     /// [`Failure::Deposed`] if somebody has computed by a greater ballot; [`Failure::Moved`] if they have to be asked again.
     #[cold]
-    pub(super) fn gather(&self, lead: &Lead<'_>, mine: &RecordView<'_>) -> Result<Option<Record>, Failure> {
+    pub(super) fn gather(
+        &self,
+        lead: &Lead<'_>,
+        mine: &RecordView<'_>,
+        alone: Option<&[u8]>,
+    ) -> Result<Option<Record>, Failure> {
+        // Before the ballot: a backlog that is given up goes after that.
+        alone.map_or(Ok(()), |cell| self.check_backlog(cell))?;
         if !self.replica.leads(self.arc, lead.ballot) {
             return Err(Failure::Deposed);
         }

@@ -321,11 +321,8 @@ impl<'a, C: Cells> Site<'a, C> {
                 let follows = lead.is_some();
                 let steady = Steady { replica, arc, now, raw, seen, told, flushed, follows, lead };
                 let mut old = raw.after_flush(flushed);
-                let together = lead.as_ref().map_or(Ok(None), |lead| {
-                    // Under the locks of several keys nothing is planned, and the backlog shows.
-                    planned.map_or(Ok(()), |_| steady.check_backlog(draft.key()))?;
-                    steady.gather(lead, &old)
-                })?;
+                let gather = |lead| steady.gather(lead, &old, planned.map(|_| draft.key()));
+                let together = lead.as_ref().map_or(Ok(None), gather)?;
                 if let Some(record) = &together {
                     old = record.view();
                 }

@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn each_slot_has_a_key() {
-        (0..SLOTS).map(Slot).for_each(|slot| assert_eq!(slot_of(Database::JOURNALS, &slot.some_key()), slot));
+        (0..super::SLOTS).map(Slot).for_each(|slot| assert_eq!(slot_of(Database::JOURNALS, &slot.some_key()), slot));
     }
 
     #[test]

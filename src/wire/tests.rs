@@ -401,7 +401,7 @@ fn what_no_writer_writes_is_refused() {
     let entry = |actor: u64, time: u64| [actor.to_le_bytes(), time.to_le_bytes()].concat();
     let digest =
         |count: u8, entries: &[Vec<u8>]| [&[1, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, count][..], &entries.concat()].concat();
-    check(Kind::Read, &[1, 0, 1, 32, 0], "bad database (32)");
+    check(Kind::Read, &[1, 0, 1, 33, 0], "bad database (33)");
     check(Kind::Read, &[1, 0, 9, 0, 0], "bad extent of a read (9)");
     check(Kind::Read, &[1, 16], "4097 items, at most 4096");
     check(Kind::Write, &[1, 0, 8, 0, 0, 0], "bad origin of a write (8)");

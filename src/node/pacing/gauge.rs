@@ -49,7 +49,10 @@ impl Gauge {
 
     /// Nothing has moved in that second.
     pub(super) fn learn(&mut self) -> Clients {
-        let Some(last) = self.last else { return Clients::Few };
+        let Some(last) = self.last else {
+            self.usual = None;
+            return Clients::Few;
+        };
         // The geometric mean: one stall is not to excuse all that follows.
         self.usual = Some(self.usual.map_or(last, |usual| usual.powf(KEPT) * last.powf(1.0 - KEPT)));
         Clients::Served
@@ -58,7 +61,9 @@ impl Gauge {
     /// Something has.
     pub(super) fn judge(&self) -> Clients {
         match (self.last, self.usual) {
-            (None, _) => Clients::Few,
+            (None, None) => Clients::Few,
+            // The move may be why so few are answered.
+            (None, Some(_)) => Clients::Delayed,
             (Some(last), Some(usual)) if last > TOLERATED * usual => Clients::Delayed,
             _ => Clients::Served,
         }
@@ -95,9 +100,12 @@ mod tests {
         };
         pass(&mut gauge, 1000, 0);
         assert_eq!(gauge.learn(), Clients::Served);
-        for (fast, slow, expected) in [(980, 20, Clients::Delayed), (995, 5, Clients::Served), (0, 50, Clients::Few)] {
+        for (fast, slow, expected) in
+            [(980, 20, Clients::Delayed), (995, 5, Clients::Served), (0, 50, Clients::Delayed)]
+        {
             pass(&mut gauge, fast, slow);
             assert_eq!(Clients::decode(&[gauge.judge() as u8]), expected, "{fast} {slow}");
         }
+        assert_eq!((gauge.learn(), gauge.judge()), (Clients::Few, Clients::Few));
     }
 }

@@ -311,7 +311,10 @@ impl Sums {
             (least > 0).then_some((*node, least))
         });
         *self.stats.alike_ms.lock() = alike.collect();
-        let arcs = self.pairs.values().flat_map(|pair| &pair.shared).map(|(arc, alike_ms)| (*arc, *alike_ms));
+        // Nothing is overdue with a member whose release has no sums.
+        let courier = &self.parts.courier;
+        let pairs = self.pairs.iter().filter(|(node, _)| courier.can_sum(**node) || !courier.is_reachable(**node));
+        let arcs = pairs.flat_map(|(_, pair)| &pair.shared).map(|(arc, alike_ms)| (*arc, *alike_ms));
         let now_ms = self.parts.replica.reading().wall_ms();
         self.stats.synced.lock().update(arcs, now_ms);
     }

@@ -93,7 +93,11 @@ fn who_finds_what_a_greater_ballot_has_made_computes_nothing_from_it() {
     let greater = compute(&a, &computed(&a, &old.view(), ballot(3)));
     assert!(matches!(greater, Applied::Failed { failure: Failure::Deposed, .. }), "{greater:?}");
     assert_eq!((shown(&a, "k"), a.replica.outbid(arc)), (old.clone(), Some(ballot(3))));
-    assert!(matches!(compute(&a, &computed(&a, &old.view(), ballot(1))), Applied::Done { .. }));
+    let lesser = computed(&a, &old.view(), ballot(1));
+    assert!(matches!(compute(&a, &lesser), Applied::Failed { failure: Failure::Deposed, .. }), "its turn is over");
+    let b = member(2);
+    b.replica.promise(&[(arc, ballot(2))]).expect("a sound disk");
+    assert!(matches!(compute(&b, &lesser), Applied::Done { .. }));
 }
 
 /// It was read from one that had not heard of its delete, which all others are about to forget.

@@ -16,11 +16,11 @@ fn append_unheard(trio: &Trio, text: &str) {
     *trio.wires[0].delay.lock() = Duration::from_millis(10);
     trio.run(async {
         tokio::join!(trio.members[0].coordinator.carry_on(&mut batch, &input, 1), async {
-            // The others have been asked, and their answers are on their way.
+            // The others have been asked for the journal and then for the key, and their answers are on their way.
             while trio.members[1].coordinator.replica().promised(arc(trio)).is_none_or(|ballot| ballot.node().0 == 0) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
-            tokio::time::sleep(Duration::from_millis(12)).await;
+            tokio::time::sleep(Duration::from_millis(22)).await;
             trio.lossy.lock().extend([(1, 2), (1, 3)]);
         });
     });
