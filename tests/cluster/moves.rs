@@ -215,7 +215,7 @@ fn epochs_of_other_arcs_disturb_nobody() {
 
 #[test]
 fn epochs_of_other_arcs_disturb_no_command_that_is_forwarded_or_computes() {
-    check_undisturbed(|count| format!("INCR k{count}"));
+    check_undisturbed(|count| format!("INCR {{first{}}}{count}", count % 29));
 }
 
 /// The members hear of a topology one after the other, far from each other, and all that it changes is who is a member.
@@ -223,7 +223,7 @@ fn check_undisturbed(command: fn(usize) -> String) {
     const ROUND_TRIP: Duration = Duration::from_millis(100);
     let mut cluster = Cluster::of(3, 953, &[]);
     cluster.world.pass(8 * SECOND);
-    // Each node takes the lead of its arcs.
+    // Each node takes the lead of its arcs, and recovers the journals of these.
     (0..30).for_each(|key| drop(cluster.ask(0, &format!("INCR first{key}"))));
     for (one, other) in [(0, 1), (0, 2), (1, 2)] {
         cluster.strike(Fault::Delay(one, other, ROUND_TRIP.as_millis() as u64 / 2));
