@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::causality::Time;
 use crate::codec::{Items, put_item};
 use crate::command::Flags;
-use crate::coordinator::{Cluster, Repeat, Replied};
+use crate::coordinator::{Cluster, Levels, Repeat, Replied};
 use crate::membership::Format;
 use crate::quorum::Level;
 use crate::replica::{Compared, Failure, Fingerprint};
@@ -121,7 +121,7 @@ impl Reactor {
         let cluster = coordinator.cluster().filter(can)?;
         let (database, until) = (stage.session.database, Instant::now() + cluster.options().timeout);
         let key = common_key(database, parts, watched)?;
-        let (levels, mut buffer) = (stage.batch.levels(stage.batch.len()), Vec::new());
+        let (levels, mut buffer) = (stage.chosen_levels(), Vec::new());
         loop {
             let as_of = cluster.view().topology.epoch();
             let members = coordinator.changers(key);
@@ -166,6 +166,11 @@ impl Reactor {
 }
 
 impl Stage<'_> {
+    /// Those of the connection: the batch has none before a command of the queue is planned.
+    fn chosen_levels(&self) -> Levels {
+        Levels { read: self.session.levels.read().0, write: self.session.levels.write().0 }
+    }
+
     /// Runs a queue that another node has sent. Its replies are one behind the other; there is none if it did not run.
     pub(super) async fn run_sent(&mut self, bytes: &[u8]) -> Verdict {
         let Some((queue, watched)) = decode(bytes) else {
@@ -211,8 +216,9 @@ impl Stage<'_> {
             keys.map(move |index| (database, part.args.get(index).to_vec()))
         });
         let keys: Vec<_> = named.chain(watched.iter().map(|key| (key.database, key.key.clone()))).collect();
-        let needs_majority =
-            matches!(self.batch.levels(self.batch.len()).write, Level::Quorum | Level::EachQuorum | Level::All);
+        let levels = self.chosen_levels();
+        self.batch.set_levels(levels);
+        let needs_majority = matches!(levels.write, Level::Quorum | Level::EachQuorum | Level::All);
         let Stage { session, services, batch, output, is_counted, .. } = self;
         let (is_counted, services, mut watch) = (*is_counted, *services, Watch::Unchanged);
         let united = services.coordinator.unite(batch, &[], &keys, |locked, batch| {

@@ -161,6 +161,10 @@ fn levels_said_before_multi_hold_for_all_that_exec_runs() {
     let answer = trio.ask(0, &transaction("ALL"));
     assert_eq!(answer.matches("UNAVAILABLE write needs 3 of 3 replicas").count(), 3, "{answer}");
     assert!(answer.ends_with("\r\n+OK\r\n"), "what follows is written at the usual level: {answer}");
+    for node in [0, 1] {
+        let answer = trio.ask(node, "CONSISTENCY WRITE ALL\nMULTI\nSET {t}a 1\nINCR {t}n\nEXEC");
+        assert_eq!(answer.matches("UNAVAILABLE write needs 3 of 3 replicas").count(), 2, "of one slot: {answer}");
+    }
     trio.strike(Fault::Die(1, Death::Kill));
     trio.world.pass(Duration::from_secs(1));
     let answer = trio.ask(0, "CONSISTENCY NEXT WRITE ONE\nMULTI\nSET a 1\nSET b 2\nEXEC\nSET c 3");
