@@ -238,7 +238,10 @@ impl Stage<'_> {
             }
             true
         });
-        Ok(match united.await {
+        let united = united.await;
+        // Run apart, its watched keys are compared at a majority whatever the level.
+        self.batch.reset_levels();
+        Ok(match united {
             Ok(true) => End::Ran(watch),
             Ok(false) => End::Apart,
             // At a level that needs no majority each command may still be carried out.
