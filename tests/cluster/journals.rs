@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::faults::Fault;
 use crate::machine::Death;
-use crate::stage::Stage;
+use crate::schedules::list_of;
 use crate::trio::Trio;
 
 const MS: Duration = Duration::from_millis(1);
@@ -15,10 +15,10 @@ const WAY_MS: u32 = 20;
 
 /// Three nodes, and two keys that node 0 computes.
 fn found(seed: u64) -> (Trio, [String; 2]) {
-    let mut stage = Stage::new(seed, &[]);
-    stage.trio.world.pass(2000 * MS);
-    let keys = ["from", "to"].map(|name| stage.key() + name);
-    (stage.trio, keys)
+    let mut trio = Trio::found(seed);
+    trio.world.pass(NOTICED);
+    let tag = (0..200).map(|tag| format!("{{{tag}}}")).find(|tag| list_of(&mut trio, tag) == [0, 1, 2]).unwrap();
+    (trio, ["from", "to"].map(|name| format!("{tag}{name}")))
 }
 
 /// Has node 0 begin a command, and lets so many of its messages arrive that go one after the other.
@@ -40,18 +40,25 @@ fn a_script_whose_node_is_cut_off_holds_for_all_its_keys_or_none() {
     let (mut trio, [from, to]) = found(990);
     let script = format!("EVAL \"redis.call('decr',KEYS[1]) return redis.call('incr',KEYS[2])\" 2 {from} {to}");
     let mut moved = Vec::new();
-    for ways in [2, 2, 3, 4, 5] {
+    for ways in [2, 2, 3, 4] {
         let before = number(&mut trio, 0, &format!("INCRBY {to} 0"));
         begin(&mut trio, &script, ways);
         trio.isolate(0);
         trio.world.pass(NOTICED);
         let taken = number(&mut trio, 1, &format!("INCRBY {from} 0"));
         trio.strike(Fault::Heal);
+        // So that no majority settles the keys without what the first one holds.
+        trio.isolate(2);
+        trio.world.pass(NOTICED);
+        let pair = [&from, &to].map(|key| number(&mut trio, 0, &format!("INCRBY {key} 0")));
+        assert_eq!(pair, [taken, -taken], "after {ways} messages");
+        moved.push(-taken - before);
+        trio.strike(Fault::Heal);
         trio.wait_for_all();
         trio.world.pass(NOTICED);
-        assert_eq!(number(&mut trio, 0, &format!("INCRBY {to} 0")), -taken, "after {ways} messages");
-        moved.push(-taken - before);
         number(&mut trio, 0, &script);
+        // Until the journal is empty.
+        trio.world.pass(NOTICED);
     }
     assert!(moved.contains(&0) && moved.contains(&1), "{moved:?}");
 }

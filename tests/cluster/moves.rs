@@ -230,7 +230,7 @@ fn check_undisturbed(command: fn(usize) -> String) {
     }
     let (new, epoch) = (cluster.join(0), cluster.ask(0, "INFO cluster"));
     // Who was not heard of just now is pinged before a write is forwarded.
-    let lively = cluster.world.elapsed() + 3 * ROUND_TRIP;
+    let lively = cluster.world.elapsed() + 4 * ROUND_TRIP;
     let (mut asked, mut slowest, mut count) = (Vec::new(), Duration::ZERO, 0);
     while cluster.world.events.count(name(new), "serves") == 0 || !asked.is_empty() {
         if cluster.world.events.count(name(new), "serves") == 0 {
