@@ -13,7 +13,7 @@ import subprocess
 from collections.abc import Callable
 
 from harness.servers import ROOT
-from rounds import chosen, engine_table, memory, plot, pressure, start, table, types_table
+from rounds import chosen, engine_table, leads, memory, plot, pressure, start, table, types_table
 from rounds.moves import page as moves
 
 RESULTS = ROOT / "bench" / "results"
@@ -72,6 +72,7 @@ def figures(records: dict[str, dict]) -> dict[str, str]:
         "redis": section(records["redis"], "bench/redis", table.markdown),
         "redis-memory": section(records["redis-memory"], "bench/redis --memory", memory.markdown),
         "cluster": section(records["cluster"], "bench/cluster", table.markdown),
+        "leads": section(records["leads"], "bench/leads", leads.markdown),
         "start": section(records["start"], "bench/start", start.markdown),
         "pressure": section(records["pressure"], "bench/pressure", pressure.markdown),
         "engines": section(of_engines | {"results": of_engines["rounds"]}, command, lambda rounds: engine_table.markdown(rounds, scale)),
