@@ -62,6 +62,7 @@ const MODULES: &[Module] = &[
     module(9, "config"),
     beside(9, "node", &["config"]),
     module(10, "main"),
+    module(10, "allocator"),
 ];
 
 /// Functions that may pass [`FUNCTION_LINES`], as `path name`.

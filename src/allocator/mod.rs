@@ -1,17 +1,21 @@
-//! The allocator: mimalloc, with every long block in memory of its own.
+//! The allocator: mimalloc, with every long block in memory of its own, and short ones used again at once (`recent`).
 //!
 //! mimalloc 3 puts blocks of up to 512 KB side by side into areas of 4 MB, and an area goes back to the machine only when
 //! nothing in it is in use. Values of 100 KB come in by the hundred, some of them stay in the block cache, and each kept an
 //! area: beside 530 MB in use, another 460 MB were held. An alignment above 64 KB makes mimalloc map a block alone and
 //! unmap it when it is freed, whichever thread that does.
 //!
-//! Invariant: a block is freed and resized with the layout that it was allocated with, for both come from [`apart`].
+//! Invariant: a block is freed and resized with the layout that it was allocated with, for both come from [`apart`] or its class.
 
 #![expect(unsafe_code, reason = "an allocator cannot be had without; the need was measured, see above")]
+
+mod recent;
 
 use std::alloc::{GlobalAlloc, Layout};
 
 use mimalloc::MiMalloc;
+
+use crate::allocator::recent::Class;
 
 /// Blocks of more bytes are mapped alone: the mapping and its page faults cost little beside filling them.
 const LONG_BYTES: usize = 64 << 10;
@@ -32,31 +36,47 @@ unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller's promise, which a greater alignment does not touch.
-        unsafe { MiMalloc.alloc(apart(layout)) }
+        Class::of(layout).map_or_else(|| unsafe { MiMalloc.alloc(apart(layout)) }, Class::take)
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: as above.
-        unsafe { MiMalloc.alloc_zeroed(apart(layout)) }
+        let Some(class) = Class::of(layout) else { return unsafe { MiMalloc.alloc_zeroed(apart(layout)) } };
+        let block = class.take();
+        if !block.is_null() {
+            // SAFETY: the block is at least so long.
+            unsafe { block.write_bytes(0, layout.size()) };
+        }
+        block
     }
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: the block was allocated with the same layout, from which `apart` made the same.
-        unsafe { MiMalloc.dealloc(block, apart(layout)) }
+        // SAFETY: the block was allocated with the same layout, from which the same class, or the same by `apart`, was made.
+        unsafe {
+            match Class::of(layout) {
+                Some(class) => class.give(block),
+                None => MiMalloc.dealloc(block, apart(layout)),
+            }
+        }
     }
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
-        if layout.size().max(bytes) <= LONG_BYTES {
-            // SAFETY: the caller's promise; neither the old block nor the new one is long.
-            return unsafe { MiMalloc.realloc(block, layout, bytes) };
+        // SAFETY: the caller promises that `bytes` is no less valid than the old size.
+        let wanted = unsafe { Layout::from_size_align_unchecked(bytes, layout.align()) };
+        match (Class::of(layout), Class::of(wanted)) {
+            (Some(old), Some(new)) if old == new => return block,
+            // SAFETY: the caller's promise; neither the old block nor the new one is short or long.
+            (None, None) if layout.size().max(bytes) <= LONG_BYTES => {
+                return unsafe { MiMalloc.realloc(block, layout, bytes) };
+            }
+            _ => {}
         }
-        // SAFETY: the caller promises that `bytes` is no less valid than the old size; the blocks do not overlap, and both
-        // hold what is copied.
+        // SAFETY: the blocks do not overlap, and both hold what is copied.
         unsafe {
-            let grown = self.alloc(Layout::from_size_align_unchecked(bytes, layout.align()));
+            let grown = self.alloc(wanted);
             if !grown.is_null() {
                 grown.copy_from_nonoverlapping(block, layout.size().min(bytes));
                 self.dealloc(block, layout);

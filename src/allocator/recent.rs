@@ -1,0 +1,157 @@
+//! Short blocks that a thread has freed last, which it is given first.
+//!
+//! mimalloc hands out a freed block only when all others of its page were in use, so commands that take a few dozen blocks each walk
+//! through megabytes, and wait for memory at each step. The block that was freed last is still in the core's own cache.
+//!
+//! Invariant: a short block is as long as its class says, whatever was asked for, so that it serves any other wish of that class.
+//! The classes are those of mimalloc: no memory is lost by that.
+
+use std::alloc::{GlobalAlloc, Layout};
+use std::cell::Cell;
+use std::ptr::null_mut;
+
+use mimalloc::MiMalloc;
+
+/// Longer blocks are not kept.
+const SHORT_BYTES: usize = 8 << 10;
+/// What all short blocks are aligned to, and the step between the least classes.
+const ALIGN: usize = 16;
+const CLASSES: usize = Class::of_bytes(SHORT_BYTES).0 + 1;
+/// Blocks of a class that a thread keeps, and their bytes, at most.
+const KEPT_BLOCKS: usize = 256;
+const KEPT_BYTES: usize = 128 << 10;
+
+/// Blocks of one length: 16, 32, 48, 64, and from there on four for each doubling.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Class(usize);
+
+/// The blocks of one class, each of which begins with the address of the next.
+struct Stack {
+    top: Cell<*mut u8>,
+    count: Cell<usize>,
+}
+
+struct Recent([Stack; CLASSES]);
+
+thread_local! {
+    static RECENT: Recent = const { Recent([const { Stack { top: Cell::new(null_mut()), count: Cell::new(0) } }; CLASSES]) };
+}
+
+impl Class {
+    /// That of a block, if it is a short one.
+    #[inline]
+    pub(super) fn of(layout: Layout) -> Option<Class> {
+        (layout.size() <= SHORT_BYTES && layout.align() <= ALIGN).then(|| Class::of_bytes(layout.size()))
+    }
+
+    #[inline]
+    const fn of_bytes(bytes: usize) -> Class {
+        let steps = bytes.saturating_sub(1) / ALIGN;
+        let doublings = (steps | 4).ilog2() as usize - 2;
+        Class(4 * doublings + (steps >> doublings))
+    }
+
+    #[inline]
+    fn bytes(self) -> usize {
+        let doublings = (self.0 / 4).saturating_sub(1);
+        ((self.0 - 4 * doublings + 1) * ALIGN) << doublings
+    }
+
+    #[inline]
+    fn layout(self) -> Layout {
+        // SAFETY: the alignment is a power of two, and the size far from any limit.
+        unsafe { Layout::from_size_align_unchecked(self.bytes(), ALIGN) }
+    }
+
+    /// A block of this class; null if there is no memory.
+    #[inline]
+    pub(super) fn take(self) -> *mut u8 {
+        match RECENT.try_with(|recent| recent.0[self.0].pop()) {
+            Ok(Some(block)) => block,
+            // SAFETY: the size is not zero.
+            _ => unsafe { MiMalloc.alloc(self.layout()) },
+        }
+    }
+
+    /// Frees a block.
+    ///
+    /// # Safety
+    /// It came from [`Class::take`] of this class, on any thread, and nobody uses it any more.
+    #[inline]
+    pub(super) unsafe fn give(self, block: *mut u8) {
+        let keep = |recent: &Recent| {
+            let Stack { top, count } = &recent.0[self.0];
+            let has_room = count.get() < KEPT_BLOCKS && count.get() * self.bytes() < KEPT_BYTES;
+            if has_room {
+                // SAFETY: the block is ours now, and long and aligned enough for an address.
+                unsafe { block.cast::<*mut u8>().write(top.replace(block)) };
+                count.set(count.get() + 1);
+            }
+            has_room
+        };
+        if RECENT.try_with(keep) != Ok(true) {
+            // SAFETY: mimalloc has made it with this layout.
+            unsafe { MiMalloc.dealloc(block, self.layout()) }
+        }
+    }
+}
+
+impl Stack {
+    #[inline]
+    fn pop(&self) -> Option<*mut u8> {
+        self.count.set(self.count.get().checked_sub(1)?);
+        // SAFETY: so many blocks are there, and `give` has written into each which one lies below it.
+        Some(self.top.replace(unsafe { self.top.get().cast::<*mut u8>().read() }))
+    }
+}
+
+/// A thread that ends gives all back; what it frees later goes past this.
+impl Drop for Recent {
+    fn drop(&mut self) {
+        for (class, stack) in self.0.iter().enumerate() {
+            while let Some(block) = stack.pop() {
+                // SAFETY: as in `give`.
+                unsafe { MiMalloc.dealloc(block, Class(class).layout()) }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus::env::os::usage;
+
+    use super::{CLASSES, Class, SHORT_BYTES};
+
+    #[test]
+    fn each_length_has_the_least_class_that_holds_it() {
+        for bytes in 1..=SHORT_BYTES {
+            let class = Class::of_bytes(bytes);
+            assert!(class.0 < CLASSES && class.bytes() >= bytes, "{bytes}");
+            assert!(class.0 == 0 || Class(class.0 - 1).bytes() < bytes, "{bytes}");
+        }
+        assert_eq!([0, 3, 4, 7, 8].map(|class| Class(class).bytes()), [16, 64, 80, 128, 160]);
+    }
+
+    #[test]
+    fn the_block_that_was_freed_last_is_taken_first() {
+        let blocks = [vec![1_u8; 100], vec![2; 100]];
+        let last = blocks[1].as_ptr();
+        drop(blocks);
+        let next = std::hint::black_box(vec![0_u8; 110]);
+        assert!(next.as_ptr() == last && next.iter().all(|byte| *byte == 0));
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "it is about threads themselves")]
+    fn threads_that_end_leave_nothing_behind() {
+        let fill = || (1..=64).flat_map(|steps| (0..16).map(move |_| vec![1_u8; 128 * steps])).collect::<Vec<_>>();
+        let before = usage().resident_bytes;
+        for _ in 0..500 {
+            std::thread::spawn(move || drop(std::hint::black_box(fill()))).join().expect("it ends");
+        }
+        // Each has kept more than a megabyte; other tests hold up to 200.
+        let held = usage().resident_bytes.saturating_sub(before);
+        assert!(held < 300 << 20, "{held}");
+    }
+}
