@@ -36,9 +36,7 @@ impl Made {
     /// A copy of what a client has sent.
     #[must_use]
     pub fn of(args: Args<'_>) -> Made {
-        let mut made = Made::default();
-        args.iter().for_each(|argument| made.push(argument));
-        made
+        args.iter().collect()
     }
 
     fn push(&mut self, argument: &[u8]) {
@@ -50,6 +48,14 @@ impl Made {
     #[must_use]
     pub fn args(&self) -> Args<'_> {
         Args::new(&self.buffer, &self.spans)
+    }
+}
+
+impl<'a> FromIterator<&'a [u8]> for Made {
+    fn from_iter<T: IntoIterator<Item = &'a [u8]>>(arguments: T) -> Made {
+        let mut made = Made::default();
+        arguments.into_iter().for_each(|argument| made.push(argument));
+        made
     }
 }
 

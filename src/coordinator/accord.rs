@@ -3,7 +3,7 @@
 //!
 //! Questions, records and commands say since when nothing of what they are about has changed, for as long as others may not have heard of the
 //! topology here; at any other time they say its epoch, which costs nothing. Whoever has refused that is told the epoch from then on.
-//! Commands need their lists in the same order too. Whole transactions, and what is asked about all keys, need the same topology.
+//! Commands need their lists in the same order too. What is asked about all keys needs the same topology.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

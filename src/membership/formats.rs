@@ -91,8 +91,11 @@ impl Format {
     /// Forwarded commands, and questions with a ballot, that say the last epoch that changed their keys' lists.
     pub const COMMAND_EPOCHS: Format = Format(23);
 
+    /// Forwarded transactions with any commands on keys of one slot, scripts too, which name one of these keys.
+    pub const QUEUES: Format = Format(24);
+
     /// All that this release reads.
-    const ALL: [Format; 24] = [
+    const ALL: [Format; 25] = [
         Format::ASKER_FIRST,
         Format::GRAVES,
         Format::TIME,
@@ -117,6 +120,7 @@ impl Format {
         Format::VERDICTS,
         Format::JOURNALS,
         Format::COMMAND_EPOCHS,
+        Format::QUEUES,
     ];
 
     fn bit(self) -> u64 {

@@ -17,7 +17,7 @@
 //! # Ok::<(), annulus::resp::ProtocolError>(())
 //! ```
 //!
-//! Leaves out: reading replies (clients and tests use `redis-protocol`) and nested requests, which Redis refuses too.
+//! Leaves out: what replies mean (clients and tests use `redis-protocol`) and nested requests, which Redis refuses too.
 
 mod double;
 mod error;
@@ -25,6 +25,7 @@ mod inline;
 mod long_double;
 mod natural;
 mod number;
+mod replies;
 mod reply;
 mod scanner;
 
@@ -32,5 +33,6 @@ pub use double::{parse_bound, parse_double};
 pub use error::{ProtocolError, TooLarge};
 pub use long_double::LongDouble;
 pub use number::{format_double, format_i64, parse_i64};
+pub use replies::each_reply;
 pub use reply::{Protocol, Reply};
 pub use scanner::{Limits, Scanned, Scanner, Trust};

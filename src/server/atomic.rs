@@ -13,7 +13,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::command::{CommandError, Flags, Keys, Resolved, resolve};
-use crate::replica::{Action, Compared, Failure, KeySet, Outcome, WatchedKey};
+use crate::replica::{Action, Compared, Failure, KeySet, Locked, Outcome, WatchedKey};
+use crate::resp::parse_i64;
 use crate::server::connection::{Connection, Ended, PROMPT_OUTPUT_BYTES, Reactor};
 use crate::server::execute::{BATCH_COMMANDS, is_shown};
 use crate::server::run::{Part, Stage};
@@ -156,7 +157,7 @@ impl Reactor {
         stage.end(before, Some(exec.resolved));
         let parts = queued_parts(queue);
         let started = self.clock.monotonic();
-        let joint = self.run_jointly(stage, &parts, watched).await;
+        let joint = if stage.is_alone { None } else { Box::pin(self.run_jointly(stage, &parts, watched)).await };
         let watch = match joint {
             Some(watch) => watch,
             None => self.run_parts(stage, &parts, watched).await,
@@ -186,7 +187,7 @@ impl Reactor {
     /// Runs one command whose keys are locked together; what came of it.
     pub(super) async fn run_alone(&self, stage: &mut Stage<'_>, part: &Part<'_>) -> Verdict {
         if !self.services.coordinator.is_alone() {
-            return self.run_on_several(stage, part).await;
+            return Box::pin(self.run_on_several(stage, part)).await;
         }
         let before = stage.output.len();
         self.run_parts(stage, std::slice::from_ref(part), &[]).await;
@@ -195,7 +196,7 @@ impl Reactor {
 
     async fn run_parts(&self, stage: &mut Stage<'_>, parts: &[Part<'_>], watched: &[Watched]) -> Watch {
         if !self.services.coordinator.is_alone() {
-            return self.run_apart(stage, parts, watched).await;
+            return Box::pin(self.run_apart(stage, parts, watched)).await;
         }
         if parts.iter().any(needs_all) {
             return stage.run_held(parts, watched, &Attempts::new(&self.scripting, parts)).await;
@@ -277,24 +278,9 @@ impl Stage<'_> {
             }
         };
         let Some(mut locked) = locked else { return Err(Setback::Hold) };
-        let now = self.batch.now();
-        for key in watched {
-            if let Compared::Changed(position) = services.coordinator.replica().compare(&mut locked, key_of(key), now) {
-                self.batch.raise_position(position);
-                return Ok(Watch::Changed);
-            }
-        }
         let before = self.output.len();
-        for part in parts {
-            let kept = self.batch.arena_bytes();
-            match part.is_script() {
-                true => self.run_script(&mut locked, part, attempts)?,
-                false => self.run_locked(&mut locked, part, REPLY_BYTES),
-            }
-            if locked.lacks_elements() {
-                return Err(Setback::Hold);
-            }
-            self.batch.truncate_arena(kept);
+        if self.run_under(&mut locked, (parts, watched), attempts)? == Watch::Changed {
+            return Ok(Watch::Changed);
         }
         match locked.commit() {
             Ok(position) => self.batch.raise_position(position),
@@ -304,6 +290,38 @@ impl Stage<'_> {
             }
         }
         Ok(Watch::Unchanged)
+    }
+
+    /// Runs `parts` on keys that are locked, unless a watched one has changed.
+    pub(super) fn run_under(
+        &mut self,
+        locked: &mut Locked<'_>,
+        (parts, watched): (&[Part<'_>], &[Watched]),
+        attempts: &Attempts<'_>,
+    ) -> Result<Watch, Setback> {
+        let (now, replica) = (self.batch.now(), self.services.coordinator.replica());
+        for key in watched {
+            if let Compared::Changed(position) = replica.compare(locked, key_of(key), now) {
+                self.batch.raise_position(position);
+                return Ok(Watch::Changed);
+            }
+        }
+        let mut missing = Vec::new();
+        for part in parts {
+            let kept = self.batch.arena_bytes();
+            match part.is_script().then(|| self.run_script(locked, part, attempts)) {
+                None => self.run_locked(locked, part, REPLY_BYTES),
+                // What the others miss is found in the same attempt: a hundred scripts would take a hundred.
+                Some(Err(Setback::Keys(keys))) => missing.extend(keys),
+                Some(ran) => ran?,
+            }
+            // In a cluster the others go on, to find out what else is lacking.
+            if locked.lacks_elements() && self.services.coordinator.is_alone() {
+                return Err(Setback::Hold);
+            }
+            self.batch.truncate_arena(kept);
+        }
+        if missing.is_empty() { Ok(Watch::Unchanged) } else { Err(Setback::Keys(missing)) }
     }
 
     /// Whether the watched keys are as they were, as a majority holds them: no lower level could tell.
@@ -342,7 +360,7 @@ pub(super) fn queued_parts(queue: &Queue) -> Vec<Part<'_>> {
         .collect()
 }
 
-pub(super) fn key_of(watched: &Watched) -> WatchedKey<'_> {
+fn key_of(watched: &Watched) -> WatchedKey<'_> {
     WatchedKey { database: watched.database, key: &watched.key, seen: watched.seen }
 }
 
@@ -354,7 +372,7 @@ fn key_set(parts: &[Part<'_>], watched: &[Watched], selected: Database) -> KeySe
     for watched in watched {
         keys.add(watched.database, &watched.key);
     }
-    for Part { resolved, args } in parts {
+    for part @ Part { resolved, args } in parts {
         let command = resolved.command;
         for index in command.keys_among(*args) {
             keys.add(database, args.get(index));
@@ -363,19 +381,20 @@ fn key_set(parts: &[Part<'_>], watched: &[Watched], selected: Database) -> KeySe
                 keys.add(Database(other), args.get(index));
             }
         }
-        if command.name == "select"
-            && let Some(chosen) = crate::resp::parse_i64(args.get(1)).and_then(|number| u8::try_from(number).ok())
-            && chosen < DATABASES
-        {
-            database = Database(chosen);
-        }
+        database = chosen_database(part).unwrap_or(database);
     }
     keys
 }
 
+/// The database that a command chooses, if it is a `SELECT` that does.
+pub(super) fn chosen_database(part: &Part<'_>) -> Option<Database> {
+    let number = (part.resolved.command.name == "select").then(|| parse_i64(part.args.get(1)))??;
+    u8::try_from(number).ok().filter(|number| *number < DATABASES).map(Database)
+}
+
 /// Whether a command may need keys that its arguments do not name. One that names some, as SORT does, needs others only if a pattern, or
 /// what it is to get, leads there.
-fn needs_all(part: &Part<'_>) -> bool {
+pub(super) fn needs_all(part: &Part<'_>) -> bool {
     let (command, args) = (part.resolved.command, part.args);
     let leads_on = |word: &[u8]| word.contains(&b'*') || word.eq_ignore_ascii_case(b"GET");
     command.flags.has(Flags::GLOBAL)

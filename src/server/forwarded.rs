@@ -90,10 +90,13 @@ impl ForwardedService {
         ForwardedService { services, clock, commit, scripting }
     }
 
-    /// Where the keys stand among the arguments of a forwarded command; nowhere in a whole transaction.
+    /// Where the keys stand among the arguments of a forwarded command. A whole transaction has one that stands for all.
     #[must_use]
     pub fn keys_among(args: Args<'_>) -> Vec<usize> {
-        resolve(args).map(|resolved| resolved.command.keys_among(args).collect()).unwrap_or_default()
+        match resolve(args) {
+            Ok(resolved) => resolved.command.keys_among(args).collect(),
+            Err(_) => joint::key_among(args).into_iter().collect(),
+        }
     }
 
     /// Answers a question that all members were asked.
@@ -238,14 +241,10 @@ impl ForwardedService {
                         stage.reply().error("ERR a command that goes on was sent by another node");
                     }
                 }
-                Fate::Whole(resolved) => {
-                    let part = Part { resolved, args: command.arguments };
-                    match part.is_script() {
-                        true => stage.run_script_for(&part, &self.scripting).await,
-                        false => stage.run_at_home(&part).await,
-                    }
+                Fate::Whole(resolved) => Box::pin(self.run_whole(&mut stage, resolved, command.arguments)).await,
+                Fate::Queue => {
+                    verdict = Some(Box::pin(stage.run_sent(command.arguments.get(1), &self.scripting)).await)
                 }
-                Fate::Queue => verdict = Some(stage.run_sent(command.arguments.get(1)).await),
                 Fate::Refused(error) => stage.reply().error(&*error.0),
                 Fate::NotHere => {
                     answers.items.push(&wire::Reply::Refused(Refusal::bare(Reason::NotMember)));
@@ -262,6 +261,15 @@ impl ForwardedService {
         answers.position = answers.position.max(batch.position());
         answers.writes |= batch.writes();
         over
+    }
+
+    /// Runs a command that sees its keys first.
+    async fn run_whole(&self, stage: &mut Stage<'_>, resolved: Resolved, args: Args<'_>) {
+        let part = Part { resolved, args };
+        match part.is_script() {
+            true => stage.run_script_for(&part, &self.scripting).await,
+            false => stage.run_at_home(&part).await,
+        }
     }
 
     /// A batch for commands whose key has to be as it was `seen`.
@@ -331,7 +339,7 @@ fn take_enclosed(batch: &mut Batch, sender: Sender, enclosed: &wire::Enclosed<'_
 
 /// Plans one command, if this node may carry it out.
 fn plan(stage: &mut Stage<'_>, args: Args<'_>, is_only: bool) -> Fate {
-    if is_only && args.count() == 2 && args.get(0) == joint::NAME {
+    if is_only && joint::queue_of(args).is_some() {
         return Fate::Queue;
     }
     let resolved = match resolve(args) {

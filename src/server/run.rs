@@ -47,6 +47,7 @@ pub(super) struct Run {
 }
 
 /// A command of several that are run one after the other, known to be well-formed.
+#[derive(Clone, Copy)]
 pub(super) struct Part<'a> {
     pub(super) resolved: Resolved,
     pub(super) args: Args<'a>,

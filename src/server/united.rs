@@ -13,7 +13,7 @@ use crate::replica::Failure;
 use crate::resp::parse_i64;
 use crate::server::connection::Reactor;
 use crate::server::run::{NO_LIMIT, Part, Stage};
-use crate::types::{Args, Database, slot_of};
+use crate::types::{Args, DATABASES, Database, slot_of};
 use crate::wire::Verdict;
 
 const CROSS_SLOT: CommandError = CommandError::text(
@@ -21,11 +21,15 @@ const CROSS_SLOT: CommandError = CommandError::text(
 );
 const TOO_LARGE: CommandError = CommandError::text("ERR the keys hold more than there is room for at once");
 
+pub(super) const RESTLESS: CommandError = CommandError::text(
+    "UNAVAILABLE the command had to begin anew too often, for other nodes took over its keys or their elements had to be fetched; it was not done",
+);
+
 /// So often a command begins again because elements of its keys had to be fetched, or their lead has changed.
 pub(super) const FETCHES: usize = 64;
 
 /// A key and its database.
-type Place<'a> = (Database, &'a [u8]);
+pub(super) type Place<'a> = (Database, &'a [u8]);
 
 /// The key by which a command that sees its keys first is given to a member. `None`: any node runs it.
 pub(super) fn home<'a>(database: Database, command: &Command, args: Args<'a>) -> Option<Place<'a>> {
@@ -45,10 +49,11 @@ fn is_free(command: &Command) -> bool {
 }
 
 /// The keys of a command that is given in `database`: what COPY writes may be in another one.
-fn places<'a>(database: Database, command: &Command, args: Args<'a>) -> impl Iterator<Item = Place<'a>> {
+pub(super) fn places<'a>(database: Database, command: &Command, args: Args<'a>) -> impl Iterator<Item = Place<'a>> {
     let names_one = command.flags.has(Flags::ANY_DATABASE);
     let named = (4..args.count()).find(|index| names_one && args.get(index - 1).eq_ignore_ascii_case(b"DB"));
-    let named = named.and_then(|index| u8::try_from(parse_i64(args.get(index))?).ok()).map_or(database, Database);
+    let named = named.and_then(|index| u8::try_from(parse_i64(args.get(index))?).ok());
+    let named = named.filter(|number| *number < DATABASES).map_or(database, Database);
     let keys = command.keys_among(args).map(move |key| args.get(key));
     keys.enumerate().map(move |(index, key)| (if index == 0 { database } else { named }, key))
 }
@@ -133,7 +138,9 @@ impl Stage<'_> {
             match self.try_united(part).await {
                 Some(Err(Failure::Long)) => self.output.truncate(before),
                 // The locks would hold too much.
-                Some(Ok(false)) if part.resolved.command.flags.has(Flags::ONE_SLOT) => break,
+                Some(Ok(false)) if part.resolved.command.flags.has(Flags::ONE_SLOT) => {
+                    return self.refuse(part, &TOO_LARGE);
+                }
                 Some(Ok(false)) => return self.run_in_steps(part).await,
                 Some(Err(failure)) => {
                     self.output.truncate(before);
@@ -142,7 +149,7 @@ impl Stage<'_> {
                 Some(Ok(true)) | None => return,
             }
         }
-        self.refuse(part, &TOO_LARGE);
+        self.refuse(part, &RESTLESS);
     }
 
     /// What came of that; nothing if the command was refused before.

@@ -151,6 +151,92 @@ fn a_transaction_on_one_slot_runs_as_one_by_way_of_any_node() {
 }
 
 #[test]
+fn commands_of_every_kind_have_their_places_in_a_transaction_on_one_slot() {
+    let mut trio = Trio::found(77);
+    trio.world.pass(Duration::from_secs(2));
+    let script = "\"return redis.call('incr','{t}n')\"";
+    for node in 0..3 {
+        let digest = trio.ask(node, &format!("SCRIPT LOAD {script}"));
+        let by_digest = format!("EVALSHA {} 0", digest.lines().last().unwrap());
+        let lines = [
+            ("PING", "+PONG"),
+            ("SET {t}n 1", "+OK"),
+            (&by_digest, ":2"),
+            ("CLIENT SETNAME mine", "+OK"),
+            ("EVALSHA 0000000000000000000000000000000000000000 0", "-NOSCRIPT No matching script. Please use EVAL."),
+            ("BLPOP {t}none 0", "*-1"),
+            ("COPY {t}n {t}m DB 4 REPLACE", ":1"),
+            ("COPY {t}n {t}m DB 99", "-ERR DB index is out of range"),
+            ("SELECT 4", "+OK"),
+            ("INCR {t}m", ":3"),
+        ];
+        let (queued, replies) = (lines.map(|(line, _)| line).join("\n"), lines.map(|(_, reply)| reply).join("\r\n"));
+        let answer = trio.ask(node, &format!("MULTI\n{queued}\nEXEC\nGET {{t}}m\nCLIENT GETNAME"));
+        assert!(answer.ends_with(&format!("*10\r\n{replies}\r\n$1\r\n3\r\n$4\r\nmine\r\n")), "{node}: {answer}");
+        trio.tell(node, "SCRIPT FLUSH");
+        // Its key is of another slot: each command runs by itself.
+        let answer = trio.ask(node, &format!("MULTI\nSET u 1\nEVAL {script} 0\nEXEC"));
+        assert!(answer.ends_with("*2\r\n+OK\r\n:3\r\n"), "{node}: {answer}");
+    }
+}
+
+/// As libraries add many jobs at once. Each script has a key that it does not name.
+#[test]
+fn a_hundred_scripts_that_make_up_their_keys_are_one_transaction() {
+    let mut trio = Trio::found(79);
+    trio.world.pass(Duration::from_secs(2));
+    for node in 0..3 {
+        let digest = trio.ask(node, "SCRIPT LOAD \"return redis.call('set','job'..redis.call('incr',KEYS[1]),1)\"");
+        let scripts = format!("EVALSHA {} 1 id\n", digest.lines().last().unwrap()).repeat(100);
+        let journaled = |trio: &mut Trio| (0..3).map(|node| counted(trio, node, "journaled")).sum::<u64>();
+        let before = journaled(&mut trio);
+        let answer = trio.ask(node, &format!("SELECT 16\nMULTI\n{scripts}EXEC\nDBSIZE"));
+        assert!(answer.ends_with(&format!("*100\r\n{}:{}\r\n", "+OK\r\n".repeat(100), 100 * node + 101)), "{answer}");
+        assert_eq!(journaled(&mut trio), before + 1);
+    }
+}
+
+fn counted(trio: &mut Trio, node: usize, name: &str) -> u64 {
+    let told = trio.ask(node, "INFO cluster");
+    let number = told.lines().find_map(|line| line.split_once(':').filter(|(said, _)| said.ends_with(name)));
+    number.and_then(|(_, number)| number.parse().ok()).unwrap_or_else(|| panic!("{told}"))
+}
+
+#[test]
+fn messages_of_a_transaction_and_of_its_scripts_keep_their_order() {
+    let mut trio = Trio::found(69);
+    trio.world.pass(Duration::from_secs(2));
+    trio.world.host("listener", |host| async move {
+        let mut stream = connect(&host, 0).await;
+        let mut heard = ask(&mut *stream, "SUBSCRIBE news").await;
+        while heard.matches("word").count() < 9 {
+            heard.push_str(&ask(&mut *stream, "PING").await);
+        }
+        host.note(&format!("heard {}", heard.lines().filter_map(|line| line.strip_prefix("word")).collect::<String>()));
+    });
+    trio.world.pass(Duration::from_millis(20));
+    for node in 0..3 {
+        let script = "EVAL \"return redis.call('publish','news','word2')\" 1 k";
+        trio.ask(node, &format!("MULTI\nPUBLISH news word1\n{script}\nPUBLISH news word3\nEXEC"));
+    }
+    trio.world.until(Duration::from_secs(2), |events| events.count("listener", "heard 123123123") == 1);
+}
+
+#[test]
+fn nothing_else_runs_of_a_transaction_whose_keys_could_not_be_written() {
+    let mut trio = Trio::found(78);
+    trio.world.pass(Duration::from_secs(2));
+    trio.strike(Fault::Die(2, Death::Kill));
+    trio.world.pass(Duration::from_secs(1));
+    for node in [0, 1] {
+        let lines =
+            "CONSISTENCY WRITE ALL\nMULTI\nPUBLISH news done\nINCR n\nCLIENT SETNAME mine\nEXEC\nCLIENT GETNAME";
+        let answer = trio.ask(node, lines);
+        assert!(answer.matches("-UNAVAILABLE").count() == 3 && answer.ends_with("$-1\r\n"), "{node}: {answer}");
+    }
+}
+
+#[test]
 fn levels_said_before_multi_hold_for_all_that_exec_runs() {
     let mut trio = Trio::found(73);
     trio.tell(0, "SET k v");

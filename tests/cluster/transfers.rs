@@ -23,6 +23,8 @@ const CLIENTS: u64 = 3;
 const KEYS: u64 = 4;
 /// What all keys hold together is always nothing.
 const SHOW: &[&str] = &["MGET 0 1 2 3"];
+/// What stands between the two halves of a transaction.
+const BETWEEN: [&str; 5] = ["GET 0", "PUBLISH news moved", "BLPOP none 1", "COPY none other", "XREAD STREAMS none 0"];
 /// Elements that each of two lists begins with: too many for one cell.
 const JOBS: usize = 60;
 
@@ -64,13 +66,16 @@ async fn client(host: Host, seen: Rc<Seen>, company: Company, mut dice: Dice) {
         let script = format!(
             "EVAL redis.call('decr',KEYS[1])_redis.call('incr',KEYS[2])_return_redis.call('mget','0','1','2','3') 2 {from} {to}"
         );
+        let by_script = format!("EVAL return_redis.call('incr','{to}') 0");
+        let given = if dice.below(2) == 0 { &given } else { &by_script };
+        let between = BETWEEN[dice.below(BETWEEN.len() as u64) as usize];
         let answer = match dice.below(6) {
-            0 => last_of(&host, node, &["MULTI", &taken, &given, SHOW[0], "EXEC"]).await.and_then(
-                |answer| match answer {
+            0 => last_of(&host, node, &["MULTI", &taken, between, given, SHOW[0], "EXEC"]).await.and_then(|answer| {
+                match answer {
                     Answer::List(mut list) => list.pop(),
                     _ => None,
-                },
-            ),
+                }
+            }),
             1 => last_of(&host, node, &[&script]).await,
             2 => last_of(&host, node, &[&format!("INCRBY {from} 0"), &format!("LSET l{} 0 {to:040}", from % 2)]).await,
             3 | 4 => {

@@ -127,16 +127,19 @@ impl<'a> Attempts<'a> {
     }
 
     /// The keys that turned out to be needed.
-    fn learned(&self) -> impl Iterator<Item = &(Database, Vec<u8>)> {
+    pub(super) fn learned(&self) -> impl Iterator<Item = &(Database, Vec<u8>)> {
         self.learned.iter()
     }
 
-    /// How long the attempt that begins now may run.
+    /// How long the script that begins now may run.
     fn patience(&self) -> Duration {
-        match self.scripting.services.coordinator.cluster() {
-            Some(_) => PATIENCE_ON_SEVERAL,
-            None => PATIENCE.saturating_sub(self.spent.get()),
-        }
+        let is_alone = self.scripting.services.coordinator.is_alone();
+        if is_alone { PATIENCE } else { PATIENCE_ON_SEVERAL }.saturating_sub(self.spent.get())
+    }
+
+    /// On several nodes each attempt has the whole time.
+    pub(super) fn renew(&self) {
+        self.spent.take();
     }
 
     /// Takes note of keys that were missed; whether another attempt under locks is worth it.

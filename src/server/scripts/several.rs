@@ -5,15 +5,15 @@
 
 use std::sync::Arc;
 
-use crate::command::{CommandError, resolve};
+use crate::command::{CommandError, Made, resolve};
 use crate::membership::Format;
 use crate::replica::{Failure, KeySet};
 use crate::script::{Digest, Origin, Script, check};
 use crate::server::connection::Reactor;
 use crate::server::run::{NO_LIMIT, Part, Stage};
 use crate::server::scripts::{Attempts, NO_SCRIPT, Scripting, Setback};
-use crate::server::united::FETCHES;
-use crate::types::{Args, Database, NodeNumber, Span, slot_of};
+use crate::server::united::{FETCHES, RESTLESS};
+use crate::types::{Database, NodeNumber, slot_of};
 
 const CROSS_SLOT: CommandError = CommandError::text(
     "CROSSSLOT Keys in request don't hash to the same slot: on several nodes all that a script works on has to be of one; a common \
@@ -49,11 +49,11 @@ impl Reactor {
         if !self.services.coordinator.cluster().is_some_and(|cluster| cluster.members().read(Format::SCRIPTS)) {
             return stage.refuse(part, &TOO_OLD);
         }
-        let (buffer, spans) = match self.with_text(part) {
+        let whole = match self.with_text(part) {
             Ok(whole) => whole,
             Err(error) => return stage.refuse(part, &error),
         };
-        let args = Args::new(&buffer, &spans);
+        let args = whole.args();
         match resolve(args) {
             Ok(resolved) => {
                 self.run_elsewhere(stage, &Part { resolved, args }, (run, (members, as_of), None)).await;
@@ -73,7 +73,7 @@ impl Reactor {
     }
 
     /// The command with the text of its script, which other nodes may not know by its SHA-1.
-    fn with_text(&self, part: &Part<'_>) -> Result<(Vec<u8>, Vec<Span>), CommandError> {
+    pub(in crate::server) fn with_text(&self, part: &Part<'_>) -> Result<Made, CommandError> {
         let name = part.resolved.command.name;
         let known = match name.strip_prefix("evalsha") {
             Some(_) => {
@@ -87,12 +87,7 @@ impl Reactor {
         };
         let name = if name.ends_with("_ro") { "eval_ro" } else { "eval" };
         let text = known.as_ref().map_or_else(|| part.args.get(1), |script| script.text());
-        let (mut buffer, mut spans) = (Vec::new(), Vec::new());
-        for argument in [name.as_bytes(), text].into_iter().chain(part.args.from(2).iter()) {
-            spans.push(Span::new(buffer.len(), argument.len()));
-            buffer.extend_from_slice(argument);
-        }
-        Ok((buffer, spans))
+        Ok([name.as_bytes(), text].into_iter().chain(part.args.from(2).iter()).collect())
     }
 }
 
@@ -151,7 +146,7 @@ impl Stage<'_> {
                             continue;
                         }
                         Setback::Elements => {
-                            self.refuse(part, &TOO_LARGE);
+                            self.refuse(part, &RESTLESS);
                             return None;
                         }
                         Setback::Hold | Setback::Killed => {
@@ -175,6 +170,7 @@ impl Stage<'_> {
         attempts: &Attempts<'_>,
         keys: &[(Database, Vec<u8>)],
     ) -> Result<(), Setback> {
+        attempts.renew();
         let (before, announced) = (self.output.len(), self.batch.announced_bytes());
         let Stage { session, services, batch, output, is_counted, .. } = self;
         let (is_counted, services) = (*is_counted, *services);
