@@ -46,6 +46,13 @@ impl Ballot {
         Some(Ballot { turn: turn << NODE_BITS | u64::from(node.0), ..last })
     }
 
+    /// Nobody's, and greater than all that were taken until `now_ms` by lists that changed last in `epoch`: turns are further apart than
+    /// milliseconds.
+    #[must_use]
+    pub fn beyond_all(epoch: Epoch, now_ms: u64) -> Option<Ballot> {
+        Some(Ballot { turn: now_ms.min(u64::MAX >> (NODE_BITS + 1)) << NODE_BITS, ..Ballot::before_all(epoch)? })
+    }
+
     /// The epoch in which the lists changed that it was taken by.
     #[must_use]
     pub fn epoch(self) -> Epoch {

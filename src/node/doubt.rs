@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep};
 use crate::coordinator::Cluster;
 use crate::env::Pool;
 use crate::gossip::Gossip;
+use crate::ledger::Setback;
 use crate::membership::{Format, Key};
 use crate::peer::{Peers, Terms};
 use crate::quorum::Names as _;
@@ -33,7 +34,7 @@ use crate::repair::{ExchangeStats, ask_life, told_life};
 use crate::replica::{Failure, Replica};
 use crate::ring::{Member, Topology};
 use crate::status::HintsStatus;
-use crate::types::{Incarnation, NodeId, NodeNumber};
+use crate::types::{Epoch, Incarnation, NodeId, NodeNumber};
 
 /// Between two looks while members have yet to vouch for this node, at first and at most, and afterwards.
 const LOOK: Duration = Duration::from_millis(2);
@@ -67,7 +68,7 @@ fn leave_no_majority(topology: &Topology, nodes: &BTreeSet<NodeNumber>) -> bool 
 impl Doubt {
     /// Looks again and again.
     pub(super) async fn run(self) {
-        let mut vouching = BTreeSet::<NodeId>::new();
+        let (mut vouching, mut outbid) = (BTreeSet::<NodeId>::new(), None);
         let (mut was_aside, mut told, mut pause, mut mends_at) = (None, &[][..], LOOK, Instant::now());
         loop {
             let topology = Arc::clone(&self.cluster.view().topology);
@@ -77,7 +78,8 @@ impl Doubt {
             if to_tell != told && self.gossip.tell(Key::DOUBT, to_tell).is_ok() {
                 told = to_tell;
             }
-            let is_in_doubt = is_vouched_for && self.is_in_doubt(&topology);
+            let is_in_doubt =
+                is_vouched_for && (self.is_in_doubt(&topology) || !self.has_outbid(&topology, &mut outbid).await);
             self.stand_aside(!is_vouched_for || is_in_doubt);
             if is_vouched_for && was_aside != Some(is_in_doubt) {
                 if is_in_doubt {
@@ -96,6 +98,18 @@ impl Doubt {
             pause = if is_vouched_for { REST } else { LOOK_MOST.min(2 * pause) };
             sleep(pause).await;
         }
+    }
+
+    /// Whether no forgotten promise can be broken if the copies count though they were not compared; `outbid` is when that was seen to
+    /// last. No sooner: until it counts no lead hears of the new promise, and nothing that they compute would be taken here.
+    async fn has_outbid(&self, topology: &Topology, outbid: &mut Option<(Setback, Epoch)>) -> bool {
+        let now = self.replica.setback().map(|setback| (setback, topology.epoch()));
+        let replica = Arc::clone(&self.replica);
+        if now.is_some() && now != *outbid && !self.on_pool(move || replica.outbid_forgotten()).await {
+            return false;
+        }
+        *outbid = now;
+        true
     }
 
     /// Asks those who have not vouched yet; whether most have. As long as they have not, nobody who hangs is waited for.

@@ -33,6 +33,7 @@ impl Replica {
     /// # Errors
     /// The ledger's failure.
     pub fn make_up_for(&self, setback: Setback) -> Result<(), Failure> {
+        self.outbid_forgotten()?;
         Ok(self.ledger.make_up_for(setback)?)
     }
 

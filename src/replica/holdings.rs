@@ -27,13 +27,13 @@ use crate::types::{ArcId, Epoch, NodeNumber};
 #[derive(Default)]
 pub(super) struct Holding {
     /// Whether it is on a list.
-    is_held: AtomicBool,
+    pub(super) is_held: AtomicBool,
     /// Whether it is to get what the others have.
     is_pending: AtomicBool,
     /// Whether it may have written under the present name, by this topology or an earlier one.
     was_written: AtomicBool,
     /// The epoch that changed the lists last.
-    changed: AtomicU64,
+    pub(super) changed: AtomicU64,
     /// No late write up to this time is taken.
     closed: AtomicU64,
     /// The greatest ballot that was promised.

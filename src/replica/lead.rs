@@ -26,7 +26,7 @@ use crate::replica::operation::Outcome;
 use crate::replica::site::Steady;
 use crate::replica::{Failure, Replica};
 use crate::storage::{self, Verdict};
-use crate::types::{ArcId, NodeNumber};
+use crate::types::{ArcId, Epoch, NodeNumber};
 
 /// Nobody fills an arc any more: everything that comes is looked at.
 const FILLED: u64 = u64::MAX;
@@ -118,6 +118,23 @@ impl Replica {
         Ok(())
     }
 
+    /// Promises more than this node can have promised before it forgot something, so that all leads have to take a new turn with it. Waits
+    /// for the disk.
+    ///
+    /// *Breaks otherwise:* b has a promise of c, and a result that nobody else has; c is put back from a copy; a, which never heard of
+    /// b's ballot, counts on with c; b is back, and its result hides all that.
+    ///
+    /// # Errors
+    /// The ledger's failure.
+    pub fn outbid_forgotten(&self) -> Result<(), Failure> {
+        let now_ms = self.timekeeper.own_ms();
+        let held = (0..).map(ArcId).zip(&self.holdings).filter(|(_, arc)| arc.is_held.load(Ordering::Acquire));
+        let beyond = |(arc, holding): (ArcId, &Holding)| {
+            Some((arc, Ballot::beyond_all(Epoch(holding.changed.load(Ordering::Acquire)), now_ms)?))
+        };
+        self.promise(&held.filter_map(beyond).collect::<Vec<_>>())
+    }
+
     /// Whether one of `versions` was computed by a ballot that is over here, and is not `mine`. Under the lock of the key.
     ///
     /// Who is to get an arc is filled with whatever one of the others holds, `filler`; what comes from any other is looked at.
@@ -205,7 +222,7 @@ impl Steady<'_> {
         if self.replica.is_in_backlog(self.arc, cell) { Err(Failure::Deposed) } else { Ok(()) }
     }
 
-    /// What this node and those who were asked hold together; `None` if that is `mine`. `alone` is the cell of a command that is not
+    /// What this node and those who were asked hold together; `None` if that is `mine`. `is_alone` is said of a command on `cell` that is not
     /// shown the backlog.
     ///
     /// # Errors
@@ -215,10 +232,12 @@ impl Steady<'_> {
         &self,
         lead: &Lead<'_>,
         mine: &RecordView<'_>,
-        alone: Option<&[u8]>,
+        (cell, is_alone): (&[u8], bool),
     ) -> Result<Option<Record>, Failure> {
         // Before the ballot: a backlog that is given up goes after that.
-        alone.map_or(Ok(()), |cell| self.check_backlog(cell))?;
+        if is_alone {
+            self.check_backlog(cell)?;
+        }
         if !self.replica.leads(self.arc, lead.ballot) {
             return Err(Failure::Deposed);
         }
@@ -247,8 +266,13 @@ impl Steady<'_> {
             self.replica.hear_of_ballot(self.arc, source.ballot);
             return Err(Failure::Deposed);
         }
+        let lineage = &self.replica.lineage;
+        if let Some(source) = greatest.filter(|source| source.ballot < lead.ballot) {
+            lineage.note(cell, source, lead.ballot);
+        }
+        let holds = |earlier| greatest.is_some_and(|later| lineage.descends(cell, later, earlier));
         match lead.settling {
-            Settling::IfStill(source) if greatest != Some(source) => Err(Failure::Changed),
+            Settling::IfStill(source) if !holds(source) => Err(Failure::Changed),
             _ => Ok(together),
         }
     }

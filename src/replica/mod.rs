@@ -32,6 +32,7 @@ mod holdings;
 mod journal;
 mod key;
 mod lead;
+mod lineage;
 mod locked;
 mod member;
 mod operation;
@@ -147,6 +148,7 @@ pub struct Replica {
     holdings: Vec<Holding>,
     // Engine keys of records that others have sent, and that have to be settled first.
     unsettled: parking_lot::Mutex<BTreeSet<Vec<u8>>>,
+    lineage: lineage::Lineage,
     // Longer collections are split.
     pieces: Pieces,
     wish: Wish,
@@ -237,6 +239,7 @@ impl Replica {
             actor: AtomicU64::new(options.actor.bits()),
             holdings: (0..arcs).map(|arc| Holding::of(facts.arc(ArcId(arc)))).collect(),
             unsettled: parking_lot::Mutex::default(),
+            lineage: lineage::Lineage::default(),
             rounds: parking_lot::Mutex::default(),
             pieces: Pieces::new(elements::INLINE_BYTES, options.max_pair_bytes),
             options,

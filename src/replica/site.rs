@@ -321,7 +321,7 @@ impl<'a, C: Cells> Site<'a, C> {
                 let follows = lead.is_some();
                 let steady = Steady { replica, arc, now, raw, seen, told, flushed, follows, lead };
                 let mut old = raw.after_flush(flushed);
-                let gather = |lead| steady.gather(lead, &old, planned.map(|_| draft.key()));
+                let gather = |lead| steady.gather(lead, &old, (draft.key(), planned.is_some()));
                 let together = lead.as_ref().map_or(Ok(None), gather)?;
                 if let Some(record) = &together {
                     old = record.view();

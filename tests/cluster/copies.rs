@@ -9,6 +9,7 @@ use annulus::ledger::Ledger;
 
 use crate::faults::{Fault, NAMES};
 use crate::machine::Death;
+use crate::schedules::list_of;
 use crate::trio::Trio;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -167,6 +168,38 @@ fn a_doubt_ends_though_a_member_is_gone_for_good() {
     trio.world.pass(600 * SECOND);
     assert_eq!(trio.get(0, "k").as_deref(), Some("v"), "{}", trio.world.events.text());
     assert_eq!(trio.get(1, "k").as_deref(), Some("v"));
+}
+
+/// The third has promised the second to take nothing more of the first, and forgets it; the first never hears of that.
+#[test]
+fn what_is_counted_with_a_copy_that_was_put_back_outlasts_a_forgotten_lead() {
+    let mut trio = Trio::found(842);
+    trio.world.pass(5 * SECOND);
+    let key = (0..200).map(|key| format!("n{key}")).find(|key| list_of(&mut trio, key) == [0, 1, 2]).unwrap();
+    assert_eq!(trio.ask(0, &format!("INCR {key}")), ":1\r\n");
+    trio.world.pass(SECOND);
+    trio.strike(Fault::Die(2, Death::Kill));
+    let copy = trio.world.machine(NAMES[2]).copy_disk();
+    trio.strike(Fault::Start(2));
+    trio.wait_for_all();
+    trio.world.pass(2 * SECOND);
+    trio.isolate(0);
+    trio.world.pass(5 * SECOND);
+    assert_eq!(trio.ask(1, &format!("INCR {{{key}}}other")), ":1\r\n");
+    // The third answers the question, and the result does not reach it.
+    trio.strike(Fault::Delay(1, 2, 20));
+    drop(trio.begin(1, &format!("DECRBY {key} 1000")));
+    trio.world.pass(Duration::from_millis(55));
+    [1, 2].into_iter().for_each(|node| trio.strike(Fault::Die(node, Death::Kill)));
+    trio.world.machine(NAMES[2]).set_disk(copy);
+    trio.strike(Fault::Heal);
+    trio.strike(Fault::Start(2));
+    trio.world.pass(660 * SECOND);
+    assert_eq!(trio.ask(0, &format!("INCR {key}")), ":2\r\n");
+    trio.strike(Fault::Start(1));
+    trio.wait_for_all();
+    wait_until_alike(&mut trio);
+    assert_eq!(trio.ask_at(1, "ALL", &format!("GET {key}")), "$1\r\n2\r\n");
 }
 
 /// Has a dead node's store be lost, as a salvage leaves it that finds nothing.

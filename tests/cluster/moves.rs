@@ -1,6 +1,6 @@
 //! Arcs that change hands while clients read and write: nothing is lost, and nobody is told an error.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::cluster::Cluster;
@@ -149,6 +149,40 @@ fn three_nodes_become_five_while_clients_read_and_write() {
     }
 }
 
+/// Each change of an arc's lists ends its ballot, and what was under way by that is refused.
+#[test]
+fn clients_that_count_on_the_same_keys_at_once_hear_nothing_of_a_move() {
+    const AT_ONCE: usize = 6;
+    let mut busy = Busy::with(Cluster::of(3, 955, &[]));
+    busy.cluster.world.pass(3 * SECOND);
+    for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+        busy.cluster.strike(Fault::Delay(one, other, 4));
+    }
+    let (new, mut asked) = (busy.cluster.join(0), Vec::new());
+    // Arcs begin to move ten seconds after a newcomer.
+    busy.cluster.world.pass(9 * SECOND);
+    let end = busy.cluster.world.elapsed() + MOVED;
+    while busy.told(0, "moving-arcs") > 0 || busy.held(new) == 0 {
+        assert!(busy.cluster.world.elapsed() < end, "it takes too long:\n{}", busy.story());
+        for _ in 0..100 {
+            asked.extend(
+                (0..AT_ONCE)
+                    .map(|key| (key, busy.cluster.begin(asked.len() / AT_ONCE % 3, &format!("INCR n{key}"))))
+                    .collect::<Vec<_>>(),
+            );
+            busy.cluster.world.pass(SECOND / 250);
+        }
+    }
+    let mut numbers = BTreeSet::new();
+    for (key, asked) in &asked {
+        let answer = busy.cluster.end(asked).unwrap_or_default();
+        assert!(answer.starts_with(':') && numbers.insert((key, answer.clone())), "n{key}: {answer}\n{}", busy.story());
+    }
+    for key in 0..AT_ONCE {
+        assert_eq!(busy.cluster.get(0, &format!("n{key}")), Some((asked.len() / AT_ONCE).to_string()));
+    }
+}
+
 #[test]
 fn an_empty_node_takes_the_place_of_a_lost_one() {
     let mut busy = Busy::of(3, 951);
@@ -210,16 +244,22 @@ fn moves_give_way_to_the_clients_of_another_node() {
 
 #[test]
 fn epochs_of_other_arcs_disturb_nobody() {
-    check_undisturbed(|count| if count % 4 == 0 { format!("SET k{count} v") } else { format!("GET k{count}") });
+    // A write asks first what there is, or is forwarded with that.
+    check_undisturbed(2, |count| if count % 4 == 0 { format!("SET k{count} v") } else { format!("GET k{count}") });
 }
 
 #[test]
 fn epochs_of_other_arcs_disturb_no_command_that_is_forwarded_or_computes() {
-    check_undisturbed(|count| format!("INCR {{first{}}}{count}", count % 29));
+    check_undisturbed(2, |count| format!("INCR {{first{}}}{count}", count % 29));
+}
+
+#[test]
+fn epochs_of_other_arcs_disturb_no_transaction() {
+    check_undisturbed(3, |count| format!("MULTI\nINCR {{first{}}}{count}\nEXEC", count % 29));
 }
 
 /// The members hear of a topology one after the other, far from each other, and all that it changes is who is a member.
-fn check_undisturbed(command: fn(usize) -> String) {
+fn check_undisturbed(round_trips: u32, command: fn(usize) -> String) {
     const ROUND_TRIP: Duration = Duration::from_millis(100);
     let mut cluster = Cluster::of(3, 953, &[]);
     cluster.world.pass(8 * SECOND);
@@ -248,6 +288,5 @@ fn check_undisturbed(command: fn(usize) -> String) {
     }
     let epoch_of = |told: &str| told.lines().find(|line| line.starts_with("cluster_epoch:")).map(str::to_owned);
     assert_ne!(epoch_of(&epoch), epoch_of(&cluster.ask(0, "INFO cluster")));
-    // A write asks first what there is, or is forwarded with that.
-    assert!(slowest < 2 * ROUND_TRIP + ROUND_TRIP / 2, "{slowest:?}\n{}", cluster.world.events.text());
+    assert!(slowest < round_trips * ROUND_TRIP + ROUND_TRIP / 2, "{slowest:?}\n{}", cluster.world.events.text());
 }
