@@ -14,9 +14,9 @@
     reason = "functions in C cannot be written without; each calls only Lua, and has nothing to drop"
 )]
 
-use std::ffi::{CStr, c_int};
+use std::ffi::c_int;
 
-use mlua::{FromLuaMulti, Function, IntoLuaMulti, Lua, MultiValue, Table, Value, ffi};
+use mlua::{FromLuaMulti, Function, IntoLuaMulti, LightUserData, Lua, MultiValue, RegistryKey, Table, Value, ffi};
 
 use crate::script::Stopped;
 use crate::types::Args;
@@ -169,24 +169,51 @@ fn function_of(lua: &Lua, slot: &Table) -> mlua::Result<Function> {
     unsafe { lua.exec_raw(slot, |state| ffi::lua_pushcclosure(state, enter, 1)) }
 }
 
-/// Sets fields of `table` to lists of strings. All of it is one protected call; by way of mlua each string is one, or two.
-pub(super) fn set_lists(lua: &Lua, table: &Table, lists: [(&CStr, Args<'_>); 2]) -> mlua::Result<()> {
-    // SAFETY: the table is all that was pushed, there is room for 20 values more, and nothing has to be dropped if there is no memory
-    // for one of them.
+/// Runs scripts. All of it is one call by way of mlua, each of which makes a closure that has to be collected.
+pub(super) struct Launcher(Function);
+
+/// `KEYS` and `ARGV`.
+type Lists<'a> = [Args<'a>; 2];
+
+impl Launcher {
+    /// One that puts lists into `globals`, and has `explain` make what a script fails with.
+    pub(super) fn new(lua: &Lua, globals: &Table, explain: &Function) -> mlua::Result<Launcher> {
+        // SAFETY: the closure takes the four values that were pushed for it and leaves one.
+        unsafe { lua.exec_raw(("KEYS", "ARGV", globals, explain), |state| ffi::lua_pushcclosure(state, launch, 4)) }
+            .map(Launcher)
+    }
+
+    /// Whether `script` came to its end, and with what.
+    pub(super) fn run(&self, script: &RegistryKey, lists: &Lists<'_>) -> mlua::Result<(bool, Value)> {
+        self.0.call((script, LightUserData(std::ptr::from_ref(lists).cast_mut().cast())))
+    }
+}
+
+/// Sets the lists, and calls a script as `xpcall` would.
+///
+/// # Safety
+/// For [`Launcher::run`] to call, which alone has the closure.
+unsafe extern "C-unwind" fn launch(state: *mut ffi::lua_State) -> c_int {
+    // SAFETY: the lists outlive the call, there is room for 20 values more, and nothing has to be dropped if there is no memory for
+    // one of them.
     unsafe {
-        lua.exec_raw(table, |state| {
-            for (name, words) in &lists {
-                ffi::lua_pushstring(state, name.as_ptr());
-                ffi::lua_createtable(state, words.count() as c_int, 0);
-                for index in 0..words.count() {
-                    let word = words.get(index);
-                    ffi::lua_pushlstring(state, word.as_ptr().cast(), word.len());
-                    ffi::lua_rawseti(state, -2, (index + 1) as ffi::lua_Integer);
-                }
-                ffi::lua_rawset(state, 1);
+        let lists = &*ffi::lua_touserdata(state, 2).cast::<Lists<'_>>();
+        for (name, words) in (1..).zip(lists) {
+            ffi::lua_pushvalue(state, ffi::lua_upvalueindex(name));
+            ffi::lua_createtable(state, words.count() as c_int, 0);
+            for index in 0..words.count() {
+                let word = words.get(index);
+                ffi::lua_pushlstring(state, word.as_ptr().cast(), word.len());
+                ffi::lua_rawseti(state, -2, (index + 1) as ffi::lua_Integer);
             }
-            ffi::lua_settop(state, 0);
-        })
+            ffi::lua_rawset(state, ffi::lua_upvalueindex(3));
+        }
+        ffi::lua_pushvalue(state, ffi::lua_upvalueindex(4));
+        ffi::lua_pushvalue(state, 1);
+        let is_done = ffi::lua_pcall(state, 0, 1, 3) == 0;
+        ffi::lua_pushboolean(state, c_int::from(is_done));
+        ffi::lua_insert(state, -2);
+        2
     }
 }
 

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use mlua::{Chunk, ChunkMode, Function, Lua, LuaOptions, RegistryKey, StdLib, Table, Value};
+use mlua::{Chunk, ChunkMode, Lua, LuaOptions, RegistryKey, StdLib, Table, Value};
 
 use crate::env::Clock;
 use crate::resp::{Protocol, Reply};
-use crate::script::bridge::set_lists;
+use crate::script::bridge::Launcher;
 use crate::script::desk::Desk;
 use crate::script::guard::{Guard, Limits, Stop};
 use crate::script::library::{self, Chosen, Random, Speech, Surroundings};
@@ -61,8 +61,7 @@ pub struct Interpreter {
     json: Chosen,
     desk: Rc<Desk>,
     globals: Table,
-    run: Function,
-    explain: Function,
+    launcher: Launcher,
     compiled: RefCell<BTreeMap<Digest, RegistryKey>>,
     compiled_bytes: Cell<usize>,
     options: Options,
@@ -85,30 +84,17 @@ impl Interpreter {
         let desk = Desk::new(&guard, &speech, options.memory_bytes);
         let (json, call) = (Chosen::default(), desk.function(&lua)?);
         let surroundings = Surroundings { guard, random, speech, json, call };
-        let run = lua.globals().get("xpcall")?;
         let (globals, view) = library::open(&lua, &surroundings)?;
         lua.set_globals(view)?;
         let explain = lua.create_function(|lua, error: Value| explain(lua, &error))?;
+        let launcher = Launcher::new(&lua, &globals, &explain)?;
         // Copies of one value would share its place.
         drop((0..PLACES).map(|_| lua.create_string("")).collect::<mlua::Result<Vec<_>>>()?);
         let Surroundings { guard, random, speech, json, .. } = surroundings;
         guard.watch(&lua)?;
         lua.set_memory_limit(options.memory_bytes)?;
         let (compiled, compiled_bytes) = (RefCell::default(), Cell::new(lua.used_memory()));
-        Ok(Interpreter {
-            lua,
-            guard,
-            random,
-            speech,
-            json,
-            desk,
-            globals,
-            run,
-            explain,
-            compiled,
-            compiled_bytes,
-            options,
-        })
+        Ok(Interpreter { lua, guard, random, speech, json, desk, globals, launcher, compiled, compiled_bytes, options })
     }
 
     /// Whether it holds so much that another one should take its place.
@@ -118,27 +104,20 @@ impl Interpreter {
         self.compiled.borrow().len() >= COMPILED || self.lua.used_memory() > most
     }
 
-    /// Why a script cannot be compiled, if so.
+    /// Makes a function of a script, unless it is one already.
     ///
     /// # Errors
     /// The line for who has sent it.
     pub fn compile(&self, script: &Script) -> Result<(), String> {
-        self.function(script).map(drop)
-    }
-
-    /// The function that a script is for Lua.
-    fn function(&self, script: &Script) -> Result<Function, String> {
-        if let Some(key) = self.compiled.borrow().get(&script.digest) {
-            return self.lua.registry_value(key).map_err(|error| told(&error));
+        if self.compiled.borrow().contains_key(&script.digest) {
+            return Ok(());
         }
-        let compiled = chunk(&self.lua, script).into_function().and_then(|function| {
-            let key = self.lua.create_registry_value(&function)?;
-            Ok((function, key))
-        });
-        let (function, key) = compiled.map_err(|error| told(&error))?;
+        let compiled = chunk(&self.lua, script).into_function();
+        let key =
+            compiled.and_then(|function| self.lua.create_registry_value(function)).map_err(|error| told(&error))?;
         self.compiled.borrow_mut().insert(script.digest, key);
         self.compiled_bytes.set(self.compiled_bytes.get() + script.bytes() * COMPILED_FACTOR);
-        Ok(function)
+        Ok(())
     }
 
     /// Runs a script and writes its reply, which may be an error.
@@ -152,19 +131,16 @@ impl Interpreter {
         host: &mut dyn Host,
         reply: &mut Reply<'_>,
     ) -> Result<(), Stop> {
-        let function = match self.function(invocation.script) {
-            Ok(function) => function,
-            Err(error) => {
-                reply.error(error);
-                return Ok(());
-            }
-        };
+        if let Err(error) = self.compile(invocation.script) {
+            reply.error(error);
+            return Ok(());
+        }
         self.guard.begin(limits);
         self.random.begin(invocation.seed);
         self.speech.protocol.set(Protocol::Resp2);
         self.json.take();
         let before = reply.buffered_bytes();
-        let result = self.enter(invocation, function, host).and_then(|(is_done, value)| match (is_done, value) {
+        let result = self.enter(invocation, host).and_then(|(is_done, value)| match (is_done, value) {
             (true, value) => {
                 Answer { reply, protocol: self.speech.protocol.get(), guard: &self.guard }.write(&value, 0)
             }
@@ -186,16 +162,10 @@ impl Interpreter {
         Ok(())
     }
 
-    /// Runs the function; whether it came to its end, and with what.
-    fn enter(
-        &self,
-        invocation: &Invocation<'_>,
-        function: Function,
-        host: &mut dyn Host,
-    ) -> mlua::Result<(bool, Value)> {
-        let Invocation { keys, arguments, .. } = *invocation;
-        set_lists(&self.lua, &self.globals, [(c"KEYS", keys), (c"ARGV", arguments)])?;
-        self.desk.lend(host, || self.run.call((function, &self.explain)))
+    /// Runs a script that was compiled; whether it came to its end, and with what.
+    fn enter(&self, invocation: &Invocation<'_>, host: &mut dyn Host) -> mlua::Result<(bool, Value)> {
+        let (Invocation { script, keys, arguments, .. }, compiled) = (*invocation, self.compiled.borrow());
+        self.desk.lend(host, || self.launcher.run(&compiled[&script.digest], &[keys, arguments]))
     }
 
     /// Replies with what a script has failed with, and where.
