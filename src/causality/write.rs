@@ -25,6 +25,8 @@
 //!
 //! Left out on purpose: conditions (`NX`, `XX`), which are judged before; what the old record was is the caller's to keep.
 
+use smallvec::smallvec;
+
 #[cfg(doc)]
 use crate::causality::Source;
 use crate::causality::record::greatest;
@@ -56,6 +58,13 @@ pub fn overwrite<'a>(
     floor: Time,
     version: Version<'a>,
 ) -> Result<Plan<'a>, PlanError> {
+    // Nearly always there is nothing to cut, and then no need to look at the versions that go.
+    if !old.has_horizon() && (old.newest_time() > floor || old.entries().next().is_none()) {
+        let mut context = old.context();
+        context.join(seen)?;
+        cover(&mut context, version.dot)?;
+        return Ok(Plan { context, versions: smallvec![version], faded: None });
+    }
     let mut plan = delete(old, seen, floor, version.dot)?;
     plan.versions.push(version);
     Ok(plan)

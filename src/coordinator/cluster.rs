@@ -2,7 +2,7 @@
 //!
 //! A node that is alone has none of this: then the coordinator is a branch, not a future.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -27,7 +27,7 @@ use crate::peer::{CallError, Pace, Terms};
 use crate::quorum::{HedgeBudget, Level, Names, Requirement, Seating};
 use crate::repair::Courier;
 use crate::replica::Failure;
-use crate::ring::{ArcPlacement, Topology};
+use crate::ring::{ArcPlacement, Replicas, Topology};
 use crate::types::{ArcId, DATABASES, Database, Epoch, NodeNumber, SPREAD_DATABASES};
 use crate::wire::{KeysAmong, Message};
 
@@ -559,7 +559,14 @@ impl View {
     fn new(me: NodeNumber, topology: Arc<Topology>, seating: Seating) -> View {
         let arcs = topology.arcs().iter();
         let coordinates_all = arcs.clone().all(|placement| coordinates(placement, me));
-        let quorums = arcs.map(|placement| seating.requirement(Level::Quorum, placement).into()).collect();
+        // Arcs with the same lists share one, which so stays in the processor's cache.
+        let mut known = BTreeMap::<_, Arc<Requirement>>::new();
+        let nodes = |list: &Replicas| list.iter().map(|replica| replica.node).collect::<Order>();
+        let quorum = |placement: &ArcPlacement| {
+            let lists = (nodes(&placement.replicas), placement.next.as_ref().map(nodes));
+            Arc::clone(known.entry(lists).or_insert_with(|| seating.requirement(Level::Quorum, placement).into()))
+        };
+        let quorums = arcs.map(quorum).collect();
         let news = News::of(&topology, None);
         View { topology, seating, quorums, coordinates_all, age: Age::default(), news }
     }

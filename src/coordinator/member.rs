@@ -11,6 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
 use crate::causality::{RecordView, Time, Version};
@@ -27,6 +28,9 @@ use crate::wire::{
 
 /// Room for the engine's keys of most cells, so that it need not grow step by step.
 const CELL_BYTES: usize = 128;
+
+/// Records that the processor is asked for together, at most.
+const LOOKED_AHEAD: usize = 128;
 
 /// How often it is looked whether an earlier write of the same key has come, and the pause between two looks.
 const LOOKS: usize = 20;
@@ -73,11 +77,27 @@ impl MemberService {
         self.cluster.view().topology.is_member(node)
     }
 
+    /// Has the processor fetch the first records that `requests` are about.
+    pub fn look_ahead(&self, requests: &[Frame]) {
+        let mut keys = SmallVec::<[_; LOOKED_AHEAD]>::new();
+        for request in requests {
+            let room = LOOKED_AHEAD - keys.len();
+            match Request::decode(request) {
+                Ok(Request::Read(items)) => keys.extend(items.take(room).map(|item| (item.database, item.key))),
+                Ok(Request::Write(items)) => keys.extend(items.take(room).map(|item| (item.database, item.key))),
+                _ => {}
+            }
+        }
+        if keys.len() > 1 {
+            self.coordinator.replica().look_ahead_at(&keys);
+        }
+    }
+
     /// Answers a request to read or to write, or about keys; `None` if it is another one.
     pub async fn serve(&self, frame: &Frame) -> Option<Message> {
         let kind = frame.header.kind;
         if let Ok(Request::Cold { topic: LEADS, bytes }) = Request::decode(frame) {
-            return Some(self.coordinator.hear_of_leads(&self.cluster, bytes).await);
+            return Some(Box::pin(self.coordinator.hear_of_leads(&self.cluster, bytes)).await);
         }
         if !matches!(kind, Kind::Read | Kind::Write | Kind::Page | Kind::Count) {
             return None;
@@ -98,8 +118,8 @@ impl MemberService {
         Some(match request {
             Ok(Request::Read(items)) => self.read(items).await,
             Ok(Request::Write(items)) => self.write(items).await,
-            Ok(Request::Page(ask)) => self.page(&ask).await,
-            Ok(Request::Count(ask)) => self.count(&ask).await,
+            Ok(Request::Page(ask)) => Box::pin(self.page(&ask)).await,
+            Ok(Request::Count(ask)) => Box::pin(self.count(&ask)).await,
             Ok(_) => return None,
             Err(error) => refused(Reason::Malformed, &error.to_string()),
         })
@@ -117,7 +137,7 @@ impl MemberService {
         if fresh.is_empty() {
             return Ok(());
         }
-        self.coordinator.promise(&self.cluster, fresh).await.map(|_| ())
+        Box::pin(self.coordinator.promise(&self.cluster, fresh)).await.map(|_| ())
     }
 
     async fn read(&self, items: Items<'_, ReadItem<'_>>) -> Message {
@@ -246,7 +266,7 @@ impl MemberService {
             tells_of_elements(&record) || record.versions().any(is_over)
         };
         let keys = items.iter().filter(is_over).map(|item| (item.database, item.key.to_vec())).collect();
-        if let Err(failure) = self.coordinator.settle(&self.cluster, keys).await {
+        if let Err(failure) = Box::pin(self.coordinator.settle(&self.cluster, keys)).await {
             tracing::debug!(%failure, "what another member holds differently cannot be settled now");
         }
     }

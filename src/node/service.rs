@@ -24,7 +24,7 @@ use crate::replica::Replica;
 use crate::server::ForwardedService;
 use crate::topology::{Agreement, Request, TOPIC};
 use crate::types::Epoch;
-use crate::wire::{Kind, Message, Reason, Refusal, RefusedFrame, Request as Asked};
+use crate::wire::{Frame, Kind, Message, Reason, Refusal, RefusedFrame, Request as Asked};
 
 /// A node, as its peers see it.
 pub(super) struct NodeService {
@@ -50,6 +50,12 @@ impl Service for NodeService {
         Ok(())
     }
 
+    fn look_ahead(&self, from: &Remote, requests: &[Frame]) {
+        if let Some(records) = self.records.as_ref().filter(|_| from.cluster.is_some()) {
+            records.look_ahead(requests);
+        }
+    }
+
     fn serve(&self, request: Incoming) -> ResponseFuture<'_> {
         Box::pin(async move {
             let message = self.carry_out(&request).await;
@@ -58,6 +64,7 @@ impl Service for NodeService {
     }
 }
 
+/// What is seldom asked is boxed: the future of each request would take its room.
 impl NodeService {
     async fn carry_out(&self, request: &Incoming) -> Message {
         if matches!(request.frame.header.kind, Kind::Read | Kind::Write | Kind::Forward | Kind::Page | Kind::Count) {
@@ -71,14 +78,14 @@ impl NodeService {
             Err(error) => refused(Reason::Malformed, &error.to_string()),
             Ok(Asked::Ping) => Message::pong(),
             Ok(Asked::Cold { topic: TOPIC, bytes }) => match Request::decode(bytes) {
-                Some(asked) => self.about_topology(&request.from, asked).await,
+                Some(asked) => Box::pin(self.about_topology(&request.from, asked)).await,
                 None => refused(Reason::Malformed, "no message about the topology"),
             },
             Ok(Asked::Cold { topic: gossip::TOPIC, bytes }) => self.about_nodes(&request.from, bytes),
             Ok(Asked::Cold { topic: repair::TOPIC, bytes }) => match self.objection(request) {
                 Some(refusal) => refusal,
                 None => match self.agreement.current().topology().by_id(request.from.node) {
-                    Some(member) => self.copies.answer(member.number, bytes).await,
+                    Some(member) => Box::pin(self.copies.answer(member.number, bytes)).await,
                     None => stranger(),
                 },
             },
@@ -102,7 +109,7 @@ impl NodeService {
         if let Some(answer) = records.serve(&request.frame).await {
             return answer;
         }
-        let answer = self.commands.serve(request).await;
+        let answer = Box::pin(self.commands.serve(request)).await;
         answer.unwrap_or_else(|| refused(Reason::Malformed, "neither records nor commands"))
     }
 

@@ -15,7 +15,12 @@ use crate::peer::error::Broken;
 use crate::peer::link::{KEPT_BYTES, READ_BYTES};
 use crate::peer::stats::Stats;
 use crate::peer::{Incoming, Options, Remote, Response, ResponseFuture, Service};
-use crate::wire::{BODY_LIMIT, Batch, Frame, Frames, Header, Kind, Message, Reason, Refusal, RefusedFrame, put_frame};
+use crate::wire::{
+    BODY_LIMIT, Batch, Frame, Frames, Header, Kind, Message, Reason, Refusal, RefusedFrame, WireError, put_frame,
+};
+
+/// Requests that the service is shown ahead, at most.
+const TOGETHER: usize = 32;
 
 /// A connection on which a peer asks.
 pub(super) struct Inlet<'a> {
@@ -27,6 +32,8 @@ pub(super) struct Inlet<'a> {
     bytes: usize,
     idle: Duration,
     frames: Frames,
+    /// Requests that were cut from these and are not begun, the next one last.
+    arrived: Vec<Frame>,
     serving: FuturesUnordered<Serving<'a>>,
     /// Bytes of the requests that are carried out.
     held: usize,
@@ -82,6 +89,7 @@ impl<'a> Inlet<'a> {
             bytes,
             idle,
             frames: Frames::new(frame_bytes),
+            arrived: Vec::new(),
             serving: FuturesUnordered::new(),
             held: 0,
             output: Vec::new(),
@@ -126,7 +134,7 @@ impl<'a> Inlet<'a> {
     fn receive(&mut self, context: &mut Context<'_>) -> Poll<Broken> {
         loop {
             while !self.is_full() {
-                match self.frames.take() {
+                match self.next_request() {
                     Ok(Some(frame)) => self.begin(frame, context),
                     Ok(None) => break,
                     Err(error) => return Poll::Ready(error.into()),
@@ -144,6 +152,19 @@ impl<'a> Inlet<'a> {
             }
             self.heard = Instant::now();
         }
+    }
+
+    fn next_request(&mut self) -> Result<Option<Frame>, WireError> {
+        if self.arrived.is_empty() {
+            while self.arrived.len() < TOGETHER
+                && let Some(frame) = self.frames.take()?
+            {
+                self.arrived.push(frame);
+            }
+            self.service.look_ahead(&self.from, &self.arrived);
+            self.arrived.reverse();
+        }
+        Ok(self.arrived.pop())
     }
 
     fn begin(&mut self, frame: Frame, context: &mut Context<'_>) {

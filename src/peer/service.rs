@@ -43,6 +43,9 @@ pub trait Service {
     /// Why not, and what to do, for the people who run that node.
     fn admit(&self, from: &Remote) -> Result<(), String>;
 
+    /// Is shown requests that have come together before the first is begun, to have at hand what they need.
+    fn look_ahead(&self, _from: &Remote, _requests: &[Frame]) {}
+
     /// Carries out one request. Requests of one connection run side by side, begun in their order.
     fn serve(&self, request: Incoming) -> ResponseFuture<'_>;
 }

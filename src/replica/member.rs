@@ -23,7 +23,7 @@ use crate::replica::key::{encode_key, key_head};
 use crate::replica::operation::{Fingerprint, Operation, Outcome};
 use crate::replica::site::{Site, raw_view};
 use crate::replica::{Applied, Failure, Replica, Workspace};
-use crate::storage::{Fetched, Read, Verdict};
+use crate::storage::{Fetched, Read, Verdict, prefetch_all};
 use crate::types::{ArcId, Database, Epoch, NodeNumber, Stamp, slot_of};
 use crate::wire;
 
@@ -112,6 +112,26 @@ impl Replica {
     #[inline]
     pub fn put_cell((database, key): (Database, &[u8]), cell: &mut Vec<u8>) {
         encode_key(database, key, cell);
+    }
+
+    /// Has the processor fetch what is kept of `arc`, of which each write needs some.
+    #[inline]
+    pub fn head_for(&self, arc: ArcId) {
+        self.engine.head_for(arc);
+        self.holding(arc).into_iter().for_each(prefetch_all);
+        self.newest.get(usize::from(arc.0)).into_iter().for_each(prefetch_all);
+    }
+
+    /// Has the processor fetch the records of `keys` side by side: each of the steps waits for what the one before has asked for.
+    pub fn look_ahead_at(&self, keys: &[(Database, &[u8])]) {
+        keys.iter().for_each(|(database, key)| self.head_for(self.arc_of(*database, key)));
+        let mut cell = Vec::new();
+        let approach = |key: &(Database, &[u8])| {
+            Replica::put_cell(*key, &mut cell);
+            self.engine.approach(&cell)
+        };
+        let ahead: Vec<_> = keys.iter().map(approach).collect();
+        ahead.into_iter().for_each(|ahead| self.engine.arrive(ahead));
     }
 
     /// The arc that `key` lies in.

@@ -28,7 +28,7 @@ use crate::server::buffers::{Admission, Buffers, Share};
 use crate::server::pulse::Pulse;
 use crate::server::scripts::Scripting;
 use crate::server::stranger::{self, Stranger};
-use crate::server::turn::Turn;
+use crate::server::turn::{Turn, go_last};
 use crate::server::work::{READ_BYTES, Work, WorkPool};
 use crate::session::{Call, Client, Session};
 
@@ -205,7 +205,11 @@ impl Connection {
                     Call::End => return Ok(()),
                     // It was being told why it is closed.
                     Call::Messages if self.session.closing => return Ok(()),
-                    Call::Messages => slot.take().unwrap_or_else(|| self.reactor.pool.take()),
+                    Call::Messages => {
+                        // Publishers are answered first: their next messages come while these go out, and then go out together.
+                        go_last().await;
+                        slot.take().unwrap_or_else(|| self.reactor.pool.take())
+                    }
                 },
             };
             let served = self.serve_input(&mut work).await;
@@ -424,16 +428,7 @@ impl Connection {
         if !self.turn.has_begun() || work.output.len() > PROMPT_OUTPUT_BYTES {
             return;
         }
-        // `yield_now` would look for new requests first: a system call, and more to wait for.
-        let mut is_last = false;
-        poll_fn(|context| {
-            if std::mem::replace(&mut is_last, true) {
-                return Poll::Ready(());
-            }
-            context.waker().wake_by_ref();
-            Poll::Pending
-        })
-        .await;
+        go_last().await;
         self.turn.end();
     }
 

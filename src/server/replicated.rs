@@ -181,7 +181,7 @@ impl Connection {
         mut reply: Result<Replied, Failure>,
     ) -> Result<(), Ended> {
         if matches!(reply, Err(Failure::NotFirst)) {
-            reply = self.try_again(work, index).await;
+            reply = Box::pin(self.try_again(work, index)).await;
         }
         let before = work.output.len();
         match reply {
@@ -241,7 +241,7 @@ impl Reactor {
         let whom = Whom { members, repeat: *repeat, receipt, as_of: Some(*as_of) };
         match coordinator.forward(whom, &commands).await {
             Some(replies) => replies,
-            None => self.take_over(&commands, receipt).await,
+            None => Box::pin(self.take_over(&commands, receipt)).await,
         }
     }
 
@@ -273,7 +273,7 @@ impl Reactor {
             let whom = Whom { members: &members, repeat: *repeat, receipt, as_of: Some(as_of) };
             let replies = match coordinator.forward(whom, &[command]).await {
                 Some(replies) => replies,
-                None => self.take_over(&[command], receipt).await,
+                None => Box::pin(self.take_over(&[command], receipt)).await,
             };
             let reply = replies.into_iter().next().unwrap_or(Err(Failure::Stopping));
             let is_over = !matches!(reply, Err(Failure::NotFirst)) || Instant::now() >= until;

@@ -6,6 +6,8 @@
 //! Invariant: others run between two commands, or between the parts of one that is done in parts; what has to be one step is one
 //! command, or one part.
 
+use std::future::poll_fn;
+use std::task::Poll;
 use std::time::Duration;
 
 /// Length of a turn. Giving it up costs a microsecond or two, a hundredth of it.
@@ -35,6 +37,19 @@ impl Turn {
     pub(super) fn is_over(&mut self, now: Duration) -> bool {
         now.saturating_sub(*self.begun.get_or_insert(now)) >= TURN
     }
+}
+
+/// Lets those run that are ready. `yield_now` would look for new requests first: a system call, and more to wait for.
+pub(super) async fn go_last() {
+    let mut is_last = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut is_last, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 #[cfg(test)]

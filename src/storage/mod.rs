@@ -38,6 +38,7 @@ pub use filter::{Depth, Filter, Judgement};
 pub use finding::{Finding, Severity};
 pub use glance::Glance;
 pub use log::Stalled;
+pub(crate) use memtable::prefetch_all;
 pub use note::{Bucket, Note};
 pub use offline::{Inspection, Loss, LossKind, Recount, Salvaged, inspect, plan_salvage, salvage};
 pub use options::{Durability, Options};

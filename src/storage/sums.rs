@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use foldhash::fast::FixedState;
+use smallvec::SmallVec;
 
 use crate::storage::draft::ScanRange;
 use crate::storage::tally::Head;
@@ -37,9 +38,10 @@ pub(crate) struct Sums {
     first_slot: u16,
     slots: usize,
     total: u64,
-    leaves: Leaves,
+    /// By database. Mostly there is one, and its place is known without a look elsewhere.
+    leaves: SmallVec<[(u8, Box<[u64]>); 1]>,
     /// Until all was found.
-    walk: Option<Walk>,
+    walk: Option<Box<Walk>>,
 }
 
 /// How far entries were looked for.
@@ -53,8 +55,8 @@ struct Walk {
 impl Sums {
     /// Those of an arc of `slots` slots, a power of two, in which nothing was looked at yet.
     pub(crate) fn new(first_slot: u16, slots: usize) -> Self {
-        let walk = Some(Walk { to: first_slot.to_be_bytes().to_vec(), page: None });
-        Sums { first_slot, slots, total: 0, leaves: Leaves::new(), walk }
+        let walk = Some(Box::new(Walk { to: first_slot.to_be_bytes().to_vec(), page: None }));
+        Sums { first_slot, slots, total: 0, leaves: SmallVec::new(), walk }
     }
 
     /// Takes note of a change of `key`.
@@ -79,13 +81,27 @@ impl Sums {
     #[inline]
     fn fold(&mut self, key: &[u8], change: u64) {
         self.total ^= change;
-        let (head, bits) = (Head::of(key), key.get(3).map_or(0, |byte| byte >> 4));
-        let none = || vec![0; self.slots * LEAVES].into_boxed_slice();
-        let leaves = self.leaves.entry(head.database).or_insert_with(none);
-        let slot = usize::from(head.slot) & (self.slots - 1);
-        if let Some(leaf) = leaves.get_mut(slot * LEAVES + usize::from(bits)) {
+        let (database, place) = self.place(key);
+        if !self.leaves.iter().any(|(of, _)| *of == database) {
+            self.leaves.push((database, vec![0; self.slots * LEAVES].into_boxed_slice()));
+        }
+        let leaves = self.leaves.iter_mut().find(|(of, _)| *of == database);
+        if let Some(leaf) = leaves.and_then(|(_, leaves)| leaves.get_mut(place)) {
             *leaf ^= change;
         }
+    }
+
+    /// The leaf that `key` lies in, if anything was folded into its database.
+    #[inline]
+    pub(crate) fn leaf(&self, key: &[u8]) -> Option<&u64> {
+        let (database, place) = self.place(key);
+        self.leaves.iter().find(|(of, _)| *of == database)?.1.get(place)
+    }
+
+    #[inline]
+    fn place(&self, key: &[u8]) -> (u8, usize) {
+        let (head, bits) = (Head::of(key), key.get(3).map_or(0, |byte| byte >> 4));
+        (head.database, (usize::from(head.slot) & (self.slots - 1)) * LEAVES + usize::from(bits))
     }
 
     /// Everything in `[from, to)` is gone, which holds each slot and database as a whole or not at all.
@@ -124,7 +140,7 @@ impl Sums {
         untouched.for_each(|(key, sum)| self.fold(key, *sum));
         let written = page.iter().filter(|(key, _)| next.as_ref().is_none_or(|next| key[..] < next[..]));
         written.for_each(|(key, sum)| self.fold(key, *sum));
-        self.walk = next.map(|to| Walk { to, page: None });
+        self.walk = next.map(|to| Box::new(Walk { to, page: None }));
     }
 
     /// What all entries add up to, once all were found.
@@ -133,8 +149,8 @@ impl Sums {
     }
 
     /// The leaves, once all entries were found.
-    pub(crate) fn leaves(&self) -> Option<&Leaves> {
-        self.walk.is_none().then_some(&self.leaves)
+    pub(crate) fn leaves(&self) -> Option<Leaves> {
+        self.walk.is_none().then(|| self.leaves.iter().cloned().collect())
     }
 }
 
@@ -179,7 +195,7 @@ mod tests {
         let expected = whole(entries);
         assert_eq!(sums.total(), expected.total());
         let filled = |sums: &Sums| {
-            let leaves = sums.leaves().expect("all was found").clone();
+            let leaves = sums.leaves().expect("all was found");
             leaves.into_iter().filter(|(_, leaves)| leaves.iter().any(|leaf| *leaf != 0)).collect::<BTreeMap<_, _>>()
         };
         assert_eq!(filled(sums), filled(&expected));

@@ -39,6 +39,7 @@ mod witness;
 
 use std::time::Duration;
 
+use futures_util::future::join;
 use tokio::time::{Instant, sleep};
 
 use crate::causality::{Context, Dot, RecordView, Version};
@@ -86,7 +87,7 @@ impl Coordinator {
     /// Carries out the next segment of the operations before `until`.
     pub(super) async fn replicate_some(&self, cluster: &Cluster, batch: &mut Batch, input: &[u8], until: usize) {
         if let Some(Request::Global(database, global)) = batch.requests.get(batch.done()).copied() {
-            return self.survey(cluster, batch, input, (database, global)).await;
+            return Box::pin(self.survey(cluster, batch, input, (database, global))).await;
         }
         let reach = batch.reach.unwrap_or(SEGMENT_OPERATIONS);
         let end = segment_end(batch, input, until.min(batch.done() + reach));
@@ -249,12 +250,12 @@ impl<'a> Replicating<'a> {
             segment.plan(self.coordinator, (self.batch, self.input), operations.clone());
             if segment.computes && self.cluster.succession().is_open() {
                 drop(segment);
-                self.cluster.succeed().await;
+                Box::pin(self.cluster.succeed()).await;
                 continue;
             }
             if let Some(arc) = segment.lacks_lead.filter(|_| !self.is_late() && !self.batch.recovers) {
                 drop(segment);
-                if let Err(failure) = self.coordinator.take_lead(self.cluster, arc).await {
+                if let Err(failure) = Box::pin(self.coordinator.take_lead(self.cluster, arc)).await {
                     tracing::warn!(%failure, "this node cannot take over what is computed from old values");
                     sleep(REFUSED_PAUSE).await;
                 }
@@ -263,7 +264,7 @@ impl<'a> Replicating<'a> {
             if !segment.unrecovered.is_empty() && !self.is_late() {
                 let arcs = std::mem::take(&mut segment.unrecovered);
                 drop(segment);
-                self.recover(arcs, &mut deposed).await;
+                Box::pin(self.recover(arcs, &mut deposed)).await;
                 continue;
             }
             // Asking changes nothing, so it can begin anew.
@@ -362,7 +363,10 @@ impl<'a> Replicating<'a> {
             commit.begin(self.batch.position());
         }
         let as_of = spread.epoch();
-        let (undone, passed) = tokio::join!(spread.finish(), self.pass_on(elsewhere, as_of));
+        let (undone, passed) = match elsewhere.is_empty() {
+            true => (spread.finish().await, Vec::new()),
+            false => Box::pin(join(spread.finish(), self.pass_on(elsewhere, as_of))).await,
+        };
         for (index, failure) in undone.failed {
             self.batch.settle(index, Err(failure));
         }
@@ -405,7 +409,7 @@ impl<'a> Replicating<'a> {
             work.now = replica.judged_at(work.now, time);
             match replica.answer(&operation, &record.view(), work) {
                 // The elements lie in cells of their own.
-                Some(Err(Failure::Long)) => return self.answer_here(turn, record.view().greatest()).await,
+                Some(Err(Failure::Long)) => return Box::pin(self.answer_here(turn, record.view().greatest())).await,
                 Some(outcome) => return outcome,
                 None => {}
             }

@@ -143,6 +143,7 @@ impl<'a> Segment<'a> {
             let mut alone = unknown;
             let cell = if is_alone { &mut alone } else { known.entry((operation.database, key)).or_insert(unknown) };
             let arc = self.view.topology.layout().arc_of(slot_of(operation.database, key));
+            coordinator.replica.head_for(arc);
             let new = New { operation, arc, levels: batch.levels(index) };
             let plan = self.plan_one(coordinator, &new, cell, &mut reached);
             self.plans.push(plan);

@@ -23,6 +23,7 @@ use crate::coordinator::{Batch, Coordinator};
 use crate::peer::Terms;
 use crate::quorum::{self, Ask, Digest, Form, LiveDot, Nodes, Reading, Wish};
 use crate::replica::{Failure, Origin, Replica, Taken, put_record};
+use crate::storage::Ahead;
 use crate::types::NodeNumber;
 use crate::wire::{self, ReadAnswer, ReadItem, Reason, Wants, WriteAnswer, WriteItem};
 
@@ -55,6 +56,8 @@ struct Round<'a, 'b> {
     again: Errands,
     again_at: Option<Instant>,
     terms: Terms,
+    /// Records here that are written next, on their way to the processor.
+    ahead: SmallVec<[Ahead; 2]>,
     /// Who writes a receipt of it, if one is wanted.
     witness: Option<Box<Witness>>,
 }
@@ -87,6 +90,7 @@ impl Replicating<'_> {
             again: Errands::new(),
             again_at: None,
             terms: segment.terms,
+            ahead: SmallVec::new(),
             witness,
         };
         for job in 0..round.questions.len() {
@@ -113,6 +117,7 @@ impl Round<'_, '_> {
         let mut flight = Flight::new(self.cluster, self.terms);
         loop {
             self.send(&mut flight);
+            self.ahead.drain(..).for_each(|ahead| self.coordinator.replica.engine().arrive(ahead));
             if self.questions[..self.wanted].iter().all(Question::has_ended) {
                 // What is on its way without anybody waiting needs no answer.
                 return End::Answered;
@@ -225,8 +230,10 @@ impl Round<'_, '_> {
         self.questions[job].end(merged);
     }
 
-    /// This node's answer to a query whose write will cover the record here anyhow.
+    /// This node's answer to a query whose write will cover the record here anyhow. That is fetched while the others are asked.
     fn know_here(&mut self, job: usize) -> Wish {
+        self.put_cell(job);
+        self.ahead.push(self.coordinator.replica.engine().approach(&self.cell));
         let digest = Digest { live: SmallVec::new(), context: Context::new(), floor: Time::ZERO, hlc: Time::ZERO };
         self.questions[job].tells(self.cluster.me(), self.terms.epoch, digest)
     }

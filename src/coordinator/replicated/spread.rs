@@ -219,13 +219,15 @@ pub(super) struct Spread<'a> {
     writes: Writes,
     /// How many of their bytes no write needs any more.
     stale_bytes: usize,
-    /// The last write to each cell.
+    /// The cell of the last write. Mostly it is the only one, and then no map is made.
+    newest: Option<usize>,
+    /// The last write to each other cell.
     cells: FxHashMap<usize, usize>,
 }
 
 impl<'a> Spread<'a> {
     pub(super) fn new(cluster: &'a Cluster, terms: Terms) -> Self {
-        Spread { cluster, terms, writes: Writes::default(), stale_bytes: 0, cells: FxHashMap::default() }
+        Spread { cluster, terms, writes: Writes::default(), stale_bytes: 0, newest: None, cells: FxHashMap::default() }
     }
 
     /// Whether nothing was written.
@@ -248,8 +250,8 @@ impl<'a> Spread<'a> {
         let Written { index, cell, database, key, before, level, fence, origin, is_informed } = *written;
         let Writes { all, bytes, .. } = &mut self.writes;
         let mut record = before..bytes.len();
-        // With one operation there is nothing to find.
-        let last = if all.is_empty() { None } else { self.cells.get(&cell).copied() };
+        let last = self.newest.filter(|newest| *newest == cell).map(|_| all.len() - 1);
+        let last = last.or_else(|| self.cells.get(&cell).copied());
         let last = last.and_then(|last| all.get_mut(last)).filter(|write| write.level == level);
         let next = match &last {
             Some(write) if has_kinds(part(bytes, &record)) => behind(part(bytes, &write.record), part(bytes, &record)),
@@ -268,7 +270,9 @@ impl<'a> Spread<'a> {
             write.is_informed |= is_informed;
             return self.drop_stale();
         }
-        self.cells.insert(cell, all.len());
+        if let Some(before) = self.newest.replace(cell) {
+            self.cells.insert(before, all.len() - 1);
+        }
         let place = record.end..record.end + key.len();
         bytes.extend_from_slice(key);
         let mut quorum = WriteQuorum::new(requirement(), self.terms.epoch);

@@ -105,16 +105,11 @@ impl Committer {
         let now = self.shared.env.clock.monotonic();
         // Nobody comes back to a log that lets nothing in.
         let wanted = if log.is_open() { self.linger.wanted(now) } else { 1 };
-        let mut pending = self.pending_with_target(wanted);
-        if pending == 0 {
-            // No timer runs while idle, so the very next record has to wake this thread, linger or not.
-            pending = self.pending_with_target(1);
-        }
-        if pending == 0 {
-            return Step::Idle;
-        }
-        if pending < wanted && self.pending_with_target(wanted) < wanted {
-            return Step::After(self.linger.wait(now));
+        let pending = self.pending_with_target(wanted);
+        self.linger.sees(pending);
+        if pending < wanted {
+            // The first of a group that is expected need not wake this thread. Else no timer runs, and the very next record does.
+            return if wanted > 1 { Step::After(self.linger.wait(now)) } else { Step::Idle };
         }
         // Nobody needs to wake a thread that will look by itself.
         self.shared.commit_target.store(u64::MAX, Ordering::SeqCst);

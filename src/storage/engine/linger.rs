@@ -32,6 +32,8 @@ pub(crate) struct Linger {
     /// Records of the last group.
     group: u64,
     until: Duration,
+    /// Whether a wait was begun since it was looked last.
+    is_waiting: bool,
     /// Whether somebody was let wait since the last group.
     has_waited: bool,
     /// Long waits in vain, one after the other.
@@ -52,8 +54,13 @@ impl Linger {
 
     /// How long to wait for more.
     pub(crate) fn wait(&mut self, now: Duration) -> Duration {
-        self.has_waited = true;
+        self.is_waiting = true;
         self.until.saturating_sub(now)
+    }
+
+    /// So many records are there now. A wait in which nobody came has held up nobody.
+    pub(crate) fn sees(&mut self, records: u64) {
+        self.has_waited |= std::mem::take(&mut self.is_waiting) && records > 0;
     }
 
     /// A group of `records` was synced, which took from `begun` to `now`, and its clients are answered.
@@ -90,6 +97,7 @@ mod tests {
         if linger.wanted(*now) > records {
             *now += linger.wait(*now);
         }
+        linger.sees(records);
         let waited = *now - begun;
         linger.answered(group(records), (*now, *now + SYNC));
         *now += SYNC;

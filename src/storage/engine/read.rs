@@ -3,8 +3,8 @@
 use crate::storage::draft::{Fetched, Read};
 use crate::storage::engine::Engine;
 use crate::storage::error::Error;
-use crate::storage::memtable::{Probe, Tag};
-use crate::types::Stamp;
+use crate::storage::memtable::{Probe, Tag, prefetch_all};
+use crate::types::{ArcId, Stamp};
 
 /// Is shown a record, or that there is none.
 pub type See<'a> = &'a mut dyn FnMut(Option<&[u8]>);
@@ -18,6 +18,12 @@ pub struct Ahead {
 }
 
 impl Engine {
+    /// Has the processor fetch the shard of `arc`, which [`Engine::approach`] would wait for.
+    #[inline]
+    pub fn head_for(&self, arc: ArcId) {
+        self.shared.shards.get(usize::from(arc.0)).into_iter().for_each(prefetch_all);
+    }
+
     /// Begins to fetch what memory holds of `key`. With several keys, all should be begun before the first goes on.
     #[inline]
     #[must_use]
@@ -25,6 +31,7 @@ impl Engine {
         let ahead = Ahead { shard: self.shared.shard_index(key), tag: Probe::new(key).tag() };
         if let Some(shard) = self.shared.shard(ahead.shard).try_lock() {
             shard.approach(ahead.tag);
+            shard.approach_sum(key);
         }
         ahead
     }

@@ -11,7 +11,7 @@ impl Engine {
     pub fn keep_sums(&self) {
         let slots = 1 << self.shared.slot_shift;
         for (arc, shard) in self.shared.shards.iter().enumerate() {
-            *shard.0.lock().sums() = Some(Box::new(Sums::new((arc * slots) as u16, slots)));
+            *shard.0.lock().sums() = Some(Sums::new((arc * slots) as u16, slots));
         }
     }
 
@@ -30,7 +30,7 @@ impl Engine {
         sum: &dyn Fn(&[u8], &[u8]) -> u64,
     ) -> Result<Option<usize>, Error> {
         let shard = self.shared.shard(usize::from(arc.0));
-        let Some(from) = shard.lock().sums().as_mut().and_then(|sums| sums.begin_page()) else { return Ok(None) };
+        let Some(from) = shard.lock().sums().as_mut().and_then(Sums::begin_page) else { return Ok(None) };
         let end = ((usize::from(arc.0) + 1) << self.shared.slot_shift).min(usize::from(SLOTS));
         let range = ScanRange { from, to: (end as u16).to_be_bytes().to_vec() };
         let (mut found, mut bytes) = (Vec::new(), 0);
@@ -53,7 +53,7 @@ impl Engine {
     /// If the layout has no such arc.
     #[must_use]
     pub fn sum_of(&self, arc: ArcId) -> Option<u64> {
-        self.shared.shard(usize::from(arc.0)).lock().sums().as_ref().and_then(|sums| sums.total())
+        self.shared.shard(usize::from(arc.0)).lock().sums().as_ref().and_then(Sums::total)
     }
 
     /// The same leaf by leaf.
@@ -62,6 +62,6 @@ impl Engine {
     /// If the layout has no such arc.
     #[must_use]
     pub fn leaves_of(&self, arc: ArcId) -> Option<Leaves> {
-        self.shared.shard(usize::from(arc.0)).lock().sums().as_ref().and_then(|sums| sums.leaves().cloned())
+        self.shared.shard(usize::from(arc.0)).lock().sums().as_ref().and_then(Sums::leaves)
     }
 }

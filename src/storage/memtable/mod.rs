@@ -6,5 +6,6 @@ mod shard;
 mod tree;
 
 pub(crate) use crate::storage::memtable::entries::{Position, Tag};
+pub(crate) use crate::storage::memtable::prefetch::prefetch_all;
 pub(crate) use crate::storage::memtable::shard::{Frozen, Keep, Look, Shard};
 pub(crate) use crate::storage::memtable::tree::{ENTRY_OVERHEAD, Entry, Place, Probe, Tree, split_entry};

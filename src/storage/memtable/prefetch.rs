@@ -12,6 +12,18 @@ const LINES: usize = 4;
 /// Has the processor fetch the first bytes of `place`.
 #[inline]
 pub(super) fn prefetch<T>(place: &T) {
+    prefetch_line(std::ptr::from_ref(place).cast());
+}
+
+/// Has the processor fetch all of `place`.
+#[inline]
+pub(crate) fn prefetch_all<T>(place: &T) {
+    let start = std::ptr::from_ref(place).cast::<i8>();
+    (0..size_of::<T>()).step_by(LINE_BYTES).for_each(|offset| prefetch_line(start.wrapping_add(offset)));
+}
+
+#[inline]
+fn prefetch_line(place: *const i8) {
     #[cfg(target_arch = "x86_64")]
     #[expect(
         unsafe_code,
@@ -20,7 +32,7 @@ pub(super) fn prefetch<T>(place: &T) {
     // SAFETY: it reads nothing that the program could notice, and would not fail if there were nothing at this address.
     unsafe {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(place).cast());
+        _mm_prefetch::<_MM_HINT_T0>(place);
     }
     #[cfg(not(target_arch = "x86_64"))]
     let _ = place;

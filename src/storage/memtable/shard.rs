@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crate::storage::memtable::entries::{Position, Tag};
+use crate::storage::memtable::prefetch::prefetch;
 #[cfg(test)]
 use crate::storage::memtable::tree::Place;
 use crate::storage::memtable::tree::{Entry, Probe, Tree};
@@ -44,7 +45,7 @@ pub(crate) struct Shard {
     kept: Option<Arc<Tree>>,
     tally: Arc<Tally>,
     /// For replicas that compare theirs.
-    sums: Option<Box<Sums>>,
+    sums: Option<Sums>,
     drops: Vec<(u64, Arc<RangeDrop>)>,
     /// How many hold writes back.
     holders: u32,
@@ -80,6 +81,12 @@ impl Shard {
     pub(crate) fn approach(&self, tag: Tag) {
         self.active.approach(tag);
         self.older().for_each(|tree| tree.approach(tag));
+    }
+
+    /// Has the processor fetch the sum that a change of `key` alters.
+    #[inline]
+    pub(crate) fn approach_sum(&self, key: &[u8]) {
+        self.sums.iter().filter_map(|sums| sums.leaf(key)).for_each(prefetch);
     }
 
     /// Has the processor fetch the newest entry with `tag`.
@@ -197,7 +204,7 @@ impl Shard {
 
     /// The arc's sums, if they are kept.
     #[inline]
-    pub(crate) fn sums(&mut self) -> &mut Option<Box<Sums>> {
+    pub(crate) fn sums(&mut self) -> &mut Option<Sums> {
         &mut self.sums
     }
 
