@@ -23,11 +23,12 @@ use crate::repair::{self, Copies};
 use crate::replica::Replica;
 use crate::server::ForwardedService;
 use crate::topology::{Agreement, Request, TOPIC};
-use crate::types::Epoch;
+use crate::types::{Epoch, NodeId, NodeNumber};
 use crate::wire::{Frame, Kind, Message, Reason, Refusal, RefusedFrame, Request as Asked};
 
 /// A node, as its peers see it.
 pub(super) struct NodeService {
+    pub(super) me: NodeId,
     pub(super) agreement: Arc<Agreement>,
     pub(super) gossip: Arc<Gossip>,
     pub(super) peers: Arc<Peers>,
@@ -84,8 +85,8 @@ impl NodeService {
             Ok(Asked::Cold { topic: gossip::TOPIC, bytes }) => self.about_nodes(&request.from, bytes),
             Ok(Asked::Cold { topic: repair::TOPIC, bytes }) => match self.objection(request) {
                 Some(refusal) => refusal,
-                None => match self.agreement.current().topology().by_id(request.from.node) {
-                    Some(member) => Box::pin(self.copies.answer(member.number, bytes)).await,
+                None => match self.member_and_nearness(request.from.node) {
+                    Some(asker) => Box::pin(self.copies.answer(asker, bytes)).await,
                     None => stranger(),
                 },
             },
@@ -175,6 +176,13 @@ impl NodeService {
             None => self.agreement.current().topology().is_member(from.node),
         };
         from.cluster.is_some() && is_member()
+    }
+
+    /// The number of the member `id`, and whether it is of this node's data centre.
+    fn member_and_nearness(&self, id: NodeId) -> Option<(NodeNumber, bool)> {
+        let topology = self.agreement.current().topology();
+        let member = topology.by_id(id)?;
+        Some((member.number, topology.by_id(self.me).is_some_and(|me| me.dc == member.dc)))
     }
 
     /// The refusal of a request about records from one that is no member, or goes by another topology. The epoch comes

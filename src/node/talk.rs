@@ -231,14 +231,14 @@ impl Talk {
                 let replica = Arc::clone(services.coordinator.replica());
                 let copies = Copies::new(Arc::clone(&replica), Arc::clone(&env.pool), owner.hints());
                 let commands = ForwardedService::new(services, Arc::clone(&env.clock), commit);
-                let (decided, heard) = (Arc::clone(&agreement), Arc::clone(&gossip));
-                let known = Arc::clone(&peers);
                 let doubt = own.zip(owner.compared()).map(|(cluster, compared)| {
                     let (replica, gossip, peers) = (Arc::clone(&replica), Arc::clone(&gossip), Arc::clone(&peers));
                     Doubt { lives, replica, cluster, gossip, peers, compared, pool: Arc::clone(&env.pool) }
                 });
-                let service =
-                    NodeService { agreement: decided, gossip: heard, peers: known, replica, records, copies, commands };
+                let service = {
+                    let (agreement, gossip, peers) = (Arc::clone(&agreement), Arc::clone(&gossip), Arc::clone(&peers));
+                    NodeService { me, agreement, gossip, peers, replica, records, copies, commands }
+                };
                 let acceptor = Acceptor::new(Rc::new(service), local, Arc::clone(&env.random), Options::default());
                 let serving = tokio::task::spawn_local(Rc::new(acceptor).run(Box::new(port), stopping.clone()));
                 let topologies = agreement.current().watch();

@@ -18,9 +18,9 @@ use crate::types::NodeNumber;
 use crate::wire::{FRAME_TARGET, Message, Reason, Refusal, RefusedFrame};
 
 /// What is read between two looks at how much there is to tell.
-const PAGE: ScanLimit = ScanLimit { entries: 4096, bytes: 1 << 20 };
+const PAGE: ScanLimit = ScanLimit { entries: 4096, bytes: 128 << 10 };
 /// Such pages for one answer, at most.
-const PAGES: usize = 32;
+const PAGES: usize = 256;
 
 /// This node's copies, as other members compare them.
 pub struct Copies {
@@ -36,8 +36,9 @@ impl Copies {
         Copies { replica, pool, hints }
     }
 
-    /// Answers the bytes of a cold message of [`TOPIC`] from `node`, a member that goes by the same topology.
-    pub async fn answer(&self, node: NodeNumber, bytes: &[u8]) -> Message {
+    /// Answers the bytes of a cold message of [`TOPIC`] from `node`, a member that goes by the same topology, and is of this data centre
+    /// if `is_near`.
+    pub async fn answer(&self, (node, is_near): (NodeNumber, bool), bytes: &[u8]) -> Message {
         let arcs = self.replica.layout().arcs();
         let question = match Request::decode(bytes) {
             Some(Request::Life(life)) => {
@@ -63,7 +64,7 @@ impl Copies {
         };
         self.run(move |replica| {
             let was_aside = replica.stands_aside();
-            let mut answer = told(replica, &question)?;
+            let mut answer = told(replica, &question, answer_bytes(question.marks.len(), is_near))?;
             if question.asks_for_doubt {
                 answer.push(u8::from(was_aside || replica.stands_aside()));
             }
@@ -97,8 +98,16 @@ fn purged(replica: &Replica, node: NodeNumber, asked: &Purge) -> Result<Vec<u8>,
     Ok(done.into_iter().map(u8::from).collect())
 }
 
-/// The answer to `question`; waits for the disk.
-fn told(replica: &Replica, question: &message::Question) -> Result<Vec<u8>, Failure> {
+/// With how many bytes the answer to a question of so many marks ends.
+///
+/// The asker merges an answer in one go, and its clients wait behind that: so answers are short. They are long where asking again is
+/// dear: from afar, and with many marks, which the asker makes anew for each question.
+fn answer_bytes(marks: usize, is_near: bool) -> usize {
+    if is_near { marks.saturating_mul(128).clamp(PAGE.bytes, FRAME_TARGET) } else { FRAME_TARGET }
+}
+
+/// The answer to `question`, up to `most` bytes and a page; waits for the disk.
+fn told(replica: &Replica, question: &message::Question, most: usize) -> Result<Vec<u8>, Failure> {
     let arc = question.arc;
     let bounds = (replica.floor(arc), replica.shown_fence(arc));
     let mut known = Known::new(&question.marks);
@@ -123,7 +132,7 @@ fn told(replica: &Replica, question: &message::Question) -> Result<Vec<u8>, Fail
             }
         })?;
         match next {
-            Some(next) if reply.bytes() < FRAME_TARGET && pages < PAGES => range.from = next,
+            Some(next) if reply.bytes() < most && pages < PAGES => range.from = next,
             next => break next,
         }
         pages += 1;

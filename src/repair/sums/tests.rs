@@ -108,7 +108,7 @@ impl Courier for Way {
                     }
                     answers.finish()
                 }
-                Ok(Request::Cold { bytes, .. }) => copies.answer(NodeNumber(1), bytes).await,
+                Ok(Request::Cold { bytes, .. }) => copies.answer((NodeNumber(1), true), bytes).await,
                 _ => panic!("another question"),
             };
             Ok(framed_at(&answer, epoch, replica.reading()))
