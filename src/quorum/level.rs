@@ -144,8 +144,12 @@ impl FromStr for Level {
         if let Some(level) = Level::NAMED.into_iter().find(|level| level.name().eq_ignore_ascii_case(text)) {
             return Ok(level);
         }
-        if let Some(level) = ["SERIAL", "ANY"].into_iter().find(|level| level.eq_ignore_ascii_case(text)) {
-            return Err(LevelError::NotYet(level));
+        // What users of Cassandra ask for to get what a majority gives here.
+        if text.eq_ignore_ascii_case("SERIAL") {
+            return Ok(Level::Quorum);
+        }
+        if text.eq_ignore_ascii_case("ANY") {
+            return Err(LevelError::NotYet("ANY"));
         }
         if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
             let number = text.parse().ok().filter(|number| *number > 0);
@@ -165,8 +169,8 @@ mod tests {
             let text = level.to_string();
             assert_eq!((text.parse(), text.to_lowercase().parse()), (Ok(level), Ok(level)));
         }
+        assert_eq!("serial".parse(), Ok(Level::Quorum));
         for (text, error) in [
-            ("serial", LevelError::NotYet("SERIAL")),
             ("Any", LevelError::NotYet("ANY")),
             ("0", LevelError::Number),
             ("256", LevelError::Number),

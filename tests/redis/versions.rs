@@ -209,7 +209,7 @@ fn levels_hold_for_the_connection_or_for_one_command() {
     client.check(&[
         ("CONSISTENCY DEFAULT", "+OK\r\n"),
         ("SET k y", refused),
-        ("CONSISTENCY READ SERIAL", "-ERR level SERIAL is not supported yet\r\n"),
+        ("CONSISTENCY READ ANY", "-ERR level ANY is not supported yet\r\n"),
         ("CONSISTENCY READ 0", "-ERR a level's number is from 1 to 255\r\n"),
         ("CONSISTENCY READ ONE READ TWO", "-ERR syntax error\r\n"),
         ("CONSISTENCY NEXT READ", "-ERR wrong number of arguments for 'consistency|next' command\r\n"),
