@@ -61,7 +61,7 @@
 //! | 7 | [`session`], [`status`] (-> `session`), [`command`] (-> `session`, `status`) | what a client says and means; what the node tells of itself |
 //! | 8 | [`server`] | connections |
 //! | 9 | [`config`], [`node`] (-> `config`) | settings, the composition root |
-//! | 10 | `main` | the command line |
+//! | 10 | `main`, `allocator` | the command line, the memory of the process |
 //!
 //! Upward there are only traits and hooks that a lower layer declares: [`command::Admin`] (what a command asks of the node),
 //! [`storage::Filter`] (what compaction asks of the owner of the bytes), [`storage::Engine::on_durable`], [`peer::Service`]
@@ -110,9 +110,8 @@
 //! - no async in the engine; on the hot path no task, no channel and no allocation per command but the stored entry;
 //! - no global variable but the logger and the allocator; options are handed in;
 //! - no eviction: data goes when a client deletes it or its expiry has passed;
-//! - no rollback in `EXEC`, as in Redis; no memory maps, and no `unsafe` but in the allocator of the program, which gives
-//!   the memory of long values back when they go (`allocator.rs`), to ask the processor for memory before it is needed
-//!   (`storage/memtable/prefetch.rs`), and where Lua calls functions of ours (`script/bridge.rs`, `desk.rs`).
+//! - no rollback in `EXEC`, as in Redis; no memory maps, and no `unsafe` but in the `allocator` of the program, to ask the
+//!   processor for memory before it is needed (`storage/memtable/prefetch.rs`), and where Lua calls functions of ours (`script/bridge.rs`, `desk.rs`).
 //!
 //! # Lock order
 //!
@@ -130,7 +129,7 @@
 //!    the slow log, the last error, the parts of the block cache, the list of open tables, what gossip knows, the stage of
 //!    the node (`server/progress.rs`), the list of visitors (`server/guests.rs`), the keys that are on their way to another name
 //!    (`coordinator/reserved.rs`), who waits for an element (`replica/waiting.rs`), which elements have to be fetched
-//!    (`replica/elements/lacking.rs`) and the purge rounds under way (`replica/rounds.rs`), all three
+//!    (`replica/elements/lacking.rs`), the purge rounds under way (`replica/rounds.rs`) and `replica/lineage.rs`, all four
 //!    under a shard too, as is an arc's backlog (`replica/journal`) and inside that its ballots, who listens to a channel and who watches all commands, and under either of them the outbox of a connection,
 //!    what is known of the machine's clock and the file that keeps it (`replica`), the set of peers,
 //!    one peer's queue and requests and inside that its round trips, the accounts, the queue and the marks of `hints` (the
@@ -247,7 +246,7 @@
 //! command encloses its own answer (`coordinator/enclosed.rs`).
 //!
 //! A command or a transaction on several keys of one slot (MSETNX, RENAME, EXEC) runs at the first live member of the slot's list, under
-//! the locks of all of them, as on a node that is alone (`coordinator/replicated/united.rs`, `server/joint.rs`). What it makes of
+//! the locks of all of them, as on a node that is alone (`coordinator/replicated/united.rs`, `server/joint`). What it makes of
 //! them goes to a majority in one value first, so that all of it holds or nothing (`coordinator/replicated/journal`).
 //!
 //! What is asked about all keys (SCAN, KEYS, RANDOMKEY, DBSIZE) is put together from what several members tell, in
