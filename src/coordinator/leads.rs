@@ -287,14 +287,25 @@ impl Coordinator {
         &'a self,
         cluster: &'a Cluster,
         keys: Vec<Key>,
+        how: (Settling, Level),
+    ) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'a>> {
+        self.settle_again(cluster, keys, how, 0)
+    }
+
+    /// The same, of keys whose writes members have `refused` so often, one after the other.
+    pub(super) fn settle_again<'a>(
+        &'a self,
+        cluster: &'a Cluster,
+        keys: Vec<Key>,
         (settling, write): (Settling, Level),
+        refused: u8,
     ) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'a>> {
         Box::pin(async move {
             let levels = Levels { read: Level::Quorum, write };
             let keys = keys.iter().map(|(database, key)| (*database, &key[..]));
             let look = Action::Change(LOOK, Params { kind: None, ..Params::default() });
             let mut asking = Batch::on_each((self.replica.now(), levels), keys, look);
-            asking.settling = settling;
+            (asking.settling, asking.refused) = (settling, refused);
             ClusterStats::add(&cluster.stats().settled, asking.len() as u64);
             while asking.done() < asking.len() {
                 let end = asking.len();

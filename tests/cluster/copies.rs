@@ -202,6 +202,31 @@ fn what_is_counted_with_a_copy_that_was_put_back_outlasts_a_forgotten_lead() {
     assert_eq!(trio.ask_at(1, "ALL", &format!("GET {key}")), "$1\r\n2\r\n");
 }
 
+/// Whoever is not asked for the old value refuses the new one, and names no ballot.
+#[test]
+fn a_count_at_all_goes_on_beside_a_copy_that_was_put_back() {
+    let mut trio = Trio::found(843);
+    trio.world.pass(5 * SECOND);
+    (0..12).for_each(|key| assert_eq!(trio.ask(0, &format!("INCR n{key}")), ":1\r\n"));
+    trio.strike(Fault::Die(2, Death::Kill));
+    let copy = trio.world.machine(NAMES[2]).copy_disk();
+    trio.strike(Fault::Start(2));
+    trio.wait_for_all();
+    trio.world.pass(2 * SECOND);
+    trio.strike(Fault::Die(2, Death::Kill));
+    trio.world.machine(NAMES[2]).set_disk(copy);
+    trio.strike(Fault::Start(2));
+    trio.wait_for_all();
+    [0, 1].into_iter().for_each(|node| trio.strike(Fault::Delay(node, 2, 5)));
+    trio.world.pass(20 * SECOND);
+    for key in 0..12 {
+        let begun = trio.world.elapsed();
+        assert_eq!(trio.ask_at(key % 2, "ALL", &format!("INCR n{key}")), ":2\r\n");
+        let took = trio.world.elapsed().saturating_sub(begun);
+        assert!(took < SECOND / 4, "n{key}: {took:?}");
+    }
+}
+
 /// Has a dead node's store be lost, as a salvage leaves it that finds nothing.
 fn lose_store(trio: &mut Trio, node: usize) {
     let disk = trio.world.machine(NAMES[node]).disk();

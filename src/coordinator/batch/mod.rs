@@ -42,6 +42,8 @@ pub struct Batch {
     commit: Option<Arc<CommitQueue>>,
     /// What is wanted beside of keys that are computed from.
     pub(super) settling: Settling,
+    /// How often what is settled was refused for its ballot.
+    pub(super) refused: u8,
     /// Whether it is a part of recovering a journal: it waits for no recovery, and takes no turn.
     pub(super) recovers: bool,
     /// What came with forwarded commands, by the indexes of their operations.

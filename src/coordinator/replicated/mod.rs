@@ -70,6 +70,9 @@ const TAKEN_OVER: &str =
 /// How long is waited for members that did not answer though there is time.
 const REFUSED_PAUSE: Duration = Duration::from_millis(20);
 
+/// So often a result is written anew that members refuse for its ballot.
+const REFUSALS: u8 = 8;
+
 /// Operations of a segment. Each segment has the whole time of a request: a command on many keys takes several.
 const SEGMENT_OPERATIONS: usize = 4096;
 
@@ -245,7 +248,8 @@ impl<'a> Replicating<'a> {
             let terms = Terms { epoch, time, now, deadline };
             let mut segment = Segment::new(self.cluster, view, terms);
             segment.was_deposed = deposed > 0;
-            segment.asks_all = self.batch.settling == Settling::Always && !has_failed;
+            // A refusal names no ballot: who refuses again and again has to be asked for it.
+            segment.asks_all = (self.batch.settling == Settling::Always || self.batch.refused > 1) && !has_failed;
             segment.is_anew = is_anew;
             segment.plan(self.coordinator, (self.batch, self.input), operations.clone());
             if segment.computes && self.cluster.succession().is_open() {
@@ -371,8 +375,10 @@ impl<'a> Replicating<'a> {
             self.batch.settle(index, Err(failure));
         }
         for Deposed { indexes, key, source, level } in undone.deposed {
-            let settling = (Settling::IfStill(source), level);
-            if self.coordinator.settle_here(self.cluster, vec![key], settling).await.is_err() {
+            let (settling, refused) = ((Settling::IfStill(source), level), self.batch.refused + 1);
+            if refused > REFUSALS
+                || self.coordinator.settle_again(self.cluster, vec![key], settling, refused).await.is_err()
+            {
                 let failure = Failure::TimedOut(TAKEN_OVER.into());
                 indexes.iter().for_each(|index| self.batch.settle(*index, Err(failure.clone())));
             }
