@@ -203,6 +203,24 @@ fn counted(trio: &mut Trio, node: usize, name: &str) -> u64 {
 }
 
 #[test]
+fn a_script_is_known_to_all_of_a_transaction_though_its_first_call_fails() {
+    let mut trio = Trio::found(80);
+    trio.world.pass(Duration::from_secs(2));
+    for node in 0..3 {
+        let loaded = trio.ask(node, &format!("SCRIPT LOAD \"return {node}\""));
+        let digest = loaded.lines().last().unwrap();
+        for other in (0..3).filter(|other| *other != node) {
+            trio.strike(Fault::Die(other, Death::Kill));
+            trio.strike(Fault::Start(other));
+            trio.wait_for_all();
+        }
+        trio.world.pass(Duration::from_secs(2));
+        let answer = trio.ask(node, &format!("MULTI\nSET k v\nEVALSHA {digest} 2 k\nEVALSHA {digest} 1 k\nEXEC"));
+        assert!(answer.ends_with(&format!("number of args\r\n:{node}\r\n")), "{answer}");
+    }
+}
+
+#[test]
 fn messages_of_a_transaction_and_of_its_scripts_keep_their_order() {
     let mut trio = Trio::found(69);
     trio.world.pass(Duration::from_secs(2));

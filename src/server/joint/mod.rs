@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::command::{Flags, Made};
+use crate::command::{Flags, Made, resolve};
 use crate::coordinator::{Cluster, Levels, Repeat, Replied};
 use crate::membership::Format;
 use crate::quorum::Level;
@@ -26,7 +26,7 @@ use crate::server::atomic::{Watch, queued_parts};
 use crate::server::connection::Reactor;
 use crate::server::joint::scope::{Role, are_beside, common_key, keys_of, roles};
 use crate::server::run::{NO_LIMIT, Part, Stage};
-use crate::server::scripts::{Attempts, Scripting, Setback};
+use crate::server::scripts::{Attempts, Scripting, Setback, with_brought_texts};
 use crate::server::united::{FETCHES, Place};
 use crate::server::work::Elsewhere;
 use crate::session::Watched;
@@ -174,7 +174,14 @@ impl Stage<'_> {
         // With the texts of its scripts it may be longer than a queue can be.
         let Some((queue, watched)) = parcel::unpack(bytes) else { return Verdict::Apart };
         self.session.in_exec = true;
-        match self.run_whole(&queued_parts(&queue), &watched, scripting).await {
+        let mut parts = queued_parts(&queue);
+        let scripts = with_brought_texts(&parts, &self.services.scripts);
+        for (part, args) in
+            parts.iter_mut().zip(&scripts).filter_map(|(part, whole)| Some((part, whole.as_ref()?.args())))
+        {
+            *part = resolve(args).map_or(*part, |resolved| Part { resolved, args });
+        }
+        match self.run_whole(&parts, &watched, scripting).await {
             End::Done => Verdict::Done,
             End::Failed => Verdict::Failed,
             End::Changed => Verdict::Changed,

@@ -35,6 +35,8 @@ use crate::server::run::{NO_LIMIT, Part, REPLY_FULL, Stage, protocol_of};
 use crate::session::{self, Session};
 use crate::types::{Args, Database, Span, Stamp};
 
+pub(super) use several::with_brought_texts;
+
 /// How long scripts of one command may keep a reactor, all attempts together.
 const PATIENCE: Duration = Duration::from_millis(1);
 /// The same for each attempt on several nodes, where there is no other way.

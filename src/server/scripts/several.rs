@@ -3,12 +3,13 @@
 //!
 //! A script that names no key is tried here until it asks for one. Then it begins anew where that one is computed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::command::{CommandError, Made, resolve};
 use crate::membership::Format;
 use crate::replica::{Failure, KeySet};
-use crate::script::{Digest, Origin, Script, check};
+use crate::script::{Digest, Origin, Script, Shelf, check};
 use crate::server::connection::Reactor;
 use crate::server::run::{NO_LIMIT, Part, Stage};
 use crate::server::scripts::{Attempts, NO_SCRIPT, Scripting, Setback};
@@ -85,10 +86,31 @@ impl Reactor {
                 None
             }
         };
-        let name = if name.ends_with("_ro") { "eval_ro" } else { "eval" };
-        let text = known.as_ref().map_or_else(|| part.args.get(1), |script| script.text());
-        Ok([name.as_bytes(), text].into_iter().chain(part.args.from(2).iter()).collect())
+        Ok(part.as_eval(known.as_ref().map_or_else(|| part.args.get(1), |script| script.text())))
     }
+}
+
+impl Part<'_> {
+    /// The same call of a script, by its `text`.
+    fn as_eval(&self, text: &[u8]) -> Made {
+        let name = if self.resolved.command.name.ends_with("_ro") { "eval_ro" } else { "eval" };
+        [name.as_bytes(), text].into_iter().chain(self.args.from(2).iter()).collect()
+    }
+}
+
+/// Of each of `parts` that names a script which is not on `shelf`: the same with the text that an earlier one has brought. That one may
+/// fail before it is kept, or find no room.
+pub(in crate::server) fn with_brought_texts(parts: &[Part<'_>], shelf: &Shelf) -> Vec<Option<Made>> {
+    let mut brought = BTreeMap::new();
+    let whole = |part: &Part<'_>| {
+        let named = part.is_script().then(|| part.args.get(1))?;
+        if !part.resolved.command.name.starts_with("evalsha") {
+            brought.insert(Digest::of(named), named.to_vec());
+            return None;
+        }
+        Some(part.as_eval(brought.get(&Digest::parse(named).filter(|digest| !shelf.has(*digest))?)?))
+    };
+    parts.iter().map(whole).collect()
 }
 
 impl Stage<'_> {
