@@ -49,6 +49,7 @@ pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
 pub use request::Global;
 pub use reserved::Reservation;
 
+use crate::causality::RecordView;
 use crate::coordinator::batch::Due;
 use crate::coordinator::request::Request;
 use crate::coordinator::reserved::Reserved;
@@ -273,6 +274,18 @@ impl Coordinator {
             }
         }
         Advanced::Done
+    }
+
+    /// Answers operations until `until` as if their keys were not there; `false` at the first that writes.
+    pub fn advance_on_nothing(&self, batch: &mut Batch, input: &[u8], until: usize) -> bool {
+        while batch.done() < until {
+            let Due { request, work, .. } = batch.due(input);
+            let answered =
+                request.cell().and_then(|operation| self.replica.answer(operation, &RecordView::default(), work));
+            let Some(Ok(outcome)) = answered else { return false };
+            batch.finish_operation(outcome, Stamp::default());
+        }
+        true
     }
 
     /// Carries out the next operation, and tells of it if somebody wants to know; `false`, with nothing done, if these locks do not

@@ -82,3 +82,23 @@ fn scripts_by_way_of_any_node_lose_nothing() {
     assert!(across.starts_with("-CROSSSLOT "), "{across}");
     assert_eq!((trio.get(0, "a"), trio.get(0, "b")), (None, None));
 }
+
+/// As queues clean up. A chain, in which each value names the next key, cannot be guessed.
+#[test]
+fn a_script_walks_through_a_thousand_keys_that_it_does_not_name() {
+    let mut trio = Trio::found(81);
+    trio.world.pass(Duration::from_secs(2));
+    let run = |trio: &mut Trio, node: usize, script: &str| {
+        trio.ask(node, &format!("EVAL \"local n=0 {script} return n\" 1 {{q}}"))
+    };
+    let fill = "for i=1,500 do redis.call('sadd','{q}job'..i,'a','b') redis.call('set','{q}next'..i,i+1) end";
+    assert_eq!(run(&mut trio, 0, fill), ":0\r\n");
+    let chain = "local i=1 while i do redis.call('incr',KEYS[1]) i=redis.call('get','{q}next'..i) end";
+    let refused = run(&mut trio, 1, chain);
+    assert!(refused.contains("too many others") && trio.get(1, "{q}").is_none(), "{refused}");
+    // What is guessed leads to a key of another slot.
+    let clean = "for i=1,500 do local all=redis.call('smembers','{q}job'..i) if #all==0 then redis.call('del','far') end \
+                 n=n+#all+redis.call('del','{q}job'..i,'{q}next'..i) end";
+    assert_eq!(run(&mut trio, 2, clean), ":2000\r\n");
+    assert_eq!(trio.ask(0, "DBSIZE"), ":0\r\n");
+}

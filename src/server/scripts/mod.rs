@@ -13,6 +13,7 @@
 //!
 //! Invariant: whatever is begun anew has done nothing: neither to a key nor to its connection.
 
+mod caller;
 mod several;
 
 use std::cell::{Cell, RefCell};
@@ -24,15 +25,16 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::command::{CommandError, Flags, Next, Resolved, Services, resolve};
-use crate::coordinator::{Advanced, Batch};
+use crate::command::{CommandError, Flags, Resolved, Services};
+use crate::coordinator::Batch;
 use crate::env::Clock;
 use crate::replica::{KeySet, Locked};
-use crate::resp::{Protocol, Reply, Trust, parse_i64};
-use crate::script::{Digest, Host, Interpreter, Invocation, Limits, Options, Origin, Script, Stop, Stopped};
+use crate::resp::{Reply, Trust, parse_i64};
+use crate::script::{Digest, Interpreter, Invocation, Limits, Options, Origin, Script, Stop};
 use crate::server::atomic::REPLY_BYTES;
-use crate::server::run::{NO_LIMIT, Part, REPLY_FULL, Stage, protocol_of};
-use crate::session::{self, Session};
+use crate::server::run::{Part, REPLY_FULL, Stage, protocol_of};
+use crate::server::scripts::caller::{Caller, Ground};
+use crate::session::Session;
 use crate::types::{Args, Database, Span, Stamp};
 
 pub(super) use several::with_brought_texts;
@@ -45,6 +47,8 @@ const PATIENCE_ON_SEVERAL: Duration = Duration::from_millis(100);
 const ATTEMPTS: usize = 8;
 /// The same on several nodes, where others need not wait.
 const ATTEMPTS_ON_SEVERAL: usize = 64;
+/// On several nodes, attempts after so many scout (`caller`).
+const PLAIN_ATTEMPTS: usize = 2;
 /// As long as any script runs.
 const FOR_EVER: Duration = Duration::from_secs(365 * 86_400);
 
@@ -160,14 +164,6 @@ impl Part<'_> {
     }
 }
 
-/// What commands of a script are carried out on.
-enum Ground<'a, 'l> {
-    /// Keys that are locked.
-    Locked(&'a mut Locked<'l>),
-    /// Everything, which the batch holds.
-    Held,
-}
-
 impl Stage<'_> {
     /// Runs a script under `locked`.
     pub(super) fn run_script(
@@ -186,7 +182,8 @@ impl Stage<'_> {
         let Some(tools) = &mut *tools else { return Ok(()) };
         let begun = scripting.clock.monotonic();
         let limits = Limits { until: Some(begun + attempts.patience()), running: None };
-        let evaluated = self.evaluate(tools, Ground::Locked(locked), part, (limits, *seed, begun));
+        let scouts = attempts.count >= PLAIN_ATTEMPTS && !self.services.coordinator.is_alone();
+        let evaluated = self.evaluate(tools, Ground::of(locked, scouts), part, (limits, *seed, begun));
         // Not the wait for locks or for the disk.
         let spent = match &evaluated {
             Ok(elapsed) => *elapsed,
@@ -226,18 +223,18 @@ impl Stage<'_> {
             batch: self.batch,
             ground,
             is_read_only,
-            setback: None,
+            missing: Vec::new(),
             calls: Vec::new(),
         };
         let arguments = part.args.from(3 + keys);
         let invocation = Invocation { script: &script, keys: part.args.from(3).first(keys), arguments, seed };
         let run = interpreter.run(&invocation, limits, &mut caller, &mut Reply::new(self.output, protocol));
-        let Caller { setback, calls, .. } = caller;
+        let Caller { missing, calls, .. } = caller;
         match run {
-            Ok(()) => {}
             Err(Stop::Killed) => return Err(Setback::Killed),
-            Err(Stop::Late) => return Err(Setback::Hold),
-            Err(Stop::Host) => return Err(setback.unwrap_or(Setback::Hold)),
+            _ if !missing.is_empty() => return Err(Setback::Keys(missing)),
+            Err(Stop::Late | Stop::Host) => return Err(Setback::Hold),
+            Ok(()) => {}
         }
         let elapsed = clock.monotonic().saturating_sub(begun);
         if self.is_counted && !calls.is_empty() {
@@ -327,106 +324,6 @@ fn prepare(
     // Without room it runs all the same, but is not known by its SHA-1.
     services.scripts.keep(&script, Origin::Run);
     Ok((script, keys))
-}
-
-/// Carries out what a script asks for.
-struct Caller<'a, 'l> {
-    session: &'a mut Session,
-    services: &'a Services,
-    batch: &'a mut Batch,
-    ground: Ground<'a, 'l>,
-    is_read_only: bool,
-    /// Why the script had to stop.
-    setback: Option<Setback>,
-    /// What it has called, and how often.
-    calls: Vec<(Resolved, usize)>,
-}
-
-impl Caller<'_, '_> {
-    /// What a script may call.
-    fn admit(&self, args: Args<'_>) -> Result<Resolved, &'static str> {
-        let resolved = resolve(args).map_err(|error| match error.0.starts_with(b"ERR wrong number") {
-            true => "ERR Wrong number of args calling Redis command from script",
-            false => "ERR Unknown Redis command called from script",
-        })?;
-        let flags = resolved.command.flags;
-        if flags.has(Flags::NOSCRIPT) || flags.has(Flags::ADMIN) {
-            return Err("ERR This Redis command is not allowed from script");
-        }
-        if self.is_read_only && (flags.has(Flags::WRITE) || flags.has(Flags::REPLICATES)) {
-            return Err("ERR Write commands are not allowed from read-only scripts.");
-        }
-        if flags.has(Flags::STREAMS) && resolved.command.wait(args).is_some() {
-            return Err(match flags.has(Flags::READONLY) {
-                true => "ERR XREAD command is not allowed with BLOCK option from scripts",
-                false => "ERR XREADGROUP command is not allowed with BLOCK option from scripts",
-            });
-        }
-        Ok(resolved)
-    }
-
-    fn count(&mut self, called: Resolved) {
-        match self.calls.iter_mut().find(|(resolved, _)| resolved.index == called.index) {
-            Some((_, count)) => *count += 1,
-            None => self.calls.push((called, 1)),
-        }
-    }
-
-    /// Has the operations before `until` carried out.
-    fn advance(&mut self, input: &[u8], until: usize) -> Result<(), Stopped> {
-        let coordinator = &self.services.coordinator;
-        match &mut self.ground {
-            Ground::Held => coordinator.advance_held(self.batch, input, until),
-            Ground::Locked(locked) => {
-                if coordinator.advance_within(locked, self.batch, input, until) == Advanced::Waiting {
-                    self.setback = Some(self.batch.next_keys(input, until).map_or(Setback::Hold, Setback::Keys));
-                    // It is planned anew, by a command whose words lie elsewhere.
-                    let done = self.batch.done();
-                    self.batch.forget(done);
-                    return Err(Stopped);
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-impl Host for Caller<'_, '_> {
-    fn call(&mut self, args: Args<'_>, protocol: Protocol, reply: &mut Vec<u8>) -> Result<(), Stopped> {
-        let resolved = match self.admit(args) {
-            Ok(resolved) => resolved,
-            Err(text) => {
-                Reply::new(reply, protocol).error(text);
-                return Ok(());
-            }
-        };
-        self.count(resolved);
-        if self.services.monitors.are_there() {
-            // Again, should the script begin anew.
-            self.services.show(args, self.session.database, (session::Caller::Script, self.batch.now_ms()));
-        }
-        self.session.protocol = protocol.version() as u8;
-        let (first, kept, part) = (self.batch.len(), self.batch.arena_bytes(), Part { resolved, args });
-        if let Some(mut run) = self.stage(reply).begin(&part, NO_LIMIT) {
-            loop {
-                self.advance(args.buffer(), run.operations().end)?;
-                if self.stage(reply).step_within(&mut run, &part, REPLY_BYTES) == Next::Done {
-                    break;
-                }
-            }
-        }
-        // Their words lie in a buffer that the next command takes.
-        self.batch.drop_done(first);
-        self.batch.truncate_arena(kept);
-        Ok(())
-    }
-}
-
-impl Caller<'_, '_> {
-    fn stage<'s>(&'s mut self, output: &'s mut Vec<u8>) -> Stage<'s> {
-        let Caller { session, services, batch, .. } = self;
-        Stage { session, services, batch, output, is_alone: true, is_counted: false }
-    }
 }
 
 /// A script on its way to a thread of its own, with all that it needs.
