@@ -21,6 +21,9 @@ async function bull() {
   equal(await Promise.all(jobs.map((job) => job.finished())), [0, 2, 4])
   equal(await (await queue.add({ number: 5 }, { delay: 200 })).finished(), 10)
   equal((await queue.getJobCounts()).completed, 4)
+  await queue.pause()
+  const many = await queue.addBulk(Array.from({ length: 200 }, (_, number) => ({ data: { number } })))
+  equal([new Set(many.map(({ id }) => id)).size, await queue.count()], [200, 200])
   await queue.obliterate({ force: true })
   await queue.close()
 }

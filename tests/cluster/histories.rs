@@ -33,7 +33,7 @@ const FAULTS: Duration = Duration::from_secs(6);
 
 /// Commands on a key with the weight of each, and what every key of its kind is called. `#` is a value that nobody wrote before,
 /// `@` one of few members.
-const KEYS: [(&str, &[(u64, &str)]); 4] = [
+const KEYS: [(&str, &[(u64, &str)]); 6] = [
     (
         "number",
         &[
@@ -53,6 +53,8 @@ const KEYS: [(&str, &[(u64, &str)]); 4] = [
     ("text", &[(4, "GET"), (2, "SET #"), (1, "DEL"), (8, "APPEND #"), (1, "SET # XX GET"), (1, "GETDEL")]),
     ("set", &[(5, "SMEMBERS"), (6, "SADD @"), (5, "SREM @"), (1, "DEL")]),
     ("hash", &[(5, "HGETALL"), (9, "HINCRBY @ 1"), (1, "DEL")]),
+    ("list", &[(3, "LLEN"), (5, "RPUSH @"), (6, "LPOP"), (1, "DEL")]),
+    ("sorted", &[(3, "ZCARD"), (7, "ZINCRBY 1 @"), (4, "ZPOPMIN"), (1, "DEL")]),
 ];
 
 /// What all clients saw.
@@ -76,7 +78,7 @@ struct Asked {
 impl Seen {
     /// Begins any command on any key, or on the one whose turn it is at `now`.
     fn draw(&self, dice: &mut Dice, now: Duration) -> Asked {
-        let drawn = [0, 0, 0, 1, 1, 2, 3][dice.below(7) as usize];
+        let drawn = [0, 0, 0, 1, 1, 2, 3, 4, 5][dice.below(9) as usize];
         let (key, lines) = KEYS[if self.company == Company::Churn { self.company.group(now) as usize } else { drawn }];
         if self.company == Company::Churn && dice.below(5) == 0 {
             return self.begin(key, "DEL");

@@ -18,7 +18,8 @@ enum Held {
     #[default]
     Nothing,
     Text(String),
-    /// Members of a set, or fields of a hash with their numbers.
+    List(Vec<String>),
+    /// Members of a set, or fields of a hash or members of a sorted set with their numbers.
     Members(BTreeMap<String, i64>),
 }
 
@@ -66,8 +67,40 @@ impl Key {
                 (self.clone(), Answer::List(pairs.map(|word| bytes(&word)).collect()))
             }
             ["GET"] => (self.clone(), self.shown()),
-            _ => panic!("{command} is not known here"),
+            _ => self.after_ordered(&words),
         }
+    }
+
+    /// The same for lists and sorted sets.
+    fn after_ordered(&self, words: &[&str]) -> (Key, Answer) {
+        let mut list = if let Held::List(list) = &self.held { list.clone() } else { Vec::new() };
+        let mut members = self.members();
+        let answer = match words {
+            ["LLEN"] | ["ZCARD"] => Answer::Number((list.len() + members.len()) as i64),
+            ["RPUSH", element] => {
+                list.push((*element).into());
+                Answer::Number(list.len() as i64)
+            }
+            ["LPOP"] if list.is_empty() => Answer::Nothing,
+            ["LPOP"] => bytes(&list.remove(0)),
+            ["ZINCRBY", by, member] => {
+                let score = members.entry((*member).into()).or_default();
+                *score += by.parse::<i64>().unwrap();
+                bytes(&score.to_string())
+            }
+            ["ZPOPMIN"] => {
+                let least = members.iter().min_by_key(|(_, score)| **score).map(|(name, _)| name.clone());
+                let least = least.and_then(|name| members.remove_entry(&name)).into_iter();
+                Answer::List(least.flat_map(|(name, score)| [bytes(&name), bytes(&score.to_string())]).collect())
+            }
+            _ => panic!("{words:?} is not known here"),
+        };
+        let left = match (list.is_empty(), members.is_empty()) {
+            (true, true) => Key::default(),
+            (true, false) => self.with(Held::Members(members)),
+            (false, _) => self.with(Held::List(list)),
+        };
+        (left, answer)
     }
 
     fn set(&self, value: &str, options: &[&str]) -> (Key, Answer) {
@@ -124,7 +157,7 @@ pub(crate) fn in_order(command: &str, answer: Answer) -> Answer {
     let Answer::List(mut list) = answer else { return answer };
     let mut groups: Vec<Vec<Answer>> = Vec::new();
     while !list.is_empty() {
-        let rest = list.split_off(if command == "HGETALL" { 2 } else { 1 });
+        let rest = list.split_off(if ["HGETALL", "ZPOPMIN"].contains(&command) { 2 } else { 1 });
         groups.push(std::mem::replace(&mut list, rest));
     }
     groups.sort();
@@ -165,6 +198,14 @@ fn a_key_answers_as_redis_does() {
         ("HINCRBY f 1", "2"),
         ("HINCRBY e 1", "1"),
         ("HGETALL", r#"["e", "1", "f", "2"]"#),
+        ("ZINCRBY 2 e", r#""3""#),
+        ("ZPOPMIN", r#"["f", "2"]"#),
+        ("ZCARD", "1"),
+        ("DEL", "1"),
+        ("RPUSH b", "1"),
+        ("RPUSH a", "2"),
+        ("LPOP", r#""b""#),
+        ("LLEN", "1"),
     ];
     let mut key = Key::default();
     for (command, expected) in told {

@@ -216,7 +216,7 @@ fn is_blind(command: &str) -> bool {
 }
 
 pub(crate) fn only_reads(command: &str) -> bool {
-    ["GET", "SMEMBERS", "HGETALL"].contains(&command)
+    ["GET", "SMEMBERS", "HGETALL", "LLEN", "ZCARD"].contains(&command)
 }
 
 /// What a command writes that no other does.

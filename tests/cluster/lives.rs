@@ -114,8 +114,9 @@ fn a_node_without_weight_serves_clients_and_holds_nothing() {
 #[test]
 fn who_replaces_a_lost_node_and_is_lost_too_is_replaced() {
     let mut cluster = filled(3, 966);
+    let mut disks = Vec::new();
     for served in [1, 2] {
-        drop(cluster.lose_disk(2, 0));
+        disks.push(cluster.lose_disk(2, 0));
         cluster.strike(Fault::Start(2));
         cluster.world.until(LEFT, |events| events.count("three", "serves") > served);
     }
@@ -125,6 +126,9 @@ fn who_replaces_a_lost_node_and_is_lost_too_is_replaced() {
         cluster.world.pass(SECOND);
     }
     check(&mut cluster);
+    let old = cluster.revive(disks.swap_remove(0), 0);
+    cluster.wait_until_ended(old, LEFT);
+    assert_eq!(cluster.world.events.count(name(old), "ended: Left"), 1, "{}", cluster.world.events.text());
 }
 
 /// Waits until what `node` answers to `command` is as it should be.
@@ -242,6 +246,43 @@ fn newcomers_that_die_take_nothing_from_a_lone_node() {
     cluster.tell(0, "RING REMOVE two FORCE");
     cluster.world.pass(20 * SECOND);
     assert!(cluster.ask(0, "INFO cluster").contains("cluster_nodes:1\r"));
+}
+
+/// The one that stays has none of the keys, and hints have given them up.
+#[test]
+fn fewer_replicas_lose_nothing_acknowledged() {
+    for (seed, removals) in [(970, &["two three"][..]), (971, &["two", "three"])] {
+        let mut cluster = Cluster::of(3, seed, &[("hints-max-age", "1m"), ("repair-bandwidth", "1MB")]);
+        cluster.world.pass(5 * SECOND);
+        cluster.isolate(0);
+        cluster.world.pass(5 * SECOND);
+        (0..KEYS).for_each(|key| cluster.tell(1 + key % 2, &format!("SET k{key} {key}")));
+        cluster.world.pass(70 * SECOND);
+        cluster.tell(1, &format!("RING REMOVE {} FORCE", removals[0]));
+        cluster.world.pass(2 * SECOND);
+        cluster.strike(Fault::Heal);
+        cluster.wait_until_ended(1, LEFT);
+        removals[1..].iter().for_each(|name| cluster.tell(0, &format!("RING REMOVE {name} FORCE")));
+        cluster.wait_until_ended(2, LEFT);
+        check(&mut cluster);
+    }
+}
+
+/// At ONE it has acknowledged what no other has; the others have its arcs before they hear of that.
+#[test]
+fn a_leaver_hands_over_its_last_write() {
+    let mut cluster = settled(4, 972);
+    cluster.leave(0, &[3]);
+    cluster.isolate(3);
+    let is_taken = |key: &usize| cluster.ask_at(3, "ONE", &format!("SET k{key} {key}")) == "+OK\r\n";
+    let written: Vec<usize> = (0..8).filter(is_taken).collect();
+    assert!(written.len() > 3, "{written:?}");
+    cluster.world.pass(2 * SECOND);
+    cluster.strike(Fault::Heal);
+    cluster.wait_until_ended(3, LEFT);
+    for key in written {
+        assert_eq!(cluster.get(key % 3, &format!("k{key}")), Some(key.to_string()));
+    }
 }
 
 #[test]

@@ -3,15 +3,17 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::answers::{Answer, once};
+use crate::answers::{Answer, ask, once};
 use crate::faults::{Dice, Kind, NAMES, Script, object, script_of};
+use crate::net::ip;
 use crate::registers::wanted;
-use crate::trio::Trio;
+use crate::trio::{PORT, Trio};
 use crate::world::Host;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -31,6 +33,7 @@ struct Seen {
     locked: Cell<Duration>,
     locks: Cell<u64>,
     numbers: RefCell<BTreeSet<i64>>,
+    written: RefCell<BTreeSet<i64>>,
     /// Counts of which nobody knows whether they were done.
     open: Cell<i64>,
 }
@@ -100,6 +103,31 @@ async fn counter(host: Host, seen: Rc<Seen>, mut dice: Dice) {
     }
 }
 
+/// Counts on another key, as clients do that compare and set.
+async fn watcher(host: Host, seen: Rc<Seen>, mut dice: Dice) {
+    while !seen.is_over.get() {
+        sleep(Duration::from_millis(dice.below(20))).await;
+        let node = NAMES[dice.below(3) as usize];
+        let Some(number) = compare_and_set(&host, node).await else { continue };
+        host.note(&format!("{node} has written {number}"));
+        if !seen.written.borrow_mut().insert(number) {
+            seen.object(format!("{number} was written twice under WATCH"));
+        }
+    }
+}
+
+/// The number that was written, if that is sure.
+async fn compare_and_set(host: &Host, node: &str) -> Option<i64> {
+    let mut stream = timeout(SECOND, host.life.env.net.connect(SocketAddr::new(ip(node), PORT))).await.ok()?.ok()?;
+    let number = match &ask(&mut *stream, b"WATCH w\r\nGET w\r\n", 2).await?[..] {
+        [Answer::Line(_), Answer::Nothing] => 1,
+        [Answer::Line(_), Answer::Bytes(text)] => String::from_utf8_lossy(text).parse::<i64>().unwrap() + 1,
+        _ => return None,
+    };
+    let answers = ask(&mut *stream, format!("MULTI\r\nSET w {number}\r\nEXEC\r\n").as_bytes(), 3).await?;
+    (answers[2] == Answer::List(vec![Answer::Line("OK".into())])).then_some(number)
+}
+
 /// What clients saw under `script`, and what happened.
 fn run(seed: u64, script: &Script) -> (Rc<Seen>, String) {
     let (mut trio, seen) = (Trio::found(seed), Rc::<Seen>::default());
@@ -110,6 +138,8 @@ fn run(seed: u64, script: &Script) -> (Rc<Seen>, String) {
         let (shared, also) = (Rc::clone(&seen), Rc::clone(&seen));
         trio.world.host(&format!("locker-{number}"), move |host| locker(host, Rc::clone(&shared), Dice(dice)));
         trio.world.host(&format!("counter-{number}"), move |host| counter(host, Rc::clone(&also), Dice(!dice)));
+        let shared = Rc::clone(&seen);
+        trio.world.host(&format!("watcher-{number}"), move |host| watcher(host, Rc::clone(&shared), Dice(dice << 8)));
     }
     trio.play(script);
     trio.mend(script);
@@ -142,6 +172,7 @@ fn a_lock_never_has_two_holders_and_a_counter_gives_each_number_once() {
                 (seen.flaw.take(), text)
             });
         }
+        assert!(seen.written.borrow().len() > 10, "seed {seed}: {:?}", seen.written);
         locks += seen.locks.get();
         numbers += seen.numbers.borrow().len() as u64;
     }

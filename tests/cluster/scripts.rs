@@ -1,4 +1,4 @@
-//! Scripts whose node dies while they run.
+//! Scripts, and changes of long collections, whose node dies while they run.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -48,6 +48,51 @@ fn a_script_is_done_as_a_whole_or_not_at_all_when_its_node_dies() {
     world.until(Duration::from_secs(30), |events| events.count("client", "all or nothing") > 10);
     assert_eq!(world.events.count("client", "a part"), 0, "{}", world.events.text());
     assert!(world.events.count("client", "moved") > 20, "{}", world.events.text());
+}
+
+/// Adds numbers to collections that lie in many cells, ten at a time; before it begins, tells whether each has all up to its last.
+async fn adding(host: Host) {
+    const CHECK: &str = "EVAL \"local c, whole = redis.call, true \
+        for _, of in ipairs{{c('llen','l'), c('lrange','l',0,-1)}, {c('scard','s'), c('sort','s')}, {c('zcard','z'), c('zrange','z',0,-1)}} do \
+        whole = whole and of[1] == #of[2] and of[1] % 10 == 0 \
+        for i, v in ipairs(of[2]) do whole = whole and tonumber(v) == i end end \
+        return whole and c('llen','l')..' '..c('scard','s')..' '..c('zcard','z') or 'torn'\" 0\r\n";
+    let address = SocketAddr::new(ip("alone"), PORT);
+    loop {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        let Ok(mut stream) = host.life.env.net.connect(address).await else { continue };
+        let Some(told) = ask(&mut *stream, CHECK, 1).await.filter(|told| told.starts_with('$')) else { continue };
+        let mut counts: Vec<usize> = told.split_whitespace().filter_map(|word| word.parse().ok()).collect();
+        host.note(if counts.len() == 3 { "whole" } else { "torn" });
+        for turn in (0..counts.len()).cycle() {
+            let element = |number| if turn == 2 { format!(" {number} {number:060}") } else { format!(" {number:060}") };
+            let elements: String = (counts[turn] + 1..=counts[turn] + 10).map(element).collect();
+            let command = format!("{}{elements}\r\n", ["RPUSH l", "SADD s", "ZADD z"][turn]);
+            if ask(&mut *stream, &command, 1).await.is_none_or(|reply| !reply.starts_with(':')) {
+                break;
+            }
+            counts[turn] += 10;
+            host.note("added");
+        }
+    }
+}
+
+#[test]
+fn a_long_collection_is_as_before_a_change_or_after_it_when_its_node_dies() {
+    let (mut world, mut dice) = (World::new(82), Dice(82));
+    world.host("alone", serve_alone);
+    world.host("client", adding);
+    let looks = |events: &crate::world::Events| events.count("client", "whole") + events.count("client", "torn");
+    for round in 0..16 {
+        world.until(Duration::from_secs(30), |events| looks(events) > round);
+        world.pass(Duration::from_micros(10_000 + dice.below(20_000)));
+        world.crash("alone", if round % 4 == 0 { Death::Kill } else { Death::Power });
+        world.pass(Duration::from_millis(5));
+        world.restart("alone");
+    }
+    world.until(Duration::from_secs(30), |events| looks(events) > 16);
+    assert_eq!(world.events.count("client", "torn"), 0, "{}", world.events.text());
+    assert!(world.events.count("client", "added") > 45, "they outgrow one cell:\n{}", world.events.text());
 }
 
 #[test]
