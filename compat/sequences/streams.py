@@ -6,6 +6,8 @@ from sequences.values import count, integer, one, own_key, small, value
 
 GROUPS = [b"g", b"h", b"g", b"none"]
 CONSUMERS = [b"alice", b"bob", b"carol"]
+FILL = b"for n = 0, ARGV[2] do redis.pcall('XADD', KEYS[1], (ARGV[1] + math.floor(n / 4)) .. '-' .. n % 4, 'f', n) end"
+TIMELESS = b"local all = redis.pcall('XPENDING', KEYS[1], unpack(ARGV)) for _, one in ipairs(all) do one[3] = 0 end return all"
 
 
 def key(random: Random) -> bytes:
@@ -104,8 +106,23 @@ def claim(random: Random) -> list[bytes]:
     return [b"XCLAIM", key(random), random.choice(GROUPS), random.choice(CONSUMERS), random.choice([b"0", b"0", b"0", b"9999999", b"x"]), *ids, *options]
 
 
+def add(random: Random) -> list[bytes]:
+    """XADD; now and then so many that the stream takes a tree of several levels."""
+    if random.random() < 0.15:
+        return [b"EVAL", FILL, b"1", key(random), b"%d" % random.randint(0, 30), b"%d" % random.choice([9, 40, 150])]
+    return [b"XADD", key(random), *random.choice([[], [], [], trimming(random), [b"NOMKSTREAM"]]), new_id(random), *fields(random)]
+
+
+def pending(random: Random) -> list[bytes]:
+    """XPENDING: its summary, or single entries without the time that they were idle for."""
+    if random.random() < 0.5:
+        return [b"XPENDING", key(random), random.choice(GROUPS)]
+    whose = random.choice([[], [random.choice(CONSUMERS)]])
+    return [b"EVAL", TIMELESS, b"1", key(random), random.choice(GROUPS), bound(random), bound(random), b"%d" % random.randint(0, 50), *whose]
+
+
 COMMANDS = {
-    "XADD": (10, lambda r: [b"XADD", key(r), *r.choice([[], [], [], trimming(r), [b"NOMKSTREAM"]]), new_id(r), *fields(r)]),
+    "XADD": (10, add),
     "XLEN": (1, lambda r: [b"XLEN", key(r)]),
     "XRANGE": (3, lambda r: [b"XRANGE", key(r), bound(r), bound(r), *some_count(r)]),
     "XREVRANGE": (2, lambda r: [b"XREVRANGE", key(r), bound(r), bound(r), *some_count(r)]),
@@ -130,7 +147,7 @@ COMMANDS = {
     ),
     "XGROUP": (4, xgroup),
     "XACK": (2, lambda r: [b"XACK", key(r), r.choice(GROUPS), *[entry_id(r) for _ in range(r.randint(1, 4))]]),
-    "XPENDING": (2, lambda r: [b"XPENDING", key(r), r.choice(GROUPS)]),
+    "XPENDING": (3, pending),
     "XCLAIM": (2, claim),
     "XAUTOCLAIM": (
         2,

@@ -7,11 +7,13 @@
 //! 1   a place: varint | list of the element that is there now, prefixed
 //! 2   what is left: zigzag varints, the first place and the last, as commands count them
 //! 3   names: collection of the elements that went, prefixed | collection of those that came or changed, prefixed
+//! 4   a stream: its changes, prefixed
 //! ```
 
 use crate::codec::{Reader, put_bytes, put_varint};
 use crate::collection::list::{End, List, join, push};
 use crate::collection::sorted::{self, Scored, SortedSet};
+use crate::collection::stream::{Changes, Stream};
 use crate::collection::{Element, Fields, Form, Members, Named, Unreadable, Wanted};
 use crate::types::Kind;
 
@@ -19,6 +21,7 @@ const OF_END: u8 = 0;
 const OF_PLACE: u8 = 1;
 const KEPT: u8 = 2;
 const NAMED: u8 = 3;
+const OF_STREAM: u8 = 4;
 
 /// One change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +46,8 @@ pub enum Edit<'a> {
         /// Those that came, or changed.
         come: &'a [u8],
     },
+    /// The [`Changes`] of a stream.
+    Stream(&'a [u8]),
 }
 
 impl<'a> Edit<'a> {
@@ -68,6 +73,10 @@ impl<'a> Edit<'a> {
                 put_bytes(out, gone);
                 put_bytes(out, come);
             }
+            Edit::Stream(changes) => {
+                out.push(OF_STREAM);
+                put_bytes(out, changes);
+            }
         }
     }
 
@@ -89,6 +98,7 @@ impl<'a> Edit<'a> {
                 Edit::Kept(place()?, place()?)
             }
             NAMED => Edit::Named { gone: reader.prefixed()?, come: reader.prefixed()? },
+            OF_STREAM => Edit::Stream(reader.prefixed()?),
             _ => return Err(Unreadable),
         })
     }
@@ -128,6 +138,7 @@ impl<'a> Edit<'a> {
                 elements.sort_by(|one, another| sorted::order(*one, *another));
                 sorted::encode(&elements, &mut out);
             }
+            (Edit::Stream(changes), Kind::Stream) => Changes::read(changes)?.apply(&Stream::read(value)?, &mut out)?,
             _ => return Err(Unreadable),
         }
         Ok(out)

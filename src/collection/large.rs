@@ -4,11 +4,14 @@ use crate::codec::Reader;
 use crate::collection::long::{self, Head, long_count};
 use crate::collection::sorted::SortedSet;
 use crate::collection::spread::SPREAD;
+use crate::collection::stream::{self, long_size};
 use crate::collection::{Fields, Form, Members, Named, Spread, Unreadable};
 use crate::types::Kind;
 
 /// What a chunk takes in memory besides what is in it, as far as anybody is told.
 const CHUNK_BYTES: usize = 100;
+/// About so many bytes of a stream lie in one chunk.
+const LEAF_BYTES: usize = 700;
 
 /// How many elements there are if they lie in chunks; `None` if `value` has them.
 #[inline]
@@ -16,6 +19,7 @@ const CHUNK_BYTES: usize = 100;
 pub fn large_count(kind: Kind, value: &[u8]) -> Option<usize> {
     match kind {
         Kind::List => long_count(value),
+        Kind::Stream => long_size(value).ok().map(|(count, _)| count),
         _ => has_chunks(kind, value).then(|| spread(value).map_or(0, |spread| spread.len())),
     }
 }
@@ -26,8 +30,8 @@ pub fn large_count(kind: Kind, value: &[u8]) -> Option<usize> {
 pub fn has_chunks(kind: Kind, value: &[u8]) -> bool {
     match kind {
         Kind::List => long_count(value).is_some(),
-        Kind::Set | Kind::Hash | Kind::SortedSet => value.first() == Some(&SPREAD),
-        _ => false,
+        Kind::Set | Kind::Hash | Kind::SortedSet | Kind::Stream => value.first() == Some(&SPREAD),
+        Kind::String => false,
     }
 }
 
@@ -70,12 +74,13 @@ pub fn hidden_chunks(kind: Kind, value: &[u8]) -> u64 {
 fn chunks(kind: Kind, value: &[u8]) -> (usize, u64) {
     let chunks = match kind {
         Kind::List => Head::read(value).map(|head| head.hidden_bytes()),
+        Kind::Stream => long_size(value).map(|(_, bytes)| (bytes, (bytes / LEAF_BYTES) as u64)),
         _ => spread(value).map(|spread| spread.size()),
     };
     chunks.unwrap_or_default()
 }
 
-/// How many bytes the longest element has that is known by its name, in a value of the short form.
+/// How many bytes the longest element has that is known by its name or its id, in a value of the short form.
 ///
 /// # Errors
 /// It cannot be read.
@@ -93,7 +98,8 @@ pub fn longest(kind: Kind, value: &[u8]) -> Result<usize, Unreadable> {
             let mut elements = SortedSet::read(value)?.elements();
             elements.try_fold(0, |longest, element| element.map(|element| longest.max(element.member.len())))
         }
-        _ => Ok(0),
+        Kind::Stream => stream::longest(value),
+        Kind::String | Kind::List => Ok(0),
     }
 }
 

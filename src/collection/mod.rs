@@ -1,9 +1,10 @@
-//! Lists, sets, hashes and sorted sets as values of one cell: their bytes, and what siblings make together. Pure values.
+//! Lists, sets, hashes, sorted sets and streams as values of one cell: their bytes, and what siblings make together. Pure values.
 //!
 //! Each kind has a file with its format, a view that reads it in place, and what commands do with it. A format begins with one
 //! number, twice the count of elements; an odd one says that it is something else.
 //!
-//! A collection that is too long for one cell keeps its elements in `chunks`: `long` has lists, `spread` sets and hashes.
+//! A collection that is too long for one cell keeps its elements in `chunks`: `long` has lists, `spread` sets and hashes,
+//! `sorted/ranked.rs` sorted sets, `stream/long.rs` streams.
 //!
 //! Invariant: bytes that come from outside never panic, and nothing is allocated for a length that was only announced.
 //! Left out: keys, versions, locks, replies.
@@ -13,7 +14,6 @@ pub mod chunks;
 pub mod edits;
 mod fleeting;
 mod gathered;
-pub mod groups;
 mod hash;
 mod large;
 pub mod list;

@@ -406,6 +406,7 @@ static FAMILIES: &[&[Command]] = &[
     streams::COMMANDS,
     streams::read::COMMANDS,
     streams::groups::COMMANDS,
+    streams::claims::COMMANDS,
     streams::info::COMMANDS,
     hashes::COMMANDS,
     hash_numbers::COMMANDS,

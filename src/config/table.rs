@@ -297,8 +297,8 @@ pub static SPECS: &[Spec] = &[
         "collection-inline-max",
         Kind::Bytes(64, 64 * KB),
         "4KB",
-        "Longest set, sorted set or hash that lies in one piece; lists may have a quarter of that. Of a longer one only what is asked for is read \
-         and written.",
+        "Longest set, sorted set or hash that lies in one piece; lists and streams may have a quarter of that. Of a longer one only what is \
+         asked for is read and written.",
     ),
     Spec::new(
         "query-buffer-max",

@@ -250,11 +250,12 @@ impl Gossip {
         let (chosen, open) = (state.core.round(&numbers, 0, now).peers, state.core.open(now));
         let do_all_know = !state.core.is_unknown_to_some(Format::GRAVES);
         let do_all_read = state.core.is_agreed(Format::FADED);
-        let do_all_refer = state.core.is_agreed(Format::REFERENCES);
+        let [do_all_refer, do_all_stream] = [Format::REFERENCES, Format::STREAMS].map(|it| state.core.is_agreed(it));
         drop(state);
         owner.know_graves(do_all_know);
         owner.read_faded(do_all_read);
         owner.read_references(do_all_refer);
+        owner.read_streams(do_all_stream);
         self.begin_with(chosen, &open, peers)
     }
 

@@ -66,6 +66,9 @@ pub trait Owner: Send + Sync {
     /// The same of [`crate::membership::Format::REFERENCES`].
     fn read_references(&self, _do_all: bool) {}
 
+    /// The same of [`crate::membership::Format::STREAMS`].
+    fn read_streams(&self, _do_all: bool) {}
+
     /// Something happened; it has been logged.
     fn note(&self, event: &Event);
 }

@@ -94,8 +94,11 @@ impl Format {
     /// Forwarded transactions with any commands on keys of one slot, scripts too, which name one of these keys.
     pub const QUEUES: Format = Format(24);
 
+    /// Records that tell what has become of a long stream, or bring all of it.
+    pub const STREAMS: Format = Format(25);
+
     /// All that this release reads.
-    const ALL: [Format; 25] = [
+    const ALL: [Format; 26] = [
         Format::ASKER_FIRST,
         Format::GRAVES,
         Format::TIME,
@@ -121,6 +124,7 @@ impl Format {
         Format::JOURNALS,
         Format::COMMAND_EPOCHS,
         Format::QUEUES,
+        Format::STREAMS,
     ];
 
     fn bit(self) -> u64 {

@@ -34,6 +34,10 @@ impl Owner for NodeAdmin {
         self.replica.read_references(do_all);
     }
 
+    fn read_streams(&self, do_all: bool) {
+        self.replica.read_streams(do_all);
+    }
+
     fn note(&self, event: &Event) {
         match event {
             Event::Reachable { .. } | Event::Back { .. } => self.deliver(),

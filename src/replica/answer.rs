@@ -291,7 +291,7 @@ pub(super) fn answer(
         Action::Fingerprint => fingerprint(record, now.own_ms(), flushed),
         Action::Examine(examine, params) => {
             let operand = &*beside_answers(params.operand, input, arena);
-            let inputs = Inputs { numbers: params.numbers, operand, now_ms: now.wall_ms, course: now.course };
+            let inputs = Inputs::at(now, params.numbers, operand);
             return Some(examined(record, now, (examine, (params.kind, params.reach), &inputs), arena));
         }
         Action::Write { .. } | Action::Store { .. } | Action::Delete | Action::Change(..) => return None,

@@ -243,7 +243,7 @@ impl Replica {
             }
             Action::Examine(examine, params) => {
                 let operand = &*beside_answers(params.operand, input, arena);
-                let inputs = Inputs { numbers: params.numbers, operand, now_ms: now.wall_ms, course: now.course };
+                let inputs = Inputs::at(now, params.numbers, operand);
                 site.examine((examine, (params.kind, params.reach)), &inputs, arena)
             }
         };
@@ -289,7 +289,7 @@ impl Action {
         }
     }
 
-    /// Whether it is about elements of a set, a hash or a sorted set, which lie in cells of their own if there are many. Who only looks
+    /// Whether it is about elements of a set, a hash, a sorted set or a stream, which lie in cells of their own if there are many. Who only looks
     /// at a hash begins with its cell, which tells when its fields expire.
     #[inline]
     fn sees_names(&self) -> bool {
@@ -298,7 +298,7 @@ impl Action {
             Action::Change(_, params) => (params.kind, params.reach),
             _ => return false,
         };
-        matches!(kind, Some(Kind::Set | Kind::Hash | Kind::SortedSet)) && reach != Reach::Nothing
+        matches!(kind, Some(Kind::Set | Kind::Hash | Kind::SortedSet | Kind::Stream)) && reach != Reach::Nothing
     }
 
     /// Whether it answers with bytes of the value, so that many of it may answer more than is to be held at once.

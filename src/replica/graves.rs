@@ -26,6 +26,11 @@ impl Replica {
         self.do_all_read_references.store(do_all, Ordering::Relaxed);
     }
 
+    /// The same of streams.
+    pub fn read_streams(&self, do_all: bool) {
+        self.do_all_read_streams.store(do_all, Ordering::Relaxed);
+    }
+
     /// Whether entries of contexts may fade.
     #[cold]
     pub(super) fn lets_fade(&self) -> bool {

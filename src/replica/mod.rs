@@ -136,6 +136,7 @@ pub struct Replica {
     do_all_read_faded: AtomicBool,
     // Whether all others understand what is told of collections whose elements lie in cells of their own.
     do_all_read_references: AtomicBool,
+    do_all_read_streams: AtomicBool,
     // Elements that somebody waits for.
     lacking: Lacking,
     // Whether it is added up what lies here.
@@ -218,6 +219,7 @@ impl Replica {
             has_laymen: AtomicBool::new(false),
             do_all_read_faded: AtomicBool::new(false),
             do_all_read_references: AtomicBool::new(false),
+            do_all_read_streams: AtomicBool::new(false),
             lacking: Lacking::default(),
             keeps_sums: AtomicBool::new(false),
             flush_times: std::array::from_fn(|database| AtomicU64::new(facts.flush(Database(database as u8)).time.0)),

@@ -6,6 +6,8 @@
 
 use crate::causality::{Course, Time};
 use crate::codec::{Items, put_item};
+use crate::collection::stream::Rows;
+use crate::replica::Moment;
 use crate::types::{Database, Kind, Span};
 
 /// Where bytes of an operation lie.
@@ -159,13 +161,15 @@ pub enum Reach {
     /// Nothing: fields that have expired by the second number go, from the hash on that the first number is, and the answer is where to go
     /// on.
     Swept,
+    /// The newest entries of a stream, and [`Inputs::rows`] for the rest. What it writes are its changes.
+    Sought,
 }
 
 impl Reach {
     /// Whether what a change writes takes the place of what it was given, and not of the whole value.
     pub(super) fn leaves_part(self) -> bool {
         match self {
-            Reach::End | Reach::Edge | Reach::Place => true,
+            Reach::End | Reach::Edge | Reach::Place | Reach::Sought => true,
             Reach::Name | Reach::Names | Reach::Pairs | Reach::Drawn | Reach::Ranged => true,
             Reach::All | Reach::Nothing | Reach::Places | Reach::Kept | Reach::Turned => false,
             Reach::Members | Reach::Glimpse | Reach::Page | Reach::Rank | Reach::Counted | Reach::Swept => false,
@@ -213,9 +217,17 @@ pub struct Inputs<'a> {
     pub now_ms: u64,
     /// How the time that expiries are kept in relates to that.
     pub course: Course,
+    /// What lies in other cells of a long stream.
+    pub rows: Option<&'a dyn Rows>,
 }
 
 impl<'a> Inputs<'a> {
+    /// Those of an operation that is carried out `now`.
+    #[inline]
+    pub(super) fn at(now: Moment, numbers: [i64; 3], operand: &'a [u8]) -> Self {
+        Inputs { numbers, operand, now_ms: now.wall_ms, course: now.course, rows: None }
+    }
+
     /// The byte strings that the command planned it with.
     #[inline]
     #[must_use]

@@ -203,7 +203,7 @@ impl<'a, C: Cells> Site<'a, C> {
             let current = start.as_ref().map(Start::current);
             value.clear();
             let kept = arena.len();
-            let inputs = Inputs { numbers: params.numbers, operand, now_ms: now.wall_ms, course };
+            let inputs = Inputs::at(now, params.numbers, operand);
             let expiry = current.and_then(|current| current.expiry);
             let kind = params.kind.unwrap_or_default();
             let mut next = Draft { value: &mut *value, kind, expiry, answer: Answer::Nil, arena: &mut *arena };

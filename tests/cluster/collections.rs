@@ -1,7 +1,7 @@
 //! Collections that are too long for one cell, on several nodes: each keeps the elements in cells of its own, and is told what becomes of
 //! them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use crate::cluster::{Chosen, Cluster};
@@ -16,13 +16,63 @@ const SECOND: Duration = Duration::from_secs(1);
 /// A script that has one element change hands.
 const TAKE: &str = "EVAL return(redis.call([[lmove]],KEYS[1],KEYS[2],[[left]],[[right]])) 2 jobs{q} done{q}";
 
-/// What one client has made of a list, a set, a hash and a sorted set.
+/// What one client has made of a list, a set, a hash, a sorted set and a stream.
 #[derive(Default)]
 struct Model {
     list: VecDeque<String>,
     set: BTreeMap<String, String>,
     hash: BTreeMap<String, String>,
     ranks: BTreeMap<String, i64>,
+    stream: Stream,
+}
+
+/// A stream with a group of one consumer.
+#[derive(Default)]
+struct Stream {
+    entries: BTreeMap<u64, String>,
+    last: u64,
+    /// How far the group has come, once it is there.
+    given: Option<u64>,
+    pending: BTreeSet<u64>,
+}
+
+fn entries<'a>(entries: impl Iterator<Item = (&'a u64, &'a String)>) -> String {
+    let entry = |(ms, value): (&u64, &String)| {
+        bulks([&*format!("{ms}-0")].into_iter()).replacen("*1", "*2", 1) + &bulks(["f", value].into_iter())
+    };
+    let entries: Vec<String> = entries.map(entry).collect();
+    format!("*{}\r\n{}", entries.len(), entries.concat())
+}
+
+impl Stream {
+    fn step(&mut self, dice: &mut Dice, value: String) -> (String, String) {
+        let Some(given) = self.given else {
+            self.given = Some(0);
+            return ("XGROUP CREATE stream g 0 MKSTREAM".into(), "+OK\r\n".into());
+        };
+        let (some, count) = (self.last.saturating_sub(dice.below(12)), |is| format!(":{}\r\n", usize::from(is)));
+        match dice.below(8) {
+            0 => (format!("XDEL stream {some}"), count(self.entries.remove(&some).is_some())),
+            1 => (format!("XACK stream g {some}"), count(self.pending.remove(&some))),
+            2 if self.entries.range(given + 1..).next().is_some() => {
+                let new = self.entries.range(given + 1..).take(3);
+                self.pending.extend(new.clone().map(|(ms, _)| *ms));
+                self.given = self.pending.last().copied();
+                let reply = format!("*1\r\n*2\r\n$6\r\nstream\r\n{}", entries(new));
+                ("XREADGROUP GROUP g c COUNT 3 STREAMS stream >".into(), reply)
+            }
+            _ => {
+                self.last += 1;
+                let (command, id) =
+                    (format!("XADD stream MAXLEN 50 {} f {value}", self.last), format!("{}-0", self.last));
+                self.entries.insert(self.last, value);
+                if self.entries.len() > 50 {
+                    self.entries.pop_first();
+                }
+                (command, format!("${}\r\n{id}\r\n", id.len()))
+            }
+        }
+    }
 }
 
 fn bulks<'a>(words: impl Iterator<Item = &'a str>) -> String {
@@ -43,7 +93,8 @@ impl Model {
     fn step(&mut self, dice: &mut Dice) -> (String, String) {
         let (name, value) = (format!("name{}", dice.below(60)), format!("value-{}", dice.below(1000)));
         let count = |count: usize| format!(":{count}\r\n");
-        match dice.below(13) {
+        match dice.below(17) {
+            13.. => self.stream.step(dice, value),
             0..3 => {
                 let more: Vec<String> = (0..=dice.below(4)).map(|part| format!("{value}.{part}")).collect();
                 self.list.extend(more.iter().cloned());
@@ -106,6 +157,11 @@ impl Model {
         let mut ranks: Vec<(i64, &str)> = self.ranks.iter().map(|(name, score)| (*score, &**name)).collect();
         ranks.sort_unstable();
         assert_eq!(ask("ZRANGE ranks 0 -1"), bulks(ranks.iter().map(|(_, name)| *name)));
+        assert_eq!(ask("XRANGE stream - +"), entries(self.stream.entries.iter()), "node {node}");
+        assert_eq!(ask("XLEN stream"), format!(":{}\r\n", self.stream.entries.len()));
+        let pending = ask("XPENDING stream g - + 999");
+        let pending = pending.split("\r\n").filter_map(|line| line.strip_suffix("-0")?.parse().ok());
+        assert_eq!(pending.collect::<BTreeSet<u64>>(), self.stream.pending);
     }
 }
 

@@ -1,6 +1,8 @@
 //! Streams. What a real Redis 7.0.15 answered to the same lines; random ones are compared by `compat/differential`.
 
-use crate::server::Server;
+use rustix::process::Signal;
+
+use crate::server::{Connection, Server};
 
 #[test]
 fn entries_are_added_read_and_trimmed() {
@@ -78,4 +80,87 @@ fn who_waits_for_entries_gets_those_that_came_since_it_asked() {
         assert_eq!(String::from_utf8_lossy(&reader.reply()), expected);
     }
     writer.check(&[("XREAD BLOCK 10 STREAMS s $", "*-1\r\n")]);
+}
+
+/// The ids in a reply, each less its `-0`.
+fn ids(client: &mut Connection, line: &str) -> Vec<u64> {
+    client.line(line).split("\r\n").filter_map(|line| line.strip_suffix("-0")?.parse().ok()).collect()
+}
+
+/// Adds entries of a hundred bytes, in pipelines.
+fn fill(client: &mut Connection, ids: std::ops::RangeInclusive<u64>) {
+    for part in ids.collect::<Vec<_>>().chunks(500) {
+        part.iter().for_each(|id| client.send(&[b"XADD", b"s", id.to_string().as_bytes(), b"f", &[b'v'; 100]]));
+        part.iter().for_each(|id| assert!(client.reply().ends_with(format!("{id}-0\r\n").as_bytes())));
+    }
+}
+
+/// Has all of a server's data lie on its disk alone.
+fn restarted(server: &mut Server, signal: Signal) -> Connection {
+    server.signal(signal);
+    server.wait_until_it_ends();
+    server.start_again(&[]);
+    server.connect()
+}
+
+#[test]
+fn a_long_stream_is_one_like_others() {
+    let mut server = Server::start();
+    let mut client = server.connect();
+    fill(&mut client, 1..=30_000);
+    client.check(&[("XGROUP CREATE s g 0", "+OK\r\n"), ("XGROUP CREATE s other 0", "+OK\r\n")]);
+    assert_eq!(ids(&mut client, "XREADGROUP GROUP g one COUNT 9000 STREAMS s >"), Vec::from_iter(1..=9000));
+    assert_eq!(ids(&mut client, "XREADGROUP GROUP other one COUNT 3000 STREAMS s >").len(), 3000);
+    assert!(client.number("MEMORY USAGE s") > 3_000_000);
+
+    let mut client = restarted(&mut server, Signal::TERM);
+    assert_eq!(ids(&mut client, "XREADGROUP GROUP g two COUNT 2 STREAMS s >"), [9001, 9002]);
+    assert_eq!(ids(&mut client, "XREVRANGE s 20000 - COUNT 2"), [20_000, 19_999]);
+    assert_eq!(ids(&mut client, "XREAD STREAMS s 29997"), [29_998, 29_999, 30_000]);
+    client.check(&[
+        ("XACK s g 1 2 4500 9002 20000", ":4\r\n"),
+        ("XDEL s 5000 25000 30000 30001", ":3\r\n"),
+        ("XGROUP DESTROY s other", ":1\r\n"),
+        (
+            "XAUTOCLAIM s g two 0 4999 COUNT 3 JUSTID",
+            "*3\r\n$6\r\n5002-0\r\n*2\r\n$6\r\n4999-0\r\n$6\r\n5001-0\r\n*1\r\n$6\r\n5000-0\r\n",
+        ),
+        ("XTRIM s MINID 4000", ":3999\r\n"),
+        ("XTRIM s MAXLEN ~ 25750", ":200\r\n"),
+        ("EXPIRE s 1000", ":1\r\n"),
+        ("COPY s copied", ":1\r\n"),
+        ("OBJECT ENCODING s", "$6\r\nstream\r\n"),
+    ]);
+
+    let mut client = restarted(&mut server, Signal::TERM);
+    let dumped = client.call(&[b"DUMP", b"s"]);
+    let start = dumped.iter().position(|byte| *byte == b'\n').expect("a length") + 1;
+    assert_eq!(client.call(&[b"RESTORE", b"restored", b"0", &dumped[start..dumped.len() - 2]]), b"+OK\r\n");
+    let expected: Vec<u64> = (4200..30_000).filter(|id| ![5000, 25_000].contains(id)).collect();
+    for key in ["s", "copied", "restored"] {
+        assert_eq!(ids(&mut client, &format!("XRANGE {key} - +")), expected);
+        assert_eq!(ids(&mut client, &format!("XPENDING {key} g - + 9 two")), [4999, 5001, 9001]);
+        assert!(client.line(&format!("XPENDING {key} g")).starts_with("*4\r\n:8997\r\n$3\r\n3-0\r\n$6\r\n9001-0\r\n"));
+    }
+    client.check(&[
+        ("XGROUP DELCONSUMER s g one", ":8994\r\n"),
+        ("XTRIM s MAXLEN 0", ":25798\r\n"),
+        ("XLEN s", ":0\r\n"),
+        ("XADD s 30000 f v", "-ERR The ID specified in XADD is equal or smaller than the target stream top item\r\n"),
+    ]);
+    assert!(client.number("MEMORY USAGE s") < 2000 && client.number("TTL s") > 900);
+    let long = client.call(&[b"XADD", b"s", b"*", b"f", &vec![b'v'; 1 << 20]]);
+    assert!(long.starts_with(b"-ERR") && client.number("XLEN s") == 0, "{}", long.escape_ascii());
+}
+
+#[test]
+fn a_long_stream_is_whole_after_a_kill() {
+    let mut server = Server::start();
+    let mut client = server.connect();
+    fill(&mut client, 1..=3000);
+    (3001..6000)
+        .for_each(|id: u64| client.send(&[b"XADD", b"s", b"MAXLEN", b"3000", id.to_string().as_bytes(), b"f", b"v"]));
+    assert!(client.reply().ends_with(b"3001-0\r\n"));
+    let found = ids(&mut restarted(&mut server, Signal::KILL), "XRANGE s - +");
+    assert!(found[0] > 1 && found == Vec::from_iter(found[0]..found[0] + 3000), "{found:?}");
 }

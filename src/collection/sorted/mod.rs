@@ -21,6 +21,7 @@ pub use combine::{Aggregate, Combination, Source, combine};
 pub use edit::{Added, Rule, Trouble, add, remove, remove_places};
 pub use range::{Members, MembersEnd, Range, Scores, trimmed};
 pub use ranked::Ranked;
+pub(super) use tree::Tree;
 
 use smallvec::SmallVec;
 

@@ -4,17 +4,17 @@
 //!
 //! Source: Redis 7.0.15 `t_stream.c` (`xinfoCommand`).
 
-use crate::collection::groups::{self, Group};
-use crate::collection::stream::{Id, Stream, entries};
+use crate::collection::stream::{GroupRow, Holder, Id, Totals, Trim, View, entries};
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{Finishing, Next, Planning, finish_ok, plan_nothing};
-use crate::command::error::{CommandError, Result, c_string};
+use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
-use crate::command::streams::{finish, ids, reply_entries, reply_entry, stream_of, told, words_of};
+use crate::command::streams::groups::no_such_group;
+use crate::command::streams::{finish, ids, params_from, reply_entries, reply_entry, stream_of, told, words_of};
 use crate::command::table::{Command, Finish, Flags, Group as Family, Keys, Plan};
-use crate::replica::{Action, Answer, Current, Examine, Inputs, Params};
+use crate::replica::{Action, Answer, Current, Examine, Inputs};
 use crate::resp::Reply;
-use crate::types::{Args, Kind};
+use crate::types::Args;
 
 /// The family's part of the table.
 pub(in crate::command) static COMMANDS: &[Command] =
@@ -44,13 +44,8 @@ fn finish_help(finishing: &mut Finishing<'_>) -> Next {
 }
 
 fn plan(planning: &mut Planning<'_>, args: Args<'_>, examine: Examine) -> Result<()> {
-    let operand = planning.pack(args.from(2));
-    let numbers = [i64::from(planning.session.protocol), 0, 0];
-    planning.on(
-        args,
-        2,
-        Action::Examine(examine, Params { kind: Some(Kind::Stream), numbers, operand, ..Params::default() }),
-    );
+    let params = params_from(planning, args, 2);
+    planning.on(args, 2, Action::Examine(examine, params));
     Ok(())
 }
 
@@ -67,8 +62,8 @@ fn plan_consumers(planning: &mut Planning<'_>, args: Args<'_>) -> Result<()> {
 }
 
 /// The stream, which has to be there.
-fn existing(current: Option<Current<'_>>) -> Result<Stream<'_>> {
-    if current.is_none() { Err(CommandError::text("ERR no such key")) } else { Ok(stream_of(current)?) }
+fn existing<'a>(current: Option<Current<'a>>, inputs: &Inputs<'a>) -> Result<View<'a>> {
+    if current.is_none() { Err(CommandError::text("ERR no such key")) } else { Ok(stream_of(current, inputs)?) }
 }
 
 fn number(reply: &mut Reply<'_>, name: &str, number: u64) {
@@ -91,7 +86,6 @@ fn id(reply: &mut Reply<'_>, name: &str, id: Id) {
 
 /// Entries that FULL shows if COUNT does not say.
 const SHOWN: usize = 10;
-const NODE_ENTRIES: usize = 100;
 
 /// How many entries FULL shows; `None`: a summary.
 fn shown(words: &[&[u8]]) -> Result<Option<usize>> {
@@ -110,23 +104,23 @@ fn shown(words: &[&[u8]]) -> Result<Option<usize>> {
 
 fn tell_stream(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
     told(inputs, arena, |reply| {
-        let stream = existing(current)?;
-        let (groups, first) = (groups::read(&stream)?, stream.first()?);
+        let stream = existing(current, inputs)?;
+        let (groups, totals) = (stream.groups()?, stream.totals()?);
         let shown = shown(&words_of(inputs))?;
         reply.map(if shown.is_some() { 9 } else { 10 });
-        let nodes = stream.count.div_ceil(NODE_ENTRIES) as u64;
-        number(reply, "length", stream.count as u64);
+        let nodes = totals.count.div_ceil(Trim::NODE_ENTRIES) as u64;
+        number(reply, "length", totals.count as u64);
         number(reply, "radix-tree-keys", nodes);
         number(reply, "radix-tree-nodes", nodes + 1);
-        id(reply, "last-generated-id", stream.last);
-        id(reply, "max-deleted-entry-id", stream.deleted);
-        number(reply, "entries-added", stream.added);
-        id(reply, "recorded-first-entry-id", first);
+        id(reply, "last-generated-id", totals.last);
+        id(reply, "max-deleted-entry-id", totals.deleted);
+        number(reply, "entries-added", totals.added);
+        id(reply, "recorded-first-entry-id", totals.first);
         let Some(count) = shown else {
             number(reply, "groups", groups.len() as u64);
             for (name, from_behind) in [("first-entry", false), ("last-entry", true)] {
                 reply.bulk(name.as_bytes());
-                match entries(stream.range((Id::default(), Id::MAX), 1, from_behind)?).next().transpose()? {
+                match entries(&stream.range(Id::ALL, 1, from_behind)?).next().transpose()? {
                     Some(entry) => reply_entry(reply, &entry),
                     None => reply.null(),
                 }
@@ -134,43 +128,50 @@ fn tell_stream(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Ve
             return Ok(());
         };
         reply.bulk(b"entries");
-        reply_entries(reply, stream.range((Id::default(), Id::MAX), count, false)?)?;
+        reply_entries(reply, &stream.range(Id::ALL, count, false)?)?;
         reply.bulk(b"groups");
         reply.array(groups.len());
-        groups.iter().for_each(|group| tell_whole(reply, group, (&stream, first), count));
-        Ok(())
+        groups.iter().try_for_each(|group| tell_whole(reply, group, (&stream, &totals), count))
     })
 }
 
 /// Everything about a group.
-fn tell_whole(reply: &mut Reply<'_>, group: &Group<'_>, (stream, first): (&Stream<'_>, Id), count: usize) {
+fn tell_whole(
+    reply: &mut Reply<'_>,
+    group: &GroupRow,
+    (stream, totals): (&View<'_>, &Totals),
+    count: usize,
+) -> Result<()> {
+    let holder = Holder::Group(group.tag());
+    let places = stream.places(holder, Id::ALL)?;
+    let pending = stream.pending(holder, &places, count)?;
+    let (names, consumers) = (stream.names(&pending)?, stream.consumers(group.tag())?);
     reply.map(7);
     reply.bulk(b"name");
-    reply.bulk(group.name);
+    reply.bulk(&group.name);
     id(reply, "last-delivered-id", group.last);
     maybe(reply, "entries-read", group.read);
-    maybe(reply, "lag", group.lag(stream, first));
-    number(reply, "pel-count", group.pending.len() as u64);
+    maybe(reply, "lag", group.lag(totals));
+    number(reply, "pel-count", places.len() as u64);
     reply.bulk(b"pending");
-    reply.array(group.pending.len().min(count));
-    for pending in group.pending.iter().take(count) {
+    reply.array(pending.len());
+    for pending in pending {
         reply.array(4);
         ids::reply(reply, pending.id);
-        reply.bulk(pending.consumer);
+        reply.bulk(names.get(&pending.consumer).map_or(&[], Vec::as_slice));
         reply.integer(pending.delivered_ms as i64);
         reply.integer(pending.deliveries as i64);
     }
     reply.bulk(b"consumers");
-    reply.array(group.consumers.len());
-    for consumer in &group.consumers {
+    reply.array(consumers.len());
+    for (consumer, places) in consumers {
         reply.map(4);
         reply.bulk(b"name");
-        reply.bulk(consumer.name);
+        reply.bulk(&consumer.name);
         number(reply, "seen-time", consumer.seen_ms);
-        number(reply, "pel-count", group.pending_of(consumer.name) as u64);
+        number(reply, "pel-count", places.len() as u64);
         reply.bulk(b"pending");
-        let own = group.pending.iter().filter(|pending| pending.consumer == consumer.name).take(count);
-        let own: Vec<_> = own.collect();
+        let own = stream.pending(Holder::Consumer(consumer.group, consumer.tag()), &places, count)?;
         reply.array(own.len());
         for pending in own {
             reply.array(3);
@@ -179,22 +180,23 @@ fn tell_whole(reply: &mut Reply<'_>, group: &Group<'_>, (stream, first): (&Strea
             reply.integer(pending.deliveries as i64);
         }
     }
+    Ok(())
 }
 
 fn tell_groups(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
     told(inputs, arena, |reply| {
-        let stream = existing(current)?;
-        let (groups, first) = (groups::read(&stream)?, stream.first()?);
+        let stream = existing(current, inputs)?;
+        let (groups, totals) = (stream.groups()?, stream.totals()?);
         reply.array(groups.len());
         for group in &groups {
             reply.map(6);
             reply.bulk(b"name");
-            reply.bulk(group.name);
-            number(reply, "consumers", group.consumers.len() as u64);
-            number(reply, "pending", group.pending.len() as u64);
+            reply.bulk(&group.name);
+            number(reply, "consumers", stream.consumer_count(group.tag())? as u64);
+            number(reply, "pending", stream.places(Holder::Group(group.tag()), Id::ALL)?.len() as u64);
             id(reply, "last-delivered-id", group.last);
             maybe(reply, "entries-read", group.read);
-            maybe(reply, "lag", group.lag(&stream, first));
+            maybe(reply, "lag", group.lag(&totals));
         }
         Ok(())
     })
@@ -202,19 +204,15 @@ fn tell_groups(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Ve
 
 fn tell_consumers(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
     told(inputs, arena, |reply| {
-        let (stream, words) = (existing(current)?, words_of(inputs));
+        let (stream, words) = (existing(current, inputs)?, words_of(inputs));
         let [key, name, ..] = words[..] else { return Ok(()) };
-        let groups = groups::read(&stream)?;
-        let group = groups.iter().find(|group| group.name == name).ok_or_else(|| {
-            let parts = [b"NOGROUP No such consumer group '", c_string(name), b"' for key name '", c_string(key), b"'"];
-            CommandError(parts.concat().into())
-        })?;
-        reply.array(group.consumers.len());
-        for consumer in &group.consumers {
+        let consumers = stream.consumers(stream.group(name)?.ok_or_else(|| no_such_group(key, name))?.tag())?;
+        reply.array(consumers.len());
+        for (consumer, places) in consumers {
             reply.map(3);
             reply.bulk(b"name");
-            reply.bulk(consumer.name);
-            number(reply, "pending", group.pending_of(consumer.name) as u64);
+            reply.bulk(&consumer.name);
+            number(reply, "pending", places.len() as u64);
             number(reply, "idle", inputs.now_ms.saturating_sub(consumer.seen_ms));
         }
         Ok(())

@@ -4,20 +4,20 @@
 //!
 //! Source: Redis 7.0.15 `t_stream.c`.
 
+pub(super) mod claims;
 pub(super) mod groups;
 mod ids;
 pub(super) mod info;
 pub(super) mod read;
 
-use crate::codec::put_item;
 use crate::collection::Unreadable;
-use crate::collection::stream::{Entry, Id, Stream, Trim, put_entry};
+use crate::collection::stream::{Changes, Entry, Id, Trim, View, entries};
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{Finishing, Next, Planning};
 use crate::command::error::{CommandError, Result};
 use crate::command::streams::ids::NewId;
 use crate::command::table::{Command, Flags, Group, Keys};
-use crate::replica::{Action, Answer, Change, Current, Draft, Effect, Examine, Inputs, Params};
+use crate::replica::{Action, Answer, Change, Current, Draft, Effect, Examine, Inputs, Operand, Params, Reach};
 use crate::resp::{Protocol, Reply};
 use crate::types::{Args, Kind, Span};
 
@@ -75,25 +75,24 @@ fn words_of<'a>(inputs: &Inputs<'a>) -> Vec<&'a [u8]> {
     inputs.items().map(Option::unwrap_or_default).collect()
 }
 
-/// What a change or an examination is planned with that is told all of `args`.
-fn params(planning: &mut Planning<'_>, args: Args<'_>) -> Params {
-    let operand = planning.pack(args.from(1));
-    Params {
-        kind: Some(Kind::Stream),
-        numbers: [i64::from(planning.session.protocol), 0, 0],
-        operand,
-        ..Params::default()
-    }
+/// What a change or an examination is planned with; the first number is the protocol of its client.
+fn params(numbers: [i64; 3], operand: Operand) -> Params {
+    Params { kind: Some(Kind::Stream), numbers, operand, reach: Reach::Sought }
+}
+
+/// The same if it is told all of `args` from the one at `first` on.
+fn params_from(planning: &mut Planning<'_>, args: Args<'_>, first: usize) -> Params {
+    params([i64::from(planning.session.protocol), 0, 0], planning.pack(args.from(first)))
 }
 
 fn change(planning: &mut Planning<'_>, args: Args<'_>, change: Change) -> Result<()> {
-    let params = params(planning, args);
+    let params = params_from(planning, args, 1);
     planning.on(args, 1, Action::Change(change, params));
     Ok(())
 }
 
 fn examine(planning: &mut Planning<'_>, args: Args<'_>, examine: Examine) -> Result<()> {
-    let params = params(planning, args);
+    let params = params_from(planning, args, 1);
     planning.on(args, 1, Action::Examine(examine, params));
     Ok(())
 }
@@ -110,18 +109,28 @@ fn told(inputs: &Inputs<'_>, arena: &mut Vec<u8>, write: impl FnOnce(&mut Reply<
     Answer::Bytes(Span::new(start, arena.len() - start))
 }
 
-/// The same of a change, which writes the new value too; after an error it keeps the old one.
+/// The same of a change, which says what becomes of the stream too; after an error it stays as it was.
 fn changed(
-    inputs: &Inputs<'_>,
+    (current, inputs): (Option<Current<'_>>, &Inputs<'_>),
     draft: &mut Draft<'_>,
-    write: impl FnOnce(&mut Reply<'_>, &mut Vec<u8>) -> Result<Effect>,
+    write: impl FnOnce(&mut Reply<'_>, &View<'_>, &mut Changes) -> Result<Effect>,
 ) -> Effect {
     let (mut effect, value) = (Effect::Keep, &mut *draft.value);
     draft.answer = told(inputs, draft.arena, |reply| {
-        effect = write(reply, value)?;
+        let stream = stream_of(current, inputs)?;
+        let mut changes = stream.unchanged();
+        if write(reply, &stream, &mut changes)? == Effect::Write {
+            stream.put(&changes, value)?;
+            effect = Effect::Write;
+        }
         Ok(())
     });
     effect
+}
+
+/// Writes unless there was nothing to do.
+fn written_if(is_changed: bool) -> Effect {
+    if is_changed { Effect::Write } else { Effect::Keep }
 }
 
 /// Writes the reply that was answered.
@@ -133,8 +142,27 @@ fn finish(finishing: &mut Finishing<'_>) -> Next {
     Next::Done
 }
 
-fn stream_of(current: Option<Current<'_>>) -> std::result::Result<Stream<'_>, Unreadable> {
-    current.map_or(Ok(Stream::default()), |current| Stream::read(current.value))
+fn stream_of<'a>(current: Option<Current<'a>>, inputs: &Inputs<'a>) -> std::result::Result<View<'a>, Unreadable> {
+    let view = |current: Current<'a>| View::new(current.value, inputs.rows.map(|rows| (rows, current.before)));
+    current.map_or_else(|| Ok(View::default()), view)
+}
+
+/// Ids in their order, each once.
+fn in_order(ids: impl IntoIterator<Item = Id>) -> Vec<Id> {
+    let mut ids: Vec<Id> = ids.into_iter().collect();
+    ids.sort_unstable();
+    ids.dedup();
+    ids
+}
+
+/// The same of words that have to be ids.
+fn ids_in(words: &[&[u8]]) -> Result<Vec<Id>> {
+    Ok(in_order(words.iter().map(|id| ids::strict(id)).collect::<Result<Vec<Id>>>()?))
+}
+
+/// The entries in some bytes of a stream.
+fn entries_in(bytes: &[u8]) -> std::result::Result<Vec<Entry<'_>>, Unreadable> {
+    entries(bytes).collect()
 }
 
 /// Replies with an entry: its id, and its fields and values in one list.
@@ -148,7 +176,7 @@ fn reply_entry(reply: &mut Reply<'_>, entry: &Entry<'_>) {
 
 /// Replies with the entries in some bytes of a stream, in their order.
 fn reply_entries(reply: &mut Reply<'_>, bytes: &[u8]) -> Result<()> {
-    let entries = crate::collection::stream::entries(bytes).collect::<std::result::Result<Vec<_>, _>>()?;
+    let entries = entries_in(bytes)?;
     reply.array(entries.len());
     entries.iter().for_each(|entry| reply_entry(reply, entry));
     Ok(())
@@ -160,6 +188,13 @@ struct Shortening {
     trim: Option<Trim>,
     /// Whether some more entries may stay, and how many go at most.
     about: Option<u64>,
+}
+
+impl Shortening {
+    /// How many entries go, if there is one more with the id `new`.
+    fn of(self, stream: &View<'_>, new: Option<Id>) -> std::result::Result<usize, Unreadable> {
+        self.trim.map_or(Ok(0), |trim| stream.trimmed((trim, self.about), new))
+    }
 }
 
 /// Entries that go at most if LIMIT does not say.
@@ -244,21 +279,16 @@ fn plan_add(planning: &mut Planning<'_>, args: Args<'_>) -> Result<()> {
 
 /// Adds an entry, and answers its id.
 fn add(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
-    changed(inputs, draft, |reply, value| {
+    changed((current, inputs), draft, |reply, stream, changes| {
         let words = words_of(inputs);
         let options = Options::parse(&words, true)?;
         if current.is_none() && !options.makes {
             reply.null();
             return Ok(Effect::Keep);
         }
-        let mut stream = stream_of(current)?;
-        let id = new_id(options.id, stream.last, inputs.now_ms)?;
-        let mut entries = Vec::with_capacity(stream.entries.len() + inputs.operand.len() + 32);
-        entries.extend_from_slice(stream.entries);
-        put_entry(id, words.iter().skip(options.end + 1).copied().collect::<Vec<_>>().into_iter(), &mut entries);
-        (stream.last, stream.added) = (id, stream.added + 1);
-        let longer = stream.with(stream.count + 1, &entries);
-        shortened(&longer, options.shortening)?.put(value);
+        let id = new_id(options.id, stream.last(), inputs.now_ms)?;
+        changes.add(id, words.iter().skip(options.end + 1).copied());
+        changes.trimmed = options.shortening.of(stream, Some(id))?;
         ids::reply(reply, id);
         Ok(Effect::Write)
     })
@@ -280,10 +310,6 @@ fn new_id(wanted: NewId, last: Id, now_ms: u64) -> Result<Id> {
     id.filter(|id| *id > last).ok_or(CommandError::text(line))
 }
 
-fn shortened<'a>(stream: &Stream<'a>, how: Shortening) -> std::result::Result<Stream<'a>, Unreadable> {
-    how.trim.map_or(Ok(*stream), |trim| stream.trimmed(trim, how.about))
-}
-
 fn plan_trim(planning: &mut Planning<'_>, args: Args<'_>) -> Result<()> {
     Options::parse(&words(args), false)?;
     change(planning, args, trim)
@@ -291,16 +317,10 @@ fn plan_trim(planning: &mut Planning<'_>, args: Args<'_>) -> Result<()> {
 
 /// Deletes the oldest entries, and answers how many.
 fn trim(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
-    changed(inputs, draft, |reply, value| {
-        let stream = stream_of(current)?;
-        let left = shortened(&stream, Options::parse(&words_of(inputs), false)?.shortening)?;
-        let gone = stream.count - left.count;
-        reply.integer(gone as i64);
-        if gone == 0 {
-            return Ok(Effect::Keep);
-        }
-        left.put(value);
-        Ok(Effect::Write)
+    changed((current, inputs), draft, |reply, stream, changes| {
+        changes.trimmed = Options::parse(&words_of(inputs), false)?.shortening.of(stream, None)?;
+        reply.integer(changes.trimmed as i64);
+        Ok(written_if(changes.trimmed > 0))
     })
 }
 
@@ -310,31 +330,33 @@ fn plan_delete(planning: &mut Planning<'_>, args: Args<'_>) -> Result<()> {
 
 /// Deletes entries, and answers how many there were.
 fn delete(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
-    changed(inputs, draft, |reply, value| {
+    changed((current, inputs), draft, |reply, stream, changes| {
         if current.is_none() {
             reply.integer(0);
             return Ok(Effect::Keep);
         }
-        let ids = words_of(inputs).iter().skip(1).map(|id| ids::strict(id)).collect::<Result<Vec<Id>>>()?;
-        let (mut stream, mut entries) = (stream_of(current)?, Vec::new());
-        let (gone, greatest) = stream.without(&ids, &mut entries)?;
-        reply.integer(gone as i64);
-        if gone == 0 {
-            return Ok(Effect::Keep);
-        }
-        stream.deleted = stream.deleted.max(greatest);
-        stream.with(stream.count - gone, &entries).put(value);
-        Ok(Effect::Write)
+        let found = stream.find(&ids_in(words_of(inputs).get(1..).unwrap_or_default())?)?;
+        changes.gone = entries_in(&found)?.iter().map(|entry| entry.id).collect();
+        changes.deleted = changes.gone.iter().copied().fold(changes.deleted, Id::max);
+        reply.integer(changes.gone.len() as i64);
+        Ok(written_if(!changes.gone.is_empty()))
     })
 }
 
 fn plan_length(planning: &mut Planning<'_>, args: Args<'_>) -> Result<()> {
-    examine(planning, args, |current, inputs, arena| {
-        told(inputs, arena, |reply| {
-            reply.integer(stream_of(current)?.count as i64);
-            Ok(())
-        })
-    })
+    planning.on(
+        args,
+        1,
+        Action::Examine(length, Params { reach: Reach::Nothing, ..params([0; 3], Operand::default()) }),
+    );
+    Ok(())
+}
+
+/// Of a long stream it may be shown nothing but how many entries there are.
+fn length(current: Option<Current<'_>>, inputs: &Inputs<'_>, _: &mut Vec<u8>) -> Answer {
+    let shown = stream_of(current.filter(|current| current.value != [0]), inputs);
+    let hidden = current.map_or(0, |current| current.before);
+    shown.map_or(Answer::UNREADABLE, |shown| Answer::Integer((shown.count() + hidden) as i64))
 }
 
 /// How many entries a range shows at most.
@@ -373,11 +395,11 @@ fn range(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>,
         }
         let word = |index: usize| words.get(index).copied().unwrap_or_default();
         let ends = if from_behind { ids::range(word(2), word(1))? } else { ids::range(word(1), word(2))? };
-        let found = stream_of(current)?.range(ends, count.unwrap_or(usize::MAX), from_behind)?;
+        let found = stream_of(current, inputs)?.range(ends, count.unwrap_or(usize::MAX), from_behind)?;
         if !from_behind {
-            return reply_entries(reply, found);
+            return reply_entries(reply, &found);
         }
-        let entries = crate::collection::stream::entries(found).collect::<std::result::Result<Vec<_>, _>>()?;
+        let entries = entries_in(&found)?;
         reply.array(entries.len());
         entries.iter().rev().for_each(|entry| reply_entry(reply, entry));
         Ok(())
@@ -414,34 +436,25 @@ fn plan_set(planning: &mut Planning<'_>, args: Args<'_>) -> Result<()> {
 }
 
 fn set(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
-    changed(inputs, draft, |reply, value| {
+    changed((current, inputs), draft, |reply, stream, changes| {
         let (last, added, deleted) = beside(&words_of(inputs))?;
         if current.is_none() {
             return Err(CommandError::text("ERR no such key"));
         }
-        let mut stream = stream_of(current)?;
-        let top = stream.entries().last().transpose()?.map(|entry| entry.id);
+        let top = entries_in(&stream.range(Id::ALL, 1, true)?)?.first().map(|entry| entry.id);
         if top.is_some_and(|top| last < top) {
             return Err(CommandError::text(
                 "ERR The ID specified in XSETID is smaller than the target stream top item",
             ));
         }
-        if added.is_some_and(|added| stream.count as u64 > added) {
+        if added.is_some_and(|added| stream.count() as u64 > added) {
             let line = "ERR The entries_added specified in XSETID is smaller than the target stream length";
             return Err(CommandError::text(line));
         }
-        stream.last = last;
-        stream.added = added.unwrap_or(stream.added);
-        stream.deleted = deleted.filter(|deleted| *deleted != Id::default()).unwrap_or(stream.deleted);
-        stream.put(value);
+        changes.last = last;
+        changes.added = added.unwrap_or(changes.added);
+        changes.deleted = deleted.filter(|deleted| *deleted != Id::default()).unwrap_or(changes.deleted);
         reply.ok();
         Ok(Effect::Write)
     })
-}
-
-/// One byte string, as an operand holds it beside others.
-fn item(bytes: &[u8]) -> Vec<u8> {
-    let mut item = Vec::with_capacity(bytes.len() + 2);
-    put_item(&mut item, bytes);
-    item
 }

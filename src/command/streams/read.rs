@@ -4,18 +4,20 @@
 //!
 //! Source: Redis 7.0.15 `t_stream.c` (`xreadCommand`).
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use crate::codec::put_item;
-use crate::collection::groups::{self, Group};
-use crate::collection::stream::{Id, Stream, entries};
+use crate::collection::stream::{Changes, GroupRow, Holder, Id, Index, PendingRow, Tag, View};
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{Finishing, Next, Planning};
 use crate::command::error::{CommandError, Result, c_string};
-use crate::command::streams::{changed, ids, item, reply_entries, reply_entry, stream_of, told, words_of};
+use crate::command::streams::{
+    changed, entries_in, ids, params, reply_entries, reply_entry, stream_of, told, words_of,
+};
 use crate::command::table::{Command, Flags, Group as Family};
 use crate::coordinator::Carried;
-use crate::replica::{Action, Answer, Current, Draft, Effect, Inputs, Operand, Params};
+use crate::replica::{Action, Answer, Current, Draft, Effect, Examine, Inputs, Operand, Params};
 use crate::resp::{Protocol, Reply, parse_i64};
 use crate::types::{Args, Kind};
 
@@ -110,25 +112,31 @@ pub(in crate::command) fn parse_timeout(argument: &[u8]) -> Result<u64> {
     u64::try_from(milliseconds).map_err(|_| CommandError::text("ERR timeout is negative"))
 }
 
-/// What the operation on the stream `key` is planned with: the key, the id behind it, the group and the consumer.
-fn params(planning: &mut Planning<'_>, args: Args<'_>, (options, key): (&Options<'_>, usize)) -> Params {
-    let (group, consumer) = options.group.unwrap_or_default();
-    let mut operand = Vec::new();
+/// What the operation on the stream `key` is told: the key, the id behind it, the group and the consumer.
+fn operand(args: Args<'_>, options: &Options<'_>, key: usize) -> Vec<u8> {
+    let ((group, consumer), mut operand) = (options.group.unwrap_or_default(), Vec::new());
     let id = args.get(key + options.keys.len());
     [args.get(key), id, group, consumer].into_iter().for_each(|word| put_item(&mut operand, word));
-    let count = i64::try_from(options.count).unwrap_or(i64::MAX);
-    let numbers = [i64::from(planning.session.protocol), count, i64::from(options.is_acknowledged)];
-    // What is wrong with the first stream is told of, be it its kind or something else.
-    Params { kind: None, numbers, operand: planning.batch.store(&operand), ..Params::default() }
+    operand
+}
+
+fn numbers(protocol: u8, options: &Options<'_>) -> [i64; 3] {
+    [i64::from(protocol), i64::try_from(options.count).unwrap_or(i64::MAX), i64::from(options.is_acknowledged)]
+}
+
+/// Has each stream examined.
+fn plan_each(planning: &mut Planning<'_>, args: Args<'_>, options: &Options<'_>, examine: Examine) {
+    *planning.batch.carried() = Carried::default();
+    for key in options.keys.clone() {
+        let operand = planning.batch.store(&operand(args, options, key));
+        // What is wrong with the first stream is told of, be it its kind or something else.
+        let params = Params { kind: None, ..params(numbers(planning.session.protocol, options), operand) };
+        planning.on(args, key, Action::Examine(examine, params));
+    }
 }
 
 fn plan_read(planning: &mut Planning<'_>, args: Args<'_>) -> Result<()> {
-    let options = Options::parse(args, false)?;
-    *planning.batch.carried() = Carried::default();
-    for key in options.keys.clone() {
-        let params = params(planning, args, (&options, key));
-        planning.on(args, key, Action::Examine(read, params));
-    }
+    plan_each(planning, args, &Options::parse(args, false)?, read);
     Ok(())
 }
 
@@ -136,10 +144,10 @@ fn plan_read(planning: &mut Planning<'_>, args: Args<'_>) -> Result<()> {
 fn read(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
     let words = words_of(inputs);
     let id = words.get(1).copied().unwrap_or_default();
-    let found = || -> Result<(Id, &[u8])> {
-        let stream = only_stream(current)?;
+    let found = || -> Result<(Id, Cow<'_, [u8]>)> {
+        let stream = only_stream(current, inputs)?;
         let from = match id {
-            b"$" => stream.last,
+            b"$" => stream.last(),
             b">" => {
                 return Err(CommandError::text(
                     "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
@@ -147,28 +155,33 @@ fn read(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) 
             }
             id => ids::strict(id)?,
         };
-        let Some(next) = from.next() else { return Ok((from, &[])) };
-        Ok((from, stream.range((next, Id::MAX), inputs.numbers[1] as usize, false)?))
+        Ok((from, behind(&stream, from, inputs.numbers[1] as usize)?))
     };
     match found() {
-        Ok((from, [])) => {
+        Ok((from, entries)) if entries.is_empty() => {
             let start = arena.len();
             put_item(arena, &ids::text(from));
             Answer::list_from(start, arena)
         }
         Ok((_, entries)) => told(inputs, arena, |reply| {
             reply_name(reply, &words);
-            reply_entries(reply, entries)
+            reply_entries(reply, &entries)
         }),
         Err(error) => told(inputs, arena, |_| Err(error)),
     }
 }
 
+/// The first entries behind an id.
+fn behind<'a>(stream: &View<'a>, id: Id, count: usize) -> Result<Cow<'a, [u8]>> {
+    let Some(next) = id.next() else { return Ok(Cow::default()) };
+    Ok(stream.range((next, Id::MAX), count.min(stream.portion()), false)?)
+}
+
 /// The stream that is there, if nothing else is.
-fn only_stream(current: Option<Current<'_>>) -> Result<Stream<'_>> {
+fn only_stream<'a>(current: Option<Current<'a>>, inputs: &Inputs<'a>) -> Result<View<'a>> {
     match current {
         Some(current) if current.kind != Kind::Stream => Err(CommandError::WRONG_KIND),
-        current => Ok(stream_of(current)?),
+        current => Ok(stream_of(current, inputs)?),
     }
 }
 
@@ -216,12 +229,7 @@ fn finish_read(finishing: &mut Finishing<'_>) -> Next {
 
 /// Each stream is looked at first: none gives anything away if another one has no such group.
 fn plan_consume(planning: &mut Planning<'_>, args: Args<'_>) -> Result<()> {
-    let options = Options::parse(args, true)?;
-    *planning.batch.carried() = Carried::default();
-    for key in options.keys.clone() {
-        let params = params(planning, args, (&options, key));
-        planning.on(args, key, Action::Examine(check, params));
-    }
+    plan_each(planning, args, &Options::parse(args, true)?, check);
     Ok(())
 }
 
@@ -230,8 +238,7 @@ fn check(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>)
     told(inputs, arena, |_| {
         let words = words_of(inputs);
         let [key, id, name, _] = words[..] else { return Ok(()) };
-        let groups = groups::read(&only_stream(current)?)?;
-        if !groups.iter().any(|group| group.name == name) {
+        if only_stream(current, inputs)?.group(name)?.is_none() {
             return Err(no_group(key, name, " in XREADGROUP with GROUP option"));
         }
         match id {
@@ -264,13 +271,9 @@ fn finish_consume(finishing: &mut Finishing<'_>) -> Next {
         return reply_told(finishing, 0..count);
     }
     let (args, database) = (finishing.args, finishing.session.database);
-    let (group, consumer) = options.group.unwrap_or_default();
     for key in options.keys.clone() {
-        let words = [args.get(key), args.get(key + count), group, consumer];
-        let operand = finishing.batch.store(&words.map(item).concat());
-        let limit = i64::try_from(options.count).unwrap_or(i64::MAX);
-        let numbers = [i64::from(finishing.session.protocol), limit, i64::from(options.is_acknowledged)];
-        let params = Params { kind: Some(Kind::Stream), numbers, operand, ..Params::default() };
+        let operand = finishing.batch.store(&operand(args, &options, key));
+        let params = params(numbers(finishing.session.protocol, &options), operand);
         finishing.batch.push(database, Operand::Input(args.span(key)), Action::Change(consume, params));
     }
     Next::More
@@ -278,65 +281,71 @@ fn finish_consume(finishing: &mut Finishing<'_>) -> Next {
 
 /// Gives a consumer what is new to its group, or shows it again what it has pending.
 fn consume(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
-    changed(inputs, draft, |reply, value| {
+    changed((current, inputs), draft, |reply, stream, changes| {
         let words = words_of(inputs);
         let [_, id, name, consumer] = words[..] else { return Ok(Effect::Keep) };
         let [_, count, is_acknowledged] = inputs.numbers;
-        let mut stream = stream_of(current)?;
-        let mut groups = groups::read(&stream)?;
-        let Some(group) = groups.iter_mut().find(|group| group.name == name) else { return Ok(Effect::Keep) };
+        let Some(group) = stream.group(name)? else { return Ok(Effect::Keep) };
+        let (now_ms, tag) = (inputs.now_ms, Tag::of(consumer));
         if id == b">" {
-            let next = group.last.next().unwrap_or(Id::MAX);
-            let found = stream.range((next, Id::MAX), count as usize, false)?;
+            let found = behind(stream, group.last, count as usize)?;
             if found.is_empty() {
                 return Ok(Effect::Keep);
             }
-            group.see(consumer, inputs.now_ms);
-            let first = stream.first()?;
-            for entry in entries(found) {
-                let id = entry?.id;
-                group.advance(id, &stream, first);
-                if is_acknowledged == 0 {
-                    group.give(id, consumer, inputs.now_ms);
-                }
-            }
+            let ids: Vec<Id> = entries_in(&found)?.iter().map(|entry| entry.id).collect();
+            give((stream, changes), (&group, Some(tag).filter(|_| is_acknowledged == 0)), &ids, now_ms)?;
             reply_name(reply, &words);
-            reply_entries(reply, found)?;
+            reply_entries(reply, &found)?;
         } else {
-            group.see(consumer, inputs.now_ms);
             reply_name(reply, &words);
-            show_again(reply, (&stream, group), (consumer, ids::strict(id)?, count as usize), inputs.now_ms)?;
+            let asked = (Holder::Consumer(group.tag(), tag), ids::strict(id)?, count as usize);
+            show_again(reply, (stream, changes), asked, now_ms)?;
         }
-        let mut bytes = Vec::new();
-        groups::put(&groups, &mut bytes);
-        stream.groups = &bytes;
-        stream.put(value);
+        stream.see((group.tag(), consumer), now_ms, changes)?;
         Ok(Effect::Write)
     })
+}
+
+/// Has a group come to the last of `ids`, which are pending with a consumer unless they count as acknowledged.
+fn give(
+    (stream, changes): (&View<'_>, &mut Changes),
+    (before, consumer): (&GroupRow, Option<Tag>),
+    ids: &[Id],
+    now_ms: u64,
+) -> Result<()> {
+    let (totals, mut after, group) = (stream.totals()?, before.clone(), before.tag());
+    ids.iter().for_each(|id| after.advance(*id, &totals));
+    changes.group(Some(before), &after);
+    let Some(consumer) = consumer else { return Ok(()) };
+    // Some are pending already if the group was set back.
+    let known = stream.pending_of(group, ids)?;
+    for id in ids.iter().copied() {
+        changes.pending(known.get(&id), Some(&PendingRow { group, consumer, id, delivered_ms: now_ms, deliveries: 1 }));
+    }
+    Ok(())
 }
 
 /// Replies with what a consumer has pending behind an id, without fields where the entry is gone.
 fn show_again(
     reply: &mut Reply<'_>,
-    (stream, group): (&Stream<'_>, &mut Group<'_>),
-    (consumer, from, count): (&[u8], Id, usize),
+    (stream, changes): (&View<'_>, &mut Changes),
+    (holder, from, count): (Holder, Id, usize),
     now_ms: u64,
 ) -> Result<()> {
-    let pending = group.pending.iter_mut().filter(|pending| pending.consumer == consumer && pending.id > from);
-    let pending: Vec<_> = pending.take(count).collect();
-    let index = stream.index()?;
+    let places = from.next().map(|next| stream.places(holder, (next, Id::MAX))).transpose()?;
+    let pending = stream.pending(holder, &places.unwrap_or_default(), count.min(stream.portion()))?;
+    let found = stream.find(&pending.iter().map(|pending| pending.id).collect::<Vec<_>>())?;
+    let index = Index::of(&found)?;
     reply.array(pending.len());
-    for pending in pending {
-        match index.find(pending.id) {
-            Some(entry) => {
-                reply_entry(reply, entry);
-                (pending.delivered_ms, pending.deliveries) = (now_ms, pending.deliveries + 1);
-            }
-            None => {
-                reply.array(2);
-                ids::reply(reply, pending.id);
-                reply.null_array();
-            }
+    for pending in &pending {
+        if let Some(entry) = index.find(pending.id) {
+            reply_entry(reply, entry);
+            let deliveries = pending.deliveries.saturating_add(1);
+            changes.pending(Some(pending), Some(&PendingRow { delivered_ms: now_ms, deliveries, ..*pending }));
+        } else {
+            reply.array(2);
+            ids::reply(reply, pending.id);
+            reply.null_array();
         }
     }
     Ok(())

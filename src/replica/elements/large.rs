@@ -5,6 +5,7 @@ use crate::collection::chunks::{Chunks, Lack};
 use crate::collection::list::List;
 use crate::collection::long::{LongList, Window};
 use crate::collection::sorted::Ranked;
+use crate::collection::stream::{Changes, LongStream};
 use crate::collection::{Draws, Fields, Form, Members, Named, Spread, Unreadable, Wanted};
 use crate::replica::elements::{lists, sorted};
 use crate::replica::operation::{Answer, Inputs, Reach};
@@ -28,6 +29,7 @@ pub(super) enum Large {
     Set(Spread<Members>),
     Hash(Spread<Fields>),
     SortedSet(Ranked),
+    Stream(LongStream),
 }
 
 impl Large {
@@ -37,6 +39,7 @@ impl Large {
             Kind::List => Large::List(LongList::read(value, piece)?),
             Kind::Set => Large::Set(Spread::read(value, piece)?),
             Kind::SortedSet => Large::SortedSet(Ranked::read(value, piece)?),
+            Kind::Stream => Large::Stream(LongStream::read(value, piece)?),
             _ => Large::Hash(Spread::read(value, piece)?),
         })
     }
@@ -51,6 +54,7 @@ impl Large {
             Kind::List => Large::List(LongList::split(made, List::read(value)?, chunks)?),
             Kind::Set => Large::Set(Spread::split(made, value, chunks)?),
             Kind::SortedSet => Large::SortedSet(Ranked::split(made, value, chunks)?),
+            Kind::Stream => Large::Stream(LongStream::split(made, value, chunks)?),
             _ => Large::Hash(Spread::split(made, value, chunks)?),
         })
     }
@@ -62,7 +66,14 @@ impl Large {
             Large::Set(set) => set.len(),
             Large::Hash(hash) => hash.len(),
             Large::SortedSet(set) => set.len(),
+            Large::Stream(stream) => stream.elements(),
         }
+    }
+
+    /// For how many its `bytes` count where replicas share no more than so many. A stream that takes no more entries has room left for
+    /// what its groups are given, else nobody could drain it.
+    pub(super) fn weighed(&self, bytes: usize) -> usize {
+        if matches!(self, Large::Stream(stream) if !stream.has_grown()) { bytes / 3 * 2 } else { bytes }
     }
 
     /// The chunk that an operation looks into first, if it names an element.
@@ -73,7 +84,7 @@ impl Large {
             _ => return None,
         };
         match self {
-            Large::List(_) => None,
+            Large::List(_) | Large::Stream(_) => None,
             Large::Set(set) => Some(set.bucket_of(name)),
             Large::Hash(hash) => Some(hash.bucket_of(name)),
             Large::SortedSet(set) => Some(set.bucket_of(name)),
@@ -87,6 +98,10 @@ impl Large {
             Large::Set(set) => shown(set, ask, chunks),
             Large::Hash(hash) => shown(hash, ask, chunks),
             Large::SortedSet(set) => sorted::open(set, ask, chunks),
+            Large::Stream(stream) => Ok(match ask.reach {
+                Reach::All => Window { value: stream.whole(chunks)?, before: 0, after: 0 },
+                _ => stream.edge().map(|(edge, before)| Window { value: edge.to_vec(), before, after: 0 })?,
+            }),
         }
     }
 
@@ -123,6 +138,7 @@ impl Large {
             Large::Set(set) => set.change(&window.value, part, chunks),
             Large::Hash(hash) => hash.change(&window.value, part, chunks),
             Large::SortedSet(set) => set.change(&window.value, part, chunks),
+            Large::Stream(stream) => stream.change(&Changes::read(part)?, chunks),
         }
     }
 
@@ -131,6 +147,7 @@ impl Large {
         let mut value = Vec::with_capacity(HEAD_BYTES);
         match self {
             Large::List(list) => list.encode(&mut value)?,
+            Large::Stream(stream) => stream.encode(&mut value)?,
             Large::Set(set) => match set.shorten(own_ms, chunks)? {
                 Some(short) => value = short,
                 None => set.encode(&mut value),
@@ -153,6 +170,21 @@ const HEAD_BYTES: usize = 64;
 /// A collection of the short form without elements.
 pub(super) const NOTHING: &[u8] = &[0];
 
+/// Runs the function of an operation, which is lent the rows of a long stream if it asks for them.
+pub(super) fn lend<T>(
+    large: Option<&Large>,
+    ask: &Ask<'_>,
+    chunks: &mut impl Chunks,
+    run: impl FnOnce(&Inputs<'_>) -> T,
+) -> Result<T, Lack> {
+    match large {
+        Some(Large::Stream(stream)) if ask.reach == Reach::Sought => {
+            stream.lend(chunks, |rows| run(&Inputs { rows: Some(rows), ..ask.inputs }))
+        }
+        _ => Ok(run(&ask.inputs)),
+    }
+}
+
 /// The names that an operation is about.
 pub(super) fn names<'a>(reach: Reach, inputs: &Inputs<'a>) -> Wanted<'a> {
     match reach {
@@ -166,7 +198,7 @@ pub(super) fn names<'a>(reach: Reach, inputs: &Inputs<'a>) -> Wanted<'a> {
 fn shown<F: Form>(spread: &Spread<F>, ask: &Ask<'_>, chunks: &mut impl Chunks) -> Result<Window, Lack> {
     let ([first, second, _], now_ms) = (ask.inputs.numbers, ask.own_ms);
     let part = match ask.reach {
-        Reach::Nothing => Some(NOTHING.to_vec()),
+        Reach::Nothing | Reach::Sought => Some(NOTHING.to_vec()),
         Reach::Glimpse if spread.size().0 > GLIMPSE_BYTES => Some(NOTHING.to_vec()),
         Reach::Name | Reach::Names | Reach::Pairs => {
             Some(spread.pick(&names(ask.reach, &ask.inputs), now_ms, chunks)?)

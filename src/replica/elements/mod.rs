@@ -30,7 +30,7 @@ use crate::collection::{edition, element_bytes, has_chunks, hidden_chunks, longe
 use crate::replica::answer::{Whole, whole};
 use crate::replica::apply::{Applied, Workspace, beside_answers, bytes_of};
 use crate::replica::elements::chunks::{Elements, Written};
-use crate::replica::elements::large::{Ask, Large};
+use crate::replica::elements::large::{Ask, Large, lend};
 use crate::replica::elements::reference::News;
 use crate::replica::elements::shared::{Supply, changes_of};
 use crate::replica::key::ELEMENTS;
@@ -49,7 +49,7 @@ pub(super) use trouble::Trouble;
 
 /// A longer collection is split, if nothing else is said.
 pub(super) const INLINE_BYTES: usize = 4096;
-/// Lists are split sooner, for their ends are written with each change: at this part of that.
+/// Lists and streams are split sooner, for their ends are written with each change: at this part of that.
 const LIST_PART: usize = 4;
 /// No list is split that is shorter.
 const LIST_LEAST: usize = 64;
@@ -109,16 +109,17 @@ impl Replica {
     #[inline]
     pub(super) fn piece_of(&self, kind: Kind) -> usize {
         match kind {
-            Kind::List => self.pieces.list,
+            Kind::List | Kind::Stream => self.pieces.list,
             Kind::Set | Kind::Hash | Kind::SortedSet => self.pieces.other,
-            _ => usize::MAX,
+            Kind::String => usize::MAX,
         }
     }
 
     /// Whether a value is split, being of a kind that is and too long for one cell.
     #[inline]
     pub(super) fn is_split(&self, kind: Kind, bytes: usize) -> bool {
-        bytes > self.piece_of(kind) && (!self.has_others() || self.do_all_read_references.load(Ordering::Relaxed))
+        let do_all_read = if kind == Kind::Stream { &self.do_all_read_streams } else { &self.do_all_read_references };
+        bytes > self.piece_of(kind) && (!self.has_others() || do_all_read.load(Ordering::Relaxed))
     }
 
     /// Carries out an operation that does not get along with one cell.
@@ -163,11 +164,12 @@ impl Replica {
         let mut lacks = std::mem::take(&mut work.scratch.lacks);
         lacks.clear();
         let Workspace { input, arena, scratch, fetched, now, replication, lead } = work;
-        let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication, lead };
-        match self.try_long((scene, key), operation, (work, &mut lacks)) {
-            Ok(applied) => applied,
-            Err(trouble) => scratch.end_in(trouble, (key, lacks)),
-        }
+        let answered = arena.len();
+        let work = Workspace { input, arena: &mut *arena, scratch: &mut *scratch, fetched, now, replication, lead };
+        self.try_long((scene, key), operation, (work, &mut lacks)).unwrap_or_else(|trouble| {
+            arena.truncate(answered);
+            scratch.end_in(trouble, (key, lacks))
+        })
     }
 
     fn try_long<S: Scene>(
@@ -186,8 +188,7 @@ impl Replica {
         let room = ROOM + self.options.max_pair_bytes;
         let mut elements = Elements::new((&mut *scene, fetched, &mut *lacks), (key, named), room);
         let operand = &*beside_answers(params.operand, input, arena);
-        let inputs = Inputs { numbers: params.numbers, operand, now_ms: now.wall_ms, course: now.course };
-        let ask = Ask { reach: params.reach, inputs, own_ms };
+        let ask = Ask { reach: params.reach, inputs: Inputs::at(now, params.numbers, operand), own_ms };
         let outcome = match operation.action {
             Action::Examine(examine, _) => {
                 let existed = if current.is_some() { Existed::Yes } else { Existed::No };
@@ -196,7 +197,9 @@ impl Replica {
                     return Ok(Applied::Done { outcome: Outcome::Examined(answer, existed), position });
                 }
                 let window = open((current.as_ref(), large.as_mut()), &ask, &mut elements)?;
-                Outcome::Examined(examine(shown(current.as_ref(), &window), &inputs, arena), existed)
+                let run = |inputs: &Inputs<'_>| examine(shown(current.as_ref(), &window), inputs, arena);
+                let answer = lend(large.as_ref(), &ask, &mut elements, run).map_err(|lack| elements.trouble(lack))?;
+                Outcome::Examined(answer, existed)
             }
             Action::ReadAny => {
                 let window = open((current.as_ref(), large.as_mut()), &ask, &mut elements)?;
@@ -299,7 +302,8 @@ impl Replica {
         let mut value = Vec::new();
         let kind = params.kind.unwrap_or_default();
         let mut draft = Draft { value: &mut value, kind, expiry, answer: Answer::Nil, arena };
-        let effect = change(shown(current, &window), &ask.inputs, &mut draft);
+        let run = |inputs: &Inputs<'_>| change(shown(current, &window), inputs, &mut draft);
+        let effect = lend(large.as_ref(), ask, elements, run).map_err(|lack| elements.trouble(lack))?;
         let Draft { kind, expiry, answer, .. } = draft;
         let (is_less, chunks, news) = nothing();
         let mut left = Left { effect, kind, value, expiry, answer, is_less, chunks, news };
@@ -378,7 +382,7 @@ impl Replica {
         let (is_less, value) = (large.len() < before, value.unwrap_or_default());
         if !is_less && self.is_to_share() && has_chunks(left.kind, &value) {
             let hidden = elements.usual_bytes().saturating_mul(hidden_chunks(left.kind, &value) as usize);
-            self.check_shared(element_bytes(left.kind, &value).max(hidden))?;
+            self.check_shared(large.weighed(element_bytes(left.kind, &value).max(hidden)))?;
         }
         let chunks = elements.finish(left.kind);
         Ok(Left { effect, value, is_less, chunks, ..left })

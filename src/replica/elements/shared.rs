@@ -182,6 +182,7 @@ impl Replica {
         match (kind, ask.reach) {
             (Kind::List, Reach::Place) => edits::put_places(window.before, values, &mut out)?,
             (Kind::List, _) => edits::put_end(end_of(ask.inputs.numbers[0]), values, &mut out)?,
+            (Kind::Stream, _) => Edit::Stream(part).put(&mut out),
             _ => edits::put_named(kind, values, &mut out)?,
         }
         Ok(News::Edits(out))

@@ -19,7 +19,7 @@ pub(super) fn open(set: &Ranked, ask: &Ask<'_>, chunks: &mut impl Chunks) -> Res
     // Of some that lie anywhere it is only told that there are others.
     let some = |value| Window { value, before: count.max(1), after: 0 };
     let part = match ask.reach {
-        Reach::Nothing => return Ok(Window { value: NOTHING.to_vec(), before: count, after: 0 }),
+        Reach::Nothing | Reach::Sought => return Ok(Window { value: NOTHING.to_vec(), before: count, after: 0 }),
         Reach::Glimpse if set.bytes() > GLIMPSE_BYTES => Some(NOTHING.to_vec()),
         Reach::Name | Reach::Names | Reach::Pairs => Some(set.pick(&names(ask.reach, &ask.inputs), chunks)?),
         Reach::Drawn => set.draw((first, Draws::new(second as u64)), chunks)?,

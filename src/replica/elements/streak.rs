@@ -14,7 +14,7 @@ use crate::collection::long::Window;
 use crate::replica::answer::Whole;
 use crate::replica::apply::{Applied, Workspace, bytes_of};
 use crate::replica::elements::chunks::{Elements, Written};
-use crate::replica::elements::large::{Ask, Large, NOTHING};
+use crate::replica::elements::large::{Ask, Large, NOTHING, lend};
 use crate::replica::elements::reference::News;
 use crate::replica::elements::{Begun, Left, shown};
 use crate::replica::key::encode_key;
@@ -140,8 +140,7 @@ impl Streak<'_, '_> {
 
     fn ask<'o>(&self, action: &Action, operand: &'o [u8]) -> Ask<'o> {
         let params = action.params();
-        let inputs = Inputs { numbers: params.numbers, operand, now_ms: self.now.wall_ms, course: self.now.course };
-        Ask { reach: params.reach, inputs, own_ms: self.own_ms }
+        Ask { reach: params.reach, inputs: Inputs::at(self.now, params.numbers, operand), own_ms: self.own_ms }
     }
 
     /// Carries out one operation; a change computes in `value`.
@@ -170,7 +169,8 @@ impl Streak<'_, '_> {
         };
         value.clear();
         let mut draft = Draft { value, kind, expiry, answer: Answer::Nil, arena };
-        let effect = change(current, &ask.inputs, &mut draft);
+        let run = |inputs: &Inputs<'_>| change(current, inputs, &mut draft);
+        let effect = lend(self.large.as_ref(), &ask, &mut self.elements, run).ok()?;
         let outcome = ((draft.kind, draft.expiry) == (kind, expiry)).then_some(Outcome::Changed(draft.answer))?;
         self.effect = match (effect, window) {
             // To open an end of a list moves chunks into its edge, which only a change cuts back.

@@ -5,6 +5,7 @@ use crate::codec::{Reader, put_item};
 use crate::collection::chunks::{Chunks, Lack};
 use crate::collection::edits::Edit;
 use crate::collection::list::End;
+use crate::collection::stream::Changes;
 use crate::collection::{edition, seal};
 use crate::replica::elements::chunks::Elements;
 use crate::replica::elements::large::{Ask, Large, NOTHING};
@@ -198,6 +199,11 @@ fn amend(large: &mut Large, (kind, told): (Kind, &[u8]), chunks: &mut impl Chunk
             Edit::End { end, gone, .. } => (Reach::End, [i64::from(end == End::Right), gone as i64, 0]),
             Edit::Place(place, _) => (Reach::Place, [place as i64, 0, 0]),
             Edit::Kept(start, stop) => (Reach::Kept, [start, stop, 0]),
+            Edit::Stream(changes) => {
+                let Large::Stream(stream) = large else { return Err(Lack::Unreadable) };
+                stream.change(&Changes::read(changes)?, chunks)?;
+                continue;
+            }
             Edit::Named { .. } => {
                 edit.names(kind)?.into_iter().for_each(|name| put_item(&mut names, name));
                 (Reach::Names, [0; 3])

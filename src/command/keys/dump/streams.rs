@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 use crate::codec::{Reader, put_bytes};
 use crate::collection::Unreadable;
-use crate::collection::groups::{self, Group, Pending};
+use crate::collection::stream::groups::{self, Consumer, Group, Pending};
 use crate::collection::stream::{Entry, Id, Stream, put_entry};
 use crate::command::keys::dump::packed::{self, Pack};
 use crate::command::keys::dump::payload::{PayloadError, length, put_length, put_string, read_string};
@@ -127,7 +127,7 @@ fn put_group(group: &Group<'_>, out: &mut Vec<u8>) {
     put_id(group.last, out);
     put_length(group.read.unwrap_or(UNKNOWN), out);
     put_length(group.pending.len() as u64, out);
-    let mut taken: BTreeMap<&[u8], Vec<Id>> = BTreeMap::new();
+    let mut taken: BTreeMap<usize, Vec<Id>> = BTreeMap::new();
     for pending in &group.pending {
         out.extend_from_slice(&raw(pending.id));
         out.extend_from_slice(&pending.delivered_ms.to_le_bytes());
@@ -135,10 +135,10 @@ fn put_group(group: &Group<'_>, out: &mut Vec<u8>) {
         taken.entry(pending.consumer).or_default().push(pending.id);
     }
     put_length(group.consumers.len() as u64, out);
-    for consumer in &group.consumers {
+    for (index, consumer) in group.consumers.iter().enumerate() {
         put_string(consumer.name, out);
         out.extend_from_slice(&consumer.seen_ms.to_le_bytes());
-        let ids = taken.remove(consumer.name).unwrap_or_default();
+        let ids = taken.remove(&index).unwrap_or_default();
         put_length(ids.len() as u64, out);
         ids.into_iter().for_each(|id| out.extend_from_slice(&raw(id)));
     }
@@ -314,10 +314,13 @@ impl Owned {
     fn group(&self) -> Option<Group<'_>> {
         let mut group = Group { name: &self.name, last: self.last, read: self.read, ..Group::default() };
         let mut owners = BTreeMap::new();
-        for (name, seen_ms, ids) in &self.consumers {
-            group.see(name, *seen_ms).then_some(())?;
+        let mut consumers: Vec<_> = self.consumers.iter().collect();
+        consumers.sort_unstable_by_key(|(name, ..)| name);
+        for (index, (name, seen_ms, ids)) in consumers.into_iter().enumerate() {
+            group.consumers.last().is_none_or(|last| last.name != name).then_some(())?;
+            group.consumers.push(Consumer { name, seen_ms: *seen_ms });
             for id in ids {
-                owners.insert(*id, name).is_none().then_some(())?;
+                owners.insert(*id, index).is_none().then_some(())?;
             }
         }
         for (id, delivered_ms, deliveries) in &self.pending {
@@ -333,8 +336,7 @@ impl Owned {
 mod tests {
     use super::{FIRST, SECOND, THIRD, put, read};
     use crate::codec::{Reader, any_bytes};
-    use crate::collection::groups;
-    use crate::collection::stream::Stream;
+    use crate::collection::stream::{Stream, groups};
     use crate::command::keys::dump::payload::PayloadError;
 
     const LIMIT: usize = 1 << 16;
@@ -359,7 +361,8 @@ mod tests {
         assert_eq!((read.added, read.deleted.ms, read.deleted.number), (4, 5, 2));
         let group = &groups::read(&read).expect("groups")[0];
         let pending = group.pending.iter().map(|pending| (pending.id.ms, pending.consumer, pending.deliveries));
-        assert_eq!(pending.collect::<Vec<_>>(), [(5, &b"al"[..], 4), (7, b"bob", 1)]);
+        assert_eq!(pending.collect::<Vec<_>>(), [(5, 0, 4), (7, 1, 1)]);
+        assert_eq!(group.consumers.iter().map(|consumer| consumer.name).collect::<Vec<_>>(), [&b"al"[..], b"bob"]);
         assert_eq!((group.last.ms, group.read, group.consumers.len()), (9, Some(4), 2));
         let mut again = Vec::new();
         put(&stream, &mut again).expect("whole");

@@ -11,6 +11,8 @@
 //!
 //! Invariant: no node is empty. One that is changed and gets short is joined to the one before it.
 
+mod keyed;
+
 use std::ops::Range;
 
 use smallvec::SmallVec;
@@ -35,7 +37,7 @@ const ONE_BY_ONE: usize = 2;
 
 /// The order of all elements.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Tree {
+pub(in crate::collection) struct Tree {
     full: usize,
     height: u32,
     next: i64,
@@ -44,7 +46,7 @@ pub(super) struct Tree {
 }
 
 /// What becomes of an element: whether it is there then.
-pub(super) type Edit<'a> = (Scored<'a>, bool);
+pub(in crate::collection) type Edit<'a> = (Scored<'a>, bool);
 
 /// Elements in their order, as a value of the short form.
 #[derive(Debug, Default)]
@@ -55,21 +57,21 @@ struct Slice {
 
 impl Tree {
     /// One without elements, of a set that is split beyond `piece` bytes.
-    pub(super) fn new(piece: usize) -> Tree {
+    pub(in crate::collection) fn new(piece: usize) -> Tree {
         let mut root = Vec::new();
         encode_branch(&[], &mut root);
         Tree { full: NODE_BYTES.min(piece / 2), height: 0, next: NUMBERS, root }
     }
 
     /// Reads what [`Tree::encode`] wrote.
-    pub(super) fn decode(reader: &mut Reader<'_>, piece: usize) -> Result<Tree, Unreadable> {
+    pub(in crate::collection) fn decode(reader: &mut Reader<'_>, piece: usize) -> Result<Tree, Unreadable> {
         let height = u32::try_from(reader.varint()?).map_err(|_| Unreadable)?;
         let next = i64::try_from(reader.varint()?).map_err(|_| Unreadable)?;
         Ok(Tree { full: NODE_BYTES.min(piece / 2), height, next, root: reader.rest().to_vec() })
     }
 
     /// Appends what lies in the key's cell.
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(in crate::collection) fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, u64::from(self.height));
         put_varint(out, self.next as u64);
         out.extend_from_slice(&self.root);
@@ -79,12 +81,16 @@ impl Tree {
     ///
     /// # Errors
     /// The root cannot be read.
-    pub(super) fn count(&self) -> Result<usize, Unreadable> {
+    pub(in crate::collection) fn count(&self) -> Result<usize, Unreadable> {
         Branch::read(&self.root)?.count()
     }
 
     /// How many elements lie at the beginning that `is_before` holds for, if it holds for none behind them.
-    pub(super) fn rank(&self, is_before: impl Fn(Scored<'_>) -> bool, chunks: &mut impl Chunks) -> Result<usize, Lack> {
+    pub(in crate::collection) fn rank(
+        &self,
+        is_before: impl Fn(Scored<'_>) -> bool,
+        chunks: &mut impl Chunks,
+    ) -> Result<usize, Lack> {
         let (mut rank, mut height) = (0, self.height);
         // Only the last child that begins before the border can have it inside.
         let mut found = Branch::read(&self.root)?.search(&is_before)?;
@@ -107,13 +113,10 @@ impl Tree {
     }
 
     /// The elements in some places, as a value of the short form.
-    pub(super) fn slice(&self, places: Range<usize>, chunks: &mut impl Chunks) -> Result<Vec<u8>, Lack> {
+    pub(in crate::collection) fn slice(&self, places: Range<usize>, chunks: &mut impl Chunks) -> Result<Vec<u8>, Lack> {
         let mut slice = Slice::default();
         self.gather((Branch::read(&self.root)?, self.height, self.count()?), places, &mut slice, chunks)?;
-        let mut value = Vec::with_capacity(slice.elements.len() + 10);
-        put_varint(&mut value, 2 * slice.count as u64);
-        value.extend_from_slice(&slice.elements);
-        Ok(value)
+        Ok(slice.into_value())
     }
 
     fn gather(
@@ -146,7 +149,7 @@ impl Tree {
     }
 
     /// Changes elements, which are named in their order.
-    pub(super) fn edit(&mut self, edits: &[Edit<'_>], chunks: &mut impl Chunks) -> Result<(), Lack> {
+    pub(in crate::collection) fn edit(&mut self, edits: &[Edit<'_>], chunks: &mut impl Chunks) -> Result<(), Lack> {
         let edited = if edits.len() > ONE_BY_ONE {
             self.edit_many(edits, chunks)
         } else {
@@ -155,6 +158,16 @@ impl Tree {
                 false => self.edit_many(std::slice::from_ref(edit), chunks),
             })
         };
+        self.having_looked(edited, edits, chunks)
+    }
+
+    /// What came of edits; if a node is missing for that, all that they need are looked at.
+    fn having_looked(
+        &self,
+        edited: Result<(), Lack>,
+        edits: &[Edit<'_>],
+        chunks: &mut impl Chunks,
+    ) -> Result<(), Lack> {
         if edited == Err(Lack::Cold) {
             look(&Branch::read(&self.root)?.decode()?, self.height, edits, chunks)?;
         }
@@ -190,7 +203,12 @@ impl Tree {
     }
 
     fn edit_many(&mut self, edits: &[Edit<'_>], chunks: &mut impl Chunks) -> Result<(), Lack> {
-        let mut root = self.edit_branch((Branch::read(&self.root)?.decode()?, self.height), edits, chunks)?;
+        let root = self.edit_branch((Branch::read(&self.root)?.decode()?, self.height), edits, chunks)?;
+        self.crown(root, chunks)
+    }
+
+    /// Makes a root of these children: over more branches if they are too many, in the place of an only one.
+    fn crown(&mut self, mut root: Vec<Child>, chunks: &mut impl Chunks) -> Result<(), Lack> {
         while size_of_branch(&root) > self.full / 2 && root.len() >= 2 * FEW {
             root = self.branches((None, 2), &root, chunks);
             self.height += 1;
@@ -333,7 +351,7 @@ impl Tree {
     }
 
     /// Takes all nodes away.
-    pub(super) fn clear(&mut self, chunks: &mut impl Chunks) -> Result<(), Lack> {
+    pub(in crate::collection) fn clear(&mut self, chunks: &mut impl Chunks) -> Result<(), Lack> {
         let mut below = Branch::read(&self.root)?.decode()?;
         for height in (0..=self.height).rev() {
             for child in std::mem::take(&mut below) {
@@ -351,6 +369,13 @@ impl Tree {
 }
 
 impl Slice {
+    fn into_value(self) -> Vec<u8> {
+        let mut value = Vec::with_capacity(self.elements.len() + 10);
+        put_varint(&mut value, 2 * self.count as u64);
+        value.extend_from_slice(&self.elements);
+        value
+    }
+
     fn add(&mut self, set: &SortedSet<'_>, places: Range<usize>) -> Result<(), Unreadable> {
         let (mut elements, mut bytes) = (set.elements(), 0..0);
         for place in 0..places.end {
@@ -469,96 +494,4 @@ fn leaf(cell: &[u8]) -> Result<SortedSet<'_>, Unreadable> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use proptest::collection::vec;
-    use proptest::prelude::{ProptestConfig, any, prop_assert, prop_assert_eq, proptest};
-
-    use super::{Branch, Edit, NUMBERS, Reader, Scored, Tree};
-    use crate::codec::any_bytes;
-    use crate::collection::chunks::tests::Cells;
-    use crate::collection::sorted::SortedSet;
-
-    /// Scores are whole here, so that a plain set can have them.
-    type Model = BTreeSet<(i64, Vec<u8>)>;
-
-    fn scored((score, member): &(i64, Vec<u8>)) -> Scored<'_> {
-        (*score as f64, member)
-    }
-
-    fn all(value: &[u8]) -> Vec<(i64, Vec<u8>)> {
-        let elements = SortedSet::read(value).and_then(|set| set.slice(0..usize::MAX)).expect("a sorted set");
-        elements.iter().map(|element| (element.score as i64, element.member.to_vec())).collect()
-    }
-
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(150))]
-
-        #[test]
-        fn a_tree_keeps_order_and_places(
-            acts in vec((0..12_i64, any::<u8>(), 1..300_usize, any::<bool>(), 0..40_usize), 1..40),
-            piece in 64..4096_usize,
-        ) {
-            let (mut tree, mut cells, mut model) = (Tree::new(piece), Cells::default(), Model::new());
-            for (score, seed, count, is_there, len) in acts {
-                let member = |number: usize| vec![b'a' + (number * 7 % 23) as u8; (number + usize::from(seed)) % 9 + len];
-                let given: Model = (0..count).map(|number| (score + number as i64 % 5, member(number))).collect();
-                let given: Vec<_> = given.into_iter().filter(|one| model.contains(one) != is_there).collect();
-                let edits: Vec<Edit<'_>> = given.iter().map(|one| (scored(one), is_there)).collect();
-                tree.edit(&edits, &mut cells).expect("there");
-                for one in &given {
-                    let is_changed = if is_there { model.insert(one.clone()) } else { model.remove(one) };
-                    prop_assert!(is_changed);
-                }
-                let mut head = Vec::new();
-                tree.encode(&mut head);
-                prop_assert_eq!(&Tree::decode(&mut Reader::new(&head), piece).expect("a tree"), &tree);
-                prop_assert!(head.len() < 2 * piece + 800 && tree.count() == Ok(model.len()));
-                let (first, last) = (model.len() / 3, model.len() / 2 + 1);
-                let part = all(&tree.slice(first..last, &mut cells).expect("there"));
-                let expected: Vec<_> = model.iter().take(last).skip(first).cloned().collect();
-                prop_assert_eq!(part, expected);
-                for border in model.iter().step_by(model.len() / 9 + 1) {
-                    let rank = tree.rank(|one| super::order(one, scored(border)).is_lt(), &mut cells).expect("there");
-                    prop_assert_eq!(rank, model.range(..border).count());
-                    let rank = tree.rank(|(score, _)| score <= border.0 as f64, &mut cells).expect("there");
-                    prop_assert_eq!(rank, model.iter().filter(|(score, _)| *score <= border.0).count());
-                }
-            }
-            prop_assert_eq!(all(&tree.slice(0..usize::MAX, &mut cells).expect("there")), model.into_iter().collect::<Vec<_>>());
-            prop_assert!(cells.0.keys().all(|number| *number >= NUMBERS));
-            tree.clear(&mut cells).expect("there");
-            prop_assert!(cells.0.is_empty() && tree.count() == Ok(0));
-        }
-    }
-
-    #[test]
-    fn nodes_are_few_and_not_long() {
-        let (mut tree, mut cells) = (Tree::new(4096), Cells::default());
-        for start in 0..400 {
-            let members: Vec<_> = (start * 50..start * 50 + 50).map(|number| (number, b"member".to_vec())).collect();
-            tree.edit(&members.iter().map(|one| (scored(one), true)).collect::<Vec<_>>(), &mut cells).expect("there");
-        }
-        assert!(tree.height > 0 && cells.0.values().all(|cell| cell.len() < 1200));
-        assert!(cells.0.len() < 700, "{}", cells.0.len());
-        // From an end on, as a queue.
-        for start in 0..390 {
-            let members: Vec<_> = (start * 50..start * 50 + 50).map(|number| (number, b"member".to_vec())).collect();
-            tree.edit(&members.iter().map(|one| (scored(one), false)).collect::<Vec<_>>(), &mut cells).expect("there");
-        }
-        assert!(tree.count() == Ok(500) && cells.0.len() < 25, "{}", cells.0.len());
-    }
-
-    #[test]
-    fn any_bytes_are_read_without_a_panic() {
-        let (mut tree, mut cells) = (Tree::new(64), Cells::default());
-        let members: Vec<_> = (0..40).map(|number| (number / 9, vec![b'a' + number as u8])).collect();
-        tree.edit(&members.iter().map(|one| (scored(one), true)).collect::<Vec<_>>(), &mut cells).expect("there");
-        any_bytes::check(vec![tree.root], |bytes| {
-            let Ok(branch) = Branch::read(bytes) else { return };
-            let _ = (branch.decode(), branch.search(|(score, _)| score < 3.0), branch.children().count());
-            let _ = [3, 30].map(|place| branch.children_from(place, 40).map(Iterator::count));
-        });
-    }
-}
+mod tests;

@@ -7,9 +7,24 @@
 //! id:           varint milliseconds | varint number
 //! ```
 //!
+//! That is the short form; `long` has the other one. Commands read both through a [`View`], and say what becomes of either as [`Changes`].
+//!
 //! Invariant: entries stand in the order of their ids, none above the last one. A stream without entries is a value too.
 
-use std::collections::BTreeSet;
+mod changes;
+pub mod groups;
+mod long;
+mod progress;
+mod rows;
+#[cfg(test)]
+mod tests;
+mod view;
+
+pub use changes::{Changes, longest};
+pub use long::{LongStream, long_size};
+pub use progress::Totals;
+pub use rows::{ConsumerRow, GroupRow, PendingRow, Rows, Tag};
+pub use view::{Holder, View};
 
 use crate::codec::{Reader, put_bytes, put_varint};
 use crate::collection::Unreadable;
@@ -26,6 +41,9 @@ pub struct Id {
 impl Id {
     /// The greatest of all.
     pub const MAX: Id = Id { ms: u64::MAX, number: u64::MAX };
+
+    /// The ends of the range that has all.
+    pub const ALL: (Id, Id) = (Id { ms: 0, number: 0 }, Id::MAX);
 
     /// The next one, if there is any.
     #[must_use]
@@ -92,6 +110,11 @@ impl<'a> Entry<'a> {
         // They were read once before.
         (0..2 * self.fields).map(move |_| reader.prefixed().unwrap_or_default())
     }
+
+    /// Its bytes among those of the entries that it was read from.
+    fn within(&self, all: &'a [u8]) -> &'a [u8] {
+        all.get(self.start..self.end).unwrap_or_default()
+    }
 }
 
 /// The entries of a stream in the order of their ids.
@@ -99,6 +122,14 @@ impl<'a> Entry<'a> {
 pub struct Index<'a>(Vec<Entry<'a>>);
 
 impl<'a> Index<'a> {
+    /// All entries in `bytes`, to find many of them by their ids.
+    ///
+    /// # Errors
+    /// An entry cannot be read.
+    pub fn of(bytes: &'a [u8]) -> Result<Index<'a>, Unreadable> {
+        entries(bytes).collect::<Result<Vec<_>, _>>().map(Index)
+    }
+
     /// The entry with this id.
     #[must_use]
     pub fn find(&self, id: Id) -> Option<&Entry<'a>> {
@@ -116,8 +147,10 @@ pub enum Trim {
     From(Id),
 }
 
-/// Entries that Redis keeps together, and takes away together if it may leave some more.
-const NODE_ENTRIES: usize = 100;
+impl Trim {
+    /// Entries that Redis keeps together, and takes away together if it may leave some more.
+    pub const NODE_ENTRIES: usize = 100;
+}
 
 /// The entries in `bytes`, in their order; an error is the last that comes.
 pub fn entries(bytes: &[u8]) -> impl Iterator<Item = Result<Entry<'_>, Unreadable>> {
@@ -194,11 +227,17 @@ impl<'a> Stream<'a> {
         entries(self.entries)
     }
 
-    /// The bytes of the entries between two ids, both included: the first `limit` of them, or the last if they are wanted from behind.
+    /// The bytes of the entries between two ids, both included: the first `limit` of them, or the last if they are wanted from behind;
+    /// and how many that are.
     ///
     /// # Errors
     /// An entry cannot be read.
-    pub fn range(&self, (from, to): (Id, Id), limit: usize, from_behind: bool) -> Result<&'a [u8], Unreadable> {
+    pub fn range(
+        &self,
+        (from, to): (Id, Id),
+        limit: usize,
+        from_behind: bool,
+    ) -> Result<(&'a [u8], usize), Unreadable> {
         let mut places = std::collections::VecDeque::new();
         for entry in self.entries() {
             let entry = entry?;
@@ -213,7 +252,7 @@ impl<'a> Stream<'a> {
             }
         }
         let ends = places.front().zip(places.back()).map(|((start, _), (_, end))| *start..*end);
-        Ok(ends.and_then(|range| self.entries.get(range)).unwrap_or_default())
+        Ok((ends.and_then(|range| self.entries.get(range)).unwrap_or_default(), places.len()))
     }
 
     /// The same stream with these entries.
@@ -224,71 +263,18 @@ impl<'a> Stream<'a> {
     {
         Stream { count, last: self.last, added: self.added, deleted: self.deleted, groups: self.groups, entries }
     }
-
-    /// The stream without its first entries, as `trim` says; with `limit` only as Redis would that takes whole nodes, and no more than
-    /// that.
-    ///
-    /// # Errors
-    /// An entry cannot be read.
-    pub fn trimmed(&self, trim: Trim, limit: Option<u64>) -> Result<Stream<'a>, Unreadable> {
-        let goes = |left: usize, id: Id| match trim {
-            Trim::Length(length) => left as u64 > length,
-            Trim::From(first) => id < first,
-        };
-        let (mut gone, mut start) = (0, 0);
-        for entry in self.entries() {
-            let entry = entry?;
-            if !goes(self.count - gone, entry.id) {
-                break;
-            }
-            (gone, start) = (gone + 1, entry.end);
-        }
-        if let Some(limit) = limit {
-            let limit = usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-            let whole = if gone == self.count { gone } else { gone - gone % NODE_ENTRIES };
-            let kept = if whole <= limit { whole } else { limit - limit % NODE_ENTRIES };
-            if kept < gone {
-                let last = kept.checked_sub(1).map(|last| self.entries().nth(last)).unwrap_or_default().transpose()?;
-                (gone, start) = (kept, last.map_or(0, |entry| entry.end));
-            }
-        }
-        Ok(self.with(self.count - gone, self.entries.get(start..).unwrap_or_default()))
-    }
-
-    /// All entries, to find many of them by their ids.
-    ///
-    /// # Errors
-    /// An entry cannot be read.
-    pub fn index(&self) -> Result<Index<'a>, Unreadable> {
-        self.entries().collect::<Result<Vec<_>, _>>().map(Index)
-    }
-
-    /// What is left without the entries `ids`, written to `out`; how many of them were there, and the greatest.
-    ///
-    /// # Errors
-    /// An entry cannot be read.
-    pub fn without(&self, ids: &[Id], out: &mut Vec<u8>) -> Result<(usize, Id), Unreadable> {
-        let (mut gone, mut greatest, ids) = (0, Id::default(), BTreeSet::from_iter(ids));
-        for entry in self.entries() {
-            let entry = entry?;
-            if ids.contains(&entry.id) {
-                (gone, greatest) = (gone + 1, entry.id);
-            } else {
-                out.extend_from_slice(self.entries.get(entry.start..entry.end).unwrap_or_default());
-            }
-        }
-        Ok((gone, greatest))
-    }
 }
 
 /// What siblings make together, the latest last: all entries by their ids. Of two with one id the older keeps it, and the other gets the
 /// next free one. If one of them cannot be read it is that one.
 pub(super) fn unite(values: &[&[u8]]) -> Vec<u8> {
     let (mut all, mut whole): (Vec<(Id, Entry<'_>)>, Stream<'_>) = (Vec::new(), Stream::default());
+    let mut groups = Vec::with_capacity(values.len());
     for value in values {
         let read =
             Stream::read(value).and_then(|stream| Ok((stream, stream.entries().collect::<Result<Vec<_>, _>>()?)));
         let Ok((stream, entries)) = read else { return value.to_vec() };
+        let Ok(own) = groups::read(&stream) else { return value.to_vec() };
         for entry in entries {
             let (mut id, is_same) =
                 (entry.id, |other: &Entry<'_>| other.fields == entry.fields && other.bytes == entry.bytes);
@@ -310,81 +296,13 @@ pub(super) fn unite(values: &[&[u8]]) -> Vec<u8> {
         whole.last = whole.last.max(stream.last);
         whole.deleted = whole.deleted.max(stream.deleted);
         whole.added = whole.added.max(stream.added);
-        // Its groups know most of what was taken.
-        whole.groups = stream.groups;
+        groups.push(own);
     }
     let mut entries = Vec::new();
     all.iter().for_each(|(id, entry)| put_entry(*id, entry.words(), &mut entries));
     whole.added = whole.added.max(all.len() as u64);
-    let mut out = Vec::new();
-    whole.with(all.len(), &entries).put(&mut out);
+    let (mut out, mut united) = (Vec::new(), Vec::new());
+    groups::put(&groups::unite(groups), &mut united);
+    Stream { groups: &united, ..whole.with(all.len(), &entries) }.put(&mut out);
     out
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{Id, Stream, Trim, put_entry, unite};
-    use crate::codec::any_bytes;
-
-    fn id(ms: u64) -> Id {
-        Id { ms, number: 0 }
-    }
-
-    fn stream(ids: &[u64], value: &[u8]) -> Vec<u8> {
-        let (mut entries, mut out) = (Vec::new(), Vec::new());
-        ids.iter().for_each(|ms| put_entry(id(*ms), [&b"f"[..], value].into_iter(), &mut entries));
-        let whole = Stream { last: id(ids.last().copied().unwrap_or(0)), added: ids.len() as u64, ..Stream::default() };
-        whole.with(ids.len(), &entries).put(&mut out);
-        out
-    }
-
-    fn ids(value: &[u8]) -> Vec<(u64, u64)> {
-        let entries = Stream::read(value).expect("a stream").entries();
-        entries.map(|entry| entry.map(|entry| (entry.id.ms, entry.id.number)).expect("readable")).collect()
-    }
-
-    #[test]
-    fn the_format_is_on_disk_for_ever() {
-        assert_eq!(
-            stream(&[1, 300], b"v"),
-            b"\x04\xac\x02\x00\x02\x00\x00\x00\x01\x00\x01\x01f\x01v\xac\x02\x00\x01\x01f\x01v"
-        );
-    }
-
-    #[test]
-    fn ranges_and_ends_are_cut_out() {
-        let value = stream(&[1, 2, 3, 4], b"v");
-        let whole = Stream::read(&value).expect("a stream");
-        let range = |from, to, limit, from_behind| {
-            let bytes = whole.range((id(from), id(to)), limit, from_behind).expect("readable");
-            super::entries(bytes).map(|entry| entry.expect("readable").id.ms).collect::<Vec<_>>()
-        };
-        assert_eq!((range(2, 9, 9, false), range(2, 9, 2, false)), (vec![2, 3, 4], vec![2, 3]));
-        assert_eq!((range(0, 3, 2, true), range(5, 9, 2, true)), (vec![2, 3], vec![]));
-        let left = |trim, limit| whole.trimmed(trim, limit).expect("readable").count;
-        assert_eq!(
-            (left(Trim::Length(1), None), left(Trim::From(id(3)), None), left(Trim::Length(9), None)),
-            (1, 2, 4)
-        );
-        assert_eq!((left(Trim::Length(1), Some(0)), left(Trim::Length(0), Some(0))), (4, 0));
-    }
-
-    #[test]
-    fn siblings_have_the_entries_of_all() {
-        let (one, two) = (stream(&[1, 2], b"a"), stream(&[2, 3], b"b"));
-        let united = unite(&[&one, &two]);
-        assert_eq!(ids(&united), [(1, 0), (2, 0), (2, 1), (3, 0)]);
-        assert_eq!((unite(&[&united, &united]), unite(&[&one, &united])), (united.clone(), united));
-    }
-
-    #[test]
-    fn any_bytes_are_read_without_a_panic() {
-        any_bytes::check(vec![stream(&[1, 2, 3], b"abc")], |bytes| {
-            let Ok(stream) = Stream::read(bytes) else { return };
-            let _ = stream.range((id(1), Id::MAX), 2, true);
-            let _ = stream.trimmed(Trim::Length(1), Some(1));
-            let _ = stream.without(&[id(2)], &mut Vec::new());
-            let _ = unite(&[bytes, bytes]);
-        });
-    }
 }

@@ -1,0 +1,177 @@
+//! What a command does to a stream. It is done to a short one and to a long one alike, and other replicas are told just this.
+//!
+//! ```text
+//! 3 | last id | varint entries ever added | greatest id that was deleted | entry that comes, prefixed
+//!   | varint count, ids of entries that go | varint how many go at the front | tag of a group that goes, prefixed
+//!   | each row of groups:   2 * class + 1 if it comes, 0 if it goes | row, prefixed
+//! ```
+//!
+//! Invariant: a row that goes was there, and one that comes was not.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry::{Occupied, Vacant};
+
+use crate::codec::{Reader, put_bytes, put_varint};
+use crate::collection::Unreadable;
+use crate::collection::stream::rows::{Class, ConsumerRow, Flat, GroupRow, PendingRow, Row, Tag};
+use crate::collection::stream::{Id, Stream, entries, put_entry};
+
+/// The first byte. No stream begins with it.
+const CHANGES: u8 = 3;
+
+/// What becomes of a stream, in the order of the fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Changes {
+    /// The greatest id that it has had.
+    pub last: Id,
+    /// How many entries were ever added.
+    pub added: u64,
+    /// The greatest id of an entry that was deleted by itself.
+    pub deleted: Id,
+    pub(super) come: Vec<u8>,
+    /// Entries that go, in their order.
+    pub gone: Vec<Id>,
+    /// How many go at the front after that.
+    pub trimmed: usize,
+    /// A group that goes with all that it has.
+    pub destroyed: Option<Tag>,
+    /// Whether each is there afterwards.
+    pub(super) rows: BTreeMap<Row, bool>,
+}
+
+impl Changes {
+    /// None, of this stream.
+    pub(super) fn of(stream: &Stream<'_>) -> Changes {
+        Changes { last: stream.last, added: stream.added, deleted: stream.deleted, ..Changes::default() }
+    }
+
+    /// Adds an entry behind all others.
+    pub fn add<'w>(&mut self, id: Id, words: impl ExactSizeIterator<Item = &'w [u8]>) {
+        put_entry(id, words, &mut self.come);
+        (self.last, self.added) = (id, self.added.wrapping_add(1));
+    }
+
+    /// Puts a group in the place of what it was.
+    pub fn group(&mut self, old: Option<&GroupRow>, new: &GroupRow) {
+        self.replace(old.map(GroupRow::row), Some(new.row()));
+    }
+
+    /// The same with a consumer, which may go.
+    pub fn consumer(&mut self, old: Option<&ConsumerRow>, new: Option<&ConsumerRow>) {
+        self.replace(old.map(ConsumerRow::row), new.map(ConsumerRow::row));
+    }
+
+    /// The same with what is pending.
+    pub fn pending(&mut self, old: Option<&PendingRow>, new: Option<&PendingRow>) {
+        self.replace(old.into_iter().flat_map(PendingRow::rows), new.into_iter().flat_map(PendingRow::rows));
+    }
+
+    fn replace(&mut self, old: impl IntoIterator<Item = Row>, new: impl IntoIterator<Item = Row>) {
+        for (row, is_there) in old.into_iter().map(|row| (row, false)).chain(new.into_iter().map(|row| (row, true))) {
+            match self.rows.entry(row) {
+                Occupied(undone) => drop(undone.remove()),
+                Vacant(place) => drop(place.insert(is_there)),
+            }
+        }
+    }
+
+    /// Appends them.
+    pub fn put(&self, out: &mut Vec<u8>) {
+        out.push(CHANGES);
+        self.last.put(out);
+        put_varint(out, self.added);
+        self.deleted.put(out);
+        put_bytes(out, &self.come);
+        put_varint(out, self.gone.len() as u64);
+        self.gone.iter().for_each(|id| id.put(out));
+        put_varint(out, self.trimmed as u64);
+        put_bytes(out, self.destroyed.as_ref().map_or(&[], |tag| &tag.0));
+        for ((class, row), is_there) in &self.rows {
+            out.push(2 * *class as u8 + u8::from(*is_there));
+            put_bytes(out, row);
+        }
+    }
+
+    /// What [`Changes::put`] wrote.
+    ///
+    /// # Errors
+    /// It is something else.
+    pub fn read(bytes: &[u8]) -> Result<Changes, Unreadable> {
+        let mut reader = Reader::new(bytes.strip_prefix(&[CHANGES]).ok_or(Unreadable)?);
+        let (last, added, deleted) = (Id::read(&mut reader)?, reader.varint()?, Id::read(&mut reader)?);
+        let mut changes = Changes { last, added, deleted, come: reader.prefixed()?.to_vec(), ..Changes::default() };
+        for _ in 0..reader.varint()? {
+            changes.gone.push(Id::read(&mut reader)?);
+        }
+        changes.trimmed = usize::try_from(reader.varint()?).map_err(|_| Unreadable)?;
+        changes.destroyed = reader.prefixed()?.try_into().ok().map(Tag);
+        while !reader.is_empty() {
+            let both = reader.u8()?;
+            changes.rows.insert((Class::of(f64::from(both / 2))?, reader.prefixed()?.to_vec()), both % 2 == 1);
+        }
+        if changes.gone.is_sorted() { Ok(changes) } else { Err(Unreadable) }
+    }
+
+    /// Appends what they make of a stream of the short form.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    pub fn apply(&self, stream: &Stream<'_>, out: &mut Vec<u8>) -> Result<(), Unreadable> {
+        if self.rows.is_empty() && self.destroyed.is_none() {
+            return self.apply_to_entries((stream, self.trimmed), out);
+        }
+        let (Flat(mut rows), mut groups) = (Flat::of(stream)?, Vec::new());
+        rows.retain(|row| !self.rows.contains_key(row) && self.destroyed.is_none_or(|tag| !row.1.starts_with(&tag.0)));
+        rows.extend(self.rows.iter().filter(|(_, is_there)| **is_there).map(|(row, _)| row.clone()));
+        rows.sort();
+        Flat(rows).put(&mut groups)?;
+        self.apply_to_entries((&Stream { groups: &groups, ..*stream }, self.trimmed), out)
+    }
+
+    /// The same without what becomes of groups, if so many entries go at the front of these.
+    pub(super) fn apply_to_entries(
+        &self,
+        (stream, trimmed): (&Stream<'_>, usize),
+        out: &mut Vec<u8>,
+    ) -> Result<(), Unreadable> {
+        let (mut left, mut count) = (Vec::with_capacity(stream.entries.len() + self.come.len()), 0);
+        let mut trimmed = trimmed;
+        for (bytes, known) in [(stream.entries, Some(stream.count)), (&self.come[..], None)] {
+            if let Some(known) = known.filter(|_| trimmed == 0 && self.gone.is_empty()) {
+                left.extend_from_slice(bytes);
+                count += known;
+                continue;
+            }
+            for entry in entries(bytes) {
+                let entry = entry?;
+                if self.gone.binary_search(&entry.id).is_ok() {
+                    continue;
+                }
+                if let Some(more) = trimmed.checked_sub(1) {
+                    trimmed = more;
+                    continue;
+                }
+                left.extend_from_slice(entry.within(bytes));
+                count += 1;
+            }
+        }
+        let Changes { last, added, deleted, .. } = *self;
+        Stream { count, last, added, deleted, groups: stream.groups, entries: &left }.put(out);
+        Ok(())
+    }
+}
+
+/// How many bytes the longest entry or name has, in a stream of the short form or in changes.
+///
+/// # Errors
+/// They cannot be read.
+pub fn longest(value: &[u8]) -> Result<usize, Unreadable> {
+    let of = |bytes| entries(bytes).try_fold(0, |most, entry| entry.map(|entry| most.max(entry.bytes.len())));
+    if value.first() == Some(&CHANGES) {
+        let Changes { come, rows, .. } = Changes::read(value)?;
+        let new = rows.iter().filter(|(_, is_there)| **is_there);
+        return Ok(new.map(|((_, row), _)| row.len()).fold(of(&come)?, usize::max));
+    }
+    let stream = Stream::read(value)?;
+    Ok(Flat::of(&stream)?.0.iter().map(|(_, row)| row.len()).fold(of(stream.entries)?, usize::max))
+}

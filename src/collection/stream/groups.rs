@@ -1,0 +1,178 @@
+//! Groups of consumers of a stream: how far each has come, and what its consumers have taken and not acknowledged.
+//!
+//! ```text
+//! varint groups, each:   varint length, name | last id | 0 or varint entries read + 1
+//!                        varint consumers, each:  varint length, name | varint milliseconds when it was last seen
+//!                        varint pending, each:    id | varint index of its consumer | varint milliseconds of its delivery | varint deliveries
+//! ```
+//!
+//! Invariant: consumers stand in the order of their names, pending entries in that of their ids.
+
+use std::collections::BTreeMap;
+
+use crate::codec::{Reader, put_bytes, put_varint};
+use crate::collection::Unreadable;
+use crate::collection::stream::{Id, Stream};
+
+/// A group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Group<'a> {
+    /// Its name.
+    pub name: &'a [u8],
+    /// The greatest id that any of its consumers was given.
+    pub last: Id,
+    /// How many entries it was given, as far as that is known.
+    pub read: Option<u64>,
+    /// Its consumers.
+    pub consumers: Vec<Consumer<'a>>,
+    /// What was given to them and not acknowledged.
+    pub pending: Vec<Pending>,
+}
+
+/// One of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Consumer<'a> {
+    /// Its name.
+    pub name: &'a [u8],
+    /// When it last asked for something, in milliseconds since the Unix epoch.
+    pub seen_ms: u64,
+}
+
+/// An entry that waits for its acknowledgement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pending {
+    /// Its id.
+    pub id: Id,
+    /// Which of the consumers has it.
+    pub consumer: usize,
+    /// When it was given to it, in milliseconds since the Unix epoch.
+    pub delivered_ms: u64,
+    /// How often it was given to any.
+    pub deliveries: u64,
+}
+
+/// The groups of a stream.
+///
+/// # Errors
+/// The bytes hold none.
+pub fn read<'a>(stream: &Stream<'a>) -> Result<Vec<Group<'a>>, Unreadable> {
+    let mut reader = Reader::new(stream.groups);
+    let mut groups = Vec::new();
+    if reader.is_empty() {
+        return Ok(groups);
+    }
+    for _ in 0..reader.varint()? {
+        let (name, last, read) = (reader.prefixed()?, Id::read(&mut reader)?, reader.varint()?.checked_sub(1));
+        let mut group = Group { name, last, read, ..Group::default() };
+        for _ in 0..reader.varint()? {
+            group.consumers.push(Consumer { name: reader.prefixed()?, seen_ms: reader.varint()? });
+        }
+        for _ in 0..reader.varint()? {
+            let id = Id::read(&mut reader)?;
+            let consumer = usize::try_from(reader.varint()?).ok();
+            let consumer = consumer.filter(|index| *index < group.consumers.len()).ok_or(Unreadable)?;
+            let (delivered_ms, deliveries) = (reader.varint()?, reader.varint()?);
+            group.pending.push(Pending { id, consumer, delivered_ms, deliveries });
+        }
+        groups.push(group);
+    }
+    reader.end()?;
+    Ok(groups)
+}
+
+/// Appends groups; none take no byte.
+pub fn put(groups: &[Group<'_>], out: &mut Vec<u8>) {
+    if groups.is_empty() {
+        return;
+    }
+    put_varint(out, groups.len() as u64);
+    for Group { name, last, read, consumers, pending } in groups {
+        put_bytes(out, name);
+        last.put(out);
+        put_varint(out, read.map_or(0, |read| read.wrapping_add(1)));
+        put_varint(out, consumers.len() as u64);
+        for consumer in consumers {
+            put_bytes(out, consumer.name);
+            put_varint(out, consumer.seen_ms);
+        }
+        put_varint(out, pending.len() as u64);
+        for Pending { id, consumer, delivered_ms, deliveries } in pending {
+            id.put(out);
+            put_varint(out, *consumer as u64);
+            put_varint(out, *delivered_ms);
+            put_varint(out, *deliveries);
+        }
+    }
+}
+
+/// What the groups of siblings make together, the latest last. Each has come as far as on the side where it is furthest behind, and has
+/// pending what it has on any: an entry may be given twice, and none is passed over.
+pub(super) fn unite(sides: Vec<Vec<Group<'_>>>) -> Vec<Group<'_>> {
+    let mut alike: BTreeMap<&[u8], Vec<Group<'_>>> = BTreeMap::new();
+    sides.into_iter().flatten().for_each(|group| alike.entry(group.name).or_default().push(group));
+    alike.into_iter().map(|(name, sides)| one_of(name, &sides)).collect()
+}
+
+fn one_of<'a>(name: &'a [u8], sides: &[Group<'a>]) -> Group<'a> {
+    let (last, read) = sides.iter().map(|side| (side.last, side.read)).min().unwrap_or_default();
+    let mut consumers: Vec<Consumer<'a>> = sides.iter().flat_map(|side| side.consumers.iter().copied()).collect();
+    consumers.sort_unstable_by_key(|consumer| (consumer.name, std::cmp::Reverse(consumer.seen_ms)));
+    consumers.dedup_by_key(|consumer| consumer.name);
+    let mut pending = BTreeMap::new();
+    for (side, one) in sides.iter().flat_map(|side| side.pending.iter().map(move |one| (side, one))) {
+        let name = side.consumers.get(one.consumer).map(|consumer| consumer.name);
+        let consumer = consumers.partition_point(|other| Some(other.name) < name);
+        pending.insert(one.id, Pending { consumer, ..*one });
+    }
+    Group { name, last, read, consumers, pending: pending.into_values().collect() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Consumer, Group, Pending, put, read, unite};
+    use crate::codec::any_bytes;
+    use crate::collection::stream::{Id, Stream};
+
+    fn id(ms: u64) -> Id {
+        Id { ms, number: 0 }
+    }
+
+    /// A group of consumers that were seen at a time, and have an entry each.
+    fn group(last: u64, consumers: &[(&'static [u8], u64, u64)]) -> Group<'static> {
+        let mut group = Group { name: b"g", last: id(last), read: Some(2), ..Group::default() };
+        for (consumer, (name, seen_ms, ms)) in consumers.iter().copied().enumerate() {
+            group.consumers.push(Consumer { name, seen_ms });
+            group.pending.push(Pending { id: id(ms), consumer, delivered_ms: 9, deliveries: 1 });
+        }
+        group
+    }
+
+    fn bytes() -> Vec<u8> {
+        let mut out = Vec::new();
+        put(&[group(5, &[(b"a", 8, 4), (b"b", 9, 5)])], &mut out);
+        out
+    }
+
+    #[test]
+    fn siblings_pass_no_entry_over() {
+        let (one, two) = (group(4, &[(b"b", 9, 3), (b"c", 1, 4)]), group(7, &[(b"a", 1, 2), (b"b", 2, 3)]));
+        let other = Group { name: b"h", ..Group::default() };
+        let whole = group(4, &[(b"a", 1, 2), (b"b", 9, 3), (b"c", 1, 4)]);
+        assert_eq!(unite(vec![vec![one, other.clone()], vec![two]]), [whole, other]);
+    }
+
+    #[test]
+    fn the_format_is_on_disk_for_ever() {
+        let bytes = bytes();
+        assert_eq!(bytes, b"\x01\x01g\x05\x00\x03\x02\x01a\x08\x01b\x09\x02\x04\x00\x00\x09\x01\x05\x00\x01\x09\x01");
+        let groups = read(&Stream { groups: &bytes, ..Stream::default() }).expect("groups");
+        let mut again = Vec::new();
+        put(&groups, &mut again);
+        assert_eq!(again, bytes);
+    }
+
+    #[test]
+    fn any_bytes_are_read_without_a_panic() {
+        any_bytes::check(vec![bytes()], |groups| drop(read(&Stream { groups, ..Stream::default() })));
+    }
+}
