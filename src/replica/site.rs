@@ -9,7 +9,7 @@ use crate::causality::{
     Context, Dot, Plan, PurgeBounds, RecordView, Time, Version, bury_covered, delete, has_kinds, overwrite, reap,
     replace_greatest, replace_winner, retime,
 };
-use crate::collection::{has_chunks, is_fleeting, seal};
+use crate::collection::{element_bytes, has_chunks, is_fleeting, seal};
 use crate::quorum::{Digest, LiveDot};
 use crate::replica::answer::{
     Start, are_long_siblings, copied, examined, fingerprint, fingerprint_of, found, found_string, is_elsewhere,
@@ -682,7 +682,8 @@ fn gives_back(database: Database, old: &RecordView<'_>, new: &[u8]) -> bool {
     let is_old = |version: Version<'_>| old.values().any(|other| other.has_value_of(&version));
     let is_shorter = |version: Version<'_>| {
         let mut alike = old.values().filter(|other| other.kind == version.kind);
-        version.kind != Kind::String && alike.any(|other| other.payload.len() > version.payload.len())
+        let bytes = |version: Version<'_>| element_bytes(version.kind, version.payload);
+        version.kind != Kind::String && alike.any(|other| bytes(other) > bytes(version))
     };
     let (left, before) = (new.values().count(), old.values().count());
     left == 0

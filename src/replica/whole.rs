@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::causality::RecordView;
-use crate::collection::{element_bytes, hidden_chunks};
+use crate::collection::{element_bytes, has_chunks, hidden_chunks};
 use crate::replica::elements::shared::size;
 use crate::replica::key::{decode_key, is_element};
 use crate::replica::operation::{Action, Answer, Examine, Outcome, Params, Reach};
@@ -82,7 +82,7 @@ impl Surveyor {
     fn page(&mut self) -> Result<Option<String>, Failure> {
         let range = ScanRange { from: self.from.clone(), to: SLOTS.to_be_bytes().to_vec() };
         let (most, looked_at) = (self.replica.pieces.shared, &mut self.looked_at);
-        let (mut long, mut doubtful) = (None, Vec::new());
+        let (mut long, mut doubtful, mut streams) = (None, Vec::new(), Vec::new());
         let next = self.replica.engine.scan(&range, PAGE, &mut |key, value| {
             *looked_at += 1;
             let Ok(record) = RecordView::decode(value) else { return };
@@ -92,6 +92,8 @@ impl Surveyor {
                     long = Some(key.to_vec());
                 } else if hidden > 0 {
                     doubtful.push((key.to_vec(), hidden as usize));
+                } else if version.kind == Kind::Stream && has_chunks(version.kind, version.payload) {
+                    streams.push(key.to_vec());
                 }
             }
         })?;
@@ -104,6 +106,14 @@ impl Surveyor {
                 && chunks.saturating_mul(bytes as usize) > most
             {
                 long = Some(key);
+            }
+        }
+        // What is left of a stream that was trimmed by much is an estimate.
+        for key in streams {
+            match self.replica.work_long(&key, Action::Examine(LENGTH, Params { kind: None, ..Params::default() })) {
+                Ok(Outcome::Examined(Answer::Integer(bytes), _)) if bytes as usize > most => long = Some(key),
+                Err(Failure::Long) => long = Some(key),
+                read => drop(read?),
             }
         }
         match next {

@@ -24,8 +24,14 @@ use crate::collection::stream::{Changes, Stream};
 
 /// Nodes of the trees are those of a collection that is split at so many times the length.
 const NODES: usize = 4;
-/// Of a tree with more bytes what goes from a range is estimated, and not read. Those that replicas share have fewer.
+/// So many bytes of rows are read at most to learn what a range takes: all that replicas share of a stream.
 const WEIGHED_BYTES: usize = 48 << 20;
+/// Of a tree with more only a range is read that seems to have no more than this. Else what it takes is estimated.
+const FEW_BYTES: usize = 8 << 20;
+/// So many rows of groups are changed where they lie, each by itself: as many as one entry takes that is given to a consumer.
+const ONE_BY_ONE: usize = 6;
+/// What a row takes in its leaf beside itself, about.
+const BESIDE: usize = 3;
 
 /// A stream whose entries and groups lie in chunks.
 #[derive(Clone, Debug)]
@@ -72,10 +78,11 @@ impl LongStream {
     pub fn split((edition, piece): (u64, usize), value: &[u8], chunks: &mut impl Chunks) -> Result<LongStream, Lack> {
         let (stream, empty) = (Stream::read(value)?, Shelf { tree: Tree::new(NODES * piece), bytes: 0 });
         let (entries, groups) = (empty.clone(), empty);
-        let mut long = LongStream { piece, edition, entries, groups, edge: Vec::new(), has_grown: true };
+        let mut long = LongStream { piece, edition, entries, groups, edge: Vec::new(), has_grown: false };
         long.shelve(&Stream { groups: &[], ..stream }, chunks)?;
         let Flat(rows) = Flat::of(&stream)?;
-        long.edit_groups(&rows.iter().map(|(class, row)| (class.with(row), true)).collect::<Vec<_>>(), chunks)?;
+        long.groups.tree.number_behind(&long.entries.tree);
+        long.groups.edit(&rows.iter().map(|(class, row)| (class.with(row), true)).collect::<Vec<_>>(), chunks)?;
         Ok(long)
     }
 
@@ -181,7 +188,7 @@ impl LongStream {
         self.entries.tree.number_behind(&self.groups.tree);
         if !changes.gone.is_empty() {
             let keys: Vec<Vec<u8>> = changes.gone.iter().map(|id| key(&[], Some(*id))).collect();
-            let found = self.entries.tree.pick(&scored(Class::Entry, &keys), chunks)?;
+            let found = self.entries.tree.pick((&scored(Class::Entry, &keys), usize::MAX), chunks)?;
             let found = SortedSet::read(&found)?.slice(0..usize::MAX)?;
             self.entries.edit(&found.iter().map(|row| ((row.score, row.member), false)).collect::<Vec<_>>(), chunks)?;
         }
@@ -193,6 +200,7 @@ impl LongStream {
             full if full.entries.len() > self.piece / 2 => self.shelve(&full, chunks)?,
             _ => self.edge = edge,
         }
+        self.groups.tree.number_behind(&self.entries.tree);
         if let Some(tag) = changes.destroyed {
             for class in Class::OF_GROUPS {
                 let places = self.places(class, (&tag.0, &tag.0), chunks)?;
@@ -200,7 +208,7 @@ impl LongStream {
             }
         }
         let rows = changes.rows.iter().map(|((class, row), is_there)| (class.with(row), *is_there));
-        self.edit_groups(&rows.collect::<Vec<_>>(), chunks)
+        self.groups.edit(&rows.collect::<Vec<_>>(), chunks)
     }
 
     /// Puts the entries of `edge` into the tree, and keeps the rest of it.
@@ -210,11 +218,6 @@ impl LongStream {
         self.edge.clear();
         edge.with(0, &[]).put(&mut self.edge);
         Ok(())
-    }
-
-    fn edit_groups(&mut self, edits: &[(Scored<'_>, bool)], chunks: &mut impl Chunks) -> Result<(), Lack> {
-        self.groups.tree.number_behind(&self.entries.tree);
-        self.groups.edit(edits, chunks)
     }
 
     fn tree_of(&self, class: Class) -> &Tree {
@@ -237,25 +240,39 @@ impl Shelf {
             return Ok(());
         }
         for ((_, row), is_there) in edits {
-            self.bytes = if *is_there { self.bytes + row.len() } else { self.bytes.saturating_sub(row.len()) };
+            let bytes = row.len() + BESIDE;
+            self.bytes = if *is_there { self.bytes + bytes } else { self.bytes.saturating_sub(bytes) };
         }
-        self.tree.edit_together(edits, chunks)
+        // Entries come side by side, and make a leaf too long.
+        let is_of_groups = edits.first().is_some_and(|((class, _), _)| Class::of(*class).is_ok());
+        self.tree.edit_keyed((edits, if is_of_groups { ONE_BY_ONE } else { 0 }), chunks)
     }
 
     fn cut(&mut self, places: Range<usize>, chunks: &mut impl Chunks) -> Result<(), Lack> {
-        let (count, mut bytes) = (self.tree.count()?, 0);
         if places.is_empty() {
             return Ok(());
-        } else if places.len() == count || self.bytes > WEIGHED_BYTES {
-            bytes = (self.bytes as u128 * places.len() as u128 / count.max(1) as u128) as usize;
-        } else {
-            show(&self.tree.slice(places.clone(), chunks)?, &mut |row| {
-                bytes += row.len();
-                Ok(())
-            })?;
         }
-        self.bytes = self.bytes.saturating_sub(bytes);
+        let count = self.tree.count()?.max(places.end);
+        let gone = (self.bytes as u128 * places.len() as u128 / count as u128) as usize;
+        let left = if places.len() == count {
+            Some(0)
+        } else if self.bytes <= WEIGHED_BYTES || gone <= FEW_BYTES {
+            self.weigh(places.clone(), chunks)?.map(|gone| self.bytes.saturating_sub(gone))
+        } else if places.start == 0 && self.bytes - gone <= FEW_BYTES {
+            self.weigh(places.end..count, chunks)?.or(Some(self.bytes))
+        } else {
+            None
+        };
+        self.bytes = left.unwrap_or(self.bytes - gone);
         self.tree.cut(places, chunks)
+    }
+
+    /// The bytes of the rows in some places, unless they are too many to be read.
+    fn weigh(&self, places: Range<usize>, chunks: &mut impl Chunks) -> Result<Option<usize>, Lack> {
+        let rows = self.tree.slice_within((places.clone(), WEIGHED_BYTES), chunks)?;
+        let rows = SortedSet::read(&rows)?;
+        let bytes = rows.elements().try_fold(0, |bytes, row| row.map(|row| bytes + row.member.len() + BESIDE))?;
+        Ok((rows.len() == places.len()).then_some(bytes))
     }
 }
 
@@ -296,15 +313,17 @@ impl<C: Chunks> Rows for Lent<'_, C> {
         self.read(|chunks| self.stream.places(class, keys, chunks))
     }
 
-    fn slice(&self, class: Class, places: Range<usize>, see: See<'_>) -> Result<(), Unreadable> {
+    fn slice(&self, class: Class, (places, most): (Range<usize>, usize), see: See<'_>) -> Result<bool, Unreadable> {
         if places.is_empty() {
-            return Ok(());
+            return Ok(false);
         }
-        show(&self.read(|chunks| self.stream.tree_of(class).slice(places, chunks))?, see)
+        let rows = self.read(|chunks| self.stream.tree_of(class).slice_within((places, most), chunks))?;
+        show(&rows, see).map(|()| rows.len() >= most)
     }
 
-    fn pick(&self, class: Class, keys: &[Vec<u8>], see: See<'_>) -> Result<(), Unreadable> {
-        show(&self.read(|chunks| self.stream.tree_of(class).pick(&scored(class, keys), chunks))?, see)
+    fn pick(&self, class: Class, (keys, most): (&[Vec<u8>], usize), see: See<'_>) -> Result<bool, Unreadable> {
+        let rows = self.read(|chunks| self.stream.tree_of(class).pick((&scored(class, keys), most), chunks))?;
+        show(&rows, see).map(|()| rows.len() >= most)
     }
 
     fn entry_bytes(&self) -> usize {

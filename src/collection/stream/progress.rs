@@ -23,7 +23,7 @@ pub struct Totals {
 
 impl GroupRow {
     /// Takes note that a consumer was given the entry `id`, if that is the furthest.
-    pub fn advance(&mut self, id: Id, stream: &Totals) {
+    pub(super) fn advance(&mut self, id: Id, stream: &Totals) {
         if id <= self.last {
             return;
         }

@@ -70,17 +70,17 @@ pub trait Rows: Debug {
     /// They cannot be had.
     fn places(&self, class: Class, keys: (&[u8], &[u8])) -> Result<Range<usize>, Unreadable>;
 
-    /// Shows the rows in some places.
+    /// Shows the rows in some places; whether it has stopped short, as it may once they have `most` bytes.
     ///
     /// # Errors
     /// The same.
-    fn slice(&self, class: Class, places: Range<usize>, see: See<'_>) -> Result<(), Unreadable>;
+    fn slice(&self, class: Class, places: (Range<usize>, usize), see: See<'_>) -> Result<bool, Unreadable>;
 
-    /// Shows the rows with these keys, which are named in their order.
+    /// The same of the rows with these keys, which are named in their order.
     ///
     /// # Errors
     /// The same.
-    fn pick(&self, class: Class, keys: &[Vec<u8>], see: See<'_>) -> Result<(), Unreadable>;
+    fn pick(&self, class: Class, keys: (&[Vec<u8>], usize), see: See<'_>) -> Result<bool, Unreadable>;
 
     /// About how many bytes an entry takes.
     fn entry_bytes(&self) -> usize;
@@ -309,12 +309,12 @@ impl Rows for Flat {
         Ok(start..self.0.partition_point(|(own, row)| (*own, front(row, to)) <= (class, to)).max(start))
     }
 
-    fn slice(&self, _: Class, places: Range<usize>, see: See<'_>) -> Result<(), Unreadable> {
-        self.0.get(places).unwrap_or_default().iter().try_for_each(|(_, row)| see(row))
+    fn slice(&self, _: Class, (places, _): (Range<usize>, usize), see: See<'_>) -> Result<bool, Unreadable> {
+        self.0.get(places).unwrap_or_default().iter().try_for_each(|(_, row)| see(row)).map(|()| false)
     }
 
-    fn pick(&self, class: Class, keys: &[Vec<u8>], see: See<'_>) -> Result<(), Unreadable> {
-        keys.iter().try_for_each(|key| self.slice(class, self.places(class, (key, key))?, see))
+    fn pick(&self, class: Class, (keys, most): (&[Vec<u8>], usize), see: See<'_>) -> Result<bool, Unreadable> {
+        keys.iter().try_fold(false, |_, key| self.slice(class, (self.places(class, (key, key))?, most), see))
     }
 
     fn entry_bytes(&self) -> usize {

@@ -1,7 +1,7 @@
 //! Streams of both forms.
 
 use proptest::collection::vec;
-use proptest::prelude::{ProptestConfig, any, prop_assert, prop_assert_eq, proptest};
+use proptest::prelude::{ProptestConfig, any, prop_assert, prop_assert_eq, prop_oneof, proptest};
 
 use crate::codec::any_bytes;
 use crate::collection::Unreadable;
@@ -55,7 +55,7 @@ fn the_formats_are_on_disk_for_ever() {
     let shown = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let all: Vec<String> = [&head, &told].into_iter().chain(cells.0.values()).map(|bytes| shown(bytes)).collect();
     let golden = [
-        "0107000000000000000319470f0081808080100201000003030000000f00828080801002010201040300000000ac020003000000",
+        "0107000000000000000322530f0081808080100201000003030000000f00828080801002010201040300000000ac020003000000",
         "03ac020003000000000000030ce6c632b61e964e1f000000610511e6c632b61e964e1f2d06800538d394c200\
          0715e6c632b61e964e1f0101002d06800538d394c200010915e6c632b61e964e1f2d06800538d394c20101000001",
         "800611010100010166017600110102000101660176001302012c00010166017600",
@@ -144,7 +144,7 @@ proptest! {
 
     #[test]
     fn a_long_stream_is_what_a_short_one_is(
-        acts in vec((0..9_u8, any::<u8>(), 1..150_usize), 1..40), piece in 16..300_usize, split in 0..10_usize,
+        acts in vec((0..9_u8, any::<u8>(), prop_oneof![1..3_usize, 1..150_usize]), 1..60), piece in 16..300_usize, split in 0..10_usize,
     ) {
         let (mut short, mut cells) = (stream(&[], b""), Cells::default());
         let mut long = LongStream::split((7, piece), &short, &mut cells).expect("readable");
@@ -167,7 +167,7 @@ proptest! {
             long = LongStream::read(&head, piece).expect("a long stream");
             prop_assert_eq!(long.whole(&mut cells), Ok(short.clone()));
             let ((_, bytes), lying) = (long_size(&head).expect("a long stream"), cells.0.values().map(Vec::len).sum::<usize>());
-            prop_assert!(head.len() < 5 * piece + 500 && bytes <= lying && lying <= 5 * bytes, "{} {bytes} {lying}", head.len());
+            prop_assert!(head.len() < 5 * piece + 500 && bytes <= 2 * lying && lying <= 4 * bytes, "{} {bytes} {lying}", head.len());
         }
         for name in NAMES {
             let trimmed = long.count().expect("readable");
@@ -175,6 +175,24 @@ proptest! {
         }
         prop_assert!(cells.0.is_empty() && long.elements() == 1);
     }
+}
+
+#[test]
+fn portions_and_weights_go_by_the_entries_at_hand_and_not_by_the_mean() {
+    let (short, mut cells) = (stream(&Vec::from_iter(1..=20_000), b"v"), Cells::default());
+    let mut long = LongStream::split((7, 1024), &short, &mut cells).expect("readable");
+    let (mut changes, large) =
+        (seen(&long, &mut cells, |view| view.unchanged()), Vec::from_iter((30_000..30_060).map(id)));
+    large.iter().for_each(|id| changes.add(*id, [&b"f"[..], &vec![b'v'; 1 << 20]].into_iter()));
+    long.change(&changes, &mut cells).expect("there");
+    seen(&long, &mut cells, |view| {
+        assert_eq!(ids(&view.behind(id(20_000), 100).expect("readable")), large[..16]);
+        assert_eq!(view.find_some(&large).map(|(found, sought)| (ids(&found).len(), sought)), Ok((16, 16)));
+    });
+    long.change(&Changes { trimmed: 20_020, ..Changes::default() }, &mut cells).expect("there");
+    let mut head = Vec::new();
+    long.encode(&mut head).expect("readable");
+    assert_eq!(long_size(&head).map(|(count, bytes)| (count, bytes >> 20)), Ok((40, 40)));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use std::ops::Range;
 use crate::collection::Unreadable;
 use crate::collection::stream::progress::Totals;
 use crate::collection::stream::rows::{Class, ConsumerRow, Flat, GroupRow, PendingRow, Rows, Tag, key, put_entry_of};
-use crate::collection::stream::{Changes, Id, Stream, Trim};
+use crate::collection::stream::{Changes, Id, Stream, Trim, entries};
 
 /// About so many bytes of entries are given to a reader at a time: who asks for all of a long stream gets on with it.
 const PORTION_BYTES: usize = 16 << 20;
@@ -77,7 +77,20 @@ impl<'a> View<'a> {
         Ok(Totals { count: self.count(), first, last, added, deleted })
     }
 
-    /// How many entries a reader is given at a time.
+    /// What has become of a group that was given the entries `ids`.
+    pub fn advanced(&self, group: &GroupRow, ids: &[Id]) -> Result<GroupRow, Unreadable> {
+        let Stream { last, added, deleted, .. } = self.edge;
+        // Mostly it only counts on, and the first entry need not be looked for.
+        let totals = match group.read.is_some() && deleted == Id::default() {
+            true => Totals { count: self.count(), first: Id::default(), last, added, deleted },
+            false => self.totals()?,
+        };
+        let mut group = group.clone();
+        ids.iter().for_each(|id| group.advance(*id, &totals));
+        Ok(group)
+    }
+
+    /// How many entries a reader is given at a time, were they all of one length.
     #[must_use]
     pub fn portion(&self) -> usize {
         self.rest.map_or(usize::MAX, |(rows, _)| (PORTION_BYTES / (rows.entry_bytes() + GIVEN_BYTES)).max(1))
@@ -108,6 +121,21 @@ impl<'a> View<'a> {
 
     /// As [`Stream::range`].
     pub fn range(&self, (from, to): (Id, Id), limit: usize, from_behind: bool) -> Result<Cow<'a, [u8]>, Unreadable> {
+        self.range_within((from, to), (limit, usize::MAX), from_behind)
+    }
+
+    /// The first `count` entries behind an id, or a portion of them.
+    pub fn behind(&self, id: Id, count: usize) -> Result<Cow<'a, [u8]>, Unreadable> {
+        let Some(next) = id.next() else { return Ok(Cow::default()) };
+        self.range_within((next, Id::MAX), (count.min(self.portion()), PORTION_BYTES), false)
+    }
+
+    fn range_within(
+        &self,
+        (from, to): (Id, Id),
+        (limit, most): (usize, usize),
+        from_behind: bool,
+    ) -> Result<Cow<'a, [u8]>, Unreadable> {
         let (newer, count) = self.edge.range((from, to), limit, from_behind)?;
         let wanted = if from_behind { limit - count } else { limit };
         let Some(rows) = self.older(from)?.filter(|_| wanted > 0) else { return Ok(Cow::Borrowed(newer)) };
@@ -117,17 +145,31 @@ impl<'a> View<'a> {
         let Range { start, end } = rows.places(Class::Entry, (&keys.0, &keys.1))?;
         let (older, mut found) = (wanted.min(end - start), Vec::new());
         let places = if from_behind { end - older..end } else { start..start + older };
-        rows.slice(Class::Entry, places, &mut |row| put_entry_of(row, &mut found))?;
+        if rows.slice(Class::Entry, (places, most), &mut |row| put_entry_of(row, &mut found))? {
+            return Ok(Cow::Owned(found));
+        }
         found.extend_from_slice(if from_behind { newer } else { self.edge.range((from, to), limit - older, false)?.0 });
         Ok(Cow::Owned(found))
     }
 
     /// The entries that there are of `ids`, which are named in their order.
     pub fn find(&self, ids: &[Id]) -> Result<Vec<u8>, Unreadable> {
+        Ok(self.find_within(ids, usize::MAX)?.0)
+    }
+
+    /// The same of as many of them as make a portion, and how many that are.
+    pub fn find_some(&self, ids: &[Id]) -> Result<(Vec<u8>, usize), Unreadable> {
+        self.find_within(ids, PORTION_BYTES)
+    }
+
+    fn find_within(&self, ids: &[Id], most: usize) -> Result<(Vec<u8>, usize), Unreadable> {
         let mut found = Vec::new();
         if let Some(rows) = self.older(ids.first().copied().unwrap_or(Id::MAX))? {
             let keys: Vec<Vec<u8>> = ids.iter().map(|id| key(&[], Some(*id))).collect();
-            rows.pick(Class::Entry, &keys, &mut |row| put_entry_of(row, &mut found))?;
+            if rows.pick(Class::Entry, (&keys, most), &mut |row| put_entry_of(row, &mut found))? {
+                let last = entries(&found).last().ok_or(Unreadable)??.id;
+                return Ok((found, ids.partition_point(|id| *id <= last)));
+            }
         }
         for entry in self.edge.entries() {
             let entry = entry?;
@@ -135,7 +177,7 @@ impl<'a> View<'a> {
                 found.extend_from_slice(entry.within(self.edge.entries));
             }
         }
-        Ok(found)
+        Ok((found, ids.len()))
     }
 
     /// How many entries go at the front, if there is one more with the id `new`; with `limit` only as Redis would that takes whole
@@ -174,7 +216,7 @@ impl<'a> View<'a> {
         read: impl Fn(&[u8]) -> Result<T, Unreadable>,
     ) -> Result<Vec<T>, Unreadable> {
         let mut found = Vec::new();
-        self.rows()?.pick(class, keys, &mut |row| read(row).map(|row| found.push(row)))?;
+        self.rows()?.pick(class, (keys, usize::MAX), &mut |row| read(row).map(|row| found.push(row)))?;
         Ok(found)
     }
 
@@ -184,7 +226,7 @@ impl<'a> View<'a> {
         read: impl Fn(&[u8]) -> Result<T, Unreadable>,
     ) -> Result<Vec<T>, Unreadable> {
         let mut found = Vec::new();
-        self.rows()?.slice(class, places, &mut |row| read(row).map(|row| found.push(row)))?;
+        self.rows()?.slice(class, (places, usize::MAX), &mut |row| read(row).map(|row| found.push(row)))?;
         Ok(found)
     }
 

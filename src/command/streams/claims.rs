@@ -168,16 +168,16 @@ fn claim_next(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Dra
         let (idle_ms, start, count, shows_ids) = next_claim(&words)?;
         let group = stream.group(name)?.ok_or_else(|| no_group(key, name, ""))?.tag();
         let (holder, consumer, count) = (Holder::Group(group), Tag::of(taker), count.min(stream.portion()));
-        let attempts = count.saturating_mul(ATTEMPTS);
+        let attempts = count.saturating_mul(ATTEMPTS).min(stream.portion());
         let is_idle = |old: &PendingRow| inputs.now_ms.saturating_sub(old.delivered_ms) as i64 >= idle_ms;
         // One more tells where to go on.
         let pending = stream.pending(holder, &stream.places(holder, (start, Id::MAX))?, attempts.saturating_add(1))?;
         // It ends at the last that it may take for being idle, or before.
         let idle = pending.iter().zip(1..).filter(|(old, _)| is_idle(old)).nth(count - 1);
         let tried = pending.iter().take(idle.map_or(attempts, |(_, tried)| attempts.min(tried)));
-        let found = stream.find(&tried.clone().map(|old| old.id).collect::<Vec<_>>())?;
+        let (found, sought) = stream.find_some(&tried.clone().map(|old| old.id).collect::<Vec<_>>())?;
         let (index, mut claimed, mut gone, mut done) = (Index::of(&found)?, Vec::new(), Vec::new(), 0);
-        for old in tried {
+        for old in tried.take(sought) {
             if claimed.len() + gone.len() == count {
                 break;
             }

@@ -155,7 +155,7 @@ fn read(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) 
             }
             id => ids::strict(id)?,
         };
-        Ok((from, behind(&stream, from, inputs.numbers[1] as usize)?))
+        Ok((from, stream.behind(from, inputs.numbers[1] as usize)?))
     };
     match found() {
         Ok((from, entries)) if entries.is_empty() => {
@@ -169,12 +169,6 @@ fn read(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) 
         }),
         Err(error) => told(inputs, arena, |_| Err(error)),
     }
-}
-
-/// The first entries behind an id.
-fn behind<'a>(stream: &View<'a>, id: Id, count: usize) -> Result<Cow<'a, [u8]>> {
-    let Some(next) = id.next() else { return Ok(Cow::default()) };
-    Ok(stream.range((next, Id::MAX), count.min(stream.portion()), false)?)
 }
 
 /// The stream that is there, if nothing else is.
@@ -288,7 +282,7 @@ fn consume(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<
         let Some(group) = stream.group(name)? else { return Ok(Effect::Keep) };
         let (now_ms, tag) = (inputs.now_ms, Tag::of(consumer));
         if id == b">" {
-            let found = behind(stream, group.last, count as usize)?;
+            let found = stream.behind(group.last, count as usize)?;
             if found.is_empty() {
                 return Ok(Effect::Keep);
             }
@@ -313,9 +307,8 @@ fn give(
     ids: &[Id],
     now_ms: u64,
 ) -> Result<()> {
-    let (totals, mut after, group) = (stream.totals()?, before.clone(), before.tag());
-    ids.iter().for_each(|id| after.advance(*id, &totals));
-    changes.group(Some(before), &after);
+    let group = before.tag();
+    changes.group(Some(before), &stream.advanced(before, ids)?);
     let Some(consumer) = consumer else { return Ok(()) };
     // Some are pending already if the group was set back.
     let known = stream.pending_of(group, ids)?;
@@ -333,8 +326,9 @@ fn show_again(
     now_ms: u64,
 ) -> Result<()> {
     let places = from.next().map(|next| stream.places(holder, (next, Id::MAX))).transpose()?;
-    let pending = stream.pending(holder, &places.unwrap_or_default(), count.min(stream.portion()))?;
-    let found = stream.find(&pending.iter().map(|pending| pending.id).collect::<Vec<_>>())?;
+    let mut pending = stream.pending(holder, &places.unwrap_or_default(), count.min(stream.portion()))?;
+    let (found, sought) = stream.find_some(&pending.iter().map(|pending| pending.id).collect::<Vec<_>>())?;
+    pending.truncate(sought);
     let index = Index::of(&found)?;
     reply.array(pending.len());
     for pending in &pending {

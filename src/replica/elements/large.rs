@@ -70,10 +70,9 @@ impl Large {
         }
     }
 
-    /// For how many its `bytes` count where replicas share no more than so many. A stream that takes no more entries has room left for
-    /// what its groups are given, else nobody could drain it.
-    pub(super) fn weighed(&self, bytes: usize) -> usize {
-        if matches!(self, Large::Stream(stream) if !stream.has_grown()) { bytes / 3 * 2 } else { bytes }
+    /// Whether it is a stream to which an entry was added.
+    pub(super) fn has_new_entries(&self) -> bool {
+        matches!(self, Large::Stream(stream) if stream.has_grown())
     }
 
     /// The chunk that an operation looks into first, if it names an element.

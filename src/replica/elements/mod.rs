@@ -32,7 +32,7 @@ use crate::replica::apply::{Applied, Workspace, beside_answers, bytes_of};
 use crate::replica::elements::chunks::{Elements, Written};
 use crate::replica::elements::large::{Ask, Large, lend};
 use crate::replica::elements::reference::News;
-use crate::replica::elements::shared::{Supply, changes_of};
+use crate::replica::elements::shared::{Supply, changes_of, weighed};
 use crate::replica::key::ELEMENTS;
 use crate::replica::operation::{
     Action, Answer, Change, Current, Draft, Effect, Existed, Found, Inputs, Operation, Outcome, Params, Reach,
@@ -352,10 +352,25 @@ impl Replica {
         &self,
         elements: &mut Elements<'_, S>,
         (kind, value): (Kind, &[u8]),
+        times: (Moment, Time),
+    ) -> Result<(Vec<u8>, Written), Trouble> {
+        self.check_shared(weighed(kind, value.len()))?;
+        let (header, written) = self.split_as_it_is(elements, (kind, value), times)?;
+        if kind == Kind::Stream {
+            // Groups take more as rows.
+            self.check_shared(weighed(kind, element_bytes(kind, &header)))?;
+        }
+        Ok((header, written))
+    }
+
+    /// The same however long it is: what another replica has taken, this one takes too.
+    fn split_as_it_is<S: Scene>(
+        &self,
+        elements: &mut Elements<'_, S>,
+        (kind, value): (Kind, &[u8]),
         (now, newest): (Moment, Time),
     ) -> Result<(Vec<u8>, Written), Trouble> {
         self.check_elements(elements.key, (kind, value))?;
-        self.check_shared(value.len())?;
         let edition = self.hlc.next(now.own_ms(), self.hlc.last().max(newest)).0;
         elements.begin(edition);
         let large = Large::split((kind, value), (edition, self.piece_of(kind)), elements);
@@ -382,7 +397,8 @@ impl Replica {
         let (is_less, value) = (large.len() < before, value.unwrap_or_default());
         if !is_less && self.is_to_share() && has_chunks(left.kind, &value) {
             let hidden = elements.usual_bytes().saturating_mul(hidden_chunks(left.kind, &value) as usize);
-            self.check_shared(large.weighed(element_bytes(left.kind, &value).max(hidden)))?;
+            let bytes = element_bytes(left.kind, &value).max(hidden);
+            self.check_shared(if large.has_new_entries() { bytes } else { weighed(left.kind, bytes) })?;
         }
         let chunks = elements.finish(left.kind);
         Ok(Left { effect, value, is_less, chunks, ..left })

@@ -189,6 +189,12 @@ impl Replica {
     }
 }
 
+/// For how many the `bytes` of a collection count that gets no new entries. A stream that is full has room left for what its groups are
+/// given, else nobody could drain it.
+pub(super) fn weighed(kind: Kind, bytes: usize) -> usize {
+    if kind == Kind::Stream { bytes / 3 * 2 } else { bytes }
+}
+
 /// So many bytes, for people.
 pub(in crate::replica) fn size(bytes: usize) -> String {
     if bytes.is_multiple_of(1 << 20) { format!("{} MB", bytes >> 20) } else { format!("{bytes} bytes") }

@@ -122,7 +122,7 @@ impl Replica {
         }
         let newest = mine.newest_time().max(version.dot.time);
         let mut elements = Elements::new((&mut *scene, fetched, &mut *lacks), (key, 0), room);
-        let (header, written) = self.split(&mut elements, (kind, &value), (now, newest))?;
+        let (header, written) = self.split_as_it_is(&mut elements, (kind, &value), (now, newest))?;
         let cells = self.prepared((&mut *scene, key), written, lacks)?;
         put_cells(scene, cells)?;
         Ok(Some(header))
@@ -161,6 +161,8 @@ impl Replica {
         transaction.read(cell, &mut |bytes| fresh.retain(|dot| raw_view(bytes).is_ok_and(|mine| !mine.covers(*dot))));
         let taken = merge(&mut transaction, &record.view())?;
         let (Taken::Stored(position) | Taken::Ignored(position)) = taken else { return Ok(taken) };
+        // What the store refuses is not lacking: all elements would be sent in vain.
+        transaction.check()?;
         // Elements are changed only with the version that shows them.
         let mut is_merged = false;
         transaction.read(cell, &mut |bytes| {

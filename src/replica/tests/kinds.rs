@@ -51,7 +51,8 @@ fn a_command_meets_only_the_kind_that_it_is_about() {
 #[test]
 fn a_collection_that_is_too_long_can_still_be_emptied() {
     let life = Life::first(1);
-    // One that is never split.
+    // Nothing is split while other replicas may not know of that.
+    life.join_others();
     let stream = Some(Kind::Stream);
     life.apply(0, "s", on(stream, ADD), &vec![b'x'; PAIR_BYTES - 1]);
     assert!(matches!(life.try_apply(0, "s", on(stream, ADD), b"y"), Err(Failure::PairTooLarge { .. })));

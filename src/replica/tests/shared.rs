@@ -2,11 +2,13 @@
 
 use crate::causality::{Context, Record};
 use crate::collection::list::List;
-use crate::collection::{Element, Hash};
+use crate::collection::{Element, Hash, Set};
 use crate::replica::tests::elements::{POP, PUSH, element, params};
 use crate::replica::tests::life::Life;
 use crate::replica::tests::member::{REPAIR, member, take};
-use crate::replica::{Action, Next, Operand, Outcome, Reach, Replica, Shown, Taken, behind, without_elements};
+use crate::replica::{
+    Action, Change, Effect, Next, Operand, Outcome, Params, Reach, Replica, Shown, Taken, behind, without_elements,
+};
 use crate::types::{Database, Kind};
 
 /// Two replicas that split what is long, and know that of each other.
@@ -120,4 +122,30 @@ fn a_short_hash_is_not_swept() {
     one.replica.sweep_fields(&Replica::cell(Database(0), b"hash"), u64::MAX).expect("a sound store");
     let (outcome, arena) = one.apply(0, "hash", Action::ReadAny, b"");
     assert!(matches!(outcome, Outcome::Found(found) if found.value.of(&arena) == value));
+}
+
+#[test]
+fn a_copy_on_a_full_disk_takes_what_makes_a_long_collection_shorter() {
+    const ADD: Change = |current, inputs, draft| {
+        let new = std::iter::once(Element::named(inputs.operand)).collect();
+        Set::of(current.map(|current| current.value)).and_then(|set| set.with(&new, draft.value)).expect("a set");
+        Effect::Write
+    };
+    const REMOVE: Change = |_, _, _| Effect::Remove;
+    let (one, other) = pair();
+    let change = |change, number| {
+        let action = Action::Change(change, Params { kind: Some(Kind::Set), reach: Reach::Name, ..Params::default() });
+        Record::decode(one.replicate("list", (action, &element(number)), &Context::new())).expect("a record")
+    };
+    (0..600).for_each(|number| stored(&other, &change(ADD, number)));
+    assert!(other.replica.elements() > 0);
+    other.machine.disk.set_capacity(Some(other.machine.disk.used_bytes() + (90 << 10)));
+    let fill = |number: usize| {
+        let _ = other.replica.engine().freeze();
+        other.try_apply(0, &number.to_string(), Action::Write { value: Operand::default(), expiry: None }, b"v")
+    };
+    assert!((0..100).any(|number| fill(number).is_err()), "the disk never gets full");
+    (0..9).for_each(|number| stored(&other, &change(REMOVE, number)));
+    let (cell, longer) = (Replica::cell(Database(0), b"list"), change(ADD, 8));
+    assert!(other.replica.take(&cell, (&longer.view(), REPAIR), &[]).is_err(), "the disk is not full");
 }

@@ -15,21 +15,30 @@ impl Tree {
         self.next = self.next.max(other.next);
     }
 
-    /// The elements whose members begin with one of `keys`, which are named in their order, as a value of the short form.
-    pub(in crate::collection) fn pick(&self, keys: &[Scored<'_>], chunks: &mut impl Chunks) -> Result<Vec<u8>, Lack> {
-        let mut slice = Slice::default();
+    /// The elements whose members begin with one of `keys`, which are named in their order, as a value of the short form; no more once
+    /// they have `most` bytes.
+    pub(in crate::collection) fn pick(
+        &self,
+        (keys, most): (&[Scored<'_>], usize),
+        chunks: &mut impl Chunks,
+    ) -> Result<Vec<u8>, Lack> {
+        let mut slice = Slice::within(most);
         pick((Branch::read(&self.root)?, self.height), keys, &mut slice, chunks)?;
         Ok(slice.into_value())
     }
 
-    /// As [`Tree::edit`], in one step: one by one, the old and the new member of a key might get a border between them, and the key
-    /// would lead to the wrong side of it.
-    pub(in crate::collection) fn edit_together(
+    /// As [`Tree::edit`], one by one if they are no more than `few`. Those that go come first then: else the old and the new member of a
+    /// key might get a border between them, and the key would lead to the wrong side of it.
+    pub(in crate::collection) fn edit_keyed(
         &mut self,
-        edits: &[Edit<'_>],
+        (edits, few): (&[Edit<'_>], usize),
         chunks: &mut impl Chunks,
     ) -> Result<(), Lack> {
-        let edited = self.edit_many(edits, chunks);
+        let those = |wanted| edits.iter().filter(move |(_, is_there)| *is_there == wanted);
+        let edited = match edits.len() > few {
+            true => self.edit_many(edits, chunks),
+            false => those(false).chain(those(true)).try_for_each(|edit| self.edit(std::slice::from_ref(edit), chunks)),
+        };
         self.having_looked(edited, edits, chunks)
     }
 
@@ -62,7 +71,7 @@ fn pick(
         Ok(branch.search(|bound| order(bound, *key).is_le())?.map(|child| child.number))
     };
     let (mut rest, mut is_cold) = (keys, false);
-    while let Some((first, others)) = rest.split_first()
+    while let Some((first, others)) = rest.split_first().filter(|_| !slice.is_full())
         && let Some(number) = child_of(first)?
     {
         let (here, later) = rest.split_at(1 + others.partition_point(|key| child_of(key) == Ok(Some(number))));

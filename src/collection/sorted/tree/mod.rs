@@ -49,10 +49,12 @@ pub(in crate::collection) struct Tree {
 pub(in crate::collection) type Edit<'a> = (Scored<'a>, bool);
 
 /// Elements in their order, as a value of the short form.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Slice {
     count: usize,
     elements: Vec<u8>,
+    /// No further leaf is read once they have so many bytes.
+    most: usize,
 }
 
 impl Tree {
@@ -114,7 +116,16 @@ impl Tree {
 
     /// The elements in some places, as a value of the short form.
     pub(in crate::collection) fn slice(&self, places: Range<usize>, chunks: &mut impl Chunks) -> Result<Vec<u8>, Lack> {
-        let mut slice = Slice::default();
+        self.slice_within((places, usize::MAX), chunks)
+    }
+
+    /// The same, but no more once they have `most` bytes.
+    pub(in crate::collection) fn slice_within(
+        &self,
+        (places, most): (Range<usize>, usize),
+        chunks: &mut impl Chunks,
+    ) -> Result<Vec<u8>, Lack> {
+        let mut slice = Slice::within(most);
         self.gather((Branch::read(&self.root)?, self.height, self.count()?), places, &mut slice, chunks)?;
         Ok(slice.into_value())
     }
@@ -129,7 +140,7 @@ impl Tree {
         let mut is_cold = false;
         for child in branch.children_from(places.start, count)? {
             let Found { number, count, before, .. } = child?;
-            if before >= places.end {
+            if before >= places.end || slice.is_full() {
                 break;
             }
             let inside = places.start.max(before) - before..places.end.min(before + count) - before;
@@ -369,6 +380,14 @@ impl Tree {
 }
 
 impl Slice {
+    fn within(most: usize) -> Slice {
+        Slice { count: 0, elements: Vec::new(), most }
+    }
+
+    fn is_full(&self) -> bool {
+        self.elements.len() >= self.most
+    }
+
     fn into_value(self) -> Vec<u8> {
         let mut value = Vec::with_capacity(self.elements.len() + 10);
         put_varint(&mut value, 2 * self.count as u64);
