@@ -33,7 +33,7 @@ const CELL_BYTES: usize = 128;
 const LOOKED_AHEAD: usize = 128;
 
 /// How often it is looked whether an earlier write of the same key has come, and the pause between two looks.
-const LOOKS: usize = 20;
+pub(super) const LOOKS: usize = 20;
 /// The same for all that come in one message.
 const ALL_LOOKS: usize = 1000;
 const AGAIN: Duration = Duration::from_millis(1);
@@ -343,14 +343,21 @@ impl<'a> Warm<'a> {
             match self.coordinator.replica().take(cell, (record, origin), &self.fetched)? {
                 Taken::Cold => self.fetch(cell, ahead).await?,
                 Taken::Busy => patience.wait().await?,
-                // What a fresh write begins with may have been overtaken by it.
+                // What a fresh write begins with may have been overtaken by it, and so may what a read has found.
+                Taken::Lacking if origin.latest.is_some() && looks < LOOKS && self.pause().await => looks += 1,
                 Taken::Lacking
-                    if origin.latest.is_some() && self.looks > 0 && (looks < LOOKS || self.is_busy(cell)) =>
+                    if origin.is_counted
+                        && (origin.latest.is_some() || looks < LOOKS)
+                        && self.await_more(cell).await =>
                 {
-                    (looks, self.looks) = (looks + 1, self.looks - 1);
-                    sleep(AGAIN).await;
+                    looks += 1;
                 }
-                Taken::Lacking => return Ok(Taken::Deposed),
+                Taken::Lacking => {
+                    if origin.is_counted && origin.latest.is_none() {
+                        self.coordinator.replica().note_unsettled(cell);
+                    }
+                    return Ok(Taken::Deposed);
+                }
                 taken => {
                     if let (Taken::Stored(_) | Taken::Ignored(_), Some(cluster)) = (taken, self.coordinator.cluster()) {
                         self.coordinator.replica().observe(record.newest_time(), cluster.options().max_skew);
@@ -359,6 +366,19 @@ impl<'a> Warm<'a> {
                 }
             }
         }
+    }
+
+    /// Waits a moment if more changes of `cell` are likely to be on their way; whether it has.
+    pub(super) async fn await_more(&mut self, cell: &[u8]) -> bool {
+        self.is_busy(cell) && self.pause().await
+    }
+
+    /// Waits a moment unless it has so often that others have waited long enough; whether it has.
+    async fn pause(&mut self) -> bool {
+        let Some(looks) = self.looks.checked_sub(1) else { return false };
+        self.looks = looks;
+        sleep(AGAIN).await;
+        true
     }
 
     /// Whether `cell` was written a moment ago: then more is on its way.

@@ -143,6 +143,26 @@ impl ReadQuorum {
         self.take(index, digest, Some(reading.record))
     }
 
+    /// A voter has come further since it answered. If its record includes all that was said it counts as its answer, and no other has
+    /// to be fetched; else nothing is done.
+    pub fn renew(&mut self, from: NodeNumber, reading: Reading) -> Option<Wish> {
+        let index = self.requirement.index_of(from).filter(|index| self.voters.has(*index))?;
+        let digest = Digest::of(&reading.record.view(), reading.floor, reading.hlc);
+        if self.step != Step::Comparing || !self.digests(self.voters).all(|(_, said)| digest.includes(said)) {
+            return None;
+        }
+        self.said[index] = Said { digest: Some(digest), record: Some(reading.record) };
+        self.fetching = MemberSet::EMPTY;
+        Some(self.compare())
+    }
+
+    /// The record that `node` has answered with, while those of others are wanted to compare it with.
+    #[must_use]
+    pub fn compared(&self, node: NodeNumber) -> Option<&Record> {
+        let index = self.requirement.index_of(node).filter(|_| self.step == Step::Comparing)?;
+        self.said.get(index)?.record.as_ref()
+    }
+
     /// A member will not answer what it was last asked, or has refused or ignored what it was sent.
     pub fn failed(&mut self, from: NodeNumber) -> Wish {
         let Some(index) = self.requirement.index_of(from) else { return Wish::Wait };

@@ -184,7 +184,7 @@ impl Replica {
 
     /// Keeps the engine key `cell` in mind, which has to be settled. What there is no room for is found again.
     #[cold]
-    pub(super) fn note_unsettled(&self, cell: &[u8]) {
+    pub fn note_unsettled(&self, cell: &[u8]) {
         let mut unsettled = self.unsettled.lock();
         if unsettled.len() < MOST_UNSETTLED {
             unsettled.insert(cell.to_vec());

@@ -242,7 +242,8 @@ impl Replica {
         }
         let taken =
             self.take_long(cell, theirs, fetched, |cells, theirs| self.take_in(cells, cell, (theirs, origin)))?;
-        if taken == Taken::Lacking && origin.latest.is_none() {
+        // Who waits for the answer looks again first.
+        if taken == Taken::Lacking && origin.latest.is_none() && !origin.is_counted {
             self.note_unsettled(cell);
         }
         Ok(taken)

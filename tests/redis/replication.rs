@@ -1,6 +1,7 @@
 //! Three processes that hold the same keys: any of them serves all, and any of them may go.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use rustix::process::Signal;
@@ -22,6 +23,36 @@ fn every_node_serves_every_key() {
 #[test]
 fn a_node_passes_on_what_it_does_not_hold() {
     serve_every_key(&cluster(&["--replicas", "1"]), 1);
+}
+
+/// Whoever is asked for its record of a long collection sends all elements.
+#[test]
+fn reads_of_a_long_list_that_others_write_to_fetch_no_elements() {
+    const BYTES: usize = 2 << 20;
+    let nodes = cluster(&[]);
+    let mut client = nodes[0].connect();
+    let long = [&b"RPUSH"[..], b"list"].into_iter().chain([&[b'x'; 1 << 10][..]; BYTES >> 10]).collect::<Vec<_>>();
+    // Until each node knows that the others take it.
+    until("that it is taken", || nodes[0].connect().call(&long).starts_with(b":"));
+    let sent = || -> usize {
+        let pages: String = nodes.iter().map(|node| node.http("/metrics")).collect();
+        let lines = pages.lines().filter(|line| line.starts_with("annulus_peer_received_bytes_total"));
+        lines.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap() as usize).sum()
+    };
+    client.check(&[("CONSISTENCY WRITE ALL", "+OK\r\n"), ("RPUSH list x", ":2049\r\n")]);
+    let (before, is_over) = (sent(), AtomicBool::new(false));
+    thread::scope(|scope| {
+        for mut writer in nodes.iter().cycle().take(6).map(Server::connect) {
+            let is_over = &is_over;
+            scope.spawn(move || while !is_over.load(Ordering::Relaxed) && writer.number("RPUSH list x") > 0 {});
+        }
+        let mut readers: Vec<Connection> = nodes.iter().map(Server::connect).collect();
+        let replies: Vec<String> = (0..150).map(|read| readers[read % 3].line("LINDEX list 2048")).collect();
+        is_over.store(true, Ordering::Relaxed);
+        assert!(replies.iter().all(|reply| reply == "$1\r\nx\r\n"), "{replies:?}");
+    });
+    // A node that stands still for a moment may be sent them.
+    assert!(sent() - before < 8 * BYTES, "{} MB", (sent() - before) >> 20);
 }
 
 /// The keys of which a node holds a copy.

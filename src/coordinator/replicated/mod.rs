@@ -26,6 +26,7 @@ mod anew;
 mod flight;
 mod gathered;
 mod journal;
+mod long;
 mod pass;
 mod plan;
 mod question;
@@ -42,7 +43,7 @@ use std::time::Duration;
 use futures_util::future::join;
 use tokio::time::{Instant, sleep};
 
-use crate::causality::{Context, Dot, RecordView, Version};
+use crate::causality::{Context, Dot, RecordView};
 use crate::coordinator::cluster::{Cluster, ClusterStats, Order};
 use crate::coordinator::leads::TURN;
 use crate::coordinator::replicated::plan::{Here, Planned, Segment, segment_end};
@@ -53,7 +54,7 @@ use crate::coordinator::request::Request;
 use crate::coordinator::{Batch, Coordinator, FETCH_KEYS, Patience};
 use crate::peer::Terms;
 use crate::quorum::{Contexts, Level};
-use crate::replica::{Action, Applied, Failure, Lead, Operation, Outcome, Replica, Replication, Settling};
+use crate::replica::{Action, Applied, Failure, Lead, Operation, Outcome, Replication, Settling};
 use crate::types::{ArcId, Database, Epoch, slot_of};
 
 pub(super) use journal::Journals;
@@ -123,6 +124,7 @@ struct Replicating<'a> {
     begun: Instant,
     /// What the machine's clock showed then.
     begun_ms: u64,
+    early: Option<long::Early>,
 }
 
 /// An operation whose turn it is.
@@ -137,7 +139,7 @@ impl<'a> Replicating<'a> {
     /// Begins now.
     fn new(coordinator: &'a Coordinator, cluster: &'a Cluster, batch: &'a mut Batch, input: &'a [u8]) -> Self {
         let (begun, begun_ms) = (Instant::now(), coordinator.replica.machine_ms());
-        Replicating { coordinator, cluster, batch, input, begun, begun_ms }
+        Replicating { coordinator, cluster, batch, input, begun, begun_ms, early: None }
     }
 
     /// Carries out operations before `end`, at least one, if there is any.
@@ -149,7 +151,9 @@ impl<'a> Replicating<'a> {
                 self.batch.conclude(Err(failure));
                 return;
             }
-            self.await_view_after(epoch).await;
+            if self.early.is_none() {
+                self.await_view_after(epoch).await;
+            }
         }
     }
 
@@ -465,33 +469,6 @@ impl<'a> Replicating<'a> {
             }
         }
         outcome
-    }
-
-    /// Answers from the copy here, as long as that shows the version which a majority is known to hold.
-    async fn answer_here(&mut self, turn: Turn, shown: Option<Version<'_>>) -> Result<Outcome, Failure> {
-        let key = self.batch.operand(turn.operation.key, self.input);
-        let cell = Replica::cell(turn.operation.database, key);
-        let dot = shown.map(|version| version.dot);
-        loop {
-            let kept = self.batch.arena_bytes();
-            let work = self.batch.parts(self.input);
-            match self.coordinator.replica.apply_at_version(&turn.operation, (&cell, dot), work) {
-                Some(Applied::Done { outcome, position }) => {
-                    self.batch.raise_position(position);
-                    return Ok(outcome);
-                }
-                Some(Applied::Failed { failure, position }) => {
-                    self.batch.raise_position(position);
-                    return Err(failure);
-                }
-                Some(Applied::Cold | Applied::Busy) => self.warm_from(turn.index).await?,
-                // Something was written meanwhile: it is asked for anew.
-                None => {
-                    self.batch.truncate_arena(kept);
-                    return Err(if self.is_late() { self.too_late() } else { Failure::Moved });
-                }
-            }
-        }
     }
 
     /// Carries out one operation on this node's replica; the record that the others have to hold too is appended.

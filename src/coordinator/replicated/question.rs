@@ -3,7 +3,7 @@
 use crate::causality::{Ballot, Record, Time};
 use crate::coordinator::enclosed::Enclosed;
 use crate::quorum::{Contexts, Digest, Names, QueryQuorum, ReadQuorum, Reading, Wish};
-use crate::replica::{Failure, Lead, Majority, Operand, Operation, Settling};
+use crate::replica::{Failure, Lead, Majority, Operand, Operation, Settling, tells_of_elements};
 use crate::types::{Database, Epoch, NodeNumber};
 
 /// What is asked about one cell.
@@ -164,6 +164,13 @@ impl Question {
             }
             Core::Read(read) => read.record(node, epoch, reading),
         }
+    }
+
+    /// The core of a read that wants the records of others, which would bring all elements of the long collection that `me` holds.
+    pub(super) fn behind_with_elements(&mut self, me: NodeNumber) -> Option<&mut ReadQuorum> {
+        let Core::Read(read) = &mut self.core else { return None };
+        let is_long = read.compared(me).is_some_and(|own| tells_of_elements(&own.view()));
+        (is_long && self.ballot.is_none() && !self.merges).then_some(&mut **read)
     }
 
     /// A member has answered with a digest, which is of its context alone if that was all that was asked for.

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::causality::{Context, Record, RecordView, Time};
 use crate::coordinator::cluster::{Cluster, ClusterStats};
-use crate::coordinator::member::Warm;
+use crate::coordinator::member::{LOOKS, Warm};
 use crate::coordinator::receipt::{Answered, Repair};
 use crate::coordinator::replicated::flight::{Arrived, Errand, Errands, Flight, Heard, What};
 use crate::coordinator::replicated::plan::{Here, Planned, Segment};
@@ -192,6 +192,12 @@ impl Round<'_, '_> {
             match wish {
                 Wish::Wait => {}
                 Wish::Ask(asks) => {
+                    if self.questions[job].behind_with_elements(self.cluster.me()).is_some()
+                        && let Some(wish) = Box::pin(self.catch_up(job)).await
+                    {
+                        wishes.push(wish);
+                        continue;
+                    }
                     for Ask { node, form } in asks {
                         match (node == self.cluster.me(), form) {
                             (false, _) => self.due.push(Errand { node, job, what: What::Read(form) }),
@@ -275,6 +281,25 @@ impl Round<'_, '_> {
                 question.failed(self.cluster.me())
             }
         }
+    }
+
+    /// Another member has come further with a long collection. While that is written to, what is lacking here is on its way, or has come
+    /// since this node answered: it answers once more. `None` if all elements have to be fetched.
+    async fn catch_up(&mut self, job: usize) -> Option<Wish> {
+        self.put_cell(job);
+        let Round { coordinator, cluster, questions, batch, input, warm, cell, .. } = self;
+        let arc = coordinator.replica.arc_of(questions[job].database, batch.operand(questions[job].key, input));
+        for _ in 0..LOOKS {
+            let mut bytes = Vec::new();
+            batch.raise_position(warm.show(cell, &Vec::new, &mut |record| put_record(record, &mut bytes)).await.ok()?);
+            let (floor, hlc) = (coordinator.replica.floor(arc), reading(coordinator, cluster));
+            let reading = Reading { record: decode(bytes).ok()?, floor, hlc };
+            let wish = questions[job].behind_with_elements(cluster.me())?.renew(cluster.me(), reading);
+            if wish.is_some() || !warm.await_more(cell).await {
+                return wish;
+            }
+        }
+        None
     }
 
     /// Sends what was read to a member that lacks it.
