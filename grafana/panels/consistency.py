@@ -88,12 +88,13 @@ def build() -> Dashboard:
             lines(
                 Text(
                     "Detours",
-                    "passed on: to a copy of the key, INCR to the first; normal. asked twice: one was slow. "
+                    "passed on: to a copy of the key, INCR to the first; normal, and cheaper in company. asked twice: one was slow. "
                     "taken over: another node computes INCR and its kind. "
                     "completed: keys of transactions that it found half done. Normal is near 0.",
                     units.OpsPerSecond,
                 ),
                 Query(f"sum({rate('annulus_forwarded_commands_total')})", "passed on"),
+                Query(f"sum({rate('annulus_convoyed_commands_total')})", "in company"),
                 Query(f"sum({rate('annulus_hedges_total')})", "asked twice"),
                 Query(f"sum({rate('annulus_takeovers_total')})", "taken over"),
                 Query(f"sum({rate('annulus_completed_keys_total')})", "completed"),

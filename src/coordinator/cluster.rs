@@ -179,6 +179,8 @@ pub struct ClusterStats {
     pub relayed: AtomicU64,
     /// Commands sent to members for them to carry out.
     pub forwarded: AtomicU64,
+    /// Those of them that went with commands of other connections.
+    pub convoyed: AtomicU64,
     /// How often this node took over what is computed from old values.
     pub takeovers: AtomicU64,
     /// Keys that were written once more so that every member takes them.
@@ -597,7 +599,7 @@ impl View {
 impl ClusterStats {
     /// All counts, by the names that people see.
     #[must_use]
-    pub fn counted(&self) -> [(&'static str, u64); 14] {
+    pub fn counted(&self) -> [(&'static str, u64); 15] {
         let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("reads", of(&self.reads)),
@@ -608,6 +610,7 @@ impl ClusterStats {
             ("hinted", of(&self.hinted)),
             ("relayed", of(&self.relayed)),
             ("forwarded", of(&self.forwarded)),
+            ("convoyed", of(&self.convoyed)),
             ("takeovers", of(&self.takeovers)),
             ("settled", of(&self.settled)),
             ("journaled", of(&self.journaled)),

@@ -165,24 +165,13 @@ impl Coordinator {
     pub async fn forward(&self, whom: Whom<'_>, commands: &[Forwarded<'_>]) -> Option<Replies> {
         let Whom { members, repeat, receipt, as_of } = whom;
         let Some(cluster) = self.cluster() else { return Some(refuse_all(commands.len(), &no_member())) };
-        let mut items = Items::new(Kind::Forward);
-        for command in commands {
-            items.push(command);
-            if items.count() >= ITEMS_LIMIT || items.body_bytes() >= FRAME_TARGET {
-                break;
-            }
-        }
-        let count = items.count();
-        let message = items.finish();
+        let (message, count) = message_of(commands);
         ClusterStats::add(&cluster.stats().forwarded, count as u64);
         let begun = Instant::now();
         let deadline = begun + cluster.options().timeout + MARGIN;
         let mut has_news = cluster.has_news(begun);
         loop {
-            let epoch = cluster.view().topology.epoch();
-            // By the time it is seen how long the message was under way; a clock that is wrong had better say nothing.
-            let time = if cluster.trusts_clock() { self.replica.reading() } else { Time::ZERO };
-            let terms = Terms { epoch, time, now: Instant::now(), deadline };
+            let terms = self.terms_of_commands(cluster, (Instant::now(), deadline));
             let bundle = Bundle { message: &message, terms: &terms, wanted: Wanted { count, receipt }, has_news };
             let told = match repeat {
                 Repeat::IfUnsent => self.tell_one(cluster, members, bundle).await,
@@ -206,6 +195,28 @@ impl Coordinator {
             has_news = false;
             tokio::time::sleep(AGAIN).await;
         }
+    }
+
+    /// The same with commands of several connections and one member, who is asked once if it was heard just now.
+    /// Of commands without a reply nothing was done.
+    pub async fn forward_once(&self, node: NodeNumber, commands: &[Forwarded<'_>]) -> Replies {
+        let Some(cluster) = self.cluster().filter(|cluster| cluster.members().pace(node).is_lively()) else {
+            return Vec::new();
+        };
+        let ((message, count), now) = (message_of(commands), Instant::now());
+        let terms = self.terms_of_commands(cluster, (now, now + cluster.options().timeout + MARGIN));
+        let wanted = Wanted { count, receipt: None };
+        let bundle = Bundle { message: &message, terms: &terms, wanted, has_news: cluster.has_news(now) };
+        let Told::Done(replies) = self.tell_one(cluster, &[node], bundle).await else { return Vec::new() };
+        ClusterStats::add(&cluster.stats().forwarded, replies.len() as u64);
+        ClusterStats::add(&cluster.stats().convoyed, if count > 1 { replies.len() as u64 } else { 0 });
+        replies
+    }
+
+    fn terms_of_commands(&self, cluster: &Cluster, (now, deadline): (Instant, Instant)) -> Terms {
+        // By the time it is seen how long the message was under way; a clock that is wrong had better say nothing.
+        let time = if cluster.trusts_clock() { self.replica.reading() } else { Time::ZERO };
+        Terms { epoch: cluster.view().topology.epoch(), time, now, deadline }
     }
 
     /// Has one of `members` carry the commands out, the next one only if that did nothing.
@@ -322,6 +333,19 @@ impl Coordinator {
             }
         }
     }
+}
+
+/// The message of as many commands as fit into one, and how many that are.
+fn message_of(commands: &[Forwarded<'_>]) -> (Message, usize) {
+    let mut items = Items::new(Kind::Forward);
+    for command in commands {
+        items.push(command);
+        if items.count() >= ITEMS_LIMIT || items.body_bytes() >= FRAME_TARGET {
+            break;
+        }
+    }
+    let count = items.count();
+    (items.finish(), count)
 }
 
 /// Whether a reply says that its node is none that may carry the command out.

@@ -230,6 +230,12 @@ topics! {
             "Commands passed on to another node: to one that holds their key, or for INCR and all that computes from the old value to \
              the first of those that do. Clients that know the ring cause few."
         );
+        CONVOYED = counter(
+            "annulus_convoyed_commands_total",
+            &[],
+            "Those of annulus_forwarded_commands_total that went in one message with commands of other connections, which costs less. \
+             None do for ten seconds after a forwarded command took more than a quarter of a second."
+        );
         TAKEOVERS = counter(
             "annulus_takeovers_total",
             &[],

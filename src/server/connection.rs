@@ -25,6 +25,7 @@ use crate::coordinator::CommitQueue;
 use crate::env::{Clock, Stream};
 use crate::resp::{Limits, Scanner};
 use crate::server::buffers::{Admission, Buffers, Share};
+use crate::server::convoy::Convoys;
 use crate::server::pulse::Pulse;
 use crate::server::scripts::Scripting;
 use crate::server::stranger::{self, Stranger};
@@ -82,6 +83,7 @@ pub(super) struct Reactor {
     pub(super) warned: Cell<Option<Duration>>,
     pub(super) warned_of_room: Cell<Option<Duration>>,
     pub(super) scripting: Scripting,
+    pub(super) convoys: Convoys,
 }
 
 impl Reactor {

@@ -19,6 +19,7 @@ use crate::env::{Env, Listener, LocalFuture, Reactors, Unattached};
 use crate::server::accepting::Setbacks;
 use crate::server::buffers::Buffers;
 use crate::server::connection::{Connection, ConnectionLimits, Reactor};
+use crate::server::convoy::Convoys;
 use crate::server::pulse::Pulse;
 use crate::server::scripts::Scripting;
 use crate::server::work::WorkPool;
@@ -84,6 +85,7 @@ impl Server {
                     clock: env.clock,
                     commit,
                     pool: WorkPool::default(),
+                    convoys: Convoys::default(),
                     limits: options.limits,
                     buffers: options.buffers,
                     warned: Cell::new(None),

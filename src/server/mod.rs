@@ -21,6 +21,7 @@ mod atomic;
 mod blocking;
 mod buffers;
 mod connection;
+mod convoy;
 mod execute;
 mod forwarded;
 mod guests;

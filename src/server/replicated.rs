@@ -154,7 +154,14 @@ impl Connection {
         run: Range<usize>,
         elsewhere: &Elsewhere,
     ) -> Result<usize, Ended> {
-        let receipt = work.batch.receipt().cloned();
+        let (receipt, begun) = (work.batch.receipt().cloned(), Instant::now());
+        if run.len() == 1 && receipt.is_none() {
+            let args = Args::new(&work.input, &work.spans[work.entries[run.start].spans.clone()]);
+            if let Some(reply) = self.reactor.ride((elsewhere, wire_protocol(&self.session)), args, begun).await {
+                self.reactor.convoys.note(begun);
+                return self.take_reply(work, run.start, reply).await.map(|()| 1);
+            }
+        }
         let told = receipt.as_ref().and_then(|_| last_on_keys(work)).filter(|index| run.contains(index));
         if let Some((receipt, index)) = receipt.as_ref().zip(told) {
             let Entry { spans, step, .. } = &work.entries[index];
@@ -167,6 +174,9 @@ impl Connection {
         let receipt = receipt.as_deref().zip(told);
         let replies = self.reactor.carry_out_some(elsewhere, &self.session, (&arguments, receipt)).await;
         let replied = replies.len();
+        if run.len() == 1 {
+            self.reactor.convoys.note(begun);
+        }
         for (index, reply) in run.zip(replies) {
             self.take_reply(work, index, reply).await?;
         }
@@ -284,7 +294,7 @@ impl Reactor {
     }
 
     /// What this node holds of the keys of commands, each with the ballot that it has promised.
-    fn enclose(&self, database: Database, commands: &[Args<'_>]) -> Vec<(Option<Ballot>, Vec<u8>)> {
+    pub(super) fn enclose(&self, database: Database, commands: &[Args<'_>]) -> Vec<(Option<Ballot>, Vec<u8>)> {
         let coordinator = &self.services.coordinator;
         if !coordinator.encloses() {
             return Vec::new();

@@ -271,6 +271,7 @@ fn consistency(board: &mut Board, report: &Report<'_>) {
             "hedges" => Some(&metrics::HEDGES),
             "relayed" => Some(&metrics::RELAYED),
             "forwarded" => Some(&metrics::FORWARDED),
+            "convoyed" => Some(&metrics::CONVOYED),
             "takeovers" => Some(&metrics::TAKEOVERS),
             "journaled" => Some(&metrics::JOURNALED),
             "completed" => Some(&metrics::COMPLETED),

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use crate::cluster::{Chosen, Cluster};
+use crate::copies::count_of;
 use crate::faults::{Dice, Fault, name};
 use crate::machine::Death;
 use crate::trio::Trio;
@@ -276,4 +277,29 @@ fn who_gets_an_arc_gets_the_elements_too() {
         cluster.strike(Fault::Start(away));
         cluster.wait_for_all();
     }
+}
+
+/// Each copy is at another version at any moment, and none stays at one for as long as a round takes.
+#[test]
+fn a_long_list_is_read_while_others_write_to_it_without_pause() {
+    let mut trio = trio(705);
+    let mut writes = vec![trio.begin(0, &format!("RPUSH list{}", " element".repeat(100)))];
+    trio.end(&writes[0]).unwrap();
+    [(0, 1, 3), (0, 2, 5), (1, 2, 4)]
+        .into_iter()
+        .for_each(|(one, other, ms)| trio.strike(Fault::Delay(one, other, ms)));
+    let settled = |trio: &mut Trio| (0..3).map(|node| count_of(trio, node, "settled")).sum::<u64>();
+    let before = settled(&mut trio);
+    for node in [0, 1, 2].repeat(3) {
+        let (acknowledged, begun) = (writes.iter().filter(|write| write.is_answered()).count(), trio.world.elapsed());
+        let read = trio.begin(node, "LRANGE list 50 -1");
+        while !read.is_over() {
+            writes.push(trio.begin(writes.len() % 3, "RPUSH list element"));
+            trio.world.pass(SECOND / 500);
+            assert!(trio.world.elapsed() - begun < SECOND / 5, "node {node} does not get through");
+        }
+        let found = trio.end(&read).unwrap().matches("element").count();
+        assert!((49 + acknowledged..50 + writes.len()).contains(&found), "{found} of {acknowledged}");
+    }
+    assert_eq!(settled(&mut trio), before, "all elements were sent");
 }

@@ -20,6 +20,12 @@ fn fact(trio: &mut Trio, node: usize, name: &str) -> String {
     fact_of(trio, node, "cluster", name)
 }
 
+/// One of the counts of what a node has coordinated.
+#[track_caller]
+pub(crate) fn count_of(trio: &mut Trio, node: usize, name: &str) -> u64 {
+    fact(trio, node, &format!("coordinated_{name}")).parse().unwrap()
+}
+
 /// The value of a line of a section of INFO.
 #[track_caller]
 fn fact_of(trio: &mut Trio, node: usize, section: &str, name: &str) -> String {

@@ -137,6 +137,7 @@ mod cluster;
 mod collections;
 mod commands;
 mod company;
+mod convoys;
 mod copies;
 mod deletes;
 mod faults;
