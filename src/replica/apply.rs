@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use crate::causality::{Context, FormatError};
+use crate::causality::{Context, Dot, FormatError};
 use crate::codec::Reader;
 use crate::replica::answer::seen;
 use crate::replica::cells::{Cells, Single};
@@ -33,6 +33,8 @@ pub struct Scratch {
     pub(super) lacks: Vec<Vec<u8>>,
     /// What the last operation has done to a collection whose elements lie in cells of their own.
     pub(super) news: News,
+    /// The greatest version that such an operation has begun with, under its lock.
+    pub(super) begun_with: Option<Dot>,
 }
 
 impl Scratch {

@@ -29,7 +29,7 @@ fn a_node_passes_on_what_it_does_not_hold() {
 #[test]
 fn reads_of_a_long_list_that_others_write_to_fetch_no_elements() {
     const BYTES: usize = 2 << 20;
-    let nodes = cluster(&[]);
+    let nodes = cluster(&["--reactors", "2"]);
     let mut client = nodes[0].connect();
     let long = [&b"RPUSH"[..], b"list"].into_iter().chain([&[b'x'; 1 << 10][..]; BYTES >> 10]).collect::<Vec<_>>();
     // Until each node knows that the others take it.
@@ -48,8 +48,11 @@ fn reads_of_a_long_list_that_others_write_to_fetch_no_elements() {
         }
         let mut readers: Vec<Connection> = nodes.iter().map(Server::connect).collect();
         let replies: Vec<String> = (0..150).map(|read| readers[read % 3].line("LINDEX list 2048")).collect();
+        // One that keeps writers waiting.
+        let whole = readers[1].line("LRANGE list 0 -1");
         is_over.store(true, Ordering::Relaxed);
         assert!(replies.iter().all(|reply| reply == "$1\r\nx\r\n"), "{replies:?}");
+        assert!(whole.len() > BYTES, "{whole}");
     });
     // A node that stands still for a moment may be sent them.
     assert!(sent() - before < 8 * BYTES, "{} MB", (sent() - before) >> 20);

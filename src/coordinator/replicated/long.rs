@@ -60,11 +60,14 @@ impl Replicating<'_> {
                 }
                 Some(Applied::Failed { failure, position }) => {
                     self.batch.raise_position(position);
-                    return Err(failure);
+                    return Err(if is_held { failure } else { Failure::Moved });
                 }
                 Some(Applied::Cold | Applied::Busy) => self.warm_from(turn.index).await?,
                 // Another reactor has written meanwhile.
-                None => self.batch.truncate_arena(kept),
+                None => {
+                    self.batch.truncate_arena(kept);
+                    return Err(Failure::Moved);
+                }
             }
         }
         Err(self.too_late())

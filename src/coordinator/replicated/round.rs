@@ -58,6 +58,8 @@ struct Round<'a, 'b> {
     terms: Terms,
     /// Records here that are written next, on their way to the processor.
     ahead: SmallVec<[Ahead; 2]>,
+    /// How often it may still wait for changes of long collections: nobody else is asked meanwhile.
+    pauses: usize,
     /// Who writes a receipt of it, if one is wanted.
     witness: Option<Box<Witness>>,
 }
@@ -91,6 +93,7 @@ impl Replicating<'_> {
             again_at: None,
             terms: segment.terms,
             ahead: SmallVec::new(),
+            pauses: LOOKS,
             witness,
         };
         for job in 0..round.questions.len() {
@@ -287,19 +290,19 @@ impl Round<'_, '_> {
     /// since this node answered: it answers once more. `None` if all elements have to be fetched.
     async fn catch_up(&mut self, job: usize) -> Option<Wish> {
         self.put_cell(job);
-        let Round { coordinator, cluster, questions, batch, input, warm, cell, .. } = self;
+        let Round { coordinator, cluster, questions, batch, input, warm, cell, pauses, .. } = self;
         let arc = coordinator.replica.arc_of(questions[job].database, batch.operand(questions[job].key, input));
-        for _ in 0..LOOKS {
+        loop {
             let mut bytes = Vec::new();
             batch.raise_position(warm.show(cell, &Vec::new, &mut |record| put_record(record, &mut bytes)).await.ok()?);
             let (floor, hlc) = (coordinator.replica.floor(arc), reading(coordinator, cluster));
             let reading = Reading { record: decode(bytes).ok()?, floor, hlc };
             let wish = questions[job].behind_with_elements(cluster.me())?.renew(cluster.me(), reading);
-            if wish.is_some() || !warm.await_more(cell).await {
+            if wish.is_some() || *pauses == 0 || !warm.await_more(cell).await {
                 return wish;
             }
+            *pauses -= 1;
         }
-        None
     }
 
     /// Sends what was read to a member that lacks it.

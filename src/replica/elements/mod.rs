@@ -23,7 +23,7 @@ mod writing;
 
 use std::sync::atomic::Ordering;
 
-use crate::causality::Time;
+use crate::causality::{Dot, Time};
 use crate::collection::chunks::CHUNK;
 use crate::collection::long::Window;
 use crate::collection::{edition, element_bytes, has_chunks, hidden_chunks, longest};
@@ -84,6 +84,7 @@ struct Begun {
     named: u64,
     /// The last write that the key has seen.
     newest: Time,
+    greatest: Option<Dot>,
     position: Stamp,
     /// Whether it was put together of siblings.
     is_united: bool,
@@ -180,9 +181,9 @@ impl Replica {
     ) -> Result<Applied, Trouble> {
         let Workspace { input, arena, scratch, fetched, now, replication, lead } = work;
         let judged = self.judged(now);
-        let supply = (fetched, &mut *lacks);
-        let Begun { current, mut large, named, newest, position, is_united } =
-            self.begin_long((&mut *scene, key), operation, judged, supply)?;
+        let Begun { current, mut large, named, newest, greatest, position, is_united } =
+            self.begin_long((&mut *scene, key), operation, judged, (fetched, &mut *lacks))?;
+        scratch.begun_with = greatest;
         scratch.note_long(if large.is_some() { key } else { &[] });
         let (params, own_ms) = (operation.action.params(), judged.own_ms());
         let room = ROOM + self.options.max_pair_bytes;
@@ -252,10 +253,11 @@ impl Replica {
         supply: Supply<'_>,
     ) -> Result<Begun, Trouble> {
         let flushed = self.flush_time(operation.database);
-        let (mut found, mut newest, mut has_siblings) = (Ok(None), Time::ZERO, false);
+        let (mut found, mut newest, mut greatest, mut has_siblings) = (Ok(None), Time::ZERO, None, false);
         let read = scene.read(key, &mut |bytes| {
             found = view(bytes, flushed).map(|record| {
                 (newest, has_siblings) = (record.newest_time(), record.is_list());
+                greatest = record.greatest().map(|version| version.dot);
                 whole(&record, judged)
             });
         })?;
@@ -275,7 +277,7 @@ impl Replica {
             large = Some(Large::read((*kind, value), self.piece_of(*kind))?);
             named = edition(*kind, value)?;
         }
-        Ok(Begun { current, large, named, newest, position, is_united })
+        Ok(Begun { current, large, named, newest, greatest, position, is_united })
     }
 
     /// Runs a change on what it asks for, and puts what it leaves in the place of that.

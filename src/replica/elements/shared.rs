@@ -70,9 +70,12 @@ impl Replica {
         if !is_shown {
             return None;
         }
-        let applied = self.apply(operation, work);
-        // No version comes back that was replaced.
-        (!matches!(applied, Applied::Done { .. }) || shows() == Some(true)).then_some(applied)
+        let scratch = work.scratch;
+        scratch.begun_with = None;
+        let applied = self.apply(operation, Workspace { scratch: &mut *scratch, ..work });
+        // No version comes back that was replaced. Who has read many elements may have kept a write waiting, which is through by now.
+        let was_shown = || scratch.begun_with.is_some_and(|dot| Some(dot) == version) || shows() == Some(true);
+        (matches!(applied, Applied::Cold | Applied::Busy) || was_shown()).then_some(applied)
     }
 
     /// As [`Replica::apply_to_long`], where other replicas have to hold what comes of it.
