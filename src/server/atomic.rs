@@ -116,17 +116,18 @@ impl Connection {
                 return None;
             }
         };
-        let is_queued = self.session.queue.is_some();
+        let (is_queued, args) = (self.session.queue.is_some(), Args::new(&work.input, &work.spans[spans.clone()]));
         let is_fit = |Resolved { command, .. }: Resolved| match command.flags.has(Flags::NOT_QUEUED) {
             true => command.flags.has(Flags::RUNS_QUEUE) || command.name == "multi",
             false => {
                 is_queued
                     || command.flags.has(Flags::ATOMIC)
-                        && !command.flags.has(Flags::BLOCKING)
+                        && (!command.flags.has(Flags::BLOCKING)
+                            || command.flags.has(Flags::STREAMS) && command.wait(args).is_none())
                         && command.is_alone(spans.len(), || false)
             }
         };
-        if resolve(Args::new(&work.input, &work.spans[spans.clone()])).is_ok_and(is_fit) {
+        if resolve(args).is_ok_and(is_fit) {
             return Some(spans);
         }
         self.held = Some(spans);
