@@ -49,10 +49,11 @@ def grow(server: Server, name: str, elements: int, request: Callable[[range], li
 
 
 def large(make: Callable[[str], Server], scale: float) -> list[dict]:
-    """One set of ten million members, and one list of a million jobs, each on a server of its own."""
+    """One set of ten million members, and a list and a stream of a million jobs, each on a server of its own."""
     return [
         grow(make("set"), "a set, members of 16 bytes", int(MEMBERS * scale), lambda numbers: sadd(b"all", numbers)),
         grow(make("list"), f"a list, jobs of {JOB_BYTES} bytes", int(JOBS * scale), lpush),
+        grow(make("stream"), f"a stream, jobs of {JOB_BYTES} bytes", int(JOBS * scale), xadd),
     ]
 
 
@@ -66,8 +67,13 @@ def lpush(numbers: range) -> list[bytes]:
     return [encode((b"LPUSH", b"jobs", b"%0*d" % (JOB_BYTES, number))) for number in numbers]
 
 
+def xadd(numbers: range) -> list[bytes]:
+    """Adds jobs to a stream, one by one."""
+    return [encode((b"XADD", b"jobs", b"*", b"job", b"%0*d" % (JOB_BYTES, number))) for number in numbers]
+
+
 def send(server: Server, pipelines: Iterator[list[bytes]]) -> int:
-    """Sends commands that are answered with numbers, some ahead of their replies; how often one was answered BUSY and sent again."""
+    """Sends commands that are answered with numbers or ids, some ahead of their replies; how often one was answered BUSY and sent again."""
     connection = Connection(server.port, 300)
     waiting, repeated = collections.deque(), 0
     with connection.stream.makefile("rb") as replies:
@@ -80,6 +86,8 @@ def send(server: Server, pipelines: Iterator[list[bytes]]) -> int:
                     repeated += 1
                     connection.send(command)
                     waiting.append(command)
+                elif reply.startswith(b"$"):
+                    replies.readline()
                 elif not reply.startswith(b":"):
                     raise RuntimeError(f"answered {reply!r}")
     connection.close()

@@ -34,7 +34,7 @@ class Row:
     name: str
     commands: int
     run: Callable[[Server], dict]
-    goal: float
+    goal: float | None
     prepare: Callable[[Server], None] = lambda _: None
 
 
@@ -64,6 +64,22 @@ def scattered(name: str, requests: int, goal: float) -> Row:
 def asked(title: str, requests: int, pipeline: int, goal: float, *words: str) -> Row:
     """One command as it stands in `words`, on what `fill` has left."""
     return Row(f"{title} -P {pipeline}", requests, lambda server: benchmark(server.port, requests, pipeline, "-r", str(MANY), *words), goal)
+
+
+def streams(requests: int) -> list[Row]:
+    """Entries of 100 bytes that are added to a stream, and then given to a consumer."""
+
+    def begin(server: Server) -> None:
+        call(server, b"DEL", b"events")
+        call(server, b"XGROUP", b"CREATE", b"events", b"group", b"0", b"MKSTREAM")
+
+    def add(server: Server) -> dict:
+        return benchmark(server.port, requests, 16, "XADD", "events", "*", "field", "x" * 100)
+
+    def give(server: Server) -> dict:
+        return benchmark(server.port, requests // 20, 1, "XREADGROUP", "GROUP", "group", "consumer", "COUNT", "10", "STREAMS", "events", ">")
+
+    return [Row("XADD -P 16", requests, add, None, begin), Row("XREADGROUP COUNT 10 -P 1", requests // 20, give, None)]
 
 
 def unlock(requests: int, pipeline: int, goal: float) -> Row:
@@ -123,6 +139,7 @@ def rows(scale: float) -> list[Row]:
         scattered("zadd", many, 0.5),
         asked("ZRANK of 1000000", many // 2, 16, 0.5, "ZRANK", "ranks", "member:__rand_int__"),
         asked("ZREVRANGE 0 9 of 1000000", many // 2, 16, 0.5, "ZREVRANGE", "ranks", "0", "9"),
+        *streams(many),
         publish(one, 1),
         publish(one // 4, 100),
         unlock(one, 1, 1.0),

@@ -37,7 +37,7 @@ def compared(names: list[str], rows: list[dict]) -> list[str]:
     ]
     for row in rows:
         rates, costs = ratios(row, "rate"), ratios(row, "cpu_us")
-        verdict = f"at least {row['goal']}: {'met' if statistics.median(rates) >= row['goal'] else 'missed'}"
+        verdict = f"at least {row['goal']}: {'met' if statistics.median(rates) >= row['goal'] else 'missed'}" if row["goal"] else "none"
         cells = [
             title(row["name"]), *(f"{middle(row, who, 'rate'):,.0f}" for who in ("ours", "peer")), spread(rates), verdict,
             *(f"{middle(row, who, 'cpu_us'):.2f}" for who in ("ours", "peer")), spread(costs),
