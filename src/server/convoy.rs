@@ -2,7 +2,7 @@
 //! it does a pipeline, with one message to each member for all, so that each costs the cluster much less.
 //!
 //! A convoy leaves when all connections that were ready have had their turn: nobody waits for company. Its commands share their fate, so
-//! they are of keys with the same members; and once a forwarded command has taken long, as those of an arc do that cannot be computed,
+//! they are of keys with the same members; and once a forwarded command takes long, as those of an arc do that cannot be computed,
 //! each goes alone for a while.
 //!
 //! Invariant: what this node holds of the keys is read when the convoy leaves. The lead goes by one answer for all commands on a key,
@@ -34,10 +34,12 @@ const LONG: Duration = Duration::from_millis(250);
 /// For how long each goes alone after that.
 const WARY: Duration = Duration::from_secs(10);
 
-/// The convoys of one reactor that have yet to leave.
+/// The convoys of one reactor.
 #[derive(Default)]
 pub(super) struct Convoys {
     forming: RefCell<Vec<Convoy>>,
+    /// When those have left that are under way, the oldest first.
+    left: RefCell<Vec<Instant>>,
     wary_until: Cell<Option<Instant>>,
 }
 
@@ -72,6 +74,12 @@ impl Convoys {
             self.wary_until.set(Some(now + WARY));
         }
     }
+
+    /// Whether each goes alone.
+    fn is_wary(&self, now: Instant) -> bool {
+        self.wary_until.get().is_some_and(|until| now < until)
+            || self.left.borrow().first().is_some_and(|left| now - *left > LONG)
+    }
 }
 
 impl Reactor {
@@ -83,8 +91,10 @@ impl Reactor {
         now: Instant,
     ) -> Option<Result<Replied, Failure>> {
         let Elsewhere { members, levels, repeat, database, .. } = elsewhere;
-        let is_wary = self.convoys.wary_until.get().is_some_and(|until| now < until);
-        if is_wary || *repeat != Repeat::IfUnsent || args.iter().map(<[u8]>::len).sum::<usize>() > RIDER_BYTES {
+        if self.convoys.is_wary(now)
+            || *repeat != Repeat::IfUnsent
+            || args.iter().map(<[u8]>::len).sum::<usize>() > RIDER_BYTES
+        {
             return None;
         }
         let mut members = SmallVec::from_slice(members);
@@ -117,6 +127,10 @@ impl Reactor {
     /// Has one of the convoys leave, and hands out its replies.
     async fn drive(self: Rc<Self>) {
         let Some(Convoy { way, input, spans, riders }) = self.convoys.forming.borrow_mut().pop() else { return };
+        if self.pulse.is_wary(self.clock.monotonic()) {
+            // The process has stood still, perhaps since they boarded: each has to look whether its client is still there.
+            return riders.into_iter().for_each(|rider| drop(rider.reply.send(None)));
+        }
         let Way { members, levels, database, protocol } = way;
         let arguments: Vec<Args<'_>> =
             riders.iter().map(|rider| Args::new(&input, &spans[rider.spans.clone()])).collect();
@@ -134,7 +148,11 @@ impl Reactor {
             arguments,
         };
         let commands: Vec<Forwarded<'_>> = arguments.iter().copied().enumerate().map(command).collect();
+        let left = Instant::now();
+        self.convoys.left.borrow_mut().push(left);
         let mut replies = self.services.coordinator.forward_once(members[0], &commands).await.into_iter();
+        let mut under_way = self.convoys.left.borrow_mut();
+        under_way.iter().position(|other| *other == left).map(|place| under_way.remove(place));
         riders.into_iter().for_each(|rider| drop(rider.reply.send(replies.next())));
     }
 }

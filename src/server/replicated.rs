@@ -161,6 +161,9 @@ impl Connection {
                 self.reactor.convoys.note(begun);
                 return self.take_reply(work, run.start, reply).await.map(|()| 1);
             }
+            if self.reactor.pulse.is_wary(self.reactor.clock.monotonic()) && self.is_closed(work).await {
+                return Err(Ended);
+            }
         }
         let told = receipt.as_ref().and_then(|_| last_on_keys(work)).filter(|index| run.contains(index));
         if let Some((receipt, index)) = receipt.as_ref().zip(told) {

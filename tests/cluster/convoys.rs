@@ -54,6 +54,16 @@ fn each_gets_its_own_reply_from_its_own_database() {
 }
 
 #[test]
+fn nobody_travels_in_company_while_a_convoy_takes_long() {
+    let (mut trio, tag) = found(633);
+    [0, 2].into_iter().for_each(|node| trio.world.delay(NAMES[1], NAMES[node], Some(SECOND / 7)));
+    let slow = trio.begin(0, &format!("INCR {tag}"));
+    trio.world.pass(SECOND * 27 / 100);
+    assert!(!slow.is_over());
+    assert_eq!(crowd(&mut trio, |client| format!("INCR {tag}{client}")), (vec![":1\r\n".to_owned(); CLIENTS], 0));
+}
+
+#[test]
 fn after_a_command_that_took_long_each_goes_alone_for_a_while() {
     let (mut trio, tag) = found(632);
     let count = |client| format!("INCR {tag}{client}");
