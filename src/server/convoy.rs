@@ -126,6 +126,8 @@ impl Reactor {
 
     /// Has one of the convoys leave, and hands out its replies.
     async fn drive(self: Rc<Self>) {
+        // What has come to the sockets during this turn goes along. Waiting for more costs more than it saves, measured.
+        tokio::task::yield_now().await;
         let Some(Convoy { way, input, spans, riders }) = self.convoys.forming.borrow_mut().pop() else { return };
         if self.pulse.is_wary(self.clock.monotonic()) {
             // The process has stood still, perhaps since they boarded: each has to look whether its client is still there.

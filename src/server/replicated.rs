@@ -9,13 +9,14 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
 use crate::causality::Ballot;
 use crate::command::{Command, CommandError, Flags, Resolved, resolve};
 use crate::coordinator::{Receipt, Repeat, Replied, Replies, Whom};
 use crate::membership::Format;
-use crate::replica::{Failure, Fingerprint};
+use crate::replica::{Failure, Fingerprint, LOOK_AHEAD};
 use crate::resp::Protocol;
 use crate::server::connection::{Connection, Ended, Reactor};
 use crate::server::forwarded::ForwardedService;
@@ -29,6 +30,9 @@ use crate::wire::{self, Enclosed, Forwarded, Seen};
 
 /// Pause before a command is sent again whose key is between two first members.
 const AGAIN: Duration = Duration::from_millis(2);
+
+/// Room for the digest of most records.
+const DIGEST_BYTES: usize = 128;
 
 impl Connection {
     /// Whether the command that was just planned, with operations from `first` on, is this node's to carry out. If not, what
@@ -302,13 +306,16 @@ impl Reactor {
         if !coordinator.encloses() {
             return Vec::new();
         }
-        let enclose = |command: &Args<'_>| {
-            let mut answer = Vec::new();
-            let ballot =
-                first_key(*command).and_then(|key| coordinator.enclose((database, key), &self.commit, &mut answer));
-            (ballot, answer)
+        let keys: SmallVec<[_; 8]> = commands.iter().map(|command| first_key(*command)).collect();
+        if keys.len() > 1 {
+            let first = keys.iter().flatten().take(LOOK_AHEAD).map(|key| (database, *key));
+            coordinator.replica().look_ahead_at(&first.collect::<SmallVec<[_; LOOK_AHEAD]>>());
+        }
+        let enclose = |key: Option<&[u8]>| {
+            let mut answer = Vec::with_capacity(DIGEST_BYTES);
+            (key.and_then(|key| coordinator.enclose((database, key), &self.commit, &mut answer)), answer)
         };
-        commands.iter().map(enclose).collect()
+        keys.into_iter().map(enclose).collect()
     }
 
     /// Carries out commands that were to be forwarded, because whoever comes before this node hangs: as many of them as have

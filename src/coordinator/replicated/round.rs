@@ -22,7 +22,7 @@ use crate::coordinator::replicated::{EPOCH_PAUSE, HELD_BYTES, Replicating};
 use crate::coordinator::{Batch, Coordinator};
 use crate::peer::Terms;
 use crate::quorum::{self, Ask, Digest, Form, LiveDot, Nodes, Reading, Wish};
-use crate::replica::{Failure, Origin, Replica, Taken, put_record};
+use crate::replica::{Failure, LOOK_AHEAD, Origin, Replica, Taken, put_record};
 use crate::storage::Ahead;
 use crate::types::NodeNumber;
 use crate::wire::{self, ReadAnswer, ReadItem, Reason, Wants, WriteAnswer, WriteItem};
@@ -96,6 +96,12 @@ impl Replicating<'_> {
             pauses: LOOKS,
             witness,
         };
+        if round.questions.len() > 1 {
+            let key = |question: &Question| (question.database, round.batch.operand(question.key, round.input));
+            round.coordinator.replica.look_ahead_at(
+                &round.questions.iter().map(key).take(LOOK_AHEAD).collect::<SmallVec<[_; LOOK_AHEAD]>>(),
+            );
+        }
         for job in 0..round.questions.len() {
             if round.held >= HELD_BYTES {
                 round.put_off(job);
