@@ -29,7 +29,7 @@
 //!    messages that wait for it (`outbox.rs`).
 //! 5. [`command`]: the table of commands. `strings/mod.rs` shows the shape of one: a plan and a finish.
 //! 6. [`server`]: `connection.rs`, `execute.rs`, then `run.rs` for the steps of one command, `atomic.rs` for `EXEC` and `RENAME`,
-//!    `united.rs` for what a cluster makes of them, `blocking.rs` for `BLPOP` and its like, `scripts` for `EVAL`; [`script`] is Lua, which
+//!    `united.rs` for what a cluster makes of them, `convoy.rs` for commands that travel together, `blocking.rs` for `BLPOP` and its like, `scripts` for `EVAL`; [`script`] is Lua, which
 //!    knows no commands.
 //! 7. [`coordinator`]: what has to wait and for what; `leads.rs` says who computes from old values. [`replica`]: operations on records; `apply.rs`, then `site.rs`.
 //! 8. [`storage`]: the engine. `engine/write.rs` and `engine/read.rs` first, then `memtable`, `log`, `table`, `manifest`,
@@ -151,6 +151,7 @@
 //! - **keeper**: a node that votes on the next topology. **candidate**: a node that is no member yet.
 //! - **steward**: the keeper that has the others agree on what the cluster needs by itself. **pending**: of a node that is to hold an arc and
 //!   does not have all of it yet.
+//! - **convoy**: commands of several connections that go to one lead in one message.
 //! - **outbox**: messages that wait for a connection beside its replies.
 //! - **own time**: what dots are drawn from and expiries are kept in; all members of a cluster go by the same. **course**: how it
 //!   relates to the wall clock, once that was set.

@@ -1,7 +1,7 @@
 //! Convoys: commands of several connections that go to one lead at the same moment travel as one message. The lead carries them out as
 //! it does a pipeline, with one message to each member for all, so that each costs the cluster much less.
 //!
-//! A convoy leaves when all connections that were ready have had their turn: nobody waits for company. Its commands share their fate, so
+//! A convoy leaves when all connections that are ready have had their turn: nobody waits for company. Its commands share their fate, so
 //! they are of keys with the same members; and once a forwarded command takes long, as those of an arc do that cannot be computed,
 //! each goes alone for a while.
 //!
