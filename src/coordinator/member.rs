@@ -343,15 +343,7 @@ impl<'a> Warm<'a> {
             match self.coordinator.replica().take(cell, (record, origin), &self.fetched)? {
                 Taken::Cold => self.fetch(cell, ahead).await?,
                 Taken::Busy => patience.wait().await?,
-                // What a fresh write begins with may have been overtaken by it, and so may what a read has found.
-                Taken::Lacking if origin.latest.is_some() && looks < LOOKS && self.pause().await => looks += 1,
-                Taken::Lacking
-                    if origin.is_counted
-                        && (origin.latest.is_some() || looks < LOOKS)
-                        && self.await_more(cell).await =>
-                {
-                    looks += 1;
-                }
+                Taken::Lacking if self.await_earlier(cell, origin, looks).await => looks += 1,
                 Taken::Lacking => {
                     if origin.is_counted && origin.latest.is_none() {
                         self.coordinator.replica().note_unsettled(cell);
@@ -365,6 +357,16 @@ impl<'a> Warm<'a> {
                     return Ok(taken);
                 }
             }
+        }
+    }
+
+    /// Waits a moment, after so many `looks`, for an earlier change that a record has overtaken; whether it has. A fresh write waits some
+    /// times in any case, and on while its key is busy; what a read has found only some times, and only then.
+    async fn await_earlier(&mut self, cell: &[u8], origin: Origin, looks: usize) -> bool {
+        match (origin.latest.is_some(), looks < LOOKS) {
+            (true, true) => self.pause().await,
+            (true, false) | (false, true) => origin.is_counted && self.await_more(cell).await,
+            (false, false) => false,
         }
     }
 

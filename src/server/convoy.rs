@@ -21,9 +21,10 @@ use tokio::time::Instant;
 use crate::coordinator::{Levels, Repeat, Replied};
 use crate::replica::Failure;
 use crate::server::connection::Reactor;
+use crate::server::replicated::forwarded;
 use crate::server::work::Elsewhere;
 use crate::types::{Args, Database, NodeNumber, Span};
-use crate::wire::{Enclosed, Forwarded, Protocol};
+use crate::wire::Protocol;
 
 /// Commands of one convoy, at most.
 const RIDERS: usize = 64;
@@ -138,18 +139,7 @@ impl Reactor {
             riders.iter().map(|rider| Args::new(&input, &spans[rider.spans.clone()])).collect();
         let (enclosed, read_level, write_level) =
             (self.enclose(database, &arguments), levels.read.text(), levels.write.text());
-        let command = |(index, arguments): (usize, _)| Forwarded {
-            database,
-            protocol,
-            read_level: &read_level,
-            write_level: &write_level,
-            seen: None,
-            wants_receipt: false,
-            wants_verdict: false,
-            enclosed: enclosed.get(index).and_then(|(ballot, answer)| Some(Enclosed { ballot: (*ballot)?, answer })),
-            arguments,
-        };
-        let commands: Vec<Forwarded<'_>> = arguments.iter().copied().enumerate().map(command).collect();
+        let commands = forwarded((database, protocol, [&*read_level, &*write_level]), (&arguments, &enclosed), None);
         let left = Instant::now();
         self.convoys.left.borrow_mut().push(left);
         let mut replies = self.services.coordinator.forward_once(members[0], &commands).await.into_iter();

@@ -31,6 +31,9 @@ use crate::wire::{self, Enclosed, Forwarded, Seen};
 /// Pause before a command is sent again whose key is between two first members.
 const AGAIN: Duration = Duration::from_millis(2);
 
+/// The ballot that this node has promised for a key, and what it holds of it; nothing without a ballot.
+type Enclosure = (Option<Ballot>, Vec<u8>);
+
 /// Room for the digest of most records.
 const DIGEST_BYTES: usize = 128;
 
@@ -242,18 +245,8 @@ impl Reactor {
         let can_enclose = *repeat == Repeat::IfUnsent && receipt.is_none();
         let enclosed = if can_enclose { self.enclose(*database, arguments) } else { Vec::new() };
         let told = receipt.filter(|_| self.can_send(Format::RECEIPTS)).map(|(_, told)| told);
-        let command = |(index, arguments)| Forwarded {
-            database: *database,
-            protocol: wire_protocol(session),
-            read_level: &read_level,
-            write_level: &write_level,
-            seen: None,
-            wants_receipt: told == Some(index),
-            wants_verdict: false,
-            enclosed: enclosed.get(index).and_then(|(ballot, answer)| Some(Enclosed { ballot: (*ballot)?, answer })),
-            arguments,
-        };
-        let commands: Vec<Forwarded<'_>> = arguments.iter().copied().enumerate().map(command).collect();
+        let choices = (*database, wire_protocol(session), [&*read_level, &*write_level]);
+        let commands = forwarded(choices, (arguments, &enclosed), told);
         let receipt = receipt.map(|(receipt, _)| receipt);
         let whom = Whom { members, repeat: *repeat, receipt, as_of: Some(*as_of) };
         match coordinator.forward(whom, &commands).await {
@@ -301,7 +294,7 @@ impl Reactor {
     }
 
     /// What this node holds of the keys of commands, each with the ballot that it has promised.
-    pub(super) fn enclose(&self, database: Database, commands: &[Args<'_>]) -> Vec<(Option<Ballot>, Vec<u8>)> {
+    pub(super) fn enclose(&self, database: Database, commands: &[Args<'_>]) -> Vec<Enclosure> {
         let coordinator = &self.services.coordinator;
         if !coordinator.encloses() {
             return Vec::new();
@@ -332,6 +325,26 @@ impl Reactor {
     fn can_send(&self, format: Format) -> bool {
         self.services.coordinator.cluster().is_some_and(|cluster| cluster.members().read(format))
     }
+}
+
+/// Commands as they are sent with the choices of their connections, and with what was enclosed for each. The one at `told` wants a receipt.
+pub(super) fn forwarded<'a>(
+    (database, protocol, [read_level, write_level]): (Database, wire::Protocol, [&'a str; 2]),
+    (arguments, enclosed): (&[Args<'a>], &'a [Enclosure]),
+    told: Option<usize>,
+) -> Vec<Forwarded<'a>> {
+    let command = |(index, arguments): (usize, _)| Forwarded {
+        database,
+        protocol,
+        read_level,
+        write_level,
+        seen: None,
+        wants_receipt: told == Some(index),
+        wants_verdict: false,
+        enclosed: enclosed.get(index).and_then(|(ballot, answer)| Some(Enclosed { ballot: (*ballot)?, answer })),
+        arguments,
+    };
+    arguments.iter().copied().enumerate().map(command).collect()
 }
 
 fn wire_protocol(session: &Session) -> wire::Protocol {

@@ -119,8 +119,9 @@ impl Replica {
     /// Whether a value is split, being of a kind that is and too long for one cell.
     #[inline]
     pub(super) fn is_split(&self, kind: Kind, bytes: usize) -> bool {
-        let do_all_read = if kind == Kind::Stream { &self.do_all_read_streams } else { &self.do_all_read_references };
-        bytes > self.piece_of(kind) && (!self.has_others() || do_all_read.load(Ordering::Relaxed))
+        let do_all_read =
+            || if kind == Kind::Stream { &self.do_all_read_streams } else { &self.do_all_read_references };
+        bytes > self.piece_of(kind) && (!self.has_others() || do_all_read().load(Ordering::Relaxed))
     }
 
     /// Carries out an operation that does not get along with one cell.
