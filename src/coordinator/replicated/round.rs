@@ -96,7 +96,8 @@ impl Replicating<'_> {
             pauses: LOOKS,
             witness,
         };
-        if round.questions.len() > 1 {
+        // For what is computed: plain writes have their records fetched while the others are asked.
+        if matches!(&*round.questions, [first, _, ..] if first.ballot.is_some()) {
             let key = |question: &Question| (question.database, round.batch.operand(question.key, round.input));
             round.coordinator.replica.look_ahead_at(
                 &round.questions.iter().map(key).take(LOOK_AHEAD).collect::<SmallVec<[_; LOOK_AHEAD]>>(),
