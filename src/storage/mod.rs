@@ -1,6 +1,7 @@
 //! The engine: commit log, memtable, compressed tables, recovery. Synchronous; keys and values are opaque bytes.
 
 mod cache;
+mod census;
 mod compaction;
 mod copies;
 mod cursor;
@@ -19,6 +20,7 @@ mod merge;
 mod note;
 mod offline;
 mod options;
+mod prefetch;
 mod presence;
 mod run;
 mod snapshot;
@@ -38,10 +40,10 @@ pub use filter::{Depth, Filter, Judgement};
 pub use finding::{Finding, Severity};
 pub use glance::Glance;
 pub use log::Stalled;
-pub(crate) use memtable::prefetch_all;
 pub use note::{Bucket, Note};
 pub use offline::{Inspection, Loss, LossKind, Recount, Salvaged, inspect, plan_salvage, salvage};
 pub use options::{Durability, Options};
+pub(crate) use prefetch::prefetch_all;
 pub use presence::has_store;
 pub use snapshot::Snapshot;
 pub use staging::STAGED_BYTES;

@@ -6,12 +6,13 @@
 //!                | count of sums (varint)     | database (u8) bucket (u16) keys (varint) ...
 //! ```
 //!
-//! Invariant: a tally is the sum of the notes up to a point of the log, drops applied; entries that are zero are not kept.
+//! Invariant: a tally is the sum of the notes up to a point of the log, drops applied; entries that are zero are not written.
 //! Left out: its checksum, which the file around it has.
 
 use std::collections::BTreeMap;
 
 use crate::codec::{DecodeError, Reader, put_u16, put_varint};
+use crate::storage::census::Census;
 use crate::storage::error::Error;
 use crate::storage::note::{Bucket, Note};
 use crate::storage::view::View;
@@ -46,7 +47,7 @@ impl Head {
 /// The counters of one arc.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
-    keys: BTreeMap<Head, i64>,
+    keys: Census,
     expiries: BTreeMap<(u8, u16), i64>,
 }
 
@@ -54,7 +55,7 @@ impl Tally {
     /// Adds what a note says about a key of `head`.
     pub(crate) fn apply(&mut self, head: Head, note: &Note) {
         if note.keys != 0 {
-            add(&mut self.keys, head, i64::from(note.keys));
+            *self.keys.counter(head) += i64::from(note.keys);
         }
         if note.expiry_out != note.expiry_in {
             for (bucket, change) in [(note.expiry_out, -1), (note.expiry_in, 1)] {
@@ -70,20 +71,20 @@ impl Tally {
     pub(crate) fn zero(&mut self, from: &[u8], to: &[u8]) -> BTreeMap<u8, i64> {
         let mut gone = BTreeMap::new();
         self.keys.retain(|head, count| {
-            let hit = head.first_key().as_slice() >= from && head.first_key().as_slice() < to;
+            let hit = (from..to).contains(&head.first_key().as_slice());
             if hit {
-                *gone.entry(head.database).or_insert(0) += *count;
+                *gone.entry(head.database).or_insert(0) += count;
             }
             !hit
         });
-        let keys = &self.keys;
-        self.expiries.retain(|(database, _), _| keys.keys().any(|head| head.database == *database));
+        let left = self.databases();
+        self.expiries.retain(|(database, _), _| left.contains_key(database));
         gone
     }
 
     /// Keys of a slot and database.
     pub(crate) fn keys(&self, head: Head) -> u64 {
-        self.keys.get(&head).map_or(0, |count| (*count).max(0).cast_unsigned())
+        self.keys.get(head).max(0).cast_unsigned()
     }
 
     /// Keys per database.
@@ -100,13 +101,14 @@ impl Tally {
     }
 
     fn is_empty(&self) -> bool {
-        self.keys.is_empty() && self.expiries.is_empty()
+        self.keys.iter().next().is_none() && self.expiries.is_empty()
     }
 
     fn encode(&self, arc: usize, out: &mut Vec<u8>) {
         put_varint(out, arc as u64);
-        put_varint(out, self.keys.len() as u64);
-        for (head, count) in &self.keys {
+        let keys = self.keys.sorted();
+        put_varint(out, keys.len() as u64);
+        for (head, count) in keys {
             put_u16(out, head.slot);
             out.push(head.database);
             put_varint(out, count.cast_unsigned());
@@ -123,7 +125,7 @@ impl Tally {
         let mut tally = Tally::default();
         for _ in 0..reader.varint()? {
             let head = Head { slot: reader.u16()?, database: reader.u8()? };
-            tally.keys.insert(head, reader.varint()?.cast_signed());
+            *tally.keys.counter(head) = reader.varint()?.cast_signed();
         }
         for _ in 0..reader.varint()? {
             let sum = (reader.u8()?, reader.u16()?);
@@ -133,7 +135,7 @@ impl Tally {
     }
 }
 
-fn add<K: Ord + Copy>(counts: &mut BTreeMap<K, i64>, key: K, change: i64) {
+fn add(counts: &mut BTreeMap<(u8, u16), i64>, key: (u8, u16), change: i64) {
     let count = counts.entry(key).or_insert(0);
     *count += change;
     if *count == 0 {
@@ -262,7 +264,8 @@ mod tests {
         let mut tally = Tally::default();
         (0..9).for_each(|slot| tally.apply(Head { slot, database: 1 }, &note(1, 0, slot)));
         any_bytes::check(vec![encode(7, [&tally, &tally].into_iter())], |bytes| {
-            let counts = decode(bytes).map_or(0, |saved| saved.tallies.iter().map(|(_, tally)| tally.keys.len()).sum());
+            let counts =
+                decode(bytes).map_or(0, |saved| saved.tallies.iter().map(|(_, tally)| tally.keys.iter().count()).sum());
             assert!(counts * 4 <= bytes.len(), "a slot, a database and a count");
         });
     }

@@ -309,7 +309,7 @@ impl<'a> Transaction<'a> {
             return Ok(newest.unwrap_or_default());
         }
         let (staged, beside) = (std::mem::take(&mut self.staged), std::mem::take(&mut self.beside));
-        let mut appended = Vec::with_capacity(staged.len() + beside.len());
+        let mut appended = SmallVec::<[_; FEW]>::with_capacity(staged.len() + beside.len());
         let growth_of = |(cell, staged): (&Vec<u8>, &Staged)| {
             let shard = self.shard_of(cell);
             growth(shard, shard.find(&Probe::new(cell)), staged.entry.len())
@@ -319,7 +319,7 @@ impl<'a> Transaction<'a> {
         let others = beside.values().zip(&growths).map(|(staged, growth)| (&staged.note, &*staged.entry, *growth));
         let records = records.chain(others);
         let rotated = self.shared.log.append_all((&[], self.share.bytes()), records, |each| appended.push(each));
-        let (mut old, mut counts) = (Vec::with_capacity(beside.len()), Counts::default());
+        let (mut old, mut counts) = (SmallVec::<[_; FEW]>::with_capacity(appended.len()), Counts::default());
         let (of_keys, of_others) = appended.split_at(staged.len());
         for (Changed { key, staged: Staged { entry, note }, .. }, appended) in staged.into_iter().zip(of_keys) {
             let key = &self.keys[key];

@@ -3,7 +3,8 @@
 use crate::storage::draft::{Fetched, Read};
 use crate::storage::engine::Engine;
 use crate::storage::error::Error;
-use crate::storage::memtable::{Probe, Tag, prefetch_all};
+use crate::storage::memtable::{Probe, Tag};
+use crate::storage::prefetch::prefetch_all;
 use crate::types::{ArcId, Stamp};
 
 /// Is shown a record, or that there is none.

@@ -10,8 +10,8 @@
 //! Invariant: at least a quarter of the places is free, so that every search ends.
 //! Left out: order; keys, which the caller compares.
 
-use crate::storage::memtable::prefetch::prefetch;
 use crate::storage::memtable::tree::Entry;
+use crate::storage::prefetch::prefetch;
 
 /// Places of the first table.
 const FIRST_PLACES: usize = 8;

@@ -15,10 +15,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crate::storage::memtable::entries::{Position, Tag};
-use crate::storage::memtable::prefetch::prefetch;
 #[cfg(test)]
 use crate::storage::memtable::tree::Place;
 use crate::storage::memtable::tree::{Entry, Probe, Tree};
+use crate::storage::prefetch::prefetch;
 use crate::storage::sums::Sums;
 use crate::storage::tables::RangeDrop;
 use crate::storage::tally::Tally;

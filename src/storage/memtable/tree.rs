@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::codec::{Reader, put_bytes, varint_len};
 use crate::storage::memtable::entries::{Entries, Inserted, Position, Tag};
-use crate::storage::memtable::prefetch::{prefetch, prefetch_bytes};
+use crate::storage::prefetch::{prefetch, prefetch_bytes};
 use crate::types::Stamp;
 
 /// Entries that a leaf has room for.

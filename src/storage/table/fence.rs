@@ -2,13 +2,19 @@
 //!
 //! Invariant: keys are ascending. The first 8 bytes of each stand in an array of their own, which decides nearly every
 //! search (slot, database and hash of a key are 7 bytes) without a look at the keys. The keys themselves lie one behind the
-//! other: an allocation for each would take more memory than they do.
+//! other: an allocation for each would take more memory than they do. Where all keys begin alike, as the chunks of one collection
+//! do, the array has the 8 bytes behind that.
 
+use std::cmp::Ordering;
 use std::mem::size_of;
+
+use crate::storage::table::entries::common_len;
 
 /// Items by the key where each begins.
 #[derive(Clone, Debug)]
 pub(crate) struct Fence<T> {
+    /// Bytes that all keys have in common, and that `prefixes` leave out.
+    skipped: usize,
     prefixes: Vec<u64>,
     /// Where each key ends in `keys`.
     ends: Vec<u32>,
@@ -19,7 +25,7 @@ pub(crate) struct Fence<T> {
 impl<T> Fence<T> {
     /// A fence without items.
     pub(crate) fn new() -> Self {
-        Fence { prefixes: Vec::new(), ends: Vec::new(), keys: Vec::new(), items: Vec::new() }
+        Fence { skipped: 0, prefixes: Vec::new(), ends: Vec::new(), keys: Vec::new(), items: Vec::new() }
     }
 
     /// Adds the item that begins at `key`, which is above all before it.
@@ -27,14 +33,22 @@ impl<T> Fence<T> {
     /// # Panics
     /// If the keys take 4 GB together: they come from blocks that may not be as long.
     pub(crate) fn push(&mut self, key: &[u8], item: T) {
+        debug_assert_eq!(self.skipped, 0, "it is finished");
         self.prefixes.push(prefix(key));
         self.keys.extend_from_slice(key);
         self.ends.push(u32::try_from(self.keys.len()).expect("the keys of a fence are below 4 GB"));
         self.items.push(item);
     }
 
-    /// Gives back memory that no item needs.
-    pub(crate) fn shrink(&mut self) {
+    /// Says that no more are added, and gives back memory that no item needs.
+    pub(crate) fn finish(&mut self) {
+        let common = common_len(self.key(0), self.key(self.items.len().saturating_sub(1)));
+        if common >= size_of::<u64>() && self.items.len() > 1 {
+            // Keys of a damaged index may be in any order, and shorter.
+            let rest = |index| self.key(index).get(common..).unwrap_or_default();
+            self.prefixes = (0..self.items.len()).map(|index| prefix(rest(index))).collect();
+            self.skipped = common;
+        }
         self.prefixes.shrink_to_fit();
         self.ends.shrink_to_fit();
         self.keys.shrink_to_fit();
@@ -55,10 +69,18 @@ impl<T> Fence<T> {
     /// Index of the last item that begins at or before `key`.
     #[inline]
     pub(crate) fn floor_index(&self, key: &[u8]) -> Option<usize> {
-        let probe = prefix(key);
+        let (front, rest) = key.split_at(self.skipped.min(key.len()));
+        if self.skipped > 0 {
+            match front.cmp(&self.keys[..self.skipped]) {
+                Ordering::Less => return None,
+                Ordering::Equal => {}
+                Ordering::Greater => return self.items.len().checked_sub(1),
+            }
+        }
+        let probe = prefix(rest);
         let mut after = self.prefixes.partition_point(|prefix| *prefix < probe);
         if self.prefixes.get(after) == Some(&probe) {
-            after = self.first_behind(after, key);
+            after = self.first_behind(after, (key, probe));
         }
         after.checked_sub(1)
     }
@@ -70,8 +92,7 @@ impl<T> Fence<T> {
     }
 
     /// Index of the first item from `start` on that begins behind `key`. By halving: all chunks of a collection have one prefix.
-    fn first_behind(&self, mut start: usize, key: &[u8]) -> usize {
-        let probe = prefix(key);
+    fn first_behind(&self, mut start: usize, (key, probe): (&[u8], u64)) -> usize {
         let mut end = self.prefixes.partition_point(|prefix| *prefix <= probe);
         while start < end {
             let middle = start.midpoint(end);
@@ -113,6 +134,29 @@ mod tests {
         let mut fence = Fence::new();
         (0..200_000).for_each(|number| fence.push(&key(2 * number), number));
         (0..200_000).for_each(|number| assert_eq!(fence.floor(&key(2 * number + number % 2)), Some(&number)));
+    }
+
+    #[test]
+    fn what_all_keys_have_in_common_is_compared_too() {
+        let keys: [&[u8]; 5] =
+            [b"the same one", b"the same one\0", b"the same one 1234567a", b"the same one 1234567c", b"the same one!"];
+        let mut fence = Fence::new();
+        (0..).zip(keys).for_each(|(index, key)| fence.push(key, index));
+        fence.finish();
+        assert_eq!(fence.skipped, 12);
+        let probes: [&[u8]; 7] =
+            [b"", b"the same", b"the same ond~", b"the same one 1234567b", b"the same one~", b"the same onf", b"u"];
+        for probe in keys.iter().chain(&probes) {
+            assert_eq!(fence.floor(probe).copied(), keys.iter().rposition(|key| key <= probe), "{probe:?}");
+        }
+    }
+
+    #[test]
+    fn keys_out_of_order_are_searched_without_a_panic() {
+        let mut fence = Fence::new();
+        [&b"the same one"[..], b"a", b"the same one too"].into_iter().for_each(|key| fence.push(key, ()));
+        fence.finish();
+        assert_eq!((fence.floor_index(b"a"), fence.floor_index(b"z")), (None, Some(2)));
     }
 
     #[test]

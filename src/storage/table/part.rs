@@ -132,7 +132,7 @@ pub(crate) fn decode_fence<T>(contents: Arc<[u8]>, item: impl Fn(BlockPlace) -> 
         let place = BlockPlace::decode(cursor.value()).map_err(|_| "an index entry does not decode")?;
         fence.push(cursor.key(), item(place));
     }
-    fence.shrink();
+    fence.finish();
     Ok(fence)
 }
 

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use crate::env::{Disk, File, OpenMode};
 use crate::storage::cache::{BlockCache, BlockKey, Cached};
 use crate::storage::error::Error;
+use crate::storage::prefetch::prefetch_block;
 use crate::storage::table::block;
 use crate::storage::table::bloom::{Bloom, KeyHash};
 use crate::storage::table::entries::Entries;
@@ -290,6 +291,7 @@ impl TableFile {
     fn block(&self, open: &OpenTable, place: BlockPlace, reads: Reads) -> Result<Option<Arc<[u8]>>, Error> {
         let key = BlockKey { table: self.number, offset: place.offset };
         if let Some(Cached::Block(block)) = self.context.cache.get(&key) {
+            prefetch_block(&block);
             self.context.cache.note_hit();
             return Ok(Some(block));
         }

@@ -2,12 +2,14 @@
 //!
 //! A lookup in a large memtable waits for three lines of memory, one after the other, and that is most of what a command of a
 //! pipeline costs. Those of several keys can be on their way at the same time. Plain reads would not do it: the processor
-//! finishes them before it goes past a lock.
+//! finishes them before it goes past a lock. The same holds for the entries of a block in the cache.
 
 /// Bytes that come at a time.
 const LINE_BYTES: usize = 64;
 /// Lines of one entry that are asked for: what is longer comes by itself once it is read in order.
 const LINES: usize = 4;
+/// The same of a block: its 4 KB, and some of the entry that went beyond them.
+const BLOCK_LINES: usize = 72;
 
 /// Has the processor fetch the first bytes of `place`.
 #[inline]
@@ -42,4 +44,10 @@ fn prefetch_line(place: *const i8) {
 #[inline]
 pub(super) fn prefetch_bytes(bytes: &[u8]) {
     bytes.iter().step_by(LINE_BYTES).take(LINES).for_each(prefetch);
+}
+
+/// Has the processor fetch a block that is about to be searched: each of its entries tells where the next one begins.
+#[inline]
+pub(super) fn prefetch_block(block: &[u8]) {
+    block.iter().step_by(LINE_BYTES).take(BLOCK_LINES).for_each(prefetch);
 }
