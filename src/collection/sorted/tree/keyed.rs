@@ -6,7 +6,8 @@ use std::ops::Range;
 use crate::collection::Unreadable;
 use crate::collection::chunks::{CHUNK, Chunks, Lack};
 use crate::collection::sorted::branch::{Branch, Child, encode_branch};
-use crate::collection::sorted::tree::{Edit, Slice, Tree, inner, leaf, merged};
+use crate::collection::sorted::tree::slice::Slice;
+use crate::collection::sorted::tree::{Edit, Tree, inner, leaf, merged};
 use crate::collection::sorted::{Element, Scored, SortedSet, encode, order};
 
 impl Tree {

@@ -12,8 +12,7 @@
 //! Invariant: no node is empty. One that is changed and gets short is joined to the one before it.
 
 mod keyed;
-
-use std::ops::Range;
+mod slice;
 
 use smallvec::SmallVec;
 
@@ -47,15 +46,6 @@ pub(in crate::collection) struct Tree {
 
 /// What becomes of an element: whether it is there then.
 pub(in crate::collection) type Edit<'a> = (Scored<'a>, bool);
-
-/// Elements in their order, as a value of the short form.
-#[derive(Debug)]
-struct Slice {
-    count: usize,
-    elements: Vec<u8>,
-    /// No further leaf is read once they have so many bytes.
-    most: usize,
-}
 
 impl Tree {
     /// One without elements, of a set that is split beyond `piece` bytes.
@@ -112,51 +102,6 @@ impl Tree {
             (found, height) = (inner(cell)?.search(&is_before)?, height - 1);
         }
         Ok(rank)
-    }
-
-    /// The elements in some places, as a value of the short form.
-    pub(in crate::collection) fn slice(&self, places: Range<usize>, chunks: &mut impl Chunks) -> Result<Vec<u8>, Lack> {
-        self.slice_within((places, usize::MAX), chunks)
-    }
-
-    /// The same, but no more once they have `most` bytes.
-    pub(in crate::collection) fn slice_within(
-        &self,
-        (places, most): (Range<usize>, usize),
-        chunks: &mut impl Chunks,
-    ) -> Result<Vec<u8>, Lack> {
-        let mut slice = Slice::within(most);
-        self.gather((Branch::read(&self.root)?, self.height, self.count()?), places, &mut slice, chunks)?;
-        Ok(slice.into_value())
-    }
-
-    fn gather(
-        &self,
-        (branch, height, count): (Branch<'_>, u32, usize),
-        places: Range<usize>,
-        slice: &mut Slice,
-        chunks: &mut impl Chunks,
-    ) -> Result<(), Lack> {
-        let mut is_cold = false;
-        for child in branch.children_from(places.start, count)? {
-            let Found { number, count, before, .. } = child?;
-            if before >= places.end || slice.is_full() {
-                break;
-            }
-            let inside = places.start.max(before) - before..places.end.min(before + count) - before;
-            // What is missing is gone through to the end, so that all of it is fetched together.
-            let gathered = match height {
-                0 => chunks.look(number).and_then(|cell| Ok(slice.add(&leaf(cell.ok_or(Unreadable)?)?, inside)?)),
-                _ => chunks
-                    .read(number)
-                    .and_then(|cell| self.gather((inner(&cell)?, height - 1, count), inside, slice, chunks)),
-            };
-            match gathered {
-                Err(Lack::Cold) => is_cold = true,
-                gathered => gathered?,
-            }
-        }
-        if is_cold { Err(Lack::Cold) } else { Ok(()) }
     }
 
     /// Changes elements, which are named in their order.
@@ -375,36 +320,6 @@ impl Tree {
         self.height = 0;
         self.root.clear();
         encode_branch(&[], &mut self.root);
-        Ok(())
-    }
-}
-
-impl Slice {
-    fn within(most: usize) -> Slice {
-        Slice { count: 0, elements: Vec::new(), most }
-    }
-
-    fn is_full(&self) -> bool {
-        self.elements.len() >= self.most
-    }
-
-    fn into_value(self) -> Vec<u8> {
-        let mut value = Vec::with_capacity(self.elements.len() + 10);
-        put_varint(&mut value, 2 * self.count as u64);
-        value.extend_from_slice(&self.elements);
-        value
-    }
-
-    fn add(&mut self, set: &SortedSet<'_>, places: Range<usize>) -> Result<(), Unreadable> {
-        let (mut elements, mut bytes) = (set.elements(), 0..0);
-        for place in 0..places.end {
-            bytes.end = elements.next().ok_or(Unreadable)??.end;
-            if place < places.start {
-                bytes.start = bytes.end;
-            }
-        }
-        self.count += places.len();
-        self.elements.extend_from_slice(set.elements.get(bytes).unwrap_or_default());
         Ok(())
     }
 }
