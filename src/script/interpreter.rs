@@ -1,6 +1,6 @@
 //! One state of Lua with the scripts that it has compiled. Each reactor has one; a script that keeps others from writing gets its own.
 //!
-//! Invariant: between two scripts a state holds nothing but what it has compiled. If it does hold more it is spent, and its owner
+//! Invariant: between two scripts a state holds nothing but what it has compiled, and the last `KEYS` and `ARGV`. If it does hold more it is spent, and its owner
 //! makes another one.
 
 use std::cell::{Cell, RefCell};

@@ -27,18 +27,32 @@ impl Digest {
     /// The digest that 40 hexadecimal digits spell, in any case.
     #[must_use]
     pub fn parse(digits: &[u8]) -> Option<Digest> {
-        let nibble = |digit: u8| (digit as char).to_digit(16);
         let (pairs, rest) = digits.as_chunks::<2>();
         let mut bytes = [0; 20];
         if pairs.len() != bytes.len() || !rest.is_empty() {
             return None;
         }
-        for (byte, [high, low]) in bytes.iter_mut().zip(pairs) {
-            *byte = (nibble(*high)? << 4 | nibble(*low)?) as u8;
+        // Without a branch for each digit: nobody can guess which of them are letters.
+        let mut all = 0;
+        for (byte, digits) in bytes.iter_mut().zip(pairs) {
+            let [high, low] = digits.map(|digit| NIBBLES[usize::from(digit)]);
+            (*byte, all) = (high << 4 | low, all | high | low);
         }
-        Some(Digest(bytes))
+        (all < 16).then_some(Digest(bytes))
     }
 }
+
+/// What each byte is worth as a hexadecimal digit; 255 if it is none.
+const NIBBLES: [u8; 256] = {
+    let (mut nibbles, mut byte) = ([u8::MAX; 256], 0);
+    while byte < nibbles.len() {
+        if let Some(nibble) = (byte as u8 as char).to_digit(16) {
+            nibbles[byte] = nibble as u8;
+        }
+        byte += 1;
+    }
+    nibbles
+};
 
 impl fmt::Display for Digest {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {

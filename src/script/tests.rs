@@ -63,6 +63,35 @@ fn scripts_have_their_keys_and_call_their_host() {
 }
 
 #[test]
+fn nothing_that_a_script_does_to_its_keys_reaches_its_next_run() {
+    let interpreter = interpreter();
+    let look = "local n = 0 for _ in pairs(KEYS) do n = n + 1 end redis.call(n, KEYS[1], KEYS[2], KEYS.x or 0, ARGV[1], #ARGV)";
+    for change in [
+        "KEYS[1], ARGV[1] = 7, KEYS",
+        "KEYS[3] = 1 error('x')",
+        "KEYS.x = 1 redis.call('stop')",
+        "KEYS[2] = nil KEYS['2'] = 1",
+        "KEYS[1] = nil KEYS[1.5] = 1",
+        "table.remove(KEYS) table.insert(ARGV, 1)",
+        "setmetatable(KEYS, {__index = {x = 1}})",
+        "for i = 1, 1e9 do ARGV[i] = i end",
+    ] {
+        for _ in 0..3 {
+            let mut host = Notes::default();
+            let _ = run(&interpreter, &format!("{look} {change}"), Limits::default(), &mut host);
+            assert_eq!(host.calls[0], "2 k1 k2 0 a 1", "{change}");
+        }
+    }
+}
+
+#[test]
+fn the_room_that_a_script_makes_in_its_keys_is_not_that_of_the_next_one() {
+    let interpreter = interpreter();
+    check(&interpreter, "table.insert(KEYS, 1) table.remove(KEYS)", "$-1\r\n");
+    check(&interpreter, "KEYS[1] = nil return #KEYS", ":2\r\n");
+}
+
+#[test]
 fn errors_say_what_and_where() {
     let interpreter = interpreter();
     for (text, expected) in [

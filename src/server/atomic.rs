@@ -200,7 +200,7 @@ impl Reactor {
             return Box::pin(self.run_apart(stage, parts, watched)).await;
         }
         if parts.iter().any(needs_all) {
-            return stage.run_held(parts, watched, &Attempts::new(&self.scripting, parts)).await;
+            return Box::pin(stage.run_held(parts, watched, &Attempts::new(&self.scripting, parts))).await;
         }
         let (mut attempts, database, before) =
             (Attempts::new(&self.scripting, parts), stage.session.database, stage.output.len());
@@ -220,7 +220,7 @@ impl Reactor {
                         }
                     };
                     if !is_enough {
-                        return stage.run_held(parts, watched, &attempts).await;
+                        return Box::pin(stage.run_held(parts, watched, &attempts)).await;
                     }
                 }
             }

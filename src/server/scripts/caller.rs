@@ -5,6 +5,8 @@
 //!
 //! Invariant: an attempt that has missed a key comes to nothing, however its script ends.
 
+use smallvec::SmallVec;
+
 use crate::command::{Flags, Next, Resolved, Services, resolve};
 use crate::coordinator::{Advanced, Batch};
 use crate::replica::Locked;
@@ -50,7 +52,7 @@ pub(super) struct Caller<'a, 'l> {
     /// Keys that it needs, or may need, and that are not locked.
     pub(super) missing: Vec<(Database, Vec<u8>)>,
     /// What it has called, and how often.
-    pub(super) calls: Vec<(Resolved, usize)>,
+    pub(super) calls: SmallVec<[(Resolved, usize); 4]>,
 }
 
 impl Caller<'_, '_> {

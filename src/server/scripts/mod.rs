@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use smallvec::SmallVec;
 use tokio::time::timeout;
 
 use crate::command::{CommandError, Flags, Resolved, Services};
@@ -224,7 +225,7 @@ impl Stage<'_> {
             ground,
             is_read_only,
             missing: Vec::new(),
-            calls: Vec::new(),
+            calls: SmallVec::new(),
         };
         let arguments = part.args.from(3 + keys);
         let invocation = Invocation { script: &script, keys: part.args.from(3).first(keys), arguments, seed };
