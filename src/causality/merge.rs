@@ -42,25 +42,33 @@ pub fn merge<'a>(mine: &RecordView<'a>, theirs: &RecordView<'a>, bounds: PurgeBo
     let plan = Plan { context, versions: Default::default(), faded: None };
     let mut merged = Merged { plan, fenced: 0 };
     merged.plan.join_faded([mine, theirs]);
-    let (mut ours, mut others) = (mine.versions().peekable(), theirs.versions().peekable());
-    let is_missed = |version: Version<'_>| !version.is_grave() && !theirs.is_tombstone();
+    let (mut ours, mut others) = (mine.versions(), theirs.versions());
+    let (mut own, mut other) = (ours.next(), others.next());
+    let is_missed = |version: &Version<'_>| !version.is_grave() && !theirs.is_tombstone();
     loop {
-        let (own, other) = match (ours.peek(), others.peek()) {
+        let next = match (&own, &other) {
             (None, None) => break,
-            (Some(own), Some(other)) if own.dot == other.dot => (ours.next(), others.next()),
-            (Some(own), Some(other)) if own.dot < other.dot => (ours.next(), None),
-            (Some(_), None) => (ours.next(), None),
-            (_, Some(_)) => (None, others.next()),
+            (Some(own), Some(other)) => {
+                (Some(own).filter(|_| own.dot <= other.dot), Some(other).filter(|_| other.dot <= own.dot))
+            }
+            (own, other) => (own.as_ref(), other.as_ref()),
         };
-        match (own, other) {
+        match next {
             // One of the two may have taken the value out already, for its age, or what had expired of it.
-            (Some(own), Some(other)) => merged.keep(if other.is_grave() { other } else { own })?,
-            (Some(own), None) if !theirs.covers(own.dot) => merged.keep(own)?,
+            (Some(own), Some(other)) => merged.keep(if other.is_grave() { *other } else { *own })?,
+            (Some(own), None) if !theirs.covers(own.dot) => merged.keep(*own)?,
             (None, Some(other)) if !mine.covers(other.dot) && other.dot.time <= bounds.fence => {
                 merged.fenced += usize::from(is_missed(other));
             }
-            (None, Some(other)) if !mine.covers(other.dot) => merged.keep(other)?,
+            (None, Some(other)) if !mine.covers(other.dot) => merged.keep(*other)?,
             _ => {}
+        }
+        let is_through = (next.0.is_some(), next.1.is_some());
+        if is_through.0 {
+            own = ours.next();
+        }
+        if is_through.1 {
+            other = others.next();
         }
     }
     if merged.plan.versions.len() > 1 {

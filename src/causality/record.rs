@@ -214,14 +214,18 @@ impl<'a> RecordView<'a> {
     #[inline]
     #[must_use]
     pub fn winner(&self, at_ms: u64) -> Option<Version<'a>> {
-        greatest(self.versions()).filter(|version| !version.is_expired(at_ms))
+        self.greatest().filter(|version| !version.is_expired(at_ms))
     }
 
     /// The greatest version, which decides what is shown, be it a grave; `None` if none is live.
     #[inline]
     #[must_use]
     pub fn greatest(&self) -> Option<Version<'a>> {
-        greatest(self.versions())
+        // By way of the iterator a `GET` takes a twentieth more instructions.
+        match self.versions.single {
+            Some(single) => (single.base_time() > self.versions.flushed).then_some(single),
+            None => greatest(self.versions()),
+        }
     }
 
     /// Whether it may hold versions that were computed: most records hold none.
@@ -266,7 +270,7 @@ impl<'a> RecordView<'a> {
     #[inline]
     #[must_use]
     pub fn is_tombstone(&self) -> bool {
-        greatest(self.versions()).is_none_or(|version| version.is_grave())
+        self.greatest().is_none_or(|version| version.is_grave())
     }
 
     /// What the counters of keys and expiries hold of this record.

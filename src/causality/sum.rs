@@ -30,10 +30,12 @@ impl Plan<'_> {
 
 #[inline]
 fn sum<'a>(versions: impl Iterator<Item = Version<'a>> + Clone, key: u32) -> u64 {
-    if greatest(versions.clone()).is_none_or(|version| version.is_grave()) {
-        return 0;
+    let (mut sum, mut has_grave) = (0, false);
+    for version in versions.clone() {
+        has_grave |= version.is_grave();
+        sum ^= if version.expiry.is_none() { of(version.dot, key) } else { 0 };
     }
-    versions.filter(|version| version.expiry.is_none()).fold(0, |sum, version| sum ^ of(version.dot, key))
+    if has_grave && greatest(versions).is_some_and(|version| version.is_grave()) { 0 } else { sum }
 }
 
 fn of(dot: Dot, key: u32) -> u64 {

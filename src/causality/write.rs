@@ -29,7 +29,6 @@ use smallvec::smallvec;
 
 #[cfg(doc)]
 use crate::causality::Source;
-use crate::causality::record::greatest;
 use crate::causality::{Context, Dot, MAX_VERSIONS, Plan, PlanError, RecordView, Time, Version};
 use crate::types::Kind;
 
@@ -125,7 +124,7 @@ pub fn remove_covered<'a>(old: &RecordView<'a>, token: &Context, floor: Time, do
 /// As [`overwrite`].
 pub fn bury_covered<'a>(old: &RecordView<'a>, token: &Context, floor: Time, dot: Dot) -> Result<Plan<'a>, PlanError> {
     let mut plan = remove_covered(old, token, floor, dot)?;
-    if let Some(gone) = greatest(old.versions()).filter(|version| token.covers(version.dot)) {
+    if let Some(gone) = old.greatest().filter(|version| token.covers(version.dot)) {
         let index = plan.versions.partition_point(|kept| kept.dot < gone.dot);
         plan.versions.insert(index, gone.buried());
     }
@@ -222,7 +221,7 @@ pub fn retime<'a>(
 /// nothing changes. Any replica may do this alone, once `until_ms` lies safely behind every clock.
 #[must_use]
 pub fn reap<'a>(old: &RecordView<'a>, until_ms: u64) -> Option<Plan<'a>> {
-    let greatest = greatest(old.versions())?.dot;
+    let greatest = old.greatest()?.dot;
     let hides = |version: &Version<'_>| {
         version.dot == greatest || old.unexpired(until_ms).any(|other| other.order() < version.order())
     };

@@ -96,7 +96,9 @@ impl MemberService {
     /// Answers a request to read or to write, or about keys; `None` if it is another one.
     pub async fn serve(&self, frame: &Frame) -> Option<Message> {
         let kind = frame.header.kind;
-        if let Ok(Request::Cold { topic: LEADS, bytes }) = Request::decode(frame) {
+        if kind == Kind::Cold
+            && let Ok(Request::Cold { topic: LEADS, bytes }) = Request::decode(frame)
+        {
             return Some(Box::pin(self.coordinator.hear_of_leads(&self.cluster, bytes)).await);
         }
         if !matches!(kind, Kind::Read | Kind::Write | Kind::Page | Kind::Count) {
@@ -161,7 +163,7 @@ impl MemberService {
             }
             Replica::put_cell((item.database, item.key), &mut cell);
             let ahead = || items.clone().map(|item| Replica::cell(item.database, item.key)).collect();
-            let arc = replica.arc_of(item.database, item.key);
+            let arc = replica.arc_of_cell(&cell);
             if let Some(promised) = replica.promised(arc).filter(|own| item.ballot.is_some_and(|asked| *own > asked)) {
                 batch.push(&ReadAnswer::Deposed(promised));
                 continue;

@@ -13,19 +13,23 @@ use crate::replica::answer::seen;
 use crate::replica::cells::{Cells, Single};
 use crate::replica::elements::reference::News;
 use crate::replica::elements::{Scene, Trouble};
-use crate::replica::key::encode_key;
+use crate::replica::key::{encode_key, is_key_of};
 use crate::replica::lead::{Lead, Settling};
 use crate::replica::member::Replication;
 use crate::replica::operation::{Action, Change, Inputs, Operand, Operation, Outcome, Params, Reach};
 use crate::replica::site::Site;
 use crate::replica::{Failure, Moment, Replica};
 use crate::storage::{Fetched, Read};
-use crate::types::{Kind, Stamp};
+use crate::types::{Database, Kind, Stamp};
 
 /// Buffers that operations reuse.
 #[derive(Default)]
 pub struct Scratch {
     key: Vec<u8>,
+    /// Engine keys that were made to look ahead, the next one last.
+    ahead: Vec<Vec<u8>>,
+    /// How many of them are yet to be used.
+    left: usize,
     value: Vec<u8>,
     /// The key of the last operation that did not get along with one cell, if elements lay in others: who goes on with it begins there.
     long: Vec<u8>,
@@ -38,6 +42,21 @@ pub struct Scratch {
 }
 
 impl Scratch {
+    /// Takes the buffer for keys out, with the engine key of `key` in it.
+    #[inline]
+    fn take_key(&mut self, database: Database, key: &[u8]) -> Vec<u8> {
+        let mut cell = std::mem::take(&mut self.key);
+        let next = self.left.checked_sub(1).and_then(|next| self.ahead.get_mut(next));
+        match next.filter(|made| is_key_of(made, database, key)) {
+            Some(made) => {
+                std::mem::swap(made, &mut cell);
+                self.left -= 1;
+            }
+            None => encode_key(database, key, &mut cell),
+        }
+        cell
+    }
+
     /// Notes the key of a collection whose elements lie in other cells, or none.
     pub(super) fn note_long(&mut self, key: &[u8]) {
         self.long.clear();
@@ -65,10 +84,10 @@ impl Scratch {
         std::mem::take(&mut self.lacks)
     }
 
-    /// Bytes of memory that they keep: those of the longest value that was computed.
+    /// Bytes of memory that they keep: those of the longest keys, and of the longest value that was computed.
     #[must_use]
     pub fn kept_bytes(&self) -> usize {
-        self.key.capacity() + self.value.capacity() + self.long.capacity()
+        [&self.key, &self.value, &self.long].into_iter().chain(&self.ahead).map(Vec::capacity).sum()
     }
 }
 
@@ -136,9 +155,11 @@ impl Replica {
         scratch: &mut Scratch,
     ) {
         let mut ahead = [None; LOOK_AHEAD];
-        for (ahead, operation) in ahead.iter_mut().zip(operations) {
-            encode_key(operation.database, bytes_of(operation.key, input, arena), &mut scratch.key);
-            *ahead = Some(self.engine.approach(&scratch.key));
+        scratch.ahead.resize_with(LOOK_AHEAD, Vec::new);
+        scratch.left = LOOK_AHEAD;
+        for ((ahead, cell), operation) in ahead.iter_mut().zip(scratch.ahead.iter_mut().rev()).zip(operations) {
+            encode_key(operation.database, bytes_of(operation.key, input, arena), cell);
+            *ahead = Some(self.engine.approach(cell));
         }
         ahead.into_iter().flatten().for_each(|ahead| self.engine.arrive(ahead));
     }
@@ -154,8 +175,7 @@ impl Replica {
     pub fn apply(&self, operation: &Operation, work: Workspace<'_>) -> Applied {
         let Workspace { input, arena, scratch, fetched, now, mut replication, lead } = work;
         let mut cells = Single { engine: &self.engine, fetched };
-        let mut key = std::mem::take(&mut scratch.key);
-        encode_key(operation.database, bytes_of(operation.key, input, arena), &mut key);
+        let key = scratch.take_key(operation.database, bytes_of(operation.key, input, arena));
         let is_settled = lead.is_some_and(|lead| lead.settling != Settling::IfNeeded);
         let is_known = key == scratch.long && replication.is_none() && lead.is_none() && operation.action.sees_names();
         if !is_settled && !is_known {
@@ -343,5 +363,25 @@ pub(super) fn beside_answers<'a>(operand: Operand, input: &'a [u8], arena: &[u8]
     match operand {
         Operand::Input(span) => Cow::Borrowed(span.of(input)),
         Operand::Arena(span) => Cow::Owned(span.of(arena).to_vec()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Scratch;
+    use crate::replica::Replica;
+    use crate::types::Database;
+
+    #[test]
+    fn a_key_that_was_made_ahead_is_taken_for_no_other() {
+        let cell = |(database, key): (u8, &str)| Replica::cell(Database(database), key.as_bytes());
+        let ahead = [(0, "c"), (0, "b"), (0, "a")].map(cell).into();
+        let mut scratch = Scratch { ahead, left: 3, ..Scratch::default() };
+        for (wanted, left) in
+            [((1, "a"), 3), ((0, "a"), 2), ((0, "a"), 2), ((0, "c"), 2), ((0, "bb"), 2), ((0, "b"), 1)]
+        {
+            scratch.key = scratch.take_key(Database(wanted.0), wanted.1.as_bytes());
+            assert_eq!((&scratch.key, scratch.left), (&cell(wanted), left));
+        }
     }
 }

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use smallvec::SmallVec;
 
 use crate::causality::{Ballot, RecordView, Time};
+use crate::codec::MAX_VARINT_LEN;
 use crate::replica::answer::answer;
 use crate::replica::apply::{Applied, Workspace, bytes_of, is_long};
 use crate::replica::elements::Trouble;
 use crate::replica::elements::reference::{News, Trail, put_told};
 use crate::replica::elements::shared::state_of;
-use crate::replica::key::{append_key, encode_key, is_key_of, key_head};
+use crate::replica::key::{HEAD_BYTES, append_key, encode_key, is_key_of, key_head};
 use crate::replica::lead::{Lead, Settling};
 use crate::replica::operation::{Fingerprint, Operation, Outcome};
 use crate::replica::site::{Site, applied, view};
@@ -28,14 +29,22 @@ pub struct KeySet {
     /// The engine's keys, one behind the other.
     bytes: Vec<u8>,
     /// Where each ends.
-    ends: Vec<usize>,
+    ends: SmallVec<[usize; 4]>,
 }
 
 impl KeySet {
     /// No keys yet, to be looked at or changed.
     #[must_use]
     pub fn new(access: Access) -> KeySet {
-        KeySet { access, bytes: Vec::new(), ends: Vec::new() }
+        KeySet { access, bytes: Vec::new(), ends: SmallVec::new() }
+    }
+
+    /// These keys, to be looked at.
+    pub(super) fn of_keys(keys: &[(Database, &[u8])]) -> KeySet {
+        let bytes = Vec::with_capacity(keys.iter().map(|(_, key)| HEAD_BYTES + MAX_VARINT_LEN + key.len()).sum());
+        let mut set = KeySet { access: Access::Look, bytes, ends: SmallVec::with_capacity(keys.len()) };
+        keys.iter().for_each(|(database, key)| set.add(*database, key));
+        set
     }
 
     /// These engine keys.
@@ -76,7 +85,7 @@ impl KeySet {
         self.ends.push(self.bytes.len());
     }
 
-    fn keys(&self) -> impl Iterator<Item = &[u8]> {
+    pub(super) fn keys(&self) -> impl Iterator<Item = &[u8]> {
         let mut start = 0;
         self.ends.iter().map(move |end| self.bytes.get(std::mem::replace(&mut start, *end)..*end).unwrap_or(&[]))
     }

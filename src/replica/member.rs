@@ -22,7 +22,7 @@ use crate::replica::elements::reference::{is_reference, put_told};
 use crate::replica::key::{encode_key, key_head};
 use crate::replica::operation::{Fingerprint, Operation, Outcome};
 use crate::replica::site::{Site, raw_view};
-use crate::replica::{Applied, Failure, Replica, Workspace};
+use crate::replica::{Applied, Failure, KeySet, Replica, Workspace};
 use crate::storage::{Fetched, Read, Verdict, prefetch_all};
 use crate::types::{ArcId, Database, Epoch, NodeNumber, Stamp, slot_of};
 use crate::wire;
@@ -124,13 +124,9 @@ impl Replica {
 
     /// Has the processor fetch the records of `keys` side by side: each of the steps waits for what the one before has asked for.
     pub fn look_ahead_at(&self, keys: &[(Database, &[u8])]) {
-        keys.iter().for_each(|(database, key)| self.head_for(self.arc_of(*database, key)));
-        let mut cell = Vec::new();
-        let approach = |key: &(Database, &[u8])| {
-            Replica::put_cell(*key, &mut cell);
-            self.engine.approach(&cell)
-        };
-        let ahead: Vec<_> = keys.iter().map(approach).collect();
+        let cells = KeySet::of_keys(keys);
+        cells.keys().for_each(|cell| self.head_for(self.arc_of_cell(cell)));
+        let ahead: Vec<_> = cells.keys().map(|cell| self.engine.approach(cell)).collect();
         ahead.into_iter().for_each(|ahead| self.engine.arrive(ahead));
     }
 
@@ -139,6 +135,13 @@ impl Replica {
     #[must_use]
     pub fn arc_of(&self, database: Database, key: &[u8]) -> ArcId {
         self.options.layout.arc_of(slot_of(database, key))
+    }
+
+    /// The same of an engine key, which has its slot in it.
+    #[inline]
+    #[must_use]
+    pub fn arc_of_cell(&self, cell: &[u8]) -> ArcId {
+        self.options.layout.arc_of(key_head(cell).unwrap_or_default().0)
     }
 
     /// This replica's fence of `arc`.
