@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crate::asking::Asked;
 use crate::copies::count_of;
-use crate::faults::NAMES;
+use crate::faults::{Fault, NAMES};
+use crate::machine::Pause;
 use crate::schedules::list_of;
 use crate::trio::Trio;
 
@@ -75,4 +76,18 @@ fn after_a_command_that_took_long_each_goes_alone_for_a_while() {
     trio.world.pass(10 * SECOND);
     let (answers, convoyed) = crowd(&mut trio, count);
     assert!(answers == vec![":2\r\n"; CLIENTS] && convoyed > 0, "{convoyed} {answers:?}");
+}
+
+/// Whoever has boarded may have been given up by its client, which only its own connection can tell.
+#[test]
+fn after_its_node_has_stood_still_each_goes_alone_for_a_while() {
+    let (mut trio, tag) = found(634);
+    let count = |client| format!("INCR {tag}{client}");
+    trio.strike(Fault::Pause(0, Pause::Process));
+    trio.world.pass(SECOND * 3 / 2);
+    trio.strike(Fault::GoOn(0));
+    trio.world.pass(SECOND);
+    assert_eq!(crowd(&mut trio, count), (vec![":1\r\n".to_owned(); CLIENTS], 0));
+    trio.world.pass(11 * SECOND);
+    assert!(crowd(&mut trio, count).1 > 0);
 }

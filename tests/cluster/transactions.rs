@@ -126,14 +126,14 @@ async fn shift(host: Host, node: usize, times: u32) {
     let mut stream = connect(&host, node).await;
     for round in 0..times {
         let [from, to] = if round % 2 == 0 { ["a", "b"] } else { ["b", "a"] };
-        let lines = format!("MULTI\r\nDECR {{t}}{from}\r\nINCR {{t}}{to}\r\nMGET {{t}}a {{t}}b\r\nEXEC");
+        let lines = format!("MULTI\r\nDECR {{t}}{from}\r\nMGET {{t}}a {{t}}b\r\nINCR {{t}}{to}\r\nEXEC");
         let mut answer = ask(&mut *stream, &lines).await;
         while !answer.contains("*2\r\n$") || !answer.ends_with("\r\n") {
             answer.push_str(&ask(&mut *stream, "PING").await);
         }
         let shown: Vec<i32> =
             answer.split("*2\r\n").last().unwrap().lines().skip(1).step_by(2).map_while(|n| n.parse().ok()).collect();
-        assert_eq!(shown.iter().take(2).sum::<i32>(), 0, "{answer}");
+        assert_eq!(shown.iter().take(2).sum::<i32>(), -1, "another one is half done: {answer}");
     }
     host.note("is through");
 }

@@ -18,4 +18,5 @@ mod rounds;
 mod shared;
 mod space;
 mod spread;
+mod streams;
 mod time;
