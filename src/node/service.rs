@@ -181,8 +181,8 @@ impl NodeService {
     /// The number of the member `id`, and whether it is of this node's data centre.
     fn member_and_nearness(&self, id: NodeId) -> Option<(NodeNumber, bool)> {
         let topology = self.agreement.current().topology();
-        let member = topology.by_id(id)?;
-        Some((member.number, topology.by_id(self.me).is_some_and(|me| me.dc == member.dc)))
+        let number = topology.by_id(id)?.number;
+        Some((number, topology.by_id(self.me).is_some_and(|me| topology.are_near(me.number, number))))
     }
 
     /// The refusal of a request about records from one that is no member, or goes by another topology. The epoch comes

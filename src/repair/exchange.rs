@@ -191,7 +191,7 @@ impl Exchange {
             let first = (index * usize::from(topology.layout().arcs()) / topology.members().len()) as u16;
             let new = || Lane::new(first, (round_at, now));
             self.lanes.entry(node).or_insert_with(new);
-            for side in (1..near::TOGETHER).filter(|_| !near::are_near(topology, me, node)) {
+            for side in (1..near::TOGETHER).filter(|_| !topology.are_near(me, node)) {
                 self.sides.entry((node, side)).or_insert_with(|| Lane::side(first, now));
             }
         }

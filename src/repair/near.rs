@@ -21,15 +21,6 @@ pub(super) const LATER: Duration = Duration::from_secs(60);
 /// Comparisons with a member of another data centre that are under way at a time: each waits for several answers that take long.
 pub(super) const TOGETHER: u8 = 8;
 
-fn dc_of(topology: &Topology, node: NodeNumber) -> Option<&str> {
-    topology.member(node).map(|member| member.dc.as_str())
-}
-
-/// Whether two members are of one data centre.
-pub(super) fn are_near(topology: &Topology, one: NodeNumber, other: NodeNumber) -> bool {
-    dc_of(topology, one) == dc_of(topology, other)
-}
-
 /// Whom `me`, which is to get an arc, copies it from before it compares with others: members of its data centre that hold it, else the
 /// first of those who get it there too. Nobody if that is `me`.
 pub(super) fn sources(
@@ -39,7 +30,7 @@ pub(super) fn sources(
 ) -> SmallVec<[NodeNumber; 4]> {
     let near = |list: &[Replica]| -> SmallVec<[NodeNumber; 4]> {
         let nodes = list.iter().map(|replica| replica.node);
-        nodes.filter(|node| !down.contains(node) && are_near(topology, *node, me)).collect()
+        nodes.filter(|node| !down.contains(node) && topology.are_near(*node, me)).collect()
     };
     let holders = near(&arc.replicas);
     if !holders.is_empty() {
@@ -59,9 +50,9 @@ pub(super) fn come_first(
     let is_first = |node: NodeNumber| {
         let nodes = arc.replicas.iter().map(|replica| replica.node);
         let before = nodes.take_while(|other| *other != node);
-        !before.into_iter().any(|before| are_near(topology, before, node) && is_there(before))
+        !before.into_iter().any(|before| topology.are_near(before, node) && is_there(before))
     };
-    are_near(topology, one, other) || is_first(one) && is_first(other)
+    topology.are_near(one, other) || is_first(one) && is_first(other)
 }
 
 #[cfg(test)]

@@ -36,11 +36,17 @@ impl Topology {
     ) -> bool {
         let is_whole = !absent.contains(&node);
         let has = |replica: &&Replica| replica.node == node && is_whole || exchanged.contains(&replica.node);
-        let near = |replica: &&Replica| self.dc_of(replica.node) == self.dc_of(node);
+        let near = |replica: &&Replica| self.are_near(replica.node, node);
         let in_dc = arc.replicas.iter().filter(near);
         arc.replicas.iter().all(|replica| has(&replica) || absent.contains(&replica.node))
             && 2 * arc.replicas.iter().filter(has).count() >= arc.replicas.len()
             && 2 * in_dc.clone().filter(has).count() >= in_dc.count()
+    }
+
+    /// Whether two members are of one data centre.
+    #[must_use]
+    pub fn are_near(&self, one: NodeNumber, other: NodeNumber) -> bool {
+        self.dc_of(one) == self.dc_of(other)
     }
 
     fn dc_of(&self, node: NodeNumber) -> Option<&str> {
