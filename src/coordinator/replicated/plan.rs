@@ -131,8 +131,10 @@ impl<'a> Segment<'a> {
         operations: impl ExactSizeIterator<Item = usize>,
     ) {
         let mut reached = Reached::new(self.cluster);
-        let mut known: HashMap<(Database, &[u8]), Cell, FixedState> = HashMap::default();
         let is_alone = operations.len() == 1;
+        let room = if is_alone { 0 } else { operations.len() };
+        let mut known: HashMap<(Database, &[u8]), Cell, _> =
+            HashMap::with_capacity_and_hasher(room, FixedState::default());
         (self.is_conditional, self.is_routed) = (batch.expected.is_some(), batch.is_routed);
         self.recovers = batch.recovers;
         self.plans.reserve(operations.len());
