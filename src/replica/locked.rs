@@ -263,7 +263,11 @@ impl Replica {
         let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication: None, lead };
         let applied = self.apply_to_long((transaction, &key), operation, work);
         if matches!(applied, Applied::Cold) {
-            locked.lacks.append(&mut scratch.take_lacks());
+            let mut lacks = scratch.take_lacks();
+            // A long value that is to be stored comes here whatever its key is, and no fetch gets that locked.
+            if locked.transaction.read(&key, &mut |_| {}).is_some() {
+                locked.lacks.append(&mut lacks);
+            }
         }
         applied
     }

@@ -128,6 +128,23 @@ fn scripts_by_way_of_any_node_lose_nothing() {
     assert_eq!((trio.get(0, "a"), trio.get(0, "b")), (None, None));
 }
 
+#[test]
+fn a_script_stores_a_long_collection_at_a_key_that_it_does_not_name() {
+    let mut trio = Trio::found_with(83, &[("collection-inline-max", "64")]);
+    trio.world.pass(Duration::from_secs(10));
+    let members: Vec<String> = (0..100).map(|number| number.to_string()).collect();
+    assert_eq!(trio.ask(0, &format!("SADD {{k}}from {}", members.join(" "))), ":100\r\n");
+    let stores = [
+        ("SUNIONSTORE {k}set {k}from", "SCARD {k}set"),
+        ("ZUNIONSTORE {k}sorted 1 {k}from", "ZCARD {k}sorted"),
+        ("SORT {k}from STORE {k}list", "LLEN {k}list"),
+    ];
+    for (node, (store, count)) in stores.into_iter().enumerate() {
+        assert_eq!(trio.ask(node, &format!("EVAL return(redis.call(unpack(ARGV))) 0 {store}")), ":100\r\n", "{store}");
+        assert_eq!(trio.ask((node + 1) % 3, count), ":100\r\n");
+    }
+}
+
 /// As queues clean up. A chain, in which each value names the next key, cannot be guessed.
 #[test]
 fn a_script_walks_through_a_thousand_keys_that_it_does_not_name() {
