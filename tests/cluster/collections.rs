@@ -212,6 +212,37 @@ fn a_node_that_was_away_has_all_elements_again() {
 }
 
 #[test]
+fn fields_expire_at_a_node_that_was_away_too() {
+    let mut trio = trio(711);
+    let hashes = [("short", 0), ("long", 40)];
+    for (hash, more) in hashes {
+        let others: Vec<String> = (0..more).map(|number| format!("field{number} v")).collect();
+        let added = trio.ask(0, &format!("HSET {hash} a 1 b 2 c 3 {}", others.join(" ")));
+        assert_eq!(added, format!(":{}\r\n", more + 3));
+        assert_eq!(trio.ask(1, &format!("HEXPIRE {hash} 20 FIELDS 2 a b")), "*2\r\n:1\r\n:1\r\n");
+    }
+    trio.world.pass(SECOND);
+    trio.strike(Fault::Die(2, Death::Kill));
+    trio.world.pass(5 * SECOND);
+    for (hash, _) in hashes {
+        assert_eq!(trio.ask(0, &format!("HPERSIST {hash} FIELDS 1 b")), "*1\r\n:1\r\n");
+        assert_eq!(trio.ask(1, &format!("HGETEX {hash} EX 5 FIELDS 1 c")), bulks(["3"].into_iter()));
+        assert_eq!(trio.ask(0, &format!("HMGET {hash} a b c")), bulks(["1", "2", "3"].into_iter()));
+    }
+    trio.world.pass(30 * SECOND);
+    trio.strike(Fault::Start(2));
+    trio.wait_for_all();
+    for level in ["QUORUM", "ONE"] {
+        for (node, (hash, more)) in (0..3).rev().flat_map(|node| hashes.map(|hash| (node, hash))) {
+            let answer = trio.ask(node, &format!("CONSISTENCY READ {level}\nHMGET {hash} a b c\nHKEYS {hash}"));
+            let expected = format!("+OK\r\n*3\r\n$-1\r\n$1\r\n2\r\n$-1\r\n*{}\r\n", more + 1);
+            assert!(answer.starts_with(&expected), "{hash} at {node}, {level}: {answer}");
+        }
+        trio.world.pass(30 * SECOND);
+    }
+}
+
+#[test]
 fn what_comes_in_one_pipeline_or_transaction_arrives_whole() {
     let mut trio = trio(703);
     let mut expected = Vec::new();

@@ -23,7 +23,7 @@ pub(crate) enum Company {
 }
 
 /// How long it takes nodes to tell each other what they can do.
-const UNDERSTANDING: Duration = Duration::from_secs(5);
+pub(crate) const UNDERSTANDING: Duration = Duration::from_secs(5);
 /// From the day that a node comes until arcs move to it.
 const WELCOME: Duration = Duration::from_millis(10_500);
 /// How long a group of keys is asked for. What is forgotten is at least ten seconds old.

@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::answers::{Answer, ask};
 use crate::churn::{Disks, churn};
-use crate::company::{Company, LENGTH};
+use crate::company::{Company, LENGTH, UNDERSTANDING};
 use crate::faults::{Dice, Kind, Script, name, script, script_of, shrink};
 use crate::history::{Begun, History};
 use crate::linear::{STRIDE, check, only_reads};
@@ -57,10 +57,17 @@ const KEYS: [(&str, &[(u64, &str)]); 6] = [
     ("sorted", &[(3, "ZCARD"), (7, "ZINCRBY 1 @"), (4, "ZPOPMIN"), (1, "DEL")]),
 ];
 
+/// Members of which two make any collection too long for one cell, so that it keeps changing its form.
+const LONG: usize = 2500;
+
+/// Who else is there, and how many bytes a member of a collection has.
+type Setting = (Company, usize);
+
 /// What all clients saw.
 #[derive(Default)]
 struct Seen {
     company: Company,
+    member_bytes: usize,
     values: Cell<u64>,
     is_over: Cell<bool>,
     may_flush: bool,
@@ -97,8 +104,8 @@ impl Seen {
             "text" => format!("{:05}.", self.values.get()),
             _ => (self.values.get() * STRIDE).to_string(),
         };
-        let member = ["a", "b", "c"][dice.below(3) as usize];
-        self.begin(key, &line.unwrap().1.replace('#', &value).replace('@', member))
+        let member = ["a", "b", "c"][dice.below(3) as usize].repeat(self.member_bytes);
+        self.begin(key, &line.unwrap().1.replace('#', &value).replace('@', &member))
     }
 
     fn begin(&self, key: &'static str, command: &str) -> Asked {
@@ -166,9 +173,12 @@ struct Run {
     histories: BTreeMap<&'static str, History>,
 }
 
-fn run(seed: u64, script: &Script, company: Company) -> Run {
+fn run(seed: u64, script: &Script, (company, member_bytes): Setting) -> Run {
     let mut trio = company.found(seed, &[("purge-interval", "4s")]);
-    let seen = Rc::new(Seen { company, may_flush: keeps_clocks(script), ..Seen::default() });
+    if member_bytes == LONG {
+        trio.world.pass(UNDERSTANDING);
+    }
+    let seen = Rc::new(Seen { company, member_bytes, may_flush: keeps_clocks(script), ..Seen::default() });
     for number in 0..CLIENTS {
         let (shared, dice) = (Rc::clone(&seen), seed.wrapping_mul(37).wrapping_add(number));
         trio.world.host(&format!("client-{number}"), move |host| client(host, Rc::clone(&shared), Dice(dice)));
@@ -218,16 +228,16 @@ fn faults_of(seed: u64, company: Company) -> Script {
     }
 }
 
-fn check_histories(usual: u64, company: Company) {
+fn check_histories(usual: u64, setting: Setting) {
     let (first, count) = (wanted("ANNULUS_CLUSTER_SEED", 0), wanted("ANNULUS_CLUSTER_SEEDS", usual));
     let (mut commands, mut open, mut refused) = (0, 0, 0);
     for seed in first..first + count {
-        let script = faults_of(seed, company);
-        let run_of = run(seed, &script, company);
+        let script = faults_of(seed, setting.0);
+        let run_of = run(seed, &script, setting);
         if let Some((key, told)) = flaw(&run_of) {
             eprintln!("seed {seed}: {told}\nwhich of its faults matter takes a while to find out");
-            let least = shrink(script, |script| flaw(&run(seed, script, company)).is_some());
-            let again = run(seed, &least, company);
+            let least = shrink(script, |script| flaw(&run(seed, script, setting)).is_some());
+            let again = run(seed, &least, setting);
             let (key, told, text) =
                 flaw(&again).map_or((key, told, run_of.text), |(key, told)| (key, told, again.text));
             panic!("seed {seed}: {told}\nwith the faults {least:?}:\n{}", story(&text, key));
@@ -245,24 +255,34 @@ fn check_histories(usual: u64, company: Company) {
 
 #[test]
 fn commands_that_compute_are_in_one_order_with_all_others_whatever_happens() {
-    check_histories(2, Company::Nobody);
+    check_histories(2, (Company::Nobody, 1));
 }
 
 #[test]
 fn commands_that_compute_are_in_one_order_with_all_others_while_arcs_move() {
-    check_histories(1, Company::Newcomer);
+    check_histories(1, (Company::Newcomer, 1));
 }
 
 #[test]
 fn commands_that_compute_are_in_one_order_with_all_others_while_members_come_and_go() {
-    check_histories(1, Company::Churn);
+    check_histories(1, (Company::Churn, 1));
+}
+
+#[test]
+fn changes_of_long_collections_are_in_one_order_whatever_happens() {
+    check_histories(2, (Company::Nobody, LONG));
+}
+
+#[test]
+fn changes_of_long_collections_are_in_one_order_while_arcs_move() {
+    check_histories(1, (Company::Newcomer, LONG));
 }
 
 #[test]
 fn commands_that_compute_are_in_one_order_with_all_others_when_all_is_well() {
     let calm = vec![(FAULTS / 3, crate::faults::Fault::Heal)];
     for seed in 0..2 {
-        let run = run(seed, &calm, Company::Nobody);
+        let run = run(seed, &calm, (Company::Nobody, 1));
         assert_eq!(flaw(&run).map(|(key, told)| (told, story(&run.text, key))), None, "seed {seed}");
     }
 }

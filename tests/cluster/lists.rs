@@ -33,9 +33,30 @@ fn who_waits_gets_what_comes_by_way_of_another_node() {
 }
 
 #[test]
+fn nothing_moves_from_one_slot_to_another() {
+    let mut trio = trio(97);
+    let before =
+        "RPUSH list x\nSADD set x\nXADD stream 1 f v\nXGROUP CREATE stream g 0\nXGROUP CREATE other g 0 MKSTREAM";
+    assert_eq!(trio.ask(0, before), ":1\r\n:1\r\n$3\r\n1-0\r\n+OK\r\n+OK\r\n");
+    let moves = [
+        "LMOVE list to LEFT LEFT",
+        "RPOPLPUSH list to",
+        "BLMOVE list to LEFT LEFT 0",
+        "BRPOPLPUSH list to 0",
+        "BLMOVE empty to LEFT LEFT 0",
+        "SMOVE set to x",
+        "XREADGROUP GROUP g c STREAMS stream other > >",
+    ];
+    for (node, command) in (0..3).flat_map(|node| moves.map(|command| (node, command))) {
+        let answer = trio.ask(node, command);
+        assert!(answer.starts_with("-CROSSSLOT "), "{command} at {node}: {answer}");
+    }
+    assert_eq!(trio.ask(1, "LLEN list\nSCARD set\nEXISTS to\nXPENDING stream g - + 9"), ":1\r\n:1\r\n:0\r\n*0\r\n");
+}
+
+#[test]
 fn an_element_moves_within_a_slot_and_is_never_in_two_hands() {
     let mut trio = trio(92);
-    assert!(trio.ask(0, "LMOVE a b LEFT LEFT").starts_with("-CROSSSLOT "));
     let mut taken = BTreeSet::new();
     for round in 0..30 {
         let push = trio.begin(round % 3, &format!("RPUSH todo{{q}} {round}"));
