@@ -20,6 +20,8 @@ from typing import ClassVar
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 START_SECONDS = 60
 STOP_SECONDS = 30
+# Most collections are split then, so that every command meets long ones.
+SPLITTING = ("--collection-inline-max", "64")
 # Linux gives outgoing connections ports up to 60999.
 PORTS = itertools.cycle(random.sample(range(61_000, 65_536), 4_536))
 
@@ -181,8 +183,8 @@ class AnnulusLocal(Server):
 
     name = "annulus local"
 
-    def __init__(self, directory, nodes, durability="everysec"):
-        super().__init__(directory)
+    def __init__(self, directory, nodes, durability="everysec", options=()):
+        super().__init__(directory, options)
         self.durability = durability
         self.ports = free_ports(nodes)
         self.port = self.ports[0]
@@ -191,7 +193,7 @@ class AnnulusLocal(Server):
         """`annulus local`, with the settings of the nodes behind the dashes."""
         return [
             str(annulus_binary()), "local", "--nodes", str(len(self.ports)), "--port", str(self.port),
-            "--data", str(self.directory / "data"), "--", "--durability", self.durability,
+            "--data", str(self.directory / "data"), "--", "--durability", self.durability, *self.options,
         ]
 
     def answers(self):

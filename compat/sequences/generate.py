@@ -35,6 +35,11 @@ LONG = [
     lambda random: [b"RPUSH", lists.key(random), *(lists.element(random) for _ in range(60))],
 ]
 LONG_SHARE = 0.25
+# What several nodes refuse if its keys are of several slots.
+ONE_SLOT = {"EVAL", "SMOVE", "LMOVE", "RPOPLPUSH", "BLMOVE", "BRPOPLPUSH", "XREADGROUP"}
+# The first database whose keys are all of one slot, and what would leave it.
+UNITED = 16
+LEAVING = {"SELECT", "RESET"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -49,23 +54,26 @@ class Step:
 
 @dataclasses.dataclass(frozen=True)
 class Sequence:
-    """A replayable test: the protocol of each connection, and the steps in order."""
+    """A replayable test: the protocol of each connection, the database in which they begin, and the steps in order."""
 
     seed: int
     cluster: bool
     protocols: tuple
+    database: int
     steps: tuple
 
 
 class Generator:
-    """Makes the sequence of one seed."""
+    """Makes the sequence of one seed. For several nodes every other one stays in a database of one slot; the rest leave out what needs that."""
 
-    def __init__(self, seed, dumps):
+    def __init__(self, seed, dumps, is_for_several: bool):
         self.random = randomness.Random(seed)
         self.random_of_long = randomness.Random(f"long {seed}")
         self.seed = seed
         self.dumps = dumps
         self.cluster = self.random.random() < 0.15
+        self.database = UNITED if is_for_several and not self.cluster and seed % 2 else 0
+        self.left_out = LEAVING if self.database else ONE_SLOT if is_for_several and not self.cluster else set()
         self.open = {}
         self.watched = False
         self.queued_flush = False
@@ -76,7 +84,7 @@ class Generator:
         protocols = tuple(self.random.choice([2, 2, 3]) for _ in range(self.random.randint(1, 3)))
         for batch in range(BATCHES):
             self.add_batch(batch, self.random.randrange(len(protocols)))
-        return Sequence(self.seed, self.cluster, protocols, tuple(self.steps))
+        return Sequence(self.seed, self.cluster, protocols, self.database, tuple(self.steps))
 
     def add_batch(self, batch, connection):
         """Adds the commands that one connection writes at once."""
@@ -129,7 +137,7 @@ class Generator:
         table = commands.QUEUED if inside else commands.PLAIN
         if self.cluster:
             table = {**commands.DATA, **commands.CLUSTER} if not inside else commands.STRINGS | commands.COLLECTIONS
-        names = list(table)
+        names = [name for name in table if name not in self.left_out]
         weights = [table[name][0] for name in names]
         return table[self.random.choices(names, weights)[0]][1](self.random)
 
@@ -196,6 +204,6 @@ def flushes(arguments):
     return bool(arguments) and arguments[0].upper() in FLUSHES
 
 
-def make(seed, dumps):
-    """The sequence of a seed."""
-    return Generator(seed, dumps).sequence()
+def make(seed, dumps, is_for_several: bool):
+    """The sequence of a seed, for one node or for several."""
+    return Generator(seed, dumps, is_for_several).sequence()

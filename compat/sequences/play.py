@@ -103,9 +103,11 @@ class Session:
     def connect(self, protocol):
         """A connection to each server, in a protocol."""
         pair = [Connection(port, REPLY_SECONDS) for port in self.player.ports]
-        if protocol == 3:
-            for connection in pair:
+        for connection in pair:
+            if protocol == 3:
                 connection.call("HELLO", "3")
+            if self.sequence.database and connection.call("SELECT", str(self.sequence.database)) != ("+", b"OK"):
+                raise ConnectionError(f"there is no database {self.sequence.database}")
         return pair
 
     def close(self):
