@@ -1,5 +1,9 @@
 //! Slots and arcs: which of the 16,384 slots a key has, and which run of slots (arc) it lies in.
 //!
+//! All keys of a database from [`SPREAD_DATABASES`](crate::types::SPREAD_DATABASES) on have one slot. These are fixed numbers, not databases
+//! that an operator binds: so the slot of a key follows from its name and database alone, at every node and in every epoch, and nobody has
+//! to prove that a database is empty while others write.
+//!
 //! Source: the Redis Cluster specification: CRC16/XMODEM of the key, or of its hash tag, modulo 16,384.
 
 use serde::{Deserialize, Serialize};

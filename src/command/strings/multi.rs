@@ -3,7 +3,7 @@
 //! MGET reads all keys together, unless their values are more than [`PART_BYTES`] (or the keys more than [`FIRST_KEYS`]):
 //! then it writes those that it has to the reply and goes on with a part of the others, so a command on thousands of long
 //! values holds few of them at a time. Only each part is atomic then.
-//! MSET and MSETNX run under the locks of all their keys.
+//! MSETNX runs under the locks of all its keys, and on a node that is alone so does MSET. In a cluster MGET and MSET go key by key.
 //! Invariant: a pair that is too large is found before any is written.
 //!
 //! Source: Redis 7.0.15 `t_string.c`.
