@@ -51,10 +51,15 @@ def grow(server: Server, name: str, elements: int, request: Callable[[range], li
 def large(make: Callable[[str], Server], scale: float) -> list[dict]:
     """One set of ten million members, and a list and a stream of a million jobs, each on a server of its own."""
     return [
-        grow(make("set"), "a set, members of 16 bytes", int(MEMBERS * scale), lambda numbers: sadd(b"all", numbers)),
+        large_set(make("set"), int(MEMBERS * scale)),
         grow(make("list"), f"a list, jobs of {JOB_BYTES} bytes", int(JOBS * scale), lpush),
         grow(make("stream"), f"a stream, jobs of {JOB_BYTES} bytes", int(JOBS * scale), xadd),
     ]
+
+
+def large_set(server: Server, members: int) -> dict:
+    """One set of so many members."""
+    return grow(server, "a set, members of 16 bytes", members, lambda numbers: sadd(b"all", numbers))
 
 
 def sadd(key: bytes, numbers: range) -> list[bytes]:

@@ -76,12 +76,13 @@ def of_large(found: list[dict]) -> list[str]:
     lines = [
         "One collection, filled on an empty node in ten equal parts: were it slower the longer it is, the last would cost more than the first.",
         "",
-        "| collection | elements | filled in, s | `BUSY` replies | server CPU of the first, the median, the last part, s | most resident memory, MB | goal |",
-        "| --- | ---: | ---: | ---: | ---: | ---: | --- |",
+        "| collection | elements | filled in, s | `BUSY` replies | CPU of the first, median, last part, s | last / first | most memory, MB | its goal |",
+        "| --- | ---: | ---: | ---: | ---: | ---: | ---: | --- |",
     ]
     for one in found:
         costs, peak, budget = one["cpu_seconds"], one["peak_mb"], one["budget_mb"]
         verdict = f"at most {budget:,.0f}, all budgets and 64 MB: {'met' if peak <= budget else 'missed'}"
         parts = ", ".join(f"{cost:.2f}" for cost in (costs[0], statistics.median(costs), costs[-1]))
-        lines.append(f"| {one['name']} | {one['elements']:,} | {one['seconds']:.1f} | {one['busy']} | {parts} | {peak:,.0f} | {verdict} |")
+        growth = f"**{costs[-1] / costs[0]:.1f}**" if costs[0] else ""
+        lines.append(f"| {one['name']} | {one['elements']:,} | {one['seconds']:.1f} | {one['busy']} | {parts} | {growth} | {peak:,.0f} | {verdict} |")
     return lines
