@@ -16,8 +16,13 @@ class Report:
 
     def __init__(self):
         self.passed = 0
-        self.failed = 0
+        self.failures: list[str] = []
         self.skipped = 0
+
+    @property
+    def failed(self) -> int:
+        """How many checks have failed."""
+        return len(self.failures)
 
     def record(self, name, problem=None):
         """Counts one check; `problem` says what is wrong, `None` that nothing is."""
@@ -25,8 +30,8 @@ class Report:
             self.passed += 1
             print(f"pass {name}", flush=True)
         else:
-            self.failed += 1
-            print(f"fail {name}: {one_line(problem)}", flush=True)
+            self.failures.append(f"{name}: {one_line(problem)}")
+            print(f"fail {self.failures[-1]}", flush=True)
 
     def skip(self, name, reason):
         """Counts what this machine does not allow."""
@@ -67,12 +72,15 @@ class Report:
                 continue
             kind, _, rest = line.partition(" ")
             self.passed += kind == "pass"
-            self.failed += kind == "fail"
+            if kind == "fail":
+                self.failures.append(f"{name}: {rest}")
             self.skipped += kind == "skip"
             print(f"{kind} {name}: {rest}" if kind in ("pass", "fail", "skip") else line, flush=True)
 
     def close(self):
-        """Prints the closing line; returns the exit code."""
+        """Prints the failures once more, for who sees only the end of a long output, and the closing line; returns the exit code."""
+        for failure in self.failures:
+            print(f"failed: {failure}")
         print(f"{self.passed} passed, {self.failed} failed", flush=True)
         return 1 if self.failed or not self.passed else 0
 
