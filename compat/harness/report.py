@@ -8,7 +8,7 @@ import subprocess
 import sys
 import traceback
 
-SUM = re.compile(r"\d+ passed, \d+ failed")
+CLOSING = re.compile(r"\d+ passed, \d+ failed|failed: .*")
 
 
 class Report:
@@ -66,9 +66,9 @@ class Report:
             self.record(name, f"ended with {code}: {output[-1500:]}")
 
     def count(self, name, output):
-        """Counts and repeats the check lines of a program's output; other lines but its own sum are repeated as they are."""
+        """Counts and repeats the check lines of a program's output; other lines but its closing ones are repeated as they are."""
         for line in output.splitlines():
-            if SUM.fullmatch(line):
+            if CLOSING.fullmatch(line):
                 continue
             kind, _, rest = line.partition(" ")
             self.passed += kind == "pass"

@@ -172,12 +172,19 @@ def before(arguments):
     """The commands that have to come before one, so that Redis answers it by its arguments alone.
 
     SORT gives a sorted set another encoding, in which Redis cuts ranges of members elsewhere if their scores differ: so it gets a copy.
-    And it takes a number that was out of range for its own, whoever sent it, until another one is read.
+    And it takes a number that was out of range for its own, whoever sent it, until another one is read. Texts that are equal up to a
+    zero byte stay in the order of its hash table, which differs from start to start, and any key may have become a set: where
+    texts are compared such a copy is emptied.
     """
     if not arguments or arguments[0].upper() not in (b"SORT", b"SORT_RO") or len(arguments) < 2:
         return []
     source, arguments[1] = arguments[1], SORTED
-    return [[b"COPY", source, SORTED, b"REPLACE"], [b"GEOSEARCH", b"{t}none", b"FROMLONLAT", b"0", b"0", b"BYRADIUS", b"1", b"m"]]
+    words, emptying = {word.upper() for word in arguments}, []
+    if b"ALPHA" in words:
+        emptying = [[b"ZDIFFSTORE", SORTED, b"2", SORTED, SORTED]]
+    elif {b"BY", b"STORE"} <= words:  # a set that is stored in no order is sorted as texts
+        emptying = [[b"SDIFFSTORE", SORTED, SORTED, SORTED]]
+    return [[b"COPY", source, SORTED, b"REPLACE"], *emptying, [b"GEOSEARCH", b"{t}none", b"FROMLONLAT", b"0", b"0", b"BYRADIUS", b"1", b"m"]]
 
 
 def outlive(arguments):
