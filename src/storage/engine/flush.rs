@@ -296,6 +296,7 @@ impl Cursor for Trees {
         self.place = self.place.next();
         while let Some(tree) = self.trees.get(self.index) {
             if tree.at(&mut self.place).is_some() {
+                tree.approach_leaf(self.place);
                 return Ok(true);
             }
             self.index += 1;

@@ -249,12 +249,28 @@ impl Tree {
 
     /// The place of the first entry not below a key.
     pub(crate) fn seek(&self, probe: &Probe<'_>) -> Place {
-        let mut leaf = self.leaves.partition_point(|listed| listed.first < probe.prefix);
-        let ties = self.leaves[leaf..].partition_point(|listed| listed.first == probe.prefix);
-        if ties > 0 {
-            leaf += self.leaves_before(&self.leaves[leaf..leaf + ties], probe.key);
+        let below = self.leaves.partition_point(|listed| listed.first < probe.prefix);
+        let rest = &self.leaves[below..];
+        if rest.first().is_none_or(|listed| listed.first != probe.prefix) {
+            return self.seek_behind(below, probe);
         }
-        let leaf = leaf.saturating_sub(1);
+        // The chunks of a collection fill thousands of leaves and differ in their last bytes alone, so a guess by these saves three waits
+        // for memory at each step. A place between two entries of the leaf proves it right.
+        let is_before =
+            |listed: &Listed| listed.first == probe.prefix && !self.is_from(listed.leaf.positions[0], probe.key);
+        let guess = rest.partition_point(|listed| listed.first == probe.prefix && listed.tail < tail(probe.key));
+        let place = self.seek_behind(below + guess, probe);
+        let is_late = guess > 0 && place.index == 0;
+        let is_inside = 0 < place.index && place.index < self.leaves[place.leaf].leaf.count;
+        if is_late || !is_inside && rest.get(guess).is_some_and(is_before) {
+            return self.seek_behind(below + rest.partition_point(is_before), probe);
+        }
+        place
+    }
+
+    /// The same in the last of the first `leaves`, or in the very first one.
+    fn seek_behind(&self, leaves: usize, probe: &Probe<'_>) -> Place {
+        let leaf = leaves.saturating_sub(1);
         let Some(Listed { leaf: leaf_entries, .. }) = self.leaves.get(leaf) else {
             return Place { leaf: 0, index: 0 };
         };
@@ -263,19 +279,22 @@ impl Tree {
         if ties > 0 {
             let tied = &leaf_entries.positions()[index..index + ties];
             // Side by side, where the search would wait for one after the other.
-            tied.iter().filter_map(|position| self.entry(*position)?.bytes.first()).for_each(prefetch);
+            self.bytes_at(tied).filter_map(<[u8]>::first).for_each(prefetch);
             index += tied.partition_point(|position| !self.is_from(*position, probe.key));
         }
         Place { leaf, index }
     }
 
-    /// How many of the leaves with the prefix of `key` begin before it. The chunks of a collection fill thousands of them and differ in
-    /// their last bytes alone, so a guess by these saves three waits for memory at each step.
-    fn leaves_before(&self, tied: &[Listed], key: &[u8]) -> usize {
-        let is_before = |listed: &Listed| !self.is_from(listed.leaf.positions[0], key);
-        let (before, behind) = tied.split_at(tied.partition_point(|listed| listed.tail < tail(key)));
-        let is_right = before.last().is_none_or(is_before) && !behind.first().is_some_and(is_before);
-        if is_right { before.len() } else { tied.partition_point(is_before) }
+    /// Has the processor fetch the entries of a leaf side by side, if `place` is its first.
+    #[inline]
+    pub(crate) fn approach_leaf(&self, place: Place) {
+        if let Some(listed) = self.leaves.get(place.leaf).filter(|_| place.index == 0) {
+            self.bytes_at(listed.leaf.positions()).for_each(prefetch_bytes);
+        }
+    }
+
+    fn bytes_at(&self, positions: &[Position]) -> impl Iterator<Item = &[u8]> {
+        positions.iter().filter_map(|position| Some(&*self.entry(*position)?.bytes))
     }
 
     /// The entry at `place`, or the first of the next leaf past a leaf's end; moves `place` there.
