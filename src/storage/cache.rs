@@ -128,6 +128,11 @@ impl BlockCache {
         self.cache.insert(key, cached);
     }
 
+    /// Forgets what nobody will ask for again.
+    pub(crate) fn remove(&self, key: &BlockKey) {
+        self.cache.remove(key);
+    }
+
     /// Counts a lookup that found its data block here.
     #[inline]
     pub(crate) fn note_hit(&self) {

@@ -331,14 +331,9 @@ impl Shared {
         }
     }
 
-    /// Removes a file that no view names any more: `false` if there is none. An error leaves an orphan, which the next open
-    /// removes.
+    /// Removes a table that no view names any more: `false` if there is none.
     pub(crate) fn sweep(&self) -> bool {
-        let garbage = self.context.garbage.lock().pop();
-        if let Some(number) = garbage {
-            let _ = self.context.disk.remove(&table_path(&self.context.dir, number));
-        }
-        garbage.is_some()
+        self.context.sweep()
     }
 
     /// Makes the names of the edit's files durable and opens its tables: what cannot be read is not named.

@@ -1,6 +1,6 @@
 //! Table files: immutable, sorted, compressed, checked. `format.rs` has the layout.
 //!
-//! Reading order: format, block, entries, bloom, writer, bounds, run writer, part, reader, cursor, survey.
+//! Reading order: format, block, entries, bloom, writer, bounds, run writer, part, reader, garbage, cursor, survey.
 //! Left out: which tables exist (the manifest) and in which order they are asked (the view).
 
 mod block;
@@ -10,6 +10,7 @@ mod cursor;
 mod entries;
 mod fence;
 mod format;
+mod garbage;
 mod info;
 mod open_tables;
 mod part;

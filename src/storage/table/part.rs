@@ -29,13 +29,6 @@ impl<T> Part<T> {
     }
 }
 
-impl<T: Kept> Part<T> {
-    /// Bytes that are pinned for it.
-    pub(crate) fn pinned_bytes(&self) -> usize {
-        self.kept.get().map_or(0, |kept| kept.bytes())
-    }
-}
-
 /// All filters of a table, or all parts of its index, by the keys where they begin. What is pinned of them counts until they
 /// go.
 pub(crate) struct Parts<T: Kept> {
@@ -47,6 +40,11 @@ impl<T: Kept> Parts<T> {
     /// Parts of which nothing was read yet.
     pub(crate) fn new(fence: Fence<Part<T>>, context: &Arc<TableContext>) -> Self {
         Parts { fence, context: Arc::clone(context) }
+    }
+
+    /// Those that are pinned.
+    pub(crate) fn pinned(&self) -> impl Iterator<Item = &Arc<T>> {
+        self.fence.items().iter().filter_map(|part| part.kept.get())
     }
 }
 
@@ -61,7 +59,7 @@ impl<T: Kept> Deref for Parts<T> {
 
 impl<T: Kept> Drop for Parts<T> {
     fn drop(&mut self) {
-        let pinned: usize = self.fence.items().iter().map(Part::pinned_bytes).sum();
+        let pinned: usize = self.pinned().map(|kept| kept.bytes()).sum();
         if pinned > 0 {
             self.context.cache.unpin(pinned);
         }

@@ -3,7 +3,7 @@
 //! Invariant: with [`Reads::Cached`] nothing waits for a device; what would need to is answered as cold. A table is opened
 //! only by a reader that may wait, because opening looks names up.
 //! Invariant: a file is removed only after the last handle to it went, and never by the thread that drops the handle (a
-//! reader): its number goes to `garbage`, which compaction collects.
+//! reader): it goes to `garbage`, which compaction collects.
 //! A lookup allocates nothing but what goes into the cache.
 
 use std::cell::RefCell;
@@ -27,6 +27,7 @@ use crate::storage::table::fence::Fence;
 use crate::storage::table::format::{
     BadFooter, BlockKind, BlockPlace, FOOTER_BYTES, FORMAT_VERSION, Footer, Properties,
 };
+use crate::storage::table::garbage::Garbage;
 use crate::storage::table::open_tables::OpenTables;
 use crate::storage::table::part::{Held, IndexPart, Kept, Part, Parts, decode_fence};
 
@@ -76,8 +77,8 @@ pub(crate) struct TableContext {
     pub(crate) cache: BlockCache,
     /// Bounds the open files.
     pub(crate) open_tables: OpenTables,
-    /// Numbers of tables whose files nobody can read any more.
-    pub(crate) garbage: Mutex<Vec<u64>>,
+    /// Tables that nobody can read any more.
+    pub(crate) garbage: Mutex<Vec<Garbage>>,
 }
 
 /// A table file, open or not.
@@ -343,7 +344,10 @@ impl Drop for TableFile {
             self.context.open_tables.end_lasting();
         }
         if *self.obsolete.get_mut() {
-            self.context.garbage.lock().push(self.number);
+            // The file is closed first: while it is open, to remove it frees nothing.
+            let pinned = |open: Arc<OpenTable>| open.index.pinned().cloned().collect();
+            let index = self.open.swap(None).map_or_else(Vec::new, pinned);
+            self.context.garbage.lock().push(Garbage { number: self.number, index });
         }
     }
 }

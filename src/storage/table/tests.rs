@@ -124,6 +124,20 @@ fn tables_read_back() {
     check(&large, Compression::Zstd(1));
 }
 
+#[test]
+fn a_table_that_is_gone_leaves_nothing_in_the_cache() {
+    let (context, map) = (context(&disk(), 10), sample(2000));
+    let infos = write(&context, &map, Compression::Raw, u64::MAX);
+    let table = Arc::new(TableFile::new(&context, infos[0].number, infos[0].bytes));
+    assert!(map.keys().all(|key| get(&table, key, Reads::Blocking).is_ok_and(|value| value.is_some())));
+    table.retire();
+    assert!(!context.sweep(), "it is still read");
+    drop(table);
+    assert!(context.cache.used_bytes() > 300_000);
+    assert!(context.sweep() && !context.sweep());
+    assert_eq!(context.cache.used_bytes(), 0);
+}
+
 /// Stored lengths of the blocks of a table of 100 entries, but for the last.
 fn block_lens(value_bytes: usize) -> Vec<u32> {
     let map: Map = (0..100u32).map(|index| (index.to_be_bytes().to_vec(), vec![7; value_bytes])).collect();
