@@ -426,12 +426,14 @@ impl Connection {
     /// Lets the connections that are ready too carry out their requests before any reply is sent, unless they just could. A
     /// client that is woken by one reply sends one request and sleeps again; woken by many, it answers them all. Redis does the
     /// same. With 50 clients it halves the changes of context, and a `GET` costs server and client a tenth less processor time.
-    pub(super) async fn let_others_catch_up(&mut self, work: &Work) {
+    /// Whether it has waited.
+    pub(super) async fn let_others_catch_up(&mut self, work: &Work) -> bool {
         if !self.turn.has_begun() || work.output.len() > PROMPT_OUTPUT_BYTES {
-            return;
+            return false;
         }
         go_last().await;
         self.turn.end();
+        true
     }
 
     /// Sends all replies, taking in what arrives meanwhile.

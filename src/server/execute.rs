@@ -126,16 +126,17 @@ impl Connection {
         if is_noticed && self.reactor.services.monitors.are_there() {
             self.show(work);
         }
-        self.wait_durable(work).await?;
+        let mut ready = self.wait_durable(work, executed).await?;
         if is_atomic {
             say_announced(&self.reactor.services, &work.batch.take_announced(), work.batch.now_ms());
         }
         if let Some(receipt) = work.batch.receipt() {
             receipt.end();
         }
-        self.let_others_catch_up(work).await;
-        let wait = self.reactor.clock.monotonic().saturating_sub(self.arrived);
-        self.observe(work, elapsed, wait);
+        if self.let_others_catch_up(work).await {
+            ready = self.reactor.clock.monotonic();
+        }
+        self.observe(work, elapsed, ready.saturating_sub(self.arrived));
         if self.held.is_none() {
             self.drop_consumed(work);
         }
@@ -155,31 +156,28 @@ impl Connection {
         back
     }
 
-    /// Waits until what the replies show is durable; where the disk has no space for it, that is the reply.
-    async fn wait_durable(&mut self, work: &mut Work) -> Result<(), Ended> {
+    /// Waits from `begun` until what the replies show is durable; where the disk has no space for it, that is the reply. The time then.
+    async fn wait_durable(&mut self, work: &mut Work, begun: Duration) -> Result<Duration, Ended> {
         let (commit, position) = (&self.reactor.commit, work.batch.position());
         if commit.is_durable(position) {
-            return Ok(());
+            return Ok(begun);
         }
-        let begun = self.reactor.clock.monotonic();
         if work.batch.writes() {
             commit.slow_down().await;
         }
         let settled = commit.wait(position).await;
         self.turn.end();
+        let now = self.reactor.clock.monotonic();
         match settled {
-            Ok(()) => {
-                self.reactor.services.stats.count_commit_wait(self.reactor.clock.monotonic().saturating_sub(begun));
-                Ok(())
-            }
+            Ok(()) => self.reactor.services.stats.count_commit_wait(now.saturating_sub(begun)),
             // Of a reply that is half sent nothing can take the place.
             Err(unsettled @ Unsettled::Full(_)) if !work.is_torn => {
                 self.refuse_replies(work, &format!("MISCONF {unsettled}"));
                 drop(work.batch.take_announced());
-                Ok(())
             }
-            Err(_) => Err(Ended),
+            Err(_) => return Err(Ended),
         }
+        Ok(now)
     }
 
     /// Puts an error in the place of every reply that was not sent yet.
@@ -461,8 +459,7 @@ impl Connection {
     /// Sends the replies written so far, once what they show is durable.
     pub(super) async fn deliver(&mut self, work: &mut Work) -> Result<(), Ended> {
         let begun = self.reactor.clock.monotonic();
-        self.wait_durable(work).await?;
-        let ready = self.reactor.clock.monotonic();
+        let ready = self.wait_durable(work, begun).await?;
         self.send(work).await?;
         let sent = self.reactor.clock.monotonic();
         self.waited += sent.saturating_sub(begun);
