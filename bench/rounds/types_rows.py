@@ -44,7 +44,7 @@ def benchmark(port: int, requests: int, pipeline: int, *words: str) -> dict:
     return {"rate": float(told.splitlines()[-1].rsplit('","', 7)[1])}
 
 
-def line(name: str, requests: int, pipeline: int, goal: float) -> Row:
+def line(name: str, requests: int, pipeline: int, goal: float | None) -> Row:
     """A line of redis-benchmark as it is. Of its collections only the list is a long one: those that `scattered` leaves go first."""
     return Row(
         f"{name.upper()} -P {pipeline}", requests, lambda server: benchmark(server.port, requests, pipeline, "-t", name), goal,
@@ -61,7 +61,7 @@ def scattered(name: str, requests: int, goal: float) -> Row:
     )
 
 
-def asked(title: str, requests: int, pipeline: int, goal: float, *words: str) -> Row:
+def asked(title: str, requests: int, pipeline: int, goal: float | None, *words: str) -> Row:
     """One command as it stands in `words`, on what `fill` has left."""
     return Row(f"{title} -P {pipeline}", requests, lambda server: benchmark(server.port, requests, pipeline, "-r", str(MANY), *words), goal)
 
@@ -137,6 +137,8 @@ def rows(scale: float) -> list[Row]:
         scattered("sadd", many, 0.7),
         scattered("hset", many, 0.7),
         scattered("zadd", many, 0.5),
+        # The loads before have had its tables merged, so that none of their blocks is in the cache; the goal is for those that are.
+        asked("ZRANK of 1000000 after merges", many // 2, 16, None, "ZRANK", "ranks", "member:__rand_int__"),
         asked("ZRANK of 1000000", many // 2, 16, 0.5, "ZRANK", "ranks", "member:__rand_int__"),
         asked("ZREVRANGE 0 9 of 1000000", many // 2, 16, 0.5, "ZREVRANGE", "ranks", "0", "9"),
         *streams(many),
@@ -145,6 +147,16 @@ def rows(scale: float) -> list[Row]:
         unlock(one, 1, 1.0),
         unlock(many, 16, 0.7),
     ]
+
+
+def strings(scale: float) -> list[Row]:
+    """SET and GET of many keys, for so long that CPU is told to a per cent."""
+
+    def row(name: str, requests: int, pipeline: int) -> Row:
+        words = ("-t", name, "-r", str(load.KEYS), "-d", str(load.VALUE_BYTES))
+        return Row(f"{name.upper()} -P {pipeline}", requests, lambda server: benchmark(server.port, requests, pipeline, *words), None)
+
+    return [row(name, int(requests * scale), pipeline) for requests, pipeline in ((100_000, 1), (1_000_000, 16)) for name in ("set", "get")]
 
 
 def fill(server: Server) -> None:
