@@ -1,10 +1,10 @@
 //! Long lists: their elements lie in cells of their own, and go with them.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use crate::collection::list::{End, List, join, push};
 use crate::replica::tests::life::Life;
+use crate::replica::tests::power::{Moments, Moved, lose_power, number_in};
 use crate::replica::whole::{REST, Surveyor};
 use crate::replica::{Action, Answer, Change, Effect, Examine, Outcome, Params, Reach};
 use crate::storage::{Depth, Filter, Judgement};
@@ -169,45 +169,30 @@ fn elements_are_seen_to_be_garbage_though_they_were_none_before() {
     assert!((0..300).any(|_| look() == Some(Judgement::Drop)));
 }
 
-/// Whenever power is lost: what was synced is there, and the list is as it was at one moment.
 #[test]
 fn a_long_list_outlives_a_loss_of_power_at_any_moment() {
-    let mut losses = 0;
-    for at in (0..).step_by(9) {
-        let life = Life::first(at);
-        life.machine.disk.crash_at(life.machine.disk.changes() + at);
+    let write = |life: &Life, moments: &mut Moments<'_>| {
         let change = |change, numbers, reach, element: &[u8]| {
-            let action = Action::Change(change, params(numbers, reach));
-            life.try_apply(0, "list", action, element).is_ok()
+            life.try_apply(0, "list", Action::Change(change, params(numbers, reach)), element).is_ok()
         };
-        // Its elements are the numbers of a range.
-        let (mut durable, mut list) = (0, 0..0);
-        let mut states = vec![list.clone()];
         for step in 0..24 {
             for _ in 0..40 {
-                list.end += usize::from(change(PUSH, [1, 0, 0], Reach::Edge, &element(list.end)));
-                states.push(list.clone());
+                if change(PUSH, [1, 0, 0], Reach::Edge, &element(moments.last().end)) {
+                    moments.note(Moved { gone: 0, come: 1 });
+                }
             }
-            list.start += if change(POP, [0, 30, 0], Reach::End, b"") { 30 } else { 0 };
-            states.push(list.clone());
-            if step % 4 == 3 && life.replica.engine().sync_to(life.replica.shown()).is_ok() {
-                durable = states.len() - 1;
+            if change(POP, [0, 30, 0], Reach::End, b"") {
+                moments.note(Moved { gone: 30, come: 0 });
             }
-            if step % 6 == 5 && life.replica.engine().freeze().is_ok() {
-                life.machine.pool.run_until_idle();
+            if step % 4 == 3 {
+                moments.sync();
+            }
+            if step % 6 == 5 {
+                moments.flush();
             }
         }
-        let is_over = !life.machine.disk.is_dead();
-        let next = life.machine.crash();
-        drop(life);
-        let found = whole(&Life::begin(next).expect("a sound machine"));
-        let is_state = |list: &Range<usize>| list.clone().map(element).eq(found.iter().cloned());
-        assert!(states[durable..].iter().any(is_state), "at change {at}: {} elements", found.len());
-        losses += 1;
-        if is_over {
-            break;
-        }
-    }
+    };
+    let losses = lose_power(9, write, |life| whole(life).iter().map(|found| number_in(found, element)).collect());
     assert!(losses > 5, "{losses}");
 }
 

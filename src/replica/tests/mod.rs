@@ -11,6 +11,7 @@ mod lead;
 mod life;
 mod member;
 mod model;
+mod power;
 mod purge;
 mod ranked;
 mod reap;

@@ -6,6 +6,7 @@ use crate::codec::put_item;
 use crate::collection::Wanted;
 use crate::collection::sorted::{Rule, Scored, SortedSet, add, remove_places};
 use crate::replica::tests::life::Life;
+use crate::replica::tests::power::{Moments, Moved, lose_power};
 use crate::replica::{Action, Answer, Change, Current, Effect, Examine, Outcome, Params, Reach};
 use crate::types::Kind;
 
@@ -71,39 +72,26 @@ fn scores(life: &Life) -> Vec<usize> {
 
 #[test]
 fn a_large_sorted_set_outlives_a_loss_of_power_at_any_moment() {
-    let mut losses = 0;
-    for at in (0..).step_by(29) {
-        let life = Life::first(at);
-        life.machine.disk.crash_at(life.machine.disk.changes() + at);
+    let write = |life: &Life, moments: &mut Moments<'_>| {
         let change = |change, numbers, reach, operand: &[u8]| {
             life.try_apply(0, "set", Action::Change(change, params(numbers, reach)), operand).is_ok()
         };
-        // Its scores are the numbers of a range.
-        let (mut durable, mut set) = (0, 0..0);
-        let mut states = vec![set.clone()];
         for step in 0..16 {
-            let more = operand(set.end..set.end + 41, true);
-            set.end += if change(ADD, [0; 3], Reach::Pairs, &more) { 41 } else { 0 };
-            states.push(set.clone());
-            set.start += if set.len() > 120 && change(POP, [0, 23, 0], Reach::End, b"") { 23 } else { 0 };
-            states.push(set.clone());
-            if step % 4 == 3 && life.replica.engine().sync_to(life.replica.shown()).is_ok() {
-                durable = states.len() - 1;
+            let end = moments.last().end;
+            if change(ADD, [0; 3], Reach::Pairs, &operand(end..end + 41, true)) {
+                moments.note(Moved { gone: 0, come: 41 });
             }
-            if step % 5 == 4 && life.replica.engine().freeze().is_ok() {
-                life.machine.pool.run_until_idle();
+            if moments.last().len() > 120 && change(POP, [0, 23, 0], Reach::End, b"") {
+                moments.note(Moved { gone: 23, come: 0 });
+            }
+            if step % 4 == 3 {
+                moments.sync();
+            }
+            if step % 5 == 4 {
+                moments.flush();
             }
         }
-        let is_over = !life.machine.disk.is_dead();
-        let next = life.machine.crash();
-        drop(life);
-        let found = scores(&Life::begin(next).expect("a sound machine"));
-        let is_state = |set: &Range<usize>| set.clone().eq(found.iter().copied());
-        assert!(states[durable..].iter().any(is_state), "at change {at}: {} members", found.len());
-        losses += 1;
-        if is_over {
-            break;
-        }
-    }
+    };
+    let losses = lose_power(29, write, scores);
     assert!(losses > 4, "{losses}");
 }

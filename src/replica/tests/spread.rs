@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crate::codec::put_item;
 use crate::collection::{Element, Hash, Wanted};
 use crate::replica::tests::life::{Life, PAIR_BYTES};
+use crate::replica::tests::power::{Moments, Moved, lose_power, number_in};
 use crate::replica::{Action, Answer, Change, Current, Effect, Examine, Failure, Inputs, Outcome, Params, Reach};
 use crate::types::Kind;
 
@@ -165,50 +166,35 @@ fn fields_of_a_large_hash_go_once_they_have_expired() {
     assert_eq!((count(&life), life.count(0)), (0, 0), "nothing is left of it");
 }
 
-/// Whenever power is lost: what was synced is there, and the hash is as it was at one moment.
 #[test]
 fn a_large_hash_outlives_a_loss_of_power_at_any_moment() {
-    let mut losses = 0;
-    for at in (0..).step_by(11) {
-        let life = Life::first(at);
-        life.machine.disk.crash_at(life.machine.disk.changes() + at);
-        // Its fields are the numbers of a range.
-        let (mut durable, mut fields) = (0, 0..0);
-        let mut states = vec![fields.clone()];
-        for step in 0..20 {
-            let more: Vec<Vec<u8>> = (fields.end..fields.end + 37).map(name).collect();
-            let operand = items(more.iter().flat_map(|name| [&name[..], b"value"]));
-            let set = Action::Change(SET, params([0; 3], Reach::Pairs));
-            fields.end += if life.try_apply(0, "hash", set, &operand).is_ok() { 37 } else { 0 };
-            states.push(fields.clone());
-            let less: Vec<Vec<u8>> = (fields.start..fields.start + 20).map(name).collect();
-            let operand = items(less.iter().map(|name| &name[..]));
-            let delete = Action::Change(DELETE, params([0; 3], Reach::Names));
-            if fields.len() > 100 && life.try_apply(0, "hash", delete, &operand).is_ok() {
-                fields.start += 20;
-                states.push(fields.clone());
-            }
-            if step % 4 == 3 && life.replica.engine().sync_to(life.replica.shown()).is_ok() {
-                durable = states.len() - 1;
-            }
-            if step % 5 == 4 && life.replica.engine().freeze().is_ok() {
-                life.machine.pool.run_until_idle();
-            }
-        }
-        let is_over = !life.machine.disk.is_dead();
-        let next = life.machine.crash();
-        drop(life);
-        let life = Life::begin(next).expect("a sound machine");
-        let found = whole(&life);
-        let is_state = |fields: &std::ops::Range<usize>| {
-            fields.len() == found.len() && fields.clone().all(|number| found.contains_key(&name(number)))
+    let write = |life: &Life, moments: &mut Moments<'_>| {
+        let change = |change, reach, operand: Vec<u8>| {
+            life.try_apply(0, "hash", Action::Change(change, params([0; 3], reach)), &operand).is_ok()
         };
-        assert!(states[durable..].iter().any(is_state), "at change {at}: {} fields", found.len());
-        assert_eq!(count(&life), found.len());
-        losses += 1;
-        if is_over {
-            break;
+        for step in 0..20 {
+            let more: Vec<Vec<u8>> = (moments.last().end..).take(37).map(name).collect();
+            if change(SET, Reach::Pairs, items(more.iter().flat_map(|name| [&name[..], b"value"]))) {
+                moments.note(Moved { gone: 0, come: 37 });
+            }
+            let less: Vec<Vec<u8>> = moments.last().take(20).map(name).collect();
+            if moments.last().len() > 100 && change(DELETE, Reach::Names, items(less.iter().map(|name| &name[..]))) {
+                moments.note(Moved { gone: 20, come: 0 });
+            }
+            if step % 4 == 3 {
+                moments.sync();
+            }
+            if step % 5 == 4 {
+                moments.flush();
+            }
         }
-    }
+    };
+    let read = |life: &Life| {
+        let mut numbers: Vec<usize> = whole(life).keys().map(|field| number_in(field, name)).collect();
+        assert_eq!(count(life), numbers.len());
+        numbers.sort_unstable();
+        numbers
+    };
+    let losses = lose_power(11, write, read);
     assert!(losses > 5, "{losses}");
 }

@@ -1,11 +1,10 @@
 //! Long streams: their edge, the tree of entries and that of groups are always those of one moment.
 
-use std::ops::Range;
-
 use crate::causality::Context;
 use crate::collection::stream::{GroupRow, Id, View, entries};
 use crate::replica::tests::life::Life;
 use crate::replica::tests::member::member;
+use crate::replica::tests::power::{Moments, Moved, lose_power};
 use crate::replica::{Action, Change, Effect, Outcome, Params, Reach};
 use crate::types::Kind;
 
@@ -42,38 +41,23 @@ fn ids(life: &Life) -> Vec<u64> {
 
 #[test]
 fn a_long_stream_outlives_a_loss_of_power_at_any_moment() {
-    let mut losses = 0;
-    for at in (0..).step_by(13) {
-        let life = Life::first(at);
-        life.machine.disk.crash_at(life.machine.disk.changes() + at);
-        let (mut durable, mut stream) = (0, 1..1);
-        let mut states = vec![stream.clone()];
+    let write = |life: &Life, moments: &mut Moments<'_>| {
         for number in 1..=200 {
-            let trimmed = if number % 50 == 0 { 23 } else { 0 };
-            if life.try_apply(0, "stream", step(trimmed), b"").is_err() {
+            let gone = if number % 50 == 0 { 23 } else { 0 };
+            if life.try_apply(0, "stream", step(gone as u64), b"").is_err() {
                 break;
             }
-            stream = stream.start + trimmed..stream.end + 1;
-            states.push(stream.clone());
-            if number % 31 == 0 && life.replica.engine().sync_to(life.replica.shown()).is_ok() {
-                durable = states.len() - 1;
+            moments.note(Moved { gone, come: 1 });
+            if number % 31 == 0 {
+                moments.sync();
             }
-            if number % 67 == 0 && life.replica.engine().freeze().is_ok() {
-                life.machine.pool.run_until_idle();
+            if number % 67 == 0 {
+                moments.flush();
             }
         }
-        let is_over = !life.machine.disk.is_dead();
-        assert!(!is_over || stream.end == 201 && life.replica.elements() > 0);
-        let next = life.machine.crash();
-        drop(life);
-        let found = ids(&Life::begin(next).expect("a sound machine"));
-        let is_state = |stream: &Range<u64>| stream.clone().eq(found.iter().copied());
-        assert!(states[durable..].iter().any(is_state), "at change {at}: {found:?}");
-        losses += 1;
-        if is_over {
-            break;
-        }
-    }
+        assert!(life.machine.disk.is_dead() || moments.last().end == 200);
+    };
+    let losses = lose_power(13, write, |life| ids(life).into_iter().map(|ms| ms as usize - 1).collect());
     assert!(losses > 4, "{losses}");
 }
 
