@@ -4,6 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use annulus::env::{Disk, OpenMode};
+use annulus::replica::Replica;
+use annulus::types::Database;
+
 use crate::cluster::{Chosen, Cluster};
 use crate::copies::count_of;
 use crate::faults::{Dice, Fault, name};
@@ -171,6 +175,20 @@ fn trio(seed: u64) -> Trio {
     // Until each knows what the others read.
     trio.world.pass(10 * SECOND);
     trio
+}
+
+/// Whether the log of a node has a cell of elements of `key`. No command tells the form, and a history leaves few such cells alive.
+pub(crate) fn has_logged_elements(trio: &mut Trio, node: usize, key: &str) -> bool {
+    // They lie as the key does, in a database that is greater by 64.
+    let mut cell = Replica::cell(Database(0), key.as_bytes());
+    cell[2] += 64;
+    let disk = trio.world.machine(name(node)).disk();
+    disk.files().iter().filter(|path| path.to_string_lossy().contains("/log-")).any(|path| {
+        let file = disk.open(path, OpenMode::Read).unwrap();
+        let mut bytes = vec![0; file.len().unwrap() as usize];
+        file.read_at(&mut bytes, 0).unwrap();
+        bytes.windows(cell.len()).any(|window| window == &cell[..])
+    })
 }
 
 #[test]

@@ -19,6 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::answers::{Answer, ask};
 use crate::churn::{Disks, churn};
+use crate::collections::has_logged_elements;
 use crate::company::{Company, LENGTH, UNDERSTANDING};
 use crate::faults::{Dice, Kind, Script, name, script, script_of, shrink};
 use crate::history::{Begun, History};
@@ -53,12 +54,13 @@ const KEYS: [(&str, &[(u64, &str)]); 6] = [
     ("text", &[(4, "GET"), (2, "SET #"), (1, "DEL"), (8, "APPEND #"), (1, "SET # XX GET"), (1, "GETDEL")]),
     ("set", &[(5, "SMEMBERS"), (6, "SADD @"), (5, "SREM @"), (1, "DEL")]),
     ("hash", &[(5, "HGETALL"), (9, "HINCRBY @ 1"), (1, "DEL")]),
-    ("list", &[(3, "LLEN"), (5, "RPUSH @"), (6, "LPOP"), (1, "DEL")]),
-    ("sorted", &[(3, "ZCARD"), (7, "ZINCRBY 1 @"), (4, "ZPOPMIN"), (1, "DEL")]),
+    ("list", &[(2, "LRANGE 0 -1"), (1, "LLEN"), (5, "RPUSH @"), (6, "LPOP"), (1, "DEL")]),
+    ("sorted", &[(2, "ZRANGE 0 -1 WITHSCORES"), (1, "ZCARD"), (7, "ZINCRBY 1 @"), (4, "ZPOPMIN"), (1, "DEL")]),
 ];
 
 /// Members of which two make any collection too long for one cell, so that it keeps changing its form.
 const LONG: usize = 2500;
+const COLLECTIONS: [&str; 4] = ["set", "hash", "list", "sorted"];
 
 /// Who else is there, and how many bytes a member of a collection has.
 type Setting = (Company, usize);
@@ -85,7 +87,9 @@ struct Asked {
 impl Seen {
     /// Begins any command on any key, or on the one whose turn it is at `now`.
     fn draw(&self, dice: &mut Dice, now: Duration) -> Asked {
-        let drawn = [0, 0, 0, 1, 1, 2, 3, 4, 5][dice.below(9) as usize];
+        // Strings have no long form, and a list is emptied so often that a wrong copy of it lasts only for moments.
+        let keys: &[usize] = if self.member_bytes == LONG { &[2, 3, 4, 4, 4, 5] } else { &[0, 0, 0, 1, 1, 2, 3, 4, 5] };
+        let drawn = keys[dice.below(keys.len() as u64) as usize];
         let (key, lines) = KEYS[if self.company == Company::Churn { self.company.group(now) as usize } else { drawn }];
         if self.company == Company::Churn && dice.below(5) == 0 {
             return self.begin(key, "DEL");
@@ -171,6 +175,8 @@ async fn carry_out(
 struct Run {
     text: String,
     histories: BTreeMap<&'static str, History>,
+    /// Collections that were meant to be long, and that no majority is seen to have had in that form.
+    short: Vec<&'static str>,
 }
 
 fn run(seed: u64, script: &Script, (company, member_bytes): Setting) -> Run {
@@ -191,7 +197,10 @@ fn run(seed: u64, script: &Script, (company, member_bytes): Setting) -> Run {
     let (shared, nodes) = (Rc::clone(&seen), trio.nodes());
     trio.world.host("auditor", move |host| look(host, Rc::clone(&shared), nodes.clone()));
     trio.world.until(Duration::from_secs(60), |events| events.count("auditor", "is through") == 1);
-    Run { text: trio.world.events.text(), histories: seen.histories.take() }
+    let is_short =
+        |key: &&str| trio.nodes().into_iter().filter(|node| has_logged_elements(&mut trio, *node, key)).count() < 2;
+    let short = if member_bytes == LONG { COLLECTIONS.into_iter().filter(is_short).collect() } else { Vec::new() };
+    Run { text: trio.world.events.text(), histories: seen.histories.take(), short }
 }
 
 /// Reads every key by way of each node.
@@ -242,6 +251,7 @@ fn check_histories(usual: u64, setting: Setting) {
                 flaw(&again).map_or((key, told, run_of.text), |(key, told)| (key, told, again.text));
             panic!("seed {seed}: {told}\nwith the faults {least:?}:\n{}", story(&text, key));
         }
+        assert!(run_of.short.is_empty(), "seed {seed}: {:?} stayed in one cell", run_of.short);
         let events = || {
             run_of.histories.values().flat_map(|history| &history.events).filter(|event| !only_reads(&event.command))
         };

@@ -77,6 +77,12 @@ impl Key {
         let mut members = self.members();
         let answer = match words {
             ["LLEN"] | ["ZCARD"] => Answer::Number((list.len() + members.len()) as i64),
+            ["LRANGE", "0", "-1"] => Answer::List(list.iter().map(|element| bytes(element)).collect()),
+            ["ZRANGE", "0", "-1", "WITHSCORES"] => {
+                let mut ranked: Vec<_> = members.iter().collect();
+                ranked.sort_by_key(|(_, score)| **score);
+                Answer::List(ranked.iter().flat_map(|(name, score)| [bytes(name), bytes(&score.to_string())]).collect())
+            }
             ["RPUSH", element] => {
                 list.push((*element).into());
                 Answer::Number(list.len() as i64)
@@ -154,6 +160,9 @@ fn bytes(text: &str) -> Answer {
 
 /// An answer to `command` with what it lists in order.
 pub(crate) fn in_order(command: &str, answer: Answer) -> Answer {
+    if command.starts_with("LRANGE") || command.starts_with("ZRANGE") {
+        return answer;
+    }
     let Answer::List(mut list) = answer else { return answer };
     let mut groups: Vec<Vec<Answer>> = Vec::new();
     while !list.is_empty() {

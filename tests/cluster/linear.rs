@@ -216,7 +216,7 @@ fn is_blind(command: &str) -> bool {
 }
 
 pub(crate) fn only_reads(command: &str) -> bool {
-    ["GET", "SMEMBERS", "HGETALL", "LLEN", "ZCARD"].contains(&command)
+    ["GET", "SMEMBERS", "HGETALL", "LLEN", "LRANGE 0 -1", "ZCARD", "ZRANGE 0 -1 WITHSCORES"].contains(&command)
 }
 
 /// What a command writes that no other does.
