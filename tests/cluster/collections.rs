@@ -240,6 +240,16 @@ fn fields_expire_at_a_node_that_was_away_too() {
         assert_eq!(trio.ask(1, &format!("HEXPIRE {hash} 20 FIELDS 2 a b")), "*2\r\n:1\r\n:1\r\n");
     }
     trio.world.pass(SECOND);
+    assert_eq!(hashes.map(|(hash, _)| has_logged_elements(&mut trio, 2, hash)), [false, true]);
+    // Each copy has the times itself: later the lead's sweep would hide that one has not.
+    let check_times = |trio: &mut Trio, nodes: &[usize], expected: [bool; 3]| {
+        for (node, (hash, _)) in nodes.iter().flat_map(|node| hashes.map(|hash| (*node, hash))) {
+            let answer = trio.ask_at(node, "ONE", &format!("HTTL {hash} FIELDS 3 a b c"));
+            let expires: Vec<bool> = answer.lines().skip(1).map(|line| !line.starts_with(":-")).collect();
+            assert_eq!(expires, expected, "{hash} at {node}: {answer}");
+        }
+    };
+    check_times(&mut trio, &[0, 1, 2], [true, true, false]);
     trio.strike(Fault::Die(2, Death::Kill));
     trio.world.pass(5 * SECOND);
     for (hash, _) in hashes {
@@ -247,6 +257,7 @@ fn fields_expire_at_a_node_that_was_away_too() {
         assert_eq!(trio.ask(1, &format!("HGETEX {hash} EX 5 FIELDS 1 c")), bulks(["3"].into_iter()));
         assert_eq!(trio.ask(0, &format!("HMGET {hash} a b c")), bulks(["1", "2", "3"].into_iter()));
     }
+    check_times(&mut trio, &[0, 1], [true, false, true]);
     trio.world.pass(30 * SECOND);
     trio.strike(Fault::Start(2));
     trio.wait_for_all();
