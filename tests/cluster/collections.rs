@@ -12,6 +12,7 @@ use crate::cluster::{Chosen, Cluster};
 use crate::copies::count_of;
 use crate::faults::{Dice, Fault, name};
 use crate::machine::Death;
+use crate::schedules::list_of;
 use crate::trio::Trio;
 
 /// Nearly everything is long.
@@ -362,4 +363,25 @@ fn a_long_list_is_read_while_others_write_to_it_without_pause() {
         assert!((49 + acknowledged..50 + writes.len()).contains(&found), "{found} of {acknowledged}");
     }
     assert_eq!(settled(&mut trio), before, "all elements were sent");
+}
+
+/// The lead makes a string of a long list while it waits for answers to a read, and dies before anybody else has that.
+#[test]
+fn a_read_is_not_refused_for_a_kind_that_no_majority_holds() {
+    let mut trio = trio(712);
+    let [lead, second, third] = list_of(&mut trio, "list")[..] else { panic!("three hold it") };
+    assert_eq!(trio.ask(lead, &format!("RPUSH list{}", " element".repeat(100))), ":100\r\n");
+    trio.world.pass(SECOND);
+    [second, third].into_iter().for_each(|other| trio.strike(Fault::Delay(lead, other, 50)));
+    let _write = trio.begin(lead, "SET list string XX");
+    trio.world.pass(Duration::from_millis(10));
+    let read = trio.begin(lead, "LRANGE list 0 -1");
+    // Both have their answers, and the string is on its way.
+    trio.world.pass(Duration::from_millis(120));
+    trio.isolate(lead);
+    assert_eq!(trio.held(lead, "list").as_deref(), Some("string"));
+    let answer = trio.end(&read).unwrap();
+    trio.strike(Fault::Die(lead, Death::Kill));
+    assert_eq!(trio.insist(second, "QUORUM", "LLEN list"), ":100\r\n");
+    assert!(answer.starts_with("-TIMEOUT ") || answer.starts_with("-UNAVAILABLE "), "{answer}");
 }
