@@ -40,7 +40,7 @@ pub(crate) enum Plan {
 
 impl Plan {
     /// Bytes that it writes at most.
-    fn bytes(&self) -> u64 {
+    pub(super) fn bytes(&self) -> u64 {
         match self {
             Plan::Merge(merge) => {
                 merge.inputs.iter().flatten().map(|table| bytes_below(table, merge.to.as_deref())).sum()
@@ -72,11 +72,11 @@ pub(crate) fn plan(view: &View, (options, room): (&Options, u64), aside: &Aside)
     let plans = full.into_iter().filter_map(|(level, _)| match level {
         0 => Some(Plan::Merge(merge_level0(view, room))),
         1 => {
-            let slice = Some(Plan::Merge(slice_level1(view, options, oldest(view, options))))
+            let slice = Some(Plan::Merge(slice_level1(view, (options, room), oldest(view, options))))
                 .filter(|slice| !aside.bars(slice));
             slice.or_else(|| fold_level1(view, options, aside).map(Plan::Merge))
         }
-        _ => move_down(view, options, level, aside),
+        _ => move_down(view, (options, room), level, aside),
     });
     let plans: Vec<_> = plans.filter(|plan| !aside.bars(plan)).collect();
     fitting(plans, view, (room, aside)).or_else(|| clean(view, aside).map(Plan::Merge))
@@ -147,8 +147,8 @@ pub(crate) fn gather(view: &View, (options, room): (&Options, u64), aside: &Asid
     let deepest = view.levels.iter().rposition(|runs| !runs.is_empty())?;
     let plan = match view.levels.iter().position(|runs| !runs.is_empty())? {
         0 => Some(Plan::Merge(merge_level0(view, room))),
-        1 => Some(Plan::Merge(slice_level1(view, options, oldest(view, options)))),
-        level if level < deepest => move_down(view, options, level, aside),
+        1 => Some(Plan::Merge(slice_level1(view, (options, room), oldest(view, options)))),
+        level if level < deepest => move_down(view, (options, room), level, aside),
         _ => None,
     };
     fitting(plan.into_iter().collect(), view, (room, aside))
@@ -180,7 +180,7 @@ pub(crate) fn reclaim(view: &View, room: (&Options, u64), aside: &Aside, newest:
     } else if view.levels[0].len() >= options.level0_runs {
         return gather(view, room, aside);
     }
-    fitting(vec![Plan::Merge(slice_level1(view, options, slice))], view, (bytes, aside))
+    fitting(vec![Plan::Merge(slice_level1(view, room, slice))], view, (bytes, aside))
 }
 
 /// The runs of level 1 that go down first.
@@ -191,13 +191,13 @@ fn oldest<'a>(view: &'a View, options: &Options) -> &'a [Run] {
 
 /// The `oldest` runs of level 1 from their least key up to about [`SLICE_TABLES`] tables, or twice as many that they overlap in
 /// level 2, and those.
-fn slice_level1(view: &View, options: &Options, oldest: &[Run]) -> MergePlan {
+fn slice_level1(view: &View, room: (&Options, u64), oldest: &[Run]) -> MergePlan {
     let from = oldest.iter().filter_map(|run| run.tables().first()).map(|table| &table.info.first[..]).min();
     let from = from.unwrap_or(&[]);
     let end = oldest.iter().filter_map(|run| run.tables().last()).map(|table| &table.info.last).max();
     let below = view.levels[2].iter().flat_map(|run| run.overlapping(Span { from, to: None }));
     let below = below.filter(|table| end.is_some_and(|end| table.info.first <= *end));
-    let to = slice_end((oldest.iter().flat_map(Run::tables), below), options);
+    let to = slice_end((oldest.iter().flat_map(Run::tables), below), room);
     let span = Span { from, to: to.as_deref() };
     let mut inputs: Vec<_> = oldest.iter().map(|run| run.overlapping(span).to_vec()).collect();
     inputs.extend(view.levels[2].iter().map(|run| run.overlapping(span).to_vec()));
@@ -223,11 +223,13 @@ fn fold(view: &View, count: usize) -> MergePlan {
 
 /// Where a job ends that moves the first tables down onto the others. What lies below counts too, for a few deletes may overlap
 /// all of it: and a job that takes more than the reserve of a full disk would keep them from ever giving space back.
+/// What was under way when the disk became full has used up some of that reserve, so a slice takes half of the `room` that there is
+/// at most; the rest is for tables that straddle its end.
 fn slice_end<'a>(
     (upper, below): (impl Iterator<Item = &'a Arc<Table>>, impl Iterator<Item = &'a Arc<Table>>),
-    options: &Options,
+    (options, room): (&Options, u64),
 ) -> Option<Vec<u8>> {
-    let slice_bytes = 2 * SLICE_TABLES.saturating_mul(options.table_bytes);
+    let slice_bytes = (2 * SLICE_TABLES.saturating_mul(options.table_bytes)).min(room / 2).max(options.table_bytes);
     let upper = upper.map(|table| (table, 2 * table.info.bytes));
     let mut tables: Vec<_> = upper.chain(below.map(|table| (table, table.info.bytes))).collect();
     tables.sort_by(|(a, _), (b, _)| a.info.last.cmp(&b.info.last));
@@ -276,7 +278,7 @@ fn next_arc(layout: ArcLayout, key: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The table of a deep level that costs least to move down, or its first keys if it overlaps much.
-fn move_down(view: &View, options: &Options, level: usize, aside: &Aside) -> Option<Plan> {
+fn move_down(view: &View, room: (&Options, u64), level: usize, aside: &Aside) -> Option<Plan> {
     let run = view.levels.get(level)?.first()?;
     let below = view.levels.get(level + 1)?;
     let overlap = |table: &Table| -> Vec<Arc<Table>> {
@@ -295,7 +297,7 @@ fn move_down(view: &View, options: &Options, level: usize, aside: &Aside) -> Opt
     if overlapping.is_empty() {
         return Some(Plan::Move { table: Arc::clone(table), level: target });
     }
-    let to = slice_end((iter::once(table), overlapping.iter()), options);
+    let to = slice_end((iter::once(table), overlapping.iter()), room);
     overlapping.retain(|other| to.as_ref().is_none_or(|to| other.info.first < *to));
     let inputs = vec![vec![Arc::clone(table)], overlapping];
     Some(Plan::Merge(MergePlan { inputs, to, level: target, run: Some(0), deeper: deeper(view, level + 2) }))

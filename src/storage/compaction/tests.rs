@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::env::{Clock as _, Step};
 use crate::storage::compaction::aside::Aside;
 use crate::storage::compaction::job::Job;
-use crate::storage::compaction::plan::{Plan, gather, plan};
+use crate::storage::compaction::plan::{Plan, gather, plan, reclaim};
 use crate::storage::manifest::{Edit, Placed};
 use crate::storage::run::Run;
 use crate::storage::tables::Progress;
@@ -227,7 +227,7 @@ fn where_little_is_free_the_oldest_runs_go_first() {
 fn where_no_slice_of_level_1_fits_its_newest_runs_become_one() {
     let store = Store::new(1);
     for stamp in 1..6 {
-        store.flush(&fill(0..if stamp == 5 { 10 } else { 100 }, stamp as u8), stamp).expect("sound");
+        store.flush(&fill(0..if stamp >= 4 { 10 } else { 100 }, stamp as u8), stamp).expect("sound");
         give(&store, (0, 1));
     }
     let view = store.tables.view();
@@ -399,6 +399,27 @@ fn a_table_that_overlaps_much_moves_down_in_slices_that_a_full_disk_has_room_for
     assert!(jobs > 5, "{jobs}");
     let left = fill((0..4000).filter(|slot| slot % 100 > 0), 1);
     assert_eq!((everything(&store.tables.view()), shape(&store)[..4].to_vec()), (left, vec![0, 0, 0, 1]));
+}
+
+#[test]
+fn deletes_free_space_where_there_is_no_room_for_a_usual_slice() {
+    let mut store = Store::new(1);
+    (store.options.memtable_bytes, store.options.level1_runs) = (1 << 20, 9);
+    let mut store = store.reopen();
+    let deleted: Map = (0..4000).step_by(2).map(|slot| (key(slot), TOMBSTONE.to_vec())).collect();
+    for (stamp, entries, level) in [(1, fill(0..4000, 1), 2), (2, fill((1..4000).step_by(4), 1), 1), (3, deleted, 1)] {
+        store.flush(&entries, stamp).expect("sound");
+        give(&store, (0, level));
+    }
+    let (room, mut newest) = (5 * store.options.table_bytes, None);
+    while let Some(plan) = reclaim(&store.tables.view(), (&store.options, room), &Aside::default(), &mut newest) {
+        assert!(plan.bytes() <= room, "{} bytes would be tried for ever", plan.bytes());
+        let Plan::Merge(merge) = plan else { panic!("they overlap") };
+        store.compactor.job = Some(Job::new(&store.compactor.shared, &store.tables.view(), merge));
+        store.compact().expect("sound");
+    }
+    let left = fill((1..4000).step_by(2), 1);
+    assert_eq!((everything(&store.tables.view()), shape(&store)[..3].to_vec()), (left, vec![0, 0, 1]));
 }
 
 #[test]
