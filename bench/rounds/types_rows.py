@@ -44,7 +44,7 @@ def benchmark(port: int, requests: int, pipeline: int, *words: str) -> dict:
     return {"rate": float(told.splitlines()[-1].rsplit('","', 7)[1])}
 
 
-def line(name: str, requests: int, pipeline: int, goal: float | None) -> Row:
+def line(name: str, requests: int, pipeline: int, goal: float) -> Row:
     """A line of redis-benchmark as it is. Of its collections only the list is a long one: those that `scattered` leaves go first."""
     return Row(
         f"{name.upper()} -P {pipeline}", requests, lambda server: benchmark(server.port, requests, pipeline, "-t", name), goal,
@@ -137,7 +137,7 @@ def rows(scale: float) -> list[Row]:
         scattered("sadd", many, 0.7),
         scattered("hset", many, 0.7),
         scattered("zadd", many, 0.5),
-        # The loads before have had its tables merged, so that none of their blocks is in the cache; the goal is for those that are.
+        # The loads before have had its tables merged, which takes their blocks out of the cache; the goal is for those that are in it.
         asked("ZRANK of 1000000 after merges", many // 2, 16, None, "ZRANK", "ranks", "member:__rand_int__"),
         asked("ZRANK of 1000000", many // 2, 16, 0.5, "ZRANK", "ranks", "member:__rand_int__"),
         asked("ZREVRANGE 0 9 of 1000000", many // 2, 16, 0.5, "ZREVRANGE", "ranks", "0", "9"),
@@ -150,7 +150,7 @@ def rows(scale: float) -> list[Row]:
 
 
 def strings(scale: float) -> list[Row]:
-    """SET and GET of many keys, for so long that CPU is told to a per cent."""
+    """SET and GET of many keys, for so long that a tick of the CPU clock is a per cent."""
 
     def row(name: str, requests: int, pipeline: int) -> Row:
         words = ("-t", name, "-r", str(load.KEYS), "-d", str(load.VALUE_BYTES))

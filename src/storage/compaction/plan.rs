@@ -224,7 +224,7 @@ fn fold(view: &View, count: usize) -> MergePlan {
 /// Where a job ends that moves the first tables down onto the others. What lies below counts too, for a few deletes may overlap
 /// all of it: and a job that takes more than the reserve of a full disk would keep them from ever giving space back.
 /// What was under way when the disk became full has used up some of that reserve, so a slice takes half of the `room` that there is
-/// at most; the rest is for tables that straddle its end.
+/// at most, or one table's worth; the rest is for tables that straddle its end.
 fn slice_end<'a>(
     (upper, below): (impl Iterator<Item = &'a Arc<Table>>, impl Iterator<Item = &'a Arc<Table>>),
     (options, room): (&Options, u64),
