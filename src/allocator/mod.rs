@@ -1,4 +1,5 @@
-//! The allocator: mimalloc, with every long block in memory of its own, and short ones used again at once (`recent`).
+//! The allocator: mimalloc, with every long block in memory of its own, and short ones used again at once (`recent`), but for
+//! those of Lua (`scripts`).
 //!
 //! mimalloc 3 puts blocks of up to 512 KB side by side into areas of 4 MB, and an area goes back to the machine only when
 //! nothing in it is in use. Values of 100 KB come in by the hundred, some of them stay in the block cache, and each kept an
@@ -10,6 +11,7 @@
 #![expect(unsafe_code, reason = "an allocator cannot be had without; the need was measured, see above")]
 
 mod recent;
+mod scripts;
 
 use std::alloc::{GlobalAlloc, Layout};
 
@@ -31,19 +33,25 @@ fn apart(layout: Layout) -> Layout {
     if layout.size() <= LONG_BYTES { layout } else { layout.align_to(ALONE_ALIGN).unwrap_or(layout) }
 }
 
+/// A short block.
+#[inline]
+fn take(class: Class, layout: Layout) -> *mut u8 {
+    if scripts::has(layout) { scripts::take(class) } else { class.take() }
+}
+
 // SAFETY: all is mimalloc's, which is asked for at least the alignment that the caller wants.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller's promise, which a greater alignment does not touch.
-        Class::of(layout).map_or_else(|| unsafe { MiMalloc.alloc(apart(layout)) }, Class::take)
+        Class::of(layout).map_or_else(|| unsafe { MiMalloc.alloc(apart(layout)) }, |class| take(class, layout))
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: as above.
         let Some(class) = Class::of(layout) else { return unsafe { MiMalloc.alloc_zeroed(apart(layout)) } };
-        let block = class.take();
+        let block = take(class, layout);
         if !block.is_null() {
             // SAFETY: the block is at least so long.
             unsafe { block.write_bytes(0, layout.size()) };
@@ -56,8 +64,8 @@ unsafe impl GlobalAlloc for Allocator {
         // SAFETY: the block was allocated with the same layout, from which the same class, or the same by `apart`, was made.
         unsafe {
             match Class::of(layout) {
-                Some(class) => class.give(block),
-                None => MiMalloc.dealloc(block, apart(layout)),
+                Some(class) if !scripts::has(layout) => class.give(block),
+                _ => MiMalloc.dealloc(block, apart(layout)),
             }
         }
     }

@@ -6,16 +6,16 @@
 //! Invariant: a short block is as long as its class says, whatever was asked for, so that it serves any other wish of that class.
 //! The classes are those of mimalloc: no memory is lost by that.
 
-use std::alloc::{GlobalAlloc, Layout};
+use std::alloc::Layout;
 use std::cell::Cell;
 use std::ptr::null_mut;
 
-use mimalloc::MiMalloc;
+use libmimalloc_sys::{mi_free, mi_malloc};
 
 /// Longer blocks are not kept.
 const SHORT_BYTES: usize = 8 << 10;
 /// What all short blocks are aligned to, and the step between the least classes.
-const ALIGN: usize = 16;
+pub(super) const ALIGN: usize = 16;
 const CLASSES: usize = Class::of_bytes(SHORT_BYTES).0 + 1;
 /// Blocks of a class that a thread keeps, and their bytes, at most.
 const KEPT_BLOCKS: usize = 256;
@@ -52,15 +52,9 @@ impl Class {
     }
 
     #[inline]
-    fn bytes(self) -> usize {
+    pub(super) fn bytes(self) -> usize {
         let doublings = (self.0 / 4).saturating_sub(1);
         ((self.0 - 4 * doublings + 1) * ALIGN) << doublings
-    }
-
-    #[inline]
-    fn layout(self) -> Layout {
-        // SAFETY: the alignment is a power of two, and the size far from any limit.
-        unsafe { Layout::from_size_align_unchecked(self.bytes(), ALIGN) }
     }
 
     /// A block of this class; null if there is no memory.
@@ -68,8 +62,9 @@ impl Class {
     pub(super) fn take(self) -> *mut u8 {
         match RECENT.try_with(|recent| recent.0[self.0].pop()) {
             Ok(Some(block)) => block,
-            // SAFETY: the size is not zero.
-            _ => unsafe { MiMalloc.alloc(self.layout()) },
+            // Asked for an alignment, mimalloc 3 takes the next longer class unless the length is a power of two.
+            // SAFETY: as malloc(3), it aligns to 16 bytes what is a multiple of that long.
+            _ => unsafe { mi_malloc(self.bytes()) }.cast(),
         }
     }
 
@@ -90,8 +85,8 @@ impl Class {
             has_room
         };
         if RECENT.try_with(keep) != Ok(true) {
-            // SAFETY: mimalloc has made it with this layout.
-            unsafe { MiMalloc.dealloc(block, self.layout()) }
+            // SAFETY: mimalloc has made it.
+            unsafe { mi_free(block.cast()) }
         }
     }
 }
@@ -108,10 +103,10 @@ impl Stack {
 /// A thread that ends gives all back; what it frees later goes past this.
 impl Drop for Recent {
     fn drop(&mut self) {
-        for (class, stack) in self.0.iter().enumerate() {
+        for stack in &self.0 {
             while let Some(block) = stack.pop() {
                 // SAFETY: as in `give`.
-                unsafe { MiMalloc.dealloc(block, Class(class).layout()) }
+                unsafe { mi_free(block.cast()) }
             }
         }
     }
@@ -131,6 +126,18 @@ mod tests {
             assert!(class.0 == 0 || Class(class.0 - 1).bytes() < bytes, "{bytes}");
         }
         assert_eq!([0, 3, 4, 7, 8].map(|class| Class(class).bytes()), [16, 64, 80, 128, 160]);
+    }
+
+    #[test]
+    fn a_block_is_aligned_and_no_longer_than_its_class() {
+        for class in (0..CLASSES).map(Class) {
+            let blocks: Vec<_> = (0..1000).map(|_| vec![1_u8; class.bytes()]).collect();
+            for block in blocks.iter().map(Vec::as_ptr) {
+                // SAFETY: mimalloc has made it.
+                let bytes = unsafe { libmimalloc_sys::mi_usable_size(block.cast()) };
+                assert_eq!((bytes, block.addr() % super::ALIGN), (class.bytes(), 0));
+            }
+        }
     }
 
     #[test]
