@@ -31,6 +31,7 @@ use crate::storage::manifest::{Edit, Placed};
 use crate::storage::table::Table;
 use crate::storage::tables::{Progress, Shared};
 use crate::storage::view::View;
+use crate::types::Stamp;
 
 pub(crate) use crate::storage::compaction::plan::waiting_bytes;
 
@@ -137,15 +138,16 @@ impl Compactor {
         if self.shared.sweep() {
             return Ok(Progress::Again);
         }
-        let view = self.shared.view();
+        // In this order: what is found of the view is remembered until the next flush, so the view must not be the older one.
+        let (flushed, view) = (self.shared.flushed_to(), self.shared.view());
         let room = self.shared.room().min(self.most);
         self.written = 0;
-        let first = if self.is_short { self.reclaim(&view, room) } else { None };
+        let first = if self.is_short { self.reclaim((&view, flushed), room) } else { None };
         let plan = match first.or_else(|| plan(&view, (self.shared.options(), room), &self.aside)) {
             Some(plan) => plan,
             // Around a table that cannot be read, only what has to be done is done.
             None if self.aside.first().is_some() => return Ok(Progress::Done),
-            None => match self.advise(&view, room, now)? {
+            None => match self.advise((&view, flushed), room, now)? {
                 Advice::Compact(plan) => plan,
                 Advice::GoOn => return Ok(Progress::Again),
                 Advice::Rest => return Ok(Progress::Done),
@@ -163,14 +165,14 @@ impl Compactor {
     }
 
     /// What frees space, if that is worth the writing; around a table that cannot be read, only what has to be done is done.
-    fn reclaim(&mut self, view: &View, room: u64) -> Option<Plan> {
-        let is_worth = self.reclaimed.is_some() || self.lull.frees_some(view, self.shared.flushed_to());
+    fn reclaim(&mut self, (view, flushed): (&View, Stamp), room: u64) -> Option<Plan> {
+        let is_worth = self.reclaimed.is_some() || self.lull.frees_some(view, flushed);
         let can_begin = is_worth && self.aside.first().is_none();
         can_begin.then(|| reclaim(view, (self.shared.options(), room), &self.aside, &mut self.reclaimed)).flatten()
     }
 
     /// What to do where nothing has to be done.
-    fn advise(&mut self, view: &View, room: u64, now: Duration) -> Result<Advice, Error> {
+    fn advise(&mut self, (view, flushed): (&View, Stamp), room: u64, now: Duration) -> Result<Advice, Error> {
         let first = self.spent.advise(view, (&*self.filter, &mut self.aside), now)?;
         if matches!(first, Advice::Compact(_)) {
             self.lull.judge_anew();
@@ -178,7 +180,6 @@ impl Compactor {
         if matches!(first, Advice::Compact(_) | Advice::GoOn) {
             return Ok(first);
         }
-        let flushed = self.shared.flushed_to();
         let second = self.lull.advise(view, ((self.shared.options(), room), &self.aside), (flushed, now));
         Ok(match (first, second) {
             (Advice::Wait(a), Advice::Wait(b)) => Advice::Wait(a.min(b)),
