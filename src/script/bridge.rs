@@ -14,22 +14,16 @@
     reason = "functions in C cannot be written without; each calls only Lua, and has nothing to drop"
 )]
 
-use std::cell::Cell;
 use std::ffi::c_int;
 
-use mlua::{FromLuaMulti, Function, IntoLuaMulti, LightUserData, Lua, MultiValue, RegistryKey, Table, Value, ffi};
+use mlua::{FromLuaMulti, Function, IntoLuaMulti, Lua, MultiValue, Table, Value, ffi};
 
 use crate::script::Stopped;
-use crate::types::Args;
 
 /// So many arguments are handed over one by one.
 const FEW: c_int = 64;
 /// The longest table that a function of Lua may shift: it does not look at the clock meanwhile.
 const SHIFTED: usize = 8 << 20;
-
-/// So many runs in a row may get the same tables for their keys and arguments: one that has made room in them for a million slows
-/// the next ones down.
-const REUSES: u8 = 64;
 
 const DONE: i64 = 0;
 const RAISE: i64 = 1;
@@ -172,96 +166,6 @@ pub(super) fn function<R: IntoLuaMulti>(
 fn function_of(lua: &Lua, slot: &Table) -> mlua::Result<Function> {
     // SAFETY: the closure takes the one value that was pushed for it and leaves one.
     unsafe { lua.exec_raw(slot, |state| ffi::lua_pushcclosure(state, enter, 1)) }
-}
-
-/// Runs scripts. All of it is one call by way of mlua, each of which makes a closure that has to be collected.
-pub(super) struct Launcher {
-    launch: Function,
-    /// The script that ran last with the lengths of its lists, and how often it has had its tables.
-    last: Cell<((c_int, [usize; 2]), u8)>,
-}
-
-/// `KEYS` and `ARGV`.
-type Lists<'a> = [Args<'a>; 2];
-
-impl Launcher {
-    /// One that puts lists into `globals`, and has `explain` make what a script fails with.
-    pub(super) fn new(lua: &Lua, globals: &Table, explain: &Function) -> mlua::Result<Launcher> {
-        // SAFETY: the closure takes the four values that were pushed for it and leaves one.
-        unsafe { lua.exec_raw(("KEYS", "ARGV", globals, explain), |state| ffi::lua_pushcclosure(state, launch, 4)) }
-            .map(|launch| Launcher { launch, last: Cell::default() })
-    }
-
-    /// Whether `script` came to its end, and with what.
-    pub(super) fn run(&self, script: &RegistryKey, lists: &Lists<'_>) -> mlua::Result<(bool, Value)> {
-        let (run, (last, uses)) = ((script.id(), lists.map(|list| list.count())), self.last.get());
-        let may_reuse = run == last && uses < REUSES;
-        self.last.set((run, if may_reuse { uses + 1 } else { 1 }));
-        self.launch.call((script, LightUserData(std::ptr::from_ref(lists).cast_mut().cast()), may_reuse))
-    }
-}
-
-/// Sets the lists, and calls a script as `xpcall` would. To make and collect their tables was a tenth of a short script, so one that
-/// runs again with as many words has its own filled anew, if it has left nothing else in them. No other script gets them: `#` of a
-/// table with holes depends on the room that the table has, which cannot be seen from here.
-///
-/// # Safety
-/// For [`Launcher::run`] to call, which alone has the closure.
-unsafe extern "C-unwind" fn launch(state: *mut ffi::lua_State) -> c_int {
-    // SAFETY: the lists outlive the call, there is room for 20 values more, and nothing has to be dropped if there is no memory for
-    // one of them.
-    unsafe {
-        let lists = &*ffi::lua_touserdata(state, 2).cast::<Lists<'_>>();
-        let may_reuse = ffi::lua_toboolean(state, 3) != 0;
-        for (name, words) in (1..).zip(lists) {
-            ffi::lua_settop(state, 2);
-            ffi::lua_pushvalue(state, ffi::lua_upvalueindex(name));
-            ffi::lua_rawget(state, ffi::lua_upvalueindex(3));
-            if !(may_reuse && is_list(state, 3, words.count())) {
-                ffi::lua_settop(state, 2);
-                ffi::lua_createtable(state, words.count() as c_int, 0);
-                ffi::lua_pushvalue(state, ffi::lua_upvalueindex(name));
-                ffi::lua_pushvalue(state, 3);
-                ffi::lua_rawset(state, ffi::lua_upvalueindex(3));
-            }
-            for index in 0..words.count() {
-                let word = words.get(index);
-                ffi::lua_pushlstring(state, word.as_ptr().cast(), word.len());
-                ffi::lua_rawseti(state, 3, (index + 1) as ffi::lua_Integer);
-            }
-        }
-        ffi::lua_settop(state, 2);
-        ffi::lua_pushvalue(state, ffi::lua_upvalueindex(4));
-        ffi::lua_pushvalue(state, 1);
-        let is_done = ffi::lua_pcall(state, 0, 1, 3) == 0;
-        ffi::lua_pushboolean(state, c_int::from(is_done));
-        ffi::lua_insert(state, -2);
-        2
-    }
-}
-
-/// Whether the value at `place` is a table with the keys from 1 to `count`, and neither others nor a metatable. It may leave two values
-/// on the stack.
-///
-/// # Safety
-/// `place` is counted from the bottom, and there is room for these.
-unsafe fn is_list(state: *mut ffi::lua_State, place: c_int, count: usize) -> bool {
-    // SAFETY: nothing here allocates, and `lua_next` is only given keys that it has handed out.
-    unsafe {
-        if ffi::lua_type(state, place) != ffi::LUA_TTABLE || ffi::lua_getmetatable(state, place) != 0 {
-            return false;
-        }
-        ffi::lua_pushnil(state);
-        let mut seen = 0;
-        while ffi::lua_next(state, place) != 0 {
-            ffi::lua_pop(state, 1);
-            seen += 1;
-            if ffi::lua_type(state, -1) != ffi::LUA_TNUMBER || ffi::lua_tonumber(state, -1) != seen as f64 {
-                return false;
-            }
-        }
-        seen == count
-    }
 }
 
 /// What a function in Rust hands back to the one in C.

@@ -5,6 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ffi::c_int;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -12,9 +13,9 @@ use mlua::{Chunk, ChunkMode, Lua, LuaOptions, RegistryKey, StdLib, Table, Value}
 
 use crate::env::Clock;
 use crate::resp::{Protocol, Reply};
-use crate::script::bridge::Launcher;
 use crate::script::desk::Desk;
 use crate::script::guard::{Guard, Limits, Stop};
+use crate::script::launcher::Launcher;
 use crate::script::library::{self, Chosen, Random, Speech, Surroundings};
 use crate::script::values::Answer;
 use crate::script::{Digest, Host, Script};
@@ -28,6 +29,8 @@ const KEPT_BYTES: usize = 4 << 20;
 const COMPILED_FACTOR: usize = 64;
 /// Values that Rust holds at a time, at most: their places are made before memory is limited, for Lua cannot refuse them later.
 const PLACES: usize = 6000;
+/// Garbage is collected once a state holds so many per cent of what is alive. With Lua's 200 it does not fit into a core's own cache.
+const GARBAGE_PERCENT: c_int = 130;
 
 /// How a script's place in the text is called, in its errors too.
 const CHUNK: &str = "@user_script";
@@ -92,6 +95,7 @@ impl Interpreter {
         drop((0..PLACES).map(|_| lua.create_string("")).collect::<mlua::Result<Vec<_>>>()?);
         let Surroundings { guard, random, speech, json, .. } = surroundings;
         guard.watch(&lua)?;
+        lua.gc_set_pause(GARBAGE_PERCENT);
         lua.set_memory_limit(options.memory_bytes)?;
         let (compiled, compiled_bytes) = (RefCell::default(), Cell::new(lua.used_memory()));
         Ok(Interpreter { lua, guard, random, speech, json, desk, globals, launcher, compiled, compiled_bytes, options })

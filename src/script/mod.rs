@@ -4,6 +4,7 @@
 //! source       a script's text, its SHA-1, and what its first line says of it
 //! shelf        the scripts that a node knows, and the one that keeps others waiting
 //! interpreter  one state of Lua: compiles scripts and runs them for a host
+//! launcher     how a script is begun, and what it ends with
 //! guard        how long, and with how much memory
 //! bridge       how Lua calls functions in Rust
 //! desk         what `redis.call` does
@@ -24,6 +25,7 @@ mod bridge;
 mod desk;
 mod guard;
 mod interpreter;
+mod launcher;
 mod library;
 mod shelf;
 mod source;
