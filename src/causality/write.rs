@@ -57,12 +57,8 @@ pub fn overwrite<'a>(
     floor: Time,
     version: Version<'a>,
 ) -> Result<Plan<'a>, PlanError> {
-    // Nearly always there is nothing to cut, and then no need to look at the versions that go.
-    if !old.has_horizon() && (old.newest_time() > floor || old.entries().next().is_none()) {
-        let mut context = old.context();
-        context.join(seen)?;
-        cover(&mut context, version.dot)?;
-        return Ok(Plan { context, versions: smallvec![version], faded: None });
+    if is_uncut(old, floor) {
+        return Ok(Plan { context: covering_all(old, seen, version.dot)?, versions: smallvec![version], faded: None });
     }
     let mut plan = delete(old, seen, floor, version.dot)?;
     plan.versions.push(version);
@@ -79,9 +75,27 @@ pub fn overwrite<'a>(
 /// As [`overwrite`].
 #[inline]
 pub fn delete<'a>(old: &RecordView<'a>, seen: &Context, floor: Time, dot: Dot) -> Result<Plan<'a>, PlanError> {
+    if is_uncut(old, floor) {
+        return Ok(Plan { context: covering_all(old, seen, dot)?, versions: smallvec![], faded: None });
+    }
     let mut plan = covering(old, seen, floor, dot)?;
     plan.versions.clear();
     Ok(plan)
+}
+
+/// Whether there is nothing to cut, as nearly always: then there is no need to look at the versions that go.
+#[inline]
+fn is_uncut(old: &RecordView<'_>, floor: Time) -> bool {
+    !old.has_horizon() && (old.newest_time() > floor || old.entries().next().is_none())
+}
+
+/// The context of such a record after a write that covers `seen` too.
+#[inline]
+fn covering_all(old: &RecordView<'_>, seen: &Context, dot: Dot) -> Result<Context, PlanError> {
+    let mut context = old.context();
+    context.join(seen)?;
+    cover(&mut context, dot)?;
+    Ok(context)
 }
 
 /// VSET: `version` in the place of what the context `token` covers; the record's other versions stay beside it.

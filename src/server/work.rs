@@ -134,16 +134,16 @@ impl Work {
 /// A reactor's spare buffers.
 #[derive(Default)]
 pub(super) struct WorkPool {
-    #[expect(clippy::vec_box, reason = "sets are handed over by the box; moving one would copy all of its vectors")]
-    spare: RefCell<Vec<Box<Work>>>,
+    /// Each with the bytes that it takes.
+    spare: RefCell<Vec<(Box<Work>, usize)>>,
     spare_bytes: Cell<usize>,
 }
 
 impl WorkPool {
     /// A set of buffers, used before or new.
     pub(super) fn take(&self) -> Box<Work> {
-        let Some(work) = self.spare.borrow_mut().pop() else { return Box::default() };
-        self.spare_bytes.set(self.spare_bytes.get() - work.bytes());
+        let Some((work, bytes)) = self.spare.borrow_mut().pop() else { return Box::default() };
+        self.spare_bytes.set(self.spare_bytes.get() - bytes);
         work
     }
 
@@ -158,7 +158,7 @@ impl WorkPool {
             work.spans.clear();
             work.entries.clear();
             self.spare_bytes.set(spare_bytes + bytes);
-            self.spare.borrow_mut().push(work);
+            self.spare.borrow_mut().push((work, bytes));
         }
     }
 }

@@ -328,14 +328,14 @@ impl<'a> Transaction<'a> {
             // What was inserted before may have moved the entry.
             let found = key.found.and_then(|_| shard.find(&probe));
             let insert = Insert { probe, found, bytes: entry, note, appended: *appended };
-            insert.count(&mut counts);
+            counts.add(insert.growth());
             old.extend(insert.into_shard(shard));
         }
         for ((cell, Staged { entry, note }), appended) in beside.into_iter().zip(of_others) {
             let (index, probe) = (self.locked_index(&cell), Probe::new(&cell));
             let shard = &mut *self.shards[index].1;
             let insert = Insert { probe, found: shard.find(&probe), bytes: entry, note, appended: *appended };
-            insert.count(&mut counts);
+            counts.add(insert.growth());
             old.extend(insert.into_shard(shard));
         }
         self.shared.count(&counts);

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 
 use crate::storage::draft::{ScanLimit, ScanRange};
-use crate::storage::engine::{Engine, Shared};
+use crate::storage::engine::{Counts, Engine, Shared};
 use crate::storage::error::Error;
 use crate::storage::run::Run;
 use crate::storage::tally::{Head, Tally};
@@ -107,12 +107,9 @@ impl Engine {
         };
         let mut shard = shared.shard(index).lock();
         if counted.is_ok() {
-            let mut changes = tally.databases();
-            shard
-                .tally()
-                .databases()
-                .into_iter()
-                .for_each(|(database, keys)| *changes.entry(database).or_insert(0) -= keys);
+            let mut changes = Counts::default();
+            tally.databases().into_iter().for_each(|keys| changes.add(keys));
+            shard.tally().databases().into_iter().for_each(|(database, keys)| changes.add((database, -keys)));
             shared.count(&changes);
             *shard.tally_mut() = tally;
             if let Some(sums) = shard.sums() {

@@ -216,7 +216,7 @@ impl Hold {
         for drop in &drops {
             for shard in shards.get_mut(shared.shards_of(drop)).unwrap_or_default() {
                 let gone = shard.zero(&drop.from, &drop.to);
-                gone.into_iter().for_each(|(database, keys)| *counts.entry(database).or_insert(0) -= keys);
+                gone.into_iter().for_each(|(database, keys)| counts.add((database, -keys)));
             }
         }
         show();
@@ -318,7 +318,7 @@ impl Shared {
             let probe = Probe::new(&key);
             let insert = Insert { probe, found: shard.find(&probe), bytes, note, appended: *appended };
             let (database, keys) = insert.growth();
-            *counts.entry(database).or_insert(0) += keys;
+            counts.add((database, keys));
             old.extend(insert.into_shard(shard));
         }
         old

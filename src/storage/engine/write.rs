@@ -2,8 +2,9 @@
 //!
 //! Invariant: a change that ran and said `Put` is in the log's buffer and in memory before the lock goes.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
+
+use smallvec::SmallVec;
 
 use crate::storage::draft::{Draft, Fetched, Update, Verdict};
 use crate::storage::engine::{Engine, Shared};
@@ -65,7 +66,20 @@ impl Engine {
 }
 
 /// By how much the numbers of keys change, per database.
-pub(crate) type Counts = BTreeMap<u8, i64>;
+#[derive(Default)]
+pub(crate) struct Counts(SmallVec<[(u8, i64); 2]>);
+
+impl Counts {
+    /// A database has so many `keys` more; most changes have nothing to add.
+    #[inline]
+    pub(crate) fn add(&mut self, (database, keys): (u8, i64)) {
+        match self.0.iter_mut().find(|(counted, _)| *counted == database) {
+            Some((_, count)) => *count += keys,
+            None if keys != 0 => self.0.push((database, keys)),
+            None => {}
+        }
+    }
+}
 
 /// An entry that is in the log and goes into memory.
 pub(crate) struct Insert<'a> {
@@ -123,7 +137,7 @@ impl Shared {
 
     /// Changes how many keys there are, which is seen without a lock: in one step for all that takes effect together.
     pub(crate) fn count(&self, counts: &Counts) {
-        counts.iter().for_each(|(database, change)| self.count_keys(*database, *change));
+        counts.0.iter().for_each(|(database, change)| self.count_keys(*database, *change));
     }
 }
 
@@ -132,15 +146,6 @@ impl Insert<'_> {
     #[inline]
     pub(crate) fn growth(&self) -> (u8, i64) {
         (Head::of(self.probe.key()).database, i64::from(self.note.keys))
-    }
-
-    /// Adds that to `counts`; most changes have nothing to add.
-    #[inline]
-    pub(crate) fn count(&self, counts: &mut Counts) {
-        let (database, keys) = self.growth();
-        if keys != 0 {
-            *counts.entry(database).or_insert(0) += keys;
-        }
     }
 
     /// Puts the entry into memory and its note into the arc's tally; the whole store's count is left to the caller.
