@@ -16,6 +16,7 @@ use crate::replica::elements::GONE;
 use crate::replica::garbage::Garbage;
 use crate::replica::key::{is_element, key_head};
 use crate::replica::recount::recount;
+use crate::storage::prefetch_all;
 use crate::storage::{Depth, Error, Filter, Judgement, Note};
 use crate::types::{ArcId, ArcLayout};
 
@@ -47,6 +48,12 @@ impl PurgeFloors {
     #[must_use]
     pub fn of(&self, arc: ArcId) -> Time {
         self.floors.get(usize::from(arc.0)).map_or(Time::ZERO, |floor| Time(floor.load(Ordering::Acquire)))
+    }
+
+    /// Has the processor fetch the floor of `arc`.
+    #[inline]
+    pub(super) fn head_for(&self, arc: ArcId) {
+        self.floors.get(usize::from(arc.0)).into_iter().for_each(prefetch_all);
     }
 
     /// The fence of `arc`: versions that are not known here and not later are refused.

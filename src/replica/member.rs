@@ -120,6 +120,7 @@ impl Replica {
         self.engine.head_for(arc);
         self.holding(arc).into_iter().for_each(prefetch_all);
         self.newest.get(usize::from(arc.0)).into_iter().for_each(prefetch_all);
+        self.floors.head_for(arc);
     }
 
     /// Has the processor fetch the records of `keys` side by side: each of the steps waits for what the one before has asked for.

@@ -43,6 +43,7 @@ mod recount;
 mod rounds;
 mod site;
 mod snapshot;
+mod soon;
 mod sums;
 mod timekeeper;
 mod waiting;
@@ -74,6 +75,7 @@ pub use reaper::Reaper;
 pub use recount::recount;
 pub use rounds::PurgeStep;
 pub use snapshot::write_snapshot;
+pub use soon::Soon;
 pub use timekeeper::{Moment, OwnTime, Timekeeper};
 pub use waiting::{Place, Waiting};
 

@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::command::{CommandError, Flags, Keys, Resolved, resolve};
-use crate::replica::{Action, Compared, Failure, KeySet, Locked, Outcome, WatchedKey};
+use crate::replica::{Action, Compared, Failure, KeySet, Locked, Outcome, Soon, WatchedKey};
 use crate::resp::parse_i64;
 use crate::server::connection::{Connection, Ended, PROMPT_OUTPUT_BYTES, Reactor};
 use crate::server::execute::{BATCH_COMMANDS, is_shown};
@@ -22,7 +22,7 @@ use crate::server::scripts::{Attempts, Setback};
 use crate::server::work::{Entry, EntryStep, Work};
 use crate::session::{Caller, Queue, Watched};
 use crate::storage::Access;
-use crate::types::{Args, DATABASES, Database};
+use crate::types::{Args, DATABASES, Database, Stamp};
 use crate::wire::Verdict;
 
 /// Once the replies of a transaction that holds others up have so many bytes, its further commands are refused instead of run.
@@ -205,7 +205,13 @@ impl Reactor {
         let (mut attempts, database, before) =
             (Attempts::new(&self.scripting, parts), stage.session.database, stage.output.len());
         loop {
-            match stage.run_together(parts, watched, &attempts).await {
+            let ran = match parts {
+                [part] if part.is_script() && attempts.is_first() && watched.is_empty() => {
+                    stage.run_soon(part, &attempts)
+                }
+                _ => stage.run_together(parts, watched, &attempts).await,
+            };
+            match ran {
                 Ok(watch) => return watch,
                 Err(setback) => {
                     stage.output.truncate(before);
@@ -283,14 +289,37 @@ impl Stage<'_> {
         if self.run_under(&mut locked, (parts, watched), attempts)? == Watch::Changed {
             return Ok(Watch::Changed);
         }
-        match locked.commit() {
+        self.conclude(locked.commit(), parts, before);
+        Ok(Watch::Unchanged)
+    }
+
+    /// Runs one script, which locks its keys when it needs them.
+    fn run_soon(&mut self, part: &Part<'_>, attempts: &Attempts<'_>) -> Result<Watch, Setback> {
+        let (parts, services, before) = (std::slice::from_ref(part), self.services, self.output.len());
+        if services.monitors.are_there() {
+            // Who watches would see the commands of a script twice whose keys lie on disk.
+            return Err(Setback::Keys(Vec::new()));
+        }
+        let keys = key_set(parts, &[], self.session.database);
+        let mut soon = Soon::new(services.coordinator.replica(), &keys);
+        let ran = self.run_script_soon(&mut soon, part, attempts);
+        match soon.take() {
+            Some(locked) if locked.lacks_elements() => return Err(Setback::Hold),
+            Some(locked) if ran.is_ok() => self.conclude(locked.commit(), parts, before),
+            _ => ran?,
+        }
+        Ok(Watch::Unchanged)
+    }
+
+    /// Takes note of what `parts` have written; if that has failed, it is their reply, from `before` on.
+    fn conclude(&mut self, committed: Result<Stamp, Failure>, parts: &[Part<'_>], before: usize) {
+        match committed {
             Ok(position) => self.batch.raise_position(position),
             Err(failure) => {
                 self.output.truncate(before);
                 self.refuse_all(parts, &failure);
             }
         }
-        Ok(Watch::Unchanged)
     }
 
     /// Runs `parts` on keys that are locked, unless a watched one has changed.

@@ -4,6 +4,8 @@
 //! pipeline costs. Those of several keys can be on their way at the same time. Plain reads would not do it: the processor
 //! finishes them before it goes past a lock. The same holds for the entries of a block in the cache.
 
+use std::sync::Arc;
+
 /// Bytes that come at a time.
 const LINE_BYTES: usize = 64;
 /// Lines of one entry that are asked for: what is longer comes by itself once it is read in order.
@@ -22,6 +24,13 @@ pub(super) fn prefetch<T>(place: &T) {
 pub(crate) fn prefetch_all<T>(place: &T) {
     let start = std::ptr::from_ref(place).cast::<i8>();
     (0..size_of::<T>()).step_by(LINE_BYTES).for_each(|offset| prefetch_line(start.wrapping_add(offset)));
+}
+
+/// Has the processor fetch all of `shared`, and the counts in front of it.
+#[inline]
+pub(super) fn prefetch_shared<T>(shared: &Arc<T>) {
+    prefetch_line(Arc::as_ptr(shared).cast::<i8>().wrapping_sub(size_of::<[usize; 2]>()));
+    prefetch_all(&**shared);
 }
 
 #[inline]

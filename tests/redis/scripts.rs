@@ -53,6 +53,25 @@ fn keys_that_are_not_named_are_found_in_any_number_and_on_disk() {
 }
 
 #[test]
+fn what_a_script_does_before_it_needs_a_key_from_disk_is_done_once() {
+    let mut server = Server::start();
+    let mut client = server.connect();
+    client.check(&[("SET n 5", "+OK\r\n")]);
+    client.send(&[b"SHUTDOWN"]);
+    server.wait_until_it_ends();
+    server.start_again(&[]);
+    let (mut client, mut listener) = (server.connect(), server.connect());
+    listener.call(&[b"SUBSCRIBE", b"news"]);
+    let script = "redis.call('publish', 'news', 'one') local n = redis.pcall('incr', KEYS[1]) return {n, ARGV[1]}";
+    assert_eq!(eval(&mut client, script, &["n"], &["a"]), "*2\r\n:6\r\n$1\r\na\r\n");
+    client.check(&[("GET n", "$1\r\n6\r\n"), ("PUBLISH news two", ":1\r\n")]);
+    for message in ["one", "two"] {
+        let heard = String::from_utf8_lossy(&listener.reply()).into_owned();
+        assert!(heard.ends_with(&format!("{message}\r\n")), "{heard:?}");
+    }
+}
+
+#[test]
 fn an_error_keeps_what_was_done_before_it() {
     let server = Server::start();
     let mut client = server.connect();

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use crate::command::{Flags, Next, Resolved, Services, resolve};
 use crate::coordinator::{Advanced, Batch};
-use crate::replica::Locked;
+use crate::replica::{Locked, Soon};
 use crate::resp::{Protocol, Reply};
 use crate::script::{Host, Stopped};
 use crate::server::atomic::REPLY_BYTES;
@@ -24,6 +24,8 @@ const SCOUTED: usize = 16_384;
 pub(super) enum Ground<'a, 'l> {
     /// Keys that are locked, and how many commands on others may yet be guessed at.
     Locked(&'a mut Locked<'l>, usize),
+    /// Keys that are locked for the first command.
+    Soon(&'a mut Soon<'l>),
     /// Everything, which the batch holds.
     Held,
 }
@@ -88,9 +90,19 @@ impl Caller<'_, '_> {
     /// Has the operations before `until` carried out.
     fn advance(&mut self, input: &[u8], until: usize) -> Result<Came, Stopped> {
         let coordinator = &self.services.coordinator;
-        let Ground::Locked(locked, guesses) = &mut self.ground else {
-            coordinator.advance_held(self.batch, input, until);
-            return Ok(Came::Through);
+        let (locked, guesses) = match &mut self.ground {
+            Ground::Locked(locked, guesses) => (&mut **locked, guesses),
+            Ground::Soon(soon) => {
+                let Some(locked) = soon.lock() else {
+                    self.forget_planned();
+                    return Err(Stopped);
+                };
+                (locked, &mut 0)
+            }
+            Ground::Held => {
+                coordinator.advance_held(self.batch, input, until);
+                return Ok(Came::Through);
+            }
         };
         if coordinator.advance_within(locked, self.batch, input, until) != Advanced::Waiting {
             return Ok(Came::Through);
@@ -105,10 +117,14 @@ impl Caller<'_, '_> {
         if goes_on && coordinator.advance_on_nothing(self.batch, input, until) {
             return Ok(Came::Through);
         }
-        // It is planned anew, by a command whose words lie elsewhere.
+        self.forget_planned();
+        if goes_on { Ok(Came::ToWrite) } else { Err(Stopped) }
+    }
+
+    /// What was not carried out is planned anew, by a command whose words lie elsewhere.
+    fn forget_planned(&mut self) {
         let done = self.batch.done();
         self.batch.forget(done);
-        if goes_on { Ok(Came::ToWrite) } else { Err(Stopped) }
     }
 
     fn stage<'s>(&'s mut self, output: &'s mut Vec<u8>) -> Stage<'s> {
@@ -119,6 +135,9 @@ impl Caller<'_, '_> {
 
 impl Host for Caller<'_, '_> {
     fn call(&mut self, args: Args<'_>, protocol: Protocol, reply: &mut Vec<u8>) -> Result<(), Stopped> {
+        if let Ground::Soon(soon) = &mut self.ground {
+            soon.arrive();
+        }
         let resolved = match self.admit(args) {
             Ok(resolved) => resolved,
             Err(text) => {

@@ -29,12 +29,28 @@ impl Engine {
     #[inline]
     #[must_use]
     pub fn approach(&self, key: &[u8]) -> Ahead {
-        let ahead = Ahead { shard: self.shared.shard_index(key), tag: Probe::new(key).tag() };
+        let ahead = self.aim(key);
         if let Some(shard) = self.shared.shard(ahead.shard).try_lock() {
             shard.approach(ahead.tag);
             shard.approach_sum(key);
         }
         ahead
+    }
+
+    /// As [`Engine::approach`] in two steps, for who has other work while the shard comes: the second is [`Engine::near`].
+    #[inline]
+    #[must_use]
+    pub fn aim(&self, key: &[u8]) -> Ahead {
+        Ahead { shard: self.shared.shard_index(key), tag: Probe::new(key).tag() }
+    }
+
+    /// Has the processor fetch where a search for the key begins, and what counts it.
+    #[inline]
+    pub fn near(&self, ahead: Ahead) {
+        if let Some(shard) = self.shared.shard(ahead.shard).try_lock() {
+            shard.approach(ahead.tag);
+            shard.approach_tally();
+        }
     }
 
     /// Goes on with it, once what was begun with has had time to come.

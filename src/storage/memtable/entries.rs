@@ -81,6 +81,7 @@ impl Entries {
             return None;
         }
         let mut place = tag.home(self.tags.len());
+        self.entries.get(place).into_iter().for_each(prefetch);
         loop {
             match self.tags.get(place) {
                 Some(&FREE) => return None,

@@ -18,7 +18,7 @@ use crate::storage::memtable::entries::{Position, Tag};
 #[cfg(test)]
 use crate::storage::memtable::tree::Place;
 use crate::storage::memtable::tree::{Entry, Probe, Tree};
-use crate::storage::prefetch::prefetch;
+use crate::storage::prefetch::{prefetch, prefetch_shared};
 use crate::storage::sums::Sums;
 use crate::storage::tables::RangeDrop;
 use crate::storage::tally::Tally;
@@ -87,6 +87,12 @@ impl Shard {
     #[inline]
     pub(crate) fn approach_sum(&self, key: &[u8]) {
         self.sums.iter().filter_map(|sums| sums.leaf(key)).for_each(prefetch);
+    }
+
+    /// Has the processor fetch the counters that a key changes which comes or goes.
+    #[inline]
+    pub(crate) fn approach_tally(&self) {
+        prefetch_shared(&self.tally);
     }
 
     /// Has the processor fetch the newest entry with `tag`.

@@ -1,0 +1,75 @@
+//! Keys that are locked only when they are first needed.
+//!
+//! To lock a key waits for memory three times, one after the other: for its shard, its place there, its entry. Who has other work
+//! before, as a script has, lets the processor fetch each of them meanwhile, and keeps nobody waiting for that work.
+//!
+//! Invariant: nothing here waits. Keys that cannot be locked at once are refused, and whoever needs them begins again the usual way.
+
+use smallvec::SmallVec;
+
+use crate::replica::{KeySet, Locked, Locking, Replica};
+use crate::storage::Ahead;
+
+/// So many of the keys are fetched ahead.
+const AHEAD: usize = 4;
+
+/// Keys that will be locked, or are by now.
+pub struct Soon<'a> {
+    replica: &'a Replica,
+    keys: &'a KeySet,
+    ahead: SmallVec<[Ahead; AHEAD]>,
+    locked: Option<Locked<'a>>,
+    is_refused: bool,
+}
+
+impl<'a> Soon<'a> {
+    /// Begins to fetch the shards of `keys`.
+    #[inline]
+    #[must_use]
+    pub fn new(replica: &'a Replica, keys: &'a KeySet) -> Soon<'a> {
+        let mut ahead = SmallVec::new();
+        for cell in keys.keys().take(AHEAD) {
+            replica.head_for(replica.arc_of_cell(cell));
+            ahead.push(replica.engine.aim(cell));
+        }
+        Soon { replica, keys, ahead, locked: None, is_refused: false }
+    }
+
+    /// Goes on with their places.
+    #[inline]
+    pub fn near(&self) {
+        self.ahead.iter().for_each(|ahead| self.replica.engine.near(*ahead));
+    }
+
+    /// Goes on with their entries, once.
+    #[inline]
+    pub fn arrive(&mut self) {
+        self.ahead.iter().for_each(|ahead| self.replica.engine.arrive(*ahead));
+        self.ahead.clear();
+    }
+
+    /// The keys, locked; `None` if that would take waiting, or the store has failed.
+    #[inline]
+    pub fn lock(&mut self) -> Option<&mut Locked<'a>> {
+        if self.locked.is_none() && !self.is_refused {
+            match self.replica.lock(self.keys, &[]) {
+                Ok(Locking::Ready(locked)) => self.locked = Some(locked),
+                _ => self.is_refused = true,
+            }
+        }
+        self.locked.as_mut()
+    }
+
+    /// Whether they were needed and could not be locked.
+    #[must_use]
+    pub fn is_refused(&self) -> bool {
+        self.is_refused
+    }
+
+    /// The keys, if they were needed and are locked.
+    #[inline]
+    #[must_use]
+    pub fn take(&mut self) -> Option<Locked<'a>> {
+        self.locked.take()
+    }
+}
