@@ -1,10 +1,11 @@
 //! Waiting until what a reply shows is durable: one list of waiters per reactor, woken by that reactor alone.
 //!
 //! The first waiter of a turn wakes the reactor's commit task, which runs after every connection that is ready has appended.
-//! `everysec`, `none`: it hands the log buffer to the OS once for all of them. `sync`: it tells the engine's commit thread, which
-//! gathers some before it syncs, and so begins with all of a turn and not with its first; that thread's hook wakes this one task
-//! per reactor, which wakes the connections. No wake of a connection crosses cores. What others have to acknowledge too is begun
-//! here before they are asked, so that all logs are written at the same time.
+//! `everysec`, `none`: it hands the log buffer to the OS once for all of them, and if they are many, for those who have just
+//! come too. `sync`: it tells the engine's commit thread, which gathers some before it syncs, and so begins with all of a turn and
+//! not with its first; that thread's hook wakes this one task per reactor, which wakes the connections. No wake of a connection
+//! crosses cores. What others have to acknowledge too is begun here before they are asked, so that all logs are written at the
+//! same time.
 //!
 //! Invariant: a waiter is woken only when `durable >= its position`, when the engine failed (then the caller looks), or when
 //! the disk is full and what was appended waits for space: nobody knows how long.
@@ -25,6 +26,11 @@ use crate::types::Stamp;
 
 /// How long the task waits for a sign before it looks by itself.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
+
+/// So many new waiters are a sign that more are on their way.
+const CROWD: usize = 4;
+/// How often the reactor looks at its sockets for those, at most.
+const LOOKS: usize = 2;
 
 /// Why what was waited for is not durable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -139,6 +145,9 @@ impl CommitQueue {
                     _ = looks.tick() => {}
                 }
             }
+            if self.durability != Durability::Sync {
+                self.gather().await;
+            }
             self.is_signalled.store(false, Ordering::Relaxed);
             match self.durability {
                 // Also what was appended while the last sync ran.
@@ -147,6 +156,20 @@ impl CommitQueue {
                 Durability::EverySec | Durability::None => drop(self.engine.write_out()),
             }
             self.wake();
+        }
+    }
+
+    /// Lets those write too whose requests have come meanwhile, as long as they are a crowd. A call into the log, and to wake a client that
+    /// sleeps, cost as much as several commands; a few writers are answered at once.
+    async fn gather(&self) {
+        let mut gathered = 0;
+        for _ in 0..LOOKS {
+            let waiting = self.waiters.lock().len();
+            if waiting < gathered + CROWD {
+                return;
+            }
+            gathered = waiting;
+            tokio::task::yield_now().await;
         }
     }
 

@@ -379,3 +379,39 @@ fn no_waiter_is_forgotten() {
         assert!(refusals > 0, "{durability:?}: nobody was told of the full disk");
     }
 }
+
+/// Writers come in waves, each after one more look at the sockets; for each wave, how many writers had come when it was answered.
+fn come_when_answered(waves: &[usize]) -> Vec<usize> {
+    let node = Rc::new(Node::new(1, Durability::EverySec));
+    let queue = CommitQueue::new(Arc::clone(node.engine()), Durability::EverySec, Arc::default());
+    let (local, come) = (LocalSet::new(), Rc::new(Cell::new(0)));
+    local.spawn_local(Arc::clone(&queue).serve());
+    let write = |looks: usize| {
+        let (node, queue, come) = (Rc::clone(&node), Arc::clone(&queue), Rc::clone(&come));
+        local.spawn_local(async move {
+            for _ in 0..looks {
+                yield_now().await;
+            }
+            let position = node.try_set("k").expect("room");
+            come.set(come.get() + 1);
+            queue.wait(position).await.expect("a sound disk");
+            come.get()
+        })
+    };
+    let waves: Vec<Vec<_>> =
+        (0..).zip(waves).map(|(looks, count)| (0..*count).map(|_| write(looks)).collect()).collect();
+    node.run(local.run_until(async move {
+        let mut answered = Vec::new();
+        for mut wave in waves {
+            answered.push(wave.remove(0).await.expect("it ends"));
+        }
+        answered
+    }))
+}
+
+#[test]
+fn a_few_writers_are_answered_at_once_and_a_crowd_waits_for_those_behind_it_but_not_for_ever() {
+    assert_eq!(come_when_answered(&[2, 2, 2]), [2, 4, 6]);
+    let answered = come_when_answered(&[10; 8]);
+    assert!((30..=40).contains(&answered[0]), "{answered:?}");
+}
