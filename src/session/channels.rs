@@ -247,6 +247,9 @@ struct Encoded<'a> {
     messages: [Vec<u8>; 2],
 }
 
+/// What a word of a message takes beside its bytes, at most.
+const FRAME_BYTES: usize = 16;
+
 impl<'a> Encoded<'a> {
     fn new(words: &'a [&'a [u8]]) -> Self {
         Encoded { words, messages: Default::default() }
@@ -256,6 +259,8 @@ impl<'a> Encoded<'a> {
         let is_new = client.protocol.load(Ordering::Relaxed) == 3;
         let message = &mut self.messages[usize::from(is_new)];
         if message.is_empty() {
+            // Each word has its length in front, as has the whole.
+            message.reserve(self.words.iter().map(|word| word.len() + FRAME_BYTES).sum());
             let mut reply = Reply::new(message, if is_new { Protocol::Resp3 } else { Protocol::Resp2 });
             reply.push(self.words.len());
             self.words.iter().for_each(|word| reply.bulk(word));

@@ -221,11 +221,15 @@ fn finish_publish(finishing: &mut Finishing<'_>) -> Next {
         finishing.reply.integer(services.channels.listeners(topic, name) as i64);
         return Next::Done;
     }
-    let Some(answers) = ask(finishing, args.iter()) else { return Next::More };
-    let heard = sums(&items(&answers), 1);
+    let heard = if finishing.phase == 0 && !services.coordinator.has_others() {
+        services.say((topic, name), payload, finishing.batch.now_ms()) as i64
+    } else {
+        let Some(answers) = ask(finishing, args.iter()) else { return Next::More };
+        sums(&items(&answers), 1).first().copied().unwrap_or_default()
+    };
     // Who listens himself hears it before the answer.
     finishing.take_messages();
-    finishing.reply.integer(heard.first().copied().unwrap_or_default());
+    finishing.reply.integer(heard);
     Next::Done
 }
 
