@@ -15,6 +15,7 @@ from rounds import load
 
 MANY = 1_000_000
 LOCK_BYTES = 16
+TURNS = 6
 # As redis-py has it; bench/closed calls it by its SHA-1.
 UNLOCK = b'if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("del", KEYS[1]) else return 0 end'
 
@@ -36,6 +37,8 @@ class Row:
     run: Callable[[Server], dict]
     goal: float | None
     prepare: Callable[[Server], None] = lambda _: None
+    # How often the servers take turns in one round.
+    turns: int = 1
 
 
 def benchmark(port: int, requests: int, pipeline: int, *words: str) -> dict:
@@ -126,14 +129,19 @@ def listen(port: int, count: int, ready: multiprocessing.synchronize.Event) -> N
             key.fileobj.recv_into(buffer)
 
 
+def in_turns(row: Row) -> Row:
+    """A short load, several times in each round: a shared machine changes its speed within seconds, and the servers differ by less."""
+    return dataclasses.replace(row, turns=TURNS)
+
+
 def rows(scale: float) -> list[Row]:
     """All of them; `scale` 1 is the whole work."""
-    one, many = int(30_000 * scale), int(200_000 * scale)
-    ranges = [asked(f"LRANGE_{count}", many // count * 10, 1, 1.0, "LRANGE", "letters", "0", str(count - 1)) for count in (100, 300, 500, 600)]
+    one, many = int(10_000 * scale), int(200_000 * scale)
+    ranges = [asked(f"LRANGE_{count}", many // count * 4, 1, 1.0, "LRANGE", "letters", "0", str(count - 1)) for count in (100, 300, 500, 600)]
     return [
-        *(line(name, one, 1, 1.0) for name in LINES),
-        *ranges,
-        *(line(name, many, 16, 1.0) for name in COLLECTIONS),
+        *(in_turns(line(name, one, 1, 1.0)) for name in LINES),
+        *map(in_turns, ranges),
+        *(in_turns(line(name, many // 3, 16, 1.0)) for name in COLLECTIONS),
         scattered("sadd", many, 0.7),
         scattered("hset", many, 0.7),
         scattered("zadd", many, 0.5),
@@ -142,21 +150,21 @@ def rows(scale: float) -> list[Row]:
         asked("ZRANK of 1000000", many // 2, 16, 0.5, "ZRANK", "ranks", "member:__rand_int__"),
         asked("ZREVRANGE 0 9 of 1000000", many // 2, 16, 0.5, "ZREVRANGE", "ranks", "0", "9"),
         *streams(many),
-        publish(one, 1),
-        publish(one // 4, 100),
-        unlock(one, 1, 1.0),
+        in_turns(publish(one, 1)),
+        publish(one * 3 // 4, 100),
+        in_turns(unlock(one, 1, 1.0)),
         unlock(many, 16, 0.7),
     ]
 
 
 def strings(scale: float) -> list[Row]:
-    """SET and GET of many keys, for so long that a tick of the CPU clock is a per cent."""
+    """SET and GET of many keys."""
 
     def row(name: str, requests: int, pipeline: int) -> Row:
         words = ("-t", name, "-r", str(load.KEYS), "-d", str(load.VALUE_BYTES))
-        return Row(f"{name.upper()} -P {pipeline}", requests, lambda server: benchmark(server.port, requests, pipeline, *words), None)
+        return in_turns(Row(f"{name.upper()} -P {pipeline}", requests, lambda server: benchmark(server.port, requests, pipeline, *words), None))
 
-    return [row(name, int(requests * scale), pipeline) for requests, pipeline in ((100_000, 1), (1_000_000, 16)) for name in ("set", "get")]
+    return [row(name, int(requests * scale), pipeline) for requests, pipeline in ((20_000, 1), (200_000, 16)) for name in ("set", "get")]
 
 
 def fill(server: Server) -> None:

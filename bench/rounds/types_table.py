@@ -1,8 +1,12 @@
 """The tables of `bench/types`: one line a load, then what many elements take."""
 
+import math
 import statistics
 
 from rounds.table import title
+
+# Of 11 rounds, 3 at least lie on each side of a goal that is close.
+CHANCE = 0.1
 
 
 def markdown(found: dict) -> str:
@@ -37,13 +41,21 @@ def compared(names: list[str], rows: list[dict]) -> list[str]:
     ]
     for row in rows:
         rates, costs = ratios(row, "rate"), ratios(row, "cpu_us")
-        verdict = f"at least {row['goal']}: {'met' if statistics.median(rates) >= row['goal'] else 'missed'}" if row["goal"] else "none"
         cells = [
-            title(row["name"]), *(f"{middle(row, who, 'rate'):,.0f}" for who in ("ours", "peer")), spread(rates), verdict,
+            title(row["name"]), *(f"{middle(row, who, 'rate'):,.0f}" for who in ("ours", "peer")), spread(rates), judged(rates, row["goal"]),
             *(f"{middle(row, who, 'cpu_us'):.2f}" for who in ("ours", "peer")), spread(costs),
         ]
         lines.append(f"| {' | '.join(cells)} |")
     return lines
+
+
+def judged(rates: list[float], goal: float | None) -> str:
+    """The goal and whether the median meets it. It is close if a coin would often fall as unevenly as the rounds do on both its sides."""
+    if goal is None:
+        return "none"
+    fewer = min(sum(rate >= goal for rate in rates), sum(rate < goal for rate in rates))
+    is_close = 2 * sum(math.comb(len(rates), count) for count in range(fewer + 1)) / 2 ** len(rates) > CHANCE
+    return f"at least {goal}: {'met' if statistics.median(rates) >= goal else 'missed'}{', close' if is_close else ''}"
 
 
 def middle(row: dict, who: str, figure: str) -> float:

@@ -5,6 +5,7 @@ A `Server` outlives its process: `kill` and `start` again find the same ports an
 """
 
 import contextlib
+import ctypes
 import itertools
 import os
 import pathlib
@@ -18,6 +19,7 @@ import time
 from typing import ClassVar
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
+LIBC = ctypes.CDLL(None)
 START_SECONDS = 60
 STOP_SECONDS = 30
 # Most collections are split then, so that every command meets long ones.
@@ -143,7 +145,11 @@ class Server:
     def cpu_seconds(self):
         """User and system time that the process and its ended children have used."""
         fields = pathlib.Path(f"/proc/{self.process.pid}/stat").read_text().rsplit(")", 1)[1].split()
-        return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+        # The ticks there are too coarse for a short load; the clock of a process has all its threads.
+        clock = ctypes.c_int()
+        if error := LIBC.clock_getcpuclockid(self.process.pid, ctypes.byref(clock)):
+            raise OSError(error, os.strerror(error))
+        return time.clock_gettime(clock.value) + sum(map(int, fields[13:15])) / os.sysconf("SC_CLK_TCK")
 
     def resident_bytes(self):
         """Resident memory of the process now."""
