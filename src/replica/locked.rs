@@ -136,7 +136,11 @@ pub enum Compared {
     Changed(Stamp),
 }
 
-impl Locked<'_> {
+impl<'a> Locked<'a> {
+    fn new(transaction: Transaction<'a>) -> Locked<'a> {
+        Locked { transaction, lacks: Vec::new(), led: None, trails: BTreeMap::new(), has_written: false }
+    }
+
     /// Whether something could not be done because elements of a long collection are not at hand: then all of it has to begin again.
     #[must_use]
     pub fn lacks_elements(&self) -> bool {
@@ -205,13 +209,7 @@ impl Replica {
     pub fn lock<'a>(&'a self, keys: &'a KeySet, fetched: &[Fetched]) -> Result<Locking<'a>, Failure> {
         let mut refs: SmallVec<[&[u8]; 4]> = keys.keys().collect();
         Ok(match self.engine.begin(&refs, fetched, (keys.access, ROOM))? {
-            Begin::Ready(transaction) => Locking::Ready(Locked {
-                transaction,
-                lacks: Vec::new(),
-                led: None,
-                trails: BTreeMap::new(),
-                has_written: false,
-            }),
+            Begin::Ready(transaction) => Locking::Ready(Locked::new(transaction)),
             Begin::Cold => {
                 refs.sort_unstable();
                 refs.dedup();
@@ -220,6 +218,16 @@ impl Replica {
             Begin::Stalled => Locking::Busy,
             Begin::Large => Locking::Large,
         })
+    }
+
+    /// The same if nothing at all is in the way, not even somebody who has one of the locks.
+    #[inline]
+    pub(super) fn lock_at_once<'a>(&'a self, keys: &'a KeySet) -> Option<Locked<'a>> {
+        let refs: SmallVec<[&[u8]; 4]> = keys.keys().collect();
+        match self.engine.begin_at_once(&refs, (keys.access, ROOM)) {
+            Ok(Begin::Ready(transaction)) => Some(Locked::new(transaction)),
+            _ => None,
+        }
     }
 
     /// Carries out an operation on locked keys; any other key counts as cold.

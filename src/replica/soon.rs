@@ -3,11 +3,12 @@
 //! To lock a key waits for memory three times, one after the other: for its shard, its place there, its entry. Who has other work
 //! before, as a script has, lets the processor fetch each of them meanwhile, and keeps nobody waiting for that work.
 //!
-//! Invariant: nothing here waits. Keys that cannot be locked at once are refused, and whoever needs them begins again the usual way.
+//! Invariant: nothing here waits, not for a lock either, which would count as the script's time. Keys that cannot be locked at once are
+//! refused, and whoever needs them begins again the usual way.
 
 use smallvec::SmallVec;
 
-use crate::replica::{KeySet, Locked, Locking, Replica};
+use crate::replica::{KeySet, Locked, Replica};
 use crate::storage::Ahead;
 
 /// So many of the keys are fetched ahead.
@@ -52,10 +53,8 @@ impl<'a> Soon<'a> {
     #[inline]
     pub fn lock(&mut self) -> Option<&mut Locked<'a>> {
         if self.locked.is_none() && !self.is_refused {
-            match self.replica.lock(self.keys, &[]) {
-                Ok(Locking::Ready(locked)) => self.locked = Some(locked),
-                _ => self.is_refused = true,
-            }
+            self.locked = self.replica.lock_at_once(self.keys);
+            self.is_refused = self.locked.is_none();
         }
         self.locked.as_mut()
     }

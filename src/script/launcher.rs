@@ -1,9 +1,9 @@
 //! How a script is begun, and what it ends with.
 //!
-//! It is one protected call of Lua's own. A call by way of mlua makes a closure each time that has to be collected, and needs a second
-//! one inside for our handler of errors.
+//! These are calls of Lua's own: one by way of mlua makes a closure each time that has to be collected.
 //!
-//! Invariant: outside of the protected call nothing allocates, so nothing there can fail for want of memory.
+//! Invariant: the script's protected call lies inside another one. `lua_pcall` makes the text of an error in the handler when it
+//! protects no more, and a state without memory for that would end the process.
 
 #![expect(unsafe_code, reason = "Lua's own interface cannot be had without; the need was measured")]
 
@@ -25,7 +25,6 @@ pub(super) struct Launcher {
     lua: Lua,
     state: *mut ffi::lua_State,
     launch: RegistryKey,
-    explain: RegistryKey,
     /// Where mlua finds what a script has ended with. Never nil, so that the registry keeps the place.
     result: RegistryKey,
     /// The script that ran last with the lengths of its lists, and how often it has had its tables.
@@ -39,16 +38,15 @@ impl Launcher {
     /// One that puts lists into `globals`, and has `explain` make what a script fails with. Not while Lua runs anything.
     pub(super) fn new(lua: &Lua, globals: &Table, explain: &Function) -> mlua::Result<Launcher> {
         let mut state = null_mut();
-        // SAFETY: the closure takes the three values that were pushed for it and leaves one.
+        // SAFETY: the closure takes the four values that were pushed for it and leaves one.
         let launch: Function = unsafe {
-            lua.exec_raw(("KEYS", "ARGV", globals), |main| {
+            lua.exec_raw(("KEYS", "ARGV", globals, explain), |main| {
                 state = main;
-                ffi::lua_pushcclosure(main, launch, 3);
+                ffi::lua_pushcclosure(main, launch, 4);
             })
         }?;
-        let (launch, explain) = (lua.create_registry_value(launch)?, lua.create_registry_value(explain)?);
-        let result = lua.create_registry_value(false)?;
-        Ok(Launcher { lua: lua.clone(), state, launch, explain, result, last: Cell::default() })
+        let (launch, result) = (lua.create_registry_value(launch)?, lua.create_registry_value(false)?);
+        Ok(Launcher { lua: lua.clone(), state, launch, result, last: Cell::default() })
     }
 
     /// Whether `script`, which is of this state, came to its end, and with what. Not while another one runs.
@@ -60,12 +58,12 @@ impl Launcher {
         // SAFETY: nothing runs in the state, so its stack has room for 20 values, and is left as it was. The lists outlive the call.
         unsafe {
             let top = ffi::lua_gettop(state);
-            for function in [&self.explain, &self.launch, script] {
+            for function in [&self.launch, script] {
                 ffi::lua_rawgeti(state, ffi::LUA_REGISTRYINDEX, function.id().into());
             }
             ffi::lua_pushlightuserdata(state, std::ptr::from_ref(lists).cast_mut().cast());
             ffi::lua_pushboolean(state, c_int::from(may_reuse));
-            let is_done = ffi::lua_pcall(state, 3, 1, top + 1) == 0;
+            let is_done = ffi::lua_pcall(state, 3, 2, 0) == 0 && ffi::lua_toboolean(state, -2) != 0;
             let value = self.ended_with();
             ffi::lua_settop(state, top);
             Ok((is_done, value?))
@@ -94,7 +92,7 @@ impl Launcher {
     }
 }
 
-/// Sets the lists, and calls a script. To make and collect their tables was a tenth of a short script, so one that
+/// Sets the lists, and calls a script as `xpcall` would. To make and collect their tables was a tenth of a short script, so one that
 /// runs again with as many words has its own filled anew, if it has left nothing else in them. No other script gets them: `#` of a
 /// table with holes depends on the room that the table has, which cannot be seen from here.
 ///
@@ -123,9 +121,13 @@ unsafe extern "C-unwind" fn launch(state: *mut ffi::lua_State) -> c_int {
                 ffi::lua_rawseti(state, 3, (index + 1) as ffi::lua_Integer);
             }
         }
-        ffi::lua_settop(state, 1);
-        ffi::lua_call(state, 0, 1);
-        1
+        ffi::lua_settop(state, 2);
+        ffi::lua_pushvalue(state, ffi::lua_upvalueindex(4));
+        ffi::lua_pushvalue(state, 1);
+        let is_done = ffi::lua_pcall(state, 0, 1, 3) == 0;
+        ffi::lua_pushboolean(state, c_int::from(is_done));
+        ffi::lua_insert(state, -2);
+        2
     }
 }
 

@@ -205,11 +205,9 @@ impl Reactor {
         let (mut attempts, database, before) =
             (Attempts::new(&self.scripting, parts), stage.session.database, stage.output.len());
         loop {
-            let ran = match parts {
-                [part] if part.is_script() && attempts.is_first() && watched.is_empty() => {
-                    stage.run_soon(part, &attempts)
-                }
-                _ => stage.run_together(parts, watched, &attempts).await,
+            let ran = match stage.run_soon(parts, watched, &attempts) {
+                Some(ran) => ran,
+                None => stage.run_together(parts, watched, &attempts).await,
             };
             match ran {
                 Ok(watch) => return watch,
@@ -293,22 +291,29 @@ impl Stage<'_> {
         Ok(Watch::Unchanged)
     }
 
-    /// Runs one script, which locks its keys when it needs them.
-    fn run_soon(&mut self, part: &Part<'_>, attempts: &Attempts<'_>) -> Result<Watch, Setback> {
-        let (parts, services, before) = (std::slice::from_ref(part), self.services, self.output.len());
-        if services.monitors.are_there() {
-            // Who watches would see the commands of a script twice whose keys lie on disk.
-            return Err(Setback::Keys(Vec::new()));
+    /// Runs `parts` if they are one script whose keys can be locked at once when it needs them; else nothing is done.
+    fn run_soon(
+        &mut self,
+        parts: &[Part<'_>],
+        watched: &[Watched],
+        attempts: &Attempts<'_>,
+    ) -> Option<Result<Watch, Setback>> {
+        let (([part], []), services, before) = ((parts, watched), self.services, self.output.len()) else {
+            return None;
+        };
+        // Who monitors would see the first command twice where its key lies on disk.
+        if !part.is_script() || !attempts.is_first() || services.monitors.are_there() {
+            return None;
         }
         let keys = key_set(parts, &[], self.session.database);
         let mut soon = Soon::new(services.coordinator.replica(), &keys);
-        let ran = self.run_script_soon(&mut soon, part, attempts);
+        let ran = self.run_script_soon(&mut soon, part, attempts)?;
         match soon.take() {
-            Some(locked) if locked.lacks_elements() => return Err(Setback::Hold),
+            Some(locked) if locked.lacks_elements() => return Some(Err(Setback::Hold)),
             Some(locked) if ran.is_ok() => self.conclude(locked.commit(), parts, before),
-            _ => ran?,
+            _ => {}
         }
-        Ok(Watch::Unchanged)
+        Some(ran.map(|()| Watch::Unchanged))
     }
 
     /// Takes note of what `parts` have written; if that has failed, it is their reply, from `before` on.

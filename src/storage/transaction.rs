@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use parking_lot::MutexGuard;
+use parking_lot::{Mutex, MutexGuard};
 use smallvec::{SmallVec, smallvec};
 
 use crate::storage::draft::{Draft, Fetched, Read, Verdict};
@@ -22,6 +22,9 @@ use crate::types::Stamp;
 
 /// As many keys as are put in order without an allocation.
 const FEW: usize = 4;
+
+/// Locks a shard, or gives up.
+type Lock<'a> = fn(&'a Mutex<Shard>) -> Option<MutexGuard<'a, Shard>>;
 
 /// What is to be done with the keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -108,6 +111,24 @@ impl Engine {
         fetched: &[Fetched],
         (access, room): (Access, usize),
     ) -> Result<Begin<'a>, Error> {
+        self.begin_by(keys, fetched, (access, room), |shard| Some(shard.lock()))
+    }
+
+    /// The same, but `Stalled` too where somebody else has the lock of a key.
+    ///
+    /// # Errors
+    /// As [`Engine::update`].
+    pub fn begin_at_once<'a>(&'a self, keys: &[&'a [u8]], wish: (Access, usize)) -> Result<Begin<'a>, Error> {
+        self.begin_by(keys, &[], wish, Mutex::try_lock)
+    }
+
+    fn begin_by<'a>(
+        &'a self,
+        keys: &[&'a [u8]],
+        fetched: &[Fetched],
+        (access, room): (Access, usize),
+        lock: Lock<'a>,
+    ) -> Result<Begin<'a>, Error> {
         let shared = self.shared();
         let is_open = shared.log.is_open();
         if access == Access::Change
@@ -127,7 +148,7 @@ impl Engine {
             Transaction { shared, access, room, shards, keys, named, next, staged, beside, share, is_open, refusal };
         for (_, key, named) in sorted {
             if transaction.keys.last().is_none_or(|last| last.bytes != key)
-                && let Some(unlocked) = transaction.add(key, named, fetched)?
+                && let Some(unlocked) = transaction.add((key, named), fetched, lock)?
             {
                 return Ok(unlocked);
             }
@@ -139,11 +160,17 @@ impl Engine {
 
 impl<'a> Transaction<'a> {
     /// Locks a key that is behind all others and remembers where its record is; or says why that cannot be now.
-    fn add(&mut self, key: &'a [u8], named: usize, fetched: &[Fetched]) -> Result<Option<Begin<'a>>, Error> {
+    fn add(
+        &mut self,
+        (key, named): (&'a [u8], usize),
+        fetched: &[Fetched],
+        lock: Lock<'a>,
+    ) -> Result<Option<Begin<'a>>, Error> {
         let shared = self.shared;
         let index = shared.shard_index(key);
         if self.shards.last().is_none_or(|(last, _)| *last != index) {
-            self.shards.push((index, shared.shard(index).lock()));
+            let Some(locked) = lock(shared.shard(index)) else { return Ok(Some(Begin::Stalled)) };
+            self.shards.push((index, locked));
         }
         let shard = self.shards.len() - 1;
         let locked = &self.shards[shard].1;

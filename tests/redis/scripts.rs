@@ -53,21 +53,22 @@ fn keys_that_are_not_named_are_found_in_any_number_and_on_disk() {
 }
 
 #[test]
-fn what_a_script_does_before_it_needs_a_key_from_disk_is_done_once() {
+fn a_script_whose_key_lies_on_disk_is_done_once_and_shown_once() {
     let mut server = Server::start();
-    let mut client = server.connect();
-    client.check(&[("SET n 5", "+OK\r\n")]);
-    client.send(&[b"SHUTDOWN"]);
-    server.wait_until_it_ends();
-    server.start_again(&[]);
-    let (mut client, mut listener) = (server.connect(), server.connect());
-    listener.call(&[b"SUBSCRIBE", b"news"]);
-    let script = "redis.call('publish', 'news', 'one') local n = redis.pcall('incr', KEYS[1]) return {n, ARGV[1]}";
-    assert_eq!(eval(&mut client, script, &["n"], &["a"]), "*2\r\n:6\r\n$1\r\na\r\n");
-    client.check(&[("GET n", "$1\r\n6\r\n"), ("PUBLISH news two", ":1\r\n")]);
-    for message in ["one", "two"] {
-        let heard = String::from_utf8_lossy(&listener.reply()).into_owned();
-        assert!(heard.ends_with(&format!("{message}\r\n")), "{heard:?}");
+    server.connect().check(&[("SET n 0", "+OK\r\n")]);
+    for (number, is_monitored) in [(1, false), (2, true)] {
+        server.connect().send(&[b"SHUTDOWN"]);
+        server.wait_until_it_ends();
+        server.start_again(&[]);
+        let (mut client, mut monitor) = (server.connect(), server.connect());
+        monitor.check(&[(if is_monitored { "MONITOR" } else { "SELECT 0" }, "+OK\r\n")]);
+        assert_eq!(eval(&mut client, "return redis.pcall('incr', KEYS[1])", &["n"], &[]), format!(":{number}\r\n"));
+        client.check(&[("GET n", &format!("$1\r\n{number}\r\n"))]);
+        if is_monitored {
+            let shown = std::iter::repeat_with(|| String::from_utf8_lossy(&monitor.reply()).into_owned());
+            let shown: Vec<_> = shown.take_while(|line| !line.contains("\"GET\"")).collect();
+            assert_eq!(shown.iter().filter(|line| line.contains("\"incr\" \"n\"")).count(), 1, "{shown:?}");
+        }
     }
 }
 

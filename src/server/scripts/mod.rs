@@ -93,7 +93,7 @@ impl Tools {
 
 /// Why an attempt came to nothing.
 pub(super) enum Setback {
-    /// These keys were not locked; none, if those that it names could not be locked at once.
+    /// These keys were not locked.
     Keys(Vec<(Database, Vec<u8>)>),
     /// Elements of long collections had to be fetched: all begins again.
     Elements,
@@ -149,7 +149,7 @@ impl<'a> Attempts<'a> {
         if is_alone { PATIENCE } else { PATIENCE_ON_SEVERAL }.saturating_sub(self.spent.get())
     }
 
-    /// On several nodes each attempt has the whole time.
+    /// The next attempt has the whole time, as each has on several nodes.
     pub(super) fn renew(&self) {
         self.spent.take();
     }
@@ -182,17 +182,22 @@ impl Stage<'_> {
         self.run_on(Ground::of(locked, scouts), part, attempts)
     }
 
-    /// Runs a script that is the whole command, on a node that is alone, and locks its keys when it first calls.
+    /// Runs a script that is the whole command, on a node that is alone, and locks its keys when it first calls; `None`, with
+    /// nothing done, if they cannot be locked at once.
     pub(super) fn run_script_soon(
         &mut self,
         soon: &mut Soon<'_>,
         part: &Part<'_>,
         attempts: &Attempts<'_>,
-    ) -> Result<(), Setback> {
+    ) -> Option<Result<(), Setback>> {
         let kept = self.batch.arena_bytes();
         let ran = self.run_on(Ground::Soon(soon), part, attempts);
         self.batch.truncate_arena(kept);
-        if soon.is_refused() { Err(Setback::Keys(Vec::new())) } else { ran }
+        if soon.is_refused() {
+            attempts.renew();
+            return None;
+        }
+        Some(ran)
     }
 
     fn run_on(&mut self, ground: Ground<'_, '_>, part: &Part<'_>, attempts: &Attempts<'_>) -> Result<(), Setback> {

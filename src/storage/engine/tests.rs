@@ -376,3 +376,15 @@ fn transactions_hold_no_more_than_there_is_room_for() {
         assert_eq!((get(&engine, &keys[0]).is_some(), engine.stats().staged_bytes), (is_let_in, 0));
     }
 }
+
+#[test]
+fn who_begins_at_once_waits_for_no_lock_and_keeps_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path(), Durability::None).unwrap();
+    let (one, two, wish) = (key(1, 0, "one"), key(9000, 0, "two"), (Access::Change, 0));
+    let other = engine.begin(&[&two], &[], wish).unwrap();
+    assert!(matches!(engine.begin_at_once(&[&one, &two], wish), Ok(Begin::Stalled)));
+    assert!(matches!(engine.begin_at_once(&[&one], wish), Ok(Begin::Ready(_))));
+    drop(other);
+    assert!(matches!(engine.begin_at_once(&[&one, &two], wish), Ok(Begin::Ready(_))));
+}
