@@ -4,6 +4,7 @@ import math
 import statistics
 
 from rounds.table import title
+from rounds.types_rows import TURNS
 
 # Of 11 rounds, 3 at least lie on each side of a goal that is close.
 CHANCE = 0.1
@@ -19,6 +20,7 @@ def of_rows(found: dict) -> list[str]:
     return [
         f"`everysec`, {found['connections']} connections, {found['rounds']} rounds, in turn; medians. Loads in capitals are those of",
         "`redis-benchmark`; with `-r` they draw from a million members for one collection. Each unlock script deletes a key that holds the right value.",
+        f"Short loads take {TURNS} turns in a round, without a pause. A goal is *close* where rounds lie on both its sides about as often as by chance.",
         "",
         *compared(found["names"], found["rows"]),
     ]
@@ -54,7 +56,7 @@ def judged(rates: list[float], goal: float | None) -> str:
     if goal is None:
         return "none"
     fewer = min(sum(rate >= goal for rate in rates), sum(rate < goal for rate in rates))
-    is_close = 2 * sum(math.comb(len(rates), count) for count in range(fewer + 1)) / 2 ** len(rates) > CHANCE
+    is_close = fewer > 0 and 2 * sum(math.comb(len(rates), count) for count in range(fewer + 1)) / 2 ** len(rates) > CHANCE
     return f"at least {goal}: {'met' if statistics.median(rates) >= goal else 'missed'}{', close' if is_close else ''}"
 
 
