@@ -11,29 +11,32 @@ use smallvec::SmallVec;
 use crate::replica::{KeySet, Locked, Replica};
 use crate::storage::Ahead;
 
-/// So many of the keys are fetched ahead.
-const AHEAD: usize = 4;
+/// No more keys are locked so: to find many in tables would take all the time that a script has.
+const FEW: usize = 4;
 
 /// Keys that will be locked, or are by now.
 pub struct Soon<'a> {
     replica: &'a Replica,
     keys: &'a KeySet,
-    ahead: SmallVec<[Ahead; AHEAD]>,
+    ahead: SmallVec<[Ahead; FEW]>,
     locked: Option<Locked<'a>>,
     is_refused: bool,
 }
 
 impl<'a> Soon<'a> {
-    /// Begins to fetch the shards of `keys`.
+    /// Begins to fetch the shards of `keys`; `None` if they are many.
     #[inline]
     #[must_use]
-    pub fn new(replica: &'a Replica, keys: &'a KeySet) -> Soon<'a> {
+    pub fn new(replica: &'a Replica, keys: &'a KeySet) -> Option<Soon<'a>> {
+        if keys.keys().nth(FEW).is_some() {
+            return None;
+        }
         let mut ahead = SmallVec::new();
-        for cell in keys.keys().take(AHEAD) {
+        for cell in keys.keys() {
             replica.head_for(replica.arc_of_cell(cell));
             ahead.push(replica.engine.aim(cell));
         }
-        Soon { replica, keys, ahead, locked: None, is_refused: false }
+        Some(Soon { replica, keys, ahead, locked: None, is_refused: false })
     }
 
     /// Goes on with their places.

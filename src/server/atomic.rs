@@ -291,7 +291,7 @@ impl Stage<'_> {
         Ok(Watch::Unchanged)
     }
 
-    /// Runs `parts` if they are one script whose keys can be locked at once when it needs them; else nothing is done.
+    /// Runs `parts` if they are one script whose few keys can be locked at once when it needs them; else nothing is done.
     fn run_soon(
         &mut self,
         parts: &[Part<'_>],
@@ -306,7 +306,7 @@ impl Stage<'_> {
             return None;
         }
         let keys = key_set(parts, &[], self.session.database);
-        let mut soon = Soon::new(services.coordinator.replica(), &keys);
+        let mut soon = Soon::new(services.coordinator.replica(), &keys)?;
         let ran = self.run_script_soon(&mut soon, part, attempts)?;
         match soon.take() {
             Some(locked) if locked.lacks_elements() => return Some(Err(Setback::Hold)),

@@ -37,7 +37,7 @@ impl Engine {
         ahead
     }
 
-    /// As [`Engine::approach`] in two steps, for who has other work while the shard comes: the second is [`Engine::near`].
+    /// Where `key` is to be fetched from, by [`Engine::near`] once [`Engine::head_for`] has had its time. It fetches nothing itself.
     #[inline]
     #[must_use]
     pub fn aim(&self, key: &[u8]) -> Ahead {
