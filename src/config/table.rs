@@ -348,6 +348,13 @@ pub static SPECS: &[Spec] = &[
         "0",
         "Threads that serve connections. 0: one per core but one, which is left to commit, flush and compaction.",
     ),
+    Spec::new(
+        "reactor-nap",
+        Kind::Number(0, 1000),
+        "0",
+        "Microseconds for which a reactor lets requests gather when it has nothing to do, while it serves 24 connections a millisecond or \
+         more. With 50, clients on the same machine that are as busy as can be get more done; all others wait longer. 0: it never does.",
+    ),
     Spec::new("read-threads", Kind::Number(1, 256), "6", "Threads for reads that wait for the disk."),
     Spec::new(
         "slowlog-log-slower-than",

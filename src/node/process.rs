@@ -37,9 +37,10 @@ pub fn run(config: &Config) -> Result<ExitCode, Error> {
     let config = &memory::fit(config, os::memory_limit());
     let settings = &config.settings;
     let pool = os::Options { pool_threads: settings.count("read-threads") as usize, ..os::Options::new() };
+    let nap = Duration::from_micros(settings.count("reactor-nap"));
     let surroundings = Surroundings {
         env: os::env(&pool),
-        reactors: Arc::new(os::reactors(settings.count("reactors") as usize)),
+        reactors: Arc::new(os::reactors(settings.count("reactors") as usize, nap)),
         log,
         system: os::system_name(),
         open_files: os::raise_open_files(wanted_files(settings)),

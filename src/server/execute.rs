@@ -84,6 +84,7 @@ impl Connection {
         self.waited = Duration::ZERO;
         let started = self.take_turns().await;
         self.arrived = started.saturating_sub(self.waited);
+        self.join_crowd(started);
         let is_wary = self.reactor.pulse.is_wary(started) && self.session.is_trusted();
         self.waited = Duration::ZERO;
         work.batch.clear(self.reactor.services.coordinator.replica().now_at(started));

@@ -7,7 +7,8 @@
 //!
 //! Before a node can serve anybody `loading` answers its clients, and `http` whoever asks how it is.
 //!
-//! One connection keeps the others of its reactor waiting for a tenth of a millisecond at most (`turn`).
+//! One connection keeps the others of its reactor waiting for a tenth of a millisecond at most (`turn`). Among many of them a
+//! reactor that runs out of work may let their requests gather (`crowd`).
 //!
 //! Invariant: replies leave in the order of the commands, and only when everything they show is durable.
 //! Invariant: what all connections buffer is bounded together, whatever their clients send and do not read.
@@ -22,6 +23,7 @@ mod blocking;
 mod buffers;
 mod connection;
 mod convoy;
+mod crowd;
 mod execute;
 mod forwarded;
 mod guests;

@@ -5,6 +5,7 @@
 
 mod allocations;
 mod crash;
+mod crowds;
 mod damage;
 mod failure;
 mod history;
@@ -15,6 +16,7 @@ mod pressure;
 mod restart;
 mod salvage;
 mod schedule;
+mod served;
 mod snapshot;
 mod store;
 mod threads;

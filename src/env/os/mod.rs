@@ -9,6 +9,7 @@ mod clock;
 mod disk;
 mod groups;
 mod memory;
+mod naps;
 mod net;
 mod pool;
 mod process;
@@ -17,6 +18,7 @@ mod random;
 mod reactors;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::env::Env;
 
@@ -69,8 +71,9 @@ pub fn env(options: &Options) -> Env {
 }
 
 /// `count` current-thread runtimes; for 0 one per core but one, which is left to commit, flush and compaction; at least one.
+/// Their naps are of this length.
 #[must_use]
-pub fn reactors(count: usize) -> OsReactors {
+pub fn reactors(count: usize, nap: Duration) -> OsReactors {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    OsReactors::new("reactor", if count == 0 { cores.saturating_sub(1).max(1) } else { count })
+    OsReactors::new("reactor", if count == 0 { cores.saturating_sub(1).max(1) } else { count }, nap)
 }

@@ -1,0 +1,14 @@
+//! For whom a reactor naps.
+
+use crate::served::Served;
+
+#[test]
+fn a_reactor_naps_only_for_many_connections() {
+    for (clients, is_crowd) in [(24, true), (23, false)] {
+        let mut served = Served::new(clients);
+        for client in (0..clients).cycle().take(100) {
+            served.ask(client, ("PING\r\n", "+PONG\r\n"), &mut [0; 7]);
+        }
+        assert_eq!(served.naps() > 0, is_crowd, "{clients} clients");
+    }
+}

@@ -1,0 +1,101 @@
+//! A node alone with its clients and their network, all on the test's own thread and by a clock that stands still.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use annulus::config::{Config, Place, Settings};
+use annulus::env::memory::MemoryMachine;
+use annulus::env::{MakeReactor, Net as _, Reactors, Stream};
+use annulus::node::{Node, Surroundings};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::LocalSet;
+
+/// One reactor: this thread.
+#[derive(Default)]
+struct OwnThread {
+    expected: AtomicUsize,
+}
+
+impl Reactors for OwnThread {
+    fn count(&self) -> usize {
+        1
+    }
+
+    fn run(&self, _index: usize, make: MakeReactor) {
+        tokio::task::spawn_local(make());
+    }
+
+    fn expect_more(&self, _index: usize) {
+        self.expected.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn join(&self) {}
+}
+
+/// The node, and its clients.
+pub(crate) struct Served {
+    runtime: Runtime,
+    tasks: LocalSet,
+    clients: Vec<Box<dyn Stream>>,
+    reactor: Arc<OwnThread>,
+    _node: Node,
+}
+
+impl Served {
+    pub(crate) fn new(clients: usize) -> Served {
+        let (machine, reactor) = (MemoryMachine::new(1), Arc::<OwnThread>::default());
+        let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        let tasks = LocalSet::new();
+        let (clients, node) = tasks.block_on(&runtime, async {
+            let pool = machine.pool.clone();
+            tokio::task::spawn_local(async move {
+                loop {
+                    pool.run_until_idle();
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+            });
+            let (env, reactors) = (machine.env(), Arc::clone(&reactor));
+            let parts = Surroundings { env, reactors, log: None, system: String::new(), open_files: 10_000 };
+            let node = Node::start(parts, &config()).await.unwrap();
+            let mut streams = Vec::new();
+            for _ in 0..clients {
+                streams.push(machine.net.connect(node.identity().client_address).await.unwrap());
+            }
+            (streams, node)
+        });
+        Served { runtime, tasks, clients, reactor, _node: node }
+    }
+
+    /// Has a client send a pipeline and take its replies.
+    pub(crate) fn ask(&mut self, client: usize, (requests, replies): (&str, &str), buffer: &mut [u8]) {
+        let client = &mut self.clients[client];
+        self.tasks.block_on(&self.runtime, async {
+            client.write_all(requests.as_bytes()).await.unwrap();
+            client.read_exact(buffer).await.unwrap();
+        });
+        assert!(buffer == replies.as_bytes(), "{}", String::from_utf8_lossy(buffer));
+    }
+
+    /// How often the reactor was told that it may nap.
+    pub(crate) fn naps(&self) -> usize {
+        self.reactor.expected.load(Ordering::Relaxed)
+    }
+}
+
+fn config() -> Config {
+    let mut settings = Settings::new();
+    let changes = [
+        ("listen", "127.0.0.1:6379"),
+        ("http-listen", "off"),
+        ("data", "/data"),
+        ("found", "1"),
+        ("durability", "none"),
+    ];
+    for (name, value) in changes {
+        settings.set(name, value, Place::Default).unwrap();
+    }
+    Config { settings, file: None::<PathBuf> }
+}
