@@ -17,6 +17,7 @@ mod ranked;
 mod reap;
 mod rounds;
 mod shared;
+mod soon;
 mod space;
 mod spread;
 mod streams;
