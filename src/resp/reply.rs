@@ -259,13 +259,19 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(b"\r\n");
     }
 
-    /// `<marker><value>\r\n`, put together on the stack and appended once.
+    /// `<marker><value>\r\n`. Most are lengths of short strings, which take no call.
     #[inline]
     fn number_line(&mut self, marker: u8, value: i64) {
-        if let digit @ 0..=9 = value {
-            self.out.extend_from_slice(&[marker, b'0' + digit as u8, b'\r', b'\n']);
-            return;
+        let digit = |place: i64| b'0' + (value / place % 10) as u8;
+        match value {
+            0..10 => self.out.extend_from_slice(&[marker, digit(1), b'\r', b'\n']),
+            10..100 => self.out.extend_from_slice(&[marker, digit(10), digit(1), b'\r', b'\n']),
+            _ => self.long_number_line(marker, value),
         }
+    }
+
+    #[inline(never)]
+    fn long_number_line(&mut self, marker: u8, value: i64) {
         let mut text = [0; I64_TEXT_MAX];
         let start = fill_i64(value, &mut text);
         let digits = text.get(start..).unwrap_or_default();
