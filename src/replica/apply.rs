@@ -46,15 +46,20 @@ impl Scratch {
     #[inline]
     fn take_key(&mut self, database: Database, key: &[u8]) -> Vec<u8> {
         let mut cell = std::mem::take(&mut self.key);
-        let next = self.left.checked_sub(1).and_then(|next| self.ahead.get_mut(next));
-        match next.filter(|made| is_key_of(made, database, key)) {
-            Some(made) => {
-                std::mem::swap(made, &mut cell);
-                self.left -= 1;
-            }
+        match self.made_ahead(database, key) {
+            Some(made) => std::mem::swap(made, &mut cell),
             None => encode_key(database, key, &mut cell),
         }
         cell
+    }
+
+    /// Uses up the next engine key that was made to look ahead, if it is that of `key`.
+    #[inline]
+    pub(super) fn made_ahead(&mut self, database: Database, key: &[u8]) -> Option<&mut Vec<u8>> {
+        let next = self.left.checked_sub(1)?;
+        let made = self.ahead.get_mut(next).filter(|made| is_key_of(made, database, key))?;
+        self.left = next;
+        Some(made)
     }
 
     /// Notes the key of a collection whose elements lie in other cells, or none.

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 use crate::causality::{Ballot, RecordView, Time};
 use crate::codec::MAX_VARINT_LEN;
 use crate::replica::answer::answer;
-use crate::replica::apply::{Applied, Workspace, bytes_of, is_long};
+use crate::replica::apply::{Applied, Scratch, Workspace, bytes_of, is_long};
 use crate::replica::elements::Trouble;
 use crate::replica::elements::reference::{News, Trail, put_told};
 use crate::replica::elements::shared::state_of;
@@ -64,12 +64,18 @@ impl KeySet {
         access: Access,
         operations: impl Iterator<Item = &'a Operation>,
         (input, arena): (&[u8], &[u8]),
+        scratch: &mut Scratch,
     ) {
         self.access = access;
         self.bytes.clear();
         self.ends.clear();
         for operation in operations {
-            self.add(operation.database, bytes_of(operation.key, input, arena));
+            let key = bytes_of(operation.key, input, arena);
+            match scratch.made_ahead(operation.database, key) {
+                Some(made) => self.bytes.extend_from_slice(made),
+                None => append_key(operation.database, key, &mut self.bytes),
+            }
+            self.ends.push(self.bytes.len());
         }
     }
 

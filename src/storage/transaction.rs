@@ -390,7 +390,9 @@ impl<'a> Transaction<'a> {
     }
 
     fn index(&mut self, key: &[u8]) -> Option<usize> {
-        let expected = self.named.get(self.next).copied().filter(|index| self.keys[*index].bytes == key);
+        // Mostly it is the very slice that `next_key` has lent.
+        let is_it = |index: &usize| std::ptr::eq(self.keys[*index].bytes, key) || self.keys[*index].bytes == key;
+        let expected = self.named.get(self.next).copied().filter(is_it);
         let Some(index) = expected else {
             let index = self.keys.binary_search_by(|other| other.bytes.cmp(key)).ok()?;
             self.next = self.keys[index].named + 1;

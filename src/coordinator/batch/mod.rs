@@ -207,7 +207,8 @@ impl Batch {
     /// The keys of the next operations before `until`.
     pub(super) fn take_keys(&mut self, access: Access, input: &[u8], until: usize) -> KeySet {
         let mut keys = std::mem::take(&mut self.keys);
-        keys.refill(access, cells(&self.requests[self.done()..until]), (input, &self.arena));
+        let (done, plan) = (self.done(), &self.results.plan);
+        keys.refill(access, cells(&plan.requests[done..until]), (input, &plan.arena), &mut self.scratch);
         keys
     }
 
