@@ -17,6 +17,8 @@ PARTS = 10
 # Elements that are sent together, and commands that may be under way.
 TOGETHER, AHEAD = 100, 400
 MOST_REPEATED = 30
+# With these a set outgrows memory at once, so that what its size costs is told from what the disk costs.
+LITTLE_MEMORY = ("--memtable-bytes=4MB", "--cache-bytes=8MB")
 
 
 def resident(server: Server, members: int) -> float:
@@ -48,10 +50,11 @@ def grow(server: Server, name: str, elements: int, request: Callable[[range], li
         server.kill()
 
 
-def large(make: Callable[[str], Server], scale: float) -> list[dict]:
-    """One set of ten million members, and a list and a stream of a million jobs, each on a server of its own."""
+def large(make: Callable[..., Server], scale: float) -> list[dict]:
+    """One set of ten million members, and a list and a stream of a million jobs, each on a server of its own: `make(name, *flags)`."""
     return [
         large_set(make("set"), int(MEMBERS * scale)),
+        {**large_set(make("cold", *LITTLE_MEMORY), int(MEMBERS * scale)), "name": "the same with memtables of 4 MB, a cache of 8 MB"},
         grow(make("list"), f"a list, jobs of {JOB_BYTES} bytes", int(JOBS * scale), lpush),
         grow(make("stream"), f"a stream, jobs of {JOB_BYTES} bytes", int(JOBS * scale), xadd),
     ]

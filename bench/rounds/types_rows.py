@@ -140,6 +140,8 @@ def rows(scale: float) -> list[Row]:
     ranges = [asked(f"LRANGE_{count}", many // count * 4, 1, 1.0, "LRANGE", "letters", "0", str(count - 1)) for count in (100, 300, 500, 600)]
     return [
         *(in_turns(line(name, one, 1, 1.0)) for name in LINES),
+        # The line of MSET names one key ten times.
+        in_turns(Row(f"MSET -r {load.KEYS} -P 1", one, lambda server: benchmark(server.port, one, 1, "-t", "mset", "-r", str(load.KEYS)), None)),
         *map(in_turns, ranges),
         *(in_turns(line(name, many // 3, 16, 1.0)) for name in COLLECTIONS),
         scattered("sadd", many, 0.7),
