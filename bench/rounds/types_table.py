@@ -89,7 +89,7 @@ def of_large(found: list[dict]) -> list[str]:
     """One collection that grows to ten times its size."""
     lines = [
         "One collection, filled on an empty node in ten equal parts: were it slower the longer it is, the last would cost more than the first.",
-        "From the fifth part to the last it only doubles.",
+        "At the end it is ten times as long as after the first part, but only twice as long as after the fifth.",
         "",
         "| collection | elements | filled in, s | `BUSY` replies | CPU of first, fifth, last part, s | last / first | last / fifth | most memory, MB | goal |",
         "| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | --- |",

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use rustix::io::Errno;
 use rustix::thread::set_current_timer_slack;
 
 /// Nanoseconds that a nap may last longer. Threads inherit 50,000 from their parents, or whatever those have chosen.
@@ -25,7 +26,12 @@ const SLACK: Option<NonZeroU64> = NonZeroU64::new(1_000);
 /// What takes a nap of `length` on this thread; nothing if that is none, or if the machine does not keep it so short.
 #[expect(clippy::disallowed_methods, reason = "the timers of tokio count milliseconds, and sockets end them")]
 pub(super) fn napper(length: Duration) -> Option<impl FnMut()> {
-    (!length.is_zero() && set_current_timer_slack(SLACK).is_ok()).then_some(move || std::thread::sleep(length))
+    if length.is_zero() {
+        return None;
+    }
+    let warn = |error: &Errno| tracing::warn!(%error, "reactor-nap has no effect: the timer slack cannot be set");
+    set_current_timer_slack(SLACK).inspect_err(warn).ok()?;
+    Some(move || std::thread::sleep(length))
 }
 
 /// Tells whether the tasks have been woken.
