@@ -7,8 +7,9 @@ use crate::collection::Unreadable;
 use crate::collection::list::End;
 use crate::collection::long::{count_of, unzigzag, zigzag};
 
-/// An edge of so few elements becomes a chunk only once it is very long.
-const EDGE_ELEMENTS: usize = 4;
+/// So many pieces make the elements of an edge times its bytes, at most. Each change logs the edges, and to make a chunk of one costs as
+/// much as some thousand bytes there: with that product both together are least.
+const EDGE_PIECES: usize = 4;
 /// What stands before the edges in a head, at most.
 const HEAD_BYTES: usize = 56;
 /// What is taken for the length of elements of which none is seen.
@@ -159,7 +160,17 @@ impl<'a> Head<'a> {
 /// Whether so many elements and bytes are an edge.
 #[inline]
 pub(super) fn is_edge((count, bytes): (usize, usize), piece: usize) -> bool {
-    bytes <= piece / 2 || count <= EDGE_ELEMENTS && bytes <= 2 * piece
+    count.saturating_mul(bytes) <= EDGE_PIECES * piece && bytes <= 2 * piece
+}
+
+/// About how many elements are an edge, if they are like so many that have `bytes`.
+pub(super) fn edge_count((count, bytes): (usize, usize), piece: usize) -> usize {
+    (EDGE_PIECES * piece / bytes.div_ceil(count.max(1)).max(1)).isqrt()
+}
+
+/// Whether so many elements and bytes are a chunk.
+pub(super) fn is_chunk((count, bytes): (usize, usize), piece: usize) -> bool {
+    bytes <= piece / 2 || is_edge((count, bytes), piece)
 }
 
 /// Whether a list with these chunks, and edges of so many bytes, lies in one cell as a short list.

@@ -6,12 +6,12 @@
 //! a chunk: zigzag varint position of its first element | list
 //! ```
 //!
-//! Edges and chunks are lists of the short form. What is put in or taken out at an end concerns the edge there; an edge that gets long
-//! becomes a chunk but for its newest element, and the outermost chunk becomes the edge where that is empty. Positions count on from
-//! end to end, so that an element is found by its place in a few looks.
+//! Edges and chunks are lists of the short form. What is put in or taken out at an end concerns the edge there. An edge that gets long
+//! keeps its newest element: the others fill the outermost chunk up, or become the next one. An edge that is empty takes the outer
+//! elements of that chunk. Positions count on from end to end, so that an element is found by its place in a few looks.
 //!
 //! Invariant: edges are short, whatever elements are like: the key's cell is written with each change.
-//! Invariant: a chunk keeps its first position and its number of elements. A list that was written anew has another edition.
+//! Invariant: only the outermost chunks gain or lose elements. A list that was written anew has another edition.
 
 mod head;
 
@@ -21,17 +21,26 @@ use crate::codec::{Reader, put_bytes, put_varint, varint_len};
 use crate::collection::Unreadable;
 use crate::collection::chunks::{CHUNK, Chunks, Lack};
 use crate::collection::list::{End, List, join, push};
-use crate::collection::long::head::{is_edge, is_short, put_head};
+use crate::collection::long::head::{edge_count, is_chunk, is_edge, is_short, put_head};
 
 pub use head::{Head, Part, edition, long_count};
 
 /// Guesses by the length of chunks before the search only halves.
 const GUESSES: usize = 4;
+/// What stands before the elements of a chunk, about.
+const POSITION_BYTES: usize = 8;
+
+/// What has happened at an end, and so what is likely to happen next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Trend {
+    Growing,
+    Shrinking,
+}
 
 /// A [`Head`] to be changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LongList {
-    /// From what length on lists are split. Edges and chunks are half as long at most, and twice as long if they have few elements;
+    /// From what length on lists are split. Chunks are half as long at most; they and edges are twice as long if they have few elements;
     /// a longer element is a chunk of its own. A list without chunks is short again at half of it.
     piece: usize,
     edition: u64,
@@ -131,7 +140,7 @@ impl LongList {
                 parts.push(std::mem::replace(if end == End::Left { &mut self.right } else { &mut self.left }, vec![0]));
                 break;
             }
-            let number = if end == End::Left { self.chunks.start } else { self.chunks.end - 1 };
+            let number = self.outermost(end);
             let cell = chunks.read(number).inspect_err(|_| {
                 // Of those that follow about as many as are needed.
                 let (inside, count) = (self.count - found.min(self.count), self.chunks.clone().count());
@@ -148,8 +157,8 @@ impl LongList {
             } else {
                 self.chunks.end -= 1
             }
-            found += count_of(&part)?;
-            parts.push(part);
+            found += part.count();
+            parts.push(listed(&[part]));
         }
         if end == End::Right {
             parts.reverse();
@@ -171,30 +180,38 @@ impl LongList {
         } else {
             self.right = elements;
         }
-        self.cut(end, chunks)
+        self.cut(end, if now > before { Trend::Growing } else { Trend::Shrinking }, chunks)
     }
 
     /// Makes chunks of an edge that is too long for one.
-    fn cut(&mut self, end: End, chunks: &mut impl Chunks) -> Result<(), Lack> {
-        let edge = self.edge(end)?;
-        let bytes = if end == End::Left { self.left.len() } else { self.right.len() };
-        if is_edge((edge.count(), bytes), self.piece) {
+    fn cut(&mut self, end: End, trend: Trend, chunks: &mut impl Chunks) -> Result<(), Lack> {
+        let value = if end == End::Left { &self.left } else { &self.right };
+        let edge = List::read(value)?;
+        if is_edge((edge.count(), value.len()), self.piece) {
             return Ok(());
         }
-        let (newest, mut rest) = match end {
-            End::Left => edge.split_at(1)?,
-            End::Right => edge.split_at(edge.count() - 1).map(|(rest, newest)| (newest, rest))?,
-        };
-        let mut kept = Vec::new();
-        join(&[newest], &mut kept);
-        if kept.len() > self.piece / 2 {
-            (kept, rest) = (vec![0], edge);
-        }
-        let start = match end {
+        let (kept, rest) = kept_of((edge, value.len()), (end, trend), self.piece)?;
+        let mut start = match end {
             End::Left => self.first + (edge.count() - rest.count()) as i64,
             End::Right => self.first + (self.count - edge.count()) as i64,
         };
-        let cells = cells_of(rest, start, self.piece)?;
+        let bytes = value.len().saturating_sub(kept.len());
+        let filled = if trend == Trend::Growing { self.chunk_with_room(end, bytes, chunks) } else { None };
+        let cells = match filled {
+            None => cells_of(rest, start, self.piece)?,
+            Some((number, cell)) => {
+                let (_, part) = decode(&cell)?;
+                chunks.remove(number);
+                if end == End::Left {
+                    self.chunks.start += 1;
+                    vec![cell_of(&[rest, part], start)]
+                } else {
+                    self.chunks.end -= 1;
+                    start -= part.count() as i64;
+                    vec![cell_of(&[part, rest], start)]
+                }
+            }
+        };
         let added = cells.len() as i64;
         let numbers = if end == End::Left { self.chunks.start - added.. } else { self.chunks.end.. };
         numbers.zip(cells).for_each(|(number, cell)| chunks.write(number, cell));
@@ -204,6 +221,25 @@ impl LongList {
             (self.right, self.chunks.end) = (kept, self.chunks.end + added);
         }
         Ok(())
+    }
+
+    /// The outermost chunk at an end, if it has room for so many bytes more. One that is not at hand has none: no push waits for it.
+    fn chunk_with_room(&self, end: End, bytes: usize, chunks: &mut impl Chunks) -> Option<(i64, Vec<u8>)> {
+        // Chunks are hardly ever shorter than what an edge gives up.
+        if self.chunks.is_empty() || bytes > self.piece / 4 {
+            return None;
+        }
+        let number = self.outermost(end);
+        chunks
+            .read(number)
+            .ok()
+            .filter(|cell| cell.len() + bytes <= self.piece / 2 + POSITION_BYTES)
+            .map(|cell| (number, cell))
+    }
+
+    /// The number of the outermost chunk at an end, if there are any.
+    fn outermost(&self, end: End) -> i64 {
+        if end == End::Left { self.chunks.start } else { self.chunks.end - 1 }
     }
 
     /// Puts as many elements in the place of those that lie from `before` on, as [`LongList::part`] has shown them for one place.
@@ -218,11 +254,7 @@ impl LongList {
             return self.close(End::Right, elements, chunks);
         }
         let number = self.find(before, &inner, chunks)?;
-        let mut cell = vec![CHUNK];
-        put_varint(&mut cell, zigzag(self.first + before as i64));
-        cell.extend_from_slice(&elements);
-        chunks.remove(number);
-        chunks.write(number, cell);
+        chunks.replace(number, cell_of(&[List::read(&elements)?], self.first + before as i64));
         Ok(())
     }
 
@@ -237,16 +269,7 @@ impl LongList {
     /// A chunk cannot be had.
     pub fn part(&self, places: Range<usize>, chunks: &mut impl Chunks) -> Result<Window, Lack> {
         let inner = self.inner()?;
-        let (mut parts, mut before, mut found) = (Vec::new(), None, 0);
-        let mut take = |place: usize, part: Vec<u8>| {
-            before.get_or_insert(place);
-            found = place + count_of(&part)?;
-            parts.push(part);
-            Ok::<usize, Lack>(found)
-        };
-        if places.start < inner.start {
-            take(0, self.left.clone())?;
-        }
+        let (mut cells, mut before) = (Vec::new(), (places.start < inner.start).then_some(0));
         if places.start < inner.end && places.end > inner.start {
             let mut place = places.start.max(inner.start);
             let mut number = self.find(place, &inner, chunks)?;
@@ -258,14 +281,17 @@ impl LongList {
                     chunks.expect(number + 1..self.chunks.end.min(number.saturating_add(more)));
                 })?;
                 let (position, part) = decode(&cell)?;
-                place = take((position - self.first) as usize, part)?;
-                number += 1;
+                let start = (position - self.first) as usize;
+                before.get_or_insert(start);
+                (place, number) = (start + part.count(), number + 1);
+                cells.push(cell);
             }
         }
-        if places.end > inner.end {
-            take(inner.end, self.right.clone())?;
-        }
-        let (value, before) = (joined(&parts)?, before.unwrap_or(self.count));
+        let left = (places.start < inner.start).then(|| self.edge(End::Left));
+        let right = (places.end > inner.end).then(|| self.edge(End::Right));
+        let before = before.unwrap_or(if right.is_some() { inner.end } else { self.count });
+        let parts = left.into_iter().chain(cells.iter().map(|cell| Ok(decode(cell)?.1))).chain(right);
+        let value = listed(&parts.collect::<Result<Vec<_>, _>>()?);
         let after = self.count.saturating_sub(before + count_of(&value)?);
         Ok(Window { value, before, after })
     }
@@ -283,9 +309,9 @@ impl LongList {
                 _ => count / 2,
             };
             let number = numbers.start + share.min(count - 1);
-            let (position, part) = decode(&chunks.read(number)?)?;
+            let (position, part) = decode(chunks.look(number)?.ok_or(Unreadable)?)?;
             let start = (position - self.first) as usize;
-            let end = start + count_of(&part)?;
+            let end = start + part.count();
             if place < start {
                 (numbers.end, places.end) = (number, start);
             } else if place >= end {
@@ -343,8 +369,8 @@ impl LongList {
         self.chunks = if now.is_empty() { 0..0 } else { now };
         self.first += places.start as i64;
         self.count = places.len();
-        self.cut(End::Left, chunks)?;
-        self.cut(End::Right, chunks)
+        self.cut(End::Left, Trend::Shrinking, chunks)?;
+        self.cut(End::Right, Trend::Shrinking, chunks)
     }
 
     /// Leaves nothing; what there was is garbage.
@@ -363,12 +389,48 @@ fn count_of(value: &[u8]) -> Result<usize, Unreadable> {
 
 fn joined(parts: &[Vec<u8>]) -> Result<Vec<u8>, Unreadable> {
     let lists = parts.iter().map(|part| List::read(part)).collect::<Result<Vec<_>, _>>()?;
-    let mut value = Vec::new();
-    join(&lists, &mut value);
-    Ok(value)
+    Ok(listed(&lists))
 }
 
-/// The cells of chunks that have all of `elements`, the first of which is at `position`. Each can become an edge as it is.
+fn listed(parts: &[List<'_>]) -> Vec<u8> {
+    let mut value = Vec::new();
+    join(parts, &mut value);
+    value
+}
+
+/// What stays of an edge of so many bytes that is too long, and what does not.
+fn kept_of(
+    (edge, bytes): (List<'_>, usize),
+    (end, trend): (End, Trend),
+    piece: usize,
+) -> Result<(Vec<u8>, List<'_>), Unreadable> {
+    let mut count = if trend == Trend::Growing { 1 } else { edge_count((edge.count(), bytes), piece) };
+    loop {
+        let (outer, rest) = match end {
+            End::Left => edge.split_at(count)?,
+            End::Right => edge.split_at(edge.count().saturating_sub(count)).map(|(rest, outer)| (outer, rest))?,
+        };
+        let kept = listed(&[outer]);
+        let fits = match trend {
+            Trend::Growing => kept.len() <= piece / 2,
+            Trend::Shrinking => is_edge((outer.count(), kept.len()), piece),
+        };
+        if fits || count == 0 {
+            return Ok((kept, rest));
+        }
+        count = count * 7 / 8;
+    }
+}
+
+/// The cell of a chunk with all that `parts` have, from `position` on.
+fn cell_of(parts: &[List<'_>], position: i64) -> Vec<u8> {
+    let mut cell = vec![CHUNK];
+    put_varint(&mut cell, zigzag(position));
+    join(parts, &mut cell);
+    cell
+}
+
+/// The cells of chunks that have all of `elements`, the first of which is at `position`.
 fn cells_of(elements: List<'_>, mut position: i64, piece: usize) -> Result<Vec<Vec<u8>>, Unreadable> {
     let (mut cells, mut gathered, mut bytes) = (Vec::new(), Vec::new(), 1);
     let mut finish = |gathered: &mut Vec<&[u8]>| {
@@ -381,7 +443,7 @@ fn cells_of(elements: List<'_>, mut position: i64, piece: usize) -> Result<Vec<V
     for element in elements.elements() {
         let element = element?;
         let len = varint_len(element.len() as u64) + element.len();
-        if !gathered.is_empty() && !is_edge((gathered.len() + 1, bytes + len), piece) {
+        if !gathered.is_empty() && !is_chunk((gathered.len() + 1, bytes + len), piece) {
             finish(&mut gathered);
             bytes = 1;
         }
@@ -395,12 +457,12 @@ fn cells_of(elements: List<'_>, mut position: i64, piece: usize) -> Result<Vec<V
 }
 
 /// The position of a chunk's first element, and its elements.
-fn decode(cell: &[u8]) -> Result<(i64, Vec<u8>), Unreadable> {
+fn decode(cell: &[u8]) -> Result<(i64, List<'_>), Unreadable> {
     let mut reader = Reader::new(cell);
     if reader.u8()? != CHUNK {
         return Err(Unreadable);
     }
-    Ok((unzigzag(reader.varint()?), reader.rest().to_vec()))
+    Ok((unzigzag(reader.varint()?), List::read(reader.rest())?))
 }
 
 fn zigzag(number: i64) -> u64 {

@@ -2,6 +2,7 @@
 
 use super::{Head, LongList, Window, long_count};
 use crate::collection::chunks::tests::Cells;
+use crate::collection::chunks::{Chunks, Lack};
 use crate::collection::list::{End, List, push};
 use proptest::collection::vec;
 use proptest::prelude::{ProptestConfig, Strategy, any, prop_assert_eq, prop_oneof, proptest};
@@ -29,8 +30,23 @@ fn the_format_is_that_of_every_release() {
     long.encode(&mut value).expect("readable");
     let golden: &[&[u8]] = &[b"\x0f", b"\x07\0\0\0\0\0\0\0", b"\x01\x00\x02", b"\x03\x02\x01z", b"\x02\x01f"];
     assert_eq!(value, golden.concat());
-    assert_eq!(cells.0[&0], [b"\x80\x00\x08\x01a\x1e", &b[..], b"\x1e", &c, b"\x1e", &d].concat());
-    assert_eq!(cells.0[&1], b"\x80\x08\x02\x01e");
+    assert_eq!(cells.0[&0], [b"\x80\x00\x06\x01a\x1e", &b[..], b"\x1e", &c].concat());
+    assert_eq!(cells.0[&1], [b"\x80\x06\x04\x1e", &d[..], b"\x01e"].concat());
+}
+
+#[test]
+fn edges_and_chunks_that_were_cut_by_another_setting_go_on() {
+    let (mut cells, mut model) = (Cells::default(), (0..=255).map(|byte| vec![byte; 9]).collect::<Vec<_>>());
+    let mut long =
+        LongList::split((7, 4096), List::read(&list(&model)).expect("a list"), &mut cells).expect("readable");
+    change(&mut long, &mut cells, (End::Left, 0), &mut model, &vec![vec![1; 9]; 30]);
+    long.piece = 64;
+    for step in 0..300 {
+        let (end, more) = (if step % 2 == 0 { End::Left } else { End::Right }, [vec![step as u8]]);
+        let more = if step % 5 == 0 { &more[..] } else { &[] };
+        change(&mut long, &mut cells, (end, 1 - more.len()), &mut model, more);
+    }
+    assert_eq!(elements(&long.part(0..model.len(), &mut cells).expect("there").value), model);
 }
 
 #[derive(Clone, Debug)]
@@ -50,6 +66,7 @@ fn acts() -> impl Strategy<Value = Vec<Act>> {
     vec(
         prop_oneof![
             6 => (end(), vec(element.clone(), 1..30)).prop_map(|(end, elements)| Act::Push(end, elements)),
+            6 => (end(), vec(vec(any::<u8>(), 0..4), 1..40)).prop_map(|(end, elements)| Act::Push(end, elements)),
             4 => (end(), 0..60_usize).prop_map(|(end, count)| Act::Pop(end, count)),
             3 => any::<(usize, usize)>().prop_map(|(start, end)| Act::Read(start, end)),
             1 => any::<(usize, usize)>().prop_map(|(start, end)| Act::Keep(start, end)),
@@ -98,6 +115,64 @@ fn change(long: &mut LongList, cells: &mut Cells, at: (End, usize), model: &mut 
     act(model, at, more);
     long.close(end, list(&window), cells).expect("readable");
     assert!(enclosed.is_none_or(|enclosed| enclosed == *long));
+}
+
+/// Pushes 2,000 elements of `len` bytes at an end and pops them at the other, one by one; the longest head, and the most chunks.
+fn queue(len: usize, (first, second): (End, End)) -> (usize, usize) {
+    let (mut cells, mut model, mut most) = (Cells::default(), Vec::new(), (0, 0));
+    let mut long = LongList::split((7, 1024), List::default(), &mut cells).expect("readable");
+    for step in 0..4000_usize {
+        match step {
+            0..2000 => change(&mut long, &mut cells, (first, 0), &mut model, &[vec![step as u8; len]]),
+            _ => change(&mut long, &mut cells, (second, 1), &mut model, &[]),
+        }
+        let mut value = Vec::new();
+        long.encode(&mut value).expect("readable");
+        most = (most.0.max(value.len()), most.1.max(cells.0.len()));
+    }
+    assert!(cells.0.is_empty());
+    most
+}
+
+#[test]
+fn short_elements_make_short_heads_and_full_chunks() {
+    for ends in [(End::Left, End::Right), (End::Right, End::Left)] {
+        let (head, chunks) = queue(3, ends);
+        assert!(head <= 280, "each change logs {head} bytes");
+        assert!(chunks <= 17, "8,000 bytes lie in {chunks} chunks");
+        let (head, chunks) = queue(400, ends);
+        assert!(head <= 6 * 410 && chunks <= 2000 / 3, "{head} bytes, {chunks} chunks");
+    }
+}
+
+#[test]
+fn no_push_waits_for_a_chunk() {
+    struct Cold(Cells);
+    impl Chunks for Cold {
+        fn look(&mut self, _: i64) -> Result<Option<&[u8]>, Lack> {
+            Err(Lack::Cold)
+        }
+        fn find(&mut self, _: i64) -> Result<Option<Vec<u8>>, Lack> {
+            Err(Lack::Cold)
+        }
+        fn expect(&mut self, _: impl Iterator<Item = i64>) {
+            panic!("nothing is fetched");
+        }
+        fn write(&mut self, number: i64, cell: Vec<u8>) {
+            self.0.write(number, cell);
+        }
+        fn remove(&mut self, _: i64) {
+            panic!("nothing was read");
+        }
+    }
+    let (mut cold, all) = (Cold(Cells::default()), (0..200).map(|byte| vec![byte; 3]).collect::<Vec<_>>());
+    let mut long = LongList::split((7, 1024), List::default(), &mut cold).expect("readable");
+    for element in &all {
+        let mut edge = elements(&long.open(End::Right, 0, &mut cold).expect("at hand").value);
+        edge.push(element.clone());
+        long.close(End::Right, list(&edge), &mut cold).expect("at hand");
+    }
+    assert_eq!(elements(&long.part(0..200, &mut cold.0).expect("there").value), all);
 }
 
 proptest! {
