@@ -32,6 +32,7 @@ mod merge;
 mod plan;
 mod presence;
 mod record;
+mod sole;
 mod sum;
 mod time;
 mod write;
@@ -50,6 +51,7 @@ pub use merge::{Merged, PurgeBounds, merge, unless_spent};
 pub use plan::{Plan, PlanError};
 pub use presence::{Change, Expiry, Presence};
 pub use record::{Record, RecordView, Version, Versions, has_kinds};
+pub use sole::Sole;
 pub use time::Time;
 pub use write::{
     MAX_SIBLINGS, Purged, bury_covered, delete, overwrite, purge, reap, remove_covered, replace_covered,

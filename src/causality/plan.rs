@@ -6,10 +6,12 @@
 use smallvec::SmallVec;
 
 use crate::causality::faded::Fading;
-use crate::causality::format::{self, COMPUTED, EXPIRES, FADED, KINDS, SINGLE, SOURCE_BYTES, Shape};
+use crate::causality::format::{self, FADED, Shape};
 use crate::causality::record::greatest;
-use crate::causality::{Change, Context, ContextFull, Dot, MAX_VERSIONS, Presence, Record, RecordView, Time, Version};
-use crate::codec::{put_u64, put_varint, varint_len};
+use crate::causality::{
+    Change, Context, ContextFull, Dot, MAX_VERSIONS, Presence, Record, RecordView, Sole, Time, Version,
+};
+use crate::codec::{put_varint, varint_len};
 use crate::types::Kind;
 
 /// Versions that fit into the plan itself.
@@ -119,11 +121,8 @@ impl<'a> Plan<'a> {
     /// Bytes that [`Plan::encode`] appends.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
-        if let Some(version) = self.single() {
-            let expiry = if version.expiry.is_some() { 8 } else { 0 };
-            let kind = usize::from(version.kind != Kind::String);
-            let source = if version.source.is_some() { SOURCE_BYTES } else { 0 };
-            return 1 + format::ENTRY_BYTES + source + expiry + kind + version.payload.len();
+        if let Some(sole) = self.sole() {
+            return sole.encoded_len();
         }
         let shape = self.shape();
         let versions = self.placed().map(|(version, index, entry)| format::version_len(version, shape, (index, entry)));
@@ -134,22 +133,8 @@ impl<'a> Plan<'a> {
 
     /// Appends the record's bytes to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        if let Some(version) = self.single() {
-            let kinds = if version.kind == Kind::String { 0 } else { KINDS };
-            let computed = if version.source.is_some() { COMPUTED } else { 0 };
-            out.push(computed | kinds | if version.expiry.is_some() { SINGLE | EXPIRES } else { SINGLE });
-            format::put_entry(out, version.dot);
-            if let Some(source) = &version.source {
-                format::put_source(out, source);
-            }
-            if let Some(expiry) = version.expiry {
-                put_u64(out, expiry);
-            }
-            if kinds != 0 {
-                out.push(version.kind as u8);
-            }
-            out.extend_from_slice(version.payload);
-            return;
+        if let Some(sole) = self.sole() {
+            return sole.encode(out);
         }
         let shape = self.shape();
         out.push(shape.flags() | if self.faded.is_some() { FADED } else { 0 });
@@ -196,11 +181,11 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// The version of a record that has the short form.
-    fn single(&self) -> Option<&Version<'a>> {
+    /// The same record, if it has the short form.
+    fn sole(&self) -> Option<Sole<'_>> {
         let mut entries = self.context.iter();
         match (self.versions.as_slice(), entries.next(), entries.next()) {
-            ([version], Some(entry), None) if version.dot == entry => Some(version),
+            ([version], Some(entry), None) if version.dot == entry => Some(Sole(version)),
             _ => None,
         }
     }

@@ -71,6 +71,13 @@ impl Version<'_> {
         self.expiry == Some(GRAVE)
     }
 
+    /// What counters hold of a record that has no other version.
+    #[inline]
+    pub(super) fn presence(&self) -> Presence {
+        let expiry = self.expiry.map(|at_ms| Expiry { at_ms, written: self.dot.time });
+        if self.is_grave() { Presence::default() } else { Presence { is_live: true, expiry } }
+    }
+
     /// Whether it has expired at `at_ms`.
     #[inline]
     #[must_use]
@@ -146,6 +153,7 @@ impl<'a> RecordView<'a> {
 
     /// The same record as it is after its database was flushed at `time`: versions up to then are gone, their dots stay
     /// covered. Everything that is done with the result sees it so.
+    #[inline]
     #[must_use]
     pub fn after_flush(mut self, time: Time) -> Self {
         self.versions.flushed = self.versions.flushed.max(time);
@@ -274,9 +282,14 @@ impl<'a> RecordView<'a> {
     }
 
     /// What the counters of keys and expiries hold of this record.
+    #[inline]
     #[must_use]
     pub fn presence(&self) -> Presence {
-        Presence::of(self.versions())
+        match &self.versions.single {
+            Some(single) if single.base_time() > self.versions.flushed => single.presence(),
+            _ if self.is_list() => Presence::of(self.versions()),
+            _ => Presence::default(),
+        }
     }
 
     /// A number that changes whenever a write, a merge or an expiry changes which versions are unexpired at `at_ms`; zero if

@@ -11,7 +11,8 @@ use crate::replica::answer::versions;
 use crate::replica::apply::Applied;
 use crate::replica::cells::Cells;
 use crate::replica::operation::{Existed, Outcome};
-use crate::replica::site::{Site, Steady};
+use crate::replica::site::Site;
+use crate::replica::steady::Steady;
 use crate::storage::Verdict;
 use crate::types::Span;
 

@@ -23,7 +23,7 @@ use crate::causality::{Ballot, Plan, Record, RecordView, Source, Time, Version, 
 use crate::replica::elements::reference::is_reference;
 use crate::replica::holdings::{Holding, raise};
 use crate::replica::operation::Outcome;
-use crate::replica::site::Steady;
+use crate::replica::steady::Steady;
 use crate::replica::{Failure, Replica};
 use crate::storage::{self, Verdict};
 use crate::types::{ArcId, Epoch, NodeNumber};

@@ -44,6 +44,7 @@ mod rounds;
 mod site;
 mod snapshot;
 mod soon;
+mod steady;
 mod sums;
 mod timekeeper;
 mod waiting;

@@ -43,10 +43,16 @@ impl Replica {
         leaf_range(arc.0 * self.options.layout.slots_per_arc(), database, place)
     }
 
+    /// Whether changes are added up.
+    #[inline]
+    pub(super) fn keeps_sums(&self) -> bool {
+        self.keeps_sums.load(Ordering::Relaxed)
+    }
+
     /// What a change of the record at the engine key `key` does to its arc's sums.
     #[inline]
     pub(super) fn sum_of_change(&self, key: &[u8], old: &RecordView<'_>, new: &Plan<'_>) -> Sum {
-        if !self.keeps_sums.load(Ordering::Relaxed) {
+        if !self.keeps_sums() {
             return Sum::default();
         }
         let hash = hash_of(key);
