@@ -2,7 +2,9 @@
 
 #![expect(clippy::disallowed_types, reason = "this is the clock that the rest of the crate is handed")]
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
+
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::codec::crc64;
 use crate::env::Clock;
@@ -10,7 +12,7 @@ use crate::env::Clock;
 /// Wall and monotonic time of the machine.
 #[derive(Debug)]
 pub struct OsClock {
-    start: Instant,
+    start_ns: u64,
     // Seconds that the machine was up then, asleep or not.
     up_secs: u64,
 }
@@ -22,7 +24,7 @@ impl OsClock {
     /// A clock whose monotonic time begins now.
     #[must_use]
     pub fn new() -> Self {
-        OsClock { start: Instant::now(), up_secs: up_secs() }
+        OsClock { start_ns: monotonic_ns(), up_secs: up_secs() }
     }
 }
 
@@ -39,18 +41,24 @@ impl Clock for OsClock {
     }
 
     fn monotonic(&self) -> Duration {
-        self.start.elapsed()
+        Duration::from_nanos(monotonic_ns().saturating_sub(self.start_ns))
     }
 
     fn asleep(&self) -> Duration {
         let up = Duration::from_secs(up_secs().saturating_sub(self.up_secs));
-        let asleep = up.saturating_sub(self.start.elapsed());
+        let asleep = up.saturating_sub(self.monotonic());
         if asleep < SLEEP_LEAST { Duration::ZERO } else { asleep }
     }
 
     fn boot(&self) -> u64 {
         boot()
     }
+}
+
+/// The clock of `Instant`, whose checked arithmetic took longer than reading it; each batch asks three times.
+fn monotonic_ns() -> u64 {
+    let now = clock_gettime(ClockId::Monotonic);
+    now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64
 }
 
 /// The kernel draws one anew each time that it starts; containers have that of their machine.
