@@ -9,6 +9,8 @@ use crate::server::work::{Entry, Work};
 
 /// Commands of a streak, at most: others wait for its lock.
 const STREAK_COMMANDS: usize = 64;
+/// A command that changes so many keys has them fetched by its transaction, which has their locks in any case.
+const OWN_KEYS: usize = 4;
 
 impl Work {
     /// Carries out the first of `commands` together if they are about one collection, or else has the processor fetch their
@@ -17,6 +19,9 @@ impl Work {
     pub(super) fn go_ahead(&mut self, replica: &Replica, commands: Range<usize>) -> usize {
         let entries = &self.entries[commands];
         let first = entries[0].operations.start;
+        if entries[0].operations.len() >= OWN_KEYS && self.batch.cell(first).is_some_and(|one| one.action.is_write()) {
+            return entries[0].operations.end;
+        }
         let name = |entry: &Entry| entry.step.command().map(|resolved| resolved.index);
         let joins = |entry: &&Entry| {
             entry.operations.len() == 1

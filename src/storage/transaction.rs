@@ -22,6 +22,8 @@ use crate::types::Stamp;
 
 /// As many keys as are put in order without an allocation.
 const FEW: usize = 4;
+/// Keys whose entries the processor fetches at the same time.
+const SIDE_BY_SIDE: usize = 16;
 
 /// Locks a shard, or gives up.
 type Lock<'a> = fn(&'a Mutex<Shard>) -> Option<MutexGuard<'a, Shard>>;
@@ -77,7 +79,7 @@ pub struct Transaction<'a> {
 
 /// One of the keys, with what it has now.
 struct Key<'a> {
-    bytes: &'a [u8],
+    probe: Probe<'a>,
     /// Its shard, as an index of those locked.
     shard: usize,
     /// Its active entry, which the commit replaces.
@@ -147,51 +149,49 @@ impl Engine {
         let mut transaction =
             Transaction { shared, access, room, shards, keys, named, next, staged, beside, share, is_open, refusal };
         for (_, key, named) in sorted {
-            if transaction.keys.last().is_none_or(|last| last.bytes != key)
-                && let Some(unlocked) = transaction.add((key, named), fetched, lock)?
-            {
-                return Ok(unlocked);
+            let is_new = transaction.keys.last().is_none_or(|last| last.probe.key() != key);
+            if is_new && !transaction.add((key, named), lock) {
+                return Ok(Begin::Stalled);
             }
             transaction.named[named] = transaction.keys.len() - 1;
         }
-        Ok(Begin::Ready(transaction))
+        Ok(transaction.look_up(fetched)?.unwrap_or(Begin::Ready(transaction)))
     }
 }
 
 impl<'a> Transaction<'a> {
-    /// Locks a key that is behind all others and remembers where its record is; or says why that cannot be now.
-    fn add(
-        &mut self,
-        (key, named): (&'a [u8], usize),
-        fetched: &[Fetched],
-        lock: Lock<'a>,
-    ) -> Result<Option<Begin<'a>>, Error> {
-        let shared = self.shared;
-        let index = shared.shard_index(key);
+    /// Locks a key that is behind all others; whether that can be now.
+    fn add(&mut self, (key, named): (&'a [u8], usize), lock: Lock<'a>) -> bool {
+        let (index, probe) = (self.shared.shard_index(key), Probe::new(key));
         if self.shards.last().is_none_or(|(last, _)| *last != index) {
-            let Some(locked) = lock(shared.shard(index)) else { return Ok(Some(Begin::Stalled)) };
+            let Some(locked) = lock(self.shared.shard(index)) else { return false };
             self.shards.push((index, locked));
         }
         let shard = self.shards.len() - 1;
-        let locked = &self.shards[shard].1;
-        if self.access == Access::Change && locked.is_held() {
-            return Ok(Some(Begin::Stalled));
-        }
-        let Look { found, record } = locked.look(&Probe::new(key));
-        let mut table_record = None;
-        if record.is_none() {
-            match shared.consult(key, Fetched::find(fetched, key))?.record() {
-                Some(record) => {
-                    let Some(room) = self.room.checked_sub(record.map_or(0, <[u8]>::len)) else {
-                        return Ok(Some(Begin::Large));
-                    };
-                    self.room = room;
-                    table_record = Some(record.map(<[u8]>::to_vec));
+        self.keys.push(Key { probe, shard, found: None, table_record: None, named, staged: None });
+        self.access == Access::Look || !self.shards[shard].1.is_held()
+    }
+
+    /// Remembers where the records of all keys are; or says why that cannot be now.
+    fn look_up(&mut self, fetched: &[Fetched]) -> Result<Option<Begin<'a>>, Error> {
+        let Transaction { shared, shards, keys, room, .. } = self;
+        for keys in keys.chunks_mut(SIDE_BY_SIDE) {
+            if keys.len() > 1 {
+                keys.iter().for_each(|key| shards[key.shard].1.approach(key.probe.tag()));
+                keys.iter().for_each(|key| shards[key.shard].1.arrive(key.probe.tag()));
+            }
+            for key in keys {
+                let Look { found, record } = shards[key.shard].1.look(&key.probe);
+                key.found = found;
+                if record.is_some() {
+                    continue;
                 }
-                None => return Ok(Some(Begin::Cold)),
+                let consulted = shared.consult(key.probe.key(), Fetched::find(fetched, key.probe.key()))?;
+                let Some(record) = consulted.record() else { return Ok(Some(Begin::Cold)) };
+                let Some(left) = room.checked_sub(record.map_or(0, <[u8]>::len)) else { return Ok(Some(Begin::Large)) };
+                (*room, key.table_record) = (left, Some(record.map(<[u8]>::to_vec)));
             }
         }
-        self.keys.push(Key { bytes: key, shard, found, table_record, named, staged: None });
         Ok(None)
     }
 }
@@ -200,7 +200,7 @@ impl<'a> Transaction<'a> {
     /// The key that comes next in the order in which they were named.
     #[must_use]
     pub fn next_key(&self) -> Option<&'a [u8]> {
-        self.named.get(self.next).and_then(|index| self.keys.get(*index)).map(|key| key.bytes)
+        self.named.get(self.next).and_then(|index| self.keys.get(*index)).map(|key| key.probe.key())
     }
 
     /// Shows the record of `key`, with the changes staged so far; `None` if the transaction did not begin with that key.
@@ -351,7 +351,7 @@ impl<'a> Transaction<'a> {
         for (Changed { key, staged: Staged { entry, note }, .. }, appended) in staged.into_iter().zip(of_keys) {
             let key = &self.keys[key];
             let shard = &mut *self.shards[key.shard].1;
-            let probe = Probe::new(key.bytes);
+            let probe = key.probe;
             // What was inserted before may have moved the entry.
             let found = key.found.and_then(|_| shard.find(&probe));
             let insert = Insert { probe, found, bytes: entry, note, appended: *appended };
@@ -381,7 +381,7 @@ impl<'a> Transaction<'a> {
         if let Some(record) = &key.table_record {
             return (record.as_deref(), Stamp(0));
         }
-        let look = self.shards[key.shard].1.look_from(key.found, &Probe::new(key.bytes));
+        let look = self.shards[key.shard].1.look_from(key.found, &key.probe);
         look.record.flatten().map_or((None, Stamp(0)), |entry| (Some(entry.value()), entry.stamp()))
     }
 
@@ -391,10 +391,13 @@ impl<'a> Transaction<'a> {
 
     fn index(&mut self, key: &[u8]) -> Option<usize> {
         // Mostly it is the very slice that `next_key` has lent.
-        let is_it = |index: &usize| std::ptr::eq(self.keys[*index].bytes, key) || self.keys[*index].bytes == key;
+        let is_it = |index: &usize| {
+            let known = self.keys[*index].probe.key();
+            std::ptr::eq(known, key) || known == key
+        };
         let expected = self.named.get(self.next).copied().filter(is_it);
         let Some(index) = expected else {
-            let index = self.keys.binary_search_by(|other| other.bytes.cmp(key)).ok()?;
+            let index = self.keys.binary_search_by(|other| other.probe.key().cmp(key)).ok()?;
             self.next = self.keys[index].named + 1;
             return Some(index);
         };
