@@ -105,6 +105,14 @@ impl<'a> Draft<'a> {
         Draft { key, entry: Vec::new(), only_relief, note: Note::default() }
     }
 
+    /// That of a cell which is written beside its key, with `keys` more cells in its slot and database then.
+    pub(crate) fn beside(cell: &'a [u8], record: &[u8], keys: i8) -> Self {
+        let mut draft = Draft::new(cell, false);
+        draft.value(record.len()).extend_from_slice(record);
+        draft.note.keys = keys;
+        draft
+    }
+
     /// The key.
     #[inline]
     #[must_use]

@@ -286,10 +286,7 @@ impl<'a> Transaction<'a> {
     /// its slot and database get more.
     pub fn put_beside(&mut self, cell: Vec<u8>, record: &[u8], keys: i8) {
         assert_eq!(self.access, Access::Change, "who only looks was let in beside a hold");
-        let mut draft = Draft::new(&cell, false);
-        draft.value(record.len()).extend_from_slice(record);
-        draft.note.keys = keys;
-        let (entry, note) = draft.into_entry();
+        let (entry, note) = Draft::beside(&cell, record, keys).into_entry();
         let place = self.beside.entry(cell);
         let replaced = if let Entry::Occupied(staged) = &place { staged.get().entry.len() } else { 0 };
         if self.refusal.is_none() {

@@ -222,7 +222,7 @@ impl Replica {
                 };
                 let step = |site: &mut Site<'_, S>| site.store_kind(kind, &value, expiry);
                 let site = Site::new(self, scene, key, now).replicated(replication).led(lead);
-                return self.write_long(site, (chunks, lacks), step);
+                return self.write_long(site, chunks, step);
             }
             Action::Change(change, _) => {
                 let times = (now, newest);
@@ -238,7 +238,7 @@ impl Replica {
                     false => site.conclude((effect, is_less), (kind, &value, expiry), answer),
                 };
                 let site = Site::new(self, scene, key, now).replicated(replication).led(lead);
-                return self.write_long(site, (chunks, lacks), step);
+                return self.write_long(site, chunks, step);
             }
             _ => return Err(Failure::Long.into()),
         };

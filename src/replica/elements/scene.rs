@@ -1,7 +1,7 @@
 //! The cells of a key and of its elements, under a transaction's locks or while the whole store is held.
 
 use crate::replica::cells::{Cells, OfHold, See};
-use crate::storage::{self, Ahead, Fetched, Read, Transaction, Update, Verdict};
+use crate::storage::{self, Ahead, Fetched, Read, Transaction};
 
 /// Cells with those of their elements.
 pub(in crate::replica) trait Scene: Cells {
@@ -12,10 +12,8 @@ pub(in crate::replica) trait Scene: Cells {
     /// As [`Transaction::arrive`].
     fn arrive(&self, _ahead: Ahead) {}
     fn read_element(&mut self, cell: &[u8], fetched: &[Fetched], see: See<'_>) -> Result<Read, storage::Error>;
-    /// Whether the cell can be written without anything being fetched.
-    fn is_writable(&mut self, cell: &[u8]) -> Result<bool, storage::Error>;
     /// Writes a cell; `keys` is by how much the elements of its slot get more.
-    fn put_element(&mut self, cell: Vec<u8>, record: &[u8], keys: i8) -> Result<(), storage::Error>;
+    fn put_element(&mut self, cell: Vec<u8>, record: &[u8], keys: i8);
 }
 
 impl Scene for Transaction<'_> {
@@ -31,13 +29,8 @@ impl Scene for Transaction<'_> {
         self.read_beside(cell, fetched, see)
     }
 
-    fn is_writable(&mut self, _: &[u8]) -> Result<bool, storage::Error> {
-        Ok(true)
-    }
-
-    fn put_element(&mut self, cell: Vec<u8>, record: &[u8], keys: i8) -> Result<(), storage::Error> {
+    fn put_element(&mut self, cell: Vec<u8>, record: &[u8], keys: i8) {
         self.put_beside(cell, record, keys);
-        Ok(())
     }
 }
 
@@ -46,19 +39,7 @@ impl Scene for OfHold<'_> {
         self.hold.read(cell, Fetched::find(fetched, cell), see)
     }
 
-    fn is_writable(&mut self, cell: &[u8]) -> Result<bool, storage::Error> {
-        Ok(self.hold.read(cell, Fetched::find(self.fetched, cell), &mut |_| ())? != Read::Cold)
-    }
-
-    fn put_element(&mut self, cell: Vec<u8>, record: &[u8], keys: i8) -> Result<(), storage::Error> {
-        let put = &mut |_: Option<&[u8]>, draft: &mut storage::Draft<'_>| {
-            draft.value(record.len()).extend_from_slice(record);
-            draft.note.keys = keys;
-            Verdict::Relieve
-        };
-        match self.hold.update(&cell, Fetched::find(self.fetched, &cell), put)? {
-            Update::Done(_) => Ok(()),
-            Update::Cold | Update::Stalled => unreachable!("the cell was found to be writable"),
-        }
+    fn put_element(&mut self, cell: Vec<u8>, record: &[u8], keys: i8) {
+        self.hold.put_beside(&cell, record, keys);
     }
 }

@@ -111,7 +111,7 @@ impl Replica {
         let Left { effect, kind, value, expiry, answer, is_less, chunks, .. } = streak.finish(before)?;
         let site = Site::new(self, &mut scene, &key, now);
         let conclude = |site: &mut Site<'_, _>| site.conclude((effect, is_less), (kind, &value, expiry), answer);
-        let Ok(Applied::Done { .. }) = self.write_long(site, (chunks, &mut lacks), conclude) else { return None };
+        let Ok(Applied::Done { .. }) = self.write_long(site, chunks, conclude) else { return None };
         scene.commit().ok()
     }
 }

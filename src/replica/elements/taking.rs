@@ -104,8 +104,8 @@ impl Replica {
                         seal(value, version.expiry);
                     }
                     let written = elements.finish(kind);
-                    let cells = self.prepared((&mut *scene, key), written, lacks)?;
-                    put_cells(scene, cells)?;
+                    let cells = self.prepared(key, written)?;
+                    put_cells(scene, cells);
                     return Ok(Some(header.unwrap_or_else(|| NOTHING.to_vec())));
                 }
                 Some(own) => (own.payload.to_vec(), self.piece_of(kind)),
@@ -123,8 +123,8 @@ impl Replica {
         let newest = mine.newest_time().max(version.dot.time);
         let mut elements = Elements::new((&mut *scene, fetched, &mut *lacks), (key, 0), room);
         let (header, written) = self.split_as_it_is(&mut elements, (kind, &value), (now, newest))?;
-        let cells = self.prepared((&mut *scene, key), written, lacks)?;
-        put_cells(scene, cells)?;
+        let cells = self.prepared(key, written)?;
+        put_cells(scene, cells);
         Ok(Some(header))
     }
 

@@ -15,25 +15,24 @@ impl Replica {
     pub(super) fn write_long<S: Scene>(
         &self,
         mut site: Site<'_, S>,
-        (written, lacks): (Written, &mut Vec<Vec<u8>>),
+        written: Written,
         step: impl FnOnce(&mut Site<'_, S>) -> Result<Applied, Failure>,
     ) -> Result<Applied, Trouble> {
-        let cells = self.prepared(site.scene(), written, lacks)?;
+        let cells = self.prepared(site.scene().1, written)?;
         let applied = step(&mut site)?;
         if matches!(applied, Applied::Done { .. }) {
-            put_cells(site.scene().0, cells)?;
+            put_cells(site.scene().0, cells);
         }
         Ok(applied)
     }
 
     /// The cells of chunks, all of which can be written.
-    pub(super) fn prepared<S: Scene>(
+    pub(super) fn prepared(
         &self,
-        (scene, key): (&mut S, &[u8]),
+        key: &[u8],
         Written { kind, edition, changed }: Written,
-        lacks: &mut Vec<Vec<u8>>,
-    ) -> Result<Vec<Cell>, Trouble> {
-        let (mut cells, mut cold) = (Vec::with_capacity(changed.len()), Vec::new());
+    ) -> Result<Vec<Cell>, Failure> {
+        let mut cells = Vec::with_capacity(changed.len());
         for (number, (was_there, cell)) in changed {
             if !was_there && cell.is_none() {
                 continue;
@@ -42,14 +41,7 @@ impl Replica {
             if kind == Kind::List {
                 self.check_pair((place.len() + cell.as_ref().map_or(0, Vec::len)).saturating_sub(BESIDE_BYTES))?;
             }
-            match scene.is_writable(&place)? {
-                true => cells.push((place, i8::from(cell.is_some()) - i8::from(was_there), cell)),
-                false => cold.push(place),
-            }
-        }
-        if !cold.is_empty() {
-            lacks.append(&mut cold);
-            return Err(Trouble::Cold);
+            cells.push((place, i8::from(cell.is_some()) - i8::from(was_there), cell));
         }
         Ok(cells)
     }
@@ -58,9 +50,8 @@ impl Replica {
 /// A chunk's cell, by how much there are more of them then, and what it holds; nothing if the chunk is gone.
 type Cell = (Vec<u8>, i8, Option<Vec<u8>>);
 
-pub(super) fn put_cells(scene: &mut impl Scene, cells: Vec<Cell>) -> Result<(), Trouble> {
+pub(super) fn put_cells(scene: &mut impl Scene, cells: Vec<Cell>) {
     for (place, keys, cell) in cells {
-        scene.put_element(place, cell.as_deref().unwrap_or(GONE), keys)?;
+        scene.put_element(place, cell.as_deref().unwrap_or(GONE), keys);
     }
-    Ok(())
 }

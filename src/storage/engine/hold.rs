@@ -111,18 +111,17 @@ impl Hold {
             },
         }
         if verdict != Verdict::Keep {
-            let (entry, note) = draft.into_entry();
-            if staged.refusal.is_none() {
-                let judged = if is_open { Ok(()) } else { shared.judge(verdict) };
-                let replaced = staged.entries.get(key).map_or(0, |staged| staged.entry.len());
-                let held = judged.and_then(|()| staged.share.stage(&shared.staged_bytes, entry.len(), replaced));
-                staged.refusal = held.err();
+            if staged.refusal.is_none() && !is_open {
+                staged.refusal = shared.judge(verdict).err();
             }
-            if staged.refusal.is_none() {
-                staged.put(key, (entry, note));
-            }
+            staged.stage(shared, draft);
         }
         Ok(Update::Done(seen))
+    }
+
+    /// As [`Transaction::put_beside`](crate::storage::Transaction::put_beside): nothing is read, so nothing can be cold.
+    pub fn put_beside(&self, cell: &[u8], record: &[u8], keys: i8) {
+        self.staged.lock().stage(&self.engine.shared, Draft::beside(cell, record, keys));
     }
 
     /// As [`Engine::scan`], with what was staged; that is shown beyond the limit.
@@ -253,6 +252,19 @@ impl Staged {
 
     fn is_emptied(&self, key: &[u8]) -> bool {
         self.emptied.contains(&Head::of(key).database)
+    }
+
+    /// Keeps what a change has made, unless that is too much or another one was refused.
+    fn stage(&mut self, shared: &Shared, draft: Draft<'_>) {
+        if self.refusal.is_some() {
+            return;
+        }
+        let (key, (entry, note)) = (draft.key(), draft.into_entry());
+        let replaced = self.entries.get(key).map_or(0, |staged| staged.entry.len());
+        self.refusal = self.share.stage(&shared.staged_bytes, entry.len(), replaced).err();
+        if self.refusal.is_none() {
+            self.put(key, (entry, note));
+        }
     }
 
     fn put(&mut self, key: &[u8], (entry, note): (Box<[u8]>, Note)) {

@@ -257,6 +257,21 @@ fn a_holder_is_let_in_while_others_wait_for_background_work() {
     assert_eq!(get(&engine, &one).as_deref(), Some(&b"v"[..]));
 }
 
+#[test]
+fn a_holder_writes_beside_a_key_without_a_look_at_the_tables() {
+    let (dir, cell) = (tempfile::tempdir().unwrap(), key(1, 0, "cell"));
+    let engine = open(dir.path(), Durability::None).unwrap();
+    put(&engine, &cell, b"old");
+    engine.freeze().unwrap();
+    drop(engine);
+    let engine = Arc::new(open(dir.path(), Durability::None).unwrap());
+    let hold = engine.hold().unwrap();
+    hold.put_beside(&cell, b"new", 0);
+    hold.commit(&mut || ()).unwrap();
+    assert_eq!(get(&engine, &cell).as_deref(), Some(&b"new"[..]));
+    assert_eq!(engine.stats().reading, Default::default(), "a block may be gone from the cache at any moment");
+}
+
 /// Locks `keys` once the machine has done what is in the way.
 fn begin<'a>(machine: &MemoryMachine, engine: &'a Engine, keys: &[&'a [u8]]) -> Transaction<'a> {
     let mut fetched = Vec::new();
