@@ -63,6 +63,15 @@ pub fn element_bytes(kind: Kind, value: &[u8]) -> usize {
     chunks(kind, value).0.saturating_add(value.len())
 }
 
+/// Whether `new` takes less than `old`, of the same kind. The bytes of a long list are a guess from its edges, which a pop may raise and a
+/// push lower: so one that was only changed goes by its elements first.
+#[must_use]
+pub fn takes_less(kind: Kind, new: &[u8], old: &[u8]) -> bool {
+    let is_changed = kind == Kind::List && long::edition(new).is_ok_and(|edition| long::edition(old) == Ok(edition));
+    let size = |value| (long_count(value).filter(|_| is_changed), element_bytes(kind, value));
+    size(new) < size(old)
+}
+
 /// How many chunks a list has of whose elements none is seen here, because each is too long for that; else none.
 #[must_use]
 pub fn hidden_chunks(kind: Kind, value: &[u8]) -> u64 {

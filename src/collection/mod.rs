@@ -29,7 +29,7 @@ mod wanted;
 
 pub use fleeting::{first_expiry, is_fleeting, key_expiry, living, seal};
 pub use hash::{Fields, Hash};
-pub use large::{edition, element_bytes, has_chunks, hidden_chunks, large_bytes, large_count, longest};
+pub use large::{edition, element_bytes, has_chunks, hidden_chunks, large_bytes, large_count, longest, takes_less};
 pub use named::{Element, Elements, Form, Named};
 pub use page::Page;
 pub use sample::Draws;

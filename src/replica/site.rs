@@ -4,7 +4,7 @@
 //! [`Applied::Busy`] has changed nothing, not even the arena.
 
 use crate::causality::{Context, FormatError, Plan, RecordView, Time, Version, has_kinds, reap};
-use crate::collection::{element_bytes, has_chunks, is_fleeting, seal};
+use crate::collection::{has_chunks, is_fleeting, seal, takes_less};
 use crate::replica::answer::{
     Start, are_long_siblings, copied, examined, fingerprint, fingerprint_of, found, found_string, is_elsewhere,
     measured, starting_from,
@@ -448,8 +448,7 @@ fn gives_back(database: Database, old: &RecordView<'_>, new: &[u8]) -> bool {
     let is_old = |version: Version<'_>| old.values().any(|other| other.has_value_of(&version));
     let is_shorter = |version: Version<'_>| {
         let mut alike = old.values().filter(|other| other.kind == version.kind);
-        let bytes = |version: Version<'_>| element_bytes(version.kind, version.payload);
-        version.kind != Kind::String && alike.any(|other| bytes(other) > bytes(version))
+        version.kind != Kind::String && alike.any(|other| takes_less(version.kind, version.payload, other.payload))
     };
     let (left, before) = (new.values().count(), old.values().count());
     left == 0

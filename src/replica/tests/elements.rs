@@ -6,7 +6,7 @@ use crate::collection::list::{End, List, join, push};
 use crate::replica::tests::life::Life;
 use crate::replica::tests::power::{Moments, Moved, lose_power, number_in};
 use crate::replica::whole::{REST, Surveyor};
-use crate::replica::{Action, Answer, Change, Effect, Examine, Outcome, Params, Reach};
+use crate::replica::{Action, Answer, Change, Effect, Examine, Failure, Operand, Outcome, Params, Reach};
 use crate::storage::{Depth, Filter, Judgement};
 use crate::types::Kind;
 use crate::worker::{Work, Worker};
@@ -218,4 +218,24 @@ fn a_list_that_is_too_long_for_several_is_found_and_grows_no_further() {
     life.advance(600_000);
     surveyor.work();
     assert!(add(&life, 1, &long) > 0, "nobody wishes it any more");
+}
+
+#[test]
+fn on_a_full_disk_each_pop_is_let_in_and_no_push() {
+    let life = Life::first(1);
+    // Whatever is guessed from some of them is wrong.
+    let element = |number: usize| vec![b'e'; [1, 1, 30, 2, 9][number % 5]];
+    (0..600).for_each(|number| _ = add(&life, (number % 2) as i64, &element(number)));
+    let push = |to| life.try_apply(0, "list", Action::Change(PUSH, params([to, 0, 0], Reach::Edge)), b"");
+    let is_full = |number: usize| {
+        life.machine.disk.set_capacity(Some(life.machine.disk.used_bytes() + ((100 - number as u64) << 10)));
+        let _ = life.replica.engine().freeze();
+        life.try_apply(0, &number.to_string(), Action::Write { value: Operand::default(), expiry: None }, b"v").is_err()
+    };
+    assert!((0..100).any(is_full), "the disk never gets full");
+    for end in [0, 1].repeat(20) {
+        take(&life, end, 1);
+        assert!(matches!(push(end), Err(Failure::Storage(_))));
+    }
+    assert_eq!(whole(&life).len(), 560);
 }
