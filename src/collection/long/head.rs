@@ -170,7 +170,12 @@ pub(super) fn edge_count((count, bytes): (usize, usize), piece: usize) -> usize 
 
 /// Whether so many elements and bytes are a chunk.
 pub(super) fn is_chunk((count, bytes): (usize, usize), piece: usize) -> bool {
-    bytes <= piece / 2 || is_edge((count, bytes), piece)
+    bytes <= chunk_bytes(piece) || is_edge((count, bytes), piece)
+}
+
+/// Bytes of a chunk of many elements, at most.
+pub(super) fn chunk_bytes(piece: usize) -> usize {
+    piece / 4 * 3
 }
 
 /// Whether a list with these chunks, and edges of so many bytes, lies in one cell as a short list.

@@ -21,7 +21,7 @@ use crate::codec::{Reader, put_bytes, put_varint, varint_len};
 use crate::collection::Unreadable;
 use crate::collection::chunks::{CHUNK, Chunks, Lack};
 use crate::collection::list::{End, List, join, push};
-use crate::collection::long::head::{edge_count, is_chunk, is_edge, is_short, put_head};
+use crate::collection::long::head::{chunk_bytes, edge_count, is_chunk, is_edge, is_short, put_head};
 
 pub use head::{Head, Part, edition, long_count};
 
@@ -40,7 +40,7 @@ enum Trend {
 /// A [`Head`] to be changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LongList {
-    /// From what length on lists are split. Chunks are half as long at most; they and edges are twice as long if they have few elements;
+    /// From what length on lists are split. Chunks have three quarters of it at most; they and edges are twice as long if they have few elements;
     /// a longer element is a chunk of its own. A list without chunks is short again at half of it.
     piece: usize,
     edition: u64,
@@ -196,12 +196,12 @@ impl LongList {
             End::Right => self.first + (self.count - edge.count()) as i64,
         };
         let bytes = value.len().saturating_sub(kept.len());
-        let filled = if trend == Trend::Growing { self.chunk_with_room(end, bytes, chunks) } else { None };
+        let filled = if trend == Trend::Growing { self.chunk_with_room(end, bytes, chunks)? } else { None };
         let cells = match filled {
             None => cells_of(rest, start, self.piece)?,
-            Some((number, cell)) => {
+            Some(cell) => {
                 let (_, part) = decode(&cell)?;
-                chunks.remove(number);
+                chunks.remove(self.outermost(end));
                 if end == End::Left {
                     self.chunks.start += 1;
                     vec![cell_of(&[rest, part], start)]
@@ -224,17 +224,16 @@ impl LongList {
     }
 
     /// The outermost chunk at an end, if it has room for so many bytes more. One that is not at hand has none: no push waits for it.
-    fn chunk_with_room(&self, end: End, bytes: usize, chunks: &mut impl Chunks) -> Option<(i64, Vec<u8>)> {
+    fn chunk_with_room(&self, end: End, bytes: usize, chunks: &mut impl Chunks) -> Result<Option<Vec<u8>>, Lack> {
         // Chunks are hardly ever shorter than what an edge gives up.
-        if self.chunks.is_empty() || bytes > self.piece / 4 {
-            return None;
+        if self.chunks.is_empty() || 2 * bytes > chunk_bytes(self.piece) {
+            return Ok(None);
         }
-        let number = self.outermost(end);
-        chunks
-            .read(number)
-            .ok()
-            .filter(|cell| cell.len() + bytes <= self.piece / 2 + POSITION_BYTES)
-            .map(|cell| (number, cell))
+        match chunks.read(self.outermost(end)) {
+            Ok(cell) => Ok(Some(cell).filter(|cell| cell.len() + bytes <= chunk_bytes(self.piece) + POSITION_BYTES)),
+            Err(Lack::Cold) => Ok(None),
+            Err(lack) => Err(lack),
+        }
     }
 
     /// The number of the outermost chunk at an end, if there are any.

@@ -32,6 +32,10 @@ fn the_format_is_that_of_every_release() {
     assert_eq!(value, golden.concat());
     assert_eq!(cells.0[&0], [b"\x80\x00\x06\x01a\x1e", &b[..], b"\x1e", &c].concat());
     assert_eq!(cells.0[&1], [b"\x80\x06\x04\x1e", &d[..], b"\x01e"].concat());
+    cells.0.insert(0, [b"\x80\x00\x08\x01a\x1e", &b[..], b"\x1e", &c, b"\x1e", &d].concat());
+    cells.0.insert(1, b"\x80\x08\x02\x01e".to_vec());
+    let whole = LongList::read(&value, 64).expect("a long list").part(0..7, &mut cells).expect("cut anywhere").value;
+    assert_eq!(elements(&whole), [&b"z"[..], b"a", &b, &c, &d, b"e", b"f"]);
 }
 
 #[test]
@@ -139,7 +143,8 @@ fn short_elements_make_short_heads_and_full_chunks() {
     for ends in [(End::Left, End::Right), (End::Right, End::Left)] {
         let (head, chunks) = queue(3, ends);
         assert!(head <= 280, "each change logs {head} bytes");
-        assert!(chunks <= 17, "8,000 bytes lie in {chunks} chunks");
+        assert!(chunks <= 11, "8,000 bytes lie in {chunks} chunks");
+        assert!(queue(20, ends).1 <= 2000 / 24);
         let (head, chunks) = queue(400, ends);
         assert!(head <= 6 * 410 && chunks <= 2000 / 3, "{head} bytes, {chunks} chunks");
     }
