@@ -31,7 +31,7 @@
 //! 6. [`server`]: `connection.rs`, `execute.rs`, then `run.rs` for the steps of one command, `atomic.rs` for `EXEC` and `RENAME`,
 //!    `united.rs` for what a cluster makes of them, `convoy.rs` for commands that travel together, `blocking.rs` for `BLPOP` and its like, `scripts` for `EVAL`; [`script`] is Lua, which
 //!    knows no commands.
-//! 7. [`coordinator`]: what has to wait and for what; `leads.rs` says who computes from old values. [`replica`]: operations on records; `apply.rs`, then `site.rs`.
+//! 7. [`coordinator`]: what has to wait and for what; `leads.rs` says who computes from old values. [`replica`]: operations on records; `apply.rs`, then `site.rs` and `steady.rs`.
 //! 8. [`storage`]: the engine. `engine/write.rs` and `engine/read.rs` first, then `memtable`, `log`, `table`, `manifest`,
 //!    `compaction`; `offline` verifies and mends a store that nobody has open. [`ledger`]: the few facts that a
 //!    node must never forget, in a file of their own, written twice.
@@ -218,10 +218,10 @@
 //! | 5 | `coordinator/mod.rs` | as above |
 //! | 6 | `replica/apply.rs` | engine key; is the pair within the limit? |
 //! | 7 | `storage/engine/write.rs` | are writes let in? locks the shard, finds the old record as a read does |
-//! | 8 | `replica/site.rs` | under the lock: decides on the new record, counts what changes |
+//! | 8 | `replica/steady.rs` | under the lock: decides on the new record, counts what changes |
 //! | 9 | `causality/clock.rs` | a time after all that the record covers: the dot |
-//! | 10 | `causality/write.rs` | the new version in the place of what the record covers |
-//! | 11 | `causality/plan.rs` | encodes the record behind its key, in one allocation of the exact size |
+//! | 10 | `causality/write.rs` | the new version in the place of what the record covers; `sole.rs` if that is one of this node, and it is alone |
+//! | 11 | `causality/plan.rs` | or `sole.rs`: encodes the record behind its key, in one allocation of the exact size |
 //! | 12 | `storage/log/buffer.rs` | appends note, key and record; that gives the stamp |
 //! | 13 | `storage/memtable/tree.rs` | the entry replaces the old one in memory; the lock goes |
 //! | 14 | `command/strings/mod.rs` | writes `+OK` into the output |

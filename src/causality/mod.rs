@@ -5,7 +5,7 @@
 //!
 //! Read in this order: `time` and `dot` (names of writes), `clock` (where their times come from), `context` (sets of
 //! writes), `format` (bytes of a record), `record` (reading them), `plan` (a record about to be written), `write` (what SET,
-//! DEL, VSET, INCR and expiry make of a record), `faded` (why contexts stay short), `merge` (what two replicas make of theirs), `mark` and `sum` (how they find out
+//! DEL, VSET, INCR and expiry make of a record), `sole` (the same for the commonest one), `faded` (why contexts stay short), `merge` (what two replicas make of theirs), `mark` and `sum` (how they find out
 //! that theirs are alike), `presence` (what counters need), `ballot` (what orders versions that were computed from others).
 //! Apart from all that, `course`: the time that expiries are kept in when the wall clock is set.
 //!

@@ -28,7 +28,7 @@ use crate::types::Stamp;
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
 /// So many new waiters are a sign that more are on their way.
-const CROWD: usize = 4;
+const MANY: usize = 4;
 /// How often the reactor looks at its sockets for those, at most.
 const LOOKS: usize = 2;
 
@@ -159,13 +159,13 @@ impl CommitQueue {
         }
     }
 
-    /// Lets those write too whose requests have come meanwhile, as long as they are a crowd. A call into the log, and to wake a client that
+    /// Lets those write too whose requests have come meanwhile, as long as they are many. A call into the log, and to wake a client that
     /// sleeps, cost as much as several commands; a few writers are answered at once.
     async fn gather(&self) {
         let mut gathered = 0;
         for _ in 0..LOOKS {
             let waiting = self.waiters.lock().len();
-            if waiting < gathered + CROWD {
+            if waiting < gathered + MANY {
                 return;
             }
             gathered = waiting;

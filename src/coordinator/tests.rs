@@ -410,7 +410,7 @@ fn come_when_answered(waves: &[usize]) -> Vec<usize> {
 }
 
 #[test]
-fn a_few_writers_are_answered_at_once_and_a_crowd_waits_for_those_behind_it_but_not_for_ever() {
+fn a_few_writers_are_answered_at_once_and_many_wait_for_those_behind_it_but_not_for_ever() {
     assert_eq!(come_when_answered(&[2, 2, 2]), [2, 4, 6]);
     let answered = come_when_answered(&[10; 8]);
     assert!((30..=40).contains(&answered[0]), "{answered:?}");

@@ -14,7 +14,7 @@ const OWN_KEYS: usize = 4;
 
 impl Work {
     /// Carries out the first of `commands` together if they are about one collection, or else has the processor fetch their
-    /// records; the first operation that nothing was done for.
+    /// records, unless their transaction will; the first operation that nothing was done for.
     #[inline]
     pub(super) fn go_ahead(&mut self, replica: &Replica, commands: Range<usize>) -> usize {
         let entries = &self.entries[commands];
