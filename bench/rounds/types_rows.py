@@ -12,6 +12,7 @@ from collections.abc import Callable
 from harness.resp import Connection, encode
 from harness.servers import Server
 from rounds import load
+from rounds.crowds import JOB_BYTES
 
 MANY = 1_000_000
 LOCK_BYTES = 16
@@ -67,6 +68,14 @@ def scattered(name: str, requests: int, goal: float) -> Row:
 def asked(title: str, requests: int, pipeline: int, goal: float | None, *words: str) -> Row:
     """One command as it stands in `words`, on what `fill` has left."""
     return Row(f"{title} -P {pipeline}", requests, lambda server: benchmark(server.port, requests, pipeline, "-r", str(MANY), *words), goal)
+
+
+def queue(requests: int) -> list[Row]:
+    """Jobs that are put into a list, and then taken out at its other end: the elements of redis-benchmark have three bytes."""
+    return [
+        asked(f"LPUSH of {JOB_BYTES} bytes", requests, 1, None, "LPUSH", "jobs", "j" * JOB_BYTES),
+        asked(f"RPOP of {JOB_BYTES} bytes", requests, 1, None, "RPOP", "jobs"),
+    ]
 
 
 def streams(requests: int) -> list[Row]:
@@ -152,6 +161,7 @@ def rows(scale: float) -> list[Row]:
         asked("ZRANK of 1000000", many // 2, 16, 0.5, "ZRANK", "ranks", "member:__rand_int__"),
         asked("ZREVRANGE 0 9 of 1000000", many // 2, 16, 0.5, "ZREVRANGE", "ranks", "0", "9"),
         *streams(many),
+        *map(in_turns, queue(one // 2)),
         in_turns(publish(one, 1)),
         publish(one * 3 // 4, 100),
         in_turns(unlock(one, 1, 1.0)),
