@@ -263,7 +263,7 @@ fn a_holder_writes_beside_a_key_without_a_look_at_the_tables() {
     let engine = open(dir.path(), Durability::None).unwrap();
     put(&engine, &cell, b"old");
     engine.freeze().unwrap();
-    drop(engine);
+    engine.close().unwrap();
     let engine = Arc::new(open(dir.path(), Durability::None).unwrap());
     let hold = engine.hold().unwrap();
     hold.put_beside(&cell, b"new", 0);
