@@ -106,6 +106,8 @@ pub struct Locked<'a> {
     pub(super) led: Option<(Ballot, Time)>,
     /// What was done to long collections, by their engine keys, if others have to be told.
     trails: BTreeMap<Vec<u8>, Trail>,
+    /// Of keys that were settled under these locks the fingerprints from before and after: no client has changed them by that.
+    settled: BTreeMap<Vec<u8>, (Fingerprint, Fingerprint)>,
     has_written: bool,
 }
 
@@ -144,7 +146,8 @@ pub enum Compared {
 
 impl<'a> Locked<'a> {
     fn new(transaction: Transaction<'a>) -> Locked<'a> {
-        Locked { transaction, lacks: Vec::new(), led: None, trails: BTreeMap::new(), has_written: false }
+        let (trails, settled) = (BTreeMap::new(), BTreeMap::new());
+        Locked { transaction, lacks: Vec::new(), led: None, trails, settled, has_written: false }
     }
 
     /// Whether something could not be done because elements of a long collection are not at hand: then all of it has to begin again.
@@ -293,13 +296,20 @@ impl Replica {
     /// As for a command that computes: others have to be asked again, or another one has taken over.
     pub fn join_locked(&self, locked: &mut Locked<'_>, cell: &[u8], lead: Lead<'_>) -> Result<Stamp, Failure> {
         let (mut lacks, before) = (Vec::new(), state_of(&mut locked.transaction, cell));
-        let joined = self.join_long((&mut locked.transaction, cell), (lead, None), (&[], &mut lacks), self.now());
+        let now = self.now();
+        let joined = self.join_long((&mut locked.transaction, cell), (lead, None), (&[], &mut lacks), now);
         let after = state_of(&mut locked.transaction, cell);
         if after != before {
             locked.trails.entry(cell.to_vec()).or_default().follow(before, after, News::Nothing);
         }
         match joined.map_err(Trouble::into_failure)? {
-            Applied::Done { position, .. } => {
+            Applied::Done { outcome, position } => {
+                if let Outcome::Fingerprint(found) = outcome
+                    && after != before
+                    && let Some((left, _)) = self.fingerprint_locked(locked, cell, now)
+                {
+                    locked.settled.insert(cell.to_vec(), (found, left));
+                }
                 let floor = locked.led.map_or(lead.floor, |(_, floor)| floor.max(lead.floor));
                 locked.led = Some((lead.ballot, floor));
                 Ok(position)
@@ -354,13 +364,18 @@ impl Replica {
     pub fn compare(&self, locked: &mut Locked<'_>, watched: WatchedKey<'_>, now: Moment) -> Compared {
         let mut key = Vec::new();
         encode_key(watched.database, watched.key, &mut key);
-        let mut site = Site::new(self, &mut locked.transaction, &key, now);
-        match site.fingerprint() {
-            Ok(Applied::Done { outcome: Outcome::Fingerprint(now), position }) => {
-                if now.has_changed_since(watched.seen) { Compared::Changed(position) } else { Compared::Unchanged }
-            }
-            // A record that cannot be read is not as it was.
-            _ => Compared::Changed(Stamp(0)),
+        // A record that cannot be read is not as it was.
+        let Some((found, position)) = self.fingerprint_locked(locked, &key, now) else {
+            return Compared::Changed(Stamp(0));
+        };
+        let found = locked.settled.get(&key).filter(|(_, after)| *after == found).map_or(found, |(before, _)| *before);
+        if found.has_changed_since(watched.seen) { Compared::Changed(position) } else { Compared::Unchanged }
+    }
+
+    fn fingerprint_locked(&self, locked: &mut Locked<'_>, cell: &[u8], now: Moment) -> Option<(Fingerprint, Stamp)> {
+        match Site::new(self, &mut locked.transaction, cell, now).fingerprint() {
+            Ok(Applied::Done { outcome: Outcome::Fingerprint(found), position }) => Some((found, position)),
+            _ => None,
         }
     }
 }

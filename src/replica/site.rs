@@ -64,9 +64,11 @@ impl<'a, C: Cells> Site<'a, C> {
         (self.cells, self.key)
     }
 
-    /// Puts together what others hold and what lies here, and writes it so that all take it unless a majority holds it.
+    /// Puts together what others hold and what lies here, and writes it so that all take it unless a majority holds it. The outcome is
+    /// the fingerprint from before that.
     pub(super) fn join(&mut self) -> Step {
-        self.alter(|_, _, _| Ok((Outcome::Absent, Verdict::Keep)))
+        let at_ms = self.at_ms();
+        self.alter(|site, old, _| Ok((fingerprint(old, at_ms, site.flushed), Verdict::Keep)))
     }
 
     /// Reads the winning string into the arena.

@@ -1,9 +1,12 @@
 //! What a replica takes, and refuses, of what others have computed.
 
 use crate::causality::{Ballot, Context, Record, RecordView, Source, Time, Version, overwrite};
-use crate::replica::tests::life::Life;
+use crate::replica::tests::life::{Life, key_set};
 use crate::replica::tests::member::{REPAIR, member, set, shown, take};
-use crate::replica::{Applied, Failure, Lead, Majority, Origin, PurgeStep, Settling, Taken};
+use crate::replica::{
+    Action, Applied, Compared, Failure, Lead, Majority, Origin, Outcome, PurgeStep, Replica, Settling, Taken,
+    WatchedKey,
+};
 use crate::ring::Topology;
 use crate::types::{Database, Epoch, NodeNumber};
 
@@ -115,4 +118,29 @@ fn nothing_is_computed_from_what_the_fence_refuses() {
     let computed = compute(&a, &found);
     assert!(matches!(computed, Applied::Failed { failure: Failure::Moved, .. }), "{computed:?}");
     assert!(shown(&a, "k").view().versions().next().is_none());
+}
+
+#[test]
+fn a_transaction_that_settles_a_watched_key_sees_only_what_others_have_changed() {
+    for (is_changed, is_changed_later) in [(false, false), (true, false), (false, true)] {
+        let (a, other, keys) = (member(1), member(2), key_set(&["k"]));
+        let old = set(&a, "k", b"old", &Context::new());
+        let Outcome::Fingerprint(seen) = a.apply(0, "k", Action::Fingerprint, b"").0 else { panic!("it can be read") };
+        let record = if is_changed { set(&other, "k", b"new", &old.view().context()) } else { old };
+        let arc = a.replica.arc_of(Database(0), b"k");
+        a.replica.promise(&[(arc, ballot(1))]).expect("a sound disk");
+        // One of those who were asked lacks the last write.
+        let found = Some(Majority { record: &record, fence: Time::ZERO, is_alike: false });
+        let lead = Lead { ballot: ballot(1), floor: Time::ZERO, found, settling: Settling::IfNeeded };
+        let mut locked = a.lock(&keys);
+        a.replica.join_locked(&mut locked, &Replica::cell(Database(0), b"k"), lead).expect("it leads");
+        let settled = a.apply_locked(&mut locked, ("k", Action::Fingerprint), b"");
+        assert!(matches!(settled, Outcome::Fingerprint(settled) if settled != seen));
+        if is_changed_later {
+            a.apply_locked(&mut locked, ("k", Action::Delete), b"");
+        }
+        let watched = WatchedKey { database: Database(0), key: b"k", seen };
+        let compared = a.replica.compare(&mut locked, watched, a.replica.now());
+        assert_eq!(compared != Compared::Unchanged, is_changed || is_changed_later);
+    }
 }
