@@ -149,7 +149,7 @@ impl Steady<'_> {
         Note { keys: change.keys(), expiry_out, expiry_in, ..Note::default() }
     }
 
-    /// The same for what a write has made of the record.
+    /// As [`Steady::store`], for what a write has made of the record.
     #[inline]
     pub(super) fn store_written(&self, mut plan: Plan<'_>, draft: &mut storage::Draft<'_>) {
         if plan.is_crowded() && self.replica.lets_fade() {

@@ -7,8 +7,8 @@ use crate::collection::Unreadable;
 use crate::collection::list::End;
 use crate::collection::long::{count_of, unzigzag, zigzag};
 
-/// So many pieces make the elements of an edge times its bytes, at most. Each change logs the edges, and to make a chunk of one costs as
-/// much as some thousand bytes there: with that product both together are least.
+/// The elements of an edge times its bytes are so many pieces at most. Each change logs the edges, and to cut one costs about as much as
+/// logging some thousand bytes: so edges of short elements have few bytes, and those of long ones few elements.
 const EDGE_PIECES: usize = 4;
 /// What stands before the edges in a head, at most.
 const HEAD_BYTES: usize = 56;
