@@ -13,6 +13,7 @@ use mlua::{Chunk, ChunkMode, Lua, LuaOptions, RegistryKey, StdLib, Table, Value}
 
 use crate::env::Clock;
 use crate::resp::{Protocol, Reply};
+use crate::script::bytecode::may_set_globals;
 use crate::script::desk::Desk;
 use crate::script::guard::{Guard, Limits, Stop};
 use crate::script::launcher::Launcher;
@@ -113,15 +114,27 @@ impl Interpreter {
     /// # Errors
     /// The line for who has sent it.
     pub fn compile(&self, script: &Script) -> Result<(), String> {
-        if self.compiled.borrow().contains_key(&script.digest) {
-            return Ok(());
+        self.place_of(script).map(drop)
+    }
+
+    /// Where the registry has the function of a script.
+    #[inline]
+    fn place_of(&self, script: &Script) -> Result<c_int, String> {
+        let known = self.compiled.borrow().get(&script.digest).map(RegistryKey::id);
+        known.map_or_else(|| self.compile_anew(script).map_err(|error| told(&error)), Ok)
+    }
+
+    #[cold]
+    fn compile_anew(&self, script: &Script) -> mlua::Result<c_int> {
+        let function = chunk(&self.lua, script).into_function()?;
+        if !may_set_globals(&function.dump(false)) {
+            function.set_environment(self.globals.clone())?;
         }
-        let compiled = chunk(&self.lua, script).into_function();
-        let key =
-            compiled.and_then(|function| self.lua.create_registry_value(function)).map_err(|error| told(&error))?;
+        let key = self.lua.create_registry_value(function)?;
+        let place = key.id();
         self.compiled.borrow_mut().insert(script.digest, key);
         self.compiled_bytes.set(self.compiled_bytes.get() + script.bytes() * COMPILED_FACTOR);
-        Ok(())
+        Ok(place)
     }
 
     /// Runs a script and writes its reply, which may be an error.
@@ -135,16 +148,20 @@ impl Interpreter {
         host: &mut dyn Host,
         reply: &mut Reply<'_>,
     ) -> Result<(), Stop> {
-        if let Err(error) = self.compile(invocation.script) {
-            reply.error(error);
-            return Ok(());
-        }
+        let place = match self.place_of(invocation.script) {
+            Ok(place) => place,
+            Err(error) => {
+                reply.error(error);
+                return Ok(());
+            }
+        };
         self.guard.begin(limits);
         self.random.begin(invocation.seed);
         self.speech.protocol.set(Protocol::Resp2);
         self.json.take();
         let before = reply.buffered_bytes();
-        let result = self.enter(invocation, host).and_then(|(is_done, value)| match (is_done, value) {
+        let ended = self.desk.lend(host, || self.launcher.run(place, &[invocation.keys, invocation.arguments]));
+        let result = ended.and_then(|(is_done, value)| match (is_done, value) {
             (true, value) => {
                 Answer { reply, protocol: self.speech.protocol.get(), guard: &self.guard }.write(&value, 0)
             }
@@ -164,12 +181,6 @@ impl Interpreter {
         }
         self.tidy_up(false);
         Ok(())
-    }
-
-    /// Runs a script that was compiled; whether it came to its end, and with what.
-    fn enter(&self, invocation: &Invocation<'_>, host: &mut dyn Host) -> mlua::Result<(bool, Value)> {
-        let (Invocation { script, keys, arguments, .. }, compiled) = (*invocation, self.compiled.borrow());
-        self.desk.lend(host, || self.launcher.run(&compiled[&script.digest], &[keys, arguments]))
     }
 
     /// Replies with what a script has failed with, and where.

@@ -49,17 +49,17 @@ impl Launcher {
         Ok(Launcher { lua: lua.clone(), state, launch, result, last: Cell::default() })
     }
 
-    /// Whether `script`, which is of this state, came to its end, and with what. Not while another one runs.
-    pub(super) fn run(&self, script: &RegistryKey, lists: &Lists<'_>) -> mlua::Result<(bool, Value)> {
-        let (run, (last, uses)) = ((script.id(), lists.map(|list| list.count())), self.last.get());
+    /// Whether the function at the place `script` of the registry came to its end, and with what. Not while another one runs.
+    pub(super) fn run(&self, script: c_int, lists: &Lists<'_>) -> mlua::Result<(bool, Value)> {
+        let (run, (last, uses)) = ((script, lists.map(|list| list.count())), self.last.get());
         let may_reuse = run == last && uses < REUSES;
         self.last.set((run, if may_reuse { uses + 1 } else { 1 }));
         let state = self.state;
         // SAFETY: nothing runs in the state, so its stack has room for 20 values, and is left as it was. The lists outlive the call.
         unsafe {
             let top = ffi::lua_gettop(state);
-            for function in [&self.launch, script] {
-                ffi::lua_rawgeti(state, ffi::LUA_REGISTRYINDEX, function.id().into());
+            for function in [self.launch.id(), script] {
+                ffi::lua_rawgeti(state, ffi::LUA_REGISTRYINDEX, function.into());
             }
             ffi::lua_pushlightuserdata(state, std::ptr::from_ref(lists).cast_mut().cast());
             ffi::lua_pushboolean(state, c_int::from(may_reuse));

@@ -4,6 +4,7 @@
 //! source       a script's text, its SHA-1, and what its first line says of it
 //! shelf        the scripts that a node knows, and the one that keeps others waiting
 //! interpreter  one state of Lua: compiles scripts and runs them for a host
+//! bytecode     whether a script assigns to a global
 //! launcher     how a script is begun, and what it ends with
 //! guard        how long, and with how much memory
 //! bridge       how Lua calls functions in Rust
@@ -22,6 +23,7 @@
 //! Source: Redis 7.0.15 (behaviour, names, errors); the Lua 5.1 reference manual.
 
 mod bridge;
+mod bytecode;
 mod desk;
 mod guard;
 mod interpreter;

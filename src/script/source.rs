@@ -27,32 +27,13 @@ impl Digest {
     /// The digest that 40 hexadecimal digits spell, in any case.
     #[must_use]
     pub fn parse(digits: &[u8]) -> Option<Digest> {
-        let (pairs, rest) = digits.as_chunks::<2>();
-        let mut bytes = [0; 20];
-        if pairs.len() != bytes.len() || !rest.is_empty() {
-            return None;
-        }
-        // Without a branch for each digit: nobody can guess which of them are letters.
-        let mut all = 0;
-        for (byte, digits) in bytes.iter_mut().zip(pairs) {
-            let [high, low] = digits.map(|digit| NIBBLES[usize::from(digit)]);
-            (*byte, all) = (high << 4 | low, all | high | low);
-        }
-        (all < 16).then_some(Digest(bytes))
+        let digits: &[u8; 40] = digits.try_into().ok()?;
+        // Without a branch or a table, so that the processor takes sixteen digits at a time.
+        let are_digits = digits.iter().fold(true, |are_digits, digit| are_digits & digit.is_ascii_hexdigit());
+        let nibbles = digits.map(|digit| (digit & 15) + (digit >> 6) * 9);
+        are_digits.then(|| Digest(std::array::from_fn(|at| nibbles[2 * at] << 4 | nibbles[2 * at + 1])))
     }
 }
-
-/// What each byte is worth as a hexadecimal digit; 255 if it is none.
-const NIBBLES: [u8; 256] = {
-    let (mut nibbles, mut byte) = ([u8::MAX; 256], 0);
-    while byte < nibbles.len() {
-        if let Some(nibble) = (byte as u8 as char).to_digit(16) {
-            nibbles[byte] = nibble as u8;
-        }
-        byte += 1;
-    }
-    nibbles
-};
 
 impl fmt::Display for Digest {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -85,6 +85,29 @@ fn nothing_that_a_script_does_to_its_keys_reaches_its_next_run() {
 }
 
 #[test]
+fn no_script_changes_the_globals_of_the_next_one() {
+    let interpreter = interpreter();
+    for change in [
+        "redis = 1",
+        "local function f() type = nil end f()",
+        "coroutine.wrap(function() x = 1 end)()",
+        "loadstring('redis = 1')()",
+        "loadstring('return function() x = 1 end')()()",
+        "_G.redis = 1",
+        "rawset(_G, 'x', 1)",
+        "getfenv(1).x = 1",
+    ] {
+        let reply = run(&interpreter, change, Limits::default(), &mut Notes::default());
+        assert!(reply.as_ref().is_ok_and(|reply| reply.starts_with("-ERR")), "{change}: {reply:?}");
+        check(
+            &interpreter,
+            "return type(redis) .. tostring((pcall(function() return x end)))",
+            "$10\r\ntablefalse\r\n",
+        );
+    }
+}
+
+#[test]
 fn the_room_that_a_script_makes_in_its_keys_is_not_that_of_the_next_one() {
     let interpreter = interpreter();
     check(&interpreter, "table.insert(KEYS, 1) table.remove(KEYS)", "$-1\r\n");

@@ -1,6 +1,7 @@
 -- What scripts see as their globals: made once for a state of Lua, from its own functions and those in Rust, which `native` holds.
 -- All scripts share it, so none can write to it: what they see of each table is an empty one that looks into the real one.
--- Answers the real globals, which KEYS and ARGV are put into, and the scripts' view of them.
+-- Answers the real globals, which KEYS and ARGV are put into, and the scripts' view of them. A script that assigns to no global runs
+-- in the real ones (bytecode.rs), so nothing here may hand out a function's environment.
 
 local native = ...
 local error, tostring, type, byte = error, tostring, type, string.byte
