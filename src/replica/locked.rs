@@ -172,6 +172,7 @@ impl<'a> Locked<'a> {
     ///
     /// # Errors
     /// The store's failure; nothing was written.
+    #[inline]
     pub fn commit(self) -> Result<Stamp, Failure> {
         Ok(self.transaction.commit()?)
     }

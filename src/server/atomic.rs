@@ -412,8 +412,8 @@ fn key_set(parts: &[Part<'_>], watched: &[Watched], selected: Database) -> KeySe
         for index in command.keys_among(*args) {
             keys.add(database, args.get(index));
             // COPY names a database of its own.
-            for other in (0..DATABASES).filter(|_| command.flags.has(Flags::ANY_DATABASE) && args.count() > 3) {
-                keys.add(Database(other), args.get(index));
+            if command.flags.has(Flags::ANY_DATABASE) && args.count() > 3 {
+                (0..DATABASES).for_each(|other| keys.add(Database(other), args.get(index)));
             }
         }
         database = chosen_database(part).unwrap_or(database);

@@ -52,6 +52,12 @@ pub enum Begin<'a> {
     Large,
 }
 
+/// Why keys that are locked cannot be worked on, as in [`Begin`], which is too long to be handed round.
+enum Obstacle {
+    Cold,
+    Large,
+}
+
 /// Some keys, locked. Dropped without `commit`, it has changed nothing.
 pub struct Transaction<'a> {
     shared: &'a Shared,
@@ -63,11 +69,11 @@ pub struct Transaction<'a> {
     keys: Vec<Key<'a>>,
     /// The keys in the order in which they were named, as indices.
     named: SmallVec<[usize; FEW]>,
-    /// Which of those named is expected next: commands mostly come to their keys in that order, and then no key has to be
-    /// searched for.
+    /// Which of those named is expected next: commands mostly come to their keys in that order, scripts again and again to the last
+    /// one, and then no key has to be searched for.
     next: usize,
     /// Of each key that was changed its newest state, in the order of their first changes.
-    staged: Vec<Changed>,
+    staged: SmallVec<[Changed; 1]>,
     /// What was written beside the keys, see [`Transaction::read_beside`].
     beside: BTreeMap<Vec<u8>, Staged>,
     share: Share,
@@ -144,7 +150,7 @@ impl Engine {
             keys.iter().enumerate().map(|(named, key)| (prefix(key), *key, named)).collect();
         sorted.sort_unstable();
         let (keys, named) = (Vec::with_capacity(keys.len()), smallvec![0; keys.len()]);
-        let (shards, staged, beside) = (SmallVec::new(), Vec::new(), BTreeMap::new());
+        let (shards, staged, beside) = (SmallVec::new(), SmallVec::new(), BTreeMap::new());
         let (next, refusal, share) = (0, None, Share::default());
         let mut transaction =
             Transaction { shared, access, room, shards, keys, named, next, staged, beside, share, is_open, refusal };
@@ -155,7 +161,11 @@ impl Engine {
             }
             transaction.named[named] = transaction.keys.len() - 1;
         }
-        Ok(transaction.look_up(fetched)?.unwrap_or(Begin::Ready(transaction)))
+        Ok(match transaction.look_up(fetched)? {
+            None => Begin::Ready(transaction),
+            Some(Obstacle::Cold) => Begin::Cold,
+            Some(Obstacle::Large) => Begin::Large,
+        })
     }
 }
 
@@ -173,7 +183,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Remembers where the records of all keys are; or says why that cannot be now.
-    fn look_up(&mut self, fetched: &[Fetched]) -> Result<Option<Begin<'a>>, Error> {
+    fn look_up(&mut self, fetched: &[Fetched]) -> Result<Option<Obstacle>, Error> {
         let Transaction { shared, shards, keys, room, .. } = self;
         for keys in keys.chunks_mut(SIDE_BY_SIDE) {
             if keys.len() > 1 {
@@ -187,8 +197,10 @@ impl<'a> Transaction<'a> {
                     continue;
                 }
                 let consulted = shared.consult(key.probe.key(), Fetched::find(fetched, key.probe.key()))?;
-                let Some(record) = consulted.record() else { return Ok(Some(Begin::Cold)) };
-                let Some(left) = room.checked_sub(record.map_or(0, <[u8]>::len)) else { return Ok(Some(Begin::Large)) };
+                let Some(record) = consulted.record() else { return Ok(Some(Obstacle::Cold)) };
+                let Some(left) = room.checked_sub(record.map_or(0, <[u8]>::len)) else {
+                    return Ok(Some(Obstacle::Large));
+                };
                 (*room, key.table_record) = (left, Some(record.map(<[u8]>::to_vec)));
             }
         }
@@ -197,10 +209,14 @@ impl<'a> Transaction<'a> {
 }
 
 impl<'a> Transaction<'a> {
-    /// The key that comes next in the order in which they were named.
+    /// The key that comes next in the order in which they were named, or the last one.
     #[must_use]
     pub fn next_key(&self) -> Option<&'a [u8]> {
-        self.named.get(self.next).and_then(|index| self.keys.get(*index)).map(|key| key.probe.key())
+        self.expected().and_then(|index| self.keys.get(index)).map(|key| key.probe.key())
+    }
+
+    fn expected(&self) -> Option<usize> {
+        self.named.get(self.next).or(self.named.last()).copied()
     }
 
     /// Shows the record of `key`, with the changes staged so far; `None` if the transaction did not begin with that key.
@@ -324,14 +340,28 @@ impl<'a> Transaction<'a> {
     /// # Errors
     /// `Full` if the disk has no room for one of the changes, `TooMuch` if they are too long together; none took effect. What stops a commit later shows when its
     /// stamp does not become durable.
+    #[inline]
     pub fn commit(mut self) -> Result<Stamp, Error> {
-        if let Some(refusal) = self.refusal {
-            return Err(refusal);
+        self.check()?;
+        if !self.beside.is_empty() || self.staged.len() > 1 {
+            return Ok(self.commit_many());
         }
-        if self.staged.is_empty() && self.beside.is_empty() {
-            let newest = self.keys.iter().map(|key| self.current(key).1).max();
-            return Ok(newest.unwrap_or_default());
-        }
+        Ok(match self.staged.pop() {
+            Some(changed) => self.commit_one(changed),
+            None => self.keys.iter().map(|key| self.current(key).1).max().unwrap_or_default(),
+        })
+    }
+
+    /// What most scripts and transactions come to, done as [`Engine::update`] does it.
+    fn commit_one(&mut self, Changed { key, staged: Staged { entry, note }, growth }: Changed) -> Stamp {
+        let Key { probe, shard, found, .. } = self.keys[key];
+        let appended = self.shared.log.append(&note, &entry, growth);
+        let old = self.shared.insert(&mut self.shards[shard].1, Insert { probe, found, bytes: entry, note, appended });
+        self.unlock(old, appended.rotated);
+        Stamp(appended.stamp)
+    }
+
+    fn commit_many(&mut self) -> Stamp {
         let (staged, beside) = (std::mem::take(&mut self.staged), std::mem::take(&mut self.beside));
         let mut appended = SmallVec::<[_; FEW]>::with_capacity(staged.len() + beside.len());
         let growth_of = |(cell, staged): (&Vec<u8>, &Staged)| {
@@ -363,12 +393,17 @@ impl<'a> Transaction<'a> {
             old.extend(insert.into_shard(shard));
         }
         self.shared.count(&counts);
+        self.unlock(old, rotated);
+        Stamp(appended.last().map_or(0, |last| last.stamp))
+    }
+
+    /// Lets others at the keys, and only then frees the entries that were replaced.
+    fn unlock(&mut self, replaced: impl Sized, has_rotated: bool) {
         self.shards.clear();
-        drop(old);
-        if rotated {
+        drop(replaced);
+        if has_rotated {
             self.shared.wake_flush();
         }
-        Ok(Stamp(appended.last().map_or(0, |last| last.stamp)))
     }
 
     fn current<'s>(&'s self, key: &'s Key<'_>) -> (Option<&'s [u8]>, Stamp) {
@@ -392,8 +427,7 @@ impl<'a> Transaction<'a> {
             let known = self.keys[*index].probe.key();
             std::ptr::eq(known, key) || known == key
         };
-        let expected = self.named.get(self.next).copied().filter(is_it);
-        let Some(index) = expected else {
+        let Some(index) = self.expected().filter(is_it) else {
             let index = self.keys.binary_search_by(|other| other.probe.key().cmp(key)).ok()?;
             self.next = self.keys[index].named + 1;
             return Some(index);

@@ -64,7 +64,7 @@ impl ArcLayout {
     #[inline]
     #[must_use]
     pub fn arc_of(self, slot: Slot) -> ArcId {
-        ArcId(slot.0 / self.slots_per_arc)
+        ArcId(slot.0 >> self.slots_per_arc.trailing_zeros())
     }
 
     /// First slot of `arc`.
