@@ -137,7 +137,7 @@ impl Connection {
         let enter = || waiting.enter(database, names.iter().map(Vec::as_slice), kind);
         let mut place = enter();
         let client = Arc::clone(&self.session.client);
-        client.set_command(resolved.command.name);
+        self.session.note_command(resolved.command.name);
         client.block();
         let _blocked = Blocked(Arc::clone(&client));
         let over = sleep_until(Instant::now() + timeout.unwrap_or(FOR_EVER));

@@ -4,6 +4,7 @@
 //! its requests before it reads a reply does not deadlock with us; beyond that, or when the buffers of all connections hold
 //! too much, nothing more is read. A client that takes no byte for [`Buffers::patience`] is closed; one that was killed, at
 //! once, replies sent or not. A request that is too long by itself is the scanner's to refuse.
+//! What is seldom waited for lies in a box: the less a connection's task takes, the more of them the processor's cache holds.
 //! Whoever has yet to log in has limits of his own (`stranger`), and is closed as soon as he does not take a reply.
 
 use std::cell::Cell;
@@ -192,21 +193,24 @@ impl Connection {
     }
 
     /// Serves the connection until it ends.
-    pub(super) async fn serve(mut self) {
-        let mut slot = None;
-        // Ended says nothing that anyone waits for: the client is gone or was told before.
-        let _ended = self.run(&mut slot).await;
-        if let Some(work) = slot {
-            self.reactor.pool.give(work);
+    #[expect(clippy::manual_async_fn, reason = "its future would hold the connection twice")]
+    pub(super) fn serve(mut self) -> impl Future<Output = ()> {
+        async move {
+            let mut slot = None;
+            // Ended says nothing that anyone waits for: the client is gone or was told before.
+            let _ended = self.run(&mut slot).await;
+            if let Some(work) = slot {
+                self.reactor.pool.give(work);
+            }
+            self.reactor.services.forget(&mut self.session);
+            self.reactor.services.registry.remove(self.session.client.id);
         }
-        self.reactor.services.forget(&mut self.session);
-        self.reactor.services.registry.remove(self.session.client.id);
     }
 
     async fn run(&mut self, slot: &mut Option<Box<Work>>) -> Result<(), Ended> {
         let client = Arc::clone(&self.session.client);
         loop {
-            let mut work = tokio::select! {
+            let work = tokio::select! {
                 biased;
                 work = self.receive_in_time(slot) => work?,
                 call = client.called() => match call {
@@ -220,32 +224,31 @@ impl Connection {
                     }
                 },
             };
-            let served = self.serve_input(&mut work).await;
-            *slot = Some(work);
-            served?;
+            *slot = Some(self.serve_input(work).await?);
             if self.session.closing || self.finished || client.is_ending() {
                 return Ok(());
             }
         }
     }
 
-    /// Executes every complete request of the input and sends the replies.
-    async fn serve_input(&mut self, work: &mut Work) -> Result<(), Ended> {
+    /// Executes every complete request of the input and sends the replies; the buffers that have what is left.
+    async fn serve_input(&mut self, mut work: Box<Work>) -> Result<Box<Work>, Ended> {
         loop {
-            self.wait_for_room(work).await?;
-            let has_executed = self.execute_next(work).await?;
-            self.note_trust();
-            if !has_executed {
-                break;
+            if self.reactor.buffers.is_full() && self.stranger.is_none() {
+                Box::pin(self.wait_for_room(&mut work)).await?;
             }
-            self.take_messages(work);
-            self.send(work).await?;
-            if self.session.closing || self.session.client.is_ending() || work.input.is_empty() {
-                return Ok(());
+            // In a box, which is the one that the connection before has just freed, and so in the processor's cache.
+            let executed = Box::pin(self.execute_next(&mut work)).await?;
+            if let Some(executed) = executed {
+                work = self.settle(work, executed).await?;
+            }
+            self.note_trust();
+            self.take_messages(&mut work);
+            self.send(&mut work).await?;
+            if executed.is_none() || self.session.closing || self.session.client.is_ending() || work.input.is_empty() {
+                return Ok(work);
             }
         }
-        self.take_messages(work);
-        self.send(work).await
     }
 
     /// Puts what waits for the connection behind its replies, which are complete.
@@ -272,11 +275,8 @@ impl Connection {
         self.share.hold(work.held_bytes() + self.session.held_bytes() + messages);
     }
 
-    /// Waits until it is this connection's turn, should buffers be full.
+    /// Waits until it is this connection's turn, for buffers are full.
     async fn wait_for_room(&mut self, work: &mut Work) -> Result<(), Ended> {
-        if !self.reactor.buffers.is_full() || self.stranger.is_some() {
-            return Ok(());
-        }
         let begun = self.reactor.clock.monotonic();
         loop {
             self.hold(work);
@@ -319,19 +319,24 @@ impl Connection {
         self.reactor.clock.monotonic().saturating_sub(begun) >= self.reactor.buffers.patience()
     }
 
-    /// Waits for bytes; for the rest of a long request only as long as there is room for what waits with it.
+    /// Waits for bytes, as long as this connection may.
     async fn receive_in_time(&mut self, slot: &mut Option<Box<Work>>) -> Result<Box<Work>, Ended> {
         if self.stranger.is_some() {
-            return self.receive_of_stranger(slot).await;
+            return Box::pin(self.receive_of_stranger(slot)).await;
         }
         let buffered = slot.as_ref().map_or(0, |work| work.held_bytes());
         self.share.hold(buffered + self.session.held_bytes());
-        if !self.share.is_counted() {
-            return self.receive(slot).await;
+        if self.share.is_counted() {
+            return Box::pin(self.receive_rest(slot)).await;
         }
+        poll_fn(|context| self.poll_request(slot, context)).await
+    }
+
+    /// Waits for the rest of a long request, only as long as there is room for what waits with it.
+    async fn receive_rest(&mut self, slot: &mut Option<Box<Work>>) -> Result<Box<Work>, Ended> {
         let begun = self.reactor.clock.monotonic();
         loop {
-            if let Ok(work) = tokio::time::timeout(LOOK, self.receive(slot)).await {
+            if let Ok(work) = tokio::time::timeout(LOOK, poll_fn(|context| self.poll_request(slot, context))).await {
                 return work;
             }
             if self.reactor.buffers.is_full() && self.has_waited(begun) {
@@ -354,7 +359,8 @@ impl Connection {
             }
         }
         let waited = self.reactor.clock.monotonic().saturating_sub(stranger.since);
-        let received = tokio::time::timeout(stranger::LOGIN.saturating_sub(waited), self.receive(slot)).await;
+        let receiving = poll_fn(|context| self.poll_request(slot, context));
+        let received = tokio::time::timeout(stranger::LOGIN.saturating_sub(waited), receiving).await;
         let mut work = received.map_err(|_| Ended)??;
         stranger.give_back(&mut work);
         self.stranger = Some(stranger);
@@ -371,31 +377,33 @@ impl Connection {
         .await;
     }
 
-    /// Waits for bytes; buffers are taken from the pool only when there are some.
-    async fn receive(&mut self, slot: &mut Option<Box<Work>>) -> Result<Box<Work>, Ended> {
-        poll_fn(|context| {
-            let mut work = slot.take().unwrap_or_else(|| self.reactor.pool.take());
-            match poll_receive(&mut *self.stream, &mut work.input, context) {
-                Poll::Pending => {
-                    self.turn.end();
-                    if work.is_idle() {
-                        self.reactor.pool.give(work);
-                    } else {
-                        *slot = Some(work);
-                    }
-                    Poll::Pending
-                }
-                Poll::Ready(Ok(count)) if count > 0 => {
-                    self.session.client.received_bytes.fetch_add(count as u64, Ordering::Relaxed);
-                    Poll::Ready(Ok(work))
-                }
-                Poll::Ready(_) => {
+    /// The buffers with bytes that have come; they are kept from the pool only when there are some.
+    #[inline]
+    fn poll_request(
+        &mut self,
+        slot: &mut Option<Box<Work>>,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<Box<Work>, Ended>> {
+        let mut work = slot.take().unwrap_or_else(|| self.reactor.pool.take());
+        match poll_receive(&mut *self.stream, &mut work.input, context) {
+            Poll::Pending => {
+                self.turn.end();
+                if work.is_idle() {
+                    self.reactor.pool.give(work);
+                } else {
                     *slot = Some(work);
-                    Poll::Ready(Err(Ended))
                 }
+                Poll::Pending
             }
-        })
-        .await
+            Poll::Ready(Ok(count)) if count > 0 => {
+                self.session.client.note_received(count);
+                Poll::Ready(Ok(work))
+            }
+            Poll::Ready(_) => {
+                *slot = Some(work);
+                Poll::Ready(Err(Ended))
+            }
+        }
     }
 
     /// Whether the client has closed the connection, as far as can be seen by reading what has come.
@@ -429,26 +437,13 @@ impl Connection {
             match poll_receive(&mut *self.stream, &mut work.input, context) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Ok(count)) => {
-                    self.session.client.received_bytes.fetch_add(count as u64, Ordering::Relaxed);
+                    self.session.client.note_received(count);
                     self.finished = count == 0;
                 }
                 Poll::Ready(Err(_)) => self.finished = true,
             }
         }
         if self.finished { Poll::Ready(()) } else { Poll::Pending }
-    }
-
-    /// Lets the connections that are ready too carry out their requests before any reply is sent, unless they just could. A
-    /// client that is woken by one reply sends one request and sleeps again; woken by many, it answers them all. Redis does the
-    /// same. With 50 clients it halves the changes of context, and a `GET` costs server and client a tenth less processor time.
-    /// Whether it has waited.
-    pub(super) async fn let_others_catch_up(&mut self, work: &Work) -> bool {
-        if !self.turn.has_begun() || work.output.len() > PROMPT_OUTPUT_BYTES {
-            return false;
-        }
-        go_last().await;
-        self.turn.end();
-        true
     }
 
     /// Sends all replies, taking in what arrives meanwhile.
@@ -464,11 +459,11 @@ impl Connection {
             sent += match at_once {
                 Poll::Ready(count) => count?,
                 Poll::Pending if self.stranger.is_some() => return Err(Ended),
-                Poll::Pending => self.send_some(work, sent).await?,
+                Poll::Pending => Box::pin(self.send_some(work, sent)).await?,
             };
         }
         self.session.client.outbox.note_taken();
-        self.session.client.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.session.client.note_sent(bytes);
         self.session.client.reply_bytes.store(0, Ordering::Relaxed);
         work.output.clear();
         (work.replies, work.is_torn) = (0, false);
@@ -534,7 +529,7 @@ impl Connection {
                 return Poll::Pending;
             }
             let count = ready!(poll_receive(&mut *self.stream, &mut work.input, context))?;
-            self.session.client.received_bytes.fetch_add(count as u64, Ordering::Relaxed);
+            self.session.client.note_received(count);
             self.session.client.query_bytes.store(work.input.len() as u64, Ordering::Relaxed);
             self.finished = count == 0;
             self.hold(work);

@@ -2,22 +2,22 @@
 //!
 //! A batch ends at [`BATCH_COMMANDS`], at [`BATCH_BYTES`] of input, and around a command that has to run alone. Each
 //! command is carried out and finished before the next one of its batch begins, so a reply never holds up the arena; what
-//! the replies show is waited for once, at the end. The processor is told some commands ahead which memory they need, for
+//! the replies show is waited for once, at the end (`settle`). The processor is told some commands ahead which memory they need, for
 //! a command in a pipeline spent most of its time waiting for it.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::command::{Command, CommandError, Flags, Next, Resolved, SlowBatch, SlowLog, resolve, say_announced};
-use crate::coordinator::{Advanced, Lookups, Unsettled};
+use crate::command::{Command, CommandError, Flags, Next, Resolved, SlowBatch, SlowLog, resolve};
+use crate::coordinator::{Advanced, Lookups};
 use crate::resp::{Reply, Scanned};
 use crate::server::connection::{Connection, Ended};
 use crate::server::receipts::last_on_keys;
 use crate::server::run::{Run, Stage, protocol_of};
+use crate::server::settle::Executed;
 use crate::server::turn::LOOK_COMMANDS;
 use crate::server::work::{Entry, EntryStep, Work};
 use crate::session::Caller;
-use crate::status::Took;
 use crate::types::{Args, Span};
 
 /// Commands of one batch.
@@ -79,18 +79,16 @@ fn writes(gathered: &Gathered, work: &Work) -> bool {
 }
 
 impl Connection {
-    /// Executes the next batch of the input and writes its replies; `false` if no request is complete.
-    pub(super) async fn execute_next(&mut self, work: &mut Work) -> Result<bool, Ended> {
+    /// Executes the next batch of the input and writes its replies; nothing if no request is complete.
+    pub(super) async fn execute_next(&mut self, work: &mut Work) -> Result<Option<Executed>, Ended> {
         self.waited = Duration::ZERO;
         let started = self.take_turns().await;
         self.arrived = started.saturating_sub(self.waited);
         self.join_crowd(started);
         let is_wary = self.reactor.pulse.is_wary(started) && self.session.is_trusted();
         self.waited = Duration::ZERO;
-        work.batch.clear(self.reactor.services.coordinator.replica().now_at(started));
+        work.begin(self.reactor.services.coordinator.replica().now_at(started));
         work.batch.commit_in(&self.reactor.commit);
-        work.entries.clear();
-        work.replies = 0;
         let gathered = self.gather(work);
         if is_wary && writes(&gathered, work) && self.is_closed(work).await {
             return Err(Ended);
@@ -106,7 +104,7 @@ impl Connection {
         match gathered {
             Gathered::Nothing => {
                 self.drop_consumed(work);
-                return Ok(false);
+                return Ok(None);
             }
             Gathered::Batch => self.run_batch(work).await?,
             Gathered::Atomic(resolved, spans) if resolved.command.flags.has(Flags::BLOCKING) => {
@@ -122,26 +120,16 @@ impl Connection {
         if is_noticed && work.batch.writes() {
             self.let_called_try().await;
         }
-        let executed = self.reactor.clock.monotonic();
-        let elapsed = executed.saturating_sub(started).saturating_sub(self.waited);
+        let at = self.reactor.clock.monotonic();
+        let elapsed = at.saturating_sub(started).saturating_sub(self.waited);
         if is_noticed && self.reactor.services.monitors.are_there() {
             self.show(work);
         }
-        let mut ready = self.wait_durable(work, executed).await?;
-        if is_atomic {
-            say_announced(&self.reactor.services, &work.batch.take_announced(), work.batch.now_ms());
-        }
-        if let Some(receipt) = work.batch.receipt() {
-            receipt.end();
-        }
-        if self.let_others_catch_up(work).await {
-            ready = self.reactor.clock.monotonic();
-        }
-        self.observe(work, elapsed, ready.saturating_sub(self.arrived));
+        self.observe(work, elapsed);
         if self.held.is_none() {
             self.drop_consumed(work);
         }
-        Ok(true)
+        Ok(Some(Executed { at, share_ns: elapsed.as_nanos() as u64 / work.entries.len().max(1) as u64, is_atomic }))
     }
 
     /// Lets others run if this connection's turn is over; the time after that.
@@ -155,39 +143,6 @@ impl Connection {
         let back = self.reactor.clock.monotonic();
         self.waited += back.saturating_sub(now);
         back
-    }
-
-    /// Waits from `begun` until what the replies show is durable; where the disk has no space for it, that is the reply. The time then.
-    async fn wait_durable(&mut self, work: &mut Work, begun: Duration) -> Result<Duration, Ended> {
-        let (commit, position) = (&self.reactor.commit, work.batch.position());
-        if commit.is_durable(position) {
-            return Ok(begun);
-        }
-        if work.batch.writes() {
-            commit.slow_down().await;
-        }
-        let settled = commit.wait(position).await;
-        self.turn.end();
-        let now = self.reactor.clock.monotonic();
-        match settled {
-            Ok(()) => self.reactor.services.stats.count_commit_wait(now.saturating_sub(begun)),
-            // Of a reply that is half sent nothing can take the place.
-            Err(unsettled @ Unsettled::Full(_)) if !work.is_torn => {
-                self.refuse_replies(work, &format!("MISCONF {unsettled}"));
-                drop(work.batch.take_announced());
-            }
-            Err(_) => return Err(Ended),
-        }
-        Ok(now)
-    }
-
-    /// Puts an error in the place of every reply that was not sent yet.
-    fn refuse_replies(&self, work: &mut Work, error: &str) {
-        work.output.clear();
-        for _ in 0..work.replies {
-            Reply::new(&mut work.output, protocol_of(&self.session)).error(error);
-            self.reactor.services.stats.count_error(error.as_bytes(), None);
-        }
     }
 
     /// Drops the requests that were carried out; their bytes only once they are half of all, so that a long pipeline is
@@ -457,18 +412,6 @@ impl Connection {
         self.session.replies.end_command();
     }
 
-    /// Sends the replies written so far, once what they show is durable.
-    pub(super) async fn deliver(&mut self, work: &mut Work) -> Result<(), Ended> {
-        let begun = self.reactor.clock.monotonic();
-        let ready = self.wait_durable(work, begun).await?;
-        self.send(work).await?;
-        let sent = self.reactor.clock.monotonic();
-        self.waited += sent.saturating_sub(begun);
-        // How fast a client reads is its own affair.
-        self.arrived += sent.saturating_sub(ready);
-        Ok(())
-    }
-
     /// Shows the commands of the batch to those who watch.
     #[cold]
     fn show(&self, work: &Work) {
@@ -481,16 +424,13 @@ impl Connection {
         }
     }
 
-    /// Counts what the batch did: calls exactly, its time in equal shares. Its time is that of its execution, as in Redis:
-    /// neither the wait for the disk nor that for the client. For what it did its client has waited `wait`.
-    fn observe(&mut self, work: &Work, elapsed: Duration, wait: Duration) {
+    /// Takes note of what the batch did, but for its calls, which are counted when their replies are ready. Its time is that of its
+    /// execution, as in Redis: neither the wait for the disk nor that for the client.
+    fn observe(&mut self, work: &Work, elapsed: Duration) {
         let client = &self.session.client;
         client.active_ms.store(work.batch.now_ms(), Ordering::Relaxed);
         client.query_bytes.store(work.input.len().saturating_sub(self.scanner.consumed()) as u64, Ordering::Relaxed);
         client.reply_bytes.store(work.output.len() as u64, Ordering::Relaxed);
-        let share_ns = elapsed.as_nanos() as u64 / work.entries.len().max(1) as u64;
-        let calls = work.entries.iter().filter_map(|entry| entry.call(&work.batch));
-        self.reactor.services.stats.count_batch(calls, Took { share_ns, wait });
         let mut lookups = Lookups::default();
         for Entry { operations, step, .. } in &work.entries {
             if let EntryStep::Finish(Resolved { command, .. }) = step
@@ -513,7 +453,7 @@ impl Connection {
             }
         }
         if let Some(Entry { step: EntryStep::Finish(resolved), .. }) = work.entries.last() {
-            client.set_command(resolved.command.name);
+            self.session.note_command(resolved.command.name);
         }
     }
 }

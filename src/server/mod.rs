@@ -2,7 +2,7 @@
 //!
 //! One task accepts and hands connections out to the reactors; a connection stays on its reactor. Its loop is: read what has
 //! arrived, plan every complete command as one batch, carry the batch out, write the replies, wait until what they show is
-//! durable, send. While replies are undelivered nothing more is executed, but reading goes on, so that a client which sends
+//! durable (`settle`), send. While replies are undelivered nothing more is executed, but reading goes on, so that a client which sends
 //! everything before it reads is served.
 //!
 //! Before a node can serve anybody `loading` answers its clients, and `http` whoever asks how it is.
@@ -38,6 +38,7 @@ mod receipts;
 mod replicated;
 mod run;
 mod scripts;
+mod settle;
 mod stranger;
 mod turn;
 mod united;

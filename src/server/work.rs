@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 
 use crate::command::{CommandError, Flags, Resolved};
 use crate::coordinator::{Batch, Levels, Repeat};
+use crate::replica::Moment;
 use crate::status::{Call, Manner};
 use crate::types::{Database, Epoch, NodeNumber, Span};
 
@@ -57,7 +58,7 @@ const PLAIN_ARGUMENTS: usize = 3;
 impl Entry {
     /// The call, as far as it is counted.
     #[inline]
-    pub(super) fn call(&self, batch: &Batch) -> Option<Call> {
+    fn call(&self, batch: &Batch) -> Option<Call> {
         let resolved = self.step.command()?;
         let is_plain = batch.has_usual_levels() && self.spans.len() <= PLAIN_ARGUMENTS;
         let manner = if is_plain { Manner::Plain } else { self.manner(resolved, batch) };
@@ -103,9 +104,25 @@ pub(super) struct Work {
     pub(super) replies: usize,
     /// Whether the first of them began in what was sent before.
     pub(super) is_torn: bool,
+    /// Bytes that the batch keeps, if it has been empty since they were counted.
+    pub(super) batch_bytes: Option<usize>,
 }
 
 impl Work {
+    /// Begins a batch, whose operations are judged `now`.
+    #[inline]
+    pub(super) fn begin(&mut self, now: Moment) {
+        self.batch.clear(now);
+        self.entries.clear();
+        (self.replies, self.batch_bytes) = (0, None);
+    }
+
+    /// The calls of the batch, as far as they are counted.
+    #[inline]
+    pub(super) fn calls(&self) -> impl Iterator<Item = Call> {
+        self.entries.iter().filter_map(|entry| entry.call(&self.batch))
+    }
+
     /// Whether nothing is held that must be kept.
     pub(super) fn is_idle(&self) -> bool {
         self.input.is_empty() && self.output.is_empty()
@@ -124,10 +141,21 @@ impl Work {
         self.input.len() + self.output.capacity()
     }
 
-    /// Bytes that it takes while it is idle.
-    fn bytes(&self) -> usize {
-        let of_entries = self.entries.capacity() * size_of::<Entry>() + self.spans.capacity() * size_of::<Span>();
-        size_of::<Work>() + self.input.capacity() + self.output.capacity() + of_entries + self.batch.kept_bytes()
+    /// Forgets all that it holds; the bytes that it still takes.
+    fn empty(&mut self) -> usize {
+        let Work { input, spans, entries, batch, output, replies, is_torn, batch_bytes } = self;
+        let of_batch = batch_bytes.get_or_insert_with(|| {
+            // What was read from disk for it may be long.
+            batch.clear(0);
+            batch.kept_bytes()
+        });
+        input.clear();
+        output.clear();
+        spans.clear();
+        entries.clear();
+        (*replies, *is_torn) = (0, false);
+        let of_entries = entries.capacity() * size_of::<Entry>() + spans.capacity() * size_of::<Span>();
+        size_of::<Work>() + input.capacity() + output.capacity() + of_entries + *of_batch
     }
 }
 
@@ -149,14 +177,8 @@ impl WorkPool {
 
     /// Takes a set back.
     pub(super) fn give(&self, mut work: Box<Work>) {
-        // What was read from disk for it may be long.
-        work.batch.clear(0);
-        let (bytes, spare_bytes) = (work.bytes(), self.spare_bytes.get());
+        let (bytes, spare_bytes) = (work.empty(), self.spare_bytes.get());
         if bytes <= SPARE_BYTES && spare_bytes + bytes <= SPARE_SETS_BYTES {
-            work.input.clear();
-            work.output.clear();
-            work.spans.clear();
-            work.entries.clear();
             self.spare_bytes.set(spare_bytes + bytes);
             self.spare.borrow_mut().push((work, bytes));
         }

@@ -20,25 +20,11 @@ use crate::session::outbox::Outbox;
 pub struct ClientId(pub u64);
 
 /// What is known of a connection outside the task that serves it.
+#[repr(C)]
 pub struct Client {
-    /// Its number.
-    pub id: ClientId,
-    /// The client's address.
-    pub address: SocketAddr,
-    /// The address it connected to.
-    pub local_address: SocketAddr,
-    /// When it connected, in milliseconds since the Unix epoch.
-    pub created_ms: u64,
+    // What each request needs comes first, side by side, as far as the outbox.
     /// When its last command ran, in milliseconds since the Unix epoch.
     pub active_ms: AtomicU64,
-    /// Chosen by `SELECT`.
-    pub database: AtomicU8,
-    /// 2 or 3.
-    pub protocol: AtomicU8,
-    /// Commands in its `MULTI` queue, -1 outside a transaction.
-    pub queued: AtomicI64,
-    /// Number of watched keys.
-    pub watched: AtomicU64,
     /// Bytes received and not yet executed.
     pub query_bytes: AtomicU64,
     /// Bytes of replies not yet delivered.
@@ -47,19 +33,35 @@ pub struct Client {
     pub received_bytes: AtomicU64,
     /// Bytes sent in all.
     pub sent_bytes: AtomicU64,
+    task: AtomicWaker,
+    draining: AtomicBool,
+    killed: AtomicBool,
+    blocked: AtomicU8,
+    /// Chosen by `SELECT`.
+    pub database: AtomicU8,
+    /// 2 or 3.
+    pub protocol: AtomicU8,
     /// `CLIENT NO-EVICT`.
     pub no_evict: AtomicBool,
-    /// How many names of each topic it listens to.
-    pub subscriptions: [AtomicU64; TOPICS],
     /// Whether it watches all commands.
     pub watches: AtomicBool,
     /// What it is sent beside its replies.
     pub outbox: Outbox,
+    /// Its number.
+    pub id: ClientId,
+    /// The client's address.
+    pub address: SocketAddr,
+    /// The address it connected to.
+    pub local_address: SocketAddr,
+    /// When it connected, in milliseconds since the Unix epoch.
+    pub created_ms: u64,
+    /// Commands in its `MULTI` queue, -1 outside a transaction.
+    pub queued: AtomicI64,
+    /// Number of watched keys.
+    pub watched: AtomicU64,
+    /// How many names of each topic it listens to.
+    pub subscriptions: [AtomicU64; TOPICS],
     texts: Mutex<Texts>,
-    draining: AtomicBool,
-    killed: AtomicBool,
-    blocked: AtomicU8,
-    task: AtomicWaker,
 }
 
 /// What the task that serves a connection is called for while it waits for requests.
@@ -165,8 +167,19 @@ impl Client {
         }
     }
 
-    /// Notes the command of a batch that ran last.
-    pub fn set_command(&self, command: &'static str) {
+    /// Counts bytes that have come. For the task that serves it alone, so it takes no locked instruction.
+    #[inline]
+    pub fn note_received(&self, bytes: usize) {
+        self.received_bytes.store(self.received_bytes.load(Ordering::Relaxed) + bytes as u64, Ordering::Relaxed);
+    }
+
+    /// The same for bytes that were sent.
+    #[inline]
+    pub fn note_sent(&self, bytes: usize) {
+        self.sent_bytes.store(self.sent_bytes.load(Ordering::Relaxed) + bytes as u64, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_command(&self, command: &'static str) {
         self.texts.lock().command = command;
     }
 

@@ -118,6 +118,8 @@ pub struct Session {
     pub watched: WatchList,
     /// Set by `QUIT` and by errors after which the connection is closed once the reply is sent.
     pub closing: bool,
+    /// What its client shows as its last command.
+    command: &'static str,
 }
 
 impl Session {
@@ -138,6 +140,16 @@ impl Session {
             in_exec: false,
             watched: WatchList::default(),
             closing: false,
+            command: "",
+        }
+    }
+
+    /// Notes the command of a batch that ran last.
+    #[inline]
+    pub fn note_command(&mut self, command: &'static str) {
+        if !std::ptr::eq(self.command, command) {
+            self.command = command;
+            self.client.set_command(command);
         }
     }
 

@@ -20,3 +20,4 @@ mod served;
 mod snapshot;
 mod store;
 mod threads;
+mod waiting;

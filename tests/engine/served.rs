@@ -37,6 +37,7 @@ impl Reactors for OwnThread {
 
 /// The node, and its clients.
 pub(crate) struct Served {
+    pub(crate) machine: MemoryMachine,
     runtime: Runtime,
     tasks: LocalSet,
     clients: Vec<Box<dyn Stream>>,
@@ -66,7 +67,7 @@ impl Served {
             }
             (streams, node)
         });
-        Served { runtime, tasks, clients, reactor, _node: node }
+        Served { machine, runtime, tasks, clients, reactor, _node: node }
     }
 
     /// Has a client send a pipeline and take its replies.
@@ -77,6 +78,24 @@ impl Served {
             client.read_exact(buffer).await.unwrap();
         });
         assert!(buffer == replies.as_bytes(), "{}", String::from_utf8_lossy(buffer));
+    }
+
+    /// Has each client send its pipeline before any reply is taken; what each gets then, in so many lines.
+    pub(crate) fn ask_all(&mut self, requests: impl Fn(usize) -> String, lines: usize) -> Vec<String> {
+        self.tasks.block_on(&self.runtime, async {
+            for (index, client) in self.clients.iter_mut().enumerate() {
+                client.write_all(requests(index).as_bytes()).await.unwrap();
+            }
+            let mut all = Vec::new();
+            for client in &mut self.clients {
+                let mut replies = Vec::new();
+                while replies.iter().filter(|byte| **byte == b'\n').count() < lines {
+                    assert_ne!(client.read_buf(&mut replies).await.unwrap(), 0, "it was closed");
+                }
+                all.push(String::from_utf8(replies).unwrap());
+            }
+            all
+        })
     }
 
     /// How often the reactor was told that it may nap.
