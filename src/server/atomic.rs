@@ -10,13 +10,12 @@
 //! taken back.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use crate::command::{CommandError, Flags, Keys, Resolved, resolve};
 use crate::replica::{Action, Compared, Failure, KeySet, Locked, Outcome, Soon, WatchedKey};
 use crate::resp::parse_i64;
-use crate::server::connection::{Connection, Ended, PROMPT_OUTPUT_BYTES, Reactor};
-use crate::server::execute::{BATCH_COMMANDS, is_shown};
+use crate::server::connection::{Connection, Reactor};
+use crate::server::execute::is_shown;
 use crate::server::run::{Part, Stage};
 use crate::server::scripts::{Attempts, Setback};
 use crate::server::work::{Entry, EntryStep, Work};
@@ -27,9 +26,6 @@ use crate::wire::Verdict;
 
 /// Once the replies of a transaction that holds others up have so many bytes, its further commands are refused instead of run.
 pub(super) const REPLY_BYTES: usize = 64 << 20;
-
-/// Scripts and transactions that came together see the same time, as long as it is hardly another one.
-const ONE_MOMENT: Duration = Duration::from_millis(10);
 
 /// The reply to an `EXEC` of which a command was refused when it was queued.
 const BROKEN: &str = "EXECABORT Transaction discarded because of previous errors.";
@@ -64,74 +60,6 @@ impl Connection {
         self.session.replies.end_command();
         entries.push(Entry { spans, operations: 0..0, step: EntryStep::Finish(resolved) });
         verdict
-    }
-
-    /// Runs the scripts and transactions that came behind what was just carried out, before anybody waits for the log or sends a reply:
-    /// both cost more than a short script. Whether there were any.
-    pub(super) async fn run_behind(&mut self, work: &mut Work, started: Duration) -> Result<bool, Ended> {
-        let mut has_run = false;
-        while self.may_run_behind(work)
-            && self.take_turns().await.saturating_sub(started) < ONE_MOMENT
-            && let Some(spans) = self.next_behind(work)
-            && let Some(step) = self.admit(Args::new(&work.input, &work.spans[spans.clone()]))
-        {
-            match step {
-                EntryStep::Finish(resolved) if resolved.command.flags.has(Flags::ATOMIC) => {
-                    self.run_atomic(work, resolved, spans).await;
-                    has_run = true;
-                }
-                step => {
-                    let index = work.entries.len();
-                    self.plan(work, spans, step);
-                    self.run_entry(work, index).await?;
-                }
-            }
-        }
-        Ok(has_run)
-    }
-
-    /// Whether there may be some, and nothing that has to follow upon each command by itself.
-    fn may_run_behind(&self, work: &Work) -> bool {
-        let (reactor, session) = (&self.reactor, &self.session);
-        let coordinator = &reactor.services.coordinator;
-        let is_atomic = |entry: &Entry| entry.step.command().is_some_and(|one| one.command.flags.has(Flags::ATOMIC));
-        let is_among_them = session.queue.is_some() || work.entries.last().is_some_and(is_atomic);
-        (self.held.is_some() || is_among_them && work.input.len() > self.scanner.consumed())
-            && coordinator.is_alone()
-            && !session.is_restricted()
-            && !session.receipts.are_kept()
-            && !coordinator.replica().waiting().is_noticed()
-            // Should the next one begin anew, it takes back all that is to be announced.
-            && work.batch.announced_bytes() == 0
-            && work.entries.len() < BATCH_COMMANDS
-            && work.output.len() <= PROMPT_OUTPUT_BYTES
-    }
-
-    /// The next request, if it belongs to a transaction, or runs under locks of its own and waits for nobody. Any other one is held.
-    fn next_behind(&mut self, work: &mut Work) -> Option<Range<usize>> {
-        let spans = match self.next_request(work)? {
-            Ok(spans) => spans,
-            Err(error) => {
-                self.refuse_at_once(work, error);
-                return None;
-            }
-        };
-        let (is_queued, args) = (self.session.queue.is_some(), Args::new(&work.input, &work.spans[spans.clone()]));
-        let is_fit = |Resolved { command, .. }: Resolved| match command.flags.has(Flags::NOT_QUEUED) {
-            true => command.flags.has(Flags::RUNS_QUEUE) || command.name == "multi",
-            false => {
-                is_queued
-                    || command.flags.has(Flags::ATOMIC)
-                        && (!command.flags.has(Flags::BLOCKING)
-                            || command.flags.has(Flags::STREAMS) && command.wait(args).is_none())
-                        && command.is_alone(spans.len(), || false)
-            }
-        };
-        if resolve(args).is_ok_and(is_fit) {
-            return Some(spans);
-        }
-        self.held = Some(spans);
-        None
     }
 }
 

@@ -114,8 +114,7 @@ impl Connection {
                 self.run_atomic(work, resolved, spans).await;
             }
         }
-        let may_be_more = is_atomic || self.held.is_some() || self.session.queue.is_some();
-        let is_atomic = may_be_more && !is_wary && self.run_behind(work, started).await? || is_atomic;
+        let is_atomic = self.may_run_behind(work) && !is_wary && self.run_behind(work, started).await? || is_atomic;
         let is_noticed = self.reactor.services.coordinator.replica().waiting().is_noticed();
         if is_noticed && work.batch.writes() {
             self.let_called_try().await;
@@ -345,7 +344,7 @@ impl Connection {
 
     /// Runs one command of the batch, in as many steps as it takes.
     pub(super) async fn run_entry(&mut self, work: &mut Work, index: usize) -> Result<(), Ended> {
-        let before = work.output.len();
+        let mut before = work.output.len();
         let Entry { step: EntryStep::Finish(resolved), operations, .. } = &work.entries[index] else {
             self.answer_at_once(work, index);
             self.end_entry(work, index, before);
@@ -373,11 +372,12 @@ impl Connection {
             self.take_turns().await;
             if !self.session.replies.are_wanted() {
                 work.output.truncate(before);
-            } else if work.output.len() > self.output_limit() && before == 0 {
+            } else if work.output.len() - before > self.output_limit() {
                 // From here on no error can take the place of the reply.
                 work.is_torn = true;
                 self.deliver(work).await?;
-                (work.is_torn, is_under_way) = (true, true);
+                (work.is_torn, is_under_way, before) = (true, true, 0);
+                run.go_on_at_start();
             }
         }
         self.end_entry(work, index, before);

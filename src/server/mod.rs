@@ -19,6 +19,7 @@ mod accepting;
 mod ahead;
 mod apart;
 mod atomic;
+mod behind;
 mod blocking;
 mod buffers;
 mod connection;

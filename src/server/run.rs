@@ -66,6 +66,11 @@ impl Run {
         self.operations.clone()
     }
 
+    /// All output so far was sent.
+    pub(super) fn go_on_at_start(&mut self) {
+        self.before = 0;
+    }
+
     /// Whether one of its operations has failed.
     pub(super) fn has_failed(&self, batch: &Batch) -> bool {
         batch.failure(self.operations.start, self.operations.end).is_some()

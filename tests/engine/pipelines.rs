@@ -42,5 +42,26 @@ fn a_command_of_a_pipeline_allocates_no_more_than_the_entry_it_stores() {
     assert!(written <= 1.02, "{written} allocations for a SET");
     assert!(read <= 0.005, "{read} allocations for a GET");
     assert!(found <= 0.01, "{found} allocations for an EXISTS of two keys");
-    assert!(several <= 1.01, "{several} allocations for an MGET of two keys");
+    assert!(several <= 0.01, "{several} allocations for an MGET of two keys");
+}
+
+#[test]
+fn reads_of_several_keys_share_their_batch_beside_a_client_that_waits() {
+    let mut served = Served::new(2);
+    served.ask(1, ("PING\r\nBLPOP jobs 0\r\n", "+PONG\r\n"), &mut [0; 7]);
+    let several = allocations(&mut served, |_| "*2\r\n$4\r\nMGET\r\n$1\r\nk\r\n".into(), "*1\r\n$-1\r\n");
+    assert!(several <= 0.01, "{several} allocations for an MGET");
+    // It would be refused had the list not gone to the other one.
+    served.ask(0, ("RPUSH jobs 1\r\nSINTER jobs\r\n", ":1\r\n*0\r\n"), &mut [0; 8]);
+}
+
+#[test]
+fn a_long_reply_behind_others_is_sent_in_parts() {
+    let (mut served, value) = (Served::new(1), format!("$100000\r\n{}\r\n", "v".repeat(100_000)));
+    served.ask(0, (&format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n{value}"), "+OK\r\n"), &mut [0; 5]);
+    let (requests, replies) =
+        (format!("PING\r\nMGET{}\r\n", " k".repeat(400)), format!("+PONG\r\n*400\r\n{}", value.repeat(400)));
+    let mut buffer = vec![0; replies.len()];
+    let held = measure(|| served.ask(0, (&requests, &replies), &mut buffer));
+    assert!(held.bytes_max < replies.len() as u64 / 3, "{held:?}");
 }

@@ -43,6 +43,11 @@ fn many_long_values_come_in_order() {
     }
     let words: Vec<&[u8]> = [&b"MGET"[..]].into_iter().chain(keys.iter().map(Vec::as_slice)).collect();
     assert!(client.call(&words) == expected, "MGET by itself");
+    let request = words.iter().map(|word| String::from_utf8_lossy(word)).collect::<Vec<_>>().join(" ");
+    client.send_bytes(format!("STRLEN key:1\r\nMGET key:1 key:3\r\n{request}\r\nMGET key:3\r\nPING\r\n").as_bytes());
+    for reply in [&b":1\r\n"[..], b"*2\r\n$1\r\nb\r\n$-1\r\n", &expected, b"*1\r\n$-1\r\n", b"+PONG\r\n"] {
+        assert!(client.reply() == reply, "MGET in a pipeline");
+    }
     client.check(&[("MULTI", "+OK\r\n"), ("STRLEN key:1", "+QUEUED\r\n")]);
     assert_eq!(client.call(&words), b"+QUEUED\r\n");
     assert!(client.call(&[b"EXEC"]) == [b"*2\r\n:1\r\n", &expected[..]].concat(), "MGET in a transaction");
