@@ -52,15 +52,33 @@ impl Highest {
         self.0.get_mut(registers).into_iter().flatten().for_each(|highest| *highest = run.max(*highest));
     }
 
+    /// Notes the runs of all registers, four at a time.
+    pub(super) fn raise_all(&mut self, runs: impl Iterator<Item = [u8; 4]>) {
+        for (highest, runs) in self.0.as_chunks_mut::<4>().0.iter_mut().zip(runs) {
+            *highest = std::array::from_fn(|at| highest[at].max(runs[at]));
+        }
+    }
+
     /// The run of each register, a byte each.
     pub(super) fn as_bytes(&self) -> &[u8] {
         &self.0[..]
     }
 
+    /// How many registers have each run.
+    fn counts(&self) -> [u32; 64] {
+        // Neighbours often have the same run, and with one counter each would wait for the one before.
+        let mut lanes = [[0u32; 64]; 8];
+        for runs in self.0.as_chunks::<8>().0.iter().filter(|runs| **runs != [0; 8]) {
+            lanes.iter_mut().zip(runs).for_each(|(counts, run)| counts[usize::from(run % 64)] += 1);
+        }
+        let mut counts: [u32; 64] = std::array::from_fn(|run| lanes.iter().map(|counts| counts[run]).sum());
+        counts[0] = REGISTERS as u32 - counts[1..].iter().sum::<u32>();
+        counts
+    }
+
     /// About how many different elements there were.
     pub(super) fn estimate(&self) -> i64 {
-        let mut counts = [0u32; 64];
-        self.0.iter().for_each(|run| counts[usize::from(run % 64)] += 1);
+        let counts = self.counts();
         let all = REGISTERS as f64;
         let mut sum = all * tau((all - f64::from(counts[RUN_BITS + 1])) / all);
         for count in counts[1..=RUN_BITS].iter().rev() {

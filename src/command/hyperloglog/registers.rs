@@ -77,7 +77,10 @@ fn encoding(value: &[u8]) -> Result<u8, Invalid> {
 /// Adds what `value` has seen to `highest`; whether it is dense.
 pub(super) fn join(value: &[u8], highest: &mut Highest) -> Result<bool, Invalid> {
     if encoding(value)? == DENSE {
-        (0..REGISTERS).for_each(|register| highest.raise(register..register + 1, dense_run(value, register)));
+        highest.raise_all(value[HEADER_BYTES..].as_chunks().0.iter().map(|&[low, middle, high]| {
+            let bits = u32::from_le_bytes([low, middle, high, 0]);
+            [0, 6, 12, 18].map(|shift| (bits >> shift & 0x3f) as u8)
+        }));
         return Ok(true);
     }
     let (mut at, mut first) = (HEADER_BYTES, 0);
