@@ -3,6 +3,7 @@
 //! pipeline of them does both once.
 //!
 //! Invariant: none of them waits for another client, for the replies before it would wait too.
+//! Invariant: who waits for an element that one of them has written tries before the next one runs, as in Redis.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -25,12 +26,16 @@ fn only_looks(command: &Command) -> bool {
 impl Connection {
     /// Runs those that came behind what was just carried out; whether a script or a transaction was among them.
     pub(super) async fn run_behind(&mut self, work: &mut Work, started: Duration) -> Result<bool, Ended> {
-        let (has_written, mut is_atomic) = (work.batch.writes(), false);
-        while self.may_run_behind(work)
-            && self.take_turns().await.saturating_sub(started) < ONE_MOMENT
-            && let Some(spans) = self.next_behind(work, has_written || is_atomic)
-            && let Some(step) = self.admit(Args::new(&work.input, &work.spans[spans.clone()]))
-        {
+        let mut is_atomic = false;
+        while self.may_run_behind(work) {
+            if self.has_called(work) {
+                self.let_called_try().await;
+            }
+            if self.take_turns().await.saturating_sub(started) >= ONE_MOMENT {
+                break;
+            }
+            let Some(spans) = self.next_behind(work) else { break };
+            let Some(step) = self.admit(Args::new(&work.input, &work.spans[spans.clone()])) else { break };
             match step {
                 EntryStep::Finish(resolved) if resolved.command.flags.has(Flags::ATOMIC) => {
                     self.run_atomic(work, resolved, spans).await;
@@ -51,15 +56,16 @@ impl Connection {
     /// Whether there may be some, and nothing that has to follow upon each command by itself.
     #[inline]
     pub(super) fn may_run_behind(&self, work: &Work) -> bool {
-        let (coordinator, session) = (&self.reactor.services.coordinator, &self.session);
+        let (services, session) = (&self.reactor.services, &self.session);
         let is_one = |entry: &Entry| {
             entry.step.command().is_some_and(|one| one.command.flags.has(Flags::ATOMIC) || only_looks(one.command))
         };
         let is_among_them = || session.queue.is_some() || work.entries.last().is_some_and(is_one);
         (self.held.is_some() || work.input.len() > self.scanner.consumed() && is_among_them())
-            && coordinator.is_alone()
+            && services.coordinator.is_alone()
             && !session.is_restricted()
             && !session.receipts.are_kept()
+            && !services.monitors.are_there()
             // Should the next one begin anew, it takes back all that is to be announced.
             && work.batch.announced_bytes() == 0
             && work.entries.len() < BATCH_COMMANDS
@@ -68,12 +74,7 @@ impl Connection {
 
     /// The next request, if it belongs to a transaction, only looks, or runs under locks of its own and waits for nobody. Any other one
     /// is held.
-    fn next_behind(&mut self, work: &mut Work, may_have_written: bool) -> Option<Range<usize>> {
-        // Who waits for an element is served right behind each write, and who watches is shown commands in their order.
-        let is_noticed = self.reactor.services.coordinator.replica().waiting().is_noticed();
-        if is_noticed && (may_have_written || self.session.queue.is_some()) {
-            return None;
-        }
+    fn next_behind(&mut self, work: &mut Work) -> Option<Range<usize>> {
         let spans = match self.next_request(work)? {
             Ok(spans) => spans,
             Err(error) => {
@@ -83,7 +84,6 @@ impl Connection {
         };
         let (is_queued, args) = (self.session.queue.is_some(), Args::new(&work.input, &work.spans[spans.clone()]));
         let is_fit = |command: &Command| match command.flags.has(Flags::NOT_QUEUED) {
-            _ if is_noticed => only_looks(command),
             true => command.flags.has(Flags::RUNS_QUEUE) || command.name == "multi",
             false => {
                 is_queued

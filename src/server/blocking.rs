@@ -230,6 +230,13 @@ impl Connection {
         reactor.run_alone(&mut stage, &Part { resolved, args: made.args() }).await
     }
 
+    /// Whether somebody who was called has yet to try, and that may be for what this connection wrote.
+    #[inline]
+    pub(super) fn has_called(&self, work: &Work) -> bool {
+        let waiting = self.reactor.services.coordinator.replica().waiting();
+        waiting.is_noticed() && !waiting.is_settled() && work.batch.writes()
+    }
+
     /// Leaves those who were called by what this connection wrote the time to try.
     #[cold]
     pub(super) async fn let_called_try(&mut self) {

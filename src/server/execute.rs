@@ -115,13 +115,14 @@ impl Connection {
             }
         }
         let is_atomic = self.may_run_behind(work) && !is_wary && self.run_behind(work, started).await? || is_atomic;
-        let is_noticed = self.reactor.services.coordinator.replica().waiting().is_noticed();
-        if is_noticed && work.batch.writes() {
+        if self.has_called(work) {
             self.let_called_try().await;
         }
         let at = self.reactor.clock.monotonic();
         let elapsed = at.saturating_sub(started).saturating_sub(self.waited);
-        if is_noticed && self.reactor.services.monitors.are_there() {
+        if self.reactor.services.coordinator.replica().waiting().is_noticed()
+            && self.reactor.services.monitors.are_there()
+        {
             self.show(work);
         }
         self.observe(work, elapsed);

@@ -46,13 +46,25 @@ fn a_command_of_a_pipeline_allocates_no_more_than_the_entry_it_stores() {
 }
 
 #[test]
-fn reads_of_several_keys_share_their_batch_beside_a_client_that_waits() {
+fn scripts_share_a_write_of_the_log_beside_a_client_that_waits() {
     let mut served = Served::new(2);
     served.ask(1, ("PING\r\nBLPOP jobs 0\r\n", "+PONG\r\n"), &mut [0; 7]);
-    let several = allocations(&mut served, |_| "*2\r\n$4\r\nMGET\r\n$1\r\nk\r\n".into(), "*1\r\n$-1\r\n");
-    assert!(several <= 0.01, "{several} allocations for an MGET");
-    // It would be refused had the list not gone to the other one.
-    served.ask(0, ("RPUSH jobs 1\r\nSINTER jobs\r\n", ":1\r\n*0\r\n"), &mut [0; 8]);
+    let (script, before) = ("EVAL \"redis.call('incr', KEYS[1])\" 1 count\r\n", served.machine.disk.changes());
+    served.ask(0, (&script.repeat(100), &"$-1\r\n".repeat(100)), &mut [0; 500]);
+    let writes = served.machine.disk.changes() - before;
+    assert!(writes < 10, "{writes} changes of the disk");
+}
+
+#[test]
+fn who_waits_is_served_before_the_next_command_behind_a_push() {
+    let push = "EVAL \"return redis.call('rpush', KEYS[1], 1)\" 1 jobs\r\n";
+    // SINTER would be refused if there still were a list.
+    for (requests, replies) in [("RPUSH jobs 1\r\nSINTER jobs\r\n", ":1\r\n*0\r\n"), (&push.repeat(2), ":1\r\n:1\r\n")]
+    {
+        let mut served = Served::new(2);
+        served.ask(1, ("PING\r\nBLPOP jobs 0\r\n", "+PONG\r\n"), &mut [0; 7]);
+        served.ask(0, (requests, replies), &mut [0; 8]);
+    }
 }
 
 #[test]
