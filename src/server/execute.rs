@@ -114,7 +114,7 @@ impl Connection {
                 self.run_atomic(work, resolved, spans).await;
             }
         }
-        let is_atomic = self.may_run_behind(work) && !is_wary && self.run_behind(work, started).await? || is_atomic;
+        let is_atomic = self.is_followed(work) && !is_wary && self.run_behind(work, started).await? || is_atomic;
         if self.has_called(work) {
             self.let_called_try().await;
         }

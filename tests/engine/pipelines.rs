@@ -46,11 +46,12 @@ fn a_command_of_a_pipeline_allocates_no_more_than_the_entry_it_stores() {
 }
 
 #[test]
-fn scripts_share_a_write_of_the_log_beside_a_client_that_waits() {
+fn scripts_and_commands_between_them_share_a_write_of_the_log_while_a_client_waits() {
     let mut served = Served::new(2);
     served.ask(1, ("PING\r\nBLPOP jobs 0\r\n", "+PONG\r\n"), &mut [0; 7]);
-    let (script, before) = ("EVAL \"redis.call('incr', KEYS[1])\" 1 count\r\n", served.machine.disk.changes());
-    served.ask(0, (&script.repeat(100), &"$-1\r\n".repeat(100)), &mut [0; 500]);
+    let (script, before) =
+        ("EVAL \"redis.call('incr', KEYS[1])\" 1 count\r\nSET k v\r\n", served.machine.disk.changes());
+    served.ask(0, (&script.repeat(100), &"$-1\r\n+OK\r\n".repeat(100)), &mut [0; 1000]);
     let writes = served.machine.disk.changes() - before;
     assert!(writes < 10, "{writes} changes of the disk");
 }

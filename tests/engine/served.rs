@@ -90,7 +90,8 @@ impl Served {
             for client in &mut self.clients {
                 let mut replies = Vec::new();
                 while replies.iter().filter(|byte| **byte == b'\n').count() < lines {
-                    assert_ne!(client.read_buf(&mut replies).await.unwrap(), 0, "it was closed");
+                    let read = tokio::time::timeout(Duration::from_secs(10), client.read_buf(&mut replies)).await;
+                    assert!(matches!(read, Ok(Ok(1..))), "{read:?} behind {}", replies.escape_ascii());
                 }
                 all.push(String::from_utf8(replies).unwrap());
             }
