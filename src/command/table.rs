@@ -90,7 +90,7 @@ impl Flags {
     pub const NOSCRIPT: Flags = Flags(1 << 8);
     /// Publish and subscribe.
     pub const PUBSUB: Flags = Flags(1 << 9);
-    /// Ends the batch before it and is a batch of its own: it changes the connection, or may take long.
+    /// Is planned only when all before it are carried out, and with no other: it changes the connection, or may take long.
     pub const ALONE: Flags = Flags(1 << 10);
     /// All its keys are locked together while it runs; implies `ALONE`.
     pub const ATOMIC: Flags = Flags(1 << 11);
@@ -248,7 +248,7 @@ impl Group {
 }
 
 impl Command {
-    /// Whether it is a batch of its own if it comes with so many arguments, its name included, to one of several nodes or not.
+    /// Whether it is planned by itself if it comes with so many arguments, its name included, to one of several nodes or not.
     #[inline]
     #[must_use]
     pub fn is_alone(&self, arguments: usize, are_several: impl FnOnce() -> bool) -> bool {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use crate::command::{Command, Flags, Resolved, resolve};
 use crate::server::connection::{Connection, Ended, PROMPT_OUTPUT_BYTES};
 use crate::server::execute::BATCH_COMMANDS;
+use crate::server::observe::Laps;
 use crate::server::work::{Entry, EntryStep, Work};
 use crate::types::Args;
 
@@ -48,13 +49,14 @@ impl Connection {
     }
 
     /// Runs those that came behind what was just carried out; whether a script or a transaction was among them.
-    pub(super) async fn run_behind(&mut self, work: &mut Work, started: Duration) -> Result<bool, Ended> {
+    pub(super) async fn run_behind(&mut self, work: &mut Work, laps: &mut Laps) -> Result<bool, Ended> {
         let (mut is_atomic, mut plain) = (false, 0);
         while self.may_run_behind(work) {
             if self.has_called(work) {
                 self.let_called_try().await;
             }
-            if self.take_turns().await.saturating_sub(started) >= ONE_MOMENT {
+            let now = self.take_turns().await;
+            if self.end_lap(work, laps, now) || now.saturating_sub(laps.started) >= ONE_MOMENT {
                 break;
             }
             let Some(spans) = self.next_behind(work, &mut plain) else { break };

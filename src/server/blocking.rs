@@ -36,6 +36,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 const SELDOM: Duration = Duration::from_secs(1);
 /// How long a writer leaves those who were called the time to try.
 const COURTESY: Duration = Duration::from_millis(5);
+/// Looks without a pause whether they have tried. Who takes longer waits for the disk, or for a core.
+const EAGER_LOOKS: u32 = 1000;
 /// For ever, as far as timers go.
 const FOR_EVER: Duration = Duration::from_secs(30 * 365 * 86_400);
 
@@ -243,13 +245,16 @@ impl Connection {
         let services = Arc::clone(&self.reactor.services);
         let waiting = services.coordinator.replica().waiting();
         let begun = self.reactor.clock.monotonic();
-        while !waiting.is_settled() {
-            if self.reactor.clock.monotonic().saturating_sub(begun) >= COURTESY {
-                return;
+        let (mut waited, mut looks) = (Duration::ZERO, 0);
+        while !waiting.is_settled() && waited < COURTESY {
+            match looks < EAGER_LOOKS {
+                true => tokio::task::yield_now().await,
+                false => Box::pin(tokio::time::sleep(COURTESY / 5)).await,
             }
-            tokio::task::yield_now().await;
             self.turn.end();
+            (waited, looks) = (self.reactor.clock.monotonic().saturating_sub(begun), looks + 1);
         }
+        self.waited += waited;
     }
 }
 

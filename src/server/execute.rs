@@ -1,23 +1,22 @@
 //! From requests to replies: gathering a batch, planning it, carrying it out, finishing each command.
 //!
-//! A batch ends at [`BATCH_COMMANDS`], at [`BATCH_BYTES`] of input, and around a command that has to run alone. Each
-//! command is carried out and finished before the next one of its batch begins, so a reply never holds up the arena; what
-//! the replies show is waited for once, at the end (`settle`). The processor is told some commands ahead which memory they need, for
-//! a command in a pipeline spent most of its time waiting for it.
+//! A batch ends at [`BATCH_COMMANDS`], at [`BATCH_BYTES`] of input, and around a command that is planned alone, unless that may run
+//! `behind` it. Each command is carried out and finished before the next one of its batch begins, so a reply never holds up the
+//! arena; what the replies show is waited for once, at the end (`settle`). The processor is told some commands ahead which memory they
+//! need, for a command in a pipeline spent most of its time waiting for it.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::command::{Command, CommandError, Flags, Next, Resolved, SlowBatch, SlowLog, resolve};
-use crate::coordinator::{Advanced, Lookups};
+use crate::command::{Command, CommandError, Flags, Next, Resolved, resolve};
+use crate::coordinator::Advanced;
 use crate::resp::{Reply, Scanned};
 use crate::server::connection::{Connection, Ended};
+use crate::server::observe::Laps;
 use crate::server::receipts::last_on_keys;
 use crate::server::run::{Run, Stage, protocol_of};
 use crate::server::settle::Executed;
 use crate::server::turn::LOOK_COMMANDS;
 use crate::server::work::{Entry, EntryStep, Work};
-use crate::session::Caller;
 use crate::types::{Args, Span};
 
 /// Commands of one batch.
@@ -114,22 +113,18 @@ impl Connection {
                 self.run_atomic(work, resolved, spans).await;
             }
         }
-        let is_atomic = self.is_followed(work) && !is_wary && self.run_behind(work, started).await? || is_atomic;
+        let mut laps = Laps::new(started);
+        let is_atomic = self.is_followed(work) && !is_wary && self.run_behind(work, &mut laps).await? || is_atomic;
         if self.has_called(work) {
             self.let_called_try().await;
         }
         let at = self.reactor.clock.monotonic();
-        let elapsed = at.saturating_sub(started).saturating_sub(self.waited);
-        if self.reactor.services.coordinator.replica().waiting().is_noticed()
-            && self.reactor.services.monitors.are_there()
-        {
-            self.show(work);
-        }
-        self.observe(work, elapsed);
+        self.end_lap(work, &mut laps, at);
+        self.observe(work);
         if self.held.is_none() {
             self.drop_consumed(work);
         }
-        Ok(Some(Executed { at, share_ns: elapsed.as_nanos() as u64 / work.entries.len().max(1) as u64, is_atomic }))
+        Ok(Some(Executed { at, share_ns: laps.share_ns(work), is_atomic }))
     }
 
     /// Lets others run if this connection's turn is over; the time after that.
@@ -374,10 +369,8 @@ impl Connection {
             if !self.session.replies.are_wanted() {
                 work.output.truncate(before);
             } else if work.output.len() - before > self.output_limit() {
-                // From here on no error can take the place of the reply.
-                work.is_torn = true;
-                self.deliver(work).await?;
-                (work.is_torn, is_under_way, before) = (true, true, 0);
+                Box::pin(self.deliver_part(work, before)).await?;
+                (is_under_way, before) = (true, 0);
                 run.go_on_at_start();
             }
         }
@@ -411,50 +404,5 @@ impl Connection {
         self.stage(work).0.end(before, blamed);
         work.replies += usize::from(work.output.len() > before);
         self.session.replies.end_command();
-    }
-
-    /// Shows the commands of the batch to those who watch.
-    #[cold]
-    fn show(&self, work: &Work) {
-        let caller = (Caller::Client(self.session.client.address), work.batch.now_ms());
-        for Entry { spans, step, operations } in &work.entries {
-            if step.command().is_some_and(|resolved| is_shown(resolved.command)) {
-                let database = work.batch.database(operations.start).unwrap_or(self.session.database);
-                self.reactor.services.show(Args::new(&work.input, &work.spans[spans.clone()]), database, caller);
-            }
-        }
-    }
-
-    /// Takes note of what the batch did, but for its calls, which are counted when their replies are ready. Its time is that of its
-    /// execution, as in Redis: neither the wait for the disk nor that for the client.
-    fn observe(&mut self, work: &Work, elapsed: Duration) {
-        let client = &self.session.client;
-        client.active_ms.store(work.batch.now_ms(), Ordering::Relaxed);
-        client.query_bytes.store(work.input.len().saturating_sub(self.scanner.consumed()) as u64, Ordering::Relaxed);
-        client.reply_bytes.store(work.output.len() as u64, Ordering::Relaxed);
-        let mut lookups = Lookups::default();
-        for Entry { operations, step, .. } in &work.entries {
-            if let EntryStep::Finish(Resolved { command, .. }) = step
-                && command.flags.has(Flags::READONLY)
-            {
-                lookups += work.batch.lookups(operations.start, operations.end);
-            }
-        }
-        self.reactor.services.stats.count_lookups(lookups);
-        let tunables = self.reactor.services.admin.tunables();
-        if SlowLog::is_slow(tunables, elapsed) {
-            let slow = SlowBatch { client, now_ms: work.batch.now_ms(), elapsed };
-            for Entry { spans, step, .. } in &work.entries {
-                if let EntryStep::Finish(Resolved { command, .. }) = step
-                    && !command.flags.has(Flags::SECRET)
-                {
-                    let args = Args::new(&work.input, &work.spans[spans.clone()]);
-                    self.reactor.services.slow_log.record(tunables, args, &slow);
-                }
-            }
-        }
-        if let Some(Entry { step: EntryStep::Finish(resolved), .. }) = work.entries.last() {
-            self.session.note_command(resolved.command.name);
-        }
     }
 }

@@ -33,6 +33,7 @@ mod joint;
 mod listener;
 mod loading;
 mod neighbours;
+mod observe;
 mod progress;
 mod pulse;
 mod receipts;

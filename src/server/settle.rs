@@ -51,24 +51,37 @@ enum Kept {
 
 impl Connection {
     /// Waits until the replies of `work` may be sent, and counts its calls; the buffers that have the replies then.
-    pub(super) async fn settle(&mut self, work: Box<Work>, executed: Executed) -> Result<Box<Work>, Ended> {
-        let (owed, is_long) = (self.owed(&work), work.output.len() > PROMPT_OUTPUT_BYTES);
-        let kept = self.keep(work);
+    pub(super) async fn settle(&mut self, mut work: Box<Work>, executed: Executed) -> Result<Box<Work>, Ended> {
+        let owed = self.owed(&work);
+        if owed.is_none() {
+            // Before others run, or their messages would overtake these.
+            self.conclude(&mut work, executed);
+        }
+        let is_prompt = owed.is_none() && (work.output.len() > PROMPT_OUTPUT_BYTES || !self.turn.has_begun());
+        let kept = if is_prompt { Kept::All(work) } else { self.keep(work) };
         let (settled, ready) = match owed {
             Some(owed) => self.wait_durable(owed, executed.at).await,
-            None if is_long || !self.turn.has_begun() => (Ok(()), executed.at),
+            None if is_prompt => (Ok(()), executed.at),
             None => (Ok(()), self.let_others_catch_up().await),
         };
         let mut work =
             self.resume(kept, Took { share_ns: executed.share_ns, wait: ready.saturating_sub(self.arrived) });
         settled.or_else(|unsettled| self.refuse_replies(&mut work, &unsettled))?;
+        if owed.is_some() {
+            self.conclude(&mut work, executed);
+        }
+        Ok(work)
+    }
+
+    /// Does what follows once a batch is durable.
+    #[inline]
+    fn conclude(&self, work: &mut Work, executed: Executed) {
         if executed.is_atomic && work.batch.announced_bytes() > 0 {
             say_announced(&self.reactor.services, &work.batch.take_announced(), work.batch.now_ms());
         }
         if let Some(receipt) = work.batch.receipt() {
             receipt.end();
         }
-        Ok(work)
     }
 
     /// Sends the replies written so far, once what they show is durable.
@@ -84,6 +97,21 @@ impl Connection {
         self.waited += sent.saturating_sub(begun);
         // How fast a client reads is its own affair.
         self.arrived += sent.saturating_sub(ready);
+        Ok(())
+    }
+
+    /// Sends the beginning of a long reply, which lies behind `before` bytes of others.
+    #[cold]
+    pub(super) async fn deliver_part(&mut self, work: &mut Work, before: usize) -> Result<(), Ended> {
+        if before > 0 {
+            // An error can still take the place of those.
+            let part = work.output.split_off(before);
+            self.deliver(work).await?;
+            work.output = part;
+        }
+        work.is_torn = true;
+        self.deliver(work).await?;
+        work.is_torn = true;
         Ok(())
     }
 

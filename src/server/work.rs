@@ -104,6 +104,8 @@ pub(super) struct Work {
     pub(super) replies: usize,
     /// Whether the first of them began in what was sent before.
     pub(super) is_torn: bool,
+    /// Whether the last call was counted by itself.
+    pub(super) is_last_counted: bool,
     /// Bytes that the batch keeps, if it has been empty since they were counted.
     pub(super) batch_bytes: Option<usize>,
 }
@@ -114,13 +116,26 @@ impl Work {
     pub(super) fn begin(&mut self, now: Moment) {
         self.batch.clear(now);
         self.entries.clear();
-        (self.replies, self.batch_bytes) = (0, None);
+        (self.replies, self.is_last_counted, self.batch_bytes) = (0, false, None);
     }
 
-    /// The calls of the batch, as far as they are counted.
+    /// The requests whose calls are still to be counted.
+    #[inline]
+    pub(super) fn uncounted(&self) -> &[Entry] {
+        &self.entries[..self.entries.len() - usize::from(self.is_last_counted)]
+    }
+
+    /// The last call, for whoever counts it by itself; none may follow it.
+    pub(super) fn take_last_call(&mut self) -> Option<Call> {
+        let call = self.entries.last()?.call(&self.batch);
+        self.is_last_counted = true;
+        call
+    }
+
+    /// The calls of the batch that are still to be counted.
     #[inline]
     pub(super) fn calls(&self) -> impl Iterator<Item = Call> {
-        self.entries.iter().filter_map(|entry| entry.call(&self.batch))
+        self.uncounted().iter().filter_map(|entry| entry.call(&self.batch))
     }
 
     /// Whether nothing is held that must be kept.
@@ -143,7 +158,7 @@ impl Work {
 
     /// Forgets all that it holds; the bytes that it still takes.
     fn empty(&mut self) -> usize {
-        let Work { input, spans, entries, batch, output, replies, is_torn, batch_bytes } = self;
+        let Work { input, spans, entries, batch, output, replies, is_torn, is_last_counted, batch_bytes } = self;
         let of_batch = batch_bytes.get_or_insert_with(|| {
             // What was read from disk for it may be long.
             batch.clear(0);
@@ -153,7 +168,7 @@ impl Work {
         output.clear();
         spans.clear();
         entries.clear();
-        (*replies, *is_torn) = (0, false);
+        (*replies, *is_torn, *is_last_counted) = (0, false, false);
         let of_entries = entries.capacity() * size_of::<Entry>() + spans.capacity() * size_of::<Span>();
         size_of::<Work>() + input.capacity() + output.capacity() + of_entries + *of_batch
     }

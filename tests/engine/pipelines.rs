@@ -59,9 +59,14 @@ fn scripts_and_commands_between_them_share_a_write_of_the_log_while_a_client_wai
 #[test]
 fn who_waits_is_served_before_the_next_command_behind_a_push() {
     let push = "EVAL \"return redis.call('rpush', KEYS[1], 1)\" 1 jobs\r\n";
+    let held = "EVAL \"redis.call('dbsize') return redis.call('rpush', KEYS[1], 1)\" 1 jobs\r\nSINTER jobs\r\n";
     // SINTER would be refused if there still were a list.
-    for (requests, replies) in [("RPUSH jobs 1\r\nSINTER jobs\r\n", ":1\r\n*0\r\n"), (&push.repeat(2), ":1\r\n:1\r\n")]
-    {
+    let pushes = [
+        ("RPUSH jobs 1\r\nSINTER jobs\r\n", ":1\r\n*0\r\n"),
+        (&push.repeat(2), ":1\r\n:1\r\n"),
+        (held, ":1\r\n*0\r\n"),
+    ];
+    for (requests, replies) in pushes {
         let mut served = Served::new(2);
         served.ask(1, ("PING\r\nBLPOP jobs 0\r\n", "+PONG\r\n"), &mut [0; 7]);
         served.ask(0, (requests, replies), &mut [0; 8]);

@@ -13,6 +13,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 
+const PATIENCE: Duration = Duration::from_secs(10);
+
 /// One reactor: this thread.
 #[derive(Default)]
 struct OwnThread {
@@ -75,7 +77,7 @@ impl Served {
         let client = &mut self.clients[client];
         self.tasks.block_on(&self.runtime, async {
             client.write_all(requests.as_bytes()).await.unwrap();
-            client.read_exact(buffer).await.unwrap();
+            tokio::time::timeout(PATIENCE, client.read_exact(buffer)).await.unwrap().unwrap();
         });
         assert!(buffer == replies.as_bytes(), "{}", String::from_utf8_lossy(buffer));
     }
@@ -90,7 +92,7 @@ impl Served {
             for client in &mut self.clients {
                 let mut replies = Vec::new();
                 while replies.iter().filter(|byte| **byte == b'\n').count() < lines {
-                    let read = tokio::time::timeout(Duration::from_secs(10), client.read_buf(&mut replies)).await;
+                    let read = tokio::time::timeout(PATIENCE, client.read_buf(&mut replies)).await;
                     assert!(matches!(read, Ok(Ok(1..))), "{read:?} behind {}", replies.escape_ascii());
                 }
                 all.push(String::from_utf8(replies).unwrap());

@@ -7,6 +7,12 @@ use crate::served::Served;
 
 const CLIENTS: usize = 200;
 
+fn fill_disk(served: &Served) {
+    let is_logged =
+        |call: &Operation<'_>| call.kind == OperationKind::Write && call.path.to_string_lossy().contains("/log-");
+    served.machine.disk.fail_where(move |call| is_logged(call).then_some(Fault::Full));
+}
+
 #[test]
 fn short_replies_wait_without_their_buffers_and_each_reaches_its_own_client() {
     let mut served = Served::new(CLIENTS);
@@ -27,12 +33,30 @@ fn each_reply_to_what_the_log_has_no_space_for_says_so() {
     for commands in [1, 3, 100] {
         let mut served = Served::new(2);
         served.ask_all(|_| "SET key value\r\n".into(), 1);
-        let is_logged =
-            |call: &Operation<'_>| call.kind == OperationKind::Write && call.path.to_string_lossy().contains("/log-");
-        served.machine.disk.fail_where(move |call| is_logged(call).then_some(Fault::Full));
+        fill_disk(&served);
         for replies in served.ask_all(|_| "INCR count\r\n".repeat(commands), commands) {
             let is_told = |line: &&str| line.starts_with("-MISCONF") && line.ends_with("is not saved yet");
             assert_eq!(replies.lines().filter(is_told).count(), commands, "{replies}");
         }
     }
+}
+
+#[test]
+fn a_write_before_a_long_reply_is_told_that_the_log_has_no_space() {
+    let mut served = Served::new(1);
+    served.ask_all(|_| format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$100000\r\n{}\r\n", "v".repeat(100_000)), 1);
+    fill_disk(&served);
+    let replies = served.ask_all(|_| format!("INCR count\r\nMGET{}\r\n", " k".repeat(400)), 1);
+    assert!(replies[0].starts_with("-MISCONF"), "{replies:?}");
+}
+
+#[test]
+fn the_message_of_a_script_is_not_overtaken_while_its_reply_waits() {
+    let mut served = Served::new(3);
+    served.ask(2, ("SUBSCRIBE news\r\n", "*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n"), &mut [0; 33]);
+    let requests = ["EVAL \"return redis.call('publish', 'news', 'first')\" 0\r\n", "PUBLISH news second\r\n", ""];
+    served.ask_all(|client| requests[client].into(), 0);
+    let message = |text: &str| format!("*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n${}\r\n{text}\r\n", text.len());
+    let messages = message("first") + &message("second");
+    served.ask(2, ("", &messages), &mut vec![0; messages.len()]);
 }

@@ -228,3 +228,22 @@ fn http_shows_metrics_and_health() {
     }
     assert!(server.http("/").starts_with("HTTP/1.1 404"));
 }
+
+#[test]
+fn a_slow_command_of_a_pipeline_has_its_time_to_itself() {
+    let server = Server::with(&["--slowlog-log-slower-than", "20000"]);
+    let mut client = server.connect();
+    let (quick, slow) = ("MGET a b\r\n".repeat(50), "EVAL \"for i = 1, 2e7 do end\" 0\r\n");
+    client.send_bytes(format!("{quick}{slow}{quick}").as_bytes());
+    (0..101).for_each(|_| drop(client.reply()));
+    let logged = client.line("SLOWLOG GET 128");
+    // A busy machine may hold up any of them.
+    assert!(logged.contains("EVAL") && logged.matches("MGET").count() < 10, "{logged}");
+    let stats = client.line("INFO commandstats");
+    let microseconds = |beginning: &str| -> u64 {
+        let (_, rest) = stats.split_once(beginning).expect(&stats);
+        rest.split(',').next().unwrap().parse().unwrap()
+    };
+    assert!(microseconds("cmdstat_eval:calls=1,usec=") >= 20_000, "{stats}");
+    assert!(microseconds("cmdstat_mget:calls=100,usec=") > 0, "{stats}");
+}

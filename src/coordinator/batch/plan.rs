@@ -182,6 +182,11 @@ impl Plan {
         self.has_written || cells(&self.requests).any(|operation| operation.action.is_write())
     }
 
+    /// Takes note of whether operations that were carried out for it in another batch have changed something.
+    pub fn note_written(&mut self, has_written: bool) {
+        self.has_written |= has_written;
+    }
+
     /// Operation `index`, if it is on one cell.
     #[inline]
     pub(crate) fn cell(&self, index: usize) -> Option<Operation> {

@@ -301,8 +301,9 @@ impl Stage<'_> {
             }
         };
         match ran {
-            Ok(Ran { result, output, position, announced }) => {
+            Ok(Ran { result, output, position, has_written, announced }) => {
                 result?;
+                self.batch.note_written(has_written);
                 self.batch.announce_all(&announced);
                 let before = self.output.len();
                 self.output.extend_from_slice(&output);
@@ -374,6 +375,7 @@ struct Ran {
     result: Result<(), Setback>,
     output: Vec<u8>,
     position: Stamp,
+    has_written: bool,
     /// Messages that go out behind it.
     announced: Vec<u8>,
 }
@@ -405,9 +407,9 @@ impl Errand {
         let mut tools = Tools::new(services, &self.clock);
         let limits = Limits { until: None, running: Some(running) };
         let result = stage.evaluate(&mut tools, Ground::Held, &part, (limits, self.seed, begun)).map(drop);
-        let position = self.batch.position();
+        let (position, has_written) = (self.batch.position(), self.batch.writes());
         let announced = self.batch.take_announced();
-        Ran { result, output, position, announced }
+        Ran { result, output, position, has_written, announced }
     }
 }
 

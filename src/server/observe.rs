@@ -1,0 +1,112 @@
+//! What is noted of a batch that was carried out: for SLOWLOG, the statistics, CLIENT LIST and those who monitor.
+//!
+//! Times are those of the execution, as in Redis: neither the wait for the log nor that for the client. To read the clock costs a tenth
+//! of a short command, so commands that were planned together have one time. Each that runs `behind` them has its own.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crate::command::{Flags, Resolved, SlowBatch, SlowLog};
+use crate::coordinator::Lookups;
+use crate::server::connection::Connection;
+use crate::server::execute::is_shown;
+use crate::server::work::{Entry, EntryStep, Work};
+use crate::session::Caller;
+use crate::status::Took;
+use crate::types::Args;
+
+/// What takes so long ends its batch, and the others get no share of its time.
+const LONG: Duration = Duration::from_millis(1);
+
+/// The times of a batch: a lap for what was planned together, and one for each command behind that.
+pub(super) struct Laps {
+    pub(super) started: Duration,
+    /// Entries whose laps are over, and what they took.
+    ended: usize,
+    spent: Duration,
+    /// How much of that was counted for one command alone.
+    apart: Duration,
+}
+
+impl Laps {
+    pub(super) fn new(started: Duration) -> Laps {
+        Laps { started, ended: 0, spent: Duration::ZERO, apart: Duration::ZERO }
+    }
+
+    /// What each of the calls took that are not counted yet.
+    #[inline]
+    pub(super) fn share_ns(&self, work: &Work) -> u64 {
+        self.spent.saturating_sub(self.apart).as_nanos() as u64 / work.uncounted().len().max(1) as u64
+    }
+}
+
+impl Connection {
+    /// Ends the lap of the entries that have none yet; whether it was long.
+    #[inline]
+    pub(super) fn end_lap(&self, work: &mut Work, laps: &mut Laps, now: Duration) -> bool {
+        let spent = now.saturating_sub(laps.started).saturating_sub(self.waited);
+        let (first, took) = (laps.ended, spent.saturating_sub(laps.spent));
+        (laps.ended, laps.spent) = (work.entries.len(), spent);
+        if SlowLog::is_slow(self.reactor.services.admin.tunables(), took) {
+            self.log_slow(work, first, took);
+        }
+        if took >= LONG && first > 0 && first + 1 == work.entries.len() {
+            let took_alone = Took { share_ns: took.as_nanos() as u64, wait: now.saturating_sub(self.arrived) };
+            self.reactor.services.stats.count_batch(work.take_last_call().into_iter(), took_alone);
+            laps.apart = took;
+        }
+        took >= LONG
+    }
+
+    #[cold]
+    fn log_slow(&self, work: &Work, first: usize, elapsed: Duration) {
+        let services = &self.reactor.services;
+        let slow = SlowBatch { client: &self.session.client, now_ms: work.batch.now_ms(), elapsed };
+        for Entry { spans, step, .. } in &work.entries[first..] {
+            if let EntryStep::Finish(Resolved { command, .. }) = step
+                && !command.flags.has(Flags::SECRET)
+            {
+                let args = Args::new(&work.input, &work.spans[spans.clone()]);
+                services.slow_log.record(services.admin.tunables(), args, &slow);
+            }
+        }
+    }
+
+    /// Shows the commands of the batch to those who watch.
+    #[cold]
+    fn show(&self, work: &Work) {
+        let caller = (Caller::Client(self.session.client.address), work.batch.now_ms());
+        for Entry { spans, step, operations } in &work.entries {
+            if step.command().is_some_and(|resolved| is_shown(resolved.command)) {
+                let database = work.batch.database(operations.start).unwrap_or(self.session.database);
+                self.reactor.services.show(Args::new(&work.input, &work.spans[spans.clone()]), database, caller);
+            }
+        }
+    }
+
+    /// Takes note of what the batch did, but for its calls, which are counted when their replies are ready.
+    #[inline]
+    pub(super) fn observe(&mut self, work: &Work) {
+        let services = &self.reactor.services;
+        // A monitor makes writes noticed too, and that flag is in the processor's cache already.
+        if services.coordinator.replica().waiting().is_noticed() && services.monitors.are_there() {
+            self.show(work);
+        }
+        let client = &self.session.client;
+        client.active_ms.store(work.batch.now_ms(), Ordering::Relaxed);
+        client.query_bytes.store(work.input.len().saturating_sub(self.scanner.consumed()) as u64, Ordering::Relaxed);
+        client.reply_bytes.store(work.output.len() as u64, Ordering::Relaxed);
+        let mut lookups = Lookups::default();
+        for Entry { operations, step, .. } in &work.entries {
+            if let EntryStep::Finish(Resolved { command, .. }) = step
+                && command.flags.has(Flags::READONLY)
+            {
+                lookups += work.batch.lookups(operations.start, operations.end);
+            }
+        }
+        services.stats.count_lookups(lookups);
+        if let Some(Entry { step: EntryStep::Finish(resolved), .. }) = work.entries.last() {
+            self.session.note_command(resolved.command.name);
+        }
+    }
+}
