@@ -51,10 +51,11 @@ def grow(server: Server, name: str, elements: int, request: Callable[[range], li
 
 
 def large(make: Callable[..., Server], scale: float) -> list[dict]:
-    """One set of ten million members, and a list and a stream of a million jobs, each on a server of its own: `make(name, *flags)`."""
+    """One set of ten million members, as many keys, and a list and a stream of a million jobs, each on a server of its own: `make(name, *flags)`."""
     return [
         large_set(make("set"), int(MEMBERS * scale)),
         {**large_set(make("cold", *LITTLE_MEMORY), int(MEMBERS * scale)), "name": "the same with memtables of 4 MB, a cache of 8 MB"},
+        grow(make("keys"), "for comparison: a key for each member", int(MEMBERS * scale), msetnx),
         grow(make("list"), f"a list, jobs of {JOB_BYTES} bytes", int(JOBS * scale), lpush),
         grow(make("stream"), f"a stream, jobs of {JOB_BYTES} bytes", int(JOBS * scale), xadd),
     ]
@@ -68,6 +69,11 @@ def large_set(server: Server, members: int) -> dict:
 def sadd(key: bytes, numbers: range) -> list[bytes]:
     """Adds members of 16 bytes to a set, all at once."""
     return [encode((b"SADD", key, *(b"member%010d" % number for number in numbers)))]
+
+
+def msetnx(numbers: range) -> list[bytes]:
+    """Sets keys of 16 bytes that are not there, all at once, to nothing."""
+    return [encode((b"MSETNX", *(word for number in numbers for word in (b"member%010d" % number, b""))))]
 
 
 def lpush(numbers: range) -> list[bytes]:

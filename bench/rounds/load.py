@@ -24,8 +24,8 @@ CLIENTS = ROOT / "bench"
 
 
 def build_clients():
-    """Builds the load generators."""
-    for name in ("offered", "closed"):
+    """Builds the load generators, and the server that tells their limit."""
+    for name in ("offered", "closed", "hollow"):
         subprocess.run(["cargo", "build", "--release", "--locked", "--quiet"], cwd=CLIENTS / name, check=True)
 
 

@@ -17,6 +17,7 @@ from rounds.crowds import JOB_BYTES
 MANY = 1_000_000
 LOCK_BYTES = 16
 TURNS = 6
+MANY_CONNECTIONS = 500
 # As redis-py has it; bench/closed calls it by its SHA-1.
 UNLOCK = b'if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("del", KEYS[1]) else return 0 end'
 
@@ -42,9 +43,9 @@ class Row:
     turns: int = 1
 
 
-def benchmark(port: int, requests: int, pipeline: int, *words: str) -> dict:
+def benchmark(port: int, requests: int, pipeline: int, *words: str, connections: int = load.CONNECTIONS) -> dict:
     """Runs redis-benchmark with one load; the rate that it tells."""
-    told = load.run(["redis-benchmark", "-p", port, "-n", requests, "-P", pipeline, "-c", load.CONNECTIONS, "--csv", *words])
+    told = load.run(["redis-benchmark", "-p", port, "-n", requests, "-P", pipeline, "-c", connections, "--csv", *words])
     return {"rate": float(told.splitlines()[-1].rsplit('","', 7)[1])}
 
 
@@ -68,6 +69,14 @@ def scattered(name: str, requests: int, goal: float) -> Row:
 def asked(title: str, requests: int, pipeline: int, goal: float | None, *words: str) -> Row:
     """One command as it stands in `words`, on what `fill` has left."""
     return Row(f"{title} -P {pipeline}", requests, lambda server: benchmark(server.port, requests, pipeline, "-r", str(MANY), *words), goal)
+
+
+def connected(name: str, requests: int) -> Row:
+    """A line of redis-benchmark from many connections, whose state does not fit into a core's own cache."""
+    return Row(
+        f"{name.upper()} of {MANY_CONNECTIONS} connections -P 1", requests,
+        lambda server: benchmark(server.port, requests, 1, "-t", name, connections=MANY_CONNECTIONS), None,
+    )
 
 
 def queue(requests: int) -> list[Row]:
@@ -148,10 +157,12 @@ def rows(scale: float) -> list[Row]:
     one, many = int(10_000 * scale), int(200_000 * scale)
     ranges = [asked(f"LRANGE_{count}", many // count * 4, 1, 1.0, "LRANGE", "letters", "0", str(count - 1)) for count in (100, 300, 500, 600)]
     return [
-        *(in_turns(line(name, one, 1, 1.0)) for name in LINES),
+        *lines(scale),
         # The line of MSET names one key ten times.
         in_turns(Row(f"MSET -r {load.KEYS} -P 1", one, lambda server: benchmark(server.port, one, 1, "-t", "mset", "-r", str(load.KEYS)), None)),
         *map(in_turns, ranges),
+        *(connected(name, 6 * one) for name in ("set", "get")),
+        asked("MGET of 3", many, 16, None, "MGET", *["key:__rand_int__"] * 3),
         *(in_turns(line(name, many // 3, 16, 1.0)) for name in COLLECTIONS),
         scattered("sadd", many, 0.7),
         scattered("hset", many, 0.7),
@@ -167,6 +178,11 @@ def rows(scale: float) -> list[Row]:
         in_turns(unlock(one, 1, 1.0)),
         unlock(many, 16, 0.7),
     ]
+
+
+def lines(scale: float) -> list[Row]:
+    """The lines of redis-benchmark that have a short reply, without a pipeline."""
+    return [in_turns(line(name, int(10_000 * scale), 1, 1.0)) for name in LINES]
 
 
 def strings(scale: float) -> list[Row]:
