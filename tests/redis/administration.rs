@@ -115,6 +115,15 @@ fn values_that_an_mget_asks_for_twice_count_once() {
 }
 
 #[test]
+fn what_a_script_reads_counts_once_though_it_begins_anew() {
+    let server = Server::start();
+    let mut client = server.connect();
+    let script = b"redis.call('incr', 'a') redis.call('get', 'a') redis.call('mget', 'a', 'b') redis.call('llen', 'c')";
+    assert_eq!(client.call(&[b"EVAL", script, b"1", b"a"]), b"$-1\r\n");
+    assert_eq!(lines(&client.line("INFO stats"), "keyspace_"), ["keyspace_hits:2", "keyspace_misses:2"]);
+}
+
+#[test]
 fn the_wait_for_the_disk_is_told_apart_from_the_time_of_commands() {
     let server = Server::with(&["--durability", "sync", "--slowlog-log-slower-than", "0"]);
     let mut client = server.connect();

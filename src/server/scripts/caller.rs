@@ -8,7 +8,7 @@
 use smallvec::SmallVec;
 
 use crate::command::{Flags, Next, Resolved, Services, resolve};
-use crate::coordinator::{Advanced, Batch};
+use crate::coordinator::{Advanced, Batch, Lookups};
 use crate::replica::{Locked, Soon};
 use crate::resp::{Protocol, Reply};
 use crate::script::{Host, Stopped};
@@ -55,6 +55,8 @@ pub(super) struct Caller<'a, 'l> {
     pub(super) missing: Vec<(Database, Vec<u8>)>,
     /// What it has called, and how often.
     pub(super) calls: SmallVec<[(Resolved, usize); 4]>,
+    /// What those of them found that only read.
+    pub(super) lookups: Lookups,
 }
 
 impl Caller<'_, '_> {
@@ -161,6 +163,9 @@ impl Host for Caller<'_, '_> {
                     break;
                 }
                 if self.stage(reply).step_within(&mut run, &part, REPLY_BYTES) == Next::Done {
+                    if resolved.command.flags.has(Flags::READONLY) {
+                        self.lookups += self.batch.lookups(run.operations().start, run.operations().end);
+                    }
                     break;
                 }
             }

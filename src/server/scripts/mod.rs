@@ -27,7 +27,7 @@ use smallvec::SmallVec;
 use tokio::time::timeout;
 
 use crate::command::{CommandError, Flags, Resolved, Services};
-use crate::coordinator::Batch;
+use crate::coordinator::{Batch, Lookups};
 use crate::env::Clock;
 use crate::replica::{KeySet, Locked, Soon};
 use crate::resp::{Reply, Trust, parse_i64};
@@ -256,11 +256,12 @@ impl Stage<'_> {
             is_read_only,
             missing: Vec::new(),
             calls: SmallVec::new(),
+            lookups: Lookups::default(),
         };
         let arguments = part.args.from(3 + keys);
         let invocation = Invocation { script: &script, keys: part.args.from(3).first(keys), arguments, seed };
         let run = interpreter.run(&invocation, limits, &mut caller, &mut Reply::new(self.output, protocol));
-        let Caller { missing, calls, .. } = caller;
+        let Caller { missing, calls, lookups, .. } = caller;
         match run {
             Err(Stop::Killed) => return Err(Setback::Killed),
             _ if !missing.is_empty() => return Err(Setback::Keys(missing)),
@@ -269,6 +270,7 @@ impl Stage<'_> {
         }
         let elapsed = clock.monotonic().saturating_sub(begun);
         if self.is_counted && !calls.is_empty() {
+            self.services.stats.count_lookups(lookups);
             let share_ns = elapsed.as_nanos() as u64 / calls.iter().map(|(_, count)| *count as u64).sum::<u64>();
             for (resolved, count) in calls {
                 self.services.stats.count_parts(repeat_n(resolved.index, count), share_ns);
