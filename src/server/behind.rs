@@ -56,7 +56,8 @@ impl Connection {
                 self.let_called_try().await;
             }
             let now = self.take_turns().await;
-            if self.end_lap(work, laps, now) || now.saturating_sub(laps.started) >= ONE_MOMENT {
+            self.end_lap(work, laps, now);
+            if now.saturating_sub(laps.started) >= ONE_MOMENT {
                 break;
             }
             let Some(spans) = self.next_behind(work, &mut plain) else { break };

@@ -124,7 +124,7 @@ impl Connection {
         if self.held.is_none() {
             self.drop_consumed(work);
         }
-        Ok(Some(Executed { at, share_ns: laps.share_ns(work), is_atomic }))
+        Ok(Some(Executed { at, share_ns: laps.share_ns(), is_atomic }))
     }
 
     /// Lets others run if this connection's turn is over; the time after that.
@@ -369,7 +369,7 @@ impl Connection {
             if !self.session.replies.are_wanted() {
                 work.output.truncate(before);
             } else if work.output.len() - before > self.output_limit() {
-                Box::pin(self.deliver_part(work, before)).await?;
+                self.deliver_part(work).await?;
                 (is_under_way, before) = (true, 0);
                 run.go_on_at_start();
             }

@@ -1,7 +1,8 @@
 //! What is noted of a batch that was carried out: for SLOWLOG, the statistics, CLIENT LIST and those who monitor.
 //!
 //! Times are those of the execution, as in Redis: neither the wait for the log nor that for the client. To read the clock costs a tenth
-//! of a short command, so commands that were planned together have one time. Each that runs `behind` them has its own.
+//! of a short command, so commands that were planned together have one time, a lap. Each that runs `behind` them has its own. SLOWLOG
+//! goes by laps; the statistics share out the time of all short ones evenly.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::session::Caller;
 use crate::status::Took;
 use crate::types::Args;
 
-/// What takes so long ends its batch, and the others get no share of its time.
+/// Of a lap that takes so long the others get no share.
 const LONG: Duration = Duration::from_millis(1);
 
 /// The times of a batch: a lap for what was planned together, and one for each command behind that.
@@ -24,38 +25,51 @@ pub(super) struct Laps {
     /// Entries whose laps are over, and what they took.
     ended: usize,
     spent: Duration,
-    /// How much of that was counted for one command alone.
-    apart: Duration,
+    /// Those of them whose laps were short, and what they took.
+    short: usize,
+    shared: Duration,
 }
 
 impl Laps {
     pub(super) fn new(started: Duration) -> Laps {
-        Laps { started, ended: 0, spent: Duration::ZERO, apart: Duration::ZERO }
+        Laps { started, ended: 0, spent: Duration::ZERO, short: 0, shared: Duration::ZERO }
     }
 
-    /// What each of the calls took that are not counted yet.
+    /// What each command of a short lap took.
     #[inline]
-    pub(super) fn share_ns(&self, work: &Work) -> u64 {
-        self.spent.saturating_sub(self.apart).as_nanos() as u64 / work.uncounted().len().max(1) as u64
+    pub(super) fn share_ns(&self) -> u64 {
+        self.shared.as_nanos() as u64 / self.short.max(1) as u64
     }
 }
 
 impl Connection {
-    /// Ends the lap of the entries that have none yet; whether it was long.
+    /// Ends the lap of the entries that have none yet.
     #[inline]
-    pub(super) fn end_lap(&self, work: &mut Work, laps: &mut Laps, now: Duration) -> bool {
+    pub(super) fn end_lap(&self, work: &mut Work, laps: &mut Laps, now: Duration) {
         let spent = now.saturating_sub(laps.started).saturating_sub(self.waited);
         let (first, took) = (laps.ended, spent.saturating_sub(laps.spent));
         (laps.ended, laps.spent) = (work.entries.len(), spent);
         if SlowLog::is_slow(self.reactor.services.admin.tunables(), took) {
             self.log_slow(work, first, took);
         }
-        if took >= LONG && first > 0 && first + 1 == work.entries.len() {
-            let took_alone = Took { share_ns: took.as_nanos() as u64, wait: now.saturating_sub(self.arrived) };
-            self.reactor.services.stats.count_batch(work.take_last_call().into_iter(), took_alone);
-            laps.apart = took;
+        let count = laps.ended - first;
+        if took >= LONG && count > 0 {
+            work.long.push((first..laps.ended, took.as_nanos() as u64 / count as u64));
+        } else {
+            (laps.short, laps.shared) = (laps.short + count, laps.shared + took);
         }
-        took >= LONG
+    }
+
+    /// Counts the calls of a batch whose replies are ready.
+    #[inline]
+    pub(super) fn count_calls(&self, work: &Work, took: Took) {
+        let (stats, mut first) = (&self.reactor.services.stats, 0);
+        for (long, share_ns) in &work.long {
+            stats.count_batch(work.calls(first..long.start), took);
+            stats.count_batch(work.calls(long.clone()), Took { share_ns: *share_ns, ..took });
+            first = long.end;
+        }
+        stats.count_batch(work.calls(first..work.entries.len()), took);
     }
 
     #[cold]

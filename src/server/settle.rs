@@ -29,7 +29,7 @@ const FEW_BYTES: usize = 4 << 10;
 pub(super) struct Executed {
     /// When that was over.
     pub(super) at: Duration,
-    /// What each of its commands took.
+    /// What each of its commands took, but for those that took long.
     pub(super) share_ns: u64,
     /// Whether scripts or transactions were among them, whose messages go out once they are durable.
     pub(super) is_atomic: bool,
@@ -86,33 +86,32 @@ impl Connection {
 
     /// Sends the replies written so far, once what they show is durable.
     pub(super) async fn deliver(&mut self, work: &mut Work) -> Result<(), Ended> {
+        self.deliver_or_refuse(work).await.map(drop)
+    }
+
+    /// The same where the last of them is not complete. If errors take their place the connection ends, for its command would go on.
+    pub(super) async fn deliver_part(&mut self, work: &mut Work) -> Result<(), Ended> {
+        work.replies += 1;
+        let is_delivered = self.deliver_or_refuse(work).await?;
+        work.is_torn = true;
+        if is_delivered { Ok(()) } else { Err(Ended) }
+    }
+
+    /// Whether the replies were sent, and not errors in their place.
+    async fn deliver_or_refuse(&mut self, work: &mut Work) -> Result<bool, Ended> {
         let begun = self.reactor.clock.monotonic();
         let (settled, ready) = match self.owed(work) {
             Some(owed) => self.wait_durable(owed, begun).await,
             None => (Ok(()), begun),
         };
+        let is_delivered = settled.is_ok();
         settled.or_else(|unsettled| self.refuse_replies(work, &unsettled))?;
         self.send(work).await?;
         let sent = self.reactor.clock.monotonic();
         self.waited += sent.saturating_sub(begun);
         // How fast a client reads is its own affair.
         self.arrived += sent.saturating_sub(ready);
-        Ok(())
-    }
-
-    /// Sends the beginning of a long reply, which lies behind `before` bytes of others.
-    #[cold]
-    pub(super) async fn deliver_part(&mut self, work: &mut Work, before: usize) -> Result<(), Ended> {
-        if before > 0 {
-            // An error can still take the place of those.
-            let part = work.output.split_off(before);
-            self.deliver(work).await?;
-            work.output = part;
-        }
-        work.is_torn = true;
-        self.deliver(work).await?;
-        work.is_torn = true;
-        Ok(())
+        Ok(is_delivered)
     }
 
     #[inline]
@@ -124,13 +123,13 @@ impl Connection {
     /// Gives the buffers back if a few short replies are all that is left in them.
     #[inline]
     fn keep(&self, work: Box<Work>) -> Kept {
-        let Work { input, entries, batch, output, replies, is_torn, .. } = &*work;
+        let Work { input, entries, batch, output, replies, is_torn, long, .. } = &*work;
         let is_over = input.is_empty() && !is_torn && batch.announced_bytes() == 0 && batch.receipt().is_none();
-        if !is_over || entries.len() > FEW_REPLIES || output.len() > FEW_BYTES {
+        if !is_over || !long.is_empty() || entries.len() > FEW_REPLIES || output.len() > FEW_BYTES {
             return Kept::All(work);
         }
         let mut calls = SmallVec::with_capacity(entries.len());
-        work.calls().for_each(|call| calls.push(call));
+        work.calls(0..entries.len()).for_each(|call| calls.push(call));
         let kept = Kept::Replies { output: output[..].into(), count: *replies, calls };
         self.reactor.pool.give(work);
         kept
@@ -142,7 +141,7 @@ impl Connection {
         let stats = &self.reactor.services.stats;
         match kept {
             Kept::All(work) => {
-                stats.count_batch(work.calls(), took);
+                self.count_calls(&work, took);
                 work
             }
             Kept::Replies { output, count, calls } => {

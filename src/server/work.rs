@@ -1,6 +1,7 @@
 //! The buffers a connection works with, lent by its reactor while there is something to do.
 
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
 
 use crate::command::{CommandError, Flags, Resolved};
 use crate::coordinator::{Batch, Levels, Repeat};
@@ -104,8 +105,8 @@ pub(super) struct Work {
     pub(super) replies: usize,
     /// Whether the first of them began in what was sent before.
     pub(super) is_torn: bool,
-    /// Whether the last call was counted by itself.
-    pub(super) is_last_counted: bool,
+    /// Requests of the batch that took long, in their order, and what each of them took.
+    pub(super) long: Vec<(Range<usize>, u64)>,
     /// Bytes that the batch keeps, if it has been empty since they were counted.
     pub(super) batch_bytes: Option<usize>,
 }
@@ -116,26 +117,14 @@ impl Work {
     pub(super) fn begin(&mut self, now: Moment) {
         self.batch.clear(now);
         self.entries.clear();
-        (self.replies, self.is_last_counted, self.batch_bytes) = (0, false, None);
+        self.long.clear();
+        (self.replies, self.batch_bytes) = (0, None);
     }
 
-    /// The requests whose calls are still to be counted.
+    /// The calls among some requests of the batch, as far as they are counted.
     #[inline]
-    pub(super) fn uncounted(&self) -> &[Entry] {
-        &self.entries[..self.entries.len() - usize::from(self.is_last_counted)]
-    }
-
-    /// The last call, for whoever counts it by itself; none may follow it.
-    pub(super) fn take_last_call(&mut self) -> Option<Call> {
-        let call = self.entries.last()?.call(&self.batch);
-        self.is_last_counted = true;
-        call
-    }
-
-    /// The calls of the batch that are still to be counted.
-    #[inline]
-    pub(super) fn calls(&self) -> impl Iterator<Item = Call> {
-        self.uncounted().iter().filter_map(|entry| entry.call(&self.batch))
+    pub(super) fn calls(&self, among: Range<usize>) -> impl Iterator<Item = Call> {
+        self.entries[among].iter().filter_map(|entry| entry.call(&self.batch))
     }
 
     /// Whether nothing is held that must be kept.
@@ -158,7 +147,7 @@ impl Work {
 
     /// Forgets all that it holds; the bytes that it still takes.
     fn empty(&mut self) -> usize {
-        let Work { input, spans, entries, batch, output, replies, is_torn, is_last_counted, batch_bytes } = self;
+        let Work { input, spans, entries, batch, output, replies, is_torn, long, batch_bytes } = self;
         let of_batch = batch_bytes.get_or_insert_with(|| {
             // What was read from disk for it may be long.
             batch.clear(0);
@@ -168,7 +157,8 @@ impl Work {
         output.clear();
         spans.clear();
         entries.clear();
-        (*replies, *is_torn, *is_last_counted) = (0, false, false);
+        long.clear();
+        (*replies, *is_torn) = (0, false);
         let of_entries = entries.capacity() * size_of::<Entry>() + spans.capacity() * size_of::<Span>();
         size_of::<Work>() + input.capacity() + output.capacity() + of_entries + *of_batch
     }

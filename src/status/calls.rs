@@ -166,7 +166,7 @@ struct Since {
 pub struct CommandCounts {
     /// Calls that were carried out.
     pub calls: u64,
-    /// Their time; a batch's time is shared equally by its commands.
+    /// Their time; commands that were timed together have equal shares.
     pub nanoseconds: u64,
     /// Calls refused before they were planned.
     pub rejected: u64,

@@ -46,8 +46,8 @@ fn a_write_before_a_long_reply_is_told_that_the_log_has_no_space() {
     let mut served = Served::new(1);
     served.ask_all(|_| format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$100000\r\n{}\r\n", "v".repeat(100_000)), 1);
     fill_disk(&served);
-    let replies = served.ask_all(|_| format!("INCR count\r\nMGET{}\r\n", " k".repeat(400)), 1);
-    assert!(replies[0].starts_with("-MISCONF"), "{replies:?}");
+    let replies = served.ask_all(|_| format!("INCR count\r\nMGET{}\r\n", " k".repeat(400)), 2);
+    assert!(replies[0].lines().all(|line| line.starts_with("-MISCONF")), "{replies:?}");
 }
 
 #[test]
