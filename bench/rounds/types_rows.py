@@ -79,6 +79,12 @@ def connected(name: str, requests: int) -> Row:
     )
 
 
+def several(requests: int) -> Row:
+    """Reads of three keys that are there."""
+    words = ("-r", str(load.KEYS), "MGET", *["key:__rand_int__"] * 3)
+    return Row("MGET of 3 -P 16", requests, lambda server: benchmark(server.port, requests, 16, *words), None, lambda server: load.fill(server.port))
+
+
 def queue(requests: int) -> list[Row]:
     """Jobs that are put into a list, and then taken out at its other end: the elements of redis-benchmark have three bytes."""
     return [
@@ -162,7 +168,7 @@ def rows(scale: float) -> list[Row]:
         in_turns(Row(f"MSET -r {load.KEYS} -P 1", one, lambda server: benchmark(server.port, one, 1, "-t", "mset", "-r", str(load.KEYS)), None)),
         *map(in_turns, ranges),
         *(connected(name, 6 * one) for name in ("set", "get")),
-        asked("MGET of 3", many, 16, None, "MGET", *["key:__rand_int__"] * 3),
+        several(many),
         *(in_turns(line(name, many // 3, 16, 1.0)) for name in COLLECTIONS),
         scattered("sadd", many, 0.7),
         scattered("hset", many, 0.7),
