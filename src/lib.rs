@@ -29,6 +29,7 @@
 //!    messages that wait for it (`outbox.rs`).
 //! 5. [`command`]: the table of commands. `strings/mod.rs` shows the shape of one: a plan and a finish.
 //! 6. [`server`]: `connection.rs`, `execute.rs`, then `run.rs` for the steps of one command, `atomic.rs` for `EXEC` and `RENAME`,
+//!    `behind.rs` for pipelines of those, `observe.rs` for what is timed and counted, `settle.rs` for the wait before replies,
 //!    `united.rs` for what a cluster makes of them, `convoy.rs` for commands that travel together, `blocking.rs` for `BLPOP` and its like, `scripts` for `EVAL`; [`script`] is Lua, which
 //!    knows no commands.
 //! 7. [`coordinator`]: what has to wait and for what; `leads.rs` says who computes from old values. [`replica`]: operations on records; `apply.rs`, then `site.rs` and `steady.rs`.
@@ -202,7 +203,7 @@
 //! | 10 | `storage/view.rs` | else: the runs, newest first; filter, index and block from cache, or the page cache |
 //! | 11 | `causality/record.rs` | the greatest version, flushed ones aside, unless it has expired; its payload goes to the arena |
 //! | 12 | `resp/reply.rs` | the finish in `strings/mod.rs` writes the bulk |
-//! | 13 | `coordinator/commit.rs` | waits if the record that was shown is not durable yet |
+//! | 13 | `coordinator/commit.rs` | waits if the record that was shown is not durable yet; `server/settle.rs` gives the buffers back meanwhile |
 //! | 14 | `server/connection.rs` | sends, and goes on reading meanwhile |
 //!
 //! If step 10 needs a device the answer is `Cold`. Then the coordinator has one job of the pool fetch the cold keys of all

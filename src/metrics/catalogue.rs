@@ -84,8 +84,8 @@ topics! {
         COMMAND_SECONDS = counter(
             "annulus_command_seconds_total",
             &["command"],
-            "Time in which calls were carried out, each its equal share of its pipeline's batch. The wait for the disk is no part \
-             of it."
+            "Time in which calls were carried out, with equal shares for those of a pipeline that were timed together. The wait \
+             for the disk is no part of it."
         );
         COMMAND_FAILURES = counter("annulus_command_failures_total", &["command"], "Calls that were answered with an error.");
         COMMAND_REJECTIONS = counter("annulus_command_rejections_total", &["command"], "Calls refused before they began.");

@@ -3,9 +3,9 @@
 //! Counters only grow: `CONFIG RESETSTAT` notes where they stood and INFO tells the difference, so that what a scrape
 //! sees never goes back. Latencies are kept in a histogram per command that a reset empties.
 //!
-//! Two times are counted. A command's *latency* is that of its execution: its equal share of its batch, told apart to a
-//! hundredth. What clients *wait* is all between request and reply, counted by family and level in a few buckets, which can be
-//! added up over nodes.
+//! Two times are counted. A command's *latency* is that of its execution: its equal share of what was timed with it, told
+//! apart to a hundredth. What clients *wait* is all between request and reply, counted by family and level in a few buckets, which
+//! can be added up over nodes.
 //!
 //! Invariant: a batch costs no lock and a few additions per run of equal commands, not per command.
 
