@@ -212,6 +212,20 @@ pub(super) fn part<'a>(bytes: &'a [u8], range: &Range<usize>) -> &'a [u8] {
     bytes.get(range.clone()).expect("writes lie inside their bytes")
 }
 
+/// Whether replicating `next` in place of `last`, an earlier record of the same key, still has a majority check the ballot of `last`.
+///
+/// Replicas check the ballots of live versions only, and a refused record is reproposed by its source. So the result of a
+/// read-modify-write may only be replaced by another with the same base and ballot. *Breaks otherwise:* a deposed leader runs
+/// `RPOP q; DEL q`, replicas accept the DEL's record, which has no ballot, and the new leader has given the element to another client.
+fn keeps_ballot_check(last: &[u8], next: &[u8]) -> bool {
+    source_of(last).is_none_or(|source| source_of(next) == Some(source))
+}
+
+/// The base and ballot of a record's greatest version; `None` for a plain write.
+fn source_of(record: &[u8]) -> Option<Source> {
+    RecordView::decode(record).ok()?.greatest()?.source
+}
+
 /// The writes of one segment.
 pub(super) struct Spread<'a> {
     cluster: &'a Cluster,
@@ -253,6 +267,7 @@ impl<'a> Spread<'a> {
         let last = self.newest.filter(|newest| *newest == cell).map(|_| all.len() - 1);
         let last = last.or_else(|| self.cells.get(&cell).copied());
         let last = last.and_then(|last| all.get_mut(last)).filter(|write| write.level == level);
+        let last = last.filter(|write| keeps_ballot_check(part(bytes, &write.record), part(bytes, &record)));
         let next = match &last {
             Some(write) if has_kinds(part(bytes, &record)) => behind(part(bytes, &write.record), part(bytes, &record)),
             _ => Next::Alone,
@@ -430,8 +445,7 @@ impl<'a> Spread<'a> {
         let Writes { all, bytes, .. } = &mut self.writes;
         let is_deposed = |write: &&mut Write| write.is_deposed && write.quorum.standing() != Standing::Met;
         let deposed = all.iter_mut().filter(is_deposed).filter_map(|write| {
-            let record = RecordView::decode(part(bytes, &write.record)).ok()?;
-            let source = record.greatest()?.source?;
+            let source = source_of(part(bytes, &write.record))?;
             let (indexes, key) = (std::mem::take(&mut write.indexes), part(bytes, &write.key).to_vec());
             Some(Deposed { indexes, key: (write.database, key), source, level: write.level })
         });
