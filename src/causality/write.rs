@@ -8,7 +8,7 @@
 //! | SET with any option, GETSET, DEL, GETDEL | all versions: the key is set or deleted as a whole |
 //! | VSET, VDEL | what the token covers |
 //! | INCR, APPEND, SETRANGE, SETBIT | the value that it was computed from; siblings, which nobody has read, stay |
-//! | HSET, LPUSH, SADD, ZADD and all that changes a collection | all collections of its kind: what reads show is their union |
+//! | HSET, LPUSH, SADD, ZADD and all that changes a collection | the collection that it was computed from, and hidden ones of its kind |
 //! | EXPIRE, PERSIST, GETEX | none: every value gets the expiry. If only the latest did, an older one would show after it |
 //!
 //! What the lead of an arc makes ([`Source`]) has a place of its own: right behind the plain write that it comes from. It takes the
@@ -146,7 +146,7 @@ pub fn bury_covered<'a>(old: &RecordView<'a>, token: &Context, floor: Time, dot:
 }
 
 /// INCR, APPEND: `version` in the place of the one that a read at `at_ms` shows, from which it was computed. Siblings stay,
-/// unless they have the same value. A collection takes the place of all of its kind: it was computed from them together.
+/// unless they have the same value. A collection also drops hidden siblings of its kind, which no command can read.
 ///
 /// # Errors
 /// [`PlanError::Siblings`] if more than `MAX_UNRESOLVED` versions would be left; else as [`overwrite`].

@@ -7,7 +7,6 @@
 //! A list is split where something changes, and written anew from its parts: what stays is copied in one piece, and looked at only as
 //! far as a place in it has to be found. Places are counted from the front, for an element does not tell where it began.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use smallvec::SmallVec;
@@ -227,44 +226,9 @@ fn begin(count: usize, bytes: usize, out: &mut Vec<u8>) {
     put_varint(out, 2 * count as u64);
 }
 
-/// The latest list with what others have more often: in front if it stands before all that both have, else at the end. If one of them
-/// cannot be read it is that one, so that nothing is written in its place.
-pub(super) fn unite(values: &[&[u8]]) -> Vec<u8> {
-    let mut united: Option<Vec<&[u8]>> = None;
-    for value in values.iter().rev() {
-        let Ok(other) = List::read(value).and_then(|list| list.elements().collect::<Result<Vec<_>, _>>()) else {
-            return value.to_vec();
-        };
-        united = Some(match united {
-            Some(latest) => with_missing(latest, &other),
-            None => other,
-        });
-    }
-    let mut out = Vec::new();
-    push(List::default(), End::Right, united.unwrap_or_default().into_iter(), &mut out);
-    out
-}
-
-fn with_missing<'a>(list: Vec<&'a [u8]>, other: &[&'a [u8]]) -> Vec<&'a [u8]> {
-    let mut counts: BTreeMap<&[u8], usize> = BTreeMap::new();
-    list.iter().for_each(|element| *counts.entry(element).or_default() += 1);
-    let (mut front, mut end, mut has_common) = (Vec::new(), Vec::new(), false);
-    for element in other {
-        match counts.get_mut(element).filter(|count| **count > 0) {
-            Some(count) => {
-                *count -= 1;
-                has_common = true;
-            }
-            None if has_common => end.push(*element),
-            None => front.push(*element),
-        }
-    }
-    [front, list, end].concat()
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{End, List, Search, insert, join, place_in, push, remove, unite};
+    use super::{End, List, Search, insert, join, place_in, push, remove};
     use crate::codec::any_bytes;
     use crate::collection::Unreadable;
     use proptest::collection::vec;
@@ -310,7 +274,6 @@ mod tests {
             let _ = list.split_at(2).map(|(before, after)| insert(before, b"x", after, &mut out));
             let _ = remove(list, (End::Right, 2), b"a", &mut out);
             let _ = list.elements().count();
-            let _ = unite(&[bytes, bytes]);
         });
     }
 
@@ -366,21 +329,6 @@ mod tests {
         assert_eq!((remove(list, (End::Left, 9), b"x", &mut out), out.len()), (Ok(0), 0));
     }
 
-    #[test]
-    fn siblings_keep_what_anybody_added() {
-        for (older, latest, expected) in [
-            ("a b c", "b c d", "a b c d"),
-            ("a b c x", "a b c y", "a b c y x"),
-            ("a b", "c", "a b c"),
-            // Popped on one side, it does not come twice.
-            ("a b c", "b c", "a b c"),
-            ("a a b", "a b", "a b a"),
-        ] {
-            let united = unite(&[&list(&words(older)), &list(&words(latest))]);
-            assert_eq!(elements(&united), words(expected), "{older} | {latest}");
-        }
-    }
-
     fn lists() -> impl Strategy<Value = Vec<String>> {
         vec("[a-d]", 0..8)
     }
@@ -391,23 +339,6 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(500))]
-
-        #[test]
-        fn a_union_loses_nothing_and_stays_as_it_is(one in lists(), two in lists(), three in lists()) {
-            let values = [value(&one), value(&two), value(&three)];
-            let united = unite(&[&values[0], &values[1], &values[2]]);
-            let all = elements(&united);
-            let count = |list: &[String], element: &str| list.iter().filter(|other| *other == element).count();
-            for element in ["a", "b", "c", "d"] {
-                let most = [&one, &two, &three].into_iter().map(|list| count(list, element)).max();
-                prop_assert_eq!(Some(count(&all, element)), most);
-            }
-            prop_assert_eq!(&unite(&[&united, &united]), &united);
-            for seen in &values {
-                prop_assert_eq!(&unite(&[seen, &united]), &united);
-            }
-            prop_assert_eq!(&unite(&[&united, &values[2]]), &united);
-        }
 
         #[test]
         fn parts_make_the_whole(all in lists(), place in 0_usize..10) {

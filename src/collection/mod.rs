@@ -1,4 +1,4 @@
-//! Lists, sets, hashes, sorted sets and streams as values of one cell: their bytes, and what siblings make together. Pure values.
+//! Lists, sets, hashes, sorted sets and streams as values of one cell. Pure values.
 //!
 //! Each kind has a file with its format, a view that reads it in place, and what commands do with it. A format begins with one
 //! number, twice the count of elements; an odd one says that it is something else.
@@ -7,6 +7,8 @@
 //! `sorted/ranked.rs` sorted sets, `stream/long.rs` streams.
 //!
 //! Invariant: bytes that come from outside never panic, and nothing is allocated for a length that was only announced.
+//! Invariant: siblings are never merged. As with strings, the greatest version alone is the key's value. *Breaks otherwise:* members
+//! that a DEL or RENAME replaced come back from a concurrent SADD that was computed from the old set.
 //! Left out: keys, versions, locks, replies.
 
 mod buckets;
@@ -38,7 +40,6 @@ pub use spread::Spread;
 pub use wanted::Wanted;
 
 use crate::codec::DecodeError;
-use crate::types::Kind;
 
 /// What stands in front of a value that another replica tells of instead of a count of elements: more than there can be.
 pub const TOLD: [u8; 10] = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1];
@@ -51,18 +52,5 @@ pub struct Unreadable;
 impl From<DecodeError> for Unreadable {
     fn from(_: DecodeError) -> Self {
         Unreadable
-    }
-}
-
-/// What `values` of one kind, the latest last, make together: all that anybody has added is in it.
-#[must_use]
-pub fn unite(kind: Kind, values: &[&[u8]]) -> Vec<u8> {
-    match kind {
-        Kind::List => list::unite(values),
-        Kind::Stream => stream::unite(values),
-        Kind::Set => Set::unite(values),
-        Kind::Hash => Hash::unite(values),
-        Kind::SortedSet => sorted::unite(values),
-        _ => values.last().map(|latest| latest.to_vec()).unwrap_or_default(),
     }
 }

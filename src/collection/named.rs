@@ -206,27 +206,6 @@ impl<'a, F: Form> Named<'a, F> {
         Ok(hits.len())
     }
 
-    /// What `values`, the latest last, make together: all elements of all, of two with one name the later. If one of them cannot be
-    /// read it is all there is, so that nobody takes the rest for the whole.
-    #[must_use]
-    pub fn unite(values: &[&[u8]]) -> Vec<u8> {
-        let mut united = Vec::new();
-        Named::<F>::put_all(&mut united, &[]);
-        for value in values {
-            let Ok(later) =
-                Named::<F>::of(Some(value)).and_then(|later| later.elements().collect::<Result<Wanted<'_>, _>>())
-            else {
-                return value.to_vec();
-            };
-            let mut next = Vec::with_capacity(united.len() + value.len());
-            // It was made here.
-            if Named::<F>::of(Some(&united)).and_then(|earlier| earlier.with(&later, &mut next)).is_ok() {
-                united = next;
-            }
-        }
-        united
-    }
-
     /// Appends a collection of these elements, of which no two have the same name.
     pub fn put_all(out: &mut Vec<u8>, elements: &[Element<'_>]) {
         put_head(out, elements.len(), is_fleeting(elements));
@@ -384,33 +363,16 @@ mod tests {
             let expected: Vec<_> = model.iter().map(|(name, value)| element(name, value)).collect();
             prop_assert_eq!(elements(&rest), expected);
         }
-
-        #[test]
-        fn siblings_make_together_what_anybody_has_added(values in vec(pairs(), 1..4)) {
-            let hashes: Vec<_> = values.iter().map(hash).collect();
-            let hashes: Vec<_> = hashes.iter().map(|hash| &hash[..]).collect();
-            let united = Hash::unite(&hashes);
-            let latest = |name: &[u8]| hashes.iter().rev().find_map(|hash| Hash::of(Some(hash)).ok()?.get(name).ok()?);
-            for element in hashes.iter().flat_map(|hash| elements(hash)) {
-                prop_assert_eq!(Hash::of(Some(&united)).and_then(|united| united.get(element.name)), Ok(latest(element.name)));
-            }
-            prop_assert!(elements(&united).iter().all(|element| latest(element.name) == Some(*element)));
-            prop_assert_eq!(Hash::unite(&[&united, &united]), united.clone());
-            prop_assert_eq!(Hash::unite(&[&united, hashes[hashes.len() - 1]]), united);
-        }
     }
 
     #[test]
-    fn what_cannot_be_read_is_said_and_kept() {
+    fn unreadable_values_are_reported() {
         // Two fields, of which the second is cut off; one too many; a count and a field of a later version.
         let bad: [&[u8]; 5] =
             [b"\x04\x02a\x01x\x02b", b"\x02\x02a\x01x\x02b\x01y", b"\x03\x02a\x01x", b"\x02\x03a\x01x", b""];
-        let good = hash(&vec![(b"b".to_vec(), b"z".to_vec())]);
         for bytes in bad {
             let all = Hash::of(Some(bytes)).and_then(|hash| hash.elements().collect::<Result<Vec<_>, _>>());
             assert_eq!(all, Err(Unreadable), "{bytes:?}");
-            assert_eq!(Hash::unite(&[&good, bytes]), bytes);
-            assert_eq!(Hash::unite(&[bytes, &good]), bytes);
         }
         assert_eq!(Hash::of(Some(b"\xfe\xff\xff\xff\x0f\x02a\x01x")).map(|hash| hash.len()), Err(Unreadable));
     }
@@ -423,7 +385,6 @@ mod tests {
             let (wanted, mut out) = (Wanted::names([&b"a"[..], b"new"].into_iter()), Vec::new());
             let _ = (named.elements().count(), named.get(b"bc"), named.get_all(&wanted));
             let _ = (named.with(&wanted, &mut out), named.without(&wanted, &mut out));
-            let _ = Named::<F>::unite(&[bytes, bytes]);
         }
         any_bytes::check(vec![sample.clone()], read::<Fields>);
         any_bytes::check(vec![sample], read::<Members>);

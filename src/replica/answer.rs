@@ -2,12 +2,10 @@
 
 use std::borrow::Cow;
 
-use smallvec::SmallVec;
-
 use crate::causality::{Plan, RecordView, Time, Version, reap};
 use crate::collection::list::{End, List};
 use crate::collection::long::{Head, Part};
-use crate::collection::{key_expiry, large_bytes, large_count, living, unite};
+use crate::collection::{key_expiry, large_bytes, large_count, living};
 use crate::replica::apply::{Workspace, beside_answers};
 use crate::replica::elements::reference::{Reference, is_reference};
 use crate::replica::elements::{end_of, wanted};
@@ -24,8 +22,8 @@ pub(super) fn found(record: &RecordView<'_>, now: Moment, keep: &mut dyn FnMut(&
         None => Outcome::Absent,
         Some(version) => {
             let Version { kind, dot, .. } = version;
-            let value = match united(record, &version, now) {
-                Some(united) => keep(&Version { payload: &united, ..version }),
+            let value = match without_expired_fields(&version, now) {
+                Some(rest) => keep(&Version { payload: &rest, ..version }),
                 None => keep(&version),
             };
             Outcome::Found(Found { kind, value, expiry: shown(&version, now), written: dot.time })
@@ -46,40 +44,10 @@ pub(super) fn found_string(record: &RecordView<'_>, now: Moment, arena: &mut Vec
     }
 }
 
-/// What siblings make together that are collections as `winner` is, without fields that have expired; `None` if that is just `winner`.
+/// The value of a hash without its expired fields; `None` if `version` can be shown as it is.
 #[inline]
-pub(super) fn united(record: &RecordView<'_>, winner: &Version<'_>, now: Moment) -> Option<Vec<u8>> {
-    if winner.kind == Kind::String {
-        return None;
-    }
-    let united = if record.is_list() { united_siblings(record, winner, now) } else { None };
-    match winner.kind {
-        Kind::Hash => living(united.as_deref().unwrap_or(winner.payload), now.own_ms()).or(united),
-        _ => united,
-    }
-}
-
-#[cold]
-fn united_siblings(record: &RecordView<'_>, winner: &Version<'_>, now: Moment) -> Option<Vec<u8>> {
-    let alike = record.unexpired(now.own_ms()).filter(|version| version.kind == winner.kind);
-    let mut alike: SmallVec<[Version<'_>; 4]> = alike.collect();
-    // Who has the elements puts them together.
-    if alike.iter().any(|version| split_count(version).is_some()) {
-        return None;
-    }
-    alike.sort_unstable_by_key(Version::order);
-    let values: SmallVec<[&[u8]; 4]> = alike.iter().map(|version| version.payload).collect();
-    (values.len() > 1).then(|| unite(winner.kind, &values))
-}
-
-/// Whether `winner` has siblings that are collections as it is, and the elements of one of them lie elsewhere.
-#[inline]
-pub(super) fn are_long_siblings(record: &RecordView<'_>, winner: &Version<'_>, now: Moment) -> bool {
-    let alike = || record.unexpired(now.own_ms()).filter(|version| version.kind == winner.kind);
-    record.is_list()
-        && winner.kind != Kind::String
-        && alike().nth(1).is_some()
-        && alike().any(|version| split_count(&version).is_some())
+fn without_expired_fields(version: &Version<'_>, now: Moment) -> Option<Vec<u8>> {
+    if version.kind == Kind::Hash { living(version.payload, now.own_ms()) } else { None }
 }
 
 /// The value that a change or an examination starts from that is about values of `kind`.
@@ -93,9 +61,6 @@ pub(super) fn starting_from<'a>(
     if kind.is_some_and(|kind| kind != version.kind) {
         return Err(Failure::WrongKind);
     }
-    if reach != Reach::Nothing && are_long_siblings(record, &version, now) {
-        return Err(Failure::Long);
-    }
     let (kind, expiry) = (version.kind, shown(&version, now));
     if let Some(count) = split_count(&version) {
         let (Part { value, before, after }, edge) = match kind {
@@ -105,7 +70,7 @@ pub(super) fn starting_from<'a>(
         };
         return Ok(Some(Start { kind, value: Cow::Borrowed(value), expiry, before, after, edge }));
     }
-    let value = united(record, &version, now).map_or(Cow::Borrowed(version.payload), Cow::Owned);
+    let value = without_expired_fields(&version, now).map_or(Cow::Borrowed(version.payload), Cow::Owned);
     Ok(Some(Start { kind, value, expiry, before: 0, after: 0, edge: None }))
 }
 
@@ -136,9 +101,7 @@ pub(super) fn split_count(version: &Version<'_>) -> Option<usize> {
 
 /// Whether elements of what the record shows lie in cells of their own.
 pub(super) fn is_elsewhere(record: &RecordView<'_>, now: Moment) -> bool {
-    let is_elsewhere =
-        |version: Version<'_>| split_count(&version).is_some() || are_long_siblings(record, &version, now);
-    record.winner(now.own_ms()).is_some_and(is_elsewhere)
+    record.winner(now.own_ms()).is_some_and(|version| split_count(&version).is_some())
 }
 
 /// A value with all that its own cell has.
@@ -153,7 +116,7 @@ pub(super) struct Whole {
 /// The value that a record shows.
 pub(super) fn whole(record: &RecordView<'_>, now: Moment) -> Option<Whole> {
     let version = record.winner(now.own_ms())?;
-    let value = united(record, &version, now).unwrap_or_else(|| version.payload.to_vec());
+    let value = without_expired_fields(&version, now).unwrap_or_else(|| version.payload.to_vec());
     Some(Whole { kind: version.kind, value, expiry: shown(&version, now), written: version.dot.time })
 }
 

@@ -20,9 +20,9 @@ fn first_field<'a>(versions: impl Iterator<Item = Version<'a>>) -> Option<u64> {
     versions.filter(|version| version.kind == Kind::Hash).filter_map(|version| first_expiry(version.payload)).min()
 }
 
-/// When the first field expires that is in the record at `at_ms`.
+/// When the first field expires of the hash that the record shows at `at_ms`.
 pub(super) fn field_due(record: &RecordView<'_>, at_ms: u64) -> Option<u64> {
-    first_field(record.unexpired(at_ms))
+    first_field(record.winner(at_ms).into_iter())
 }
 
 /// What is left of the record's hashes some of whose fields had expired by `until_ms`.
@@ -34,8 +34,8 @@ pub(super) fn shortened(record: &RecordView<'_>, until_ms: u64) -> Vec<(Dot, Vec
 /// Whether fields have expired by `until_ms` of a hash that lies in several cells.
 pub(super) fn has_to_be_swept(record: &RecordView<'_>, until_ms: u64) -> bool {
     let is_due = |version: &Version<'_>| first_expiry(version.payload).is_some_and(|first| first <= until_ms);
-    let mut hashes = record.unexpired(until_ms).filter(|version| version.kind == Kind::Hash);
-    hashes.any(|version| large_count(version.kind, version.payload).is_some() && is_due(&version))
+    let hash = record.winner(until_ms).filter(|version| version.kind == Kind::Hash);
+    hash.is_some_and(|version| large_count(version.kind, version.payload).is_some() && is_due(&version))
 }
 
 impl Replica {

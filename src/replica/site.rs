@@ -6,8 +6,7 @@
 use crate::causality::{Context, FormatError, Plan, RecordView, Time, Version, has_kinds, reap};
 use crate::collection::{has_chunks, is_fleeting, seal, takes_less};
 use crate::replica::answer::{
-    Start, are_long_siblings, copied, examined, fingerprint, fingerprint_of, found, found_string, is_elsewhere,
-    measured, starting_from,
+    Start, copied, examined, fingerprint, fingerprint_of, found, found_string, is_elsewhere, measured, starting_from,
 };
 use crate::replica::apply::{Applied, Call};
 use crate::replica::cells::Cells;
@@ -104,7 +103,7 @@ impl<'a, C: Cells> Site<'a, C> {
     ) -> Step {
         let (replica, arc, now) = (self.replica, self.arc, self.judged());
         self.examine_record(|record| {
-            replica.await_fields(arc, record.versions());
+            replica.await_fields(arc, record.greatest().into_iter());
             examined(record, now, (examine, kind, inputs), arena)
         })
     }
@@ -194,9 +193,6 @@ impl<'a, C: Cells> Site<'a, C> {
         let mut written = Kind::String;
         let step = self.alter(|site, old, draft| {
             let site = &site.following();
-            if old.is_list() && old.winner(at_ms).is_some_and(|winner| are_long_siblings(old, &winner, now)) {
-                return Err(Failure::Long);
-            }
             let start = starting_from(old, now, (params.kind, params.reach, params.numbers))?;
             let current = start.as_ref().map(Start::current);
             value.clear();
@@ -208,8 +204,7 @@ impl<'a, C: Cells> Site<'a, C> {
             let effect = change(current, &inputs, &mut next);
             let (kind, answer, expiry) = (next.kind, next.answer, next.expiry.map(|expiry| course.own_at(expiry)));
             let was_made = start.as_ref().is_some_and(Start::was_made);
-            let is_led = site.lead.is_some();
-            let (effect, kind, expiry) = sealed((effect, kind, expiry), (current, was_made, is_led), value);
+            let (effect, kind, expiry) = sealed((effect, kind, expiry), (current, was_made), value);
             let fits = site.fitting(start.as_ref(), (effect, kind), value, key_bytes);
             let effect = fits.inspect_err(|_| arena.truncate(kept))?;
             let effect = if current.is_none() && effect == Effect::Touch { Effect::Keep } else { effect };
@@ -234,7 +229,7 @@ impl<'a, C: Cells> Site<'a, C> {
         answer: Answer,
     ) -> Step {
         let (at_ms, mut value, expiry) = (self.at_ms(), value.to_vec(), self.kept(expiry));
-        let (effect, kind, expiry) = sealed((effect, kind, expiry), (None, false, false), &mut value);
+        let (effect, kind, expiry) = sealed((effect, kind, expiry), (None, false), &mut value);
         if matches!(effect, Effect::Write | Effect::Replace) && !is_less {
             let beside = if has_chunks(kind, &value) { BESIDE_BYTES } else { 0 };
             self.replica.check_pair((self.key.len() + value.len()).saturating_sub(beside))?;
@@ -407,10 +402,10 @@ fn relieved(verdict: Verdict, (database, old): (Database, &RecordView<'_>), draf
 
 /// What becomes of a change that leaves `value`, if that is a hash whose fields expire: it keeps when its key expires, and may be over
 /// before. So another expiry is another value, also where fields have expired and the hash `was_made` of the others: the record still
-/// has all of them, and the old expiry. One that leads writes all collections as one whenever it writes.
+/// has all of them, and the old expiry.
 fn sealed(
     (effect, kind, expiry): (Effect, Kind, Option<u64>),
-    (current, was_made, is_led): (Option<Current<'_>>, bool, bool),
+    (current, was_made): (Option<Current<'_>>, bool),
     value: &mut Vec<u8>,
 ) -> (Effect, Kind, Option<u64>) {
     match (effect, current) {
@@ -419,11 +414,6 @@ fn sealed(
             value.clear();
             value.extend_from_slice(current.value);
             (Effect::Write, Kind::Hash, seal(value, expiry))
-        }
-        (Effect::Touch, Some(current)) if was_made && is_led => {
-            value.clear();
-            value.extend_from_slice(current.value);
-            (Effect::Write, current.kind, expiry)
         }
         _ => (effect, kind, expiry),
     }

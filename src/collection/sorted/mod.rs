@@ -221,41 +221,13 @@ fn unzigzag(number: u64) -> i64 {
     (number >> 1) as i64 ^ -((number & 1) as i64)
 }
 
-/// What siblings make together, the latest last: all members, each with its latest score. If one of them cannot be read it is that
-/// one, so that nothing is written in its place.
-pub(super) fn unite(values: &[&[u8]]) -> Vec<u8> {
-    let mut members = Wanted::default();
-    let mut scores: Vec<f64> = Vec::new();
-    for value in values {
-        let mut gather = || -> Result<(), Unreadable> {
-            for element in SortedSet::read(value)?.elements() {
-                let Element { member, score, .. } = element?;
-                match scores.get_mut(members.place_or_add(member)) {
-                    Some(earlier) => *earlier = score,
-                    None => scores.push(score),
-                }
-            }
-            Ok(())
-        };
-        if gather().is_err() {
-            return value.to_vec();
-        }
-    }
-    let mut elements: Vec<Scored<'_>> =
-        scores.into_iter().zip(members.elements().iter().map(|member| member.name)).collect();
-    elements.sort_unstable_by(|one, another| order(*one, *another));
-    let mut united = Vec::with_capacity(values.iter().map(|value| value.len()).sum());
-    encode(&elements, &mut united);
-    united
-}
-
 #[cfg(test)]
 pub(in crate::collection) mod tests {
-    use super::{Scored, SortedSet, encode, order, unite};
+    use super::{Scored, SortedSet, encode, order};
     use crate::codec::any_bytes;
     use crate::collection::Unreadable;
     use proptest::collection::btree_map;
-    use proptest::prelude::{ProptestConfig, Strategy, any, prop_assert, prop_assert_eq, prop_oneof, proptest};
+    use proptest::prelude::{Strategy, any, prop_oneof};
     use std::collections::BTreeMap;
 
     /// Members with their scores, as a plain map.
@@ -344,26 +316,6 @@ pub(in crate::collection) mod tests {
             if let Ok(set) = SortedSet::read(bytes) {
                 let _ = (set.elements().count(), set.place(b"a"), set.slice(0..usize::MAX));
             }
-            let _ = unite(&[bytes, b"\x02\x03m\x02"]);
         });
-    }
-
-    #[test]
-    fn an_unreadable_sibling_is_kept() {
-        assert_eq!(unite(&[b"\x05", b"\x02\x03m\x02"]), b"\x05");
-    }
-
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(256))]
-
-        #[test]
-        fn siblings_have_all_members_with_their_latest_scores(one in models(), another in models()) {
-            let (first, last) = (encoded(&one), encoded(&another));
-            let united = unite(&[&first, &last]);
-            let mut expected = one;
-            expected.extend(another);
-            prop_assert_eq!(decoded(&united), expected);
-            prop_assert!(unite(&[&united, &last]) == united && unite(&[&united]) == united);
-        }
     }
 }

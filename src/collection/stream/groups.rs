@@ -8,8 +8,6 @@
 //!
 //! Invariant: consumers stand in the order of their names, pending entries in that of their ids.
 
-use std::collections::BTreeMap;
-
 use crate::codec::{Reader, put_bytes, put_varint};
 use crate::collection::Unreadable;
 use crate::collection::stream::{Id, Stream};
@@ -105,31 +103,9 @@ pub fn put(groups: &[Group<'_>], out: &mut Vec<u8>) {
     }
 }
 
-/// What the groups of siblings make together, the latest last. Each has come as far as on the side where it is furthest behind, and has
-/// pending what it has on any: an entry may be given twice, and none is passed over.
-pub(super) fn unite(sides: Vec<Vec<Group<'_>>>) -> Vec<Group<'_>> {
-    let mut alike: BTreeMap<&[u8], Vec<Group<'_>>> = BTreeMap::new();
-    sides.into_iter().flatten().for_each(|group| alike.entry(group.name).or_default().push(group));
-    alike.into_iter().map(|(name, sides)| one_of(name, &sides)).collect()
-}
-
-fn one_of<'a>(name: &'a [u8], sides: &[Group<'a>]) -> Group<'a> {
-    let (last, read) = sides.iter().map(|side| (side.last, side.read)).min().unwrap_or_default();
-    let mut consumers: Vec<Consumer<'a>> = sides.iter().flat_map(|side| side.consumers.iter().copied()).collect();
-    consumers.sort_unstable_by_key(|consumer| (consumer.name, std::cmp::Reverse(consumer.seen_ms)));
-    consumers.dedup_by_key(|consumer| consumer.name);
-    let mut pending = BTreeMap::new();
-    for (side, one) in sides.iter().flat_map(|side| side.pending.iter().map(move |one| (side, one))) {
-        let name = side.consumers.get(one.consumer).map(|consumer| consumer.name);
-        let consumer = consumers.partition_point(|other| Some(other.name) < name);
-        pending.insert(one.id, Pending { consumer, ..*one });
-    }
-    Group { name, last, read, consumers, pending: pending.into_values().collect() }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{Consumer, Group, Pending, put, read, unite};
+    use super::{Consumer, Group, Pending, put, read};
     use crate::codec::any_bytes;
     use crate::collection::stream::{Id, Stream};
 
@@ -151,14 +127,6 @@ mod tests {
         let mut out = Vec::new();
         put(&[group(5, &[(b"a", 8, 4), (b"b", 9, 5)])], &mut out);
         out
-    }
-
-    #[test]
-    fn siblings_pass_no_entry_over() {
-        let (one, two) = (group(4, &[(b"b", 9, 3), (b"c", 1, 4)]), group(7, &[(b"a", 1, 2), (b"b", 2, 3)]));
-        let other = Group { name: b"h", ..Group::default() };
-        let whole = group(4, &[(b"a", 1, 2), (b"b", 9, 3), (b"c", 1, 4)]);
-        assert_eq!(unite(vec![vec![one, other.clone()], vec![two]]), [whole, other]);
     }
 
     #[test]

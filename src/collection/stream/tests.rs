@@ -8,7 +8,7 @@ use crate::collection::Unreadable;
 use crate::collection::chunks::tests::Cells;
 use crate::collection::stream::{
     Changes, GroupRow, Holder, Id, LongStream, PendingRow, Stream, Tag, Trim, View, entries, long_size, longest,
-    put_entry, unite,
+    put_entry,
 };
 
 fn id(ms: u64) -> Id {
@@ -79,14 +79,6 @@ fn ranges_and_ends_are_cut_out() {
     assert_eq!((gone(Trim::Length(1), None), gone(Trim::From(id(3)), None), gone(Trim::Length(9), None)), (3, 2, 0));
     assert_eq!((gone(Trim::Length(1), Some(0)), gone(Trim::Length(0), Some(0))), (0, 4));
     assert_eq!(whole.trimmed((Trim::From(id(9)), None), Some(id(5))), Ok(5));
-}
-
-#[test]
-fn siblings_have_the_entries_of_all() {
-    let (one, two) = (stream(&[1, 2], b"a"), stream(&[2, 3], b"b"));
-    let united = unite(&[&one, &two]);
-    assert_eq!(ids(Stream::read(&united).expect("a stream").entries), [id(1), id(2), Id { ms: 2, number: 1 }, id(3)]);
-    assert_eq!((unite(&[&united, &united]), unite(&[&one, &united])), (united.clone(), united));
 }
 
 const NAMES: [&[u8]; 3] = [b"a", b"", b"a name that is longer than the others"];
@@ -202,7 +194,7 @@ fn any_bytes_are_read_without_a_panic() {
     long.encode(&mut head).expect("readable");
     changes.put(&mut told);
     any_bytes::check(vec![short.clone(), head, told], |bytes| {
-        let _ = (longest(bytes), unite(&[bytes, bytes]));
+        let _ = longest(bytes);
         if let Ok(view) = View::new(bytes, None) {
             let _ = (view.range(Id::ALL, 2, true), view.totals(), view.groups(), view.find(&[id(2)]));
             let _ = (view.trimmed((Trim::From(id(2)), Some(1)), None), view.put(&changes, &mut Vec::new()));

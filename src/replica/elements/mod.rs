@@ -32,7 +32,7 @@ use crate::replica::apply::{Applied, Workspace, beside_answers, bytes_of};
 use crate::replica::elements::chunks::{Elements, Written};
 use crate::replica::elements::large::{Ask, Large, lend};
 use crate::replica::elements::reference::News;
-use crate::replica::elements::shared::{Supply, changes_of, weighed};
+use crate::replica::elements::shared::{changes_of, weighed};
 use crate::replica::key::ELEMENTS;
 use crate::replica::operation::{
     Action, Answer, Change, Current, Draft, Effect, Existed, Found, Inputs, Operation, Outcome, Params, Reach,
@@ -86,8 +86,6 @@ struct Begun {
     newest: Time,
     greatest: Option<Dot>,
     position: Stamp,
-    /// Whether it was put together of siblings.
-    is_united: bool,
 }
 
 /// What a change leaves.
@@ -182,8 +180,8 @@ impl Replica {
     ) -> Result<Applied, Trouble> {
         let Workspace { input, arena, scratch, fetched, now, replication, lead } = work;
         let judged = self.judged(now);
-        let Begun { current, mut large, named, newest, greatest, position, is_united } =
-            self.begin_long((&mut *scene, key), operation, judged, (fetched, &mut *lacks))?;
+        let Begun { current, mut large, named, newest, greatest, position } =
+            self.begin_long((&mut *scene, key), operation, judged)?;
         scratch.begun_with = greatest;
         scratch.note_long(if large.is_some() { key } else { &[] });
         let (params, own_ms) = (operation.action.params(), judged.own_ms());
@@ -228,9 +226,7 @@ impl Replica {
                 let times = (now, newest);
                 let left =
                     self.change_long((current.as_ref(), large), (change, params), (&ask, arena, times), &mut elements);
-                let united = current.as_ref().filter(|_| is_united);
-                let left = self.as_one(left?, united, times, &mut elements)?;
-                let Left { effect, kind, value, expiry, answer, is_less, chunks, news } = left;
+                let Left { effect, kind, value, expiry, answer, is_less, chunks, news } = left?;
                 scratch.news = if self.has_others() { news } else { News::Nothing };
                 let is_swept = params.reach == Reach::Swept && self.has_others();
                 let step = |site: &mut Site<'_, S>| match is_swept {
@@ -251,25 +247,18 @@ impl Replica {
         (scene, key): (&mut S, &[u8]),
         operation: &Operation,
         judged: Moment,
-        supply: Supply<'_>,
     ) -> Result<Begun, Trouble> {
         let flushed = self.flush_time(operation.database);
-        let (mut found, mut newest, mut greatest, mut has_siblings) = (Ok(None), Time::ZERO, None, false);
+        let (mut found, mut newest, mut greatest) = (Ok(None), Time::ZERO, None);
         let read = scene.read(key, &mut |bytes| {
             found = view(bytes, flushed).map(|record| {
-                (newest, has_siblings) = (record.newest_time(), record.is_list());
+                newest = record.newest_time();
                 greatest = record.greatest().map(|version| version.dot);
                 whole(&record, judged)
             });
         })?;
         let Read::Done(position) = read else { return Err(Trouble::Cold) };
-        let (mut current, mut large, mut named) = (found?, None, 0);
-        let mut is_united = false;
-        if let Some(current) = current.as_mut().filter(|_| has_siblings)
-            && let Some(united) = self.united_elements((scene, key), judged, supply)?
-        {
-            (current.value, is_united) = (united, true);
-        }
+        let (current, mut large, mut named) = (found?, None, 0);
         let wanted = operation.action.params().kind;
         if current.as_ref().is_some_and(|current| wanted.is_some_and(|kind| kind != current.kind)) {
             return Err(Failure::WrongKind.into());
@@ -278,7 +267,7 @@ impl Replica {
             large = Some(Large::read((*kind, value), self.piece_of(*kind))?);
             named = edition(*kind, value)?;
         }
-        Ok(Begun { current, large, named, newest, greatest, position, is_united })
+        Ok(Begun { current, large, named, newest, greatest, position })
     }
 
     /// Runs a change on what it asks for, and puts what it leaves in the place of that.
@@ -330,23 +319,6 @@ impl Replica {
             _ => {}
         }
         Ok(left)
-    }
-
-    /// Has what was put together of siblings written as one, though only its expiry is to change: else the others would go.
-    fn as_one<S: Scene>(
-        &self,
-        left: Left,
-        united: Option<&Whole>,
-        times: (Moment, Time),
-        elements: &mut Elements<'_, S>,
-    ) -> Result<Left, Trouble> {
-        let Some(Whole { kind, value, .. }) = united.filter(|_| left.effect == Effect::Touch) else { return Ok(left) };
-        let (effect, kind) = (Effect::Write, *kind);
-        if !self.is_split(kind, value.len()) {
-            return Ok(Left { effect, kind, value: value.clone(), ..left });
-        }
-        let (header, chunks) = self.split(elements, (kind, value), times)?;
-        Ok(Left { effect, kind, value: header, chunks, news: News::All(value.clone()), ..left })
     }
 
     /// A new edition with the elements of `value`: what lies in the key's cell then, and the chunks. `newest` is the last write that the

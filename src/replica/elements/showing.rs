@@ -1,8 +1,7 @@
 //! All elements of long collections, for replicas that lack them.
 
 use crate::causality::{Dot, Version};
-use crate::collection::{edition, unite};
-use crate::replica::answer::are_long_siblings;
+use crate::collection::edition;
 use crate::replica::elements::chunks::Elements;
 use crate::replica::elements::large::{Ask, Large};
 use crate::replica::elements::reference::{is_large, put_all, put_told};
@@ -12,44 +11,11 @@ use crate::replica::key::key_head;
 use crate::replica::member::Shown;
 use crate::replica::operation::{Inputs, Reach};
 use crate::replica::site::view;
-use crate::replica::{Failure, Moment, ROOM, Replica};
+use crate::replica::{Failure, ROOM, Replica};
 use crate::storage::{Access, Begin, Fetched, Read};
 use crate::types::Stamp;
 
 impl Replica {
-    /// What the siblings at `key` make together, if one of them has elements in cells of its own.
-    ///
-    /// # Errors
-    /// Some have to be fetched first, or cannot be read.
-    pub(super) fn united_elements<S: Scene>(
-        &self,
-        (scene, key): (&mut S, &[u8]),
-        now: Moment,
-        (fetched, lacks): Supply<'_>,
-    ) -> Result<Option<Vec<u8>>, Trouble> {
-        let mut bytes = Vec::new();
-        if scene.read(key, &mut |record| bytes.extend_from_slice(record.unwrap_or_default()))? == Read::Cold {
-            return Err(Trouble::Cold);
-        }
-        let (_, database) = key_head(key).unwrap_or_default();
-        let record = view(Some(&bytes[..]).filter(|bytes| !bytes.is_empty()), self.flush_time(database))?;
-        let Some(winner) = record.winner(now.own_ms()).filter(|winner| are_long_siblings(&record, winner, now)) else {
-            return Ok(None);
-        };
-        let mut alike: Vec<Version<'_>> =
-            record.unexpired(now.own_ms()).filter(|version| version.kind == winner.kind).collect();
-        alike.sort_unstable_by_key(Version::order);
-        let mut values = Vec::with_capacity(alike.len());
-        for version in &alike {
-            values.push(match is_large(version) {
-                true => self.elements_of((&mut *scene, key), version, (fetched, &mut *lacks))?,
-                false => version.payload.to_vec(),
-            });
-        }
-        let values: Vec<&[u8]> = values.iter().map(|value| &value[..]).collect();
-        Ok(Some(unite(winner.kind, &values)))
-    }
-
     fn elements_of<S: Scene>(
         &self,
         (scene, key): (&mut S, &[u8]),

@@ -99,8 +99,7 @@ impl Replica {
         let Ok(Begin::Ready(mut scene)) = self.engine.begin(&[&key], work.fetched, (access, READ_BYTES)) else {
             return None;
         };
-        let Begun { current, large, named, position, .. } =
-            self.begin_long((&mut scene, &key), first, judged, (work.fetched, &mut lacks)).ok()?;
+        let Begun { current, large, named, position, .. } = self.begin_long((&mut scene, &key), first, judged).ok()?;
         let (before, own_ms) = (large.as_ref().map_or(0, Large::len), judged.own_ms());
         let elements = Elements::new((&mut scene, work.fetched, &mut lacks), (&key, named), READ_BYTES);
         let mut streak = Streak { replica: self, current, large, elements, now, own_ms, effect: Effect::Keep };
