@@ -1,13 +1,15 @@
 //! What clients saw of one key: their commands, in an order of all calls and returns.
 
 use crate::answers::Answer;
-use crate::key::in_order;
+use crate::key::{in_order, wrong_type};
 
 /// One command, and what came of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Event {
     pub(crate) command: String,
     pub(crate) called: u64,
+    /// Commands with the same number were sent in one pipeline, and take effect in the order of their calls.
+    pub(crate) pipeline: u64,
     /// When it returned, and what; nothing if nobody knows what became of it.
     pub(crate) returned: Option<(u64, Answer)>,
 }
@@ -28,8 +30,18 @@ pub(crate) struct Begun(u64);
 impl History {
     /// Begins a command, a line without the name of the key. Until it ends nobody knows what becomes of it.
     pub(crate) fn begin(&mut self, command: &str) -> Begun {
+        self.begin_in(self.now + 1, command)
+    }
+
+    /// Begins commands that are sent in one pipeline.
+    pub(crate) fn begin_pipeline<'a>(&mut self, commands: impl Iterator<Item = &'a str>) -> Vec<Begun> {
+        let pipeline = self.now + 1;
+        commands.map(|command| self.begin_in(pipeline, command)).collect()
+    }
+
+    fn begin_in(&mut self, pipeline: u64, command: &str) -> Begun {
         self.now += 1;
-        self.events.push(Event { command: command.into(), called: self.now, returned: None });
+        self.events.push(Event { command: command.into(), called: self.now, pipeline, returned: None });
         Begun(self.now)
     }
 
@@ -41,6 +53,9 @@ impl History {
             Some(Answer::Error(text)) if text.starts_with("UNAVAILABLE") => {
                 self.events.remove(at);
                 self.refused += 1;
+            }
+            Some(Answer::Error(text)) if text.starts_with("WRONGTYPE") => {
+                self.events[at].returned = Some((self.now, wrong_type()));
             }
             None | Some(Answer::Error(_)) => {}
             Some(answer) => {

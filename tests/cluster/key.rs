@@ -1,6 +1,7 @@
 //! One key of a server that is alone, as a value: what each command answers, and what it leaves.
 //!
 //! A command is a line without the key's name. Of collections the answers are in order; expiries lie so far ahead that none passes.
+//! `STORE set a b` and `STORE list a b` stand for any command that replaces the key with a collection, such as RENAME or SUNIONSTORE.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,18 @@ impl Key {
     /// What is left of it by `command`, and what that answers.
     pub(crate) fn after(&self, command: &str) -> (Key, Answer) {
         let words: Vec<&str> = command.split(' ').collect();
+        if self.has_wrong_type_for(words[0]) {
+            return (self.clone(), wrong_type());
+        }
         match words[..] {
+            ["STORE", kind, ref elements @ ..] => {
+                let elements = elements.iter().map(|element| (*element).to_owned());
+                let held = match kind {
+                    "list" => Held::List(elements.collect()),
+                    _ => Held::Members(elements.map(|member| (member, 0)).collect()),
+                };
+                (Key { held, expires: false }, Answer::Line("OK".into()))
+            }
             ["SET", value, ref options @ ..] => self.set(value, options),
             ["DEL"] => (Key::default(), self.is_there()),
             ["GETDEL"] => (Key::default(), self.shown()),
@@ -89,6 +101,7 @@ impl Key {
             }
             ["LPOP"] if list.is_empty() => Answer::Nothing,
             ["LPOP"] => bytes(&list.remove(0)),
+            ["RPOP"] => list.pop().map_or(Answer::Nothing, |element| bytes(&element)),
             ["ZINCRBY", by, member] => {
                 let score = members.entry((*member).into()).or_default();
                 *score += by.parse::<i64>().unwrap();
@@ -107,6 +120,16 @@ impl Key {
             (false, _) => self.with(Held::List(list)),
         };
         (left, answer)
+    }
+
+    /// Sets, hashes and sorted sets are not told apart.
+    fn has_wrong_type_for(&self, name: &str) -> bool {
+        match (name, &self.held) {
+            (_, Held::Nothing) | ("SET" | "DEL" | "STORE" | "EXPIRE" | "PERSIST", _) => false,
+            ("GET" | "GETDEL" | "INCR" | "APPEND", held) => !matches!(held, Held::Text(_)),
+            ("LLEN" | "LRANGE" | "RPUSH" | "LPOP" | "RPOP", held) => !matches!(held, Held::List(_)),
+            (_, held) => !matches!(held, Held::Members(_)),
+        }
     }
 
     fn set(&self, value: &str, options: &[&str]) -> (Key, Answer) {
@@ -156,6 +179,10 @@ impl Key {
 
 fn bytes(text: &str) -> Answer {
     Answer::Bytes(text.into())
+}
+
+pub(crate) fn wrong_type() -> Answer {
+    Answer::Error("WRONGTYPE".into())
 }
 
 /// An answer to `command` with what it lists in order.
@@ -215,6 +242,13 @@ fn a_key_answers_as_redis_does() {
         ("RPUSH a", "2"),
         ("LPOP", r#""b""#),
         ("LLEN", "1"),
+        ("SADD a", "-WRONGTYPE"),
+        ("STORE set b a", "OK"),
+        ("RPOP", "-WRONGTYPE"),
+        ("SMEMBERS", r#"["a", "b"]"#),
+        ("STORE list a b", "OK"),
+        ("RPOP", r#""b""#),
+        ("INCR", "-WRONGTYPE"),
     ];
     let mut key = Key::default();
     for (command, expected) in told {

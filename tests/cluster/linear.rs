@@ -10,7 +10,8 @@
 //! - of several such commands that are alike, and whose values nobody ever saw, the one is needed first that was called first;
 //! - what such a command leaves, another such goes on from only if somebody saw where that leads.
 //!
-//! Of `SET` without options, and of `DEL`, the answer is not looked at. No value is written twice.
+//! Of `SET` without options, `STORE` and `DEL` the answer is not looked at. No value is written twice. The answered commands of one
+//! pipeline keep their order.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
@@ -117,6 +118,8 @@ struct Search {
     events: Vec<Event>,
     /// For each command of unknown end the one called last before it that is like it.
     alike: BTreeMap<usize, usize>,
+    /// For each answered command, the answered one before it in its pipeline.
+    previous: BTreeMap<usize, usize>,
     /// Texts and numbers in answers.
     seen: Vec<String>,
 }
@@ -136,12 +139,15 @@ impl Search {
                 alike.insert(index, before);
             }
         }
+        let mut latest = BTreeMap::new();
+        let answered = events.iter().enumerate().filter(|(_, event)| event.returned.is_some());
+        let previous = answered.filter_map(|(index, event)| Some((index, latest.insert(event.pipeline, index)?)));
         let seen = events.iter().filter_map(|event| match &event.returned {
             Some((_, Answer::Bytes(text))) => Some(String::from_utf8_lossy(text).into_owned()),
             Some((_, Answer::Number(number))) => Some(number.to_string()),
             _ => None,
         });
-        Search { seen: seen.collect(), events, alike }
+        Search { seen: seen.collect(), previous: previous.collect(), events, alike }
     }
 
     /// All that `orders` lead to when `index` returns.
@@ -159,7 +165,9 @@ impl Search {
             }
             count += 1;
             assert!(count < MOST_ORDERS, "the search takes too long for {} commands", self.events.len());
-            let next = |index: &usize| self.step(&order, *index);
+            let is_unplaced = |index: &&usize| under_way.contains(index) && !order.early.has(**index);
+            let is_due = |index: &usize| self.previous.get(index).filter(is_unplaced).is_none();
+            let next = |index: &usize| is_due(index).then(|| self.step(&order, *index)).flatten();
             let quiet = under_way.iter().filter(|index| self.says_what_it_changes(**index)).filter_map(next);
             match quiet.into_iter().find(|next| next.key == order.key) {
                 Some(next) => waiting.push_front(next),
@@ -212,7 +220,7 @@ impl Search {
 
 /// Whether a command leaves the same whatever was there, and says nothing of that.
 fn is_blind(command: &str) -> bool {
-    command == "DEL" || command.starts_with("SET ") && command.split(' ').count() == 2
+    command == "DEL" || command.starts_with("STORE ") || command.starts_with("SET ") && command.split(' ').count() == 2
 }
 
 pub(crate) fn only_reads(command: &str) -> bool {
@@ -260,7 +268,8 @@ mod tests {
                 },
             };
             let returned = words[1].parse().ok().map(|at| (at, answer));
-            Event { command: words[2].into(), called: words[0].parse().unwrap(), returned }
+            let called = words[0].parse().unwrap();
+            Event { command: words[2].into(), called, pipeline: called, returned }
         };
         lines.iter().map(event).collect()
     }
@@ -305,6 +314,14 @@ mod tests {
         assert_eq!((stuck.held[0].after("GET").1, stuck.event.called), (Answer::Bytes("1".into()), 3));
     }
 
+    #[test]
+    fn a_pipeline_keeps_its_order() {
+        let mut events = history(&["1 3 SET 10000 = OK", "2 4 DEL = 1", "5 6 GET = \"10000\""]);
+        assert!(check(&events).is_ok());
+        events[1].pipeline = events[0].pipeline;
+        assert!(check(&events).is_err());
+    }
+
     /// A key that is really there, used by commands that overlap, of some of which nobody hears the end.
     fn random(seed: u64, count: usize) -> Vec<Event> {
         let lines =
@@ -327,7 +344,7 @@ mod tests {
                 None => {
                     let value = (now * super::STRIDE).to_string();
                     let command = lines[dice.below(lines.len() as u64) as usize].replace('#', &value);
-                    under_way.push((Event { command, called: now, returned: None }, None));
+                    under_way.push((Event { command, called: now, pipeline: now, returned: None }, None));
                 }
             }
         }

@@ -11,7 +11,7 @@
 //! register, and `single` has a node alone beside the cluster, which is asked the same (`commands` says what, `answers` how replies
 //! are compared). `histories` has commands that compute from the old value, which `linear` judges by what `key` says that a server alone
 //! answers; `locks` has what people build on them, `transfers` what takes several keys at once, and `ballots` schedules by hand, which
-//! `stage` plays. `company` says which cluster random clients ask, and `churn` how its members come and go.
+//! `stage` plays. `mixed` adds plain writes of whole collections and pipelines to them. `company` says which cluster random clients ask, and `churn` how its members come and go.
 //!
 //! Invariant: nothing here waits for real time, and no thread but this one takes part.
 //!
@@ -81,6 +81,9 @@
 //! | there is always a question first, and one holder counts from what it wrote itself | `ballots::whoever_computes_asks_first`, `ballots::a_member_counts_from_what_it_has_written_itself` |
 //! | what a node encloses with a command is good for the ballot that it had promised | `ballots::who_comes_back_while_another_computes_in_its_place_loses_nothing` |
 //! | it saves a question | `pipelines::what_another_node_computes_takes_two_rounds` |
+//! | a majority checks the ballot of every update, whatever follows it in the batch | `mixed::a_deposed_leader_cannot_hide_an_update_behind_a_later_write` |
+//! | collections are never merged: the greatest version wins | `mixed::elements_do_not_return_after_a_delete_when_two_leaders_compete`, `mixed::replacing_a_collection_hides_concurrent_writes_to_the_old_one` |
+//! | plain writes and updates of one key are linearizable, in pipelines too | `mixed::mixed_writes_are_linearizable_while_two_leaders_compete`, `mixed::mixed_writes_are_linearizable_across_failovers` |
 //! | who changes nothing has others know why | `ballots::what_a_refusal_rests_on_is_there_for_all` |
 //! | new lists end older ballots | `replica::lead::new_lists_end_the_ballots_of_older_ones` |
 //! | who filled an arc does not count at once | `replica::lead::whoever_fills_an_arc_may_give_anything_and_has_to_be_compared_with_again` |
@@ -155,6 +158,7 @@ mod lists;
 mod lives;
 mod locks;
 mod machine;
+mod mixed;
 mod moves;
 mod net;
 mod nodes;

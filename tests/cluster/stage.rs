@@ -26,13 +26,38 @@ pub(crate) enum Step {
     Strike(Fault),
 }
 
+/// A command as it is sent, and as the checker models it.
+#[derive(Clone, Debug)]
+pub(crate) struct Command {
+    pub(crate) line: String,
+    pub(crate) modelled: String,
+}
+
+/// Commands that are sent together on one connection.
+#[derive(Clone, Debug)]
+pub(crate) struct Pipeline {
+    pub(crate) commands: Vec<Command>,
+    /// Whether MULTI and EXEC surround them. The checker verifies their order, not their isolation.
+    pub(crate) is_transaction: bool,
+}
+
+/// A pipeline that waits for its replies.
+struct Sent {
+    commands: Vec<Begun>,
+    is_transaction: bool,
+    asked: Asked,
+}
+
 pub(crate) struct Stage {
     pub(crate) trio: Trio,
-    tag: String,
+    /// The hash tag of all keys.
+    pub(crate) tag: String,
     round: u64,
     values: u64,
     history: History,
-    under_way: Vec<(Begun, Asked)>,
+    under_way: Vec<Sent>,
+    /// Error replies so far, WRONGTYPE aside.
+    pub(crate) errors: Vec<String>,
 }
 
 impl Stage {
@@ -40,7 +65,7 @@ impl Stage {
         let mut trio = Trio::found_with(seed, chosen);
         let tag = (0..200).map(|tag| format!("{{{tag}}}")).find(|tag| list_of(&mut trio, tag) == [0, 1, 2]);
         let tag = tag.expect("some list is in this order");
-        Stage { trio, tag, round: 0, values: 0, history: History::default(), under_way: Vec::new() }
+        Stage { trio, tag, round: 0, values: 0, history: History::default(), under_way: Vec::new(), errors: Vec::new() }
     }
 
     /// The key of this round.
@@ -53,26 +78,53 @@ impl Stage {
         self.values += 1;
         let command = command.replace('#', &(self.values * STRIDE).to_string());
         let (name, rest) = command.split_once(' ').unwrap_or((&command, ""));
-        let asked = self.trio.begin(node, &format!("{name} {} {rest}", self.key()));
-        self.under_way.push((self.history.begin(&command), asked));
+        let line = format!("{name} {} {rest}", self.key());
+        self.send(node, &Pipeline { commands: vec![Command { line, modelled: command }], is_transaction: false });
+    }
+
+    /// Sends a pipeline to a node.
+    pub(crate) fn send(&mut self, node: usize, Pipeline { commands, is_transaction }: &Pipeline) {
+        let lines: String = commands.iter().map(|command| format!("{}\n", command.line)).collect();
+        let asked = self.trio.begin(node, &if *is_transaction { format!("MULTI\n{lines}EXEC") } else { lines });
+        let commands = self.history.begin_pipeline(commands.iter().map(|command| &*command.modelled));
+        self.under_way.push(Sent { commands, is_transaction: *is_transaction, asked });
     }
 
     /// Deletes everything; for the key that is a DEL.
     pub(crate) fn flush(&mut self, node: usize) {
-        let asked = self.trio.begin(node, "FLUSHALL");
-        self.under_way.push((self.history.begin("DEL"), asked));
+        let command = Command { line: "FLUSHALL".into(), modelled: "DEL".into() };
+        self.send(node, &Pipeline { commands: vec![command], is_transaction: false });
     }
 
     /// Lets time pass, and keeps what is answered.
     pub(crate) fn pass(&mut self, ms: u64) {
         for _ in 0..ms {
             self.trio.world.pass(MS);
-            let (ended, left) = self.under_way.drain(..).partition(|(_, asked)| asked.is_over());
+            let (ended, left) = self.under_way.drain(..).partition(|sent| sent.asked.is_over());
             self.under_way = left;
-            for (begun, asked) in ended {
-                let told = self.trio.end(&asked).and_then(|told| Some(Answer::read(told.as_bytes())?.0));
-                self.history.end(begun, told);
+            ended.iter().for_each(|sent| self.record(sent));
+        }
+    }
+
+    fn record(&mut self, sent: &Sent) {
+        let text = self.trio.end(&sent.asked).unwrap_or_default();
+        let (mut rest, mut replies) = (text.as_bytes(), Vec::new());
+        while let Some((reply, length)) = Answer::read(rest) {
+            replies.push(reply);
+            rest = &rest[length..];
+        }
+        if sent.is_transaction {
+            replies = match replies.pop() {
+                Some(Answer::List(replies)) => replies,
+                failed => vec![failed; sent.commands.len()].into_iter().flatten().collect(),
+            };
+        }
+        for (index, begun) in sent.commands.iter().enumerate() {
+            match replies.get(index) {
+                Some(Answer::Error(text)) if !text.starts_with("WRONGTYPE") => self.errors.push(text.clone()),
+                _ => {}
             }
+            self.history.end(*begun, replies.get(index).cloned());
         }
     }
 
@@ -112,14 +164,22 @@ impl Stage {
     /// Ends a round: what clients saw has to be what one server could have shown them.
     #[track_caller]
     pub(crate) fn judge(&mut self, told: &str) {
-        self.wait();
-        let history = std::mem::take(&mut self.history);
-        if let Err(stuck) = check(&history.events) {
-            let (key, text) = (self.key(), self.trio.world.events.text());
-            let is_told = |line: &&str| line.contains(&format!(" {key}")) || line.contains("world: ");
-            let lines: Vec<&str> = text.lines().filter(is_told).collect();
-            panic!("{told}: {stuck:?}\n{}", lines[lines.len().saturating_sub(60)..].join("\n"));
+        if let Err(violation) = self.end_round() {
+            panic!("{told}: {violation}");
         }
+    }
+
+    /// Ends a round. The error describes why its history is not linearizable.
+    pub(crate) fn end_round(&mut self) -> Result<(), String> {
+        self.wait();
+        let (history, key) = (std::mem::take(&mut self.history), self.key());
         self.round += 1;
+        check(&history.events).map_err(|stuck| {
+            let text = self.trio.world.events.text();
+            let names_key = |line: &&str| line.contains(&format!(" {key} ")) || line.contains(&format!(" {key}\\r"));
+            let is_relevant = |line: &&str| names_key(line) || line.contains("world: ");
+            let lines: Vec<&str> = text.lines().skip_while(|line| !names_key(line)).filter(is_relevant).collect();
+            format!("{stuck:?}\n{}", lines.join("\n"))
+        })
     }
 }
