@@ -10,8 +10,8 @@
 //!
 //! A batch goes through in *segments*: a read of a key that an earlier operation of the batch writes begins the next one, so
 //! that commands of a connection take effect in their order. One query per key serves all writes of a segment to it: all
-//! were received before it began. A segment ends early, too, when what it reads takes [`HELD_BYTES`]: what lies behind is
-//! asked about again, when the client has taken what there is.
+//! were received before it began. A segment also ends early when it has read [`HELD_BYTES`] or written [`WRITTEN_BYTES`]:
+//! the next one queries the remaining keys again.
 //!
 //! Writes that have come to nothing because the cluster changed meanwhile are planned `anew`, and only those.
 //!
@@ -79,6 +79,9 @@ const SEGMENT_OPERATIONS: usize = 4096;
 
 /// No further value is read for a segment that holds so many bytes of them.
 const HELD_BYTES: usize = 1 << 20;
+
+/// A segment ends once the records that it has to replicate take this much: a short command, such as SETRANGE, can write a long one.
+const WRITTEN_BYTES: usize = 8 << 20;
 
 impl Coordinator {
     /// Carries out operations in order until `until`.
@@ -175,7 +178,8 @@ impl<'a> Replicating<'a> {
         let (first, held) = (self.batch.done(), self.batch.arena_bytes());
         for (index, plan) in (first..).zip(std::mem::take(&mut segment.plans)) {
             // One answer may serve many reads of a key.
-            if index > first && self.batch.arena_bytes() - held >= HELD_BYTES {
+            let has_read_enough = self.batch.arena_bytes() - held >= HELD_BYTES;
+            if index > first && (has_read_enough || spread.records().len() >= WRITTEN_BYTES) {
                 break;
             }
             let Some(operation) = self.batch.cell(index) else { break };

@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering;
 use super::{Trio, WRITE};
 use crate::causality::Time;
 use crate::coordinator::Batch;
-use crate::coordinator::replicated::HELD_BYTES;
 use crate::coordinator::replicated::spread::{Spread, Written};
+use crate::coordinator::replicated::{HELD_BYTES, WRITTEN_BYTES};
 use crate::peer::Terms;
 use crate::quorum::Level;
-use crate::replica::Action;
+use crate::replica::{Action, Change, Effect, Params};
 use crate::types::{ArcId, Database};
 use crate::wire::Origin;
 
@@ -59,6 +59,26 @@ fn a_pipeline_of_writes_to_one_key_keeps_its_last_record_alone() {
     let last = |cell: usize| (keys[cell].as_bytes().to_vec(), vec![(998 + cell) as u8; RECORD]);
     let kept: Vec<_> = trio.members[0].hints.records.lock().clone();
     assert_eq!(kept, [last(0), last(0), last(1), last(1)]);
+}
+
+#[test]
+fn a_pipeline_of_updates_and_deletes_holds_few_long_records_at_a_time() {
+    const VALUE: usize = 300_000;
+    const FILL: Change = |_, _, draft| {
+        draft.value.resize(VALUE, 0);
+        Effect::Write
+    };
+    let trio = Trio::new();
+    let pair = [Action::Change(FILL, Params::default()), Action::Delete].map(|action| ("k", action, "", Level::Quorum));
+    let fitting = WRITTEN_BYTES.div_ceil(VALUE);
+    let operations = pair.repeat(2 * fitting);
+    let mut batch = trio.several(1, &operations);
+    while batch.done() < operations.len() {
+        let begun = batch.done();
+        trio.run(trio.members[0].coordinator.carry_some(&mut batch, b"", operations.len()));
+        assert!(batch.done() - begun <= 2 * fitting, "{} operations in one segment", batch.done() - begun);
+    }
+    assert_eq!(batch.failure(0, operations.len()).map(ToString::to_string), None);
 }
 
 #[test]
