@@ -112,7 +112,8 @@
 //! - no global variable but the logger and the allocator; options are handed in;
 //! - no eviction: data goes when a client deletes it or its expiry has passed;
 //! - no rollback in `EXEC`, as in Redis; no memory maps, and no `unsafe` but in the `allocator` of the program, to ask the
-//!   processor for memory before it is needed (`storage/prefetch.rs`), and between Lua and us (`script/bridge.rs`, `desk.rs`, `launcher.rs`).
+//!   processor for memory before it is needed (`storage/prefetch.rs`), between Lua and us (`script/bridge.rs`, `desk.rs`,
+//!   `launcher.rs`), and in `build.rs`, which patches and compiles Lua.
 //!
 //! # Lock order
 //!

@@ -441,9 +441,9 @@ fn broken_text(source: &Source) -> Vec<String> {
     broken.map(|(index, _)| source.at(index + 1, "a text is broken by two backslashes; one goes on")).collect()
 }
 
-/// Only `env` touches files, sockets, threads and clocks. Tests may start threads, and `tests/` may do as it needs.
+/// Only `env` touches files, sockets, threads and clocks. Tests may start threads; `tests/` and the build script are exempt.
 fn one_door(source: &Source) -> Vec<String> {
-    if !source.path.starts_with("src/") || source.module() == Some("env") {
+    if !source.path.starts_with("src/") || matches!(source.module(), Some("env" | "build")) {
         return Vec::new();
     }
     let tokio_instant = source.mentions.iter().any(|mention| mention.segments.join("::") == "tokio::time::Instant");

@@ -59,6 +59,9 @@ STRINGS = [
     "local r={} for k in string.gmatch('abc','^a') do r[#r+1]=k end return #r",
     "local t={3,1,2} table.sort(t) return t", "local t={3,'a',2} table.sort(t) return t", "local t={3,1,2} table.sort(t,function(a,b) return a>b end) return t",
     "local t={} table.insert(t,'b') table.insert(t,1,'a') table.insert(t,'c') table.remove(t,2) return t", "return table.concat({1,2,3},'-')",
+    "local t,r={},{} for i=1,256 do t[('k'):rep(i)]=i end for _,i in pairs(t) do r[#r+1]=i end return r",
+    "return {unpack({1,2,3},2147483647,2147483647)}", "return struct.pack(('B'):rep(100),('x'):rep(100):byte(1,-1))",
+    "return redis.log(0,('x'):rep(100):byte(1,-1))", "return {string.find('abc','c',2,true,('x'):rep(100):byte(1,-1))}",
 ]
 JSON = [f"return cjson.encode({value})" for value in (
     "{1,2,3,'a/b\\\\\"\\n\\0\\127\\200',true,false,1.5,1e20,cjson.null}", "{a=1}", "{}", "{[1]=1,[20]=2}", "{[1]=1,[5]=2}", "{[1.5]=1}",

@@ -1,6 +1,6 @@
 //! How Lua calls functions in Rust.
 //!
-//! The library between them, mlua, keeps each value that it hands to Rust in a place of its own, and ends the process when it runs
+//! The library between them, mlua, keeps each value that it hands to Rust in a slot of its own, and fails when it runs
 //! out of some 8,000 of them; and what a function in Rust fails with is for Lua no text that a script could look at. So the function
 //! that Lua sees is one in C: it hands over many arguments as one table, and raises errors itself.
 //!
@@ -88,12 +88,11 @@ impl Given {
         self.table.as_ref().map_or(self.values.len(), |(_, count)| *count)
     }
 
-    /// Takes argument `index`, counted from 0, out; nil past the end, and if there are more than any function with named arguments
-    /// has.
-    pub(super) fn take(&mut self, index: usize) -> Value {
-        match self.table {
-            Some(_) => Value::Nil,
-            None => self.values.get_mut(index).map_or(Value::Nil, |value| std::mem::replace(value, Value::Nil)),
+    /// Takes argument `index`, counted from 0, out; nil past the end.
+    pub(super) fn take(&mut self, index: usize) -> mlua::Result<Value> {
+        match &self.table {
+            Some((table, _)) => table.raw_get(index + 1),
+            None => Ok(self.values.get_mut(index).map_or(Value::Nil, |value| std::mem::replace(value, Value::Nil))),
         }
     }
 
@@ -104,8 +103,8 @@ impl Given {
     }
 
     /// Argument `index` as bytes: a string, or a number's text.
-    pub(super) fn text(&mut self, lua: &Lua, index: usize, function: &str) -> Result<mlua::String, Fault> {
-        let value = self.take(index);
+    pub(super) fn text(&mut self, lua: &Lua, index: usize, function: &str) -> Result<mlua::LuaString, Fault> {
+        let value = self.take(index)?;
         let name = type_name(&value, index >= self.count());
         let text = if matches!(value, Value::Table(_) | Value::UserData(_)) { None } else { lua.coerce_string(value)? };
         text.ok_or_else(|| bad_argument(index, function, &format!("string expected, got {name}")))
@@ -113,7 +112,7 @@ impl Given {
 
     /// Argument `index` as a number, be it written as a string.
     pub(super) fn number(&mut self, lua: &Lua, index: usize, function: &str) -> Result<f64, Fault> {
-        let value = self.take(index);
+        let value = self.take(index)?;
         let name = type_name(&value, index >= self.count());
         let number = match value {
             Value::Integer(number) => Some(number as f64),
@@ -131,10 +130,11 @@ impl Given {
         (index, default): (usize, f64),
         function: &str,
     ) -> Result<f64, Fault> {
-        match self.values.get(index) {
-            None | Some(Value::Nil) => Ok(default),
-            Some(_) => self.number(lua, index, function),
-        }
+        let is_absent = match self.table {
+            Some(_) => self.take(index)?.is_nil(),
+            None => self.values.get(index).is_none_or(Value::is_nil),
+        };
+        if is_absent { Ok(default) } else { self.number(lua, index, function) }
     }
 }
 
@@ -231,7 +231,9 @@ unsafe extern "C-unwind" fn shift(state: *mut ffi::lua_State) -> c_int {
     // SAFETY: it only looks at its arguments, and then leaves all to a function that Lua could have called instead.
     unsafe {
         let is_table = ffi::lua_type(state, 1) == ffi::LUA_TTABLE;
-        let is_far = ffi::lua_gettop(state) > 2 && ffi::lua_tonumber(state, 2) < 1.0;
+        // Lua truncates the position to an int, so one that is too large turns negative.
+        let is_far =
+            ffi::lua_gettop(state) > 2 && !(1.0..=f64::from(c_int::MAX)).contains(&ffi::lua_tonumber(state, 2));
         if is_table {
             ffi::lua_pushvalue(state, 1);
             ffi::lua_rawget(state, ffi::lua_upvalueindex(2));

@@ -116,7 +116,6 @@ impl Desk {
         let host: NonNull<dyn Host> =
             unsafe { std::mem::transmute::<NonNull<dyn Host + '_>, NonNull<dyn Host + 'static>>(NonNull::from(host)) };
         let _taken_back = TakenBack(self);
-        self.left.set(None);
         self.host.set(Some(host));
         run()
     }
@@ -180,6 +179,8 @@ impl Desk {
     /// # Safety
     /// For a function that `state` calls: its arguments are all that is on the stack.
     unsafe fn call_quickly(&self, state: *mut ffi::lua_State) -> Option<Plain> {
+        // The previous call may have run out of stack or memory before its reply was picked up.
+        self.left.set(None);
         // SAFETY: the stack has `count` values. Strings stay where they are as long as they are on it, and no function that is called
         // on them here raises an error.
         let count = unsafe { ffi::lua_gettop(state) };

@@ -9,7 +9,9 @@ use std::ffi::c_int;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use mlua::{Chunk, ChunkMode, Lua, LuaOptions, RegistryKey, StdLib, Table, Value};
+use mlua::chunk::{Chunk, ChunkMode};
+use mlua::state::{GcIncParams, GcMode};
+use mlua::{Lua, LuaOptions, RegistryKey, StdLib, Table, Value};
 
 use crate::env::Clock;
 use crate::resp::{Protocol, Reply};
@@ -28,10 +30,14 @@ const COMPILED: usize = 10_000;
 const KEPT_BYTES: usize = 4 << 20;
 /// Bytes of memory per byte of a script's text, compiled, as an upper bound.
 const COMPILED_FACTOR: usize = 64;
-/// Values that Rust holds at a time, at most: their places are made before memory is limited, for Lua cannot refuse them later.
+/// Values that Rust holds at a time, at most: their slots are allocated up front, so that they are available at the memory limit.
 const PLACES: usize = 6000;
 /// Garbage is collected once a state holds so many per cent of what is alive. With Lua's 200 it does not fit into a core's own cache.
 const GARBAGE_PERCENT: c_int = 130;
+
+/// Messages that `lua_resume` creates outside any protected call, where running out of memory aborts the process. They are kept
+/// interned, so that creating them allocates nothing.
+const RESUME_ERRORS: [&str; 2] = ["C stack overflow", "error in error handling"];
 
 /// How a script's place in the text is called, in its errors too.
 const CHUNK: &str = "@user_script";
@@ -92,11 +98,12 @@ impl Interpreter {
         lua.set_globals(view)?;
         let explain = lua.create_function(|lua, error: Value| explain(lua, &error))?;
         let launcher = Launcher::new(&lua, &globals, &explain)?;
+        RESUME_ERRORS.iter().try_for_each(|message| lua.set_named_registry_value(message, true))?;
         // Copies of one value would share its place.
         drop((0..PLACES).map(|_| lua.create_string("")).collect::<mlua::Result<Vec<_>>>()?);
         let Surroundings { guard, random, speech, json, .. } = surroundings;
         guard.watch(&lua)?;
-        lua.gc_set_pause(GARBAGE_PERCENT);
+        lua.gc_set_mode(GcMode::Incremental(GcIncParams::default().pause(GARBAGE_PERCENT)));
         lua.set_memory_limit(options.memory_bytes)?;
         let (compiled, compiled_bytes) = (RefCell::default(), Cell::new(lua.used_memory()));
         Ok(Interpreter { lua, guard, random, speech, json, desk, globals, launcher, compiled, compiled_bytes, options })

@@ -167,21 +167,35 @@ impl Answer<'_, '_> {
         } else if let Some(text) = verbatim(&table.raw_get("verbatim_string")?)? {
             self.reply.verbatim(&text);
         } else if let Value::Table(map) = table.raw_get("map")? {
-            self.reply.map(map.pairs::<Value, Value>().count());
-            for pair in map.pairs::<Value, Value>() {
-                let (key, value) = pair?;
-                self.write(&key, depth)?;
-                self.write(&value, depth)?;
-            }
+            self.write_entries(&map, true, depth)?;
         } else if let Value::Table(set) = table.raw_get("set")? {
-            self.reply.set(set.pairs::<Value, Value>().count());
-            for pair in set.pairs::<Value, Value>() {
-                self.write(&pair?.0, depth)?;
-            }
+            self.write_entries(&set, false, depth)?;
         } else {
             self.write_array(table, depth)?;
         }
         Ok(())
+    }
+
+    /// Writes a table as a map, or its keys as a set.
+    fn write_entries(&mut self, table: &Table, is_map: bool, depth: usize) -> mlua::Result<()> {
+        let (count, mut written) = (table.pairs::<Value, Value>().count(), 0);
+        match is_map {
+            true => self.reply.map(count),
+            false => self.reply.set(count),
+        }
+        for pair in table.pairs::<Value, Value>() {
+            let (key, value) = pair?;
+            self.write(&key, depth)?;
+            if is_map {
+                self.write(&value, depth)?;
+            }
+            written += 1;
+        }
+        // A reply shorter than its header would leave the client waiting.
+        match written == count {
+            true => Ok(()),
+            false => Err(mlua::Error::runtime("entries of a weak table were collected while the reply was written")),
+        }
     }
 
     fn write_array(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {

@@ -300,3 +300,225 @@ fn what_comes_in_one_piece_is_answered_in_its_order() {
         assert_eq!(String::from_utf8_lossy(&listener.reply()), expected);
     }
 }
+
+/// Asserts that the reply to each script contains the text beside it, and that the node still runs scripts afterwards.
+fn check_contains(client: &mut Connection, cases: &[(&str, &str)]) {
+    for (script, expected) in cases {
+        let reply = eval(client, script, &[], &[]);
+        assert!(reply.contains(expected), "{script}: {reply:.300}");
+        check(client, "return ('ok'):rep(2)", "$4\r\nokok\r\n");
+    }
+}
+
+/// In the order of the table in `src/script/mod.rs`.
+#[test]
+fn lua_advisories_of_redis_and_valkey_do_not_apply() {
+    const MISSING: &str = "nonexistent global variable";
+    const READ_ONLY: &str = "Attempt to modify a readonly table";
+    let server = Server::with(&["--script-memory-max", "16MB"]);
+    let mut client = server.connect();
+    let parameters = "local p = {} for i = 1, 190 do p[i] = 'p' .. i end \
+        local f = loadstring('return function(' .. table.concat(p, ',') .. ', ...) return 7, ... end')() \
+        return coroutine.wrap(function() return (f()) end)()";
+    let reader = "local parts, n = {'error(', '\"x\")'}, 0 \
+        load(function() collectgarbage() n = n + 1 return parts[n] end, '=' .. ('n'):rep(9))()";
+    let cases = [
+        (parameters, ":7\r\n"),
+        ("return type(loadstring(string.dump(function() end)))", "nil"),
+        ("local s = string.dump(function() end) return type(load(function() local r = s s = nil return r end))", "nil"),
+        ("\x1bLuaQ", "-ERR Error compiling script"),
+        ("return struct.pack('>I2147483648', 1)", "integral size overflow"),
+        ("return struct.unpack('bc0', '\\255a', 2^63)", "data string too short"),
+        ("return struct.unpack('b', 'a', 0.5)", "offset must be 1 or greater"),
+        ("return #cmsgpack.pack(('x'):rep(7000):byte(1, -1))", ":7000\r\n"),
+        ("local t = {} t[1] = {map = {t}} return t", "-ERR reached lua stack limit"),
+        ("return package", MISSING),
+        ("return os", MISSING),
+        ("return io", MISSING),
+        ("return debug", MISSING),
+        ("rawset(_G, 'tostring', nil)", READ_ONLY),
+        ("setmetatable(_G, nil)", READ_ONLY),
+        ("redis.call = nil", READ_ONLY),
+        ("return cjson.encode(('\\0'):rep(3e6))", "not enough memory"),
+        ("local s = ('x'):rep(6e6) return cmsgpack.pack(s, s, s, s)", "not enough memory"),
+        ("return bit.tohex(65535, -2^31)", "0000FFFF"),
+        ("return newproxy", MISSING),
+        ("collectgarbage('setpause', 7) return collectgarbage('setpause', 9)", ":0\r\n"),
+        ("return {unpack({1, 2, 3}, 0, 2^31 - 1)}", "too many results to unpack"),
+        ("return {unpack({1, 2, 3}, -2^31, 2^31 - 1)}", "too many results to unpack"),
+        ("return {unpack({1, 2, 3}, -2, 2^31 - 1)}", "too many results to unpack"),
+        ("return unpack({[-2^31] = 7}, -2^31, -2^31)", ":7\r\n"),
+        ("getmetatable('').__index = nil", "attempt to index"),
+        ("return type(getmetatable(0) or getmetatable(true) or getmetatable(type) or getmetatable(cjson.null))", "nil"),
+        ("return getfenv", MISSING),
+        ("return setfenv", MISSING),
+        (
+            "local s = ('='):rep(2^20 + 1) return {1, select(2, loadstring('return [' .. s .. '[x]' .. s .. ']'))}",
+            "too long",
+        ),
+        (reader, "nnnnnnnnn:1: x"),
+        ("return redis.error_reply('ERR a\\r\\n+OK')", "-ERR a  +OK\r\n"),
+        ("error('a\\r\\n+OK')", ": a  +OK script"),
+        ("return redis.status_reply('a\\r\\n+OK')", "+a  +OK\r\n"),
+    ];
+    check_contains(&mut client, &cases);
+    assert!(client.line("SCRIPT DEBUG YES").starts_with("-ERR"));
+}
+
+#[test]
+fn every_byte_of_a_string_affects_its_hash() {
+    // Keys with equal hashes iterate in an order that depends only on the order of insertion.
+    let script = "local function order(length, at, first) \
+          local t, r = {}, {} \
+          for i = 1, 32 do t[('x'):rep(at - 1) .. string.char(first + 3 * i) .. ('x'):rep(length - at)] = i end \
+          for _, i in pairs(t) do r[#r + 1] = i end \
+          return table.concat(r, ' ') \
+        end \
+        for _, length in ipairs({40, 256, 263, 1000}) do \
+          for at = 1, length, 1 + math.floor(length / 100) * 2 do \
+            local one = order(length, at, 0) \
+            if one == order(length, at, 50) and one == order(length, at, 101) then return {length, at} end \
+          end \
+        end";
+    check(&mut Server::start().connect(), script, "$-1\r\n");
+}
+
+#[test]
+fn keys_of_up_to_256_bytes_iterate_as_in_redis_7() {
+    let script = "local t, r = {}, {} for i = 1, 256, 17 do t[('k'):rep(i)] = i end \
+        for _, i in pairs(t) do r[#r + 1] = i end return {ok = table.concat(r, ' ')}";
+    check(&mut Server::start().connect(), script, "+86 222 154 171 256 205 137 18 188 52 1 35 239 103 69 120\r\n");
+}
+
+#[test]
+fn library_functions_take_more_than_64_arguments() {
+    let server = Server::start();
+    let mut client = server.connect();
+    for count in [63, 64, 65, 7000] {
+        let many = format!("('x'):rep({count}):byte(1, -1)");
+        for expression in [
+            format!("struct.pack(('B'):rep({count}), {many}) == ('x'):rep({count})"),
+            format!("redis.log(redis.LOG_DEBUG, {many}) == nil"),
+            format!("string.find('a.c.', '.', 3, true, {many}) == 4"),
+            format!("string.gsub('aaa', 'a', 'b', 2, {many}) == 'bba'"),
+            format!("select('#', pcall(unpack, {{{many}}})) == {count} + 1"),
+            format!("string.rep('a', 2, {many}) == 'aa'"),
+            format!("struct.unpack('B', 'ab', 2, {many}) == 98"),
+            format!("bit.tohex(255, nil, {many}) == '000000ff'"),
+            format!("select(2, cmsgpack.unpack_one('\\1\\2', 1, {many})) == 2"),
+        ] {
+            check(&mut client, &format!("return {expression}"), ":1\r\n");
+        }
+    }
+    check(&mut client, "redis.log(redis.LOG_WARNING, unpack({[100] = 'the last one'}, 1, 100))", "$-1\r\n");
+    server.wait_until_it_logs("the last one");
+}
+
+/// `nest(n, f)` calls `f` below `n` protected calls, each of which takes one of Lua's 200 levels of C calls.
+const NEST: &str =
+    "local function nest(n, f) if n == 0 then return f() end return select(2, pcall(nest, n - 1, f)) end";
+
+#[test]
+fn a_call_that_overflows_the_stack_leaves_no_reply_for_the_next() {
+    let server = Server::start();
+    let mut client = server.connect();
+    let script = format!(
+        "{NEST} for depth = 180, 200 do \
+           nest(depth, function() redis.call('ping') end) \
+           local reply = redis.call('exists', ('x'):rep(40):byte(1, -1)) \
+           if reply ~= 0 then return reply end \
+         end"
+    );
+    check(&mut client, &script, "$-1\r\n");
+    let script = format!(
+        "{NEST} local wrong for depth = 180, 200 do \
+           nest(depth, function() local reply = redis.pcall('ping') if not reply.ok then wrong = reply end end) \
+         end return wrong"
+    );
+    check(&mut client, &script, "$-1\r\n");
+}
+
+/// `fill()` takes all memory that is left, and `hold = nil` gives it back.
+const FILL: &str = "local hold, size \
+    local function take() while true do hold = {hold, size > 0 and ('x'):rep(size - 8) .. tostring({}) or nil} end end \
+    local function fill() for n = 2, 0, -1 do size = n * n * 4000 pcall(collectgarbage) pcall(take) end end";
+
+#[test]
+fn running_out_of_memory_is_an_error_of_the_script() {
+    let server = Server::with(&["--script-memory-max", "4MB"]);
+    let mut client = server.connect();
+    // Each rejected call of a Rust function takes the state a few bytes past its limit.
+    let exceed = "for i = 1, 300 do pcall(string.rep, 'x', 1000) end";
+    let leave_room = "local spare = ('y'):rep(50000) fill() spare = nil for i = 1, 10 do collectgarbage() end";
+    for script in [
+        // The stack of another coroutine has to grow.
+        format!(
+            "local c, t = coroutine.create(function() end), {{}} {leave_room} \
+             select('#', unpack(t, 1, 600)) pcall(take) coroutine.resume(c, unpack(t, 1, 500))"
+        ),
+        // A Rust function has to grow the stack for its results.
+        "local s = ('\\1'):rep(3000) fill() pcall(cmsgpack.unpack, s)".to_owned(),
+        // Coroutines resume each other until the C stack overflows.
+        format!(
+            "local all = {{}} for i = 1, 210 do \
+               all[i] = coroutine.create(function() coroutine.yield() coroutine.resume(all[i + 1]) end) \
+               coroutine.resume(all[i]) \
+             end fill() {exceed} coroutine.resume(all[1])"
+        ),
+        // The collector shrinks the stack of a suspended coroutine.
+        format!(
+            "local c = coroutine.wrap(function() select('#', unpack({{}}, 1, 200)) coroutine.yield() end) \
+             {leave_room} c() pcall(take) {exceed} collectgarbage()"
+        ),
+    ] {
+        let reply = eval(&mut client, &format!("{FILL} {script} return 7"), &[], &[]);
+        assert!(reply == ":7\r\n" || reply.starts_with("-ERR"), "{script}: {reply}");
+        check(&mut client, "return ('ok'):rep(2)", "$4\r\nokok\r\n");
+    }
+    let log = "local s, t = ('x'):rep(1e5), {} for i = 1, 60 do t[i] = s end redis.log(redis.LOG_DEBUG, unpack(t))";
+    check_contains(&mut client, &[(log, "not enough memory")]);
+}
+
+#[test]
+fn a_table_that_cannot_grow_keeps_its_entries() {
+    let server = Server::with(&["--script-memory-max", "4MB"]);
+    // The next key moves the integers to a small array part, which fits, and needs a large hash part, which does not.
+    let script = format!(
+        "{FILL} local t, spare = {{}}, ('y'):rep(20000) \
+         for i = 1, 4092 do t[i + 0.5] = i end for i = 1, 4 do t[i] = i end \
+         local function grow() t[0.5] = 0 end \
+         fill() spare = nil pcall(collectgarbage) \
+         local has_grown = pcall(grow) hold = nil pcall(collectgarbage) \
+         return not has_grown and t[4]"
+    );
+    check(&mut server.connect(), &script, ":4\r\n");
+}
+
+#[test]
+fn loops_inside_library_functions_can_be_killed() {
+    let server = Server::start();
+    let mut client = server.connect();
+    let keys: Vec<_> = (0..30).map(|power| format!("[2^{power}] = 1")).collect();
+    let sparse = format!("local t = {{{}}}", keys.join(","));
+    for script in [
+        &format!("{sparse} while true do table.foreachi(t, getmetatable) end"),
+        &format!("{sparse} while true do table.sort(t, getmetatable) end"),
+        "return ('x'):rep(1e6):gsub('', ('%0'):rep(1e6))",
+        "return ('x'):rep(1e6):find('%f[' .. ('y'):rep(4e6) .. ']')",
+    ] {
+        client.send(&[b"EVAL", script.as_bytes(), b"0"]);
+        kill(&server);
+        let reply = client.reply();
+        assert!(reply.starts_with(b"-ERR Script killed by user"), "{script}: {}", String::from_utf8_lossy(&reply));
+    }
+    check_contains(&mut client, &[("table.insert({}, 2^31, 1)", "position out of bounds")]);
+}
+
+#[test]
+fn a_weak_table_gives_a_complete_reply() {
+    let server = Server::start();
+    let script = "local keep, weak = {}, setmetatable({}, {__mode = 'k'}) \
+        for i = 1, 5000 do keep[i] = {} weak[keep[i]] = true end return {set = weak}";
+    let reply = eval(&mut server.connect(), script, &[], &[]);
+    assert!(reply.starts_with('*') || reply.contains("weak table"), "{reply:.300}");
+}

@@ -62,7 +62,7 @@ pub(super) fn open(lua: &Lua, guard: &Rc<Guard>, (chosen, next): (&Chosen, &Func
         }
         let (choices, out, open) = (choices.get(), Vec::new(), Vec::new());
         let mut writer = Writer { guard: &watching, next: &next, choices, out, open };
-        writer.write(&given.take(0))?;
+        writer.write(&given.take(0)?)?;
         Ok(lua.create_string(writer.out)?)
     };
     table.set("encode", function(lua, encode)?)?;
@@ -107,17 +107,17 @@ fn settings(lua: &Lua, table: &Table, chosen: &Chosen) -> mlua::Result<()> {
         if given.count() > 0 {
             let ratio = given.number_or(lua, (1, ratio as f64), "encode_sparse_array")?;
             let safe = given.number_or(lua, (2, safe as f64), "encode_sparse_array")?;
-            new.sparse = (given.take(0) == Value::Boolean(true), ratio.max(0.0) as usize, safe.max(0.0) as usize);
+            new.sparse = (given.take(0)? == Value::Boolean(true), ratio.max(0.0) as usize, safe.max(0.0) as usize);
             choices.set(new);
         }
         Ok((new.sparse.0, new.sparse.1 as i64, new.sparse.2 as i64))
     };
     table.set("encode_sparse_array", function(lua, sparse)?)?;
-    table.set("encode_keep_buffer", function(lua, |_, mut given| Ok(given.take(0) != Value::Boolean(false)))?)?;
+    table.set("encode_keep_buffer", function(lua, |_, mut given| Ok(given.take(0)? != Value::Boolean(false)))?)?;
     let choices = Rc::clone(chosen);
     let invalid = move |lua: &Lua, mut given: Given| {
         let mut new = choices.get();
-        new.encodes_invalid = match given.take(0) {
+        new.encodes_invalid = match given.take(0)? {
             Value::Nil => new.encodes_invalid,
             Value::Boolean(true) => Invalid::Written,
             Value::String(word) if word == "null" => Invalid::Null,
@@ -135,7 +135,7 @@ fn settings(lua: &Lua, table: &Table, chosen: &Chosen) -> mlua::Result<()> {
     let invalid = move |_: &Lua, mut given: Given| {
         let mut new = choices.get();
         if given.count() > 0 {
-            new.decodes_invalid = given.take(0) == Value::Boolean(true);
+            new.decodes_invalid = given.take(0)? == Value::Boolean(true);
             choices.set(new);
         }
         Ok(new.decodes_invalid)
@@ -292,7 +292,7 @@ impl Writer<'_> {
             }
         }
         let (becomes_object, ratio, safe) = self.choices.sparse;
-        if ratio > 0 && greatest > count * ratio && greatest > safe {
+        if ratio > 0 && greatest > ratio.saturating_mul(count) && greatest > safe {
             return match becomes_object {
                 true => Ok(0),
                 false => Err("Cannot serialise table: excessively sparse array".into()),

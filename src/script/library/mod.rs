@@ -62,7 +62,7 @@ pub(super) fn open(lua: &Lua, surroundings: &Surroundings) -> mlua::Result<(Tabl
         "collectgarbage",
         function(lua, move |lua, mut given| {
             let kilobytes = lua.used_memory() as f64 / 1024.0;
-            match given.take(0) {
+            match given.take(0)? {
                 Value::String(option) if option == "count" => Ok(kilobytes),
                 Value::Nil => collect(lua, &watching),
                 Value::String(option) if option == "collect" => collect(lua, &watching),

@@ -112,7 +112,7 @@ pub(super) fn open(lua: &Lua, guard: &Rc<Guard>) -> mlua::Result<Table> {
     Ok(table)
 }
 
-fn pack(lua: &Lua, mut given: Given, guard: &Guard) -> Result<mlua::String, Fault> {
+fn pack(lua: &Lua, mut given: Given, guard: &Guard) -> Result<mlua::LuaString, Fault> {
     let text = given.text(lua, 0, "pack")?;
     let text = text.as_bytes();
     let (mut format, mut out, mut argument) = (Format::new(&text), Vec::new(), 1);
@@ -161,12 +161,12 @@ fn put_number(number: f64, (option, size): (u8, usize), is_big: bool, out: &mut 
 fn unpack(lua: &Lua, mut given: Given, guard: &Guard) -> Result<MultiValue, Fault> {
     let (text, data) = (given.text(lua, 0, "unpack")?, given.text(lua, 1, "unpack")?);
     let (text, data) = (text.as_bytes(), data.as_bytes());
-    let from = given.number_or(lua, (2, 1.0), "unpack")?;
-    if from == 0.0 {
+    let from = given.number_or(lua, (2, 1.0), "unpack")? as i64;
+    if from == 0 {
         return Err(bad_argument(2, "unpack", "offset must be 1 or greater"));
     }
     let too_short = || bad_argument(1, "unpack", "data string too short");
-    let mut at = if from < 0.0 { return Err(too_short()) } else { from as usize - 1 };
+    let mut at = usize::try_from(from).map_err(|_| too_short())? - 1;
     let (mut format, mut results) = (Format::new(&text), Vec::new());
     while let Some((option, mut size)) = format.next("unpack")? {
         guard.step(1)?;

@@ -93,6 +93,7 @@ impl<'a> Matcher<'a> {
                         return Err("missing '[' after '%f' in pattern".into());
                     }
                     let end = self.end_of(set)?;
+                    self.guard.step((end - set) as u32 / 16)?;
                     let before = at.checked_sub(1).map_or(0, |before| self.text[before]);
                     let after = self.text.get(at).copied().unwrap_or(0);
                     if self.is_in(before, set, end - 1) || !self.is_in(after, set, end - 1) {

@@ -38,11 +38,28 @@ local function sorted(is_done, failure)
   end
 end
 
+-- The time limit is checked only while Lua code runs. A callback may be a C function, and a sparse table of 30 keys can have a
+-- length of 2^29.
+local function interruptible(values, callback)
+  if type(values) == 'table' and #values > 65536 and type(callback) == 'function' then
+    return function(one, other)
+      return callback(one, other)
+    end
+  end
+  return callback
+end
+
+local foreachi = table.foreachi
+
+function native.table.foreachi(values, visit)
+  return foreachi(values, interruptible(values, visit))
+end
+
 function native.table.sort(values, order)
   if order == nil then
     return sorted(raw_pcall(raw_sort, values, less))
   end
-  return raw_sort(values, order)
+  return raw_sort(values, interruptible(values, order))
 end
 
 for _, name in ipairs({ 'lower', 'reverse', 'upper' }) do
@@ -147,7 +164,11 @@ end
 
 local call = native.redis.call
 native.redis.pcall = function(...)
-  local _, reply = raw_pcall(call, ...)
+  local is_done, reply = raw_pcall(call, ...)
+  -- A command's error is a table. Anything else, such as "not enough memory", would pass for the command's reply.
+  if not is_done and type(reply) ~= 'table' then
+    error(reply, 0)
+  end
   return reply
 end
 

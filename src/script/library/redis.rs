@@ -12,6 +12,7 @@ use mlua::{Lua, Table, Value};
 use crate::resp::Protocol;
 use crate::script::Digest;
 use crate::script::bridge::{Fault, Given, function};
+use crate::script::guard::Guard;
 use crate::script::library::Surroundings;
 use crate::script::values::{error_table, single};
 
@@ -41,7 +42,7 @@ pub(super) fn open(lua: &Lua, surroundings: &Surroundings) -> mlua::Result<Table
             if given.count() != 1 {
                 return Err(refusal(lua, "redis.setresp() requires one argument."));
             }
-            speech.protocol.set(match lua.coerce_integer(given.take(0))? {
+            speech.protocol.set(match lua.coerce_integer(given.take(0)?)? {
                 Some(2) => Protocol::Resp2,
                 Some(3) => Protocol::Resp3,
                 _ => return Err(refusal(lua, "RESP version must be 2 or 3.")),
@@ -49,7 +50,8 @@ pub(super) fn open(lua: &Lua, surroundings: &Surroundings) -> mlua::Result<Table
             Ok(())
         })?,
     )?;
-    redis.set("log", function(lua, log)?)?;
+    let guard = Rc::clone(&surroundings.guard);
+    redis.set("log", function(lua, move |lua, given| log(lua, given, &guard))?)?;
     redis.set("replicate_commands", function(lua, |_, _| Ok(true))?)?;
     redis.set("breakpoint", function(lua, |_, _| Ok(false))?)?;
     redis.set("debug", function(lua, |_, _| Ok(()))?)?;
@@ -59,7 +61,7 @@ pub(super) fn open(lua: &Lua, surroundings: &Surroundings) -> mlua::Result<Table
             if given.count() != 1 {
                 return Err(refusal(lua, "redis.set_repl() requires one argument."));
             }
-            let known = lua.coerce_integer(given.take(0))?.is_some_and(|flags| (0..4).contains(&flags));
+            let known = lua.coerce_integer(given.take(0)?)?.is_some_and(|flags| (0..4).contains(&flags));
             let told = "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.";
             if known { Ok(()) } else { Err(refusal(lua, told)) }
         })?,
@@ -89,7 +91,7 @@ fn texts(lua: &Lua, redis: &Table) -> mlua::Result<()> {
         "sha1hex",
         function(lua, |lua, mut given| match given.count() {
             1 => {
-                let text = lua.coerce_string(given.take(0))?;
+                let text = lua.coerce_string(given.take(0)?)?;
                 Ok(text.map_or_else(|| Digest::of(b""), |text| Digest::of(&text.as_bytes())).to_string())
             }
             _ => Err(refusal(lua, "wrong number of arguments")),
@@ -98,25 +100,25 @@ fn texts(lua: &Lua, redis: &Table) -> mlua::Result<()> {
     redis.set(
         "error_reply",
         function(lua, |lua, given| {
-            let Some(text) = only_text(given) else { return Ok(wrong_type(lua)?) };
+            let Some(text) = only_text(given)? else { return Ok(wrong_type(lua)?) };
             let text = text.as_bytes();
             Ok(error_table(lua, text.strip_prefix(b"-").unwrap_or(&text))?)
         })?,
     )?;
     redis.set(
         "status_reply",
-        function(lua, |lua, given| match only_text(given) {
+        function(lua, |lua, given| match only_text(given)? {
             Some(text) => Ok(single(lua, "ok", Value::String(text))?),
             None => Ok(wrong_type(lua)?),
         })?,
     )
 }
 
-fn only_text(mut given: Given) -> Option<mlua::String> {
-    match (given.count(), given.take(0)) {
+fn only_text(mut given: Given) -> mlua::Result<Option<mlua::LuaString>> {
+    Ok(match (given.count(), given.take(0)?) {
         (1, Value::String(text)) => Some(text),
         _ => None,
-    }
+    })
 }
 
 fn wrong_type(lua: &Lua) -> mlua::Result<Value> {
@@ -124,18 +126,19 @@ fn wrong_type(lua: &Lua) -> mlua::Result<Value> {
 }
 
 /// `redis.log(level, ..)`: into the log of the node.
-fn log(lua: &Lua, mut given: Given) -> Result<(), Fault> {
+fn log(lua: &Lua, mut given: Given, guard: &Guard) -> Result<(), Fault> {
     if given.count() < 2 {
         return Err(refusal(lua, "redis.log() requires two arguments or more."));
     }
-    let Some(level) = lua.coerce_number(given.take(0)).ok().flatten() else {
+    let Some(level) = lua.coerce_number(given.take(0)?).ok().flatten() else {
         return Err(refusal(lua, "First argument must be a number (log level)."));
     };
     let mut text = Vec::new();
     for index in 1..given.count() {
-        if let Some(part) = lua.coerce_string(given.take(index)).ok().flatten() {
+        if let Some(part) = lua.coerce_string(given.take(index)?).ok().flatten() {
             text.extend_from_slice(if text.is_empty() { b"" } else { b" " });
             text.extend_from_slice(&part.as_bytes());
+            guard.fit(text.len())?;
         }
     }
     let text = String::from_utf8_lossy(&text);

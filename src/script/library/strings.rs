@@ -48,7 +48,7 @@ fn look(lua: &Lua, mut given: Given, guard: &Guard, name: &str) -> Result<MultiV
     let from = if from < 0.0 { (text.len() as f64 + from).max(0.0) } else { from - 1.0 };
     let from = (from.max(0.0) as usize).min(text.len());
     let is_find = name == "find";
-    let is_plain = !matches!(given.take(3), Value::Nil | Value::Boolean(false));
+    let is_plain = !matches!(given.take(3)?, Value::Nil | Value::Boolean(false));
     if is_find && (is_plain || !pattern.iter().any(|byte| SPECIALS.contains(byte))) {
         let found = find_plain(&text[from..], &pattern, guard)?.map(|at| at + from);
         let place = |at: usize| Value::Integer(at as i64);
@@ -105,10 +105,10 @@ fn seek(lua: &Lua, mut given: Given, guard: &Guard) -> Result<MultiValue, Fault>
 }
 
 /// `string.gsub`.
-fn replace(lua: &Lua, mut given: Given, guard: &Guard, catch: &Function) -> Result<(mlua::String, i64), Fault> {
+fn replace(lua: &Lua, mut given: Given, guard: &Guard, catch: &Function) -> Result<(mlua::LuaString, i64), Fault> {
     let (text, pattern) = (given.text(lua, 0, "gsub")?, given.text(lua, 1, "gsub")?);
     let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
-    let replacement = match given.take(2) {
+    let replacement = match given.take(2)? {
         number @ (Value::Integer(_) | Value::Number(_)) => lua.coerce_string(number)?.map_or(Value::Nil, Value::String),
         replacement @ (Value::String(_) | Value::Table(_) | Value::Function(_)) => replacement,
         _ => return Err(bad_argument(2, "gsub", "string/function/table expected")),
@@ -189,6 +189,7 @@ impl Replacing<'_> {
 
     /// Appends a text, with captures in the place of `%0` to `%9`.
     fn fill(&self, template: &[u8], made: &mut Vec<u8>) -> Result<(), Fault> {
+        self.guard.step((template.len() / 16) as u32)?;
         let mut bytes = template.iter();
         while let Some(byte) = bytes.next() {
             match byte {
@@ -212,7 +213,7 @@ impl Replacing<'_> {
 }
 
 /// `string.rep`.
-fn repeat(lua: &Lua, mut given: Given, guard: &Guard) -> Result<mlua::String, Fault> {
+fn repeat(lua: &Lua, mut given: Given, guard: &Guard) -> Result<mlua::LuaString, Fault> {
     let text = given.text(lua, 0, "rep")?;
     let (text, count) = (text.as_bytes(), given.number(lua, 1, "rep")?.max(0.0));
     let bytes = text.len() as f64 * count.trunc();
