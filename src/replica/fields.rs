@@ -20,7 +20,7 @@ fn first_field<'a>(versions: impl Iterator<Item = Version<'a>>) -> Option<u64> {
     versions.filter(|version| version.kind == Kind::Hash).filter_map(|version| first_expiry(version.payload)).min()
 }
 
-/// When the first field expires of the hash that the record shows at `at_ms`.
+/// The earliest field expiry of the hash that is visible at `at_ms`.
 pub(super) fn field_due(record: &RecordView<'_>, at_ms: u64) -> Option<u64> {
     first_field(record.winner(at_ms).into_iter())
 }

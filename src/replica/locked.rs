@@ -13,7 +13,7 @@ use crate::replica::elements::reference::{News, Trail, put_told};
 use crate::replica::elements::shared::state_of;
 use crate::replica::key::{HEAD_BYTES, append_key, encode_key, is_key_of, key_head};
 use crate::replica::lead::{Lead, Settling};
-use crate::replica::operation::{Fingerprint, Operation, Outcome};
+use crate::replica::operation::{Action, Fingerprint, Operation, Outcome};
 use crate::replica::site::{Site, applied, view};
 use crate::replica::{Failure, Moment, Replica};
 use crate::storage::{Access, Begin, Fetched, Glance, Read, Transaction};
@@ -109,6 +109,7 @@ pub struct Locked<'a> {
     /// Of keys that were settled under these locks the fingerprints from before and after: no client has changed them by that.
     settled: BTreeMap<Vec<u8>, (Fingerprint, Fingerprint)>,
     has_written: bool,
+    has_token_write: bool,
 }
 
 /// What came of locking.
@@ -147,7 +148,15 @@ pub enum Compared {
 impl<'a> Locked<'a> {
     fn new(transaction: Transaction<'a>) -> Locked<'a> {
         let (trails, settled) = (BTreeMap::new(), BTreeMap::new());
-        Locked { transaction, lacks: Vec::new(), led: None, trails, settled, has_written: false }
+        Locked {
+            transaction,
+            lacks: Vec::new(),
+            led: None,
+            trails,
+            settled,
+            has_written: false,
+            has_token_write: false,
+        }
     }
 
     /// Whether something could not be done because elements of a long collection are not at hand: then all of it has to begin again.
@@ -160,6 +169,12 @@ impl<'a> Locked<'a> {
     #[must_use]
     pub fn has_written(&self) -> bool {
         self.has_written
+    }
+
+    /// Whether VSET or VDEL has written. Unlike all other writes under these locks, theirs carry no ballot.
+    #[must_use]
+    pub fn has_token_write(&self) -> bool {
+        self.has_token_write
     }
 
     /// What has to be fetched for operations that lack elements.
@@ -255,6 +270,8 @@ impl Replica {
         let after = state_of(&mut locked.transaction, &key);
         if after != before {
             locked.has_written = true;
+            locked.has_token_write |=
+                matches!(operation.action, Action::ReplaceCovered { .. } | Action::RemoveCovered { .. });
             locked.trails.entry(key).or_default().follow(before, after, std::mem::take(&mut scratch.news));
         }
         applied

@@ -188,7 +188,7 @@ impl Default for Params {
 pub struct Current<'a> {
     /// What it is.
     pub kind: Kind,
-    /// The payload; of siblings that are collections what they make together.
+    /// The payload.
     pub value: &'a [u8],
     /// When it expires, in milliseconds since the Unix epoch.
     pub expiry: Option<u64>,

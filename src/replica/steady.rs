@@ -5,8 +5,8 @@
 use std::sync::atomic::Ordering;
 
 use crate::causality::{
-    Change, Context, Dot, Plan, PurgeBounds, RecordView, Sole, Time, Version, bury_covered, delete, overwrite,
-    replace_greatest, replace_winner, retime,
+    Change, Context, Dot, Plan, PurgeBounds, RecordView, Sole, Time, Version, delete, overwrite, replace_greatest,
+    replace_winner, retime,
 };
 use crate::quorum::{Digest, LiveDot};
 use crate::replica::answer::Start;
@@ -263,7 +263,7 @@ impl Steady<'_> {
             Effect::Touch => self.store_expiry(value.2, at_ms, old, draft),
             Effect::Write => self.store_computed(value, at_ms, old, draft),
             Effect::Replace => self.store_version(value, at_ms, old, draft),
-            Effect::Remove if is_emptied => self.store_emptied(old, draft),
+            Effect::Remove if is_emptied => self.store_delete(old, draft),
             Effect::Remove => self.store_tombstone(old, draft),
         }
     }
@@ -296,16 +296,5 @@ impl Steady<'_> {
             return Ok(Verdict::Keep);
         }
         self.store_delete(old, draft)
-    }
-
-    /// A collection without its last element. That is no delete: it hides only what it was computed from, and nothing that another
-    /// member adds beside it.
-    fn store_emptied(&self, old: &RecordView<'_>, draft: &mut storage::Draft<'_>) -> Result<Verdict, Failure> {
-        if !self.replica.digs_graves() || self.lead.is_some() {
-            return self.store_delete(old, draft);
-        }
-        let (dot, floor) = (self.next_dot(old), self.purge_floor());
-        self.store_written(bury_covered(old, &old.context(), floor, dot)?, draft);
-        Ok(Verdict::Put)
     }
 }

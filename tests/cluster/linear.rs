@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use crate::answers::Answer;
 use crate::history::Event;
-use crate::key::Key;
+use crate::key::{Key, wrong_type};
 
 /// The first answer that no order explains, and what the key may have held before.
 #[derive(Debug)]
@@ -191,7 +191,7 @@ impl Search {
         let event = &self.events[index];
         let (key, answer) = order.key.after(&event.command);
         if let Some((_, expected)) = &event.returned {
-            let explains = is_blind(&event.command) || answer == *expected;
+            let explains = is_blind(&event.command) && *expected != wrong_type() || answer == *expected;
             return explains.then(|| Order { key, early: order.early.with(index), needs: order.needs.clone() });
         }
         let is_first = self.alike.get(&index).is_none_or(|before| order.needs.has(*before));

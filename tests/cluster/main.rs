@@ -11,7 +11,8 @@
 //! register, and `single` has a node alone beside the cluster, which is asked the same (`commands` says what, `answers` how replies
 //! are compared). `histories` has commands that compute from the old value, which `linear` judges by what `key` says that a server alone
 //! answers; `locks` has what people build on them, `transfers` what takes several keys at once, and `ballots` schedules by hand, which
-//! `stage` plays. `mixed` adds plain writes of whole collections and pipelines to them. `company` says which cluster random clients ask, and `churn` how its members come and go.
+//! `stage` plays. `mixed` adds plain writes of whole collections and pipelines to them. `company` says which cluster random clients ask,
+//! and `churn` how its members come and go.
 //!
 //! Invariant: nothing here waits for real time, and no thread but this one takes part.
 //!

@@ -45,6 +45,10 @@ const SET: Commands = Commands {
 const STRING: Commands =
     Commands { updates: &["INCR", "INCR", "GETDEL", "SET # NX"], plain_writes: &["DEL", "SET #"], read: "GET" };
 
+/// The script of `EVAL`. It acts as INCR does, but its last write carries no ballot.
+const INCR_AND_VSET: &str =
+    "local n = redis.call('incr', KEYS[1]) redis.call('vset', KEYS[1], redis.call('vget', KEYS[1])[1], n) return n";
+
 /// What goes wrong during a run. The key's replicas are nodes 0, 1 and 2, in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Scenario {
@@ -67,7 +71,7 @@ struct Round {
     events: Vec<(u64, Event)>,
 }
 
-/// Generates rounds. `KEY` in a command stands for the key of its round.
+/// Generates rounds. `$key` in a command stands for the key of its round.
 struct Generator {
     dice: Dice,
     tag: String,
@@ -143,6 +147,9 @@ impl Generator {
             let tag = if rest == ["tagged"] { self.tag.clone() } else { String::new() };
             return self.replacement(name, kind, &tag);
         }
+        if template == "EVAL" {
+            return Command { line: format!("EVAL \"{INCR_AND_VSET}\" 1 $key"), modelled: "INCR".into() };
+        }
         let value = if template.starts_with("SET") { self.number().to_string() } else { self.element() };
         on_key(&template.replace('#', &value))
     }
@@ -154,10 +161,10 @@ impl Generator {
         let elements = format!("{} {}", self.element(), self.element());
         self.sources.push(format!("{} {source} {elements}", if kind == "set" { "SADD" } else { "RPUSH" }));
         let line = match (name, kind) {
-            ("RENAME", _) => format!("RENAME {source} KEY"),
-            ("COPY", _) => format!("COPY {source} KEY REPLACE"),
-            (_, "set") => format!("SUNIONSTORE KEY {source}"),
-            _ => format!("SORT {source} ALPHA STORE KEY"),
+            ("RENAME", _) => format!("RENAME {source} $key"),
+            ("COPY", _) => format!("COPY {source} $key REPLACE"),
+            (_, "set") => format!("SUNIONSTORE $key {source}"),
+            _ => format!("SORT {source} ALPHA STORE $key"),
         };
         Command { line, modelled: format!("STORE {kind} {elements}") }
     }
@@ -180,12 +187,12 @@ impl Generator {
 
 fn on_key(modelled: &str) -> Command {
     let (name, rest) = modelled.split_once(' ').unwrap_or((modelled, ""));
-    Command { line: format!("{name} KEY {rest}"), modelled: modelled.to_owned() }
+    Command { line: format!("{name} $key {rest}"), modelled: modelled.to_owned() }
 }
 
 fn send(stage: &mut Stage, node: usize, mut pipeline: Pipeline) {
     for command in &mut pipeline.commands {
-        command.line = command.line.replace("KEY", &stage.key());
+        command.line = command.line.replace("$key", &stage.key());
     }
     stage.send(node, &pipeline);
 }
@@ -208,8 +215,15 @@ fn play(stage: &mut Stage, Round { first: (leader, first), events }: Round, scen
         stage.trio.wait_for_all();
     }
     let reads = Pipeline { commands: [LIST.read, SET.read, STRING.read].map(on_key).into(), is_transaction: false };
+    let errors = stage.errors.len();
     (0..3).for_each(|node| send(stage, node, reads.clone()));
-    stage.end_round()
+    let verdict = stage.end_round();
+    assert!(
+        stage.errors.len() < errors + reads.commands.len(),
+        "the final reads failed: {:?}",
+        &stage.errors[errors..]
+    );
+    verdict
 }
 
 /// Plays the rounds that `generate` makes; returns the error replies. Odd seeds use large collections.
@@ -229,6 +243,7 @@ fn run(seed: u64, scenario: Scenario, generate: impl Fn(&mut Generator) -> Vec<R
     let violations: Vec<_> = rounds.into_iter().filter_map(|round| play(&mut stage, round, scenario).err()).collect();
     let count = violations.len();
     assert!(count == 0, "seed {seed}: {count} rounds are not linearizable:\n{}", violations.join("\n\n"));
+    assert!(scenario != Scenario::Healthy || stage.errors.is_empty(), "seed {seed}: {:#?}", stage.errors);
     stage.errors
 }
 
@@ -238,8 +253,7 @@ fn check_random(scenario: Scenario, round_count: usize) {
         let errors = run(seed, scenario, |generator| (0..round_count).map(|_| generator.round(scenario)).collect());
         println!("seed {seed}: {} errors in {round_count} rounds", errors.len());
         // A command that fails may or may not take effect, so a run with mostly errors would prove little.
-        let allowed = if scenario == Scenario::Healthy { 0 } else { 3 * round_count };
-        assert!(errors.len() <= allowed, "seed {seed}: {errors:#?}");
+        assert!(errors.len() <= 3 * round_count, "seed {seed}: {errors:#?}");
     }
 }
 
@@ -285,8 +299,24 @@ fn a_deposed_leader_cannot_hide_an_update_behind_a_later_write() {
             (&LIST, &[(0, 0, &["RPOP", "SET #"]), (40, 1, &["RPOP"])]),
             (&STRING, &[(0, 0, &["INCR", "SET #"]), (40, 1, &["INCR"])]),
             (&STRING, &[(0, 0, &["INCR", "SET #", "INCR"]), (40, 1, &["INCR"])]),
+            (&STRING, &[(0, 0, &["EVAL"]), (40, 1, &["INCR"])]),
         ],
     );
+}
+
+/// Node 0's ballot ends while its update is on the way, because node 1 takes over for another key of the partition.
+#[test]
+fn a_refused_update_is_reproposed_before_the_pipeline_overwrites_it() {
+    let errors = run(0, Scenario::TwoLeaders, |generator| {
+        let other_key = Command { line: "PERSIST $key-other".into(), modelled: "PERSIST".into() };
+        let events = vec![
+            (0, Event::Fault(Fault::Delay(0, 2, SLOW_MS))),
+            (0, Event::Request(0, generator.pipeline(&["INCR", "SET #"]))),
+            (40, Event::Request(1, Pipeline { commands: vec![other_key], is_transaction: false })),
+        ];
+        vec![Round { first: (0, generator.pipeline(&["INCR"])), events }]
+    });
+    assert!(errors.is_empty(), "{errors:?}");
 }
 
 /// Node 1 adds to the old collection, unaware of the DEL. Node 0 then finds that version beside its own.

@@ -9,9 +9,9 @@
 //! ```
 //!
 //! A batch goes through in *segments*: a read of a key that an earlier operation of the batch writes begins the next one, so
-//! that commands of a connection take effect in their order. One query per key serves all writes of a segment to it: all
-//! were received before it began. A segment also ends early when it has read [`HELD_BYTES`] or written [`WRITTEN_BYTES`]:
-//! the next one queries the remaining keys again.
+//! that commands of a connection take effect in their order. So does a plain write after a read-modify-write of the same key, which
+//! a majority has to accept first. One query per key serves all writes of a segment to it: all were received before it began. A segment
+//! also ends early when it has read [`HELD_BYTES`] or written [`WRITTEN_BYTES`]: the next one queries the remaining keys again.
 //!
 //! Writes that have come to nothing because the cluster changed meanwhile are planned `anew`, and only those.
 //!
@@ -80,7 +80,7 @@ const SEGMENT_OPERATIONS: usize = 4096;
 /// No further value is read for a segment that holds so many bytes of them.
 const HELD_BYTES: usize = 1 << 20;
 
-/// A segment ends once the records that it has to replicate take this much: a short command, such as SETRANGE, can write a long one.
+/// A segment ends once the records that it has to replicate take this much: a short command, such as SETRANGE, can write a large one.
 const WRITTEN_BYTES: usize = 8 << 20;
 
 impl Coordinator {

@@ -123,7 +123,8 @@ impl<'a> Segment<'a> {
         }
     }
 
-    /// Says of each of the `operations` whom it has to ask, or why it cannot be carried out.
+    /// Says of each of the `operations` whom it has to ask, or why it cannot be carried out. Stops before a plain write to a key that
+    /// an earlier one updates.
     pub(super) fn plan(
         &mut self,
         coordinator: &Coordinator,
@@ -144,6 +145,11 @@ impl<'a> Segment<'a> {
             let unknown = Cell { number: index, query: None, read: None, merge: None };
             let mut alone = unknown;
             let cell = if is_alone { &mut alone } else { known.entry((operation.database, key)).or_insert(unknown) };
+            // An update that replicas refuse, as after a move, can be reproposed only while no plain write has replaced it.
+            let is_plain = !self.is_conditional && !matches!(operation.action, Action::Change(..));
+            if cell.merge.is_some() && is_plain {
+                break;
+            }
             let arc = self.view.topology.layout().arc_of(slot_of(operation.database, key));
             coordinator.replica.head_for(arc);
             let new = New { operation, arc, levels: batch.levels(index) };

@@ -212,11 +212,12 @@ pub(super) fn part<'a>(bytes: &'a [u8], range: &Range<usize>) -> &'a [u8] {
     bytes.get(range.clone()).expect("writes lie inside their bytes")
 }
 
-/// Whether replicating `next` in place of `last`, an earlier record of the same key, still has a majority check the ballot of `last`.
+/// Whether `next` may be replicated in place of `last`, an earlier record of the same key.
 ///
-/// Replicas check the ballots of live versions only, and a refused record is reproposed by its source. So the result of a
-/// read-modify-write may only be replaced by another with the same base and ballot. *Breaks otherwise:* a deposed leader runs
-/// `RPOP q; DEL q`, replicas accept the DEL's record, which has no ballot, and the new leader has given the element to another client.
+/// Replicas check the ballots of live versions only, and a refused result is identified by its base and ballot when it is reproposed.
+/// So only a result with the same base and ballot may replace that of a read-modify-write. *Breaks otherwise:* a deposed leader runs
+/// two RPOPs, with a DEL between them. The second is reproposed and accepted, and the first is acknowledged with it, although the new
+/// leader has given that element to another client.
 fn keeps_ballot_check(last: &[u8], next: &[u8]) -> bool {
     source_of(last).is_none_or(|source| source_of(next) == Some(source))
 }

@@ -153,8 +153,10 @@ impl Coordinator {
             return Err(Failure::Long);
         }
         let has_written = locked.has_written();
-        let writes_several = has_written && footings.len() > 1 && cluster.has_journals();
-        if !writes_several && !footings.iter().any(|footing| footing.is_in_backlog) {
+        // A record that VSET or VDEL leaves may have no ballot for replicas to check; the journal always has one.
+        let lacks_ballot = locked.has_token_write() && !footings.is_empty();
+        let needs_journal = has_written && (footings.len() > 1 || lacks_ballot) && cluster.has_journals();
+        if !needs_journal && !footings.iter().any(|footing| footing.is_in_backlog) {
             let left = self.leave(&mut locked, batch, gathered)?;
             batch.raise_position(locked.commit()?);
             return Ok(if has_written { Ran::Written(left) } else { Ran::Read(left) });

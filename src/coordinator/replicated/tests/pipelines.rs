@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::{Trio, WRITE};
-use crate::causality::Time;
+use crate::causality::{Actor, Ballot, Context, Dot, RecordView, Source, Time, Version, overwrite};
 use crate::coordinator::Batch;
 use crate::coordinator::replicated::spread::{Spread, Written};
 use crate::coordinator::replicated::{HELD_BYTES, WRITTEN_BYTES};
@@ -61,22 +61,50 @@ fn a_pipeline_of_writes_to_one_key_keeps_its_last_record_alone() {
     assert_eq!(kept, [last(0), last(0), last(1), last(1)]);
 }
 
+/// Another connection's plain write can land between two updates of a pipeline, and change their base.
 #[test]
-fn a_pipeline_of_updates_and_deletes_holds_few_long_records_at_a_time() {
+fn updates_share_a_record_only_if_they_have_the_same_base() {
+    let trio = Trio::new();
+    let cluster = trio.members[0].coordinator.cluster().expect("one of three");
+    let (view, now) = (cluster.view(), tokio::time::Instant::now());
+    let mut spread = Spread::new(cluster, Terms { epoch: view.topology.epoch(), time: Time::ZERO, now, deadline: now });
+    let dot = |actor, time| Dot::new(Actor::from_bits(actor), Time(time));
+    let ballot = Ballot::of_words([1, 1]).expect("a ballot");
+    let records = [(10, 1), (11, 1), (12, 2)].map(|(time, base)| {
+        let source = Some(Source { base: dot(9, base), ballot });
+        let version = Version { dot: dot(1, time), source, ..Version::default() };
+        overwrite(&RecordView::default(), &Context::new(), Time::ZERO, version).expect("room").to_record().into_bytes()
+    });
+    for (index, record) in records.iter().enumerate() {
+        let before = spread.records().len();
+        spread.records().extend_from_slice(record);
+        let (database, level, fence, origin) = (Database(0), Level::Quorum, Time::ZERO, Origin::Fresh);
+        let written = Written { index, cell: 0, database, key: b"k", before, level, fence, origin, is_informed: true };
+        spread.add(&written, || view.requirement(level, ArcId(0)));
+    }
+    // Each record that would have been sent becomes a hint for both other replicas.
+    drop(spread);
+    let hinted: Vec<_> = trio.members[0].hints.records.lock().iter().map(|(_, record)| record.clone()).collect();
+    assert_eq!(hinted, [1, 1, 2, 2].map(|index| records[index].clone()));
+}
+
+#[test]
+fn a_pipeline_of_updates_holds_few_large_records_at_a_time() {
     const VALUE: usize = 300_000;
     const FILL: Change = |_, _, draft| {
         draft.value.resize(VALUE, 0);
         Effect::Write
     };
     let trio = Trio::new();
-    let pair = [Action::Change(FILL, Params::default()), Action::Delete].map(|action| ("k", action, "", Level::Quorum));
     let fitting = WRITTEN_BYTES.div_ceil(VALUE);
-    let operations = pair.repeat(2 * fitting);
+    let keys: Vec<String> = (0..2 * fitting).map(|number| format!("key-{number}")).collect();
+    let fill = Action::Change(FILL, Params::default());
+    let operations: Vec<_> = keys.iter().map(|key| (key.as_str(), fill, "", Level::Quorum)).collect();
     let mut batch = trio.several(1, &operations);
     while batch.done() < operations.len() {
         let begun = batch.done();
         trio.run(trio.members[0].coordinator.carry_some(&mut batch, b"", operations.len()));
-        assert!(batch.done() - begun <= 2 * fitting, "{} operations in one segment", batch.done() - begun);
+        assert!(batch.done() - begun <= fitting, "{} operations in one segment", batch.done() - begun);
     }
     assert_eq!(batch.failure(0, operations.len()).map(ToString::to_string), None);
 }
