@@ -204,7 +204,7 @@ fn recover_command(data: Arg) -> Command {
 fn import_command() -> Command {
     let dump = Arg::new("dump").value_name("FILE").required(true).value_parser(clap::value_parser!(PathBuf));
     Command::new("import")
-        .about("Brings what a dump file of Redis holds to a running node; a key that is there already is replaced")
+        .about("Brings what a dump file of Redis or Valkey holds to a running node; a key that is there already is replaced")
         .arg(dump.help("The file: dump.rdb of a redis-server, or what `redis-cli --rdb FILE` makes"))
         .arg(place().default_value("127.0.0.1:6379").help("Where clients of the node connect: HOST:PORT"))
         .args(password_flags())

@@ -211,6 +211,7 @@ class Redis(Server):
     """A real redis-server, with the append-only file at the durability of the same name, or without any file."""
 
     name = "redis"
+    program = "redis-server"
     fsync: ClassVar = {"sync": "always", "everysec": "everysec", "none": "no"}
 
     def __init__(self, directory, durability=None, options=()):
@@ -223,7 +224,7 @@ class Redis(Server):
         if self.durability is not None:
             file = ["--appendonly", "yes", "--appendfsync", self.fsync[self.durability]]
         return [
-            "redis-server", "--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(self.directory),
+            self.program, "--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(self.directory),
             "--save", "", "--daemonize", "no", "--databases", "32", *file, *self.options,
         ]
 

@@ -39,6 +39,7 @@ pub use admin::{Admin, RefusedReason, Setting, SettingRefused, Tunables};
 pub use blocking::{Made, Wait};
 pub use context::{Finishing, Next, Planning, Services};
 pub use error::{CommandError, Result};
+pub(crate) use keys::dump::payload;
 pub use keys::encoding::ShortForms;
 pub use lookup::{Resolved, resolve, stats};
 pub(crate) use messages::{answer_everyone, say_announced};

@@ -29,4 +29,5 @@ pub use secrets::secret_in;
 pub use settings::Settings;
 pub use sources::{Config, Sources};
 pub use table::{Change, SPECS, Spec};
+pub(crate) use value::parse_size;
 pub use value::{Flaw, Kind, Listen, Value};

@@ -258,7 +258,7 @@ fn parse_with_unit(text: &str, units: &[Unit]) -> Option<u64> {
 }
 
 /// A number of bytes, with a unit if it has one.
-pub(super) fn parse_size(text: &str) -> Option<u64> {
+pub(crate) fn parse_size(text: &str) -> Option<u64> {
     parse_with_unit(text, SIZES)
 }
 

@@ -56,6 +56,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 pub use apply::{Applied, LOOK_AHEAD, Scratch, Workspace};
+pub(crate) use elements::MOST_SHARED;
 pub use elements::reference::{Next, behind, tells_of_elements, without_elements};
 pub use expiry::bucket_of;
 pub use failure::Failure;

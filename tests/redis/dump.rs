@@ -61,3 +61,26 @@ fn restoring_is_checked_in_redis_order() {
     assert_eq!(client.call(&[b"RESTORE", b"a", b"1000", PACKED, b"ABSTTL", b"REPLACE"]), b"+OK\r\n");
     client.check(&[("EXISTS a", ":0\r\n")]);
 }
+
+/// What Redis 8.8.0 and Valkey 9.1.0 dump for the fields `a`, which expires in 2100, and `b`; and Redis for an array.
+const REDIS_HASH: &[u8] = b"\x19\x00\xd8\xc3,\xbb\x03\x00\x00\x1d\x1d\x00\x00\x00\x06\x00\x81a\x02\x01\x01\xf4\x00\xd8\xc3,\xbb\x03\x00\x00\t\x81b\x02\x02\x01\x00\x01\xff\x0e\x00\xfc\x89\x95\xe3:\x83\x16<";
+const VALKEY_HASH: &[u8] = b"\x16\x02\x01a\xc0\x01\x00\xd8\xc3,\xbb\x03\x00\x00\x01b\xc0\x02\xff\xff\xff\xff\xff\xff\xff\xffP\x00__+\xc0\xa7\xe3\xb8\xd3";
+const ARRAY: &[u8] = b"\x1c\x02\x01\x01\x00\x03\x01x\x01\x03\x01y\x0e\x00!\xb8\xc0w\x0b`\xdb>";
+
+#[test]
+fn payloads_of_redis_8_and_valkey_9_are_restored() {
+    let server = Server::start();
+    let mut client = server.connect();
+    let mut with_metadata = [b"\xf3\x01meta\x02\x07\x05\x01x\0", &REDIS_HASH[..REDIS_HASH.len() - 8]].concat();
+    with_metadata.extend(annulus::codec::crc64_redis(&with_metadata).to_le_bytes());
+    for payload in [REDIS_HASH, VALKEY_HASH, &with_metadata] {
+        assert_eq!(client.call(&[b"RESTORE", b"h", b"0", payload]), b"+OK\r\n");
+        client.check(&[
+            ("HMGET h a b", "*2\r\n$1\r\n1\r\n$1\r\n2\r\n"),
+            ("HPEXPIRETIME h FIELDS 2 a b", "*2\r\n:4102444800000\r\n:-1\r\n"),
+            ("DEL h", ":1\r\n"),
+        ]);
+    }
+    let refused = b"-ERR the payload holds an array (type 28), which is not supported\r\n";
+    assert_eq!(client.call(&[b"RESTORE", b"a", b"0", ARRAY]), refused);
+}

@@ -1,7 +1,11 @@
-//! `annulus import`, with a dump of a real Redis 7.0.15 that has a key of each kind.
+//! `annulus import`, with dumps of real servers that have a key of each kind. `compat/import --keep` writes those of the newer ones.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
 
 use crate::command_line::annulus;
-use crate::server::Server;
+use crate::founding::found;
+use crate::server::{Connection, Server};
 
 const DUMP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/redis-7.0.rdb");
 
@@ -72,4 +76,250 @@ fn a_list_comes_whole_that_is_longer_than_a_pair_and_who_may_not_write_is_told()
     assert!(code == Some(0) && text.starts_with("16 keys imported\n"), "{text}");
     let (code, text) = annulus(&["import", DUMP, "--at", &format!("127.0.0.1:{}", server.port())]);
     assert!(code == Some(1) && text.contains("NOAUTH") && text.contains("--requirepass"), "{text}");
+}
+
+fn import_bytes(port: u16, dump: &[u8]) -> (Option<i32>, String) {
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(file.path(), dump).expect("it can be written");
+    annulus(&["import", file.path().to_str().expect("a short path"), "--at", &format!("127.0.0.1:{port}")])
+}
+
+/// A dump with this header and these records, without a checksum.
+fn dump_of(header: &str, records: &[Vec<u8>]) -> Vec<u8> {
+    [header.as_bytes(), &records.concat(), b"\xff", &[0; 8]].concat()
+}
+
+fn length(count: usize) -> Vec<u8> {
+    [&[0x80][..], &(count as u32).to_be_bytes()].concat()
+}
+
+fn string(bytes: &[u8]) -> Vec<u8> {
+    [&length(bytes.len()), bytes].concat()
+}
+
+fn record(code: u8, key: &str, value: &[u8]) -> Vec<u8> {
+    [&[code][..], &string(key.as_bytes()), value].concat()
+}
+
+fn element(number: usize, bytes: usize) -> String {
+    format!("{number:08}{}", ".".repeat(bytes - 8))
+}
+
+fn list(key: &str, count: usize, element_bytes: usize) -> Vec<u8> {
+    let elements: Vec<_> = (0..count).map(|number| string(element(number, element_bytes).as_bytes())).collect();
+    record(1, key, &[length(count), elements.concat()].concat())
+}
+
+/// The type and the value that DUMP returns.
+fn dumped(client: &mut Connection, key: &str) -> Vec<u8> {
+    let reply = client.call(&[b"DUMP", key.as_bytes()]);
+    let start = reply.iter().position(|byte| *byte == b'\n').expect("a bulk") + 1;
+    reply[start..reply.len() - 12].to_vec()
+}
+
+#[test]
+fn dumps_of_redis_8_and_valkey_9_arrive_and_unsupported_types_are_refused_by_key() {
+    const VECTORS: &str = "  vectors: values of the module vectorset are not supported [database 0, ";
+    let server = Server::start();
+    let mut client = server.connect();
+    for (name, keys, refused, owner) in [
+        ("redis-8.6", 15, &[VECTORS][..], "$3\r\nbob"),
+        ("redis-8.8", 15, &[VECTORS, "  array: arrays are not supported [database 0, "], "$0\r\n"),
+        ("valkey-9.1", 14, &[], "$3\r\nbob"),
+    ] {
+        client.line("FLUSHALL");
+        let dump = std::fs::read(DUMP.replace("redis-7.0", name)).expect("the file is here");
+        let (code, text) = import_bytes(server.port(), &dump);
+        assert_eq!(code, Some(i32::from(!refused.is_empty())), "{name}: {text}");
+        assert!(
+            text.starts_with(&format!("{keys} keys imported\nleft out: a library of functions\n")),
+            "{name}: {text}"
+        );
+        assert!(refused.iter().all(|line| text.contains(line)), "{name}: {text}");
+        client.check(&[
+            ("DBSIZE", &format!(":{}\r\n", keys - 1)),
+            ("PEXPIRETIME soon", ":4102444800000\r\n"),
+            ("LRANGE list 0 -1", "*3\r\n$1\r\na\r\n$1\r\nb\r\n$1\r\nc\r\n"),
+            ("SMISMEMBER numbers 1 300000 3", "*3\r\n:1\r\n:1\r\n:0\r\n"),
+            ("SINTER words long-set", "*1\r\n$1\r\na\r\n"),
+            ("ZMSCORE scores a b", "*2\r\n$3\r\n1.5\r\n$4\r\n-inf\r\n"),
+            ("ZCARD long-scores", ":2\r\n"),
+            ("HMGET ttl a b", "*2\r\n$1\r\n1\r\n$1\r\n2\r\n"),
+            ("HPEXPIRETIME ttl FIELDS 2 a b", "*2\r\n:4102444800000\r\n:-1\r\n"),
+            ("HPEXPIRETIME long-ttl FIELDS 3 a b c", "*3\r\n:4102444800000\r\n:-1\r\n:4102444800005\r\n"),
+            ("XLEN stream", ":2\r\n"),
+            ("XPENDING stream h", "*4\r\n:0\r\n$-1\r\n$-1\r\n*-1\r\n"),
+        ]);
+        let pending = client.line("XPENDING stream g - + 10");
+        assert!(pending.starts_with(&format!("*2\r\n*4\r\n$3\r\n1-1\r\n{owner}\r\n")), "{name}: {pending}");
+    }
+}
+
+#[test]
+fn opcode_243_and_later_types_are_read_by_the_header() {
+    let server = Server::start();
+    let mut client = server.connect();
+    let (foo, bar) = (record(0, "foo", b"\x011"), record(0, "bar", b"\x012"));
+    let metadata = b"\xf3\x01meta\x02\x07\x05\x01x\0".to_vec();
+    let imported = import_bytes(server.port(), &dump_of("REDIS0013", &[metadata, foo.clone()]));
+    assert_eq!(imported, (Some(0), "1 key imported\n".to_owned()));
+    client.check(&[("GETDEL foo", "$1\r\n1\r\n")]);
+
+    // `foo` is in slot 12182.
+    let migration = [&b"\xf3\x03job\x01"[..], &length(12_000), &length(13_000)].concat();
+    let (code, text) = import_bytes(server.port(), &dump_of("VALKEY080", &[migration, foo.clone(), bar]));
+    assert!(code == Some(0) && text.starts_with("1 key imported\nleft out: keys of slots that"), "{text}");
+    client.check(&[("KEYS *", "*1\r\n$3\r\nbar\r\n")]);
+
+    for (header, code, expected) in [
+        ("VALKEY080", 24, "holds the key `new` of the unknown type 24"),
+        ("REDIS0014", 29, "holds the key `new` of the unknown type 29"),
+        ("VALKEY081", 0, "is a dump of version 81"),
+        ("REDIS0080", 0, "is a dump of version 80"),
+    ] {
+        let (code, text) = import_bytes(server.port(), &dump_of(header, &[foo.clone(), record(code, "new", b"\0")]));
+        assert!(code == Some(2) && text.contains(expected), "{text}");
+    }
+    client.check(&[("EXISTS foo", ":0\r\n")]);
+}
+
+#[test]
+fn large_collections_of_every_type_arrive_in_parts_on_three_nodes() {
+    let source = Server::start();
+    let mut original = source.connect();
+    for number in 1..=150 {
+        let element = element(number, 8000);
+        for start in [
+            "SADD set",
+            &format!("HSET hash {number}"),
+            &format!("ZADD zset {number}e-7"),
+            &format!("XADD stream {number}-1 f"),
+        ] {
+            assert!(!original.line(&format!("{start} {element}")).starts_with('-'));
+        }
+    }
+    // The trim leaves pending entries that the stream no longer has.
+    for line in [
+        "HPEXPIREAT hash 4102444800000 FIELDS 2 1 150",
+        "ZADD zset -inf first inf last",
+        "XGROUP CREATE stream g 0",
+        "XREADGROUP GROUP g bob COUNT 5 STREAMS stream >",
+        "XTRIM stream MAXLEN 147",
+        "XDEL stream 150-1",
+    ] {
+        assert!(!original.line(line).starts_with('-'), "{line}");
+    }
+    let values = ["set", "hash", "zset", "stream"].map(|key| (key, dumped(&mut original, key)));
+    let mut records: Vec<_> = values.iter().map(|(key, value)| record(value[0], key, &value[1..])).collect();
+    records.extend([[&b"\xfc"[..], &4_102_444_800_000u64.to_le_bytes()].concat(), list("list", 1100, 16_000)]);
+
+    let nodes = found(&[]);
+    nodes[0].connect().check(&[("SET list old", "+OK\r\n"), ("SADD set old", ":1\r\n")]);
+    let (code, text) = import_bytes(nodes[0].port(), &dump_of("REDIS0012", &records));
+    assert!(code == Some(0) && text.ends_with("5 keys imported\n"), "{text}");
+    let mut client = nodes[1].connect();
+    client.check(&[("LLEN list", ":1100\r\n"), ("PEXPIRETIME list", ":4102444800000\r\n")]);
+    for index in [0, 16, 17, 600, 1099] {
+        assert!(client.line(&format!("LINDEX list {index}")).contains(&element(index, 16_000)), "{index}");
+    }
+    let fields: Vec<_> = (1..=150).map(|number| number.to_string()).collect();
+    let expiries = format!("HPEXPIRETIME hash FIELDS 150 {}", fields.join(" "));
+    for line in ["SORT_RO set ALPHA", &format!("HMGET hash {}", fields.join(" ")), &expiries] {
+        assert!(client.line(line) == original.line(line), "{line}");
+    }
+    for (key, value) in &values[2..] {
+        assert!(dumped(&mut client, key) == *value, "{key}");
+    }
+}
+
+#[test]
+fn every_refused_key_is_listed_with_its_size_and_the_limit() {
+    let server = Server::with(&["--max-pair-bytes", "1KB"]);
+    let mut client = server.connect();
+    client.check(&[("MSET 0 old wide old", "+OK\r\n")]);
+    let mut records: Vec<_> = (0..30).map(|number| record(0, &number.to_string(), &string(&[b'x'; 2000]))).collect();
+    records.extend([
+        record(0, "long", &string(&vec![b'x'; 2 << 20])),
+        list("wide", 600, 2000),
+        list("fits", 1200, 1000),
+    ]);
+    let (code, text) = import_bytes(server.port(), &dump_of("REDIS0010", &records));
+    assert!(code == Some(1) && text.contains("1 key imported\n32 keys refused:\n"), "{text}");
+    assert_eq!(text.matches("max-pair-bytes (1024) [database 0, 2005 bytes]\n").count(), 30, "{text}");
+    for line in [
+        "  long: the string exceeds max-pair-bytes (1024) [database 0, 2097157 bytes]\n",
+        "  wide: key and element of 2004 bytes exceed max-pair-bytes (1024) [database 0, 1203005 bytes]\n",
+    ] {
+        assert!(text.contains(line), "{text}");
+    }
+    client.check(&[
+        ("MGET 0 wide", "*2\r\n$3\r\nold\r\n$3\r\nold\r\n"),
+        ("LLEN fits", ":1200\r\n"),
+        ("DBSIZE", ":3\r\n"),
+    ]);
+}
+
+/// Imports a large list and a string through a proxy that replaces the reply to the second RPUSH with this error.
+fn import_with_error(server: &Server, error: &'static str) -> (Option<i32>, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let (port, mut node) = (
+        listener.local_addr().expect("it is bound").port(),
+        TcpStream::connect(("127.0.0.1", server.port())).expect("it listens"),
+    );
+    let proxy = std::thread::spawn(move || {
+        let (mut importer, _) = listener.accept().expect("the import connects");
+        let (mut requests, replies) = (importer.try_clone().expect("a socket"), node.try_clone().expect("a socket"));
+        std::thread::spawn(move || {
+            std::io::copy(&mut requests, &mut node).and_then(|_| node.shutdown(Shutdown::Write))
+        });
+        let mut error = Some(error);
+        for line in BufReader::new(replies).lines().map_while(Result::ok) {
+            write!(importer, "{}\r\n", error.take_if(|_| line == ":522").unwrap_or(&line)).expect("the import reads");
+        }
+        error.is_none()
+    });
+    let imported = import_bytes(port, &dump_of("REDIS0010", &[list("list", 1200, 1000), record(0, "next", b"\x011")]));
+    assert!(proxy.join().expect("the proxy ends"), "{imported:?}");
+    imported
+}
+
+#[test]
+fn a_collection_is_deleted_when_the_node_refuses_a_later_part() {
+    let server = Server::start();
+    let (code, text) = import_with_error(&server, "-MISCONF the disk is full");
+    let line = "  list: MISCONF the disk is full; the key was deleted [database 0, 1206005 bytes]\n";
+    assert!(code == Some(1) && text.ends_with(line), "{text}");
+    server.connect().check(&[("KEYS *", "*1\r\n$4\r\nnext\r\n")]);
+}
+
+#[test]
+fn a_part_that_timed_out_but_was_applied_is_not_doubled() {
+    let server = Server::start();
+    let (code, text) = import_with_error(&server, "-TIMEOUT no majority");
+    assert_eq!(code, Some(0), "{text}");
+    server.connect().check(&[("LLEN list", ":1200\r\n")]);
+}
+
+#[test]
+fn many_pending_entries_arrive_in_parts() {
+    let (source, target) = (Server::start(), Server::start());
+    let (mut original, mut client) = (source.connect(), target.connect());
+    let script = "for n = 1, 1200 do redis.call('XADD', KEYS[1], n, 'f', string.rep('x', 1000)) end";
+    assert_eq!(original.call(&[b"EVAL", script.as_bytes(), b"1", b"s"]), b"$-1\r\n");
+    for line in [
+        "XGROUP CREATE s g 0",
+        "XREADGROUP GROUP g bob COUNT 1190 STREAMS s >",
+        "XCLAIM s g eve 0 1100 1101 TIME 5000 RETRYCOUNT 7",
+        "XDEL s 1150",
+    ] {
+        assert!(!original.line(line).starts_with('-'), "{line}");
+    }
+    let value = dumped(&mut original, "s");
+    let (code, text) = import_bytes(target.port(), &dump_of("REDIS0010", &[record(value[0], "s", &value[1..])]));
+    assert_eq!(code, Some(0), "{text}");
+    // Consumers come last, with the time when they were seen.
+    let up_to_consumers =
+        |value: &[u8]| value[..value.windows(4).position(|name| name == b"\x03bob").expect("a consumer")].to_vec();
+    assert!(up_to_consumers(&dumped(&mut client, "s")) == up_to_consumers(&value));
+    assert_eq!(client.line("XPENDING s g"), original.line("XPENDING s g"));
 }

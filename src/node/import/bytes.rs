@@ -3,6 +3,7 @@
 //! What is read can be kept while it goes by, up to a limit, so that a value is copied whole without being understood.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use crate::codec::{Crc64, lzf};
 use crate::env::{Disk, File, OpenMode};
@@ -20,7 +21,7 @@ const LZF: u8 = 0xC3;
 
 /// The bytes of a file.
 pub(super) struct Bytes {
-    file: Box<dyn File>,
+    file: Arc<dyn File>,
     size: u64,
     /// Where the buffer ends in the file.
     read: u64,
@@ -30,6 +31,8 @@ pub(super) struct Bytes {
     summed: usize,
     checksum: Crc64,
     kept: Kept,
+    /// Bytes that compression has saved in the strings skipped so far.
+    saved: u64,
 }
 
 /// A copy of what goes by.
@@ -41,13 +44,26 @@ struct Kept {
 }
 
 impl Bytes {
-    /// Those of the file `path`, of which at most `limit` are kept at once.
-    pub(super) fn open(disk: &dyn Disk, path: &Path, limit: usize) -> Result<Bytes, Flaw> {
+    /// Those of the file `path`.
+    pub(super) fn open(disk: &dyn Disk, path: &Path) -> Result<Bytes, Flaw> {
         let file = disk.open(path, OpenMode::Read)?;
         let size = file.len()?;
-        let kept = Kept { limit, ..Kept::default() };
-        let (buffer, checksum) = (Vec::new(), Crc64::of_redis());
-        Ok(Bytes { file, size, read: 0, buffer, place: 0, summed: 0, checksum, kept })
+        Ok(Bytes::new(file.into(), size, 0))
+    }
+
+    /// An independent reader of the same file, starting at `offset`.
+    pub(super) fn at(&self, offset: u64) -> Bytes {
+        Bytes::new(Arc::clone(&self.file), self.size, offset)
+    }
+
+    fn new(file: Arc<dyn File>, size: u64, read: u64) -> Bytes {
+        let (buffer, checksum, kept) = (Vec::new(), Crc64::of_redis(), Kept::default());
+        Bytes { file, size, read, buffer, place: 0, summed: 0, checksum, kept, saved: 0 }
+    }
+
+    /// The offset as if no skipped string were compressed. The difference of two is the size of what lies between.
+    pub(super) fn uncompressed_offset(&self) -> u64 {
+        self.offset().saturating_add(self.saved)
     }
 
     /// Where the next byte lies in the file.
@@ -67,8 +83,9 @@ impl Bytes {
         self.checksum.value()
     }
 
-    /// Keeps what is read from now on, behind `head`.
-    pub(super) fn keep(&mut self, head: &[u8]) {
+    /// Keeps what is read from now on, behind `head`, up to `limit` bytes.
+    pub(super) fn keep(&mut self, head: &[u8], limit: usize) {
+        self.kept.limit = limit;
         self.kept.bytes.clear();
         self.kept.bytes.extend_from_slice(head);
         self.kept.is_on = true;
@@ -162,7 +179,7 @@ impl Bytes {
             INT32 => 4,
             LZF => {
                 let packed = self.length()?;
-                self.length()?;
+                self.saved = self.length()?.saturating_sub(packed).saturating_add(self.saved);
                 packed
             }
             first => self.length_of(first)?,

@@ -1,33 +1,42 @@
-//! A dump file of Redis, part by part.
+//! A dump file of Redis or Valkey, part by part.
 //!
 //! ```text
-//! REDIS | version, 4 digits | part ..                                        255 the end | CRC-64, or 0 (since version 5)
+//! REDIS and 4 digits, or VALKEY and 3: the version | part ..                 255 the end | CRC-64, or 0 (since version 5)
 //! 254 database | 251 sizes | 250 name and value of something | 244 sizes of a slot | 245 a library of functions | 247 what a module keeps
-//! a key: [253 seconds, 252 milliseconds: when it expires] | [248 idle] | [249 frequency] | type | key | value
+//! 243 in Valkey: name and slot ranges of a migration to this server
+//! a key: [253 seconds, 252 milliseconds: when it expires] | [248 idle] | [249 frequency] | [243 in Redis: metadata of modules]
+//!        | type | key | value
 //! ```
 //!
-//! Values are not looked into but for where they end: they go on as they are, in the payload of a RESTORE.
+//! Values are only scanned for their end here. Small ones become the payload of a RESTORE; `large` reads the others again.
 //!
-//! Source: Redis 7.0 `rdb.c`; of what later versions added the descriptions of others.
+//! Source: Redis 7.0 `rdb.c`; for later versions, dumps of the real servers and the descriptions of others.
 
+use std::ops::RangeInclusive;
 use std::path::Path;
 
-use crate::codec::{crc64_redis, put_u16, put_u64};
+use crate::command::payload::{ARRAY, KEY_METADATA, LAST_REDIS_VERSION, VALKEY_HASH, VALKEY_VERSION, with_footer};
 use crate::env::Disk;
 use crate::node::import::bytes::Bytes;
 use crate::node::import::flaw::Flaw;
+use crate::node::import::large::Large;
+use crate::node::import::shown;
+use crate::types::{SLOTS, spread_slot};
 
-/// The version that Redis 7.4 and 8.0 write.
-const NEWEST: u32 = 12;
 /// The first with a checksum.
-const CHECKED: u32 = 5;
-/// Longer keys are passed over, as longer values are.
+const CHECKED: u16 = 5;
+/// Longer keys are refused.
 const KEY_BYTES: u64 = 1 << 20;
+/// Valkey's record of a slot migration.
+const SLOT_IMPORT: u8 = 243;
 
 /// A file that is being read.
 pub(super) struct Dump {
     bytes: Bytes,
-    version: u32,
+    version: u16,
+    limit: usize,
+    /// Slots that were being migrated to the server: its keys there are incomplete copies.
+    migrating: Vec<RangeInclusive<u64>>,
 }
 
 /// What comes next in a dump.
@@ -46,24 +55,37 @@ pub(super) struct Pair {
     pub(super) key: Vec<u8>,
     /// When it expires, in milliseconds since the Unix epoch.
     pub(super) expiry: Option<i64>,
-    /// What RESTORE takes; nothing if it is too long.
-    pub(super) payload: Option<Vec<u8>>,
+    /// Bytes of the value in the dump's format, without compression.
+    pub(super) size: u64,
+    pub(super) value: Value,
+}
+
+/// How a value reaches the node.
+pub(super) enum Value {
+    /// What RESTORE takes.
+    Payload(Vec<u8>),
+    Large(Box<Large>),
+    /// Not at all, for this reason.
+    Refused(String),
 }
 
 impl Dump {
-    /// The dump in the file `path`, whose values are kept if they take at most `limit` bytes.
+    /// The dump in the file `path`, whose values are kept if they take at most `limit` bytes without compression.
     pub(super) fn open(disk: &dyn Disk, path: &Path, limit: usize) -> Result<Dump, Flaw> {
-        let mut bytes = Bytes::open(disk, path, limit)?;
+        let mut bytes = Bytes::open(disk, path)?;
         let head = bytes.array::<9>().map_err(|flaw| match flaw {
             Flaw::Short { .. } => Flaw::Foreign,
             flaw => flaw,
         })?;
-        let digits = head.strip_prefix(b"REDIS").and_then(|digits| std::str::from_utf8(digits).ok());
-        let version: u32 = digits.and_then(|digits| digits.parse().ok()).ok_or(Flaw::Foreign)?;
-        if version > NEWEST {
-            return Err(Flaw::Later { version, newest: NEWEST });
+        let (digits, known) = match head.strip_prefix(b"VALKEY") {
+            Some(digits) => (digits, VALKEY_VERSION..=VALKEY_VERSION),
+            None => (head.strip_prefix(b"REDIS").ok_or(Flaw::Foreign)?, 0..=LAST_REDIS_VERSION),
+        };
+        let version: u16 = String::from_utf8_lossy(digits).parse().map_err(|_| Flaw::Foreign)?;
+        if !known.contains(&version) {
+            return Err(Flaw::Later { version });
         }
-        Ok(Dump { bytes, version })
+        Ok(Dump { bytes, version, limit, migrating: Vec::new() })
     }
 
     /// How far it was read, in percent.
@@ -98,27 +120,59 @@ impl Dump {
                     return Ok(Part::LeftOut("a library of functions".to_owned()));
                 }
                 244 => bytes.lengths(3)?,
-                code => return self.pair(code, expiry).map(Part::Pair),
+                SLOT_IMPORT if self.version == VALKEY_VERSION => {
+                    bytes.string()?;
+                    for _ in 0..bytes.length()? {
+                        if self.migrating.len() >= usize::from(SLOTS) {
+                            return Err(bytes.damage("there are more ranges of slots than slots"));
+                        }
+                        self.migrating.push(bytes.length()?..=bytes.length()?);
+                    }
+                }
+                KEY_METADATA => {
+                    for _ in 0..bytes.length()? {
+                        bytes.skip(4)?;
+                        skip_module(bytes)?;
+                    }
+                }
+                code => return self.pair(code, expiry),
             }
         }
     }
 
-    fn pair(&mut self, code: u8, expiry: Option<i64>) -> Result<Pair, Flaw> {
-        let bytes = &mut self.bytes;
+    fn pair(&mut self, code: u8, expiry: Option<i64>) -> Result<Part, Flaw> {
+        let (bytes, version) = (&mut self.bytes, self.version);
         let key = bytes.text(KEY_BYTES)?;
-        if code == 6 || code == 7 {
-            let key = String::from_utf8_lossy(&key.unwrap_or_default()).into_owned();
-            return Err(Flaw::Module { module: module_name(bytes.length()?), key });
+        let is_key_too_long = key.is_none();
+        let key = key.unwrap_or_else(|| b"(a key of more than 1 MB)".to_vec());
+        let (offset, start) = (bytes.offset(), bytes.uncompressed_offset());
+        let last_type = if version == VALKEY_VERSION { VALKEY_HASH } else { ARRAY };
+        if code == 8 || code > last_type {
+            return Err(Flaw::UnknownType { key: shown(&key), code, at: offset });
         }
-        bytes.keep(&[code]);
-        pass_value(bytes, code)?;
-        let payload = bytes.kept().filter(|_| key.is_some()).map(|mut payload| {
-            put_u16(&mut payload, self.version as u16);
-            let checksum = crc64_redis(&payload);
-            put_u64(&mut payload, checksum);
-            payload
-        });
-        Ok(Pair { key: key.unwrap_or_else(|| b"(a key of more than 1 MB)".to_vec()), expiry, payload })
+        bytes.keep(&[code], self.limit);
+        let unsupported = match code {
+            6 => return Err(Flaw::Module { module: module_name(bytes.length()?), key: shown(&key) }),
+            7 => {
+                let module = module_name(bytes.length()?);
+                skip_module(bytes)?;
+                Some(format!("values of the module {module} are not supported"))
+            }
+            ARRAY => skip_array(bytes).map(|()| Some("arrays are not supported".to_owned()))?,
+            _ => pass_value(bytes, code, version).map(|()| None)?,
+        };
+        let size = bytes.uncompressed_offset() - start;
+        let value = match (unsupported, bytes.kept()) {
+            (Some(why), _) => Value::Refused(why),
+            _ if is_key_too_long => Value::Refused(format!("the key is longer than {KEY_BYTES} bytes")),
+            (None, Some(body)) if size < self.limit as u64 => Value::Payload(with_footer(body, version)),
+            _ => Value::Large(Box::new(Large::new(bytes.at(offset), code, version))),
+        };
+        if self.migrating.iter().any(|slots| slots.contains(&u64::from(spread_slot(&key).0))) {
+            let what = "keys of slots that were being migrated to this server; import the dump of their owner";
+            return Ok(Part::LeftOut(what.to_owned()));
+        }
+        Ok(Part::Pair(Pair { key, expiry, size, value }))
     }
 
     /// Checks what stands behind all parts.
@@ -133,30 +187,45 @@ impl Dump {
     }
 }
 
-/// Passes over the value of a key of the type `code`.
-fn pass_value(bytes: &mut Bytes, code: u8) -> Result<(), Flaw> {
-    match code {
-        // Strings, and what is packed into one.
-        0 | 9..=13 | 16 | 17 | 20 | 23 => bytes.string(),
-        25 => {
-            bytes.skip(8)?;
-            bytes.string()
-        }
-        15 | 19 | 21 => pass_stream(bytes, code),
-        1..=5 | 14 | 18 | 22 | 24 => {
-            if code == 24 {
-                bytes.skip(8)?;
-            }
-            for _ in 0..bytes.length()? {
-                pass_element(bytes, code)?;
-            }
-            Ok(())
-        }
-        _ => Err(bytes.damage("there is no type of this number")),
-    }
+/// Whether the type is one of a stream.
+pub(super) fn is_stream(code: u8) -> bool {
+    matches!(code, 15 | 19 | 21 | 26 | 27)
 }
 
-fn pass_element(bytes: &mut Bytes, code: u8) -> Result<(), Flaw> {
+/// Whether a value of this type is a count followed by that many items: elements, or nodes that hold several.
+pub(super) fn has_items(code: u8) -> bool {
+    is_stream(code) || matches!(code, 1..=5 | 14 | 18 | 22 | 24)
+}
+
+/// Bytes in front of a value's count or string: the earliest expiry of a hash's fields.
+pub(super) fn prefix_bytes(code: u8) -> u64 {
+    if matches!(code, 24 | 25) { 8 } else { 0 }
+}
+
+/// Passes over the value of a key of the type `code`.
+fn pass_value(bytes: &mut Bytes, code: u8, version: u16) -> Result<(), Flaw> {
+    bytes.skip(prefix_bytes(code))?;
+    if !has_items(code) {
+        return bytes.string();
+    }
+    for _ in 0..bytes.length()? {
+        pass_element(bytes, code, version)?;
+    }
+    if is_stream(code) {
+        bytes.lengths(stream_counters(code))?;
+        skip_groups(bytes, code)?;
+        skip_producers(bytes, code)?;
+    }
+    Ok(())
+}
+
+/// Skips one item of a value that [`has_items`].
+pub(super) fn pass_element(bytes: &mut Bytes, code: u8, version: u16) -> Result<(), Flaw> {
+    if code == VALKEY_HASH && version == VALKEY_VERSION {
+        bytes.string()?;
+        bytes.string()?;
+        return bytes.skip(8);
+    }
     if matches!(code, 18 | 22 | 24) {
         bytes.lengths(1)?;
     }
@@ -169,29 +238,66 @@ fn pass_element(bytes: &mut Bytes, code: u8) -> Result<(), Flaw> {
         },
         4 | 22 | 24 => bytes.string(),
         5 => bytes.skip(8),
+        _ if is_stream(code) => bytes.string(),
         _ => Ok(()),
     }
 }
 
-fn pass_stream(bytes: &mut Bytes, code: u8) -> Result<(), Flaw> {
-    for _ in 0..2 * bytes.length()?.min(u64::MAX / 2) {
-        bytes.string()?;
-    }
-    // Entries and last id; since 7.0 first id, greatest deleted one, and entries ever added.
-    let is_first = code == 15;
-    bytes.lengths(if is_first { 3 } else { 8 })?;
+/// Numbers between a stream's nodes and its groups: entries and last id; since 7.0 first id, greatest deleted one, and entries ever added.
+pub(super) fn stream_counters(code: u8) -> usize {
+    if code == 15 { 3 } else { 8 }
+}
+
+/// Skips the consumer groups of a stream.
+pub(super) fn skip_groups(bytes: &mut Bytes, code: u8) -> Result<(), Flaw> {
+    let skip_ids = |bytes: &mut Bytes| bytes.length().and_then(|count| bytes.skip(count.saturating_mul(16)));
     for _ in 0..bytes.length()? {
         bytes.string()?;
-        bytes.lengths(if is_first { 2 } else { 3 })?;
+        bytes.lengths(if code == 15 { 2 } else { 3 })?;
         for _ in 0..bytes.length()? {
             bytes.skip(16 + 8)?;
             bytes.lengths(1)?;
         }
         for _ in 0..bytes.length()? {
             bytes.string()?;
-            bytes.skip(if code == 21 { 16 } else { 8 })?;
-            let pending = bytes.length()?;
-            bytes.skip(pending.saturating_mul(16))?;
+            bytes.skip(if code >= 21 { 16 } else { 8 })?;
+            skip_ids(bytes)?;
+        }
+        if code >= 27 {
+            skip_ids(bytes)?;
+        }
+    }
+    Ok(())
+}
+
+/// Skips what Redis 8.6 keeps for XADD IDMP: two settings, the messages of each producer with their ids, and two counters.
+fn skip_producers(bytes: &mut Bytes, code: u8) -> Result<(), Flaw> {
+    if code < 26 {
+        return Ok(());
+    }
+    bytes.lengths(2)?;
+    for _ in 0..bytes.length()? {
+        bytes.string()?;
+        for _ in 0..bytes.length()? {
+            bytes.string()?;
+            bytes.lengths(2)?;
+        }
+    }
+    bytes.lengths(2)
+}
+
+/// Skips an array: count, optional insert position, and for each element its index, a tag and a string or a number.
+fn skip_array(bytes: &mut Bytes) -> Result<(), Flaw> {
+    let count = bytes.length()?;
+    if bytes.length()? != 0 {
+        bytes.lengths(1)?;
+    }
+    for _ in 0..count {
+        bytes.lengths(1)?;
+        match bytes.length()? {
+            0 | 3 => bytes.string()?,
+            1 | 2 => bytes.skip(8)?,
+            _ => return Err(bytes.damage("an array has an element of an unknown type")),
         }
     }
     Ok(())
@@ -222,7 +328,7 @@ fn module_name(id: u64) -> String {
 mod tests {
     use std::path::Path;
 
-    use super::{Dump, Part};
+    use super::{Dump, Part, Value};
     use crate::codec::crc64_redis;
     use crate::env::OpenMode;
     use crate::env::memory::MemoryMachine;
@@ -243,7 +349,8 @@ mod tests {
                 Part::LeftOut(what) => what,
                 Part::Pair(pair) => {
                     let key = String::from_utf8_lossy(&pair.key).into_owned();
-                    format!("{key} {:?} {:?}", pair.expiry, pair.payload.map(|payload| payload.len()))
+                    let length = if let Value::Payload(payload) = pair.value { Some(payload.len()) } else { None };
+                    format!("{key} {:?} {length:?}", pair.expiry)
                 }
                 Part::End => return Ok(found),
             });
@@ -303,12 +410,12 @@ mod tests {
         assert_eq!(parts(&unchecked).map(|found| found.len()), Ok(2), "a checksum of 0 is none");
         for (bytes, expected) in [
             (damaged, "is damaged: its checksum"),
-            (whole(b"0013", &pairs), "is a dump of version 13"),
+            (whole(b"0015", &pairs), "is a dump of version 15"),
             (b"appendonly no\n".to_vec(), "is no dump of Redis"),
             ([&dump[..], b"*1\r\n"].concat(), "goes on behind its end"),
-            (whole(b"0010", &[b"\x08\x01a\x01x"]), "is damaged: there is no type of this number, at byte"),
+            (whole(b"0010", &[b"\x08\x01a\x01x"]), "holds the key `a` of the unknown type 8, at byte"),
             (
-                whole(b"0010", &[b"\x07\x01a\x81\0\0\0\0\0\0\0\0\0"]),
+                whole(b"0010", &[b"\x06\x01a\x81\0\0\0\0\0\0\0\0\0"]),
                 "holds data of a module, AAAAAAAAA, under the key `a`",
             ),
         ] {

@@ -5,10 +5,12 @@ use std::io;
 /// Why a file is not imported.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Flaw {
-    #[error("is no dump of Redis, which begins with REDIS; SAVE or `redis-cli --rdb FILE` makes one")]
+    #[error("is no dump of Redis, which begins with REDIS or VALKEY; SAVE or `redis-cli --rdb FILE` makes one")]
     Foreign,
-    #[error("is a dump of version {version}, and those up to {newest}, of Redis 8.0, are read")]
-    Later { version: u32, newest: u32 },
+    #[error(
+        "is a dump of version {version}, and those of Redis up to 8.8 (version 14) and of Valkey up to 9.1 (version 80) are read"
+    )]
+    Later { version: u16 },
     #[error("is cut short: it ends after {bytes} bytes, before its last key; copy it once more")]
     Short { bytes: u64 },
     #[error("is damaged: {what}, at byte {at}")]
@@ -21,6 +23,10 @@ pub(super) enum Flaw {
         "holds data of a module, {module}, under the key `{key}`, which only that module can read; delete such keys before you make the dump"
     )]
     Module { module: String, key: String },
+    #[error(
+        "holds the key `{key}` of the unknown type {code}, at byte {at}, so what follows cannot be found; the file is damaged, or that key has to be deleted before you make the dump"
+    )]
+    UnknownType { key: String, code: u8, at: u64 },
     #[error("cannot be read: {0}")]
     File(io::Error),
 }

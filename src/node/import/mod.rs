@@ -1,13 +1,16 @@
 //! `annulus import`: brings what a dump file of Redis holds to a running node.
 //!
 //! The file is read twice. First whole, to know that it is sound, so that nothing is written of one that is cut short; then key by key,
-//! each of which goes over in a RESTORE that replaces what the node has. So whoever imports a file again gets the same.
+//! each of which replaces what the node has: a small value in one RESTORE, a large collection in parts. So an import can be repeated.
 //!
-//! Invariant: no more is in memory than one value and one batch of requests, however large the file is.
+//! Invariant: memory holds one small value or one part, and one batch of requests, however large the file and its collections are.
+//! Only the pending entries of a stream are held all at once.
 
 mod bytes;
 mod dump;
 mod flaw;
+mod groups;
+mod large;
 mod sender;
 
 use std::path::PathBuf;
@@ -21,9 +24,14 @@ use crate::node::error::Error;
 use crate::node::import::dump::{Dump, Part};
 use crate::node::import::flaw::Flaw;
 use crate::node::import::sender::{Refused, Sender};
+use crate::types::plain;
 
-/// Longer values are not sent: memory stays small.
-const VALUE_BYTES: usize = 16 << 20;
+/// Larger collections are sent in parts.
+const VALUE_BYTES: usize = 1 << 20;
+/// Refused keys that are held for the summary. When there are more, they are printed at once.
+const HELD_REFUSALS: usize = 10_000;
+/// Bytes of a key that are shown.
+const SHOWN: usize = 1000;
 /// How often it is said how far it is.
 const REPORT: Duration = Duration::from_secs(5);
 
@@ -65,7 +73,7 @@ impl Import {
     /// Imports the file; `say` is told how far it is, a line at a time.
     ///
     /// # Errors
-    /// The file is no dump, or not whole, or holds what only a module can read; then nothing was sent. Or the node cannot be asked.
+    /// The file is no dump, or not whole, or holds a value that cannot be skipped; then nothing was sent. Or the node cannot be asked.
     pub fn run(&self, say: &mut dyn FnMut(&str)) -> Result<Imported, Error> {
         let flawed = |flaw: Flaw| Error::Dump { path: self.dump.clone(), what: flaw.to_string() };
         let failed = |source| Error::Machine { tried: "the import ended", source };
@@ -79,11 +87,14 @@ impl Import {
                 match dump.next().map_err(flawed)? {
                     Part::Pair(pair) => {
                         imported.keys += 1;
-                        sender.restore(pair).await.map_err(failed)?;
+                        sender.restore(pair, &mut meter).await.map_err(failed)?;
                     }
                     Part::Database(number) => sender.select(number).await.map_err(failed)?,
                     Part::LeftOut(_) => {}
                     Part::End => break,
+                }
+                if sender.refused.lines.len() >= HELD_REFUSALS {
+                    sender.refused.lines.drain(..).for_each(|line| (meter.say)(&format!("refused: {line}")));
                 }
                 meter.tell(|| format!("{} % sent, {} keys", dump.percent(), imported.keys));
             }
@@ -121,11 +132,25 @@ impl Imported {
         self.left_out.iter().for_each(|what| text.push_str(&format!("left out: {what}\n")));
         if self.refused.count > 0 {
             text.push_str(&format!("{} refused:\n", keys(self.refused.count)));
-            self.refused.first.iter().for_each(|line| text.push_str(&format!("  {line}\n")));
-            if self.refused.count > self.refused.first.len() as u64 {
-                text.push_str("  ..\n");
+            let printed = self.refused.count - self.refused.lines.len() as u64;
+            if printed > 0 {
+                text.push_str(&format!("  ({printed} of them are listed above)\n"));
             }
+            self.refused.lines.iter().for_each(|line| text.push_str(&format!("  {line}\n")));
         }
         text
     }
+}
+
+/// The start of a key as one printable line.
+fn shown(key: &[u8]) -> String {
+    let mut text = String::new();
+    for chunk in key.get(..SHOWN).unwrap_or(key).utf8_chunks() {
+        text.push_str(&plain(chunk.valid()));
+        text.extend(chunk.invalid().escape_ascii().map(char::from));
+    }
+    if key.len() > SHOWN {
+        text.push_str("..");
+    }
+    text
 }

@@ -44,7 +44,7 @@ use crate::types::{Database, Kind, Span, Stamp};
 
 pub(super) use lists::{end_of, wanted};
 pub(super) use scene::Scene;
-pub(super) use shared::MOST_SHARED;
+pub(crate) use shared::MOST_SHARED;
 pub(super) use trouble::Trouble;
 
 /// A longer collection is split, if nothing else is said.

@@ -29,7 +29,7 @@ use crate::storage::{Fetched, Read, Transaction};
 use crate::types::{Kind, Stamp};
 
 /// Bytes of elements that several replicas share of one collection, at most: whoever lacks them is sent all of them together.
-pub(in crate::replica) const MOST_SHARED: usize = 32 << 20;
+pub(crate) const MOST_SHARED: usize = 32 << 20;
 
 /// What was fetched, and what is lacking.
 pub(super) type Supply<'a> = (&'a [Fetched], &'a mut Vec<Vec<u8>>);

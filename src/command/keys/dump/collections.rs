@@ -6,6 +6,7 @@
 //! 3, 5 sorted set count, members and scores                                                         a set: each in one string
 //! 24 hash         first expiry, count, then expiry, field, value: 0 for none, else milliseconds after the first + 1      22 without the first
 //! 25 hash         first expiry, listpack of fields, values and expiries                                                 23 without the first
+//! 22 of Valkey    count, then field, value, expiry as i64: -1 for none
 //! ```
 //!
 //! The plain ones are written, which every Redis reads, and 24 for hashes with fields that expire, which 7.4 is the first to read; all are
@@ -139,7 +140,7 @@ pub(super) fn kind_of(code: u8) -> Option<Kind> {
         SET | 11 | 20 => Some(Kind::Set),
         HASH | 9 | 13 | 16 | 22..=25 => Some(Kind::Hash),
         SORTED_SET | SORTED_SET_OF_TEXTS | 12 | 17 => Some(Kind::SortedSet),
-        streams::FIRST | streams::SECOND | streams::THIRD => Some(Kind::Stream),
+        streams::FIRST | streams::SECOND | streams::THIRD | streams::FOURTH | streams::FIFTH => Some(Kind::Stream),
         _ => None,
     }
 }
@@ -239,6 +240,26 @@ fn read_fleeting(code: u8, reader: &mut Reader<'_>, found: &mut Gathered) -> Res
         }
     }
     Ok(())
+}
+
+/// Reads Valkey's hash with field TTLs.
+pub(super) fn read_valkey_hash(
+    reader: &mut Reader<'_>,
+    (limit, course): (usize, Course),
+) -> Result<Vec<u8>, PayloadError> {
+    let mut found = Gathered { bytes: Vec::new(), count: 0, limit, expiries: Vec::new() };
+    for _ in 0..length(reader)? {
+        for _ in 0..2 {
+            let word = read_string(reader, limit)?;
+            found.push(&word).ok_or_else(|| found.error())?;
+        }
+        found.expiries.push(match reader.array().map(i64::from_le_bytes) {
+            Ok(-1) => 0,
+            Ok(expiry @ 0..) => expiry.max(1) as u64,
+            _ => return Err(PayloadError::Format),
+        });
+    }
+    built(Kind::Hash, &found, (false, course))
 }
 
 /// A score as the oldest files have it: its length and its text, or one of three numbers for what has none.

@@ -2,7 +2,7 @@
 
 mod collections;
 mod packed;
-mod payload;
+pub(crate) mod payload;
 mod streams;
 
 use crate::command::arguments::{integer, is_word};
@@ -176,6 +176,9 @@ fn error_line(error: &PayloadError, limit: usize) -> CommandError {
     match error {
         PayloadError::Footer => CommandError::text("ERR DUMP payload version or checksum are wrong"),
         PayloadError::Format => CommandError::text("ERR Bad data format"),
+        PayloadError::Type(payload::ARRAY) => {
+            CommandError::text("ERR the payload holds an array (type 28), which is not supported")
+        }
         PayloadError::Type(kind) => CommandError::line(format!(
             "ERR the payload holds a value of a module (type {kind}), which is not supported"
         )),

@@ -7,8 +7,8 @@
 //!         0xC3 packed length, length, packed bytes                         LZF
 //! ```
 //!
-//! Integers and plain strings are written; LZF is read too, and versions up to that of Redis 8.0. `collections` has the other types. What
-//! follows the value before the footer is ignored, as in Redis.
+//! Integers and plain strings are written; LZF is read too, and versions up to those of Redis 8.8 and Valkey 9.1.
+//! `collections` has the other types. What follows the value before the footer is ignored, as in Redis.
 //!
 //! Source: Redis 7.0 `rdb.c`, `cluster.c` (`createDumpPayload`, `verifyDumpPayload`).
 
@@ -17,14 +17,24 @@ use std::borrow::Cow;
 use crate::causality::Course;
 use crate::codec::{Reader, crc64_redis, lzf, put_u16, put_u64};
 use crate::collection::Unreadable;
-use crate::command::keys::dump::collections;
+use crate::command::keys::dump::{collections, streams};
 use crate::resp::{format_i64, parse_i64};
 use crate::types::Kind;
 
 /// Version of the snapshot format that Redis 7.0 writes, and the newest that it reads.
 const VERSION: u16 = 10;
-/// That of Redis 7.4 and 8.0, whose values are read here too, and written where a hash has fields that expire.
+/// That of Redis 7.4 and 8.0, which is written where a hash has fields that expire.
 const NEWEST_VERSION: u16 = 12;
+/// The last version of Redis that is read: that of 8.8.
+pub(crate) const LAST_REDIS_VERSION: u16 = 14;
+/// The version of Valkey 9.0 and 9.1. From type 22 on, its numbers mean other things than those of Redis.
+pub(crate) const VALKEY_VERSION: u16 = 80;
+/// Valkey's hash with field TTLs, the last type that it has.
+pub(crate) const VALKEY_HASH: u8 = 22;
+/// The array type of Redis 8.8, which has no counterpart here.
+pub(crate) const ARRAY: u8 = 28;
+/// Precedes the type of a key to which modules have attached metadata, since Redis 8.6.
+pub(crate) const KEY_METADATA: u8 = 243;
 /// Version and checksum.
 const FOOTER_BYTES: usize = 10;
 const TYPE_STRING: u8 = 0;
@@ -37,7 +47,7 @@ const LENGTH_64: u8 = 0x81;
 
 /// Why a payload was not read.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum PayloadError {
+pub(crate) enum PayloadError {
     /// Too short, of a later version, or with a wrong checksum.
     Footer,
     /// The value is not what the format says.
@@ -55,7 +65,7 @@ pub(super) enum PayloadError {
 ///
 /// # Errors
 /// It is no value of that kind.
-pub(super) fn encode(kind: Kind, value: &[u8], course: Course) -> Result<Vec<u8>, Unreadable> {
+pub(crate) fn encode(kind: Kind, value: &[u8], course: Course) -> Result<Vec<u8>, Unreadable> {
     let mut out = Vec::with_capacity(value.len() + 10 + FOOTER_BYTES);
     if kind == Kind::String {
         out.push(TYPE_STRING);
@@ -64,10 +74,15 @@ pub(super) fn encode(kind: Kind, value: &[u8], course: Course) -> Result<Vec<u8>
         collections::put(kind, value, course, &mut out)?;
     }
     let version = if collections::is_of_newest(&out) { NEWEST_VERSION } else { VERSION };
-    put_u16(&mut out, version);
-    let checksum = crc64_redis(&out);
-    put_u64(&mut out, checksum);
-    Ok(out)
+    Ok(with_footer(out, version))
+}
+
+/// Turns a type and a value into a payload.
+pub(crate) fn with_footer(mut body: Vec<u8>, version: u16) -> Vec<u8> {
+    put_u16(&mut body, version);
+    let checksum = crc64_redis(&body);
+    put_u64(&mut body, checksum);
+    body
 }
 
 /// Appends a string.
@@ -97,7 +112,7 @@ fn put_integer(value: &[u8], out: &mut Vec<u8>) -> bool {
 }
 
 /// Appends a length.
-pub(super) fn put_length(length: u64, out: &mut Vec<u8>) {
+pub(crate) fn put_length(length: u64, out: &mut Vec<u8>) {
     if length < 1 << 6 {
         out.push(length as u8);
     } else if length < 1 << 14 {
@@ -113,33 +128,79 @@ pub(super) fn put_length(length: u64, out: &mut Vec<u8>) {
 
 /// The kind of value that a payload says it has; a string if it says nothing.
 pub(super) fn kind_of(payload: &[u8]) -> Kind {
-    payload.first().and_then(|code| collections::kind_of(*code)).unwrap_or_default()
+    read_type(&mut Reader::new(payload)).ok().and_then(collections::kind_of).unwrap_or_default()
+}
+
+/// Reads the type of a value, skipping the metadata of modules in front of it.
+fn read_type(reader: &mut Reader<'_>) -> Result<u8, PayloadError> {
+    let skip = |reader: &mut Reader<'_>, count| reader.bytes(count).map(drop).map_err(|_| PayloadError::Format);
+    let code = reader.u8().map_err(|_| PayloadError::Format)?;
+    if code != KEY_METADATA {
+        return Ok(code);
+    }
+    for _ in 0..length(reader)? {
+        skip(reader, 4)?;
+        loop {
+            match length(reader)? {
+                0 => break,
+                1 | 2 => length(reader).map(drop)?,
+                3 => skip(reader, 4)?,
+                4 => skip(reader, 8)?,
+                5 => match read_head(reader).ok_or(PayloadError::Format)? {
+                    Head::Integer(_) => {}
+                    Head::Length(bytes) | Head::Packed { packed_bytes: bytes, .. } => {
+                        skip(reader, usize::try_from(bytes).unwrap_or(usize::MAX))?;
+                    }
+                },
+                _ => return Err(PayloadError::Format),
+            }
+        }
+    }
+    reader.u8().map_err(|_| PayloadError::Format)
 }
 
 /// The value of a payload, at most `limit` bytes of it.
 ///
 /// # Errors
 /// [`PayloadError`]; nothing larger than `limit` is allocated, whatever the bytes say.
-pub(super) fn decode(payload: &[u8], (limit, course): (usize, Course)) -> Result<(Kind, Cow<'_, [u8]>), PayloadError> {
-    let body = verified(payload).ok_or(PayloadError::Footer)?;
-    let mut reader = Reader::new(body);
-    match reader.u8().map_err(|_| PayloadError::Format)? {
-        TYPE_STRING => Ok((Kind::String, read_string(&mut reader, limit)?)),
-        // Those of Redis 8.0.
-        code @ (1..=7 | 9..=25) => {
-            collections::read(code, &mut reader, (limit, course)).map(|(kind, value)| (kind, Cow::Owned(value)))
-        }
-        _ => Err(PayloadError::Format),
-    }
+pub(crate) fn decode(payload: &[u8], (limit, course): (usize, Course)) -> Result<(Kind, Cow<'_, [u8]>), PayloadError> {
+    let (body, version) = verified(payload).ok_or(PayloadError::Footer)?;
+    read_value(body, version, (limit, course))
 }
 
-/// The payload without its footer, if that is right.
-fn verified(payload: &[u8]) -> Option<&[u8]> {
+/// Decodes a type and some of a collection's elements, cut from a dump of this version. For a stream, `part` holds only nodes and
+/// the result only entries. Field TTLs stay in wall-clock time.
+///
+/// # Errors
+/// [`PayloadError`].
+pub(crate) fn decode_part(part: &[u8], version: u16, limit: usize) -> Result<(Kind, Cow<'_, [u8]>), PayloadError> {
+    if kind_of(part) != Kind::Stream {
+        return read_value(part, version, (limit, Course::default()));
+    }
+    let nodes = &mut Reader::new(part.get(1..).unwrap_or_default());
+    streams::read_entries(nodes, limit).map(|entries| (Kind::Stream, Cow::Owned(entries)))
+}
+
+fn read_value(body: &[u8], version: u16, bounds: (usize, Course)) -> Result<(Kind, Cow<'_, [u8]>), PayloadError> {
+    let (mut reader, is_valkey) = (Reader::new(body), version == VALKEY_VERSION);
+    let (kind, value) = match read_type(&mut reader)? {
+        TYPE_STRING => return Ok((Kind::String, read_string(&mut reader, bounds.0)?)),
+        VALKEY_HASH if is_valkey => (Kind::Hash, collections::read_valkey_hash(&mut reader, bounds)?),
+        code if is_valkey && code > VALKEY_HASH => return Err(PayloadError::Format),
+        code @ (1..=7 | 9..=ARRAY) => collections::read(code, &mut reader, bounds)?,
+        _ => return Err(PayloadError::Format),
+    };
+    Ok((kind, Cow::Owned(value)))
+}
+
+/// The payload without its footer, and its version, if the footer is right.
+fn verified(payload: &[u8]) -> Option<(&[u8], u16)> {
     let (body, footer) = payload.split_at_checked(payload.len().checked_sub(FOOTER_BYTES)?)?;
     let mut footer = Reader::new(footer);
-    let is_known = footer.u16().ok()? <= NEWEST_VERSION;
+    let version = footer.u16().ok()?;
+    let is_known = version <= LAST_REDIS_VERSION || version == VALKEY_VERSION;
     let (covered, _) = payload.split_at_checked(payload.len().checked_sub(8)?)?;
-    (is_known && footer.u64().ok()? == crc64_redis(covered)).then_some(body)
+    (is_known && footer.u64().ok()? == crc64_redis(covered)).then_some((body, version))
 }
 
 /// A string, no longer than the limit if it was packed.
@@ -326,10 +387,12 @@ mod tests {
     #[test]
     fn what_is_wrong_is_told() {
         let good = encode(Kind::String, b"hello").expect("a string is always one");
-        for version in [1, 9, 10, 11, 12] {
+        for version in [1, 9, 10, 11, 12, 13, 14, 80] {
             assert_eq!(decode(&sealed(b"\0\x02hi", version), LIMIT).as_deref(), Ok(&b"hi"[..]));
         }
-        assert_eq!(decode(&sealed(b"\0\x02hi", NEWEST_VERSION + 1), LIMIT), Err(PayloadError::Footer));
+        for version in [15, 79, 81] {
+            assert_eq!(decode(&sealed(b"\0\x02hi", version), LIMIT), Err(PayloadError::Footer));
+        }
         assert_eq!(decode(&good[..FOOTER_BYTES - 1], LIMIT), Err(PayloadError::Footer));
         for place in 0..good.len() {
             let mut bad = good.clone();

@@ -3,13 +3,15 @@
 //! ```text
 //! stream     nodes, each: id, listpack | entries | last id | groups
 //!            since 7.0 behind the last id: first id | greatest id that was deleted | entries ever added
+//!            since 8.6 behind the groups: the state of idempotent producers, which is ignored
 //! group      name | last id | since 7.0: entries read | pending, each: id, time, deliveries | consumers
+//!            since 8.8 behind the consumers: ids that XNACK has released
 //! consumer   name | when it was seen | since 7.2: when it got something | ids of what it has pending
 //! listpack   entries | deleted ones | count of fields | field .. | 0 | entry ..
 //! entry      flags | id, less that of the node | [count of fields] | ([field] | value) .. | elements of this entry before this one
 //! ```
 //!
-//! That of Redis 7.0 is written, all up to that of 8.4 are read.
+//! That of Redis 7.0 is written, all up to that of 8.8 are read.
 //! Invariant: what is read takes no more than the limit, and its ids grow.
 
 use std::collections::BTreeMap;
@@ -28,6 +30,10 @@ pub(super) const FIRST: u8 = 15;
 pub(super) const SECOND: u8 = 19;
 /// That of Redis 7.2.
 pub(super) const THIRD: u8 = 21;
+/// That of Redis 8.6.
+pub(super) const FOURTH: u8 = 26;
+/// That of Redis 8.8.
+pub(super) const FIFTH: u8 = 27;
 
 // Flags of an entry.
 const DELETED: i64 = 1;
@@ -149,12 +155,7 @@ fn put_group(group: &Group<'_>, out: &mut Vec<u8>) {
 /// # Errors
 /// [`PayloadError`].
 pub(super) fn read(code: u8, reader: &mut Reader<'_>, limit: usize) -> Result<Vec<u8>, PayloadError> {
-    let mut found = Found { entries: Vec::new(), count: 0, last: Id::default(), limit };
-    for _ in 0..length(reader)? {
-        let (id, node) = (read_string(reader, limit)?, read_string(reader, limit)?);
-        let id = read_raw(&mut Reader::new(&id)).ok_or(PayloadError::Format)?;
-        read_node(id, &node, &mut found).ok_or_else(|| found.error())?;
-    }
+    let found = read_nodes(reader, limit)?;
     let (count, last) = (length(reader)?, read_id(reader)?);
     let (deleted, added) = match code {
         FIRST => (Id::default(), count),
@@ -171,6 +172,21 @@ pub(super) fn read(code: u8, reader: &mut Reader<'_>, limit: usize) -> Result<Ve
     let mut out = Vec::new();
     stream.put(&mut out);
     Ok(out)
+}
+
+/// Reads a count and that many nodes, and returns their entries.
+pub(super) fn read_entries(reader: &mut Reader<'_>, limit: usize) -> Result<Vec<u8>, PayloadError> {
+    read_nodes(reader, limit).map(|found| found.entries)
+}
+
+fn read_nodes(reader: &mut Reader<'_>, limit: usize) -> Result<Found, PayloadError> {
+    let mut found = Found { entries: Vec::new(), count: 0, last: Id::default(), limit };
+    for _ in 0..length(reader)? {
+        let (id, node) = (read_string(reader, limit)?, read_string(reader, limit)?);
+        let id = read_raw(&mut Reader::new(&id)).ok_or(PayloadError::Format)?;
+        read_node(id, &node, &mut found).ok_or_else(|| found.error())?;
+    }
+    Ok(found)
 }
 
 /// Entries that were read.
@@ -255,6 +271,10 @@ fn read_raw(reader: &mut Reader<'_>) -> Option<Id> {
     Some(Id { ms: u64::from_be_bytes(reader.array().ok()?), number: u64::from_be_bytes(reader.array().ok()?) })
 }
 
+fn read_ids(reader: &mut Reader<'_>) -> Result<Vec<Id>, PayloadError> {
+    (0..length(reader)?).map(|_| read_raw(reader).ok_or(PayloadError::Format)).collect()
+}
+
 /// A moment; none is the beginning of time.
 fn read_ms(reader: &mut Reader<'_>) -> Option<u64> {
     reader.array().ok().map(|bytes| i64::from_le_bytes(bytes).max(0) as u64)
@@ -291,11 +311,14 @@ fn read_groups(code: u8, reader: &mut Reader<'_>, limit: usize) -> Result<Vec<u8
             if code >= THIRD {
                 read_ms(reader).ok_or(PayloadError::Format)?;
             }
-            let mut ids = Vec::new();
-            for _ in 0..length(reader)? {
-                ids.push(read_raw(reader).ok_or(PayloadError::Format)?);
-            }
-            consumers.push((name, seen_ms, ids));
+            consumers.push((name, seen_ms, read_ids(reader)?));
+        }
+        // Here every pending entry has a consumer. Released ones get the empty name, which XPENDING shows for them in Redis too.
+        let released = if code >= FIFTH { read_ids(reader)? } else { Vec::new() };
+        match consumers.iter_mut().find(|(name, ..)| name.is_empty()) {
+            Some((_, _, ids)) => ids.extend(released),
+            None if released.is_empty() => {}
+            None => consumers.push((Vec::new(), 0, released)),
         }
         let read = Some(read).filter(|read| *read != UNKNOWN);
         owned.push(Owned { name: name_of_group, last, read, pending, consumers });
@@ -334,7 +357,7 @@ impl Owned {
 
 #[cfg(test)]
 mod tests {
-    use super::{FIRST, SECOND, THIRD, put, read};
+    use super::{FIFTH, FIRST, SECOND, THIRD, put, read};
     use crate::codec::{Reader, any_bytes};
     use crate::collection::stream::{Stream, groups};
     use crate::command::keys::dump::payload::PayloadError;
@@ -388,7 +411,7 @@ mod tests {
     #[test]
     fn no_bytes_do_harm() {
         any_bytes::check(vec![FROM_REDIS.to_vec()], |bytes| {
-            for code in [FIRST, SECOND, THIRD] {
+            for code in [FIRST, SECOND, THIRD, FIFTH] {
                 if let Ok(stream) = value(code, bytes) {
                     put(&stream, &mut Vec::new()).expect("what was read is whole");
                 }

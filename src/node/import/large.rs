@@ -1,0 +1,291 @@
+//! Reads a value that is too large for one RESTORE from the file again, and turns it into ordinary commands, a part at a time.
+//!
+//! A part is a run of the collection's items with a count in front, so the decoder of RESTORE reads it like a small collection.
+
+use std::io;
+use std::ops::RangeInclusive;
+
+use crate::collection::list::List;
+use crate::collection::sorted::SortedSet;
+use crate::collection::{Element, Hash, Set, Unreadable, stream};
+use crate::command::payload::{PayloadError, decode_part, put_length, with_footer};
+use crate::node::import::bytes::Bytes;
+use crate::node::import::dump::{has_items, is_stream, pass_element, prefix_bytes};
+use crate::node::import::flaw::Flaw;
+use crate::node::import::groups::{Groups, id_text};
+use crate::replica::{MOST_SHARED, ROOM};
+use crate::types::Kind;
+
+/// A part ends after so many bytes, without compression.
+const PART_BYTES: u64 = 256 << 10;
+/// Elements in one command.
+const COMMAND_ELEMENTS: usize = 1000;
+/// The most that is read in one piece, unless `max-pair-bytes` is higher: an element or a listpack.
+const PIECE_BYTES: usize = 32 << 20;
+/// The type and the longest header of a string.
+const STRING_HEADER_BYTES: usize = 20;
+
+/// A value in the file.
+pub(super) struct Large {
+    start: Bytes,
+    code: u8,
+    version: u16,
+}
+
+/// What the node can hold.
+#[derive(Clone, Copy)]
+pub(super) struct Limits {
+    pub(super) pair_bytes: usize,
+    pub(super) is_cluster: bool,
+}
+
+/// Why a value was not sent to its end.
+pub(super) enum Stop {
+    /// The key is refused for this reason; the import goes on.
+    Refused(String),
+    /// The import ends.
+    Failed(io::Error),
+}
+
+impl From<Flaw> for Stop {
+    fn from(flaw: Flaw) -> Stop {
+        Stop::Failed(io::Error::other(format!("the file {flaw}")))
+    }
+}
+
+impl From<Unreadable> for Stop {
+    fn from(_: Unreadable) -> Stop {
+        Stop::Refused("its value is damaged".to_owned())
+    }
+}
+
+/// What surrounds the parts of a collection.
+pub(super) struct Outline {
+    /// Requests before the first part, starting with the deletion of the old value.
+    pub(super) before: Vec<Vec<u8>>,
+    /// Requests after the last part.
+    pub(super) after: Vec<Vec<u8>>,
+    /// The command that counts the elements, and what it may return in the end: fields can expire meanwhile.
+    pub(super) count: (&'static str, RangeInclusive<i64>),
+}
+
+impl Large {
+    pub(super) fn new(start: Bytes, code: u8, version: u16) -> Large {
+        Large { start, code, version }
+    }
+
+    pub(super) fn is_string(&self) -> bool {
+        self.code == 0
+    }
+
+    /// The payload of a string.
+    pub(super) fn payload(&self, limits: Limits) -> Result<Vec<u8>, Stop> {
+        let mut bytes = self.start.at(self.start.offset());
+        bytes.keep(&[self.code], limits.pair_bytes + STRING_HEADER_BYTES);
+        bytes.string()?;
+        let refused = || Stop::Refused(format!("the string exceeds max-pair-bytes ({})", limits.pair_bytes));
+        bytes.kept().map(|body| with_footer(body, self.version)).ok_or_else(refused)
+    }
+
+    /// Starts reading a collection from its first element.
+    pub(super) fn parts<'a>(&'a self, key: &'a [u8], limits: Limits) -> Result<Parts<'a>, Stop> {
+        let mut bytes = self.start.at(self.start.offset());
+        bytes.keep(&[self.code], usize::MAX);
+        bytes.skip(prefix_bytes(self.code))?;
+        let head = bytes.kept().unwrap_or_default();
+        let left = if has_items(self.code) { bytes.length()? } else { 1 };
+        let limit = PIECE_BYTES.max(2 * limits.pair_bytes);
+        Ok(Parts { value: self, key, bytes, head, left, limit })
+    }
+
+    /// Reads the whole collection once, so that one that is damaged or clearly too large is refused before the old value is deleted.
+    pub(super) fn check(&self, key: &[u8], limits: Limits) -> Result<Outline, Stop> {
+        let mut parts = self.parts(key, limits)?;
+        let mut groups = if is_stream(self.code) { Some(self.parts(key, limits)?.groups()?) } else { None };
+        let (mut counter, mut elements, mut expiring, mut total) = ("XLEN", 0, 0, 0);
+        while let Some(part) = parts.next()? {
+            let (longest, limit) = (key.len() + part.longest, limits.pair_bytes);
+            total += part.bytes;
+            if longest > limit {
+                return Err(Stop::Refused(format!(
+                    "key and element of {longest} bytes exceed max-pair-bytes ({limit})"
+                )));
+            }
+            if limits.is_cluster && total > MOST_SHARED {
+                return Err(Stop::Refused(format!(
+                    "its elements exceed a cluster's limit for one collection ({MOST_SHARED})"
+                )));
+            }
+            (counter, elements, expiring) = (part.counter, elements + part.elements, expiring + part.expiring);
+            if let Some(groups) = &mut groups {
+                part.ids.into_iter().for_each(|id| groups.found(id));
+            }
+        }
+        let count = (counter, elements - expiring..=elements);
+        let mut outline = Outline { before: vec![request(&[b"DEL", key])], after: Vec::new(), count };
+        if let Some(groups) = groups {
+            groups.add_to(key, &mut outline)?;
+        }
+        Ok(outline)
+    }
+}
+
+/// A collection that is being read.
+pub(super) struct Parts<'a> {
+    value: &'a Large,
+    key: &'a [u8],
+    bytes: Bytes,
+    /// The type, and what else precedes the count.
+    head: Vec<u8>,
+    /// Items that are still to be read.
+    left: u64,
+    limit: usize,
+}
+
+impl Parts<'_> {
+    /// The next part, if there is one.
+    pub(super) fn next(&mut self) -> Result<Option<Commands>, Stop> {
+        if self.left == 0 {
+            return Ok(None);
+        }
+        let (Large { code, version, .. }, bytes, limit) = (self.value, &mut self.bytes, self.limit);
+        let (start, mut count, mut part) = (bytes.uncompressed_offset(), 0, self.head.clone());
+        bytes.keep(&[], limit);
+        while count < self.left && bytes.uncompressed_offset() - start < PART_BYTES {
+            if has_items(*code) {
+                pass_element(bytes, *code, *version)?
+            } else {
+                bytes.string()?
+            }
+            count += 1;
+        }
+        self.left -= count;
+        let too_large =
+            |limit| Stop::Refused(format!("an element or a listpack in it exceeds what is read at once ({limit})"));
+        if has_items(*code) {
+            put_length(count, &mut part);
+        }
+        part.append(&mut bytes.kept().ok_or_else(|| too_large(limit))?);
+        match decode_part(&part, *version, ROOM.max(limit)) {
+            Ok((kind, value)) => Ok(Some(Commands::of(self.key, kind, &value)?)),
+            Err(PayloadError::TooLarge { .. }) => Err(too_large(ROOM.max(limit))),
+            Err(_) => Err(Unreadable.into()),
+        }
+    }
+
+    /// Skips the nodes of a stream and reads what follows them.
+    fn groups(mut self) -> Result<Groups, Stop> {
+        let (code, version) = (self.value.code, self.value.version);
+        (0..self.left).try_for_each(|_| pass_element(&mut self.bytes, code, version))?;
+        Groups::read(&mut self.bytes, code, version)
+    }
+}
+
+/// The requests that add one part to a collection.
+#[derive(Default)]
+pub(super) struct Commands {
+    pub(super) requests: Vec<Vec<u8>>,
+    /// The command that returns the size of such a collection.
+    counter: &'static str,
+    elements: i64,
+    /// Fields with a TTL.
+    expiring: i64,
+    /// Ids of stream entries.
+    ids: Vec<stream::Id>,
+    /// Bytes of all elements, and of the longest.
+    bytes: usize,
+    longest: usize,
+}
+
+impl Commands {
+    fn of(key: &[u8], kind: Kind, value: &[u8]) -> Result<Commands, Unreadable> {
+        let mut commands = Commands::default();
+        let (mut words, mut scores) = (Vec::new(), Vec::new());
+        let (name, width, counter) = match kind {
+            Kind::String => return Err(Unreadable),
+            Kind::Stream => return commands.with_entries(key, value),
+            Kind::List => {
+                for element in List::read(value)?.elements() {
+                    words.push(commands.count(element?));
+                }
+                ("RPUSH", 1, "LLEN")
+            }
+            Kind::Set => {
+                for element in Set::of(Some(value))?.elements() {
+                    words.push(commands.count(element?.name));
+                }
+                ("SADD", 1, "SCARD")
+            }
+            Kind::Hash => {
+                for element in Hash::of(Some(value))?.elements() {
+                    let Element { name, value, expiry } = element?;
+                    commands.add(name.len() + value.len());
+                    commands.expiring += i64::from(expiry.is_some());
+                    match expiry.map(|expiry| expiry.to_string()) {
+                        Some(at) => commands.requests.push(request(&[
+                            b"HSETEX",
+                            key,
+                            b"PXAT",
+                            at.as_bytes(),
+                            b"FIELDS",
+                            b"1",
+                            name,
+                            value,
+                        ])),
+                        None => words.extend([name, value]),
+                    }
+                }
+                ("HSET", 2, "HLEN")
+            }
+            Kind::SortedSet => {
+                for element in SortedSet::read(value)?.elements() {
+                    let element = element?;
+                    scores.push((format!("{:e}", element.score), commands.count(element.member)));
+                }
+                words.extend(scores.iter().flat_map(|(score, member)| [score.as_bytes(), *member]));
+                ("ZADD", 2, "ZCARD")
+            }
+        };
+        for arguments in words.chunks(COMMAND_ELEMENTS * width) {
+            commands.requests.push(request(&[&[name.as_bytes(), key][..], arguments].concat()));
+        }
+        Ok(Commands { counter, ..commands })
+    }
+
+    fn with_entries(mut self, key: &[u8], entries: &[u8]) -> Result<Commands, Unreadable> {
+        for entry in stream::entries(entries) {
+            let entry = entry?;
+            let id = id_text(entry.id);
+            self.ids.push(entry.id);
+            let mut words = vec![&b"XADD"[..], key, id.as_bytes()];
+            for word in entry.words() {
+                words.push(word);
+            }
+            self.add(entry.words().map(<[u8]>::len).sum());
+            self.requests.push(request(&words));
+        }
+        Ok(Commands { counter: "XLEN", ..self })
+    }
+
+    fn count<'a>(&mut self, element: &'a [u8]) -> &'a [u8] {
+        self.add(element.len());
+        element
+    }
+
+    fn add(&mut self, element_bytes: usize) {
+        self.elements += 1;
+        self.bytes += element_bytes;
+        self.longest = self.longest.max(element_bytes);
+    }
+}
+
+/// A command in RESP.
+pub(super) fn request(words: &[&[u8]]) -> Vec<u8> {
+    let mut out = format!("*{}\r\n", words.len()).into_bytes();
+    for word in words {
+        out.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
+        out.extend_from_slice(word);
+        out.extend_from_slice(b"\r\n");
+    }
+    out
+}
