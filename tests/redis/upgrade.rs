@@ -1,18 +1,20 @@
-//! Data that a release has written opens whole: every key, with its expiry and its siblings, is what it was.
+//! Data that a release has written opens whole: every key, with its expiry and its siblings or elements, is what it was.
 //!
 //! `compat/upgrade` has kept it: `tests/data/RELEASE.txt` says what the release answered, `RELEASE.tar.gz` holds a node alone,
 //! killed with tables and with a log that no table has, and a member of a cluster of three that holds hints for another one.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::process::Signal;
+use sha2::{Digest as _, Sha256};
 
 use crate::command_line::annulus;
 use crate::founding::until;
 use crate::server::{Connection, Server, bulks};
 
-const RELEASES: [&str; 1] = ["e15610a"];
+const RELEASES: [&str; 2] = ["e15610a", "7fd1cce"];
 
 fn kept(release: &str, extension: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(format!("{release}.{extension}"))
@@ -48,13 +50,13 @@ fn bytes(word: &str) -> Vec<u8> {
 fn differences(release: &str, name: &str, client: &mut Connection) -> Vec<String> {
     let text = std::fs::read_to_string(kept(release, "txt")).expect("it is kept");
     let lines = text.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    let mut counts = [0; 16];
+    let mut counts: BTreeMap<String, i64> = (0..16).map(|database| (database.to_string(), 0)).collect();
     let mut found = Vec::new();
     for line in lines {
         let words: Vec<&str> = line.split(' ').collect();
         let [database, key, expiry, values @ ..] = &words[..] else { panic!("a line is cut: {line}") };
         let values: Vec<Vec<u8>> = values.iter().map(|value| bytes(value)).collect();
-        counts[database.parse::<usize>().expect("a number")] += i64::from(!values.is_empty());
+        *counts.entry(database.to_string()).or_default() += i64::from(!values.is_empty());
         client.line(&format!("SELECT {database}"));
         let (key, first) = (bytes(key), values.first());
         let value = first.map_or(b"$-1\r\n".to_vec(), |first| bulk(first));
@@ -66,13 +68,37 @@ fn differences(release: &str, name: &str, client: &mut Connection) -> Vec<String
             && client.call(&[b"VGET", &key]) == all;
         found.extend((!is_same).then(|| line.chars().take(100).collect()));
     }
-    for (database, count) in counts.into_iter().enumerate() {
+    for line in text.lines().filter_map(|line| line.strip_prefix(&format!("reply {name} "))) {
+        let words: Vec<&str> = line.splitn(3, ' ').collect();
+        let [database, expected, command] = words[..] else { panic!("a line is cut: {line}") };
+        *counts.entry(database.to_owned()).or_default() += i64::from(command.starts_with("TYPE "));
+        client.line(&format!("SELECT {database}"));
+        let reply = client.line(command);
+        found.extend((digest(command, &reply) != expected).then(|| format!("{command}: {reply:.100}")));
+    }
+    for (database, count) in counts {
         client.line(&format!("SELECT {database}"));
         let size = client.number("DBSIZE");
         found.extend((size != count).then(|| format!("database {database} has {size} keys, not {count}")));
     }
     client.line("SELECT 0");
     found
+}
+
+/// What `compat/upgrade` keeps of a reply: the start of its SHA-256, with the elements of sets and hashes sorted.
+fn digest(command: &str, reply: &str) -> String {
+    let sorted = |width| {
+        let lines: Vec<&str> = reply.split_inclusive("\r\n").skip(1).collect();
+        let mut elements: Vec<String> = lines.chunks(width).map(<[&str]>::concat).collect();
+        elements.sort();
+        elements.concat()
+    };
+    let reply = match command.split(' ').next() {
+        Some("SMEMBERS") => sorted(2),
+        Some("HGETALL") => sorted(4),
+        _ => reply.to_owned(),
+    };
+    format!("{:x}", Sha256::digest(reply))[..16].to_owned()
 }
 
 fn bulk(bytes: &[u8]) -> Vec<u8> {

@@ -1,0 +1,154 @@
+"""Clients that write through the nodes of a cluster in turn while nodes come and go, and check later what was acknowledged."""
+
+import contextlib
+import itertools
+import threading
+import time
+
+from harness.report import expect
+from harness.resp import Connection
+from harness.servers import Server
+
+STEPS_PER_CONNECTION = 5
+PADDING = "." * 100
+
+
+class Refused(Exception):
+    """An error reply: the write may or may not have happened."""
+
+
+def call(connection: Connection, *words: object) -> object:
+    """The value of a reply that is no error."""
+    kind, value = connection.call(*words)
+    if kind == "-":
+        raise Refused(f"{words[0]}: {value.decode()}")
+    return value
+
+
+class Workload(threading.Thread):
+    """One client. Holding `lock` pauses it between two steps."""
+
+    def __init__(self, nodes: list[Server]) -> None:
+        super().__init__(daemon=True)
+        self.nodes = nodes
+        self.acknowledged: list[int] = []
+        self.lock, self.ending = threading.Lock(), threading.Event()
+
+    def run(self) -> None:
+        """Takes numbered steps; after an error it goes on through the next node."""
+        for turn in itertools.count():
+            with contextlib.suppress(OSError, Refused), contextlib.closing(Connection(self.nodes[turn % len(self.nodes)].port)) as connection:
+                for number in range(turn * STEPS_PER_CONNECTION + 1, (turn + 1) * STEPS_PER_CONNECTION + 1):
+                    with self.lock:
+                        self.step(connection, number)
+                        self.acknowledged.append(number)
+                    # Python's locks are not fair.
+                    time.sleep(0.002)
+            if self.ending.is_set():
+                return
+
+    def step(self, connection: Connection, number: int) -> None:
+        """Writes something."""
+        raise NotImplementedError
+
+    def check(self, connection: Connection) -> None:
+        """Raises unless the node shows all acknowledged writes."""
+        raise NotImplementedError
+
+
+class Strings(Workload):
+    """A new key with each step."""
+
+    def step(self, connection: Connection, number: int) -> None:
+        """SET."""
+        call(connection, "SET", f"load:{number}", number)
+
+    def check(self, connection: Connection) -> None:
+        """Every key is there."""
+        for start in range(0, len(self.acknowledged), 200):
+            numbers = self.acknowledged[start : start + 200]
+            values = call(connection, "MGET", *(f"load:{number}" for number in numbers))
+            expect([number for number, (_, value) in zip(numbers, values, strict=True) if value != b"%d" % number], [], "lost keys")
+
+
+class Collections(Workload):
+    """Adds to and removes from a large collection of each type, and from small ones."""
+
+    KINDS = ("list", "set", "hash", "zset", "stream")
+
+    def __init__(self, nodes: list[Server]) -> None:
+        super().__init__(nodes)
+        # By type and key: whether each element must be there; `None` after an error.
+        self.expected: dict[tuple[str, str], dict[int, bool | None]] = {}
+        # Enough to be stored in chunks from the start.
+        self.first = 60
+        with contextlib.closing(Connection(nodes[0].port)) as connection:
+            for kind, number in itertools.product(self.KINDS, range(1, self.first + 1)):
+                self.change(connection, (kind, f"load:{kind}"), number, True)
+
+    def change(self, connection: Connection, collection: tuple[str, str], number: int, adds: bool) -> None:
+        """Adds or removes the element of this number."""
+        (kind, key), element = collection, f"{number}{PADDING}"
+        add, remove = {
+            "list": (("RPUSH", key, element), ("LREM", key, 1, element)),
+            "set": (("SADD", key, element), ("SREM", key, element)),
+            "hash": (("HSET", key, number, element), ("HDEL", key, number)),
+            "zset": (("ZADD", key, number, element), ("ZREM", key, element)),
+            "stream": (("XADD", key, number, "f", element), ("XDEL", key, number)),
+        }[kind]
+        state = self.expected.setdefault(collection, {})
+        state[number] = None
+        call(connection, *(add if adds else remove))
+        state[number] = adds
+
+    def step(self, connection: Connection, number: int) -> None:
+        """One element more in a large and a small collection; every other step removes an earlier one."""
+        kind, element = self.KINDS[number % len(self.KINDS)], self.first + number
+        for collection in ((kind, f"load:{kind}"), (kind, f"load:{kind}:{number // 30}")):
+            self.change(connection, collection, element, True)
+            if number % 2 == 0:
+                oldest = next(earlier for earlier, is_there in self.expected[collection].items() if is_there)
+                self.change(connection, collection, oldest, False)
+
+    def check(self, connection: Connection) -> None:
+        """What was added is there once, lists in order, and what was removed is gone."""
+        for (kind, key), state in self.expected.items():
+            command, *arguments = {
+                "list": ("LRANGE", 0, -1), "set": ("SMEMBERS",), "hash": ("HVALS",), "zset": ("ZRANGE", 0, -1), "stream": ("XRANGE", "-", "+"),
+            }[kind]
+            items = [item for _, item in call(connection, command, key, *arguments)]
+            elements = [item[1][1][1][1] for item in items] if kind == "stream" else items
+            numbers = [int(element.removesuffix(PADDING.encode())) for element in elements]
+            found = [number for number in numbers if state[number] is not None]
+            expect(sorted(found) if kind in ("set", "hash") else found, [number for number, is_there in state.items() if is_there], key)
+
+
+class Transactions(Workload):
+    """Changes three keys of one slot together, by MULTI and by a script in turn."""
+
+    KEYS = ("load:{t}:count", "load:{t}:log", "load:{t}:members")
+    SCRIPT = "redis.call('INCR', KEYS[1]) redis.call('RPUSH', KEYS[2], ARGV[1]) return redis.call('SADD', KEYS[3], ARGV[1])"
+
+    def step(self, connection: Connection, number: int) -> None:
+        """Counts, logs and adds the step."""
+        (count, log, members), element = self.KEYS, f"{number}{PADDING}"
+        if number % 2 == 0:
+            call(connection, "EVAL", self.SCRIPT, 3, *self.KEYS, element)
+        else:
+            self.execute(connection, [("INCR", count), ("RPUSH", log, element), ("SADD", members, element)])
+
+    @staticmethod
+    def execute(connection: Connection, commands: list[tuple]) -> list:
+        """The replies of a transaction, none of which is an error."""
+        for words in [("MULTI",), *commands]:
+            call(connection, *words)
+        replies = call(connection, "EXEC")
+        if replies is None or any(kind == "-" for kind, _ in replies):
+            raise Refused(f"EXEC: {replies}")
+        return [value for _, value in replies]
+
+    def check(self, connection: Connection) -> None:
+        """Each step happened once and in all three keys, or not at all."""
+        count, log, members = self.execute(connection, [("GET", self.KEYS[0]), ("LRANGE", self.KEYS[1], 0, -1), ("SMEMBERS", self.KEYS[2])])
+        expect((int(count), sorted(members)), (len(log), sorted(log)), "counter and set")
+        expect(set(self.acknowledged) - {int(element.removesuffix(PADDING.encode())) for _, element in log}, set(), "lost transactions")
