@@ -19,7 +19,7 @@ def entry_id(random: Random) -> bytes:
     """An id, rarely a bad one."""
     roll = random.random()
     if roll < 0.05:
-        return random.choice([b"x", b"1-x", b"", b"-", b"18446744073709551615-18446744073709551615", b"1-2-3", b"-1", b"0-0"])
+        return random.choice([b"x", b"1-x", b"", b"-", b"+", b"18446744073709551615-18446744073709551615", b"1-2-3", b"-1", b"0-0"])
     return b"%d-%d" % (random.randint(0, 40), random.randint(0, 3)) if roll < 0.7 else b"%d" % random.randint(0, 40)
 
 
@@ -78,7 +78,7 @@ def blocking(random: Random) -> list[bytes]:
 def xgroup(random: Random) -> list[bytes]:
     """A subcommand of XGROUP."""
     name, group = key(random), random.choice(GROUPS[:3])
-    start = random.choice([b"$", b"0", b"0", entry_id(random)])
+    start = random.choice([b"$", b"0", b"0", entry_id(random), entry_id(random), random.choice([b"-", b"+"])])
     return [
         b"XGROUP",
         *random.choice(

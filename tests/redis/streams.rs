@@ -82,6 +82,21 @@ fn who_waits_for_entries_gets_those_that_came_since_it_asked() {
     writer.check(&[("XREAD BLOCK 10 STREAMS s $", "*-1\r\n")]);
 }
 
+#[test]
+fn a_group_is_set_to_the_smallest_or_the_greatest_id() {
+    let server = Server::start();
+    let mut client = server.connect();
+    client.check(&[
+        ("XADD s 1 a b", "$3\r\n1-0\r\n"),
+        ("XGROUP CREATE s g -", "-ERR Invalid stream ID specified as stream command argument\r\n"),
+        ("XGROUP CREATE s g 0", "+OK\r\n"),
+        ("XGROUP SETID s g +", "+OK\r\n"),
+        ("XREADGROUP GROUP g c STREAMS s >", "*-1\r\n"),
+        ("XGROUP SETID s g -", "+OK\r\n"),
+    ]);
+    assert_eq!(ids(&mut client, "XREADGROUP GROUP g c STREAMS s >"), [1]);
+}
+
 /// The ids in a reply, each less its `-0`.
 fn ids(client: &mut Connection, line: &str) -> Vec<u64> {
     client.line(line).split("\r\n").filter_map(|line| line.strip_suffix("-0")?.parse().ok()).collect()

@@ -108,7 +108,11 @@ fn change_groups(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut 
         }
         let group = stream.group(name)?;
         let set = || -> Result<GroupRow> {
-            let last = if word(3) == b"$" { stream.last() } else { ids::strict(word(3))? };
+            let last = match word(3) {
+                b"$" => stream.last(),
+                id if is_word(subcommand, "SETID") => ids::or_extreme(id)?,
+                id => ids::strict(id)?,
+            };
             Ok(GroupRow { name: name.to_vec(), last, read })
         };
         if is_word(subcommand, "CREATE") {

@@ -38,6 +38,15 @@ pub(super) fn strict(text: &[u8]) -> Result<Id> {
     }
 }
 
+/// An id, or `-` and `+` for the smallest and the greatest one.
+pub(super) fn or_extreme(text: &[u8]) -> Result<Id> {
+    match text {
+        b"-" => Ok(Id::default()),
+        b"+" => Ok(Id::MAX),
+        text => strict(text),
+    }
+}
+
 /// The id of a new entry, as far as its writer has chosen it: all of it, its milliseconds, or nothing (`*`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewId {
