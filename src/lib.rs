@@ -30,7 +30,7 @@
 //! 5. [`command`]: the table of commands. `strings/mod.rs` shows the shape of one: a plan and a finish.
 //! 6. [`server`]: `connection.rs`, `execute.rs`, then `run.rs` for the steps of one command, `atomic.rs` for `EXEC` and `RENAME`,
 //!    `behind.rs` for pipelines of those, `observe.rs` for what is timed and counted, `settle.rs` for the wait before replies,
-//!    `united.rs` for what a cluster makes of them, `convoy.rs` for commands that travel together, `blocking.rs` for `BLPOP` and its like, `scripts` for `EVAL`; [`script`] is Lua, which
+//!    `united.rs` for what a cluster makes of them, `convoy.rs` for commands that travel together, `blocking.rs` and `retry.rs` for `BLPOP` and its like, `scripts` for `EVAL`; [`script`] is Lua, which
 //!    knows no commands.
 //! 7. [`coordinator`]: what has to wait and for what; `leads.rs` says who computes from old values. [`replica`]: operations on records; `apply.rs`, then `site.rs` and `steady.rs`.
 //! 8. [`storage`]: the engine. `engine/write.rs` and `engine/read.rs` first, then `memtable`, `log`, `table`, `manifest`,

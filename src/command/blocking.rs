@@ -23,6 +23,8 @@ pub struct Wait {
     pub keys: Vec<usize>,
     /// What may come there.
     pub kind: Kind,
+    /// The argument that names the consumer group, for XREADGROUP.
+    pub group: Option<usize>,
 }
 
 /// A command that no client has sent.
@@ -65,7 +67,7 @@ impl Command {
     pub fn wait(&self, args: Args<'_>) -> Option<Wait> {
         // Parsed once before, when the command was planned: it cannot fail now.
         let milliseconds = match self.flags.has(Flags::STREAMS) {
-            true => parse_milliseconds(args.get(block_of(args)?)).unwrap_or_default(),
+            true => parse_milliseconds(args.get(stream_option(args, "BLOCK")?)).unwrap_or_default(),
             false if self.counter > 0 => parse_timeout(args.get(1)).unwrap_or_default(),
             false => parse_timeout(args.get(args.count() - 1)).unwrap_or_default(),
         };
@@ -79,7 +81,8 @@ impl Command {
             Group::Stream => Kind::Stream,
             _ => Kind::List,
         };
-        Some(Wait { timeout: (milliseconds > 0).then(|| Duration::from_millis(milliseconds)), keys, kind })
+        let group = if kind == Kind::Stream { stream_option(args, "GROUP") } else { None };
+        Some(Wait { timeout: (milliseconds > 0).then(|| Duration::from_millis(milliseconds)), keys, kind, group })
     }
 
     /// The same command on the stream `key` alone, from the id on that was carried out of the first try.
@@ -114,18 +117,20 @@ impl Command {
     }
 }
 
-/// The argument that says how long XREAD or XREADGROUP wait, if they do.
-fn block_of(args: Args<'_>) -> Option<usize> {
-    let mut index = 1;
-    while index < args.count() && !is_word(args.get(index), "STREAMS") {
+/// The argument behind the option `name` of XREAD or XREADGROUP. If it is given twice, the last one counts.
+fn stream_option(args: Args<'_>, name: &str) -> Option<usize> {
+    let (mut index, mut found) = (1, None);
+    while index + 1 < args.count() && !is_word(args.get(index), "STREAMS") {
+        if is_word(args.get(index), name) {
+            found = Some(index + 1);
+        }
         index += match args.get(index) {
-            option if is_word(option, "BLOCK") => return Some(index + 1),
-            option if is_word(option, "COUNT") => 2,
+            option if is_word(option, "BLOCK") || is_word(option, "COUNT") => 2,
             option if is_word(option, "GROUP") => 3,
             _ => 1,
         };
     }
-    None
+    found
 }
 
 /// The milliseconds that an argument names in seconds; 0 for ever.
@@ -185,7 +190,11 @@ mod tests {
             let args = Args::new(line.as_bytes(), &spans);
             let command = resolve(args).expect("a command").command;
             let timeout = Some(Duration::from_millis(1500));
-            assert_eq!(command.wait(args), Some(Wait { timeout, keys: keys.to_vec(), kind: Kind::List }), "{line}");
+            assert_eq!(
+                command.wait(args),
+                Some(Wait { timeout, keys: keys.to_vec(), kind: Kind::List, group: None }),
+                "{line}"
+            );
             let last = keys[keys.len() - 1];
             let made = command.on_one_key(args, last);
             let words: Vec<_> = made.args().iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect();

@@ -77,6 +77,7 @@ impl Replica {
                 self.flush_times[usize::from(database.0)].store(time.0, Ordering::Release);
             }
         })?;
+        flushed.keys().for_each(|database| self.waiting.call_flushed(*database));
         if !flushed.is_empty() {
             // For those who know the tables but not what was dropped: whoever salvages the store. The flush is done either way.
             let noted = self.ledger.update(|facts| {

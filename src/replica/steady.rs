@@ -111,7 +111,7 @@ impl Steady<'_> {
         if plan.versions().len() > 1 || self.raw.is_list() {
             self.note_siblings(plan.values() > 1);
         }
-        let note = self.count(plan.change_from(self.raw), plan.versions(), plan.context().len());
+        let note = self.count(draft.key(), plan.change_from(self.raw), plan.versions(), plan.context().len());
         draft.note = Note { sum: self.replica.sum_of_change(draft.key(), self.raw, plan), ..note };
         plan.encode(draft.value(plan.encoded_len()));
     }
@@ -121,14 +121,17 @@ impl Steady<'_> {
     fn store_sole(&self, version: &Version<'_>, old: &RecordView<'_>, draft: &mut storage::Draft<'_>) -> bool {
         let is_alone = !self.replica.has_others() && !self.replica.keeps_sums() && self.seen.is_empty();
         let Some(sole) = is_alone.then(|| Sole::after(old, version)).flatten() else { return false };
-        draft.note = self.count(sole.change_from(self.raw), std::slice::from_ref(version), 1);
+        draft.note = self.count(draft.key(), sole.change_from(self.raw), std::slice::from_ref(version), 1);
         sole.encode(draft.value(sole.encoded_len()));
         true
     }
 
     /// Counts a record of these versions and so many actors; what the engine has to count, but for its sums.
     #[inline]
-    fn count(&self, change: Change, versions: &[Version<'_>], actors: usize) -> Note {
+    fn count(&self, key: &[u8], change: Change, versions: &[Version<'_>], actors: usize) -> Note {
+        if self.replica.waiting.count() > 0 {
+            self.call_consumers(key, &change, versions);
+        }
         if let Some(expiry) = change.before.expiry
             && change.after.expiry != change.before.expiry
             && expiry.at_ms <= self.replica.judged(self.now).own_ms()
@@ -147,6 +150,16 @@ impl Steady<'_> {
         }
         let (expiry_out, expiry_in) = (bucket_of(change.before.expiry), bucket_of(change.after.expiry));
         Note { keys: change.keys(), expiry_out, expiry_in, ..Note::default() }
+    }
+
+    /// Wakes a blocked XREADGROUP if its stream goes away or gets another TTL.
+    fn call_consumers(&self, key: &[u8], change: &Change, versions: &[Version<'_>]) {
+        let stays = || versions.iter().any(|version| version.kind == Kind::Stream);
+        if self.raw.versions().any(|version| version.kind == Kind::Stream)
+            && (change.before.expiry != change.after.expiry || !stays())
+        {
+            self.replica.waiting.call(key, Kind::Stream);
+        }
     }
 
     /// As [`Steady::store`], for what a write has made of the record.

@@ -4,18 +4,22 @@
 //! its place until it leaves: what is called out meanwhile is for it too, and goes to the next one if it left with something else.
 //! So a list of three elements is emptied by the three who came first, one after the other, and nobody sleeps beside an element.
 //!
+//! Keys are served in the order in which they were written, as in Redis: each call has a sequence number, which it keeps when it is passed
+//! on, and a client does not try a key while an older call at another of its keys can still reach it. The oldest call never waits, so
+//! this cannot deadlock, and clients without a common key do not wait for each other.
+//!
 //! Invariant: who has a place tries once before it sleeps. An element that was written before that is seen then, a later one is called
 //! out: the lock of the key puts the one before the other.
 //! Left out: trying, times, connections; strings, for nobody waits for them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
 
-use crate::replica::key::encode_key;
+use crate::replica::key::{encode_key, key_head};
 use crate::types::{Database, Kind};
 
 /// How many want to know what others do: those who wait for an element, and those who watch all commands. Every batch looks here, so
@@ -38,21 +42,54 @@ pub struct Waiting {
 #[derive(Default)]
 struct Queues {
     last: u64,
+    last_call: u64,
+    /// Waiters that were called, but wait for an older call to be resolved.
+    deferred: BTreeSet<u64>,
     waiters: BTreeMap<u64, Waiter>,
     /// Who waits at a key, as the engine names it, the first one first.
     keys: BTreeMap<Vec<u8>, Vec<u64>>,
 }
 
+/// A write that a waiter has to look at. Sorts by age.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Call {
+    sequence: u64,
+    /// Index into the waiter's keys.
+    key: usize,
+}
+
 struct Waiter {
     kind: Kind,
+    /// The consumer group of an XREADGROUP.
+    group: Option<Vec<u8>>,
     /// The keys, each once.
     keys: Vec<Vec<u8>>,
     /// Those of them that something was written to since it tried there.
-    ready: Vec<usize>,
+    ready: Vec<Call>,
+    /// The call that it is acting on.
+    trying: Option<Call>,
     is_called: bool,
     /// Whether whoever comes next has to look when this one is gone: it may have known of what others have written.
     looks: bool,
     task: Option<Waker>,
+}
+
+impl Waiter {
+    /// Whether what one of the two takes is gone for the other. XREAD takes nothing.
+    fn competes_with(&self, other: &Waiter) -> bool {
+        self.kind == other.kind && self.group == other.group && (self.kind != Kind::Stream || self.group.is_some())
+    }
+
+    fn calls(&self) -> impl Iterator<Item = &Call> {
+        self.ready.iter().chain(&self.trying)
+    }
+
+    /// Notes a call. An unresolved older one at the same key keeps its rank, so a list is emptied before the next key is served.
+    fn add_call(&mut self, key: usize, sequence: u64) {
+        let sequence = self.calls().filter(|call| call.key == key).map(|call| call.sequence).fold(sequence, u64::min);
+        self.ready.retain(|call| call.key != key);
+        self.ready.push(Call { sequence, key });
+    }
 }
 
 /// The place of one who waits; given up when it is dropped.
@@ -90,8 +127,13 @@ impl Waiting {
         self.called.load(Ordering::Acquire) == 0
     }
 
-    /// A place for one who waits for a value of `kind` at some keys, each named once.
-    pub fn enter<'k>(&self, database: Database, keys: impl Iterator<Item = &'k [u8]>, kind: Kind) -> Place<'_> {
+    /// A place for one who waits for a value of `kind` at some keys, each named once, perhaps as a consumer of `group`.
+    pub fn enter<'k>(
+        &self,
+        database: Database,
+        keys: impl Iterator<Item = &'k [u8]>,
+        (kind, group): (Kind, Option<&[u8]>),
+    ) -> Place<'_> {
         let encoded = keys.map(|key| {
             let mut encoded = Vec::new();
             encode_key(database, key, &mut encoded);
@@ -102,7 +144,9 @@ impl Waiting {
         queues.last += 1;
         let number = queues.last;
         keys.iter().for_each(|key| queues.keys.entry(key.clone()).or_default().push(number));
-        let waiter = Waiter { kind, keys, ready: Vec::new(), is_called: false, looks: false, task: None };
+        let group = group.map(<[u8]>::to_vec);
+        let waiter =
+            Waiter { kind, group, keys, ready: Vec::new(), trying: None, is_called: false, looks: false, task: None };
         queues.waiters.insert(number, waiter);
         self.count.fetch_add(1, Ordering::Relaxed);
         self.watch(true);
@@ -119,25 +163,36 @@ impl Waiting {
 
     #[cold]
     fn call_waiting(&self, key: &[u8], kind: Kind) {
-        let tasks = self.queues.lock().call(key, kind, &self.called);
+        let tasks = self.queues.lock().call((key, kind), None, &self.called);
         tasks.into_iter().for_each(Waker::wake);
+    }
+
+    /// Calls the clients that wait for a stream in a database that was flushed.
+    pub(super) fn call_flushed(&self, database: Database) {
+        let is_flushed = |key: &&Vec<u8>| key_head(key).is_some_and(|(_, own)| own == database);
+        let keys: Vec<Vec<u8>> = self.queues.lock().keys.keys().filter(is_flushed).cloned().collect();
+        keys.iter().for_each(|key| self.call(key, Kind::Stream));
     }
 }
 
 impl Queues {
-    /// Calls the first who waits for a value of `kind` at `key`; all of them for a stream, whose entries stay. Whom to wake for it.
-    fn call(&mut self, key: &[u8], kind: Kind, called: &AtomicUsize) -> Vec<Waker> {
-        let waits = |number: &&u64| self.waiters.get(*number).is_some_and(|waiter| waiter.kind == kind);
+    /// Calls the first who waits for a value of `kind` at `key`; for a stream, every XREAD and the first consumer of each group. A call that
+    /// is passed on has a `sequence` number already. Returns the tasks to wake.
+    fn call(&mut self, (key, kind): (&[u8], Kind), sequence: Option<u64>, called: &AtomicUsize) -> Vec<Waker> {
+        self.last_call += 1;
+        let (sequence, mut groups) = (sequence.unwrap_or(self.last_call), BTreeSet::new());
+        let is_next = |number: &&u64| {
+            let waiter = self.waiters.get(*number).filter(|waiter| waiter.kind == kind);
+            waiter.is_some_and(|waiter| waiter.group.as_ref().is_none_or(|group| groups.insert(group)))
+        };
         let most = if kind == Kind::Stream { usize::MAX } else { 1 };
-        let numbers = self.keys.get(key).into_iter().flatten().filter(waits).take(most);
+        let numbers = self.keys.get(key).into_iter().flatten().filter(is_next).take(most);
         let numbers: Vec<u64> = numbers.copied().collect();
         let mut tasks = Vec::new();
         for number in numbers {
             let Some(waiter) = self.waiters.get_mut(&number) else { continue };
             let Some(index) = waiter.keys.iter().position(|own| own == key) else { continue };
-            if !waiter.ready.contains(&index) {
-                waiter.ready.push(index);
-            }
+            waiter.add_call(index, sequence);
             if !std::mem::replace(&mut waiter.is_called, true) {
                 called.fetch_add(1, Ordering::AcqRel);
             }
@@ -145,10 +200,27 @@ impl Queues {
         }
         tasks
     }
+
+    /// Whether a call older than `call` may still be passed on to `waiter`.
+    fn must_defer(&self, waiter: &Waiter, call: Call) -> bool {
+        waiter.keys.iter().any(|key| {
+            let mut queue = self.keys.get(key).into_iter().flatten().filter_map(|number| self.waiters.get(number));
+            let first = queue.find(|other| other.competes_with(waiter) || std::ptr::eq(*other, waiter));
+            first.is_some_and(|first| {
+                first.calls().any(|older| older.sequence < call.sequence && first.keys.get(older.key) == Some(key))
+            })
+        })
+    }
+
+    /// A call was resolved: returns the tasks that may have waited for that.
+    fn resume_deferred(&mut self) -> Vec<Waker> {
+        let deferred = std::mem::take(&mut self.deferred);
+        deferred.iter().filter_map(|number| self.waiters.get_mut(number)?.task.take()).collect()
+    }
 }
 
 impl Place<'_> {
-    /// Says that other nodes write too, so that the first one at each key has to look from time to time; whether this is one.
+    /// Notes that this client retries on a timer, so the next one has to take over when it leaves. Returns whether it is the first at a key.
     #[must_use]
     pub fn looks(&self) -> bool {
         let mut queues = self.waiting.queues.lock();
@@ -158,10 +230,12 @@ impl Place<'_> {
         waiter.keys.iter().any(|key| keys.get(key).and_then(|queue| queue.first()) == Some(&self.number))
     }
 
-    /// Leaves whatever it was called for to those who wait behind it.
-    pub fn leave(&self) {
-        if let Some(waiter) = self.waiting.queues.lock().waiters.get_mut(&self.number) {
-            waiter.ready = (0..waiter.keys.len()).collect();
+    /// Leaves what is at its key with index `key` to those who wait behind it.
+    pub fn leave(&self, key: usize) {
+        let mut queues = self.waiting.queues.lock();
+        let sequence = queues.last_call;
+        if let Some(waiter) = queues.waiters.get_mut(&self.number) {
+            waiter.add_call(key, sequence);
         }
     }
 
@@ -172,12 +246,28 @@ impl Place<'_> {
 
     fn poll_called(&self, context: &Context<'_>) -> Poll<usize> {
         let mut queues = self.waiting.queues.lock();
+        let resolved = queues.waiters.get_mut(&self.number).and_then(|waiter| waiter.trying.take());
+        let tasks = if resolved.is_some() { queues.resume_deferred() } else { Vec::new() };
+        let polled = self.next_call(&mut queues, context);
+        drop(queues);
+        tasks.into_iter().for_each(Waker::wake);
+        polled
+    }
+
+    fn next_call(&self, queues: &mut Queues, context: &Context<'_>) -> Poll<usize> {
+        let Some(waiter) = queues.waiters.get(&self.number) else { return Poll::Pending };
+        let oldest = waiter.ready.iter().min().copied();
+        let due = oldest.filter(|call| !queues.must_defer(waiter, *call));
         let Some(waiter) = queues.waiters.get_mut(&self.number) else { return Poll::Pending };
-        if !waiter.ready.is_empty() {
-            return Poll::Ready(waiter.ready.remove(0));
+        if let Some(call) = due {
+            waiter.ready.retain(|other| *other != call);
+            waiter.trying = due;
+            return Poll::Ready(call.key);
         }
         waiter.task = Some(context.waker().clone());
-        if std::mem::replace(&mut waiter.is_called, false) {
+        if oldest.is_some() {
+            queues.deferred.insert(self.number);
+        } else if std::mem::replace(&mut waiter.is_called, false) {
             self.waiting.called.fetch_sub(1, Ordering::AcqRel);
         }
         Poll::Pending
@@ -198,9 +288,14 @@ impl Drop for Place<'_> {
             }
         }
         // What it was called for and has not looked at is the next one's, who is called before this one counts as settled.
-        let ready = if waiter.looks { (0..waiter.keys.len()).collect() } else { waiter.ready };
-        let passed = ready.iter().filter_map(|index| waiter.keys.get(*index));
-        let tasks: Vec<Waker> = passed.flat_map(|key| queues.call(key, waiter.kind, &waiting.called)).collect();
+        let mut tasks = queues.resume_deferred();
+        for call in &waiter.ready {
+            let Some(key) = waiter.keys.get(call.key) else { continue };
+            tasks.extend(queues.call((key, waiter.kind), Some(call.sequence), &waiting.called));
+        }
+        for key in waiter.keys.iter().filter(|_| waiter.looks) {
+            tasks.extend(queues.call((key, waiter.kind), None, &waiting.called));
+        }
         drop(queues);
         waiting.count.fetch_sub(1, Ordering::Relaxed);
         waiting.watch(false);
@@ -222,7 +317,7 @@ mod tests {
     use crate::types::{Database, Kind};
 
     fn enter<'a>(waiting: &'a Waiting, keys: &[&str]) -> Place<'a> {
-        waiting.enter(Database(0), keys.iter().map(|key| key.as_bytes()), Kind::List)
+        waiting.enter(Database(0), keys.iter().map(|key| key.as_bytes()), (Kind::List, None))
     }
 
     fn write(waiting: &Waiting, key: &str, kind: Kind) {
@@ -248,6 +343,19 @@ mod tests {
         let [first, second, third] = places;
         drop(first);
         assert_eq!((called(&second), called(&third), second.looks()), (Some(0), None, true));
+    }
+
+    #[test]
+    fn a_key_is_served_only_after_those_that_were_written_before_it() {
+        let waiting = Waiting::default();
+        let (first, both, other) = (enter(&waiting, &["a"]), enter(&waiting, &["b", "a"]), enter(&waiting, &["c"]));
+        ["a", "b", "c"].into_iter().for_each(|key| write(&waiting, key, Kind::List));
+        assert_eq!((called(&both), called(&other), called(&first)), (None, Some(0), Some(0)));
+        // Its pop leaves an element.
+        write(&waiting, "a", Kind::List);
+        assert_eq!(called(&both), None);
+        drop(first);
+        assert_eq!([called(&both), called(&both), called(&both)], [Some(1), Some(0), None]);
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //! sleep     until something is written at one of its keys; then it tries there, and sleeps again if others were quicker
 //! ```
 //!
-//! Time, CLIENT UNBLOCK and the end of the connection end the wait while it sleeps, so no element is under way to somebody who is gone.
+//! Time, CLIENT UNBLOCK and the end of the connection end the wait while it sleeps. `retry.rs` has what is done at one key.
 //! Whoever wrote something does not go on before those who were called for it have tried: a client that pushes and then looks sees what
 //! is left.
 //! On several nodes others write too, and nobody calls from there: the first who waits at a key tries again and again, and whoever
@@ -21,17 +21,18 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-use crate::command::{Command, Flags, Made, Resolved, Wait};
+use crate::command::{Command, Made, Resolved, Wait};
 use crate::replica::Place;
 use crate::server::connection::{Connection, Ended, Reactor};
+use crate::server::retry::{Retried, Retry};
 use crate::server::run::{Part, Stage};
-use crate::server::work::Work;
+use crate::server::work::{Entry, EntryStep, Work};
 use crate::session::{Call, Client, Release};
-use crate::types::{Args, Kind};
+use crate::types::Args;
 use crate::wire::Verdict;
 
 /// How often somebody who waits tries where other nodes write too.
-const PAUSE: Duration = Duration::from_millis(50);
+pub(super) const PAUSE: Duration = Duration::from_millis(50);
 /// How often the others do, for whatever the first one may have missed.
 const SELDOM: Duration = Duration::from_secs(1);
 /// How long a writer leaves those who were called the time to try.
@@ -41,28 +42,25 @@ const EAGER_LOOKS: u32 = 1000;
 /// For ever, as far as timers go.
 const FOR_EVER: Duration = Duration::from_secs(30 * 365 * 86_400);
 
-/// After what time one whose last try had this end looks again by itself.
-fn pause(verdict: Verdict, is_alone: bool, place: &Place<'_>) -> Option<Duration> {
-    match (verdict == Verdict::Busy, is_alone) {
-        (true, _) => Some(PAUSE),
-        (false, true) => None,
-        (false, false) => Some(if place.looks() { PAUSE } else { SELDOM }),
+/// How long a client sleeps at most: until a retry is `due`, and in a cluster until it has to poll.
+fn pause(due: Option<Instant>, is_alone: bool, place: &Place<'_>) -> Option<Duration> {
+    if is_alone && due.is_none() {
+        return None;
     }
-}
-
-/// Whether somebody whose last try had this end goes on waiting.
-fn goes_on(resolved: Resolved, verdict: Verdict) -> bool {
-    match verdict {
-        // Busy: a script that has called it is not through yet.
-        Verdict::Nothing | Verdict::Busy => true,
-        // A value of another kind has come where elements are waited for.
-        Verdict::WrongKind => resolved.command.flags.has(Flags::IN_TURN),
-        _ => false,
-    }
+    let poll = if place.looks() { PAUSE } else { SELDOM };
+    let due = due.map(|due| due.saturating_duration_since(Instant::now()));
+    due.into_iter().chain((!is_alone).then_some(poll)).min()
 }
 
 /// A client counts as blocked as long as this is there.
 struct Blocked(Arc<Client>);
+
+impl Blocked {
+    fn new(client: &Arc<Client>) -> Blocked {
+        client.block();
+        Blocked(Arc::clone(client))
+    }
+}
 
 impl Drop for Blocked {
     fn drop(&mut self) {
@@ -108,7 +106,13 @@ impl Connection {
         resolved: Resolved,
         spans: Range<usize>,
     ) -> Result<(), Ended> {
-        if self.run_atomic(work, resolved, spans.clone()).await != Verdict::Nothing {
+        let is_alone = self.reactor.services.coordinator.is_alone();
+        if !is_alone && Box::pin(self.would_block(work, resolved, spans.clone())).await? {
+            // What running the command would have done besides.
+            self.session.levels.end_next();
+            work.replies += 1;
+            work.entries.push(Entry { spans: spans.clone(), operations: 0..0, step: EntryStep::Finish(resolved) });
+        } else if self.run_atomic(work, resolved, spans.clone()).await != Verdict::Nothing {
             return Ok(());
         }
         let carried = std::mem::take(&mut work.batch.carried().bytes);
@@ -119,7 +123,7 @@ impl Connection {
         self.waited += elapsed;
         self.arrived += elapsed;
         self.turn.end();
-        waited
+        waited.inspect_err(|_| work.output.clear())
     }
 
     async fn wait_for_elements(
@@ -129,23 +133,20 @@ impl Connection {
         carried: &[u8],
     ) -> Result<(), Ended> {
         let args = Args::new(&work.input, &work.spans[spans]);
-        let Some(Wait { timeout, keys, kind }) = resolved.command.wait(args) else { return Ok(()) };
-        // Each is made when it is first tried: of many keys mostly few are.
+        let Some(Wait { timeout, keys, kind, group }) = resolved.command.wait(args) else { return Ok(()) };
         let command = Made::of(args);
-        let names: Vec<Vec<u8>> = keys.iter().map(|key| args.get(*key).to_vec()).collect();
+        let (args, group) = (command.args(), group.map(|group| command.args().get(group)));
         let services = Arc::clone(&self.reactor.services);
         let waiting = services.coordinator.replica().waiting();
         let database = self.session.database;
-        let enter = || waiting.enter(database, names.iter().map(Vec::as_slice), kind);
+        let enter = || waiting.enter(database, keys.iter().map(|key| args.get(*key)), (kind, group));
         let mut place = enter();
         let client = Arc::clone(&self.session.client);
         self.session.note_command(resolved.command.name);
-        client.block();
-        let _blocked = Blocked(Arc::clone(&client));
         let over = sleep_until(Instant::now() + timeout.unwrap_or(FOR_EVER));
         tokio::pin!(over);
         let is_alone = services.coordinator.is_alone();
-        let (mut woken, mut verdict) = (Woken::Again, Verdict::Nothing);
+        let (mut woken, mut due, mut blocked) = (Woken::Again, None, None);
         loop {
             let tried = match woken {
                 Woken::Called(index) => index..index + 1,
@@ -165,29 +166,30 @@ impl Connection {
                     return Ok(());
                 }
                 Woken::Released(Release::Refused) => return self.refuse_to_wait(work),
-                Woken::Gone => {
-                    work.output.clear();
-                    return Err(Ended);
-                }
+                Woken::Gone => return Err(Ended),
             };
+            due = due.filter(|_| tried.len() < keys.len());
             for index in tried {
-                let Some(key) = keys.get(index) else { continue };
-                let made = match kind {
-                    Kind::Stream => resolved.command.on_one_stream(command.args(), *key, carried),
-                    _ => resolved.command.on_one_key(command.args(), *key),
-                };
-                verdict = self.try_once(work, resolved, &made).await;
-                if !goes_on(resolved, verdict) {
-                    if verdict.is_error() {
-                        // What it was called for is still there, for the next one.
-                        place.leave();
+                let Some(key) = keys.get(index).copied() else { continue };
+                let retried = self.retry(work, &Retry { resolved, args, key, kind, group, carried }).await;
+                match retried.inspect_err(|_| place.leave(index))? {
+                    Retried::Waits(delay) => {
+                        due = due.into_iter().chain(delay.map(|delay| Instant::now() + delay.min(FOR_EVER))).min();
                     }
-                    // It is idle from now on, not since before it waited.
-                    client.active_ms.store(work.batch.now_ms(), Ordering::Relaxed);
-                    return Ok(());
+                    Retried::Replied(verdict) => {
+                        if verdict.is_error() {
+                            // What it was called for is still there, for the next one.
+                            place.leave(index);
+                        }
+                        // It is idle from now on, not since before it waited.
+                        client.active_ms.store(work.batch.now_ms(), Ordering::Relaxed);
+                        return Ok(());
+                    }
                 }
             }
-            let pause = pause(verdict, is_alone, &place);
+            // Not before its first retry, which is out of turn: a client that is listed as blocked is served in order.
+            blocked.get_or_insert_with(|| Blocked::new(&client));
+            let pause = pause(due, is_alone, &place);
             woken = self.next_wake(work, (&client, &place), (over.as_mut(), pause)).await;
         }
     }
@@ -217,19 +219,6 @@ impl Connection {
         work.output.clear();
         self.stage(work).0.reply().error("UNBLOCKED client unblocked via CLIENT UNBLOCK");
         Ok(())
-    }
-
-    /// Tries a command again; what came of it.
-    async fn try_once(&mut self, work: &mut Work, resolved: Resolved, made: &Made) -> Verdict {
-        let Work { batch, output, .. } = work;
-        let reactor = &*self.reactor;
-        batch.clear(reactor.services.coordinator.replica().now_at(reactor.clock.monotonic()));
-        batch.commit_in(&reactor.commit);
-        output.clear();
-        let is_alone = reactor.services.coordinator.is_alone();
-        let (session, services) = (&mut self.session, &*reactor.services);
-        let mut stage = Stage { session, services, batch, output, is_alone, is_counted: false };
-        reactor.run_alone(&mut stage, &Part { resolved, args: made.args() }).await
     }
 
     /// Whether somebody who was called has yet to try, and that may be for what this connection wrote.

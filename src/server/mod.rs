@@ -38,6 +38,7 @@ mod progress;
 mod pulse;
 mod receipts;
 mod replicated;
+mod retry;
 mod run;
 mod scripts;
 mod settle;

@@ -59,7 +59,7 @@ pub(super) fn places<'a>(database: Database, command: &Command, args: Args<'a>) 
 }
 
 /// Whether all keys of a command are of one slot.
-fn is_united(database: Database, command: &Command, args: Args<'_>) -> bool {
+pub(super) fn is_united(database: Database, command: &Command, args: Args<'_>) -> bool {
     let mut slots = places(database, command, args).map(|(database, key)| slot_of(database, key));
     let first = slots.next();
     slots.all(|slot| Some(slot) == first)
