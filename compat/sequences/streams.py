@@ -6,7 +6,8 @@ from sequences.values import count, integer, one, own_key, small, value
 
 GROUPS = [b"g", b"h", b"g", b"none"]
 CONSUMERS = [b"alice", b"bob", b"carol"]
-FILL = b"for n = 0, ARGV[2] do redis.pcall('XADD', KEYS[1], (ARGV[1] + math.floor(n / 4)) .. '-' .. n % 4, 'f', n) end"
+# Bounded, because a mutation may replace the count.
+FILL = b"for n = 0, math.min(ARGV[2], 150) do redis.pcall('XADD', KEYS[1], (ARGV[1] + math.floor(n / 4)) .. '-' .. n % 4, 'f', n) end"
 TIMELESS = b"local all = redis.pcall('XPENDING', KEYS[1], unpack(ARGV)) for _, one in ipairs(all) do one[3] = 0 end return all"
 
 
