@@ -296,7 +296,7 @@ fn halved(number: u64) -> Result<usize, Unreadable> {
 #[cfg(test)]
 mod tests {
     use proptest::collection::vec;
-    use proptest::prelude::{ProptestConfig, Strategy, any, prop_assert, prop_assert_eq, proptest};
+    use proptest::prelude::{ProptestConfig, Strategy, any, prop_assert_eq, proptest};
 
     use super::{Element, Named};
     use crate::codec::any_bytes;
