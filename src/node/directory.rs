@@ -5,7 +5,7 @@
 //! Invariant: a node that had a store never starts without one.
 //! Invariant: the incarnation is raised durably before anything can draw a dot.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -16,10 +16,15 @@ use crate::ledger::{FILES as CANDIDATE_FILES, Facts, Ledger, Running, Setback};
 use crate::node::error::Error;
 use crate::node::keeping::FOLDER as HINTS;
 use crate::storage::{FOLDER, has_store};
-use crate::types::Incarnation;
+use crate::types::{Incarnation, NodeId};
 
 /// What filesystems put into an empty directory.
 const LOST_AND_FOUND: &str = "lost+found";
+/// Prefix of the folder that [`set_aside`] makes; the old node id follows.
+const ASIDE: &str = "left-";
+/// The two copies of the ledger, and its lock.
+const LEDGER_COPIES: [&str; 2] = ["ledger", "ledger.copy"];
+const LEDGER_LOCK: &str = "ledger.lock";
 
 /// What the user wants of an empty data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,15 +72,66 @@ pub(super) fn check(disk: &dyn Disk, dir: &Path, intent: Intent) -> Result<bool,
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         Err(source) => return Err(Error::Machine { tried: "the data directory cannot be read", source }),
     };
-    if let Some(found) =
-        names.into_iter().find(|name| name != LOST_AND_FOUND && !CANDIDATE_FILES.contains(&name.as_str()))
-    {
+    let is_expected = |name: &str| name == LOST_AND_FOUND || CANDIDATE_FILES.contains(&name) || is_aside(name);
+    if let Some(found) = names.into_iter().find(|name| !is_expected(name)) {
         return Err(Error::Foreign { path: dir.to_owned(), found });
     }
     match intent {
         Intent::Found(_) | Intent::Join => Ok(false),
         Intent::Reopen => Err(Error::Empty { path: dir.to_owned() }),
     }
+}
+
+/// Moves the files of a node that has left into a folder of its data directory, so that a new node can start there, and returns
+/// that folder. The folder of an earlier node is deleted. The data directory itself stays, because it may be a mount point.
+pub(super) fn set_aside(ledger: &Ledger) -> Result<PathBuf, Error> {
+    let (disk, dir, facts) = (&**ledger.place().0, ledger.place().1, ledger.facts());
+    let failed = |source| Error::Machine { tried: "the data of the node that has left cannot be moved aside", source };
+    let own = format!("{ASIDE}{}", facts.node_id);
+    let aside = dir.join(&own);
+    let names = disk.list(dir).map_err(failed)?;
+    let mut earlier = names.iter().filter(|name| is_aside(name) && **name != own);
+    earlier.try_for_each(|name| remove_tree(disk, &dir.join(name))).map_err(failed)?;
+    // The ledger moves last, so a start after a crash comes here again. That start must not insist on the store.
+    if facts.has_store {
+        ledger.mark_store_lost(facts.incarnation.0)?;
+    }
+    let moving = names.iter().filter(|name| !is_aside(name) && ![LOST_AND_FOUND, LEDGER_LOCK].contains(&name.as_str()));
+    let (copies, data): (Vec<&String>, Vec<&String>) = moving.partition(|name| LEDGER_COPIES.contains(&name.as_str()));
+    disk.make_dir(&aside).and_then(|()| disk.sync_dir(dir)).map_err(failed)?;
+    for names in [data, copies] {
+        names.into_iter().try_for_each(|name| move_tree(disk, &dir.join(name), &aside.join(name))).map_err(failed)?;
+        disk.sync_dir(&aside).and_then(|()| disk.sync_dir(dir)).map_err(failed)?;
+    }
+    Ok(aside)
+}
+
+fn is_aside(name: &str) -> bool {
+    let is_id = |id: &str| id.len() == 2 * size_of::<NodeId>() && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    name.strip_prefix(ASIDE).is_some_and(is_id)
+}
+
+/// Moves a file, or a directory: entry by entry where it cannot be renamed as a whole.
+fn move_tree(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
+    let Err(error) = disk.rename(from, to) else { return Ok(()) };
+    let Ok(names) = disk.list(from) else {
+        return if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) };
+    };
+    disk.make_dir(to)?;
+    names.iter().try_for_each(|name| move_tree(disk, &from.join(name), &to.join(name)))?;
+    disk.sync_dir(to)?;
+    disk.sync_dir(from)?;
+    disk.remove_dir(from)
+}
+
+/// Deletes a file or a directory. A symbolic link is deleted, not followed.
+fn remove_tree(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    let Err(error) = disk.remove(path) else { return Ok(()) };
+    let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Err(error) };
+    let is_link = disk.resolve(path)? != disk.resolve(parent)?.join(name);
+    let Some(names) = disk.list(path).ok().filter(|_| !is_link) else { return Err(error) };
+    names.iter().try_for_each(|name| remove_tree(disk, &path.join(name)))?;
+    disk.remove_dir(path)
 }
 
 /// Looks at who else may come near the data directory `dir`: copies never go into one, where their names could be those of the

@@ -34,6 +34,7 @@ mod pacing;
 mod ports;
 mod process;
 mod reach;
+mod rejoin;
 mod scaler;
 mod scaling;
 mod search;

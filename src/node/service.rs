@@ -17,12 +17,13 @@ use std::sync::Arc;
 use crate::causality::Time;
 use crate::coordinator::{EVERYONE, LEADS, MemberService};
 use crate::gossip::{self, Gossip};
+use crate::node::rejoin;
 use crate::paxos::Decided;
 use crate::peer::{Incoming, Peers, Remote, Response, ResponseFuture, Service};
 use crate::repair::{self, Copies};
 use crate::replica::Replica;
 use crate::server::ForwardedService;
-use crate::topology::{Agreement, Request, TOPIC};
+use crate::topology::{Agreement, Answer, Request, TOPIC};
 use crate::types::{Epoch, NodeId, NodeNumber};
 use crate::wire::{Frame, Kind, Message, Reason, Refusal, RefusedFrame, Request as Asked};
 
@@ -123,6 +124,13 @@ impl NodeService {
         };
         if !may_ask {
             return stranger();
+        }
+        if let Request::Join(application) = &asked
+            && let topology = self.agreement.current().topology()
+            && from.cluster.is_some()
+            && topology.was_removed(from.node)
+        {
+            return Answer::Join(rejoin::demand(&self.gossip, &topology, &application.candidate.dc)).message();
         }
         match self.agreement.answer(from.node, asked).await {
             Ok(answer) => answer.message(),

@@ -22,7 +22,7 @@ use crate::node::log::LogControl;
 use crate::node::membership::Beginning;
 use crate::node::ports::Ports;
 use crate::node::talk::{Talk, TalkParts};
-use crate::node::{Node, files, store, upkeep};
+use crate::node::{Node, files, rejoin, store, upkeep};
 use crate::replica::{PurgeFloors, Replica, ReplicaOptions, ReplicaParts, Timekeeper};
 use crate::ring::{Candidate, Topology};
 use crate::script::Shelf;
@@ -95,7 +95,8 @@ impl Node {
         let dir = Path::new(settings.text("data"));
         let Front { progress, http, loading } = front;
         let addresses = Addresses { announced: announcement(env, settings, &progress).await?, ..addresses };
-        let ledger = Beginning { env, settings, dir, addresses, peers: &peers, progress: &progress }.ledger().await?;
+        let ledger =
+            rejoin::ledger(&Beginning { env, settings, dir, addresses, peers: &peers, progress: &progress }).await?;
         progress.wait_for("the node opens its store");
         let settings = &settled(settings, &ledger)?;
         // The ledger is written before the store is open: on a full disk from what was kept for such.

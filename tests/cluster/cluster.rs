@@ -202,6 +202,17 @@ impl Cluster {
         }
     }
 
+    /// Stops nodes that have left and, restarted with `join`, wait until they are wanted. `said` has the replies to INFO.
+    fn stop_former_members(&mut self, nodes: &[usize], said: &[String]) {
+        let has_left = |said: &String| said.contains("loading_reason:this node has left");
+        for &node in nodes.iter().filter(|_| said.iter().any(has_left)) {
+            if self.try_ask(node, "INFO").as_ref().is_some_and(has_left) {
+                self.world.crash(name(node), Death::Kill);
+                self.gone.insert(node);
+            }
+        }
+    }
+
     /// Waits until each node is connected to the others and goes by the same topology.
     pub(crate) fn wait_for_all(&mut self) {
         let end = self.world.elapsed() + RECOVERY;
@@ -218,6 +229,7 @@ impl Cluster {
             }
             assert!(self.world.elapsed() < end, "they do not find each other:\n{}", self.world.events.text());
             self.look_after(&nodes);
+            self.stop_former_members(&nodes, &said);
             self.world.pass(SECOND / 10);
         }
     }

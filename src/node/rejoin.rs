@@ -1,0 +1,106 @@
+//! A node that has left its cluster and is started again with `--join`, as a pod of a StatefulSet is on its retained volume.
+//!
+//! It waits until the cluster wants more nodes, moves its old data aside, and joins as a new node. Joining at once would undo
+//! every scale-down, because Kubernetes restarts the pod that has just left before the scaler removes it.
+//!
+//! The question is a join request that proves the cluster's secret under the removed id. The answer is [`Reception::Waiting`] with
+//! the actual and the wanted number of nodes; older releases refuse the request, which counts as "not wanted".
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::LocalSet;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::gossip::Gossip;
+use crate::ledger::{Facts, Ledger};
+use crate::node::error::Error;
+use crate::node::membership::Beginning;
+use crate::node::{directory, identity, scaling};
+use crate::peer::{Local, Options, Parts};
+use crate::ring::{Candidate, Topology};
+use crate::topology::{self, Application, JoinState, Reception};
+
+/// Pause after a member has refused the question.
+const RETRY: Duration = Duration::from_secs(2);
+
+/// [`Beginning::ledger`], except that a node that has left and has `--join` gets a new ledger once the cluster wants a node.
+pub(super) async fn ledger(beginning: &Beginning<'_>) -> Result<Ledger, Error> {
+    let Beginning { env, settings, dir, progress, .. } = *beginning;
+    let left = match beginning.ledger().await {
+        Err(left @ Error::Left { .. }) if !settings.join().is_empty() => left,
+        opened => return opened,
+    };
+    let old = Ledger::open(Arc::clone(&env.disk), dir)?;
+    let facts = old.facts();
+    let candidate = beginning.candidate(facts.node_id);
+    if is_name_taken(&facts, &candidate.name) {
+        // It was replaced, and could not join under this name.
+        return Err(left);
+    }
+    let waiting = format!(
+        "this node has left its cluster, and joins as a new node when autoscaling wants one in {}; to add it now, empty {} and \
+         restart it",
+        candidate.dc,
+        dir.display()
+    );
+    tracing::info!("{waiting}");
+    progress.wait_for(waiting);
+    LocalSet::new().run_until(until_wanted(beginning, &facts, candidate)).await;
+    let aside = directory::set_aside(&old)?;
+    drop(old);
+    tracing::info!(aside = %aside.display(), "the cluster wants a node: the old data was moved aside");
+    beginning.ledger().await
+}
+
+/// A member's answer to a former member in the data centre `dc`.
+pub(super) fn demand(gossip: &Gossip, topology: &Topology, dc: &str) -> Reception {
+    let scaling = scaling::status(gossip, topology);
+    let found = scaling.dcs(topology).find(|(name, ..)| *name == dc);
+    let (present, wanted) = found.map_or((0, 0), |(_, present, wanted, _)| (present, wanted));
+    let [present, wanted] = [present, wanted].map(|nodes| u16::try_from(nodes).unwrap_or(u16::MAX));
+    Reception::Waiting { present, wanted }
+}
+
+fn is_name_taken(facts: &Facts, name: &str) -> bool {
+    let topology = facts.topology.as_ref().and_then(|value| Topology::decode(&value.bytes).ok());
+    topology.is_some_and(|topology| topology.members().iter().any(|member| member.name == name))
+}
+
+async fn until_wanted(beginning: &Beginning<'_>, facts: &Facts, candidate: Candidate) {
+    let Beginning { env, settings, addresses, .. } = *beginning;
+    let identity = identity::local(settings, addresses.peers, facts.node_id, Some((facts.cluster_id, facts.secret)));
+    let parts = Parts {
+        net: Arc::clone(&env.net),
+        random: Arc::clone(&env.random),
+        local: Arc::new(Local::new(identity)),
+        options: Options::default(),
+        observer: Arc::new(|_| ()),
+    };
+    let application = || Application { candidate: candidate.clone(), wall_ms: env.clock.wall_ms(), claim: [0; 32] };
+    let is_wanted = CancellationToken::new();
+    let changed = |state: &JoinState| match state {
+        JoinState::Waiting { present, wanted } if wanted > present => is_wanted.cancel(),
+        JoinState::Unreachable(why) => tracing::warn!(why, "no node to join answers yet"),
+        JoinState::Waiting { .. } | JoinState::Later(_) => {}
+    };
+    let asking = async {
+        let mut logged = String::new();
+        while let Err(refusal) = topology::join(parts.clone(), settings.join(), &application, &changed).await {
+            if logged != refusal.text {
+                tracing::warn!(%refusal, "the cluster does not say whether it wants a node");
+                logged = refusal.text;
+            }
+            sleep(RETRY).await;
+        }
+        // A removed id is never welcomed.
+        pending::<()>().await;
+    };
+    tokio::select! {
+        biased;
+        () = is_wanted.cancelled() => {}
+        () = asking => {}
+    }
+}
