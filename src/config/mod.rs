@@ -27,6 +27,7 @@ pub use output::{OutputClass, OutputLimits};
 pub use print::{meaning, print, summary, wrap};
 pub use secrets::secret_in;
 pub use settings::Settings;
+pub(crate) use sources::LEFT_VARIABLE;
 pub use sources::{Config, Sources};
 pub use table::{Change, SPECS, Spec};
 pub(crate) use value::parse_size;

@@ -13,6 +13,8 @@ use crate::env::os::others_can_read;
 
 /// The variable that names the configuration file.
 const FILE_VARIABLE: &str = "ANNULUS_CONFIG";
+/// The variable in which `annulus scaler` names the nodes that have left. It is no setting, but the scaler's command may start a node.
+pub(crate) const LEFT_VARIABLE: &str = "ANNULUS_LEFT";
 const PREFIX: &str = "ANNULUS_";
 
 /// Where a configuration comes from.
@@ -70,7 +72,8 @@ impl Config {
 fn set_variable(settings: &mut Settings, variable: &OsStr, value: &OsStr) -> Result<(), Error> {
     // A name that is no UTF-8 is that of no setting, and told so if it begins as theirs.
     let variable = &*variable.to_string_lossy();
-    if !variable.starts_with(PREFIX) || variable == FILE_VARIABLE || is_of_kubernetes(variable) {
+    if !variable.starts_with(PREFIX) || [FILE_VARIABLE, LEFT_VARIABLE].contains(&variable) || is_of_kubernetes(variable)
+    {
         return Ok(());
     }
     let place = Place::Variable(variable.to_owned());

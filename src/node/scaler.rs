@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep};
 
+use crate::config::LEFT_VARIABLE;
 use crate::env::os::Child;
 use crate::node::demand::Demand;
 use crate::node::error::Error;
@@ -138,7 +139,7 @@ impl Scaler {
         let left: Vec<&str> = duty.left.iter().map(String::as_str).collect();
         let line = format!("{} {wanted}", self.command);
         say(&format!("{dc}: {line}"));
-        let variables = [("ANNULUS_DC", dc.to_owned()), ("ANNULUS_LEFT", left.join(" "))];
+        let variables = [("ANNULUS_DC", dc.to_owned()), (LEFT_VARIABLE, left.join(" "))];
         match finish(Child::of_line(&line, &variables)).await {
             Ok(None) => true,
             Ok(Some(how)) => {

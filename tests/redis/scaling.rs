@@ -50,3 +50,26 @@ fn a_command_brings_the_nodes_that_a_cluster_wants() {
     assert!(metrics.contains("\nannulus_nodes_wanted{dc=\"dc1\"} 4\n"), "{metrics}");
     assert!(metrics.contains("\nannulus_load_ratio{resource=\"processor\"} "), "{metrics}");
 }
+
+#[test]
+fn a_scaler_command_can_start_a_node() {
+    let flags = ["--autoscale", "on", "--autoscale-max", "3", "--autoscale-patience", "1s", "--dc", "west"];
+    let server = Server::with(&flags);
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    // An empty data directory ends the node once it has accepted its settings. `true` takes the number of nodes.
+    let command = format!("'{}' serve 2>output; mv output said; true", env!("CARGO_BIN_EXE_annulus"));
+    let mut scaler = Command::new(env!("CARGO_BIN_EXE_annulus"))
+        .args(["scaler", "--at", &format!("127.0.0.1:{}", server.port()), "--command", &command])
+        .current_dir(directory.path())
+        .stdout(Stdio::null())
+        .spawn()
+        .expect("the program was built");
+    let said = || std::fs::read_to_string(directory.path().join("said")).unwrap_or_default();
+    let end = Instant::now() + Duration::from_secs(60);
+    while said().is_empty() && Instant::now() < end {
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    kill_process(Pid::from_child(&scaler), Signal::TERM).expect("a child of this process");
+    scaler.wait().expect("a child of this process");
+    assert!(said().contains("the data directory annulus-data is empty"), "{}", said());
+}
