@@ -9,11 +9,13 @@ use redis_protocol::resp2::types::OwnedFrame;
 use serde_json::{Map, Value};
 use tokio::runtime::Builder;
 
-use crate::node::client::{Client, pairs, strange, text};
+use crate::node::client::{Client, object, pairs, strange, text};
 use crate::node::error::Error;
 
 /// How long the node may take to answer.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// The field of RING with a map for each data centre.
+const LOSS: &str = "data-centre-loss";
 
 /// What a node said of its cluster.
 #[derive(Clone, Debug)]
@@ -38,7 +40,10 @@ pub fn survey(place: &str, password: &str) -> Result<Survey, Error> {
 
 pub(super) async fn ask(place: &str, password: &str) -> io::Result<Survey> {
     let mut client = Client::connect(place, password).await?;
-    let Value::Object(ring) = pairs(client.call(&["RING"]).await?) else { return Err(strange()) };
+    let Value::Object(mut ring) = pairs(client.call(&["RING"]).await?) else { return Err(strange()) };
+    if let Some(Value::Array(losses)) = ring.get_mut(LOSS) {
+        losses.iter_mut().for_each(|loss| *loss = Value::Object(object(loss)));
+    }
     let OwnedFrame::Array(nodes) = client.call(&["RING", "NODES"]).await? else { return Err(strange()) };
     let nodes = nodes.into_iter().map(|node| match pairs(node) {
         Value::Object(node) => Ok(node),
@@ -79,7 +84,12 @@ impl Survey {
              the move\n\n"
         );
         rows.iter().for_each(|row| text.push_str(&line(row, &rows)));
-        for (heading, lines) in [("under way", self.progress()), ("the asked node says", self.lines("concerns"))] {
+        let sections = [
+            ("if a data centre is lost", self.losses(arcs)),
+            ("under way", self.progress()),
+            ("the asked node says", self.lines("concerns")),
+        ];
+        for (heading, lines) in sections {
             if !lines.is_empty() {
                 text.push_str(&format!("\n{heading}:\n"));
                 lines.iter().for_each(|line| text.push_str(&format!("  {line}\n")));
@@ -92,6 +102,18 @@ impl Survey {
     #[must_use]
     pub(super) fn progress(&self) -> Vec<String> {
         self.lines("progress")
+    }
+
+    /// A line for each data centre, if there are several.
+    fn losses(&self, arcs: u64) -> Vec<String> {
+        let losses = self.ring.get(LOSS).and_then(Value::as_array).filter(|losses| losses.len() > 1);
+        let line = |loss: &Value| {
+            let [dc, short, voters, left, remedy] =
+                ["dc", "arcs-without-quorum", "voters", "voters-left", "remedy"].map(|name| text(&loss[name]));
+            let quorum = if short == "0" { "goes on".to_owned() } else { format!("fails for {short} of {arcs} arcs") };
+            format!("{dc}: QUORUM {quorum}, {left} of {voters} voters left; if it never returns: {remedy}")
+        };
+        losses.into_iter().flatten().map(line).collect()
     }
 
     fn lines(&self, name: &str) -> Vec<String> {

@@ -4,6 +4,10 @@ use crate::ledger;
 use crate::paxos::ValueTooLong;
 use crate::ring::{DecodeError, Refused};
 
+/// What an operator can do without a majority of the voters.
+const REMEDY: &str = "start the nodes that `annulus status` shows as down or, if they are lost for good, stop one survivor and run \
+                      `annulus recover --data DIR --lost NAME,..` on it";
+
 /// Why the topology was not changed, or not adopted.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -13,7 +17,7 @@ pub enum Error {
     /// Too few of the nodes that decide answered in time. Whether the change is made is settled by `settling`.
     #[error(
         "a change of the cluster needs {needed} of its {keepers} keepers, {reached} can be reached; it may still be made, which is \
-         settled within seconds once {needed} can be reached"
+         settled within seconds once {needed} can be reached; {REMEDY}"
     )]
     NoMajority {
         /// Keepers that have to agree.
@@ -24,7 +28,7 @@ pub enum Error {
         reached: usize,
     },
     /// Too few of them could be reached, so none was asked.
-    #[error("a change of the cluster needs {needed} of its {keepers} keepers, {reached} can be reached")]
+    #[error("a change of the cluster needs {needed} of its {keepers} keepers, {reached} can be reached; {REMEDY}")]
     NotAsked {
         /// Keepers that have to agree.
         needed: usize,

@@ -311,11 +311,9 @@ fn nothing_is_decided_without_a_majority_of_the_keepers() {
         let mut members = cluster(&net).await;
         let disks = [members.pop().unwrap().stop().await, members.pop().unwrap().stop().await];
         let refused = members[0].change(&Change::Flush(Database(0), 5)).await.expect_err("it is alone");
-        assert_eq!(
-            refused.to_string(),
-            "a change of the cluster needs 2 of its 3 keepers, 1 can be reached; it may still be made, which is settled within \
-             seconds once 2 can be reached"
-        );
+        let expected = "a change of the cluster needs 2 of its 3 keepers, 1 can be reached; it may still be made, which is settled within \
+                        seconds once 2 can be reached; start the nodes";
+        assert!(refused.to_string().starts_with(expected), "{refused}");
         assert_eq!(members[0].epoch(), 1);
         let [third, second] = disks;
         let (second, third) = (start(2, &net, second).await, start(3, &net, third).await);

@@ -243,7 +243,7 @@ fn a_flush_that_too_few_keepers_agree_to_is_not_called_refused() {
     // Once it is known that too few can be reached nobody is asked any more.
     trio.world.pass(NOTICED);
     let told = trio.ask(0, "FLUSHALL");
-    assert!(told.starts_with("-UNAVAILABLE") && told.ends_with("1 can be reached\r\n"), "{told}");
+    assert!(told.starts_with("-UNAVAILABLE") && told.contains("1 can be reached; start the nodes"), "{told}");
 }
 
 #[test]

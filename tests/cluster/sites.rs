@@ -228,3 +228,60 @@ fn a_cluster_moves_from_one_site_to_another() {
     }
     clients.check_all();
 }
+
+/// The field `remedy` that RING shows for the loss of `site`.
+fn remedy(cluster: &mut Cluster, site: &str) -> String {
+    let ring = cluster.ask(0, "RING");
+    let loss = ring.lines().skip_while(|line| *line != "data-centre-loss").skip_while(|line| *line != site);
+    loss.skip_while(|line| *line != "remedy").nth(2).unwrap_or_else(|| panic!("{ring}")).to_owned()
+}
+
+/// Kills the nodes of `site`, and returns a survivor and its reply to the removal.
+fn lose_and_remove(cluster: &mut Cluster, site: &str) -> (usize, String) {
+    cluster.world.pass(5 * SECOND);
+    let lost = cluster.nodes_in(site);
+    lost.iter().for_each(|node| cluster.strike(Fault::Die(*node, Death::Power)));
+    cluster.world.pass(15 * SECOND);
+    let survivor = cluster.nodes().into_iter().find(|node| !lost.contains(node)).unwrap();
+    (survivor, cluster.ask(survivor, &format!("RING REMOVE DC {site}")))
+}
+
+/// Five voters in two data centres: one of them has three, and which one depends on the random ids of the nodes.
+#[test]
+fn ring_predicts_whether_a_lost_data_centre_can_be_removed() {
+    let mut removed = 0;
+    for site in ["east", "west"] {
+        let mut cluster = found(&TWO, 985, &[]);
+        cluster.tell(0, "SET k v");
+        let remedy = remedy(&mut cluster, site);
+        let (survivor, reply) = lose_and_remove(&mut cluster, site);
+        if remedy == "annulus recover" {
+            assert!(reply.starts_with("-UNAVAILABLE") && reply.contains("`annulus recover --data"), "{reply}");
+            continue;
+        }
+        assert_eq!((remedy, reply.as_str()), (format!("RING REMOVE DC {site}"), "+OK\r\n"));
+        let end = cluster.world.elapsed() + WHOLE;
+        while told(&mut cluster, survivor, "nodes") != Some(3) {
+            assert!(cluster.world.elapsed() < end, "{}", cluster.ask(survivor, "RING"));
+            cluster.world.pass(SECOND);
+        }
+        assert_eq!(cluster.get(survivor, "k").as_deref(), Some("v"));
+        removed += 1;
+    }
+    assert_eq!(removed, 1);
+}
+
+/// East has two of five voters, but three of five replicas.
+#[test]
+fn a_removal_that_lacks_replicas_says_what_to_do() {
+    let mut cluster = found(&["east", "east", "east", "north", "west", "south"], 986, &[]);
+    cluster.world.pass(5 * SECOND);
+    cluster.tell(0, "RING WEIGHT six 0 FORCE");
+    cluster.world.pass(20 * SECOND);
+    assert_eq!(remedy(&mut cluster, "east"), "annulus recover");
+    let (survivor, reply) = lose_and_remove(&mut cluster, "east");
+    assert_eq!(reply, "+OK\r\n");
+    cluster.world.pass(10 * SECOND);
+    let ring = cluster.ask(survivor, "RING");
+    assert!(ring.contains("arcs cannot move because most of their replicas are down"), "{ring}");
+}

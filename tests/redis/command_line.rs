@@ -160,3 +160,19 @@ fn a_status_that_is_refused_for_its_password_names_the_flag() {
     assert!(code == Some(1) && text.contains("NOAUTH") && text.contains("--requirepass"), "{text}");
     assert_eq!(annulus(&["status", "--at", &at, "--requirepass", "secret"]).0, Some(0));
 }
+
+#[test]
+fn status_says_what_the_loss_of_each_data_centre_means() {
+    let mut east = Server::begin(&["--found", "3", "--dc", "east"]);
+    let join = format!("127.0.0.1:{}", east.peer_port());
+    let _others = ["east", "west"].map(|dc| Server::begin(&["--join", &join, "--dc", dc]));
+    east.wait_until_it_answers();
+    let at = format!("127.0.0.1:{}", east.port());
+    let (_, text) = annulus(&["status", "--at", &at]);
+    let expected = "if a data centre is lost:\n  \
+                    east: QUORUM fails for 1024 of 1024 arcs, 1 of 3 voters left; if it never returns: annulus recover\n  \
+                    west: QUORUM goes on, 2 of 3 voters left; if it never returns: RING REMOVE DC west\n";
+    assert!(text.contains(expected), "{text}");
+    let (_, json) = annulus(&["status", "--at", &at, "--json"]);
+    assert!(json.contains("\"remedy\": \"RING REMOVE DC west\""), "{json}");
+}

@@ -1,6 +1,7 @@
 //! RING: who holds what, in this store's own words; CLUSTER tells the same in those of Redis Cluster.
 
 mod change;
+mod loss;
 mod moves;
 mod plan;
 mod scale;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 
 use crate::command::cluster::endpoint;
 use crate::command::cluster::ring::change::{plan_remove, plan_weight};
+use crate::command::cluster::ring::loss::{reply_losses, stalled_moves};
 use crate::command::cluster::ring::moves::finish_moves;
 use crate::command::cluster::ring::plan::finish_plan;
 use crate::command::cluster::ring::scale::finish_scale;
@@ -116,7 +118,7 @@ fn finish_ring(finishing: &mut Finishing<'_>) -> Next {
     let ring = Ring::of(finishing);
     let status = finishing.services.admin.status();
     let reply = &mut finishing.reply;
-    reply.map(9);
+    reply.map(10);
     let topology = &ring.topology;
     number(reply, "epoch", topology.epoch().0);
     number(reply, "nodes", topology.members().len() as u64);
@@ -127,11 +129,15 @@ fn finish_ring(finishing: &mut Finishing<'_>) -> Next {
     reply.bulk(b"concerns");
     reply.array(status.refusals.len() + status.warnings.len());
     status.refusals.iter().chain(&status.warnings).for_each(|concern| reply.bulk(concern.as_bytes()));
-    let progress = topology.told_progress(&status.cluster.down(topology));
+    let down = status.cluster.down(topology);
+    let mut progress = topology.told_progress(&down);
+    progress.extend(stalled_moves(topology, &down));
     reply.bulk(b"progress");
     reply.array(progress.len());
     progress.iter().for_each(|line| reply.bulk(line.as_bytes()));
     synced(reply, status.hints.and_then(|hints| hints.exchange.synced_ms));
+    reply.bulk(b"data-centre-loss");
+    reply_losses(reply, topology);
     Next::Done
 }
 

@@ -1,0 +1,49 @@
+//! What the loss of a whole data centre would mean, for RING and `annulus status`.
+
+use std::collections::BTreeSet;
+
+use crate::command::cluster::ring::{number, text};
+use crate::resp::Reply;
+use crate::ring::{ArcPlacement, Topology};
+use crate::types::NodeNumber;
+
+/// Writes a map for each data centre, assuming that all nodes of the others are up.
+pub(super) fn reply_losses(reply: &mut Reply<'_>, topology: &Topology) {
+    let dcs = topology.dcs();
+    reply.array(dcs.len());
+    for dc in dcs {
+        let lost: BTreeSet<NodeNumber> =
+            topology.members().iter().filter(|member| member.dc == dc).map(|member| member.number).collect();
+        let voters = topology.keepers().len();
+        let voters_left = topology.keepers().iter().filter(|voter| !lost.contains(voter)).count();
+        let remedy = if topology.arcs().iter().all(|arc| arc.replicas.iter().all(|one| lost.contains(&one.node))) {
+            "restore a backup".to_owned()
+        } else if 2 * voters_left > voters && topology.arcs().iter().all(|arc| can_move_without(arc, &lost)) {
+            format!("RING REMOVE DC {dc}")
+        } else {
+            "annulus recover".to_owned()
+        };
+        reply.map(5);
+        text(reply, "dc", dc);
+        number(reply, "arcs-without-quorum", u64::from(topology.arcs_without_quorum(&lost)));
+        number(reply, "voters", voters as u64);
+        number(reply, "voters-left", voters_left as u64);
+        text(reply, "remedy", &remedy);
+    }
+}
+
+/// A line of progress for moves that cannot finish while the nodes `down` are. The voters may have accepted the removal all the same.
+pub(super) fn stalled_moves(topology: &Topology, down: &BTreeSet<NodeNumber>) -> Option<String> {
+    let stalled = topology.arcs().iter().filter(|arc| arc.is_moving() && !can_move_without(arc, down)).count();
+    (stalled > 0).then(|| {
+        format!(
+            "{stalled} arcs cannot move because most of their replicas are down: start those nodes or, if they are lost for good, \
+             use `annulus recover`"
+        )
+    })
+}
+
+/// Half of the replicas overlap every write quorum, which is what [`Topology::is_filled`] requires.
+fn can_move_without(arc: &ArcPlacement, lost: &BTreeSet<NodeNumber>) -> bool {
+    2 * arc.replicas.iter().filter(|replica| !lost.contains(&replica.node)).count() >= arc.replicas.len()
+}
