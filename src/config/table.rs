@@ -88,13 +88,13 @@ pub static SPECS: &[Spec] = &[
         "announce-port",
         Kind::Number(0, 65_535),
         "0",
-        "The port under which clients reach it there. 0: the one that it listens on.",
+        "The port under which clients reach it at announce-host, without which it is ignored. 0: the one that it listens on.",
     ),
     Spec::new(
         "announce-peer-port",
         Kind::Number(0, 65_535),
         "0",
-        "The port under which other nodes reach it there. 0: the one that it listens on.",
+        "The port under which other nodes reach it at announce-host, without which it is ignored. 0: the one that it listens on.",
     ),
     Spec::new("data", Kind::Text, "annulus-data", "The data directory."),
     Spec::new(
@@ -108,9 +108,9 @@ pub static SPECS: &[Spec] = &[
         "join",
         Kind::Places,
         "",
-        "Peer addresses of nodes (HOST:PORT), one of them the founder, whose cluster this node is to be in if its data \
-         directory is empty. Names are looked up again until one answers. Later it is where members are looked for that are \
-         not where they were: a restart needs it only if all of them may have got new addresses.",
+        "Peer addresses (HOST:PORT) of members, or of a founder that waits, whose cluster this node joins if its data \
+         directory is empty. Names are looked up again until one answers. A restart needs it only if all members may have new \
+         addresses. With it, a node that has left does not exit: it waits, and joins as a new node when autoscaling wants one.",
     ),
     Spec::new(
         "cluster-secret",
@@ -138,13 +138,14 @@ pub static SPECS: &[Spec] = &[
         "",
         "What people call this node, and no other. Empty: made of its id. A restart needs neither this nor the next three.",
     ),
-    Spec::new("zone", Kind::Word, "zone1", "Rack or availability zone of this node."),
+    Spec::new("zone", Kind::Word, "zone1", "Rack or availability zone of this node. If it changes, replicas move to stay in different zones."),
     Spec::new("dc", Kind::Word, "dc1", "Data centre of this node. Fixed once it is in a cluster."),
     Spec::new(
         "weight",
         Kind::Number(1, 10_000),
         "100",
-        "Share of the ring, against the weights of other nodes. Fixed once it is in a cluster.",
+        "Share of the keys, relative to the weights of other nodes. It applies when the node founds or joins a cluster; after that, \
+         RING WEIGHT changes it.",
     ),
     Spec::new(
         "durability",
@@ -192,7 +193,8 @@ pub static SPECS: &[Spec] = &[
         "max-clock-skew",
         Kind::Duration(1, 60_000),
         "500ms",
-        "How far the clocks of the nodes may be apart before that is told; a write that is dated further ahead is refused.",
+        "How far the nodes' clocks may differ before the log, /health and `annulus status` warn. A new node whose clock is further \
+         off cannot join. A member's wrong clock fails no write: the nodes use the median of their clocks.",
     ),
     Spec::new(
         "hints-max-bytes",
@@ -270,7 +272,7 @@ pub static SPECS: &[Spec] = &[
         "timeout",
         Kind::Number(0, i32::MAX as i64),
         "0",
-        "Seconds after which a connection that sends nothing is closed. 0: never.",
+        "Seconds after which a connection that sends nothing is closed. Blocked clients, subscribers and MONITOR are exempt. 0: never.",
     )
     .changes(),
     Spec::new(
@@ -292,7 +294,7 @@ pub static SPECS: &[Spec] = &[
         "1m",
         "How often it is found out what of deleted keys need not be remembered any more.",
     ),
-    Spec::new("max-pair-bytes", Kind::Bytes(KB, 512 * MB), "1MB", "Longest key and value together."),
+    Spec::new("max-pair-bytes", Kind::Bytes(KB, 512 * MB), "1MB", "Longest key and value together; in a collection, the longest key and element."),
     Spec::new(
         "collection-inline-max",
         Kind::Bytes(64, 64 * KB),
@@ -339,14 +341,15 @@ pub static SPECS: &[Spec] = &[
         "memtable-bytes",
         Kind::Bytes(MB, 16 * GB),
         "64MB",
-        "Memory for recent writes before they are flushed to a table; up to five of these exist at a time.",
+        "Memory for recent writes before they are flushed to a table; up to five of these exist at a time. The default shrinks \
+         on a machine with too little memory.",
     ),
-    Spec::new("cache-bytes", Kind::Bytes(MB, 1024 * GB), "128MB", "Memory for blocks of tables, filters and indexes."),
+    Spec::new("cache-bytes", Kind::Bytes(MB, 1024 * GB), "128MB", "Memory for blocks of tables, filters and indexes. The default shrinks on a machine with too little memory."),
     Spec::new(
         "reactors",
         Kind::Number(0, 1024),
         "0",
-        "Threads that serve connections. 0: one per core but one, which is left to commit, flush and compaction.",
+        "Threads that serve connections. 0: one per core but one, which is left to commit, flush and compaction; at least one.",
     ),
     Spec::new(
         "reactor-nap",

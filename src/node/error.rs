@@ -18,7 +18,7 @@ pub enum Error {
     /// The data directory is empty, and nobody said what it is to become.
     #[error(
         "the data directory {path} is empty: pass --found to found a new cluster in it (--found 3 for one of three nodes), \
-         --join HOST:PORT to be one of the nodes of a founding, or --data DIR with the directory of an existing node",
+         --join HOST:PORT to join a cluster, or --data DIR with the directory of an existing node",
         path = path.display()
     )]
     Empty {

@@ -114,7 +114,7 @@ pub(super) fn check_levels(settings: &Settings, topology: &Topology) -> Result<(
     Ok(())
 }
 
-/// Says which wishes have to wait until a cluster can move its data.
+/// Logs settings that differ from what the cluster knows of this member.
 fn warn_of_what_stays(settings: &Settings, topology: &Topology, member: &Member) {
     let (zone, weight) = (settings.text("zone"), settings.count("weight"));
     if is_given(settings, "zone") && zone != member.zone && topology.has_several() {
@@ -122,8 +122,7 @@ fn warn_of_what_stays(settings: &Settings, topology: &Topology, member: &Member)
         tracing::warn!(
             old,
             zone,
-            "this node is in another zone now; this version leaves the copies of keys where they are, so that one zone may \
-             have several of a key"
+            "this node is in another zone now; replicas move where that spreads them over more zones"
         );
     }
     if is_given(settings, "weight") && weight != u64::from(member.weight) {
@@ -131,7 +130,7 @@ fn warn_of_what_stays(settings: &Settings, topology: &Topology, member: &Member)
         tracing::warn!(
             asked = weight,
             stays,
-            "this node keeps its weight: this version cannot change it once a cluster is founded"
+            "this node keeps its weight: the setting applies only when a node joins; change it with RING WEIGHT"
         );
     }
     if is_given(settings, "replicas") && settings.count("replicas") != u64::from(topology.replicas()) {

@@ -186,7 +186,7 @@ impl Topology {
         if self.members[index].name != candidate.name {
             self.check_name(candidate)?;
         }
-        // Its arcs stay where they are, in another zone too: a word in a file must not set a part of all data on its way.
+        // If the zone changes, the next `Step` moves what has to move.
         self.members[index].update(candidate);
         Ok(())
     }

@@ -260,7 +260,7 @@ fn a_cluster_that_runs_takes_another_node_in() {
 }
 
 #[test]
-fn a_node_that_calls_itself_something_else_moves_nothing_and_is_told_what_cannot_be() {
+fn a_node_that_calls_itself_something_else_is_told_what_cannot_be() {
     let founder = Server::begin(&["--found", "4", "--name", "first"]);
     let address = format!("127.0.0.1:{}", founder.peer_port());
     let others = (0..3).map(|_| Server::begin(&["--join", &address, "--dc", "dc1", "--weight", "200"]));
@@ -279,12 +279,12 @@ fn a_node_that_calls_itself_something_else_moves_nothing_and_is_told_what_cannot
     }
     nodes[3].start_again(&["--zone", "zone2", "--weight", "300"]);
     let log = nodes[3].log();
-    assert!(log.contains("leaves the copies of keys where they are") && log.contains("keeps its weight"), "{log}");
+    assert!(log.contains("in another zone now") && log.contains("change it with RING WEIGHT"), "{log}");
     until("that all know its zone", || {
         nodes.iter().all(|node| node.connect().line("RING NODES").contains("\r\nzone2\r\n"))
     });
-    let ring = nodes[0].connect().line("RING");
-    assert!(ring.contains("moving-arcs\r\n:0\r\n"), "{ring}");
+    let ring = nodes[0].connect().line("RING NODES");
+    assert!(ring.contains("arcs-then\r\n:1024\r\n"), "the only node of its zone gets a replica of every key: {ring}");
     let facts = ["node_name", "node_zone", "node_weight"].map(|name| fact(&nodes[3], name));
     assert_eq!(facts, [&*name, "zone2", "200"]);
     assert!(nodes[3].connect().line("CONFIG GET weight").contains("\r\n200\r\n"));
