@@ -1,7 +1,8 @@
 //! Hints under way: one message to each member that is to get some of them, and what the members answer.
 //!
 //! Invariant: a hint has arrived only when every member it was for has answered, in the epoch in which it was sent, that it
-//! holds it or that it is obsolete there. Answers of other epochs count for nothing: the member may have left the arc.
+//! holds it or that it is obsolete there; a former replica also drops what is refused as [`Reason::Deposed`].
+//! Answers of other epochs count for nothing: the member may have left the arc.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,12 +21,15 @@ pub(super) struct Addressed {
     pub(super) nodes: Vec<NodeNumber>,
     /// Whether they take it for themselves, or for their data centre.
     pub(super) origin: Origin,
+    /// Whether this node is still a replica of the key.
+    pub(super) is_replica: bool,
 }
 
 /// A hint with the number of members that still have to take it.
 pub(super) struct Parcel {
     pub(super) hint: Hint,
     left: usize,
+    is_replica: bool,
 }
 
 /// How members have received what they were sent.
@@ -53,13 +57,13 @@ impl Flight {
     pub(super) fn start(hints: Vec<Addressed>, courier: &dyn Courier, terms: &Terms) -> Self {
         let mut loads: BTreeMap<NodeNumber, (Batch, Vec<usize>)> = BTreeMap::new();
         let mut parcels = Vec::with_capacity(hints.len());
-        for (index, Addressed { hint, nodes, origin }) in hints.into_iter().enumerate() {
+        for (index, Addressed { hint, nodes, origin, is_replica }) in hints.into_iter().enumerate() {
             for node in &nodes {
                 let (batch, held) = loads.entry(*node).or_insert_with(|| (Batch::new(Kind::Write), Vec::new()));
                 batch.push(&item(&hint, origin));
                 held.push(index);
             }
-            parcels.push(Parcel { hint, left: nodes.len() });
+            parcels.push(Parcel { hint, left: nodes.len(), is_replica });
         }
         let (mail, reception) = (Mail::default(), Reception::default());
         let mut flight = Flight { epoch: terms.epoch, parcels, mail, reception, bytes: 0 };
@@ -99,8 +103,14 @@ impl Flight {
         match Answer::decode(frame) {
             Ok(Answer::Write(answers)) if answers.len() == parcels.len() && frame.header.epoch == self.epoch => {
                 for (index, answer) in parcels.iter().zip(answers) {
+                    let parcel = &mut self.parcels[*index];
                     match answer {
-                        WriteAnswer::Merged | WriteAnswer::Ignored => self.parcels[*index].left -= 1,
+                        WriteAnswer::Merged | WriteAnswer::Ignored => parcel.left -= 1,
+                        // Repairs and purges go on without a former replica, so a delta or a result of an old leader may never apply
+                        // again. Dropping it loses nothing: the move hands over this node's own copy.
+                        WriteAnswer::Refused(refusal) if refusal.reason == Reason::Deposed && !parcel.is_replica => {
+                            parcel.left -= 1;
+                        }
                         WriteAnswer::Refused(_) => self.reception.refused += 1,
                     }
                 }

@@ -44,6 +44,8 @@ const LOOK: Duration = Duration::from_millis(250);
 const REST: Duration = Duration::from_secs(1);
 /// How long it rests at most.
 const REST_MOST: Duration = Duration::from_secs(60);
+/// The longest backoff on a node that is leaving: it cannot exit before its hints are delivered.
+const REST_LEAVING: Duration = Duration::from_secs(4);
 
 /// What the delivery is made of.
 pub struct HandoffParts {
@@ -99,6 +101,8 @@ struct Lane {
     was_reachable: bool,
     /// While the node is away: the epoch whose members have got all that was not for the node itself.
     walked: Option<Epoch>,
+    /// The epoch in which the current walk began. Its first pages were addressed by that topology.
+    began: Epoch,
 }
 
 impl Handoff {
@@ -173,9 +177,15 @@ impl Handoff {
             (lane.not_before, lane.failures, lane.from) = (now, 0, None);
         }
         lane.was_reachable = is_reachable;
+        if topology.member(self.parts.me).is_some_and(|me| me.is_leaving) {
+            lane.not_before = lane.not_before.min(now + REST_LEAVING);
+        }
         let is_due = now >= lane.not_before && now >= self.free_at;
         if !is_due || (!is_reachable && lane.walked == Some(topology.epoch())) {
             return Ok(());
+        }
+        if lane.from.is_none() {
+            lane.began = topology.epoch();
         }
         let page = self.parts.hints.page(node, lane.from.take(), PAGE_BYTES)?;
         lane.from = page.next;
@@ -187,7 +197,7 @@ impl Handoff {
         lane.flight = Some((flight, now + 2 * TIMEOUT));
         if lane.from.is_none() && !is_reachable {
             // What was for others and did not reach them makes the walk a failure; then it is not the last of this epoch.
-            lane.walked = Some(topology.epoch()).filter(|_| !lane.has_failed);
+            lane.walked = Some(lane.began).filter(|_| !lane.has_failed);
         }
         self.land(node, lane, now);
         Ok(())
@@ -214,7 +224,8 @@ impl Handoff {
                 nodes = vec![*stand_ins.iter().find(holds).unwrap_or(&node)];
             }
             if !nodes.iter().any(is_away) {
-                addressed.push(Addressed { hint, nodes, origin });
+                let is_replica = topology.at(slot_of(hint.database, &hint.key)).holds(self.parts.me);
+                addressed.push(Addressed { hint, nodes, origin, is_replica });
             } else if nodes != [node] {
                 lane.has_failed = true;
             }

@@ -285,6 +285,30 @@ fn a_leaver_hands_over_its_last_write() {
     }
 }
 
+/// The hints are for a dead node, so they go to all replicas of their keys, one of which the leaver cannot reach for a minute.
+#[test]
+fn a_leaver_delivers_its_hints_soon_after_the_network_heals() {
+    let mut cluster = settled(5, 975);
+    // The controller must reach everybody: it would cancel moves to a node that it cannot, and retry them only after a minute.
+    let members = cluster.ask(0, "RING NODES");
+    let controller = members.lines().skip_while(|line| *line != "name").nth(2).unwrap();
+    let others: Vec<usize> = (0..5).filter(|node| name(*node) != controller).collect();
+    let [asked, cut_off, leaver, dead] = others[..] else { panic!("{members}") };
+    cluster.strike(Fault::Die(dead, Death::Kill));
+    cluster.world.pass(10 * SECOND);
+    (0..30).for_each(|key| cluster.tell(leaver, &format!("SET k{key} {key}")));
+    cluster.strike(Fault::Cut(leaver, cut_off));
+    cluster.world.pass(5 * SECOND);
+    cluster.leave(asked, &[leaver, dead]);
+    cluster.world.pass(66 * SECOND);
+    assert!(!cluster.ask(leaver, "INFO cluster").contains("hints_bytes:0\r"));
+    cluster.strike(Fault::Heal);
+    let healed = cluster.world.elapsed();
+    cluster.wait_until_ended(leaver, LEFT);
+    let took = cluster.world.elapsed() - healed;
+    assert!(took < 25 * SECOND, "{took:?} of simulated time");
+}
+
 #[test]
 fn what_would_leave_too_few_nodes_is_refused_with_the_way_out() {
     let mut cluster = settled(3, 963);

@@ -40,6 +40,8 @@ enum Mood {
     /// All that is new to it is obsolete.
     Ignores,
     RefusesRecords,
+    /// The record is a delta without its base, or a result of an old leader.
+    CannotApply,
     RefusesAll,
     GoesByAnotherTopology,
     IsSilent,
@@ -75,6 +77,7 @@ impl Courier for Town {
             answers.push(&match mood {
                 Mood::Ignores => WriteAnswer::Ignored,
                 Mood::RefusesRecords => WriteAnswer::Refused(Refusal::bare(Reason::Busy)),
+                Mood::CannotApply => WriteAnswer::Refused(Refusal::bare(Reason::Deposed)),
                 _ => WriteAnswer::Merged,
             });
         }
@@ -366,4 +369,32 @@ fn a_hint_for_several_members_stays_until_all_have_it() {
     life.reach(&[NodeNumber(3), NodeNumber(4), NodeNumber(5)]);
     life.pass(Duration::from_secs(60));
     assert_eq!(life.count(), 0);
+}
+
+#[test]
+fn hints_that_were_skipped_just_before_their_node_was_removed_are_delivered() {
+    let mut life = Life::new(3);
+    (0..6).for_each(|number| life.keep(AWAY, &format!("key-{number}"), 100_000));
+    life.reach(&[NodeNumber(3)]);
+    // Reads the first of several pages, and skips it.
+    life.pass(Duration::ZERO);
+    let without = life.topology.borrow().recovered(&[AWAY].into(), ME).expect("two are left");
+    life.topology.send_replace(Arc::new(without));
+    life.pass(Duration::from_secs(10));
+    assert_eq!(life.count(), 0);
+}
+
+#[test]
+fn only_a_replica_keeps_a_hint_that_cannot_be_applied() {
+    let mut life = Life::new(5);
+    let topology = Arc::clone(&life.topology.borrow());
+    let keys: Vec<String> = (0..20).map(|number| format!("key-{number}")).collect();
+    keys.iter().for_each(|key| life.keep(AWAY, key, 10));
+    let is_held = |key: &&String| topology.at(crate::types::slot_of(Database(0), key.as_bytes())).holds(ME);
+    let held = keys.iter().filter(is_held).count();
+    assert!(0 < held && held < keys.len());
+    life.reach(&[2, 3, 4, 5].map(NodeNumber));
+    life.feel(Mood::CannotApply);
+    life.second();
+    assert_eq!(life.count() as usize, held);
 }
