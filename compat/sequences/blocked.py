@@ -128,7 +128,7 @@ class Transcript:
     served_after: dict[int, int] = dataclasses.field(default_factory=dict)
 
 
-class Playing:
+class ScenarioRunner:
     """A scenario on one server. Clients block at `port`; writes go to `write_port`, another node if there is one."""
 
     def __init__(self, port: int, write_port: int, stack: contextlib.ExitStack) -> None:
@@ -194,7 +194,7 @@ def record(port: int, steps: list[Step]) -> Transcript:
     """Plays steps on Redis, which serves blocked clients before it reads the next command."""
     transcript = Transcript()
     with contextlib.ExitStack() as stack:
-        playing = Playing(port, port, stack)
+        playing = ScenarioRunner(port, port, stack)
         for index, step in enumerate(steps):
             transcript.replies |= playing.run(index, step)
             blocked = playing.blocked()
@@ -207,7 +207,7 @@ def record(port: int, steps: list[Step]) -> Transcript:
 def replay(ports: tuple[int, int], steps: list[Step], expected: Transcript) -> str | None:
     """Plays steps on the server under test; returns its first difference from the transcript."""
     with contextlib.ExitStack() as stack:
-        playing = Playing(*ports, stack)
+        playing = ScenarioRunner(*ports, stack)
         for index, step in enumerate(steps):
             replies = playing.run(index, step)
             while True:

@@ -117,7 +117,7 @@ impl Command {
     }
 }
 
-/// The argument behind the option `name` of XREAD or XREADGROUP. If it is given twice, the last one counts.
+/// The argument after the option `name` of XREAD or XREADGROUP. If it is given twice, the last one counts.
 fn stream_option(args: Args<'_>, name: &str) -> Option<usize> {
     let (mut index, mut found) = (1, None);
     while index + 1 < args.count() && !is_word(args.get(index), "STREAMS") {

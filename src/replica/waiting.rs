@@ -176,7 +176,7 @@ impl Waiting {
 }
 
 impl Queues {
-    /// Calls the first who waits for a value of `kind` at `key`; for a stream, every XREAD and the first consumer of each group. A call that
+    /// Wakes the first waiter for a value of `kind` at `key`; for a stream, every XREAD and the first consumer of each group. A call that
     /// is passed on has a `sequence` number already. Returns the tasks to wake.
     fn call(&mut self, (key, kind): (&[u8], Kind), sequence: Option<u64>, called: &AtomicUsize) -> Vec<Waker> {
         self.last_call += 1;
@@ -210,6 +210,16 @@ impl Queues {
                 first.calls().any(|older| older.sequence < call.sequence && first.keys.get(older.key) == Some(key))
             })
         })
+    }
+
+    /// Ends the try of a waiter that stays blocked; returns whether it was trying. A further call at the same key loses its inherited
+    /// rank, or writes that give the waiter nothing could starve its other keys.
+    fn end_try(&mut self, number: u64) -> bool {
+        let Some(waiter) = self.waiters.get_mut(&number) else { return false };
+        let Some(tried) = waiter.trying.take() else { return false };
+        self.last_call += 1;
+        waiter.ready.iter_mut().filter(|call| call.key == tried.key).for_each(|call| call.sequence = self.last_call);
+        true
     }
 
     /// A call was resolved: returns the tasks that may have waited for that.
@@ -246,8 +256,7 @@ impl Place<'_> {
 
     fn poll_called(&self, context: &Context<'_>) -> Poll<usize> {
         let mut queues = self.waiting.queues.lock();
-        let resolved = queues.waiters.get_mut(&self.number).and_then(|waiter| waiter.trying.take());
-        let tasks = if resolved.is_some() { queues.resume_deferred() } else { Vec::new() };
+        let tasks = if queues.end_try(self.number) { queues.resume_deferred() } else { Vec::new() };
         let polled = self.next_call(&mut queues, context);
         drop(queues);
         tasks.into_iter().for_each(Waker::wake);
@@ -356,6 +365,16 @@ mod tests {
         assert_eq!(called(&both), None);
         drop(first);
         assert_eq!([called(&both), called(&both), called(&both)], [Some(1), Some(0), None]);
+    }
+
+    #[test]
+    fn a_busy_key_does_not_starve_the_other_keys_of_a_waiter() {
+        let waiting = Waiting::default();
+        let place = enter(&waiting, &["busy", "quiet"]);
+        write(&waiting, "busy", Kind::List);
+        assert_eq!(called(&place), Some(0));
+        ["quiet", "busy"].into_iter().for_each(|key| write(&waiting, key, Kind::List));
+        assert_eq!([called(&place), called(&place), called(&place)], [Some(1), Some(0), None]);
     }
 
     #[test]

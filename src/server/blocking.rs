@@ -7,7 +7,7 @@
 //! sleep     until something is written at one of its keys; then it tries there, and sleeps again if others were quicker
 //! ```
 //!
-//! Time, CLIENT UNBLOCK and the end of the connection end the wait while it sleeps. `retry.rs` has what is done at one key.
+//! Time, CLIENT UNBLOCK and the end of the connection end the wait while it sleeps. `retry.rs` retries one key.
 //! Whoever wrote something does not go on before those who were called for it have tried: a client that pushes and then looks sees what
 //! is left.
 //! On several nodes others write too, and nobody calls from there: the first who waits at a key tries again and again, and whoever
@@ -108,7 +108,7 @@ impl Connection {
     ) -> Result<(), Ended> {
         let is_alone = self.reactor.services.coordinator.is_alone();
         if !is_alone && Box::pin(self.would_block(work, resolved, spans.clone())).await? {
-            // What running the command would have done besides.
+            // The bookkeeping of `run_atomic`, which is skipped.
             self.session.levels.end_next();
             work.replies += 1;
             work.entries.push(Entry { spans: spans.clone(), operations: 0..0, step: EntryStep::Finish(resolved) });

@@ -134,7 +134,7 @@ impl Connection {
     }
 
     /// Reads whether there is something to take at `key`: `Nothing` if not, `WrongKind` for another type in the place of a list or a
-    /// sorted set. After any other verdict the command has to run, be it only to report its own error.
+    /// sorted set. After any other verdict the command has to run, if only to report its own error.
     async fn peek(&mut self, work: &mut Work, key: &[u8], kind: Kind, group: Option<&[u8]>) -> Verdict {
         let Some(group) = group else {
             let length = if kind == Kind::List { &b"LLEN"[..] } else { b"ZCARD" };

@@ -93,7 +93,9 @@ fn an_element_that_one_cannot_take_goes_to_the_next() {
     quiet.send(&[b"CLIENT", b"REPLY", b"OFF"]);
     quiet.send(&[b"BLPOP", b"q", b"0"]);
     until_blocked(&mut server.connect(), 1);
-    server.connect().check(&[("LPUSH q 1", ":1\r\n"), ("EXISTS q", ":0\r\n")]);
+    server.connect().check(&[("LPUSH q 1", ":1\r\n")]);
+    until_blocked(&mut server.connect(), 0);
+    server.connect().check(&[("EXISTS q", ":0\r\n")]);
 }
 
 #[test]
