@@ -130,7 +130,7 @@
 //! 6. innermost, one at a time: the list of connections, that of those who have yet to log in, the texts of a client,
 //!    the slow log, the last error, the parts of the block cache, the list of open tables, what gossip knows, the stage of
 //!    the node (`server/progress.rs`), the list of visitors (`server/guests.rs`), the keys that are on their way to another name
-//!    (`coordinator/reserved.rs`), who waits for an element (`replica/waiting.rs`), which elements have to be fetched
+//!    (`coordinator/reserved.rs`), the tables of `coordinator/transfer.rs`, who waits for an element (`replica/waiting.rs`), which elements have to be fetched
 //!    (`replica/elements/lacking.rs`), the purge rounds under way (`replica/rounds.rs`) and `replica/lineage.rs`, all four
 //!    under a shard too, as is an arc's backlog (`replica/journal`) and inside that its ballots, who listens to a channel and who watches all commands, and under either of them the outbox of a connection,
 //!    what is known of the machine's clock and the file that keeps it (`replica`), the set of peers,
@@ -247,7 +247,8 @@
 //!
 //! What computes from old values is asked and written by a ballot: the members that are asked promise to take nothing of lesser ones,
 //! and the answers are put together with the record here in the step that writes the result (`replica/lead.rs`). Who forwards such a
-//! command encloses its own answer (`coordinator/enclosed.rs`).
+//! command encloses its own answer (`coordinator/enclosed.rs`). A replica that has missed a change of a large collection fetches all of it
+//! (`coordinator/transfer.rs`).
 //!
 //! A command or a transaction on several keys of one slot (MSETNX, RENAME, EXEC) runs at the first live member of the slot's list, under
 //! the locks of all of them, as on a node that is alone (`coordinator/replicated/united.rs`, `server/joint`). What it makes of

@@ -21,6 +21,7 @@ use crate::coordinator::leads::Leads;
 use crate::coordinator::quorums::Quorums;
 use crate::coordinator::replicated::Journals;
 use crate::coordinator::succession::{Age, Succession};
+use crate::coordinator::transfer::Transfers;
 use crate::hints::Hints;
 use crate::membership::Format;
 use crate::peer::{CallError, Pace, Terms};
@@ -223,6 +224,7 @@ pub struct Cluster {
     succession: Succession,
     leads: Leads,
     journals: Journals,
+    transfers: Transfers,
     members: Arc<dyn Members>,
     hints: Arc<dyn KeepHints>,
     options: ClusterOptions,
@@ -250,6 +252,7 @@ impl Cluster {
             succession: Succession::default(),
             leads,
             journals,
+            transfers: Transfers::default(),
             members,
             hints,
             options,
@@ -280,6 +283,10 @@ impl Cluster {
 
     pub(super) fn journals(&self) -> &Journals {
         &self.journals
+    }
+
+    pub(super) fn transfers(&self) -> &Transfers {
+        &self.transfers
     }
 
     pub(super) fn succession(&self) -> &Succession {

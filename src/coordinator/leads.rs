@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::causality::Ballot;
 use crate::coordinator::cluster::{Cluster, ClusterStats, View};
+use crate::coordinator::transfer::OnTransfer;
 use crate::coordinator::{Batch, Coordinator, Levels};
 use crate::membership::Format;
 use crate::peer::Terms;
@@ -52,17 +53,21 @@ const TOGETHER: usize = 512;
 pub(super) const LOOK: Change = |_: Option<Current<'_>>, _: &Inputs<'_>, _: &mut Draft<'_>| Effect::Keep;
 
 /// A key of a database.
-type Key = (Database, Vec<u8>);
+pub(super) type Key = (Database, Vec<u8>);
 
 /// What is asked of another member.
 #[derive(Serialize, Deserialize)]
-enum Request {
+pub(super) enum Request {
     /// Promise these ballots. It answers with those of its own that are greater.
     Promise(Vec<(ArcId, Ballot)>),
     /// See to it that a majority holds what is shown of these keys, and every member takes it.
     Settle(Vec<Key>),
     /// Lead this arc, and tell which entries of its journal count.
     History(ArcId),
+    /// Send the page at `offset` of a snapshot of this key's record, with all elements.
+    Page { key: Key, snapshot: u64, offset: usize },
+    /// Fetch this key's collection from `leader`, unless you have the versions of `header`.
+    CatchUp { key: Key, leader: NodeNumber, header: Vec<u8> },
 }
 
 /// The arcs that this node leads.
@@ -196,9 +201,19 @@ impl Coordinator {
     }
 
     async fn ask_member(&self, cluster: &Cluster, node: NodeNumber, request: &Request) -> Option<Vec<u8>> {
+        self.ask_within(cluster, (node, cluster.options().timeout), request).await
+    }
+
+    /// The answer of `node`, if it gives one within `limit` and does not refuse.
+    pub(super) async fn ask_within(
+        &self,
+        cluster: &Cluster,
+        (node, limit): (NodeNumber, Duration),
+        request: &Request,
+    ) -> Option<Vec<u8>> {
         let bytes = encode(request);
         let (now, epoch) = (Instant::now(), cluster.view().topology.epoch());
-        let terms = Terms { epoch, time: self.replica.reading(), now, deadline: now + cluster.options().timeout };
+        let terms = Terms { epoch, time: self.replica.reading(), now, deadline: now + limit };
         let answer = cluster.members().ask(node, &Message::cold(TOPIC, &bytes), &terms).ok()?.await.ok()?;
         match wire::Answer::decode(&answer) {
             Ok(wire::Answer::Cold { topic: TOPIC, bytes }) => Some(bytes.to_vec()),
@@ -212,8 +227,12 @@ impl Coordinator {
             |reason, text: &str| Message::refused(&RefusedFrame { refusal: Refusal { reason, text }, help: &[] });
         let answer = match postcard::from_bytes(bytes) {
             Ok(Request::Promise(asked)) => self.promise(cluster, asked).await.map(|greater| encode(&greater)),
-            Ok(Request::Settle(keys)) => {
-                self.settle_here(cluster, keys, (Settling::Always, Level::Quorum)).await.map(|()| Vec::new())
+            Ok(Request::Settle(keys)) => self.settle_for_others(cluster, &keys).await.map(|()| Vec::new()),
+            Ok(Request::Page { key, snapshot, offset }) => {
+                self.page_of_collection(cluster, &key, (snapshot, offset)).await
+            }
+            Ok(Request::CatchUp { key, leader, header }) => {
+                self.catch_up(cluster, (&key, leader), &header).await.map(|()| Vec::new())
             }
             Ok(Request::History(arc)) => Box::pin(self.history(cluster, arc)).await.map(|history| encode(&history)),
             Err(_) => return refused(Reason::Malformed, "no message about leads"),
@@ -269,7 +288,7 @@ impl Coordinator {
             let mut settled = Err(cluster.nobody());
             for node in members {
                 settled = if node == cluster.me() {
-                    self.settle_here(cluster, now.clone(), (Settling::Always, Level::Quorum)).await
+                    self.settle_for_others(cluster, &now).await
                 } else {
                     self.ask_member(cluster, node, &request).await.map(|_| ()).ok_or(Failure::Deposed)
                 };
@@ -282,7 +301,20 @@ impl Coordinator {
         Ok(())
     }
 
-    /// The same by this node, which leads.
+    /// Does [`Coordinator::settle`] as the leader. Large collections may still be under repair when it returns: an asker that got no answer in
+    /// time would turn to the next replica, which would depose this one.
+    async fn settle_for_others(&self, cluster: &Cluster, keys: &[Key]) -> Result<(), Failure> {
+        let until = Instant::now() + cluster.options().timeout / 4;
+        let mut batch = self.settling_batch(keys, (Settling::Always, Level::Quorum));
+        batch.on_transfer = OnTransfer::Skip;
+        let settled = self.run_settling(cluster, &mut batch).await;
+        let is_large = |index: &usize| matches!(batch.failure(*index, index + 1), Some(Failure::Long));
+        let large = (0..keys.len()).filter(is_large).map(|index| keys[index].clone()).collect();
+        cluster.repair_all(large, until).await;
+        settled
+    }
+
+    /// Settles `keys` on this node, which leads.
     pub(super) fn settle_here<'a>(
         &'a self,
         cluster: &'a Cluster,
@@ -297,29 +329,53 @@ impl Coordinator {
         &'a self,
         cluster: &'a Cluster,
         keys: Vec<Key>,
-        (settling, write): (Settling, Level),
+        how: (Settling, Level),
         refused: u8,
     ) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'a>> {
         Box::pin(async move {
-            let levels = Levels { read: Level::Quorum, write };
-            let keys = keys.iter().map(|(database, key)| (*database, &key[..]));
-            let look = Action::Change(LOOK, Params { kind: None, ..Params::default() });
-            let mut asking = Batch::on_each((self.replica.now(), levels), keys, look);
-            (asking.settling, asking.refused) = (settling, refused);
-            ClusterStats::add(&cluster.stats().settled, asking.len() as u64);
-            while asking.done() < asking.len() {
-                let end = asking.len();
-                self.replicate_segment(cluster, &mut asking, &[], end).await;
+            let mut batch = self.settling_batch(&keys, how);
+            batch.refused = refused;
+            self.run_settling(cluster, &mut batch).await
+        })
+    }
+
+    /// A batch that reproposes `keys`.
+    pub(super) fn settling_batch(&self, keys: &[Key], (settling, write): (Settling, Level)) -> Batch {
+        let levels = Levels { read: Level::Quorum, write };
+        let keys = keys.iter().map(|(database, key)| (*database, &key[..]));
+        let look = Action::Change(LOOK, Params { kind: None, ..Params::default() });
+        let mut batch = Batch::on_each((self.replica.now(), levels), keys, look);
+        batch.settling = settling;
+        batch
+    }
+
+    /// Runs a [`Coordinator::settling_batch`]. Keys that it skips are no failure.
+    pub(super) fn run_settling<'a>(
+        &'a self,
+        cluster: &'a Cluster,
+        batch: &'a mut Batch,
+    ) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'a>> {
+        Box::pin(async move {
+            let end = batch.len();
+            ClusterStats::add(&cluster.stats().settled, end as u64);
+            while batch.done() < end {
+                self.replicate_segment(cluster, batch, &[], end).await;
             }
-            asking.failure(0, asking.len()).map_or(Ok(()), |failure| Err(failure.clone()))?;
+            let is_skipped =
+                |failure: &Failure| batch.on_transfer == OnTransfer::Skip && matches!(failure, Failure::Long);
+            let failure = (0..end).filter_map(|index| batch.failure(index, index + 1)).find(|it| !is_skipped(it));
+            failure.map_or(Ok(()), |failure| Err(failure.clone()))?;
             // The copy here was counted as one of those that hold it.
-            self.await_durable(asking.position(), None).await
+            self.await_durable(batch.position(), None).await
         })
     }
 
     /// Has keys settled that others have sent and that could not be taken here, a few at a time; what fails is found again.
     pub fn settle_waiting(self: &Arc<Self>) {
         let Some(cluster) = self.cluster().cloned() else { return };
+        // Tells the replica once that is so.
+        self.has_transfers(&cluster);
+        cluster.transfers().expire_snapshots();
         if !self.replica.has_unsettled() || cluster.leads().settling.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -338,7 +394,7 @@ impl Coordinator {
     }
 }
 
-fn encode(value: &impl Serialize) -> Vec<u8> {
+pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_allocvec(value).expect("plain values are encoded into memory")
 }
 

@@ -18,7 +18,7 @@ use crate::causality::{RecordView, Time, Version};
 use crate::coordinator::replicated::Onward;
 use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, LEADS, Patience};
 use crate::peer::Terms;
-use crate::replica::{Failure, Origin, Replica, Shown, Taken, tells_of_elements};
+use crate::replica::{Failure, Origin, Replica, Shown, Taken, put_record, tells_of_elements};
 use crate::storage::Fetched;
 use crate::types::{Epoch, NodeId, Stamp};
 use crate::wire::{
@@ -52,6 +52,7 @@ impl MemberService {
     /// A service whose answers wait in `commit`, so it belongs to that queue's reactor.
     #[must_use]
     pub fn new(coordinator: Arc<Coordinator>, cluster: Arc<Cluster>, commit: Arc<CommitQueue>) -> Self {
+        cluster.transfers().attach(&coordinator);
         MemberService { coordinator, cluster, commit }
     }
 
@@ -157,7 +158,7 @@ impl MemberService {
                 }
                 has_promised = true;
             }
-            if item.wants == Wants::Record && batch.body_bytes() >= FRAME_TARGET {
+            if matches!(item.wants, Wants::Record | Wants::Header) && batch.body_bytes() >= FRAME_TARGET {
                 batch.push(&ReadAnswer::Refused(Refusal::bare(Reason::Busy)));
                 continue;
             }
@@ -175,6 +176,12 @@ impl MemberService {
                     batch.push(&ReadAnswer::Record { floor, fence, record: &record });
                     position
                 }),
+                Wants::Header => {
+                    let mut record = Vec::new();
+                    let shown = warm.show(&cell, &ahead, &mut |found| put_record(found, &mut record)).await;
+                    let fence = replica.shown_fence(arc);
+                    shown.inspect(|_| batch.push(&ReadAnswer::Record { floor, fence, record: &record }))
+                }
                 wants => {
                     let tell = &mut |record: &RecordView<'_>| batch.push(&DigestOf { record: *record, floor, wants });
                     warm.show(&cell, &ahead, tell).await
@@ -345,6 +352,7 @@ impl<'a> Warm<'a> {
             match self.coordinator.replica().take(cell, (record, origin), &self.fetched)? {
                 Taken::Cold => self.fetch(cell, ahead).await?,
                 Taken::Busy => patience.wait().await?,
+                Taken::Lacking if self.keeps_for_later(cell, record, origin) => return Ok(Taken::Deposed),
                 Taken::Lacking if self.await_earlier(cell, origin, looks).await => looks += 1,
                 Taken::Lacking => {
                     if origin.is_counted && origin.latest.is_none() {
@@ -360,6 +368,12 @@ impl<'a> Warm<'a> {
                 }
             }
         }
+    }
+
+    /// Keeps a delta whose collection is being fetched, and returns whether it is.
+    fn keeps_for_later(&self, cell: &[u8], record: &RecordView<'_>, origin: Origin) -> bool {
+        let cluster = self.coordinator.cluster().filter(|_| origin.is_counted);
+        cluster.is_some_and(|cluster| cluster.transfers().keep_delta(cell, record, origin.fence))
     }
 
     /// Waits a moment, after so many `looks`, for an earlier change that a record has overtaken; whether it has. A fresh write waits some

@@ -28,6 +28,7 @@ mod reserved;
 mod succession;
 mod together;
 mod told;
+mod transfer;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};

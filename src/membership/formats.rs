@@ -97,8 +97,11 @@ impl Format {
     /// Records that tell what has become of a long stream, or bring all of it.
     pub const STREAMS: Format = Format(25);
 
+    /// Reads of a large collection's header alone, and transfers of its elements in pages.
+    pub const TRANSFERS: Format = Format(26);
+
     /// All that this release reads.
-    const ALL: [Format; 26] = [
+    const ALL: [Format; 27] = [
         Format::ASKER_FIRST,
         Format::GRAVES,
         Format::TIME,
@@ -125,6 +128,7 @@ impl Format {
         Format::COMMAND_EPOCHS,
         Format::QUEUES,
         Format::STREAMS,
+        Format::TRANSFERS,
     ];
 
     fn bit(self) -> u64 {

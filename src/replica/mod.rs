@@ -57,7 +57,8 @@ use std::time::Duration;
 
 pub use apply::{Applied, LOOK_AHEAD, Scratch, Workspace};
 pub(crate) use elements::MOST_SHARED;
-pub use elements::reference::{Next, behind, tells_of_elements, without_elements};
+pub use elements::reference::{Next, behind, tells_of_elements, with_elements, without_elements};
+pub use elements::taking::missing_version;
 pub use expiry::bucket_of;
 pub use failure::Failure;
 pub use floors::PurgeFloors;
@@ -141,6 +142,7 @@ pub struct Replica {
     // Whether all others understand what is told of collections whose elements lie in cells of their own.
     do_all_read_references: AtomicBool,
     do_all_read_streams: AtomicBool,
+    sends_headers: AtomicBool,
     // Elements that somebody waits for.
     lacking: Lacking,
     // Whether it is added up what lies here.
@@ -224,6 +226,7 @@ impl Replica {
             do_all_read_faded: AtomicBool::new(false),
             do_all_read_references: AtomicBool::new(false),
             do_all_read_streams: AtomicBool::new(false),
+            sends_headers: AtomicBool::new(false),
             lacking: Lacking::default(),
             keeps_sums: AtomicBool::new(false),
             flush_times: std::array::from_fn(|database| AtomicU64::new(facts.flush(Database(database as u8)).time.0)),

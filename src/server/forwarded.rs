@@ -205,6 +205,9 @@ impl ForwardedService {
         let (session, batch, output) = (&mut session, &mut batch, &mut output);
         let mut stage = Stage { session, services, batch, output, is_alone: false, is_counted: false };
         let is_only = commands.len() == 1;
+        if !is_only {
+            stage.batch.share_among_clients();
+        }
         let plan = |command: &Forwarded<'_>| (stage.batch.len(), plan(&mut stage, command.arguments, is_only));
         let fates: Vec<_> = commands.iter().map(plan).collect();
         if let Some((command, (first, _))) = commands.iter().zip(&fates).find(|(command, _)| command.wants_receipt) {

@@ -49,6 +49,7 @@ const RECORD: u8 = 3;
 const REFUSED: u8 = 4;
 const SOURCED: u8 = 5;
 const DEPOSED: u8 = 6;
+const HEADER: u8 = 7;
 
 /// Bit beside the extent: a ballot follows.
 const BALLOT: u8 = 16;
@@ -63,6 +64,8 @@ pub enum Wants {
     Digest = DIGEST,
     /// All of it.
     Record = RECORD,
+    /// The record without the elements of large collections.
+    Header = HEADER,
 }
 
 /// One cell that is asked about.
@@ -100,6 +103,7 @@ impl<'a> Take<'a> for ReadItem<'a> {
             CONTEXT => Wants::Context,
             DIGEST => Wants::Digest,
             RECORD => Wants::Record,
+            HEADER => Wants::Header,
             _ => return Err(WireError::value("extent of a read", first)),
         };
         let database = read_stored_database(reader)?;

@@ -68,6 +68,16 @@ impl<M> Links<M> {
 
     /// Puts a message on its way.
     pub(crate) fn send(&mut self, from: IpAddr, to: IpAddr, message: M) {
+        self.send_at(self.now, (from, to), message);
+    }
+
+    /// The time of the last delivery.
+    pub(crate) fn now(&self) -> Duration {
+        self.now
+    }
+
+    /// Like [`Links::send`], for a message that leaves its host at `leaves`.
+    pub(crate) fn send_at(&mut self, leaves: Duration, (from, to): (IpAddr, IpAddr), message: M) {
         let drawn = self.dice.share();
         let link = self.link(from, to);
         let (flow, (least, most)) = (link.flow, link.takes);
@@ -80,7 +90,7 @@ impl<M> Links<M> {
             self.waiting.insert(self.count, sent);
             return;
         }
-        let due = self.now + least + (most - least).mul_f64(self.dice.share().powi(8));
+        let due = leaves + least + (most - least).mul_f64(self.dice.share().powi(8));
         self.under_way.insert((due, self.count), sent);
     }
 

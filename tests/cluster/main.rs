@@ -152,6 +152,7 @@ mod histories;
 mod history;
 mod journals;
 mod key;
+mod large;
 mod linear;
 mod links;
 mod listeners;

@@ -28,6 +28,9 @@ use crate::links::Links;
 /// Bytes that are sent, or wait to be read, before a writer has to wait.
 const ROOM: usize = 1 << 20;
 
+/// Most bytes in one segment when bandwidth is limited.
+const SEGMENT: usize = 16 << 10;
+
 /// The address of the host of that name.
 pub(crate) fn ip(name: &str) -> IpAddr {
     let [a, b, c, ..] = crc64(name.as_bytes()).to_le_bytes();
@@ -76,6 +79,8 @@ struct Socket {
     unread: VecDeque<u8>,
     /// Bytes that the other end has not read yet.
     room_taken: usize,
+    /// When the last segment will have left.
+    busy_until: Duration,
     has_said_last: bool,
     has_heard_last: bool,
     is_reset: bool,
@@ -94,6 +99,7 @@ impl Socket {
             early: BTreeMap::new(),
             unread: VecDeque::new(),
             room_taken: 0,
+            busy_until: Duration::ZERO,
             has_said_last: false,
             has_heard_last: false,
             is_reset: false,
@@ -135,6 +141,9 @@ struct State {
     sockets: BTreeMap<End, Socket>,
     connections: u64,
     woken: Vec<Waker>,
+    /// Bytes per second of each connection in each direction; `None` is unlimited.
+    bandwidth: Option<u32>,
+    sent_bytes: usize,
 }
 
 /// All hosts' connections.
@@ -143,7 +152,18 @@ pub(crate) struct Network(Mutex<State>);
 impl Network {
     pub(crate) fn new(seed: u64) -> Network {
         let (doors, sockets) = (BTreeMap::new(), BTreeMap::new());
-        Network(Mutex::new(State { links: Links::new(seed), doors, sockets, connections: 0, woken: Vec::new() }))
+        let (links, woken) = (Links::new(seed), Vec::new());
+        Network(Mutex::new(State { links, doors, sockets, connections: 0, woken, bandwidth: None, sent_bytes: 0 }))
+    }
+
+    /// Limits each connection to so many bytes per second in each direction.
+    pub(crate) fn limit_bandwidth(&self, bytes: u32) {
+        self.with(|state| state.bandwidth = Some(bytes));
+    }
+
+    /// Bytes sent on all connections so far.
+    pub(crate) fn sent_bytes(&self) -> usize {
+        self.with(|state| state.sent_bytes)
     }
 
     fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
@@ -174,7 +194,11 @@ impl State {
     fn send(&mut self, end: End, segment: impl FnOnce(u64) -> Segment) {
         let Some(socket) = self.sockets.get_mut(&end) else { return };
         let message = Message { to: end.other(), segment: segment(socket.number()) };
-        self.links.send(socket.host, socket.other, message);
+        let bytes = if let Segment::Bytes(_, bytes) = &message.segment { bytes.len() } else { 0 };
+        let takes = self.bandwidth.map_or(Duration::ZERO, |bandwidth| Duration::from_secs(bytes as u64) / bandwidth);
+        socket.busy_until = socket.busy_until.max(self.links.now()) + takes;
+        self.sent_bytes += bytes;
+        self.links.send_at(socket.busy_until, (socket.host, socket.other), message);
     }
 
     fn reset(&mut self, from: IpAddr, to: IpAddr, end: End) {
@@ -365,6 +389,7 @@ impl AsyncWrite for Line {
                 socket.writer = Some(context.waker().clone());
                 return Poll::Pending;
             }
+            let bytes = if state.bandwidth.is_some() { &bytes[..bytes.len().min(SEGMENT)] } else { bytes };
             socket.room_taken += bytes.len();
             state.send(self.end, |number| Segment::Bytes(number, bytes.to_vec()));
             Poll::Ready(Ok(bytes.len()))

@@ -102,7 +102,7 @@ impl Home {
 pub(crate) struct World {
     seed: u64,
     order: Dice,
-    network: Arc<Network>,
+    pub(crate) network: Arc<Network>,
     homes: BTreeMap<String, Home>,
     pub(crate) events: Events,
 }

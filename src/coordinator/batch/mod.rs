@@ -20,6 +20,7 @@ use crate::coordinator::CommitQueue;
 use crate::coordinator::enclosed::Enclosed;
 use crate::coordinator::receipt::Receipt;
 use crate::coordinator::request::{Request, cells};
+use crate::coordinator::transfer::OnTransfer;
 use crate::replica::{Action, Held, KeySet, Moment, Replica, Scratch, Settling, Workspace};
 use crate::storage::{Access, Fetched};
 use crate::types::Database;
@@ -46,6 +47,7 @@ pub struct Batch {
     pub(super) refused: u8,
     /// Whether it is a part of recovering a journal: it waits for no recovery, and takes no turn.
     pub(super) recovers: bool,
+    pub(super) on_transfer: OnTransfer,
     /// What came with forwarded commands, by the indexes of their operations.
     pub(super) enclosed: Vec<(usize, Enclosed)>,
     /// What is told of the operations from the index on, if somebody wants to know.
@@ -101,6 +103,12 @@ impl Batch {
         self.settling = Settling::IfNeeded;
         self.receipt = None;
         self.enclosed.clear();
+        self.on_transfer = OnTransfer::Wait;
+    }
+
+    /// Marks it as possibly holding commands of several clients. One that would wait for the transfer of a collection is handed back.
+    pub fn share_among_clients(&mut self) {
+        self.on_transfer = OnTransfer::HandBack;
     }
 
     /// Writes a receipt of the operations from `first` on.

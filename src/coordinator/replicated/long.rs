@@ -1,5 +1,6 @@
-//! Reads of collections whose elements lie in cells of their own. They are answered from the copy here, and while others write that is
-//! seldom just the version which a majority was found to hold.
+//! Commands on large collections, which wait here if a replica that they need is behind (`coordinator/transfer.rs`).
+//!
+//! Reads are answered from the copy here, and while others write that is seldom just the version which a majority was found to hold.
 //!
 //! ```text
 //! it is that version      the answer counts
@@ -9,10 +10,33 @@
 //! Invariant: an answer is of a version between two that a majority held while the read was under way, all three computed by one lead
 //! from one base. Such versions follow from each other, so it was the value at some moment in between.
 
+use tokio::time::{Instant, timeout_at};
+
 use crate::causality::{RecordView, Version};
+use crate::coordinator::cluster::ClusterStats;
+use crate::coordinator::leads::Key;
+use crate::coordinator::replicated::plan::{Here, Planned, Segment};
+use crate::coordinator::replicated::question::Question;
 use crate::coordinator::replicated::{Replicating, Turn};
+use crate::coordinator::transfer::OnTransfer;
 use crate::quorum::LiveDot;
-use crate::replica::{Applied, Failure, Outcome, Replica, Shown};
+use crate::replica::{Applied, Failure, Outcome, Replica, Settling, Shown, tells_of_elements};
+use crate::types::NodeNumber;
+
+const IN_TRANSFER: &str =
+    "the collection is being copied to a replica that has missed changes; the command was not done";
+
+/// Fetches per key after which a batch gives up: the version that it needs keeps changing.
+const FETCHES: usize = 3;
+
+/// Which replica an update has to wait for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Behind {
+    /// This node. That one has the elements.
+    Leader(NodeNumber),
+    /// Another one.
+    Follower,
+}
 
 /// An answer from a version that no majority was known to hold.
 pub(super) struct Early {
@@ -30,7 +54,95 @@ fn follows(later: Option<LiveDot>, earlier: Option<LiveDot>) -> bool {
     })
 }
 
-impl Replicating<'_> {
+impl<'a> Replicating<'a> {
+    /// Whether [`Replicating::await_transfers`] can have anything to do.
+    pub(super) fn may_need_transfer(&self, segment: &Segment<'_>) -> bool {
+        let is_possible = self.batch.settling != Settling::IfNeeded
+            || self.cluster.transfers().has_repairs()
+            || segment.questions.iter().any(|question| !question.headers.is_empty());
+        is_possible && self.coordinator.has_transfers(self.cluster)
+    }
+
+    /// Returns the part of `segment` that needs no transfer. If that is nothing, waits for the transfer and returns `None`: then the
+    /// replicas have to be asked again.
+    pub(super) async fn await_transfers(&mut self, mut segment: Segment<'a>) -> Option<Segment<'a>> {
+        let mode = if self.batch.recovers { OnTransfer::Fetch } else { self.batch.on_transfer };
+        for place in 0..segment.plans.len() {
+            let Ok(Planned::Here(Here { question: Some(index), .. })) = segment.plans[place] else { continue };
+            let question = &mut segment.questions[index];
+            let key = (question.database, self.batch.operand(question.key, self.input).to_vec());
+            let Some(behind) = self.behind(question, &key, mode).await else { continue };
+            let failure = match (mode, behind) {
+                _ if question.ballot.is_none() => {
+                    question.lacks_elements = true;
+                    continue;
+                }
+                (OnTransfer::Skip, _) => {
+                    segment.plans[place] = Err(Failure::Long);
+                    continue;
+                }
+                (OnTransfer::Fetch, Behind::Follower) => continue,
+                _ if place > 0 => {
+                    segment.plans.truncate(place);
+                    break;
+                }
+                (OnTransfer::HandBack, _) => Failure::NotFirst,
+                (OnTransfer::Wait | OnTransfer::Fetch, _) => {
+                    let terms = segment.terms;
+                    drop(segment);
+                    let failure = self.transfer(key, behind, mode).await.err()?;
+                    segment = Segment::new(self.cluster, self.cluster.view(), terms);
+                    failure
+                }
+            };
+            segment.plans = vec![Err(failure)];
+            break;
+        }
+        Some(segment)
+    }
+
+    /// Which replica has to get the elements of `key` before `question` can be acted on.
+    async fn behind(&self, question: &Question, key: &Key, mode: OnTransfer) -> Option<Behind> {
+        let found = question.merged().filter(|_| question.learned().is_ok())?.view();
+        if !tells_of_elements(&found) {
+            return None;
+        }
+        if !question.headers.is_empty()
+            && let Ok(Some(missing)) = self.coordinator.missing_here(&Replica::cell(key.0, &key.1), &found).await
+            && let Some((_, node)) = question.headers.iter().find(|(dot, _)| *dot == missing)
+        {
+            return Some(Behind::Leader(*node));
+        }
+        // The first refusal is more often for a ballot, which the reproposal alone mends.
+        let is_refused = self.batch.refused > 1 && !self.has_repaired;
+        let waits = mode == OnTransfer::Skip || is_refused || self.cluster.transfers().blocks_writes(key);
+        (waits && question.ballot.is_some()).then_some(Behind::Follower)
+    }
+
+    /// Fetches the collection at `key`, or waits for its repair.
+    async fn transfer(&mut self, key: Key, behind: Behind, mode: OnTransfer) -> Result<(), Failure> {
+        if let (OnTransfer::Fetch, Behind::Leader(node)) = (mode, behind) {
+            if self.collections.iter().filter(|(fetched, _)| *fetched == key).count() >= FETCHES {
+                return Err(Failure::TimedOut(IN_TRANSFER.into()));
+            }
+            let (record, _) = self.coordinator.fetch_collection(self.cluster, node, &key).await?;
+            self.collections.push((key, record));
+            // No client's deadline applies to this batch.
+            (self.begun, self.begun_ms) = (Instant::now(), self.coordinator.replica.machine_ms());
+            return Ok(());
+        }
+        let is_follower = behind == Behind::Follower;
+        let repair = self.cluster.repair(key, is_follower);
+        // If this node is behind after the leader's steps, they have failed, and the next repair cannot start before this one ends.
+        let stage = if is_follower || repair.leader.is_cancelled() { repair.done } else { repair.leader };
+        self.has_repaired |= is_follower;
+        if timeout_at(self.deadline(), stage.cancelled()).await.is_err() || self.is_late() {
+            ClusterStats::add(&self.cluster.stats().timeouts, 1);
+            return Err(Failure::TimedOut(IN_TRANSFER.into()));
+        }
+        Ok(())
+    }
+
     /// Answers from the copy here, if `held` is the version that a majority holds; [`Failure::Moved`] if they have to be asked again.
     pub(super) async fn answer_here(&mut self, turn: Turn, held: Option<Version<'_>>) -> Result<Outcome, Failure> {
         let (replica, held) = (&self.coordinator.replica, held.as_ref().map(LiveDot::of));

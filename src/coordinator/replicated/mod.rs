@@ -43,14 +43,15 @@ use std::time::Duration;
 use futures_util::future::join;
 use tokio::time::{Instant, sleep};
 
-use crate::causality::{Context, Dot, RecordView};
+use crate::causality::{Context, Dot, Record, RecordView};
 use crate::coordinator::cluster::{Cluster, ClusterStats, Order};
-use crate::coordinator::leads::TURN;
+use crate::coordinator::leads::{Key, TURN};
 use crate::coordinator::replicated::plan::{Here, Planned, Segment, segment_end};
 use crate::coordinator::replicated::question::{Learned, Question};
 use crate::coordinator::replicated::round::End;
 use crate::coordinator::replicated::spread::{Deposed, Spread, Written};
 use crate::coordinator::request::Request;
+use crate::coordinator::transfer::OnTransfer;
 use crate::coordinator::{Batch, Coordinator, FETCH_KEYS, Patience};
 use crate::peer::Terms;
 use crate::quorum::{Contexts, Level};
@@ -128,6 +129,10 @@ struct Replicating<'a> {
     /// What the machine's clock showed then.
     begun_ms: u64,
     early: Option<long::Early>,
+    /// Large collections that it has fetched itself.
+    collections: Vec<(Key, Record)>,
+    /// Whether it has waited for followers to catch up.
+    has_repaired: bool,
 }
 
 /// An operation whose turn it is.
@@ -142,7 +147,18 @@ impl<'a> Replicating<'a> {
     /// Begins now.
     fn new(coordinator: &'a Coordinator, cluster: &'a Cluster, batch: &'a mut Batch, input: &'a [u8]) -> Self {
         let (begun, begun_ms) = (Instant::now(), coordinator.replica.machine_ms());
-        Replicating { coordinator, cluster, batch, input, begun, begun_ms, early: None }
+        let collections = Vec::new();
+        Replicating {
+            coordinator,
+            cluster,
+            batch,
+            input,
+            begun,
+            begun_ms,
+            early: None,
+            collections,
+            has_repaired: false,
+        }
     }
 
     /// Carries out operations before `end`, at least one, if there is any.
@@ -247,11 +263,10 @@ impl<'a> Replicating<'a> {
 
     /// Plans operations, the next ones or others that had their turn, and asks what they have to know.
     async fn prepare(&mut self, operations: impl ExactSizeIterator<Item = usize> + Clone) -> Segment<'a> {
-        let (now, deadline) = (self.begun, self.deadline());
         let is_anew = operations.clone().next().is_some_and(|first| first < self.batch.done());
         let (mut deposed, mut has_failed) = (0, false);
         loop {
-            let view = self.cluster.view();
+            let (view, now, deadline) = (self.cluster.view(), self.begun, self.deadline());
             let (epoch, time) = (view.topology.epoch(), self.coordinator.replica.reading());
             let terms = Terms { epoch, time, now, deadline };
             let mut segment = Segment::new(self.cluster, view, terms);
@@ -267,10 +282,7 @@ impl<'a> Replicating<'a> {
             }
             if let Some(arc) = segment.lacks_lead.filter(|_| !self.is_late() && !self.batch.recovers) {
                 drop(segment);
-                if let Err(failure) = Box::pin(self.coordinator.take_lead(self.cluster, arc)).await {
-                    tracing::warn!(%failure, "this node cannot take over what is computed from old values");
-                    sleep(REFUSED_PAUSE).await;
-                }
+                Box::pin(self.take_lead(arc)).await;
                 continue;
             }
             if !segment.unrecovered.is_empty() && !self.is_late() {
@@ -285,6 +297,10 @@ impl<'a> Replicating<'a> {
                 drop(segment);
                 self.give_way(&mut deposed).await;
                 continue;
+            }
+            if end == End::Answered && self.may_need_transfer(&segment) {
+                let Some(left) = Box::pin(self.await_transfers(segment)).await else { continue };
+                segment = left;
             }
             let unsettled = self.unsettled(&segment);
             if !unsettled.is_empty() && !self.is_late() {
@@ -313,6 +329,14 @@ impl<'a> Replicating<'a> {
         }
     }
 
+    /// Takes the lead of `arc`, or waits a little if that cannot be done now.
+    async fn take_lead(&self, arc: ArcId) {
+        if let Err(failure) = self.coordinator.take_lead(self.cluster, arc).await {
+            tracing::warn!(%failure, "this node cannot take over what is computed from old values");
+            sleep(REFUSED_PAUSE).await;
+        }
+    }
+
     /// Has the journals of `arcs` recovered, or waits a little if that cannot be done now.
     async fn recover(&self, mut arcs: Vec<ArcId>, deposed: &mut usize) {
         arcs.sort_unstable();
@@ -335,9 +359,11 @@ impl<'a> Replicating<'a> {
         }
     }
 
-    /// The keys of what was read and some members do not take.
+    /// The keys of what was read and some members do not take, or this node lacks the elements of.
     fn unsettled(&self, segment: &Segment<'_>) -> Vec<(Database, Vec<u8>)> {
-        let unsettled = segment.questions.iter().filter(|question| question.is_unsettled && question.gave_up());
+        let is_unsettled =
+            |question: &&Question| question.lacks_elements || question.is_unsettled && question.gave_up();
+        let unsettled = segment.questions.iter().filter(is_unsettled);
         unsettled.map(|question| (question.database, self.batch.operand(question.key, self.input).to_vec())).collect()
     }
 
@@ -384,7 +410,9 @@ impl<'a> Replicating<'a> {
         }
         for Deposed { indexes, key, source, level } in undone.deposed {
             let (settling, refused) = ((Settling::IfStill(source), level), self.batch.refused + 1);
+            // A repair goes on with the replicas that have refused, and must not wait for itself.
             if refused > REFUSALS
+                || self.batch.on_transfer == OnTransfer::Fetch
                 || self.coordinator.settle_again(self.cluster, vec![key], settling, refused).await.is_err()
             {
                 let failure = Failure::TimedOut(TAKEN_OVER.into());

@@ -1,6 +1,6 @@
 //! What is asked about one cell, and what was learned: the cores of [`crate::quorum`] behind one face.
 
-use crate::causality::{Ballot, Record, Time};
+use crate::causality::{Ballot, Dot, Record, Time};
 use crate::coordinator::enclosed::Enclosed;
 use crate::quorum::{Contexts, Digest, Names, QueryQuorum, ReadQuorum, Reading, Wish};
 use crate::replica::{Failure, Lead, Majority, Operand, Operation, Settling, tells_of_elements};
@@ -22,6 +22,10 @@ pub(super) struct Question {
     pub(super) ballot: Option<Ballot>,
     /// Whether a member has refused what was read: it was computed by a ballot that is over, and has to be settled.
     pub(super) is_unsettled: bool,
+    /// Versions of large collections that other replicas have answered with, and who has.
+    pub(super) headers: Vec<(Dot, NodeNumber)>,
+    /// Whether a read has found a version whose elements are missing here.
+    pub(super) lacks_elements: bool,
     /// Why this node cannot tell: said if the others are not enough.
     pub(super) flaw: Option<Failure>,
 }
@@ -56,6 +60,8 @@ impl Question {
             merges: false,
             ballot: None,
             is_unsettled: false,
+            headers: Vec::new(),
+            lacks_elements: false,
             flaw: None,
         }
     }

@@ -11,7 +11,8 @@ use smallvec::{SmallVec, smallvec};
 use tokio::time::Instant;
 
 use crate::causality::{Context, Record, RecordView, Time};
-use crate::coordinator::cluster::{Cluster, ClusterStats};
+use crate::coordinator::cluster::{Cluster, ClusterStats, View};
+use crate::coordinator::leads::Key;
 use crate::coordinator::member::{LOOKS, Warm};
 use crate::coordinator::receipt::{Answered, Repair};
 use crate::coordinator::replicated::flight::{Arrived, Errand, Errands, Flight, Heard, What};
@@ -21,8 +22,8 @@ use crate::coordinator::replicated::witness::Witness;
 use crate::coordinator::replicated::{EPOCH_PAUSE, HELD_BYTES, Replicating};
 use crate::coordinator::{Batch, Coordinator};
 use crate::peer::Terms;
-use crate::quorum::{self, Ask, Digest, Form, LiveDot, Nodes, Reading, Wish};
-use crate::replica::{Failure, LOOK_AHEAD, Origin, Replica, Taken, put_record};
+use crate::quorum::{Ask, Digest, Form, LiveDot, Nodes, Reading, Wish};
+use crate::replica::{Failure, LOOK_AHEAD, Origin, Replica, Taken, put_record, tells_of_elements, with_elements};
 use crate::storage::Ahead;
 use crate::types::NodeNumber;
 use crate::wire::{self, ReadAnswer, ReadItem, Reason, Wants, WriteAnswer, WriteItem};
@@ -40,7 +41,9 @@ pub(super) enum End {
 struct Round<'a, 'b> {
     coordinator: &'a Coordinator,
     cluster: &'a Cluster,
-    names: &'a dyn quorum::Names,
+    view: &'a View,
+    /// Collections that were fetched for these questions.
+    collections: &'b [(Key, Record)],
     questions: &'b mut [Question],
     /// How many of them are to end in this round; the others are put off.
     wanted: usize,
@@ -80,7 +83,8 @@ impl Replicating<'_> {
         let mut round = Round {
             coordinator: self.coordinator,
             cluster: self.cluster,
-            names: &segment.view.seating,
+            view: &segment.view,
+            collections: &self.collections,
             wanted: segment.questions.len(),
             held: 0,
             questions: &mut segment.questions,
@@ -224,7 +228,7 @@ impl Round<'_, '_> {
                 Wish::Done(nodes) => self.finish(job, nodes).await,
                 Wish::GiveUp => {
                     let (waited, flaw) = (self.terms.now.elapsed().as_millis() as u64, self.questions[job].flaw.take());
-                    let failure = flaw.unwrap_or_else(|| self.questions[job].timeout(waited, self.names));
+                    let failure = flaw.unwrap_or_else(|| self.questions[job].timeout(waited, &self.view.seating));
                     self.give_up(job, failure);
                 }
                 Wish::Refuse(error) => self.questions[job].end(Err(error.into())),
@@ -382,6 +386,7 @@ impl Round<'_, '_> {
         match errand.what {
             What::Read(form) => {
                 let wants = match form {
+                    Form::Record if self.wants_header(question) => Wants::Header,
                     Form::Record => Wants::Record,
                     Form::Digest => Wants::Digest,
                     Form::Context => Wants::Context,
@@ -394,6 +399,31 @@ impl Round<'_, '_> {
                 message.push(&WriteItem { origin, database, fence, key, record });
             }
         }
+    }
+
+    /// Whether the elements of a large collection are left out of an answer, to be transferred once for all commands. That takes a
+    /// readable copy here, and a majority for the leader.
+    fn wants_header(&self, question: &Question) -> bool {
+        let arc = self.coordinator.replica.arc_of(question.database, self.batch.operand(question.key, self.input));
+        let placement = self.view.placement(arc);
+        self.coordinator.has_transfers(self.cluster)
+            && question.flaw.is_none()
+            && self.cluster.coordinates(placement)
+            && 2 * self.cluster.changers(placement).len() > placement.replicas.len()
+    }
+
+    /// The record that `node` has answered with, with the elements that were fetched for it.
+    fn record_from(&mut self, job: usize, node: NodeNumber, bytes: &[u8]) -> Result<Record, Failure> {
+        let question = &mut self.questions[job];
+        let key = (question.database, self.batch.operand(question.key, self.input));
+        let fetched = self.collections.iter().filter(|((database, name), _)| (*database, &name[..]) == key);
+        let complete =
+            |bytes: Vec<u8>, (_, whole): &(Key, Record)| with_elements(&bytes, &whole.view()).unwrap_or(bytes);
+        let record = decode(fetched.fold(bytes.to_vec(), complete))?;
+        if tells_of_elements(&record.view()) {
+            question.headers.extend(record.view().versions().map(|version| (version.dot, node)));
+        }
+        Ok(record)
     }
 
     async fn receive(&mut self, arrived: Arrived) {
@@ -454,7 +484,7 @@ impl Round<'_, '_> {
             },
             ReadAnswer::Nothing => decode(Vec::new()).map(|record| (record, (Time::ZERO, None))),
             ReadAnswer::Record { floor, fence, record } => {
-                decode(record.to_vec()).map(|record| (record, (floor, Some(fence))))
+                self.record_from(job, node, record).map(|record| (record, (floor, Some(fence))))
             }
             ReadAnswer::Refused(refusal) if refusal.reason == Reason::Busy && job > 0 => {
                 self.put_off(job);
@@ -469,6 +499,7 @@ impl Round<'_, '_> {
                 return Wish::Wait;
             }
         };
+        let question = &mut self.questions[job];
         match reading {
             Ok((record, (floor, fence))) => question.holds((node, fence), epoch, Reading { record, floor, hlc }),
             Err(_) => question.failed(node),
@@ -479,7 +510,7 @@ impl Round<'_, '_> {
         let waited = self.terms.now.elapsed().as_millis() as u64;
         for job in 0..self.wanted {
             if !self.questions[job].has_ended() {
-                let failure = self.questions[job].timeout(waited, self.names);
+                let failure = self.questions[job].timeout(waited, &self.view.seating);
                 self.give_up(job, failure);
             }
         }

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Invariant: no replica keeps one. Who holds neither the version nor what it names refuses the record, and the key is settled: then all
-//! elements are sent.
+//! elements are transferred.
 
 use smallvec::SmallVec;
 
@@ -123,6 +123,13 @@ pub(in crate::replica) struct Trail {
 }
 
 impl Trail {
+    /// The trail of a record that [`put_written`] has made.
+    pub(in crate::replica) fn of_written(record: &[u8]) -> Option<Trail> {
+        let version = RecordView::decode(record).ok()?.greatest()?;
+        let Base::Version(base) = Reference::of(version.kind, version.payload)?.ok()?.base else { return None };
+        Some(Trail { begun: Some(base), last: Some(version.dot), ..Trail::default() })
+    }
+
     /// An operation has made the version `now` of `before`.
     pub(in crate::replica) fn follow(&mut self, before: State, now: State, news: News) {
         let dot = |state: State| state.version.map(|(dot, _)| dot);
@@ -276,6 +283,18 @@ pub fn without_elements(bytes: &[u8]) -> Option<Vec<u8>> {
         made.push((version.dot, Reference { base: Base::Version(version.dot), edits: &[], ..reference }.encode()));
     }
     rewritten(&record, &made)
+}
+
+/// The record `header` with the elements that `whole` has of the same versions; `None` if there are none.
+#[must_use]
+pub fn with_elements(header: &[u8], whole: &RecordView<'_>) -> Option<Vec<u8>> {
+    let header = RecordView::decode(header).ok()?;
+    let is_wanted = |version: &Version<'_>| {
+        is_reference(version) && header.versions().any(|other| other.dot == version.dot && is_reference(&other))
+    };
+    let found: Payloads =
+        whole.versions().filter(is_wanted).map(|version| (version.dot, version.payload.to_vec())).collect();
+    rewritten(&header, &found)
 }
 
 fn rewritten(record: &RecordView<'_>, payloads: &[(Dot, Vec<u8>)]) -> Option<Vec<u8>> {

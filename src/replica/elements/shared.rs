@@ -4,8 +4,10 @@
 //! ```text
 //! join     what others hold is put together with what lies here
 //! change   the elements here
-//! tell     what was changed; all elements if the key is settled, for then somebody lacks them
+//! tell     what was changed; to replicas of older releases all elements if the key is settled
 //! ```
+
+use std::sync::atomic::Ordering;
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -38,6 +40,17 @@ impl Replica {
     /// Whether others have copies of collections, or are to have them.
     pub(super) fn is_to_share(&self) -> bool {
         self.has_others() || self.wish.is_there()
+    }
+
+    /// Has reproposals carry only the headers of large collections from now on: all replicas can fetch the elements themselves.
+    pub fn send_headers(&self) {
+        self.sends_headers.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether [`Replica::send_headers`] was called.
+    #[must_use]
+    pub fn sends_headers(&self) -> bool {
+        self.sends_headers.load(Ordering::Relaxed)
     }
 
     /// Whether so many bytes of elements can be shared, if they have to be.
@@ -103,9 +116,18 @@ impl Replica {
                 Err(trouble) => return scratch.end_in(trouble, (key, lacks)),
             }
             before = state_of(transaction, key);
-            trail.follow(begun, before, News::Nothing);
+            match Trail::of_written(&own) {
+                // It begins with the version that was found, which the others have even if this replica had not.
+                Some(written) => trail = written,
+                None => trail.follow(begun, before, News::Nothing),
+            }
         }
-        if lead.is_some_and(|lead| matches!(lead.settling, Settling::Always | Settling::IfStill(_))) {
+        let settling = lead.map_or(Settling::IfNeeded, |lead| lead.settling);
+        if settling != Settling::IfNeeded && self.sends_headers() {
+            put_changed((transaction, key), &trail, record);
+            return Applied::Done { outcome: Outcome::Changed(Answer::Nil), position: shown };
+        }
+        if matches!(settling, Settling::Always | Settling::IfStill(_)) {
             // Somebody lacks what others were told.
             return match self.put_whole((transaction, key), (fetched, &mut lacks), record) {
                 Ok(position) => Applied::Done { outcome: Outcome::Changed(Answer::Nil), position: position.max(shown) },
@@ -126,10 +148,7 @@ impl Replica {
         let ended = state_of(transaction, key);
         trail.follow(before, ended, std::mem::take(&mut scratch.news));
         if ended.newest != begun.newest {
-            let put = &mut |bytes: Option<&[u8]>| {
-                raw_view(bytes).into_iter().for_each(|found| put_told(&found, Some(&trail), record));
-            };
-            transaction.read(key, put);
+            put_changed((transaction, key), &trail, record);
         }
         applied
     }
@@ -190,6 +209,12 @@ impl Replica {
         }
         Ok(News::Edits(out))
     }
+}
+
+/// Appends the record at `key` with the delta of `trail`.
+fn put_changed((transaction, key): (&mut Transaction<'_>, &[u8]), trail: &Trail, out: &mut Vec<u8>) {
+    transaction
+        .read(key, &mut |bytes| raw_view(bytes).into_iter().for_each(|found| put_told(&found, Some(trail), out)));
 }
 
 /// For how many the `bytes` of a collection count that gets no new entries. A stream that is full has room left for what its groups are

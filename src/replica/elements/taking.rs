@@ -1,6 +1,6 @@
 //! Records of others that tell of long collections: what they tell is done to the elements here, or all elements are taken.
 
-use crate::causality::{Dot, Plan, Record, RecordView, Version};
+use crate::causality::{Dot, Plan, Record, RecordView, Source, Version};
 use crate::codec::{Reader, put_item};
 use crate::collection::chunks::{Chunks, Lack};
 use crate::collection::edits::Edit;
@@ -58,17 +58,24 @@ impl Replica {
         if scene.read(key, &mut |record| bytes.extend_from_slice(record.unwrap_or_default()))? == Read::Cold {
             return Err(Trouble::Cold);
         }
-        let mine = view(Some(&bytes[..]).filter(|bytes| !bytes.is_empty()), self.flush_time(database))?;
+        let flushed = self.flush_time(database);
+        let mine = view(Some(&bytes[..]).filter(|bytes| !bytes.is_empty()), flushed)?;
         let mut made: Vec<(Dot, Vec<u8>)> = Vec::new();
+        let mut plan = Plan::unchanged(theirs);
         for version in theirs.versions() {
             let Some(reference) = Reference::of(version.kind, version.payload) else { continue };
+            // A flushed or overwritten version needs no elements. It stays in the record, so that its ballot is checked.
+            if theirs.after_flush(flushed).versions().all(|left| left.dot != version.dot) {
+                plan.bury(version.dot);
+                continue;
+            }
             let told = Told { version, reference: reference?, mine: &mine };
             match self.localize((&mut *scene, key), &told, (fetched, &mut *lacks), now)? {
                 Some(payload) => made.push((version.dot, payload)),
+                None if is_overwritten(&version, [&mine, theirs]) => plan.bury(version.dot),
                 None => return Ok(Local::Lacking),
             }
         }
-        let mut plan = Plan::unchanged(theirs);
         made.iter().for_each(|(dot, payload)| plan.shorten(*dot, payload));
         Ok(Local::Record(plan.to_record()))
     }
@@ -157,7 +164,9 @@ impl Replica {
             }
         };
         // Those whose elements were changed here for it.
-        let mut fresh: Vec<Dot> = theirs.versions().filter(is_reference).map(|version| version.dot).collect();
+        let has_value = |dot: &Dot| record.view().versions().any(|version| version.dot == *dot && !version.is_grave());
+        let mut fresh: Vec<Dot> =
+            theirs.versions().filter(is_reference).map(|version| version.dot).filter(has_value).collect();
         transaction.read(cell, &mut |bytes| fresh.retain(|dot| raw_view(bytes).is_ok_and(|mine| !mine.covers(*dot))));
         let taken = merge(&mut transaction, &record.view())?;
         let (Taken::Stored(position) | Taken::Ignored(position)) = taken else { return Ok(taken) };
@@ -175,6 +184,31 @@ impl Replica {
         let position = position.max(transaction.commit()?);
         Ok(if matches!(taken, Taken::Stored(_)) { Taken::Stored(position) } else { Taken::Ignored(position) })
     }
+}
+
+/// Whether `version` was computed from a value that a plain write in `records` has replaced, so that no read will show it.
+///
+/// A version computed from nothing is no proof of that: merging may drop it although it is the greater one.
+fn is_overwritten(version: &Version<'_>, records: [&RecordView<'_>; 2]) -> bool {
+    let Some(Source { base, .. }) = version.source else { return false };
+    let survives = |other: &Version<'_>| {
+        records.iter().all(|record| !record.covers(other.dot) || record.versions().any(|live| live.dot == other.dot))
+    };
+    records.iter().flat_map(|record| record.versions()).filter(survives).any(|other| {
+        other.order() > version.order() && other.source.is_none_or(|source| source.base != base && !source.is_nothing())
+    })
+}
+
+/// A version of which `theirs` has only the header, and which the replica that stores `mine` needs the elements of.
+#[must_use]
+pub fn missing_version(mine: &RecordView<'_>, theirs: &RecordView<'_>) -> Option<Dot> {
+    let is_missing = |version: &Version<'_>| {
+        let reference = Reference::of(version.kind, version.payload);
+        matches!(reference, Some(Ok(Reference { base: Base::Version(_), .. })))
+            && !mine.covers(version.dot)
+            && !is_overwritten(version, [mine, theirs])
+    };
+    theirs.versions().find(is_missing).map(|version| version.dot)
 }
 
 /// The changes that are told one behind the other.

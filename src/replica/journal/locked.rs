@@ -122,7 +122,7 @@ impl Replica {
     }
 
     /// Puts together what a majority holds of a locked cell and its `records` from the journal, and stages that by the ballot of `lead`, so
-    /// that every member takes it. The record, with all elements.
+    /// that every member takes it. Returns the record, with all elements unless [`Replica::sends_headers`].
     ///
     /// # Errors
     /// [`Failure::Long`] if elements have to be fetched first; else as for a command that computes.
@@ -139,10 +139,15 @@ impl Replica {
         };
         self.redo(locked, (cell, records), fetched)?;
         self.join_locked(locked, cell, Lead { settling: Settling::Briefly, ..lead })?;
-        self.whole_locked(locked, cell, fetched)
+        if !self.sends_headers() {
+            return self.whole_locked(locked, cell, fetched);
+        }
+        let mut record = Vec::new();
+        self.tell_locked(locked, cell, &|_| false, &mut record)?;
+        Ok(record)
     }
 
-    /// Merges records of the journal or the backlog; `false` if a plain write has replaced what one of them begins with, and so the record too.
+    /// Merges records of the journal or the backlog; `false` if the version that one of them begins with is missing here.
     fn redo(
         &self,
         locked: &mut Locked<'_>,

@@ -167,10 +167,23 @@ impl Writer<'_> {
             written.push(cell.to_vec(), record);
             ClusterStats::add(&self.cluster.stats().completed, 1);
             if written.bytes() >= FRAME_TARGET {
-                self.share(std::mem::take(&mut written).iter(), position).await?;
+                self.share_recovered(&std::mem::take(&mut written), position).await?;
             }
         }
         replica.call_waiting(changes);
+        self.share_recovered(&written, position).await
+    }
+
+    /// Like [`Writer::share`], but replicas that refuse a large collection get to fetch it first.
+    async fn share_recovered(self, written: &Changes, position: Stamp) -> Result<(), Failure> {
+        let shared = self.share(written.iter(), position).await;
+        if !matches!(shared, Err(Failure::Deposed)) || !self.coordinator.has_transfers(self.cluster) {
+            return shared;
+        }
+        let keys: Vec<_> = written.cells().filter_map(key_of).collect();
+        for key in &keys {
+            self.coordinator.update_followers(self.cluster, key).await;
+        }
         self.share(written.iter(), position).await
     }
 

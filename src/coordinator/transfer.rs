@@ -1,0 +1,355 @@
+//! Transfer of a whole large collection to a replica that has missed changes of it.
+//!
+//! Reads between replicas and reproposals carry only a collection's header. The elements move here, in pages, so that other requests on
+//! the same connection wait for one page at most. The partition's leader runs at most one repair per key, in a task of its own:
+//!
+//! ```text
+//! 1  if its own copy is behind, it fetches the elements from a replica that has them
+//! 2  it reproposes the key under its ballot, because replicas refuse versions of older ones
+//! 3  it sends the header to the other replicas; those that are behind fetch the elements from the leader
+//! ```
+//!
+//! Writes go on during step 3, unless their quorum needs the lagging replica. That replica refuses their deltas, keeps them, and applies
+//! them after the snapshot. *Breaks otherwise:* on a busy key it is behind again when the transfer ends.
+//!
+//! Invariant: the leader stores fetched elements only together with its reproposal, and a follower only through the usual ballot check.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt as _};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use crate::causality::{Dot, Plan, Record, RecordView, Time};
+use crate::coordinator::leads::{Key, Request, encode};
+use crate::coordinator::member::{LOOKS, Warm};
+use crate::coordinator::{Cluster, Coordinator};
+use crate::membership::Format;
+use crate::quorum::Level;
+use crate::replica::{Failure, Origin, Replica, Settling, missing_version, put_record, tells_of_elements};
+use crate::types::NodeNumber;
+
+/// Bytes of a snapshot in one message.
+const PAGE_BYTES: usize = 512 << 10;
+/// Time for one page, and how long a snapshot is kept without a request for its next page.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the leader waits for a follower to fetch a collection.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
+/// Attempts per page: requests are refused while the two nodes are in different epochs.
+const ATTEMPTS: usize = 10;
+/// Pause after a failure.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// Pause between two checks whether a delta has arrived.
+const POLL_PAUSE: Duration = Duration::from_millis(1);
+/// Bytes of deltas that a follower keeps per key during a fetch. After more it needs another one.
+const DELTA_BYTES: usize = 32 << 20;
+/// Repairs that one request for anti-entropy runs at a time.
+const PARALLEL: usize = 8;
+
+/// What a batch does with an update of a collection that has to be transferred first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum OnTransfer {
+    /// It waits for the repair, until its deadline.
+    #[default]
+    Wait,
+    /// It fails with [`Failure::NotFirst`], so that its sender repeats it alone: other clients' commands share the batch.
+    HandBack,
+    /// It fails with [`Failure::Long`], as does every update of a large collection. The caller has those repaired.
+    Skip,
+    /// It fetches the elements itself: the batch is the repair.
+    Fetch,
+}
+
+/// The progress of a repair. A token is cancelled when its stage is over, even if that has failed.
+#[derive(Clone)]
+pub(super) struct Repair {
+    /// Steps 1 and 2.
+    pub(super) leader: CancellationToken,
+    /// All steps.
+    pub(super) done: CancellationToken,
+    /// Whether writes get no quorum before it is done.
+    blocks_writes: bool,
+}
+
+/// A record with all its elements, which another replica reads page by page.
+struct Snapshot {
+    record: Vec<u8>,
+    fence: Time,
+    used: Instant,
+}
+
+/// Deltas that were refused during a fetch.
+#[derive(Default)]
+struct Deltas {
+    records: Vec<(Record, Time)>,
+    bytes: usize,
+}
+
+/// The transfers that this node takes part in.
+#[derive(Default)]
+pub(super) struct Transfers {
+    /// For the tasks of repairs.
+    coordinator: OnceLock<Weak<Coordinator>>,
+    repairs: Mutex<BTreeMap<Key, Repair>>,
+    /// The number of repairs, which spares commands the lock.
+    running: AtomicUsize,
+    /// By the number that the fetching replica has drawn.
+    snapshots: Mutex<BTreeMap<u64, Snapshot>>,
+    /// By engine key, for each collection that this node fetches as a follower.
+    deltas: Mutex<BTreeMap<Vec<u8>, Deltas>>,
+}
+
+impl Transfers {
+    /// Sets the coordinator that runs repairs.
+    pub(super) fn attach(&self, coordinator: &Arc<Coordinator>) {
+        self.coordinator.get_or_init(|| Arc::downgrade(coordinator));
+    }
+
+    /// Whether any repair is running.
+    pub(super) fn has_repairs(&self) -> bool {
+        self.running.load(Ordering::Relaxed) > 0
+    }
+
+    /// Whether writes of `key` have to wait for its repair.
+    pub(super) fn blocks_writes(&self, key: &Key) -> bool {
+        self.repairs.lock().get(key).is_some_and(|repair| repair.blocks_writes)
+    }
+
+    /// Keeps a refused delta if `cell` is being fetched, and returns whether it is.
+    pub(super) fn keep_delta(&self, cell: &[u8], record: &RecordView<'_>, fence: Time) -> bool {
+        let mut all = self.deltas.lock();
+        let Some(deltas) = all.get_mut(cell) else { return false };
+        if deltas.bytes < DELTA_BYTES {
+            let record = Plan::unchanged(record).to_record();
+            deltas.bytes += record.as_bytes().len();
+            deltas.records.push((record, fence));
+        }
+        true
+    }
+
+    /// Drops the snapshots of fetches that were abandoned.
+    pub(super) fn expire_snapshots(&self) {
+        self.snapshots.lock().retain(|_, snapshot| snapshot.used.elapsed() < PAGE_TIMEOUT);
+    }
+}
+
+/// Ends a repair when its task ends, in whatever way.
+struct Running(Arc<Cluster>, Key);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let transfers = self.0.transfers();
+        let repair = transfers.repairs.lock().remove(&self.1);
+        transfers.running.fetch_sub(1, Ordering::Relaxed);
+        if let Some(repair) = repair {
+            repair.done.cancel();
+        }
+    }
+}
+
+/// Keeps the deltas of an engine key for as long as it lives.
+struct Fetching<'a>(&'a Transfers, &'a [u8]);
+
+impl Drop for Fetching<'_> {
+    fn drop(&mut self) {
+        self.0.deltas.lock().remove(self.1);
+    }
+}
+
+impl Cluster {
+    /// Starts the repair of `key` unless it is running. With `blocks_writes`, further writes of the key wait for it.
+    pub(super) fn repair(&self, key: Key, blocks_writes: bool) -> Repair {
+        let transfers = self.transfers();
+        let mut repairs = transfers.repairs.lock();
+        if let Some(repair) = repairs.get_mut(&key) {
+            repair.blocks_writes |= blocks_writes;
+            return repair.clone();
+        }
+        let done = CancellationToken::new();
+        let repair = Repair { leader: done.child_token(), done, blocks_writes };
+        let Some((coordinator, cluster)) = transfers.coordinator.get().and_then(Weak::upgrade).zip(self.itself())
+        else {
+            repair.done.cancel();
+            return repair;
+        };
+        repairs.insert(key.clone(), repair.clone());
+        transfers.running.fetch_add(1, Ordering::Relaxed);
+        drop(repairs);
+        let (running, leader) = (Running(cluster, key), repair.leader.clone());
+        self.late().spawn(async move { coordinator.run_repair(&running, leader).await });
+        repair
+    }
+
+    /// Repairs `keys` in the background, and waits for that until `until` at most.
+    pub(super) async fn repair_all(&self, keys: Vec<Key>, until: Instant) {
+        let Some(cluster) = self.itself().filter(|_| !keys.is_empty()) else { return };
+        let all = stream::iter(keys).for_each_concurrent(PARALLEL, move |key| {
+            let done = (!cluster.late().is_closed()).then(|| cluster.repair(key, false).done);
+            async move {
+                if let Some(done) = done {
+                    done.cancelled().await;
+                }
+            }
+        });
+        drop(timeout_at(until, self.late().spawn(all)).await);
+    }
+}
+
+impl Coordinator {
+    /// Whether all members know these transfers. Until then elements go with reads and reproposals.
+    pub(super) fn has_transfers(&self, cluster: &Cluster) -> bool {
+        if !self.replica.sends_headers() && cluster.members().read(Format::TRANSFERS) {
+            self.replica.send_headers();
+        }
+        self.replica.sends_headers()
+    }
+
+    async fn run_repair(&self, Running(cluster, key): &Running, leader: CancellationToken) {
+        let (live, all) = self.followers(cluster, key);
+        // `Always` waits for every replica that is connected.
+        let settling = if live.len() == all { Settling::Always } else { Settling::Briefly };
+        let mut batch = self.settling_batch(std::slice::from_ref(key), (settling, Level::Quorum));
+        batch.on_transfer = OnTransfer::Fetch;
+        if let Err(failure) = self.run_settling(cluster, &mut batch).await {
+            tracing::debug!(%failure, "a large collection was not reproposed to a majority");
+            sleep(RETRY_PAUSE).await;
+        }
+        leader.cancel();
+        // Also after a failure, whose cause may be that they are behind.
+        self.update_followers(cluster, key).await;
+    }
+
+    /// The other replicas of `key` that show signs of life, and how many others are connected.
+    fn followers(&self, cluster: &Cluster, (database, key): &Key) -> (Vec<NodeNumber>, usize) {
+        let view = cluster.view();
+        let nodes = view.placement(self.replica.arc_of(*database, key)).nodes();
+        let mut nodes: Vec<_> = nodes.filter(|node| *node != cluster.me() && cluster.reaches(*node)).collect();
+        let connected = nodes.len();
+        nodes.retain(|node| !cluster.members().pace(*node).is_lifeless());
+        (nodes, connected)
+    }
+
+    /// Has the other replicas fetch the collection at `key` from this node if they are behind, and waits for them.
+    pub(super) async fn update_followers(&self, cluster: &Cluster, key: &Key) {
+        let (cell, mut header) = (Replica::cell(key.0, &key.1), Vec::new());
+        let shown = Warm::new(self).show(&cell, &Vec::new, &mut |record| put_record(record, &mut header)).await;
+        if shown.is_err() || !RecordView::decode(&header).is_ok_and(|header| tells_of_elements(&header)) {
+            return;
+        }
+        let request = Request::CatchUp { key: key.clone(), leader: cluster.me(), header };
+        let asked = self.followers(cluster, key).0.into_iter();
+        let all = join_all(asked.map(|node| self.ask_within(cluster, (node, FETCH_TIMEOUT), &request)));
+        tokio::pin!(all);
+        // A node that stops waits for its tasks.
+        while timeout_at(Instant::now() + RETRY_PAUSE, &mut all).await.is_err() && !cluster.late().is_closed() {}
+    }
+
+    /// The version in `theirs` whose elements are neither there nor in the copy of `cell` here.
+    pub(super) async fn missing_here(&self, cell: &[u8], theirs: &RecordView<'_>) -> Result<Option<Dot>, Failure> {
+        let mut missing = None;
+        Warm::new(self).show(cell, &Vec::new, &mut |mine| missing = missing_version(mine, theirs)).await?;
+        Ok(missing)
+    }
+
+    /// Fetches the collection at `key` from `leader`, unless the copy here has the versions of `header`.
+    pub(super) async fn catch_up(
+        &self,
+        cluster: &Cluster,
+        (key, leader): (&Key, NodeNumber),
+        header: &[u8],
+    ) -> Result<(), Failure> {
+        let (cell, header) = (Replica::cell(key.0, &key.1), RecordView::decode(header).unwrap_or_default());
+        let (arc, transfers) = (self.replica.arc_of_cell(&cell), cluster.transfers());
+        // The delta that leads to it may still be on its way.
+        for _ in 0..LOOKS {
+            if self.missing_here(&cell, &header).await?.is_none() {
+                return Ok(());
+            }
+            sleep(POLL_PAUSE).await;
+        }
+        let source = header.greatest().and_then(|greatest| greatest.source);
+        if source.is_some_and(|source| Some(source.ballot) < self.replica.promised(arc)) {
+            return Err(Failure::Deposed);
+        }
+        let _fetching = match transfers.deltas.lock().entry(cell.clone()) {
+            Entry::Occupied(_) => return Ok(()),
+            Entry::Vacant(entry) => {
+                entry.insert(Deltas::default());
+                Fetching(transfers, &cell)
+            }
+        };
+        let (mut records, mut warm) = (vec![self.fetch_collection(cluster, leader, key).await?], Warm::new(self));
+        while !records.is_empty() {
+            for (record, fence) in records {
+                if !cluster.view().placement(arc).holds(cluster.me()) {
+                    return Err(Failure::Moved);
+                }
+                let origin = Origin { fence, latest: None, is_kept: true, is_counted: false, filler: None };
+                warm.take(&cell, &Vec::new, (&record.view(), origin)).await?;
+            }
+            records = transfers.deltas.lock().get_mut(&cell).map(std::mem::take).unwrap_or_default().records;
+            records.sort_by_key(|(record, _)| record.view().newest_time());
+        }
+        Ok(())
+    }
+
+    /// The record of `key` at `node` with all its elements, and that node's fence.
+    pub(super) async fn fetch_collection(
+        &self,
+        cluster: &Cluster,
+        node: NodeNumber,
+        key: &Key,
+    ) -> Result<(Record, Time), Failure> {
+        let failed = || Failure::TimedOut(format!("{} did not send the collection", cluster.name(node)).into());
+        let (snapshot, mut bytes, mut attempts) = (self.replica.draw(), Vec::new(), 0);
+        while attempts < ATTEMPTS && cluster.reaches(node) && !cluster.late().is_closed() {
+            let request = Request::Page { key: key.clone(), snapshot, offset: bytes.len() };
+            let Some(answer) = self.ask_within(cluster, (node, PAGE_TIMEOUT), &request).await else {
+                attempts += 1;
+                sleep(RETRY_PAUSE).await;
+                continue;
+            };
+            let ((is_last, fence), page) = postcard::take_from_bytes::<(bool, u64)>(&answer).map_err(|_| failed())?;
+            bytes.extend_from_slice(page);
+            if is_last {
+                return Ok((Record::decode(bytes).map_err(|_| failed())?, Time(fence)));
+            }
+            attempts = 0;
+        }
+        Err(failed())
+    }
+
+    /// Answers a request for the page at `offset`. The first one takes the snapshot, the last one drops it.
+    pub(super) async fn page_of_collection(
+        &self,
+        cluster: &Cluster,
+        key: &Key,
+        (number, offset): (u64, usize),
+    ) -> Result<Vec<u8>, Failure> {
+        let snapshots = &cluster.transfers().snapshots;
+        if offset == 0 {
+            let cell = Replica::cell(key.0, &key.1);
+            let fence = self.replica.shown_fence(self.replica.arc_of_cell(&cell));
+            let (record, position) = Warm::new(self).show_whole(&cell, &Vec::new).await?;
+            self.await_durable(position, None).await?;
+            snapshots.lock().insert(number, Snapshot { record, fence, used: Instant::now() });
+        }
+        let mut snapshots = snapshots.lock();
+        let snapshot = snapshots.get_mut(&number).ok_or(Failure::Changed)?;
+        let rest = snapshot.record.get(offset..).ok_or(Failure::Changed)?;
+        let is_last = rest.len() <= PAGE_BYTES;
+        let mut answer = encode(&(is_last, snapshot.fence.0));
+        answer.extend_from_slice(&rest[..rest.len().min(PAGE_BYTES)]);
+        snapshot.used = Instant::now();
+        if is_last {
+            snapshots.remove(&number);
+        }
+        Ok(answer)
+    }
+}

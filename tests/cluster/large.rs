@@ -1,0 +1,331 @@
+//! Replication of large collections: plain writes that race with their changes, and replicas that have missed changes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::asking::Asked;
+use crate::faults::{Dice, Fault};
+use crate::machine::Death;
+use crate::registers::wanted;
+use crate::schedules::list_of;
+use crate::trio::Trio;
+
+const MS: Duration = Duration::from_millis(1);
+const SECOND: Duration = Duration::from_secs(1);
+const MB: usize = 1 << 20;
+
+/// The commands for one type of collection. `KEY` and `NEW` stand for the key and an element.
+struct Type {
+    add: &'static str,
+    count: &'static str,
+    read: &'static str,
+}
+
+const LIST: Type = Type { add: "RPUSH KEY NEW", count: "LLEN KEY", read: "LINDEX KEY -1" };
+const TYPES: [Type; 5] = [
+    LIST,
+    Type { add: "SADD KEY NEW", count: "SCARD KEY", read: "SISMEMBER KEY x" },
+    Type { add: "HSET KEY NEW v", count: "HLEN KEY", read: "HGET KEY x" },
+    Type { add: "ZADD KEY 1 NEW", count: "ZCARD KEY", read: "ZSCORE KEY x" },
+    Type { add: "XADD KEY * f NEW", count: "XLEN KEY", read: "XREVRANGE KEY + - COUNT 1" },
+];
+
+fn on(key: &str, command: &str) -> String {
+    command.replace("KEY", key)
+}
+
+fn is_error(answer: &str) -> bool {
+    answer.lines().any(|line| line.starts_with('-'))
+}
+
+/// Three nodes with default settings, and the replicas of the slot of `{t}`, leader first.
+fn found(seed: u64) -> (Trio, [usize; 3]) {
+    let mut trio = Trio::found(seed);
+    trio.world.pass(10 * SECOND);
+    let replicas = list_of(&mut trio, "{t}").try_into().unwrap();
+    (trio, replicas)
+}
+
+/// Adds `count` elements of `bytes` each, and one short element.
+fn fill(trio: &mut Trio, node: usize, add: &str, (count, bytes): (usize, usize)) {
+    let elements = (0..count).map(|number| format!("{number}{}", "x".repeat(bytes))).chain(["last".to_owned()]);
+    let commands: Vec<String> = elements.map(|element| add.replace("NEW", &element)).collect();
+    for some in commands.chunks(10) {
+        let answer = trio.ask(node, &some.join("\n"));
+        assert!(!is_error(&answer), "{answer}");
+    }
+}
+
+/// Starts `change` at the leader and `plain` at another replica, at each distance at which their messages can cross.
+fn race(seed: u64, types: &[Type], change: &str, plain: &str) {
+    let (mut trio, [leader, second, third]) = found(seed);
+    for (one, other) in [(leader, second), (leader, third), (second, third)] {
+        trio.strike(Fault::Delay(one, other, 5));
+    }
+    // A flush takes effect some rounds later than a write.
+    let start = if plain == "FLUSHDB" { 45 } else { 18 };
+    let offsets = types.iter().flat_map(|kind| (0..12).map(move |step| (kind, 3 * step)));
+    for (round, (kind, offset)) in offsets.enumerate() {
+        let key = format!("{{t}}{round}");
+        fill(&mut trio, leader, &on(&key, kind.add), (10, 600));
+        let change = on(&key, &change.replace("ADD", kind.add).replace("NEW", "new"));
+        let mut asked = [None, None];
+        for now in 0..=offset.max(start) {
+            asked[0] = asked[0].take().or_else(|| (now == start).then(|| trio.begin(leader, &change)));
+            asked[1] = asked[1].take().or_else(|| (now == offset).then(|| trio.begin(second, &on(&key, plain))));
+            trio.world.pass(MS);
+        }
+        let answers = asked.map(|asked| trio.end(&asked.unwrap()).unwrap());
+        let told = format!("{change:?} beside {plain:?} at {offset} ms: {answers:?}");
+        assert!(!is_error(&answers.concat().replace("-WRONGTYPE", "")), "{told}");
+        trio.world.pass(20 * MS);
+        let counts = [leader, second, third].map(|node| trio.ask_at(node, "ONE", &on(&key, kind.count)));
+        assert!(counts.iter().all(|count| *count == counts[0]), "{told}: {counts:?}");
+        // Only a change that came after the plain write is left.
+        let allowed: &[&str] = match plain {
+            "SET KEY v" => &["-WRONGTYPE"],
+            _ if answers[0].contains(":12\r\n") => &[":0\r\n"],
+            _ if change.starts_with("RPUSH") => &[":1\r\n"],
+            _ => &[":0\r\n", ":1\r\n"],
+        };
+        assert!(allowed.iter().any(|count| counts[0].starts_with(count)), "{told}: {counts:?}");
+    }
+}
+
+#[test]
+fn a_delete_beside_a_change_of_any_type_gives_no_error() {
+    race(721, &TYPES, "ADD", "DEL KEY");
+}
+
+#[test]
+fn other_plain_writes_beside_a_change_give_no_error() {
+    for plain in ["UNLINK KEY", "SET KEY v", "SET KEY v PXAT 1", "PEXPIREAT KEY 1"] {
+        race(722, &[LIST], "ADD", plain);
+    }
+}
+
+#[test]
+fn a_flush_beside_a_change_gives_no_error() {
+    race(723, &[LIST], "ADD", "FLUSHDB");
+    race(724, &[LIST], "MULTI\nADD\nINCR {t}count\nEXEC", "FLUSHDB");
+}
+
+#[test]
+fn a_delete_beside_a_transaction_gives_no_error() {
+    race(725, &[LIST], "MULTI\nADD\nEXEC", "DEL KEY");
+    race(726, &TYPES[..2], "MULTI\nADD\nINCR {t}count\nEXEC", "DEL KEY");
+    race(727, &[LIST], "LMOVE KEY KEYdone LEFT LEFT\nLMOVE KEY KEYdone LEFT LEFT", "DEL KEY");
+}
+
+#[test]
+fn a_deposed_leaders_pop_is_refused_though_the_list_is_deleted() {
+    let (mut trio, [leader, second, third]) = found(728);
+    trio.ask(leader, "RPUSH {t} job");
+    fill(&mut trio, leader, "RPUSH {t} NEW", (10, 600));
+    [second, third].into_iter().for_each(|other| trio.strike(Fault::Delay(leader, other, 50)));
+    let stale = trio.begin(leader, "LPOP {t}");
+    // The leader has popped, and its change is on the way.
+    trio.world.pass(120 * MS);
+    [second, third].into_iter().for_each(|other| trio.strike(Fault::Hold(leader, other)));
+    trio.world.pass(200 * MS);
+    assert_eq!(trio.ask(second, "LPOP {t}"), "$3\r\njob\r\n");
+    assert_eq!(trio.ask(second, "DEL {t}"), ":1\r\n");
+    assert!(!stale.is_over());
+    [second, third].into_iter().for_each(|other| trio.strike(Fault::Release(leader, other)));
+    let answer = trio.end(&stale).unwrap();
+    assert!(answer.starts_with("-TIMEOUT "), "{answer}");
+}
+
+/// A client that repeats one command, in which `NEW` stands for an element that is new each time.
+struct Client {
+    node: usize,
+    command: String,
+    pending: Option<(Asked, Duration)>,
+    answers: Vec<String>,
+    slowest: Duration,
+}
+
+impl Client {
+    fn new(node: usize, command: &str) -> Client {
+        Client { node, command: command.to_owned(), pending: None, answers: Vec::new(), slowest: Duration::ZERO }
+    }
+
+    #[track_caller]
+    fn assert_no_error(&self) {
+        let error = self.answers.iter().find(|answer| is_error(answer));
+        assert!(error.is_none() && !self.answers.is_empty(), "{} at {}: {error:?}", self.command, self.node);
+    }
+}
+
+/// Runs the clients for `time`, and until each has its last answer. Returns the bytes sent meanwhile.
+fn run(trio: &mut Trio, clients: &mut [Client], time: Duration) -> usize {
+    let (before, end) = (trio.world.network.sent_bytes(), trio.world.elapsed() + time);
+    while trio.world.elapsed() < end || clients.iter().any(|client| client.pending.is_some()) {
+        step(trio, clients, end);
+    }
+    trio.world.network.sent_bytes() - before
+}
+
+/// Collects answers, has idle clients ask again unless `end` has come, and lets some time pass.
+fn step(trio: &mut Trio, clients: &mut [Client], end: Duration) {
+    let now = trio.world.elapsed();
+    for (number, client) in clients.iter_mut().enumerate() {
+        if let Some((asked, begun)) = client.pending.take_if(|(asked, _)| asked.is_over()) {
+            client.answers.push(trio.end(&asked).unwrap_or_else(|| "-no answer".to_owned()));
+            client.slowest = client.slowest.max(now - begun);
+        }
+        if client.pending.is_none() && now < end {
+            let command = client.command.replace("NEW", &format!("{number}.{}", now.as_millis()));
+            client.pending = Some((trio.begin(client.node, &command), now));
+        }
+    }
+    trio.world.pass(100 * MS);
+}
+
+/// Kills `away`, has it miss `change`, and starts it again.
+fn miss(trio: &mut Trio, away: usize, change: &str) {
+    trio.strike(Fault::Die(away, Death::Kill));
+    trio.world.pass(2 * SECOND);
+    let answer = trio.ask((away + 1) % 3, change);
+    assert!(!is_error(&answer), "{answer}");
+    trio.strike(Fault::Start(away));
+    while trio.try_ask(away, "PING").as_deref() != Some("+PONG\r\n") {
+        trio.world.pass(MS);
+    }
+}
+
+/// Restarts the replica at `place` beside writers and readers of a collection of each type, on all nodes.
+fn catch_up(seed: u64, place: usize) {
+    let (mut trio, replicas) = found(seed);
+    trio.world.network.limit_bandwidth(10 << 20);
+    let of_each = |command: fn(&Type) -> &str| -> Vec<String> {
+        TYPES.iter().enumerate().map(|(number, kind)| on(&format!("{{t}}{number}"), command(kind))).collect()
+    };
+    let (adds, reads, counts) = (of_each(|kind| kind.add), of_each(|kind| kind.read), of_each(|kind| kind.count));
+    adds.iter().for_each(|add| fill(&mut trio, replicas[0], add, (20, MB / 100)));
+    miss(&mut trio, replicas[place], &adds.join("\n").replace("NEW", "missed"));
+    let mut clients: Vec<Client> =
+        adds.iter().chain(&reads).flat_map(|command| [0, 1, 2].map(|node| Client::new(node, command))).collect();
+    let bytes = run(&mut trio, &mut clients, SECOND / 2);
+    clients.iter().for_each(Client::assert_no_error);
+    assert!(bytes < MB * 3 / 2, "{bytes} bytes for collections of 1 MB in all");
+    trio.world.pass(SECOND);
+    for (add, count) in adds.iter().zip(&counts) {
+        let added: usize = clients.iter().filter(|it| it.command == *add).map(|it| it.answers.len()).sum();
+        for node in 0..3 {
+            assert_eq!(trio.ask_at(node, "ONE", count), format!(":{}\r\n", 22 + added), "{add} at {node}");
+        }
+    }
+}
+
+#[test]
+fn a_restarted_leader_fetches_each_collection_once() {
+    catch_up(731, 0);
+}
+
+#[test]
+fn a_restarted_follower_fetches_each_collection_once() {
+    catch_up(732, 1);
+}
+
+/// The transfer takes longer than the request timeout. The counter has the same leader, so it shares forward batches and connections.
+#[test]
+fn a_slow_transfer_outlives_its_commands_and_stalls_no_other_key() {
+    for place in [0, 2] {
+        let (mut trio, replicas) = found(733);
+        let counter = (0..200).map(|tag| format!("{tag}")).find(|tag| list_of(&mut trio, tag)[0] == replicas[0]);
+        let count = format!("INCR {}", counter.unwrap());
+        fill(&mut trio, replicas[0], "RPUSH {t} NEW", (70, MB / 20));
+        trio.world.network.limit_bandwidth(3 << 19);
+        miss(&mut trio, replicas[place], "RPUSH {t} missed");
+        let commands = ["RPUSH {t} NEW", "LINDEX {t} -1", &count, "RPUSH {t} NEW", &count];
+        let mut clients: Vec<Client> =
+            (0..3).flat_map(|node| commands.map(|command| Client::new(node, command))).collect();
+        let bytes = run(&mut trio, &mut clients, 4 * SECOND);
+        assert!(bytes < 6 * MB, "{bytes} bytes");
+        for client in &clients {
+            assert!(!is_error(client.answers.last().unwrap()), "{}: {:?}", client.command, client.answers);
+            if client.command == count {
+                client.assert_no_error();
+                assert!(client.slowest < SECOND, "{:?} at {}", client.slowest, client.node);
+            }
+        }
+    }
+}
+
+#[test]
+fn writes_that_need_a_lagging_replica_share_one_transfer() {
+    let (mut trio, [leader, second, third]) = found(734);
+    fill(&mut trio, leader, "RPUSH {t} NEW", (50, MB / 50));
+    trio.world.network.limit_bandwidth(10 << 20);
+    miss(&mut trio, third, "RPUSH {t} missed");
+    let before = trio.world.network.sent_bytes();
+    trio.wait_for_all();
+    trio.strike(Fault::Die(second, Death::Kill));
+    trio.world.pass(5 * MS);
+    let commands = ["RPUSH {t} NEW", "LINDEX {t} -1", "MULTI\nRPUSH {t} NEW\nINCR {t}count\nEXEC"].repeat(3);
+    let mut clients: Vec<Client> =
+        commands.iter().flat_map(|command| [leader, third].map(|node| Client::new(node, command))).collect();
+    run(&mut trio, &mut clients, SECOND);
+    clients.iter().for_each(Client::assert_no_error);
+    let bytes = trio.world.network.sent_bytes() - before;
+    assert!(bytes < 2 * MB, "{bytes} bytes");
+}
+
+/// The restarted leader finds its successor's last transaction in the journal.
+#[test]
+fn journal_recovery_fetches_a_collection_once() {
+    let (mut trio, [leader, ..]) = found(735);
+    fill(&mut trio, leader, "RPUSH {t} NEW", (50, MB / 50));
+    trio.world.network.limit_bandwidth(10 << 20);
+    let both = "MULTI\nRPUSH {t} NEW\nINCR {t}count\nEXEC";
+    miss(&mut trio, leader, &[both; 2].join("\n"));
+    let mut clients: Vec<Client> = (0..9).map(|client| Client::new(client % 3, both)).collect();
+    let bytes = run(&mut trio, &mut clients, SECOND);
+    clients.iter().for_each(Client::assert_no_error);
+    assert!(bytes < 2 * MB, "{bytes} bytes");
+    let added = 2 + clients.iter().map(|client| client.answers.len()).sum::<usize>();
+    assert_eq!(trio.ask(leader, "LLEN {t}\nINCRBY {t}count 0"), format!(":{}\r\n:{added}\r\n", 51 + added));
+}
+
+/// The link is so slow that most faults interrupt a transfer.
+#[test]
+fn a_queue_loses_and_repeats_nothing_when_transfers_are_interrupted() {
+    for seed in (741..).take(wanted("ANNULUS_CLUSTER_SEEDS", 1) as usize) {
+        let ((mut trio, [leader, ..]), mut dice) = (found(seed), Dice(seed));
+        fill(&mut trio, leader, "RPUSH {t} NEW", (100, 1000));
+        trio.world.network.limit_bandwidth(300 << 10);
+        let commands = ["RPUSH {t} NEW", "RPOP {t}", "LMOVE {t} {t}done RIGHT LEFT", "LPUSH {t} NEW"];
+        let mut clients: Vec<Client> =
+            commands.iter().flat_map(|it| [0, 1, 2].map(|node| Client::new(node, it))).collect();
+        for _ in 0..8 {
+            let node = dice.below(3) as usize;
+            let faults = match dice.below(3) {
+                0 => [Fault::Cut(node, (node + 1) % 3), Fault::Heal],
+                kind => [Fault::Die(node, if kind == 1 { Death::Kill } else { Death::Power }), Fault::Start(node)],
+            };
+            for fault in faults {
+                trio.strike(fault);
+                (0..=dice.below(12)).for_each(|_| step(&mut trio, &mut clients, Duration::MAX));
+            }
+        }
+        run(&mut trio, &mut clients, Duration::ZERO);
+        trio.wait_for_all();
+        let left = ["{t}", "{t}done"].map(|key| trio.insist(0, "ALL", &format!("LRANGE {key} 0 -1")));
+        let answers =
+            |name: &'static str| clients.iter().filter(move |it| it.command.contains(name)).flat_map(|it| &it.answers);
+        let lines = answers("RPOP").chain(&left).flat_map(|answer| answer.lines());
+        let elements: Vec<&str> = lines.filter(|line| !line.starts_with(['-', '$', '*'])).collect();
+        assert_eq!(
+            elements.iter().collect::<BTreeSet<_>>().len(),
+            elements.len(),
+            "seed {seed}: an element came twice"
+        );
+        let pushed = 101 + answers("PUSH").filter(|answer| !is_error(answer)).count();
+        let perhaps_popped = answers("RPOP").filter(|answer| is_error(answer)).count();
+        assert!(elements.len() + perhaps_popped >= pushed, "seed {seed}: {} of {pushed} are there", elements.len());
+        for node in 0..3 {
+            assert!(trio.ask_at(node, "ONE", "LRANGE {t} 0 -1") == left[0], "seed {seed}: node {node} differs");
+        }
+    }
+}
