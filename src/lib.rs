@@ -131,7 +131,7 @@
 //!    the slow log, the last error, the parts of the block cache, the list of open tables, what gossip knows, the stage of
 //!    the node (`server/progress.rs`), the list of visitors (`server/guests.rs`), the keys that are on their way to another name
 //!    (`coordinator/reserved.rs`), the tables of `coordinator/transfer.rs`, who waits for an element (`replica/waiting.rs`), which elements have to be fetched
-//!    (`replica/elements/lacking.rs`), the purge rounds under way (`replica/rounds.rs`) and `replica/lineage.rs`, all four
+//!    (`replica/elements/lacking.rs`, and `presplit.rs` beside it), the purge rounds under way (`replica/rounds.rs`) and `replica/lineage.rs`, all four
 //!    under a shard too, as is an arc's backlog (`replica/journal`) and inside that its ballots, who listens to a channel and who watches all commands, and under either of them the outbox of a connection,
 //!    what is known of the machine's clock and the file that keeps it (`replica`), the set of peers,
 //!    one peer's queue and requests and inside that its round trips, the accounts, the queue and the marks of `hints` (the

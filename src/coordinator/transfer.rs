@@ -32,7 +32,7 @@ use crate::coordinator::member::{LOOKS, Warm};
 use crate::coordinator::{Cluster, Coordinator};
 use crate::membership::Format;
 use crate::quorum::Level;
-use crate::replica::{Failure, Origin, Replica, Settling, missing_version, put_record, tells_of_elements};
+use crate::replica::{Failure, Origin, Presplit, Replica, Settling, missing_version, put_record, tells_of_elements};
 use crate::types::NodeNumber;
 
 /// Bytes of a snapshot in one message.
@@ -82,6 +82,15 @@ struct Snapshot {
     record: Vec<u8>,
     fence: Time,
     used: Instant,
+}
+
+/// A record that was fetched with all its elements.
+pub(super) struct Collection {
+    pub(super) record: Record,
+    /// That of the sender.
+    fence: Time,
+    /// To be kept until the record is stored.
+    chunks: Vec<Arc<Presplit>>,
 }
 
 /// Deltas that were refused during a fetch.
@@ -284,7 +293,8 @@ impl Coordinator {
                 Fetching(transfers, &cell)
             }
         };
-        let (mut records, mut warm) = (vec![self.fetch_collection(cluster, leader, key).await?], Warm::new(self));
+        let Collection { record, fence, chunks: _chunks } = self.fetch_collection(cluster, leader, key).await?;
+        let (mut records, mut warm) = (vec![(record, fence)], Warm::new(self));
         while !records.is_empty() {
             for (record, fence) in records {
                 if !cluster.view().placement(arc).holds(cluster.me()) {
@@ -299,13 +309,13 @@ impl Coordinator {
         Ok(())
     }
 
-    /// The record of `key` at `node` with all its elements, and that node's fence.
+    /// The record of `key` at `node` with all its elements.
     pub(super) async fn fetch_collection(
         &self,
         cluster: &Cluster,
         node: NodeNumber,
         key: &Key,
-    ) -> Result<(Record, Time), Failure> {
+    ) -> Result<Collection, Failure> {
         let failed = || Failure::TimedOut(format!("{} did not send the collection", cluster.name(node)).into());
         let (snapshot, mut bytes, mut attempts) = (self.replica.draw(), Vec::new(), 0);
         while attempts < ATTEMPTS && cluster.reaches(node) && !cluster.late().is_closed() {
@@ -318,7 +328,13 @@ impl Coordinator {
             let ((is_last, fence), page) = postcard::take_from_bytes::<(bool, u64)>(&answer).map_err(|_| failed())?;
             bytes.extend_from_slice(page);
             if is_last {
-                return Ok((Record::decode(bytes).map_err(|_| failed())?, Time(fence)));
+                let record = Record::decode(bytes).map_err(|_| failed())?;
+                let (replica, cell) = (Arc::clone(&self.replica), Replica::cell(key.0, &key.1));
+                let split = move || {
+                    let chunks = replica.presplit(&cell, &record.view());
+                    Ok(Collection { record, fence: Time(fence), chunks })
+                };
+                return self.on_pool(split).await;
             }
             attempts = 0;
         }

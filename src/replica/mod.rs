@@ -57,6 +57,7 @@ use std::time::Duration;
 
 pub use apply::{Applied, LOOK_AHEAD, Scratch, Workspace};
 pub(crate) use elements::MOST_SHARED;
+pub use elements::presplit::Presplit;
 pub use elements::reference::{Next, behind, tells_of_elements, with_elements, without_elements};
 pub use elements::taking::missing_version;
 pub use expiry::bucket_of;
@@ -89,6 +90,7 @@ use crate::replica::almanac::{Almanac, Left, Sighting};
 use crate::replica::due::DueTimes;
 use crate::replica::elements::Pieces;
 use crate::replica::elements::lacking::Lacking;
+use crate::replica::elements::presplit::Presplits;
 use crate::replica::holdings::Holding;
 use crate::replica::rounds::Rounds;
 use crate::replica::timekeeper::TOLD_MS;
@@ -145,6 +147,7 @@ pub struct Replica {
     sends_headers: AtomicBool,
     // Elements that somebody waits for.
     lacking: Lacking,
+    presplits: Presplits,
     // Whether it is added up what lies here.
     keeps_sums: AtomicBool,
     random: Arc<dyn Random>,
@@ -228,6 +231,7 @@ impl Replica {
             do_all_read_streams: AtomicBool::new(false),
             sends_headers: AtomicBool::new(false),
             lacking: Lacking::default(),
+            presplits: Presplits::default(),
             keeps_sums: AtomicBool::new(false),
             flush_times: std::array::from_fn(|database| AtomicU64::new(facts.flush(Database(database as u8)).time.0)),
             newest: (0..arcs).map(|_| AtomicU64::new(now.0)).collect(),

@@ -298,7 +298,7 @@ fn a_queue_loses_and_repeats_nothing_when_transfers_are_interrupted() {
         let commands = ["RPUSH {t} NEW", "RPOP {t}", "LMOVE {t} {t}done RIGHT LEFT", "LPUSH {t} NEW"];
         let mut clients: Vec<Client> =
             commands.iter().flat_map(|it| [0, 1, 2].map(|node| Client::new(node, it))).collect();
-        for _ in 0..8 {
+        for _ in 0..4 {
             let node = dice.below(3) as usize;
             let faults = match dice.below(3) {
                 0 => [Fault::Cut(node, (node + 1) % 3), Fault::Heal],

@@ -125,8 +125,8 @@ impl<'a> Replicating<'a> {
             if self.collections.iter().filter(|(fetched, _)| *fetched == key).count() >= FETCHES {
                 return Err(Failure::TimedOut(IN_TRANSFER.into()));
             }
-            let (record, _) = self.coordinator.fetch_collection(self.cluster, node, &key).await?;
-            self.collections.push((key, record));
+            let collection = self.coordinator.fetch_collection(self.cluster, node, &key).await?;
+            self.collections.push((key, collection));
             // No client's deadline applies to this batch.
             (self.begun, self.begun_ms) = (Instant::now(), self.coordinator.replica.machine_ms());
             return Ok(());

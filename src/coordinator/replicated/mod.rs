@@ -43,7 +43,7 @@ use std::time::Duration;
 use futures_util::future::join;
 use tokio::time::{Instant, sleep};
 
-use crate::causality::{Context, Dot, Record, RecordView};
+use crate::causality::{Context, Dot, RecordView};
 use crate::coordinator::cluster::{Cluster, ClusterStats, Order};
 use crate::coordinator::leads::{Key, TURN};
 use crate::coordinator::replicated::plan::{Here, Planned, Segment, segment_end};
@@ -51,7 +51,7 @@ use crate::coordinator::replicated::question::{Learned, Question};
 use crate::coordinator::replicated::round::End;
 use crate::coordinator::replicated::spread::{Deposed, Spread, Written};
 use crate::coordinator::request::Request;
-use crate::coordinator::transfer::OnTransfer;
+use crate::coordinator::transfer::{Collection, OnTransfer};
 use crate::coordinator::{Batch, Coordinator, FETCH_KEYS, Patience};
 use crate::peer::Terms;
 use crate::quorum::{Contexts, Level};
@@ -130,7 +130,7 @@ struct Replicating<'a> {
     begun_ms: u64,
     early: Option<long::Early>,
     /// Large collections that it has fetched itself.
-    collections: Vec<(Key, Record)>,
+    collections: Vec<(Key, Collection)>,
     /// Whether it has waited for followers to catch up.
     has_repaired: bool,
 }

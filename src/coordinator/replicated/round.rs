@@ -20,6 +20,7 @@ use crate::coordinator::replicated::plan::{Here, Planned, Segment};
 use crate::coordinator::replicated::question::Question;
 use crate::coordinator::replicated::witness::Witness;
 use crate::coordinator::replicated::{EPOCH_PAUSE, HELD_BYTES, Replicating};
+use crate::coordinator::transfer::Collection;
 use crate::coordinator::{Batch, Coordinator};
 use crate::peer::Terms;
 use crate::quorum::{Ask, Digest, Form, LiveDot, Nodes, Reading, Wish};
@@ -43,7 +44,7 @@ struct Round<'a, 'b> {
     cluster: &'a Cluster,
     view: &'a View,
     /// Collections that were fetched for these questions.
-    collections: &'b [(Key, Record)],
+    collections: &'b [(Key, Collection)],
     questions: &'b mut [Question],
     /// How many of them are to end in this round; the others are put off.
     wanted: usize,
@@ -417,8 +418,9 @@ impl Round<'_, '_> {
         let question = &mut self.questions[job];
         let key = (question.database, self.batch.operand(question.key, self.input));
         let fetched = self.collections.iter().filter(|((database, name), _)| (*database, &name[..]) == key);
-        let complete =
-            |bytes: Vec<u8>, (_, whole): &(Key, Record)| with_elements(&bytes, &whole.view()).unwrap_or(bytes);
+        let complete = |bytes: Vec<u8>, (_, whole): &(Key, Collection)| {
+            with_elements(&bytes, &whole.record.view()).unwrap_or(bytes)
+        };
         let record = decode(fetched.fold(bytes.to_vec(), complete))?;
         if tells_of_elements(&record.view()) {
             question.headers.extend(record.view().versions().map(|version| (version.dot, node)));

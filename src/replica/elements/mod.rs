@@ -11,6 +11,7 @@ mod chunks;
 pub(super) mod lacking;
 mod large;
 mod lists;
+pub(super) mod presplit;
 pub(super) mod reference;
 mod scene;
 pub(super) mod shared;

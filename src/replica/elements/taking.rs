@@ -128,6 +128,9 @@ impl Replica {
             return Ok(Some(value));
         }
         let newest = mine.newest_time().max(version.dot.time);
+        if let Some(header) = self.presplits.put(scene, (key, version.dot), newest) {
+            return Ok(Some(header));
+        }
         let mut elements = Elements::new((&mut *scene, fetched, &mut *lacks), (key, 0), room);
         let (header, written) = self.split_as_it_is(&mut elements, (kind, &value), (now, newest))?;
         let cells = self.prepared(key, written)?;

@@ -48,7 +48,7 @@ impl Replica {
 }
 
 /// A chunk's cell, by how much there are more of them then, and what it holds; nothing if the chunk is gone.
-type Cell = (Vec<u8>, i8, Option<Vec<u8>>);
+pub(super) type Cell = (Vec<u8>, i8, Option<Vec<u8>>);
 
 pub(super) fn put_cells(scene: &mut impl Scene, cells: Vec<Cell>) {
     for (place, keys, cell) in cells {
