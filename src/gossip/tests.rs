@@ -148,7 +148,11 @@ fn a_member_that_goes_by_a_newer_topology_is_asked_until_this_node_does_too() {
     exchange(&gossip, &mut two);
     gossip.publish(&*owner);
     assert_eq!(*owner.ahead.lock(), [], "it cannot be asked yet");
-    gossip.observe(&peer::Event::Connected(peer::Remote { node: id(2), cluster: Some(ClusterId([1; 20])) }));
+    gossip.observe(&peer::Event::Connected(peer::Remote {
+        node: id(2),
+        cluster: Some(ClusterId([1; 20])),
+        incarnation: None,
+    }));
     gossip.publish(&*owner);
     gossip.publish(&*owner);
     assert_eq!(*owner.ahead.lock(), [id(2), id(2)]);
@@ -192,7 +196,7 @@ fn a_copied_data_directory_is_noticed() {
 #[test]
 fn a_connection_decides_at_once_whether_to_send() {
     let (gossip, owner) = node_one();
-    let remote = peer::Remote { node: id(2), cluster: Some(ClusterId([1; 20])) };
+    let remote = peer::Remote { node: id(2), cluster: Some(ClusterId([1; 20])), incarnation: None };
     let seen = |event: &peer::Event| {
         gossip.observe(event);
         gossip.publish(&*owner);

@@ -249,7 +249,7 @@ fn estrangement(admin: &NodeAdmin, settings: &Settings, status: &peer::Status) -
     let failure = status.failure.as_ref().filter(|_| status.connected.is_none())?;
     let is_estranged = match failure.fault {
         Fault::Version | Fault::Cluster | Fault::Secret | Fault::NotAdmitted | Fault::OtherNode => true,
-        Fault::Unreachable | Fault::Itself | Fault::Garbage | Fault::Slow => false,
+        Fault::Unreachable | Fault::Itself | Fault::Garbage | Fault::Slow | Fault::Duplicate => false,
     };
     let topology = admin.agreement.current().topology();
     let name = status.target.node.and_then(|id| topology.by_id(id)).map_or("a node", |member| &member.name);

@@ -75,8 +75,9 @@ impl Talk {
         let TalkParts { ledger, hlc, addresses, replica, last, was_cut } = parts;
         let facts = ledger.facts();
         let member = Some((facts.cluster_id, facts.secret));
-        let local = Arc::new(Local::new(identity::local(settings, addresses.peers, facts.node_id, member)));
         let (me, incarnation) = (facts.node_id, facts.incarnation);
+        let local = Local::new(identity::local(settings, addresses.peers, me, member));
+        let local = Arc::new(local.with_incarnation(incarnation));
         let max_skew = settings.duration("max-clock-skew");
         let time = Arc::clone(replica.timekeeper());
         let gossip = gossip::Parts { me, incarnation, env: env.clone(), time: Arc::clone(&time), max_skew };
@@ -240,6 +241,7 @@ impl Talk {
                     NodeService { me, agreement, gossip, peers, replica, records, copies, commands }
                 };
                 let acceptor = Acceptor::new(Rc::new(service), local, Arc::clone(&env.random), Options::default());
+                let acceptor = acceptor.refusing_duplicates_of(Arc::clone(&peers));
                 let serving = tokio::task::spawn_local(Rc::new(acceptor).run(Box::new(port), stopping.clone()));
                 let topologies = agreement.current().watch();
                 let around = Around { owner: &*owner, peers: &peers, topologies };

@@ -16,7 +16,7 @@ use crate::env::{Listener, Random, Stream, Unattached};
 use crate::peer::guests::Guests;
 use crate::peer::handshake::{self, NONCE_BYTES, Side};
 use crate::peer::inlet::Inlet;
-use crate::peer::{Counted, Fault, HandshakeError, Local, Options, Remote, Service, Stats};
+use crate::peer::{Counted, Fault, HandshakeError, Local, Options, Peers, Remote, Service, Stats};
 
 /// Time before accepting is tried again after an error.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -32,6 +32,8 @@ pub struct Acceptor {
     local: Arc<Local>,
     random: Arc<dyn Random>,
     options: Options,
+    /// This node's outgoing connections, if it is a member.
+    peers: Option<Arc<Peers>>,
     stats: Arc<Stats>,
     /// Those that have yet to prove themselves.
     guests: Rc<Guests>,
@@ -46,7 +48,14 @@ impl Acceptor {
     #[must_use]
     pub fn new(service: Rc<dyn Service>, local: Arc<Local>, random: Arc<dyn Random>, options: Options) -> Self {
         let (guests, served) = (Guests::new(options.guests), <[Cell<usize>; 2]>::default());
-        Acceptor { service, local, random, options, stats: Arc::default(), guests, served, told: Mutex::default() }
+        let (stats, told) = (Arc::default(), Mutex::default());
+        Acceptor { service, local, random, options, peers: None, stats, guests, served, told }
+    }
+
+    /// Refuses a process that connects with the id of one of `peers` while that peer is up.
+    #[must_use]
+    pub fn refusing_duplicates_of(self, peers: Arc<Peers>) -> Self {
+        Acceptor { peers: Some(peers), ..self }
     }
 
     /// What its connections have done; for whoever shows it, from any thread.
@@ -132,12 +141,17 @@ impl Acceptor {
     }
 
     /// Lets one in that has proved itself, if there is a place and the service agrees.
-    fn admit(&self, from: &Remote) -> Result<(), String> {
-        let limit = self.options.connections;
-        if self.served(from).get() >= limit {
-            return Err(format!("as many nodes as may be, {limit}, are connected"));
+    async fn admit(&self, from: Remote) -> Result<(), HandshakeError> {
+        let peers = self.peers.as_ref().filter(|_| from.cluster.is_some());
+        if let Some(peer) = peers.and_then(|peers| peers.get(&from.node)) {
+            peer.refuse_duplicate(&from).await?;
         }
-        self.service.admit(from)
+        let refused = |text| HandshakeError::new(Fault::NotAdmitted, text);
+        let limit = self.options.connections;
+        if self.served(&from).get() >= limit {
+            return Err(refused(format!("as many nodes as may be, {limit}, are connected")));
+        }
+        self.service.admit(&from).map_err(refused)
     }
 
     async fn greet(&self, connection: Box<dyn Unattached>) -> Result<(Box<dyn Stream>, Remote), HandshakeError> {
@@ -146,9 +160,9 @@ impl Acceptor {
             let mut stream = connection.attach()?;
             let mut nonce = [0; NONCE_BYTES];
             self.random.fill(&mut nonce);
-            let side = Side { identity: self.local.identity(), nonce };
+            let side = Side { identity: self.local.identity(), incarnation: self.local.incarnation, nonce };
             let greetings = self.local.greetings();
-            let from = handshake::answer(&mut *stream, (&side, greetings), |from| self.admit(from)).await?;
+            let from = handshake::answer(&mut *stream, (&side, greetings), async |from| self.admit(from).await).await?;
             Ok((stream, from))
         };
         let limit = self.options.connect_timeout;

@@ -56,11 +56,13 @@ pub enum Fault {
     Garbage = 7,
     /// The handshake took too long.
     Slow = 8,
+    /// The member that was asked is connected to another process with this node's id.
+    Duplicate = 9,
 }
 
 impl Fault {
     /// All of them, by their numbers.
-    pub const ALL: [Fault; 9] = [
+    pub const ALL: [Fault; 10] = [
         Fault::Unreachable,
         Fault::Version,
         Fault::Cluster,
@@ -70,6 +72,7 @@ impl Fault {
         Fault::NotAdmitted,
         Fault::Garbage,
         Fault::Slow,
+        Fault::Duplicate,
     ];
 
     /// As a label of a metric.
@@ -85,6 +88,7 @@ impl Fault {
             Fault::NotAdmitted => "not_admitted",
             Fault::Garbage => "garbage",
             Fault::Slow => "slow",
+            Fault::Duplicate => "duplicate",
         }
     }
 }

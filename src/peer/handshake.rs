@@ -10,7 +10,7 @@
 //! hello   "annulus\n" | version u16 | flags u8 | cluster, 20 bytes | node, 20 bytes | nonce, 32 bytes
 //! proof   HMAC-SHA-256, keyed with the secret (that of the door if one end has no cluster), of: role | asker's hello | answerer's hello
 //! flags   1: there is a cluster | 2: the asker may prove himself first. Without a cluster flags are 0, and the 2 is the
-//!         first byte of the cluster that there is none
+//!         first byte of the cluster that there is none | 4, with a cluster only: the nonce begins with the incarnation, u64
 //! ```
 //!
 //! Little endian. Magic and version keep their place in every version, so that any two can tell each other apart.
@@ -21,6 +21,7 @@
 //!
 //! Invariant: a proof names its role and both hellos, so that it can neither be sent back to its maker nor used again, and
 //! nobody proves anything to one who has not agreed on version and cluster.
+//! Invariant: [`Fault::Duplicate`] stops the asker's process, so the answerer's proof follows it and the asker verifies that.
 //! Invariant: proofs are compared in constant time, by the crate that makes them.
 //!
 //! Left out: keeping what follows secret or whole against somebody on the path; that is what TLS is for.
@@ -34,7 +35,7 @@ use crate::env::Stream;
 use crate::ledger::Secret;
 use crate::peer::identity::Greetings;
 use crate::peer::{Fault, HandshakeError, Identity, Remote};
-use crate::types::{ClusterId, NodeId, plain};
+use crate::types::{ClusterId, Incarnation, NodeId, plain};
 
 /// Version of all that nodes say to each other after the handshake, and of its second half.
 pub(super) const VERSION: u16 = 1;
@@ -53,6 +54,7 @@ const AGREED: u8 = 0;
 /// Flags of a hello.
 const HAS_CLUSTER: u8 = 1;
 const ASKER_FIRST: u8 = 2;
+const HAS_INCARNATION: u8 = 4;
 /// Roles in proofs.
 const ASKER: &[u8] = b"annulus peer asker";
 const ANSWERER: &[u8] = b"annulus peer answerer";
@@ -64,6 +66,8 @@ type Nonce = [u8; NONCE_BYTES];
 pub(super) struct Side {
     /// Who this is.
     pub(super) identity: Identity,
+    /// The incarnation of this process, if it is a member.
+    pub(super) incarnation: Option<Incarnation>,
     /// Random bytes, new for each connection.
     pub(super) nonce: Nonce,
 }
@@ -76,7 +80,7 @@ pub(super) async fn ask(
 ) -> Result<Remote, HandshakeError> {
     let own = side.hello();
     send(stream, &own).await?;
-    read_agreement(stream).await?;
+    read_agreement(stream).await.map_err(unproven)?;
     let theirs: Hello = read_array(stream).await?;
     let is_new = proves_first(&theirs);
     let early = if is_new { None } else { Some(read_array::<PROOF_BYTES>(stream).await?) };
@@ -93,18 +97,26 @@ pub(super) async fn ask(
     };
     let proof = prove(&side.identity.shared_with(&remote), ASKER, [&own, &theirs]).finalize().into_bytes();
     send(stream, &[&[AGREED][..], &proof].concat()).await?;
-    read_agreement(stream).await?;
+    let agreed = match read_agreement(stream).await {
+        Err(error) if error.fault != Fault::Duplicate => return Err(error),
+        agreed => agreed,
+    };
     if is_new {
         check(&remote, &read_array::<PROOF_BYTES>(stream).await?)?;
     }
-    Ok(remote)
+    agreed.map(|()| remote)
+}
+
+/// Downgrades a refusal that only an authenticated member may give.
+fn unproven(error: HandshakeError) -> HandshakeError {
+    if error.fault == Fault::Duplicate { HandshakeError { fault: Fault::NotAdmitted, ..error } } else { error }
 }
 
 /// Answers one who asks, if his greeting is one of `greetings`; `admit` may still say no to a node that has proved itself.
 pub(super) async fn answer(
     stream: &mut dyn Stream,
     (side, greetings): (&Side, Greetings),
-    admit: impl FnOnce(&Remote) -> Result<(), String>,
+    admit: impl AsyncFnOnce(Remote) -> Result<(), HandshakeError>,
 ) -> Result<Remote, HandshakeError> {
     let theirs: Hello = read_hello(stream).await?;
     let is_new = proves_first(&theirs);
@@ -121,13 +133,14 @@ pub(super) async fn answer(
     send(stream, &[&[AGREED][..], &own, early].concat()).await?;
     read_agreement(stream).await?;
     let proof: [u8; PROOF_BYTES] = read_array(stream).await?;
-    let admitted = verify(&key, ASKER, [&theirs, &own], &proof)
-        .and_then(|()| admit(&remote).map_err(|text| HandshakeError::new(Fault::NotAdmitted, text)));
-    if let Err(error) = admitted {
+    if let Err(error) = verify(&key, ASKER, [&theirs, &own], &proof) {
         return Err(refuse(stream, error).await);
     }
-    send(stream, &[&[AGREED][..], late].concat()).await?;
-    Ok(remote)
+    match admit(remote).await {
+        Ok(()) => send(stream, &[&[AGREED][..], late].concat()).await.map(|()| remote),
+        Err(error) if error.fault == Fault::Duplicate => Err(refuse_with(stream, error, late).await),
+        Err(error) => Err(refuse(stream, error).await),
+    }
 }
 
 impl Side {
@@ -135,9 +148,14 @@ impl Side {
         let mut out = Vec::with_capacity(HELLO_BYTES);
         out.extend_from_slice(&MAGIC);
         put_u16(&mut out, VERSION);
+        let mut nonce = self.nonce;
         match self.identity.cluster {
             Some(cluster) => {
-                out.push(HAS_CLUSTER | ASKER_FIRST);
+                out.push(HAS_CLUSTER | ASKER_FIRST | self.incarnation.map_or(0, |_| HAS_INCARNATION));
+                if let Some(incarnation) = self.incarnation {
+                    // Older releases read a hello of fixed length, and do not look into the nonce.
+                    nonce[..8].copy_from_slice(&incarnation.0.to_le_bytes());
+                }
                 out.extend_from_slice(&cluster.0);
             }
             None => {
@@ -146,7 +164,7 @@ impl Side {
             }
         }
         out.extend_from_slice(&self.identity.node.0);
-        out.extend_from_slice(&self.nonce);
+        out.extend_from_slice(&nonce);
         out.try_into().expect("the parts of a hello have its length")
     }
 
@@ -156,7 +174,7 @@ impl Side {
         let garbage = |_| HandshakeError::new(Fault::Garbage, "the other end does not speak as a node does");
         let magic = reader.array::<8>().map_err(garbage)?;
         let version = reader.u16().map_err(garbage)?;
-        let has_cluster = reader.u8().map_err(garbage)?;
+        let flags = reader.u8().map_err(garbage)?;
         let (cluster, node) = (reader.array().map_err(garbage)?, reader.array().map_err(garbage)?);
         if magic != MAGIC {
             return Err(HandshakeError::new(Fault::Garbage, "the other end does not speak as a node does"));
@@ -165,7 +183,12 @@ impl Side {
             let text = format!("nodes of protocol versions {version} and {VERSION} cannot talk; run the same release");
             return Err(HandshakeError::new(Fault::Version, text));
         }
-        let remote = Remote { node: NodeId(node), cluster: (has_cluster != 0).then_some(ClusterId(cluster)) };
+        let incarnation = Incarnation(u64::from_le_bytes(reader.array().map_err(garbage)?));
+        let remote = Remote {
+            node: NodeId(node),
+            cluster: (flags != 0).then_some(ClusterId(cluster)),
+            incarnation: (flags & HAS_INCARNATION != 0).then_some(incarnation),
+        };
         if let (Some(theirs), Some(own)) = (remote.cluster, self.identity.cluster)
             && theirs != own
         {
@@ -237,11 +260,17 @@ async fn send(stream: &mut dyn Stream, bytes: &[u8]) -> Result<(), HandshakeErro
 
 /// Tells the other end why there is no connection; answers the error. That it cannot be told any more changes nothing.
 async fn refuse(stream: &mut dyn Stream, error: HandshakeError) -> HandshakeError {
+    refuse_with(stream, error, &[]).await
+}
+
+/// Like [`refuse`], with `proof` after the refusal.
+async fn refuse_with(stream: &mut dyn Stream, error: HandshakeError, proof: &[u8]) -> HandshakeError {
     let end = error.text.floor_char_boundary(TEXT_LIMIT);
     let text = error.text.get(..end).unwrap_or_default().as_bytes();
     let mut out = vec![error.fault as u8];
     put_u16(&mut out, text.len() as u16);
     out.extend_from_slice(text);
+    out.extend_from_slice(proof);
     drop(send(stream, &out).await);
     drop(stream.shutdown().await);
     error

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 
 use crate::ledger::Secret;
-use crate::types::{ClusterId, NodeId};
+use crate::types::{ClusterId, Incarnation, NodeId};
 
 /// What a node tells of itself, and what it proves.
 #[derive(Clone, Copy)]
@@ -39,6 +39,7 @@ pub(super) enum Greetings {
 /// This node's identity, which changes once: when it founds or joins a cluster.
 pub struct Local {
     identity: Mutex<Identity>,
+    pub(super) incarnation: Option<Incarnation>,
     /// Whether all members greet by proving themselves first.
     all_prove_first: AtomicBool,
 }
@@ -47,7 +48,13 @@ impl Local {
     /// A node that is `identity`.
     #[must_use]
     pub fn new(identity: Identity) -> Self {
-        Local { identity: Mutex::new(identity), all_prove_first: AtomicBool::new(false) }
+        Local { identity: Mutex::new(identity), incarnation: None, all_prove_first: AtomicBool::new(false) }
+    }
+
+    /// Sends `incarnation` in each handshake, so that peers can tell two processes with one node id apart.
+    #[must_use]
+    pub fn with_incarnation(self, incarnation: Incarnation) -> Self {
+        Local { incarnation: Some(incarnation), ..self }
     }
 
     /// Says that all members know the greeting in which who asks proves himself first: the older one, which lets anybody
@@ -82,4 +89,6 @@ pub struct Remote {
     pub node: NodeId,
     /// Its cluster; none if it has yet to found or join one.
     pub cluster: Option<ClusterId>,
+    /// The incarnation that its process started with. Older releases send none.
+    pub incarnation: Option<Incarnation>,
 }

@@ -12,6 +12,7 @@
 //! Invariant: a connection that ends fails all its requests at once and says of each whether any byte of it may have left:
 //! only if not may the asker repeat it elsewhere without asking what it did.
 //! Invariant: who has proved nothing, or belongs to no cluster, gets few places and small frames, and takes none of a member.
+//! Invariant: while a node is connected to a member that answers, it refuses every other process with that member's id.
 //! Invariant: no byte of a request is sent, and no request is carried out, before both ends have proved that they know the
 //! cluster's secret.
 //!

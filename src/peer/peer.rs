@@ -10,6 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::causality::Time;
 use crate::env::{Net, Random, Stream};
 use crate::peer::backoff::Backoff;
 use crate::peer::handshake::{self, NONCE_BYTES, Side};
@@ -18,8 +19,11 @@ use crate::peer::outlet::Outlet;
 use crate::peer::{
     Call, CallError, Counted, Event, Fault, HandshakeError, Local, Observer, Options, Pace, Remote, Terms,
 };
-use crate::types::NodeId;
+use crate::types::{Epoch, NodeId};
 use crate::wire::Message;
+
+/// How long a connected process has to answer when another one connects with its id. Below the handshake's timeout.
+const DUPLICATE_PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What all peers of a node share.
 #[derive(Clone)]
@@ -134,6 +138,31 @@ impl Peer {
         self.shared.came.notify_one();
     }
 
+    /// Refuses `from` if this node is connected to another process with the same id.
+    ///
+    /// The connection may be a leftover from before a reboot, so only a reply to a fresh ping proves a duplicate. Without a
+    /// reply `from` has to try again, until the connection has timed out.
+    pub(super) async fn refuse_duplicate(&self, from: &Remote) -> Result<(), HandshakeError> {
+        let connected = self.shared.standing.lock().connected;
+        if connected.is_none_or(|connected| connected.incarnation == from.incarnation) {
+            return Ok(());
+        }
+        let now = Instant::now();
+        let terms = Terms { epoch: Epoch(0), time: Time::ZERO, now, deadline: now + DUPLICATE_PING_TIMEOUT };
+        let (node, address) = (from.node, self.shared.target.address);
+        match async { self.call(&Message::ping(), &terms)?.await }.await {
+            Ok(_) => {
+                // Older releases send no incarnation and do not know this fault.
+                let fault = if from.incarnation.is_some() { Fault::Duplicate } else { Fault::NotAdmitted };
+                Err(HandshakeError::new(fault, format!("node {node} is already running at {address}")))
+            }
+            Err(CallError::NotConnected | CallError::Closed { .. }) => Ok(()),
+            Err(CallError::TimedOut | CallError::Overloaded) => {
+                Err(HandshakeError::new(Fault::Slow, format!("node {node} may still be running at {address}")))
+            }
+        }
+    }
+
     /// Whether it is known where this node stands with it: it cannot be reached, or each has connected to the other.
     #[must_use]
     pub fn is_settled(&self) -> bool {
@@ -204,7 +233,7 @@ async fn connect(parts: &Parts, target: Target) -> Result<(Box<dyn Stream>, Remo
         let mut stream = parts.net.connect(target.address).await?;
         let mut nonce = [0; NONCE_BYTES];
         parts.random.fill(&mut nonce);
-        let side = Side { identity: parts.local.identity(), nonce };
+        let side = Side { identity: parts.local.identity(), incarnation: parts.local.incarnation, nonce };
         let remote = handshake::ask(&mut *stream, &side, target.node).await?;
         Ok((stream, remote))
     };

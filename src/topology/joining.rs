@@ -141,6 +141,6 @@ async fn ask(peer: &Peer, application: Application) -> Result<Asked, JoinError> 
 fn is_final(fault: Fault) -> bool {
     match fault {
         Fault::Version | Fault::Cluster | Fault::Secret | Fault::Itself | Fault::NotAdmitted | Fault::Garbage => true,
-        Fault::Unreachable | Fault::OtherNode | Fault::Slow => false,
+        Fault::Unreachable | Fault::OtherNode | Fault::Slow | Fault::Duplicate => false,
     }
 }

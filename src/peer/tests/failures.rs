@@ -181,7 +181,7 @@ fn bytes_that_are_no_request_end_the_connection() {
         let net = MemoryNet::default();
         let server = Answerer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
         let mut stream = crate::env::Net::connect(&net, server.address).await.unwrap();
-        let side = crate::peer::handshake::Side { identity: identity(1), nonce: [1; 32] };
+        let side = crate::peer::handshake::Side { identity: identity(1), incarnation: None, nonce: [1; 32] };
         crate::peer::handshake::ask(&mut *stream, &side, None).await.unwrap();
         stream.write_all(&[0; 64]).await.unwrap();
         assert_eq!(stream.read(&mut [0; 1]).await.unwrap(), 0);

@@ -165,6 +165,26 @@ fn a_recorded_proof_does_not_open_a_second_connection() {
     });
 }
 
+/// That refusal stops the asker's process.
+#[test]
+fn a_refusal_as_duplicate_counts_only_with_a_proof() {
+    let refusal = [Fault::Duplicate as u8, 0, 0];
+    let hello = [&b"annulus\n"[..], &[1, 0, 3], &[9; 20], &[2; 20 + 32]].concat();
+    let after_hello = [&[0][..], &hello, &refusal, &[0; 32]].concat();
+    for (answer, expected) in [(refusal.to_vec(), Fault::NotAdmitted), (after_hello, Fault::Secret)] {
+        run(async {
+            let net = MemoryNet::default();
+            let listener = net.listen("10.0.0.2:1".parse().unwrap()).await.unwrap();
+            let (parts, _events) = parts(net, identity(1), Options::default());
+            let peer = Peer::start(parts, Target { node: None, address: listener.local_address() });
+            let mut stream = listener.accept().await.unwrap().attach().unwrap();
+            stream.write_all(&answer).await.unwrap();
+            until(|| peer.status().failure.is_some()).await;
+            assert_eq!(peer.status().failure.unwrap().fault, expected);
+        });
+    }
+}
+
 #[test]
 fn connections_that_say_nothing_keep_no_member_out() {
     run(async {

@@ -181,8 +181,8 @@ async fn bare(net: &MemoryNet, address: &str) -> (SocketAddr, impl Future<Output
     let address = listener.local_address();
     let accepting = async move {
         let mut stream = listener.accept().await.unwrap().attach().unwrap();
-        let side = Side { identity: identity(2), nonce: [3; 32] };
-        handshake::answer(&mut *stream, (&side, Greetings::All), |_| Ok(())).await.unwrap();
+        let side = Side { identity: identity(2), incarnation: None, nonce: [3; 32] };
+        handshake::answer(&mut *stream, (&side, Greetings::All), async |_| Ok(())).await.unwrap();
         stream
     };
     (address, accepting)
