@@ -150,8 +150,8 @@ pub enum Error {
     NotRecovered(String),
     /// Another process goes by this node's id.
     #[error(
-        "another process runs as node {node}, started after this one, so this one stops: {path} was copied, or the clock of \
-         this machine went back. Keep one of the two; give the other an empty data directory",
+        "another process runs as node {node}, so this one stops: {path} was copied, or the clock of this machine went back. \
+         Keep one of the two; give the other an empty data directory",
         path = path.display()
     )]
     Twin {
@@ -159,6 +159,18 @@ pub enum Error {
         node: NodeId,
         /// The data directory of this one.
         path: PathBuf,
+    },
+    /// The node was started on a copy of the data of a member that is up.
+    #[error(
+        "{path} is a copy of the data of a node that is up ({reason}). To restore or move that node, stop it first; to test a \
+         backup, start the copy where it cannot reach the cluster",
+        path = path.display()
+    )]
+    Duplicate {
+        /// The data directory.
+        path: PathBuf,
+        /// Where the other process runs.
+        reason: String,
     },
     /// A file cannot be imported.
     #[error("{path} {what}", path = path.display())]
@@ -206,6 +218,7 @@ impl Error {
             | Error::NoData { .. }
             | Error::Foreign { .. }
             | Error::Dump { .. }
+            | Error::Duplicate { .. }
             | Error::Join(_)
             | Error::GivenUp { .. }
             | Error::NotRecovered(_)

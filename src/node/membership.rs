@@ -54,7 +54,17 @@ impl Beginning<'_> {
                      -hex 32"
                 );
             }
-            return self.reopen();
+            match self.reopen() {
+                Ok(ledger) => return self.refuse_duplicate(&ledger.facts()).await.map(|()| ledger),
+                Err(Error::Left { .. }) if self.is_replacement_down().await? => {
+                    let aside = directory::set_aside(&Ledger::open(Arc::clone(&self.env.disk), self.dir)?)?;
+                    tracing::warn!(
+                        aside = %aside.display(),
+                        "this node was replaced, and its replacement is down: it has moved its old data aside and joins again"
+                    );
+                }
+                Err(error) => return Err(error),
+            }
         }
         self.settings.check_new_secret()?;
         let mut candidacy = Candidacy::begin(Arc::clone(&self.env.disk), &*self.env.random, self.dir)?;

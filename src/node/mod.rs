@@ -32,6 +32,7 @@ mod memory;
 mod moving;
 mod pacing;
 mod ports;
+mod preflight;
 mod process;
 mod reach;
 mod rejoin;
@@ -92,12 +93,14 @@ pub enum Ending {
     Asked,
     /// The store failed.
     Failed(String),
-    /// Another process goes by this node's id, in a later life.
+    /// The cluster uses another process with this node's id.
     Twin,
     /// The node was alone and has taken others in: it has to begin anew, as one of several.
     Accompanied,
     /// The node has left its cluster: others have what it held.
     Left,
+    /// The node was replaced by one with its name or address: it has to start again, and rejoins if that one is down.
+    Replaced,
     /// The cluster was recovered without this node.
     GivenUp,
 }

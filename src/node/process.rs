@@ -120,10 +120,11 @@ async fn serve(surroundings: Surroundings, config: &Config) -> Result<ExitCode, 
         Ending::Twin => Err(Error::Twin { node: id, path: data.clone() }),
         Ending::GivenUp => Err(Error::GivenUp { path: data.clone() }),
         Ending::Asked => stopped,
-        Ending::Accompanied => {
+        Ending::Accompanied | Ending::Replaced => {
             stopped?;
-            ending::note(&*disk, &data, "it began anew, as one of several");
-            tracing::info!("this node is not alone any more: it begins anew, as one of several");
+            let (note, why) = restart_reason(&ending);
+            ending::note(&*disk, &data, note);
+            tracing::info!("{why}");
             let source = os::begin_anew();
             return Err(Error::Machine { tried: "this program cannot be started anew; start it again", source });
         }
@@ -136,6 +137,14 @@ async fn serve(surroundings: Surroundings, config: &Config) -> Result<ExitCode, 
     };
     ending::note(&*disk, &data, &how);
     ended.inspect(|()| tracing::info!("stopped")).map(|()| ExitCode::SUCCESS)
+}
+
+/// Why the process restarts: for the log of the next start, and for this one's.
+fn restart_reason(ending: &Ending) -> (&'static str, &'static str) {
+    match ending {
+        Ending::Replaced => ("it was replaced, and restarted", "this node was replaced while it was down: restarting"),
+        _ => ("it began anew, as one of several", "this node is not alone any more: it begins anew, as one of several"),
+    }
 }
 
 /// Tells people and programs what runs here and how to reach it.

@@ -21,6 +21,7 @@ use crate::node::identity::{Addresses, announced, candidate, check_levels, of_me
 use crate::node::log::LogControl;
 use crate::node::membership::Beginning;
 use crate::node::ports::Ports;
+use crate::node::preflight::joiner;
 use crate::node::talk::{Talk, TalkParts};
 use crate::node::{Node, files, rejoin, store, upkeep};
 use crate::replica::{PurgeFloors, Replica, ReplicaOptions, ReplicaParts, Timekeeper};
@@ -150,7 +151,8 @@ impl Node {
         progress.serve(Arc::clone(&services));
         listeners.into_iter().for_each(|listener| server.serve(&env, listener));
         let stopping = CancellationToken::new();
-        let upkeep = tokio::spawn(upkeep::run(Arc::clone(&services), Arc::clone(&admin), stopping.clone()));
+        let joiner = joiner(&config.settings, &addresses, admin.identity.node_id);
+        let upkeep = tokio::spawn(upkeep::run(Arc::clone(&services), Arc::clone(&admin), joiner, stopping.clone()));
         let drain_timeout = settings.duration("drain-timeout");
         Ok(Node { admin, services, server, http, progress, drain_timeout, stopping, upkeep })
     }

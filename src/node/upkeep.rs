@@ -13,6 +13,8 @@ use crate::node::Ending;
 use crate::node::admin::NodeAdmin;
 use crate::node::error::salvage_hint;
 use crate::node::pacing::Pacing;
+use crate::node::preflight;
+use crate::ring::Candidate;
 use crate::session::{Client, Registry};
 
 /// How often the store is asked whether it failed.
@@ -20,8 +22,13 @@ const TICK: Duration = Duration::from_millis(250);
 /// Ticks between looks at connections and rates.
 const SLOW_TICKS: u32 = 4;
 
-/// Runs until `stopping`, or until the node has to end: then the answer says why.
-pub(super) async fn run(services: Arc<Services>, admin: Arc<NodeAdmin>, stopping: CancellationToken) -> Option<Ending> {
+/// Runs until `stopping`, or until the node has to end: then the answer says why. `joiner` is what the node would join as.
+pub(super) async fn run(
+    services: Arc<Services>,
+    admin: Arc<NodeAdmin>,
+    joiner: Option<Candidate>,
+    stopping: CancellationToken,
+) -> Option<Ending> {
     let clock = Arc::clone(&admin.env.clock);
     let mut last = (services.stats.total_calls(), clock.monotonic());
     let (mut told, mut concerns) = (BTreeSet::new(), BTreeSet::new());
@@ -38,6 +45,9 @@ pub(super) async fn run(services: Arc<Services>, admin: Arc<NodeAdmin>, stopping
         let topology = admin.agreement.current().topology();
         if topology.was_removed(admin.identity.node_id) {
             let is_given_up = admin.replica.setback().is_some_and(|setback| setback.cause == Cause::GivenUp);
+            if !is_given_up && joiner.is_some_and(|joiner| preflight::replacement(&topology, &joiner).is_some()) {
+                return Some(Ending::Replaced);
+            }
             return Some(if is_given_up { Ending::GivenUp } else { Ending::Left });
         }
         if admin.cluster.get().is_none() && topology.has_several() {
@@ -46,6 +56,9 @@ pub(super) async fn run(services: Arc<Services>, admin: Arc<NodeAdmin>, stopping
         admin.note_moves();
         services.coordinator.settle_waiting();
         if tick.is_multiple_of(SLOW_TICKS) {
+            if preflight::is_refused_as_duplicate(&admin.peers) {
+                return Some(Ending::Twin);
+            }
             services.coordinator.tend_journals();
             tell_damage(&admin, &mut told);
             concerns = tell_changes(&concerns, admin.concerns());

@@ -84,6 +84,7 @@ impl Topology {
             Change::Step(step) => next.step(step),
             Change::Gone(id) => next.let_go(*id)?,
             Change::Replaced { lost, by } => next.replace(*lost, by)?,
+            Change::Reinstated { member, replacement } => next.reinstate(*member, *replacement)?,
         }
         if next.keepers.iter().any(|&keeper| next.member(keeper).is_none())
             || (self.members.len() != next.members.len() && !matches!(change, Change::Keepers(_)))

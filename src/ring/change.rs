@@ -41,6 +41,13 @@ pub enum Change {
         /// Who comes in its place, with nothing.
         by: Candidate,
     },
+    /// A replacement is undone: the replaced member gets its name and partitions back, and its replacement leaves.
+    Reinstated {
+        /// The member that was replaced and is still leaving.
+        member: NodeId,
+        /// The member that has its name.
+        replacement: NodeId,
+    },
 }
 
 impl Change {

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ring::moves::former_name;
 use crate::types::{NodeId, NodeNumber, plain};
 
 /// The greatest weight.
@@ -75,6 +76,12 @@ impl Candidate {
         flaw(&[&self.name, &self.dc, &self.zone], self.weight)
     }
 
+    /// Whether it has the name of `member` or, if it was given no name, its address. Addresses are reused sooner than names.
+    #[must_use]
+    pub fn is_in_place_of(&self, member: &Member) -> bool {
+        member.name == self.name || self.name == Candidate::usual_name(self.id) && member.peer == self.peer
+    }
+
     /// The member that it becomes.
     pub(super) fn admit(self, number: NodeNumber) -> Member {
         let Candidate { id, name, dc, zone, weight, peer, clients, http } = self;
@@ -88,6 +95,12 @@ impl Member {
     pub fn candidate(&self) -> Candidate {
         let Member { number: _, id, name, dc, zone, weight, peer, clients, http, is_leaving: _ } = self.clone();
         Candidate { id, name, dc, zone, weight, peer, clients, http }
+    }
+
+    /// Whether `name` is one that this member gets when it is replaced.
+    #[must_use]
+    pub fn is_former_name(&self, name: &str) -> bool {
+        name.ends_with(&former_name("", self.number))
     }
 
     /// The weight of a node that is started without one.

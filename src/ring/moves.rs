@@ -137,16 +137,48 @@ impl Topology {
         self.members[index].name = former_name(&name, old);
         self.members[index].is_leaving = true;
         self.enrol(Candidate { name, dc, zone, weight, ..by.clone() })?;
-        let new = Replica { node: self.members.last().map_or(old, |member| member.number), since: self.epoch };
-        for arc in &mut self.arcs {
-            if !lists(arc.target(), old) {
-                continue;
+        self.substitute(old, self.members.last().map_or(old, |member| member.number));
+        Ok(())
+    }
+
+    /// The member that has replaced the member `id`, while that is still leaving.
+    #[must_use]
+    pub fn replacement_of(&self, id: NodeId) -> Option<&Member> {
+        let old = self.by_id(id).filter(|old| old.is_leaving)?;
+        let has_name = |new: &&Member| former_name(&new.name, old.number) == old.name;
+        self.members.iter().filter(|new| !new.is_leaving && new.dc == old.dc).find(has_name)
+    }
+
+    /// Undoes the replacement of the member `id`. It keeps its data of partitions that were still moving, and is filled again
+    /// with those that had moved.
+    pub(super) fn reinstate(&mut self, id: NodeId, replacement: NodeId) -> Result<(), Refused> {
+        let member = self.by_id(id).ok_or(Refused::Removed(id))?;
+        if !member.is_leaving {
+            return Ok(());
+        }
+        let number = member.number;
+        let found = self.replacement_of(id).filter(|found| found.id == replacement).cloned();
+        let replacement = found.ok_or(Refused::Impossible("the node was not replaced by that member"))?;
+        for member in &mut self.members {
+            if member.number == number {
+                (member.name, member.weight, member.is_leaving) = (replacement.name.clone(), replacement.weight, false);
+            } else if member.number == replacement.number {
+                (member.name, member.is_leaving) = (former_name(&member.name, member.number), true);
             }
+        }
+        self.substitute(replacement.number, number);
+        Ok(())
+    }
+
+    /// Starts moving every partition of `old` to `new`. A move from `new` to `old` is cancelled instead.
+    fn substitute(&mut self, old: NodeNumber, new: NodeNumber) {
+        for arc in self.arcs.iter_mut().filter(|arc| lists(arc.target(), old) && !lists(arc.target(), new)) {
+            let new = Replica { node: new, since: arc.since(new).unwrap_or(self.epoch) };
             let mut next = arc.target().clone();
             next.iter_mut().filter(|replica| replica.node == old).for_each(|replica| *replica = new);
-            (arc.next, arc.changed) = (Some(next), self.epoch);
+            let stays = next.len() == arc.replicas.len() && next.iter().all(|replica| arc.replicas.contains(replica));
+            (arc.next, arc.changed) = ((!stays).then_some(next), self.epoch);
         }
-        Ok(())
     }
 
     /// Parts with a member that leaves and holds nothing any more.
@@ -166,7 +198,7 @@ impl Topology {
 }
 
 /// What a node is called whose name another one has taken over.
-fn former_name(name: &str, number: NodeNumber) -> String {
+pub(super) fn former_name(name: &str, number: NodeNumber) -> String {
     let end = format!("-lost-{}", number.0);
     let mut kept = name.len().min(crate::ring::MAX_NAME_BYTES - end.len());
     while !name.is_char_boundary(kept) {

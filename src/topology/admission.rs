@@ -9,12 +9,14 @@
 //! | | some do not, or have not told | it waits |
 //! | to a node that is alone | that could be one of several | the same, and the other one begins anew |
 //!
+//! A replaced member that starts again on its data takes its place back if its replacement is down ([`Agreement::reclaim`]).
+//!
 //! Invariant: who comes decides nothing and costs nobody a majority until it holds something.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::ledger::Claim;
 use crate::ring::{Candidate, Change, Member, Topology};
@@ -25,6 +27,8 @@ use crate::topology::{Agreement, Application, Error, Reception, Welcome};
 const AGREEMENT: Duration = Duration::from_secs(5);
 /// How long it may take to connect to it.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// How often a replaced member checks whether its replacement is down.
+const RECLAIM_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Agreement {
     /// What a node hears that wants to be in this cluster. On loopback anybody may ask, so who says that it is a member has to show its
@@ -60,12 +64,8 @@ impl Agreement {
             None => {}
         }
         let live = self.live(&topology);
-        // An address is given again to another node sooner than a name: it says who comes only where no name does.
-        let is_nameless = candidate.name == Candidate::usual_name(candidate.id);
-        let is_its_place =
-            |member: &&Member| member.name == candidate.name || is_nameless && member.peer == candidate.peer;
         let mut away = topology.members().iter().filter(|member| !member.is_leaving && !live.contains(&member.number));
-        let change = match away.find(is_its_place) {
+        let change = match away.find(|member| candidate.is_in_place_of(member)) {
             Some(lost) => {
                 if let Some(reason) = self.awaits(&topology, lost) {
                     return Reception::Later(reason);
@@ -78,6 +78,32 @@ impl Agreement {
             return Reception::Refused(objection);
         }
         self.admit(&change, candidate).await
+    }
+
+    /// Has this node reinstated if it was replaced and its replacement is down, as after a start on an unmounted volume. Never
+    /// returns.
+    ///
+    /// A replacement that this process has seen up stays: both nodes exist then, and one of them may just be restarting.
+    pub(super) async fn reclaim(&self) {
+        let mut seen_up = None;
+        loop {
+            sleep(RECLAIM_INTERVAL).await;
+            let topology = self.current.topology();
+            let Some(replacement) = topology.replacement_of(self.me) else { continue };
+            if self.live(&topology).contains(&replacement.number) {
+                seen_up = Some(replacement.id);
+            }
+            if seen_up == Some(replacement.id) || !self.adopter.is_down(replacement.number) {
+                continue;
+            }
+            let change = Change::Reinstated { member: self.me, replacement: replacement.id };
+            match self.propose(&change, Instant::now() + AGREEMENT).await {
+                Ok(_) => {
+                    tracing::info!(name = replacement.name, "the replacement is down; this node has its place back")
+                }
+                Err(error) => tracing::warn!(%error, "this node could not take its place back from its replacement"),
+            }
+        }
     }
 
     /// What a member hears that asks to be one: it may have been killed before it heard of it.

@@ -44,6 +44,7 @@ impl Agreement {
             () = self.keep_up() => {}
             () = self.settle_votes() => {}
             () = self.announce(candidate) => {}
+            () = self.reclaim() => {}
         }
         self.peers.keep(&BTreeMap::new());
     }
@@ -64,11 +65,18 @@ impl Agreement {
     /// # Errors
     /// Those of [`Agreement::propose`].
     pub async fn present(&self, candidate: &Candidate) -> Result<(), Error> {
-        if self.current.topology().by_id(self.me).is_none_or(|member| says(member, candidate)) {
+        let topology = self.current.topology();
+        let Some(member) = topology.by_id(self.me) else { return Ok(()) };
+        let mut candidate = candidate.clone();
+        // The cluster renames a member that it replaces or reinstates, possibly after this process has started.
+        if member.is_leaving || member.is_former_name(&candidate.name) {
+            candidate.name.clone_from(&member.name);
+        }
+        if says(member, &candidate) {
             return Ok(());
         }
         tracing::info!(peer = %candidate.peer, clients = %candidate.clients, "this node has new addresses or names");
-        self.propose(&Change::Present(candidate.clone()), Instant::now() + ANNOUNCE).await.map(drop)
+        self.propose(&Change::Present(candidate), Instant::now() + ANNOUNCE).await.map(drop)
     }
 
     /// Never ends. Looks again at every new topology: a process on a copy of this node's data may have announced itself in

@@ -174,6 +174,21 @@ impl Cluster {
         node
     }
 
+    /// Starts a copy of the node `of` on a new machine with this disk, under the same name; returns its index. The copy is not
+    /// among [`Cluster::nodes`].
+    pub(crate) fn start_copy(&mut self, of: usize, disk: MemoryDisk) -> usize {
+        let (node, site, chosen) = (self.sites.len(), self.sites[of], self.chosen);
+        self.parts.borrow_mut().push(None);
+        self.sites.push(site);
+        self.gone.insert(node);
+        self.world.host_with(name(node), Some(disk), move |host| {
+            let mut config = config(name(node), (Some(joining(0)), site), chosen);
+            config.settings.set("name", name(of), Place::Default).unwrap();
+            run(host, config)
+        });
+        node
+    }
+
     /// Has nodes leave, as `by` is told.
     #[track_caller]
     pub(crate) fn leave(&mut self, by: usize, nodes: &[usize]) {

@@ -178,6 +178,7 @@ mod recoveries;
 mod register;
 mod registers;
 mod replies;
+mod restores;
 mod scaling;
 mod schedules;
 mod scripts;

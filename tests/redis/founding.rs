@@ -349,18 +349,24 @@ fn nodes_with_another_secret_or_the_same_name_are_told() {
 }
 
 #[test]
-fn of_two_processes_on_copies_of_one_directory_the_older_one_stops() {
+fn of_two_processes_on_copies_of_one_directory_the_one_that_is_up_stays() {
     let mut nodes = found(&[]);
     until("that all are connected", || all_are_connected(&nodes));
     nodes[1].signal(Signal::TERM);
     nodes[1].wait_until_it_ends();
-    let mut older = nodes[1].start_copy();
-    older.wait_until_it_answers();
-    nodes[1].start_again(&[]);
-    let (code, log) = older.wait_until_it_ends();
+    let mut original = nodes.remove(1);
+    nodes.push(original.start_copy());
+    nodes[2].wait_until_it_answers();
+    until("that the copy has taken over", || all_are_connected(&nodes));
+    original.start_again_without_waiting(&[]);
+    let (code, log) = original.wait_until_it_ends();
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("another process runs as node") && log.contains("was copied"), "{log}");
-    until("that the newer one stays", || all_are_connected(&nodes));
+    let (code, log) = original.start_copy().wait_until_it_ends();
+    assert_eq!(code, Some(2), "{log}");
+    // Which message it is depends on whether the members answer before the copy's start stops waiting.
+    assert!(log.contains("is a copy of the data of a node that is up") || log.contains("was copied"), "{log}");
+    nodes[2].connect().check(&[("SET k v", "+OK\r\n")]);
 }
 
 #[test]

@@ -1,0 +1,117 @@
+//! Checks for a node that starts on existing data: whether the data is a copy of a running member's, and whether a node that
+//! was replaced should join again.
+//!
+//! Members refuse a second process with the id of one that they are connected to (see [`crate::peer`]). The check here comes
+//! earlier, before the copy serves a client or changes its data, and also works against older releases.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::config::Settings;
+use crate::ledger::{Facts, Ledger};
+use crate::node::directory::Intent;
+use crate::node::error::Error;
+use crate::node::identity::{self, Addresses};
+use crate::node::membership::Beginning;
+use crate::peer::{Fault, Local, Options, Parts, Peer, Peers, Status, Target};
+use crate::ring::{Candidate, Member, Topology};
+use crate::topology;
+use crate::types::{Incarnation, NodeId};
+
+/// How long a start waits for addresses that do not answer.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const PROBE_POLL: Duration = Duration::from_millis(5);
+
+impl Beginning<'_> {
+    /// Fails if another process runs as this member. A node that starts at its recorded address is not checked, so an
+    /// ordinary restart waits for nobody.
+    pub(super) async fn refuse_duplicate(&self, facts: &Facts) -> Result<(), Error> {
+        let Some(topology) = topology_of(facts)?.filter(Topology::has_several) else { return Ok(()) };
+        let own = self.candidate(facts.node_id).peer;
+        if topology.by_id(facts.node_id).is_none_or(|member| member.peer == own) {
+            return Ok(());
+        }
+        self.progress.wait_for("the node has a new address, and checks that it is not running at the old one");
+        let addresses = topology.members().iter().map(|member| member.peer).filter(|address| *address != own);
+        let probed = self.probe(facts, addresses).await;
+        let reason = probed.into_iter().find_map(|Status { target, failure, .. }| match failure {
+            Some(failure) if failure.fault == Fault::Duplicate => Some(failure.text),
+            // This process answers no handshake yet, so it was another one with the same id.
+            Some(failure) if failure.fault == Fault::Itself => {
+                Some(format!("node {} is already running at {}", facts.node_id, target.address))
+            }
+            _ => None,
+        });
+        reason.map_or(Ok(()), |reason| Err(Error::Duplicate { path: self.dir.to_owned(), reason }))
+    }
+
+    /// Whether this node, which was removed, was replaced by a member that is down now. It then replaces that member in turn.
+    ///
+    /// It has to join with an empty store: the others may have purged tombstones of keys that its old data still holds.
+    pub(super) async fn is_replacement_down(&self) -> Result<bool, Error> {
+        let facts = Ledger::glance(&*self.env.disk, self.dir)?;
+        let (Some(topology), Some(joiner)) =
+            (topology_of(&facts)?, joiner(self.settings, &self.addresses, facts.node_id))
+        else {
+            return Ok(false);
+        };
+        let Some(member) = replacement(&topology, &joiner) else { return Ok(false) };
+        if member.peer == joiner.peer {
+            return Ok(true);
+        }
+        let probed = self.probe(&facts, [member.peer].into_iter()).await;
+        Ok(!probed.iter().any(|status| status.connected.is_some_and(|remote| remote.node == member.id)))
+    }
+
+    /// Tries a handshake with each address, as the node of `facts`.
+    async fn probe(&self, facts: &Facts, addresses: impl Iterator<Item = SocketAddr>) -> Vec<Status> {
+        let member = Some((facts.cluster_id, facts.secret));
+        let identity = identity::local(self.settings, self.addresses.peers, facts.node_id, member);
+        let parts = Parts {
+            net: Arc::clone(&self.env.net),
+            random: Arc::clone(&self.env.random),
+            // No running process has incarnation zero.
+            local: Arc::new(Local::new(identity).with_incarnation(Incarnation(0))),
+            options: Options::default(),
+            observer: Arc::new(|_| ()),
+        };
+        let peers: Vec<Peer> =
+            addresses.map(|address| Peer::start(parts.clone(), Target { node: None, address })).collect();
+        let deadline = Instant::now() + PROBE_TIMEOUT;
+        loop {
+            let statuses: Vec<Status> = peers.iter().map(Peer::status).collect();
+            let is_done = |status: &Status| status.connected.is_some() || status.failure.is_some();
+            if statuses.iter().all(is_done) || Instant::now() >= deadline {
+                return statuses;
+            }
+            sleep(PROBE_POLL).await;
+        }
+    }
+}
+
+/// What the node `id` would join a cluster as, if it was started with `--join`.
+pub(super) fn joiner(settings: &Settings, addresses: &Addresses, id: NodeId) -> Option<Candidate> {
+    (Intent::of(settings) == Intent::Join).then(|| identity::candidate(settings, addresses, id))
+}
+
+/// The member that has the name or address of `joiner`, a node that was removed.
+pub(super) fn replacement<'a>(topology: &'a Topology, joiner: &Candidate) -> Option<&'a Member> {
+    topology.members().iter().find(|member| !member.is_leaving && joiner.is_in_place_of(member))
+}
+
+/// Whether more members refuse this process, because they are connected to another one with the same id, than accept it.
+///
+/// One refusal is not enough: after a network partition each of the two processes may have members on its side.
+pub(super) fn is_refused_as_duplicate(peers: &Peers) -> bool {
+    let statuses = peers.status();
+    let failures = statuses.iter().filter_map(|status| status.failure.as_ref());
+    let refusing = failures.filter(|failure| failure.fault == Fault::Duplicate).count();
+    refusing > statuses.iter().filter(|status| status.connected.is_some()).count()
+}
+
+fn topology_of(facts: &Facts) -> Result<Option<Topology>, topology::Error> {
+    Ok(facts.topology.as_ref().map(|value| Topology::decode(&value.bytes)).transpose()?)
+}
