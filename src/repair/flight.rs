@@ -1,7 +1,7 @@
 //! Hints under way: one message to each member that is to get some of them, and what the members answer.
 //!
 //! Invariant: a hint has arrived only when every member it was for has answered, in the epoch in which it was sent, that it
-//! holds it or that it is obsolete there; a former replica also drops what is refused as [`Reason::Deposed`].
+//! holds it or that it is obsolete there; a node that is no replica of the key also drops what is refused as [`Reason::Deposed`].
 //! Answers of other epochs count for nothing: the member may have left the arc.
 
 use std::collections::BTreeMap;
@@ -106,8 +106,8 @@ impl Flight {
                     let parcel = &mut self.parcels[*index];
                     match answer {
                         WriteAnswer::Merged | WriteAnswer::Ignored => parcel.left -= 1,
-                        // Repairs and purges go on without a former replica, so a delta or a result of an old leader may never apply
-                        // again. Dropping it loses nothing: the move hands over this node's own copy.
+                        // Repairs and purges go on without this node, so a delta or a result of an old leader may never apply again.
+                        // Dropping it loses nothing: the replica that made it has a copy, which anti-entropy or a move passes on.
                         WriteAnswer::Refused(refusal) if refusal.reason == Reason::Deposed && !parcel.is_replica => {
                             parcel.left -= 1;
                         }

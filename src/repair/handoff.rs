@@ -9,7 +9,7 @@
 //!
 //! What is for a member of another data centre is kept once for all of them there, so any of them takes it, and spreads it there.
 //!
-//! Invariant: nothing is forgotten that was not acknowledged by all for whom it is.
+//! Invariant: a replica keeps a hint until all its targets have acknowledged it; see `flight.rs` for other nodes.
 //! Source: Apache Cassandra's hinted handoff, for pages and the throttle.
 
 use std::collections::BTreeMap;

@@ -213,9 +213,7 @@ fn a_cluster_grows_and_shrinks_to_the_number_of_nodes_that_is_asked_for() {
         assert!(code == Some(1) && text.contains("add a node first"), "{text}");
     });
     with(5, &|local| {
-        let entries = std::fs::read_dir(local.directory.path().join("cluster/node-4")).expect("a data directory");
-        let aside = entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with("left-"));
-        assert_eq!(aside.filter(|entry| entry.path().join("store").is_dir()).count(), 1, "the old data is kept");
+        assert!(local.directory.path().join("cluster/node-4-left-1").is_dir(), "what it left behind is kept");
     });
     with(5, &|_| {});
     with(3, &|local| {

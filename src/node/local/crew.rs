@@ -1,12 +1,10 @@
 //! Which nodes of a cluster on this machine stay, which come, and which go.
 //!
-//! A node that has left keeps its directory until its number is given again: then its files are moved aside.
+//! A node that has left keeps its directory until its number is given again: then that is put aside, under a name that no node has.
 
-use std::sync::Arc;
-
+use crate::env::Disk as _;
 use crate::env::os::OsDisk;
 use crate::ledger::Ledger;
-use crate::node::directory::set_aside;
 use crate::node::error::Error;
 use crate::node::local::{LocalCluster, MAX_LOCAL_NODES};
 use crate::ring::Topology;
@@ -93,7 +91,10 @@ impl LocalCluster {
     /// Puts aside what nodes have left behind whose numbers are given again.
     pub(super) fn make_room(&self, crew: &Crew) -> Result<(), Error> {
         for &number in crew.come.iter().filter(|number| self.has_left(**number)) {
-            set_aside(&Ledger::open(Arc::new(OsDisk), &self.node_data(number))?)?;
+            let names = (1..).map(|count| self.data.join(format!("node-{number}-left-{count}")));
+            let free = names.into_iter().find(|path| OsDisk.list(path).is_err());
+            let moved = free.map_or(Ok(()), |free| OsDisk.rename(&self.node_data(number), &free));
+            moved.map_err(|source| Error::Machine { tried: "what a node left behind cannot be put aside", source })?;
         }
         Ok(())
     }

@@ -43,7 +43,7 @@ pub(super) fn stalled_moves(topology: &Topology, down: &BTreeSet<NodeNumber>) ->
     })
 }
 
-/// Half of the replicas overlap every write quorum, which is what [`Topology::is_filled`] requires.
+/// Half of the replicas overlap every write quorum, which is one of the conditions of [`Topology::is_filled`].
 fn can_move_without(arc: &ArcPlacement, lost: &BTreeSet<NodeNumber>) -> bool {
     2 * arc.replicas.iter().filter(|replica| !lost.contains(&replica.node)).count() >= arc.replicas.len()
 }
