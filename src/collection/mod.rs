@@ -37,6 +37,7 @@ pub use page::Page;
 pub use sample::Draws;
 pub use set::{Members, Set, difference, intersection, union};
 pub use spread::Spread;
+pub(crate) use spread::bucket_bytes;
 pub use wanted::Wanted;
 
 use crate::codec::DecodeError;

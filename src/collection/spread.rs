@@ -54,6 +54,13 @@ pub struct Spread<F> {
     form: PhantomData<F>,
 }
 
+/// About what buckets add to [`Spread::size`] for `count` elements of `bytes`, of which `expiring` have a TTL.
+pub(crate) fn bucket_bytes(bytes: usize, count: usize, expiring: usize) -> usize {
+    let buckets = count.min(bytes.div_ceil(BUCKET_BYTES));
+    // Each has a tag and a count, and two times if a field in it expires.
+    2 * buckets + 16 * buckets.min(expiring)
+}
+
 /// What becomes of an element: the bucket, the name, and what it is then.
 type Edit<'a> = (i64, &'a [u8], Option<Element<'a>>);
 

@@ -56,10 +56,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 pub use apply::{Applied, LOOK_AHEAD, Scratch, Workspace};
-pub(crate) use elements::MOST_SHARED;
 pub use elements::presplit::Presplit;
 pub use elements::reference::{Next, behind, tells_of_elements, with_elements, without_elements};
 pub use elements::taking::missing_version;
+pub(crate) use elements::{MOST_SHARED, weighed};
 pub use expiry::bucket_of;
 pub use failure::Failure;
 pub use floors::PurgeFloors;

@@ -9,6 +9,9 @@ use crate::server::{Connection, Server};
 
 const DUMP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/redis-7.0.rdb");
 
+/// The most that is sent in one RESTORE.
+const RESTORE_BYTES: usize = 16 << 20;
+
 fn import(server: &Server, dump: &str) -> (Option<i32>, String) {
     annulus(&["import", dump, "--at", &format!("127.0.0.1:{}", server.port()), "--requirepass", "secret"])
 }
@@ -184,18 +187,19 @@ fn opcode_243_and_later_types_are_read_by_the_header() {
 }
 
 #[test]
-fn large_collections_of_every_type_arrive_in_parts_on_three_nodes() {
+fn large_collections_of_every_type_arrive_in_parts() {
     let source = Server::start();
     let mut original = source.connect();
     for number in 1..=150 {
-        let element = element(number, 8000);
+        let element = element(number, 116_000);
         for start in [
             "SADD set",
             &format!("HSET hash {number}"),
             &format!("ZADD zset {number}e-7"),
             &format!("XADD stream {number}-1 f"),
         ] {
-            assert!(!original.line(&format!("{start} {element}")).starts_with('-'));
+            let words: Vec<_> = start.split(' ').chain([&element[..]]).map(str::as_bytes).collect();
+            assert!(!original.call(&words).starts_with(b"-"));
         }
     }
     // The trim leaves pending entries that the stream no longer has.
@@ -210,14 +214,16 @@ fn large_collections_of_every_type_arrive_in_parts_on_three_nodes() {
         assert!(!original.line(line).starts_with('-'), "{line}");
     }
     let values = ["set", "hash", "zset", "stream"].map(|key| (key, dumped(&mut original, key)));
+    assert!(values.iter().all(|(_, value)| value.len() > RESTORE_BYTES));
     let mut records: Vec<_> = values.iter().map(|(key, value)| record(value[0], key, &value[1..])).collect();
     records.extend([[&b"\xfc"[..], &4_102_444_800_000u64.to_le_bytes()].concat(), list("list", 1100, 16_000)]);
 
-    let nodes = found(&[]);
-    nodes[0].connect().check(&[("SET list old", "+OK\r\n"), ("SADD set old", ":1\r\n")]);
-    let (code, text) = import_bytes(nodes[0].port(), &dump_of("REDIS0012", &records));
+    // Three nodes would take too long in a debug build; `compat/import` sends every type to them.
+    let target = Server::start();
+    let mut client = target.connect();
+    client.check(&[("SET list old", "+OK\r\n"), ("SADD set old", ":1\r\n")]);
+    let (code, text) = import_bytes(target.port(), &dump_of("REDIS0012", &records));
     assert!(code == Some(0) && text.ends_with("5 keys imported\n"), "{text}");
-    let mut client = nodes[1].connect();
     client.check(&[("LLEN list", ":1100\r\n"), ("PEXPIRETIME list", ":4102444800000\r\n")]);
     for index in [0, 16, 17, 600, 1099] {
         assert!(client.line(&format!("LINDEX list {index}")).contains(&element(index, 16_000)), "{index}");
@@ -240,7 +246,7 @@ fn every_refused_key_is_listed_with_its_size_and_the_limit() {
     let mut records: Vec<_> = (0..30).map(|number| record(0, &number.to_string(), &string(&[b'x'; 2000]))).collect();
     records.extend([
         record(0, "long", &string(&vec![b'x'; 2 << 20])),
-        list("wide", 600, 2000),
+        list("wide", 8400, 2000),
         list("fits", 1200, 1000),
     ]);
     let (code, text) = import_bytes(server.port(), &dump_of("REDIS0010", &records));
@@ -248,7 +254,7 @@ fn every_refused_key_is_listed_with_its_size_and_the_limit() {
     assert_eq!(text.matches("max-pair-bytes (1024) [database 0, 2005 bytes]\n").count(), 30, "{text}");
     for line in [
         "  long: the string exceeds max-pair-bytes (1024) [database 0, 2097157 bytes]\n",
-        "  wide: key and element of 2004 bytes exceed max-pair-bytes (1024) [database 0, 1203005 bytes]\n",
+        "  wide: key and element of 2004 bytes exceed max-pair-bytes (1024) [database 0, 16842005 bytes]\n",
     ] {
         assert!(text.contains(line), "{text}");
     }
@@ -274,11 +280,12 @@ fn import_with_error(server: &Server, error: &'static str) -> (Option<i32>, Stri
         });
         let mut error = Some(error);
         for line in BufReader::new(replies).lines().map_while(Result::ok) {
-            write!(importer, "{}\r\n", error.take_if(|_| line == ":522").unwrap_or(&line)).expect("the import reads");
+            write!(importer, "{}\r\n", error.take_if(|_| line == ":34").unwrap_or(&line)).expect("the import reads");
         }
         error.is_none()
     });
-    let imported = import_bytes(port, &dump_of("REDIS0010", &[list("list", 1200, 1000), record(0, "next", b"\x011")]));
+    let imported =
+        import_bytes(port, &dump_of("REDIS0010", &[list("list", 1100, 16_000), record(0, "next", b"\x011")]));
     assert!(proxy.join().expect("the proxy ends"), "{imported:?}");
     imported
 }
@@ -287,34 +294,37 @@ fn import_with_error(server: &Server, error: &'static str) -> (Option<i32>, Stri
 fn a_collection_is_deleted_when_the_node_refuses_a_later_part() {
     let server = Server::start();
     let (code, text) = import_with_error(&server, "-MISCONF the disk is full");
-    let line = "  list: MISCONF the disk is full; the key was deleted [database 0, 1206005 bytes]\n";
+    let line = "  list: MISCONF the disk is full; the key was deleted [database 0, 17605505 bytes]\n";
     assert!(code == Some(1) && text.ends_with(line), "{text}");
     server.connect().check(&[("KEYS *", "*1\r\n$4\r\nnext\r\n")]);
 }
 
 #[test]
 fn a_part_that_timed_out_but_was_applied_is_not_doubled() {
-    let server = Server::start();
-    let (code, text) = import_with_error(&server, "-TIMEOUT no majority");
+    let nodes = found(&[]);
+    let (code, text) = import_with_error(&nodes[0], "-TIMEOUT no majority");
     assert_eq!(code, Some(0), "{text}");
-    server.connect().check(&[("LLEN list", ":1200\r\n")]);
+    nodes[1].connect().check(&[("LLEN list", ":1100\r\n")]);
 }
 
 #[test]
-fn many_pending_entries_arrive_in_parts() {
+fn many_pending_entries_and_a_max_deleted_id_above_the_last_id_arrive_in_parts() {
     let (source, target) = (Server::start(), Server::start());
     let (mut original, mut client) = (source.connect(), target.connect());
-    let script = "for n = 1, 1200 do redis.call('XADD', KEYS[1], n, 'f', string.rep('x', 1000)) end";
+    let script = "for n = 1, 1200 do redis.call('XADD', KEYS[1], n, 'f', string.rep('x', 14000)) end";
     assert_eq!(original.call(&[b"EVAL", script.as_bytes(), b"1", b"s"]), b"$-1\r\n");
     for line in [
         "XGROUP CREATE s g 0",
         "XREADGROUP GROUP g bob COUNT 1190 STREAMS s >",
         "XCLAIM s g eve 0 1100 1101 TIME 5000 RETRYCOUNT 7",
-        "XDEL s 1150",
+        "XADD s 9999999 f v",
+        "XDEL s 1150 9999999",
+        "XSETID s 1200",
     ] {
         assert!(!original.line(line).starts_with('-'), "{line}");
     }
     let value = dumped(&mut original, "s");
+    assert!(value.len() > RESTORE_BYTES);
     let (code, text) = import_bytes(target.port(), &dump_of("REDIS0010", &[record(value[0], "s", &value[1..])]));
     assert_eq!(code, Some(0), "{text}");
     // Consumers come last, with the time when they were seen.
@@ -322,4 +332,72 @@ fn many_pending_entries_arrive_in_parts() {
         |value: &[u8]| value[..value.windows(4).position(|name| name == b"\x03bob").expect("a consumer")].to_vec();
     assert!(up_to_consumers(&dumped(&mut client, "s")) == up_to_consumers(&value));
     assert_eq!(client.line("XPENDING s g"), original.line("XPENDING s g"));
+}
+
+/// A list of elements of 999,769 bytes, each of which LZF compresses to 11 KB.
+fn compressed_list(key: &str, count: usize) -> Vec<u8> {
+    let packed = [&b"\0x"[..], &b"\xe0\xff\0".repeat(3787)].concat();
+    let element = [&b"\xc3"[..], &length(packed.len()), &length(1 + 3787 * 264), &packed].concat();
+    record(1, key, &[length(count), element.repeat(count)].concat())
+}
+
+#[test]
+fn only_a_collection_that_one_restore_cannot_carry_is_sent_in_parts() {
+    let server = Server::start();
+    let mut client = server.connect();
+    // With its type and count, the first list takes exactly 16 MB.
+    assert_eq!(6 + 190 * (5 + 88_296) + 5 + 15, RESTORE_BYTES);
+    let elements = [string(&vec![b'x'; 88_296]).repeat(190), string(&[b'x'; 15])].concat();
+    let records = [record(1, "plain", &[length(191), elements].concat()), compressed_list("compressed", 18)];
+    let (code, text) = import_bytes(server.port(), &dump_of("REDIS0010", &records));
+    assert_eq!(code, Some(0), "{text}");
+    let calls = client.line("INFO commandstats");
+    assert!(calls.contains("cmdstat_restore:calls=2,") && !calls.contains("cmdstat_rpush"), "{calls}");
+
+    // Small in the file, but RESTORE decodes at most 64 MB.
+    let (code, text) = import_bytes(server.port(), &dump_of("REDIS0010", &[compressed_list("huge", 68)]));
+    assert_eq!(code, Some(0), "{text}");
+    client.check(&[("LLEN plain", ":191\r\n"), ("LLEN compressed", ":18\r\n"), ("LLEN huge", ":68\r\n")]);
+}
+
+#[test]
+fn a_key_keeps_its_value_when_scores_or_groups_exceed_the_limit_of_a_cluster() {
+    // The members alone, and the entries alone, are below 32 MB.
+    let members: Vec<_> =
+        (0..33_400).map(|number| [string(element(number, 1000).as_bytes()), vec![0; 8]].concat()).collect();
+    let source = Server::start();
+    let mut original = source.connect();
+    let script = "for n = 1, 1000 do redis.call('XADD', KEYS[1], n, 'f', string.rep('x', 33460)) end";
+    assert_eq!(original.call(&[b"EVAL", script.as_bytes(), b"1", b"s"]), b"$-1\r\n");
+    let ids: Vec<_> = (1..=1000).map(|number| number.to_string()).collect();
+    for group in ["g", "h"] {
+        original.check(&[(&format!("XGROUP CREATE s {group} $"), "+OK\r\n")]);
+        assert!(original.line(&format!("XCLAIM s {group} bob 0 {} FORCE JUSTID", ids.join(" "))).starts_with("*1000"));
+    }
+    let stream = dumped(&mut original, "s");
+    let records = [
+        record(5, "zset", &[length(members.len()), members.concat()].concat()),
+        record(stream[0], "stream", &stream[1..]),
+    ];
+
+    let nodes = found(&[]);
+    let mut client = nodes[0].connect();
+    client.check(&[("SET zset old", "+OK\r\n"), ("SET stream old", "+OK\r\n")]);
+    let (code, text) = import_bytes(nodes[0].port(), &dump_of("REDIS0010", &records));
+    assert!(code == Some(1) && text.matches("limit for one collection (33554432) [").count() == 2, "{text}");
+    client.check(&[("GET zset", "$3\r\nold\r\n"), ("GET stream", "$3\r\nold\r\n")]);
+}
+
+#[test]
+fn a_key_keeps_its_value_when_the_node_refuses_the_groups_of_a_stream() {
+    let (source, target) = (Server::start(), Server::with(&["--max-pair-bytes", "64KB"]));
+    let (mut original, mut client) = (source.connect(), target.connect());
+    let script = "for n = 1, 300 do redis.call('XADD', KEYS[1], n, 'f', string.rep('x', 60000)) end";
+    assert_eq!(original.call(&[b"EVAL", script.as_bytes(), b"1", b"s"]), b"$-1\r\n");
+    assert_eq!(original.call(&[b"XGROUP", b"CREATE", b"s", &vec![b'g'; 70_000], b"0"]), b"+OK\r\n");
+    let value = dumped(&mut original, "s");
+    client.check(&[("SET s old", "+OK\r\n")]);
+    let (code, text) = import_bytes(target.port(), &dump_of("REDIS0010", &[record(value[0], "s", &value[1..])]));
+    assert!(code == Some(1) && text.contains("max-pair-bytes") && !text.contains("deleted"), "{text}");
+    client.check(&[("GET s", "$3\r\nold\r\n")]);
 }

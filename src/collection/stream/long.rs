@@ -19,7 +19,7 @@ use crate::collection::Unreadable;
 use crate::collection::chunks::{Chunks, Lack};
 use crate::collection::sorted::{Scored, SortedSet, Tree, order};
 use crate::collection::spread::SPREAD;
-use crate::collection::stream::rows::{Class, Flat, Rows, See, entry_row, front, key, put_entry_of};
+use crate::collection::stream::rows::{Class, Flat, Rows, See, each_group_row, entry_row, front, key, put_entry_of};
 use crate::collection::stream::{Changes, Stream};
 
 /// Nodes of the trees are those of a collection that is split at so many times the length.
@@ -59,6 +59,16 @@ struct Shelf {
 pub fn long_size(value: &[u8]) -> Result<(usize, usize), Unreadable> {
     let (_, [count, entries, groups]) = read_front(&mut Reader::new(value))?;
     Ok((count, entries.saturating_add(groups)))
+}
+
+/// The bytes that [`long_size`] will report for the entries and groups of `stream`.
+pub(crate) fn stored_bytes(stream: &Stream<'_>) -> Result<usize, Unreadable> {
+    let mut bytes = 0;
+    for entry in stream.entries() {
+        bytes += entry_row(&entry?).len() + BESIDE;
+    }
+    each_group_row(stream, |(_, row)| bytes += row.len() + BESIDE)?;
+    Ok(bytes)
 }
 
 fn read_front(reader: &mut Reader<'_>) -> Result<(u64, [usize; 3]), Unreadable> {

@@ -21,6 +21,7 @@ mod tests;
 mod view;
 
 pub use changes::{Changes, longest};
+pub(crate) use long::stored_bytes;
 pub use long::{LongStream, long_size};
 pub use progress::Totals;
 pub use rows::{ConsumerRow, GroupRow, PendingRow, Rows, Tag};

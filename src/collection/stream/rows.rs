@@ -246,6 +246,22 @@ impl PendingRow {
     }
 }
 
+/// Visits the rows of a stream's groups, unsorted.
+pub(super) fn each_group_row(stream: &Stream<'_>, mut see: impl FnMut(Row)) -> Result<(), Unreadable> {
+    for Group { name, last, read, consumers, pending } in groups::read(stream)? {
+        let group = Tag::of(name);
+        see(GroupRow { name: name.to_vec(), last, read }.row());
+        let consumer = |one: &Consumer<'_>| ConsumerRow { group, name: one.name.to_vec(), seen_ms: one.seen_ms };
+        consumers.iter().for_each(|one| see(consumer(one).row()));
+        let tags: Vec<Tag> = consumers.iter().map(|consumer| Tag::of(consumer.name)).collect();
+        for Pending { id, consumer, delivered_ms, deliveries } in pending {
+            let consumer = *tags.get(consumer).ok_or(Unreadable)?;
+            PendingRow { group, consumer, id, delivered_ms, deliveries }.rows().into_iter().for_each(&mut see);
+        }
+    }
+    Ok(())
+}
+
 /// The rows of all groups, in their order.
 #[derive(Debug, Default)]
 pub(super) struct Flat(pub(super) Vec<Row>);
@@ -254,17 +270,7 @@ impl Flat {
     /// Those of a stream of the short form.
     pub(super) fn of(stream: &Stream<'_>) -> Result<Flat, Unreadable> {
         let mut rows = Vec::new();
-        for Group { name, last, read, consumers, pending } in groups::read(stream)? {
-            let group = Tag::of(name);
-            rows.push(GroupRow { name: name.to_vec(), last, read }.row());
-            let consumer = |one: &Consumer<'_>| ConsumerRow { group, name: one.name.to_vec(), seen_ms: one.seen_ms };
-            rows.extend(consumers.iter().map(|one| consumer(one).row()));
-            let tags: Vec<Tag> = consumers.iter().map(|consumer| Tag::of(consumer.name)).collect();
-            for Pending { id, consumer, delivered_ms, deliveries } in pending {
-                let consumer = *tags.get(consumer).ok_or(Unreadable)?;
-                rows.extend(PendingRow { group, consumer, id, delivered_ms, deliveries }.rows());
-            }
-        }
+        each_group_row(stream, |row| rows.push(row))?;
         rows.sort_unstable();
         let are_apart = |(class, one): &Row, (next, other): &Row| match class {
             Class::Group if next == class => one.get(..8) != other.get(..8),

@@ -166,7 +166,7 @@ impl Dump {
             (Some(why), _) => Value::Refused(why),
             _ if is_key_too_long => Value::Refused(format!("the key is longer than {KEY_BYTES} bytes")),
             (None, Some(body)) if size < self.limit as u64 => Value::Payload(with_footer(body, version)),
-            _ => Value::Large(Box::new(Large::new(bytes.at(offset), code, version))),
+            _ => Value::Large(Box::new(Large::new(bytes.at(offset), bytes.offset() - offset, code, version))),
         };
         if self.migrating.iter().any(|slots| slots.contains(&u64::from(spread_slot(&key).0))) {
             let what = "keys of slots that were being migrated to this server; import the dump of their owner";

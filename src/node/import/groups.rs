@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use crate::causality::Course;
 use crate::collection::Unreadable;
 use crate::collection::stream::groups::{self, Group, Pending};
-use crate::collection::stream::{Id, Stream};
+use crate::collection::stream::{Id, Stream, stored_bytes};
 use crate::command::payload::{decode, encode, with_footer};
 use crate::node::import::bytes::Bytes;
 use crate::node::import::dump::{skip_groups, stream_counters};
@@ -62,8 +62,14 @@ impl Groups {
         self.missing.remove(&id);
     }
 
-    /// Adds the requests that precede and follow the entries, once all of these were [found](Groups::found).
-    pub(super) fn add_to(&self, key: &[u8], outline: &mut Outline) -> Result<(), Unreadable> {
+    /// What a node counts for the groups against a cluster's limit.
+    pub(super) fn stored_bytes(&self) -> Result<usize, Unreadable> {
+        stored_bytes(&Stream::read(&self.value)?)
+    }
+
+    /// Adds the requests that precede and follow the entries, once all of these were [found](Groups::found). Returns how many of
+    /// the [stored bytes](Groups::stored_bytes) precede them.
+    pub(super) fn add_to(&self, key: &[u8], outline: &mut Outline) -> Result<usize, Unreadable> {
         let mut groups = groups::read(&Stream::read(&self.value)?)?;
         for group in &mut groups {
             let later = group.pending.split_off(RESTORED.min(group.pending.len()));
@@ -78,18 +84,14 @@ impl Groups {
         }
         let (mut encoded, mut value) = (Vec::new(), Vec::new());
         groups::put(&groups, &mut encoded);
-        Stream { groups: &encoded, ..Stream::default() }.put(&mut value);
-        outline.before.push(request(&[
-            b"RESTORE",
-            key,
-            b"0",
-            &encode(Kind::Stream, &value, Course::default())?,
-            b"REPLACE",
-        ]));
-        let [last, added, deleted] =
-            [id_text(self.last), self.added.to_string(), id_text(self.deleted)].map(String::into_bytes);
-        outline.after.push(request(&[b"XSETID", key, &last, b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted]));
-        Ok(())
+        // XSETID would refuse a max-deleted id above the last id, which a stream can have.
+        let stream = Stream { groups: &encoded, deleted: self.deleted, ..Stream::default() };
+        stream.put(&mut value);
+        outline.first =
+            request(&[b"RESTORE", key, b"0", &encode(Kind::Stream, &value, Course::default())?, b"REPLACE"]);
+        let [last, added] = [id_text(self.last), self.added.to_string()].map(String::into_bytes);
+        outline.after.push(request(&[b"XSETID", key, &last, b"ENTRIESADDED", &added]));
+        stored_bytes(&stream)
     }
 }
 

@@ -1,21 +1,27 @@
-//! Reads a value that is too large for one RESTORE from the file again, and turns it into ordinary commands, a part at a time.
+//! Reads a large value from the file again: whole if it fits one RESTORE, else as ordinary commands, a part at a time.
 //!
 //! A part is a run of the collection's items with a count in front, so the decoder of RESTORE reads it like a small collection.
 
 use std::io;
 use std::ops::RangeInclusive;
 
+use crate::codec::varint_len;
 use crate::collection::list::List;
 use crate::collection::sorted::SortedSet;
-use crate::collection::{Element, Hash, Set, Unreadable, stream};
+use crate::collection::stream::{self, Stream};
+use crate::collection::{Element, Hash, Set, Unreadable, bucket_bytes};
 use crate::command::payload::{PayloadError, decode_part, put_length, with_footer};
 use crate::node::import::bytes::Bytes;
 use crate::node::import::dump::{has_items, is_stream, pass_element, prefix_bytes};
 use crate::node::import::flaw::Flaw;
 use crate::node::import::groups::{Groups, id_text};
-use crate::replica::{MOST_SHARED, ROOM};
+use crate::replica::{MOST_SHARED, ROOM, weighed};
 use crate::types::Kind;
 
+/// The most that a collection may take in the file, with its type, to be sent in one RESTORE.
+const RESTORE_BYTES: usize = 16 << 20;
+/// Allowance for the header of a collection, which a node counts with the elements.
+const HEADER_BYTES: usize = 32 << 10;
 /// A part ends after so many bytes, without compression.
 const PART_BYTES: u64 = 256 << 10;
 /// Elements in one command.
@@ -28,6 +34,7 @@ const STRING_HEADER_BYTES: usize = 20;
 /// A value in the file.
 pub(super) struct Large {
     start: Bytes,
+    file_bytes: u64,
     code: u8,
     version: u16,
 }
@@ -37,6 +44,15 @@ pub(super) struct Large {
 pub(super) struct Limits {
     pub(super) pair_bytes: usize,
     pub(super) is_cluster: bool,
+}
+
+impl Limits {
+    fn check_size(self, stored_bytes: usize) -> Result<(), Stop> {
+        if self.is_cluster && stored_bytes > MOST_SHARED {
+            return Err(Stop::Refused(format!("it exceeds a cluster's limit for one collection ({MOST_SHARED})")));
+        }
+        Ok(())
+    }
 }
 
 /// Why a value was not sent to its end.
@@ -61,8 +77,8 @@ impl From<Unreadable> for Stop {
 
 /// What surrounds the parts of a collection.
 pub(super) struct Outline {
-    /// Requests before the first part, starting with the deletion of the old value.
-    pub(super) before: Vec<Vec<u8>>,
+    /// The request before the first part, which removes the old value.
+    pub(super) first: Vec<u8>,
     /// Requests after the last part.
     pub(super) after: Vec<Vec<u8>>,
     /// The command that counts the elements, and what it may return in the end: fields can expire meanwhile.
@@ -70,8 +86,8 @@ pub(super) struct Outline {
 }
 
 impl Large {
-    pub(super) fn new(start: Bytes, code: u8, version: u16) -> Large {
-        Large { start, code, version }
+    pub(super) fn new(start: Bytes, file_bytes: u64, code: u8, version: u16) -> Large {
+        Large { start, file_bytes, code, version }
     }
 
     pub(super) fn is_string(&self) -> bool {
@@ -87,6 +103,17 @@ impl Large {
         bytes.kept().map(|body| with_footer(body, self.version)).ok_or_else(refused)
     }
 
+    /// The payload of a collection, unless it is too large for one RESTORE.
+    pub(super) fn whole(&self) -> Result<Option<Vec<u8>>, Stop> {
+        if self.file_bytes >= RESTORE_BYTES as u64 {
+            return Ok(None);
+        }
+        let mut bytes = self.start.at(self.start.offset());
+        bytes.keep(&[self.code], RESTORE_BYTES);
+        bytes.skip(self.file_bytes)?;
+        Ok(bytes.kept().map(|body| with_footer(body, self.version)))
+    }
+
     /// Starts reading a collection from its first element.
     pub(super) fn parts<'a>(&'a self, key: &'a [u8], limits: Limits) -> Result<Parts<'a>, Stop> {
         let mut bytes = self.start.at(self.start.offset());
@@ -98,11 +125,11 @@ impl Large {
         Ok(Parts { value: self, key, bytes, head, left, limit })
     }
 
-    /// Reads the whole collection once, so that one that is damaged or clearly too large is refused before the old value is deleted.
+    /// Reads the whole collection once, so that one that is damaged or too large is refused before the old value is deleted.
     pub(super) fn check(&self, key: &[u8], limits: Limits) -> Result<Outline, Stop> {
         let mut parts = self.parts(key, limits)?;
         let mut groups = if is_stream(self.code) { Some(self.parts(key, limits)?.groups()?) } else { None };
-        let (mut counter, mut elements, mut expiring, mut total) = ("XLEN", 0, 0, 0);
+        let (mut counter, mut elements, mut expiring, mut total) = ("XLEN", 0, 0, HEADER_BYTES);
         while let Some(part) = parts.next()? {
             let (longest, limit) = (key.len() + part.longest, limits.pair_bytes);
             total += part.bytes;
@@ -111,20 +138,19 @@ impl Large {
                     "key and element of {longest} bytes exceed max-pair-bytes ({limit})"
                 )));
             }
-            if limits.is_cluster && total > MOST_SHARED {
-                return Err(Stop::Refused(format!(
-                    "its elements exceed a cluster's limit for one collection ({MOST_SHARED})"
-                )));
-            }
+            limits.check_size(total)?;
             (counter, elements, expiring) = (part.counter, elements + part.elements, expiring + part.expiring);
             if let Some(groups) = &mut groups {
                 part.ids.into_iter().for_each(|id| groups.found(id));
             }
         }
         let count = (counter, elements - expiring..=elements);
-        let mut outline = Outline { before: vec![request(&[b"DEL", key])], after: Vec::new(), count };
+        let mut outline = Outline { first: request(&[b"DEL", key]), after: Vec::new(), count };
         if let Some(groups) = groups {
-            groups.add_to(key, &mut outline)?;
+            let restored = groups.add_to(key, &mut outline)?;
+            // XADD has the lower limit, and precedes the pending entries that are claimed.
+            limits.check_size(total + restored)?;
+            limits.check_size(weighed(Kind::Stream, total + groups.stored_bytes()?))?;
         }
         Ok(outline)
     }
@@ -192,14 +218,15 @@ pub(super) struct Commands {
     expiring: i64,
     /// Ids of stream entries.
     ids: Vec<stream::Id>,
-    /// Bytes of all elements, and of the longest.
+    /// What a node counts for the part against a cluster's limit.
     bytes: usize,
+    /// Bytes of the longest element.
     longest: usize,
 }
 
 impl Commands {
     fn of(key: &[u8], kind: Kind, value: &[u8]) -> Result<Commands, Unreadable> {
-        let mut commands = Commands::default();
+        let mut commands = Commands { bytes: value.len(), ..Commands::default() };
         let (mut words, mut scores) = (Vec::new(), Vec::new());
         let (name, width, counter) = match kind {
             Kind::String => return Err(Unreadable),
@@ -243,9 +270,15 @@ impl Commands {
                     scores.push((format!("{:e}", element.score), commands.count(element.member)));
                 }
                 words.extend(scores.iter().flat_map(|(score, member)| [score.as_bytes(), *member]));
+                // Buckets hold a member's length, the member, and eight bytes for any score.
+                commands.bytes =
+                    scores.iter().map(|(_, member)| varint_len(member.len() as u64) + member.len() + 8).sum();
                 ("ZADD", 2, "ZCARD")
             }
         };
+        if kind != Kind::List {
+            commands.bytes += bucket_bytes(commands.bytes, commands.elements as usize, commands.expiring as usize);
+        }
         for arguments in words.chunks(COMMAND_ELEMENTS * width) {
             commands.requests.push(request(&[&[name.as_bytes(), key][..], arguments].concat()));
         }
@@ -261,10 +294,11 @@ impl Commands {
             for word in entry.words() {
                 words.push(word);
             }
-            self.add(entry.words().map(<[u8]>::len).sum());
+            self.add(entry.words().map(|word| varint_len(word.len() as u64) + word.len()).sum());
             self.requests.push(request(&words));
         }
-        Ok(Commands { counter: "XLEN", ..self })
+        let bytes = stream::stored_bytes(&Stream { entries, ..Stream::default() })?;
+        Ok(Commands { counter: "XLEN", bytes, ..self })
     }
 
     fn count<'a>(&mut self, element: &'a [u8]) -> &'a [u8] {
@@ -274,7 +308,6 @@ impl Commands {
 
     fn add(&mut self, element_bytes: usize) {
         self.elements += 1;
-        self.bytes += element_bytes;
         self.longest = self.longest.max(element_bytes);
     }
 }

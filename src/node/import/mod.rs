@@ -1,9 +1,9 @@
 //! `annulus import`: brings what a dump file of Redis holds to a running node.
 //!
 //! The file is read twice. First whole, to know that it is sound, so that nothing is written of one that is cut short; then key by key,
-//! each of which replaces what the node has: a small value in one RESTORE, a large collection in parts. So an import can be repeated.
+//! each of which replaces what the node has: in one RESTORE if possible, else in parts. So an import can be repeated.
 //!
-//! Invariant: memory holds one small value or one part, and one batch of requests, however large the file and its collections are.
+//! Invariant: memory holds one RESTORE or one part, and one batch of requests, however large the file and its collections are.
 //! Only the pending entries of a stream are held all at once.
 
 mod bytes;
@@ -26,7 +26,7 @@ use crate::node::import::flaw::Flaw;
 use crate::node::import::sender::{Refused, Sender};
 use crate::types::plain;
 
-/// Larger collections are sent in parts.
+/// Larger values are not kept while the file is scanned, but read again.
 const VALUE_BYTES: usize = 1 << 20;
 /// Refused keys that are held for the summary. When there are more, they are printed at once.
 const HELD_REFUSALS: usize = 10_000;

@@ -25,6 +25,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 const LATER: [&str; 4] = ["BUSY ", "LOADING ", "TIMEOUT ", "UNAVAILABLE "];
 /// Those of them that mean that the request had no effect.
 const NOT_APPLIED: [&str; 2] = ["BUSY ", "LOADING "];
+/// How a node refuses a RESTORE whose value is too large once it is decompressed.
+const TOO_LARGE_AT_ONCE: &str = "is longer than this node takes at once";
 /// How often a collection is sent from its start even after [`PATIENCE`] has passed.
 const ATTEMPTS: usize = 3;
 /// How long a batch of requests to one key should take. They run one after the other, and `request-timeout` counts for all together.
@@ -88,7 +90,7 @@ impl Sender {
             Value::Payload(payload) => Ok(payload),
             Value::Refused(why) => Err(Stop::Refused(why)),
             Value::Large(large) if large.is_string() => large.payload(self.limits().await?),
-            Value::Large(large) => match self.replace_in_parts(&large, (&pair.key, expiry.as_deref()), meter).await {
+            Value::Large(large) => match self.replace(&large, (&pair.key, expiry.as_deref()), meter).await {
                 Ok(()) => return Ok(()),
                 Err(stop) => Err(stop),
             },
@@ -101,15 +103,8 @@ impl Sender {
                 return Ok(());
             }
         };
-        let (start, expiry) = (self.requests.len(), expiry.as_deref().unwrap_or("0"));
-        self.requests.append(&mut request(&[
-            b"RESTORE",
-            &pair.key,
-            expiry.as_bytes(),
-            &payload,
-            b"REPLACE",
-            b"ABSTTL",
-        ]));
+        let start = self.requests.len();
+        self.requests.append(&mut restore_request(&pair.key, expiry.as_deref(), &payload));
         self.sent.push((label, start..self.requests.len()));
         let is_full = self.requests.len() >= BATCH_BYTES || self.sent.len() >= BATCH_KEYS;
         if is_full { self.flush().await } else { Ok(()) }
@@ -130,6 +125,24 @@ impl Sender {
         Ok(*self.limits.insert(Limits { pair_bytes, is_cluster }))
     }
 
+    /// Replaces a key with a large collection: atomically if one RESTORE can carry it, else in parts.
+    async fn replace(
+        &mut self,
+        large: &Large,
+        (key, expiry): (&[u8], Option<&str>),
+        meter: &mut Meter<'_>,
+    ) -> Result<(), Stop> {
+        self.flush().await.map_err(Stop::Failed)?;
+        if let Some(request) = large.whole()?.map(|payload| restore_request(key, expiry, &payload)) {
+            match error(&self.last_reply(&request).await.map_err(Stop::Failed)?) {
+                None => return Ok(()),
+                Some(why) if why.contains(TOO_LARGE_AT_ONCE) => {}
+                Some(why) => return Err(Stop::Refused(why.to_owned())),
+            }
+        }
+        self.replace_in_parts(large, (key, expiry), meter).await
+    }
+
     /// Builds a collection under its own key, because RENAME could not move one of more than 64 MB. Deletes it if the node refuses a part.
     async fn replace_in_parts(
         &mut self,
@@ -137,7 +150,6 @@ impl Sender {
         (key, expiry): (&[u8], Option<&str>),
         meter: &mut Meter<'_>,
     ) -> Result<(), Stop> {
-        self.flush().await.map_err(Stop::Failed)?;
         let limits = self.limits().await.map_err(Stop::Failed)?;
         let mut outline = large.check(key, limits)?;
         outline.after.extend(expiry.map(|expiry| request(&[b"PEXPIREAT", key, expiry.as_bytes()])));
@@ -148,7 +160,15 @@ impl Sender {
         };
         let (mut attempts, mut first_failure) = (0, None);
         let why = loop {
-            let why = match self.send_parts((large, key, limits), (&outline, attempts > 0), meter).await {
+            let sent = match self.send_in_order(std::slice::from_ref(&outline.first), &mut 1).await {
+                Ok(()) => self.send_parts((large, key, limits), (&outline, attempts > 0), meter).await,
+                // The old value is still there.
+                Err(Stop::Refused(why)) if attempts == 0 && !begins_with(&why, &LATER) => {
+                    return Err(Stop::Refused(why));
+                }
+                Err(stop) => Err(stop),
+            };
+            let why = match sent {
                 Ok(()) => return Ok(()),
                 Err(Stop::Failed(error)) => return Err(incomplete(error)),
                 Err(Stop::Refused(why)) => why,
@@ -166,7 +186,7 @@ impl Sender {
         Err(Stop::Refused(format!("{why}; the key was deleted{caveat}")))
     }
 
-    /// Sends a collection from its start.
+    /// Sends all that follows the first request of a collection.
     async fn send_parts(
         &mut self,
         (large, key, limits): (&Large, &[u8], Limits),
@@ -174,7 +194,6 @@ impl Sender {
         meter: &mut Meter<'_>,
     ) -> Result<(), Stop> {
         let mut window = 1;
-        self.send_in_order(&outline.before, &mut window).await?;
         let (mut parts, mut sent) = (large.parts(key, limits)?, 0);
         while let Some(part) = parts.next()? {
             self.send_in_order(&part.requests, &mut window).await?;
@@ -232,13 +251,20 @@ impl Sender {
 
     /// Sends an idempotent command until the node takes it.
     async fn repeat(&mut self, words: &[&[u8]]) -> io::Result<OwnedFrame> {
+        match self.last_reply(&request(words)).await? {
+            OwnedFrame::Error(why) => Err(io::Error::other(plain(&why).into_owned())),
+            reply => Ok(reply),
+        }
+    }
+
+    /// Repeats an idempotent request while its error is temporary.
+    async fn last_reply(&mut self, request: &[u8]) -> io::Result<OwnedFrame> {
         let begun = Instant::now();
         loop {
-            let reply = self.exchange(&request(words), 1).await?.pop().ok_or_else(strange)?;
+            let reply = self.exchange(request, 1).await?.pop().ok_or_else(strange)?;
             match error(&reply) {
-                None => return Ok(reply),
                 Some(why) if begun.elapsed() < PATIENCE && begins_with(why, &LATER) => sleep(PAUSE).await,
-                Some(why) => return Err(io::Error::other(plain(why).into_owned())),
+                _ => return Ok(reply),
             }
         }
     }
@@ -281,6 +307,10 @@ impl Refused {
         self.count += 1;
         self.lines.push(format!("{key}: {} [database {database}, {size} bytes]", plain(why)));
     }
+}
+
+fn restore_request(key: &[u8], expiry: Option<&str>, payload: &[u8]) -> Vec<u8> {
+    request(&[b"RESTORE", key, expiry.unwrap_or("0").as_bytes(), payload, b"REPLACE", b"ABSTTL"])
 }
 
 fn late() -> io::Error {

@@ -33,7 +33,7 @@ use crate::replica::apply::{Applied, Workspace, beside_answers, bytes_of};
 use crate::replica::elements::chunks::{Elements, Written};
 use crate::replica::elements::large::{Ask, Large, lend};
 use crate::replica::elements::reference::News;
-use crate::replica::elements::shared::{changes_of, weighed};
+use crate::replica::elements::shared::changes_of;
 use crate::replica::key::ELEMENTS;
 use crate::replica::operation::{
     Action, Answer, Change, Current, Draft, Effect, Existed, Found, Inputs, Operation, Outcome, Params, Reach,
@@ -45,7 +45,7 @@ use crate::types::{Database, Kind, Span, Stamp};
 
 pub(super) use lists::{end_of, wanted};
 pub(super) use scene::Scene;
-pub(crate) use shared::MOST_SHARED;
+pub(crate) use shared::{MOST_SHARED, weighed};
 pub(super) use trouble::Trouble;
 
 /// A longer collection is split, if nothing else is said.

@@ -219,7 +219,7 @@ fn put_changed((transaction, key): (&mut Transaction<'_>, &[u8]), trail: &Trail,
 
 /// For how many the `bytes` of a collection count that gets no new entries. A stream that is full has room left for what its groups are
 /// given, else nobody could drain it.
-pub(super) fn weighed(kind: Kind, bytes: usize) -> usize {
+pub(crate) fn weighed(kind: Kind, bytes: usize) -> usize {
     if kind == Kind::Stream { bytes / 3 * 2 } else { bytes }
 }
 
