@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import tempfile
 
+from harness.report import Report
 from harness.servers import ROOT
 
 TARGET = ROOT / "compat" / "target"
@@ -17,6 +18,13 @@ PROFILE = ("debug=false", "incremental=false", "codegen-units=16")
 
 class Unavailable(Exception):
     """This machine lacks what it takes to get a binary."""
+
+    def count(self, report: Report, name: str) -> None:
+        """Skips the check that needs the binary; fails it in CI, where nobody would notice a skip."""
+        if "CI" in os.environ:
+            report.record(name, self)
+        else:
+            report.skip(name, self)
 
 
 def conda_server(package: str, version: str) -> pathlib.Path:
@@ -44,7 +52,8 @@ def annulus_release(commit: str) -> pathlib.Path:
     metadata = subprocess.run(["cargo", "metadata", "--no-deps", "--format-version=1"], cwd=ROOT, capture_output=True, check=True)
     environment = {**os.environ, "CARGO_BUILD_BUILD_DIR": json.loads(metadata.stdout)["build_directory"]}
     with tempfile.TemporaryDirectory(prefix="annulus-release-") as source:
-        subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
+        # With the commit's file times, cargo would take a cached build of another commit for fresh.
+        subprocess.run(["tar", "-xm", "-C", source], input=archive.stdout, check=True)
         # Building one test gives the dependencies the features that they have under `cargo test`.
         command = ["cargo", "build", "--locked", "--quiet", "--bin=annulus", "--test=tidy", "--target-dir=target"]
         profile = [f"--config=profile.dev.package.annulus.{setting}" for setting in PROFILE]

@@ -1,5 +1,6 @@
 """Clients that write through the nodes of a cluster in turn while nodes come and go, and check later what was acknowledged."""
 
+import collections
 import contextlib
 import itertools
 import threading
@@ -9,7 +10,8 @@ from harness.report import expect
 from harness.resp import Connection
 from harness.servers import Server
 
-STEPS_PER_CONNECTION = 5
+# A multiple of the number of each client's kinds of step, so that every node gets all of them.
+STEPS_PER_CONNECTION = 10
 PADDING = "." * 100
 
 
@@ -28,24 +30,39 @@ def call(connection: Connection, *words: object) -> object:
 class Workload(threading.Thread):
     """One client. Holding `lock` pauses it between two steps."""
 
+    # The kinds of step, which are taken in turn.
+    KINDS: tuple[str, ...] = ()
+
     def __init__(self, nodes: list[Server]) -> None:
         super().__init__(daemon=True)
         self.nodes = nodes
         self.acknowledged: list[int] = []
+        # Acknowledged steps by port and kind, and the last error by port.
+        self.progress: collections.Counter[tuple[int, str]] = collections.Counter()
+        self.errors: dict[int, str] = {}
         self.lock, self.ending = threading.Lock(), threading.Event()
 
     def run(self) -> None:
         """Takes numbered steps; after an error it goes on through the next node."""
         for turn in itertools.count():
-            with contextlib.suppress(OSError, Refused), contextlib.closing(Connection(self.nodes[turn % len(self.nodes)].port)) as connection:
-                for number in range(turn * STEPS_PER_CONNECTION + 1, (turn + 1) * STEPS_PER_CONNECTION + 1):
-                    with self.lock:
-                        self.step(connection, number)
-                        self.acknowledged.append(number)
-                    # Python's locks are not fair.
-                    time.sleep(0.002)
+            port = self.nodes[turn % len(self.nodes)].port
+            try:
+                with contextlib.closing(Connection(port)) as connection:
+                    for number in range(turn * STEPS_PER_CONNECTION + 1, (turn + 1) * STEPS_PER_CONNECTION + 1):
+                        with self.lock:
+                            self.step(connection, number)
+                            self.acknowledged.append(number)
+                            self.progress[port, self.kind(number)] += 1
+                        # Python's locks are not fair.
+                        time.sleep(0.002)
+            except (OSError, Refused) as error:
+                self.errors[port] = str(error)
             if self.ending.is_set():
                 return
+
+    def kind(self, number: int) -> str:
+        """The kind of the step with this number."""
+        return self.KINDS[number % len(self.KINDS)]
 
     def step(self, connection: Connection, number: int) -> None:
         """Writes something."""
@@ -58,6 +75,8 @@ class Workload(threading.Thread):
 
 class Strings(Workload):
     """A new key with each step."""
+
+    KINDS = ("SET",)
 
     def step(self, connection: Connection, number: int) -> None:
         """SET."""
@@ -74,7 +93,8 @@ class Strings(Workload):
 class Collections(Workload):
     """Adds to and removes from a large collection of each type, and from small ones."""
 
-    KINDS = ("list", "set", "hash", "zset", "stream")
+    TYPES = ("list", "set", "hash", "zset", "stream")
+    KINDS = tuple(f"{name} {action}" for name in TYPES for action in ("add and remove", "add"))
 
     def __init__(self, nodes: list[Server]) -> None:
         super().__init__(nodes)
@@ -83,7 +103,7 @@ class Collections(Workload):
         # Enough to be stored in chunks from the start.
         self.first = 60
         with contextlib.closing(Connection(nodes[0].port)) as connection:
-            for kind, number in itertools.product(self.KINDS, range(1, self.first + 1)):
+            for kind, number in itertools.product(self.TYPES, range(1, self.first + 1)):
                 self.change(connection, (kind, f"load:{kind}"), number, True)
 
     def change(self, connection: Connection, collection: tuple[str, str], number: int, adds: bool) -> None:
@@ -103,10 +123,10 @@ class Collections(Workload):
 
     def step(self, connection: Connection, number: int) -> None:
         """One element more in a large and a small collection; every other step removes an earlier one."""
-        kind, element = self.KINDS[number % len(self.KINDS)], self.first + number
+        (kind, action), element = self.kind(number).split(" ", 1), self.first + number
         for collection in ((kind, f"load:{kind}"), (kind, f"load:{kind}:{number // 30}")):
             self.change(connection, collection, element, True)
-            if number % 2 == 0:
+            if action == "add and remove":
                 oldest = next(earlier for earlier, is_there in self.expected[collection].items() if is_there)
                 self.change(connection, collection, oldest, False)
 
@@ -126,13 +146,14 @@ class Collections(Workload):
 class Transactions(Workload):
     """Changes three keys of one slot together, by MULTI and by a script in turn."""
 
+    KINDS = ("EVAL", "MULTI")
     KEYS = ("load:{t}:count", "load:{t}:log", "load:{t}:members")
     SCRIPT = "redis.call('INCR', KEYS[1]) redis.call('RPUSH', KEYS[2], ARGV[1]) return redis.call('SADD', KEYS[3], ARGV[1])"
 
     def step(self, connection: Connection, number: int) -> None:
         """Counts, logs and adds the step."""
         (count, log, members), element = self.KEYS, f"{number}{PADDING}"
-        if number % 2 == 0:
+        if self.kind(number) == "EVAL":
             call(connection, "EVAL", self.SCRIPT, 3, *self.KEYS, element)
         else:
             self.execute(connection, [("INCR", count), ("RPUSH", log, element), ("SADD", members, element)])
