@@ -80,8 +80,8 @@ impl Agreement {
         self.admit(&change, candidate).await
     }
 
-    /// Has this node reinstated if it was replaced and its replacement is down, as after a start on an unmounted volume. Never
-    /// returns.
+    /// Proposes to reinstate this node if it was replaced and its replacement is down, as after a start on an unmounted volume.
+    /// Never returns.
     ///
     /// A replacement that this process has seen up stays: both nodes exist then, and one of them may just be restarting.
     pub(super) async fn reclaim(&self) {

@@ -86,17 +86,18 @@ impl Agreement {
         loop {
             changes.mark_unchanged();
             match self.present(&candidate).await {
-                Ok(()) if changes.changed().await.is_ok() => continue,
-                Ok(()) => return std::future::pending().await,
+                Ok(()) => {}
                 Err(error @ Error::NoMajority { .. }) => {
-                    tracing::warn!(%error, "the others do not know this node's addresses")
+                    tracing::warn!(%error, "the others do not know this node's addresses");
+                    sleep(ASK_EVERY).await;
+                    continue;
                 }
-                Err(error) => {
-                    tracing::error!(%error, "the cluster does not take what this node says of itself");
-                    return std::future::pending().await;
-                }
+                // A later topology may allow it: a replaced node gets its name back when it is reinstated.
+                Err(error) => tracing::error!(%error, "the cluster does not take what this node says of itself"),
             }
-            sleep(ASK_EVERY).await;
+            if changes.changed().await.is_err() {
+                return std::future::pending().await;
+            }
         }
     }
 
