@@ -4,22 +4,25 @@
 //! Members refuse a second process with the id of one that they are connected to (see [`crate::peer`]). The check here comes
 //! earlier, before the copy serves a client or changes its data, and also works against older releases.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
 
+use crate::causality::Time;
 use crate::config::Settings;
 use crate::ledger::{Facts, Ledger};
 use crate::node::directory::Intent;
 use crate::node::error::Error;
 use crate::node::identity::{self, Addresses};
 use crate::node::membership::Beginning;
-use crate::peer::{Fault, Local, Options, Parts, Peer, Peers, Status, Target};
+use crate::peer::{Fault, Local, Options, Parts, Peer, Peers, Status, Target, Terms};
 use crate::ring::{Candidate, Member, Topology};
-use crate::topology;
-use crate::types::{Incarnation, NodeId};
+use crate::topology::{self, Answer, Request};
+use crate::types::{Epoch, Incarnation, NodeId};
 
 /// How long a start waits for addresses that do not answer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,7 +40,7 @@ impl Beginning<'_> {
         self.progress.wait_for("the node has a new address, and checks that it is not running at the old one");
         let addresses = topology.members().iter().map(|member| member.peer).filter(|address| *address != own);
         let probed = self.probe(facts, addresses).await;
-        let reason = probed.into_iter().find_map(|Status { target, failure, .. }| match failure {
+        let reason = probed.iter().map(Peer::status).find_map(|Status { target, failure, .. }| match failure {
             Some(failure) if failure.fault == Fault::Duplicate => Some(failure.text),
             // This process answers no handshake yet, so it was another one with the same id.
             Some(failure) if failure.fault == Fault::Itself => {
@@ -53,21 +56,45 @@ impl Beginning<'_> {
     /// It has to join with an empty store: the others may have purged tombstones of keys that its old data still holds.
     pub(super) async fn is_replacement_down(&self) -> Result<bool, Error> {
         let facts = Ledger::glance(&*self.env.disk, self.dir)?;
-        let (Some(topology), Some(joiner)) =
-            (topology_of(&facts)?, joiner(self.settings, &self.addresses, facts.node_id))
+        let (Some(known), Some(joiner)) = (topology_of(&facts)?, joiner(self.settings, &self.addresses, facts.node_id))
         else {
             return Ok(false);
         };
-        let Some(member) = replacement(&topology, &joiner) else { return Ok(false) };
+        if replacement(&known, &joiner).is_none() {
+            return Ok(false);
+        }
+        // The ledger's topology dates from this node's removal. The replacement may have moved or been removed since.
+        let Some(current) = self.fetch_topology(&facts, &known, joiner.peer).await else {
+            tracing::warn!(
+                "this node was replaced, and no member answers; it rejoins only if it can ask one at its start"
+            );
+            return Ok(false);
+        };
+        let Some(member) = replacement(&current, &joiner) else { return Ok(false) };
         if member.peer == joiner.peer {
             return Ok(true);
         }
         let probed = self.probe(&facts, [member.peer].into_iter()).await;
-        Ok(!probed.iter().any(|status| status.connected.is_some_and(|remote| remote.node == member.id)))
+        Ok(!probed.iter().any(|peer| may_be_up(&peer.status(), member.id)))
+    }
+
+    /// The newest topology among the members of `known` and the `--join` addresses. `None` if no node answers that is at least
+    /// as up to date as `known`.
+    async fn fetch_topology(&self, facts: &Facts, known: &Topology, own: SocketAddr) -> Option<Topology> {
+        let mut addresses: BTreeSet<SocketAddr> = known.members().iter().map(|member| member.peer).collect();
+        for place in self.settings.join() {
+            if let Ok(Ok(found)) = timeout(PROBE_TIMEOUT, self.env.net.resolve(place)).await {
+                addresses.extend(found);
+            }
+        }
+        addresses.remove(&own);
+        let peers = self.probe(facts, addresses.into_iter()).await;
+        let topologies = join_all(peers.iter().map(ask_topology)).await.into_iter().flatten();
+        topologies.filter(|topology| topology.epoch() >= known.epoch()).max_by_key(Topology::epoch)
     }
 
     /// Tries a handshake with each address, as the node of `facts`.
-    async fn probe(&self, facts: &Facts, addresses: impl Iterator<Item = SocketAddr>) -> Vec<Status> {
+    async fn probe(&self, facts: &Facts, addresses: impl Iterator<Item = SocketAddr>) -> Vec<Peer> {
         let member = Some((facts.cluster_id, facts.secret));
         let identity = identity::local(self.settings, self.addresses.peers, facts.node_id, member);
         let parts = Parts {
@@ -81,15 +108,27 @@ impl Beginning<'_> {
         let peers: Vec<Peer> =
             addresses.map(|address| Peer::start(parts.clone(), Target { node: None, address })).collect();
         let deadline = Instant::now() + PROBE_TIMEOUT;
-        loop {
-            let statuses: Vec<Status> = peers.iter().map(Peer::status).collect();
-            let is_done = |status: &Status| status.connected.is_some() || status.failure.is_some();
-            if statuses.iter().all(is_done) || Instant::now() >= deadline {
-                return statuses;
-            }
+        let is_done = |status: Status| status.connected.is_some() || status.failure.is_some();
+        while !peers.iter().map(Peer::status).all(is_done) && Instant::now() < deadline {
             sleep(PROBE_POLL).await;
         }
+        peers
     }
+}
+
+async fn ask_topology(peer: &Peer) -> Option<Topology> {
+    let now = Instant::now();
+    let terms = Terms { epoch: Epoch(0), time: Time::ZERO, now, deadline: now + PROBE_TIMEOUT };
+    let frame = peer.call(&Request::Newer(Epoch(0)).message(), &terms).ok()?.await.ok()?;
+    let Answer::Newer(decided) = Answer::decode(&frame)? else { return None };
+    Topology::decode(decided.value.bytes()).ok()
+}
+
+/// Whether the member `id` answered a probe, or a node that may be that member refused it.
+fn may_be_up(status: &Status, id: NodeId) -> bool {
+    let is_refusal = |fault| matches!(fault, Fault::Version | Fault::Secret | Fault::NotAdmitted | Fault::Duplicate);
+    status.connected.is_some_and(|remote| remote.node == id)
+        || status.failure.as_ref().is_some_and(|failure| is_refusal(failure.fault))
 }
 
 /// What the node `id` would join a cluster as, if it was started with `--join`.
