@@ -84,12 +84,16 @@ pub(super) fn check(disk: &dyn Disk, dir: &Path, intent: Intent) -> Result<bool,
 
 /// Moves the files of a node that has left into a folder of its data directory, so that a new node can start there, and returns
 /// that folder. The folder of an earlier node is deleted. The data directory itself stays, because it may be a mount point.
+///
+/// Fails before it changes anything if the store or the hints are kept elsewhere.
 pub(super) fn set_aside(ledger: &Ledger) -> Result<PathBuf, Error> {
     let (disk, dir, facts) = (&**ledger.place().0, ledger.place().1, ledger.facts());
     let failed = |source| Error::Machine { tried: "the data of the node that has left cannot be moved aside", source };
     let own = format!("{ASIDE}{}", facts.node_id);
     let aside = dir.join(&own);
     let names = disk.list(dir).map_err(failed)?;
+    let mut folders = names.iter().filter(|name| [FOLDER, HINTS].contains(&name.as_str()));
+    folders.try_for_each(|name| check_movable(disk, dir, name, &own)).map_err(failed)?;
     let mut earlier = names.iter().filter(|name| is_aside(name) && **name != own);
     earlier.try_for_each(|name| remove_tree(disk, &dir.join(name))).map_err(failed)?;
     // The ledger moves last, so a start after a crash comes here again. That start must not insist on the store.
@@ -104,6 +108,30 @@ pub(super) fn set_aside(ledger: &Ledger) -> Result<PathBuf, Error> {
         disk.sync_dir(&aside).and_then(|()| disk.sync_dir(dir)).map_err(failed)?;
     }
     Ok(aside)
+}
+
+/// Refuses the folder `name` of `dir` if it is a symbolic link or a mount point. The folder has no entry called `absent`.
+///
+/// Moving a link would leave the data behind, and put the new node's data on another disk than the operator chose.
+fn check_movable(disk: &dyn Disk, dir: &Path, name: &str, absent: &str) -> io::Result<()> {
+    let path = dir.join(name);
+    let is_link = match disk.resolve(&path) {
+        Ok(target) => target != disk.resolve(dir)?.join(name),
+        // It is listed, so it is a dangling link.
+        Err(error) if error.kind() == ErrorKind::NotFound => true,
+        Err(error) => return Err(error),
+    };
+    // Linux compares the mounts of a rename before it looks for the file, so this finds bind mounts too and moves nothing.
+    let crosses_mounts = |error: io::Error| error.kind() == ErrorKind::CrossesDevices;
+    let what = if is_link {
+        "a symbolic link"
+    } else if disk.rename(&path.join(absent), &dir.join(absent)).is_err_and(crosses_mounts) {
+        "a mount point"
+    } else {
+        return Ok(());
+    };
+    let path = path.display();
+    Err(io::Error::other(format!("{path} is {what}; to join as a new node, start with an empty data directory")))
 }
 
 fn is_aside(name: &str) -> bool {
