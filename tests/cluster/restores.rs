@@ -8,9 +8,10 @@ use annulus::env::Disk as _;
 use annulus::env::memory::MemoryDisk;
 use annulus::ledger::Ledger;
 
-use crate::cluster::{Chosen, Cluster};
+use crate::cluster::{Chosen, Cluster, PORT};
 use crate::faults::{Fault, name};
 use crate::machine::Death;
+use crate::net::ip;
 use crate::purging::{now_ms, purged_until};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -36,7 +37,7 @@ fn check_all(cluster: &mut Cluster, node: usize, level: &str, prefix: &str) {
     }
 }
 
-/// Waits until the reply to `command` is as `is_done` wants.
+/// Repeats `command` until its reply satisfies `is_done`.
 #[track_caller]
 fn wait(cluster: &mut Cluster, (node, command): (usize, &str), is_done: impl Fn(&str) -> bool) {
     let end = cluster.world.elapsed() + LIMIT;
@@ -205,17 +206,67 @@ fn a_node_that_was_replaced_rejoins_with_the_writes_and_deletes_that_it_missed()
     assert_eq!([1, 2].map(|node| cluster.held(node, "deleted")), [None, None]);
 }
 
+/// Stops the third node, starts it on `disk` at a new address, and waits until the topology has that address.
+fn move_third(cluster: &mut Cluster, disk: MemoryDisk) {
+    cluster.strike(Fault::Die(2, Death::Kill));
+    let moved = cluster.start_copy(2, disk);
+    let address = format!("{}:{PORT}", ip(name(moved)));
+    wait(cluster, (0, "RING NODES"), |nodes| nodes.contains(&address));
+    wait_for_three_members(cluster);
+}
+
 #[test]
-fn an_old_disk_does_not_displace_a_replacement_that_is_up() {
-    let mut cluster = filled(1114, &[]);
+fn a_reinstated_node_announces_its_new_address() {
+    let mut cluster = filled(1115, &[("replicas", "1")]);
+    let real = start_unmounted(&mut cluster);
+    move_third(&mut cluster, real);
+    check_all(&mut cluster, 0, "ALL", "old");
+}
+
+/// Replaces the third node, and runs its old disk on another machine until it knows of that. Returns that machine's index.
+fn with_old_disk(seed: u64) -> (Cluster, usize) {
+    let mut cluster = filled(seed, &[]);
     let old = start_unmounted(&mut cluster);
     wait_for_three_members(&mut cluster);
     let revived = cluster.start_copy(2, old);
     cluster.wait_until_ended(revived, LIMIT);
-    cluster.strike(Fault::Start(revived));
-    cluster.world.until(10 * SECOND, |events| events.count(name(revived), "has left its cluster") == 1);
-    assert!(!has_data_aside(&mut cluster, revived));
-    check_all(&mut cluster, 2, "ALL", "old");
+    (cluster, revived)
+}
+
+/// Starts `node`, which must exit with "has left" and keep its data in place.
+#[track_caller]
+fn check_stays_out(cluster: &mut Cluster, node: usize) {
+    let before = cluster.world.events.count(name(node), "has left its cluster");
+    cluster.strike(Fault::Start(node));
+    cluster.world.until(10 * SECOND, |events| events.count(name(node), "has left its cluster") > before);
+    cluster.strike(Fault::Die(node, Death::Kill));
+    assert!(!has_data_aside(cluster, node));
+}
+
+#[test]
+fn an_old_disk_does_not_displace_a_replacement_that_is_up_at_any_address() {
+    let (mut cluster, revived) = with_old_disk(1114);
+    check_stays_out(&mut cluster, revived);
+    let disk = cluster.world.machine(name(2)).copy_disk();
+    move_third(&mut cluster, disk);
+    check_stays_out(&mut cluster, revived);
+    check_all(&mut cluster, 0, "ALL", "old");
+}
+
+#[test]
+fn an_old_disk_does_not_rejoin_after_its_replacement_was_removed() {
+    let (mut cluster, revived) = with_old_disk(1116);
+    cluster.tell(0, "RING REMOVE three FORCE");
+    cluster.wait_until_ended(2, LIMIT);
+    check_stays_out(&mut cluster, revived);
+    assert!(cluster.ask(0, "INFO cluster").contains("cluster_nodes:2\r"));
+}
+
+#[test]
+fn an_old_disk_is_not_moved_aside_if_no_member_answers() {
+    let (mut cluster, revived) = with_old_disk(1117);
+    cluster.isolate(revived);
+    check_stays_out(&mut cluster, revived);
 }
 
 fn wait_until_caught_up(cluster: &mut Cluster, node: usize) {
