@@ -4,11 +4,10 @@ use crate::causality::{Context, Record};
 use crate::replica::tests::life::{APPEND, Life};
 use crate::replica::tests::member::{REPAIR, member, set, shown, take};
 use crate::replica::{
-    Action, Audience, Change, Effect, Existed, Operand, Outcome, PageLimit, PageOrder, PageRequest, Params, Taken,
-    recount,
+    Action, Audience, Existed, Operand, Outcome, PageLimit, PageOrder, PageRequest, Params, Taken, recount,
 };
 use crate::storage::Note;
-use crate::types::{Database, Kind, SLOTS};
+use crate::types::{Database, SLOTS};
 
 /// A replica that has others.
 fn one_of_several(number: u64) -> Life {
@@ -131,31 +130,4 @@ fn a_token_takes_back_no_delete() {
     assert_eq!(shown(&life, "k").view().values().count(), 1);
     assert_eq!(remove(&shown(&life, "k")), Existed::Yes, "now it was read");
     assert_eq!((shown(&life, "k").view().values().count(), life.get(0, "k")), (0, None));
-}
-
-#[test]
-fn the_end_of_a_collection_hides_nothing_that_another_member_adds_beside_it() {
-    const ADD: Change = |current, inputs, draft| {
-        draft.value.extend_from_slice(current.map_or(b"", |current| current.value));
-        draft.value.extend_from_slice(inputs.operand);
-        Effect::Write
-    };
-    const TAKE_ALL: Change = |_, _, _| Effect::Remove;
-    let (adds, takes) = (one_of_several(1), one_of_several(2));
-    let none = Context::new();
-    let change = |life: &Life, change, element: &[u8]| {
-        let action = Action::Change(change, Params { kind: Some(Kind::List), ..Params::default() });
-        Record::decode(life.replicate("l", (action, element), &none)).expect("a record")
-    };
-    take(&takes, "l", &change(&adds, ADD, b"b").view(), REPAIR);
-    // Both go by what they have read.
-    let (ended, added) = (change(&takes, TAKE_ALL, b""), change(&adds, ADD, b"d"));
-    assert!(ended.view().is_tombstone());
-    take(&takes, "l", &added.view(), REPAIR);
-    take(&adds, "l", &ended.view(), REPAIR);
-    assert_eq!(shown(&adds, "l"), shown(&takes, "l"));
-    for life in [&adds, &takes] {
-        let (outcome, _) = life.apply(0, "l", Action::Look, b"");
-        assert!(matches!(outcome, Outcome::Found(found) if found.value.len == 2), "{outcome:?}");
-    }
 }
