@@ -373,7 +373,7 @@ impl Coordinator {
     /// Has keys settled that others have sent and that could not be taken here, a few at a time; what fails is found again.
     pub fn settle_waiting(self: &Arc<Self>) {
         let Some(cluster) = self.cluster().cloned() else { return };
-        // Tells the replica once that is so.
+        // Enables header-only reproposals once all members support them.
         self.has_transfers(&cluster);
         cluster.transfers().expire_snapshots();
         if !self.replica.has_unsettled() || cluster.leads().settling.swap(true, Ordering::AcqRel) {

@@ -87,7 +87,7 @@ struct Snapshot {
 /// A record that was fetched with all its elements.
 pub(super) struct Collection {
     pub(super) record: Record,
-    /// That of the sender.
+    /// The sender's purge fence.
     fence: Time,
     /// To be kept until the record is stored.
     chunks: Vec<Arc<Presplit>>,

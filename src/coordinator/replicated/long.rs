@@ -32,9 +32,9 @@ const FETCHES: usize = 3;
 /// Which replica an update has to wait for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Behind {
-    /// This node. That one has the elements.
+    /// The leader is behind; the given node has the elements.
     Leader(NodeNumber),
-    /// Another one.
+    /// A follower is behind.
     Follower,
 }
 
@@ -113,7 +113,7 @@ impl<'a> Replicating<'a> {
         {
             return Some(Behind::Leader(*node));
         }
-        // The first refusal is more often for a ballot, which the reproposal alone mends.
+        // The first refusal is more often for a ballot, which the reproposal alone fixes.
         let is_refused = self.batch.refused > 1 && !self.has_repaired;
         let waits = mode == OnTransfer::Skip || is_refused || self.cluster.transfers().blocks_writes(key);
         (waits && question.ballot.is_some()).then_some(Behind::Follower)

@@ -22,7 +22,7 @@ pub(super) struct Question {
     pub(super) ballot: Option<Ballot>,
     /// Whether a member has refused what was read: it was computed by a ballot that is over, and has to be settled.
     pub(super) is_unsettled: bool,
-    /// Versions of large collections that other replicas have answered with, and who has.
+    /// Versions of large collections that other replicas have answered with, each with the replica that sent it.
     pub(super) headers: Vec<(Dot, NodeNumber)>,
     /// Whether a read has found a version whose elements are missing here.
     pub(super) lacks_elements: bool,

@@ -28,7 +28,7 @@ pub struct Presplit {
 /// An engine key and a version there.
 type Name = (Vec<u8>, Dot);
 
-/// All that are alive.
+/// Weak references to the collections that are split but not stored yet.
 #[derive(Default)]
 pub(in crate::replica) struct Presplits(Mutex<BTreeMap<Name, Weak<Presplit>>>);
 
