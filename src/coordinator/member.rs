@@ -372,7 +372,8 @@ impl<'a> Warm<'a> {
 
     /// Keeps a delta whose collection is being fetched, and returns whether it is.
     fn keeps_for_later(&self, cell: &[u8], record: &RecordView<'_>, origin: Origin) -> bool {
-        let cluster = self.coordinator.cluster().filter(|_| origin.is_counted);
+        // A quarantined replica gets fresh writes too, but they do not count towards a quorum.
+        let cluster = self.coordinator.cluster().filter(|_| origin.is_counted || origin.latest.is_some());
         cluster.is_some_and(|cluster| cluster.transfers().keep_delta(cell, record, origin.fence))
     }
 
