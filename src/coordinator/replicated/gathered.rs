@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use crate::causality::{Ballot, Context, Record, Time};
 use crate::coordinator::cluster::{Cluster, View};
-use crate::coordinator::leads::LOOK;
+use crate::coordinator::leads::{Key, LOOK};
 use crate::coordinator::replicated::plan::Planned;
 use crate::coordinator::replicated::question::Learned;
 use crate::coordinator::replicated::{Replicating, SEGMENT_OPERATIONS};
+use crate::coordinator::transfer::Collection;
 use crate::coordinator::{Batch, Coordinator};
 use crate::peer::Terms;
 use crate::quorum::Level;
@@ -22,6 +23,8 @@ pub(super) struct Gathered {
     pub(super) level: Level,
     /// Held until it has been computed.
     pub(super) under_way: Option<Arc<()>>,
+    /// Large collections that journal recovery has fetched. Dropping them before they are stored discards their chunks.
+    pub(super) collections: Vec<(Key, Collection)>,
 }
 
 /// A key, and what a majority holds of it.
@@ -66,6 +69,7 @@ impl Coordinator {
     ) -> Result<Gathered, Failure> {
         let levels = batch.levels(batch.done());
         let mut known = Vec::with_capacity(keys.len());
+        let mut collections = Vec::new();
         loop {
             let some = keys[known.len()..].iter().take(SEGMENT_OPERATIONS).map(|(database, key)| (*database, &key[..]));
             let mut asking = Batch::on_each(
@@ -83,7 +87,9 @@ impl Coordinator {
             }
             let end = asking.len();
             let mut asked = Replicating::new(self, cluster, &mut asking, &[]);
+            asked.collections = collections;
             let segment = asked.prepare(asked.batch.done()..end).await;
+            collections = std::mem::take(&mut asked.collections);
             if segment.is_late || asked.is_late() {
                 return Err(asked.too_late());
             }
@@ -106,7 +112,7 @@ impl Coordinator {
             let (view, terms, under_way) = (Arc::clone(&segment.view), segment.terms, segment.under_way.clone());
             batch.raise_position(asking.position());
             if known.len() == keys.len() {
-                return Ok(Gathered { keys: known, view, terms, level: levels.write, under_way });
+                return Ok(Gathered { keys: known, view, terms, level: levels.write, under_way, collections });
             }
         }
     }

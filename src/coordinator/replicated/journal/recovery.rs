@@ -12,10 +12,11 @@ use futures_util::future::join_all;
 
 use crate::causality::{RecordView, Time, Version};
 use crate::coordinator::cluster::{Cluster, ClusterStats};
-use crate::coordinator::leads::{Taking, key_of};
-use crate::coordinator::replicated::gathered::{Known, Led};
+use crate::coordinator::leads::{Key, Taking, key_of};
+use crate::coordinator::replicated::gathered::{Gathered, Known, Led};
 use crate::coordinator::replicated::journal::Term;
 use crate::coordinator::replicated::journal::commit::Writer;
+use crate::coordinator::transfer::Collection;
 use crate::coordinator::{Batch, CommitQueue, Coordinator, Levels};
 use crate::quorum::Level;
 use crate::replica::{Changes, Failure, History, Journal, KeySet, Locked};
@@ -39,7 +40,7 @@ impl Coordinator {
         Box::pin(async move {
             let keys: Vec<_> = arcs.iter().map(|arc| self.key_of_journal(*arc)).collect();
             let mut recoveries = Vec::with_capacity(arcs.len());
-            for (arc, known) in arcs.into_iter().zip(self.gather_to_recover(cluster, &keys).await?) {
+            for (arc, known) in arcs.into_iter().zip(self.gather_to_recover(cluster, &keys).await?.0) {
                 let led = known.led.ok_or(Failure::Deposed)?;
                 let writer = Writer { coordinator: self, cluster, queue, arc, ballot: led.ballot };
                 recoveries.push(writer.begin_term(led));
@@ -94,14 +95,18 @@ impl Coordinator {
         (Database::JOURNALS, self.replica.journal_key(arc).to_vec())
     }
 
-    /// What a majority holds of `keys`, whether their journals are recovered or not.
-    async fn gather_to_recover(&self, cluster: &Cluster, keys: &[(Database, Vec<u8>)]) -> Result<Vec<Known>, Failure> {
+    /// What a majority holds of `keys`, whether their journals are recovered or not, and the collections fetched for them.
+    async fn gather_to_recover(
+        &self,
+        cluster: &Cluster,
+        keys: &[Key],
+    ) -> Result<(Vec<Known>, Vec<(Key, Collection)>), Failure> {
         let mut batch = self.own_batch();
         batch.recovers = true;
-        let known = self.gather(cluster, &mut batch, keys).await?.keys;
+        let Gathered { keys: known, collections, .. } = self.gather(cluster, &mut batch, keys).await?;
         // The copy here is one of those that are taken to hold it.
         self.await_durable(batch.position(), None).await?;
-        Ok(known)
+        Ok((known, collections))
     }
 
     fn own_batch(&self) -> Batch {
@@ -133,7 +138,7 @@ impl Writer<'_> {
     async fn take_over(self) -> Result<History, Failure> {
         // Asked for anew: another command may have got half way with another majority.
         let key = [self.coordinator.key_of_journal(self.arc)];
-        let known = self.coordinator.gather_to_recover(self.cluster, &key).await?;
+        let (known, _) = self.coordinator.gather_to_recover(self.cluster, &key).await?;
         let record = self.led(&known[0])?.record.view();
         let Journal { history, changes } = Journal::of(&record)?.unwrap_or_default();
         let is_own = |version: Version<'_>| version.source.is_some_and(|source| source.ballot == self.ballot);
@@ -151,7 +156,7 @@ impl Writer<'_> {
     async fn complete(self, changes: &Changes) -> Result<(), Failure> {
         let replica = &self.coordinator.replica;
         let keys: Vec<_> = changes.cells().filter_map(key_of).collect();
-        let known = self.coordinator.gather_to_recover(self.cluster, &keys).await?;
+        let (known, collections) = self.coordinator.gather_to_recover(self.cluster, &keys).await?;
         let (mut written, mut position) = (Changes::default(), Stamp(0));
         for (cell, known) in changes.cells().zip(&known) {
             let (led, records) = (self.led(known)?, changes.of(cell));
@@ -170,6 +175,7 @@ impl Writer<'_> {
                 self.share_recovered(&std::mem::take(&mut written), position).await?;
             }
         }
+        drop((known, collections));
         replica.call_waiting(changes);
         self.share_recovered(&written, position).await
     }
