@@ -13,6 +13,10 @@
 //! them after the snapshot. *Breaks otherwise:* on a busy key it is behind again when the transfer ends.
 //!
 //! Invariant: the leader stores fetched elements only together with its reproposal, and a follower only through the usual ballot check.
+//!
+//! Permits bound the collections that a node holds in memory. There is a pool for each of: repairs, journal recoveries, fetches as a
+//! follower, and snapshots. A holder waits only for pools later in that list, on any node. *Breaks otherwise:* with one pool, two nodes
+//! whose recoveries hold all permits wait for each other's fetches.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -23,7 +27,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::causality::{Dot, Plan, Record, RecordView, Time};
@@ -51,6 +56,30 @@ const POLL_PAUSE: Duration = Duration::from_millis(1);
 const DELTA_BYTES: usize = 32 << 20;
 /// Repairs that one request for anti-entropy runs at a time.
 const PARALLEL: usize = 8;
+/// Permits in each pool for fetching.
+const FETCH_PERMITS: usize = 4;
+/// Snapshots that a node keeps at a time. Abandoned ones count until they expire.
+const SNAPSHOT_PERMITS: usize = 8;
+/// Fetches that a follower runs or queues. Each occupies a request slot of the leader's connection, which pages need too.
+const QUEUED_FETCHES: usize = 256;
+
+/// A node-wide pool of permits.
+struct Permits<const COUNT: usize>(Arc<Semaphore>);
+
+impl<const COUNT: usize> Default for Permits<COUNT> {
+    fn default() -> Self {
+        Permits(Arc::new(Semaphore::new(COUNT)))
+    }
+}
+
+impl<const COUNT: usize> Permits<COUNT> {
+    async fn acquire(&self) -> Permit {
+        Arc::new(Arc::clone(&self.0).acquire_owned().await.expect("the semaphore is never closed"))
+    }
+}
+
+/// Shared by all collections that one batch fetches, so that it never waits for a second one.
+pub(super) type Permit = Arc<OwnedSemaphorePermit>;
 
 /// What a batch does with an update of a collection that has to be transferred first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -82,6 +111,7 @@ struct Snapshot {
     record: Vec<u8>,
     fence: Time,
     used: Instant,
+    _permit: Permit,
 }
 
 /// A record that was fetched with all its elements.
@@ -91,6 +121,7 @@ pub(super) struct Collection {
     fence: Time,
     /// To be kept until the record is stored.
     chunks: Vec<Arc<Presplit>>,
+    pub(super) permit: Permit,
 }
 
 /// Deltas that were refused during a fetch.
@@ -112,6 +143,10 @@ pub(super) struct Transfers {
     snapshots: Mutex<BTreeMap<u64, Snapshot>>,
     /// By engine key, for each collection that this node fetches as a follower.
     deltas: Mutex<BTreeMap<Vec<u8>, Deltas>>,
+    repair_permits: Permits<FETCH_PERMITS>,
+    recovery_permits: Permits<FETCH_PERMITS>,
+    follower_permits: Permits<FETCH_PERMITS>,
+    snapshot_permits: Permits<SNAPSHOT_PERMITS>,
 }
 
 impl Transfers {
@@ -142,10 +177,20 @@ impl Transfers {
         true
     }
 
+    /// Waits for a permit to fetch as the leader, for a journal recovery or for a repair.
+    pub(super) async fn leader_permit(&self, is_recovery: bool) -> Permit {
+        let permits = if is_recovery { &self.recovery_permits } else { &self.repair_permits };
+        permits.acquire().await
+    }
+
     /// Drops the snapshots of fetches that were abandoned.
     pub(super) fn expire_snapshots(&self) {
         self.snapshots.lock().retain(|_, snapshot| snapshot.used.elapsed() < PAGE_TIMEOUT);
     }
+}
+
+fn too_many_transfers() -> Failure {
+    Failure::Unavailable("too many collections are being transferred".into())
 }
 
 /// Ends a repair when its task ends, in whatever way.
@@ -286,14 +331,21 @@ impl Coordinator {
         if source.is_some_and(|source| Some(source.ballot) < self.replica.promised(arc)) {
             return Err(Failure::Deposed);
         }
+        if transfers.deltas.lock().len() >= QUEUED_FETCHES {
+            return Err(too_many_transfers());
+        }
         let _fetching = match transfers.deltas.lock().entry(cell.clone()) {
             Entry::Occupied(_) => return Ok(()),
             Entry::Vacant(entry) => {
-                entry.insert(Deltas::default());
+                // No deltas are kept while it is queued: the snapshot will contain them.
+                entry.insert(Deltas { records: Vec::new(), bytes: DELTA_BYTES });
                 Fetching(transfers, &cell)
             }
         };
-        let Collection { record, fence, chunks: _chunks } = self.fetch_collection(cluster, leader, key).await?;
+        let permit = transfers.follower_permits.acquire().await;
+        transfers.deltas.lock().insert(cell.clone(), Deltas::default());
+        let Collection { record, fence, chunks: _chunks, permit: _permit } =
+            self.fetch_collection(cluster, (leader, key), permit).await?;
         let (mut records, mut warm) = (vec![(record, fence)], Warm::new(self));
         while !records.is_empty() {
             for (record, fence) in records {
@@ -313,12 +365,16 @@ impl Coordinator {
     pub(super) async fn fetch_collection(
         &self,
         cluster: &Cluster,
-        node: NodeNumber,
-        key: &Key,
+        (node, key): (NodeNumber, &Key),
+        permit: Permit,
     ) -> Result<Collection, Failure> {
         let failed = || Failure::TimedOut(format!("{} did not send the collection", cluster.name(node)).into());
-        let (snapshot, mut bytes, mut attempts) = (self.replica.draw(), Vec::new(), 0);
+        let (mut snapshot, mut bytes, mut attempts) = (0, Vec::new(), 0);
         while attempts < ATTEMPTS && cluster.reaches(node) && !cluster.late().is_closed() {
+            // A first request that is served late must not replace the snapshot of a later attempt.
+            if bytes.is_empty() {
+                snapshot = self.replica.draw();
+            }
             let request = Request::Page { key: key.clone(), snapshot, offset: bytes.len() };
             let Some(answer) = self.ask_within(cluster, (node, PAGE_TIMEOUT), &request).await else {
                 attempts += 1;
@@ -332,7 +388,7 @@ impl Coordinator {
                 let (replica, cell) = (Arc::clone(&self.replica), Replica::cell(key.0, &key.1));
                 let split = move || {
                     let chunks = replica.presplit(&cell, &record.view());
-                    Ok(Collection { record, fence: Time(fence), chunks })
+                    Ok(Collection { record, fence: Time(fence), chunks, permit })
                 };
                 return self.on_pool(split).await;
             }
@@ -350,11 +406,13 @@ impl Coordinator {
     ) -> Result<Vec<u8>, Failure> {
         let snapshots = &cluster.transfers().snapshots;
         if offset == 0 {
+            let permit = timeout(PAGE_TIMEOUT / 2, cluster.transfers().snapshot_permits.acquire());
+            let permit = permit.await.map_err(|_| too_many_transfers())?;
             let cell = Replica::cell(key.0, &key.1);
             let fence = self.replica.shown_fence(self.replica.arc_of_cell(&cell));
             let (record, position) = Warm::new(self).show_whole(&cell, &Vec::new).await?;
             self.await_durable(position, None).await?;
-            snapshots.lock().insert(number, Snapshot { record, fence, used: Instant::now() });
+            snapshots.lock().insert(number, Snapshot { record, fence, used: Instant::now(), _permit: permit });
         }
         let mut snapshots = snapshots.lock();
         let snapshot = snapshots.get_mut(&number).ok_or(Failure::Changed)?;

@@ -10,6 +10,8 @@
 //! Invariant: an answer is of a version between two that a majority held while the read was under way, all three computed by one lead
 //! from one base. Such versions follow from each other, so it was the value at some moment in between.
 
+use std::sync::Arc;
+
 use tokio::time::{Instant, timeout_at};
 
 use crate::causality::{RecordView, Version};
@@ -125,7 +127,11 @@ impl<'a> Replicating<'a> {
             if self.collections.iter().filter(|(fetched, _)| *fetched == key).count() >= FETCHES {
                 return Err(Failure::TimedOut(IN_TRANSFER.into()));
             }
-            let collection = self.coordinator.fetch_collection(self.cluster, node, &key).await?;
+            let permit = match self.collections.first() {
+                Some((_, fetched)) => Arc::clone(&fetched.permit),
+                None => self.cluster.transfers().leader_permit(self.batch.recovers).await,
+            };
+            let collection = self.coordinator.fetch_collection(self.cluster, (node, &key), permit).await?;
             self.collections.push((key, collection));
             // No client's deadline applies to this batch.
             (self.begun, self.begun_ms) = (Instant::now(), self.coordinator.replica.machine_ms());
