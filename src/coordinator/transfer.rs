@@ -24,8 +24,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use futures_util::stream::{self, StreamExt as _};
+use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -95,15 +94,32 @@ pub(super) enum OnTransfer {
     Fetch,
 }
 
+/// How long writes of a key wait for its repair.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Blocks {
+    Never,
+    UntilMajority,
+    /// A majority was not enough for some write.
+    UntilDone,
+}
+
 /// The progress of a repair. A token is cancelled when its stage is over, even if that has failed.
 #[derive(Clone)]
 pub(super) struct Repair {
     /// Steps 1 and 2.
     pub(super) leader: CancellationToken,
+    /// Step 3, for a majority of the replicas.
+    majority: CancellationToken,
     /// All steps.
     pub(super) done: CancellationToken,
-    /// Whether writes get no quorum before it is done.
-    blocks_writes: bool,
+    blocks: Blocks,
+}
+
+impl Repair {
+    /// The stage that blocked writes wait for.
+    pub(super) fn writable(&self) -> &CancellationToken {
+        if self.blocks == Blocks::UntilDone { &self.done } else { &self.majority }
+    }
 }
 
 /// A record with all its elements, which another replica reads page by page.
@@ -162,7 +178,10 @@ impl Transfers {
 
     /// Whether writes of `key` have to wait for its repair.
     pub(super) fn blocks_writes(&self, key: &Key) -> bool {
-        self.repairs.lock().get(key).is_some_and(|repair| repair.blocks_writes)
+        self.repairs
+            .lock()
+            .get(key)
+            .is_some_and(|repair| repair.blocks != Blocks::Never && !repair.writable().is_cancelled())
     }
 
     /// Keeps a refused delta if `cell` is being fetched, and returns whether it is.
@@ -217,16 +236,16 @@ impl Drop for Fetching<'_> {
 }
 
 impl Cluster {
-    /// Starts the repair of `key` unless it is running. With `blocks_writes`, further writes of the key wait for it.
-    pub(super) fn repair(&self, key: Key, blocks_writes: bool) -> Repair {
+    /// Starts the repair of `key` unless it is running. Further writes of the key wait for it at least as `blocks` says.
+    pub(super) fn repair(&self, key: Key, blocks: Blocks) -> Repair {
         let transfers = self.transfers();
         let mut repairs = transfers.repairs.lock();
         if let Some(repair) = repairs.get_mut(&key) {
-            repair.blocks_writes |= blocks_writes;
+            repair.blocks = repair.blocks.max(blocks);
             return repair.clone();
         }
         let done = CancellationToken::new();
-        let repair = Repair { leader: done.child_token(), done, blocks_writes };
+        let repair = Repair { leader: done.child_token(), majority: done.child_token(), done, blocks };
         let Some((coordinator, cluster)) = transfers.coordinator.get().and_then(Weak::upgrade).zip(self.itself())
         else {
             repair.done.cancel();
@@ -235,8 +254,8 @@ impl Cluster {
         repairs.insert(key.clone(), repair.clone());
         transfers.running.fetch_add(1, Ordering::Relaxed);
         drop(repairs);
-        let (running, leader) = (Running(cluster, key), repair.leader.clone());
-        self.late().spawn(async move { coordinator.run_repair(&running, leader).await });
+        let (running, stages) = (Running(cluster, key), repair.clone());
+        self.late().spawn(async move { coordinator.run_repair(&running, &stages).await });
         repair
     }
 
@@ -244,7 +263,7 @@ impl Cluster {
     pub(super) async fn repair_all(&self, keys: Vec<Key>, until: Instant) {
         let Some(cluster) = self.itself().filter(|_| !keys.is_empty()) else { return };
         let all = stream::iter(keys).for_each_concurrent(PARALLEL, move |key| {
-            let done = (!cluster.late().is_closed()).then(|| cluster.repair(key, false).done);
+            let done = (!cluster.late().is_closed()).then(|| cluster.repair(key, Blocks::Never).done);
             async move {
                 if let Some(done) = done {
                     done.cancelled().await;
@@ -264,7 +283,7 @@ impl Coordinator {
         self.replica.sends_headers()
     }
 
-    async fn run_repair(&self, Running(cluster, key): &Running, leader: CancellationToken) {
+    async fn run_repair(&self, Running(cluster, key): &Running, repair: &Repair) {
         let (live, all) = self.followers(cluster, key);
         // `Always` waits for every replica that is connected.
         let settling = if live.len() == all { Settling::Always } else { Settling::Briefly };
@@ -274,9 +293,9 @@ impl Coordinator {
             tracing::debug!(%failure, "a large collection was not reproposed to a majority");
             sleep(RETRY_PAUSE).await;
         }
-        leader.cancel();
+        repair.leader.cancel();
         // Also after a failure, whose cause may be that they are behind.
-        self.update_followers(cluster, key).await;
+        self.update_followers(cluster, key, Some(&repair.majority)).await;
     }
 
     /// The other replicas of `key` that show signs of life, and how many others are connected.
@@ -289,8 +308,9 @@ impl Coordinator {
         (nodes, connected)
     }
 
-    /// Has the other replicas fetch the collection at `key` from this node if they are behind, and waits for them.
-    pub(super) async fn update_followers(&self, cluster: &Cluster, key: &Key) {
+    /// Has the other replicas fetch the collection at `key` from this node if they are behind, and waits for them. Cancels `majority`
+    /// once a majority has it.
+    pub(super) async fn update_followers(&self, cluster: &Cluster, key: &Key, majority: Option<&CancellationToken>) {
         let (cell, mut header) = (Replica::cell(key.0, &key.1), Vec::new());
         let shown = Warm::new(self).show(&cell, &Vec::new, &mut |record| put_record(record, &mut header)).await;
         if shown.is_err() || !RecordView::decode(&header).is_ok_and(|header| tells_of_elements(&header)) {
@@ -298,7 +318,18 @@ impl Coordinator {
         }
         let request = Request::CatchUp { key: key.clone(), leader: cluster.me(), header };
         let asked = self.followers(cluster, key).0.into_iter();
-        let all = join_all(asked.map(|node| self.ask_within(cluster, (node, FETCH_TIMEOUT), &request)));
+        let mut answers: FuturesUnordered<_> =
+            asked.map(|node| self.ask_within(cluster, (node, FETCH_TIMEOUT), &request)).collect();
+        let replicas = cluster.view().placement(self.replica.arc_of_cell(&cell)).replicas.len();
+        let all = async move {
+            let mut caught_up = 1;
+            while let Some(answer) = answers.next().await {
+                caught_up += usize::from(answer.is_some());
+                if let Some(majority) = majority.filter(|_| 2 * caught_up > replicas) {
+                    majority.cancel();
+                }
+            }
+        };
         tokio::pin!(all);
         // A node that stops waits for its tasks.
         while timeout_at(Instant::now() + RETRY_PAUSE, &mut all).await.is_err() && !cluster.late().is_closed() {}

@@ -20,7 +20,7 @@ use crate::coordinator::leads::Key;
 use crate::coordinator::replicated::plan::{Here, Planned, Segment};
 use crate::coordinator::replicated::question::Question;
 use crate::coordinator::replicated::{Replicating, Turn};
-use crate::coordinator::transfer::OnTransfer;
+use crate::coordinator::transfer::{Blocks, OnTransfer};
 use crate::quorum::LiveDot;
 use crate::replica::{Applied, Failure, Outcome, Replica, Settling, Shown, tells_of_elements};
 use crate::types::NodeNumber;
@@ -138,9 +138,19 @@ impl<'a> Replicating<'a> {
             return Ok(());
         }
         let is_follower = behind == Behind::Follower;
-        let repair = self.cluster.repair(key, is_follower);
-        // If this node is behind after the leader's steps, they have failed, and the next repair cannot start before this one ends.
-        let stage = if is_follower || repair.leader.is_cancelled() { repair.done } else { repair.leader };
+        let blocks = match self.batch.refused {
+            2 if is_follower => Blocks::UntilMajority,
+            // Refused again: its level asks for more, or a replica of that majority has failed.
+            3.. if is_follower => Blocks::UntilDone,
+            _ => Blocks::Never,
+        };
+        let repair = self.cluster.repair(key, blocks);
+        let stage = match behind {
+            Behind::Follower => repair.writable(),
+            // The leader's steps have failed, and the next repair cannot start before this one ends.
+            Behind::Leader(_) if repair.leader.is_cancelled() => &repair.done,
+            Behind::Leader(_) => &repair.leader,
+        };
         self.has_repaired |= is_follower;
         if timeout_at(self.deadline(), stage.cancelled()).await.is_err() || self.is_late() {
             ClusterStats::add(&self.cluster.stats().timeouts, 1);

@@ -188,7 +188,7 @@ impl Writer<'_> {
         }
         let keys: Vec<_> = written.cells().filter_map(key_of).collect();
         for key in &keys {
-            self.coordinator.update_followers(self.cluster, key).await;
+            self.coordinator.update_followers(self.cluster, key, None).await;
         }
         self.share(written.iter(), position).await
     }
