@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::asking::Asked;
-use crate::faults::{Dice, Fault};
+use crate::faults::{Dice, Fault, NAMES};
 use crate::machine::Death;
 use crate::registers::wanted;
 use crate::schedules::list_of;
@@ -270,6 +270,73 @@ fn writes_that_need_a_lagging_replica_share_one_transfer() {
     clients.iter().for_each(Client::assert_no_error);
     let bytes = trio.world.network.sent_bytes() - before;
     assert!(bytes < 2 * MB, "{bytes} bytes");
+}
+
+#[test]
+fn a_replica_restored_from_a_snapshot_catches_up_with_a_busy_list() {
+    let (mut trio, [leader, _, third]) = found(736);
+    fill(&mut trio, leader, "RPUSH {t} NEW", (50, MB / 50));
+    trio.strike(Fault::Die(third, Death::Kill));
+    let copy = trio.world.machine(NAMES[third]).copy_disk();
+    trio.strike(Fault::Start(third));
+    trio.wait_for_all();
+    trio.world.pass(2 * SECOND);
+    trio.strike(Fault::Die(third, Death::Kill));
+    assert_eq!(trio.ask(leader, "RPUSH {t} missed"), ":52\r\n");
+    trio.world.machine(NAMES[third]).set_disk(copy);
+    trio.world.network.limit_bandwidth(2 << 20);
+    trio.strike(Fault::Start(third));
+    let mut clients = [Client::new(leader, "RPUSH {t} NEW")];
+    let bytes = [(); 6].map(|()| run(&mut trio, &mut clients, SECOND));
+    clients[0].assert_no_error();
+    assert!(bytes.iter().sum::<usize>() < 3 * MB && bytes[5] < MB / 4, "{bytes:?} bytes in each second");
+    assert_eq!(trio.ask_at(third, "ALL", "LLEN {t}"), format!(":{}\r\n", 52 + clients[0].answers.len()));
+}
+
+/// Each list takes two pages. If all were fetched at once, none would be complete before the first pages of all had been sent.
+#[test]
+fn a_node_fetches_few_collections_at_a_time() {
+    let (mut trio, [leader, ..]) = found(737);
+    let adds: Vec<String> = (0..12).map(|number| format!("RPUSH {{t}}{number} NEW")).collect();
+    adds.iter().for_each(|add| fill(&mut trio, leader, add, (11, MB / 20)));
+    trio.world.network.limit_bandwidth(10 << 20);
+    miss(&mut trio, leader, &adds.join("\n"));
+    let before = trio.world.network.sent_bytes();
+    let asked: Vec<Asked> = adds.iter().map(|add| trio.begin(leader, add)).collect();
+    while !asked.iter().any(Asked::is_over) {
+        trio.world.pass(MS);
+    }
+    let bytes = trio.world.network.sent_bytes() - before;
+    assert!(bytes < 6 * MB, "{bytes} bytes before the first answer");
+    for asked in &asked {
+        assert_eq!(trio.end(asked).unwrap(), ":14\r\n");
+    }
+}
+
+#[test]
+fn writes_wait_only_until_a_majority_has_caught_up() {
+    let (mut trio, [leader, second, third]) = found(738);
+    fill(&mut trio, leader, "RPUSH {t} NEW", (75, MB / 50));
+    [second, third].into_iter().for_each(|other| trio.strike(Fault::Delay(leader, other, 50)));
+    let lost = trio.begin(leader, "RPUSH {t} missed");
+    // Only the leader has the change.
+    trio.world.pass(120 * MS);
+    [second, third].into_iter().for_each(|other| trio.strike(Fault::Die(other, Death::Kill)));
+    assert!(is_error(&trio.end(&lost).unwrap()));
+    trio.strike(Fault::Heal);
+    trio.world.network.limit_bandwidth(3 << 20);
+    [second, third].into_iter().for_each(|other| trio.strike(Fault::Start(other)));
+    trio.wait_for_all();
+    let first = trio.begin(leader, "RPUSH {t} first");
+    trio.world.pass(100 * MS);
+    trio.strike(Fault::Delay(leader, third, 250));
+    trio.world.pass(SECOND);
+    let mut clients = [Client::new(leader, "RPUSH {t} NEW")];
+    let bytes = run(&mut trio, &mut clients, SECOND);
+    assert!(bytes > MB / 4, "{bytes} bytes: no follower was fetching");
+    clients[0].assert_no_error();
+    assert!(clients[0].slowest < SECOND, "{:?}", clients[0].slowest);
+    assert!(first.is_over());
 }
 
 /// The restarted leader finds its successor's last transaction in the journal.
