@@ -24,6 +24,7 @@ use crate::coordinator::forward::coordinates;
 use crate::coordinator::large_transfer::Transfers;
 use crate::coordinator::leader::LeaderState;
 use crate::coordinator::leader::handover::{LeaderHandover, OrderAge};
+use crate::coordinator::locking::Executors;
 use crate::coordinator::replicated::TxnLogStates;
 use crate::coordinator::stats::QuorumStats;
 use crate::hints::HintStore;
@@ -201,6 +202,12 @@ pub struct ClusterStats {
     pub txn_logged: AtomicU64,
     /// Keys written while recovering a previous leader's transaction log.
     pub txn_recovered: AtomicU64,
+    /// Batches of transactions that were committed together.
+    pub txn_batches: AtomicU64,
+    /// Attempts at transactions that were repeated with more keys or data.
+    pub txn_reruns: AtomicU64,
+    /// Times that a command waited for a transaction's lock.
+    pub lock_waits: AtomicU64,
     /// Operations refused because too few members could be reached.
     pub unavailable: AtomicU64,
     /// Operations that too few members answered in time.
@@ -235,6 +242,7 @@ pub struct Cluster {
     handover: LeaderHandover,
     leader_state: LeaderState,
     txn_logs: TxnLogStates,
+    executors: Executors,
     transfers: Transfers,
     members: Arc<dyn Members>,
     hints: Arc<dyn HintSink>,
@@ -260,6 +268,7 @@ impl Cluster {
             weak_self: Weak::clone(itself),
             me,
             dc,
+            executors: Executors::new(topology.layout().partitions()),
             view: ArcSwap::from_pointee(ClusterView::new(me, topology, quorum_topology)),
             handover: LeaderHandover::default(),
             leader_state: leadership,
@@ -299,6 +308,10 @@ impl Cluster {
 
     pub(super) fn txn_logs(&self) -> &TxnLogStates {
         &self.txn_logs
+    }
+
+    pub(super) fn executors(&self) -> &Executors {
+        &self.executors
     }
 
     pub(super) fn transfers(&self) -> &Transfers {
@@ -644,7 +657,7 @@ impl ClusterView {
 impl ClusterStats {
     /// All counters, with their user-visible names.
     #[must_use]
-    pub fn named_counters(&self) -> [(&'static str, u64); 15] {
+    pub fn named_counters(&self) -> [(&'static str, u64); 18] {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("reads", load(&self.reads)),
@@ -662,6 +675,9 @@ impl ClusterStats {
             ("completed", load(&self.txn_recovered)),
             ("unavailable", load(&self.unavailable)),
             ("timeouts", load(&self.timeouts)),
+            ("txn_batches", load(&self.txn_batches)),
+            ("txn_reruns", load(&self.txn_reruns)),
+            ("lock_waits", load(&self.lock_waits)),
         ]
     }
 

@@ -399,6 +399,7 @@ impl Coordinator {
                     may_be_late: true,
                     counts_for_quorum: false,
                     bootstrap_source: None,
+                    commit: None,
                 };
                 loader.merge(&cell, &Vec::new, (&record.view(), origin)).await?;
             }

@@ -20,6 +20,7 @@ mod global;
 mod large_transfer;
 mod leader;
 mod local;
+mod locking;
 mod member_service;
 mod receipt;
 mod replicated;
@@ -27,6 +28,7 @@ mod request;
 mod reservation;
 mod scan;
 mod stats;
+mod txn_view;
 
 pub use batch::{Batch, BatchPlan, BatchResults, ConsistencyLevels, ExternalFuture, LookupCounts, PhaseState};
 pub use broadcast::BROADCAST_TOPIC;
@@ -35,9 +37,11 @@ pub use cluster::{Cluster, ClusterOptions, ClusterParts, ClusterStats, ClusterVi
 #[cfg(test)]
 pub(crate) use cluster::HintSink;
 pub use commit_queue::{CommitQueue, DurabilityError};
-pub use forward::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand};
+pub use forward::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, TIMEOUT_MARGIN};
 pub use leader::LEADER_TOPIC;
 pub use local::ScriptView;
+pub use locking::{LockError, LockingTxn, TXN_TOPIC, TurnResult, TxnTurn};
+pub use txn_view::TxnView;
 
 pub use member_service::MemberService;
 pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
@@ -113,6 +117,9 @@ impl Coordinator {
     pub fn clustered(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Arc<Cluster>) -> Self {
         replica.join_cluster();
         replica.clock().set_max_skew(cluster.options().max_skew);
+        if let Err(failure) = replica.load_locks(cluster.options().timeout) {
+            tracing::error!(%failure, "cannot restore the locks of transactions");
+        }
         Coordinator::from_parts(replica, pool, Some(cluster))
     }
 

@@ -277,6 +277,10 @@ impl<'a, C: Cells> CellOp<'a, C> {
     /// fields are in chunks; see [`Replica::sweep_fields`].
     pub(super) fn reap(&mut self, until_ms: u64) -> OpResult {
         self.update(|ctx, old, draft| {
+            // A transaction that has locked the key may have extended its TTL.
+            if ctx.replica.locks.blockers(ctx.partition, draft.key(), true).is_some() {
+                return Err(Failure::Busy { waited_ms: 0 });
+            }
             let is_flushed = old.versions().count() < ctx.raw.versions().count();
             let shorter = trimmed_hashes(old, until_ms);
             let mut plan = match reap(old, until_ms) {
@@ -329,6 +333,12 @@ impl<'a, C: Cells> CellOp<'a, C> {
                         return Err(Failure::Moved);
                     }
                 }
+                // A transaction under the shard lock is checked once, when it merges the majority's record.
+                let is_checked = replication.is_some() || leader.is_some_and(|leader| leader.quorum.is_some());
+                let is_quorum = leader.is_some() || replication.as_ref().is_some_and(|write| write.is_quorum);
+                if is_checked && replica.locks.blockers(partition, draft.key(), is_quorum).is_some() {
+                    return Err(Failure::Locked);
+                }
                 let raw = &RecordView::decode_or_empty(bytes);
                 let raw = raw.as_ref().map_err(|error| unreadable(*error))?;
                 let (context, digest) = replication
@@ -339,8 +349,10 @@ impl<'a, C: Cells> CellOp<'a, C> {
                     WriteContext { replica, partition, now, raw, context, digest, flushed, depends_on_read, leader };
                 let mut old = raw.after_flush(flushed);
                 let merged = match &leader {
-                    Some(leader) => ctx.merge_quorum(leader, &old, (draft.key(), replication.is_some()))?,
-                    None => None,
+                    Some(leader) if !C::IS_OVERLAY => {
+                        ctx.merge_quorum(leader, &old, (draft.key(), replication.is_some()))?
+                    }
+                    _ => None,
                 };
                 if let Some(record) = &merged {
                     old = record.view();

@@ -6,7 +6,7 @@
 //! `Engine::update`.
 //!
 //! [`Replica`] owns the engine and runs everything that locks keys. Its parts own the state of one job each:
-//! [`NodeClock`], [`Leadership`], [`TxnLog`], [`ExpiryTracker`], [`Gc`] and [`LargeStore`]. For background work, see
+//! [`NodeClock`], [`Leadership`], [`TxnLog`], [`KeyLocks`], [`ExpiryTracker`], [`Gc`] and [`LargeStore`]. For background work, see
 //! [`Replica::workers`].
 //!
 //! Expiry uses a time that advances evenly when wall clocks are stepped (see `clock`). In a cluster, a replica uses the
@@ -30,7 +30,9 @@ mod key;
 mod large;
 mod leader;
 mod locked;
+mod locks;
 mod operation;
+mod overlay;
 mod ownership;
 mod peer_features;
 mod quarantine;
@@ -69,12 +71,17 @@ pub use large::{MAX_REPLICATED_BYTES, weighted_size};
 pub(crate) use leader::{LeaderContext, Leadership, MajorityRead, Repropose};
 pub(crate) use locked::LockResult;
 pub use locked::{KeySet, LockedKeys, MAX_TXN_BYTES, WatchState, WatchedKey};
+pub use locks::GLOBAL_LOG;
+pub(crate) use locks::{Acquired, BatchLocks, Blockers, DatabaseSet, KeyLocks, LockWaiter, Sequence};
 pub use operation::{
     Action, Answer, Change, Current, Draft, Effect, Examine, Existed, Fingerprint, Found, Inputs, Operand, Operation,
     Outcome, PageLimit, PageRequest, Params, Reach,
 };
+pub(crate) use overlay::{
+    Attempt, BatchWrites, ChunkRequest, KeyListing, LockedKey, MissingListing, Overlay, large_versions_hash,
+};
 pub use recount::recount;
-pub use replication::{MergeResult, ReadResult, RecordOrigin};
+pub use replication::{Committed, MergeResult, ReadResult, RecordOrigin};
 pub(crate) use replication::{Replication, put_record};
 pub(crate) use scan::{Page, PageConsumer, PageQuery};
 pub use snapshot::write_snapshot;
@@ -127,6 +134,7 @@ pub struct Replica {
     clock: NodeClock,
     leadership: Arc<Leadership>,
     txn_log: TxnLog,
+    locks: KeyLocks,
     expiry: ExpiryTracker,
     gc: Gc,
     large_store: LargeStore,
@@ -191,6 +199,7 @@ impl Replica {
         Replica {
             clock,
             txn_log: TxnLog::new(options.layout, Arc::clone(&leadership)),
+            locks: KeyLocks::new(partitions),
             leadership,
             expiry: ExpiryTracker::new(partitions),
             gc: Gc::new(parts.ledger.clone(), parts.floors, partitions),

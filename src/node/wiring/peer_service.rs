@@ -15,7 +15,7 @@
 use std::sync::Arc;
 
 use annulus_base::types::{Epoch, NodeId, NodeNumber};
-use annulus_kv::coordinator::{BROADCAST_TOPIC, LEADER_TOPIC, MemberService};
+use annulus_kv::coordinator::{BROADCAST_TOPIC, LEADER_TOPIC, MemberService, TXN_TOPIC};
 use annulus_kv::gossip::{self, Gossip};
 use annulus_kv::peer::{IncomingRequest, PeerService, Peers, RemoteNode, ResponseFuture, ServiceResponse};
 use annulus_kv::repair::{self, AntiEntropyService};
@@ -95,7 +95,7 @@ impl NodeService {
                     None => refused_non_member(),
                 },
             },
-            Ok(Asked::Cold { topic: LEADER_TOPIC, .. }) => match self.check_access(request) {
+            Ok(Asked::Cold { topic: LEADER_TOPIC | TXN_TOPIC, .. }) => match self.check_access(request) {
                 Some(refusal) => refusal,
                 None => self.serve_records(request).await,
             },

@@ -85,7 +85,9 @@ impl Connection {
         self.session.levels = levels;
         let mut ids = args.iter().skip(args.count().saturating_sub(command.key_indexes(args).count()));
         is_valid
-            && (!command.flags.has(CommandFlags::ONE_SLOT) || is_single_slot(self.session.database, command, args))
+            && (!command.flags.has(CommandFlags::ONE_SLOT)
+                || is_single_slot(self.session.database, command, args)
+                || self.reactor.services.coordinator.cluster().is_some_and(|cluster| cluster.has_locks()))
             && (!command.flags.has(CommandFlags::STREAMS) || ids.all(|id| id == b">"))
     }
 

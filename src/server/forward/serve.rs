@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Args, Lsn, NodeNumber, Span};
 use annulus_env::Clock;
-use annulus_kv::coordinator::{BROADCAST_TOPIC, Batch, CommitQueue, ExecMode, Receipt};
+use annulus_kv::coordinator::{BROADCAST_TOPIC, Batch, CommitQueue, ExecMode, Receipt, TIMEOUT_MARGIN};
 use annulus_kv::peer::IncomingRequest;
 use annulus_kv::replica::{Failure, Fingerprint};
 use annulus_kv::wire::{
@@ -189,15 +189,17 @@ impl ForwardedService {
     /// subtracted, unless clock skew could explain the age.
     fn deadline(&self, request: &IncomingRequest) -> Instant {
         let Some(cluster) = self.services.coordinator.cluster() else { return request.deadline };
+        // The sender of a transaction waits for much longer, but only once it has begun.
+        let deadline = request.deadline.min(Instant::now() + cluster.options().timeout + TIMEOUT_MARGIN);
         let sent = request.frame.header.time;
         if sent == Time::ZERO || !cluster.trusts_clock() {
             // One of the two clocks is wrong.
-            return request.deadline;
+            return deadline;
         }
         let skew = cluster.options().max_skew;
         let now = self.services.coordinator.replica().clock().hlc_now();
         let age = Duration::from_millis(now.wall_ms().saturating_sub(sent.wall_ms()));
-        let deadline = if age > skew { request.deadline.checked_sub(age) } else { Some(request.deadline) };
+        let deadline = if age > skew { deadline.checked_sub(age) } else { Some(deadline) };
         deadline.unwrap_or_else(Instant::now)
     }
 
@@ -239,7 +241,9 @@ impl ForwardedService {
                     Box::pin(self.run_atomic(&mut stage, resolved, command.arguments)).await
                 }
                 Disposition::Transaction => {
-                    verdict = Some(Box::pin(stage.run_forwarded_exec(command.arguments.get(1), &self.scripting)).await)
+                    if let Some(encoded) = txn::encoded_exec(command.arguments) {
+                        verdict = Some(Box::pin(stage.run_forwarded_exec(encoded, &self.scripting)).await);
+                    }
                 }
                 Disposition::Refused(error) => stage.reply().error(&*error.0),
                 Disposition::WrongNode => {

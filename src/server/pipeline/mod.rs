@@ -27,6 +27,7 @@ use crate::server::pipeline::durable::ExecutedBatch;
 use crate::server::pipeline::receipts::last_keyed_command;
 use crate::server::pipeline::stats::LapTimer;
 use crate::server::time_slice::COMMANDS_PER_CLOCK_CHECK;
+use crate::server::txn::is_multi_key_read_txn;
 
 /// Maximum number of commands in a batch.
 pub(super) const MAX_BATCH_COMMANDS: usize = 1024;
@@ -184,7 +185,10 @@ impl Connection {
                     self.deferred = Some(spans);
                     break;
                 }
-                if resolved.command.flags.has(CommandFlags::ATOMIC) {
+                let has_locks = || self.reactor.services.coordinator.cluster().is_some_and(|it| it.has_locks());
+                if resolved.command.flags.has(CommandFlags::ATOMIC)
+                    || has_locks() && is_multi_key_read_txn(resolved.command)
+                {
                     return Gathered::Atomic(resolved, spans);
                 }
                 self.plan(work, spans, step);

@@ -8,8 +8,8 @@
 //! later version   the answer is kept and the replicas are read again; it is valid if a majority has caught up by then
 //! ```
 //!
-//! Invariant: an answer comes from a version between two that a majority stored during the read, all three computed by
-//! one leader from one base. Such versions derive from each other, so it was the value at some moment in between.
+//! Invariant: an answer comes from a version between two that a majority stored during the read, all three computed under
+//! one ballot from one base. Such versions derive from each other, so it was the value at some moment in between.
 
 use std::sync::Arc;
 
@@ -53,7 +53,7 @@ pub(super) struct TentativeRead {
 fn descends_from(later: Option<LiveDot>, earlier: Option<LiveDot>) -> bool {
     later.zip(earlier).is_some_and(|(later, earlier)| {
         let has_same_source = later.source.is_some() && later.source == earlier.source;
-        has_same_source && later.dot.actor == earlier.dot.actor && later.dot.time >= earlier.dot.time
+        has_same_source && later.dot.time >= earlier.dot.time
     })
 }
 
@@ -217,14 +217,14 @@ mod tests {
     use super::descends_from;
 
     #[test]
-    fn descent_requires_same_leader_and_base() {
+    fn descent_requires_same_ballot_and_base() {
         let dot = |actor, time| Dot::new(Actor::from_bits(actor), Time(time));
         let source = Derivation { base: dot(1, 1), ballot: Ballot::from_words([1, 1]).expect("of an epoch") };
         let version = |dot, source| Some(LiveDot { dot, expiry: None, source });
         let earlier = version(dot(2, 5), Some(source));
         assert!(descends_from(earlier, earlier) && descends_from(version(dot(2, 6), Some(source)), earlier));
         let other_base = Derivation { base: dot(1, 2), ..source };
-        for (later, source) in [(dot(2, 4), source), (dot(3, 6), source), (dot(2, 6), other_base)] {
+        for (later, source) in [(dot(2, 4), source), (dot(2, 6), other_base)] {
             assert!(!descends_from(version(later, Some(source)), earlier), "{later:?} {source:?}");
         }
         assert!(!descends_from(version(dot(2, 6), None), version(dot(2, 5), None)) && !descends_from(None, None));

@@ -131,8 +131,7 @@ impl Replica {
         work: Workspace<'_>,
     ) -> Applied {
         let Workspace { input, arena, scratch, fetched, now, replication, leader } = work;
-        let Some(Replication { context: seen, digest, acknowledged: held, record, mut expected, epoch }) = replication
-        else {
+        let Some(mut replication) = replication else {
             return Applied::Failed { failure: Failure::Retry(Retry::Large), position: Lsn(0) };
         };
         // The record written to this buffer refers to local chunks, so it is not sent.
@@ -141,8 +140,7 @@ impl Replica {
         let initial = key_state(transaction, key);
         let mut before = initial;
         if let Some(leader) = leader.filter(|leader| leader.quorum.is_some()) {
-            let expected = expected.take();
-            let others = Replication { context: seen, digest, acknowledged: held, record: &mut own, expected, epoch };
+            let others = Replication { record: &mut own, expected: replication.expected.take(), ..replication };
             match self.merge_quorum_large((transaction, key), (leader, Some(others)), (fetched, &mut missing), now) {
                 Ok(Applied::Done { position, .. }) => joined_lsn = position,
                 Ok(applied) => return applied,
@@ -157,12 +155,12 @@ impl Replica {
         }
         let repropose = leader.map_or(Repropose::IfNeeded, |leader| leader.repropose);
         if repropose != Repropose::IfNeeded && self.large_store.sends_headers() {
-            put_changed((transaction, key), &chain, record);
+            put_changed((transaction, key), &chain, replication.record);
             return Applied::Done { outcome: Outcome::Changed(Answer::Nil), position: joined_lsn };
         }
         if matches!(repropose, Repropose::Always | Repropose::IfStill(_)) {
             // Some replica is missing the delta's base.
-            return match self.put_full_record((transaction, key), (fetched, &mut missing), record) {
+            return match self.put_full_record((transaction, key), (fetched, &mut missing), replication.record) {
                 Ok(position) => {
                     Applied::Done { outcome: Outcome::Changed(Answer::Nil), position: position.max(joined_lsn) }
                 }
@@ -171,8 +169,7 @@ impl Replica {
         }
         scratch.delta = ElementChange::Nothing;
         let leader = leader.map(|leader| LeaderContext { quorum: None, repropose: Repropose::IfNeeded, ..leader });
-        let others =
-            (Replication { context: seen, digest, acknowledged: held, record: &mut own, expected, epoch }, leader);
+        let others = (Replication { record: &mut own, ..replication }, leader);
         let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication: None, leader: None };
         let applied = match self.apply_with_fallback((transaction, key), operation, (work, others)) {
             Applied::Done { outcome, position } => Applied::Done { outcome, position: position.max(joined_lsn) },
@@ -184,7 +181,7 @@ impl Replica {
         let ended = key_state(transaction, key);
         chain.extend(before, ended, std::mem::take(&mut scratch.delta));
         if ended.newest != initial.newest {
-            put_changed((transaction, key), &chain, record);
+            put_changed((transaction, key), &chain, replication.record);
         }
         applied
     }
