@@ -34,6 +34,7 @@ pub(crate) mod random_locks;
 pub(crate) mod random_races;
 pub(crate) mod random_registers;
 pub(crate) mod random_siblings;
+pub(crate) mod random_transactions;
 pub(crate) mod random_updates;
 pub(crate) mod rebalance;
 pub(crate) mod receipts;
