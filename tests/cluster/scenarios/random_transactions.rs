@@ -65,6 +65,8 @@ fn wait_for_formats(cluster: &mut Cluster, prefix: &str) {
             cluster.world.advance(Duration::from_millis(100));
         }
     }
+    // A node stores the agreed formats within 200 ms. One that dies sooner restarts as if in a mixed cluster.
+    cluster.world.advance(Duration::from_millis(300));
 }
 
 impl Run {
@@ -281,6 +283,8 @@ fn transactions_are_serializable_under_network_partitions() {
             run.cluster.inject(Fault::Heal);
             run.work(Pace::Fast, 100, 500);
         }
+        // The simulator does not retransmit, so a connection that was cut looks healthy until its ping times out.
+        run.work(Pace::Slow, 4100, 4100);
     });
 }
 
