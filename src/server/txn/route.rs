@@ -123,7 +123,8 @@ impl Reactor {
             let is_weak = matches!(levels.read, ConsistencyLevel::One | ConsistencyLevel::LocalOne);
             let is_plain_read = !needs_whole_store(part) && part.resolved.command.key_indexes(part.args).count() < 2;
             // A blocking XREAD goes on to wait for entries after the ids that it has found on this node.
-            if is_weak || is_plain_read || part.resolved.command.blocking_spec(part.args).is_some() {
+            let blocks = flags.has(CommandFlags::BLOCKING) && part.resolved.command.blocking_spec(part.args).is_some();
+            if is_weak || is_plain_read || blocks {
                 return false;
             }
             levels.write = ConsistencyLevel::Quorum;

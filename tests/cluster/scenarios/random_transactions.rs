@@ -313,14 +313,15 @@ fn transactions_are_serializable_during_tombstone_collection() {
     check_runs(Setup { overrides: &[("purge-interval", "1s")], ..USUAL }, |run| {
         let (rested, [victim, ..]) = (run.clients.current.get(), run.victims());
         run.work(Pace::Stopped, 100, 100);
+        let deleted_ms = now_ms(&mut run.cluster);
         run.probe(ProbeJob::DeleteAllKeys, None);
         run.clients.start_group();
-        let deleted_ms = now_ms(&mut run.cluster) + 1000;
         for key in KEYS.map(|key| run.clients.prefix(rested) + key) {
             let replica = run.first_replica(&key);
             let is_purged = |reply: &str| parse_purge_floor(reply) >= Some(deleted_ms);
             run.work_until(Pace::Slow, (replica, &format!("RING KEY {key}")), is_purged);
         }
+        run.work(Pace::Slow, 2000, 2000);
         run.work(Pace::Fast, 300, 300);
         run.kill(victim);
         run.clients.current.set(rested);
