@@ -20,8 +20,9 @@ use crate::sim::resp_value::RespValue;
 const MAX_STEPS: usize = 200_000;
 /// How many returns the search backtracks before it assumes one more indeterminate operation.
 const ASSUMPTION_COST: i64 = 12;
-/// Operations that a report shows from before the unexplained one was called.
-const REPORTED_OPERATIONS: usize = 14;
+/// The most operations that a report shows from before the unexplained one, and from during it.
+const REPORTED_EARLIER: usize = 14;
+const REPORTED_CONCURRENT: usize = 30;
 
 /// Commands that take effect atomically, and their result.
 #[derive(Clone, Debug)]
@@ -99,10 +100,14 @@ fn excerpt(operations: &[&Operation], stuck: &Operation) -> String {
     candidates.sort_by_key(|other| Reverse(other.returned));
     let (mut concurrent, mut earlier) = (0, 0);
     candidates.retain(|other| {
-        let count = if is_concurrent(other) { &mut concurrent } else { &mut earlier };
+        let (count, limit) = if is_concurrent(other) {
+            (&mut concurrent, REPORTED_CONCURRENT)
+        } else {
+            (&mut earlier, REPORTED_EARLIER)
+        };
         let is_relevant = stuck.may_conflict(other) || is_concurrent(other) && !other.is_read_only();
         *count += usize::from(is_relevant && other.returned.is_some());
-        is_relevant && (other.returned.is_none() || *count <= REPORTED_OPERATIONS)
+        is_relevant && (other.returned.is_none() || *count <= limit)
     });
     candidates.sort_by_key(|other| other.called);
     let line = |other: &&&Operation| format!("{} {other}", if other.called == stuck.called { '>' } else { ' ' });

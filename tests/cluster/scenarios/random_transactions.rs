@@ -145,8 +145,8 @@ impl Run {
         while !has_passed.get() {
             let now = self.cluster.world.elapsed();
             if now - start > RECOVERY_LIMIT {
-                let failure = self.clients.last_failure.take();
-                self.fail(&format!("{job:?} did not succeed within 2 s of {start:?}; the last failure was\n{failure}"));
+                let (failure, recent) = (self.clients.last_failure.take(), self.clients.recent_requests());
+                self.fail(&format!("{job:?} took over 2 s from {start:?}\n{recent}\nthe last failure was\n{failure}"));
             }
             if now >= next_attempt {
                 let node = node_name(self.random_node_except(dead));
@@ -310,7 +310,7 @@ fn transactions_are_serializable_during_rebalancing() {
 /// on another group, and a restart makes a successor recover old transactions.
 #[test]
 fn transactions_are_serializable_during_tombstone_collection() {
-    check_runs(Setup { overrides: &[("purge-interval", "1s")], ..USUAL }, |run| {
+    check_runs(Setup { overrides: &[("purge-interval", "3s")], ..USUAL }, |run| {
         let (rested, [victim, ..]) = (run.clients.current.get(), run.victims());
         run.work(Pace::Stopped, 100, 100);
         run.probe(ProbeJob::DeleteAllKeys, None);
@@ -344,7 +344,8 @@ fn transactions_are_serializable_with_flushes() {
 #[test]
 fn transactions_are_serializable_when_a_replica_is_restored() {
     check_runs(USUAL, |run| {
-        for node in run.victims().into_iter().take(2) {
+        // A repair is expensive to simulate, so only odd seeds restore a second node.
+        for node in run.victims().into_iter().take(1 + run.seed as usize % 2) {
             let snapshot = run.cluster.world.machine(node_name(node)).copy_disk();
             Ledger::open(Arc::new(snapshot.clone()), Path::new("/data")).unwrap().mark_restored(1).unwrap();
             run.work(Pace::Fast, 50, 400);

@@ -174,6 +174,13 @@ impl Clients {
         groups.push(Group::default());
     }
 
+    /// The last requests on the current group, for reports.
+    pub(crate) fn recent_requests(&self) -> String {
+        let history = &self.groups.borrow()[self.current.get()].history;
+        let recent = history.values().skip(history.len().saturating_sub(15));
+        recent.map(Operation::to_string).collect::<Vec<_>>().join("\n")
+    }
+
     /// The start of the keys of a group.
     pub(crate) fn prefix(&self, group: usize) -> String {
         format!("{}g{group}:", self.prefix)
