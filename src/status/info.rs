@@ -238,6 +238,7 @@ fn cluster(report: &StatusReport<'_>, lines: &mut Lines) {
     lines.line("cluster_clock_is_off", u64::from(clock.is_skewed));
     lines.line("cluster_clocks_apart_ms", clock.skew_ms);
     if let Some(cluster) = report.cluster {
+        lines.line("cluster_wakeup_registrations", report.wakeup_registrations);
         for (name, count) in cluster.named_counters() {
             lines.line(&format!("coordinated_{name}"), count);
         }

@@ -271,6 +271,7 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
         let kind = if purpose == QuorumOp::Read { "read" } else { "write" };
         board.count(&metrics::QUORUMS, &[kind, level, ended.name()], count);
     }
+    board.gauge(&metrics::WAKEUP_REGISTRATIONS, &[], report.wakeup_registrations as f64);
     for (name, count) in stats.named_counters() {
         let metric = match name {
             "queries" => Some(&metrics::QUERIES),
@@ -279,6 +280,10 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
             "relayed" => Some(&metrics::RELAYED),
             "forwarded" => Some(&metrics::FORWARDED),
             "convoyed" => Some(&metrics::FORWARDED_IN_BATCHES),
+            "wakeups" => Some(&metrics::WAKEUPS),
+            "late_wakeups" => Some(&metrics::LATE_WAKEUPS),
+            "script_lookups" => Some(&metrics::SCRIPT_LOOKUPS),
+            "scripts_fetched" => Some(&metrics::SCRIPTS_FETCHED),
             "takeovers" => Some(&metrics::TAKEOVERS),
             "journaled" => Some(&metrics::TXN_LOGGED),
             "completed" => Some(&metrics::COMPLETED),

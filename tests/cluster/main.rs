@@ -128,6 +128,14 @@
 //! | a leaving node remains a member until all its hints are delivered | `joining_node_is_filled_in_steps_and_leaver_is_removed` |
 //! | a node that has dropped a partition writes under a new actor | `write_after_partition_drop_does_not_cover_old_versions`, `regained_partition_renews_the_actor` |
 //! | a node that regains a partition drops its old data for it | `reassigned_partition_drops_stale_data` |
+//! | **10 Blocked clients and scripts** | |
+//! | blocked clients register with the leader instead of polling | `idle_blocked_clients_cause_few_messages_and_no_reads`, `write_reaches_a_waiter_on_any_node_within_twice_the_time_of_an_incr` |
+//! | the leader reads a key after every record that it stores, merged ones too | `record_that_the_leader_merges_wakes_a_waiter` |
+//! | it wakes the node whose client has waited longest | `workers_get_equal_shares_whichever_node_they_use` |
+//! | a woken node registers again or cancels | `unused_wakeup_goes_to_a_waiter_on_another_node` |
+//! | registrations move when the leader changes, and expire | `waiter_follows_a_change_of_leader`, `registrations_end_with_their_clients_or_their_node` |
+//! | a periodic check asks a majority | `check_finds_a_write_that_the_leader_has_missed`, `element_of_a_lost_wakeup_goes_to_another_node` |
+//! | loads and flushes of scripts go to all nodes, and a node fetches a script that it misses | `script_cached_through_one_node_is_known_on_all_until_flushed`, `loaded_script_outlives_its_node_and_reaches_absent_and_new_ones` |
 
 #![expect(clippy::unwrap_used, reason = "what fails here fails the test")]
 

@@ -307,6 +307,35 @@ topics! {
              connections, which is cheaper. Batching pauses for 10 seconds after a forwarded command takes more than \
              250 ms."
         );
+        WAKEUP_REGISTRATIONS = gauge(
+            "annulus_wakeup_registrations",
+            &[],
+            "Registrations of blocked clients (BLPOP and similar) with this node as leader: about one for each key \
+             and each node whose clients wait for it."
+        );
+        WAKEUPS = counter(
+            "annulus_wakeups_total",
+            &[],
+            "Wake-ups that this node sent as leader, to itself or another node, because a key has something for a \
+             blocked client."
+        );
+        LATE_WAKEUPS = counter(
+            "annulus_late_wakeups_total",
+            &[],
+            "Times that the once-per-second check of this node's blocked clients found something for one of them. A \
+             few are normal under load; many, compared with annulus_wakeups_total, mean that wake-ups get lost."
+        );
+        SCRIPT_LOOKUPS = counter(
+            "annulus_script_lookups_total",
+            &[],
+            "Scripts that this node looked for on the other nodes, because a client named a SHA-1 that was not in its \
+             cache."
+        );
+        SCRIPTS_FETCHED = counter(
+            "annulus_scripts_fetched_total",
+            &[],
+            "Scripts that this node found on another node and cached (see annulus_script_lookups_total)."
+        );
         TAKEOVERS = counter(
             "annulus_takeovers_total",
             &[],

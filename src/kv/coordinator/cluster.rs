@@ -193,6 +193,14 @@ pub struct ClusterStats {
     pub forwarded: AtomicU64,
     /// Forwarded commands that shared a message with those of other connections.
     pub batch_forwarded: AtomicU64,
+    /// Wake-ups sent for blocked clients, including this node's own.
+    pub wakeups: AtomicU64,
+    /// Times that the periodic check found something for a blocked client.
+    pub late_wakeups: AtomicU64,
+    /// Scripts looked for on other members.
+    pub script_lookups: AtomicU64,
+    /// Scripts received from other members as a result.
+    pub scripts_fetched: AtomicU64,
     /// Times that this node took over the leadership of partitions.
     pub takeovers: AtomicU64,
     /// Keys reproposed under the current ballot so that every replica accepts them.
@@ -644,7 +652,7 @@ impl ClusterView {
 impl ClusterStats {
     /// All counters, with their user-visible names.
     #[must_use]
-    pub fn named_counters(&self) -> [(&'static str, u64); 15] {
+    pub fn named_counters(&self) -> [(&'static str, u64); 19] {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("reads", load(&self.reads)),
@@ -656,6 +664,10 @@ impl ClusterStats {
             ("relayed", load(&self.relayed)),
             ("forwarded", load(&self.forwarded)),
             ("convoyed", load(&self.batch_forwarded)),
+            ("wakeups", load(&self.wakeups)),
+            ("late_wakeups", load(&self.late_wakeups)),
+            ("script_lookups", load(&self.script_lookups)),
+            ("scripts_fetched", load(&self.scripts_fetched)),
             ("takeovers", load(&self.takeovers)),
             ("settled", load(&self.reproposed)),
             ("journaled", load(&self.txn_logged)),

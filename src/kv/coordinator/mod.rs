@@ -21,12 +21,14 @@ mod large_transfer;
 mod leader;
 mod local;
 mod member_service;
+mod peer_calls;
 mod receipt;
 mod replicated;
 mod request;
 mod reservation;
 mod scan;
 mod stats;
+mod wakeups;
 
 pub use batch::{Batch, BatchPlan, BatchResults, ConsistencyLevels, ExternalFuture, LookupCounts, PhaseState};
 pub use broadcast::BROADCAST_TOPIC;
@@ -40,9 +42,11 @@ pub use leader::LEADER_TOPIC;
 pub use local::ScriptView;
 
 pub use member_service::MemberService;
+pub use peer_calls::PeerCalls;
 pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
 pub use request::GlobalRequest;
 pub(crate) use reservation::KeyReservation;
+pub use wakeups::WAKEUP_TOPIC;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};

@@ -3,7 +3,7 @@
 //! A blocking command must not pop an element that was pushed after its client disconnected. In a cluster the pop takes
 //! a round trip, during which both events can happen. The key is therefore read first, then the connection is checked,
 //! and only then does the command run, so the client was still connected when an element was available. The reads are
-//! ordinary commands, which nodes of every release support.
+//! ordinary commands, which nodes of every release support. A wake-up replaces them, because its sender has read the key.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -36,6 +36,8 @@ pub(crate) struct BlockedCommand<'a> {
     pub(crate) group: Option<&'a [u8]>,
     /// The IDs after which an XREAD continues.
     pub(crate) stream_ids: &'a [u8],
+    /// Whether a replica has reported that the key has something for this client.
+    pub(crate) is_announced: bool,
 }
 
 /// The result of a retry.
@@ -98,13 +100,13 @@ impl Connection {
         work: &mut BufferSet,
         retry: &BlockedCommand<'_>,
     ) -> Result<RetryOutcome, ConnectionClosed> {
-        let BlockedCommand { resolved, args, key, kind, group, stream_ids } = *retry;
+        let BlockedCommand { resolved, args, key, kind, group, stream_ids, is_announced } = *retry;
         let (coordinator, flags) = (&self.reactor.services.coordinator, resolved.command.flags);
         let (is_standalone, pops) = (coordinator.is_standalone(), !flags.has(CommandFlags::READONLY));
         // A transaction with the exclusive lock wakes clients before it commits, and XREAD does not wait for that lock.
         let is_early = !pops && coordinator.replica().is_locked_exclusively();
         if pops {
-            if !is_standalone {
+            if !is_standalone && !is_announced {
                 let found = self.peek(work, args.get(key), kind, group).await;
                 if matches!(found, CommandVerdict::Nothing | CommandVerdict::WrongType) {
                     return Ok(RetryOutcome::Waits(None));
