@@ -9,10 +9,11 @@ use std::ops::Range;
 use std::time::Duration;
 
 use annulus_base::types::{Args, ValueKind};
+use annulus_kv::replica::Failure;
 use annulus_kv::wire::CommandVerdict;
 use annulus_resp::parse_i64;
 
-use crate::command::{BlockingSpec, CommandFlags, OwnedArgs, ResolvedCommand, resolve};
+use crate::command::{BlockingSpec, CommandError, CommandFlags, OwnedArgs, ResolvedCommand, resolve};
 use crate::server::blocking::POLL_INTERVAL;
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed};
@@ -136,6 +137,7 @@ impl Connection {
                 let is_gone = self.ttl(work, key).await == Some(NO_KEY);
                 self.unblock_with(work, if is_gone { STREAM_GONE } else { GROUP_GONE })
             }
+            CommandVerdict::Failed if is_leader_change(&work.output) => RetryOutcome::Waits(Some(POLL_INTERVAL)),
             verdict => RetryOutcome::Replied(verdict),
         })
     }
@@ -243,6 +245,11 @@ impl Connection {
         stage.resume(run, part, NO_LIMIT).await;
         CommandVerdict::from_reply(stage.output)
     }
+}
+
+/// Whether `reply` says that the command did nothing because the key's leader or replicas were changing.
+fn is_leader_change(reply: &[u8]) -> bool {
+    reply.strip_prefix(b"-").is_some_and(|line| line.starts_with(&CommandError::from(&Failure::NotFirst).0))
 }
 
 /// The `last-delivered-id` of `group` in a reply to XINFO GROUPS, in RESP2 or RESP3.

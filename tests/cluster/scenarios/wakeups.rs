@@ -370,6 +370,7 @@ fn each_job_is_delivered_once_and_promptly_while_nodes_join() {
     }
     cluster.world.advance(SECOND);
     assert!(slowest < 1200 * MS, "{slowest:?}");
+    assert_eq!(replies.borrow().iter().find(|(_, reply)| reply.starts_with('-')), None);
     assert_eq!((replies.borrow().len(), BTreeSet::from_iter(elements(&replies))), (pushed.len(), pushed));
     assert!(new.iter().all(|node| info(&mut cluster, *node, "cluster_wakeup_registrations") > 0));
 }
