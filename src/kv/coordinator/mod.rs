@@ -22,6 +22,7 @@ mod leader;
 mod local;
 mod locking;
 mod member_service;
+mod peer_calls;
 mod receipt;
 mod replicated;
 mod request;
@@ -29,6 +30,7 @@ mod reservation;
 mod scan;
 mod stats;
 mod txn_view;
+mod wakeups;
 
 pub use batch::{Batch, BatchPlan, BatchResults, ConsistencyLevels, ExternalFuture, LookupCounts, PhaseState};
 pub use broadcast::BROADCAST_TOPIC;
@@ -44,9 +46,11 @@ pub use locking::{LockError, LockingTxn, TXN_TOPIC, TurnResult, TxnTurn};
 pub use txn_view::TxnView;
 
 pub use member_service::MemberService;
+pub use peer_calls::PeerCalls;
 pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
 pub use request::GlobalRequest;
 pub(crate) use reservation::KeyReservation;
+pub use wakeups::WAKEUP_TOPIC;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
