@@ -2,6 +2,7 @@
 //!
 //! Counters with few label values are exported as zero from the start, so that a rate includes the first event.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_base::metrics::{MetricsSnapshot, catalogue as metrics};
@@ -292,6 +293,11 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
             board.count(&metrics::COORDINATED, &[name], count);
         }
     }
+    let (catch_ups, load) = (&stats.catch_ups, |counter: &AtomicU64| counter.load(Ordering::Relaxed));
+    board.gauge(&metrics::COLLECTIONS_BEHIND, &[], load(&catch_ups.running) as f64);
+    board.count(&metrics::COLLECTION_CATCH_UPS, &["edits"], load(&catch_ups.from_edits));
+    board.count(&metrics::COLLECTION_CATCH_UPS, &["copy"], load(&catch_ups.copies));
+    board.count(&metrics::COLLECTION_RECEIVED_BYTES, &[], load(&catch_ups.received_bytes));
 }
 
 fn hints(board: &mut MetricsSnapshot, status: &HintsStatus, topology: &Topology) {

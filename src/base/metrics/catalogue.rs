@@ -331,6 +331,22 @@ topics! {
              committed a transaction but did not finish it. Normally 0, apart from a few after a node failure or \
              rebalancing."
         );
+        COLLECTIONS_BEHIND = gauge(
+            "annulus_collections_behind",
+            &[],
+            "Large collections that this node is fetching because it missed changes. Each has one replica fewer \
+             meanwhile, so wait for 0 before stopping another node."
+        );
+        COLLECTION_CATCH_UPS = counter(
+            "annulus_collection_catch_ups_total",
+            &["method"],
+            "Large collections that this node brought up to date, from the edits that it missed or by a full copy."
+        );
+        COLLECTION_RECEIVED_BYTES = counter(
+            "annulus_collection_received_bytes_total",
+            &[],
+            "Bytes that this node fetched to bring large collections up to date."
+        );
         HINTS = gauge("annulus_hints", &["node"], "Hints stored for a node that missed writes, one per key.");
         HINTS_BYTES = gauge("annulus_hints_bytes", &["node"], "Size of the hints stored for a node.");
         HINTS_AGE = gauge(

@@ -19,6 +19,7 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
+use crate::coordinator::catch_up::{CatchUpStats, CatchUps};
 use crate::coordinator::epochs::EpochHistory;
 use crate::coordinator::forward::coordinates;
 use crate::coordinator::large_transfer::Transfers;
@@ -168,6 +169,8 @@ pub struct ClusterOptions {
     pub timeout: Duration,
     /// How far ahead of the local clock the dot of a fresh write may be.
     pub max_skew: Duration,
+    /// Bytes per second at which this node copies large collections, unless clients wait for them.
+    pub copy_bandwidth: u64,
     /// Finds the keys of a forwarded command.
     pub keys_among: KeyIndexesFn,
 }
@@ -207,6 +210,8 @@ pub struct ClusterStats {
     pub timeouts: AtomicU64,
     /// Reads and writes of keys, by consistency level and outcome.
     pub quorums: QuorumStats,
+    /// Catch-ups with large collections.
+    pub catch_ups: CatchUpStats,
 }
 
 /// The parts of a [`Cluster`].
@@ -236,6 +241,7 @@ pub struct Cluster {
     leader_state: LeaderState,
     txn_logs: TxnLogStates,
     transfers: Transfers,
+    catch_ups: CatchUps,
     members: Arc<dyn Members>,
     hints: Arc<dyn HintSink>,
     options: ClusterOptions,
@@ -265,6 +271,7 @@ impl Cluster {
             leader_state: leadership,
             txn_logs,
             transfers: Transfers::default(),
+            catch_ups: CatchUps::default(),
             members,
             hints,
             options,
@@ -303,6 +310,10 @@ impl Cluster {
 
     pub(super) fn transfers(&self) -> &Transfers {
         &self.transfers
+    }
+
+    pub(super) fn catch_ups(&self) -> &CatchUps {
+        &self.catch_ups
     }
 
     pub(super) fn handover(&self) -> &LeaderHandover {
@@ -469,12 +480,12 @@ impl Cluster {
 
     /// Whether this node may coordinate for a partition.
     pub(super) fn coordinates(&self, placement: &PartitionPlacement) -> bool {
-        self.is_ready() && coordinates(placement, self.me)
+        self.is_ready() && coordinates(placement, self.me) && !self.yields(placement)
     }
 
     /// Whether this node may coordinate for every partition.
     pub(super) fn coordinates_all(&self, view: &ClusterView) -> bool {
-        view.coordinates_all && self.is_ready()
+        view.coordinates_all && self.is_ready() && !self.catch_ups.is_yielding()
     }
 
     /// The error for a command that neither this node nor any reachable member may coordinate.
@@ -520,7 +531,7 @@ impl Cluster {
         let (mut first, mut last) = (NodeOrder::new(), NodeOrder::new());
         for node in placement.nodes().filter(|node| coordinates(placement, *node)) {
             let is_last = match node == self.me {
-                true => self.is_ready().then_some(false),
+                true => (self.is_ready() && !self.yields(placement)).then_some(false),
                 false => self.members.pace_if_reachable(node).map(|pace| are_last(&pace)),
             };
             match is_last {

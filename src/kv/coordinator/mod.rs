@@ -11,6 +11,7 @@
 
 mod batch;
 mod broadcast;
+mod catch_up;
 mod cluster;
 mod commit_queue;
 mod epochs;
@@ -30,6 +31,7 @@ mod stats;
 
 pub use batch::{Batch, BatchPlan, BatchResults, ConsistencyLevels, ExternalFuture, LookupCounts, PhaseState};
 pub use broadcast::BROADCAST_TOPIC;
+pub use catch_up::CatchUpStats;
 pub use cluster::{Cluster, ClusterOptions, ClusterParts, ClusterStats, ClusterView, Members, PendingResponse};
 
 #[cfg(test)]

@@ -35,6 +35,8 @@ pub(super) struct CellOp<'a, C> {
     now: Moment,
     replication: Option<Replication<'a>>,
     leader: Option<LeaderContext<'a>>,
+    /// Whether the caller changes chunks too, and therefore logs the edits itself.
+    pub(super) changes_chunks: bool,
 }
 
 type OpResult = Result<Applied, Failure>;
@@ -46,7 +48,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
     pub(super) fn new(replica: &'a Replica, cells: &'a mut C, key: &'a [u8], now: Moment) -> Self {
         let (slot, database) = key_head(key).unwrap_or_default();
         let partition = replica.options.layout.partition_of(slot);
-        CellOp { replica, cells, key, partition, database, now, replication: None, leader: None }
+        CellOp { replica, cells, key, partition, database, now, replication: None, leader: None, changes_chunks: false }
     }
 
     /// Sets the inputs of a replicated write.
@@ -356,6 +358,9 @@ impl<'a, C: Cells> CellOp<'a, C> {
                 let verdict = allow_if_frees_space(verdict, (database, &old), draft);
                 if let Some(replication) = &mut replication {
                     put_for_replicas(replication, verdict, &old, draft.record(), leader.is_some())?;
+                    if !self.changes_chunks {
+                        replica.large_store.edit_log.record_deltas(draft.key(), &replication.record[before..]);
+                    }
                 }
                 Ok((outcome, verdict))
             };

@@ -374,7 +374,7 @@ impl Replica {
         let chain = locked.delta_chains.get(cell).cloned();
         self.read_locked(locked, cell, &mut |record| {
             if !is_replicated(record) {
-                put_replicated(record, chain.as_ref(), out);
+                self.large_store.put_logged((cell, record), chain.as_ref(), out);
             }
         })
     }

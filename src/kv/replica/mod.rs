@@ -62,8 +62,12 @@ pub(crate) use gc::rounds::{Gc, PurgeStep};
 pub(crate) use key::cursor_for_key;
 pub use key::{CellKey, decode_key};
 pub(crate) use large::LargeStore;
+pub(crate) use large::copy_source::{ChunkPage, EditPage, PAGE_BYTES};
+pub(crate) use large::copy_target::Preparation;
 pub(crate) use large::delta::{Coalesced, coalesce, has_delta, with_elements, without_elements};
-pub(crate) use large::merge::missing_version;
+pub(crate) use large::edit_log::EditStep;
+pub use large::edit_log::MAX_EDIT_LOG_BYTES;
+pub(crate) use large::merge::missing_versions;
 pub(crate) use large::presplit::Presplit;
 pub use large::{MAX_REPLICATED_BYTES, weighted_size};
 pub(crate) use leader::{LeaderContext, Leadership, MajorityRead, Repropose};
@@ -93,6 +97,7 @@ use annulus_storage::{Engine, Fetched};
 use crate::clock::StartBounds;
 use crate::ledger::Ledger;
 use crate::replica::large::ChunkLimits;
+use crate::replica::large::edit_log::EditLog;
 use crate::replica::large::size_check::SizeChecker;
 use crate::replica::ownership::PartitionState;
 
@@ -221,6 +226,13 @@ impl Replica {
     #[must_use]
     pub fn with_inline_limit(mut self, inline_bytes: usize) -> Replica {
         self.large_store.chunk_limits = ChunkLimits::new(inline_bytes, self.options.max_pair_bytes);
+        self
+    }
+
+    /// Lowers the memory for the recent edits of large collections to `bytes`.
+    #[must_use]
+    pub fn with_edit_log_limit(mut self, bytes: usize) -> Replica {
+        self.large_store.edit_log = EditLog::new(bytes);
         self
     }
 

@@ -154,6 +154,7 @@ impl PeerWiring {
             options: ClusterOptions {
                 timeout: settings.duration("request-timeout").min(MAX_REQUEST_TIMEOUT),
                 max_skew: settings.duration("max-clock-skew"),
+                copy_bandwidth: settings.bytes("repair-bandwidth"),
                 keys_among: ForwardedService::key_indexes,
             },
         });

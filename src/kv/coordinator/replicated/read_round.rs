@@ -430,7 +430,7 @@ impl ReadRound<'_, '_> {
         let placement = self.view.placement(partition);
         self.coordinator.has_transfers(self.cluster)
             && read.local_error.is_none()
-            && self.cluster.coordinates(placement)
+            && (self.cluster.coordinates(placement) || self.cluster.has_catch_ups())
             && 2 * self.cluster.leader_candidates(placement).len() > placement.replicas.len()
     }
 

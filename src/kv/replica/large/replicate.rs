@@ -30,17 +30,35 @@ use crate::replica::operation::{Answer, Operation, Outcome, Reach};
 use crate::replica::replication::Replication;
 use crate::replica::{Failure, LargeStore, Moment, Replica, Retry};
 
-/// Maximum size of the elements of a replicated collection, because a replica that is missing them receives them all at
-/// once.
+/// Maximum size of the elements that one record carries. It limits the size of a collection until all members can copy
+/// one in pages.
 pub const MAX_REPLICATED_BYTES: usize = 32 << 20;
 
 /// The records that were fetched, and the keys that are still missing.
 pub(super) type ChunkSupply<'a> = (&'a [Fetched], &'a mut Vec<Vec<u8>>);
 
 impl LargeStore {
-    /// Whether collections are replicated, or are about to be.
+    /// Whether collections are replicated to a node that may not support paged copies, or are about to be.
     pub(super) fn has_replication_limit(&self) -> bool {
-        self.is_replicated() || self.size_check.is_requested()
+        self.is_replicated() && !self.peers_copy_pages.load(Ordering::Relaxed) || self.size_check.is_requested()
+    }
+
+    /// Returns the maximum size of a collection in bytes, if there is one.
+    #[must_use]
+    pub fn size_limit(&self) -> Option<usize> {
+        self.has_replication_limit().then_some(self.chunk_limits.max_replicated)
+    }
+
+    /// Appends the record of the locked `cell` in its replication encoding, and adds its delta to the edit log.
+    pub(in crate::replica) fn put_logged(
+        &self,
+        (cell, record): (&[u8], &RecordView<'_>),
+        chain: Option<&DeltaChain>,
+        out: &mut Vec<u8>,
+    ) {
+        let start = out.len();
+        put_replicated(record, chain, out);
+        self.edit_log.record_deltas(cell, &out[start..]);
     }
 
     /// Makes reproposals carry only the headers of large collections, once all replicas can fetch the elements
@@ -157,7 +175,7 @@ impl Replica {
         }
         let repropose = leader.map_or(Repropose::IfNeeded, |leader| leader.repropose);
         if repropose != Repropose::IfNeeded && self.large_store.sends_headers() {
-            put_changed((transaction, key), &chain, record);
+            self.put_changed((transaction, key), &chain, record);
             return Applied::Done { outcome: Outcome::Changed(Answer::Nil), position: joined_lsn };
         }
         if matches!(repropose, Repropose::Always | Repropose::IfStill(_)) {
@@ -184,7 +202,7 @@ impl Replica {
         let ended = key_state(transaction, key);
         chain.extend(before, ended, std::mem::take(&mut scratch.delta));
         if ended.newest != initial.newest {
-            put_changed((transaction, key), &chain, record);
+            self.put_changed((transaction, key), &chain, record);
         }
         applied
     }
@@ -227,12 +245,15 @@ impl Replica {
         let leader = LeaderContext { quorum: Some(found), ..leader };
         Ok(CellOp::new(self, access, key, now).with_replication(others).with_leader(Some(leader)).merge_quorum()?)
     }
-}
 
-/// Appends the record at `key` with the delta of `chain`.
-fn put_changed((transaction, key): (&mut Transaction<'_>, &[u8]), chain: &DeltaChain, out: &mut Vec<u8>) {
-    transaction
-        .read(key, &mut |bytes| raw_view(bytes).into_iter().for_each(|found| put_replicated(&found, Some(chain), out)));
+    /// Appends the record at `key` with the delta of `chain`.
+    fn put_changed(&self, (transaction, key): (&mut Transaction<'_>, &[u8]), chain: &DeltaChain, out: &mut Vec<u8>) {
+        transaction.read(key, &mut |bytes| {
+            if let Ok(found) = raw_view(bytes) {
+                self.large_store.put_logged((key, &found), Some(chain), out);
+            }
+        });
+    }
 }
 
 /// Returns the size that counts against the limit for a collection that gains no entries. A full stream keeps headroom
