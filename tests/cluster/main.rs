@@ -128,6 +128,17 @@
 //! | a leaving node remains a member until all its hints are delivered | `joining_node_is_filled_in_steps_and_leaver_is_removed` |
 //! | a node that has dropped a partition writes under a new actor | `write_after_partition_drop_does_not_cover_old_versions`, `regained_partition_renews_the_actor` |
 //! | a node that regains a partition drops its old data for it | `reassigned_partition_drops_stale_data` |
+//! | **10 Large collections** | |
+//! | a replica fetches only the edits that it has missed, from any replica that has them | `a_rolling_restart_needs_only_the_missed_edits`, `edits_that_the_leader_has_forgotten_come_from_another_replica` |
+//! | nothing of a catch-up shows before all of it is stored | `a_copy_that_a_crash_interrupts_leaves_the_old_version` |
+//! | a prepared version is used only while its base is unchanged | `prepared_version_is_not_used_after_its_base_has_changed`, `copy_is_not_used_after_data_was_lost` |
+//! | a chunk that changes during a copy is sent again | `copy_includes_the_changes_made_between_its_pages`, `a_joining_node_copies_queues_that_are_in_use` |
+//! | writers wait for a copy that cannot keep up | `writers_that_outpace_a_copy_are_slowed_down` |
+//! | the sender of a copy keeps its last page | `a_copy_resumes_after_its_connection_was_lost` |
+//! | compaction spares the chunks of a copy | `compaction_spares_a_copy_until_it_is_stored_or_abandoned` |
+//! | a long copy delays no other replica's catch-up | `a_long_copy_does_not_hold_up_the_catch_up_of_another_replica` |
+//! | a replica yields the partition during a long catch-up, unless its sender is catching up too | `a_leader_that_needs_a_copy_yields_until_it_has_caught_up`, `two_replicas_that_copy_from_each_other_do_not_both_yield` |
+//! | the size limit stays until all members can copy in pages | `size_is_limited_until_all_peers_copy_pages` |
 
 #![expect(clippy::unwrap_used, reason = "what fails here fails the test")]
 

@@ -356,7 +356,13 @@ fn plan_group(
 /// Plans one command, if this node may coordinate it.
 fn plan(stage: &mut ExecContext<'_>, args: Args<'_>, is_only: bool) -> Disposition {
     if is_only && txn::encoded_exec(args).is_some() {
-        return Disposition::Transaction;
+        // The sender tries the next replica only after this refusal.
+        let is_replica = |key| stage.services.coordinator.coordinates_key((stage.session.database, key));
+        return if args.iter().nth(2).is_none_or(is_replica) {
+            Disposition::Transaction
+        } else {
+            Disposition::WrongNode
+        };
     }
     let resolved = match resolve(args) {
         Ok(resolved) if is_single_key(resolved.command, args.count()) => resolved,

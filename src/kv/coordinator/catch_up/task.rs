@@ -21,9 +21,11 @@ use crate::replica::{EditStep, Failure, Preparation};
 /// Copies after which a catch-up gives up. Several are needed for siblings, or if the collection is replaced meanwhile.
 const MAX_COPIES: usize = 4;
 /// How long a request is retried. Requests are refused while the two nodes are in different epochs.
-const MIN_PATIENCE: Duration = Duration::from_millis(200);
+const MIN_RETRY_TIME: Duration = Duration::from_millis(200);
 /// A copy retries for as long as it has run, up to this limit, because giving up wastes its work.
-const MAX_PATIENCE: Duration = Duration::from_secs(10);
+const MAX_RETRY_TIME: Duration = Duration::from_secs(10);
+/// The longest pause between two pages, which is well within the time for which the sender keeps a copy.
+const MAX_PACE_PAUSE: Duration = Duration::from_secs(10);
 
 /// One catch-up. Dropping it ends the catch-up.
 pub(super) struct CatchUpTask {
@@ -135,7 +137,7 @@ impl CatchUpTask {
         loader.read(&self.cell, &Vec::new, &mut |mine| known = replica.base_versions(&self.cell, mine)).await?;
         let (mut steps, mut bytes) = (BTreeMap::new(), 0);
         loop {
-            let (state, answer) = self.ask(node, CatchUpRequest::edits(&known), MIN_PATIENCE).await?;
+            let (state, answer) = self.ask(node, CatchUpRequest::edits(&known), MIN_RETRY_TIME).await?;
             let (fence, page) = read_edits(&answer).map_err(|_| self.unanswered(node))?;
             let record = Record::decode(page.record).map_err(|_| self.unanswered(node))?;
             if !record.view().covers(self.wanted) {
@@ -159,9 +161,9 @@ impl CatchUpTask {
         let _permit = catch_ups.copy_permits.acquire().await;
         let (copy, id, begun) = (Arc::new(replica.begin_copy(&self.cell)), replica.next_random(), Instant::now());
         for number in 0.. {
-            let patience = begun.elapsed().clamp(MIN_PATIENCE, MAX_PATIENCE);
+            let retry_time = begun.elapsed().clamp(MIN_RETRY_TIME, MAX_RETRY_TIME);
             let (state, answer) =
-                self.ask(node, CatchUpRequest::Chunks { id, chunk_set, page: number }, patience).await?;
+                self.ask(node, CatchUpRequest::Chunks { id, chunk_set, page: number }, retry_time).await?;
             let page = Arc::new(read_chunks(&answer).map_err(|_| self.unanswered(node))?);
             let mut stall_timer = StallTimer::default();
             let position = loop {
@@ -182,18 +184,18 @@ impl CatchUpTask {
             // If the sender is busy, this node does not yield, and its clients may be waiting.
             if !state.is_urgent && !state.is_busy {
                 let next = catch_ups.pace(answer.len(), self.cluster.options().copy_bandwidth);
-                sleep_until(next.min(Instant::now() + MAX_PATIENCE)).await;
+                sleep_until(next.min(Instant::now() + MAX_PACE_PAUSE)).await;
             }
         }
         Ok(())
     }
 
-    /// Sends a request, and repeats it for up to `patience` if it fails.
+    /// Sends a request, and repeats it for up to `retry_time` if it fails.
     async fn ask(
         &self,
         node: NodeNumber,
         request: CatchUpRequest,
-        patience: Duration,
+        retry_time: Duration,
     ) -> Result<(SenderState, Vec<u8>), Failure> {
         let (cluster, request) = (&*self.cluster, LeaderRequest::Missed(self.key.clone(), request));
         let mut give_up_at = None;
@@ -204,8 +206,8 @@ impl CatchUpTask {
                 ClusterStats::add(&cluster.stats().catch_ups.received_bytes, rest.len() as u64);
                 return Ok((state, rest.to_vec()));
             }
-            let is_hopeless = patience == MIN_PATIENCE && !cluster.is_reachable(node);
-            if is_hopeless || Instant::now() >= *give_up_at.get_or_insert_with(|| Instant::now() + patience) {
+            let is_hopeless = retry_time == MIN_RETRY_TIME && !cluster.is_reachable(node);
+            if is_hopeless || Instant::now() >= *give_up_at.get_or_insert_with(|| Instant::now() + retry_time) {
                 return Err(self.unanswered(node));
             }
             sleep(RETRY_PAUSE).await;

@@ -1,0 +1,300 @@
+//! Replicas that have missed changes to a large collection catch up from the edit log or by a copy, while writes go on.
+
+use std::time::Duration;
+
+use crate::scenarios::large_transfers::{Client, TYPES, for_key, is_error, run, step};
+use crate::scenarios::schedules::preference_list;
+use crate::sim::cluster::{Cluster, Overrides};
+use crate::sim::faults::{Fault, node_name};
+use crate::sim::machine::CrashKind;
+use crate::sim::trio::Trio;
+
+const SECOND: Duration = Duration::from_secs(1);
+const MB: usize = 1 << 20;
+
+/// An edit log of 1 MB, and copies that take about two seconds per page.
+const SMALL_LOG: Overrides = &[("memtable-bytes", "1MB"), ("max-pair-bytes", "256KB"), ("repair-bandwidth", "256KB")];
+
+/// For each of [`TYPES`]: a command that removes an element, and one that reads all.
+const REMOVE_AND_READ: [(&str, &str); 5] = [
+    ("LPOP KEY", "LRANGE KEY 0 -1"),
+    ("SPOP KEY", "SMEMBERS KEY"),
+    ("HDEL KEY NEW", "HGETALL KEY"),
+    ("ZPOPMIN KEY", "ZRANGE KEY 0 -1 WITHSCORES"),
+    ("XTRIM KEY MAXLEN 400", "XRANGE KEY - +"),
+];
+
+/// Three nodes, and the replicas of the slot of `{t}`, leader first.
+fn found(seed: u64) -> (Trio, [usize; 3]) {
+    let mut trio = Trio::found_with(seed, SMALL_LOG);
+    trio.world.advance(10 * SECOND);
+    let replicas = preference_list(&mut trio, "{t}").try_into().unwrap();
+    (trio, replicas)
+}
+
+/// Adds `count` elements of about `bytes` each.
+fn fill(cluster: &mut Cluster, node: usize, add: &str, (count, bytes): (usize, usize)) {
+    let commands: Vec<String> =
+        (0..count).map(|it| add.replace("NEW", &format!("{it}{}", "x".repeat(bytes)))).collect();
+    for some in commands.chunks(100) {
+        let answer = cluster.ask(node, &some.join("\n"));
+        assert!(!is_error(&answer), "{answer}");
+    }
+}
+
+/// Runs `change` while `away` is down, and evicts it from the other nodes' edit logs.
+fn miss_for_long(trio: &mut Trio, away: usize, change: &str) {
+    let by = (away + 1) % 3;
+    trio.inject(Fault::Die(away, CrashKind::Kill));
+    trio.world.advance(2 * SECOND);
+    let answer = trio.ask(by, change);
+    assert!(!is_error(&answer), "{answer}");
+    evict_edits(trio, by);
+}
+
+fn evict_edits(trio: &mut Trio, by: usize) {
+    fill(trio, by, "RPUSH filler NEW", (24, MB / 20));
+    assert_eq!(trio.ask(by, "DEL filler"), ":1\r\n");
+}
+
+fn start(cluster: &mut Cluster, node: usize) {
+    cluster.inject(Fault::Start(node));
+    while cluster.try_ask(node, "PING").as_deref() != Some("+PONG\r\n") {
+        cluster.world.advance(SECOND / 1000);
+    }
+}
+
+fn counter(cluster: &mut Cluster, node: usize, name: &str) -> usize {
+    let info = cluster.ask(node, "INFO cluster");
+    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse().ok()).unwrap()
+}
+
+/// Runs the clients until `is_done`, and until each has its last answer.
+#[track_caller]
+fn run_until(cluster: &mut Cluster, clients: &mut [Client], mut is_done: impl FnMut(&mut Cluster) -> bool) {
+    let end = cluster.world.elapsed() + 120 * SECOND;
+    while !is_done(cluster) {
+        assert!(cluster.world.elapsed() < end, "it does not end");
+        step(cluster, clients, Duration::MAX);
+    }
+    run(cluster, clients, Duration::ZERO);
+}
+
+fn is_copying(cluster: &mut Cluster, node: usize) -> bool {
+    counter(cluster, node, "collections_behind") > 0 && counter(cluster, node, "collection_received_bytes") > MB / 4
+}
+
+fn has_copied(cluster: &mut Cluster, node: usize, copies: usize) -> bool {
+    counter(cluster, node, "collection_copies") >= copies && counter(cluster, node, "collections_behind") == 0
+}
+
+/// Checks that the `nodes` themselves store the same elements.
+#[track_caller]
+fn assert_replicas_equal(cluster: &mut Cluster, nodes: &[usize], read: &str) {
+    cluster.world.advance(SECOND);
+    let mut all = nodes.iter().map(|node| {
+        // A node that is behind would pass the read on.
+        assert_eq!(counter(cluster, *node, "collections_behind"), 0);
+        let answer = cluster.ask_at(*node, "ONE", read);
+        assert!(answer.starts_with('*') && answer.len() > 10_000, "{read}: {answer}");
+        let mut lines: Vec<String> = answer.lines().map(str::to_owned).collect();
+        if read.starts_with(['S', 'H']) {
+            lines.sort_unstable();
+        }
+        lines
+    });
+    let first = all.next();
+    assert!(all.all(|other| Some(other) == first), "{read}: the replicas differ");
+}
+
+fn keyed(commands: impl IntoIterator<Item = &'static str>) -> Vec<String> {
+    commands.into_iter().enumerate().map(|(number, command)| for_key(&format!("{{t}}{number}"), command)).collect()
+}
+
+#[test]
+fn a_rolling_restart_needs_only_the_missed_edits() {
+    let (mut trio, replicas) = found(751);
+    let adds = keyed(TYPES.map(|kind| kind.add));
+    adds.iter().for_each(|add| fill(&mut trio, replicas[0], add, (200, 1000)));
+    let commands = [adds.clone(), keyed(REMOVE_AND_READ.map(|(remove, _)| remove))].concat();
+    let others = ["EXPIRE {t}0 1000", "MULTI\nRPUSH {t}0 NEW\nSADD {t}1 NEW\nEXEC", "MULTI\nRPUSH {t}0 NEW\nEXEC"];
+    for away in replicas {
+        let commands = commands.iter().map(String::as_str).chain(others);
+        let mut clients: Vec<Client> = commands.map(|command| Client::new((away + 1) % 3, command)).collect();
+        trio.inject(Fault::Die(away, CrashKind::Kill));
+        trio.world.advance(SECOND);
+        run(&mut trio, &mut clients, SECOND);
+        start(&mut trio, away);
+        run(&mut trio, &mut clients, 3 * SECOND);
+        clients.iter().for_each(Client::assert_no_error);
+        assert!(counter(&mut trio, away, "collection_catch_ups_from_edits") >= TYPES.len());
+        assert!(counter(&mut trio, away, "collection_received_bytes") < 50_000);
+        assert_eq!(replicas.map(|node| counter(&mut trio, node, "collection_copies")), [0; 3]);
+    }
+    for read in keyed(REMOVE_AND_READ.map(|(_, read)| read)) {
+        assert_replicas_equal(&mut trio, &replicas, &read);
+    }
+}
+
+#[test]
+fn edits_that_the_leader_has_forgotten_come_from_another_replica() {
+    let (mut trio, [leader, _, third]) = found(752);
+    fill(&mut trio, leader, "RPUSH {t} NEW", (200, 1000));
+    trio.inject(Fault::Die(third, CrashKind::Kill));
+    assert_eq!(trio.ask(leader, "RPUSH {t} missed"), ":201\r\n");
+    trio.inject(Fault::Die(leader, CrashKind::Kill));
+    start(&mut trio, leader);
+    trio.world.advance(2 * SECOND);
+    start(&mut trio, third);
+    let mut clients = [Client::new(leader, "RPUSH {t} NEW")];
+    run(&mut trio, &mut clients, 3 * SECOND);
+    let counters = ["collection_catch_ups_from_edits", "collection_copies"].map(|name| counter(&mut trio, third, name));
+    assert!(counters[0] > 0 && counters[1] == 0, "{counters:?}");
+    assert_replicas_equal(&mut trio, &[leader, third], "LRANGE {t} 0 -1");
+}
+
+/// The copies take many request timeouts. Meanwhile, all nodes serve writers and readers of each collection.
+#[test]
+fn a_leader_that_needs_a_copy_yields_until_it_has_caught_up() {
+    let (mut trio, replicas @ [leader, ..]) = found(753);
+    let adds = keyed(TYPES.map(|kind| kind.add));
+    adds.iter().for_each(|add| fill(&mut trio, leader, add, (600, 1000)));
+    miss_for_long(&mut trio, leader, &adds.join("\n").replace("NEW", "missed"));
+    start(&mut trio, leader);
+    let commands =
+        [adds, keyed(REMOVE_AND_READ.map(|(remove, _)| remove)), keyed(TYPES.map(|kind| kind.read))].concat();
+    let others = ["EXISTS {t}0 {t}1 other", "MULTI\nRPUSH {t}0 NEW\nINCR {t}count\nEXEC"];
+    let commands = commands.iter().map(String::as_str).chain(others);
+    let mut clients: Vec<Client> =
+        commands.flat_map(|command| [leader, replicas[2]].map(|node| Client::new(node, command))).collect();
+    let begun = trio.world.elapsed();
+    run_until(&mut trio, &mut clients, |trio| has_copied(trio, leader, TYPES.len()));
+    assert!(trio.world.elapsed() > begun + 5 * SECOND, "the copies ignore repair-bandwidth");
+    clients.iter().for_each(Client::assert_no_error);
+    assert_eq!(counter(&mut trio, leader, "collection_copies"), TYPES.len());
+    for read in keyed(REMOVE_AND_READ.map(|(_, read)| read)) {
+        assert_replicas_equal(&mut trio, &replicas, &read);
+    }
+    let forwarded = counter(&mut trio, leader, "coordinated_forwarded");
+    assert!(!is_error(&trio.ask(leader, "RPUSH {t}0 last")));
+    assert_eq!(counter(&mut trio, leader, "coordinated_forwarded"), forwarded, "it has not taken the lead back");
+}
+
+#[test]
+fn two_replicas_that_copy_from_each_other_do_not_both_yield() {
+    let (mut trio, [leader, second, third]) = found(754);
+    ["RPUSH {t}0 NEW", "RPUSH {t}1 NEW"].iter().for_each(|add| fill(&mut trio, leader, add, (100, MB / 50)));
+    miss_for_long(&mut trio, leader, "RPUSH {t}0 missed");
+    trio.world.network.limit_bandwidth(1 << 20);
+    start(&mut trio, leader);
+    run_until(&mut trio, &mut [], |trio| is_copying(trio, leader));
+    // The leader is still behind with one list when the second replica misses a change to the other.
+    trio.inject(Fault::Die(second, CrashKind::Kill));
+    trio.retry_until_ok(third, "QUORUM", "RPUSH {t}1 missed");
+    [leader, third].into_iter().for_each(|node| trio.inject(Fault::Die(node, CrashKind::Kill)));
+    trio.world.network.limit_bandwidth(600 << 10);
+    [leader, second].into_iter().for_each(|node| start(&mut trio, node));
+    let mut writers = [Client::new(leader, "RPUSH {t}0 NEW"), Client::new(second, "RPUSH {t}1 NEW")];
+    while !(is_copying(&mut trio, leader) && is_copying(&mut trio, second)) {
+        assert!(trio.world.elapsed() < 60 * SECOND, "they never copy at the same time");
+        step(&mut trio, &mut writers, Duration::MAX);
+    }
+    for node in [leader, second, leader] {
+        trio.world.advance(SECOND / 4);
+        assert_eq!(trio.ask_at(node, "ONE", "GET {t}other"), "$-1\r\n");
+    }
+}
+
+/// Each command changes 200 chunks with 2 KB of edits, which is more than the link can carry.
+#[test]
+fn writers_that_outpace_a_copy_are_slowed_down() {
+    let (mut trio, replicas @ [leader, _, third]) = found(755);
+    let fields = |some: std::ops::Range<usize>, value: &str| -> String {
+        format!("HSET {{t}}{}", some.map(|field| format!(" {field} {value}")).collect::<Vec<_>>().concat())
+    };
+    for first in (0..4000).step_by(100) {
+        assert_eq!(trio.ask(leader, &fields(first..first + 100, &"x".repeat(300))), ":100\r\n");
+    }
+    miss_for_long(&mut trio, third, "HSET {t} missed v");
+    trio.world.network.limit_bandwidth(1 << 20);
+    start(&mut trio, third);
+    let mut clients: Vec<Client> =
+        (0..4).map(|it| Client::new(leader, &fields(4000 + 200 * it..4200 + 200 * it, "NEW"))).collect();
+    run_until(&mut trio, &mut clients, |trio| has_copied(trio, third, 1));
+    clients.iter().for_each(Client::assert_no_error);
+    assert_replicas_equal(&mut trio, &replicas, "HGETALL {t}");
+}
+
+#[test]
+fn a_long_copy_does_not_hold_up_the_catch_up_of_another_replica() {
+    let (mut trio, [leader, second, third]) = found(756);
+    fill(&mut trio, leader, "RPUSH {t} NEW", (200, MB / 50));
+    miss_for_long(&mut trio, third, "RPUSH {t} missed");
+    trio.world.network.limit_bandwidth(300 << 10);
+    start(&mut trio, third);
+    let mut clients = [Client::new(leader, "RPUSH {t} NEW")];
+    run_until(&mut trio, &mut clients, |trio| is_copying(trio, third));
+    trio.inject(Fault::Die(second, CrashKind::Kill));
+    assert!(is_error(&trio.ask(leader, "RPUSH {t} unacknowledged")));
+    start(&mut trio, second);
+    run(&mut trio, &mut clients, 3 * SECOND);
+    assert!(!is_error(clients[0].answers.last().unwrap()), "{:?}", clients[0].answers);
+    assert!(is_copying(&mut trio, third));
+}
+
+#[test]
+fn a_copy_resumes_after_its_connection_was_lost() {
+    let (mut trio, replicas @ [leader, _, third]) = found(757);
+    fill(&mut trio, leader, "RPUSH {t} NEW", (200, MB / 50));
+    miss_for_long(&mut trio, third, "RPUSH {t} missed");
+    start(&mut trio, third);
+    run_until(&mut trio, &mut [], |trio| counter(trio, third, "collection_received_bytes") > 3 * MB);
+    // The next request arrives, and its answer is lost.
+    trio.inject(Fault::CutOneWay(leader, third));
+    trio.world.advance(7 * SECOND);
+    trio.inject(Fault::Heal);
+    run_until(&mut trio, &mut [], |trio| has_copied(trio, third, 1));
+    assert!(counter(&mut trio, third, "collection_received_bytes") < 5 * MB);
+    assert_replicas_equal(&mut trio, &replicas, "LRANGE {t} 0 -1");
+}
+
+#[test]
+fn a_copy_that_a_crash_interrupts_leaves_the_old_version() {
+    let (mut trio, replicas @ [leader, _, third]) = found(758);
+    fill(&mut trio, leader, "RPUSH {t} NEW", (100, MB / 50));
+    trio.world.advance(SECOND);
+    miss_for_long(&mut trio, third, "LPOP {t}\nLPOP {t}");
+    start(&mut trio, third);
+    run_until(&mut trio, &mut [], |trio| is_copying(trio, third));
+    trio.inject(Fault::Die(third, CrashKind::Power));
+    trio.isolate(third);
+    start(&mut trio, third);
+    let old = trio.retry_until_ok(third, "ONE", "LRANGE {t} 0 -1");
+    assert!(old.starts_with("*100\r\n") && old.len() > 2 * MB, "{}", &old[..20]);
+    trio.inject(Fault::Heal);
+    let mut clients = [Client::new(leader, "RPUSH {t} NEW")];
+    run_until(&mut trio, &mut clients, |trio| has_copied(trio, third, 1));
+    assert_replicas_equal(&mut trio, &replicas, "LRANGE {t} 0 -1");
+}
+
+#[test]
+fn a_joining_node_copies_queues_that_are_in_use() {
+    let mut cluster = Cluster::with_nodes(3, 759, SMALL_LOG);
+    cluster.world.advance(10 * SECOND);
+    let keys = ["a", "b", "c"];
+    keys.iter().for_each(|key| fill(&mut cluster, 0, &for_key(key, "RPUSH KEY NEW"), (60, MB / 50)));
+    let commands = keys.iter().flat_map(|key| ["RPUSH KEY NEW", "LPUSH KEY NEW"].map(|it| for_key(key, it)));
+    let mut clients: Vec<Client> = commands.map(|command| Client::new(1, &command)).collect();
+    let new = cluster.join(0);
+    run_until(&mut cluster, &mut clients, |cluster| cluster.world.events.count(node_name(new), "serves") > 0);
+    // The new node then has to store every key.
+    cluster.leave(0, &[2]);
+    run_until(&mut cluster, &mut clients, |cluster| cluster.world.events.count(node_name(2), "ended: Left") > 0);
+    clients.iter().for_each(Client::assert_no_error);
+    assert_eq!(counter(&mut cluster, new, "collection_copies"), keys.len());
+    for (key, clients) in keys.iter().zip(clients.chunks(2)) {
+        assert_replicas_equal(&mut cluster, &[0, 1, new], &for_key(key, "LRANGE KEY 0 -1"));
+        let pushed = 60 + clients.iter().map(|client| client.answers.len()).sum::<usize>();
+        assert_eq!(cluster.ask(new, &for_key(key, "LLEN KEY")), format!(":{pushed}\r\n"));
+    }
+}
