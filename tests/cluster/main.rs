@@ -136,7 +136,7 @@
 //! | writers wait for a copy that cannot keep up | `writers_that_outpace_a_copy_are_slowed_down` |
 //! | the sender of a copy keeps its last page | `a_copy_resumes_after_its_connection_was_lost` |
 //! | compaction spares the chunks of a copy | `compaction_spares_a_copy_until_it_is_stored_or_abandoned` |
-//! | a long copy delays no other replica's catch-up | `a_long_copy_does_not_hold_up_the_catch_up_of_another_replica` |
+//! | a long copy delays no other replica's catch-up, and no write that a majority can acknowledge | `a_long_copy_does_not_hold_up_the_catch_up_of_another_replica`, `a_write_that_needs_all_replicas_does_not_hold_up_other_writes` |
 //! | a replica yields the partition during a long catch-up, unless its sender is catching up too | `a_leader_that_needs_a_copy_yields_until_it_has_caught_up`, `two_replicas_that_copy_from_each_other_do_not_both_yield` |
 //! | the size limit stays until all members can copy in pages | `size_is_limited_until_all_peers_copy_pages` |
 

@@ -28,7 +28,8 @@ use std::time::Duration;
 use annulus_base::types::NodeNumber;
 use annulus_model::causality::{Dot, Record, RecordDraft, RecordView, Time};
 use annulus_model::membership::WireFormat;
-use annulus_model::quorum::ConsistencyLevel;
+use annulus_model::quorum::{ConsistencyLevel, QuorumOp};
+use futures_util::FutureExt as _;
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -196,11 +197,6 @@ impl Transfers {
             .is_some_and(|repair| repair.blocks != WriteBlocking::Never && !repair.writable().is_cancelled())
     }
 
-    /// Whether writes of `key` wait for all replicas.
-    fn needs_all_replicas(&self, key: &OwnedKey) -> bool {
-        self.repairs.lock().get(key).is_some_and(|repair| repair.blocks == WriteBlocking::UntilDone)
-    }
-
     /// Keeps the refused deltas of `cell` until the guard is dropped.
     pub(super) fn buffer_deltas<'a>(&'a self, cell: &'a [u8]) -> FetchGuard<'a> {
         self.deltas.lock().insert(cell.to_vec(), Deltas::default());
@@ -352,7 +348,7 @@ impl Coordinator {
         while timeout_at(Instant::now() + RETRY_PAUSE, &mut all).await.is_err() && !cluster.background().is_closed() {}
     }
 
-    /// Sends the header of `key` to the other replicas, and returns whether one that is needed is still fetching.
+    /// Sends the header of `key` to the other replicas, and returns whether one that a majority needs is still fetching.
     async fn ask_followers(&self, cluster: &Cluster, key: &OwnedKey, majority: Option<&CancellationToken>) -> bool {
         let (cell, mut header) = (Replica::cell(key.0, &key.1), Vec::new());
         let shown = CellLoader::new(self).read(&cell, &Vec::new, &mut |record| put_record(record, &mut header)).await;
@@ -361,32 +357,35 @@ impl Coordinator {
         }
         let request = LeaderRequest::CatchUp { key: key.clone(), leader: cluster.me(), header };
         let asked = self.followers(cluster, key).0.into_iter();
-        let mut answers: FuturesUnordered<_> =
-            asked.map(|node| self.call_with_timeout(cluster, (node, FETCH_TIMEOUT), &request)).collect();
-        let replicas = cluster.view().placement(self.replica.partition_of_cell(&cell)).replicas.len();
-        let (mut caught_up, mut is_fetching) = (1, false);
-        while let Some(answer) = answers.next().await {
+        let ask = |node| self.call_with_timeout(cluster, (node, FETCH_TIMEOUT), &request).map(move |it| (node, it));
+        let mut answers: FuturesUnordered<_> = asked.map(ask).collect();
+        // While the partition moves, this is a majority of both preference lists.
+        let quorum = cluster.view().requirement(ConsistencyLevel::Quorum, self.replica.partition_of_cell(&cell));
+        let (mut caught_up, mut has_quorum, mut is_fetching) = (vec![cluster.me()], false, false);
+        while let Some((node, answer)) = answers.next().await {
             is_fetching |= answer.as_deref() == Some(STILL_FETCHING);
-            caught_up += usize::from(answer.is_some_and(|answer| answer != STILL_FETCHING));
-            if let Some(majority) = majority.filter(|_| 2 * caught_up > replicas) {
+            caught_up.extend(answer.filter(|answer| answer != STILL_FETCHING).map(|_| node));
+            has_quorum = quorum.shortfall(QuorumOp::Write, quorum.set_of(caught_up.iter().copied())).is_none();
+            if let Some(majority) = majority.filter(|_| has_quorum) {
                 majority.cancel();
             }
         }
-        is_fetching && (2 * caught_up <= replicas || cluster.transfers().needs_all_replicas(key))
+        is_fetching && !has_quorum
     }
 
-    /// A version in `theirs` whose elements are not included there, and neither stored nor prepared at `cell`.
-    pub(super) async fn missing_locally(&self, cell: &[u8], theirs: &RecordView<'_>) -> Result<Option<Dot>, Failure> {
+    /// A version in `theirs` whose elements are neither included there nor stored at `cell`. With `accepts_prepared`,
+    /// they may also be prepared.
+    pub(super) async fn missing_locally(
+        &self,
+        cell: &[u8],
+        theirs: &RecordView<'_>,
+        accepts_prepared: bool,
+    ) -> Result<Option<Dot>, Failure> {
         let mut missing = None;
-        let visit = &mut |mine: &RecordView<'_>| missing = self.replica.unprepared_version(cell, mine, theirs);
-        CellLoader::new(self).read(cell, &Vec::new, visit).await?;
-        Ok(missing)
-    }
-
-    /// A version in `header` whose elements are not stored at `cell`.
-    async fn unstored_version(&self, cell: &[u8], header: &RecordView<'_>) -> Result<Option<Dot>, Failure> {
-        let mut missing = None;
-        let visit = &mut |mine: &RecordView<'_>| missing = missing_versions(mine, header).next().map(|it| it.dot);
+        let visit = &mut |mine: &RecordView<'_>| {
+            let mut dots = missing_versions(mine, theirs).map(|version| version.dot);
+            missing = dots.find(|dot| !(accepts_prepared && self.replica.is_prepared(cell, *dot, mine)));
+        };
         CellLoader::new(self).read(cell, &Vec::new, visit).await?;
         Ok(missing)
     }
@@ -402,7 +401,7 @@ impl Coordinator {
         let mut polls = 0;
         // The delta that produces this version may still be in flight.
         let wanted = loop {
-            match self.unstored_version(&cell, &header).await? {
+            match self.missing_locally(&cell, &header, false).await? {
                 None => return Ok(Vec::new()),
                 Some(wanted) if polls == POLLS_PER_KEY => break wanted,
                 Some(_) => polls += 1,
@@ -421,7 +420,7 @@ impl Coordinator {
         if timeout(PROGRESS_INTERVAL, done.cancelled()).await.is_err() {
             return Ok(STILL_FETCHING.to_vec());
         }
-        self.unstored_version(&cell, &header).await?.map_or(Ok(Vec::new()), |_| Err(Failure::Changed))
+        self.missing_locally(&cell, &header, false).await?.map_or(Ok(Vec::new()), |_| Err(Failure::Changed))
     }
 
     /// Fetches the whole collection at `key` from `leader` and stores it, unless that is already under way.

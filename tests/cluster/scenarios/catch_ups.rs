@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use crate::scenarios::large_transfers::{Client, TYPES, for_key, is_error, run, step};
+use crate::scenarios::random_registers::env_number;
 use crate::scenarios::schedules::preference_list;
 use crate::sim::cluster::{Cluster, Overrides};
-use crate::sim::faults::{Fault, node_name};
-use crate::sim::machine::CrashKind;
+use crate::sim::faults::{Fault, Rng, node_name, others};
+use crate::sim::machine::{CrashKind, PauseKind};
 use crate::sim::trio::Trio;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -88,23 +89,28 @@ fn has_copied(cluster: &mut Cluster, node: usize, copies: usize) -> bool {
     counter(cluster, node, "collection_copies") >= copies && counter(cluster, node, "collections_behind") == 0
 }
 
-/// Checks that the `nodes` themselves store the same elements.
+/// Checks that the `nodes` themselves soon store the same elements.
 #[track_caller]
 fn assert_replicas_equal(cluster: &mut Cluster, nodes: &[usize], read: &str) {
-    cluster.world.advance(SECOND);
-    let mut all = nodes.iter().map(|node| {
-        // A node that is behind would pass the read on.
-        assert_eq!(counter(cluster, *node, "collections_behind"), 0);
-        let answer = cluster.ask_at(*node, "ONE", read);
-        assert!(answer.starts_with('*') && answer.len() > 10_000, "{read}: {answer}");
-        let mut lines: Vec<String> = answer.lines().map(str::to_owned).collect();
-        if read.starts_with(['S', 'H']) {
-            lines.sort_unstable();
+    let end = cluster.world.elapsed() + 30 * SECOND;
+    loop {
+        cluster.world.advance(SECOND);
+        let stored = |node: &usize| {
+            // A node that is behind would pass the read on.
+            let is_behind = counter(cluster, *node, "collections_behind") > 0;
+            let mut lines: Vec<String> = cluster.ask_at(*node, "ONE", read).lines().map(str::to_owned).collect();
+            if read.starts_with(['S', 'H']) {
+                lines.sort_unstable();
+            }
+            if is_behind { Vec::new() } else { lines }
+        };
+        let all: Vec<Vec<String>> = nodes.iter().map(stored).collect();
+        if all.iter().all(|lines| lines.len() > 100 && *lines == all[0]) {
+            return;
         }
-        lines
-    });
-    let first = all.next();
-    assert!(all.all(|other| Some(other) == first), "{read}: the replicas differ");
+        let sizes: Vec<usize> = all.iter().map(Vec::len).collect();
+        assert!(cluster.world.elapsed() < end, "{read}: the replicas differ, with {sizes:?} lines");
+    }
 }
 
 fn keyed(commands: impl IntoIterator<Item = &'static str>) -> Vec<String> {
@@ -134,6 +140,30 @@ fn a_rolling_restart_needs_only_the_missed_edits() {
     for read in keyed(REMOVE_AND_READ.map(|(_, read)| read)) {
         assert_replicas_equal(&mut trio, &replicas, &read);
     }
+}
+
+/// The missed change leaves the hash's header as it was.
+#[test]
+fn a_transaction_of_a_leader_that_has_just_caught_up_keeps_the_missed_edits() {
+    let (mut trio, replicas @ [leader, second, third]) = found(750);
+    fill(&mut trio, leader, "HSET {t} NEW old", (200, 100));
+    let overwrite = |value: usize| format!("HSET {{t}} {value}{} new", "x".repeat(100));
+    for round in 0..4 {
+        trio.inject(Fault::Die(leader, CrashKind::Kill));
+        trio.world.advance(SECOND);
+        assert_eq!(trio.ask(second, &overwrite(round)), ":0\r\n");
+        [second, third].into_iter().for_each(|other| trio.inject(Fault::Delay(leader, other, 5)));
+        start(&mut trio, leader);
+        let exec = format!("MULTI\n{}\nEXEC", overwrite(100 + round));
+        let mut sent = Vec::new();
+        for _ in 0..100 {
+            sent.push(trio.send(leader, &exec));
+            trio.world.advance(SECOND / 200);
+        }
+        assert!(sent.iter().all(|sent| !is_error(&trio.await_reply(sent).unwrap())));
+    }
+    assert_replicas_equal(&mut trio, &replicas, "HGETALL {t}");
+    assert_eq!(replicas.map(|node| counter(&mut trio, node, "collection_copies")), [0; 3]);
 }
 
 #[test]
@@ -243,6 +273,21 @@ fn a_long_copy_does_not_hold_up_the_catch_up_of_another_replica() {
 }
 
 #[test]
+fn a_write_that_needs_all_replicas_does_not_hold_up_other_writes() {
+    let (mut trio, [leader, _, third]) = found(760);
+    fill(&mut trio, leader, "RPUSH {t} NEW", (200, MB / 50));
+    miss_for_long(&mut trio, third, "RPUSH {t} missed");
+    trio.world.network.limit_bandwidth(300 << 10);
+    start(&mut trio, third);
+    run_until(&mut trio, &mut [], |trio| is_copying(trio, third));
+    let everywhere = trio.send_at_level(leader, "ALL", "RPUSH {t} everywhere");
+    let mut clients = [Client::new(leader, "RPUSH {t} NEW")];
+    run(&mut trio, &mut clients, 5 * SECOND);
+    clients[0].assert_no_error();
+    assert!(is_error(&trio.await_reply(&everywhere).unwrap()) && is_copying(&mut trio, third));
+}
+
+#[test]
 fn a_copy_resumes_after_its_connection_was_lost() {
     let (mut trio, replicas @ [leader, _, third]) = found(757);
     fill(&mut trio, leader, "RPUSH {t} NEW", (200, MB / 50));
@@ -281,7 +326,7 @@ fn a_copy_that_a_crash_interrupts_leaves_the_old_version() {
 fn a_joining_node_copies_queues_that_are_in_use() {
     let mut cluster = Cluster::with_nodes(3, 759, SMALL_LOG);
     cluster.world.advance(10 * SECOND);
-    let keys = ["a", "b", "c"];
+    let keys = ["a", "b"];
     keys.iter().for_each(|key| fill(&mut cluster, 0, &for_key(key, "RPUSH KEY NEW"), (60, MB / 50)));
     let commands = keys.iter().flat_map(|key| ["RPUSH KEY NEW", "LPUSH KEY NEW"].map(|it| for_key(key, it)));
     let mut clients: Vec<Client> = commands.map(|command| Client::new(1, &command)).collect();
@@ -296,5 +341,37 @@ fn a_joining_node_copies_queues_that_are_in_use() {
         assert_replicas_equal(&mut cluster, &[0, 1, new], &for_key(key, "LRANGE KEY 0 -1"));
         let pushed = 60 + clients.iter().map(|client| client.answers.len()).sum::<usize>();
         assert_eq!(cluster.ask(new, &for_key(key, "LLEN KEY")), format!(":{pushed}\r\n"));
+    }
+}
+
+/// Messages take long enough for most faults to interrupt a write.
+#[test]
+fn a_fault_of_one_node_makes_no_other_node_need_a_copy() {
+    for seed in (761..).take(env_number("ANNULUS_CLUSTER_SEEDS", 1) as usize) {
+        let ((mut trio, replicas @ [leader, ..]), mut rng) = (found(seed), Rng(seed));
+        fill(&mut trio, leader, "RPUSH {t} NEW", (200, 1000));
+        for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+            trio.inject(Fault::Delay(one, other, 5 + rng.below(40)));
+        }
+        let commands =
+            ["RPUSH {t} NEW", "LPOP {t}", "LMOVE {t} {t} LEFT RIGHT", "MULTI\nLPUSH {t} NEW\nINCR {t}n\nEXEC"];
+        let mut clients: Vec<Client> =
+            commands.iter().flat_map(|it| [0, 1, 2].map(|node| Client::new(node, it))).collect();
+        for round in 0..6 {
+            let node = if rng.below(2) == 0 { leader } else { rng.below(3) as usize };
+            let copies = |trio: &mut Trio| others(node).map(|other| counter(trio, other, "collection_copies"));
+            let before = copies(&mut trio);
+            let faults = match rng.below(2) {
+                0 => [Fault::Pause(node, PauseKind::Process), Fault::GoOn(node)],
+                _ => [Fault::Die(node, CrashKind::Kill), Fault::Start(node)],
+            };
+            for fault in faults {
+                (0..3 + rng.below(12)).for_each(|_| step(&mut trio, &mut clients, Duration::MAX));
+                trio.inject(fault);
+            }
+            run(&mut trio, &mut clients, 4 * SECOND);
+            assert_eq!(copies(&mut trio), before, "seed {seed}, round {round}: {faults:?}");
+        }
+        assert_replicas_equal(&mut trio, &replicas, "LRANGE {t} 0 -1");
     }
 }

@@ -319,14 +319,12 @@ fn writes_wait_only_until_a_majority_has_caught_up() {
     let (mut trio, [leader, second, third]) = found(738);
     fill(&mut trio, leader, "RPUSH {t} NEW", (75, MB / 50));
     [second, third].into_iter().for_each(|other| trio.inject(Fault::Delay(leader, other, 50)));
-    let lost = trio.send(leader, "RPUSH {t} missed");
+    // It rewrites the list, so that a replica that misses it needs a copy.
+    let lost = trio.send(leader, "LINSERT {t} BEFORE last missed");
     // Only the leader has the change.
     trio.world.advance(120 * MS);
     [second, third].into_iter().for_each(|other| trio.inject(Fault::Die(other, CrashKind::Kill)));
     assert!(is_error(&trio.await_reply(&lost).unwrap()));
-    // It forgets the edit, so the others need a copy.
-    trio.inject(Fault::Die(leader, CrashKind::Kill));
-    trio.inject(Fault::Start(leader));
     trio.inject(Fault::Heal);
     trio.world.network.limit_bandwidth(3 << 20);
     [second, third].into_iter().for_each(|other| trio.inject(Fault::Start(other)));

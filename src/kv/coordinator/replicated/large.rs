@@ -132,7 +132,8 @@ impl<'a> SegmentRun<'a> {
             return None;
         }
         if !read.headers.is_empty()
-            && let Ok(Some(missing)) = self.coordinator.missing_locally(&Replica::cell(key.0, &key.1), &found).await
+            && let Ok(Some(missing)) =
+                self.coordinator.missing_locally(&Replica::cell(key.0, &key.1), &found, mode == OnTransfer::Fetch).await
             && let Some((_, node)) = read.headers.iter().find(|(dot, _)| *dot == missing)
         {
             return Some(LaggingReplica::Leader(*node, missing));

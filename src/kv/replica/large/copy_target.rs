@@ -137,15 +137,9 @@ impl Replica {
         self.large_store.targets.bases(cell, mine).iter().map(|base| base.dot).collect()
     }
 
-    /// Returns a version of `theirs` whose elements are neither stored nor prepared here.
-    pub(crate) fn unprepared_version(
-        &self,
-        cell: &[u8],
-        mine: &RecordView<'_>,
-        theirs: &RecordView<'_>,
-    ) -> Option<Dot> {
-        let mut missing = missing_versions(mine, theirs).map(|version| version.dot);
-        missing.find(|dot| self.large_store.targets.prepared(cell, *dot, mine).is_none())
+    /// Whether the version `dot` of `cell` is prepared, given the local record.
+    pub(crate) fn is_prepared(&self, cell: &[u8], dot: Dot, mine: &RecordView<'_>) -> bool {
+        self.large_store.targets.prepared(cell, dot, mine).is_some()
     }
 
     /// Prepares the versions of `theirs` that are missing at `cell`, from `steps` by their dots. Blocks on disk.

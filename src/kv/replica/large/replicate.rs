@@ -20,9 +20,10 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::replica::apply::{Applied, Workspace, needs_chunks};
 use crate::replica::cell_op::{CellOp, raw_view};
 use crate::replica::cells::{Cells, SingleKeyCells};
-use crate::replica::large::delta::{DeltaChain, ElementChange, KeyState, is_large, put_replicated};
+use crate::replica::key::key_head;
+use crate::replica::large::delta::{DeltaChain, ElementChange, KeyState, has_delta, is_large, put_replicated};
 use crate::replica::large::lists::end_of;
-use crate::replica::large::merge::Localized;
+use crate::replica::large::merge::{Localized, missing_versions};
 use crate::replica::large::value::{EMPTY_VALUE, ElementQuery};
 use crate::replica::large::{CellAccess, LargeError};
 use crate::replica::leader::{LeaderContext, MajorityRead, Repropose};
@@ -236,6 +237,17 @@ impl Replica {
         let Some(MajorityRead { record, fence, is_in_sync: is_equal }) = leader.quorum else {
             return Err(Failure::Moved.into());
         };
+        if others.is_none() && has_delta(&record.view()) {
+            // The caller derives its delta from the headers before and after, which a catch-up may leave equal.
+            let (mut is_behind, flushed) = (false, self.flush_time(key_head(key).unwrap_or_default().1));
+            let mut check = |mine: RecordView<'_>| {
+                is_behind = missing_versions(&mine, &record.view().after_flush(flushed)).next().is_some()
+            };
+            _ = access.read(key, &mut |bytes| self.visible_record(key, bytes).map_or((), &mut check))?;
+            if is_behind {
+                return Err(Failure::Moved.into());
+            }
+        }
         let local = match self.localize_record((&mut *access, key), &record.view(), supply, now)? {
             Localized::Unchanged => None,
             Localized::Record(record) => Some(record),
