@@ -160,7 +160,10 @@ fn a_transaction_of_a_leader_that_has_just_caught_up_keeps_the_missed_edits() {
             sent.push(trio.send(leader, &exec));
             trio.world.advance(SECOND / 200);
         }
-        assert!(sent.iter().all(|sent| !is_error(&trio.await_reply(sent).unwrap())));
+        // The first ones come before the node has connected to the others.
+        let answers = sent.iter().map(|sent| trio.await_reply(sent).unwrap());
+        let answers: Vec<String> = answers.skip_while(|answer| answer.contains("-UNAVAILABLE")).collect();
+        assert!(answers.len() > 50 && !is_error(&answers.concat()), "{answers:?}");
     }
     assert_replicas_equal(&mut trio, &replicas, "HGETALL {t}");
     assert_eq!(replicas.map(|node| counter(&mut trio, node, "collection_copies")), [0; 3]);
