@@ -36,6 +36,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use crate::coordinator::catch_up::Goal;
 use crate::coordinator::leader::{LeaderRequest, OwnedKey, encode};
 use crate::coordinator::member_service::{CellLoader, POLLS_PER_KEY};
 use crate::coordinator::{Cluster, Coordinator};
@@ -416,7 +417,8 @@ impl Coordinator {
             return self.fetch_snapshot(cluster, (key, leader)).await.map(|()| Vec::new());
         }
         let others = self.followers(cluster, key).0.into_iter().filter(|node| *node != leader);
-        let done = cluster.start_catch_up(key, wanted, std::iter::once(leader).chain(others).collect())?;
+        let done =
+            cluster.start_catch_up(key, Goal::AtLeast(wanted), std::iter::once(leader).chain(others).collect())?;
         if timeout(PROGRESS_INTERVAL, done.cancelled()).await.is_err() {
             return Ok(STILL_FETCHING.to_vec());
         }

@@ -350,7 +350,7 @@ fn a_joining_node_copies_queues_that_are_in_use() {
 /// Messages take long enough for most faults to interrupt a write.
 #[test]
 fn a_fault_of_one_node_makes_no_other_node_need_a_copy() {
-    for seed in (761..).take(env_number("ANNULUS_CLUSTER_SEEDS", 1) as usize) {
+    for seed in (env_number("ANNULUS_CLUSTER_SEED", 761)..).take(env_number("ANNULUS_CLUSTER_SEEDS", 1) as usize) {
         let ((mut trio, replicas @ [leader, ..]), mut rng) = (found(seed), Rng(seed));
         fill(&mut trio, leader, "RPUSH {t} NEW", (200, 1000));
         for (one, other) in [(0, 1), (0, 2), (1, 2)] {
@@ -373,6 +373,7 @@ fn a_fault_of_one_node_makes_no_other_node_need_a_copy() {
                 trio.inject(fault);
             }
             run(&mut trio, &mut clients, 4 * SECOND);
+            assert!(clients.iter().all(|it| !is_error(it.answers.last().unwrap())), "seed {seed}, round {round}");
             assert_eq!(copies(&mut trio), before, "seed {seed}, round {round}: {faults:?}");
         }
         assert_replicas_equal(&mut trio, &replicas, "LRANGE {t} 0 -1");

@@ -40,6 +40,7 @@ use crate::coordinator::{Cluster, Coordinator};
 use crate::replica::{Failure, PAGE_BYTES, Replica};
 
 pub(super) use message::CatchUpRequest;
+pub(super) use task::Goal;
 
 /// Copies that a node receives at a time. Each keeps one page in memory.
 const COPY_PERMITS: usize = 8;
@@ -142,12 +143,12 @@ impl Cluster {
         self.catch_ups().running.lock().values().any(|catch_up| catch_up.is_yielding() && is_of_placement(catch_up))
     }
 
-    /// Starts to catch up with the version `wanted` of `key`, unless a catch-up of that key is running. `sources` are
+    /// Starts to catch up with `key`, unless a catch-up of that key is running. `sources` are
     /// asked in order. Returns a token that is cancelled at the end, whatever the result.
     pub(super) fn start_catch_up(
         &self,
         key: &OwnedKey,
-        wanted: Dot,
+        goal: Goal,
         sources: Vec<NodeNumber>,
     ) -> Result<CancellationToken, Failure> {
         let (coordinator, cluster) = self.transfers().coordinator().zip(self.weak_self()).ok_or(Failure::Stopping)?;
@@ -163,7 +164,7 @@ impl Cluster {
         running.insert(cell.clone(), CatchUp { partition, done: done.clone(), is_slow: false, has_substitute: false });
         drop(running);
         self.stats().catch_ups.running.fetch_add(1, Ordering::Relaxed);
-        self.background().spawn(CatchUpTask { coordinator, cluster, key: key.clone(), cell, wanted, sources }.run());
+        self.background().spawn(CatchUpTask { coordinator, cluster, key: key.clone(), cell, goal, sources }.run());
         Ok(done)
     }
 }
@@ -185,7 +186,7 @@ impl Coordinator {
         if !sources.contains(&node) {
             sources.push(node);
         }
-        let done = cluster.start_catch_up(key, wanted, sources)?;
+        let done = cluster.start_catch_up(key, Goal::AsAt(node, wanted), sources)?;
         while timeout(POLL_PAUSE, done.cancelled()).await.is_err() {
             if cluster.yields(cluster.view().placement(partition)) {
                 return Err(Failure::NotFirst);

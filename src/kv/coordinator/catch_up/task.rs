@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::NodeNumber;
-use annulus_model::causality::{Dot, Record, Time};
+use annulus_model::causality::{Dot, Record, RecordView, Time};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::coordinator::catch_up::message::{CatchUpRequest, SenderState, read_chunks, read_edits};
@@ -33,9 +33,27 @@ pub(super) struct CatchUpTask {
     pub(super) cluster: Arc<Cluster>,
     pub(super) key: OwnedKey,
     pub(super) cell: Vec<u8>,
-    /// A replica that knows nothing of this version cannot help.
-    pub(super) wanted: Dot,
+    pub(super) goal: Goal,
     pub(super) sources: Vec<NodeNumber>,
+}
+
+/// The version that a catch-up is for.
+#[derive(Clone, Copy)]
+pub(in crate::coordinator) enum Goal {
+    /// This version or a later one.
+    AtLeast(Dot),
+    /// The version that the leader's majority read has found at this node. *Breaks otherwise:* the leader prepares a
+    /// later one from a replica outside that majority, reads again, and still has the wrong version.
+    AsAt(NodeNumber, Dot),
+}
+
+impl Goal {
+    fn is_met_by(self, node: NodeNumber, record: &RecordView<'_>) -> bool {
+        match self {
+            Goal::AsAt(other, dot) if other != node => record.versions().any(|version| version.dot == dot),
+            Goal::AtLeast(dot) | Goal::AsAt(_, dot) => record.covers(dot),
+        }
+    }
 }
 
 /// Another replica's record, with all steps that it has towards it.
@@ -88,8 +106,10 @@ impl CatchUpTask {
 
     async fn catch_up(&self) -> Result<(), Failure> {
         let stats = &self.cluster.stats().catch_ups;
+        let (Goal::AtLeast(wanted) | Goal::AsAt(_, wanted)) = self.goal;
         for copies in 0.. {
-            match self.use_edits().await? {
+            // Another replica may have taken the lead during a copy.
+            match self.use_edits(if copies == 0 { self.goal } else { Goal::AtLeast(wanted) }).await? {
                 EditResult::Done(versions) => {
                     ClusterStats::add(&stats.from_edits, u64::from(copies == 0 && versions > 0));
                     return Ok(());
@@ -103,12 +123,14 @@ impl CatchUpTask {
     }
 
     /// Asks one source after the other for the missed edits, and merges the first record that they lead to.
-    async fn use_edits(&self) -> Result<EditResult, Failure> {
+    async fn use_edits(&self, goal: Goal) -> Result<EditResult, Failure> {
         let (transfers, mut to_copy) = (self.cluster.transfers(), Vec::new());
         let _permit = transfers.follower_permit().await;
         let _buffer = transfers.buffer_deltas(&self.cell);
         for node in self.sources.iter().copied() {
-            let Ok(Offer { record, fence, chunk_sets, steps, state }) = self.fetch_offer(node).await else { continue };
+            let Ok(Offer { record, fence, chunk_sets, steps, state }) = self.fetch_offer(node, goal).await else {
+                continue;
+            };
             let (replica, cell, theirs) =
                 (Arc::clone(&self.coordinator.replica), self.cell.clone(), Arc::clone(&record));
             let prepared = self.coordinator.on_pool(move || replica.prepare_versions(&cell, &theirs.view(), &steps));
@@ -131,7 +153,7 @@ impl CatchUpTask {
         best.map(|(_, node, chunk_set)| EditResult::Copy(node, chunk_set)).ok_or(Failure::Changed)
     }
 
-    async fn fetch_offer(&self, node: NodeNumber) -> Result<Offer, Failure> {
+    async fn fetch_offer(&self, node: NodeNumber, goal: Goal) -> Result<Offer, Failure> {
         let (replica, mut known) = (&self.coordinator.replica, Vec::new());
         let mut loader = CellLoader::new(&self.coordinator);
         loader.read(&self.cell, &Vec::new, &mut |mine| known = replica.base_versions(&self.cell, mine)).await?;
@@ -140,7 +162,7 @@ impl CatchUpTask {
             let (state, answer) = self.ask(node, CatchUpRequest::edits(&known), MIN_RETRY_TIME).await?;
             let (fence, page) = read_edits(&answer).map_err(|_| self.unanswered(node))?;
             let record = Record::decode(page.record).map_err(|_| self.unanswered(node))?;
-            if !record.view().covers(self.wanted) {
+            if !goal.is_met_by(node, &record.view()) {
                 return Err(Failure::Changed);
             }
             let ends = page.steps.chunk_by(|step, next| step.dot == next.base).filter_map(<[EditStep]>::last);

@@ -31,7 +31,7 @@ use crate::replica::{Failure, Replica};
 
 /// How long copies and prepared versions are kept without being used.
 const TTL: Duration = Duration::from_secs(60);
-/// Copies kept per key: one for each sibling.
+/// Copies, and earlier prepared versions, kept per key: one for each sibling.
 const MAX_COPIES: usize = annulus_model::causality::MAX_VERSIONS;
 /// The prepared versions of all keys may be as large as this many catch-ups.
 const MAX_CATCH_UPS: usize = 4;
@@ -176,7 +176,12 @@ impl Replica {
         // Another replica may be a few steps behind the sender, and ask here next.
         steps.values().for_each(|step| store.edit_log.record(cell, step.clone()));
         let count = prepared.len();
-        store.targets.update(cell, self.clock.monotonic(), |target| target.prepared = prepared);
+        store.targets.update(cell, self.clock.monotonic(), |target| {
+            // A leader may need siblings from different replicas together.
+            let earlier = std::mem::replace(&mut target.prepared, prepared);
+            let is_useful = |old: &Arc<PreparedVersion>| old.base.is_intact(&mine) && !theirs.covers(old.dot);
+            target.prepared.extend(earlier.into_iter().filter(is_useful).take(MAX_COPIES));
+        });
         store.targets.trim(MAX_CATCH_UPS * store.edit_log.catch_up_limit());
         Ok(Preparation::Done(count))
     }
