@@ -137,6 +137,17 @@
 //! | a blocked client whose attempt meets a change of leader keeps waiting | `each_job_is_delivered_once_and_promptly_while_nodes_join` |
 //! | a periodic check asks a majority | `check_finds_a_write_that_the_leader_has_missed`, `element_of_a_lost_wakeup_goes_to_another_node` |
 //! | loads and flushes of scripts go to all nodes, and a node fetches a script that it misses | `script_cached_through_one_node_is_known_on_all_until_flushed`, `loaded_script_outlives_its_node_and_reaches_absent_and_new_ones` |
+//! | **11 Large collections** | |
+//! | a replica fetches only the edits that it has missed, from any replica that has them | `a_rolling_restart_needs_only_the_missed_edits`, `edits_that_the_leader_has_forgotten_come_from_another_replica` |
+//! | nothing of a catch-up shows before all of it is stored | `a_copy_that_a_crash_interrupts_leaves_the_old_version` |
+//! | a prepared version is used only while its base is unchanged | `prepared_version_is_not_used_after_its_base_has_changed`, `copy_is_not_used_after_data_was_lost` |
+//! | a chunk that changes during a copy is sent again | `copy_includes_the_changes_made_between_its_pages`, `a_joining_node_copies_queues_that_are_in_use` |
+//! | writers wait for a copy that cannot keep up | `writers_that_outpace_a_copy_are_slowed_down` |
+//! | the sender of a copy keeps its last page | `a_copy_resumes_after_its_connection_was_lost` |
+//! | compaction spares the chunks of a copy | `compaction_spares_a_copy_until_it_is_stored_or_abandoned` |
+//! | a long copy delays no other replica's catch-up, and no write that a majority can acknowledge | `a_long_copy_does_not_hold_up_the_catch_up_of_another_replica`, `a_write_that_needs_all_replicas_does_not_hold_up_other_writes` |
+//! | a replica yields the partition during a long catch-up, unless its sender is catching up too | `a_leader_that_needs_a_copy_yields_until_it_has_caught_up`, `two_replicas_that_copy_from_each_other_do_not_both_yield` |
+//! | the size limit stays until all members can copy in pages | `size_is_limited_until_all_peers_copy_pages` |
 
 #![expect(clippy::unwrap_used, reason = "what fails here fails the test")]
 
