@@ -60,6 +60,7 @@ impl Services {
             topology: self.topology.topology(),
             cluster: self.coordinator.cluster().map(|cluster| cluster.stats()),
             wakeup_registrations: self.coordinator.replica().waiting().registration_count(),
+            lock_holders: self.coordinator.lock_holders(),
             levels: self.levels,
             channels: &self.channels,
             shows_cluster: self.admin.tunables().shows_cluster,

@@ -239,6 +239,7 @@ fn cluster(report: &StatusReport<'_>, lines: &mut Lines) {
     lines.line("cluster_clocks_apart_ms", clock.skew_ms);
     lines.line("collection_max_bytes", report.status.collection_max_bytes.unwrap_or(0));
     if let Some(cluster) = report.cluster {
+        lines.line("cluster_lock_holders", report.lock_holders);
         lines.line("cluster_wakeup_registrations", report.wakeup_registrations);
         for (name, count) in cluster.named_counters() {
             lines.line(&format!("coordinated_{name}"), count);

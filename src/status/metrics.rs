@@ -272,6 +272,7 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
         let kind = if purpose == QuorumOp::Read { "read" } else { "write" };
         board.count(&metrics::QUORUMS, &[kind, level, ended.name()], count);
     }
+    board.gauge(&metrics::LOCK_HOLDERS, &[], report.lock_holders as f64);
     board.gauge(&metrics::WAKEUP_REGISTRATIONS, &[], report.wakeup_registrations as f64);
     for (name, count) in stats.named_counters() {
         let metric = match name {
@@ -287,6 +288,9 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
             "scripts_fetched" => Some(&metrics::SCRIPTS_FETCHED),
             "takeovers" => Some(&metrics::TAKEOVERS),
             "journaled" => Some(&metrics::TXN_LOGGED),
+            "txn_batches" => Some(&metrics::TXN_BATCHES),
+            "txn_reruns" => Some(&metrics::TXN_RERUNS),
+            "lock_waits" => Some(&metrics::LOCK_WAITS),
             "completed" => Some(&metrics::COMPLETED),
             "settled" => Some(&metrics::REPROPOSED),
             _ => None,

@@ -22,6 +22,8 @@ pub(crate) struct StatusReport<'a> {
     pub cluster: Option<&'a ClusterStats>,
     /// The registrations of blocked clients that it holds as a leader.
     pub wakeup_registrations: usize,
+    /// The transaction logs that hold locks on it.
+    pub lock_holders: usize,
     /// The default consistency levels.
     pub levels: SessionLevels,
     /// Pub/sub subscriptions.

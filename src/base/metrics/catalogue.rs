@@ -353,6 +353,28 @@ topics! {
             "Transactions, scripts and multi-key commands that this node wrote to a transaction log to make them \
              atomic."
         );
+        TXN_BATCHES = counter(
+            "annulus_transaction_batches_total",
+            &[],
+            "Writes of a transaction log by this node. Each commits all transactions that were waiting."
+        );
+        TXN_RERUNS = counter(
+            "annulus_transaction_reruns_total",
+            &[],
+            "Times that this node ran a transaction or script again, with keys that it had not declared or with \
+             elements fetched from disk or from a replica."
+        );
+        LOCK_WAITS = counter(
+            "annulus_lock_waits_total",
+            &[],
+            "Times that a read or write waited on this node because a transaction had locked its key."
+        );
+        LOCK_HOLDERS = gauge(
+            "annulus_lock_holders",
+            &[],
+            "Transaction logs that hold key locks on this node. Above 0 without transactions, it means that a log \
+             has no majority."
+        );
         COMPLETED = counter(
             "annulus_completed_keys_total",
             &[],

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use annulus_base::types::Args;
 use annulus_script::{Script, ScriptOrigin, ScriptSha, check_syntax};
 
+use crate::command::connection::shared_scripts::NOT_BUSY;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
@@ -130,13 +131,14 @@ fn finish_flush(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn finish_kill(finishing: &mut FinishContext<'_>) -> FinishResult {
-    match finishing.services.scripts.running() {
-        Some(running) => {
-            running.kill();
-            finishing.ok()
-        }
-        None => finishing.fail(&CommandError::text("NOTBUSY No scripts in execution right now.")),
+    if finishing.phase > 0 || finishing.services.scripts.kill_running() {
+        return finishing.ok();
     }
+    let Some(killed) = finishing.services.shared_scripts.kill_elsewhere().filter(|_| !finishing.session.in_exec) else {
+        return finishing.fail(&CommandError::text(NOT_BUSY));
+    };
+    finishing.batch.wait_for(killed);
+    FinishResult::More
 }
 
 fn finish_debug(finishing: &mut FinishContext<'_>) -> FinishResult {

@@ -10,6 +10,7 @@
 //! 1 (fetch)  | SHA-1 in hex        1 and the text, or nothing
 //! 2 (load)   | text                nothing
 //! 3 (flush)                        nothing
+//! 4 (kill)                         1 if a script was running
 //! ```
 //!
 //! Invariant: a script is cached under the SHA-1 that this node has computed from its text.
@@ -21,6 +22,7 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Args, NodeNumber};
 use annulus_kv::coordinator::{Cluster, Coordinator, ExternalFuture};
+use annulus_kv::replica::Failure;
 use annulus_kv::wire::PeerMessage;
 use annulus_model::membership::WireFormat;
 use annulus_script::{Script, ScriptCache, ScriptOrigin, ScriptSha};
@@ -36,6 +38,9 @@ const FIND: u8 = 0;
 const FETCH: u8 = 1;
 const LOAD: u8 = 2;
 const FLUSH: u8 = 3;
+const KILL: u8 = 4;
+
+pub(super) const NOT_BUSY: &str = "NOTBUSY No scripts in execution right now.";
 
 /// The length of a SHA-1 in hexadecimal.
 const SHA_DIGITS: usize = 40;
@@ -89,6 +94,18 @@ impl SharedScripts {
         self.announce((FLUSH, &[]), may_wait)
     }
 
+    /// Returns the future that kills the scripts running on other members, and fails if there are none.
+    pub(super) fn kill_elsewhere(&self) -> Option<ExternalFuture> {
+        let cluster = Arc::clone(self.sharing_cluster()?);
+        Some(Box::pin(async move {
+            let (mut calls, mut has_killed) = (cluster.ask(&cluster.responsive_peers(), SCRIPT_TOPIC, &[KILL]), false);
+            while let Some((_, answer)) = calls.next().await {
+                has_killed |= answer == [1];
+            }
+            if has_killed { Ok(()) } else { Err(Failure::Remote(NOT_BUSY.into())) }
+        }))
+    }
+
     /// Answers another member's request. Returns `None` if it is malformed.
     pub(crate) fn answer(&self, request: &[u8]) -> Option<PeerMessage> {
         let mut answer = Vec::new();
@@ -107,6 +124,7 @@ impl SharedScripts {
                 self.cache.insert(&Arc::new(Script::new(text).ok()?), ScriptOrigin::Loaded);
             }
             (&FLUSH, []) => self.cache.clear(),
+            (&KILL, []) => answer.push(u8::from(self.cache.kill_running())),
             _ => return None,
         }
         Some(PeerMessage::cold_answer(SCRIPT_TOPIC, &answer))

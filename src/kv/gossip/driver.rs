@@ -248,6 +248,9 @@ impl Gossip {
         if state.membership.is_agreed(WireFormat::INITIATOR_FIRST) {
             peers.refuse_old_handshake();
         }
+        if state.membership.is_agreed(WireFormat::LOCKS) {
+            peers.require_locks();
+        }
         let (chosen, open) = (state.membership.choose_targets(&numbers, 0, now).peers, state.membership.open(now));
         let all_know_markers = !state.membership.is_unknown_to_some(WireFormat::DELETE_MARKERS);
         let all_read_prunable = state.membership.is_agreed(WireFormat::PRUNABLE);

@@ -47,7 +47,7 @@ enum Disposition {
     /// A command that reads its keys first, and is planned when it runs.
     Atomic(ResolvedCommand),
     /// A whole transaction.
-    Transaction,
+    Transaction(Option<txn::Routing>),
     /// Answered with this error.
     Refused(CommandError),
     /// Not run: this node may not coordinate it.
@@ -240,9 +240,12 @@ impl ForwardedService {
                 Disposition::Atomic(resolved) => {
                     Box::pin(self.run_atomic(&mut stage, resolved, command.arguments)).await
                 }
-                Disposition::Transaction => {
-                    if let Some(encoded) = txn::encoded_exec(command.arguments) {
-                        verdict = Some(Box::pin(stage.run_forwarded_exec(encoded, &self.scripting)).await);
+                Disposition::Transaction(routing) => {
+                    let encoded = (routing, command.arguments.get(1));
+                    verdict = Box::pin(stage.run_forwarded_exec(encoded, &self.scripting)).await;
+                    if verdict.is_none() {
+                        response.items.push(&wire::Reply::Refused(Refusal::bare(RefusalReason::NotMember)));
+                        continue;
                     }
                 }
                 Disposition::Refused(error) => stage.reply().error(&*error.0),
@@ -359,11 +362,11 @@ fn plan_group(
 
 /// Plans one command, if this node may coordinate it.
 fn plan(stage: &mut ExecContext<'_>, args: Args<'_>, is_only: bool) -> Disposition {
-    if is_only && txn::encoded_exec(args).is_some() {
+    if is_only && let Some((routing, _)) = txn::encoded_exec(args) {
         // The sender tries the next replica only after this refusal.
         let is_replica = |key| stage.services.coordinator.coordinates_key((stage.session.database, key));
         return if args.iter().nth(2).is_none_or(is_replica) {
-            Disposition::Transaction
+            Disposition::Transaction(routing)
         } else {
             Disposition::WrongNode
         };

@@ -20,7 +20,7 @@ use annulus_base::types::{Args, Lsn, Span};
 use annulus_env::Clock;
 use annulus_kv::coordinator::{Batch, LookupCounts, TxnTurn, TxnView};
 use annulus_resp::{AuthState, Reply, parse_i64};
-use annulus_script::{Interpreter, Invocation, Options, Script, ScriptLimits, ScriptOrigin, ScriptSha, StopReason};
+use annulus_script::{Interpreter, Invocation, Options, RunningScript, Script, ScriptLimits, ScriptOrigin, ScriptSha, StopReason};
 use smallvec::SmallVec;
 use tokio::time::timeout;
 
@@ -321,7 +321,7 @@ impl ScriptJob {
     fn run(mut self) -> ScriptJobResult {
         let begun = self.clock.monotonic();
         let running = self.services.scripts.begin_exclusive(begun);
-        let _ended = RunningScriptGuard(&self.services);
+        let _ended = RunningScriptGuard(&self.services, Arc::clone(&running));
         let mut output = Vec::new();
         let (session, batch, services) = (&mut self.session, &mut self.batch, &*self.services);
         let mut exec =
@@ -337,11 +337,11 @@ impl ScriptJob {
     }
 }
 
-/// Records on drop that no script is blocking writers any more.
-struct RunningScriptGuard<'a>(&'a Services);
+/// Records on drop that the script has ended.
+struct RunningScriptGuard<'a>(&'a Services, Arc<RunningScript>);
 
 impl Drop for RunningScriptGuard<'_> {
     fn drop(&mut self) {
-        self.0.scripts.end_exclusive();
+        self.0.scripts.end_exclusive(&self.1);
     }
 }

@@ -23,7 +23,7 @@ use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::pipeline::is_monitored;
 use crate::server::scripts::ScriptRuntime;
 use crate::server::txn::encode::{Routing, decode_exec, encode_exec};
-use crate::server::txn::keys::{KeyRef, RunsOn, can_defer_keyless, exec_routing_key, placements};
+use crate::server::txn::keys::{KeyRef, RunsOn, can_defer_keyless, exec_routing_key, placements, txn_keys};
 use crate::server::txn::route::ClusterTxn;
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
 use crate::server::txn::script::{inline_sources, with_source};
@@ -197,13 +197,14 @@ impl ExecContext<'_> {
     }
 
     /// Runs a transaction that another node has forwarded. Its replies are concatenated; there are none if it did not run.
+    /// Returns `None` if this node cannot lead its log, so that the next replica has to.
     pub(in crate::server) async fn run_forwarded_exec(
         &mut self,
         (routing, encoded): (Option<Routing>, &[u8]),
         scripting: &ScriptRuntime,
-    ) -> CommandVerdict {
+    ) -> Option<CommandVerdict> {
         // With the sources of its scripts it may exceed the size limit of a queue.
-        let Some((queue, watched)) = decode_exec(encoded) else { return CommandVerdict::Sequential };
+        let Some((queue, watched)) = decode_exec(encoded) else { return Some(CommandVerdict::Sequential) };
         self.session.in_exec = routing.is_none_or(|routing| routing.is_exec);
         let mut commands = queued_commands(&queue);
         let evals = inline_sources(&commands, &self.services.scripts);
@@ -214,17 +215,23 @@ impl ExecContext<'_> {
         }
         let (commands, watched, levels) = (&commands[..], &watched[..], self.session_levels());
         let outcome = match routing {
-            Some(routing) => ClusterTxn { commands, watched, levels, routing }.run_here(self, scripting).await,
+            Some(routing) => {
+                let (txn, coordinator) = (ClusterTxn { commands, watched, levels, routing }, &self.services.coordinator);
+                if txn.log(coordinator, &txn_keys(self.session.database, commands, watched)).is_some_and(|log| !coordinator.may_lead(log)) {
+                    return None;
+                }
+                txn.run_here(self, scripting).await
+            }
             None => Txn::new(commands, watched, scripting).run(self, TxnScope::Slot(SlotTxn::Exec)).await,
         };
-        match outcome {
+        Some(match outcome {
             TxnOutcome::Elsewhere(_) => CommandVerdict::NeedsGlobalLog,
             TxnOutcome::Done => CommandVerdict::Done,
             TxnOutcome::Failed => CommandVerdict::Failed,
             TxnOutcome::WatchChanged | TxnOutcome::WatchUnknown(_) => CommandVerdict::Changed,
             TxnOutcome::NeedsSequential => CommandVerdict::Sequential,
             TxnOutcome::NotLeader(_) => CommandVerdict::NotLeader,
-        }
+        })
     }
 
     /// Takes over the leader's answer to [`ExecContext::run_forwarded_exec`].

@@ -40,6 +40,11 @@ pub(super) struct ClusterTxn<'a> {
 }
 
 impl ClusterTxn<'_> {
+    /// The log for its declared `keys`, or `None` if it has none.
+    pub(super) fn log(self, coordinator: &Coordinator, keys: &[KeyRef<'_>]) -> Option<PartitionId> {
+        if self.routing.is_global { Some(GLOBAL_LOG) } else { log_of(coordinator, keys) }
+    }
+
     /// Runs the transaction on this node, which is to lead its log.
     pub(super) async fn run_here(self, stage: &mut ExecContext<'_>, scripting: &ScriptRuntime) -> TxnOutcome {
         let keys = txn_keys(stage.session.database, self.commands, self.watched);
@@ -70,7 +75,7 @@ impl Reactor {
         let (coordinator, database) = (&self.services.coordinator, stage.session.database);
         let keys = txn_keys(database, txn.commands, txn.watched);
         txn.routing.is_global = txn.commands.iter().any(uses_databases);
-        let mut log = if txn.routing.is_global { Some(GLOBAL_LOG) } else { log_of(coordinator, &keys) };
+        let mut log = txn.log(coordinator, &keys);
         let mut deadline = Instant::now() + cluster.options().timeout;
         loop {
             let (epoch, members) = (coordinator.epoch(), log.map(|log| coordinator.partition_leaders(log)));

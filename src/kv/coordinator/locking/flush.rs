@@ -12,12 +12,10 @@ use annulus_model::causality::Time;
 use annulus_model::quorum::ConsistencyLevel;
 use tokio::time::{Instant, sleep};
 
-use crate::coordinator::forward::probe_liveness;
 use crate::coordinator::locking::executor::ExecutorTask;
 use crate::coordinator::locking::message::{FlushResponse, NoAnswer, TxnRequest};
 use crate::coordinator::locking::{LockError, LockingTxn, TurnResult};
 use crate::coordinator::{Batch, Cluster, CommitQueue, Coordinator};
-use crate::peer::CallContext;
 use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
@@ -40,27 +38,20 @@ impl Coordinator {
         let limit = cluster.options().timeout;
         let deadline = Instant::now() + limit;
         loop {
-            let view = cluster.view();
-            let leader = cluster.leader_candidates(view.placement(GLOBAL_LOG)).first().copied();
-            let (leader, now) = (leader.ok_or_else(|| cluster.no_coordinator_error())?, Instant::now());
-            let terms = CallContext { epoch: view.topology.epoch(), time: Time::ZERO, now, deadline };
-            drop(view);
-            let response = if leader == cluster.me() {
-                Ok(self.execute_flush(cluster, flush, queue).await)
-            } else if probe_liveness(cluster, leader, &terms).await {
-                // The leader needs up to one timeout each to lock, to commit and to change the topology.
-                self.ask_txn(cluster, (leader, 3 * limit), &TxnRequest::Flush(flush.0, flush.1.0)).await
-            } else {
-                Err(NoAnswer::Refused)
+            // The leader needs up to one timeout each to lock, to commit and to change the topology.
+            let response = match self.ask_leader(cluster, (GLOBAL_LOG, 3 * limit), &TxnRequest::Flush(flush.0, flush.1.0)).await {
+                Some(response) => response,
+                None => Ok(self.execute_flush(cluster, flush, queue).await),
             };
             match response {
                 Ok(FlushResponse::Done) => return Ok(()),
                 Ok(FlushResponse::Unavailable(text)) => return Err(Failure::Unavailable(text.into())),
                 Ok(FlushResponse::TimedOut(text)) => return Err(Failure::TimedOut(text.into())),
                 Err(NoAnswer::Unknown) => {
-                    let text = format!("{} did not answer; the flush may still take effect", cluster.node_name(leader));
+                    let text = "the leader of the transaction log did not answer; the flush may still take effect";
                     return Err(Failure::TimedOut(text.into()));
                 }
+                Err(NoAnswer::CannotLead) => return Err(cluster.no_coordinator_error()),
                 Ok(FlushResponse::NotLeader) | Err(NoAnswer::Refused) if Instant::now() < deadline => {
                     sleep(RETRY_PAUSE).await;
                 }

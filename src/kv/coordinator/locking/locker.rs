@@ -15,8 +15,9 @@ use tokio::time::Instant;
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::leader::owned_key;
 use crate::coordinator::locking::batch::{Refusal, TurnRequest};
+use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::executor::{Answer, ExecutorTask, is_away};
-use crate::coordinator::locking::message::{Blob, KeyRequest};
+use crate::coordinator::locking::message::{Blob, KeyRequest, KeyResponse};
 use crate::coordinator::locking::quorum::{NotLocked, Vote, count_votes};
 use crate::coordinator::replicated::add_majority_hint;
 use crate::coordinator::{Cluster, ClusterView};
@@ -34,6 +35,8 @@ struct WantedKey {
     cell: Blob,
     partition: PartitionId,
     votes: Vec<Vote>,
+    /// The replicas that have answered that they cannot lead its partition now.
+    declined: Nodes,
     result: Result<LockedKey, NotLocked>,
 }
 
@@ -68,8 +71,8 @@ impl BatchKeys {
         for (partition, cell) in &request.cells {
             if !self.keys.contains_key(cell) {
                 self.keys.insert(cell.clone(), None);
-                let result = Err(NotLocked::NoQuorum(None));
-                self.wanted.push(WantedKey { cell: cell.clone(), partition: *partition, votes: Vec::new(), result });
+                let (result, votes, declined) = (Err(NotLocked::NoQuorum(None)), Vec::new(), Nodes::new());
+                self.wanted.push(WantedKey { cell: cell.clone(), partition: *partition, votes, declined, result });
             }
         }
         if !self.databases.includes(request.databases) && self.database_refusal.is_none() {
@@ -122,9 +125,9 @@ impl BatchKeys {
         if !self.wanted_databases.is_empty() {
             requests.extend(view.topology.members().iter().map(|member| (member.number, Vec::new())));
         }
-        for WantedKey { cell, partition, result, .. } in &self.wanted {
+        for WantedKey { cell, partition, declined, result, .. } in &self.wanted {
             let placement = view.placement(*partition);
-            let leader = cluster.leader_candidates(placement).first().copied();
+            let leader = cluster.leader_candidates(placement).into_iter().find(|node| !declined.contains(node));
             let greatest = if let Err(NotLocked::NoQuorum(greatest)) = result { *greatest } else { None };
             let promise = greatest.filter(|ballot: &Ballot| ballot.epoch() == placement.changed);
             for node in placement.nodes() {
@@ -137,10 +140,14 @@ impl BatchKeys {
 
     /// Counts an answer to the requests that were made under `view`.
     fn count(&mut self, task: &ExecutorTask, view: &ClusterView, Answer { node, response, .. }: Answer) {
-        let Some(response) = response.filter(|response| response.counts) else { return };
+        let Some(response) = response else { return };
+        if !response.counts {
+            return self.wanted.iter_mut().for_each(|key| key.declined.push(node));
+        }
         let disk_full: Option<Arc<str>> = response.disk_full.map(Arc::from);
         let asked = self.wanted.iter_mut().filter(|key| view.placement(key.partition).includes(node));
         for (key, response) in asked.zip(response.keys).filter(|(key, _)| key.result.is_err()) {
+            key.declined.extend(matches!(&response, KeyResponse::Granted(grant) if !grant.may_lead).then_some(node));
             key.votes.push(Vote { node, response, disk_full: disk_full.clone() });
             let requirement = view.requirement(ConsistencyLevel::Quorum, key.partition);
             let is_current = |locked: &LockedKey| locked.ballot.epoch() == view.placement(key.partition).changed;
@@ -169,7 +176,7 @@ impl BatchKeys {
         if is_last && !std::mem::take(&mut self.wanted_databases).is_empty() {
             self.database_refusal = Some(Refusal::Later);
         }
-        for WantedKey { cell, partition, result, .. } in std::mem::take(&mut self.wanted) {
+        for WantedKey { cell, partition, declined, result, .. } in std::mem::take(&mut self.wanted) {
             let refusal = match result {
                 Ok(key) => {
                     locked.push((cell, key));
@@ -183,7 +190,7 @@ impl BatchKeys {
                 }
                 Err(_) if is_last => Refusal::Later,
                 result @ Err(_) => {
-                    self.wanted.push(WantedKey { cell, partition, votes: Vec::new(), result });
+                    self.wanted.push(WantedKey { cell, partition, votes: Vec::new(), declined, result });
                     continue;
                 }
             };

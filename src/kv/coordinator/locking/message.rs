@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
-use annulus_model::causality::Ballot;
+use annulus_model::causality::{Ballot, Time};
 use serde::de::{DeserializeOwned, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tokio::time::Instant;
 
+use crate::coordinator::forward::probe_liveness;
 use crate::coordinator::leader::encode;
 use crate::coordinator::{Cluster, Coordinator};
 use crate::peer::CallContext;
-use crate::replica::{ChunkRequest, DatabaseSet, Sequence};
+use crate::replica::{ChunkRequest, DatabaseSet, GLOBAL_LOG, Sequence};
 use crate::wire::{PeerMessage, PeerResponse, RefusalReason};
 
 /// Topic of inter-node messages about transactions.
@@ -65,6 +66,17 @@ pub(super) enum TxnRequest {
     Chunks(ChunkRequest),
     /// Flush one database, or all, at this time or later. The answer is a [`FlushResponse`].
     Flush(Option<Database>, u64),
+}
+
+impl TxnRequest {
+    /// The log whose leader has to serve it, if any.
+    pub(super) fn led_log(&self) -> Option<PartitionId> {
+        match self {
+            TxnRequest::Resolve { log, .. } | TxnRequest::History(log, _) => Some(*log),
+            TxnRequest::Flush(..) => Some(GLOBAL_LOG),
+            TxnRequest::Lock(_) | TxnRequest::Chunks(_) => None,
+        }
+    }
 }
 
 /// The state of a log as it concerns one replica. It may be repeated.
@@ -122,6 +134,8 @@ pub(super) struct Grant {
     pub(super) promised: Option<Ballot>,
     /// Whether the replica leads the key's partition under that ballot.
     pub(super) is_leader: bool,
+    /// False while it leaves the partition to the next replica.
+    pub(super) may_lead: bool,
     pub(super) floor: u64,
     /// The record as stored, without flushed versions. Empty if there is none.
     pub(super) record: Blob,
@@ -140,6 +154,8 @@ pub(super) enum FlushResponse {
 pub(super) enum NoAnswer {
     /// It was not executed.
     Refused,
+    /// It was not executed, because the node cannot lead the log now.
+    CannotLead,
     /// It may have been executed.
     Unknown,
 }
@@ -169,7 +185,8 @@ impl Coordinator {
                     if refused.refusal.reason == RefusalReason::OtherEpoch {
                         cluster.members().on_topology_mismatch(node, refused.payload);
                     }
-                    Err(NoAnswer::Refused)
+                    let cannot_lead = refused.refusal.reason == RefusalReason::NotMember;
+                    Err(if cannot_lead { NoAnswer::CannotLead } else { NoAnswer::Refused })
                 }
                 _ => Err(NoAnswer::Unknown),
             }
@@ -186,6 +203,31 @@ impl Coordinator {
         let (coordinator, cluster) = cluster.owned().ok_or(NoAnswer::Refused)?;
         let epoch = cluster.view().topology.epoch();
         coordinator.call_txn(&cluster, (node, epoch, limit), request).await
+    }
+
+    /// Sends `request` to the first leader candidate of `log` that can lead it. Returns `None` if that is this node.
+    pub(super) async fn ask_leader<T: DeserializeOwned>(
+        &self,
+        cluster: &Cluster,
+        (log, limit): (PartitionId, Duration),
+        request: &TxnRequest,
+    ) -> Option<Result<T, NoAnswer>> {
+        let (candidates, epoch) = (self.partition_leaders(log), self.epoch());
+        for node in candidates {
+            let now = Instant::now();
+            let terms = CallContext { epoch, time: Time::ZERO, now, deadline: now + limit };
+            if node == cluster.me() {
+                return None;
+            }
+            if !probe_liveness(cluster, node, &terms).await {
+                return Some(Err(NoAnswer::Refused));
+            }
+            match self.ask_txn(cluster, (node, limit), request).await {
+                Err(NoAnswer::CannotLead) => {}
+                answer => return Some(answer),
+            }
+        }
+        Some(Err(NoAnswer::CannotLead))
     }
 }
 

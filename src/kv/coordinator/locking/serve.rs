@@ -35,7 +35,11 @@ impl Coordinator {
         bytes: &[u8],
         deadline: Instant,
     ) -> PeerMessage {
-        let answer = match postcard::from_bytes(bytes) {
+        let request = postcard::from_bytes::<TxnRequest>(bytes);
+        if request.as_ref().ok().and_then(TxnRequest::led_log).is_some_and(|log| !self.may_lead(log)) {
+            return refusal_message(RefusalReason::NotMember, "this node cannot lead the transaction log now");
+        }
+        let answer = match request {
             Ok(TxnRequest::Lock(request)) => {
                 self.apply_lock_request(cluster, &request, (Some(queue), deadline)).await.map(|it| encode(&it))
             }
@@ -191,6 +195,13 @@ impl Coordinator {
         Ok(())
     }
 
+    /// Whether this node is a replica of `partition` that is neither quarantined nor catching up.
+    #[must_use]
+    pub fn may_lead(&self, partition: PartitionId) -> bool {
+        let is_valid = partition.0 < self.replica.layout().partitions();
+        is_valid && self.cluster().is_some_and(|cluster| cluster.coordinates(cluster.view().placement(partition)))
+    }
+
     /// Whether this node leads `partition` and may compute from its keys.
     fn is_ready_leader(&self, cluster: &Cluster, partition: PartitionId) -> bool {
         self.ballot(cluster, partition).is_some_and(|ballot| cluster.txn_logs().is_recovered(partition, ballot))
@@ -220,7 +231,8 @@ impl Coordinator {
                     bytes += record.len();
                     let is_own = promised.is_some() && self.ballot(cluster, partition) == promised;
                     let is_leader = is_own && !is_pending && self.is_ready_leader(cluster, partition);
-                    KeyResponse::Granted(Grant { promised, is_leader, floor, record: record[..].into() })
+                    let may_lead = is_leader || self.may_lead(partition);
+                    KeyResponse::Granted(Grant { promised, is_leader, may_lead, floor, record: record[..].into() })
                 }
                 Err(failure) => KeyResponse::Failed(failure.to_string()),
             });

@@ -139,16 +139,13 @@ impl Coordinator {
 
     /// Asks the leader of the locks' log for its state. It recovers the log first if the executor has changed.
     fn resolve_locks(&self, cluster: &Cluster, locks: &BatchLocks) {
+        let Some((coordinator, owned)) = cluster.owned() else { return };
         let (log, node, batch) = (locks.log, cluster.me(), locks.batch);
-        let view = cluster.view();
-        let Some(leader) = cluster.leader_candidates(view.placement(log)).first().copied() else { return };
-        if leader == node {
-            return self.resend_state(cluster, log, (node, batch), None);
-        }
-        let Some((coordinator, cluster)) = cluster.owned() else { return };
-        let target = (leader, view.topology.epoch(), cluster.options().timeout);
-        let answer = coordinator.call_txn::<()>(&cluster, target, &TxnRequest::Resolve { log, node, batch });
-        // The request stays in flight, so that a leader that hangs is pinged and then passed over.
-        cluster.background().spawn(answer);
+        cluster.background().spawn(async move {
+            let (target, request) = ((log, owned.options().timeout), TxnRequest::Resolve { log, node, batch });
+            if coordinator.ask_leader::<()>(&owned, target, &request).await.is_none() {
+                coordinator.resend_state(&owned, log, (node, batch), None);
+            }
+        });
     }
 }
