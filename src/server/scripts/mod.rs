@@ -20,7 +20,9 @@ use annulus_base::types::{Args, Lsn, Span};
 use annulus_env::Clock;
 use annulus_kv::coordinator::{Batch, LookupCounts, TxnTurn, TxnView};
 use annulus_resp::{AuthState, Reply, parse_i64};
-use annulus_script::{Interpreter, Invocation, Options, RunningScript, Script, ScriptLimits, ScriptOrigin, ScriptSha, StopReason};
+use annulus_script::{
+    Interpreter, Invocation, Options, RunningScript, Script, ScriptLimits, ScriptOrigin, ScriptSha, StopReason,
+};
 use smallvec::SmallVec;
 use tokio::time::timeout;
 

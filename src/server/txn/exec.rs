@@ -216,8 +216,12 @@ impl ExecContext<'_> {
         let (commands, watched, levels) = (&commands[..], &watched[..], self.session_levels());
         let outcome = match routing {
             Some(routing) => {
-                let (txn, coordinator) = (ClusterTxn { commands, watched, levels, routing }, &self.services.coordinator);
-                if txn.log(coordinator, &txn_keys(self.session.database, commands, watched)).is_some_and(|log| !coordinator.may_lead(log)) {
+                let (txn, coordinator) =
+                    (ClusterTxn { commands, watched, levels, routing }, &self.services.coordinator);
+                if txn
+                    .log(coordinator, &txn_keys(self.session.database, commands, watched))
+                    .is_some_and(|log| !coordinator.may_lead(log))
+                {
                     return None;
                 }
                 txn.run_here(self, scripting).await

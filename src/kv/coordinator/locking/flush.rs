@@ -39,10 +39,11 @@ impl Coordinator {
         let deadline = Instant::now() + limit;
         loop {
             // The leader needs up to one timeout each to lock, to commit and to change the topology.
-            let response = match self.ask_leader(cluster, (GLOBAL_LOG, 3 * limit), &TxnRequest::Flush(flush.0, flush.1.0)).await {
-                Some(response) => response,
-                None => Ok(self.execute_flush(cluster, flush, queue).await),
-            };
+            let response =
+                match self.ask_leader(cluster, (GLOBAL_LOG, 3 * limit), &TxnRequest::Flush(flush.0, flush.1.0)).await {
+                    Some(response) => response,
+                    None => Ok(self.execute_flush(cluster, flush, queue).await),
+                };
             match response {
                 Ok(FlushResponse::Done) => return Ok(()),
                 Ok(FlushResponse::Unavailable(text)) => return Err(Failure::Unavailable(text.into())),
