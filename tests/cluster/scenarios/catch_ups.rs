@@ -373,7 +373,8 @@ fn a_fault_of_one_node_makes_no_other_node_need_a_copy() {
                 trio.inject(fault);
             }
             run(&mut trio, &mut clients, 4 * SECOND);
-            assert!(clients.iter().all(|it| !is_error(it.answers.last().unwrap())), "seed {seed}, round {round}");
+            let last: Vec<&String> = clients.iter().filter_map(|client| client.answers.last()).collect();
+            assert!(!last.iter().any(|answer| is_error(answer)), "seed {seed}, round {round}, {faults:?}: {last:?}");
             assert_eq!(copies(&mut trio), before, "seed {seed}, round {round}: {faults:?}");
         }
         assert_replicas_equal(&mut trio, &replicas, "LRANGE {t} 0 -1");

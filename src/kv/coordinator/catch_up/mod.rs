@@ -78,6 +78,8 @@ impl CatchUpStats {
 struct CatchUp {
     partition: PartitionId,
     done: CancellationToken,
+    /// Bytes received so far.
+    bytes: usize,
     is_slow: bool,
     /// Whether the last answer came from a replica that can run the partition's commands.
     has_substitute: bool,
@@ -117,7 +119,8 @@ impl CatchUps {
     /// Returns when the next page may be requested, after one of `bytes`. Up to a second of unused bandwidth is saved.
     fn pace(&self, bytes: usize, bandwidth: u64) -> Instant {
         let (mut until, now, burst) = (self.paced_until.lock(), Instant::now(), Duration::from_secs(1));
-        let next = until.unwrap_or(now).max(now) + Duration::from_secs_f64(bytes as f64 / bandwidth as f64);
+        let next = until.unwrap_or(now).clamp(now, now + 10 * burst)
+            + Duration::from_secs_f64(bytes as f64 / bandwidth as f64);
         *until = Some(next);
         now + (next - now).saturating_sub(burst)
     }
@@ -161,7 +164,10 @@ impl Cluster {
         if running.len() >= QUEUED_FETCHES {
             return Err(too_many_transfers());
         }
-        running.insert(cell.clone(), CatchUp { partition, done: done.clone(), is_slow: false, has_substitute: false });
+        running.insert(
+            cell.clone(),
+            CatchUp { partition, done: done.clone(), bytes: 0, is_slow: false, has_substitute: false },
+        );
         drop(running);
         self.stats().catch_ups.running.fetch_add(1, Ordering::Relaxed);
         self.background().spawn(CatchUpTask { coordinator, cluster, key: key.clone(), cell, goal, sources }.run());

@@ -16,7 +16,7 @@ use crate::coordinator::large_transfer::{PAGE_TIMEOUT, RETRY_PAUSE};
 use crate::coordinator::leader::{LeaderRequest, OwnedKey};
 use crate::coordinator::member_service::CellLoader;
 use crate::coordinator::{Cluster, Coordinator, StallTimer};
-use crate::replica::{EditStep, Failure, Preparation};
+use crate::replica::{EditStep, Failure, PAGE_BYTES, Preparation};
 
 /// Copies after which a catch-up gives up. Several are needed for siblings, or if the collection is replaced meanwhile.
 const MAX_COPIES: usize = 4;
@@ -24,8 +24,10 @@ const MAX_COPIES: usize = 4;
 const MIN_RETRY_TIME: Duration = Duration::from_millis(200);
 /// A copy retries for as long as it has run, up to this limit, because giving up wastes its work.
 const MAX_RETRY_TIME: Duration = Duration::from_secs(10);
-/// The longest pause between two pages, which is well within the time for which the sender keeps a copy.
-const MAX_PACE_PAUSE: Duration = Duration::from_secs(10);
+/// The longest pause between two pages, after which the sender is asked again whether clients are waiting.
+const MAX_PACE_PAUSE: Duration = Duration::from_secs(2);
+/// Pause between two checks whether compaction has caught up.
+const COMPACTION_PAUSE: Duration = Duration::from_millis(100);
 
 /// One catch-up. Dropping it ends the catch-up.
 pub(super) struct CatchUpTask {
@@ -86,16 +88,18 @@ impl Drop for CatchUpTask {
 
 impl CatchUpTask {
     pub(super) async fn run(self) {
-        // Early enough for the commands that wait to run on another replica in time.
-        let mut slow_at = Some(Instant::now() + self.cluster.options().timeout / 8);
+        let (begun, limit) = (Instant::now(), self.cluster.options().timeout);
         let mut work = Box::pin(self.catch_up());
         // A node that stops waits for its tasks.
         while !self.cluster.background().is_closed() {
             match timeout(POLL_PAUSE, &mut work).await {
                 Ok(Ok(())) => return,
                 Ok(Err(failure)) => return tracing::debug!(%failure, "cannot catch up with a large collection now"),
-                Err(_) if slow_at.take_if(|at| *at <= Instant::now()).is_some() => self.update(|it| it.is_slow = true),
-                Err(_) => {}
+                // Early enough for the commands that wait to run elsewhere in time. A catch-up that is slow only
+                // because of round trips gets longer, since two changes of leader take more of them.
+                Err(_) => self.update(|it| {
+                    it.is_slow |= begun.elapsed() >= if it.bytes >= PAGE_BYTES { limit / 8 } else { limit / 2 };
+                }),
             }
         }
     }
@@ -200,16 +204,21 @@ impl CatchUpTask {
             }
             // Keeps the fsyncs that clients wait for short.
             self.coordinator.await_durable(position, None).await?;
-            if let Some(pause) = replica.engine().slow_down() {
-                sleep(pause).await;
-            }
             // If the sender is busy, this node does not yield, and its clients may be waiting.
             if !state.is_urgent && !state.is_busy {
-                let next = catch_ups.pace(answer.len(), self.cluster.options().copy_bandwidth);
-                sleep_until(next.min(Instant::now() + MAX_PACE_PAUSE)).await;
+                self.pause_after(answer.len()).await;
             }
         }
         Ok(())
+    }
+
+    /// Waits for the bandwidth of a page of `bytes`, and for compaction: a write stall would affect all keys.
+    async fn pause_after(&self, bytes: usize) {
+        let latest = Instant::now() + MAX_PACE_PAUSE;
+        sleep_until(self.cluster.catch_ups().pace(bytes, self.cluster.options().copy_bandwidth).min(latest)).await;
+        while Instant::now() < latest && self.coordinator.replica.engine().slow_down().is_some() {
+            sleep(COMPACTION_PAUSE).await;
+        }
     }
 
     /// Sends a request, and repeats it for up to `retry_time` if it fails.
@@ -224,7 +233,7 @@ impl CatchUpTask {
         loop {
             let answer = self.coordinator.call_with_timeout(cluster, (node, PAGE_TIMEOUT), &request).await;
             if let Some((state, rest)) = answer.as_deref().and_then(SenderState::decode) {
-                self.update(|catch_up| catch_up.has_substitute = !state.is_busy);
+                self.update(|it| (it.has_substitute, it.bytes) = (!state.is_busy, it.bytes + rest.len()));
                 ClusterStats::add(&cluster.stats().catch_ups.received_bytes, rest.len() as u64);
                 return Ok((state, rest.to_vec()));
             }
