@@ -35,8 +35,11 @@ LONG = [
     lambda random: [b"RPUSH", lists.key(random), *(lists.element(random) for _ in range(60))],
 ]
 LONG_SHARE = 0.25
-# The first database whose keys are all of one slot.
+# What several nodes refuse if its keys are of several slots.
+ONE_SLOT = {"EVAL", "SMOVE", "LMOVE", "RPOPLPUSH", "BLMOVE", "BRPOPLPUSH", "XREADGROUP"}
+# The first database whose keys are all of one slot, and what would leave it.
 UNITED = 16
+LEAVING = {"SELECT", "RESET"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -61,7 +64,7 @@ class Sequence:
 
 
 class Generator:
-    """Makes the sequence of one seed. For several nodes every fourth one begins in a database of one slot."""
+    """Makes the sequence of one seed. For several nodes every other one stays in a database of one slot; the rest leave out what needs that."""
 
     def __init__(self, seed, dumps, is_for_several: bool):
         self.random = randomness.Random(seed)
@@ -69,7 +72,8 @@ class Generator:
         self.seed = seed
         self.dumps = dumps
         self.cluster = self.random.random() < 0.15
-        self.database = UNITED if is_for_several and not self.cluster and seed % 4 == 1 else 0
+        self.database = UNITED if is_for_several and not self.cluster and seed % 2 else 0
+        self.left_out = LEAVING if self.database else ONE_SLOT if is_for_several and not self.cluster else set()
         self.open = {}
         self.watched = False
         self.queued_flush = False
@@ -133,7 +137,7 @@ class Generator:
         table = commands.QUEUED if inside else commands.PLAIN
         if self.cluster:
             table = {**commands.DATA, **commands.CLUSTER} if not inside else commands.STRINGS | commands.COLLECTIONS
-        names = list(table)
+        names = [name for name in table if name not in self.left_out]
         weights = [table[name][0] for name in names]
         return table[self.random.choices(names, weights)[0]][1](self.random)
 

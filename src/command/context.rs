@@ -12,7 +12,6 @@ use annulus_resp::{AuthState, Reply};
 use annulus_script::ScriptCache;
 
 use crate::command::admin::Admin;
-use crate::command::connection::shared_scripts::SharedScripts;
 use crate::command::error::{CommandError, Result};
 use crate::command::server::slowlog::SlowLog;
 use crate::command::token::TokenSigner;
@@ -34,9 +33,7 @@ pub(crate) struct Services {
     /// Signs and verifies version tokens.
     pub tokens: TokenSigner,
     /// The script cache.
-    pub scripts: Arc<ScriptCache>,
-    /// Shares the script cache with the other members.
-    pub shared_scripts: Arc<SharedScripts>,
+    pub scripts: ScriptCache,
     /// Pub/sub subscriptions.
     pub channels: Channels,
     /// The `MONITOR` clients.
@@ -59,8 +56,6 @@ impl Services {
             stats: &self.stats,
             topology: self.topology.topology(),
             cluster: self.coordinator.cluster().map(|cluster| cluster.stats()),
-            wakeup_registrations: self.coordinator.replica().waiting().registration_count(),
-            lock_holders: self.coordinator.lock_holders(),
             levels: self.levels,
             channels: &self.channels,
             shows_cluster: self.admin.tunables().shows_cluster,

@@ -101,10 +101,9 @@ pub struct ScanLimit {
 }
 
 impl<'a> Draft<'a> {
-    /// An empty draft for `key`. `deletes_only` is what [`Draft::is_disk_full`] returns.
+    /// An empty draft for `key`.
     #[inline]
-    #[must_use]
-    pub fn new(key: &'a [u8], deletes_only: bool) -> Self {
+    pub(crate) fn new(key: &'a [u8], deletes_only: bool) -> Self {
         Draft { key, entry: Vec::new(), deletes_only, note: CountDelta::default() }
     }
 

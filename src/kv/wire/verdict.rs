@@ -30,11 +30,9 @@ pub enum CommandVerdict {
     Sequential = 6,
     /// Nothing was done: another member has to run this transaction.
     NotLeader = 7,
-    /// Nothing was done: this transaction has to run on the global transaction log.
-    NeedsGlobalLog = 8,
 }
 
-const VERDICTS: [CommandVerdict; 9] = [
+const VERDICTS: [CommandVerdict; 8] = [
     CommandVerdict::Done,
     CommandVerdict::Nothing,
     CommandVerdict::Failed,
@@ -43,7 +41,6 @@ const VERDICTS: [CommandVerdict; 9] = [
     CommandVerdict::Changed,
     CommandVerdict::Sequential,
     CommandVerdict::NotLeader,
-    CommandVerdict::NeedsGlobalLog,
 ];
 
 impl CommandVerdict {

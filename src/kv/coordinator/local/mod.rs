@@ -15,15 +15,16 @@ use annulus_model::causality::RecordView;
 
 use crate::coordinator::batch::NextRequest;
 use crate::coordinator::request::BatchRequest;
-use crate::coordinator::{Batch, BatchProgress, Coordinator, FETCH_KEYS, StallTimer, TxnView, WaitReason};
+use crate::coordinator::{Batch, BatchProgress, Coordinator, FETCH_KEYS, StallTimer, WaitReason};
+use crate::replica::LockedKeys;
 
 /// How many operations run before the task yields to other connections.
 const OPERATIONS_PER_YIELD: usize = 1024;
 
 /// The data that a script's operations run on.
-pub enum ScriptView<'a> {
-    /// The locked keys. Stops at an operation that they do not cover.
-    Locked(&'a mut dyn TxnView),
+pub enum ScriptView<'a, 'l> {
+    /// The locked keys. Stops at an operation on another key or on whole databases.
+    Locked(&'a mut LockedKeys<'l>),
     /// The whole store, whose exclusive lock the batch has. Never stops, but blocks on disk reads: not for a reactor's
     /// thread.
     Exclusive,
@@ -33,9 +34,15 @@ pub enum ScriptView<'a> {
 
 impl Coordinator {
     /// Runs a script's operations before `until`. Returns `Waiting` if it stops at one that `view` does not allow.
-    pub fn advance_script(&self, view: ScriptView<'_>, batch: &mut Batch, input: &[u8], until: usize) -> BatchProgress {
+    pub fn advance_script(
+        &self,
+        view: ScriptView<'_, '_>,
+        batch: &mut Batch,
+        input: &[u8],
+        until: usize,
+    ) -> BatchProgress {
         match view {
-            ScriptView::Locked(locked) => while batch.done() < until && locked.try_apply(self, batch, input) {},
+            ScriptView::Locked(locked) => self.apply_while_locked(locked, batch, input, until),
             ScriptView::Exclusive => self.apply_blocking(batch, input, until),
             ScriptView::Empty => self.apply_to_empty(batch, input, until),
         }

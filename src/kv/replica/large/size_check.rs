@@ -1,5 +1,4 @@
-//! Checks that every collection is small enough to be replicated, before a standalone node admits a node of a release
-//! without paged copies.
+//! Checks that every collection is small enough to be replicated, before a standalone node admits other nodes.
 //!
 //! While a check is requested, collections cannot grow beyond the limit, and a worker scans all keys once.
 //!
