@@ -22,9 +22,9 @@
 //! | `resp` | | request scanner and reply writer |
 //! | `script` | | the Lua sandbox |
 //! | `kv` | `wire`, `ledger`, `clock` | messages between nodes, node metadata, time |
-//! | | `replica`, `hints`, `peer` | local records, hinted handoff storage, connections between nodes |
+//! | | `replica`, `hints`, `peer` | local records and key locks, hinted handoff storage, connections between nodes |
 //! | | `gossip`, `repair`, `topology` | failure detection; anti-entropy, rebalancing, tombstone GC; ring agreement |
-//! | | `coordinator` | runs a batch locally or by quorum |
+//! | | `coordinator` | runs a batch locally or by quorum; transactions, wake-ups, catch-ups of large collections |
 //! | this one | `session`, `status`, `command` | connection state, INFO and metrics, the command table |
 //! | | `server` | connections, pipelines, transactions, forwarding |
 //! | | [`config`], [`node`], [`cli`] | settings, the composition root, command-line tools |
@@ -36,16 +36,20 @@
 //! # Invariants
 //!
 //! - No reply is sent before what it shows is durable. Every outcome carries an LSN, and the batch waits for the greatest.
-//! - No lock holder and no reactor waits for the disk. The engine returns `Cold` or `Stalled`, and the coordinator waits
+//! - No mutex holder and no reactor waits for the disk. The engine returns `Cold` or `Stalled`, and the coordinator waits
 //!   asynchronously for a pool job or for memory, at most ten seconds.
-//! - No lock is held across an await, except those that serialise topology changes and txn log writes. Long exclusive work
-//!   (`EXEC` with `KEYS` or `FLUSHDB`) makes other writers wait while reads continue.
+//! - No mutex is held across an await, except those that serialise topology changes, txn log writes, a log's lock requests and
+//!   turns on an overlay. On a standalone node, long exclusive work (`EXEC` with `KEYS` or `FLUSHDB`) makes other writers wait
+//!   while reads continue.
 //! - A connection's commands take effect, and are answered, in order. In a cluster, a run of one command on different keys may
 //!   execute in parallel.
 //! - A read-modify-write runs under the key's lock, on the partition's leader. A majority has durably promised that leader's
 //!   ballot and rejects lower ballots.
+//! - In a cluster, a transaction on several keys locks each on a majority of its replicas, durably, before it reads. No record
+//!   leaves its executor before a majority stores it in the txn log.
+//! - A replica answers no quorum read of a locked key, and acknowledges no quorum write of it, until the release.
 //! - A record's context covers a write only if the record contains it, merged what superseded it, or outlived its TTL.
-//! - A crash leaves a prefix of the WAL. A transaction is one WAL frame, so it survives whole or not at all.
+//! - A crash leaves a prefix of the WAL. A local transaction is one WAL frame, so it survives whole or not at all.
 //! - Every change to the set of files is one fsynced manifest edit, made before any reader sees it. The manifest names every
 //!   SSTable and WAL segment, so a missing file is corruption. It is written twice, to distinguish a torn write from corruption.
 //! - Nothing is written after a failed fsync. A full disk is not a failure: new values are refused, while reads, deletes and
@@ -70,9 +74,13 @@
 //! 3. Memtable shards, in ascending order. A shard's mutex is the lock of its keys.
 //! 4. The manifest, held across the fsync of an edit and never together with a shard.
 //! 5. The WAL: sync, writer, files or buffer, then its stopped flag. Under a shard, only the buffer is taken.
-//! 6. Leaf locks, one at a time: all others. Under a shard may be taken: blocked clients, missing and pre-split chunks, tombstone
-//!    GC rounds, hint accounting, and a partition's pending transactions, then its ballots. An outbox is taken under the pub/sub or
-//!    monitor list, and a peer's round-trip times under its queue. The list of files to remove may be taken under any lock.
+//! 6. Leaf locks, one at a time: all others. Under a shard may be taken: blocked clients, the table of key locks, the edit log,
+//!    copy sources and targets, missing and pre-split chunks, tombstone GC rounds, hint accounting, and a partition's pending
+//!    transactions, then its ballots. An outbox is taken under the pub/sub or monitor list, and a peer's round-trip times under its
+//!    queue. The list of files to remove may be taken under any lock.
+//!
+//! The async mutexes of an overlay and of a log's lock requests are taken before all of these. Transactions cannot deadlock on
+//! their key locks: the global log waits for a partition's log, never the reverse.
 //!
 //! # Glossary
 //!
@@ -82,7 +90,10 @@
 //! - **record**: a causal context and the live versions (siblings) of a cell. A **dot** identifies one write.
 //! - **delete marker**: a version without a value. A **tombstone** is a record that shows nothing at any time.
 //! - **leader**: the replica that serialises a partition's read-modify-write commands, under a **ballot**.
-//! - **txn log**: a cell per partition that stores a multi-key transaction until a majority has applied it to its keys.
+//! - **txn log**: a cell per partition that stores committed transactions until the replicas that locked their keys have them.
+//!   The partition's leader is its **executor**. Transactions across partitions use that of partition 0, the **global log**.
+//! - **overlay**: an executor's private copy of the locked keys, on which transactions run.
+//! - **edit log**: the recent deltas of large collections, in memory. A stale replica **catches up** from it, or by a copy.
 //! - **voter**: a node that votes on the topology. The **controller** is the voter that proposes rebalancing.
 //! - **ledger**: a node's durable metadata, in a file of its own.
 //!
@@ -97,7 +108,7 @@
 //!
 //! In a cluster, `server/forward` sends a command to the node that must coordinate it. `kv/coordinator/replicated/read_round.rs` reads
 //! a quorum, `write_round.rs` replicates the new records, and `kv/coordinator/member_service.rs` serves the other side. `server/txn`
-//! has the one runner for `EXEC`, scripts and multi-key commands.
+//! has the one runner for `EXEC`, scripts and multi-key commands. On several keys it uses `kv/coordinator/locking`.
 //!
 //! # Durability
 //!
@@ -114,7 +125,8 @@
 //! # Formats and tests
 //!
 //! Each format is documented beside its code: in the `format.rs` files, `kv/replica/key.rs`, `storage/key_counts.rs`,
-//! `storage/count_delta.rs` and `kv/clock/file.rs`. A format change adds a golden file to `tests/data/` and alters none.
+//! `storage/count_delta.rs`, `kv/clock/file.rs`, `kv/coordinator/locking/log.rs` and `kv/replica/locks/store.rs`.
+//! A format change adds a golden file to `tests/data/` and alters none.
 //!
 //! Unit tests lie beside the code (`cargo test -p annulus-storage wal`). `tests/engine` crashes the engine on a simulated disk.
 //! `tests/cluster` runs whole nodes in a seeded simulator, `tests/redis` and `compat/` test real processes, and `tests/fuzz` feeds

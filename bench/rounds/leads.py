@@ -14,11 +14,12 @@ from rounds.trios import AnnulusTrio
 COUNTERS = 60
 TAKEOVER_GOAL_MS = 10
 MOVE = "redis.call('decr', KEYS[1]) return redis.call('incr', KEYS[2])"
-# What is told of a load, its connections, requests, and the two keys.
+# What is told of a load, its connections, requests, the two keys, and their database. All keys of database 16 are in one slot.
 SCRIPTS = [
-    ("one client", 1, 1_000, ("from", "to")),
-    ("50 clients, all on the same two keys", 50, 10_000, ("from", "to")),
-    ("50 clients, on 20,000 keys", 50, 10_000, ("from:__rand_int__", "to:__rand_int__")),
+    ("one client", 1, 1_000, ("from", "to"), 16),
+    ("50 clients, all on the same two keys", 50, 10_000, ("from", "to"), 16),
+    ("50 clients, all on the same two keys in different slots", 50, 10_000, ("from", "to"), 0),
+    ("50 clients, on 20,000 keys", 50, 10_000, ("from:__rand_int__", "to:__rand_int__"), 16),
 ]
 
 
@@ -47,10 +48,15 @@ def take_over(trio: AnnulusTrio, number: int) -> dict[str, float]:
     return {"usual_ms": statistics.median(usual), "slowest_ms": max(after)}
 
 
-def script(trio: AnnulusTrio, connections: int, requests: int, keys: tuple[str, str]) -> dict[str, float]:
-    """Rate and CPU of a script that changes two keys of database 16."""
+def script(trio: AnnulusTrio, connections: int, requests: int, keys: tuple[str, str], database: int) -> dict[str, float] | None:
+    """Rate and CPU of a script that changes two keys; `None` if the build refuses it, as older ones do across slots."""
+    with contextlib.closing(Connection(trio.entry().port)) as connection:
+        connection.call("SELECT", database)
+        kind, reply = connection.call("EVAL", MOVE, 2, *keys)
+    if kind == "-" and reply.startswith(b"CROSSSLOT"):
+        return None
     load.wait_quiet([trio])
-    flags = ["-p", trio.entry().port, "-c", connections, "-n", requests, "-r", 10_000, "--dbnum", 16, "-q"]
+    flags = ["-p", trio.entry().port, "-c", connections, "-n", requests, "-r", 10_000, "--dbnum", database, "-q"]
     before, begun = trio.cpu_seconds(), time.perf_counter()
     subprocess.run(["redis-benchmark", *map(str, flags), "EVAL", MOVE, "2", *keys], capture_output=True, check=True)
     return {"rate": requests / (time.perf_counter() - begun), "cpu_us": (trio.cpu_seconds() - before) * 1e6 / requests}
@@ -73,5 +79,6 @@ def markdown(found: dict) -> str:
          f"| **{statistics.median(slowest):.1f} ms** ({min(slowest):.1f} - {max(slowest):.1f}) | at most {TAKEOVER_GOAL_MS} ms: {verdict} |"),
     ]
     for name, rounds in found["scripts"].items():
-        lines.append(f"| a script that changes two keys: {name} | {median(rounds, 'rate'):,.0f} a second, {median(rounds, 'cpu_us'):.0f} us of CPU |  |")
+        figures = "refused" if None in rounds else f"{median(rounds, 'rate'):,.0f} a second, {median(rounds, 'cpu_us'):.0f} us of CPU"
+        lines.append(f"| a script that changes two keys: {name} | {figures} |  |")
     return "\n".join(lines) + "\n"

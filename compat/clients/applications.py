@@ -76,7 +76,7 @@ def limited(kind: type[RateLimiter]) -> None:
 
 def cached() -> None:
     """Django's cache: values, counters, what has a pattern, and its locks."""
-    backend = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": URL + "/1"}
+    backend = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": URL}
     settings.configure(CACHES={"default": backend})
     django.setup()
     from django.core.cache import cache  # noqa: PLC0415, it reads the settings

@@ -1,11 +1,11 @@
-// BullMQ: jobs that are done, delayed, repeated after an error and put first. Usage: bullmq.mjs PORT
+// BullMQ: jobs that are done, delayed, repeated after an error, put first and cleaned up. Usage: bullmq.mjs PORT
 
 import { Queue, QueueEvents, Worker } from 'bullmq'
 import { equal, finish, port, run } from './report.mjs'
 
-// A database with all keys in one slot, as several nodes need it.
-const options = { connection: { host: '127.0.0.1', port, db: 21, maxRetriesPerRequest: null } }
+const options = { connection: { host: '127.0.0.1', port, maxRetriesPerRequest: null } }
 const PATIENCE = 20_000
+const CLEANED = 3000
 
 // A job fails as often as its data says.
 async function work({ data, attemptsMade }) {
@@ -13,7 +13,7 @@ async function work({ data, attemptsMade }) {
   return data.number * 2
 }
 
-async function jobs() {
+async function jobs(options) {
   const name = `numbers-${process.pid}`
   const [queue, events] = [new Queue(name, options), new QueueEvents(name, options)]
   await events.waitUntilReady()
@@ -38,5 +38,19 @@ async function jobs() {
   }
 }
 
-await run('jobs are done once each, late, again or first', jobs)
+// One script finds and deletes all of these jobs, whose keys it does not declare.
+async function clean() {
+  const queue = new Queue(`cleaned-${process.pid}`, options)
+  try {
+    const added = await queue.addBulk(Array.from({ length: CLEANED }, (_, number) => ({ name: 'plain', data: { number } })))
+    equal((await queue.clean(0, 0, 'wait')).length, CLEANED)
+    equal([await queue.getWaitingCount(), await queue.getJob(added.at(-1).id)], [0, undefined])
+  } finally {
+    await queue.close()
+  }
+}
+
+await run('jobs are done once each, late, again or first', jobs, options)
+await run('the same in database 16', jobs, { connection: { ...options.connection, db: 16 } })
+await run(`clean removes ${CLEANED} jobs`, clean)
 finish()

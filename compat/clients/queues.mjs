@@ -1,5 +1,4 @@
 // What servers in Node.js are built on: job queues, rate limits, sessions. Usage: queues.mjs PORT
-// So that their scripts run on several nodes too, the keys of a queue have one {tag}, or lie in a database from 16 on.
 
 import { once } from 'node:events'
 import { promisify } from 'node:util'
@@ -12,7 +11,7 @@ import { createClient } from 'redis'
 import { equal, finish, port, run } from './report.mjs'
 
 async function bull() {
-  const queue = new Bull('jobs', { redis: { port, db: 20 } })
+  const queue = new Bull('jobs', { redis: { port } })
   queue.process(2, async ({ data, attemptsMade }) => {
     if (data.fails > attemptsMade) throw new Error('once more')
     return data.number * 2
@@ -29,7 +28,7 @@ async function bull() {
 }
 
 async function bee() {
-  const queue = new Bee('jobs', { redis: { port }, prefix: '{bee}', activateDelayedJobs: true })
+  const queue = new Bee('jobs', { redis: { port }, activateDelayedJobs: true })
   queue.process(async ({ data }) => data.number + 1)
   const job = queue.createJob({ number: 1 })
   const done = once(job, 'succeeded')

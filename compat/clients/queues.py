@@ -1,7 +1,6 @@
 """Job queues in Python, each with a worker and a producer: Celery, RQ, Dramatiq, Huey; and the channels of Django.
 
-Usage: queues.py PORT CLUSTER_PORT, with a Python that has these libraries. So that scripts and transactions run on several nodes too, the
-keys of a queue have one {tag}, or lie in a database that has all keys in one slot: those from 16 on.
+Usage: queues.py PORT CLUSTER_PORT, with a Python that has these libraries. All use database 0 and their default key names.
 """
 
 import asyncio
@@ -22,7 +21,7 @@ from celery import Celery, chord, group
 from celery.exceptions import TimeoutError as NotDone
 from channels_redis.core import RedisChannelLayer
 from channels_redis.pubsub import RedisPubSubChannelLayer
-from dramatiq.brokers.redis import RedisBroker
+from dramatiq.brokers.redis import MAINTENANCE_SCALE, RedisBroker
 from dramatiq.results import Results
 from dramatiq.results.backends import RedisBackend
 from huey import RedisHuey
@@ -37,7 +36,7 @@ PORT = int(os.environ.get("QUEUES_PORT") or sys.argv[1])
 URL = f"redis://127.0.0.1:{PORT}"
 PATIENCE = 60
 
-app = Celery("queues", broker=URL + "/16", backend=URL + "/17")
+app = Celery("queues", broker=URL, backend=URL)
 app.conf.update(broker_connection_retry_on_startup=True, worker_hijack_root_logger=False, result_expires=600)
 
 
@@ -113,9 +112,9 @@ def celery() -> None:
 
 def work_off() -> None:
     """Jobs of RQ: done, failed and for later; and a worker that is told to stop by a message."""
-    client = redis.Redis(port=PORT, db=18)
+    client = redis.Redis(port=PORT)
     queue = rq.Queue("jobs", connection=client)
-    with worker(pathlib.Path(sys.executable).with_name("rq"), "worker", "--url", URL + "/18", "--with-scheduler", "jobs"):
+    with worker(pathlib.Path(sys.executable).with_name("rq"), "worker", "--url", URL, "--with-scheduler", "jobs"):
         jobs = [queue.enqueue("queues.double", number) for number in range(10)]
         last = queue.enqueue("queues.double", 50, depends_on=jobs)
         eventually(lambda: last.return_value(refresh=True), 100)
@@ -130,8 +129,8 @@ def work_off() -> None:
 
 def act() -> None:
     """Actors of Dramatiq: results, and messages for later."""
-    broker = RedisBroker(url=URL + "/5", namespace="{dramatiq}")
-    broker.add_middleware(Results(backend=RedisBackend(url=URL + "/5")))
+    broker = RedisBroker(url=URL)
+    broker.add_middleware(Results(backend=RedisBackend(url=URL)))
     dramatiq.set_broker(broker)
     actor = dramatiq.actor(double, store_results=True)
     staff = dramatiq.Worker(broker, worker_timeout=100)
@@ -144,9 +143,29 @@ def act() -> None:
         staff.stop()
 
 
+def recover_messages() -> None:
+    """A worker of Dramatiq fetches messages and is never heard of again. Another finds them, by a script that calls KEYS."""
+    dead = RedisBroker(url=URL)
+    done: set[int] = set()
+    actor = dramatiq.actor(done.add, actor_name="remember", queue_name="recovered", broker=dead)
+    for number in range(5):
+        actor.send(number)
+    expect(len(dead.do_fetch("recovered", 5)), 5, "fetched messages")
+    # By default a worker counts as dead after a minute, and one call in a thousand looks for dead workers.
+    broker = RedisBroker(url=URL, heartbeat_timeout=500, maintenance_chance=MAINTENANCE_SCALE)
+    dramatiq.actor(done.add, actor_name="remember", queue_name="recovered", broker=broker)
+    staff = dramatiq.Worker(broker, worker_timeout=100)
+    staff.start()
+    try:
+        eventually(done.copy, set(range(5)))
+        eventually(lambda: broker.client.zscore("dramatiq:__heartbeats__", dead.broker_id), None)
+    finally:
+        staff.stop()
+
+
 def huey() -> None:
     """Tasks of Huey: results, and one for later."""
-    queue = RedisHuey("huey", url=URL + "/19")
+    queue = RedisHuey("huey", url=URL)
     task = queue.task()(double)
     consumer = Consumer(queue, workers=2, initial_delay=0.02, scheduler_interval=1)
     consumer.start()
@@ -159,7 +178,7 @@ def huey() -> None:
 
 async def channels(kind: type) -> None:
     """What one process says to a group, or to a channel, another one hears."""
-    one, other = (kind(hosts=[URL + "/6"], prefix="{channels}") for _ in range(2))
+    one, other = (kind(hosts=[URL]) for _ in range(2))
     names = [await one.new_channel(), await other.new_channel()]
     await one.group_add("group", names[0])
     await other.group_add("group", names[1])
@@ -176,6 +195,7 @@ def main() -> None:
     report.run("celery: a producer and a worker", celery)
     report.run("rq: a producer and a worker", work_off)
     report.run("dramatiq: actors", act)
+    report.run("dramatiq: the messages of a dead worker are recovered", recover_messages)
     report.run("huey: tasks", huey)
     for kind in (RedisChannelLayer, RedisPubSubChannelLayer):
         report.run(f"channels_redis: {kind.__name__}", lambda kind=kind: asyncio.run(channels(kind)))

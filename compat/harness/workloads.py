@@ -173,3 +173,36 @@ class Transactions(Workload):
         count, log, members = self.execute(connection, [("GET", self.KEYS[0]), ("LRANGE", self.KEYS[1], 0, -1), ("SMEMBERS", self.KEYS[2])])
         expect((int(count), sorted(members)), (len(log), sorted(log)), "counter and set")
         expect(set(self.acknowledged) - {int(element.removesuffix(PADDING.encode())) for _, element in log}, set(), "lost transactions")
+
+
+class Transfers(Workload):
+    """Moves one unit between two counters, by MULTI and by a script in turn. Several of these clients share the counters.
+
+    Each transaction returns both new values, so one that overlaps another, or follows half of one, sees a sum other than zero.
+    """
+
+    KINDS = ("EVAL", "MULTI")
+    SCRIPT = "return {redis.call('DECR', KEYS[1]), redis.call('INCR', KEYS[2])}"
+
+    def __init__(self, nodes: list[Server], keys: tuple[str, str]) -> None:
+        super().__init__(nodes)
+        self.keys = keys
+        self.unbalanced: list[tuple[int, int]] = []
+        self.last_credit = 0
+
+    def step(self, connection: Connection, number: int) -> None:
+        """One transfer."""
+        if self.kind(number) == "EVAL":
+            debit, credit = (value for _, value in call(connection, "EVAL", self.SCRIPT, 2, *self.keys))
+        else:
+            debit, credit = Transactions.execute(connection, [("DECR", self.keys[0]), ("INCR", self.keys[1])])
+        if debit + credit:
+            self.unbalanced.append((debit, credit))
+        self.last_credit = credit
+
+    def check(self, connection: Connection) -> None:
+        """No transaction saw part of another, and the last acknowledged one is still there."""
+        expect(self.unbalanced, [], f"what transfers on {self.keys} saw of unfinished ones")
+        debit, credit = map(int, Transactions.execute(connection, [("GET", key) for key in self.keys]))
+        expect(debit + credit, 0, f"the sum of {self.keys}")
+        expect(credit >= max(self.last_credit, len(self.acknowledged)), True, f"whether {credit} counts all acknowledged transfers")

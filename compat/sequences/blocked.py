@@ -42,9 +42,8 @@ CHANGES = [
     ["XGROUP DESTROY KEY g"], ["XGROUP DELCONSUMER KEY g c", "XTRIM KEY MAXLEN 0"], ["DEL KEY; XGROUP CREATE KEY g $ MKSTREAM"],
     ["FILL; DEL KEY"], ["FILL; SET KEY x"], ["FILL; DEL KEY; RPUSH KEY x"], ["DEL KEY; FILL"], ["SET KEY:to x", "FILL"],
     ["EVAL \"redis.call('del', KEYS[1])\" 1 KEY"], ["EVAL \"redis.call('set', KEYS[1], 'x')\" 1 KEY"],
+    ["FILL; KEYS none"], ["FILL; FLUSHALL"], ["EVAL \"redis.call('flushdb')\" 0"],
 ]
-# A cluster does not run these as one, or refuses them.
-CHANGES_OF_ONE_NODE = [["FILL; KEYS none"], ["FILL; FLUSHALL"], ["EVAL \"redis.call('flushdb')\" 0"]]
 # For each type: the command that pops several elements, its directions, and the commands that pop one.
 POPS = {"list": ("BLMPOP", ["LEFT", "RIGHT"], ["BLPOP", "BRPOP"]), "zset": ("BZMPOP", ["MIN", "MAX"], ["BZPOPMIN", "BZPOPMAX"])}
 
@@ -63,9 +62,9 @@ def change_scenario(change: list[str]) -> list[Step]:
         if line == PAUSE:
             return [Step(PAUSE)]
         lines = (line.replace("COMMAND", command).replace("FILL", fill) for command, fill in COMMANDS)
-        return [Step(action, text) for text in dict.fromkeys(re.sub(r"\bKEY\b", f"{{{number}}}", line) for number, line in enumerate(lines))]
+        return [Step(action, text) for text in dict.fromkeys(re.sub(r"\bKEY\b", f"key{number}", line) for number, line in enumerate(lines))]
 
-    streams = [f"{{{number}}}" for number, (_, fill) in enumerate(COMMANDS) if fill == XADD]
+    streams = [f"key{number}" for number, (_, fill) in enumerate(COMMANDS) if fill == XADD]
     steps = [Step(WRITE, f"XADD {key} 1 f v; XGROUP CREATE {key} g $") for key in streams] + on_each_key(BLOCK, "COMMAND")
     steps += [step for line in change for step in on_each_key(WRITE, line)]
     return [*steps, Step(PAUSE), *on_each_key(WRITE, "DEL KEY; FILL")]
@@ -241,7 +240,7 @@ def other_node(port: int) -> int:
 def run_changes(reference: int, port: int, report: Report) -> None:
     """Compares every blocking command under every change of its key; one check for each change."""
     ports = port, other_node(port)
-    for change in CHANGES + (CHANGES_OF_ONE_NODE if ports[1] == port else []):
+    for change in CHANGES:
         report.record(f"blocked clients and {', '.join(change)}", compare(reference, ports, change_scenario(change)))
 
 

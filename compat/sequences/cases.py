@@ -12,7 +12,6 @@ from sequences.scripts import CALLS, SCRIPTS
 MARKER = b"the end of the case"
 STAYS, CLOSES = "stays", "closes"
 
-CALLS_OF_SCRIPTS = "calls of scripts"
 CASES = [
     ("inline commands", STAYS, b"PING\r\nset k v\r\nGET k\n  GET   k  \r\n"),
     ("inline command with quotes", STAYS, b"SET k \"a\\x00\\n\\\"b\"\r\nGET k\r\nSET k 'it\\'s'\r\nGET k\r\nSET k \"\"\r\nGET k\r\n"),
@@ -68,7 +67,7 @@ CASES = [
     ("thousand commands at once", STAYS, b"".join(
         encode((b"SET", b"key:%d" % (n % 7), b"%d" % n)) + encode((b"GET", b"key:%d" % (n % 5))) for n in range(1000)
     )),
-    (CALLS_OF_SCRIPTS, STAYS, b"".join(map(encode, CALLS))),
+    ("calls of scripts", STAYS, b"".join(map(encode, CALLS))),
     *((f"scripts: {name}", STAYS, b"".join(encode((b"EVAL", text.encode(), b"0")) for text in texts)) for name, texts in SCRIPTS.items()),
     ("value of 200 KB", STAYS, encode((b"SET", b"big", b"\x00\r\n" * 70_000)) + encode((b"GET", b"big")) + encode((b"STRLEN", b"big"))),
 ]
@@ -76,9 +75,9 @@ CASES = [
 BYTEWISE_LIMIT = 2_000
 
 
-def run_cases(ports, report, left_out=()):
-    """Plays every case but some on both servers; one check each, and one more in single bytes."""
-    for name, end, stream in (case for case in CASES if case[0] not in left_out):
+def run_cases(ports, report):
+    """Plays every case on both servers; one check each, and one more in single bytes."""
+    for name, end, stream in CASES:
         whole = stream + (encode((b"ECHO", MARKER)) if end == STAYS else b"")
         report.run(f"case {name}", check_case, ports, whole, end, len(whole))
         if len(whole) <= BYTEWISE_LIMIT:

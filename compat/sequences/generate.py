@@ -35,11 +35,8 @@ LONG = [
     lambda random: [b"RPUSH", lists.key(random), *(lists.element(random) for _ in range(60))],
 ]
 LONG_SHARE = 0.25
-# What several nodes refuse if its keys are of several slots.
-ONE_SLOT = {"EVAL", "SMOVE", "LMOVE", "RPOPLPUSH", "BLMOVE", "BRPOPLPUSH", "XREADGROUP"}
-# The first database whose keys are all of one slot, and what would leave it.
+# The first database whose keys are all of one slot.
 UNITED = 16
-LEAVING = {"SELECT", "RESET"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -64,7 +61,7 @@ class Sequence:
 
 
 class Generator:
-    """Makes the sequence of one seed. For several nodes every other one stays in a database of one slot; the rest leave out what needs that."""
+    """Makes the sequence of one seed. For several nodes every fourth one begins in a database of one slot."""
 
     def __init__(self, seed, dumps, is_for_several: bool):
         self.random = randomness.Random(seed)
@@ -72,8 +69,7 @@ class Generator:
         self.seed = seed
         self.dumps = dumps
         self.cluster = self.random.random() < 0.15
-        self.database = UNITED if is_for_several and not self.cluster and seed % 2 else 0
-        self.left_out = LEAVING if self.database else ONE_SLOT if is_for_several and not self.cluster else set()
+        self.database = UNITED if is_for_several and not self.cluster and seed % 4 == 1 else 0
         self.open = {}
         self.watched = False
         self.queued_flush = False
@@ -137,7 +133,7 @@ class Generator:
         table = commands.QUEUED if inside else commands.PLAIN
         if self.cluster:
             table = {**commands.DATA, **commands.CLUSTER} if not inside else commands.STRINGS | commands.COLLECTIONS
-        names = [name for name in table if name not in self.left_out]
+        names = list(table)
         weights = [table[name][0] for name in names]
         return table[self.random.choices(names, weights)[0]][1](self.random)
 

@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use annulus_base::codec::Items;
 use annulus_base::types::{Args, Span, ValueKind};
+use annulus_model::collection::stream::StreamId;
 use annulus_resp::LongDouble;
 
 use crate::command::arguments::is_word;
 use crate::command::error::{CommandError, Result};
+use crate::command::streams::ids::parse_exact;
 use crate::command::streams::read::parse_timeout as parse_milliseconds;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
 
@@ -104,6 +106,18 @@ impl Command {
         let from = Items::new(stream_ids).nth(position.unwrap_or_default()).flatten();
         owned.push(from.unwrap_or_else(|| args.get(key + keys.len())));
         owned
+    }
+
+    /// Returns the ID that the first attempt of an XREAD stored in `stream_ids` for each of the arguments `keys`. Other
+    /// commands have none.
+    #[must_use]
+    pub(crate) fn stream_positions(&self, args: Args<'_>, keys: &[usize], stream_ids: &[u8]) -> Vec<StreamId> {
+        if !self.flags.has(CommandFlags::READONLY) {
+            return Vec::new();
+        }
+        let stored = self.key_indexes(args).zip(Items::new(stream_ids));
+        let stored = stored.filter(|(key, _)| keys.binary_search(key).is_ok());
+        stored.map(|(_, id)| id.and_then(|id| parse_exact(id).ok()).unwrap_or_default()).collect()
     }
 
     /// Rewrites the command to use only the key at argument `key`. A command that needs all its keys is copied

@@ -12,6 +12,7 @@ use annulus_resp::{AuthState, Reply};
 use annulus_script::ScriptCache;
 
 use crate::command::admin::Admin;
+use crate::command::connection::shared_scripts::SharedScripts;
 use crate::command::error::{CommandError, Result};
 use crate::command::server::slowlog::SlowLog;
 use crate::command::token::TokenSigner;
@@ -33,7 +34,9 @@ pub(crate) struct Services {
     /// Signs and verifies version tokens.
     pub tokens: TokenSigner,
     /// The script cache.
-    pub scripts: ScriptCache,
+    pub scripts: Arc<ScriptCache>,
+    /// Shares the script cache with the other members.
+    pub shared_scripts: Arc<SharedScripts>,
     /// Pub/sub subscriptions.
     pub channels: Channels,
     /// The `MONITOR` clients.
@@ -56,6 +59,8 @@ impl Services {
             stats: &self.stats,
             topology: self.topology.topology(),
             cluster: self.coordinator.cluster().map(|cluster| cluster.stats()),
+            wakeup_registrations: self.coordinator.replica().waiting().registration_count(),
+            lock_holders: self.coordinator.lock_holders(),
             levels: self.levels,
             channels: &self.channels,
             shows_cluster: self.admin.tunables().shows_cluster,

@@ -151,6 +151,7 @@ impl From<&Failure> for CommandError {
                 CommandError::line(format!("UNAVAILABLE {failure}"))
             }
             Failure::Unavailable(text) => CommandError::line(format!("UNAVAILABLE {text}")),
+            Failure::Locked => CommandError::line(format!("TIMEOUT {failure}")),
             Failure::TimedOut(text) => CommandError::line(format!("TIMEOUT {text}")),
             Failure::Remote(line) => CommandError::line(line.to_string()),
             Failure::Refused(text) => CommandError::line(format!("ERR {text}")),

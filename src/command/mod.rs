@@ -40,6 +40,7 @@ mod token;
 
 pub(crate) use admin::{Admin, RefusedReason, Setting, SettingRefused, Tunables};
 pub(crate) use blocking::{BlockingSpec, OwnedArgs};
+pub(crate) use connection::shared_scripts::{SCRIPT_TOPIC, SharedScripts};
 pub(crate) use context::{FinishContext, FinishResult, PlanContext, Services};
 pub(crate) use error::CommandError;
 pub(crate) use keys::dump::payload;

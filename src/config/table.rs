@@ -237,7 +237,7 @@ pub static SPECS: &[Spec] = &[
         "repair-bandwidth",
         Kind::Bytes(10 * KB, 64 * GB),
         "32MB",
-        "Bytes per second that anti-entropy may read or send.",
+        "Bytes per second that anti-entropy may read or send, and at which a node copies large collections.",
     ),
     Spec::new(
         "move-bandwidth",

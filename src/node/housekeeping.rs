@@ -57,6 +57,7 @@ pub(super) async fn run(
         }
         admin.record_moves();
         services.coordinator.repropose_refused();
+        services.coordinator.resolve_old_locks();
         if tick.is_multiple_of(SLOW_TICKS) {
             if preflight::is_refused_as_duplicate(&admin.peers) {
                 return Some(Ending::Twin);

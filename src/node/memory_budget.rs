@@ -4,6 +4,7 @@
 //! Components without a setting (transactions, the WAL buffer, hints) have fixed limits, which count towards the total.
 
 use annulus_env::os::MemoryLimit;
+use annulus_kv::replica::MAX_EDIT_LOG_BYTES;
 use annulus_storage::STAGED_BYTES;
 
 use crate::config::{Config, Origin, Settings};
@@ -44,13 +45,22 @@ pub(super) fn fit(config: &Config, limit: Option<MemoryLimit>) -> Config {
 
 /// Returns the sum of all budgets.
 fn total_bytes(settings: &Settings) -> u64 {
-    fixed_bytes(settings) + MAX_MEMTABLES * settings.bytes("memtable-bytes") + settings.bytes("cache-bytes")
+    fixed_bytes(settings) + memtable_budgets(settings) + settings.bytes("cache-bytes")
+}
+
+/// Returns the sum of the budgets that `memtable-bytes` determines: the memtables and, on a cluster node, the edit log.
+fn memtable_budgets(settings: &Settings) -> u64 {
+    let memtable = settings.bytes("memtable-bytes");
+    MAX_MEMTABLES * memtable + if is_standalone(settings) { 0 } else { memtable.min(MAX_EDIT_LOG_BYTES as u64) }
+}
+
+fn is_standalone(settings: &Settings) -> bool {
+    settings.join().is_empty() && settings.count("found") <= 1
 }
 
 fn fixed_bytes(settings: &Settings) -> u64 {
-    let is_standalone = settings.join().is_empty() && settings.count("found") <= 1;
     let log_buffer = WAL_BUFFER.max(2 * settings.bytes("max-pair-bytes"));
-    let hints = if is_standalone { 0 } else { HINTS };
+    let hints = if is_standalone(settings) { 0 } else { HINTS };
     PROGRAM + log_buffer + hints + 2 * STAGED_BYTES as u64 + settings.bytes("connection-buffers-max")
 }
 
@@ -59,9 +69,9 @@ fn shrink(settings: &mut Settings, bytes: u64) {
     let is_default = |name: &str| *settings.place(name) == Origin::Default;
     let (memtable, cache) = (settings.bytes("memtable-bytes"), settings.bytes("cache-bytes"));
     let (can_shrink_memtables, can_shrink_cache) = (is_default("memtable-bytes"), is_default("cache-bytes"));
-    let kept = [(!can_shrink_memtables, MAX_MEMTABLES * memtable), (!can_shrink_cache, cache)];
+    let kept = [(!can_shrink_memtables, memtable_budgets(settings)), (!can_shrink_cache, cache)];
     let kept: u64 = kept.iter().filter(|(is_kept, _)| *is_kept).map(|(_, bytes)| bytes).sum();
-    let all = MAX_MEMTABLES * memtable + cache;
+    let all = memtable_budgets(settings) + cache;
     let left = bytes.saturating_sub(fixed_bytes(settings) + kept);
     let share = |of: u64| (u128::from(left) * u128::from(of) / u128::from((all - kept).max(1))) as u64;
     // A memtable must fit several pairs of the maximum size.

@@ -135,9 +135,7 @@ impl Node {
         let mut joined = tokio::task::spawn_blocking(move || joining.join());
         if tokio::time::timeout(drain_timeout, &mut joined).await.is_err() {
             tracing::warn!("some clients did not read their last replies in time; closing their connections");
-            if let Some(script) = services.scripts.running() {
-                script.kill();
-            }
+            services.scripts.kill_running();
             server.kill_connections();
             // Commands in progress may still be waiting for the disk. In that case the process exits without them.
             drop(tokio::time::timeout(CUT_TIMEOUT, joined).await);

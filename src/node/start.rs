@@ -17,7 +17,7 @@ use annulus_storage::{Durability, Engine, FOLDER, Options, release_reserve};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::command::{self, Admin, Services, SlowLog, TokenSigner};
+use crate::command::{self, Admin, Services, SharedScripts, SlowLog, TokenSigner};
 use crate::config::{Config, Settings};
 use crate::node::admin::{AdminParts, NodeAdmin, password};
 use crate::node::bootstrap::BootstrapInputs;
@@ -259,7 +259,8 @@ pub(super) fn open_replica(
     };
     let max_pair_bytes = settings.bytes("max-pair-bytes") as usize;
     let inline_bytes = settings.bytes("collection-inline-max") as usize;
-    Ok(Replica::open(parts, ReplicaOptions { actor, layout, max_pair_bytes }).with_inline_limit(inline_bytes))
+    let replica = Replica::open(parts, ReplicaOptions { actor, layout, max_pair_bytes });
+    Ok(replica.with_inline_limit(inline_bytes).with_edit_log_limit(settings.bytes("memtable-bytes") as usize))
 }
 
 /// Builds the services that commands use, and starts the replica's background workers.
@@ -278,12 +279,14 @@ fn services(
         Some(cluster) => Coordinator::clustered(replica, pool, cluster),
         None => Coordinator::new(replica, pool),
     };
+    let scripts = Arc::<ScriptCache>::default();
     Arc::new(Services {
+        shared_scripts: SharedScripts::new(&scripts, &coordinator),
         coordinator: Arc::new(coordinator),
         registry: Arc::clone(&admin.registry),
         stats: command::new_stats(),
         slow_log: SlowLog::default(),
-        scripts: ScriptCache::default(),
+        scripts,
         channels: Channels::default(),
         monitors: Monitors::default(),
         tokens,

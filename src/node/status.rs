@@ -45,6 +45,10 @@ pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
         used: hints.store.memory_bytes,
         limit: hints.store.memory_limit_bytes,
     }));
+    if admin.cluster.get().is_some() {
+        let (used, limit) = admin.replica.large_store().edit_log_usage();
+        budgets.push(MemoryBudget { name: "edit_log", used: used as u64, limit: limit as u64 });
+    }
     let scaling = autoscale::status(&admin.gossip, &admin.agreement.current().topology());
     NodeStatus {
         uptime: admin.env.clock.monotonic().saturating_sub(admin.started),
@@ -55,6 +59,7 @@ pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
         siblings: admin.replica.siblings(),
         siblings_resolved: admin.replica.siblings_resolved(),
         max_key_incarnations: admin.replica.actors(),
+        collection_max_bytes: admin.replica.large_store().size_limit(),
         keyspace: keyspace(&admin.replica),
         budgets,
         store: StoreStatus {

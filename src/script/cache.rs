@@ -35,7 +35,7 @@ pub struct ScriptCache {
     entries: Mutex<CacheEntries>,
     /// How often the cache was flushed.
     flushes: AtomicU64,
-    running: Mutex<Option<Arc<RunningScript>>>,
+    running: Mutex<Vec<Arc<RunningScript>>>,
 }
 
 #[derive(Default)]
@@ -122,19 +122,21 @@ impl ScriptCache {
     /// Records that a script blocks writers, until [`ScriptCache::end_exclusive`].
     pub fn begin_exclusive(&self, since: Duration) -> Arc<RunningScript> {
         let running = Arc::new(RunningScript { since, is_killed: AtomicBool::new(false) });
-        *self.running.lock() = Some(Arc::clone(&running));
+        self.running.lock().push(Arc::clone(&running));
         running
     }
 
-    /// Records that no script blocks writers any more.
-    pub fn end_exclusive(&self) {
-        *self.running.lock() = None;
+    /// Records that `script` has ended.
+    pub fn end_exclusive(&self, script: &Arc<RunningScript>) {
+        self.running.lock().retain(|other| !Arc::ptr_eq(other, script));
     }
 
-    /// Returns the script that blocks writers, if any.
-    #[must_use]
-    pub fn running(&self) -> Option<Arc<RunningScript>> {
-        self.running.lock().clone()
+    /// Kills the scripts that block writers, and returns whether there are any. A cluster member may run one for each
+    /// transaction log that it leads.
+    pub fn kill_running(&self) -> bool {
+        let running = self.running.lock();
+        running.iter().for_each(|script| script.kill());
+        !running.is_empty()
     }
 }
 

@@ -64,7 +64,7 @@ mod values;
 use annulus_base::types::Args;
 use annulus_resp::Protocol;
 
-pub(crate) use cache::RunningScript;
+pub use cache::RunningScript;
 pub use cache::{ScriptCache, ScriptOrigin};
 pub use guard::{ScriptLimits, StopReason};
 pub use interpreter::{Interpreter, Invocation, Options, check_syntax};

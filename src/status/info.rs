@@ -237,9 +237,15 @@ fn cluster(report: &StatusReport<'_>, lines: &mut Lines) {
     lines.line("cluster_clock_ahead_ms", clock.ahead_ms);
     lines.line("cluster_clock_is_off", u64::from(clock.is_skewed));
     lines.line("cluster_clocks_apart_ms", clock.skew_ms);
+    lines.line("collection_max_bytes", report.status.collection_max_bytes.unwrap_or(0));
     if let Some(cluster) = report.cluster {
+        lines.line("cluster_lock_holders", report.lock_holders);
+        lines.line("cluster_wakeup_registrations", report.wakeup_registrations);
         for (name, count) in cluster.named_counters() {
             lines.line(&format!("coordinated_{name}"), count);
+        }
+        for (name, count) in cluster.catch_ups.named_counters() {
+            lines.line(name, count);
         }
     }
     let gossip = &report.status.gossip;

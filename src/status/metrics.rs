@@ -2,6 +2,7 @@
 //!
 //! Counters with few label values are exported as zero from the start, so that a rate includes the first event.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_base::metrics::{MetricsSnapshot, catalogue as metrics};
@@ -271,6 +272,8 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
         let kind = if purpose == QuorumOp::Read { "read" } else { "write" };
         board.count(&metrics::QUORUMS, &[kind, level, ended.name()], count);
     }
+    board.gauge(&metrics::LOCK_HOLDERS, &[], report.lock_holders as f64);
+    board.gauge(&metrics::WAKEUP_REGISTRATIONS, &[], report.wakeup_registrations as f64);
     for (name, count) in stats.named_counters() {
         let metric = match name {
             "queries" => Some(&metrics::QUERIES),
@@ -279,8 +282,15 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
             "relayed" => Some(&metrics::RELAYED),
             "forwarded" => Some(&metrics::FORWARDED),
             "convoyed" => Some(&metrics::FORWARDED_IN_BATCHES),
+            "wakeups" => Some(&metrics::WAKEUPS),
+            "late_wakeups" => Some(&metrics::LATE_WAKEUPS),
+            "script_lookups" => Some(&metrics::SCRIPT_LOOKUPS),
+            "scripts_fetched" => Some(&metrics::SCRIPTS_FETCHED),
             "takeovers" => Some(&metrics::TAKEOVERS),
             "journaled" => Some(&metrics::TXN_LOGGED),
+            "txn_batches" => Some(&metrics::TXN_BATCHES),
+            "txn_reruns" => Some(&metrics::TXN_RERUNS),
+            "lock_waits" => Some(&metrics::LOCK_WAITS),
             "completed" => Some(&metrics::COMPLETED),
             "settled" => Some(&metrics::REPROPOSED),
             _ => None,
@@ -292,6 +302,11 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
             board.count(&metrics::COORDINATED, &[name], count);
         }
     }
+    let (catch_ups, load) = (&stats.catch_ups, |counter: &AtomicU64| counter.load(Ordering::Relaxed));
+    board.gauge(&metrics::COLLECTIONS_BEHIND, &[], load(&catch_ups.running) as f64);
+    board.count(&metrics::COLLECTION_CATCH_UPS, &["edits"], load(&catch_ups.from_edits));
+    board.count(&metrics::COLLECTION_CATCH_UPS, &["copy"], load(&catch_ups.copies));
+    board.count(&metrics::COLLECTION_RECEIVED_BYTES, &[], load(&catch_ups.received_bytes));
 }
 
 fn hints(board: &mut MetricsSnapshot, status: &HintsStatus, topology: &Topology) {

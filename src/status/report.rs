@@ -20,6 +20,10 @@ pub(crate) struct StatusReport<'a> {
     pub topology: Arc<Topology>,
     /// Counters of quorum operations; `None` on a standalone node.
     pub cluster: Option<&'a ClusterStats>,
+    /// The registrations of blocked clients that it holds as a leader.
+    pub wakeup_registrations: usize,
+    /// The transaction logs that hold locks on it.
+    pub lock_holders: usize,
     /// The default consistency levels.
     pub levels: SessionLevels,
     /// Pub/sub subscriptions.

@@ -101,9 +101,10 @@ pub struct ScanLimit {
 }
 
 impl<'a> Draft<'a> {
-    /// An empty draft for `key`.
+    /// An empty draft for `key`. `deletes_only` is what [`Draft::is_disk_full`] returns.
     #[inline]
-    pub(crate) fn new(key: &'a [u8], deletes_only: bool) -> Self {
+    #[must_use]
+    pub fn new(key: &'a [u8], deletes_only: bool) -> Self {
         Draft { key, entry: Vec::new(), deletes_only, note: CountDelta::default() }
     }
 

@@ -128,6 +128,26 @@
 //! | a leaving node remains a member until all its hints are delivered | `joining_node_is_filled_in_steps_and_leaver_is_removed` |
 //! | a node that has dropped a partition writes under a new actor | `write_after_partition_drop_does_not_cover_old_versions`, `regained_partition_renews_the_actor` |
 //! | a node that regains a partition drops its old data for it | `reassigned_partition_drops_stale_data` |
+//! | **10 Blocked clients and scripts** | |
+//! | blocked clients register with the leader instead of polling | `idle_blocked_clients_cause_few_messages_and_no_reads`, `write_reaches_a_waiter_on_any_node_within_twice_the_time_of_an_incr` |
+//! | the leader reads a key after every record that it stores, merged ones too | `record_that_the_leader_merges_wakes_a_waiter` |
+//! | it wakes the node whose client has waited longest | `workers_get_equal_shares_whichever_node_they_use` |
+//! | a woken node registers again or cancels | `unused_wakeup_goes_to_a_waiter_on_another_node` |
+//! | registrations move when the leader changes, and expire | `waiter_follows_a_change_of_leader`, `registrations_end_with_their_clients_or_their_node` |
+//! | a blocked client whose attempt meets a change of leader keeps waiting | `each_job_is_delivered_once_and_promptly_while_nodes_join` |
+//! | a periodic check asks a majority | `check_finds_a_write_that_the_leader_has_missed`, `element_of_a_lost_wakeup_goes_to_another_node` |
+//! | loads and flushes of scripts go to all nodes, and a node fetches a script that it misses | `script_cached_through_one_node_is_known_on_all_until_flushed`, `loaded_script_outlives_its_node_and_reaches_absent_and_new_ones` |
+//! | **11 Large collections** | |
+//! | a replica fetches only the edits that it has missed, from any replica that has them | `a_rolling_restart_needs_only_the_missed_edits`, `edits_that_the_leader_has_forgotten_come_from_another_replica` |
+//! | nothing of a catch-up shows before all of it is stored | `a_copy_that_a_crash_interrupts_leaves_the_old_version` |
+//! | a prepared version is used only while its base is unchanged | `prepared_version_is_not_used_after_its_base_has_changed`, `copy_is_not_used_after_data_was_lost` |
+//! | a chunk that changes during a copy is sent again | `copy_includes_the_changes_made_between_its_pages`, `a_joining_node_copies_queues_that_are_in_use` |
+//! | only a repair uses a prepared version on the leader | `a_transaction_of_a_leader_that_has_just_caught_up_keeps_the_missed_edits` |
+//! | the sender of a copy keeps its last page | `a_copy_resumes_after_its_connection_was_lost` |
+//! | compaction spares the chunks of a copy | `compaction_spares_a_copy_until_it_is_stored_or_abandoned` |
+//! | a long copy delays no other replica's catch-up, and no write that a majority can acknowledge | `a_long_copy_does_not_hold_up_the_catch_up_of_another_replica`, `a_write_that_needs_all_replicas_does_not_hold_up_other_writes` |
+//! | a replica yields the partition during a long catch-up, unless its sender is catching up too | `a_leader_that_needs_a_copy_yields_until_it_has_caught_up`, `two_replicas_that_copy_from_each_other_do_not_both_yield` |
+//! | the size limit stays until all members can copy in pages | `size_is_limited_until_all_peers_copy_pages` |
 
 #![expect(clippy::unwrap_used, reason = "what fails here fails the test")]
 

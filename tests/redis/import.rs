@@ -4,7 +4,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 
-use crate::bootstrap::start_cluster;
+use crate::bootstrap::{start_cluster, wait_until};
 use crate::command_line::annulus;
 use crate::server::{Connection, Server};
 
@@ -359,8 +359,7 @@ fn only_collections_too_large_for_restore_are_split() {
 }
 
 #[test]
-fn key_is_kept_if_import_exceeds_the_cluster_limit() {
-    // The members alone, and the entries alone, are below 32 MB.
+fn cluster_imports_collections_larger_than_32_mb() {
     let members: Vec<_> =
         (0..33_400).map(|number| [string(element(number, 1000).as_bytes()), vec![0; 8]].concat()).collect();
     let source = Server::start();
@@ -380,10 +379,13 @@ fn key_is_kept_if_import_exceeds_the_cluster_limit() {
 
     let nodes = start_cluster(&[]);
     let mut client = nodes[0].connect();
-    client.check(&[("SET zset old", "+OK\r\n"), ("SET stream old", "+OK\r\n")]);
+    wait_until("the end of the limit", || {
+        nodes.iter().all(|node| node.connect().line("INFO cluster").contains("collection_max_bytes:0"))
+    });
     let (code, text) = import_bytes(nodes[0].port(), &dump_of("REDIS0010", &records));
-    assert!(code == Some(1) && text.matches("limit for one collection (33554432) [").count() == 2, "{text}");
-    client.check(&[("GET zset", "$3\r\nold\r\n"), ("GET stream", "$3\r\nold\r\n")]);
+    assert_eq!(code, Some(0), "{text}");
+    client.check(&[("ZCARD zset", ":33400\r\n"), ("XLEN stream", ":1000\r\n")]);
+    assert!(client.line("XPENDING stream h").starts_with("*4\r\n:1000\r\n"));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 
 use rustix::process::Signal;
 
+use crate::bootstrap::wait_until;
 use crate::server::Server;
 
 #[test]
@@ -153,21 +154,22 @@ fn large_list_behaves_like_a_small_one() {
     ]);
 }
 
-/// The limit exists because a replica that is missing elements receives all of them at once.
+/// The list is larger than any record.
 #[test]
-fn oversized_list_prevents_a_node_from_joining() {
-    let server = Server::start();
+fn node_that_joins_a_single_node_copies_its_list() {
+    let mut server = Server::start();
     let mut client = server.connect();
     let words = [&b"RPUSH"[..], b"jobs"].into_iter().chain([&[b'x'; 100_000][..]; 120]);
     let words: Vec<&[u8]> = words.collect();
-    for round in 1..=3 {
+    for round in 1..=6 {
         assert_eq!(client.call(&words), format!(":{}\r\n", 120 * round).as_bytes());
     }
     let mut newcomer = Server::begin(&["--join", &format!("127.0.0.1:{}", server.peer_port())]);
-    let (code, log) = newcomer.wait_until_it_ends();
-    assert_eq!(code, Some(2), "{log}");
-    assert!(log.contains("a replicated collection is limited to 32 MB, and \"jobs\" is larger"), "{log}");
-    client.check(&[("LLEN jobs", ":360\r\n"), ("RPUSH jobs last", ":361\r\n"), ("LINDEX jobs -1", "$4\r\nlast\r\n")]);
+    newcomer.wait_until_it_answers();
+    wait_until("the copy", || newcomer.connect().line("INFO cluster").contains("collection_copies:1"));
+    server.wait_until_it_answers();
+    wait_until("a push", || newcomer.connect().line("RPUSH jobs last").starts_with(':'));
+    server.connect().check(&[("LINDEX jobs 720", "$4\r\nlast\r\n")]);
 }
 
 #[test]

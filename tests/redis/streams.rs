@@ -180,20 +180,3 @@ fn large_stream_is_intact_after_a_kill() {
     let found = ids(&mut restarted(&mut server, Signal::KILL), "XRANGE s - +");
     assert!(found[0] > 1 && found == Vec::from_iter(found[0]..found[0] + 3000), "{found:?}");
 }
-
-/// An estimate from the mean entry size would suggest that the trim removed half of the bytes.
-#[test]
-fn oversized_trimmed_stream_prevents_a_node_from_joining() {
-    let server = Server::start();
-    let mut client = server.connect();
-    fill(&mut client, 1..=200);
-    for id in 201..=260 {
-        assert!(client.call(&[b"XADD", b"s", id.to_string().as_bytes(), b"f", &vec![b'v'; 900_000]]).starts_with(b"$"));
-    }
-    client.check(&[("XTRIM s MAXLEN 130", ":130\r\n")]);
-    let mut newcomer = Server::begin(&["--join", &format!("127.0.0.1:{}", server.peer_port())]);
-    let (code, log) = newcomer.wait_until_it_ends();
-    assert!(code == Some(2) && log.contains("is limited to 32 MB, and \"s\" is larger"), "{log}");
-    client.check(&[("COPY s copied", ":1\r\n"), ("XLEN copied", ":130\r\n")]);
-    assert_eq!(ids(&mut client, "XREVRANGE copied + - COUNT 1"), [260]);
-}

@@ -307,6 +307,35 @@ topics! {
              connections, which is cheaper. Batching pauses for 10 seconds after a forwarded command takes more than \
              250 ms."
         );
+        WAKEUP_REGISTRATIONS = gauge(
+            "annulus_wakeup_registrations",
+            &[],
+            "Registrations of blocked clients (BLPOP and similar) with this node as leader: about one for each key \
+             and each node whose clients wait for it."
+        );
+        WAKEUPS = counter(
+            "annulus_wakeups_total",
+            &[],
+            "Wake-ups that this node sent as leader, to itself or another node, because a key has something for a \
+             blocked client."
+        );
+        LATE_WAKEUPS = counter(
+            "annulus_late_wakeups_total",
+            &[],
+            "Times that the once-per-second check of this node's blocked clients found something for one of them. A \
+             few are normal under load; many, compared with annulus_wakeups_total, mean that wake-ups get lost."
+        );
+        SCRIPT_LOOKUPS = counter(
+            "annulus_script_lookups_total",
+            &[],
+            "Scripts that this node looked for on the other nodes, because a client named a SHA-1 that was not in its \
+             cache."
+        );
+        SCRIPTS_FETCHED = counter(
+            "annulus_scripts_fetched_total",
+            &[],
+            "Scripts that this node found on another node and cached (see annulus_script_lookups_total)."
+        );
         TAKEOVERS = counter(
             "annulus_takeovers_total",
             &[],
@@ -324,12 +353,50 @@ topics! {
             "Transactions, scripts and multi-key commands that this node wrote to a transaction log to make them \
              atomic."
         );
+        TXN_BATCHES = counter(
+            "annulus_transaction_batches_total",
+            &[],
+            "Writes of a transaction log by this node. Each commits all transactions that were waiting."
+        );
+        TXN_RERUNS = counter(
+            "annulus_transaction_reruns_total",
+            &[],
+            "Times that this node ran a transaction or script again, with keys that it had not declared or with \
+             elements fetched from disk or from a replica."
+        );
+        LOCK_WAITS = counter(
+            "annulus_lock_waits_total",
+            &[],
+            "Times that a read or write waited on this node because a transaction had locked its key."
+        );
+        LOCK_HOLDERS = gauge(
+            "annulus_lock_holders",
+            &[],
+            "Transaction logs that hold key locks on this node. Above 0 without transactions, it means that a log \
+             has no majority."
+        );
         COMPLETED = counter(
             "annulus_completed_keys_total",
             &[],
             "Keys that this node wrote from a transaction log on becoming leader, because the previous leader \
              committed a transaction but did not finish it. Normally 0, apart from a few after a node failure or \
              rebalancing."
+        );
+        COLLECTIONS_BEHIND = gauge(
+            "annulus_collections_behind",
+            &[],
+            "Large collections that this node is fetching because it missed changes. Each has one replica fewer \
+             meanwhile, so wait for 0 before stopping another node."
+        );
+        COLLECTION_CATCH_UPS = counter(
+            "annulus_collection_catch_ups_total",
+            &["method"],
+            "Large collections that this node brought up to date, from the edits that it missed or by a full copy."
+        );
+        COLLECTION_RECEIVED_BYTES = counter(
+            "annulus_collection_received_bytes_total",
+            &[],
+            "Bytes that this node fetched to bring large collections up to date."
         );
         HINTS = gauge("annulus_hints", &["node"], "Hints stored for a node that missed writes, one per key.");
         HINTS_BYTES = gauge("annulus_hints_bytes", &["node"], "Size of the hints stored for a node.");

@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 
 use annulus_base::codec::varint_len;
 use annulus_base::types::ValueKind;
-use annulus_kv::replica::{MAX_REPLICATED_BYTES, MAX_TXN_BYTES, weighted_size};
+use annulus_kv::replica::{MAX_TXN_BYTES, weighted_size};
 use annulus_model::collection::list::List;
 use annulus_model::collection::sorted::SortedSet;
 use annulus_model::collection::stream::{self, Stream};
@@ -46,17 +46,18 @@ pub(super) struct LargeValue {
 #[derive(Clone, Copy)]
 pub(super) struct NodeLimits {
     pub(super) pair_bytes: usize,
-    pub(super) is_cluster: bool,
+    /// The maximum size of a collection, in a cluster with a member of an older release.
+    pub(super) collection_bytes: Option<usize>,
 }
 
 impl NodeLimits {
     fn check_size(self, stored_bytes: usize) -> Result<(), SendError> {
-        if self.is_cluster && stored_bytes > MAX_REPLICATED_BYTES {
-            return Err(SendError::Refused(format!(
-                "it exceeds a cluster's limit for one collection ({MAX_REPLICATED_BYTES})"
-            )));
+        match self.collection_bytes {
+            Some(limit) if stored_bytes > limit => {
+                Err(SendError::Refused(format!("it exceeds a cluster's limit for one collection ({limit})")))
+            }
+            _ => Ok(()),
         }
-        Ok(())
     }
 }
 

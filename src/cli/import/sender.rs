@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use annulus_base::types::plain;
+use annulus_kv::replica::MAX_REPLICATED_BYTES;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -122,7 +123,13 @@ impl KeySender {
         let nodes =
             text(&info).and_then(|info| info.lines().find_map(|line| line.strip_prefix("cluster_known_nodes:")));
         let is_cluster = nodes.ok_or_else(unexpected_reply)? != "1";
-        Ok(*self.limits.insert(NodeLimits { pair_bytes, is_cluster }))
+        let info = self.call_with_retry(&[b"INFO", b"cluster"]).await?;
+        let stated =
+            text(&info).and_then(|info| info.lines().find_map(|line| line.strip_prefix("collection_max_bytes:")));
+        // Older releases do not state their limit.
+        let limit = stated.map_or(Ok(MAX_REPLICATED_BYTES), str::parse).map_err(|_| unexpected_reply())?;
+        let collection_bytes = Some(limit).filter(|limit| is_cluster && *limit > 0);
+        Ok(*self.limits.insert(NodeLimits { pair_bytes, collection_bytes }))
     }
 
     /// Replaces a key with a large collection: atomically if one RESTORE can carry it, else in parts.

@@ -5,6 +5,7 @@
 
 pub(super) mod client;
 pub(super) mod scripting;
+pub(super) mod shared_scripts;
 pub(super) mod transactions;
 
 use annulus_base::types::{Args, DATABASES, Database};

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use annulus_base::types::Args;
 use annulus_script::{Script, ScriptOrigin, ScriptSha, check_syntax};
 
+use crate::command::connection::shared_scripts::NOT_BUSY;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
-use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn};
+use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, PlanFn};
 
 const EVAL: CommandFlags = CommandFlags::UNBATCHED
     .with(CommandFlags::ATOMIC)
@@ -48,11 +49,16 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
 ];
 
 static SUBCOMMANDS: &[Command] = &[
-    sub("debug (YES | SYNC | NO)", 3, finish_debug, "Script debugging is not supported: only NO is accepted."),
-    sub("exists sha1 ...", -3, finish_exists, "Checks whether scripts are in the cache."),
-    sub("flush [ASYNC | SYNC]", -2, finish_flush, "Removes all scripts from the cache."),
-    sub("help", 2, finish_help, "Lists the subcommands."),
-    sub("kill", 2, finish_kill, "Kills the script that is blocking writes, and discards its changes."),
+    sub(
+        "debug (YES | SYNC | NO)",
+        3,
+        (plan_nothing, finish_debug),
+        "Script debugging is not supported: only NO is accepted.",
+    ),
+    sub("exists sha1 ...", -3, (plan_exists, finish_exists), "Checks whether scripts are in the cache."),
+    sub("flush [ASYNC | SYNC]", -2, (plan_nothing, finish_flush), "Removes all scripts from the cache."),
+    sub("help", 2, (plan_nothing, finish_help), "Lists the subcommands."),
+    sub("kill", 2, (plan_nothing, finish_kill), "Kills the script that is blocking writes, and discards its changes."),
     Command::new("load script", 3, SCRIPT.with(CommandFlags::STALE), (plan_load, finish_load)).docs(
         CommandGroup::Scripting,
         "2.6.0",
@@ -60,8 +66,8 @@ static SUBCOMMANDS: &[Command] = &[
     ),
 ];
 
-const fn sub(usage: &'static str, arity: i16, finish: FinishFn, summary: &'static str) -> Command {
-    Command::new(usage, arity, SCRIPT, (plan_nothing, finish)).docs(CommandGroup::Scripting, "2.6.0", summary)
+const fn sub(usage: &'static str, arity: i16, run: (PlanFn, FinishFn), summary: &'static str) -> Command {
+    Command::new(usage, arity, SCRIPT, run).docs(CommandGroup::Scripting, "2.6.0", summary)
 }
 
 fn finish_help(finishing: &mut FinishContext<'_>) -> FinishResult {
@@ -71,10 +77,25 @@ fn finish_help(finishing: &mut FinishContext<'_>) -> FinishResult {
 fn plan_load(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let script = Script::new(args.get(2)).and_then(|script| check_syntax(&script).map(|()| script));
     let script = Arc::new(script.map_err(CommandError::line)?);
-    match planning.services.scripts.insert(&script, ScriptOrigin::Loaded) {
-        true => Ok(()),
-        false => Err(CommandError::text("ERR the script cache is full; see SCRIPT FLUSH")),
+    if !planning.services.scripts.insert(&script, ScriptOrigin::Loaded) {
+        return Err(CommandError::text("ERR the script cache is full; see SCRIPT FLUSH"));
     }
+    // A transaction may hold locks, so it does not wait for other nodes.
+    let announced = planning.services.shared_scripts.announce_load(&script, !planning.session.in_exec);
+    if let Some(announced) = announced {
+        planning.batch.wait_for(announced);
+    }
+    Ok(())
+}
+
+fn plan_exists(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    // EXEC has fetched the scripts of its commands before it began.
+    if !planning.session.in_exec
+        && let Some(fetched) = planning.services.shared_scripts.fetch_missing([args])
+    {
+        planning.batch.wait_for(fetched);
+    }
+    Ok(())
 }
 
 fn finish_load(finishing: &mut FinishContext<'_>) -> FinishResult {
@@ -93,23 +114,31 @@ fn finish_exists(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn finish_flush(finishing: &mut FinishContext<'_>) -> FinishResult {
+    if finishing.phase > 0 {
+        return finishing.ok();
+    }
     let mode = finishing.args.get(2);
     let is_mode = mode.eq_ignore_ascii_case(b"ASYNC") || mode.eq_ignore_ascii_case(b"SYNC");
     if finishing.args.count() > 3 || finishing.args.count() == 3 && !is_mode {
         return finishing.fail(&CommandError::text("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
     }
     finishing.services.scripts.clear();
-    finishing.ok()
+    let Some(announced) = finishing.services.shared_scripts.announce_flush(!finishing.session.in_exec) else {
+        return finishing.ok();
+    };
+    finishing.batch.wait_for(announced);
+    FinishResult::More
 }
 
 fn finish_kill(finishing: &mut FinishContext<'_>) -> FinishResult {
-    match finishing.services.scripts.running() {
-        Some(running) => {
-            running.kill();
-            finishing.ok()
-        }
-        None => finishing.fail(&CommandError::text("NOTBUSY No scripts in execution right now.")),
+    if finishing.phase > 0 || finishing.services.scripts.kill_running() {
+        return finishing.ok();
     }
+    let Some(killed) = finishing.services.shared_scripts.kill_elsewhere().filter(|_| !finishing.session.in_exec) else {
+        return finishing.fail(&CommandError::text(NOT_BUSY));
+    };
+    finishing.batch.wait_for(killed);
+    FinishResult::More
 }
 
 fn finish_debug(finishing: &mut FinishContext<'_>) -> FinishResult {

@@ -33,7 +33,7 @@ fn parse(text: &[u8], number: u64) -> Result<(u64, Option<u64>)> {
 }
 
 /// Parses an ID that names exactly one entry.
-pub(super) fn parse_exact(text: &[u8]) -> Result<StreamId> {
+pub(in crate::command) fn parse_exact(text: &[u8]) -> Result<StreamId> {
     match parse(text, 0)? {
         (ms, Some(number)) => Ok(StreamId { ms, seq: number }),
         _ => Err(INVALID),

@@ -8,7 +8,7 @@
 
 pub(super) mod claims;
 pub(super) mod groups;
-mod ids;
+pub(super) mod ids;
 pub(super) mod info;
 pub(super) mod read;
 

@@ -19,11 +19,13 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
+use crate::coordinator::catch_up::{CatchUpStats, CatchUps};
 use crate::coordinator::epochs::EpochHistory;
 use crate::coordinator::forward::coordinates;
 use crate::coordinator::large_transfer::Transfers;
 use crate::coordinator::leader::LeaderState;
 use crate::coordinator::leader::handover::{LeaderHandover, OrderAge};
+use crate::coordinator::locking::Executors;
 use crate::coordinator::replicated::TxnLogStates;
 use crate::coordinator::stats::QuorumStats;
 use crate::hints::HintStore;
@@ -168,6 +170,8 @@ pub struct ClusterOptions {
     pub timeout: Duration,
     /// How far ahead of the local clock the dot of a fresh write may be.
     pub max_skew: Duration,
+    /// Bytes per second at which this node copies large collections, unless clients wait for them.
+    pub copy_bandwidth: u64,
     /// Finds the keys of a forwarded command.
     pub keys_among: KeyIndexesFn,
 }
@@ -193,6 +197,14 @@ pub struct ClusterStats {
     pub forwarded: AtomicU64,
     /// Forwarded commands that shared a message with those of other connections.
     pub batch_forwarded: AtomicU64,
+    /// Wake-ups sent for blocked clients, including this node's own.
+    pub wakeups: AtomicU64,
+    /// Times that the periodic check found something for a blocked client.
+    pub late_wakeups: AtomicU64,
+    /// Scripts looked for on other members.
+    pub script_lookups: AtomicU64,
+    /// Scripts received from other members as a result.
+    pub scripts_fetched: AtomicU64,
     /// Times that this node took over the leadership of partitions.
     pub takeovers: AtomicU64,
     /// Keys reproposed under the current ballot so that every replica accepts them.
@@ -201,12 +213,20 @@ pub struct ClusterStats {
     pub txn_logged: AtomicU64,
     /// Keys written while recovering a previous leader's transaction log.
     pub txn_recovered: AtomicU64,
+    /// Batches of transactions that were committed together.
+    pub txn_batches: AtomicU64,
+    /// Attempts at transactions that were repeated with more keys or data.
+    pub txn_reruns: AtomicU64,
+    /// Times that a command waited for a transaction's lock.
+    pub lock_waits: AtomicU64,
     /// Operations refused because too few members could be reached.
     pub unavailable: AtomicU64,
     /// Operations that too few members answered in time.
     pub timeouts: AtomicU64,
     /// Reads and writes of keys, by consistency level and outcome.
     pub quorums: QuorumStats,
+    /// Catch-ups with large collections.
+    pub catch_ups: CatchUpStats,
 }
 
 /// The parts of a [`Cluster`].
@@ -235,7 +255,9 @@ pub struct Cluster {
     handover: LeaderHandover,
     leader_state: LeaderState,
     txn_logs: TxnLogStates,
+    executors: Executors,
     transfers: Transfers,
+    catch_ups: CatchUps,
     members: Arc<dyn Members>,
     hints: Arc<dyn HintSink>,
     options: ClusterOptions,
@@ -260,11 +282,13 @@ impl Cluster {
             weak_self: Weak::clone(itself),
             me,
             dc,
+            executors: Executors::new(topology.layout().partitions()),
             view: ArcSwap::from_pointee(ClusterView::new(me, topology, quorum_topology)),
             handover: LeaderHandover::default(),
             leader_state: leadership,
             txn_logs,
             transfers: Transfers::default(),
+            catch_ups: CatchUps::default(),
             members,
             hints,
             options,
@@ -301,8 +325,16 @@ impl Cluster {
         &self.txn_logs
     }
 
+    pub(super) fn executors(&self) -> &Executors {
+        &self.executors
+    }
+
     pub(super) fn transfers(&self) -> &Transfers {
         &self.transfers
+    }
+
+    pub(super) fn catch_ups(&self) -> &CatchUps {
+        &self.catch_ups
     }
 
     pub(super) fn handover(&self) -> &LeaderHandover {
@@ -469,12 +501,12 @@ impl Cluster {
 
     /// Whether this node may coordinate for a partition.
     pub(super) fn coordinates(&self, placement: &PartitionPlacement) -> bool {
-        self.is_ready() && coordinates(placement, self.me)
+        self.is_ready() && coordinates(placement, self.me) && !self.yields(placement)
     }
 
     /// Whether this node may coordinate for every partition.
     pub(super) fn coordinates_all(&self, view: &ClusterView) -> bool {
-        view.coordinates_all && self.is_ready()
+        view.coordinates_all && self.is_ready() && !self.catch_ups.is_yielding()
     }
 
     /// The error for a command that neither this node nor any reachable member may coordinate.
@@ -520,7 +552,7 @@ impl Cluster {
         let (mut first, mut last) = (NodeOrder::new(), NodeOrder::new());
         for node in placement.nodes().filter(|node| coordinates(placement, *node)) {
             let is_last = match node == self.me {
-                true => self.is_ready().then_some(false),
+                true => (self.is_ready() && !self.yields(placement)).then_some(false),
                 false => self.members.pace_if_reachable(node).map(|pace| are_last(&pace)),
             };
             match is_last {
@@ -644,7 +676,7 @@ impl ClusterView {
 impl ClusterStats {
     /// All counters, with their user-visible names.
     #[must_use]
-    pub fn named_counters(&self) -> [(&'static str, u64); 15] {
+    pub fn named_counters(&self) -> [(&'static str, u64); 22] {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("reads", load(&self.reads)),
@@ -656,12 +688,19 @@ impl ClusterStats {
             ("relayed", load(&self.relayed)),
             ("forwarded", load(&self.forwarded)),
             ("convoyed", load(&self.batch_forwarded)),
+            ("wakeups", load(&self.wakeups)),
+            ("late_wakeups", load(&self.late_wakeups)),
+            ("script_lookups", load(&self.script_lookups)),
+            ("scripts_fetched", load(&self.scripts_fetched)),
             ("takeovers", load(&self.takeovers)),
             ("settled", load(&self.reproposed)),
             ("journaled", load(&self.txn_logged)),
             ("completed", load(&self.txn_recovered)),
             ("unavailable", load(&self.unavailable)),
             ("timeouts", load(&self.timeouts)),
+            ("txn_batches", load(&self.txn_batches)),
+            ("txn_reruns", load(&self.txn_reruns)),
+            ("lock_waits", load(&self.lock_waits)),
         ]
     }
 

@@ -58,7 +58,7 @@ impl Coordinator {
     }
 
     /// Executes the whole batch and returns it, or its first failure.
-    async fn run_to_end(&self, cluster: &Cluster, mut batch: Batch) -> Result<Batch, Failure> {
+    pub(super) async fn run_to_end(&self, cluster: &Cluster, mut batch: Batch) -> Result<Batch, Failure> {
         let end = batch.len();
         Box::pin(self.replicate(cluster, &mut batch, &[], end)).await;
         batch.failure(0, end).cloned().map_or(Ok(batch), Err)

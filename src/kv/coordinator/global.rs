@@ -14,7 +14,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use crate::coordinator::{Batch, Cluster, ClusterView, Coordinator, GlobalRequest};
+use crate::coordinator::{Batch, Cluster, ClusterView, CommitQueue, Coordinator, GlobalRequest};
 use crate::peer::CallContext;
 use crate::replica::{Failure, Operand, Outcome, PageConsumer, PageQuery, PageRequest};
 use crate::wire::{MessageBuilder as Items, MessageKind, PeerMessage};
@@ -117,7 +117,7 @@ impl Coordinator {
     /// Deletes all keys of one database, or of all databases.
     async fn flush(&self, batch: &Batch, database: Option<Database>) -> Result<Outcome, Failure> {
         if let Some(cluster) = self.cluster() {
-            return self.flush_cluster(cluster, database).await;
+            return self.flush_cluster(cluster, database, batch.commit_queue()).await;
         }
         let databases: Vec<Database> = database.map_or_else(|| (0..DATABASES).map(Database).collect(), |one| vec![one]);
         let replica = Arc::clone(&self.replica);
@@ -151,7 +151,12 @@ pub(super) fn page_order(batch: &Batch, input: &[u8], (database, request): (Data
 impl Coordinator {
     /// Flushes across the cluster: supersedes everything up to the greatest timestamp on any reachable member, then
     /// deletes values that are further ahead than the allowed clock skew.
-    async fn flush_cluster(&self, cluster: &Cluster, database: Option<Database>) -> Result<Outcome, Failure> {
+    async fn flush_cluster(
+        &self,
+        cluster: &Cluster,
+        database: Option<Database>,
+        queue: Option<&Arc<CommitQueue>>,
+    ) -> Result<Outcome, Failure> {
         if !cluster.trusts_clock() {
             // With a clock that is ahead, everything written until real time catches up would be flushed too.
             let text =
@@ -176,7 +181,11 @@ impl Coordinator {
             true => Time::bound(self.replica.clock().now().own_ms(), max_skew),
             false => self.replica.clock().hlc_now().successor(),
         };
-        cluster.members().flush(database, time).await?;
+        drop(view);
+        match cluster.has_locks() {
+            true => self.flush_under_locks(cluster, (database, time), queue).await?,
+            false => cluster.members().flush(database, time).await?,
+        }
         let outcome = self.await_adoption(cluster).await?;
         if has_future_values {
             self.delete_future_values(cluster, database, time).await?;

@@ -1,9 +1,8 @@
-//! Transfer of a whole large collection to a replica that has missed changes to it.
+//! Repair of a large collection on replicas that have missed changes to it.
 //!
-//! Reads between replicas and reproposals carry only a collection's header. The elements move here, in pages, so that
-//! other requests on
-//! the same connection wait for one page at most. The partition's leader runs at most one repair per key, in a task of
-//! its own:
+//! Reads between replicas and reproposals carry only a collection's header. A replica fetches the elements by a catch-up
+//! (`catch_up/mod.rs`). While a member runs a release without catch-ups, it fetches a snapshot of the whole collection
+//! instead, in pages. The partition's leader runs at most one repair per key, in a task of its own:
 //!
 //! ```text
 //! 1  if its own copy is behind, it fetches the elements from a replica that has them
@@ -12,8 +11,7 @@
 //! ```
 //!
 //! Writes go on during step 3, unless their quorum needs the lagging replica. That replica refuses their deltas, keeps
-//! them, and applies
-//! them after the snapshot. *Breaks otherwise:* on a busy key it is behind again when the transfer ends.
+//! them, and applies them after what it has fetched. *Breaks otherwise:* on a busy key it is behind again at the end.
 //!
 //! Invariant: the leader stores fetched elements only together with its reproposal, and a follower only through the
 //! usual ballot check.
@@ -23,7 +21,6 @@
 //! *Breaks otherwise:* with one pool, two nodes whose recoveries hold all permits wait for each other's fetches.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -31,28 +28,36 @@ use std::time::Duration;
 use annulus_base::types::NodeNumber;
 use annulus_model::causality::{Dot, Record, RecordDraft, RecordView, Time};
 use annulus_model::membership::WireFormat;
-use annulus_model::quorum::ConsistencyLevel;
+use annulus_model::quorum::{ConsistencyLevel, QuorumOp};
+use futures_util::FutureExt as _;
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use crate::coordinator::catch_up::Goal;
 use crate::coordinator::leader::{LeaderRequest, OwnedKey, encode};
 use crate::coordinator::member_service::{CellLoader, POLLS_PER_KEY};
 use crate::coordinator::{Cluster, Coordinator};
-use crate::replica::{Failure, Presplit, RecordOrigin, Replica, Repropose, has_delta, missing_version, put_record};
+use crate::replica::{
+    Failure, MergeResult, PAGE_BYTES, Presplit, RecordOrigin, Replica, Repropose, has_delta, missing_versions,
+    put_record,
+};
 
-/// Bytes of a snapshot in one message.
-const PAGE_BYTES: usize = 512 << 10;
 /// Time for one page, and how long a snapshot is kept without a request for its next page.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the leader waits for a follower to fetch a collection.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
+/// A follower whose catch-up takes longer than this answers [`STILL_FETCHING`].
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+const STILL_FETCHING: &[u8] = &[1];
+/// Buffered deltas that are merged before other tasks get their turn.
+const DELTAS_PER_TURN: usize = 64;
 /// Attempts per page: requests are refused while the two nodes are in different epochs.
 const ATTEMPTS: usize = 10;
 /// Pause after a failure.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Pause between two checks whether a delta has arrived.
 const POLL_PAUSE: Duration = Duration::from_millis(1);
 /// Bytes of deltas that a follower buffers per key during a fetch. Beyond that it needs another fetch.
@@ -64,10 +69,10 @@ const FETCH_PERMITS: usize = 4;
 /// Snapshots that a node keeps at a time. Abandoned ones count until they expire.
 const SNAPSHOT_PERMITS: usize = 8;
 /// Fetches that a follower runs or queues. Each occupies a request slot of the leader's connection, which pages need too.
-const QUEUED_FETCHES: usize = 256;
+pub(super) const QUEUED_FETCHES: usize = 256;
 
 /// A node-wide pool of permits.
-struct Permits<const COUNT: usize>(Arc<Semaphore>);
+pub(super) struct Permits<const COUNT: usize>(Arc<Semaphore>);
 
 impl<const COUNT: usize> Default for Permits<COUNT> {
     fn default() -> Self {
@@ -76,7 +81,7 @@ impl<const COUNT: usize> Default for Permits<COUNT> {
 }
 
 impl<const COUNT: usize> Permits<COUNT> {
-    async fn acquire(&self) -> TransferPermit {
+    pub(super) async fn acquire(&self) -> TransferPermit {
         Arc::new(Arc::clone(&self.0).acquire_owned().await.expect("the semaphore is never closed"))
     }
 }
@@ -176,6 +181,10 @@ impl Transfers {
         self.coordinator.get_or_init(|| Arc::downgrade(coordinator));
     }
 
+    pub(super) fn coordinator(&self) -> Option<Arc<Coordinator>> {
+        self.coordinator.get().and_then(Weak::upgrade)
+    }
+
     /// Whether any repair is running.
     pub(super) fn has_repairs(&self) -> bool {
         self.running.load(Ordering::Relaxed) > 0
@@ -187,6 +196,17 @@ impl Transfers {
             .lock()
             .get(key)
             .is_some_and(|repair| repair.blocks != WriteBlocking::Never && !repair.writable().is_cancelled())
+    }
+
+    /// Keeps the refused deltas of `cell` until the guard is dropped.
+    pub(super) fn buffer_deltas<'a>(&'a self, cell: &'a [u8]) -> FetchGuard<'a> {
+        self.deltas.lock().insert(cell.to_vec(), Deltas::default());
+        FetchGuard(self, cell)
+    }
+
+    /// Waits for a permit to keep the fetched elements and the deltas of one key in memory.
+    pub(super) async fn follower_permit(&self) -> TransferPermit {
+        self.follower_permits.acquire().await
     }
 
     /// Keeps a refused delta if `cell` is being fetched, and returns whether it is.
@@ -213,7 +233,7 @@ impl Transfers {
     }
 }
 
-fn too_many_transfers() -> Failure {
+pub(super) fn too_many_transfers() -> Failure {
     Failure::Unavailable("too many collections are being transferred".into())
 }
 
@@ -232,7 +252,7 @@ impl Drop for RepairGuard {
 }
 
 /// Buffers the deltas of an engine key until dropped.
-struct FetchGuard<'a>(&'a Transfers, &'a [u8]);
+pub(super) struct FetchGuard<'a>(&'a Transfers, &'a [u8]);
 
 impl Drop for FetchGuard<'_> {
     fn drop(&mut self) {
@@ -251,8 +271,7 @@ impl Cluster {
         }
         let done = CancellationToken::new();
         let repair = CollectionRepair { leader: done.child_token(), majority: done.child_token(), done, blocks };
-        let Some((coordinator, cluster)) = transfers.coordinator.get().and_then(Weak::upgrade).zip(self.weak_self())
-        else {
+        let Some((coordinator, cluster)) = transfers.coordinator().zip(self.weak_self()) else {
             repair.done.cancel();
             return repair;
         };
@@ -294,9 +313,12 @@ impl Coordinator {
         let mode = if live.len() == all { Repropose::Always } else { Repropose::ForTxnLog };
         let mut batch = self.repropose_batch(std::slice::from_ref(key), (mode, ConsistencyLevel::Quorum));
         batch.on_transfer = OnTransfer::Fetch;
-        if let Err(failure) = self.run_reproposal(cluster, &mut batch).await {
-            tracing::debug!(%failure, "a large collection was not reproposed to a majority");
-            sleep(RETRY_PAUSE).await;
+        match self.run_reproposal(cluster, &mut batch).await {
+            Ok(()) => self.replica.forget_fetched(&Replica::cell(key.0, &key.1)),
+            Err(failure) => {
+                tracing::debug!(%failure, "a large collection was not reproposed to a majority");
+                sleep(RETRY_PAUSE).await;
+            }
         }
         repair.leader.cancel();
         // Also after a failure, which lagging followers may have caused.
@@ -304,7 +326,7 @@ impl Coordinator {
     }
 
     /// The other replicas of `key` that show signs of life, and how many others are connected.
-    fn followers(&self, cluster: &Cluster, (database, key): &OwnedKey) -> (Vec<NodeNumber>, usize) {
+    pub(super) fn followers(&self, cluster: &Cluster, (database, key): &OwnedKey) -> (Vec<NodeNumber>, usize) {
         let view = cluster.view();
         let nodes = view.placement(self.replica.partition_of(*database, key)).nodes();
         let mut nodes: Vec<_> = nodes.filter(|node| *node != cluster.me() && cluster.is_reachable(*node)).collect();
@@ -313,84 +335,129 @@ impl Coordinator {
         (nodes, connected)
     }
 
-    /// Has the other replicas fetch the collection at `key` from this node if they are behind, and waits for them. Cancels `majority`
-    /// once a majority has it.
+    /// Has the other replicas fetch the collection at `key` if they are behind. Cancels `majority` once a majority has
+    /// it. From then on, does not wait for long catch-ups, so that the next repair can serve another replica.
     pub(super) async fn update_followers(
         &self,
         cluster: &Cluster,
         key: &OwnedKey,
         majority: Option<&CancellationToken>,
     ) {
-        let (cell, mut header) = (Replica::cell(key.0, &key.1), Vec::new());
-        let shown = CellLoader::new(self).read(&cell, &Vec::new, &mut |record| put_record(record, &mut header)).await;
-        if shown.is_err() || !RecordView::decode(&header).is_ok_and(|header| has_delta(&header)) {
-            return;
-        }
-        let request = LeaderRequest::CatchUp { key: key.clone(), leader: cluster.me(), header };
-        let asked = self.followers(cluster, key).0.into_iter();
-        let mut answers: FuturesUnordered<_> =
-            asked.map(|node| self.call_with_timeout(cluster, (node, FETCH_TIMEOUT), &request)).collect();
-        let replicas = cluster.view().placement(self.replica.partition_of_cell(&cell)).replicas.len();
-        let all = async move {
-            let mut caught_up = 1;
-            while let Some(answer) = answers.next().await {
-                caught_up += usize::from(answer.is_some());
-                if let Some(majority) = majority.filter(|_| 2 * caught_up > replicas) {
-                    majority.cancel();
-                }
-            }
-        };
+        let all = async { while self.ask_followers(cluster, key, majority).await {} };
         tokio::pin!(all);
         // A node that stops waits for its tasks.
         while timeout_at(Instant::now() + RETRY_PAUSE, &mut all).await.is_err() && !cluster.background().is_closed() {}
     }
 
-    /// The version in `theirs` whose elements are neither included there nor in the local record of `cell`.
-    pub(super) async fn missing_locally(&self, cell: &[u8], theirs: &RecordView<'_>) -> Result<Option<Dot>, Failure> {
+    /// Sends the header of `key` to the other replicas, and returns whether one that a majority needs is still fetching.
+    async fn ask_followers(&self, cluster: &Cluster, key: &OwnedKey, majority: Option<&CancellationToken>) -> bool {
+        let (cell, mut header) = (Replica::cell(key.0, &key.1), Vec::new());
+        let shown = CellLoader::new(self).read(&cell, &Vec::new, &mut |record| put_record(record, &mut header)).await;
+        if shown.is_err() || !RecordView::decode(&header).is_ok_and(|header| has_delta(&header)) {
+            return false;
+        }
+        let request = LeaderRequest::CatchUp { key: key.clone(), leader: cluster.me(), header };
+        let asked = self.followers(cluster, key).0.into_iter();
+        let ask = |node| self.call_with_timeout(cluster, (node, FETCH_TIMEOUT), &request).map(move |it| (node, it));
+        let mut answers: FuturesUnordered<_> = asked.map(ask).collect();
+        // While the partition moves, this is a majority of both preference lists.
+        let quorum = cluster.view().requirement(ConsistencyLevel::Quorum, self.replica.partition_of_cell(&cell));
+        let (mut caught_up, mut has_quorum, mut is_fetching) = (vec![cluster.me()], false, false);
+        while let Some((node, answer)) = answers.next().await {
+            is_fetching |= answer.as_deref() == Some(STILL_FETCHING);
+            caught_up.extend(answer.filter(|answer| answer != STILL_FETCHING).map(|_| node));
+            has_quorum = quorum.shortfall(QuorumOp::Write, quorum.set_of(caught_up.iter().copied())).is_none();
+            if let Some(majority) = majority.filter(|_| has_quorum) {
+                majority.cancel();
+            }
+        }
+        is_fetching && !has_quorum
+    }
+
+    /// A version in `theirs` whose elements are neither included there nor stored at `cell`. With `accepts_prepared`,
+    /// they may also be prepared.
+    pub(super) async fn missing_locally(
+        &self,
+        cell: &[u8],
+        theirs: &RecordView<'_>,
+        accepts_prepared: bool,
+    ) -> Result<Option<Dot>, Failure> {
         let mut missing = None;
-        CellLoader::new(self).read(cell, &Vec::new, &mut |mine| missing = missing_version(mine, theirs)).await?;
+        let visit = &mut |mine: &RecordView<'_>| {
+            let mut dots = missing_versions(mine, theirs).map(|version| version.dot);
+            missing = dots.find(|dot| !(accepts_prepared && self.replica.is_prepared(cell, *dot, mine)));
+        };
+        CellLoader::new(self).read(cell, &Vec::new, visit).await?;
         Ok(missing)
     }
 
-    /// Fetches the collection at `key` from `leader`, unless the copy here has the versions of `header`.
+    /// Fetches the collection at `key`, unless this replica has the versions of `header`. Returns the answer to `leader`.
     pub(super) async fn catch_up(
         &self,
         cluster: &Cluster,
         (key, leader): (&OwnedKey, NodeNumber),
         header: &[u8],
-    ) -> Result<(), Failure> {
+    ) -> Result<Vec<u8>, Failure> {
         let (cell, header) = (Replica::cell(key.0, &key.1), RecordView::decode(header).unwrap_or_default());
-        let (partition, transfers) = (self.replica.partition_of_cell(&cell), cluster.transfers());
+        let mut polls = 0;
         // The delta that produces this version may still be in flight.
-        for _ in 0..POLLS_PER_KEY {
-            if self.missing_locally(&cell, &header).await?.is_none() {
-                return Ok(());
+        let wanted = loop {
+            match self.missing_locally(&cell, &header, false).await? {
+                None => return Ok(Vec::new()),
+                Some(wanted) if polls == POLLS_PER_KEY => break wanted,
+                Some(_) => polls += 1,
             }
             sleep(POLL_PAUSE).await;
-        }
-        let source = header.greatest().and_then(|greatest| greatest.derivation);
-        if source.is_some_and(|source| Some(source.ballot) < self.replica.leadership().promised(partition)) {
+        };
+        let promised = self.replica.leadership().promised(self.replica.partition_of_cell(&cell));
+        if header.greatest().and_then(|it| it.derivation).is_some_and(|source| Some(source.ballot) < promised) {
             return Err(Failure::Deposed);
         }
-        if transfers.deltas.lock().len() >= QUEUED_FETCHES {
-            return Err(too_many_transfers());
+        if !cluster.has_catch_ups() {
+            return self.fetch_snapshot(cluster, (key, leader)).await.map(|()| Vec::new());
         }
-        let _fetching = match transfers.deltas.lock().entry(cell.clone()) {
-            Entry::Occupied(_) => return Ok(()),
-            Entry::Vacant(entry) => {
-                // No deltas are kept while it is queued: the snapshot will contain them.
-                entry.insert(Deltas { records: Vec::new(), bytes: DELTA_BYTES });
-                FetchGuard(transfers, &cell)
+        let others = self.followers(cluster, key).0.into_iter().filter(|node| *node != leader);
+        let done =
+            cluster.start_catch_up(key, Goal::AtLeast(wanted), std::iter::once(leader).chain(others).collect())?;
+        if timeout(PROGRESS_INTERVAL, done.cancelled()).await.is_err() {
+            return Ok(STILL_FETCHING.to_vec());
+        }
+        self.missing_locally(&cell, &header, false).await?.map_or(Ok(Vec::new()), |_| Err(Failure::Changed))
+    }
+
+    /// Fetches the whole collection at `key` from `leader` and stores it, unless that is already under way.
+    async fn fetch_snapshot(&self, cluster: &Cluster, (key, leader): (&OwnedKey, NodeNumber)) -> Result<(), Failure> {
+        let (cell, transfers) = (Replica::cell(key.0, &key.1), cluster.transfers());
+        let _queued = {
+            let mut deltas = transfers.deltas.lock();
+            if deltas.len() >= QUEUED_FETCHES {
+                return Err(too_many_transfers());
             }
+            if deltas.contains_key(&cell) {
+                return Ok(());
+            }
+            // No deltas are kept while it is queued: the snapshot will contain them.
+            deltas.insert(cell.clone(), Deltas { records: Vec::new(), bytes: DELTA_BYTES });
+            FetchGuard(transfers, &cell)
         };
-        let permit = transfers.follower_permits.acquire().await;
+        let permit = transfers.follower_permit().await;
         transfers.deltas.lock().insert(cell.clone(), Deltas::default());
         let FetchedCollection { record, fence, chunks: _chunks, permit: _permit } =
             self.fetch_collection(cluster, (leader, key), permit).await?;
-        let (mut records, mut loader) = (vec![(record, fence)], CellLoader::new(self));
+        self.store_fetched(cluster, &cell, (record, fence)).await
+    }
+
+    /// Merges a fetched record, and then the deltas that were refused meanwhile.
+    pub(super) async fn store_fetched(
+        &self,
+        cluster: &Cluster,
+        cell: &[u8],
+        fetched: (Record, Time),
+    ) -> Result<(), Failure> {
+        let (mut records, mut loader, mut merged) = (vec![fetched], CellLoader::new(self), 0_usize);
         while !records.is_empty() {
             for (record, fence) in records {
-                if !cluster.view().placement(partition).includes(cluster.me()) {
+                if !cluster.view().placement(self.replica.partition_of_cell(cell)).includes(cluster.me()) {
                     return Err(Failure::Moved);
                 }
                 let origin = RecordOrigin {
@@ -399,17 +466,43 @@ impl Coordinator {
                     may_be_late: true,
                     counts_for_quorum: false,
                     bootstrap_source: None,
+                    commit: None,
                 };
-                loader.merge(&cell, &Vec::new, (&record.view(), origin)).await?;
+                match loader.merge(cell, &Vec::new, (&record.view(), origin)).await? {
+                    MergeResult::Stored(_) if merged == 0 => self.replica.forget_fetched(cell),
+                    // After a long copy, the version may be too old to be accepted.
+                    MergeResult::Fenced(_) => self.replica.leadership().queue_reproposal(cell),
+                    _ => {}
+                }
+                merged += 1;
+                if merged.is_multiple_of(DELTAS_PER_TURN) {
+                    tokio::task::yield_now().await;
+                }
             }
-            records = transfers.deltas.lock().get_mut(&cell).map(std::mem::take).unwrap_or_default().records;
+            records = cluster.transfers().deltas.lock().get_mut(cell).map(std::mem::take).unwrap_or_default().records;
             records.sort_by_key(|(record, _)| record.view().newest_time());
         }
         Ok(())
     }
 
+    /// Gets the version `wanted` of `key`, which `node` stores, ready for the leader's next majority read.
+    pub(super) async fn fetch_as_leader(
+        &self,
+        cluster: &Cluster,
+        (key, permit): (&OwnedKey, TransferPermit),
+        (node, wanted): (NodeNumber, Dot),
+    ) -> Result<FetchedCollection, Failure> {
+        if !cluster.has_catch_ups() {
+            return self.fetch_collection(cluster, (node, key), permit).await;
+        }
+        self.catch_up_as_leader(cluster, key, (node, wanted)).await?;
+        // The replica keeps the prepared version, so the header is enough.
+        let record = RecordDraft::from_record(&RecordView::default()).to_record();
+        Ok(FetchedCollection { record, fence: Time::ZERO, chunks: Vec::new(), permit })
+    }
+
     /// The record of `key` at `node` with all its elements.
-    pub(super) async fn fetch_collection(
+    async fn fetch_collection(
         &self,
         cluster: &Cluster,
         (node, key): (NodeNumber, &OwnedKey),

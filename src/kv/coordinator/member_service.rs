@@ -3,6 +3,8 @@
 //!
 //! Invariant: an answer is sent only when everything that it shows, version or tombstone, and every record that it
 //! reports as merged is durable. One wait covers all items of a message.
+//! Invariant: a key that a transaction has locked is read only after the release. A write of it is stored at once, but
+//! acknowledged only after the release.
 //! Invariant: an answer exceeds [`FRAME_TARGET`] by at most one record; further records are refused as busy and
 //! requested again.
 //!
@@ -12,16 +14,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::{Epoch, Lsn, NodeId};
+use annulus_base::types::{Epoch, Lsn, NodeId, PartitionId};
 use annulus_model::causality::{RecordView, Time, Version};
 use annulus_storage::Fetched;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
 use crate::coordinator::replicated::RelayedWrites;
-use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, LEADER_TOPIC, StallTimer};
+use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, LEADER_TOPIC, StallTimer, TXN_TOPIC};
 use crate::peer::CallContext;
-use crate::replica::{Failure, MergeResult, ReadResult, RecordOrigin, Replica, has_delta, put_record};
+use crate::replica::{
+    Blockers, Failure, LockWaiter, MergeResult, ReadResult, RecordOrigin, Replica, has_delta, put_record,
+};
 use crate::wire::{
     self, DigestEncoder, FRAME_TARGET, Frame, MessageBuilder, MessageItems, MessageKind, PeerMessage, PeerRequest,
     ReadAnswer, ReadExtent, ReadItem, Refusal, RefusalReason, RefusedFrame, WriteAnswer, WriteItem,
@@ -54,6 +58,7 @@ impl MemberService {
     #[must_use]
     pub fn new(coordinator: Arc<Coordinator>, cluster: Arc<Cluster>, commit: Arc<CommitQueue>) -> Self {
         cluster.transfers().attach(&coordinator);
+        cluster.executors().attach(&coordinator);
         MemberService { coordinator, cluster, commit }
     }
 
@@ -95,13 +100,20 @@ impl MemberService {
         }
     }
 
-    /// Answers a read, write, scan, count or leadership request. Returns `None` for any other kind.
+    /// Answers a read, write, scan, count, leadership or transaction request. Returns `None` for any other kind.
     pub async fn serve(&self, frame: &Frame) -> Option<PeerMessage> {
         let kind = frame.header.kind;
         if kind == MessageKind::Cold
             && let Ok(PeerRequest::Cold { topic: LEADER_TOPIC, bytes }) = PeerRequest::decode(frame)
         {
             return Some(Box::pin(self.coordinator.serve_leader_request(&self.cluster, bytes)).await);
+        }
+        if kind == MessageKind::Cold
+            && let Ok(PeerRequest::Cold { topic: TXN_TOPIC, bytes }) = PeerRequest::decode(frame)
+        {
+            self.coordinator.replica().clock().observe(frame.header.time, self.cluster.options().max_skew);
+            let served = self.coordinator.serve_txn_request((&self.cluster, &self.commit), bytes, deadline_of(frame));
+            return Some(Box::pin(served).await);
         }
         if !matches!(kind, MessageKind::Read | MessageKind::Write | MessageKind::Page | MessageKind::Count) {
             return None;
@@ -123,8 +135,8 @@ impl MemberService {
             ));
         }
         Some(match request {
-            Ok(PeerRequest::Read(items)) => self.read(items).await,
-            Ok(PeerRequest::Write(items)) => self.write(items).await,
+            Ok(PeerRequest::Read(items)) => self.read(items, frame).await,
+            Ok(PeerRequest::Write(items)) => self.write(items, frame).await,
             Ok(PeerRequest::Page(ask)) => Box::pin(self.serve_page(&ask)).await,
             Ok(PeerRequest::Count(ask)) => Box::pin(self.serve_count(&ask)).await,
             Ok(_) => return None,
@@ -148,11 +160,11 @@ impl MemberService {
         Box::pin(self.coordinator.promise(&self.cluster, fresh)).await.map(|_| ())
     }
 
-    async fn read(&self, items: MessageItems<'_, ReadItem<'_>>) -> PeerMessage {
+    async fn read(&self, items: MessageItems<'_, ReadItem<'_>>, frame: &Frame) -> PeerMessage {
         let replica = self.coordinator.replica();
         let mut loader = CellLoader::new(&self.coordinator);
         let mut batch = MessageBuilder::new(MessageKind::ReadAnswer);
-        let (mut shown, mut has_promised) = (Lsn(0), false);
+        let (mut shown, mut has_promised, mut blockers) = (Lsn(0), false, Blockers::new());
         let (mut cell, mut items) = (Vec::with_capacity(CELL_BYTES), items);
         loop {
             let rest = items.clone();
@@ -168,6 +180,16 @@ impl MemberService {
                 continue;
             }
             Replica::encode_cell((item.database, item.key), &mut cell);
+            let mut _waiter = None;
+            if self.coordinator.blockers(&cell).is_some() {
+                match Box::pin(self.await_readable(&cell, frame)).await {
+                    Some(waiter) => _waiter = waiter,
+                    None => {
+                        batch.push(&ReadAnswer::Refused(Refusal::bare(RefusalReason::Busy)));
+                        continue;
+                    }
+                }
+            }
             let upcoming = || items.clone().map(|item| Replica::cell(item.database, item.key)).collect();
             let partition = replica.partition_of_cell(&cell);
             if let Some(promised) =
@@ -176,40 +198,28 @@ impl MemberService {
                 batch.push(&ReadAnswer::Deposed(promised));
                 continue;
             }
-            let floor = replica.gc().floor(partition);
-            let answered = match item.extent {
-                ReadExtent::Record => loader.read_with_elements(&cell, &upcoming).await.map(|(record, position)| {
-                    let fence = replica.advertised_fence(partition);
-                    batch.push(&ReadAnswer::Record { floor, fence, record: &record });
-                    position
-                }),
-                ReadExtent::Header => {
-                    let mut record = Vec::new();
-                    let shown = loader.read(&cell, &upcoming, &mut |found| put_record(found, &mut record)).await;
-                    let fence = replica.advertised_fence(partition);
-                    shown.inspect(|_| batch.push(&ReadAnswer::Record { floor, fence, record: &record }))
-                }
-                wants => {
-                    let emit = &mut |record: &RecordView<'_>| {
-                        batch.push(&DigestEncoder { record: *record, floor, extent: wants })
-                    };
-                    loader.read(&cell, &upcoming, emit).await
-                }
-            };
-            match answered {
+            match loader.answer(&cell, &upcoming, (item.extent, partition), &mut batch).await {
                 Ok(position) => shown = shown.max(position),
                 Err(failure) => batch.push(&ReadAnswer::Refused(refusal_for(&failure, &failure.to_string()))),
             }
+            blockers.extend(self.coordinator.blockers(&cell).into_iter().flatten());
         }
-        self.finish_when_durable(shown, batch).await
+        self.finish_when_released((shown, blockers), batch, frame).await
     }
 
-    async fn write(&self, items: MessageItems<'_, WriteItem<'_>>) -> PeerMessage {
+    /// Waits until no transaction has locked `cell`. Returns `None` if it cannot.
+    async fn await_readable(&self, cell: &[u8], frame: &Frame) -> Option<Option<LockWaiter>> {
+        let _admitted = self.cluster.admit_waiting_read()?;
+        self.coordinator.await_readable(cell, deadline_of(frame)).await.ok()
+    }
+
+    async fn write(&self, items: MessageItems<'_, WriteItem<'_>>, frame: &Frame) -> PeerMessage {
         let latest = self.coordinator.replica().clock().max_accepted_time(self.cluster.options().max_skew);
         let mut loader = CellLoader::new(&self.coordinator);
         let mut batch = MessageBuilder::new(MessageKind::WriteAnswer);
         let (mut written, mut has_reproposed, mut relayed) = (Lsn(0), false, RelayedWrites::default());
         let (mut cell, mut items) = (Vec::with_capacity(CELL_BYTES), items);
+        let mut blockers = Blockers::new();
         let refused = |reason| WriteAnswer::Refused(Refusal::bare(reason));
         while let Some(item) = items.next() {
             use wire::WriteOrigin::{Fresh, Hint, HintRelay, ReadRepair, Relay};
@@ -218,8 +228,14 @@ impl MemberService {
             let may_be_late = matches!(item.origin, Fresh | Relay | Hint | HintRelay);
             let counts_for_quorum = matches!(item.origin, Fresh | Relay | ReadRepair);
             let latest = is_fresh.then_some(latest);
-            let origin =
-                RecordOrigin { fence: item.fence, latest, may_be_late, counts_for_quorum, bootstrap_source: None };
+            let origin = RecordOrigin {
+                fence: item.fence,
+                latest,
+                may_be_late,
+                counts_for_quorum,
+                bootstrap_source: None,
+                commit: None,
+            };
             Replica::encode_cell((item.database, item.key), &mut cell);
             let upcoming = || items.clone().map(|item| Replica::cell(item.database, item.key)).collect();
             let taken = match RecordView::decode(item.record) {
@@ -250,7 +266,11 @@ impl MemberService {
             match taken {
                 Ok(MergeResult::Stored(position)) => {
                     written = written.max(position);
-                    batch.push(&WriteAnswer::Merged);
+                    // A quarantined replica may have forgotten a lock that would hold back its acknowledgement.
+                    let counts = !counts_for_quorum || self.cluster.counts_in_quorum();
+                    batch.push(&if counts { WriteAnswer::Merged } else { refused(RefusalReason::NotMember) });
+                    blockers
+                        .extend(self.coordinator.blockers(&cell).filter(|_| counts_for_quorum).into_iter().flatten());
                     if matches!(item.origin, Relay | HintRelay) {
                         relayed.add(&self.cluster, &item);
                     }
@@ -272,7 +292,7 @@ impl MemberService {
         if !self.commit.is_durable(written) {
             self.commit.throttle().await;
         }
-        self.finish_when_durable(written, batch).await
+        self.finish_when_released((written, blockers), batch, frame).await
     }
 
     /// Requests a reproposal of those `items` that were computed under a superseded ballot or refer to large
@@ -292,8 +312,18 @@ impl MemberService {
         }
     }
 
-    /// Returns the finished message once `position` is durable.
-    async fn finish_when_durable(&self, position: Lsn, batch: MessageBuilder) -> PeerMessage {
+    /// Returns the finished message once `position` is durable and `blockers` have released their locks.
+    async fn finish_when_released(
+        &self,
+        (position, blockers): (Lsn, Blockers),
+        batch: MessageBuilder,
+        frame: &Frame,
+    ) -> PeerMessage {
+        if !blockers.is_empty()
+            && let Err(failure) = Box::pin(self.coordinator.await_release(blockers, deadline_of(frame))).await
+        {
+            return refusal_message(RefusalReason::Busy, &failure.to_string());
+        }
         match self.await_durable(position).await {
             Ok(()) => batch.finish(),
             Err(error) => refusal_message(RefusalReason::Failed, &error.to_string()),
@@ -303,6 +333,11 @@ impl MemberService {
     pub(super) async fn await_durable(&self, position: Lsn) -> Result<(), String> {
         self.commit.wait(position).await.map_err(|error| error.to_string())
     }
+}
+
+/// When the sender of a request that has just arrived stops waiting.
+fn deadline_of(frame: &Frame) -> Instant {
+    Instant::now() + Duration::from_millis(frame.header.time_left_ms.into())
 }
 
 /// Returns the cells that are needed next. On a cache miss, the cold ones among them are fetched too.
@@ -335,6 +370,31 @@ impl<'a> CellLoader<'a> {
                 ReadResult::Cold => self.fetch(cell, upcoming).await?,
             }
         }
+    }
+
+    /// Appends the answer to a read of `cell`. Returns the position that must be durable before it is sent.
+    async fn answer(
+        &mut self,
+        cell: &[u8],
+        upcoming: UpcomingCells<'_>,
+        (extent, partition): (ReadExtent, PartitionId),
+        batch: &mut MessageBuilder,
+    ) -> Result<Lsn, Failure> {
+        let replica = self.coordinator.replica();
+        let (floor, mut record) = (replica.gc().floor(partition), Vec::new());
+        let position;
+        match extent {
+            ReadExtent::Record => (record, position) = self.read_with_elements(cell, upcoming).await?,
+            ReadExtent::Header => {
+                position = self.read(cell, upcoming, &mut |found| put_record(found, &mut record)).await?
+            }
+            _ => {
+                let emit = &mut |record: &RecordView<'_>| batch.push(&DigestEncoder { record: *record, floor, extent });
+                return self.read(cell, upcoming, emit).await;
+            }
+        }
+        batch.push(&ReadAnswer::Record { floor, fence: replica.advertised_fence(partition), record: &record });
+        Ok(position)
     }
 
     /// Returns the record of `cell` with all elements of large collections, and the position that must be durable

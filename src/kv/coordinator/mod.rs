@@ -11,6 +11,7 @@
 
 mod batch;
 mod broadcast;
+mod catch_up;
 mod cluster;
 mod commit_queue;
 mod epochs;
@@ -20,29 +21,38 @@ mod global;
 mod large_transfer;
 mod leader;
 mod local;
+mod locking;
 mod member_service;
+mod peer_calls;
 mod receipt;
 mod replicated;
 mod request;
 mod reservation;
 mod scan;
 mod stats;
+mod txn_view;
+mod wakeups;
 
 pub use batch::{Batch, BatchPlan, BatchResults, ConsistencyLevels, ExternalFuture, LookupCounts, PhaseState};
 pub use broadcast::BROADCAST_TOPIC;
+pub use catch_up::CatchUpStats;
 pub use cluster::{Cluster, ClusterOptions, ClusterParts, ClusterStats, ClusterView, Members, PendingResponse};
 
 #[cfg(test)]
 pub(crate) use cluster::HintSink;
 pub use commit_queue::{CommitQueue, DurabilityError};
-pub use forward::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand};
+pub use forward::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, TIMEOUT_MARGIN};
 pub use leader::LEADER_TOPIC;
 pub use local::ScriptView;
+pub use locking::{LockError, LockingTxn, TXN_TOPIC, TurnResult, TxnTurn};
+pub use txn_view::TxnView;
 
 pub use member_service::MemberService;
+pub use peer_calls::PeerCalls;
 pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
 pub use request::GlobalRequest;
 pub(crate) use reservation::KeyReservation;
+pub use wakeups::WAKEUP_TOPIC;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -113,6 +123,9 @@ impl Coordinator {
     pub fn clustered(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Arc<Cluster>) -> Self {
         replica.join_cluster();
         replica.clock().set_max_skew(cluster.options().max_skew);
+        if let Err(failure) = replica.load_locks(cluster.options().timeout) {
+            tracing::error!(%failure, "cannot restore the locks of transactions");
+        }
         Coordinator::from_parts(replica, pool, Some(cluster))
     }
 

@@ -248,16 +248,21 @@ impl Gossip {
         if state.membership.is_agreed(WireFormat::INITIATOR_FIRST) {
             peers.refuse_old_handshake();
         }
+        if state.membership.is_agreed(WireFormat::LOCKS) {
+            peers.require_locks();
+        }
         let (chosen, open) = (state.membership.choose_targets(&numbers, 0, now).peers, state.membership.open(now));
         let all_know_markers = !state.membership.is_unknown_to_some(WireFormat::DELETE_MARKERS);
         let all_read_prunable = state.membership.is_agreed(WireFormat::PRUNABLE);
-        let [all_read_deltas, all_read_streams] =
-            [WireFormat::DELTAS, WireFormat::STREAMS].map(|it| state.membership.is_agreed(it));
+        let [all_read_deltas, all_read_streams, all_copy_pages] =
+            [WireFormat::DELTAS, WireFormat::STREAMS, WireFormat::PAGED_COPIES]
+                .map(|it| state.membership.is_agreed(it));
         drop(state);
         owner.set_delete_markers_known(all_know_markers);
         owner.set_prunable_agreed(all_read_prunable);
         owner.set_deltas_agreed(all_read_deltas);
         owner.set_streams_agreed(all_read_streams);
+        owner.set_paged_copies_agreed(all_copy_pages);
         self.start_exchanges(chosen, &open, peers)
     }
 

@@ -11,6 +11,7 @@
 //! proof   HMAC-SHA-256 of: role | initiator's hello | responder's hello. The key is the secret, or the join secret if one end has no cluster
 //! flags   1: has a cluster | 2: the initiator can prove itself first. Without a cluster the flags are 0, and the 2 is the
 //!         first byte of the cluster field | 4, with a cluster only: the nonce begins with the incarnation, u64
+//!         | 8, placed like the 2: the node honours the key locks of transactions
 //! ```
 //!
 //! Integers are little-endian. The magic and version keep their position in every version, so that any two versions can
@@ -19,7 +20,9 @@
 //! In the first release the responder's proof comes with its hello, and the last message is a single 0. Any initiator
 //! thus gets material for guessing the secret offline. That release ignores flag 2. If either hello lacks the flag,
 //! both ends use the old handshake, until all members support [`annulus_model::membership::WireFormat::INITIATOR_FIRST`]; from
-//! then on such a hello is refused.
+//! then on such a hello is refused. Likewise, once all members support
+//! [`annulus_model::membership::WireFormat::LOCKS`], both ends refuse a hello without flag 8: that node would answer reads
+//! of locked keys.
 //!
 //! Invariant: a proof covers its role and both hellos, so it can be neither reflected nor replayed. No proof is sent
 //! before the other end has agreed on version and cluster.
@@ -55,6 +58,7 @@ const ACCEPTED: u8 = 0;
 const HAS_CLUSTER: u8 = 1;
 const INITIATOR_FIRST: u8 = 2;
 const HAS_INCARNATION: u8 = 4;
+const HAS_LOCKS: u8 = 8;
 /// Roles in proofs.
 const INITIATOR: &[u8] = b"annulus peer asker";
 const RESPONDER: &[u8] = b"annulus peer answerer";
@@ -74,7 +78,7 @@ pub(super) struct HandshakeSide {
 /// Runs the handshake as the initiator. `expected` is the node expected at the other end, if known.
 pub(super) async fn initiate(
     stream: &mut dyn Stream,
-    side: &HandshakeSide,
+    (side, mode): (&HandshakeSide, HandshakeMode),
     expected: Option<NodeId>,
 ) -> Result<RemoteNode, HandshakeError> {
     let own = side.hello();
@@ -87,6 +91,7 @@ pub(super) async fn initiate(
         verify(&side.identity.secret_for(remote), RESPONDER, [&own, &theirs], proof)
     };
     let agreed = side.check_hello(&theirs).and_then(|remote| {
+        expect_mode(&theirs, mode)?;
         expect_cluster(&side.identity, &remote)?;
         early.map_or(Ok(()), |proof| check(&remote, &proof))?;
         expect_node(expected, remote.node).map(|()| remote)
@@ -125,7 +130,7 @@ pub(super) async fn respond(
 ) -> Result<RemoteNode, HandshakeError> {
     let theirs: Hello = read_hello(stream).await?;
     let is_new = proves_first(&theirs);
-    let remote = match side.check_hello(&theirs).and_then(|remote| expect_mode(is_new, mode).map(|()| remote)) {
+    let remote = match side.check_hello(&theirs).and_then(|remote| expect_mode(&theirs, mode).map(|()| remote)) {
         Ok(remote) => remote,
         // Send nothing to a client that does not speak the protocol.
         Err(error) if error.fault == HandshakeFault::Garbage => return Err(error),
@@ -156,7 +161,7 @@ impl HandshakeSide {
         let mut nonce = self.nonce;
         match self.identity.cluster {
             Some(cluster) => {
-                out.push(HAS_CLUSTER | INITIATOR_FIRST | self.incarnation.map_or(0, |_| HAS_INCARNATION));
+                out.push(HAS_CLUSTER | INITIATOR_FIRST | HAS_LOCKS | self.incarnation.map_or(0, |_| HAS_INCARNATION));
                 if let Some(incarnation) = self.incarnation {
                     // Older releases read a fixed-length hello and do not inspect the nonce.
                     nonce[..8].copy_from_slice(&incarnation.0.to_le_bytes());
@@ -164,7 +169,7 @@ impl HandshakeSide {
                 out.extend_from_slice(&cluster.0);
             }
             None => {
-                out.extend_from_slice(&[0, INITIATOR_FIRST]);
+                out.extend_from_slice(&[0, INITIATOR_FIRST | HAS_LOCKS]);
                 out.extend_from_slice(&[0; 19]);
             }
         }
@@ -216,15 +221,20 @@ impl HandshakeSide {
 
 /// Whether the sender of `hello` supports the handshake in which the initiator proves itself first.
 fn proves_first(hello: &Hello) -> bool {
-    match hello.get(MAGIC.len() + 2..) {
-        Some([0, first, ..]) => first & INITIATOR_FIRST != 0,
-        Some([flags, ..]) => flags & INITIATOR_FIRST != 0,
-        _ => false,
-    }
+    has_flag(hello, INITIATOR_FIRST)
 }
 
-fn expect_mode(is_new: bool, mode: HandshakeMode) -> Result<(), HandshakeError> {
-    if is_new || mode == HandshakeMode::All {
+fn has_flag(hello: &Hello, flag: u8) -> bool {
+    matches!(hello.get(MAGIC.len() + 2..), Some([0, flags, ..] | [flags, ..]) if flags & flag != 0)
+}
+
+fn expect_mode(hello: &Hello, mode: HandshakeMode) -> Result<(), HandshakeError> {
+    let is_accepted = match mode {
+        HandshakeMode::All => true,
+        HandshakeMode::InitiatorFirst => proves_first(hello),
+        HandshakeMode::Locks => proves_first(hello) && has_flag(hello, HAS_LOCKS),
+    };
+    if is_accepted {
         return Ok(());
     }
     let text = "all members of this cluster run a newer release and no longer accept this handshake; upgrade the node \

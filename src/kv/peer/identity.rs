@@ -35,6 +35,8 @@ pub(super) enum HandshakeMode {
     All,
     /// Only those in which the initiator proves itself first.
     InitiatorFirst,
+    /// Only those of releases that also honour key locks.
+    Locks,
 }
 
 /// This node's identity, which changes once: when it founds or joins a cluster.
@@ -43,6 +45,8 @@ pub struct LocalIdentity {
     pub(super) incarnation: Option<Incarnation>,
     /// Whether all members support the initiator-first handshake.
     initiator_first_only: AtomicBool,
+    /// Whether all members support key locks.
+    requires_locks: AtomicBool,
 }
 
 impl LocalIdentity {
@@ -53,6 +57,7 @@ impl LocalIdentity {
             identity: Mutex::new(identity),
             incarnation: None,
             initiator_first_only: AtomicBool::new(false),
+            requires_locks: AtomicBool::new(false),
         }
     }
 
@@ -68,8 +73,15 @@ impl LocalIdentity {
         self.initiator_first_only.store(true, Ordering::Relaxed);
     }
 
+    /// Refuses releases without key locks from now on. Called once all members support those.
+    pub(crate) fn require_locks(&self) {
+        self.requires_locks.store(true, Ordering::Relaxed);
+    }
+
     pub(super) fn handshake_mode(&self) -> HandshakeMode {
-        if self.initiator_first_only.load(Ordering::Relaxed) {
+        if self.requires_locks.load(Ordering::Relaxed) {
+            HandshakeMode::Locks
+        } else if self.initiator_first_only.load(Ordering::Relaxed) {
             HandshakeMode::InitiatorFirst
         } else {
             HandshakeMode::All

@@ -239,7 +239,7 @@ async fn connect(parts: &PeerParts, target: PeerTarget) -> Result<(Box<dyn Strea
         let mut nonce = [0; NONCE_BYTES];
         parts.random.fill(&mut nonce);
         let side = HandshakeSide { identity: parts.local.identity(), incarnation: parts.local.incarnation, nonce };
-        let remote = handshake::initiate(&mut *stream, &side, target.node).await?;
+        let remote = handshake::initiate(&mut *stream, (&side, parts.local.handshake_mode()), target.node).await?;
         Ok((stream, remote))
     };
     let limit = parts.options.connect_timeout;

@@ -52,6 +52,11 @@ impl Peers {
         self.parts.local.refuse_old_handshake();
     }
 
+    /// Refuses releases without key locks from now on, because all members support those.
+    pub(crate) fn require_locks(&self) {
+        self.parts.local.require_locks();
+    }
+
     /// Records that `node` has connected to this node.
     pub fn on_inbound(&self, node: &NodeId) {
         if let Some(peer) = self.known.load().get(node) {

@@ -5,7 +5,7 @@ use annulus_model::causality::{HashBounds, RecordView, record_hash};
 use annulus_storage::{ScanLimit, ScanRange};
 
 use crate::replica::cell_op::view;
-use crate::replica::key::{is_chunk_key, key_head};
+use crate::replica::key::{is_chunk_key, key_head, skip_chunks};
 use crate::replica::{Failure, Replica};
 
 impl Replica {
@@ -37,7 +37,7 @@ impl Replica {
                 Err(error) => failure = Some(error),
             }
         })?;
-        failure.map_or(Ok(next), Err)
+        failure.map_or(Ok(next.map(skip_chunks).filter(|next| *next < range.to)), Err)
     }
 
     /// Waits until everything accepted or exposed here is on stable storage, regardless of the durability mode. Call it

@@ -35,6 +35,8 @@ pub(super) struct CellOp<'a, C> {
     now: Moment,
     replication: Option<Replication<'a>>,
     leader: Option<LeaderContext<'a>>,
+    /// Whether the caller changes chunks too, and therefore logs the edits itself.
+    pub(super) changes_chunks: bool,
 }
 
 type OpResult = Result<Applied, Failure>;
@@ -46,7 +48,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
     pub(super) fn new(replica: &'a Replica, cells: &'a mut C, key: &'a [u8], now: Moment) -> Self {
         let (slot, database) = key_head(key).unwrap_or_default();
         let partition = replica.options.layout.partition_of(slot);
-        CellOp { replica, cells, key, partition, database, now, replication: None, leader: None }
+        CellOp { replica, cells, key, partition, database, now, replication: None, leader: None, changes_chunks: false }
     }
 
     /// Sets the inputs of a replicated write.
@@ -277,6 +279,10 @@ impl<'a, C: Cells> CellOp<'a, C> {
     /// fields are in chunks; see [`Replica::sweep_fields`].
     pub(super) fn reap(&mut self, until_ms: u64) -> OpResult {
         self.update(|ctx, old, draft| {
+            // A transaction that has locked the key may have extended its TTL.
+            if ctx.replica.locks.blockers(ctx.partition, draft.key(), true).is_some() {
+                return Err(Failure::Busy { waited_ms: 0 });
+            }
             let is_flushed = old.versions().count() < ctx.raw.versions().count();
             let shorter = trimmed_hashes(old, until_ms);
             let mut plan = match reap(old, until_ms) {
@@ -329,6 +335,12 @@ impl<'a, C: Cells> CellOp<'a, C> {
                         return Err(Failure::Moved);
                     }
                 }
+                // A transaction under the shard lock is checked once, when it merges the majority's record.
+                let is_checked = replication.is_some() || leader.is_some_and(|leader| leader.quorum.is_some());
+                let is_quorum = leader.is_some() || replication.as_ref().is_some_and(|write| write.is_quorum);
+                if is_checked && replica.locks.blockers(partition, draft.key(), is_quorum).is_some() {
+                    return Err(Failure::Locked);
+                }
                 let raw = &RecordView::decode_or_empty(bytes);
                 let raw = raw.as_ref().map_err(|error| unreadable(*error))?;
                 let (context, digest) = replication
@@ -339,8 +351,10 @@ impl<'a, C: Cells> CellOp<'a, C> {
                     WriteContext { replica, partition, now, raw, context, digest, flushed, depends_on_read, leader };
                 let mut old = raw.after_flush(flushed);
                 let merged = match &leader {
-                    Some(leader) => ctx.merge_quorum(leader, &old, (draft.key(), replication.is_some()))?,
-                    None => None,
+                    Some(leader) if !C::IS_OVERLAY => {
+                        ctx.merge_quorum(leader, &old, (draft.key(), replication.is_some()))?
+                    }
+                    _ => None,
                 };
                 if let Some(record) = &merged {
                     old = record.view();
@@ -356,6 +370,9 @@ impl<'a, C: Cells> CellOp<'a, C> {
                 let verdict = allow_if_frees_space(verdict, (database, &old), draft);
                 if let Some(replication) = &mut replication {
                     put_for_replicas(replication, verdict, &old, draft.record(), leader.is_some())?;
+                    if !self.changes_chunks {
+                        replica.large_store.edit_log.record_deltas(draft.key(), &replication.record[before..]);
+                    }
                 }
                 Ok((outcome, verdict))
             };

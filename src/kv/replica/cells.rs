@@ -11,6 +11,9 @@ pub(super) type UpdateFn<'a> = &'a mut dyn FnMut(Option<&[u8]>, &mut Draft<'_>) 
 
 /// Reads and updates cells by engine key.
 pub(super) trait Cells {
+    /// Whether these are an executor's private copies of locked keys, on which it computes in their leaders' stead.
+    const IS_OVERLAY: bool = false;
+
     fn read(&mut self, key: &[u8], see: ReadFn<'_>) -> Result<Read, storage::Error>;
     fn update(&mut self, key: &[u8], change: UpdateFn<'_>) -> Result<Update, storage::Error>;
 }

@@ -69,6 +69,9 @@ pub enum Failure {
     /// A script has held the exclusive lock for longer than other commands wait.
     #[error("writes are blocked by a running script")]
     ScriptBusy,
+    /// A transaction has locked the key. Nothing was done.
+    #[error("a transaction has held the key's lock for too long; the command was not executed")]
+    Locked,
     /// After a topology change, another replica must run this update. Nothing was done.
     #[error("the replicas of the key are changing; try again")]
     NotFirst,

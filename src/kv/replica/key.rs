@@ -39,6 +39,21 @@ pub(super) fn renumber(cell: &mut [u8], number: i64) {
     }
 }
 
+/// Returns the chunk number in a chunk's engine key.
+#[must_use]
+pub(super) fn chunk_number(cell: &[u8]) -> Option<i64> {
+    cell.last_chunk().map(|last| (u64::from_be_bytes(*last) ^ 1 << 63).cast_signed())
+}
+
+/// Returns the key at which a scan of records resumes: `next`, or the following slot if only chunks remain in its own.
+#[must_use]
+pub(super) fn skip_chunks(next: Vec<u8>) -> Vec<u8> {
+    match key_head(&next) {
+        Some((slot, _)) if is_chunk_key(&next) => (slot.0 + 1).to_be_bytes().to_vec(),
+        _ => next,
+    }
+}
+
 #[inline]
 #[must_use]
 pub(super) fn is_chunk_key(cell: &[u8]) -> bool {

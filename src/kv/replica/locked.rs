@@ -12,7 +12,7 @@ use crate::replica::apply::{Applied, Scratch, Workspace, needs_chunks, operand_b
 use crate::replica::cell_op::{CellOp, applied, view};
 use crate::replica::key::{HEAD_BYTES, append_key, encode_key, is_key_of, key_head};
 use crate::replica::large::LargeError;
-use crate::replica::large::delta::{DeltaChain, ElementChange, put_replicated};
+use crate::replica::large::delta::{DeltaChain, ElementChange};
 use crate::replica::large::replicate::key_state;
 use crate::replica::leader::{LeaderContext, Repropose};
 use crate::replica::operation::{Action, Fingerprint, Operation, Outcome};
@@ -374,7 +374,7 @@ impl Replica {
         let chain = locked.delta_chains.get(cell).cloned();
         self.read_locked(locked, cell, &mut |record| {
             if !is_replicated(record) {
-                put_replicated(record, chain.as_ref(), out);
+                self.large_store.put_logged((cell, record), chain.as_ref(), out);
             }
         })
     }

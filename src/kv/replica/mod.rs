@@ -6,7 +6,7 @@
 //! `Engine::update`.
 //!
 //! [`Replica`] owns the engine and runs everything that locks keys. Its parts own the state of one job each:
-//! [`NodeClock`], [`Leadership`], [`TxnLog`], [`ExpiryTracker`], [`Gc`] and [`LargeStore`]. For background work, see
+//! [`NodeClock`], [`Leadership`], [`TxnLog`], [`KeyLocks`], [`ExpiryTracker`], [`Gc`] and [`LargeStore`]. For background work, see
 //! [`Replica::workers`].
 //!
 //! Expiry uses a time that advances evenly when wall clocks are stepped (see `clock`). In a cluster, a replica uses the
@@ -30,7 +30,9 @@ mod key;
 mod large;
 mod leader;
 mod locked;
+mod locks;
 mod operation;
+mod overlay;
 mod ownership;
 mod peer_features;
 mod quarantine;
@@ -48,8 +50,8 @@ pub(crate) use crate::clock::NodeClock;
 pub use crate::clock::{Moment, OwnTime, TimeSource};
 pub use apply::LOOK_AHEAD;
 pub(crate) use apply::{Applied, Scratch, Workspace};
-pub(crate) use blocked_clients::BlockedClients;
 pub use blocked_clients::WaitTicket;
+pub(crate) use blocked_clients::{Awaited, BlockedClients, Candidate, Demand, DueReason, Interest, InterestState};
 pub(crate) use exclusive::ExclusiveTxn;
 pub(crate) use expiry::buckets::bucket_of;
 pub(crate) use expiry::deadlines::ExpiryTracker;
@@ -62,19 +64,28 @@ pub(crate) use gc::rounds::{Gc, PurgeStep};
 pub(crate) use key::cursor_for_key;
 pub use key::{CellKey, decode_key};
 pub(crate) use large::LargeStore;
+pub(crate) use large::copy_source::{ChunkPage, EditPage, PAGE_BYTES};
+pub(crate) use large::copy_target::Preparation;
 pub(crate) use large::delta::{Coalesced, coalesce, has_delta, with_elements, without_elements};
-pub(crate) use large::merge::missing_version;
+pub(crate) use large::edit_log::EditStep;
+pub use large::edit_log::MAX_EDIT_LOG_BYTES;
+pub(crate) use large::merge::missing_versions;
 pub(crate) use large::presplit::Presplit;
 pub use large::{MAX_REPLICATED_BYTES, weighted_size};
 pub(crate) use leader::{LeaderContext, Leadership, MajorityRead, Repropose};
 pub(crate) use locked::LockResult;
 pub use locked::{KeySet, LockedKeys, MAX_TXN_BYTES, WatchState, WatchedKey};
+pub use locks::GLOBAL_LOG;
+pub(crate) use locks::{Acquired, BatchLocks, Blockers, DatabaseSet, KeyLocks, LockWaiter, Sequence};
 pub use operation::{
     Action, Answer, Change, Current, Draft, Effect, Examine, Existed, Fingerprint, Found, Inputs, Operand, Operation,
     Outcome, PageLimit, PageRequest, Params, Reach,
 };
+pub(crate) use overlay::{
+    Attempt, BatchWrites, ChunkRequest, KeyListing, LockedKey, MissingListing, Overlay, large_versions_hash,
+};
 pub use recount::recount;
-pub use replication::{MergeResult, ReadResult, RecordOrigin};
+pub use replication::{Committed, MergeResult, ReadResult, RecordOrigin};
 pub(crate) use replication::{Replication, put_record};
 pub(crate) use scan::{Page, PageConsumer, PageQuery};
 pub use snapshot::write_snapshot;
@@ -93,6 +104,7 @@ use annulus_storage::{Engine, Fetched};
 use crate::clock::StartBounds;
 use crate::ledger::Ledger;
 use crate::replica::large::ChunkLimits;
+use crate::replica::large::edit_log::EditLog;
 use crate::replica::large::size_check::SizeChecker;
 use crate::replica::ownership::PartitionState;
 
@@ -127,6 +139,7 @@ pub struct Replica {
     clock: NodeClock,
     leadership: Arc<Leadership>,
     txn_log: TxnLog,
+    locks: KeyLocks,
     expiry: ExpiryTracker,
     gc: Gc,
     large_store: LargeStore,
@@ -191,6 +204,7 @@ impl Replica {
         Replica {
             clock,
             txn_log: TxnLog::new(options.layout, Arc::clone(&leadership)),
+            locks: KeyLocks::new(partitions),
             leadership,
             expiry: ExpiryTracker::new(partitions),
             gc: Gc::new(parts.ledger.clone(), parts.floors, partitions),
@@ -221,6 +235,13 @@ impl Replica {
     #[must_use]
     pub fn with_inline_limit(mut self, inline_bytes: usize) -> Replica {
         self.large_store.chunk_limits = ChunkLimits::new(inline_bytes, self.options.max_pair_bytes);
+        self
+    }
+
+    /// Lowers the memory for the recent edits of large collections to `bytes`.
+    #[must_use]
+    pub fn with_edit_log_limit(mut self, bytes: usize) -> Replica {
+        self.large_store.edit_log = EditLog::new(bytes);
         self
     }
 

@@ -113,6 +113,7 @@ impl Replica {
         let mut renewed = Ok(());
         self.engine.drop_ranges(&mut || {
             renewed = self.renew_actor();
+            self.gc.floors.chunk_gc.abandon(|partition| stale.contains(&partition));
             if renewed.is_ok() {
                 stale.iter().map(|partition| self.partition_range(*partition)).collect()
             } else {
@@ -133,6 +134,7 @@ impl Replica {
         // Other replicas may store versions that this node wrote and has lost.
         self.engine.drop_ranges(&mut || {
             renewed = self.renew_actor();
+            self.gc.floors.chunk_gc.abandon(|_| true);
             Vec::new()
         })?;
         renewed?;
@@ -157,6 +159,7 @@ impl Replica {
             self.partition_state(**partition).is_some_and(|partition| !partition.is_owned.load(Ordering::Acquire))
         };
         self.engine.drop_ranges(&mut || {
+            self.gc.floors.chunk_gc.abandon(|partition| partitions.contains(&partition) && is_lost(&&partition));
             partitions.iter().filter(is_lost).map(|partition| self.partition_range(*partition)).collect()
         })?;
         Ok(())

@@ -50,13 +50,14 @@ pub(crate) struct Replication<'a> {
     /// The topology epoch that the write was planned in. The write fails if the partition's replica lists have changed
     /// since.
     pub epoch: Epoch,
+    /// Whether the write has read a majority first. If so, it fails while a transaction has locked the key.
+    pub is_quorum: bool,
 }
 
 impl Replication<'_> {
     #[inline]
-    pub(super) fn reborrow(&mut self) -> Replication<'_> {
-        let Replication { context: seen, digest: reported, acknowledged: held, expected, epoch, .. } = *self;
-        Replication { context: seen, digest: reported, acknowledged: held, record: self.record, expected, epoch }
+    pub(crate) fn reborrow(&mut self) -> Replication<'_> {
+        Replication { record: self.record, ..*self }
     }
 }
 
@@ -74,6 +75,15 @@ pub struct RecordOrigin {
     pub counts_for_quorum: bool,
     /// The sender, if this replica is bootstrapping the partition from it.
     pub bootstrap_source: Option<NodeNumber>,
+    /// Whether the record is committed in a transaction log, so that its ballot no longer matters.
+    pub commit: Option<Committed>,
+}
+
+/// A record from a transaction log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Committed {
+    /// Whether this replica has locked the key for it. If so, it is stored even on a full disk.
+    pub is_locked: bool,
 }
 
 /// The result of merging a record from another replica.
@@ -239,6 +249,7 @@ impl Replica {
         let (mut fenced, mut is_deposed, partition) = (0, false, self.options.layout.partition_of(slot));
         let applied = op.update(|op, mine, draft| {
             is_deposed = theirs.may_be_computed()
+                && origin.commit.is_none()
                 && self.has_stale_ballot(partition, mine, theirs.versions(), origin.bootstrap_source);
             if is_deposed && origin.counts_for_quorum {
                 return Ok((Outcome::Absent, Verdict::Keep));
@@ -277,7 +288,8 @@ impl Replica {
             }
             op.raise_newest(merged.plan.context().newest_time());
             op.store(&merged.plan, draft);
-            Ok((Outcome::Written, Verdict::Put))
+            let is_locked = origin.commit.is_some_and(|commit| commit.is_locked);
+            Ok((Outcome::Written, if is_locked { Verdict::Relieve } else { Verdict::Put }))
         })?;
         if database == Database::TXN_LOGS {
             self.txn_log.mark_txn_log_nonempty(partition);

@@ -145,8 +145,8 @@ impl WriteContext<'_> {
     /// Updates the statistics and deadlines for a new record, and returns its count delta without the range hash.
     #[inline]
     fn count(&self, key: &[u8], change: PresenceChange, versions: &[Version<'_>], actors: usize) -> CountDelta {
-        if self.replica.waiting.count() > 0 {
-            self.wake_consumers(key, &change, versions);
+        if self.replica.waiting.has_waiters() {
+            self.wake_waiters(key, &change, versions);
         }
         if let Some(expiry) = change.before.expiry
             && change.after.expiry != change.before.expiry
@@ -168,12 +168,16 @@ impl WriteContext<'_> {
         CountDelta { keys: change.key_delta(), expiry_out, expiry_in, ..CountDelta::default() }
     }
 
-    /// Wakes a blocked XREADGROUP if its stream goes away or gets another TTL.
-    fn wake_consumers(&self, key: &[u8], change: &PresenceChange, versions: &[Version<'_>]) {
-        let stays = || versions.iter().any(|version| version.kind == ValueKind::Stream);
-        if self.raw.versions().any(|version| version.kind == ValueKind::Stream)
-            && (change.before.expiry != change.after.expiry || !stays())
-        {
+    /// Reports a record that may concern the clients registered with this node; local writes and merges all pass here.
+    /// Also signals a blocked XREADGROUP if its stream goes away or gets another TTL.
+    #[inline(never)]
+    fn wake_waiters(&self, key: &[u8], change: &PresenceChange, versions: &[Version<'_>]) {
+        let has = |kind| versions.iter().any(|version| version.kind == kind);
+        let was_stream = self.raw.versions().any(|version| version.kind == ValueKind::Stream);
+        if was_stream || has(ValueKind::List) || has(ValueKind::SortedSet) || has(ValueKind::Stream) {
+            self.replica.waiting.record_stored(key);
+        }
+        if was_stream && (change.before.expiry != change.after.expiry || !has(ValueKind::Stream)) {
             self.replica.waiting.signal(key, ValueKind::Stream);
         }
     }

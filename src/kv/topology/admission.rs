@@ -18,6 +18,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use annulus_base::types::NodeId;
 use annulus_model::ring::{Candidate, Member, Topology, TopologyChange};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -31,8 +32,17 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a replaced member checks whether its replacement is down.
 const RECLAIM_INTERVAL: Duration = Duration::from_millis(500);
+/// Candidates whose support for paged copies is remembered. Each announces it again before every join request.
+const PAGING_CANDIDATES: usize = 64;
 
 impl Agreement {
+    /// Remembers that `candidate` can copy collections of any size, so that a standalone node need not check their sizes.
+    pub(super) fn note_paging_candidate(&self, candidate: NodeId) {
+        let mut candidates = self.paging_candidates.lock();
+        candidates.push_front(candidate);
+        candidates.truncate(PAGING_CANDIDATES);
+    }
+
     /// Answers a join request. On loopback anyone may ask, so a node that claims to be a member must prove its claim to
     /// the id: the answer contains everything needed to act as one.
     pub(crate) async fn handle_join(&self, request: &JoinRequest) -> JoinResponse {
@@ -50,7 +60,9 @@ impl Agreement {
         if topology.is_member(candidate.id) {
             return self.handle_rejoin(request);
         }
-        match self.adopter.standalone_status().map(|can_grow| can_grow.and_then(|()| self.adopter.is_replicable())) {
+        let copies_pages = self.paging_candidates.lock().contains(&candidate.id);
+        let is_replicable = |()| if copies_pages { Ok(true) } else { self.adopter.is_replicable() };
+        match self.adopter.standalone_status().map(|can_grow| can_grow.and_then(is_replicable)) {
             Some(Err(reason)) => {
                 return JoinResponse::Refused(format!(
                     "the cluster is a standalone node that cannot accept new members: {reason}"

@@ -8,6 +8,7 @@
 //! Lock order: `proposing`, then `adopting`. Both are held across awaits, and no other lock is.
 
 use std::collections::BTreeSet;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -97,6 +98,8 @@ pub struct Agreement {
     // A newer topology received from another node and not yet adopted.
     pub(super) received: Mutex<Option<Decided>>,
     pub(super) is_behind: Notify,
+    // The last candidates that have announced support for paged copies.
+    pub(super) paging_candidates: Mutex<VecDeque<NodeId>>,
 }
 
 impl Agreement {
@@ -123,6 +126,7 @@ impl Agreement {
             proposing: tokio::sync::Mutex::default(),
             adopting: tokio::sync::Mutex::default(),
             ahead_node: Mutex::default(),
+            paging_candidates: Mutex::default(),
             received: Mutex::default(),
             is_behind: Notify::new(),
         })
@@ -164,6 +168,10 @@ impl Agreement {
                 Ok(self.newer_than(epoch))
             }
             TopologyRequest::Join(join) => Ok(TopologyResponse::Join(self.handle_join(&join).await)),
+            TopologyRequest::CopiesPages => {
+                self.note_paging_candidate(from);
+                Ok(TopologyResponse::At(self.current.epoch()))
+            }
             TopologyRequest::Drained(epoch) => {
                 if epoch > self.current.epoch() {
                     self.record_newer_peer(from);

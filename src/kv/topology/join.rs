@@ -124,6 +124,9 @@ async fn try_join(peer: &Peer, request: JoinRequest) -> Result<Attempt, JoinErro
     }
     let now = Instant::now();
     let terms = CallContext { epoch: Epoch(0), time: Time::ZERO, now, deadline: now + REQUEST_TIMEOUT };
+    if let Ok(call) = peer.call(&TopologyRequest::CopiesPages.message(), &terms) {
+        drop(call.await);
+    }
     let Ok(call) = peer.call(&TopologyRequest::Join(request).message(), &terms) else { return Ok(Attempt::NoAnswer) };
     let Ok(frame) = call.await else { return Ok(Attempt::NoAnswer) };
     match TopologyResponse::decode(&frame) {

@@ -30,9 +30,11 @@ pub enum CommandVerdict {
     Sequential = 6,
     /// Nothing was done: another member has to run this transaction.
     NotLeader = 7,
+    /// Nothing was done: this transaction has to run on the global transaction log.
+    NeedsGlobalLog = 8,
 }
 
-const VERDICTS: [CommandVerdict; 8] = [
+const VERDICTS: [CommandVerdict; 9] = [
     CommandVerdict::Done,
     CommandVerdict::Nothing,
     CommandVerdict::Failed,
@@ -41,6 +43,7 @@ const VERDICTS: [CommandVerdict; 8] = [
     CommandVerdict::Changed,
     CommandVerdict::Sequential,
     CommandVerdict::NotLeader,
+    CommandVerdict::NeedsGlobalLog,
 ];
 
 impl CommandVerdict {

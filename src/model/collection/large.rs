@@ -50,6 +50,23 @@ pub fn chunk_set_id(kind: ValueKind, value: &[u8]) -> Result<u64, Unreadable> {
     if reader.u8()? == LARGE_TAG { Ok(reader.u64()?) } else { Err(Unreadable) }
 }
 
+/// Makes a header refer to another chunk set, which must contain the same chunks.
+///
+/// # Errors
+/// Fails if the collection is inline.
+pub fn set_chunk_set_id(kind: ValueKind, value: &mut [u8], id: u64) -> Result<(), Unreadable> {
+    chunk_set_id(kind, value)?;
+    let mut reader = Reader::new(value);
+    if kind == ValueKind::List {
+        reader.varint()?;
+    } else {
+        reader.u8()?;
+    }
+    let offset = reader.offset();
+    value[offset..offset + size_of::<u64>()].copy_from_slice(&id.to_le_bytes());
+    Ok(())
+}
+
 /// Returns the approximate size of the collection, including its chunks.
 #[must_use]
 pub fn large_bytes(kind: ValueKind, value: &[u8]) -> usize {

@@ -33,7 +33,7 @@ pub use field_ttl::{first_expiry, has_field_ttls, key_expiry, update_ttl_header,
 pub use hash::{Hash, HashCodec};
 pub use large::{
     chunk_set_id, element_bytes, has_chunks, is_smaller, large_bytes, large_count, longest_element,
-    oversized_list_chunks,
+    oversized_list_chunks, set_chunk_set_id,
 };
 pub use map::large::LargeMap;
 pub use map::large::bucket_bytes;

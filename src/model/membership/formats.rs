@@ -102,8 +102,20 @@ impl WireFormat {
     /// Header-only reads of a large collection, and paged transfers of its elements.
     pub const TRANSFERS: WireFormat = WireFormat(26);
 
+    /// Key locks on replicas, and transactions on keys of any partitions.
+    pub const LOCKS: WireFormat = WireFormat(27);
+
+    /// Copies of large collections of any size, in pages of chunks.
+    pub const PAGED_COPIES: WireFormat = WireFormat(28);
+
+    /// Registrations of blocked clients with a partition's leader, and its wake-ups.
+    pub const WAKEUPS: WireFormat = WireFormat(29);
+
+    /// Requests that share or flush the script cache.
+    pub const SHARED_SCRIPTS: WireFormat = WireFormat(30);
+
     /// All formats that this release reads.
-    const ALL: [WireFormat; 27] = [
+    const ALL: [WireFormat; 31] = [
         WireFormat::INITIATOR_FIRST,
         WireFormat::DELETE_MARKERS,
         WireFormat::TIME,
@@ -131,6 +143,10 @@ impl WireFormat {
         WireFormat::QUEUES,
         WireFormat::STREAMS,
         WireFormat::TRANSFERS,
+        WireFormat::LOCKS,
+        WireFormat::PAGED_COPIES,
+        WireFormat::WAKEUPS,
+        WireFormat::SHARED_SCRIPTS,
     ];
 
     fn bit(self) -> u64 {

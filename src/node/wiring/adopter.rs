@@ -159,6 +159,7 @@ mod tests {
                 may_be_late: false,
                 counts_for_quorum: false,
                 bootstrap_source: None,
+                commit: None,
             },
         );
         assert!(matches!(replica.merge_record(&cell, (&record.view(), origin), &[]), Ok(MergeResult::Stored(_))));

@@ -7,7 +7,7 @@
 //! | --- | --- | --- | --- |
 //! | join, under its own id | yes | yes | yes |
 //! | a newer topology | no | yes: it learns that it was removed | yes |
-//! | votes on the next topology; gossip | no | no | yes |
+//! | votes on the next topology; gossip; broadcasts, wake-ups, scripts | no | no | yes |
 //! | records, keys, commands, anti-entropy | no | no | yes, with the same topology; for records and commands, the same replica lists suffice |
 //!
 //! A node without a cluster has proved only the join secret, which on loopback means nothing at all.
@@ -15,7 +15,7 @@
 use std::sync::Arc;
 
 use annulus_base::types::{Epoch, NodeId, NodeNumber};
-use annulus_kv::coordinator::{BROADCAST_TOPIC, LEADER_TOPIC, MemberService};
+use annulus_kv::coordinator::{BROADCAST_TOPIC, LEADER_TOPIC, MemberService, TXN_TOPIC, WAKEUP_TOPIC};
 use annulus_kv::gossip::{self, Gossip};
 use annulus_kv::peer::{IncomingRequest, PeerService, Peers, RemoteNode, ResponseFuture, ServiceResponse};
 use annulus_kv::repair::{self, AntiEntropyService};
@@ -25,6 +25,7 @@ use annulus_kv::wire::{Frame, MessageKind, PeerMessage, PeerRequest as Asked, Re
 use annulus_model::causality::Time;
 use annulus_model::paxos::Decided;
 
+use crate::command::{SCRIPT_TOPIC, Services};
 use crate::node::rejoin;
 use crate::server::ForwardedService;
 
@@ -42,6 +43,8 @@ pub(crate) struct NodeService {
     pub(crate) anti_entropy: AntiEntropyService,
     /// Serves commands forwarded by other members.
     pub(crate) commands: ForwardedService,
+    /// Serves wake-ups and shared scripts.
+    pub(crate) services: Arc<Services>,
 }
 
 impl PeerService for NodeService {
@@ -95,13 +98,25 @@ impl NodeService {
                     None => refused_non_member(),
                 },
             },
-            Ok(Asked::Cold { topic: LEADER_TOPIC, .. }) => match self.check_access(request) {
+            Ok(Asked::Cold { topic: LEADER_TOPIC | TXN_TOPIC, .. }) => match self.check_access(request) {
                 Some(refusal) => refusal,
                 None => self.serve_records(request).await,
             },
             Ok(Asked::Cold { topic: BROADCAST_TOPIC, bytes }) if self.is_member(&request.from) => {
                 let answer = self.commands.answer_broadcast(bytes);
                 answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed broadcast request"))
+            }
+            Ok(Asked::Cold { topic: WAKEUP_TOPIC | SCRIPT_TOPIC, .. }) if !self.is_member(&request.from) => {
+                refused_non_member()
+            }
+            Ok(Asked::Cold { topic: WAKEUP_TOPIC, bytes }) => {
+                let coordinator = &self.services.coordinator;
+                let answer = Box::pin(coordinator.serve_wakeup_request(request.from.node, bytes)).await;
+                answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed wake-up request"))
+            }
+            Ok(Asked::Cold { topic: SCRIPT_TOPIC, bytes }) => {
+                let answer = self.services.shared_scripts.answer(bytes);
+                answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed script request"))
             }
             Ok(Asked::Cold { topic, .. }) => refused(RefusalReason::Malformed, &format!("unknown topic {topic}")),
             Ok(_) => refused(RefusalReason::Malformed, "unexpected message type"),
@@ -122,6 +137,7 @@ impl NodeService {
     async fn serve_topology(&self, from: &RemoteNode, asked: TopologyRequest) -> PeerMessage {
         let may_ask = match &asked {
             TopologyRequest::Join(application) => application.candidate.id == from.node,
+            TopologyRequest::CopiesPages => true,
             // Any node of this cluster may learn a topology that is already decided.
             TopologyRequest::Vote(vote) if vote.instance() > self.agreement.current().epoch() => self.is_member(from),
             TopologyRequest::Vote(_)

@@ -154,6 +154,7 @@ impl PeerWiring {
             options: ClusterOptions {
                 timeout: settings.duration("request-timeout").min(MAX_REQUEST_TIMEOUT),
                 max_skew: settings.duration("max-clock-skew"),
+                copy_bandwidth: settings.bytes("repair-bandwidth"),
                 keys_among: ForwardedService::key_indexes,
             },
         });
@@ -230,14 +231,13 @@ impl PeerWiring {
             Discovery { seeds, own: peer, parts: probe_parts, peers: known, agreement: followed, gossip: heard };
         Box::new(move |stopping, commit| {
             Box::pin(async move {
-                let own = services.coordinator.cluster().cloned();
-                let records = services.coordinator.cluster().map(|cluster| {
-                    let (coordinator, cluster) = (Arc::clone(&services.coordinator), Arc::clone(cluster));
-                    MemberService::new(coordinator, cluster, Arc::clone(&commit))
-                });
-                let replica = Arc::clone(services.coordinator.replica());
-                let copies = AntiEntropyService::new(Arc::clone(&replica), Arc::clone(&env.pool), owner.hints());
-                let commands = ForwardedService::new(services, Arc::clone(&env.clock), commit);
+                let (coordinator, own) = (Arc::clone(&services.coordinator), services.coordinator.cluster().cloned());
+                let records = own
+                    .clone()
+                    .map(|cluster| MemberService::new(Arc::clone(&coordinator), cluster, Arc::clone(&commit)));
+                let replica = Arc::clone(coordinator.replica());
+                let anti_entropy = AntiEntropyService::new(Arc::clone(&replica), Arc::clone(&env.pool), owner.hints());
+                let commands = ForwardedService::new(Arc::clone(&services), Arc::clone(&env.clock), commit);
                 let quarantine = own.zip(owner.anti_entropy_stats()).map(|(cluster, anti_entropy)| {
                     let (replica, gossip, peers) = (Arc::clone(&replica), Arc::clone(&gossip), Arc::clone(&peers));
                     let pool = Arc::clone(&env.pool);
@@ -245,7 +245,7 @@ impl PeerWiring {
                 });
                 let service = {
                     let (agreement, gossip, peers) = (Arc::clone(&agreement), Arc::clone(&gossip), Arc::clone(&peers));
-                    NodeService { me, agreement, gossip, peers, replica, records, anti_entropy: copies, commands }
+                    NodeService { me, agreement, gossip, peers, replica, records, anti_entropy, commands, services }
                 };
                 let acceptor = PeerAcceptor::new(Rc::new(service), local, Arc::clone(&env.random), Options::default());
                 let acceptor = acceptor.refusing_duplicates_of(Arc::clone(&peers));
@@ -259,6 +259,7 @@ impl PeerWiring {
                         () = stopping.cancelled() => {}
                         () = discovery.run() => {}
                         () = controller.run() => {}
+                        () = coordinator.run_wakeups() => {}
                     }
                 };
                 let monitoring = async {

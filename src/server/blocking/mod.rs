@@ -2,16 +2,19 @@
 //!
 //! ```text
 //! try       run the command as received; if it finds an element, the client never blocks
-//! register  add the client to the waiters of its keys (`replica/blocked_clients.rs`)
+//! register  add the client to the waiters of its keys (`replica/blocked_clients`)
 //! try       an element may have arrived before the registration
 //! sleep     until one of its keys is written; then retry that key, and sleep again if another client was faster
 //! ```
 //!
 //! A timeout, CLIENT UNBLOCK or a disconnect ends the wait while the client sleeps. `retry.rs` retries one key.
 //!
-//! A writer does not continue until the clients it woke have retried, so a client that pushes and then reads sees only
-//! the remaining elements. In a cluster, writes on other nodes send no wake-up: the first waiter of each key polls, and
-//! the next one takes over when it leaves.
+//! On a standalone node, a writer does not continue until the clients it woke have retried, so a client that pushes and
+//! then reads sees only the remaining elements.
+//!
+//! In a cluster, the key's leader sends a wake-up (`coordinator/wakeups`). It reads the key when a client is registered,
+//! which replaces the second try. Until all members support wake-ups, the first waiter of each key polls, and the next
+//! one takes over when it leaves.
 
 pub(crate) mod retry;
 
@@ -33,7 +36,7 @@ use crate::server::connection::{Connection, ConnectionClosed, Reactor};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::session::{Client, ClientEvent, UnblockReason};
 
-/// Poll interval of a key's first waiter in a cluster.
+/// Poll interval of a key's first waiter in a cluster without wake-ups.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Poll interval of the other waiters, in case the first one missed an element.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,17 +45,36 @@ const MAX_WRITER_WAIT: Duration = Duration::from_millis(5);
 /// Number of times a writer checks on woken clients before it starts to sleep between checks. A client that takes
 /// longer is waiting for the disk or for a CPU core.
 const SPIN_CHECKS: u32 = 1000;
+/// After this many wake-ups in quick succession that brought nothing, a client pauses before each retry. A leader whose
+/// replica differs from the one that the command reads would otherwise keep it busy.
+const MAX_FUTILE_WAKEUPS: u32 = 4;
+/// The length of that pause. A client that sleeps for longer starts counting again.
+const FUTILE_PAUSE: Duration = Duration::from_millis(10);
 /// A timer duration that never expires in practice.
 const FOREVER: Duration = Duration::from_secs(30 * 365 * 86_400);
 
-/// Returns how long a client may sleep: until a retry is `due` and, in a cluster, until its next poll.
-fn max_sleep(due: Option<Instant>, is_standalone: bool, waiter: &WaitTicket<'_>) -> Option<Duration> {
-    if is_standalone && due.is_none() {
+/// Returns how long a client may sleep: until a retry is `due` and, if it `polls`, until its next poll.
+fn max_sleep(due: Option<Instant>, polls: bool, waiter: &WaitTicket<'_>) -> Option<Duration> {
+    if !polls && due.is_none() {
         return None;
     }
     let poll = if waiter.start_polling() { POLL_INTERVAL } else { SLOW_POLL_INTERVAL };
     let due = due.map(|due| due.saturating_duration_since(Instant::now()));
-    due.into_iter().chain((!is_standalone).then_some(poll)).min()
+    due.into_iter().chain(polls.then_some(poll)).min()
+}
+
+/// Counts the wake-ups of one client that follow each other closely.
+#[derive(Default)]
+struct WakeupThrottle(u32);
+
+impl WakeupThrottle {
+    /// Counts a wake-up of a client that fell asleep at `since`, and pauses if there were too many.
+    async fn admit(&mut self, since: Instant) {
+        self.0 = if since.elapsed() < FUTILE_PAUSE { self.0.saturating_add(1) } else { 0 };
+        if self.0 > MAX_FUTILE_WAKEUPS {
+            sleep(FUTILE_PAUSE).await;
+        }
+    }
 }
 
 /// Marks a client as blocked until dropped.
@@ -73,6 +95,8 @@ impl Drop for BlockedGuard {
 
 /// Why a blocked client woke up.
 enum WakeReason {
+    /// It has just been registered, and the leaders of its keys will read them.
+    Registered,
     /// The key with this index was written.
     KeyWritten(usize),
     /// It is time to retry all keys.
@@ -137,7 +161,7 @@ impl Connection {
         &mut self,
         work: &mut BufferSet,
         (resolved, spans): (ResolvedCommand, Range<usize>),
-        carried: &[u8],
+        stream_ids: &[u8],
     ) -> Result<(), ConnectionClosed> {
         let args = Args::new(&work.input, &work.spans[spans]);
         let Some(BlockingSpec { timeout, keys, kind, group }) = resolved.command.blocking_spec(args) else {
@@ -145,19 +169,19 @@ impl Connection {
         };
         let command = OwnedArgs::copy_of(args);
         let (args, group) = (command.args(), group.map(|group| command.args().get(group)));
-        let services = Arc::clone(&self.reactor.services);
-        let waiting = services.coordinator.replica().waiting();
-        let database = self.session.database;
-        let enter = || waiting.register(database, keys.iter().map(|key| args.get(*key)), (kind, group));
+        let (services, client) = (Arc::clone(&self.reactor.services), Arc::clone(&self.session.client));
+        let (waiting, database) = (services.coordinator.replica().waiting(), self.session.database);
+        let after = resolved.command.stream_positions(args, &keys, stream_ids);
+        let enter = || waiting.register(database, keys.iter().map(|key| args.get(*key)), (kind, group), &after);
+        let mut woken = if waiting.uses_wakeups() { WakeReason::Registered } else { WakeReason::Poll };
         let mut waiter = enter();
-        let client = Arc::clone(&self.session.client);
         self.session.set_last_command(resolved.command.name);
         let deadline = sleep_until(Instant::now() + timeout.unwrap_or(FOREVER));
         tokio::pin!(deadline);
-        let is_standalone = services.coordinator.is_standalone();
-        let (mut woken, mut due, mut blocked) = (WakeReason::Poll, None, None);
+        let (mut due, mut blocked, mut throttle, mut is_announced) = (None, None, WakeupThrottle::default(), false);
         loop {
             let tried = match woken {
+                WakeReason::Registered => 0..0,
                 WakeReason::KeyWritten(index) => index..index + 1,
                 WakeReason::Poll => 0..keys.len(),
                 WakeReason::Messages => {
@@ -169,20 +193,15 @@ impl Connection {
                     waiter = enter();
                     0..keys.len()
                 }
-                WakeReason::TimedOut | WakeReason::Released(UnblockReason::TimedOut) => {
-                    work.output.clear();
-                    self.exec_context(work).0.reply().null_array();
-                    return Ok(());
-                }
+                WakeReason::TimedOut | WakeReason::Released(UnblockReason::TimedOut) => return self.reply_null(work),
                 WakeReason::Released(UnblockReason::Error) => return self.reply_unblocked(work),
                 WakeReason::Disconnected => return Err(ConnectionClosed),
             };
             due = due.filter(|_| tried.len() < keys.len());
             for index in tried {
                 let Some(key) = keys.get(index).copied() else { continue };
-                let retried =
-                    self.retry(work, &BlockedCommand { resolved, args, key, kind, group, stream_ids: carried }).await;
-                match retried.inspect_err(|_| waiter.pass_on(index))? {
+                let command = BlockedCommand { resolved, args, key, kind, group, stream_ids, is_announced };
+                match self.retry(work, &command).await.inspect_err(|_| waiter.pass_on(index))? {
                     RetryOutcome::Waits(delay) => {
                         due = due.into_iter().chain(delay.map(|delay| Instant::now() + delay.min(FOREVER))).min();
                     }
@@ -199,8 +218,13 @@ impl Connection {
             }
             // After the first retry, which ignores the queue order: a client listed as blocked is served in order.
             blocked.get_or_insert_with(|| BlockedGuard::new(&client));
-            let pause = max_sleep(due, is_standalone, &waiter);
+            let polls = !services.coordinator.is_standalone() && !waiting.uses_wakeups();
+            let (pause, asleep) = (max_sleep(due, polls, &waiter), Instant::now());
             woken = self.next_wake(work, (&client, &waiter), (deadline.as_mut(), pause)).await;
+            is_announced = waiting.uses_wakeups() && matches!(woken, WakeReason::KeyWritten(_));
+            if is_announced {
+                throttle.admit(asleep).await;
+            }
         }
     }
 
@@ -225,17 +249,24 @@ impl Connection {
         }
     }
 
+    fn reply_null(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
+        work.output.clear();
+        self.exec_context(work).0.reply().null_array();
+        Ok(())
+    }
+
     fn reply_unblocked(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
         work.output.clear();
         self.exec_context(work).0.reply().error("UNBLOCKED client unblocked via CLIENT UNBLOCK");
         Ok(())
     }
 
-    /// Whether a woken client has yet to retry, possibly because of a write by this connection.
+    /// Whether a woken client has yet to retry, possibly because of a write by this connection. With wake-ups that
+    /// client may be on any node, so writers do not wait.
     #[inline]
     pub(super) fn has_woken_waiters(&self, work: &BufferSet) -> bool {
         let waiting = self.reactor.services.coordinator.replica().waiting();
-        waiting.has_observers() && !waiting.is_quiescent() && work.batch.writes()
+        waiting.has_observers() && !waiting.uses_wakeups() && !waiting.is_quiescent() && work.batch.writes()
     }
 
     /// Gives the clients woken by this connection's writes time to retry.

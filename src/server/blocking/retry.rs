@@ -3,16 +3,17 @@
 //! A blocking command must not pop an element that was pushed after its client disconnected. In a cluster the pop takes
 //! a round trip, during which both events can happen. The key is therefore read first, then the connection is checked,
 //! and only then does the command run, so the client was still connected when an element was available. The reads are
-//! ordinary commands, which nodes of every release support.
+//! ordinary commands, which nodes of every release support. A wake-up replaces them, because its sender has read the key.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use annulus_base::types::{Args, ValueKind};
+use annulus_kv::replica::Failure;
 use annulus_kv::wire::CommandVerdict;
 use annulus_resp::parse_i64;
 
-use crate::command::{BlockingSpec, CommandFlags, OwnedArgs, ResolvedCommand, resolve};
+use crate::command::{BlockingSpec, CommandError, CommandFlags, OwnedArgs, ResolvedCommand, resolve};
 use crate::server::blocking::POLL_INTERVAL;
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed};
@@ -36,6 +37,8 @@ pub(crate) struct BlockedCommand<'a> {
     pub(crate) group: Option<&'a [u8]>,
     /// The IDs after which an XREAD continues.
     pub(crate) stream_ids: &'a [u8],
+    /// Whether a replica has reported that the key has something for this client.
+    pub(crate) is_announced: bool,
 }
 
 /// The result of a retry.
@@ -85,7 +88,9 @@ impl Connection {
         self.session.levels = levels;
         let mut ids = args.iter().skip(args.count().saturating_sub(command.key_indexes(args).count()));
         is_valid
-            && (!command.flags.has(CommandFlags::ONE_SLOT) || is_single_slot(self.session.database, command, args))
+            && (!command.flags.has(CommandFlags::ONE_SLOT)
+                || is_single_slot(self.session.database, command, args)
+                || self.reactor.services.coordinator.cluster().is_some_and(|cluster| cluster.has_locks()))
             && (!command.flags.has(CommandFlags::STREAMS) || ids.all(|id| id == b">"))
     }
 
@@ -98,13 +103,13 @@ impl Connection {
         work: &mut BufferSet,
         retry: &BlockedCommand<'_>,
     ) -> Result<RetryOutcome, ConnectionClosed> {
-        let BlockedCommand { resolved, args, key, kind, group, stream_ids } = *retry;
+        let BlockedCommand { resolved, args, key, kind, group, stream_ids, is_announced } = *retry;
         let (coordinator, flags) = (&self.reactor.services.coordinator, resolved.command.flags);
         let (is_standalone, pops) = (coordinator.is_standalone(), !flags.has(CommandFlags::READONLY));
         // A transaction with the exclusive lock wakes clients before it commits, and XREAD does not wait for that lock.
         let is_early = !pops && coordinator.replica().is_locked_exclusively();
         if pops {
-            if !is_standalone {
+            if !is_standalone && !is_announced {
                 let found = self.peek(work, args.get(key), kind, group).await;
                 if matches!(found, CommandVerdict::Nothing | CommandVerdict::WrongType) {
                     return Ok(RetryOutcome::Waits(None));
@@ -134,6 +139,7 @@ impl Connection {
                 let is_gone = self.ttl(work, key).await == Some(NO_KEY);
                 self.unblock_with(work, if is_gone { STREAM_GONE } else { GROUP_GONE })
             }
+            CommandVerdict::Failed if is_leader_change(&work.output) => RetryOutcome::Waits(Some(POLL_INTERVAL)),
             verdict => RetryOutcome::Replied(verdict),
         })
     }
@@ -241,6 +247,11 @@ impl Connection {
         stage.resume(run, part, NO_LIMIT).await;
         CommandVerdict::from_reply(stage.output)
     }
+}
+
+/// Whether `reply` says that the command did nothing because the key's leader or replicas were changing.
+fn is_leader_change(reply: &[u8]) -> bool {
+    reply.strip_prefix(b"-").is_some_and(|line| line.starts_with(&CommandError::from(&Failure::NotFirst).0))
 }
 
 /// The `last-delivered-id` of `group` in a reply to XINFO GROUPS, in RESP2 or RESP3.

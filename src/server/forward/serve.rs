@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Args, Lsn, NodeNumber, Span};
 use annulus_env::Clock;
-use annulus_kv::coordinator::{BROADCAST_TOPIC, Batch, CommitQueue, ExecMode, Receipt};
+use annulus_kv::coordinator::{BROADCAST_TOPIC, Batch, CommitQueue, ExecMode, Receipt, TIMEOUT_MARGIN};
 use annulus_kv::peer::IncomingRequest;
 use annulus_kv::replica::{Failure, Fingerprint};
 use annulus_kv::wire::{
@@ -47,7 +47,7 @@ enum Disposition {
     /// A command that reads its keys first, and is planned when it runs.
     Atomic(ResolvedCommand),
     /// A whole transaction.
-    Transaction,
+    Transaction(Option<txn::Routing>),
     /// Answered with this error.
     Refused(CommandError),
     /// Not run: this node may not coordinate it.
@@ -189,15 +189,17 @@ impl ForwardedService {
     /// subtracted, unless clock skew could explain the age.
     fn deadline(&self, request: &IncomingRequest) -> Instant {
         let Some(cluster) = self.services.coordinator.cluster() else { return request.deadline };
+        // The sender of a transaction waits for much longer, but only once it has begun.
+        let deadline = request.deadline.min(Instant::now() + cluster.options().timeout + TIMEOUT_MARGIN);
         let sent = request.frame.header.time;
         if sent == Time::ZERO || !cluster.trusts_clock() {
             // One of the two clocks is wrong.
-            return request.deadline;
+            return deadline;
         }
         let skew = cluster.options().max_skew;
         let now = self.services.coordinator.replica().clock().hlc_now();
         let age = Duration::from_millis(now.wall_ms().saturating_sub(sent.wall_ms()));
-        let deadline = if age > skew { request.deadline.checked_sub(age) } else { Some(request.deadline) };
+        let deadline = if age > skew { deadline.checked_sub(age) } else { Some(deadline) };
         deadline.unwrap_or_else(Instant::now)
     }
 
@@ -238,8 +240,13 @@ impl ForwardedService {
                 Disposition::Atomic(resolved) => {
                     Box::pin(self.run_atomic(&mut stage, resolved, command.arguments)).await
                 }
-                Disposition::Transaction => {
-                    verdict = Some(Box::pin(stage.run_forwarded_exec(command.arguments.get(1), &self.scripting)).await)
+                Disposition::Transaction(routing) => {
+                    let encoded = (routing, command.arguments.get(1));
+                    verdict = Box::pin(stage.run_forwarded_exec(encoded, &self.scripting)).await;
+                    if verdict.is_none() {
+                        response.items.push(&wire::Reply::Refused(Refusal::bare(RefusalReason::NotMember)));
+                        continue;
+                    }
                 }
                 Disposition::Refused(error) => stage.reply().error(&*error.0),
                 Disposition::WrongNode => {
@@ -355,8 +362,14 @@ fn plan_group(
 
 /// Plans one command, if this node may coordinate it.
 fn plan(stage: &mut ExecContext<'_>, args: Args<'_>, is_only: bool) -> Disposition {
-    if is_only && txn::encoded_exec(args).is_some() {
-        return Disposition::Transaction;
+    if is_only && let Some((routing, _)) = txn::encoded_exec(args) {
+        // The sender tries the next replica only after this refusal.
+        let is_replica = |key| stage.services.coordinator.coordinates_key((stage.session.database, key));
+        return if args.iter().nth(2).is_none_or(is_replica) {
+            Disposition::Transaction(routing)
+        } else {
+            Disposition::WrongNode
+        };
     }
     let resolved = match resolve(args) {
         Ok(resolved) if is_single_key(resolved.command, args.count()) => resolved,

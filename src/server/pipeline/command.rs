@@ -13,8 +13,7 @@
 use std::ops::Range;
 
 use annulus_base::types::Args;
-use annulus_kv::coordinator::{Batch, ExecMode};
-use annulus_kv::replica::LockedKeys;
+use annulus_kv::coordinator::{Batch, ExecMode, TxnView};
 use annulus_resp::{Protocol, Reply};
 
 use crate::command::{CommandError, CommandFlags, FinishContext, FinishResult, PlanContext, ResolvedCommand, Services};
@@ -147,7 +146,7 @@ impl ExecContext<'_> {
 /// Methods that run one command to completion at a time.
 impl ExecContext<'_> {
     /// Runs a command under `locked`, which covers all its keys. Refuses it if the output already exceeds `max_bytes` bytes.
-    pub(crate) fn run_locked(&mut self, locked: &mut LockedKeys<'_>, part: &ParsedCommand<'_>, max_bytes: usize) {
+    pub(crate) fn run_locked(&mut self, locked: &mut impl TxnView, part: &ParsedCommand<'_>, max_bytes: usize) {
         if let Some(run) = self.begin(part, max_bytes) {
             self.resume_locked(locked, run, part, max_bytes);
         }
@@ -156,7 +155,7 @@ impl ExecContext<'_> {
     /// Runs an already planned command to completion under `locked`.
     pub(crate) fn resume_locked(
         &mut self,
-        locked: &mut LockedKeys<'_>,
+        locked: &mut impl TxnView,
         mut run: RunningCommand,
         part: &ParsedCommand<'_>,
         max_bytes: usize,

@@ -16,7 +16,7 @@ pub(crate) mod unbatched;
 use std::time::Duration;
 
 use annulus_base::types::{Args, Span};
-use annulus_kv::coordinator::{BatchProgress, ExecMode};
+use annulus_kv::coordinator::{BatchProgress, ExecMode, ExternalFuture};
 use annulus_resp::{Reply, Scanned};
 
 use crate::command::{Command, CommandError, CommandFlags, FinishResult, ResolvedCommand, resolve};
@@ -27,6 +27,7 @@ use crate::server::pipeline::durable::ExecutedBatch;
 use crate::server::pipeline::receipts::last_keyed_command;
 use crate::server::pipeline::stats::LapTimer;
 use crate::server::time_slice::COMMANDS_PER_CLOCK_CHECK;
+use crate::server::txn::is_multi_key_read_txn;
 
 /// Maximum number of commands in a batch.
 pub(super) const MAX_BATCH_COMMANDS: usize = 1024;
@@ -122,6 +123,11 @@ impl Connection {
                 Box::pin(self.run_blocking(work, resolved, spans)).await?;
             }
             Gathered::Atomic(resolved, spans) => {
+                if let Some(fetched) = self.fetch_scripts(resolved, Args::new(&work.input, &work.spans[spans.clone()]))
+                {
+                    // A script that is still missing is reported by its command.
+                    drop(fetched.await);
+                }
                 self.run_atomic(work, resolved, spans).await;
             }
         }
@@ -138,6 +144,18 @@ impl Connection {
             self.drop_consumed(work);
         }
         Ok(Some(ExecutedBatch { finished_at: at, share_ns: laps.share_ns(), is_atomic }))
+    }
+
+    /// In a cluster, returns the future that fetches from other nodes the uncached scripts of a command or an `EXEC`.
+    fn fetch_scripts(&self, resolved: ResolvedCommand, args: Args<'_>) -> Option<ExternalFuture> {
+        let services = &self.reactor.services;
+        if services.coordinator.is_standalone() {
+            return None;
+        }
+        match self.session.queue.as_ref().filter(|_| resolved.command.flags.has(CommandFlags::RUNS_QUEUE)) {
+            Some(queue) => services.shared_scripts.fetch_missing((0..queue.count()).map(|index| queue.command(index))),
+            None => services.shared_scripts.fetch_missing([args]),
+        }
     }
 
     /// Yields to other connections if this one's time slice is used up. Returns the time afterwards.
@@ -184,7 +202,10 @@ impl Connection {
                     self.deferred = Some(spans);
                     break;
                 }
-                if resolved.command.flags.has(CommandFlags::ATOMIC) {
+                let has_locks = || self.reactor.services.coordinator.cluster().is_some_and(|it| it.has_locks());
+                if resolved.command.flags.has(CommandFlags::ATOMIC)
+                    || has_locks() && is_multi_key_read_txn(resolved.command)
+                {
                     return Gathered::Atomic(resolved, spans);
                 }
                 self.plan(work, spans, step);

@@ -8,8 +8,7 @@
 //! Invariant: an attempt that missed a key is discarded, however its script ends.
 
 use annulus_base::types::{Args, Database, slot_of};
-use annulus_kv::coordinator::{Batch, BatchProgress, LookupCounts, ScriptView};
-use annulus_kv::replica::LockedKeys;
+use annulus_kv::coordinator::{Batch, BatchProgress, LookupCounts, ScriptView, TxnView};
 use annulus_resp::{Protocol, Reply};
 use annulus_script::{CommandHost, Stopped};
 use smallvec::SmallVec;
@@ -20,19 +19,24 @@ use crate::server::txn::MAX_TXN_REPLY_BYTES;
 use crate::session::{self, Session};
 
 /// Maximum number of calls on unlocked keys that one attempt continues past.
-const MAX_SPECULATIVE_CALLS: usize = 16_384;
+const MAX_SPECULATIVE_CALLS: usize = 65_536;
 
 /// The locks under which a script's commands are executed.
-pub(super) enum ScriptLocks<'a, 'l> {
-    /// Locked keys, and the number of calls on other keys that may still be answered speculatively.
-    Locked(&'a mut LockedKeys<'l>, usize),
+pub(super) enum ScriptLocks<'a> {
+    /// Locked keys, and the number of calls that may still be answered speculatively.
+    Locked(&'a mut dyn TxnView, usize),
     /// The store's exclusive lock, which the batch owns.
     Exclusive,
 }
 
-impl<'a, 'l> ScriptLocks<'a, 'l> {
-    pub(super) fn locked(locked: &'a mut LockedKeys<'l>, speculates: bool) -> Self {
+impl<'a> ScriptLocks<'a> {
+    pub(super) fn locked(locked: &'a mut dyn TxnView, speculates: bool) -> Self {
         ScriptLocks::Locked(locked, if speculates { MAX_SPECULATIVE_CALLS } else { 0 })
+    }
+
+    /// Whether the attempt is going to be discarded, because it has used keys that are not locked on their replicas yet.
+    pub(super) fn is_speculative(&self) -> bool {
+        matches!(self, ScriptLocks::Locked(locked, _) if locked.is_speculative())
     }
 }
 
@@ -49,7 +53,7 @@ pub(super) struct ScriptHost<'a, 'l> {
     pub(super) session: &'a mut Session,
     pub(super) services: &'a Services,
     pub(super) batch: &'a mut Batch,
-    pub(super) locks: ScriptLocks<'a, 'l>,
+    pub(super) locks: ScriptLocks<'l>,
     pub(super) is_read_only: bool,
     /// Keys that the script needs, or may need, and that are not locked.
     pub(super) missing: Vec<(Database, Vec<u8>)>,
@@ -100,6 +104,10 @@ impl ScriptHost<'_, '_> {
             }
         };
         if coordinator.advance_script(ScriptView::Locked(locked), self.batch, input, until) != BatchProgress::Waiting {
+            // A wrong guess may keep a script in a loop.
+            if locked.is_speculative() {
+                *guesses = guesses.checked_sub(1).ok_or(Stopped)?;
+            }
             return Ok(CallProgress::Done);
         }
         let keys = self.batch.next_keys(input, until);

@@ -3,9 +3,8 @@
 //!
 //! 1. It runs on the reactor under the locks of KEYS.
 //! 2. If it needs a key that is not locked, it is restarted with it locked too, and the same time and random seed.
-//! 3. If it takes too long, or works on whole databases, it is restarted on its own thread under the exclusive lock.
-//!
-//! In a cluster there is no third step; see `server::txn`.
+//! 3. If it takes too long, or works on whole databases, it is restarted on its own thread: under the exclusive lock of a
+//!    standalone node, or on an executor's overlay in a cluster (see `server::txn`).
 //!
 //! Invariant: a discarded attempt has no effect on any key or on its connection.
 
@@ -19,10 +18,11 @@ use std::time::Duration;
 
 use annulus_base::types::{Args, Lsn, Span};
 use annulus_env::Clock;
-use annulus_kv::coordinator::{Batch, LookupCounts};
-use annulus_kv::replica::LockedKeys;
+use annulus_kv::coordinator::{Batch, LookupCounts, TxnTurn, TxnView};
 use annulus_resp::{AuthState, Reply, parse_i64};
-use annulus_script::{Interpreter, Invocation, Options, Script, ScriptLimits, ScriptOrigin, ScriptSha, StopReason};
+use annulus_script::{
+    Interpreter, Invocation, Options, RunningScript, Script, ScriptLimits, ScriptOrigin, ScriptSha, StopReason,
+};
 use smallvec::SmallVec;
 use tokio::time::timeout;
 
@@ -93,6 +93,11 @@ impl<'a> ScriptContext<'a> {
         self.time_left.set(time);
     }
 
+    /// Whether the scripts have used up their time on the reactor.
+    pub(super) fn is_out_of_time(&self) -> bool {
+        self.time_left.get().is_zero()
+    }
+
     fn seed(&self) -> u64 {
         *self.seed.get_or_init(|| {
             let ScriptRuntime { seeds, clock, .. } = self.scripting;
@@ -115,7 +120,7 @@ impl ExecContext<'_> {
     /// Runs a script under `locked`.
     pub(super) fn run_script(
         &mut self,
-        locked: &mut LockedKeys<'_>,
+        locked: &mut dyn TxnView,
         part: &ParsedCommand<'_>,
         context: &ScriptContext<'_>,
     ) -> Result<(), Abort> {
@@ -143,7 +148,7 @@ impl ExecContext<'_> {
     fn evaluate(
         &mut self,
         vm: &mut ScriptVm,
-        locks: ScriptLocks<'_, '_>,
+        locks: ScriptLocks<'_>,
         part: &ParsedCommand<'_>,
         (limits, seed, begun): (ScriptLimits, u64, Duration),
     ) -> Result<Duration, Abort> {
@@ -176,10 +181,10 @@ impl ExecContext<'_> {
         let arguments = part.args.from(3 + keys);
         let invocation = Invocation { script: &script, keys: part.args.from(3).first(keys), arguments, seed };
         let run = interpreter.run(&invocation, limits, &mut caller, &mut Reply::new(self.output, protocol));
-        let ScriptHost { missing, calls, lookups, .. } = caller;
+        let ScriptHost { missing, calls, lookups, locks, .. } = caller;
         match run {
             Err(StopReason::Killed) => return Err(Abort::Killed),
-            _ if !missing.is_empty() => return Err(Abort::MissingKeys(missing)),
+            _ if !missing.is_empty() || locks.is_speculative() => return Err(Abort::MissingKeys(missing)),
             Err(StopReason::TimedOut | StopReason::Host) => return Err(Abort::NeedsExclusive),
             Ok(()) => {}
         }
@@ -197,17 +202,18 @@ impl ExecContext<'_> {
         Ok(elapsed)
     }
 
-    /// Runs a script on its own thread, under the exclusive lock that the batch owns.
+    /// Runs a script on its own thread: on `turn` if there is one, else under the exclusive lock that the batch owns.
     pub(super) async fn run_script_on_thread(
         &mut self,
         part: &ParsedCommand<'_>,
         context: &ScriptContext<'_>,
+        turn: &mut Option<TxnTurn>,
     ) -> Result<(), Abort> {
         if self.output.len() > MAX_TXN_REPLY_BYTES {
             self.refuse(part, &CommandError::text(REPLY_FULL));
             return Ok(());
         }
-        let job = ScriptJob::new(self, part, context);
+        let job = ScriptJob { turn: turn.take(), ..ScriptJob::new(self, part, context) };
         let coordinator = &self.services.coordinator;
         let threshold = match self.services.admin.tunables().busy_reply_ms.load(Ordering::Relaxed) {
             0 => FOREVER,
@@ -222,7 +228,8 @@ impl ExecContext<'_> {
             }
         };
         match ran {
-            Ok(ScriptJobResult { result, output, position, has_written, messages: announced }) => {
+            Ok(ScriptJobResult { result, output, position, has_written, messages: announced, turn: returned }) => {
+                *turn = returned;
                 result?;
                 self.batch.record_written(has_written);
                 self.batch.extend_deferred(&announced);
@@ -283,6 +290,7 @@ struct ScriptJob {
     spans: Vec<Span>,
     session: Session,
     seed: u64,
+    turn: Option<TxnTurn>,
 }
 
 /// The result of a script that ran on its own thread.
@@ -293,6 +301,7 @@ struct ScriptJobResult {
     has_written: bool,
     /// Pub/sub messages to publish after the script.
     messages: Vec<u8>,
+    turn: Option<TxnTurn>,
 }
 
 impl ScriptJob {
@@ -308,13 +317,13 @@ impl ScriptJob {
             input.extend_from_slice(argument);
         }
         let (clock, batch) = (Arc::clone(&scripting.clock), exec.batch.sharing_lock());
-        ScriptJob { services, clock, batch, resolved: part.resolved, input, spans, session, seed }
+        ScriptJob { services, clock, batch, resolved: part.resolved, input, spans, session, seed, turn: None }
     }
 
     fn run(mut self) -> ScriptJobResult {
         let begun = self.clock.monotonic();
         let running = self.services.scripts.begin_exclusive(begun);
-        let _ended = RunningScriptGuard(&self.services);
+        let _ended = RunningScriptGuard(&self.services, Arc::clone(&running));
         let mut output = Vec::new();
         let (session, batch, services) = (&mut self.session, &mut self.batch, &*self.services);
         let mut exec =
@@ -322,18 +331,19 @@ impl ScriptJob {
         let part = ParsedCommand { resolved: self.resolved, args: Args::new(&self.input, &self.spans) };
         let mut vm = ScriptVm::new(services, &self.clock);
         let limits = ScriptLimits { deadline: None, running: Some(running) };
-        let result = exec.evaluate(&mut vm, ScriptLocks::Exclusive, &part, (limits, self.seed, begun)).map(drop);
+        let locks = self.turn.as_mut().map_or(ScriptLocks::Exclusive, |turn| ScriptLocks::locked(turn, true));
+        let result = exec.evaluate(&mut vm, locks, &part, (limits, self.seed, begun)).map(drop);
         let (position, has_written) = (self.batch.position(), self.batch.writes());
         let announced = self.batch.take_deferred();
-        ScriptJobResult { result, output, position, has_written, messages: announced }
+        ScriptJobResult { result, output, position, has_written, messages: announced, turn: self.turn }
     }
 }
 
-/// Records on drop that no script is blocking writers any more.
-struct RunningScriptGuard<'a>(&'a Services);
+/// Records on drop that the script has ended.
+struct RunningScriptGuard<'a>(&'a Services, Arc<RunningScript>);
 
 impl Drop for RunningScriptGuard<'_> {
     fn drop(&mut self) {
-        self.0.scripts.end_exclusive();
+        self.0.scripts.end_exclusive(&self.1);
     }
 }

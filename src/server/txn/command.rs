@@ -1,7 +1,8 @@
 //! Chooses the node and the scope for one atomic command (MSETNX, RENAME, COPY, RESTORE, BITOP, LMOVE, LMPOP, EVAL).
 //!
-//! In a cluster, a command whose keys share a slot runs on the slot's leader in the `Slot` scope. Other nodes forward it there, once
-//! all members support that. Across slots nothing locks the keys, so other commands may come between its steps:
+//! In a cluster it is a transaction like any other (`route.rs`). The rest of this file serves clusters that are being upgraded, and
+//! commands that cannot lock their keys. There, a command whose keys share a slot runs on the slot's leader in the `Slot` scope.
+//! Across slots other commands may come between its steps:
 //!
 //! - RENAME runs on the leader of its source, where other updates of the source wait for it;
 //! - a command that writes a key only if it is absent runs on the leader of that key;
@@ -27,7 +28,7 @@ use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
 use crate::server::txn::slot::SlotTxn;
 
 const CROSS_SLOT: CommandError = CommandError::text(
-    "CROSSSLOT Keys in request don't hash to the same slot; use a common {tag} in the key names, or SELECT 16 to 31",
+    "CROSSSLOT Keys in request don't hash to the same slot; finish the upgrade of all nodes, or use a common {tag} in the key names",
 );
 
 impl Reactor {
@@ -58,6 +59,11 @@ impl Reactor {
 
     /// Runs the command here or forwards it. Returns no verdict if the reply has to supply it.
     async fn route_command(&self, stage: &mut ExecContext<'_>, part: &ParsedCommand<'_>) -> Option<CommandVerdict> {
+        if let Some(cluster) = self.services.coordinator.cluster().filter(|cluster| cluster.has_locks())
+            && self.run_command_on_executor(stage, cluster, part).await
+        {
+            return None;
+        }
         if part.is_script() {
             self.route_script(stage, part).await;
             return None;

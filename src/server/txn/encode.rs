@@ -1,7 +1,8 @@
-//! The wire format of a forwarded `EXEC`: one pseudo-command, with a name that no client can send.
+//! The wire format of a forwarded transaction: one pseudo-command, with a name that no client can send.
 //!
 //! ```text
-//! arguments   "exec whole" | body | one of the keys, to identify the partition; absent if it is not in the command's database
+//! arguments   name | body | one of the keys, to identify the partition; absent if it is not in the command's database
+//! name        see [`NAMES`]
 //! body        items: number of watched keys | for each: database, key, hash, time | for each command: number of arguments, arguments
 //! ```
 
@@ -13,12 +14,28 @@ use annulus_model::causality::Time;
 use crate::command::OwnedArgs;
 use crate::session::{CommandQueue, Watched};
 
-/// No real command has a space in its name.
-const NAME: &[u8] = b"exec whole";
+/// How a transaction is to run on the leader of its log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::server) struct Routing {
+    /// Whether it is an `EXEC` rather than one command.
+    pub(super) is_exec: bool,
+    /// Whether it needs the global log, whatever keys it declares.
+    pub(super) is_global: bool,
+}
 
-/// The body of a forwarded `EXEC`, or `None` for any other command.
-pub(in crate::server) fn encoded_exec(args: Args<'_>) -> Option<&[u8]> {
-    (args.count() >= 2 && args.get(0) == NAME).then(|| args.get(1))
+/// No real command has a space in its name. The first is an `EXEC` on one slot, from a node that does not use locks on replicas yet.
+const NAMES: [(&[u8], Option<Routing>); 5] = [
+    (b"exec whole", None),
+    (b"txn exec", Some(Routing { is_exec: true, is_global: false })),
+    (b"txn command", Some(Routing { is_exec: false, is_global: false })),
+    (b"txn global exec", Some(Routing { is_exec: true, is_global: true })),
+    (b"txn global command", Some(Routing { is_exec: false, is_global: true })),
+];
+
+/// The routing of a forwarded transaction, or `None` for any other command. Its body is the first argument.
+pub(in crate::server) fn encoded_exec(args: Args<'_>) -> Option<(Option<Routing>, &[u8])> {
+    let (_, routing) = NAMES.iter().find(|(name, _)| args.count() >= 2 && args.get(0) == *name)?;
+    Some((*routing, args.get(1)))
 }
 
 /// The index of the key among the arguments of a forwarded `EXEC`, if it has one.
@@ -30,7 +47,7 @@ pub(in crate::server) fn routing_key_index(args: Args<'_>) -> Option<usize> {
 pub(super) fn encode_exec<'a>(
     commands: impl Iterator<Item = Args<'a>>,
     watched: &[Watched],
-    key: Option<&[u8]>,
+    (routing, key): (Option<Routing>, Option<&[u8]>),
 ) -> OwnedArgs {
     let mut bytes = Vec::new();
     put_item(&mut bytes, &(watched.len() as u32).to_le_bytes());
@@ -44,7 +61,8 @@ pub(super) fn encode_exec<'a>(
         put_item(&mut bytes, &(args.count() as u32).to_le_bytes());
         args.iter().for_each(|argument| put_item(&mut bytes, argument));
     }
-    [NAME, &bytes].into_iter().chain(key).collect()
+    let name = NAMES.iter().filter(|(_, named)| *named == routing).map(|(name, _)| *name);
+    name.chain([&bytes[..]]).chain(key).collect()
 }
 
 /// The commands and the watched keys in a body. `None` if it is malformed or exceeds the size limit of a queue.
@@ -74,7 +92,7 @@ mod tests {
     use annulus_kv::replica::Fingerprint;
     use annulus_model::causality::Time;
 
-    use super::{decode_exec, encode_exec, encoded_exec, routing_key_index};
+    use super::{NAMES, decode_exec, encode_exec, encoded_exec, routing_key_index};
     use crate::command::OwnedArgs;
     use crate::session::Watched;
 
@@ -83,10 +101,12 @@ mod tests {
         let seen = Fingerprint { hash: 7, newest: Time(9) };
         let watched = [Watched { database: Database(3), key: b"w".to_vec(), fingerprint: seen }];
         let commands = ["SET a 1", "INCR b"].map(|line| line.split(' ').map(str::as_bytes).collect::<OwnedArgs>());
-        for key in [Some(&b"a"[..]), None] {
-            let sent = encode_exec(commands.iter().map(OwnedArgs::args), &watched, key);
+        for ((_, routing), key) in NAMES.into_iter().zip([Some(&b"a"[..]), None].into_iter().cycle()) {
+            let sent = encode_exec(commands.iter().map(OwnedArgs::args), &watched, (routing, key));
+            let (named, body) = encoded_exec(sent.args()).expect("a transaction");
+            assert_eq!(named, routing);
             assert_eq!(routing_key_index(sent.args()).map(|index| sent.args().get(index)), key);
-            let (queue, read) = encoded_exec(sent.args()).and_then(decode_exec).expect("what was sent");
+            let (queue, read) = decode_exec(body).expect("what was sent");
             assert_eq!((read[0].database, &*read[0].key, read[0].fingerprint), (Database(3), &b"w"[..], seen));
             let is_same = |(index, sent): (usize, &OwnedArgs)| queue.command(index).iter().eq(sent.args().iter());
             assert!(queue.count() == 2 && commands.iter().enumerate().all(is_same));

@@ -26,7 +26,7 @@ async fn run_commands(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Result<TxnO
     for command in txn.commands {
         let arena = stage.batch.arena_bytes();
         match command.is_script() {
-            true => stage.run_script_on_thread(command, &txn.scripts).await?,
+            true => stage.run_script_on_thread(command, &txn.scripts, &mut None).await?,
             false => stage.run(command, MAX_TXN_REPLY_BYTES).await,
         }
         stage.batch.truncate_arena(arena);

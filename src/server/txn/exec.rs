@@ -1,8 +1,7 @@
 //! `EXEC`: chooses the node and the scope for the queued commands, and assembles the reply.
 //!
-//! In a cluster, a transaction whose keys share a slot runs on the slot's leader: no other command comes between, and WATCH misses
-//! nothing. Only its commands on keys go there. The others (PUBLISH, PING, CLIENT) concern the client's connection and node, so they
-//! run on that node afterwards, and their replies are merged in. All other transactions run in the `Sequential` scope.
+//! In a cluster, only its commands on keys go to the node that runs the transaction. The others (PUBLISH, PING, CLIENT) concern the
+//! client's connection and node, so they run on that node afterwards, and their replies are merged in.
 //!
 //! Invariant: the keyless commands run only if the commands on keys took effect, so no message reports a write that did not happen.
 
@@ -11,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_kv::coordinator::{Cluster, ConsistencyLevels, ForwardRetry, ForwardedReply};
-use annulus_kv::replica::Failure;
+use annulus_kv::replica::{Failure, GLOBAL_LOG};
 use annulus_kv::wire::CommandVerdict;
 use annulus_model::membership::WireFormat;
 use annulus_resp::split_replies;
@@ -23,8 +22,9 @@ use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::pipeline::is_monitored;
 use crate::server::scripts::ScriptRuntime;
-use crate::server::txn::encode::{decode_exec, encode_exec};
-use crate::server::txn::keys::{KeyRef, RunsOn, exec_routing_key, placements};
+use crate::server::txn::encode::{Routing, decode_exec, encode_exec};
+use crate::server::txn::keys::{KeyRef, RunsOn, can_defer_keyless, exec_routing_key, placements, txn_keys};
+use crate::server::txn::route::ClusterTxn;
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
 use crate::server::txn::script::{inline_sources, with_source};
 use crate::server::txn::slot::SlotTxn;
@@ -34,7 +34,7 @@ use crate::session::{CommandQueue, CommandSource, Watched};
 const QUEUE_BROKEN: CommandError = CommandError::text("EXECABORT Transaction discarded because of previous errors.");
 
 /// The delay before a transaction is routed again during a change of leader.
-const REROUTE_DELAY: Duration = Duration::from_millis(5);
+pub(super) const REROUTE_DELAY: Duration = Duration::from_millis(5);
 
 impl Reactor {
     /// Runs `EXEC` and writes its reply.
@@ -99,7 +99,7 @@ impl Reactor {
         commands: &[ParsedCommand<'_>],
         watched: &[Watched],
     ) -> TxnOutcome {
-        match self.run_in_slot(stage, commands, watched).await {
+        match self.run_atomically(stage, commands, watched).await {
             TxnOutcome::NeedsSequential => {
                 Txn::new(commands, watched, &self.scripting).run(stage, TxnScope::Sequential(self)).await
             }
@@ -109,7 +109,7 @@ impl Reactor {
     }
 
     /// Runs the commands on keys on their leader, then the others here.
-    async fn run_in_slot(
+    async fn run_atomically(
         &self,
         stage: &mut ExecContext<'_>,
         commands: &[ParsedCommand<'_>],
@@ -117,14 +117,20 @@ impl Reactor {
     ) -> TxnOutcome {
         let is_supported =
             |cluster: &&Arc<Cluster>| cluster.has_ballots() && cluster.members().all_support(WireFormat::QUEUES);
-        let cluster = self.services.coordinator.cluster().filter(is_supported);
-        let (Some(cluster), Some(key)) = (cluster, exec_routing_key(stage.session.database, commands, watched)) else {
+        let Some(cluster) = self.services.coordinator.cluster().filter(is_supported) else {
             return TxnOutcome::NeedsSequential;
         };
         let before = stage.output.len();
         let for_leader = placements(commands).filter(|(_, runs_on)| *runs_on != RunsOn::Origin);
         let for_leader: Vec<ParsedCommand<'_>> = for_leader.map(|(part, _)| *part).collect();
-        let outcome = self.run_on_leader(stage, cluster, key, &for_leader, watched).await;
+        let outcome = if cluster.has_locks() && can_defer_keyless(commands) {
+            let (levels, routing) = (stage.session_levels(), Routing { is_exec: true, is_global: false });
+            self.run_on_executor(stage, cluster, ClusterTxn { commands: &for_leader, watched, levels, routing }).await
+        } else if let Some(key) = exec_routing_key(stage.session.database, commands, watched) {
+            self.run_on_leader(stage, cluster, key, &for_leader, watched).await
+        } else {
+            TxnOutcome::NeedsSequential
+        };
         if matches!(outcome, TxnOutcome::Done | TxnOutcome::Failed)
             && placements(commands).any(|(_, runs_on)| runs_on != RunsOn::Leader)
         {
@@ -133,7 +139,7 @@ impl Reactor {
         outcome
     }
 
-    /// Runs `commands` on the leader of `key`, here or elsewhere, and follows changes of leader until the request times out.
+    /// Runs `commands`, whose keys share a slot, on the leader of `key`, here or elsewhere, and follows changes of leader until the request times out.
     async fn run_on_leader(
         &self,
         stage: &mut ExecContext<'_>,
@@ -151,11 +157,12 @@ impl Reactor {
                 Txn::new(commands, watched, &self.scripting).run(stage, TxnScope::Slot(SlotTxn::Exec)).await
             } else {
                 let key = Some(key.1).filter(|_| key.0 == database);
-                let args = encoded.get_or_insert_with(|| self.encode_with_sources(commands, watched, key)).args();
+                let args =
+                    encoded.get_or_insert_with(|| self.encode_with_sources(commands, watched, (None, key))).args();
                 let target =
                     ForwardRoute { members: candidates, epoch, levels, repeat: ForwardRetry::IfUnsent, database };
                 let replied = self.forward_one(&target, stage.session, args, None, None).await;
-                stage.accept_replies(commands, replied)
+                stage.accept_replies(commands, levels, replied)
             };
             if !matches!(outcome, TxnOutcome::NotLeader(_)) || Instant::now() >= deadline {
                 return outcome;
@@ -166,11 +173,11 @@ impl Reactor {
 
     /// The first call of each script carries its source. A call whose source is unknown or invalid is sent as it is, and the leader
     /// reports the error.
-    fn encode_with_sources<'a>(
+    pub(super) fn encode_with_sources<'a>(
         &self,
         commands: &[ParsedCommand<'a>],
         watched: &[Watched],
-        key: Option<&[u8]>,
+        route: (Option<Routing>, Option<&[u8]>),
     ) -> OwnedArgs {
         let mut sent = BTreeSet::new();
         let eval = |part: &ParsedCommand<'a>| {
@@ -179,7 +186,7 @@ impl Reactor {
         };
         let evals: Vec<Option<OwnedArgs>> = commands.iter().map(eval).collect();
         let commands = commands.iter().zip(&evals).map(|(part, eval)| eval.as_ref().map_or(part.args, OwnedArgs::args));
-        encode_exec(commands, watched, key)
+        encode_exec(commands, watched, route)
     }
 }
 
@@ -190,14 +197,15 @@ impl ExecContext<'_> {
     }
 
     /// Runs a transaction that another node has forwarded. Its replies are concatenated; there are none if it did not run.
+    /// Returns `None` if this node cannot lead its log, so that the next replica has to.
     pub(in crate::server) async fn run_forwarded_exec(
         &mut self,
-        encoded: &[u8],
+        (routing, encoded): (Option<Routing>, &[u8]),
         scripting: &ScriptRuntime,
-    ) -> CommandVerdict {
+    ) -> Option<CommandVerdict> {
         // With the sources of its scripts it may exceed the size limit of a queue.
-        let Some((queue, watched)) = decode_exec(encoded) else { return CommandVerdict::Sequential };
-        self.session.in_exec = true;
+        let Some((queue, watched)) = decode_exec(encoded) else { return Some(CommandVerdict::Sequential) };
+        self.session.in_exec = routing.is_none_or(|routing| routing.is_exec);
         let mut commands = queued_commands(&queue);
         let evals = inline_sources(&commands, &self.services.scripts);
         for (part, eval) in commands.iter_mut().zip(&evals) {
@@ -205,31 +213,49 @@ impl ExecContext<'_> {
                 *part = resolve(args).map_or(*part, |resolved| ParsedCommand { resolved, args });
             }
         }
-        match Txn::new(&commands, &watched, scripting).run(self, TxnScope::Slot(SlotTxn::Exec)).await {
+        let (commands, watched, levels) = (&commands[..], &watched[..], self.session_levels());
+        let outcome = match routing {
+            Some(routing) => {
+                let (txn, coordinator) =
+                    (ClusterTxn { commands, watched, levels, routing }, &self.services.coordinator);
+                if txn
+                    .log(coordinator, &txn_keys(self.session.database, commands, watched))
+                    .is_some_and(|log| !coordinator.may_lead(log))
+                {
+                    return None;
+                }
+                txn.run_here(self, scripting).await
+            }
+            None => Txn::new(commands, watched, scripting).run(self, TxnScope::Slot(SlotTxn::Exec)).await,
+        };
+        Some(match outcome {
+            TxnOutcome::Elsewhere(_) => CommandVerdict::NeedsGlobalLog,
             TxnOutcome::Done => CommandVerdict::Done,
             TxnOutcome::Failed => CommandVerdict::Failed,
             TxnOutcome::WatchChanged | TxnOutcome::WatchUnknown(_) => CommandVerdict::Changed,
             TxnOutcome::NeedsSequential => CommandVerdict::Sequential,
             TxnOutcome::NotLeader(_) => CommandVerdict::NotLeader,
-        }
+        })
     }
 
     /// Takes over the leader's answer to [`ExecContext::run_forwarded_exec`].
-    fn accept_replies(
+    pub(super) fn accept_replies(
         &mut self,
         commands: &[ParsedCommand<'_>],
+        levels: ConsistencyLevels,
         replied: Result<ForwardedReply, Failure>,
     ) -> TxnOutcome {
         match replied {
             Ok(ForwardedReply { verdict: CommandVerdict::Changed, .. }) => TxnOutcome::WatchChanged,
             Ok(ForwardedReply { verdict: CommandVerdict::Sequential, .. }) => TxnOutcome::NeedsSequential,
+            Ok(ForwardedReply { verdict: CommandVerdict::NeedsGlobalLog, .. }) => TxnOutcome::Elsewhere(GLOBAL_LOG),
             Ok(ForwardedReply { verdict: CommandVerdict::NotLeader, .. }) | Err(Failure::NotFirst) => {
                 TxnOutcome::NotLeader(Vec::new())
             }
             Ok(ForwardedReply { verdict, bytes }) => {
                 commands.iter().zip(split_replies(&bytes)).for_each(|(part, reply)| self.append_reply(part, reply));
                 if commands.iter().any(|part| !part.resolved.command.flags.has(CommandFlags::READONLY)) {
-                    self.session.record_write(self.session_levels().write);
+                    self.session.record_write(levels.write);
                 }
                 if verdict.is_error() { TxnOutcome::Failed } else { TxnOutcome::Done }
             }

@@ -1,6 +1,8 @@
 //! Which keys a command or a transaction names, whether they share a slot, and by which of them it is routed.
 
-use annulus_base::types::{Args, DATABASES, Database, slot_of};
+use annulus_base::types::{Args, DATABASES, Database, PartitionId, slot_of};
+use annulus_kv::coordinator::Coordinator;
+use annulus_kv::replica::GLOBAL_LOG;
 use annulus_resp::parse_i64;
 
 use crate::command::{Command, CommandFlags, KeyRange};
@@ -59,6 +61,34 @@ pub(super) fn needs_whole_store(part: &ParsedCommand<'_>) -> bool {
         && (command.keys == KeyRange::NONE || (2..args.count()).any(|index| refers_to_keys(args.get(index))))
 }
 
+/// Whether a command lists, counts or deletes the keys of whole databases.
+pub(super) fn uses_databases(part: &ParsedCommand<'_>) -> bool {
+    let Command { flags, keys, .. } = part.resolved.command;
+    flags.has(CommandFlags::GLOBAL)
+        && *keys == KeyRange::NONE
+        && (flags.has(CommandFlags::READONLY) || flags.has(CommandFlags::WRITE))
+}
+
+/// Whether a command that is not atomic by its flags has to be a transaction in a cluster, because it combines the values of several
+/// keys. MGET does not: it stays key by key, so that it scales with the nodes.
+pub(in crate::server) fn is_multi_key_read_txn(command: &Command) -> bool {
+    let has = |flag| command.flags.has(flag);
+    let has_keys = command.keys != KeyRange::NONE || command.numkeys_index > 0;
+    has(CommandFlags::READONLY) && has(CommandFlags::UNBATCHED) && has_keys && command.name != "mget"
+}
+
+/// The transaction log for `keys`, or `None` if there are none.
+pub(super) fn log_of(coordinator: &Coordinator, keys: &[KeyRef<'_>]) -> Option<PartitionId> {
+    let partitions = keys.iter().map(|(database, key)| coordinator.replica().partition_of(*database, key));
+    partitions.reduce(|log, partition| if log == partition { log } else { GLOBAL_LOG })
+}
+
+/// Whether an `EXEC` has a command on data, and its keyless commands can be deferred until after those.
+pub(super) fn can_defer_keyless(commands: &[ParsedCommand<'_>]) -> bool {
+    let last = commands.iter().rposition(|part| touches_keys(part) || uses_databases(part));
+    last.is_some_and(|last| !commands[..last].iter().any(affects_later_commands))
+}
+
 /// A channel does not count as a key.
 fn touches_keys(part: &ParsedCommand<'_>) -> bool {
     let command = part.resolved.command;
@@ -99,8 +129,7 @@ pub(super) fn exec_routing_key<'a>(
     commands: &[ParsedCommand<'a>],
     watched: &'a [Watched],
 ) -> Option<KeyRef<'a>> {
-    let before_last_on_keys = &commands[..commands.iter().rposition(touches_keys)?];
-    if commands.iter().any(needs_whole_store) || before_last_on_keys.iter().any(affects_later_commands) {
+    if commands.iter().any(needs_whole_store) || !can_defer_keyless(commands) {
         return None;
     }
     let keys = txn_keys(database, commands, watched);
@@ -113,7 +142,7 @@ fn affects_later_commands(part: &ParsedCommand<'_>) -> bool {
     ["script", "hello", "consistency"].iter().any(is_named) || part.resolved.command.name == "reply"
 }
 
-/// Where a command of a single-slot `EXEC` runs.
+/// Where a command of an atomic `EXEC` runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RunsOn {
     /// On the leader, under the transaction's locks.
@@ -133,7 +162,7 @@ pub(super) fn placements<'p, 'a>(
     commands.iter().map(move |part| match part.resolved.command.name {
         "select" => (part, RunsOn::Both),
         "publish" | "spublish" if has_script => (part, RunsOn::Leader),
-        _ => (part, if touches_keys(part) { RunsOn::Leader } else { RunsOn::Origin }),
+        _ => (part, if touches_keys(part) || uses_databases(part) { RunsOn::Leader } else { RunsOn::Origin }),
     })
 }
 

@@ -2,7 +2,8 @@
 //! that a crash keeps all of them or none.
 
 use annulus_base::types::{DATABASES, Database};
-use annulus_kv::replica::{KeySet, LockedKeys};
+use annulus_kv::coordinator::TxnView;
+use annulus_kv::replica::KeySet;
 use annulus_storage::Access;
 
 use crate::command::CommandFlags;
@@ -22,11 +23,11 @@ pub(super) async fn attempt(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Resul
     Ok(outcome)
 }
 
-/// Runs the commands on locked keys, unless a watched key has changed. The caller commits. The `Slot` scope uses this too.
+/// Runs the commands on locked keys, unless a watched key has changed. The caller commits. The scopes of a cluster use this too.
 pub(super) fn run_locked(
     stage: &mut ExecContext<'_>,
     txn: &Txn<'_>,
-    locked: &mut LockedKeys<'_>,
+    locked: &mut impl TxnView,
 ) -> Result<TxnOutcome, Abort> {
     if watch::has_changed(stage, locked, txn.watched) {
         return Ok(TxnOutcome::WatchChanged);

@@ -7,15 +7,17 @@
 //! | --- | --- | --- | --- |
 //! | `Local` | `local.rs` | standalone node | locks on the keys |
 //! | `Exclusive` | `exclusive.rs` | standalone node | all other writers wait |
-//! | `Slot` | `slot.rs` | leader of the keys' slot | locks on the keys; replicated atomically |
+//! | `Slot` | `slot.rs` | leader of the key | the key's lock on that leader |
+//! | `Locking` | `locking.rs` | leader of a transaction log | locks on a majority of each key's replicas |
 //! | `Sequential` | `sequential.rs` | the client's node | none: one command after the other |
 //!
-//! `command.rs`, `script.rs` and `exec.rs` choose the scope and the node for their kind of request, and forward it if needed.
+//! `route.rs` chooses the scope and the node in a cluster. Until all members support locks on replicas, `command.rs`, `script.rs` and
+//! `exec.rs` do that instead: they run several keys of one slot in the `Slot` scope, and nothing across slots is atomic.
 //!
 //! To add a scope, add a variant to `TxnScope` and a file with its `attempt`. The compiler then asks for an arm in the runner and
 //! for rows in the two tables of `policy.rs`.
 //!
-//! Invariant: nothing is awaited while key locks are held.
+//! Invariant: nothing is awaited while shards of the local store are locked.
 //! Invariant: replies and messages of writes that do not reach the log are rolled back.
 
 mod command;
@@ -24,7 +26,9 @@ mod exclusive;
 mod exec;
 mod keys;
 mod local;
+mod locking;
 mod policy;
+mod route;
 mod runner;
 mod script;
 mod sequential;
@@ -41,8 +45,8 @@ use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::Connection;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 
-pub(super) use encode::{encoded_exec, routing_key_index};
-pub(super) use keys::{is_single_slot, routing_key};
+pub(super) use encode::{Routing, encoded_exec, routing_key_index};
+pub(super) use keys::{is_multi_key_read_txn, is_single_slot, routing_key};
 pub(super) use policy::MAX_TXN_REPLY_BYTES;
 pub(super) use runner::Abort;
 

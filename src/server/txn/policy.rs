@@ -1,7 +1,7 @@
 //! The retry policy of transactions: counts a transaction's aborted attempts and decides whether to retry, fall back or fail.
 //! It also limits the size of the replies.
 //!
-//! Two tables hold what differs between scopes (local, exclusive, one slot): [`TxnScope::limits`] and [`TxnScope::give_up`].
+//! Two tables hold what differs between scopes: [`TxnScope::limits`] and [`TxnScope::give_up`].
 
 use std::time::Duration;
 
@@ -19,14 +19,15 @@ const TOO_MANY_RESTARTS: CommandError = CommandError::text(
 const COMMAND_TOO_LARGE: CommandError = CommandError::text("ERR the keys are too large to process atomically");
 const SCRIPT_TOO_LARGE: CommandError = CommandError::text("ERR the script's keys are too large to process atomically");
 const SCRIPT_TOO_SLOW: CommandError = CommandError::text(
-    "ERR in a cluster, a script is limited to 100 ms and cannot operate on whole databases; the script had no effect",
+    "ERR until all nodes are upgraded, a script is limited to 100 ms and cannot operate on whole databases; the script \
+     had no effect",
 );
 const SCRIPT_UNDECLARED_KEYS: CommandError = CommandError::text(
     "ERR in a cluster, a script must declare its keys in KEYS: too many undeclared keys; the script had no effect",
 );
 const SCRIPT_CROSS_SLOT: CommandError = CommandError::text(
-    "CROSSSLOT Keys in request don't hash to the same slot: in a cluster, all keys of a script must be in one slot; \
-     use a common {tag} in the key names, or SELECT 16 to 31",
+    "CROSSSLOT Keys in request don't hash to the same slot: until all nodes are upgraded, all keys of a script must \
+     be in one slot",
 );
 
 /// The limits of one scope.
@@ -60,6 +61,15 @@ const SLOT: TxnLimits = TxnLimits {
     script_time_is_per_attempt: true,
 };
 
+/// Each round of locks or of fetched chunks is a restart. A script that runs out of time moves to a thread of its own.
+const LOCKING: TxnLimits = TxnLimits {
+    restarts: 4096,
+    key_misses: 1,
+    speculate_after: Some(0),
+    script_time: Duration::from_millis(20),
+    script_time_is_per_attempt: true,
+};
+
 /// What the runner does after an aborted attempt.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum AfterAbort {
@@ -67,6 +77,8 @@ pub(super) enum AfterAbort {
     Retry,
     /// Another attempt under the exclusive lock.
     RetryExclusive,
+    /// Another attempt under locks on the keys' replicas.
+    RetryLocking,
     /// Leaves the transaction to the caller, with no reply written.
     Return(TxnOutcome),
     /// Replies to every command with this error.
@@ -77,6 +89,11 @@ impl TxnScope<'_> {
     pub(super) fn limits(self) -> TxnLimits {
         match self {
             TxnScope::Local => TxnLimits { key_misses: 8, script_time: Duration::from_millis(1), ..NO_RETRY },
+            TxnScope::Locking(_) => LOCKING,
+            // A script without declared keys may find one.
+            TxnScope::Slot(SlotTxn::OneKey) => {
+                TxnLimits { restarts: 16, key_misses: 2, speculate_after: None, ..LOCKING }
+            }
             TxnScope::Slot(SlotTxn::Command { .. } | SlotTxn::Exec) => SLOT,
             TxnScope::Slot(SlotTxn::Script { .. }) => {
                 TxnLimits { restarts: 65, key_misses: 63, speculate_after: Some(1), ..SLOT }
@@ -88,13 +105,17 @@ impl TxnScope<'_> {
 
     /// What follows an abort that cannot be retried, or has been retried too often.
     fn give_up(self, abort: &Abort) -> AfterAbort {
-        use AfterAbort::{Fail, RetryExclusive, Return};
-        use TxnScope::{Exclusive, Local, Sequential, Slot};
+        use AfterAbort::{Fail, RetryExclusive, RetryLocking, Return};
+        use TxnScope::{Exclusive, Local, Locking, Sequential, Slot};
         match (self, abort) {
             (_, Abort::Failure(failure)) => Fail(CommandError::from(failure)),
 
-            (Local, Abort::Killed) | (Exclusive, _) => Fail(KILLED),
+            (Local | Locking(_), Abort::Killed) | (Exclusive, _) => Fail(KILLED),
             (Local, _) => RetryExclusive,
+
+            (Slot(SlotTxn::OneKey), _) => RetryLocking,
+            (Locking(_), Abort::TooLarge) => Fail(COMMAND_TOO_LARGE),
+            (Locking(_), _) => Fail(TOO_MANY_RESTARTS),
 
             (Slot(SlotTxn::Command { .. }), Abort::Restart) => Fail(TOO_MANY_RESTARTS),
             (Slot(SlotTxn::Command { must_be_atomic: true }), _) => Fail(COMMAND_TOO_LARGE),
@@ -200,14 +221,14 @@ mod tests {
     }
 
     #[test]
-    fn a_script_in_a_cluster_has_no_fallback() {
+    fn a_script_in_a_cluster_without_locks_has_no_fallback() {
         let undeclared = "ERR in a cluster, a script must declare its keys in KEYS: too many undeclared keys; the \
                           script had no effect";
-        let too_slow = "ERR in a cluster, a script is limited to 100 ms and cannot operate on whole databases; the \
-                        script had no effect";
+        let too_slow = "ERR until all nodes are upgraded, a script is limited to 100 ms and cannot operate on whole \
+                        databases; the script had no effect";
         let too_large = "ERR the script's keys are too large to process atomically";
-        let cross_slot = "CROSSSLOT Keys in request don't hash to the same slot: in a cluster, all keys of a script \
-                          must be in one slot; use a common {tag} in the key names, or SELECT 16 to 31";
+        let cross_slot = "CROSSSLOT Keys in request don't hash to the same slot: until all nodes are upgraded, all \
+                          keys of a script must be in one slot";
         let not_a_replica = "UNAVAILABLE the replicas of the key are changing; try again";
         assert_eq!(exhaust(SCRIPT, &MISS), (63, fail(undeclared)));
         assert_eq!(exhaust(SCRIPT, &Abort::NeedsExclusive), (1, fail(too_slow)));
@@ -225,9 +246,20 @@ mod tests {
     }
 
     #[test]
+    fn a_transaction_that_outgrows_one_key_locks_on_the_replicas() {
+        let one_key = TxnScope::Slot(SlotTxn::OneKey);
+        assert_eq!(exhaust(one_key, &MISS), (2, AfterAbort::RetryLocking));
+        for abort in [Abort::TooLarge, Abort::NeedsExclusive, Abort::CrossSlot] {
+            assert_eq!(exhaust(one_key, &abort), (1, AfterAbort::RetryLocking), "{abort:?}");
+        }
+    }
+
+    #[test]
     fn a_failure_is_never_retried() {
         let timeout = Abort::Failure(Failure::TimedOut("undecided".into()));
-        for scope in [TxnScope::Local, TxnScope::Exclusive, COMMAND, ATOMIC_COMMAND, SCRIPT, EXEC] {
+        for scope in
+            [TxnScope::Local, TxnScope::Exclusive, COMMAND, ATOMIC_COMMAND, SCRIPT, EXEC, TxnScope::Locking(None)]
+        {
             assert_eq!(exhaust(scope, &timeout), (1, fail("TIMEOUT undecided")));
         }
     }

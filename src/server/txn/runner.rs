@@ -6,14 +6,17 @@
 
 use std::collections::BTreeSet;
 
-use annulus_base::types::NodeNumber;
+use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_kv::coordinator::ConsistencyLevels;
 use annulus_kv::replica::Failure;
+use annulus_model::quorum::ConsistencyLevel;
 
 use crate::command::CommandError;
 use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::scripts::{ScriptContext, ScriptRuntime};
 use crate::server::txn::keys::{OwnedKey, needs_whole_store};
+use crate::server::txn::locking::{self, LockingState};
 use crate::server::txn::policy::{AfterAbort, RetryCounts};
 use crate::server::txn::slot::{self, SlotTxn};
 use crate::server::txn::{exclusive, local, sequential};
@@ -26,8 +29,10 @@ pub(super) enum TxnScope<'a> {
     Local,
     /// On a standalone node, under the exclusive lock of the store.
     Exclusive,
-    /// On the leader of its slot, under the locks of its keys.
+    /// On the leader of its slot, under that node's locks of its keys.
     Slot(SlotTxn),
+    /// On the leader of this transaction log, under locks on the keys' replicas. Without a log, the keys choose one.
+    Locking(Option<PartitionId>),
     /// In a cluster, without atomicity. The reactor forwards each command to its own coordinator.
     Sequential(&'a Reactor),
 }
@@ -54,6 +59,8 @@ pub(super) enum TxnOutcome {
     NeedsSequential,
     /// Another node has to run it. Has the leader candidates if only the attempt could know the slot, as with a script.
     NotLeader(Vec<NodeNumber>),
+    /// It has turned out to need this transaction log, which another node leads.
+    Elsewhere(PartitionId),
 }
 
 /// Why an attempt did not commit. `policy` decides what follows.
@@ -61,7 +68,7 @@ pub(super) enum TxnOutcome {
 pub(in crate::server) enum Abort {
     /// A script used these keys, which were not locked.
     MissingKeys(Vec<OwnedKey>),
-    /// Chunks of a large collection had to be fetched, or the leader has changed.
+    /// Chunks had to be fetched, more keys had to be locked on their replicas, or the leader has changed.
     Restart,
     /// The values of the keys are too large to keep under locks.
     TooLarge,
@@ -82,6 +89,11 @@ pub(super) struct Txn<'a> {
     /// Keys that scripts used without declaring them. Later attempts lock them too.
     pub(super) discovered: BTreeSet<OwnedKey>,
     pub(super) scripts: ScriptContext<'a>,
+    /// The consistency levels of all its commands, in a cluster.
+    pub(super) levels: ConsistencyLevels,
+    /// Whether its commands may run one by one if its keys cannot be locked.
+    pub(super) may_run_sequentially: bool,
+    pub(super) locking: Option<Box<LockingState>>,
 }
 
 impl<'a> Txn<'a> {
@@ -90,7 +102,23 @@ impl<'a> Txn<'a> {
         watched: &'a [Watched],
         scripting: &'a ScriptRuntime,
     ) -> Txn<'a> {
-        Txn { commands, watched, discovered: BTreeSet::new(), scripts: ScriptContext::new(scripting) }
+        let (discovered, scripts, levels) =
+            (BTreeSet::new(), ScriptContext::new(scripting), ConsistencyLevels::default());
+        Txn { commands, watched, discovered, scripts, levels, may_run_sequentially: true, locking: None }
+    }
+
+    /// What follows a failure of the cluster.
+    pub(super) fn after_failure(&self, failure: Failure) -> Result<TxnOutcome, Abort> {
+        let needs_majority = matches!(
+            self.levels.write,
+            ConsistencyLevel::Quorum | ConsistencyLevel::EachQuorum | ConsistencyLevel::All
+        );
+        match failure {
+            // At a level that needs no majority, the commands may still succeed one by one.
+            Failure::Unavailable(_) if self.may_run_sequentially && !needs_majority => Ok(TxnOutcome::NeedsSequential),
+            Failure::NotFirst | Failure::Deposed | Failure::Moved => Ok(TxnOutcome::NotLeader(Vec::new())),
+            failure => Err(Abort::Failure(failure)),
+        }
     }
 
     /// Runs the transaction, starting in `scope`, and appends its replies to the output.
@@ -109,6 +137,7 @@ impl<'a> Txn<'a> {
                 TxnScope::Local => local::attempt(stage, self).await,
                 TxnScope::Exclusive => Box::pin(exclusive::attempt(stage, self)).await,
                 TxnScope::Slot(kind) => Box::pin(slot::attempt(stage, self, kind)).await,
+                TxnScope::Locking(log) => Box::pin(locking::attempt(stage, self, log)).await,
                 TxnScope::Sequential(reactor) => Ok(Box::pin(sequential::attempt(stage, self, reactor)).await),
             };
             if !matches!(attempted, Ok(TxnOutcome::Done)) {
@@ -122,6 +151,7 @@ impl<'a> Txn<'a> {
             match retries.recover(scope, &abort) {
                 AfterAbort::Retry => {}
                 AfterAbort::RetryExclusive => scope = TxnScope::Exclusive,
+                AfterAbort::RetryLocking => (scope, retries) = (TxnScope::Locking(None), RetryCounts::default()),
                 AfterAbort::Return(outcome) => return outcome,
                 AfterAbort::Fail(error) => return stage.fail_all(self.commands, &error),
             }

@@ -1,19 +1,23 @@
-//! The `Slot` scope: all keys are in one slot, and the transaction runs on that slot's leader, which serialises all updates of these
-//! keys. The coordinator reads them from a quorum, locks them, and replicates the writes atomically.
+//! The `Slot` scope: the transaction runs on the leader of its key, which serialises all updates of that key. The coordinator reads
+//! the key from a quorum, locks it locally, and replicates the result.
+//!
+//! Until all members support locks on replicas, this scope also runs transactions on several keys of one slot.
 
 use std::collections::BTreeSet;
 
 use annulus_kv::replica::{Failure, KeySet, LockedKeys};
-use annulus_model::quorum::ConsistencyLevel;
 
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT};
 use crate::server::txn::keys::{OwnedKey, command_keys, share_slot, txn_keys};
 use crate::server::txn::local;
+use crate::server::txn::locking::is_leader;
 use crate::server::txn::runner::{Abort, Txn, TxnOutcome};
 
 /// What runs in the `Slot` scope. The kinds differ in their keys, limits and fallbacks.
 #[derive(Clone, Copy)]
 pub(super) enum SlotTxn {
+    /// Any transaction, as long as it uses at most one key. It moves to the `Locking` scope if it needs more.
+    OneKey,
     /// One multi-key command. If it `must_be_atomic` (LMOVE, SMOVE), it fails rather than run without locks.
     Command { must_be_atomic: bool },
     /// One script. Unless it `may_forward`, another node has sent it here, and it does not travel further.
@@ -22,12 +26,60 @@ pub(super) enum SlotTxn {
     Exec,
 }
 
-pub(super) async fn attempt(stage: &mut ExecContext<'_>, txn: &Txn<'_>, kind: SlotTxn) -> Result<TxnOutcome, Abort> {
+pub(super) async fn attempt(
+    stage: &mut ExecContext<'_>,
+    txn: &mut Txn<'_>,
+    kind: SlotTxn,
+) -> Result<TxnOutcome, Abort> {
     match kind {
+        SlotTxn::OneKey => attempt_one_key(stage, txn).await,
         SlotTxn::Command { .. } => attempt_command(stage, txn).await,
         SlotTxn::Script { may_forward } => attempt_script(stage, txn, may_forward).await,
-        SlotTxn::Exec => attempt_exec(stage, txn).await,
+        SlotTxn::Exec => {
+            txn.levels = stage.session_levels();
+            let keys = known_keys(stage, txn);
+            // The client's node has checked the declared keys.
+            if !txn.discovered.is_empty() {
+                require_one_slot(&keys)?;
+            }
+            attempt_exec(stage, txn, &keys).await
+        }
     }
+}
+
+async fn attempt_one_key(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Result<TxnOutcome, Abort> {
+    let (keys, coordinator) = (known_keys(stage, txn), &stage.services.coordinator);
+    let Some((database, key)) = keys.first() else {
+        let database = stage.session.database;
+        let result = without_keys(stage, |stage, locked| local::run_locked(stage, txn, locked)).await;
+        stage.session.select(database);
+        return result;
+    };
+    if keys.iter().any(|other| *other != keys[0]) {
+        return Err(Abort::CrossSlot);
+    }
+    let partition = coordinator.replica().partition_of(*database, key);
+    if !txn.discovered.is_empty() && !is_leader(coordinator, partition) {
+        return Ok(TxnOutcome::Elsewhere(partition));
+    }
+    attempt_exec(stage, txn, &keys).await
+}
+
+/// The declared, watched and discovered keys.
+fn known_keys(stage: &ExecContext<'_>, txn: &Txn<'_>) -> Vec<OwnedKey> {
+    let declared = txn_keys(stage.session.database, txn.commands, txn.watched);
+    declared.into_iter().map(|(database, key)| (database, key.to_vec())).chain(txn.discovered.iter().cloned()).collect()
+}
+
+/// Runs `body` on any node, until it uses a key.
+async fn without_keys(
+    stage: &mut ExecContext<'_>,
+    body: impl FnOnce(&mut ExecContext<'_>, &mut LockedKeys<'_>) -> Result<TxnOutcome, Abort>,
+) -> Result<TxnOutcome, Abort> {
+    let ExecContext { session, services, batch, output, is_counted, .. } = stage;
+    let no_keys = KeySet::default();
+    let Ok(Some(mut locked)) = services.coordinator.lock(&no_keys).await else { return Err(Abort::NeedsExclusive) };
+    body(&mut ExecContext { session, services, batch, output, is_isolated: true, is_counted: *is_counted }, &mut locked)
 }
 
 /// Plans the command before locking: an invalid one then costs no round trip, and the plan has its consistency levels.
@@ -60,11 +112,7 @@ async fn attempt_script(stage: &mut ExecContext<'_>, txn: &Txn<'_>, may_forward:
         stage.run_script(locked, script, &txn.scripts).map(|()| TxnOutcome::Done)
     };
     let Some(first) = keys.first().map(|(database, key)| (*database, &key[..])) else {
-        let no_keys = KeySet::default();
-        let Ok(Some(mut locked)) = coordinator.lock(&no_keys).await else { return Err(Abort::NeedsExclusive) };
-        let ExecContext { session, services, batch, output, is_counted, .. } = stage;
-        let mut isolated = ExecContext { session, services, batch, output, is_isolated: true, is_counted: *is_counted };
-        return run(&mut isolated, &mut locked);
+        return without_keys(stage, run).await;
     };
     require_one_slot(&keys)?;
     let (me, candidates) = (coordinator.cluster().map(|cluster| cluster.me()), coordinator.leader_candidates(first));
@@ -77,29 +125,16 @@ async fn attempt_script(stage: &mut ExecContext<'_>, txn: &Txn<'_>, may_forward:
     with_locks(stage, script.args.buffer(), &keys, run).await
 }
 
-async fn attempt_exec(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Result<TxnOutcome, Abort> {
-    let (database, levels) = (stage.session.database, stage.session_levels());
-    let declared = txn_keys(database, txn.commands, txn.watched);
-    let declared = declared.into_iter().map(|(database, key)| (database, key.to_vec()));
-    let keys: Vec<OwnedKey> = declared.chain(txn.discovered.iter().cloned()).collect();
-    // The client's node has checked the declared keys.
-    if !txn.discovered.is_empty() {
-        require_one_slot(&keys)?;
-    }
-    stage.batch.set_levels(levels);
-    let result = with_locks(stage, &[], &keys, |stage, locked| local::run_locked(stage, txn, locked)).await;
+async fn attempt_exec(stage: &mut ExecContext<'_>, txn: &Txn<'_>, keys: &[OwnedKey]) -> Result<TxnOutcome, Abort> {
+    let database = stage.session.database;
+    stage.batch.set_levels(txn.levels);
+    let result = with_locks(stage, &[], keys, |stage, locked| local::run_locked(stage, txn, locked)).await;
     // A sequential fallback checks the watched keys at a quorum, whatever the session's level.
     stage.batch.reset_levels();
     // The client's node repeats each SELECT for the connection.
     stage.session.select(database);
-    let needs_majority =
-        matches!(levels.write, ConsistencyLevel::Quorum | ConsistencyLevel::EachQuorum | ConsistencyLevel::All);
     match result {
-        // At a level that needs no majority, the commands may still succeed one by one.
-        Err(Abort::Failure(Failure::Unavailable(_))) if !needs_majority => Ok(TxnOutcome::NeedsSequential),
-        Err(Abort::Failure(Failure::NotFirst | Failure::Deposed | Failure::Moved)) => {
-            Ok(TxnOutcome::NotLeader(Vec::new()))
-        }
+        Err(Abort::Failure(failure)) => txn.after_failure(failure),
         result => result,
     }
 }

@@ -1,7 +1,7 @@
 //! Checks that the keys of `WATCH` are unchanged.
 
-use annulus_kv::coordinator::ExecMode;
-use annulus_kv::replica::{Action, LockedKeys, Outcome, WatchState, WatchedKey};
+use annulus_kv::coordinator::{ExecMode, TxnView};
+use annulus_kv::replica::{Action, Outcome, WatchState, WatchedKey};
 
 use crate::command::CommandError;
 use crate::server::pipeline::command::ExecContext;
@@ -9,11 +9,11 @@ use crate::server::txn::runner::TxnOutcome;
 use crate::session::Watched;
 
 /// Whether any of the `watched` keys, all of which are locked, has changed.
-pub(super) fn has_changed(stage: &mut ExecContext<'_>, locked: &mut LockedKeys<'_>, watched: &[Watched]) -> bool {
+pub(super) fn has_changed(stage: &mut ExecContext<'_>, locked: &mut impl TxnView, watched: &[Watched]) -> bool {
     let (now, replica) = (stage.batch.now(), stage.services.coordinator.replica());
     for Watched { database, key, fingerprint: seen } in watched {
         let key = WatchedKey { database: *database, key, fingerprint: *seen };
-        if let WatchState::Changed(position) = replica.check_watched(locked, key, now) {
+        if let WatchState::Changed(position) = locked.check_watched(replica, key, now) {
             stage.batch.raise_position(position);
             return true;
         }

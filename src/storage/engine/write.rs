@@ -19,6 +19,14 @@ use crate::wal::{Admission, Appended, DiskSpace, MemtableGrowth};
 pub type Change<'a> = &'a mut dyn FnMut(Option<&[u8]>, &mut Draft<'_>) -> Verdict;
 
 impl Engine {
+    /// Checks that the disk has space for a [`Verdict::Put`].
+    ///
+    /// # Errors
+    /// `Full` if it has none.
+    pub fn check_space(&self) -> Result<(), Error> {
+        self.shared.admit(Verdict::Put)
+    }
+
     /// Runs `change` on the current record of `key`, under its lock. Unless the result is `Done`, the caller may run it
     /// again.
     ///

@@ -2,5 +2,7 @@
 
 pub(crate) mod history;
 pub(crate) mod key_model;
+pub(crate) mod keyspace_model;
 pub(crate) mod linearizability;
 pub(crate) mod register;
+pub(crate) mod serializability;

@@ -15,14 +15,14 @@ const SECOND: Duration = Duration::from_secs(1);
 const MB: usize = 1 << 20;
 
 /// The commands for one type of collection. `KEY` and `NEW` stand for the key and an element.
-struct CollectionType {
-    add: &'static str,
+pub(crate) struct CollectionType {
+    pub(crate) add: &'static str,
     count: &'static str,
-    read: &'static str,
+    pub(crate) read: &'static str,
 }
 
 const LIST: CollectionType = CollectionType { add: "RPUSH KEY NEW", count: "LLEN KEY", read: "LINDEX KEY -1" };
-const TYPES: [CollectionType; 5] = [
+pub(crate) const TYPES: [CollectionType; 5] = [
     LIST,
     CollectionType { add: "SADD KEY NEW", count: "SCARD KEY", read: "SISMEMBER KEY x" },
     CollectionType { add: "HSET KEY NEW v", count: "HLEN KEY", read: "HGET KEY x" },
@@ -30,11 +30,11 @@ const TYPES: [CollectionType; 5] = [
     CollectionType { add: "XADD KEY * f NEW", count: "XLEN KEY", read: "XREVRANGE KEY + - COUNT 1" },
 ];
 
-fn for_key(key: &str, command: &str) -> String {
+pub(crate) fn for_key(key: &str, command: &str) -> String {
     command.replace("KEY", key)
 }
 
-fn is_error(answer: &str) -> bool {
+pub(crate) fn is_error(answer: &str) -> bool {
     answer.lines().any(|line| line.starts_with('-'))
 }
 
@@ -137,28 +137,28 @@ fn a_deposed_leaders_pop_is_refused_though_the_list_is_deleted() {
 }
 
 /// A client that repeats one command, in which `NEW` stands for an element that is new each time.
-struct Client {
+pub(crate) struct Client {
     node: usize,
     command: String,
     pending: Option<(PendingReply, Duration)>,
-    answers: Vec<String>,
+    pub(crate) answers: Vec<String>,
     slowest: Duration,
 }
 
 impl Client {
-    fn new(node: usize, command: &str) -> Client {
+    pub(crate) fn new(node: usize, command: &str) -> Client {
         Client { node, command: command.to_owned(), pending: None, answers: Vec::new(), slowest: Duration::ZERO }
     }
 
     #[track_caller]
-    fn assert_no_error(&self) {
+    pub(crate) fn assert_no_error(&self) {
         let error = self.answers.iter().find(|answer| is_error(answer));
         assert!(error.is_none() && !self.answers.is_empty(), "{} at {}: {error:?}", self.command, self.node);
     }
 }
 
 /// Runs the clients for `time`, and until each has its last answer. Returns the bytes sent meanwhile.
-fn run(trio: &mut Trio, clients: &mut [Client], time: Duration) -> usize {
+pub(crate) fn run(trio: &mut Trio, clients: &mut [Client], time: Duration) -> usize {
     let (before, end) = (trio.world.network.sent_bytes(), trio.world.elapsed() + time);
     while trio.world.elapsed() < end || clients.iter().any(|client| client.pending.is_some()) {
         step(trio, clients, end);
@@ -167,7 +167,7 @@ fn run(trio: &mut Trio, clients: &mut [Client], time: Duration) -> usize {
 }
 
 /// Collects replies, has idle clients send again unless `end` has passed, and advances time.
-fn step(trio: &mut Trio, clients: &mut [Client], end: Duration) {
+pub(crate) fn step(trio: &mut Trio, clients: &mut [Client], end: Duration) {
     let now = trio.world.elapsed();
     for (number, client) in clients.iter_mut().enumerate() {
         if let Some((asked, begun)) = client.pending.take_if(|(asked, _)| asked.is_finished()) {
@@ -319,7 +319,8 @@ fn writes_wait_only_until_a_majority_has_caught_up() {
     let (mut trio, [leader, second, third]) = found(738);
     fill(&mut trio, leader, "RPUSH {t} NEW", (75, MB / 50));
     [second, third].into_iter().for_each(|other| trio.inject(Fault::Delay(leader, other, 50)));
-    let lost = trio.send(leader, "RPUSH {t} missed");
+    // It rewrites the list, so that a replica that misses it needs a copy.
+    let lost = trio.send(leader, "LINSERT {t} BEFORE last missed");
     // Only the leader has the change.
     trio.world.advance(120 * MS);
     [second, third].into_iter().for_each(|other| trio.inject(Fault::Die(other, CrashKind::Kill)));

@@ -74,6 +74,11 @@ impl<M> Links<M> {
         self.send_at(self.now, (from, to), message);
     }
 
+    /// The number of messages sent so far, not counting lost ones.
+    pub(crate) fn count(&self) -> u64 {
+        self.count
+    }
+
     /// The time of the last delivery.
     pub(crate) fn now(&self) -> Duration {
         self.now

@@ -13,5 +13,7 @@ pub(crate) mod random_commands;
 pub(crate) mod raw_replies;
 pub(crate) mod resp_value;
 pub(crate) mod schedule_runner;
+pub(crate) mod transaction_clients;
+pub(crate) mod transaction_workload;
 pub(crate) mod trio;
 pub(crate) mod world;

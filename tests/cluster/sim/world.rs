@@ -163,6 +163,11 @@ impl World {
         self.events.now()
     }
 
+    /// The number of packets that all hosts have sent.
+    pub(crate) fn packets(&self) -> u64 {
+        self.network.links(|links| links.count())
+    }
+
     fn step(&mut self) {
         let now = self.elapsed() + TICK;
         self.events.now.set(now);

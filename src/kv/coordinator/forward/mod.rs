@@ -12,16 +12,16 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::time::Duration;
 
-use annulus_base::types::{Args, Database, Epoch, NodeNumber, slot_of};
+use annulus_base::types::{Args, Database, Epoch, NodeNumber, PartitionId, slot_of};
 use annulus_model::causality::{Ballot, Time};
 use annulus_model::membership::WireFormat;
 use annulus_model::ring::PartitionPlacement;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::coordinator::cluster::{Cluster, ClusterStats};
 use crate::coordinator::request::cell_operations;
-use crate::coordinator::{Batch, ConsistencyLevels, Coordinator, Receipt};
+use crate::coordinator::{Batch, ConsistencyLevels, Coordinator, PendingResponse, Receipt};
 use crate::peer::{CallContext, CallError};
 use crate::replica::{Action, Failure, Fingerprint, Operation};
 use crate::wire::{
@@ -30,7 +30,10 @@ use crate::wire::{
 };
 
 /// Extra time that the forwarding node waits, so that the coordinator's own timeout error can arrive.
-const TIMEOUT_MARGIN: Duration = Duration::from_millis(250);
+pub const TIMEOUT_MARGIN: Duration = Duration::from_millis(250);
+
+/// The longest that a transaction's reply is awaited.
+const LONGEST_WAIT: Duration = Duration::from_secs(24 * 3600);
 
 /// Pause before retrying members that did not execute the command.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
@@ -40,6 +43,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(5);
 pub enum ForwardRetry {
     /// Only if none of its bytes were sent. Used for writes.
     IfUnsent,
+    /// Like `IfUnsent`, but the reply is awaited for as long as the member shows signs of life. Used for transactions,
+    /// whose scripts may run for any time.
+    IfUnsentWhileAlive,
     /// Also if the member hangs. Used for reads.
     IfSlow,
     /// Never: a forward batch, which has commands of several connections. It is sent once, and only to a node that was heard from
@@ -121,6 +127,8 @@ struct ForwardCall<'a> {
     expected: ExpectedReplies<'a>,
     /// Whether members may still use an older topology and none has refused the request yet.
     has_recent_topology: bool,
+    /// Whether the deadline applies only if the member hangs.
+    waits_while_alive: bool,
 }
 
 impl ForwardCall<'_> {
@@ -194,6 +202,13 @@ impl Coordinator {
         })
     }
 
+    /// Like [`Coordinator::leader_candidates`], for a partition.
+    #[must_use]
+    pub fn partition_leaders(&self, partition: PartitionId) -> Vec<NodeNumber> {
+        self.cluster()
+            .map_or_else(Vec::new, |cluster| cluster.leader_candidates(cluster.view().placement(partition)).into_vec())
+    }
+
     /// The epoch of the current topology.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
@@ -240,10 +255,11 @@ impl Coordinator {
                 terms: &terms,
                 expected: ExpectedReplies { count, receipt },
                 has_recent_topology,
+                waits_while_alive: repeat == ForwardRetry::IfUnsentWhileAlive,
             };
             let reported = match repeat {
-                ForwardRetry::IfUnsent | ForwardRetry::Never => self.send_at_most_once(cluster, members, call).await,
                 ForwardRetry::IfSlow => self.send_hedged(cluster, members, call).await,
+                _ => self.send_at_most_once(cluster, members, call).await,
             };
             if is_batch {
                 // A command without a reply is counted when its connection forwards it again.
@@ -324,7 +340,11 @@ impl Coordinator {
                 continue;
             }
             let terms = call.terms_for(cluster, *node);
-            let answer = match cluster.members().request(*node, call.message, &terms) {
+            let deadline = if call.waits_while_alive { terms.now + LONGEST_WAIT } else { terms.deadline };
+            let answer = match cluster.members().request(*node, call.message, &CallContext { deadline, ..terms }) {
+                Ok(answering) if call.waits_while_alive => {
+                    await_while_alive(cluster, (*node, terms.deadline), answering).await
+                }
                 Ok(answering) => answering.await,
                 Err(error) => Err(error),
             };
@@ -496,7 +516,7 @@ fn fail_all(count: usize, failure: &Failure) -> ForwardReplies {
 
 /// Whether `node` is responsive enough to be sent a write, which cannot be recalled. Pings it unless it was heard from
 /// very recently.
-async fn probe_liveness(cluster: &Cluster, node: NodeNumber, terms: &CallContext) -> bool {
+pub(super) async fn probe_liveness(cluster: &Cluster, node: NodeNumber, terms: &CallContext) -> bool {
     let pace = cluster.members().pace(node);
     if pace.is_active() {
         return true;
@@ -507,6 +527,21 @@ async fn probe_liveness(cluster: &Cluster, node: NodeNumber, terms: &CallContext
         Ok(answering) => answering.await.is_ok(),
         // The real request will hit the same error.
         Err(_) => true,
+    }
+}
+
+/// Awaits the answer of `node` until `deadline`, and beyond it while that node's process is running.
+async fn await_while_alive(
+    cluster: &Cluster,
+    (node, mut deadline): (NodeNumber, Instant),
+    mut answering: PendingResponse,
+) -> Result<Frame, CallError> {
+    loop {
+        match timeout_at(deadline, &mut answering).await {
+            Ok(answer) => return answer,
+            Err(_) if cluster.members().pace(node).is_unresponsive() => return Err(CallError::TimedOut),
+            Err(_) => deadline = Instant::now() + TIMEOUT_MARGIN,
+        }
     }
 }
 

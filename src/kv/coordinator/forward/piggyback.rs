@@ -46,7 +46,7 @@ impl Coordinator {
     }
 
     /// Appends the digest of the local record of `key` and returns the promised ballot. Returns `None` if this node is
-    /// not a replica of the key or would have to wait for the disk.
+    /// not a replica of the key or would have to wait for the disk or for a lock.
     #[must_use]
     pub fn write_piggyback(
         &self,
@@ -61,12 +61,14 @@ impl Coordinator {
         }
         let (before, promised) = (bytes.len(), replica.leadership().promised(partition)?);
         let floor = replica.gc().floor(partition);
-        let answer = &mut *bytes;
-        let shown = replica.read_record(&Replica::cell(database, key), &[], &mut |record| {
+        let (answer, cell) = (&mut *bytes, Replica::cell(database, key));
+        let is_unlocked = || self.blockers(&cell).is_none();
+        is_unlocked().then_some(())?;
+        let shown = replica.read_record(&cell, &[], &mut |record| {
             DigestEncoder { record: *record, floor, extent: ReadExtent::RecordDigest }.put(answer);
         });
         match shown {
-            Ok(ReadResult::Done(position)) if commit.is_durable(position) => Some(promised),
+            Ok(ReadResult::Done(position)) if commit.is_durable(position) && is_unlocked() => Some(promised),
             _ => {
                 bytes.truncate(before);
                 None

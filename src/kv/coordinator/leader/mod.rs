@@ -33,6 +33,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::coordinator::catch_up::CatchUpRequest;
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView};
 use crate::coordinator::large_transfer::OnTransfer;
 use crate::coordinator::{Batch, ConsistencyLevels, Coordinator};
@@ -73,6 +74,8 @@ pub(super) enum LeaderRequest {
     Page { key: OwnedKey, snapshot: u64, offset: usize },
     /// Fetch this key's collection from `leader`, unless you have the versions of `header`.
     CatchUp { key: OwnedKey, leader: NodeNumber, header: Vec<u8> },
+    /// Send edits or chunks of this key's collection.
+    Missed(OwnedKey, CatchUpRequest),
 }
 
 /// The partitions that this node leads.
@@ -258,9 +261,8 @@ impl Coordinator {
             Ok(LeaderRequest::Page { key, snapshot, offset }) => {
                 self.serve_collection_page(cluster, &key, (snapshot, offset)).await
             }
-            Ok(LeaderRequest::CatchUp { key, leader, header }) => {
-                self.catch_up(cluster, (&key, leader), &header).await.map(|()| Vec::new())
-            }
+            Ok(LeaderRequest::CatchUp { key, leader, header }) => self.catch_up(cluster, (&key, leader), &header).await,
+            Ok(LeaderRequest::Missed(key, request)) => self.serve_catch_up(cluster, &key, request).await,
             Ok(LeaderRequest::History(partition)) => {
                 Box::pin(self.history(cluster, partition)).await.map(|history| encode(&history))
             }
@@ -410,6 +412,7 @@ impl Coordinator {
         // Enables header-only reproposals once all members support them.
         self.has_transfers(&cluster);
         cluster.transfers().expire_snapshots();
+        self.replica.expire_copies();
         if !self.replica.leadership().has_pending_reproposals()
             || cluster.leader_state().is_reproposing.swap(true, Ordering::AcqRel)
         {

@@ -10,8 +10,29 @@ use annulus_storage::Access;
 use crate::coordinator::batch::NextRequest;
 use crate::coordinator::receipt::{ReplicaAnswer, newest_dot};
 use crate::coordinator::request::BatchRequest;
-use crate::coordinator::{Batch, Coordinator, StallTimer};
-use crate::replica::{Applied, Failure, KeySet, LockResult, LockedKeys, MAX_TXN_BYTES, Operation, Replica};
+use crate::coordinator::{Batch, Coordinator, StallTimer, TxnView};
+use crate::replica::{
+    Applied, Failure, KeySet, LockResult, LockedKeys, MAX_TXN_BYTES, Moment, Operation, Replica, WatchState, WatchedKey,
+};
+
+impl TxnView for LockedKeys<'_> {
+    #[inline]
+    fn try_apply(&mut self, coordinator: &Coordinator, batch: &mut Batch, input: &[u8]) -> bool {
+        // In a cluster the quorum rounds write the receipt.
+        match batch.receipt().is_some() && coordinator.cluster.is_none() {
+            true => coordinator.try_apply_with_receipt(self, batch, input),
+            false => coordinator.try_apply_plain(self, batch, input),
+        }
+    }
+
+    fn check_watched(&mut self, replica: &Replica, watched: WatchedKey<'_>, now: Moment) -> WatchState {
+        replica.check_watched(self, watched, now)
+    }
+
+    fn has_missing_chunks(&self) -> bool {
+        LockedKeys::has_missing_chunks(self)
+    }
+}
 
 impl Coordinator {
     /// Locks all of `keys`, after fetching their cold records. Returns `None` if the records are too large to keep in
@@ -39,27 +60,6 @@ impl Coordinator {
                 return Ok(None);
             }
         }
-    }
-
-    /// Runs the operations before `until` under `locked`, without waiting. An operation that the locks do not cover
-    /// fails.
-    pub fn advance_locked(&self, locked: &mut LockedKeys<'_>, batch: &mut Batch, input: &[u8], until: usize) {
-        while batch.done() < until {
-            if !self.try_apply(locked, batch, input) {
-                batch.fail_operation(Failure::Refused("the operation cannot run under per-key locks".into()));
-            }
-        }
-    }
-
-    /// Like [`Coordinator::advance_locked`], but stops at an operation that the locks do not cover.
-    pub(super) fn apply_while_locked(
-        &self,
-        locked: &mut LockedKeys<'_>,
-        batch: &mut Batch,
-        input: &[u8],
-        until: usize,
-    ) {
-        while batch.done() < until && self.try_apply(locked, batch, input) {}
     }
 
     /// Implements [`ExecMode::Receipt`](crate::coordinator::ExecMode::Receipt).
@@ -94,16 +94,6 @@ impl Coordinator {
         match locked.commit() {
             Ok(position) => batch.raise_position(position),
             Err(failure) => batch.fail_since(first, failure),
-        }
-    }
-
-    /// Applies the next operation. Returns `false`, with nothing done, if the locks do not cover it.
-    #[inline]
-    fn try_apply(&self, locked: &mut LockedKeys<'_>, batch: &mut Batch, input: &[u8]) -> bool {
-        // In a cluster the quorum rounds write the receipt.
-        match batch.receipt().is_some() && self.cluster.is_none() {
-            true => self.try_apply_with_receipt(locked, batch, input),
-            false => self.try_apply_plain(locked, batch, input),
         }
     }
 

@@ -15,16 +15,15 @@ use annulus_model::causality::RecordView;
 
 use crate::coordinator::batch::NextRequest;
 use crate::coordinator::request::BatchRequest;
-use crate::coordinator::{Batch, BatchProgress, Coordinator, FETCH_KEYS, StallTimer, WaitReason};
-use crate::replica::LockedKeys;
+use crate::coordinator::{Batch, BatchProgress, Coordinator, FETCH_KEYS, StallTimer, TxnView, WaitReason};
 
 /// How many operations run before the task yields to other connections.
 const OPERATIONS_PER_YIELD: usize = 1024;
 
 /// The data that a script's operations run on.
-pub enum ScriptView<'a, 'l> {
-    /// The locked keys. Stops at an operation on another key or on whole databases.
-    Locked(&'a mut LockedKeys<'l>),
+pub enum ScriptView<'a> {
+    /// The locked keys. Stops at an operation that they do not cover.
+    Locked(&'a mut dyn TxnView),
     /// The whole store, whose exclusive lock the batch has. Never stops, but blocks on disk reads: not for a reactor's
     /// thread.
     Exclusive,
@@ -34,15 +33,9 @@ pub enum ScriptView<'a, 'l> {
 
 impl Coordinator {
     /// Runs a script's operations before `until`. Returns `Waiting` if it stops at one that `view` does not allow.
-    pub fn advance_script(
-        &self,
-        view: ScriptView<'_, '_>,
-        batch: &mut Batch,
-        input: &[u8],
-        until: usize,
-    ) -> BatchProgress {
+    pub fn advance_script(&self, view: ScriptView<'_>, batch: &mut Batch, input: &[u8], until: usize) -> BatchProgress {
         match view {
-            ScriptView::Locked(locked) => self.apply_while_locked(locked, batch, input, until),
+            ScriptView::Locked(locked) => while batch.done() < until && locked.try_apply(self, batch, input) {},
             ScriptView::Exclusive => self.apply_blocking(batch, input, until),
             ScriptView::Empty => self.apply_to_empty(batch, input, until),
         }

@@ -8,15 +8,16 @@
 //! later version   the answer is kept and the replicas are read again; it is valid if a majority has caught up by then
 //! ```
 //!
-//! Invariant: an answer comes from a version between two that a majority stored during the read, all three computed by
-//! one leader from one base. Such versions derive from each other, so it was the value at some moment in between.
+//! Invariant: an answer comes from a version between two that a majority stored during the read, all three computed under
+//! one ballot from one base. Such versions derive from each other, so it was the value at some moment in between.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_base::types::NodeNumber;
-use annulus_model::causality::{RecordView, Version};
+use annulus_model::causality::{Dot, RecordView, Version};
 use annulus_model::quorum::LiveDot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_transfer::{OnTransfer, WriteBlocking};
@@ -32,11 +33,14 @@ const IN_TRANSFER: &str =
 /// Fetches per key after which a batch gives up: the version that it needs keeps changing.
 const MAX_FETCHES: usize = 3;
 
+/// Pause between two checks whether a copy has made progress.
+const THROTTLE_PAUSE: Duration = Duration::from_millis(2);
+
 /// Which replica an update has to wait for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LaggingReplica {
-    /// The leader is behind; the given node has the elements.
-    Leader(NodeNumber),
+    /// The leader is behind; the given node has the elements of this version.
+    Leader(NodeNumber, Dot),
     /// A follower is behind.
     Follower,
 }
@@ -53,7 +57,7 @@ pub(super) struct TentativeRead {
 fn descends_from(later: Option<LiveDot>, earlier: Option<LiveDot>) -> bool {
     later.zip(earlier).is_some_and(|(later, earlier)| {
         let has_same_source = later.source.is_some() && later.source == earlier.source;
-        has_same_source && later.dot.actor == earlier.dot.actor && later.dot.time >= earlier.dot.time
+        has_same_source && later.dot.time >= earlier.dot.time
     })
 }
 
@@ -62,6 +66,7 @@ impl<'a> SegmentRun<'a> {
     pub(super) fn may_need_transfer(&self, segment: &BatchSegment<'_>) -> bool {
         let is_possible = self.batch.repropose != Repropose::IfNeeded
             || self.cluster.transfers().has_repairs()
+            || segment.has_updates && self.coordinator.replica.large_store().sources.has_any()
             || segment.reads.iter().any(|read| !read.headers.is_empty());
         is_possible && self.coordinator.has_transfers(self.cluster)
     }
@@ -74,10 +79,14 @@ impl<'a> SegmentRun<'a> {
             let Ok(OpPlan::Local(LocalOp { read: Some(index), .. })) = segment.plans[place] else { continue };
             let read = &mut segment.reads[index];
             let key = (read.database, self.batch.operand(read.key, self.input).to_vec());
+            if read.ballot.is_some() && self.batch.repropose == Repropose::IfNeeded {
+                self.await_copies(&key).await;
+            }
             let Some(lagging) = self.lagging_replica(read, &key, mode).await else { continue };
             let failure = match (mode, lagging) {
                 _ if read.ballot.is_none() => {
-                    read.has_missing_elements = true;
+                    // A node that does not coordinate the key answers from the header, or passes the command on.
+                    read.has_missing_elements = self.coordinator.coordinates_key((key.0, &key.1));
                     continue;
                 }
                 (OnTransfer::Skip, _) => {
@@ -104,6 +113,18 @@ impl<'a> SegmentRun<'a> {
         Some(segment)
     }
 
+    /// Delays a write of `key` while a copy of its collection cannot keep up, but never until the write would time out.
+    async fn await_copies(&self, key: &OwnedKey) {
+        let (replica, until) = (&self.coordinator.replica, self.begun + self.cluster.options().timeout / 4);
+        if !replica.large_store().sources.has_any() {
+            return;
+        }
+        let cell = Replica::cell(key.0, &key.1);
+        while Instant::now() < until && replica.is_copy_outpaced(&cell) {
+            sleep(THROTTLE_PAUSE).await;
+        }
+    }
+
     /// Which replica has to get the elements of `key` before `read` can be acted on.
     async fn lagging_replica(&self, read: &CellRead, key: &OwnedKey, mode: OnTransfer) -> Option<LaggingReplica> {
         let found = read.merged().filter(|_| read.result().is_ok())?.view();
@@ -111,10 +132,11 @@ impl<'a> SegmentRun<'a> {
             return None;
         }
         if !read.headers.is_empty()
-            && let Ok(Some(missing)) = self.coordinator.missing_locally(&Replica::cell(key.0, &key.1), &found).await
+            && let Ok(Some(missing)) =
+                self.coordinator.missing_locally(&Replica::cell(key.0, &key.1), &found, mode == OnTransfer::Fetch).await
             && let Some((_, node)) = read.headers.iter().find(|(dot, _)| *dot == missing)
         {
-            return Some(LaggingReplica::Leader(*node));
+            return Some(LaggingReplica::Leader(*node, missing));
         }
         // The first refusal is usually due to the ballot, which a reproposal alone fixes.
         let is_refused = self.batch.refusals > 1 && !self.has_repaired;
@@ -124,7 +146,7 @@ impl<'a> SegmentRun<'a> {
 
     /// Fetches the collection at `key`, or waits for its repair.
     async fn transfer(&mut self, key: OwnedKey, lagging: LaggingReplica, mode: OnTransfer) -> Result<(), Failure> {
-        if let (OnTransfer::Fetch, LaggingReplica::Leader(node)) = (mode, lagging) {
+        if let (OnTransfer::Fetch, LaggingReplica::Leader(node, wanted)) = (mode, lagging) {
             if self.collections.iter().filter(|(fetched, _)| *fetched == key).count() >= MAX_FETCHES {
                 return Err(Failure::TimedOut(IN_TRANSFER.into()));
             }
@@ -132,7 +154,7 @@ impl<'a> SegmentRun<'a> {
                 Some((_, fetched)) => Arc::clone(&fetched.permit),
                 None => self.cluster.transfers().leader_permit(self.batch.is_recovery).await,
             };
-            let collection = self.coordinator.fetch_collection(self.cluster, (node, &key), permit).await?;
+            let collection = self.coordinator.fetch_as_leader(self.cluster, (&key, permit), (node, wanted)).await?;
             self.collections.push((key, collection));
             // No client's deadline applies to this batch.
             (self.begun, self.begun_ms) = (Instant::now(), self.coordinator.replica.clock().system_time_ms());
@@ -149,8 +171,8 @@ impl<'a> SegmentRun<'a> {
         let stage = match lagging {
             LaggingReplica::Follower => repair.writable(),
             // The leader's steps have failed, and the next repair cannot start before this one ends.
-            LaggingReplica::Leader(_) if repair.leader.is_cancelled() => &repair.done,
-            LaggingReplica::Leader(_) => &repair.leader,
+            LaggingReplica::Leader(..) if repair.leader.is_cancelled() => &repair.done,
+            LaggingReplica::Leader(..) => &repair.leader,
         };
         self.has_repaired |= is_follower;
         if timeout_at(self.deadline(), stage.cancelled()).await.is_err() || self.is_past_deadline() {
@@ -184,7 +206,9 @@ impl<'a> SegmentRun<'a> {
             let (dot, kept) = (own.map(|own| own.dot), self.batch.arena_bytes());
             let is_held = dot == held.map(|held| held.dot);
             if !is_held && !descends_from(own, held) {
-                return Err(Failure::Moved);
+                let is_yielded =
+                    self.batch.is_routed && self.cluster.yields(self.cluster.view().placement(turn.local.partition));
+                return Err(if is_yielded { Failure::NotFirst } else { Failure::Moved });
             }
             match replica.apply_at_version(&turn.operation, (&cell, dot), self.batch.workspace(self.input)) {
                 Some(Applied::Done { outcome, position }) => {
@@ -217,14 +241,14 @@ mod tests {
     use super::descends_from;
 
     #[test]
-    fn descent_requires_same_leader_and_base() {
+    fn descent_requires_same_ballot_and_base() {
         let dot = |actor, time| Dot::new(Actor::from_bits(actor), Time(time));
         let source = Derivation { base: dot(1, 1), ballot: Ballot::from_words([1, 1]).expect("of an epoch") };
         let version = |dot, source| Some(LiveDot { dot, expiry: None, source });
         let earlier = version(dot(2, 5), Some(source));
         assert!(descends_from(earlier, earlier) && descends_from(version(dot(2, 6), Some(source)), earlier));
         let other_base = Derivation { base: dot(1, 2), ..source };
-        for (later, source) in [(dot(2, 4), source), (dot(3, 6), source), (dot(2, 6), other_base)] {
+        for (later, source) in [(dot(2, 4), source), (dot(2, 6), other_base)] {
             assert!(!descends_from(version(later, Some(source)), earlier), "{later:?} {source:?}");
         }
         assert!(!descends_from(version(dot(2, 6), None), version(dot(2, 5), None)) && !descends_from(None, None));

@@ -60,11 +60,14 @@ use crate::coordinator::replicated::write_round::{DeposedWrite, LocalWrite, Writ
 use crate::coordinator::request::BatchRequest;
 use crate::coordinator::{Batch, Coordinator, FETCH_KEYS, StallTimer};
 use crate::peer::CallContext;
-use crate::replica::{Action, Applied, Failure, LeaderContext, Operation, Outcome, Replication, Repropose, Retry};
+use crate::replica::{
+    Action, Applied, Failure, LeaderContext, LockWaiter, Operation, Outcome, Replica, Replication, Repropose, Retry,
+};
 
 pub(super) use read_round::decode_digest;
 pub(super) use relay::RelayedWrites;
-pub(super) use txn_log::TxnLogStates;
+pub(super) use segment::add_majority_hint;
+pub(super) use txn_log::{TxnLogStates, TxnLogWriter};
 
 /// Pause after an epoch mismatch, to let the other member or this node catch up.
 const EPOCH_PAUSE: Duration = Duration::from_millis(3);
@@ -138,6 +141,10 @@ struct SegmentRun<'a> {
     collections: Vec<(OwnedKey, FetchedCollection)>,
     /// Whether it has waited for followers to catch up.
     has_repaired: bool,
+    /// Whether an operation on a locked key ends the segment instead of waiting, because earlier writes are not sent yet.
+    stops_at_lock: bool,
+    /// Keeps the next transaction from locking a key that this run has waited for.
+    lock_waiter: Option<LockWaiter>,
 }
 
 /// The operation being executed.
@@ -162,6 +169,8 @@ impl<'a> SegmentRun<'a> {
             tentative_read: None,
             collections,
             has_repaired: false,
+            stops_at_lock: false,
+            lock_waiter: None,
         }
     }
 
@@ -203,6 +212,7 @@ impl<'a> SegmentRun<'a> {
                 break;
             }
             let Some(operation) = self.batch.cell(index) else { break };
+            self.stops_at_lock = index > first;
             let outcome = match plan {
                 Ok(OpPlan::Remote(_)) if segment.is_late => Err(self.deadline_error()),
                 Ok(OpPlan::Remote(members)) => {
@@ -223,6 +233,7 @@ impl<'a> SegmentRun<'a> {
             };
             let outcome = match outcome {
                 Err(Failure::Deposed) if self.is_past_deadline() => Err(self.deadline_error()),
+                Err(Failure::Locked) if self.stops_at_lock => break,
                 outcome => outcome,
             };
             // This operation and the following ones are planned again with the current placement and ballot.
@@ -408,6 +419,7 @@ impl<'a> SegmentRun<'a> {
     /// Replicates the written records and forwards the writes of keys stored `elsewhere`, while the local WAL is
     /// written. Returns the operations that have to be executed again.
     async fn replicate_writes(&mut self, writes: WriteRound<'_>, elsewhere: Vec<(usize, NodeOrder)>) -> Vec<usize> {
+        (self.stops_at_lock, self.lock_waiter) = (false, None);
         if writes.is_empty() && elsewhere.is_empty() {
             return Vec::new();
         }
@@ -500,7 +512,8 @@ impl<'a> SegmentRun<'a> {
             }
         }
         let (offset, expected, epoch) = (writes.records().len(), self.batch.expected, segment.terms.epoch);
-        let replication = Replication { context, digest, acknowledged, record: writes.records(), expected, epoch };
+        let (record, is_quorum) = (writes.records(), read.is_some());
+        let replication = Replication { context, digest, acknowledged, record, expected, epoch, is_quorum };
         let outcome = self.apply_locally(turn, replication, leadership).await;
         drop_redundant_delete(learned.filter(|_| deletes), level, (writes.records(), offset));
         if writes.records().len() > offset {
@@ -522,21 +535,22 @@ impl<'a> SegmentRun<'a> {
     async fn apply_locally(
         &mut self,
         turn: CurrentOp,
-        replication: Replication<'_>,
+        mut replication: Replication<'_>,
         leadership: Option<LeaderContext<'_>>,
     ) -> Result<Outcome, Failure> {
-        let Replication { context: seen, digest: reported, acknowledged: held, record, expected, epoch } = replication;
         let mut stall_timer = StallTimer::default();
         loop {
             let mut work = self.batch.workspace(self.input);
-            work.replication =
-                Some(Replication { context: seen, digest: reported, acknowledged: held, record, expected, epoch });
+            work.replication = Some(replication.reborrow());
             work.leader = leadership;
             match self.coordinator.replica.apply(&turn.operation, work) {
                 Applied::Done { outcome, position } => {
                     self.batch.expected = None;
                     self.batch.raise_position(position);
                     return Ok(outcome);
+                }
+                Applied::Failed { failure: Failure::Locked, .. } if !self.stops_at_lock => {
+                    Box::pin(self.await_unlock(&turn.operation, replication.is_quorum)).await?;
                 }
                 Applied::Failed { failure, position } => {
                     self.batch.raise_position(position);
@@ -549,6 +563,14 @@ impl<'a> SegmentRun<'a> {
                 return Err(self.deadline_error());
             }
         }
+    }
+
+    /// Waits for the transaction that has locked the key of `operation`.
+    async fn await_unlock(&mut self, operation: &Operation, is_quorum: bool) -> Result<(), Failure> {
+        let cell = Replica::cell(operation.database, self.batch.operand(operation.key, self.input));
+        self.lock_waiter = None;
+        self.lock_waiter = self.coordinator.await_unlock(&cell, is_quorum, self.deadline()).await?;
+        Ok(())
     }
 
     /// Fetches the record of operation `index`, together with the cold records of the operations after it.
@@ -579,7 +601,7 @@ fn drop_redundant_delete(
 }
 
 /// Whether a majority always satisfies `level`, whatever the replication factor.
-fn is_at_most_a_majority(level: ConsistencyLevel) -> bool {
+pub(super) fn is_at_most_a_majority(level: ConsistencyLevel) -> bool {
     matches!(
         level,
         ConsistencyLevel::One | ConsistencyLevel::LocalOne | ConsistencyLevel::Two | ConsistencyLevel::Quorum

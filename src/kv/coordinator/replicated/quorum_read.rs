@@ -30,6 +30,8 @@ pub(super) struct CellRead {
     pub(super) headers: Vec<(Dot, NodeNumber)>,
     /// Whether the read found a version whose elements are missing locally.
     pub(super) has_missing_elements: bool,
+    /// Whether the local replica answers only while no transaction has locked the key.
+    pub(super) waits_for_locks: bool,
     /// Why the local read failed. Reported if the other replicas do not form a quorum.
     pub(super) local_error: Option<Failure>,
 }
@@ -66,6 +68,7 @@ impl CellRead {
             needs_reproposal: false,
             headers: Vec::new(),
             has_missing_elements: false,
+            waits_for_locks: true,
             local_error: None,
         }
     }

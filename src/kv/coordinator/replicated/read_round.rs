@@ -227,7 +227,12 @@ impl ReadRound<'_, '_> {
                 }
                 QuorumAction::WriteBack(nodes) => {
                     for node in nodes {
-                        actions.push(self.read_repair(job, node).await);
+                        let action = self.read_repair(job, node).await;
+                        let released = if node == self.cluster.me() { self.await_release(job).await } else { Ok(()) };
+                        match released {
+                            Ok(()) => actions.push(action),
+                            Err(failure) => self.give_up(job, failure),
+                        }
                     }
                 }
                 QuorumAction::Done(nodes) => self.finish(job, nodes).await,
@@ -266,22 +271,39 @@ impl ReadRound<'_, '_> {
         self.reads[job].on_digest(self.cluster.me(), self.terms.epoch, digest)
     }
 
-    /// Answers a read from the local replica.
-    async fn answer_locally(&mut self, job: usize) -> QuorumAction {
+    /// Reads the local record of a read's key, once no transaction has locked it.
+    async fn read_locally(&mut self, job: usize) -> Result<Record, Failure> {
         self.put_cell(job);
-        let ReadRound { coordinator, reads, batch, input, loader, cell, .. } = self;
-        let replica = &coordinator.replica;
-        let partition = replica.partition_of(reads[job].database, batch.operand(reads[job].key, input));
+        let ReadRound { coordinator, reads, batch, input, loader, cell, terms, .. } = self;
+        let waiter = match reads[job].waits_for_locks && coordinator.blockers(cell).is_some() {
+            true => Box::pin(coordinator.await_readable(cell, terms.deadline)).await?,
+            false => None,
+        };
         let ahead = || {
             let cell_of = |read: &CellRead| Replica::cell(read.database, batch.operand(read.key, input));
             reads[job + 1..].iter().map(cell_of).collect()
         };
         let mut bytes = Vec::new();
-        let shown = loader.read(cell, &ahead, &mut |record| put_record(record, &mut bytes)).await;
-        let record = shown.and_then(|position| {
-            batch.raise_position(position);
-            decode(bytes)
-        });
+        let position = loader.read(cell, &ahead, &mut |record| put_record(record, &mut bytes)).await?;
+        batch.raise_position(position);
+        drop(waiter);
+        self.await_release(job).await.and_then(|()| decode(bytes))
+    }
+
+    /// Waits for the transactions that have locked the cell just read or written. What it contains may be a write that
+    /// they have not seen, and which therefore comes after them.
+    async fn await_release(&self, job: usize) -> Result<(), Failure> {
+        match self.coordinator.blockers(&self.cell).filter(|_| self.reads[job].waits_for_locks) {
+            Some(blockers) => Box::pin(self.coordinator.await_release(blockers, self.terms.deadline)).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Answers a read from the local replica.
+    async fn answer_locally(&mut self, job: usize) -> QuorumAction {
+        let record = self.read_locally(job).await;
+        let replica = &self.coordinator.replica;
+        let partition = replica.partition_of_cell(&self.cell);
         if let Some(recorder) = &self.recorder {
             recorder.record_answer(
                 job,
@@ -312,15 +334,11 @@ impl ReadRound<'_, '_> {
     /// Reads the local record again when another replica has a newer version of a large collection. On a hot key the
     /// missing deltas are in flight or have just arrived. Returns `None` if all elements have to be fetched.
     async fn reread_large_locally(&mut self, job: usize) -> Option<QuorumAction> {
-        self.put_cell(job);
-        let ReadRound { coordinator, cluster, reads, batch, input, loader, cell, polls_left, .. } = self;
-        let partition = coordinator.replica.partition_of(reads[job].database, batch.operand(reads[job].key, input));
         loop {
-            let mut bytes = Vec::new();
-            batch
-                .raise_position(loader.read(cell, &Vec::new, &mut |record| put_record(record, &mut bytes)).await.ok()?);
-            let (floor, hlc) = (coordinator.replica.gc().floor(partition), trusted_time(coordinator, cluster));
-            let reading = RecordResponse { record: decode(bytes).ok()?, floor, hlc };
+            let record = self.read_locally(job).await.ok()?;
+            let ReadRound { coordinator, cluster, reads, loader, cell, polls_left, .. } = self;
+            let floor = coordinator.replica.gc().floor(coordinator.replica.partition_of_cell(cell));
+            let reading = RecordResponse { record, floor, hlc: trusted_time(coordinator, cluster) };
             let action = reads[job].lagging_large_read(cluster.me())?.refresh_record(cluster.me(), reading);
             if action.is_some() || *polls_left == 0 || !loader.await_next_delta(cell).await {
                 return action;
@@ -365,6 +383,7 @@ impl ReadRound<'_, '_> {
                         may_be_late: false,
                         counts_for_quorum: true,
                         bootstrap_source: None,
+                        commit: None,
                     },
                 ),
             )
@@ -430,7 +449,7 @@ impl ReadRound<'_, '_> {
         let placement = self.view.placement(partition);
         self.coordinator.has_transfers(self.cluster)
             && read.local_error.is_none()
-            && self.cluster.coordinates(placement)
+            && (self.cluster.coordinates(placement) || self.cluster.has_catch_ups())
             && 2 * self.cluster.leader_candidates(placement).len() > placement.replicas.len()
     }
 

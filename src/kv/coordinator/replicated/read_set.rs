@@ -39,11 +39,11 @@ pub(super) struct ReadSetKey {
 }
 
 /// A majority read under a ballot, to be merged into the local record under the key's lock.
-pub(super) struct LeaderRead {
-    pub(super) record: Record,
+pub(in crate::coordinator) struct LeaderRead {
+    pub(in crate::coordinator) record: Record,
     fence: Time,
     is_in_sync: bool,
-    pub(super) ballot: Ballot,
+    pub(in crate::coordinator) ballot: Ballot,
     floor: Time,
 }
 
@@ -54,7 +54,7 @@ impl LeaderRead {
         Some(LeaderRead { record: record.clone(), fence, is_in_sync, ballot, floor })
     }
 
-    pub(super) fn leadership(&self) -> LeaderContext<'_> {
+    pub(in crate::coordinator) fn leadership(&self) -> LeaderContext<'_> {
         let LeaderRead { record, fence, is_in_sync, ballot, floor } = self;
         let found = MajorityRead { record, fence: *fence, is_in_sync: *is_in_sync };
         LeaderContext { ballot: *ballot, floor: *floor, quorum: Some(found), repropose: Repropose::IfNeeded }

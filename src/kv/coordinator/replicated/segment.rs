@@ -213,6 +213,8 @@ impl<'a> BatchSegment<'a> {
                 *last = Some((level, self.reads.len()));
                 let order = reachable.order(self.view.placement(partition));
                 self.reads.extend(self.new_read(operation, (need, ballot), &order));
+                let waits_for_locks = !matches!(level, ConsistencyLevel::One | ConsistencyLevel::LocalOne);
+                self.reads.last_mut().into_iter().for_each(|read| read.waits_for_locks = waits_for_locks);
                 self.reads.len() - 1
             }
         };
@@ -324,7 +326,7 @@ impl<'a> BatchSegment<'a> {
 }
 
 /// Adds to the error text that a lower level would not help.
-fn add_majority_hint(failure: Failure) -> Failure {
+pub(in crate::coordinator) fn add_majority_hint(failure: Failure) -> Failure {
     match failure {
         Failure::Unavailable(text) => Failure::Unavailable(
             format!("{text}; read-modify-write commands need a majority at any consistency level").into(),

@@ -496,6 +496,7 @@ impl TestMember {
             options: ClusterOptions {
                 timeout: TIMEOUT,
                 max_skew: Duration::from_millis(500),
+                copy_bandwidth: 32 << 20,
                 keys_among: |_| Vec::new(),
             },
         });

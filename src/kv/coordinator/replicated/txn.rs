@@ -91,10 +91,14 @@ impl Coordinator {
         let (read_set, result) = loop {
             let read_set = self.read_majority(cluster, batch, &named).await?;
             self.await_admission(cluster, partition, read_set.terms.deadline).await;
+            let mut waiter = None;
+            for (database, key) in named.iter().filter(|_| self.lock_holders() > 0) {
+                waiter = self.await_readable(&Replica::cell(*database, key), until).await?.or(waiter);
+            }
             let Some(mut locked) = self.lock(&locks).await? else { return Ok(false) };
             let bases = match self.merge_read_set(&mut locked, batch, (partition, &read_set)) {
-                // The placement or the ballot has changed, so the majority read is outdated.
-                Err(Failure::Moved | Failure::Deposed) if Instant::now() < until => continue,
+                // The placement or the ballot has changed, so the majority read is outdated, or a key is locked again.
+                Err(Failure::Moved | Failure::Deposed | Failure::Locked) if Instant::now() < until => continue,
                 Err(Failure::Retry(_) | Failure::ReadTooLarge) => {
                     break (read_set, TxnRunResult::MissingElements(locked.take_missing()));
                 }

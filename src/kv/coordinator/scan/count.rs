@@ -24,7 +24,11 @@ impl Coordinator {
         }
     }
 
-    async fn count_cluster_keys(&self, cluster: &Cluster, database: Database) -> Result<u64, Failure> {
+    pub(in crate::coordinator) async fn count_cluster_keys(
+        &self,
+        cluster: &Cluster,
+        database: Database,
+    ) -> Result<u64, Failure> {
         let mut round = ScanRound::new(self, cluster);
         loop {
             let view = cluster.view();
@@ -34,6 +38,7 @@ impl Coordinator {
             let is_all_here = shares.is_empty();
             let asks = shares.into_iter().map(|(node, slots)| (node, KeyCountRequest { database, slots }.message()));
             let pending = round.send(&view, asks.collect())?;
+            self.await_locked_keys().await?;
             let count = |slots: SlotSet| slots.iter().map(|slot| self.replica.count_in(slot, database)).sum();
             let own = if is_all_here { self.replica.count(database) } else { own.map_or(0, count) };
             let read = &mut |_, answer: PeerResponse<'_>| match answer {

@@ -32,7 +32,9 @@ use crate::coordinator::scan::merge::{KeyList, MergedPage, merge_pages};
 use crate::coordinator::scan::round::{MemberPage, ScanRound};
 use crate::coordinator::scan::window::next_window;
 use crate::coordinator::{Batch, Cluster, ConsistencyLevels, Coordinator, GlobalRequest};
-use crate::replica::{Action, Failure, Outcome, Page, PageConsumer, PageLimit, PageQuery, PageRequest};
+use crate::replica::{
+    Action, Failure, KeyListing, Outcome, Page, PageConsumer, PageLimit, PageQuery, PageRequest, Replica,
+};
 use crate::wire::KeyPageRequest;
 
 /// Maximum number of keys that a member examines for one message.
@@ -81,6 +83,8 @@ struct ClusterScan<'a> {
     /// How many members the next window may ask.
     max_nodes: usize,
     keys: KeyList,
+    /// If set, the keys on which the replicas disagree are listed here too instead of being read, because they are locked.
+    unverified: Option<KeyList>,
     /// The local position that must be durable before the keys are returned.
     position: Lsn,
 }
@@ -123,8 +127,27 @@ impl Coordinator {
 impl Coordinator {
     /// A page of this node's keys.
     async fn local_page(&self, order: PageQuery) -> Result<Page, Failure> {
+        self.await_locked_keys().await?;
         let replica = Arc::clone(&self.replica);
         self.on_pool(move || replica.page(&order)).await
+    }
+
+    /// Lists keys of a database for the transaction that has locked it.
+    pub(super) async fn list_locked_keys(
+        &self,
+        cluster: &Cluster,
+        (database, pattern): (Database, Option<Vec<u8>>),
+        (cursor, limit): (u64, PageLimit),
+    ) -> Result<KeyListing, Failure> {
+        let mut batch = Batch::default();
+        batch.clear(self.replica.clock().now());
+        let mut scan = ClusterScan::new(self, cluster, (&batch, database), pattern.clone());
+        scan.unverified = Some(KeyList::default());
+        let next = scan.fill_page(cursor..END_CURSOR, limit).await?;
+        let cells =
+            |keys: &KeyList| keys.spans.iter().map(|key| Replica::cell(database, key.of(&keys.bytes))).collect();
+        let (cells, disputed) = (cells(&scan.keys), scan.unverified.as_ref().map(cells).unwrap_or_default());
+        Ok(KeyListing { database, pattern, cursors: cursor..next, cells, disputed })
     }
 }
 
@@ -145,6 +168,7 @@ impl<'a> ClusterScan<'a> {
             now_ms: batch.now().own_ms(),
             max_nodes: 0,
             keys: KeyList::default(),
+            unverified: None,
             position: Lsn(0),
         }
     }
@@ -219,7 +243,10 @@ impl<'a> ClusterScan<'a> {
             }
         };
         self.keys.append(&union.agreed)?;
-        self.verify_keys(&union.disputed).await?;
+        match &mut self.unverified {
+            Some(unverified) => unverified.append(&union.disputed).and(self.keys.append(&union.disputed))?,
+            None => self.verify_keys(&union.disputed).await?,
+        }
         Ok(PartProgress { next: union.next, examined: union.examined })
     }
 

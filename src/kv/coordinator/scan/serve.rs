@@ -22,6 +22,9 @@ impl MemberService {
 
     /// Returns the number of local keys in the requested slots.
     pub(in crate::coordinator) async fn serve_count(&self, ask: &KeyCountRequest) -> PeerMessage {
+        if let Err(failure) = self.coordinator().await_locked_keys().await {
+            return failure_message(&failure);
+        }
         let replica = self.coordinator().replica();
         let count = ask.slots.iter().map(|slot| replica.count_in(slot, ask.database)).sum();
         self.reply_when_durable(count_answer(count)).await

@@ -113,6 +113,25 @@ fn unauthenticated_initiator_gets_no_proof() {
 }
 
 #[test]
+fn release_without_key_locks_is_refused_once_all_members_have_them() {
+    run(async {
+        let net = SimNet::default();
+        let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
+        let mut hello = hello(&identity(1), 1);
+        hello[10] = 3;
+        for requires_locks in [false, true] {
+            if requires_locks {
+                server.local.require_locks();
+            }
+            let mut stream = net.connect(server.address).await.unwrap();
+            stream.write_all(&hello).await.unwrap();
+            assert_eq!(read_status(&mut *stream).await.is_err(), requires_locks);
+        }
+        TestClient::connected(net, server.address, Options::default()).await;
+    });
+}
+
+#[test]
 fn remote_refusal_text_is_escaped() {
     run(async {
         let net = SimNet::default();

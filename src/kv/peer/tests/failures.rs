@@ -184,7 +184,9 @@ fn malformed_request_closes_the_connection() {
         let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
         let mut stream = annulus_env::Net::connect(&net, server.address).await.unwrap();
         let side = crate::peer::handshake::HandshakeSide { identity: identity(1), incarnation: None, nonce: [1; 32] };
-        crate::peer::handshake::initiate(&mut *stream, &side, None).await.unwrap();
+        crate::peer::handshake::initiate(&mut *stream, (&side, crate::peer::identity::HandshakeMode::All), None)
+            .await
+            .unwrap();
         stream.write_all(&[0; 64]).await.unwrap();
         assert_eq!(stream.read(&mut [0; 1]).await.unwrap(), 0);
         assert_eq!(server.received_count(), 0);

@@ -4,11 +4,13 @@
 //! final, empty diff request is answered only after an fsync.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_base::types::NodeNumber;
 use annulus_env::{Pool, Priority};
 use annulus_storage::{ScanLimit, ScanRange};
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use crate::hints::HintStore;
 use crate::repair::anti_entropy::message::{
@@ -21,6 +23,8 @@ use crate::wire::{FRAME_TARGET, PeerMessage, Refusal, RefusalReason, RefusedFram
 
 /// How much is scanned between two checks of the response size.
 const PAGE: ScanLimit = ScanLimit { entries: 4096, bytes: 128 << 10 };
+/// How long a request waits for a transaction to release its locks.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of pages scanned for one response.
 const MAX_PAGES: usize = 256;
 
@@ -75,6 +79,11 @@ impl AntiEntropyService {
             Some(RepairRequest::Compare(request)) if request.partition.0 < partitions => request,
             _ => return refused(RefusalReason::Malformed, "invalid anti-entropy request"),
         };
+        for locks in self.replica.partition_blockers(request.partition) {
+            if timeout(LOCK_TIMEOUT, locks.released.cancelled()).await.is_err() {
+                return refused(RefusalReason::Busy, "a transaction has locked keys of the partition");
+            }
+        }
         self.run_in_background(move |replica| {
             let was_quarantined = replica.is_quarantined();
             let mut answer = diff_response(replica, &request, response_limit(request.hashes.len(), is_local_dc))?;

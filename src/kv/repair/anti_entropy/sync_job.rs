@@ -27,7 +27,7 @@ use crate::repair::anti_entropy::message::{self, ANTI_ENTROPY_TOPIC, DiffRecord,
 use crate::repair::anti_entropy::range_diff::{DiffProgress, RangeDiff};
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
 use crate::repair::{AntiEntropyStats, RepairTransport};
-use crate::replica::{Failure, MergeResult, ReadResult, RecordOrigin, Replica, decode_key, put_record};
+use crate::replica::{Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, decode_key, put_record};
 use crate::wire::{
     self, FRAME_TARGET, Frame, ITEMS_LIMIT, MessageBuilder, MessageKind, PeerMessage, PeerResponse, RefusalReason,
     WriteAnswer, WriteItem,
@@ -41,6 +41,9 @@ const FETCH_AHEAD: usize = 64;
 const REAP_DELAY: Duration = Duration::from_secs(10);
 /// Delay before retrying a member that is busy or briefly on another topology.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// Delay between two checks whether transactions have released their locks.
+const LOCK_POLL: Duration = Duration::from_millis(2);
 
 /// The peer and the resources that a job step uses.
 pub(crate) struct SyncContext<'a> {
@@ -87,6 +90,8 @@ pub(crate) struct SyncJob {
     has_refused: bool,
     /// Whether the member reported that it is quarantined.
     peer_quarantined: bool,
+    /// The transactions to wait for before the first scan. `None` until they have been looked up.
+    blockers: Option<Blockers>,
 }
 
 enum SyncStep {
@@ -146,6 +151,7 @@ impl SyncJob {
             has_gaps,
             has_refused: false,
             peer_quarantined: false,
+            blockers: None,
         }
     }
 
@@ -162,6 +168,14 @@ impl SyncJob {
 
     /// Runs one bounded step.
     pub(crate) fn work(&mut self, context: &SyncContext<'_>) -> Result<SyncProgress, Failure> {
+        if self.blockers.is_none() && context.replica.may_have_lost_locks() {
+            return Ok(SyncProgress::Later(RETRY_DELAY));
+        }
+        let blockers = self.blockers.get_or_insert_with(|| context.replica.partition_blockers(self.partition));
+        blockers.retain(|locks| !locks.released.is_cancelled());
+        if !blockers.is_empty() {
+            return Ok(SyncProgress::Later(LOCK_POLL));
+        }
         match std::mem::replace(&mut self.step, SyncStep::Scan) {
             SyncStep::Scan => self.scan(context),
             SyncStep::Await => self.receive_diff(context, false),
@@ -275,6 +289,7 @@ impl SyncJob {
                     may_be_late: false,
                     counts_for_quorum: false,
                     bootstrap_source: Some(context.node),
+                    commit: None,
                 };
                 let merged = loop {
                     if self.push_only {

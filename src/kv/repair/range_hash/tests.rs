@@ -29,6 +29,7 @@ const NOW: RecordOrigin = RecordOrigin {
     may_be_late: false,
     counts_for_quorum: false,
     bootstrap_source: None,
+    commit: None,
 };
 
 /// A member with its own simulated machine and replica.

@@ -3,10 +3,14 @@
 //!
 //! Invariant: a chunk is dropped only after the WAL is fsynced up to the record that orphaned it. Otherwise a power
 //! loss could undo the delete after the chunks were dropped, and leave a collection without its elements.
+//! Invariant: the chunk set of a copy from another replica is spared until a record refers to it. A crash leaves it as
+//! garbage.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
+use annulus_base::types::PartitionId;
 use annulus_model::causality::{RecordView, Version};
 use annulus_model::collection::{chunk_set_id, large_count};
 use annulus_storage as storage;
@@ -32,6 +36,41 @@ pub(crate) struct ChunkGc {
     cached: Mutex<Option<LiveChunkSets>>,
     /// Whether a chunk was dropped based on a read that may not be durable yet.
     needs_sync: AtomicBool,
+    spared: Arc<Mutex<SparedSets>>,
+}
+
+/// The chunk sets that are kept although no record refers to them.
+#[derive(Debug, Default)]
+struct SparedSets {
+    partitions: BTreeMap<u64, PartitionId>,
+    /// How many sets have been released. A record may have come to refer to one, so each release outdates the last
+    /// lookup.
+    releases: u64,
+}
+
+/// Keeps a chunk set from being collected until dropped.
+pub(in crate::replica) struct SparedSet {
+    all: Arc<Mutex<SparedSets>>,
+    id: u64,
+}
+
+impl SparedSet {
+    pub(in crate::replica) fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Whether the set still has all chunks that were written to it.
+    pub(in crate::replica) fn is_intact(&self) -> bool {
+        self.all.lock().partitions.contains_key(&self.id)
+    }
+}
+
+impl Drop for SparedSet {
+    fn drop(&mut self) {
+        let mut all = self.all.lock();
+        all.partitions.remove(&self.id);
+        all.releases += 1;
+    }
 }
 
 #[derive(Debug)]
@@ -43,12 +82,27 @@ struct LiveChunkSets {
     until: u64,
     /// Remaining uses of this entry.
     uses: u32,
+    /// [`SparedSets::releases`] before the lookup.
+    releases: u64,
 }
 
 impl ChunkGc {
     /// Attaches the engine in which the keys of chunks are looked up.
     pub(crate) fn attach(&self, engine: &Arc<Engine>) {
         let _ = self.engine.set(Arc::downgrade(engine));
+    }
+
+    /// Spares the new chunk set `id` of a key in `partition`.
+    pub(in crate::replica) fn spare(&self, partition: PartitionId, id: u64) -> SparedSet {
+        self.spared.lock().partitions.insert(id, partition);
+        SparedSet { all: Arc::clone(&self.spared), id }
+    }
+
+    /// Gives up the spared sets of the partitions that are losing data. No write may be in progress.
+    pub(in crate::replica) fn abandon(&self, loses_data: impl Fn(PartitionId) -> bool) {
+        let mut spared = self.spared.lock();
+        spared.partitions.retain(|_, partition| !loses_data(*partition));
+        spared.releases += 1;
     }
 
     /// Decides whether compaction keeps or drops a chunk's cell.
@@ -60,9 +114,14 @@ impl ChunkGc {
             return FilterDecision::Drop;
         }
         let Some((key, chunk_set)) = parse_chunk_key(cell) else { return FilterDecision::Keep };
+        let releases = match &*self.spared.lock() {
+            spared if spared.partitions.contains_key(&chunk_set) => return FilterDecision::Keep,
+            spared => spared.releases,
+        };
         let mut cached = self.cached.lock();
-        if !cached.as_ref().is_some_and(|cached| cached.key == key && chunk_set <= cached.until && cached.uses > 0) {
-            *cached = self.look_up(key);
+        let is_current = |cached: &LiveChunkSets| cached.uses > 0 && cached.releases == releases;
+        if !cached.as_ref().is_some_and(|cached| cached.key == key && chunk_set <= cached.until && is_current(cached)) {
+            *cached = self.look_up(key, releases);
         }
         if let Some(cached) = &mut *cached {
             cached.uses -= 1;
@@ -76,7 +135,7 @@ impl ChunkGc {
         }
     }
 
-    fn look_up(&self, key: Vec<u8>) -> Option<LiveChunkSets> {
+    fn look_up(&self, key: Vec<u8>, releases: u64) -> Option<LiveChunkSets> {
         let engine = self.engine.get()?.upgrade()?;
         let mut fetched = Vec::new();
         for _ in 0..MAX_READ_ATTEMPTS {
@@ -90,7 +149,8 @@ impl ChunkGc {
                 if let Ok(chunk_sets) = chunk_sets.collect::<Result<SmallVec<[u64; 2]>, _>>() {
                     // A new chunk set's number is later than every time in its key's record.
                     let until = chunk_sets.iter().copied().fold(record.newest_time().0, u64::max);
-                    cached = Some(LiveChunkSets { key: key.clone(), chunk_sets, until, uses: MAX_CACHE_USES });
+                    cached =
+                        Some(LiveChunkSets { key: key.clone(), chunk_sets, until, uses: MAX_CACHE_USES, releases });
                 }
             });
             match read.ok()? {

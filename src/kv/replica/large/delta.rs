@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Invariant: no replica stores a delta. A replica that has neither the version nor its base rejects the record. The
-//! key is then reproposed, which transfers all elements.
+//! key is then reproposed, and the replica fetches what it has missed.
 
 use annulus_base::codec::{Reader, put_bytes, put_u64, put_varint};
 use annulus_base::types::ValueKind;
@@ -100,8 +100,8 @@ pub(in crate::replica) enum ElementChange {
     Replaced(Vec<u8>),
 }
 
-/// Maximum size of the edits under one lock. Beyond it, all elements are sent on request instead.
-const MAX_EDIT_BYTES: usize = 8 << 20;
+/// Maximum size of the edits under one lock. Beyond it, the other replicas have to copy the whole collection.
+const MAX_EDIT_BYTES: usize = 48 << 20;
 
 /// A summary of a key's record at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

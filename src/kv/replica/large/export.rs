@@ -2,7 +2,7 @@
 
 use annulus_base::types::Lsn;
 use annulus_model::causality::{Dot, Version};
-use annulus_model::collection::chunk_set_id;
+use annulus_model::collection::{chunk_set_id, element_bytes};
 use annulus_storage::{Access, Begin, Fetched, Read};
 
 use crate::replica::cell_op::view;
@@ -34,6 +34,7 @@ impl LargeStore {
 
 impl Replica {
     /// Like [`Replica::read_record`], but appends the record to `out` with all elements of its large collections.
+    /// If they are too many for one record, it has only the headers.
     ///
     /// # Errors
     /// Fails if the record cannot be read.
@@ -45,7 +46,9 @@ impl Replica {
     ) -> Result<ReadResult, Failure> {
         let (start, mut has_elements) = (out.len(), false);
         let result = self.read_record(cell, fetched, &mut |record| {
-            has_elements = record.versions().any(|version| is_large(&version));
+            let large = || record.versions().filter(is_large);
+            let fits = |version: Version<'_>| element_bytes(version.kind, version.payload) <= MAX_TXN_BYTES;
+            has_elements = large().next().is_some() && large().all(fits);
             if !has_elements {
                 put_replicated(record, None, out);
             }
@@ -62,6 +65,11 @@ impl Replica {
         };
         match self.put_full_record((&mut transaction, cell), (fetched, &mut missing), out) {
             Ok(position) => Ok(ReadResult::Done(position)),
+            // The size of a list is only an estimate.
+            Err(LargeError::Failed(Failure::ReadTooLarge)) => {
+                drop(transaction);
+                self.read_record(cell, fetched, &mut |record| put_replicated(record, None, out))
+            }
             Err(LargeError::Failed(failure)) => Err(failure),
             Err(LargeError::Cold) => {
                 self.large_store.missing.record(cell, missing);

@@ -15,9 +15,10 @@ use crate::replica::cell_op::{raw_view, view};
 use crate::replica::key::key_head;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::delta::{Delta, DeltaBase, is_delta, is_large};
+use crate::replica::large::edit_log::EditStep;
 use crate::replica::large::replicate::ChunkSupply;
 use crate::replica::large::value::{EMPTY_VALUE, ElementQuery, LargeValue};
-use crate::replica::large::write::put_chunks;
+use crate::replica::large::write::ChunkCell;
 use crate::replica::large::{CellAccess, LargeError};
 use crate::replica::operation::{Inputs, Reach};
 use crate::replica::replication::MergeResult;
@@ -159,21 +160,17 @@ impl LargeStore {
         let (mut value, inline_limit) = match delta.base {
             DeltaBase::Full(value) => (value.to_vec(), self.inline_limit(kind) / 2),
             DeltaBase::Version(dot) => match mine.versions().find(|own| own.dot == dot && own.kind == kind) {
-                None => return Ok(None),
+                None => {
+                    let Some(prepared) = self.targets.prepared(key, version.dot, mine) else { return Ok(None) };
+                    self.put_chunks(access, prepared.cells.clone());
+                    return Ok(Some(prepared.header.clone()));
+                }
                 Some(own) if is_large(&own) => {
-                    let mut large = LargeValue::read((kind, own.payload), self.inline_limit(kind))?;
-                    let chunk_set = chunk_set_id(kind, own.payload)?;
-                    let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, chunk_set), room);
-                    let edited = apply_edits(&mut large, (kind, delta.edits), &mut store);
-                    let header = edited.and_then(|()| large.encode(0, &mut store));
-                    let mut header = header.map_err(|miss| store.error_for(miss))?;
-                    if let Some(value) = header.as_mut().filter(|_| kind == ValueKind::Hash) {
-                        update_ttl_header(value, version.expiry);
-                    }
-                    let written = store.finish(kind);
-                    let cells = self.prepare_chunks(key, written)?;
-                    put_chunks(access, cells);
-                    return Ok(Some(header.unwrap_or_else(|| EMPTY_VALUE.to_vec())));
+                    let (change, supply) = ((own.payload, delta.edits), ((fetched, missing), room));
+                    let (header, cells) = self.edit_chunks((&mut *access, key), version, change, supply)?;
+                    self.put_chunks(access, cells);
+                    self.edit_log.record(key, EditStep { dot: version.dot, base: dot, edits: delta.edits.into() });
+                    return Ok(Some(header));
                 }
                 Some(own) => (own.payload.to_vec(), self.inline_limit(kind)),
             },
@@ -194,8 +191,27 @@ impl LargeStore {
         let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, 0), room);
         let (header, written) = self.split_unchecked(&mut store, (kind, &value), (now, newest))?;
         let cells = self.prepare_chunks(key, written)?;
-        put_chunks(access, cells);
+        self.put_chunks(access, cells);
         Ok(Some(header))
+    }
+
+    /// Applies `edits` to the collection with the header `base`, reading up to `room` bytes. Returns the payload of the
+    /// resulting `version` and the chunks to write.
+    pub(super) fn edit_chunks<S: CellAccess>(
+        &self,
+        (access, key): (&mut S, &[u8]),
+        &Version { kind, expiry, .. }: &Version<'_>,
+        (base, edits): (&[u8], &[u8]),
+        ((fetched, missing), room): (ChunkSupply<'_>, usize),
+    ) -> Result<(Vec<u8>, Vec<ChunkCell>), LargeError> {
+        let mut large = LargeValue::read((kind, base), self.inline_limit(kind))?;
+        let mut store = ChunkStore::new((access, fetched, missing), (key, chunk_set_id(kind, base)?), room);
+        let header = apply_edits(&mut large, (kind, edits), &mut store).and_then(|()| large.encode(0, &mut store));
+        let mut header = header.map_err(|miss| store.error_for(miss))?;
+        if let Some(value) = header.as_mut().filter(|_| kind == ValueKind::Hash) {
+            update_ttl_header(value, expiry);
+        }
+        Ok((header.unwrap_or_else(|| EMPTY_VALUE.to_vec()), self.prepare_chunks(key, store.finish(kind))?))
     }
 }
 
@@ -213,16 +229,18 @@ fn is_overwritten(version: &Version<'_>, records: [&RecordView<'_>; 2]) -> bool 
     })
 }
 
-/// Returns a version of which `theirs` has only the header, and whose elements the replica that stores `mine` needs.
-#[must_use]
-pub(crate) fn missing_version(mine: &RecordView<'_>, theirs: &RecordView<'_>) -> Option<Dot> {
-    let is_missing = |version: &Version<'_>| {
+/// Returns the versions of which `theirs` has only the header, and whose elements the replica that stores `mine` needs.
+pub(crate) fn missing_versions<'a>(
+    mine: &RecordView<'_>,
+    theirs: &RecordView<'a>,
+) -> impl Iterator<Item = Version<'a>> {
+    let is_missing = move |version: &Version<'_>| {
         let delta = Delta::parse(version.kind, version.payload);
         matches!(delta, Some(Ok(Delta { base: DeltaBase::Version(_), .. })))
             && !mine.covers(version.dot)
             && !is_overwritten(version, [mine, theirs])
     };
-    theirs.versions().find(is_missing).map(|version| version.dot)
+    theirs.versions().filter(is_missing)
 }
 
 /// Decodes a sequence of edits.

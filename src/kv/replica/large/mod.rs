@@ -10,9 +10,13 @@
 //! (`replica/gc/chunks.rs`).
 
 mod access;
+mod blocking;
 mod chunk_store;
 mod coalesce;
+pub(super) mod copy_source;
+pub(super) mod copy_target;
 pub(super) mod delta;
+pub(super) mod edit_log;
 mod error;
 mod export;
 mod lists;
@@ -39,7 +43,10 @@ use crate::replica::apply::{Applied, Workspace, check_pair_size, detached_operan
 use crate::replica::cell_op::{CellOp, view};
 use crate::replica::key::CHUNK_DATABASE_OFFSET;
 use crate::replica::large::chunk_store::{ChunkStore, ChunkWrites};
+use crate::replica::large::copy_source::CopySources;
+use crate::replica::large::copy_target::CopyTargets;
 use crate::replica::large::delta::ElementChange;
+use crate::replica::large::edit_log::{EditLog, MAX_EDIT_LOG_BYTES};
 use crate::replica::large::missing::MissingChunks;
 use crate::replica::large::presplit::Presplits;
 use crate::replica::large::replicate::native_edits;
@@ -127,11 +134,15 @@ pub struct LargeStore {
     // Whether all peers can apply deltas of large collections.
     peers_read_deltas: AtomicBool,
     peers_read_streams: AtomicBool,
+    peers_copy_pages: AtomicBool,
     sends_headers: AtomicBool,
     // Chunks that waiting operations need from disk.
     pub(super) missing: MissingChunks,
     presplits: Presplits,
     pub(super) size_check: SizeCheck,
+    pub(crate) edit_log: EditLog,
+    pub(crate) sources: CopySources,
+    targets: CopyTargets,
 }
 
 impl LargeStore {
@@ -147,6 +158,10 @@ impl LargeStore {
             missing: MissingChunks::default(),
             presplits: Presplits::default(),
             size_check: SizeCheck::default(),
+            peers_copy_pages: AtomicBool::new(false),
+            edit_log: EditLog::new(MAX_EDIT_LOG_BYTES),
+            sources: CopySources::default(),
+            targets: CopyTargets::default(),
         }
     }
 
@@ -187,6 +202,17 @@ impl LargeStore {
     /// Sets whether all peers can apply deltas of large streams.
     pub fn set_peers_read_streams(&self, do_all: bool) {
         self.peers_read_streams.store(do_all, Ordering::Relaxed);
+    }
+
+    /// Sets whether all peers can copy a collection in pages, which lifts the limit on its size.
+    pub fn set_peers_copy_pages(&self, do_all: bool) {
+        self.peers_copy_pages.store(do_all, Ordering::Relaxed);
+    }
+
+    /// Returns the bytes that the edit log uses, and their limit.
+    #[must_use]
+    pub fn edit_log_usage(&self) -> (usize, usize) {
+        self.edit_log.usage()
     }
 
     /// Runs an update on the part that it needs, and replaces that part with the result.

@@ -17,7 +17,7 @@ use crate::replica::cells::{Cells, ReadFn, UpdateFn};
 use crate::replica::large::CellAccess;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::delta::{Delta, DeltaBase};
-use crate::replica::large::write::{ChunkCell, put_chunks};
+use crate::replica::large::write::{ChunkCell, put_new_chunks};
 
 /// The header and chunks of one version. They are used if that version is stored while this value is alive.
 pub(crate) struct Presplit {
@@ -38,7 +38,7 @@ impl Presplits {
     /// `key`.
     pub(super) fn put(&self, access: &mut impl CellAccess, (key, dot): (&[u8], Dot), newest: Time) -> Option<Vec<u8>> {
         let split = self.0.lock().remove(&(key.to_vec(), dot))?.upgrade().filter(|split| split.chunk_set > newest.0)?;
-        put_chunks(access, split.cells.clone());
+        put_new_chunks(access, split.cells.clone());
         Some(split.header.clone())
     }
 }

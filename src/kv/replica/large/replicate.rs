@@ -20,9 +20,10 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::replica::apply::{Applied, Workspace, needs_chunks};
 use crate::replica::cell_op::{CellOp, raw_view};
 use crate::replica::cells::{Cells, SingleKeyCells};
-use crate::replica::large::delta::{DeltaChain, ElementChange, KeyState, is_large, put_replicated};
+use crate::replica::key::key_head;
+use crate::replica::large::delta::{DeltaChain, ElementChange, KeyState, has_delta, is_large, put_replicated};
 use crate::replica::large::lists::end_of;
-use crate::replica::large::merge::Localized;
+use crate::replica::large::merge::{Localized, missing_versions};
 use crate::replica::large::value::{EMPTY_VALUE, ElementQuery};
 use crate::replica::large::{CellAccess, LargeError};
 use crate::replica::leader::{LeaderContext, MajorityRead, Repropose};
@@ -30,17 +31,35 @@ use crate::replica::operation::{Answer, Operation, Outcome, Reach};
 use crate::replica::replication::Replication;
 use crate::replica::{Failure, LargeStore, Moment, Replica, Retry};
 
-/// Maximum size of the elements of a replicated collection, because a replica that is missing them receives them all at
-/// once.
+/// Maximum size of the elements that one record carries. It limits the size of a collection until all members can copy
+/// one in pages.
 pub const MAX_REPLICATED_BYTES: usize = 32 << 20;
 
 /// The records that were fetched, and the keys that are still missing.
 pub(super) type ChunkSupply<'a> = (&'a [Fetched], &'a mut Vec<Vec<u8>>);
 
 impl LargeStore {
-    /// Whether collections are replicated, or are about to be.
+    /// Whether collections are replicated to a node that may not support paged copies, or are about to be.
     pub(super) fn has_replication_limit(&self) -> bool {
-        self.is_replicated() || self.size_check.is_requested()
+        self.is_replicated() && !self.peers_copy_pages.load(Ordering::Relaxed) || self.size_check.is_requested()
+    }
+
+    /// Returns the maximum size of a collection in bytes, if there is one.
+    #[must_use]
+    pub fn size_limit(&self) -> Option<usize> {
+        self.has_replication_limit().then_some(self.chunk_limits.max_replicated)
+    }
+
+    /// Appends the record of the locked `cell` in its replication encoding, and adds its delta to the edit log.
+    pub(in crate::replica) fn put_logged(
+        &self,
+        (cell, record): (&[u8], &RecordView<'_>),
+        chain: Option<&DeltaChain>,
+        out: &mut Vec<u8>,
+    ) {
+        let start = out.len();
+        put_replicated(record, chain, out);
+        self.edit_log.record_deltas(cell, &out[start..]);
     }
 
     /// Makes reproposals carry only the headers of large collections, once all replicas can fetch the elements
@@ -131,8 +150,7 @@ impl Replica {
         work: Workspace<'_>,
     ) -> Applied {
         let Workspace { input, arena, scratch, fetched, now, replication, leader } = work;
-        let Some(Replication { context: seen, digest, acknowledged: held, record, mut expected, epoch }) = replication
-        else {
+        let Some(mut replication) = replication else {
             return Applied::Failed { failure: Failure::Retry(Retry::Large), position: Lsn(0) };
         };
         // The record written to this buffer refers to local chunks, so it is not sent.
@@ -141,8 +159,7 @@ impl Replica {
         let initial = key_state(transaction, key);
         let mut before = initial;
         if let Some(leader) = leader.filter(|leader| leader.quorum.is_some()) {
-            let expected = expected.take();
-            let others = Replication { context: seen, digest, acknowledged: held, record: &mut own, expected, epoch };
+            let others = Replication { record: &mut own, expected: replication.expected.take(), ..replication };
             match self.merge_quorum_large((transaction, key), (leader, Some(others)), (fetched, &mut missing), now) {
                 Ok(Applied::Done { position, .. }) => joined_lsn = position,
                 Ok(applied) => return applied,
@@ -157,12 +174,12 @@ impl Replica {
         }
         let repropose = leader.map_or(Repropose::IfNeeded, |leader| leader.repropose);
         if repropose != Repropose::IfNeeded && self.large_store.sends_headers() {
-            put_changed((transaction, key), &chain, record);
+            self.put_changed((transaction, key), &chain, replication.record);
             return Applied::Done { outcome: Outcome::Changed(Answer::Nil), position: joined_lsn };
         }
         if matches!(repropose, Repropose::Always | Repropose::IfStill(_)) {
             // Some replica is missing the delta's base.
-            return match self.put_full_record((transaction, key), (fetched, &mut missing), record) {
+            return match self.put_full_record((transaction, key), (fetched, &mut missing), replication.record) {
                 Ok(position) => {
                     Applied::Done { outcome: Outcome::Changed(Answer::Nil), position: position.max(joined_lsn) }
                 }
@@ -171,8 +188,7 @@ impl Replica {
         }
         scratch.delta = ElementChange::Nothing;
         let leader = leader.map(|leader| LeaderContext { quorum: None, repropose: Repropose::IfNeeded, ..leader });
-        let others =
-            (Replication { context: seen, digest, acknowledged: held, record: &mut own, expected, epoch }, leader);
+        let others = (Replication { record: &mut own, ..replication }, leader);
         let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication: None, leader: None };
         let applied = match self.apply_with_fallback((transaction, key), operation, (work, others)) {
             Applied::Done { outcome, position } => Applied::Done { outcome, position: position.max(joined_lsn) },
@@ -184,7 +200,7 @@ impl Replica {
         let ended = key_state(transaction, key);
         chain.extend(before, ended, std::mem::take(&mut scratch.delta));
         if ended.newest != initial.newest {
-            put_changed((transaction, key), &chain, record);
+            self.put_changed((transaction, key), &chain, replication.record);
         }
         applied
     }
@@ -218,6 +234,17 @@ impl Replica {
         let Some(MajorityRead { record, fence, is_in_sync: is_equal }) = leader.quorum else {
             return Err(Failure::Moved.into());
         };
+        if others.is_none() && has_delta(&record.view()) {
+            // The caller derives its delta from the headers before and after, which a catch-up may leave equal.
+            let (mut is_behind, flushed) = (false, self.flush_time(key_head(key).unwrap_or_default().1));
+            let mut check = |mine: RecordView<'_>| {
+                is_behind = missing_versions(&mine, &record.view().after_flush(flushed)).next().is_some()
+            };
+            _ = access.read(key, &mut |bytes| self.visible_record(key, bytes).map_or((), &mut check))?;
+            if is_behind {
+                return Err(Failure::Moved.into());
+            }
+        }
         let local = match self.localize_record((&mut *access, key), &record.view(), supply, now)? {
             Localized::Unchanged => None,
             Localized::Record(record) => Some(record),
@@ -227,12 +254,15 @@ impl Replica {
         let leader = LeaderContext { quorum: Some(found), ..leader };
         Ok(CellOp::new(self, access, key, now).with_replication(others).with_leader(Some(leader)).merge_quorum()?)
     }
-}
 
-/// Appends the record at `key` with the delta of `chain`.
-fn put_changed((transaction, key): (&mut Transaction<'_>, &[u8]), chain: &DeltaChain, out: &mut Vec<u8>) {
-    transaction
-        .read(key, &mut |bytes| raw_view(bytes).into_iter().for_each(|found| put_replicated(&found, Some(chain), out)));
+    /// Appends the record at `key` with the delta of `chain`.
+    fn put_changed(&self, (transaction, key): (&mut Transaction<'_>, &[u8]), chain: &DeltaChain, out: &mut Vec<u8>) {
+        transaction.read(key, &mut |bytes| {
+            if let Ok(found) = raw_view(bytes) {
+                self.large_store.put_logged((key, &found), Some(chain), out);
+            }
+        });
+    }
 }
 
 /// Returns the size that counts against the limit for a collection that gains no entries. A full stream keeps headroom

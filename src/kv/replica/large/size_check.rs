@@ -1,4 +1,5 @@
-//! Checks that every collection is small enough to be replicated, before a standalone node admits other nodes.
+//! Checks that every collection is small enough to be replicated, before a standalone node admits a node of a release
+//! without paged copies.
 //!
 //! While a check is requested, collections cannot grow beyond the limit, and a worker scans all keys once.
 //!

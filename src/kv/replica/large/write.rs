@@ -20,11 +20,18 @@ impl LargeStore {
         step: impl FnOnce(&mut CellOp<'_, S>) -> Result<Applied, Failure>,
     ) -> Result<Applied, LargeError> {
         let cells = self.prepare_chunks(op.cells_and_key().1, written)?;
+        op.changes_chunks = true;
         let applied = step(&mut op)?;
         if matches!(applied, Applied::Done { .. }) {
-            put_chunks(op.cells_and_key().0, cells);
+            self.put_chunks(op.cells_and_key().0, cells);
         }
         Ok(applied)
+    }
+
+    /// Writes changed chunks of one collection, whose key is locked.
+    pub(super) fn put_chunks(&self, access: &mut impl CellAccess, cells: Vec<ChunkCell>) {
+        self.sources.mark(&cells);
+        put_new_chunks(access, cells);
     }
 
     /// Validates the changed chunks and returns their cells.
@@ -54,7 +61,8 @@ impl LargeStore {
 /// A chunk's engine key, the change in the chunk count, and the new contents (`None` if it is deleted).
 pub(super) type ChunkCell = (Vec<u8>, i8, Option<Vec<u8>>);
 
-pub(super) fn put_chunks(access: &mut impl CellAccess, cells: Vec<ChunkCell>) {
+/// Writes the chunks of a new chunk set, which no replica can be copying yet.
+pub(super) fn put_new_chunks(access: &mut impl CellAccess, cells: Vec<ChunkCell>) {
     for (chunk_cell, keys, cell) in cells {
         access.put_chunk(chunk_cell, cell.as_deref().unwrap_or(CHUNK_TOMBSTONE), keys);
     }

@@ -60,6 +60,13 @@ pub(crate) struct LeaderContext<'a> {
     pub repropose: Repropose,
 }
 
+impl LeaderContext<'_> {
+    /// The authority to write a cell that only leaders write, and whose majority record is already merged.
+    pub(crate) fn without_quorum(ballot: Ballot) -> Self {
+        LeaderContext { ballot, floor: Time::ZERO, quorum: None, repropose: Repropose::IfNeeded }
+    }
+}
+
 /// The result of reading a key from a majority.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MajorityRead<'a> {

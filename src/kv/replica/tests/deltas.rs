@@ -14,7 +14,7 @@ use crate::replica::{
 };
 
 /// Returns two replicas that both support deltas.
-fn pair() -> (TestReplica, TestReplica) {
+pub(super) fn pair() -> (TestReplica, TestReplica) {
     let nodes = [1, 2].map(|seed| {
         let node = member(seed);
         node.join_cluster();
@@ -24,17 +24,17 @@ fn pair() -> (TestReplica, TestReplica) {
     nodes.into()
 }
 
-fn push(node: &TestReplica, number: usize) -> Record {
+pub(super) fn push(node: &TestReplica, number: usize) -> Record {
     let action = Action::Change(PUSH, params([1, 0, 0], Reach::Edge));
     Record::decode(node.replicate("list", (action, &element(number)), &Context::new())).expect("a record")
 }
 
-fn pop(node: &TestReplica, count: i64) -> Record {
+pub(super) fn pop(node: &TestReplica, count: i64) -> Record {
     let action = Action::Change(POP, params([0, count, 0], Reach::End));
     Record::decode(node.replicate("list", (action, b""), &Context::new())).expect("a record")
 }
 
-fn list(node: &TestReplica) -> Vec<Vec<u8>> {
+pub(super) fn list(node: &TestReplica) -> Vec<Vec<u8>> {
     let (outcome, arena) = node.apply(0, "list", Action::ReadAny, b"");
     let Outcome::Found(found) = outcome else { return Vec::new() };
     let list = List::read(found.value.of(&arena)).expect("a list");
@@ -52,7 +52,7 @@ fn full_record(node: &TestReplica) -> Record {
 }
 
 #[track_caller]
-fn assert_stored(node: &TestReplica, record: &Record) {
+pub(super) fn assert_stored(node: &TestReplica, record: &Record) {
     let result = merge_record(node, "list", &record.view(), REPAIR);
     assert!(matches!(result, MergeResult::Stored(_)), "{result:?}");
 }

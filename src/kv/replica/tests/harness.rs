@@ -171,6 +171,7 @@ impl TestReplica {
                 record: &mut record,
                 expected: None,
                 epoch: Epoch(1),
+                is_quorum: true,
             };
             let work = Workspace {
                 input: &input,

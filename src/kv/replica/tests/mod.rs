@@ -3,6 +3,7 @@
 mod actions;
 mod clock_agreement;
 mod clock_steps;
+mod copies;
 mod delete_markers;
 mod deltas;
 mod flush_db;

@@ -18,6 +18,7 @@ pub(super) const REPAIR: RecordOrigin = RecordOrigin {
     may_be_late: false,
     counts_for_quorum: false,
     bootstrap_source: None,
+    commit: None,
 };
 
 /// Starts a replica with a distinct actor.

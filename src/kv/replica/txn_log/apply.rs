@@ -232,7 +232,7 @@ impl Replica {
 }
 
 /// Returns the base versions that a receiver of `record` must store.
-fn delta_bases(record: &RecordView<'_>) -> Vec<Dot> {
+pub(in crate::replica) fn delta_bases(record: &RecordView<'_>) -> Vec<Dot> {
     let deltas = record.versions().filter_map(|version| Delta::parse(version.kind, version.payload)?.ok());
     deltas.filter_map(|delta| if let DeltaBase::Version(dot) = delta.base { Some(dot) } else { None }).collect()
 }

@@ -51,11 +51,7 @@ impl TxnLogCell {
     #[must_use]
     pub(crate) fn encode(history: &TxnHistory, changes: &TxnRecords) -> Vec<u8> {
         let mut out = vec![VERSION];
-        put_varint(&mut out, history.0.len() as u64);
-        for (ballot, last) in &history.0 {
-            ballot.to_words().into_iter().for_each(|word| put_u64(&mut out, word));
-            put_varint(&mut out, *last);
-        }
+        history.encode(&mut out);
         for (cell, record) in changes.iter() {
             put_bytes(&mut out, cell);
             put_bytes(&mut out, record);
@@ -64,11 +60,8 @@ impl TxnLogCell {
     }
 
     fn decode(bytes: &[u8]) -> Option<TxnLogCell> {
-        let (mut reader, mut log) = (Reader::new(bytes.strip_prefix(&[VERSION])?), TxnLogCell::default());
-        for _ in 0..reader.varint().ok()? {
-            let ballot = Ballot::from_words([reader.u64().ok()?, reader.u64().ok()?])?;
-            log.history.record(ballot, reader.varint().ok()?);
-        }
+        let mut reader = Reader::new(bytes.strip_prefix(&[VERSION])?);
+        let mut log = TxnLogCell { history: TxnHistory::decode(&mut reader)?, ..TxnLogCell::default() };
         while !reader.is_empty() {
             let (cell, record) = (reader.prefixed().ok()?, reader.prefixed().ok()?);
             decode_key(cell).and(RecordView::decode(record).ok())?;
@@ -80,6 +73,23 @@ impl TxnLogCell {
 }
 
 impl TxnHistory {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.0.len() as u64);
+        for (ballot, last) in &self.0 {
+            ballot.to_words().into_iter().for_each(|word| put_u64(out, word));
+            put_varint(out, *last);
+        }
+    }
+
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Option<TxnHistory> {
+        let mut history = TxnHistory::default();
+        for _ in 0..reader.varint().ok()? {
+            let ballot = Ballot::from_words([reader.u64().ok()?, reader.u64().ok()?])?;
+            history.record(ballot, reader.varint().ok()?);
+        }
+        Some(history)
+    }
+
     /// Records that the entry `number` of `ballot` is committed.
     pub(crate) fn record(&mut self, ballot: Ballot, number: u64) {
         self.0.insert(ballot, number);

@@ -13,6 +13,7 @@ mod apply;
 mod format;
 mod pending;
 
+pub(super) use apply::delta_bases;
 pub(crate) use apply::{KeyBaseline, TxnWrites};
 pub(crate) use format::{TxnHistory, TxnLogCell, TxnRecords};
 pub(crate) use pending::{TxnEntry, TxnOutcome};
@@ -21,14 +22,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use annulus_base::types::{Database, PartitionId, PartitionLayout, ValueKind};
-use annulus_model::causality::{Ballot, Context, Time};
+use annulus_model::causality::{Context, Time};
 use annulus_storage::{Fetched, prefetch_all};
 use parking_lot::Mutex;
 
 use crate::replica::cell_op::CellOp;
 use crate::replica::cells::SingleKeyCells;
 use crate::replica::txn_log::pending::PendingTxns;
-use crate::replica::{Applied, Failure, LeaderContext, Leadership, ReadResult, Replica, Replication, Repropose};
+use crate::replica::{Applied, Failure, LeaderContext, Leadership, ReadResult, Replica, Replication};
 
 /// The in-memory state of each partition's txn log. The log itself is a cell, which [`Replica`] reads and writes.
 pub(crate) struct TxnLog {
@@ -77,34 +78,34 @@ impl TxnLog {
 }
 
 impl Replica {
-    /// Writes `value` to the txn log of `partition`, and appends the log's record to `record`. No quorum read is needed,
-    /// because only leaders write the log.
+    /// Writes `value` to the txn log at the engine key `cell`, and appends the log's record to `record`. Only leaders
+    /// write a log, so only the first write under a ballot has a quorum's record to merge.
     ///
     /// # Errors
     /// Returns storage errors.
     pub(crate) fn write_txn_log(
         &self,
-        (partition, ballot): (PartitionId, Ballot),
+        (cell, leader): (&[u8], LeaderContext<'_>),
         value: &[u8],
         fetched: &[Fetched],
         record: &mut Vec<u8>,
     ) -> Result<Applied, Failure> {
-        let (cell, nothing) = (self.txn_log.txn_log_cell(partition), &Context::new());
+        let nothing = &Context::new();
         let others = Replication {
             context: nothing,
             digest: None,
             acknowledged: nothing,
             record,
             expected: None,
-            epoch: ballot.epoch(),
+            epoch: leader.ballot.epoch(),
+            is_quorum: true,
         };
-        let leader = LeaderContext { ballot, floor: Time::ZERO, quorum: None, repropose: Repropose::IfNeeded };
         let mut cells = SingleKeyCells { engine: &self.engine, fetched };
-        let mut op = CellOp::new(self, &mut cells, &cell, self.clock.now())
+        let mut op = CellOp::new(self, &mut cells, cell, self.clock.now())
             .with_replication(Some(others))
             .with_leader(Some(leader));
         let applied = op.write(ValueKind::String, value, None);
-        self.txn_log.mark_txn_log_nonempty(partition);
+        self.txn_log.mark_txn_log_nonempty(self.partition_of_cell(cell));
         applied
     }
 

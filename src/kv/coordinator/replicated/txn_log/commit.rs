@@ -22,7 +22,8 @@ use crate::coordinator::replicated::write_round::{LocalWrite, WriteRound};
 use crate::coordinator::{CommitQueue, Coordinator, StallTimer};
 use crate::peer::CallContext;
 use crate::replica::{
-    Applied, Failure, KeySet, LockedKeys, Retry, TxnEntry, TxnHistory, TxnLogCell, TxnOutcome, TxnRecords, decode_key,
+    Applied, Failure, KeySet, LeaderContext, LockedKeys, Retry, TxnEntry, TxnHistory, TxnLogCell, TxnOutcome,
+    TxnRecords, decode_key,
 };
 
 /// Maximum number of element fetches for one change.
@@ -30,13 +31,13 @@ const MAX_FETCHES: usize = 256;
 
 /// Writes a partition's transaction log and keys on behalf of its leader.
 #[derive(Clone, Copy)]
-pub(super) struct TxnLogWriter<'a> {
-    pub(super) coordinator: &'a Coordinator,
-    pub(super) cluster: &'a Cluster,
+pub(in crate::coordinator) struct TxnLogWriter<'a> {
+    pub(in crate::coordinator) coordinator: &'a Coordinator,
+    pub(in crate::coordinator) cluster: &'a Cluster,
     /// The reactor's commit queue, if a client is waiting.
-    pub(super) queue: Option<&'a Arc<CommitQueue>>,
-    pub(super) partition: PartitionId,
-    pub(super) ballot: Ballot,
+    pub(in crate::coordinator) queue: Option<&'a Arc<CommitQueue>>,
+    pub(in crate::coordinator) partition: PartitionId,
+    pub(in crate::coordinator) ballot: Ballot,
 }
 
 /// Makes the leader resign when dropped, unless disarmed. This also covers a cancelled task.
@@ -51,8 +52,7 @@ impl ResignGuard<'_> {
 impl Drop for ResignGuard<'_> {
     fn drop(&mut self) {
         if let Some(writer) = self.0 {
-            writer.coordinator.replica.txn_log().resign(writer.partition, writer.ballot);
-            writer.notify_shrunk();
+            writer.resign();
         }
     }
 }
@@ -128,19 +128,33 @@ impl TxnLogWriter<'_> {
 
     /// Writes the transaction log to a majority.
     pub(super) async fn write_log(self, history: &TxnHistory, changes: &TxnRecords) -> Result<(), Failure> {
-        let replica = &self.coordinator.replica;
-        let (cell, value) = (replica.txn_log().txn_log_cell(self.partition), TxnLogCell::encode(history, changes));
+        let cell = self.coordinator.replica.txn_log().txn_log_cell(self.partition);
+        let leader = LeaderContext::without_quorum(self.ballot);
+        let (record, position) = self.store_log((&cell, leader), &TxnLogCell::encode(history, changes)).await?;
+        self.replicate([(&cell[..], &record[..])], position).await
+    }
+
+    /// Writes `value` to the local copy of the log at `cell`. Returns the record to replicate, and its WAL position.
+    pub(in crate::coordinator) async fn store_log(
+        self,
+        (cell, leader): (&[u8], LeaderContext<'_>),
+        value: &[u8],
+    ) -> Result<(Vec<u8>, Lsn), Failure> {
         let (mut record, mut fetched, mut stall_timer) = (Vec::new(), Vec::new(), StallTimer::default());
-        let position = loop {
-            match replica.write_txn_log((self.partition, self.ballot), &value, &fetched, &mut record)? {
-                Applied::Done { position, .. } => break position,
+        loop {
+            match self.coordinator.replica.write_txn_log((cell, leader), value, &fetched, &mut record)? {
+                Applied::Done { position, .. } => return Ok((record, position)),
                 Applied::Failed { failure, .. } => return Err(failure),
-                Applied::Cold => fetched = self.coordinator.fetch_some(vec![cell.clone()]).await?,
+                Applied::Cold => fetched = self.coordinator.fetch_some(vec![cell.to_vec()]).await?,
                 Applied::Busy => stall_timer.wait().await?,
             }
-        };
-        drop(value);
-        self.replicate([(&cell[..], &record[..])], position).await
+        }
+    }
+
+    /// Gives up the ballot, so that the next one recovers the partition's logs.
+    pub(in crate::coordinator) fn resign(self) {
+        self.coordinator.replica.txn_log().resign(self.partition, self.ballot);
+        self.notify_shrunk();
     }
 
     /// Runs `stage` under the locks of `keys` and commits it, fetching any missing elements first.
@@ -166,7 +180,7 @@ impl TxnLogWriter<'_> {
     }
 
     /// Replicates `records`, each given with its engine key, to a majority. They are in the local WAL up to `position`.
-    pub(super) fn replicate<'r>(
+    pub(in crate::coordinator) fn replicate<'r>(
         self,
         records: impl IntoIterator<Item = (&'r [u8], &'r [u8])>,
         position: Lsn,

@@ -20,6 +20,8 @@
 mod commit;
 mod recovery;
 
+pub(in crate::coordinator) use commit::TxnLogWriter;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -85,7 +87,7 @@ impl TxnLogStates {
     }
 
     /// Whether `ballot` has recovered the transaction log of partition `partition`.
-    pub(super) fn is_recovered(&self, partition: PartitionId, ballot: Ballot) -> bool {
+    pub(in crate::coordinator) fn is_recovered(&self, partition: PartitionId, ballot: Ballot) -> bool {
         self.partition(partition).term.lock().as_ref().is_some_and(|term| term.ballot == ballot)
     }
 

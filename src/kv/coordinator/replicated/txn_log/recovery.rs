@@ -34,7 +34,7 @@ const SWEEP_CONCURRENCY: usize = 64;
 
 impl Coordinator {
     /// Recovers the transaction logs of `partitions` under this node's ballots. The caller must not hold a view.
-    pub(in crate::coordinator::replicated) fn recover<'a>(
+    pub(in crate::coordinator) fn recover<'a>(
         &'a self,
         cluster: &'a Cluster,
         partitions: Vec<PartitionId>,
@@ -62,10 +62,18 @@ impl Coordinator {
         if !cluster.has_txn_logs() || partition.0 >= self.replica.layout().partitions() {
             return Err(Failure::Moved);
         }
-        let mut read_set =
-            self.read_majority(cluster, &mut self.internal_batch(), &[self.txn_log_key(partition)]).await?;
-        let leader_read = read_set.keys.pop().and_then(|known| known.leader_read).ok_or(Failure::Deposed)?;
+        let leader_read = self.read_as_leader(cluster, self.txn_log_key(partition)).await?;
         Ok(TxnLogCell::from_record(&leader_read.record.view())?.unwrap_or_default().history)
+    }
+
+    /// Takes over the partition of `key` if necessary, and reads the key from a majority under this node's ballot.
+    pub(in crate::coordinator) async fn read_as_leader(
+        &self,
+        cluster: &Cluster,
+        key: OwnedKey,
+    ) -> Result<LeaderRead, Failure> {
+        let mut read_set = self.read_majority(cluster, &mut self.internal_batch(), &[key]).await?;
+        read_set.keys.pop().and_then(|known| known.leader_read).ok_or(Failure::Deposed)
     }
 
     /// Sweeps logs with an old entry. Either the entry is applied and can be removed, or its leader has died and

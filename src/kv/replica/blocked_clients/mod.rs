@@ -13,17 +13,31 @@
 //! Invariant: a registered client tries once before it sleeps. The key's lock orders each write either before that
 //! attempt, which then sees the element, or after it, in which case the write signals the client.
 //!
+//! In a cluster whose members all support wake-ups, signals come from the key's leader instead of local writes, and the
+//! leader passes on unused ones (see `coordinator/wakeups`). `interests.rs` has what this node registers there, and
+//! `registrations.rs` what is registered here.
+//!
 //! The server handles retries, timeouts and connections. Writes of strings never signal, because no command blocks on
 //! them.
 
+mod interests;
+mod registrations;
+
+pub(crate) use interests::{Awaited, Demand, Interest, InterestState};
+pub(crate) use registrations::{Candidate, DueReason};
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use annulus_base::types::{Database, ValueKind};
+use annulus_model::collection::stream::StreamId;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
 
+use crate::replica::blocked_clients::registrations::Registrations;
 use crate::replica::key::{encode_key, key_head};
 
 /// The number of blocked clients plus MONITOR clients. Every batch reads it, so it has its own cache line.
@@ -35,11 +49,16 @@ struct ObserverCount(AtomicUsize);
 #[derive(Default)]
 pub struct BlockedClients {
     observers: ObserverCount,
-    /// Number of blocked clients. It is usually zero, and writers then check nothing else.
+    /// Number of blocked clients, plus one if there are registrations. It is usually zero, and writers then check
+    /// nothing else.
     count: AtomicUsize,
     /// Number of clients that were signalled and have not gone back to sleep.
     signalled: AtomicUsize,
     queues: Mutex<Queues>,
+    uses_wakeups: AtomicBool,
+    interests_changed: Notify,
+    registrations: Mutex<Registrations>,
+    keys_due: Notify,
 }
 
 #[derive(Default)]
@@ -51,6 +70,8 @@ struct Queues {
     waiters: BTreeMap<u64, Waiter>,
     /// The waiters of each engine key, in arrival order.
     keys: BTreeMap<Vec<u8>, Vec<u64>>,
+    /// The interests that have to be registered again or cancelled.
+    changed: BTreeSet<Interest>,
 }
 
 /// A write that a waiter must check. Ordered by age.
@@ -62,11 +83,12 @@ struct Signal {
 }
 
 struct Waiter {
-    kind: ValueKind,
-    /// The consumer group of an XREADGROUP.
-    group: Option<Vec<u8>>,
+    awaited: Awaited,
     /// The keys, without duplicates.
     keys: Vec<Vec<u8>>,
+    /// For XREAD, the ID after which it reads each key.
+    after: Vec<StreamId>,
+    since: Instant,
     /// Signals for keys written since the waiter last tried them.
     ready: Vec<Signal>,
     /// The signal that the waiter is acting on.
@@ -78,9 +100,9 @@ struct Waiter {
 }
 
 impl Waiter {
-    /// Whether what one of the two takes is gone for the other. XREAD takes nothing.
+    /// Whether what one of the two takes is gone for the other.
     fn competes_with(&self, other: &Waiter) -> bool {
-        self.kind == other.kind && self.group == other.group && (self.kind != ValueKind::Stream || self.group.is_some())
+        self.awaited == other.awaited && self.awaited.is_consumed()
     }
 
     fn signals(&self) -> impl Iterator<Item = &Signal> {
@@ -120,10 +142,11 @@ impl BlockedClients {
         }
     }
 
-    /// Number of blocked clients.
+    /// Whether any client, here or on another node, may be waiting for a write to this replica.
+    #[inline]
     #[must_use]
-    pub(crate) fn count(&self) -> usize {
-        self.count.load(Ordering::Relaxed)
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.count.load(Ordering::Relaxed) > 0
     }
 
     /// Whether every signalled client has finished its attempt.
@@ -133,12 +156,13 @@ impl BlockedClients {
     }
 
     /// Registers a client that waits for a value of `kind` at any of the distinct `keys`, optionally as a consumer in
-    /// `group`.
+    /// `group`. For XREAD, `after` has the ID after which it reads each key.
     pub fn register<'k>(
         &self,
         database: Database,
         keys: impl Iterator<Item = &'k [u8]>,
         (kind, group): (ValueKind, Option<&[u8]>),
+        after: &[StreamId],
     ) -> WaitTicket<'_> {
         let encoded = keys.map(|key| {
             let mut encoded = Vec::new();
@@ -150,11 +174,11 @@ impl BlockedClients {
         queues.last_waiter += 1;
         let number = queues.last_waiter;
         keys.iter().for_each(|key| queues.keys.entry(key.clone()).or_default().push(number));
-        let group = group.map(<[u8]>::to_vec);
         let waiter = Waiter {
-            kind,
-            group,
+            awaited: Awaited::new(kind, group),
             keys,
+            after: after.to_vec(),
+            since: Instant::now(),
             ready: Vec::new(),
             trying: None,
             is_signalled: false,
@@ -162,6 +186,7 @@ impl BlockedClients {
             task: None,
         };
         queues.waiters.insert(number, waiter);
+        self.mark_waiter_changed(&mut queues, number, None);
         self.count.fetch_add(1, Ordering::Relaxed);
         self.set_monitoring(true);
         WaitTicket { waiting: self, id: number }
@@ -170,7 +195,7 @@ impl BlockedClients {
     /// Signals that a value of `kind` was written to the engine key `key`.
     #[inline]
     pub(super) fn signal(&self, key: &[u8], kind: ValueKind) {
-        if self.count.load(Ordering::Relaxed) > 0 {
+        if self.has_waiters() && !self.uses_wakeups() {
             self.signal_waiters(key, kind);
         }
     }
@@ -196,12 +221,17 @@ impl Queues {
         self.last_signal += 1;
         let (sequence, mut groups) = (sequence.unwrap_or(self.last_signal), BTreeSet::new());
         let is_next = |number: &&u64| {
-            let waiter = self.waiters.get(*number).filter(|waiter| waiter.kind == kind);
-            waiter.is_some_and(|waiter| waiter.group.as_ref().is_none_or(|group| groups.insert(group)))
+            let waiter = self.waiters.get(*number).filter(|waiter| waiter.awaited.kind() == kind);
+            waiter.is_some_and(|waiter| waiter.awaited.group().is_none_or(|group| groups.insert(group)))
         };
         let most = if kind == ValueKind::Stream { usize::MAX } else { 1 };
         let numbers = self.keys.get(key).into_iter().flatten().filter(is_next).take(most);
         let numbers: Vec<u64> = numbers.copied().collect();
+        self.signal_each(numbers, (key, sequence), called)
+    }
+
+    /// Signals the waiters with these numbers, and returns the tasks to wake.
+    fn signal_each(&mut self, numbers: Vec<u64>, (key, sequence): (&[u8], u64), called: &AtomicUsize) -> Vec<Waker> {
         let mut tasks = Vec::new();
         for number in numbers {
             let Some(waiter) = self.waiters.get_mut(&number) else { continue };
@@ -226,18 +256,18 @@ impl Queues {
         })
     }
 
-    /// Ends the attempt of a waiter that stays blocked, and returns whether it was trying. A further signal on the same
-    /// key loses its inherited rank; otherwise writes that give the waiter nothing could starve its other keys.
-    fn end_try(&mut self, number: u64) -> bool {
-        let Some(waiter) = self.waiters.get_mut(&number) else { return false };
-        let Some(tried) = waiter.trying.take() else { return false };
+    /// Ends the attempt of a waiter that stays blocked, and returns the index of the key it tried. A further signal on the
+    /// same key loses its inherited rank; otherwise writes that give the waiter nothing could starve its other keys.
+    fn end_try(&mut self, number: u64) -> Option<usize> {
+        let waiter = self.waiters.get_mut(&number)?;
+        let tried = waiter.trying.take()?;
         self.last_signal += 1;
         waiter
             .ready
             .iter_mut()
             .filter(|signal| signal.key == tried.key)
             .for_each(|signal| signal.sequence = self.last_signal);
-        true
+        Some(tried.key)
     }
 
     /// Returns the tasks that may have been waiting for a signal that is now resolved.
@@ -275,7 +305,11 @@ impl WaitTicket<'_> {
 
     fn poll_signalled(&self, context: &Context<'_>) -> Poll<usize> {
         let mut queues = self.waiting.queues.lock();
-        let tasks = if queues.end_try(self.id) { queues.resume_deferred() } else { Vec::new() };
+        let mut tasks = Vec::new();
+        if let Some(tried) = queues.end_try(self.id) {
+            self.waiting.mark_waiter_changed(&mut queues, self.id, Some(tried));
+            tasks = queues.resume_deferred();
+        }
         let polled = self.next_signal(&mut queues, context);
         drop(queues);
         tasks.into_iter().for_each(Waker::wake);
@@ -306,6 +340,7 @@ impl Drop for WaitTicket<'_> {
     fn drop(&mut self) {
         let waiting = self.waiting;
         let mut queues = waiting.queues.lock();
+        waiting.mark_waiter_changed(&mut queues, self.id, None);
         let Some(waiter) = queues.waiters.remove(&self.id) else { return };
         for key in &waiter.keys {
             if let Some(queue) = queues.keys.get_mut(key) {
@@ -317,12 +352,15 @@ impl Drop for WaitTicket<'_> {
         }
         // Pass unused signals to the next waiter before this one stops counting as signalled.
         let mut tasks = queues.resume_deferred();
-        for signal in &waiter.ready {
-            let Some(key) = waiter.keys.get(signal.key) else { continue };
-            tasks.extend(queues.signal((key, waiter.kind), Some(signal.sequence), &waiting.signalled));
-        }
-        for key in waiter.keys.iter().filter(|_| waiter.polls) {
-            tasks.extend(queues.signal((key, waiter.kind), None, &waiting.signalled));
+        if !waiting.uses_wakeups() {
+            let kind = waiter.awaited.kind();
+            for signal in &waiter.ready {
+                let Some(key) = waiter.keys.get(signal.key) else { continue };
+                tasks.extend(queues.signal((key, kind), Some(signal.sequence), &waiting.signalled));
+            }
+            for key in waiter.keys.iter().filter(|_| waiter.polls) {
+                tasks.extend(queues.signal((key, kind), None, &waiting.signalled));
+            }
         }
         drop(queues);
         waiting.count.fetch_sub(1, Ordering::Relaxed);
@@ -346,7 +384,7 @@ mod tests {
     use crate::replica::key::encode_key;
 
     fn enter<'a>(waiting: &'a BlockedClients, keys: &[&str]) -> WaitTicket<'a> {
-        waiting.register(Database(0), keys.iter().map(|key| key.as_bytes()), (ValueKind::List, None))
+        waiting.register(Database(0), keys.iter().map(|key| key.as_bytes()), (ValueKind::List, None), &[])
     }
 
     fn write(waiting: &BlockedClients, key: &str, kind: ValueKind) {
@@ -402,7 +440,7 @@ mod tests {
         let waiting = BlockedClients::default();
         write(&waiting, "a", ValueKind::List);
         let (first, second) = (enter(&waiting, &["b", "a"]), enter(&waiting, &["a"]));
-        assert_eq!((called(&first), called(&second), waiting.count()), (None, None, 2));
+        assert_eq!((called(&first), called(&second), waiting.has_waiters()), (None, None, true));
         write(&waiting, "a", ValueKind::SortedSet);
         write(&waiting, "c", ValueKind::List);
         assert!(waiting.is_quiescent() && called(&first).is_none());
@@ -415,6 +453,6 @@ mod tests {
         assert_eq!((called(&second), waiting.is_quiescent()), (None, true), "it found nothing, and sleeps");
         write(&waiting, "a", ValueKind::List);
         drop(second);
-        assert!(waiting.is_quiescent() && waiting.count() == 0 && waiting.queues.lock().keys.is_empty());
+        assert!(waiting.is_quiescent() && !waiting.has_waiters() && waiting.queues.lock().keys.is_empty());
     }
 }

@@ -1,0 +1,197 @@
+//! Makes the script caches of a cluster's nodes act as one.
+//!
+//! SCRIPT LOAD and SCRIPT FLUSH are sent to all responsive members. A node that is asked for a SHA-1 that it does not
+//! have asks the others which of them has it, and fetches it from the first. That covers scripts cached by EVAL, and
+//! nodes that were down or joined later.
+//!
+//! ```text
+//! request                          answer
+//! 0 (find)   | SHA-1 in hex ..     one byte for each: 1 if it is cached
+//! 1 (fetch)  | SHA-1 in hex        1 and the text, or nothing
+//! 2 (load)   | text                nothing
+//! 3 (flush)                        nothing
+//! 4 (kill)                         1 if a script was running
+//! ```
+//!
+//! Invariant: a script is cached under the SHA-1 that this node has computed from its text.
+//! Invariant: a request is answered from the local cache alone, so lookups never cascade.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use annulus_base::types::{Args, NodeNumber};
+use annulus_kv::coordinator::{Cluster, Coordinator, ExternalFuture};
+use annulus_kv::replica::Failure;
+use annulus_kv::wire::PeerMessage;
+use annulus_model::membership::WireFormat;
+use annulus_script::{Script, ScriptCache, ScriptOrigin, ScriptSha};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use crate::command::arguments::is_word;
+
+/// Topic of the messages about scripts.
+pub(crate) const SCRIPT_TOPIC: u8 = 9;
+
+const FIND: u8 = 0;
+const FETCH: u8 = 1;
+const LOAD: u8 = 2;
+const FLUSH: u8 = 3;
+const KILL: u8 = 4;
+
+pub(super) const NOT_BUSY: &str = "NOTBUSY No scripts in execution right now.";
+
+/// The length of a SHA-1 in hexadecimal.
+const SHA_DIGITS: usize = 40;
+/// Maximum number of scripts that one command or transaction looks for; as many as a cache holds.
+const MAX_MISSING: usize = 10_000;
+/// Maximum number of concurrent lookups. Others wait their turn, and often find the script cached by then.
+const MAX_LOOKUPS: usize = 8;
+
+/// This node's part in sharing scripts. Does nothing on a standalone node.
+pub(crate) struct SharedScripts {
+    cache: Arc<ScriptCache>,
+    cluster: Option<Arc<Cluster>>,
+    lookups: Semaphore,
+}
+
+impl SharedScripts {
+    /// Shares `cache` with the other members of the coordinator's cluster.
+    pub(crate) fn new(cache: &Arc<ScriptCache>, coordinator: &Coordinator) -> Arc<SharedScripts> {
+        let (cache, cluster) = (Arc::clone(cache), coordinator.cluster().cloned());
+        Arc::new(SharedScripts { cache, cluster, lookups: Semaphore::new(MAX_LOOKUPS) })
+    }
+
+    /// Returns the future that fetches the scripts which `commands` name by SHA-1, or `None` if all are cached. A script
+    /// that no member supplies within the request timeout stays unknown.
+    pub(crate) fn fetch_missing<'a>(
+        self: &Arc<Self>,
+        commands: impl IntoIterator<Item = Args<'a>>,
+    ) -> Option<ExternalFuture> {
+        let named = commands.into_iter().flat_map(|args| named_digests(args).iter()).filter_map(ScriptSha::parse);
+        let mut missing: BTreeSet<ScriptSha> = named.filter(|digest| !self.cache.contains(*digest)).collect();
+        if missing.is_empty() {
+            return None;
+        }
+        missing = missing.into_iter().take(MAX_MISSING).collect();
+        let (shared, cluster) = (Arc::clone(self), Arc::clone(self.sharing_cluster()?));
+        Some(Box::pin(async move {
+            if timeout(cluster.options().timeout, shared.look_up(&cluster, missing)).await.is_err() {
+                tracing::debug!("looking for scripts on other nodes took too long");
+            }
+            Ok(())
+        }))
+    }
+
+    /// Sends a loaded script to the other members. See [`SharedScripts::announce`].
+    pub(super) fn announce_load(&self, script: &Script, may_wait: bool) -> Option<ExternalFuture> {
+        self.announce((LOAD, script.text()), may_wait)
+    }
+
+    /// Has the other members flush their caches. See [`SharedScripts::announce`].
+    pub(super) fn announce_flush(&self, may_wait: bool) -> Option<ExternalFuture> {
+        self.announce((FLUSH, &[]), may_wait)
+    }
+
+    /// Returns the future that kills the scripts running on other members, and fails if there are none.
+    pub(super) fn kill_elsewhere(&self) -> Option<ExternalFuture> {
+        let cluster = Arc::clone(self.sharing_cluster()?);
+        Some(Box::pin(async move {
+            let (mut calls, mut has_killed) = (cluster.ask(&cluster.responsive_peers(), SCRIPT_TOPIC, &[KILL]), false);
+            while let Some((_, answer)) = calls.next().await {
+                has_killed |= answer == [1];
+            }
+            if has_killed { Ok(()) } else { Err(Failure::Remote(NOT_BUSY.into())) }
+        }))
+    }
+
+    /// Answers another member's request. Returns `None` if it is malformed.
+    pub(crate) fn answer(&self, request: &[u8]) -> Option<PeerMessage> {
+        let mut answer = Vec::new();
+        match request.split_first()? {
+            (&FIND, digests) => {
+                for digits in digests.chunks(SHA_DIGITS) {
+                    answer.push(u8::from(self.cache.contains(ScriptSha::parse(digits)?)));
+                }
+            }
+            (&FETCH, digits) => {
+                if let Some(script) = self.cache.get(ScriptSha::parse(digits)?) {
+                    answer = [&[1], script.text()].concat();
+                }
+            }
+            (&LOAD, text) => {
+                self.cache.insert(&Arc::new(Script::new(text).ok()?), ScriptOrigin::Loaded);
+            }
+            (&FLUSH, []) => self.cache.clear(),
+            (&KILL, []) => answer.push(u8::from(self.cache.kill_running())),
+            _ => return None,
+        }
+        Some(PeerMessage::cold_answer(SCRIPT_TOPIC, &answer))
+    }
+
+    fn sharing_cluster(&self) -> Option<&Arc<Cluster>> {
+        self.cluster.as_ref().filter(|cluster| cluster.members().all_support(WireFormat::SHARED_SCRIPTS))
+    }
+
+    /// If the caller `may_wait`, returns a future that sends the request to all responsive members and waits for them.
+    /// Otherwise sends it at once.
+    fn announce(&self, (kind, payload): (u8, &[u8]), may_wait: bool) -> Option<ExternalFuture> {
+        let cluster = Arc::clone(self.sharing_cluster()?);
+        let request = [&[kind], payload].concat();
+        if !may_wait {
+            drop(cluster.ask(&cluster.responsive_peers(), SCRIPT_TOPIC, &request));
+            return None;
+        }
+        Some(Box::pin(async move {
+            let mut calls = cluster.ask(&cluster.responsive_peers(), SCRIPT_TOPIC, &request);
+            while calls.next().await.is_some() {}
+            Ok(())
+        }))
+    }
+
+    async fn look_up(&self, cluster: &Cluster, mut missing: BTreeSet<ScriptSha>) {
+        let _turn = self.lookups.acquire().await;
+        missing.retain(|digest| !self.cache.contains(*digest));
+        if missing.is_empty() {
+            return;
+        }
+        cluster.stats().script_lookups.fetch_add(missing.len() as u64, Ordering::Relaxed);
+        let (asked, mut request) = (Vec::from_iter(missing.iter().copied()), vec![FIND]);
+        asked.iter().for_each(|digest| request.extend_from_slice(digest.to_string().as_bytes()));
+        let mut calls = cluster.ask(&cluster.responsive_peers(), SCRIPT_TOPIC, &request);
+        while !missing.is_empty()
+            && let Some((node, answer)) = calls.next().await
+        {
+            for (digest, is_cached) in asked.iter().zip(answer) {
+                if is_cached == 1 && missing.contains(digest) && self.fetch(cluster, node, *digest).await.is_some() {
+                    missing.remove(digest);
+                }
+            }
+        }
+    }
+
+    /// Fetches a script from `node` and caches it. Returns `None` if the node does not supply it.
+    async fn fetch(&self, cluster: &Cluster, node: NodeNumber, digest: ScriptSha) -> Option<()> {
+        let (request, flushes) = ([&[FETCH], digest.to_string().as_bytes()].concat(), self.cache.flushes());
+        let (_, answer) = cluster.ask(&[node], SCRIPT_TOPIC, &request).next().await?;
+        let script = Script::new(answer.strip_prefix(&[1])?).ok().filter(|script| script.digest == digest)?;
+        // A flush that has arrived meanwhile covers this script. If it is evicted, it can be fetched again.
+        if self.cache.flushes() == flushes && self.cache.insert(&Arc::new(script), ScriptOrigin::Eval) {
+            cluster.stats().scripts_fetched.fetch_add(1, Ordering::Relaxed);
+        }
+        Some(())
+    }
+}
+
+/// The arguments by which a command names scripts: those of EVALSHA, `EVALSHA_RO` and SCRIPT EXISTS.
+fn named_digests(args: Args<'_>) -> Args<'_> {
+    let name = args.get(0);
+    if is_word(name, "EVALSHA") || is_word(name, "EVALSHA_RO") {
+        args.from(1).first(1)
+    } else if is_word(name, "SCRIPT") && is_word(args.get(1), "EXISTS") {
+        args.from(2)
+    } else {
+        args.first(0)
+    }
+}

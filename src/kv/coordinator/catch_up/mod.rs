@@ -1,0 +1,241 @@
+//! Catch-ups: a replica that has missed changes to a large collection fetches them, in one background task per key.
+//! `large_transfer.rs` decides when, and `docs/architecture/collections.md` explains the rules.
+//!
+//! ```text
+//! 1  ask the other replicas for the edits since a version that is stored here
+//! 2  if none has them, copy the chunks from one of them, and go back to 1 with the copied version
+//! 3  prepare the result, and merge the sender's record like any other
+//! 4  merge the deltas that were refused since step 1
+//! ```
+//!
+//! A leader refuses the record in step 3, because its ballot is newer. The prepared version then stays, and is stored
+//! together with the reproposal.
+//!
+//! Invariant: a replica whose catch-up takes long *yields* the partition: it neither leads nor coordinates it meanwhile.
+//! *Breaks otherwise:* a restarted node takes the lead back, and the key is unavailable for the whole copy.
+//! Invariant: it yields only to a sender that is not catching up in that partition too. *Breaks otherwise:* all replicas
+//! yield, and no key of the partition is available.
+
+mod message;
+mod task;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_model::causality::Dot;
+use annulus_model::membership::WireFormat;
+use annulus_model::ring::PartitionPlacement;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::coordinator::catch_up::message::{SenderState, dot_of, put_chunks, put_edits};
+use crate::coordinator::catch_up::task::CatchUpTask;
+use crate::coordinator::large_transfer::{Permits, QUEUED_FETCHES, too_many_transfers};
+use crate::coordinator::leader::OwnedKey;
+use crate::coordinator::{Cluster, Coordinator};
+use crate::replica::{Failure, PAGE_BYTES, Replica};
+
+pub(super) use message::CatchUpRequest;
+pub(super) use task::Goal;
+
+/// Copies that a node receives at a time. Each keeps one page in memory.
+const COPY_PERMITS: usize = 8;
+/// Pause between two checks whether a catch-up has become slow, or the node is stopping.
+const POLL_PAUSE: Duration = Duration::from_millis(20);
+
+/// Counters of this node's catch-ups.
+#[derive(Debug, Default)]
+pub struct CatchUpStats {
+    /// Catch-ups that are running or queued.
+    pub running: AtomicU64,
+    /// Catch-ups that needed only edits.
+    pub from_edits: AtomicU64,
+    /// Complete copies received.
+    pub copies: AtomicU64,
+    /// Bytes of edits and chunks received.
+    pub received_bytes: AtomicU64,
+}
+
+impl CatchUpStats {
+    /// All counters, with their names in INFO.
+    #[must_use]
+    pub fn named_counters(&self) -> [(&'static str, u64); 4] {
+        [
+            ("collections_behind", &self.running),
+            ("collection_catch_ups_from_edits", &self.from_edits),
+            ("collection_copies", &self.copies),
+            ("collection_received_bytes", &self.received_bytes),
+        ]
+        .map(|(name, counter)| (name, counter.load(Ordering::Relaxed)))
+    }
+}
+
+/// The state of a running catch-up.
+struct CatchUp {
+    partition: PartitionId,
+    done: CancellationToken,
+    /// Bytes received so far.
+    bytes: usize,
+    is_slow: bool,
+    /// Whether the last answer came from a replica that can run the partition's commands.
+    has_substitute: bool,
+}
+
+impl CatchUp {
+    fn is_yielding(&self) -> bool {
+        self.is_slow && self.has_substitute
+    }
+}
+
+/// The catch-ups of this node.
+#[derive(Default)]
+pub(super) struct CatchUps {
+    /// By engine key.
+    running: Mutex<BTreeMap<Vec<u8>, CatchUp>>,
+    /// Lets commands skip the lock.
+    is_yielding: AtomicBool,
+    copy_permits: Permits<COPY_PERMITS>,
+    /// The time until which the bandwidth for copies is used up.
+    paced_until: Mutex<Option<Instant>>,
+}
+
+impl CatchUps {
+    /// Whether this node yields any partition.
+    #[inline]
+    pub(super) fn is_yielding(&self) -> bool {
+        self.is_yielding.load(Ordering::Relaxed)
+    }
+
+    fn update(&self, change: impl FnOnce(&mut BTreeMap<Vec<u8>, CatchUp>)) {
+        let mut running = self.running.lock();
+        change(&mut running);
+        self.is_yielding.store(running.values().any(CatchUp::is_yielding), Ordering::Relaxed);
+    }
+
+    /// Returns when the next page may be requested, after one of `bytes`. Up to a second of unused bandwidth is saved.
+    fn pace(&self, bytes: usize, bandwidth: u64) -> Instant {
+        let (mut until, now, burst) = (self.paced_until.lock(), Instant::now(), Duration::from_secs(1));
+        let next = until.unwrap_or(now).clamp(now, now + 10 * burst)
+            + Duration::from_secs_f64(bytes as f64 / bandwidth as f64);
+        *until = Some(next);
+        now + (next - now).saturating_sub(burst)
+    }
+}
+
+impl Cluster {
+    /// Whether all members support catch-ups. Until then, a collection is transferred in one record.
+    pub(super) fn has_catch_ups(&self) -> bool {
+        self.members().all_support(WireFormat::PAGED_COPIES)
+    }
+
+    /// Whether this node yields the partition of `placement`, which must be part of the current view.
+    #[inline]
+    pub(super) fn yields(&self, placement: &PartitionPlacement) -> bool {
+        self.catch_ups().is_yielding() && self.yields_partition(placement)
+    }
+
+    #[cold]
+    fn yields_partition(&self, placement: &PartitionPlacement) -> bool {
+        let view = self.view();
+        // Other partitions may have equal placements.
+        let is_of_placement = |catch_up: &CatchUp| std::ptr::eq(view.placement(catch_up.partition), placement);
+        self.catch_ups().running.lock().values().any(|catch_up| catch_up.is_yielding() && is_of_placement(catch_up))
+    }
+
+    /// Starts to catch up with `key`, unless a catch-up of that key is running. `sources` are
+    /// asked in order. Returns a token that is cancelled at the end, whatever the result.
+    pub(super) fn start_catch_up(
+        &self,
+        key: &OwnedKey,
+        goal: Goal,
+        sources: Vec<NodeNumber>,
+    ) -> Result<CancellationToken, Failure> {
+        let (coordinator, cluster) = self.transfers().coordinator().zip(self.weak_self()).ok_or(Failure::Stopping)?;
+        let (cell, done) = (Replica::cell(key.0, &key.1), CancellationToken::new());
+        let partition = coordinator.replica.partition_of_cell(&cell);
+        let mut running = self.catch_ups().running.lock();
+        if let Some(catch_up) = running.get(&cell) {
+            return Ok(catch_up.done.clone());
+        }
+        if running.len() >= QUEUED_FETCHES {
+            return Err(too_many_transfers());
+        }
+        running.insert(
+            cell.clone(),
+            CatchUp { partition, done: done.clone(), bytes: 0, is_slow: false, has_substitute: false },
+        );
+        drop(running);
+        self.stats().catch_ups.running.fetch_add(1, Ordering::Relaxed);
+        self.background().spawn(CatchUpTask { coordinator, cluster, key: key.clone(), cell, goal, sources }.run());
+        Ok(done)
+    }
+}
+
+impl Coordinator {
+    /// Waits until the leader has prepared the version `wanted` of `key`, which `node` stores, or has failed to.
+    ///
+    /// # Errors
+    /// Returns [`Failure::NotFirst`] if this node yields the partition. The catch-up continues.
+    pub(super) async fn catch_up_as_leader(
+        &self,
+        cluster: &Cluster,
+        key: &OwnedKey,
+        (node, wanted): (NodeNumber, Dot),
+    ) -> Result<(), Failure> {
+        let partition = self.replica.partition_of(key.0, &key.1);
+        // The next leader comes first, because only the leader can slow the writers down.
+        let mut sources = self.followers(cluster, key).0;
+        if !sources.contains(&node) {
+            sources.push(node);
+        }
+        let done = cluster.start_catch_up(key, Goal::AsAt(node, wanted), sources)?;
+        while timeout(POLL_PAUSE, done.cancelled()).await.is_err() {
+            if cluster.yields(cluster.view().placement(partition)) {
+                return Err(Failure::NotFirst);
+            }
+        }
+        Ok(())
+    }
+
+    /// Answers a replica that is catching up with `key`.
+    pub(super) async fn serve_catch_up(
+        &self,
+        cluster: &Cluster,
+        key: &OwnedKey,
+        request: CatchUpRequest,
+    ) -> Result<Vec<u8>, Failure> {
+        let (replica, cell) = (Arc::clone(&self.replica), Replica::cell(key.0, &key.1));
+        let partition = replica.partition_of_cell(&cell);
+        let is_slow = cluster.catch_ups().running.lock().values().any(|it| it.partition == partition && it.is_slow);
+        let is_busy = is_slow || !cluster.coordinates(cluster.view().placement(partition));
+        let mut state = SenderState { is_busy, is_urgent: cluster.transfers().blocks_writes(key) };
+        match request {
+            CatchUpRequest::Edits(known) => {
+                let (known, fence) = (known.into_iter().map(dot_of), replica.advertised_fence(partition));
+                let read = move || {
+                    let (page, position) = replica.edit_page(&cell, &known.collect::<Vec<_>>())?;
+                    let mut answer = state.encode();
+                    put_edits(&mut answer, fence, &page);
+                    Ok((answer, position))
+                };
+                let (answer, position) = self.on_pool(read).await?;
+                self.await_durable(position, None).await?;
+                Ok(answer)
+            }
+            CatchUpRequest::Chunks { id, chunk_set, page } => {
+                state.is_urgent |= replica.large_store().sources.is_urgent(id);
+                let read = move || {
+                    let (page, mut answer) = (replica.chunk_page((&cell, chunk_set), (id, page))?, state.encode());
+                    answer.reserve(PAGE_BYTES);
+                    put_chunks(&mut answer, &page);
+                    Ok(answer)
+                };
+                self.on_pool(read).await
+            }
+        }
+    }
+}

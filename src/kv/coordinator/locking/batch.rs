@@ -1,0 +1,234 @@
+//! One batch of an executor: locks the keys of the waiting transactions, gives each its turn, and commits them together.
+//!
+//! Invariant: no record leaves the executor before a majority stores it in the log.
+//! Invariant: a batch that only reads writes the log too. *Breaks otherwise:* the executor reads x and is deposed; its
+//! successor releases x; a client sets x, then y; the old executor reads y and replies.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use annulus_base::types::PartitionId;
+use parking_lot::Mutex;
+use tokio::sync::{OnceCell, SetOnce, oneshot};
+use tokio::time::Instant;
+
+use crate::coordinator::cluster::ClusterStats;
+use crate::coordinator::leader::OwnedKey;
+use crate::coordinator::locking::executor::{Executor, ExecutorTask, RESEND_PAUSE, is_away};
+use crate::coordinator::locking::locker::BatchKeys;
+use crate::coordinator::locking::log::LogContents;
+use crate::coordinator::locking::message::Blob;
+use crate::replica::{BatchWrites, DatabaseSet, Failure, Overlay, Sequence, TxnOutcome};
+
+/// A batch admits no further transaction once it has this many keys.
+const BATCH_KEYS: usize = 4096;
+/// Rounds of locking after which finished transactions no longer wait for those that keep finding keys.
+const MAX_SHARED_ROUNDS: usize = 4;
+/// How long the executor sleeps while transactions run, if nothing wakes it.
+const TURN_POLL: Duration = Duration::from_secs(1);
+
+/// Why a transaction cannot run in a batch.
+#[derive(Clone, Debug)]
+pub(super) enum Refusal {
+    /// A key could not be locked now.
+    Later,
+    /// The global log has locked a key.
+    Conflict,
+    /// Too few replicas have the current versions of these large collections.
+    Lagging(Vec<OwnedKey>),
+    TooLarge,
+    Failed(Failure),
+}
+
+/// A transaction that waits for its locks.
+pub(super) struct TurnRequest {
+    pub(super) cells: Vec<(PartitionId, Blob)>,
+    pub(super) databases: DatabaseSet,
+    pub(super) reply: oneshot::Sender<Result<Ticket, Refusal>>,
+}
+
+impl TurnRequest {
+    pub(super) fn fail(self, failure: Failure) {
+        drop(self.reply.send(Err(Refusal::Failed(failure))));
+    }
+}
+
+/// How the commit of a batch has ended.
+#[derive(Clone, Debug)]
+pub(super) enum BatchOutcome {
+    Committed,
+    /// Nothing of it takes effect.
+    Aborted,
+    /// The write of the log has failed, and the next executor decides.
+    Undecided,
+    Failed(Failure),
+}
+
+/// What the transactions of a batch share.
+pub(super) struct OpenBatch {
+    pub(super) executor: Arc<Executor>,
+    pub(super) sequence: Sequence,
+    pub(super) overlay: Arc<tokio::sync::Mutex<Overlay>>,
+    /// The transactions that need more locks, in the order in which they have run.
+    pub(super) retries: Mutex<Vec<TurnRequest>>,
+    tickets: AtomicUsize,
+    pub(super) outcome: SetOnce<BatchOutcome>,
+    /// What the next executor says of an undecided batch.
+    pub(super) decision: OnceCell<TxnOutcome>,
+}
+
+/// A transaction's right to run. The batch goes on once all tickets are dropped.
+pub(super) struct Ticket(pub(super) Arc<OpenBatch>);
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        if self.0.tickets.fetch_sub(1, Ordering::AcqRel) == 1 {
+            self.0.executor.wake.notify_one();
+        }
+    }
+}
+
+impl ExecutorTask {
+    pub(super) async fn run_batch(&mut self) {
+        let Some(ballot) = self.state.term.as_ref().map(|term| term.ballot) else { return };
+        self.state.counter += 1;
+        let (sequence, log) = (Sequence { ballot, number: self.state.counter }, self.executor.log);
+        let (overlay, executor) = (Arc::new(Overlay::new(ballot).into()), Arc::clone(&self.executor));
+        let (retries, tickets, outcome, decision) = Default::default();
+        let batch = Arc::new(OpenBatch { executor, sequence, overlay, retries, tickets, outcome, decision });
+        // A leader that steps down waits briefly for this guard.
+        let update_guard = self.cluster.update_guard();
+        let mut keys = BatchKeys::new(sequence);
+        self.coordinator.replica.locks().set_executing(log, Some(sequence));
+        self.run_rounds(&batch, &mut keys).await;
+        let mut outcome = self.commit(&batch).await;
+        self.coordinator.replica.locks().set_executing(log, None);
+        drop(update_guard);
+        self.state.dirty.extend(keys.asked);
+        if !keys.databases.is_empty() && matches!(outcome, BatchOutcome::Committed) {
+            match self.complete_flushes().await {
+                Ok(()) => self.await_release().await,
+                Err(failure) => outcome = BatchOutcome::Failed(failure),
+            }
+        }
+        drop(batch.outcome.set(outcome));
+    }
+
+    /// Locks keys and runs transactions until none needs further keys.
+    async fn run_rounds(&mut self, batch: &Arc<OpenBatch>, keys: &mut BatchKeys) {
+        let mut requests = Vec::new();
+        for round in 1.. {
+            requests.iter().for_each(|request| keys.want(request));
+            if round <= 2 {
+                self.admit(&mut requests, keys);
+            }
+            let locked = self.lock(keys).await;
+            let mut overlay = batch.overlay.lock().await;
+            locked.into_iter().for_each(|(cell, key)| overlay.add_key(cell.0.to_vec(), key));
+            overlay.add_databases(keys.databases);
+            overlay.clear_speculation();
+            drop(overlay);
+            if round <= MAX_SHARED_ROUNDS {
+                // The locks cover these late arrivals too: a write that they did not see is not acknowledged yet.
+                let mut queue = self.executor.queue.lock();
+                let (ready, rest) = queue.waiting.drain(..).partition(|request| keys.has_all(request));
+                queue.waiting = rest;
+                requests.extend::<std::collections::VecDeque<_>>(ready);
+            }
+            self.run_turns(batch, keys, requests).await;
+            requests = std::mem::take(&mut *batch.retries.lock());
+            if requests.is_empty() || round >= MAX_SHARED_ROUNDS && batch.overlay.lock().await.finished > 0 {
+                let mut queue = self.executor.queue.lock();
+                return requests.into_iter().rev().for_each(|request| queue.waiting.push_front(request));
+            }
+        }
+    }
+
+    /// Moves waiting transactions to `requests` while the batch has room for their keys.
+    fn admit(&self, requests: &mut Vec<TurnRequest>, keys: &mut BatchKeys) {
+        let mut queue = self.executor.queue.lock();
+        while let Some(request) = queue.waiting.pop_front_if(|_| keys.len() < BATCH_KEYS) {
+            if !request.reply.is_closed() {
+                keys.want(&request);
+                requests.push(request);
+            }
+        }
+    }
+
+    /// Lets the transactions run whose keys are locked, and waits for them.
+    async fn run_turns(&mut self, batch: &Arc<OpenBatch>, keys: &BatchKeys, requests: Vec<TurnRequest>) {
+        let is_shared = requests.len() > 1;
+        for (index, request) in requests.into_iter().enumerate() {
+            let answer = match keys.refusal(&request) {
+                None => {
+                    batch.tickets.fetch_add(1, Ordering::AcqRel);
+                    Ok(Ticket(Arc::clone(batch)))
+                }
+                // The keys of the transactions before it have used up the room.
+                Some(Refusal::TooLarge) if is_shared && index > 0 => Err(Refusal::Later),
+                Some(refusal) => Err(refusal),
+            };
+            drop(request.reply.send(answer));
+        }
+        self.executor.is_running_turns.store(true, Ordering::Relaxed);
+        while batch.tickets.load(Ordering::Acquire) > 0 {
+            self.next_event(Instant::now() + TURN_POLL).await;
+            self.resolve_stale(batch.sequence);
+        }
+        self.executor.is_running_turns.store(false, Ordering::Relaxed);
+    }
+
+    async fn commit(&mut self, batch: &OpenBatch) -> BatchOutcome {
+        let mut overlay = batch.overlay.lock().await;
+        let Some(term) = self.state.term.as_ref().filter(|_| overlay.finished > 0) else {
+            return BatchOutcome::Aborted;
+        };
+        let BatchWrites { records, flushes } = match self.coordinator.replica.seal_overlay(&mut overlay) {
+            Ok(writes) => writes,
+            Err(failure) => return BatchOutcome::Failed(failure),
+        };
+        let mut log = LogContents { history: term.history.clone(), flushes, records: Vec::new() };
+        log.history.record(batch.sequence.ballot, batch.sequence.number);
+        log.records.extend(term.deliveries.unacknowledged());
+        let earlier = log.records.len();
+        let holders = |cell| overlay.key(cell).map(|key| key.holders.clone()).unwrap_or_default();
+        log.records.extend(records.iter().map(|(cell, record)| ((cell.into(), record.into()), holders(cell))));
+        let finished = std::mem::replace(&mut *overlay, Overlay::new(batch.sequence.ballot)).finished;
+        drop((overlay, records));
+        if let Err(error) = self.log().write(batch.sequence.ballot, &log).await {
+            tracing::debug!(arc = self.executor.log.0, failure = %error.failure, "cannot write a transaction log");
+            if error.may_be_written {
+                self.end_term();
+                return BatchOutcome::Undecided;
+            }
+            let is_deposed = matches!(error.failure, Failure::Deposed | Failure::Moved);
+            return if is_deposed { BatchOutcome::Aborted } else { BatchOutcome::Failed(error.failure) };
+        }
+        ClusterStats::add(&self.cluster.stats().txn_logged, finished as u64);
+        ClusterStats::add(&self.cluster.stats().txn_batches, 1);
+        ClusterStats::add(&self.cluster.stats().writes, (log.records.len() - earlier) as u64);
+        if let Some(term) = &mut self.state.term {
+            (term.history, term.flushes, term.logged_records) = (log.history, log.flushes, log.records.len());
+        }
+        self.deliver(log.records.split_off(earlier));
+        BatchOutcome::Committed
+    }
+
+    /// Releases the locks, and waits until the replicas that are up have confirmed that.
+    async fn await_release(&mut self) {
+        let deadline = Instant::now() + self.cluster.options().timeout;
+        let mut silent = self.state.dirty.clone();
+        let (first, mut next_send) = (self.state.counter + 1, Instant::now());
+        while silent.iter().any(|node| !is_away(&self.cluster, *node)) && Instant::now() < deadline {
+            if Instant::now() >= next_send {
+                self.release();
+                next_send = Instant::now() + RESEND_PAUSE;
+            }
+            let answer = self.next_event(next_send).await;
+            if let Some(answer) = answer.filter(|answer| answer.message >= first && answer.response.is_some()) {
+                silent.remove(&answer.node);
+            }
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! FLUSHDB and FLUSHALL as transactions of the global log. They lock whole databases, commit the flush time in the log,
+//! and unlock only once that time is in the topology.
+//!
+//! *Breaks otherwise:* the time is chosen; `SET y` gets a later one; a transaction changes x and y; the flush then
+//! removes its x and keeps its y.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_base::types::Database;
+use annulus_model::causality::Time;
+use annulus_model::quorum::ConsistencyLevel;
+use tokio::time::{Instant, sleep};
+
+use crate::coordinator::locking::executor::ExecutorTask;
+use crate::coordinator::locking::message::{FlushResponse, NoAnswer, TxnRequest};
+use crate::coordinator::locking::{LockError, LockingTxn, TurnResult};
+use crate::coordinator::{Batch, Cluster, CommitQueue, Coordinator};
+use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(5);
+
+impl Cluster {
+    /// `database`, or all databases.
+    pub(super) fn flushed_databases(&self, database: Option<Database>) -> Vec<Database> {
+        database.map_or_else(|| (0..self.databases()).map(Database).collect(), |one| vec![one])
+    }
+}
+
+impl Coordinator {
+    /// Has the leader of the global log flush `database`, or all databases, at `time` or later.
+    pub(in crate::coordinator) async fn flush_under_locks(
+        &self,
+        cluster: &Cluster,
+        flush: (Option<Database>, Time),
+        queue: Option<&Arc<CommitQueue>>,
+    ) -> Result<(), Failure> {
+        let limit = cluster.options().timeout;
+        let deadline = Instant::now() + limit;
+        loop {
+            // The leader needs up to one timeout each to lock, to commit and to change the topology.
+            let response =
+                match self.ask_leader(cluster, (GLOBAL_LOG, 3 * limit), &TxnRequest::Flush(flush.0, flush.1.0)).await {
+                    Some(response) => response,
+                    None => Ok(self.execute_flush(cluster, flush, queue).await),
+                };
+            match response {
+                Ok(FlushResponse::Done) => return Ok(()),
+                Ok(FlushResponse::Unavailable(text)) => return Err(Failure::Unavailable(text.into())),
+                Ok(FlushResponse::TimedOut(text)) => return Err(Failure::TimedOut(text.into())),
+                Err(NoAnswer::Unknown) => {
+                    let text = "the leader of the transaction log did not answer; the flush may still take effect";
+                    return Err(Failure::TimedOut(text.into()));
+                }
+                Err(NoAnswer::CannotLead) => return Err(cluster.no_coordinator_error()),
+                Ok(FlushResponse::NotLeader) | Err(NoAnswer::Refused) if Instant::now() < deadline => {
+                    sleep(RETRY_PAUSE).await;
+                }
+                Ok(FlushResponse::NotLeader) | Err(NoAnswer::Refused) => return Err(Failure::NotFirst),
+            }
+        }
+    }
+
+    /// Runs a flush on the leader of the global log.
+    pub(super) async fn execute_flush(
+        &self,
+        cluster: &Cluster,
+        (database, time): (Option<Database>, Time),
+        queue: Option<&Arc<CommitQueue>>,
+    ) -> FlushResponse {
+        let (databases, mut batch) = (cluster.flushed_databases(database), Batch::default());
+        queue.into_iter().for_each(|queue| batch.set_commit_queue(queue));
+        let mut txn = LockingTxn::new(self, GLOBAL_LOG, ConsistencyLevel::Quorum, []);
+        txn.databases = DatabaseSet::of(databases.iter().copied());
+        let mut attempt = async || {
+            let mut turn = self.await_turn(&mut txn, &batch).await?;
+            self.replica.flush_overlay(&mut turn.overlay, &databases, time);
+            self.end_turn(&mut txn, (turn, true), &batch).await
+        };
+        match Box::pin(attempt()).await {
+            Ok(TurnResult::Committed) => FlushResponse::Done,
+            Err(LockError::Failed(Failure::TimedOut(text))) => FlushResponse::TimedOut(text.to_string()),
+            Ok(_) | Err(LockError::Failed(Failure::NotFirst | Failure::Deposed | Failure::Moved)) => {
+                FlushResponse::NotLeader
+            }
+            Err(LockError::Failed(failure)) => FlushResponse::Unavailable(failure.to_string()),
+            Err(LockError::TooLarge | LockError::NeedsGlobalLog) => FlushResponse::NotLeader,
+        }
+    }
+}
+
+impl ExecutorTask {
+    /// Has the cluster agree on the flushes in the log. A replica accepts a message only under its sender's topology, so
+    /// it has applied them when it unlocks.
+    pub(super) async fn complete_flushes(&mut self) -> Result<(), Failure> {
+        let (cluster, Some(term)) = (&self.cluster, &mut self.state.term) else { return Ok(()) };
+        let is_agreed = |database, time: Time| cluster.view().topology.flushed_to(database) >= time.0;
+        while let Some((&database, &time)) = term.flushes.first_key_value() {
+            if !is_agreed(database, time) {
+                let is_all = (0..cluster.databases()).all(|other| term.flushes.get(&Database(other)) >= Some(&time));
+                let agreed = cluster.members().flush(Some(database).filter(|_| !is_all), time).await;
+                agreed.map_err(|failure| {
+                    let text =
+                        format!("a flush is committed and keeps its keys locked, but is not complete: {failure}");
+                    Failure::TimedOut(text.into())
+                })?;
+            }
+            term.flushes.remove(&database);
+        }
+        Ok(())
+    }
+}

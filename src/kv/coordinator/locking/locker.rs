@@ -1,0 +1,250 @@
+//! The locking phase of a batch: asks the replicas for the locks of its keys until each is locked or has failed.
+//!
+//! Invariant: only answers to one message are counted together, within one request timeout and one topology. *Breaks
+//! otherwise:* b answers, is restored from a backup and syncs with a; only then is a locked, and b counts without a lock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_model::causality::{Ballot, Time};
+use annulus_model::quorum::{ConsistencyLevel, QuorumOp};
+use tokio::time::Instant;
+
+use crate::coordinator::cluster::ClusterStats;
+use crate::coordinator::leader::owned_key;
+use crate::coordinator::locking::batch::{Refusal, TurnRequest};
+use crate::coordinator::locking::delivery::Nodes;
+use crate::coordinator::locking::executor::{Answer, ExecutorTask, is_away};
+use crate::coordinator::locking::message::{Blob, KeyRequest, KeyResponse};
+use crate::coordinator::locking::quorum::{NotLocked, Vote, count_votes};
+use crate::coordinator::replicated::add_majority_hint;
+use crate::coordinator::{Cluster, ClusterView};
+use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, LockedKey, Sequence};
+
+/// The pause in milliseconds before each further request for keys that are not locked yet.
+const PAUSES_MS: [u64; 7] = [0, 1, 2, 4, 8, 16, 32];
+/// Requests after which a large collection counts as lagging. Until then its deltas may just be in flight.
+const LAGGING_AFTER: usize = 3;
+/// How often the replicas that have not answered are checked for signs of life.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A key that is not locked yet.
+struct WantedKey {
+    cell: Blob,
+    partition: PartitionId,
+    votes: Vec<Vote>,
+    /// The replicas that have answered that they cannot lead its partition now.
+    declined: Nodes,
+    result: Result<LockedKey, NotLocked>,
+}
+
+/// What a batch has locked or failed to lock.
+pub(super) struct BatchKeys {
+    pub(super) batch: Sequence,
+    /// `None` for a key that is wanted or locked.
+    keys: BTreeMap<Blob, Option<Refusal>>,
+    wanted: Vec<WantedKey>,
+    wanted_databases: DatabaseSet,
+    pub(super) databases: DatabaseSet,
+    database_refusal: Option<Refusal>,
+    /// The nodes that have granted the wanted databases.
+    database_grants: Vec<NodeNumber>,
+    /// The nodes that were asked for locks.
+    pub(super) asked: BTreeSet<NodeNumber>,
+}
+
+impl BatchKeys {
+    pub(super) fn new(batch: Sequence) -> BatchKeys {
+        let (keys, wanted, wanted_databases, databases, database_refusal, database_grants, asked) = Default::default();
+        BatchKeys { batch, keys, wanted, wanted_databases, databases, database_refusal, database_grants, asked }
+    }
+
+    /// The number of keys so far.
+    pub(super) fn len(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Adds what `request` needs to the next round.
+    pub(super) fn want(&mut self, request: &TurnRequest) {
+        for (partition, cell) in &request.cells {
+            if !self.keys.contains_key(cell) {
+                self.keys.insert(cell.clone(), None);
+                let (result, votes, declined) = (Err(NotLocked::NoQuorum(None)), Vec::new(), Nodes::new());
+                self.wanted.push(WantedKey { cell: cell.clone(), partition: *partition, votes, declined, result });
+            }
+        }
+        if !self.databases.includes(request.databases) && self.database_refusal.is_none() {
+            self.wanted_databases = self.wanted_databases.union(request.databases);
+        }
+    }
+
+    /// Whether the last round has locked everything that `request` needs.
+    pub(super) fn has_all(&self, request: &TurnRequest) -> bool {
+        self.databases.includes(request.databases)
+            && request.cells.iter().all(|(_, cell)| self.keys.get(cell).is_some_and(Option::is_none))
+    }
+
+    /// Why `request` cannot run in this batch.
+    pub(super) fn refusal(&self, request: &TurnRequest) -> Option<Refusal> {
+        let mut refusals = request.cells.iter().filter_map(|(_, cell)| self.keys.get(cell)?.clone());
+        let refusal = refusals.next().map(|first| match first {
+            Refusal::Lagging(mut keys) => {
+                keys.extend(refusals.flat_map(|it| if let Refusal::Lagging(more) = it { more } else { Vec::new() }));
+                Refusal::Lagging(keys)
+            }
+            first => first,
+        });
+        refusal.or_else(|| self.database_refusal.clone().filter(|_| !self.databases.includes(request.databases)))
+    }
+
+    fn is_decided(&self) -> bool {
+        self.wanted_databases.is_empty() && self.wanted.iter().all(|key| key.result.is_ok())
+    }
+
+    /// Fails what too few replicas are reachable for.
+    fn fail_unavailable(&mut self, cluster: &Cluster, view: &ClusterView) {
+        let check = |partition| check_reachable(cluster, view, (ConsistencyLevel::Quorum, partition));
+        let refusal = |failure| Refusal::Failed(add_majority_hint(failure));
+        self.wanted.retain(|key| {
+            let Err(failure) = check(key.partition) else { return true };
+            self.keys.insert(key.cell.clone(), Some(refusal(failure)));
+            false
+        });
+        if !self.wanted_databases.is_empty()
+            && let Err(failure) = (0..view.topology.layout().partitions()).map(PartitionId).try_for_each(check)
+        {
+            (self.wanted_databases, self.database_refusal) = (DatabaseSet::default(), Some(refusal(failure)));
+        }
+    }
+
+    /// The keys to ask each node for.
+    fn requests(&self, cluster: &Cluster, view: &ClusterView) -> BTreeMap<NodeNumber, Vec<KeyRequest>> {
+        let mut requests = BTreeMap::<_, Vec<_>>::new();
+        if !self.wanted_databases.is_empty() {
+            requests.extend(view.topology.members().iter().map(|member| (member.number, Vec::new())));
+        }
+        for WantedKey { cell, partition, declined, result, .. } in &self.wanted {
+            let placement = view.placement(*partition);
+            let leader = cluster.leader_candidates(placement).into_iter().find(|node| !declined.contains(node));
+            let greatest = if let Err(NotLocked::NoQuorum(greatest)) = result { *greatest } else { None };
+            let promise = greatest.filter(|ballot: &Ballot| ballot.epoch() == placement.changed);
+            for node in placement.nodes() {
+                let request = KeyRequest { cell: cell.clone(), is_leader: Some(node) == leader, promise };
+                requests.entry(node).or_default().push(request);
+            }
+        }
+        requests
+    }
+
+    /// Counts an answer to the requests that were made under `view`.
+    fn count(&mut self, task: &ExecutorTask, view: &ClusterView, Answer { node, response, .. }: Answer) {
+        let Some(response) = response else { return };
+        if !response.counts {
+            return self.wanted.iter_mut().for_each(|key| key.declined.push(node));
+        }
+        let disk_full: Option<Arc<str>> = response.disk_full.map(Arc::from);
+        let asked = self.wanted.iter_mut().filter(|key| view.placement(key.partition).includes(node));
+        for (key, response) in asked.zip(response.keys).filter(|(key, _)| key.result.is_err()) {
+            key.declined.extend(matches!(&response, KeyResponse::Granted(grant) if !grant.may_lead).then_some(node));
+            key.votes.push(Vote { node, response, disk_full: disk_full.clone() });
+            let requirement = view.requirement(ConsistencyLevel::Quorum, key.partition);
+            let is_current = |locked: &LockedKey| locked.ballot.epoch() == view.placement(key.partition).changed;
+            key.result = match count_votes(&requirement, task.cluster.me(), &key.votes) {
+                Ok(locked) if !is_current(&locked) => Err(NotLocked::NoQuorum(None)),
+                result => result,
+            };
+        }
+        if let Some(newest) = response.databases {
+            task.coordinator.replica.clock().observe(Time(newest), task.cluster.options().max_skew);
+            self.database_grants.push(node);
+            let is_granted = |partition| {
+                let requirement = view.requirement(ConsistencyLevel::Quorum, PartitionId(partition));
+                requirement.shortfall(QuorumOp::Write, requirement.set_of(self.database_grants.clone())).is_none()
+            };
+            if (0..view.topology.layout().partitions()).all(is_granted) {
+                self.databases = self.databases.union(std::mem::take(&mut self.wanted_databases));
+            }
+        }
+    }
+
+    /// Ends the round with this number. Returns the keys that it has locked, and keeps those worth asking for again.
+    fn end_round(&mut self, log: PartitionId, (round, is_last): (usize, bool)) -> Vec<(Blob, LockedKey)> {
+        let mut locked = Vec::new();
+        self.database_grants.clear();
+        if is_last && !std::mem::take(&mut self.wanted_databases).is_empty() {
+            self.database_refusal = Some(Refusal::Later);
+        }
+        for WantedKey { cell, partition, declined, result, .. } in std::mem::take(&mut self.wanted) {
+            let refusal = match result {
+                Ok(key) => {
+                    locked.push((cell, key));
+                    continue;
+                }
+                Err(NotLocked::Conflict) if log != GLOBAL_LOG => Refusal::Conflict,
+                Err(NotLocked::TooLarge) => Refusal::TooLarge,
+                Err(NotLocked::Failed(failure)) => Refusal::Failed(failure),
+                Err(NotLocked::Lagging) if round >= LAGGING_AFTER || is_last => {
+                    Refusal::Lagging(owned_key(&cell.0).into_iter().collect())
+                }
+                Err(_) if is_last => Refusal::Later,
+                result @ Err(_) => {
+                    self.wanted.push(WantedKey { cell, partition, votes: Vec::new(), declined, result });
+                    continue;
+                }
+            };
+            self.keys.insert(cell, Some(refusal));
+        }
+        locked
+    }
+}
+
+/// Fails unless enough replicas of a partition are reachable for a level.
+pub(super) fn check_reachable(
+    cluster: &Cluster,
+    view: &ClusterView,
+    (level, partition): (ConsistencyLevel, PartitionId),
+) -> Result<(), Failure> {
+    let requirement = view.requirement(level, partition);
+    let up = requirement.set_of(requirement.nodes().iter().copied().filter(|node| cluster.is_reachable(*node)));
+    let Some(short) = requirement.shortfall(QuorumOp::Write, up) else { return Ok(()) };
+    ClusterStats::add(&cluster.stats().unavailable, 1);
+    Err(Failure::Unavailable(short.describe(&view.quorum_topology).into()))
+}
+
+impl ExecutorTask {
+    /// Locks the wanted keys and databases, and returns the keys that are newly locked.
+    pub(super) async fn lock(&mut self, keys: &mut BatchKeys) -> Vec<(Blob, LockedKey)> {
+        let (mut locked, deadline) = (Vec::new(), Instant::now() + self.cluster.options().timeout);
+        for round in 1.. {
+            let view = self.cluster.view();
+            keys.fail_unavailable(&self.cluster, &view);
+            if keys.is_decided() {
+                break;
+            }
+            let requests = (keys.requests(&self.cluster, &view), keys.wanted_databases);
+            keys.asked.extend(requests.0.keys());
+            let (message, mut silent) = self.send(&view, Some(keys.batch.number), requests);
+            while !keys.is_decided() && silent.iter().any(|node| !is_away(&self.cluster, *node)) {
+                let answer = self.next_event(deadline.min(Instant::now() + CHECK_INTERVAL)).await;
+                if Instant::now() >= deadline {
+                    break;
+                }
+                if let Some(answer) = answer.filter(|answer| answer.message == message) {
+                    silent.remove(&answer.node);
+                    keys.count(self, &view, answer);
+                }
+            }
+            drop(view);
+            let is_leader = self.coordinator.ballot(&self.cluster, self.executor.log) == Some(keys.batch.ballot);
+            let pause = PAUSES_MS.get(round - 1).filter(|_| is_leader && Instant::now() < deadline);
+            locked.extend(keys.end_round(self.executor.log, (round, pause.is_none())));
+            let until = Instant::now() + Duration::from_millis(pause.copied().unwrap_or_default());
+            while !keys.is_decided() && Instant::now() < until {
+                self.next_event(until).await;
+            }
+        }
+        locked
+    }
+}

@@ -1,0 +1,239 @@
+//! The messages between executors and replicas, encoded with postcard.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
+use annulus_model::causality::{Ballot, Time};
+use serde::de::{DeserializeOwned, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use tokio::time::Instant;
+
+use crate::coordinator::forward::probe_liveness;
+use crate::coordinator::leader::encode;
+use crate::coordinator::{Cluster, Coordinator};
+use crate::peer::CallContext;
+use crate::replica::{ChunkRequest, DatabaseSet, GLOBAL_LOG, Sequence};
+use crate::wire::{PeerMessage, PeerResponse, RefusalReason};
+
+/// Topic of inter-node messages about transactions.
+pub const TXN_TOPIC: u8 = 6;
+
+/// Bytes that are copied as a whole, where serde would encode them one by one.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::coordinator) struct Blob(pub(super) Arc<[u8]>);
+
+impl From<&[u8]> for Blob {
+    fn from(bytes: &[u8]) -> Blob {
+        Blob(bytes.into())
+    }
+}
+
+impl Serialize for Blob {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for Blob {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Blob, D::Error> {
+        struct BlobVisitor;
+        impl Visitor<'_> for BlobVisitor {
+            type Value = Blob;
+
+            fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+                formatter.write_str("bytes")
+            }
+
+            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Blob, E> {
+                Ok(bytes.into())
+            }
+        }
+        deserializer.deserialize_bytes(BlobVisitor)
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum TxnRequest {
+    /// From an executor to a replica. The answer is a [`LockResponse`].
+    Lock(LockRequest),
+    /// From a replica whose locks of `batch` have lasted long: send a [`LockRequest`] to `node`.
+    Resolve { log: PartitionId, node: NodeNumber, batch: Sequence },
+    /// Recover the log under a ballot greater than this one, and report which batches are committed.
+    History(PartitionId, Ballot),
+    /// The answer is a prefix of the chunks, or none if the collection has changed.
+    Chunks(ChunkRequest),
+    /// Flush one database, or all, at this time or later. The answer is a [`FlushResponse`].
+    Flush(Option<Database>, u64),
+}
+
+impl TxnRequest {
+    /// The log whose leader has to serve it, if any.
+    pub(super) fn led_log(&self) -> Option<PartitionId> {
+        match self {
+            TxnRequest::Resolve { log, .. } | TxnRequest::History(log, _) => Some(*log),
+            TxnRequest::Flush(..) => Some(GLOBAL_LOG),
+            TxnRequest::Lock(_) | TxnRequest::Chunks(_) => None,
+        }
+    }
+}
+
+/// The state of a log as it concerns one replica. It may be repeated.
+#[derive(Serialize, Deserialize)]
+pub(super) struct LockRequest {
+    pub(super) log: PartitionId,
+    /// A replica ignores the locks of a message that is older than one it has applied.
+    pub(super) sequence: Sequence,
+    /// Committed records with their engine keys, in order. They are merged before anything is unlocked.
+    pub(super) records: Vec<(Blob, Blob)>,
+    /// The number of the running batch. The locks of all others are released.
+    pub(super) batch: Option<u64>,
+    /// Keys to lock and read, in addition to those that the batch has locked.
+    pub(super) keys: Vec<KeyRequest>,
+    pub(super) databases: DatabaseSet,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct KeyRequest {
+    pub(super) cell: Blob,
+    /// Whether the receiver should take over the key's partition if it does not lead it.
+    pub(super) is_leader: bool,
+    /// A ballot to promise first, because the replicas' promises differed.
+    pub(super) promise: Option<Ballot>,
+}
+
+/// Sent once the records and the locks are durable.
+#[derive(Serialize, Deserialize)]
+pub(super) struct LockResponse {
+    /// False if the replica is quarantined. Nothing that it stores or answers counts then.
+    pub(super) counts: bool,
+    /// The ballot of the last message that it has applied.
+    pub(super) ballot: Ballot,
+    /// One for each requested key, or none if the message was outdated.
+    pub(super) keys: Vec<KeyResponse>,
+    /// If the databases are granted: an upper bound on the times of its versions.
+    pub(super) databases: Option<u64>,
+    /// Its error for writes that need space.
+    pub(super) disk_full: Option<String>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) enum KeyResponse {
+    Granted(Grant),
+    /// Another log has locked the key.
+    Conflict,
+    /// The response has no room for the record.
+    TooLarge,
+    /// The record cannot be read.
+    Failed(String),
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Grant {
+    pub(super) promised: Option<Ballot>,
+    /// Whether the replica leads the key's partition under that ballot.
+    pub(super) is_leader: bool,
+    /// False while it leaves the partition to the next replica.
+    pub(super) may_lead: bool,
+    pub(super) floor: u64,
+    /// The record as stored, without flushed versions. Empty if there is none.
+    pub(super) record: Blob,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum FlushResponse {
+    Done,
+    NotLeader,
+    Unavailable(String),
+    TimedOut(String),
+}
+
+/// Why a request has no answer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NoAnswer {
+    /// It was not executed.
+    Refused,
+    /// It was not executed, because the node cannot lead the log now.
+    CannotLead,
+    /// It may have been executed.
+    Unknown,
+}
+
+impl Coordinator {
+    /// Sends `request` at once, under `epoch`, and returns a future for the answer.
+    pub(super) fn call_txn<T: DeserializeOwned>(
+        self: &Arc<Self>,
+        cluster: &Arc<Cluster>,
+        (node, epoch, limit): (NodeNumber, Epoch, Duration),
+        request: &TxnRequest,
+    ) -> impl Future<Output = Result<T, NoAnswer>> + use<T> {
+        let now = Instant::now();
+        let terms = CallContext { epoch, time: self.replica.clock().hlc_now(), now, deadline: now + limit };
+        let sent = cluster.members().request(node, &PeerMessage::cold(TXN_TOPIC, &encode(request)), &terms);
+        let (coordinator, cluster) = (Arc::clone(self), Arc::clone(cluster));
+        async move {
+            let answer = sent.map_err(|_| NoAnswer::Refused)?.await;
+            let frame =
+                answer.map_err(|error| if error.maybe_sent() { NoAnswer::Unknown } else { NoAnswer::Refused })?;
+            coordinator.replica.clock().observe(frame.header.time, cluster.options().max_skew);
+            match PeerResponse::decode(&frame) {
+                Ok(PeerResponse::Cold { topic: TXN_TOPIC, bytes }) => {
+                    postcard::from_bytes(bytes).map_err(|_| NoAnswer::Unknown)
+                }
+                Ok(PeerResponse::Refused(refused)) => {
+                    if refused.refusal.reason == RefusalReason::OtherEpoch {
+                        cluster.members().on_topology_mismatch(node, refused.payload);
+                    }
+                    let cannot_lead = refused.refusal.reason == RefusalReason::NotMember;
+                    Err(if cannot_lead { NoAnswer::CannotLead } else { NoAnswer::Refused })
+                }
+                _ => Err(NoAnswer::Unknown),
+            }
+        }
+    }
+
+    /// Sends `request` under the current epoch and waits up to `limit` for the answer.
+    pub(super) async fn ask_txn<T: DeserializeOwned>(
+        &self,
+        cluster: &Cluster,
+        (node, limit): (NodeNumber, Duration),
+        request: &TxnRequest,
+    ) -> Result<T, NoAnswer> {
+        let (coordinator, cluster) = cluster.owned().ok_or(NoAnswer::Refused)?;
+        let epoch = cluster.view().topology.epoch();
+        coordinator.call_txn(&cluster, (node, epoch, limit), request).await
+    }
+
+    /// Sends `request` to the first leader candidate of `log` that can lead it. Returns `None` if that is this node.
+    pub(super) async fn ask_leader<T: DeserializeOwned>(
+        &self,
+        cluster: &Cluster,
+        (log, limit): (PartitionId, Duration),
+        request: &TxnRequest,
+    ) -> Option<Result<T, NoAnswer>> {
+        let (candidates, epoch) = (self.partition_leaders(log), self.epoch());
+        for node in candidates {
+            let now = Instant::now();
+            let terms = CallContext { epoch, time: Time::ZERO, now, deadline: now + limit };
+            if node == cluster.me() {
+                return None;
+            }
+            if !probe_liveness(cluster, node, &terms).await {
+                return Some(Err(NoAnswer::Refused));
+            }
+            match self.ask_txn(cluster, (node, limit), request).await {
+                Err(NoAnswer::CannotLead) => {}
+                answer => return Some(answer),
+            }
+        }
+        Some(Err(NoAnswer::CannotLead))
+    }
+}
+
+impl Cluster {
+    /// Owned references for a task, unless the node is shutting down.
+    pub(super) fn owned(&self) -> Option<(Arc<Coordinator>, Arc<Cluster>)> {
+        self.executors().coordinator.get()?.upgrade().zip(self.weak_self())
+    }
+}

@@ -1,0 +1,82 @@
+//! Transactions on several keys of any partitions: two-phase locking on a majority of each key's replicas, and a redo
+//! log. `docs/architecture/transactions.md` has the rules and why each is needed.
+//!
+//! Each partition has a transaction log, and its leader is that log's *executor*. It runs transactions in batches:
+//!
+//! ```text
+//! recover   once per ballot: read the log from a majority and write it again       log.rs
+//! lock      lock and read the keys of all waiting transactions                     locker.rs, quorum.rs
+//! run       each in turn, on an overlay; if they missed keys, lock those and rerun batch.rs, txn.rs, turn.rs
+//! commit    write the batch's records to the log, on a majority; reply             batch.rs
+//! release   send the records to the replicas, which then unlock                    delivery.rs
+//! ```
+//!
+//! `executor.rs` has the task that drives these steps, `serve.rs` the replica's side, and `wait.rs` what other commands do
+//! at a locked key.
+//!
+//! Invariant: a replica never has to learn whether a batch has committed. Any later message of the log carries the
+//! records that it needs, and releases it.
+
+mod batch;
+mod delivery;
+mod executor;
+mod flush;
+mod locker;
+mod log;
+mod message;
+mod quorum;
+mod serve;
+mod turn;
+mod txn;
+mod wait;
+
+pub use message::TXN_TOPIC;
+pub use turn::TxnTurn;
+pub use txn::{LockError, LockingTxn, TurnResult};
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+
+use annulus_base::types::PartitionId;
+use annulus_model::membership::WireFormat;
+
+use crate::coordinator::locking::executor::Executor;
+use crate::coordinator::{Cluster, Coordinator};
+
+/// This node's executors.
+pub(super) struct Executors {
+    /// Runs the executors' tasks.
+    coordinator: OnceLock<Weak<Coordinator>>,
+    logs: Box<[OnceLock<Arc<Executor>>]>,
+    is_supported: AtomicBool,
+    /// Reads of other nodes that wait for a lock here.
+    waiting_reads: AtomicUsize,
+}
+
+impl Executors {
+    pub(super) fn new(partitions: u16) -> Executors {
+        let (coordinator, is_supported, waiting_reads) = Default::default();
+        Executors { coordinator, logs: (0..partitions).map(|_| OnceLock::new()).collect(), is_supported, waiting_reads }
+    }
+
+    /// Sets the coordinator that runs the executors.
+    pub(super) fn attach(&self, coordinator: &Arc<Coordinator>) {
+        self.coordinator.get_or_init(|| Arc::downgrade(coordinator));
+    }
+
+    fn get(&self, log: PartitionId) -> Option<&Arc<Executor>> {
+        Some(self.logs.get(usize::from(log.0))?.get_or_init(|| Executor::new(log)))
+    }
+}
+
+impl Cluster {
+    /// Whether transactions lock their keys on the replicas, which they do once all members support that.
+    #[must_use]
+    pub fn has_locks(&self) -> bool {
+        let is_supported = &self.executors().is_supported;
+        if !is_supported.load(Ordering::Relaxed) && self.members().all_support(WireFormat::LOCKS) {
+            is_supported.store(true, Ordering::Relaxed);
+        }
+        is_supported.load(Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,242 @@
+//! The replica's side of transactions: merges committed records, releases and grants locks, and reads the locked keys.
+//!
+//! Invariant: nothing is unlocked unless all records of the same message were merged.
+//! Invariant: the response is sent only once the records, the locks and everything that it shows are durable.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_base::types::PartitionId;
+use annulus_model::causality::{RecordDraft, RecordView, Time};
+use annulus_storage::Update;
+use tokio::time::{Instant, timeout};
+
+use crate::coordinator::leader::encode;
+use crate::coordinator::locking::message::{
+    Blob, Grant, KeyRequest, KeyResponse, LockRequest, LockResponse, TXN_TOPIC, TxnRequest,
+};
+use crate::coordinator::member_service::{CellLoader, refusal_for, refusal_message};
+use crate::coordinator::{Cluster, CommitQueue, Coordinator, StallTimer};
+use crate::replica::{
+    Acquired, Committed, Failure, GLOBAL_LOG, MAX_TXN_BYTES, MergeResult, RecordOrigin, Replica, Sequence, decode_key,
+};
+use crate::wire::{PeerMessage, RefusalReason};
+
+/// How long the next batch waits for the commands that waited for the last one.
+const WAITERS_TIMEOUT: Duration = Duration::from_millis(10);
+/// How often a replica tries to take over the partitions of a request.
+const TAKEOVER_ATTEMPTS: usize = 3;
+
+impl Coordinator {
+    /// Answers a message of [`TXN_TOPIC`] from a member.
+    pub(in crate::coordinator) async fn serve_txn_request(
+        &self,
+        (cluster, queue): (&Cluster, &Arc<CommitQueue>),
+        bytes: &[u8],
+        deadline: Instant,
+    ) -> PeerMessage {
+        let request = postcard::from_bytes::<TxnRequest>(bytes);
+        if request.as_ref().ok().and_then(TxnRequest::led_log).is_some_and(|log| !self.may_lead(log)) {
+            return refusal_message(RefusalReason::NotMember, "this node cannot lead the transaction log now");
+        }
+        let answer = match request {
+            Ok(TxnRequest::Lock(request)) => {
+                self.apply_lock_request(cluster, &request, (Some(queue), deadline)).await.map(|it| encode(&it))
+            }
+            Ok(TxnRequest::Resolve { log, node, batch }) => {
+                self.resend_state(cluster, log, (node, batch), Some(queue));
+                Ok(Vec::new())
+            }
+            Ok(TxnRequest::History(log, after)) => {
+                self.log_history(cluster, (log, after), Some(queue)).await.map(|history| encode(&history))
+            }
+            Ok(TxnRequest::Chunks(request)) => self.local_chunks(request).await.map(|chunks| encode(&chunks)),
+            Ok(TxnRequest::Flush(database, time)) => {
+                Ok(encode(&self.execute_flush(cluster, (database, Time(time)), Some(queue)).await))
+            }
+            Err(_) => return refusal_message(RefusalReason::Malformed, "invalid transaction message"),
+        };
+        match answer {
+            Ok(bytes) => PeerMessage::cold_answer(TXN_TOPIC, &bytes),
+            Err(failure) => {
+                let text = failure.to_string();
+                refusal_message(refusal_for(&failure, &text).reason, &text)
+            }
+        }
+    }
+
+    /// Applies a request of the executor, which may be this node's.
+    pub(super) async fn apply_lock_request(
+        &self,
+        cluster: &Cluster,
+        request: &LockRequest,
+        (queue, deadline): (Option<&Arc<CommitQueue>>, Instant),
+    ) -> Result<LockResponse, Failure> {
+        let applied = self.replica.locks().applied(request.log).filter(|_| self.is_valid(request));
+        // The mutex is fair, so the requests of one executor are applied in the order of their arrival.
+        let mut applied = applied.ok_or_else(|| Failure::Refused("invalid lock request".into()))?.lock().await;
+        if Instant::now() >= deadline {
+            return Err(Failure::Busy { waited_ms: 0 });
+        }
+        let counted_before = cluster.counts_in_quorum();
+        self.merge_committed(request).await?;
+        let mut acquired = None;
+        if *applied < Some(request.sequence) {
+            *applied = Some(request.sequence);
+            acquired = Some(self.replace_locks(request).await?);
+        }
+        let ballot = applied.unwrap_or(request.sequence).ballot;
+        drop(applied);
+        queue.into_iter().for_each(|queue| queue.start_commit(self.replica.visible_lsn()));
+        let (mut keys, mut databases) = (Vec::new(), None);
+        if let Some(acquired) = acquired {
+            self.prepare_ballots(cluster, &request.keys, (queue, deadline)).await?;
+            keys = self.read_locked_keys(cluster, &request.keys, &acquired.cells).await;
+            databases = acquired.databases.then(|| self.replica.max_dot_time().0);
+        }
+        let disk_full = self.replica.engine().check_space().err().map(|error| error.to_string());
+        self.await_durable(self.replica.visible_lsn(), queue).await?;
+        Ok(LockResponse { counts: counted_before && cluster.counts_in_quorum(), ballot, keys, databases, disk_full })
+    }
+
+    /// Whether all keys are well-formed and belong to the request's log.
+    fn is_valid(&self, request: &LockRequest) -> bool {
+        let is_valid = |cell: &Blob| {
+            let key = decode_key(&cell.0).filter(|key| key.database.is_stored());
+            key.is_some_and(|key| *cell.0 == Replica::cell(key.database, key.key))
+                && (request.log == GLOBAL_LOG || self.replica.partition_of_cell(&cell.0) == request.log)
+        };
+        request.records.iter().all(|(cell, _)| is_valid(cell)) && request.keys.iter().all(|key| is_valid(&key.cell))
+    }
+
+    async fn merge_committed(&self, request: &LockRequest) -> Result<(), Failure> {
+        let mut loader = CellLoader::new(self);
+        for (index, (Blob(cell), Blob(record))) in request.records.iter().enumerate() {
+            let record = RecordView::decode(record).map_err(|error| Failure::Refused(error.to_string().into()))?;
+            let is_locked = self.replica.locks().is_locked_by(request.log, cell);
+            // A lock has kept tombstone collection away from the key, however old the record is.
+            let origin = RecordOrigin {
+                fence: Time::ZERO,
+                latest: None,
+                may_be_late: !is_locked,
+                counts_for_quorum: true,
+                bootstrap_source: None,
+                commit: Some(Committed { is_locked }),
+            };
+            let upcoming = || request.records[index + 1..].iter().map(|(cell, _)| cell.0.to_vec()).collect();
+            match loader.merge(cell, &upcoming, (&record, origin)).await {
+                Ok(MergeResult::Busy | MergeResult::Cold) => return Err(Failure::Busy { waited_ms: 0 }),
+                Err(failure) if is_locked => return Err(failure),
+                // A replica without the lock is repaired like one that has missed any other write.
+                Ok(_) | Err(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Releases the locks of the log's earlier batches, adds those of `request`, and stores the result.
+    async fn replace_locks(&self, request: &LockRequest) -> Result<Acquired, Failure> {
+        let (locks, log) = (self.replica.locks(), request.log);
+        let batch = request.batch.map(|number| Sequence { number, ..request.sequence });
+        let released = locks.release(log, batch);
+        if let Some(released) = released.as_ref().filter(|_| batch.is_some()) {
+            drop(timeout(WAITERS_TIMEOUT, released.await_waiters()).await);
+        }
+        let cells = request.keys.iter().map(|key| (self.replica.partition_of_cell(&key.cell.0), &*key.cell.0));
+        let acquired = locks.acquire((log, batch.unwrap_or(request.sequence)), cells, request.databases);
+        if locks.is_stored(log) && released.is_none() {
+            return Ok(acquired);
+        }
+        let (mut fetched, mut stall_timer) = (Vec::new(), StallTimer::default());
+        loop {
+            match self.replica.store_locks((log, request.sequence), &fetched)? {
+                Update::Done(_) => return Ok(acquired),
+                Update::Cold => fetched = self.fetch_some(vec![Replica::lock_cell(log)]).await?,
+                Update::Stalled => stall_timer.wait().await?,
+            }
+        }
+    }
+
+    /// Promises the requested ballots, and takes over the partitions that this node is asked to lead.
+    async fn prepare_ballots(
+        &self,
+        cluster: &Cluster,
+        keys: &[KeyRequest],
+        (queue, deadline): (Option<&Arc<CommitQueue>>, Instant),
+    ) -> Result<(), Failure> {
+        let partition_of = |key: &KeyRequest| self.replica.partition_of_cell(&key.cell.0);
+        let promises: Vec<_> = keys.iter().filter_map(|key| Some((partition_of(key), key.promise?))).collect();
+        if !promises.is_empty() {
+            self.promise(cluster, promises).await?;
+        }
+        let mut led: Vec<PartitionId> = keys.iter().filter(|key| key.is_leader).map(partition_of).collect();
+        for _ in 0..TAKEOVER_ATTEMPTS {
+            led.retain(|partition| {
+                let view = cluster.view();
+                let placement = view.placement(*partition);
+                !self.is_ready_leader(cluster, *partition)
+                    && cluster.coordinates(placement)
+                    && cluster.may_be_leader(&view, placement, false)
+            });
+            if led.is_empty() || Instant::now() >= deadline {
+                break;
+            }
+            led.sort_unstable();
+            led.dedup();
+            for partition in &led {
+                if self.ballot(cluster, *partition).is_none() {
+                    Box::pin(self.take_leadership(cluster, *partition)).await?;
+                }
+            }
+            if let Err(failure) = self.recover(cluster, led.clone(), queue).await {
+                tracing::debug!(%failure, "cannot recover the previous leader's transaction log now");
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether this node is a replica of `partition` that is neither quarantined nor catching up.
+    #[must_use]
+    pub fn may_lead(&self, partition: PartitionId) -> bool {
+        let is_valid = partition.0 < self.replica.layout().partitions();
+        is_valid && self.cluster().is_some_and(|cluster| cluster.coordinates(cluster.view().placement(partition)))
+    }
+
+    /// Whether this node leads `partition` and may compute from its keys.
+    fn is_ready_leader(&self, cluster: &Cluster, partition: PartitionId) -> bool {
+        self.ballot(cluster, partition).is_some_and(|ballot| cluster.txn_logs().is_recovered(partition, ballot))
+    }
+
+    async fn read_locked_keys(&self, cluster: &Cluster, keys: &[KeyRequest], granted: &[bool]) -> Vec<KeyResponse> {
+        let (replica, mut loader) = (&self.replica, CellLoader::new(self));
+        let (mut responses, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+        for (index, (KeyRequest { cell: Blob(cell), .. }, is_granted)) in keys.iter().zip(granted).enumerate() {
+            if !is_granted || bytes > MAX_TXN_BYTES {
+                responses.push(if *is_granted { KeyResponse::TooLarge } else { KeyResponse::Conflict });
+                continue;
+            }
+            // Read before the record, so that no result of a lower ballot arrives unseen.
+            let partition = replica.partition_of_cell(cell);
+            let (promised, floor) = (replica.leadership().promised(partition), replica.gc().floor(partition).0);
+            let (mut record, mut is_pending) = (Vec::new(), false);
+            let upcoming = || keys[index + 1..].iter().map(|key| key.cell.0.to_vec()).collect();
+            let visit = &mut |found: &RecordView<'_>| {
+                if found.entries().len() > 0 {
+                    RecordDraft::from_record(found).encode(&mut record);
+                }
+                is_pending = replica.txn_log().has_pending_record(partition, cell);
+            };
+            responses.push(match loader.read(cell, &upcoming, visit).await {
+                Ok(_) => {
+                    bytes += record.len();
+                    let is_own = promised.is_some() && self.ballot(cluster, partition) == promised;
+                    let is_leader = is_own && !is_pending && self.is_ready_leader(cluster, partition);
+                    let may_lead = is_leader || self.may_lead(partition);
+                    KeyResponse::Granted(Grant { promised, is_leader, may_lead, floor, record: record[..].into() })
+                }
+                Err(failure) => KeyResponse::Failed(failure.to_string()),
+            });
+        }
+        responses
+    }
+}

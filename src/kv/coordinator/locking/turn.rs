@@ -1,0 +1,182 @@
+//! A transaction's turn on the overlay: runs its operations, and fetches what they found missing.
+
+use std::sync::Arc;
+
+use annulus_base::types::{Database, Lsn, NodeNumber};
+use annulus_model::causality::{RecordView, Time};
+use annulus_model::quorum::ConsistencyLevel;
+use futures_util::future::try_join_all;
+use tokio::sync::OwnedMutexGuard;
+
+use crate::coordinator::batch::NextRequest;
+use crate::coordinator::leader::owned_key;
+use crate::coordinator::locking::batch::OpenBatch;
+use crate::coordinator::locking::message::{Blob, TxnRequest};
+use crate::coordinator::receipt::{ReplicaAnswer, newest_dot};
+use crate::coordinator::request::BatchRequest;
+use crate::coordinator::{Batch, Cluster, Coordinator, GlobalRequest, TxnView};
+use crate::replica::{
+    Attempt, ChunkRequest, Failure, MissingListing, Moment, Outcome, Overlay, PageLimit, PageRequest, Replica,
+    WatchState, WatchedKey,
+};
+
+/// Keys examined at once for a SCAN, so that a script that scans a whole database is rerun rarely.
+const LISTING_KEYS: usize = 1 << 16;
+
+/// Exclusive access to the overlay of a batch.
+pub struct TxnTurn {
+    pub(super) overlay: OwnedMutexGuard<Overlay>,
+}
+
+impl TxnTurn {
+    /// Returns the outcome of a request about whole databases, or `None` if the attempt has to run again.
+    fn run_global(
+        &mut self,
+        coordinator: &Coordinator,
+        (batch, input): (&mut Batch, &[u8]),
+        (database, global): (Database, GlobalRequest),
+    ) -> Option<Result<Outcome, Failure>> {
+        let (replica, overlay) = (&coordinator.replica, &mut *self.overlay);
+        let at_ms = replica.clock().expiry_time(batch.now()).own_ms();
+        let page = match global {
+            GlobalRequest::Page(PageRequest { cursor, limit, pattern, .. })
+                if !matches!(limit, PageLimit::First(_)) =>
+            {
+                let pattern = pattern.map(|pattern| batch.operand(pattern, input));
+                overlay.page((database, pattern), (cursor, limit), at_ms)?
+            }
+            GlobalRequest::RandomKey => overlay.random_key(database, replica.next_random(), at_ms)?,
+            GlobalRequest::Count => return overlay.count(database).map(|count| Ok(Outcome::Count(count))),
+            GlobalRequest::CountSlot(slot) => return Some(Ok(Outcome::Count(replica.count_in(slot, database)))),
+            GlobalRequest::Flush | GlobalRequest::FlushAll => {
+                let database = matches!(global, GlobalRequest::Flush).then_some(database);
+                replica.flush_overlay(overlay, &coordinator.cluster()?.flushed_databases(database), Time::ZERO);
+                return Some(Ok(Outcome::Written));
+            }
+            _ => Err(Failure::Refused("the command cannot run inside a transaction or script in a cluster".into())),
+        };
+        Some(page.map(|page| batch.store_page(&page)))
+    }
+}
+
+impl TxnView for TxnTurn {
+    fn try_apply(&mut self, coordinator: &Coordinator, batch: &mut Batch, input: &[u8]) -> bool {
+        let NextRequest { request, work, .. } = batch.next_request(input);
+        match *request {
+            BatchRequest::Cell(operation) => {
+                let applied = coordinator.replica.apply_to_overlay(&mut self.overlay, &operation, work);
+                batch.record_applied(applied).is_none()
+            }
+            BatchRequest::GlobalRequest(database, global) => {
+                let outcome = self.run_global(coordinator, (batch, input), (database, global));
+                outcome.map(|outcome| batch.push_outcome(outcome)).is_some()
+            }
+        }
+    }
+
+    fn check_watched(&mut self, replica: &Replica, watched: WatchedKey<'_>, now: Moment) -> WatchState {
+        match replica.has_changed_in_overlay(&mut self.overlay, watched, now) {
+            true => WatchState::Changed(Lsn(0)),
+            false => WatchState::Unchanged,
+        }
+    }
+
+    fn has_missing_chunks(&self) -> bool {
+        !self.overlay.attempt.missing_chunks.is_empty()
+    }
+
+    fn is_speculative(&self) -> bool {
+        self.overlay.attempt.is_speculative || self.overlay.attempt.has_missing_data()
+    }
+}
+
+impl Coordinator {
+    /// Adds chunks and listings to the overlay of `open`. Returns `false` if a collection cannot be read at the version
+    /// that the batch has locked.
+    pub(super) async fn fetch_missing(
+        &self,
+        cluster: &Cluster,
+        open: &OpenBatch,
+        (chunks, listing): (Vec<(Option<NodeNumber>, ChunkRequest)>, Option<MissingListing>),
+    ) -> Result<bool, Failure> {
+        let fetches = chunks.into_iter().map(|(source, request)| self.fetch_chunks(cluster, open, source, request));
+        let are_current = try_join_all(fetches).await?.into_iter().all(|is_current| is_current);
+        if let Some(listing) = listing.filter(|_| are_current) {
+            Box::pin(self.fetch_listing(cluster, open, listing)).await?;
+        }
+        Ok(are_current)
+    }
+
+    async fn fetch_chunks(
+        &self,
+        cluster: &Cluster,
+        open: &OpenBatch,
+        source: Option<NodeNumber>,
+        mut request: ChunkRequest,
+    ) -> Result<bool, Failure> {
+        while !request.chunks.is_empty() {
+            let chunks = match source {
+                None => self.local_chunks(request.clone()).await?,
+                Some(node) => {
+                    let (target, request) = ((node, cluster.options().timeout), TxnRequest::Chunks(request.clone()));
+                    self.ask_txn(cluster, target, &request).await.ok().flatten()
+                }
+            };
+            let Some(chunks) = chunks.filter(|chunks| (1..=request.chunks.len()).contains(&chunks.len())) else {
+                return Ok(false);
+            };
+            let mut overlay = open.overlay.lock().await;
+            for (cell, Blob(chunk)) in request.chunks.drain(..chunks.len()).zip(chunks) {
+                overlay.add_chunk(cell, chunk.to_vec());
+            }
+            if !overlay.fits(self.replica.max_pair_bytes()) {
+                return Err(Failure::ReadTooLarge);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Reads a prefix of the requested chunks, or returns `None` if the collection has changed.
+    pub(super) async fn local_chunks(&self, request: ChunkRequest) -> Result<Option<Vec<Blob>>, Failure> {
+        let replica = Arc::clone(&self.replica);
+        let chunks = self.on_pool(move || replica.read_chunks(&request)).await?;
+        Ok(chunks.map(|chunks| chunks.iter().map(|chunk| chunk[..].into()).collect()))
+    }
+
+    async fn fetch_listing(&self, cluster: &Cluster, open: &OpenBatch, missing: MissingListing) -> Result<(), Failure> {
+        match missing {
+            MissingListing::Count(database) => {
+                let count = self.count_cluster_keys(cluster, database).await?;
+                open.overlay.lock().await.add_count(database, count);
+            }
+            MissingListing::Keys { database, pattern, cursor, limit } => {
+                let limit = if let PageLimit::Examine(_) = limit { PageLimit::Examine(LISTING_KEYS) } else { limit };
+                let listing = self.list_locked_keys(cluster, (database, pattern), (cursor, limit)).await?;
+                open.overlay.lock().await.add_listing(listing);
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists the keys of a finished attempt, with their lock holders, in the batch's receipt.
+    pub(super) fn fill_receipt(
+        &self,
+        batch: &Batch,
+        (overlay, attempt): (&Overlay, &Attempt),
+        level: ConsistencyLevel,
+    ) {
+        let Some(receipt) = batch.receipt() else { return };
+        for (cell, key) in attempt.cells.iter().filter_map(|cell| Some((cell, overlay.key(cell)?))) {
+            let entry = owned_key(cell).and_then(|(database, key)| receipt.begin_key((database, &key), level));
+            let Some(entry) = entry else { return };
+            let record = RecordView::decode_or_empty(overlay.finished_record(cell)).unwrap_or_default();
+            let answer = match record.winner(self.replica.clock().now().own_ms()) {
+                _ if attempt.written().any(|written| written == cell) => ReplicaAnswer::Stored,
+                Some(_) => ReplicaAnswer::Value,
+                None => ReplicaAnswer::Nothing,
+            };
+            key.holders.iter().for_each(|node| receipt.record_answer(entry, *node, ReplicaAnswer::Context));
+            receipt.finish_read(entry, newest_dot(&record), answer);
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! How other commands wait at a locked key, and how a replica gets rid of locks whose executor has gone.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+
+use crate::coordinator::cluster::ClusterStats;
+use crate::coordinator::leader::FlagGuard;
+use crate::coordinator::locking::message::TxnRequest;
+use crate::coordinator::{Cluster, Coordinator};
+use crate::replica::{BatchLocks, Blockers, Failure, LockWaiter};
+
+/// How long a command waits for a lock before it asks the log's leader about it, and again between two such requests.
+const RESOLVE_AFTER: Duration = Duration::from_millis(50);
+/// How many calls of [`Coordinator::resolve_old_locks`] a lock lasts before the leader is asked without a waiter.
+const OLD_LOCK_PERIODS: u32 = 2;
+/// Reads of other nodes that may wait at a time. They occupy request slots of the connections that releases need too.
+const MAX_WAITING_READS: usize = 512;
+
+/// Counts a waiting read until dropped.
+pub(in crate::coordinator) struct WaitingRead<'a>(&'a Cluster);
+
+impl Drop for WaitingRead<'_> {
+    fn drop(&mut self) {
+        self.0.executors().waiting_reads.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Cluster {
+    /// Admits another node's read to wait for a lock, if there is room.
+    pub(in crate::coordinator) fn admit_waiting_read(&self) -> Option<WaitingRead<'_>> {
+        let before = self.executors().waiting_reads.fetch_add(1, Ordering::Relaxed);
+        Some(WaitingRead(self)).filter(|_| before < MAX_WAITING_READS)
+    }
+}
+
+impl Coordinator {
+    /// Waits for the batch that has locked `cell`, if one has. The caller has to check again, and keeps the result until
+    /// it has, so that the next batch lets it go first.
+    pub(in crate::coordinator) async fn await_unlock(
+        &self,
+        cell: &[u8],
+        is_quorum: bool,
+        deadline: Instant,
+    ) -> Result<Option<LockWaiter>, Failure> {
+        let partition = self.replica.partition_of_cell(cell);
+        let blockers = || self.replica.locks().blockers(partition, cell, is_quorum);
+        let Some(locks) = blockers().and_then(|blockers| blockers.into_iter().next()) else { return Ok(None) };
+        let waiter = LockWaiter::new(&locks);
+        self.await_batch(&locks, deadline, || blockers().is_none()).await?;
+        Ok(Some(waiter))
+    }
+
+    /// Waits until no transaction has locked `cell`, which is about to be read. The caller keeps the result until it has
+    /// read, and then waits for the [`Coordinator::blockers`] that have appeared meanwhile.
+    pub(in crate::coordinator) async fn await_readable(
+        &self,
+        cell: &[u8],
+        deadline: Instant,
+    ) -> Result<Option<LockWaiter>, Failure> {
+        let mut waiter = None;
+        while self.blockers(cell).is_some() {
+            drop(waiter);
+            waiter = self.await_unlock(cell, true, deadline).await?;
+        }
+        Ok(waiter)
+    }
+
+    /// The batches that have locked the engine key `cell`.
+    #[inline]
+    pub(in crate::coordinator) fn blockers(&self, cell: &[u8]) -> Option<Blockers> {
+        let locks = self.replica.locks();
+        if locks.holders() == 0 { None } else { locks.blockers(self.replica.partition_of_cell(cell), cell, true) }
+    }
+
+    /// Waits until all `blockers` have released their locks. Later batches do not matter: they see what is stored now.
+    pub(in crate::coordinator) async fn await_release(
+        &self,
+        blockers: Blockers,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        for locks in blockers {
+            self.await_batch(&locks, deadline, || false).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the records of all transactions that may have been acknowledged, before keys are listed or counted.
+    ///
+    /// A batch that has locked whole databases is exempt, because it may be the one that lists the keys. It is
+    /// acknowledged only after its release.
+    pub(in crate::coordinator) async fn await_locked_keys(&self) -> Result<(), Failure> {
+        let (Some(cluster), blockers) = (self.cluster(), self.replica.locks().all()) else { return Ok(()) };
+        let deadline = Instant::now() + cluster.options().timeout;
+        for locks in blockers.iter().filter(|locks| !locks.has_databases()) {
+            self.await_batch(locks, deadline, || locks.has_databases()).await?;
+        }
+        Ok(())
+    }
+
+    async fn await_batch(
+        &self,
+        locks: &BatchLocks,
+        deadline: Instant,
+        is_over: impl Fn() -> bool,
+    ) -> Result<(), Failure> {
+        let Some(cluster) = self.cluster() else { return Ok(()) };
+        ClusterStats::add(&cluster.stats().lock_waits, 1);
+        let mut resolving = None;
+        while timeout_at(deadline.min(Instant::now() + RESOLVE_AFTER), locks.released.cancelled()).await.is_err() {
+            if is_over() {
+                break;
+            }
+            if Instant::now() >= deadline {
+                return Err(Failure::Locked);
+            }
+            if resolving.is_none() && !locks.is_resolving.swap(true, Ordering::AcqRel) {
+                resolving = Some(FlagGuard(&locks.is_resolving));
+            }
+            if resolving.is_some() {
+                self.resolve_locks(cluster, locks);
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks about the locks that have lasted for several calls. Call it every few hundred milliseconds.
+    pub fn resolve_old_locks(&self) {
+        let Some(cluster) = self.cluster() else { return };
+        self.replica.locks().age(OLD_LOCK_PERIODS).iter().for_each(|locks| self.resolve_locks(cluster, locks));
+    }
+
+    /// The number of transaction logs that hold locks on this node.
+    #[must_use]
+    pub fn lock_holders(&self) -> usize {
+        self.replica.locks().holders()
+    }
+
+    /// Asks the leader of the locks' log for its state. It recovers the log first if the executor has changed.
+    fn resolve_locks(&self, cluster: &Cluster, locks: &BatchLocks) {
+        let Some((coordinator, owned)) = cluster.owned() else { return };
+        let (log, node, batch) = (locks.log, cluster.me(), locks.batch);
+        cluster.background().spawn(async move {
+            let (target, request) = ((log, owned.options().timeout), TxnRequest::Resolve { log, node, batch });
+            if coordinator.ask_leader::<()>(&owned, target, &request).await.is_none() {
+                coordinator.resend_state(&owned, log, (node, batch), None);
+            }
+        });
+    }
+}

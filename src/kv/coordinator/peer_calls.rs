@@ -1,0 +1,76 @@
+//! Best-effort requests to other members that do not depend on the topology, such as wake-ups and script lookups.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use annulus_base::types::NodeNumber;
+use annulus_model::causality::Time;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use tokio::time::{Instant, timeout};
+
+use crate::coordinator::Cluster;
+use crate::peer::CallContext;
+use crate::wire::{BODY_LIMIT, Frame, PeerMessage, PeerResponse};
+
+/// How often a caller looks whether the members that it waits for still show signs of life.
+const LIVENESS_INTERVAL: Duration = Duration::from_millis(50);
+
+type Call = Pin<Box<dyn Future<Output = (NodeNumber, Option<Frame>)> + Send>>;
+
+/// Requests that were sent. Dropping this discards their answers.
+pub struct PeerCalls<'a> {
+    cluster: &'a Cluster,
+    topic: u8,
+    unanswered: Vec<NodeNumber>,
+    calls: FuturesUnordered<Call>,
+}
+
+impl Cluster {
+    /// The other members that can be reached and show signs of life.
+    #[must_use]
+    pub fn responsive_peers(&self) -> Vec<NodeNumber> {
+        let view = self.view();
+        let nodes = view.topology.members().iter().map(|member| member.number);
+        nodes.filter(|node| *node != self.me() && self.is_responsive(*node)).collect()
+    }
+
+    pub(super) fn is_responsive(&self, node: NodeNumber) -> bool {
+        self.members().pace_if_reachable(node).is_some_and(|pace| !pace.is_unresponsive())
+    }
+
+    /// Sends a cold request to each of `nodes` at once. Those to which it cannot be sent are skipped.
+    #[must_use]
+    pub fn ask(&self, nodes: &[NodeNumber], topic: u8, payload: &[u8]) -> PeerCalls<'_> {
+        let (message, now) = (PeerMessage::cold(topic, payload), Instant::now());
+        let (epoch, deadline) = (self.view().topology.epoch(), now + self.options().timeout);
+        let terms = CallContext { epoch, time: Time::ZERO, now, deadline };
+        let mut sent = PeerCalls { cluster: self, topic, unanswered: Vec::new(), calls: FuturesUnordered::new() };
+        for node in nodes.iter().copied().filter(|_| payload.len() < BODY_LIMIT) {
+            if let Ok(response) = self.members().request(node, &message, &terms) {
+                sent.unanswered.push(node);
+                sent.calls.push(Box::pin(async move { (node, response.await.ok()) }));
+            }
+        }
+        sent
+    }
+}
+
+impl PeerCalls<'_> {
+    /// Waits for the next answer. Returns `None` once all members have answered, refused, timed out or stopped showing
+    /// signs of life.
+    pub async fn next(&mut self) -> Option<(NodeNumber, Vec<u8>)> {
+        loop {
+            let Ok(ended) = timeout(LIVENESS_INTERVAL, self.calls.next()).await else {
+                self.unanswered.iter().find(|node| self.cluster.is_responsive(**node))?;
+                continue;
+            };
+            let (node, frame) = ended?;
+            self.unanswered.retain(|other| *other != node);
+            if let Some(Ok(PeerResponse::Cold { topic, bytes })) = frame.as_ref().map(PeerResponse::decode)
+                && topic == self.topic
+            {
+                return Some((node, bytes.to_vec()));
+            }
+        }
+    }
+}

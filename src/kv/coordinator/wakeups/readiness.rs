@@ -1,0 +1,73 @@
+//! Decides from the local replica alone whether a key has something for its blocked clients.
+
+use annulus_base::types::ValueKind;
+use annulus_model::collection::Unreadable;
+use annulus_model::collection::stream::{StreamId, StreamView};
+
+use crate::coordinator::{Batch, Cluster, Coordinator};
+use crate::replica::{Action, Answer, Awaited, Current, Examine, Inputs, Interest, Outcome, Params, Reach};
+
+impl Coordinator {
+    /// For each interest, with the ID after which its XREAD clients read, whether a client that tried now would get a
+    /// reply. The answer is no for a key that this node does not store or cannot read.
+    pub(super) async fn are_ready(&self, cluster: &Cluster, interests: &[(&Interest, StreamId)]) -> Vec<bool> {
+        let mut batch = Batch::default();
+        batch.clear(self.replica.clock().now());
+        for (interest, after) in interests {
+            let (database, key) = interest.key();
+            let (key, operand) = (batch.store(key), batch.store(interest.awaited.group().unwrap_or_default()));
+            let numbers = [after.ms.cast_signed(), after.seq.cast_signed(), 0];
+            let examine = |examine: Examine| {
+                Action::Examine(examine, Params { kind: None, numbers, operand, reach: Reach::StreamSeek })
+            };
+            let action = match interest.awaited {
+                Awaited::List | Awaited::SortedSet => Action::Stat,
+                Awaited::Entries => examine(is_ready_for_reader),
+                Awaited::Group(_) => examine(is_ready_for_group),
+            };
+            batch.push(database, key, action);
+        }
+        self.execute_local(&mut batch, &[], interests.len()).await;
+        let view = cluster.view();
+        let is_ready = |(index, (interest, _)): (usize, &(&Interest, StreamId))| {
+            let placement = view.placement(self.replica.partition_of_cell(&interest.cell));
+            let has_something = match batch.outcome(index) {
+                // An empty list or sorted set does not exist.
+                Outcome::Found(found) => found.kind == interest.awaited.kind(),
+                Outcome::Examined(answer, _) => answer == Answer::Ok,
+                _ => false,
+            };
+            has_something && placement.includes(cluster.me()) && !placement.is_pending(cluster.me())
+        };
+        interests.iter().enumerate().map(is_ready).collect()
+    }
+}
+
+/// Answers `Ok` if a stream has an entry after the ID in the first two numbers.
+fn is_ready_for_reader(current: Option<Current<'_>>, inputs: &Inputs<'_>, _: &mut Vec<u8>) -> Answer {
+    let after = StreamId { ms: inputs.numbers[0].cast_unsigned(), seq: inputs.numbers[1].cast_unsigned() };
+    open_stream(current, inputs)
+        .map_or(Answer::Nil, |stream| to_answer(stream.and_then(|view| has_entry(&view, after))))
+}
+
+/// Answers `Ok` if a stream has a new entry for the group in the operand, or if the stream or the group is gone, which
+/// ends the wait with an error.
+fn is_ready_for_group(current: Option<Current<'_>>, inputs: &Inputs<'_>, _: &mut Vec<u8>) -> Answer {
+    let is_ready =
+        |view: StreamView<'_>| view.group(inputs.operand)?.map_or(Ok(true), |group| has_entry(&view, group.last));
+    open_stream(current, inputs).map_or(Answer::Ok, |stream| to_answer(stream.and_then(is_ready)))
+}
+
+fn open_stream<'a>(current: Option<Current<'a>>, inputs: &Inputs<'a>) -> Option<Result<StreamView<'a>, Unreadable>> {
+    let current = current.filter(|current| current.kind == ValueKind::Stream)?;
+    Some(StreamView::new(current.value, inputs.rows.map(|rows| (rows, current.before))))
+}
+
+/// The last ID alone does not tell, because its entry may have been deleted.
+fn has_entry(stream: &StreamView<'_>, after: StreamId) -> Result<bool, Unreadable> {
+    Ok(stream.last() > after && !stream.after(after, 1)?.is_empty())
+}
+
+fn to_answer(is_ready: Result<bool, Unreadable>) -> Answer {
+    is_ready.map_or(Answer::UNREADABLE, |is_ready| if is_ready { Answer::Ok } else { Answer::Nil })
+}

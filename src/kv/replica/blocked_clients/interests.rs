@@ -1,0 +1,207 @@
+//! What this node's blocked clients wait for, in the form in which it is registered with the keys' leaders.
+//!
+//! The clients that wait for the same thing at one key share an [`Interest`], and the first of them represents it. An
+//! interest is marked as changed whenever its first client changes or ends an attempt, and is then registered again.
+//!
+//! Invariant: every wake-up is followed by a new registration or a cancellation, so an unused one is passed on.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::task::Waker;
+use std::time::Duration;
+
+use annulus_base::types::{Database, ValueKind};
+use annulus_model::collection::stream::StreamId;
+use tokio::time::Instant;
+
+use crate::replica::blocked_clients::{BlockedClients, Queues, Waiter};
+use crate::replica::key::decode_key;
+
+/// What a blocked client waits for at a key.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Awaited {
+    /// An element of a list.
+    List,
+    /// A member of a sorted set.
+    SortedSet,
+    /// A stream entry after a given ID (XREAD).
+    Entries,
+    /// An entry that this consumer group has not received, or the end of the group (XREADGROUP).
+    Group(Vec<u8>),
+}
+
+impl Awaited {
+    pub(super) fn new(kind: ValueKind, group: Option<&[u8]>) -> Awaited {
+        match (kind, group) {
+            (_, Some(group)) => Awaited::Group(group.to_vec()),
+            (ValueKind::Stream, None) => Awaited::Entries,
+            (ValueKind::SortedSet, None) => Awaited::SortedSet,
+            (_, None) => Awaited::List,
+        }
+    }
+
+    /// The type of the value.
+    pub(crate) fn kind(&self) -> ValueKind {
+        match self {
+            Awaited::List => ValueKind::List,
+            Awaited::SortedSet => ValueKind::SortedSet,
+            Awaited::Entries | Awaited::Group(_) => ValueKind::Stream,
+        }
+    }
+
+    /// The name of the consumer group, if there is one.
+    pub(crate) fn group(&self) -> Option<&[u8]> {
+        if let Awaited::Group(name) = self { Some(name) } else { None }
+    }
+
+    /// Whether what one client receives is gone for the others. XREAD takes nothing.
+    pub(super) fn is_consumed(&self) -> bool {
+        *self != Awaited::Entries
+    }
+}
+
+/// A key, and what clients wait for there.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Interest {
+    /// The engine key.
+    pub(crate) cell: Vec<u8>,
+    pub(crate) awaited: Awaited,
+}
+
+impl Interest {
+    /// The database and the user's key.
+    pub(crate) fn key(&self) -> (Database, &[u8]) {
+        decode_key(&self.cell).map(|cell| (cell.database, cell.key)).unwrap_or_default()
+    }
+
+    /// The length of the key and the group's name.
+    pub(crate) fn bytes(&self) -> usize {
+        self.cell.len() + self.awaited.group().map_or(0, <[u8]>::len)
+    }
+}
+
+/// The sleeping clients of one node that share an interest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Demand {
+    /// How long the first of them has waited.
+    pub(crate) waited: Duration,
+    /// For XREAD, the lowest ID after which one of them reads.
+    pub(crate) after: StreamId,
+}
+
+/// The state of an interest on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum InterestState {
+    /// Its clients need a wake-up.
+    Sleeping(Demand),
+    /// The clients whose turn it is are already trying.
+    Trying,
+    /// It has no clients.
+    Gone,
+}
+
+impl BlockedClients {
+    /// Whether clients are woken by the leaders of their keys, rather than by local writes and by polling.
+    #[must_use]
+    pub fn uses_wakeups(&self) -> bool {
+        self.uses_wakeups.load(Ordering::Relaxed)
+    }
+
+    /// Switches wake-ups on or off. When they are switched off all clients retry, and so begin to poll.
+    pub(crate) fn set_uses_wakeups(&self, is_on: bool) {
+        if self.uses_wakeups.swap(is_on, Ordering::Relaxed) && !is_on {
+            self.interests().iter().for_each(|interest| self.wake_all(interest));
+        }
+    }
+
+    /// All interests, in the order of their engine keys.
+    pub(crate) fn interests(&self) -> Vec<Interest> {
+        let queues = self.queues.lock();
+        let mut interests = Vec::with_capacity(queues.keys.len());
+        for cell in queues.keys.keys() {
+            let distinct: BTreeSet<&Awaited> = queues.waiters_at(cell).map(|(_, waiter)| &waiter.awaited).collect();
+            let interest = |awaited: &Awaited| Interest { cell: cell.clone(), awaited: awaited.clone() };
+            interests.extend(distinct.into_iter().map(interest));
+        }
+        interests
+    }
+
+    /// Waits until interests have to be registered again or cancelled, and returns them.
+    pub(crate) async fn changed_interests(&self) -> BTreeSet<Interest> {
+        self.interests_changed.notified().await;
+        std::mem::take(&mut self.queues.lock().changed)
+    }
+
+    /// The state of `interest` at `now`.
+    pub(crate) fn state_of(&self, interest: &Interest, now: Instant) -> InterestState {
+        let (queues, cell) = (self.queues.lock(), &interest.cell);
+        let most = if interest.awaited.is_consumed() { 1 } else { usize::MAX };
+        let mut next = queues.waiters_for(cell, &interest.awaited).map(|(_, waiter)| waiter).take(most).peekable();
+        if next.peek().is_none() {
+            return InterestState::Gone;
+        }
+        let sleeping = next.filter(|waiter| !waiter.signals().any(|signal| waiter.keys.get(signal.key) == Some(cell)));
+        let demands = sleeping.map(|waiter| {
+            let after = waiter.after.iter().zip(&waiter.keys).find(|(_, key)| *key == cell).map(|(after, _)| *after);
+            Demand { waited: now.saturating_duration_since(waiter.since), after: after.unwrap_or_default() }
+        });
+        let demand = demands.reduce(|first, other| Demand { after: first.after.min(other.after), ..first });
+        demand.map_or(InterestState::Trying, InterestState::Sleeping)
+    }
+
+    /// Signals the first client with `interest`, or all of them if they consume nothing.
+    pub(crate) fn wake(&self, interest: &Interest) {
+        self.wake_first(interest, if interest.awaited.is_consumed() { 1 } else { usize::MAX });
+    }
+
+    /// Signals all clients with `interest`.
+    pub(crate) fn wake_all(&self, interest: &Interest) {
+        self.wake_first(interest, usize::MAX);
+    }
+
+    fn wake_first(&self, interest: &Interest, most: usize) {
+        let mut queues = self.queues.lock();
+        let numbers = queues.waiters_for(&interest.cell, &interest.awaited).map(|(number, _)| number).take(most);
+        let numbers: Vec<u64> = numbers.collect();
+        if numbers.is_empty() {
+            self.mark_changed(&mut queues, interest.clone());
+        }
+        queues.last_signal += 1;
+        let sequence = queues.last_signal;
+        let tasks = queues.signal_each(numbers, (&interest.cell, sequence), &self.signalled);
+        drop(queues);
+        tasks.into_iter().for_each(Waker::wake);
+    }
+
+    /// Marks the interests that the waiter `number` represents as changed: at its key with index `only`, or at all.
+    pub(super) fn mark_waiter_changed(&self, queues: &mut Queues, number: u64, only: Option<usize>) {
+        let Some(Waiter { keys, awaited, .. }) = queues.waiters.get(&number).filter(|_| self.uses_wakeups()) else {
+            return;
+        };
+        let is_first = |cell: &[u8]| queues.waiters_for(cell, awaited).next().is_some_and(|(first, _)| first == number);
+        let cells = keys.get(only.map_or(0..keys.len(), |index| index..index + 1)).unwrap_or_default();
+        let cells = cells.iter().filter(|cell| !awaited.is_consumed() || is_first(cell));
+        let changed: Vec<_> = cells.map(|cell| Interest { cell: cell.clone(), awaited: awaited.clone() }).collect();
+        changed.into_iter().for_each(|interest| self.mark_changed(queues, interest));
+    }
+
+    fn mark_changed(&self, queues: &mut Queues, interest: Interest) {
+        queues.changed.insert(interest);
+        self.interests_changed.notify_one();
+    }
+}
+
+impl Queues {
+    /// The waiters of an engine key with their numbers, in arrival order.
+    fn waiters_at(&self, cell: &[u8]) -> impl Iterator<Item = (u64, &Waiter)> + use<'_> {
+        self.keys.get(cell).into_iter().flatten().filter_map(|number| Some((*number, self.waiters.get(number)?)))
+    }
+
+    fn waiters_for<'a>(
+        &'a self,
+        cell: &[u8],
+        awaited: &'a Awaited,
+    ) -> impl Iterator<Item = (u64, &'a Waiter)> + use<'a> {
+        self.waiters_at(cell).filter(move |(_, waiter)| waiter.awaited == *awaited)
+    }
+}

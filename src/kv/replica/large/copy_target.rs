@@ -1,0 +1,263 @@
+//! The receiving side of a catch-up: prepares the versions of a large collection that this replica has missed.
+//!
+//! A version is prepared from a *base* and the edits since. The base is a stored version, or a copy whose pages were
+//! written to a chunk set that no record refers to yet. Preparing takes no lock and changes nothing. The result is used
+//! when a record with that version's header is merged, so the rules for accepting a record stay the same.
+//!
+//! Invariant: all edits of a catch-up are stored at once. *Breaks otherwise:* an intermediate version of an old ballot
+//! reaches a majority, is read, and is then replaced by a version that never included it.
+//! Invariant: a prepared version is used only while its base is unchanged. Its chunks would be wrong otherwise.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_base::types::Lsn;
+use annulus_model::causality::{Dot, RecordView, Version};
+use annulus_model::collection::set_chunk_set_id;
+use annulus_storage::Access;
+use parking_lot::Mutex;
+
+use crate::replica::gc::chunks::SparedSet;
+use crate::replica::key::chunk_key;
+use crate::replica::large::blocking::BlockingCells;
+use crate::replica::large::copy_source::ChunkPage;
+use crate::replica::large::delta::is_large;
+use crate::replica::large::edit_log::EditStep;
+use crate::replica::large::merge::missing_versions;
+use crate::replica::large::write::ChunkCell;
+use crate::replica::large::{CHUNK_TOMBSTONE, LargeError};
+use crate::replica::{Failure, Replica};
+
+/// How long copies and prepared versions are kept without being used.
+const TTL: Duration = Duration::from_secs(60);
+/// Copies, and earlier prepared versions, kept per key: one for each sibling.
+const MAX_COPIES: usize = annulus_model::causality::MAX_VERSIONS;
+/// The prepared versions of all keys may be as large as this many catch-ups.
+const MAX_CATCH_UPS: usize = 4;
+
+/// A version whose chunks are stored here.
+#[derive(Clone)]
+struct Base {
+    dot: Dot,
+    header: Vec<u8>,
+    /// The chunk set, if no record refers to it.
+    copy: Option<Arc<SparedSet>>,
+}
+
+impl Base {
+    /// Whether its chunks are unchanged, given the local record.
+    fn is_intact(&self, mine: &RecordView<'_>) -> bool {
+        match &self.copy {
+            // Removing expired fields changes the header, but not the dot.
+            None => mine.versions().any(|own| own.dot == self.dot && own.payload == self.header),
+            Some(copy) => copy.is_intact() && !mine.covers(self.dot),
+        }
+    }
+}
+
+/// A version that can be stored by writing `cells` and a record with `header`.
+pub(super) struct PreparedVersion {
+    dot: Dot,
+    base: Base,
+    pub(super) header: Vec<u8>,
+    pub(super) cells: Vec<ChunkCell>,
+    bytes: usize,
+}
+
+/// What was fetched for one key.
+#[derive(Default)]
+struct CopyTarget {
+    copies: Vec<Base>,
+    prepared: Vec<Arc<PreparedVersion>>,
+    used: Duration,
+}
+
+/// The copies and prepared versions, by engine key.
+#[derive(Default)]
+pub(super) struct CopyTargets(Mutex<BTreeMap<Vec<u8>, CopyTarget>>);
+
+impl CopyTargets {
+    /// Returns the version `dot` of `cell`, if it is prepared and can be merged into the local record `mine`.
+    pub(super) fn prepared(&self, cell: &[u8], dot: Dot, mine: &RecordView<'_>) -> Option<Arc<PreparedVersion>> {
+        let found = self.0.lock().get(cell)?.prepared.iter().find(|version| version.dot == dot).cloned();
+        found.filter(|version| version.base.is_intact(mine))
+    }
+
+    fn bases(&self, cell: &[u8], mine: &RecordView<'_>) -> Vec<Base> {
+        let mut bases = self.0.lock().get(cell).map(|target| target.copies.clone()).unwrap_or_default();
+        bases.retain(|base| base.is_intact(mine));
+        let stored = mine.versions().filter(is_large);
+        bases.extend(stored.map(|own| Base { dot: own.dot, header: own.payload.to_vec(), copy: None }));
+        bases
+    }
+
+    fn update(&self, cell: &[u8], now: Duration, change: impl FnOnce(&mut CopyTarget)) {
+        let mut all = self.0.lock();
+        let target = all.entry(cell.to_vec()).or_default();
+        target.used = now;
+        change(target);
+    }
+
+    /// Drops the prepared versions that were used least recently, until all fit into `limit` bytes.
+    fn trim(&self, limit: usize) {
+        let mut all = self.0.lock();
+        let mut targets: Vec<&mut CopyTarget> = all.values_mut().collect();
+        targets.sort_by_key(|target| std::cmp::Reverse(target.used));
+        let mut bytes = 0;
+        for target in targets {
+            if bytes > limit {
+                target.prepared.clear();
+            }
+            bytes += target.prepared.iter().map(|version| version.bytes).sum::<usize>();
+        }
+    }
+}
+
+/// The result of [`Replica::prepare_versions`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Preparation {
+    /// The record can be merged. This many of its versions were missing.
+    Done(usize),
+    /// The steps do not lead to this version.
+    NoPath(Dot),
+    /// The steps to this version cannot be applied in one transaction.
+    NeedsCopy(Dot),
+}
+
+/// A copy that is being received. Its chunks become garbage if it is dropped unfinished.
+pub(crate) struct IncomingCopy {
+    cell: Vec<u8>,
+    set: Arc<SparedSet>,
+}
+
+impl Replica {
+    /// The versions of `cell` that edits can be applied to, given its record.
+    pub(crate) fn base_versions(&self, cell: &[u8], mine: &RecordView<'_>) -> Vec<Dot> {
+        self.large_store.targets.bases(cell, mine).iter().map(|base| base.dot).collect()
+    }
+
+    /// Whether the version `dot` of `cell` is prepared, given the local record.
+    pub(crate) fn is_prepared(&self, cell: &[u8], dot: Dot, mine: &RecordView<'_>) -> bool {
+        self.large_store.targets.prepared(cell, dot, mine).is_some()
+    }
+
+    /// Prepares the versions of `theirs` that are missing at `cell`, from `steps` by their dots. Blocks on disk.
+    ///
+    /// # Errors
+    /// Fails if the local record cannot be read.
+    pub(crate) fn prepare_versions(
+        &self,
+        cell: &[u8],
+        theirs: &RecordView<'_>,
+        steps: &BTreeMap<Dot, EditStep>,
+    ) -> Result<Preparation, Failure> {
+        let (store, (bytes, _)) = (&self.large_store, BlockingCells(&self.engine).get(cell)?);
+        let mine = self.visible_record(cell, bytes.as_deref())?;
+        let (mut bases, mut prepared) = (store.targets.bases(cell, &mine), Vec::new());
+        for version in missing_versions(&mine, theirs) {
+            let (mut dot, mut path) = (version.dot, Vec::new());
+            let base = loop {
+                // Two versions must not share a chunk set.
+                if let Some(index) = bases.iter().position(|base| base.dot == dot) {
+                    break bases.swap_remove(index);
+                }
+                let step = steps.get(&dot).filter(|step| step.base.time < dot.time);
+                let Some(step) = step else { return Ok(Preparation::NoPath(version.dot)) };
+                dot = step.base;
+                path.push(&step.edits[..]);
+            };
+            path.reverse();
+            let Some(ready) = self.prepare_version(cell, &version, (base, &path.concat())) else {
+                return Ok(Preparation::NeedsCopy(version.dot));
+            };
+            prepared.push(Arc::new(ready));
+        }
+        // Another replica may be a few steps behind the sender, and ask here next.
+        steps.values().for_each(|step| store.edit_log.record(cell, step.clone()));
+        let count = prepared.len();
+        store.targets.update(cell, self.clock.monotonic(), |target| {
+            // A leader may need siblings from different replicas together.
+            let earlier = std::mem::replace(&mut target.prepared, prepared);
+            let is_useful = |old: &Arc<PreparedVersion>| old.base.is_intact(&mine) && !theirs.covers(old.dot);
+            target.prepared.extend(earlier.into_iter().filter(is_useful).take(MAX_COPIES));
+        });
+        store.targets.trim(MAX_CATCH_UPS * store.edit_log.catch_up_limit());
+        Ok(Preparation::Done(count))
+    }
+
+    /// Returns `None` if the changes are too large, or the base cannot be read. A copy helps in both cases.
+    fn prepare_version(
+        &self,
+        cell: &[u8],
+        version: &Version<'_>,
+        (mut base, edits): (Base, &[u8]),
+    ) -> Option<PreparedVersion> {
+        let (store, mut missing) = (&self.large_store, Vec::new());
+        if let Some(copy) = &base.copy {
+            set_chunk_set_id(version.kind, &mut base.header, copy.id()).ok()?;
+        }
+        let (limit, access) = (store.edit_log.catch_up_limit(), &mut BlockingCells(&self.engine));
+        let room = limit + store.max_pair_bytes;
+        let edited: Result<_, LargeError> =
+            store.edit_chunks((access, cell), version, (&base.header, edits), ((&[], &mut missing), room));
+        let (header, cells) = edited.ok()?;
+        let bytes = cells.iter().map(|(cell, _, chunk)| cell.len() + chunk.as_ref().map_or(0, Vec::len)).sum();
+        (bytes <= room).then_some(PreparedVersion { dot: version.dot, base, header, cells, bytes })
+    }
+
+    /// Begins to receive a copy of the collection at `cell`, into a new chunk set.
+    pub(crate) fn begin_copy(&self, cell: &[u8]) -> IncomingCopy {
+        let hlc = &self.large_store.hlc;
+        let id = hlc.next(self.clock.now().own_ms(), hlc.last()).0;
+        let set = self.gc.floors.chunk_gc.spare(self.partition_of_cell(cell), id);
+        IncomingCopy { cell: cell.to_vec(), set: Arc::new(set) }
+    }
+
+    /// Writes a page of a copy, and returns its LSN, or `None` during a write stall. After the last page, the copy is
+    /// one of the [`Replica::base_versions`]. Blocks on disk.
+    ///
+    /// # Errors
+    /// Fails if the disk is full, if the partition's data was dropped meanwhile, and on storage errors.
+    pub(crate) fn write_chunk_page(&self, copy: &IncomingCopy, page: &ChunkPage) -> Result<Option<Lsn>, Failure> {
+        // The engine admits chunks on a full disk, because they normally accompany their key's record.
+        self.engine.writable()?;
+        let (cells, mut changes) = (BlockingCells(&self.engine), Vec::with_capacity(page.chunks.len()));
+        for (number, chunk) in &page.chunks {
+            let cell = chunk_key(&copy.cell, copy.set.id(), *number);
+            let (existed, exists) =
+                (cells.get(&cell)?.0.is_some_and(|old| old != CHUNK_TOMBSTONE), chunk != CHUNK_TOMBSTONE);
+            if existed || exists {
+                changes.push((cell, chunk, i8::from(exists) - i8::from(existed)));
+            }
+        }
+        let Some(mut locked) = cells.lock(&copy.cell, Access::Change)? else { return Ok(None) };
+        if !copy.set.is_intact() {
+            return Err(Failure::Moved);
+        }
+        for (cell, chunk, keys) in changes {
+            locked.put_companion(cell, chunk, keys);
+        }
+        let position = locked.commit()?;
+        self.large_store.targets.update(&copy.cell, self.clock.monotonic(), |target| {
+            if let Some((dot, header)) = page.end.clone() {
+                target.copies.insert(0, Base { dot, header, copy: Some(Arc::clone(&copy.set)) });
+                target.copies.truncate(MAX_COPIES);
+            }
+        });
+        Ok(Some(position))
+    }
+
+    /// Drops what was fetched for `cell`.
+    pub(crate) fn forget_fetched(&self, cell: &[u8]) {
+        let target = self.large_store.targets.0.lock().remove(cell);
+        drop(target);
+    }
+
+    /// Drops the copies, sent or received, and the prepared versions that are no longer used.
+    pub(crate) fn expire_copies(&self) {
+        let now = self.clock.monotonic();
+        self.large_store.sources.expire(now);
+        self.large_store.targets.0.lock().retain(|_, target| now < target.used + TTL);
+    }
+}

@@ -1,0 +1,364 @@
+//! Key locks: the keys that transactions have locked on this replica (`docs/architecture/transactions.md`).
+//!
+//! Locks belong to a batch of one transaction log. The log of a partition locks only keys of that partition, and
+//! [`GLOBAL_LOG`] locks any key, so a key can be locked by two logs at most.
+//!
+//! Invariant: a key is granted to one log at a time. The global log queues behind a partition's log; a partition's log
+//! never waits for the global one, so there is no deadlock.
+//! Invariant: locks are checked under the key's shard lock. A lock is added before the key is read for its transaction,
+//! and removed after the transaction's record is merged.
+
+mod store;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use annulus_base::types::{Database, PartitionId};
+use annulus_model::causality::Ballot;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use crate::replica::Replica;
+use crate::replica::key::key_head;
+
+/// The transaction log for keys of several partitions, and for whole databases.
+pub const GLOBAL_LOG: PartitionId = PartitionId(0);
+
+/// Orders the batches, or the messages, of one log's executors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Sequence {
+    /// The executor's ballot for the log's partition.
+    pub ballot: Ballot,
+    pub number: u64,
+}
+
+/// A set of databases.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DatabaseSet(pub u64);
+
+impl DatabaseSet {
+    pub(crate) fn of(databases: impl IntoIterator<Item = Database>) -> DatabaseSet {
+        DatabaseSet(databases.into_iter().fold(0, |bits, database| bits | 1 << (database.0 % 64)))
+    }
+
+    pub(crate) fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    pub(crate) fn union(self, other: DatabaseSet) -> DatabaseSet {
+        DatabaseSet(self.0 | other.0)
+    }
+
+    pub(crate) fn includes(self, other: DatabaseSet) -> bool {
+        self.union(other) == self
+    }
+
+    fn has_cell(self, cell: &[u8]) -> bool {
+        !self.is_empty() && key_head(cell).is_some_and(|(_, database)| self.includes(DatabaseSet::of([database])))
+    }
+}
+
+/// The locks of one batch on this replica, as seen by those who wait for them.
+pub(crate) struct BatchLocks {
+    pub log: PartitionId,
+    pub batch: Sequence,
+    /// Cancelled when the locks are gone.
+    pub released: CancellationToken,
+    /// Whether a waiter is already asking the log's leader about these locks.
+    pub is_resolving: AtomicBool,
+    has_databases: AtomicBool,
+    /// Calls of [`KeyLocks::age`] that have found these locks.
+    age: AtomicU32,
+    waiters: AtomicUsize,
+    no_waiters: Notify,
+}
+
+impl BatchLocks {
+    fn new(log: PartitionId, batch: Sequence) -> Arc<BatchLocks> {
+        let (released, is_resolving, has_databases, age, waiters, no_waiters) = Default::default();
+        Arc::new(BatchLocks { log, batch, released, is_resolving, has_databases, age, waiters, no_waiters })
+    }
+
+    /// Whether the batch has locked whole databases.
+    pub(crate) fn has_databases(&self) -> bool {
+        self.has_databases.load(Ordering::Acquire)
+    }
+
+    /// Waits until all that waited for these locks have had their turn.
+    pub(crate) async fn await_waiters(&self) {
+        loop {
+            let notified = self.no_waiters.notified();
+            if self.waiters.load(Ordering::Acquire) == 0 {
+                return;
+            }
+            notified.await;
+        }
+    }
+}
+
+/// Delays the log's next batch until dropped, so that back-to-back transactions cannot starve other commands.
+pub(crate) struct LockWaiter(Arc<BatchLocks>);
+
+impl LockWaiter {
+    pub(crate) fn new(locks: &Arc<BatchLocks>) -> LockWaiter {
+        locks.waiters.fetch_add(1, Ordering::AcqRel);
+        LockWaiter(Arc::clone(locks))
+    }
+}
+
+impl Drop for LockWaiter {
+    fn drop(&mut self) {
+        if self.0.waiters.fetch_sub(1, Ordering::AcqRel) == 1 {
+            self.0.no_waiters.notify_waiters();
+        }
+    }
+}
+
+/// The batches that have locked something.
+pub(crate) type Blockers = SmallVec<[Arc<BatchLocks>; 2]>;
+
+/// What one log has locked.
+struct Held {
+    locks: Arc<BatchLocks>,
+    /// Engine keys.
+    cells: BTreeSet<Vec<u8>>,
+    databases: DatabaseSet,
+    /// Whether all of this is in the WAL.
+    is_stored: bool,
+}
+
+impl Held {
+    fn covers(&self, cell: &[u8]) -> bool {
+        self.databases.has_cell(cell) || self.cells.contains(cell)
+    }
+}
+
+/// The result of [`KeyLocks::acquire`].
+pub(crate) struct Acquired {
+    /// For each key, whether no other log has locked it.
+    pub cells: Vec<bool>,
+    /// The same for the databases.
+    pub databases: bool,
+}
+
+#[derive(Default)]
+struct LockTable {
+    held: BTreeMap<PartitionId, Held>,
+    /// The batches that this node's executors are running.
+    executing: BTreeMap<PartitionId, Sequence>,
+}
+
+/// The locks of all transaction logs on this replica.
+pub(crate) struct KeyLocks {
+    /// The number of logs that hold locks. Without transactions, a command loads only this.
+    holders: AtomicUsize,
+    table: Mutex<LockTable>,
+    /// For each log, the last message applied. Locked while one is applied.
+    applied: Box<[tokio::sync::Mutex<Option<Sequence>>]>,
+    /// Until when executors may count the answers of this node's previous process, in monotonic milliseconds.
+    old_answers_until_ms: AtomicU64,
+}
+
+impl KeyLocks {
+    pub(super) fn new(partitions: u16) -> KeyLocks {
+        let applied = (0..partitions).map(|_| tokio::sync::Mutex::default()).collect();
+        KeyLocks { holders: AtomicUsize::new(0), table: Mutex::default(), applied, old_answers_until_ms: 0.into() }
+    }
+
+    /// The last message of `log` that was applied, or `None` if there is no such log.
+    pub(crate) fn applied(&self, log: PartitionId) -> Option<&tokio::sync::Mutex<Option<Sequence>>> {
+        self.applied.get(usize::from(log.0))
+    }
+
+    /// The number of logs that hold locks here.
+    #[inline]
+    pub(crate) fn holders(&self) -> usize {
+        self.holders.load(Ordering::Acquire)
+    }
+
+    /// The batches that have locked the engine key `cell` of `partition`.
+    ///
+    /// Unless `is_quorum`, only this node's own batches count. *Breaks otherwise:* this node coordinates a write that its
+    /// executor has not read, and the executor's later dot covers that write on all replicas.
+    #[inline]
+    pub(crate) fn blockers(&self, partition: PartitionId, cell: &[u8], is_quorum: bool) -> Option<Blockers> {
+        if self.holders() == 0 { None } else { self.find_blockers(partition, cell, is_quorum) }
+    }
+
+    #[cold]
+    fn find_blockers(&self, partition: PartitionId, cell: &[u8], is_quorum: bool) -> Option<Blockers> {
+        let table = self.table.lock();
+        let is_own = |held: &Held| table.executing.get(&held.locks.log) == Some(&held.locks.batch);
+        let held = logs_of(partition).filter_map(|log| table.held.get(&log));
+        let blocking = held.filter(|held| held.covers(cell) && (is_quorum || is_own(held)));
+        Some(blocking.map(|held| Arc::clone(&held.locks)).collect::<Blockers>()).filter(|all| !all.is_empty())
+    }
+
+    /// All batches that hold locks here.
+    pub(crate) fn all(&self) -> Blockers {
+        if self.holders() == 0 {
+            return Blockers::new();
+        }
+        self.table.lock().held.values().map(|held| Arc::clone(&held.locks)).collect()
+    }
+
+    /// Whether `log` has locked `cell`.
+    pub(crate) fn is_locked_by(&self, log: PartitionId, cell: &[u8]) -> bool {
+        self.table.lock().held.get(&log).is_some_and(|held| held.covers(cell))
+    }
+
+    /// Counts one more period for all locks, and returns those that have lasted `periods` or more.
+    pub(crate) fn age(&self, periods: u32) -> Blockers {
+        self.all().into_iter().filter(|locks| locks.age.fetch_add(1, Ordering::Relaxed) >= periods).collect()
+    }
+
+    /// Whether all locks of `log` are in the WAL.
+    pub(crate) fn is_stored(&self, log: PartitionId) -> bool {
+        self.table.lock().held.get(&log).is_none_or(|held| held.is_stored)
+    }
+
+    /// Records which batch of `log` this node is running, if any.
+    pub(crate) fn set_executing(&self, log: PartitionId, batch: Option<Sequence>) {
+        let executing = &mut self.table.lock().executing;
+        match batch {
+            Some(batch) => executing.insert(log, batch),
+            None => executing.remove(&log),
+        };
+    }
+
+    /// Removes the locks of `log` unless they belong to the batch `keep`, and returns them.
+    pub(crate) fn release(&self, log: PartitionId, keep: Option<Sequence>) -> Option<Arc<BatchLocks>> {
+        let mut table = self.table.lock();
+        table.held.get(&log).filter(|held| Some(held.locks.batch) != keep)?;
+        let held = table.held.remove(&log)?;
+        self.holders.store(table.held.len(), Ordering::Release);
+        drop(table);
+        held.locks.released.cancel();
+        Some(held.locks)
+    }
+
+    /// Adds locks for `batch`. Those of the log's earlier batches must have been released.
+    pub(crate) fn acquire<'a>(
+        &self,
+        (log, batch): (PartitionId, Sequence),
+        cells: impl Iterator<Item = (PartitionId, &'a [u8])>,
+        databases: DatabaseSet,
+    ) -> Acquired {
+        let mut table = self.table.lock();
+        let new = || Held { locks: BatchLocks::new(log, batch), cells: BTreeSet::new(), databases, is_stored: false };
+        let mut own = table.held.remove(&log).unwrap_or_else(new);
+        own.is_stored &= own.databases.includes(databases);
+        let mut grant = |(partition, cell): (PartitionId, &[u8])| {
+            let is_free = logs_of(partition).filter_map(|other| table.held.get(&other)).all(|held| !held.covers(cell));
+            if own.cells.contains(cell) {
+                return is_free || log != GLOBAL_LOG;
+            }
+            if is_free || log == GLOBAL_LOG {
+                own.cells.insert(cell.to_vec());
+                own.is_stored = false;
+            }
+            is_free
+        };
+        let cells = cells.map(&mut grant).collect();
+        own.databases = own.databases.union(databases);
+        own.locks.has_databases.store(!own.databases.is_empty(), Ordering::Release);
+        let mut others = table.held.values().flat_map(|held| &held.cells);
+        let databases = !databases.is_empty() && !others.any(|cell| databases.has_cell(cell));
+        if !own.cells.is_empty() || !own.databases.is_empty() {
+            table.held.insert(log, own);
+        }
+        self.holders.store(table.held.len(), Ordering::Release);
+        Acquired { cells, databases }
+    }
+}
+
+/// The logs that may lock keys of `partition`.
+fn logs_of(partition: PartitionId) -> impl Iterator<Item = PartitionId> {
+    std::iter::once(GLOBAL_LOG).chain(Some(partition).filter(|log| *log != GLOBAL_LOG))
+}
+
+impl Replica {
+    /// The locks of transactions on this replica.
+    #[inline]
+    pub(crate) fn locks(&self) -> &KeyLocks {
+        &self.locks
+    }
+
+    /// The batches that have locked keys of `partition`. A sync of the partition waits for them.
+    ///
+    /// *Breaks otherwise:* the partition moves, and its new replicas have neither the locks nor the records; or tombstone
+    /// collection fences off one half of a transaction.
+    pub(crate) fn partition_blockers(&self, partition: PartitionId) -> Blockers {
+        if self.locks.holders() == 0 {
+            return Blockers::new();
+        }
+        let (table, range) = (self.locks.table.lock(), self.partition_range(partition));
+        let has_keys = |held: &&Held| {
+            !held.databases.is_empty() || held.cells.range(range.from.clone()..range.to.clone()).next().is_some()
+        };
+        let held = logs_of(partition).filter_map(|log| table.held.get(&log));
+        held.filter(has_keys).map(|held| Arc::clone(&held.locks)).collect()
+    }
+
+    /// Whether an executor may still count a lock that this node granted before it lost data. A sync that is to end its
+    /// quarantine must not begin until then, because the other replicas may get their locks only later.
+    pub(crate) fn may_have_lost_locks(&self) -> bool {
+        let until = Duration::from_millis(self.locks.old_answers_until_ms.load(Ordering::Relaxed));
+        self.clock.monotonic() < until && self.data_loss().is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
+    use annulus_model::causality::Ballot;
+
+    use super::{DatabaseSet, GLOBAL_LOG, KeyLocks, Sequence};
+    use crate::replica::Replica;
+
+    const OWN: PartitionId = PartitionId(3);
+
+    fn batch(number: u64) -> Sequence {
+        Sequence { ballot: Ballot::after(None, Epoch(1), NodeNumber(1)).expect("a first ballot"), number }
+    }
+
+    fn acquire(locks: &KeyLocks, log: PartitionId, cell: &[u8]) -> bool {
+        locks.acquire((log, batch(1)), [(OWN, cell)].into_iter(), DatabaseSet(0)).cells == [true]
+    }
+
+    #[test]
+    fn the_global_log_queues_and_a_partitions_log_does_not() {
+        let (locks, cell) = (KeyLocks::new(4), Replica::cell(Database(0), b"k"));
+        assert!(acquire(&locks, OWN, &cell) && !acquire(&locks, GLOBAL_LOG, &cell));
+        assert!(acquire(&locks, OWN, &cell), "asking again keeps a lock");
+        assert_eq!(locks.blockers(OWN, &cell, true).map(|all| all.len()), Some(2));
+        assert!(locks.release(OWN, Some(batch(1))).is_none() && locks.release(OWN, None).is_some());
+        assert!(!acquire(&locks, OWN, &cell) && acquire(&locks, GLOBAL_LOG, &cell));
+        locks.release(GLOBAL_LOG, Some(batch(2)));
+        assert!(locks.holders() == 0, "a refused lock was not recorded");
+    }
+
+    #[test]
+    fn a_database_lock_conflicts_with_the_locks_of_its_keys() {
+        let (locks, cell) = (KeyLocks::new(4), Replica::cell(Database(5), b"k"));
+        let lock = |database| locks.acquire((GLOBAL_LOG, batch(1)), [].into_iter(), DatabaseSet::of([database]));
+        assert!(acquire(&locks, OWN, &cell) && lock(Database(4)).databases && !lock(Database(5)).databases);
+        locks.release(OWN, None);
+        assert!(lock(Database(5)).databases && !acquire(&locks, OWN, &cell));
+        assert!(locks.blockers(OWN, &Replica::cell(Database(6), b"k"), true).is_none());
+    }
+
+    #[test]
+    fn below_a_quorum_only_the_own_executor_blocks() {
+        let (locks, cell) = (KeyLocks::new(4), Replica::cell(Database(0), b"k"));
+        acquire(&locks, OWN, &cell);
+        assert!(locks.blockers(OWN, &cell, false).is_none());
+        locks.set_executing(OWN, Some(batch(1)));
+        assert!(locks.blockers(OWN, &cell, false).is_some());
+    }
+}

@@ -1,0 +1,132 @@
+//! Stores each log's locks in one cell of the engine, so that they survive a restart.
+//!
+//! The cells sort after the last slot. They therefore belong to no partition, and are never scanned, repaired or moved.
+//!
+//! ```text
+//! key     16384 u16 BE | database 32 u8 | log u16 BE
+//! value   0x80, which starts no record | version u8 = 1
+//!         | unless nothing is locked: ballot, two u64 | message varint | batch varint | databases varint
+//!         | to the end: engine keys, each prefixed
+//! ```
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use annulus_base::codec::{Reader, put_bytes, put_u64, put_varint};
+use annulus_base::types::{Database, PartitionId, SLOTS};
+use annulus_model::causality::Ballot;
+use annulus_model::collection::chunks::CHUNK_TAG;
+use annulus_storage::{Fetched, ScanLimit, ScanRange, Update, Verdict};
+
+use crate::replica::locks::{DatabaseSet, GLOBAL_LOG, Sequence};
+use crate::replica::{Failure, Replica};
+
+const PREFIX: [u8; 2] = [CHUNK_TAG, 1];
+
+/// The contents of a lock cell.
+#[derive(Debug, PartialEq, Eq)]
+struct StoredLocks<'a> {
+    message: Sequence,
+    batch: u64,
+    databases: DatabaseSet,
+    cells: Vec<&'a [u8]>,
+}
+
+impl<'a> StoredLocks<'a> {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.message.ballot.to_words().into_iter().for_each(|word| put_u64(out, word));
+        [self.message.number, self.batch, self.databases.0].into_iter().for_each(|number| put_varint(out, number));
+        self.cells.iter().for_each(|cell| put_bytes(out, cell));
+    }
+
+    fn decode(bytes: &'a [u8]) -> Option<StoredLocks<'a>> {
+        let mut reader = Reader::new(bytes);
+        let ballot = Ballot::from_words([reader.u64().ok()?, reader.u64().ok()?])?;
+        let message = Sequence { ballot, number: reader.varint().ok()? };
+        let (batch, databases, mut cells) = (reader.varint().ok()?, DatabaseSet(reader.varint().ok()?), Vec::new());
+        while !reader.is_empty() {
+            cells.push(reader.prefixed().ok()?);
+        }
+        Some(StoredLocks { message, batch, databases, cells })
+    }
+}
+
+impl Replica {
+    /// The engine key under which the locks of `log` are stored.
+    pub(crate) fn lock_cell(log: PartitionId) -> Vec<u8> {
+        [&SLOTS.to_be_bytes()[..], &[Database::TXN_LOGS.0], &log.0.to_be_bytes()].concat()
+    }
+
+    /// Writes the current locks of `log`, which `message` has set, to the WAL.
+    ///
+    /// # Errors
+    /// Returns storage errors.
+    pub(crate) fn store_locks(
+        &self,
+        (log, message): (PartitionId, Sequence),
+        fetched: &[Fetched],
+    ) -> Result<Update, Failure> {
+        let (key, mut value) = (Replica::lock_cell(log), PREFIX.to_vec());
+        if let Some(held) = self.locks.table.lock().held.get(&log) {
+            let (batch, cells) = (held.locks.batch.number, held.cells.iter().map(Vec::as_slice).collect());
+            StoredLocks { message, batch, databases: held.databases, cells }.encode(&mut value);
+        }
+        let update = self.engine.update(&key, Fetched::find(fetched, &key), &mut |_, draft| {
+            draft.value(value.len()).extend_from_slice(&value);
+            // Transactions that free space must work on a full disk.
+            Verdict::Relieve
+        })?;
+        if let (Update::Done(_), Some(held)) = (update, self.locks.table.lock().held.get_mut(&log)) {
+            held.is_stored = true;
+        }
+        Ok(update)
+    }
+
+    /// Restores the locks that were held when the node stopped. Executors count an answer for `timeout`. Blocks on disk.
+    ///
+    /// # Errors
+    /// Fails if they cannot be read.
+    pub(crate) fn load_locks(&self, timeout: Duration) -> Result<(), Failure> {
+        self.locks.old_answers_until_ms.store((self.clock.monotonic() + timeout).as_millis() as u64, Ordering::Relaxed);
+        let mut range = ScanRange { from: Replica::lock_cell(GLOBAL_LOG), to: (SLOTS + 1).to_be_bytes().to_vec() };
+        let (limit, mut found) = (ScanLimit { entries: 1024, bytes: 1 << 20 }, Vec::new());
+        while let Some(next) = self.engine.scan(&range, limit, &mut |key, value| {
+            found.extend((value != PREFIX).then(|| (key.to_vec(), value.to_vec())));
+        })? {
+            range.from = next;
+        }
+        // The global log comes last, because it queues behind the others.
+        for (key, value) in found.iter().rev() {
+            let restored = self.restore_locks(key, value);
+            restored.ok_or_else(|| Failure::Storage("the locks of a transaction cannot be decoded".into()))?;
+        }
+        Ok(())
+    }
+
+    fn restore_locks(&self, key: &[u8], value: &[u8]) -> Option<()> {
+        let log = PartitionId(u16::from_be_bytes(*key.last_chunk()?));
+        let StoredLocks { message, batch, databases, cells } = StoredLocks::decode(value.strip_prefix(&PREFIX)?)?;
+        *self.locks.applied(log)?.try_lock().ok()? = Some(message);
+        let cells = cells.into_iter().map(|cell| (self.partition_of_cell(cell), cell));
+        self.locks.acquire((log, Sequence { number: batch, ..message }), cells, databases);
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_model::causality::Ballot;
+
+    use super::{DatabaseSet, Sequence, StoredLocks};
+
+    #[test]
+    fn the_format_is_stable() {
+        let message = Sequence { ballot: Ballot::from_words([2, 3]).expect("a ballot"), number: 300 };
+        let (locks, mut bytes) =
+            (StoredLocks { message, batch: 7, databases: DatabaseSet(5), cells: vec![b"ab"] }, vec![]);
+        locks.encode(&mut bytes);
+        assert_eq!(bytes, b"\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\xac\x02\x07\x05\x02ab");
+        assert_eq!(StoredLocks::decode(&bytes), Some(locks));
+        assert_eq!(StoredLocks::decode(&bytes[..bytes.len() - 1]), None);
+    }
+}

@@ -1,0 +1,215 @@
+//! Reads and writes the cells of an overlay, and reads the chunks of locked collections on the replica that has them.
+//!
+//! Invariant: chunks are read from the replica whose header the overlay has, and only while that header is unchanged. A
+//! lock does not stop a plain write from replacing the collection.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use annulus_base::types::{Lsn, NodeNumber};
+use annulus_model::causality::{RecordDraft, RecordView, Time};
+use annulus_model::collection::chunk_set_id;
+use annulus_storage as storage;
+use annulus_storage::{Draft, Fetched, Read, Update, Verdict};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::replica::cell_op::raw_view;
+use crate::replica::cells::{Cells, ReadFn, UpdateFn};
+use crate::replica::key::{is_chunk_key, key_head, parse_chunk_key};
+use crate::replica::large::CellAccess;
+use crate::replica::large::delta::is_large;
+use crate::replica::overlay::Overlay;
+use crate::replica::{FETCH_BYTES, Failure, MAX_TXN_BYTES, Replica};
+
+const TOO_LARGE: &str = "the transaction reads and writes more data than fits into memory at once";
+
+/// Asks a replica for chunks of a locked collection.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ChunkRequest {
+    /// The collection's engine key.
+    pub cell: Vec<u8>,
+    /// The [`large_versions_hash`] of its record.
+    pub header: u64,
+    /// The engine keys of the chunks, in ascending order.
+    pub chunks: Vec<Vec<u8>>,
+}
+
+/// A hash of the large collections in a stored record, or `None` if it has none.
+pub(crate) fn large_versions_hash(record: &RecordView<'_>) -> Option<u64> {
+    let hashes = record.versions().filter(is_large).map(|large| xxh3_64_with_seed(large.payload, large.dot.time.0));
+    hashes.reduce(u64::wrapping_add)
+}
+
+impl Overlay {
+    /// The record of a key after the finished transactions.
+    pub(crate) fn finished_record(&self, cell: &[u8]) -> Option<&[u8]> {
+        let record = self.batch.cells.get(cell).or_else(|| self.keys.get(cell).map(|key| &key.record));
+        record.map(Vec::as_slice).filter(|record| !record.is_empty())
+    }
+
+    /// The contents of `cell` as the attempt sees them, or `None` if the overlay does not have it.
+    fn lookup(&mut self, cell: &[u8]) -> Option<&[u8]> {
+        if let Some(own) = self.attempt.layer.cells.get(cell) {
+            return Some(own);
+        }
+        if let Some(guessed) = self.speculative.cells.get(cell) {
+            self.attempt.is_speculative = true;
+            return Some(guessed);
+        }
+        self.batch.cells.get(cell).or_else(|| self.keys.get(cell).map(|key| &key.record)).map(Vec::as_slice)
+    }
+
+    /// Like [`Overlay::lookup`] for a record, without the versions that the batch has flushed.
+    pub(super) fn record(&mut self, cell: &[u8]) -> Option<Cow<'_, [u8]>> {
+        let flushed = self.flush_time(key_head(cell).unwrap_or_default().1);
+        let record = self.lookup(cell)?;
+        Some(match (flushed > Time::ZERO).then(|| RecordView::decode(record)) {
+            Some(Ok(view)) => Cow::Owned(RecordDraft::from_record(&view.after_flush(flushed)).to_record().into_bytes()),
+            _ => Cow::Borrowed(record),
+        })
+    }
+
+    /// Records that the attempt needs `chunks` of the collection at `cell`, if that is locked.
+    pub(super) fn request_chunks(&mut self, cell: &[u8], mut chunks: Vec<Vec<u8>>) {
+        if self.keys.contains_key(cell) {
+            chunks.retain(|chunk| is_chunk_key(chunk) && !self.batch.cells.contains_key(chunk));
+            self.attempt.missing_chunks.extend(chunks);
+        }
+    }
+
+    /// Groups `chunks` by collection, each with the replica to ask.
+    pub(crate) fn chunk_requests(
+        &self,
+        chunks: impl IntoIterator<Item = Vec<u8>>,
+    ) -> Vec<(Option<NodeNumber>, ChunkRequest)> {
+        let mut by_key = BTreeMap::<Vec<u8>, Vec<Vec<u8>>>::new();
+        for chunk in chunks {
+            if let Some((cell, _)) = parse_chunk_key(&chunk) {
+                by_key.entry(cell).or_default().push(chunk);
+            }
+        }
+        let request = |(cell, chunks): (Vec<u8>, _)| {
+            let key = self.keys.get(&cell)?;
+            let header = large_versions_hash(&RecordView::decode(&key.record).ok()?)?;
+            Some((key.source, ChunkRequest { cell, header, chunks }))
+        };
+        by_key.into_iter().filter_map(request).collect()
+    }
+
+    /// Whether the overlay is within its memory limit.
+    pub(crate) fn fits(&self, max_pair_bytes: usize) -> bool {
+        self.bytes() <= 3 * MAX_TXN_BYTES + 2 * max_pair_bytes
+    }
+}
+
+/// Access to the cells of an overlay.
+pub(super) struct OverlayCells<'a> {
+    pub(super) overlay: &'a mut Overlay,
+    pub(super) replica: &'a Replica,
+}
+
+impl OverlayCells<'_> {
+    fn stage(&mut self, cell: Vec<u8>, value: &[u8]) {
+        match self.overlay.fits(self.replica.max_pair_bytes()) {
+            true => self.overlay.attempt.layer.put(cell, value.to_vec()),
+            false => self.overlay.attempt.refusal = Some(Failure::Refused(TOO_LARGE.into())),
+        }
+    }
+
+    /// A chunk as its replica stores it, or `None` if it has to be fetched.
+    fn stored_chunk(&self, chunk: &[u8]) -> Option<Vec<u8>> {
+        let (cell, chunk_set) = parse_chunk_key(chunk)?;
+        let Some(key) = self.overlay.keys.get(&cell) else { return self.replica.read_warm(chunk) };
+        let record = RecordView::decode(&key.record).unwrap_or_default();
+        let mut sets = record.versions().filter(is_large).map(|large| chunk_set_id(large.kind, large.payload));
+        if !sets.any(|stored| stored.is_ok_and(|stored| stored == chunk_set)) {
+            // The batch has created this chunk set.
+            return Some(Vec::new());
+        }
+        let found = key.source.is_none().then(|| self.replica.read_warm(chunk))??;
+        let current = self.replica.read_warm(&cell)?;
+        (large_versions_hash(&RecordView::decode(&current).ok()?) == large_versions_hash(&record)).then_some(found)
+    }
+}
+
+impl Cells for OverlayCells<'_> {
+    const IS_OVERLAY: bool = true;
+
+    fn read(&mut self, key: &[u8], visit: ReadFn<'_>) -> Result<Read, storage::Error> {
+        let Some(record) = self.overlay.record(key) else { return Ok(Read::Cold) };
+        visit(Some(&*record).filter(|record| !record.is_empty()));
+        Ok(Read::Done(Lsn(0)))
+    }
+
+    fn update(&mut self, key: &[u8], change: UpdateFn<'_>) -> Result<Update, storage::Error> {
+        let disk_full = self.overlay.keys.get(key).and_then(|key| key.disk_full.clone());
+        let Some(record) = self.overlay.record(key) else { return Ok(Update::Cold) };
+        let mut draft = Draft::new(key, disk_full.is_some());
+        let verdict = change(Some(&*record).filter(|record| !record.is_empty()), &mut draft);
+        if let Some(error) = disk_full.filter(|_| verdict == Verdict::Put) {
+            self.overlay.attempt.refusal.get_or_insert(Failure::Storage(error));
+        }
+        if verdict != Verdict::Keep {
+            self.stage(key.to_vec(), draft.record());
+        }
+        Ok(Update::Done(Lsn(0)))
+    }
+}
+
+impl CellAccess for OverlayCells<'_> {
+    fn read_chunk(&mut self, cell: &[u8], _: &[Fetched], visit: ReadFn<'_>) -> Result<Read, storage::Error> {
+        let mut show = |chunk: &[u8]| visit(Some(chunk).filter(|chunk| !chunk.is_empty()));
+        if let Some(chunk) = self.overlay.lookup(cell) {
+            show(chunk);
+            return Ok(Read::Done(Lsn(0)));
+        }
+        Ok(self.stored_chunk(cell).map_or(Read::Cold, |chunk| {
+            show(&chunk);
+            Read::Done(Lsn(0))
+        }))
+    }
+
+    fn put_chunk(&mut self, cell: Vec<u8>, record: &[u8], _: i8) {
+        self.stage(cell, record);
+    }
+}
+
+impl Replica {
+    /// The stored contents of `cell`, empty if it has none, or `None` if they have to be read from disk.
+    pub(super) fn read_warm(&self, cell: &[u8]) -> Option<Vec<u8>> {
+        self.read_cell(cell, &[]).ok().flatten()
+    }
+
+    fn read_cell(&self, cell: &[u8], fetched: &[Fetched]) -> Result<Option<Vec<u8>>, Failure> {
+        let mut found = Vec::new();
+        let visit = &mut |bytes: Option<&[u8]>| found.extend_from_slice(bytes.unwrap_or_default());
+        Ok((self.engine.read(cell, Fetched::find(fetched, cell), visit)? != Read::Cold).then_some(found))
+    }
+
+    /// Reads a prefix of the requested chunks, at least one. Returns `None` if the collection has changed. Blocks on
+    /// disk.
+    ///
+    /// # Errors
+    /// Returns storage errors.
+    pub(crate) fn read_chunks(&self, request: &ChunkRequest) -> Result<Option<Vec<Vec<u8>>>, Failure> {
+        let (mut chunks, mut bytes, mut fetched) = (Vec::new(), 0, Vec::new());
+        while let Some(cell) = request.chunks.get(chunks.len()).filter(|_| bytes < FETCH_BYTES) {
+            match self.read_cell(cell, &fetched)? {
+                Some(chunk) => {
+                    bytes += chunk.len();
+                    chunks.push(chunk);
+                }
+                None => fetched = self.fetch_within(&request.chunks[chunks.len()..], FETCH_BYTES)?,
+            }
+        }
+        // Every change to the chunks changes the header, so it suffices to check it afterwards.
+        loop {
+            if let Some(record) = self.read_cell(&request.cell, &fetched)? {
+                let record = raw_view(Some(&record[..]).filter(|record| !record.is_empty()))?;
+                return Ok((large_versions_hash(&record) == Some(request.header)).then_some(chunks));
+            }
+            fetched = self.fetch(vec![request.cell.clone()])?;
+        }
+    }
+}

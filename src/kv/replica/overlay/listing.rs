@@ -1,0 +1,154 @@
+//! KEYS, SCAN, RANDOMKEY and DBSIZE on an overlay. The coordinator lists or counts the keys of the locked database, and
+//! this file applies the batch's own changes to the result.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use annulus_base::types::{Database, SLOTS, Span, glob_match};
+use annulus_model::causality::{RecordView, Time};
+
+use crate::replica::key::{decode_cursor, decode_key, encode_cursor, range_start};
+use crate::replica::overlay::Overlay;
+use crate::replica::{DatabaseSet, Failure, Page, PageLimit};
+
+/// The cursor after the last slot.
+const END_CURSOR: u64 = (SLOTS as u64) << 32;
+
+/// What an attempt needs to know of a locked database.
+#[derive(Clone, Debug)]
+pub(crate) enum MissingListing {
+    /// The keys that match the pattern, from the cursor on.
+    Keys { database: Database, pattern: Option<Vec<u8>>, cursor: u64, limit: PageLimit },
+    /// The number of keys.
+    Count(Database),
+}
+
+/// The keys of a locked database that match a pattern, within a range of cursors.
+pub(crate) struct KeyListing {
+    pub database: Database,
+    pub pattern: Option<Vec<u8>>,
+    pub cursors: Range<u64>,
+    /// Their engine keys.
+    pub cells: BTreeSet<Vec<u8>>,
+    /// Those among them on which the replicas disagree. Each has to be locked, to find out whether it exists.
+    pub disputed: BTreeSet<Vec<u8>>,
+}
+
+fn cursor_of(cell: &[u8]) -> u64 {
+    decode_key(cell).map_or(END_CURSOR, |key| encode_cursor(key.slot, key.hash))
+}
+
+impl Overlay {
+    pub(crate) fn add_listing(&mut self, listing: KeyListing) {
+        self.batch.bytes += listing.cells.iter().map(Vec::len).sum::<usize>();
+        self.listings.push(listing);
+    }
+
+    /// Adds the number of keys that the replicas store in `database`.
+    pub(crate) fn add_count(&mut self, database: Database, count: u64) {
+        self.counts.insert(database, count);
+    }
+
+    /// The engine keys of `database` that the overlay has.
+    fn own_cells(&self, database: Database) -> BTreeSet<Vec<u8>> {
+        let cells = self.keys.keys().chain(self.speculative.cells.keys()).chain(self.attempt.layer.cells.keys());
+        cells.filter(|cell| cell.get(2) == Some(&database.0)).cloned().collect()
+    }
+
+    /// Whether the key at `cell` has a value, or `None` if the overlay does not have the key.
+    fn exists(&mut self, cell: &[u8], at_ms: u64) -> Option<bool> {
+        Some(RecordView::decode(&self.record(cell)?).is_ok_and(|record| record.winner(at_ms).is_some()))
+    }
+
+    /// Returns a page of keys, or `None` if the attempt has to run again.
+    pub(crate) fn page(
+        &mut self,
+        (database, pattern): (Database, Option<&[u8]>),
+        (cursor, limit): (u64, PageLimit),
+        at_ms: u64,
+    ) -> Option<Result<Page, Failure>> {
+        self.use_databases(DatabaseSet::of([database])).then_some(())?;
+        let Some((slot, hash)) = decode_cursor(cursor) else { return Some(Ok(Page::default())) };
+        let count = if let PageLimit::Examine(count) = limit { count.max(1) } else { usize::MAX };
+        let serves = |listing: &&KeyListing| {
+            let is_long_enough = count < usize::MAX || listing.cursors.end == END_CURSOR;
+            (listing.database, listing.pattern.as_deref()) == (database, pattern)
+                && listing.cursors.contains(&cursor)
+                && is_long_enough
+        };
+        let (start, mut cells, mut end) = (range_start(slot.0, database, hash), BTreeSet::new(), END_CURSOR);
+        if self.flush_time(database) == Time::ZERO {
+            let Some(listing) = self.listings.iter().find(serves) else {
+                let pattern = pattern.map(<[u8]>::to_vec);
+                self.attempt.missing_listing.get_or_insert(MissingListing::Keys { database, pattern, cursor, limit });
+                return None;
+            };
+            // A page never ends between two keys with the same cursor.
+            let last = listing.cells.range(start.clone()..).nth(count - 1);
+            end = last.map_or(listing.cursors.end, |last| cursor_of(last) + 1);
+            cells.extend(listing.cells.range(start.clone()..).take_while(|cell| cursor_of(cell) < end).cloned());
+            for cell in listing.disputed.intersection(&cells) {
+                self.attempt.is_speculative |= !self.keys.contains_key(cell);
+                self.attempt.cells.insert(cell.clone());
+            }
+        }
+        let matches = |cell: &&Vec<u8>| {
+            let key = decode_key(cell).filter(|key| key.database == database);
+            key.is_some_and(|key| pattern.is_none_or(|pattern| glob_match(pattern, key.key)))
+        };
+        let in_page = |cell: &&Vec<u8>| cursor_of(cell) < end || cell.get(2) != Some(&database.0);
+        let end_slot = ((end >> 32) as u16 + 1).to_be_bytes().to_vec();
+        let layers = [&self.speculative.cells, &self.attempt.layer.cells];
+        let own =
+            layers.into_iter().flat_map(|cells| cells.range(start.clone()..end_slot.clone()).map(|(cell, _)| cell));
+        let own = own.chain(self.keys.range(start.clone()..end_slot.clone()).map(|(cell, _)| cell));
+        cells.extend(own.filter(in_page).filter(matches).cloned());
+        cells.retain(|cell| self.exists(cell, at_ms).unwrap_or(true));
+        if let PageLimit::All(limit) = limit
+            && cells.len() > limit
+        {
+            return Some(Err(Failure::TooManyKeys { limit }));
+        }
+        let mut page = Page { cursor: if end < END_CURSOR { end } else { 0 }, ..Page::default() };
+        for key in cells.iter().filter_map(|cell| decode_key(cell)) {
+            page.keys.push(Span::new(page.bytes.len(), key.key.len()));
+            page.bytes.extend_from_slice(key.key);
+        }
+        Some(Ok(page))
+    }
+
+    /// Returns a page with one key among the first of `database`, or `None` if the attempt has to run again.
+    pub(crate) fn random_key(&mut self, database: Database, random: u64, at_ms: u64) -> Option<Result<Page, Failure>> {
+        let mut cursor = 0;
+        loop {
+            let mut page = match self.page((database, None), (cursor, PageLimit::Examine(4096)), at_ms)? {
+                Ok(page) if page.keys.is_empty() && page.cursor > 0 => {
+                    cursor = page.cursor;
+                    continue;
+                }
+                Ok(page) => page,
+                failed => return Some(failed),
+            };
+            let chosen = random.checked_rem(page.keys.len() as u64).map(|index| page.keys[index as usize]);
+            page.keys = chosen.into_iter().collect();
+            return Some(Ok(page));
+        }
+    }
+
+    /// Returns the number of keys in `database`, or `None` if the attempt has to run again.
+    pub(crate) fn count(&mut self, database: Database) -> Option<u64> {
+        self.use_databases(DatabaseSet::of([database])).then_some(())?;
+        let is_flushed = self.flush_time(database) > Time::ZERO;
+        let Some(mut count) = (if is_flushed { Some(0) } else { self.counts.get(&database).copied() }) else {
+            self.attempt.missing_listing.get_or_insert(MissingListing::Count(database));
+            return None;
+        };
+        let is_counted = |record: &[u8]| RecordView::decode(record).is_ok_and(|record| record.presence().is_live);
+        for cell in self.own_cells(database) {
+            let was_counted = !is_flushed && self.keys.get(&cell).is_some_and(|key| is_counted(&key.record));
+            count += u64::from(self.record(&cell).is_some_and(|record| is_counted(&record)));
+            count = count.saturating_sub(u64::from(was_counted));
+        }
+        Some(count)
+    }
+}

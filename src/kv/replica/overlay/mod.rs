@@ -1,0 +1,355 @@
+//! The overlay: an executor's private copy of the keys that a batch has locked on their replicas. Transactions run on it
+//! one after the other, and their records reach the replicas only after the commit.
+//!
+//! It has three layers, of which the first that has a cell answers:
+//!
+//! | layer | contents |
+//! | --- | --- |
+//! | attempt | the writes of the running transaction |
+//! | speculative | the writes of earlier attempts that used keys which are not locked yet |
+//! | batch | the locked keys, with the writes of the finished transactions |
+//!
+//! An attempt that uses an unlocked key goes on with a guess: the local copy, or nothing. It is then *speculative*, as is
+//! every attempt that reads its writes. Speculative attempts only find out which keys to lock, and are run again. Fifty
+//! scripts that each take a new job id from a counter thus find their fifty keys in one round.
+//!
+//! Invariant: results are computed versions under the ballot of each key's leader, as if that leader had computed them.
+
+mod cells;
+mod listing;
+
+pub(crate) use cells::{ChunkRequest, large_versions_hash};
+pub(crate) use listing::{KeyListing, MissingListing};
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use annulus_base::types::{Database, NodeNumber};
+use annulus_model::causality::{Ballot, RecordView, Time};
+use smallvec::SmallVec;
+
+use crate::replica::apply::{Applied, Workspace, needs_chunks, operand_bytes};
+use crate::replica::cell_op::{CellOp, raw_view};
+use crate::replica::key::{is_chunk_key, key_head};
+use crate::replica::large::LargeError;
+use crate::replica::large::delta::{DeltaChain, ElementChange, put_replicated};
+use crate::replica::large::replicate::key_state;
+use crate::replica::overlay::cells::OverlayCells;
+use crate::replica::txn_log::delta_bases;
+use crate::replica::{
+    DatabaseSet, Failure, LeaderContext, Moment, Operation, Outcome, Replica, Repropose, TxnRecords, WatchedKey,
+};
+
+/// A key that a majority of its replicas has locked for the batch.
+#[derive(Clone, Debug)]
+pub(crate) struct LockedKey {
+    /// The ballot of its leader.
+    pub ballot: Ballot,
+    /// The greatest purge floor among the replicas.
+    pub floor: Time,
+    /// The replicas whose locks count: a majority that includes the leader.
+    pub holders: SmallVec<[NodeNumber; 4]>,
+    /// Whether all of those store the whole record.
+    pub is_in_sync: bool,
+    /// The replica whose chunks the record refers to, or `None` for the local one.
+    pub source: Option<NodeNumber>,
+    /// The error for writes that need space, if the replicas have none.
+    pub disk_full: Option<Arc<str>>,
+    /// The merged record, as the source stores it. Empty if there is none.
+    pub record: Vec<u8>,
+}
+
+#[derive(Default)]
+struct Layer {
+    /// Records and chunks by engine key. An empty value stands for none.
+    cells: BTreeMap<Vec<u8>, Vec<u8>>,
+    flushes: BTreeMap<Database, Time>,
+    bytes: usize,
+}
+
+impl Layer {
+    fn put(&mut self, cell: Vec<u8>, value: Vec<u8>) {
+        self.bytes += value.len();
+        self.bytes -= self.cells.insert(cell, value).map_or(0, |old| old.len());
+    }
+
+    fn absorb(&mut self, later: Layer) {
+        later.cells.into_iter().for_each(|(cell, value)| self.put(cell, value));
+        self.flushes.extend(later.flushes);
+    }
+}
+
+/// What an attempt has used, and what it still needs.
+#[derive(Default)]
+pub(crate) struct Attempt {
+    /// The engine keys of all keys that it has used.
+    pub cells: BTreeSet<Vec<u8>>,
+    /// The databases that it has used as a whole.
+    pub databases: DatabaseSet,
+    /// Whether it has used a guess.
+    pub is_speculative: bool,
+    /// The chunks of locked keys that have to be fetched.
+    pub missing_chunks: BTreeSet<Vec<u8>>,
+    /// The keys of a database that have to be listed or counted.
+    pub missing_listing: Option<MissingListing>,
+    /// Why it cannot commit.
+    pub refusal: Option<Failure>,
+    /// The changes to each written key.
+    written: BTreeMap<Vec<u8>, DeltaChain>,
+    layer: Layer,
+}
+
+impl Attempt {
+    /// Whether an operation could not run for lack of data.
+    pub(crate) fn has_missing_data(&self) -> bool {
+        !self.missing_chunks.is_empty() || self.missing_listing.is_some()
+    }
+
+    /// The engine keys of the keys that it has written.
+    pub(crate) fn written(&self) -> impl Iterator<Item = &[u8]> {
+        self.written.keys().map(Vec::as_slice)
+    }
+}
+
+/// The state of one batch of transactions.
+pub(crate) struct Overlay {
+    /// The executor's own ballot, which guesses are computed under.
+    ballot: Ballot,
+    keys: BTreeMap<Vec<u8>, LockedKey>,
+    databases: DatabaseSet,
+    batch: Layer,
+    speculative: Layer,
+    pub(crate) attempt: Attempt,
+    listings: Vec<KeyListing>,
+    counts: BTreeMap<Database, u64>,
+    /// The keys that finished transactions have used.
+    used: BTreeSet<Vec<u8>>,
+    /// The records of the finished transactions, in the replication encoding.
+    records: TxnRecords,
+    /// The number of finished transactions.
+    pub(crate) finished: usize,
+}
+
+/// What a batch commits.
+pub(crate) struct BatchWrites {
+    pub records: TxnRecords,
+    pub flushes: BTreeMap<Database, Time>,
+}
+
+impl Overlay {
+    pub(crate) fn new(ballot: Ballot) -> Overlay {
+        let (keys, databases, batch, speculative, attempt, listings, counts, used, records) = Default::default();
+        Overlay { ballot, keys, databases, batch, speculative, attempt, listings, counts, used, records, finished: 0 }
+    }
+
+    /// Adds a key that is now locked.
+    pub(crate) fn add_key(&mut self, cell: Vec<u8>, key: LockedKey) {
+        self.batch.bytes += key.record.len();
+        self.keys.insert(cell, key);
+    }
+
+    /// Adds databases that are now locked.
+    pub(crate) fn add_databases(&mut self, databases: DatabaseSet) {
+        self.databases = self.databases.union(databases);
+    }
+
+    /// Adds a chunk that was fetched, unless a transaction has changed it.
+    pub(crate) fn add_chunk(&mut self, cell: Vec<u8>, chunk: Vec<u8>) {
+        if !self.batch.cells.contains_key(&cell) {
+            self.batch.put(cell, chunk);
+        }
+    }
+
+    pub(crate) fn key(&self, cell: &[u8]) -> Option<&LockedKey> {
+        self.keys.get(cell)
+    }
+
+    /// Bytes of records and chunks in memory.
+    pub(crate) fn bytes(&self) -> usize {
+        self.batch.bytes + self.speculative.bytes + self.attempt.layer.bytes
+    }
+
+    /// Bytes of the records to commit.
+    pub(crate) fn record_bytes(&self) -> usize {
+        self.records.bytes()
+    }
+
+    /// Forgets the speculative attempts, before they run again.
+    pub(crate) fn clear_speculation(&mut self) {
+        self.speculative = Layer::default();
+    }
+
+    /// Ends the attempt without a result. The writes of a speculative one stay visible to the attempts after it.
+    pub(crate) fn abandon(&mut self) -> Attempt {
+        let mut attempt = std::mem::take(&mut self.attempt);
+        if attempt.is_speculative {
+            let mut layer = std::mem::take(&mut attempt.layer);
+            layer.cells.retain(|cell, _| is_chunk_key(cell) || attempt.written.contains_key(cell));
+            self.speculative.absorb(layer);
+        }
+        attempt
+    }
+
+    /// The time up to which the batch has flushed `database`.
+    fn flush_time(&mut self, database: Database) -> Time {
+        self.attempt.is_speculative |= self.speculative.flushes.contains_key(&database);
+        let layers = [&self.attempt.layer, &self.speculative, &self.batch];
+        layers.iter().find_map(|layer| layer.flushes.get(&database).copied()).unwrap_or_default()
+    }
+
+    /// Records that the attempt uses `databases` as a whole, and returns whether they are locked.
+    fn use_databases(&mut self, databases: DatabaseSet) -> bool {
+        let is_locked = self.databases.includes(databases);
+        self.attempt.databases = self.attempt.databases.union(databases);
+        self.attempt.is_speculative |= !is_locked;
+        is_locked
+    }
+}
+
+impl Replica {
+    /// Like [`Replica::apply`], on `overlay`. `Cold` means that the attempt has to run again.
+    pub(crate) fn apply_to_overlay(
+        &self,
+        overlay: &mut Overlay,
+        operation: &Operation,
+        work: Workspace<'_>,
+    ) -> Applied {
+        let Workspace { input, arena, scratch, now, .. } = work;
+        let cell = Replica::cell(operation.database, operand_bytes(operation.key, input, arena));
+        let leader = Some(self.use_key(overlay, &cell));
+        let cells = &mut OverlayCells { overlay, replica: self };
+        let before = operation.action.is_write().then(|| key_state(cells, &cell));
+        scratch.delta = ElementChange::Nothing;
+        let (fetched, replication) = (&[][..], None);
+        let work = Workspace { input, arena: &mut *arena, scratch: &mut *scratch, fetched, now, replication, leader };
+        let mut applied = self.apply_at_key((&mut *cells, &cell), operation, work);
+        if needs_chunks(&applied) {
+            let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication: None, leader };
+            applied = self.apply_large_locked((&mut *cells, &cell), operation, work);
+        }
+        if matches!(applied, Applied::Cold) {
+            overlay.request_chunks(&cell, scratch.take_missing());
+        } else if let Some(before) = before
+            && let after = key_state(cells, &cell)
+            && after != before
+        {
+            overlay.attempt.written.entry(cell).or_default().extend(before, after, std::mem::take(&mut scratch.delta));
+        }
+        applied
+    }
+
+    /// Records that the attempt uses `cell`, and returns the authority to compute from it.
+    fn use_key(&self, overlay: &mut Overlay, cell: &[u8]) -> LeaderContext<'static> {
+        let flushed = overlay.flush_time(key_head(cell).unwrap_or_default().1);
+        let (ballot, floor) =
+            overlay.keys.get(cell).map_or((overlay.ballot, Time::ZERO), |key| (key.ballot, key.floor));
+        if !overlay.attempt.cells.contains(cell) {
+            overlay.attempt.cells.insert(cell.to_vec());
+        }
+        if !overlay.keys.contains_key(cell) {
+            overlay.attempt.is_speculative = true;
+            if !overlay.attempt.layer.cells.contains_key(cell) && !overlay.speculative.cells.contains_key(cell) {
+                overlay.attempt.layer.put(cell.to_vec(), self.read_warm(cell).unwrap_or_default());
+            }
+        }
+        LeaderContext { ballot, floor: floor.max(flushed), quorum: None, repropose: Repropose::IfNeeded }
+    }
+
+    /// Whether a watched key has changed, as `overlay` shows it.
+    pub(crate) fn has_changed_in_overlay(&self, overlay: &mut Overlay, watched: WatchedKey<'_>, now: Moment) -> bool {
+        let cell = Replica::cell(watched.database, watched.key);
+        self.use_key(overlay, &cell);
+        match CellOp::new(self, &mut OverlayCells { overlay, replica: self }, &cell, now).fingerprint() {
+            Ok(Applied::Done { outcome: Outcome::Fingerprint(found), .. }) => {
+                found.has_changed_since(watched.fingerprint)
+            }
+            _ => true,
+        }
+    }
+
+    /// Flushes `databases` within the attempt, at a time after everything that this node has observed.
+    pub(crate) fn flush_overlay(&self, overlay: &mut Overlay, databases: &[Database], at_least: Time) {
+        overlay.use_databases(DatabaseSet::of(databases.iter().copied()));
+        let time = self.clock.hlc_now().max(self.clock.hlc().last()).successor().max(at_least);
+        self.clock.hlc().raise_floor(time);
+        overlay.attempt.layer.flushes.extend(databases.iter().map(|database| (*database, time)));
+    }
+
+    /// Makes the attempt's writes part of the batch and returns the attempt. Returns `None`, with the attempt still
+    /// open, if chunks have to be fetched first.
+    ///
+    /// # Errors
+    /// Fails if a record cannot be encoded.
+    pub(crate) fn finish_attempt(&self, overlay: &mut Overlay) -> Result<Option<Attempt>, Failure> {
+        let (written, mut records) = (std::mem::take(&mut overlay.attempt.written), Vec::new());
+        for (cell, chain) in &written {
+            let Some(record) = self.encode_result(overlay, cell, chain)? else { return Ok(None) };
+            records.push((cell.clone(), record));
+        }
+        records.into_iter().for_each(|(cell, record)| overlay.records.push(cell, record));
+        let mut attempt = Attempt { written, ..std::mem::take(&mut overlay.attempt) };
+        overlay.batch.absorb(std::mem::take(&mut attempt.layer));
+        for cell in &attempt.cells {
+            if !overlay.used.contains(cell) {
+                overlay.used.insert(cell.clone());
+            }
+        }
+        overlay.finished += 1;
+        Ok(Some(attempt))
+    }
+
+    /// Encodes the attempt's record of `cell`: as a delta if that starts from a version that the replicas will have,
+    /// else with all elements.
+    fn encode_result(
+        &self,
+        overlay: &mut Overlay,
+        cell: &[u8],
+        chain: &DeltaChain,
+    ) -> Result<Option<Vec<u8>>, Failure> {
+        let (mut record, mut missing) = (Vec::new(), Vec::new());
+        put_replicated(&raw_view(overlay.attempt.layer.cells.get(cell).map(Vec::as_slice))?, Some(chain), &mut record);
+        let before = raw_view(overlay.finished_record(cell))?;
+        let is_known = |base| before.versions().any(|version| version.dot == base);
+        if delta_bases(&raw_view(Some(&record))?).into_iter().all(is_known) {
+            return Ok(Some(record));
+        }
+        record.clear();
+        let cells = &mut OverlayCells { overlay, replica: self };
+        match self.put_full_record((cells, cell), (&[], &mut missing), &mut record) {
+            Ok(_) => Ok(Some(record)),
+            Err(LargeError::Failed(failure)) => Err(failure),
+            Err(LargeError::Cold) => {
+                overlay.request_chunks(cell, missing);
+                Ok(None)
+            }
+        }
+    }
+
+    /// Ends the batch and returns what it has to commit.
+    ///
+    /// A key that was only read is written again unless its lock holders are in sync. *Breaks otherwise:* a transaction
+    /// sees a value that only one replica has, and that value later disappears.
+    ///
+    /// # Errors
+    /// Fails if such a key cannot be written.
+    pub(crate) fn seal_overlay(&self, overlay: &mut Overlay) -> Result<BatchWrites, Failure> {
+        overlay.attempt = Attempt::default();
+        overlay.clear_speculation();
+        for cell in std::mem::take(&mut overlay.used) {
+            if overlay.keys.get(&cell).is_none_or(|key| key.is_in_sync) || !overlay.records.get(&cell).is_empty() {
+                continue;
+            }
+            let leader = LeaderContext { repropose: Repropose::ForTxnLog, ..self.use_key(overlay, &cell) };
+            let cells = &mut OverlayCells { overlay, replica: self };
+            let mut op = CellOp::new(self, cells, &cell, self.clock.now()).with_leader(Some(leader));
+            if let Applied::Failed { failure, .. } = op.merge_quorum()? {
+                return Err(failure);
+            }
+            // Large collections are always in sync, so this record has its whole value.
+            let record = overlay.attempt.layer.cells.remove(&cell).filter(|record| RecordView::decode(record).is_ok());
+            overlay.records.push(cell, record.ok_or(Failure::ReadTooLarge)?);
+        }
+        let (records, flushes) = (std::mem::take(&mut overlay.records), std::mem::take(&mut overlay.batch.flushes));
+        Ok(BatchWrites { records, flushes })
+    }
+}

@@ -1,0 +1,140 @@
+//! Tests of catching up with a large collection from edits or a copy, between two replicas.
+
+use std::collections::BTreeMap;
+
+use annulus_base::types::Database;
+use annulus_model::causality::{HashBounds, Record};
+use annulus_storage::ScanLimit;
+
+use crate::replica::large::copy_target::IncomingCopy;
+use crate::replica::tests::deltas::{assert_stored, list, pair, pop, push};
+use crate::replica::tests::harness::{REPLICATED_BYTES, TestReplica};
+use crate::replica::tests::large_lists::{PUSH, params};
+use crate::replica::tests::replication::{REPAIR, merge_record, read_record};
+use crate::replica::{Action, MergeResult, Preparation, Reach, Replica};
+
+fn cell() -> Vec<u8> {
+    Replica::cell(Database(0), b"list")
+}
+
+/// Returns two replicas without a size limit, of which the first has a list of more than one page.
+fn source_and_empty_target() -> (TestReplica, TestReplica) {
+    let (source, target) = pair();
+    [&source, &target].iter().for_each(|node| node.replica.large_store().set_peers_copy_pages(true));
+    for number in 0..700 {
+        let action = Action::Change(PUSH, params([1, 0, 0], Reach::Edge));
+        source.apply(0, "list", action, format!("{number:900}").as_bytes());
+    }
+    (source, target)
+}
+
+/// Copies the page `number` and returns whether it was the last.
+fn copy_page(source: &TestReplica, (target, copy): (&TestReplica, &IncomingCopy), number: u64) -> bool {
+    let (offer, _) = source.replica.edit_page(&cell(), &[]).expect("readable");
+    let page = source.replica.chunk_page((&cell(), offer.chunk_sets[0].1), (1, number)).expect("the next page");
+    while target.replica.write_chunk_page(copy, &page).expect("room").is_none() {
+        target.compact();
+    }
+    page.end.is_some()
+}
+
+fn copy_from_page(source: &TestReplica, target: (&TestReplica, &IncomingCopy), first: u64) {
+    assert!((first..10).any(|number| copy_page(source, target, number)));
+}
+
+/// Prepares the source's version from the steps that it offers, and returns its record.
+fn prepare(source: &TestReplica, target: &TestReplica) -> (Preparation, Record) {
+    let mut known = Vec::new();
+    let (cell, replica) = (cell(), &target.replica);
+    let fetched = replica.fetch(vec![cell.clone()]).expect("a sound disk");
+    replica.read_record(&cell, &fetched, &mut |mine| known = replica.base_versions(&cell, mine)).expect("readable");
+    let (page, _) = source.replica.edit_page(&cell, &known).expect("readable");
+    let steps: BTreeMap<_, _> = page.steps.into_iter().map(|step| (step.dot, step)).collect();
+    let record = Record::decode(page.record).expect("a record");
+    (replica.prepare_versions(&cell, &record.view(), &steps).expect("readable"), record)
+}
+
+#[test]
+fn size_is_limited_until_all_peers_copy_pages() {
+    let (node, _) = pair();
+    let try_push = || node.try_apply(0, "list", Action::Change(PUSH, params([1, 0, 0], Reach::Edge)), &[b'x'; 100]);
+    assert!((0..REPLICATED_BYTES / 50).any(|_| try_push().is_err()));
+    node.replica.large_store().set_peers_copy_pages(true);
+    assert!((0..REPLICATED_BYTES / 50).all(|_| try_push().is_ok()));
+}
+
+#[test]
+fn copy_includes_the_changes_made_between_its_pages() {
+    let (source, target) = source_and_empty_target();
+    let copy = target.replica.begin_copy(&cell());
+    assert!(!copy_page(&source, (&target, &copy), 0));
+    drop(pop(&source, 30));
+    for number in 0..40 {
+        source.apply(0, "list", Action::Change(PUSH, params([0, 0, 0], Reach::Edge)), &[number; 300]);
+    }
+    source.compact();
+    copy_from_page(&source, (&target, &copy), 1);
+    drop(push(&source, 1));
+    let (prepared, record) = prepare(&source, &target);
+    assert_eq!((prepared, list(&target).len()), (Preparation::Done(1), 0), "nothing shows before the merge");
+    assert_stored(&target, &record);
+    assert!(list(&target) == list(&source));
+    assert_eq!(target.replica.chunk_count(), source.replica.chunk_count());
+}
+
+#[test]
+fn compaction_spares_a_copy_until_it_is_stored_or_abandoned() {
+    for is_stored in [true, false] {
+        let (source, target) = source_and_empty_target();
+        let copy = target.replica.begin_copy(&cell());
+        copy_from_page(&source, (&target, &copy), 0);
+        target.compact_all();
+        if is_stored {
+            assert_stored(&target, &prepare(&source, &target).1);
+        }
+        drop(copy);
+        target.replica.forget_fetched(&cell());
+        let (chunk, value) = target.chunks().swap_remove(0);
+        let decision = target.replica.gc.floors.chunk_gc.judge(&chunk, &value, annulus_storage::Depth::Deepest);
+        assert_eq!(decision == annulus_storage::FilterDecision::Keep, is_stored);
+        assert_eq!(list(&target) == list(&source), is_stored);
+    }
+}
+
+#[test]
+fn copy_is_not_used_after_data_was_lost() {
+    let (source, target) = source_and_empty_target();
+    let copy = target.replica.begin_copy(&cell());
+    copy_from_page(&source, (&target, &copy), 0);
+    let (_, record) = prepare(&source, &target);
+    target.replica.salvage().expect("a sound disk");
+    assert_eq!(merge_record(&target, "list", &record.view(), REPAIR), MergeResult::MissingBase);
+}
+
+#[test]
+fn prepared_version_is_not_used_after_its_base_has_changed() {
+    let (source, target) = pair();
+    (0..400).for_each(|number| assert_stored(&target, &push(&source, number)));
+    let missed = pop(&source, 100);
+    (400..500).for_each(|number| drop(push(&source, number)));
+    let (prepared, record) = prepare(&source, &target);
+    assert_eq!(prepared, Preparation::Done(1));
+    assert_stored(&target, &missed);
+    assert_eq!(merge_record(&target, "list", &record.view(), REPAIR), MergeResult::MissingBase);
+    assert_stored(&target, &prepare(&source, &target).1);
+    assert_eq!(
+        (list(&target), read_record(&target, "list").view().context()),
+        (list(&source), record.view().context())
+    );
+}
+
+#[test]
+fn anti_entropy_skips_chunks() {
+    let (source, _) = source_and_empty_target();
+    let mut range = source.replica.partition_range(source.replica.partition_of_cell(&cell()));
+    let (limits, mut pages) = ((ScanLimit { entries: 10, bytes: 1 << 20 }, HashBounds::default()), 1);
+    while let Some(next) = source.replica.scan_hashed(&range, limits, &mut |_, _, _| ()).expect("readable") {
+        (range.from, pages) = (next, pages + 1);
+    }
+    assert!(pages <= 2, "{pages} pages");
+}

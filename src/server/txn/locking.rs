@@ -1,0 +1,118 @@
+//! The `Locking` scope: the leader of a transaction log locks the keys on their replicas, runs the commands on its copy of them, and
+//! commits the writes through that log. The keys may be in any partitions, and scripts may run for any time.
+
+use annulus_base::types::PartitionId;
+use annulus_kv::coordinator::{Coordinator, LockError, LockingTxn, TurnResult, TxnTurn};
+use annulus_kv::replica::{Failure, GLOBAL_LOG};
+
+use crate::server::pipeline::command::ExecContext;
+use crate::server::txn::keys::{log_of, txn_keys};
+use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
+use crate::server::txn::runner::{Abort, Txn, TxnOutcome};
+use crate::server::txn::{local, watch};
+
+/// What the attempts of a transaction share in this scope.
+pub(super) struct LockingState {
+    txn: LockingTxn,
+    /// Whether its scripts take too long for the reactor.
+    is_slow: bool,
+}
+
+/// Makes one attempt on the executor of `log`. Without a log, the transaction has outgrown another scope, and its keys decide.
+pub(super) async fn attempt(
+    stage: &mut ExecContext<'_>,
+    txn: &mut Txn<'_>,
+    log: Option<PartitionId>,
+) -> Result<TxnOutcome, Abort> {
+    let (coordinator, database) = (&stage.services.coordinator, stage.session.database);
+    let mut state = match txn.locking.take() {
+        Some(state) => state,
+        None => {
+            let mut keys = txn_keys(database, txn.commands, txn.watched);
+            keys.extend(txn.discovered.iter().map(|(database, key)| (*database, &key[..])));
+            let chosen = log.or_else(|| log_of(coordinator, &keys)).unwrap_or(GLOBAL_LOG);
+            if log.is_none() && !is_leader(coordinator, chosen) {
+                return Ok(TxnOutcome::Elsewhere(chosen));
+            }
+            Box::new(LockingState { txn: LockingTxn::new(coordinator, chosen, txn.levels.write, keys), is_slow: false })
+        }
+    };
+    let result = take_turn(stage, txn, &mut state).await;
+    // The client's node repeats each SELECT for the connection.
+    stage.session.select(database);
+    let result = match result {
+        Ok(result) => result,
+        Err(LockError::NeedsGlobalLog) if is_leader(coordinator, GLOBAL_LOG) => {
+            state.txn.use_global_log();
+            Err(Abort::Restart)
+        }
+        Err(LockError::NeedsGlobalLog) => Ok(TxnOutcome::Elsewhere(GLOBAL_LOG)),
+        Err(LockError::TooLarge) if txn.may_run_sequentially => Ok(TxnOutcome::NeedsSequential),
+        Err(LockError::TooLarge) => Err(Abort::TooLarge),
+        Err(LockError::Failed(failure)) => txn.after_failure(failure),
+    };
+    txn.locking = matches!(result, Err(Abort::Restart)).then_some(state);
+    result
+}
+
+/// Whether this node is the first leader candidate of `partition`.
+pub(super) fn is_leader(coordinator: &Coordinator, partition: PartitionId) -> bool {
+    coordinator.partition_leaders(partition).first().copied() == coordinator.cluster().map(|cluster| cluster.me())
+}
+
+async fn take_turn(
+    stage: &mut ExecContext<'_>,
+    txn: &Txn<'_>,
+    state: &mut LockingState,
+) -> Result<Result<TxnOutcome, Abort>, LockError> {
+    let ExecContext { session, services, batch, output, is_counted, .. } = stage;
+    let stage = &mut ExecContext { session, services, batch, output, is_isolated: true, is_counted: *is_counted };
+    let coordinator = &stage.services.coordinator;
+    let mut turn = coordinator.await_turn(&mut state.txn, stage.batch).await?;
+    let first = stage.batch.len();
+    let result = if state.is_slow {
+        let mut lent = Some(turn);
+        let result = Box::pin(run_slowly(stage, txn, &mut lent)).await;
+        turn = lent.ok_or(Failure::Stopping)?;
+        result
+    } else {
+        local::run_locked(stage, txn, &mut turn)
+    };
+    state.is_slow |= txn.scripts.is_out_of_time();
+    if matches!(result, Err(Abort::Killed)) {
+        return Ok(result);
+    }
+    let commits = matches!(result, Ok(TxnOutcome::Done));
+    Ok(match coordinator.end_turn(&mut state.txn, (turn, commits), stage.batch).await? {
+        TurnResult::Committed | TurnResult::RolledBack if result.is_ok() => result,
+        _ => {
+            stage.batch.discard_from(first);
+            Err(Abort::Restart)
+        }
+    })
+}
+
+/// Like [`local::run_locked`], with each script on a thread of its own. `turn` is gone if that thread is.
+async fn run_slowly(
+    stage: &mut ExecContext<'_>,
+    txn: &Txn<'_>,
+    turn: &mut Option<TxnTurn>,
+) -> Result<TxnOutcome, Abort> {
+    if turn.as_mut().is_some_and(|turn| watch::has_changed(stage, turn, txn.watched)) {
+        return Ok(TxnOutcome::WatchChanged);
+    }
+    for command in txn.commands {
+        let arena = stage.batch.arena_bytes();
+        match turn {
+            None => break,
+            Some(turn) if !command.is_script() => stage.run_locked(turn, command, MAX_TXN_REPLY_BYTES),
+            Some(_) => match stage.run_script_on_thread(command, &txn.scripts, turn).await {
+                // The later commands go on to find their keys too.
+                Ok(()) | Err(Abort::MissingKeys(_)) => {}
+                Err(abort) => return Err(abort),
+            },
+        }
+        stage.batch.truncate_arena(arena);
+    }
+    Ok(TxnOutcome::Done)
+}
