@@ -6,7 +6,7 @@ use annulus_model::ring::{Topology, TopologyChange};
 
 use crate::replica::tests::harness::TestReplica;
 use crate::replica::tests::replication::{REPAIR, member, merge_record, set};
-use crate::replica::{MergeResult, PurgeStep, RecordOrigin, Replica, TxnHistory, TxnLogCell, TxnRecords};
+use crate::replica::{LeaderContext, MergeResult, PurgeStep, RecordOrigin, Replica, TxnHistory, TxnLogCell, TxnRecords};
 
 /// Returns a member whose clock is a minute ahead of the other members' writes.
 fn member_ahead() -> TestReplica {
@@ -80,7 +80,8 @@ fn round_does_not_close_past_the_txn_log() {
     changes.push(Replica::cell(Database(0), b"k"), written(2).as_bytes().to_vec());
     for (changes, may_close) in [(changes, false), (TxnRecords::default(), true)] {
         let value = TxnLogCell::encode(&TxnHistory::default(), &changes);
-        drop(node.replica.write_txn_log((partition, ballot), &value, &[], &mut Vec::new()).expect("a sound disk"));
+        let (cell, leader) = (node.replica.txn_log().txn_log_cell(partition), LeaderContext::without_quorum(ballot));
+        drop(node.replica.write_txn_log((&cell, leader), &value, &[], &mut Vec::new()).expect("a sound disk"));
         assert_eq!(run_steps(&node, &[PurgeStep::Close]), [may_close]);
     }
 }
