@@ -4,7 +4,7 @@
 //! the memory, WAL space and accounting of one update.
 //!
 //! Invariant: whatever commands request, all transactions of a store together stage at most [`STAGED_BYTES`], plus one
-//! value under construction.
+//! value under construction. The exception is a write that may not be refused, whose sender has bounded it.
 //!
 //! The map from keys to entries is kept elsewhere and not counted; the size of the commands bounds it.
 
@@ -50,6 +50,8 @@ pub(crate) struct StagingQuota {
     bytes: usize,
     /// The shared counter, set once this transaction is large enough to be counted.
     total: Option<Arc<AtomicUsize>>,
+    /// Whether it is counted but never refused.
+    pub(crate) is_unlimited: bool,
 }
 
 impl StagingQuota {
@@ -70,7 +72,7 @@ impl StagingQuota {
         } else {
             return Ok(());
         }
-        let is_over_limit = total.load(Ordering::Relaxed) > STAGED_BYTES;
+        let is_over_limit = total.load(Ordering::Relaxed) > STAGED_BYTES && !self.is_unlimited;
         if is_over_limit { Err(Error::TooMuch { limit: STAGED_BYTES }) } else { Ok(()) }
     }
 

@@ -347,6 +347,17 @@ impl<'a> Transaction<'a> {
         found.expect("a cell lies in the shard of its key")
     }
 
+    /// Lets the transaction stage any number of bytes, for a write that is already committed elsewhere.
+    pub fn remove_size_limit(&mut self) {
+        self.quota.is_unlimited = true;
+    }
+
+    /// Whether [`Transaction::remove_size_limit`] has not been called.
+    #[must_use]
+    pub fn has_size_limit(&self) -> bool {
+        !self.quota.is_unlimited
+    }
+
     /// Checks that the staged updates can be committed. After an error the transaction must be dropped.
     ///
     /// # Errors

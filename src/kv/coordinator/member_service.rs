@@ -14,7 +14,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::{Epoch, Lsn, NodeId, PartitionId};
+use annulus_base::types::{Database, Epoch, Lsn, NodeId, PartitionId};
 use annulus_model::causality::{RecordView, Time, Version};
 use annulus_storage::Fetched;
 use smallvec::SmallVec;
@@ -23,11 +23,10 @@ use tokio::time::{Instant, sleep};
 use crate::coordinator::replicated::RelayedWrites;
 use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, LEADER_TOPIC, StallTimer, TXN_TOPIC};
 use crate::peer::CallContext;
-use crate::replica::{
-    Blockers, Failure, LockWaiter, MergeResult, ReadResult, RecordOrigin, Replica, has_delta, put_record,
-};
+use crate::replica::{Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, has_delta, put_record};
+use crate::wire::WriteOrigin::{Fresh, Hint, HintRelay, ReadRepair, Relay};
 use crate::wire::{
-    self, DigestEncoder, FRAME_TARGET, Frame, MessageBuilder, MessageItems, MessageKind, PeerMessage, PeerRequest,
+    DigestEncoder, FRAME_TARGET, Frame, MessageBuilder, MessageItems, MessageKind, PeerMessage, PeerRequest,
     ReadAnswer, ReadExtent, ReadItem, Refusal, RefusalReason, RefusedFrame, WriteAnswer, WriteItem,
 };
 
@@ -97,6 +96,17 @@ impl MemberService {
         }
         if keys.len() > 1 {
             self.coordinator.replica().prefetch_keys(&keys);
+        }
+    }
+
+    /// Whether an executor needs the answer to `request` before it can release its locks.
+    #[must_use]
+    pub fn is_urgent(request: &Frame) -> bool {
+        match PeerRequest::decode(request) {
+            Ok(PeerRequest::Cold { topic, .. }) => matches!(topic, TXN_TOPIC | LEADER_TOPIC),
+            Ok(PeerRequest::Read(mut items)) => items.next().is_some_and(|item| item.database == Database::TXN_LOGS),
+            Ok(PeerRequest::Write(mut items)) => items.next().is_some_and(|item| item.database == Database::TXN_LOGS),
+            _ => false,
         }
     }
 
@@ -182,9 +192,9 @@ impl MemberService {
             Replica::encode_cell((item.database, item.key), &mut cell);
             let mut _waiter = None;
             if self.coordinator.blockers(&cell).is_some() {
-                match Box::pin(self.await_readable(&cell, frame)).await {
-                    Some(waiter) => _waiter = waiter,
-                    None => {
+                match Box::pin(self.coordinator.await_readable(&cell, deadline_of(frame))).await {
+                    Ok(waiter) => _waiter = waiter,
+                    Err(_) => {
                         batch.push(&ReadAnswer::Refused(Refusal::bare(RefusalReason::Busy)));
                         continue;
                     }
@@ -207,10 +217,18 @@ impl MemberService {
         self.finish_when_released((shown, blockers), batch, frame).await
     }
 
-    /// Waits until no transaction has locked `cell`. Returns `None` if it cannot.
-    async fn await_readable(&self, cell: &[u8], frame: &Frame) -> Option<Option<LockWaiter>> {
-        let _admitted = self.cluster.admit_waiting_read()?;
-        self.coordinator.await_readable(cell, deadline_of(frame)).await.ok()
+    /// How `item` is merged, if this node accepts fresh timestamps up to `latest`.
+    fn origin_of(&self, item: &WriteItem<'_>, latest: Time) -> RecordOrigin {
+        // An unreliable clock cannot judge whether a timestamp is too far ahead.
+        let is_fresh = matches!(item.origin, Fresh | Relay) && self.cluster.trusts_clock();
+        RecordOrigin {
+            fence: item.fence,
+            latest: is_fresh.then_some(latest),
+            may_be_late: matches!(item.origin, Fresh | Relay | Hint | HintRelay),
+            counts_for_quorum: matches!(item.origin, Fresh | Relay | ReadRepair),
+            bootstrap_source: None,
+            commit: None,
+        }
     }
 
     async fn write(&self, items: MessageItems<'_, WriteItem<'_>>, frame: &Frame) -> PeerMessage {
@@ -222,20 +240,8 @@ impl MemberService {
         let mut blockers = Blockers::new();
         let refused = |reason| WriteAnswer::Refused(Refusal::bare(reason));
         while let Some(item) = items.next() {
-            use wire::WriteOrigin::{Fresh, Hint, HintRelay, ReadRepair, Relay};
-            // An unreliable clock cannot judge whether a timestamp is too far ahead.
-            let is_fresh = matches!(item.origin, Fresh | Relay) && self.cluster.trusts_clock();
-            let may_be_late = matches!(item.origin, Fresh | Relay | Hint | HintRelay);
-            let counts_for_quorum = matches!(item.origin, Fresh | Relay | ReadRepair);
-            let latest = is_fresh.then_some(latest);
-            let origin = RecordOrigin {
-                fence: item.fence,
-                latest,
-                may_be_late,
-                counts_for_quorum,
-                bootstrap_source: None,
-                commit: None,
-            };
+            let origin = self.origin_of(&item, latest);
+            let counts_for_quorum = origin.counts_for_quorum;
             Replica::encode_cell((item.database, item.key), &mut cell);
             let upcoming = || items.clone().map(|item| Replica::cell(item.database, item.key)).collect();
             let taken = match RecordView::decode(item.record) {

@@ -1,8 +1,9 @@
 //! An inbound peer connection: reads requests, passes them to the service and sends the responses.
 //!
-//! Invariant: reading stops at the limit on requests or bytes in progress. This is backpressure: the sender's queue
-//! fills up instead.
+//! Invariant: at the limit on requests or bytes in progress, only urgent requests start. The others go to a bounded
+//! backlog, and then reading stops. This is backpressure: the sender's queue fills up instead.
 
+use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -23,6 +24,8 @@ use crate::wire::{
 
 /// Maximum number of requests passed to the service at once for prefetching.
 const PREFETCH_REQUESTS: usize = 32;
+/// How many times the limit on bytes in progress urgent requests may use.
+const URGENT_BYTES_FACTOR: usize = 4;
 
 /// A connection on which a peer sends requests.
 pub(super) struct InboundLink<'a> {
@@ -36,6 +39,9 @@ pub(super) struct InboundLink<'a> {
     frames: FrameDecoder,
     /// Decoded requests that have not started, in reverse order.
     arrived: Vec<Frame>,
+    /// Requests that were read in search of urgent ones, with their arrival times.
+    backlog: VecDeque<(Frame, Instant)>,
+    backlog_bytes: usize,
     serving: FuturesUnordered<Serving<'a>>,
     /// Bytes of the requests in progress.
     held_bytes: usize,
@@ -92,6 +98,8 @@ impl<'a> InboundLink<'a> {
             idle_timeout: idle,
             frames: FrameDecoder::new(frame_bytes),
             arrived: Vec::new(),
+            backlog: VecDeque::new(),
+            backlog_bytes: 0,
             serving: FuturesUnordered::new(),
             held_bytes: 0,
             output: Vec::new(),
@@ -110,12 +118,12 @@ impl<'a> InboundLink<'a> {
             if let Poll::Ready(broken) = self.receive(context) {
                 return Poll::Ready(broken);
             }
-            let was_full = self.is_full();
+            let (was_full, has_stopped_reading) = (self.is_full(), !self.may_read());
             self.queue_finished(context);
             if let Err(error) = self.send(context) {
                 return Poll::Ready(error.into());
             }
-            if was_full && !self.is_full() {
+            if was_full && !self.is_full() || has_stopped_reading && self.may_read() {
                 // There is room again, and input that arrived meanwhile causes no second wakeup.
                 continue;
             }
@@ -132,17 +140,37 @@ impl<'a> InboundLink<'a> {
         self.serving.len() >= self.max_requests || self.held_bytes + self.output.len() >= self.max_bytes
     }
 
+    /// Whether there is room for another request, in progress or in the backlog.
+    fn may_read(&self) -> bool {
+        self.backlog_bytes < self.max_bytes
+            && self.serving.len() < 2 * self.max_requests
+            && self.held_bytes + self.output.len() < self.max_bytes.saturating_mul(URGENT_BYTES_FACTOR)
+            && self.output.len() < self.max_bytes
+    }
+
     /// Starts buffered requests and reads more, while there is room.
     fn receive(&mut self, context: &mut Context<'_>) -> Poll<LinkError> {
         loop {
-            while !self.is_full() {
+            while !self.is_full()
+                && let Some((frame, arrival)) = self.backlog.pop_front()
+            {
+                self.backlog_bytes -= backlog_size(&frame);
+                self.start_request(frame, arrival, context);
+            }
+            while self.may_read() {
                 match self.next_request() {
-                    Ok(Some(frame)) => self.start_request(frame, context),
+                    Ok(Some(frame)) if self.backlog.is_empty() && !self.is_full() || self.service.is_urgent(&frame) => {
+                        self.start_request(frame, self.last_received, context);
+                    }
+                    Ok(Some(frame)) => {
+                        self.backlog_bytes += backlog_size(&frame);
+                        self.backlog.push_back((frame, self.last_received));
+                    }
                     Ok(None) => break,
                     Err(error) => return Poll::Ready(error.into()),
                 }
             }
-            if self.is_full() {
+            if !self.may_read() {
                 return Poll::Pending;
             }
             let input = self.frames.input();
@@ -169,7 +197,7 @@ impl<'a> InboundLink<'a> {
         Ok(self.arrived.pop())
     }
 
-    fn start_request(&mut self, frame: Frame, context: &mut Context<'_>) {
+    fn start_request(&mut self, frame: Frame, arrival: Instant, context: &mut Context<'_>) {
         let FrameHeader { kind, request, epoch, time, time_left_ms } = frame.header;
         if kind == MessageKind::Ping {
             let header = FrameHeader { kind: MessageKind::Pong, request, epoch, time, time_left_ms: 0 };
@@ -177,7 +205,7 @@ impl<'a> InboundLink<'a> {
             return;
         }
         Stats::add(&self.stats.requests, 1);
-        let deadline = self.last_received + Duration::from_millis(u64::from(time_left_ms));
+        let deadline = arrival + Duration::from_millis(u64::from(time_left_ms));
         let bytes = frame.body.len();
         let mut future = self.service.serve(IncomingRequest { from: self.from, deadline, frame });
         // Most reads complete at once and need no tracking.
@@ -225,6 +253,10 @@ impl<'a> InboundLink<'a> {
         }
         Ok(())
     }
+}
+
+fn backlog_size(frame: &Frame) -> usize {
+    frame.body.len() + size_of::<(Frame, Instant)>()
 }
 
 /// Returns `message`, or a substitute response to a request of `kind` if it exceeds `limit`.

@@ -19,7 +19,7 @@ pub struct Options {
     pub welcome_bytes: usize,
     /// Maximum requests from one peer that execute concurrently.
     pub serving: usize,
-    /// Bytes of one peer's requests and responses in progress at which reading from it stops.
+    /// Bytes of one peer's requests and responses in progress at which further requests wait.
     pub serving_bytes: usize,
     /// Maximum inbound connections, counted separately for members and for nodes without a cluster.
     pub connections: usize,

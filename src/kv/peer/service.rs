@@ -46,6 +46,12 @@ pub trait PeerService {
     /// Sees requests that arrived together before the first one starts, to prefetch their data.
     fn prefetch(&self, _from: &RemoteNode, _requests: &[Frame]) {}
 
-    /// Executes one request. The requests of a connection start in order and run concurrently.
+    /// Whether requests in progress may be waiting for `request`, so that it has to start even if they fill the
+    /// connection.
+    fn is_urgent(&self, _request: &Frame) -> bool {
+        false
+    }
+
+    /// Executes one request. The requests of a connection start in order, except for urgent ones, and run concurrently.
     fn serve(&self, request: IncomingRequest) -> ResponseFuture<'_>;
 }

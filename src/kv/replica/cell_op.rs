@@ -335,10 +335,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
                         return Err(Failure::Moved);
                     }
                 }
-                // A transaction under the shard lock is checked once, when it merges the majority's record.
-                let is_checked = replication.is_some() || leader.is_some_and(|leader| leader.quorum.is_some());
-                let is_quorum = leader.is_some() || replication.as_ref().is_some_and(|write| write.is_quorum);
-                if is_checked && replica.locks.blockers(partition, draft.key(), is_quorum).is_some() {
+                if replica.must_wait_for_lock((partition, draft.key()), replication.as_deref(), leader.as_ref()) {
                     return Err(Failure::Locked);
                 }
                 let raw = &RecordView::decode_or_empty(bytes);
@@ -385,6 +382,22 @@ impl<'a, C: Cells> CellOp<'a, C> {
             replication.record.truncate(before);
         }
         Ok(after_update(updated?, decided))
+    }
+}
+
+impl Replica {
+    /// Whether a transaction's lock on the engine key `cell` keeps this update from running.
+    #[inline]
+    fn must_wait_for_lock(
+        &self,
+        (partition, cell): (PartitionId, &[u8]),
+        replication: Option<&Replication<'_>>,
+        leader: Option<&LeaderContext<'_>>,
+    ) -> bool {
+        // A transaction under the shard lock is checked once, when it merges the majority's record.
+        let is_checked = replication.is_some() || leader.is_some_and(|leader| leader.quorum.is_some());
+        let is_quorum = leader.is_some() || replication.is_some_and(|write| write.is_quorum);
+        is_checked && self.locks.blockers(partition, cell, is_quorum).is_some()
     }
 }
 

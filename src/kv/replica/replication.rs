@@ -229,8 +229,9 @@ impl Replica {
         if !theirs.versions().any(|version| is_delta(&version)) {
             return self.merge_into(&mut SingleKeyCells { engine: &self.engine, fetched }, cell, (theirs, origin));
         }
-        let result =
-            self.merge_large(cell, theirs, fetched, |cells, theirs| self.merge_into(cells, cell, (theirs, origin)))?;
+        let result = self.merge_large(cell, (theirs, origin.commit), fetched, |cells, theirs| {
+            self.merge_into(cells, cell, (theirs, origin))
+        })?;
         // A sender that waits for the reply checks again first.
         if result == MergeResult::MissingBase && origin.latest.is_none() && !origin.counts_for_quorum {
             self.leadership.queue_reproposal(cell);
@@ -321,8 +322,9 @@ impl Replica {
         if !theirs.versions().any(|version| is_delta(&version)) {
             return self.defer_in(&mut SingleKeyCells { engine: &self.engine, fetched }, cell, (node, theirs, fence));
         }
-        let result =
-            self.merge_large(cell, theirs, fetched, |cells, theirs| self.defer_in(cells, cell, (node, theirs, fence)))?;
+        let result = self.merge_large(cell, (theirs, None), fetched, |cells, theirs| {
+            self.defer_in(cells, cell, (node, theirs, fence))
+        })?;
         if result == MergeResult::MissingBase {
             self.leadership.queue_reproposal(cell);
         }

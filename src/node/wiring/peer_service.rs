@@ -62,6 +62,10 @@ impl PeerService for NodeService {
         }
     }
 
+    fn is_urgent(&self, request: &Frame) -> bool {
+        MemberService::is_urgent(request)
+    }
+
     fn serve(&self, request: IncomingRequest) -> ResponseFuture<'_> {
         Box::pin(async move {
             let message = self.dispatch(&request).await;

@@ -139,7 +139,7 @@ impl Connection {
                 let is_gone = self.ttl(work, key).await == Some(NO_KEY);
                 self.unblock_with(work, if is_gone { STREAM_GONE } else { GROUP_GONE })
             }
-            CommandVerdict::Failed if is_leader_change(&work.output) => RetryOutcome::Waits(Some(POLL_INTERVAL)),
+            CommandVerdict::Failed if is_transient(&work.output) => RetryOutcome::Waits(Some(POLL_INTERVAL)),
             verdict => RetryOutcome::Replied(verdict),
         })
     }
@@ -249,9 +249,11 @@ impl Connection {
     }
 }
 
-/// Whether `reply` says that the command did nothing because the key's leader or replicas were changing.
-fn is_leader_change(reply: &[u8]) -> bool {
-    reply.strip_prefix(b"-").is_some_and(|line| line.starts_with(&CommandError::from(&Failure::NotFirst).0))
+/// Whether `reply` says that the command did nothing because its key was locked, being copied, or changing its leader.
+fn is_transient(reply: &[u8]) -> bool {
+    let Some(line) = reply.trim_ascii_end().strip_prefix(b"-") else { return false };
+    line.starts_with(&CommandError::from(&Failure::NotFirst).0)
+        || line.starts_with(b"TIMEOUT ") && line.ends_with(b" was not executed")
 }
 
 /// The `last-delivered-id` of `group` in a reply to XINFO GROUPS, in RESP2 or RESP3.

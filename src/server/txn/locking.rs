@@ -11,13 +11,6 @@ use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
 use crate::server::txn::runner::{Abort, Txn, TxnOutcome};
 use crate::server::txn::{local, watch};
 
-/// What the attempts of a transaction share in this scope.
-pub(super) struct LockingState {
-    txn: LockingTxn,
-    /// Whether its scripts take too long for the reactor.
-    is_slow: bool,
-}
-
 /// Makes one attempt on the executor of `log`. Without a log, the transaction has outgrown another scope, and its keys decide.
 pub(super) async fn attempt(
     stage: &mut ExecContext<'_>,
@@ -34,7 +27,7 @@ pub(super) async fn attempt(
             if log.is_none() && !is_leader(coordinator, chosen) {
                 return Ok(TxnOutcome::Elsewhere(chosen));
             }
-            Box::new(LockingState { txn: LockingTxn::new(coordinator, chosen, txn.levels.write, keys), is_slow: false })
+            Box::new(LockingTxn::new(coordinator, chosen, txn.levels.write, keys))
         }
     };
     let result = take_turn(stage, txn, &mut state).await;
@@ -43,7 +36,7 @@ pub(super) async fn attempt(
     let result = match result {
         Ok(result) => result,
         Err(LockError::NeedsGlobalLog) if is_leader(coordinator, GLOBAL_LOG) => {
-            state.txn.use_global_log();
+            state.use_global_log();
             Err(Abort::Restart)
         }
         Err(LockError::NeedsGlobalLog) => Ok(TxnOutcome::Elsewhere(GLOBAL_LOG)),
@@ -63,14 +56,14 @@ pub(super) fn is_leader(coordinator: &Coordinator, partition: PartitionId) -> bo
 async fn take_turn(
     stage: &mut ExecContext<'_>,
     txn: &Txn<'_>,
-    state: &mut LockingState,
+    state: &mut LockingTxn,
 ) -> Result<Result<TxnOutcome, Abort>, LockError> {
     let ExecContext { session, services, batch, output, is_counted, .. } = stage;
     let stage = &mut ExecContext { session, services, batch, output, is_isolated: true, is_counted: *is_counted };
     let coordinator = &stage.services.coordinator;
-    let mut turn = coordinator.await_turn(&mut state.txn, stage.batch).await?;
+    let mut turn = coordinator.await_turn(state, stage.batch).await?;
     let first = stage.batch.len();
-    let result = if state.is_slow {
+    let result = if state.runs_alone() {
         let mut lent = Some(turn);
         let result = Box::pin(run_slowly(stage, txn, &mut lent)).await;
         turn = lent.ok_or(Failure::Stopping)?;
@@ -78,15 +71,17 @@ async fn take_turn(
     } else {
         local::run_locked(stage, txn, &mut turn)
     };
-    state.is_slow |= txn.scripts.is_out_of_time();
     if matches!(result, Err(Abort::Killed)) {
         return Ok(result);
     }
     let commits = matches!(result, Ok(TxnOutcome::Done));
-    Ok(match coordinator.end_turn(&mut state.txn, (turn, commits), stage.batch).await? {
+    Ok(match coordinator.end_turn(state, (turn, commits), stage.batch).await? {
         TurnResult::Committed | TurnResult::RolledBack if result.is_ok() => result,
         _ => {
             stage.batch.discard_from(first);
+            if txn.scripts.is_out_of_time() && !state.runs_alone() {
+                state.run_alone();
+            }
             Err(Abort::Restart)
         }
     })

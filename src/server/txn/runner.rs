@@ -7,19 +7,17 @@
 use std::collections::BTreeSet;
 
 use annulus_base::types::{NodeNumber, PartitionId};
-use annulus_kv::coordinator::ConsistencyLevels;
+use annulus_kv::coordinator::{ConsistencyLevels, LockingTxn};
 use annulus_kv::replica::Failure;
-use annulus_model::quorum::ConsistencyLevel;
 
 use crate::command::CommandError;
 use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::scripts::{ScriptContext, ScriptRuntime};
 use crate::server::txn::keys::{OwnedKey, needs_whole_store};
-use crate::server::txn::locking::{self, LockingState};
 use crate::server::txn::policy::{AfterAbort, RetryCounts};
 use crate::server::txn::slot::{self, SlotTxn};
-use crate::server::txn::{exclusive, local, sequential};
+use crate::server::txn::{exclusive, local, locking, sequential};
 use crate::session::Watched;
 
 /// How a transaction is isolated and committed.
@@ -93,7 +91,7 @@ pub(super) struct Txn<'a> {
     pub(super) levels: ConsistencyLevels,
     /// Whether its commands may run one by one if its keys cannot be locked.
     pub(super) may_run_sequentially: bool,
-    pub(super) locking: Option<Box<LockingState>>,
+    pub(super) locking: Option<Box<LockingTxn>>,
 }
 
 impl<'a> Txn<'a> {
@@ -109,10 +107,7 @@ impl<'a> Txn<'a> {
 
     /// What follows a failure of the cluster.
     pub(super) fn after_failure(&self, failure: Failure) -> Result<TxnOutcome, Abort> {
-        let needs_majority = matches!(
-            self.levels.write,
-            ConsistencyLevel::Quorum | ConsistencyLevel::EachQuorum | ConsistencyLevel::All
-        );
+        let needs_majority = self.levels.write.has_query();
         match failure {
             // At a level that needs no majority, the commands may still succeed one by one.
             Failure::Unavailable(_) if self.may_run_sequentially && !needs_majority => Ok(TxnOutcome::NeedsSequential),

@@ -45,6 +45,8 @@ pub(super) enum Refusal {
 pub(super) struct TurnRequest {
     pub(super) cells: Vec<(PartitionId, Blob)>,
     pub(super) databases: DatabaseSet,
+    /// Whether it needs a batch of its own.
+    pub(super) runs_alone: bool,
     pub(super) reply: oneshot::Sender<Result<Ticket, Refusal>>,
 }
 
@@ -118,9 +120,11 @@ impl ExecutorTask {
     /// Locks keys and runs transactions until none needs further keys.
     async fn run_rounds(&mut self, batch: &Arc<OpenBatch>, keys: &mut BatchKeys) {
         let mut requests = Vec::new();
+        requests.extend(self.executor.queue.lock().waiting.pop_front_if(|request| request.runs_alone));
+        let is_shared = requests.is_empty();
         for round in 1.. {
             requests.iter().for_each(|request| keys.want(request));
-            if round <= 2 {
+            if is_shared && round <= 2 {
                 self.admit(&mut requests, keys);
             }
             let locked = self.lock(keys).await;
@@ -129,10 +133,11 @@ impl ExecutorTask {
             overlay.add_databases(keys.databases);
             overlay.clear_speculation();
             drop(overlay);
-            if round <= MAX_SHARED_ROUNDS {
+            if is_shared && round <= MAX_SHARED_ROUNDS {
                 // The locks cover these late arrivals too: a write that they did not see is not acknowledged yet.
                 let mut queue = self.executor.queue.lock();
-                let (ready, rest) = queue.waiting.drain(..).partition(|request| keys.has_all(request));
+                let (ready, rest) =
+                    queue.waiting.drain(..).partition(|request| !request.runs_alone && keys.has_all(request));
                 queue.waiting = rest;
                 requests.extend::<std::collections::VecDeque<_>>(ready);
             }
@@ -148,7 +153,7 @@ impl ExecutorTask {
     /// Moves waiting transactions to `requests` while the batch has room for their keys.
     fn admit(&self, requests: &mut Vec<TurnRequest>, keys: &mut BatchKeys) {
         let mut queue = self.executor.queue.lock();
-        while let Some(request) = queue.waiting.pop_front_if(|_| keys.len() < BATCH_KEYS) {
+        while let Some(request) = queue.waiting.pop_front_if(|next| !next.runs_alone && keys.len() < BATCH_KEYS) {
             if !request.reply.is_closed() {
                 keys.want(&request);
                 requests.push(request);

@@ -34,7 +34,7 @@ pub use message::TXN_TOPIC;
 pub use turn::TxnTurn;
 pub use txn::{LockError, LockingTxn, TurnResult};
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use annulus_base::types::PartitionId;
@@ -49,14 +49,12 @@ pub(super) struct Executors {
     coordinator: OnceLock<Weak<Coordinator>>,
     logs: Box<[OnceLock<Arc<Executor>>]>,
     is_supported: AtomicBool,
-    /// Reads of other nodes that wait for a lock here.
-    waiting_reads: AtomicUsize,
 }
 
 impl Executors {
     pub(super) fn new(partitions: u16) -> Executors {
-        let (coordinator, is_supported, waiting_reads) = Default::default();
-        Executors { coordinator, logs: (0..partitions).map(|_| OnceLock::new()).collect(), is_supported, waiting_reads }
+        let (coordinator, is_supported) = Default::default();
+        Executors { coordinator, logs: (0..partitions).map(|_| OnceLock::new()).collect(), is_supported }
     }
 
     /// Sets the coordinator that runs the executors.

@@ -26,6 +26,9 @@ use crate::wire::{PeerMessage, RefusalReason};
 const WAITERS_TIMEOUT: Duration = Duration::from_millis(10);
 /// How often a replica tries to take over the partitions of a request.
 const TAKEOVER_ATTEMPTS: usize = 3;
+/// How long a response waits for the recovery of a partition's older log. That may need keys which this very request has
+/// locked, so it goes on in the background.
+const RECOVERY_WAIT: Duration = Duration::from_millis(100);
 
 impl Coordinator {
     /// Answers a message of [`TXN_TOPIC`] from a member.
@@ -188,8 +191,15 @@ impl Coordinator {
                     Box::pin(self.take_leadership(cluster, *partition)).await?;
                 }
             }
-            if let Err(failure) = self.recover(cluster, led.clone(), queue).await {
-                tracing::debug!(%failure, "cannot recover the previous leader's transaction log now");
+            let Some((coordinator, owned)) = cluster.owned() else { break };
+            let (partitions, queue) = (led.clone(), queue.cloned());
+            let recovery = cluster.background().spawn(async move {
+                if let Err(failure) = coordinator.recover(&owned, partitions, queue.as_ref()).await {
+                    tracing::debug!(%failure, "cannot recover the previous leader's transaction log now");
+                }
+            });
+            if timeout(RECOVERY_WAIT, recovery).await.is_err() {
+                break;
             }
         }
         Ok(())

@@ -20,9 +20,6 @@ use crate::replica::{
     WatchState, WatchedKey,
 };
 
-/// Keys examined at once for a SCAN, so that a script that scans a whole database is rerun rarely.
-const LISTING_KEYS: usize = 1 << 16;
-
 /// Exclusive access to the overlay of a batch.
 pub struct TxnTurn {
     pub(super) overlay: OwnedMutexGuard<Overlay>,
@@ -129,9 +126,7 @@ impl Coordinator {
             for (cell, Blob(chunk)) in request.chunks.drain(..chunks.len()).zip(chunks) {
                 overlay.add_chunk(cell, chunk.to_vec());
             }
-            if !overlay.fits(self.replica.max_pair_bytes()) {
-                return Err(Failure::ReadTooLarge);
-            }
+            overlay.check_size(self.replica.max_pair_bytes())?;
         }
         Ok(true)
     }
@@ -150,9 +145,12 @@ impl Coordinator {
                 open.overlay.lock().await.add_count(database, count);
             }
             MissingListing::Keys { database, pattern, cursor, limit } => {
-                let limit = if let PageLimit::Examine(_) = limit { PageLimit::Examine(LISTING_KEYS) } else { limit };
+                let count = open.overlay.lock().await.next_listing_keys();
+                let limit = if let PageLimit::Examine(_) = limit { PageLimit::Examine(count) } else { limit };
                 let listing = self.list_locked_keys(cluster, (database, pattern), (cursor, limit)).await?;
-                open.overlay.lock().await.add_listing(listing);
+                let mut overlay = open.overlay.lock().await;
+                overlay.add_listing(listing);
+                overlay.check_size(self.replica.max_pair_bytes())?;
             }
         }
         Ok(())

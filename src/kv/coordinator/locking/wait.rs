@@ -15,25 +15,6 @@ use crate::replica::{BatchLocks, Blockers, Failure, LockWaiter};
 const RESOLVE_AFTER: Duration = Duration::from_millis(50);
 /// How many calls of [`Coordinator::resolve_old_locks`] a lock lasts before the leader is asked without a waiter.
 const OLD_LOCK_PERIODS: u32 = 2;
-/// Reads of other nodes that may wait at a time. They occupy request slots of the connections that releases need too.
-const MAX_WAITING_READS: usize = 512;
-
-/// Counts a waiting read until dropped.
-pub(in crate::coordinator) struct WaitingRead<'a>(&'a Cluster);
-
-impl Drop for WaitingRead<'_> {
-    fn drop(&mut self) {
-        self.0.executors().waiting_reads.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-impl Cluster {
-    /// Admits another node's read to wait for a lock, if there is room.
-    pub(in crate::coordinator) fn admit_waiting_read(&self) -> Option<WaitingRead<'_>> {
-        let before = self.executors().waiting_reads.fetch_add(1, Ordering::Relaxed);
-        Some(WaitingRead(self)).filter(|_| before < MAX_WAITING_READS)
-    }
-}
 
 impl Coordinator {
     /// Waits for the batch that has locked `cell`, if one has. The caller has to check again, and keeps the result until

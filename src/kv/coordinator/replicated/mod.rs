@@ -505,20 +505,19 @@ impl<'a> SegmentRun<'a> {
             Some(QuorumResult::Record(..)) | None => (&nothing, &nothing, None),
         };
         let leadership = read.and_then(|read| segment.reads[read].leadership(self.batch.repropose));
-        if matches!(operation.action, Action::Change(..)) {
-            let key = self.batch.operand(operation.key, self.input);
-            if self.coordinator.reserved.wait_for(operation.database, key).await && self.is_past_deadline() {
-                return Err(self.deadline_error());
-            }
+        let is_change = matches!(operation.action, Action::Change(..));
+        let (database, key) = (operation.database, self.batch.operand(operation.key, self.input));
+        if is_change && self.coordinator.reserved.wait_for(database, key).await && self.is_past_deadline() {
+            return Err(self.deadline_error());
         }
         let (offset, expected, epoch) = (writes.records().len(), self.batch.expected, segment.terms.epoch);
-        let (record, is_quorum) = (writes.records(), read.is_some());
+        let (record, is_quorum) = (writes.records(), read.is_some() || level.has_query());
         let replication = Replication { context, digest, acknowledged, record, expected, epoch, is_quorum };
         let outcome = self.apply_locally(turn, replication, leadership).await;
         drop_redundant_delete(learned.filter(|_| deletes), level, (writes.records(), offset));
         if writes.records().len() > offset {
             ClusterStats::add(&self.cluster.stats().writes, 1);
-            let (database, key) = (operation.database, self.batch.operand(operation.key, self.input));
+            let key = self.batch.operand(operation.key, self.input);
             let (fence, has_queried) = (replica.gc().fence(partition), read.is_some());
             let record = writes.records().get(offset..).unwrap_or_default();
             let origin = replica.origin_of(record, self.cluster.options().max_skew);

@@ -140,7 +140,7 @@ fn server_bounds_requests_in_progress() {
         let client = TestClient::connected(net, server.address, Options::default()).await;
         let calls: Vec<_> = (0..5).map(|_| client.call(SLOWLY, &[0; 100], 10_000).unwrap()).collect();
         sleep(Duration::from_millis(50)).await;
-        assert_eq!(server.received_count(), 2, "the others wait in the socket");
+        assert_eq!(server.received_count(), 2, "the others wait");
         for call in calls {
             call.await.unwrap();
         }
@@ -155,6 +155,19 @@ fn server_bounds_requests_in_progress() {
         for call in calls {
             call.await.unwrap();
         }
+    });
+}
+
+#[test]
+fn urgent_request_passes_those_that_wait_for_room() {
+    run(async {
+        let net = SimNet::default();
+        let few = Options { serving: 2, ..Options::default() };
+        let server = TestServer::start(&net, "10.0.0.2:1", identity(2), few).await;
+        let client = TestClient::connected(net, server.address, Options::default()).await;
+        let _waiting: Vec<_> = (0..100).map(|_| client.call(NEVER, &[0; 100], 10_000).unwrap()).collect();
+        client.call(super::URGENT, b"release", 100).unwrap().await.unwrap();
+        assert_eq!(server.received_count(), 3);
     });
 }
 

@@ -37,6 +37,8 @@ const ECHO: u8 = 0;
 const NEVER: u8 = 1;
 /// Echoes after one millisecond per byte of the message.
 const SLOWLY: u8 = 2;
+/// Echoes, even on a full connection.
+const URGENT: u8 = 3;
 
 fn node(number: u8) -> NodeId {
     NodeId([number; 20])
@@ -82,6 +84,10 @@ impl PeerService for Echo {
         }
     }
 
+    fn is_urgent(&self, request: &Frame) -> bool {
+        matches!(PeerRequest::decode(request), Ok(PeerRequest::Cold { topic: URGENT, .. }))
+    }
+
     fn serve(&self, request: IncomingRequest) -> ResponseFuture<'_> {
         self.received.borrow_mut().push(request.clone());
         Box::pin(async move {
@@ -89,7 +95,7 @@ impl PeerService for Echo {
                 panic!("only cold ones")
             };
             match topic {
-                ECHO => (),
+                ECHO | URGENT => (),
                 SLOWLY => sleep(Duration::from_millis(bytes.len() as u64)).await,
                 _ => std::future::pending().await,
             }

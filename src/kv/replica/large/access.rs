@@ -13,6 +13,10 @@ pub(in crate::replica) trait CellAccess: Cells {
     }
     /// Like [`Transaction::prefetch_entry`].
     fn prefetch_entry(&self, _ahead: PrefetchHandle) {}
+    /// Like [`Transaction::has_size_limit`].
+    fn has_size_limit(&self) -> bool {
+        true
+    }
     fn read_chunk(&mut self, cell: &[u8], fetched: &[Fetched], see: ReadFn<'_>) -> Result<Read, storage::Error>;
     /// Writes a chunk's cell. `keys` is the change in the slot's chunk count.
     fn put_chunk(&mut self, cell: Vec<u8>, record: &[u8], keys: i8);
@@ -25,6 +29,10 @@ impl CellAccess for Transaction<'_> {
 
     fn prefetch_entry(&self, ahead: PrefetchHandle) {
         Transaction::prefetch_entry(self, ahead);
+    }
+
+    fn has_size_limit(&self) -> bool {
+        Transaction::has_size_limit(self)
     }
 
     fn read_chunk(&mut self, cell: &[u8], fetched: &[Fetched], visit: ReadFn<'_>) -> Result<Read, storage::Error> {

@@ -22,7 +22,7 @@ use crate::replica::large::write::ChunkCell;
 use crate::replica::large::{CellAccess, LargeError};
 use crate::replica::operation::{Inputs, Reach};
 use crate::replica::replication::MergeResult;
-use crate::replica::{Failure, LargeStore, MAX_TXN_BYTES, Moment, Replica};
+use crate::replica::{Committed, Failure, LargeStore, MAX_TXN_BYTES, Moment, Replica};
 
 /// The result of converting a received record to its local form.
 pub(in crate::replica) enum Localized {
@@ -90,17 +90,23 @@ impl Replica {
     pub(in crate::replica) fn merge_large(
         &self,
         cell: &[u8],
-        theirs: &RecordView<'_>,
+        (theirs, commit): (&RecordView<'_>, Option<Committed>),
         fetched: &[Fetched],
         merge: impl FnOnce(&mut Transaction<'_>, &RecordView<'_>) -> Result<MergeResult, Failure>,
     ) -> Result<MergeResult, Failure> {
         let (keys, mut missing) = ([cell], Vec::new());
-        let mut transaction = match self.engine.begin(&keys, fetched, (Access::Change, MAX_TXN_BYTES))? {
+        // A lock holder that refused a committed record could never unlock. The executor has bounded its size.
+        let must_accept = commit.is_some_and(|commit| commit.is_locked);
+        let room = if must_accept { usize::MAX } else { MAX_TXN_BYTES };
+        let mut transaction = match self.engine.begin(&keys, fetched, (Access::Change, room))? {
             Begin::Ready(transaction) => transaction,
             Begin::Cold => return Ok(MergeResult::Cold),
             Begin::Stalled => return Ok(MergeResult::Busy),
             Begin::Large => return Err(Failure::ReadTooLarge),
         };
+        if must_accept {
+            transaction.remove_size_limit();
+        }
         let record =
             match self.localize_record((&mut transaction, cell), theirs, (fetched, &mut missing), self.clock.now()) {
                 Ok(Localized::Record(record)) => record,
@@ -156,7 +162,8 @@ impl LargeStore {
             // The merge drops this version.
             return Ok(Some(EMPTY_VALUE.to_vec()));
         }
-        let (kind, room) = (version.kind, MAX_TXN_BYTES + self.max_pair_bytes);
+        let kind = version.kind;
+        let room = if access.has_size_limit() { MAX_TXN_BYTES + self.max_pair_bytes } else { usize::MAX };
         let (mut value, inline_limit) = match delta.base {
             DeltaBase::Full(value) => (value.to_vec(), self.inline_limit(kind) / 2),
             DeltaBase::Version(dot) => match mine.versions().find(|own| own.dot == dot && own.kind == kind) {

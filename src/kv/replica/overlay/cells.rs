@@ -24,6 +24,10 @@ use crate::replica::{FETCH_BYTES, Failure, MAX_TXN_BYTES, Replica};
 
 const TOO_LARGE: &str = "the transaction reads and writes more data than fits into memory at once";
 
+/// The most that a batch may read of a collection that it changes. A replica has to fetch the same elements at once to
+/// apply the change, and [`Replica::fetch_batch`] stops at twice [`MAX_TXN_BYTES`].
+const MAX_CHANGED_COLLECTION_READS: usize = MAX_TXN_BYTES + MAX_TXN_BYTES / 2;
+
 /// Asks a replica for chunks of a locked collection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ChunkRequest {
@@ -39,6 +43,10 @@ pub(crate) struct ChunkRequest {
 pub(crate) fn large_versions_hash(record: &RecordView<'_>) -> Option<u64> {
     let hashes = record.versions().filter(is_large).map(|large| xxh3_64_with_seed(large.payload, large.dot.time.0));
     hashes.reduce(u64::wrapping_add)
+}
+
+fn too_large() -> Failure {
+    Failure::Refused(TOO_LARGE.into())
 }
 
 impl Overlay {
@@ -97,9 +105,23 @@ impl Overlay {
         by_key.into_iter().filter_map(request).collect()
     }
 
-    /// Whether the overlay is within its memory limit.
-    pub(crate) fn fits(&self, max_pair_bytes: usize) -> bool {
-        self.bytes() <= 3 * MAX_TXN_BYTES + 2 * max_pair_bytes
+    /// Adds a chunk that was read from its replica, unless a transaction has changed it.
+    pub(crate) fn add_chunk(&mut self, cell: Vec<u8>, chunk: Vec<u8>) {
+        if let Some((key, _)) = parse_chunk_key(&cell).filter(|_| !self.batch.cells.contains_key(&cell)) {
+            *self.chunk_reads.entry(key).or_default() += chunk.len();
+            self.batch.put(cell, chunk);
+        }
+    }
+
+    /// Fails if the overlay exceeds its memory limit.
+    pub(crate) fn check_size(&self, max_pair_bytes: usize) -> Result<(), Failure> {
+        if self.bytes() > 3 * MAX_TXN_BYTES + 2 * max_pair_bytes { Err(too_large()) } else { Ok(()) }
+    }
+
+    /// Fails if the replicas could not apply a change of the key at `cell`.
+    pub(super) fn check_changeable(&self, cell: &[u8]) -> Result<(), Failure> {
+        let bytes = self.chunk_reads.get(cell).copied().unwrap_or_default();
+        if bytes > MAX_CHANGED_COLLECTION_READS { Err(too_large()) } else { Ok(()) }
     }
 }
 
@@ -111,14 +133,19 @@ pub(super) struct OverlayCells<'a> {
 
 impl OverlayCells<'_> {
     fn stage(&mut self, cell: Vec<u8>, value: &[u8]) {
-        match self.overlay.fits(self.replica.max_pair_bytes()) {
-            true => self.overlay.attempt.layer.put(cell, value.to_vec()),
-            false => self.overlay.attempt.refusal = Some(Failure::Refused(TOO_LARGE.into())),
+        if self.has_room() {
+            self.overlay.attempt.layer.put(cell, value.to_vec());
         }
     }
 
+    /// Returns whether the overlay may grow, and refuses the attempt if not.
+    fn has_room(&mut self) -> bool {
+        let checked = self.overlay.check_size(self.replica.max_pair_bytes());
+        checked.map_err(|failure| self.overlay.attempt.refusal = Some(failure)).is_ok()
+    }
+
     /// A chunk as its replica stores it, or `None` if it has to be fetched.
-    fn stored_chunk(&self, chunk: &[u8]) -> Option<Vec<u8>> {
+    fn stored_chunk(&mut self, chunk: &[u8]) -> Option<Vec<u8>> {
         let (cell, chunk_set) = parse_chunk_key(chunk)?;
         let Some(key) = self.overlay.keys.get(&cell) else { return self.replica.read_warm(chunk) };
         let record = RecordView::decode(&key.record).unwrap_or_default();
@@ -129,7 +156,11 @@ impl OverlayCells<'_> {
         }
         let found = key.source.is_none().then(|| self.replica.read_warm(chunk))??;
         let current = self.replica.read_warm(&cell)?;
-        (large_versions_hash(&RecordView::decode(&current).ok()?) == large_versions_hash(&record)).then_some(found)
+        (large_versions_hash(&RecordView::decode(&current).ok()?) == large_versions_hash(&record)).then_some(())?;
+        if self.has_room() {
+            self.overlay.add_chunk(chunk.to_vec(), found.clone());
+        }
+        Some(found)
     }
 }
 

@@ -13,6 +13,10 @@ use crate::replica::{DatabaseSet, Failure, Page, PageLimit};
 
 /// The cursor after the last slot.
 const END_CURSOR: u64 = (SLOTS as u64) << 32;
+const FIRST_LISTING_KEYS: usize = 1 << 16;
+const MAX_LISTING_DOUBLINGS: usize = 4;
+/// The memory that a listed key takes besides its bytes.
+const LISTED_KEY_OVERHEAD: usize = 48;
 
 /// What an attempt needs to know of a locked database.
 #[derive(Clone, Debug)]
@@ -40,8 +44,13 @@ fn cursor_of(cell: &[u8]) -> u64 {
 
 impl Overlay {
     pub(crate) fn add_listing(&mut self, listing: KeyListing) {
-        self.batch.bytes += listing.cells.iter().map(Vec::len).sum::<usize>();
+        self.batch.bytes += listing.cells.iter().map(|cell| cell.len() + LISTED_KEY_OVERHEAD).sum::<usize>();
         self.listings.push(listing);
+    }
+
+    /// How many keys the next listing for a SCAN examines. It grows, because each listing reruns the script.
+    pub(crate) fn next_listing_keys(&self) -> usize {
+        FIRST_LISTING_KEYS << self.listings.len().min(MAX_LISTING_DOUBLINGS)
     }
 
     /// Adds the number of keys that the replicas store in `database`.

@@ -120,6 +120,8 @@ pub(crate) struct Overlay {
     batch: Layer,
     speculative: Layer,
     pub(crate) attempt: Attempt,
+    /// Bytes read of each large collection.
+    chunk_reads: BTreeMap<Vec<u8>, usize>,
     listings: Vec<KeyListing>,
     counts: BTreeMap<Database, u64>,
     /// The keys that finished transactions have used.
@@ -138,8 +140,22 @@ pub(crate) struct BatchWrites {
 
 impl Overlay {
     pub(crate) fn new(ballot: Ballot) -> Overlay {
-        let (keys, databases, batch, speculative, attempt, listings, counts, used, records) = Default::default();
-        Overlay { ballot, keys, databases, batch, speculative, attempt, listings, counts, used, records, finished: 0 }
+        let (keys, databases, batch, speculative, attempt) = Default::default();
+        let (chunk_reads, listings, counts, used, records, finished) = Default::default();
+        Overlay {
+            ballot,
+            keys,
+            databases,
+            batch,
+            speculative,
+            attempt,
+            chunk_reads,
+            listings,
+            counts,
+            used,
+            records,
+            finished,
+        }
     }
 
     /// Adds a key that is now locked.
@@ -151,13 +167,6 @@ impl Overlay {
     /// Adds databases that are now locked.
     pub(crate) fn add_databases(&mut self, databases: DatabaseSet) {
         self.databases = self.databases.union(databases);
-    }
-
-    /// Adds a chunk that was fetched, unless a transaction has changed it.
-    pub(crate) fn add_chunk(&mut self, cell: Vec<u8>, chunk: Vec<u8>) {
-        if !self.batch.cells.contains_key(&cell) {
-            self.batch.put(cell, chunk);
-        }
     }
 
     pub(crate) fn key(&self, cell: &[u8]) -> Option<&LockedKey> {
@@ -279,10 +288,11 @@ impl Replica {
     /// open, if chunks have to be fetched first.
     ///
     /// # Errors
-    /// Fails if a record cannot be encoded.
+    /// Fails if a record cannot be encoded, or is too large for the replicas to apply.
     pub(crate) fn finish_attempt(&self, overlay: &mut Overlay) -> Result<Option<Attempt>, Failure> {
         let (written, mut records) = (std::mem::take(&mut overlay.attempt.written), Vec::new());
         for (cell, chain) in &written {
+            overlay.check_changeable(cell)?;
             let Some(record) = self.encode_result(overlay, cell, chain)? else { return Ok(None) };
             records.push((cell.clone(), record));
         }
