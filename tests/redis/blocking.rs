@@ -260,7 +260,6 @@ fn cluster_replies_at_once_if_a_command_need_not_block() {
         ("XREADGROUP GROUP g c BLOCK 0 STREAMS s 0", "*1\r\n*2\r\n$1\r\ns\r\n*0\r\n"),
         ("XREADGROUP GROUP g c BLOCK 1 STREAMS s >", "*-1\r\n"),
     ]);
-    assert!(client.line("BLMOVE none other LEFT LEFT 0").starts_with("-CROSSSLOT "));
     assert!(client.line("XREADGROUP GROUP h c BLOCK 0 STREAMS s >").starts_with("-NOGROUP No such key"));
 }
 

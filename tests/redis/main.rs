@@ -11,6 +11,7 @@ mod bitmaps;
 mod blocking;
 mod bootstrap;
 mod clients;
+mod cluster_transactions;
 mod coalescing;
 mod command_line;
 mod commands;

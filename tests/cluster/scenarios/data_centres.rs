@@ -55,6 +55,10 @@ fn split_data_centres_serve_locally_and_converge() {
         assert!(read.starts_with("$20000\r\n"), "{key}: {read:.100}");
     }
     assert!(cluster.ask(0, "GET before").starts_with("-UNAVAILABLE read needs 4 of 6 replicas"));
+    for node in 0..6 {
+        let refused = cluster.ask_at(node, "LOCAL_QUORUM", "MULTI\nSET a 1\nSET b 1\nEXEC\nEXISTS a b");
+        assert!(refused.contains("-UNAVAILABLE ") && refused.ends_with(":0\r\n"), "it cannot be atomic: {refused}");
+    }
     cluster.inject(Fault::Heal);
     cluster.wait_for_all();
     wait_until_all_hold(&mut cluster, &keys, &value);

@@ -33,25 +33,26 @@ fn blocked_pop_gets_push_through_another_node() {
 }
 
 #[test]
-fn moves_across_slots_are_refused() {
+fn moves_across_slots_work_through_any_node() {
     let mut trio = start_cluster(97);
-    let before =
-        "RPUSH list x\nSADD set x\nXADD stream 1 f v\nXGROUP CREATE stream g 0\nXGROUP CREATE other g 0 MKSTREAM";
-    assert_eq!(trio.ask(0, before), ":1\r\n:1\r\n$3\r\n1-0\r\n+OK\r\n+OK\r\n");
     let moves = [
-        "LMOVE list to LEFT LEFT",
-        "RPOPLPUSH list to",
-        "BLMOVE list to LEFT LEFT 0",
-        "BRPOPLPUSH list to 0",
-        "BLMOVE empty to LEFT LEFT 0",
-        "SMOVE set to x",
-        "XREADGROUP GROUP g c STREAMS stream other > >",
+        ("RPUSH list a b c d\nSADD set x\nXADD stream 1 f v", ":4\r\n:1\r\n$3\r\n1-0\r\n"),
+        ("XGROUP CREATE stream g 0\nXGROUP CREATE other g 0 MKSTREAM", "+OK\r\n+OK\r\n"),
+        ("LMOVE list to LEFT LEFT", "$1\r\na\r\n"),
+        ("RPOPLPUSH list to", "$1\r\nd\r\n"),
+        ("BLMOVE list to LEFT LEFT 0", "$1\r\nb\r\n"),
+        ("BRPOPLPUSH list to 0", "$1\r\nc\r\n"),
+        ("BLMOVE list to LEFT LEFT 0.1", "*-1\r\n"),
+        ("SMOVE set moved x", ":1\r\n"),
+        (
+            "XREADGROUP GROUP g c STREAMS stream other > >",
+            "*1\r\n*2\r\n$6\r\nstream\r\n*1\r\n*2\r\n$3\r\n1-0\r\n*2\r\n$1\r\nf\r\n$1\r\nv\r\n",
+        ),
+        ("LLEN to\nSCARD moved\nDEL list set to moved stream other", ":4\r\n:1\r\n:4\r\n"),
     ];
-    for (node, command) in (0..3).flat_map(|node| moves.map(|command| (node, command))) {
-        let answer = trio.ask(node, command);
-        assert!(answer.starts_with("-CROSSSLOT "), "{command} at {node}: {answer}");
+    for (node, (command, reply)) in (0..3).flat_map(|node| moves.map(|step| (node, step))) {
+        assert_eq!(trio.ask(node, command), reply, "{command} at {node}");
     }
-    assert_eq!(trio.ask(1, "LLEN list\nSCARD set\nEXISTS to\nXPENDING stream g - + 9"), ":1\r\n:1\r\n:0\r\n*0\r\n");
 }
 
 #[test]

@@ -131,8 +131,7 @@ fn scripts_through_any_node_lose_nothing() {
         );
     }
     let across = trio.ask(0, "EVAL \"redis.call('set','a',1) redis.call('set','b',1)\" 0");
-    assert!(across.starts_with("-CROSSSLOT "), "{across}");
-    assert_eq!((trio.get(0, "a"), trio.get(0, "b")), (None, None));
+    assert_eq!((&*across, &*trio.ask(1, "EXISTS a b")), ("$-1\r\n", ":2\r\n"));
 }
 
 #[test]
@@ -163,8 +162,8 @@ fn script_walks_a_thousand_undeclared_keys() {
     let fill = "for i=1,500 do redis.call('sadd','{q}job'..i,'a','b') redis.call('set','{q}next'..i,i+1) end";
     assert_eq!(run(&mut trio, 0, fill), ":0\r\n");
     let chain = "local i=1 while i do redis.call('incr',KEYS[1]) i=redis.call('get','{q}next'..i) end";
-    let refused = run(&mut trio, 1, chain);
-    assert!(refused.contains("too many undeclared keys") && trio.get(1, "{q}").is_none(), "{refused}");
+    assert_eq!(run(&mut trio, 1, chain), ":0\r\n");
+    assert_eq!(trio.ask(1, "GETDEL {q}"), "$3\r\n501\r\n");
     // The speculative run reaches a key in another slot.
     let clean = "for i=1,500 do local all=redis.call('smembers','{q}job'..i) if #all==0 then redis.call('del','far') end \
                  n=n+#all+redis.call('del','{q}job'..i,'{q}next'..i) end";
@@ -173,16 +172,12 @@ fn script_walks_a_thousand_undeclared_keys() {
 }
 
 #[test]
-fn a_script_that_aborts_in_a_sequential_exec_rolls_back_only_itself() {
+fn script_on_a_whole_database_sees_the_earlier_commands_of_its_exec() {
     let mut trio = Trio::found(84);
     trio.world.advance(Duration::from_secs(2));
     let script = "EVAL \"redis.call('set',KEYS[1],1) return redis.call('dbsize')\" 1 {k}";
-    let error = "-ERR in a cluster, a script is limited to 100 ms and cannot operate on whole databases; the script \
-                 had no effect\r\n";
     for node in 0..3 {
-        assert_eq!(trio.ask(node, script), error);
-        let replies = trio.ask(node, &format!("MULTI\nINCR a\n{script}\nINCR b\nEXEC"));
-        assert!(replies.ends_with(&format!("*3\r\n:{0}\r\n{error}:{0}\r\n", node + 1)), "{replies}");
-        assert_eq!(trio.get(node, "{k}"), None);
+        let replies = trio.ask(node, &format!("MULTI\nINCR a\n{script}\nINCR b\nEXEC\nDEL a b {{k}}"));
+        assert!(replies.ends_with("*3\r\n:1\r\n:2\r\n:1\r\n:3\r\n"), "{replies}");
     }
 }

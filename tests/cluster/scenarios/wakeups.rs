@@ -213,7 +213,7 @@ fn one_write_serves_as_many_waiters_as_it_has_elements() {
     }
 }
 
-/// At level ONE the node that takes the command stores the result itself, and the leader gets it as a record to merge.
+/// The executor of a transaction computes the result, and the key's leader gets it as a record to merge.
 #[test]
 fn record_that_the_leader_merges_wakes_a_waiter() {
     let mut cluster = start_cluster(3, 3605, &[]);
@@ -221,7 +221,7 @@ fn record_that_the_leader_merges_wakes_a_waiter() {
     for (writer, waiter) in (0..3).flat_map(|writer| (0..3).map(move |waiter| (writer, waiter))) {
         let blocked = cluster.send(waiter, "BZPOPMIN jobs 0");
         cluster.world.advance(70 * MS);
-        let write = "CONSISTENCY WRITE ONE\nZUNIONSTORE jobs 1 source";
+        let write = "ZUNIONSTORE jobs 1 source";
         let took = time_until(&mut cluster, (writer, write), || blocked.is_answered());
         assert!(took < 30 * MS, "written at {writer}, awaited at {waiter}: {took:?}");
     }

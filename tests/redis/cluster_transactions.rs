@@ -1,0 +1,104 @@
+//! Tests of transactions on a three-node cluster that need real threads or much data: long scripts, scripts on whole
+//! databases, and large changes.
+
+use std::collections::BTreeSet;
+
+use crate::bootstrap::{all_are_connected, start_cluster, wait_until};
+use crate::server::{Connection, Server, bulks};
+
+fn three_nodes(flags: &[&str]) -> Vec<Server> {
+    let nodes = start_cluster(flags);
+    wait_until("that all are connected", || all_are_connected(&nodes));
+    let has_locks = |node: &Server| eval(&mut node.connect(), "return redis.call('exists','a','b')") == ":0\r\n";
+    wait_until("that all use key locks", || nodes.iter().all(has_locks));
+    nodes
+}
+
+fn send_eval(client: &mut Connection, script: &str) {
+    client.send(&[b"EVAL", script.as_bytes(), b"0"]);
+}
+
+fn text_reply(client: &mut Connection) -> String {
+    String::from_utf8_lossy(&client.reply()).into_owned()
+}
+
+fn eval(client: &mut Connection, script: &str) -> String {
+    send_eval(client, script);
+    text_reply(client)
+}
+
+#[test]
+fn script_sees_its_own_writes_in_whole_database_commands() {
+    let nodes = three_nodes(&[]);
+    for mut client in nodes.iter().map(Server::connect) {
+        client.check(&[("MSET job:1 a job:2 b job:3 c other d", "+OK\r\n")]);
+        let change = "redis.call('del','job:1') redis.call('set','job:4','e')";
+        let listed = eval(&mut client, &format!("{change} return redis.call('keys','job:*')"));
+        assert_eq!(BTreeSet::from_iter(bulks(&listed)), ["job:2", "job:3", "job:4"].map(String::from).into());
+        let scan = "redis.call('set','job:5','f') local cursor, count = '0', 0 \
+            repeat local page = redis.call('scan',cursor,'count',2) cursor, count = page[1], count + #page[2] \
+            until cursor == '0' return {count, redis.call('dbsize')}";
+        assert_eq!(eval(&mut client, scan), "*2\r\n:5\r\n:5\r\n");
+        let flush = "redis.call('flushdb') redis.call('set','last',1) return redis.call('randomkey')";
+        assert_eq!(eval(&mut client, flush), "$4\r\nlast\r\n");
+        client.check(&[("KEYS *", "*1\r\n$4\r\nlast\r\n"), ("DEL last", ":1\r\n")]);
+    }
+}
+
+#[test]
+fn script_may_run_for_longer_than_the_request_timeout() {
+    let nodes = three_nodes(&["--request-timeout", "500ms"]);
+    // The script's clock stands still, so the work is doubled until it has taken long enough.
+    for (count, mut client) in (1..).zip(nodes.iter().cycle().map(Server::connect)) {
+        let (work, begun) = (2_000_000_u64 << count, std::time::Instant::now());
+        let script = format!("redis.call('incr','a') for i=1,{work} do end return redis.call('incr','b')");
+        assert_eq!(eval(&mut client, &script), format!(":{count}\r\n"));
+        if begun.elapsed().as_millis() > 2000 {
+            return assert_eq!(client.number("INCRBY a 0"), count);
+        }
+    }
+}
+
+#[test]
+fn runaway_script_makes_other_transactions_busy_until_it_is_killed_through_any_node() {
+    let nodes = three_nodes(&["--busy-reply-threshold", "100"]);
+    let transfer = "redis.call('decr','a') return redis.call('incr','b')";
+    let mut committed = 0;
+    for (index, node) in nodes.iter().enumerate() {
+        // These arrive together with the script, so they are candidates for its batch.
+        let (mut runaway, mut others) = (node.connect(), [(); 8].map(|()| node.connect()));
+        others[..4].iter_mut().for_each(|other| send_eval(other, transfer));
+        send_eval(&mut runaway, "redis.call('exists','a','b') while true do end");
+        others[4..].iter_mut().for_each(|other| send_eval(other, transfer));
+        let mut is_busy = |reply: String| {
+            assert!(reply.starts_with(':') || reply.starts_with("-BUSY "), "{reply}");
+            committed += i64::from(reply.starts_with(':'));
+            reply.starts_with('-')
+        };
+        others.iter_mut().for_each(|other| _ = is_busy(text_reply(other)));
+        while !is_busy(eval(&mut others[0], transfer)) {}
+        nodes[(index + 1) % 3].connect().check(&[("SCRIPT KILL", "+OK\r\n")]);
+        assert!(text_reply(&mut runaway).starts_with("-ERR Script killed by user"));
+    }
+    assert_eq!(eval(&mut nodes[0].connect(), transfer), format!(":{}\r\n", committed + 1));
+}
+
+/// A replica that refused such a change would keep its lock forever.
+#[test]
+fn replicas_apply_a_change_beyond_their_limit_for_one_command_or_it_is_refused() {
+    let nodes = three_nodes(&["--request-timeout", "60s", "--durability", "none"]);
+    let mut client = nodes[0].connect();
+    let push = |count: usize| {
+        format!(
+            "local job = string.rep('x',500000) for i=1,{count} do redis.call('rpush','list',job) end return redis.call('incr','n')"
+        )
+    };
+    assert_eq!(eval(&mut client, &push(10)), ":1\r\n");
+    assert_eq!(eval(&mut client, &push(140)), ":2\r\n");
+    assert_eq!(nodes[1].connect().number("LLEN list"), 150);
+    assert_eq!(eval(&mut client, &push(70)), ":3\r\n");
+    let pop_all = "while redis.call('lpop','list') do end return redis.call('incr','n')";
+    let refused = eval(&mut client, pop_all);
+    assert!(refused.starts_with("-ERR the transaction reads and writes more data than fits"), "{refused}");
+    assert_eq!((nodes[2].connect().number("LLEN list"), client.number("INCR n")), (220, 4));
+}
