@@ -308,6 +308,24 @@ fn a_copy_resumes_after_its_connection_was_lost() {
 }
 
 #[test]
+fn a_lost_last_page_does_not_restart_a_copy() {
+    let (mut trio, replicas @ [leader, _, third]) = found(762);
+    // Four full pages and a short one.
+    fill(&mut trio, leader, "RPUSH {t} NEW", (112, MB / 50));
+    miss_for_long(&mut trio, third, "RPUSH {t} missed");
+    start(&mut trio, third);
+    run_until(&mut trio, &mut [], |trio| counter(trio, third, "collection_received_bytes") > 2 * MB);
+    assert!(is_copying(&mut trio, third));
+    trio.inject(Fault::CutOneWay(leader, third));
+    trio.world.advance(4 * SECOND);
+    trio.inject(Fault::Heal);
+    run_until(&mut trio, &mut [], |trio| has_copied(trio, third, 1));
+    let bytes = counter(&mut trio, third, "collection_received_bytes");
+    assert!(bytes < 3 * MB, "{bytes} bytes");
+    assert_replicas_equal(&mut trio, &replicas, "LRANGE {t} 0 -1");
+}
+
+#[test]
 fn a_copy_that_a_crash_interrupts_leaves_the_old_version() {
     let (mut trio, replicas @ [leader, _, third]) = found(758);
     fill(&mut trio, leader, "RPUSH {t} NEW", (100, MB / 50));

@@ -38,7 +38,7 @@ use crate::replica::{Failure, Replica, put_record};
 pub(crate) const PAGE_BYTES: usize = 512 << 10;
 /// What a chunk or a step adds to a page besides its contents.
 const ITEM_BYTES: usize = 32;
-/// Copies that a node sends at a time. Abandoned ones count until they expire.
+/// Copies that a node sends at a time. Abandoned ones count until they expire, finished ones until room is needed.
 const MAX_COPIES: usize = 64;
 /// How long a copy is kept without a request for its next page.
 const COPY_TTL: Duration = Duration::from_secs(30);
@@ -85,6 +85,8 @@ struct CopySource {
     used: Duration,
     /// `None` while a page is being read.
     cursor: Option<CopyCursor>,
+    /// Whether the last page was read. The copy then stays only to repeat that page, and writers ignore it.
+    is_finished: bool,
 }
 
 /// How far a copy has got.
@@ -116,7 +118,8 @@ impl CopySources {
     pub(super) fn mark(&self, cells: &[ChunkCell]) {
         let Some((first, ..)) = cells.first().filter(|_| self.has_any()) else { return };
         self.retain(|_, copy| {
-            if chunk_number(first).is_some_and(|number| chunk_key(&copy.cell, copy.chunk_set, number) == *first) {
+            let is_copied = |number| chunk_key(&copy.cell, copy.chunk_set, number) == *first;
+            if !copy.is_finished && chunk_number(first).is_some_and(is_copied) {
                 let numbers = cells.iter().filter_map(|(cell, ..)| chunk_number(cell));
                 copy.marks += numbers.filter(|number| copy.marked.insert(*number)).count();
             }
@@ -129,7 +132,7 @@ impl CopySources {
         self.all.lock().get(&id).is_some_and(|copy| copy.marks > FREE_MARKS / 2 + copy.sent / 4)
     }
 
-    /// Drops the copies that were abandoned.
+    /// Drops the copies that were abandoned or have finished.
     pub(super) fn expire(&self, now: Duration) {
         self.retain(|_, copy| now < copy.used + COPY_TTL);
     }
@@ -137,7 +140,14 @@ impl CopySources {
     fn retain(&self, mut keep: impl FnMut(u64, &mut CopySource) -> bool) {
         let mut all = self.all.lock();
         all.retain(|id, copy| keep(*id, copy));
-        self.has_any.store(!all.is_empty(), Ordering::Release);
+        self.has_any.store(all.values().any(|copy| !copy.is_finished), Ordering::Release);
+    }
+
+    fn finish(&self, id: u64) {
+        self.retain(|other, copy| {
+            copy.is_finished |= other == id;
+            true
+        });
     }
 
     fn with<T>(&self, id: u64, visit: impl FnOnce(&mut CopySource) -> T) -> Result<T, Failure> {
@@ -146,14 +156,21 @@ impl CopySources {
 
     fn begin(&self, id: u64, (cell, chunk_set): (&[u8], u64), now: Duration) -> Result<(), Failure> {
         let mut all = self.all.lock();
-        if all.len() >= MAX_COPIES && !all.contains_key(&id) {
-            return Err(Failure::Unavailable("too many collections are being copied".into()));
+        if all.contains_key(&id) {
+            return Ok(());
+        }
+        if all.len() >= MAX_COPIES {
+            let oldest = all.iter().filter(|(_, copy)| copy.is_finished).min_by_key(|(_, copy)| copy.used);
+            let Some(oldest) = oldest.map(|(id, _)| *id) else {
+                return Err(Failure::Unavailable("too many collections are being copied".into()));
+            };
+            all.remove(&oldest);
         }
         let to = [chunk_key(cell, chunk_set, i64::MAX), vec![0]].concat();
         let unscanned = Some(ScanRange { from: chunk_key(cell, chunk_set, i64::MIN), to });
         let cursor = Some(CopyCursor { unscanned, next_page: 0, previous: Arc::default() });
         let (cell, marked) = (cell.to_vec(), BTreeSet::new());
-        all.entry(id).or_insert(CopySource { cell, chunk_set, marked, marks: 0, sent: 0, used: now, cursor });
+        all.insert(id, CopySource { cell, chunk_set, marked, marks: 0, sent: 0, used: now, cursor, is_finished: false });
         self.has_any.store(true, Ordering::Release);
         Ok(())
     }
@@ -163,9 +180,10 @@ impl Replica {
     /// Whether writers of the engine key `cell` have to wait for a copy to make progress. Does not block.
     pub(crate) fn is_copy_outpaced(&self, cell: &[u8]) -> bool {
         let now = self.clock.monotonic();
-        let is_outpaced =
-            |copy: &CopySource| now < copy.used + STALLED_AFTER && copy.marks > FREE_MARKS + copy.sent / 2;
-        self.large_store.sources.all.lock().values().any(|copy| copy.cell == cell && is_outpaced(copy))
+        let is_running = |copy: &CopySource| !copy.is_finished && now < copy.used + STALLED_AFTER;
+        let is_outpaced = |copy: &CopySource| is_running(copy) && copy.marks > FREE_MARKS + copy.sent / 2;
+        let sources = &self.large_store.sources;
+        sources.has_any() && sources.all.lock().values().any(|copy| copy.cell == cell && is_outpaced(copy))
     }
 
     /// Returns the record at `cell`, with a page of the steps that lead to it from the `known` versions. It must not be
@@ -217,7 +235,7 @@ impl Replica {
         let page = Arc::clone(&cursor.previous);
         sources.with(id, |copy| (copy.cursor, copy.used, copy.sent) = (Some(cursor), now, copy.sent + sent))?;
         if page.end.is_some() {
-            sources.retain(|other, _| other != id);
+            sources.finish(id);
         }
         Ok(page)
     }

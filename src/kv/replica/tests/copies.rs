@@ -83,6 +83,20 @@ fn copy_includes_the_changes_made_between_its_pages() {
 }
 
 #[test]
+fn last_page_can_be_requested_again() {
+    let (source, _) = source_and_empty_target();
+    let chunk_set = source.replica.edit_page(&cell(), &[]).expect("readable").0.chunk_sets[0].1;
+    let page = |id, number| source.replica.chunk_page((&cell(), chunk_set), (id, number)).expect("a page");
+    // More copies than a node sends at a time.
+    for id in 0..70 {
+        let (number, last) = (0..10).map(|it| (it, page(id, it))).find(|(_, it)| it.end.is_some()).expect("an end");
+        assert!(!source.replica.large_store().sources.has_any(), "writers still mark chunks");
+        drop(pop(&source, 1));
+        assert!(page(id, number) == last);
+    }
+}
+
+#[test]
 fn compaction_spares_a_copy_until_it_is_stored_or_abandoned() {
     for is_stored in [true, false] {
         let (source, target) = source_and_empty_target();
