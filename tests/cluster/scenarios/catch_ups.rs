@@ -239,6 +239,20 @@ fn two_replicas_that_copy_from_each_other_do_not_both_yield() {
 }
 
 #[test]
+fn a_replica_does_not_yield_to_a_dead_sender() {
+    let (mut trio, [leader, second, third]) = found(763);
+    fill(&mut trio, leader, "RPUSH {t} NEW", (200, MB / 50));
+    miss_for_long(&mut trio, leader, "RPUSH {t} missed");
+    start(&mut trio, leader);
+    let mut clients = [Client::new(leader, "RPUSH {t} NEW")];
+    run_until(&mut trio, &mut clients, |trio| counter(trio, leader, "collection_received_bytes") > 2 * MB);
+    [second, third].into_iter().for_each(|node| trio.inject(Fault::Die(node, CrashKind::Kill)));
+    trio.world.advance(SECOND / 2);
+    assert_eq!(trio.ask_at(leader, "ONE", "GET {t}other"), "$-1\r\n");
+    assert!(is_copying(&mut trio, leader), "the copy no longer waits for its sender");
+}
+
+#[test]
 fn a_copy_of_a_busy_hash_ends() {
     let (mut trio, replicas @ [leader, _, third]) = found(755);
     let fields = |some: std::ops::Range<usize>, value: &str| -> String {

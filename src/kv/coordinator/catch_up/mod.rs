@@ -13,8 +13,8 @@
 //!
 //! Invariant: a replica whose catch-up takes long *yields* the partition: it neither leads nor coordinates it meanwhile.
 //! *Breaks otherwise:* a restarted node takes the lead back, and the key is unavailable for the whole copy.
-//! Invariant: it yields only to a sender that is not catching up in that partition too. *Breaks otherwise:* all replicas
-//! yield, and no key of the partition is available.
+//! Invariant: it yields only to a live sender that is not catching up in that partition too. *Breaks otherwise:* all
+//! replicas yield, and no key of the partition is available.
 
 mod message;
 mod task;
@@ -81,13 +81,13 @@ struct CatchUp {
     /// Bytes received so far.
     bytes: usize,
     is_slow: bool,
-    /// Whether the last answer came from a replica that can run the partition's commands.
-    has_substitute: bool,
+    /// The sender of the last answer, while it can run the partition's commands.
+    substitute: Option<NodeNumber>,
 }
 
 impl CatchUp {
     fn is_yielding(&self) -> bool {
-        self.is_slow && self.has_substitute
+        self.is_slow && self.substitute.is_some()
     }
 }
 
@@ -166,7 +166,7 @@ impl Cluster {
         }
         running.insert(
             cell.clone(),
-            CatchUp { partition, done: done.clone(), bytes: 0, is_slow: false, has_substitute: false },
+            CatchUp { partition, done: done.clone(), bytes: 0, is_slow: false, substitute: None },
         );
         drop(running);
         self.stats().catch_ups.running.fetch_add(1, Ordering::Relaxed);

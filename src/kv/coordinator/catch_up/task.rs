@@ -88,19 +88,34 @@ impl Drop for CatchUpTask {
 
 impl CatchUpTask {
     pub(super) async fn run(self) {
-        let (begun, limit) = (Instant::now(), self.cluster.options().timeout);
+        let begun = Instant::now();
         let mut work = Box::pin(self.catch_up());
         // A node that stops waits for its tasks.
         while !self.cluster.background().is_closed() {
             match timeout(POLL_PAUSE, &mut work).await {
                 Ok(Ok(())) => return,
                 Ok(Err(failure)) => return tracing::debug!(%failure, "cannot catch up with a large collection now"),
-                // Early enough for the commands that wait to run elsewhere in time. A catch-up that is slow only
-                // because of round trips gets longer, since two changes of leader take more of them.
-                Err(_) => self.update(|it| {
-                    it.is_slow |= begun.elapsed() >= if it.bytes >= PAGE_BYTES { limit / 8 } else { limit / 2 };
-                }),
+                Err(_) => self.update_yielding(begun.elapsed()),
             }
+        }
+    }
+
+    /// Decides whether this node yields, once the catch-up has run for `elapsed`.
+    fn update_yielding(&self, elapsed: Duration) {
+        let (limit, mut substitute) = (self.cluster.options().timeout, None);
+        self.update(|it| {
+            // Early enough for the commands that wait to run elsewhere in time. A catch-up that is slow only because
+            // of round trips gets longer, since two changes of leader take more of them.
+            it.is_slow |= elapsed >= if it.bytes >= PAGE_BYTES { limit / 8 } else { limit / 2 };
+            substitute = it.substitute;
+        });
+        // On a slow link a pong waits behind a page, so an overdue ping alone proves nothing.
+        let is_gone = |node| {
+            let pace = self.cluster.members().pace_if_reachable(node);
+            pace.is_none_or(|pace| pace.is_unresponsive() && pace.silence >= limit)
+        };
+        if substitute.is_some_and(is_gone) {
+            self.update(|it| it.substitute = None);
         }
     }
 
@@ -233,7 +248,7 @@ impl CatchUpTask {
         loop {
             let answer = self.coordinator.call_with_timeout(cluster, (node, PAGE_TIMEOUT), &request).await;
             if let Some((state, rest)) = answer.as_deref().and_then(SenderState::decode) {
-                self.update(|it| (it.has_substitute, it.bytes) = (!state.is_busy, it.bytes + rest.len()));
+                self.update(|it| (it.substitute, it.bytes) = ((!state.is_busy).then_some(node), it.bytes + rest.len()));
                 ClusterStats::add(&cluster.stats().catch_ups.received_bytes, rest.len() as u64);
                 return Ok((state, rest.to_vec()));
             }
