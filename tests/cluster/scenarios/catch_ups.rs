@@ -252,25 +252,38 @@ fn a_replica_does_not_yield_to_a_dead_sender() {
     assert!(is_copying(&mut trio, leader), "the copy no longer waits for its sender");
 }
 
-#[test]
-fn a_copy_of_a_busy_hash_ends() {
-    let (mut trio, replicas @ [leader, _, third]) = found(755);
+/// Unless they wait, the writers change more chunks during each round trip than a page carries. In `command`, `CHANGE`
+/// stands for a write of many fields.
+fn outpace_a_copy(command: &str) {
+    let (mut trio, replicas @ [leader, second, third]) = found(755);
     let fields = |some: std::ops::Range<usize>, value: &str| -> String {
         format!("HSET {{t}}{}", some.map(|field| format!(" {field} {value}")).collect::<Vec<_>>().concat())
     };
-    for first in (0..4000).step_by(100) {
+    for first in (0..6000).step_by(100) {
         assert_eq!(trio.ask(leader, &fields(first..first + 100, &"x".repeat(300))), ":100\r\n");
     }
     miss_for_long(&mut trio, third, "HSET {t} missed v");
-    trio.inject(Fault::Delay(leader, third, 60));
+    [leader, second].into_iter().for_each(|other| trio.inject(Fault::Delay(other, third, 100)));
     start(&mut trio, third);
-    let mut clients: Vec<Client> =
-        (0..2).map(|it| Client::new(leader, &fields(4000 + 1000 * it..5000 + 1000 * it, "NEW"))).collect();
+    let writer = |first: usize| Client::new(leader, &command.replace("CHANGE", &fields(first..first + 500, "NEW")));
+    let mut clients = [6000, 6500].map(writer);
     let end = trio.world.elapsed() + 20 * SECOND;
-    run_until(&mut trio, &mut clients, |trio| trio.world.elapsed() > end || has_copied(trio, third, 1));
-    assert!(has_copied(&mut trio, third, 1) && trio.world.elapsed() < end, "the copy does not end");
+    run_until(&mut trio, &mut clients, |trio| {
+        assert!(trio.world.elapsed() < end, "the copy does not end");
+        has_copied(trio, third, 1)
+    });
     clients.iter().for_each(Client::assert_no_error);
     assert_replicas_equal(&mut trio, &replicas, "HGETALL {t}");
+}
+
+#[test]
+fn writers_that_outpace_a_copy_are_slowed_down() {
+    outpace_a_copy("CHANGE");
+}
+
+#[test]
+fn transactions_that_outpace_a_copy_are_slowed_down() {
+    outpace_a_copy("MULTI\nCHANGE\nINCR {t}count\nEXEC");
 }
 
 #[test]

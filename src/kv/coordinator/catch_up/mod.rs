@@ -132,6 +132,11 @@ impl Cluster {
         self.members().all_support(WireFormat::PAGED_COPIES)
     }
 
+    /// How long a write waits for a copy that cannot keep up. It leaves the write enough time to succeed.
+    pub(super) fn max_wait_for_copy(&self) -> Duration {
+        self.options().timeout / 4
+    }
+
     /// Whether this node yields the partition of `placement`, which must be part of the current view.
     #[inline]
     pub(super) fn yields(&self, placement: &PartitionPlacement) -> bool {

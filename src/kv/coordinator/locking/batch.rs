@@ -47,6 +47,8 @@ pub(super) struct TurnRequest {
     pub(super) databases: DatabaseSet,
     /// Whether it needs a batch of its own.
     pub(super) runs_alone: bool,
+    /// Whether it is refused while a copy of one of its keys cannot keep up with the writers.
+    pub(super) waits_for_copies: bool,
     pub(super) reply: oneshot::Sender<Result<Ticket, Refusal>>,
 }
 

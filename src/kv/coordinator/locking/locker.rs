@@ -53,12 +53,25 @@ pub(super) struct BatchKeys {
     database_grants: Vec<NodeNumber>,
     /// The nodes that were asked for locks.
     pub(super) asked: BTreeSet<NodeNumber>,
+    /// The keys whose copies cannot keep up with the writers.
+    outpaced: BTreeSet<Blob>,
 }
 
 impl BatchKeys {
     pub(super) fn new(batch: Sequence) -> BatchKeys {
         let (keys, wanted, wanted_databases, databases, database_refusal, database_grants, asked) = Default::default();
-        BatchKeys { batch, keys, wanted, wanted_databases, databases, database_refusal, database_grants, asked }
+        let outpaced = BTreeSet::new();
+        BatchKeys {
+            batch,
+            keys,
+            wanted,
+            wanted_databases,
+            databases,
+            database_refusal,
+            database_grants,
+            asked,
+            outpaced,
+        }
     }
 
     /// The number of keys so far.
@@ -96,7 +109,10 @@ impl BatchKeys {
             }
             first => first,
         });
-        refusal.or_else(|| self.database_refusal.clone().filter(|_| !self.databases.includes(request.databases)))
+        let waits = request.waits_for_copies && request.cells.iter().any(|(_, cell)| self.outpaced.contains(cell));
+        refusal
+            .or_else(|| self.database_refusal.clone().filter(|_| !self.databases.includes(request.databases)))
+            .or(waits.then_some(Refusal::Later))
     }
 
     fn is_decided(&self) -> bool {
@@ -148,6 +164,9 @@ impl BatchKeys {
         let asked = self.wanted.iter_mut().filter(|key| view.placement(key.partition).includes(node));
         for (key, response) in asked.zip(response.keys).filter(|(key, _)| key.result.is_err()) {
             key.declined.extend(matches!(&response, KeyResponse::Granted(grant) if !grant.may_lead).then_some(node));
+            if matches!(&response, KeyResponse::Granted(grant) if grant.is_copy_outpaced) {
+                self.outpaced.insert(key.cell.clone());
+            }
             key.votes.push(Vote { node, response, disk_full: disk_full.clone() });
             let requirement = view.requirement(ConsistencyLevel::Quorum, key.partition);
             let is_current = |locked: &LockedKey| locked.ballot.epoch() == view.placement(key.partition).changed;

@@ -136,6 +136,8 @@ pub(super) struct Grant {
     pub(super) is_leader: bool,
     /// False while it leaves the partition to the next replica.
     pub(super) may_lead: bool,
+    /// Whether writers of the key have to wait for a copy that it is sending.
+    pub(super) is_copy_outpaced: bool,
     pub(super) floor: u64,
     /// The record as stored, without flushed versions. Empty if there is none.
     pub(super) record: Blob,

@@ -242,7 +242,8 @@ impl Coordinator {
                     let is_own = promised.is_some() && self.ballot(cluster, partition) == promised;
                     let is_leader = is_own && !is_pending && self.is_ready_leader(cluster, partition);
                     let may_lead = is_leader || self.may_lead(partition);
-                    KeyResponse::Granted(Grant { promised, is_leader, may_lead, floor, record: record[..].into() })
+                    let (is_copy_outpaced, record) = (replica.is_copy_outpaced(cell), record[..].into());
+                    KeyResponse::Granted(Grant { promised, is_leader, may_lead, is_copy_outpaced, floor, record })
                 }
                 Err(failure) => KeyResponse::Failed(failure.to_string()),
             });

@@ -115,7 +115,7 @@ impl<'a> SegmentRun<'a> {
 
     /// Delays a write of `key` while a copy of its collection cannot keep up, but never until the write would time out.
     async fn await_copies(&self, key: &OwnedKey) {
-        let (replica, until) = (&self.coordinator.replica, self.begun + self.cluster.options().timeout / 4);
+        let (replica, until) = (&self.coordinator.replica, self.begun + self.cluster.max_wait_for_copy());
         if !replica.large_store().sources.has_any() {
             return;
         }

@@ -170,7 +170,10 @@ impl CopySources {
         let unscanned = Some(ScanRange { from: chunk_key(cell, chunk_set, i64::MIN), to });
         let cursor = Some(CopyCursor { unscanned, next_page: 0, previous: Arc::default() });
         let (cell, marked) = (cell.to_vec(), BTreeSet::new());
-        all.insert(id, CopySource { cell, chunk_set, marked, marks: 0, sent: 0, used: now, cursor, is_finished: false });
+        all.insert(
+            id,
+            CopySource { cell, chunk_set, marked, marks: 0, sent: 0, used: now, cursor, is_finished: false },
+        );
         self.has_any.store(true, Ordering::Release);
         Ok(())
     }
