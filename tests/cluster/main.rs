@@ -144,6 +144,7 @@
 //! | a chunk that changes during a copy is sent again | `copy_includes_the_changes_made_between_its_pages`, `a_joining_node_copies_queues_that_are_in_use` |
 //! | only a repair uses a prepared version on the leader | `a_transaction_of_a_leader_that_has_just_caught_up_keeps_the_missed_edits` |
 //! | writers wait for a copy that cannot keep up | `writers_that_outpace_a_copy_are_slowed_down`, `transactions_that_outpace_a_copy_are_slowed_down` |
+//! | a copy that clients wait for ignores `repair-bandwidth` | `a_copy_that_a_transaction_waits_for_runs_at_full_speed` |
 //! | the sender of a copy keeps its last page | `a_copy_resumes_after_its_connection_was_lost`, `a_lost_last_page_does_not_restart_a_copy` |
 //! | compaction spares the chunks of a copy | `compaction_spares_a_copy_until_it_is_stored_or_abandoned` |
 //! | a long copy delays no other replica's catch-up, and no write that a majority can acknowledge | `a_long_copy_does_not_hold_up_the_catch_up_of_another_replica`, `a_write_that_needs_all_replicas_does_not_hold_up_other_writes` |

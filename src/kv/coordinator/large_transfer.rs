@@ -284,10 +284,10 @@ impl Cluster {
     }
 
     /// Repairs `keys` in the background, and waits for the repairs until `until` at the latest.
-    pub(super) async fn repair_all(&self, keys: Vec<OwnedKey>, until: Instant) {
+    pub(super) async fn repair_all(&self, keys: Vec<OwnedKey>, blocks: WriteBlocking, until: Instant) {
         let Some(cluster) = self.weak_self().filter(|_| !keys.is_empty()) else { return };
         let all = stream::iter(keys).for_each_concurrent(PARALLEL, move |key| {
-            let done = (!cluster.background().is_closed()).then(|| cluster.repair(key, WriteBlocking::Never).done);
+            let done = (!cluster.background().is_closed()).then(|| cluster.repair(key, blocks).done);
             async move {
                 if let Some(done) = done {
                     done.cancelled().await;

@@ -286,6 +286,23 @@ fn transactions_that_outpace_a_copy_are_slowed_down() {
     outpace_a_copy("MULTI\nCHANGE\nINCR {t}count\nEXEC");
 }
 
+/// At `repair-bandwidth`, the copy would take 15 seconds.
+#[test]
+fn a_copy_that_a_transaction_waits_for_runs_at_full_speed() {
+    // With the second key, the transaction uses the global log, whose executor may be another node.
+    for other in ["{t}count", "count"] {
+        let (mut trio, [leader, second, third]) = found(764);
+        fill(&mut trio, leader, "RPUSH {t} NEW", (200, MB / 50));
+        miss_for_long(&mut trio, third, "RPUSH {t} missed");
+        start(&mut trio, third);
+        run_until(&mut trio, &mut [], |trio| is_copying(trio, third));
+        trio.inject(Fault::Die(second, CrashKind::Kill));
+        let mut clients = [Client::new(third, &format!("MULTI\nRPUSH {{t}} NEW\nINCR {other}\nEXEC"))];
+        run(&mut trio, &mut clients, 5 * SECOND);
+        assert!(!is_error(clients[0].answers.last().unwrap()), "{other}: {:?}", clients[0].answers);
+    }
+}
+
 #[test]
 fn a_long_copy_does_not_hold_up_the_catch_up_of_another_replica() {
     let (mut trio, [leader, second, third]) = found(756);

@@ -35,7 +35,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::catch_up::CatchUpRequest;
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView};
-use crate::coordinator::large_transfer::OnTransfer;
+use crate::coordinator::large_transfer::{OnTransfer, WriteBlocking};
 use crate::coordinator::{Batch, ConsistencyLevels, Coordinator};
 use crate::peer::CallContext;
 use crate::replica::{
@@ -76,6 +76,8 @@ pub(super) enum LeaderRequest {
     CatchUp { key: OwnedKey, leader: NodeNumber, header: Vec<u8> },
     /// Send edits or chunks of this key's collection.
     Missed(OwnedKey, CatchUpRequest),
+    /// Like `Repropose`, for large collections that a transaction cannot lock until a majority has caught up.
+    ReproposeUrgently(Vec<OwnedKey>),
 }
 
 /// The partitions that this node leads.
@@ -257,7 +259,12 @@ impl Coordinator {
         };
         let answer = match postcard::from_bytes(bytes) {
             Ok(LeaderRequest::Promise(asked)) => self.promise(cluster, asked).await.map(|greater| encode(&greater)),
-            Ok(LeaderRequest::Repropose(keys)) => self.repropose_for_peer(cluster, &keys).await.map(|()| Vec::new()),
+            Ok(LeaderRequest::Repropose(keys)) => {
+                self.repropose_for_peer(cluster, &keys, WriteBlocking::Never).await.map(|()| Vec::new())
+            }
+            Ok(LeaderRequest::ReproposeUrgently(keys)) => {
+                self.repropose_for_peer(cluster, &keys, WriteBlocking::UntilMajority).await.map(|()| Vec::new())
+            }
             Ok(LeaderRequest::Page { key, snapshot, offset }) => {
                 self.serve_collection_page(cluster, &key, (snapshot, offset)).await
             }
@@ -311,17 +318,35 @@ impl Coordinator {
     /// # Errors
     /// Fails if no leader candidate succeeds.
     pub(super) async fn repropose(&self, cluster: &Cluster, keys: Vec<OwnedKey>) -> Result<(), Failure> {
+        self.request_reproposal(cluster, keys, WriteBlocking::Never).await
+    }
+
+    /// Like [`Coordinator::repropose`], for large collections that clients wait for. Their copies run at full speed.
+    pub(super) async fn repropose_urgently(&self, cluster: &Cluster, keys: Vec<OwnedKey>) -> Result<(), Failure> {
+        let blocks = if cluster.has_catch_ups() { WriteBlocking::UntilMajority } else { WriteBlocking::Never };
+        self.request_reproposal(cluster, keys, blocks).await
+    }
+
+    async fn request_reproposal(
+        &self,
+        cluster: &Cluster,
+        keys: Vec<OwnedKey>,
+        blocks: WriteBlocking,
+    ) -> Result<(), Failure> {
         let mut left = keys;
         while let Some((database, key)) = left.first() {
             let members = self.leader_candidates((*database, key));
             let (now, later): (Vec<OwnedKey>, _) =
                 left.into_iter().partition(|(database, key)| self.leader_candidates((*database, key)) == members);
             left = later;
-            let request = LeaderRequest::Repropose(now.clone());
+            let request = match blocks {
+                WriteBlocking::Never => LeaderRequest::Repropose(now.clone()),
+                _ => LeaderRequest::ReproposeUrgently(now.clone()),
+            };
             let mut reproposed = Err(cluster.no_coordinator_error());
             for node in members {
                 reproposed = if node == cluster.me() {
-                    self.repropose_for_peer(cluster, &now).await
+                    self.repropose_for_peer(cluster, &now, blocks).await
                 } else {
                     self.call_member(cluster, node, &request).await.map(|_| ()).ok_or(Failure::Deposed)
                 };
@@ -336,7 +361,12 @@ impl Coordinator {
 
     /// Runs [`Coordinator::repropose`] as the leader. Large collections may still be under repair when it returns: a
     /// requester that got no answer in time would turn to the next replica, which would depose this one.
-    async fn repropose_for_peer(&self, cluster: &Cluster, keys: &[OwnedKey]) -> Result<(), Failure> {
+    async fn repropose_for_peer(
+        &self,
+        cluster: &Cluster,
+        keys: &[OwnedKey],
+        blocks: WriteBlocking,
+    ) -> Result<(), Failure> {
         let until = Instant::now() + cluster.options().timeout / 4;
         let mut batch = self.repropose_batch(keys, (Repropose::Always, ConsistencyLevel::Quorum));
         batch.on_transfer = OnTransfer::Skip;
@@ -344,7 +374,7 @@ impl Coordinator {
         let is_large =
             |index: &usize| matches!(batch.failure(*index, index + 1), Some(Failure::Retry(_) | Failure::ReadTooLarge));
         let large = (0..keys.len()).filter(is_large).map(|index| keys[index].clone()).collect();
-        cluster.repair_all(large, until).await;
+        cluster.repair_all(large, blocks, until).await;
         reproposed
     }
 
