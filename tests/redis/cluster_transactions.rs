@@ -11,6 +11,9 @@ fn three_nodes(flags: &[&str]) -> Vec<Server> {
     wait_until("that all are connected", || all_are_connected(&nodes));
     let has_locks = |node: &Server| eval(&mut node.connect(), "return redis.call('exists','a','b')") == ":0\r\n";
     wait_until("that all use key locks", || nodes.iter().all(has_locks));
+    let large = "for i=1,3 do redis.call('rpush','l',string.rep('x',500000)) end return redis.call('del','l')";
+    let has_chunks = |node: &Server| eval(&mut node.connect(), large) == ":1\r\n";
+    wait_until("that all store large collections", || nodes.iter().all(has_chunks));
     nodes
 }
 
@@ -62,25 +65,31 @@ fn script_may_run_for_longer_than_the_request_timeout() {
 #[test]
 fn runaway_script_makes_other_transactions_busy_until_it_is_killed_through_any_node() {
     let nodes = three_nodes(&["--busy-reply-threshold", "100"]);
-    let transfer = "redis.call('decr','a') return redis.call('incr','b')";
+    let transfer = |client: &mut Connection| {
+        client.send(&[b"EVAL", b"redis.call('decr',KEYS[1]) return redis.call('incr',KEYS[2])", b"2", b"a", b"b"]);
+    };
+    let transferred = |client: &mut Connection| {
+        transfer(client);
+        text_reply(client)
+    };
     let mut committed = 0;
     for (index, node) in nodes.iter().enumerate() {
         // These arrive together with the script, so they are candidates for its batch.
         let (mut runaway, mut others) = (node.connect(), [(); 8].map(|()| node.connect()));
-        others[..4].iter_mut().for_each(|other| send_eval(other, transfer));
+        others[..4].iter_mut().for_each(transfer);
         send_eval(&mut runaway, "redis.call('exists','a','b') while true do end");
-        others[4..].iter_mut().for_each(|other| send_eval(other, transfer));
+        others[4..].iter_mut().for_each(transfer);
         let mut is_busy = |reply: String| {
             assert!(reply.starts_with(':') || reply.starts_with("-BUSY "), "{reply}");
             committed += i64::from(reply.starts_with(':'));
             reply.starts_with('-')
         };
         others.iter_mut().for_each(|other| _ = is_busy(text_reply(other)));
-        while !is_busy(eval(&mut others[0], transfer)) {}
+        while !is_busy(transferred(&mut others[0])) {}
         nodes[(index + 1) % 3].connect().check(&[("SCRIPT KILL", "+OK\r\n")]);
         assert!(text_reply(&mut runaway).starts_with("-ERR Script killed by user"));
     }
-    assert_eq!(eval(&mut nodes[0].connect(), transfer), format!(":{}\r\n", committed + 1));
+    assert_eq!(transferred(&mut nodes[0].connect()), format!(":{}\r\n", committed + 1));
 }
 
 /// A replica that refused such a change would keep its lock forever.
@@ -93,12 +102,15 @@ fn replicas_apply_a_change_beyond_their_limit_for_one_command_or_it_is_refused()
             "local job = string.rep('x',500000) for i=1,{count} do redis.call('rpush','list',job) end return redis.call('incr','n')"
         )
     };
-    assert_eq!(eval(&mut client, &push(10)), ":1\r\n");
-    assert_eq!(eval(&mut client, &push(140)), ":2\r\n");
-    assert_eq!(nodes[1].connect().number("LLEN list"), 150);
-    assert_eq!(eval(&mut client, &push(70)), ":3\r\n");
-    let pop_all = "while redis.call('lpop','list') do end return redis.call('incr','n')";
-    let refused = eval(&mut client, pop_all);
+    let pop = |count: usize| format!("for i=1,{count} do redis.call('lpop','list') end return redis.call('incr','n')");
+    for (number, count) in (1..).zip([10, 70, 70, 70]) {
+        assert_eq!(eval(&mut client, &push(count)), format!(":{number}\r\n"));
+    }
+    let refused = eval(&mut client, &push(140));
+    assert!(refused.starts_with("-ERR the command needs more than 64 MB"), "{refused}");
+    let refused = eval(&mut client, &pop(220));
     assert!(refused.starts_with("-ERR the transaction reads and writes more data than fits"), "{refused}");
-    assert_eq!((nodes[2].connect().number("LLEN list"), client.number("INCR n")), (220, 4));
+    assert_eq!(nodes[1].connect().number("LLEN list"), 220);
+    assert_eq!(eval(&mut client, &pop(150)), ":5\r\n");
+    assert_eq!((nodes[2].connect().number("LLEN list"), client.number("INCR n")), (70, 6));
 }

@@ -172,6 +172,20 @@ impl Receipt {
         }
     }
 
+    /// Puts the keys of a finished transaction in the order of its commands, and names the last command on each.
+    pub fn attribute_keys(&self, commands: &[(&[u8], (Database, &[u8]))]) {
+        let is_on = |entry: &KeyEntry, (database, key): (Database, &[u8])| {
+            entry.report.database == database && entry.report.key == key[..key.len().min(MAX_KEY_BYTES)]
+        };
+        let entries = &mut self.0.lock().keys;
+        entries.sort_by_cached_key(|entry| commands.iter().take_while(|(_, key)| !is_on(entry, *key)).count());
+        for entry in entries {
+            if let Some((name, _)) = commands.iter().rfind(|(_, key)| is_on(entry, *key)) {
+                entry.report.command = command_name(name);
+            }
+        }
+    }
+
     /// Records that the client has its reply and that the data is durable locally.
     pub fn end(&self) {
         self.0.lock().end();

@@ -340,9 +340,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
                 }
                 let raw = &RecordView::decode_or_empty(bytes);
                 let raw = raw.as_ref().map_err(|error| unreadable(*error))?;
-                let (context, digest) = replication
-                    .as_ref()
-                    .map_or((nothing, None), |replication| (replication.context, replication.digest));
+                let (context, digest) = replication.as_ref().map_or((nothing, None), |it| (it.context, it.digest));
                 let depends_on_read = leader.is_some();
                 let ctx =
                     WriteContext { replica, partition, now, raw, context, digest, flushed, depends_on_read, leader };

@@ -44,6 +44,19 @@ pub(super) fn txn_keys<'a>(
     keys
 }
 
+/// The declared keys of a transaction that starts in `database`, each with the name of its command.
+pub(super) fn keys_by_command<'a>(
+    mut database: Database,
+    commands: &[ParsedCommand<'a>],
+) -> Vec<(&'a [u8], KeyRef<'a>)> {
+    let mut keys = Vec::new();
+    for part in commands {
+        database = selected_database(part).unwrap_or(database);
+        keys.extend(txn_keys(database, std::slice::from_ref(part), &[]).into_iter().map(|key| (part.args.get(0), key)));
+    }
+    keys
+}
+
 /// The database that a valid `SELECT` switches to.
 pub(super) fn selected_database(part: &ParsedCommand<'_>) -> Option<Database> {
     (part.resolved.command.name == "select").then(|| parse_database(part.args.get(1)))?

@@ -25,7 +25,7 @@ use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::scripts::ScriptRuntime;
 use crate::server::txn::encode::Routing;
 use crate::server::txn::exec::REROUTE_DELAY;
-use crate::server::txn::keys::{KeyRef, log_of, needs_whole_store, txn_keys, uses_databases};
+use crate::server::txn::keys::{KeyRef, keys_by_command, log_of, needs_whole_store, txn_keys, uses_databases};
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
 use crate::server::txn::slot::SlotTxn;
 use crate::session::Watched;
@@ -98,7 +98,12 @@ impl Reactor {
                 TxnOutcome::Elsewhere(_) | TxnOutcome::NotLeader(_) => {
                     return stage.fail_all(txn.commands, &CommandError::from(&Failure::NotFirst));
                 }
-                outcome => return outcome,
+                outcome => {
+                    if let Some(receipt) = stage.batch.receipt() {
+                        receipt.attribute_keys(&keys_by_command(database, txn.commands));
+                    }
+                    return outcome;
+                }
             }
         }
     }
@@ -111,7 +116,7 @@ impl Reactor {
         key: Option<&[u8]>,
     ) -> TxnOutcome {
         let encoded = self.encode_with_sources(txn.commands, txn.watched, (Some(txn.routing), key));
-        let receipt = stage.batch.receipt().filter(|_| !txn.routing.is_exec).cloned();
+        let receipt = stage.batch.receipt().cloned();
         let replied = self.forward_one(target, stage.session, encoded.args(), None, receipt.as_deref()).await;
         stage.accept_replies(txn.commands, txn.levels, replied)
     }

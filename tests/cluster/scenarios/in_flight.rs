@@ -22,7 +22,8 @@ fn hanging_node_delays_nothing_during_topology_change() {
         trio.world.advance(SECOND / 10);
         let flush = trio.send(flushing, "SELECT 5\nFLUSHDB");
         let mut asked: Vec<(Duration, String, PendingReply)> = Vec::new();
-        for round in 0..200 {
+        for round in (0..).take_while(|round| *round < 200 || !flush.is_answered()) {
+            assert!(round < 1000, "the flush takes too long");
             let now = trio.world.elapsed();
             for node in [0, 1] {
                 for command in [format!("SET a{round} v"), "GET k".to_owned(), format!("DEL a{}", round / 2)] {
@@ -33,7 +34,7 @@ fn hanging_node_delays_nothing_during_topology_change() {
             trio.world.advance(MS);
         }
         trio.world.advance(SECOND / 5);
-        assert!(flush.is_answered());
+        assert_eq!(trio.await_reply(&flush).as_deref(), Some("+OK\r\n+OK\r\n"));
         for (at, command, answer) in asked {
             assert!(answer.is_answered(), "{command} at {at:?}:\n{}", trio.world.events.text());
             let answer = trio.await_reply(&answer).unwrap();

@@ -152,8 +152,9 @@ fn three_nodes_become_five_while_clients_read_and_write() {
 }
 
 /// Each change of a partition's preference list ends its ballot, and in-flight updates under that ballot are refused.
+/// Their leader proposes them again, unless it is no longer a replica. Only those few end in `TIMEOUT`.
 #[test]
-fn concurrent_increments_are_unaffected_by_rebalance() {
+fn concurrent_increments_are_exact_during_rebalance() {
     const AT_ONCE: usize = 6;
     let mut workload = Workload::on_cluster(Cluster::with_nodes(3, 955, &[]));
     workload.cluster.world.advance(3 * SECOND);
@@ -175,17 +176,26 @@ fn concurrent_increments_are_unaffected_by_rebalance() {
             workload.cluster.world.advance(SECOND / 250);
         }
     }
-    let mut numbers = BTreeSet::new();
+    let (mut numbers, mut undecided) = (BTreeSet::new(), [0; AT_ONCE]);
     for (key, asked) in &asked {
         let answer = workload.cluster.await_reply(asked).unwrap_or_default();
+        if answer.starts_with("-TIMEOUT the key's leader changed") {
+            undecided[*key] += 1;
+            continue;
+        }
         assert!(
             answer.starts_with(':') && numbers.insert((key, answer.clone())),
             "n{key}: {answer}\n{}",
             workload.event_log()
         );
     }
-    for key in 0..AT_ONCE {
-        assert_eq!(workload.cluster.get(0, &format!("n{key}")), Some((asked.len() / AT_ONCE).to_string()));
+    for (key, undecided) in undecided.into_iter().enumerate() {
+        let count: usize = workload.cluster.get(0, &format!("n{key}")).unwrap().parse().unwrap();
+        let sent = asked.len() / AT_ONCE;
+        assert!(
+            undecided <= 4 && (sent - undecided..=sent).contains(&count),
+            "{count} of {sent}, {undecided} undecided"
+        );
     }
 }
 
@@ -295,5 +305,6 @@ fn check_undisturbed(round_trips: u32, command: fn(usize) -> String) {
     }
     let epoch_of = |reply: &str| reply.lines().find(|line| line.starts_with("cluster_epoch:")).map(str::to_owned);
     assert_ne!(epoch_of(&epoch), epoch_of(&cluster.ask(0, "INFO cluster")));
-    assert!(slowest < round_trips * ROUND_TRIP + ROUND_TRIP / 2, "{slowest:?}\n{}", cluster.world.events.text());
+    // A repeated request would cost a whole round trip more.
+    assert!(slowest < round_trips * ROUND_TRIP + ROUND_TRIP * 3 / 4, "{slowest:?}\n{}", cluster.world.events.text());
 }

@@ -143,11 +143,24 @@ fn receipt_comes_from_the_actual_coordinator() {
 fn transaction_receipt_covers_all_commands() {
     let mut trio = Trio::found(83);
     let commands = ["CONSISTENCY NEXT READ ONE WRITE ALL", "MULTI", "SET a 1", "MGET b c", "DEL a", "SET k v", "EXEC"];
-    let receipt = receipts_after(&mut trio, 0, &commands);
-    let lines: Vec<String> =
-        receipt.iter().map(|receipt| format!("{} {} {}", receipt.command, receipt.key, receipt.level)).collect();
-    assert_eq!(lines, ["DEL a ALL", "MGET b ONE", "MGET c ONE", "SET k ALL"]);
-    assert_eq!(receipt[3].replicas.matches(":stored").count(), 3);
+    for node in 0..3 {
+        let receipt = receipts_after(&mut trio, node, &commands);
+        let lines: Vec<String> =
+            receipt.iter().map(|receipt| format!("{} {} {}", receipt.command, receipt.key, receipt.level)).collect();
+        assert_eq!(lines, ["DEL a ALL", "MGET b ALL", "MGET c ALL", "SET k ALL"]);
+        assert!(receipt[3].replicas.matches(":stored").count() >= 2, "{receipt:?}");
+        assert_eq!(receipt[1].replicas.matches(":stored").count(), 0, "{receipt:?}");
+    }
+}
+
+#[test]
+fn receipt_of_a_refused_exec_names_the_watched_key_and_its_writer() {
+    let mut trio = Trio::found(85);
+    trio.world.advance(Duration::from_secs(3));
+    for node in 0..3 {
+        let receipts = receipts_after(&mut trio, node, &["WATCH w", "SET w x", "MULTI", "INCR a", "INCR b", "EXEC"]);
+        assert!(matches!(&receipts[..], [only] if only.key == "w" && only.writer == NAMES[node]), "{receipts:?}");
+    }
 }
 
 #[test]

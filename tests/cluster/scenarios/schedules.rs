@@ -236,14 +236,37 @@ fn flushed_keys_do_not_return_with_absent_node() {
 
 #[test]
 fn undecided_flush_is_not_reported_as_refused() {
+    let (mut refused, mut undecided) = (0, 0);
+    for cut_after_ms in (0..240).step_by(20) {
+        let mut trio = Trio::found(9);
+        trio.expect_ok(0, "SET k v");
+        [(0, 1), (0, 2), (1, 2)].into_iter().for_each(|(one, other)| trio.inject(Fault::Delay(one, other, 10)));
+        let flush = trio.send(0, "FLUSHALL");
+        trio.world.advance(Duration::from_millis(cut_after_ms));
+        trio.isolate(0);
+        let reply = trio.await_reply(&flush).unwrap();
+        trio.inject(Fault::Heal);
+        trio.wait_for_all();
+        trio.world.advance(3 * SECOND);
+        let is_kept = trio.get(1, "k").is_some();
+        if reply.contains("may still take effect") || reply.contains("is committed") {
+            assert!(reply.starts_with("-TIMEOUT"), "{reply}");
+            undecided += 1;
+        } else {
+            assert_eq!(is_kept, reply.starts_with('-'), "cut after {cut_after_ms} ms: {reply}");
+            refused += usize::from(is_kept);
+        }
+    }
+    assert!(refused > 0 && undecided > 0, "{refused} refused, {undecided} undecided");
+}
+
+#[test]
+fn flush_without_a_majority_is_refused() {
     let mut trio = Trio::found(9);
     trio.isolate(0);
-    let reply = trio.ask(0, "FLUSHALL");
-    assert!(reply.starts_with("-TIMEOUT") && reply.contains("it may still take effect, which"), "{reply}");
-    // Once too few nodes are known to be reachable, the flush is not proposed at all.
     trio.world.advance(DETECTION_TIME);
     let reply = trio.ask(0, "FLUSHALL");
-    assert!(reply.starts_with("-UNAVAILABLE") && reply.contains("1 reachable; start the nodes"), "{reply}");
+    assert!(reply.starts_with("-UNAVAILABLE") && reply.contains("1 is reachable (two, three down)"), "{reply}");
 }
 
 #[test]
@@ -263,13 +286,13 @@ fn flush_covers_writes_of_dead_fast_clock_node() {
 /// A flush of another database is decided shortly before a write's query or record is sent.
 #[test]
 fn write_resent_in_newer_epoch_stays_one_version() {
-    for (seed, earlier_ms, least_ms) in [(10, 20, 550), (16, 180, 550)] {
-        let mut trio = Trio::found(seed);
+    let mut resent = 0;
+    for earlier_ms in (20..1200).step_by(80) {
+        let mut trio = Trio::found(10);
         trio.expect_ok(0, "SET k before");
         for other in [1, 2] {
             trio.inject(Fault::Delay(0, other, 100));
         }
-        // It is decided after collecting all clocks, which takes 200 ms.
         let flush = trio.send(1, "SELECT 5\nFLUSHDB");
         trio.world.advance(Duration::from_millis(earlier_ms));
         let begun = trio.world.elapsed();
@@ -277,13 +300,15 @@ fn write_resent_in_newer_epoch_stays_one_version() {
         assert_eq!(trio.await_reply(&asked).as_deref(), Some("+OK\r\n"));
         let took = trio.world.elapsed() - begun;
         // Without an epoch change it takes two round trips.
-        assert!(took > Duration::from_millis(least_ms) && took < SECOND, "{took:?}");
-        assert!(flush.is_answered());
+        resent += usize::from(took > Duration::from_millis(550));
+        assert!(took < SECOND, "{took:?}");
+        assert_eq!(trio.await_reply(&flush).as_deref(), Some("+OK\r\n+OK\r\n"));
         trio.inject(Fault::Heal);
         for (node, name) in (0..).zip(NAMES) {
             assert_eq!(versions(&mut trio, node, "k").1, ["v"], "{}", name);
         }
     }
+    assert!(resent >= 2, "{resent} writes met the new epoch");
 }
 
 /// Node 2 has not learned of the flush, and its clock is behind the flush time.

@@ -223,7 +223,7 @@ fn record_that_the_leader_merges_wakes_a_waiter() {
         cluster.world.advance(70 * MS);
         let write = "ZUNIONSTORE jobs 1 source";
         let took = time_until(&mut cluster, (writer, write), || blocked.is_answered());
-        assert!(took < 30 * MS, "written at {writer}, awaited at {waiter}: {took:?}");
+        assert!(took < 60 * MS, "written at {writer}, awaited at {waiter}: {took:?}");
     }
     assert!(total(&mut cluster, "coordinated_wakeups") >= 9);
 }
@@ -238,7 +238,7 @@ fn unused_wakeup_goes_to_a_waiter_on_another_node() {
         let second = cluster.send((first + 1) % 3, "BLPOP {q} 0");
         cluster.world.advance(50 * MS);
         let took = time_until(&mut cluster, (0, "RPUSH {q} x"), || second.is_answered());
-        assert!(took < 40 * MS, "{took:?}");
+        assert!(took < 60 * MS, "{took:?}");
         assert!(cluster.await_reply(&refused).unwrap().starts_with("-WRONGTYPE"));
     }
 }

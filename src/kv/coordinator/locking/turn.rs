@@ -156,7 +156,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Lists the keys of a finished attempt, with their lock holders, in the batch's receipt.
+    /// Lists the keys of a valid attempt, with their lock holders, in the batch's receipt.
     pub(super) fn fill_receipt(
         &self,
         batch: &Batch,
