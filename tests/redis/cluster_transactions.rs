@@ -108,7 +108,16 @@ fn replicas_apply_a_change_beyond_their_limit_for_one_command_or_it_is_refused()
     }
     let refused = eval(&mut client, &push(140));
     assert!(refused.starts_with("-ERR the command needs more than 64 MB"), "{refused}");
-    let refused = eval(&mut client, &pop(220));
+    // These may share its batch, but not its error.
+    let mut others = [(); 4].map(|()| nodes[0].connect());
+    send_eval(&mut client, &pop(220));
+    others
+        .iter_mut()
+        .for_each(|other| send_eval(other, "redis.call('incr','m') return redis.call('lset','list',-1,'y')"));
+    let refused = text_reply(&mut client);
+    for reply in others.iter_mut().map(text_reply) {
+        assert!(["+OK", "-TIMEOUT", "-BUSY"].iter().any(|start| reply.starts_with(start)), "{reply}");
+    }
     assert!(refused.starts_with("-ERR the transaction reads and writes more data than fits"), "{refused}");
     assert_eq!(nodes[1].connect().number("LLEN list"), 220);
     assert_eq!(eval(&mut client, &pop(150)), ":5\r\n");

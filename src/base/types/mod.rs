@@ -24,6 +24,6 @@ pub use {ids::Lsn as Stamp, kind::ValueKind as Kind, slot::PartitionId as ArcId,
 
 /// The number of databases whose keys are sharded over all slots, which equals Redis's default database count.
 pub const SHARDED_DATABASES: u8 = 16;
-/// The number of databases that `SELECT` accepts. The upper half are single-slot databases, for applications that use
-/// multi-key commands without hash tags.
+/// The number of databases that `SELECT` accepts. The upper half are single-slot databases: all keys of one are in the
+/// same slot.
 pub const DATABASES: u8 = 2 * SHARDED_DATABASES;

@@ -104,6 +104,7 @@ impl MemberService {
     pub fn is_urgent(request: &Frame) -> bool {
         match PeerRequest::decode(request) {
             Ok(PeerRequest::Cold { topic, .. }) => matches!(topic, TXN_TOPIC | LEADER_TOPIC),
+            Ok(PeerRequest::Page(_) | PeerRequest::Count(_)) => true,
             Ok(PeerRequest::Read(mut items)) => items.next().is_some_and(|item| item.database == Database::TXN_LOGS),
             Ok(PeerRequest::Write(mut items)) => items.next().is_some_and(|item| item.database == Database::TXN_LOGS),
             _ => false,

@@ -63,7 +63,11 @@ impl PeerService for NodeService {
     }
 
     fn is_urgent(&self, request: &Frame) -> bool {
-        MemberService::is_urgent(request)
+        match Asked::decode(request) {
+            // A flush unlocks after a vote on the topology, and SCRIPT KILL ends a script that holds locks.
+            Ok(Asked::Ping | Asked::Cold { topic: TOPOLOGY_TOPIC | gossip::TOPIC | SCRIPT_TOPIC, .. }) => true,
+            _ => MemberService::is_urgent(request),
+        }
     }
 
     fn serve(&self, request: IncomingRequest) -> ResponseFuture<'_> {

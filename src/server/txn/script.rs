@@ -1,7 +1,8 @@
-//! Routes scripts in a cluster. All keys of a script have to share a slot, and it runs on that slot's leader.
+//! Forwards scripts with their source, because each node has its own script cache.
 //!
-//! A script that declares no key starts on the client's node. When it uses a key, it starts again on that key's leader.
-//! Scripts are forwarded with their source, because each node has its own script cache.
+//! It also routes them during a rolling upgrade, until all members support key locks. All keys of a script then have to
+//! share a slot, and it runs on that slot's leader. One that declares no key starts on the client's node, and starts
+//! again on the leader of the first key that it uses.
 
 use std::collections::BTreeMap;
 use std::slice;

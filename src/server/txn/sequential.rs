@@ -1,4 +1,4 @@
-//! The `Sequential` scope: an `EXEC` in a cluster that cannot be atomic, mostly because its keys are in several slots. The commands run
+//! The `Sequential` scope: an `EXEC` in a cluster that cannot be atomic, for a reason listed in `docs/consistency.md`. The commands run
 //! one after the other, each at its own consistency level and on its own coordinator.
 //!
 //! Invariant: the first command that writes a watched key does so only if that key is unchanged. Nothing runs after a command that

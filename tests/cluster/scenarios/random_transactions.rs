@@ -363,6 +363,20 @@ fn transactions_are_serializable_when_a_replica_is_restored() {
 
 /// The clients stop when the node dies, so only the probe's requests can trigger the release of its locks.
 #[test]
+fn all_keys_are_usable_soon_after_a_node_hangs() {
+    check_runs(USUAL, |run| {
+        for node in run.victims() {
+            run.work(Pace::Fast, 100, 200);
+            run.clients.pace.set(Pace::Stopped);
+            run.cluster.inject(Fault::Pause(node, PauseKind::Process));
+            run.probe(ProbeJob::UseAllKeys, Some(node));
+            run.cluster.inject(Fault::GoOn(node));
+            run.cluster.wait_for_all();
+        }
+    });
+}
+
+#[test]
 fn all_keys_are_usable_soon_after_any_node_dies() {
     check_runs(USUAL, |run| {
         for node in 0..run.size {

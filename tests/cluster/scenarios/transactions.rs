@@ -7,7 +7,7 @@ use annulus_env::Stream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::sim::faults::{Fault, NAMES, others};
-use crate::sim::machine::CrashKind;
+use crate::sim::machine::{CrashKind, PauseKind};
 use crate::sim::net::ip;
 use crate::sim::trio::{PORT, Trio};
 use crate::sim::world::Host;
@@ -278,4 +278,24 @@ fn levels_set_before_multi_apply_to_exec() {
     let answer = trio.ask(0, "CONSISTENCY READ ONE WRITE ONE\nWATCH k\nMULTI\nSET k w\nEXEC\nGET k");
     let refused = "-EXECABORT Transaction discarded because of: UNAVAILABLE read needs 2 of 3 replicas";
     assert!(answer.contains(refused) && answer.ends_with("$1\r\nv\r\n"), "{answer}");
+}
+
+/// A blocked client, like many applications, repeats a command whose error says that it was not executed.
+#[test]
+fn commit_that_misses_its_level_is_reported_as_committed() {
+    let mut reported = 0;
+    for silent in 0..3 {
+        let mut trio = Trio::found(91);
+        trio.world.advance(Duration::from_secs(3));
+        let node = (silent + 1) % 3;
+        assert_eq!(trio.ask(node, "RPUSH jobs a b c\nLMOVE jobs running LEFT RIGHT"), ":3\r\n$1\r\na\r\n");
+        trio.inject(Fault::Pause(silent, PauseKind::Process));
+        trio.world.advance(Duration::from_millis(300));
+        let reply = trio.ask_at(node, "ALL", "LMOVE jobs running LEFT RIGHT");
+        let is_committed = reply.starts_with("-TIMEOUT the transaction is committed");
+        assert!(reply.starts_with('-') && !(is_committed && reply.contains("not executed")), "{reply}");
+        assert_eq!(trio.ask(node, "LLEN running"), if is_committed { ":2\r\n" } else { ":1\r\n" }, "{reply}");
+        reported += usize::from(is_committed);
+    }
+    assert!(reported > 0);
 }

@@ -1,5 +1,5 @@
-//! Slot transactions: a command on several keys of one slot runs on the partition's leader, under the locks of all its
-//! keys, as on a standalone node.
+//! Slot transactions run on the partition's leader, under its local locks, as on a standalone node. They have one key,
+//! or during a rolling upgrade several keys of one slot.
 //!
 //! ```text
 //! read        read all keys from a majority

@@ -115,7 +115,13 @@ impl Overlay {
 
     /// Fails if the overlay exceeds its memory limit.
     pub(crate) fn check_size(&self, max_pair_bytes: usize) -> Result<(), Failure> {
-        if self.bytes() > 3 * MAX_TXN_BYTES + 2 * max_pair_bytes { Err(too_large()) } else { Ok(()) }
+        let is_too_large = !self.is_sealed && self.bytes() > 3 * MAX_TXN_BYTES + 2 * max_pair_bytes;
+        if is_too_large { Err(too_large()) } else { Ok(()) }
+    }
+
+    /// Whether `failure` reports that an overlay had no room.
+    pub(crate) fn is_size_error(failure: &Failure) -> bool {
+        matches!(failure, Failure::Refused(text) if &**text == TOO_LARGE)
     }
 
     /// Fails if the replicas could not apply a change of the key at `cell`.

@@ -130,6 +130,8 @@ pub(crate) struct Overlay {
     records: TxnRecords,
     /// The number of finished transactions.
     pub(crate) finished: usize,
+    /// Whether the batch is ending. What the finished transactions still need is not refused for lack of room.
+    is_sealed: bool,
 }
 
 /// What a batch commits.
@@ -155,6 +157,7 @@ impl Overlay {
             used,
             records,
             finished,
+            is_sealed: false,
         }
     }
 
@@ -343,7 +346,7 @@ impl Replica {
     /// # Errors
     /// Fails if such a key cannot be written.
     pub(crate) fn seal_overlay(&self, overlay: &mut Overlay) -> Result<BatchWrites, Failure> {
-        overlay.attempt = Attempt::default();
+        (overlay.attempt, overlay.is_sealed) = (Attempt::default(), true);
         overlay.clear_speculation();
         for cell in std::mem::take(&mut overlay.used) {
             if overlay.keys.get(&cell).is_none_or(|key| key.is_in_sync) || !overlay.records.get(&cell).is_empty() {
