@@ -222,6 +222,11 @@ impl World {
         self.set_links(one, other, LinkState::Held);
     }
 
+    /// Holds messages in one direction from now on.
+    pub(crate) fn hold_one_way(&mut self, from: &str, to: &str) {
+        self.set_link(from, to, LinkState::Held);
+    }
+
     /// Delivers messages between the two hosts again, including held ones.
     pub(crate) fn heal(&mut self, one: &str, other: &str) {
         self.set_links(one, other, LinkState::Open);

@@ -121,3 +121,81 @@ fn explain(votes: &[Vote]) -> NotLocked {
     let greatest = || NotLocked::NoQuorum(votes.iter().filter_map(|vote| vote.grant()?.promised).max());
     votes.iter().find_map(reason).unwrap_or_else(greatest)
 }
+
+#[cfg(test)]
+mod tests {
+    use annulus_base::types::{Epoch, Incarnation, NodeNumber, ValueKind};
+    use annulus_model::causality::{Actor, Ballot, Context, Dot, RecordView, Time, Version, overwrite};
+    use annulus_model::quorum::{ConsistencyLevel, DcIndex, ListMember, PreferenceLists, QuorumRequirement};
+
+    use super::{NotLocked, Vote, count_votes};
+    use crate::coordinator::locking::message::{Grant, KeyResponse};
+    use crate::replica::LockedKey;
+
+    /// The replicas. The first is the leader.
+    const A: NodeNumber = NodeNumber(1);
+    const B: NodeNumber = NodeNumber(2);
+    const C: NodeNumber = NodeNumber(3);
+    /// An executor that is no replica.
+    const OTHER: NodeNumber = NodeNumber(4);
+
+    fn ballot(node: NodeNumber) -> Ballot {
+        Ballot::after(None, Epoch(1), node).expect("a first ballot")
+    }
+
+    /// A record that `A` has written at `time`. A set with this payload is a large one.
+    fn record(kind: ValueKind, time: u64) -> Vec<u8> {
+        let dot = Dot::new(Actor::new(A, Incarnation(1)), Time(time));
+        let version = Version { dot, kind, payload: &[1; 16], ..Version::default() };
+        let draft = overwrite(&RecordView::default(), &Context::new(), Time::ZERO, version);
+        draft.expect("a first write").to_record().into_bytes()
+    }
+
+    /// A grant of `node`, which has promised the ballot of `leader`.
+    fn grant(node: NodeNumber, leader: NodeNumber, record: &[u8]) -> Vote {
+        let (promised, is_leader) = (Some(ballot(leader)), node == leader);
+        let grant = Grant { promised, is_leader, may_lead: true, floor: 0, record: record.into() };
+        Vote { node, response: KeyResponse::Granted(grant), disk_full: None }
+    }
+
+    fn count(executor: NodeNumber, votes: &[Vote]) -> Result<LockedKey, NotLocked> {
+        let dc = DcIndex(0);
+        let current = &[A, B, C].map(|node| ListMember { node, dc });
+        let lists = PreferenceLists { current, next: None, local: dc, client_dc: dc };
+        count_votes(&QuorumRequirement::new(ConsistencyLevel::Quorum, lists), executor, votes)
+    }
+
+    #[test]
+    fn lock_needs_a_majority_that_includes_the_leader() {
+        let votes = [B, C, A].map(|node| grant(node, A, &[]));
+        assert!(matches!(count(OTHER, &votes[..2]), Err(NotLocked::NoQuorum(_))), "without the leader");
+        assert!(matches!(count(OTHER, &votes[2..]), Err(NotLocked::NoQuorum(_))), "the leader alone");
+        let locked = count(OTHER, &votes[1..]).expect("locked");
+        assert_eq!((locked.ballot, &locked.holders[..]), (ballot(A), &[C, A][..]));
+    }
+
+    #[test]
+    fn grant_with_another_promise_does_not_count() {
+        let votes = [grant(A, A, &[]), grant(B, C, &[])];
+        assert!(matches!(count(OTHER, &votes), Err(NotLocked::NoQuorum(Some(greatest))) if greatest == ballot(C)));
+    }
+
+    #[test]
+    fn executor_that_is_a_replica_reads_its_own_copy() {
+        let [old, new] = [1, 2].map(|time| record(ValueKind::String, time));
+        // Its own grant has another promise, so it is no lock holder.
+        let votes = [grant(A, A, &old), grant(B, A, &old), grant(C, B, &new)];
+        assert!(matches!(count(C, &votes[..2]), Err(NotLocked::NoQuorum(_))));
+        let locked = count(C, &votes).expect("locked");
+        assert_eq!((locked.record, locked.is_in_sync), (new, false));
+    }
+
+    #[test]
+    fn lock_holders_of_a_large_collection_all_have_its_current_version() {
+        let [old, new] = [1, 2].map(|time| record(ValueKind::Set, time));
+        let votes = [grant(A, A, &new), grant(B, A, &old), grant(C, A, &new)];
+        assert!(matches!(count(OTHER, &votes[..2]), Err(NotLocked::Lagging)));
+        let locked = count(OTHER, &votes).expect("locked");
+        assert_eq!((&locked.holders[..], locked.source), (&[A, C][..], Some(A)));
+    }
+}

@@ -6,7 +6,9 @@ use annulus_model::ring::{Topology, TopologyChange};
 
 use crate::replica::tests::harness::TestReplica;
 use crate::replica::tests::replication::{REPAIR, member, merge_record, set};
-use crate::replica::{LeaderContext, MergeResult, PurgeStep, RecordOrigin, Replica, TxnHistory, TxnLogCell, TxnRecords};
+use crate::replica::{
+    LeaderContext, MergeResult, PurgeStep, RecordOrigin, Replica, TxnHistory, TxnLogCell, TxnRecords,
+};
 
 /// Returns a member whose clock is a minute ahead of the other members' writes.
 fn member_ahead() -> TestReplica {
