@@ -25,6 +25,33 @@ fn read_of_a_locked_key_waits_for_the_release() {
     assert_eq!(reads.map(|read| test.reply(&read)), ["$1\r\n2\r\n"; 2]);
 }
 
+/// The transaction creates its keys, and no replica has them before the release.
+#[test]
+fn counting_keys_waits_for_the_release() {
+    let mut test = LockCluster::found(&[]);
+    let (log, replicas) = (test.log, test.replicas);
+    let other = test.cluster.nodes().into_iter().find(|node| !log.contains(node) && !replicas.contains(node)).unwrap();
+    let txn = incr_both(&format!("{}new", test.x), &format!("{}new", test.y));
+    assert_eq!(test.commit_without_release(&txn, &replicas), ":1\r\n");
+    let counts = [replicas[0], other].map(|node| test.cluster.send(node, "DBSIZE"));
+    test.advance(STEP);
+    test.heal();
+    assert_eq!(counts.map(|count| test.reply(&count)), [":4\r\n"; 2]);
+}
+
+/// A replica cannot tell that the transaction has not committed yet.
+#[test]
+fn listing_keys_waits_for_the_release() {
+    let mut test = LockCluster::found(&[]);
+    let txn = incr_both(&format!("{}new", test.x), &format!("{}new", test.y));
+    let txn = test.run_until_commit(test.log[0], &txn);
+    let keys = test.cluster.send(test.replicas[0], "KEYS *");
+    test.assert_waits(&keys);
+    test.heal();
+    assert_eq!(test.reply(&txn), ":1\r\n");
+    assert!(test.reply(&keys).starts_with("*4\r\n"));
+}
+
 /// Starts `SET x 100` on c. Returns when it has queried a and b and has its timestamp, but has not reached them yet.
 fn set_after_query(test: &mut LockCluster) -> PendingReply {
     let (log, [a, b, c]) = (test.log, test.replicas);

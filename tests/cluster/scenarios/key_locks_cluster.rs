@@ -2,6 +2,7 @@
 //!
 //! The global log and the keys have no replica in common, so that the links of one can be held without the other's.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::sim::client::PendingReply;
@@ -44,9 +45,25 @@ fn preference_list(cluster: &mut Cluster, key: &str) -> [usize; 3] {
     list.try_into().unwrap()
 }
 
+fn hash_tags() -> impl Iterator<Item = String> {
+    (0..2000).map(|tag| format!("{{{tag}}}"))
+}
+
 /// Returns a hash tag whose preference list satisfies `is_wanted`.
 pub(crate) fn find_key(cluster: &mut Cluster, is_wanted: impl Fn([usize; 3]) -> bool) -> String {
-    (0..2000).map(|tag| format!("{{{tag}}}")).find(|tag| is_wanted(preference_list(cluster, tag))).unwrap()
+    hash_tags().find(|tag| is_wanted(preference_list(cluster, tag))).unwrap()
+}
+
+/// Returns three nodes outside `log`, a hash tag with that preference list, and one in which the first two are swapped.
+fn find_pair(cluster: &mut Cluster, log: [usize; 3]) -> ([usize; 3], String, String) {
+    let mut seen = BTreeMap::new();
+    let pair = hash_tags().find_map(|tag| {
+        let list @ [a, b, c] = preference_list(cluster, &tag);
+        seen.insert(list, tag.clone());
+        let other = seen.get(&[b, a, c]).filter(|_| list.iter().all(|node| !log.contains(node)))?;
+        Some((list, tag, other.clone()))
+    });
+    pair.expect("the ring has no such pair of partitions")
 }
 
 /// A script that increments two keys and returns the second.
@@ -59,9 +76,7 @@ impl LockCluster {
         let mut cluster = Cluster::with_nodes(NODES, SEED, overrides);
         cluster.world.advance(FORMAT_EXCHANGE_TIME);
         let log = preference_list(&mut cluster, KEY_IN_FIRST_SLOT);
-        let x = find_key(&mut cluster, |list| list.iter().all(|node| !log.contains(node)));
-        let replicas = preference_list(&mut cluster, &x);
-        let y = find_key(&mut cluster, |list| list[0] == replicas[1] && list.iter().all(|it| replicas.contains(it)));
+        let (replicas, x, y) = find_pair(&mut cluster, log);
         cluster.expect_ok(replicas[0], &format!("SET {x} 0"));
         cluster.expect_ok(replicas[1], &format!("SET {y} 0"));
         // The executor and both leaders take their ballots now, so that later transactions need no further round.

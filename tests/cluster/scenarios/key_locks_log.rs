@@ -7,7 +7,9 @@ use crate::sim::faults::{Fault, node_name};
 fn kill_executor_before_commit(test: &mut LockCluster) {
     let log = test.log;
     let txn = test.run_until_commit(log[0], &test.incr_both());
-    assert!(!txn.is_finished() && test.has_locks(test.replicas[0]));
+    assert!(!txn.is_finished());
+    assert_eq!(test.cluster.local_get(test.replicas[0], &test.x).as_deref(), Some("1"), "a record has left");
+    assert!(test.has_locks(test.replicas[0]));
     test.between(&log[..1], &log[1..], Fault::Cut);
     test.kill(log[0]);
 }

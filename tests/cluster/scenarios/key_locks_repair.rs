@@ -47,11 +47,15 @@ fn recovery_does_not_bring_back_a_purged_key() {
     let ([executor, successor, _], replicas, x) = (test.log, test.replicas, test.x.clone());
     assert_eq!(test.cluster.ask(executor, &test.incr_both()), ":2\r\n");
     test.advance(STEP);
-    test.kill(executor);
     let committed = now_ms(&mut test.cluster);
+    test.kill(executor);
     test.advance(SECOND);
     assert_eq!(test.cluster.ask(replicas[0], &format!("DEL {x}")), ":1\r\n");
-    test.wait_until(SECOND, |test| replicas.iter().all(|node| is_purged(test, *node, &x, committed + 1000)));
+    // The purge floor rises no further than the partition's newest write.
+    test.advance(2 * SECOND);
+    test.cluster.expect_ok(replicas[0], &format!("SET {x}later v"));
+    assert_eq!(test.cluster.ask(replicas[0], &format!("DEL {x}later")), ":1\r\n");
+    test.wait_until(SECOND, |test| replicas.iter().all(|node| is_purged(test, *node, &x, committed + 2000)));
     assert_eq!(test.cluster.ask(successor, &incr_both(&test.y, &x)), ":1\r\n");
 }
 
