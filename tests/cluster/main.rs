@@ -148,6 +148,31 @@
 //! | a long copy delays no other replica's catch-up, and no write that a majority can acknowledge | `a_long_copy_does_not_hold_up_the_catch_up_of_another_replica`, `a_write_that_needs_all_replicas_does_not_hold_up_other_writes` |
 //! | a replica yields the partition during a long catch-up, unless its sender is catching up too | `a_leader_that_needs_a_copy_yields_until_it_has_caught_up`, `two_replicas_that_copy_from_each_other_do_not_both_yield` |
 //! | the size limit stays until all members can copy in pages | `size_is_limited_until_all_peers_copy_pages` |
+//! | **12 Key locks** | |
+//! | a replica answers no quorum read of a locked key until the release | `read_of_a_locked_key_waits_for_the_release` |
+//! | keys are counted or listed only after the release | `counting_keys_waits_for_the_release`, `listing_keys_waits_for_the_release` |
+//! | a replica stores a write of a locked key, but acknowledges it only after the release | `write_of_a_locked_key_is_stored_but_not_acknowledged` |
+//! | a leader computes nothing from a key that is locked on it | `leader_computes_nothing_from_a_locked_key` |
+//! | a lock is durable before it is granted | `lock_survives_a_power_loss`, `lock_is_granted_only_after_its_fsync` |
+//! | a replica ignores the locks of a message older than one it has applied | `late_release_of_a_deposed_executor_unlocks_nothing` |
+//! | a key is granted to one log at a time | `key_is_granted_to_one_log_at_a_time` |
+//! | a key is locked once a majority has granted it with the same promise, its leader among them | `lock_needs_a_majority_that_includes_the_leader`, `grant_with_another_promise_does_not_count` |
+//! | a result has the base of what the transaction read, and the leader's ballot | `transaction_hides_no_write_that_it_has_not_seen`, `result_of_a_deposed_leader_does_not_hide_a_transaction` |
+//! | a key that is only read is written again, unless its lock holders are in sync | `value_that_a_transaction_has_read_survives_its_only_replica` |
+//! | an executor that is a replica reads its own copy, and its own writes wait at every level | `executor_that_is_a_replica_reads_its_own_copy`, `write_at_one_waits_for_a_lock_only_on_the_executor` |
+//! | the lock holders of a large collection store the version that the delta starts from | `lock_holders_of_a_large_collection_all_have_its_current_version` |
+//! | no record leaves the executor before a majority stores it in the log | `transaction_that_no_majority_has_logged_changes_nothing` |
+//! | every batch writes the log, even one that only reads | `transaction_that_only_reads_waits_for_a_majority_of_the_log` |
+//! | recovery writes the log that it found before it sends any message | `transaction_that_one_recovery_has_missed_is_not_found_by_the_next` |
+//! | after a failed write of the log, the executor releases nothing | `executor_releases_nothing_after_a_failed_write_of_the_log` |
+//! | a record stays in the log, and in every message to a lock holder, until that holder has it | `lock_holder_gets_its_record_from_the_next_executor`, `a_record_stays_until_every_lock_holder_has_it` |
+//! | a replica accepts a committed record whatever it has promised since | `committed_record_is_accepted_after_a_change_of_leader` |
+//! | a sync first waits, on both sides, for the locks in its partition | `partition_is_not_purged_while_a_replica_has_a_lock_in_it` |
+//! | the fence of tombstone collection applies to committed records | `recovery_does_not_bring_back_a_purged_key` |
+//! | a quarantined replica grants no lock and acknowledges no write | `quarantined_replica_grants_no_lock_and_acknowledges_no_write` |
+//! | grants count only within one request timeout, and a restored replica waits that long before it syncs | `grant_after_the_request_timeout_does_not_count`, `restored_replica_waits_one_request_timeout_before_it_syncs` |
+//! | a flush locks whole databases until its time is in the topology | `flush_removes_all_of_a_transaction_or_nothing` |
+//! | the reaper skips locked keys | `reaper_spares_a_locked_list_whose_ttl_a_transaction_has_removed` |
 
 #![expect(clippy::unwrap_used, reason = "what fails here fails the test")]
 
