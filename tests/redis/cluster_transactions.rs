@@ -1,5 +1,4 @@
-//! Tests of transactions on a three-node cluster that need real threads or much data: long scripts, scripts on whole
-//! databases, and large changes.
+//! Tests of scripts on a three-node cluster that need real threads: long ones, and those on whole databases.
 
 use std::collections::BTreeSet;
 
@@ -11,9 +10,6 @@ fn three_nodes(flags: &[&str]) -> Vec<Server> {
     wait_until("that all are connected", || all_are_connected(&nodes));
     let has_locks = |node: &Server| eval(&mut node.connect(), "return redis.call('exists','a','b')") == ":0\r\n";
     wait_until("that all use key locks", || nodes.iter().all(has_locks));
-    let large = "for i=1,3 do redis.call('rpush','l',string.rep('x',500000)) end return redis.call('del','l')";
-    let has_chunks = |node: &Server| eval(&mut node.connect(), large) == ":1\r\n";
-    wait_until("that all store large collections", || nodes.iter().all(has_chunks));
     nodes
 }
 
@@ -90,36 +86,4 @@ fn runaway_script_makes_other_transactions_busy_until_it_is_killed_through_any_n
         assert!(text_reply(&mut runaway).starts_with("-ERR Script killed by user"));
     }
     assert_eq!(transferred(&mut nodes[0].connect()), format!(":{}\r\n", committed + 1));
-}
-
-/// A replica that refused such a change would keep its lock forever.
-#[test]
-fn replicas_apply_a_change_beyond_their_limit_for_one_command_or_it_is_refused() {
-    let nodes = three_nodes(&["--request-timeout", "60s", "--durability", "none"]);
-    let mut client = nodes[0].connect();
-    let push = |count: usize| {
-        format!(
-            "local job = string.rep('x',500000) for i=1,{count} do redis.call('rpush','list',job) end return redis.call('incr','n')"
-        )
-    };
-    let pop = |count: usize| format!("for i=1,{count} do redis.call('lpop','list') end return redis.call('incr','n')");
-    for (number, count) in (1..).zip([10, 70, 70, 70]) {
-        assert_eq!(eval(&mut client, &push(count)), format!(":{number}\r\n"));
-    }
-    let refused = eval(&mut client, &push(140));
-    assert!(refused.starts_with("-ERR the command needs more than 64 MB"), "{refused}");
-    // These may share its batch, but not its error.
-    let mut others = [(); 4].map(|()| nodes[0].connect());
-    send_eval(&mut client, &pop(220));
-    others
-        .iter_mut()
-        .for_each(|other| send_eval(other, "redis.call('incr','m') return redis.call('lset','list',-1,'y')"));
-    let refused = text_reply(&mut client);
-    for reply in others.iter_mut().map(text_reply) {
-        assert!(["+OK", "-TIMEOUT", "-BUSY"].iter().any(|start| reply.starts_with(start)), "{reply}");
-    }
-    assert!(refused.starts_with("-ERR the transaction reads and writes more data than fits"), "{refused}");
-    assert_eq!(nodes[1].connect().number("LLEN list"), 220);
-    assert_eq!(eval(&mut client, &pop(150)), ":5\r\n");
-    assert_eq!((nodes[2].connect().number("LLEN list"), client.number("INCR n")), (70, 6));
 }

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use crate::replica::apply::{Applied, Workspace};
 use crate::replica::cells::ExclusiveCells;
+use crate::replica::newest::NewestDots;
 use crate::replica::operation::Operation;
 use crate::replica::{Failure, Replica};
 
@@ -59,7 +60,7 @@ impl Replica {
     /// blocking pool.
     pub(crate) fn flush_exclusive(&self, txn: &ExclusiveTxn, databases: &[Database]) {
         // There are no other writers, so this time is after every existing dot and before the transaction's later ones.
-        let newest = self.newest.iter().map(|newest| Time(newest.load(Ordering::Acquire))).max().unwrap_or(Time::ZERO);
+        let newest = self.newest.iter().map(NewestDots::of_all).max().unwrap_or(Time::ZERO);
         let time = Time::from_ms(self.clock.system_time_ms()).max(self.clock.hlc().last()).max(newest).successor();
         self.clock.hlc().raise_floor(time);
         txn.lock.empty(databases, self.database_ranges(databases));

@@ -19,6 +19,7 @@ use crate::replica::apply::Applied;
 use crate::replica::cell_op::CellOp;
 use crate::replica::cells::SingleKeyCells;
 use crate::replica::key::range_end;
+use crate::replica::newest::NewestDots;
 use crate::replica::operation::Outcome;
 use crate::replica::{Failure, Replica, Retry};
 
@@ -78,9 +79,9 @@ impl Replica {
         let mut ranges = Vec::new();
         for slot in (0..SLOTS).map(Slot) {
             let partition = self.options.layout.partition_of(slot);
-            let newest = self.newest.get(usize::from(partition.0)).map_or(0, |newest| newest.load(Ordering::Acquire));
+            let newest = self.newest.get(usize::from(partition.0)).map_or(Time::ZERO, NewestDots::of_keys);
             for (database, time) in flushes.iter().filter(|(database, _)| self.engine.key_count(slot, *database) > 0) {
-                if newest <= time.0 {
+                if newest <= *time {
                     let from = [&slot.0.to_be_bytes()[..], &[database.0]].concat();
                     ranges.push(ScanRange { from, to: range_end(slot.0, *database) });
                 } else {

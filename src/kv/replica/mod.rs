@@ -31,6 +31,7 @@ mod large;
 mod leader;
 mod locked;
 mod locks;
+mod newest;
 mod operation;
 mod overlay;
 mod ownership;
@@ -161,8 +162,8 @@ pub struct Replica {
     ownership: Vec<PartitionState>,
     // Per database: versions at or below this time were flushed. Written under `flushing`, read without a lock.
     flush_times: [AtomicU64; DATABASES as usize],
-    // Per partition: an upper bound on the dots of this incarnation. Raised under the partition's shard lock.
-    newest: Vec<AtomicU64>,
+    // By partition.
+    newest: Vec<newest::NewestDots>,
     // An upper bound, from the saved clock state, on the dots that earlier incarnations allocated or received.
     recovered_time_bound: Time,
     // Number of records that went from one version to several.
@@ -215,7 +216,7 @@ impl Replica {
             peers_read_prunable: AtomicBool::new(false),
             keeps_range_hashes: AtomicBool::new(false),
             flush_times: std::array::from_fn(|database| AtomicU64::new(facts.flush(Database(database as u8)).time.0)),
-            newest: (0..partitions).map(|_| AtomicU64::new(now.0)).collect(),
+            newest: (0..partitions).map(|_| newest::NewestDots::new(now)).collect(),
             recovered_time_bound: noted,
             siblings: AtomicU64::new(0),
             siblings_resolved: AtomicU64::new(0),
@@ -274,7 +275,7 @@ impl Replica {
         self.clock.join_cluster();
         self.large_store.join_cluster();
         // Do not impose this machine's clock reading on the other nodes.
-        self.newest.iter().for_each(|newest| newest.store(self.recovered_time_bound.0, Ordering::Release));
+        self.newest.iter().for_each(|newest| newest.reset(self.recovered_time_bound));
     }
 
     /// The node's clocks.

@@ -29,6 +29,7 @@ use crate::replica::cell_op::{CellOp, raw_view};
 use crate::replica::cells::{Cells, SingleKeyCells};
 use crate::replica::key::{encode_key, key_head};
 use crate::replica::large::delta::{is_delta, put_replicated};
+use crate::replica::newest::NewestDots;
 use crate::replica::operation::{Fingerprint, Operation, Outcome};
 use crate::replica::read::read_outcome;
 use crate::replica::{Applied, Failure, KeySet, Replica, Workspace};
@@ -168,7 +169,7 @@ impl Replica {
     /// Returns an upper bound on all dots stored or allocated here.
     #[must_use]
     pub fn max_dot_time(&self) -> Time {
-        let newest = self.newest.iter().map(|newest| Time(newest.load(Ordering::Acquire))).max();
+        let newest = self.newest.iter().map(NewestDots::of_all).max();
         newest.map_or(self.clock.hlc_now(), |newest| newest.max(self.clock.hlc_now()))
     }
 

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use annulus_base::types::{PartitionId, ValueKind};
+use annulus_base::types::{Database, PartitionId, ValueKind};
 use annulus_model::causality::{
     Context, Dot, PresenceChange, PurgeBounds, RecordDraft, RecordView, SingleVersion, Time, Version, delete,
     overwrite, replace_greatest, replace_winner, set_expiry,
@@ -24,6 +24,7 @@ use crate::replica::{Failure, Moment, Replica, Retry, bucket_of};
 pub(super) struct WriteContext<'a> {
     pub(super) replica: &'a Replica,
     pub(super) partition: PartitionId,
+    pub(super) database: Database,
     pub(super) now: Moment,
     // The record as stored, including flushed versions, which the key counts still include.
     pub(super) raw: &'a RecordView<'a>,
@@ -33,7 +34,7 @@ pub(super) struct WriteContext<'a> {
     // The flush time of the key's database.
     pub(super) flushed: Time,
     // Whether the write's time depends on the value that was read.
-    pub(super) depends_on_read: bool,
+    pub(super) is_update: bool,
     // The leader's authority, for a computed write.
     pub(super) leader: Option<LeaderContext<'a>>,
 }
@@ -54,7 +55,7 @@ impl WriteContext<'_> {
     pub(super) fn next_dot_after(&self, covered: Time) -> Dot {
         let time = self.replica.clock.hlc().next(self.now.own_ms(), covered);
         self.raise_newest(time);
-        let time = if self.depends_on_read { self.update_time(covered) } else { time };
+        let time = if self.is_update { self.update_time(covered) } else { time };
         Dot { actor: self.replica.actor(), time }
     }
 
@@ -69,7 +70,7 @@ impl WriteContext<'_> {
 
     /// Returns this context for a write that depends on the value read.
     pub(super) fn for_update(&self) -> WriteContext<'_> {
-        WriteContext { depends_on_read: self.replica.is_clustered(), ..*self }
+        WriteContext { is_update: self.replica.is_clustered(), ..*self }
     }
 
     /// Returns the time of a write that depends on the value read. It is as early as possible, so that an unseen
@@ -90,10 +91,7 @@ impl WriteContext<'_> {
     #[inline]
     pub(super) fn raise_newest(&self, time: Time) {
         if let Some(newest) = self.replica.newest.get(usize::from(self.partition.0)) {
-            // The shard lock excludes other writers.
-            if newest.load(Ordering::Relaxed) < time.0 {
-                newest.store(time.0, Ordering::Release);
-            }
+            newest.raise(self.database, time);
         }
     }
 

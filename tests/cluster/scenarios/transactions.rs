@@ -299,3 +299,37 @@ fn commit_that_misses_its_level_is_reported_as_committed() {
     }
     assert!(reported > 0);
 }
+
+/// A replica that refused such a change would keep its lock forever.
+#[test]
+fn replicas_apply_a_change_beyond_their_limit_for_one_command_or_it_is_refused() {
+    let mut trio = Trio::found(92);
+    trio.world.advance(Duration::from_secs(3));
+    let repeat = |count: usize, call: &str| {
+        let script = format!("local job = string.rep('x',500000) for i=1,{count} do redis.call({call}) end");
+        format!("EVAL \"{script} return redis.call('incr',KEYS[2])\" 2 list n")
+    };
+    let (push, pop) = (|count| repeat(count, "'rpush','list',job"), |count| repeat(count, "'lpop','list'"));
+    for (number, count) in (1..).zip([10, 70, 70, 60]) {
+        assert_eq!(trio.ask(0, &push(count)), format!(":{number}\r\n"));
+    }
+    let large = trio.send(0, &pop(210));
+    // These share its batch, but not its error.
+    let small = [(); 4].map(|()| trio.send(0, &repeat(1, "'lset','list',-1,'y'")));
+    let refused = trio.await_reply(&large).unwrap();
+    assert!(refused.starts_with("-ERR the transaction reads and writes more data than fits"), "{refused}");
+    assert!(small.iter().all(|reply| trio.await_reply(reply).unwrap().starts_with(':')));
+    assert_eq!(trio.ask(1, "LLEN list"), ":210\r\n");
+    assert_eq!(trio.ask(0, &pop(140)), ":9\r\n");
+    assert_eq!(trio.ask(2, "LLEN list\nINCR n"), ":70\r\n:10\r\n");
+}
+
+/// The flush is written to the transaction log, which is in the partition of slot 0.
+#[test]
+fn flush_drops_the_keys_beside_its_log_at_once() {
+    let mut trio = Trio::found(93);
+    trio.world.advance(Duration::from_secs(3));
+    for node in 0..3 {
+        assert_eq!(trio.ask(node, "SET 06S v\nFLUSHALL\nDBSIZE"), "+OK\r\n+OK\r\n:0\r\n");
+    }
+}

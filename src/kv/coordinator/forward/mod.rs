@@ -539,7 +539,10 @@ async fn await_while_alive(
     loop {
         match timeout_at(deadline, &mut answering).await {
             Ok(answer) => return answer,
-            Err(_) if cluster.members().pace(node).is_unresponsive() => return Err(CallError::TimedOut),
+            // A short stall must not end the wait for a transaction that has already run for long.
+            Err(_) if cluster.members().pace(node).ping_overdue >= cluster.options().timeout / 2 => {
+                return Err(CallError::TimedOut);
+            }
             Err(_) => deadline = Instant::now() + TIMEOUT_MARGIN,
         }
     }

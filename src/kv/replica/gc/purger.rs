@@ -19,6 +19,7 @@ use annulus_base::types::PartitionId;
 use annulus_env::worker::{WorkState, Worker, WorkerField};
 use annulus_model::causality::Time;
 
+use crate::replica::newest::NewestDots;
 use crate::replica::{Failure, GRACE_MS, Replica};
 
 /// Maximum delay before a failed round is retried.
@@ -81,7 +82,7 @@ impl Replica {
             let floor = self.gc.floors.floor(*partition);
             floor < *newest && floor < time
         };
-        let newest = self.newest.iter().map(|newest| Time(newest.load(Ordering::Acquire)));
+        let newest = self.newest.iter().map(NewestDots::of_all);
         let partitions: Vec<PartitionId> =
             (0..).map(PartitionId).zip(newest).filter(is_behind).map(|(partition, _)| partition).collect();
         if partitions.is_empty() {

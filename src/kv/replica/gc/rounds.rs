@@ -26,6 +26,7 @@ use annulus_storage::prefetch_all;
 use parking_lot::Mutex;
 
 use crate::ledger::Ledger;
+use crate::replica::newest::NewestDots;
 use crate::replica::{Failure, PurgeFloors, Replica};
 
 /// The steps that the runner of a round requests from the replicas of its partitions, in order.
@@ -293,7 +294,7 @@ impl Replica {
     /// Whether `partition` has been written since its floor was set.
     #[must_use]
     pub(crate) fn has_writes_above_floor(&self, partition: PartitionId) -> bool {
-        let newest = self.newest.get(usize::from(partition.0)).map(|newest| Time(newest.load(Ordering::Acquire)));
+        let newest = self.newest.get(usize::from(partition.0)).map(NewestDots::of_all);
         newest.is_some_and(|newest| self.gc.floor(partition) < newest)
     }
 }
