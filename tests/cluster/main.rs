@@ -149,6 +149,7 @@
 //! | compaction spares the chunks of a copy | `compaction_spares_a_copy_until_it_is_stored_or_abandoned` |
 //! | a long copy delays no other replica's catch-up, and no write that a majority can acknowledge | `a_long_copy_does_not_hold_up_the_catch_up_of_another_replica`, `a_write_that_needs_all_replicas_does_not_hold_up_other_writes` |
 //! | a replica yields the partition during a long catch-up, unless its sender is dead or catching up too | `a_leader_that_needs_a_copy_yields_until_it_has_caught_up`, `a_replica_does_not_yield_to_a_dead_sender`, `two_replicas_that_copy_from_each_other_do_not_both_yield` |
+//! | a reproposal that has timed out is not passed to the next replica | `after_a_fault_commands_recover_and_no_other_follower_needs_a_copy` |
 //! | the size limit stays until all members can copy in pages | `size_is_limited_until_all_peers_copy_pages` |
 
 #![expect(clippy::unwrap_used, reason = "what fails here fails the test")]

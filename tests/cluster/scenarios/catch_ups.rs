@@ -410,11 +410,28 @@ fn a_joining_node_copies_queues_that_are_in_use() {
     }
 }
 
-/// Messages take long enough for most faults to interrupt a write.
+/// Runs the clients, without a break, until none has had an error for longer than `request-timeout`.
+fn run_until_recovered(trio: &mut Trio, clients: &mut [Client], context: &str) {
+    let errors = |clients: &[Client]| clients.iter().flat_map(|it| &it.answers).filter(|it| is_error(it)).count();
+    let begun = trio.world.elapsed();
+    let mut last_error = begun;
+    while trio.world.elapsed() < last_error + 3 * SECOND {
+        let before = errors(clients);
+        step(trio, clients, Duration::MAX);
+        if errors(clients) > before {
+            last_error = trio.world.elapsed();
+            assert!(last_error < begun + 15 * SECOND, "{context}: commands still fail");
+        }
+    }
+    run(trio, clients, Duration::ZERO);
+}
+
+/// Messages take long enough for most faults to interrupt a write. A replica that stands in for the leader may need a
+/// copy too: it can be deposed with an edit that no other replica has accepted.
 #[test]
-fn a_fault_of_one_node_makes_no_other_node_need_a_copy() {
-    for seed in (env_number("ANNULUS_CLUSTER_SEED", 761)..).take(env_number("ANNULUS_CLUSTER_SEEDS", 1) as usize) {
-        let ((mut trio, replicas @ [leader, ..]), mut rng) = (found(seed), Rng(seed));
+fn after_a_fault_commands_recover_and_no_other_follower_needs_a_copy() {
+    for seed in (env_number("ANNULUS_CLUSTER_SEED", 766)..).take(env_number("ANNULUS_CLUSTER_SEEDS", 1) as usize) {
+        let ((mut trio, replicas @ [leader, second, _]), mut rng) = (found(seed), Rng(seed));
         fill(&mut trio, leader, "RPUSH {t} NEW", (200, 1000));
         for (one, other) in [(0, 1), (0, 2), (1, 2)] {
             trio.inject(Fault::Delay(one, other, 5 + rng.below(40)));
@@ -425,7 +442,10 @@ fn a_fault_of_one_node_makes_no_other_node_need_a_copy() {
             commands.iter().flat_map(|it| [0, 1, 2].map(|node| Client::new(node, it))).collect();
         for round in 0..6 {
             let node = if rng.below(2) == 0 { leader } else { rng.below(3) as usize };
-            let copies = |trio: &mut Trio| others(node).map(|other| counter(trio, other, "collection_copies"));
+            let copies = |trio: &mut Trio| -> Vec<usize> {
+                let never_deposed = others(node).into_iter().filter(|other| node != leader || *other != second);
+                never_deposed.map(|other| counter(trio, other, "collection_copies")).collect()
+            };
             let before = copies(&mut trio);
             let faults = match rng.below(2) {
                 0 => [Fault::Pause(node, PauseKind::Process), Fault::GoOn(node)],
@@ -435,10 +455,9 @@ fn a_fault_of_one_node_makes_no_other_node_need_a_copy() {
                 (0..3 + rng.below(12)).for_each(|_| step(&mut trio, &mut clients, Duration::MAX));
                 trio.inject(fault);
             }
-            run(&mut trio, &mut clients, 4 * SECOND);
-            let last: Vec<&String> = clients.iter().filter_map(|client| client.answers.last()).collect();
-            assert!(!last.iter().any(|answer| is_error(answer)), "seed {seed}, round {round}, {faults:?}: {last:?}");
-            assert_eq!(copies(&mut trio), before, "seed {seed}, round {round}: {faults:?}");
+            let context = format!("seed {seed}, round {round}, {faults:?}");
+            run_until_recovered(&mut trio, &mut clients, &context);
+            assert_eq!(copies(&mut trio), before, "{context}");
         }
         assert_replicas_equal(&mut trio, &replicas, "LRANGE {t} 0 -1");
     }

@@ -316,7 +316,7 @@ impl Coordinator {
     /// Asks the leaders of `keys` to repropose their current values, so that every replica accepts them.
     ///
     /// # Errors
-    /// Fails if no leader candidate succeeds.
+    /// Fails if no leader candidate succeeds. After `request-timeout`, no further one is asked.
     pub(super) async fn repropose(&self, cluster: &Cluster, keys: Vec<OwnedKey>) -> Result<(), Failure> {
         self.request_reproposal(cluster, keys, WriteBlocking::Never).await
     }
@@ -344,13 +344,16 @@ impl Coordinator {
                 _ => LeaderRequest::ReproposeUrgently(now.clone()),
             };
             let mut reproposed = Err(cluster.no_coordinator_error());
+            let deadline = Instant::now() + cluster.options().timeout;
             for node in members {
                 reproposed = if node == cluster.me() {
                     self.repropose_for_peer(cluster, &now, blocks).await
                 } else {
                     self.call_member(cluster, node, &request).await.map(|_| ()).ok_or(Failure::Deposed)
                 };
-                if reproposed.is_ok() {
+                // A leader that timed out may be competing with another. Asking the next replica would make that one
+                // depose it again, so that the next request times out too.
+                if reproposed.is_ok() || Instant::now() >= deadline {
                     break;
                 }
             }
@@ -359,8 +362,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Runs [`Coordinator::repropose`] as the leader. Large collections may still be under repair when it returns: a
-    /// requester that got no answer in time would turn to the next replica, which would depose this one.
+    /// Runs [`Coordinator::repropose`] as the leader. Large collections may still be under repair when it returns,
+    /// because a repair can take longer than the requester waits.
     async fn repropose_for_peer(
         &self,
         cluster: &Cluster,
