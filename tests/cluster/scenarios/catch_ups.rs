@@ -191,7 +191,8 @@ fn edits_that_the_leader_has_forgotten_come_from_another_replica() {
 fn a_leader_that_needs_a_copy_yields_until_it_has_caught_up() {
     let (mut trio, replicas @ [leader, ..]) = found(753);
     let adds = keyed(TYPES.map(|kind| kind.add));
-    adds.iter().for_each(|add| fill(&mut trio, leader, add, (600, 1000)));
+    // The pause after a page is at most two seconds, so a long copy needs several pages.
+    adds.iter().for_each(|add| fill(&mut trio, leader, add, (1200, 1000)));
     miss_for_long(&mut trio, leader, &adds.join("\n").replace("NEW", "missed"));
     start(&mut trio, leader);
     let commands =
@@ -265,8 +266,8 @@ fn outpace_a_copy(command: &str) {
     miss_for_long(&mut trio, third, "HSET {t} missed v");
     [leader, second].into_iter().for_each(|other| trio.inject(Fault::Delay(other, third, 100)));
     start(&mut trio, third);
-    let writer = |first: usize| Client::new(leader, &command.replace("CHANGE", &fields(first..first + 500, "NEW")));
-    let mut clients = [6000, 6500].map(writer);
+    let writer = |first: usize| Client::new(leader, &command.replace("CHANGE", &fields(first..first + 2000, "NEW")));
+    let mut clients = [6000, 8000].map(writer);
     let end = trio.world.elapsed() + 20 * SECOND;
     run_until(&mut trio, &mut clients, |trio| {
         assert!(trio.world.elapsed() < end, "the copy does not end");
