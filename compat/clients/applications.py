@@ -35,7 +35,8 @@ def locks(client: redis.Redis) -> None:
     expect(mine.extend(60), True)
     expect(client.pttl("lock") > 80_000, True)
     expect(mine.reacquire(), True)
-    expect(client.pttl("lock") <= 30_000, True)
+    # The clocks of two nodes may differ by a millisecond.
+    expect(client.pttl("lock") <= 30_010, True)
     expect_raises(LockError, "unlocked", other.release)
     for release_or_extend in (other.release, lambda: other.extend(10)):
         other.local.token = b"not the one"

@@ -17,7 +17,6 @@
 //!
 //! The coordinator decides which replicas receive a record and how many replies form a quorum.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, Lsn, NodeNumber, PartitionId, slot_of};

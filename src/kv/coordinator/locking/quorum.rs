@@ -154,7 +154,8 @@ mod tests {
     /// A grant of `node`, which has promised the ballot of `leader`.
     fn grant(node: NodeNumber, leader: NodeNumber, record: &[u8]) -> Vote {
         let (promised, is_leader) = (Some(ballot(leader)), node == leader);
-        let grant = Grant { promised, is_leader, may_lead: true, floor: 0, record: record.into() };
+        let grant =
+            Grant { promised, is_leader, may_lead: true, is_copy_outpaced: false, floor: 0, record: record.into() };
         Vote { node, response: KeyResponse::Granted(grant), disk_full: None }
     }
 

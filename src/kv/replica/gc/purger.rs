@@ -12,7 +12,6 @@
 //! Invariant: a round covers only partitions written since their floor was set, and does not run if there are none.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::PartitionId;
