@@ -21,6 +21,8 @@ const MAX_KEYS: usize = 16;
 /// Longer keys are truncated.
 const MAX_KEY_BYTES: usize = 256;
 
+type KeyRef<'a> = (Database, &'a [u8]);
+
 /// The trace of one command.
 pub struct Receipt(Mutex<ReceiptState>);
 
@@ -173,8 +175,8 @@ impl Receipt {
     }
 
     /// Puts the keys of a finished transaction in the order of its commands, and names the last command on each.
-    pub fn attribute_keys(&self, commands: &[(&[u8], (Database, &[u8]))]) {
-        let is_on = |entry: &KeyEntry, (database, key): (Database, &[u8])| {
+    pub fn attribute_keys(&self, commands: &[(&[u8], KeyRef<'_>)]) {
+        let is_on = |entry: &KeyEntry, (database, key): KeyRef<'_>| {
             entry.report.database == database && entry.report.key == key[..key.len().min(MAX_KEY_BYTES)]
         };
         let entries = &mut self.0.lock().keys;
