@@ -186,6 +186,11 @@ impl Gossip {
         self.state.lock().membership.restore_formats(agreed);
     }
 
+    /// Does not announce `formats`, like an older release. Call it before [`Gossip::set_topology`].
+    pub fn withhold_formats(&self, formats: &[WireFormat]) {
+        self.state.lock().membership.withhold_formats(formats);
+    }
+
     /// The agreed formats, to be saved for the next incarnation.
     #[must_use]
     pub fn agreed_formats(&self) -> u64 {

@@ -165,7 +165,7 @@ impl Membership {
     /// Publishes the formats that this release reads, and those that are agreed by now.
     pub fn publish_formats(&mut self) {
         let members = || self.members.keys().map(|node| self.formats(*node));
-        let read = WireFormat::ALL.into_iter().fold(0, |read, format| read | format.bit());
+        let read = WireFormat::ALL.into_iter().fold(0, |read, format| read | format.bit()) & !self.withheld;
         // This node may not have published anything yet.
         let others = self.members.keys().filter(|node| **node != self.options.me).map(|node| self.formats(*node));
         let read_by_all = others.fold(read, |all, published| all & published.read);
@@ -180,6 +180,11 @@ impl Membership {
     /// Restores the formats that an earlier incarnation knew to be agreed.
     pub fn restore_formats(&mut self, agreed: u64) {
         self.agreed = agreed;
+    }
+
+    /// Does not announce `formats`, like an older release. Call it before anything is published.
+    pub fn withhold_formats(&mut self, formats: &[WireFormat]) {
+        self.withheld = formats.iter().fold(0, |withheld, format| withheld | format.bit());
     }
 
     /// The agreed formats, to be saved for the next incarnation.

@@ -139,6 +139,8 @@ pub struct Membership {
     duplicate: Option<Incarnation>,
     /// The formats that an earlier incarnation knew to be agreed.
     agreed: u64,
+    /// The formats that this node does not announce. Empty outside tests.
+    withheld: u64,
 }
 
 impl Membership {
@@ -156,6 +158,7 @@ impl Membership {
             ticked_at: now,
             duplicate: None,
             agreed: 0,
+            withheld: 0,
         }
     }
 

@@ -15,6 +15,7 @@ use annulus_kv::repair::AntiEntropyService;
 use annulus_kv::replica::{OwnTime, Replica};
 use annulus_kv::topology::{Agreement, AgreementParts};
 use annulus_model::causality::Hlc;
+use annulus_model::membership::WireFormat;
 use annulus_model::ring::Candidate;
 use tokio::time::{Instant, sleep};
 
@@ -72,8 +73,13 @@ pub(crate) struct PeerWiring {
 
 impl PeerWiring {
     /// Builds the components and adopts the ledger's topology, without connecting to any peer yet. May block on the
-    /// disk.
-    pub(crate) fn open(env: &Env, settings: &Settings, parts: PeerWiringParts) -> Result<PeerWiring, Error> {
+    /// disk. The node does not announce the `withheld` formats.
+    pub(crate) fn open(
+        env: &Env,
+        settings: &Settings,
+        parts: PeerWiringParts,
+        withheld: &[WireFormat],
+    ) -> Result<PeerWiring, Error> {
         let PeerWiringParts { ledger, hlc, addresses, replica, previous: last, was_unclean } = parts;
         let facts = ledger.facts();
         let member = Some((facts.cluster_id, facts.secret));
@@ -85,6 +91,7 @@ impl PeerWiring {
         let gossip = gossip::GossipParts { me, incarnation, env: env.clone(), time: Arc::clone(&time), max_skew };
         let gossip = Arc::new(Gossip::new(gossip));
         gossip.restore_formats(facts.formats);
+        gossip.withhold_formats(withheld);
         // Hints and gossip use the cluster's time, not this machine's wall clock.
         let env = &Env { clock: Arc::new(OwnTime(time)), ..env.clone() };
         let observing = Arc::clone(&gossip);
