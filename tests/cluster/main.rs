@@ -94,6 +94,7 @@
 //! | older log: an entry is replaced only after a majority has its records at their keys | `transaction_survives_its_leader_after_its_entry_is_replaced` |
 //! | older log: an entry is completed even if no client touches it | `committed_move_completes_after_leader_dies` |
 //! | older log: an update of a key in a pending transaction sees that transaction or waits for it | `transactions_share_rounds_without_starving_others`, `slot_transfers_in_the_older_log_conserve_the_total_under_faults` |
+//! | older log: the log of key locks is recovered without it | `successor_recovers_the_older_log_while_its_keys_are_locked` |
 //! | older log: nothing is purged past a logged record | `round_does_not_close_past_the_txn_log` |
 //! | **4 Reads** | |
 //! | a value is stored on R replicas before it is returned | `value_once_read_survives_its_writer`, `read_value_is_never_lost_by_later_reads`, `quorum_reads_are_monotonic` |

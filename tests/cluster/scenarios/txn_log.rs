@@ -130,3 +130,25 @@ fn transaction_survives_its_leader_after_its_entry_is_replaced() {
         assert_eq!([&from, &to].map(|key| ask_integer(&mut trio, 1, &format!("INCRBY {key} 0"))), [-1, 1]);
     });
 }
+
+/// The upgrade takes less time than an applied entry stays in the older log.
+#[test]
+fn successor_recovers_the_older_log_while_its_keys_are_locked() {
+    let (mut trio, [from, to]) = found(994, false);
+    trio.inject(Fault::Die(2, CrashKind::Kill));
+    assert_eq!(ask_integer(&mut trio, 0, &transfer(&from, &to)), 1);
+    trio.upgrade(2);
+    trio.inject(Fault::Start(2));
+    trio.world.advance(300 * MS);
+    assert!(trio.ask(0, ACROSS_SLOTS).starts_with('*'));
+    send_and_advance(&mut trio, &transfer(&from, &to), 0);
+    let is_locked = (0..100).any(|_| {
+        trio.world.advance(MS);
+        trio.ask(1, "INFO cluster").contains("cluster_lock_holders:1")
+    });
+    assert!(is_locked, "the transaction has locked nothing");
+    trio.inject(Fault::Die(0, CrashKind::Kill));
+    trio.world.advance(DETECTION_TIME);
+    let pair = [&from, &to].map(|key| ask_integer(&mut trio, 1, &format!("INCRBY {key} 0")));
+    assert!(pair == [-1, 1] || pair == [-2, 2], "{pair:?}");
+}

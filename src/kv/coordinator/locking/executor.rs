@@ -206,6 +206,7 @@ impl ExecutorTask {
             history_requests.into_iter().for_each(|sender| drop(sender.send(term.history.clone())));
         }
         if !self.executor.queue.lock().waiting.is_empty() {
+            self.recover_older_log().await;
             Box::pin(self.run_batch()).await;
         }
         if self.executor.queue.lock().waiting.is_empty() {
@@ -226,6 +227,20 @@ impl ExecutorTask {
             self.deliver(records);
         }
         self.complete_flushes().await
+    }
+
+    /// Recovers the partition's older log, without which this node grants no lock as leader. That reads the logged keys,
+    /// so earlier locks are released first, and no batch has locked them again yet.
+    async fn recover_older_log(&mut self) {
+        let log = self.executor.log;
+        if self.coordinator.is_ready_leader(&self.cluster, log) {
+            return;
+        }
+        self.state.dirty.extend(self.cluster.view().placement(log).nodes());
+        self.release();
+        if let Err(failure) = self.coordinator.recover(&self.cluster, vec![log], self.queue.as_ref()).await {
+            tracing::debug!(%failure, "cannot recover the previous leader's transaction log now");
+        }
     }
 
     /// Leaves the undelivered records to the next executor, and to hints.

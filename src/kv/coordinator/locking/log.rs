@@ -11,6 +11,8 @@
 //!
 //! Invariant: the log that a new executor finds is written again under its ballot before it sends any message. *Breaks
 //! otherwise:* it misses a batch and releases the locks; the next executor finds that batch and applies it.
+//! Invariant: the log is recovered without the partition's older log. *Breaks otherwise:* the recovery of that one waits
+//! for locked keys, which only this one can release.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,6 +27,12 @@ use crate::coordinator::{Cluster, CommitQueue, Coordinator};
 use crate::replica::{Failure, LeaderContext, Replica, TxnHistory, decode_key};
 
 const VERSION: u8 = 2;
+const KEY_BYTES: usize = 3;
+
+/// Whether `key` is that of one of these logs. The key of an older log is shorter.
+pub(in crate::coordinator) fn is_lock_log(database: Database, key: &[u8]) -> bool {
+    database == Database::TXN_LOGS && key.len() == KEY_BYTES
+}
 
 /// The contents of a log.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -89,7 +97,7 @@ pub(super) struct LogAccess<'a> {
 
 impl LogAccess<'_> {
     /// A leading zero does not change the CRC, so the key has the slot of its last two bytes.
-    fn key(self) -> [u8; 3] {
+    fn key(self) -> [u8; KEY_BYTES] {
         let [high, low] = self.coordinator.replica.txn_log().txn_log_key(self.log);
         [0, high, low]
     }

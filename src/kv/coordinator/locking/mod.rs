@@ -30,6 +30,7 @@ mod turn;
 mod txn;
 mod wait;
 
+pub(super) use log::is_lock_log;
 pub use message::TXN_TOPIC;
 pub use turn::TxnTurn;
 pub use txn::{LockError, LockingTxn, TurnResult};

@@ -213,7 +213,7 @@ impl Coordinator {
     }
 
     /// Whether this node leads `partition` and may compute from its keys.
-    fn is_ready_leader(&self, cluster: &Cluster, partition: PartitionId) -> bool {
+    pub(super) fn is_ready_leader(&self, cluster: &Cluster, partition: PartitionId) -> bool {
         self.ballot(cluster, partition).is_some_and(|ballot| cluster.txn_logs().is_recovered(partition, ballot))
     }
 

@@ -9,6 +9,7 @@ use annulus_model::quorum::{ConsistencyLevel, QueryQuorum, QuorumOp, QuorumRequi
 use foldhash::fast::FixedState;
 
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView, NodeOrder, ReachabilityCache};
+use crate::coordinator::locking::is_lock_log;
 use crate::coordinator::replicated::quorum_read::{CellRead, ReadProtocol};
 use crate::coordinator::request::BatchRequest;
 use crate::coordinator::{Batch, ConsistencyLevels, Coordinator};
@@ -34,8 +35,6 @@ pub(super) struct BatchSegment<'a> {
     pub(super) needs_leadership: Option<PartitionId>,
     /// Partitions whose transaction logs have to be recovered first.
     pub(super) unrecovered: Vec<PartitionId>,
-    /// Whether the segment is part of such a recovery.
-    is_recovery: bool,
     /// Whether the last read round found another node's ballot promised.
     pub(super) was_deposed: bool,
     /// Held while updates are in flight.
@@ -74,6 +73,8 @@ struct OpToPlan<'a> {
     operation: &'a Operation,
     partition: PartitionId,
     levels: ConsistencyLevels,
+    /// Whether an update has to wait until the partition's older transaction log is recovered.
+    needs_recovery: bool,
 }
 
 /// The reads planned for one cell of the segment.
@@ -111,7 +112,6 @@ impl<'a> BatchSegment<'a> {
             token_writes: Vec::new(),
             needs_leadership: None,
             unrecovered: Vec::new(),
-            is_recovery: false,
             was_deposed: false,
             update_guard: None,
             is_conditional: false,
@@ -135,7 +135,6 @@ impl<'a> BatchSegment<'a> {
         let mut known: HashMap<(Database, &[u8]), CellReads, _> =
             HashMap::with_capacity_and_hasher(room, FixedState::default());
         (self.is_conditional, self.is_routed) = (batch.expected.is_some(), batch.is_routed);
-        self.is_recovery = batch.is_recovery;
         self.plans.reserve(operations.len());
         for index in operations {
             let Some(operation) = batch.requests.get(index).and_then(BatchRequest::cell) else { break };
@@ -150,7 +149,8 @@ impl<'a> BatchSegment<'a> {
             }
             let partition = self.view.topology.layout().partition_of(slot_of(operation.database, key));
             coordinator.replica.prefetch_partition(partition);
-            let new = OpToPlan { operation, partition, levels: batch.levels(index) };
+            let needs_recovery = !batch.is_recovery && !is_lock_log(operation.database, key);
+            let new = OpToPlan { operation, partition, levels: batch.levels(index), needs_recovery };
             let plan = self.plan_one(coordinator, &new, cell, &mut reachable);
             self.plans.push(plan);
         }
@@ -173,7 +173,7 @@ impl<'a> BatchSegment<'a> {
         cell: &mut CellReads,
         reachable: &mut ReachabilityCache<'_>,
     ) -> Result<OpPlan, Failure> {
-        let OpToPlan { operation, partition, levels } = *new;
+        let OpToPlan { operation, partition, levels, .. } = *new;
         if let Some(members) = self.remote_coordinators(operation, partition) {
             // Plain writes and deletes can be forwarded as synthetic commands; all others are forwarded as the original
             // command.
@@ -193,7 +193,7 @@ impl<'a> BatchSegment<'a> {
                 return Err(Failure::NotFirst);
             }
             if self.cluster.has_ballots() {
-                ballot = Some(self.ballot(coordinator, partition)?);
+                ballot = Some(self.ballot(coordinator, new)?);
             }
         }
         let (last, level) = match &need {
@@ -224,14 +224,14 @@ impl<'a> BatchSegment<'a> {
         Ok(OpPlan::Local(LocalOp { cell: cell.number, partition, read: Some(cell_read) }))
     }
 
-    /// Returns this node's ballot for updates on partition `partition`, or records what is needed first and fails.
-    fn ballot(&mut self, coordinator: &Coordinator, partition: PartitionId) -> Result<Ballot, Failure> {
-        let cluster = self.cluster;
+    /// Returns this node's ballot for an update, or records what is needed first and fails.
+    fn ballot(&mut self, coordinator: &Coordinator, update: &OpToPlan<'_>) -> Result<Ballot, Failure> {
+        let (cluster, partition) = (self.cluster, update.partition);
         match coordinator.ballot(cluster, partition) {
             None => self.needs_leadership = Some(partition),
             Some(ballot)
                 if cluster.txn_logs().is_recovered(partition, ballot)
-                    || self.is_recovery
+                    || !update.needs_recovery
                     || !cluster.has_txn_logs() =>
             {
                 return Ok(ballot);
@@ -273,7 +273,7 @@ impl<'a> BatchSegment<'a> {
 
     /// Returns the read that an operation needs, if enough replicas are reachable.
     fn read_need(&self, new: &OpToPlan<'_>, reachable: &mut ReachabilityCache<'_>) -> Result<ReadNeed, Failure> {
-        let OpToPlan { operation, partition, levels: ConsistencyLevels { read, write } } = *new;
+        let OpToPlan { operation, partition, levels: ConsistencyLevels { read, write }, .. } = *new;
         let mut check = |level, purpose| self.check_reachable(level, purpose, partition, reachable);
         match operation.action {
             _ if self.is_conditional && operation.action.is_write() => {
