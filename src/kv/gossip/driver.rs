@@ -361,7 +361,11 @@ impl Gossip {
     }
 
     fn receive(&self, message: &GossipMessage) -> Option<GossipMessage> {
-        let received = self.state.lock().membership.receive(message, self.now());
+        let mut state = self.state.lock();
+        let received = state.membership.receive(message, self.now());
+        // An agreement cannot wait for the next round: if a member restarts first, its formats are unknown again.
+        state.membership.publish_formats();
+        drop(state);
         if received.changes.iter().any(is_urgent) {
             self.changed.notify_one();
         }
