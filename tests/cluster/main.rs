@@ -96,6 +96,7 @@
 //! | older log: an update of a key in a pending transaction sees that transaction or waits for it | `transactions_share_rounds_without_starving_others`, `slot_transfers_in_the_older_log_conserve_the_total_under_faults` |
 //! | older log: the log of key locks is recovered without it | `successor_recovers_the_older_log_while_its_keys_are_locked` |
 //! | older log: nothing is purged past a logged record | `round_does_not_close_past_the_txn_log` |
+//! | agreed formats are recorded at once, so that a member's restart does not undo them | `transactions_in_one_slot_are_serializable_during_the_switch_to_key_locks` |
 //! | **4 Reads** | |
 //! | a value is stored on R replicas before it is returned | `value_once_read_survives_its_writer`, `read_value_is_never_lost_by_later_reads`, `quorum_reads_are_monotonic` |
 //! | an "ignored" answer does not count as stored | `ignored_write_back_goes_to_another_member` |
