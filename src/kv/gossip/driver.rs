@@ -186,6 +186,11 @@ impl Gossip {
         self.state.lock().membership.restore_formats(agreed);
     }
 
+    /// Does not announce `formats`, like an older release. Call it before [`Gossip::set_topology`].
+    pub fn withhold_formats(&self, formats: &[WireFormat]) {
+        self.state.lock().membership.withhold_formats(formats);
+    }
+
     /// The agreed formats, to be saved for the next incarnation.
     #[must_use]
     pub fn agreed_formats(&self) -> u64 {
@@ -356,7 +361,11 @@ impl Gossip {
     }
 
     fn receive(&self, message: &GossipMessage) -> Option<GossipMessage> {
-        let received = self.state.lock().membership.receive(message, self.now());
+        let mut state = self.state.lock();
+        let received = state.membership.receive(message, self.now());
+        // An agreement cannot wait for the next round: if a member restarts first, its formats are unknown again.
+        state.membership.publish_formats();
+        drop(state);
         if received.changes.iter().any(is_urgent) {
             self.changed.notify_one();
         }
