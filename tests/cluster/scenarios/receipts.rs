@@ -157,9 +157,9 @@ fn transaction_receipt_covers_all_commands() {
 fn receipt_of_a_refused_exec_names_the_watched_key_and_its_writer() {
     let mut trio = Trio::found(85);
     trio.world.advance(Duration::from_secs(3));
-    for node in 0..3 {
+    for (node, name) in (0..).zip(NAMES) {
         let receipts = receipts_after(&mut trio, node, &["WATCH w", "SET w x", "MULTI", "INCR a", "INCR b", "EXEC"]);
-        assert!(matches!(&receipts[..], [only] if only.key == "w" && only.writer == NAMES[node]), "{receipts:?}");
+        assert!(matches!(&receipts[..], [only] if only.key == "w" && only.writer == name), "{receipts:?}");
     }
 }
 
