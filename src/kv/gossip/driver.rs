@@ -114,6 +114,7 @@ impl Gossip {
                 Ok(()) = topologies.changed() => self.set_topology(&topologies.borrow_and_update().clone()),
                 () = self.changed.notified() => {
                     exchanges.extend(self.exchange_with_new_peers(peers));
+                    self.report_formats(owner, peers);
                     self.publish(owner);
                 }
                 Some(()) = exchanges.next() => (),
@@ -250,13 +251,21 @@ impl Gossip {
         state.set_connections(&connected);
         state.membership.tick(now);
         state.membership.publish_formats();
+        let (chosen, open) = (state.membership.choose_targets(&numbers, 0, now).peers, state.membership.open(now));
+        drop(state);
+        self.report_formats(owner, peers);
+        self.start_exchanges(chosen, &open, peers)
+    }
+
+    /// Tells the node which formats it may use.
+    fn report_formats(&self, owner: &dyn GossipListener, peers: &Peers) {
+        let state = self.state.lock();
         if state.membership.is_agreed(WireFormat::INITIATOR_FIRST) {
             peers.refuse_old_handshake();
         }
         if state.membership.is_agreed(WireFormat::LOCKS) {
             peers.require_locks();
         }
-        let (chosen, open) = (state.membership.choose_targets(&numbers, 0, now).peers, state.membership.open(now));
         let all_know_markers = !state.membership.is_unknown_to_some(WireFormat::DELETE_MARKERS);
         let all_read_prunable = state.membership.is_agreed(WireFormat::PRUNABLE);
         let [all_read_deltas, all_read_streams, all_copy_pages] =
@@ -268,7 +277,6 @@ impl Gossip {
         owner.set_deltas_agreed(all_read_deltas);
         owner.set_streams_agreed(all_read_streams);
         owner.set_paged_copies_agreed(all_copy_pages);
-        self.start_exchanges(chosen, &open, peers)
     }
 
     /// Starts exchanges with newly connected members at once, because a starting node needs to learn the time.
@@ -364,9 +372,11 @@ impl Gossip {
         let mut state = self.state.lock();
         let received = state.membership.receive(message, self.now());
         // An agreement cannot wait for the next round: if a member restarts first, its formats are unknown again.
+        let before = state.membership.agreed_formats();
         state.membership.publish_formats();
+        let has_new_formats = state.membership.agreed_formats() != before;
         drop(state);
-        if received.changes.iter().any(is_urgent) {
+        if has_new_formats || received.changes.iter().any(is_urgent) {
             self.changed.notify_one();
         }
         received.reply

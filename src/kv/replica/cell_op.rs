@@ -341,19 +341,9 @@ impl<'a, C: Cells> CellOp<'a, C> {
                 let raw = &RecordView::decode_or_empty(bytes);
                 let raw = raw.as_ref().map_err(|error| unreadable(*error))?;
                 let (context, digest) = replication.as_ref().map_or((nothing, None), |it| (it.context, it.digest));
-                let is_update = leader.is_some();
-                let ctx = WriteContext {
-                    replica,
-                    partition,
-                    database,
-                    now,
-                    raw,
-                    context,
-                    digest,
-                    flushed,
-                    is_update,
-                    leader,
-                };
+                let has_read = leader.is_some();
+                let ctx =
+                    WriteContext { replica, partition, database, now, raw, context, digest, flushed, has_read, leader };
                 let mut old = raw.after_flush(flushed);
                 let merged = match &leader {
                     Some(leader) if !C::IS_OVERLAY => {

@@ -34,7 +34,7 @@ pub(super) struct WriteContext<'a> {
     // The flush time of the key's database.
     pub(super) flushed: Time,
     // Whether the write's time depends on the value that was read.
-    pub(super) is_update: bool,
+    pub(super) has_read: bool,
     // The leader's authority, for a computed write.
     pub(super) leader: Option<LeaderContext<'a>>,
 }
@@ -55,7 +55,7 @@ impl WriteContext<'_> {
     pub(super) fn next_dot_after(&self, covered: Time) -> Dot {
         let time = self.replica.clock.hlc().next(self.now.own_ms(), covered);
         self.raise_newest(time);
-        let time = if self.is_update { self.update_time(covered) } else { time };
+        let time = if self.has_read { self.update_time(covered) } else { time };
         Dot { actor: self.replica.actor(), time }
     }
 
@@ -70,7 +70,7 @@ impl WriteContext<'_> {
 
     /// Returns this context for a write that depends on the value read.
     pub(super) fn for_update(&self) -> WriteContext<'_> {
-        WriteContext { is_update: self.replica.is_clustered(), ..*self }
+        WriteContext { has_read: self.replica.is_clustered(), ..*self }
     }
 
     /// Returns the time of a write that depends on the value read. It is as early as possible, so that an unseen
