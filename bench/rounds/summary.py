@@ -122,15 +122,37 @@ def three_nodes(records: Records) -> str:
     """Throughput, p99 latency and failover of three nodes, Redis with two replicas, and etcd."""
     record, leads = records["cluster"], records["leads"]["results"]
     rows = [[label, f"`{mode}`", *rate_and_p99(record, mode, load, chosen.STORES)] for mode, load, label in THREE_NODES]
-    script = statistics.median(one["rate"] for one in leads["scripts"]["50 clients, on 20,000 keys"])
     takeover = statistics.median(one["slowest_ms"] for one in leads["takeovers"])
     gaps = medians(record, "kill", "SET while a node is killed", "gap_ms")
     rows += [
-        ["Script on two keys", "`sync`", rate(script), "", ""],
         ["Node killed: longest write pause", "`sync`", *(plot.short(gaps[store], "ms") if store in gaps else "" for store in chosen.STORES)],
         ["Node killed: slowest INCR afterwards", "`sync`", plot.short(takeover, "ms"), "", ""],
     ]
     return markdown(["Ops/s, p99", "Durability", *chosen.STORES], rows, 2)
+
+
+def transactions(records: Records) -> str:
+    """Throughput and CPU time of scripts and of BullMQ on three nodes."""
+    scripts = [(f"Script on two keys: {name}", rounds) for name, rounds in records["leads"]["results"]["scripts"].items()]
+    jobs = [(f"BullMQ job: {name}", rounds) for name, rounds in records["jobs"]["results"].items()]
+    rows = []
+    for label, rounds in scripts + jobs:
+        per_second, cpu_us = (statistics.median(one[figure] for one in rounds) for figure in ("rate", "cpu_us"))
+        rows.append([label, rate(per_second), f"{cpu_us:,.0f} us"])
+    return markdown(["", "Per second", "CPU of all servers"], rows)
+
+
+def wakeups(records: Records) -> str:
+    """The cost and the latency of blocked clients, by cluster size."""
+    sizes = records["wakeups"]["results"]
+    idle, blpop = [one["idle_percent"] for one in sizes.values()], [one["latency"]["BLPOP"] for one in sizes.values()]
+    rows = [
+        ["CPU of 3,000 idle clients on one key", *(f"{max(one['one_key'] - one['none'], 0):.1f}% of a core" for one in idle)],
+        ["The same, with a key each", *(f"{max(one['own_keys'] - one['none'], 0):.1f}% of a core" for one in idle)],
+        ["From a push to a BLPOP on another node, median", *(f"{one['wake_ms']:.1f} ms" for one in blpop)],
+        ["INCR in the same run, median", *(f"{one['incr_ms']:.1f} ms" for one in blpop)],
+    ]
+    return markdown(["Blocked clients", *(f"{size} nodes" for size in sizes)], rows)
 
 
 def types(records: Records) -> str:
@@ -194,6 +216,8 @@ def method(records: Records) -> str:
         "pressure": ("Compaction", "bench/pressure"),
         "cluster": ("Three nodes", "bench/cluster"),
         "leads": ("Script, INCR failover", "bench/leads"),
+        "jobs": ("BullMQ", "bench/jobs"),
+        "wakeups": ("Blocked clients", "bench/wakeups"),
         "types": ("Collections", "bench/types"),
         "engines": ("Engine", f"bench/engines/run{'' if scale == 1 else f' --scale {scale:g}'}"),
     }
@@ -237,6 +261,8 @@ BLOCKS = {
     "memory": memory,
     "pressure": pressure,
     "three-nodes": three_nodes,
+    "transactions": transactions,
+    "wakeups": wakeups,
     "types": types,
     "moves": moves,
     "engines": engines,
