@@ -406,13 +406,22 @@ fn transactions_are_serializable_when_a_replica_is_restored() {
 }
 
 /// The clients stop when the node dies, so only the probe's requests can trigger the release of its locks.
+/// The repair of a large collection may still be waiting for that node when the locks are gone.
 #[test]
-fn all_keys_are_usable_soon_after_a_node_hangs() {
+fn locks_are_released_soon_after_a_node_hangs() {
     check_runs(USUAL, |run| {
         for node in run.victims() {
             run.work(Pace::Fast, 100, 200);
             run.clients.pace.set(Pace::Stopped);
             run.cluster.inject(Fault::Pause(node, PauseKind::Process));
+            run.cluster.world.advance(RECOVERY_LIMIT);
+            for other in (0..run.size).filter(|other| *other != node) {
+                // Requests that were waiting may still run, so the locks of a new batch can show briefly.
+                let mut is_unlocked = || run.cluster.ask(other, "INFO cluster").contains("cluster_lock_holders:0\r\n");
+                if !(0..20).any(|_| is_unlocked()) {
+                    run.fail(&format!("{} still has locks", node_name(other)));
+                }
+            }
             run.probe(ProbeJob::UseAllKeys, Some(node));
             run.cluster.inject(Fault::GoOn(node));
             run.cluster.wait_for_all();

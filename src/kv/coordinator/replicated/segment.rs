@@ -43,7 +43,7 @@ pub(super) struct BatchSegment<'a> {
     is_conditional: bool,
     /// Whether updates may be rerouted to another leader.
     is_routed: bool,
-    /// Whether updates read from all replicas, if all are reachable.
+    /// Whether updates read from all replicas, if all are reachable and none hangs.
     pub(super) reads_all_replicas: bool,
     /// Whether the operations are being retried. If so, they may be anywhere in the batch rather than the next ones.
     pub(super) is_replan: bool,
@@ -271,6 +271,11 @@ impl<'a> BatchSegment<'a> {
         (!self.cluster.coordinates(placement)).then(|| self.cluster.coordinators(placement))
     }
 
+    fn has_unresponsive_replica(&self, partition: PartitionId) -> bool {
+        let (members, mut nodes) = (self.cluster.members(), self.view.placement(partition).nodes());
+        nodes.any(|node| node != self.cluster.me() && members.pace(node).is_unresponsive())
+    }
+
     /// Returns the read that an operation needs, if enough replicas are reachable.
     fn read_need(&self, new: &OpToPlan<'_>, reachable: &mut ReachabilityCache<'_>) -> Result<ReadNeed, Failure> {
         let OpToPlan { operation, partition, levels: ConsistencyLevels { read, write }, .. } = *new;
@@ -283,8 +288,8 @@ impl<'a> BatchSegment<'a> {
             Action::Change(..) => {
                 check(write, QuorumOp::Write)?;
                 // Reading all replicas also reproposes a version that only one of them has.
-                let all =
-                    if self.reads_all_replicas { check(ConsistencyLevel::All, QuorumOp::Write).ok() } else { None };
+                let is_all = self.reads_all_replicas && !self.has_unresponsive_replica(partition);
+                let all = if is_all { check(ConsistencyLevel::All, QuorumOp::Write).ok() } else { None };
                 let asked = all.map_or_else(|| check(ConsistencyLevel::Quorum, QuorumOp::Write), Ok);
                 asked.map(ReadNeed::Merge).map_err(add_majority_hint)
             }
