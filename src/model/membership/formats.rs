@@ -114,8 +114,17 @@ impl WireFormat {
     /// Requests that share or flush the script cache.
     pub const SHARED_SCRIPTS: WireFormat = WireFormat(30);
 
+    /// Topologies with cluster-wide settings, users and a replication factor per data centre.
+    pub const CLUSTER_METADATA: WireFormat = WireFormat(31);
+
+    /// Forwarded commands that name the user who sent them.
+    pub const USERS: WireFormat = WireFormat(32);
+
+    /// Requests that open, read and close the snapshots of a cluster backup.
+    pub const BACKUPS: WireFormat = WireFormat(33);
+
     /// All formats that this release reads.
-    const ALL: [WireFormat; 31] = [
+    const ALL: [WireFormat; 34] = [
         WireFormat::INITIATOR_FIRST,
         WireFormat::DELETE_MARKERS,
         WireFormat::TIME,
@@ -147,6 +156,9 @@ impl WireFormat {
         WireFormat::PAGED_COPIES,
         WireFormat::WAKEUPS,
         WireFormat::SHARED_SCRIPTS,
+        WireFormat::CLUSTER_METADATA,
+        WireFormat::USERS,
+        WireFormat::BACKUPS,
     ];
 
     fn bit(self) -> u64 {
