@@ -61,6 +61,7 @@ impl Services {
             cluster: self.coordinator.cluster().map(|cluster| cluster.stats()),
             wakeup_registrations: self.coordinator.replica().waiting().registration_count(),
             lock_holders: self.coordinator.lock_holders(),
+            backups: self.coordinator.backup_stats(),
             levels: self.levels,
             channels: &self.channels,
             shows_cluster: self.admin.tunables().shows_cluster,

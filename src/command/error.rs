@@ -156,6 +156,7 @@ impl From<&Failure> for CommandError {
             Failure::Remote(line) => CommandError::line(line.to_string()),
             Failure::Refused(text) => CommandError::line(format!("ERR {text}")),
             Failure::Storage(error) => CommandError::line(format!("MISCONF {error}")),
+            Failure::BackupLost(_) => CommandError::line(format!("NOBACKUP {failure}")),
             Failure::Stopping => CommandError::text("ERR the server is shutting down"),
             Failure::TooManyKeys { limit } => {
                 CommandError::line(format!("ERR more than {limit} keys (keys-reply-max); use SCAN"))

@@ -12,6 +12,7 @@
 
 mod admin;
 mod arguments;
+mod backup;
 mod blocking;
 mod cluster;
 mod collections;
@@ -44,6 +45,7 @@ pub(crate) use connection::shared_scripts::{SCRIPT_TOPIC, SharedScripts};
 pub(crate) use context::{FinishContext, FinishResult, PlanContext, Services};
 pub(crate) use error::CommandError;
 pub(crate) use keys::dump::payload;
+pub(crate) use keys::dump::pieces::encode_piece;
 pub(crate) use keys::encoding::EncodingLimits;
 pub(crate) use lookup::{ResolvedCommand, new_stats, resolve};
 pub(crate) use pubsub::{answer_pubsub_query, publish_deferred};

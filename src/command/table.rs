@@ -17,7 +17,7 @@ use crate::command::lists::{self, blocking, index, moves};
 use crate::command::server::{self, config, info, introspection, slowlog};
 use crate::command::sets::{self, combine, moves as set_moves};
 use crate::command::strings::{self, bitfield, bitmap, bitop, lcs, multi, numbers, ranges};
-use crate::command::{hyperloglog, pubsub, sorted, streams};
+use crate::command::{backup, hyperloglog, pubsub, sorted, streams};
 
 /// Plans a command's operations; an error becomes its reply.
 pub(crate) type PlanFn = fn(&mut PlanContext<'_>, Args<'_>) -> Result<()>;
@@ -398,6 +398,7 @@ static FAMILIES: &[&[Command]] = &[
     client::COMMANDS,
     transactions::COMMANDS,
     server::COMMANDS,
+    backup::COMMANDS,
     slowlog::COMMANDS,
     config::COMMANDS,
     info::COMMANDS,

@@ -63,6 +63,7 @@ pub(super) async fn run(
                 return Some(Ending::Twin);
             }
             services.coordinator.sweep_txn_logs();
+            services.coordinator.expire_snapshots();
             log_corruption(&admin, &mut logged);
             warnings = log_warning_changes(&warnings, admin.warnings());
             let now = (services.stats.total_calls(), clock.monotonic());

@@ -273,6 +273,8 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
         board.count(&metrics::QUORUMS, &[kind, level, ended.name()], count);
     }
     board.gauge(&metrics::LOCK_HOLDERS, &[], report.lock_holders as f64);
+    board.gauge(&metrics::BACKUPS_OPEN, &[], report.backups.open as f64);
+    board.count(&metrics::BACKUP_READ_BYTES, &[], report.backups.read_bytes);
     board.gauge(&metrics::WAKEUP_REGISTRATIONS, &[], report.wakeup_registrations as f64);
     for (name, count) in stats.named_counters() {
         let metric = match name {

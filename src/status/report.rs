@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use annulus_kv::coordinator::ClusterStats;
+use annulus_kv::coordinator::{BackupStats, ClusterStats};
 use annulus_model::ring::Topology;
 
 use crate::session::{Channels, SessionLevels};
@@ -24,6 +24,8 @@ pub(crate) struct StatusReport<'a> {
     pub wakeup_registrations: usize,
     /// The transaction logs that hold locks on it.
     pub lock_holders: usize,
+    /// Its part in cluster backups.
+    pub backups: BackupStats,
     /// The default consistency levels.
     pub levels: SessionLevels,
     /// Pub/sub subscriptions.

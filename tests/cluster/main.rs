@@ -179,6 +179,9 @@
 //! | grants count only within one request timeout, and a restored replica waits that long before it syncs | `grant_after_the_request_timeout_does_not_count`, `restored_replica_waits_one_request_timeout_before_it_syncs` |
 //! | a flush locks whole databases until its time is in the topology | `flush_removes_all_of_a_transaction_or_nothing` |
 //! | the reaper skips locked keys | `reaper_spares_a_locked_list_whose_ttl_a_transaction_has_removed` |
+//! | **13 Backups** | |
+//! | views are opened under a lock on all databases, and read from a majority | `backups_show_one_moment_under_faults`, `backups_show_one_moment_under_churn` |
+//! | a snapshot that nobody reads is closed | `abandoned_snapshots_expire` |
 
 #![expect(clippy::unwrap_used, reason = "what fails here fails the test")]
 

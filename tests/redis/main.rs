@@ -7,6 +7,7 @@
 
 mod administration;
 mod atomicity;
+mod backup_command;
 mod bitmaps;
 mod blocking;
 mod bootstrap;

@@ -382,6 +382,16 @@ topics! {
              committed a transaction but did not finish it. Normally 0, apart from a few after a node failure or \
              rebalancing."
         );
+        BACKUPS_OPEN = gauge(
+            "annulus_backups_open",
+            &[],
+            "Snapshots that this node keeps for running backups and exports. Each one holds on to memtables and SSTables."
+        );
+        BACKUP_READ_BYTES = counter(
+            "annulus_backup_read_bytes_total",
+            &[],
+            "Bytes that backups and exports have read from this node's snapshots."
+        );
         COLLECTIONS_BEHIND = gauge(
             "annulus_collections_behind",
             &[],

@@ -40,7 +40,12 @@ impl Coordinator {
             GlobalRequest::Snapshot(path) => self.snapshot(batch, input, path).await,
             GlobalRequest::Flush => self.flush(batch, Some(database)).await,
             GlobalRequest::External => match batch.take_external() {
-                Some(awaited) => awaited.await.map(|()| Outcome::Written),
+                Some(awaited) => awaited.await.map(|bytes| {
+                    if let Some(bytes) = bytes {
+                        batch.phase_state().bytes = bytes;
+                    }
+                    Outcome::Written
+                }),
                 None => Err(Failure::Stopping),
             },
             GlobalRequest::FlushAll => self.flush(batch, None).await,
@@ -258,7 +263,7 @@ where
 }
 
 /// Returns the shortfall if `nodes` are not a majority of every key's replicas.
-fn shortfall(view: &ClusterView, nodes: &[NodeNumber]) -> Option<QuorumUnavailable> {
+pub(super) fn shortfall(view: &ClusterView, nodes: &[NodeNumber]) -> Option<QuorumUnavailable> {
     view.topology.partitions().iter().find_map(|placement| {
         let requirement = view.quorum_topology.requirement(ConsistencyLevel::Quorum, placement);
         requirement.shortfall(QuorumOp::Write, requirement.set_of(nodes.iter().copied()))

@@ -9,6 +9,7 @@
 //! progress.
 //! Invariant: no lock is held across an await; keys are locked and released between two awaits.
 
+mod backup;
 mod batch;
 mod broadcast;
 mod catch_up;
@@ -33,6 +34,10 @@ mod stats;
 mod txn_view;
 mod wakeups;
 
+pub use backup::{
+    BACKUP_TOPIC, BackupItem, BackupPage, BackupStart, BackupStats, BackupToken, BackupValue, EncodePiece, LargeSource,
+    Piece,
+};
 pub use batch::{Batch, BatchPlan, BatchResults, ConsistencyLevels, ExternalFuture, LookupCounts, PhaseState};
 pub use broadcast::BROADCAST_TOPIC;
 pub use catch_up::CatchUpStats;
@@ -64,6 +69,7 @@ use annulus_storage::Fetched;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::coordinator::backup::Snapshots;
 use crate::coordinator::reservation::ReservedKeys;
 use crate::replica::{Failure, Replica};
 
@@ -107,6 +113,8 @@ pub struct Coordinator {
     // `None` on a standalone node.
     cluster: Option<Arc<Cluster>>,
     reserved: ReservedKeys,
+    /// The open snapshots of cluster backups.
+    snapshots: Snapshots,
     /// Whether a script has held the exclusive lock for longer than other writers are willing to wait.
     is_script_overdue: AtomicBool,
 }
@@ -130,8 +138,16 @@ impl Coordinator {
     }
 
     fn from_parts(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Option<Arc<Cluster>>) -> Self {
-        let (copying, reserved, is_overdue) = Default::default();
-        Coordinator { replica, pool, snapshot_guard: copying, cluster, reserved, is_script_overdue: is_overdue }
+        let (copying, reserved, snapshots, is_overdue) = Default::default();
+        Coordinator {
+            replica,
+            pool,
+            snapshot_guard: copying,
+            cluster,
+            reserved,
+            snapshots,
+            is_script_overdue: is_overdue,
+        }
     }
 
     /// The cluster, or `None` on a standalone node.

@@ -111,6 +111,9 @@ pub enum Failure {
     /// Another snapshot is in progress; only one may run at a time.
     #[error("a snapshot is already in progress")]
     SnapshotInProgress,
+    /// Too many nodes have lost their part of a backup's snapshot. Contains the reasons.
+    #[error("the snapshot of this backup no longer exists ({0}); start the backup again")]
+    BackupLost(Arc<str>),
     /// The node is shutting down.
     #[error("the node is shutting down")]
     Stopping,

@@ -45,6 +45,7 @@ mod scan;
 mod siblings;
 mod snapshot;
 mod txn_log;
+mod view;
 mod write;
 
 pub(crate) use crate::clock::NodeClock;
@@ -91,6 +92,8 @@ pub(crate) use replication::{Replication, put_record};
 pub(crate) use scan::{Page, PageConsumer, PageQuery};
 pub use snapshot::write_snapshot;
 pub(crate) use txn_log::{KeyBaseline, TxnEntry, TxnHistory, TxnLog, TxnLogCell, TxnOutcome, TxnRecords, TxnWrites};
+pub(crate) use view::ReplicaView;
+pub use view::ViewChunks;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

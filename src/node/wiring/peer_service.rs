@@ -15,7 +15,7 @@
 use std::sync::Arc;
 
 use annulus_base::types::{Epoch, NodeId, NodeNumber};
-use annulus_kv::coordinator::{BROADCAST_TOPIC, LEADER_TOPIC, MemberService, TXN_TOPIC, WAKEUP_TOPIC};
+use annulus_kv::coordinator::{BACKUP_TOPIC, BROADCAST_TOPIC, LEADER_TOPIC, MemberService, TXN_TOPIC, WAKEUP_TOPIC};
 use annulus_kv::gossip::{self, Gossip};
 use annulus_kv::peer::{IncomingRequest, PeerService, Peers, RemoteNode, ResponseFuture, ServiceResponse};
 use annulus_kv::repair::{self, AntiEntropyService};
@@ -25,7 +25,7 @@ use annulus_kv::wire::{Frame, MessageKind, PeerMessage, PeerRequest as Asked, Re
 use annulus_model::causality::Time;
 use annulus_model::paxos::Decided;
 
-use crate::command::{SCRIPT_TOPIC, Services};
+use crate::command::{SCRIPT_TOPIC, Services, encode_piece};
 use crate::node::rejoin;
 use crate::server::ForwardedService;
 
@@ -114,13 +114,19 @@ impl NodeService {
                 let answer = self.commands.answer_broadcast(bytes);
                 answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed broadcast request"))
             }
-            Ok(Asked::Cold { topic: WAKEUP_TOPIC | SCRIPT_TOPIC, .. }) if !self.is_member(&request.from) => {
+            Ok(Asked::Cold { topic: WAKEUP_TOPIC | SCRIPT_TOPIC | BACKUP_TOPIC, .. })
+                if !self.is_member(&request.from) =>
+            {
                 refused_non_member()
             }
             Ok(Asked::Cold { topic: WAKEUP_TOPIC, bytes }) => {
                 let coordinator = &self.services.coordinator;
                 let answer = Box::pin(coordinator.serve_wakeup_request(request.from.node, bytes)).await;
                 answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed wake-up request"))
+            }
+            Ok(Asked::Cold { topic: BACKUP_TOPIC, bytes }) => {
+                let answer = Box::pin(self.services.coordinator.serve_backup_request(bytes, encode_piece)).await;
+                answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed backup request"))
             }
             Ok(Asked::Cold { topic: SCRIPT_TOPIC, bytes }) => {
                 let answer = self.services.shared_scripts.answer(bytes);

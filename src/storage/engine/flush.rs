@@ -117,7 +117,7 @@ impl EngineShared {
         }
     }
 
-    fn make_space(&self, flusher: &mut MutexGuard<'_, Flusher>) -> Result<(), Error> {
+    pub(super) fn make_space(&self, flusher: &mut MutexGuard<'_, Flusher>) -> Result<(), Error> {
         let wants_space = self.wal.wants_space();
         if wants_space || flusher.reserve.space() != DiskSpace::Ample {
             self.update_space_state(flusher);
@@ -137,7 +137,7 @@ impl EngineShared {
     }
 
     /// Runs one flush step. Returns `Done` if no memtable is waiting to be flushed.
-    fn flush_step(&self, flusher: &mut MutexGuard<'_, Flusher>) -> Result<JobProgress, Error> {
+    pub(super) fn flush_step(&self, flusher: &mut MutexGuard<'_, Flusher>) -> Result<JobProgress, Error> {
         if self.wal.with_buffer(|buffer| buffer.wants_release()) {
             self.release_kept();
         }

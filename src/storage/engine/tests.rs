@@ -407,3 +407,53 @@ fn nonblocking_begin_neither_waits_for_nor_keeps_locks() {
     drop(other);
     assert!(matches!(engine.begin_at_once(&[&one, &two], mode), Ok(Begin::Ready(_))));
 }
+
+#[test]
+fn read_view_is_unchanged_by_later_writes_drops_and_flushes() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path(), Durability::None).unwrap();
+    let drop_slot = |slot: u16| {
+        let range = ScanRange { from: slot.to_be_bytes().to_vec(), to: (slot + 1).to_be_bytes().to_vec() };
+        engine.drop_ranges(&mut || vec![range.clone()]).unwrap();
+    };
+    let [flushed, replaced, dropped, fresh] = [1, 20, 300, 16_383].map(|slot| key(slot, 0, "k"));
+    for key in [&flushed, &replaced, &dropped] {
+        put(&engine, key, b"old");
+    }
+    engine.freeze().unwrap();
+    let write = |key: &[u8], value: &[u8]| {
+        let fetched = engine.fetch(&mut vec![key.to_vec()]).unwrap();
+        let mut change = |_: Option<&[u8]>, draft: &mut Draft<'_>| {
+            draft.value(value.len()).extend_from_slice(value);
+            Verdict::Put
+        };
+        assert!(matches!(engine.update(key, fetched.first(), &mut change).unwrap(), Update::Done(_)));
+    };
+    for key in [&replaced, &dropped, &fresh] {
+        write(key, b"new");
+    }
+    drop_slot(300);
+    let view = engine.read_view().unwrap();
+    for key in [&replaced, &dropped, &key(2, 0, "later")] {
+        write(key, b"later");
+    }
+    drop_slot(1);
+    engine.freeze().unwrap();
+
+    let scan = |from: &[u8], to: &[u8]| {
+        let (range, mut seen) = (ScanRange { from: from.to_vec(), to: to.to_vec() }, Vec::new());
+        let visit = |key: &[u8], value: &[u8]| {
+            seen.push((key.to_vec(), value.to_vec()));
+            std::ops::ControlFlow::<()>::Continue(())
+        };
+        assert!(view.scan(&range, visit).unwrap().is_continue());
+        seen
+    };
+    let expected = [(flushed, b"old".to_vec()), (replaced, b"new".to_vec()), (fresh, b"new".to_vec())];
+    assert_eq!(scan(&[], &[0xff]), expected);
+    assert_eq!(scan(&expected[1].0, &expected[2].0), expected[1..2]);
+    for (key, value) in expected {
+        assert_eq!(view.get(&key).unwrap(), Some(value));
+    }
+    assert_eq!(view.get(&dropped).unwrap(), None);
+}

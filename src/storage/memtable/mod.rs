@@ -5,7 +5,7 @@ mod shard;
 mod tree;
 
 pub(crate) use crate::memtable::hash_index::{EntryIndex, HashTag};
-pub(crate) use crate::memtable::shard::{FrozenShard, KeepFlushed, MemtableLookup, Shard};
+pub(crate) use crate::memtable::shard::{FrozenShard, KeepFlushed, MemtableLookup, Shard, covers};
 pub(crate) use crate::memtable::tree::{
     ENTRY_OVERHEAD, HashedKey, MemtableEntry, MemtableTree, TreePosition, split_entry,
 };

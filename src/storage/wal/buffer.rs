@@ -247,6 +247,11 @@ impl WalBuffer {
         true
     }
 
+    /// The generations that are waiting to be flushed, oldest first.
+    pub(crate) fn frozen_generations(&self) -> Vec<u64> {
+        self.frozen.iter().map(|frozen| frozen.generation).collect()
+    }
+
     /// Whether the active generation contains anything to flush.
     pub(crate) fn is_used(&self) -> bool {
         self.memory > 0 || self.logged > 0

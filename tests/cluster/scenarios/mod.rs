@@ -3,6 +3,7 @@
 pub(crate) mod address_changes;
 pub(crate) mod anti_entropy;
 pub(crate) mod autoscaling;
+pub(crate) mod backups;
 pub(crate) mod ballots;
 pub(crate) mod bootstrap;
 pub(crate) mod catch_ups;

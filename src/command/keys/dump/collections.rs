@@ -44,14 +44,14 @@ pub(super) fn put(kind: ValueKind, value: &[u8], slew: ClockSlew, out: &mut Vec<
         ValueKind::Stream => streams::put(value, out)?,
         ValueKind::List => {
             let list = List::read(value)?;
-            put_header(LIST, list.count(), out);
+            put_header(kind, list.count(), None, out);
             for element in list.elements() {
                 put_string(element?, out);
             }
         }
         ValueKind::Set => {
             let set = Set::decode_or_empty(Some(value))?;
-            put_header(SET, set.len(), out);
+            put_header(kind, set.len(), None, out);
             for element in set.elements() {
                 put_string(element?.name, out);
             }
@@ -60,32 +60,34 @@ pub(super) fn put(kind: ValueKind, value: &[u8], slew: ClockSlew, out: &mut Vec<
             let hash = Hash::decode_or_empty(Some(value))?;
             let expiries = hash.elements().filter_map(|element| element.ok()?.expiry);
             let first = if has_field_ttls(value) { expiries.min().map(|first| slew.to_wall_ms(first)) } else { None };
-            match first {
-                None => put_header(HASH, hash.len(), out),
-                Some(first) => {
-                    out.push(HASH_WITH_TTLS);
-                    out.extend_from_slice(&first.to_le_bytes());
-                    put_length(hash.len() as u64, out);
-                }
-            }
-            for element in hash.elements() {
-                let Element { name, value, expiry } = element?;
-                if let Some(first) = first {
-                    put_length(expiry.map_or(0, |expiry| slew.to_wall_ms(expiry).saturating_sub(first) + 1), out);
-                }
-                put_string(name, out);
-                put_string(value, out);
+            put_header(kind, hash.len(), first, out);
+            for field in hash.elements() {
+                put_field(field?, (first, slew), out);
             }
         }
         ValueKind::SortedSet => {
             let set = SortedSet::read(value)?;
-            put_header(SORTED_SET, set.len(), out);
-            for element in set.elements() {
-                let element = element?;
-                put_string(element.member, out);
-                out.extend_from_slice(&element.score.to_le_bytes());
-            }
+            put_header(kind, set.len(), None, out);
+            put_members(&set, out)?;
         }
+    }
+    Ok(())
+}
+
+/// Appends a field of a hash. `first` is the time in the hash's header, if it has one.
+pub(super) fn put_field(field: Element<'_>, (first, slew): (Option<u64>, ClockSlew), out: &mut Vec<u8>) {
+    if let Some(first) = first {
+        put_length(field.expiry.map_or(0, |expiry| slew.to_wall_ms(expiry).saturating_sub(first) + 1), out);
+    }
+    put_string(field.name, out);
+    put_string(field.value, out);
+}
+
+pub(super) fn put_members(set: &SortedSet<'_>, out: &mut Vec<u8>) -> Result<(), Unreadable> {
+    for element in set.elements() {
+        let element = element?;
+        put_string(element.member, out);
+        out.extend_from_slice(&element.score.to_le_bytes());
     }
     Ok(())
 }
@@ -95,8 +97,16 @@ pub(super) fn needs_field_ttl_version(written: &[u8]) -> bool {
     written.first() == Some(&HASH_WITH_TTLS)
 }
 
-fn put_header(code: u8, count: usize, out: &mut Vec<u8>) {
-    out.push(code);
+/// Appends the type and length of a list, set, hash or sorted set. No field of a hash expires before `first_expiry`.
+pub(super) fn put_header(kind: ValueKind, count: usize, first_expiry: Option<u64>, out: &mut Vec<u8>) {
+    out.push(match kind {
+        ValueKind::List => LIST,
+        ValueKind::Set => SET,
+        ValueKind::SortedSet => SORTED_SET,
+        _ if first_expiry.is_some() => HASH_WITH_TTLS,
+        _ => HASH,
+    });
+    out.extend(first_expiry.into_iter().flat_map(u64::to_le_bytes));
     put_length(count as u64, out);
 }
 

@@ -3,6 +3,8 @@
 mod collections;
 mod packed;
 pub(crate) mod payload;
+pub(crate) mod pieces;
+mod stream_pieces;
 mod streams;
 
 use annulus_base::types::{Args, ValueKind};

@@ -68,14 +68,19 @@ pub(crate) enum PayloadError {
 /// The bytes are not a valid value of that type.
 pub(crate) fn encode(kind: ValueKind, value: &[u8], slew: ClockSlew) -> Result<Vec<u8>, Unreadable> {
     let mut out = Vec::with_capacity(value.len() + 10 + FOOTER_BYTES);
-    if kind == ValueKind::String {
-        out.push(TYPE_STRING);
-        put_string(value, &mut out);
-    } else {
-        collections::put(kind, value, slew, &mut out)?;
-    }
+    put_value(kind, value, slew, &mut out)?;
     let version = if collections::needs_field_ttl_version(&out) { FIELD_TTL_VERSION } else { VERSION };
     Ok(with_footer(out, version))
+}
+
+/// Appends the type and the value of a payload.
+pub(crate) fn put_value(kind: ValueKind, value: &[u8], slew: ClockSlew, out: &mut Vec<u8>) -> Result<(), Unreadable> {
+    if kind != ValueKind::String {
+        return collections::put(kind, value, slew, out);
+    }
+    out.push(TYPE_STRING);
+    put_string(value, out);
+    Ok(())
 }
 
 /// Appends version and checksum to an encoded type and value.

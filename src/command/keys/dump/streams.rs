@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use annulus_base::codec::{Reader, put_bytes};
 use annulus_model::collection::Unreadable;
 use annulus_model::collection::stream::groups::{self, Consumer, ConsumerGroup, PendingEntry};
-use annulus_model::collection::stream::{Stream, StreamEntry, StreamId, put_entry};
+use annulus_model::collection::stream::{Stream, StreamEntry, StreamId, StreamTotals, put_entry};
 use annulus_resp::parse_i64;
 
 use crate::command::keys::dump::packed::{self, ListpackWriter};
@@ -43,7 +43,7 @@ const SAME_FIELDS: i64 = 2;
 
 /// A node is full at this many entries or bytes.
 const NODE_ENTRIES: i64 = 100;
-const NODE_BYTES: usize = 4096;
+pub(super) const NODE_BYTES: usize = 4096;
 
 /// The value for an unknown count of entries read.
 const UNKNOWN: u64 = u64::MAX;
@@ -69,15 +69,28 @@ pub(super) fn put(value: &[u8], out: &mut Vec<u8>) -> Result<(), Unreadable> {
     }
     put_length(count, out);
     out.extend_from_slice(&nodes);
-    put_length(stream.count as u64, out);
-    for id in [stream.last, stream.first()?, stream.max_deleted] {
-        put_id(id, out);
-    }
-    put_length(stream.added, out);
-    let groups = groups::read(&stream)?;
-    put_length(groups.len() as u64, out);
+    let (Stream { count, last, added, max_deleted, .. }, groups) = (stream, groups::read(&stream)?);
+    put_totals(&StreamTotals { count, first: stream.first()?, last, added, max_deleted }, groups.len(), out);
     groups.iter().for_each(|group| put_group(group, out));
     Ok(())
+}
+
+/// Appends one node with these entries, unless there are none.
+pub(super) fn put_node(entries: &[StreamEntry<'_>], out: &mut Vec<u8>) {
+    let Some(first) = entries.first() else { return };
+    let mut node = ListpackNode { first: *first, count: 0, entries: ListpackWriter::default() };
+    entries.iter().for_each(|entry| node.push(entry));
+    node.put(out);
+}
+
+/// Appends what lies between the nodes and the first group.
+pub(super) fn put_totals(totals: &StreamTotals, groups: usize, out: &mut Vec<u8>) {
+    put_length(totals.count as u64, out);
+    for id in [totals.last, totals.first, totals.max_deleted] {
+        put_id(id, out);
+    }
+    put_length(totals.added, out);
+    put_length(groups as u64, out);
 }
 
 /// The entries of one listpack.
@@ -121,7 +134,7 @@ impl ListpackNode<'_> {
 }
 
 /// Encodes an ID big-endian, so that the bytes sort like the IDs.
-fn id_bytes(id: StreamId) -> Vec<u8> {
+pub(super) fn id_bytes(id: StreamId) -> Vec<u8> {
     [id.ms.to_be_bytes(), id.seq.to_be_bytes()].concat()
 }
 
@@ -130,24 +143,37 @@ fn put_id(id: StreamId, out: &mut Vec<u8>) {
     put_length(id.seq, out);
 }
 
+/// Appends a group's name, last id and entries read, and the number of its pending entries.
+pub(super) fn put_group_header((name, last, read): (&[u8], StreamId, Option<u64>), pending: usize, out: &mut Vec<u8>) {
+    put_string(name, out);
+    put_id(last, out);
+    put_length(read.unwrap_or(UNKNOWN), out);
+    put_length(pending as u64, out);
+}
+
+pub(super) fn put_pending(id: StreamId, delivered_ms: u64, deliveries: u64, out: &mut Vec<u8>) {
+    out.extend_from_slice(&id_bytes(id));
+    out.extend_from_slice(&delivered_ms.to_le_bytes());
+    put_length(deliveries, out);
+}
+
+pub(super) fn put_consumer_header(name: &[u8], seen_ms: u64, pending: usize, out: &mut Vec<u8>) {
+    put_string(name, out);
+    out.extend_from_slice(&seen_ms.to_le_bytes());
+    put_length(pending as u64, out);
+}
+
 fn put_group(group: &ConsumerGroup<'_>, out: &mut Vec<u8>) {
-    put_string(group.name, out);
-    put_id(group.last, out);
-    put_length(group.entries_read.unwrap_or(UNKNOWN), out);
-    put_length(group.pending.len() as u64, out);
+    put_group_header((group.name, group.last, group.entries_read), group.pending.len(), out);
     let mut taken: BTreeMap<usize, Vec<StreamId>> = BTreeMap::new();
     for pending in &group.pending {
-        out.extend_from_slice(&id_bytes(pending.id));
-        out.extend_from_slice(&pending.delivered_ms.to_le_bytes());
-        put_length(pending.deliveries, out);
+        put_pending(pending.id, pending.delivered_ms, pending.deliveries, out);
         taken.entry(pending.consumer).or_default().push(pending.id);
     }
     put_length(group.consumers.len() as u64, out);
     for (index, consumer) in group.consumers.iter().enumerate() {
-        put_string(consumer.name, out);
-        out.extend_from_slice(&consumer.seen_ms.to_le_bytes());
         let ids = taken.remove(&index).unwrap_or_default();
-        put_length(ids.len() as u64, out);
+        put_consumer_header(consumer.name, consumer.seen_ms, ids.len(), out);
         ids.into_iter().for_each(|id| out.extend_from_slice(&id_bytes(id)));
     }
 }

@@ -45,6 +45,9 @@ pub struct PhaseState {
 /// A future for work outside the coordinator, which starts when it is awaited.
 pub type ExternalFuture = Pin<Box<dyn Future<Output = Result<(), Failure>> + Send>>;
 
+/// An external future, and the bytes that it may return.
+type ExternalWork = Pin<Box<dyn Future<Output = Result<Option<Vec<u8>>, Failure>> + Send>>;
+
 /// The requests of a batch. This is all that a command sees while it is planned.
 #[derive(Default)]
 pub struct BatchPlan {
@@ -61,7 +64,7 @@ pub struct BatchPlan {
     deferred_messages: Vec<u8>,
     phase_state: PhaseState,
     /// The future of the only [`GlobalRequest::External`]. The mutex is never locked; it only makes the plan `Sync`.
-    external: Option<Mutex<ExternalFuture>>,
+    external: Option<Mutex<ExternalWork>>,
     /// Whether any dropped operation was a write.
     pub(super) has_written: bool,
     pub(super) now: Moment,
@@ -99,12 +102,21 @@ impl BatchPlan {
     /// Adds a request that awaits an external future, and returns the index of its outcome. Only for unbatched
     /// commands.
     pub fn wait_for(&mut self, awaited: ExternalFuture) -> usize {
-        self.external = Some(Mutex::new(awaited));
+        self.external = Some(Mutex::new(Box::pin(async { awaited.await.map(|()| None) })));
+        self.push_global(Database(0), GlobalRequest::External)
+    }
+
+    /// Like [`BatchPlan::wait_for`], and leaves the future's result in [`PhaseState::bytes`].
+    pub fn wait_for_bytes(
+        &mut self,
+        awaited: impl Future<Output = Result<Vec<u8>, Failure>> + Send + 'static,
+    ) -> usize {
+        self.external = Some(Mutex::new(Box::pin(async { awaited.await.map(Some) })));
         self.push_global(Database(0), GlobalRequest::External)
     }
 
     /// Takes the future last given to [`BatchPlan::wait_for`].
-    pub(in crate::coordinator) fn take_external(&mut self) -> Option<ExternalFuture> {
+    pub(in crate::coordinator) fn take_external(&mut self) -> Option<ExternalWork> {
         self.external.take().map(Mutex::into_inner)
     }
 

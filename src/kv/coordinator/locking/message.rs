@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::coordinator::forward::probe_liveness;
 use crate::coordinator::leader::encode;
+use crate::coordinator::locking::snapshot::OpenRequest;
 use crate::coordinator::{Cluster, Coordinator};
 use crate::peer::CallContext;
 use crate::replica::{ChunkRequest, DatabaseSet, GLOBAL_LOG, Sequence};
@@ -22,7 +23,7 @@ pub const TXN_TOPIC: u8 = 6;
 
 /// Bytes that are copied as a whole, where serde would encode them one by one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::coordinator) struct Blob(pub(super) Arc<[u8]>);
+pub(in crate::coordinator) struct Blob(pub(in crate::coordinator) Arc<[u8]>);
 
 impl From<&[u8]> for Blob {
     fn from(bytes: &[u8]) -> Blob {
@@ -66,6 +67,10 @@ pub(super) enum TxnRequest {
     Chunks(ChunkRequest),
     /// Flush one database, or all, at this time or later. The answer is a [`FlushResponse`].
     Flush(Option<Database>, u64),
+    /// Take the snapshot of a backup.
+    Snapshot,
+    /// From the executor to each member: open a view for that snapshot.
+    OpenView(OpenRequest),
 }
 
 impl TxnRequest {
@@ -73,8 +78,8 @@ impl TxnRequest {
     pub(super) fn led_log(&self) -> Option<PartitionId> {
         match self {
             TxnRequest::Resolve { log, .. } | TxnRequest::History(log, _) => Some(*log),
-            TxnRequest::Flush(..) => Some(GLOBAL_LOG),
-            TxnRequest::Lock(_) | TxnRequest::Chunks(_) => None,
+            TxnRequest::Flush(..) | TxnRequest::Snapshot => Some(GLOBAL_LOG),
+            TxnRequest::Lock(_) | TxnRequest::Chunks(_) | TxnRequest::OpenView(_) => None,
         }
     }
 }

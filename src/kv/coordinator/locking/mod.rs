@@ -26,12 +26,15 @@ mod log;
 mod message;
 mod quorum;
 mod serve;
+mod snapshot;
 mod turn;
 mod txn;
 mod wait;
 
 pub(super) use log::is_lock_log;
+pub(super) use message::Blob;
 pub use message::TXN_TOPIC;
+pub(super) use quorum::merge_records;
 pub use turn::TxnTurn;
 pub use txn::{LockError, LockingTxn, TurnResult};
 

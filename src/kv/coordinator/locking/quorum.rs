@@ -11,7 +11,7 @@ use annulus_model::causality::{Ballot, PurgeBounds, Record, RecordView, Time, me
 use annulus_model::quorum::{QuorumOp, QuorumRequirement};
 
 use crate::coordinator::locking::delivery::Nodes;
-use crate::coordinator::locking::message::{Grant, KeyResponse};
+use crate::coordinator::locking::message::{Blob, Grant, KeyResponse};
 use crate::replica::{Failure, LockedKey, large_versions_hash};
 
 /// One replica's response about one key.
@@ -65,7 +65,7 @@ pub(super) fn count_votes(
         return Err(explain(votes));
     }
     let floor = Time(agreeing().map(|(_, grant)| grant.floor).max().unwrap_or_default());
-    let merged = merge_all(agreeing().chain(own).map(|(_, grant)| grant)).map_err(NotLocked::Failed)?;
+    let merged = merge_records(agreeing().chain(own).map(|(_, grant)| &grant.record)).map_err(NotLocked::Failed)?;
     let newest = merged.as_ref().map(Record::view).unwrap_or_default();
     if let Some(source) = newest.greatest().and_then(|greatest| greatest.derivation).filter(|it| it.ballot > ballot) {
         return Err(NotLocked::NoQuorum(Some(source.ballot)));
@@ -95,9 +95,12 @@ pub(super) fn count_votes(
     Ok(LockedKey { ballot, floor, holders, is_in_sync, source, disk_full, record })
 }
 
-fn merge_all<'a>(grants: impl Iterator<Item = &'a Grant>) -> Result<Option<Record>, Failure> {
+/// Merges replicas' records of one key. An empty one stands for none.
+pub(in crate::coordinator) fn merge_records<'a>(
+    records: impl Iterator<Item = &'a Blob>,
+) -> Result<Option<Record>, Failure> {
     let mut merged: Option<Record> = None;
-    for Grant { record, .. } in grants.filter(|grant| !grant.record.0.is_empty()) {
+    for record in records.filter(|record| !record.0.is_empty()) {
         let unreadable = |error| Failure::Storage(format!("a record cannot be read: {error}").into());
         merged = Some(match merged {
             Some(merged) if merged.as_bytes() == &*record.0 => merged,

@@ -57,6 +57,8 @@ impl Coordinator {
             Ok(TxnRequest::Flush(database, time)) => {
                 Ok(encode(&self.execute_flush(cluster, (database, Time(time)), Some(queue)).await))
             }
+            Ok(TxnRequest::Snapshot) => Ok(encode(&Box::pin(self.take_snapshot(cluster)).await)),
+            Ok(TxnRequest::OpenView(request)) => Ok(encode(&self.open_locked_view(cluster, request, deadline).await)),
             Err(_) => return refusal_message(RefusalReason::Malformed, "invalid transaction message"),
         };
         match answer {

@@ -212,6 +212,14 @@ impl KeyLocks {
         self.table.lock().held.get(&log).is_some_and(|held| held.covers(cell))
     }
 
+    /// Whether `batch` of the global log has locked `databases`, and no other log has locked anything.
+    pub(crate) fn is_sole_holder(&self, batch: Sequence, databases: DatabaseSet) -> bool {
+        let table = self.table.lock();
+        let global = table.held.get(&GLOBAL_LOG);
+        table.held.len() == 1
+            && global.is_some_and(|held| held.locks.batch == batch && held.databases.includes(databases))
+    }
+
     /// Counts one more period for all locks, and returns those that have lasted `periods` or more.
     pub(crate) fn age(&self, periods: u32) -> Blockers {
         self.all().into_iter().filter(|locks| locks.age.fetch_add(1, Ordering::Relaxed) >= periods).collect()

@@ -135,6 +135,18 @@ impl LargeSortedSet {
         self.tree.slice(ranks, chunks)
     }
 
+    /// Like [`LargeSortedSet::slice`], but stops once the result has the given size.
+    ///
+    /// # Errors
+    /// Fails if a chunk is unavailable.
+    pub fn slice_within(
+        &self,
+        bounds: (ops::Range<usize>, usize),
+        chunks: &mut impl ChunkAccess,
+    ) -> Result<Vec<u8>, MissingChunk> {
+        self.tree.slice_within(bounds, chunks)
+    }
+
     /// Returns the ranks of the elements in `range`. A lexicographic range assumes that the members are in order.
     ///
     /// # Errors

@@ -120,6 +120,28 @@ impl LargeList {
         List::read(if end == ListEnd::Left { &self.left } else { &self.right })
     }
 
+    /// Visits the elements of one part, and returns the number of the next. The parts are the left edge, which is 0, the
+    /// chunks and the right edge.
+    ///
+    /// # Errors
+    /// Fails if a chunk is unavailable.
+    pub fn visit_part(
+        &self,
+        part: u32,
+        chunks: &mut impl ChunkAccess,
+        mut visit: impl FnMut(&[u8]),
+    ) -> Result<Option<u32>, MissingChunk> {
+        let number = self.chunks.start + i64::from(part) - 1;
+        let cell = if self.chunks.contains(&number) { Some(chunks.read(number)?) } else { None };
+        let (list, next) = match &cell {
+            Some(cell) => (decode_chunk(cell)?.1, part.checked_add(1)),
+            None if part == 0 => (self.edge(ListEnd::Left)?, Some(1)),
+            None => (self.edge(ListEnd::Right)?, None),
+        };
+        list.elements().try_for_each(|element| element.map(&mut visit))?;
+        Ok(next)
+    }
+
     /// Returns at least the outermost `wanted` elements at `end`, or all if there are fewer.
     ///
     /// # Errors

@@ -208,6 +208,24 @@ impl<F: ElementCodec> LargeMap<F> {
         Ok(builder.finish())
     }
 
+    /// Visits the elements of the bucket that contains the hash `from`, even expired ones, and returns the lowest hash of
+    /// the next bucket. Their order is the same for any number of buckets.
+    ///
+    /// # Errors
+    /// Fails if the bucket is unavailable.
+    pub fn visit_bucket(
+        &self,
+        from: u32,
+        chunks: &mut impl ChunkAccess,
+        visit: impl FnMut(Element<'_>),
+    ) -> Result<Option<u32>, MissingChunk> {
+        let bucket = decode_bucket::<F>(chunks.get(self.buckets.bucket_of(from))?)?;
+        let mut elements = bucket.elements().collect::<Result<Vec<_>, _>>()?;
+        elements.sort_by_cached_key(|element| (hash(element.name), element.name));
+        elements.into_iter().for_each(visit);
+        Ok(self.buckets.iter_from(from).nth(1).map(|next| next as u32))
+    }
+
     /// Returns the elements of one scan page, plus some beyond it if the scan continues; see
     /// [`crate::collection::ScanPage::from_partial`]. Returns `None` if the whole collection is one page.
     ///

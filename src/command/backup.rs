@@ -1,0 +1,143 @@
+//! BACKUP START, READ and END: the protocol with which `annulus backup` and `annulus export` read a consistent snapshot
+//! of the whole cluster. Values are sent in Redis's RDB encoding.
+
+use std::sync::Arc;
+
+use annulus_base::types::{Args, SLOTS, Slot};
+use annulus_kv::coordinator::{BackupItem, BackupPage, BackupStart, BackupToken, BackupValue};
+use annulus_kv::replica::Failure;
+use annulus_model::causality::ClockSlew;
+use annulus_model::ring::Topology;
+use annulus_resp::{Protocol, Reply};
+
+use crate::command::arguments::integer;
+use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
+use crate::command::error::{CommandError, Result};
+use crate::command::help::reply_help;
+use crate::command::keys::dump::payload;
+use crate::command::keys::dump::pieces::encode_piece;
+use crate::command::table::{Command, CommandFlags, CommandGroup};
+
+const FLAGS: CommandFlags =
+    CommandFlags::ADMIN.with(CommandFlags::UNBATCHED).with(CommandFlags::NOSCRIPT).with(CommandFlags::NO_MULTI);
+
+/// This family's entries in the command table.
+pub(super) static COMMANDS: &[Command] = &[Command::new("backup", -2, CommandFlags::NONE, (plan_nothing, finish_ok))
+    .docs(CommandGroup::Server, "0.2.0", "Reads a consistent snapshot of the cluster, for `annulus backup`.")
+    .subcommands(SUBCOMMANDS)];
+
+static SUBCOMMANDS: &[Command] = &[
+    Command::new("start", 2, FLAGS, (plan_start, finish_prepared)).docs(
+        CommandGroup::Server,
+        "0.2.0",
+        "Takes a snapshot of all databases on all nodes, and returns its token.",
+    ),
+    Command::new("read token first-slot last-slot cursor", 6, FLAGS, (plan_read, finish_prepared)).docs(
+        CommandGroup::Server,
+        "0.2.0",
+        "Returns the next cursor and a page of a snapshot's keys. The first and the final cursor are empty.",
+    ),
+    Command::new("end token", 3, FLAGS, (plan_end, finish_ok)).docs(
+        CommandGroup::Server,
+        "0.2.0",
+        "Releases a snapshot.",
+    ),
+    Command::new("help", 2, CommandFlags::UNBATCHED, (plan_nothing, finish_help)).docs(
+        CommandGroup::Server,
+        "0.2.0",
+        "Lists the subcommands.",
+    ),
+];
+
+fn finish_help(finishing: &mut FinishContext<'_>) -> FinishResult {
+    reply_help(finishing, "BACKUP", SUBCOMMANDS)
+}
+
+/// Sends the reply that the command's future has encoded.
+fn finish_prepared(finishing: &mut FinishContext<'_>) -> FinishResult {
+    let reply = std::mem::take(&mut finishing.batch.phase_state().bytes);
+    finishing.reply.raw(&reply);
+    FinishResult::Done
+}
+
+fn plan_start(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
+    let (coordinator, topology) = (Arc::clone(&planning.services.coordinator), Arc::clone(&planning.services.topology));
+    let protocol = if planning.session.protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
+    planning.batch.wait_for_bytes(async move {
+        let (start, mut out) = (coordinator.start_backup().await?, Vec::new());
+        put_start(&start, &topology.topology(), &mut Reply::new(&mut out, protocol));
+        Ok(out)
+    });
+    Ok(())
+}
+
+fn put_start(start: &BackupStart, topology: &Topology, reply: &mut Reply<'_>) {
+    reply.map(5);
+    reply.bulk(b"token");
+    reply.bulk(start.token.to_string().as_bytes());
+    reply.bulk(b"time");
+    reply.integer(start.wall_ms as i64);
+    reply.bulk(b"keys");
+    reply.integer(start.keys as i64);
+    reply.bulk(b"cluster");
+    reply.bulk(topology.cluster().to_string().as_bytes());
+    reply.bulk(b"nodes");
+    let members: Vec<_> = start.token.nodes.iter().filter_map(|node| topology.member(*node)).collect();
+    reply.array(members.len());
+    members.iter().for_each(|member| reply.bulk(member.clients.to_string().as_bytes()));
+}
+
+fn parse_token(argument: &[u8]) -> Result<BackupToken> {
+    BackupToken::parse(argument).ok_or(CommandError::text("ERR invalid backup token"))
+}
+
+fn plan_read(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let (token, first, last) = (parse_token(args.get(2))?, integer(args.get(3))?, integer(args.get(4))?);
+    if first < 0 || first > last || last >= i64::from(SLOTS) {
+        return Err(CommandError::text("ERR invalid range of slots"));
+    }
+    let (slots, cursor) = ((Slot(first as u16), Slot(last as u16)), args.get(5).to_vec());
+    let (coordinator, slew) = (Arc::clone(&planning.services.coordinator), planning.batch.now().slew);
+    planning.batch.wait_for_bytes(async move {
+        let (page, mut out) = (coordinator.read_backup(&token, (slots, &cursor), encode_piece).await?, Vec::new());
+        // A page has only types that are the same in RESP3.
+        put_page(&page, slew, &mut Reply::new(&mut out, Protocol::Resp2))?;
+        Ok(out)
+    });
+    Ok(())
+}
+
+fn put_page(page: &BackupPage, slew: ClockSlew, reply: &mut Reply<'_>) -> std::result::Result<(), Failure> {
+    reply.array(2);
+    reply.bulk(page.next.as_deref().unwrap_or_default());
+    reply.array(page.items.len());
+    let mut encoded = Vec::new();
+    for BackupItem { position, database, key, expiry, value } in &page.items {
+        let (offset, is_last, bytes) = match value {
+            BackupValue::Whole(kind, value) => {
+                encoded.clear();
+                payload::put_value(*kind, value, slew, &mut encoded)?;
+                (0, true, &encoded[..])
+            }
+            BackupValue::Piece { offset, bytes, is_last } => (*offset, *is_last, &bytes[..]),
+        };
+        reply.array(7);
+        reply.bulk(position);
+        reply.integer(i64::from(database.0));
+        reply.bulk(key);
+        reply.integer(expiry.map_or(0, |expiry| i64::try_from(expiry).unwrap_or(i64::MAX)));
+        reply.integer(offset as i64);
+        reply.integer(i64::from(is_last));
+        reply.bulk(bytes);
+    }
+    Ok(())
+}
+
+fn plan_end(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let (token, coordinator) = (parse_token(args.get(2))?, Arc::clone(&planning.services.coordinator));
+    planning.batch.wait_for(Box::pin(async move {
+        coordinator.end_backup(&token).await;
+        Ok(())
+    }));
+    Ok(())
+}

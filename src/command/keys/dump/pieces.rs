@@ -1,0 +1,88 @@
+//! Encodes a large collection in Redis's RDB format, piece by piece, so that its size is not limited by memory. The
+//! pieces concatenate to one value.
+//!
+//! The bytes depend only on the elements, not on how a replica has divided them into chunks, and a local change of the
+//! collection changes them only locally. Incremental backups rely on both.
+
+use annulus_base::types::ValueKind;
+use annulus_kv::coordinator::{LargeSource, Piece};
+use annulus_kv::replica::ViewChunks;
+use annulus_model::collection::chunks::MissingChunk;
+use annulus_model::collection::list::large::LargeList;
+use annulus_model::collection::sorted::{LargeSortedSet, SortedSet};
+use annulus_model::collection::{HashCodec, LargeMap, SetCodec, Unreadable, first_expiry};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::command::keys::dump::collections::{put_field, put_header, put_members};
+use crate::command::keys::dump::payload::put_string;
+use crate::command::keys::dump::stream_pieces;
+
+/// A piece ends at this size.
+pub(super) const PIECE_BYTES: usize = 256 << 10;
+/// The time from which field expiries are counted. The earliest expiry would do, but all fields would change with it.
+const EXPIRY_BASE: u64 = 1;
+/// Only writers need the limit for inline collections.
+pub(super) const NO_INLINE_LIMIT: usize = 0;
+
+/// Encodes the piece at `position`, which is empty for the first.
+pub(crate) fn encode_piece(
+    source: LargeSource<'_>,
+    position: &[u8],
+    chunks: &mut ViewChunks<'_>,
+) -> Result<Piece, MissingChunk> {
+    let LargeSource { kind, header, slew } = source;
+    match kind {
+        ValueKind::String => Err(Unreadable.into()),
+        ValueKind::Stream => stream_pieces::encode(header, position, chunks),
+        ValueKind::List => {
+            let list = LargeList::read(header, NO_INLINE_LIMIT)?;
+            let start = |out: &mut Vec<u8>| put_header(kind, list.count(), None, out);
+            fill(position, start, |part, out| list.visit_part(part, chunks, |element| put_string(element, out)))
+        }
+        ValueKind::Set => {
+            let set = LargeMap::<SetCodec>::read(header, NO_INLINE_LIMIT)?;
+            let start = |out: &mut Vec<u8>| put_header(kind, set.len(), None, out);
+            fill(position, start, |hash, out| set.visit_bucket(hash, chunks, |member| put_string(member.name, out)))
+        }
+        ValueKind::Hash => {
+            let hash = LargeMap::<HashCodec>::read(header, NO_INLINE_LIMIT)?;
+            // Expired fields are counted in the header, so they are written too. Readers drop them.
+            let base = first_expiry(header).map(|_| EXPIRY_BASE);
+            let start = |out: &mut Vec<u8>| put_header(kind, hash.len(), base, out);
+            fill(position, start, |at, out| hash.visit_bucket(at, chunks, |field| put_field(field, (base, slew), out)))
+        }
+        ValueKind::SortedSet => {
+            let set = LargeSortedSet::read(header, NO_INLINE_LIMIT)?;
+            let start = |out: &mut Vec<u8>| put_header(kind, set.len(), None, out);
+            fill(position, start, |rank: usize, out| {
+                let slice = set.slice_within((rank..set.len(), PIECE_BYTES), chunks)?;
+                let members = SortedSet::read(&slice)?;
+                put_members(&members, out)?;
+                let next = Some(rank + members.len()).filter(|next| *next < set.len());
+                if next == Some(rank) { Err(Unreadable.into()) } else { Ok(next) }
+            })
+        }
+    }
+}
+
+/// Builds a piece from steps, each of which appends some bytes and returns the position of the next. `start` writes
+/// what precedes the first step.
+pub(super) fn fill<P: Default + Serialize + DeserializeOwned>(
+    position: &[u8],
+    start: impl FnOnce(&mut Vec<u8>),
+    mut step: impl FnMut(P, &mut Vec<u8>) -> Result<Option<P>, MissingChunk>,
+) -> Result<Piece, MissingChunk> {
+    let mut bytes = Vec::new();
+    let mut next = Some(if position.is_empty() {
+        start(&mut bytes);
+        P::default()
+    } else {
+        postcard::from_bytes(position).map_err(|_| Unreadable)?
+    });
+    while let Some(position) = next.take_if(|_| bytes.len() < PIECE_BYTES) {
+        next = step(position, &mut bytes)?;
+    }
+    let next = next.map(|position| postcard::to_allocvec(&position).expect("writing to a vector cannot fail"));
+    Ok(Piece { bytes, next })
+}

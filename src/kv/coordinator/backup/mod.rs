@@ -1,0 +1,150 @@
+//! Cluster backups: one consistent snapshot across all nodes, which is then read in pages.
+//! `docs/architecture/backups.md` has the rules and why each is needed.
+//!
+//! ```text
+//! start   under a lock on all databases, each node opens a view of its store      locking/snapshot.rs
+//! read    any node merges pages from a majority of each partition's views         read.rs, serve.rs
+//! end     the views are closed, or expire when nobody reads them                  snapshots.rs
+//! ```
+
+mod message;
+mod read;
+mod serve;
+mod snapshots;
+
+pub use message::BACKUP_TOPIC;
+pub use read::{BackupItem, BackupPage, BackupValue};
+pub use serve::{EncodePiece, LargeSource, Piece};
+pub(super) use snapshots::Snapshots;
+
+use std::fmt;
+use std::sync::Arc;
+
+use annulus_base::types::NodeNumber;
+use annulus_model::membership::WireFormat;
+use serde::{Deserialize, Serialize};
+
+use crate::coordinator::backup::message::BackupRequest;
+use crate::coordinator::leader::encode;
+use crate::coordinator::{Cluster, Coordinator};
+use crate::replica::Failure;
+
+/// Names a snapshot and the nodes that took part in it. A view of any other node may be inconsistent with theirs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupToken {
+    pub(super) id: u64,
+    /// The nodes whose views count.
+    pub nodes: Vec<NodeNumber>,
+}
+
+impl BackupToken {
+    /// Parses the text that [`fmt::Display`] writes.
+    #[must_use]
+    pub fn parse(text: &[u8]) -> Option<BackupToken> {
+        let mut parts = std::str::from_utf8(text).ok()?.split('-');
+        let id = u64::from_str_radix(parts.next()?, 16).ok()?;
+        let nodes: Vec<_> = parts.map(|number| number.parse().ok().map(NodeNumber)).collect::<Option<_>>()?;
+        (!nodes.is_empty() && nodes.is_sorted_by(|one, next| one < next)).then_some(BackupToken { id, nodes })
+    }
+}
+
+impl fmt::Display for BackupToken {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{:016x}", self.id)?;
+        self.nodes.iter().try_for_each(|node| write!(formatter, "-{}", node.0))
+    }
+}
+
+/// A snapshot that is ready to be read.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct BackupStart {
+    /// Identifies it in later requests.
+    pub token: BackupToken,
+    /// When it was taken, in milliseconds since the Unix epoch.
+    pub wall_ms: u64,
+    /// An estimate of its number of keys.
+    pub keys: u64,
+}
+
+/// This node's part in backups, for metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BackupStats {
+    /// The snapshots that are open.
+    pub open: usize,
+    /// The bytes read from snapshots so far.
+    pub read_bytes: u64,
+}
+
+impl Coordinator {
+    /// Takes a snapshot of all databases. It has every write that a majority has acknowledged, and each transaction whole
+    /// or not at all.
+    ///
+    /// # Errors
+    /// Too few nodes are available, or too many snapshots are open.
+    pub async fn start_backup(&self) -> Result<BackupStart, Failure> {
+        let start = match self.cluster() {
+            Some(cluster) if !cluster.members().all_support(WireFormat::BACKUPS) => {
+                let text =
+                    "a cluster member runs a release without cluster backups, or has not reported its features yet";
+                return Err(Failure::Unavailable(text.into()));
+            }
+            Some(cluster) => Box::pin(self.snapshot_under_locks(cluster)).await?,
+            None => {
+                let (id, now) = (self.replica.next_random(), self.replica.clock().now());
+                let keys = self.open_snapshot(id, now.own_ms(), None).await?;
+                BackupStart { token: BackupToken { id, nodes: vec![self.own_number()] }, wall_ms: now.wall_ms, keys }
+            }
+        };
+        self.keep_snapshot(&start.token);
+        tracing::info!(token = %start.token, keys = start.keys, "backup started");
+        Ok(start)
+    }
+
+    /// Closes the views of a snapshot. Those on unreachable nodes expire.
+    pub async fn end_backup(&self, token: &BackupToken) {
+        self.close_snapshot(token.id);
+        if let Some(cluster) = self.cluster() {
+            let mut calls = cluster.ask(&peers(cluster, token), BACKUP_TOPIC, &encode(&BackupRequest::Close(token.id)));
+            while calls.next().await.is_some() {}
+        }
+    }
+
+    /// Postpones the expiry of a snapshot on all its nodes, including those that are not being read.
+    fn keep_snapshot(&self, token: &BackupToken) {
+        self.snapshots.get(token.id);
+        if let Some(cluster) = self.cluster() {
+            drop(cluster.ask(&peers(cluster, token), BACKUP_TOPIC, &encode(&BackupRequest::Keep(token.id))));
+        }
+    }
+
+    /// Closes the views of a snapshot that has failed, without waiting.
+    pub(super) fn abandon_snapshot(&self, cluster: &Cluster, id: u64) {
+        self.close_snapshot(id);
+        drop(cluster.ask(&cluster.responsive_peers(), BACKUP_TOPIC, &encode(&BackupRequest::Close(id))));
+    }
+
+    fn own_number(&self) -> NodeNumber {
+        self.cluster().map_or_else(|| self.replica.ledger().facts().node_number, |cluster| cluster.me())
+    }
+}
+
+fn peers(cluster: &Arc<Cluster>, token: &BackupToken) -> Vec<NodeNumber> {
+    token.nodes.iter().copied().filter(|node| *node != cluster.me()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_base::types::NodeNumber;
+
+    use super::BackupToken;
+
+    #[test]
+    fn token_survives_its_text_and_names_each_node_once() {
+        let token = BackupToken { id: 0xabc, nodes: vec![NodeNumber(1), NodeNumber(12)] };
+        assert_eq!(token.to_string(), "0000000000000abc-1-12");
+        assert_eq!(BackupToken::parse(b"0000000000000abc-1-12"), Some(token));
+        for text in ["", "abc", "abc-", "abc-1-1", "abc-2-1", "abc-70000", "xyz-1"] {
+            assert_eq!(BackupToken::parse(text.as_bytes()), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,373 @@
+//! Reads a snapshot in key order, merging each key from a majority of its replicas.
+//!
+//! The reader keeps no state between requests. Everything is in the token and the cursor, so a backup continues through
+//! any other node, and with any other majority.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_base::types::{Database, NodeNumber, PartitionId, SLOTS, Slot, ValueKind};
+use annulus_model::causality::{Record, RecordView};
+use annulus_model::collection::{has_chunks, key_expiry, without_expired};
+use annulus_model::ring::Topology;
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::coordinator::Coordinator;
+use crate::coordinator::backup::message::{BACKUP_TOPIC, BackupRequest, BackupResponse};
+use crate::coordinator::backup::{BackupToken, EncodePiece};
+use crate::coordinator::leader::encode;
+use crate::coordinator::locking::{Blob, merge_records};
+use crate::replica::{Failure, Moment, decode_key};
+
+/// A page ends at this size.
+const PAGE_BYTES: usize = 1 << 20;
+/// The approximate size of an item, apart from its key and value.
+const ITEM_OVERHEAD: usize = 64;
+/// A page also ends after this time, such as in a range of tombstones.
+const PAGE_TIME: Duration = Duration::from_millis(500);
+/// How often all nodes of a snapshot hear that it is in use.
+const KEEP_INTERVAL_MS: u64 = 30_000;
+
+/// A key, or a piece of one.
+#[derive(Debug)]
+pub struct BackupItem {
+    /// The engine key, which orders the items.
+    pub position: Arc<[u8]>,
+    /// The key's database.
+    pub database: Database,
+    /// The key.
+    pub key: Vec<u8>,
+    /// The key's expiry, in milliseconds since the Unix epoch.
+    pub expiry: Option<u64>,
+    /// Its value.
+    pub value: BackupValue,
+}
+
+/// The value of a [`BackupItem`].
+#[derive(Debug)]
+pub enum BackupValue {
+    /// A string or an inline collection.
+    Whole(ValueKind, Vec<u8>),
+    /// A part of a large collection's encoding. The same key starts again at offset 0 if its replica has failed.
+    Piece {
+        /// The number of bytes before it.
+        offset: u64,
+        /// The encoded bytes.
+        bytes: Arc<[u8]>,
+        /// Whether it completes the value.
+        is_last: bool,
+    },
+}
+
+/// The result of [`Coordinator::read_backup`].
+#[derive(Debug)]
+pub struct BackupPage {
+    /// In ascending order. May be empty although the range continues.
+    pub items: Vec<BackupItem>,
+    /// The cursor of the next page, unless the range is finished.
+    pub next: Option<Vec<u8>>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Cursor {
+    /// The next engine key.
+    from: Vec<u8>,
+    /// Set in the middle of that key's value.
+    large: Option<LargeCursor>,
+    /// When all nodes last heard that the snapshot is in use.
+    kept_ms: u64,
+}
+
+/// A position in one replica's copy of a large collection. Other replicas may have divided it into other chunks.
+#[derive(Serialize, Deserialize)]
+struct LargeCursor {
+    node: NodeNumber,
+    /// The index of the version in that replica's record.
+    version: usize,
+    expiry: Option<u64>,
+    offset: u64,
+    position: Vec<u8>,
+}
+
+/// Why a node has not supplied its part.
+enum Absence {
+    /// It has restarted, or the snapshot has expired.
+    Lost,
+    Failed(String),
+}
+
+struct Reader<'a> {
+    coordinator: &'a Coordinator,
+    token: &'a BackupToken,
+    encode_piece: EncodePiece,
+    me: NodeNumber,
+    now: Moment,
+    topology: Option<Arc<Topology>>,
+    absent: BTreeMap<NodeNumber, Absence>,
+    cursor: Cursor,
+    items: Vec<BackupItem>,
+    bytes: usize,
+    deadline: Instant,
+}
+
+impl Coordinator {
+    /// Reads the page at `cursor` of a snapshot's keys in `slots`, both inclusive. The first cursor is empty.
+    ///
+    /// # Errors
+    /// [`Failure::Unavailable`] if the request may succeed later, and [`Failure::BackupLost`] if it never will.
+    pub async fn read_backup(
+        &self,
+        token: &BackupToken,
+        (slots, cursor): ((Slot, Slot), &[u8]),
+        encode_piece: EncodePiece,
+    ) -> Result<BackupPage, Failure> {
+        let (first, end) = (slot_key(slots.0.0), slot_key(slots.1.0 + 1));
+        let cursor = match cursor {
+            [] => Some(Cursor { from: first, ..Cursor::default() }),
+            bytes => {
+                postcard::from_bytes(bytes).ok().filter(|cursor: &Cursor| (first..end.clone()).contains(&cursor.from))
+            }
+        };
+        let mut cursor = cursor.ok_or_else(|| Failure::Refused("invalid backup cursor".into()))?;
+        let now = self.replica.clock().now();
+        if now.wall_ms.abs_diff(cursor.kept_ms) >= KEEP_INTERVAL_MS {
+            cursor.kept_ms = now.wall_ms;
+            self.keep_snapshot(token);
+        }
+        let (me, deadline) = (self.own_number(), Instant::now() + PAGE_TIME);
+        let (topology, absent, items, bytes) = Default::default();
+        let mut reader = Reader {
+            coordinator: self,
+            token,
+            encode_piece,
+            me,
+            now,
+            topology,
+            absent,
+            cursor,
+            items,
+            bytes,
+            deadline,
+        };
+        reader.describe().await?;
+        loop {
+            let failed_before = reader.absent.len();
+            match reader.cursor.large.is_some() {
+                true => reader.read_large().await?,
+                false => reader.read_records(&end).await?,
+            }
+            if reader.cursor.from >= end {
+                return Ok(BackupPage { items: reader.items, next: None });
+            }
+            // A failed node must be replaced within this request, because the next one would choose it again.
+            if reader.is_full() && reader.absent.len() == failed_before {
+                return Ok(BackupPage { items: reader.items, next: Some(encode(&reader.cursor)) });
+            }
+        }
+    }
+}
+
+fn slot_key(slot: u16) -> Vec<u8> {
+    slot.to_be_bytes().to_vec()
+}
+
+/// The records of one key, by the node that has supplied each.
+type Copies = Vec<(NodeNumber, Blob)>;
+
+impl Reader<'_> {
+    fn is_full(&self) -> bool {
+        self.bytes >= PAGE_BYTES || Instant::now() >= self.deadline
+    }
+
+    async fn ask(&self, node: NodeNumber, request: &BackupRequest) -> Result<BackupResponse, Absence> {
+        let response = match self.coordinator.cluster() {
+            _ if node == self.me => {
+                Some(self.coordinator.answer_backup_request(request.clone(), self.encode_piece).await)
+            }
+            Some(cluster) if cluster.view().topology.member(node).is_some() => {
+                let answer = cluster.ask(&[node], BACKUP_TOPIC, &encode(request)).next().await;
+                answer.and_then(|(_, bytes)| postcard::from_bytes(&bytes).ok())
+            }
+            _ => Some(BackupResponse::Unknown),
+        };
+        match response {
+            Some(BackupResponse::Unknown) => Err(Absence::Lost),
+            Some(BackupResponse::Failed(text)) => Err(Absence::Failed(text)),
+            Some(response) => Ok(response),
+            None => Err(Absence::Failed("no answer".to_owned())),
+        }
+    }
+
+    /// Records that `node` has not given the expected response.
+    fn give_up(&mut self, node: NodeNumber, response: Result<BackupResponse, Absence>) {
+        self.absent.insert(node, response.err().unwrap_or_else(|| Absence::Failed("unexpected answer".to_owned())));
+    }
+
+    /// The error for when fewer than `needed` of `nodes` can be read.
+    fn shortfall(&self, nodes: &[NodeNumber], needed: usize) -> Failure {
+        let name = |node| self.coordinator.cluster().map_or("this node".to_owned(), |cluster| cluster.node_name(node));
+        let describe = |node: &NodeNumber| match self.absent.get(node)? {
+            Absence::Lost => Some(format!("{}: restarted, or the backup has ended or expired", name(*node))),
+            Absence::Failed(text) => Some(format!("{}: {text}", name(*node))),
+        };
+        let reasons = nodes.iter().filter_map(describe).collect::<Vec<_>>().join("; ");
+        let left = nodes.iter().filter(|node| !matches!(self.absent.get(node), Some(Absence::Lost))).count();
+        match left < needed {
+            true => Failure::BackupLost(reasons.into()),
+            false => Failure::Unavailable(format!("too few replicas of the backup can be read ({reasons})").into()),
+        }
+    }
+
+    /// Learns the snapshot's time and topology, from another node if this one has no part in it.
+    async fn describe(&mut self) -> Result<(), Failure> {
+        if let Some(own) = self.coordinator.snapshots.get(self.token.id).filter(|_| self.token.nodes.contains(&self.me))
+        {
+            (self.now, self.topology) = (self.now.at_own(own.own_ms), own.topology.clone());
+            return Ok(());
+        }
+        for node in self.token.nodes.iter().copied() {
+            match self.ask(node, &BackupRequest::Describe(self.token.id)).await {
+                Ok(BackupResponse::Described { own_ms, topology }) => {
+                    let topology =
+                        Topology::decode(&topology.0).map_err(|error| Failure::Refused(error.to_string().into()))?;
+                    (self.now, self.topology) = (self.now.at_own(own_ms), Some(Arc::new(topology)));
+                    return Ok(());
+                }
+                response => self.give_up(node, response),
+            }
+        }
+        Err(self.shortfall(&self.token.nodes, 1))
+    }
+
+    /// Chooses a majority of a partition's replicas, the nearest first.
+    ///
+    /// Only the old preference list of a moving partition counts. A pending replica may be incomplete, or still have the
+    /// data from when it last was a replica.
+    fn sources(&self, topology: &Topology, partition: PartitionId) -> Result<Vec<NodeNumber>, Failure> {
+        let replicas = &topology.partition(partition).replicas;
+        let needed = replicas.len() / 2 + 1;
+        let holders: Vec<_> =
+            replicas.iter().map(|replica| replica.node).filter(|node| self.token.nodes.contains(node)).collect();
+        let mut chosen: Vec<_> = holders.iter().copied().filter(|node| !self.absent.contains_key(node)).collect();
+        if chosen.len() < needed {
+            return Err(self.shortfall(&holders, needed));
+        }
+        let is_away = |node| self.coordinator.cluster().is_some_and(|cluster| !cluster.is_responsive(node));
+        chosen.sort_by_key(|&node| (node != self.me, is_away(node), !topology.in_same_dc(self.me, node), node));
+        chosen.truncate(needed);
+        Ok(chosen)
+    }
+
+    /// Chooses the nodes to read from at the cursor. Also returns the key, at most `end`, up to which the choice holds.
+    fn next_range(&self, end: &[u8]) -> Result<(Vec<NodeNumber>, Vec<u8>), Failure> {
+        let Some(topology) = &self.topology else {
+            let is_absent = self.absent.contains_key(&self.me);
+            return if is_absent { Err(self.shortfall(&[self.me], 1)) } else { Ok((vec![self.me], end.to_vec())) };
+        };
+        let slot = self.cursor.from.first_chunk().map_or(0, |bytes| u16::from_be_bytes(*bytes));
+        let layout = topology.layout();
+        let first = layout.partition_of(Slot(slot));
+        let sources = self.sources(topology, first)?;
+        let mut later = (first.0 + 1..layout.partitions()).map(PartitionId);
+        let other = later.find(|partition| self.sources(topology, *partition).ok().as_ref() != Some(&sources));
+        let bound = slot_key(other.map_or(SLOTS, |partition| layout.first_slot(partition).0));
+        Ok((sources, bound.min(end.to_vec())))
+    }
+
+    /// Reads one page of records from each node of a majority, and adds the keys that all these pages cover.
+    async fn read_records(&mut self, end: &[u8]) -> Result<(), Failure> {
+        let (sources, mut covered) = self.next_range(end)?;
+        let request = BackupRequest::Page(self.token.id, self.cursor.from[..].into(), covered[..].into());
+        let responses = join_all(sources.iter().map(|node| self.ask(*node, &request))).await;
+        let (mut keys, mut is_complete) = (BTreeMap::<Blob, Copies>::new(), true);
+        for (node, response) in sources.into_iter().zip(responses) {
+            if let Ok(BackupResponse::Page(records, next)) = response {
+                records.into_iter().for_each(|(cell, record)| keys.entry(cell).or_default().push((node, record)));
+                covered = covered.min(next.0.to_vec());
+            } else {
+                self.give_up(node, response);
+                is_complete = false;
+            }
+        }
+        if !is_complete {
+            return Ok(());
+        }
+        for (cell, copies) in keys.into_iter().take_while(|(cell, _)| *cell.0 < *covered) {
+            let Some(large) = self.add_key(&cell, &copies)? else { continue };
+            (self.cursor.from, self.cursor.large) = (cell.0.to_vec(), Some(large));
+            self.read_large().await?;
+            if *self.cursor.from == *cell.0 || self.is_full() {
+                return Ok(());
+            }
+        }
+        self.cursor.from = covered;
+        Ok(())
+    }
+
+    /// Adds the value of a key, if it has one. For a large collection, returns where to read it instead.
+    fn add_key(&mut self, cell: &Blob, copies: &Copies) -> Result<Option<LargeCursor>, Failure> {
+        let merged = merge_records(copies.iter().map(|(_, record)| record))?;
+        let (merged, own_ms) = (merged.as_ref().map(Record::view).unwrap_or_default(), self.now.own_ms());
+        let Some(winner) = merged.winner(own_ms) else { return Ok(None) };
+        let is_hash = winner.kind == ValueKind::Hash;
+        let expiry = if is_hash { key_expiry(winner.payload, winner.expiry) } else { winner.expiry };
+        let expiry = expiry.map(|expiry| self.now.slew.to_wall_ms(expiry));
+        if !has_chunks(winner.kind, winner.payload) {
+            let unexpired = if is_hash { without_expired(winner.payload, own_ms) } else { None };
+            let value = unexpired.unwrap_or_else(|| winner.payload.to_vec());
+            return self.push(cell, expiry, BackupValue::Whole(winner.kind, value)).map(|()| None);
+        }
+        let locate = |(node, record): &(NodeNumber, Blob)| {
+            let version = RecordView::decode(&record.0).ok()?.versions().position(|it| it.dot == winner.dot)?;
+            Some(LargeCursor { node: *node, version, expiry, offset: 0, position: Vec::new() })
+        };
+        Ok(Some(copies.iter().find_map(locate).expect("a merged version comes from one of the records")))
+    }
+
+    /// Adds pieces of the large collection at the cursor until it ends or the page is full. If its replica fails, the
+    /// cursor goes back to the start of the key.
+    async fn read_large(&mut self) -> Result<(), Failure> {
+        let cell = Blob::from(&self.cursor.from[..]);
+        while let Some(large) = self.cursor.large.take() {
+            let (id, version, position) = (self.token.id, large.version, large.position[..].into());
+            let request = BackupRequest::Piece { id, cell: cell.clone(), version, position };
+            let (bytes, next) = match self.ask(large.node, &request).await {
+                Ok(BackupResponse::Piece(bytes, next)) => (bytes.0, next),
+                response => {
+                    self.give_up(large.node, response);
+                    return Ok(());
+                }
+            };
+            let offset = large.offset.saturating_add(bytes.len() as u64);
+            self.push(
+                &cell,
+                large.expiry,
+                BackupValue::Piece { offset: large.offset, bytes, is_last: next.is_none() },
+            )?;
+            match next {
+                Some(next) => self.cursor.large = Some(LargeCursor { offset, position: next.0.to_vec(), ..large }),
+                // The smallest key after this one.
+                None => self.cursor.from.push(0),
+            }
+            if self.is_full() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn push(&mut self, cell: &Blob, expiry: Option<u64>, value: BackupValue) -> Result<(), Failure> {
+        let key = decode_key(&cell.0).ok_or_else(|| Failure::Storage("a stored key cannot be read".into()))?;
+        let value_bytes = match &value {
+            BackupValue::Whole(_, bytes) => bytes.len(),
+            BackupValue::Piece { bytes, .. } => bytes.len(),
+        };
+        self.bytes += 2 * key.key.len() + value_bytes + ITEM_OVERHEAD;
+        let (position, database, key) = (Arc::clone(&cell.0), key.database, key.key.to_vec());
+        self.items.push(BackupItem { position, database, key, expiry, value });
+        Ok(())
+    }
+}

@@ -1,0 +1,117 @@
+//! Answers requests for this node's part of a snapshot.
+
+use std::sync::atomic::Ordering;
+
+use annulus_base::types::ValueKind;
+use annulus_model::causality::{ClockSlew, RecordView};
+use annulus_model::collection::chunks::MissingChunk;
+use annulus_model::collection::{Unreadable, chunk_set_id};
+use annulus_storage::{ScanLimit, ScanRange};
+
+use crate::coordinator::Coordinator;
+use crate::coordinator::backup::message::{BACKUP_TOPIC, BackupRequest, BackupResponse};
+use crate::coordinator::backup::snapshots::Snapshot;
+use crate::coordinator::leader::encode;
+use crate::replica::{Failure, ViewChunks};
+use crate::wire::PeerMessage;
+
+/// Small enough that a page delays neither clients' disk reads nor the other messages of its connection for long.
+const PAGE_LIMIT: ScanLimit = ScanLimit { entries: 2048, bytes: 256 << 10 };
+
+/// A large collection in a snapshot.
+#[derive(Clone, Copy, Debug)]
+pub struct LargeSource<'a> {
+    /// Its type.
+    pub kind: ValueKind,
+    /// The value in the key's record.
+    pub header: &'a [u8],
+    /// Converts field expiries to wall-clock time.
+    pub slew: ClockSlew,
+}
+
+/// A part of a large collection's encoding.
+#[derive(Debug)]
+pub struct Piece {
+    /// The encoded bytes.
+    pub bytes: Vec<u8>,
+    /// The position of the next piece, unless this is the last.
+    pub next: Option<Vec<u8>>,
+}
+
+/// Encodes the piece of a large collection at a position, which is empty for the first. The caller of a backup chooses
+/// the encoding.
+pub type EncodePiece = fn(LargeSource<'_>, &[u8], &mut ViewChunks<'_>) -> Result<Piece, MissingChunk>;
+
+impl Coordinator {
+    /// Answers a member's message of [`BACKUP_TOPIC`]. Returns `None` if it is malformed.
+    pub async fn serve_backup_request(&self, bytes: &[u8], encode_piece: EncodePiece) -> Option<PeerMessage> {
+        let response = self.answer_backup_request(postcard::from_bytes(bytes).ok()?, encode_piece).await;
+        Some(PeerMessage::cold_answer(BACKUP_TOPIC, &encode(&response)))
+    }
+
+    pub(super) async fn answer_backup_request(
+        &self,
+        request: BackupRequest,
+        encode_piece: EncodePiece,
+    ) -> BackupResponse {
+        use BackupRequest::*;
+        let (Keep(id) | Close(id) | Describe(id) | Page(id, ..) | Piece { id, .. }) = request;
+        let Some(snapshot) = self.snapshots.get(id) else { return BackupResponse::Unknown };
+        let slew = self.replica.clock().now().slew;
+        let read = match request {
+            Keep(_) => return BackupResponse::Done,
+            Close(_) => {
+                drop(snapshot);
+                self.close_snapshot(id);
+                return BackupResponse::Done;
+            }
+            Describe(_) => {
+                let topology = snapshot.topology.as_ref().map(|topology| topology.encode()).unwrap_or_default();
+                return BackupResponse::Described { own_ms: snapshot.own_ms, topology: topology[..].into() };
+            }
+            Page(_, from, to) => {
+                let range = ScanRange { from: from.0.to_vec(), to: to.0.to_vec() };
+                self.on_pool(move || snapshot.page(range)).await
+            }
+            Piece { cell, version, position, .. } => {
+                self.on_pool(move || snapshot.piece((&cell.0, version), &position.0, (slew, encode_piece))).await
+            }
+        };
+        match read {
+            Ok((response, bytes)) => {
+                self.snapshots.read_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+                response
+            }
+            Err(failure) => BackupResponse::Failed(failure.to_string()),
+        }
+    }
+}
+
+/// Both methods return the response and the number of bytes read.
+impl Snapshot {
+    fn page(&self, range: ScanRange) -> Result<(BackupResponse, usize), Failure> {
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        let next = self.view.page(range, PAGE_LIMIT, |cell, record| {
+            bytes += cell.len() + record.len();
+            records.push((cell.into(), record.into()));
+        })?;
+        Ok((BackupResponse::Page(records, next[..].into()), bytes))
+    }
+
+    fn piece(
+        &self,
+        (cell, version): (&[u8], usize),
+        position: &[u8],
+        (slew, encode_piece): (ClockSlew, EncodePiece),
+    ) -> Result<(BackupResponse, usize), Failure> {
+        let record = self.view.record(cell)?;
+        let record = RecordView::decode(&record).map_err(|_| Unreadable)?;
+        let version = record.versions().nth(version).ok_or(Unreadable)?;
+        let mut chunks = self.view.chunks(cell, chunk_set_id(version.kind, version.payload)?);
+        let source = LargeSource { kind: version.kind, header: version.payload, slew };
+        let Ok(Piece { bytes, next }) = encode_piece(source, position, &mut chunks) else {
+            return Err(chunks.failure.unwrap_or_else(|| Unreadable.into()));
+        };
+        Ok((BackupResponse::Piece(bytes[..].into(), next.as_deref().map(Into::into)), bytes.len()))
+    }
+}

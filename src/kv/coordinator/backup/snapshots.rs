@@ -1,0 +1,102 @@
+//! The snapshots that are open on this node. Each one holds memory and disk space, so they are few and they expire.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use annulus_base::types::{DATABASES, Database};
+use annulus_model::ring::Topology;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::coordinator::Coordinator;
+use crate::coordinator::backup::BackupStats;
+use crate::replica::{Failure, ReplicaView};
+
+const MAX_OPEN: usize = 4;
+/// How long a snapshot stays open after the last request for it.
+const IDLE_LIMIT: Duration = Duration::from_secs(300);
+/// The same before the first request, because the node that asked for the snapshot may have failed.
+const UNUSED_LIMIT: Duration = Duration::from_secs(30);
+
+/// This node's part of a snapshot.
+pub(super) struct Snapshot {
+    pub(super) view: ReplicaView,
+    /// The time at which expiry is evaluated. It is the same on all nodes.
+    pub(super) own_ms: u64,
+    /// The topology under which it was taken; `None` on a standalone node.
+    pub(super) topology: Option<Arc<Topology>>,
+}
+
+#[derive(Default)]
+pub(in crate::coordinator) struct Snapshots {
+    /// By id, each with its expiry.
+    open: Mutex<BTreeMap<u64, (Arc<Snapshot>, Instant)>>,
+    pub(super) read_bytes: AtomicU64,
+}
+
+impl Snapshots {
+    /// Returns a snapshot, and postpones its expiry.
+    pub(super) fn get(&self, id: u64) -> Option<Arc<Snapshot>> {
+        let mut open = self.open.lock();
+        let (snapshot, expiry) = open.get_mut(&id)?;
+        *expiry = Instant::now() + IDLE_LIMIT;
+        Some(Arc::clone(snapshot))
+    }
+
+    /// Fails if no further snapshot may be opened.
+    pub(in crate::coordinator) fn check_room(&self) -> Result<(), Failure> {
+        if self.open.lock().len() < MAX_OPEN {
+            return Ok(());
+        }
+        let minutes = IDLE_LIMIT.as_secs() / 60;
+        let text = format!("{MAX_OPEN} backups are in progress already; an abandoned one ends after {minutes} minutes");
+        Err(Failure::Refused(text.into()))
+    }
+}
+
+impl Coordinator {
+    /// Opens a view of this replica as its part of the snapshot `id`. Returns the replica's number of keys.
+    pub(in crate::coordinator) async fn open_snapshot(
+        &self,
+        id: u64,
+        own_ms: u64,
+        topology: Option<Arc<Topology>>,
+    ) -> Result<u64, Failure> {
+        self.snapshots.check_room()?;
+        let replica = Arc::clone(&self.replica);
+        let view = self.on_pool(move || replica.open_view()).await?;
+        self.snapshots.check_room()?;
+        let snapshot = Arc::new(Snapshot { view, own_ms, topology });
+        self.snapshots.open.lock().insert(id, (snapshot, Instant::now() + UNUSED_LIMIT));
+        Ok((0..DATABASES).map(|database| self.replica.count(Database(database))).sum())
+    }
+
+    pub(in crate::coordinator) fn close_snapshot(&self, id: u64) {
+        let closed = self.snapshots.open.lock().remove(&id);
+        if let Some(snapshot) = closed {
+            // Freeing its memtables takes too long for a reactor.
+            drop(self.pool.run(Box::new(move || drop(snapshot))));
+        }
+    }
+
+    /// Closes the snapshots that nobody reads. Call it every few seconds.
+    pub fn expire_snapshots(&self) {
+        let now = Instant::now();
+        let open = self.snapshots.open.lock();
+        let expired: Vec<u64> = open.iter().filter(|(_, (_, expiry))| *expiry <= now).map(|(id, _)| *id).collect();
+        drop(open);
+        for id in expired {
+            tracing::warn!(id = format_args!("{id:016x}"), "closed the snapshot of an abandoned backup");
+            self.close_snapshot(id);
+        }
+    }
+
+    /// Returns this node's figures about backups.
+    #[must_use]
+    pub fn backup_stats(&self) -> BackupStats {
+        let read_bytes = self.snapshots.read_bytes.load(Ordering::Relaxed);
+        BackupStats { open: self.snapshots.open.lock().len(), read_bytes }
+    }
+}

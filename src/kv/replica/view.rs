@@ -1,0 +1,146 @@
+//! A read-only view of this replica's records and chunks at one moment, from which a cluster backup reads.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use annulus_base::types::{DATABASES, Database};
+use annulus_model::causality::{RecordDraft, Time};
+use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
+use annulus_storage::{ReadView, ScanLimit, ScanRange};
+
+use crate::replica::cell_op::view;
+use crate::replica::key::{chunk_key, key_head, renumber};
+use crate::replica::large::CHUNK_TOMBSTONE;
+use crate::replica::{Failure, Replica};
+
+/// The number of chunks that a reader keeps. They are mostly the upper nodes of a tree.
+const CACHED_CHUNKS: usize = 256;
+/// A page also ends after this many slots with large collections, each of which needs a new cursor.
+const MAX_SEEKS: usize = 256;
+
+/// The replica as it was at one moment.
+pub(crate) struct ReplicaView {
+    store: ReadView,
+    flush_times: Vec<Time>,
+}
+
+impl Replica {
+    /// Opens a view. Blocks, so call it only on the pool.
+    pub(crate) fn open_view(&self) -> Result<ReplicaView, Failure> {
+        let flush_times = || Vec::from_iter((0..DATABASES).map(|database| self.flush_time(Database(database))));
+        loop {
+            let (before, store) = (flush_times(), self.engine.read_view()?);
+            // A flush in between might be in only one of the two.
+            if flush_times() == before {
+                return Ok(ReplicaView { store, flush_times: before });
+            }
+        }
+    }
+}
+
+impl ReplicaView {
+    /// Encodes a stored record without its flushed versions.
+    fn visible(&self, database: Database, stored: &[u8]) -> Result<Vec<u8>, Failure> {
+        let flushed = self.flush_times.get(usize::from(database.0)).copied().unwrap_or_default();
+        let (record, mut bytes) = (view(Some(stored), flushed)?, Vec::with_capacity(stored.len()));
+        if record.entries().len() > 0 {
+            RecordDraft::from_record(&record).encode(&mut bytes);
+        }
+        Ok(bytes)
+    }
+
+    /// Returns the record at the engine key `cell`; empty if there is none.
+    pub(crate) fn record(&self, cell: &[u8]) -> Result<Vec<u8>, Failure> {
+        let (_, database) = key_head(cell).unwrap_or_default();
+        self.store.get(cell)?.map_or(Ok(Vec::new()), |stored| self.visible(database, &stored))
+    }
+
+    /// Passes a page of clients' engine keys and their records to `visit`, including tombstones. Returns the key to
+    /// continue from, which is `range.to` at the end.
+    pub(crate) fn page(
+        &self,
+        mut range: ScanRange,
+        limit: ScanLimit,
+        mut visit: impl FnMut(&[u8], &[u8]),
+    ) -> Result<Vec<u8>, Failure> {
+        let (mut entries, mut bytes) = (0, 0);
+        let is_full = |entries, bytes| entries >= limit.entries || bytes >= limit.bytes;
+        for _ in 0..MAX_SEEKS {
+            let stopped = self.store.scan(&range, |cell, stored| {
+                let (slot, database) = key_head(cell).unwrap_or_default();
+                if database.0 >= DATABASES {
+                    // The rest of the slot has only transaction logs, locks and chunks.
+                    return ControlFlow::Break(Ok((slot.0 + 1).to_be_bytes().to_vec()));
+                }
+                if is_full(entries, bytes) {
+                    return ControlFlow::Break(Ok(cell.to_vec()));
+                }
+                (entries, bytes) = (entries + 1, bytes + cell.len() + stored.len());
+                match self.visible(database, stored) {
+                    Ok(record) if record.is_empty() => {}
+                    Ok(record) => visit(cell, &record),
+                    Err(failure) => return ControlFlow::Break(Err(failure)),
+                }
+                ControlFlow::Continue(())
+            })?;
+            let ControlFlow::Break(next) = stopped else { return Ok(range.to) };
+            range.from = next?;
+            if range.from >= range.to || is_full(entries, bytes) {
+                break;
+            }
+        }
+        Ok(range.from.min(range.to))
+    }
+
+    /// Returns a reader for the chunks of the collection at the engine key `cell`.
+    pub(crate) fn chunks(&self, cell: &[u8], chunk_set: u64) -> ViewChunks<'_> {
+        ViewChunks { store: &self.store, cell: chunk_key(cell, chunk_set, 0), cache: BTreeMap::new(), failure: None }
+    }
+}
+
+/// Reads the chunks of one large collection from a view. It blocks on the disk instead of reporting a missing chunk.
+pub struct ViewChunks<'a> {
+    store: &'a ReadView,
+    cell: Vec<u8>,
+    cache: BTreeMap<i64, Option<Vec<u8>>>,
+    /// The reason why a chunk was unreadable.
+    pub(crate) failure: Option<Failure>,
+}
+
+impl ViewChunks<'_> {
+    fn fetch(&mut self, number: i64) -> Result<Option<Vec<u8>>, MissingChunk> {
+        renumber(&mut self.cell, number);
+        let found = self.store.get(&self.cell).map_err(|error| {
+            self.failure = Some(error.into());
+            MissingChunk::Unreadable
+        })?;
+        Ok(found.filter(|chunk| chunk != CHUNK_TOMBSTONE))
+    }
+}
+
+impl ChunkAccess for ViewChunks<'_> {
+    fn get(&mut self, number: i64) -> Result<Option<&[u8]>, MissingChunk> {
+        if !self.cache.contains_key(&number) {
+            if self.cache.len() >= CACHED_CHUNKS {
+                self.cache.clear();
+            }
+            let chunk = self.fetch(number)?;
+            self.cache.insert(number, chunk);
+        }
+        Ok(self.cache.get(&number).and_then(Option::as_deref))
+    }
+
+    fn get_owned(&mut self, number: i64) -> Result<Option<Vec<u8>>, MissingChunk> {
+        Ok(self.get(number)?.map(<[u8]>::to_vec))
+    }
+
+    fn request(&mut self, _: impl Iterator<Item = i64>) {}
+
+    fn write(&mut self, _: i64, _: Vec<u8>) {
+        debug_assert!(false, "a view is read-only");
+    }
+
+    fn remove(&mut self, _: i64) {
+        debug_assert!(false, "a view is read-only");
+    }
+}

@@ -1,0 +1,176 @@
+//! `Engine::read_view`: a consistent, read-only view of the store at one position of the WAL.
+//!
+//! The active memtable is frozen, and the view keeps the frozen memtables and the SSTables alive. Nothing is copied.
+//!
+//! Invariant: the tables are captured before the memtable is frozen. *Breaks otherwise:* a later write deletes a
+//! collection, and a compaction drops its chunks before the tables are captured.
+
+use std::ops::{ControlFlow, RangeInclusive};
+use std::sync::Arc;
+
+use crate::cursor::Cursor;
+use crate::engine::{Engine, EngineShared};
+use crate::error::Error;
+use crate::key_counts::SlotDb;
+use crate::memtable::{HashedKey, MemtableEntry, MemtableTree, TreePosition, covers};
+use crate::merge::MergeCursor;
+use crate::table_set::RangeDrop;
+use crate::types::ScanRange;
+use crate::view::TableView;
+
+/// The store as it was at one moment. Until it is dropped, its memtables stay in memory and its SSTables on disk.
+pub struct ReadView {
+    /// Newest first.
+    memtables: Vec<Arc<FrozenMemtable>>,
+    tables: Arc<TableView>,
+    slot_shift: u32,
+    shards: usize,
+}
+
+/// One generation of all shards.
+#[derive(Default)]
+struct FrozenMemtable {
+    trees: Vec<Arc<MemtableTree>>,
+    /// For each shard, the range drops that may hide its entries.
+    drops: Vec<Vec<Arc<RangeDrop>>>,
+}
+
+impl FrozenMemtable {
+    fn is_dropped(&self, shard: usize, entry: &MemtableEntry) -> bool {
+        self.drops[shard].iter().any(|drop| covers(drop, entry.key(), entry.lsn()))
+    }
+}
+
+impl Engine {
+    /// Returns a view with every write that finished before the call, and with each transaction whole or not at all.
+    /// Blocks, so call it only on the pool.
+    ///
+    /// # Errors
+    /// The disk is full or failed.
+    pub fn read_view(&self) -> Result<ReadView, Error> {
+        let shared = &*self.shared;
+        let _no_drop = shared.drop_lock.lock();
+        let mut flusher = shared.flusher.lock();
+        let view = loop {
+            shared.make_space(&mut flusher)?;
+            let tables = shared.view();
+            let frozen = shared.wal.with_buffer(|buffer| {
+                let is_rotated = !buffer.is_used() || buffer.rotate();
+                is_rotated.then(|| buffer.frozen_generations())
+            });
+            if let Some(generations) = frozen {
+                let memtables = generations.into_iter().rev().map(|generation| shared.frozen(generation)).collect();
+                break ReadView { memtables, tables, slot_shift: shared.slot_shift, shards: shared.shards.len() };
+            }
+            // Too many memtables are frozen already.
+            shared.flush_step(&mut flusher)?;
+        };
+        drop(flusher);
+        shared.wake_flush();
+        Ok(view)
+    }
+}
+
+impl EngineShared {
+    /// Collects an unflushed generation. The caller holds the flusher's lock.
+    fn frozen(&self, generation: u64) -> Arc<FrozenMemtable> {
+        let mut memtable = FrozenMemtable::default();
+        for index in 0..self.shards.len() {
+            let mut shard = self.shard(index).lock();
+            shard.rotate(generation + 1);
+            let frozen = shard.frozen(generation).expect("a rotated shard has every unflushed generation");
+            memtable.trees.push(Arc::clone(&frozen.tree));
+            memtable.drops.push(shard.drops().cloned().collect());
+        }
+        Arc::new(memtable)
+    }
+}
+
+impl ReadView {
+    fn shard_of(&self, key: &[u8]) -> usize {
+        (usize::from(SlotDb::from_key(key).slot) >> self.slot_shift).min(self.shards - 1)
+    }
+
+    /// Returns the record of `key`. Blocks, so call it only on the pool.
+    ///
+    /// # Errors
+    /// A table could not be read.
+    pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+        let (shard, probe) = (self.shard_of(key), HashedKey::new(key));
+        for memtable in &self.memtables {
+            if let Some(entry) = memtable.trees[shard].get(&probe) {
+                return Ok((!memtable.is_dropped(shard, entry)).then(|| entry.value().to_vec()));
+            }
+        }
+        Ok(self.tables.get(key)?.map(|value| value.to_vec()))
+    }
+
+    /// Passes the keys of `range` and their records to `visit`, in order, until it breaks. Blocks, so call it only on
+    /// the pool.
+    ///
+    /// # Errors
+    /// A table could not be read.
+    pub fn scan<B>(
+        &self,
+        range: &ScanRange,
+        mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<B>,
+    ) -> Result<ControlFlow<B>, Error> {
+        let shards = self.shard_of(&range.from)..=self.shard_of(&range.to);
+        let cursor = |memtable: &Arc<FrozenMemtable>| -> Box<dyn Cursor> {
+            let position = memtable.trees[*shards.start()].seek(&HashedKey::new(&range.from));
+            let (memtable, shards, to) = (Arc::clone(memtable), shards.clone(), range.to.clone());
+            Box::new(MemtableCursor { memtable, shards, position, to, is_started: false })
+        };
+        let mut sources: Vec<_> = self.memtables.iter().map(cursor).collect();
+        sources.push(self.tables.cursor(&range.from, &range.to));
+        let mut merged = MergeCursor::new(sources);
+        while merged.advance()? {
+            if let ControlFlow::Break(reason) = visit(merged.key(), merged.value()) {
+                return Ok(ControlFlow::Break(reason));
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+}
+
+struct MemtableCursor {
+    memtable: Arc<FrozenMemtable>,
+    /// The current shard and the last one.
+    shards: RangeInclusive<usize>,
+    position: TreePosition,
+    to: Vec<u8>,
+    is_started: bool,
+}
+
+impl MemtableCursor {
+    fn entry(&self) -> &MemtableEntry {
+        let tree = &self.memtable.trees[*self.shards.start()];
+        tree.at(&mut { self.position }).expect("the cursor points at an entry")
+    }
+}
+
+impl Cursor for MemtableCursor {
+    fn advance(&mut self) -> Result<bool, Error> {
+        if std::mem::replace(&mut self.is_started, true) {
+            self.position = self.position.next();
+        }
+        while !self.shards.is_empty() {
+            let shard = *self.shards.start();
+            match self.memtable.trees[shard].at(&mut self.position) {
+                Some(entry) if entry.key() >= self.to.as_slice() => break,
+                Some(entry) if self.memtable.is_dropped(shard, entry) => self.position = self.position.next(),
+                Some(_) => return Ok(true),
+                None => (self.shards, self.position) = (shard + 1..=*self.shards.end(), TreePosition::BEFORE.next()),
+            }
+        }
+        Ok(false)
+    }
+
+    fn key(&self) -> &[u8] {
+        self.entry().key()
+    }
+
+    fn value(&self) -> &[u8] {
+        self.entry().value()
+    }
+}

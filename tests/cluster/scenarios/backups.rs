@@ -1,0 +1,189 @@
+//! Cluster backups under faults: each one shows the data at one moment, whichever majorities it is read from.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use crate::scenarios::random_registers::env_number;
+use crate::sim::churn::{DiskLoss, churn_script};
+use crate::sim::cluster_shape::{CHURN_RUN_TIME, ClusterShape, FORMAT_EXCHANGE_TIME};
+use crate::sim::faults::{FaultKind, FaultScript, Rng, random_script_of, shrink_and_fail};
+use crate::sim::net::ip;
+use crate::sim::resp_value::{RespValue, ask, encode_command};
+use crate::sim::trio::{PORT, Trio};
+use crate::sim::world::Host;
+
+const SECOND: Duration = Duration::from_secs(1);
+const FAULT_TIME: Duration = Duration::from_secs(8);
+/// Their sum is always zero. Transfers within a hash tag use a partition's log, and the others the global log.
+const ACCOUNTS: [&str; 6] = ["{a}1", "{a}2", "{b}1", "{b}2", "c", "d"];
+/// Each slot range is read through another node.
+const RANGES: [(&str, &str); 3] = [("0", "5000"), ("5001", "12000"), ("12001", "16383")];
+
+#[derive(Default)]
+struct Observations {
+    is_over: Cell<bool>,
+    /// The greatest number whose SET of `first` and then of `second` were both acknowledged.
+    acknowledged: Cell<i64>,
+    backups: Cell<u64>,
+    violation: RefCell<Option<String>>,
+}
+
+async fn call(host: &Host, node: &str, words: &[&[u8]]) -> Option<RespValue> {
+    let connecting = host.boot.env.net.connect(SocketAddr::new(ip(node), PORT));
+    let mut stream = timeout(SECOND, connecting).await.ok()?.ok()?;
+    ask(&mut *stream, &encode_command(&Vec::from_iter(words.iter().map(|word| word.to_vec()))), 1).await?.pop()
+}
+
+async fn transfer(host: Host, observed: Rc<Observations>, shape: ClusterShape, mut rng: Rng) {
+    let script = b"redis.call('decr',KEYS[1]) redis.call('incr',KEYS[2])";
+    while !observed.is_over.get() {
+        sleep(Duration::from_millis(rng.below(10))).await;
+        let from = rng.below(ACCOUNTS.len() as u64) as usize;
+        let to = if rng.below(3) > 0 { from ^ 1 } else { rng.below(ACCOUNTS.len() as u64) as usize };
+        let words = [&b"EVAL"[..], script, b"2", ACCOUNTS[from].as_bytes(), ACCOUNTS[to].as_bytes()];
+        call(&host, shape.random_node(&mut rng), &words).await;
+    }
+}
+
+/// Counts in two keys with plain writes, `first` before `second`. It stops at an unknown outcome, which could take effect
+/// at any later time.
+async fn count(host: Host, observed: Rc<Observations>, shape: ClusterShape, mut rng: Rng) {
+    while !observed.is_over.get() {
+        let number = observed.acknowledged.get() + 1;
+        for key in ["first", "second"] {
+            loop {
+                let text = number.to_string();
+                match call(&host, shape.random_node(&mut rng), &[b"SET", key.as_bytes(), text.as_bytes()]).await {
+                    Some(RespValue::Simple(_)) => break,
+                    Some(RespValue::Error(text)) if !text.starts_with("TIMEOUT") => sleep(SECOND / 20).await,
+                    _ => return,
+                }
+            }
+        }
+        observed.acknowledged.set(number);
+    }
+}
+
+/// Decodes a string that is stored as an integer.
+fn number(value: &[u8]) -> i64 {
+    match *value {
+        [0, 0xC0, byte] => i64::from(byte.cast_signed()),
+        [0, 0xC1, low, high] => i64::from(i16::from_le_bytes([low, high])),
+        _ => panic!("{value:?} is no small number"),
+    }
+}
+
+/// Reads all keys of a snapshot. Returns `None` if too many requests fail.
+async fn read(host: &Host, token: &[u8], shape: ClusterShape, rng: &mut Rng) -> Option<BTreeMap<String, i64>> {
+    let (mut values, mut failures) = (BTreeMap::new(), 0);
+    for (first, last) in RANGES {
+        let mut cursor = Some(Vec::new());
+        while let Some(position) = &cursor {
+            let words = [&b"BACKUP"[..], b"READ", token, first.as_bytes(), last.as_bytes(), position];
+            let Some(RespValue::Array(reply)) = call(host, shape.random_node(rng), &words).await else {
+                failures = Some(failures + 1).filter(|failures| *failures < 5)?;
+                continue;
+            };
+            let [RespValue::Bulk(next), RespValue::Array(items)] = &reply[..] else { panic!("{reply:?}") };
+            for item in items {
+                let RespValue::Array(item) = item else { panic!("{item:?}") };
+                let [_, _, RespValue::Bulk(key), .., RespValue::Bulk(value)] = &item[..] else { panic!("{item:?}") };
+                assert_eq!(values.insert(String::from_utf8_lossy(key).into_owned(), number(value)), None);
+            }
+            cursor = Some(next.clone()).filter(|next| !next.is_empty());
+        }
+    }
+    Some(values)
+}
+
+async fn back_up(host: Host, observed: Rc<Observations>, shape: ClusterShape, mut rng: Rng) {
+    while !observed.is_over.get() {
+        sleep(Duration::from_millis(rng.below(200))).await;
+        let (acknowledged, node) = (observed.acknowledged.get(), shape.random_node(&mut rng));
+        let Some(RespValue::Array(start)) = call(&host, node, &[b"BACKUP", b"START"]).await else { continue };
+        let RespValue::Bulk(token) = &start[1] else { panic!("{start:?}") };
+        let values = read(&host, token, shape, &mut rng).await;
+        call(&host, node, &[b"BACKUP", b"END", token]).await;
+        host.log(&format!("backup {start:?}: {values:?}"));
+        let Some(values) = values else { continue };
+        let value = |key: &str| values.get(key).copied().unwrap_or_default();
+        let is_one_moment = (0..=1).contains(&(value("first") - value("second")));
+        if ACCOUNTS.map(value).iter().sum::<i64>() != 0 || value("second") < acknowledged || !is_one_moment {
+            observed.violation.borrow_mut().get_or_insert(format!("{values:?} after {acknowledged} was acknowledged"));
+        }
+        observed.backups.set(observed.backups.get() + 1);
+    }
+}
+
+fn run(seed: u64, script: &FaultScript, shape: ClusterShape) -> (Rc<Observations>, String) {
+    let (mut cluster, observed) = (shape.found(seed, &[]), Rc::<Observations>::default());
+    cluster.world.advance(2 * SECOND);
+    for client in 0..6 {
+        let (seed, observed) = (seed.wrapping_mul(59).wrapping_add(client), Rc::clone(&observed));
+        cluster.world.add_host(&format!("client-{client}"), move |host| {
+            let (observed, rng) = (Rc::clone(&observed), Rng(seed));
+            async move {
+                match client {
+                    0 => back_up(host, observed, shape, rng).await,
+                    1 => count(host, observed, shape, rng).await,
+                    _ => transfer(host, observed, shape, rng).await,
+                }
+            }
+        });
+    }
+    cluster.play(script);
+    cluster.heal_all(script);
+    cluster.world.advance(2 * SECOND);
+    observed.is_over.set(true);
+    cluster.wait_for_all();
+    (observed, cluster.world.events.text())
+}
+
+fn check_backups(usual: u64, shape: ClusterShape) {
+    let (first, count) = (env_number("ANNULUS_CLUSTER_SEED", 1), env_number("ANNULUS_CLUSTER_SEEDS", usual));
+    let mut backups = 0;
+    for seed in first..first + count {
+        let script = match shape {
+            ClusterShape::Churn => churn_script(seed, CHURN_RUN_TIME, DiskLoss::Once),
+            _ => random_script_of(seed, FAULT_TIME, &[FaultKind::Deaths, FaultKind::Links, FaultKind::Stops]),
+        };
+        let (observed, text) = run(seed, &script, shape);
+        if let Some(violation) = observed.violation.take() {
+            shrink_and_fail((seed, script), (violation, text), |script| {
+                let (observed, text) = run(seed, script, shape);
+                (observed.violation.take(), text)
+            });
+        }
+        backups += observed.backups.get();
+    }
+    println!("{count} runs: {backups} backups");
+    assert!(backups > 3 * count, "{backups}");
+}
+
+#[test]
+fn backups_show_one_moment_under_faults() {
+    check_backups(2, ClusterShape::ThreeNodes);
+}
+
+#[test]
+fn backups_show_one_moment_under_churn() {
+    check_backups(1, ClusterShape::Churn);
+}
+
+#[test]
+fn abandoned_snapshots_expire() {
+    let mut trio = Trio::found(1);
+    trio.world.advance(FORMAT_EXCHANGE_TIME);
+    for _ in 0..4 {
+        assert!(trio.ask(1, "BACKUP START").starts_with("*10\r\n"));
+    }
+    trio.world.advance(280 * SECOND);
+    assert!(trio.ask(2, "BACKUP START").starts_with("-ERR 4 backups are in progress"));
+    trio.world.advance(30 * SECOND);
+    assert!(trio.ask(2, "BACKUP START").starts_with("*10\r\n"));
+}
