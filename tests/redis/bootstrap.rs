@@ -20,7 +20,12 @@ pub(crate) fn start_cluster(flags: &[&str]) -> Vec<Server> {
 
 #[track_caller]
 pub(crate) fn wait_until(what: &str, done: impl Fn() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
+    wait_at_most(TIMEOUT, what, done);
+}
+
+#[track_caller]
+pub(crate) fn wait_at_most(limit: Duration, what: &str, done: impl Fn() -> bool) {
+    let deadline = Instant::now() + limit;
     while !done() {
         assert!(Instant::now() < deadline, "{what} never happens");
         std::thread::sleep(Duration::from_millis(20));

@@ -3,7 +3,7 @@
 
 use rustix::process::Signal;
 
-use crate::bootstrap::wait_until;
+use crate::bootstrap::{wait_at_most, wait_until};
 use crate::server::Server;
 
 #[test]
@@ -166,7 +166,9 @@ fn node_that_joins_a_single_node_copies_its_list() {
     }
     let mut newcomer = Server::begin(&["--join", &format!("127.0.0.1:{}", server.peer_port())]);
     newcomer.wait_until_it_answers();
-    wait_until("the copy", || newcomer.connect().line("INFO cluster").contains("collection_copies:1"));
+    // Its partition moves in one of the last of some twenty steps.
+    let is_copied = || newcomer.connect().line("INFO cluster").contains("collection_copies:1");
+    wait_at_most(std::time::Duration::from_secs(180), "the copy", is_copied);
     server.wait_until_it_answers();
     wait_until("a push", || newcomer.connect().line("RPUSH jobs last").starts_with(':'));
     server.connect().check(&[("LINDEX jobs 720", "$4\r\nlast\r\n")]);
