@@ -40,6 +40,13 @@ fn call<T: FromRedisValue>(client: &mut Connection, line: &str) -> T {
 
 /// Writes collections of all types, each of several pieces.
 fn fill(client: &mut Connection) {
+    for (key, first) in (1..2500).step_by(100).map(|first| ("stream", first)).chain([("drained", 1)]) {
+        let mut entries = redis::pipe();
+        for id in first..first + 100 {
+            entries.cmd("XADD").arg(key).arg(format!("{id}-1")).arg(format!("f{}", id % 2)).arg(&[b'x'; 120]);
+        }
+        entries.exec(client).expect("the entries are added");
+    }
     let mut run = |line: &str| call::<Value>(client, line);
     for first in (0..6000).step_by(500) {
         let words = |word: fn(usize) -> String| (first..first + 500).map(word).collect::<Vec<_>>().join(" ");
@@ -48,10 +55,7 @@ fn fill(client: &mut Connection) {
         run(&format!("HSET hash {}", words(|index| format!("{index} {index:0100}"))));
         run(&format!("ZADD zset {}", words(|index| format!("{}.5 m{index:0100}", index % 97))));
     }
-    let add = "for\ti=1,ARGV[1]\tdo\tredis.call('xadd',KEYS[1],i..'-1','f'..i%2,string.rep('x',120))\tend";
     for line in [
-        format!("EVAL {add} 1 stream 2500"),
-        format!("EVAL {add} 1 drained 100"),
         format!("SET string 12 PXAT {FAR_FUTURE}"),
         "HSET small a 1 b 2".to_owned(),
         format!("HPEXPIREAT small {FAR_FUTURE} FIELDS 1 a"),
@@ -143,7 +147,7 @@ fn snapshot_of_one_node_has_every_type_as_it_was_at_the_start() {
 
 #[test]
 fn backup_survives_the_replica_that_supplies_a_large_value() {
-    let nodes = start_cluster(&[]);
+    let nodes = start_cluster(&["--request-timeout", "5s"]);
     wait_until("that all are connected", || all_are_connected(&nodes));
     let mut client = connect(&nodes[0]);
     call::<()>(&mut client, &format!("BACKUP END {}", start(&nodes[0])));
