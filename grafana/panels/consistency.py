@@ -1,5 +1,6 @@
-"""*Consistency*: levels in use, quorums missed, siblings, writes kept for others, clocks."""
+"""*Consistency*: levels in use, quorums missed, siblings, writes kept for others, clocks, key locks, wake-ups, copies of large collections."""
 
+from grafana_foundation_sdk.builders import timeseries
 from grafana_foundation_sdk.models import units
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
@@ -14,7 +15,7 @@ def build() -> Dashboard:
     """What to look at when copies differ or clients are refused."""
     return board(
         "Consistency",
-        "Consistency levels, quorum failures, hinted handoff, read repair, anti-entropy and clock skew.",
+        "Consistency levels, quorum failures, hinted handoff, read repair, anti-entropy, clock skew, key locks, wake-ups and large collections.",
         [
             figure(
                 Text("Quorum failures", "Reads and writes per second that too few replicas answered. Normal is 0.", units.OpsPerSecond),
@@ -111,5 +112,70 @@ def build() -> Dashboard:
                 Query(f"sum({rate('annulus_completed_keys_total')})", "recovered"),
                 width=6,
             ),
+            *key_locks(),
+            *wake_ups(),
+            *large_collections(),
         ],
     )
+
+
+def key_locks() -> list[timeseries.Panel]:
+    """Transactions on several keys, and what waits for them."""
+    return [
+        lines(
+            Text(
+                "Transactions and lock waits",
+                "Many transactions share one log write. Reruns: a script used undeclared keys, or had to fetch elements. "
+                "Lock waits: reads and writes that waited for a transaction; some are normal.",
+                units.OpsPerSecond,
+            ),
+            Query(f"sum({rate('annulus_journaled_commands_total')})", "transactions"),
+            Query(f"sum({rate('annulus_transaction_batches_total')})", "log writes"),
+            Query(f"sum({rate('annulus_transaction_reruns_total')})", "reruns"),
+            Query(f"sum({rate('annulus_lock_waits_total')})", "lock waits"),
+        ).no_value(ALONE),
+        by_node(lines(
+            Text("Key lock holders by node", "Transaction logs that hold key locks. Normal is 0 while no transactions run.", units.Short),
+            Query(f"sum by (name) ({gauge('annulus_lock_holders')})", "{{name}}"),
+        ).no_value(ALONE)),
+    ]
+
+
+def wake_ups() -> list[timeseries.Panel]:
+    """Clients that are blocked in BLPOP and similar commands."""
+    return [
+        lines(
+            Text(
+                "Wake-ups of blocked clients",
+                "Late: found by the once-per-second check instead of a message. A few are normal; many mean that wake-ups get lost.",
+                units.OpsPerSecond,
+            ),
+            Query(f"sum({rate('annulus_wakeups_total')})", "sent"),
+            Query(f"sum({rate('annulus_late_wakeups_total')})", "late"),
+        ).no_value(ALONE),
+        by_node(lines(
+            Text("Wake-up registrations by leader", "Normal is about one for each key and each node whose clients wait for it.", units.Short),
+            Query(f"sum by (name) ({gauge('annulus_wakeup_registrations')})", "{{name}}"),
+        ).no_value(ALONE)),
+    ]
+
+
+def large_collections() -> list[timeseries.Panel]:
+    """Replicas that fetch the changes that they missed."""
+    return [
+        by_node(lines(
+            Text("Large collections behind", "Collections that a node is fetching. Normal is 0; wait for that before stopping another node.", units.Short),
+            Query(f"sum by (name) ({gauge('annulus_collections_behind')})", "{{name}}"),
+            width=8,
+        ).no_value(ALONE)),
+        lines(
+            Text("Collection catch-ups", "From the missed edits, or by a full copy. Copies are normal after an outage or a join.", units.OpsPerSecond),
+            Query(f"sum by (method) ({rate('annulus_collection_catch_ups_total')})", "{{method}}"),
+            width=8,
+        ).no_value(ALONE),
+        by_node(lines(
+            Text("Collection catch-up traffic", "Bytes that each node fetches for catch-ups. Normal is near 0.", units.BytesPerSecondIEC),
+            Query(f"sum by (name) ({rate('annulus_collection_received_bytes_total')})", "{{name}}"),
+            width=8,
+        ).no_value(ALONE)),
+    ]
