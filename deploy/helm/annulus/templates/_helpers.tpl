@@ -1,0 +1,124 @@
+{{/* The prefix of all names. The longest suffix, -backup, must fit into a CronJob's 52 characters. */}}
+{{- define "annulus.name" -}}
+{{- ternary .Release.Name (printf "%s-annulus" .Release.Name) (contains "annulus" .Release.Name) | replace "." "-" | trunc 45 | trimSuffix "-" -}}
+{{- end }}
+
+{{- define "annulus.secretName" -}}
+{{- .Values.auth.existingSecret | default (include "annulus.name" .) -}}
+{{- end }}
+
+{{/* Takes the root context and a component: node, backup or scaler. */}}
+{{- define "annulus.selector" -}}
+app.kubernetes.io/name: annulus
+app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{- define "annulus.labels" -}}
+{{ include "annulus.selector" . }}
+{{- with first . }}
+app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
+{{- end }}
+{{- end }}
+
+{{- define "annulus.serverName" -}}
+{{- .Values.tls.serverName | default (printf "%s.%s.svc" (include "annulus.name" .) .Release.Namespace) -}}
+{{- end }}
+
+{{/* Not empty once the nodes accept only TLS. Until then, some may not have it yet. */}}
+{{- define "annulus.tlsOnly" -}}
+{{- if and .Values.tls.enabled (not .Values.tls.acceptPlain) }}true{{ end -}}
+{{- end }}
+
+{{/* The nodes' configuration file. */}}
+{{- define "annulus.settings" -}}
+{{- $own := dict "cluster-secret-file" "/etc/annulus-auth/cluster-secret" "cluster-secret-previous-file" "/etc/annulus-auth/cluster-secret-previous" }}
+{{- if .Values.tls.enabled }}
+{{- $mode := ternary "optional" "yes" .Values.tls.acceptPlain }}
+{{- $own = merge $own
+  (dict "tls-port" 6379 "tls-cluster" $mode "tls-http" $mode "tls-cluster-name" (include "annulus.serverName" .))
+  (dict "plain-clients" (ternary "yes" "no" .Values.tls.acceptPlain) "tls-auth-clients" (ternary "yes" "no" .Values.tls.authClients))
+  (dict "tls-cert-file" "/etc/annulus-tls/tls.crt" "tls-key-file" "/etc/annulus-tls/tls.key" "tls-ca-cert-file" "/etc/annulus-tls/ca.crt") }}
+{{- end }}
+{{- if .Values.scaler.enabled }}
+{{- if gt (int .Values.scaler.minNodes) (int .Values.scaler.maxNodes) }}
+{{- fail "scaler.minNodes is greater than scaler.maxNodes" }}
+{{- end }}
+{{- $own = merge $own (dict "autoscale" "on" "autoscale-victim" "highest" "autoscale-min" .Values.scaler.minNodes "autoscale-max" .Values.scaler.maxNodes) }}
+{{- end }}
+{{- $reserved := list "found" "join" "name" "data" "listen" "peer-listen" "http-listen" "announce-host" "announce-port" "announce-peer-port" }}
+{{- range $name, $_ := .Values.settings }}
+{{- if has $name (list "requirepass" "requirepass-file" "cluster-secret" "cluster-secret-previous") }}
+{{- fail (printf "settings.%s: put secrets into the Secret that auth.existingSecret names" $name) }}
+{{- else if or (has $name $reserved) (hasKey $own $name) }}
+{{- fail (printf "settings.%s: the chart sets this itself" $name) }}
+{{- end }}
+{{- end }}
+{{- range $name, $value := merge $own .Values.settings }}
+{{ $name }} = {{ toJson $value }}
+{{- end }}
+{{- end }}
+
+{{/* Fields of every pod. */}}
+{{- define "annulus.pod" -}}
+# A service whose name starts with annulus would inject variables that look like settings.
+enableServiceLinks: false
+securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- with .Values.nodeSelector }}
+nodeSelector: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* Fields of every container. */}}
+{{- define "annulus.container" -}}
+image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+securityContext: {{- toYaml .Values.securityContext | nindent 2 }}
+{{- end }}
+
+{{/* What the command-line tools need to connect. A node reads its password from the same variable. */}}
+{{- define "annulus.clientEnv" -}}
+- name: ANNULUS_REQUIREPASS
+  valueFrom:
+    secretKeyRef:
+      name: {{ include "annulus.secretName" . | quote }}
+      key: requirepass
+{{- if include "annulus.tlsOnly" . }}
+- name: ANNULUS_CLI_SNI
+  value: {{ include "annulus.serverName" . | quote }}
+- name: ANNULUS_CLI_CACERT
+  value: /etc/annulus-tls/ca.crt
+- name: ANNULUS_CLI_CERT
+  value: /etc/annulus-tls/tls.crt
+- name: ANNULUS_CLI_KEY
+  value: /etc/annulus-tls/tls.key
+{{- end }}
+{{- end }}
+
+{{- define "annulus.tlsMount" -}}
+{{- if .Values.tls.enabled -}}
+- name: tls
+  mountPath: /etc/annulus-tls
+  readOnly: true
+{{- end }}
+{{- end }}
+
+{{- define "annulus.tlsVolume" -}}
+{{- if .Values.tls.enabled -}}
+- name: tls
+  secret:
+    secretName: {{ required "tls.enabled needs tls.existingSecret" .Values.tls.existingSecret | quote }}
+    defaultMode: 288  # 0440
+{{- end }}
+{{- end }}

@@ -1,0 +1,140 @@
+{{- $name := include "annulus.name" . }}
+{{- $selector := include "annulus.selector" (list . "node") }}
+{{- $scheme := ternary "HTTP" "HTTPS" (empty (include "annulus.tlsOnly" .)) }}
+{{- $replicas := .Values.replicaCount }}
+{{- if .Values.scaler.enabled }}
+{{- /* An upgrade must not remove the nodes that the scaler has added. */}}
+{{- $replicas = dig "spec" "replicas" $replicas (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
+{{- end -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: {{- include "annulus.labels" (list . "node") | nindent 4 }}
+spec:
+  serviceName: {{ $name }}-nodes
+  replicas: {{ int $replicas }}
+  # The first node is not ready until the others have joined.
+  podManagementPolicy: Parallel
+  # Time for hinted handoff before a rolling update restarts the next pod.
+  minReadySeconds: 15
+  selector:
+    matchLabels: {{- $selector | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- merge (fromYaml $selector) .Values.podLabels | toYaml | nindent 8 }}
+      annotations: {{- merge (dict "checksum/settings" (include "annulus.settings" . | sha256sum)) .Values.podAnnotations | toYaml | nindent 8 }}
+    spec:
+      {{- include "annulus.pod" . | nindent 6 }}
+      automountServiceAccountToken: false
+      # preStop takes 5 seconds, and a graceful stop at most 8.
+      terminationGracePeriodSeconds: 30
+      {{- with .Values.priorityClassName }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (fromYaml $selector)) }}
+      affinity:
+        podAntiAffinity:
+          {{- if eq .Values.antiAffinity "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution: {{- list $term | toYaml | nindent 12 }}
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm: {{- toYaml $term | nindent 16 }}
+          {{- end }}
+      containers:
+        - name: annulus
+          {{- include "annulus.container" . | nindent 10 }}
+          command: [annulus-start, --config, /etc/annulus/annulus.toml]
+          env:
+            - name: POD_IP
+              valueFrom:
+                fieldRef:
+                  fieldPath: status.podIP
+            - name: BOOTSTRAP_HOST
+              value: {{ $name }}-0
+            - name: BOOTSTRAP_NODES
+              valueFrom:
+                configMapKeyRef:
+                  name: {{ $name }}
+                  key: bootstrap-nodes
+            - name: CLUSTER_CLIENTS
+              value: {{ $name }}:6379
+            - name: ANNULUS_JOIN
+              value: {{ $name }}-nodes:16379
+            {{- include "annulus.clientEnv" . | nindent 12 }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          ports:
+            - name: clients
+              containerPort: 6379
+            - name: http
+              containerPort: 8379
+            - name: peers
+              containerPort: 16379
+          # The first pod may spend some seconds looking for an existing cluster before it listens.
+          startupProbe:
+            httpGet:
+              path: /live
+              port: http
+              scheme: {{ $scheme }}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 60
+          # Not /health: nodes that wait for each other would be restarted.
+          livenessProbe:
+            httpGet:
+              path: /live
+              port: http
+              scheme: {{ $scheme }}
+            periodSeconds: 10
+            timeoutSeconds: 5
+          readinessProbe:
+            httpGet:
+              path: /health
+              port: http
+              scheme: {{ $scheme }}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          lifecycle:
+            preStop:
+              exec:
+                # Wait until the service no longer routes to this pod.
+                command: [sleep, "5"]
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - name: data
+              mountPath: /data
+            - name: settings
+              mountPath: /etc/annulus
+              readOnly: true
+            - name: auth
+              mountPath: /etc/annulus-auth
+              readOnly: true
+            {{- include "annulus.tlsMount" . | nindent 12 }}
+      volumes:
+        - name: settings
+          configMap:
+            name: {{ $name }}
+        - name: auth
+          secret:
+            secretName: {{ include "annulus.secretName" . | quote }}
+            defaultMode: 288  # 0440
+        {{- include "annulus.tlsVolume" . | nindent 8 }}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.persistence.size }}
