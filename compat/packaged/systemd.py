@@ -13,14 +13,14 @@ from packaged.pods import BRIDGE_ADDRESS
 from packaged.tools import PATH, WAIT_SECONDS, contains, debian, eventually, overlay, run, run_steps
 
 PASSWORD, SECRET = "password", "0123456789abcdef"
-# The commands of docs/install.md.
+# The set-up of docs/install.md. debootstrap writes no /etc/hosts.
 CONFIGURE = f"""
 cd /etc/annulus
 echo {PASSWORD} > password; echo {SECRET} > cluster-secret
 chown root:annulus password cluster-secret; chmod 640 password cluster-secret
 sed -i -e 's/^#\\(.*-file\\)/\\1/' -e 's/^listen = .*/listen = "{BRIDGE_ADDRESS}:6379,localhost:6379"/' annulus.toml
 echo 'join = "first:16379"' >> annulus.toml
-echo '{BRIDGE_ADDRESS} first' >> /etc/hosts
+printf '127.0.0.1 localhost\\n{BRIDGE_ADDRESS} first\\n' > /etc/hosts
 """
 
 

@@ -90,6 +90,7 @@ def debian(name: str, *packages: str) -> pathlib.Path:
     place, mark = TARGET / name, TARGET / f"{name}.installed"
     if not mark.exists():
         shutil.rmtree(place, ignore_errors=True)
-        run("unshare", "--mount", "debootstrap", "--variant=minbase", *(f"--include={package}" for package in packages), "bookworm", place)
+        included = [f"--include={','.join(packages)}"] if packages else []
+        run("unshare", "--mount", "debootstrap", "--variant=minbase", *included, "bookworm", place)
         mark.touch()
     return place
