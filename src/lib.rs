@@ -21,6 +21,7 @@
 //! | `storage` | `wal`, `memtable`, `table`, `manifest`, `compaction`, `engine` | the LSM engine; it does not use `model` |
 //! | `resp` | | request scanner and reply writer |
 //! | `script` | | the Lua sandbox |
+//! | `commit` | | a macro that finds the commit for `annulus --version` |
 //! | `kv` | `wire`, `ledger`, `clock` | messages between nodes, node metadata, time |
 //! | | `replica`, `hints`, `peer` | local records and key locks, hinted handoff storage, connections between nodes |
 //! | | `gossip`, `repair`, `topology` | failure detection; anti-entropy, rebalancing, tombstone GC; ring agreement |

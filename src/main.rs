@@ -45,6 +45,8 @@ fn main() -> ExitCode {
         Some(("salvage", flags)) => salvage(flags),
         Some(("snapshot", flags)) => snapshot(flags),
         Some(("recover", flags)) => recover(flags),
+        Some(("completions", flags)) => annulus::cli::print_completions(command(), flags),
+        Some(("man", flags)) => annulus::cli::write_man_pages(command(), flags).unwrap_or_else(|error| fail(&error)),
         // Without a subcommand, clap has already printed the help.
         _ => ExitCode::from(2),
     }
@@ -90,7 +92,7 @@ fn command() -> Command {
         .about("Create a verified snapshot of a stopped node's data directory; for a running node, use SNAPSHOT")
         .args([data.clone(), to.help("Destination directory; it must be empty or not exist")]);
     Command::new("annulus")
-        .version(env!("CARGO_PKG_VERSION"))
+        .version(annulus_commit::version!())
         .about(ABOUT)
         .after_help(FIRST_STEPS)
         .arg_required_else_help(true)
@@ -108,6 +110,7 @@ fn command() -> Command {
             salvage,
             snapshot,
         ])
+        .subcommands(annulus::cli::reference_commands())
 }
 
 fn local_command() -> Command {

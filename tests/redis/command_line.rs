@@ -152,7 +152,7 @@ fn every_setting_is_printed_and_explained() {
         assert!(help.contains(&format!("--{name} ")), "{name}: {help}");
     }
     let (code, version) = annulus(&["--version"]);
-    assert_eq!((code, version.trim()), (Some(0), concat!("annulus ", env!("CARGO_PKG_VERSION"))));
+    assert!(code == Some(0) && version.starts_with(concat!("annulus ", env!("CARGO_PKG_VERSION"), " (")), "{version}");
 }
 
 #[test]

@@ -17,7 +17,7 @@ const KV: Layers = &[
 ];
 const ROOT: Layers =
     &[&["session"], &["status"], &["command"], &["server"], &["config"], &["node"], &["cli"], &["main", "allocator"]];
-const UNLAYERED_CRATES: &[&str] = &["base", "env", "storage", "resp", "script"];
+const UNLAYERED_CRATES: &[&str] = &["base", "env", "storage", "resp", "script", "commit"];
 
 /// Returns the layers of the crate that `path` is in, and the file's top-level module.
 fn locate(path: &str) -> Option<(Layers, &str)> {
