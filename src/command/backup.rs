@@ -108,7 +108,7 @@ fn plan_read(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 }
 
 fn put_page(page: &BackupPage, slew: ClockSlew, reply: &mut Reply<'_>) -> std::result::Result<(), Failure> {
-    reply.array(2);
+    reply.array(3);
     reply.bulk(page.next.as_deref().unwrap_or_default());
     reply.array(page.items.len());
     let mut encoded = Vec::new();
@@ -130,6 +130,7 @@ fn put_page(page: &BackupPage, slew: ClockSlew, reply: &mut Reply<'_>) -> std::r
         reply.integer(i64::from(is_last));
         reply.bulk(bytes);
     }
+    reply.integer(page.keys_with_siblings as i64);
     Ok(())
 }
 

@@ -88,7 +88,8 @@ fn start(node: &Server) -> String {
 }
 
 fn read(client: &mut Connection, token: &str, cursor: &[u8]) -> redis::RedisResult<(Vec<u8>, Vec<Item>)> {
-    redis::cmd("BACKUP").arg("READ").arg(token).arg(0).arg(16383).arg(cursor).query(client)
+    let page = redis::cmd("BACKUP").arg("READ").arg(token).arg(0).arg(16383).arg(cursor).query(client);
+    page.map(|(next, items, _): (_, _, i64)| (next, items))
 }
 
 /// The expiry and encoded value of each key read so far.

@@ -89,7 +89,7 @@ async fn read(host: &Host, token: &[u8], shape: ClusterShape, rng: &mut Rng) -> 
                 failures = Some(failures + 1).filter(|failures| *failures < 5)?;
                 continue;
             };
-            let [RespValue::Bulk(next), RespValue::Array(items)] = &reply[..] else { panic!("{reply:?}") };
+            let [RespValue::Bulk(next), RespValue::Array(items), _] = &reply[..] else { panic!("{reply:?}") };
             for item in items {
                 let RespValue::Array(item) = item else { panic!("{item:?}") };
                 let [_, _, RespValue::Bulk(key), .., RespValue::Bulk(value)] = &item[..] else { panic!("{item:?}") };

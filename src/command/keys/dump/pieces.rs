@@ -2,7 +2,7 @@
 //! pieces concatenate to one value.
 //!
 //! The bytes depend only on the elements, not on how a replica has divided them into chunks, and a local change of the
-//! collection changes them only locally. Incremental backups rely on both.
+//! collection changes them only locally, except for XDEL. Incremental backups rely on both.
 
 use annulus_base::types::ValueKind;
 use annulus_kv::coordinator::{LargeSource, Piece};

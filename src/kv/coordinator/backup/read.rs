@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Database, NodeNumber, PartitionId, SLOTS, Slot, ValueKind};
-use annulus_model::causality::{Record, RecordView};
+use annulus_model::causality::{Record, RecordView, Version};
 use annulus_model::collection::{has_chunks, key_expiry, without_expired};
 use annulus_model::ring::Topology;
 use futures_util::future::join_all;
@@ -30,6 +30,8 @@ const ITEM_OVERHEAD: usize = 64;
 const PAGE_TIME: Duration = Duration::from_millis(500);
 /// How often all nodes of a snapshot hear that it is in use.
 const KEEP_INTERVAL_MS: u64 = 30_000;
+/// How often one large value may start again.
+const MAX_RESTARTS: usize = 8;
 
 /// A key, or a piece of one.
 #[derive(Debug)]
@@ -69,6 +71,8 @@ pub struct BackupPage {
     pub items: Vec<BackupItem>,
     /// The cursor of the next page, unless the range is finished.
     pub next: Option<Vec<u8>>,
+    /// The number of its keys that have further concurrent values, which are left out.
+    pub keys_with_siblings: usize,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -77,6 +81,8 @@ struct Cursor {
     from: Vec<u8>,
     /// Set in the middle of that key's value.
     large: Option<LargeCursor>,
+    /// The nodes that have failed to supply that value, in order. They are chosen last.
+    failed: Vec<NodeNumber>,
     /// When all nodes last heard that the snapshot is in use.
     kept_ms: u64,
 }
@@ -109,6 +115,7 @@ struct Reader<'a> {
     absent: BTreeMap<NodeNumber, Absence>,
     cursor: Cursor,
     items: Vec<BackupItem>,
+    keys_with_siblings: usize,
     bytes: usize,
     deadline: Instant,
 }
@@ -138,7 +145,7 @@ impl Coordinator {
             self.keep_snapshot(token);
         }
         let (me, deadline) = (self.own_number(), Instant::now() + PAGE_TIME);
-        let (topology, absent, items, bytes) = Default::default();
+        let (topology, absent, items, keys_with_siblings, bytes) = Default::default();
         let mut reader = Reader {
             coordinator: self,
             token,
@@ -149,6 +156,7 @@ impl Coordinator {
             absent,
             cursor,
             items,
+            keys_with_siblings,
             bytes,
             deadline,
         };
@@ -160,11 +168,12 @@ impl Coordinator {
                 false => reader.read_records(&end).await?,
             }
             if reader.cursor.from >= end {
-                return Ok(BackupPage { items: reader.items, next: None });
+                return Ok(reader.into_page(None));
             }
             // A failed node must be replaced within this request, because the next one would choose it again.
             if reader.is_full() && reader.absent.len() == failed_before {
-                return Ok(BackupPage { items: reader.items, next: Some(encode(&reader.cursor)) });
+                let next = encode(&reader.cursor);
+                return Ok(reader.into_page(Some(next)));
             }
         }
     }
@@ -178,6 +187,10 @@ fn slot_key(slot: u16) -> Vec<u8> {
 type Copies = Vec<(NodeNumber, Blob)>;
 
 impl Reader<'_> {
+    fn into_page(self, next: Option<Vec<u8>>) -> BackupPage {
+        BackupPage { items: self.items, next, keys_with_siblings: self.keys_with_siblings }
+    }
+
     fn is_full(&self) -> bool {
         self.bytes >= PAGE_BYTES || Instant::now() >= self.deadline
     }
@@ -256,7 +269,8 @@ impl Reader<'_> {
             return Err(self.shortfall(&holders, needed));
         }
         let is_away = |node| self.coordinator.cluster().is_some_and(|cluster| !cluster.is_responsive(node));
-        chosen.sort_by_key(|&node| (node != self.me, is_away(node), !topology.in_same_dc(self.me, node), node));
+        let distance = |node| (node != self.me, is_away(node), !topology.in_same_dc(self.me, node), node);
+        chosen.sort_by_key(|&node| (self.cursor.failed.iter().rposition(|failed| *failed == node), distance(node)));
         chosen.truncate(needed);
         Ok(chosen)
     }
@@ -312,6 +326,8 @@ impl Reader<'_> {
         let merged = merge_records(copies.iter().map(|(_, record)| record))?;
         let (merged, own_ms) = (merged.as_ref().map(Record::view).unwrap_or_default(), self.now.own_ms());
         let Some(winner) = merged.winner(own_ms) else { return Ok(None) };
+        let is_live = |version: &Version<'_>| version.expiry.is_none_or(|expiry| expiry > own_ms);
+        self.keys_with_siblings += usize::from(merged.values().filter(is_live).count() > 1);
         let is_hash = winner.kind == ValueKind::Hash;
         let expiry = if is_hash { key_expiry(winner.payload, winner.expiry) } else { winner.expiry };
         let expiry = expiry.map(|expiry| self.now.slew.to_wall_ms(expiry));
@@ -338,7 +354,12 @@ impl Reader<'_> {
                 Ok(BackupResponse::Piece(bytes, next)) => (bytes.0, next),
                 response => {
                     self.give_up(large.node, response);
-                    return Ok(());
+                    self.cursor.failed.push(large.node);
+                    if self.cursor.failed.len() <= MAX_RESTARTS {
+                        return Ok(());
+                    }
+                    let reason = self.shortfall(&[large.node], 0);
+                    return Err(Failure::Refused(format!("no replica can supply a large value: {reason}").into()));
                 }
             };
             let offset = large.offset.saturating_add(bytes.len() as u64);
@@ -349,8 +370,11 @@ impl Reader<'_> {
             )?;
             match next {
                 Some(next) => self.cursor.large = Some(LargeCursor { offset, position: next.0.to_vec(), ..large }),
-                // The smallest key after this one.
-                None => self.cursor.from.push(0),
+                None => {
+                    // The smallest key after this one.
+                    self.cursor.from.push(0);
+                    self.cursor.failed.clear();
+                }
             }
             if self.is_full() {
                 break;

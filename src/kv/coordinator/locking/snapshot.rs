@@ -20,7 +20,7 @@ use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, Sequence};
 
 /// Clients wait while the nodes open their views, for this fraction of the request timeout at most.
 const OPEN_DIVISOR: u32 = 4;
-/// How often a node looks whether it has the lock, and whether the nodes that it waits for are alive.
+/// How often a node checks whether it has the lock, and whether the nodes that it waits for are alive.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The pause after a failed attempt, in which clients get their turn.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
