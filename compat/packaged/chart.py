@@ -4,7 +4,6 @@ import json
 import pathlib
 import re
 import shutil
-import tomllib
 
 import kubernetes_validate
 import yaml
@@ -49,6 +48,7 @@ REFUSED = [
     ({"tls": {"enabled": True}}, "tls.existingSecret"),
     ({"backup": {"enabled": True}}, "either backup.existingClaim or backup.s3.url"),
     ({"scaler": {"enabled": True, "minNodes": 10}}, "greater than scaler.maxNodes"),
+    ({"replicaCount": 1, "scaler": {"enabled": True}}, "replicaCount of 2 or more"),
 ]
 
 
@@ -99,9 +99,9 @@ def wrong_values_are_refused_by_name() -> None:
 
 def settings_arrive_and_only_they_restart_pods() -> None:
     """Scaling leaves the pod template as it is."""
-    settings = tomllib.loads(only(render(EVERYTHING), "ConfigMap")["data"]["annulus.toml"])
-    for name, value in EVERYTHING["settings"].items():
-        expect(settings[name], value, name)
+    (container,) = only(render(EVERYTHING), "StatefulSet")["spec"]["template"]["spec"]["containers"]
+    for flag in ("--cluster-mode=false", "--keys-reply-max=5000000", "--timeout=0", '--zone=a "b" & ü'):
+        expect(flag in container["command"], True, flag)
     usual, scaled, changed = (only(render(values), "StatefulSet")["spec"]["template"] for values in ({}, {"replicaCount": 5}, {"settings": {"timeout": 9}}))
     expect((usual == scaled, usual == changed), (True, False), "whether the templates are equal")
 

@@ -32,7 +32,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- if and .Values.tls.enabled (not .Values.tls.acceptPlain) }}true{{ end -}}
 {{- end }}
 
-{{/* The nodes' configuration file. */}}
+{{/* The nodes' flags. From a shared file, a pod that is not updated yet would read new settings when it restarts. */}}
 {{- define "annulus.settings" -}}
 {{- $own := dict "cluster-secret-file" "/etc/annulus-auth/cluster-secret" "cluster-secret-previous-file" "/etc/annulus-auth/cluster-secret-previous" }}
 {{- if .Values.tls.enabled }}
@@ -46,6 +46,9 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- if gt (int .Values.scaler.minNodes) (int .Values.scaler.maxNodes) }}
 {{- fail "scaler.minNodes is greater than scaler.maxNodes" }}
 {{- end }}
+{{- if lt (int .Values.replicaCount) 2 }}
+{{- fail "the scaler needs a replicaCount of 2 or more: a first pod that bootstraps alone could start a second cluster after losing its volume" }}
+{{- end }}
 {{- $own = merge $own (dict "autoscale" "on" "autoscale-victim" "highest" "autoscale-min" .Values.scaler.minNodes "autoscale-max" .Values.scaler.maxNodes) }}
 {{- end }}
 {{- $reserved := list "found" "join" "name" "data" "listen" "peer-listen" "http-listen" "announce-host" "announce-port" "announce-peer-port" }}
@@ -57,7 +60,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 {{- end }}
 {{- range $name, $value := merge $own .Values.settings }}
-{{ $name }} = {{ toJson $value }}
+- {{ printf "--%s=%v" $name (ternary $value (toJson $value) (kindIs "string" $value)) | quote }}
 {{- end }}
 {{- end }}
 

@@ -4,7 +4,6 @@ metadata:
   name: {{ include "annulus.name" . }}
   labels: {{- include "annulus.labels" (list . "node") | nindent 4 }}
 data:
-  annulus.toml: {{ include "annulus.settings" . | trim | quote }}
   # Not in the pod template, where a change would restart all nodes.
   bootstrap-nodes: {{ .Values.replicaCount | int | quote }}
   {{- if .Values.scaler.enabled }}

@@ -23,7 +23,9 @@ spec:
   template:
     metadata:
       labels: {{- merge (fromYaml $selector) .Values.podLabels | toYaml | nindent 8 }}
-      annotations: {{- merge (dict "checksum/settings" (include "annulus.settings" . | sha256sum)) .Values.podAnnotations | toYaml | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
     spec:
       {{- include "annulus.pod" . | nindent 6 }}
       automountServiceAccountToken: false
@@ -48,7 +50,9 @@ spec:
       containers:
         - name: annulus
           {{- include "annulus.container" . | nindent 10 }}
-          command: [annulus-start, --config, /etc/annulus/annulus.toml]
+          command:
+            - annulus-start
+            {{- include "annulus.settings" . | trim | nindent 12 }}
           env:
             - name: POD_IP
               valueFrom:
@@ -109,17 +113,11 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /data
-            - name: settings
-              mountPath: /etc/annulus
-              readOnly: true
             - name: auth
               mountPath: /etc/annulus-auth
               readOnly: true
             {{- include "annulus.tlsMount" . | nindent 12 }}
       volumes:
-        - name: settings
-          configMap:
-            name: {{ $name }}
         - name: auth
           secret:
             secretName: {{ include "annulus.secretName" . | quote }}
