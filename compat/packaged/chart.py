@@ -100,7 +100,7 @@ def wrong_values_are_refused_by_name() -> None:
 def settings_arrive_and_only_they_restart_pods() -> None:
     """Scaling leaves the pod template as it is."""
     (container,) = only(render(EVERYTHING), "StatefulSet")["spec"]["template"]["spec"]["containers"]
-    for flag in ("--cluster-mode=false", "--keys-reply-max=5000000", "--timeout=0", '--zone=a "b" & ü'):
+    for flag in ("--cluster-mode=no", "--keys-reply-max=5000000", "--timeout=0", '--zone=a "b" & ü'):
         expect(flag in container["command"], True, flag)
     usual, scaled, changed = (only(render(values), "StatefulSet")["spec"]["template"] for values in ({}, {"replicaCount": 5}, {"settings": {"timeout": 9}}))
     expect((usual == scaled, usual == changed), (True, False), "whether the templates are equal")

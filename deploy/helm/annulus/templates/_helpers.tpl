@@ -60,7 +60,9 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 {{- end }}
 {{- range $name, $value := merge $own .Values.settings }}
-- {{ printf "--%s=%v" $name (ternary $value (toJson $value) (kindIs "string" $value)) | quote }}
+{{- /* YAML reads yes and no as booleans. */}}
+{{- $text := ternary $value (toJson $value | replace "true" "yes" | replace "false" "no") (kindIs "string" $value) }}
+- {{ printf "--%s=%s" $name $text | quote }}
 {{- end }}
 {{- end }}
 
