@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 
 use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::ExternalFuture;
-use annulus_kv::topology::MoveHistory;
+use annulus_kv::topology::{MetadataListener, MetadataUpdate, MoveHistory};
 use annulus_model::ring::TopologyChange;
 
 use crate::command::keys::encoding::EncodingLimits;
@@ -40,6 +40,13 @@ pub(crate) trait Admin: Send + Sync {
     /// Proposes `changes` to the cluster in order, starting when the result is awaited. Completes once all are in
     /// effect.
     fn propose_changes(&self, changes: Vec<TopologyChange>) -> ExternalFuture;
+    /// Applies `update` atomically to the cluster-wide metadata, starting when the result is awaited. Completes once
+    /// the change is durable and every responsive member has run its listeners. Fails during a rolling upgrade from a
+    /// release without metadata. Also works on a standalone node.
+    fn update_metadata(&self, update: MetadataUpdate) -> ExternalFuture;
+    /// Calls `listener` with the cluster-wide metadata at once, and again whenever it changes. Register it at startup,
+    /// before clients are served.
+    fn watch_metadata(&self, listener: MetadataListener);
     /// Returns the partition moves that this node has observed.
     fn move_history(&self) -> MoveHistory;
     /// Returns the time in milliseconds up to which the local replica of `partition` is known to be in sync with all others,

@@ -17,7 +17,7 @@ use annulus_kv::hints::HintStore;
 use annulus_kv::peer::Peers;
 use annulus_kv::repair::AntiEntropyStats;
 use annulus_kv::replica::Replica;
-use annulus_kv::topology::{Agreement, MoveHistory};
+use annulus_kv::topology::{Agreement, MetadataListener, MetadataUpdate, MoveHistory};
 use annulus_model::ring;
 use annulus_storage::Options;
 use parking_lot::{Mutex, RwLock};
@@ -287,7 +287,25 @@ impl Admin for NodeAdmin {
     }
 
     fn propose_changes(&self, changes: Vec<ring::TopologyChange>) -> ExternalFuture {
-        members::propose_all(Arc::clone(&self.agreement), changes)
+        let (agreement, gossip) = (Arc::clone(&self.agreement), Arc::clone(&self.gossip));
+        Box::pin(async move {
+            if changes.iter().any(ring::TopologyChange::needs_metadata_format) {
+                agreement.require_metadata_format(&gossip).await?;
+            }
+            members::propose_all(agreement, changes).await
+        })
+    }
+
+    fn update_metadata(&self, update: MetadataUpdate) -> ExternalFuture {
+        let (agreement, gossip) = (Arc::clone(&self.agreement), Arc::clone(&self.gossip));
+        Box::pin(async move {
+            agreement.require_metadata_format(&gossip).await?;
+            agreement.update_metadata(update).await
+        })
+    }
+
+    fn watch_metadata(&self, listener: MetadataListener) {
+        self.agreement.watch_metadata(listener);
     }
 
     fn move_history(&self) -> MoveHistory {

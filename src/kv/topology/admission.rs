@@ -8,6 +8,7 @@
 //! | | otherwise | waits, and gets the reason |
 //! | is new | all members can move partitions, and it is reachable | becomes a member, and gets partitions later |
 //! | | some members cannot, or have not announced it | waits |
+//! | | its release cannot read the topology | waits |
 //! | asks a standalone node | that node can become part of a cluster | becomes a member, and the standalone node restarts |
 //!
 //! A replaced member that starts again on its data takes its place back if its replacement is down
@@ -61,6 +62,13 @@ impl Agreement {
             return self.handle_rejoin(request);
         }
         let copies_pages = self.paging_candidates.lock().contains(&candidate.id);
+        // The releases that cannot read such a topology are those that do not announce paged copies.
+        if topology.needs_metadata_format() && !copies_pages {
+            return JoinResponse::Later(
+                "an upgrade of this node: its release cannot read the cluster's users, settings or replication factor"
+                    .into(),
+            );
+        }
         let is_replicable = |()| if copies_pages { Ok(true) } else { self.adopter.is_replicable() };
         match self.adopter.standalone_status().map(|can_grow| can_grow.and_then(is_replicable)) {
             Some(Err(reason)) => {

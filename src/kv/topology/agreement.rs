@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::ledger::{Cause, Facts, Ledger, SuspectData, TopologyValue};
 use crate::peer::{CallContext, Peers};
+use crate::topology::metadata::MetadataListeners;
 use crate::topology::{CurrentTopology, Error, TopologyRequest, TopologyResponse};
 
 /// Delay before retrying when the pool's queue is full.
@@ -100,6 +101,7 @@ pub struct Agreement {
     pub(super) is_behind: Notify,
     // The last candidates that have announced support for paged copies.
     pub(super) paging_candidates: Mutex<VecDeque<NodeId>>,
+    pub(super) metadata_listeners: Arc<Mutex<MetadataListeners>>,
 }
 
 impl Agreement {
@@ -113,6 +115,7 @@ impl Agreement {
         let value = state.topology.as_ref().ok_or(Error::Mismatch("missing"))?;
         let topology = decode_checked(value.epoch, &value.bytes, &state)?;
         adopter.adopt(&topology).map_err(Error::NotAdopted)?;
+        let metadata_listeners = Arc::new(Mutex::new(MetadataListeners::new(Arc::clone(&topology))));
         let current = Arc::new(CurrentTopology::new(topology, PaxosValue::new(&value.bytes)?));
         Ok(Agreement {
             me: state.node_id,
@@ -127,6 +130,7 @@ impl Agreement {
             adopting: tokio::sync::Mutex::default(),
             ahead_node: Mutex::default(),
             paging_candidates: Mutex::default(),
+            metadata_listeners,
             received: Mutex::default(),
             is_behind: Notify::new(),
         })
@@ -216,6 +220,7 @@ impl Agreement {
         let stale = topology.newly_assigned(&known, ledger.facts().node_number);
         let was_dropped = topology.recovery_dropped(&known, self.me);
         let (next, value) = (Arc::clone(&topology), decided.value.clone());
+        let listeners = Arc::clone(&self.metadata_listeners);
         let adopted = on_pool(&self.env.pool, move || {
             let value = TopologyValue { epoch: next.epoch(), bytes: value.bytes().to_vec() };
             ledger.update(|state| {
@@ -225,7 +230,7 @@ impl Agreement {
                     state.suspect_data = Some(SuspectData { cause: Cause::GivenUp, wall_ms: now_ms });
                 }
             })?;
-            adopter.adopt(&next).map_err(Error::NotAdopted)
+            adopter.adopt(&next).map(|()| listeners.lock().notify(next)).map_err(Error::NotAdopted)
         });
         adopted.await??;
         tracing::info!(epoch = topology.epoch().0, members = topology.members().len(), "adopted a new topology");

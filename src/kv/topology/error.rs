@@ -4,6 +4,7 @@ use annulus_model::paxos::ValueTooLong;
 use annulus_model::ring::{ChangeError, TopologyDecodeError};
 
 use crate::ledger;
+use crate::replica::Failure;
 
 /// What an operator can do without a majority of the voters.
 const REMEDY: &str = "start the nodes that `annulus status` shows as down or, if they are permanently lost, stop one \
@@ -56,4 +57,16 @@ pub enum Error {
     /// The pool has shut down because the node is stopping.
     #[error("the node is stopping")]
     Stopping,
+}
+
+/// Once the voters have been asked, the outcome is unknown, which is reported to the client as a timeout.
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        use Error::{Ledger, Mismatch, NoMajority, NotAdopted, NotProposed, Refused, Stopping, TooLarge, Unreadable};
+        let report = error.to_string().into();
+        match error {
+            NotProposed { .. } | Refused(_) | TooLarge(_) | Unreadable(_) | Mismatch(_) => Failure::Unavailable(report),
+            NoMajority { .. } | Ledger(_) | NotAdopted(_) | Stopping => Failure::TimedOut(report),
+        }
+    }
 }

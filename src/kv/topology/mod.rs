@@ -5,7 +5,7 @@
 //!
 //! - `current.rs`: the shared value. `message.rs`: the messages. `agreement.rs`: voting and adoption.
 //! - `propose.rs`: proposing a change. `open_rounds.rs`: finishing abandoned rounds. `follow.rs`: catching up with the
-//!   others.
+//!   others. `metadata.rs`: changing and observing the cluster-wide metadata.
 //! - `controller.rs`: the controller, which proposes changes by itself. `scaling/`: how many nodes there should be.
 //!   `move_history.rs`: the log of observed moves.
 //! - `candidates.rs`, `bootstrap.rs`, `join.rs`, `admission.rs`: how a candidate becomes a member.
@@ -31,6 +31,7 @@ mod error;
 mod follow;
 mod join;
 mod message;
+mod metadata;
 mod move_history;
 mod open_rounds;
 mod propose;
@@ -46,6 +47,7 @@ pub use current::CurrentTopology;
 pub use error::Error;
 pub use join::{JoinError, JoinState, join};
 pub use message::{JoinGrant, JoinRequest, JoinResponse, TOPOLOGY_TOPIC, TopologyRequest, TopologyResponse};
+pub use metadata::{MetadataListener, MetadataUpdate};
 pub use move_history::{FinishedMove, MoveHistory, ObservedMove};
 
 pub use scaling::{

@@ -27,8 +27,8 @@ use crate::peer::{
     ResponseFuture, ServiceResponse,
 };
 use crate::topology::{
-    Agreement, AgreementParts, Error, JoinRequest, JoinResponse, JoinState, PendingBootstrap, TOPOLOGY_TOPIC,
-    TopologyAdopter, TopologyRequest, TopologyResponse, join,
+    Agreement, AgreementParts, Error, JoinRequest, JoinResponse, JoinState, MetadataUpdate, PendingBootstrap,
+    TOPOLOGY_TOPIC, TopologyAdopter, TopologyRequest, TopologyResponse, join,
 };
 use crate::wire::PeerRequest as WireRequest;
 
@@ -488,6 +488,79 @@ fn invalid_change_is_rejected_at_once() {
         let members = cluster(&net).await;
         assert!(matches!(members[0].propose(&weight(9, 1)).await, Err(Error::Refused(_))));
         assert_eq!(members[0].epoch(), 1);
+    });
+}
+
+/// Appends `letter` to the value of the key `log`.
+fn append(letter: u8) -> MetadataUpdate {
+    Box::new(move |metadata| {
+        metadata.entry(b"log".to_vec()).or_default().push(letter);
+        Ok(())
+    })
+}
+
+/// Returns the values of the key `log` that a listener on `member` sees from now on.
+fn watch_log(member: &TestMember) -> Arc<Mutex<Vec<Vec<u8>>>> {
+    let seen = Arc::<Mutex<Vec<Vec<u8>>>>::default();
+    let log = Arc::clone(&seen);
+    member.agreement.watch_metadata(Box::new(move |metadata| {
+        log.lock().push(metadata.get(&b"log"[..]).cloned().unwrap_or_default());
+    }));
+    seen
+}
+
+#[test]
+fn metadata_updates_are_serialised_and_applied_everywhere_before_the_reply() {
+    run(async {
+        let net = SimNet::default();
+        let mut members = cluster(&net).await;
+        let seen: Vec<_> = members.iter().map(watch_log).collect();
+        members[0].propose(&weight(1, 7)).await.unwrap();
+        members[0].agreement.update_metadata(append(b'a')).await.unwrap();
+        seen.iter().for_each(|seen| assert_eq!(*seen.lock(), [&b""[..], b"a"]));
+        let update = |index: usize, letter| members[index].agreement.update_metadata(append(letter));
+        let (b, c, d) = tokio::join!(update(0, b'b'), update(1, b'c'), update(2, b'd'));
+        assert!(b.is_ok() && c.is_ok() && d.is_ok());
+        let log = seen[0].lock().last().unwrap().clone();
+        assert!(b"abcd".iter().all(|letter| log.contains(letter)), "{log:?}");
+        assert!(seen.iter().all(|seen| seen.lock().last() == Some(&log)));
+        let disk = members.pop().unwrap().stop().await;
+        assert_eq!(*watch_log(&start(3, &SimNet::default(), disk).await).lock(), [log], "it is durable");
+    });
+}
+
+#[test]
+fn metadata_update_on_a_stale_member_sees_the_latest_value() {
+    run(async {
+        let net = SimNet::default();
+        let mut members = cluster(&net).await;
+        let disk = members.pop().unwrap().stop().await;
+        members[0].agreement.update_metadata(append(b'a')).await.unwrap();
+        let stale = start(3, &net, disk).await;
+        wait_until(|| stale.agreement.check_majority().is_ok()).await;
+        assert_eq!(stale.epoch(), 1);
+        let clear: MetadataUpdate = Box::new(|metadata| {
+            metadata.clear();
+            Ok(())
+        });
+        stale.agreement.update_metadata(clear).await.unwrap();
+        assert!(members[0].agreement.current().topology().metadata().is_empty());
+    });
+}
+
+#[test]
+fn older_release_cannot_join_a_cluster_with_metadata() {
+    run(async {
+        let net = SimNet::default();
+        let members = cluster(&net).await;
+        let agreement = &members[0].agreement;
+        agreement.update_metadata(append(b'a')).await.unwrap();
+        let _listener = net.listen(candidate(4).peer).await.unwrap();
+        let answer = agreement.handle_join(&join_request(4)).await;
+        assert!(matches!(&answer, JoinResponse::Later(text) if text.contains("upgrade")), "{answer:?}");
+        agreement.handle(id(4), TopologyRequest::CopiesPages).await.unwrap();
+        let JoinResponse::Accepted(grant) = agreement.handle_join(&join_request(4)).await else { panic!("refused") };
+        assert_eq!(Topology::decode(grant.topology.value.bytes()).unwrap().metadata().len(), 1);
     });
 }
 

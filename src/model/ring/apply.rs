@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, PartitionLayout};
 
+use crate::ring::metadata::SharedMetadata;
 use crate::ring::moves::with_since;
 use crate::ring::plan::{PlannedList, order_in_runs, plan};
 use crate::ring::{
@@ -48,6 +49,7 @@ impl Topology {
             voters: Vec::new(),
             partitions: vec![empty; usize::from(layout.partitions())],
             flushes: BTreeMap::new(),
+            metadata: SharedMetadata::default(),
         };
         for candidate in candidates {
             if topology.is_member(candidate.id) {
@@ -91,6 +93,7 @@ impl Topology {
             TopologyChange::Gone(id) => next.remove_member(*id)?,
             TopologyChange::Replaced { lost, by } => next.replace(*lost, by)?,
             TopologyChange::Reinstated { member, replacement } => next.reinstate(*member, *replacement)?,
+            TopologyChange::Metadata(edits) => next.edit_metadata(edits)?,
         }
         if next.voters.iter().any(|&voter| next.member(voter).is_none())
             || (self.members.len() != next.members.len() && !matches!(change, TopologyChange::Voters(_)))

@@ -3,7 +3,7 @@
 use annulus_base::types::{Database, Epoch, NodeId, NodeNumber, PartitionId};
 use serde::{Deserialize, Serialize};
 
-use crate::ring::{Candidate, RebalanceStep};
+use crate::ring::{Candidate, MAX_METADATA_BYTES, MetadataEdit, RebalanceStep};
 
 /// A requested state of the next topology.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,9 +48,17 @@ pub enum TopologyChange {
         /// The member that took over its name.
         replacement: NodeId,
     },
+    /// These metadata keys have their new values. Unless they all do already, each must have its expected value.
+    Metadata(Vec<MetadataEdit>),
 }
 
 impl TopologyChange {
+    /// Returns whether it may be proposed only once [`crate::membership::WireFormat::CLUSTER_METADATA`] is agreed.
+    #[must_use]
+    pub fn needs_metadata_format(&self) -> bool {
+        matches!(self, TopologyChange::Metadata(_))
+    }
+
     /// Returns a short description for the log.
     #[must_use]
     pub fn summary(&self) -> String {
@@ -110,4 +118,10 @@ pub enum ChangeError {
     /// A limit on the cluster's size has been reached.
     #[error("the cluster is full: {0}")]
     Full(&'static str),
+    /// This metadata key does not have the expected value. The caller may read it again and retry.
+    #[error("{0} was changed concurrently; try again")]
+    MetadataConflict(String),
+    /// The metadata would have this many bytes.
+    #[error("users and cluster-wide settings would take {0} bytes; the limit is {MAX_METADATA_BYTES}")]
+    MetadataTooLarge(usize),
 }

@@ -1,7 +1,7 @@
 //! The encoding of a topology, as decided by consensus, sent between nodes and stored in the ledger.
 //!
 //! ```text
-//! version u8 | body
+//! version u8 | body | extension, in version 2
 //!
 //! body, in postcard: integers are varints, sequences and strings are length-prefixed, options are prefixed with 0 or 1
 //!     cluster 20 | partitions u16 | N u8 | epoch | members | next number u16 | removed ids | voters | placements | flushes
@@ -10,21 +10,29 @@
 //!     placement   replicas | option of the new replicas | changed, an epoch
 //!     replica     node number u16 | since, an epoch
 //!     flush       database u8 | time u64
+//!
+//! extension, in postcard
+//!     metadata    sequence of: key | value
 //! ```
 //!
-//! Members are sorted by number, and removed ids, voters and flushes by value, so a topology has exactly one encoding.
+//! Members are sorted by number, and all other sets and maps by value or key. Version 2 is written only if version 1
+//! cannot express the topology, because older releases read only that. A topology thus has exactly one encoding.
 //! The code that stores or sends the bytes adds a checksum. The decoder reads the version first, to distinguish a newer
 //! format from corruption.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, PartitionLayout};
 use serde::{Deserialize, Serialize};
 
+use crate::ring::metadata::SharedMetadata;
 use crate::ring::{Member, PartitionPlacement, ReplicaEntry, Topology, validate};
 
-/// The format version that this code writes, and the newest that it reads.
-const VERSION: u8 = 1;
+/// The format version that every release reads.
+const FIRST_VERSION: u8 = 1;
+/// The newest format version.
+const VERSION: u8 = 2;
 
 /// Maximum accepted encoding size: several times that of a thousand nodes with 16,384 moving partitions.
 pub(crate) const MAX_TOPOLOGY_BYTES: usize = 16 << 20;
@@ -60,6 +68,11 @@ struct Body {
     flushes: Vec<(Database, u64)>,
 }
 
+#[derive(Default, Serialize, Deserialize)]
+struct Extension {
+    metadata: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
 #[derive(Serialize, Deserialize)]
 struct EncodedPlacement {
     replicas: Vec<ReplicaEntry>,
@@ -68,6 +81,12 @@ struct EncodedPlacement {
 }
 
 impl Topology {
+    /// Returns whether only nodes that read [`crate::membership::WireFormat::CLUSTER_METADATA`] can decode it.
+    #[must_use]
+    pub fn needs_metadata_format(&self) -> bool {
+        !self.metadata().is_empty()
+    }
+
     /// Encodes this topology.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -88,7 +107,13 @@ impl Topology {
             placements: self.partitions.iter().map(placement).collect(),
             flushes: self.flushes.iter().map(|(&database, &time)| (database, time)).collect(),
         };
-        postcard::to_extend(&body, vec![VERSION]).expect("writing to a vector cannot fail")
+        let encoded = if self.needs_metadata_format() {
+            let extension = Extension { metadata: self.metadata().clone().into_iter().collect() };
+            postcard::to_extend(&(body, extension), vec![VERSION])
+        } else {
+            postcard::to_extend(&body, vec![FIRST_VERSION])
+        };
+        encoded.expect("writing to a vector cannot fail")
     }
 
     /// Decodes a topology.
@@ -99,27 +124,36 @@ impl Topology {
         if bytes.len() > MAX_TOPOLOGY_BYTES {
             return Err(TopologyDecodeError::Malformed("it is longer than 16 MiB"));
         }
-        let body = match bytes.split_first() {
-            Some((&VERSION, body)) => body,
+        let parts = match bytes.split_first() {
+            Some((&FIRST_VERSION, body)) => {
+                postcard::take_from_bytes::<Body>(body).map(|(body, rest)| ((body, Extension::default()), rest))
+            }
+            Some((&VERSION, body)) => postcard::take_from_bytes::<(Body, Extension)>(body),
             Some((0, _)) | None => return Err(TopologyDecodeError::Malformed("it has no version")),
             Some((&version, _)) => return Err(TopologyDecodeError::NewerVersion { version }),
         };
-        match postcard::take_from_bytes::<Body>(body) {
-            Ok((body, [])) => body.into_topology().map_err(TopologyDecodeError::Invalid),
-            Ok(_) => Err(TopologyDecodeError::Malformed("it has trailing bytes")),
-            Err(_) => Err(TopologyDecodeError::Malformed("it is truncated or damaged")),
+        let topology = match parts {
+            Ok(((body, extension), [])) => body.into_topology(extension).map_err(TopologyDecodeError::Invalid)?,
+            Ok(_) => return Err(TopologyDecodeError::Malformed("it has trailing bytes")),
+            Err(_) => return Err(TopologyDecodeError::Malformed("it is truncated or damaged")),
+        };
+        if topology.needs_metadata_format() != (bytes[0] == VERSION) {
+            return Err(TopologyDecodeError::Invalid("its version does not match its contents"));
         }
+        Ok(topology)
     }
 }
 
 impl Body {
-    fn into_topology(self) -> Result<Topology, &'static str> {
+    fn into_topology(self, extension: Extension) -> Result<Topology, &'static str> {
         let placement = |placement: EncodedPlacement| PartitionPlacement {
             replicas: placement.replicas.into(),
             next: placement.next.map(Into::into),
             changed: placement.changed,
         };
-        let is_ordered = self.removed.is_sorted_by(|a, b| a < b) && self.flushes.is_sorted_by(|a, b| a.0 < b.0);
+        let is_ordered = self.removed.is_sorted_by(|a, b| a < b)
+            && self.flushes.is_sorted_by(|a, b| a.0 < b.0)
+            && extension.metadata.is_sorted_by(|a, b| a.0 < b.0);
         let topology = Topology {
             cluster: self.cluster,
             layout: PartitionLayout::new(self.partitions).map_err(|_| "invalid number of partitions")?,
@@ -131,6 +165,7 @@ impl Body {
             voters: self.voters,
             partitions: self.placements.into_iter().map(placement).collect(),
             flushes: self.flushes.into_iter().collect::<BTreeMap<_, _>>(),
+            metadata: SharedMetadata(Arc::new(extension.metadata.into_iter().collect())),
         };
         let error = if is_ordered { validate::topology_error(&topology) } else { Some("a list is out of order") };
         error.map_or(Ok(topology), Err)

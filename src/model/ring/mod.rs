@@ -6,7 +6,7 @@
 //!
 //! Reading order:
 //!
-//! - `member.rs`, `placement.rs`, `topology.rs`: the value and its queries.
+//! - `member.rs`, `placement.rs`, `topology.rs`: the value and its queries. `metadata.rs`: users and settings.
 //! - `change.rs`: the possible changes. `apply.rs`: how they are applied.
 //! - `moves.rs`: how partitions move between preference lists. `catch_up.rs`: when a move is complete.
 //! - `voters.rs`: the choice of voters. `plan/`: the target placement of partitions.
@@ -25,6 +25,7 @@ mod fixtures;
 mod forecast;
 mod format;
 mod member;
+mod metadata;
 mod moves;
 mod placement;
 mod plan;
@@ -48,6 +49,7 @@ pub use format::TopologyDecodeError;
 #[cfg(test)]
 pub(crate) use format::MAX_TOPOLOGY_BYTES;
 pub use member::{Candidate, MAX_NAME_BYTES, Member};
+pub use metadata::{MAX_METADATA_BYTES, Metadata, MetadataEdit};
 
 pub use moves::RebalanceStep;
 pub(crate) use placement::MAX_PARTITION_NODES;

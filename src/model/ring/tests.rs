@@ -9,11 +9,12 @@ use proptest::prelude::{prop_assert_eq, proptest};
 
 use crate::ring::fixtures::{apply_and_place, finish_moves};
 use crate::ring::{
-    Candidate, ChangeError, MAX_MEMBERS, MAX_TOPOLOGY_BYTES, MoveId, PartitionPlacement, RebalanceStep, ReplicaEntry,
-    Topology, TopologyChange, TopologyDecodeError, validate,
+    Candidate, ChangeError, MAX_MEMBERS, MAX_TOPOLOGY_BYTES, MetadataEdit, MoveId, PartitionPlacement, RebalanceStep,
+    ReplicaEntry, Topology, TopologyChange, TopologyDecodeError, validate,
 };
 
 const GOLDEN: &str = include_str!("../../../tests/data/topology-1.txt");
+const GOLDEN_2: &str = include_str!("../../../tests/data/topology-2.txt");
 
 /// The id of the node with this index.
 pub(super) fn node_id(index: usize) -> NodeId {
@@ -409,6 +410,18 @@ fn released_format_stays_readable() {
     assert_eq!(released.encode(), bytes, "a change of the format needs a new version and a golden file of its own");
 }
 
+#[test]
+fn second_format_is_written_only_if_needed() {
+    let [first, second] = [GOLDEN, GOLDEN_2].map(|hex| hex.trim().as_bytes().chunks(2).map(parse_hex_byte));
+    let (first, second): (Vec<u8>, Vec<u8>) = (first.collect(), second.collect());
+    let mut topology = Topology::decode(&second).expect("a topology of format 2");
+    assert_eq!(topology.encode(), second, "a change of the format needs a new version and a golden file of its own");
+    assert_eq!(topology.metadata()[&b"setting/timeout"[..]], b"300");
+    assert_eq!(topology.metadata()[&b"user/app"[..]], [0, 255]);
+    topology.edit_metadata(&MetadataEdit::between(topology.metadata(), &[].into())).expect("no conflict");
+    assert_eq!(topology.encode(), first);
+}
+
 fn parse_hex_byte(digits: &[u8]) -> u8 {
     let digits = std::str::from_utf8(digits).expect("digits");
     u8::from_str_radix(digits, 16).expect("two hexadecimal digits")
@@ -417,8 +430,8 @@ fn parse_hex_byte(digits: &[u8]) -> u8 {
 #[test]
 fn newer_version_is_distinguished_from_corruption() {
     let mut bytes = three_nodes().encode();
-    bytes[0] = 2;
-    assert_eq!(Topology::decode(&bytes), Err(TopologyDecodeError::NewerVersion { version: 2 }));
+    bytes[0] = 3;
+    assert_eq!(Topology::decode(&bytes), Err(TopologyDecodeError::NewerVersion { version: 3 }));
     assert!(Topology::decode(&bytes).expect_err("later").to_string().contains("upgrade this node"));
     assert!(matches!(Topology::decode(&[]), Err(TopologyDecodeError::Malformed(_))));
     let mut long = three_nodes().encode();

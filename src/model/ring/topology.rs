@@ -14,6 +14,7 @@ use std::ops::RangeInclusive;
 use annulus_base::types::SLOTS;
 use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, PartitionId, PartitionLayout, Slot};
 
+use crate::ring::metadata::SharedMetadata;
 use crate::ring::{Member, PartitionPlacement, ReplicaEntry};
 
 /// One agreed state of the cluster. It is immutable: a change produces the next topology.
@@ -31,6 +32,7 @@ pub struct Topology {
     pub(super) voters: Vec<NodeNumber>,
     pub(super) partitions: Vec<PartitionPlacement>,
     pub(super) flushes: BTreeMap<Database, u64>,
+    pub(super) metadata: SharedMetadata,
 }
 
 /// A node's share of the ring, counted over the lists that apply once all moves have finished.

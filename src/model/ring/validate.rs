@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use annulus_base::types::{DATABASES, Database, Epoch, NodeId, NodeNumber};
 
 use crate::ring::apply::{MAX_MEMBERS, MAX_REPLICAS};
-use crate::ring::{Member, PartitionPlacement, ReplicaEntry, Topology};
+use crate::ring::{MAX_METADATA_BYTES, Member, PartitionPlacement, ReplicaEntry, Topology};
 
 /// Exclusive upper bound of a flush time: the hybrid clock's own limit.
 const TIME_LIMIT: u64 = 1 << 62;
@@ -18,6 +18,7 @@ pub(super) fn topology_error(topology: &Topology) -> Option<&'static str> {
             require(topology.voters.iter().all(|&node| topology.member(node).is_some()), "a voter is not a member")
         })
         .or_else(|| topology.flushes.iter().find_map(|(&database, &time)| flush_error(database, time)))
+        .or_else(|| require(topology.metadata_bytes() <= MAX_METADATA_BYTES, "the metadata is too large"))
         .or_else(|| {
             require(topology.partitions.len() == usize::from(topology.layout.partitions()), "partitions are missing")
         })

@@ -1,0 +1,145 @@
+//! Changes of the cluster-wide metadata, and the listeners that apply it to a node.
+//!
+//! Invariant: listeners see the metadata in epoch order, after its topology is durable and before it is published. A
+//! member that confirms an epoch has therefore applied its metadata.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_model::membership::WireFormat;
+use annulus_model::paxos::PaxosValue;
+use annulus_model::ring::{Metadata, MetadataEdit, Topology, TopologyChange};
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use crate::gossip::Gossip;
+use crate::replica::Failure;
+use crate::topology::{Agreement, Error, TopologyRequest};
+
+/// How long the voters may take to agree on an update, including its retries.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an update waits for the other members to adopt it.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a change waits for the members of a new cluster to report their formats.
+const FORMAT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often it checks their reports.
+const FORMAT_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Edits a copy of the metadata, or refuses with the error that the client gets. It runs again whenever another change
+/// is decided first, and must not block. Concurrent updates that make the same edits may take effect as one.
+pub type MetadataUpdate = Box<dyn FnMut(&mut Metadata) -> Result<(), Failure> + Send>;
+
+/// Applies the metadata to the node. It runs on the pool, before [`Agreement::current`] shows the new topology. The
+/// agreement owns it, so it must refer to the node only weakly.
+pub type MetadataListener = Box<dyn FnMut(&Metadata) + Send>;
+
+/// The listeners, and the last topology that they have seen.
+pub(super) struct MetadataListeners {
+    seen: Arc<Topology>,
+    listeners: Vec<MetadataListener>,
+}
+
+impl MetadataListeners {
+    pub(super) fn new(topology: Arc<Topology>) -> Self {
+        MetadataListeners { seen: topology, listeners: Vec::new() }
+    }
+
+    /// Calls the listeners if `topology` is newer and has other metadata.
+    pub(super) fn notify(&mut self, topology: Arc<Topology>) {
+        if topology.epoch() <= self.seen.epoch() {
+            return;
+        }
+        if topology.metadata() != self.seen.metadata() {
+            self.listeners.iter_mut().for_each(|listener| listener(topology.metadata()));
+        }
+        self.seen = topology;
+    }
+}
+
+impl Agreement {
+    /// Calls `listener` now, and again whenever this node adopts a topology with other metadata.
+    pub fn watch_metadata(&self, mut listener: MetadataListener) {
+        let mut all = self.metadata_listeners.lock();
+        listener(all.seen.metadata());
+        all.listeners.push(listener);
+    }
+
+    /// Applies `update` atomically to the latest metadata. Returns once the result is decided and the responsive
+    /// members have adopted it. Call [`Agreement::require_metadata_format`] first.
+    ///
+    /// # Errors
+    /// That of `update`, or of the proposal. After [`Failure::TimedOut`] the update may still take effect.
+    pub async fn update_metadata(&self, update: MetadataUpdate) -> Result<(), Failure> {
+        self.check_majority()?;
+        self.decide_update(update, Instant::now() + UPDATE_TIMEOUT).await?;
+        self.wait_for_adoption().await;
+        Ok(())
+    }
+
+    /// An update that changes nothing takes an epoch too, because only consensus shows that this node's metadata is the
+    /// latest. *Breaks otherwise:* a node that missed the creation of a user reports that it has deleted that user.
+    async fn decide_update(&self, mut update: MetadataUpdate, deadline: Instant) -> Result<(), Failure> {
+        let _one_at_a_time = self.proposing.lock().await;
+        loop {
+            let base = self.current.topology();
+            let mut wanted = base.metadata().clone();
+            update(&mut wanted)?;
+            let edits = MetadataEdit::between(base.metadata(), &wanted);
+            let next = if edits.is_empty() {
+                base.with_next_epoch()
+            } else {
+                let next = base.propose(&TopologyChange::Metadata(edits.clone()), &self.connected_members(&base));
+                next.map_err(|refusal| Failure::Refused(refusal.to_string().into()))?
+            };
+            let value = PaxosValue::new(&next.encode()).map_err(Error::from)?;
+            let decided = self.decide(&base, value.clone(), deadline).await?;
+            self.learn(&decided).await?;
+            // Another proposer may have completed this proposal and decided further epochs.
+            let now = self.current.topology();
+            let is_in_effect = !edits.is_empty() && edits.iter().all(|edit| edit.is_in_effect(now.metadata()));
+            if decided.value == value || is_in_effect {
+                return Ok(());
+            }
+            self.broadcast();
+        }
+    }
+
+    /// Sends the current topology to the members, and waits a limited time until they have adopted it. Members that are
+    /// disconnected or hang fetch it later.
+    pub async fn wait_for_adoption(&self) {
+        let (topology, request) = (self.current.topology(), TopologyRequest::Decided(self.current.decided()));
+        let responds =
+            |id: &_| self.peers.get(id).is_some_and(|peer| peer.responsiveness().ping_overdue < ADOPTION_TIMEOUT);
+        let others = topology.members().iter().map(|member| member.id).filter(|id| *id != self.me && responds(id));
+        join_all(others.map(|id| self.call(id, &request, ADOPTION_TIMEOUT))).await;
+    }
+
+    /// Checks that all members can read a topology with metadata or a changed replication factor. Waits briefly for
+    /// members that have not reported their formats yet.
+    ///
+    /// # Errors
+    /// [`Failure::Unavailable`], with the name of a member that is in the way.
+    pub async fn require_metadata_format(&self, gossip: &Gossip) -> Result<(), Failure> {
+        let deadline = Instant::now() + FORMAT_TIMEOUT;
+        loop {
+            let topology = self.current.topology();
+            let reporting = |reads: Option<bool>| {
+                topology.members().iter().find(|member| gossip.reads(member.id, WireFormat::CLUSTER_METADATA) == reads)
+            };
+            let (name, reason) = match reporting(Some(false)) {
+                Some(older) => (older.name.as_str(), "runs an older release"),
+                None if gossip.is_agreed(WireFormat::CLUSTER_METADATA) => return Ok(()),
+                None if Instant::now() < deadline => {
+                    sleep(FORMAT_INTERVAL).await;
+                    continue;
+                }
+                None => (reporting(None).map_or("a member", |silent| &silent.name), "has not reported its release"),
+            };
+            let text = format!(
+                "{name} {reason}; users, cluster-wide settings and the replication factor can be changed once all \
+                 nodes are upgraded"
+            );
+            return Err(Failure::Unavailable(text.into()));
+        }
+    }
+}
