@@ -11,6 +11,7 @@ use annulus_model::membership::WireFormat;
 use annulus_resp::{AuthState, Reply};
 use annulus_script::ScriptCache;
 
+use crate::command::acl::Users;
 use crate::command::admin::Admin;
 use crate::command::connection::shared_scripts::SharedScripts;
 use crate::command::error::{CommandError, Result};
@@ -38,7 +39,9 @@ pub(crate) struct Services {
     /// Shares the script cache with the other members.
     pub shared_scripts: Arc<SharedScripts>,
     /// Pub/sub subscriptions.
-    pub channels: Channels,
+    pub channels: Arc<Channels>,
+    /// The users and their permissions.
+    pub users: Arc<Users>,
     /// The `MONITOR` clients.
     pub monitors: Monitors,
     /// The default consistency levels.
@@ -106,7 +109,7 @@ impl Services {
     /// Returns the authentication state of a new connection.
     #[must_use]
     pub(crate) fn initial_trust(&self) -> AuthState {
-        if self.admin.password().is_none() { AuthState::Authenticated } else { AuthState::Unauthenticated }
+        if self.users.is_open() { AuthState::Authenticated } else { AuthState::Unauthenticated }
     }
 }
 

@@ -76,6 +76,12 @@ impl CommandError {
         CommandError::line(format!("ERR wrong number of arguments for '{full}' command"))
     }
 
+    /// Whether this is a [`CommandError::wrong_arity`].
+    #[must_use]
+    pub(crate) fn is_wrong_arity(&self) -> bool {
+        self.0.starts_with(b"ERR wrong number")
+    }
+
     /// Redis's error for an EXEC that is refused with this error, which discards its transaction.
     #[must_use]
     pub(crate) fn as_exec_abort(&self) -> CommandError {

@@ -10,6 +10,7 @@
 //!
 //! Invariant: `plan` and `finish` never block or wait; anything slow is an operation.
 
+mod acl;
 mod admin;
 mod arguments;
 mod blocking;
@@ -38,6 +39,7 @@ mod syntax;
 mod table;
 mod token;
 
+pub(crate) use acl::{AclFileError, DenialContext, DenialSource, UserSettings, Users};
 pub(crate) use admin::{Admin, RefusedReason, Setting, SettingRefused, Tunables};
 pub(crate) use blocking::{BlockingSpec, OwnedArgs};
 pub(crate) use connection::shared_scripts::{SCRIPT_TOPIC, SharedScripts};

@@ -17,7 +17,7 @@ use crate::command::lists::{self, blocking, index, moves};
 use crate::command::server::{self, config, info, introspection, slowlog};
 use crate::command::sets::{self, combine, moves as set_moves};
 use crate::command::strings::{self, bitfield, bitmap, bitop, lcs, multi, numbers, ranges};
-use crate::command::{hyperloglog, pubsub, sorted, streams};
+use crate::command::{acl, hyperloglog, pubsub, sorted, streams};
 
 /// Plans a command's operations; an error becomes its reply.
 pub(crate) type PlanFn = fn(&mut PlanContext<'_>, Args<'_>) -> Result<()>;
@@ -276,10 +276,38 @@ impl Command {
             .chain(self.stream_key_indexes(args))
     }
 
+    /// Returns the flags of its key specifications, with at least one entry.
+    pub(super) fn declared_key_flags(&self) -> &'static [&'static str] {
+        match self.key_flags {
+            [] if self.flags.has(CommandFlags::WRITE) => &["RW access update"],
+            [] => &["RO access"],
+            flags => flags,
+        }
+    }
+
+    /// Returns the index and the flags of each key of a call. For SET and BITFIELD the flags depend on the options.
+    pub(super) fn keys_with_flags(&self, args: Args<'_>) -> impl Iterator<Item = (usize, &'static str)> {
+        let has = |first: usize, word: &str| args.iter().skip(first).any(|argument| is_word(argument, word));
+        let flags: &[&str] = match self.name {
+            "set" if !has(3, "GET") => &["OW update"],
+            "bitfield" if !has(2, "SET") && !has(2, "INCRBY") => &["RO access"],
+            "set" | "bitfield" => &["RW access update"],
+            _ => self.declared_key_flags(),
+        };
+        self.key_indexes(args).zip(flags.iter().chain(flags.last().into_iter().cycle()).copied())
+    }
+
     /// Returns the indexes of the stream keys, which are followed by as many IDs.
     fn stream_key_indexes(&self, args: Args<'_>) -> Range<usize> {
-        let mut words = args.iter().skip(1).take(if self.flags.has(CommandFlags::STREAMS) { args.count() } else { 0 });
-        let first = words.position(|word| is_word(word, "STREAMS")).map_or(args.count(), |word| word + 2);
+        if !self.flags.has(CommandFlags::STREAMS) {
+            return 0..0;
+        }
+        // A group or a consumer may be named "streams" too.
+        let mut index = 1;
+        while index < args.count() && !is_word(args.get(index), "STREAMS") {
+            index += if is_word(args.get(index), "GROUP") { 3 } else { 1 };
+        }
+        let first = index + 1;
         first..first + args.count().saturating_sub(first) / 2
     }
 
@@ -398,6 +426,7 @@ static FAMILIES: &[&[Command]] = &[
     client::COMMANDS,
     transactions::COMMANDS,
     server::COMMANDS,
+    acl::COMMANDS,
     slowlog::COMMANDS,
     config::COMMANDS,
     info::COMMANDS,

@@ -15,15 +15,15 @@ use std::time::Duration;
 use annulus_base::types::Args;
 use annulus_env::Listener;
 use annulus_resp::{AuthState, Protocol, Reply, RequestLimits, Scanned, Scanner};
-use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::command::{CommandFlags, resolve};
+use crate::command::{CommandFlags, Users, resolve};
 use crate::server::accept_backoff::AcceptBackoff;
 use crate::server::evictable::{EvictableConnections, EvictableStream};
 use crate::server::lifecycle::{Lifecycle, LifecyclePhase};
+use crate::session::DEFAULT_USER;
 use crate::status::REDIS_VERSION;
 
 /// Delay before the first connection is accepted.
@@ -45,8 +45,14 @@ pub(crate) struct LoadingServer {
 /// State shared by all connections.
 struct LoadingContext {
     lifecycle: Arc<Lifecycle>,
-    password: Option<Arc<str>>,
+    users: Arc<Users>,
     mode: &'static str,
+}
+
+impl LoadingContext {
+    fn initial_trust(&self) -> AuthState {
+        if self.users.is_open() { AuthState::Authenticated } else { AuthState::Unauthenticated }
+    }
 }
 
 impl LoadingServer {
@@ -55,11 +61,11 @@ impl LoadingServer {
     pub(crate) fn serve(
         listeners: Vec<Box<dyn Listener>>,
         lifecycle: Arc<Lifecycle>,
-        password: Option<Arc<str>>,
+        users: Arc<Users>,
         mode: &'static str,
     ) -> LoadingServer {
         let (stop, connections) = (CancellationToken::new(), EvictableConnections::new(MAX_CONNECTIONS, LIFETIME));
-        let context = Arc::new(LoadingContext { lifecycle, password, mode });
+        let context = Arc::new(LoadingContext { lifecycle, users, mode });
         let acceptors = listeners.into_iter().map(|listener| {
             let (stop, connections, context) = (stop.clone(), Arc::clone(&connections), Arc::clone(&context));
             AbortOnDropHandle::new(tokio::spawn(async move {
@@ -108,14 +114,15 @@ struct LoadingConnection {
     stream: EvictableStream,
     context: Arc<LoadingContext>,
     trust: AuthState,
+    user: Vec<u8>,
     protocol: Protocol,
     is_closing: bool,
 }
 
 impl LoadingConnection {
     fn new(stream: EvictableStream, context: Arc<LoadingContext>) -> LoadingConnection {
-        let trust = if context.password.is_none() { AuthState::Authenticated } else { AuthState::Unauthenticated };
-        LoadingConnection { stream, context, trust, protocol: Protocol::Resp2, is_closing: false }
+        let (trust, user) = (context.initial_trust(), DEFAULT_USER.to_vec());
+        LoadingConnection { stream, context, trust, user, protocol: Protocol::Resp2, is_closing: false }
     }
 
     /// Answers requests until the client disconnects or is evicted. Errors are ignored.
@@ -168,6 +175,15 @@ impl LoadingConnection {
         {
             return Reply::new(output, self.protocol).error("NOAUTH Authentication required.");
         }
+        if flags.has(CommandFlags::LOADING) {
+            let Some(user) = self.context.users.logged_in(&self.user) else {
+                self.is_closing = true;
+                return;
+            };
+            if let Err(forbidden) = user.check(resolved, args) {
+                return Reply::new(output, self.protocol).error(forbidden.error().0);
+            }
+        }
         let is_answered = flags.has(CommandFlags::LOADING) && self.answer_without_data(args, output);
         if !is_answered {
             self.refuse(output);
@@ -198,7 +214,7 @@ impl LoadingConnection {
         let mut reply = Reply::new(output, self.protocol);
         match name.as_slice() {
             b"auth" => {
-                let user = if args.count() > 2 { args.get(1) } else { b"default" };
+                let user = if args.count() > 2 { args.get(1) } else { DEFAULT_USER };
                 match self.log_in(user, args.get(args.count() - 1)) {
                     Ok(()) => reply.ok(),
                     Err(error) => reply.error(error),
@@ -211,10 +227,8 @@ impl LoadingConnection {
             // Accept and ignore client names and library info, since this connection is short-lived.
             b"client" if args.count() > 2 && args.get(1).to_ascii_lowercase().starts_with(b"set") => reply.ok(),
             b"reset" => {
-                (self.trust, self.protocol) = (AuthState::Unauthenticated, Protocol::Resp2);
-                if self.context.password.is_none() {
-                    self.trust = AuthState::Authenticated;
-                }
+                (self.trust, self.protocol) = (self.context.initial_trust(), Protocol::Resp2);
+                self.user = DEFAULT_USER.to_vec();
                 reply.simple("RESET");
             }
             b"quit" => {
@@ -232,9 +246,7 @@ impl LoadingConnection {
     }
 
     fn log_in(&mut self, user: &[u8], password: &[u8]) -> Result<(), &'static str> {
-        // Comparing digests leaks no timing information about the password.
-        let is_right = |expected: &Arc<str>| Sha256::digest(expected.as_bytes()) == Sha256::digest(password);
-        if user == b"default" && self.context.password.as_ref().is_none_or(is_right) {
+        if self.context.users.log_in(user, password, |user| self.user.clone_from(&user.name)) {
             self.trust = AuthState::Authenticated;
             return Ok(());
         }
@@ -285,15 +297,26 @@ impl LoadingConnection {
 #[cfg(test)]
 mod tests {
     use std::net::SocketAddr;
+    use std::sync::Arc;
     use std::time::Duration;
 
     use annulus_env::Net as _;
-    use annulus_env::sim::SimNet;
+    use annulus_env::sim::{SeededRandom, SimDisk, SimNet};
+    use annulus_model::ring::Metadata;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::time::Instant;
 
     use super::{ACCEPT_DELAY, LoadingServer};
+    use crate::command::{UserSettings, Users};
     use crate::server::Lifecycle;
+
+    fn users() -> Arc<Users> {
+        let settings = UserSettings { requirepass: "secret".into(), ..UserSettings::default() };
+        let users = Users::new(settings, Arc::new(SimDisk::new(1)), Arc::new(SeededRandom::new(1))).expect("no file");
+        let stored = [("users", "1"), ("user/app", "on nopass +echo")];
+        users.adopt(&Metadata::from(stored.map(|(key, value)| (key.into(), value.into()))));
+        Arc::new(users)
+    }
 
     #[tokio::test(start_paused = true)]
     async fn clients_get_loading_reason_until_node_serves() {
@@ -301,7 +324,7 @@ mod tests {
         let listener = net.listen(address).await.expect("a free port");
         let lifecycle = Lifecycle::new();
         lifecycle.set_waiting_for("two more nodes have to come");
-        let loading = LoadingServer::serve(vec![listener], lifecycle, Some("secret".into()), "standalone");
+        let loading = LoadingServer::serve(vec![listener], lifecycle, users(), "standalone");
         let mut client = net.connect(address).await.expect("it listens");
         let begun = Instant::now();
         let long = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9000\r\n{}\r\n", "v".repeat(9000));
@@ -309,6 +332,8 @@ mod tests {
             ("PING\r\nINFO\r\n", "-LOADING the node is starting\r\n-NOAUTH Authentication required.\r\n"),
             ("AUTH wrong\r\n", "-WRONGPASS invalid username-password pair or user is disabled.\r\n"),
             ("NONE\r\n", "-ERR unknown command 'NONE', with args beginning with: \r\n"),
+            ("AUTH app x\r\nECHO a\r\n", "+OK\r\n$1\r\na\r\n"),
+            ("SHUTDOWN\r\n", "-NOPERM this user has no permissions to run the 'shutdown' command\r\n"),
             ("AUTH secret\r\n", "+OK\r\n"),
             ("SELECT 1\r\nPING\r\n", "+OK\r\n-LOADING two more nodes have to come\r\n"),
             (&long, "-LOADING two more nodes have to come\r\n"),
@@ -342,7 +367,7 @@ mod tests {
         let loading = LoadingServer::serve(
             vec![net.listen(address).await.expect("a free port")],
             Lifecycle::new(),
-            None,
+            users(),
             "cluster",
         );
         let client = net.connect(address).await.expect("it listens");

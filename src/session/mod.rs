@@ -7,6 +7,7 @@ mod pubsub;
 mod registry;
 mod state;
 mod transaction;
+mod user;
 
 pub(crate) use levels::{DEFAULT_LEVEL, LevelChoice, SessionLevels};
 pub(crate) use monitors::{CommandSource, Monitors, monitor_line};
@@ -15,3 +16,6 @@ pub(crate) use pubsub::{Channels, OutputLimit, SubscriptionKind};
 pub(crate) use registry::{Client, ClientEvent, ClientId, ClientRegistry, KillFilter, UnblockReason};
 pub(crate) use state::Session;
 pub(crate) use transaction::{CommandQueue, WatchList, Watched};
+pub(crate) use user::{
+    DEFAULT_USER, Denial, DenialReason, KeyAccess, MAX_LOGGED_NAME_BYTES, PasswordHash, Selector, User,
+};

@@ -5,7 +5,7 @@
 //!
 //! Invariant: a connection is in a name's subscriber list exactly while the name is in its [`Subscriptions`].
 //!
-//! Lock order: a map of names, then outboxes.
+//! Lock order: a map of names, then outboxes or a connection's user.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -149,8 +149,19 @@ impl Channels {
                 subscribers.insert(session.client.id, Arc::clone(&session.client));
             });
             session.sync_subscription_counts();
+            // The user may have lost the channel since the command was checked.
+            close_if_forbidden(&session.client, topic, name);
         }
         Ok(())
+    }
+
+    /// Closes the connections whose users may no longer have one of their subscriptions.
+    pub(crate) fn close_forbidden_subscribers(&self) {
+        for topic in [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard] {
+            for (name, subscribers) in &*self.names[topic as usize].lock() {
+                subscribers.values().for_each(|client| close_if_forbidden(client, topic, name));
+            }
+        }
     }
 
     /// Unsubscribes a connection from `name`.
@@ -250,6 +261,13 @@ impl Channels {
     pub(crate) fn names(&self, topic: SubscriptionKind, pattern: &[u8]) -> Vec<Box<[u8]>> {
         let names = self.names[topic as usize].lock();
         names.keys().filter(|name| pattern == b"*" || glob_match(pattern, name)).cloned().collect()
+    }
+}
+
+fn close_if_forbidden(client: &Client, topic: SubscriptionKind, name: &[u8]) {
+    if client.with_restricted_user(|user| user.allows_channel(name, topic == SubscriptionKind::Pattern)) == Some(false)
+    {
+        client.kill();
     }
 }
 

@@ -1,7 +1,7 @@
 //! The registry of this node's client connections, used for `CLIENT LIST`, `CLIENT KILL`, the connection limit and
 //! draining.
 //!
-//! Lock order: the registry's mutexes are leaf locks; nothing is called while one is held.
+//! Lock order: the list of connections, then the initial user or a connection's user. The others are leaf locks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 
 use crate::session::outbox::Outbox;
 use crate::session::pubsub::SUBSCRIPTION_KINDS;
+use crate::session::user::{DEFAULT_USER, User};
 
 /// A connection ID, never reused while the process runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -38,6 +39,8 @@ pub(crate) struct Client {
     draining: AtomicBool,
     killed: AtomicBool,
     blocked: AtomicU8,
+    /// Whether its user may not do everything.
+    has_restricted_user: AtomicBool,
     /// Chosen by `SELECT`.
     pub database: AtomicU8,
     /// The RESP version, 2 or 3.
@@ -63,6 +66,8 @@ pub(crate) struct Client {
     /// Its number of subscriptions of each kind.
     pub subscriptions: [AtomicU64; SUBSCRIPTION_KINDS],
     names: Mutex<ClientNames>,
+    /// Its user. A placeholder client has none, and may do everything.
+    user: Mutex<Option<Arc<User>>>,
 }
 
 /// An event that wakes a connection's task while it waits for requests.
@@ -118,11 +123,46 @@ impl Client {
             is_monitor: AtomicBool::new(false),
             outbox: Outbox::default(),
             names: Mutex::default(),
+            user: Mutex::default(),
+            has_restricted_user: AtomicBool::new(false),
             draining: AtomicBool::new(false),
             killed: AtomicBool::new(false),
             blocked: AtomicU8::new(NOT_BLOCKED),
             task: AtomicWaker::new(),
         }
+    }
+
+    /// Sets the user, or replaces it with its new rules.
+    pub(crate) fn set_user(&self, user: Arc<User>) {
+        let mut current = self.user.lock();
+        self.has_restricted_user.store(!user.is_unrestricted(), Ordering::Release);
+        *current = Some(user);
+    }
+
+    /// Returns the name of its user.
+    #[must_use]
+    pub(crate) fn user_name(&self) -> Vec<u8> {
+        self.user.lock().as_ref().map_or(DEFAULT_USER, |user| &user.name).to_vec()
+    }
+
+    /// Whether its commands have to be checked against the rules of its user.
+    #[inline]
+    #[must_use]
+    pub(crate) fn has_restricted_user(&self) -> bool {
+        self.has_restricted_user.load(Ordering::Acquire)
+    }
+
+    /// Calls `read`, which must take no lock, with its user, unless that may do everything.
+    #[inline]
+    pub(crate) fn with_restricted_user<T>(&self, read: impl FnOnce(&Arc<User>) -> T) -> Option<T> {
+        if self.has_restricted_user() { self.user.lock().as_ref().map(read) } else { None }
+    }
+
+    /// Returns its user, unless that may do everything.
+    #[inline]
+    #[must_use]
+    pub(crate) fn restricted_user(&self) -> Option<Arc<User>> {
+        self.with_restricted_user(Arc::clone)
     }
 
     /// Whether the connection has any subscription.
@@ -291,6 +331,8 @@ pub(crate) struct KillFilter {
     pub local_address: Option<String>,
     /// Whether the connection has subscriptions.
     pub subscribed: Option<bool>,
+    /// The name of its user.
+    pub user: Option<Vec<u8>>,
     /// A connection to exclude (`SKIPME yes`).
     pub skip: Option<ClientId>,
 }
@@ -301,6 +343,7 @@ impl KillFilter {
             && self.address.as_ref().is_none_or(|address| *address == client.address.to_string())
             && self.local_address.as_ref().is_none_or(|address| *address == client.local_address.to_string())
             && self.subscribed.is_none_or(|listens| listens == client.is_subscribed())
+            && self.user.as_ref().is_none_or(|user| *user == client.user_name())
             && self.skip != Some(client.id)
     }
 }
@@ -317,6 +360,8 @@ pub(crate) struct ClientRegistry {
     clients: Mutex<BTreeMap<ClientId, Arc<Client>>>,
     /// Unauthenticated connections, oldest first.
     unauthenticated: Mutex<BTreeSet<ClientId>>,
+    /// The user of new connections.
+    initial_user: Mutex<Option<Arc<User>>>,
 }
 
 /// How far the limit may be exceeded while evicted connections are closing.
@@ -335,6 +380,7 @@ impl ClientRegistry {
             past_sent_bytes: AtomicU64::new(0),
             clients: Mutex::default(),
             unauthenticated: Mutex::default(),
+            initial_user: Mutex::default(),
         }
     }
 
@@ -350,8 +396,16 @@ impl ClientRegistry {
         self.received.fetch_add(1, Ordering::Relaxed);
         let id = ClientId(self.next_id.fetch_add(1, Ordering::Relaxed));
         let client = Arc::new(Client::new(id, (address, local_address), now_ms));
+        // Under the lock of the list, so that a concurrent change of the user finds this connection.
+        let user = self.initial_user.lock().clone();
+        user.into_iter().for_each(|user| client.set_user(user));
         clients.insert(id, Arc::clone(&client));
         Some(client)
+    }
+
+    /// Sets the user of new connections.
+    pub(crate) fn set_initial_user(&self, user: Option<Arc<User>>) {
+        *self.initial_user.lock() = user;
     }
 
     /// Kills the oldest unauthenticated connection, and returns whether there was one.

@@ -13,6 +13,7 @@ use crate::session::levels::SessionLevels;
 use crate::session::pubsub::{SubscriptionKind, Subscriptions};
 use crate::session::registry::Client;
 use crate::session::transaction::{CommandQueue, WatchList};
+use crate::session::user::Denial;
 
 /// A connection's `CLIENT REPLY` mode. Commands in a transaction change it one after another, but only the end of
 /// `EXEC` counts as the end of a command.
@@ -116,6 +117,8 @@ pub(crate) struct Session {
     pub in_exec: bool,
     /// The watched keys, which `EXEC` checks.
     pub watched: WatchList,
+    /// What the scripts of the current command were refused. It is logged once no retry can follow.
+    pub script_denials: Vec<Denial>,
     /// Set by `QUIT` and by errors after which the connection is closed once the reply is sent.
     pub closing: bool,
     /// The last command name stored in `client`.
@@ -139,6 +142,7 @@ impl Session {
             subscriptions: None,
             in_exec: false,
             watched: WatchList::default(),
+            script_denials: Vec::new(),
             closing: false,
             command: "",
         }
@@ -165,6 +169,13 @@ impl Session {
     pub(crate) fn is_restricted(&self) -> bool {
         // Evaluate both operands, so that there is only one branch.
         !self.is_authenticated() | self.subscriptions.is_some()
+    }
+
+    /// Whether some commands may be refused, because of the connection's state or its user.
+    #[inline]
+    #[must_use]
+    pub(crate) fn may_refuse(&self) -> bool {
+        self.is_restricted() | self.client.has_restricted_user()
     }
 
     /// Whether the connection is subscribed in RESP2. Replies and messages then look the same, so only a few commands

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use annulus_base::types::Args;
 use annulus_resp::parse_i64;
 
+use crate::command::acl::Users;
 use crate::command::arguments::integer;
 use crate::command::connection::parse_client_name;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
@@ -169,10 +170,11 @@ fn parse_type(kind: &[u8]) -> Result<Option<bool>> {
 }
 
 /// Formats one line of `CLIENT LIST`, with Redis's fields.
-fn client_line(client: &Client, now_ms: u64, command: &str) -> String {
+pub(in crate::command) fn client_line(client: &Client, now_ms: u64, command: &str) -> String {
     let seconds = |since_ms: u64| now_ms.saturating_sub(since_ms) / 1000;
     let load = |value: &std::sync::atomic::AtomicU64| value.load(Ordering::Relaxed);
     let (library, library_version) = client.library();
+    let user = String::from_utf8_lossy(&client.user_name()).into_owned();
     let queued = client.queued.load(Ordering::Relaxed);
     let shown = [
         (client.is_monitor.load(Ordering::Relaxed), 'O'),
@@ -190,7 +192,7 @@ fn client_line(client: &Client, now_ms: u64, command: &str) -> String {
     format!(
         "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={flags} db={} sub={channels} psub={patterns} ssub={shards} multi={queued} \
          watch={} qbuf={query} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem={reply} tot-mem={} \
-         events=r cmd={command} user=default redir=-1 resp={} lib-name={library} lib-ver={library_version}",
+         events=r cmd={command} user={user} redir=-1 resp={} lib-name={library} lib-ver={library_version}",
         client.id.0,
         client.address,
         client.local_address,
@@ -215,7 +217,7 @@ fn finish_kill(finishing: &mut FinishContext<'_>) -> FinishResult {
         }
         return finishing.ok();
     }
-    match kill_filter(args, own) {
+    match kill_filter(args, own, &finishing.services.users) {
         Ok(None) => {
             finishing.reply.integer(0);
             FinishResult::Done
@@ -244,7 +246,7 @@ fn kill(finishing: &mut FinishContext<'_>, filter: &KillFilter) -> usize {
 }
 
 /// Parses the options of `CLIENT KILL`. Returns `None` if they can match no connection.
-fn kill_filter(args: Args<'_>, own: ClientId) -> Result<Option<KillFilter>> {
+fn kill_filter(args: Args<'_>, own: ClientId, users: &Users) -> Result<Option<KillFilter>> {
     let mut filter = KillFilter { skip: Some(own), ..KillFilter::default() };
     let mut is_possible = true;
     let mut index = 2;
@@ -264,9 +266,8 @@ fn kill_filter(args: Args<'_>, own: ClientId) -> Result<Option<KillFilter>> {
         } else if option.eq_ignore_ascii_case(b"LADDR") {
             filter.local_address = Some(text());
         } else if option.eq_ignore_ascii_case(b"USER") {
-            if value != b"default" {
-                return Err(CommandError::quoting("ERR No such user '", value, "'"));
-            }
+            let user = users.get(value).ok_or_else(|| CommandError::quoting("ERR No such user '", value, "'"))?;
+            filter.user = Some(user.name.clone());
         } else if option.eq_ignore_ascii_case(b"SKIPME") {
             filter.skip = match value {
                 value if value.eq_ignore_ascii_case(b"yes") => Some(own),

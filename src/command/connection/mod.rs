@@ -8,13 +8,17 @@ pub(super) mod scripting;
 pub(super) mod shared_scripts;
 pub(super) mod transactions;
 
+use std::sync::Arc;
+
 use annulus_base::types::{Args, DATABASES, Database};
 use annulus_resp::{AuthState, Protocol, parse_i64};
 
+use crate::command::acl::{DenialContext, DenialSource};
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext, Services, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::table::{Command, CommandFlags, CommandGroup};
+use crate::session::{DEFAULT_USER, Denial, DenialReason};
 use crate::status::REDIS_VERSION;
 
 /// Flags of commands that are allowed before authentication and form a batch of their own.
@@ -133,37 +137,28 @@ pub(super) fn parse_database(services: &Services, text: &[u8]) -> Result<Databas
 fn finish_auth(finishing: &mut FinishContext<'_>) -> FinishResult {
     let args = finishing.args;
     let checked = match args.count() {
-        2 if finishing.services.admin.password().is_none() => Err(NO_PASSWORD_SET),
-        2 => check_password(finishing, b"default", args.get(1)),
-        3 => check_password(finishing, args.get(1), args.get(2)),
+        2 if finishing.services.users.default_needs_no_password() => Err(NO_PASSWORD_SET),
+        2 => log_in(finishing, "auth", DEFAULT_USER, args.get(1)),
+        3 => log_in(finishing, "auth", args.get(1), args.get(2)),
         _ => Err(CommandError::SYNTAX),
     };
     match checked {
-        Ok(()) => {
-            finishing.session.trust = AuthState::Authenticated;
-            finishing.ok()
-        }
+        Ok(()) => finishing.ok(),
         Err(error) => finishing.fail(&error),
     }
 }
 
-/// Checks credentials. The only user is `default`; if no password is set, any password is accepted.
-fn check_password(finishing: &FinishContext<'_>, user: &[u8], password: &[u8]) -> Result<()> {
-    let is_right = match finishing.services.admin.password() {
-        None => true,
-        Some(expected) => equal_in_constant_time(expected.as_bytes(), password),
-    };
-    if user == b"default" && is_right { Ok(()) } else { Err(WRONG_PASSWORD) }
-}
-
-/// Compares in a time that does not depend on where the first difference is, so that a password cannot be guessed byte
-/// by byte.
-fn equal_in_constant_time(expected: &[u8], given: &[u8]) -> bool {
-    let differences = given.iter().enumerate().fold(0, |differences, (index, byte)| {
-        let other = expected.get(index % expected.len().max(1)).copied().unwrap_or(0);
-        differences | (byte ^ other)
-    });
-    std::hint::black_box(differences) == 0 && expected.len() == given.len()
+/// Makes the connection that of `user`. With wrong credentials it stays as it is, and the attempt is logged.
+fn log_in(finishing: &mut FinishContext<'_>, command: &str, user: &[u8], password: &[u8]) -> Result<()> {
+    let (services, client) = (finishing.services, &*finishing.session.client);
+    if services.users.log_in(user, password, |user| client.set_user(Arc::clone(user))) {
+        finishing.session.trust = AuthState::Authenticated;
+        return Ok(());
+    }
+    let context = if finishing.session.in_exec { DenialContext::Multi } else { DenialContext::TopLevel };
+    let source = DenialSource { client, command, context, now_ms: finishing.batch.now_ms() };
+    services.record_denial_of(user, Denial::new(DenialReason::Auth, finishing.args.get(0)), source);
+    Err(WRONG_PASSWORD)
 }
 
 fn finish_hello(finishing: &mut FinishContext<'_>) -> FinishResult {
@@ -191,8 +186,7 @@ fn apply_hello_options(finishing: &mut FinishContext<'_>) -> Result<()> {
     while index < args.count() {
         let (option, left) = (args.get(index), args.count() - index - 1);
         if is_word(option, "AUTH") && left >= 2 {
-            check_password(finishing, args.get(index + 1), args.get(index + 2))?;
-            finishing.session.trust = AuthState::Authenticated;
+            log_in(finishing, "hello", args.get(index + 1), args.get(index + 2))?;
             index += 3;
         } else if is_word(option, "SETNAME") && left >= 1 {
             finishing.session.client.set_name(parse_client_name(args.get(index + 1))?);
@@ -244,6 +238,7 @@ pub(super) fn parse_client_name(name: &[u8]) -> Result<String> {
 
 fn finish_reset(finishing: &mut FinishContext<'_>) -> FinishResult {
     finishing.services.unsubscribe_all(finishing.session);
+    finishing.services.users.log_out(&finishing.session.client);
     finishing.session.reset(finishing.services.initial_trust());
     // Send pending messages first; after the reply they would be mistaken for replies.
     finishing.append_messages();
@@ -259,16 +254,7 @@ fn finish_quit(finishing: &mut FinishContext<'_>) -> FinishResult {
 
 #[cfg(test)]
 mod tests {
-    use super::{equal_in_constant_time, parse_client_name};
-
-    #[test]
-    fn passwords_are_compared_whole() {
-        assert!(equal_in_constant_time(b"secret", b"secret"));
-        for wrong in [&b""[..], b"s", b"secret2", b"secretsecret", b"Secret"] {
-            assert!(!equal_in_constant_time(b"secret", wrong));
-        }
-        assert!(!equal_in_constant_time(b"", b"x"));
-    }
+    use super::parse_client_name;
 
     #[test]
     fn names_are_printable_and_without_spaces() {

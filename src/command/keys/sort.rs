@@ -78,6 +78,8 @@ struct SortOptions<'a> {
     keeps_order: bool,
     /// The argument index of the STORE destination.
     target: Option<usize>,
+    /// The first option that reads other keys, and the argument index of its pattern.
+    first_lookup: Option<(&'static str, usize)>,
 }
 
 impl<'a> SortOptions<'a> {
@@ -102,10 +104,13 @@ impl<'a> SortOptions<'a> {
                 index += 1;
                 options.by = Some(args.get(index));
                 // A pattern without `*` disables sorting, wherever it appears.
-                options.keeps_order |= !c_string(args.get(index)).contains(&b'*');
+                let has_star = c_string(args.get(index)).contains(&b'*');
+                options.keeps_order |= !has_star;
+                options.first_lookup = options.first_lookup.or(has_star.then_some(("BY", index)));
             } else if is_word(option, "GET") && left >= 1 {
                 index += 1;
                 options.gets.push(args.get(index));
+                options.first_lookup.get_or_insert(("GET", index));
             } else {
                 return Err(CommandError::SYNTAX);
             }
@@ -121,6 +126,11 @@ impl<'a> SortOptions<'a> {
         let wanted = usize::try_from(wanted).unwrap_or(count);
         start..start.saturating_add(wanted).min(count)
     }
+}
+
+/// Returns the first option of a valid SORT that reads keys which it does not name, and the index of its pattern.
+pub(in crate::command) fn lookup_pattern(args: Args<'_>) -> Option<(&'static str, usize)> {
+    SortOptions::parse(args).ok()?.first_lookup
 }
 
 /// Substitutes an element into a pattern, giving a key and optionally a hash field. Returns `None` if the pattern has

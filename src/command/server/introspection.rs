@@ -3,7 +3,7 @@
 use annulus_base::types::{Args, glob_match};
 use annulus_resp::Reply;
 
-use crate::command::arguments::is_word;
+use crate::command::acl::categories::{ENTRIES, find_category, find_entry};
 use crate::command::context::{FinishContext, FinishResult, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
@@ -97,9 +97,10 @@ fn describe(reply: &mut Reply<'_>, container: Option<&str>, command: &Command) {
     flags.iter().for_each(|flag| reply.simple(flag));
     let KeyRange { first, last, step } = command.keys;
     [first, last, step].into_iter().for_each(|position| reply.integer(i64::from(position)));
-    let categories = categories(command);
+    let categories: Vec<_> =
+        find_entry(name.as_bytes()).iter().flat_map(|index| ENTRIES[*index].categories()).collect();
     reply.set(categories.len());
-    categories.iter().for_each(|category| reply.simple(category));
+    categories.iter().for_each(|category| reply.simple(&format!("@{category}")));
     reply.set(0);
     describe_keys(reply, command);
     reply.set(command.subcommands.len());
@@ -140,40 +141,11 @@ fn flag_names(command: &Command) -> Vec<&'static str> {
     shown.chain(counted.iter().copied()).collect()
 }
 
-fn categories(command: &Command) -> Vec<&'static str> {
-    let group = match command.group {
-        CommandGroup::String => "@string",
-        CommandGroup::Bitmap => "@bitmap",
-        CommandGroup::List => "@list",
-        CommandGroup::Set => "@set",
-        CommandGroup::Hash => "@hash",
-        CommandGroup::SortedSet => "@sortedset",
-        CommandGroup::Geo => "@geo",
-        CommandGroup::Stream => "@stream",
-        CommandGroup::HyperLogLog => "@hyperloglog",
-        CommandGroup::Generic => "@keyspace",
-        CommandGroup::Connection => "@connection",
-        CommandGroup::Transactions => "@transaction",
-        CommandGroup::Scripting => "@scripting",
-        CommandGroup::PubSub => "@pubsub",
-        CommandGroup::Server | CommandGroup::Cluster => "@admin",
-    };
-    let mut categories = Vec::new();
-    for (flag, name) in [(CommandFlags::WRITE, "@write"), (CommandFlags::READONLY, "@read")] {
-        if command.flags.has(flag) {
-            categories.push(name);
-        }
-    }
-    categories.push(group);
-    categories.push(if command.flags.has(CommandFlags::FAST) { "@fast" } else { "@slow" });
-    categories
-}
-
 /// Writes one key specification per entry of the command's key flags. The last one covers the keys that `numkeys`
 /// counts, if any.
 fn describe_keys(reply: &mut Reply<'_>, command: &Command) {
     let KeyRange { first, last, step } = command.keys;
-    let flags = key_flags(command);
+    let flags = command.declared_key_flags();
     let counted = flags.last().filter(|_| command.numkeys_index > 0);
     let ranged = if first == 0 { 0 } else { flags.len() - usize::from(counted.is_some()) };
     reply.set(ranged + usize::from(counted.is_some()));
@@ -218,27 +190,6 @@ fn describe_key_flags(reply: &mut Reply<'_>, names: &str) {
     names.split(' ').for_each(|name| reply.simple(name));
 }
 
-/// Returns a command's key flags, with at least one entry.
-fn key_flags(command: &Command) -> &'static [&'static str] {
-    match command.key_flags {
-        [] if command.flags.has(CommandFlags::WRITE) => &["RW access update"],
-        [] => &["RO access"],
-        flags => flags,
-    }
-}
-
-/// Returns the key flags for a specific call. For SET and BITFIELD they depend on the options.
-fn key_flags_for(command: &Command, args: Args<'_>) -> &'static [&'static str] {
-    let has = |word: &str| args.iter().skip(2).any(|argument| is_word(argument, word));
-    match command.name {
-        "set" if !has("GET") => &["OW update"],
-        "set" => &["RW access update"],
-        "bitfield" if !has("SET") && !has("INCRBY") => &["RO access"],
-        "bitfield" => &["RW access update"],
-        _ => key_flags(command),
-    }
-}
-
 fn finish_list(finishing: &mut FinishContext<'_>) -> FinishResult {
     match list_names(finishing.args) {
         Ok(names) => {
@@ -265,9 +216,9 @@ fn list_names(args: Args<'_>) -> Result<Vec<String>> {
         return Ok(all().filter(|(name, _)| glob_match(&wanted, name.as_bytes())).map(|(name, _)| name).collect());
     }
     if filter.eq_ignore_ascii_case(b"ACLCAT") {
-        let category = [b"@", wanted].concat().to_ascii_lowercase();
-        let is_in = |command: &Command| categories(command).iter().any(|name| name.as_bytes() == category);
-        return Ok(all().filter(|(_, command)| is_in(command)).map(|(name, _)| name).collect());
+        let category = find_category(wanted);
+        let entries = ENTRIES.iter().filter(|entry| category.is_some_and(|category| entry.is_in(category)));
+        return Ok(entries.map(|entry| entry.name.clone()).collect());
     }
     if filter.eq_ignore_ascii_case(b"MODULE") {
         return Ok(Vec::new());
@@ -300,7 +251,7 @@ fn document(reply: &mut Reply<'_>, container: Option<&str>, command: &Command) {
     }
     if !arguments.is_empty() {
         reply.bulk(b"arguments");
-        let last = key_flags(command).len() - 1;
+        let last = command.declared_key_flags().len() - 1;
         syntax::write_docs(reply, &arguments, &mut (0..).map(|key: usize| key.min(last)));
     }
     if !command.subcommands.is_empty() {
@@ -325,12 +276,10 @@ fn finish_getkeysandflags(finishing: &mut FinishContext<'_>) -> FinishResult {
     let args = finishing.args.from(2);
     match keys_of(args) {
         Ok((command, keys)) => {
-            let flags = key_flags_for(command, args);
-            let last = flags.last().into_iter().cycle();
             finishing.reply.array(keys.len());
-            for (key, names) in keys.iter().zip(flags.iter().chain(last)) {
+            for (index, names) in command.keys_with_flags(args) {
                 finishing.reply.array(2);
-                finishing.reply.bulk(key);
+                finishing.reply.bulk(args.get(index));
                 describe_key_flags(&mut finishing.reply, names);
             }
             FinishResult::Done

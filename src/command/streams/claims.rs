@@ -37,7 +37,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         (plan_autoclaim, finish),
     )
     .keys(KeyRange::ONE)
-    .key_flags(&["RW access delete"])
+    .key_flags(&["RW delete"])
     .docs(Family::Stream, "6.2.0", "Scans for idle pending entries and transfers them to a consumer."),
 ];
 

@@ -104,6 +104,9 @@ impl Connection {
         retry: &BlockedCommand<'_>,
     ) -> Result<RetryOutcome, ConnectionClosed> {
         let BlockedCommand { resolved, args, key, kind, group, stream_ids, is_announced } = *retry;
+        if let Some(error) = self.permission_error(resolved, args) {
+            return Ok(self.unblock_with(work, error.0));
+        }
         let (coordinator, flags) = (&self.reactor.services.coordinator, resolved.command.flags);
         let (is_standalone, pops) = (coordinator.is_standalone(), !flags.has(CommandFlags::READONLY));
         // A transaction with the exclusive lock wakes clients before it commits, and XREAD does not wait for that lock.
@@ -197,7 +200,7 @@ impl Connection {
         parse_i64(work.output.strip_prefix(b":")?.trim_ascii_end())
     }
 
-    fn unblock_with(&mut self, work: &mut BufferSet, error: &str) -> RetryOutcome {
+    fn unblock_with(&mut self, work: &mut BufferSet, error: impl AsRef<[u8]>) -> RetryOutcome {
         work.output.clear();
         self.exec_context(work).0.reply().error(error);
         RetryOutcome::Replied(CommandVerdict::Failed)

@@ -3,6 +3,7 @@
 //! - `route` decides which commands of a pipeline are forwarded, and keeps them in order with those that run locally.
 //! - `parallel` sends independent commands of a pipeline to several nodes at once.
 //! - `batch` combines commands of several connections into one message.
+//! - `user` attaches the permissions of a restricted user to its scripts and transactions.
 //! - `serve` is the receiving side.
 //!
 //! Every sender builds [`OutboundCommand`]s and calls [`Coordinator::forward`](annulus_kv::coordinator::Coordinator::forward), which
@@ -13,6 +14,7 @@ mod batch;
 mod parallel;
 mod route;
 mod serve;
+mod user;
 
 pub(super) use batch::ForwardBatcher;
 pub(crate) use serve::ForwardedService;
@@ -25,11 +27,12 @@ use annulus_base::types::Args;
 use annulus_kv::coordinator::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, Receipt};
 use annulus_kv::replica::{Failure, Fingerprint, LOOK_AHEAD};
 use annulus_kv::wire;
+use annulus_model::membership::WireFormat;
 use annulus_resp::Protocol;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
-use crate::command::resolve;
+use crate::command::{OwnedArgs, resolve};
 use crate::server::buffer_pool::ForwardRoute;
 use crate::server::connection::Reactor;
 use crate::server::pipeline::command::protocol_of;
@@ -67,9 +70,33 @@ impl Reactor {
         self.send_or_serve(destination, commands).await
     }
 
-    /// Forwards one command, and follows changes of its key's leader, which may be this node, until the request timeout. With
-    /// `expected`, the command runs only if its key still has that fingerprint.
+    /// Forwards a command, script or transaction like [`Reactor::forward_checked`]. If it may run a script, the session's user goes
+    /// with it.
     pub(super) async fn forward_one(
+        &self,
+        target: &ForwardRoute,
+        session: &mut Session,
+        args: Args<'_>,
+        expected: Option<Fingerprint>,
+        receipt: Option<&Receipt>,
+    ) -> Result<ForwardedReply, Failure> {
+        let user = session.client.restricted_user().filter(|_| user::may_run_scripts(args));
+        let message = user.map(|user| user::attach_user(&user, args));
+        let is_supported = || {
+            self.services.coordinator.cluster().is_some_and(|cluster| cluster.members().all_support(WireFormat::USERS))
+        };
+        if message.is_some() && !is_supported() {
+            let text = "a restricted user can run scripts and transactions once all nodes are upgraded";
+            return Err(Failure::Unavailable(text.into()));
+        }
+        let args = message.as_ref().map_or(args, OwnedArgs::args);
+        let reply = self.forward_checked(target, session, args, expected, receipt).await?;
+        if message.is_some() { user::detach_denials(reply, &mut session.script_denials) } else { Ok(reply) }
+    }
+
+    /// Forwards one command, and follows changes of its key's leader, which may be this node, until the request timeout. With
+    /// `expected`, the command runs only if its key still has that fingerprint. The receiver does not check its permissions again.
+    async fn forward_checked(
         &self,
         target: &ForwardRoute,
         session: &Session,
@@ -143,6 +170,7 @@ fn wire_protocol(session: &Session) -> wire::RespVersion {
 }
 
 fn first_key(args: Args<'_>) -> Option<&[u8]> {
+    let args = args.from(user::header_length(args));
     let key = resolve(args).ok()?.command.key_indexes(args).next()?;
     Some(args.get(key))
 }

@@ -27,10 +27,11 @@ use crate::command::{
     Command, CommandError, CommandFlags, FinishResult, ResolvedCommand, Services, answer_pubsub_query,
     publish_deferred, resolve,
 };
+use crate::server::forward::user::{attach_denials, attached_user, header_length};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand, RunningCommand};
 use crate::server::scripts::ScriptRuntime;
 use crate::server::txn::{self, routing_key};
-use crate::session::{LevelChoice, Session};
+use crate::session::{LevelChoice, Session, User};
 
 /// Runs forwarded commands. Must stay on the reactor that owns its commit queue.
 pub(crate) struct ForwardedService {
@@ -70,6 +71,8 @@ struct Response {
     /// When the sender stops waiting.
     deadline: Instant,
     sender: Option<ForwardSender>,
+    /// The user that came with the message. Its reply then starts with the denials.
+    user: Option<Arc<User>>,
     /// The WAL position that must be durable before the response is sent.
     position: Lsn,
     writes: bool,
@@ -96,9 +99,11 @@ impl ForwardedService {
     /// The positions of the keys among a forwarded command's arguments. A transaction has one key that represents all.
     #[must_use]
     pub(crate) fn key_indexes(args: Args<'_>) -> Vec<usize> {
+        let header = header_length(args);
+        let args = args.from(header);
         match resolve(args) {
-            Ok(resolved) => resolved.command.key_indexes(args).collect(),
-            Err(_) => txn::routing_key_index(args).into_iter().collect(),
+            Ok(resolved) => resolved.command.key_indexes(args).map(|index| header + index).collect(),
+            Err(_) => txn::routing_key_index(args).map(|index| header + index).into_iter().collect(),
         }
     }
 
@@ -161,7 +166,18 @@ impl ForwardedService {
         sender: Option<ForwardSender>,
     ) -> PeerMessage {
         let items = Items::new(MessageKind::ForwardAnswer);
-        let mut response = Response { items, deadline, sender, position: Lsn(0), writes: false };
+        let mut response = Response { items, deadline, sender, user: None, position: Lsn(0), writes: false };
+        // A command with a user is always sent alone. Among others it is an unknown command.
+        let without_header;
+        let commands = match commands {
+            [only] if header_length(only.arguments) > 0 => {
+                response.user = Some(Arc::new(attached_user(only.arguments)));
+                without_header =
+                    [OutgoingCommand { arguments: only.arguments.from(header_length(only.arguments)), ..*only }];
+                &without_header
+            }
+            commands => commands,
+        };
         let mut stopped = None;
         // Usually one group: consecutive commands of one connection.
         for group in commands.chunk_by(can_share_batch) {
@@ -206,7 +222,7 @@ impl ForwardedService {
     /// Runs commands that have the same session settings. Returns the reason if it stops early.
     async fn execute_group(&self, commands: &[OutgoingCommand<'_>], response: &mut Response) -> Option<RefusalReason> {
         let first = commands.first()?;
-        let (mut session, body) = (self.session(first, response.sender), first.arguments.buffer());
+        let (mut session, body) = (self.session(first, response), first.arguments.buffer());
         let (mut batch, mut output) = (self.new_batch(first.watched), Vec::new());
         let services = &*self.services;
         let (session, batch, output) = (&mut session, &mut batch, &mut output);
@@ -256,7 +272,7 @@ impl ForwardedService {
             }
             let verdict =
                 command.wants_verdict.then(|| verdict.unwrap_or_else(|| CommandVerdict::from_reply(stage.output)));
-            self.push_reply(&mut response.items, &mut stage, verdict, index + 1 == commands.len()).await;
+            self.push_reply(response, &mut stage, verdict, index + 1 == commands.len()).await;
             if stage.batch.done() == end {
                 stage.batch.truncate_arena(planned);
             }
@@ -288,7 +304,7 @@ impl ForwardedService {
     /// on this node.
     async fn push_reply(
         &self,
-        items: &mut Items,
+        response: &mut Response,
         stage: &mut ExecContext<'_>,
         verdict: Option<CommandVerdict>,
         is_last: bool,
@@ -300,8 +316,11 @@ impl ForwardedService {
             receipt.end();
             encoded = Some(receipt.encode());
         }
+        if response.user.is_some() {
+            attach_denials(stage.output, &stage.session.script_denials);
+        }
         let reply = &**stage.output;
-        items.push(&match (verdict, &encoded) {
+        response.items.push(&match (verdict, &encoded) {
             (None, None) => wire::Reply::Bytes(reply),
             (None, Some(receipt)) => wire::Reply::WithReceipt { reply, receipt },
             (Some(verdict), encoded) => {
@@ -312,13 +331,16 @@ impl ForwardedService {
     }
 
     /// Recreates the client's session, as far as a forwarded command can observe it.
-    fn session(&self, command: &OutgoingCommand<'_>, sender: Option<ForwardSender>) -> Session {
+    fn session(&self, command: &OutgoingCommand<'_>, response: &Response) -> Session {
         let mut session =
             Session::new(self.services.registry.peer_client(), AuthState::Authenticated, self.services.levels);
+        if let Some(user) = &response.user {
+            session.client.set_user(Arc::clone(user));
+        }
         session.select(command.database);
         session.set_protocol(command.protocol as u8);
         // Local consistency levels refer to the client's data centre.
-        let remote = sender.filter(|sender| sender.is_remote_dc);
+        let remote = response.sender.filter(|sender| sender.is_remote_dc);
         let localize = |level: ConsistencyLevel| remote.map_or(level, |remote| level.for_client_of(remote.node));
         let level = |text: &str| text.parse::<ConsistencyLevel>().ok().map(localize);
         session.levels.choose(LevelChoice { read: level(command.read_level), write: level(command.write_level) });

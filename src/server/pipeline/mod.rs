@@ -263,7 +263,7 @@ impl Connection {
 
     fn admit_known(&mut self, args: Args<'_>, resolved: ResolvedCommand) -> RequestStep {
         let flags = resolved.command.flags;
-        if self.session.is_restricted()
+        if self.session.may_refuse()
             && let Some(error) = self.restriction(args, resolved)
         {
             return self.refuse_before_plan(args, error);
@@ -286,12 +286,15 @@ impl Connection {
         RequestStep::Queued
     }
 
-    /// Returns the error if an unauthenticated or subscribed connection may not run this command.
+    /// Returns the error if the connection's state or its user does not allow this command.
     #[cold]
     fn restriction(&self, args: Args<'_>, resolved: ResolvedCommand) -> Option<CommandError> {
         if !self.session.is_authenticated() && !resolved.command.flags.has(CommandFlags::NO_AUTH) {
             self.reactor.services.stats.count_rejected(resolved.index);
             return Some(NO_AUTH);
+        }
+        if let Some(error) = self.permission_error(resolved, args) {
+            return Some(error);
         }
         let is_allowed = !self.session.is_subscribed_resp2() || allowed_while_subscribed(resolved.command);
         (!is_allowed).then(|| subscribed_mode_error(args, resolved))

@@ -13,13 +13,16 @@ use annulus_resp::{Protocol, Reply};
 use annulus_script::{CommandHost, Stopped};
 use smallvec::SmallVec;
 
-use crate::command::{CommandFlags, FinishResult, ResolvedCommand, Services, resolve};
+use crate::command::{CommandError, CommandFlags, FinishResult, ResolvedCommand, Services, resolve};
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::txn::MAX_TXN_REPLY_BYTES;
-use crate::session::{self, Session};
+use crate::session::{self, Denial, Session, User};
 
 /// Maximum number of calls on unlocked keys that one attempt continues past.
 const MAX_SPECULATIVE_CALLS: usize = 65_536;
+
+/// Maximum number of denials that the scripts of one command or transaction add to ACL LOG.
+const MAX_DENIALS: usize = 128;
 
 /// The locks under which a script's commands are executed.
 pub(super) enum ScriptLocks<'a> {
@@ -55,6 +58,10 @@ pub(super) struct ScriptHost<'a, 'l> {
     pub(super) batch: &'a mut Batch,
     pub(super) locks: ScriptLocks<'l>,
     pub(super) is_read_only: bool,
+    /// The client's user, unless it may do everything.
+    pub(super) user: Option<&'a User>,
+    /// Receives what the user is refused.
+    pub(super) denials: &'a mut Vec<Denial>,
     /// Keys that the script needs, or may need, and that are not locked.
     pub(super) missing: Vec<(Database, Vec<u8>)>,
     /// The commands called, with their counts.
@@ -65,23 +72,30 @@ pub(super) struct ScriptHost<'a, 'l> {
 
 impl ScriptHost<'_, '_> {
     /// Resolves a command and checks that the script may call it.
-    fn admit(&self, args: Args<'_>) -> Result<ResolvedCommand, &'static str> {
-        let resolved = resolve(args).map_err(|error| match error.0.starts_with(b"ERR wrong number") {
-            true => "ERR Wrong number of args calling Redis command from script",
-            false => "ERR Unknown Redis command called from script",
+    fn admit(&mut self, args: Args<'_>) -> Result<ResolvedCommand, CommandError> {
+        let resolved = resolve(args).map_err(|error| match error.is_wrong_arity() {
+            true => CommandError::text("ERR Wrong number of args calling Redis command from script"),
+            false => CommandError::text("ERR Unknown Redis command called from script"),
         })?;
         let flags = resolved.command.flags;
         if flags.has(CommandFlags::NOSCRIPT) || flags.has(CommandFlags::ADMIN) {
-            return Err("ERR This Redis command is not allowed from script");
+            return Err(CommandError::text("ERR This Redis command is not allowed from script"));
+        }
+        if let Some(forbidden) = self.user.and_then(|user| user.check(resolved, args).err()) {
+            let error = forbidden.script_error();
+            if self.denials.len() < MAX_DENIALS {
+                self.denials.push(forbidden.denial);
+            }
+            return Err(error);
         }
         if self.is_read_only && (flags.has(CommandFlags::WRITE) || flags.has(CommandFlags::REPLICATES)) {
-            return Err("ERR Write commands are not allowed from read-only scripts.");
+            return Err(CommandError::text("ERR Write commands are not allowed from read-only scripts."));
         }
         if flags.has(CommandFlags::STREAMS) && resolved.command.blocking_spec(args).is_some() {
-            return Err(match flags.has(CommandFlags::READONLY) {
+            return Err(CommandError::text(match flags.has(CommandFlags::READONLY) {
                 true => "ERR XREAD command is not allowed with BLOCK option from scripts",
                 false => "ERR XREADGROUP command is not allowed with BLOCK option from scripts",
-            });
+            }));
         }
         Ok(resolved)
     }
@@ -142,8 +156,8 @@ impl CommandHost for ScriptHost<'_, '_> {
     fn call(&mut self, args: Args<'_>, protocol: Protocol, reply: &mut Vec<u8>) -> Result<(), Stopped> {
         let resolved = match self.admit(args) {
             Ok(resolved) => resolved,
-            Err(text) => {
-                Reply::new(reply, protocol).error(text);
+            Err(error) => {
+                Reply::new(reply, protocol).error(error.0);
                 return Ok(());
             }
         };
@@ -178,5 +192,10 @@ impl CommandHost for ScriptHost<'_, '_> {
         self.batch.drop_done(first);
         self.batch.truncate_arena(kept);
         Ok(())
+    }
+
+    fn may_call(&self, args: Args<'_>) -> Option<bool> {
+        let resolved = resolve(args).ok()?;
+        Some(self.user.is_none_or(|user| user.check(resolved, args).is_ok()))
     }
 }

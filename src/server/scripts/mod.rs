@@ -30,7 +30,7 @@ use crate::command::{CommandError, CommandFlags, ResolvedCommand, Services};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand, REPLY_FULL, protocol_of};
 use crate::server::scripts::host::{ScriptHost, ScriptLocks};
 use crate::server::txn::{Abort, MAX_TXN_REPLY_BYTES};
-use crate::session::Session;
+use crate::session::{Denial, Session};
 
 /// Longer than any script runs.
 const FOREVER: Duration = Duration::from_secs(365 * 86_400);
@@ -168,12 +168,15 @@ impl ExecContext<'_> {
         session.levels = self.session.levels;
         let (before, protocol) = (self.output.len(), protocol_of(self.session));
         let is_read_only = script.is_read_only || part.resolved.command.flags.has(CommandFlags::READONLY);
+        let user = self.session.client.restricted_user();
         let mut caller = ScriptHost {
             session,
             services: self.services,
             batch: self.batch,
             locks,
             is_read_only,
+            user: user.as_deref(),
+            denials: &mut self.session.script_denials,
             missing: Vec::new(),
             calls: SmallVec::new(),
             lookups: LookupCounts::default(),
@@ -228,9 +231,18 @@ impl ExecContext<'_> {
             }
         };
         match ran {
-            Ok(ScriptJobResult { result, output, position, has_written, messages: announced, turn: returned }) => {
+            Ok(ScriptJobResult {
+                result,
+                output,
+                position,
+                has_written,
+                messages: announced,
+                denials,
+                turn: returned,
+            }) => {
                 *turn = returned;
                 result?;
+                self.session.script_denials = denials;
                 self.batch.record_written(has_written);
                 self.batch.extend_deferred(&announced);
                 let before = self.output.len();
@@ -301,6 +313,8 @@ struct ScriptJobResult {
     has_written: bool,
     /// Pub/sub messages to publish after the script.
     messages: Vec<u8>,
+    /// The session's denials, with those of this script.
+    denials: Vec<Denial>,
     turn: Option<TxnTurn>,
 }
 
@@ -311,6 +325,10 @@ impl ScriptJob {
         let mut session = Session::new(services.registry.peer_client(), AuthState::Authenticated, services.levels);
         session.database = exec.session.database;
         session.protocol = exec.session.protocol;
+        session.script_denials.clone_from(&exec.session.script_denials);
+        if let Some(user) = exec.session.client.restricted_user() {
+            session.client.set_user(user);
+        }
         let (mut input, mut spans) = (Vec::new(), Vec::new());
         for argument in part.args.iter() {
             spans.push(Span::new(input.len(), argument.len()));
@@ -334,8 +352,8 @@ impl ScriptJob {
         let locks = self.turn.as_mut().map_or(ScriptLocks::Exclusive, |turn| ScriptLocks::locked(turn, true));
         let result = exec.evaluate(&mut vm, locks, &part, (limits, self.seed, begun)).map(drop);
         let (position, has_written) = (self.batch.position(), self.batch.writes());
-        let announced = self.batch.take_deferred();
-        ScriptJobResult { result, output, position, has_written, messages: announced, turn: self.turn }
+        let (announced, denials) = (self.batch.take_deferred(), self.session.script_denials);
+        ScriptJobResult { result, output, position, has_written, messages: announced, denials, turn: self.turn }
     }
 }
 

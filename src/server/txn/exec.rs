@@ -64,7 +64,8 @@ impl Reactor {
         let before = stage.output.len();
         stage.reply().array(queue.count());
         stage.end(before, Some(exec.resolved));
-        let commands = queued_commands(queue);
+        let mut commands = queued_commands(queue);
+        stage.recheck_queue(&mut commands);
         let started = self.clock.monotonic();
         let outcome = match stage.is_isolated {
             true => Txn::new(&commands, watched, &self.scripting).run(stage, TxnScope::standalone(&commands)).await,

@@ -72,6 +72,9 @@ impl Connection {
             }
             false => reactor.run_atomic_command(&mut stage, &command).await,
         };
+        if !stage.session.script_denials.is_empty() {
+            stage.log_script_denials(resolved.command.name);
+        }
         *replies += usize::from(output.len() > before);
         self.session.replies.end_command();
         entries.push(RequestEntry { spans, operations: 0..0, step: RequestStep::Finish(resolved) });

@@ -120,6 +120,7 @@ impl<'a> Txn<'a> {
     pub(super) async fn run(&mut self, stage: &mut ExecContext<'_>, mut scope: TxnScope<'_>) -> TxnOutcome {
         // Not always zero: a command of a sequential EXEC must keep the replies and messages of those before it.
         let (replies, messages) = (stage.output.len(), stage.batch.deferred_bytes());
+        let denials = stage.session.script_denials.len();
         let (database, mut retries) = (stage.session.database, RetryCounts::default());
         loop {
             let limits = scope.limits();
@@ -138,6 +139,7 @@ impl<'a> Txn<'a> {
             if !matches!(attempted, Ok(TxnOutcome::Done)) {
                 stage.output.truncate(replies);
                 stage.batch.truncate_deferred(messages);
+                stage.session.script_denials.truncate(denials);
             }
             let abort = match attempted {
                 Ok(outcome) => return outcome,
