@@ -80,6 +80,8 @@
 //!    transactions, then its ballots. An outbox is taken under the pub/sub or monitor list, and a peer's round-trip times under its
 //!    queue. The list of files to remove may be taken under any lock.
 //!
+//! The table of users is taken before the list of connections and the pub/sub maps, and those before a connection's user.
+//!
 //! The async mutexes of an overlay and of a log's lock requests are taken before all of these. Transactions cannot deadlock on
 //! their key locks: the global log waits for a partition's log, never the reverse.
 //!

@@ -105,10 +105,11 @@ impl Settings {
     /// [`Error::Unfit`].
     pub fn check(&self) -> Result<(), Error> {
         self.check_cluster()?;
-        if self.is_exposed() && self.text("requirepass").is_empty() && !self.is_on("allow-open") {
+        let has_credentials = !self.text("requirepass").is_empty() || !self.text("aclfile").is_empty();
+        if self.is_exposed() && !has_credentials && !self.is_on("allow-open") {
             let what = format!(
-                "other machines can reach {}, and no password is set: set requirepass, listen on 127.0.0.1, or allow it \
-                 with allow-open",
+                "other machines can reach {}, and no password is set: set requirepass or aclfile, listen on 127.0.0.1, \
+                 or allow it with allow-open",
                 self.exposed_address().unwrap_or(self.listen())
             );
             // Either setting could be at fault. After CONFIG SET it is the password.

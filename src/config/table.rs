@@ -179,6 +179,28 @@ pub static SPECS: &[Spec] = &[
         "Allow listening on a non-loopback address without a password. Anyone who can reach it can read and delete all \
          data.",
     ),
+    Spec::new(
+        "aclfile",
+        Kind::Text,
+        "",
+        "File of users, which ACL LOAD reads and ACL SAVE writes. At startup it applies only if the cluster has never \
+         stored users.",
+    ),
+    Spec::new(
+        "acl-pubsub-default",
+        Kind::Choice(&["resetchannels", "allchannels"]),
+        "resetchannels",
+        "Whether users and selectors that are created through this node start with no channels or with all.",
+    )
+    .live(),
+    Spec::new("acllog-max-len", Kind::Number(0, 100_000), "128", "Maximum number of entries in ACL LOG.").live(),
+    Spec::new(
+        "acl-recovery",
+        Kind::Switch,
+        "false",
+        "For an operator who is locked out: on this node the default user may do everything, and its password is \
+         requirepass.",
+    ),
     Spec::new("max-clients", Kind::Number(1, 1_000_000), "10000", "Maximum number of client connections.").live(),
     Spec::new(
         "read-consistency",

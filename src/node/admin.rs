@@ -17,19 +17,19 @@ use annulus_kv::hints::HintStore;
 use annulus_kv::peer::Peers;
 use annulus_kv::repair::AntiEntropyStats;
 use annulus_kv::replica::Replica;
-use annulus_kv::topology::{Agreement, MoveHistory};
+use annulus_kv::topology::{Agreement, MetadataListener, MetadataUpdate, MoveHistory};
 use annulus_model::ring;
 use annulus_storage::Options;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::command::{Admin, EncodingLimits, RefusedReason, Setting, SettingRefused, Tunables};
+use crate::command::{Admin, EncodingLimits, RefusedReason, Setting, SettingRefused, Tunables, Users};
 use crate::config::{Change, ChangeError, OutputClass, Settings, ValueError};
 use crate::node::autoscale::AutoscaleSettings;
 use crate::node::logging::LogControl;
 use crate::node::wiring::members;
 use crate::node::wiring::repair::RepairServices;
-use crate::node::{Ending, status};
+use crate::node::{Ending, status, users};
 use crate::server::BufferBudget;
 use crate::session::{ClientRegistry, OutputLimit};
 use crate::status::{ClusterStatus, HintsStatus, NodeIdentity, NodeStatus};
@@ -57,7 +57,7 @@ pub(crate) struct NodeAdmin {
     stop: Notify,
     /// Whether another process runs with this node's id and a later incarnation.
     has_duplicate: AtomicBool,
-    password: RwLock<Option<Arc<str>>>,
+    pub(super) users: Arc<Users>,
     move_history: Mutex<MoveHistory>,
     settings: Mutex<Settings>,
 }
@@ -80,7 +80,7 @@ pub(super) struct AdminParts {
 }
 
 impl NodeAdmin {
-    pub(super) fn new(parts: AdminParts, settings: &Settings) -> Arc<Self> {
+    pub(super) fn new(parts: AdminParts, settings: &Settings, users: Arc<Users>) -> Arc<Self> {
         let AdminParts {
             env,
             reactors,
@@ -116,7 +116,7 @@ impl NodeAdmin {
             commands_per_second: AtomicU64::new(0),
             stop: Notify::new(),
             has_duplicate: AtomicBool::new(false),
-            password: RwLock::new(password(settings)),
+            users,
             move_history: Mutex::default(),
             settings: Mutex::new(settings.clone()),
         })
@@ -218,6 +218,9 @@ impl NodeAdmin {
             let ceiling = self.clients_ceiling;
             return Err(format!("the open-file limit allows {ceiling} clients; raise `ulimit -n` and restart"));
         }
+        if has_changed("requirepass") {
+            users::check_requirepass(&self.users)?;
+        }
         if let Some(log) = self.log.as_ref().filter(|_| has_changed("log-level")) {
             log.set_level(settings.text("log-level"))?;
         }
@@ -233,7 +236,7 @@ impl NodeAdmin {
         self.tunables.reply_limit.replace(new.reply_limit);
         self.tunables.message_limit.replace(new.message_limit);
         self.tunables.slowlog_slower_than_us.store(new.slowlog_slower_than_us.into_inner(), Ordering::Relaxed);
-        *self.password.write() = password(settings);
+        self.users.configure(users::user_settings(settings));
         if let Some(repair) = self.repair.get().filter(|_| has_changed("move-bandwidth")) {
             repair.limit_moves(settings.bytes("move-bandwidth"));
         }
@@ -244,10 +247,6 @@ impl NodeAdmin {
 impl Admin for NodeAdmin {
     fn identity(&self) -> &NodeIdentity {
         &self.identity
-    }
-
-    fn password(&self) -> Option<Arc<str>> {
-        self.password.read().clone()
     }
 
     fn tunables(&self) -> &Tunables {
@@ -287,7 +286,25 @@ impl Admin for NodeAdmin {
     }
 
     fn propose_changes(&self, changes: Vec<ring::TopologyChange>) -> ExternalFuture {
-        members::propose_all(Arc::clone(&self.agreement), changes)
+        let (agreement, gossip) = (Arc::clone(&self.agreement), Arc::clone(&self.gossip));
+        Box::pin(async move {
+            if changes.iter().any(ring::TopologyChange::needs_metadata_format) {
+                agreement.require_metadata_format(&gossip).await?;
+            }
+            members::propose_all(agreement, changes).await
+        })
+    }
+
+    fn update_metadata(&self, update: MetadataUpdate) -> ExternalFuture {
+        let (agreement, gossip) = (Arc::clone(&self.agreement), Arc::clone(&self.gossip));
+        Box::pin(async move {
+            agreement.require_metadata_format(&gossip).await?;
+            agreement.update_metadata(update).await
+        })
+    }
+
+    fn watch_metadata(&self, listener: MetadataListener) {
+        self.agreement.watch_metadata(listener);
     }
 
     fn move_history(&self) -> MoveHistory {
@@ -322,11 +339,6 @@ fn tunables(settings: &Settings) -> Tunables {
         reply_limit: output_limit(limits.normal),
         message_limit: output_limit(limits.pubsub),
     }
-}
-
-/// Returns the client password, if one is set.
-pub(super) fn password(settings: &Settings) -> Option<Arc<str>> {
-    Some(settings.text("requirepass")).filter(|text| !text.is_empty()).map(Arc::from)
 }
 
 /// Translates a rejected change into the wording that Redis uses.

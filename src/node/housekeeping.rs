@@ -14,7 +14,7 @@ use crate::command::{Admin, Services};
 use crate::node::admin::NodeAdmin;
 use crate::node::error::salvage_hint;
 use crate::node::rebalance_throttle::RebalanceThrottle;
-use crate::node::{Ending, preflight};
+use crate::node::{Ending, preflight, users};
 use crate::session::{Client, ClientRegistry};
 
 /// How often the store is checked for failure.
@@ -25,6 +25,15 @@ const SLOW_TICKS: u32 = 4;
 /// Runs until `stopping` is cancelled, or until the node must stop, in which case it returns the reason. `joiner` is
 /// the description under which the node would rejoin.
 pub(super) async fn run(
+    services: Arc<Services>,
+    admin: Arc<NodeAdmin>,
+    joiner: Option<Candidate>,
+    stopping: CancellationToken,
+) -> Option<Ending> {
+    users::import_file_during(Arc::clone(&services), run_checks(services, admin, joiner, stopping)).await
+}
+
+async fn run_checks(
     services: Arc<Services>,
     admin: Arc<NodeAdmin>,
     joiner: Option<Candidate>,

@@ -31,6 +31,7 @@ mod rejoin;
 pub(crate) mod signal;
 mod start;
 mod status;
+mod users;
 pub(crate) mod wiring;
 
 use std::sync::Arc;

@@ -18,9 +18,9 @@ use annulus_storage::{Durability, Engine, FOLDER, Options, release_reserve};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::command::{self, Admin, Services, SharedScripts, SlowLog, TokenSigner};
+use crate::command::{self, Admin, Services, SharedScripts, SlowLog, TokenSigner, Users};
 use crate::config::{Config, Settings};
-use crate::node::admin::{AdminParts, NodeAdmin, password};
+use crate::node::admin::{AdminParts, NodeAdmin};
 use crate::node::bootstrap::BootstrapInputs;
 use crate::node::data_dir::{self, StartMode, StartedIncarnation};
 use crate::node::error::Error;
@@ -30,9 +30,9 @@ use crate::node::peer_listener::PeerListener;
 use crate::node::ports::Ports;
 use crate::node::preflight::joiner;
 use crate::node::wiring::peers::{PeerWiring, PeerWiringParts};
-use crate::node::{Node, engine_options, fd_budget, housekeeping, rejoin};
+use crate::node::{Node, engine_options, fd_budget, housekeeping, rejoin, users};
 use crate::server::{BufferBudget, ConnectionLimits, HttpServer, Lifecycle, LoadingServer, Server, ServerOptions};
-use crate::session::{Channels, ClientRegistry, Monitors, SessionLevels};
+use crate::session::{ClientRegistry, Monitors, SessionLevels};
 use crate::status::NodeIdentity;
 
 /// How long a node may take to resolve its own address.
@@ -57,6 +57,7 @@ struct StartupListeners {
     progress: Arc<Lifecycle>,
     http: HttpServer,
     loading: LoadingServer,
+    users: Arc<Users>,
 }
 
 impl Node {
@@ -81,13 +82,15 @@ impl Node {
         let env = &resources.env;
         let dir = PathBuf::from(settings.text("data"));
         data_dir::check(&*env.disk, &dir, StartMode::from_settings(settings))?;
+        let users = users::open(env, settings, &dir)?;
         let ports = Ports::bind(&*env.net, settings).await?;
         let addresses = ports.addresses();
         let progress = Lifecycle::new();
         let mode = if settings.text("cluster-mode") == "yes" { "cluster" } else { "standalone" };
         let startup = StartupListeners {
             http: HttpServer::serve(ports.http, Arc::clone(&progress)),
-            loading: LoadingServer::serve(ports.clients, Arc::clone(&progress), password(settings), mode),
+            loading: LoadingServer::serve(ports.clients, Arc::clone(&progress), Arc::clone(&users), mode),
+            users,
             progress: Arc::clone(&progress),
         };
         tokio::select! {
@@ -102,7 +105,7 @@ impl Node {
         resources: Resources,
         config: &Config,
         (addresses, peers): (BoundAddresses, PeerListener),
-        StartupListeners { progress, http, loading }: StartupListeners,
+        StartupListeners { progress, http, loading, users }: StartupListeners,
         withheld: &[WireFormat],
     ) -> Result<Node, Error> {
         let (settings, env) = (&config.settings, &resources.env);
@@ -151,7 +154,7 @@ impl Node {
             store,
             clients_ceiling: fd_budget.clients,
         };
-        let admin = NodeAdmin::new(parts, settings);
+        let admin = NodeAdmin::new(parts, settings, users);
         let services = services(&admin, settings, (tokens, wiring.cluster(&admin, settings)?));
         let peers_ready = wiring.wait_for_peers();
         let resident = wiring.into_task(peers, candidate, (Arc::clone(&services), Arc::clone(&admin)));
@@ -292,20 +295,23 @@ fn services(
         None => Coordinator::new(replica, pool),
     };
     let scripts = Arc::<ScriptCache>::default();
-    Arc::new(Services {
+    let services = Arc::new(Services {
         shared_scripts: SharedScripts::new(&scripts, &coordinator),
         coordinator: Arc::new(coordinator),
         registry: Arc::clone(&admin.registry),
         stats: command::new_stats(),
         slow_log: SlowLog::default(),
         scripts,
-        channels: Channels::default(),
+        channels: Arc::default(),
+        users: Arc::clone(&admin.users),
         monitors: Monitors::default(),
         tokens,
         levels,
         topology: Arc::clone(admin.agreement.current()),
         admin: Arc::clone(admin) as Arc<dyn Admin>,
-    })
+    });
+    users::follow_cluster(&services);
+    services
 }
 
 fn server_options(settings: &Settings, buffers: &Arc<BufferBudget>) -> ServerOptions {

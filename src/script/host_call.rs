@@ -106,6 +106,23 @@ impl HostCall {
         unsafe { lua.exec_raw((pointer, slow), |state| ffi::lua_pushcclosure(state, call, 2)) }
     }
 
+    /// Creates the function `redis.acl_check_cmd`.
+    pub(super) fn check_function(self: &Rc<Self>, lua: &Lua) -> mlua::Result<Function> {
+        let own = Rc::clone(self);
+        bridge::native_function(lua, move |lua, args| {
+            let mut buffers = own.buffers.try_borrow_mut().map_err(|_| Stopped)?;
+            own.buffer_command(lua, &args, &mut buffers)?;
+            let host = own.host.get().ok_or(Stopped)?;
+            // SAFETY: the host is valid while a script runs, and it is set only while no command is executing.
+            match unsafe { host.as_ref() }.may_call(Args::new(&buffers.input, &buffers.spans)) {
+                Some(is_allowed) => Ok(is_allowed),
+                None => {
+                    Err(NativeError::Value(error_table(lua, b"ERR Invalid command passed to redis.acl_check_cmd()")?))
+                }
+            }
+        })
+    }
+
     /// Directs commands to `host` while `run` runs.
     pub(super) fn with_host<T>(&self, host: &mut dyn CommandHost, run: impl FnOnce() -> T) -> T {
         struct HostGuard<'a>(&'a HostCall);
@@ -156,27 +173,30 @@ impl HostCall {
         called.map_err(|_| self.guard.stop(StopReason::Host))
     }
 
+    /// Copies a function's arguments into `buffers` as a command.
+    fn buffer_command(&self, lua: &Lua, args: &LuaArgs, buffers: &mut CommandBuffers) -> Result<(), NativeError> {
+        let refused = |text: &str| Err(NativeError::Value(error_table(lua, text.as_bytes())?));
+        self.guard.step_command()?;
+        if args.count() == 0 {
+            return refused("ERR Please specify at least one argument for this redis lib call");
+        }
+        buffers.clear();
+        let mut are_texts = true;
+        args.try_for_each(|value| {
+            are_texts &= append_argument(value, &mut buffers.input);
+            buffers.end_argument();
+            self.guard.check_memory(buffers.input.len())
+        })?;
+        if are_texts { Ok(()) } else { refused("ERR Lua redis lib command arguments must be strings or integers") }
+    }
+
     /// The slow path.
     fn call_slow(&self, lua: &Lua, args: &LuaArgs) -> Result<Value, NativeError> {
         let mut buffers = self.buffers.try_borrow_mut().map_err(|_| Stopped)?;
         match self.pending.take() {
             Some(pending) => pending?,
             None => {
-                let refused = |text: &str| Err(NativeError::Value(error_table(lua, text.as_bytes())?));
-                self.guard.step_command()?;
-                if args.count() == 0 {
-                    return refused("ERR Please specify at least one argument for this redis lib call");
-                }
-                buffers.clear();
-                let mut are_texts = true;
-                args.try_for_each(|value| {
-                    are_texts &= append_argument(value, &mut buffers.input);
-                    buffers.end_argument();
-                    self.guard.check_memory(buffers.input.len())
-                })?;
-                if !are_texts {
-                    return refused("ERR Lua redis lib command arguments must be strings or integers");
-                }
+                self.buffer_command(lua, args, &mut buffers)?;
                 self.execute(&mut buffers)?;
             }
         }

@@ -96,7 +96,8 @@ impl Interpreter {
             (Rc::new(ScriptGuard::new(clock, options.memory_bytes)), Rc::default(), Rc::default());
         let host_call = HostCall::new(&guard, &protocol, options.memory_bytes);
         let (json, call) = (SharedJsonSettings::default(), host_call.function(&lua)?);
-        let context = LibraryContext { guard, random, protocol, json, call };
+        let context =
+            LibraryContext { guard, random, protocol, json, call, acl_check: host_call.check_function(&lua)? };
         let (globals, view) = library::open(&lua, &context)?;
         lua.set_globals(view)?;
         let handler = lua.create_function(|lua, error: Value| describe_error(lua, &error))?;

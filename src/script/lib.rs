@@ -77,6 +77,11 @@ pub trait CommandHost {
     /// # Errors
     /// The script must stop at once. The code that runs it knows the reason.
     fn call(&mut self, args: Args<'_>, protocol: Protocol, reply: &mut Vec<u8>) -> Result<(), Stopped>;
+
+    /// Whether the script's user may run a command; `None` if it is not a valid command.
+    fn may_call(&self, _args: Args<'_>) -> Option<bool> {
+        Some(true)
+    }
 }
 
 /// A script was stopped.

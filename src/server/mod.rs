@@ -26,6 +26,7 @@ mod lifecycle;
 mod listener;
 mod loading;
 mod pause_detector;
+mod permissions;
 mod pipeline;
 mod scripts;
 mod time_slice;

@@ -20,7 +20,7 @@ use annulus_model::quorum::ConsistencyLevel;
 use histogram::{AtomicHistogram, Config, Quantile};
 use parking_lot::Mutex;
 
-use crate::session::DEFAULT_LEVEL;
+use crate::session::{DEFAULT_LEVEL, DenialReason};
 use crate::status::{CommandFamily, Totals};
 
 /// Records latencies up to 2^36 ns, about a minute, with a relative precision of 2^-7.
@@ -40,6 +40,7 @@ pub(crate) struct Stats {
     errors: Mutex<BTreeMap<String, ErrorCount>>,
     hits: ResettableCounter,
     misses: ResettableCounter,
+    denials: [ResettableCounter; DenialReason::ALL.len()],
     /// Client waits, indexed by family and then by level.
     waits: [[DurationHistogram; ConsistencyLevel::LABELS.len()]; CommandFamily::ALL.len()],
     commits: DurationHistogram,
@@ -202,6 +203,7 @@ impl Stats {
             errors: Mutex::default(),
             hits: ResettableCounter::default(),
             misses: ResettableCounter::default(),
+            denials: Default::default(),
             waits: Default::default(),
             commits: DurationHistogram::default(),
             commits_at_reset: Mutex::default(),
@@ -299,6 +301,16 @@ impl Stats {
         }
     }
 
+    /// Counts a failed login, or something that a user was refused.
+    pub(crate) fn count_denial(&self, reason: DenialReason) {
+        self.denials[reason as usize].add(1);
+    }
+
+    /// Returns the number of denials for one reason.
+    pub(crate) fn denials(&self, reason: DenialReason, period: StatsPeriod) -> u64 {
+        self.denials[reason as usize].in_period(period)
+    }
+
     /// Counts an error reply (`ERR syntax error`, with or without the leading `-`), and a failed call of its command if
     /// that is known.
     pub(crate) fn count_error(&self, reply: &[u8], command_index: Option<usize>) {
@@ -346,7 +358,7 @@ impl Stats {
     pub(crate) fn reset(&self, totals: Totals) {
         *self.totals_at_reset.lock() = totals;
         *self.commits_at_reset.lock() = CommitWaits::from(self.commits.read());
-        [&self.hits, &self.misses].into_iter().for_each(ResettableCounter::reset);
+        [&self.hits, &self.misses].into_iter().chain(&self.denials).for_each(ResettableCounter::reset);
         for stats in &self.commands {
             let pairs = stats.at_reset.all().into_iter().zip(stats.total.all());
             pairs.for_each(|(mark, total)| mark.store(total.load(Ordering::Relaxed), Ordering::Relaxed));

@@ -12,7 +12,7 @@ use std::time::Duration;
 use annulus_base::types::NodeNumber;
 use annulus_model::ring::Topology;
 
-use crate::session::SubscriptionKind;
+use crate::session::{DenialReason, SubscriptionKind};
 use crate::status::{ClusterStatus, HintsStatus, REDIS_VERSION, StatsPeriod, StatusReport};
 
 /// One section of INFO.
@@ -176,6 +176,9 @@ fn stats(report: &StatusReport<'_>, lines: &mut Lines) {
         ("commit_waits", waits.count),
         ("commit_wait_usec", waits.nanoseconds / 1000),
     ]);
+    for (reason, name) in DenialReason::ALL.into_iter().zip(["auth", "cmd", "key", "channel"]) {
+        lines.line(&format!("acl_access_denied_{name}"), commands.denials(reason, StatsPeriod::SinceReset));
+    }
 }
 
 fn replication(report: &StatusReport<'_>, lines: &mut Lines) {

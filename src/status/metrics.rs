@@ -12,6 +12,7 @@ use annulus_kv::peer;
 use annulus_model::quorum::QuorumOp;
 use annulus_model::ring::Topology;
 
+use crate::session::DenialReason;
 use crate::status::{
     AntiEntropyStatus, ClusterStatus, HintsStatus, MemberHealth, NodeStatus, Stats, StatsPeriod, StatusReport,
     StoreStatus,
@@ -93,6 +94,9 @@ fn commands(board: &mut MetricsSnapshot, stats: &Stats) {
     board.count(&metrics::LOOKUP_MISSES, &[], lookups.misses);
     for (code, count) in stats.errors(StatsPeriod::SinceStart) {
         board.count(&metrics::ERROR_REPLIES, &[&code], count);
+    }
+    for reason in DenialReason::ALL {
+        board.count(&metrics::ACL_DENIALS, &[reason.name()], stats.denials(reason, StatsPeriod::SinceStart));
     }
 }
 

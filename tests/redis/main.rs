@@ -52,5 +52,6 @@ mod streams;
 mod strings;
 mod substrings;
 mod upgrade;
+mod users;
 mod versions;
 mod watch;

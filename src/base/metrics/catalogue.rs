@@ -107,6 +107,11 @@ topics! {
             &["command"],
             "Calls rejected before execution."
         );
+        ACL_DENIALS = counter(
+            "annulus_acl_denials_total",
+            &["reason"],
+            "Failed logins (auth), and commands that a user was refused (command, key or channel)."
+        );
         ERROR_REPLIES = counter(
             "annulus_error_replies_total",
             &["code"],

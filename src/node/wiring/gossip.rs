@@ -6,7 +6,6 @@ use annulus_kv::gossip::{
 };
 use annulus_kv::hints::HintStats;
 
-use crate::command::Admin as _;
 use crate::node::admin::NodeAdmin;
 
 impl GossipListener for NodeAdmin {
@@ -19,7 +18,7 @@ impl GossipListener for NodeAdmin {
         let free_bytes = self.env.disk.free_bytes(self.identity.data.as_ref()).ok();
         let disk = free_bytes.map(|free_bytes| DiskUsage { used_bytes, free_bytes });
         let hints = self.hints().map(|hints| hint_summary(&hints.stats()));
-        NodeMeasurements { load: Some(load), disk, hints, asks_password: Some(self.password().is_some()) }
+        NodeMeasurements { load: Some(load), disk, hints, asks_password: Some(!self.users.is_open()) }
     }
 
     fn on_newer_topology(&self, node: NodeId) {

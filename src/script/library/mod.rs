@@ -33,6 +33,8 @@ pub(super) struct LibraryContext {
     pub(super) json: SharedJsonSettings,
     /// `redis.call`.
     pub(super) call: Function,
+    /// `redis.acl_check_cmd`.
+    pub(super) acl_check: Function,
 }
 
 /// Loads the libraries, and returns the globals and the read-only view that scripts see.

@@ -33,6 +33,7 @@ fn redis_error(lua: &Lua, text: &str) -> NativeError {
 pub(super) fn open(lua: &Lua, context: &LibraryContext) -> mlua::Result<Table> {
     let redis = lua.create_table()?;
     redis.set("call", &context.call)?;
+    redis.set("acl_check_cmd", &context.acl_check)?;
     add_constants(&redis)?;
     add_string_functions(lua, &redis)?;
     let script_protocol = Rc::clone(&context.protocol);
