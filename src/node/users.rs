@@ -50,6 +50,12 @@ pub(super) fn follow_cluster(services: &Services) {
     let users = Arc::clone(&services.users);
     users.govern(&services.registry, &services.channels);
     services.admin.watch_metadata(Box::new(move |metadata| users.adopt(metadata)));
+    if services.users.ignores_requirepass() {
+        tracing::warn!(
+            "requirepass is ignored, because the default user's password rules are cluster-wide: see ACL GETUSER default, \
+             or run ACL SETUSER default requirepass"
+        );
+    }
 }
 
 /// Checks a change of `requirepass`, which must not be ignored silently.

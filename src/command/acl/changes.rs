@@ -93,6 +93,17 @@ fn check_not_open(users: &Descriptions, context: RuleContext) -> std::result::Re
     Ok(())
 }
 
+/// Refuses users of whom none can log in on this node, as from an empty or truncated file.
+fn check_some_login(users: &Descriptions, context: RuleContext) -> std::result::Result<(), String> {
+    let built_in = (!users.contains_key(DEFAULT_USER)).then_some((DEFAULT_USER, BUILT_IN_DEFAULT));
+    let all = users.iter().map(|(name, rules)| (name.as_slice(), rules.as_slice())).chain(built_in);
+    let mut parsed = all.filter_map(|(name, rules)| context.parse(name, rules).ok());
+    if parsed.any(|user| user.is_enabled && (user.needs_no_password || !user.passwords.is_empty())) {
+        return Ok(());
+    }
+    Err("no user of the ACL file could log in. No user was changed".to_owned())
+}
+
 pub(super) fn finish_deluser(finishing: &mut FinishContext<'_>) -> FinishResult {
     if finishing.phase > 0 {
         finishing.reply.integer(finishing.batch.phase_state().count as i64);
@@ -125,6 +136,7 @@ pub(super) fn plan_load(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<(
         let loaded = read.map_err(|error| Failure::Refused(format!("{error}. No user was changed").into()))?;
         let replace = move |users: &mut Descriptions| {
             users.clone_from(&loaded);
+            check_some_login(users, context)?;
             check_not_open(users, context)
         };
         edit_users(&*admin, &users, replace).await
@@ -145,7 +157,17 @@ pub(super) fn plan_save(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<(
 
 #[cfg(test)]
 mod tests {
-    use super::{Descriptions, RuleContext, set_user};
+    use super::{Descriptions, RuleContext, check_some_login, set_user};
+
+    #[test]
+    fn file_without_a_possible_login_is_refused() {
+        let check = |users: &[(&str, &str)], may_be_open| {
+            let users = users.iter().map(|(name, rules)| (Vec::from(*name), Vec::from(*rules))).collect();
+            check_some_login(&users, RuleContext { may_be_open, ..RuleContext::default() }).is_ok()
+        };
+        assert!(!check(&[], false) && !check(&[("default", "off")], true));
+        assert!(check(&[], true) && check(&[("admin", "on nopass")], false));
+    }
 
     #[test]
     fn exposed_node_refuses_an_open_default_user() {

@@ -265,8 +265,18 @@ impl Users {
         self.table.read().settings.file.clone()
     }
 
+    /// Returns the context in which users are changed. The password for a recovery must not become a stored one.
     pub(super) fn rule_context(&self) -> RuleContext {
-        self.table.read().settings.rule_context()
+        let settings = &self.table.read().settings;
+        let context = settings.rule_context();
+        RuleContext { requirepass: context.requirepass.filter(|_| !settings.is_recovering), ..context }
+    }
+
+    /// Whether `requirepass` is set although the default user does not use it.
+    #[must_use]
+    pub(crate) fn ignores_requirepass(&self) -> bool {
+        let is_set = !self.table.read().settings.requirepass.is_empty();
+        is_set && !self.uses_requirepass()
     }
 
     pub(super) fn log_max_len(&self) -> usize {
