@@ -10,11 +10,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use annulus::cli::{Decommission, Import, LocalCluster, LostLedger, MAX_LOCAL_NODES, Report, SalvageMode, Scaler};
-use annulus::config::{Config, Kind, SPECS, Sources, Spec, heading, meaning, print, secret_in, summary, wrap};
+use annulus::cli::{
+    Access, Decommission, Import, LocalCluster, LostLedger, MAX_LOCAL_NODES, Report, SalvageMode, Scaler, access_flags,
+};
+use annulus::config::{Config, Kind, SPECS, Sources, Spec, heading, meaning, print, summary, wrap};
 use annulus::env::Disk;
 use annulus::env::os::OsDisk;
-use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 #[global_allocator]
@@ -155,7 +156,7 @@ fn parse_scale_range(text: &str) -> Result<(u16, u16), String> {
 fn status_command(json: Arg) -> Command {
     let at = address_arg().default_value("127.0.0.1:6379").help("Client address of the node to query: HOST:PORT");
     let about = "Show the status of a running cluster, as seen by one node";
-    Command::new("status").about(about).arg(at).args(password_flags()).arg(json)
+    Command::new("status").about(about).arg(at).args(access_flags()).arg(json)
 }
 
 fn leave_command(data: Arg) -> Command {
@@ -169,7 +170,7 @@ fn leave_command(data: Arg) -> Command {
                 .action(ArgAction::SetTrue)
                 .help("Proceed even if fewer nodes remain than the replication factor"),
         ])
-        .args(password_flags())
+        .args(access_flags())
 }
 
 fn scaler_command() -> Command {
@@ -186,7 +187,7 @@ fn scaler_command() -> Command {
             at.help("Client addresses of one or more nodes: HOST:PORT,.."),
             Arg::new("command").long("command").value_name("PROGRAM").required(true).help("Shell command to run"),
         ])
-        .args(password_flags())
+        .args(access_flags())
 }
 
 fn recover_command(data: Arg) -> Command {
@@ -213,29 +214,11 @@ fn import_command() -> Command {
         .about("Import a Redis or Valkey RDB file into a running node, replacing keys that already exist")
         .arg(dump.help("RDB file: the dump.rdb of a redis-server, or the output of `redis-cli --rdb FILE`"))
         .arg(address_arg().default_value("127.0.0.1:6379").help("Client address of the node: HOST:PORT"))
-        .args(password_flags())
+        .args(access_flags())
 }
 
 fn address_arg() -> Arg {
     Arg::new("at").long("at").value_name("ADDR")
-}
-
-fn password_flags() -> [Arg; 2] {
-    [
-        Arg::new("requirepass")
-            .long("requirepass")
-            .value_name("TEXT")
-            .env("ANNULUS_REQUIREPASS")
-            .default_value("")
-            .hide_env_values(true)
-            .help("Client password"),
-        Arg::new("requirepass-file")
-            .long("requirepass-file")
-            .value_name("FILE")
-            .env("ANNULUS_REQUIREPASS_FILE")
-            .value_parser(clap::value_parser!(PathBuf))
-            .help("File that contains the client password"),
-    ]
 }
 
 fn flag(spec: &'static Spec) -> Arg {
@@ -273,18 +256,9 @@ fn local(flags: &ArgMatches) -> ExitCode {
     cluster.run().unwrap_or_else(|error| fail(&error))
 }
 
-/// Returns the client password given by the flags.
-fn password(flags: &ArgMatches) -> Result<String, annulus::node::Error> {
-    let password = flags.get_one::<String>("requirepass").expect("the flag has a default").clone();
-    let is_flag = |name| flags.value_source(name) == Some(ValueSource::CommandLine);
-    let is_by_file = password.is_empty() || (is_flag("requirepass-file") && !is_flag("requirepass"));
-    let file = flags.get_one::<PathBuf>("requirepass-file").filter(|_| is_by_file);
-    Ok(file.map(|path| secret_in(&OsDisk, path)).transpose()?.unwrap_or(password))
-}
-
 fn status(flags: &ArgMatches) -> ExitCode {
     let place = flags.get_one::<String>("at").expect("the flag has a default");
-    match password(flags).and_then(|password| annulus::cli::cluster_status(place, &password)) {
+    match Access::from_flags(flags).and_then(|access| annulus::cli::cluster_status_with(place, &access)) {
         Ok(report) => {
             print_output(&if flags.get_flag("json") { report.json() } else { report.text() });
             ExitCode::SUCCESS
@@ -295,10 +269,11 @@ fn status(flags: &ArgMatches) -> ExitCode {
 
 fn leave(flags: &ArgMatches) -> ExitCode {
     let dir = flags.get_one::<PathBuf>("data").expect("the flag has a default");
-    let left = password(flags).and_then(|password| {
+    let left = Access::from_flags(flags).and_then(|access| {
         let place = flags.get_one::<String>("at").cloned().map_or_else(|| Decommission::place_of(dir), Ok)?;
-        let decommission = Decommission { place, password, nodes: Vec::new(), is_forced: flags.get_flag("force") };
-        decommission.run(&mut |line| print_output(&format!("{line}\n")))
+        let decommission =
+            Decommission { place, password: String::new(), nodes: Vec::new(), is_forced: flags.get_flag("force") };
+        decommission.run_with(&access, &mut |line| print_output(&format!("{line}\n")))
     });
     match left {
         Ok(()) => ExitCode::SUCCESS,
@@ -307,19 +282,19 @@ fn leave(flags: &ArgMatches) -> ExitCode {
 }
 
 fn scaler(flags: &ArgMatches) -> ExitCode {
-    let ended = password(flags).and_then(|password| {
+    let ended = Access::from_flags(flags).and_then(|access| {
         let places = flags.get_many::<String>("at").into_iter().flatten().cloned().collect();
         let command = flags.get_one::<String>("command").expect("the flag is required").clone();
-        Scaler { places, password, command }.run()
+        Scaler { places, password: String::new(), command }.run_with(&access)
     });
     ended.unwrap_or_else(|error| fail(&error))
 }
 
 fn import(flags: &ArgMatches) -> ExitCode {
-    let imported = password(flags).and_then(|password| {
+    let imported = Access::from_flags(flags).and_then(|access| {
         let dump = flags.get_one::<PathBuf>("dump").expect("the argument is required").clone();
         let place = flags.get_one::<String>("at").expect("the flag has a default").clone();
-        Import { dump, place, password }.run(&mut |line| print_output(&format!("{line}\n")))
+        Import { dump, place, password: access.password }.run(&mut |line| print_output(&format!("{line}\n")))
     });
     match imported {
         Ok(imported) => {

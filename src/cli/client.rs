@@ -1,9 +1,10 @@
-//! A minimal Redis client, used by `annulus status`, `leave`, `import` and `local`.
+//! A minimal Redis client, used by all command-line tools.
 
 use std::{fmt, io};
 
 use annulus_base::types::plain;
-use annulus_env::os::OsNet;
+use annulus_env::os::{OsDisk, OsNet};
+use annulus_env::tls::{Connector, ConnectorOptions};
 use annulus_env::{Net as _, Stream};
 use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::OwnedFrame;
@@ -12,6 +13,31 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// Size limit of a reply. The status of a thousand nodes is far smaller.
 const MAX_REPLY_BYTES: usize = 16 << 20;
+
+/// How a tool connects to nodes and logs in. The default is a plain connection without a password.
+#[derive(Clone, Default)]
+pub struct Access {
+    /// The user, or `None` for the default user.
+    pub user: Option<String>,
+    /// The password, or empty if there is none.
+    pub password: String,
+    /// The TLS options, or `None` for a plain connection. Their files are read for each connection, so they may be renewed.
+    pub tls: Option<ConnectorOptions>,
+}
+
+impl Access {
+    /// Returns plain access as the default user.
+    #[must_use]
+    pub fn with_password(password: &str) -> Access {
+        Access { password: password.to_owned(), ..Access::default() }
+    }
+}
+
+impl fmt::Debug for Access {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Access").field("user", &self.user).field("tls", &self.tls).finish_non_exhaustive()
+    }
+}
 
 /// A connection to a node.
 pub(crate) struct NodeClient {
@@ -31,6 +57,8 @@ pub(crate) struct ErrorReply {
 enum ErrorCode {
     Password,
     Unavailable,
+    Loading,
+    TlsRequired,
     Other,
 }
 
@@ -39,6 +67,8 @@ impl ErrorReply {
         let code = match reply.split(' ').next() {
             Some("NOAUTH" | "WRONGPASS") => ErrorCode::Password,
             Some("UNAVAILABLE") => ErrorCode::Unavailable,
+            Some("LOADING") => ErrorCode::Loading,
+            Some("TLSREQUIRED") => ErrorCode::TlsRequired,
             _ => ErrorCode::Other,
         };
         ErrorReply { code, text: plain(reply).to_string() }
@@ -46,14 +76,26 @@ impl ErrorReply {
 
     /// Returns whether `error` is a node's reply that it cannot reach enough other nodes.
     pub(crate) fn is_unavailable(error: &io::Error) -> bool {
-        let refused = error.get_ref().and_then(|source| source.downcast_ref::<ErrorReply>());
-        refused.is_some_and(|refused| refused.code == ErrorCode::Unavailable)
+        ErrorReply::code_of(error) == Some(ErrorCode::Unavailable)
+    }
+
+    /// Returns whether `error` is a reply of a node that has finished starting.
+    pub(crate) fn is_from_serving_node(error: &io::Error) -> bool {
+        ErrorReply::code_of(error).is_some_and(|code| code != ErrorCode::Loading)
+    }
+
+    fn code_of(error: &io::Error) -> Option<ErrorCode> {
+        Some(error.get_ref()?.downcast_ref::<ErrorReply>()?.code)
     }
 }
 
 impl fmt::Display for ErrorReply {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let hint = if self.code == ErrorCode::Password { " Pass the client password with --requirepass." } else { "" };
+        let hint = match self.code {
+            ErrorCode::Password => " Pass the client password with --requirepass, and a user with --user.",
+            ErrorCode::TlsRequired => " Pass --tls and --cacert.",
+            _ => "",
+        };
         write!(formatter, "{}{hint}", self.text)
     }
 }
@@ -63,9 +105,22 @@ impl std::error::Error for ErrorReply {}
 impl NodeClient {
     /// Connects to a node at `HOST:PORT`, and authenticates if a password is given.
     pub(crate) async fn connect(address: &str, password: &str) -> io::Result<NodeClient> {
-        let mut client = NodeClient { stream: connect(address).await? };
-        if !password.is_empty() {
-            client.call(&["AUTH", password]).await?;
+        NodeClient::connect_with(address, &Access::with_password(password)).await
+    }
+
+    /// Connects to a node at `HOST:PORT`, and authenticates if `access` has a user or a password.
+    pub(crate) async fn connect_with(address: &str, access: &Access) -> io::Result<NodeClient> {
+        let connector = access.tls.as_ref().map(|options| Connector::load(&OsDisk, options));
+        let connector = connector.transpose().map_err(io::Error::other)?;
+        let mut stream = connect(address).await?;
+        if let Some(connector) = connector {
+            stream = Box::new(connector.connect(host_of(address), stream).await?);
+        }
+        let mut client = NodeClient { stream };
+        match (&access.user, access.password.as_str()) {
+            (Some(user), password) => drop(client.call(&["AUTH", user, password]).await?),
+            (None, "") => {}
+            (None, password) => drop(client.call(&["AUTH", password]).await?),
         }
         Ok(client)
     }
@@ -76,6 +131,7 @@ impl NodeClient {
         let mut request = format!("*{}\r\n", words.len());
         words.iter().for_each(|word| request.push_str(&format!("${}\r\n{word}\r\n", word.len())));
         stream.write_all(request.as_bytes()).await?;
+        stream.flush().await?;
         let mut received = Vec::new();
         while received.len() < MAX_REPLY_BYTES {
             if stream.read_buf(&mut received).await? == 0 {
@@ -96,6 +152,7 @@ impl NodeClient {
     /// Sends `count` encoded requests and returns every reply, including error replies.
     pub(crate) async fn pipeline(&mut self, requests: &[u8], count: usize) -> io::Result<Vec<OwnedFrame>> {
         self.stream.write_all(requests).await?;
+        self.stream.flush().await?;
         let (mut received, mut read, mut replies) = (Vec::new(), 0, Vec::with_capacity(count));
         while replies.len() < count {
             match decode(received.get(read..).unwrap_or_default()).map_err(|_| unexpected_reply())? {
@@ -126,6 +183,11 @@ async fn connect(place: &str) -> io::Result<Box<dyn Stream>> {
         }
     }
     Err(refused)
+}
+
+/// Returns the host of `HOST:PORT`, without the brackets of an IPv6 address.
+pub(super) fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
 /// The error for a reply that does not come from a compatible node.

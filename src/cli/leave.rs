@@ -13,7 +13,7 @@ use annulus_model::ring::Topology;
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cli::client::{ErrorReply, NodeClient};
+use crate::cli::client::{Access, ErrorReply, NodeClient};
 use crate::cli::status::{ClusterStatus, fetch_status};
 use crate::node::error::Error;
 
@@ -58,15 +58,23 @@ impl Decommission {
     /// # Errors
     /// Fails if the nodes cannot leave, or if no node reports progress any more.
     pub fn run(&self, report: &mut dyn FnMut(&str)) -> Result<(), Error> {
+        self.run_with(&Access::with_password(&self.password), report)
+    }
+
+    /// Like [`Decommission::run`], but connects with `access` instead of the password.
+    ///
+    /// # Errors
+    /// Fails if the nodes cannot leave, or if no node reports progress any more.
+    pub fn run_with(&self, access: &Access, report: &mut dyn FnMut(&str)) -> Result<(), Error> {
         let failed = |source| Error::Machine { tried: "cannot query the cluster", source };
         let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
-        runtime.block_on(self.run_async(report))
+        runtime.block_on(self.run_async(access, report))
     }
 
     /// Implements [`Decommission::run`] on an existing runtime.
-    pub(crate) async fn run_async(&self, report: &mut dyn FnMut(&str)) -> Result<(), Error> {
+    pub(crate) async fn run_async(&self, access: &Access, report: &mut dyn FnMut(&str)) -> Result<(), Error> {
         let refused = |source| Error::Machine { tried: "cannot decommission", source };
-        let first = self.fetch_status(&self.place).await.map_err(refused)?;
+        let first = status_in_time(&self.place, access).await.map_err(refused)?;
         let members: Vec<String> = first.node_values("name").collect();
         let mut leavers =
             if self.nodes.is_empty() { vec![own_name(&first).map_err(refused)?] } else { self.nodes.clone() };
@@ -79,7 +87,7 @@ impl Decommission {
         let mut words = vec!["RING", "REMOVE"];
         words.extend(leavers.iter().map(String::as_str));
         words.extend(self.is_forced.then_some("FORCE"));
-        self.execute(&words).await.map_err(refused)?;
+        self.execute(access, &words).await.map_err(refused)?;
         // The remaining members know when the others have left.
         let addresses = first.node_values("clients").zip(first.node_values("name"));
         let others = addresses.filter(|(_, name)| !is_leaver(name)).map(|(place, _)| place);
@@ -87,7 +95,7 @@ impl Decommission {
         let mut addresses: Vec<String> = std::iter::once(self.place.clone()).chain(others).collect();
         let (mut printed, mut left, mut last_reply) = (Vec::new(), Vec::new(), Instant::now());
         while left.len() < leavers.len() {
-            let status = match self.fetch_status(&addresses[0]).await {
+            let status = match status_in_time(&addresses[0], access).await {
                 Ok(status) => status,
                 Err(source) if last_reply.elapsed() >= UNREACHABLE_TIMEOUT => {
                     let tried = "the decommission continues, but no node is reachable to report its progress";
@@ -116,10 +124,10 @@ impl Decommission {
     }
 
     /// Executes a command. Retries while it is unavailable, so that freshly started nodes can discover each other.
-    async fn execute(&self, words: &[&str]) -> io::Result<()> {
+    async fn execute(&self, access: &Access, words: &[&str]) -> io::Result<()> {
         let mut waited = Duration::ZERO;
         loop {
-            let asking = async { NodeClient::connect(&self.place, &self.password).await?.call(words).await };
+            let asking = async { NodeClient::connect_with(&self.place, access).await?.call(words).await };
             match timeout(REPLY_TIMEOUT, asking).await.unwrap_or_else(|_| Err(timed_out(&self.place))) {
                 Err(error) if ErrorReply::is_unavailable(&error) && waited < REPLY_TIMEOUT => {
                     sleep(POLL_INTERVAL).await;
@@ -129,10 +137,10 @@ impl Decommission {
             }
         }
     }
+}
 
-    async fn fetch_status(&self, place: &str) -> io::Result<ClusterStatus> {
-        timeout(REPLY_TIMEOUT, fetch_status(place, &self.password)).await.unwrap_or_else(|_| Err(timed_out(place)))
-    }
+async fn status_in_time(place: &str, access: &Access) -> io::Result<ClusterStatus> {
+    timeout(REPLY_TIMEOUT, fetch_status(place, access)).await.unwrap_or_else(|_| Err(timed_out(place)))
 }
 
 /// Returns the name of the contacted node.

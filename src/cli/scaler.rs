@@ -12,6 +12,7 @@ use annulus_env::os::Child;
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep};
 
+use crate::cli::client::Access;
 use crate::cli::scale_target::ScaleTarget;
 use crate::config::LEFT_VARIABLE;
 use crate::node::error::Error;
@@ -83,6 +84,14 @@ impl Scaler {
     /// # Errors
     /// Fails if the runtime or the signal handlers cannot be created.
     pub fn run(&self) -> Result<ExitCode, Error> {
+        self.run_with(&Access::with_password(&self.password))
+    }
+
+    /// Like [`Scaler::run`], but connects with `access` instead of the password.
+    ///
+    /// # Errors
+    /// Fails if the runtime or the signal handlers cannot be created.
+    pub fn run_with(&self, access: &Access) -> Result<ExitCode, Error> {
         let runtime = Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|source| Error::Machine { tried: "cannot create the async runtime", source })?;
         runtime.block_on(async {
@@ -92,13 +101,13 @@ impl Scaler {
             tokio::select! {
                 biased;
                 _ = signals.next() => {}
-                () = self.poll_loop() => {}
+                () = self.poll_loop(access) => {}
             }
             Ok(ExitCode::SUCCESS)
         })
     }
 
-    async fn poll_loop(&self) {
+    async fn poll_loop(&self, access: &Access) {
         let (mut states, mut addresses, begun) =
             (BTreeMap::<String, DcState>::new(), self.places.clone(), Instant::now());
         let mut last_message = String::new();
@@ -108,7 +117,7 @@ impl Scaler {
             }
         };
         loop {
-            match ScaleTarget::fetch(&addresses[0], &self.password).await {
+            match ScaleTarget::fetch(&addresses[0], access).await {
                 Ok(target) if target.mode == "on" => {
                     report(format!("polling {}: {}", addresses[0], self.command));
                     for (dc, (wanted, names)) in &target.dcs {

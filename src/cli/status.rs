@@ -9,7 +9,7 @@ use redis_protocol::resp2::types::OwnedFrame;
 use serde_json::{Map, Value};
 use tokio::runtime::Builder;
 
-use crate::cli::client::{NodeClient, object, pairs, text, unexpected_reply};
+use crate::cli::client::{Access, NodeClient, object, pairs, text, unexpected_reply};
 use crate::node::error::Error;
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,17 +28,25 @@ pub struct ClusterStatus {
 /// # Errors
 /// Fails if there is no reply, or the reply does not come from a node.
 pub fn cluster_status(address: &str, password: &str) -> Result<ClusterStatus, Error> {
+    cluster_status_with(address, &Access::with_password(password))
+}
+
+/// Like [`cluster_status`], with a user or TLS.
+///
+/// # Errors
+/// Fails if there is no reply, or the reply does not come from a node.
+pub fn cluster_status_with(address: &str, access: &Access) -> Result<ClusterStatus, Error> {
     let failed = |source| Error::Machine { tried: "cannot query the node", source };
     let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
     let asking = async {
         let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, format!("{address} is not responding"));
-        tokio::time::timeout(REPLY_TIMEOUT, fetch_status(address, password)).await.map_err(timed_out)?
+        tokio::time::timeout(REPLY_TIMEOUT, fetch_status(address, access)).await.map_err(timed_out)?
     };
     runtime.block_on(asking).map_err(failed)
 }
 
-pub(crate) async fn fetch_status(address: &str, password: &str) -> io::Result<ClusterStatus> {
-    let mut client = NodeClient::connect(address, password).await?;
+pub(crate) async fn fetch_status(address: &str, access: &Access) -> io::Result<ClusterStatus> {
+    let mut client = NodeClient::connect_with(address, access).await?;
     let Value::Object(mut ring) = pairs(client.call(&["RING"]).await?) else { return Err(unexpected_reply()) };
     if let Some(Value::Array(losses)) = ring.get_mut(DC_LOSS_FIELD) {
         losses.iter_mut().for_each(|loss| *loss = Value::Object(object(loss)));

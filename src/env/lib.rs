@@ -18,6 +18,7 @@ mod syscall;
 pub use sim as memory;
 
 pub mod os;
+pub mod tls;
 pub mod worker;
 
 use std::future::Future;
@@ -184,7 +185,7 @@ pub trait File: Send + Sync {
     fn advise(&self, offset: u64, bytes: u64, advice: Advice);
 }
 
-/// A byte stream of one connection, registered with the reactor that attached it.
+/// A byte stream of one connection, registered with the reactor that attached it. It may buffer, so writers must flush.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}

@@ -7,6 +7,7 @@ use std::time::Duration;
 use annulus_env::os;
 use tokio::time::{Instant, sleep};
 
+use crate::cli::client::Access;
 use crate::cli::local::plan::ResizePlan;
 use crate::cli::local::{LocalCluster, MAX_LOCAL_NODES, NodeProcess, POLL_INTERVAL, print_flushed};
 use crate::cli::scale_target::ScaleTarget;
@@ -46,14 +47,14 @@ impl LocalCluster {
     }
 
     /// Keeps as many nodes running as the cluster wants, until none is left.
-    pub(super) async fn autoscale(&self, running: &mut Vec<NodeProcess>) {
+    pub(super) async fn autoscale(&self, running: &mut Vec<NodeProcess>, access: &Access) {
         let now = Instant::now();
         let mut state = AutoscaleState { crashes: BTreeMap::new(), last_poll: now, wanted: 0, printed: Vec::new() };
         while !running.is_empty() {
             self.restart_exited(running, &mut state);
             if state.last_poll.elapsed() >= TARGET_POLL_INTERVAL {
                 state.last_poll = Instant::now();
-                self.apply_target(running, &mut state).await;
+                self.apply_target(running, &mut state, access).await;
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -89,10 +90,10 @@ impl LocalCluster {
 
     /// Prints the cluster's scaling decisions and starts the nodes that it wants. A count must be seen twice in a row,
     /// because a new one may still be changing.
-    async fn apply_target(&self, running: &mut Vec<NodeProcess>, state: &mut AutoscaleState) {
+    async fn apply_target(&self, running: &mut Vec<NodeProcess>, state: &mut AutoscaleState, access: &Access) {
         let mut found = None;
         for node in running.iter().filter(|node| !node.has_exited) {
-            let target = ScaleTarget::fetch(&self.client_address(node.number).to_string(), &self.password).await;
+            let target = ScaleTarget::fetch(&self.client_address(node.number).to_string(), access).await;
             found = target.ok().filter(|target| !target.mode.is_empty());
             if found.is_some() {
                 break;

@@ -14,6 +14,7 @@
 mod autoscale;
 mod plan;
 mod resize;
+mod tls;
 
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,12 +22,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use annulus_env::os::{Child, OsDisk, OsNet};
-use annulus_env::{Disk as _, Net as _};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use annulus_env::Disk as _;
+use annulus_env::os::{Child, OsDisk};
+use annulus_env::tls::{Failure, FailureKind};
 use tokio::runtime::Builder;
 use tokio::time::sleep;
 
+use crate::cli::client::{Access, ErrorReply, NodeClient};
 use crate::cli::local::plan::ResizePlan;
 use crate::node::error::Error;
 use crate::node::signal::{HangupAction, StopSignals};
@@ -76,14 +78,22 @@ impl LocalCluster {
     /// # Errors
     /// Fails if a node does not start. The other nodes are then stopped.
     pub fn run(&self) -> Result<ExitCode, Error> {
+        self.run_with(&Access::with_password(&self.password))
+    }
+
+    /// Like [`LocalCluster::run`], but connects to the nodes with `access` instead of the password.
+    ///
+    /// # Errors
+    /// Fails if a node does not start. The other nodes are then stopped.
+    pub fn run_with(&self, access: &Access) -> Result<ExitCode, Error> {
         let made = OsDisk.make_dir(&self.data);
         made.map_err(|source| Error::Machine { tried: "cannot create the cluster directory", source })?;
         let runtime = Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|source| Error::Machine { tried: "cannot create the async runtime", source })?;
-        runtime.block_on(self.run_async())
+        runtime.block_on(self.run_async(access))
     }
 
-    async fn run_async(&self) -> Result<ExitCode, Error> {
+    async fn run_async(&self, access: &Access) -> Result<ExitCode, Error> {
         // The nodes ignore SIGHUP, so this process must stop them when the terminal closes.
         let signals = StopSignals::new(HangupAction::Stop);
         let mut signals =
@@ -92,7 +102,7 @@ impl LocalCluster {
         let ready = tokio::select! {
             biased;
             _ = signals.next() => None,
-            ready = self.bring_up(&mut running) => Some(ready),
+            ready = self.bring_up(&mut running, access) => Some(ready),
         };
         match ready {
             None => {}
@@ -101,42 +111,42 @@ impl LocalCluster {
                 return Err(error);
             }
             Some(Ok(has_grown)) => {
-                print_flushed(&self.banner(&running));
+                print_flushed(&self.banner(&running, access));
                 let first = running.first().map_or(1, |node| node.number);
                 let growth = async {
                     if has_grown {
-                        self.report_growth(first).await;
+                        self.report_growth(first, access).await;
                     }
                     std::future::pending::<()>().await;
                 };
                 tokio::select! {
                     biased;
                     _ = signals.next() => print_flushed("stopping all nodes; Ctrl-C again stops them at once\n"),
-                    () = self.supervise(&mut running) => print_flushed("all nodes have exited\n"),
+                    () = self.supervise(&mut running, access) => print_flushed("all nodes have exited\n"),
                     () = growth => {}
                 }
             }
         }
         let all_exited = running.iter().all(|node| node.has_exited);
-        self.report_manual_nodes(&running).await;
+        self.report_manual_nodes(&running, access).await;
         stop(&mut running, &mut signals).await;
         Ok(if all_exited { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     }
 
     /// Starts all nodes, then adds or removes nodes to reach the requested count. Returns whether any were added.
     /// `running` lists the started processes even on failure.
-    async fn bring_up(&self, running: &mut Vec<NodeProcess>) -> Result<bool, Error> {
+    async fn bring_up(&self, running: &mut Vec<NodeProcess>, access: &Access) -> Result<bool, Error> {
         let plan = ResizePlan::new(self)?;
         let (stay, go) = (plan.stay.clone(), plan.leave.clone());
         self.start(running, &plan, stay.iter().chain(&go))?;
-        self.wait_until_ready(running).await?;
+        self.wait_until_ready(running, access).await?;
         if running.iter().any(|node| go.contains(&node.number)) {
-            self.shrink(running, &plan).await?;
+            self.shrink(running, &plan, access).await?;
         }
         if !plan.join.is_empty() {
             self.archive_departed(&plan)?;
             self.start(running, &plan, plan.join.iter())?;
-            self.wait_until_ready(running).await?;
+            self.wait_until_ready(running, access).await?;
         }
         Ok(!plan.join.is_empty())
     }
@@ -160,7 +170,7 @@ impl LocalCluster {
     }
 
     /// Waits until all nodes serve clients.
-    async fn wait_until_ready(&self, running: &mut Vec<NodeProcess>) -> Result<(), Error> {
+    async fn wait_until_ready(&self, running: &mut Vec<NodeProcess>, access: &Access) -> Result<(), Error> {
         let mut waiting: Vec<u16> = running.iter().map(|node| node.number).collect();
         while !waiting.is_empty() {
             for node in running.iter_mut() {
@@ -176,7 +186,7 @@ impl LocalCluster {
             }
             running.retain(|node| !node.has_exited);
             for number in std::mem::take(&mut waiting) {
-                if !is_serving(self.client_address(number)).await {
+                if !is_serving(self.client_address(number), access).await? {
                     waiting.push(number);
                 }
             }
@@ -185,9 +195,9 @@ impl LocalCluster {
         Ok(())
     }
 
-    async fn supervise(&self, running: &mut Vec<NodeProcess>) {
+    async fn supervise(&self, running: &mut Vec<NodeProcess>, access: &Access) {
         match self.scale {
-            Some(_) => self.autoscale(running).await,
+            Some(_) => self.autoscale(running, access).await,
             None => self.watch(running).await,
         }
     }
@@ -210,10 +220,10 @@ impl LocalCluster {
     }
 
     /// Reports the nodes that will keep running because they exited and were restarted by hand.
-    async fn report_manual_nodes(&self, running: &[NodeProcess]) {
+    async fn report_manual_nodes(&self, running: &[NodeProcess], access: &Access) {
         for node in running.iter().filter(|node| node.has_exited) {
             let address = self.client_address(node.number);
-            if is_serving(address).await {
+            if is_serving(address, access).await.unwrap_or(true) {
                 let number = node.number;
                 print_flushed(&format!(
                     "node-{number} at {address} was started manually and is still running: stop it separately\n"
@@ -222,19 +232,20 @@ impl LocalCluster {
         }
     }
 
-    fn banner(&self, running: &[NodeProcess]) -> String {
+    fn banner(&self, running: &[NodeProcess], access: &Access) -> String {
+        let tls = tls::client_flags(access);
         let mut text =
             format!("a cluster of {} nodes is ready; data and logs in {}\n", running.len(), self.data.display());
         for NodeProcess { number, .. } in running {
-            text.push_str(&format!("  node-{number}  redis-cli -p {}\n", self.client_address(*number).port()));
+            text.push_str(&format!("  node-{number}  redis-cli -p {}{tls}\n", self.client_address(*number).port()));
         }
         let first = self.client_address(running.first().map_or(1, |node| node.number));
         let at = if first.port() == DEFAULT_PORT { String::new() } else { format!(" --at {first}") };
         if let Some((min, max)) = self.scale {
             text.push_str(&format!("it autoscales between {min} and {max} nodes; to see its decisions:\n"));
-            text.push_str(&format!("  redis-cli -p {} RING SCALE\n", first.port()));
+            text.push_str(&format!("  redis-cli -p {}{tls} RING SCALE\n", first.port()));
         }
-        text + &format!("Ctrl-C stops all nodes; to see their status:\n  {} status{at}\n", self.program)
+        text + &format!("Ctrl-C stops all nodes; to see their status:\n  {} status{at}{tls}\n", self.program)
     }
 
     /// Returns the command line for starting a node by hand.
@@ -266,7 +277,7 @@ impl LocalCluster {
             }
         }
         words.extend(self.scaling_flags());
-        words.extend(self.flags.iter().cloned());
+        words.extend(tls::node_flags(&self.flags, number));
         words
     }
 
@@ -295,17 +306,21 @@ async fn stop(running: &mut [NodeProcess], signals: &mut StopSignals) {
     }
 }
 
-/// Returns whether a node answers clients, even if only to require authentication.
-async fn is_serving(address: SocketAddr) -> bool {
-    let probe = async {
-        let mut stream = OsNet.connect(address).await?;
-        stream.write_all(b"PING\r\n").await?;
-        let mut beginning = [0; 3];
-        stream.read_exact(&mut beginning).await?;
-        std::io::Result::Ok(beginning)
-    };
-    // Expect `+PONG` or `-NOAUTH`. A node that is still starting replies `-LOADING`.
-    matches!(tokio::time::timeout(PROBE_TIMEOUT, probe).await, Ok(Ok(beginning)) if beginning != *b"-LO")
+/// Returns whether a node answers clients, even if only to require authentication. Fails if a certificate is refused, because
+/// waiting would not help.
+async fn is_serving(address: SocketAddr, access: &Access) -> Result<bool, Error> {
+    let anonymous = Access { tls: access.tls.clone(), ..Access::default() };
+    let probe = async { NodeClient::connect_with(&address.to_string(), &anonymous).await?.call(&["PING"]).await };
+    match tokio::time::timeout(PROBE_TIMEOUT, probe).await {
+        Ok(Ok(_)) => Ok(true),
+        Ok(Err(source)) => match Failure::inside(&source).map(|failure| failure.kind) {
+            Some(FailureKind::Certificate | FailureKind::Rejected) => {
+                Err(Error::Machine { tried: "cannot connect to the nodes; check --cacert, --cert and --key", source })
+            }
+            _ => Ok(ErrorReply::is_from_serving_node(&source)),
+        },
+        Err(_) => Ok(false),
+    }
 }
 
 /// Returns the last line of a log, which explains why its node exited.
@@ -330,6 +345,7 @@ fn print_flushed(text: &str) {
 #[cfg(test)]
 mod tests {
     use super::LocalCluster;
+    use crate::cli::Access;
     use crate::cli::local::plan::ResizePlan;
 
     #[test]
@@ -347,9 +363,9 @@ mod tests {
             cluster.command(2),
             "target/release/annulus serve --listen localhost:6380 --data \"my data/node-2\" --name node-2 --durability none"
         );
-        assert!(cluster.banner(&[]).ends_with("\n  target/release/annulus status\n"));
+        assert!(cluster.banner(&[], &Access::default()).ends_with("\n  target/release/annulus status\n"));
         let elsewhere = LocalCluster { port: 7000, ..cluster.clone() };
-        assert!(elsewhere.banner(&[]).ends_with("annulus status --at 127.0.0.1:7000\n"));
+        assert!(elsewhere.banner(&[], &Access::default()).ends_with("annulus status --at 127.0.0.1:7000\n"));
         let new = ResizePlan { stay: vec![1, 2, 3], ..ResizePlan::default() };
         let first = cluster.arguments(1, Some((7, &new))).join(" ");
         assert!(first.contains("--parent 7 --found 3"), "{first}");

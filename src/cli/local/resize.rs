@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use crate::cli::client::Access;
 use crate::cli::leave::Decommission;
 use crate::cli::local::plan::ResizePlan;
 use crate::cli::local::{LocalCluster, NodeProcess, POLL_INTERVAL, print_flushed};
@@ -15,15 +16,19 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 impl LocalCluster {
     /// Decommissions the surplus nodes and waits until they have exited.
-    pub(super) async fn shrink(&self, running: &mut Vec<NodeProcess>, plan: &ResizePlan) -> Result<(), Error> {
+    pub(super) async fn shrink(
+        &self,
+        running: &mut Vec<NodeProcess>,
+        plan: &ResizePlan,
+        access: &Access,
+    ) -> Result<(), Error> {
         let names: Vec<String> = plan.leave.iter().map(|number| format!("node-{number}")).collect();
         let (leave, left) = (if names.len() == 1 { "leaves" } else { "leave" }, plan.stay.len());
         print_flushed(&format!("{} {leave}; {left} will remain\n", names.join(", ")));
         let address = self.client_address(plan.stay.first().copied().unwrap_or(1)).to_string();
         // An explicit node count overrides the replication factor, so force the removal.
-        let decommission =
-            Decommission { place: address, password: self.password.clone(), nodes: names, is_forced: true };
-        decommission.run_async(&mut |line| print_flushed(&format!("  {line}\n"))).await?;
+        let decommission = Decommission { place: address, password: String::new(), nodes: names, is_forced: true };
+        decommission.run_async(access, &mut |line| print_flushed(&format!("  {line}\n"))).await?;
         while running.iter_mut().any(|node| plan.leave.contains(&node.number) && matches!(node.child.ended(), Ok(None)))
         {
             sleep(POLL_INTERVAL).await;
@@ -33,11 +38,11 @@ impl LocalCluster {
     }
 
     /// Prints the progress of joining nodes until rebalancing has finished.
-    pub(super) async fn report_growth(&self, asked: u16) {
-        let (address, password) = (self.client_address(asked).to_string(), self.password.clone());
+    pub(super) async fn report_growth(&self, asked: u16, access: &Access) {
+        let address = self.client_address(asked).to_string();
         let (mut printed, mut has_begun) = (Vec::new(), false);
         loop {
-            if let Ok(status) = fetch_status(&address, &password).await {
+            if let Ok(status) = fetch_status(&address, access).await {
                 let progress = status.progress();
                 if progress.is_empty() && has_begun {
                     return print_flushed("rebalancing complete\n");

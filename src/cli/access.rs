@@ -1,0 +1,113 @@
+//! The flags that say how a tool connects to a node. They have the names of redis-cli's.
+
+use std::path::PathBuf;
+
+use annulus_env::os::OsDisk;
+use annulus_env::tls::{Connector, ConnectorOptions, KeyPairFiles};
+use clap::builder::FalseyValueParser;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches};
+
+use crate::cli::client::{Access, host_of};
+use crate::config::{self, Origin, secret_in};
+use crate::node::error::Error;
+
+/// The flags that give the password, in order of precedence, each with whether it names a file.
+const PASSWORD_FLAGS: [(&str, bool); 4] =
+    [("pass", false), ("pass-file", true), ("requirepass", false), ("requirepass-file", true)];
+
+/// Returns the flags that [`Access::from_flags`] reads.
+#[must_use]
+pub fn access_flags() -> Vec<Arg> {
+    let named = |name: &'static str, help: &'static str| {
+        // A node ignores the variables with this prefix, so one environment can serve both.
+        let prefix = if name.starts_with("requirepass") { "ANNULUS_" } else { "ANNULUS_CLI_" };
+        let variable = format!("{prefix}{}", name.to_ascii_uppercase().replace('-', "_"));
+        Arg::new(name).long(name).env(variable).hide_env_values(true).help(help).help_heading("Connection")
+    };
+    let switch = |name, help| named(name, help).action(ArgAction::SetTrue).value_parser(FalseyValueParser::new());
+    vec![
+        named("user", "User to log in as [default: default]").value_name("NAME"),
+        named("pass", "Password").value_name("TEXT"),
+        named("pass-file", "File that contains the password").value_name("FILE"),
+        named("requirepass", "Like --pass, under the name of the node's setting").value_name("TEXT"),
+        named("requirepass-file", "Like --pass-file, under the name of the node's setting").value_name("FILE"),
+        switch("tls", "Connect with TLS; each of the following flags implies it"),
+        named("cacert", "PEM file with the trusted CAs [default: the system's]").value_name("FILE"),
+        named("cert", "PEM file with the client certificate").value_name("FILE"),
+        named("key", "PEM file with its private key [default: the file of --cert]").value_name("FILE"),
+        named("sni", "Name that the node's certificate must contain [default: the host of --at]").value_name("NAME"),
+        switch("insecure", "Do not verify the node's certificate"),
+    ]
+}
+
+impl Access {
+    /// Reads the flags of [`access_flags`], and checks the files that they name.
+    ///
+    /// If the command has a flag `at`, a node may also present a certificate for one of its hosts. Tools learn the other members as
+    /// IP addresses, which certificates rarely contain.
+    ///
+    /// # Errors
+    /// Fails if a password, certificate or key file cannot be used.
+    pub fn from_flags(flags: &ArgMatches) -> Result<Access, Error> {
+        let text = |name| flags.get_one::<String>(name).filter(|text| !text.is_empty()).cloned();
+        let invalid = |name: &'static str, what| config::Error::Unfit { place: Origin::Flag(name.into()), name, what };
+        let certificate = match (text("cert"), text("key")) {
+            (None, Some(_)) => return Err(invalid("key", "pass --cert too".to_owned()).into()),
+            (cert, key) => {
+                cert.map(|cert| KeyPairFiles { key: key.unwrap_or(cert.clone()).into(), certificate: cert.into() })
+            }
+        };
+        let mut options = ConnectorOptions {
+            ca: text("cacert").map(PathBuf::from),
+            certificate,
+            server_name: text("sni"),
+            other_names: Vec::new(),
+            is_insecure: flags.get_flag("insecure"),
+        };
+        let uses_tls = flags.get_flag("tls") || options != ConnectorOptions::default();
+        if uses_tls {
+            let places = flags.try_get_many::<String>("at").ok().flatten().into_iter().flatten();
+            options.other_names = places.map(|place| host_of(place).to_owned()).collect();
+            Connector::load(&OsDisk, &options)
+                .map_err(|error| config::Error::File { path: error.path, source: std::io::Error::other(error.what) })?;
+        }
+        Ok(Access { user: text("user"), password: password(flags)?, tls: uses_tls.then_some(options) })
+    }
+}
+
+/// Returns the password. A flag overrides every variable.
+fn password(flags: &ArgMatches) -> Result<String, Error> {
+    let given = PASSWORD_FLAGS.into_iter().filter_map(|(name, is_file)| {
+        let text = flags.get_one::<String>(name).filter(|text| !text.is_empty())?;
+        Some((flags.value_source(name) != Some(ValueSource::CommandLine), text, is_file))
+    });
+    match given.min_by_key(|(is_variable, ..)| *is_variable) {
+        Some((_, path, true)) => Ok(secret_in(&OsDisk, path.as_ref())?),
+        Some((_, text, false)) => Ok(text.clone()),
+        None => Ok(String::new()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Arg, Command};
+
+    use super::access_flags;
+    use crate::cli::Access;
+
+    fn parse(words: &str) -> Result<Access, String> {
+        let command = Command::new("tool").no_binary_name(true).arg(Arg::new("at").long("at")).args(access_flags());
+        Access::from_flags(&command.get_matches_from(words.split_whitespace())).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn tls_flags_imply_tls_and_bad_files_are_named() {
+        let plain = parse("--user app --requirepass old --pass hunter2").unwrap();
+        assert_eq!((plain.user.as_deref(), plain.password.as_str(), &plain.tls), (Some("app"), "hunter2", &None));
+        assert!(!format!("{plain:?}").contains("hunter2"));
+        assert_eq!(parse("--insecure --at [::1]:7").unwrap().tls.unwrap().other_names, ["::1"]);
+        assert!(parse("--cacert /none/ca.pem").unwrap_err().starts_with("/none/ca.pem: cannot read"));
+        assert!(parse("--key a.key").unwrap_err().contains("pass --cert too"));
+    }
+}
