@@ -304,3 +304,56 @@ tests:
               summary: *differ
               description: All nodes are up, but node-2 (2) reports replicas that are not in sync.
               manual: *manual
+
+  # Node 1's certificate has 14 days left after an hour, and is renewed after three. Node 2's is valid for 12 hours and is not renewed.
+  - name: certificates approach their expiry
+    interval: 1m
+    input_series:
+      - {series: 'annulus_tls_certificate_start_timestamp_seconds{job="a", instance="1", role="server", subject="CN=db"}', values: '-7000000x780'}
+      - {series: 'annulus_tls_certificate_expiry_timestamp_seconds{job="a", instance="1", role="server", subject="CN=db"}', values: '1213200x179 9000000x600'}
+      - {series: 'annulus_tls_certificate_start_timestamp_seconds{job="a", instance="2", role="client", subject="CN=db"}', values: '0x780'}
+      - {series: 'annulus_tls_certificate_expiry_timestamp_seconds{job="a", instance="2", role="client", subject="CN=db"}', values: '43200x780'}
+      - {series: 'annulus_node_info{job="a", instance="1", name="node-1"}', values: '1x780'}
+      - {series: 'annulus_node_info{job="a", instance="2", name="node-2"}', values: '1x780'}
+    promql_expr_test:
+      - {expr: *now, eval_time: 59m}
+      - {expr: *now, eval_time: 8h30m}
+      - {expr: *now, eval_time: 9h30m, exp_samples: [{labels: '{alertname="AnnulusCertificateExpiring", name="node-2"}', value: 1}]}
+    alert_rule_test:
+      - eval_time: 2h
+        alertname: AnnulusCertificateExpiring
+        exp_alerts:
+          - exp_labels: {job: a, instance: '1', name: node-1, role: server, subject: CN=db, severity: warning}
+            exp_annotations:
+              summary: A TLS certificate expires soon
+              description: The server certificate CN=db of node-1 (1) expires in 13d 23h 0m 0s.
+              manual: docs/monitoring.md#annuluscertificateexpiring
+      - eval_time: 12h30m
+        alertname: AnnulusCertificateExpiring
+        exp_alerts:
+          - exp_labels: {job: a, instance: '2', name: node-2, role: client, subject: CN=db, severity: warning}
+            exp_annotations:
+              summary: A TLS certificate expires soon
+              description: The client certificate CN=db of node-2 (2) has expired.
+              manual: docs/monitoring.md#annuluscertificateexpiring
+
+  # Node 2's key arrives two minutes after its certificate.
+  - name: a new certificate is refused
+    interval: 1m
+    input_series:
+      - {series: 'annulus_credential_reload_failing{job="a", instance="1", files="certificates"}', values: '0x4 1x14 0x10'}
+      - {series: 'annulus_credential_reload_failing{job="a", instance="2", files="certificates"}', values: '0x13 1x2 0x13'}
+      - {series: 'annulus_node_info{job="a", instance="1", name="node-1"}', values: '1x30'}
+      - {series: 'annulus_node_info{job="a", instance="2", name="node-2"}', values: '1x30'}
+    promql_expr_test:
+      - {expr: *now, eval_time: 14m}
+      - {expr: *now, eval_time: 21m}
+    alert_rule_test:
+      - eval_time: 16m
+        alertname: AnnulusReloadFailing
+        exp_alerts:
+          - exp_labels: {job: a, instance: '1', name: node-1, files: certificates, severity: warning}
+            exp_annotations:
+              summary: New certificates or secrets are refused
+              description: node-1 (1) cannot reload its certificates and keeps using the old ones.
+              manual: docs/monitoring.md#annulusreloadfailing

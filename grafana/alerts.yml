@@ -146,3 +146,34 @@ groups:
           description: >-
             All nodes are up, but {{ $labels.name }} ({{ $labels.instance }}) reports replicas that are not in sync.
           manual: docs/monitoring.md#annuluscopiesdiffer
+
+      # The second condition spares short-lived certificates, which are renewed automatically after two thirds of their validity.
+      - alert: AnnulusCertificateExpiring
+        expr: |
+          (
+            annulus_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+            and
+            annulus_tls_certificate_expiry_timestamp_seconds - time()
+              < (annulus_tls_certificate_expiry_timestamp_seconds - annulus_tls_certificate_start_timestamp_seconds) / 4
+          ) * on (job, instance) group_left (name) annulus_node_info
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A TLS certificate expires soon
+          description: >-
+            The {{ $labels.role }} certificate {{ $labels.subject }} of {{ $labels.name }} ({{ $labels.instance }})
+            {{ if gt $value 0.0 }}expires in {{ $value | humanizeDuration }}{{ else }}has expired{{ end }}.
+          manual: docs/monitoring.md#annuluscertificateexpiring
+
+      - alert: AnnulusReloadFailing
+        expr: |
+          (annulus_credential_reload_failing == 1) * on (job, instance) group_left (name) annulus_node_info
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: New certificates or secrets are refused
+          description: >-
+            {{ $labels.name }} ({{ $labels.instance }}) cannot reload its {{ $labels.files }} and keeps using the old ones.
+          manual: docs/monitoring.md#annulusreloadfailing
