@@ -114,36 +114,39 @@ fn command() -> Command {
 fn local_command() -> Command {
     let count = |max: u16| clap::value_parser!(u16).range(1..=i64::from(max));
     let max = u16::MAX - 10_000 - MAX_LOCAL_NODES;
-    Command::new("local").about("Run a cluster on this machine, one process per node, until SIGTERM or SIGINT").args([
-        Arg::new("nodes")
-            .long("nodes")
-            .value_name("NODES")
-            .value_parser(count(MAX_LOCAL_NODES))
-            .help("Number of nodes, 1 to 9; resizes an existing cluster [default: its current size, or 3]"),
-        Arg::new("scale")
-            .long("scale")
-            .value_name("FROM..TO")
-            .value_parser(parse_scale_range)
-            .conflicts_with("nodes")
-            .help("Autoscale within this range, such as 3..9; each node gets a share of the machine's CPUs"),
-        Arg::new("port")
-            .long("port")
-            .value_name("PORT")
-            .default_value("6379")
-            .value_parser(count(max))
-            .help("Client port of the first node; the others use the following ports"),
-        Arg::new("data")
-            .long("data")
-            .value_name("DIR")
-            .default_value("annulus-local")
-            .value_parser(clap::value_parser!(PathBuf))
-            .help("Directory for the nodes' data and logs"),
-        Arg::new("flags")
-            .value_name("FLAGS")
-            .num_args(0..)
-            .last(true)
-            .help("Extra `annulus serve` flags for every node, after --: annulus local -- --durability none"),
-    ])
+    Command::new("local")
+        .about("Run a cluster on this machine, one process per node, until SIGTERM or SIGINT")
+        .args([
+            Arg::new("nodes")
+                .long("nodes")
+                .value_name("NODES")
+                .value_parser(count(MAX_LOCAL_NODES))
+                .help("Number of nodes, 1 to 9; resizes an existing cluster [default: its current size, or 3]"),
+            Arg::new("scale")
+                .long("scale")
+                .value_name("FROM..TO")
+                .value_parser(parse_scale_range)
+                .conflicts_with("nodes")
+                .help("Autoscale within this range, such as 3..9; each node gets a share of the machine's CPUs"),
+            Arg::new("port")
+                .long("port")
+                .value_name("PORT")
+                .default_value("6379")
+                .value_parser(count(max))
+                .help("Client port of the first node; the others use the following ports"),
+            Arg::new("data")
+                .long("data")
+                .value_name("DIR")
+                .default_value("annulus-local")
+                .value_parser(clap::value_parser!(PathBuf))
+                .help("Directory for the nodes' data and logs"),
+            Arg::new("flags")
+                .value_name("FLAGS")
+                .num_args(0..)
+                .last(true)
+                .help("Extra `annulus serve` flags for every node, after --: annulus local -- --durability none"),
+        ])
+        .args(access_flags())
 }
 
 /// Parses a range of local node counts, such as `3..9`.
@@ -244,16 +247,20 @@ fn local(flags: &ArgMatches) -> ExitCode {
     let words = ["annulus", "serve"].into_iter().chain(node_flags.iter().map(String::as_str));
     let matches = command().try_get_matches_from(words).ok();
     let config = matches.as_ref().and_then(|matches| load_config(matches.subcommand_matches("serve")?).ok());
-    let cluster = LocalCluster {
+    let mut cluster = LocalCluster {
         nodes: flags.get_one::<u16>("nodes").copied(),
         scale: flags.get_one::<(u16, u16)>("scale").copied(),
         port: *flags.get_one::<u16>("port").expect("the flag has a default"),
-        password: config.map_or_else(String::new, |config| config.settings.text("requirepass").to_owned()),
+        password: String::new(),
         data: flags.get_one::<PathBuf>("data").expect("the flag has a default").clone(),
         flags: node_flags,
         program: std::env::args().next().unwrap_or_else(|| "annulus".to_owned()),
     };
-    cluster.run().unwrap_or_else(|error| fail(&error))
+    let ended = Access::from_flags(flags).and_then(|mut access| {
+        config.iter().for_each(|config| cluster.adopt_settings(&config.settings, &mut access));
+        cluster.run_with(&access)
+    });
+    ended.unwrap_or_else(|error| fail(&error))
 }
 
 fn status(flags: &ArgMatches) -> ExitCode {

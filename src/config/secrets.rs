@@ -4,6 +4,7 @@
 //! add is not part of it.
 
 use std::cmp::Ordering;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use annulus_env::Disk;
@@ -13,7 +14,9 @@ use crate::config::settings::Settings;
 use crate::config::text_file;
 
 /// The secret settings, each with the setting that names its file.
-const FILES: [(&str, &str); 2] = [("requirepass", "requirepass-file"), ("cluster-secret", "cluster-secret-file")];
+const FILES: [(&str, &str); 3] = [("requirepass", "requirepass-file"), CURRENT, PREVIOUS];
+const CURRENT: (&str, &str) = ("cluster-secret", "cluster-secret-file");
+const PREVIOUS: (&str, &str) = ("cluster-secret-previous", "cluster-secret-previous-file");
 
 /// The maximum size of a secret file, which is the most that a client may send before authenticating.
 const MAX_BYTES: u64 = 16 << 10;
@@ -39,14 +42,28 @@ pub(super) fn read(settings: &mut Settings, disk: &dyn Disk) -> Result<(), Error
                     settings.add_warning(warning);
                 }
             }
-            Ordering::Equal | Ordering::Greater => {
-                let path = PathBuf::from(settings.text(file));
-                let text = secret_in(disk, &path)?;
-                settings.set(secret, &text, Origin::File { path, line: 1 })?;
-            }
+            Ordering::Equal | Ordering::Greater => read_file(settings, disk, (secret, file))?,
         }
     }
+    if settings.text(CURRENT.0).is_empty() && !settings.text(PREVIOUS.0).is_empty() {
+        return Err(settings.conflict(PREVIOUS.0, "set cluster-secret too"));
+    }
     Ok(())
+}
+
+/// Sets `secret` to the contents of the file that the setting `file` names.
+fn read_file(settings: &mut Settings, disk: &dyn Disk, (secret, file): (&str, &str)) -> Result<(), Error> {
+    let path = PathBuf::from(settings.text(file));
+    let text = if secret == PREVIOUS.0 { optional_secret_in(disk, &path)? } else { secret_in(disk, &path)? };
+    settings.set(secret, &text, Origin::File { path, line: 1 })
+}
+
+/// Like [`secret_in`], but a file that is empty or missing gives an empty text.
+fn optional_secret_in(disk: &dyn Disk, path: &Path) -> Result<String, Error> {
+    match text_file::read(disk, path, MAX_BYTES) {
+        Err(Error::File { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(String::new()),
+        read => Ok(read?.trim_end_matches(['\r', '\n']).to_owned()),
+    }
 }
 
 /// Reads the secret in the file at `path`.
@@ -75,6 +92,17 @@ impl Settings {
         let mut files: Vec<&Path> = secrets.filter_map(|(secret, _)| self.place(secret).file()).collect();
         files.dedup();
         files
+    }
+
+    /// Returns these settings with the current contents of the files that the cluster secrets were read from.
+    pub(crate) fn with_reread_cluster_secrets(&self, disk: &dyn Disk) -> Result<Settings, Error> {
+        let mut settings = self.clone();
+        for (secret, file) in [CURRENT, PREVIOUS] {
+            if self.place(secret).file() == Some(Path::new(self.text(file))) {
+                read_file(&mut settings, disk, (secret, file))?;
+            }
+        }
+        Ok(settings)
     }
 
     /// Checks that the secret is long enough for a new cluster. An attacker who has recorded a handshake can guess

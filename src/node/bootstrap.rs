@@ -50,8 +50,8 @@ impl BootstrapInputs<'_> {
             }
             if self.settings.has_weak_secret() {
                 tracing::warn!(
-                    "cluster-secret is short enough to be guessed; stop all nodes and give them a new one from: \
-                     openssl rand -hex 32"
+                    "cluster-secret is short enough to be guessed; rotate it, using cluster-secret-previous, to a new one \
+                     from: openssl rand -hex 32"
                 );
             }
             match self.reopen() {
@@ -92,6 +92,12 @@ impl BootstrapInputs<'_> {
     /// Returns the description that this node advertises.
     pub(super) fn candidate(&self, id: NodeId) -> Candidate {
         identity::candidate(self.settings, &self.addresses, id)
+    }
+
+    /// Returns the identity with which the node `id` connects. `member` is its cluster and that cluster's secret, if it has one.
+    pub(super) fn local_identity(&self, id: NodeId, member: Option<(ClusterId, Secret)>) -> LocalIdentity {
+        let identity = identity::peer_identity(self.settings, self.addresses.peers, id, member);
+        LocalIdentity::new(identity).with_security(Arc::clone(&self.peers.security.peers))
     }
 
     fn reopen(&self) -> Result<Ledger, Error> {
@@ -139,12 +145,11 @@ impl BootstrapInputs<'_> {
 
     /// Waits until `wanted` nodes are present, including `own`.
     async fn wait_for_founders(&self, own: Candidate, wanted: u16) -> Vec<Candidate> {
-        let local = identity::peer_identity(self.settings, self.addresses.peers, own.id, None);
+        let local = Arc::new(self.local_identity(own.id, None));
         let address = own.peer;
         let bootstrap =
             Rc::new(PendingBootstrap::new(own, wanted, self.settings.duration("max-clock-skew"), self.env.clone()));
         let random = Arc::clone(&self.env.random);
-        let local = Arc::new(LocalIdentity::new(local));
         let acceptor = PeerAcceptor::new(Rc::<PendingBootstrap>::clone(&bootstrap), local, random, Options::default());
         let stop = CancellationToken::new();
         let serving = spawn_local(Rc::new(acceptor).run(Box::new(self.peers.clone()), stop.clone()));
@@ -169,7 +174,7 @@ impl BootstrapInputs<'_> {
         let parts = PeerParts {
             net: Arc::clone(&self.env.net),
             random: Arc::clone(&self.env.random),
-            local: Arc::new(LocalIdentity::new(identity::peer_identity(self.settings, self.addresses.peers, id, None))),
+            local: Arc::new(self.local_identity(id, None)),
             options: Options::default(),
             observer: Arc::new(|_| ()),
         };

@@ -14,6 +14,7 @@ use annulus_env::{BoxFuture, Listener, Unattached};
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::node::security::Security;
 use crate::server::AcceptBackoff;
 
 /// Accepted connections that may wait to be served. Further ones wait in the kernel.
@@ -25,12 +26,14 @@ const QUEUE_LENGTH: usize = 64;
 pub(crate) struct PeerListener {
     address: SocketAddr,
     queue: Arc<Mutex<mpsc::Receiver<Box<dyn Unattached>>>>,
+    /// The certificates and secrets of the node that listens.
+    pub(super) security: Arc<Security>,
     _accepting: Arc<DropGuard>,
 }
 
 impl PeerListener {
     /// Starts accepting on `listener`. Must be called on the runtime that bound it.
-    pub(super) fn new(listener: Box<dyn Listener>) -> Self {
+    pub(super) fn new(listener: Box<dyn Listener>, security: Arc<Security>) -> Self {
         let (sender, receiver) = mpsc::channel(QUEUE_LENGTH);
         let (address, stop) = (listener.local_address(), CancellationToken::new());
         let stopped = stop.clone();
@@ -41,7 +44,12 @@ impl PeerListener {
                 () = accept(&*listener, &sender) => {}
             }
         });
-        PeerListener { address, queue: Arc::new(Mutex::new(receiver)), _accepting: Arc::new(stop.drop_guard()) }
+        PeerListener {
+            address,
+            queue: Arc::new(Mutex::new(receiver)),
+            security,
+            _accepting: Arc::new(stop.drop_guard()),
+        }
     }
 }
 

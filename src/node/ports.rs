@@ -2,16 +2,19 @@
 //!
 //! Clients and HTTP may have several addresses. Peers have exactly one, because every node must know where the others
 //! are.
+//!
+//! With `tls-port`, the addresses of `listen` accept TLS too. The client address in the topology is therefore right for every client.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use annulus_env::{Listener, Net};
+use annulus_env::{Env, Listener, Net};
 
 use crate::config::{Listen, Settings};
 use crate::node::error::Error;
 use crate::node::identity::BoundAddresses;
 use crate::node::peer_listener::PeerListener;
+use crate::node::security::Security;
 
 /// The bound listeners.
 pub(super) struct Ports {
@@ -22,14 +25,23 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    /// Binds all configured addresses. Must be called on the runtime that will accept the connections.
-    pub(super) async fn bind(net: &dyn Net, settings: &Settings) -> Result<Ports, Error> {
+    /// Loads the certificates and binds all configured addresses. Must be called on the runtime that will accept the connections.
+    pub(super) async fn bind(env: &Env, settings: &Settings) -> Result<Ports, Error> {
+        let (net, security) = (&*env.net, Security::start(env, settings)?);
         let refused = |setting| move |source| Error::Listen { setting, source };
-        let clients = listen(net, settings.listens()).await.map_err(refused("listen"))?;
-        let http = listen(net, &settings.http_listens(2_000)?).await.map_err(refused("http-listen"))?;
+        let mut clients = listen(net, settings.listens()).await.map_err(refused("listen"))?;
+        if let Some(tls) = &security.clients {
+            let separate = listen(net, &tls_addresses(settings)).await.map_err(refused("tls-port"))?;
+            clients = clients.into_iter().map(|listener| tls.wrap(listener, false)).collect();
+            clients.extend(separate.into_iter().map(|listener| tls.wrap(listener, true)));
+        }
+        let mut http = listen(net, &settings.http_listens(2_000)?).await.map_err(refused("http-listen"))?;
+        if let Some(tls) = &security.http {
+            http = http.into_iter().map(|listener| tls.wrap(listener, false)).collect();
+        }
         let peers = settings.derived("peer-listen", 10_000)?;
         let peers = peers.ok_or_else(|| refused("peer-listen")(ErrorKind::AddrNotAvailable.into()))?;
-        let peers = PeerListener::new(net.listen(peers).await.map_err(refused("peer-listen"))?);
+        let peers = PeerListener::new(net.listen(peers).await.map_err(refused("peer-listen"))?, security);
         Ok(Ports { clients, http, peers })
     }
 
@@ -39,6 +51,28 @@ impl Ports {
         let clients = self.clients.first().expect("a node listens for clients").local_address();
         BoundAddresses { clients, peers: self.peers.local_address(), http, announced_ip: None }
     }
+}
+
+/// Returns the hosts of `listen` with the TLS port, except for addresses that are in `listen` already.
+fn tls_addresses(settings: &Settings) -> Vec<Listen> {
+    let mut addresses = Vec::new();
+    let Some(port) = settings.tls_port() else { return addresses };
+    for listen in settings.listens() {
+        let address = match listen {
+            Listen::At(address) => Listen::At(SocketAddr::new(address.ip(), port)),
+            Listen::Localhost(_) => Listen::Localhost(port),
+        };
+        if !settings.listens().contains(&address) && !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
+    addresses
+}
+
+/// Returns the TLS port to advertise, if it is a separate one. Behind port mapping only the client port is known to be reachable.
+pub(super) fn advertised_tls_port(settings: &Settings) -> Option<u16> {
+    let is_mapped = !settings.text("announce-host").is_empty() && settings.count("announce-port") > 0;
+    settings.tls_port().filter(|port| !is_mapped && *port != settings.listen().port())
 }
 
 /// Binds all the addresses and returns their listeners in the same order.

@@ -11,9 +11,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Epoch, Incarnation, NodeId};
 use annulus_kv::ledger::{Facts, Ledger};
-use annulus_kv::peer::{
-    CallContext, HandshakeFault, LocalIdentity, Options, Peer, PeerParts, PeerStatus, PeerTarget, Peers,
-};
+use annulus_kv::peer::{CallContext, HandshakeFault, Options, Peer, PeerParts, PeerStatus, PeerTarget, Peers};
 use annulus_kv::topology::{self, TopologyRequest, TopologyResponse};
 use annulus_model::causality::Time;
 use annulus_model::ring::{Candidate, Member, Topology};
@@ -101,12 +99,11 @@ impl BootstrapInputs<'_> {
     /// Attempts a handshake with each address, as the node that `facts` describe.
     async fn probe(&self, facts: &Facts, addresses: impl Iterator<Item = SocketAddr>) -> Vec<Peer> {
         let member = Some((facts.cluster_id, facts.secret));
-        let identity = identity::peer_identity(self.settings, self.addresses.peers, facts.node_id, member);
         let parts = PeerParts {
             net: Arc::clone(&self.env.net),
             random: Arc::clone(&self.env.random),
             // No running process has incarnation zero.
-            local: Arc::new(LocalIdentity::new(identity).with_incarnation(Incarnation(0))),
+            local: Arc::new(self.local_identity(facts.node_id, member).with_incarnation(Incarnation(0))),
             options: Options::default(),
             observer: Arc::new(|_| ()),
         };
@@ -134,7 +131,11 @@ fn may_be_up(status: &PeerStatus, id: NodeId) -> bool {
     let is_refusal = |fault| {
         matches!(
             fault,
-            HandshakeFault::Version | HandshakeFault::Secret | HandshakeFault::NotAdmitted | HandshakeFault::Duplicate
+            HandshakeFault::Version
+                | HandshakeFault::Secret
+                | HandshakeFault::Tls
+                | HandshakeFault::NotAdmitted
+                | HandshakeFault::Duplicate
         )
     };
     status.connected.is_some_and(|remote| remote.node == id)

@@ -448,7 +448,9 @@ impl Connection {
         }
         let bytes = work.output.len();
         let mut sent = 0;
-        while sent < bytes {
+        // The last round flushes, because TLS may still hold the end of the output.
+        loop {
+            let is_flush = sent == bytes;
             // A timer is created only if the socket does not accept everything at once.
             let at_once = poll_fn(|context| Poll::Ready(self.poll_send(work, sent, context))).await;
             sent += match at_once {
@@ -456,6 +458,9 @@ impl Connection {
                 Poll::Pending if self.pending_login.is_some() => return Err(ConnectionClosed),
                 Poll::Pending => Box::pin(self.send_some(work, sent)).await?,
             };
+            if is_flush {
+                break;
+            }
         }
         self.session.client.outbox.mark_flushed();
         self.session.client.count_sent(bytes);
@@ -511,14 +516,21 @@ impl Connection {
         if self.reactor.buffers.is_scarce() { SCARCE_OUTPUT_BYTES } else { MAX_OUTPUT_BYTES }
     }
 
-    /// Sends some of the output from offset `sent`. While the socket is full, reads the client's input.
+    /// Sends some of the output from offset `sent`, or flushes the stream if none is left. While the socket is full, reads the client's
+    /// input.
     fn poll_send(
         &mut self,
         work: &mut BufferSet,
         sent: usize,
         context: &mut Context<'_>,
     ) -> Poll<Result<usize, ConnectionClosed>> {
-        if let Poll::Ready(written) = Pin::new(&mut *self.stream).poll_write(context, &work.output[sent..]) {
+        let (stream, unsent) = (Pin::new(&mut *self.stream), &work.output[sent..]);
+        let written = if unsent.is_empty() {
+            stream.poll_flush(context).map_ok(|()| 0)
+        } else {
+            stream.poll_write(context, unsent)
+        };
+        if let Poll::Ready(written) = written {
             return Poll::Ready(written.map_err(ConnectionClosed::from));
         }
         loop {

@@ -7,12 +7,13 @@
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_env::{Env, Listener, LocalFuture, Reactors, Unattached};
 use annulus_kv::coordinator::CommitQueue;
 use annulus_storage::Durability;
 use tokio::io::AsyncWriteExt;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -29,6 +30,9 @@ use crate::session::{Client, Session};
 
 /// Maximum number of accepted connections queued for one reactor.
 const HANDOFF_QUEUE_LEN: usize = 1024;
+/// How many clients beyond the limit may be waiting for their error, and for how long. Over TLS it follows a handshake.
+const MAX_REFUSALS: usize = 32;
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Settings for serving connections.
 #[derive(Clone, Debug)]
@@ -112,6 +116,7 @@ impl Server {
         self.accepting.spawn(async move {
             let local = listener.local_address();
             let (mut next, mut backoff) = (0, AcceptBackoff::new("clients"));
+            let refusals = Arc::new(Semaphore::new(MAX_REFUSALS));
             loop {
                 let accepted = tokio::select! {
                     biased;
@@ -128,7 +133,7 @@ impl Server {
                 // With a wildcard listener, each client must be given the address that it connected to.
                 let local = connection.local_address().unwrap_or(local);
                 match services.registry.admit(connection.peer_address(), local, clock.wall_ms()) {
-                    None => refuse(connection).await,
+                    None => refuse(connection, &refusals).await,
                     Some(client) => {
                         next = (next + 1) % senders.len();
                         dispatch(&senders[next], Admitted { connection, client }, &services).await;
@@ -162,11 +167,15 @@ impl Server {
     }
 }
 
-async fn refuse(connection: Box<dyn Unattached>) {
-    if let Ok(mut stream) = connection.attach() {
-        // The client may already be gone, so the error is ignored.
-        drop(stream.write_all(b"-ERR max number of clients reached\r\n").await);
-    }
+async fn refuse(connection: Box<dyn Unattached>, refusals: &Arc<Semaphore>) {
+    let turn = Arc::clone(refusals).acquire_owned().await;
+    let refusing = async move {
+        let (_turn, mut stream) = (turn, connection.attach()?);
+        stream.write_all(b"-ERR max number of clients reached\r\n").await?;
+        stream.flush().await
+    };
+    // The client may already be gone, so the result is ignored.
+    drop(tokio::spawn(tokio::time::timeout(REFUSAL_TIMEOUT, refusing)));
 }
 
 async fn dispatch(sender: &mpsc::Sender<Admitted>, admitted: Admitted, services: &Services) {

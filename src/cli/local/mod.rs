@@ -43,8 +43,8 @@ const PEER_PORT_OFFSET: u16 = 10_000;
 const DEFAULT_PORT: u16 = 6379;
 /// How often the node processes are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a node may take to answer a readiness probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a node may take to answer a readiness probe. A starting node accepts after a second, and logs an abandoned TLS handshake.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A cluster on this machine.
 #[derive(Clone, Debug)]

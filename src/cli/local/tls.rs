@@ -2,11 +2,36 @@
 
 use std::path::Path;
 
-use annulus_env::tls::KeyPairFiles;
+use annulus_env::tls::{ConnectorOptions, KeyPairFiles, Mode};
 
 use crate::cli::client::Access;
+use crate::cli::local::LocalCluster;
+use crate::config::{Origin, Settings};
 
 const PORT_FLAG: &str = "--tls-port";
+
+impl LocalCluster {
+    /// Adapts this cluster and `access` to the `settings` that the nodes will have. What `access` leaves open follows from them.
+    pub fn adopt_settings(&mut self, settings: &Settings, access: &mut Access) {
+        self.password = settings.text("requirepass").to_owned();
+        if access.user.is_none() && !self.password.is_empty() {
+            access.password.clone_from(&self.password);
+        }
+        let (Some(port), Some(options)) = (settings.tls_port(), settings.tls_options()) else { return };
+        if !matches!(settings.place("tls-port"), Origin::Flag(_)) {
+            self.flags.push(format!("{PORT_FLAG}={port}"));
+        }
+        let needs_tls = match settings.text("plain-clients") {
+            "auto" => port == self.port,
+            chosen => chosen == "no",
+        };
+        if needs_tls && access.tls.is_none() {
+            // The nodes are children of this process, on loopback, and their certificate need not name that address.
+            let certificate = (options.client_auth == Mode::Yes).then(|| options.client.unwrap_or(options.server));
+            access.tls = Some(ConnectorOptions { certificate, is_insecure: true, ..ConnectorOptions::default() });
+        }
+    }
+}
 
 /// Returns `flags` for the node `number`. Like `--port`, `--tls-port` is that of the first node, and the others follow it.
 pub(super) fn node_flags(flags: &[String], number: u16) -> Vec<String> {

@@ -15,8 +15,9 @@ use tokio_util::task::TaskTracker;
 
 #[cfg(test)]
 use crate::peer::PeerCounters;
-use crate::peer::handshake::{self, HandshakeSide, NONCE_BYTES};
+use crate::peer::handshake::{self, HandshakeSide};
 use crate::peer::inbound::InboundLink;
+use crate::peer::security::Transport;
 use crate::peer::unauthenticated::HandshakeSlots;
 use crate::peer::{HandshakeError, HandshakeFault, LocalIdentity, Options, PeerService, Peers, RemoteNode, Stats};
 
@@ -25,7 +26,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long a repeated refusal is not logged again. A refused node retries forever.
 const LOG_SUPPRESSION: Duration = Duration::from_secs(600);
-/// Maximum number of refusals remembered for log suppression.
+/// Maximum number of refusals logged in that time.
 const MAX_LOGGED_REFUSALS: usize = 256;
 
 /// Serves peer connections on one runtime.
@@ -130,8 +131,8 @@ impl PeerAcceptor {
     pub(super) fn should_log(&self, ip: IpAddr, fault: HandshakeFault) -> bool {
         let (mut logged, now) = (self.logged.lock(), Instant::now());
         logged.retain(|_, at| now.duration_since(*at) < LOG_SUPPRESSION);
-        let is_new = !logged.contains_key(&(ip, fault));
-        if is_new && logged.len() < MAX_LOGGED_REFUSALS {
+        let is_new = !logged.contains_key(&(ip, fault)) && logged.len() < MAX_LOGGED_REFUSALS;
+        if is_new {
             logged.insert((ip, fault), now);
         }
         is_new
@@ -163,10 +164,10 @@ impl PeerAcceptor {
     ) -> Result<(Box<dyn Stream>, RemoteNode), HandshakeError> {
         let slot = self.unauthenticated.acquire(connection.peer_address().ip());
         let handshaking = async {
-            let mut stream = connection.attach()?;
-            let mut nonce = [0; NONCE_BYTES];
-            self.random.fill(&mut nonce);
-            let side = HandshakeSide { identity: self.local.identity(), incarnation: self.local.incarnation, nonce };
+            let Transport { mut stream, binding } = self.local.security.accept(connection.attach()?).await?;
+            let (identity, previous_secret) = self.local.with_previous_secret();
+            let side = HandshakeSide::new(identity, self.local.incarnation, &*self.random);
+            let side = HandshakeSide { previous_secret, binding, ..side };
             let greetings = self.local.handshake_mode();
             let from =
                 handshake::respond(&mut *stream, (&side, greetings), async |from| self.admit(from).await).await?;

@@ -1,5 +1,7 @@
 //! Errors of requests, handshakes and established connections.
 
+use annulus_env::tls::{Failure, FailureKind};
+
 use crate::wire::WireError;
 
 /// Why a request got no response.
@@ -58,11 +60,13 @@ pub enum HandshakeFault {
     Slow = 8,
     /// The accepting member is connected to another process with this node's ID.
     Duplicate = 9,
+    /// A certificate was refused, or only one end uses TLS. Never sent, because older releases do not know it.
+    Tls = 10,
 }
 
 impl HandshakeFault {
     /// All faults, in numeric order.
-    pub(crate) const ALL: [HandshakeFault; 10] = [
+    pub(crate) const ALL: [HandshakeFault; 11] = [
         HandshakeFault::Unreachable,
         HandshakeFault::Version,
         HandshakeFault::Cluster,
@@ -73,6 +77,7 @@ impl HandshakeFault {
         HandshakeFault::Garbage,
         HandshakeFault::Slow,
         HandshakeFault::Duplicate,
+        HandshakeFault::Tls,
     ];
 }
 
@@ -94,7 +99,17 @@ impl HandshakeError {
 
 impl From<std::io::Error> for HandshakeError {
     fn from(error: std::io::Error) -> Self {
-        HandshakeError::new(HandshakeFault::Unreachable, error.to_string())
+        match Failure::inside(&error) {
+            Some(failure) => failure.clone().into(),
+            None => HandshakeError::new(HandshakeFault::Unreachable, error.to_string()),
+        }
+    }
+}
+
+impl From<Failure> for HandshakeError {
+    fn from(failure: Failure) -> Self {
+        let fault = if failure.kind == FailureKind::Closed { HandshakeFault::Unreachable } else { HandshakeFault::Tls };
+        HandshakeError::new(fault, failure.to_string())
     }
 }
 

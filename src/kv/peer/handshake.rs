@@ -8,7 +8,8 @@
 //!                                    <-     0, proof            or  fault u8, length u16, text
 //!
 //! hello   "annulus\n" | version u16 | flags u8 | cluster, 20 bytes | node, 20 bytes | nonce, 32 bytes
-//! proof   HMAC-SHA-256 of: role | initiator's hello | responder's hello. The key is the secret, or the join secret if one end has no cluster
+//! proof   HMAC-SHA-256 of: role | initiator's hello | responder's hello | over TLS, the session's channel binding
+//!         The key is the secret, or the join secret if one end has no cluster
 //! flags   1: has a cluster | 2: the initiator can prove itself first. Without a cluster the flags are 0, and the 2 is the
 //!         first byte of the cluster field | 4, with a cluster only: the nonce begins with the incarnation, u64
 //!         | 8, placed like the 2: the node honours the key locks of transactions
@@ -30,11 +31,14 @@
 //! initiator verifies that proof.
 //! Invariant: proofs are compared in constant time, by the crate that computes them.
 //!
-//! Later traffic has no confidentiality or integrity against an on-path attacker; that needs TLS.
+//! During a rotation the responder also accepts a proof of the previous secret, and answers with a proof of the same one.
+//!
+//! Without TLS, later traffic has no confidentiality or integrity against an on-path attacker. With it, the channel binding keeps
+//! even a holder of a valid certificate from relaying the proofs.
 
 use annulus_base::codec::{Reader, put_u16};
 use annulus_base::types::{ClusterId, Incarnation, NodeId, plain};
-use annulus_env::Stream;
+use annulus_env::{Random, Stream};
 use hmac::{Hmac, Mac as _};
 use sha2::Sha256;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -48,7 +52,7 @@ pub(super) const VERSION: u16 = 1;
 /// The prefix of every hello.
 const MAGIC: [u8; 8] = *b"annulus\n";
 const HELLO_BYTES: usize = 8 + 2 + 1 + 20 + 20 + NONCE_BYTES;
-pub(super) const NONCE_BYTES: usize = 32;
+const NONCE_BYTES: usize = 32;
 const PROOF_BYTES: usize = 32;
 /// Maximum length of a refusal's text.
 const TEXT_LIMIT: usize = 512;
@@ -62,6 +66,11 @@ const HAS_LOCKS: u8 = 8;
 /// Roles in proofs.
 const INITIATOR: &[u8] = b"annulus peer asker";
 const RESPONDER: &[u8] = b"annulus peer answerer";
+/// The refusal that a node without TLS gets.
+pub(super) const TLS_REQUIRED: &str =
+    "the cluster accepts only TLS between nodes: give the connecting node tls-cluster and a certificate";
+/// The start of a TLS handshake.
+const TLS_RECORD: [u8; 2] = [0x16, 0x03];
 
 type Hello = [u8; HELLO_BYTES];
 type Nonce = [u8; NONCE_BYTES];
@@ -73,6 +82,10 @@ pub(super) struct HandshakeSide {
     pub(super) incarnation: Option<Incarnation>,
     /// Random bytes, new for each connection.
     pub(super) nonce: Nonce,
+    /// A second secret that a responder accepts.
+    pub(super) previous_secret: Option<Secret>,
+    /// Identifies the TLS session, if there is one.
+    pub(super) binding: Option<[u8; 32]>,
 }
 
 /// Runs the handshake as the initiator. `expected` is the node expected at the other end, if known.
@@ -88,7 +101,7 @@ pub(super) async fn initiate(
     let is_new = proves_first(&theirs);
     let early = if is_new { None } else { Some(read_array::<PROOF_BYTES>(stream).await?) };
     let check = |remote: &RemoteNode, proof: &[u8]| {
-        verify(&side.identity.secret_for(remote), RESPONDER, [&own, &theirs], proof)
+        side.verify(&side.identity.secret_for(remote), RESPONDER, [&own, &theirs], proof)
     };
     let agreed = side.check_hello(&theirs).and_then(|remote| {
         expect_mode(&theirs, mode)?;
@@ -100,7 +113,7 @@ pub(super) async fn initiate(
         Ok(remote) => remote,
         Err(error) => return Err(refuse(stream, error).await),
     };
-    let proof = prove(&side.identity.secret_for(&remote), INITIATOR, [&own, &theirs]).finalize().into_bytes();
+    let proof = side.prove(&side.identity.secret_for(&remote), INITIATOR, [&own, &theirs]).finalize().into_bytes();
     send(stream, &[&[ACCEPTED][..], &proof].concat()).await?;
     let agreed = match read_status(stream).await {
         Err(error) if error.fault != HandshakeFault::Duplicate => return Err(error),
@@ -138,22 +151,56 @@ pub(super) async fn respond(
     };
     let own = side.hello();
     let key = side.identity.secret_for(&remote);
-    let own_proof = prove(&key, RESPONDER, [&theirs, &own]).finalize().into_bytes();
-    let (early, late) = if is_new { (&[][..], &own_proof[..]) } else { (&own_proof[..], &[][..]) };
-    send(stream, &[&[ACCEPTED][..], &own, early].concat()).await?;
+    let own_proof = |key: &Secret| side.prove(key, RESPONDER, [&theirs, &own]).finalize().into_bytes().to_vec();
+    let early = if is_new { Vec::new() } else { own_proof(&key) };
+    send(stream, &[&[ACCEPTED][..], &own, &early].concat()).await?;
     read_status(stream).await?;
     let proof: [u8; PROOF_BYTES] = read_array(stream).await?;
-    if let Err(error) = verify(&key, INITIATOR, [&theirs, &own], &proof) {
-        return Err(refuse(stream, error).await);
-    }
+    let check = |key: Secret| side.verify(&key, INITIATOR, [&theirs, &own], &proof).map(|()| key);
+    let late = match check(key).or_else(|error| side.previous_secret.map_or(Err(error), check)) {
+        Ok(key) if is_new => own_proof(&key),
+        Ok(_) => Vec::new(),
+        Err(error) => return Err(refuse(stream, error).await),
+    };
     match admit(remote).await {
-        Ok(()) => send(stream, &[&[ACCEPTED][..], late].concat()).await.map(|()| remote),
-        Err(error) if error.fault == HandshakeFault::Duplicate => Err(refuse_with(stream, error, late).await),
+        Ok(()) => send(stream, &[&[ACCEPTED][..], &late].concat()).await.map(|()| remote),
+        Err(error) if error.fault == HandshakeFault::Duplicate => Err(refuse_with(stream, error, &late).await),
         Err(error) => Err(refuse(stream, error).await),
     }
 }
 
+/// Refuses an initiator because it does not use TLS.
+pub(super) async fn refuse_plain(stream: &mut dyn Stream) -> HandshakeError {
+    match read_hello(stream).await {
+        Ok(_) => {
+            let sent = refuse(stream, HandshakeError::new(HandshakeFault::NotAdmitted, TLS_REQUIRED)).await;
+            HandshakeError { fault: HandshakeFault::Tls, ..sent }
+        }
+        Err(error) => error,
+    }
+}
+
 impl HandshakeSide {
+    /// Creates the side of a plain connection with one secret.
+    pub(super) fn new(identity: PeerIdentity, incarnation: Option<Incarnation>, random: &dyn Random) -> Self {
+        let mut nonce = [0; NONCE_BYTES];
+        random.fill(&mut nonce);
+        HandshakeSide { identity, incarnation, nonce, previous_secret: None, binding: None }
+    }
+
+    fn prove(&self, key: &Secret, role: &[u8], hellos: [&Hello; 2]) -> Hmac<Sha256> {
+        let mut mac = Hmac::<Sha256>::new_from_slice(&key.0).expect("HMAC accepts keys of any length");
+        mac.update(role);
+        hellos.into_iter().for_each(|hello| mac.update(hello));
+        self.binding.iter().for_each(|binding| mac.update(binding));
+        mac
+    }
+
+    fn verify(&self, key: &Secret, role: &[u8], hellos: [&Hello; 2], proof: &[u8]) -> Result<(), HandshakeError> {
+        let text = "the two nodes do not have the same cluster-secret";
+        self.prove(key, role, hellos).verify_slice(proof).map_err(|_| HandshakeError::new(HandshakeFault::Secret, text))
+    }
+
     fn hello(&self) -> Hello {
         let mut out = Vec::with_capacity(HELLO_BYTES);
         out.extend_from_slice(&MAGIC);
@@ -262,18 +309,6 @@ fn expect_node(expected: Option<NodeId>, found: NodeId) -> Result<(), HandshakeE
     }
 }
 
-fn prove(key: &Secret, role: &[u8], hellos: [&Hello; 2]) -> Hmac<Sha256> {
-    let mut mac = Hmac::<Sha256>::new_from_slice(&key.0).expect("HMAC accepts keys of any length");
-    mac.update(role);
-    hellos.into_iter().for_each(|hello| mac.update(hello));
-    mac
-}
-
-fn verify(key: &Secret, role: &[u8], hellos: [&Hello; 2], proof: &[u8]) -> Result<(), HandshakeError> {
-    let text = "the two nodes do not have the same cluster-secret";
-    prove(key, role, hellos).verify_slice(proof).map_err(|_| HandshakeError::new(HandshakeFault::Secret, text))
-}
-
 async fn send(stream: &mut dyn Stream, bytes: &[u8]) -> Result<(), HandshakeError> {
     stream.write_all(bytes).await?;
     Ok(stream.flush().await?)
@@ -300,6 +335,12 @@ async fn refuse_with(stream: &mut dyn Stream, error: HandshakeError, proof: &[u8
 /// Reads a hello, stopping after the magic if that is wrong.
 async fn read_hello(stream: &mut dyn Stream) -> Result<Hello, HandshakeError> {
     let magic: [u8; MAGIC.len()] = read_array(stream).await?;
+    if magic.starts_with(&TLS_RECORD) {
+        // The reply is not TLS, which tells the initiator more than a closed connection would.
+        let text = "the other node connects with TLS, and this one has tls-cluster no";
+        let sent = refuse(stream, HandshakeError::new(HandshakeFault::NotAdmitted, text)).await;
+        return Err(HandshakeError { fault: HandshakeFault::Tls, ..sent });
+    }
     if magic != MAGIC {
         return Err(HandshakeError::new(
             HandshakeFault::Garbage,

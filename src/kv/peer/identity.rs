@@ -1,11 +1,13 @@
 //! The identities of this node and of its authenticated peers.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use annulus_base::types::{ClusterId, Incarnation, NodeId};
 use parking_lot::Mutex;
 
 use crate::ledger::Secret;
+use crate::peer::PeerSecurity;
 
 /// What a node announces and proves in a handshake.
 #[derive(Clone, Copy)]
@@ -22,6 +24,11 @@ pub struct PeerIdentity {
 }
 
 impl PeerIdentity {
+    /// Returns this identity with a configured secret, which serves both members and joining nodes.
+    pub(super) fn with_secret(self, secret: Secret) -> PeerIdentity {
+        PeerIdentity { secret, join_secret: secret, ..self }
+    }
+
     /// Returns the secret that this node and `other` must prove they know.
     pub(super) fn secret_for(&self, other: &RemoteNode) -> Secret {
         if self.cluster.is_some() && other.cluster.is_some() { self.secret } else { self.join_secret }
@@ -43,6 +50,7 @@ pub(super) enum HandshakeMode {
 pub struct LocalIdentity {
     identity: Mutex<PeerIdentity>,
     pub(super) incarnation: Option<Incarnation>,
+    pub(super) security: Arc<PeerSecurity>,
     /// Whether all members support the initiator-first handshake.
     initiator_first_only: AtomicBool,
     /// Whether all members support key locks.
@@ -56,6 +64,7 @@ impl LocalIdentity {
         LocalIdentity {
             identity: Mutex::new(identity),
             incarnation: None,
+            security: Arc::default(),
             initiator_first_only: AtomicBool::new(false),
             requires_locks: AtomicBool::new(false),
         }
@@ -65,6 +74,12 @@ impl LocalIdentity {
     #[must_use]
     pub fn with_incarnation(self, incarnation: Incarnation) -> Self {
         LocalIdentity { incarnation: Some(incarnation), ..self }
+    }
+
+    /// Uses the TLS configuration and the secrets of `security`.
+    #[must_use]
+    pub fn with_security(self, security: Arc<PeerSecurity>) -> Self {
+        LocalIdentity { security, ..self }
     }
 
     /// Refuses the old handshake from now on, because it lets any initiator guess the secret offline. Called once all
@@ -91,7 +106,15 @@ impl LocalIdentity {
     /// Returns the current identity.
     #[must_use]
     pub fn identity(&self) -> PeerIdentity {
-        *self.identity.lock()
+        self.with_previous_secret().0
+    }
+
+    /// Returns the current identity, and the secret that is being rotated out, if there is one.
+    pub(super) fn with_previous_secret(&self) -> (PeerIdentity, Option<Secret>) {
+        let identity = *self.identity.lock();
+        self.security
+            .secrets()
+            .map_or((identity, None), |secrets| (identity.with_secret(secrets.current), secrets.previous))
     }
 }
 

@@ -14,7 +14,7 @@ use tokio::time::{Duration, Instant, Sleep, sleep_until};
 use tokio_util::io::poll_read_buf;
 
 use crate::peer::error::LinkError;
-use crate::peer::outbound::{MAX_IDLE_BUFFER_BYTES, READ_BYTES};
+use crate::peer::outbound::{MAX_IDLE_BUFFER_BYTES, READ_BYTES, flush};
 use crate::peer::stats::Stats;
 use crate::peer::{IncomingRequest, Options, PeerService, RemoteNode, ResponseFuture, ServiceResponse};
 use crate::wire::{
@@ -251,7 +251,7 @@ impl<'a> InboundLink<'a> {
         if self.output.is_empty() && self.output.capacity() > MAX_IDLE_BUFFER_BYTES {
             self.output = Vec::new();
         }
-        Ok(())
+        flush(&mut *self.stream, context)
     }
 }
 

@@ -4,7 +4,8 @@
 //! receives the responses there. Many requests are in flight at once, and everything queued is sent in one write when
 //! the socket is ready.
 //!
-//! Read in this order: `options.rs` (limits), `identity.rs` and `handshake.rs` (authentication), `request_slab.rs` (pending
+//! Read in this order: `options.rs` (limits), `identity.rs`, `security.rs`, `handshake.rs` and `connect.rs`
+//! (TLS and authentication), `request_slab.rs` (pending
 //! requests), `send_queue.rs` (the send queue), `responsiveness.rs` (stall detection), `outbound.rs` (the outbound connection), `peer.rs`
 //! (reconnecting; the facade), `peers.rs` (all peers), `service.rs` and `inbound.rs` (the inbound connection),
 //! `unauthenticated.rs` (unauthenticated connections), `acceptor.rs` (the listener).
@@ -23,11 +24,12 @@
 //! Lock order: the state of one peer, then its round-trip times. Wakers and observers are called after both are
 //! released.
 //!
-//! The meaning of requests is up to a [`PeerService`], and the topology determines the peers. There are no retries and
-//! no TLS here.
+//! The meaning of requests is up to a [`PeerService`], and the topology determines the peers. Requests are not retried
+//! here.
 
 mod acceptor;
 mod backoff;
+mod connect;
 mod error;
 mod event;
 mod handshake;
@@ -41,6 +43,7 @@ mod peer;
 mod peers;
 mod request_slab;
 mod responsiveness;
+mod security;
 mod send_queue;
 mod service;
 mod stats;
@@ -58,6 +61,7 @@ pub use options::Options;
 pub use peer::{Peer, PeerParts, PeerStatus, PeerTarget};
 pub use peers::Peers;
 pub use responsiveness::Responsiveness;
+pub use security::{ClusterSecrets, PeerSecurity, PeerTls};
 pub use send_queue::CallContext;
 pub(crate) use send_queue::PendingCall;
 pub use service::{IncomingRequest, PeerService, ResponseFuture, ServiceResponse};

@@ -107,7 +107,7 @@ impl<'a> OutboundLink<'a> {
             self.due_since = taken.due_since;
             let unsent = self.output.get(self.sent..).unwrap_or(&[]);
             if unsent.is_empty() {
-                return Ok(taken.earliest);
+                return flush(&mut *self.stream, context).map(|()| taken.earliest);
             }
             match Pin::new(&mut *self.stream).poll_write(context, unsent) {
                 Poll::Pending => return Ok(taken.earliest),
@@ -193,6 +193,14 @@ impl<'a> OutboundLink<'a> {
                 None
             }
         }
+    }
+}
+
+/// Sends what `stream` has buffered. If the socket is full, the task is woken once it has room.
+pub(super) fn flush(stream: &mut dyn Stream, context: &mut Context<'_>) -> std::io::Result<()> {
+    match Pin::new(stream).poll_flush(context) {
+        Poll::Ready(flushed) => flushed,
+        Poll::Pending => Ok(()),
     }
 }
 

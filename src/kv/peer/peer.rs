@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, NodeId};
-use annulus_env::{Net, Random, Stream};
+use annulus_env::{Net, Random};
 use annulus_model::causality::Time;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::peer::backoff::ReconnectBackoff;
-use crate::peer::handshake::{self, HandshakeSide, NONCE_BYTES};
+use crate::peer::connect::connect;
 use crate::peer::outbound::OutboundLink;
 use crate::peer::send_queue::SendQueue;
 use crate::peer::{
@@ -233,21 +233,6 @@ async fn keep_connected(parts: &PeerParts, shared: &Shared) {
     }
 }
 
-async fn connect(parts: &PeerParts, target: PeerTarget) -> Result<(Box<dyn Stream>, RemoteNode), HandshakeError> {
-    let connecting = async {
-        let mut stream = parts.net.connect(target.address).await?;
-        let mut nonce = [0; NONCE_BYTES];
-        parts.random.fill(&mut nonce);
-        let side = HandshakeSide { identity: parts.local.identity(), incarnation: parts.local.incarnation, nonce };
-        let remote = handshake::initiate(&mut *stream, (&side, parts.local.handshake_mode()), target.node).await?;
-        Ok((stream, remote))
-    };
-    let limit = parts.options.connect_timeout;
-    let slow =
-        |_| HandshakeError::new(HandshakeFault::Slow, format!("{} did not answer within {limit:?}", target.address));
-    timeout(limit, connecting).await.unwrap_or_else(|elapsed| Err(slow(elapsed)))
-}
-
 impl Shared {
     fn on_connected(&self, parts: &PeerParts, remote: RemoteNode) {
         *self.connection.lock() = ConnectionState { connected: Some(remote), failure: None };
@@ -266,7 +251,9 @@ impl Shared {
     fn on_failure(&self, error: HandshakeError) {
         self.queue.stats.count_fault(error.fault);
         let mut connection = self.connection.lock();
-        if connection.failure.as_ref().is_none_or(|last| last.fault != error.fault) {
+        let differs =
+            |last: &HandshakeError| last.fault != error.fault || error.fault == HandshakeFault::Tls && *last != error;
+        if connection.failure.as_ref().is_none_or(differs) {
             tracing::warn!(address = %self.target.address, reason = %error, "cannot connect to a peer");
         }
         connection.failure = Some(error);

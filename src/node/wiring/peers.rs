@@ -15,7 +15,7 @@ use annulus_kv::repair::AntiEntropyService;
 use annulus_kv::replica::{OwnTime, Replica};
 use annulus_kv::topology::{Agreement, AgreementParts};
 use annulus_model::causality::Hlc;
-use annulus_model::membership::WireFormat;
+use annulus_model::membership::{Key, WireFormat};
 use annulus_model::ring::Candidate;
 use tokio::time::{Instant, sleep};
 
@@ -25,6 +25,7 @@ use crate::node::admin::NodeAdmin;
 use crate::node::error::Error;
 use crate::node::identity::{self, BoundAddresses};
 use crate::node::peer_listener::PeerListener;
+use crate::node::ports::advertised_tls_port;
 use crate::node::wiring::adopter::NodeAdopter;
 use crate::node::wiring::controller::ControllerTask;
 use crate::node::wiring::discovery::Discovery;
@@ -77,7 +78,7 @@ impl PeerWiring {
     pub(crate) fn open(
         env: &Env,
         settings: &Settings,
-        parts: PeerWiringParts,
+        (parts, port): (PeerWiringParts, &PeerListener),
         withheld: &[WireFormat],
     ) -> Result<PeerWiring, Error> {
         let PeerWiringParts { ledger, hlc, addresses, replica, previous: last, was_unclean } = parts;
@@ -85,13 +86,17 @@ impl PeerWiring {
         let member = Some((facts.cluster_id, facts.secret));
         let (me, incarnation) = (facts.node_id, facts.incarnation);
         let local = LocalIdentity::new(identity::peer_identity(settings, addresses.peers, me, member));
-        let local = Arc::new(local.with_incarnation(incarnation));
+        let local = Arc::new(local.with_incarnation(incarnation).with_security(Arc::clone(&port.security.peers)));
         let max_skew = settings.duration("max-clock-skew");
         let time = Arc::clone(replica.clock().time_source());
         let gossip = gossip::GossipParts { me, incarnation, env: env.clone(), time: Arc::clone(&time), max_skew };
         let gossip = Arc::new(Gossip::new(gossip));
         gossip.restore_formats(facts.formats);
         gossip.withhold_formats(withheld);
+        if let Some(port) = advertised_tls_port(settings) {
+            // Without the value, clients are sent to the client port, which accepts TLS too.
+            let _ = gossip.set_value(Key::TLS_PORT, &port.to_le_bytes());
+        }
         // Hints and gossip use the cluster's time, not this machine's wall clock.
         let env = &Env { clock: Arc::new(OwnTime(time)), ..env.clone() };
         let observing = Arc::clone(&gossip);

@@ -183,7 +183,8 @@ fn malformed_request_closes_the_connection() {
         let net = SimNet::default();
         let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
         let mut stream = annulus_env::Net::connect(&net, server.address).await.unwrap();
-        let side = crate::peer::handshake::HandshakeSide { identity: identity(1), incarnation: None, nonce: [1; 32] };
+        let side =
+            crate::peer::handshake::HandshakeSide::new(identity(1), None, &annulus_env::sim::SeededRandom::new(1));
         crate::peer::handshake::initiate(&mut *stream, (&side, crate::peer::identity::HandshakeMode::All), None)
             .await
             .unwrap();

@@ -5,6 +5,7 @@ mod calls;
 mod compat;
 mod failures;
 mod handshakes;
+mod secrets;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -199,7 +200,7 @@ async fn raw_server(net: &SimNet, address: &str) -> (SocketAddr, impl Future<Out
     let address = listener.local_address();
     let accepting = async move {
         let mut stream = listener.accept().await.unwrap().attach().unwrap();
-        let side = HandshakeSide { identity: identity(2), incarnation: None, nonce: [3; 32] };
+        let side = HandshakeSide::new(identity(2), None, &SeededRandom::new(3));
         handshake::respond(&mut *stream, (&side, HandshakeMode::All), async |_| Ok(())).await.unwrap();
         stream
     };
