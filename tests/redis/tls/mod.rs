@@ -1,6 +1,6 @@
 //! Tests of TLS for clients, HTTP, the tools and between nodes, of reloading certificates, and of rotating the cluster secret.
 
-mod pki;
+pub(crate) mod pki;
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;

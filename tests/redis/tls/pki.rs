@@ -14,18 +14,19 @@ use tempfile::TempDir;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A directory with `ca.crt`, and with certificates for `localhost` in `node.crt` and `app.crt`.
-pub(super) struct Pki {
+pub(crate) struct Pki {
     directory: TempDir,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl Pki {
-    pub(super) fn new(name: &str) -> Pki {
-        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+    pub(crate) fn new(name: &str) -> Pki {
+        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().expect("randomness"));
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let certificate = params.self_signed(&key).unwrap().pem();
-        let pki = Pki { directory: tempfile::tempdir().unwrap(), issuer: Issuer::new(params, key) };
+        let certificate = params.self_signed(&key).expect("valid parameters").pem();
+        let pki =
+            Pki { directory: tempfile::tempdir().expect("a temporary directory"), issuer: Issuer::new(params, key) };
         pki.write("ca.crt", &certificate);
         for name in ["node", "app"] {
             pki.issue(name, 3000);
@@ -38,25 +39,27 @@ impl Pki {
     }
 
     pub(super) fn read(&self, name: &str) -> String {
-        std::fs::read_to_string(self.path(name)).unwrap()
+        std::fs::read_to_string(self.path(name)).expect("the test wrote it")
     }
 
     pub(super) fn write(&self, name: &str, text: &str) {
-        std::fs::write(self.path(name), text).unwrap();
+        std::fs::write(self.path(name), text).expect("room for a file");
     }
 
     /// Writes `NAME.crt` and `NAME.key`, valid until the start of `year`.
     pub(super) fn issue(&self, name: &str, year: i32) {
-        let (mut params, key) =
-            (CertificateParams::new(["localhost".to_owned()]).unwrap(), KeyPair::generate().unwrap());
+        let (mut params, key) = (
+            CertificateParams::new(["localhost".to_owned()]).expect("a valid name"),
+            KeyPair::generate().expect("randomness"),
+        );
         params.distinguished_name.push(DnType::CommonName, name);
         params.not_after = date_time_ymd(year, 1, 1);
-        self.write(&format!("{name}.crt"), &params.signed_by(&key, &self.issuer).unwrap().pem());
+        self.write(&format!("{name}.crt"), &params.signed_by(&key, &self.issuer).expect("valid parameters").pem());
         self.write(&format!("{name}.key"), &key.serialize_pem());
     }
 
     /// Returns the flags of a node with the certificate `name`.
-    pub(super) fn flags(&self, name: &str) -> String {
+    pub(crate) fn flags(&self, name: &str) -> String {
         let [certificate, key, ca] =
             [&format!("{name}.crt"), &format!("{name}.key"), "ca.crt"].map(|file| self.path(file));
         format!("--tls-cert-file {certificate} --tls-key-file {key} --tls-ca-cert-file {ca}")
@@ -64,16 +67,18 @@ impl Pki {
 
     /// Returns a client that trusts this CA and presents the certificate `name`.
     pub(super) fn client(&self, name: Option<&str>) -> Client {
-        let certificate = |name: &str| CertificateDer::from_pem_file(self.path(&format!("{name}.crt"))).unwrap();
+        let certificate =
+            |name: &str| CertificateDer::from_pem_file(self.path(&format!("{name}.crt"))).expect("a certificate");
         let mut roots = RootCertStore::empty();
-        roots.add(certificate("ca")).unwrap();
+        roots.add(certificate("ca")).expect("a CA");
         let builder = ClientConfig::builder_with_provider(Arc::new(annulus::env::tls::provider()));
-        let builder = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+        let builder =
+            builder.with_safe_default_protocol_versions().expect("ring has them").with_root_certificates(roots);
         Client(Arc::new(match name {
             None => builder.with_no_client_auth(),
             Some(name) => {
-                let key = PrivateKeyDer::from_pem_file(self.path(&format!("{name}.key"))).unwrap();
-                builder.with_client_auth_cert(vec![certificate(name)], key).unwrap()
+                let key = PrivateKeyDer::from_pem_file(self.path(&format!("{name}.key"))).expect("a key");
+                builder.with_client_auth_cert(vec![certificate(name)], key).expect("a matching key")
             }
         }))
     }
@@ -86,7 +91,8 @@ impl Client {
         let socket = TcpStream::connect(("127.0.0.1", port))?;
         socket.set_read_timeout(Some(TIMEOUT))?;
         Ok(StreamOwned::new(
-            ClientConnection::new(Arc::clone(&self.0), "localhost".try_into().unwrap()).unwrap(),
+            ClientConnection::new(Arc::clone(&self.0), "localhost".try_into().expect("a valid name"))
+                .expect("a valid configuration"),
             socket,
         ))
     }
@@ -109,9 +115,9 @@ impl Client {
 
     /// Returns the certificate that the server presents now.
     pub(super) fn server_certificate(&self, port: u16) -> CertificateDer<'static> {
-        let mut stream = self.connect(port).unwrap();
-        stream.conn.complete_io(&mut stream.sock).unwrap();
-        stream.conn.peer_certificates().unwrap()[0].clone()
+        let mut stream = self.connect(port).expect("the server listens");
+        stream.conn.complete_io(&mut stream.sock).expect("a handshake");
+        stream.conn.peer_certificates().expect("the server has one")[0].clone()
     }
 }
 
