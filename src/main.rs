@@ -10,11 +10,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use annulus::cli::{Decommission, Import, LocalCluster, LostLedger, MAX_LOCAL_NODES, Report, SalvageMode, Scaler};
-use annulus::config::{Config, Kind, SPECS, Sources, Spec, heading, meaning, print, secret_in, summary, wrap};
+use annulus::cli::{
+    Access, Decommission, Import, LocalCluster, LostLedger, MAX_LOCAL_NODES, Report, SalvageMode, Scaler, access_flags,
+};
+use annulus::config::{Config, Kind, SPECS, Sources, Spec, heading, meaning, print, summary, wrap};
 use annulus::env::Disk;
 use annulus::env::os::OsDisk;
-use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 #[global_allocator]
@@ -116,36 +117,39 @@ fn command() -> Command {
 fn local_command() -> Command {
     let count = |max: u16| clap::value_parser!(u16).range(1..=i64::from(max));
     let max = u16::MAX - 10_000 - MAX_LOCAL_NODES;
-    Command::new("local").about("Run a cluster on this machine, one process per node, until SIGTERM or SIGINT").args([
-        Arg::new("nodes")
-            .long("nodes")
-            .value_name("NODES")
-            .value_parser(count(MAX_LOCAL_NODES))
-            .help("Number of nodes, 1 to 9; resizes an existing cluster [default: its current size, or 3]"),
-        Arg::new("scale")
-            .long("scale")
-            .value_name("FROM..TO")
-            .value_parser(parse_scale_range)
-            .conflicts_with("nodes")
-            .help("Autoscale within this range, such as 3..9; each node gets a share of the machine's CPUs"),
-        Arg::new("port")
-            .long("port")
-            .value_name("PORT")
-            .default_value("6379")
-            .value_parser(count(max))
-            .help("Client port of the first node; the others use the following ports"),
-        Arg::new("data")
-            .long("data")
-            .value_name("DIR")
-            .default_value("annulus-local")
-            .value_parser(clap::value_parser!(PathBuf))
-            .help("Directory for the nodes' data and logs"),
-        Arg::new("flags")
-            .value_name("FLAGS")
-            .num_args(0..)
-            .last(true)
-            .help("Extra `annulus serve` flags for every node, after --: annulus local -- --durability none"),
-    ])
+    Command::new("local")
+        .about("Run a cluster on this machine, one process per node, until SIGTERM or SIGINT")
+        .args([
+            Arg::new("nodes")
+                .long("nodes")
+                .value_name("NODES")
+                .value_parser(count(MAX_LOCAL_NODES))
+                .help("Number of nodes, 1 to 9; resizes an existing cluster [default: its current size, or 3]"),
+            Arg::new("scale")
+                .long("scale")
+                .value_name("FROM..TO")
+                .value_parser(parse_scale_range)
+                .conflicts_with("nodes")
+                .help("Autoscale within this range, such as 3..9; each node gets a share of the machine's CPUs"),
+            Arg::new("port")
+                .long("port")
+                .value_name("PORT")
+                .default_value("6379")
+                .value_parser(count(max))
+                .help("Client port of the first node; the others use the following ports"),
+            Arg::new("data")
+                .long("data")
+                .value_name("DIR")
+                .default_value("annulus-local")
+                .value_parser(clap::value_parser!(PathBuf))
+                .help("Directory for the nodes' data and logs"),
+            Arg::new("flags")
+                .value_name("FLAGS")
+                .num_args(0..)
+                .last(true)
+                .help("Extra `annulus serve` flags for every node, after --: annulus local -- --durability none"),
+        ])
+        .args(access_flags())
 }
 
 /// Parses a range of local node counts, such as `3..9`.
@@ -158,7 +162,7 @@ fn parse_scale_range(text: &str) -> Result<(u16, u16), String> {
 fn status_command(json: Arg) -> Command {
     let at = address_arg().default_value("127.0.0.1:6379").help("Client address of the node to query: HOST:PORT");
     let about = "Show the status of a running cluster, as seen by one node";
-    Command::new("status").about(about).arg(at).args(password_flags()).arg(json)
+    Command::new("status").about(about).arg(at).args(access_flags()).arg(json)
 }
 
 fn leave_command(data: Arg) -> Command {
@@ -172,7 +176,7 @@ fn leave_command(data: Arg) -> Command {
                 .action(ArgAction::SetTrue)
                 .help("Proceed even if fewer nodes remain than the replication factor"),
         ])
-        .args(password_flags())
+        .args(access_flags())
 }
 
 fn scaler_command() -> Command {
@@ -189,7 +193,7 @@ fn scaler_command() -> Command {
             at.help("Client addresses of one or more nodes: HOST:PORT,.."),
             Arg::new("command").long("command").value_name("PROGRAM").required(true).help("Shell command to run"),
         ])
-        .args(password_flags())
+        .args(access_flags())
 }
 
 fn recover_command(data: Arg) -> Command {
@@ -216,29 +220,11 @@ fn import_command() -> Command {
         .about("Import a Redis or Valkey RDB file into a running node, replacing keys that already exist")
         .arg(dump.help("RDB file: the dump.rdb of a redis-server, or the output of `redis-cli --rdb FILE`"))
         .arg(address_arg().default_value("127.0.0.1:6379").help("Client address of the node: HOST:PORT"))
-        .args(password_flags())
+        .args(access_flags())
 }
 
 fn address_arg() -> Arg {
     Arg::new("at").long("at").value_name("ADDR")
-}
-
-fn password_flags() -> [Arg; 2] {
-    [
-        Arg::new("requirepass")
-            .long("requirepass")
-            .value_name("TEXT")
-            .env("ANNULUS_REQUIREPASS")
-            .default_value("")
-            .hide_env_values(true)
-            .help("Client password"),
-        Arg::new("requirepass-file")
-            .long("requirepass-file")
-            .value_name("FILE")
-            .env("ANNULUS_REQUIREPASS_FILE")
-            .value_parser(clap::value_parser!(PathBuf))
-            .help("File that contains the client password"),
-    ]
 }
 
 fn flag(spec: &'static Spec) -> Arg {
@@ -264,30 +250,25 @@ fn local(flags: &ArgMatches) -> ExitCode {
     let words = ["annulus", "serve"].into_iter().chain(node_flags.iter().map(String::as_str));
     let matches = command().try_get_matches_from(words).ok();
     let config = matches.as_ref().and_then(|matches| load_config(matches.subcommand_matches("serve")?).ok());
-    let cluster = LocalCluster {
+    let mut cluster = LocalCluster {
         nodes: flags.get_one::<u16>("nodes").copied(),
         scale: flags.get_one::<(u16, u16)>("scale").copied(),
         port: *flags.get_one::<u16>("port").expect("the flag has a default"),
-        password: config.map_or_else(String::new, |config| config.settings.text("requirepass").to_owned()),
+        password: String::new(),
         data: flags.get_one::<PathBuf>("data").expect("the flag has a default").clone(),
         flags: node_flags,
         program: std::env::args().next().unwrap_or_else(|| "annulus".to_owned()),
     };
-    cluster.run().unwrap_or_else(|error| fail(&error))
-}
-
-/// Returns the client password given by the flags.
-fn password(flags: &ArgMatches) -> Result<String, annulus::node::Error> {
-    let password = flags.get_one::<String>("requirepass").expect("the flag has a default").clone();
-    let is_flag = |name| flags.value_source(name) == Some(ValueSource::CommandLine);
-    let is_by_file = password.is_empty() || (is_flag("requirepass-file") && !is_flag("requirepass"));
-    let file = flags.get_one::<PathBuf>("requirepass-file").filter(|_| is_by_file);
-    Ok(file.map(|path| secret_in(&OsDisk, path)).transpose()?.unwrap_or(password))
+    let ended = Access::from_flags(flags).and_then(|mut access| {
+        config.iter().for_each(|config| cluster.adopt_settings(&config.settings, &mut access));
+        cluster.run_with(&access)
+    });
+    ended.unwrap_or_else(|error| fail(&error))
 }
 
 fn status(flags: &ArgMatches) -> ExitCode {
     let place = flags.get_one::<String>("at").expect("the flag has a default");
-    match password(flags).and_then(|password| annulus::cli::cluster_status(place, &password)) {
+    match Access::from_flags(flags).and_then(|access| annulus::cli::cluster_status_with(place, &access)) {
         Ok(report) => {
             print_output(&if flags.get_flag("json") { report.json() } else { report.text() });
             ExitCode::SUCCESS
@@ -298,10 +279,11 @@ fn status(flags: &ArgMatches) -> ExitCode {
 
 fn leave(flags: &ArgMatches) -> ExitCode {
     let dir = flags.get_one::<PathBuf>("data").expect("the flag has a default");
-    let left = password(flags).and_then(|password| {
+    let left = Access::from_flags(flags).and_then(|access| {
         let place = flags.get_one::<String>("at").cloned().map_or_else(|| Decommission::place_of(dir), Ok)?;
-        let decommission = Decommission { place, password, nodes: Vec::new(), is_forced: flags.get_flag("force") };
-        decommission.run(&mut |line| print_output(&format!("{line}\n")))
+        let decommission =
+            Decommission { place, password: String::new(), nodes: Vec::new(), is_forced: flags.get_flag("force") };
+        decommission.run_with(&access, &mut |line| print_output(&format!("{line}\n")))
     });
     match left {
         Ok(()) => ExitCode::SUCCESS,
@@ -310,19 +292,19 @@ fn leave(flags: &ArgMatches) -> ExitCode {
 }
 
 fn scaler(flags: &ArgMatches) -> ExitCode {
-    let ended = password(flags).and_then(|password| {
+    let ended = Access::from_flags(flags).and_then(|access| {
         let places = flags.get_many::<String>("at").into_iter().flatten().cloned().collect();
         let command = flags.get_one::<String>("command").expect("the flag is required").clone();
-        Scaler { places, password, command }.run()
+        Scaler { places, password: String::new(), command }.run_with(&access)
     });
     ended.unwrap_or_else(|error| fail(&error))
 }
 
 fn import(flags: &ArgMatches) -> ExitCode {
-    let imported = password(flags).and_then(|password| {
+    let imported = Access::from_flags(flags).and_then(|access| {
         let dump = flags.get_one::<PathBuf>("dump").expect("the argument is required").clone();
         let place = flags.get_one::<String>("at").expect("the flag has a default").clone();
-        Import { dump, place, password }.run(&mut |line| print_output(&format!("{line}\n")))
+        Import { dump, place, password: access.password }.run(&mut |line| print_output(&format!("{line}\n")))
     });
     match imported {
         Ok(imported) => {
