@@ -16,7 +16,7 @@
 //! | crate | modules | job |
 //! | --- | --- | --- |
 //! | `base` | `types`, `codec`, `metrics` | identifiers, byte encodings, metric definitions |
-//! | `env` | `os`, `sim`, `worker` | clock, disk, network and threads, real or simulated; background work |
+//! | `env` | `os`, `sim`, `tls`, `worker` | clock, disk, network and threads, real or simulated; TLS; background work |
 //! | `model` | `causality`, `collection`, `ring`, `quorum`, `paxos`, `membership` | pure logic, without IO |
 //! | `storage` | `wal`, `memtable`, `table`, `manifest`, `compaction`, `engine` | the LSM engine; it does not use `model` |
 //! | `resp` | | request scanner and reply writer |

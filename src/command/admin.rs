@@ -49,6 +49,8 @@ pub(crate) trait Admin: Send + Sync {
     /// Returns the time in milliseconds up to which the local replica of `partition` is known to be in sync with all others,
     /// if it is compared with any.
     fn synced_ms(&self, partition: PartitionId) -> Option<u64>;
+    /// Returns the port at which `node` serves TLS clients, if it has a separate one.
+    fn tls_port(&self, node: annulus_base::types::NodeId) -> Option<u16>;
     /// Starts a graceful shutdown, as SIGTERM does: pending replies are still sent. Returns immediately.
     fn shut_down(&self);
 }

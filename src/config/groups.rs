@@ -11,6 +11,7 @@ const GROUPS: &[(&str, &str)] = &[
     ("Data and cluster", "data"),
     ("Durability", "durability"),
     ("Client access", "requirepass"),
+    ("TLS", "tls-port"),
     ("Consistency", "read-consistency"),
     ("Clocks, repair and rebalancing", "max-clock-skew"),
     ("Autoscaling", "autoscale"),

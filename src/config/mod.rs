@@ -21,6 +21,7 @@ mod settings;
 mod sources;
 mod table;
 mod text_file;
+mod tls;
 mod value;
 
 pub use change::ChangeError;

@@ -19,6 +19,8 @@ const FILE_VARIABLE: &str = "ANNULUS_CONFIG";
 /// the scaler's command inherits it.
 pub(crate) const LEFT_VARIABLE: &str = "ANNULUS_LEFT";
 const PREFIX: &str = "ANNULUS_";
+/// The prefix of the variables that the command-line tools read.
+const TOOL_PREFIX: &str = "ANNULUS_CLI_";
 
 /// The inputs from which a configuration is loaded.
 #[derive(Clone, Debug, Default)]
@@ -66,6 +68,7 @@ impl Config {
     /// Logs warnings about values that are valid but probably unintended.
     pub fn log_warnings(&self) {
         self.settings.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+        self.settings.unused_tls_warning().iter().for_each(|warning| tracing::warn!("{warning}"));
         for path in self.settings.secret_files().into_iter().filter(|path| others_can_read(path)) {
             tracing::warn!(path = %path.display(), "other users of this machine can read the secret in this file: chmod 600");
         }
@@ -77,6 +80,7 @@ fn set_variable(settings: &mut Settings, variable: &OsStr, value: &OsStr) -> Res
     let variable = &*variable.to_string_lossy();
     if !variable.starts_with(PREFIX)
         || [FILE_VARIABLE, LEFT_VARIABLE].contains(&variable)
+        || variable.starts_with(TOOL_PREFIX)
         || is_kubernetes_variable(variable)
     {
         return Ok(());
@@ -116,6 +120,7 @@ impl Settings {
             let name = if *self.place("requirepass") == Origin::Command { "requirepass" } else { "listen" };
             return Err(self.conflict(name, what));
         }
+        self.check_tls()?;
         self.check_scaling()?;
         self.check_sizes()
     }

@@ -130,6 +130,20 @@ pub static SPECS: &[Spec] = &[
         "File that contains only the cluster secret. Unlike a flag, it keeps the secret out of the process list.",
     ),
     Spec::new(
+        "cluster-secret-previous",
+        Kind::Text,
+        "",
+        "The old cluster secret, during a rotation. The node accepts it too, and uses it with nodes that lack the new one.",
+    )
+    .secret(),
+    Spec::new(
+        "cluster-secret-previous-file",
+        Kind::Text,
+        "",
+        "File that contains the old cluster secret during a rotation, and is otherwise empty or missing. With this \
+         setting, both secret files are reloaded when they change.",
+    ),
+    Spec::new(
         "replicas",
         Kind::Number(1, 15),
         "3",
@@ -202,6 +216,66 @@ pub static SPECS: &[Spec] = &[
          requirepass.",
     ),
     Spec::new("max-clients", Kind::Number(1, 1_000_000), "10000", "Maximum number of client connections.").live(),
+    Spec::new(
+        "tls-port",
+        Kind::Number(0, 65_535),
+        "0",
+        "Port for TLS clients, on the hosts of listen. It may be the port of listen. 0: clients cannot use TLS.",
+    ),
+    Spec::new(
+        "plain-clients",
+        Kind::Choice(&["auto", "yes", "no"]),
+        "auto",
+        "Whether the addresses of listen serve clients without TLS. auto: yes, unless tls-port is their port.",
+    )
+    .live(),
+    Spec::new(
+        "tls-cluster",
+        Kind::Choice(&["no", "optional", "yes"]),
+        "no",
+        "Whether connections between nodes use mutual TLS. optional: where both nodes have it, which lets a running \
+         cluster switch node by node. yes: plain connections are refused.",
+    ),
+    Spec::new(
+        "tls-http",
+        Kind::Choice(&["no", "optional", "yes"]),
+        "no",
+        "Whether the HTTP port uses TLS. optional: it serves both HTTP and HTTPS. It never asks for a client certificate.",
+    ),
+    Spec::new(
+        "tls-cert-file",
+        Kind::Text,
+        "",
+        "PEM file with this node's certificate, followed by its intermediates. All TLS files are reloaded when they change.",
+    )
+    .live(),
+    Spec::new("tls-key-file", Kind::Text, "", "PEM file with the unencrypted private key of tls-cert-file.").live(),
+    Spec::new(
+        "tls-client-cert-file",
+        Kind::Text,
+        "",
+        "PEM file with the certificate for connecting to other nodes. Empty: tls-cert-file.",
+    )
+    .live(),
+    Spec::new("tls-client-key-file", Kind::Text, "", "PEM file with the private key of tls-client-cert-file.").live(),
+    Spec::new("tls-ca-cert-file", Kind::Text, "", "PEM file with the CAs that sign the certificates of clients and nodes.")
+        .live(),
+    Spec::new(
+        "tls-auth-clients",
+        Kind::Choice(&["yes", "optional", "no"]),
+        "yes",
+        "Whether TLS clients must present a certificate. optional: a certificate must be valid if one is presented.",
+    )
+    .live(),
+    Spec::new("tls-protocols", Kind::Text, "", "Allowed TLS versions, TLSv1.2 or TLSv1.3, separated by a space. Empty: both.")
+        .live(),
+    Spec::new(
+        "tls-cluster-name",
+        Kind::Text,
+        "",
+        "DNS name that the certificate of every node must contain. Empty: any certificate of the CAs is accepted.",
+    )
+    .live(),
     Spec::new(
         "read-consistency",
         Kind::Level,

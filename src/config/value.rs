@@ -87,6 +87,17 @@ pub enum Listen {
     Localhost(u16),
 }
 
+impl Listen {
+    /// Returns the port.
+    #[must_use]
+    pub fn port(self) -> u16 {
+        match self {
+            Listen::At(address) => address.port(),
+            Listen::Localhost(port) => port,
+        }
+    }
+}
+
 impl fmt::Display for Listen {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -27,6 +27,7 @@ use crate::command::{Admin, EncodingLimits, RefusedReason, Setting, SettingRefus
 use crate::config::{Change, ChangeError, OutputClass, Settings, ValueError};
 use crate::node::autoscale::AutoscaleSettings;
 use crate::node::logging::LogControl;
+use crate::node::security::Security;
 use crate::node::wiring::members;
 use crate::node::wiring::repair::RepairServices;
 use crate::node::{Ending, status, users};
@@ -43,6 +44,7 @@ pub(crate) struct NodeAdmin {
     pub(super) agreement: Arc<Agreement>,
     pub(super) gossip: Arc<Gossip>,
     pub(super) peers: Arc<Peers>,
+    pub(super) security: Arc<Security>,
     pub(super) registry: Arc<ClientRegistry>,
     pub(super) buffers: Arc<BufferBudget>,
     pub(super) runner: WorkerRunner,
@@ -71,6 +73,7 @@ pub(super) struct AdminParts {
     pub(super) agreement: Arc<Agreement>,
     pub(super) gossip: Arc<Gossip>,
     pub(super) peers: Arc<Peers>,
+    pub(super) security: Arc<Security>,
     pub(super) registry: Arc<ClientRegistry>,
     pub(super) buffers: Arc<BufferBudget>,
     pub(super) log: Option<LogControl>,
@@ -89,6 +92,7 @@ impl NodeAdmin {
             agreement,
             gossip,
             peers,
+            security,
             registry,
             buffers,
             log,
@@ -105,6 +109,7 @@ impl NodeAdmin {
             agreement,
             gossip,
             peers,
+            security,
             registry,
             buffers,
             log,
@@ -268,10 +273,13 @@ impl Admin for NodeAdmin {
         let mut settings = self.settings.lock();
         let changed = settings.changed(changes);
         let changed = changed.map_err(|(name, error)| SettingRefused { name, reason: refusal_reason(error) })?;
-        self.apply_settings(&changed, &settings).map_err(|what| {
-            let name = changes.first().map_or("", |(name, _)| name).to_owned();
-            SettingRefused { name, reason: RefusedReason::Failed(what) }
-        })?;
+        let tls = self.security.prepare(&changed, changes);
+        tls.and_then(|tls| self.apply_settings(&changed, &settings).map(|()| self.security.apply(tls))).map_err(
+            |what| {
+                let name = changes.first().map_or("", |(name, _)| name).to_owned();
+                SettingRefused { name, reason: RefusedReason::Failed(what) }
+            },
+        )?;
         *settings = changed;
         Ok(())
     }
@@ -314,6 +322,10 @@ impl Admin for NodeAdmin {
 
     fn synced_ms(&self, partition: PartitionId) -> Option<u64> {
         self.repair.get()?.synced_ms(partition)
+    }
+
+    fn tls_port(&self, node: annulus_base::types::NodeId) -> Option<u16> {
+        Some(u16::from_le_bytes(self.gossip.value(node, annulus_model::membership::Key::TLS_PORT)?.try_into().ok()?))
     }
 
     fn shut_down(&self) {

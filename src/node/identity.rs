@@ -8,10 +8,10 @@ use annulus_env::Net;
 use annulus_kv::ledger::Secret;
 use annulus_kv::peer;
 use annulus_model::ring::{Candidate, Member, Topology};
-use sha2::{Digest as _, Sha256};
 
 use crate::config::{self, Origin, Settings};
 use crate::node::error::Error;
+use crate::node::security::derive_key;
 
 /// The addresses that the node has bound.
 #[derive(Clone, Copy, Debug)]
@@ -169,8 +169,7 @@ pub(super) fn peer_identity(
     let given = settings.text("cluster-secret");
     let founded = member.map_or(Secret([0; 32]), |(_, secret)| secret);
     let (secret, listener) = if !given.is_empty() {
-        let derived = Sha256::new().chain_update(b"annulus cluster-secret").chain_update(given.as_bytes()).finalize();
-        (Secret(derived.into()), Secret(derived.into()))
+        (derive_key(given), derive_key(given))
     } else if peers.ip().to_canonical().is_loopback() {
         (founded, Secret([0; 32]))
     } else {

@@ -28,6 +28,7 @@ mod preflight;
 mod process;
 mod rebalance_throttle;
 mod rejoin;
+mod security;
 pub(crate) mod signal;
 mod start;
 mod status;

@@ -165,11 +165,13 @@ fn print_banner(identity: &NodeIdentity, settings: &Settings, last_run: &str) {
         ip if ip.is_unspecified() || ip == Ipv4Addr::LOCALHOST => String::new(),
         ip => format!("-h {ip} "),
     };
-    let metrics = if http == "off" { http } else { format!("http://{http}/metrics") };
+    let scheme = if settings.text("tls-http") == "no" { "http" } else { "https" };
+    let metrics = if http == "off" { http } else { format!("{scheme}://{http}/metrics") };
+    let tls = if settings.tls_port().is_some() { " --tls" } else { "" };
     let lines = format!(
         "Annulus {version} is ready\n  node     {name} ({node_id})\n  clients  {clients}\n  metrics  {metrics}\n  \
-         data     {data}\n  connect  redis-cli {host}-p {port}\n",
-        port = client_address.port(),
+         data     {data}\n  connect  redis-cli {host}-p {port}{tls}\n",
+        port = settings.tls_port().unwrap_or(client_address.port()),
     );
     // Ignore errors: the node serves even if standard output is closed.
     let mut out = std::io::stdout().lock();

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use annulus_kv::gossip::Gossip;
 use annulus_kv::ledger::{Facts, Ledger};
-use annulus_kv::peer::{LocalIdentity, Options, PeerParts};
+use annulus_kv::peer::{Options, PeerParts};
 use annulus_kv::topology::{self, JoinRequest, JoinResponse, JoinState};
 use annulus_model::ring::{Candidate, Topology};
 use tokio::task::LocalSet;
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::node::bootstrap::BootstrapInputs;
 use crate::node::error::Error;
-use crate::node::{autoscale, data_dir, identity};
+use crate::node::{autoscale, data_dir};
 
 /// Delay after a member has refused the request.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -74,13 +74,11 @@ fn is_name_taken(facts: &Facts, name: &str) -> bool {
 }
 
 async fn until_wanted(bootstrap: &BootstrapInputs<'_>, facts: &Facts, candidate: Candidate) {
-    let BootstrapInputs { env, settings, addresses, .. } = *bootstrap;
-    let identity =
-        identity::peer_identity(settings, addresses.peers, facts.node_id, Some((facts.cluster_id, facts.secret)));
+    let BootstrapInputs { env, settings, .. } = *bootstrap;
     let parts = PeerParts {
         net: Arc::clone(&env.net),
         random: Arc::clone(&env.random),
-        local: Arc::new(LocalIdentity::new(identity)),
+        local: Arc::new(bootstrap.local_identity(facts.node_id, Some((facts.cluster_id, facts.secret)))),
         options: Options::default(),
         observer: Arc::new(|_| ()),
     };

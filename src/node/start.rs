@@ -83,7 +83,7 @@ impl Node {
         let dir = PathBuf::from(settings.text("data"));
         data_dir::check(&*env.disk, &dir, StartMode::from_settings(settings))?;
         let users = users::open(env, settings, &dir)?;
-        let ports = Ports::bind(&*env.net, settings).await?;
+        let ports = Ports::bind(env, settings).await?;
         let addresses = ports.addresses();
         let progress = Lifecycle::new();
         let mode = if settings.text("cluster-mode") == "yes" { "cluster" } else { "standalone" };
@@ -132,14 +132,13 @@ impl Node {
         let registry = Arc::new(ClientRegistry::new(client_limit(settings, fd_budget.clients)));
         let Resources { mut env, reactors, log, .. } = resources;
         let parts = PeerWiringParts { ledger, hlc, addresses, replica: Arc::clone(&replica), previous, was_unclean };
-        let wiring = PeerWiring::open(&env, settings, parts, withheld)?;
+        let wiring = PeerWiring::open(&env, settings, (parts, &peers), withheld)?;
         wiring.check_or_update_address(&candidate, settings).await?;
         let (agreement, gossip) = (Arc::clone(&wiring.agreement), Arc::clone(&wiring.gossip));
         if agreement.current().topology().is_multi_node() {
             // From here on, only gossip reads the machine's own wall clock.
             env.clock = Arc::<TimeSource>::clone(replica.clock().time_source());
         }
-        let buffers = BufferBudget::new(settings.bytes("connection-buffers-max") as usize);
         let parts = AdminParts {
             env: env.clone(),
             reactors: Arc::clone(&reactors),
@@ -148,8 +147,9 @@ impl Node {
             agreement,
             gossip,
             peers: Arc::clone(&wiring.peers),
+            security: Arc::clone(&peers.security),
             registry,
-            buffers,
+            buffers: BufferBudget::new(settings.bytes("connection-buffers-max") as usize),
             log,
             store,
             clients_ceiling: fd_budget.clients,

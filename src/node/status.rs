@@ -78,6 +78,7 @@ pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
         workers: admin.runner.statuses().iter().map(|status| (status.name, status.to_string())).collect(),
         cluster: cluster(admin),
         peers: admin.peers.status(),
+        security: admin.security.status(),
         hints,
         last_recovery: admin.replica.data_loss().map(|suspect_data| (suspect_data.cause.word(), suspect_data.wall_ms)),
         failure: engine.failure(),
@@ -150,9 +151,12 @@ fn unreachable_warning(admin: &NodeAdmin) -> Option<String> {
         .flatten()
 }
 
-/// Returns a warning for each member whose handshake fails in a way that only an operator can fix.
+/// Returns a warning for each member whose handshake fails in a way that only an operator can fix, and for certificates and secrets
+/// that will make handshakes fail.
 fn handshake_warnings(admin: &NodeAdmin, settings: &Settings) -> Vec<String> {
-    admin.peers.status().iter().filter_map(|status| handshake_warning(admin, settings, status)).collect()
+    let statuses = admin.peers.status();
+    let failing = statuses.iter().filter_map(|status| handshake_warning(admin, settings, status));
+    failing.chain(admin.security.warnings()).collect()
 }
 
 /// Returns warnings if too few members are reachable for the configured consistency levels.
@@ -285,6 +289,7 @@ fn handshake_warning(admin: &NodeAdmin, settings: &Settings, status: &peer::Peer
         | HandshakeFault::Cluster
         | HandshakeFault::Secret
         | HandshakeFault::NotAdmitted
+        | HandshakeFault::Tls
         | HandshakeFault::OtherNode => true,
         HandshakeFault::Unreachable
         | HandshakeFault::Itself

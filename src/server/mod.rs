@@ -30,6 +30,7 @@ mod permissions;
 mod pipeline;
 mod scripts;
 mod time_slice;
+mod tls;
 mod txn;
 mod unauthenticated;
 
@@ -41,3 +42,4 @@ pub(crate) use http::HttpServer;
 pub(crate) use lifecycle::Lifecycle;
 pub(crate) use listener::{ResidentTask, Server, ServerOptions};
 pub(crate) use loading::LoadingServer;
+pub(crate) use tls::TlsService;

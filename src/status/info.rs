@@ -38,6 +38,7 @@ pub(crate) static INFO_SECTIONS: &[InfoSection] = &[
     InfoSection { name: "errorstats", is_default: true, title: "Errorstats", write: error_stats },
     InfoSection { name: "latencystats", is_default: false, title: "Latencystats", write: latency_stats },
     InfoSection { name: "cluster", is_default: true, title: "Cluster", write: cluster },
+    InfoSection { name: "tls", is_default: false, title: "TLS", write: tls },
     InfoSection { name: "keyspace", is_default: true, title: "Keyspace", write: keyspace },
 ];
 
@@ -331,6 +332,10 @@ fn hint_lines(hints: &HintsStatus, topology: &Topology, lines: &mut Lines) {
             format_args!("count={},bytes={},oldest_seconds={}", held.count, held.bytes, hints.age_seconds(held)),
         );
     }
+}
+
+fn tls(report: &StatusReport<'_>, lines: &mut Lines) {
+    report.status.security.info_fields().iter().for_each(|(name, value)| lines.line(name, value));
 }
 
 fn keyspace(report: &StatusReport<'_>, lines: &mut Lines) {

@@ -36,6 +36,7 @@ impl StatusReport<'_> {
         gossip(&mut board, status);
         members(&mut board, &self.topology, &status.cluster);
         peers(&mut board, &self.topology, &status.peers);
+        status.security.export(&mut board);
         cross_dc(&mut board, self);
         consistency(&mut board, self);
         if let Some(hints_status) = &status.hints {

@@ -15,6 +15,7 @@ mod metrics;
 mod node;
 mod report;
 mod scaling;
+mod security;
 
 pub(crate) use command_stats::{BatchTiming, CallMode, CommandCall, CountedCommand, Stats, StatsPeriod};
 pub(crate) use family::CommandFamily;
@@ -27,3 +28,4 @@ pub(crate) use node::{
 };
 pub(crate) use report::StatusReport;
 pub(crate) use scaling::ScalingStatus;
+pub(crate) use security::{ReloadStatus, SecurityStatus};

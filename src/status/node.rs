@@ -52,6 +52,8 @@ pub(crate) struct NodeStatus {
     pub cluster: ClusterStatus,
     /// Connections to the other members.
     pub peers: Vec<peer::PeerStatus>,
+    /// TLS and the cluster secrets.
+    pub security: crate::status::SecurityStatus,
     /// Hinted handoff and anti-entropy; `None` on a standalone node.
     pub hints: Option<HintsStatus>,
     /// Set if the data was salvaged or restored from a copy: the cause, and its wall time in milliseconds.

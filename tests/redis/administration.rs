@@ -41,8 +41,7 @@ fn info_returns_the_requested_sections() {
         titles.flatten().map(str::to_owned).collect::<Vec<_>>().join(" ")
     };
     let default = "Server Clients Memory Persistence Stats Replication CPU Errorstats Cluster Keyspace";
-    let all =
-        "Server Clients Memory Persistence Stats Replication CPU Commandstats Errorstats Latencystats Cluster Keyspace";
+    let all = "Server Clients Memory Persistence Stats Replication CPU Commandstats Errorstats Latencystats Cluster TLS Keyspace";
     for (line, expected) in [
         ("INFO", default),
         ("INFO DEFAULT", default),

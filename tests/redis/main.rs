@@ -51,6 +51,7 @@ mod sorted_sets;
 mod streams;
 mod strings;
 mod substrings;
+mod tls;
 mod upgrade;
 mod users;
 mod versions;

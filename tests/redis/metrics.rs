@@ -26,7 +26,10 @@ fn missing(text: &str) -> Vec<&'static str> {
 fn nodes_write_every_metric_of_the_catalogue() {
     let never_salvaged = catalogue::SUSPECT_DATA.name;
     let first_compared_later = "annulus_copies_alike_age_seconds";
-    let nodes = start_cluster(&[]);
+    let pki = crate::tls::pki::Pki::new("ca");
+    let flags = pki.flags("node") + " --tls-http optional";
+    let flags: Vec<&str> = flags.split(' ').collect();
+    let nodes = start_cluster(&flags);
     wait_until("that all are connected", || all_are_connected(&nodes));
     for node in &nodes {
         let mut client = node.connect();
@@ -39,7 +42,7 @@ fn nodes_write_every_metric_of_the_catalogue() {
     wait_until("that copies were compared", || {
         nodes.iter().any(|node| !missing(&node.http("/metrics")).contains(&first_compared_later))
     });
-    let standalone = Server::start();
+    let standalone = Server::with(&flags);
     let mut client = standalone.connect();
     assert!(client.line("NONSENSE").starts_with("-ERR"));
     client.check(&[("GET a", "$-1\r\n")]);

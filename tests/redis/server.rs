@@ -262,7 +262,7 @@ fn copy(from: &Path, to: &Path) {
 
 /// Returns ports that were free a moment ago and that no other test in this process has received. Outgoing connections
 /// cannot take them, because Linux's ephemeral ports end at 60,999.
-fn free_ports() -> [u16; 3] {
+pub(crate) fn free_ports() -> [u16; 3] {
     static GIVEN: AtomicU32 = AtomicU32::new(0);
     let start = std::process::id().wrapping_mul(37);
     [(); 3].map(|()| {

@@ -515,6 +515,50 @@ topics! {
              centre reports 0 for that one."
         );
     }
+    "TLS and secrets" {
+        TLS_CONNECTIONS = gauge(
+            "annulus_tls_connections",
+            &["service", "transport"],
+            "Open connections of each service that offers TLS (clients, peers, http), by transport (tls or plain)."
+        );
+        TLS_HANDSHAKES = counter("annulus_tls_handshakes_total", &["service"], "Completed TLS handshakes.");
+        TLS_HANDSHAKE_FAILURES = counter(
+            "annulus_tls_handshake_failures_total",
+            &["service", "reason"],
+            "Failed TLS handshakes. The reasons: certificate (the other end's was refused), rejected (it refused this \
+             node's), plain (it does not use TLS), protocol, timeout and closed."
+        );
+        TLS_CERTIFICATE_START = gauge(
+            "annulus_tls_certificate_start_timestamp_seconds",
+            &["role", "subject"],
+            "Start of the validity of each certificate in use, in seconds since the Unix epoch."
+        );
+        TLS_CERTIFICATE_EXPIRY = gauge(
+            "annulus_tls_certificate_expiry_timestamp_seconds",
+            &["role", "subject"],
+            "When each certificate in use expires, in seconds since the Unix epoch. The role is server, client or ca."
+        );
+        CLUSTER_SECRETS = gauge(
+            "annulus_cluster_secrets",
+            &[],
+            "Configured cluster secrets that this node accepts: 2 during a rotation, otherwise 1, or 0 if none is set."
+        );
+        CREDENTIAL_RELOADS = counter(
+            "annulus_credential_reloads_total",
+            &["files"],
+            "Times that changed files (certificates or cluster-secrets) took effect."
+        );
+        CREDENTIAL_RELOAD_FAILURES = counter(
+            "annulus_credential_reload_failures_total",
+            &["files"],
+            "Times that changed files were refused, so that the old contents stayed in use."
+        );
+        CREDENTIAL_RELOAD_FAILING = gauge(
+            "annulus_credential_reload_failing",
+            &["files"],
+            "1 while the files on disk are refused, otherwise 0. /health gives the reason."
+        );
+    }
     "WAL and disk" {
         COMMIT_DURATION = histogram(
             "annulus_commit_duration_seconds",

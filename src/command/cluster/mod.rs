@@ -79,13 +79,19 @@ fn finish_help(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 /// Returns the address at which the client reaches `member`. For this node that is the address the client connected to,
-/// unless the node announces another. For other members it is their announced client address.
+/// unless the node announces another. For other members it is their announced client address, with their TLS
+/// port if the client connected to this node's.
 pub(super) fn endpoint(finishing: &FinishContext<'_>, member: &Member) -> SocketAddr {
     let identity = finishing.services.admin.identity();
     let local = finishing.session.client.local_address;
     let local = SocketAddr::new(local.ip().to_canonical(), local.port());
     let is_known = !local.ip().is_unspecified() && local.port() != 0;
-    if member.id == identity.node_id && !identity.is_announced && is_known { local } else { member.clients }
+    if member.id == identity.node_id && !identity.is_announced && is_known {
+        return local;
+    }
+    let tls_port = |node| finishing.services.admin.tls_port(node);
+    let port = (tls_port(identity.node_id) == Some(local.port())).then(|| tls_port(member.id)).flatten();
+    SocketAddr::new(member.clients.ip(), port.unwrap_or(member.clients.port()))
 }
 
 /// Whether `member` is this node or reachable from it.

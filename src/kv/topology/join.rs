@@ -148,6 +148,7 @@ fn is_permanent(fault: HandshakeFault) -> bool {
         | HandshakeFault::Secret
         | HandshakeFault::Itself
         | HandshakeFault::NotAdmitted
+        | HandshakeFault::Tls
         | HandshakeFault::Garbage => true,
         HandshakeFault::Unreachable | HandshakeFault::OtherNode | HandshakeFault::Slow | HandshakeFault::Duplicate => {
             false

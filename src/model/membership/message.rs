@@ -70,6 +70,9 @@ impl Key {
     /// Whether it has clients, and whether rebalancing delays them.
     pub const CLIENTS: Key = Key(13);
 
+    /// Its port for TLS clients, as a little-endian `u16`, if that is not its client port.
+    pub const TLS_PORT: Key = Key(20);
+
     /// One part of its purge floors. They are split so that raising one does not resend all.
     #[must_use]
     pub const fn floors(part: u8) -> Key {
