@@ -17,7 +17,11 @@ impl LocalCluster {
         if access.user.is_none() && !self.password.is_empty() {
             access.password.clone_from(&self.password);
         }
-        let (Some(port), Some(options)) = (settings.tls_port(), settings.tls_options()) else { return };
+        let (Some(port), Some(options)) = (settings.tls_port(), settings.tls_options()) else {
+            // Variables meant for other clusters must not keep it from reaching its own plain nodes.
+            access.tls = None;
+            return;
+        };
         if !matches!(settings.place("tls-port"), Origin::Flag(_)) {
             self.flags.push(format!("{PORT_FLAG}={port}"));
         }

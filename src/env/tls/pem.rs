@@ -40,6 +40,8 @@ pub(super) struct Summary {
     pub(super) not_before: i64,
     pub(super) not_after: i64,
     pub(super) is_version_3: bool,
+    /// Whether it is marked as a CA.
+    pub(super) is_ca: bool,
 }
 
 impl Summary {
@@ -50,6 +52,7 @@ impl Summary {
             not_before: parsed.validity().not_before.timestamp(),
             not_after: parsed.validity().not_after.timestamp(),
             is_version_3: parsed.version() == X509Version::V3,
+            is_ca: parsed.is_ca(),
         })
     }
 }

@@ -7,13 +7,14 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, date_time_ymd,
 };
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
 use crate::sim::SimMachine;
 use crate::tls::context::client_config;
-use crate::tls::verifier::Verifier;
+use crate::tls::pem::PemFile;
+use crate::tls::verifier::{Authorities, Verifier};
 use crate::tls::{
     CertificateFiles, Connector, ConnectorOptions, ContextOptions, Endpoint, Failure, FailureKind, KeyPairFiles, Mode,
     PeekedStream, Service, TlsStream, Versions,
@@ -271,4 +272,22 @@ async fn waiting_for_a_reply_sends_the_buffered_request() {
     let both = async { tokio::join!(serving, client.read_to_end(&mut reply)).1 };
     tokio::time::timeout(std::time::Duration::from_secs(60), both).await.unwrap().unwrap();
     assert_eq!(reply, [2]);
+}
+
+#[test]
+fn only_a_current_ca_can_sign() {
+    let pki = Pki::new();
+    let verify = |change: fn(&mut CertificateParams)| {
+        let (mut signer, key) = (params("signer"), KeyPair::generate().unwrap());
+        signer.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        change(&mut signer);
+        let bundle = signer.self_signed(&key).unwrap().pem() + &authority("other").0;
+        let file = PemFile::read(&*pki.env.disk, &pki.write("bundle.crt", bundle.as_bytes())).unwrap();
+        let leaf = params("node").signed_by(&KeyPair::generate().unwrap(), &Issuer::new(signer, key)).unwrap();
+        let verifier = Verifier::new(Some(Authorities::parse(&file).unwrap()), Vec::new(), true);
+        verifier.verify_server(leaf.der(), &[], UnixTime::now()).map_err(|error| format!("{error:?}"))
+    };
+    assert_eq!(verify(|_| ()), Ok(()));
+    assert!(verify(expired).unwrap_err().contains("Expired"));
+    assert!(verify(|params| params.is_ca = IsCa::ExplicitNoCa).unwrap_err().contains("UnknownIssuer"));
 }

@@ -1,8 +1,8 @@
 //! Decides which certificates are accepted: those of a trusted CA, with one of the expected names if any are expected.
 //!
-//! Two things differ from the verifiers of rustls. Names are optional and do not depend on the dialled address, because nodes dial IP
+//! Three things differ from the verifiers of rustls. Names are optional and do not depend on the dialled address, because nodes dial IP
 //! addresses that change. And a certificate that is itself in the CA file is trusted, as in OpenSSL: `openssl req -x509` marks a
-//! self-signed certificate as a CA, which rustls would refuse.
+//! self-signed certificate as a CA, which rustls would refuse. A CA must be marked as one and be within its dates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,19 +21,45 @@ use crate::tls::pem::{FileError, PemFile, Summary};
 #[derive(Debug)]
 pub(super) struct Authorities {
     certificates: Vec<CertificateDer<'static>>,
+    /// Those that may sign others. rustls would let every trust anchor do that.
+    issuers: Vec<CertificateDer<'static>>,
+    anchors: Option<Anchors>,
+}
+
+/// Trust anchors, in the forms for verifying servers and clients.
+#[derive(Debug)]
+struct Anchors {
     roots: Arc<RootCertStore>,
     clients: Arc<dyn ClientCertVerifier>,
 }
 
-impl Authorities {
-    pub(super) fn parse(file: &PemFile) -> Result<Arc<Authorities>, FileError> {
-        let certificates: Vec<_> = file.certificates()?.into_iter().map(|(certificate, _)| certificate).collect();
+impl Anchors {
+    /// Returns `None` if there are none.
+    fn new<'a>(certificates: impl Iterator<Item = &'a CertificateDer<'static>>) -> Option<Anchors> {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates.iter().cloned());
+        roots.add_parsable_certificates(certificates.cloned());
         let roots = Arc::new(roots);
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::new(crate::tls::provider()));
-        let clients = clients.build().map_err(|_| file.error("the file has no usable CA certificate"))?;
-        Ok(Arc::new(Authorities { certificates, roots, clients }))
+        Some(Anchors { roots, clients: clients.build().ok()? })
+    }
+}
+
+impl Authorities {
+    pub(super) fn parse(file: &PemFile) -> Result<Arc<Authorities>, FileError> {
+        let parsed = file.certificates()?;
+        // Certificates before version 3 cannot say whether they are CAs.
+        let issuers = parsed.iter().filter(|(_, summary)| summary.is_ca || !summary.is_version_3);
+        let issuers: Vec<_> = issuers.map(|(certificate, _)| certificate.clone()).collect();
+        let certificates = parsed.into_iter().map(|(certificate, _)| certificate).collect();
+        Ok(Arc::new(Authorities { certificates, anchors: Anchors::new(issuers.iter()), issuers }))
+    }
+
+    /// Verifies a chain, and the dates of its CA, which rustls ignores.
+    fn verify_chain(&self, now: UnixTime, verify: impl Fn(&Anchors) -> Result<(), Error>) -> Result<(), Error> {
+        verify(self.anchors.as_ref().ok_or(CertificateError::UnknownIssuer)?)?;
+        let Some(error) = self.issuers.iter().find_map(|issuer| verify_dates(issuer, now).err()) else { return Ok(()) };
+        let current = Anchors::new(self.issuers.iter().filter(|issuer| verify_dates(issuer, now).is_ok()));
+        if current.is_some_and(|anchors| verify(&anchors).is_ok()) { Ok(()) } else { Err(error.into()) }
     }
 }
 
@@ -65,14 +91,8 @@ impl Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        self.verify(leaf, now, |authorities, parsed| {
-            verify_server_cert_signed_by_trust_anchor(
-                parsed,
-                &authorities.roots,
-                intermediates,
-                now,
-                self.algorithms.all,
-            )
+        self.verify(leaf, now, |anchors, parsed| {
+            verify_server_cert_signed_by_trust_anchor(parsed, &anchors.roots, intermediates, now, self.algorithms.all)
         })
     }
 
@@ -80,14 +100,14 @@ impl Verifier {
         &self,
         leaf: &CertificateDer<'_>,
         now: UnixTime,
-        verify_chain: impl FnOnce(&Authorities, &ParsedCertificate<'_>) -> Result<(), Error>,
+        verify_chain: impl Fn(&Anchors, &ParsedCertificate<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let Some(authorities) = &self.authorities else { return Ok(()) };
         let parsed = ParsedCertificate::try_from(leaf)?;
         if authorities.certificates.iter().any(|trusted| trusted.as_ref() == leaf.as_ref()) {
             verify_dates(leaf, now)?;
         } else {
-            verify_chain(authorities, &parsed)?;
+            authorities.verify_chain(now, |anchors| verify_chain(anchors, &parsed))?;
         }
         let mut results = self.names.iter().map(|name| verify_server_name(&parsed, name));
         match results.next() {
@@ -161,10 +181,8 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(leaf, now, |authorities, _| {
-            authorities.clients.verify_client_cert(leaf, intermediates, now).map(drop)
-        })
-        .map(|()| ClientCertVerified::assertion())
+        self.verify(leaf, now, |anchors, _| anchors.clients.verify_client_cert(leaf, intermediates, now).map(drop))
+            .map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
