@@ -10,15 +10,13 @@ use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, Partit
 use crate::ring::metadata::SharedMetadata;
 use crate::ring::moves::with_since;
 use crate::ring::plan::{PlannedList, order_in_runs, plan};
+use crate::ring::replication::ReplicationFactors;
 use crate::ring::{
     Candidate, ChangeError, PartitionPlacement, PreferenceList, ReplicaEntry, Topology, TopologyChange, validate,
 };
 
 /// Maximum number of members in a cluster.
 pub(crate) const MAX_MEMBERS: usize = 1_000;
-
-/// Maximum number of replicas per data centre.
-pub(crate) const MAX_REPLICAS: u8 = 15;
 
 const _: () = assert!(MAX_MEMBERS < u16::MAX as usize, "numbers have 16 bits");
 
@@ -33,8 +31,9 @@ impl Topology {
         replicas: u8,
         mut candidates: Vec<Candidate>,
     ) -> Result<Topology, ChangeError> {
-        if !(1..=MAX_REPLICAS).contains(&replicas) {
-            return Err(ChangeError::Invalid("the replication factor must be from 1 to 15"));
+        let replicas = ReplicationFactors::uniform(replicas);
+        if let Some(reason) = replicas.validation_error() {
+            return Err(ChangeError::Invalid(reason));
         }
         candidates.sort_by_key(|candidate| candidate.id);
         let empty = PartitionPlacement { replicas: PreferenceList::new(), next: None, changed: Epoch(1) };
@@ -58,7 +57,7 @@ impl Topology {
             topology.add_member(candidate)?;
         }
         topology.check_has_data_node()?;
-        let lists = plan(&topology.members, replicas, &topology.partitions);
+        let lists = plan(&topology.members, &topology.replicas, &topology.partitions);
         for (partition, list) in topology.partitions.iter_mut().zip(lists) {
             partition.replicas = list.into_iter().map(|node| ReplicaEntry { node, since: Epoch(1) }).collect();
         }
@@ -94,6 +93,7 @@ impl Topology {
             TopologyChange::Replaced { lost, by } => next.replace(*lost, by)?,
             TopologyChange::Reinstated { member, replacement } => next.reinstate(*member, *replacement)?,
             TopologyChange::Metadata(edits) => next.edit_metadata(edits)?,
+            TopologyChange::Replicas { dc, replicas } => next.set_replicas(dc.as_deref(), *replicas)?,
         }
         if next.voters.iter().any(|&voter| next.member(voter).is_none())
             || (self.members.len() != next.members.len() && !matches!(change, TopologyChange::Voters(_)))
@@ -252,7 +252,7 @@ impl Topology {
         if self.is_moving() {
             return;
         }
-        let planned = order_in_runs(&self.members, self.replicas, &self.partitions);
+        let planned = order_in_runs(&self.members, &self.replicas, &self.partitions);
         let new_order =
             |(partition, list): (&PartitionPlacement, PlannedList)| with_since(&list, &partition.replicas, self.epoch);
         let ordered: Vec<PreferenceList> = self.partitions.iter().zip(planned).map(new_order).collect();

@@ -50,13 +50,20 @@ pub enum TopologyChange {
     },
     /// These metadata keys have their new values. Unless they all do already, each must have its expected value.
     Metadata(Vec<MetadataEdit>),
+    /// A data centre has this replication factor. This moves no partitions: see [`TopologyChange::Step`].
+    Replicas {
+        /// The data centre, or `None` for all present and future ones.
+        dc: Option<String>,
+        /// The factor.
+        replicas: u8,
+    },
 }
 
 impl TopologyChange {
     /// Returns whether it may be proposed only once [`crate::membership::WireFormat::CLUSTER_METADATA`] is agreed.
     #[must_use]
     pub fn needs_metadata_format(&self) -> bool {
-        matches!(self, TopologyChange::Metadata(_))
+        matches!(self, TopologyChange::Metadata(_) | TopologyChange::Replicas { .. })
     }
 
     /// Returns a short description for the log.

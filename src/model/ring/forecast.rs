@@ -1,5 +1,5 @@
-//! Dry runs: the topology that would result if nodes joined, left or changed weight. All changes are planned together,
-//! as in a cluster that receives them at once.
+//! Dry runs: the topology that would result if nodes joined, left or changed weight, or the replication factor changed.
+//! All changes are planned together, as in a cluster that receives them at once.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -24,6 +24,13 @@ pub enum ForecastChange {
     Remove(String),
     /// This node gets a new weight.
     Weight(String, u32),
+    /// A data centre gets a new replication factor.
+    Replicas {
+        /// The data centre, or `None` for all.
+        dc: Option<String>,
+        /// The factor.
+        replicas: u8,
+    },
 }
 
 /// The reason why a forecast cannot be made.
@@ -94,8 +101,9 @@ impl Topology {
         };
         for dc in before.dcs() {
             let (left, before) = (data_nodes(self, dc), data_nodes(before, dc));
-            if left < before && left < usize::from(self.replicas) {
-                return Err(ForecastError::TooFewNodes { left, before, dc: dc.to_owned(), copies: self.replicas });
+            let copies = self.replicas_in(dc);
+            if left < before && left < usize::from(copies) {
+                return Err(ForecastError::TooFewNodes { left, before, dc: dc.to_owned(), copies });
             }
         }
         Ok(())
@@ -132,6 +140,7 @@ impl Topology {
                     http: None,
                 })?;
             }
+            ForecastChange::Replicas { dc, replicas } => self.set_replicas(dc.as_deref(), *replicas)?,
             ForecastChange::Remove(name) => self.find_member_mut(name)?.is_leaving = true,
             ForecastChange::Weight(name, weight) => {
                 let member = self.find_member_mut(name)?;

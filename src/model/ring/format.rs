@@ -13,10 +13,12 @@
 //!
 //! extension, in postcard
 //!     metadata    sequence of: key | value
+//!     factors     sequence of: data centre | its N u8, where that differs from the N of the body
 //! ```
 //!
 //! Members are sorted by number, and all other sets and maps by value or key. Version 2 is written only if version 1
-//! cannot express the topology, because older releases read only that. A topology thus has exactly one encoding.
+//! cannot express the topology, because older releases read only that; it allows no list with more than N nodes in a
+//! data centre. A topology thus has exactly one encoding.
 //! The code that stores or sends the bytes adds a checksum. The decoder reads the version first, to distinguish a newer
 //! format from corruption.
 
@@ -27,6 +29,7 @@ use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, Partit
 use serde::{Deserialize, Serialize};
 
 use crate::ring::metadata::SharedMetadata;
+use crate::ring::replication::ReplicationFactors;
 use crate::ring::{Member, PartitionPlacement, ReplicaEntry, Topology, validate};
 
 /// The format version that every release reads.
@@ -71,6 +74,7 @@ struct Body {
 #[derive(Default, Serialize, Deserialize)]
 struct Extension {
     metadata: Vec<(Vec<u8>, Vec<u8>)>,
+    factors: Vec<(String, u8)>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -84,7 +88,7 @@ impl Topology {
     /// Returns whether only nodes that read [`crate::membership::WireFormat::CLUSTER_METADATA`] can decode it.
     #[must_use]
     pub fn needs_metadata_format(&self) -> bool {
-        !self.metadata().is_empty()
+        !self.metadata().is_empty() || !self.replicas.overrides.is_empty() || self.overreplicated_partitions() > 0
     }
 
     /// Encodes this topology.
@@ -98,7 +102,7 @@ impl Topology {
         let body = Body {
             cluster: self.cluster,
             partitions: self.layout.partitions(),
-            replicas: self.replicas,
+            replicas: self.replicas.default,
             epoch: self.epoch,
             members: self.members.clone(),
             next_number: self.next_number,
@@ -108,7 +112,10 @@ impl Topology {
             flushes: self.flushes.iter().map(|(&database, &time)| (database, time)).collect(),
         };
         let encoded = if self.needs_metadata_format() {
-            let extension = Extension { metadata: self.metadata().clone().into_iter().collect() };
+            let extension = Extension {
+                metadata: self.metadata().clone().into_iter().collect(),
+                factors: self.replicas.overrides.clone().into_iter().collect(),
+            };
             postcard::to_extend(&(body, extension), vec![VERSION])
         } else {
             postcard::to_extend(&body, vec![FIRST_VERSION])
@@ -153,11 +160,12 @@ impl Body {
         };
         let is_ordered = self.removed.is_sorted_by(|a, b| a < b)
             && self.flushes.is_sorted_by(|a, b| a.0 < b.0)
-            && extension.metadata.is_sorted_by(|a, b| a.0 < b.0);
+            && extension.metadata.is_sorted_by(|a, b| a.0 < b.0)
+            && extension.factors.is_sorted_by(|a, b| a.0 < b.0);
         let topology = Topology {
             cluster: self.cluster,
             layout: PartitionLayout::new(self.partitions).map_err(|_| "invalid number of partitions")?,
-            replicas: self.replicas,
+            replicas: ReplicationFactors { default: self.replicas, overrides: extension.factors.into_iter().collect() },
             epoch: self.epoch,
             members: self.members,
             next_number: self.next_number,

@@ -124,12 +124,14 @@ impl Member {
     }
 }
 
+/// Returns whether `name` may name a node, zone or data centre.
+pub(super) fn is_valid_name(name: &str) -> bool {
+    let is_plain = matches!(plain(name), Cow::Borrowed(_));
+    (1..=MAX_NAME_BYTES).contains(&name.len()) && is_plain && !name.chars().any(char::is_whitespace)
+}
+
 fn validation_error(names: &[&String; 3], weight: u32) -> Option<&'static str> {
-    let is_bad = |name: &&String| {
-        let is_plain = matches!(plain(name), Cow::Borrowed(_));
-        name.is_empty() || name.len() > MAX_NAME_BYTES || !is_plain || name.chars().any(char::is_whitespace)
-    };
-    if names.iter().any(is_bad) {
+    if !names.iter().all(|name| is_valid_name(name)) {
         Some("a name, zone or data centre is empty, longer than 64 bytes or has white space in it")
     } else if weight > MAX_WEIGHT {
         Some("the weight is above 10000")

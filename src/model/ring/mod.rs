@@ -9,6 +9,7 @@
 //! - `member.rs`, `placement.rs`, `topology.rs`: the value and its queries. `metadata.rs`: users and settings.
 //! - `change.rs`: the possible changes. `apply.rs`: how they are applied.
 //! - `moves.rs`: how partitions move between preference lists. `catch_up.rs`: when a move is complete.
+//! - `replication.rs`: the replication factor of each data centre.
 //! - `voters.rs`: the choice of voters. `plan/`: the target placement of partitions.
 //! - `diff.rs`: the moves between two topologies. `progress.rs`: rebalance progress. `forecast.rs`: dry runs.
 //! - `recovery.rs`: the topology that a single survivor builds.
@@ -31,6 +32,7 @@ mod placement;
 mod plan;
 mod progress;
 mod recovery;
+mod replication;
 mod topology;
 mod validate;
 mod voters;
@@ -55,5 +57,6 @@ pub use moves::RebalanceStep;
 pub(crate) use placement::MAX_PARTITION_NODES;
 pub use placement::{PartitionPlacement, PreferenceList, ReplicaEntry};
 pub use progress::{NodeProgress, RebalanceProgress};
+pub use replication::MAX_REPLICAS;
 
 pub use topology::{NodeShare, Topology};

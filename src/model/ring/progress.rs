@@ -113,6 +113,10 @@ impl Topology {
                 RebalanceRole::Leaves => lines.push(format!("{name} is leaving: {now} partitions left to move")),
             }
         }
+        match self.overreplicated_partitions() {
+            0 => {}
+            count => lines.push(format!("{count} partitions have yet to drop surplus replicas")),
+        }
         if progress.blocked > 0 {
             let names: Vec<&str> = progress.blocked_by.iter().map(|node| name(*node)).collect();
             let (are, them) = if names.len() == 1 { ("is", "it") } else { ("are", "them") };

@@ -63,7 +63,7 @@ impl Topology {
             }
         }
         if next.partitions.iter().any(|partition| partition.replicas.is_empty()) {
-            let (planned, since) = (plan(&next.members, next.replicas, &next.partitions), next.epoch);
+            let (planned, since) = (plan(&next.members, &next.replicas, &next.partitions), next.epoch);
             for (partition, list) in
                 next.partitions.iter_mut().zip(planned).filter(|(partition, _)| partition.replicas.is_empty())
             {
@@ -93,7 +93,7 @@ impl Topology {
         let mut next = incoming;
         for replica in &replicas {
             let in_dc = next.iter().filter(|other| dc(other) == dc(replica)).count();
-            if !is_listed(&next, replica.node) && in_dc < usize::from(self.replicas) {
+            if !is_listed(&next, replica.node) && in_dc < usize::from(self.replicas_in(dc(replica))) {
                 next.push(*replica);
             }
         }

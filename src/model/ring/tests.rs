@@ -50,7 +50,7 @@ fn more_than_64_replicas_are_rejected() {
     let refused = Topology::bootstrap(ClusterId([9; 20]), layout, 15, nodes(5)).expect_err("75 replicas of each key");
     assert!(refused.to_string().starts_with("a key would have more than 64 replicas"), "{refused}");
     let mut full = bootstrapped(nodes(5), 12);
-    full.replicas = 15;
+    full.replicas.default = 15;
     assert!(matches!(full.apply(&TopologyChange::Placed), Err(ChangeError::Invalid(_))), "as many by way of a move");
     full.partitions[0].replicas =
         (1..=75).map(|node| ReplicaEntry { node: NodeNumber(node), since: Epoch(1) }).collect();
@@ -418,6 +418,8 @@ fn second_format_is_written_only_if_needed() {
     assert_eq!(topology.encode(), second, "a change of the format needs a new version and a golden file of its own");
     assert_eq!(topology.metadata()[&b"setting/timeout"[..]], b"300");
     assert_eq!(topology.metadata()[&b"user/app"[..]], [0, 255]);
+    assert_eq!((topology.replicas(), topology.replicas_in("west")), (2, 5));
+    topology.set_replicas(None, 2).expect("a valid factor");
     topology.edit_metadata(&MetadataEdit::between(topology.metadata(), &[].into())).expect("no conflict");
     assert_eq!(topology.encode(), first);
 }
@@ -467,12 +469,17 @@ fn invalid_topologies_fail_to_decode() {
     }
     let lists = [
         ("a replica is not a member", vec![replica(9, 1)]),
-        ("a list is too long", vec![replica(1, 1), replica(3, 1), replica(5, 1)]),
+        ("its version does not match its contents", vec![replica(1, 1), replica(3, 1), replica(5, 1)]),
     ];
     for (error, list) in lists {
         let mut topology = six_nodes();
         topology.partitions[8].next = Some(list.into());
-        assert_eq!(Topology::decode(&topology.encode()), Err(TopologyDecodeError::Invalid(error)));
+        // The first format has no extension, and allows no list that is longer than the replication factor.
+        let mut bytes = topology.encode();
+        if std::mem::replace(&mut bytes[0], 1) == 2 {
+            bytes.truncate(bytes.len() - 2);
+        }
+        assert_eq!(Topology::decode(&bytes), Err(TopologyDecodeError::Invalid(error)));
     }
 }
 

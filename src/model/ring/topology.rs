@@ -2,7 +2,7 @@
 //!
 //! Invariants, upheld by all code that builds or decodes a topology: members are sorted by number, their ids are
 //! distinct, and none of them has been removed; there is one placement per partition; a list has distinct members, at
-//! most N per data centre, grouped by data centre; voters are distinct members and odd in number; no epoch in the
+//! most 15 per data centre, grouped by data centre; voters are distinct members and odd in number; no epoch in the
 //! topology is later than its own.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +15,7 @@ use annulus_base::types::SLOTS;
 use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, PartitionId, PartitionLayout, Slot};
 
 use crate::ring::metadata::SharedMetadata;
+use crate::ring::replication::ReplicationFactors;
 use crate::ring::{Member, PartitionPlacement, ReplicaEntry};
 
 /// One agreed state of the cluster. It is immutable: a change produces the next topology.
@@ -23,8 +24,8 @@ pub struct Topology {
     // Fixed at bootstrap.
     pub(super) cluster: ClusterId,
     pub(super) layout: PartitionLayout,
-    pub(super) replicas: u8,
     // May change with each epoch.
+    pub(super) replicas: ReplicationFactors,
     pub(super) epoch: Epoch,
     pub(super) members: Vec<Member>,
     pub(super) next_number: u16,
@@ -63,12 +64,6 @@ impl Topology {
     #[must_use]
     pub fn layout(&self) -> PartitionLayout {
         self.layout
-    }
-
-    /// N, the replication factor per data centre. A data centre with fewer nodes has fewer replicas.
-    #[must_use]
-    pub fn replicas(&self) -> u8 {
-        self.replicas
     }
 
     /// All members, sorted by number.

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use annulus_base::types::{DATABASES, Database, Epoch, NodeId, NodeNumber};
 
-use crate::ring::apply::{MAX_MEMBERS, MAX_REPLICAS};
-use crate::ring::{MAX_METADATA_BYTES, Member, PartitionPlacement, ReplicaEntry, Topology};
+use crate::ring::apply::MAX_MEMBERS;
+use crate::ring::{MAX_METADATA_BYTES, MAX_REPLICAS, Member, PartitionPlacement, ReplicaEntry, Topology};
 
 /// Exclusive upper bound of a flush time: the hybrid clock's own limit.
 const TIME_LIMIT: u64 = 1 << 62;
@@ -34,7 +34,7 @@ fn members_error(topology: &Topology) -> Option<&'static str> {
     let ids: BTreeSet<NodeId> = members.iter().map(|member| member.id).collect();
     let is_numbered = |member: &Member| (1..*next_number).contains(&member.number.0);
     require(epoch.0 > 0, "the epoch is 0")
-        .or_else(|| require((1..=MAX_REPLICAS).contains(replicas), "the replication factor is out of range"))
+        .or_else(|| replicas.validation_error())
         .or_else(|| require((1..=MAX_MEMBERS).contains(&members.len()), "there is no member, or too many"))
         .or_else(|| require(members.is_sorted_by(|a, b| a.number < b.number), "members are not in order"))
         .or_else(|| require(members.iter().all(is_numbered), "a member's number was never assigned"))
@@ -84,5 +84,5 @@ fn list_error(topology: &Topology, list: &[ReplicaEntry]) -> Option<&'static str
     require(!list.is_empty(), "a partition has no replica")
         .or_else(|| require(!(0..list.len()).any(is_twice), "a list has a node twice"))
         .or_else(|| require(members.is_sorted_by(|a, b| a.dc <= b.dc), "a list is not in the order of data centres"))
-        .or_else(|| require(by_dc().all(|dc| dc.len() <= usize::from(topology.replicas)), "a list is too long"))
+        .or_else(|| require(by_dc().all(|dc| dc.len() <= usize::from(MAX_REPLICAS)), "a list is too long"))
 }

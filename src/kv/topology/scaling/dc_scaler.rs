@@ -103,9 +103,13 @@ impl DcView<'_> {
         DcLoad::from_nodes(seen.filter_map(|seen| Some((seen.load?, seen.disk))))
     }
 
+    fn replicas(&self) -> u32 {
+        u32::from(self.topology.replicas_in(self.dc))
+    }
+
     /// The minimum number of data nodes. The replication factor raises it only if autoscaling is on.
     fn min_nodes(&self) -> u32 {
-        let copies = u32::from(self.topology.replicas());
+        let copies = self.replicas();
         let least =
             if self.rules.mode == AutoscaleMode::On { self.rules.min_nodes.max(copies) } else { self.rules.min_nodes };
         if self.rules.max_nodes > 0 { least.min(self.rules.max_nodes) } else { least }
@@ -247,7 +251,7 @@ impl DcScaler {
         let (members, holders) = (view.member_count(), view.data_nodes().count() as u32);
         let is_sustained = self.high_since.is_some_and(|since| now.saturating_sub(since) >= window);
         // With fewer nodes than replicas, every node stores everything, so an extra node would be just as busy.
-        let would_help = holders >= u32::from(view.topology.replicas());
+        let would_help = holders >= view.replicas();
         let (more, why) = if holders < view.min_nodes() {
             (view.min_nodes() - holders, format!("it has {holders}, and the minimum is {}", view.min_nodes()))
         } else if is_sustained && would_help {
@@ -273,7 +277,7 @@ impl DcScaler {
     /// Removes one node if there are too many.
     fn shrink(&mut self, view: &DcView<'_>, load: &DcLoad) -> Option<DraftDecision> {
         let (now, time) = (view.observed.now, SCALE_IN_WINDOWS * view.rules.window);
-        let least = view.min_nodes().max(u32::from(view.topology.replicas()));
+        let least = view.min_nodes().max(view.replicas());
         let is_sustained = self.low_since.is_some_and(|since| now.saturating_sub(since) >= time);
         if !is_sustained || view.data_nodes().count() as u32 <= least {
             return None;

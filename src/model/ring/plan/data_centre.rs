@@ -9,6 +9,7 @@ use crate::ring::Member;
 /// The nodes of one data centre that may store data. Its vectors are indexed by node.
 #[derive(Debug)]
 pub(super) struct DataCentre {
+    pub(super) name: String,
     pub(super) numbers: Vec<NodeNumber>,
     /// All positive.
     pub(super) weights: Vec<u32>,
@@ -24,13 +25,14 @@ impl DataCentre {
         for member in members.iter().filter(|member| member.effective_weight() > 0) {
             dcs.entry(&member.dc).or_default().push(member);
         }
-        dcs.into_values().map(|nodes| DataCentre::new(&nodes)).collect()
+        dcs.into_iter().map(|(name, nodes)| DataCentre::new(name, &nodes)).collect()
     }
 
-    fn new(nodes: &[&Member]) -> DataCentre {
+    fn new(name: &str, nodes: &[&Member]) -> DataCentre {
         let names: BTreeSet<&str> = nodes.iter().map(|node| node.zone.as_str()).collect();
         let names: BTreeMap<&str, usize> = names.into_iter().zip(0..).collect();
         DataCentre {
+            name: name.to_owned(),
             numbers: nodes.iter().map(|node| node.number).collect(),
             weights: nodes.iter().map(|node| node.effective_weight()).collect(),
             zones: nodes.iter().map(|node| names[node.zone.as_str()]).collect(),

@@ -30,13 +30,18 @@ use smallvec::SmallVec;
 
 use crate::ring::plan::data_centre::DataCentre;
 use crate::ring::plan::draft::{Draft, NodeIndices};
+use crate::ring::replication::ReplicationFactors;
 use crate::ring::{Member, PartitionPlacement};
 
 /// A planned preference list.
 pub(super) type PlannedList = SmallVec<[NodeNumber; 3]>;
 
 /// Returns the target list of each partition, with `replicas` per data centre. `partitions` is the current placement.
-pub(super) fn plan(members: &[Member], replicas: u8, partitions: &[PartitionPlacement]) -> Vec<PlannedList> {
+pub(super) fn plan(
+    members: &[Member],
+    replicas: &ReplicationFactors,
+    partitions: &[PartitionPlacement],
+) -> Vec<PlannedList> {
     plan_each_dc(members, replicas, partitions, |draft| {
         let is_empty = draft.original.iter().all(NodeIndices::is_empty);
         fill::fill(draft);
@@ -50,20 +55,24 @@ pub(super) fn plan(members: &[Member], replicas: u8, partitions: &[PartitionPlac
 }
 
 /// Returns the current lists, reordered to form long runs.
-pub(super) fn order_in_runs(members: &[Member], replicas: u8, partitions: &[PartitionPlacement]) -> Vec<PlannedList> {
+pub(super) fn order_in_runs(
+    members: &[Member],
+    replicas: &ReplicationFactors,
+    partitions: &[PartitionPlacement],
+) -> Vec<PlannedList> {
     plan_each_dc(members, replicas, partitions, |draft| order::order_from_scratch(draft))
 }
 
 /// Runs `plan` for each data centre and concatenates the resulting lists.
 fn plan_each_dc(
     members: &[Member],
-    replicas: u8,
+    replicas: &ReplicationFactors,
     partitions: &[PartitionPlacement],
     plan: impl Fn(&mut Draft<'_>) -> Vec<NodeIndices>,
 ) -> Vec<PlannedList> {
     let mut lists = vec![PlannedList::new(); partitions.len()];
     for dc in DataCentre::all(members) {
-        let goal = share::goal(&dc, usize::from(replicas));
+        let goal = share::goal(&dc, usize::from(replicas.of(&dc.name)));
         let mut draft = Draft::new(&dc, goal, partitions);
         for (list, planned) in lists.iter_mut().zip(plan(&mut draft)) {
             list.extend(planned.into_iter().map(|index| dc.numbers[index]));

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_base::types::{ClusterId, NodeNumber, PartitionId, PartitionLayout};
 use proptest::collection::vec;
 use proptest::prelude::{Strategy, prop_assert, prop_assert_eq, proptest};
 
@@ -11,7 +11,7 @@ use crate::ring::fixtures::{apply_and_place, finish_moves};
 use crate::ring::plan::data_centre::DataCentre;
 use crate::ring::plan::share::goal;
 use crate::ring::tests::{bootstrapped, candidate, node_id};
-use crate::ring::{Candidate, PartitionPlacement, Topology, TopologyChange};
+use crate::ring::{Candidate, MoveId, PartitionPlacement, RebalanceStep, Topology, TopologyChange};
 
 /// The quality of a topology's placement.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ fn quality(topology: &Topology) -> Quality {
     let (mut figures, partitions) = (Quality::default(), topology.partitions().len() as f64);
     let shares: BTreeMap<_, _> = topology.shares().into_iter().map(|share| (share.node, share)).collect();
     for dc in DataCentre::all(topology.members()) {
-        let goal = goal(&dc, usize::from(topology.replicas()));
+        let goal = goal(&dc, usize::from(topology.replicas_in(&dc.name)));
         for partition in topology.partitions() {
             let mut zones = vec![0_usize; dc.zone_count];
             let nodes: Vec<usize> = partition.target().iter().filter_map(|replica| dc.index(replica.node)).collect();
@@ -71,7 +71,7 @@ fn count_moves(old: &Topology, new: &Topology) -> usize {
 fn fewest_moves(old: &Topology, new: &Topology) -> usize {
     let held: BTreeMap<_, _> = old.shares().into_iter().map(|share| (share.node, share.partitions as usize)).collect();
     let of_dc = |dc: &DataCentre| {
-        let (goal, partitions) = (goal(dc, usize::from(new.replicas())), new.partitions().len() as f64);
+        let (goal, partitions) = (goal(dc, usize::from(new.replicas_in(&dc.name))), new.partitions().len() as f64);
         let held = |node: usize| held.get(&dc.numbers[node]).copied().unwrap_or(0);
         let sum =
             |step: &dyn Fn(usize, f64) -> usize| (0..dc.len()).map(|n| step(n, goal.shares[n] * partitions)).sum();
@@ -88,7 +88,7 @@ fn fewest_moves(old: &Topology, new: &Topology) -> usize {
 fn forced_moves(old: &Topology, new: &Topology) -> usize {
     let mut forced = 0;
     for dc in DataCentre::all(new.members()) {
-        let goal = goal(&dc, usize::from(new.replicas()));
+        let goal = goal(&dc, usize::from(new.replicas_in(&dc.name)));
         let share_of = |zone: usize| dc.nodes_in(zone).map(|node| goal.shares[node]).sum::<f64>();
         let is_full = |zone: usize| share_of(zone) > goal.zone_max[zone] as f64 - 1e-6;
         let least = |zone: usize| if is_full(zone) { goal.zone_max[zone] } else { goal.zone_min[zone] };
@@ -291,6 +291,26 @@ fn replanning_leaves_moving_partitions_unchanged() {
     assert!(second.shares()[6].partitions > 0, "the others move");
 }
 
+#[test]
+fn replication_factor_changes_with_few_moves() {
+    for shape in SHAPES.iter().filter(|shape| shape.nodes <= 30) {
+        let mut topology = shape.bootstrap();
+        for (dc, replicas) in [(None, 1), (None, 3), (Some("dc0"), 5), (None, 2)] {
+            let change = TopologyChange::Replicas { dc: dc.map(str::to_owned), replicas };
+            topology = check_step(&format!("{}, factor {replicas}", shape.name), &topology, &change);
+            assert!(topology.is_placed(), "{}", shape.name);
+        }
+    }
+}
+
+/// Completes every other move, and starts as many as the controller would for large nodes.
+fn step(topology: &Topology) -> Topology {
+    let moving = topology.placements().filter(|(_, placement)| placement.is_moving());
+    let done = moving.step_by(2).map(|(partition, placement)| MoveId { partition, started: placement.changed });
+    let step = RebalanceStep { done: done.collect(), max_moves_per_node: 64, ..RebalanceStep::default() };
+    topology.apply(&TopologyChange::Step(step)).expect("a step is always allowed")
+}
+
 /// Generates nodes as (data centre, zone, weight).
 fn nodes() -> impl Strategy<Value = Vec<(usize, usize, u32)>> {
     vec((0..2_usize, 0..4_usize, proptest::sample::select(vec![1_u32, 10, 50, 100, 150, 1000])), 1..16)
@@ -303,6 +323,28 @@ proptest! {
         rng_seed: proptest::test_runner::RngSeed::Fixed(11),
         ..proptest::prelude::ProptestConfig::default()
     })]
+
+    #[test]
+    fn rebalance_ends_at_the_last_replication_factors(nodes in nodes(), changes in vec((0..3_usize, 1..6_u8), 1..4)) {
+        let of = |(index, &(dc, zone, weight)): (usize, &(usize, usize, u32))| Candidate { weight, ..candidate(index, dc, zone) };
+        let layout = PartitionLayout::new(256).expect("a power of two");
+        let candidates = nodes.iter().enumerate().map(of).collect();
+        let mut topology = Topology::bootstrap(ClusterId([9; 20]), layout, 3, candidates).expect("a good cluster");
+        // Each change arrives while partitions are still moving because of the previous one.
+        for (dc, replicas) in changes {
+            let change = TopologyChange::Replicas { dc: (dc < 2).then(|| format!("dc{dc}")), replicas };
+            topology = step(&step(&topology.apply(&change).expect("the factor is valid")));
+            prop_assert_eq!(&Topology::decode(&topology.encode()).expect("it was encoded"), &topology);
+        }
+        let last = topology.epoch().0 + 100;
+        while topology.is_moving() || !topology.is_placed() {
+            topology = step(&topology);
+            prop_assert!(topology.epoch().0 < last, "the rebalance does not end");
+        }
+        let figures = quality(&topology);
+        prop_assert_eq!(figures.zone_violations, 0);
+        prop_assert!(figures.share_error <= 0.05 && figures.primary_error <= 0.05, "{:?}", figures);
+    }
 
     #[test]
     fn any_cluster_is_planned_well(nodes in nodes(), replicas in 1..6_u8, change in 0..4_usize, weight in 1..500_u32) {
