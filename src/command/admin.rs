@@ -5,6 +5,7 @@
 //!
 //! Naming, parsing and storing settings is done in `config`, and gathering the status in `node`.
 
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 
@@ -12,6 +13,7 @@ use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::ExternalFuture;
 use annulus_kv::topology::{MetadataListener, MetadataUpdate, MoveHistory};
 use annulus_model::ring::TopologyChange;
+use serde::{Deserialize, Serialize};
 
 use crate::command::keys::encoding::EncodingLimits;
 use crate::session::OutputLimit;
@@ -47,6 +49,12 @@ pub(crate) trait Admin: Send + Sync {
     /// Calls `listener` with the cluster-wide metadata at once, and again whenever it changes. Register it at startup,
     /// before clients are served.
     fn watch_metadata(&self, listener: MetadataListener);
+    /// Returns the name and value of each cluster-wide setting.
+    fn cluster_settings(&self) -> Vec<(String, String)>;
+    /// Makes all `changes` on all nodes, or none of them. Completes like [`Admin::update_metadata`].
+    fn change_cluster_settings(&self, changes: Vec<ClusterSettingChange>) -> ExternalFuture;
+    /// Returns the cluster-wide settings that members do not follow, each with the member's name.
+    fn setting_drift(&self) -> Vec<(String, SettingDrift)>;
     /// Returns the partition moves that this node has observed.
     fn move_history(&self) -> MoveHistory;
     /// Returns the time in milliseconds up to which the local replica of `partition` is known to be in sync with all others,
@@ -95,6 +103,20 @@ pub(crate) struct Setting {
     pub is_secret: bool,
 }
 
+/// The name of a setting and its new cluster-wide value. `None` returns each node to its own configuration.
+pub(crate) type ClusterSettingChange = (String, Option<String>);
+
+/// A cluster-wide setting that a node does not follow. Nodes gossip these, encoded with postcard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SettingDrift {
+    /// The name of the setting.
+    pub name: String,
+    /// The value that the node uses; empty if its release has no such runtime setting.
+    pub value: String,
+    /// Why it does not use the cluster's value.
+    pub reason: String,
+}
+
 /// Why settings were not changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SettingRefused {
@@ -115,4 +137,14 @@ pub(crate) enum RefusedReason {
     InvalidValue(String),
     /// The value is valid, but could not be applied.
     Failed(String),
+}
+
+impl fmt::Display for RefusedReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            RefusedReason::Unknown => "there is no such setting",
+            RefusedReason::Immutable => "can't set immutable config",
+            RefusedReason::InvalidValue(what) | RefusedReason::Failed(what) => what,
+        })
+    }
 }

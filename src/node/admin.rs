@@ -24,8 +24,11 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
 use crate::command::{Admin, EncodingLimits, RefusedReason, Setting, SettingRefused, Tunables};
+use crate::command::{ClusterSettingChange, SettingDrift};
 use crate::config::{Change, ChangeError, OutputClass, Settings, ValueError};
 use crate::node::autoscale::AutoscaleSettings;
+use crate::node::cluster_settings::ClusterSettings;
+use crate::node::identity::check_levels;
 use crate::node::logging::LogControl;
 use crate::node::wiring::members;
 use crate::node::wiring::repair::RepairServices;
@@ -52,6 +55,7 @@ pub(crate) struct NodeAdmin {
     clients_ceiling: u64,
     repair: OnceLock<RepairServices>,
     pub(super) cluster: OnceLock<Arc<Cluster>>,
+    pub(super) cluster_settings: ClusterSettings,
     tunables: Tunables,
     commands_per_second: AtomicU64,
     stop: Notify,
@@ -112,6 +116,7 @@ impl NodeAdmin {
             clients_ceiling,
             repair: OnceLock::new(),
             cluster: OnceLock::new(),
+            cluster_settings: ClusterSettings::new(settings),
             tunables: tunables(settings),
             commands_per_second: AtomicU64::new(0),
             stop: Notify::new(),
@@ -191,8 +196,20 @@ impl NodeAdmin {
 
     /// Returns conditions that need an operator's attention and are not logged elsewhere.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let settings = self.settings.lock().clone();
-        status::logged_warnings(self, &settings)
+        let settings = self.current_settings();
+        let mut warnings = status::logged_warnings(self, &settings);
+        warnings.extend(self.cluster_settings.warnings().into_iter().chain(self.level_warning(&settings)));
+        warnings
+    }
+
+    /// Returns a warning if the replication factor has been lowered below a default consistency level.
+    fn level_warning(&self, settings: &Settings) -> Option<String> {
+        check_levels(settings, &self.agreement.current().topology()).err().map(|error| error.to_string())
+    }
+
+    /// Returns a copy of the settings in effect.
+    pub(super) fn current_settings(&self) -> Settings {
+        self.settings.lock().clone()
     }
 
     /// Returns the autoscaling settings.
@@ -255,10 +272,11 @@ impl Admin for NodeAdmin {
     }
 
     fn settings(&self) -> Vec<Setting> {
+        let replicas = self.agreement.current().topology().replicas_in(&self.identity.dc);
         let settings = self.settings.lock();
         let shown = settings.iter().map(|(spec, value)| Setting {
             name: spec.name,
-            value: value.to_string(),
+            value: if spec.name == "replicas" { replicas.to_string() } else { value.to_string() },
             is_mutable: spec.change == Change::WhileRunning,
             is_secret: spec.is_secret,
         });
@@ -278,8 +296,12 @@ impl Admin for NodeAdmin {
     }
 
     fn status(&self) -> NodeStatus {
-        let settings = self.settings.lock().clone();
-        NodeStatus { commands_per_second: self.command_rate(), ..status::gather(self, &settings) }
+        let settings = self.current_settings();
+        let mut status = NodeStatus { commands_per_second: self.command_rate(), ..status::gather(self, &settings) };
+        let unapplied = self.cluster_settings.warnings();
+        status.unapplied_settings = unapplied.len();
+        status.warnings.extend(unapplied.into_iter().chain(self.level_warning(&settings)));
+        status
     }
 
     fn cluster(&self) -> ClusterStatus {
@@ -289,10 +311,15 @@ impl Admin for NodeAdmin {
     fn propose_changes(&self, changes: Vec<ring::TopologyChange>) -> ExternalFuture {
         let (agreement, gossip) = (Arc::clone(&self.agreement), Arc::clone(&self.gossip));
         Box::pin(async move {
-            if changes.iter().any(ring::TopologyChange::needs_metadata_format) {
+            let is_new_format = changes.iter().any(ring::TopologyChange::needs_metadata_format);
+            if is_new_format {
                 agreement.require_metadata_format(&gossip).await?;
             }
-            members::propose_all(agreement, changes).await
+            members::propose_all(Arc::clone(&agreement), changes).await?;
+            if is_new_format {
+                agreement.wait_for_adoption().await;
+            }
+            Ok(())
         })
     }
 
@@ -306,6 +333,18 @@ impl Admin for NodeAdmin {
 
     fn watch_metadata(&self, listener: MetadataListener) {
         self.agreement.watch_metadata(listener);
+    }
+
+    fn cluster_settings(&self) -> Vec<(String, String)> {
+        self.cluster_settings.values()
+    }
+
+    fn change_cluster_settings(&self, changes: Vec<ClusterSettingChange>) -> ExternalFuture {
+        self.update_metadata(self.cluster_settings.update(changes))
+    }
+
+    fn setting_drift(&self) -> Vec<(String, SettingDrift)> {
+        self.cluster_settings.drift(self)
     }
 
     fn move_history(&self) -> MoveHistory {
@@ -348,7 +387,7 @@ pub(super) fn password(settings: &Settings) -> Option<Arc<str>> {
 }
 
 /// Translates a rejected change into the wording that Redis uses.
-fn refusal_reason(error: ChangeError) -> RefusedReason {
+pub(super) fn refusal_reason(error: ChangeError) -> RefusedReason {
     match error {
         ChangeError::Unknown => RefusedReason::Unknown,
         ChangeError::AtStart => RefusedReason::Immutable,

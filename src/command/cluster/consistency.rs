@@ -182,7 +182,7 @@ struct LevelNeeds {
 fn level_needs(services: &Services, level: ConsistencyLevel) -> LevelNeeds {
     let identity = services.admin.identity();
     let view = services.coordinator.cluster().map(|cluster| cluster.view());
-    // All partitions have the same number of replicas, so any one will do.
+    // All partitions have the same number of replicas, except while that is changing, so any one will do.
     let of_cluster = view.as_ref().map(|view| view.quorum_topology.requirement(level, view.placement(PartitionId(0))));
     let requirement = of_cluster.unwrap_or_else(|| standalone_requirement(level, identity));
     let names: &dyn NodeNames = view.as_ref().map_or(identity, |view| &view.quorum_topology);

@@ -166,7 +166,9 @@ fn set(admin: &dyn Admin, args: Args<'_>) -> Result<(), CommandError> {
     let settings = settings_of(admin);
     let mut requested: Vec<ConfigChange<'_>> = Vec::new();
     for index in (2..args.count()).step_by(2) {
-        let change = parse_change(admin, &settings, (args.get(index), args.get(index + 1)))?;
+        let (name, value) = (args.get(index), args.get(index + 1));
+        let change = parse_change(admin, &settings, (name, value))
+            .map_err(|reason| to_error(&String::from_utf8_lossy(name), &reason))?;
         let is_same = |other: &ConfigChange<'_>| {
             other.name.eq_ignore_ascii_case(&change.name)
                 || (change.setting.is_some() && other.setting == change.setting)
@@ -181,11 +183,7 @@ fn set(admin: &dyn Admin, args: Args<'_>) -> Result<(), CommandError> {
     let changed = admin.set_settings(&changes).map_err(|SettingRefused { name, reason }| {
         let asked = requested.iter().find(|change| change.setting == Some(name.as_str()));
         let asked = asked.map_or(name.as_str(), |change| &change.name);
-        match reason {
-            RefusedReason::Unknown => unknown(asked),
-            RefusedReason::Immutable => refused(asked, IMMUTABLE),
-            RefusedReason::InvalidValue(what) | RefusedReason::Failed(what) => refused(asked, &what),
-        }
+        to_error(asked, &reason)
     });
     changed.inspect(|()| {
         requested
@@ -195,28 +193,51 @@ fn set(admin: &dyn Admin, args: Args<'_>) -> Result<(), CommandError> {
     })
 }
 
-const IMMUTABLE: &str = "can't set immutable config";
+/// Resolves a name and a value, in any form that `CONFIG SET` accepts, to a setting of the node and its value.
+///
+/// # Errors
+/// The reason why they change no setting.
+pub(in crate::command) fn resolve_setting(
+    admin: &dyn Admin,
+    pair: (&[u8], &[u8]),
+) -> Result<(&'static str, String), String> {
+    match parse_change(admin, &settings_of(admin), pair).map_err(|reason| reason.to_string())? {
+        ConfigChange { setting: Some(setting), value, .. } => Ok((setting, value.into_owned())),
+        ConfigChange { encoding_limit: Some(_), .. } => Err("it affects only OBJECT ENCODING; use CONFIG SET".into()),
+        ConfigChange { .. } => Err(RefusedReason::Immutable.to_string()),
+    }
+}
+
+/// Returns `name` in lower case, or the setting that it stands for if it is a Redis parameter.
+pub(in crate::command) fn setting_name(name: &[u8]) -> String {
+    let lower = String::from_utf8_lossy(name).to_ascii_lowercase();
+    match parameter(&lower) {
+        Some(ParameterSource::Setting(name)) => name.to_owned(),
+        Some(ParameterSource::LogLevel) => "log-level".to_owned(),
+        Some(ParameterSource::Fixed(_) | ParameterSource::Computed(_)) | None => lower,
+    }
+}
 
 /// Resolves a name and a value to the change that they request.
 fn parse_change<'a>(
     admin: &dyn Admin,
     settings: &Settings,
     (name, value): (&'a [u8], &'a [u8]),
-) -> Result<ConfigChange<'a>, CommandError> {
+) -> Result<ConfigChange<'a>, RefusedReason> {
     let asked = String::from_utf8_lossy(name);
     // A lossy conversion would silently set a different password.
-    let value = std::str::from_utf8(value).map_err(|_| refused(&asked, "argument must be UTF-8"))?;
+    let value = std::str::from_utf8(value).map_err(|_| RefusedReason::InvalidValue("argument must be UTF-8".into()))?;
     let value = Cow::Borrowed(value);
     let lower = asked.to_ascii_lowercase();
     if let Some(Setting { name, is_mutable: can_change, .. }) = settings.get(lower.as_str()) {
         return if *can_change {
             Ok(ConfigChange { name: asked, setting: Some(name), encoding_limit: None, value })
         } else {
-            Err(refused(&asked, IMMUTABLE))
+            Err(RefusedReason::Immutable)
         };
     }
     if let Some(limit) = EncodingLimits::parse(&lower, &value) {
-        let limit = Some(limit.map_err(|what| refused(&asked, &what))?);
+        let limit = Some(limit.map_err(RefusedReason::InvalidValue)?);
         return Ok(ConfigChange { name: asked, setting: None, encoding_limit: limit, value });
     }
     match parameter(&lower) {
@@ -227,7 +248,7 @@ fn parse_change<'a>(
             let found = LOG_LEVELS.iter().find(|(_, theirs)| value.eq_ignore_ascii_case(theirs));
             let Some((ours, _)) = found else {
                 let what = "argument(s) must be one of the following: debug, verbose, notice, warning";
-                return Err(refused(&asked, what));
+                return Err(RefusedReason::InvalidValue(what.into()));
             };
             Ok(ConfigChange {
                 name: asked,
@@ -239,13 +260,18 @@ fn parse_change<'a>(
         Some(source) if source.show(admin, settings) == value => {
             Ok(ConfigChange { name: asked, setting: None, encoding_limit: None, value })
         }
-        Some(_) => Err(refused(&asked, IMMUTABLE)),
-        None => Err(unknown(&asked)),
+        Some(_) => Err(RefusedReason::Immutable),
+        None => Err(RefusedReason::Unknown),
     }
 }
 
-fn unknown(name: &str) -> CommandError {
-    CommandError::line(format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'"))
+fn to_error(name: &str, reason: &RefusedReason) -> CommandError {
+    match reason {
+        RefusedReason::Unknown => {
+            CommandError::line(format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'"))
+        }
+        reason => refused(name, &reason.to_string()),
+    }
 }
 
 fn refused(name: &str, what: &str) -> CommandError {

@@ -12,7 +12,7 @@ use annulus_model::ring::{Metadata, MetadataEdit, Topology, TopologyChange};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::gossip::Gossip;
+use crate::gossip::{Gossip, NodeView};
 use crate::replica::Failure;
 use crate::topology::{Agreement, Error, TopologyRequest};
 
@@ -22,8 +22,10 @@ const UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change waits for the members of a new cluster to report their formats.
 const FORMAT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often it checks their reports.
-const FORMAT_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a starting node waits for a newer topology that it has heard of.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often the gossip state is checked during these waits.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Edits a copy of the metadata, or refuses with the error that the client gets. It runs again whenever another change
 /// is decided first, and must not block. Concurrent updates that make the same edits may take effect as one.
@@ -114,6 +116,16 @@ impl Agreement {
         join_all(others.map(|id| self.call(id, &request, ADOPTION_TIMEOUT))).await;
     }
 
+    /// Waits a limited time until this node has the latest topology that gossip reports. A starting node thus serves no
+    /// client with the users and settings from before it went down.
+    pub async fn wait_until_current(&self, gossip: &Gossip) {
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        let is_ahead = |node: &NodeView| node.is_reachable && node.epoch > Some(self.current.epoch());
+        while gossip.view().nodes().any(|(_, node)| is_ahead(node)) && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Checks that all members can read a topology with metadata or a changed replication factor. Waits briefly for
     /// members that have not reported their formats yet.
     ///
@@ -130,7 +142,7 @@ impl Agreement {
                 Some(older) => (older.name.as_str(), "runs an older release"),
                 None if gossip.is_agreed(WireFormat::CLUSTER_METADATA) => return Ok(()),
                 None if Instant::now() < deadline => {
-                    sleep(FORMAT_INTERVAL).await;
+                    sleep(POLL_INTERVAL).await;
                     continue;
                 }
                 None => (reporting(None).map_or("a member", |silent| &silent.name), "has not reported its release"),

@@ -49,7 +49,7 @@ pub(super) fn plan_weight(planning: &mut PlanContext<'_>, args: Args<'_>) -> Res
 }
 
 /// Returns the arguments after the subcommand, and whether they ended with FORCE.
-fn parse_words(args: Args<'_>) -> (Vec<String>, bool) {
+pub(super) fn parse_words(args: Args<'_>) -> (Vec<String>, bool) {
     let mut words: Vec<String> = args.iter().skip(2).map(|word| String::from_utf8_lossy(word).into_owned()).collect();
     let is_forced = words.pop_if(|last| last.eq_ignore_ascii_case("FORCE")).is_some();
     (words, is_forced)

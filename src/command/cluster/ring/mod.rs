@@ -1,9 +1,11 @@
 //! RING: describes the ring and the placement of its partitions. CLUSTER shows the same in Redis Cluster's terms.
 
 mod change;
+mod config;
 mod dc_loss;
 mod moves;
 mod plan;
+mod replicas;
 mod scale;
 
 use std::net::SocketAddr;
@@ -15,9 +17,11 @@ use annulus_resp::Reply;
 
 use crate::command::cluster::endpoint;
 use crate::command::cluster::ring::change::{plan_remove, plan_weight};
+use crate::command::cluster::ring::config::{finish_config, plan_config};
 use crate::command::cluster::ring::dc_loss::{reply_losses, stalled_moves};
 use crate::command::cluster::ring::moves::finish_moves;
 use crate::command::cluster::ring::plan::finish_plan;
+use crate::command::cluster::ring::replicas::{finish_replicas, plan_replicas, reply_factors};
 use crate::command::cluster::ring::scale::finish_scale;
 use crate::command::context::{FinishContext, FinishResult, finish_ok, plan_nothing};
 use crate::command::help::reply_help;
@@ -41,10 +45,12 @@ static SUBCOMMANDS: &[Command] = &[
     ),
     sub("key key", 3, finish_key, "Returns a key's slot, partition and replicas, in leader order."),
     sub(
-        "plan [ADD name ... [DC dc] [ZONE zone]] [REMOVE (node ... | DC name)] [WEIGHT (node weight) ...] [FORCE]",
+        "plan [ADD name ... [DC dc] [ZONE zone]] [REMOVE (node ... | DC name)] [WEIGHT (node weight) ...] \
+         [REPLICAS factor [DC name]] [FORCE]",
         -4,
         finish_plan,
-        "Dry run: shows the data that adding, removing or reweighting nodes would move, by source and destination.",
+        "Dry run: shows the data that a new replication factor, or adding, removing or reweighting nodes would move, \
+         by source and destination.",
     ),
     mutating(
         "remove (node [node ...] | DC name) [FORCE]",
@@ -58,6 +64,24 @@ static SUBCOMMANDS: &[Command] = &[
         -4,
         plan_weight,
         "Sets a node's share of the data. The default is 100; with 0 it stores no data but still serves clients.",
+    ),
+    Command::new("replicas [factor [DC name] [FORCE]]", -2, CHANGES, (plan_replicas, finish_replicas)).docs(
+        CommandGroup::Cluster,
+        "annulus",
+        "Returns the replication factor of each data centre, or sets it for one or all of them. Replicas are then \
+         added or dropped online.",
+    ),
+    Command::new(
+        "config (GET pattern ... | SET (name value) ... | RESET name ... | DRIFT)",
+        -3,
+        CHANGES.with(CommandFlags::SECRET),
+        (plan_config, finish_config),
+    )
+    .docs(
+        CommandGroup::Cluster,
+        "annulus",
+        "Shows, sets or removes settings that hold on all nodes and survive restarts. DRIFT lists the nodes that use \
+         other values.",
     ),
     sub(
         "moves",
@@ -116,7 +140,7 @@ fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
     let ring = RingView::new(finishing);
     let status = finishing.services.admin.status();
     let reply = &mut finishing.reply;
-    reply.map(10);
+    reply.map(11);
     let topology = &ring.topology;
     number_field(reply, "epoch", topology.epoch().0);
     number_field(reply, "nodes", topology.members().len() as u64);
@@ -140,6 +164,8 @@ fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
     reply_synced(reply, status.hints.and_then(|hints| hints.anti_entropy.synced_ms));
     reply.bulk(b"data-centre-loss");
     reply_losses(reply, topology);
+    reply.bulk(b"replicas-by-dc");
+    reply_factors(reply, topology);
     FinishResult::Done
 }
 

@@ -1,19 +1,22 @@
-//! RING PLAN: a dry run that shows what adding, removing or reweighting nodes would move.
+//! RING PLAN: a dry run that shows what adding, removing or reweighting nodes, or a new replication factor, would move.
 //!
 //! ```text
-//! RING PLAN [ADD name ... [DC dc] [ZONE zone]] [REMOVE (node ... | DC name)] [WEIGHT node weight ...] [FORCE]
+//! RING PLAN [ADD name ... [DC dc] [ZONE zone]] [REMOVE (node ... | DC name)] [WEIGHT node weight ...]
+//!           [REPLICAS factor [DC name]] [FORCE]
 //! ```
 //!
 //! Clauses may be repeated, and all are planned together. Sizes are estimates: each partition replica counts as an
 //! equal share of the disk usage that its node reports.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::Peekable;
 
 use annulus_base::types::{Args, NodeNumber};
 use annulus_kv::gossip::DiskUsage;
 use annulus_model::ring::{ForecastChange, ForecastError, Member, NodeShare, Topology};
 use annulus_resp::{Reply, parse_i64};
 
+use crate::command::cluster::ring::replicas::{check_dc_exists, parse_factor};
 use crate::command::cluster::ring::{number_field, text_field};
 use crate::command::context::{FinishContext, FinishResult};
 use crate::command::error::{CommandError, Result};
@@ -23,6 +26,8 @@ use crate::status::{ClusterStatus, MemberHealth};
 const DEFAULT_ZONE: &str = "zone1";
 /// A node should have this many times the incoming bytes free.
 const HEADROOM_FACTOR: f64 = 1.3;
+const NO_CLAUSE: &str =
+    "ERR RING PLAN requires at least one of ADD name ..., REMOVE node ..., WEIGHT node weight ... or REPLICAS factor";
 
 pub(super) fn finish_plan(finishing: &mut FinishContext<'_>) -> FinishResult {
     let topology = finishing.services.topology.topology();
@@ -30,6 +35,11 @@ pub(super) fn finish_plan(finishing: &mut FinishContext<'_>) -> FinishResult {
     let planned = parse(finishing.args.from(2), &topology, &finishing.services.admin.identity().dc).and_then(
         |(requests, is_forced)| {
             let after = topology.forecast(&requests).map_err(|error| to_command_error(&error))?;
+            for request in requests.iter().filter(|_| !is_forced) {
+                if let ForecastChange::Replicas { dc: Some(dc), .. } = request {
+                    check_dc_exists(&after, dc)?;
+                }
+            }
             match after.check_replica_count(&topology) {
                 Err(error) if !is_forced => Err(to_command_error(&error)),
                 _ => Ok(after),
@@ -72,7 +82,7 @@ fn parse(args: Args<'_>, topology: &Topology, own_dc: &str) -> Result<(Vec<Forec
         (0..args.count()).map(|index| String::from_utf8_lossy(args.get(index)).into_owned()).collect();
     let mut requests = Vec::new();
     let (mut clause, mut begun, mut is_forced) = (None, 0, false);
-    let mut words = words.into_iter();
+    let mut words = words.into_iter().peekable();
     while let Some(word) = words.next() {
         if let Some(next) = Clause::parse(&word) {
             check_has_node(clause, requests.len() > begun)?;
@@ -81,6 +91,11 @@ fn parse(args: Args<'_>, topology: &Topology, own_dc: &str) -> Result<(Vec<Forec
         }
         if word.eq_ignore_ascii_case("FORCE") {
             is_forced = true;
+            continue;
+        }
+        if word.eq_ignore_ascii_case("REPLICAS") {
+            check_has_node(clause.take(), requests.len() > begun)?;
+            requests.push(parse_replicas(&mut words)?);
             continue;
         }
         let is_location = word.eq_ignore_ascii_case("DC") || word.eq_ignore_ascii_case("ZONE");
@@ -110,18 +125,21 @@ fn parse(args: Args<'_>, topology: &Topology, own_dc: &str) -> Result<(Vec<Forec
                 let weight = parse_weight(&word, words.next().as_deref())?;
                 requests.push(ForecastChange::Weight(word, weight));
             }
-            None => {
-                let described =
-                    "ERR RING PLAN requires at least one of ADD name ..., REMOVE node ... or WEIGHT node weight ...";
-                return Err(CommandError::text(described));
-            }
+            None => return Err(CommandError::text(NO_CLAUSE)),
         }
     }
     check_has_node(clause, requests.len() > begun)?;
     if requests.is_empty() { Err(CommandError::SYNTAX) } else { Ok((requests, is_forced)) }
 }
 
-/// Parses `text_field` as the weight of the node `name`.
+/// Parses the `factor [DC name]` of a REPLICAS clause.
+fn parse_replicas(words: &mut Peekable<impl Iterator<Item = String>>) -> Result<ForecastChange> {
+    let replicas = parse_factor(words.next().as_deref())?;
+    let dc = words.next_if(|word| word.eq_ignore_ascii_case("DC")).map(|_| words.next().ok_or(CommandError::SYNTAX));
+    Ok(ForecastChange::Replicas { dc: dc.transpose()?, replicas })
+}
+
+/// Parses `text` as the weight of the node `name`.
 pub(super) fn parse_weight(name: &str, text: Option<&str>) -> Result<u32> {
     let weight = text.and_then(|text| parse_i64(text.as_bytes())).and_then(|weight| u32::try_from(weight).ok());
     let missing = || CommandError::line(format!("ERR the weight of {name} must be a number from 0 to 10000"));
