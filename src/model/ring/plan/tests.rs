@@ -297,7 +297,17 @@ fn replication_factor_changes_with_few_moves() {
         let mut topology = shape.bootstrap();
         for (dc, replicas) in [(None, 1), (None, 3), (Some("dc0"), 5), (None, 2)] {
             let change = TopologyChange::Replicas { dc: dc.map(str::to_owned), replicas };
-            topology = check_step(&format!("{}, factor {replicas}", shape.name), &topology, &change);
+            let next = apply_and_place(&topology, &change);
+            let (figures, moves, bound) =
+                (quality(&next), count_moves(&topology, &next), fewest_moves(&topology, &next));
+            let all: usize = next.partitions().iter().map(|partition| partition.target().len()).sum();
+            let case = format!("{}, factor {replicas}: {moves} moves of {all}, at least {bound}", shape.name);
+            println!("{case}");
+            assert_eq!(figures.zone_violations, 0, "{case}");
+            assert!(figures.share_error <= 0.05 && figures.primary_error <= 0.05, "{case}: {figures:?}");
+            // The bound is 0 when lists shrink, but some of the remaining replicas move to restore the balance.
+            assert!(moves <= if bound == 0 { all / 4 } else { bound + bound / 20 }, "{case}");
+            topology = finish_moves(&next);
             assert!(topology.is_placed(), "{}", shape.name);
         }
     }
