@@ -81,7 +81,7 @@
 //!    queue. The list of files to remove may be taken under any lock.
 //!
 //! The table of users is taken before the list of connections and the pub/sub maps, and those before a connection's user.
-//!
+//! The metadata listeners, then the cluster-wide settings, are locked before the node's settings.
 //! The async mutexes of an overlay and of a log's lock requests are taken before all of these. Transactions cannot deadlock on
 //! their key locks: the global log waits for a partition's log, never the reverse.
 //!

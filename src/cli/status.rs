@@ -15,6 +15,8 @@ use crate::node::error::Error;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The field of the RING reply that has one map for each data centre.
 const DC_LOSS_FIELD: &str = "data-centre-loss";
+/// The field of the RING reply that maps each data centre to its replication factor. Older releases have none.
+const FACTORS_FIELD: &str = "replicas-by-dc";
 
 /// One node's view of its cluster.
 #[derive(Clone, Debug)]
@@ -51,6 +53,9 @@ pub(crate) async fn fetch_status(address: &str, access: &Access) -> io::Result<C
     if let Some(Value::Array(losses)) = ring.get_mut(DC_LOSS_FIELD) {
         losses.iter_mut().for_each(|loss| *loss = Value::Object(object(loss)));
     }
+    if let Some(factors) = ring.get_mut(FACTORS_FIELD) {
+        *factors = Value::Object(object(factors));
+    }
     let OwnedFrame::Array(nodes) = client.call(&["RING", "NODES"]).await? else { return Err(unexpected_reply()) };
     let nodes = nodes.into_iter().map(|node| match pairs(node) {
         Value::Object(node) => Ok(node),
@@ -86,9 +91,15 @@ impl ClusterStatus {
         }
         let [nodes, epoch, replicas, moving] =
             ["nodes", "epoch", "replicas", "moving-arcs"].map(|name| field(&self.ring, name));
+        let factors = self.ring.get(FACTORS_FIELD).and_then(Value::as_object);
+        let replicas = match factors.filter(|factors| factors.values().any(|factor| text(factor) != replicas)) {
+            Some(factors) => {
+                Vec::from_iter(factors.iter().map(|(dc, factor)| format!("{factor} in {dc}"))).join(" and ")
+            }
+            None => format!("{replicas} per data centre"),
+        };
         let mut text = format!(
-            "{nodes} nodes, epoch {epoch}, replication factor {replicas} per data centre, {moving} of {partitions} \
-             partitions moving\n\n"
+            "{nodes} nodes, epoch {epoch}, replication factor {replicas}, {moving} of {partitions} partitions moving\n\n"
         );
         rows.iter().for_each(|row| text.push_str(&format_row(row, &rows)));
         let sections = [

@@ -42,6 +42,7 @@ mod token;
 
 pub(crate) use acl::{AclFileError, DenialContext, DenialSource, UserSettings, Users};
 pub(crate) use admin::{Admin, RefusedReason, Setting, SettingRefused, Tunables};
+pub(crate) use admin::{ClusterSettingChange, SettingDrift};
 pub(crate) use blocking::{BlockingSpec, OwnedArgs};
 pub(crate) use connection::shared_scripts::{SCRIPT_TOPIC, SharedScripts};
 pub(crate) use context::{FinishContext, FinishResult, PlanContext, Services};

@@ -147,8 +147,8 @@ pub static SPECS: &[Spec] = &[
         "replicas",
         Kind::Number(1, 15),
         "3",
-        "Replication factor in each data centre. A data centre with fewer nodes has one replica per node. Fixed when \
-         the cluster is bootstrapped.",
+        "Replication factor in each data centre. A data centre with fewer nodes has one replica per node. It applies \
+         when the cluster is bootstrapped; after that, use RING REPLICAS.",
     ),
     Spec::new(
         "name",

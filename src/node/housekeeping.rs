@@ -74,6 +74,7 @@ async fn run_checks(
             services.coordinator.sweep_txn_logs();
             services.coordinator.expire_snapshots();
             log_corruption(&admin, &mut logged);
+            admin.cluster_settings.refresh(&admin);
             warnings = log_warning_changes(&warnings, admin.warnings());
             let now = (services.stats.total_calls(), clock.monotonic());
             let elapsed_ms = now.1.saturating_sub(last.1).as_millis().max(1) as u64;

@@ -90,7 +90,7 @@ pub(super) fn member_settings(settings: &Settings, topology: &Topology, id: Node
     }
     let zone = given("zone").unwrap_or(&member.zone);
     warn_about_mismatches(settings, topology, member);
-    let (weight, replicas) = (member.weight.to_string(), topology.replicas().to_string());
+    let (weight, replicas) = (member.weight.to_string(), topology.replicas_in(&member.dc).to_string());
     let facts = [("dc", &*member.dc), ("name", name), ("zone", zone), ("weight", &*weight), ("replicas", &*replicas)];
     for (setting, value) in facts {
         effective.set(setting, value, settings.place(setting).clone())?;
@@ -104,11 +104,11 @@ pub(super) fn member_settings(settings: &Settings, topology: &Topology, id: Node
 /// # Errors
 /// The error names the setting.
 pub(super) fn check_levels(settings: &Settings, topology: &Topology) -> Result<(), Error> {
-    let (replicas, dcs) = (usize::from(topology.replicas()), topology.dcs().len());
+    let (replicas, dcs) = (topology.total_replicas(), topology.dcs().len());
     for name in ["read-consistency", "write-consistency"] {
         let level = settings.level(name);
-        if level.number().is_some_and(|number| number > replicas * dcs) {
-            let each = if dcs > 1 { format!(" in each of {dcs} data centres") } else { String::new() };
+        if level.number().is_some_and(|number| number > replicas) {
+            let each = if dcs > 1 { format!(" in all {dcs} data centres together") } else { String::new() };
             let what = format!("level {level} can never be met: the replication factor is {replicas}{each}");
             return Err(invalid_setting(settings, name, what));
         }
@@ -135,12 +135,12 @@ fn warn_about_mismatches(settings: &Settings, topology: &Topology, member: &Memb
             "this node keeps its weight: the setting applies only when a node joins; change it with RING WEIGHT"
         );
     }
-    if is_given(settings, "replicas") && settings.count("replicas") != u64::from(topology.replicas()) {
-        let stays = topology.replicas();
+    let stays = topology.replicas_in(&member.dc);
+    if is_given(settings, "replicas") && settings.count("replicas") != u64::from(stays) {
         tracing::warn!(
             asked = settings.count("replicas"),
             stays,
-            "the replicas setting is ignored: the replication factor is fixed at bootstrap"
+            "the replicas setting is ignored: it applies only to a new cluster; change it with RING REPLICAS"
         );
     }
 }

@@ -13,6 +13,7 @@
 mod admin;
 mod autoscale;
 mod bootstrap;
+mod cluster_settings;
 pub(crate) mod data_dir;
 mod engine_options;
 pub(crate) mod error;

@@ -22,6 +22,7 @@ use crate::command::{self, Admin, Services, SharedScripts, SlowLog, TokenSigner,
 use crate::config::{Config, Settings};
 use crate::node::admin::{AdminParts, NodeAdmin};
 use crate::node::bootstrap::BootstrapInputs;
+use crate::node::cluster_settings::ClusterSettings;
 use crate::node::data_dir::{self, StartMode, StartedIncarnation};
 use crate::node::error::Error;
 use crate::node::identity::{BoundAddresses, announced_ip, candidate, check_levels, member_settings};
@@ -278,12 +279,13 @@ pub(super) fn open_replica(
     Ok(replica.with_inline_limit(inline_bytes).with_edit_log_limit(settings.bytes("memtable-bytes") as usize))
 }
 
-/// Builds the services that commands use, and starts the replica's background workers.
+/// Applies the cluster-wide settings, builds the services that commands use, and starts the replica's background workers.
 fn services(
     admin: &Arc<NodeAdmin>,
     settings: &Settings,
     (tokens, cluster): (TokenSigner, Option<Arc<Cluster>>),
 ) -> Arc<Services> {
+    ClusterSettings::follow(admin);
     let purge_interval = cluster.is_none().then(|| settings.duration("purge-interval"));
     for worker in Replica::workers(&admin.replica, purge_interval) {
         admin.runner.start(Priority::Low, worker);

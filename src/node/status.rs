@@ -88,6 +88,7 @@ pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
         hints_max_age: settings.duration("hints-max-age"),
         refusals: refusals(admin, settings),
         warnings: [warnings(admin, settings), scaling.notices.clone()].concat(),
+        unapplied_settings: 0,
         scaling,
     }
 }

@@ -235,7 +235,7 @@ fn cluster(report: &StatusReport<'_>, lines: &mut Lines) {
     lines.line("cluster_id", topology.cluster());
     lines.line("cluster_epoch", topology.epoch().0);
     lines.line("cluster_nodes", topology.members().len());
-    lines.line("cluster_replicas", topology.replicas());
+    lines.line("cluster_replicas", topology.replicas_in(&identity.dc));
     lines.line("cluster_nodes_unreachable", report.status.cluster.unreachable());
     let clock = report.status.cluster.view.clock();
     lines.line("cluster_clock_ahead_ms", clock.ahead_ms);

@@ -183,6 +183,11 @@ fn cluster(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
     board.gauge(&metrics::CLUSTER_EPOCH, &[], topology.epoch().0 as f64);
     board.gauge(&metrics::CLUSTER_NODES, &[], topology.members().len() as f64);
     board.gauge(&metrics::CLUSTER_UNREACHABLE, &[], status.cluster.unreachable() as f64);
+    for (dc, factor) in topology.replicas_by_dc() {
+        board.gauge(&metrics::REPLICATION_FACTOR, &[dc], f64::from(factor));
+    }
+    board.gauge(&metrics::CLUSTER_METADATA_BYTES, &[], topology.metadata_bytes() as f64);
+    board.gauge(&metrics::CLUSTER_SETTINGS_UNAPPLIED, &[], status.unapplied_settings as f64);
     board.gauge(&metrics::PARTITIONS, &[], status.partitions.count as f64);
     board.gauge(&metrics::PARTITIONS_WITHOUT_QUORUM, &[], status.partitions.without_quorum as f64);
     board.gauge(&metrics::PARTITIONS_MOVING, &[], status.partitions.moving as f64);

@@ -72,6 +72,8 @@ pub(crate) struct NodeStatus {
     pub refusals: Vec<String>,
     /// Problems that need an operator's attention although all clients are served, one sentence each.
     pub warnings: Vec<String>,
+    /// Cluster-wide settings that this node cannot apply.
+    pub unapplied_settings: usize,
     /// Node load and the desired number of nodes.
     pub scaling: ScalingStatus,
 }

@@ -179,6 +179,21 @@ topics! {
             &["node"],
             "Peers that have recently missed the node's heartbeats."
         );
+        REPLICATION_FACTOR = gauge(
+            "annulus_replication_factor",
+            &["dc"],
+            "Replication factor of each data centre, as set by RING REPLICAS."
+        );
+        CLUSTER_METADATA_BYTES = gauge(
+            "annulus_cluster_metadata_bytes",
+            &[],
+            "Size of the users and cluster-wide settings. The limit is 1 MB."
+        );
+        CLUSTER_SETTINGS_UNAPPLIED = gauge(
+            "annulus_cluster_settings_unapplied",
+            &[],
+            "Values from RING CONFIG that this node cannot apply. Normally 0."
+        );
         PARTITIONS = gauge(
             "annulus_arcs",
             &[],

@@ -69,6 +69,8 @@ impl Key {
     pub const SCALING: Key = Key(12);
     /// Whether it has clients, and whether rebalancing delays them.
     pub const CLIENTS: Key = Key(13);
+    /// The cluster-wide settings that it does not follow.
+    pub const SETTINGS: Key = Key(14);
 
     /// Its port for TLS clients, as a little-endian `u16`, if that is not its client port.
     pub const TLS_PORT: Key = Key(20);

@@ -9,8 +9,7 @@ use annulus_base::types::{DATABASES, Database, Epoch, NodeNumber, PartitionId, S
 use annulus_kv::coordinator::{ExternalFuture, Members, PendingResponse};
 use annulus_kv::gossip::Gossip;
 use annulus_kv::peer::{CallContext, CallError, Peer, Peers, Responsiveness};
-use annulus_kv::replica::Failure;
-use annulus_kv::topology::{self, Agreement};
+use annulus_kv::topology::Agreement;
 use annulus_kv::wire::PeerMessage;
 use annulus_model::causality::Time;
 use annulus_model::membership::{Liveness, WireFormat};
@@ -120,25 +119,11 @@ pub(crate) fn all_support(gossip: &Gossip, topology: &Topology, format: WireForm
 pub(crate) fn propose_all(agreement: Arc<Agreement>, changes: Vec<TopologyChange>) -> ExternalFuture {
     Box::pin(async move {
         for change in &changes {
-            agreement.check_majority().map_err(|error| proposal_failure(&error))?;
-            let agreed = agreement.propose(change, Instant::now() + PROPOSAL_TIMEOUT).await;
-            agreed.map_err(|error| proposal_failure(&error))?;
+            agreement.check_majority()?;
+            agreement.propose(change, Instant::now() + PROPOSAL_TIMEOUT).await?;
         }
         Ok(())
     })
-}
-
-/// Converts a failed proposal to a client error. Once the voters have been asked, the outcome is unknown, which is
-/// reported as a timeout.
-fn proposal_failure(error: &topology::Error) -> Failure {
-    use topology::Error::{
-        Ledger, Mismatch, NoMajority, NotAdopted, NotProposed, Refused, Stopping, TooLarge, Unreadable,
-    };
-    let report = error.to_string().into();
-    match error {
-        NotProposed { .. } | Refused(_) | TooLarge(_) | Unreadable(_) | Mismatch(_) => Failure::Unavailable(report),
-        NoMajority { .. } | Ledger(_) | NotAdopted(_) | Stopping => Failure::TimedOut(report),
-    }
 }
 
 /// Returns whether to send to a member. `silence` is how long its connection has been silent, or `None` if it is not

@@ -203,6 +203,7 @@ impl PeerWiring {
     pub(crate) fn wait_for_peers(&self) -> impl Future<Output = ()> + Send + use<> {
         let (peers, topology) = (Arc::clone(&self.peers), self.agreement.current().topology());
         let (gossip, cluster, me) = (Arc::clone(&self.gossip), Arc::clone(&self.cluster), self.local.identity().node);
+        let agreement = Arc::clone(&self.agreement);
         async move {
             let others = || topology.members().iter().map(|member| member.id).filter(|id| *id != me);
             let are_states_known = || others().all(|id| peers.get(&id).is_some_and(|peer| peer.is_state_known()));
@@ -213,6 +214,7 @@ impl PeerWiring {
             while !(are_states_known() && have_clocks() && counts()) && Instant::now() < until {
                 sleep(POLL_INTERVAL).await;
             }
+            agreement.wait_until_current(&gossip).await;
         }
     }
 

@@ -44,6 +44,7 @@ pub(crate) mod random_transactions;
 pub(crate) mod random_updates;
 pub(crate) mod rebalance;
 pub(crate) mod receipts;
+pub(crate) mod replication_factor;
 pub(crate) mod restores;
 pub(crate) mod schedules;
 pub(crate) mod scripts;

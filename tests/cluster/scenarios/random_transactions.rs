@@ -19,6 +19,7 @@ use annulus_kv::ledger::Ledger;
 use crate::checkers::serializability::check;
 use crate::scenarios::large_collections::has_logged_elements;
 use crate::scenarios::random_registers::env_number;
+use crate::scenarios::replication_factor::is_placed;
 use crate::scenarios::tombstone_gc::{now_ms, parse_purge_floor};
 use crate::scenarios::txn_log::ACROSS_SLOTS;
 use crate::sim::cluster::{Cluster, Overrides};
@@ -45,9 +46,12 @@ struct Setup {
     prefix: &'static str,
     /// Nodes that start without announcing key locks.
     old_nodes: &'static [usize],
+    /// The number of nodes, from the first on, that are in a second data centre.
+    remote_nodes: usize,
 }
 
-const USUAL: Setup = Setup { sizes: &[3, 7], overrides: &[], kinds: USUAL_KINDS, prefix: "", old_nodes: &[] };
+const USUAL: Setup =
+    Setup { sizes: &[3, 7], overrides: &[], kinds: USUAL_KINDS, prefix: "", old_nodes: &[], remote_nodes: 0 };
 
 /// A cluster with clients.
 struct Run {
@@ -74,7 +78,8 @@ fn wait_for_formats(cluster: &mut Cluster, prefix: &str) {
 
 impl Run {
     fn start(setup: Setup, size: usize, seed: u64) -> Run {
-        let mut cluster = Cluster::with_old_nodes(size, seed, setup.overrides, setup.old_nodes);
+        let data_centres = Vec::from_iter((0..size).map(|node| if node < setup.remote_nodes { "dc2" } else { "dc1" }));
+        let mut cluster = Cluster::start(&data_centres, seed, setup.overrides, setup.old_nodes);
         let prefix = std::env::var("ANNULUS_CLUSTER_PREFIX").unwrap_or_else(|_| setup.prefix.to_owned());
         wait_for_formats(&mut cluster, &prefix);
         let clients = Rc::new(Clients::new(Generator::new(setup.kinds), prefix, (0..size).map(node_name).collect()));
@@ -347,6 +352,25 @@ fn transactions_are_serializable_during_rebalancing() {
         run.work_until(Pace::Medium, (by, "RING NODES"), |nodes| !nodes.contains(&name));
         run.clients.pace.set(Pace::Slow);
         run.cluster.wait_until_ended(leaver, BACKGROUND_LIMIT);
+    });
+}
+
+/// A key has 2, 5, 7, 4 and then 3 replicas in two data centres. A node dies during each rebalance.
+#[test]
+fn transactions_are_serializable_while_the_replication_factor_changes() {
+    check_runs(Setup { sizes: &[7], overrides: &[("replicas", "1")], remote_nodes: 2, ..USUAL }, |run| {
+        for change in ["3", "5 DC dc1", "2", "1 DC dc2"] {
+            let [victim, ..] = run.victims();
+            let by = run.random_node_except(Some(victim));
+            run.work_until(Pace::Slow, (by, &format!("RING REPLICAS {change}")), |reply| reply == "+OK\r\n");
+            run.work_until(Pace::Slow, (by, "RING"), |ring| !ring.contains("moving-arcs\r\n:0\r\n"));
+            run.work(Pace::Fast, 50, 400);
+            run.kill(victim);
+            run.work_through_outage(1000);
+            run.cluster.inject(Fault::Start(victim));
+            run.work_until(Pace::Medium, (by, "RING"), is_placed);
+            run.work(Pace::Fast, 100, 300);
+        }
     });
 }
 
