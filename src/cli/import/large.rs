@@ -318,7 +318,7 @@ impl PartRequests {
 }
 
 /// Encodes a command in RESP.
-pub(super) fn encode_request(words: &[&[u8]]) -> Vec<u8> {
+pub(in crate::cli) fn encode_request(words: &[&[u8]]) -> Vec<u8> {
     let mut out = format!("*{}\r\n", words.len()).into_bytes();
     for word in words {
         out.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());

@@ -1,12 +1,13 @@
 //! `annulus import`: loads a Redis RDB dump into a running node.
 //!
 //! The file is read twice. The first pass verifies all of it, so that nothing is written from a truncated file. The
-//! second sends it key by key, and each key replaces the node's value: in one RESTORE if possible, otherwise in parts.
+//! second sends it key by key, and each key replaces the node's value: in one SET or RESTORE if possible, otherwise in parts.
 //! An import can therefore be repeated.
 //!
 //! Invariant: memory use is bounded by one RESTORE or one part, plus one batch of requests, however large the file and
 //! its collections are. Only the pending entries of a stream are loaded all at once.
 
+mod connections;
 mod error;
 mod large;
 mod rdb;
@@ -22,10 +23,16 @@ use annulus_env::os::OsDisk;
 use tokio::runtime::Builder;
 use tokio::time::Instant;
 
+use crate::cli::Access;
 use crate::cli::import::error::RdbError;
 use crate::cli::import::rdb::{RdbItem, RdbParser};
-use crate::cli::import::sender::{KeySender, RefusedKeys};
+use crate::cli::import::sender::RefusedKeys;
 use crate::node::error::Error;
+
+pub(super) use large::encode_request;
+pub(super) use rdb::RdbPair;
+pub(super) use reader::ReadAt;
+pub(super) use sender::KeySender;
 
 /// Larger values are not buffered while the file is scanned, but read again later.
 const VALUE_BYTES: usize = 1 << 20;
@@ -75,6 +82,14 @@ impl Import {
     /// Fails without sending anything if the file is not a dump, is incomplete, or contains a value that cannot be
     /// skipped. Also fails if the node is unreachable.
     pub fn run(&self, print: &mut dyn FnMut(&str)) -> Result<Imported, Error> {
+        self.run_with(&Access::with_password(&self.password), print)
+    }
+
+    /// Like [`Import::run`], but connects as `access` says and ignores `password`.
+    ///
+    /// # Errors
+    /// As for [`Import::run`].
+    pub fn run_with(&self, access: &Access, print: &mut dyn FnMut(&str)) -> Result<Imported, Error> {
         let bad_dump = |error: RdbError| Error::Dump { path: self.dump.clone(), what: error.to_string() };
         let failed = |source| Error::Machine { tried: "import failed", source };
         let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
@@ -82,15 +97,15 @@ impl Import {
             let mut progress = ImportProgress { print, last_report: Instant::now() };
             let mut imported =
                 Imported { left_out: self.verify(&mut progress).map_err(bad_dump)?, ..Imported::default() };
-            let mut sender = KeySender::connect(&self.place, &self.password).await.map_err(failed)?;
+            let mut sender = KeySender::connect(&self.place, access).await.map_err(failed)?;
             let mut dump = RdbParser::open(&OsDisk, &self.dump, VALUE_BYTES).map_err(bad_dump)?;
             loop {
                 match dump.next().map_err(bad_dump)? {
                     RdbItem::Pair(pair) => {
                         imported.keys += 1;
-                        sender.restore(pair, &mut progress).await.map_err(failed)?;
+                        sender.restore(pair, &mut |line| progress.report(|| line.to_owned())).await.map_err(failed)?;
                     }
-                    RdbItem::Database(number) => sender.select(number).await.map_err(failed)?,
+                    RdbItem::Database(number) => sender.select(number),
                     RdbItem::Skipped(_) => {}
                     RdbItem::End => break,
                 }
@@ -144,7 +159,7 @@ impl Imported {
 }
 
 /// Formats the start of a key as one printable line.
-fn display_key(key: &[u8]) -> String {
+pub(super) fn display_key(key: &[u8]) -> String {
     let mut text = String::new();
     for chunk in key.get(..MAX_SHOWN_KEY_BYTES).unwrap_or(key).utf8_chunks() {
         text.push_str(&plain(chunk.valid()));

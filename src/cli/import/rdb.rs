@@ -13,16 +13,18 @@
 //!
 //! Source: Redis 7.0 `rdb.c`; for later versions, dumps from the real servers and third-party descriptions.
 
+use std::io;
 use std::ops::RangeInclusive;
 use std::path::Path;
+use std::sync::Arc;
 
 use annulus_base::types::{SLOTS, hash_slot};
 use annulus_env::Disk;
 
-use crate::cli::import::display_key;
 use crate::cli::import::error::RdbError;
 use crate::cli::import::large::LargeValue;
-use crate::cli::import::reader::RdbReader;
+use crate::cli::import::reader::{RdbReader, ReadAt};
+use crate::cli::import::{VALUE_BYTES, display_key};
 use crate::command::payload::{ARRAY, KEY_METADATA, LAST_REDIS_VERSION, VALKEY_HASH, VALKEY_VERSION, with_footer};
 
 const FIRST_CHECKSUM_VERSION: u16 = 5;
@@ -51,12 +53,12 @@ pub(super) enum RdbItem {
 }
 
 /// A key with its value.
-pub(super) struct RdbPair {
+pub(in crate::cli) struct RdbPair {
     pub(super) key: Vec<u8>,
     /// The expiry time in milliseconds since the Unix epoch.
     pub(super) expiry: Option<i64>,
     /// Bytes of the value in the dump's format, without compression.
-    pub(super) size: u64,
+    pub(in crate::cli) size: u64,
     pub(super) value: RdbValue,
 }
 
@@ -67,6 +69,30 @@ pub(super) enum RdbValue {
     Large(Box<LargeValue>),
     /// The value is not sent, for this reason.
     Refused(String),
+}
+
+impl RdbPair {
+    /// Builds a pair from a type byte and a value of this RDB version.
+    pub(in crate::cli) fn from_bytes(key: Vec<u8>, expiry: Option<i64>, value: Vec<u8>, version: u16) -> RdbPair {
+        RdbPair { key, expiry, size: value.len() as u64, value: RdbValue::Payload(with_footer(value, version)) }
+    }
+
+    /// Like [`RdbPair::from_bytes`], but a large value is read only while it is sent.
+    pub(in crate::cli) fn from_source(
+        key: Vec<u8>,
+        expiry: Option<i64>,
+        (source, size): (Arc<dyn ReadAt>, u64),
+        version: u16,
+    ) -> io::Result<RdbPair> {
+        let is_small = size <= VALUE_BYTES as u64;
+        let mut start = vec![0; if is_small { size as usize } else { 1 }];
+        source.read_at(&mut start, 0)?;
+        if is_small {
+            return Ok(RdbPair::from_bytes(key, expiry, start, version));
+        }
+        let large = LargeValue::new(RdbReader::new(source, size, 1), size - 1, start[0], version);
+        Ok(RdbPair { key, expiry, size, value: RdbValue::Large(Box::new(large)) })
+    }
 }
 
 impl RdbParser {

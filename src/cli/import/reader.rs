@@ -2,6 +2,7 @@
 //!
 //! The reader can capture the bytes that it passes, up to a limit, so that a value is copied without being decoded.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -20,9 +21,21 @@ const INT16: u8 = 0xC1;
 const INT32: u8 = 0xC2;
 const LZF: u8 = 0xC3;
 
+/// Random access to RDB bytes: a dump file, or one value of a backup.
+pub(in crate::cli) trait ReadAt: Send + Sync {
+    /// Fills `bytes` from `offset`.
+    fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
+}
+
+impl ReadAt for Box<dyn File> {
+    fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        File::read_at(&**self, bytes, offset)
+    }
+}
+
 /// A buffered, checksumming reader of a dump file.
 pub(super) struct RdbReader {
-    file: Arc<dyn File>,
+    file: Arc<dyn ReadAt>,
     size: u64,
     /// The file offset at which the buffer ends.
     buffer_end: u64,
@@ -48,7 +61,7 @@ impl RdbReader {
     pub(super) fn open(disk: &dyn Disk, path: &Path) -> Result<RdbReader, RdbError> {
         let file = disk.open(path, OpenMode::Read)?;
         let size = file.len()?;
-        Ok(RdbReader::new(file.into(), size, 0))
+        Ok(RdbReader::new(Arc::new(file), size, 0))
     }
 
     /// An independent reader of the same file, starting at `offset`.
@@ -56,7 +69,8 @@ impl RdbReader {
         RdbReader::new(Arc::clone(&self.file), self.size, offset)
     }
 
-    fn new(file: Arc<dyn File>, size: u64, read: u64) -> RdbReader {
+    /// A reader of `size` bytes, starting at the offset `read`.
+    pub(super) fn new(file: Arc<dyn ReadAt>, size: u64, read: u64) -> RdbReader {
         let (buffer, checksum, kept) = (Vec::new(), Crc64::redis(), Capture::default());
         RdbReader {
             file,

@@ -1,28 +1,31 @@
 //! Sends keys to a node in batches, and retries those that fail with a transient error.
 
 use std::io;
-use std::ops::Range;
 use std::time::Duration;
 
-use annulus_base::types::plain;
+use annulus_base::types::{ValueKind, plain};
 use annulus_kv::replica::MAX_REPLICATED_BYTES;
+use annulus_model::causality::ClockSlew;
 use redis_protocol::resp2::types::OwnedFrame;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use crate::cli::client::{NodeClient, unexpected_reply};
+use crate::cli::Access;
+use crate::cli::client::{ErrorReply, unexpected_reply};
+use crate::cli::import::connections::Connections;
 use crate::cli::import::large::{LargeValue, NodeLimits, SendError, SendPlan, encode_request};
 use crate::cli::import::rdb::{RdbPair, RdbValue};
-use crate::cli::import::{ImportProgress, display_key};
+use crate::cli::import::{VALUE_BYTES, display_key};
+use crate::command::payload::decode;
 use crate::config::parse_size;
 
 /// A batch is sent when it reaches this many bytes or requests.
 const BATCH_BYTES: usize = 256 << 10;
 const BATCH_KEYS: usize = 1000;
-/// How long a node may take for a batch, and how long transient errors are retried.
+/// How long transient errors are retried.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Error codes after which the same request can succeed later.
-const TRANSIENT_ERRORS: [&str; 4] = ["BUSY ", "LOADING ", "TIMEOUT ", "UNAVAILABLE "];
+const TRANSIENT_ERRORS: [&str; 5] = ["BUSY ", "LOADING ", "TIMEOUT ", "TRYAGAIN ", "UNAVAILABLE "];
 /// The transient error codes that guarantee that the request had no effect.
 const NOT_APPLIED: [&str; 2] = ["BUSY ", "LOADING "];
 /// The error text for a RESTORE whose value is too large once decompressed.
@@ -35,10 +38,10 @@ const BATCH_TIME: Duration = Duration::from_millis(250);
 
 /// Keys that the node refused.
 #[derive(Debug, Default)]
-pub(super) struct RefusedKeys {
+pub(in crate::cli) struct RefusedKeys {
     pub(super) count: u64,
     /// One line for each refused key that has not been printed yet.
-    pub(super) lines: Vec<String>,
+    pub(in crate::cli) lines: Vec<String>,
 }
 
 /// Identifies a key in the report.
@@ -48,42 +51,44 @@ struct KeyLabel {
     size: u64,
 }
 
-/// A connection that sends keys to a node.
-pub(super) struct KeySender {
-    client: NodeClient,
+/// A key in the batch.
+struct QueuedKey {
+    label: KeyLabel,
+    request: Vec<u8>,
+    /// Whether the request is a SET, of which a node runs many at once, rather than a RESTORE.
+    is_set: bool,
+}
+
+/// Sends keys to a node.
+pub(in crate::cli) struct KeySender {
+    connections: Connections,
     database: u64,
     /// Fetched when the first large value is reached.
     limits: Option<NodeLimits>,
-    requests: Vec<u8>,
-    /// Each key in the batch with its request.
-    sent: Vec<(KeyLabel, Range<usize>)>,
-    pub(super) refused: RefusedKeys,
+    batch: Vec<QueuedKey>,
+    batch_bytes: usize,
+    pub(in crate::cli) refused: RefusedKeys,
 }
 
 impl KeySender {
-    /// Connects to a node, authenticating if a password is given.
-    pub(super) async fn connect(address: &str, password: &str) -> io::Result<KeySender> {
-        let client = timeout(TIMEOUT, NodeClient::connect(address, password)).await.map_err(|_| timed_out())??;
+    pub(in crate::cli) async fn connect(address: &str, access: &Access) -> io::Result<KeySender> {
         Ok(KeySender {
-            client,
+            connections: Connections::open(address, access).await?,
             database: 0,
             limits: None,
-            requests: Vec::new(),
-            sent: Vec::new(),
+            batch: Vec::new(),
+            batch_bytes: 0,
             refused: RefusedKeys::default(),
         })
     }
 
-    /// Selects the database for the following keys.
-    pub(super) async fn select(&mut self, database: u64) -> io::Result<()> {
-        self.flush().await?;
+    /// Selects the database for the following keys and commands.
+    pub(in crate::cli) fn select(&mut self, database: u64) {
         self.database = database;
-        let refused = |error| io::Error::other(format!("database {database} of the dump: {error}"));
-        self.client.call(&["SELECT", &database.to_string()]).await.map(|_| ()).map_err(refused)
     }
 
-    /// Sends a pair, replacing the node's value for that key.
-    pub(super) async fn restore(&mut self, pair: RdbPair, reporter: &mut ImportProgress<'_>) -> io::Result<()> {
+    /// Sends a pair, replacing the node's value for that key. `reporter` hears of each part of a large collection.
+    pub(in crate::cli) async fn restore(&mut self, pair: RdbPair, reporter: &mut dyn FnMut(&str)) -> io::Result<()> {
         let label = KeyLabel { key: display_key(&pair.key), database: self.database, size: pair.size };
         // Zero would mean no expiry.
         let expiry = pair.expiry.map(|expiry| expiry.max(1).to_string());
@@ -104,10 +109,12 @@ impl KeySender {
                 return Ok(());
             }
         };
-        let start = self.requests.len();
-        self.requests.append(&mut restore_request(&pair.key, expiry.as_deref(), &payload));
-        self.sent.push((label, start..self.requests.len()));
-        let is_full = self.requests.len() >= BATCH_BYTES || self.sent.len() >= BATCH_KEYS;
+        let set = set_request(&pair.key, expiry.as_deref(), &payload);
+        let is_set = set.is_some();
+        let request = set.unwrap_or_else(|| restore_request(&pair.key, expiry.as_deref(), &payload));
+        self.batch_bytes += request.len();
+        self.batch.push(QueuedKey { label, request, is_set });
+        let is_full = self.batch_bytes >= BATCH_BYTES || self.batch.len() >= BATCH_KEYS;
         if is_full { self.flush().await } else { Ok(()) }
     }
 
@@ -137,7 +144,7 @@ impl KeySender {
         &mut self,
         large: &LargeValue,
         (key, expiry): (&[u8], Option<&str>),
-        reporter: &mut ImportProgress<'_>,
+        reporter: &mut dyn FnMut(&str),
     ) -> Result<(), SendError> {
         self.flush().await.map_err(SendError::Failed)?;
         if let Some(request) = large.single_payload()?.map(|payload| restore_request(key, expiry, &payload)) {
@@ -156,20 +163,20 @@ impl KeySender {
         &mut self,
         large: &LargeValue,
         (key, expiry): (&[u8], Option<&str>),
-        reporter: &mut ImportProgress<'_>,
+        reporter: &mut dyn FnMut(&str),
     ) -> Result<(), SendError> {
         let limits = self.limits().await.map_err(SendError::Failed)?;
         let mut plan = large.check(key, limits)?;
         plan.after.extend(expiry.map(|expiry| encode_request(&[b"PEXPIREAT", key, expiry.as_bytes()])));
         let incomplete = |error: io::Error| {
             let message =
-                format!("the key `{}` may be incomplete until the file is imported again: {error}", display_key(key));
+                format!("the key `{}` may be incomplete until the command is run again: {error}", display_key(key));
             SendError::Failed(io::Error::new(error.kind(), message))
         };
         let (mut attempts, mut first_failure) = (0, None);
         let why = loop {
             let sent = match self.send_in_order(std::slice::from_ref(&plan.first), &mut 1).await {
-                Ok(()) => self.send_parts((large, key, limits), (&plan, attempts > 0), reporter).await,
+                Ok(()) => self.send_parts((large, key, limits), &plan, reporter).await,
                 // The old value is still there.
                 Err(SendError::Refused(why)) if attempts == 0 && !begins_with(&why, &TRANSIENT_ERRORS) => {
                     return Err(SendError::Refused(why));
@@ -197,23 +204,21 @@ impl KeySender {
     async fn send_parts(
         &mut self,
         (large, key, limits): (&LargeValue, &[u8], NodeLimits),
-        (plan, is_repeat): (&SendPlan, bool),
-        reporter: &mut ImportProgress<'_>,
+        plan: &SendPlan,
+        reporter: &mut dyn FnMut(&str),
     ) -> Result<(), SendError> {
         let mut window = 1;
         let (mut parts, mut sent) = (large.parts(key, limits)?, 0);
         while let Some(part) = parts.next()? {
             self.send_in_order(&part.requests, &mut window).await?;
             sent += 1;
-            reporter.report(|| format!("{sent} parts of {} sent", display_key(key)));
+            reporter(&format!("{sent} parts of {} sent", display_key(key)));
         }
-        // A request that timed out in an earlier attempt may have been applied during this one.
-        if is_repeat {
-            let (counter, expected) = &plan.count;
-            let count = self.call_with_retry(&[counter.as_bytes(), key]).await.map_err(SendError::Failed)?;
-            if !matches!(count, OwnedFrame::Integer(count) if expected.contains(&count)) {
-                return Err(SendError::Refused("TIMEOUT a part that had timed out was applied later".to_owned()));
-            }
+        // A request of an earlier attempt, or of a killed process, may have been applied during this one.
+        let (counter, expected) = &plan.count;
+        let count = self.call_with_retry(&[counter.as_bytes(), key]).await.map_err(SendError::Failed)?;
+        if !matches!(count, OwnedFrame::Integer(count) if expected.contains(&count)) {
+            return Err(SendError::Refused("TIMEOUT a part that had timed out was applied later".to_owned()));
         }
         // An XCLAIM costs far more than an XADD, so the window is reset.
         self.send_in_order(&plan.after, &mut 1).await
@@ -258,9 +263,9 @@ impl KeySender {
     }
 
     /// Sends an idempotent command, retrying transient errors. Any other error reply becomes an `Err`.
-    async fn call_with_retry(&mut self, words: &[&[u8]]) -> io::Result<OwnedFrame> {
+    pub(in crate::cli) async fn call_with_retry(&mut self, words: &[&[u8]]) -> io::Result<OwnedFrame> {
         match self.send_with_retry(&encode_request(words)).await? {
-            OwnedFrame::Error(why) => Err(io::Error::other(plain(&why).into_owned())),
+            OwnedFrame::Error(why) => Err(io::Error::other(ErrorReply::parse(&why))),
             reply => Ok(reply),
         }
     }
@@ -280,7 +285,7 @@ impl KeySender {
     }
 
     async fn pipeline(&mut self, requests: &[u8], count: usize) -> io::Result<Vec<OwnedFrame>> {
-        timeout(TIMEOUT, self.client.pipeline(requests, count)).await.map_err(|_| timed_out())?
+        self.connections.pipeline(self.database, requests, count).await
     }
 
     /// Sends the last batch and returns the keys that the node refused.
@@ -289,22 +294,30 @@ impl KeySender {
         Ok(self.refused)
     }
 
-    async fn flush(&mut self) -> io::Result<()> {
-        let begun = Instant::now();
-        while !self.sent.is_empty() {
-            let (requests, sent) = (std::mem::take(&mut self.requests), std::mem::take(&mut self.sent));
-            let replies = self.pipeline(&requests, sent.len()).await?;
-            for ((key, request), reply) in sent.into_iter().zip(replies) {
+    /// Sends the batch. Afterwards each key so far is either stored or refused.
+    pub(in crate::cli) async fn flush(&mut self) -> io::Result<()> {
+        let group = |key: &QueuedKey| (key.label.database, key.is_set);
+        let (begun, mut batch) = (Instant::now(), std::mem::take(&mut self.batch));
+        self.batch_bytes = 0;
+        batch.sort_by_key(group);
+        while !batch.is_empty() {
+            let mut replies = Vec::new();
+            for keys in batch.chunk_by(|one, next| group(one) == group(next)) {
+                let requests: Vec<&[u8]> = keys.iter().map(|key| key.request.as_slice()).collect();
+                replies.append(&mut match group(&keys[0]) {
+                    (database, true) => self.connections.pipeline(database, &requests.concat(), keys.len()).await?,
+                    (database, false) => self.connections.spread(database, &requests).await?,
+                });
+            }
+            for (key, reply) in std::mem::take(&mut batch).into_iter().zip(replies) {
                 let OwnedFrame::Error(why) = reply else { continue };
                 if begun.elapsed() < TIMEOUT && begins_with(&why, &TRANSIENT_ERRORS) {
-                    let start = self.requests.len();
-                    self.requests.extend_from_slice(requests.get(request).unwrap_or_default());
-                    self.sent.push((key, start..self.requests.len()));
+                    batch.push(key);
                 } else {
-                    self.refused.add(&key, &why);
+                    self.refused.add(&key.label, &why);
                 }
             }
-            if !self.sent.is_empty() {
+            if !batch.is_empty() {
                 sleep(RETRY_DELAY).await;
             }
         }
@@ -323,8 +336,16 @@ fn restore_request(key: &[u8], expiry: Option<&str>, payload: &[u8]) -> Vec<u8> 
     encode_request(&[b"RESTORE", key, expiry.unwrap_or("0").as_bytes(), payload, b"REPLACE", b"ABSTTL"])
 }
 
-fn timed_out() -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, "the node is not responding; import the file again when it is back")
+/// Returns the SET that has the effect of a RESTORE, if the payload is a string of ordinary size.
+fn set_request(key: &[u8], expiry: Option<&str>, payload: &[u8]) -> Option<Vec<u8>> {
+    if payload.first() != Some(&0) {
+        return None;
+    }
+    let (ValueKind::String, value) = decode(payload, (VALUE_BYTES, ClockSlew::default())).ok()? else { return None };
+    Some(match expiry {
+        Some(expiry) => encode_request(&[b"SET", key, &value, b"PXAT", expiry.as_bytes()]),
+        None => encode_request(&[b"SET", key, &value]),
+    })
 }
 
 fn begins_with(error: &str, codes: &[&str]) -> bool {
@@ -342,7 +363,7 @@ fn text(reply: &OwnedFrame) -> Option<&str> {
 /// Reports that a partly imported key was deleted after the error `why`.
 fn deletion_notice(why: &str) -> String {
     let may_still_apply = why.starts_with("TIMEOUT ");
-    let caveat = if may_still_apply { ", but the timed-out part may recreate it: import the file again" } else { "" };
+    let caveat = if may_still_apply { ", but the timed-out part may recreate it: run the command again" } else { "" };
     format!("{why}; the key was deleted{caveat}")
 }
 
@@ -352,7 +373,7 @@ mod tests {
 
     #[test]
     fn only_a_timed_out_part_may_recreate_a_deleted_key() {
-        assert!(deletion_notice("TIMEOUT no quorum").ends_with("import the file again"));
+        assert!(deletion_notice("TIMEOUT no quorum").ends_with("run the command again"));
         assert_eq!(deletion_notice("OOM disk full"), "OOM disk full; the key was deleted");
     }
 }

@@ -1,0 +1,257 @@
+//! The command lines of the backup tools, and what each prints.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use annulus_base::types::{SHARDED_DATABASES, plain};
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use indicatif::HumanBytes;
+use serde_json::json;
+use tokio::runtime::Builder;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::cli::backup::create::{BackupOptions, RANGES, create};
+use crate::cli::backup::error::{BackupError, Result};
+use crate::cli::backup::export::{RdbWriter, export};
+use crate::cli::backup::field_ttls::FieldTtls;
+use crate::cli::backup::location::{Location, MANIFESTS};
+use crate::cli::backup::manifest::Manifest;
+use crate::cli::backup::progress::{counted, print, print_error, warn};
+use crate::cli::backup::restore::restore;
+use crate::cli::backup::retention::{Collected, collect_garbage, expire};
+use crate::cli::backup::snapshot::Snapshot;
+use crate::cli::backup::verify::verify;
+use crate::cli::{Access, access_flags};
+use crate::node::signal::{HangupAction, StopSignals};
+
+const S3_HELP: &str = "For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION. For a service other than \
+                       Amazon's, also set AWS_ENDPOINT_URL.";
+
+/// Returns the subcommands that [`run_backup_command`] runs.
+#[must_use]
+pub fn backup_commands() -> [Command; 5] {
+    let option = |name: &'static str, value: &'static str, help: &'static str| {
+        Arg::new(name).long(name).value_name(value).value_parser(NonEmptyStringValueParser::new()).help(help)
+    };
+    let switch =
+        |name: &'static str, help: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue).help(help);
+    let location = |name| option(name, "LOCATION", "A directory, or s3://BUCKET/PATH").required(true);
+    let at = option("at", "ADDR", "Client address of any node: HOST:PORT").default_value("127.0.0.1:6379");
+    let chosen = option("backup", "ID", "The backup, as `annulus backups` lists it [default: the latest]");
+    let backup = Command::new("backup").about("Back up a running cluster, storing only what changed").args([
+        at.clone(),
+        location("to"),
+        option("keep", "N", "Afterwards, delete all but the N latest backups of this cluster")
+            .value_parser(value_parser!(u32).range(1..)),
+        switch("full", "Share nothing with earlier backups"),
+        option("jobs", "N", "Parallel reads, 1 to 8; fewer disturb clients less")
+            .value_parser(value_parser!(u16).range(1..=i64::from(RANGES)))
+            .default_value("4"),
+    ]);
+    let backups = Command::new("backups").about("List the backups in a location, or delete one").args([
+        location("from"),
+        option("delete", "ID", "Delete this backup; the others are not affected"),
+        switch("json", "Print JSON").conflicts_with("delete"),
+    ]);
+    let verify = Command::new("verify")
+        .about("Read a whole backup and verify its checksums")
+        .args([location("from"), chosen.clone()]);
+    let restore = Command::new("restore")
+        .about("Fill a new, empty cluster from a backup; run it again to resume")
+        .args([location("from"), at.clone(), chosen]);
+    let export =
+        Command::new("export").about("Write a running cluster's data as an RDB file for Redis or Valkey").args([
+            Arg::new("dump")
+                .value_name("FILE")
+                .required(true)
+                .value_parser(value_parser!(PathBuf))
+                .help("File to write"),
+            at,
+            option("field-ttls", "HOW", "What to do with TTLs of hash fields; needed only if there are any")
+                .value_parser(value_parser!(FieldTtls)),
+        ]);
+    [
+        backup.args(access_flags()).after_help(S3_HELP),
+        backups.after_help(S3_HELP),
+        verify.after_help(S3_HELP),
+        restore.args(access_flags()).after_help(S3_HELP),
+        export.args(access_flags()),
+    ]
+}
+
+/// Runs one of [`backup_commands`] as the main job of this process, and returns the exit code.
+#[must_use]
+pub fn run_backup_command(name: &str, flags: &ArgMatches) -> ExitCode {
+    annulus_env::os::keep_new_files_private();
+    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let ended = runtime.map_err(BackupError::from).and_then(|runtime| {
+        let ended = runtime.block_on(Box::pin(run(name, flags)));
+        // A cancelled job may still be running, and would panic without its runtime.
+        std::mem::forget(runtime);
+        ended
+    });
+    match ended {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            print_error(&format!("annulus: {error}"));
+            error.exit_code()
+        }
+    }
+}
+
+async fn run(name: &str, flags: &ArgMatches) -> Result<()> {
+    match name {
+        "backup" => run_backup(flags).await,
+        "backups" => run_backups(flags).await,
+        "verify" => run_verify(flags).await,
+        "restore" => run_restore(flags).await,
+        "export" => run_export(flags).await,
+        _ => Err(BackupError::Refused(format!("unknown subcommand {name}"))),
+    }
+}
+
+/// Returns a flag that is required or has a default.
+fn text<'a>(flags: &'a ArgMatches, name: &str) -> &'a str {
+    optional(flags, name).expect("the flag always has a value")
+}
+
+fn optional<'a>(flags: &'a ArgMatches, name: &str) -> Option<&'a str> {
+    flags.get_one::<String>(name).map(String::as_str)
+}
+
+fn access(flags: &ArgMatches) -> Result<Access> {
+    Access::from_flags(flags).map_err(|error| BackupError::Refused(error.to_string()))
+}
+
+/// Takes a snapshot, and releases it after `job`. A stop signal cancels the token that the job gets, and a second one
+/// skips the cleanup.
+async fn with_snapshot<T>(
+    flags: &ArgMatches,
+    job: impl AsyncFnOnce(&Arc<Snapshot>, &CancellationToken) -> Result<T>,
+) -> Result<T> {
+    let (access, interrupt) = (access(flags)?, CancellationToken::new());
+    let mut signals = StopSignals::new(HangupAction::Ignore)?;
+    let work = async {
+        let snapshot = Snapshot::start(text(flags, "at"), &access, &interrupt).await?;
+        let result = job(&snapshot, &interrupt).await;
+        snapshot.end().await;
+        result
+    };
+    let stop = async {
+        signals.next().await;
+        interrupt.cancel();
+        signals.next().await;
+    };
+    tokio::select! {
+        result = work => result,
+        () = stop => Err(BackupError::Interrupted),
+    }
+}
+
+async fn run_backup(flags: &ArgMatches) -> Result<()> {
+    let (begun, location) = (Instant::now(), Location::create(text(flags, "to"))?);
+    // An unusable location should not cost the cluster a snapshot.
+    Manifest::list(&location).await?;
+    let jobs = flags.get_one::<u16>("jobs").copied().expect("the flag has a default").into();
+    let options = BackupOptions { is_full: flags.get_flag("full"), jobs };
+    let job = async |snapshot: &_, interrupt: &_| create(snapshot, &location, options, interrupt).await;
+    let manifest = with_snapshot(flags, job).await?;
+    let (written, seconds) = (HumanBytes(manifest.new_bytes()), begun.elapsed().as_secs_f64());
+    print(&format!("{}; wrote {written} in {seconds:.1} s", summary(&manifest, "complete")));
+    let Some(keep) = flags.get_one::<u32>("keep") else { return Ok(()) };
+    let prune = async {
+        for id in expire(&location, &manifest, *keep as usize).await? {
+            print(&format!("deleted backup {id}"));
+        }
+        free_space(&location).await
+    };
+    // The signal handlers outlive the snapshot.
+    let mut signals = StopSignals::new(HangupAction::Ignore)?;
+    tokio::select! {
+        pruned = prune => pruned,
+        _ = signals.next() => Err(BackupError::Interrupted),
+    }
+}
+
+fn summary(manifest: &Manifest, state: &str) -> String {
+    format!("backup {} is {state}: {}, {}", manifest.id, counted(manifest.keys(), "key"), HumanBytes(manifest.bytes()))
+}
+
+async fn free_space(location: &Location) -> Result<()> {
+    match collect_garbage(location).await? {
+        Collected::Freed(0) => {}
+        Collected::Freed(bytes) => print(&format!("freed {}", HumanBytes(bytes))),
+        Collected::Postponed(why) => warn(&format!("no space was freed this time, because {why}")),
+    }
+    Ok(())
+}
+
+async fn run_backups(flags: &ArgMatches) -> Result<()> {
+    let location = Location::open(text(flags, "from"))?;
+    if let Some(id) = optional(flags, "delete") {
+        location.delete(MANIFESTS, &Manifest::choose(&location, Some(id)).await?).await?;
+        print(&format!("deleted backup {id}"));
+        return free_space(&location).await;
+    }
+    let row = |[id, keys, size, written, cluster]: [&str; 5]| {
+        format!("{id:29} {keys:>12} {size:>11} {written:>11}  {cluster}")
+    };
+    let (mut rows, mut objects) = (vec![row(["ID", "KEYS", "SIZE", "WRITTEN", "CLUSTER"])], Vec::new());
+    for id in Manifest::list(&location).await? {
+        match Manifest::load(&location, &id).await {
+            Ok(found) => {
+                let (keys, bytes, new_bytes) = (found.keys(), found.bytes(), found.new_bytes());
+                let [size, written] = [bytes, new_bytes].map(|bytes| HumanBytes(bytes).to_string());
+                rows.push(row([&id, &keys.to_string(), &size, &written, &plain(&found.cluster)]));
+                objects.push(json!({
+                    "id": id, "time_ms": found.time_ms, "cluster": found.cluster, "keys": keys, "bytes": bytes,
+                    "written_bytes": new_bytes,
+                }));
+            }
+            Err(error @ BackupError::Damaged { .. }) => {
+                rows.push(format!("{id} {error}"));
+                objects.push(json!({ "id": id, "error": error.to_string() }));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    print(&if flags.get_flag("json") { json!(objects).to_string() } else { rows.join("\n") });
+    Ok(())
+}
+
+async fn run_verify(flags: &ArgMatches) -> Result<()> {
+    let location = Location::open(text(flags, "from"))?;
+    let manifest = Manifest::load(&location, &Manifest::choose(&location, optional(flags, "backup")).await?).await?;
+    verify(&location, &manifest).await?;
+    print(&summary(&manifest, "intact"));
+    Ok(())
+}
+
+async fn run_restore(flags: &ArgMatches) -> Result<()> {
+    let (begun, location) = (Instant::now(), Location::open(text(flags, "from"))?);
+    let manifest = restore(&location, optional(flags, "backup"), (text(flags, "at"), &access(flags)?)).await?;
+    print(&format!("{}; took {:.1} s", summary(&manifest, "restored"), begun.elapsed().as_secs_f64()));
+    Ok(())
+}
+
+async fn run_export(flags: &ArgMatches) -> Result<()> {
+    let path = flags.get_one::<PathBuf>("dump").expect("the argument is required");
+    let field_ttls = flags.get_one::<FieldTtls>("field-ttls").copied();
+    let writer = RdbWriter::create(path, field_ttls)?;
+    let job = async |snapshot: &Arc<Snapshot>, interrupt: &CancellationToken| {
+        interrupt.run_until_cancelled(export(snapshot, writer)).await.ok_or(BackupError::Interrupted)?
+    };
+    let exported = with_snapshot(flags, job).await?;
+    print(&format!("{} exported to {}, {}", counted(exported.keys, "key"), path.display(), HumanBytes(exported.bytes)));
+    if field_ttls == Some(FieldTtls::Drop) && exported.hashes_with_ttls > 0 {
+        warn(&format!("the field TTLs of {} were dropped", counted(exported.hashes_with_ttls, "key")));
+    }
+    if exported.highest_database >= u64::from(SHARDED_DATABASES) {
+        let needed = exported.highest_database + 1;
+        warn(&format!("Redis and Valkey have 16 databases by default; start the server with `--databases {needed}`"));
+    }
+    Ok(())
+}

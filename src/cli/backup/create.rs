@@ -1,0 +1,155 @@
+//! `annulus backup`: stores a snapshot in a location.
+
+use std::sync::Arc;
+
+use annulus_base::types::SLOTS;
+use annulus_env::Random as _;
+use annulus_env::os::OsRandom;
+use tokio_util::sync::CancellationToken;
+
+use crate::cli::backup::blocks::Destination;
+use crate::cli::backup::error::{BackupError, Result};
+use crate::cli::backup::location::{DATA, LEASES, Location};
+use crate::cli::backup::manifest::{Inventory, Manifest, SlotRange, new_id, writer_of};
+use crate::cli::backup::parallel::run_jobs;
+use crate::cli::backup::progress::{Progress, warn};
+use crate::cli::backup::range_writer::RangeWriter;
+use crate::cli::backup::retention::{renew_lease, write_lease};
+use crate::cli::backup::snapshot::Snapshot;
+
+/// The number of ranges of slots, and so the most jobs that can run at once.
+pub(super) const RANGES: u16 = 8;
+
+/// How a backup is made.
+#[derive(Clone, Copy)]
+pub(super) struct BackupOptions {
+    /// Whether it shares nothing with earlier backups.
+    pub(super) is_full: bool,
+    /// Ranges that are read at a time.
+    pub(super) jobs: usize,
+}
+
+/// Stores the snapshot as a new backup.
+pub(super) async fn create(
+    snapshot: &Arc<Snapshot>,
+    location: &Location,
+    options: BackupOptions,
+    interrupt: &CancellationToken,
+) -> Result<Manifest> {
+    let id = new_id(snapshot.time_ms, OsRandom.next_u64() as u32);
+    let destination = Destination::new(location.clone(), id.clone());
+    let progress = Progress::new("backing up", snapshot.keys);
+    let written = tokio::select! {
+        written = write_objects(snapshot, &destination, options, &progress) => written,
+        never = renew_lease(location, &id) => match never {},
+        () = interrupt.cancelled() => Err(BackupError::Interrupted),
+    };
+    progress.clear();
+    let stored = match written {
+        // After an error the manifest may exist all the same, so its objects stay.
+        Ok(manifest) => manifest.store(location).await.map(|()| manifest),
+        Err(error) => {
+            // What cannot be deleted now is deleted along with old backups.
+            drop(delete_objects(location, &id).await);
+            Err(error)
+        }
+    };
+    if let (Err(error), Ok(_)) = (location.delete(LEASES, &id).await, &stored) {
+        warn(&error.to_string());
+    }
+    stored
+}
+
+/// Writes everything but the manifest.
+async fn write_objects(
+    snapshot: &Arc<Snapshot>,
+    destination: &Arc<Destination>,
+    options: BackupOptions,
+    progress: &Progress,
+) -> Result<Manifest> {
+    let Destination { location, id, .. } = &**destination;
+    write_lease(location, id).await?;
+    let previous = if options.is_full { None } else { latest_of(location, &snapshot.cluster, progress).await? };
+    let jobs = bases(location, previous.as_ref(), progress).await?.into_iter().map(|base| {
+        let (snapshot, destination, progress) = (Arc::clone(snapshot), Arc::clone(destination), progress.clone());
+        async move || {
+            let slots = base.slots;
+            match write_range(&snapshot, &destination, base, &progress).await {
+                Err(error @ BackupError::Damaged { .. }) => {
+                    write_range(&snapshot, &destination, discard_base(slots, &error, &progress), &progress).await
+                }
+                written => written,
+            }
+        }
+    });
+    let ranges = run_jobs(jobs, options.jobs).await?;
+    let inventory = Inventory::take(location).await?;
+    ranges.iter().try_for_each(|range| inventory.check(location, range))?;
+    Ok(Manifest { id: id.clone(), cluster: snapshot.cluster.clone(), time_ms: snapshot.time_ms, ranges })
+}
+
+/// Returns the cluster's latest backup whose manifest is readable.
+async fn latest_of(location: &Location, cluster: &str, progress: &Progress) -> Result<Option<Manifest>> {
+    for id in Manifest::list(location).await?.iter().rev() {
+        match Manifest::load(location, id).await {
+            Ok(manifest) if manifest.cluster == cluster => return Ok(Some(manifest)),
+            Ok(_) => {}
+            Err(error @ BackupError::Damaged { .. }) => progress.warn(&error.to_string()),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
+
+/// Returns what each range builds on: its state in the previous backup if all its objects exist, or else nothing.
+pub(super) async fn bases(
+    location: &Location,
+    previous: Option<&Manifest>,
+    progress: &Progress,
+) -> Result<Vec<SlotRange>> {
+    let (inventory, width) = (Inventory::take(location).await?, SLOTS / RANGES);
+    let base = |index| {
+        let slots = (index * width, index * width + width - 1);
+        let Some(range) = previous.and_then(|manifest| manifest.ranges.iter().find(|range| range.slots == slots))
+        else {
+            return SlotRange { slots, ..SlotRange::default() };
+        };
+        inventory.check(location, range).map_or_else(|error| discard_base(slots, &error, progress), |()| range.clone())
+    };
+    Ok((0..RANGES).map(base).collect())
+}
+
+fn discard_base(slots: (u16, u16), error: &BackupError, progress: &Progress) -> SlotRange {
+    let (first, last) = slots;
+    progress.warn(&format!(
+        "{error}; earlier backups that use it cannot be restored, and this one stores slots {first}-{last} in full"
+    ));
+    SlotRange { slots, ..SlotRange::default() }
+}
+
+async fn write_range(
+    snapshot: &Snapshot,
+    destination: &Arc<Destination>,
+    base: SlotRange,
+    progress: &Progress,
+) -> Result<SlotRange> {
+    let mut reader = snapshot.read(base.slots);
+    let mut writer = RangeWriter::new(destination, base).await?;
+    while let Some(pieces) = reader.next().await? {
+        let (mut keys, mut bytes) = (0, 0);
+        for piece in &pieces {
+            writer.push(piece).await?;
+            keys += u64::from(piece.is_last);
+            bytes += piece.bytes.len() as u64;
+        }
+        progress.advance(keys, bytes);
+    }
+    writer.finish().await
+}
+
+async fn delete_objects(location: &Location, id: &str) -> Result<()> {
+    for object in location.list(DATA).await?.iter().filter(|object| writer_of(&object.name) == Some(id)) {
+        location.delete(DATA, &object.name).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,227 @@
+//! The manifest of a backup, and the names of backups and their objects.
+//!
+//! ```text
+//! annulus-backup VERSION SHA-256 of the rest, in hex \n | JSON
+//! ```
+//!
+//! The version covers all objects that the manifest names.
+
+use std::collections::{BTreeMap, HashMap};
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use crate::cli::backup::error::{BackupError, Result};
+use crate::cli::backup::location::{DATA, Location, MANIFESTS};
+
+const MAGIC: &str = "annulus-backup";
+const VERSION: u32 = 1;
+/// The form of a backup's id: 0 stands for a digit, and x for a hex digit.
+const ID_PATTERN: &str = "00000000T000000.000Z-xxxxxxxx";
+
+/// Describes one complete backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    pub(super) id: String,
+    pub(super) cluster: String,
+    /// The time of the snapshot, in milliseconds since the Unix epoch.
+    pub(super) time_ms: u64,
+    pub(super) ranges: Vec<SlotRange>,
+}
+
+/// The keys of a range of slots.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SlotRange {
+    /// The first and the last slot.
+    pub(super) slots: (u16, u16),
+    pub(super) keys: u64,
+    /// Oldest first.
+    pub(super) layers: Vec<Layer>,
+    /// The objects that hold chunks of the current values, by name.
+    pub(super) packs: BTreeMap<String, Pack>,
+}
+
+/// A sorted run of records.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Layer {
+    pub(super) records: u64,
+    pub(super) objects: Vec<Object>,
+}
+
+/// A data object.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Object {
+    pub(super) name: String,
+    pub(super) bytes: u64,
+}
+
+/// An object of chunks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Pack {
+    pub(super) bytes: u64,
+    /// The bytes of the chunks that this backup uses.
+    pub(super) used_bytes: u64,
+}
+
+/// The sizes of the data objects that a location holds.
+pub(super) struct Inventory(HashMap<String, u64>);
+
+impl Inventory {
+    pub(super) async fn take(location: &Location) -> Result<Inventory> {
+        Ok(Inventory(location.list(DATA).await?.into_iter().map(|object| (object.name, object.bytes)).collect()))
+    }
+
+    /// Checks that every object of a range exists and has the right size.
+    pub(super) fn check(&self, location: &Location, range: &SlotRange) -> Result<()> {
+        range.objects().try_for_each(|(name, bytes)| match self.0.get(name) {
+            Some(found) if *found == bytes => Ok(()),
+            Some(found) => Err(location.damaged(DATA, name, format!("has {found} bytes instead of {bytes}"))),
+            None => Err(location.damaged(DATA, name, "is missing")),
+        })
+    }
+}
+
+impl SlotRange {
+    /// Returns the name and size of every object that the range needs.
+    pub(super) fn objects(&self) -> impl Iterator<Item = (&str, u64)> {
+        let of_layers = self.layers.iter().flat_map(|layer| &layer.objects);
+        let packs = self.packs.iter().map(|(name, pack)| (name.as_str(), pack.bytes));
+        of_layers.map(|object| (object.name.as_str(), object.bytes)).chain(packs)
+    }
+}
+
+impl Manifest {
+    pub(super) fn keys(&self) -> u64 {
+        self.ranges.iter().map(|range| range.keys).sum()
+    }
+
+    /// Returns the name and size of every object that the backup needs.
+    pub(super) fn objects(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.ranges.iter().flat_map(SlotRange::objects)
+    }
+
+    /// Returns the size of all its objects, shared ones included.
+    pub(super) fn bytes(&self) -> u64 {
+        self.objects().map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Returns the size of the objects that this backup wrote itself.
+    pub(super) fn new_bytes(&self) -> u64 {
+        self.objects().filter(|(name, _)| writer_of(name) == Some(&self.id)).map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Returns the ids of a location's backups, oldest first.
+    pub(super) async fn list(location: &Location) -> Result<Vec<String>> {
+        Ok(location.list(MANIFESTS).await?.into_iter().map(|object| object.name).filter(|name| is_id(name)).collect())
+    }
+
+    /// Returns `wanted` if the location has that backup, or else the id of the latest one.
+    pub(super) async fn choose(location: &Location, wanted: Option<&str>) -> Result<String> {
+        let mut ids = Manifest::list(location).await?;
+        let why = match (wanted, ids.is_empty()) {
+            (Some(id), _) if ids.iter().any(|found| found == id) => return Ok(id.to_owned()),
+            (Some(id), _) => format!("{location} has no backup {id}; `annulus backups` lists those that it has"),
+            (None, false) => return Ok(ids.pop().unwrap_or_default()),
+            (None, true) => match location.list(DATA).await?.iter().rev().find_map(|object| writer_of(&object.name)) {
+                Some(id) => {
+                    let what = "is missing, so that backup is incomplete; there is no other";
+                    return Err(location.damaged(MANIFESTS, id, what));
+                }
+                None => format!("{location} holds no backup"),
+            },
+        };
+        Err(BackupError::Refused(why))
+    }
+
+    pub(super) async fn load(location: &Location, id: &str) -> Result<Manifest> {
+        let damaged = |what| location.damaged(MANIFESTS, id, what);
+        let manifest = Manifest::decode(&location.get(MANIFESTS, id).await?).map_err(damaged)?;
+        if manifest.id == id { Ok(manifest) } else { Err(damaged("is the manifest of another backup".to_owned())) }
+    }
+
+    pub(super) async fn store(&self, location: &Location) -> Result<()> {
+        let json = serde_json::to_string(self).expect("a manifest has only strings as map keys") + "\n";
+        let text = format!("{MAGIC} {VERSION} {:x}\n{json}", Sha256::digest(&json));
+        location.put(MANIFESTS, &self.id, text.into_bytes()).await
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Manifest, String> {
+        let unreadable = || "is damaged: it is not a manifest".to_owned();
+        let (head, json) = str::from_utf8(bytes).ok().and_then(|text| text.split_once('\n')).ok_or_else(unreadable)?;
+        let mut words = head.splitn(3, ' ');
+        let (Some(MAGIC), Some(Ok(version))) = (words.next(), words.next().map(str::parse::<u32>)) else {
+            return Err(unreadable());
+        };
+        if version != VERSION {
+            return Err(format!("has format version {version}, but this release reads only version {VERSION}"));
+        }
+        if words.next() != Some(&format!("{:x}", Sha256::digest(json))) {
+            return Err("is damaged: checksum mismatch".to_owned());
+        }
+        serde_json::from_str(json).map_err(|_| unreadable())
+    }
+}
+
+/// Returns the id of a backup. Ids sort by time.
+pub(super) fn new_id(time_ms: u64, random: u32) -> String {
+    let (year, month, day) = civil_date(time_ms / 86_400_000);
+    let (seconds, ms) = (time_ms / 1000 % 86_400, time_ms % 1000);
+    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+    format!("{year:04}{month:02}{day:02}T{hour:02}{minute:02}{second:02}.{ms:03}Z-{random:08x}")
+}
+
+/// Converts days since 1970 to a year, a month and a day.
+fn civil_date(mut days: u64) -> (u64, u64, u64) {
+    let is_leap = |year: u64| year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
+    let mut year = 1970;
+    while year < 9999 && days >= 365 + u64::from(is_leap(year)) {
+        days -= 365 + u64::from(is_leap(year));
+        year += 1;
+    }
+    let mut month = 1;
+    for length in [31, 28 + u64::from(is_leap(year)), 31, 30, 31, 30, 31, 31, 30, 31, 30] {
+        if days < length {
+            break;
+        }
+        days -= length;
+        month += 1;
+    }
+    (year, month, days + 1)
+}
+
+pub(super) fn is_id(text: &str) -> bool {
+    let matches = |(byte, pattern): (u8, u8)| match pattern {
+        b'0' => byte.is_ascii_digit(),
+        b'x' => byte.is_ascii_hexdigit(),
+        literal => byte == literal,
+    };
+    text.len() == ID_PATTERN.len() && text.bytes().zip(ID_PATTERN.bytes()).all(matches)
+}
+
+/// Returns the id of the backup that wrote a data object, or `None` for a file that no backup wrote.
+pub(super) fn writer_of(object: &str) -> Option<&str> {
+    let (id, number) = object.strip_suffix(".keys").or_else(|| object.strip_suffix(".chunks"))?.rsplit_once('-')?;
+    (is_id(id) && number.parse::<u64>().is_ok()).then_some(id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{is_id, new_id, writer_of};
+
+    #[test]
+    fn ids_show_the_time_in_utc() {
+        assert_eq!(new_id(0, 1), "19700101T000000.000Z-00000001");
+        assert_eq!(new_id(1_709_251_199_999, 0xab), "20240229T235959.999Z-000000ab");
+        assert_eq!(new_id(4_102_444_799_000, u32::MAX), "20991231T235959.000Z-ffffffff");
+        assert!(is_id(&new_id(1_709_251_199_999, 0xab)));
+    }
+
+    #[test]
+    fn foreign_files_have_no_writer() {
+        let id = new_id(0, 1);
+        assert_eq!(writer_of(&format!("{id}-7.chunks")), Some(id.as_str()));
+        for name in ["notes.txt", "my-1.keys", &format!("{id}-7.keys.bak"), &format!("{id}-copy.keys")] {
+            assert_eq!(writer_of(name), None, "{name}");
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! `annulus backup`, `backups`, `verify`, `restore` and `export`.
+//!
+//! A cluster serves a point-in-time snapshot as keys in a fixed order (`snapshot`). A backup stores it in a location,
+//! which is a directory or a prefix in an S3 bucket:
+//!
+//! ```text
+//! backups/ID         the manifest, which names every object that the backup needs (`manifest`)
+//! data/ID-N.keys     blocks of records, in the snapshot's order (`blocks`, `record`)
+//! data/ID-N.chunks   blocks that are chunks of large values (`chunks`)
+//! running/ID         exists while the backup is being written (`retention`)
+//! ```
+//!
+//! The slots are divided into ranges, which are independent of each other. A range is a stack of layers: the first has
+//! all its keys, and each further one what changed (`layers`). A backup shares layers and chunks with the one before it.
+//!
+//! Invariants:
+//! - Objects are never modified. The manifest is written last, so a backup exists either whole or not at all.
+//! - A backup does not depend on any other manifest.
+//! - No more than a few blocks and objects per range are in memory, beside the manifest and one value's list of chunks.
+
+mod blocks;
+mod chunks;
+mod commands;
+mod create;
+mod error;
+mod export;
+mod field_ttls;
+mod layers;
+mod location;
+mod manifest;
+mod parallel;
+mod progress;
+mod range_writer;
+mod record;
+mod restore;
+mod restore_marker;
+mod retention;
+mod snapshot;
+#[cfg(test)]
+mod tests;
+mod verify;
+
+pub use commands::{backup_commands, run_backup_command};

@@ -1,0 +1,129 @@
+//! Writes one range of a backup: compares the snapshot with the previous backup, and stores the differences as a layer.
+
+use std::sync::Arc;
+
+use crate::cli::backup::blocks::{BlockWriter, Destination};
+use crate::cli::backup::chunks::ChunkWriter;
+use crate::cli::backup::error::Result;
+use crate::cli::backup::layers::{LayerMerge, Versions, layers_to_keep};
+use crate::cli::backup::manifest::{Layer, SlotRange};
+use crate::cli::backup::record::{Entry, Record, Value};
+use crate::cli::backup::snapshot::Piece;
+
+/// Longer values are stored as chunks.
+const MAX_INLINE_BYTES: usize = 32 << 10;
+/// A block of records is closed when it reaches this size.
+const BLOCK_BYTES: usize = 256 << 10;
+
+/// Writes one range.
+pub(super) struct RangeWriter {
+    /// The range so far: the layers that it keeps, and the count of keys.
+    range: SlotRange,
+    previous: LayerMerge,
+    records: RecordWriter,
+    chunks: ChunkWriter,
+    /// What the previous backup has for the unfinished key.
+    current: Option<Versions>,
+    /// The unfinished value, while it may still be stored inline.
+    inline: Option<Vec<u8>>,
+}
+
+impl RangeWriter {
+    /// Starts a range that builds on `previous`, which has no layers for a full backup.
+    pub(super) async fn new(destination: &Arc<Destination>, mut previous: SlotRange) -> Result<RangeWriter> {
+        let kept = layers_to_keep(&previous);
+        let merge = LayerMerge::open(&destination.location, &previous.layers, kept).await?;
+        previous.layers.truncate(kept);
+        Ok(RangeWriter {
+            range: SlotRange { slots: previous.slots, layers: previous.layers, ..SlotRange::default() },
+            previous: merge,
+            records: RecordWriter { writer: BlockWriter::new(destination, "keys")?, block: Vec::new(), count: 0 },
+            chunks: ChunkWriter::new(destination, previous.packs)?,
+            current: None,
+            inline: None,
+        })
+    }
+
+    /// Adds the next piece of the snapshot.
+    pub(super) async fn push(&mut self, piece: &Piece) -> Result<()> {
+        let versions = match self.current.take() {
+            Some(versions) => versions,
+            None => self.seek(Some(&piece.position)).await?.unwrap_or_default(),
+        };
+        if piece.offset == 0 {
+            self.chunks.restart();
+            self.inline = Some(Vec::new());
+        }
+        if let Some(start) = self.inline.take_if(|start| start.len() + piece.bytes.len() > MAX_INLINE_BYTES) {
+            if let Some(Entry { value: Value::Chunks(chunks), .. }) = versions.latest_entry() {
+                self.chunks.offer(chunks);
+            }
+            self.chunks.push(&start, false).await?;
+        }
+        match &mut self.inline {
+            Some(value) => value.extend_from_slice(&piece.bytes),
+            None => self.chunks.push(&piece.bytes, piece.is_last).await?,
+        }
+        if !piece.is_last {
+            self.current = Some(versions);
+            return Ok(());
+        }
+        let chunks = self.chunks.end_value();
+        let value = self.inline.as_deref().map_or(Value::Chunks(chunks), Value::Inline);
+        let mut entry = Vec::new();
+        Entry { database: piece.database, key: &piece.key, expiry: piece.expiry, value }.put(&mut entry);
+        self.range.keys += 1;
+        if versions.kept == entry { Ok(()) } else { self.records.push(&piece.position, &entry).await }
+    }
+
+    /// Returns what the previous backup has at `position`, and records that its keys before that were deleted. `None`
+    /// stands for the end of the range.
+    async fn seek(&mut self, position: Option<&[u8]>) -> Result<Option<Versions>> {
+        while self.previous.peek().is_some_and(|next| position.is_none_or(|position| &next[..] <= position)) {
+            let Some(versions) = self.previous.next().await? else { break };
+            if position == Some(&versions.position[..]) {
+                return Ok(Some(versions));
+            }
+            if !versions.kept.is_empty() {
+                self.records.push(&versions.position, &[]).await?;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Uploads the rest, and returns the range's part of the manifest.
+    pub(super) async fn finish(mut self) -> Result<SlotRange> {
+        self.seek(None).await?;
+        self.range.layers.extend(self.records.finish().await?);
+        self.range.packs = self.chunks.finish().await?;
+        Ok(self.range)
+    }
+}
+
+/// Writes a layer.
+struct RecordWriter {
+    writer: BlockWriter,
+    block: Vec<u8>,
+    count: u64,
+}
+
+impl RecordWriter {
+    async fn push(&mut self, position: &[u8], entry: &[u8]) -> Result<()> {
+        if self.block.len() >= BLOCK_BYTES {
+            self.writer.append(&self.block).await?;
+            self.block.clear();
+        }
+        Record::put(position, entry, &mut self.block);
+        self.count += 1;
+        Ok(())
+    }
+
+    /// Returns the layer, unless it is empty.
+    async fn finish(mut self) -> Result<Option<Layer>> {
+        if self.count == 0 {
+            return Ok(None);
+        }
+        self.writer.append(&self.block).await?;
+        Ok(Some(Layer { records: self.count, objects: self.writer.finish().await? }))
+    }
+}

@@ -1,0 +1,198 @@
+//! `annulus restore`: fills a new cluster from a backup, through the sender of `annulus import`.
+//!
+//! Sending a key replaces it, so a resumed restore can safely repeat the keys after the last recorded position.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_base::types::{DATABASES, plain};
+use parking_lot::Mutex;
+use redis_protocol::resp2::types::OwnedFrame;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, timeout};
+
+use crate::cli::Access;
+use crate::cli::backup::chunks::{ChunkReader, ChunkedValue};
+use crate::cli::backup::error::{BackupError, Result};
+use crate::cli::backup::layers::LayerMerge;
+use crate::cli::backup::location::Location;
+use crate::cli::backup::manifest::{Manifest, SlotRange};
+use crate::cli::backup::parallel::run_jobs;
+use crate::cli::backup::progress::{Progress, print};
+use crate::cli::backup::record::{Entry, RDB_VERSION, Value};
+use crate::cli::backup::restore_marker::{MARKER_KEY, RestoreMarker};
+use crate::cli::backup::verify::verify;
+use crate::cli::client::unexpected_reply;
+use crate::cli::import::{KeySender, RdbPair};
+
+/// How often progress is recorded in the cluster.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
+/// Megabytes of large values that all ranges together send at a time, and the most that one value counts for: a longer
+/// one is sent in small parts.
+const LARGE_VALUE_MEGABYTES: usize = 32;
+const MAX_VALUE_MEGABYTES: u64 = 16;
+
+/// Restores the backup `wanted`. Without one, continues an unfinished restore, or else takes the latest backup.
+pub(super) async fn restore(
+    location: &Location,
+    wanted: Option<&str>,
+    (place, access): (&str, &Access),
+) -> Result<Manifest> {
+    let at_node = |error: std::io::Error| BackupError::Failed(format!("cannot use the node at {place}: {error}"));
+    let mut target = KeySender::connect(place, access).await.map_err(at_node)?;
+    let unfinished = RestoreMarker::read(&mut target).await.map_err(at_node)?;
+    let id = Manifest::choose(location, wanted.or(unfinished.as_ref().map(|marker| marker.backup.as_str()))).await?;
+    let manifest = Manifest::load(location, &id).await?;
+    check_target(&mut target, &manifest).await?;
+    verify(location, &manifest).await?;
+
+    // Verifying can take hours, so the connection and the check are renewed.
+    let mut target = KeySender::connect(place, access).await.map_err(at_node)?;
+    let earlier = check_target(&mut target, &manifest).await?;
+    if earlier.is_some() {
+        print(&format!("resuming the restore of backup {id}"));
+    }
+    let marker = RestoreMarker::claim(&mut target, (&id, manifest.ranges.len()), earlier).await?;
+    let shared = Arc::new(Restore {
+        location: location.clone(),
+        place: place.to_owned(),
+        access: access.clone(),
+        marker: Mutex::new(marker),
+        large_values: Semaphore::new(LARGE_VALUE_MEGABYTES),
+        progress: Progress::new("restoring", manifest.keys()),
+    });
+    let sent = shared.send_all(&manifest, &mut target).await;
+    shared.progress.clear();
+    sent.map_err(|error| match error {
+        BackupError::Refused(_) => error,
+        _ => BackupError::Failed(format!("{error}\nThe restore is incomplete. Run the command again to resume it.")),
+    })?;
+    Ok(manifest)
+}
+
+/// Checks that the cluster may receive the backup. Returns the marker if it has received a part of it.
+async fn check_target(target: &mut KeySender, manifest: &Manifest) -> Result<Option<RestoreMarker>> {
+    let refused = |why: String| Err(BackupError::Refused(why));
+    let OwnedFrame::BulkString(info) = target.call_with_retry(&[b"INFO", b"cluster"]).await? else {
+        return Err(unexpected_reply().into());
+    };
+    let info = String::from_utf8_lossy(&info);
+    let cluster = info.lines().find_map(|line| line.strip_prefix("cluster_id:")).ok_or_else(unexpected_reply)?;
+    let id = &manifest.id;
+    if cluster == manifest.cluster {
+        return refused(format!("backup {id} was taken from this very cluster; restore it into a new one"));
+    }
+    match RestoreMarker::read(target).await? {
+        Some(marker) if marker.backup == *id => return Ok(Some(marker)),
+        Some(RestoreMarker { backup, .. }) => {
+            return refused(format!(
+                "the cluster holds an unfinished restore of backup {}; resume that, or restore {id} into a new cluster",
+                plain(&backup)
+            ));
+        }
+        None => {}
+    }
+    for database in 0..DATABASES {
+        target.select(database.into());
+        if has_keys(target).await? {
+            return refused(format!("the cluster is not empty (database {database} has keys); restore into a new one"));
+        }
+    }
+    Ok(None)
+}
+
+/// Scans the selected database, because DBSIZE is approximate.
+async fn has_keys(target: &mut KeySender) -> Result<bool> {
+    let mut cursor = b"0".to_vec();
+    loop {
+        let reply = target.call_with_retry(&[b"SCAN", &cursor, b"COUNT", b"1000"]).await?;
+        let OwnedFrame::Array(reply) = reply else { return Err(unexpected_reply().into()) };
+        match reply.as_slice() {
+            [_, OwnedFrame::Array(keys)] if !keys.is_empty() => return Ok(true),
+            [OwnedFrame::BulkString(next), _] if next == b"0" => return Ok(false),
+            [OwnedFrame::BulkString(next), _] => cursor.clone_from(next),
+            _ => return Err(unexpected_reply().into()),
+        }
+    }
+}
+
+/// What the jobs of a restore share.
+struct Restore {
+    location: Location,
+    place: String,
+    access: Access,
+    marker: Mutex<RestoreMarker>,
+    large_values: Semaphore,
+    progress: Progress,
+}
+
+impl Restore {
+    /// Sends all ranges while it records their progress, and then removes the marker.
+    async fn send_all(self: &Arc<Self>, manifest: &Manifest, target: &mut KeySender) -> Result<()> {
+        let jobs = manifest.ranges.iter().cloned().enumerate().map(|(index, range)| {
+            let shared = Arc::clone(self);
+            async move || shared.send_range(index, range).await
+        });
+        let (marker, finished) = (|| self.marker.lock().clone(), Notify::new());
+        let send = async {
+            run_jobs(jobs, manifest.ranges.len().max(1)).await?;
+            finished.notify_one();
+            Ok(())
+        };
+        let record = async {
+            while timeout(CHECKPOINT_INTERVAL, finished.notified()).await.is_err() {
+                marker().save(target).await?;
+            }
+            marker().remove(target).await
+        };
+        tokio::try_join!(send, record).map(drop)
+    }
+
+    async fn send_range(&self, index: usize, range: SlotRange) -> Result<()> {
+        let mut merge = LayerMerge::open(&self.location, &range.layers, 0).await?;
+        let chunks = Arc::new(Mutex::new(ChunkReader::new(&self.location, range.packs)?));
+        let mut sender = KeySender::connect(&self.place, &self.access).await?;
+        let restored = self.marker.lock().positions[index].clone();
+        let (mut keys, mut bytes, mut last_checkpoint) = (0, 0, Instant::now());
+        while let Some(versions) = merge.next().await? {
+            let is_new = versions.position[..] > restored[..];
+            if let Some(entry) = versions.latest_entry() {
+                keys += 1;
+                // A backup of a half-restored cluster contains that cluster's marker.
+                if is_new && (entry.database, entry.key) != (0, MARKER_KEY) {
+                    bytes += self.send(&mut sender, entry, &chunks).await?;
+                }
+            }
+            if merge.peek().is_none() || last_checkpoint.elapsed() >= CHECKPOINT_INTERVAL {
+                sender.flush().await?;
+                if let Some(line) = sender.refused.lines.first() {
+                    return Err(BackupError::Failed(format!("the cluster refused the key {line}")));
+                }
+                if is_new {
+                    self.marker.lock().positions[index] = versions.position.to_vec();
+                }
+                self.progress.advance(std::mem::take(&mut keys), std::mem::take(&mut bytes));
+                last_checkpoint = Instant::now();
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends or queues a key, and returns the size of its value.
+    async fn send(&self, sender: &mut KeySender, entry: Entry<'_>, chunks: &Arc<Mutex<ChunkReader>>) -> Result<u64> {
+        let (key, expiry) = (entry.key.to_vec(), i64::try_from(entry.expiry).ok().filter(|expiry| *expiry > 0));
+        let (pair, _permit) = match entry.value {
+            Value::Inline(value) => (RdbPair::from_bytes(key, expiry, value.to_vec(), RDB_VERSION), None),
+            Value::Chunks(list) => {
+                let value = ChunkedValue::new(chunks, list);
+                let size = value.size();
+                let permit = self.large_values.acquire_many((size >> 20).min(MAX_VALUE_MEGABYTES) as u32).await.ok();
+                (RdbPair::from_source(key, expiry, (Arc::new(value), size), RDB_VERSION)?, permit)
+            }
+        };
+        let size = pair.size;
+        sender.select(entry.database);
+        sender.restore(pair, &mut |_| self.progress.advance(0, 0)).await?;
+        Ok(size)
+    }
+}

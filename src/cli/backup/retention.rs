@@ -1,0 +1,98 @@
+//! Deletes old backups, and then the objects that no backup needs.
+//!
+//! A running backup needs objects that no manifest names: its own, and those of a base that may be deleted meanwhile.
+//! So it writes a lease before it chooses its base, and removes the lease after it has written its manifest. No data
+//! object is deleted while a lease is live.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use annulus_env::os::{OsClock, OsDisk};
+use annulus_env::{Clock as _, Disk as _};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::time::sleep;
+
+use crate::cli::backup::error::{BackupError, Result};
+use crate::cli::backup::location::{DATA, LEASES, Location, MANIFESTS};
+use crate::cli::backup::manifest::{Manifest, is_id, writer_of};
+
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
+/// A lease that was not renewed for this long is that of a killed process. S3 allows clocks to differ by half of it.
+pub(super) const LEASE_MS: u64 = 30 * 60_000;
+const PARALLEL_DELETES: usize = 16;
+
+pub(super) async fn write_lease(location: &Location, id: &str) -> Result<()> {
+    location.put(LEASES, id, b"This backup is being written.\n".to_vec()).await
+}
+
+/// Keeps a lease live until the future is dropped.
+pub(super) async fn renew_lease(location: &Location, id: &str) -> Infallible {
+    loop {
+        sleep(RENEWAL_INTERVAL).await;
+        // If the lease expires and objects are deleted, the backup notices before it writes its manifest.
+        drop(write_lease(location, id).await);
+    }
+}
+
+/// Deletes the manifests of all but the `keep` latest backups of the cluster of `own`, which always stays. Returns their
+/// ids.
+pub(super) async fn expire(location: &Location, own: &Manifest, keep: usize) -> Result<Vec<String>> {
+    let mut ids = Vec::new();
+    for id in Manifest::list(location).await? {
+        match Manifest::load(location, &id).await {
+            Ok(manifest) if manifest.cluster == own.cluster && id != own.id => ids.push(id),
+            Ok(_) | Err(BackupError::Damaged { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    ids.truncate((ids.len() + 1).saturating_sub(keep));
+    // A later backup can have finished first.
+    ids.retain(|id| *id < own.id);
+    for id in &ids {
+        location.delete(MANIFESTS, id).await?;
+    }
+    Ok(ids)
+}
+
+/// The outcome of [`collect_garbage`].
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Collected {
+    /// This many bytes were freed.
+    Freed(u64),
+    /// Nothing was deleted, for this reason.
+    Postponed(String),
+}
+
+/// Deletes the data objects that no manifest names.
+pub(super) async fn collect_garbage(location: &Location) -> Result<Collected> {
+    collect_garbage_at(location, OsClock::new().wall_ms()).await
+}
+
+pub(super) async fn collect_garbage_at(location: &Location, now_ms: u64) -> Result<Collected> {
+    // Objects are listed first. Whoever wrote one either still has a lease below, or has finished by then.
+    let (mut unused, staging) = (location.list(DATA).await?, location.staging_files()?);
+    for lease in location.list(LEASES).await?.iter().filter(|lease| is_id(&lease.name)) {
+        if now_ms < lease.modified_ms + LEASE_MS {
+            let why = format!("backup {} is running, or was killed less than 30 minutes ago", lease.name);
+            return Ok(Collected::Postponed(why));
+        }
+        location.delete(LEASES, &lease.name).await?;
+    }
+    let mut needed = BTreeSet::new();
+    for id in Manifest::list(location).await? {
+        match Manifest::load(location, &id).await {
+            Ok(manifest) => needed.extend(manifest.objects().map(|(name, _)| name.to_owned())),
+            Err(error @ BackupError::Damaged { .. }) => return Ok(Collected::Postponed(error.to_string())),
+            Err(error) => return Err(error),
+        }
+    }
+    unused.retain(|object| writer_of(&object.name).is_some() && !needed.contains(&object.name));
+    let deletes = stream::iter(&unused).map(|object| location.delete(DATA, &object.name));
+    deletes.buffer_unordered(PARALLEL_DELETES).try_collect::<()>().await?;
+    for (_, file) in staging.iter().filter(|(object, _)| writer_of(object).is_some()) {
+        // It is gone if its backup has finished since.
+        drop(OsDisk.remove(file));
+    }
+    Ok(Collected::Freed(unused.iter().map(|object| object.bytes).sum()))
+}

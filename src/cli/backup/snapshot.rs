@@ -1,0 +1,246 @@
+//! The client side of the BACKUP command: opens a snapshot of a cluster, and reads it through any live node.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_base::types::plain;
+use redis_protocol::resp2::types::OwnedFrame;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::cli::Access;
+use crate::cli::backup::error::{BackupError, Result};
+use crate::cli::client::{ErrorReply, NodeClient, pairs, unexpected_reply};
+use crate::cli::import::encode_request;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a failing start, and a failing read, are retried.
+const START_RETRY_TIME: Duration = Duration::from_secs(20);
+const READ_RETRY_TIME: Duration = Duration::from_secs(120);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+const TRANSIENT_ERRORS: [&str; 5] = ["BUSY ", "LOADING ", "TIMEOUT ", "TRYAGAIN ", "UNAVAILABLE "];
+
+/// An open snapshot.
+pub(super) struct Snapshot {
+    token: String,
+    pub(super) time_ms: u64,
+    /// An estimate.
+    pub(super) keys: u64,
+    pub(super) cluster: String,
+    /// The nodes that serve it. The one that the user named is first.
+    nodes: Vec<String>,
+    access: Access,
+}
+
+/// A key with some bytes of its value. An offset of 0 discards the earlier pieces of the same key.
+#[derive(Clone, Debug)]
+pub(super) struct Piece {
+    pub(super) position: Vec<u8>,
+    pub(super) database: u64,
+    pub(super) key: Vec<u8>,
+    /// In milliseconds since the Unix epoch, or 0.
+    pub(super) expiry: u64,
+    pub(super) offset: u64,
+    pub(super) is_last: bool,
+    pub(super) bytes: Vec<u8>,
+}
+
+impl Snapshot {
+    /// Takes a snapshot of the cluster of the node at `place`. A request that was sent is awaited in spite of
+    /// `interrupt`, because only its reply allows the snapshot to be released.
+    pub(super) async fn start(place: &str, access: &Access, interrupt: &CancellationToken) -> Result<Arc<Snapshot>> {
+        let failed = |why: &str| BackupError::Failed(format!("cannot start a snapshot at {place}: {}", plain(why)));
+        let mut client = connect(place, access).await.map_err(|error| failed(&error.to_string()))?;
+        let begun = Instant::now();
+        let reply = loop {
+            match call(&mut client, &[b"BACKUP", b"START"]).await.map_err(|error| failed(&error.to_string()))? {
+                OwnedFrame::Error(why) if is_transient(&why) && begun.elapsed() < START_RETRY_TIME => {
+                    interrupt.run_until_cancelled(sleep(RETRY_DELAY)).await.ok_or(BackupError::Interrupted)?;
+                }
+                OwnedFrame::Error(why) if why.starts_with("ERR unknown command") => {
+                    return Err(failed("the server has no BACKUP command; it needs Annulus 0.2.0 or later"));
+                }
+                OwnedFrame::Error(why) => return Err(failed(&ErrorReply::parse(&why).to_string())),
+                reply => break pairs(reply),
+            }
+        };
+        let parse = || {
+            let others = reply["nodes"].as_array()?.iter().filter_map(|node| node.as_str());
+            Some(Snapshot {
+                token: reply["token"].as_str()?.to_owned(),
+                time_ms: reply["time"].as_u64()?,
+                keys: reply["keys"].as_u64()?,
+                cluster: reply["cluster"].as_str()?.to_owned(),
+                nodes: std::iter::once(place).chain(others.filter(|node| *node != place)).map(str::to_owned).collect(),
+                access: access.clone(),
+            })
+        };
+        parse().map(Arc::new).ok_or_else(|| failed(&unexpected_reply().to_string()))
+    }
+
+    /// Releases the snapshot. If no node answers, it expires by itself.
+    pub(super) async fn end(&self) {
+        for node in &self.nodes {
+            let end = async {
+                call(&mut connect(node, &self.access).await?, &[b"BACKUP", b"END", self.token.as_bytes()]).await
+            };
+            if matches!(timeout(CONNECT_TIMEOUT, end).await, Ok(Ok(OwnedFrame::SimpleString(_)))) {
+                return;
+            }
+        }
+    }
+
+    /// Starts reading the keys from the first to the last of these slots.
+    pub(super) fn read(&self, slots: (u16, u16)) -> SnapshotReader<'_> {
+        let (cursor, order) = (Some(Vec::new()), PieceOrder::default());
+        SnapshotReader { snapshot: self, slots, node: 0, client: None, cursor, order }
+    }
+}
+
+/// Reads a range of slots.
+pub(super) struct SnapshotReader<'a> {
+    snapshot: &'a Snapshot,
+    slots: (u16, u16),
+    /// The index of the node in use.
+    node: usize,
+    client: Option<NodeClient>,
+    /// `None` once the range is finished.
+    cursor: Option<Vec<u8>>,
+    order: PieceOrder,
+}
+
+impl SnapshotReader<'_> {
+    /// Returns the next pieces, which may be none, or `None` at the end.
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<Piece>>> {
+        let Some(cursor) = self.cursor.take() else { return Ok(None) };
+        let (cursor, pieces) = parse_page(self.read_with_retry(&cursor).await?).ok_or_else(unexpected_reply)?;
+        self.cursor = Some(cursor).filter(|cursor| !cursor.is_empty());
+        let is_ordered = pieces.iter().all(|piece| self.order.accept(piece));
+        if !is_ordered || (self.cursor.is_none() && self.order.next_offset.is_some()) {
+            return Err(BackupError::Failed("the cluster sent a key out of order or incompletely".to_owned()));
+        }
+        Ok(Some(pieces))
+    }
+
+    async fn read_with_retry(&mut self, cursor: &[u8]) -> Result<OwnedFrame> {
+        let Snapshot { token, nodes, access, .. } = self.snapshot;
+        let [first, last] = [self.slots.0, self.slots.1].map(|slot| slot.to_string());
+        let words = [b"BACKUP", &b"READ"[..], token.as_bytes(), first.as_bytes(), last.as_bytes(), cursor];
+        let begun = Instant::now();
+        loop {
+            let node = &nodes[self.node];
+            let attempt = async {
+                let mut client = match self.client.take() {
+                    Some(client) => client,
+                    None => connect(node, access).await?,
+                };
+                call(&mut client, &words).await.map(|reply| (reply, client))
+            };
+            let (why, may_retry) = match attempt.await {
+                Ok((OwnedFrame::Error(why), _)) => (plain(&why).into_owned(), is_transient(&why)),
+                Ok((reply, client)) => {
+                    self.client = Some(client);
+                    return Ok(reply);
+                }
+                Err(error) => (error.to_string(), true),
+            };
+            if !may_retry || begun.elapsed() >= READ_RETRY_TIME {
+                return Err(BackupError::Failed(format!("cannot read the snapshot at {node}: {why}")));
+            }
+            self.node = (self.node + 1) % nodes.len();
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Checks that keys ascend and that their pieces leave no gap. A backup of anything else would be silently wrong.
+#[derive(Default)]
+struct PieceOrder {
+    position: Vec<u8>,
+    /// Where the unfinished value continues.
+    next_offset: Option<u64>,
+}
+
+impl PieceOrder {
+    fn accept(&mut self, piece: &Piece) -> bool {
+        let is_next = match self.next_offset {
+            Some(offset) => piece.position == self.position && (piece.offset == offset || piece.offset == 0),
+            None => piece.position > self.position && piece.offset == 0,
+        };
+        self.position.clone_from(&piece.position);
+        self.next_offset = (!piece.is_last).then(|| piece.offset + piece.bytes.len() as u64);
+        is_next
+    }
+}
+
+fn parse_page(reply: OwnedFrame) -> Option<(Vec<u8>, Vec<Piece>)> {
+    let [cursor, OwnedFrame::Array(items)] = array(reply)? else { return None };
+    let parse_piece = |item| {
+        let [position, database, key, expiry, offset, is_last, value] = array(item)?;
+        Some(Piece {
+            position: bytes(position)?,
+            database: number(&database)?,
+            key: bytes(key)?,
+            expiry: number(&expiry)?,
+            offset: number(&offset)?,
+            is_last: number(&is_last)? != 0,
+            bytes: bytes(value)?,
+        })
+    };
+    Some((bytes(cursor)?, items.into_iter().map(parse_piece).collect::<Option<_>>()?))
+}
+
+fn array<const N: usize>(frame: OwnedFrame) -> Option<[OwnedFrame; N]> {
+    if let OwnedFrame::Array(items) = frame { items.try_into().ok() } else { None }
+}
+
+fn bytes(frame: OwnedFrame) -> Option<Vec<u8>> {
+    if let OwnedFrame::BulkString(bytes) = frame { Some(bytes) } else { None }
+}
+
+fn number(frame: &OwnedFrame) -> Option<u64> {
+    if let OwnedFrame::Integer(number) = frame { u64::try_from(*number).ok() } else { None }
+}
+
+fn is_transient(error: &str) -> bool {
+    TRANSIENT_ERRORS.iter().any(|code| error.starts_with(code))
+}
+
+async fn connect(place: &str, access: &Access) -> io::Result<NodeClient> {
+    timeout(CONNECT_TIMEOUT, NodeClient::connect_with(place, access)).await.map_err(|_| timed_out())?
+}
+
+async fn call(client: &mut NodeClient, words: &[&[u8]]) -> io::Result<OwnedFrame> {
+    let replies = timeout(REPLY_TIMEOUT, client.pipeline(&encode_request(words), 1)).await.map_err(|_| timed_out())?;
+    replies?.pop().ok_or_else(unexpected_reply)
+}
+
+fn timed_out() -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, "the node is not responding")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Piece, PieceOrder};
+
+    /// Whether pieces of two bytes each, given as position, offset and whether it is the last, are all accepted.
+    fn are_accepted(pieces: &[(u8, u64, bool)]) -> bool {
+        let mut order = PieceOrder::default();
+        pieces.iter().all(|&(position, offset, is_last)| {
+            let (position, bytes) = (vec![position], vec![0; 2]);
+            order.accept(&Piece { position, database: 0, key: Vec::new(), expiry: 0, offset, is_last, bytes })
+        })
+    }
+
+    #[test]
+    fn gaps_repeats_and_unfinished_values_are_rejected() {
+        assert!(are_accepted(&[(1, 0, true), (2, 0, false), (2, 2, false), (2, 0, false), (2, 2, true), (3, 0, true)]));
+        assert!(!are_accepted(&[(1, 0, false), (1, 3, true)]));
+        assert!(!are_accepted(&[(1, 0, true), (1, 0, true)]));
+        assert!(!are_accepted(&[(2, 0, true), (1, 0, true)]));
+        assert!(!are_accepted(&[(1, 0, false), (2, 0, true)]));
+        assert!(!are_accepted(&[(1, 2, true)]));
+    }
+}
