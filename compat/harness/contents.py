@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from harness.report import expect
-from harness.resp import Connection
+from harness.resp import Connection, encode
 
 DATABASES = ("0", "1", "2")
 PAGE = 100
@@ -81,8 +81,16 @@ def holding(connection: Connection, databases: tuple[str, ...] = DATABASES) -> d
     found = {}
     for database in databases:
         connection.call("SELECT", database)
-        for key in plain(connection.call("KEYS", "*")):
-            found[database, key] = (value_of(connection, key), connection.call("PEXPIRETIME", key))
+        keys = plain(connection.call("KEYS", "*"))
+        # Strings are most of the keys, and MGET gives a nil for the others.
+        for page in (keys[start : start + PAGE] for start in range(0, len(keys), PAGE)):
+            strings = plain(connection.call("MGET", *page))
+            connection.send(b"".join(encode((b"PEXPIRETIME", key)) for key in page))
+            expiries = [connection.read()[1] for _ in page]
+            # The commands of a pipeline share one timeout, which a busy machine can exceed.
+            expiries = [connection.call("PEXPIRETIME", key) if reply[0] == "-" else reply for key, reply in zip(page, expiries, strict=True)]
+            for key, string, expiry in zip(page, strings, expiries, strict=True):
+                found[database, key] = (value_of(connection, key) if string is None else string, expiry)
     connection.call("SELECT", 0)
     return found
 

@@ -38,6 +38,8 @@ pub(super) async fn create(
 ) -> Result<Manifest> {
     let id = new_id(snapshot.time_ms, OsRandom.next_u64() as u32);
     let destination = Destination::new(location.clone(), id.clone());
+    // Not interruptible: the write could otherwise complete after the lease has been deleted.
+    write_lease(location, &id).await?;
     let progress = Progress::new("backing up", snapshot.keys);
     let written = tokio::select! {
         written = write_objects(snapshot, &destination, options, &progress) => written,
@@ -60,7 +62,7 @@ pub(super) async fn create(
     stored
 }
 
-/// Writes everything but the manifest.
+/// Writes the data objects, and returns the manifest that names them.
 async fn write_objects(
     snapshot: &Arc<Snapshot>,
     destination: &Arc<Destination>,
@@ -68,7 +70,6 @@ async fn write_objects(
     progress: &Progress,
 ) -> Result<Manifest> {
     let Destination { location, id, .. } = &**destination;
-    write_lease(location, id).await?;
     let previous = if options.is_full { None } else { latest_of(location, &snapshot.cluster, progress).await? };
     let jobs = bases(location, previous.as_ref(), progress).await?.into_iter().map(|base| {
         let (snapshot, destination, progress) = (Arc::clone(snapshot), Arc::clone(destination), progress.clone());

@@ -183,7 +183,7 @@ fn open_s3(place: &str) -> Result<Arc<dyn ObjectStore>> {
         builder = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "3m");
     }
     // This fails only if a provider is installed already.
-    drop(rustls::crypto::ring::default_provider().install_default());
+    drop(annulus_env::tls::provider().install_default());
     Ok(Arc::new(PrefixStore::new(builder.build().map_err(|error| invalid(&error))?, prefix)))
 }
 
