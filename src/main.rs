@@ -48,8 +48,9 @@ fn main() -> ExitCode {
         Some(("recover", flags)) => recover(flags),
         Some(("completions", flags)) => annulus::cli::print_completions(command(), flags),
         Some(("man", flags)) => annulus::cli::write_man_pages(command(), flags).unwrap_or_else(|error| fail(&error)),
+        Some((name, flags)) => annulus::cli::run_backup_command(name, flags),
         // Without a subcommand, clap has already printed the help.
-        _ => ExitCode::from(2),
+        None => ExitCode::from(2),
     }
 }
 
@@ -112,6 +113,7 @@ fn command() -> Command {
             snapshot,
         ])
         .subcommands(annulus::cli::reference_commands())
+        .subcommands(annulus::cli::backup_commands())
 }
 
 fn local_command() -> Command {
@@ -304,7 +306,8 @@ fn import(flags: &ArgMatches) -> ExitCode {
     let imported = Access::from_flags(flags).and_then(|access| {
         let dump = flags.get_one::<PathBuf>("dump").expect("the argument is required").clone();
         let place = flags.get_one::<String>("at").expect("the flag has a default").clone();
-        Import { dump, place, password: access.password }.run(&mut |line| print_output(&format!("{line}\n")))
+        Import { dump, place, password: String::new() }
+            .run_with(&access, &mut |line| print_output(&format!("{line}\n")))
     });
     match imported {
         Ok(imported) => {

@@ -63,7 +63,7 @@ enum ErrorCode {
 }
 
 impl ErrorReply {
-    fn parse(reply: &str) -> ErrorReply {
+    pub(crate) fn parse(reply: &str) -> ErrorReply {
         let code = match reply.split(' ').next() {
             Some("NOAUTH" | "WRONGPASS") => ErrorCode::Password,
             Some("UNAVAILABLE") => ErrorCode::Unavailable,
@@ -103,11 +103,6 @@ impl fmt::Display for ErrorReply {
 impl std::error::Error for ErrorReply {}
 
 impl NodeClient {
-    /// Connects to a node at `HOST:PORT`, and authenticates if a password is given.
-    pub(crate) async fn connect(address: &str, password: &str) -> io::Result<NodeClient> {
-        NodeClient::connect_with(address, &Access::with_password(password)).await
-    }
-
     /// Connects to a node at `HOST:PORT`, and authenticates if `access` has a user or a password.
     pub(crate) async fn connect_with(address: &str, access: &Access) -> io::Result<NodeClient> {
         let connector = access.tls.as_ref().map(|options| Connector::load(&OsDisk, options));

@@ -1,6 +1,7 @@
-//! The subcommands of the `annulus` binary: local, status, leave, import, scaler, check, salvage, snapshot and recover.
+//! The subcommands of the `annulus` binary, apart from `serve`.
 
 mod access;
+mod backup;
 mod client;
 mod import;
 mod leave;
@@ -12,6 +13,7 @@ mod scaler;
 pub(crate) mod status;
 
 pub use access::access_flags;
+pub use backup::{backup_commands, run_backup_command};
 pub use client::Access;
 pub use import::{Import, Imported};
 pub use leave::Decommission;

@@ -27,7 +27,7 @@ pub use cpu::cores;
 pub use disk::OsDisk;
 pub use memory_limit::{MemoryLimit, memory_limit};
 pub use net::OsNet;
-pub use permissions::others_can_read;
+pub use permissions::{is_special_file, keep_new_files_private, others_can_read};
 pub use pool::OsPool;
 pub use process::{Usage, raise_open_files, refuse_huge_pages, system_name, usage};
 pub use random::OsRandom;

@@ -217,7 +217,7 @@ fn verify_footer(payload: &[u8]) -> Option<(&[u8], u16)> {
 }
 
 /// Reads a string. A compressed one may not expand beyond `limit`.
-pub(super) fn read_string<'a>(reader: &mut Reader<'a>, limit: usize) -> Result<Cow<'a, [u8]>, PayloadError> {
+pub(crate) fn read_string<'a>(reader: &mut Reader<'a>, limit: usize) -> Result<Cow<'a, [u8]>, PayloadError> {
     match read_string_header(reader).ok_or(PayloadError::Format)? {
         StringHeader::Length(bytes) => {
             let bytes = usize::try_from(bytes).map_err(|_| PayloadError::Format)?;
@@ -261,7 +261,7 @@ fn read_string_header(reader: &mut Reader<'_>) -> Option<StringHeader> {
 }
 
 /// Reads a length.
-pub(super) fn read_len(reader: &mut Reader<'_>) -> Result<u64, PayloadError> {
+pub(crate) fn read_len(reader: &mut Reader<'_>) -> Result<u64, PayloadError> {
     let first = reader.u8().map_err(|_| PayloadError::Format)?;
     read_len_after(first, reader).ok_or(PayloadError::Format)
 }
