@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use annulus_base::types::{SHARDED_DATABASES, plain};
 use clap::builder::NonEmptyStringValueParser;
@@ -59,9 +60,13 @@ pub fn backup_commands() -> [Command; 5] {
     let verify = Command::new("verify")
         .about("Read a whole backup and verify its checksums")
         .args([location("from"), chosen.clone()]);
-    let restore = Command::new("restore")
-        .about("Fill a new, empty cluster from a backup; run it again to resume")
-        .args([location("from"), at.clone(), chosen]);
+    let restore =
+        Command::new("restore").about("Fill a new, empty cluster from a backup; run it again to resume").args([
+            location("from"),
+            at.clone(),
+            chosen,
+            switch("skip-refused", "List the keys that the cluster refuses and go on, instead of stopping"),
+        ]);
     let export =
         Command::new("export").about("Write a running cluster's data as an RDB file for Redis or Valkey").args([
             Arg::new("dump")
@@ -136,8 +141,17 @@ async fn with_snapshot<T>(
     let mut signals = StopSignals::new(HangupAction::Ignore)?;
     let work = async {
         let snapshot = Snapshot::start(text(flags, "at"), &access, &interrupt).await?;
-        let result = job(&snapshot, &interrupt).await;
+        let result = tokio::select! {
+            result = job(&snapshot, &interrupt) => result,
+            never = snapshot.keep_open() => match never {},
+        };
         snapshot.end().await;
+        if let (Ok(_), keys @ 1..) = (&result, snapshot.keys_with_siblings.load(Ordering::Relaxed)) {
+            warn(&format!(
+                "{} had concurrent values (siblings); only the one that GET returns was kept",
+                counted(keys, "key")
+            ));
+        }
         result
     };
     let stop = async {
@@ -232,7 +246,8 @@ async fn run_verify(flags: &ArgMatches) -> Result<()> {
 
 async fn run_restore(flags: &ArgMatches) -> Result<()> {
     let (begun, location) = (Instant::now(), Location::open(text(flags, "from"))?);
-    let manifest = restore(&location, optional(flags, "backup"), (text(flags, "at"), &access(flags)?)).await?;
+    let target = (text(flags, "at"), &access(flags)?);
+    let manifest = restore(&location, optional(flags, "backup"), target, flags.get_flag("skip-refused")).await?;
     print(&format!("{}; took {:.1} s", summary(&manifest, "restored"), begun.elapsed().as_secs_f64()));
     Ok(())
 }

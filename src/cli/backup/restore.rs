@@ -3,6 +3,7 @@
 //! Sending a key replaces it, so a resumed restore can safely repeat the keys after the last recorded position.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{DATABASES, plain};
@@ -18,7 +19,7 @@ use crate::cli::backup::layers::LayerMerge;
 use crate::cli::backup::location::Location;
 use crate::cli::backup::manifest::{Manifest, SlotRange};
 use crate::cli::backup::parallel::run_jobs;
-use crate::cli::backup::progress::{Progress, print};
+use crate::cli::backup::progress::{Progress, counted, print};
 use crate::cli::backup::record::{Entry, RDB_VERSION, Value};
 use crate::cli::backup::restore_marker::{MARKER_KEY, RestoreMarker};
 use crate::cli::backup::verify::verify;
@@ -37,12 +38,17 @@ pub(super) async fn restore(
     location: &Location,
     wanted: Option<&str>,
     (place, access): (&str, &Access),
+    skips_refused: bool,
 ) -> Result<Manifest> {
     let at_node = |error: std::io::Error| BackupError::Failed(format!("cannot use the node at {place}: {error}"));
     let mut target = KeySender::connect(place, access).await.map_err(at_node)?;
     let unfinished = RestoreMarker::read(&mut target).await.map_err(at_node)?;
-    let id = Manifest::choose(location, wanted.or(unfinished.as_ref().map(|marker| marker.backup.as_str()))).await?;
+    let wanted = wanted.or(unfinished.as_ref().map(|marker| marker.backup.as_str()));
+    let id = Manifest::choose(location, wanted).await?;
     let manifest = Manifest::load(location, &id).await?;
+    if wanted.is_none() {
+        check_one_cluster(location, &manifest).await?;
+    }
     check_target(&mut target, &manifest).await?;
     verify(location, &manifest).await?;
 
@@ -57,6 +63,7 @@ pub(super) async fn restore(
         location: location.clone(),
         place: place.to_owned(),
         access: access.clone(),
+        skipped: skips_refused.then(AtomicU64::default),
         marker: Mutex::new(marker),
         large_values: Semaphore::new(LARGE_VALUE_MEGABYTES),
         progress: Progress::new("restoring", manifest.keys()),
@@ -67,7 +74,29 @@ pub(super) async fn restore(
         BackupError::Refused(_) => error,
         _ => BackupError::Failed(format!("{error}\nThe restore is incomplete. Run the command again to resume it.")),
     })?;
-    Ok(manifest)
+    match shared.skipped.as_ref().map(|skipped| skipped.load(Ordering::Relaxed)) {
+        Some(keys @ 1..) => {
+            Err(BackupError::Failed(format!("backup {id} is restored except for {}", counted(keys, "key"))))
+        }
+        _ => Ok(manifest),
+    }
+}
+
+/// Refuses to choose among the backups of several clusters, where the latest one might be that of a test cluster.
+async fn check_one_cluster(location: &Location, latest: &Manifest) -> Result<()> {
+    for id in Manifest::list(location).await? {
+        match Manifest::load(location, &id).await {
+            Ok(other) if other.cluster != latest.cluster => {
+                let why = format!(
+                    "{location} has backups of several clusters; choose one with --backup (see `annulus backups`)"
+                );
+                return Err(BackupError::Refused(why));
+            }
+            Ok(_) | Err(BackupError::Damaged { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 /// Checks that the cluster may receive the backup. Returns the marker if it has received a part of it.
@@ -80,7 +109,7 @@ async fn check_target(target: &mut KeySender, manifest: &Manifest) -> Result<Opt
     let cluster = info.lines().find_map(|line| line.strip_prefix("cluster_id:")).ok_or_else(unexpected_reply)?;
     let id = &manifest.id;
     if cluster == manifest.cluster {
-        return refused(format!("backup {id} was taken from this very cluster; restore it into a new one"));
+        return refused(format!("backup {id} was taken from this cluster; restore it into a new one"));
     }
     match RestoreMarker::read(target).await? {
         Some(marker) if marker.backup == *id => return Ok(Some(marker)),
@@ -121,6 +150,8 @@ struct Restore {
     location: Location,
     place: String,
     access: Access,
+    /// The number of refused keys, if they are skipped.
+    skipped: Option<AtomicU64>,
     marker: Mutex<RestoreMarker>,
     large_values: Semaphore,
     progress: Progress,
@@ -165,8 +196,11 @@ impl Restore {
             }
             if merge.peek().is_none() || last_checkpoint.elapsed() >= CHECKPOINT_INTERVAL {
                 sender.flush().await?;
-                if let Some(line) = sender.refused.lines.first() {
-                    return Err(BackupError::Failed(format!("the cluster refused the key {line}")));
+                for line in sender.refused.lines.drain(..) {
+                    let text = format!("the cluster refused the key {line}");
+                    let Some(skipped) = &self.skipped else { return Err(BackupError::Failed(text)) };
+                    skipped.fetch_add(1, Ordering::Relaxed);
+                    self.progress.warn(&text);
                 }
                 if is_new {
                     self.marker.lock().positions[index] = versions.position.to_vec();

@@ -74,7 +74,9 @@ impl RestoreMarker {
         let why = match RestoreMarker::read(target).await? {
             Some(found) if found.run == self.run => return Ok(()),
             Some(_) => "another `annulus restore` is writing to this cluster, so this one has stopped",
-            None => "the cluster was flushed or changed during the restore; empty it and start again",
+            None => {
+                "another `annulus restore` has finished meanwhile, or the cluster was flushed; this one has stopped"
+            }
         };
         Err(BackupError::Refused(why.to_owned()))
     }

@@ -72,6 +72,11 @@ pub(super) async fn collect_garbage(location: &Location) -> Result<Collected> {
 pub(super) async fn collect_garbage_at(location: &Location, now_ms: u64) -> Result<Collected> {
     // Objects are listed first. Whoever wrote one either still has a lease below, or has finished by then.
     let (mut unused, staging) = (location.list(DATA).await?, location.staging_files()?);
+    // A backup that starts after the leases are checked may build on one of these, even if that is deleted next.
+    let mut needed = BTreeSet::new();
+    if let Some(postponed) = add_needed(location, &mut needed).await? {
+        return Ok(postponed);
+    }
     for lease in location.list(LEASES).await?.iter().filter(|lease| is_id(&lease.name)) {
         if now_ms < lease.modified_ms + LEASE_MS {
             let why = format!("backup {} is running, or was killed less than 30 minutes ago", lease.name);
@@ -79,13 +84,8 @@ pub(super) async fn collect_garbage_at(location: &Location, now_ms: u64) -> Resu
         }
         location.delete(LEASES, &lease.name).await?;
     }
-    let mut needed = BTreeSet::new();
-    for id in Manifest::list(location).await? {
-        match Manifest::load(location, &id).await {
-            Ok(manifest) => needed.extend(manifest.objects().map(|(name, _)| name.to_owned())),
-            Err(error @ BackupError::Damaged { .. }) => return Ok(Collected::Postponed(error.to_string())),
-            Err(error) => return Err(error),
-        }
+    if let Some(postponed) = add_needed(location, &mut needed).await? {
+        return Ok(postponed);
     }
     unused.retain(|object| writer_of(&object.name).is_some() && !needed.contains(&object.name));
     let deletes = stream::iter(&unused).map(|object| location.delete(DATA, &object.name));
@@ -95,4 +95,16 @@ pub(super) async fn collect_garbage_at(location: &Location, now_ms: u64) -> Resu
         drop(OsDisk.remove(file));
     }
     Ok(Collected::Freed(unused.iter().map(|object| object.bytes).sum()))
+}
+
+/// Adds the objects that the manifests name. Returns why nothing may be deleted if one is unreadable.
+async fn add_needed(location: &Location, needed: &mut BTreeSet<String>) -> Result<Option<Collected>> {
+    for id in Manifest::list(location).await? {
+        match Manifest::load(location, &id).await {
+            Ok(manifest) => needed.extend(manifest.objects().map(|(name, _)| name.to_owned())),
+            Err(error @ BackupError::Damaged { .. }) => return Ok(Some(Collected::Postponed(error.to_string()))),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
 }

@@ -1,7 +1,9 @@
 //! The client side of the BACKUP command: opens a snapshot of a cluster, and reads it through any live node.
 
+use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::plain;
@@ -20,6 +22,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const START_RETRY_TIME: Duration = Duration::from_secs(20);
 const READ_RETRY_TIME: Duration = Duration::from_secs(120);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+const KEEP_INTERVAL: Duration = Duration::from_secs(60);
 const TRANSIENT_ERRORS: [&str; 5] = ["BUSY ", "LOADING ", "TIMEOUT ", "TRYAGAIN ", "UNAVAILABLE "];
 
 /// An open snapshot.
@@ -31,7 +34,11 @@ pub(super) struct Snapshot {
     pub(super) cluster: String,
     /// The nodes that serve it. The one that the user named is first.
     nodes: Vec<String>,
+    /// The index of the node that answered last.
+    live_node: AtomicUsize,
     access: Access,
+    /// The keys read so far that have further concurrent values.
+    pub(super) keys_with_siblings: AtomicU64,
 }
 
 /// A key with some bytes of its value. An offset of 0 discards the earlier pieces of the same key.
@@ -74,7 +81,9 @@ impl Snapshot {
                 keys: reply["keys"].as_u64()?,
                 cluster: reply["cluster"].as_str()?.to_owned(),
                 nodes: std::iter::once(place).chain(others.filter(|node| *node != place)).map(str::to_owned).collect(),
+                live_node: AtomicUsize::new(0),
                 access: access.clone(),
+                keys_with_siblings: AtomicU64::new(0),
             })
         };
         parse().map(Arc::new).ok_or_else(|| failed(&unexpected_reply().to_string()))
@@ -92,10 +101,26 @@ impl Snapshot {
         }
     }
 
+    /// Keeps the snapshot from expiring until the future is dropped, even while the jobs are busy with the location.
+    pub(super) async fn keep_open(&self) -> Infallible {
+        loop {
+            sleep(KEEP_INTERVAL).await;
+            // Errors are reported by the jobs' own reads.
+            drop(self.read((0, 0)).read_with_retry(&[]).await);
+        }
+    }
+
     /// Starts reading the keys from the first to the last of these slots.
     pub(super) fn read(&self, slots: (u16, u16)) -> SnapshotReader<'_> {
         let (cursor, order) = (Some(Vec::new()), PieceOrder::default());
-        SnapshotReader { snapshot: self, slots, node: 0, client: None, cursor, order }
+        SnapshotReader {
+            snapshot: self,
+            slots,
+            node: self.live_node.load(Ordering::Relaxed),
+            client: None,
+            cursor,
+            order,
+        }
     }
 }
 
@@ -115,7 +140,9 @@ impl SnapshotReader<'_> {
     /// Returns the next pieces, which may be none, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Piece>>> {
         let Some(cursor) = self.cursor.take() else { return Ok(None) };
-        let (cursor, pieces) = parse_page(self.read_with_retry(&cursor).await?).ok_or_else(unexpected_reply)?;
+        let (cursor, pieces, siblings) =
+            parse_page(self.read_with_retry(&cursor).await?).ok_or_else(unexpected_reply)?;
+        self.snapshot.keys_with_siblings.fetch_add(siblings, Ordering::Relaxed);
         self.cursor = Some(cursor).filter(|cursor| !cursor.is_empty());
         let is_ordered = pieces.iter().all(|piece| self.order.accept(piece));
         if !is_ordered || (self.cursor.is_none() && self.order.next_offset.is_some()) {
@@ -128,7 +155,7 @@ impl SnapshotReader<'_> {
         let Snapshot { token, nodes, access, .. } = self.snapshot;
         let [first, last] = [self.slots.0, self.slots.1].map(|slot| slot.to_string());
         let words = [b"BACKUP", &b"READ"[..], token.as_bytes(), first.as_bytes(), last.as_bytes(), cursor];
-        let begun = Instant::now();
+        let (begun, mut denials) = (Instant::now(), 0);
         loop {
             let node = &nodes[self.node];
             let attempt = async {
@@ -139,9 +166,15 @@ impl SnapshotReader<'_> {
                 call(&mut client, &words).await.map(|reply| (reply, client))
             };
             let (why, may_retry) = match attempt.await {
+                // This node may have been wiped, or its address may now belong to another cluster.
+                Ok((OwnedFrame::Error(why), _)) if why.starts_with("NOBACKUP ") => {
+                    denials += 1;
+                    (plain(&why).into_owned(), denials < nodes.len())
+                }
                 Ok((OwnedFrame::Error(why), _)) => (plain(&why).into_owned(), is_transient(&why)),
                 Ok((reply, client)) => {
                     self.client = Some(client);
+                    self.snapshot.live_node.store(self.node, Ordering::Relaxed);
                     return Ok(reply);
                 }
                 Err(error) => (error.to_string(), true),
@@ -175,8 +208,8 @@ impl PieceOrder {
     }
 }
 
-fn parse_page(reply: OwnedFrame) -> Option<(Vec<u8>, Vec<Piece>)> {
-    let [cursor, OwnedFrame::Array(items)] = array(reply)? else { return None };
+fn parse_page(reply: OwnedFrame) -> Option<(Vec<u8>, Vec<Piece>, u64)> {
+    let [cursor, OwnedFrame::Array(items), siblings] = array(reply)? else { return None };
     let parse_piece = |item| {
         let [position, database, key, expiry, offset, is_last, value] = array(item)?;
         Some(Piece {
@@ -189,7 +222,7 @@ fn parse_page(reply: OwnedFrame) -> Option<(Vec<u8>, Vec<Piece>)> {
             bytes: bytes(value)?,
         })
     };
-    Some((bytes(cursor)?, items.into_iter().map(parse_piece).collect::<Option<_>>()?))
+    Some((bytes(cursor)?, items.into_iter().map(parse_piece).collect::<Option<_>>()?, number(&siblings)?))
 }
 
 fn array<const N: usize>(frame: OwnedFrame) -> Option<[OwnedFrame; N]> {
