@@ -116,7 +116,7 @@ impl PemFile {
     /// Pairs this certificate chain with `key`, if they match and the first certificate is valid now.
     pub(super) fn with_key(&self, key: &PemFile) -> Result<Arc<CertifiedKey>, FileError> {
         let (chain, summaries): (Vec<_>, Vec<_>) = self.certificates()?.into_iter().unzip();
-        let Summary { subject, not_before, not_after, is_version_3 } = &summaries[0];
+        let Summary { subject, not_before, not_after, is_version_3, .. } = &summaries[0];
         let now = UnixTime::now().as_secs() as i64;
         if now > *not_after {
             return Err(self.error(format!("the certificate \"{subject}\" expired on {}", format_time(*not_after))));
