@@ -377,7 +377,7 @@ fn an_export_discards_a_restarted_value_and_appears_only_when_complete() {
         let mut writer = RdbWriter::create(&path, None).unwrap();
         pieces.iter().for_each(|piece| writer.push(piece, 0).unwrap());
         assert!(OsDisk.open(&path, OpenMode::Read).is_err());
-        drop(is_finished.then(move || writer.finish().unwrap()));
+        is_finished.then(move || writer.finish().unwrap());
         assert_eq!(OsDisk.list(directory.path()).unwrap().len(), usize::from(is_finished));
     }
     assert_export(&path, b"REDIS0010\xfe\x02\xfc\x07\0\0\0\0\0\0\0\0\x01k\x02hi\xff");
