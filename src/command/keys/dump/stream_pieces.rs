@@ -39,6 +39,9 @@ impl Default for Position {
     }
 }
 
+/// Consumers, each with the ranks of its pending entries.
+type Consumers = Vec<(ConsumerRow, Range<usize>)>;
+
 struct Encoder<'a> {
     view: &'a StreamView<'a>,
     totals: StreamTotals,
@@ -48,7 +51,7 @@ struct Encoder<'a> {
     trimmed: usize,
     groups: Vec<GroupRow>,
     /// The consumers of the group with this index.
-    consumers: Option<(usize, Vec<(ConsumerRow, Range<usize>)>)>,
+    consumers: Option<(usize, Consumers)>,
 }
 
 pub(super) fn encode(header: &[u8], position: &[u8], chunks: &mut ViewChunks<'_>) -> Result<Piece, MissingChunk> {
