@@ -232,7 +232,7 @@ fn member_without_the_secret_reports_why_it_is_isolated() {
     wait_until("that it is logged", || nodes[0].log().contains(expected));
     let status = annulus(&["status", "--at", &format!("127.0.0.1:{}", nodes[0].port())]).1;
     assert!(status.contains(expected), "{status}");
-    assert!(nodes[0].log().contains("the replication factor is fixed"), "{}", nodes[0].log());
+    assert!(nodes[0].log().contains("the replicas setting is ignored"), "{}", nodes[0].log());
     assert!(nodes[0].connect().line("CONFIG GET replicas").contains("\r\n2\r\n"));
 }
 
