@@ -87,3 +87,11 @@ fn runaway_script_makes_other_transactions_busy_until_it_is_killed_through_any_n
     }
     assert_eq!(transferred(&mut nodes[0].connect()), format!(":{}\r\n", committed + 1));
 }
+
+#[test]
+fn copy_uses_its_last_db_option() {
+    let nodes = three_nodes(&[]);
+    let mut client = nodes[0].connect();
+    client.check(&[("SET k v", "+OK\r\n"), ("COPY k k DB 0 DB 2", ":1\r\n"), ("SELECT 2", "+OK\r\n")]);
+    client.check(&[("GET k", "$1\r\nv\r\n")]);
+}

@@ -21,7 +21,8 @@ pub(super) fn command_keys<'a>(
     args: Args<'a>,
 ) -> impl Iterator<Item = KeyRef<'a>> {
     let has_db_option = command.flags.has(CommandFlags::ANY_DATABASE);
-    let option = (4..args.count()).find(|index| has_db_option && args.get(index - 1).eq_ignore_ascii_case(b"DB"));
+    // The last DB option counts.
+    let option = (4..args.count()).rfind(|index| has_db_option && args.get(index - 1).eq_ignore_ascii_case(b"DB"));
     let destination = option.and_then(|index| parse_database(args.get(index))).unwrap_or(database);
     let keys = command.key_indexes(args).map(move |key| args.get(key));
     keys.enumerate().map(move |(index, key)| (if index == 0 { database } else { destination }, key))
