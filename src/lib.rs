@@ -25,7 +25,7 @@
 //! | `kv` | `wire`, `ledger`, `clock` | messages between nodes, node metadata, time |
 //! | | `replica`, `hints`, `peer` | local records and key locks, hinted handoff storage, connections between nodes |
 //! | | `gossip`, `repair`, `topology` | failure detection; anti-entropy, rebalancing, tombstone GC; ring agreement |
-//! | | `coordinator` | runs a batch locally or by quorum; transactions, wake-ups, catch-ups of large collections |
+//! | | `coordinator` | runs a batch locally or by quorum; transactions, wake-ups, catch-ups of large collections, backups |
 //! | this one | `session`, `status`, `command` | connection state, INFO and metrics, the command table |
 //! | | `server` | connections, pipelines, transactions, forwarding |
 //! | | [`config`], [`node`], [`cli`] | settings, the composition root, command-line tools |
