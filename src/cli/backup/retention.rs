@@ -70,7 +70,7 @@ pub(super) async fn collect_garbage(location: &Location) -> Result<Collected> {
 }
 
 pub(super) async fn collect_garbage_at(location: &Location, now_ms: u64) -> Result<Collected> {
-    // Objects are listed first. Whoever wrote one either still has a lease below, or has finished by then.
+    // Objects are listed first, so the backup that wrote one either still has its lease or has its manifest.
     let (mut unused, staging) = (location.list(DATA).await?, location.staging_files()?);
     // A backup that starts after the leases are checked may build on one of these, even if that is deleted next.
     let mut needed = BTreeSet::new();
