@@ -123,8 +123,29 @@ impl WireFormat {
     /// Requests that open, read and close the snapshots of a cluster backup.
     pub const BACKUPS: WireFormat = WireFormat(33);
 
+    /// Function libraries, and forwarded function calls.
+    pub const FUNCTIONS: WireFormat = WireFormat(34);
+
+    /// Forwarded `MOVE`, `DELIFEQ` and `SET` with `IFEQ`.
+    pub const MORE_COMMANDS: WireFormat = WireFormat(35);
+
+    /// The settings and messages of cache mode.
+    pub const EVICTION: WireFormat = WireFormat(36);
+
+    /// Keyspace events and invalidations between members.
+    pub const EVENTS: WireFormat = WireFormat(37);
+
+    /// Values of up to 16 MB by default.
+    pub const LARGE_VALUES: WireFormat = WireFormat(38);
+
+    /// Requests that ask a replica whether it has a connection's writes.
+    pub const WRITE_ACKS: WireFormat = WireFormat(39);
+
+    /// Requests that pause the clients of all members.
+    pub const CLIENT_PAUSE: WireFormat = WireFormat(40);
+
     /// All formats that this release reads.
-    const ALL: [WireFormat; 34] = [
+    const ALL: [WireFormat; 41] = [
         WireFormat::INITIATOR_FIRST,
         WireFormat::DELETE_MARKERS,
         WireFormat::TIME,
@@ -159,6 +180,13 @@ impl WireFormat {
         WireFormat::CLUSTER_METADATA,
         WireFormat::USERS,
         WireFormat::BACKUPS,
+        WireFormat::FUNCTIONS,
+        WireFormat::MORE_COMMANDS,
+        WireFormat::EVICTION,
+        WireFormat::EVENTS,
+        WireFormat::LARGE_VALUES,
+        WireFormat::WRITE_ACKS,
+        WireFormat::CLIENT_PAUSE,
     ];
 
     fn bit(self) -> u64 {
