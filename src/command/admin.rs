@@ -6,7 +6,7 @@
 //! Naming, parsing and storing settings is done in `config`, and gathering the status in `node`.
 
 use std::fmt;
-use std::sync::atomic::{AtomicI64, AtomicU64};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::ExternalFuture;
@@ -14,6 +14,7 @@ use annulus_kv::topology::{MetadataListener, MetadataUpdate, MoveHistory};
 use annulus_model::ring::TopologyChange;
 use serde::{Deserialize, Serialize};
 
+use crate::command::events::EventClasses;
 use crate::command::keys::encoding::EncodingLimits;
 use crate::session::OutputLimit;
 use crate::status::{ClusterStatus, NodeIdentity, NodeStatus};
@@ -87,6 +88,17 @@ pub(crate) struct Tunables {
     pub encoding_limits: EncodingLimits,
     /// `timeout`: milliseconds after which an idle connection is closed; 0 means never.
     pub idle_timeout_ms: AtomicU64,
+    /// `notify-keyspace-events`, as the bits of [`EventClasses`].
+    pub event_classes: AtomicU64,
+    /// `tracking-table-max-keys`; 0 means no limit.
+    pub tracking_max_keys: AtomicU64,
+}
+
+impl Tunables {
+    /// Returns the keyspace events that are enabled.
+    pub(crate) fn event_classes(&self) -> EventClasses {
+        EventClasses(self.event_classes.load(Ordering::Relaxed) as u32)
+    }
 }
 
 /// A setting and its current value.

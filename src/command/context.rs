@@ -5,7 +5,7 @@ use std::sync::Arc;
 use annulus_base::codec::{Items, put_item};
 use annulus_base::types::{Args, Database};
 use annulus_kv::coordinator::{BatchPlan, BatchResults, Cluster, Coordinator};
-use annulus_kv::replica::{Action, Answer, Failure, Operand, Outcome};
+use annulus_kv::replica::{Action, Answer, Failure, FeedTopics, Operand, Outcome};
 use annulus_kv::topology::CurrentTopology;
 use annulus_model::membership::WireFormat;
 use annulus_resp::{AuthState, Reply};
@@ -15,10 +15,12 @@ use crate::command::acl::Users;
 use crate::command::admin::Admin;
 use crate::command::connection::shared_scripts::SharedScripts;
 use crate::command::error::{CommandError, Result};
+use crate::command::events::FeedInbox;
 use crate::command::server::slowlog::SlowLog;
 use crate::command::token::TokenSigner;
 use crate::session::{
-    Channels, ClientRegistry, CommandSource, Monitors, Session, SessionLevels, SubscriptionKind, monitor_line,
+    Channels, ClientRegistry, CommandSource, Monitors, PushLimits, Session, SessionLevels, SubscriptionKind,
+    TrackingTable, monitor_line,
 };
 use crate::status::{Stats, StatusReport};
 
@@ -40,6 +42,10 @@ pub(crate) struct Services {
     pub shared_scripts: Arc<SharedScripts>,
     /// Pub/sub subscriptions.
     pub channels: Arc<Channels>,
+    /// The connections that use client-side caching, and their keys.
+    pub tracking: TrackingTable,
+    /// The subscriptions to the members' change feeds.
+    pub feeds: FeedInbox,
     /// The users and their permissions.
     pub users: Arc<Users>,
     /// The `MONITOR` clients.
@@ -67,6 +73,8 @@ impl Services {
             backups: self.coordinator.backup_stats(),
             levels: self.levels,
             channels: &self.channels,
+            tracking: self.tracking.stats(),
+            keyspace_events: self.feeds.published(),
             shows_cluster: self.admin.tunables().shows_cluster,
             now_ms,
         }
@@ -99,8 +107,21 @@ impl Services {
         self.monitors.broadcast(&line, (&self.admin.tunables().message_limit, now_ms));
     }
 
-    /// Removes a connection's subscriptions and ends its `MONITOR` mode.
+    /// Returns the limit on pending push messages, with the current time.
+    pub(crate) fn push_limits(&self) -> PushLimits<'_> {
+        (&self.admin.tunables().message_limit, self.feeds.clock.wall_ms())
+    }
+
+    /// Turns `CLIENT TRACKING` off.
+    pub(crate) fn stop_tracking(&self, session: &mut Session) {
+        if session.tracking.take().is_some() {
+            self.tracking.disable(session.client.id);
+        }
+    }
+
+    /// Removes a connection's subscriptions, and ends its tracking and its `MONITOR` mode.
     pub(crate) fn unsubscribe_all(&self, session: &mut Session) {
+        self.stop_tracking(session);
         self.channels.unsubscribe_all(session);
         if self.monitors.remove(session) {
             self.coordinator.replica().waiting().set_monitoring(false);
@@ -138,6 +159,13 @@ impl PlanContext<'_> {
         let mut packed = Vec::with_capacity(args.iter().map(|argument| argument.len() + 2).sum());
         args.iter().for_each(|argument| put_item(&mut packed, argument));
         self.batch.store(&packed)
+    }
+
+    /// Has all members log `topic` for this node, and waits for that unless the command runs under locks.
+    pub(super) fn subscribe_to_feeds(&mut self, topic: FeedTopics) {
+        if let Some(subscribed) = self.services.subscribe_to_feeds(topic).filter(|_| !self.is_isolated) {
+            self.batch.wait_for(subscribed);
+        }
     }
 
     /// Rejects a key and value that exceed the size limit, before anything is built or written.

@@ -1,5 +1,6 @@
 //! Changes settings at run time, atomically: all requested changes apply, or none.
 
+use crate::command::EventClasses;
 use crate::config::error::Error;
 use crate::config::settings::Settings;
 use crate::config::table::{self, Change};
@@ -34,6 +35,9 @@ impl Settings {
             // Client classes that are not named keep their current limits.
             let text = match spec.kind {
                 Kind::OutputLimits => format!("{} {text}", changed.output_limits(name)),
+                _ if name == "notify-keyspace-events" => {
+                    EventClasses::parse(text).map_or_else(|| text.to_owned(), |classes| classes.to_string())
+                }
                 _ => text.to_owned(),
             };
             let value = spec.kind.parse(&text).map_err(|error| refused(ChangeError::Value(error)))?;

@@ -18,6 +18,7 @@ const GROUPS: &[(&str, &str)] = &[
     ("Timeouts, snapshots and maintenance", "timeout"),
     ("Request and reply limits", "max-pair-bytes"),
     ("Memory and threads", "memtable-bytes"),
+    ("Notifications", "notify-keyspace-events"),
     ("Logging", "slowlog-log-slower-than"),
 ];
 

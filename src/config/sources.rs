@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use annulus_env::Disk;
 use annulus_env::os::others_can_read;
 
+use crate::command::EventClasses;
 use crate::config::error::{Error, Origin};
 use crate::config::settings::{Settings, is_loopback};
 use crate::config::table::SPECS;
@@ -120,9 +121,17 @@ impl Settings {
             let name = if *self.place("requirepass") == Origin::Command { "requirepass" } else { "listen" };
             return Err(self.conflict(name, what));
         }
+        if EventClasses::parse(self.text("notify-keyspace-events")).is_none() {
+            return Err(self.conflict("notify-keyspace-events", EventClasses::INVALID));
+        }
         self.check_tls()?;
         self.check_scaling()?;
         self.check_sizes()
+    }
+
+    /// Returns the keyspace events that are enabled.
+    pub(crate) fn event_classes(&self) -> EventClasses {
+        EventClasses::parse(self.text("notify-keyspace-events")).unwrap_or_default()
     }
 
     /// Checks the autoscaling bounds. Enabling autoscaling requires a maximum node count.

@@ -494,6 +494,22 @@ pub static SPECS: &[Spec] = &[
     ),
     Spec::new("read-threads", Kind::Number(1, 256), "6", "Number of threads for reads that wait for the disk."),
     Spec::new(
+        "notify-keyspace-events",
+        Kind::Text,
+        "",
+        "The keyspace events to publish, in Redis's letters, such as Ex or KEA. Empty: none. Unlike for other settings, \
+         CONFIG SET changes it on all nodes.",
+    )
+    .live(),
+    Spec::new(
+        "tracking-table-max-keys",
+        Kind::Number(0, i64::MAX),
+        "1000000",
+        "Maximum number of keys that this node tracks for CLIENT TRACKING. Beyond it, keys are invalidated early. 0: \
+         limited only by a size of 256 MB.",
+    )
+    .live(),
+    Spec::new(
         "slowlog-log-slower-than",
         Kind::Number(-1, i64::MAX),
         "10000",

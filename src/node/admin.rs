@@ -103,6 +103,7 @@ impl NodeAdmin {
             store,
             clients_ceiling,
         } = parts;
+        replica.changes().enable_events(settings.event_classes().is_enabled());
         Arc::new(NodeAdmin {
             runner: WorkerRunner::new(&env),
             started: env.clock.monotonic(),
@@ -253,8 +254,11 @@ impl NodeAdmin {
             (&self.tunables.keys_reply_max, new.keys_reply_max),
             (&self.tunables.idle_timeout_ms, new.idle_timeout_ms),
             (&self.tunables.busy_reply_ms, new.busy_reply_ms),
+            (&self.tunables.event_classes, new.event_classes),
+            (&self.tunables.tracking_max_keys, new.tracking_max_keys),
         ];
         pairs.into_iter().for_each(|(old, new)| old.store(new.into_inner(), Ordering::Relaxed));
+        self.replica.changes().enable_events(settings.event_classes().is_enabled());
         self.tunables.reply_limit.replace(new.reply_limit);
         self.tunables.message_limit.replace(new.message_limit);
         self.tunables.slowlog_slower_than_us.store(new.slowlog_slower_than_us.into_inner(), Ordering::Relaxed);
@@ -389,6 +393,8 @@ fn tunables(settings: &Settings) -> Tunables {
         script_memory_bytes: settings.bytes("script-memory-max") as usize,
         reply_limit: output_limit(limits.normal),
         message_limit: output_limit(limits.pubsub),
+        event_classes: u64::from(settings.event_classes().0).into(),
+        tracking_max_keys: settings.count("tracking-table-max-keys").into(),
     }
 }
 

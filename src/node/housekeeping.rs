@@ -1,5 +1,5 @@
-//! A node's periodic housekeeping: checks the store's health, closes idle connections, measures the command rate and
-//! paces rebalancing.
+//! A node's periodic housekeeping: checks the store's health, closes idle connections, measures the command rate,
+//! paces rebalancing and follows the change feeds.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use annulus_kv::ledger::Cause;
 use annulus_model::ring::Candidate;
 use tokio_util::sync::CancellationToken;
 
-use crate::command::{Admin, Services};
+use crate::command::{Admin, Services, follow_feeds};
 use crate::node::admin::NodeAdmin;
 use crate::node::error::salvage_hint;
 use crate::node::rebalance_throttle::RebalanceThrottle;
@@ -30,7 +30,12 @@ pub(super) async fn run(
     joiner: Option<Candidate>,
     stopping: CancellationToken,
 ) -> Option<Ending> {
-    users::import_file_during(Arc::clone(&services), run_checks(services, admin, joiner, stopping)).await
+    let feeds = follow_feeds(Arc::clone(&services));
+    tokio::select! {
+        biased;
+        ending = users::import_file_during(Arc::clone(&services), run_checks(services, admin, joiner, stopping)) => ending,
+        () = feeds => None,
+    }
 }
 
 async fn run_checks(

@@ -18,7 +18,7 @@ use annulus_storage::{Durability, Engine, FOLDER, Options, release_reserve};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::command::{self, Admin, Services, SharedScripts, SlowLog, TokenSigner, Users};
+use crate::command::{self, Admin, FeedInbox, Services, SharedScripts, SlowLog, TokenSigner, Users};
 use crate::config::{Config, Settings};
 use crate::node::admin::{AdminParts, NodeAdmin};
 use crate::node::bootstrap::BootstrapInputs;
@@ -33,7 +33,7 @@ use crate::node::preflight::joiner;
 use crate::node::wiring::peers::{PeerWiring, PeerWiringParts};
 use crate::node::{Node, engine_options, fd_budget, housekeeping, rejoin, users};
 use crate::server::{BufferBudget, ConnectionLimits, HttpServer, Lifecycle, LoadingServer, Server, ServerOptions};
-use crate::session::{ClientRegistry, Monitors, SessionLevels};
+use crate::session::{ClientRegistry, Monitors, SessionLevels, TrackingTable};
 use crate::status::NodeIdentity;
 
 /// How long a node may take to resolve its own address.
@@ -305,6 +305,8 @@ fn services(
         slow_log: SlowLog::default(),
         scripts,
         channels: Arc::default(),
+        tracking: TrackingTable::default(),
+        feeds: FeedInbox::new(Arc::clone(&admin.env.clock)),
         users: Arc::clone(&admin.users),
         monitors: Monitors::default(),
         tokens,

@@ -6,6 +6,7 @@ mod outbox;
 mod pubsub;
 mod registry;
 mod state;
+mod tracking;
 mod transaction;
 mod user;
 
@@ -15,6 +16,9 @@ pub(crate) use monitors::{CommandSource, Monitors, monitor_line};
 pub(crate) use pubsub::{Channels, OutputLimit, SubscriptionKind};
 pub(crate) use registry::{Client, ClientEvent, ClientId, ClientRegistry, KillFilter, UnblockReason};
 pub(crate) use state::Session;
+pub(crate) use tracking::{
+    BatchKeys, KeyChange, PushLimits, SessionTracking, TrackingMode, TrackingOptions, TrackingStats, TrackingTable,
+};
 pub(crate) use transaction::{CommandQueue, WatchList, Watched};
 pub(crate) use user::{
     DEFAULT_USER, Denial, DenialReason, KeyAccess, MAX_LOGGED_NAME_BYTES, PasswordHash, Selector, User,

@@ -29,6 +29,17 @@ pub(crate) enum SubscriptionKind {
     Shard,
 }
 
+impl SubscriptionKind {
+    /// Whether a subscription of this kind to `name` may receive keyspace events.
+    pub(crate) fn may_get_keyspace_events(self, name: &[u8]) -> bool {
+        const PREFIX: &[u8] = b"__key";
+        let special =
+            name.iter().position(|byte| b"*?[\\".contains(byte)).filter(|_| self == SubscriptionKind::Pattern);
+        self != SubscriptionKind::Shard
+            && (name.starts_with(PREFIX) || special.is_some_and(|special| PREFIX.starts_with(&name[..special])))
+    }
+}
+
 /// The number of subscription kinds.
 pub(crate) const SUBSCRIPTION_KINDS: usize = 3;
 
@@ -122,6 +133,8 @@ pub(crate) struct Channels {
     names: [Mutex<BTreeMap<Box<[u8]>, Subscribers>>; SUBSCRIPTION_KINDS],
     /// The number of names of each kind, so that a publisher can skip empty maps without locking.
     counts: [AtomicUsize; SUBSCRIPTION_KINDS],
+    /// The number of subscriptions that may receive keyspace events.
+    keyspace_subscriptions: AtomicUsize,
 }
 
 impl Channels {
@@ -144,6 +157,7 @@ impl Channels {
         let subscriptions = session.subscriptions.get_or_insert_default();
         if subscriptions.names[topic as usize].insert(name.into()) {
             subscriptions.bytes += bytes;
+            self.keyspace_subscriptions.fetch_add(usize::from(topic.may_get_keyspace_events(name)), Ordering::Relaxed);
             self.update(topic, |names| {
                 let subscribers = names.entry(name.into()).or_default();
                 subscribers.insert(session.client.id, Arc::clone(&session.client));
@@ -169,6 +183,7 @@ impl Channels {
         let Some(subscriptions) = &mut session.subscriptions else { return };
         if subscriptions.names[topic as usize].remove(name) {
             subscriptions.bytes -= name.len() + NAME_OVERHEAD_BYTES;
+            self.keyspace_subscriptions.fetch_sub(usize::from(topic.may_get_keyspace_events(name)), Ordering::Relaxed);
             self.update(topic, |names| {
                 let subscribers = names.get_mut(name);
                 if subscribers.is_some_and(|subscribers| {
@@ -242,6 +257,12 @@ impl Channels {
         let patterns = self.names[SubscriptionKind::Pattern as usize].lock();
         let matching = patterns.iter().filter(|(pattern, _)| glob_match(pattern, name));
         by_name + matching.map(|(_, subscribers)| subscribers.len()).sum::<usize>()
+    }
+
+    /// Whether any subscription may receive keyspace events.
+    #[must_use]
+    pub(crate) fn has_keyspace_subscribers(&self) -> bool {
+        self.keyspace_subscriptions.load(Ordering::Relaxed) > 0
     }
 
     /// Returns the number of names with at least one subscriber.

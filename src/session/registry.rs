@@ -438,9 +438,16 @@ impl ClientRegistry {
         self.unauthenticated.lock().remove(&id);
         let mut clients = self.clients.lock();
         if let Some(client) = clients.remove(&id) {
+            // A connection that redirects its invalidations here has to notice.
+            client.draining.store(true, Ordering::Release);
             self.past_received_bytes.fetch_add(client.received_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
             self.past_sent_bytes.fetch_add(client.sent_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
         }
+    }
+
+    /// Returns the connection with this ID.
+    pub(crate) fn find(&self, id: ClientId) -> Option<Arc<Client>> {
+        self.clients.lock().get(&id).cloned()
     }
 
     /// Returns all connections, oldest first.

@@ -12,6 +12,7 @@ use smallvec::SmallVec;
 use crate::session::levels::SessionLevels;
 use crate::session::pubsub::{SubscriptionKind, Subscriptions};
 use crate::session::registry::Client;
+use crate::session::tracking::SessionTracking;
 use crate::session::transaction::{CommandQueue, WatchList};
 use crate::session::user::Denial;
 
@@ -113,6 +114,8 @@ pub(crate) struct Session {
     pub write_levels: SmallVec<[ConsistencyLevel; 1]>,
     /// Its pub/sub subscriptions, if any.
     pub subscriptions: Option<Box<Subscriptions>>,
+    /// Set while `CLIENT TRACKING` is on.
+    pub tracking: Option<SessionTracking>,
     /// Whether `EXEC` is running its queue. Published messages are deferred until it ends.
     pub in_exec: bool,
     /// The watched keys, which `EXEC` checks.
@@ -140,6 +143,7 @@ impl Session {
             receipts: ReceiptLog::default(),
             write_levels: SmallVec::new(),
             subscriptions: None,
+            tracking: None,
             in_exec: false,
             watched: WatchList::default(),
             script_denials: Vec::new(),

@@ -104,6 +104,7 @@ fn clients(report: &StatusReport<'_>, lines: &mut Lines) {
         ("client_recent_max_input_buffer", connections.largest_input_bytes),
         ("client_recent_max_output_buffer", connections.largest_output_bytes),
         ("blocked_clients", connections.blocked),
+        ("tracking_clients", report.tracking.clients),
     ]);
 }
 
@@ -173,6 +174,9 @@ fn stats(report: &StatusReport<'_>, lines: &mut Lines) {
         ("pubsub_channels", report.channels.count(SubscriptionKind::Channel) as u64),
         ("pubsub_patterns", report.channels.count(SubscriptionKind::Pattern) as u64),
         ("pubsubshard_channels", report.channels.count(SubscriptionKind::Shard) as u64),
+        ("tracking_total_keys", report.tracking.keys),
+        ("tracking_total_items", report.tracking.items),
+        ("tracking_total_prefixes", report.tracking.prefixes),
         ("total_error_replies", errors),
         ("commit_waits", waits.count),
         ("commit_wait_usec", waits.nanoseconds / 1000),

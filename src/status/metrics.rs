@@ -27,6 +27,7 @@ impl StatusReport<'_> {
         process(&mut board, status);
         commands(&mut board, self.stats);
         connections(&mut board, status);
+        notifications(&mut board, self);
         memory(&mut board, status);
         data(&mut board, status);
         log(&mut board, self.stats, &status.store);
@@ -110,6 +111,13 @@ fn connections(board: &mut MetricsSnapshot, status: &NodeStatus) {
     board.count(&metrics::CONNECTIONS_CLOSED, &[], connections.closed_stalled);
     board.count(&metrics::RECEIVED_BYTES, &[], connections.received_bytes);
     board.count(&metrics::SENT_BYTES, &[], connections.sent_bytes);
+}
+
+fn notifications(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
+    board.count(&metrics::KEYSPACE_EVENTS, &[], report.keyspace_events);
+    board.gauge(&metrics::TRACKING_CLIENTS, &[], report.tracking.clients as f64);
+    board.gauge(&metrics::TRACKING_KEYS, &[], report.tracking.keys as f64);
+    board.count(&metrics::TRACKING_FLUSHES, &[], report.tracking.flushes);
 }
 
 fn memory(board: &mut MetricsSnapshot, status: &NodeStatus) {

@@ -20,7 +20,7 @@ mod security;
 pub(crate) use command_stats::{BatchTiming, CallMode, CommandCall, CountedCommand, Stats, StatsPeriod};
 pub(crate) use family::CommandFamily;
 pub(crate) use identity::NodeIdentity;
-pub(crate) use identity::REDIS_VERSION;
+pub(crate) use identity::{HELLO_VERSION, REDIS_VERSION};
 pub(crate) use info::{INFO_SECTIONS, InfoSection};
 pub(crate) use node::{
     AntiEntropyStatus, ClusterStatus, ConnectionStatus, HintsStatus, KeyspaceStatus, MemberHealth, MemoryBudget,

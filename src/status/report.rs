@@ -5,7 +5,7 @@ use std::sync::Arc;
 use annulus_kv::coordinator::{BackupStats, ClusterStats};
 use annulus_model::ring::Topology;
 
-use crate::session::{Channels, SessionLevels};
+use crate::session::{Channels, SessionLevels, TrackingStats};
 use crate::status::{NodeIdentity, NodeStatus, Stats};
 
 /// Everything that INFO and the metrics show of a node at one moment.
@@ -30,6 +30,10 @@ pub(crate) struct StatusReport<'a> {
     pub levels: SessionLevels,
     /// Pub/sub subscriptions.
     pub channels: &'a Channels,
+    /// Client-side caching.
+    pub tracking: TrackingStats,
+    /// The number of keyspace events that it has published to its subscribers.
+    pub keyspace_events: u64,
     /// Whether the node presents itself to clients as a Redis Cluster.
     pub shows_cluster: bool,
     /// Its wall clock, in milliseconds since the Unix epoch.

@@ -530,6 +530,21 @@ topics! {
              centre reports 0 for that one."
         );
     }
+    "Notifications and client-side caching" {
+        KEYSPACE_EVENTS = counter(
+            "annulus_keyspace_events_total",
+            &[],
+            "Keyspace events of the whole cluster that this node has published, while it had subscribers for them."
+        );
+        TRACKING_CLIENTS = gauge("annulus_tracking_clients", &[], "Connections with CLIENT TRACKING on.");
+        TRACKING_KEYS = gauge("annulus_tracking_keys", &[], "Keys that those connections may have cached.");
+        TRACKING_FLUSHES = counter(
+            "annulus_tracking_flushes_total",
+            &[],
+            "Times that those connections were told to drop their caches: after a flush, or because this node may have \
+             missed writes."
+        );
+    }
     "TLS and secrets" {
         TLS_CONNECTIONS = gauge(
             "annulus_tls_connections",

@@ -8,7 +8,7 @@ use annulus_resp::parse_i64;
 
 use crate::command::acl::Users;
 use crate::command::arguments::integer;
-use crate::command::connection::parse_client_name;
+use crate::command::connection::{parse_client_name, tracking};
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
@@ -61,6 +61,28 @@ static SUBCOMMANDS: &[Command] = &[
         (plan_unblock, finish_unblock),
         "Unblocks a client that is waiting in a blocking command.",
     ),
+    sub(
+        "tracking (ON | OFF) [REDIRECT client-id] [PREFIX prefix ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
+        -3,
+        COLD,
+        (tracking::plan_tracking, tracking::finish_tracking),
+        "Turns invalidation messages for client-side caching on or off.",
+    ),
+    sub(
+        "caching YES | NO",
+        3,
+        COLD,
+        (tracking::plan_caching, finish_ok),
+        "Sets whether the next command's keys are tracked.",
+    ),
+    sub(
+        "getredir",
+        2,
+        COLD,
+        (plan_nothing, tracking::finish_getredir),
+        "Returns the ID of the connection that gets the invalidations.",
+    ),
+    sub("trackinginfo", 2, COLD, (plan_nothing, tracking::finish_trackinginfo), "Describes the connection's tracking."),
     sub("help", 2, COLD, (plan_nothing, finish_help), "Lists the subcommands."),
 ];
 

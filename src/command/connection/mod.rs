@@ -6,6 +6,7 @@
 pub(super) mod client;
 pub(super) mod scripting;
 pub(super) mod shared_scripts;
+mod tracking;
 pub(super) mod transactions;
 
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::command::context::{FinishContext, FinishResult, PlanContext, Services
 use crate::command::error::{CommandError, Result};
 use crate::command::table::{Command, CommandFlags, CommandGroup};
 use crate::session::{DEFAULT_USER, Denial, DenialReason};
-use crate::status::REDIS_VERSION;
+use crate::status::HELLO_VERSION;
 
 /// Flags of commands that are allowed before authentication and form a batch of their own.
 const SESSION: CommandFlags = CommandFlags::FAST
@@ -210,7 +211,7 @@ fn reply_hello(finishing: &mut FinishContext<'_>, protocol: Option<u8>) -> Resul
     let mode = if finishing.services.admin.tunables().shows_cluster { "cluster" } else { "standalone" };
     let reply = &mut finishing.reply;
     reply.map(7);
-    for (field, value) in [("server", "redis"), ("version", REDIS_VERSION)] {
+    for (field, value) in [("server", "redis"), ("version", HELLO_VERSION)] {
         reply.bulk(field.as_bytes());
         reply.bulk(value.as_bytes());
     }

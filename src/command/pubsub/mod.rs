@@ -11,12 +11,13 @@ pub(crate) use cluster::answer_pubsub_query;
 
 use annulus_base::codec::{Items, put_item};
 use annulus_base::types::Args;
-use annulus_kv::coordinator::GlobalRequest;
-use annulus_kv::replica::Answer;
+use annulus_kv::coordinator::{Batch, GlobalRequest};
+use annulus_kv::replica::{Answer, FeedTopics};
 use annulus_resp::Reply;
 
 use crate::command::context::{FinishContext, FinishResult, PlanContext, Services, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
+use crate::command::events::DEFERRED_EVENTS;
 use crate::command::help::reply_help;
 use crate::command::pubsub::cluster::{merge_names, sum_counts};
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, KeyRange};
@@ -125,7 +126,7 @@ const fn subscription_command(
     since: &'static str,
     summary: &'static str,
 ) -> Command {
-    Command::new(usage, arity, SUBSCRIBES, (plan_nothing, finish)).docs(CommandGroup::PubSub, since, summary)
+    Command::new(usage, arity, SUBSCRIBES, (plan_subscription, finish)).docs(CommandGroup::PubSub, since, summary)
 }
 
 const fn query_command(
@@ -192,15 +193,27 @@ fn query_all_nodes<'a>(finishing: &mut FinishContext<'_>, query: impl Iterator<I
     Some(answers)
 }
 
-/// Publishes the messages that a batch has deferred.
-pub(crate) fn publish_deferred(services: &Services, deferred: &[u8], now_ms: u64) {
-    let mut items = Items::new(deferred);
+/// Publishes the messages and keyspace events that a batch has deferred. Its writes must be durable.
+#[cold]
+pub(crate) fn publish_deferred(services: &Services, batch: &mut Batch) {
+    let (deferred, mut events) = (batch.take_deferred(), Vec::new());
+    let mut items = Items::new(&deferred);
     while let Some(Some(command)) = items.next() {
         let (name, payload) = (items.next_bytes(), items.next_bytes());
-        services.publish((subscription_kind(command), name), payload, now_ms);
+        if command == DEFERRED_EVENTS {
+            events.extend_from_slice(payload);
+            continue;
+        }
+        services.publish((subscription_kind(command), name), payload, batch.now_ms());
         if services.coordinator.can_broadcast() {
             services.coordinator.broadcast(&pack_items([command, name, payload].into_iter()));
         }
+    }
+    services.coordinator.replica().changes().append_events(&events);
+    batch.traces().mark_published();
+    // As in Redis, the subscribers then have the events before the writer has its reply.
+    if !events.is_empty() && services.coordinator.is_standalone() {
+        services.read_own_feed();
     }
 }
 
@@ -220,6 +233,15 @@ fn confirm(finishing: &mut FinishContext<'_>, kind: SubscriptionKind, name: Opti
         true => finishing.reply.raw(&message),
         false => drop(finishing.session.client.push_message(&message)),
     }
+}
+
+/// A subscriber must get the events of all writes that follow its confirmation.
+fn plan_subscription(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let (is_subscribe, kind) = (args.get(0).len() <= "psubscribe".len(), subscription_kind(args.get(0)));
+    if is_subscribe && args.iter().skip(1).any(|name| kind.may_get_keyspace_events(name)) {
+        planning.subscribe_to_feeds(FeedTopics::EVENTS);
+    }
+    Ok(())
 }
 
 fn finish_subscribe(finishing: &mut FinishContext<'_>) -> FinishResult {

@@ -15,6 +15,7 @@ use annulus_base::types::{Args, glob_match};
 use crate::command::admin::{Admin, RefusedReason, Setting, SettingRefused};
 use crate::command::context::{FinishContext, FinishResult, finish_ok, plan_nothing};
 use crate::command::error::CommandError;
+use crate::command::events::finish_config_set;
 use crate::command::help::reply_help;
 use crate::command::keys::encoding::EncodingLimits;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn};
@@ -73,7 +74,6 @@ const PARAMETERS: &[(&str, ParameterSource)] = &[
     ("maxclients", ParameterSource::Setting("max-clients")),
     ("maxmemory", ParameterSource::Fixed("0")),
     ("maxmemory-policy", ParameterSource::Fixed("noeviction")),
-    ("notify-keyspace-events", ParameterSource::Fixed("")),
     ("port", ParameterSource::Computed(|admin, _| admin.identity().client_address.port().to_string())),
     ("proto-max-bulk-len", ParameterSource::Fixed("536870912")),
     ("protected-mode", ParameterSource::Computed(protected_mode)),
@@ -142,10 +142,8 @@ fn finish_get(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn finish_set(finishing: &mut FinishContext<'_>) -> FinishResult {
-    match set(&*finishing.services.admin, finishing.args) {
-        Ok(()) => finishing.ok(),
-        Err(error) => finishing.fail(&error),
-    }
+    let (services, args) = (finishing.services, finishing.args);
+    finish_config_set(finishing, || set(&*services.admin, args))
 }
 
 /// One name-value pair of `CONFIG SET`.

@@ -124,6 +124,7 @@ fn update_stream(
         if write(reply, &stream, &mut changes)? == Effect::Write {
             stream.put(&changes, value)?;
             effect = Effect::Write;
+            draft.has_side_effect = changes.trimmed > 0 || changes.adds_consumer();
         }
         Ok(())
     });

@@ -34,7 +34,9 @@ impl Cluster {
         nodes.filter(|node| *node != self.me() && self.is_responsive(*node)).collect()
     }
 
-    pub(super) fn is_responsive(&self, node: NodeNumber) -> bool {
+    /// Whether `node` can be reached and shows signs of life.
+    #[must_use]
+    pub fn is_responsive(&self, node: NodeNumber) -> bool {
         self.members().pace_if_reachable(node).is_some_and(|pace| !pace.is_unresponsive())
     }
 

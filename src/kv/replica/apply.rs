@@ -14,6 +14,7 @@ use annulus_storage::{Fetched, Read};
 
 use crate::replica::cell_op::CellOp;
 use crate::replica::cells::{Cells, SingleKeyCells};
+use crate::replica::changes::WriteTraces;
 use crate::replica::key::{encode_key, is_key_of};
 use crate::replica::large::delta::ElementChange;
 use crate::replica::large::{CellAccess, LargeError};
@@ -41,6 +42,7 @@ pub(crate) struct Scratch {
     pub(super) delta: ElementChange,
     /// The greatest version that such an operation found under its lock.
     pub(super) base_dot: Option<Dot>,
+    pub(crate) traces: WriteTraces,
 }
 
 impl Scratch {
@@ -244,9 +246,14 @@ impl Replica {
         operation: &Operation,
         work: Workspace<'_>,
     ) -> Applied {
-        let Workspace { input, arena, scratch: Scratch { value: scratch, .. }, now, replication, leader, .. } = work;
+        let Workspace {
+            input, arena, scratch: Scratch { value: scratch, traces, .. }, now, replication, leader, ..
+        } = work;
         let key_bytes = operand_bytes(operation.key, input, arena).len();
-        let mut op = CellOp::new(self, cells, engine_key, now).with_replication(replication).with_leader(leader);
+        let mut op = CellOp::new(self, cells, engine_key, now)
+            .with_replication(replication)
+            .with_leader(leader)
+            .with_traces(traces);
         let result = match operation.action {
             Action::Read => op.read(arena),
             Action::ReadAny => op.read_any(arena),

@@ -11,6 +11,7 @@ use annulus_storage::{Read, Update, Verdict};
 
 use crate::replica::apply::{Applied, UpdateCall};
 use crate::replica::cells::Cells;
+use crate::replica::changes::{CellWrite, WriteTraces};
 use crate::replica::expiry::fields::{needs_sweep, trimmed_hashes};
 use crate::replica::key::key_head;
 use crate::replica::large::CELL_OVERHEAD_BYTES;
@@ -37,6 +38,8 @@ pub(super) struct CellOp<'a, C> {
     leader: Option<LeaderContext<'a>>,
     /// Whether the caller changes chunks too, and therefore logs the edits itself.
     pub(super) changes_chunks: bool,
+    /// Receives the trace of a client's write while the change feed is active.
+    traces: Option<&'a mut WriteTraces>,
 }
 
 type OpResult = Result<Applied, Failure>;
@@ -48,7 +51,19 @@ impl<'a, C: Cells> CellOp<'a, C> {
     pub(super) fn new(replica: &'a Replica, cells: &'a mut C, key: &'a [u8], now: Moment) -> Self {
         let (slot, database) = key_head(key).unwrap_or_default();
         let partition = replica.options.layout.partition_of(slot);
-        CellOp { replica, cells, key, partition, database, now, replication: None, leader: None, changes_chunks: false }
+        let (replication, leader, traces) = (None, None, None);
+        CellOp { replica, cells, key, partition, database, now, replication, leader, changes_chunks: false, traces }
+    }
+
+    /// Sets where the operation's trace goes.
+    #[inline]
+    pub(super) fn with_traces(self, traces: &'a mut WriteTraces) -> Self {
+        CellOp { traces: Some(traces), ..self }
+    }
+
+    /// Adds to the trace of the update that has just run; see [`Draft::has_side_effect`].
+    pub(super) fn trace_side_effect(&mut self) {
+        self.traces.iter_mut().for_each(|traces| traces.mark_side_effect());
     }
 
     /// Sets the inputs of a replicated write.
@@ -195,7 +210,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
         let now = self.expiry_time();
         let (at_ms, slew) = (now.own_ms(), now.slew);
         let UpdateCall { change, params, operand, value, arena } = call;
-        let mut written = ValueKind::String;
+        let (mut written, mut has_side_effect) = (ValueKind::String, false);
         let step = self.update(|ctx, old, draft| {
             let ctx = &ctx.for_update();
             let start = base_value(old, now, (params.kind, params.reach, params.numbers))?;
@@ -205,8 +220,9 @@ impl<'a, C: Cells> CellOp<'a, C> {
             let inputs = Inputs::at(now, params.numbers, operand);
             let expiry = current.and_then(|current| current.expiry);
             let kind = params.kind.unwrap_or_default();
-            let mut next = Draft { value: &mut *value, kind, expiry, answer: Answer::Nil, arena: &mut *arena };
+            let mut next = Draft::new((kind, expiry), value, arena);
             let effect = change(current, &inputs, &mut next);
+            has_side_effect = next.has_side_effect;
             let (kind, answer, expiry) = (next.kind, next.answer, next.expiry.map(|expiry| slew.to_node_ms(expiry)));
             let is_rebuilt = start.as_ref().is_some_and(BaseValue::is_rebuilt);
             let (effect, kind, expiry) = seal_field_ttl((effect, kind, expiry), (current, is_rebuilt), value);
@@ -222,6 +238,9 @@ impl<'a, C: Cells> CellOp<'a, C> {
         });
         if written != ValueKind::String {
             self.replica.waiting.signal(self.key, written);
+            if has_side_effect {
+                self.trace_side_effect();
+            }
         }
         step
     }
@@ -342,8 +361,19 @@ impl<'a, C: Cells> CellOp<'a, C> {
                 let raw = raw.as_ref().map_err(|error| unreadable(*error))?;
                 let (context, digest) = replication.as_ref().map_or((nothing, None), |it| (it.context, it.digest));
                 let has_read = leader.is_some();
-                let ctx =
-                    WriteContext { replica, partition, database, now, raw, context, digest, flushed, has_read, leader };
+                let ctx = WriteContext {
+                    replica,
+                    partition,
+                    database,
+                    now,
+                    raw,
+                    context,
+                    digest,
+                    flushed,
+                    has_read,
+                    is_overlay: C::IS_OVERLAY,
+                    leader,
+                };
                 let mut old = raw.after_flush(flushed);
                 let merged = match &leader {
                     Some(leader) if !C::IS_OVERLAY => {
@@ -358,7 +388,9 @@ impl<'a, C: Cells> CellOp<'a, C> {
                 if expected.is_some_and(|context| fingerprint_of(&old, at_ms, flushed).has_changed_since(context)) {
                     return Err(Failure::Changed);
                 }
-                let (outcome, verdict) = match (decide(&ctx, &old, draft), &leader) {
+                let decided = decide(&ctx, &old, draft);
+                let has_written = matches!(decided, Ok((_, Verdict::Put | Verdict::Relieve)));
+                let (outcome, verdict) = match (decided, &leader) {
                     (decided, Some(leader)) => ctx.repropose_if_needed(leader, &old, decided, draft)?,
                     (decided, None) => decided.map(|(outcome, verdict)| (Ok(outcome), verdict))?,
                 };
@@ -368,6 +400,9 @@ impl<'a, C: Cells> CellOp<'a, C> {
                     if !self.changes_chunks {
                         replica.large_store.edit_log.record_deltas(draft.key(), &replication.record[before..]);
                     }
+                }
+                if replica.changes.is_active() {
+                    ctx.observe(&CellWrite { old: &old, draft, verdict, has_written }, self.traces.as_deref_mut());
                 }
                 Ok((outcome, verdict))
             };

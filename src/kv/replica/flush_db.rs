@@ -18,6 +18,7 @@ use annulus_storage::ScanRange;
 use crate::replica::apply::Applied;
 use crate::replica::cell_op::CellOp;
 use crate::replica::cells::SingleKeyCells;
+use crate::replica::changes::FeedItem;
 use crate::replica::key::range_end;
 use crate::replica::newest::NewestDots;
 use crate::replica::operation::Outcome;
@@ -70,6 +71,7 @@ impl Replica {
         for (database, time) in flushes {
             self.flush_times[usize::from(database.0)].store(time.0, Ordering::Release);
         }
+        self.changes.append(&FeedItem::flushed());
         Ok(())
     }
 

@@ -21,6 +21,7 @@ mod apply;
 mod blocked_clients;
 mod cell_op;
 mod cells;
+mod changes;
 mod exclusive;
 pub(crate) mod expiry;
 mod failure;
@@ -54,6 +55,7 @@ pub use apply::LOOK_AHEAD;
 pub(crate) use apply::{Applied, Scratch, Workspace};
 pub use blocked_clients::WaitTicket;
 pub(crate) use blocked_clients::{Awaited, BlockedClients, Candidate, Demand, DueReason, Interest, InterestState};
+pub use changes::{ChangeFeed, FeedItem, FeedPage, FeedPoll, FeedTopics, Reported, WriteTrace, WriteTraces};
 pub(crate) use exclusive::ExclusiveTxn;
 pub(crate) use expiry::buckets::bucket_of;
 pub(crate) use expiry::deadlines::ExpiryTracker;
@@ -176,6 +178,7 @@ pub struct Replica {
     actors: AtomicU64,
     flushing: parking_lot::Mutex<()>,
     waiting: BlockedClients,
+    changes: Arc<ChangeFeed>,
 }
 
 /// The components that a replica depends on.
@@ -224,6 +227,7 @@ impl Replica {
             siblings: AtomicU64::new(0),
             siblings_resolved: AtomicU64::new(0),
             actors: AtomicU64::new(0),
+            changes: ChangeFeed::new(now.0),
             engine: parts.engine,
             ledger: parts.ledger,
             random: parts.random,
@@ -233,6 +237,13 @@ impl Replica {
             flushing: parking_lot::Mutex::default(),
             waiting: BlockedClients::default(),
         }
+    }
+
+    /// The feed of changed keys and keyspace events.
+    #[inline]
+    #[must_use]
+    pub fn changes(&self) -> &Arc<ChangeFeed> {
+        &self.changes
     }
 
     /// Sets the size above which collections are split into chunks. Lists are split sooner.

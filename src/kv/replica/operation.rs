@@ -265,9 +265,22 @@ pub struct Draft<'a> {
     pub answer: Answer,
     /// Storage for the answer's bytes: append them, then refer to their span.
     pub arena: &'a mut Vec<u8>,
+    /// Whether the update did more than its command's name says, which has a keyspace event of its own: XADD has trimmed
+    /// the stream, or XREADGROUP has created a consumer.
+    pub has_side_effect: bool,
 }
 
-impl Draft<'_> {
+impl<'a> Draft<'a> {
+    /// Creates a draft with the type that the update expects, and the current expiry.
+    #[inline]
+    pub(super) fn new(
+        (kind, expiry): (ValueKind, Option<u64>),
+        value: &'a mut Vec<u8>,
+        arena: &'a mut Vec<u8>,
+    ) -> Self {
+        Draft { value, kind, expiry, answer: Answer::Nil, arena, has_side_effect: false }
+    }
+
     /// Puts `bytes` into the arena and answers with them.
     pub fn answer_bytes(&mut self, bytes: &[u8]) {
         self.answer = Answer::bytes(bytes, self.arena);
@@ -426,7 +439,7 @@ impl Outcome {
 
     /// Returns whether a read found a value, or `None` for other outcomes.
     #[must_use]
-    pub(crate) fn looked_up(self) -> Option<Existed> {
+    pub fn looked_up(self) -> Option<Existed> {
         match self {
             Outcome::Found(_) => Some(Existed::Yes),
             Outcome::Absent => Some(Existed::No),

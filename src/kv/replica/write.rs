@@ -35,6 +35,8 @@ pub(super) struct WriteContext<'a> {
     pub(super) flushed: Time,
     // Whether the write's time depends on the value that was read.
     pub(super) has_read: bool,
+    // Whether the write goes to an executor's private copy of the key.
+    pub(super) is_overlay: bool,
     // The leader's authority, for a computed write.
     pub(super) leader: Option<LeaderContext<'a>>,
 }

@@ -25,7 +25,7 @@ use annulus_kv::wire::{Frame, MessageKind, PeerMessage, PeerRequest as Asked, Re
 use annulus_model::causality::Time;
 use annulus_model::paxos::Decided;
 
-use crate::command::{SCRIPT_TOPIC, Services, encode_piece};
+use crate::command::{FEED_TOPIC, SCRIPT_TOPIC, Services, answer_feed_request, encode_piece};
 use crate::node::rejoin;
 use crate::server::ForwardedService;
 
@@ -65,7 +65,9 @@ impl PeerService for NodeService {
     fn is_urgent(&self, request: &Frame) -> bool {
         match Asked::decode(request) {
             // A flush unlocks after a vote on the topology, and SCRIPT KILL ends a script that holds locks.
-            Ok(Asked::Ping | Asked::Cold { topic: TOPOLOGY_TOPIC | gossip::TOPIC | SCRIPT_TOPIC, .. }) => true,
+            Ok(Asked::Ping | Asked::Cold { topic: TOPOLOGY_TOPIC | gossip::TOPIC | SCRIPT_TOPIC | FEED_TOPIC, .. }) => {
+                true
+            }
             _ => MemberService::is_urgent(request),
         }
     }
@@ -114,7 +116,7 @@ impl NodeService {
                 let answer = self.commands.answer_broadcast(bytes);
                 answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed broadcast request"))
             }
-            Ok(Asked::Cold { topic: WAKEUP_TOPIC | SCRIPT_TOPIC | BACKUP_TOPIC, .. })
+            Ok(Asked::Cold { topic: WAKEUP_TOPIC | SCRIPT_TOPIC | BACKUP_TOPIC | FEED_TOPIC, .. })
                 if !self.is_member(&request.from) =>
             {
                 refused_non_member()
@@ -131,6 +133,10 @@ impl NodeService {
             Ok(Asked::Cold { topic: SCRIPT_TOPIC, bytes }) => {
                 let answer = self.services.shared_scripts.answer(bytes);
                 answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed script request"))
+            }
+            Ok(Asked::Cold { topic: FEED_TOPIC, bytes }) => {
+                let answer = answer_feed_request(&self.services, request.from.node, bytes);
+                answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed change feed request"))
             }
             Ok(Asked::Cold { topic, .. }) => refused(RefusalReason::Malformed, &format!("unknown topic {topic}")),
             Ok(_) => refused(RefusalReason::Malformed, "unexpected message type"),

@@ -146,6 +146,7 @@ impl Connection {
         } else if self.run_atomic(work, resolved, spans.clone()).await != CommandVerdict::Nothing {
             return Ok(());
         }
+        self.publish_before_blocking(work).await;
         let carried = std::mem::take(&mut work.batch.phase_state().bytes);
         let begun = self.reactor.clock.monotonic();
         let waited = self.wait_for_elements(work, (resolved, spans), &carried).await;

@@ -125,7 +125,9 @@ impl Connection {
             _ => resolved.command.on_one_key(args, key),
         };
         let key = args.get(key);
-        Ok(match self.run_once(work, &ParsedCommand { resolved, args: made.args() }).await {
+        let verdict = self.run_once(work, &ParsedCommand { resolved, args: made.args() }).await;
+        self.publish_before_blocking(work).await;
+        Ok(match verdict {
             // The script that woke the client is still running.
             CommandVerdict::Busy => RetryOutcome::Waits(Some(POLL_INTERVAL)),
             CommandVerdict::Nothing | CommandVerdict::WrongType if !pops => {

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use annulus_base::types::Args;
 use annulus_kv::coordinator::{ExecMode, ForwardRetry, ForwardedReply};
-use annulus_kv::replica::Failure;
+use annulus_kv::replica::{Failure, FeedTopics};
 use tokio::time::Instant;
 
 use crate::command::{Command, CommandError, CommandFlags, ResolvedCommand};
@@ -60,6 +60,9 @@ impl Connection {
     pub(in crate::server) async fn run_replicated(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
         let mut index = 0;
         work.batch.allow_rerouting();
+        if self.reactor.services.coordinator.replica().changes().active().has(FeedTopics::EVENTS) {
+            work.batch.prefer_leaders();
+        }
         let mut window = usize::MAX;
         while index < work.entries.len() {
             let now = self.reactor.clock.monotonic();

@@ -277,7 +277,10 @@ impl ForwardedService {
                 stage.batch.truncate_arena(planned);
             }
         }
-        publish_deferred(services, &batch.take_deferred(), batch.now_ms());
+        // A failure is detected again before the response is sent.
+        if batch.has_messages() && self.commit.wait(batch.position()).await.is_ok() {
+            publish_deferred(services, batch);
+        }
         response.position = response.position.max(batch.position());
         response.writes |= batch.writes();
         stopped

@@ -16,7 +16,9 @@ use annulus_base::types::Args;
 use annulus_kv::coordinator::{Batch, ExecMode, TxnView};
 use annulus_resp::{Protocol, Reply};
 
-use crate::command::{CommandError, CommandFlags, FinishContext, FinishResult, PlanContext, ResolvedCommand, Services};
+use crate::command::{
+    CommandError, CommandFlags, FinishContext, FinishResult, FinishedCommand, PlanContext, ResolvedCommand, Services,
+};
 use crate::session::Session;
 
 /// The reply size limit for a command that terminates by itself and blocks no other client.
@@ -100,6 +102,36 @@ impl ExecContext<'_> {
     /// Takes the next step of `run`, which either completes its reply or plans more operations.
     #[inline]
     pub(crate) fn step(&mut self, run: &mut RunningCommand, args: Args<'_>) -> FinishResult {
+        if self.services.coordinator.replica().changes().is_active() {
+            return self.step_with_events(run, args);
+        }
+        self.reply_or_plan(run, args)
+    }
+
+    /// Like [`ExecContext::step`], and records the command's keyspace events.
+    #[cold]
+    #[inline(never)]
+    fn step_with_events(&mut self, run: &mut RunningCommand, args: Args<'_>) -> FinishResult {
+        let (command, database) = (run.resolved.command, self.session.database);
+        let record = |exec: &mut Self, run: &RunningCommand, has_failed| {
+            let operations = run.operations.start..run.operations.end.min(exec.batch.done());
+            exec.services
+                .record_events(exec.batch, &FinishedCommand { command, args, database, operations, has_failed });
+        };
+        // Such a command drops the operations of each part.
+        let is_chunked = command.flags.has(CommandFlags::CHUNKED);
+        if is_chunked {
+            record(self, run, false);
+        }
+        let next = self.reply_or_plan(run, args);
+        if next == FinishResult::Done && !is_chunked {
+            record(self, run, self.output.get(run.reply_start) == Some(&b'-'));
+        }
+        next
+    }
+
+    #[inline]
+    fn reply_or_plan(&mut self, run: &mut RunningCommand, args: Args<'_>) -> FinishResult {
         let Range { start: first, end } = run.operations;
         if let Some(failure) = self.batch.failure(first, end) {
             let error = CommandError::from(failure);

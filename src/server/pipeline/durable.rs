@@ -32,8 +32,6 @@ pub(crate) struct ExecutedBatch {
     pub(crate) finished_at: Duration,
     /// Average time per command, excluding slow commands.
     pub(crate) share_ns: u64,
-    /// Whether the batch included scripts or transactions, whose pub/sub messages are published once they are durable.
-    pub(crate) is_atomic: bool,
 }
 
 /// The WAL position that must be durable before replies are sent.
@@ -61,7 +59,7 @@ impl Connection {
         let pending = self.durability_wait(&work);
         if pending.is_none() {
             // Publish before other connections run, or their messages would overtake these.
-            self.after_durable(&mut work, executed);
+            self.after_durable(&mut work);
         }
         let send_now = pending.is_none() && (work.output.len() > IMMEDIATE_SEND_BYTES || !self.time_slice.has_begun());
         let parked = if send_now { Parked::All(work) } else { self.park(work) };
@@ -74,19 +72,29 @@ impl Connection {
             self.unpark(parked, BatchTiming { share_ns: executed.share_ns, wait: ready.saturating_sub(self.arrived) });
         durable.or_else(|cause| self.refuse_replies(&mut work, &cause))?;
         if pending.is_some() {
-            self.after_durable(&mut work, executed);
+            self.after_durable(&mut work);
         }
         Ok(work)
     }
 
     /// Publishes deferred messages and completes the receipt once a batch is durable.
     #[inline]
-    fn after_durable(&self, work: &mut BufferSet, executed: ExecutedBatch) {
-        if executed.is_atomic && work.batch.deferred_bytes() > 0 {
-            publish_deferred(&self.reactor.services, &work.batch.take_deferred(), work.batch.now_ms());
+    fn after_durable(&self, work: &mut BufferSet) {
+        if work.batch.has_messages() {
+            publish_deferred(&self.reactor.services, &mut work.batch);
         }
         if let Some(receipt) = work.batch.receipt() {
             receipt.end();
+        }
+    }
+
+    /// Publishes the keyspace events of a command that may go on to block, once its writes are durable.
+    pub(crate) async fn publish_before_blocking(&self, work: &mut BufferSet) {
+        if work.batch.has_messages() {
+            if self.reactor.commit.wait(work.batch.position()).await.is_ok() {
+                publish_deferred(&self.reactor.services, &mut work.batch);
+            }
+            work.batch.traces().clear();
         }
     }
 
@@ -113,6 +121,10 @@ impl Connection {
         };
         let is_delivered = durable.is_ok();
         durable.or_else(|cause| self.refuse_replies(work, &cause))?;
+        // A client that is slow to read must not hold up keyspace events.
+        if work.batch.has_messages() {
+            publish_deferred(&self.reactor.services, &mut work.batch);
+        }
         self.send(work).await?;
         let sent = self.reactor.clock.monotonic();
         self.waited += sent.saturating_sub(begun);
@@ -131,7 +143,7 @@ impl Connection {
     #[inline]
     fn park(&self, work: Box<BufferSet>) -> Parked {
         let BufferSet { input, entries, batch, output, replies, is_partly_sent: is_torn, slow: long, .. } = &*work;
-        let is_complete = input.is_empty() && !is_torn && batch.deferred_bytes() == 0 && batch.receipt().is_none();
+        let is_complete = input.is_empty() && !is_torn && !batch.has_messages() && batch.receipt().is_none();
         if !is_complete || !long.is_empty() || entries.len() > MAX_PARKED_REPLIES || output.len() > MAX_PARKED_BYTES {
             return Parked::All(work);
         }

@@ -11,6 +11,7 @@ pub(crate) mod durable;
 pub(crate) mod prefetch;
 pub(crate) mod receipts;
 pub(crate) mod stats;
+mod tracking;
 pub(crate) mod unbatched;
 
 use std::time::Duration;
@@ -112,7 +113,8 @@ impl Connection {
                 Gathered::Atomic(resolved, spans) => self.begin_atomic_receipt(work, *resolved, spans.start),
             }
         }
-        let is_atomic = matches!(gathered, Gathered::Atomic(..));
+        let is_tracked = self.reactor.services.tracking.is_used() && !matches!(gathered, Gathered::Nothing);
+        let tracked = is_tracked.then(|| self.begin_tracking(work, &gathered));
         match gathered {
             Gathered::Nothing => {
                 self.drop_consumed(work);
@@ -132,8 +134,12 @@ impl Connection {
             }
         }
         let mut laps = LapTimer::new(started);
-        let is_atomic =
-            self.has_unbatched_input(work) && !was_paused && self.run_unbatched(work, &mut laps).await? || is_atomic;
+        if self.has_unbatched_input(work) && !was_paused {
+            self.run_unbatched(work, &mut laps).await?;
+        }
+        if let Some(keys) = tracked {
+            self.end_tracking(work, &keys);
+        }
         if self.has_woken_waiters(work) {
             self.yield_to_waiters().await;
         }
@@ -143,7 +149,7 @@ impl Connection {
         if self.deferred.is_none() {
             self.drop_consumed(work);
         }
-        Ok(Some(ExecutedBatch { finished_at: at, share_ns: laps.share_ns(), is_atomic }))
+        Ok(Some(ExecutedBatch { finished_at: at, share_ns: laps.share_ns() }))
     }
 
     /// In a cluster, returns the future that fetches from other nodes the uncached scripts of a command or an `EXEC`.

@@ -59,13 +59,13 @@ impl Connection {
         self.deferred.is_some() || work.input.len() > self.scanner.consumed() && is_among_them()
     }
 
-    /// Runs the commands that follow the batch just executed. Returns whether a script or a transaction was among them.
+    /// Runs the commands that follow the batch just executed.
     pub(crate) async fn run_unbatched(
         &mut self,
         work: &mut BufferSet,
         laps: &mut LapTimer,
-    ) -> Result<bool, ConnectionClosed> {
-        let (mut is_atomic, mut batchable) = (false, 0);
+    ) -> Result<(), ConnectionClosed> {
+        let mut batchable = 0;
         while self.may_run_unbatched(work) {
             if self.has_woken_waiters(work) {
                 self.yield_to_waiters().await;
@@ -82,7 +82,6 @@ impl Connection {
             match step {
                 RequestStep::Finish(resolved) if resolved.command.flags.has(CommandFlags::ATOMIC) => {
                     self.run_atomic(work, resolved, spans).await;
-                    is_atomic = true;
                 }
                 step => {
                     let index = work.entries.len();
@@ -91,7 +90,7 @@ impl Connection {
                 }
             }
         }
-        Ok(is_atomic)
+        Ok(())
     }
 
     /// Whether more input is available and no feature needs a step after each individual command.
@@ -101,6 +100,7 @@ impl Connection {
             && services.coordinator.is_standalone()
             && !session.is_restricted()
             && !session.receipts.is_enabled()
+            && session.tracking.is_none()
             && !services.monitors.is_active()
             // A retry of the next command would discard all pending pub/sub messages.
             && work.batch.deferred_bytes() == 0

@@ -218,6 +218,8 @@ impl ExecContext<'_> {
         }
         let job = ScriptJob { turn: turn.take(), ..ScriptJob::new(self, part, context) };
         let coordinator = &self.services.coordinator;
+        // The script's own batch ends before its events are published.
+        self.batch.await_events_of(coordinator.replica());
         let threshold = match self.services.admin.tunables().busy_reply_ms.load(Ordering::Relaxed) {
             0 => FOREVER,
             threshold => Duration::from_millis(threshold),

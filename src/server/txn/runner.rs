@@ -139,6 +139,7 @@ impl<'a> Txn<'a> {
             if !matches!(attempted, Ok(TxnOutcome::Done)) {
                 stage.output.truncate(replies);
                 stage.batch.truncate_deferred(messages);
+                stage.batch.traces().roll_back();
                 stage.session.script_denials.truncate(denials);
             }
             let abort = match attempted {

@@ -26,7 +26,9 @@ use crate::coordinator::forward::piggyback::PiggybackedRead;
 use crate::coordinator::large_transfer::OnTransfer;
 use crate::coordinator::receipt::Receipt;
 use crate::coordinator::request::{BatchRequest, cell_operations};
-use crate::replica::{Action, ExclusiveTxn, KeySet, Moment, Replica, Repropose, Scratch, Workspace};
+use crate::replica::{
+    Action, ExclusiveTxn, FeedTopics, KeySet, Moment, Replica, Repropose, Scratch, Workspace, WriteTraces,
+};
 
 /// Maximum memory for keys that a batch retains between commands.
 const KEYS_KEPT_BYTES: usize = 64 << 10;
@@ -52,6 +54,8 @@ pub struct Batch {
     /// leadership.
     pub(super) is_recovery: bool,
     pub(super) on_transfer: OnTransfer,
+    /// See [`Batch::prefer_leaders`].
+    pub(super) prefers_leaders: bool,
     /// Reads piggybacked on forwarded commands, by operation index.
     pub(super) piggybacks: Vec<(usize, PiggybackedRead)>,
     /// The receipt, if one was requested, and the index of the first operation that it covers.
@@ -107,6 +111,8 @@ impl Batch {
         self.repropose = Repropose::IfNeeded;
         self.receipt = None;
         self.piggybacks.clear();
+        self.scratch.traces.clear();
+        self.prefers_leaders = false;
         self.on_transfer = OnTransfer::Wait;
     }
 
@@ -114,6 +120,38 @@ impl Batch {
     /// transfer is returned to its sender.
     pub fn mark_shared(&mut self) {
         self.on_transfer = OnTransfer::Reroute;
+    }
+
+    /// Sends plain writes to their keys' leaders, which gives them the same order as their keyspace events. Otherwise an
+    /// update can have a later time than the concurrent write that hides it.
+    pub fn prefer_leaders(&mut self) {
+        self.prefers_leaders = true;
+    }
+
+    /// The traces of the write operations.
+    #[inline]
+    pub fn traces(&mut self) -> &mut WriteTraces {
+        &mut self.scratch.traces
+    }
+
+    /// Whether the batch has messages or keyspace events to publish once it is durable, or keeps other events waiting.
+    #[inline]
+    #[must_use]
+    pub fn has_messages(&self) -> bool {
+        (self.deferred_bytes() > 0) | !self.scratch.traces.is_empty()
+    }
+
+    /// Keeps later keyspace events waiting until this batch has published those that another batch is about to record.
+    pub fn await_events_of(&mut self, replica: &Replica) {
+        if replica.changes().active().has(FeedTopics::EVENTS) {
+            self.scratch.traces.hold(replica.changes().announce_events(replica.clock().hlc().last()));
+        }
+    }
+
+    /// The database and key of operation `index`, if it is on one cell.
+    #[must_use]
+    pub fn key_of<'a>(&'a self, index: usize, input: &'a [u8]) -> Option<(Database, &'a [u8])> {
+        self.cell(index).map(|operation| (operation.database, self.operand(operation.key, input)))
     }
 
     /// Records the operations from `first` on in `receipt`.
@@ -156,6 +194,7 @@ impl Batch {
     #[inline]
     pub(super) fn next_request<'a>(&'a mut self, input: &'a [u8]) -> NextRequest<'a> {
         let BatchResults { plan, outcomes, exclusive: held, .. } = &mut self.results;
+        self.scratch.traces.current = outcomes.len();
         let (arena, scratch, fetched) = (&mut plan.arena, &mut self.scratch, &*self.fetched);
         let work = Workspace { input, arena, scratch, fetched, now: plan.now, replication: None, leader: None };
         NextRequest { request: &plan.requests[outcomes.len()], exclusive: held.as_deref(), work }

@@ -542,6 +542,7 @@ impl<'a> SegmentRun<'a> {
             let mut work = self.batch.workspace(self.input);
             work.replication = Some(replication.reborrow());
             work.leader = leadership;
+            work.scratch.traces.current = turn.index;
             match self.coordinator.replica.apply(&turn.operation, work) {
                 Applied::Done { outcome, position } => {
                     self.batch.expected = None;

@@ -1,6 +1,7 @@
 //! Planning of a batch segment: which reads its operations need, and which node executes each.
 
 use std::collections::HashMap;
+use std::mem::discriminant;
 use std::sync::Arc;
 
 use annulus_base::types::{Database, NodeNumber, PartitionId, hash_slot, slot_of};
@@ -136,6 +137,7 @@ impl<'a> BatchSegment<'a> {
             HashMap::with_capacity_and_hasher(room, FixedState::default());
         (self.is_conditional, self.is_routed) = (batch.expected.is_some(), batch.is_routed);
         self.plans.reserve(operations.len());
+        let (mut first_action, mut is_mixed, mut is_sent_to_leader) = (None, false, false);
         for index in operations {
             let Some(operation) = batch.requests.get(index).and_then(BatchRequest::cell) else { break };
             let key = batch.operand(operation.key, input);
@@ -148,6 +150,20 @@ impl<'a> BatchSegment<'a> {
                 break;
             }
             let partition = self.view.topology.layout().partition_of(slot_of(operation.database, key));
+            if batch.prefers_leaders && !self.is_replan {
+                let members = self.other_leader(operation, partition, batch.levels(index));
+                // Writes for different leaders run in parallel, which only those of one kind may.
+                let action = discriminant(&operation.action);
+                is_mixed |= *first_action.get_or_insert(action) != action;
+                is_sent_to_leader |= members.is_some();
+                if is_mixed && is_sent_to_leader {
+                    break;
+                }
+                if let Some(members) = members {
+                    self.plans.push(Ok(OpPlan::Remote(members)));
+                    continue;
+                }
+            }
             coordinator.replica.prefetch_partition(partition);
             let needs_recovery = !batch.is_recovery && !is_lock_log(operation.database, key);
             let new = OpToPlan { operation, partition, levels: batch.levels(index), needs_recovery };
@@ -269,6 +285,20 @@ impl<'a> BatchSegment<'a> {
         }
         let placement = self.view.placement(partition);
         (!self.cluster.coordinates(placement)).then(|| self.cluster.coordinators(placement))
+    }
+
+    /// The leader candidates of `partition`, if `operation` is a plain write for a majority and another node leads.
+    #[cold]
+    fn other_leader(
+        &self,
+        operation: &Operation,
+        partition: PartitionId,
+        levels: ConsistencyLevels,
+    ) -> Option<NodeOrder> {
+        let is_plain = matches!(operation.action, Action::Write { .. } | Action::Delete) && !self.is_conditional;
+        let order = self.cluster.leader_candidates(self.view.placement(partition));
+        let is_global = matches!(levels.write, ConsistencyLevel::Quorum | ConsistencyLevel::All);
+        (is_plain && is_global && order.first().is_some_and(|leader| *leader != self.cluster.me())).then_some(order)
     }
 
     fn has_unresponsive_replica(&self, partition: PartitionId) -> bool {

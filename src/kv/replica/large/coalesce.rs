@@ -16,6 +16,7 @@ use smallvec::SmallVec;
 
 use crate::replica::apply::{Applied, Workspace, operand_bytes};
 use crate::replica::cell_op::CellOp;
+use crate::replica::changes::FeedTopics;
 use crate::replica::key::encode_key;
 use crate::replica::large::chunk_store::{ChunkStore, ChunkWrites};
 use crate::replica::large::delta::ElementChange;
@@ -75,7 +76,8 @@ impl Replica {
         };
         let mut matching =
             operations.take_while(|next| next.action.can_coalesce() && signature(next) == signature(first)).peekable();
-        if matching.peek().is_none() || self.is_clustered() {
+        // Keyspace events need a trace of each operation.
+        if matching.peek().is_none() || self.is_clustered() || self.changes.active().has(FeedTopics::EVENTS) {
             return Lsn(0);
         }
         let operations: SmallVec<[&Operation; 16]> = std::iter::once(first).chain(matching).collect();
@@ -110,7 +112,7 @@ impl Replica {
             return Some(position);
         }
         let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, chunks, .. } = coalesced.finish(before)?;
-        let op = CellOp::new(self, &mut transaction, &key, now);
+        let op = CellOp::new(self, &mut transaction, &key, now).with_traces(&mut work.scratch.traces);
         let conclude = |op: &mut CellOp<'_, _>| op.write_large((effect, has_shrunk), (kind, &value, expiry), answer);
         let Ok(Applied::Done { .. }) = self.large_store.write_large(op, chunks, conclude) else { return None };
         transaction.commit().ok()
@@ -176,7 +178,7 @@ impl CoalescedOps<'_, '_> {
             _ => return None,
         };
         value.clear();
-        let mut draft = Draft { value, kind, expiry, answer: Answer::Nil, arena };
+        let mut draft = Draft::new((kind, expiry), value, arena);
         let run = |inputs: &Inputs<'_>| change(current, inputs, &mut draft);
         let effect = with_inputs(self.large.as_ref(), &query, &mut self.store, run).ok()?;
         let outcome = ((draft.kind, draft.expiry) == (kind, expiry)).then_some(Outcome::Changed(draft.answer))?;
@@ -223,7 +225,17 @@ impl CoalescedOps<'_, '_> {
         let OwnedValue { kind, expiry, value, .. } = self.current?;
         let (effect, answer, chunks, delta) =
             (self.effect, Answer::Nil, ChunkWrites::default(), ElementChange::Nothing);
-        let result = UpdateResult { effect, kind, value, expiry, answer, has_shrunk: false, chunks, delta };
+        let result = UpdateResult {
+            has_side_effect: false,
+            effect,
+            kind,
+            value,
+            expiry,
+            answer,
+            has_shrunk: false,
+            chunks,
+            delta,
+        };
         let Some(large) = &mut self.large else { return Some(result) };
         self.replica.large_store.finish_update(result, (large, before), self.own_ms, &mut self.store).ok()
     }

@@ -118,6 +118,7 @@ struct UpdateResult {
     answer: Answer,
     /// Whether the collection has fewer elements than before.
     has_shrunk: bool,
+    has_side_effect: bool,
     chunks: ChunkWrites,
     /// The change, for the other replicas.
     delta: ElementChange,
@@ -232,19 +233,22 @@ impl LargeStore {
                 let (effect, kind, value, (has_shrunk, chunks, _)) =
                     (Effect::Write, current.kind, Vec::new(), nothing());
                 let delta = ElementChange::Edits(native_edits(request, answer, arena));
-                let result = UpdateResult { effect, kind, value, expiry, answer, has_shrunk, chunks, delta };
+                let has_side_effect = false;
+                let result =
+                    UpdateResult { effect, kind, value, expiry, answer, has_shrunk, has_side_effect, chunks, delta };
                 return self.finish_update(result, (large, before), request.own_ms, store);
             }
         }
         let window = open_window((current, large.as_mut()), request, store)?;
         let mut value = Vec::new();
         let kind = params.kind.unwrap_or_default();
-        let mut draft = Draft { value: &mut value, kind, expiry, answer: Answer::Nil, arena };
+        let mut draft = Draft::new((kind, expiry), &mut value, arena);
         let run = |inputs: &Inputs<'_>| change(current_value(current, &window), inputs, &mut draft);
         let effect = with_inputs(large.as_ref(), request, store, run).map_err(|miss| store.error_for(miss))?;
-        let Draft { kind, expiry, answer, .. } = draft;
+        let Draft { kind, expiry, answer, has_side_effect, .. } = draft;
         let (has_shrunk, chunks, delta) = nothing();
-        let mut result = UpdateResult { effect, kind, value, expiry, answer, has_shrunk, chunks, delta };
+        let mut result =
+            UpdateResult { effect, kind, value, expiry, answer, has_shrunk, has_side_effect, chunks, delta };
         match (effect, large) {
             (Effect::Keep | Effect::Touch, _) => {}
             // The update received a part and returns its replacement.
@@ -435,21 +439,26 @@ impl Replica {
                 };
                 let step = |op: &mut CellOp<'_, S>| op.store_kind(kind, &value, expiry);
                 let op = CellOp::new(self, access, key, now).with_replication(replication).with_leader(leader);
-                return self.large_store.write_large(op, chunks, step);
+                return self.large_store.write_large(op.with_traces(&mut scratch.traces), chunks, step);
             }
             Action::Change(change, _) => {
                 let (start, times) = ((current.as_ref(), large), (now, newest));
                 let result =
                     self.large_store.update_large(start, (change, params), (&request, arena, times), &mut store);
-                let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, chunks, delta } = result?;
+                let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, has_side_effect, chunks, delta } =
+                    result?;
                 scratch.delta = if self.is_clustered() { delta } else { ElementChange::Nothing };
                 let is_swept = params.reach == Reach::SweepExpired && self.is_clustered();
                 let step = |op: &mut CellOp<'_, S>| match is_swept {
                     true => op.sweep((effect, &value), answer),
-                    false => op.write_large((effect, has_shrunk), (kind, &value, expiry), answer),
+                    false => op.write_large((effect, has_shrunk), (kind, &value, expiry), answer).inspect(|_| {
+                        if has_side_effect {
+                            op.trace_side_effect();
+                        }
+                    }),
                 };
                 let op = CellOp::new(self, access, key, now).with_replication(replication).with_leader(leader);
-                return self.large_store.write_large(op, chunks, step);
+                return self.large_store.write_large(op.with_traces(&mut scratch.traces), chunks, step);
             }
             _ => return Err(Failure::Retry(Retry::Large).into()),
         };

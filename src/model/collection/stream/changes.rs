@@ -68,6 +68,13 @@ impl StreamChanges {
         self.replace(old.map(ConsumerRow::row), new.map(ConsumerRow::row));
     }
 
+    /// Whether more consumers are added than removed.
+    #[must_use]
+    pub fn adds_consumer(&self) -> bool {
+        let consumers = self.rows.iter().filter(|((class, _), _)| *class == RowClass::Consumer);
+        consumers.map(|(_, is_present)| if *is_present { 1 } else { -1 }).sum::<i64>() > 0
+    }
+
     /// Adds, replaces or removes a pending entry.
     pub fn set_pending(&mut self, old: Option<&PendingRow>, new: Option<&PendingRow>) {
         self.replace(old.into_iter().flat_map(PendingRow::rows), new.into_iter().flat_map(PendingRow::rows));

@@ -1,0 +1,341 @@
+//! The receiving side of the change feeds: this node's subscription to each member, and what becomes of their items.
+//!
+//! Invariant: the tracking clients are told to drop everything whenever changed keys of a member may have been missed or
+//! are overdue.
+//! Invariant: an event is published only after all responsive members have reported a watermark that covers it, or after
+//! [`MAX_DELAY`](crate::command::events::order::MAX_DELAY).
+//!
+//! Lock order: the inbox is locked before the tracking table, the pub/sub maps and the memtable's shards.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use annulus_base::types::{Database, NodeNumber, slot_of};
+use annulus_env::Clock;
+use annulus_kv::coordinator::ExternalFuture;
+use annulus_kv::replica::{FeedItem, FeedPage, FeedPoll, FeedTopics, Reported};
+use annulus_model::causality::Time;
+use annulus_model::membership::WireFormat;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use crate::command::context::Services;
+use crate::command::events::EventClasses;
+use crate::command::events::order::{EventQueue, ExpiryReports, KeyEvent};
+use crate::session::{KeyChange, SubscriptionKind};
+
+/// A topic stays subscribed for this long after the last client has needed it.
+const LINGER: Duration = Duration::from_secs(10);
+/// How often a subscription is renewed if nothing happens.
+const RENEW_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a failed poll.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// A member that has not answered for this long may have writes that this node does not hear of.
+const MAX_SILENCE: Duration = Duration::from_secs(2);
+
+const TOPICS: [FeedTopics; 2] = [FeedTopics::KEYS, FeedTopics::EVENTS];
+
+/// This node's subscriptions to the change feeds.
+pub(crate) struct FeedInbox {
+    pub(in crate::command) clock: Arc<dyn Clock>,
+    state: Mutex<State>,
+    /// The topics that all responsive members log for this node.
+    ready: watch::Sender<FeedTopics>,
+    /// Notified when a poll may be due.
+    pub(super) wake: Notify,
+    published: AtomicU64,
+}
+
+#[derive(Default)]
+struct State {
+    /// Until when each of [`TOPICS`] is wanted, in monotonic time.
+    wanted_until: [Duration; 2],
+    topics: FeedTopics,
+    own: Source,
+    others: BTreeMap<NodeNumber, Source>,
+    events: EventQueue,
+    expiries: ExpiryReports,
+}
+
+/// The subscription to one member's feed.
+#[derive(Default)]
+struct Source {
+    id: u64,
+    cursor: u64,
+    /// The topics of the last poll that was answered.
+    topics: FeedTopics,
+    watermark: Time,
+    /// The greatest watermark that was asked for.
+    asked: Time,
+    answered_at: Duration,
+    next_poll_at: Duration,
+    is_polling: bool,
+    /// Whether the member is unresponsive or the last poll has failed. Nothing waits for such a member.
+    is_failing: bool,
+    /// Whether its silence has been reported to the tracking clients.
+    is_lost: bool,
+}
+
+impl Source {
+    fn request(&self, topics: FeedTopics, wanted: Time) -> FeedPoll {
+        FeedPoll { id: self.id, cursor: self.cursor, topics: topics.0, wanted_time: wanted.0 }
+    }
+
+    /// Moves past `page`, the answer to `poll`. Returns whether changed keys may have been missed before it.
+    fn advance(&mut self, poll: &FeedPoll, page: &FeedPage, now: Duration) -> bool {
+        let is_continued = page.id == self.id && self.topics.has(FeedTopics::KEYS);
+        (self.id, self.cursor, self.topics) = (page.id, page.cursor, FeedTopics(poll.topics));
+        (self.watermark, self.asked) = (Time(page.watermark), Time(poll.wanted_time));
+        (self.answered_at, self.is_failing, self.is_lost) = (now, false, false);
+        self.topics.has(FeedTopics::KEYS) && !is_continued
+    }
+}
+
+impl FeedInbox {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> FeedInbox {
+        let (state, ready, wake, published) = Default::default();
+        FeedInbox { clock, state, ready, wake, published }
+    }
+
+    /// The number of keyspace events published on this node.
+    pub(crate) fn published(&self) -> u64 {
+        self.published.load(Ordering::Relaxed)
+    }
+
+    /// Has `node` polled as soon as possible.
+    pub(super) fn mark_due(&self, node: NodeNumber) {
+        if let Some(source) = self.state.lock().others.get_mut(&node) {
+            source.next_poll_at = Duration::ZERO;
+        }
+        self.wake.notify_one();
+    }
+}
+
+impl Services {
+    /// Whether all members have change feeds.
+    pub(in crate::command) fn has_feeds(&self) -> bool {
+        self.coordinator.cluster().is_none_or(|cluster| cluster.members().all_support(WireFormat::EVENTS))
+    }
+
+    /// Subscribes to `topic`. In a cluster, returns the future that waits until the other members log it.
+    pub(in crate::command) fn subscribe_to_feeds(&self, topic: FeedTopics) -> Option<ExternalFuture> {
+        let (inbox, mut state) = (&self.feeds, self.feeds.state.lock());
+        let now = inbox.clock.monotonic();
+        TOPICS.iter().zip(&mut state.wanted_until).filter(|(one, _)| **one == topic).for_each(|(_, until)| {
+            *until = now + LINGER;
+        });
+        state.topics = state.topics.with(topic);
+        self.read_own(&mut state, now);
+        inbox.wake.notify_one();
+        let mut ready = inbox.ready.subscribe();
+        let limit = self.coordinator.cluster().filter(|_| !ready.borrow().has(topic))?.options().timeout;
+        Some(Box::pin(async move {
+            // A member that answers later is treated like one that has restarted.
+            drop(tokio::time::timeout(limit, ready.wait_for(|ready| ready.has(topic))).await);
+            Ok(())
+        }))
+    }
+
+    /// Processes what this node's own feed has, so that its clients get it before anything that follows.
+    pub(crate) fn read_own_feed(&self) {
+        let mut state = self.feeds.state.lock();
+        if state.topics != FeedTopics::NONE {
+            self.read_own(&mut state, self.feeds.clock.monotonic());
+            if self.is_waiting(&state) {
+                self.feeds.wake.notify_one();
+            }
+        }
+    }
+
+    fn read_own(&self, state: &mut State, now: Duration) {
+        let (replica, me) = (self.coordinator.replica(), self.admin.identity().node_number);
+        loop {
+            let wanted = state.events.latest().unwrap_or(Time::ZERO);
+            let poll = state.own.request(state.topics, wanted);
+            if let Some(cluster) = self.coordinator.cluster() {
+                replica.clock().observe(wanted, cluster.options().max_skew);
+            }
+            let page = replica.changes().poll(me, &poll, now);
+            // Readers still see the old values of the keys that a transaction has written under the exclusive lock.
+            if page.id == poll.id && !page.items.is_empty() && replica.is_locked_exclusively() {
+                state.own.is_polling = true;
+                return;
+            }
+            if state.own.advance(&poll, &page, now) {
+                self.invalidate_all();
+            }
+            state.own.is_polling = false;
+            self.process(state, me, &page.items, now);
+            if !page.has_more && state.events.latest().is_none_or(|latest| latest <= wanted) {
+                break;
+            }
+        }
+        self.publish_due(state, now);
+    }
+
+    /// Does the periodic work, and returns the polls to send and the time until it is due again. `None` means that there
+    /// is no subscription.
+    pub(super) fn next_polls(&self) -> (Vec<(NodeNumber, FeedPoll)>, Option<Duration>) {
+        let (state, now) = (&mut *self.feeds.state.lock(), self.feeds.clock.monotonic());
+        let before = state.topics;
+        self.update_topics(state, now);
+        if before.with(state.topics) == FeedTopics::NONE {
+            return (Vec::new(), None);
+        }
+        self.read_own(state, now);
+        let (topics, wanted, mut polls) = (state.topics, state.events.latest().unwrap_or(Time::ZERO), Vec::new());
+        let mut has_lost_any = false;
+        for (node, source) in &mut state.others {
+            let is_behind = source.topics != topics || source.watermark < wanted && source.asked < wanted;
+            if !source.is_polling && (now >= source.next_poll_at || is_behind && !source.is_failing) {
+                (source.is_polling, source.next_poll_at) = (true, now + RENEW_INTERVAL);
+                polls.push((*node, source.request(topics, wanted)));
+            }
+            let is_silent =
+                source.topics.has(FeedTopics::KEYS) && now.saturating_sub(source.answered_at) >= MAX_SILENCE;
+            has_lost_any |= is_silent && !std::mem::replace(&mut source.is_lost, true);
+        }
+        if has_lost_any {
+            self.invalidate_all();
+        }
+        self.tracking.send_delayed(now, self.push_limits());
+        let is_ready =
+            |topic: &FeedTopics| state.others.values().all(|source| source.is_failing || source.topics.has(*topic));
+        let ready = TOPICS.into_iter().filter(|topic| topics.has(*topic)).filter(is_ready);
+        self.feeds.ready.send_replace(ready.fold(FeedTopics::NONE, FeedTopics::with));
+        if topics == FeedTopics::NONE {
+            *state = State::default();
+        }
+        (polls, Some(if self.is_waiting(state) { RETRY_PAUSE / 10 } else { RETRY_PAUSE }))
+    }
+
+    /// Whether something has arrived and is not delivered yet.
+    fn is_waiting(&self, state: &State) -> bool {
+        state.own.is_polling || state.events.latest().is_some() || self.tracking.has_delayed()
+    }
+
+    /// Derives the topics from what the clients need, and the sources from the topology.
+    fn update_topics(&self, state: &mut State, now: Duration) {
+        let needed = [self.tracking.is_used(), self.channels.has_keyspace_subscribers()];
+        state.topics = FeedTopics::NONE;
+        for ((topic, is_needed), until) in TOPICS.into_iter().zip(needed).zip(&mut state.wanted_until) {
+            *until = if is_needed { now + LINGER } else { *until };
+            state.topics = if now < *until { state.topics.with(topic) } else { state.topics };
+        }
+        let Some(cluster) = self.coordinator.cluster().filter(|_| state.topics != FeedTopics::NONE && self.has_feeds())
+        else {
+            return;
+        };
+        let (view, mut known) = (cluster.view(), std::mem::take(&mut state.others));
+        for node in view.topology.members().iter().map(|member| member.number).filter(|node| *node != cluster.me()) {
+            let mut source = known.remove(&node).unwrap_or_default();
+            source.is_failing |= !cluster.is_responsive(node);
+            state.others.insert(node, source);
+        }
+    }
+
+    /// Processes the answer of `node` to `poll`, or its failure.
+    pub(super) fn receive_page(&self, node: NodeNumber, poll: &FeedPoll, page: Option<FeedPage>) {
+        let (state, now) = (&mut *self.feeds.state.lock(), self.feeds.clock.monotonic());
+        let Some(source) = state.others.get_mut(&node).filter(|source| source.is_polling) else { return };
+        source.is_polling = false;
+        let Some(page) = page else {
+            (source.is_failing, source.next_poll_at) = (true, now + RETRY_PAUSE);
+            return;
+        };
+        if page.has_more {
+            source.next_poll_at = now;
+        }
+        if source.advance(poll, &page, now) {
+            self.invalidate_all();
+        }
+        self.process(state, node, &page.items, now);
+    }
+
+    fn process(&self, state: &mut State, from: NodeNumber, items: &[u8], now: Duration) {
+        let wants_expiries =
+            state.topics.has(FeedTopics::EVENTS) && self.admin.tunables().event_classes().has(EventClasses::EXPIRED);
+        for (item, _) in FeedItem::decode_all(items) {
+            // After the write that has set the TTL, and before any write that has found the key expired.
+            let expired = |at_ms| (Time::from_ms(at_ms).max(item.dot.time), &b"expired"[..]);
+            let event = match item.reported {
+                Reported::Event { name } => Some((item.dot.time, name)),
+                Reported::Stored => {
+                    self.invalidate(&item, from, now);
+                    None
+                }
+                Reported::Flushed => {
+                    // Every member applies the flush.
+                    if from == self.admin.identity().node_number {
+                        self.invalidate_all();
+                    }
+                    None
+                }
+                Reported::Expired { at_ms } => {
+                    self.invalidate(&item, from, now);
+                    let majority = self.replicas(&item).len() / 2 + 1;
+                    (wants_expiries && state.expiries.add(&item, (from, majority), now)).then(|| expired(at_ms))
+                }
+                Reported::ExpiredAndReplaced { at_ms } => {
+                    let age_ms = self.coordinator.replica().clock().hlc_now().wall_ms().saturating_sub(at_ms);
+                    (wants_expiries && state.expiries.add_replaced(&item, age_ms, now)).then(|| expired(at_ms))
+                }
+            };
+            if let Some((time, name)) = event {
+                let event = KeyEvent { database: item.database, key: item.key.into(), name: name.into() };
+                state.events.push(time, event, now);
+            }
+        }
+    }
+
+    fn replicas(&self, item: &FeedItem<'_>) -> Vec<NodeNumber> {
+        let Some(cluster) = self.coordinator.cluster() else { return vec![self.admin.identity().node_number] };
+        let view = cluster.view();
+        view.topology.placement_at(slot_of(item.database, item.key)).replicas.iter().map(|entry| entry.node).collect()
+    }
+
+    /// Passes a replica's report of a changed key on to the tracking clients.
+    fn invalidate(&self, item: &FeedItem<'_>, from: NodeNumber, now: Duration) {
+        if !self.tracking.is_interested(item.key) {
+            return;
+        }
+        let (coordinator, FeedItem { database, key, dot, .. }) = (&self.coordinator, *item);
+        let is_live = |node: &NodeNumber| {
+            coordinator.cluster().is_none_or(|cluster| *node == cluster.me() || cluster.is_responsive(*node))
+        };
+        let change = KeyChange {
+            key,
+            dot: Some(dot).filter(|_| item.reported == Reported::Stored),
+            from,
+            replicas: self.replicas(item).into_iter().filter(is_live).count(),
+            is_known_here: from != self.admin.identity().node_number
+                && coordinator.coordinates_key((database, key))
+                && coordinator.replica().has_seen(database, key, dot),
+        };
+        self.tracking.invalidate(&change, now, self.push_limits());
+    }
+
+    fn invalidate_all(&self) {
+        self.tracking.invalidate_all(self.push_limits());
+    }
+
+    /// Publishes the events that no earlier one can follow any more.
+    fn publish_due(&self, state: &mut State, now: Duration) {
+        let awaited = state.others.values().filter(|source| !source.is_failing).chain([&state.own]);
+        let watermark = awaited.map(|source| source.watermark).min().unwrap_or(Time::ZERO);
+        let (classes, now_ms) = (self.admin.tunables().event_classes(), self.feeds.clock.wall_ms());
+        let channel =
+            |kind: &str, Database(database), rest: &[u8]| [format!("__{kind}@{database}__:").as_bytes(), rest].concat();
+        while let Some(KeyEvent { database, key, name }) = state.events.pop(watermark, now) {
+            if classes.has(EventClasses::KEYSPACE) {
+                self.publish((SubscriptionKind::Channel, &channel("keyspace", database, &key)), &name, now_ms);
+            }
+            if classes.has(EventClasses::KEYEVENT) {
+                self.publish((SubscriptionKind::Channel, &channel("keyevent", database, &name)), &key, now_ms);
+            }
+            self.feeds.published.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Which keyspace events a command causes, given what its operations did.
+//!
+//! Source: the keyspace notifications page of the Redis manual, checked against Redis 7.0.15.
+
+use annulus_base::types::Args;
+use annulus_kv::replica::WriteTrace;
+
+use crate::command::arguments::is_word;
+use crate::command::events::EventClasses;
+use crate::command::table::{Command, CommandGroup};
+
+/// A keyspace event of the key that one write operation has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Event {
+    pub(super) class: EventClasses,
+    pub(super) name: &'static str,
+}
+
+const fn generic(name: &'static str) -> Event {
+    Event { class: EventClasses::GENERIC, name }
+}
+
+pub(super) const NEW: Event = Event { class: EventClasses::NEW_KEY, name: "new" };
+pub(super) const KEY_MISS: Event = Event { class: EventClasses::KEY_MISS, name: "keymiss" };
+const DEL: Event = generic("del");
+const EXPIRE: Event = generic("expire");
+
+/// One write operation of a command.
+pub(super) struct TracedWrite<'a> {
+    pub(super) command: &'a Command,
+    pub(super) args: Args<'a>,
+    pub(super) trace: WriteTrace,
+    /// Whether the key is the command's first argument, in the connection's database.
+    pub(super) is_first_key: bool,
+}
+
+impl TracedWrite<'_> {
+    /// Returns the operation's events in order, apart from `new`.
+    pub(super) fn events(&self) -> Vec<Event> {
+        let WriteTrace { has_written, existed, exists, has_side_effect, .. } = self.trace;
+        let (own, name) = (|name| Event { class: self.class(), name }, self.command.name);
+        if !has_written {
+            return self.event_without_write().map(own).into_iter().collect();
+        }
+        let deleted = (existed && !exists).then_some(DEL);
+        let events = match name {
+            "rename" | "renamenx" => [Some(generic(if self.is_first_key { "rename_from" } else { "rename_to" })), None],
+            "move" => [Some(generic(if self.is_first_key { "move_from" } else { "move_to" })), None],
+            "set" | "setex" | "psetex" | "vset" => [Some(own("set")), self.sets_expiry().then_some(EXPIRE)],
+            "xadd" => [Some(own("xadd")), has_side_effect.then(|| own("xtrim"))],
+            "xreadgroup" | "xclaim" | "xautoclaim" => [has_side_effect.then(|| own("xgroup-createconsumer")), None],
+            "xack" | "pfcount" => [None, None],
+            "vdel" => [existed.then_some(DEL), None],
+            _ if !exists && !self.removes_elements() => [deleted, None],
+            "getex" if !self.trace.has_expiry => [Some(generic("persist")), None],
+            "getex" | "expire" | "pexpire" | "expireat" | "pexpireat" => [Some(EXPIRE), None],
+            "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => {
+                return self.list_move().into_iter().flatten().map(own).chain(deleted).collect();
+            }
+            "hsetex" => [Some(own("hset")), self.has_expiry_option(2).then(|| own("hexpire"))],
+            _ => [Some(own(self.name())), deleted],
+        };
+        events.into_iter().flatten().collect()
+    }
+
+    /// Redis announces a few commands even if they change nothing.
+    fn event_without_write(&self) -> Option<&'static str> {
+        let is_announced = matches!(self.command.name, "ltrim" | "hset" | "hmset" | "hincrby" | "hincrbyfloat");
+        (is_announced && self.trace.exists).then(|| self.name())
+    }
+
+    fn class(&self) -> EventClasses {
+        match self.command.group {
+            CommandGroup::List => EventClasses::LIST,
+            CommandGroup::Set => EventClasses::SET,
+            CommandGroup::Hash => EventClasses::HASH,
+            CommandGroup::SortedSet | CommandGroup::Geo => EventClasses::SORTED_SET,
+            CommandGroup::Stream => EventClasses::STREAM,
+            CommandGroup::Generic if self.command.name == "sort" => EventClasses::LIST,
+            CommandGroup::Generic => EventClasses::GENERIC,
+            _ => EventClasses::STRING,
+        }
+    }
+
+    /// The name of the command's main event.
+    fn name(&self) -> &'static str {
+        match self.command.name {
+            "setnx" | "getset" | "mset" | "msetnx" | "bitop" => "set",
+            "incr" | "decr" | "decrby" => "incrby",
+            "bitfield" => "setbit",
+            "pfmerge" => "pfadd",
+            "copy" => "copy_to",
+            "sort" => "sortstore",
+            "lpushx" => "lpush",
+            "rpushx" => "rpush",
+            "blpop" => "lpop",
+            "brpop" => "rpop",
+            "lmpop" | "blmpop" if self.pops_from("LEFT") => "lpop",
+            "lmpop" | "blmpop" => "rpop",
+            "smove" if self.is_first_key => "srem",
+            "smove" => "sadd",
+            "hmset" | "hsetnx" => "hset",
+            "hgetdel" => "hdel",
+            "hgetex" if self.has_option(2, "PERSIST") => "hpersist",
+            "hgetex" | "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" if self.trace.exists => "hexpire",
+            "hgetex" | "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" => "hdel",
+            "zincrby" => "zincr",
+            "zadd" if self.is_zadd_incr() => "zincr",
+            "geoadd" => "zadd",
+            "bzpopmin" => "zpopmin",
+            "bzpopmax" => "zpopmax",
+            "zmpop" | "bzmpop" if self.pops_from("MIN") => "zpopmin",
+            "zmpop" | "bzmpop" => "zpopmax",
+            "georadius" | "georadiusbymember" => "georadiusstore",
+            "create" => "xgroup-create",
+            "setid" => "xgroup-setid",
+            "destroy" => "xgroup-destroy",
+            "createconsumer" => "xgroup-createconsumer",
+            "delconsumer" => "xgroup-delconsumer",
+            name => name,
+        }
+    }
+
+    /// Whether the command deletes a key by emptying it, and so has an event of its own before `del`.
+    fn removes_elements(&self) -> bool {
+        use CommandGroup::{Hash, List, Set, SortedSet};
+        matches!(self.command.group, List | Set | Hash | SortedSet) && !self.command.name.ends_with("store")
+    }
+
+    fn sets_expiry(&self) -> bool {
+        match self.command.name {
+            "set" => self.has_expiry_option(3) && (self.trace.has_expiry || !self.trace.exists),
+            "vset" => self.trace.has_expiry,
+            _ => true,
+        }
+    }
+
+    fn has_expiry_option(&self, first: usize) -> bool {
+        ["EX", "PX", "EXAT", "PXAT"].into_iter().any(|word| self.has_option(first, word))
+    }
+
+    /// Whether `word` is among the arguments from `first` on, before any list of hash fields.
+    fn has_option(&self, first: usize, word: &str) -> bool {
+        let mut options = self.args.iter().skip(first).take_while(|argument| !is_word(argument, "FIELDS"));
+        options.any(|argument| is_word(argument, word))
+    }
+
+    fn is_zadd_incr(&self) -> bool {
+        let is_option =
+            |word: &&[u8]| ["NX", "XX", "GT", "LT", "CH", "INCR"].iter().any(|option| is_word(word, option));
+        self.args.iter().skip(2).take_while(is_option).any(|option| is_word(option, "INCR"))
+    }
+
+    /// Whether the word after the counted keys is `end`.
+    fn pops_from(&self, end: &str) -> bool {
+        is_word(self.args.get(self.command.counted_key_indexes(self.args).end), end)
+    }
+
+    /// The push and the pop of a move between lists, as far as they concern this key.
+    fn list_move(&self) -> [Option<&'static str>; 2] {
+        let has_ends = self.command.name.ends_with("move");
+        let pop = if has_ends && is_word(self.args.get(3), "LEFT") { "lpop" } else { "rpop" };
+        let push = if has_ends && is_word(self.args.get(4), "RIGHT") { "rpush" } else { "lpush" };
+        let is_destination = !self.is_first_key || self.args.get(1) == self.args.get(2);
+        [is_destination.then_some(push), self.is_first_key.then_some(pop)]
+    }
+
+    /// Whether Redis announces the source of this command before its destination, which Annulus writes first.
+    pub(super) fn is_source_first(command: &Command) -> bool {
+        matches!(command.name, "rename" | "renamenx" | "move" | "smove")
+    }
+}

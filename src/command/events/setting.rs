@@ -1,0 +1,40 @@
+//! `CONFIG SET notify-keyspace-events`, which applies to the whole cluster: applications such as Spring Session send it
+//! to one node and then expect the events of all keys.
+
+use crate::command::arguments::is_word;
+use crate::command::context::{FinishContext, FinishResult};
+use crate::command::error::{CommandError, Result};
+
+const NAME: &str = "notify-keyspace-events";
+
+/// Finishes `CONFIG SET`. `set_here` makes its changes on this node.
+pub(in crate::command) fn finish_config_set(
+    finishing: &mut FinishContext<'_>,
+    set_here: impl FnOnce() -> Result<()>,
+) -> FinishResult {
+    if finishing.phase > 0 {
+        return finishing.ok();
+    }
+    let (services, args) = (finishing.services, finishing.args);
+    let position = (2..args.count()).step_by(2).find(|index| is_word(args.get(*index), NAME));
+    let value = position.map(|index| args.get(index + 1)).filter(|_| !services.coordinator.is_standalone());
+    if value.is_some_and(|value| !value.is_empty()) && !services.has_feeds() {
+        return finishing
+            .fail(&CommandError::text("UNAVAILABLE keyspace notifications work once all nodes are upgraded"));
+    }
+    let before = services.admin.tunables().event_classes();
+    if let Err(error) = set_here() {
+        return finishing.fail(&error);
+    }
+    if value.is_none() || !services.has_feeds() {
+        return finishing.ok();
+    }
+    let classes = services.admin.tunables().event_classes();
+    let stored = services.admin.cluster_settings().into_iter().find(|(name, _)| name == NAME);
+    // Every instance of an application may send the same value when it starts.
+    if classes == before && stored.unwrap_or_default().1 == classes.to_string() {
+        return finishing.ok();
+    }
+    finishing.batch.wait_for(services.admin.change_cluster_settings(vec![(NAME.into(), Some(classes.to_string()))]));
+    FinishResult::More
+}

@@ -1,0 +1,197 @@
+//! Observes writes under their key's lock: reports changed keys to the feed, and traces what each operation of a batch
+//! did, from which its command's keyspace events are derived.
+
+use std::collections::BTreeMap;
+
+use annulus_base::types::{DATABASES, Database};
+use annulus_model::causality::{Dot, RecordView, Time, Version};
+use annulus_storage::{Draft, Read, Verdict};
+
+use crate::replica::cell_op::{raw_view, view};
+use crate::replica::changes::{FeedItem, FeedTopics, PendingEvents, Reported};
+use crate::replica::key::decode_key;
+use crate::replica::write::WriteContext;
+use crate::replica::{Existed, Replica};
+
+/// Maximum number of a batch's own versions that are remembered.
+const MAX_OWN_DOTS: usize = 4096;
+
+/// What one write operation did.
+#[derive(Clone, Copy, Debug)]
+pub struct WriteTrace {
+    /// The new version. If nothing was written, only the time is meaningful.
+    pub dot: Dot,
+    /// Whether the operation wrote, as opposed to leaving the key as it was.
+    pub has_written: bool,
+    /// Whether the key had a value before.
+    pub existed: bool,
+    /// Whether it has one now.
+    pub exists: bool,
+    /// Whether that value has a TTL.
+    pub has_expiry: bool,
+    /// See [`crate::replica::Draft::has_side_effect`].
+    pub has_side_effect: bool,
+    /// The expired version that was replaced, and when it expired.
+    pub expired: Option<(Dot, u64)>,
+}
+
+/// The traces of a batch's write operations. Empty unless the feed is active.
+#[derive(Default)]
+pub struct WriteTraces {
+    /// The index of the operation that is being applied.
+    pub(crate) current: usize,
+    state: Option<Box<Traced>>,
+}
+
+#[derive(Default)]
+struct Traced {
+    by_operation: BTreeMap<usize, WriteTrace>,
+    own_dots: Vec<Dot>,
+    pending: Option<PendingEvents>,
+}
+
+impl WriteTraces {
+    /// Records the trace of the current operation.
+    fn record(&mut self, trace: WriteTrace) {
+        let traced = self.state.get_or_insert_default();
+        traced.by_operation.insert(self.current, trace);
+        if trace.has_written && traced.own_dots.len() < MAX_OWN_DOTS {
+            traced.own_dots.push(trace.dot);
+        }
+    }
+
+    pub(in crate::replica) fn mark_side_effect(&mut self) {
+        if let Some(trace) = self.state.as_mut().and_then(|traced| traced.by_operation.get_mut(&self.current)) {
+            trace.has_side_effect = true;
+        }
+    }
+
+    /// Keeps `pending` until the batch's events are published.
+    pub(crate) fn hold(&mut self, pending: PendingEvents) {
+        if self.held_time().is_none_or(|held| pending.time < held) {
+            self.state.get_or_insert_default().pending = Some(pending);
+        }
+    }
+
+    fn held_time(&self) -> Option<Time> {
+        Some(self.state.as_ref()?.pending.as_ref()?.time)
+    }
+
+    /// Removes and returns the trace of operation `index`.
+    pub fn take(&mut self, index: usize) -> Option<WriteTrace> {
+        self.state.as_mut()?.by_operation.remove(&index)
+    }
+
+    /// The versions that the batch has written.
+    #[must_use]
+    pub fn own_dots(&self) -> &[Dot] {
+        self.state.as_ref().map_or(&[], |traced| &traced.own_dots)
+    }
+
+    /// Whether nothing was traced.
+    #[inline]
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.state.is_none()
+    }
+
+    /// Discards the traces of an attempt that is rolled back.
+    pub fn roll_back(&mut self) {
+        if let Some(traced) = &mut self.state {
+            traced.by_operation.clear();
+        }
+    }
+
+    /// Lets later events pass, unless the command of a traced write has yet to finish.
+    pub fn mark_published(&mut self) {
+        if let Some(traced) = self.state.as_mut().filter(|traced| traced.by_operation.is_empty()) {
+            traced.pending = None;
+        }
+    }
+
+    /// Forgets everything.
+    #[inline]
+    pub fn clear(&mut self) {
+        self.state = None;
+    }
+}
+
+/// The result of an operation under its key's lock.
+pub(in crate::replica) struct CellWrite<'a, 'd> {
+    /// The record that the operation saw.
+    pub(in crate::replica) old: &'a RecordView<'a>,
+    pub(in crate::replica) draft: &'a Draft<'d>,
+    pub(in crate::replica) verdict: Verdict,
+    /// Whether the operation itself wrote. Otherwise a new record is only a reproposal.
+    pub(in crate::replica) has_written: bool,
+}
+
+impl WriteContext<'_> {
+    /// Reports a write to the feed, and adds its trace to `traces`.
+    #[cold]
+    #[inline(never)]
+    pub(in crate::replica) fn observe(&self, write: &CellWrite<'_, '_>, traces: Option<&mut WriteTraces>) {
+        let Some(cell) = decode_key(write.draft.key()).filter(|cell| cell.database.0 < DATABASES) else { return };
+        let (feed, at_ms) = (&self.replica.changes, self.replica.clock.expiry_time(self.now).own_ms());
+        let is_stored = matches!(write.verdict, Verdict::Put | Verdict::Relieve);
+        let new = is_stored.then(|| raw_view(Some(write.draft.record())).ok()).flatten();
+        let after = new.as_ref().unwrap_or(write.old).greatest();
+        if is_stored && !self.is_overlay && is_change(self.raw.after_flush(self.flushed).greatest(), after, at_ms) {
+            let dot = after.map_or_else(Dot::default, |version| version.dot);
+            feed.append(&FeedItem { reported: Reported::Stored, database: self.database, key: cell.key, dot });
+        }
+        let Some(traces) = traces else { return };
+        let has_written = write.has_written;
+        let time = match new.as_ref().filter(|_| has_written) {
+            Some(new) => new.newest_time(),
+            None => self.replica.clock.hlc_now().max(write.old.newest_time()),
+        };
+        let (shown, before) = (after.filter(|version| !version.is_expired(at_ms)), write.old.greatest());
+        let expired = before.filter(|version| has_written && !version.is_delete_marker() && version.is_expired(at_ms));
+        traces.record(WriteTrace {
+            dot: Dot { actor: self.replica.actor(), time },
+            has_written,
+            existed: self.existed(write.old, at_ms) == Existed::Yes,
+            exists: shown.is_some(),
+            has_expiry: shown.is_some_and(|version| version.expiry.is_some()),
+            has_side_effect: false,
+            expired: expired.and_then(|version| Some((version.dot, version.expiry?))),
+        });
+        if has_written && feed.active().has(FeedTopics::EVENTS) && traces.held_time().is_none_or(|held| time < held) {
+            traces.hold(feed.announce_events(time));
+        }
+    }
+
+    /// Reports to the feed that the stored value of `key` has expired.
+    pub(in crate::replica) fn observe_expiry(&self, key: &[u8]) {
+        if let Some(Version { dot, expiry: Some(at_ms), .. }) = self.raw.after_flush(self.flushed).greatest() {
+            let reported = Reported::Expired { at_ms };
+            self.replica.changes.append(&FeedItem { reported, database: self.database, key, dot });
+        }
+    }
+}
+
+/// Whether clients may read something else now that the greatest version is `after`. The expiry itself is reported
+/// when it happens, not when the reaper removes the value.
+fn is_change(before: Option<Version<'_>>, after: Option<Version<'_>>, at_ms: u64) -> bool {
+    match (before, after) {
+        (None, None) => false,
+        (Some(before), Some(after)) if before.dot == after.dot => {
+            !before.is_expired(at_ms) && before.payload != after.payload
+        }
+        (Some(before), None) => !before.is_expired(at_ms),
+        _ => true,
+    }
+}
+
+impl Replica {
+    /// Whether this replica is known to have stored or superseded `dot`. Never waits for the disk.
+    #[must_use]
+    pub fn has_seen(&self, database: Database, key: &[u8], dot: Dot) -> bool {
+        let mut covers = false;
+        let read = self.engine.read(&Replica::cell(database, key), None, &mut |bytes| {
+            covers = view(bytes, Time::ZERO).is_ok_and(|record| record.covers(dot));
+        });
+        covers && dot != Dot::default() && matches!(read, Ok(Read::Done(_)))
+    }
+}

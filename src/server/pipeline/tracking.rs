@@ -1,0 +1,89 @@
+//! Client-side caching around a batch: tracks the keys that it is about to read, and afterwards has the invalidations of
+//! its writes sent with its replies. Runs only while some connection of the node tracks keys.
+
+use std::sync::atomic::Ordering;
+
+use annulus_base::types::Args;
+
+use crate::command::{Command, CommandFlags, resolve};
+use crate::server::buffer_pool::{BufferSet, RequestStep};
+use crate::server::connection::Connection;
+use crate::server::pipeline::Gathered;
+use crate::session::{BatchKeys, SessionTracking};
+
+/// Collects the keys of a batch's commands.
+struct KeyCollector {
+    keys: BatchKeys,
+    tracking: Option<SessionTracking>,
+}
+
+impl KeyCollector {
+    /// Adds a command. `is_local` says that this node coordinates its reads, which then include the local replica.
+    fn add(&mut self, command: &Command, args: Args<'_>, is_local: bool) {
+        let has = |flag| command.flags.has(flag);
+        if command.name == "caching" {
+            self.tracking.iter_mut().for_each(|tracking| tracking.has_caching_call = true);
+        }
+        let keys = || command.key_indexes(args).map(|index| Box::from(args.get(index)));
+        let reads = has(CommandFlags::READONLY) || has(CommandFlags::RUNS_SCRIPT);
+        if reads && self.tracking.is_some_and(SessionTracking::tracks_reads) {
+            self.keys.reads.extend(keys().map(|key| (key, is_local)));
+        }
+        if has(CommandFlags::WRITE) || has(CommandFlags::RUNS_SCRIPT) && !has(CommandFlags::READONLY) {
+            self.keys.writes.extend(keys());
+        }
+    }
+
+    /// Ends a command outside a transaction. `CLIENT CACHING` applies to the next command other than `CLIENT`.
+    fn end_command(&mut self, args: Args<'_>) {
+        if !args.get(0).eq_ignore_ascii_case(b"CLIENT") && !args.get(0).eq_ignore_ascii_case(b"MULTI") {
+            self.tracking.iter_mut().for_each(|tracking| tracking.has_caching_call = false);
+        }
+    }
+}
+
+impl Connection {
+    /// Tracks the keys that the gathered commands read, and returns all their keys.
+    #[cold]
+    pub(super) fn begin_tracking(&mut self, work: &BufferSet, gathered: &Gathered) -> Box<BatchKeys> {
+        let mut collector = KeyCollector { keys: BatchKeys::default(), tracking: self.session.tracking };
+        let args_at = |spans: &std::ops::Range<usize>| Args::new(&work.input, &work.spans[spans.clone()]);
+        if let Gathered::Atomic(resolved, spans) = gathered {
+            collector.add(resolved.command, args_at(spans), false);
+            let queue = self.session.queue.as_ref().filter(|_| resolved.command.flags.has(CommandFlags::RUNS_QUEUE));
+            for args in queue.into_iter().flat_map(|queue| (0..queue.count()).map(|index| queue.command(index))) {
+                resolve(args).into_iter().for_each(|queued| collector.add(queued.command, args, false));
+            }
+            collector.end_command(args_at(spans));
+        }
+        for entry in &work.entries {
+            if let RequestStep::Finish(resolved) | RequestStep::Forward(resolved, _) = &entry.step {
+                collector.add(resolved.command, args_at(&entry.spans), matches!(entry.step, RequestStep::Finish(_)));
+                collector.end_command(args_at(&entry.spans));
+            }
+        }
+        let (services, KeyCollector { keys, tracking }) = (&self.reactor.services, collector);
+        if tracking.is_some() {
+            self.session.tracking = tracking;
+            // Changes that are older than the reads must not invalidate them.
+            services.read_own_feed();
+            let max_keys = services.admin.tunables().tracking_max_keys.load(Ordering::Relaxed);
+            services.tracking.begin_batch(self.session.client.id, &keys, max_keys, services.push_limits());
+        }
+        Box::new(keys)
+    }
+
+    /// Queues the invalidations that the executed batch has caused or has held back.
+    #[cold]
+    pub(super) fn end_tracking(&mut self, work: &mut BufferSet, keys: &BatchKeys) {
+        let (services, id) = (&self.reactor.services, self.session.client.id);
+        services.read_own_feed();
+        // Another node may have run the write, and its report can arrive after the reply.
+        if !services.coordinator.is_standalone() && !keys.writes.is_empty() {
+            services.tracking.invalidate_written(id, keys, services.push_limits());
+        }
+        if self.session.tracking.is_some() {
+            services.tracking.end_batch(id, work.batch.traces().own_dots(), services.push_limits());
+        }
+    }
+}

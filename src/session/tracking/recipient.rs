@@ -1,0 +1,173 @@
+//! One tracking connection: its options, and the delivery of its invalidation messages.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use annulus_model::causality::Dot;
+use annulus_resp::{Protocol, Reply};
+use smallvec::SmallVec;
+
+use crate::session::tracking::BatchKeys;
+use crate::session::{Client, ClientId, KeyAccess, OutputLimit};
+
+/// The channel on which a RESP2 connection receives redirected messages.
+const CHANNEL: &[u8] = b"__redis__:invalidate";
+/// How many of a connection's own versions are remembered for `NOLOOP`.
+const MAX_OWN_DOTS: usize = 256;
+/// With more held changes of one key than this, one of them is assumed to be another client's.
+const MAX_HELD_DOTS: usize = 1024;
+
+const READ: KeyAccess = KeyAccess { read: true, write: false };
+
+/// The limit on a connection's pending messages, and the wall time in milliseconds.
+pub(crate) type PushLimits<'a> = (&'a OutputLimit, u64);
+
+/// Which keys a connection is told about.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum TrackingMode {
+    /// Those that it has read.
+    #[default]
+    Reads,
+    /// Those that it has read after `CLIENT CACHING YES`.
+    OptIn,
+    /// Those that it has read, except after `CLIENT CACHING NO`.
+    OptOut,
+    /// All that have one of its prefixes.
+    Broadcast,
+}
+
+/// The options of `CLIENT TRACKING`.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TrackingOptions {
+    pub mode: TrackingMode,
+    /// The connection that receives the messages instead.
+    pub redirect: Option<ClientId>,
+    /// `NOLOOP`.
+    pub skips_own_writes: bool,
+    pub prefixes: BTreeSet<Box<[u8]>>,
+}
+
+/// What a connection's own task knows of its tracking.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SessionTracking {
+    pub mode: TrackingMode,
+    /// Whether `CLIENT CACHING` applies to the next command.
+    pub has_caching_call: bool,
+}
+
+impl SessionTracking {
+    /// Whether the keys that the next command reads are tracked.
+    pub(crate) fn tracks_reads(self) -> bool {
+        match self.mode {
+            TrackingMode::Reads => true,
+            TrackingMode::OptIn => self.has_caching_call,
+            TrackingMode::OptOut => !self.has_caching_call,
+            TrackingMode::Broadcast => false,
+        }
+    }
+}
+
+pub(super) struct Recipient {
+    client: Arc<Client>,
+    target: Arc<Client>,
+    pub(super) options: TrackingOptions,
+    /// Whether a message has found the target closed.
+    pub(super) is_broken: bool,
+    /// The keys of its running batch, each with the versions that have been reported meanwhile.
+    held: BTreeMap<Box<[u8]>, SmallVec<[Option<Dot>; 1]>>,
+    own_dots: VecDeque<Dot>,
+}
+
+impl Recipient {
+    pub(super) fn new(client: Arc<Client>, target: Arc<Client>, options: TrackingOptions) -> Recipient {
+        Recipient { client, target, options, is_broken: false, held: BTreeMap::new(), own_dots: VecDeque::new() }
+    }
+
+    pub(super) fn hold(&mut self, keys: &BatchKeys) {
+        // Which versions are its own is known only afterwards.
+        let writes = keys.writes.iter().filter(|_| self.options.skips_own_writes);
+        let held = keys.reads.iter().map(|(key, _)| key).chain(writes);
+        self.held.extend(held.map(|key| (key.clone(), SmallVec::new())));
+    }
+
+    pub(super) fn release(&mut self, own: &[Dot], limits: PushLimits<'_>) {
+        let own = if self.options.skips_own_writes { own } else { &[] };
+        for (key, dots) in std::mem::take(&mut self.held) {
+            if !dots.iter().all(|dot| dot.is_some_and(|dot| own.contains(&dot) || self.own_dots.contains(&dot))) {
+                self.send(Some(&key), limits);
+            }
+        }
+        self.own_dots.extend(own);
+        self.own_dots.drain(..self.own_dots.len().saturating_sub(MAX_OWN_DOTS));
+    }
+
+    pub(super) fn invalidate(&mut self, key: &[u8], dot: Option<Dot>, limits: PushLimits<'_>) {
+        match self.held.get_mut(key) {
+            Some(dots) if dots.len() >= MAX_HELD_DOTS => dots[0] = None,
+            Some(dots) => dots.push(dot),
+            None if dot.is_some_and(|dot| self.own_dots.contains(&dot)) => {}
+            None => self.send(Some(key), limits),
+        }
+    }
+
+    pub(super) fn invalidate_all(&mut self, limits: PushLimits<'_>) {
+        self.send(None, limits);
+        // The message may overtake the replies of the running batch.
+        self.held.values_mut().for_each(|dots| dots.push(None));
+    }
+
+    /// Invalidates `key`, or all keys.
+    fn send(&mut self, key: Option<&[u8]>, limits: PushLimits<'_>) {
+        if let Some(ClientId(id)) = self.options.redirect.filter(|_| self.target.is_closing()) {
+            self.is_broken = true;
+            return push(&self.client, limits, |reply| {
+                if reply.protocol() == Protocol::Resp3 {
+                    reply.push(2);
+                    reply.bulk(b"tracking-redir-broken");
+                    reply.integer(id as i64);
+                }
+            });
+        }
+        // A broadcast would reveal the names of keys that the user may not read.
+        if key.is_some_and(|key| {
+            self.client.with_restricted_user(|user| user.all_selectors().any(|selector| selector.allows_key(key, READ)))
+                == Some(false)
+        }) && self.options.mode == TrackingMode::Broadcast
+        {
+            return;
+        }
+        push(&self.target, limits, |reply| {
+            match reply.protocol() {
+                Protocol::Resp3 => {
+                    reply.push(2);
+                    reply.bulk(b"invalidate");
+                }
+                Protocol::Resp2 if self.options.redirect.is_some() && self.target.is_subscribed() => {
+                    reply.push(3);
+                    reply.bulk(b"message");
+                    reply.bulk(CHANNEL);
+                }
+                // The message would be taken for a reply.
+                Protocol::Resp2 => return,
+            }
+            match key {
+                Some(key) => {
+                    reply.array(1);
+                    reply.bulk(key);
+                }
+                None => reply.null(),
+            }
+        });
+    }
+}
+
+/// Queues the message that `write` encodes, if any, and closes a connection that does not read its messages.
+fn push(client: &Client, (limit, now_ms): PushLimits<'_>, write: impl FnOnce(&mut Reply<'_>)) {
+    let protocol = if client.protocol.load(Ordering::Relaxed) == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
+    let mut message = Vec::new();
+    write(&mut Reply::new(&mut message, protocol));
+    if !message.is_empty() && limit.is_exceeded(client, (client.push_message(&message), now_ms)) {
+        client.kill();
+    }
+}

@@ -1,0 +1,104 @@
+//! Tests keyspace events and invalidations when messages are slow, clocks differ and replicas miss writes.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+
+use crate::sim::faults::NAMES;
+use crate::sim::net::ip;
+use crate::sim::trio::{PORT, Trio};
+use crate::sim::world::Host;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Sends `requests` to the last node, and logs the keyspace events and the null invalidations that follow their replies.
+async fn listen(host: Host, requests: &'static str) {
+    let mut stream = host.boot.env.net.connect(SocketAddr::new(ip(NAMES[2]), PORT)).await.unwrap();
+    stream.write_all(format!("{requests}PING ready\r\n").as_bytes()).await.unwrap();
+    let mut lines = BufReader::new(stream).lines();
+    while lines.next_line().await.unwrap().unwrap() != "ready" {}
+    host.log("listens");
+    while let Ok(Some(line)) = lines.next_line().await {
+        if line.starts_with("__keyspace") && !line.ends_with('*') {
+            lines.next_line().await.unwrap();
+            host.log(&format!("heard {}", lines.next_line().await.unwrap().unwrap()));
+        } else if line == "invalidate" {
+            host.log(&format!("heard {}", lines.next_line().await.unwrap().unwrap()));
+        }
+    }
+}
+
+fn start(seed: u64, requests: &'static str) -> Trio {
+    let mut trio = Trio::found_with(seed, &[("notify-keyspace-events", "KA")]);
+    trio.world.advance(2 * SECOND);
+    trio.world.add_host("listener", move |host| listen(host, requests));
+    trio.world.advance_until(5 * SECOND, |events| events.count("listener", "listens") == 1);
+    trio
+}
+
+fn heard(trio: &Trio) -> Vec<String> {
+    trio.world.events.text().lines().filter_map(|line| Some(line.split_once("heard ")?.1.to_owned())).collect()
+}
+
+#[test]
+fn events_of_a_key_keep_their_order_over_slow_links() {
+    for (seed, slow) in [(1, 0), (2, 1)] {
+        let mut trio = start(seed, "SUBSCRIBE __keyspace@0__:k\r\n");
+        trio.world.delay(NAMES[slow], NAMES[2], Some(Duration::from_millis(40)));
+        trio.world.skew(NAMES[slow], 100);
+        let script = "EVAL \"redis.call('incr', KEYS[2]) return redis.call('append', KEYS[1], '1')\" 2 k other";
+        let mut wanted = Vec::new();
+        for round in 0..12 {
+            for (command, event) in [("SET k 1", "set"), (script, "append"), ("INCR k", "incrby"), ("DEL k", "del")] {
+                assert!(!trio.ask((round + wanted.len()) % 3, command).starts_with('-'));
+                wanted.push(event);
+            }
+        }
+        trio.world.advance(3 * SECOND);
+        assert_eq!(heard(&trio), wanted);
+    }
+}
+
+#[test]
+fn events_of_racing_writes_end_with_the_winner() {
+    let mut trio = start(3, "SUBSCRIBE __keyspace@0__:k\r\n");
+    for round in 0..18 {
+        trio.world.delay(
+            NAMES[round % 3],
+            NAMES[(round + 1) % 3],
+            Some(Duration::from_millis(10 * (round as u64 % 4))),
+        );
+        let (set, append) = (trio.send(round % 3, "SET k set"), trio.send(round / 3 % 3, "APPEND k +append"));
+        assert!(trio.await_reply(&set).is_some() && trio.await_reply(&append).is_some());
+        trio.world.advance(SECOND);
+        let value = trio.get(0, "k").unwrap();
+        assert_eq!(heard(&trio).last().map(String::as_str), value.rsplit('+').next(), "round {round}");
+    }
+}
+
+#[test]
+fn replica_that_missed_persist_publishes_no_expiry() {
+    for stale in 0..2 {
+        let mut trio = start(4, "PSUBSCRIBE __keyspace@0__:*\r\n");
+        trio.expect_ok(2, "SET kept 1 PX 6000");
+        trio.expect_ok(2, "SET gone 1 PX 6000");
+        trio.world.advance(SECOND);
+        trio.isolate(stale);
+        trio.world.advance(3 * SECOND);
+        assert_eq!(trio.ask(2, "PERSIST kept"), ":1\r\n");
+        trio.world.advance(4 * SECOND);
+        (0..3).filter(|node| *node != stale).for_each(|node| trio.world.heal(NAMES[stale], NAMES[node]));
+        trio.world.advance(20 * SECOND);
+        assert_eq!(heard(&trio), ["set", "set", "persist", "expired"]);
+    }
+}
+
+#[test]
+fn isolated_node_invalidates_everything() {
+    let mut trio = start(5, "HELLO 3\r\nCLIENT TRACKING ON\r\nGET k\r\n");
+    trio.world.advance(10 * SECOND);
+    assert!(heard(&trio).is_empty());
+    trio.isolate(2);
+    trio.world.advance_until(3 * SECOND, |events| events.count("listener", "heard _") > 0);
+}
