@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use crate::replica::apply::{Applied, Workspace};
 use crate::replica::cells::ExclusiveCells;
+use crate::replica::changes::FeedItem;
 use crate::replica::newest::NewestDots;
 use crate::replica::operation::Operation;
 use crate::replica::{Failure, Replica};
@@ -83,6 +84,7 @@ impl Replica {
         })?;
         flushed.keys().for_each(|database| self.waiting.signal_flushed(*database));
         if !flushed.is_empty() {
+            self.changes.append(&FeedItem::flushed());
             // Salvage needs this, because it sees the SSTables but not the dropped ranges. The flush is complete either
             // way.
             let recorded = self.ledger.update(|facts| {
