@@ -13,6 +13,7 @@ use annulus_resp::{Protocol, Reply};
 use crate::command::arguments::integer;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
+use crate::command::functions::Libraries;
 use crate::command::help::reply_help;
 use crate::command::keys::dump::payload;
 use crate::command::keys::dump::pieces::encode_piece;
@@ -62,17 +63,19 @@ fn finish_prepared(finishing: &mut FinishContext<'_>) -> FinishResult {
 
 fn plan_start(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
     let (coordinator, topology) = (Arc::clone(&planning.services.coordinator), Arc::clone(&planning.services.topology));
+    let libraries = Arc::clone(&planning.services.libraries);
     let protocol = if planning.session.protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
     planning.batch.wait_for_bytes(async move {
         let (start, mut out) = (coordinator.start_backup().await?, Vec::new());
-        put_start(&start, &topology.topology(), &mut Reply::new(&mut out, protocol));
+        put_start(&start, &topology.topology(), &libraries, &mut Reply::new(&mut out, protocol));
         Ok(out)
     });
     Ok(())
 }
 
-fn put_start(start: &BackupStart, topology: &Topology, reply: &mut Reply<'_>) {
-    reply.map(5);
+fn put_start(start: &BackupStart, topology: &Topology, libraries: &Libraries, reply: &mut Reply<'_>) {
+    let libraries = &libraries.catalog().libraries;
+    reply.map(6);
     reply.bulk(b"token");
     reply.bulk(start.token.to_string().as_bytes());
     reply.bulk(b"time");
@@ -85,6 +88,9 @@ fn put_start(start: &BackupStart, topology: &Topology, reply: &mut Reply<'_>) {
     let members: Vec<_> = start.token.nodes.iter().filter_map(|node| topology.member(*node)).collect();
     reply.array(members.len());
     members.iter().for_each(|member| reply.bulk(member.clients.to_string().as_bytes()));
+    reply.bulk(b"libraries");
+    reply.array(libraries.len());
+    libraries.values().for_each(|library| reply.bulk(library.source.text()));
 }
 
 fn parse_token(argument: &[u8]) -> Result<BackupToken> {

@@ -57,7 +57,27 @@ struct CacheEntry {
 pub struct RunningScript {
     /// When it started, on the monotonic clock.
     pub since: Duration,
+    /// The call, if it is a function.
+    pub function: Option<CalledFunction>,
     is_killed: AtomicBool,
+}
+
+/// A call of a function.
+#[derive(Debug)]
+pub struct CalledFunction {
+    /// The function's name.
+    pub name: String,
+    /// The command that called it.
+    pub command: Vec<Vec<u8>>,
+}
+
+/// Which command kills a running script.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScriptKind {
+    /// `SCRIPT KILL`.
+    Eval,
+    /// `FUNCTION KILL`.
+    Function,
 }
 
 impl ScriptCache {
@@ -113,15 +133,14 @@ impl ScriptCache {
 
     /// Returns the number of scripts and the total size of their texts.
     #[must_use]
-    #[cfg(test)]
-    pub(crate) fn size(&self) -> (usize, usize) {
+    pub fn size(&self) -> (usize, usize) {
         let entries = self.entries.lock();
         (entries.scripts.len(), entries.bytes)
     }
 
     /// Records that a script blocks writers, until [`ScriptCache::end_exclusive`].
-    pub fn begin_exclusive(&self, since: Duration) -> Arc<RunningScript> {
-        let running = Arc::new(RunningScript { since, is_killed: AtomicBool::new(false) });
+    pub fn begin_exclusive(&self, since: Duration, function: Option<CalledFunction>) -> Arc<RunningScript> {
+        let running = Arc::new(RunningScript { since, function, is_killed: AtomicBool::new(false) });
         self.running.lock().push(Arc::clone(&running));
         running
     }
@@ -131,8 +150,14 @@ impl ScriptCache {
         self.running.lock().retain(|other| !Arc::ptr_eq(other, script));
     }
 
-    /// Kills the scripts that block writers, and returns whether there are any. A cluster member may run one for each
-    /// transaction log that it leads.
+    /// Returns the scripts that block writers, oldest first. A cluster member may run one for each transaction log that
+    /// it leads.
+    #[must_use]
+    pub fn running(&self) -> Vec<Arc<RunningScript>> {
+        self.running.lock().clone()
+    }
+
+    /// Kills the scripts and functions that block writers, and returns whether there are any.
     pub fn kill_running(&self) -> bool {
         let running = self.running.lock();
         running.iter().for_each(|script| script.kill());
@@ -165,6 +190,12 @@ impl CacheEntries {
 }
 
 impl RunningScript {
+    /// Returns whether it is a script or a function.
+    #[must_use]
+    pub fn kind(&self) -> ScriptKind {
+        if self.function.is_some() { ScriptKind::Function } else { ScriptKind::Eval }
+    }
+
     /// Asks the script to stop.
     pub fn kill(&self) {
         self.is_killed.store(true, Ordering::Release);

@@ -104,6 +104,11 @@ impl ScriptGuard {
         self.steps.set(0);
     }
 
+    /// Returns the time on the clock of deadlines.
+    pub(super) fn now(&self) -> Duration {
+        self.clock.monotonic()
+    }
+
     /// Returns why the script was stopped, if it was.
     pub(super) fn stopped(&self) -> Option<StopReason> {
         self.stopped.get()

@@ -1,11 +1,12 @@
 //! One Lua state and its compiled scripts. Each reactor has one, and a script that blocks writers gets its own.
 //!
-//! Invariant: between scripts, a state retains only its compiled scripts and the last `KEYS` and `ARGV`. If it retains
-//! more, its owner replaces it.
+//! Invariant: between scripts, a state retains only its compiled scripts or libraries, and the last `KEYS` and `ARGV`.
+//! If it retains much more, its owner replaces it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ffi::c_int;
+use std::fmt::Display;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -17,6 +18,7 @@ use mlua::state::{GcIncParams, GcMode};
 use mlua::{Lua, LuaOptions, RegistryKey, StdLib, Table, Value};
 
 use crate::bytecode::may_set_globals;
+use crate::functions::LoadedLibraries;
 use crate::guard::{ScriptGuard, ScriptLimits, StopReason};
 use crate::host_call::HostCall;
 use crate::launcher::Launcher;
@@ -66,15 +68,16 @@ pub struct Invocation<'a> {
 
 /// A Lua state.
 pub struct Interpreter {
-    lua: Lua,
-    guard: Rc<ScriptGuard>,
+    pub(super) lua: Lua,
+    pub(super) guard: Rc<ScriptGuard>,
     random: Rc<Rand48>,
     protocol: Rc<ScriptProtocol>,
     json: SharedJsonSettings,
     host_call: Rc<HostCall>,
-    globals: Table,
-    launcher: Launcher,
+    pub(super) globals: Table,
+    pub(super) launcher: Launcher,
     compiled: RefCell<BTreeMap<ScriptSha, RegistryKey>>,
+    pub(super) libraries: RefCell<LoadedLibraries>,
     compiled_bytes: Cell<usize>,
     options: Options,
 }
@@ -120,6 +123,7 @@ impl Interpreter {
             globals,
             launcher,
             compiled,
+            libraries: RefCell::default(),
             compiled_bytes,
             options,
         })
@@ -156,8 +160,13 @@ impl Interpreter {
         let key = self.lua.create_registry_value(function)?;
         let place = key.id();
         self.compiled.borrow_mut().insert(script.digest, key);
-        self.compiled_bytes.set(self.compiled_bytes.get() + script.bytes() * COMPILED_FACTOR);
+        self.allow_retained(script.bytes(), 0);
         Ok(place)
+    }
+
+    /// Lets the state retain the compiled form of a text of `source_bytes`, and `data_bytes` more.
+    pub(super) fn allow_retained(&self, source_bytes: usize, data_bytes: usize) {
+        self.compiled_bytes.set(self.compiled_bytes.get() + source_bytes * COMPILED_FACTOR + data_bytes);
     }
 
     /// Runs a script and writes its reply, which may be an error.
@@ -178,19 +187,32 @@ impl Interpreter {
                 return Ok(());
             }
         };
+        let launch = || self.launcher.run(place, &[invocation.keys, invocation.arguments]);
+        self.execute((&invocation.script.digest, invocation.seed), limits, host, reply, launch)
+    }
+
+    /// Has `launch` run the script or function that errors call `name`, and writes its reply.
+    #[inline]
+    pub(super) fn execute(
+        &self,
+        (name, seed): (&dyn Display, u64),
+        limits: ScriptLimits,
+        host: &mut dyn CommandHost,
+        reply: &mut Reply<'_>,
+        launch: impl FnOnce() -> mlua::Result<(bool, Value)>,
+    ) -> Result<(), StopReason> {
         self.guard.begin(limits);
-        self.random.set_state(invocation.seed);
+        self.random.set_state(seed);
         self.protocol.protocol.set(Protocol::Resp2);
         self.json.take();
         let before = reply.buffered_bytes();
-        let ended =
-            self.host_call.with_host(host, || self.launcher.run(place, &[invocation.keys, invocation.arguments]));
+        let ended = self.host_call.with_host(host, launch);
         let result = ended.and_then(|(is_done, value)| match (is_done, value) {
             (true, value) => {
                 ResultEncoder { reply, protocol: self.protocol.protocol.get(), guard: &self.guard }.write(&value, 0)
             }
             (false, error) => {
-                self.write_failure(invocation.script.digest, &error, reply);
+                write_failure(name, &error, reply);
                 Ok(())
             }
         });
@@ -207,31 +229,8 @@ impl Interpreter {
         Ok(())
     }
 
-    /// Writes a script's error and its source position as the reply.
-    fn write_failure(&self, digest: ScriptSha, error: &Value, reply: &mut Reply<'_>) {
-        let (text, place) = match error {
-            Value::Table(parts) => (parts.raw_get::<Value>(1).ok(), parts.raw_get::<Value>(2).ok()),
-            // Lua had no memory or stack to run the error handler.
-            error => (Some(error.clone()), None),
-        };
-        let bytes = |value: Option<Value>| match value {
-            Some(Value::String(text)) => text.as_bytes().to_vec(),
-            _ => Vec::new(),
-        };
-        let (mut line, place) = (bytes(text), bytes(place));
-        if !matches!(error, Value::Table(_)) {
-            line.splice(..0, *b"ERR ");
-        }
-        if !place.is_empty() {
-            line.extend_from_slice(format!(" script: {digest}, on ").as_bytes());
-            line.extend_from_slice(&place);
-            line.push(b'.');
-        }
-        reply.error(line);
-    }
-
     /// Removes anything a script left behind that could be large or would stop the next one.
-    fn clean_up(&self, was_stopped: bool) {
+    pub(super) fn clean_up(&self, was_stopped: bool) {
         if was_stopped {
             self.guard.begin(ScriptLimits::default());
             // This fails only for lack of memory, and it allocates none.
@@ -240,10 +239,34 @@ impl Interpreter {
         if self.needs_replacing() {
             // Collect first, because the next step needs a little memory.
             drop(self.lua.gc_collect());
-            let cleared = ["KEYS", "ARGV"].iter().try_for_each(|name| self.globals.raw_set(*name, false));
+            let cleared = ["KEYS", "ARGV"].iter().try_for_each(|name| self.globals.raw_set(*name, Value::Nil));
             // On failure the state still needs replacing.
             drop(cleared.and_then(|()| self.lua.gc_collect()));
         }
+    }
+}
+
+/// Writes a script's error and its source position as the reply.
+fn write_failure(name: &dyn Display, error: &Value, reply: &mut Reply<'_>) {
+    let (mut line, place) = failure_parts(error);
+    if !place.is_empty() {
+        line.extend_from_slice(format!(" script: {name}, on ").as_bytes());
+        line.extend_from_slice(&place);
+        line.push(b'.');
+    }
+    reply.error(line);
+}
+
+/// Returns the text and the source position of an error that the launcher has caught.
+pub(super) fn failure_parts(error: &Value) -> (Vec<u8>, Vec<u8>) {
+    let bytes = |value: Option<Value>| match value {
+        Some(Value::String(text)) => text.as_bytes().to_vec(),
+        _ => Vec::new(),
+    };
+    match error {
+        Value::Table(parts) => (bytes(parts.raw_get(1).ok()), bytes(parts.raw_get(2).ok())),
+        // Lua had no memory or stack to run the error handler.
+        error => ([b"ERR ", &bytes(Some(error.clone()))[..]].concat(), Vec::new()),
     }
 }
 
@@ -266,7 +289,7 @@ fn compile_error(error: &mlua::Error) -> String {
 }
 
 /// Returns Lua's message without mlua's additions.
-fn error_message(error: &mlua::Error) -> String {
+pub(super) fn error_message(error: &mlua::Error) -> String {
     match error {
         mlua::Error::SyntaxError { message, .. } => message.clone(),
         mlua::Error::RuntimeError(text) => text.clone(),

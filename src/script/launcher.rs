@@ -24,6 +24,7 @@ pub(super) struct Launcher {
     lua: Lua,
     state: *mut ffi::lua_State,
     launch: RegistryKey,
+    launch_function: RegistryKey,
     /// The registry slot through which mlua reads a script's result. It is never nil, so that the registry keeps the
     /// slot.
     result: RegistryKey,
@@ -46,8 +47,12 @@ impl Launcher {
                 ffi::lua_pushcclosure(main, launch, 4);
             })
         }?;
+        // SAFETY: the closure takes the one value that was pushed for it and leaves one.
+        let launch_function: Function =
+            unsafe { lua.exec_raw(explain, |main| ffi::lua_pushcclosure(main, launch_function, 1)) }?;
+        let launch_function = lua.create_registry_value(launch_function)?;
         let (launch, result) = (lua.create_registry_value(launch)?, lua.create_registry_value(false)?);
-        Ok(Launcher { lua: lua.clone(), state, launch, result, last: Cell::default() })
+        Ok(Launcher { lua: lua.clone(), state, launch, launch_function, result, last: Cell::default() })
     }
 
     /// Runs the function at registry index `script`. Returns whether it succeeded, and its result or error. Must not be
@@ -56,12 +61,28 @@ impl Launcher {
         let (run, (last, uses)) = ((script, lists.map(|list| list.count())), self.last.get());
         let may_reuse = run == last && uses < MAX_TABLE_REUSES;
         self.last.set((run, if may_reuse { uses + 1 } else { 1 }));
+        // SAFETY: `launch` expects this type.
+        unsafe { self.enter([self.launch.id(), script], lists, may_reuse) }
+    }
+
+    /// Like [`Launcher::run`], but passes each of `lists` as an argument.
+    pub(super) fn call(&self, function: c_int, lists: &[Args<'_>]) -> mlua::Result<(bool, Value)> {
+        // SAFETY: `launch_function` expects this type.
+        unsafe { self.enter([self.launch_function.id(), function], &lists, false) }
+    }
+
+    /// Calls the first of `functions` with the second, a pointer to `lists`, and `may_reuse`.
+    ///
+    /// # Safety
+    /// The first function must expect a pointer to a `T`.
+    #[inline]
+    unsafe fn enter<T>(&self, functions: [c_int; 2], lists: &T, may_reuse: bool) -> mlua::Result<(bool, Value)> {
         let state = self.state;
         // SAFETY: nothing is running in the state, so its stack has room for 20 values; it is restored afterwards. The
         // lists outlive the call.
         unsafe {
             let top = ffi::lua_gettop(state);
-            for function in [self.launch.id(), script] {
+            for function in functions {
                 ffi::lua_rawgeti(state, ffi::LUA_REGISTRYINDEX, function.into());
             }
             ffi::lua_pushlightuserdata(state, std::ptr::from_ref(lists).cast_mut().cast());
@@ -120,11 +141,7 @@ unsafe extern "C-unwind" fn launch(state: *mut ffi::lua_State) -> c_int {
                 ffi::lua_pushvalue(state, 3);
                 ffi::lua_rawset(state, ffi::lua_upvalueindex(3));
             }
-            for index in 0..args.count() {
-                let word = args.get(index);
-                ffi::lua_pushlstring(state, word.as_ptr().cast(), word.len());
-                ffi::lua_rawseti(state, 3, (index + 1) as ffi::lua_Integer);
-            }
+            fill_list(state, 3, *args);
         }
         ffi::lua_settop(state, 2);
         ffi::lua_pushvalue(state, ffi::lua_upvalueindex(4));
@@ -133,6 +150,44 @@ unsafe extern "C-unwind" fn launch(state: *mut ffi::lua_State) -> c_int {
         ffi::lua_pushboolean(state, c_int::from(is_done));
         ffi::lua_insert(state, -2);
         2
+    }
+}
+
+/// Calls a function as `xpcall` would, with a new table for each list.
+///
+/// # Safety
+/// Only [`Launcher::call`], which alone has the closure, may call this, with at most two lists.
+unsafe extern "C-unwind" fn launch_function(state: *mut ffi::lua_State) -> c_int {
+    // SAFETY: as in `launch`.
+    unsafe {
+        let lists = *ffi::lua_touserdata(state, 2).cast::<&[Args<'_>]>();
+        ffi::lua_settop(state, 2);
+        ffi::lua_pushvalue(state, ffi::lua_upvalueindex(1));
+        ffi::lua_pushvalue(state, 1);
+        for args in lists {
+            ffi::lua_createtable(state, args.count() as c_int, 0);
+            fill_list(state, ffi::lua_gettop(state), *args);
+        }
+        let is_done = ffi::lua_pcall(state, lists.len() as c_int, 1, 3) == 0;
+        ffi::lua_pushboolean(state, c_int::from(is_done));
+        ffi::lua_insert(state, -2);
+        2
+    }
+}
+
+/// Stores `args` in the table at the stack index `table`.
+///
+/// # Safety
+/// The index must be absolute, the stack must have room for a value, and the call must be protected.
+#[inline]
+unsafe fn fill_list(state: *mut ffi::lua_State, table: c_int, args: Args<'_>) {
+    for index in 0..args.count() {
+        let word = args.get(index);
+        // SAFETY: Lua copies the word.
+        unsafe {
+            ffi::lua_pushlstring(state, word.as_ptr().cast(), word.len());
+            ffi::lua_rawseti(state, table, (index + 1) as ffi::lua_Integer);
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! source       a script's text, SHA-1 and shebang
 //! cache        the node's script cache, and the script that blocks writers
 //! interpreter  one Lua state, which compiles scripts and runs them for a host
+//! functions    function libraries
 //! bytecode     detects assignments to globals
 //! launcher     starts a script and fetches its result
 //! guard        time and memory limits
@@ -16,7 +17,7 @@
 //! A script's commands are executed by its [`CommandHost`]; this module knows nothing of commands or keys.
 //!
 //! Invariant: a script has no lasting effect except through its host. Tables shared by all scripts are read-only, and a
-//! state that has grown nevertheless is discarded.
+//! state that has grown nevertheless is discarded. Only a function library keeps its own variables between calls.
 //! Invariant: a script that must stop does stop; see `guard`.
 //! Invariant: strings are bytes, never text.
 //!
@@ -51,6 +52,7 @@
 mod bridge;
 mod bytecode;
 mod cache;
+mod functions;
 mod guard;
 mod host_call;
 mod interpreter;
@@ -64,8 +66,8 @@ mod values;
 use annulus_base::types::Args;
 use annulus_resp::Protocol;
 
-pub use cache::RunningScript;
-pub use cache::{ScriptCache, ScriptOrigin};
+pub use cache::{CalledFunction, RunningScript, ScriptCache, ScriptKind, ScriptOrigin};
+pub use functions::{FunctionCall, FunctionInfo, LibrarySource};
 pub use guard::{ScriptLimits, StopReason};
 pub use interpreter::{Interpreter, Invocation, Options, check_syntax};
 pub use source::{Script, ScriptSha};

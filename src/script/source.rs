@@ -9,9 +9,9 @@ use sha1::{Digest as _, Sha1};
 /// Maximum script length in bytes. Other clients wait while a script is compiled.
 pub(super) const MAX_SCRIPT_BYTES: usize = 4 << 20;
 
-/// The valid values of `flags=`.
-const FLAGS: [&[u8]; 5] = [NO_WRITES, b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"];
-const NO_WRITES: &[u8] = b"no-writes";
+/// The flags of scripts and functions. The order is that of [`crate::FunctionInfo::flags`].
+pub(super) const FLAGS: [&str; 5] = [NO_WRITES, "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
+const NO_WRITES: &str = "no-writes";
 
 /// The SHA-1 of a script, by which `EVALSHA` names it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,10 +103,10 @@ fn parse_shebang(line: &[u8]) -> Result<bool, String> {
         let flags = word.strip_prefix(b"flags=");
         let flags = flags.ok_or_else(|| format!("ERR Unknown lua shebang option: {}", shown(word)))?;
         for flag in flags.split(|byte| *byte == b',').filter(|flag| !flag.is_empty()) {
-            if !FLAGS.contains(&flag) {
+            if !FLAGS.iter().any(|known| known.as_bytes() == flag) {
                 return Err(format!("ERR Unexpected flag in script shebang: {}", shown(flag)));
             }
-            is_read_only |= flag == NO_WRITES;
+            is_read_only |= flag == NO_WRITES.as_bytes();
         }
     }
     Ok(is_read_only)

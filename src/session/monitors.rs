@@ -1,4 +1,4 @@
-//! `MONITOR`: the connections that receive every command executed on this node.
+//! `MONITOR`: the connections that receive the commands of this node's clients, and those that their scripts call.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -19,6 +19,11 @@ pub(crate) struct Monitors {
     clients: Mutex<BTreeMap<ClientId, Arc<Client>>>,
 }
 
+/// Maximum size of the lines in a [`ScriptTrace`].
+const MAX_TRACE_BYTES: usize = 4 << 20;
+/// Precedes the lines of each script in a [`ScriptTrace`]. Lines have only printable characters.
+const SCRIPT_START: u8 = 0;
+
 /// Where a command came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CommandSource {
@@ -26,6 +31,66 @@ pub(crate) enum CommandSource {
     Client(SocketAddr),
     /// A script.
     Script,
+}
+
+/// The commands that the scripts of one command or transaction have called, as MONITOR lines without a time. They are
+/// shown once no retry can follow.
+#[derive(Debug, Default)]
+pub(crate) struct ScriptTrace {
+    lines: Vec<u8>,
+    /// The length at which the limit was reached.
+    full_at: Option<usize>,
+}
+
+impl ScriptTrace {
+    /// Starts the lines of the next script.
+    pub(crate) fn begin_script(&mut self) {
+        self.lines.push(SCRIPT_START);
+    }
+
+    /// Adds a command of the current script.
+    #[cold]
+    pub(crate) fn push(&mut self, args: Args<'_>, database: Database) {
+        if self.full_at.is_some() {
+            return;
+        }
+        let mut line = String::new();
+        let fits = |bytes: usize| self.lines.len() + bytes <= MAX_TRACE_BYTES;
+        if fits(args.iter().map(<[u8]>::len).sum()) {
+            describe(args, database, CommandSource::Script, &mut line);
+        }
+        if line.is_empty() || !fits(line.len()) {
+            self.full_at = Some(self.lines.len());
+            line = format!("[{} lua] \"(further commands are not shown)\"\r\n", database.0);
+        }
+        self.lines.extend_from_slice(line.as_bytes());
+    }
+
+    /// Returns the encoded trace, which nodes send to each other.
+    pub(crate) fn as_bytes(&self) -> &[u8] {
+        &self.lines
+    }
+
+    /// Appends an encoded trace. Beyond the limit, only its scripts are counted.
+    pub(crate) fn extend(&mut self, encoded: &[u8]) {
+        let is_full = self.lines.len() > MAX_TRACE_BYTES;
+        self.lines.extend(encoded.iter().filter(|byte| !is_full || **byte == SCRIPT_START));
+    }
+
+    /// Discards all but the first `bytes` of the encoded trace, because an attempt was rolled back.
+    pub(crate) fn truncate(&mut self, bytes: usize) {
+        self.lines.truncate(bytes);
+        self.full_at = self.full_at.filter(|length| *length < bytes);
+    }
+
+    /// Returns the MONITOR lines of each script.
+    pub(crate) fn scripts(&self, now_ms: u64) -> impl Iterator<Item = Vec<u8>> {
+        let start = line_start(now_ms);
+        self.lines.split(|byte| *byte == SCRIPT_START).skip(1).map(move |lines| {
+            let lines = lines.split_inclusive(|byte| *byte == b'\n');
+            lines.flat_map(|line| [start.as_bytes(), line]).collect::<Vec<_>>().concat()
+        })
+    }
 }
 
 impl Monitors {
@@ -71,19 +136,28 @@ impl Monitors {
 /// Formats a command's MONITOR line: time, database, source and quoted arguments.
 #[must_use]
 pub(crate) fn monitor_line(args: Args<'_>, database: Database, (caller, now_ms): (CommandSource, u64)) -> Vec<u8> {
-    let mut line = format!("+{}.{:06} [{} ", now_ms / 1000, now_ms % 1000 * 1000, database.0);
+    let mut line = line_start(now_ms);
+    describe(args, database, caller, &mut line);
+    line.into_bytes()
+}
+
+fn line_start(now_ms: u64) -> String {
+    format!("+{}.{:06} ", now_ms / 1000, now_ms % 1000 * 1000)
+}
+
+/// Appends the part of a line that follows the time.
+fn describe(args: Args<'_>, database: Database, caller: CommandSource, line: &mut String) {
     // Writing to a String cannot fail.
     let _ = match caller {
-        CommandSource::Client(address) => write!(line, "{address}]"),
-        CommandSource::Script => write!(line, "lua]"),
+        CommandSource::Client(address) => write!(line, "[{} {address}]", database.0),
+        CommandSource::Script => write!(line, "[{} lua]", database.0),
     };
     for argument in args.iter() {
         line.push_str(" \"");
-        argument.iter().for_each(|byte| quote(*byte, &mut line));
+        argument.iter().for_each(|byte| quote(*byte, line));
         line.push('"');
     }
     line.push_str("\r\n");
-    line.into_bytes()
 }
 
 fn quote(byte: u8, line: &mut String) {

@@ -191,7 +191,20 @@ async fn run_backup(flags: &ArgMatches) -> Result<()> {
 }
 
 fn summary(manifest: &Manifest, state: &str) -> String {
-    format!("backup {} is {state}: {}, {}", manifest.id, counted(manifest.keys(), "key"), HumanBytes(manifest.bytes()))
+    format!(
+        "backup {} is {state}: {}, {}",
+        manifest.id,
+        contents(manifest.keys(), manifest.libraries.len()),
+        HumanBytes(manifest.bytes())
+    )
+}
+
+fn contents(keys: u64, libraries: usize) -> String {
+    match libraries {
+        0 => counted(keys, "key"),
+        1 => format!("{} and 1 function library", counted(keys, "key")),
+        _ => format!("{} and {libraries} function libraries", counted(keys, "key")),
+    }
 }
 
 async fn free_space(location: &Location) -> Result<()> {
@@ -260,7 +273,12 @@ async fn run_export(flags: &ArgMatches) -> Result<()> {
         interrupt.run_until_cancelled(export(snapshot, writer)).await.ok_or(BackupError::Interrupted)?
     };
     let exported = with_snapshot(flags, job).await?;
-    print(&format!("{} exported to {}, {}", counted(exported.keys, "key"), path.display(), HumanBytes(exported.bytes)));
+    print(&format!(
+        "{} exported to {}, {}",
+        contents(exported.keys, exported.libraries),
+        path.display(),
+        HumanBytes(exported.bytes)
+    ));
     if field_ttls == Some(FieldTtls::Drop) && exported.hashes_with_ttls > 0 {
         warn(&format!("the field TTLs of {} were dropped", counted(exported.hashes_with_ttls, "key")));
     }

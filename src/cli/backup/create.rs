@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cli::backup::blocks::Destination;
 use crate::cli::backup::error::{BackupError, Result};
 use crate::cli::backup::location::{DATA, LEASES, Location};
-use crate::cli::backup::manifest::{Inventory, Manifest, SlotRange, new_id, writer_of};
+use crate::cli::backup::manifest::{Inventory, LibraryText, Manifest, SlotRange, new_id, writer_of};
 use crate::cli::backup::parallel::run_jobs;
 use crate::cli::backup::progress::{Progress, warn};
 use crate::cli::backup::range_writer::RangeWriter;
@@ -86,7 +86,8 @@ async fn write_objects(
     let ranges = run_jobs(jobs, options.jobs).await?;
     let inventory = Inventory::take(location).await?;
     ranges.iter().try_for_each(|range| inventory.check(location, range))?;
-    Ok(Manifest { id: id.clone(), cluster: snapshot.cluster.clone(), time_ms: snapshot.time_ms, ranges })
+    let libraries = snapshot.libraries.iter().cloned().map(LibraryText).collect();
+    Ok(Manifest { id: id.clone(), cluster: snapshot.cluster.clone(), time_ms: snapshot.time_ms, ranges, libraries })
 }
 
 /// Returns the cluster's latest backup whose manifest is readable.

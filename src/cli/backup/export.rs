@@ -15,6 +15,7 @@ use crate::cli::backup::snapshot::{Piece, Snapshot};
 use crate::cli::client::unexpected_reply;
 use crate::cli::import::display_key;
 use crate::command::payload::put_length;
+use crate::command::put_library;
 
 const EXPIRY_MS: u8 = 252;
 const SELECT_DATABASE: u8 = 254;
@@ -25,14 +26,17 @@ const BUFFER_BYTES: usize = 1 << 20;
 #[derive(Debug, Default)]
 pub(super) struct Exported {
     pub(super) keys: u64,
+    pub(super) libraries: usize,
     pub(super) bytes: u64,
     pub(super) highest_database: u64,
     pub(super) hashes_with_ttls: u64,
 }
 
-/// Writes all keys of a snapshot, and publishes the file.
+/// Writes all function libraries and keys of a snapshot, and publishes the file.
 pub(super) async fn export(snapshot: &Snapshot, mut writer: RdbWriter) -> Result<Exported> {
     let progress = Progress::new("exporting", snapshot.keys);
+    snapshot.libraries.iter().for_each(|text| put_library(text, &mut writer.file.buffer));
+    writer.summary.libraries = snapshot.libraries.len();
     let mut reader = snapshot.read((0, SLOTS - 1));
     while let Some(pieces) = reader.next().await? {
         pieces.iter().try_for_each(|piece| writer.push(piece, snapshot.time_ms))?;

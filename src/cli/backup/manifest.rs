@@ -4,10 +4,13 @@
 //! annulus-backup VERSION SHA-256 of the rest, in hex \n | JSON
 //! ```
 //!
-//! The version covers all objects that the manifest names.
+//! The version covers all objects that the manifest names. Version 2 adds function libraries. It is written only if there
+//! are any, so that a release without functions reads other backups, and never restores a part of one.
 
 use std::collections::{BTreeMap, HashMap};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -15,7 +18,8 @@ use crate::cli::backup::error::{BackupError, Result};
 use crate::cli::backup::location::{DATA, Location, MANIFESTS};
 
 const MAGIC: &str = "annulus-backup";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
+const VERSION_WITHOUT_LIBRARIES: u32 = 1;
 /// The form of a backup's id: 0 stands for a digit, and x for a hex digit.
 const ID_PATTERN: &str = "00000000T000000.000Z-xxxxxxxx";
 
@@ -27,6 +31,27 @@ pub(super) struct Manifest {
     /// The time of the snapshot, in milliseconds since the Unix epoch.
     pub(super) time_ms: u64,
     pub(super) ranges: Vec<SlotRange>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) libraries: Vec<LibraryText>,
+}
+
+/// The text of a function library. It is stored in base64, because it need not be UTF-8.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub(super) struct LibraryText(pub(super) Vec<u8>);
+
+impl From<LibraryText> for String {
+    fn from(text: LibraryText) -> String {
+        STANDARD.encode(text.0)
+    }
+}
+
+impl TryFrom<String> for LibraryText {
+    type Error = base64::DecodeError;
+
+    fn try_from(encoded: String) -> Result<LibraryText, Self::Error> {
+        STANDARD.decode(encoded).map(LibraryText)
+    }
 }
 
 /// The keys of a range of slots.
@@ -141,7 +166,8 @@ impl Manifest {
 
     pub(super) async fn store(&self, location: &Location) -> Result<()> {
         let json = serde_json::to_string(self).expect("a manifest has only strings as map keys") + "\n";
-        let text = format!("{MAGIC} {VERSION} {:x}\n{json}", Sha256::digest(&json));
+        let version = if self.libraries.is_empty() { VERSION_WITHOUT_LIBRARIES } else { VERSION };
+        let text = format!("{MAGIC} {version} {:x}\n{json}", Sha256::digest(&json));
         location.put(MANIFESTS, &self.id, text.into_bytes()).await
     }
 
@@ -152,8 +178,8 @@ impl Manifest {
         let (Some(MAGIC), Some(Ok(version))) = (words.next(), words.next().map(str::parse::<u32>)) else {
             return Err(unreadable());
         };
-        if version != VERSION {
-            return Err(format!("has format version {version}, but this release reads only version {VERSION}"));
+        if !(VERSION_WITHOUT_LIBRARIES..=VERSION).contains(&version) {
+            return Err(format!("has format version {version}, but this release reads only versions up to {VERSION}"));
         }
         if words.next() != Some(&format!("{:x}", Sha256::digest(json))) {
             return Err("is damaged: checksum mismatch".to_owned());

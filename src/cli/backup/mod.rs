@@ -4,7 +4,7 @@
 //! which is a directory or a prefix in an S3 bucket:
 //!
 //! ```text
-//! backups/ID         the manifest, which names every object that the backup needs (`manifest`)
+//! backups/ID         the manifest, which names every object that the backup needs and has the function libraries (`manifest`)
 //! data/ID-N.keys     blocks of records, in the snapshot's order (`blocks`, `record`)
 //! data/ID-N.chunks   blocks that are chunks of large values (`chunks`)
 //! running/ID         exists while the backup is being written (`retention`)

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{DATABASES, plain};
+use annulus_script::LibrarySource;
 use parking_lot::Mutex;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::sync::{Notify, Semaphore};
@@ -17,7 +18,7 @@ use crate::cli::backup::chunks::{ChunkReader, ChunkedValue};
 use crate::cli::backup::error::{BackupError, Result};
 use crate::cli::backup::layers::LayerMerge;
 use crate::cli::backup::location::Location;
-use crate::cli::backup::manifest::{Manifest, SlotRange};
+use crate::cli::backup::manifest::{LibraryText, Manifest, SlotRange};
 use crate::cli::backup::parallel::run_jobs;
 use crate::cli::backup::progress::{Progress, counted, print};
 use crate::cli::backup::record::{Entry, RDB_VERSION, Value};
@@ -59,6 +60,7 @@ pub(super) async fn restore(
         print(&format!("resuming the restore of backup {id}"));
     }
     let marker = RestoreMarker::claim(&mut target, (&id, manifest.ranges.len()), earlier).await?;
+    restore_libraries(&mut target, &manifest).await?;
     let shared = Arc::new(Restore {
         location: location.clone(),
         place: place.to_owned(),
@@ -80,6 +82,20 @@ pub(super) async fn restore(
         }
         _ => Ok(manifest),
     }
+}
+
+/// Loads the function libraries, in place of any with the same names.
+async fn restore_libraries(target: &mut KeySender, manifest: &Manifest) -> Result<()> {
+    for LibraryText(text) in &manifest.libraries {
+        target.call_with_retry(&[b"FUNCTION", b"LOAD", b"REPLACE", text]).await.map_err(|error| {
+            let name = LibrarySource::new(text).map(|source| source.name).unwrap_or_default();
+            BackupError::Failed(format!(
+                "cannot load the function library `{name}`: {error}\nThe restore is incomplete. Remove the cause, and run \
+                 the command again to resume it."
+            ))
+        })?;
+    }
+    Ok(())
 }
 
 /// Refuses to choose among the backups of several clusters, where the latest one might be that of a test cluster.

@@ -32,6 +32,8 @@ pub(super) struct Snapshot {
     /// An estimate.
     pub(super) keys: u64,
     pub(super) cluster: String,
+    /// The texts of the function libraries.
+    pub(super) libraries: Vec<Vec<u8>>,
     /// The nodes that serve it. The one that the user named is first.
     nodes: Vec<String>,
     /// The index of the node that answered last.
@@ -61,7 +63,7 @@ impl Snapshot {
         let failed = |why: &str| BackupError::Failed(format!("cannot start a snapshot at {place}: {}", plain(why)));
         let mut client = connect(place, access).await.map_err(|error| failed(&error.to_string()))?;
         let begun = Instant::now();
-        let reply = loop {
+        let (libraries, reply) = loop {
             match call(&mut client, &[b"BACKUP", b"START"]).await.map_err(|error| failed(&error.to_string()))? {
                 OwnedFrame::Error(why) if is_transient(&why) && begun.elapsed() < START_RETRY_TIME => {
                     interrupt.run_until_cancelled(sleep(RETRY_DELAY)).await.ok_or(BackupError::Interrupted)?;
@@ -70,7 +72,7 @@ impl Snapshot {
                     return Err(failed("the server has no BACKUP command; it needs Annulus 0.2.0 or later"));
                 }
                 OwnedFrame::Error(why) => return Err(failed(&ErrorReply::parse(&why).to_string())),
-                reply => break pairs(reply),
+                reply => break (libraries_in(&reply), pairs(reply)),
             }
         };
         let parse = || {
@@ -80,6 +82,7 @@ impl Snapshot {
                 time_ms: reply["time"].as_u64()?,
                 keys: reply["keys"].as_u64()?,
                 cluster: reply["cluster"].as_str()?.to_owned(),
+                libraries: libraries?,
                 nodes: std::iter::once(place).chain(others.filter(|node| *node != place)).map(str::to_owned).collect(),
                 live_node: AtomicUsize::new(0),
                 access: access.clone(),
@@ -205,6 +208,16 @@ impl PieceOrder {
         self.position.clone_from(&piece.position);
         self.next_offset = (!piece.is_last).then(|| piece.offset + piece.bytes.len() as u64);
         is_next
+    }
+}
+
+/// Returns the libraries in the reply to BACKUP START, byte for byte. A release without functions names none.
+fn libraries_in(reply: &OwnedFrame) -> Option<Vec<Vec<u8>>> {
+    let OwnedFrame::Array(items) = reply else { return None };
+    match items.chunks(2).find(|pair| matches!(&pair[0], OwnedFrame::BulkString(name) if name == b"libraries")) {
+        Some([_, OwnedFrame::Array(texts)]) => texts.iter().cloned().map(bytes).collect(),
+        Some(_) => None,
+        None => Some(Vec::new()),
     }
 }
 

@@ -5,23 +5,28 @@
 use std::sync::Arc;
 
 use annulus_base::types::Args;
-use annulus_script::{Script, ScriptOrigin, ScriptSha, check_syntax};
+use annulus_script::{Script, ScriptKind, ScriptOrigin, ScriptSha, check_syntax};
 
-use crate::command::connection::shared_scripts::NOT_BUSY;
+use crate::command::connection::shared_scripts::KillResult;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, PlanFn};
 
-const EVAL: CommandFlags = CommandFlags::UNBATCHED
+pub(in crate::command) const EVAL: CommandFlags = CommandFlags::UNBATCHED
     .with(CommandFlags::ATOMIC)
     .with(CommandFlags::RUNS_SCRIPT)
     .with(CommandFlags::NOSCRIPT)
     .with(CommandFlags::STALE);
-const EVAL_RO: CommandFlags = EVAL.with(CommandFlags::READONLY);
+pub(in crate::command) const EVAL_RO: CommandFlags = EVAL.with(CommandFlags::READONLY);
 const SCRIPT: CommandFlags = CommandFlags::UNBATCHED.with(CommandFlags::NOSCRIPT);
 
-const fn eval_command(usage: &'static str, flags: CommandFlags, since: &'static str, summary: &'static str) -> Command {
+pub(in crate::command) const fn eval_command(
+    usage: &'static str,
+    flags: CommandFlags,
+    since: &'static str,
+    summary: &'static str,
+) -> Command {
     let uses = if flags.has(CommandFlags::READONLY) { &["RO access"] } else { &["RW access update"] };
     let command = Command::new(usage, -3, flags, (plan_nothing, finish_ok)).numkeys_at(2).key_flags(uses);
     command.docs(CommandGroup::Scripting, since, summary)
@@ -58,7 +63,12 @@ static SUBCOMMANDS: &[Command] = &[
     sub("exists sha1 ...", -3, (plan_exists, finish_exists), "Checks whether scripts are in the cache."),
     sub("flush [ASYNC | SYNC]", -2, (plan_nothing, finish_flush), "Removes all scripts from the cache."),
     sub("help", 2, (plan_nothing, finish_help), "Lists the subcommands."),
-    sub("kill", 2, (plan_nothing, finish_kill), "Kills the script that is blocking writes, and discards its changes."),
+    sub(
+        "kill",
+        2,
+        (plan_nothing, |finishing| finish_kill(finishing, ScriptKind::Eval)),
+        "Kills the script that is blocking writes, and discards its changes.",
+    ),
     Command::new("load script", 3, SCRIPT.with(CommandFlags::STALE), (plan_load, finish_load)).docs(
         CommandGroup::Scripting,
         "2.6.0",
@@ -130,12 +140,13 @@ fn finish_flush(finishing: &mut FinishContext<'_>) -> FinishResult {
     FinishResult::More
 }
 
-fn finish_kill(finishing: &mut FinishContext<'_>) -> FinishResult {
-    if finishing.phase > 0 || finishing.services.scripts.kill_running() {
-        return finishing.ok();
-    }
-    let Some(killed) = finishing.services.shared_scripts.kill_elsewhere().filter(|_| !finishing.session.in_exec) else {
-        return finishing.fail(&CommandError::text(NOT_BUSY));
+/// SCRIPT KILL and FUNCTION KILL.
+pub(in crate::command) fn finish_kill(finishing: &mut FinishContext<'_>, kind: ScriptKind) -> FinishResult {
+    let shared = &finishing.services.shared_scripts;
+    let here = if finishing.phase > 0 { KillResult::Killed } else { shared.kill_here(kind) };
+    let Some(error) = here.error(kind) else { return finishing.ok() };
+    let Some(killed) = shared.kill_elsewhere(kind, here).filter(|_| !finishing.session.in_exec) else {
+        return finishing.fail(&CommandError::text(error));
     };
     finishing.batch.wait_for(killed);
     FinishResult::More

@@ -1,4 +1,4 @@
-//! Makes the script caches of a cluster's nodes act as one.
+//! Makes the script caches of a cluster's nodes act as one, and finds the scripts and functions that run on other nodes.
 //!
 //! SCRIPT LOAD and SCRIPT FLUSH are sent to all responsive members. A node that is asked for a SHA-1 that it does not
 //! have asks the others which of them has it, and fetches it from the first. That covers scripts cached by EVAL, and
@@ -10,7 +10,9 @@
 //! 1 (fetch)  | SHA-1 in hex        1 and the text, or nothing
 //! 2 (load)   | text                nothing
 //! 3 (flush)                        nothing
-//! 4 (kill)                         1 if a script was running
+//! 4 (kill scripts)                 1 if one was running, else 2 if a function is, else 0
+//! 5 (kill functions)               1 if one was running, else 2 if a script is, else 0
+//! 6 (running function)             postcard: name | command | milliseconds; or nothing
 //! ```
 //!
 //! Invariant: a script is cached under the SHA-1 that this node has computed from its text.
@@ -21,11 +23,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Args, NodeNumber};
+use annulus_env::Clock;
 use annulus_kv::coordinator::{Cluster, Coordinator, ExternalFuture};
 use annulus_kv::replica::Failure;
 use annulus_kv::wire::PeerMessage;
 use annulus_model::membership::WireFormat;
-use annulus_script::{Script, ScriptCache, ScriptOrigin, ScriptSha};
+use annulus_script::{Script, ScriptCache, ScriptKind, ScriptOrigin, ScriptSha};
+use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -39,8 +43,8 @@ const FETCH: u8 = 1;
 const LOAD: u8 = 2;
 const FLUSH: u8 = 3;
 const KILL: u8 = 4;
-
-pub(super) const NOT_BUSY: &str = "NOTBUSY No scripts in execution right now.";
+const KILL_FUNCTION: u8 = 5;
+const RUNNING_FUNCTION: u8 = 6;
 
 /// The length of a SHA-1 in hexadecimal.
 const SHA_DIGITS: usize = 40;
@@ -49,18 +53,61 @@ const MAX_MISSING: usize = 10_000;
 /// Maximum number of concurrent lookups. Others wait their turn, and often find the script cached by then.
 const MAX_LOOKUPS: usize = 8;
 
+/// What a request to kill scripts of one kind has found.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum KillResult {
+    Idle = 0,
+    Killed = 1,
+    OtherKind = 2,
+}
+
+impl KillResult {
+    /// Returns the error for a client that wanted to kill a script of this `kind`.
+    pub(super) fn error(self, kind: ScriptKind) -> Option<&'static str> {
+        match (self, kind) {
+            (KillResult::Killed, _) => None,
+            (KillResult::Idle, _) => Some("NOTBUSY No scripts in execution right now."),
+            (KillResult::OtherKind, ScriptKind::Eval) => {
+                Some("BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE.")
+            }
+            (KillResult::OtherKind, ScriptKind::Function) => {
+                Some("BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.")
+            }
+        }
+    }
+}
+
+/// A function that blocks writers, as FUNCTION STATS shows it.
+#[derive(Serialize, Deserialize)]
+pub(in crate::command) struct RunningFunction {
+    pub name: String,
+    pub command: Vec<Vec<u8>>,
+    pub duration_ms: u64,
+}
+
+impl RunningFunction {
+    pub(in crate::command) fn decode(answer: &[u8]) -> Option<RunningFunction> {
+        postcard::from_bytes(answer).ok()
+    }
+}
+
 /// This node's part in sharing scripts. Does nothing on a standalone node.
 pub(crate) struct SharedScripts {
     cache: Arc<ScriptCache>,
     cluster: Option<Arc<Cluster>>,
+    clock: Arc<dyn Clock>,
     lookups: Semaphore,
 }
 
 impl SharedScripts {
     /// Shares `cache` with the other members of the coordinator's cluster.
-    pub(crate) fn new(cache: &Arc<ScriptCache>, coordinator: &Coordinator) -> Arc<SharedScripts> {
+    pub(crate) fn new(
+        cache: &Arc<ScriptCache>,
+        coordinator: &Coordinator,
+        clock: &Arc<dyn Clock>,
+    ) -> Arc<SharedScripts> {
         let (cache, cluster) = (Arc::clone(cache), coordinator.cluster().cloned());
-        Arc::new(SharedScripts { cache, cluster, lookups: Semaphore::new(MAX_LOOKUPS) })
+        Arc::new(SharedScripts { cache, cluster, clock: Arc::clone(clock), lookups: Semaphore::new(MAX_LOOKUPS) })
     }
 
     /// Returns the future that fetches the scripts which `commands` name by SHA-1, or `None` if all are cached. A script
@@ -94,16 +141,63 @@ impl SharedScripts {
         self.announce((FLUSH, &[]), may_wait)
     }
 
-    /// Returns the future that kills the scripts running on other members, and fails if there are none.
-    pub(super) fn kill_elsewhere(&self) -> Option<ExternalFuture> {
-        let cluster = Arc::clone(self.sharing_cluster()?);
-        Some(Box::pin(async move {
-            let (mut calls, mut has_killed) = (cluster.ask(&cluster.responsive_peers(), SCRIPT_TOPIC, &[KILL]), false);
-            while let Some((_, answer)) = calls.next().await {
-                has_killed |= answer == [1];
+    /// Kills the scripts of this kind that run on this node.
+    pub(super) fn kill_here(&self, kind: ScriptKind) -> KillResult {
+        let mut result = KillResult::Idle;
+        for script in self.cache.running() {
+            if script.kind() == kind {
+                script.kill();
+                result = KillResult::Killed;
+            } else if result == KillResult::Idle {
+                result = KillResult::OtherKind;
             }
-            if has_killed { Ok(()) } else { Err(Failure::Remote(NOT_BUSY.into())) }
+        }
+        result
+    }
+
+    /// Returns the future that kills the scripts of this kind on other members, and fails if there are none. `result`
+    /// is that of this node.
+    pub(super) fn kill_elsewhere(&self, kind: ScriptKind, mut result: KillResult) -> Option<ExternalFuture> {
+        let (cluster, request) = match kind {
+            ScriptKind::Eval => (Arc::clone(self.sharing_cluster()?), KILL),
+            ScriptKind::Function => (self.cluster_with_functions()?, KILL_FUNCTION),
+        };
+        Some(Box::pin(async move {
+            let mut calls = cluster.ask(&cluster.responsive_peers(), SCRIPT_TOPIC, &[request]);
+            while let Some((_, answer)) = calls.next().await {
+                if answer == [KillResult::Killed as u8] {
+                    result = KillResult::Killed;
+                } else if answer == [KillResult::OtherKind as u8] && result == KillResult::Idle {
+                    result = KillResult::OtherKind;
+                }
+            }
+            result.error(kind).map_or(Ok(()), |line| Err(Failure::Remote(line.into())))
         }))
+    }
+
+    /// Returns the function that has blocked writers on this node for the longest time.
+    pub(in crate::command) fn running_function(&self) -> Option<RunningFunction> {
+        self.cache.running().iter().find_map(|script| {
+            let called = script.function.as_ref()?;
+            let duration_ms = self.clock.monotonic().saturating_sub(script.since).as_millis() as u64;
+            Some(RunningFunction { name: called.name.clone(), command: called.command.clone(), duration_ms })
+        })
+    }
+
+    /// Returns the future that asks the other members for a running function, for [`RunningFunction::decode`].
+    pub(in crate::command) fn find_running_function(
+        &self,
+    ) -> Option<impl Future<Output = Result<Vec<u8>, Failure>> + Send + use<>> {
+        let cluster = self.cluster_with_functions()?;
+        Some(async move {
+            let mut calls = cluster.ask(&cluster.responsive_peers(), SCRIPT_TOPIC, &[RUNNING_FUNCTION]);
+            while let Some((_, answer)) = calls.next().await {
+                if !answer.is_empty() {
+                    return Ok(answer);
+                }
+            }
+            Ok(Vec::new())
+        })
     }
 
     /// Answers another member's request. Returns `None` if it is malformed.
@@ -124,7 +218,13 @@ impl SharedScripts {
                 self.cache.insert(&Arc::new(Script::new(text).ok()?), ScriptOrigin::Loaded);
             }
             (&FLUSH, []) => self.cache.clear(),
-            (&KILL, []) => answer.push(u8::from(self.cache.kill_running())),
+            (&KILL, []) => answer.push(self.kill_here(ScriptKind::Eval) as u8),
+            (&KILL_FUNCTION, []) => answer.push(self.kill_here(ScriptKind::Function) as u8),
+            (&RUNNING_FUNCTION, []) => {
+                if let Some(running) = self.running_function() {
+                    answer = postcard::to_allocvec(&running).ok()?;
+                }
+            }
             _ => return None,
         }
         Some(PeerMessage::cold_answer(SCRIPT_TOPIC, &answer))
@@ -132,6 +232,10 @@ impl SharedScripts {
 
     fn sharing_cluster(&self) -> Option<&Arc<Cluster>> {
         self.cluster.as_ref().filter(|cluster| cluster.members().all_support(WireFormat::SHARED_SCRIPTS))
+    }
+
+    fn cluster_with_functions(&self) -> Option<Arc<Cluster>> {
+        self.cluster.clone().filter(|cluster| cluster.members().all_support(WireFormat::FUNCTIONS))
     }
 
     /// If the caller `may_wait`, returns a future that sends the request to all responsive members and waits for them.

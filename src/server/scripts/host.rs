@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use crate::command::{CommandError, CommandFlags, FinishResult, ResolvedCommand, Services, resolve};
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::txn::MAX_TXN_REPLY_BYTES;
-use crate::session::{self, Denial, Session, User};
+use crate::session::{Denial, ScriptTrace, Session, User};
 
 /// Maximum number of calls on unlocked keys that one attempt continues past.
 const MAX_SPECULATIVE_CALLS: usize = 65_536;
@@ -62,6 +62,8 @@ pub(super) struct ScriptHost<'a, 'l> {
     pub(super) user: Option<&'a User>,
     /// Receives what the user is refused.
     pub(super) denials: &'a mut Vec<Denial>,
+    /// Receives the commands, if a client is monitoring.
+    pub(super) trace: Option<&'a mut ScriptTrace>,
     /// Keys that the script needs, or may need, and that are not locked.
     pub(super) missing: Vec<(Database, Vec<u8>)>,
     /// The commands called, with their counts.
@@ -162,13 +164,8 @@ impl CommandHost for ScriptHost<'_, '_> {
             }
         };
         self.count(resolved);
-        if self.services.monitors.is_active() {
-            // The command is shown again if the script is retried.
-            self.services.feed_monitors(
-                args,
-                self.session.database,
-                (session::CommandSource::Script, self.batch.now_ms()),
-            );
+        if let Some(trace) = &mut self.trace {
+            trace.push(args, self.session.database);
         }
         self.session.protocol = protocol.version() as u8;
         let (first, kept, part) = (self.batch.len(), self.batch.arena_bytes(), ParsedCommand { resolved, args });

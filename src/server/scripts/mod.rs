@@ -1,4 +1,4 @@
-//! Runs Lua scripts (EVAL and its variants), on their own or inside MULTI/EXEC. A script is a transaction whose
+//! Runs Lua scripts (EVAL) and functions (FCALL), on their own or inside MULTI/EXEC. Either is a transaction whose
 //! commands arrive one by one: each is planned, executed and finished under the locks of the whole transaction.
 //!
 //! 1. It runs on the reactor under the locks of KEYS.
@@ -9,6 +9,7 @@
 //! Invariant: a discarded attempt has no effect on any key or on its connection.
 
 mod host;
+mod program;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::iter::repeat_n;
@@ -19,18 +20,18 @@ use std::time::Duration;
 use annulus_base::types::{Args, Lsn, Span};
 use annulus_env::Clock;
 use annulus_kv::coordinator::{Batch, LookupCounts, TxnTurn, TxnView};
-use annulus_resp::{AuthState, Reply, parse_i64};
-use annulus_script::{
-    Interpreter, Invocation, Options, RunningScript, Script, ScriptLimits, ScriptOrigin, ScriptSha, StopReason,
-};
+use annulus_resp::{AuthState, Reply};
+use annulus_script::{Interpreter, Options, RunningScript, ScriptLimits, StopReason};
 use smallvec::SmallVec;
 use tokio::time::timeout;
 
 use crate::command::{CommandError, CommandFlags, ResolvedCommand, Services};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand, REPLY_FULL, protocol_of};
+use crate::server::pipeline::is_monitored;
 use crate::server::scripts::host::{ScriptHost, ScriptLocks};
+use crate::server::scripts::program::{Program, called_function};
 use crate::server::txn::{Abort, MAX_TXN_REPLY_BYTES};
-use crate::session::{Denial, Session};
+use crate::session::{CommandSource, Denial, ScriptTrace, Session, monitor_line};
 
 /// Longer than any script runs.
 const FOREVER: Duration = Duration::from_secs(365 * 86_400);
@@ -41,7 +42,8 @@ pub(super) const NO_SCRIPT: CommandError = CommandError::text("NOSCRIPT No match
 pub(super) struct ScriptRuntime {
     services: Arc<Services>,
     clock: Arc<dyn Clock>,
-    vm: RefCell<Option<ScriptVm>>,
+    /// One for scripts and one for functions.
+    vms: [RefCell<Option<ScriptVm>>; 2],
     /// The seed from which the next script's random seed is derived.
     seeds: Cell<u64>,
 }
@@ -49,27 +51,31 @@ pub(super) struct ScriptRuntime {
 impl ScriptRuntime {
     pub(super) fn new(services: &Arc<Services>, clock: &Arc<dyn Clock>) -> ScriptRuntime {
         let (services, clock) = (Arc::clone(services), Arc::clone(clock));
-        ScriptRuntime { services, clock, vm: RefCell::default(), seeds: Cell::default() }
+        ScriptRuntime { services, clock, vms: Default::default(), seeds: Cell::default() }
     }
 }
 
-/// A Lua interpreter with its session. Created for the first script, and replaced when it is worn out or the script
-/// cache is flushed.
+/// A Lua interpreter with its session. Created for the first script, and replaced when it is worn out, the script
+/// cache is flushed or, if it runs functions, a library changes.
 struct ScriptVm {
     interpreter: Interpreter,
     clock: Arc<dyn Clock>,
     session: Session,
-    /// The script cache's flush count when this interpreter was created.
-    flushes: u64,
+    /// [`ScriptVm::generation`] when this interpreter was created.
+    generation: u64,
 }
 
 impl ScriptVm {
-    fn new(services: &Services, clock: &Arc<dyn Clock>) -> ScriptVm {
+    fn new(services: &Services, clock: &Arc<dyn Clock>, generation: u64) -> ScriptVm {
         let options = Options { memory_bytes: services.admin.tunables().script_memory_bytes };
         let session = Session::new(services.registry.peer_client(), AuthState::Authenticated, services.levels);
-        let flushes = services.scripts.flushes();
         let (interpreter, clock) = (Interpreter::new(Arc::clone(clock), options), Arc::clone(clock));
-        ScriptVm { interpreter, clock, session, flushes }
+        ScriptVm { interpreter, clock, session, generation }
+    }
+
+    /// Returns a number that changes when the interpreter for `part` has to drop what it has compiled.
+    fn generation(services: &Services, part: &ParsedCommand<'_>) -> u64 {
+        if part.is_function() { services.libraries.changes() } else { services.scripts.flushes() }
     }
 }
 
@@ -110,13 +116,32 @@ impl<'a> ScriptContext<'a> {
 }
 
 impl ParsedCommand<'_> {
-    /// Whether the command runs a script.
+    /// Whether the command runs a script or a function.
     pub(super) fn is_script(&self) -> bool {
         self.resolved.command.flags.has(CommandFlags::RUNS_SCRIPT)
+    }
+
+    /// Whether the command is FCALL or `FCALL_RO`.
+    pub(super) fn is_function(&self) -> bool {
+        self.resolved.command.name.starts_with("fcall")
     }
 }
 
 impl ExecContext<'_> {
+    /// Sends `commands` to the MONITOR clients, each script followed by the commands that it has called.
+    #[cold]
+    pub(super) fn feed_monitors(&mut self, commands: &[ParsedCommand<'_>]) {
+        let (trace, now_ms) = (self.session.script_trace.take().unwrap_or_default(), self.batch.now_ms());
+        let (caller, mut scripts) = (CommandSource::Client(self.session.client.address), trace.scripts(now_ms));
+        for part in commands.iter().filter(|part| is_monitored(part.resolved.command)) {
+            let mut lines = monitor_line(part.args, self.session.database, (caller, now_ms));
+            if part.is_script() {
+                lines.extend(scripts.next().unwrap_or_default());
+            }
+            self.services.monitors.broadcast(&lines, (&self.services.admin.tunables().message_limit, now_ms));
+        }
+    }
+
     /// Runs a script under `locked`.
     pub(super) fn run_script(
         &mut self,
@@ -125,11 +150,10 @@ impl ExecContext<'_> {
         context: &ScriptContext<'_>,
     ) -> Result<(), Abort> {
         let (scripting, seed) = (context.scripting, context.seed());
-        let mut vm = scripting.vm.borrow_mut();
-        let is_usable =
-            |vm: &mut ScriptVm| vm.flushes == self.services.scripts.flushes() && !vm.interpreter.needs_replacing();
-        if !vm.as_mut().is_some_and(is_usable) {
-            *vm = Some(ScriptVm::new(self.services, &scripting.clock));
+        let mut vm = scripting.vms[usize::from(part.is_function())].borrow_mut();
+        let generation = ScriptVm::generation(self.services, part);
+        if vm.as_ref().is_none_or(|vm| vm.generation != generation || vm.interpreter.needs_replacing()) {
+            *vm = Some(ScriptVm::new(self.services, &scripting.clock, generation));
         }
         let Some(vm) = &mut *vm else { return Ok(()) };
         let begun = scripting.clock.monotonic();
@@ -157,7 +181,10 @@ impl ExecContext<'_> {
             return Ok(Duration::ZERO);
         }
         let ScriptVm { interpreter, clock, session, .. } = vm;
-        let (script, keys) = match prepare(self.services, interpreter, part) {
+        if let Some(trace) = &mut self.session.script_trace {
+            trace.begin_script();
+        }
+        let (program, keys) = match Program::prepare(self.services, interpreter, part) {
             Ok(prepared) => prepared,
             Err(error) => {
                 self.refuse(part, &error);
@@ -167,7 +194,7 @@ impl ExecContext<'_> {
         session.database = self.session.database;
         session.levels = self.session.levels;
         let (before, protocol) = (self.output.len(), protocol_of(self.session));
-        let is_read_only = script.is_read_only || part.resolved.command.flags.has(CommandFlags::READONLY);
+        let is_read_only = program.is_read_only() || part.resolved.command.flags.has(CommandFlags::READONLY);
         let user = self.session.client.restricted_user();
         let mut caller = ScriptHost {
             session,
@@ -177,20 +204,21 @@ impl ExecContext<'_> {
             is_read_only,
             user: user.as_deref(),
             denials: &mut self.session.script_denials,
+            trace: self.session.script_trace.as_deref_mut(),
             missing: Vec::new(),
             calls: SmallVec::new(),
             lookups: LookupCounts::default(),
         };
-        let arguments = part.args.from(3 + keys);
-        let invocation = Invocation { script: &script, keys: part.args.from(3).first(keys), arguments, seed };
-        let run = interpreter.run(&invocation, limits, &mut caller, &mut Reply::new(self.output, protocol));
+        let call = (part.args.from(3).first(keys), part.args.from(3 + keys), seed);
+        let run = program.run(interpreter, call, limits, &mut caller, &mut Reply::new(self.output, protocol));
         let ScriptHost { missing, calls, lookups, locks, .. } = caller;
-        match run {
-            Err(StopReason::Killed) => return Err(Abort::Killed),
-            _ if !missing.is_empty() || locks.is_speculative() => return Err(Abort::MissingKeys(missing)),
-            Err(StopReason::TimedOut | StopReason::Host) => return Err(Abort::NeedsExclusive),
-            Ok(()) => {}
-        }
+        let ended = match run {
+            Err(StopReason::Killed) => Err(Abort::Killed),
+            _ if !missing.is_empty() || locks.is_speculative() => Err(Abort::MissingKeys(missing)),
+            Err(StopReason::TimedOut | StopReason::Host) => Err(Abort::NeedsExclusive),
+            Ok(()) => Ok(()),
+        };
+        ended.inspect_err(|_| program.discard_state(interpreter))?;
         let elapsed = clock.monotonic().saturating_sub(begun);
         if self.is_counted && !calls.is_empty() {
             self.services.stats.count_lookups(lookups);
@@ -216,7 +244,8 @@ impl ExecContext<'_> {
             self.refuse(part, &CommandError::text(REPLY_FULL));
             return Ok(());
         }
-        let job = ScriptJob { turn: turn.take(), ..ScriptJob::new(self, part, context) };
+        let mut job = ScriptJob { turn: turn.take(), ..ScriptJob::new(self, part, context) };
+        job.session.script_trace = self.session.script_trace.take();
         let coordinator = &self.services.coordinator;
         let threshold = match self.services.admin.tunables().busy_reply_ms.load(Ordering::Relaxed) {
             0 => FOREVER,
@@ -238,9 +267,10 @@ impl ExecContext<'_> {
                 has_written,
                 messages: announced,
                 denials,
+                trace,
                 turn: returned,
             }) => {
-                *turn = returned;
+                (*turn, self.session.script_trace) = (returned, trace);
                 result?;
                 self.session.script_denials = denials;
                 self.batch.record_written(has_written);
@@ -257,39 +287,6 @@ impl ExecContext<'_> {
         }
         Ok(())
     }
-}
-
-/// Looks up or compiles a command's script, and returns it with its number of keys.
-fn prepare(
-    services: &Services,
-    interpreter: &Interpreter,
-    part: &ParsedCommand<'_>,
-) -> Result<(Arc<Script>, usize), CommandError> {
-    let (name, args) = (part.resolved.command.name, part.args);
-    let is_by_digest = name.starts_with("evalsha");
-    if is_by_digest && args.get(1).len() != 40 {
-        return Err(NO_SCRIPT);
-    }
-    let keys = parse_i64(args.get(2)).ok_or(CommandError::NOT_INTEGER)?;
-    let keys = match usize::try_from(keys) {
-        Err(_) => return Err(CommandError::text("ERR Number of keys can't be negative")),
-        Ok(keys) if keys > args.count() - 3 => {
-            return Err(CommandError::text("ERR Number of keys can't be greater than number of args"));
-        }
-        Ok(keys) => keys,
-    };
-    if is_by_digest {
-        let script = ScriptSha::parse(args.get(1)).and_then(|digest| services.scripts.get(digest));
-        return script.map(|script| (script, keys)).ok_or(NO_SCRIPT);
-    }
-    if let Some(script) = services.scripts.get(ScriptSha::compute(args.get(1))) {
-        return Ok((script, keys));
-    }
-    let script = Arc::new(Script::new(args.get(1)).map_err(CommandError::line)?);
-    interpreter.compile(&script).map_err(CommandError::line)?;
-    // If the cache is full the script still runs, but cannot be called by its SHA-1.
-    services.scripts.insert(&script, ScriptOrigin::Eval);
-    Ok((script, keys))
 }
 
 /// A script call with owned copies of all it needs to run on its own thread.
@@ -315,6 +312,7 @@ struct ScriptJobResult {
     messages: Vec<u8>,
     /// The session's denials, with those of this script.
     denials: Vec<Denial>,
+    trace: Option<Box<ScriptTrace>>,
     turn: Option<TxnTurn>,
 }
 
@@ -340,20 +338,21 @@ impl ScriptJob {
 
     fn run(mut self) -> ScriptJobResult {
         let begun = self.clock.monotonic();
-        let running = self.services.scripts.begin_exclusive(begun);
+        let part = ParsedCommand { resolved: self.resolved, args: Args::new(&self.input, &self.spans) };
+        let running = self.services.scripts.begin_exclusive(begun, called_function(&self.services, &part));
         let _ended = RunningScriptGuard(&self.services, Arc::clone(&running));
         let mut output = Vec::new();
         let (session, batch, services) = (&mut self.session, &mut self.batch, &*self.services);
         let mut exec =
             ExecContext { session, services, batch, output: &mut output, is_isolated: true, is_counted: true };
-        let part = ParsedCommand { resolved: self.resolved, args: Args::new(&self.input, &self.spans) };
-        let mut vm = ScriptVm::new(services, &self.clock);
+        let mut vm = ScriptVm::new(services, &self.clock, 0);
         let limits = ScriptLimits { deadline: None, running: Some(running) };
         let locks = self.turn.as_mut().map_or(ScriptLocks::Exclusive, |turn| ScriptLocks::locked(turn, true));
         let result = exec.evaluate(&mut vm, locks, &part, (limits, self.seed, begun)).map(drop);
         let (position, has_written) = (self.batch.position(), self.batch.writes());
         let (announced, denials) = (self.batch.take_deferred(), self.session.script_denials);
-        ScriptJobResult { result, output, position, has_written, messages: announced, denials, turn: self.turn }
+        let (trace, turn) = (self.session.script_trace, self.turn);
+        ScriptJobResult { result, output, position, has_written, messages: announced, denials, trace, turn }
     }
 }
 

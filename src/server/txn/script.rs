@@ -1,4 +1,4 @@
-//! Forwards scripts with their source, because each node has its own script cache.
+//! Forwards scripts with their source, because each node has its own script cache. All nodes have the function libraries.
 //!
 //! It also routes them during a rolling upgrade, until all members support key locks. All keys of a script then have to
 //! share a slot, and it runs on that slot's leader. One that declares no key starts on the client's node, and starts
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use annulus_model::membership::WireFormat;
 use annulus_script::{Script, ScriptCache, ScriptOrigin, ScriptSha, check_syntax};
 
-use crate::command::{CommandError, OwnedArgs, resolve};
+use crate::command::{CommandError, OwnedArgs, Services, resolve};
 use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::scripts::NO_SCRIPT;
@@ -20,6 +20,9 @@ use crate::server::txn::slot::SlotTxn;
 
 const OLD_RELEASE: CommandError =
     CommandError::text("ERR a cluster member runs a release without scripting; upgrade all nodes first");
+
+/// Stands in for a function until all members know FCALL. No library can be loaded before that.
+const NO_FUNCTION: &[u8] = b"return redis.error_reply('ERR Function not found')";
 
 impl Reactor {
     /// Runs a script here, or forwards it to the leader of its keys.
@@ -32,7 +35,7 @@ impl Reactor {
         if !coordinator.cluster().is_some_and(|cluster| cluster.members().all_support(WireFormat::SCRIPTS)) {
             return stage.refuse(part, &OLD_RELEASE);
         }
-        let eval = match with_source(part, &self.services.scripts) {
+        let eval = match for_forwarding(part, &self.services) {
             Ok(eval) => eval,
             Err(error) => return stage.refuse(part, &error),
         };
@@ -46,12 +49,19 @@ impl Reactor {
     }
 }
 
-/// The call of a script as an EVAL, for forwarding. The source of an EVAL is cached here too: the client may use its SHA-1 next.
+/// The call of a function, or that of a script as an EVAL. The source of an EVAL is cached here too: the client may use its SHA-1 next.
 ///
 /// # Errors
 /// The SHA-1 is unknown, or the source does not compile.
-pub(super) fn with_source(part: &ParsedCommand<'_>, cache: &ScriptCache) -> Result<OwnedArgs, CommandError> {
-    let argument = part.args.get(1);
+pub(super) fn for_forwarding(part: &ParsedCommand<'_>, services: &Services) -> Result<OwnedArgs, CommandError> {
+    let (argument, cache) = (part.args.get(1), &services.scripts);
+    if part.is_function() {
+        let is_known =
+            services.coordinator.cluster().is_some_and(|cluster| cluster.members().all_support(WireFormat::FUNCTIONS));
+        // A node that has just joined may have the libraries before it hears that all members support them.
+        let is_known = is_known || services.libraries.find(argument).is_some();
+        return Ok(if is_known { OwnedArgs::copy_of(part.args) } else { as_eval(part, NO_FUNCTION) });
+    }
     if is_evalsha(part) {
         let script = ScriptSha::parse(argument).and_then(|digest| cache.get(digest)).ok_or(NO_SCRIPT)?;
         return Ok(as_eval(part, script.text()));
@@ -68,7 +78,7 @@ pub(super) fn with_source(part: &ParsedCommand<'_>, cache: &ScriptCache) -> Resu
 pub(super) fn inline_sources(commands: &[ParsedCommand<'_>], cache: &ScriptCache) -> Vec<Option<OwnedArgs>> {
     let mut sources = BTreeMap::new();
     let inline = |part: &ParsedCommand<'_>| {
-        let argument = part.is_script().then(|| part.args.get(1))?;
+        let argument = (part.is_script() && !part.is_function()).then(|| part.args.get(1))?;
         if !is_evalsha(part) {
             sources.insert(ScriptSha::compute(argument), argument.to_vec());
             return None;

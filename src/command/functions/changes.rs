@@ -1,0 +1,208 @@
+//! FUNCTION LOAD, RESTORE, DELETE and FLUSH. Each is one update of the cluster-wide metadata, so concurrent changes
+//! through different nodes take effect one after the other.
+//!
+//! A Redis Cluster keeps libraries per shard, so its clients send each change to every node. A node therefore accepts
+//! once, as if it were new, a change that has just been made through another node.
+
+use std::sync::Arc;
+
+use annulus_base::types::Args;
+use annulus_kv::coordinator::Coordinator;
+use annulus_kv::replica::Failure;
+use annulus_model::membership::WireFormat;
+use annulus_model::ring::Metadata;
+use annulus_script::{Interpreter, LibrarySource, Options};
+
+use crate::command::admin::Admin;
+use crate::command::arguments::is_word;
+use crate::command::context::{FinishContext, FinishResult, PlanContext, Services};
+use crate::command::error::{CommandError, Result};
+use crate::command::functions::libraries::Libraries;
+use crate::command::functions::payload;
+use crate::command::functions::store::{self, Library};
+
+const NOT_UPGRADED: &str = "a cluster member runs a release without functions, or has not reported its release yet; \
+                            libraries can be changed once all nodes are upgraded";
+
+/// What happens to existing libraries when others are added.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Policy {
+    Append,
+    Replace,
+    Flush,
+}
+
+/// What a change needs after its command has been planned.
+#[derive(Clone)]
+struct Editor {
+    admin: Arc<dyn Admin>,
+    coordinator: Arc<Coordinator>,
+    libraries: Arc<Libraries>,
+}
+
+pub(super) fn plan_load(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let (last, mut policy) = (args.count() - 1, Policy::Append);
+    for option in args.first(last).iter().skip(2) {
+        if !is_word(option, "REPLACE") {
+            return Err(CommandError::line(format!("ERR Unknown option given: {}", String::from_utf8_lossy(option))));
+        }
+        policy = Policy::Replace;
+    }
+    let source = LibrarySource::new(args.get(last)).map_err(CommandError::line)?;
+    let (editor, name) = (Editor::new(planning.services), source.name.clone());
+    let exists = |name: &str| format!("ERR Library '{name}' already exists");
+    planning.batch.wait_for_bytes(async move {
+        let checked = editor.check(move || Ok(vec![source])).await;
+        // Redis reports a name that is taken before an error in the code.
+        if checked.is_err()
+            && policy == Policy::Append
+            && editor.libraries.catalog().libraries.contains_key(name.as_bytes())
+        {
+            return Err(refusal(exists(&name)));
+        }
+        editor.add(checked?, policy, exists).await?;
+        Ok(name.into_bytes())
+    });
+    Ok(())
+}
+
+pub(super) fn finish_load(finishing: &mut FinishContext<'_>) -> FinishResult {
+    let name = std::mem::take(&mut finishing.batch.phase_state().bytes);
+    finishing.reply.bulk(&name);
+    FinishResult::Done
+}
+
+pub(super) fn plan_restore(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let policy = match args.count() {
+        3 => Policy::Append,
+        4 if is_word(args.get(3), "APPEND") => Policy::Append,
+        4 if is_word(args.get(3), "REPLACE") => Policy::Replace,
+        4 if is_word(args.get(3), "FLUSH") => Policy::Flush,
+        4 => {
+            return Err(CommandError::text(
+                "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.",
+            ));
+        }
+        _ => return Err(too_many_arguments(args)),
+    };
+    let (editor, dump) = (Editor::new(planning.services), args.get(2).to_vec());
+    planning.batch.wait_for(Box::pin(async move {
+        let sources = move || payload::decode(&dump)?.iter().map(|text| LibrarySource::new(text)).collect();
+        editor.add(editor.check(sources).await?, policy, |name| format!("ERR Library {name} already exists")).await
+    }));
+    Ok(())
+}
+
+pub(super) fn plan_delete(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let (editor, name) = (Editor::new(planning.services), args.get(2).to_vec());
+    planning.batch.wait_for(Box::pin(async move {
+        let deleted = name.clone();
+        let delete = move |editor: &Editor, metadata: &mut Metadata| match metadata.remove(&store::key(&deleted)) {
+            None if !editor.may_repeat(&deleted) => Err("ERR Library not found".to_owned()),
+            _ => Ok(()),
+        };
+        editor.update(delete).await?;
+        editor.libraries.mark_changed_here(|changed| changed == name);
+        Ok(())
+    }));
+    Ok(())
+}
+
+pub(super) fn plan_flush(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    match args.count() {
+        2 => {}
+        3 if is_word(args.get(2), "SYNC") || is_word(args.get(2), "ASYNC") => {}
+        3 => return Err(CommandError::text("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")),
+        _ => return Err(too_many_arguments(args)),
+    }
+    let editor = Editor::new(planning.services);
+    // No library can have been loaded yet.
+    if !editor.is_supported() && editor.libraries.catalog().libraries.is_empty() {
+        return Ok(());
+    }
+    planning.batch.wait_for(Box::pin(async move { editor.add(Vec::new(), Policy::Flush, str::to_owned).await }));
+    Ok(())
+}
+
+fn too_many_arguments(args: Args<'_>) -> CommandError {
+    let name = String::from_utf8_lossy(args.get(1));
+    CommandError::line(format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try FUNCTION HELP."))
+}
+
+fn refusal(line: String) -> Failure {
+    Failure::Remote(line.into())
+}
+
+impl Editor {
+    fn new(services: &Services) -> Editor {
+        let Services { admin, coordinator, libraries, .. } = services;
+        Editor { admin: Arc::clone(admin), coordinator: Arc::clone(coordinator), libraries: Arc::clone(libraries) }
+    }
+
+    fn is_supported(&self) -> bool {
+        self.coordinator.cluster().is_none_or(|cluster| cluster.members().all_support(WireFormat::FUNCTIONS))
+    }
+
+    fn may_repeat(&self, name: &[u8]) -> bool {
+        self.admin.tunables().shows_cluster && self.libraries.was_changed_elsewhere(name)
+    }
+
+    /// Runs and compresses the libraries that `sources` returns, on a thread of their own.
+    async fn check(
+        &self,
+        sources: impl FnOnce() -> std::result::Result<Vec<LibrarySource>, String> + Send + 'static,
+    ) -> std::result::Result<Vec<Library>, Failure> {
+        let clock = Arc::clone(&self.libraries.clock);
+        let options = Options { memory_bytes: self.admin.tunables().script_memory_bytes };
+        let check = move |source: LibrarySource| {
+            let functions = Interpreter::new(Arc::clone(&clock), options).check_library(&source)?;
+            Ok(Library::new(source, functions))
+        };
+        let _turn = self.libraries.checking.acquire().await;
+        let job = move || sources()?.into_iter().map(check).collect::<std::result::Result<Vec<_>, String>>();
+        self.coordinator.run_on_own_thread("function-load", job).await?.map_err(refusal)
+    }
+
+    /// Stores `added`. `exists` returns the error for a name that is taken.
+    async fn add(
+        &self,
+        added: Vec<Library>,
+        policy: Policy,
+        exists: fn(&str) -> String,
+    ) -> std::result::Result<(), Failure> {
+        let names: Vec<String> = added.iter().map(|library| library.source.name.clone()).collect();
+        let add = move |editor: &Editor, metadata: &mut Metadata| {
+            let is_taken = |library: &&Library| {
+                let name = library.source.name.as_bytes();
+                metadata
+                    .get(&store::key(name))
+                    .is_some_and(|value| *value != library.stored || !editor.may_repeat(name))
+            };
+            match policy {
+                Policy::Append => {
+                    added.iter().find(is_taken).map_or(Ok(()), |taken| Err(exists(&taken.source.name)))?
+                }
+                Policy::Replace => {}
+                Policy::Flush => store::remove_all(metadata),
+            }
+            store::insert(metadata, &added)
+        };
+        self.update(add).await?;
+        let is_changed = |name: &[u8]| policy == Policy::Flush || names.iter().any(|added| added.as_bytes() == name);
+        self.libraries.mark_changed_here(is_changed);
+        Ok(())
+    }
+
+    async fn update(
+        &self,
+        edit: impl Fn(&Editor, &mut Metadata) -> std::result::Result<(), String> + Send + 'static,
+    ) -> std::result::Result<(), Failure> {
+        let (editor, not_upgraded) = (self.clone(), || Failure::Unavailable(NOT_UPGRADED.into()));
+        // Checked inside the update, which first waits for the members of a new cluster to report their formats.
+        let updated = self.admin.update_metadata(Box::new(move |metadata| match editor.is_supported() {
+            true => edit(&editor, metadata).map_err(refusal),
+            false => Err(not_upgraded()),
+        }));
+        updated.await.map_err(|failure| if self.is_supported() { failure } else { not_upgraded() })
+    }
+}
