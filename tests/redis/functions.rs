@@ -84,7 +84,6 @@ fn libraries_hold_on_all_nodes_after_restarts_and_joins() {
     nodes[2].start_again(&[]);
     wait_until("that the absent node has the library", || nodes[2].connect().line("FCALL large 0") == ":1\r\n");
     single.connect().check(&[("FLUSHALL", OK)]);
-    nodes[0].connect().check(&[("FLUSHALL", OK)]);
     nodes.iter_mut().chain([&mut single]).for_each(kill);
     nodes.iter_mut().chain([&mut single]).for_each(|node| node.start_again_without_waiting(&[]));
     nodes.iter_mut().chain([&mut single]).for_each(Server::wait_until_it_answers);
@@ -105,7 +104,7 @@ fn functions_work_through_every_node() {
     a_change_may_be_repeated_once_through_each_node(&nodes);
     for group in [&nodes[..], std::slice::from_ref(&single)] {
         assert_eq!(load(&mut group[0].connect(), LIBRARY), "$3\r\napp\r\n");
-        group[0].connect().check(&[("ACL SETUSER app on >pw ~app:* +@all", OK), ("SET limit 7", OK)]);
+        group[0].connect().check(&[("FLUSHALL", OK), ("ACL SETUSER app on >pw ~app:* +@all", OK), ("SET limit 7", OK)]);
         for node in group {
             calls_use_any_keys(node);
             calls_obey_their_user(node);
@@ -274,4 +273,9 @@ fn backups_and_exports_have_the_libraries() {
     target.connect().check(&[("FCALL bump 0 a", ":2\r\n")]);
     let exported = std::fs::read(directory.join("dump.rdb")).expect("the export");
     assert!(exported.windows(latin1.len()).any(|part| part == latin1));
+
+    let empty = Server::start();
+    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data");
+    tool(&data, &format!("restore --from backup-2 --at 127.0.0.1:{}", empty.port()));
+    empty.connect().check(&[("FCALL_RO seven 0", ":7\r\n")]);
 }

@@ -154,9 +154,14 @@ impl Editor {
     ) -> std::result::Result<Vec<Library>, Failure> {
         let clock = Arc::clone(&self.libraries.clock);
         let options = Options { memory_bytes: self.admin.tunables().script_memory_bytes };
+        let mut stored_bytes = 0;
         let check = move |source: LibrarySource| {
+            // A payload may have far more libraries than can be stored.
+            store::check_stored_bytes(stored_bytes)?;
             let functions = Interpreter::new(Arc::clone(&clock), options).check_library(&source)?;
-            Ok(Library::new(source, functions))
+            let library = Library::new(source, functions);
+            stored_bytes += library.stored.len();
+            Ok(library)
         };
         let _turn = self.libraries.checking.acquire().await;
         let job = move || sources()?.into_iter().map(check).collect::<std::result::Result<Vec<_>, String>>();

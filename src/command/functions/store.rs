@@ -20,7 +20,7 @@ const FORMAT: u8 = 1;
 const COMPRESSION_LEVEL: i32 = 9;
 
 /// Maximum size of the keys and values of all libraries.
-pub(super) const MAX_STORED_BYTES: usize = MAX_METADATA_BYTES / 2;
+const MAX_STORED_BYTES: usize = MAX_METADATA_BYTES / 2;
 /// Maximum size of their texts, which every node keeps in memory.
 pub(super) const MAX_SOURCE_BYTES: usize = 8 << 20;
 
@@ -114,17 +114,45 @@ pub(super) fn insert(metadata: &mut Metadata, libraries: &[Library]) -> Result<(
         }
         text_bytes += source.text().len();
     }
-    let too_large = |bytes: usize, unit: &str, limit: usize| {
-        Err(format!("ERR all function libraries would take {bytes} {unit}; the limit is {limit}"))
-    };
+    if text_bytes > MAX_SOURCE_BYTES {
+        return Err(format!(
+            "ERR all function libraries would take {text_bytes} bytes; the limit is {MAX_SOURCE_BYTES}"
+        ));
+    }
+    check_stored_bytes(stored_bytes(metadata))?;
     let total: usize = metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
-    match stored_bytes(metadata) {
-        _ if text_bytes > MAX_SOURCE_BYTES => too_large(text_bytes, "bytes", MAX_SOURCE_BYTES),
-        bytes if bytes > MAX_STORED_BYTES => too_large(bytes, "bytes after compression", MAX_STORED_BYTES),
-        _ if total > MAX_METADATA_BYTES => Err(format!(
+    if total > MAX_METADATA_BYTES {
+        return Err(format!(
             "ERR function libraries, users and cluster-wide settings would take {total} bytes; the limit is \
              {MAX_METADATA_BYTES}"
-        )),
-        _ => Ok(()),
+        ));
+    }
+    Ok(())
+}
+
+pub(super) fn check_stored_bytes(bytes: usize) -> Result<(), String> {
+    if bytes <= MAX_STORED_BYTES {
+        return Ok(());
+    }
+    Err(format!(
+        "ERR all function libraries would take at least {bytes} bytes after compression; the limit is {MAX_STORED_BYTES}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_script::FunctionInfo;
+
+    use super::Library;
+
+    const FORMAT_1: &[u8] = include_bytes!("../../../tests/data/library-1.bin");
+
+    #[test]
+    fn format_1_is_read() {
+        let library = Library::decode(FORMAT_1).expect("a library");
+        let function = FunctionInfo { name: "Seven".into(), description: Some(b"d".to_vec()), flags: 1 };
+        assert_eq!((&*library.source.name, library.functions), ("golden", vec![function]));
+        assert!(library.source.text().ends_with(b"return 7 end}"));
+        assert!((0..FORMAT_1.len()).all(|bytes| Library::decode(&FORMAT_1[..bytes]).is_none()));
     }
 }

@@ -41,6 +41,11 @@ impl<'a> ScriptLocks<'a> {
     pub(super) fn is_speculative(&self) -> bool {
         matches!(self, ScriptLocks::Locked(locked, _) if locked.is_speculative())
     }
+
+    /// Whether the attempt is going to be discarded, because it has used chunks that have to be fetched first.
+    pub(super) fn has_missing_chunks(&self) -> bool {
+        matches!(self, ScriptLocks::Locked(locked, _) if locked.has_missing_chunks())
+    }
 }
 
 /// How far the operations of a command were executed.

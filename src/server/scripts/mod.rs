@@ -218,7 +218,10 @@ impl ExecContext<'_> {
             Err(StopReason::TimedOut | StopReason::Host) => Err(Abort::NeedsExclusive),
             Ok(()) => Ok(()),
         };
-        ended.inspect_err(|_| program.discard_state(interpreter))?;
+        if part.is_function() && (ended.is_err() || locks.has_missing_chunks()) {
+            program.discard_state(interpreter);
+        }
+        ended?;
         let elapsed = clock.monotonic().saturating_sub(begun);
         if self.is_counted && !calls.is_empty() {
             self.services.stats.count_lookups(lookups);
