@@ -173,6 +173,21 @@ def databases(client):
     expect(other.dbsize(), 0)
 
 
+def functions(client: redis.Redis | RedisCluster) -> None:
+    """A library is loaded, called and deleted. The cluster client sends each change to every node."""
+    code = "#!lua name=counters\nredis.register_function('add', function(keys, args) return redis.call('incrby', keys[1], args[1]) end)"
+    client.function_flush()
+    client.function_load(code)
+    for number in range(20):
+        client.delete(f"f:{number}")
+        expect(client.fcall("add", 1, f"f:{number}", number), number)
+    expect_raises(redis.ResponseError, "already exists", client.function_load, code)
+    client.function_load(code.replace("incrby", "decrby"), replace=True)
+    expect(client.fcall("add", 1, "f:5", 2), 3)
+    client.function_delete("counters")
+    expect_raises(redis.ResponseError, "Function not found", client.fcall, "add", 1, "f:5", 2)
+
+
 def decoded():
     """Text in, text out, when the application asks for it."""
     client = redis.Redis(port=PORT, decode_responses=True)
@@ -236,11 +251,12 @@ def main():
     checks = (types, expiries, errors, scans, default_pipeline, watched, counted_by_many, long_pipeline, large_transaction, administration, databases)
     for protocol in (2, 3):
         client = redis.Redis(port=PORT, protocol=protocol, socket_timeout=120)
-        for check in checks:
+        for check in (*checks, functions):
             report.run(f"{check.__name__.replace('_', ' ')}, RESP{protocol}", check, client)
         cluster = RedisCluster(host="127.0.0.1", port=CLUSTER_PORT, protocol=protocol)
         for check in (cluster_basics, cluster_pipeline, cluster_topology):
             report.run(f"{check.__name__.replace('_', ' ')}, RESP{protocol}", check, cluster)
+        report.run(f"cluster functions, RESP{protocol}", functions, cluster)
     report.run("decoded", decoded)
     report.run("cluster replica reads", cluster_replica_reads)
     exit_with(report)

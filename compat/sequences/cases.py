@@ -7,6 +7,7 @@ ends with a marker command, unless the server is to close the connection.
 import time
 
 from harness.resp import Closed, Connection, encode
+from sequences import functions
 from sequences.scripts import CALLS, SCRIPTS
 
 MARKER = b"the end of the case"
@@ -69,6 +70,7 @@ CASES = [
     )),
     ("calls of scripts", STAYS, b"".join(map(encode, CALLS))),
     *((f"scripts: {name}", STAYS, b"".join(encode((b"EVAL", text.encode(), b"0")) for text in texts)) for name, texts in SCRIPTS.items()),
+    *((f"functions: {name}", STAYS, b"".join(encode([word.encode() for word in step]) for step in steps)) for name, steps in functions.COMMANDS.items()),
     ("value of 200 KB", STAYS, encode((b"SET", b"big", b"\x00\r\n" * 70_000)) + encode((b"GET", b"big")) + encode((b"STRLEN", b"big"))),
 ]
 
@@ -82,6 +84,7 @@ def run_cases(ports, report):
         report.run(f"case {name}", check_case, ports, whole, end, len(whole))
         if len(whole) <= BYTEWISE_LIMIT:
             report.run(f"case {name}, byte by byte", check_case, ports, whole, end, 1)
+    report.run("dumps of functions are exchanged", functions.exchange_dumps, ports)
 
 
 def check_case(ports, stream, end, piece):

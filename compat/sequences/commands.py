@@ -185,6 +185,11 @@ SCRIPTS = [
     b"redis.call('set','a',1) return redis.call(unpack(ARGV))", b"redis.setresp(3) return redis.pcall(unpack(ARGV))",
     b"local kind=type(redis.pcall(unpack(ARGV))) return kind",
 ]
+# Each script as a function: `f0` may write, `r0` may not.
+LIBRARY = b"#!lua name=scripts\n" + b"".join(
+    b"redis.register_function{function_name='%s%d',flags={'allow-cross-slot-keys',%s},callback=function(_,ARGV) %s end}\n" % (kind, number, flag, text)
+    for number, text in enumerate(SCRIPTS) for kind, flag in ((b"f", b""), (b"r", b"'no-writes'"))
+)
 
 
 def sort_options(random):
@@ -208,12 +213,13 @@ def sort(random):
 
 
 def script(random):
-    """A command on values, called by a script that is sent or known by its SHA-1."""
+    """A command on values, called by a function, or by a script that is sent or known by its SHA-1."""
     text, (_, words) = random.choice(SCRIPTS), random.choice([entry for name, entry in (STRINGS | COLLECTIONS).items() if name not in UNORDERED])
     name, text = random.choice([
         (b"EVAL", text), (b"EVAL", text), (b"EVAL", text), (b"EVAL_RO", text),
         (b"EVALSHA", hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()),
         (b"EVALSHA_RO", hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()),
+        (b"FCALL", b"f%d" % SCRIPTS.index(text)), (b"FCALL_RO", b"r%d" % SCRIPTS.index(text)),
     ])
     return [name, text, b"0", *words(random)]
 

@@ -64,6 +64,7 @@ class Player:
                     raise ConnectionError(f"{command[0]} was answered {flushed!r}")
             for script in commands.SCRIPTS:
                 admin.call("SCRIPT", "LOAD", script)
+            admin.call("FUNCTION", "LOAD", "REPLACE", commands.LIBRARY)
         session = Session(self, sequence)
         try:
             return session.play()

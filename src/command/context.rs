@@ -15,6 +15,7 @@ use crate::command::acl::Users;
 use crate::command::admin::Admin;
 use crate::command::connection::shared_scripts::SharedScripts;
 use crate::command::error::{CommandError, Result};
+use crate::command::functions::Libraries;
 use crate::command::server::slowlog::SlowLog;
 use crate::command::token::TokenSigner;
 use crate::session::{
@@ -38,6 +39,8 @@ pub(crate) struct Services {
     pub scripts: Arc<ScriptCache>,
     /// Shares the script cache with the other members.
     pub shared_scripts: Arc<SharedScripts>,
+    /// The function libraries.
+    pub libraries: Arc<Libraries>,
     /// Pub/sub subscriptions.
     pub channels: Arc<Channels>,
     /// The users and their permissions.
@@ -64,6 +67,8 @@ impl Services {
             cluster: self.coordinator.cluster().map(|cluster| cluster.stats()),
             wakeup_registrations: self.coordinator.replica().waiting().registration_count(),
             lock_holders: self.coordinator.lock_holders(),
+            cached_scripts: self.scripts.size().0,
+            functions: self.libraries.info(),
             backups: self.coordinator.backup_stats(),
             levels: self.levels,
             channels: &self.channels,

@@ -17,7 +17,7 @@ use crate::command::lists::{self, blocking, index, moves};
 use crate::command::server::{self, config, info, introspection, slowlog};
 use crate::command::sets::{self, combine, moves as set_moves};
 use crate::command::strings::{self, bitfield, bitmap, bitop, lcs, multi, numbers, ranges};
-use crate::command::{acl, backup, hyperloglog, pubsub, sorted, streams};
+use crate::command::{acl, backup, functions, hyperloglog, pubsub, sorted, streams};
 
 /// Plans a command's operations; an error becomes its reply.
 pub(crate) type PlanFn = fn(&mut PlanContext<'_>, Args<'_>) -> Result<()>;
@@ -132,10 +132,13 @@ impl CommandFlags {
     /// Refused in read-only scripts although it writes nothing here, because Redis propagates it to its replicas.
     pub(crate) const REPLICATES: CommandFlags = CommandFlags(1 << 28);
 
+    /// Changes the function libraries. It waits for the cluster, so it cannot run under key locks.
+    pub(crate) const CHANGES_LIBRARIES: CommandFlags = CommandFlags(1 << 29);
+
     /// Its keys follow `STREAMS`, and are followed by the same number of IDs.
     pub(crate) const STREAMS: CommandFlags = CommandFlags(1 << 27);
 
-    /// Runs a script: `EVAL` and its variants.
+    /// Runs a script: `EVAL`, `FCALL` and their variants.
     pub(crate) const RUNS_SCRIPT: CommandFlags = CommandFlags(1 << 24);
 
     /// Returns the union of both sets.
@@ -437,6 +440,7 @@ static FAMILIES: &[&[Command]] = &[
     consistency::COMMANDS,
     ring::COMMANDS,
     scripting::COMMANDS,
+    functions::COMMANDS,
     pubsub::COMMANDS,
     lists::COMMANDS,
     index::COMMANDS,

@@ -298,7 +298,8 @@ fn services(
     };
     let scripts = Arc::<ScriptCache>::default();
     let services = Arc::new(Services {
-        shared_scripts: SharedScripts::new(&scripts, &coordinator),
+        shared_scripts: SharedScripts::new(&scripts, &coordinator, &admin.env.clock),
+        libraries: command::Libraries::follow(&**admin, &admin.env.clock),
         coordinator: Arc::new(coordinator),
         registry: Arc::clone(&admin.registry),
         stats: command::new_stats(),

@@ -10,7 +10,7 @@ mod transaction;
 mod user;
 
 pub(crate) use levels::{DEFAULT_LEVEL, LevelChoice, SessionLevels};
-pub(crate) use monitors::{CommandSource, Monitors, monitor_line};
+pub(crate) use monitors::{CommandSource, Monitors, ScriptTrace, monitor_line};
 
 pub(crate) use pubsub::{Channels, OutputLimit, SubscriptionKind};
 pub(crate) use registry::{Client, ClientEvent, ClientId, ClientRegistry, KillFilter, UnblockReason};

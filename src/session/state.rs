@@ -119,6 +119,8 @@ pub(crate) struct Session {
     pub watched: WatchList,
     /// What the scripts of the current command were refused. It is logged once no retry can follow.
     pub script_denials: Vec<Denial>,
+    /// What the scripts of the current command have called, while a client is monitoring.
+    pub script_trace: Option<Box<crate::session::ScriptTrace>>,
     /// Set by `QUIT` and by errors after which the connection is closed once the reply is sent.
     pub closing: bool,
     /// The last command name stored in `client`.
@@ -143,6 +145,7 @@ impl Session {
             in_exec: false,
             watched: WatchList::default(),
             script_denials: Vec::new(),
+            script_trace: None,
             closing: false,
             command: "",
         }

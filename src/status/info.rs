@@ -113,6 +113,8 @@ fn memory(report: &StatusReport<'_>, lines: &mut Lines) {
     lines.bytes("used_memory_rss", status.process.resident_bytes);
     lines.bytes("used_memory_peak", status.process.resident_peak_bytes);
     lines.all(&[("maxmemory", "0"), ("maxmemory_policy", "noeviction"), ("mem_allocator", "mimalloc")]);
+    lines.line("number_of_cached_scripts", report.cached_scripts);
+    lines.all(&report.functions);
     for budget in &status.budgets {
         lines.line(&format!("budget_{}", budget.name), format_args!("used={},limit={}", budget.used, budget.limit));
     }

@@ -24,6 +24,10 @@ pub(crate) struct StatusReport<'a> {
     pub wakeup_registrations: usize,
     /// The transaction logs that hold locks on it.
     pub lock_holders: usize,
+    /// The number of scripts in its cache.
+    pub cached_scripts: usize,
+    /// The INFO fields about function libraries.
+    pub functions: [(&'static str, usize); 4],
     /// Its part in cluster backups.
     pub backups: BackupStats,
     /// The default consistency levels.

@@ -195,5 +195,5 @@ fn bad_requests_are_refused_and_open_snapshots_are_limited() {
         (&format!("BACKUP END {token}"), "+OK\r\n"),
     ]);
     assert_eq!(read(&mut connect(&node), token, b"").expect_err("it has ended").code(), Some("NOBACKUP"));
-    assert!(client.line("BACKUP START").starts_with("*10\r\n"));
+    assert!(client.line("BACKUP START").starts_with("*12\r\n"));
 }

@@ -21,6 +21,7 @@ mod dump;
 mod durability;
 mod expiry;
 mod field_ttl;
+mod functions;
 mod geo;
 mod handoff;
 mod hashes;

@@ -112,8 +112,8 @@ fn a_monitor_sees_what_others_send() {
         "] \"MULTI\"\r\n",
         "] \"GET\" \"k\"\r\n",
         "] \"EXEC\"\r\n",
-        " [2 lua] \"get\" \"k\"\r\n",
         "] \"EVAL\" \"return redis.call('get','k')\" \"1\" \"k\"\r\n",
+        " [2 lua] \"get\" \"k\"\r\n",
     ]) {
         assert!(line.starts_with('+') && line.ends_with(end), "{line:?} does not end in {end:?}");
     }

@@ -187,7 +187,7 @@ topics! {
         CLUSTER_METADATA_BYTES = gauge(
             "annulus_cluster_metadata_bytes",
             &[],
-            "Size of the users and cluster-wide settings. The limit is 1 MB."
+            "Size of the users, cluster-wide settings and function libraries. The limit is 1 MB."
         );
         CLUSTER_SETTINGS_UNAPPLIED = gauge(
             "annulus_cluster_settings_unapplied",

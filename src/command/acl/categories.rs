@@ -57,8 +57,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("write string", "vdel vset"),
     ("read set sortedset list dangerous", "sort_ro"),
     ("write set sortedset list dangerous", "sort"),
-    ("scripting", "eval_ro evalsha_ro"),
-    ("write scripting", "function|flush"),
+    ("scripting", "eval_ro evalsha_ro fcall_ro"),
 ];
 
 /// The command whose subcommands return the values of all keys.

@@ -1,7 +1,7 @@
-//! Server commands: TIME, FLUSHALL, FLUSHDB, SNAPSHOT, SHUTDOWN, ROLE, LASTSAVE, SAVE and FUNCTION FLUSH.
+//! Server commands: TIME, FLUSHALL, FLUSHDB, SNAPSHOT, SHUTDOWN, ROLE, LASTSAVE and SAVE.
 //!
 //! FLUSHALL and FLUSHDB hide all keys at once by recording a flush time, and free the space afterwards; SYNC and ASYNC
-//! are equivalent. Functions are not supported, but FUNCTION FLUSH succeeds because test suites call it.
+//! are equivalent.
 
 pub(super) mod config;
 pub(super) mod info;
@@ -13,7 +13,6 @@ use annulus_kv::coordinator::GlobalRequest;
 
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
-use crate::command::help::reply_help;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
 
 const COLD: CommandFlags = CommandFlags::UNBATCHED.with(CommandFlags::LOADING).with(CommandFlags::STALE);
@@ -68,31 +67,11 @@ pub(super) static COMMANDS: &[Command] = &[
         "Not supported: every acknowledged write is already on disk.",
     ),
     save_command("bgrewriteaof", 1, CommandFlags::NONE, "Not supported: the WAL is truncated automatically."),
-    Command::new("function", -2, CommandFlags::NONE, (plan_nothing, finish_ok))
-        .docs(CommandGroup::Scripting, "7.0.0", "Functions are not supported; only FLUSH is accepted.")
-        .subcommands(FUNCTION),
 ];
 
 const fn save_command(usage: &'static str, arity: i16, flags: CommandFlags, summary: &'static str) -> Command {
     let flags = flags.with(CommandFlags::ADMIN).with(CommandFlags::NOSCRIPT);
     Command::new(usage, arity, flags, (plan_save, finish_ok)).docs(CommandGroup::Server, "1.0.0", summary)
-}
-
-static FUNCTION: &[Command] = &[
-    Command::new("flush [ASYNC | SYNC]", -2, COLD, (plan_function_flush, finish_ok)).docs(
-        CommandGroup::Scripting,
-        "7.0.0",
-        "Does nothing: functions are not supported.",
-    ),
-    Command::new("help", 2, COLD, (plan_nothing, finish_function_help)).docs(
-        CommandGroup::Scripting,
-        "7.0.0",
-        "Lists the subcommands.",
-    ),
-];
-
-fn finish_function_help(finishing: &mut FinishContext<'_>) -> FinishResult {
-    reply_help(finishing, "FUNCTION", FUNCTION)
 }
 
 fn finish_time(finishing: &mut FinishContext<'_>) -> FinishResult {
@@ -141,10 +120,6 @@ fn plan_save(_: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
     Err(CommandError::text(
         "ERR there is no dump file: every acknowledged write is already on disk. Use SNAPSHOT for backups",
     ))
-}
-
-fn plan_function_flush(_: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    check_flush(args, 2).map_err(|_| CommandError::text("ERR FUNCTION FLUSH only supports SYNC|ASYNC option"))
 }
 
 /// Accepts at most one more argument, SYNC or ASYNC, at `index`.

@@ -4,6 +4,7 @@
 //! - `parallel` sends independent commands of a pipeline to several nodes at once.
 //! - `batch` combines commands of several connections into one message.
 //! - `user` attaches the permissions of a restricted user to its scripts and transactions.
+//! - `trace` brings back the commands that a script has called, for MONITOR.
 //! - `serve` is the receiving side.
 //!
 //! Every sender builds [`OutboundCommand`]s and calls [`Coordinator::forward`](annulus_kv::coordinator::Coordinator::forward), which
@@ -14,6 +15,7 @@ mod batch;
 mod parallel;
 mod route;
 mod serve;
+mod trace;
 mod user;
 
 pub(super) use batch::ForwardBatcher;
@@ -82,15 +84,21 @@ impl Reactor {
     ) -> Result<ForwardedReply, Failure> {
         let user = session.client.restricted_user().filter(|_| user::may_run_scripts(args));
         let message = user.map(|user| user::attach_user(&user, args));
-        let is_supported = || {
-            self.services.coordinator.cluster().is_some_and(|cluster| cluster.members().all_support(WireFormat::USERS))
-        };
-        if message.is_some() && !is_supported() {
+        let is_supported =
+            |format| self.services.coordinator.cluster().is_some_and(|cluster| cluster.members().all_support(format));
+        if message.is_some() && !is_supported(WireFormat::USERS) {
             let text = "a restricted user can run scripts and transactions once all nodes are upgraded";
             return Err(Failure::Unavailable(text.into()));
         }
+        let is_traced =
+            session.script_trace.is_some() && user::may_run_scripts(args) && is_supported(WireFormat::FUNCTIONS);
         let args = message.as_ref().map_or(args, OwnedArgs::args);
-        let reply = self.forward_checked(target, session, args, expected, receipt).await?;
+        let traced = is_traced.then(|| trace::request_trace(args));
+        let args = traced.as_ref().map_or(args, OwnedArgs::args);
+        let mut reply = self.forward_checked(target, session, args, expected, receipt).await?;
+        if let Some(trace) = session.script_trace.as_mut().filter(|_| is_traced) {
+            trace::detach_trace(&mut reply, trace)?;
+        }
         if message.is_some() { user::detach_denials(reply, &mut session.script_denials) } else { Ok(reply) }
     }
 

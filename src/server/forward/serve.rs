@@ -27,6 +27,7 @@ use crate::command::{
     Command, CommandError, CommandFlags, FinishResult, ResolvedCommand, Services, answer_pubsub_query,
     publish_deferred, resolve,
 };
+use crate::server::forward::trace::{attach_trace, wants_trace};
 use crate::server::forward::user::{attach_denials, attached_user, header_length};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand, RunningCommand};
 use crate::server::scripts::ScriptRuntime;
@@ -73,6 +74,8 @@ struct Response {
     sender: Option<ForwardSender>,
     /// The user that came with the message. Its reply then starts with the denials.
     user: Option<Arc<User>>,
+    /// Whether the sender wants to know what scripts call.
+    is_traced: bool,
     /// The WAL position that must be durable before the response is sent.
     position: Lsn,
     writes: bool,
@@ -166,12 +169,15 @@ impl ForwardedService {
         sender: Option<ForwardSender>,
     ) -> PeerMessage {
         let items = Items::new(MessageKind::ForwardAnswer);
-        let mut response = Response { items, deadline, sender, user: None, position: Lsn(0), writes: false };
-        // A command with a user is always sent alone. Among others it is an unknown command.
+        let mut response =
+            Response { items, deadline, sender, user: None, is_traced: false, position: Lsn(0), writes: false };
+        // A command with a user or a trace is always sent alone. Among others it is an unknown command.
         let without_header;
         let commands = match commands {
             [only] if header_length(only.arguments) > 0 => {
-                response.user = Some(Arc::new(attached_user(only.arguments)));
+                response.is_traced = wants_trace(only.arguments);
+                let rest = only.arguments.from(usize::from(response.is_traced));
+                response.user = (header_length(rest) > 0).then(|| Arc::new(attached_user(rest)));
                 without_header =
                     [OutgoingCommand { arguments: only.arguments.from(header_length(only.arguments)), ..*only }];
                 &without_header
@@ -319,6 +325,9 @@ impl ForwardedService {
         if response.user.is_some() {
             attach_denials(stage.output, &stage.session.script_denials);
         }
+        if let Some(trace) = &stage.session.script_trace {
+            attach_trace(stage.output, trace);
+        }
         let reply = &**stage.output;
         response.items.push(&match (verdict, &encoded) {
             (None, None) => wire::Reply::Bytes(reply),
@@ -337,6 +346,7 @@ impl ForwardedService {
         if let Some(user) = &response.user {
             session.client.set_user(Arc::clone(user));
         }
+        session.script_trace = response.is_traced.then(Box::default);
         session.select(command.database);
         session.set_protocol(command.protocol as u8);
         // Local consistency levels refer to the client's data centre.

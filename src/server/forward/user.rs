@@ -16,6 +16,7 @@ use annulus_kv::coordinator::ForwardedReply;
 use annulus_kv::replica::Failure;
 
 use crate::command::{CommandFlags, OwnedArgs, resolve};
+use crate::server::forward::trace::wants_trace;
 use crate::server::txn::encoded_exec;
 use crate::session::{Denial, DenialReason, User};
 
@@ -35,7 +36,8 @@ pub(super) fn attach_user(user: &User, args: Args<'_>) -> OwnedArgs {
 
 /// Returns the number of arguments that precede the command in a message.
 pub(super) fn header_length(args: Args<'_>) -> usize {
-    if args.count() > HEADER_ARGUMENTS && args.get(0) == NAME { HEADER_ARGUMENTS } else { 0 }
+    let first = usize::from(wants_trace(args));
+    first + if args.count() > first + HEADER_ARGUMENTS && args.get(first) == NAME { HEADER_ARGUMENTS } else { 0 }
 }
 
 /// Returns the user of a message that has one. Rules that this release cannot read allow nothing.
@@ -65,12 +67,14 @@ pub(super) fn detach_denials(mut reply: ForwardedReply, denials: &mut Vec<Denial
         }
         Some(())
     };
-    let invalid =
-        || Failure::TimedOut("another node sent an invalid response; the command may still take effect".into());
-    decode().ok_or_else(invalid)?;
+    decode().ok_or_else(invalid_response)?;
     let length = outer.offset();
     reply.bytes.drain(..length);
     Ok(reply)
+}
+
+pub(super) fn invalid_response() -> Failure {
+    Failure::TimedOut("another node sent an invalid response; the command may still take effect".into())
 }
 
 #[cfg(test)]

@@ -93,7 +93,9 @@ impl Connection {
     fn feed_monitors(&self, work: &BufferSet) {
         let caller = (CommandSource::Client(self.session.client.address), work.batch.now_ms());
         for RequestEntry { spans, step, operations } in &work.entries {
-            if step.command().is_some_and(|resolved| is_monitored(resolved.command)) {
+            // A script has been shown together with the commands that it called.
+            let shown = step.command().filter(|resolved| !resolved.command.flags.has(CommandFlags::RUNS_SCRIPT));
+            if shown.is_some_and(|resolved| is_monitored(resolved.command)) {
                 let database = work.batch.database(operations.start).unwrap_or(self.session.database);
                 self.reactor.services.feed_monitors(
                     Args::new(&work.input, &work.spans[spans.clone()]),

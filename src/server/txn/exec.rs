@@ -20,15 +20,14 @@ use crate::command::{CommandError, CommandFlags, OwnedArgs, resolve};
 use crate::server::buffer_pool::ForwardRoute;
 use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
-use crate::server::pipeline::is_monitored;
 use crate::server::scripts::ScriptRuntime;
 use crate::server::txn::encode::{Routing, decode_exec, encode_exec};
 use crate::server::txn::keys::{KeyRef, RunsOn, can_defer_keyless, exec_routing_key, placements, txn_keys};
 use crate::server::txn::route::ClusterTxn;
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
-use crate::server::txn::script::{inline_sources, with_source};
+use crate::server::txn::script::{for_forwarding, inline_sources};
 use crate::server::txn::slot::SlotTxn;
-use crate::session::{CommandQueue, CommandSource, Watched};
+use crate::session::{CommandQueue, Watched};
 
 /// The reply to an `EXEC` if a command was refused while it was queued.
 const QUEUE_BROKEN: CommandError = CommandError::text("EXECABORT Transaction discarded because of previous errors.");
@@ -84,9 +83,7 @@ impl Reactor {
             _ => {}
         }
         if self.services.monitors.is_active() {
-            let caller = (CommandSource::Client(stage.session.client.address), stage.batch.now_ms());
-            let shown = commands.iter().filter(|part| is_monitored(part.resolved.command));
-            shown.for_each(|part| self.services.feed_monitors(part.args, stage.session.database, caller));
+            stage.feed_monitors(&commands);
         }
         let elapsed = self.clock.monotonic().saturating_sub(started);
         let share_ns = elapsed.as_nanos() as u64 / commands.len().max(1) as u64;
@@ -182,8 +179,8 @@ impl Reactor {
     ) -> OwnedArgs {
         let mut sent = BTreeSet::new();
         let eval = |part: &ParsedCommand<'a>| {
-            let is_first_call = part.is_script() && sent.insert(part.args.get(1));
-            if is_first_call { with_source(part, &self.services.scripts).ok() } else { None }
+            let is_first_call = part.is_function() || part.is_script() && sent.insert(part.args.get(1));
+            if is_first_call { for_forwarding(part, &self.services).ok() } else { None }
         };
         let evals: Vec<Option<OwnedArgs>> = commands.iter().map(eval).collect();
         let commands = commands.iter().zip(&evals).map(|(part, eval)| eval.as_ref().map_or(part.args, OwnedArgs::args));

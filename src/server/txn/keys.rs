@@ -100,7 +100,10 @@ pub(super) fn log_of(coordinator: &Coordinator, keys: &[KeyRef<'_>]) -> Option<P
 /// Whether an `EXEC` has a command on data, and its keyless commands can be deferred until after those.
 pub(super) fn can_defer_keyless(commands: &[ParsedCommand<'_>]) -> bool {
     let last = commands.iter().rposition(|part| touches_keys(part) || uses_databases(part));
+    let changes_libraries = |part: &ParsedCommand<'_>| part.resolved.command.flags.has(CommandFlags::CHANGES_LIBRARIES);
+    let last_call = commands.iter().rposition(ParsedCommand::is_function).unwrap_or(0);
     last.is_some_and(|last| !commands[..last].iter().any(affects_later_commands))
+        && !commands[..last_call].iter().any(changes_libraries)
 }
 
 /// A channel does not count as a key.

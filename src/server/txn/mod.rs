@@ -65,6 +65,9 @@ impl Connection {
         let before = output.len();
         let mut stage = ExecContext { session, services, batch, output, is_isolated: is_standalone, is_counted: true };
         let command = ParsedCommand { resolved, args: Args::new(input, &all[spans.clone()]) };
+        if services.monitors.is_active() {
+            stage.session.script_trace = Some(Box::default());
+        }
         let verdict = match resolved.command.flags.has(CommandFlags::RUNS_QUEUE) {
             true => {
                 reactor.run_exec(&mut stage, &command).await;
@@ -74,6 +77,9 @@ impl Connection {
         };
         if !stage.session.script_denials.is_empty() {
             stage.log_script_denials(resolved.command.name);
+        }
+        if stage.session.script_trace.is_some() {
+            stage.feed_monitors(command.is_script().then_some(command).as_slice());
         }
         *replies += usize::from(output.len() > before);
         self.session.replies.end_command();

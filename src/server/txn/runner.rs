@@ -10,7 +10,7 @@ use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_kv::coordinator::{ConsistencyLevels, LockingTxn};
 use annulus_kv::replica::Failure;
 
-use crate::command::CommandError;
+use crate::command::{CommandError, CommandFlags};
 use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::scripts::{ScriptContext, ScriptRuntime};
@@ -38,7 +38,12 @@ pub(super) enum TxnScope<'a> {
 impl TxnScope<'_> {
     /// The scope in which a standalone node starts `commands`.
     pub(super) fn standalone(commands: &[ParsedCommand<'_>]) -> Self {
-        if commands.iter().any(needs_whole_store) { TxnScope::Exclusive } else { TxnScope::Local }
+        let waits = |part: &ParsedCommand<'_>| part.resolved.command.flags.has(CommandFlags::CHANGES_LIBRARIES);
+        if commands.iter().any(|part| needs_whole_store(part) || waits(part)) {
+            TxnScope::Exclusive
+        } else {
+            TxnScope::Local
+        }
     }
 }
 
@@ -121,6 +126,7 @@ impl<'a> Txn<'a> {
         // Not always zero: a command of a sequential EXEC must keep the replies and messages of those before it.
         let (replies, messages) = (stage.output.len(), stage.batch.deferred_bytes());
         let denials = stage.session.script_denials.len();
+        let traced = stage.session.script_trace.as_ref().map_or(0, |trace| trace.as_bytes().len());
         let (database, mut retries) = (stage.session.database, RetryCounts::default());
         loop {
             let limits = scope.limits();
@@ -140,6 +146,7 @@ impl<'a> Txn<'a> {
                 stage.output.truncate(replies);
                 stage.batch.truncate_deferred(messages);
                 stage.session.script_denials.truncate(denials);
+                stage.session.script_trace.iter_mut().for_each(|trace| trace.truncate(traced));
             }
             let abort = match attempted {
                 Ok(outcome) => return outcome,

@@ -207,7 +207,7 @@ fn read_value(
 }
 
 /// Verifies the footer, and returns the payload without it and the version.
-fn verify_footer(payload: &[u8]) -> Option<(&[u8], u16)> {
+pub(crate) fn verify_footer(payload: &[u8]) -> Option<(&[u8], u16)> {
     let (body, footer) = payload.split_at_checked(payload.len().checked_sub(FOOTER_BYTES)?)?;
     let mut footer = Reader::new(footer);
     let version = footer.u16().ok()?;
