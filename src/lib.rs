@@ -76,11 +76,12 @@
 //! 4. The manifest, held across the fsync of an edit and never together with a shard.
 //! 5. The WAL: sync, writer, files or buffer, then its stopped flag. Under a shard, only the buffer is taken.
 //! 6. Leaf locks, one at a time: all others. Under a shard may be taken: blocked clients, the table of key locks, the edit log,
-//!    copy sources and targets, missing and pre-split chunks, tombstone GC rounds, hint accounting, and a partition's pending
+//!    the change feed, copy sources and targets, missing and pre-split chunks, tombstone GC rounds, hint accounting, and a partition's pending
 //!    transactions, then its ballots. An outbox is taken under the pub/sub or monitor list, and a peer's round-trip times under its
 //!    queue. The list of files to remove may be taken under any lock.
 //!
 //! The table of users is taken before the list of connections and the pub/sub maps, and those before a connection's user.
+//! The feed inbox is taken before the tracking table and the pub/sub maps, and those before outboxes.
 //! The metadata listeners, then the cluster-wide settings, are locked before the node's settings.
 //! The async mutexes of an overlay and of a log's lock requests are taken before all of these. Transactions cannot deadlock on
 //! their key locks: the global log waits for a partition's log, never the reverse.
@@ -97,6 +98,7 @@
 //!   The partition's leader is its **executor**. Transactions across partitions use that of partition 0, the **global log**.
 //! - **overlay**: an executor's private copy of the locked keys, on which transactions run.
 //! - **edit log**: the recent deltas of large collections, in memory. A stale replica **catches up** from it, or by a copy.
+//! - **change feed**: a node's log, in memory, of changed keys and keyspace events, which nodes with interested clients poll.
 //! - **voter**: a node that votes on the topology. The **controller** is the voter that proposes rebalancing.
 //! - **ledger**: a node's durable metadata, in a file of its own.
 //!

@@ -494,6 +494,8 @@ impl Connection {
                     return count;
                 },
             }
+            // Other clients' keyspace events do not wait for a client that does not read.
+            work.batch.traces().stop_holding();
             if self.has_stalled(begun) {
                 return Err(ConnectionClosed);
             }

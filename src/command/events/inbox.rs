@@ -5,7 +5,8 @@
 //! Invariant: an event is published only after all responsive members have reported a watermark that covers it, or after
 //! [`MAX_DELAY`](crate::command::events::order::MAX_DELAY).
 //!
-//! Lock order: the inbox is locked before the tracking table, the pub/sub maps and the memtable's shards.
+//! Lock order: the inbox is locked before the tracking table, the pub/sub maps and the feed. A cluster member takes
+//! memtable shards under it; a standalone node does not, and may take it under them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,6 +55,10 @@ struct State {
     wanted_until: [Duration; 2],
     topics: FeedTopics,
     own: Source,
+    /// Whether changed keys of this node may have been missed, and the tracking clients have yet to be told.
+    has_missed_own: bool,
+    /// Whether invalidations wait for the end of the exclusive lock.
+    awaits_unlock: bool,
     others: BTreeMap<NodeNumber, Source>,
     events: EventQueue,
     expiries: ExpiryReports,
@@ -159,14 +164,16 @@ impl Services {
             }
             let page = replica.changes().poll(me, &poll, now);
             // Readers still see the old values of the keys that a transaction has written under the exclusive lock.
-            if page.id == poll.id && !page.items.is_empty() && replica.is_locked_exclusively() {
-                state.own.is_polling = true;
+            let is_locked = replica.is_locked_exclusively();
+            if is_locked && page.id == poll.id && !page.items.is_empty() {
+                state.awaits_unlock = true;
                 return;
             }
-            if state.own.advance(&poll, &page, now) {
+            state.has_missed_own |= state.own.advance(&poll, &page, now);
+            state.awaits_unlock = is_locked && state.has_missed_own;
+            if !is_locked && std::mem::take(&mut state.has_missed_own) {
                 self.invalidate_all();
             }
-            state.own.is_polling = false;
             self.process(state, me, &page.items, now);
             if !page.has_more && state.events.latest().is_none_or(|latest| latest <= wanted) {
                 break;
@@ -213,7 +220,7 @@ impl Services {
 
     /// Whether something has arrived and is not delivered yet.
     fn is_waiting(&self, state: &State) -> bool {
-        state.own.is_polling || state.events.latest().is_some() || self.tracking.has_delayed()
+        state.awaits_unlock || state.events.latest().is_some() || self.tracking.has_delayed()
     }
 
     /// Derives the topics from what the clients need, and the sources from the topology.

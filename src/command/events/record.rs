@@ -82,7 +82,7 @@ impl Services {
             write.events().into_iter().for_each(|event| writer.event(event, key, trace.dot));
         }
         if writer.classes.has(EventClasses::KEY_MISS) && command.flags.has(CommandFlags::READONLY) {
-            let dot = Dot { time: replica.clock().hlc_now(), ..Dot::default() };
+            let dot = Dot { time: batch.traces().time_of_read(replica), ..Dot::default() };
             let misses = operations.clone().filter(|index| batch.outcome(*index).looked_up() == Some(Existed::No));
             misses
                 .filter_map(|index| batch.key_of(index, args.buffer()))

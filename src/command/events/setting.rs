@@ -1,6 +1,8 @@
 //! `CONFIG SET notify-keyspace-events`, which applies to the whole cluster: applications such as Spring Session send it
 //! to one node and then expect the events of all keys.
 
+use std::sync::Arc;
+
 use crate::command::arguments::is_word;
 use crate::command::context::{FinishContext, FinishResult};
 use crate::command::error::{CommandError, Result};
@@ -35,6 +37,11 @@ pub(in crate::command) fn finish_config_set(
     if classes == before && stored.unwrap_or_default().1 == classes.to_string() {
         return finishing.ok();
     }
-    finishing.batch.wait_for(services.admin.change_cluster_settings(vec![(NAME.into(), Some(classes.to_string()))]));
+    let (admin, change) = (Arc::clone(&services.admin), (NAME.to_owned(), Some(classes.to_string())));
+    finishing.batch.wait_for(Box::pin(async move {
+        // A client that reads the setting before it tries again must not find it set.
+        let undo = |_: &_| drop(admin.set_settings(&[(NAME, &before.to_string())]));
+        admin.change_cluster_settings(vec![change]).await.inspect_err(undo)
+    }));
     FinishResult::More
 }

@@ -147,6 +147,10 @@ impl Connection {
             return Ok(());
         }
         self.publish_before_blocking(work).await;
+        if self.session.tracking.is_some() {
+            let services = &self.reactor.services;
+            services.tracking.begin_blocking(self.session.client.id, services.push_limits());
+        }
         let carried = std::mem::take(&mut work.batch.phase_state().bytes);
         let begun = self.reactor.clock.monotonic();
         let waited = self.wait_for_elements(work, (resolved, spans), &carried).await;

@@ -59,6 +59,8 @@ impl Connection {
         for entry in &work.entries {
             if let RequestStep::Finish(resolved) | RequestStep::Forward(resolved, _) = &entry.step {
                 collector.add(resolved.command, args_at(&entry.spans), matches!(entry.step, RequestStep::Finish(_)));
+            }
+            if !matches!(entry.step, RequestStep::Queued) {
                 collector.end_command(args_at(&entry.spans));
             }
         }
@@ -83,7 +85,7 @@ impl Connection {
             services.tracking.invalidate_written(id, keys, services.push_limits());
         }
         if self.session.tracking.is_some() {
-            services.tracking.end_batch(id, work.batch.traces().own_dots(), services.push_limits());
+            services.tracking.end_batch(id, (keys, work.batch.traces().own_dots()), services.push_limits());
         }
     }
 }

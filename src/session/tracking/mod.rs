@@ -156,10 +156,16 @@ impl TrackingTable {
     }
 
     /// Sends the messages that were held back for the connection `id`, whose batch has written the versions `own`.
-    pub(crate) fn end_batch(&self, id: ClientId, own: &[Dot], limits: PushLimits<'_>) {
+    pub(crate) fn end_batch(&self, id: ClientId, (keys, own): (&BatchKeys, &[Dot]), limits: PushLimits<'_>) {
         if let Some(recipient) = self.table.lock().recipients.get_mut(&id) {
+            recipient.invalidate_unheld(keys, limits);
             recipient.release(own, limits);
         }
+    }
+
+    /// Stops holding back messages for the connection `id`, which is about to block.
+    pub(crate) fn begin_blocking(&self, id: ClientId, limits: PushLimits<'_>) {
+        self.end_batch(id, (&BatchKeys::default(), &[]), limits);
     }
 
     /// Invalidates keys that the connection `writer` may have written, before any replica has reported that.
@@ -279,10 +285,8 @@ impl Table {
         let Some(readers) = self.keys.get_mut(key) else { return };
         let before = readers.len();
         readers.retain(|(id, is_local)| {
-            let is_concerned = concerns(*id, *is_local);
             let recipient = self.recipients.get_mut(id).filter(|it| it.options.mode != TrackingMode::Broadcast);
-            recipient.filter(|_| is_concerned).into_iter().for_each(|recipient| recipient.invalidate(key, dot, limits));
-            !is_concerned
+            !concerns(*id, *is_local) || recipient.is_some_and(|recipient| !recipient.invalidate(key, dot, limits))
         });
         let removed = before - readers.len();
         (self.items, self.bytes) = (self.items - removed, self.bytes - removed * READER_BYTES);
@@ -299,7 +303,9 @@ impl Table {
 
     fn broadcast(&mut self, key: &[u8], dot: Option<Dot>, limits: PushLimits<'_>) {
         for id in self.broadcast_recipients(key).collect::<BTreeSet<_>>() {
-            self.recipients.get_mut(&id).into_iter().for_each(|recipient| recipient.invalidate(key, dot, limits));
+            if let Some(recipient) = self.recipients.get_mut(&id) {
+                recipient.invalidate(key, dot, limits);
+            }
         }
     }
 }

@@ -102,12 +102,26 @@ impl Recipient {
         self.own_dots.drain(..self.own_dots.len().saturating_sub(MAX_OWN_DOTS));
     }
 
-    pub(super) fn invalidate(&mut self, key: &[u8], dot: Option<Dot>, limits: PushLimits<'_>) {
+    /// Returns whether the client is sure to be told, so that the key need no longer be tracked.
+    pub(super) fn invalidate(&mut self, key: &[u8], dot: Option<Dot>, limits: PushLimits<'_>) -> bool {
         match self.held.get_mut(key) {
             Some(dots) if dots.len() >= MAX_HELD_DOTS => dots[0] = None,
-            Some(dots) => dots.push(dot),
-            None if dot.is_some_and(|dot| self.own_dots.contains(&dot)) => {}
+            Some(dots) => {
+                dots.push(dot);
+                return !self.options.skips_own_writes || dot.is_none();
+            }
+            None if dot.is_some_and(|dot| self.own_dots.contains(&dot)) => return false,
             None => self.send(Some(key), limits),
+        }
+        true
+    }
+
+    /// Invalidates those of the batch's reads that were not held until its end, because it has blocked.
+    pub(super) fn invalidate_unheld(&mut self, keys: &BatchKeys, limits: PushLimits<'_>) {
+        for (key, _) in &keys.reads {
+            if !self.held.contains_key(key) {
+                self.send(Some(key), limits);
+            }
         }
     }
 

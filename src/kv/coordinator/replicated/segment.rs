@@ -152,8 +152,8 @@ impl<'a> BatchSegment<'a> {
             let partition = self.view.topology.layout().partition_of(slot_of(operation.database, key));
             if batch.prefers_leaders && !self.is_replan {
                 let members = self.other_leader(operation, partition, batch.levels(index));
-                // Writes for different leaders run in parallel, which only those of one kind may.
-                let action = discriminant(&operation.action);
+                // Writes for different leaders run in parallel, which only those of one kind and level may.
+                let action = (discriminant(&operation.action), batch.levels(index).write);
                 is_mixed |= *first_action.get_or_insert(action) != action;
                 is_sent_to_leader |= members.is_some();
                 if is_mixed && is_sent_to_leader {

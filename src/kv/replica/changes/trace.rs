@@ -109,6 +109,20 @@ impl WriteTraces {
         }
     }
 
+    /// Lets later events pass, although some of the batch's may still follow.
+    pub fn stop_holding(&mut self) {
+        self.state.iter_mut().for_each(|traced| traced.pending = None);
+    }
+
+    /// Returns a time for an event of a read: now, but before the batch's writes whose commands have yet to finish.
+    #[must_use]
+    pub fn time_of_read(&self, replica: &Replica) -> Time {
+        let later = self.state.as_ref().and_then(|traced| traced.by_operation.first_key_value());
+        let now = || replica.clock.hlc().next(replica.clock.now().own_ms(), Time::ZERO);
+        // Events with the same time keep the order in which they are recorded.
+        later.map_or_else(now, |(_, trace)| trace.dot.time)
+    }
+
     /// Forgets everything.
     #[inline]
     pub fn clear(&mut self) {
@@ -136,7 +150,10 @@ impl WriteContext<'_> {
         let is_stored = matches!(write.verdict, Verdict::Put | Verdict::Relieve);
         let new = is_stored.then(|| raw_view(Some(write.draft.record())).ok()).flatten();
         let after = new.as_ref().unwrap_or(write.old).greatest();
-        if is_stored && !self.is_overlay && is_change(self.raw.after_flush(self.flushed).greatest(), after, at_ms) {
+        if new
+            .as_ref()
+            .is_some_and(|new| !self.is_overlay && is_change(&self.raw.after_flush(self.flushed), new, at_ms))
+        {
             let dot = after.map_or_else(Dot::default, |version| version.dot);
             feed.append(&FeedItem { reported: Reported::Stored, database: self.database, key: cell.key, dot });
         }
@@ -144,10 +161,12 @@ impl WriteContext<'_> {
         let has_written = write.has_written;
         let time = match new.as_ref().filter(|_| has_written) {
             Some(new) => new.newest_time(),
-            None => self.replica.clock.hlc_now().max(write.old.newest_time()),
+            None => self.replica.clock.hlc().next(self.now.own_ms(), write.old.newest_time()),
         };
         let (shown, before) = (after.filter(|version| !version.is_expired(at_ms)), write.old.greatest());
-        let expired = before.filter(|version| has_written && !version.is_delete_marker() && version.is_expired(at_ms));
+        // Without a majority's record, this replica may have missed the write that extended the TTL.
+        let is_certain = has_written && (self.leader.is_some() || !self.replica.is_clustered());
+        let expired = before.filter(|version| is_certain && !version.is_delete_marker() && version.is_expired(at_ms));
         traces.record(WriteTrace {
             dot: Dot { actor: self.replica.actor(), time },
             has_written,
@@ -171,10 +190,15 @@ impl WriteContext<'_> {
     }
 }
 
-/// Whether clients may read something else now that the greatest version is `after`. The expiry itself is reported
+/// Whether clients may read something else now that the record is `after`. The expiry itself is reported
 /// when it happens, not when the reaper removes the value.
-fn is_change(before: Option<Version<'_>>, after: Option<Version<'_>>, at_ms: u64) -> bool {
-    match (before, after) {
+fn is_change(before: &RecordView<'_>, after: &RecordView<'_>, at_ms: u64) -> bool {
+    // VGET shows the siblings too.
+    let dots = |record: &RecordView<'_>| record.unexpired(at_ms).map(|version| version.dot).collect::<Vec<_>>();
+    if (before.may_have_siblings() || after.may_have_siblings()) && dots(before) != dots(after) {
+        return true;
+    }
+    match (before.greatest(), after.greatest()) {
         (None, None) => false,
         (Some(before), Some(after)) if before.dot == after.dot => {
             !before.is_expired(at_ms) && before.payload != after.payload
