@@ -1,7 +1,6 @@
 //! Cluster-wide key count (DBSIZE): one live replica of each partition counts its keys, this node where possible.
 //!
-//! Each member reports its own counters. Expired keys count until they are reaped, and a member that was down counts
-//! only what it has received so far.
+//! Each member reports its own counters. A member that was down counts only what it has received so far.
 
 use std::collections::BTreeMap;
 
@@ -39,8 +38,8 @@ impl Coordinator {
             let asks = shares.into_iter().map(|(node, slots)| (node, KeyCountRequest { database, slots }.message()));
             let pending = round.send(&view, asks.collect())?;
             self.await_locked_keys().await?;
-            let count = |slots: SlotSet| slots.iter().map(|slot| self.replica.count_in(slot, database)).sum();
-            let own = if is_all_here { self.replica.count(database) } else { own.map_or(0, count) };
+            let count = |slots: SlotSet| slots.iter().map(|slot| self.replica.live_count_in(slot, database)).sum();
+            let own = if is_all_here { self.replica.live_count(database) } else { own.map_or(0, count) };
             let read = &mut |_, answer: PeerResponse<'_>| match answer {
                 PeerResponse::Count(count) => Some(count),
                 _ => None,

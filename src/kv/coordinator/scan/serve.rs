@@ -26,7 +26,7 @@ impl MemberService {
             return failure_message(&failure);
         }
         let replica = self.coordinator().replica();
-        let count = ask.slots.iter().map(|slot| replica.count_in(slot, ask.database)).sum();
+        let count = ask.slots.iter().map(|slot| replica.live_count_in(slot, ask.database)).sum();
         self.reply_when_durable(count_answer(count)).await
     }
 

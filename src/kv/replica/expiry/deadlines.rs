@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_base::types::PartitionId;
 
+use crate::replica::expiry::schedule::ExpirySchedule;
+
 /// A lower bound on the earliest expiry in each partition, in milliseconds since the Unix epoch.
 #[derive(Debug)]
 pub(crate) struct ExpiryDeadlines {
@@ -25,12 +27,12 @@ const NEVER: u64 = u64::MAX;
 
 impl ExpiryDeadlines {
     /// Creates bounds that are all unknown.
-    fn unknown(partitions: u16) -> Self {
+    pub(super) fn unknown(partitions: u16) -> Self {
         ExpiryDeadlines { bounds: (0..partitions).map(|_| AtomicU64::new(UNKNOWN)).collect() }
     }
 
     /// Creates bounds for partitions in which nothing expires.
-    fn never(partitions: u16) -> Self {
+    pub(super) fn never(partitions: u16) -> Self {
         ExpiryDeadlines { bounds: (0..partitions).map(|_| AtomicU64::new(NEVER)).collect() }
     }
 
@@ -64,9 +66,9 @@ pub struct ExpiryTracker {
     pub(crate) deadlines: ExpiryDeadlines,
     // Earliest expiry of hash fields per partition. Covers only fields seen since startup.
     pub(crate) field_deadlines: ExpiryDeadlines,
+    pub(crate) schedule: ExpirySchedule,
     // Number of versions and flushed records removed.
     pub(crate) reaped: AtomicU64,
-    // Number of records from which the reaper, or an earlier write, removed an expired version.
     pub(crate) expired: AtomicU64,
 }
 
@@ -75,12 +77,13 @@ impl ExpiryTracker {
         ExpiryTracker {
             deadlines: ExpiryDeadlines::unknown(partitions),
             field_deadlines: ExpiryDeadlines::never(partitions),
+            schedule: ExpirySchedule::new(partitions),
             reaped: AtomicU64::new(0),
             expired: AtomicU64::new(0),
         }
     }
 
-    /// Number of keys expired since startup. A key is counted when its value is removed.
+    /// Number of keys expired since startup.
     #[must_use]
     pub fn expired(&self) -> u64 {
         self.expired.load(Ordering::Relaxed)

@@ -15,7 +15,8 @@
 //!
 //! Invariant: a sweep interrupted by backpressure resumes where it stopped, and a failed sweep restarts.
 //!
-//! Reads hide expired values themselves and do not depend on the reaper.
+//! Reads hide expired values themselves, and key counts use the [schedule](crate::replica::expiry::schedule). Neither
+//! waits for the reaper.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,14 +33,14 @@ use crate::replica::flush_db::UnfinishedFlush;
 use crate::replica::{Failure, GRACE_MS, Replica};
 
 /// The scan limit of one step.
-const PAGE: ScanLimit = ScanLimit { entries: 256, bytes: 256 << 10 };
+pub(super) const PAGE: ScanLimit = ScanLimit { entries: 256, bytes: 256 << 10 };
 /// Number of partitions whose expiry counters one step checks.
-const PARTITIONS_PER_STEP: u16 = 64;
+pub(super) const PARTITIONS_PER_STEP: u16 = 64;
 /// How long the reaper sleeps when nothing is due.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a step, as a multiple of the step's duration.
-const PAUSE_RATIO: u32 = 3;
-const MIN_PAUSE: Duration = Duration::from_micros(500);
+pub(super) const PAUSE_RATIO: u32 = 3;
+pub(super) const MIN_PAUSE: Duration = Duration::from_micros(500);
 /// Maximum drift between two clock checks that does not count as a jump.
 const JUMP_MS: u64 = 1000;
 /// How long the reaper waits after a clock jump or process start, so that other nodes can confirm the time.
@@ -220,25 +221,11 @@ impl Sweep {
         if has_fields {
             replica.expiry.field_deadlines.take(partition);
         }
-        let all = replica.engine.databases_of(partition);
-        let (mut due, mut later) = (Vec::new(), u64::MAX);
-        for database in &all {
-            let begins = replica.engine.expiry_counts(partition, *database).into_iter();
-            match begins.map(|(bucket, _)| bucket_start(bucket, until_ms)).min() {
-                Some(begin) if begin <= until_ms => due.push(*database),
-                _ if has_fields => due.push(*database),
-                begin => later = later.min(begin.unwrap_or(u64::MAX)),
-            }
-        }
-        if due.is_empty() {
+        let (ranges, later) = replica.expiring_ranges(partition, until_ms, has_fields);
+        if ranges.is_empty() {
             replica.expiry.deadlines.lower(partition, later);
             return None;
         }
-        let ranges = if due.len() == all.len() {
-            vec![replica.reap_range(partition)]
-        } else {
-            replica.nonempty_ranges_in(partition, &due)
-        };
         Some(Sweep { ranges, found: Vec::new(), until_ms, target: SweepTarget::Partition(partition, later) })
     }
 
@@ -282,6 +269,32 @@ impl Replica {
     /// Returns the latest expiry that may be reaped now.
     fn reapable_ms(&self) -> u64 {
         self.clock.now().own_ms().saturating_sub(GRACE_MS)
+    }
+
+    /// Returns the ranges of `partition` in which keys may expire by `until_ms`, or all if it `has_fields` that do, and a
+    /// lower bound on the expiries outside them.
+    pub(super) fn expiring_ranges(
+        &self,
+        partition: PartitionId,
+        until_ms: u64,
+        has_fields: bool,
+    ) -> (Vec<ScanRange>, u64) {
+        let all = self.engine.databases_of(partition);
+        let (mut due, mut later) = (Vec::new(), u64::MAX);
+        for database in &all {
+            let begins = self.engine.expiry_counts(partition, *database).into_iter();
+            match begins.map(|(bucket, _)| bucket_start(bucket, until_ms)).min() {
+                Some(begin) if begin <= until_ms => due.push(*database),
+                _ if has_fields => due.push(*database),
+                begin => later = later.min(begin.unwrap_or(u64::MAX)),
+            }
+        }
+        let ranges = match due.len() {
+            0 => Vec::new(),
+            count if count == all.len() => vec![self.reap_range(partition)],
+            _ => self.nonempty_ranges_in(partition, &due),
+        };
+        (ranges, later)
     }
 
     fn reap_range(&self, partition: PartitionId) -> ScanRange {
