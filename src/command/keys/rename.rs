@@ -1,4 +1,4 @@
-//! RENAME, RENAMENX and COPY, and the errors for the unsupported MOVE and SWAPDB.
+//! RENAME, RENAMENX, MOVE and COPY, and the error for the unsupported SWAPDB.
 //!
 //! The destination is written before the source is deleted, and each step runs only if the previous one succeeded. A
 //! refused write (the new key may make the pair too large) therefore changes nothing. If both keys are locked together,
@@ -20,6 +20,7 @@ const ATOMIC_WRITE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::UNBATC
 const PAIR: KeyRange = KeyRange { first: 1, last: 2, step: 1 };
 const INSERTS: CommandFlags = ATOMIC_WRITE.with(CommandFlags::INSERTS_KEY);
 const COPY_FLAGS: CommandFlags = INSERTS.with(CommandFlags::DENYOOM).with(CommandFlags::ANY_DATABASE);
+const MOVE_FLAGS: CommandFlags = INSERTS.with(CommandFlags::FAST).with(CommandFlags::CHANGES_DATABASE);
 
 /// This family's entries in the command table.
 pub(in crate::command) static COMMANDS: &[Command] = &[
@@ -35,12 +36,17 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         .keys(PAIR)
         .key_flags(&["RO access", "OW update"])
         .docs(CommandGroup::Generic, "6.2.0", "Copies a key's value and expiry to another key or database."),
-    Command::new("move key db", 3, CommandFlags::WRITE.with(CommandFlags::FAST), (plan_move, finish_ok))
-        .keys(KeyRange::ONE)
-        .docs(CommandGroup::Generic, "1.0.0", "Not supported: use COPY with DB, then DEL."),
+    Command::new("move key db", 3, MOVE_FLAGS, (plan_move, finish_move)).keys(KeyRange::ONE).docs(
+        CommandGroup::Generic,
+        "1.0.0",
+        "Moves a key to another database, unless it exists there.",
+    ),
     Command::new("swapdb index1 index2", 3, CommandFlags::WRITE.with(CommandFlags::FAST), (plan_swapdb, finish_ok))
-        .docs(CommandGroup::Server, "4.0.0", "Not supported: a database's number is part of its keys."),
+        .docs(CommandGroup::Server, "4.0.0", "Not supported: it would have to rewrite every key of both databases."),
 ];
+
+const NO_SUCH_KEY: CommandError = CommandError::text("ERR no such key");
+const SAME_OBJECT: CommandError = CommandError::text("ERR source and destination objects are the same");
 
 /// The operand that stands for no expiry.
 const NO_EXPIRY: i64 = -1;
@@ -56,14 +62,36 @@ enum Existing {
     Keep,
 }
 
+/// The new place of a key.
+#[derive(Clone, Copy)]
+struct Destination {
+    database: Database,
+    /// The index of the argument with its name.
+    key: usize,
+}
+
 fn plan_rename(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    plan_reads(planning, args, Destination { database: planning.session.database, key: 2 });
+    Ok(())
+}
+
+fn plan_move(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let database = parse_database(planning.services, args.get(2))?;
+    if database == planning.session.database {
+        return Err(SAME_OBJECT);
+    }
+    planning.services.check_new_commands_supported()?;
+    plan_reads(planning, args, Destination { database, key: 1 });
+    Ok(())
+}
+
+fn plan_reads(planning: &mut PlanContext<'_>, args: Args<'_>, to: Destination) {
     if !planning.is_isolated {
         // Read the context before the value: a write in between is then both moved and kept, but never lost.
         planning.push_op(args, 1, Action::ReadContext);
     }
     planning.push_op(args, 1, Action::ReadAny);
-    planning.push_op(args, 2, Action::Stat);
-    Ok(())
+    planning.batch.push(to.database, Operand::Input(args.span(to.key)), Action::Stat);
 }
 
 /// The progress of a rename.
@@ -72,28 +100,45 @@ enum RenameState {
     InProgress,
     Done,
     Skipped,
+    NoSource,
 }
 
 fn finish_rename(finishing: &mut FinishContext<'_>) -> FinishResult {
-    match rename_step(finishing, Existing::Replace) {
-        Ok(RenameState::InProgress) => FinishResult::More,
-        Ok(_) => finishing.ok(),
-        Err(error) => finishing.fail(&error),
+    let to = Destination { database: finishing.session.database, key: 2 };
+    match rename_step(finishing, to, Existing::Replace) {
+        RenameState::InProgress => FinishResult::More,
+        RenameState::NoSource => finishing.fail(&NO_SUCH_KEY),
+        RenameState::Done | RenameState::Skipped => finishing.ok(),
     }
 }
 
 fn finish_renamenx(finishing: &mut FinishContext<'_>) -> FinishResult {
-    let renamed = match rename_step(finishing, Existing::Keep) {
-        Ok(RenameState::InProgress) => return FinishResult::More,
-        Ok(RenameState::Done) => 1,
-        Ok(RenameState::Skipped) => 0,
-        Err(error) => return finishing.fail(&error),
-    };
-    finishing.reply.integer(renamed);
+    let to = Destination { database: finishing.session.database, key: 2 };
+    match rename_step(finishing, to, Existing::Keep) {
+        RenameState::NoSource => finishing.fail(&NO_SUCH_KEY),
+        state => reply_is_done(finishing, state),
+    }
+}
+
+fn finish_move(finishing: &mut FinishContext<'_>) -> FinishResult {
+    match parse_database(finishing.services, finishing.args.get(2)) {
+        Ok(database) => {
+            let state = rename_step(finishing, Destination { database, key: 1 }, Existing::Keep);
+            reply_is_done(finishing, state)
+        }
+        Err(error) => finishing.fail(&error),
+    }
+}
+
+fn reply_is_done(finishing: &mut FinishContext<'_>, state: RenameState) -> FinishResult {
+    if state == RenameState::InProgress {
+        return FinishResult::More;
+    }
+    finishing.reply.integer(i64::from(state == RenameState::Done));
     FinishResult::Done
 }
 
-fn rename_step(finishing: &mut FinishContext<'_>, existing: Existing) -> Result<RenameState> {
+fn rename_step(finishing: &mut FinishContext<'_>, to: Destination, existing: Existing) -> RenameState {
     let (args, database) = (finishing.args, finishing.session.database);
     let batch = &mut finishing.batch;
     let seen = match batch.outcome(finishing.first) {
@@ -103,22 +148,22 @@ fn rename_step(finishing: &mut FinishContext<'_>, existing: Existing) -> Result<
     let first = finishing.first + usize::from(seen.is_some());
     match finishing.phase {
         0 => {
-            let source = batch.found(first + SOURCE).ok_or(CommandError::text("ERR no such key"))?;
-            if args.get(1) == args.get(2) {
+            let Some(source) = batch.found(first + SOURCE) else { return RenameState::NoSource };
+            if (database, args.get(1)) == (to.database, args.get(to.key)) {
                 // Redis answers OK to RENAME and 0 to RENAMENX.
-                return Ok(RenameState::Skipped);
+                return RenameState::Skipped;
             }
             if existing == Existing::Keep && batch.found(first + TARGET).is_some() {
-                return Ok(RenameState::Skipped);
+                return RenameState::Skipped;
             }
             let rechecks = !finishing.is_isolated
-                && finishing.services.coordinator.coordinates_key((finishing.session.database, args.get(2)));
+                && finishing.services.coordinator.coordinates_key((to.database, args.get(to.key)));
             let write = write_action(source, existing, rechecks);
-            batch.push(database, Operand::Input(args.span(2)), write);
-            Ok(RenameState::InProgress)
+            batch.push(to.database, Operand::Input(args.span(to.key)), write);
+            RenameState::InProgress
         }
         // Another client created the destination first.
-        1 if batch.outcome(finishing.end - 1).changed() == Some(Answer::Nil) => Ok(RenameState::Skipped),
+        1 if batch.outcome(finishing.end - 1).changed() == Some(Answer::Nil) => RenameState::Skipped,
         1 => {
             let removal = match seen {
                 Some(context) => {
@@ -130,9 +175,9 @@ fn rename_step(finishing: &mut FinishContext<'_>, existing: Existing) -> Result<
                 None => Action::Change(remove, Params { kind: None, reach: Reach::Nothing, ..Params::default() }),
             };
             batch.push(database, Operand::Input(args.span(1)), removal);
-            Ok(RenameState::InProgress)
+            RenameState::InProgress
         }
-        _ => Ok(RenameState::Done),
+        _ => RenameState::Done,
     }
 }
 
@@ -195,7 +240,7 @@ impl CopyArguments {
             }
         }
         if parsed.database == selected && args.get(1) == args.get(2) {
-            return Err(CommandError::text("ERR source and destination objects are the same"));
+            return Err(SAME_OBJECT);
         }
         Ok(parsed)
     }
@@ -235,10 +280,9 @@ fn finish_copy(finishing: &mut FinishContext<'_>) -> FinishResult {
     }
 }
 
-fn plan_move(_: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
-    Err(CommandError::text("ERR MOVE is not supported: use COPY with DB, then DEL"))
-}
-
 fn plan_swapdb(_: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
-    Err(CommandError::text("ERR SWAPDB is not supported: a database's number is part of its keys"))
+    Err(CommandError::text(
+        "ERR SWAPDB is not supported: the database number is stored with every key, so a swap would rewrite both \
+         databases on all replicas; switch the clients with SELECT, or use MOVE",
+    ))
 }

@@ -5,16 +5,18 @@
 //! Invariant: an expiry in the past leaves no key; it deletes the existing one.
 //!
 //! Source: Redis 7.0.15 `t_string.c`. Options are checked in the same order, and the expiry of GETEX only if the key
-//! exists.
+//! exists. IFEQ is as in Valkey 9, and IFNE as in Redis 8.4.
 
 pub(super) mod bitfield;
 pub(super) mod bitmap;
 pub(super) mod bitop;
+pub(super) mod compare;
 pub(super) mod lcs;
 pub(super) mod multi;
 pub(super) mod numbers;
 pub(super) mod ranges;
 
+use annulus_base::codec::put_item;
 use annulus_base::types::{Args, ValueKind};
 use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Found, Inputs, Operand, Outcome, Params, Reach};
 
@@ -32,8 +34,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .keys(KeyRange::ONE)
         .docs(CommandGroup::String, "1.0.0", "Returns the value of a key."),
     Command::new(
-        "set key value [NX | XX] [GET] [EX seconds | PX milliseconds | EXAT unix-time-seconds | \
-         PXAT unix-time-milliseconds | KEEPTTL]",
+        "set key value [NX | XX | IFEQ ifeq-value | IFNE ifne-value] [GET] [EX seconds | PX milliseconds | \
+         EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
         -3,
         WRITE,
         (plan_set, finish_set),
@@ -96,6 +98,20 @@ enum Condition {
     Absent,
     /// `XX`: only if it exists.
     Present,
+    /// `IFEQ`: only if its value is the argument at `index`.
+    Equal { index: usize },
+    /// `IFNE`: only if it does not exist, or its value is not the argument at `index`.
+    Different { index: usize },
+}
+
+impl Condition {
+    /// The index of the argument that the value is compared with.
+    fn compared_index(self) -> Option<usize> {
+        match self {
+            Condition::Equal { index } | Condition::Different { index } => Some(index),
+            _ => None,
+        }
+    }
 }
 
 /// How a command changes a key's expiry.
@@ -139,44 +155,53 @@ impl SetOptions {
         SetOptions::parse(args, 2, SetOptions::take_getex)
     }
 
-    /// Parses the options starting at argument `first`: expiries, and the words that `get_and_delete` accepts.
-    fn parse(args: Args<'_>, first: usize, take: fn(&mut SetOptions, &[u8]) -> bool) -> Result<SetOptions> {
+    /// Parses the options starting at argument `first`: expiries, and those that `take` accepts. It returns the number
+    /// of arguments that it has used.
+    fn parse(args: Args<'_>, first: usize, take: fn(&mut SetOptions, Args<'_>, usize) -> usize) -> Result<SetOptions> {
         let mut options = SetOptions::default();
         let mut index = first;
         while index < args.count() {
-            let argument = args.get(index);
-            if !take(&mut options, argument) {
-                index += 1;
-                let form =
-                    ExpiryForm::from_option(argument).filter(|_| index < args.count()).ok_or(CommandError::SYNTAX)?;
-                options.expire(form, index)?;
+            let taken = take(&mut options, args, index);
+            if taken == 0 {
+                let form = ExpiryForm::from_option(args.get(index)).filter(|_| index + 1 < args.count());
+                options.expire(form.ok_or(CommandError::SYNTAX)?, index + 1)?;
+                index += 2;
             }
-            index += 1;
+            index += taken;
         }
         Ok(options)
     }
 
-    fn take_set(&mut self, argument: &[u8]) -> bool {
-        if is_word(argument, "NX") && self.condition != Condition::Present {
+    fn take_set(&mut self, args: Args<'_>, index: usize) -> usize {
+        let argument = args.get(index);
+        let may_compare = self.condition == Condition::Always && index + 1 < args.count();
+        if is_word(argument, "NX") && matches!(self.condition, Condition::Always | Condition::Absent) {
             self.condition = Condition::Absent;
-        } else if is_word(argument, "XX") && self.condition != Condition::Absent {
+        } else if is_word(argument, "XX") && matches!(self.condition, Condition::Always | Condition::Present) {
             self.condition = Condition::Present;
         } else if is_word(argument, "GET") {
             self.reply = SetReply::Old;
         } else if is_word(argument, "KEEPTTL") && matches!(self.ttl, TtlChange::Unspecified | TtlChange::Keep) {
             self.ttl = TtlChange::Keep;
+        } else if is_word(argument, "IFEQ") && may_compare {
+            self.condition = Condition::Equal { index: index + 1 };
+            return 2;
+        } else if is_word(argument, "IFNE") && may_compare {
+            self.condition = Condition::Different { index: index + 1 };
+            return 2;
         } else {
-            return false;
+            return 0;
         }
-        true
+        1
     }
 
-    fn take_getex(&mut self, argument: &[u8]) -> bool {
-        let taken = is_word(argument, "PERSIST") && matches!(self.ttl, TtlChange::Unspecified | TtlChange::Remove);
-        if taken {
+    fn take_getex(&mut self, args: Args<'_>, index: usize) -> usize {
+        let is_taken =
+            is_word(args.get(index), "PERSIST") && matches!(self.ttl, TtlChange::Unspecified | TtlChange::Remove);
+        if is_taken {
             self.ttl = TtlChange::Remove;
         }
-        taken
+        usize::from(is_taken)
     }
 
     /// Records an expiry option. As in Redis, one form may be repeated and the last counts, but two different forms are
@@ -213,7 +238,15 @@ fn plan_set_with_options(planning: &mut PlanContext<'_>, args: Args<'_>) -> Resu
     let options = SetOptions::parse_set(args)?;
     let now_ms = planning.batch.now_ms();
     let expiry = options.deadline(args, now_ms, "set")?;
-    let value = Operand::Input(args.span(2));
+    let value = match options.condition.compared_index() {
+        None => Operand::Input(args.span(2)),
+        Some(index) => {
+            planning.services.check_new_commands_supported()?;
+            let mut both = Vec::new();
+            [2, index].into_iter().for_each(|index| put_item(&mut both, args.get(index)));
+            planning.batch.store(&both)
+        }
+    };
     let plain = options.condition == Condition::Always && options.reply == SetReply::Done;
     let action = if plain && options.ttl != TtlChange::Keep {
         Action::Write { value, expiry }
@@ -222,6 +255,11 @@ fn plan_set_with_options(planning: &mut PlanContext<'_>, args: Args<'_>) -> Resu
     };
     planning.push_op(args, 1, action);
     Ok(())
+}
+
+/// Whether the arguments of a SET have a valid IFEQ or IFNE option.
+pub(super) fn compares_value(args: Args<'_>) -> bool {
+    SetOptions::parse_set(args).is_ok_and(|options| options.condition.compared_index().is_some())
 }
 
 fn finish_set(finishing: &mut FinishContext<'_>) -> FinishResult {
@@ -264,9 +302,12 @@ fn plan_getset(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     Ok(())
 }
 
-// The numbers of `set` are the new expiry (0 for none), the condition and the flags.
+// The numbers of `set` are the new expiry (0 for none), the condition and the flags. Its operand is the new value, or
+// for a comparison two items: the new value and the one to compare with.
 const ABSENT: i64 = 1;
 const PRESENT: i64 = 2;
+const EQUAL: i64 = 3;
+const DIFFERENT: i64 = 4;
 const KEEP_EXPIRY: i64 = 1;
 const ANSWER_OLD: i64 = 2;
 
@@ -275,11 +316,14 @@ fn set_params(options: SetOptions, expiry: Option<u64>, value: Operand) -> Param
         Condition::Always => 0,
         Condition::Absent => ABSENT,
         Condition::Present => PRESENT,
+        Condition::Equal { .. } => EQUAL,
+        Condition::Different { .. } => DIFFERENT,
     };
     let keep = if options.ttl == TtlChange::Keep { KEEP_EXPIRY } else { 0 };
     let old = if options.reply == SetReply::Old { ANSWER_OLD } else { 0 };
-    // A value of any type may be replaced, but only a string can be returned.
-    let kind = Some(ValueKind::String).filter(|_| options.reply == SetReply::Old);
+    // A value of any type may be replaced, but only a string can be returned or compared.
+    let reads_value = options.reply == SetReply::Old || options.condition.compared_index().is_some();
+    let kind = Some(ValueKind::String).filter(|_| reads_value);
     Params {
         kind,
         numbers: [expiry.map_or(0, |expiry| expiry as i64), condition, keep | old],
@@ -291,7 +335,14 @@ fn set_params(options: SetOptions, expiry: Option<u64>, value: Operand) -> Param
 /// Sets the value if the condition is met. Answers OK or nil, or the old value if that was requested.
 fn set(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
     let [expiry, condition, flags] = inputs.numbers;
+    let mut value = inputs.operand;
     let is_met = match condition {
+        EQUAL | DIFFERENT => {
+            let mut items = inputs.items().flatten();
+            value = items.next().unwrap_or_default();
+            let is_equal = current.is_some_and(|current| Some(current.value) == items.next());
+            is_equal == (condition == EQUAL)
+        }
         ABSENT => current.is_none(),
         PRESENT => current.is_some(),
         _ => true,
@@ -307,7 +358,7 @@ fn set(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>)
     if flags & KEEP_EXPIRY == 0 {
         draft.expiry = (expiry != 0).then_some(expiry as u64);
     }
-    draft.value.extend_from_slice(inputs.operand);
+    draft.value.extend_from_slice(value);
     Effect::Replace
 }
 
