@@ -2,7 +2,7 @@
 //! commands when it admits them, and runs them in `server::txn`.
 
 use annulus_base::types::Args;
-use annulus_kv::replica::{Action, Outcome};
+use annulus_kv::replica::{AbsentWatch, Action, Outcome};
 
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
@@ -72,8 +72,9 @@ fn finish_watch(finishing: &mut FinishContext<'_>) -> FinishResult {
     for (index, operation) in (1..finishing.args.count()).zip(finishing.first..) {
         if let Outcome::Fingerprint(seen) = finishing.batch.outcome(operation) {
             let key = finishing.args.get(index).to_vec();
+            let absent = AbsentWatch::start(finishing.services.coordinator.replica(), (database, &key), seen);
             let watched = Watched { database, key, fingerprint: seen };
-            if !finishing.session.watched.add(watched) {
+            if !finishing.session.watched.add(watched, absent) {
                 finishing.session.sync_txn_counts();
                 return finishing.fail(&CommandError::text(
                     "ERR too many watched keys; this key and the following ones are not watched",
