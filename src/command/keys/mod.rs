@@ -1,4 +1,4 @@
-//! Existence and deletion of keys: DEL, UNLINK, EXISTS, TOUCH and TYPE, plus WAIT, which Redis groups with them.
+//! Existence and deletion of keys: DEL, UNLINK, EXISTS, TOUCH and TYPE.
 //!
 //! A multi-key command plans one operation per key, in order: a key named twice is deleted once, but counted twice by
 //! EXISTS. More than [`MAX_ATOMIC_KEYS`] keys are processed in parts, so that other clients are served in between. Each
@@ -13,16 +13,14 @@ pub(super) mod object;
 pub(super) mod rename;
 pub(super) mod scan;
 pub(super) mod sort;
+pub(super) mod wait;
 
 use annulus_base::types::{Args, Database};
 use annulus_kv::coordinator::{BatchPlan, PhaseState};
 use annulus_kv::replica::{Action, Existed, Operand, Outcome};
-use annulus_resp::parse_i64;
 
-use crate::command::arguments::integer;
-use crate::command::cluster::consistency::acknowledged_replicas;
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
-use crate::command::error::{CommandError, Result};
+use crate::command::error::Result;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange, MAX_ATOMIC_KEYS};
 
 const READ: CommandFlags = CommandFlags::READONLY.with(CommandFlags::FAST);
@@ -60,12 +58,6 @@ pub(super) static COMMANDS: &[Command] = &[
         CommandGroup::Generic,
         "1.0.0",
         "Returns the type of a key's value.",
-    ),
-    Command::new("wait numreplicas timeout", 3, CommandFlags::NOSCRIPT, (plan_wait, finish_wait)).docs(
-        CommandGroup::Generic,
-        "3.0.0",
-        "Returns immediately how many other replicas have every write of this connection, as guaranteed by its \
-         consistency levels.",
     ),
 ];
 
@@ -141,22 +133,5 @@ fn finish_present(finishing: &mut FinishContext<'_>) -> FinishResult {
 fn finish_type(finishing: &mut FinishContext<'_>) -> FinishResult {
     let found = finishing.batch.found(finishing.first);
     finishing.reply.simple(found.map_or("none", |found| found.kind.name()));
-    FinishResult::Done
-}
-
-fn plan_wait(_: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    integer(args.get(1))?;
-    match parse_i64(args.get(2)) {
-        None => Err(CommandError::text("ERR timeout is not an integer or out of range")),
-        Some(..0) => Err(CommandError::text("ERR timeout is negative")),
-        Some(_) => Ok(()),
-    }
-}
-
-/// Replies immediately: a write is acknowledged only after as many replicas as its level requires have it. One replica
-/// stands for Redis's master and is not counted.
-fn finish_wait(finishing: &mut FinishContext<'_>) -> FinishResult {
-    let others = acknowledged_replicas(finishing.services, finishing.session).saturating_sub(1);
-    finishing.reply.integer(others as i64);
     FinishResult::Done
 }

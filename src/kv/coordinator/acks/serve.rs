@@ -1,0 +1,85 @@
+//! The replica's side of `WAIT` and `WAITAOF`: reports the contexts of records once they are durable. The messages are
+//! encoded with postcard.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use annulus_model::causality::Time;
+use annulus_storage::Durability;
+use serde::{Deserialize, Serialize};
+
+use crate::coordinator::Coordinator;
+use crate::coordinator::acks::writes::END;
+use crate::coordinator::leader::encode;
+use crate::replica::{ContextPage, Failure};
+use crate::wire::PeerMessage;
+
+/// Topic of inter-node messages that ask a replica which writes it has.
+pub const ACKS_TOPIC: u8 = 13;
+/// Maximum number of ranges in a request.
+pub(super) const MAX_RANGES: usize = 1024;
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct AcksRequest {
+    /// Ranges of positions, in order and each within one partition.
+    pub(super) ranges: Vec<Range<u64>>,
+    /// Writes up to this time are of no interest.
+    pub(super) since: u64,
+    pub(super) wants_sync: bool,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct AcksResponse {
+    pub(super) page: ContextPage,
+    /// Whether everything in the page is fsynced.
+    pub(super) is_synced: bool,
+}
+
+impl Coordinator {
+    /// Answers a member's message of [`ACKS_TOPIC`]. Returns `None` if it is malformed.
+    pub async fn serve_acks_request(&self, bytes: &[u8]) -> Option<PeerMessage> {
+        let request: AcksRequest = postcard::from_bytes(bytes).ok()?;
+        let is_valid = |range: &Range<u64>| range.start < END && range.end <= self.replica.partition_end(range.start);
+        if request.ranges.len() > MAX_RANGES || !request.ranges.iter().all(is_valid) {
+            return None;
+        }
+        Some(PeerMessage::cold_answer(ACKS_TOPIC, &encode(&self.answer_acks_request(request).await)))
+    }
+
+    /// A replica that cannot tell answers for no partition.
+    pub(super) async fn answer_acks_request(&self, request: AcksRequest) -> AcksResponse {
+        self.read_contexts(request).await.unwrap_or_else(|failure| {
+            tracing::debug!(%failure, "cannot tell which writes this replica has");
+            AcksResponse { page: ContextPage { end: u64::MAX, ..ContextPage::default() }, is_synced: false }
+        })
+    }
+
+    async fn read_contexts(&self, request: AcksRequest) -> Result<AcksResponse, Failure> {
+        if !self.cluster().is_some_and(|cluster| cluster.counts_in_quorum()) {
+            return Err(Failure::Unavailable("this node is quarantined".into()));
+        }
+        // A transaction is acknowledged before its records reach the replicas that have locked their keys.
+        self.await_locked_keys().await?;
+        let replica = Arc::clone(&self.replica);
+        self.on_pool(move || {
+            let page = replica.context_page(&request.ranges, Time(request.since))?;
+            let is_synced = request.wants_sync || replica.engine().durability() == Durability::Sync;
+            if is_synced {
+                replica.sync_to_disk()?;
+            } else {
+                replica.engine().write_out()?;
+            }
+            Ok(AcksResponse { page, is_synced })
+        })
+        .await
+    }
+
+    /// Fsyncs everything that this node has stored, whatever the durability mode.
+    ///
+    /// # Errors
+    /// Returns storage errors.
+    pub async fn sync_to_disk(&self) -> Result<(), Failure> {
+        let replica = Arc::clone(&self.replica);
+        self.on_pool(move || replica.sync_to_disk().map(drop)).await
+    }
+}
