@@ -45,6 +45,7 @@ CASES = [
     ("flush under watch", STAYS, b"".join(map(encode, [
         (b"SET", b"k", b"1"), (b"WATCH", b"k"), (b"FLUSHALL",), (b"MULTI",), (b"GET", b"k"), (b"EXEC",),
         (b"WATCH", b"k"), (b"SET", b"k", b"2"), (b"FLUSHDB",), (b"MULTI",), (b"GET", b"k"), (b"EXEC",),
+        (b"WATCH", b"k"), (b"FLUSHALL",), (b"MULTI",), (b"GET", b"k"), (b"EXEC",),
         (b"WATCH", b"k"), (b"SET", b"k", b"3", b"PXAT", b"1"), (b"MULTI",), (b"GET", b"k"), (b"EXEC",),
     ]))),
     ("commands before a login", STAYS, b"".join(map(encode, [

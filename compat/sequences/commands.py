@@ -30,12 +30,13 @@ EXPIRIES = {b"EX": seconds, b"PX": milliseconds, b"EXAT": moment_seconds, b"PXAT
 
 # What Annulus has beyond this grammar: judged by `cases`, by a scenario, or its own, without a counterpart in Redis.
 LEFT_TO_SCENARIOS = {
-    "QUIT", "SHUTDOWN", "MOVE", "SWAPDB", "MONITOR", "CONSISTENCY", "VGET", "VSET", "VDEL", "SIBLINGS", "RING", "SNAPSHOT", "LATENCY",
+    "QUIT", "SHUTDOWN", "LOLWUT", "SWAPDB", "MONITOR", "CONSISTENCY", "VGET", "VSET", "VDEL", "SIBLINGS", "RING", "SNAPSHOT", "LATENCY",
     "SAVE", "BGSAVE", "BGREWRITEAOF", "ACL", "BACKUP",
     # Whoever listens gets messages between replies; some fixed cases have what can be foreseen.
     "SUBSCRIBE", "UNSUBSCRIBE", "PSUBSCRIBE", "PUNSUBSCRIBE", "SSUBSCRIBE", "SUNSUBSCRIBE",
     # Younger than Redis 7.0.
     "HEXPIRE", "HPEXPIRE", "HEXPIREAT", "HPEXPIREAT", "HPERSIST", "HTTL", "HPTTL", "HEXPIRETIME", "HPEXPIRETIME", "HGETDEL", "HGETEX", "HSETEX",
+    "DELIFEQ", "DELEX", "WAITAOF",
 }
 
 
@@ -239,6 +240,7 @@ KEYS = {
     "RENAME": (3, lambda r: [b"RENAME", key(r), key(r)]),
     "RENAMENX": (2, lambda r: [b"RENAMENX", key(r), key(r)]),
     "COPY": (4, lambda r: [b"COPY", key(r), key(r), *some(r, word(b"REPLACE"), lambda r: [b"DB", database(r)])]),
+    "MOVE": (4, lambda r: [b"MOVE", one(r, key, key, lists.key, hashes.key, sets.key, sorted_sets.key, streams.key), database(r)]),
     "OBJECT": (2, lambda r: [b"OBJECT", r.choice([b"ENCODING", b"FREQ", b"IDLETIME", b"REFCOUNT", b"encoding", b"NOSUCH"]), key(r)]),
     "DUMP": (2, lambda r: [b"DUMP", key(r)]),
     "MEMORY": (1, lambda r: [b"MEMORY", b"USAGE", key(r), *some(r, lambda r: [b"SAMPLES", small(r)])]),
@@ -250,7 +252,7 @@ WHOLE = [
     b"GET k", b"SET k v", b"SET k v NX GET", b"SETEX k 1 v", b"SETNX k v", b"MSET a 1 b 2", b"MSETNX a 1", b"GETDEL k", b"GETEX k", b"APPEND k v", b"INCR k",
     b"SETRANGE k 0 v", b"SETBIT k 0 1", b"BITFIELD k GET u8 0", b"BITFIELD k SET u8 0 1", b"BITOP OR d a b", b"LCS a b", b"STRLEN k", b"DEL a b", b"UNLINK a",
     b"EXISTS a b", b"TOUCH a", b"TYPE k", b"EXPIRE k 1", b"PERSIST k", b"TTL k", b"RENAME a b", b"RENAMENX a b", b"COPY a b", b"DUMP k", b"RESTORE k 0 v",
-    b"OBJECT ENCODING k", b"MEMORY USAGE k", b"SORT k", b"SORT k STORE d", b"SORT_RO k", b"WATCH a b", b"PING", b"NOSUCH k", b"GET",
+    b"MOVE k 1", b"OBJECT ENCODING k", b"MEMORY USAGE k", b"SORT k", b"SORT k STORE d", b"SORT_RO k", b"WATCH a b", b"PING", b"NOSUCH k", b"GET",
     *lists.WHOLE, *streams.WHOLE, *hashes.WHOLE, *sets.WHOLE, *sorted_sets.WHOLE, *places.WHOLE, *hyperloglogs.WHOLE,
 ]
 
@@ -300,6 +302,7 @@ SERVER = {
         [b"CHANNELS"], [b"CHANNELS", b"a*"], [b"NUMSUB", b"a", b"b"], [b"NUMSUB"], [b"NUMPAT"], [b"SHARDCHANNELS"], [b"SHARDNUMSUB", b"a"], [b"NOSUCH"],
         [b"NUMPAT", b"x"], [],
     ])]),
+    "MODULE": (0.2, lambda r: [b"MODULE", *r.choice([[b"LIST"], [b"LIST", b"x"], [b"NOSUCH"], []])]),
     "LASTSAVE": (0.3, lambda r: [b"LASTSAVE"]),
     "ROLE": (0.3, lambda r: [b"ROLE"]),
     "WAIT": (0.5, lambda r: [b"WAIT", *r.choice([[b"0", b"0"], [b"0", b"10"], [b"x", b"1"], [b"0", b"-1"], [b"0", b"x"], [b"1", b"1"]])]),

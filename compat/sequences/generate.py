@@ -10,8 +10,6 @@ import random as randomness
 from sequences import commands, hashes, lists, sets, sorted_sets, streams, values
 
 ALONE = {b"SCAN", b"HSCAN", b"SSCAN", b"ZSCAN", b"RANDOMKEY", b"DBSIZE", b"DUMP", b"HELLO", b"RESET", b"WAIT", b"CLUSTER"}
-# Not after a WATCH: a flush changes every key of its database, and only those that are there in Redis.
-FLUSHES = {b"FLUSHALL", b"FLUSHDB"}
 # With other arguments they would answer something else on each server, or without end.
 UNCHANGED = {
     b"HRANDFIELD", b"SRANDMEMBER", b"ZRANDMEMBER", b"SPOP",
@@ -72,7 +70,6 @@ class Generator:
         self.database = UNITED if is_for_several and not self.cluster and seed % 4 == 1 else 0
         self.open = {}
         self.watched = False
-        self.queued_flush = False
         self.steps = []
 
     def sequence(self):
@@ -91,12 +88,8 @@ class Generator:
             inside = self.open.get(connection, False)
             arguments = self.command(inside)
             alone = arguments[0].upper() in ALONE if arguments else False
-            if (alone and (inside or self.is_started(batch))) or (self.watched and (flushes(arguments) or touches(arguments))):
+            if (alone and (inside or self.is_started(batch))) or (self.watched and touches(arguments)):
                 continue
-            # A flush that waits in a transaction may be carried out after the WATCH.
-            if self.queued_flush and arguments and arguments[0].upper() == b"WATCH":
-                continue
-            self.queued_flush |= inside and flushes(arguments)
             for words in (*before(arguments), arguments):
                 self.add(connection, batch, words)
             if alone:
@@ -141,7 +134,7 @@ class Generator:
         """In cluster mode moves every key into one slot, and keeps database 0."""
         if not self.cluster or arguments[0] == b"CLUSTER":
             return arguments
-        if b"DB" in arguments:
+        if b"DB" in arguments or arguments[0] == b"MOVE":
             return [b"EXISTS", b"{t}1"]
         keys = {key: values.TAGGED[index % len(values.TAGGED)] for index, key in enumerate(values.KEYS + values.ODD_KEYS)}
         keys |= {key: b"{t}" + key for own in values.OWN_KEYS.values() for key in own}
@@ -200,11 +193,6 @@ def lengthen(word):
 def touches(arguments):
     """Whether a command changes groups of a stream, which Redis tells nobody who watches it."""
     return any(word.upper() in streams.UNWATCHED for word in arguments)  # a script has it among its arguments
-
-
-def flushes(arguments):
-    """Whether a command empties a database."""
-    return bool(arguments) and arguments[0].upper() in FLUSHES
 
 
 def make(seed, dumps, is_for_several: bool):

@@ -10,6 +10,7 @@ use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
+use crate::command::inert::finish_malloc_stats;
 use crate::command::keys::encoding;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, KeyRange, PlanFn};
 
@@ -54,6 +55,11 @@ static MEMORY: &[Command] =
             CommandGroup::Server,
             "4.0.0",
             "Does nothing: free memory is returned to the system automatically.",
+        ),
+        Command::new("malloc-stats", 2, CommandFlags::NONE, (plan_nothing, finish_malloc_stats)).docs(
+            CommandGroup::Server,
+            "4.0.0",
+            "Reports that the allocator has no statistics.",
         ),
         Command::new("usage key [SAMPLES count]", -3, CommandFlags::READONLY, (plan_usage, finish_usage))
             .keys(SECOND)

@@ -34,6 +34,8 @@ const TIME_MARGIN: Duration = Duration::from_secs(10);
 /// The pause before the replicas are asked again doubles from the first of these to the second.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_millis(200);
+/// A check starts again after this many rounds. Its reference may have been flushed, or include a write that is lost.
+const MAX_ROUNDS: u32 = 16;
 
 impl Cluster {
     /// The least number of replicas that any partition has.
@@ -56,7 +58,7 @@ impl Coordinator {
     /// Waits until the sealed `writes` are on as many replicas as `goal` says, or on all. What it has learned stays in
     /// `writes` if it is cancelled.
     pub async fn await_acks(&self, cluster: &Cluster, writes: &mut ClientWrites, goal: Acks) {
-        let (mut check, mut pause) = (None, MIN_PAUSE);
+        let (mut check, mut rounds) = (None, 0);
         loop {
             let all = Acks::complete(cluster.replica_count());
             let goal = goal.min(all);
@@ -74,15 +76,16 @@ impl Coordinator {
             let running = check.get_or_insert_with(|| Check::new(&self.replica, cluster, group, goal));
             let acks = self.ask_replicas(cluster, running, group, goal).await.max(group.acks);
             if acks.min(goal) == group.acks.min(goal) {
-                sleep(pause).await;
-                pause = MAX_PAUSE.min(2 * pause);
+                sleep(MAX_PAUSE.min(MIN_PAUSE * (1 << rounds.min(8)))).await;
+                rounds += 1;
+                check.take_if(|_| rounds % MAX_ROUNDS == 0);
                 continue;
             }
             let checked = WriteGroup { acks, ..writes.split_off(index, running.end) };
             if !acks.reach(all) {
                 writes.insert(checked);
             }
-            (check, pause) = (None, MIN_PAUSE);
+            (check, rounds) = (None, 0);
         }
     }
 
@@ -91,6 +94,13 @@ impl Coordinator {
         let (view, me) = (cluster.view(), cluster.me());
         let mut peers = cluster.responsive_peers();
         peers.retain(|node| check.partitions(&self.replica).any(|it| view.placement(it).includes(*node)));
+        let is_live = |node: &NodeNumber| *node == me || peers.contains(node);
+        let live =
+            check.partitions(&self.replica).map(|it| replicas_of(view.placement(it)).filter(is_live).count()).min();
+        if group.acks.reach(goal.min(Acks::complete(live.unwrap_or(0)))) {
+            // Only a replica that is away could add anything.
+            return group.acks;
+        }
         let mut calls = cluster.ask(&peers, ACKS_TOPIC, &encode(&check.request));
         let mut answers = vec![(me, self.answer_acks_request(check.request.clone()).await)];
         loop {
@@ -139,7 +149,9 @@ impl Round<'_> {
     fn includes_writes(&self, partition: PartitionId, group: &WriteGroup) -> bool {
         let placement = self.view.placement(partition);
         let (replicas, responders) = (placement.replicas.len(), self.responders(partition).count());
-        if responders > 0 && responders + group.acks.stored > replicas {
+        // With a majority, a write that has timed out is found too if it has taken effect.
+        let holders = group.acks.stored.max(group.guaranteed.min(replicas / 2 + 1));
+        if responders > 0 && responders + holders > replicas {
             return true;
         }
         // A replica stores what it runs, and a majority stores the result of a transaction.

@@ -64,6 +64,8 @@ pub struct ClientWrites {
     keys: SmallVec<[u64; 4]>,
     /// Whether any key may have been written since then.
     has_any_key: bool,
+    /// Whether one of them may have reached fewer replicas than its level guarantees.
+    has_timed_out: bool,
     /// The own time before the first of these writes.
     since_ms: Option<u64>,
     /// The other nodes that have run some of them, unless their level put them on a majority.
@@ -76,6 +78,8 @@ pub struct ClientWrites {
 #[derive(Clone, Debug)]
 pub(super) struct WriteGroup {
     pub(super) acks: Acks,
+    /// The number of replicas that have each acknowledged write, by its level.
+    pub(super) guaranteed: usize,
     /// The positions of their keys, in order.
     pub(super) ranges: Vec<Range<u64>>,
     pub(super) since_ms: u64,
@@ -100,6 +104,11 @@ impl ClientWrites {
     pub fn add_any_key(&mut self, now: Moment) {
         self.since_ms.get_or_insert_with(|| now.own_ms());
         (self.has_any_key, self.keys) = (true, SmallVec::new());
+    }
+
+    /// Records that a command, which may have been a write, has timed out.
+    pub fn add_timeout(&mut self) {
+        self.has_timed_out = true;
     }
 
     /// Records that `node` has run a write.
@@ -158,13 +167,14 @@ impl ClientWrites {
         Some(reader.rest())
     }
 
-    /// Puts the new writes into a group. Their consistency levels guarantee that `stored` replicas have each.
-    pub fn seal(&mut self, stored: usize) {
+    /// Puts the new writes into a group. Their consistency levels guarantee that so many replicas have each.
+    pub fn seal(&mut self, guaranteed: usize) {
+        let stored = if std::mem::take(&mut self.has_timed_out) { 1 } else { guaranteed };
         let (keys, executors) = (std::mem::take(&mut self.keys), std::mem::take(&mut self.executors));
         let Some(since_ms) = self.since_ms.take() else { return };
         let any_key = std::mem::take(&mut self.has_any_key).then_some(0..END);
         let ranges = keys.into_iter().map(|position| position..position + 1).chain(any_key).collect();
-        self.insert(WriteGroup { acks: Acks { stored, ..Acks::default() }, ranges, since_ms, executors });
+        self.insert(WriteGroup { acks: Acks { stored, ..Acks::default() }, guaranteed, ranges, since_ms, executors });
     }
 
     /// The counts that hold for all sealed writes, or `None` if all replicas have fsynced all of them.
@@ -193,6 +203,7 @@ impl ClientWrites {
         if let Some(index) = self.groups.iter().position(|group| group.acks == new.acks) {
             let old = self.groups.swap_remove(index);
             new.ranges.extend(old.ranges);
+            new.guaranteed = new.guaranteed.min(old.guaranteed);
             new.since_ms = new.since_ms.min(old.since_ms);
             new.executors.extend(old.executors);
             new.executors.sort_unstable();
