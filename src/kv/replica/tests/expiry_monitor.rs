@@ -17,7 +17,7 @@ fn after(node: &TestReplica, ms: u64) -> (u64, u64, u64) {
 }
 
 #[test]
-fn expiry_is_reported_once_whoever_finds_it() {
+fn expiry_is_reported_once_by_the_monitor_or_a_write() {
     let mut node = TestReplica::fresh(1);
     let expiry = Some(node.now_ms() + 1000);
     for key in ["reaped", "set early", "set late", "extended"] {
