@@ -11,6 +11,7 @@ use crate::command::cluster::consistency;
 use crate::command::context::PlanContext;
 use crate::command::error::CommandError;
 use crate::command::family::family_of;
+use crate::command::keys::wait::record_written_keys;
 use crate::command::table::{Command, CommandFlags, commands};
 use crate::session::DEFAULT_LEVEL;
 use crate::status::{CountedCommand, Stats};
@@ -40,6 +41,9 @@ impl ResolvedCommand {
             if self.command.flags.has(CommandFlags::WRITE) {
                 planning.session.record_write(DEFAULT_LEVEL);
             }
+        }
+        if self.command.flags.has(CommandFlags::WRITE) && !planning.services.coordinator.is_standalone() {
+            record_written_keys(planning, self.command, args);
         }
         if self.command.flags.has(CommandFlags::COLLECTION) {
             planning.services.check_collections_supported()?;

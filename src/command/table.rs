@@ -12,12 +12,12 @@ use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::Result;
 use crate::command::geo::{self, search};
 use crate::command::hashes::{self, expiry as hash_expiry, get_set_ex, numbers as hash_numbers, scan as hash_walks};
-use crate::command::keys::{self, dump, expire, object, rename, scan, sort};
+use crate::command::keys::{self, dump, expire, object, rename, scan, sort, wait};
 use crate::command::lists::{self, blocking, index, moves};
 use crate::command::server::{self, config, info, introspection, slowlog};
 use crate::command::sets::{self, combine, moves as set_moves};
-use crate::command::strings::{self, bitfield, bitmap, bitop, lcs, multi, numbers, ranges};
-use crate::command::{acl, backup, hyperloglog, pubsub, sorted, streams};
+use crate::command::strings::{self, bitfield, bitmap, bitop, compare, lcs, multi, numbers, ranges};
+use crate::command::{acl, backup, hyperloglog, inert, pubsub, sorted, streams};
 
 /// Plans a command's operations; an error becomes its reply.
 pub(crate) type PlanFn = fn(&mut PlanContext<'_>, Args<'_>) -> Result<()>;
@@ -134,6 +134,9 @@ impl CommandFlags {
 
     /// Its keys follow `STREAMS`, and are followed by the same number of IDs.
     pub(crate) const STREAMS: CommandFlags = CommandFlags(1 << 27);
+
+    /// Also writes its key in the database that its second argument names: `MOVE`.
+    pub(crate) const CHANGES_DATABASE: CommandFlags = CommandFlags(1 << 30);
 
     /// Runs a script: `EVAL` and its variants.
     pub(crate) const RUNS_SCRIPT: CommandFlags = CommandFlags(1 << 24);
@@ -408,6 +411,7 @@ const fn name_and_syntax(usage: &'static str) -> (&'static str, &'static str) {
 /// Every family's commands.
 static FAMILIES: &[&[Command]] = &[
     strings::COMMANDS,
+    compare::COMMANDS,
     numbers::COMMANDS,
     ranges::COMMANDS,
     multi::COMMANDS,
@@ -416,12 +420,14 @@ static FAMILIES: &[&[Command]] = &[
     bitfield::COMMANDS,
     bitop::COMMANDS,
     keys::COMMANDS,
+    wait::COMMANDS,
     expire::COMMANDS,
     scan::COMMANDS,
     dump::COMMANDS,
     rename::COMMANDS,
     object::COMMANDS,
     sort::COMMANDS,
+    inert::COMMANDS,
     connection::COMMANDS,
     client::COMMANDS,
     transactions::COMMANDS,

@@ -364,14 +364,14 @@ fn connections(registry: &ClientRegistry) -> ConnectionStatus {
 
 fn keyspace(replica: &Replica) -> Vec<KeyspaceStatus> {
     let databases = (0..DATABASES).map(Database);
-    let counted = databases.map(|database| (database, replica.count(database))).filter(|(_, keys)| *keys > 0);
+    let counted = databases.map(|database| (database, replica.live_count(database))).filter(|(_, keys)| *keys > 0);
     counted.map(|(database, keys)| KeyspaceStatus { database, keys, expires: expiring(replica, database) }).collect()
 }
 
 fn expiring(replica: &Replica, database: Database) -> u64 {
     let buckets = (0..replica.layout().partitions())
         .flat_map(|partition| replica.engine().expiry_counts(PartitionId(partition), database));
-    buckets.map(|(_, count)| count).sum()
+    buckets.map(|(_, count)| count).sum::<u64>().saturating_sub(replica.expired_count(database))
 }
 
 #[cfg(test)]

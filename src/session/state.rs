@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use annulus_base::types::Database;
-use annulus_kv::coordinator::Receipt;
+use annulus_base::types::{Database, NodeNumber};
+use annulus_kv::coordinator::{ClientWrites, Receipt};
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_resp::AuthState;
 use smallvec::SmallVec;
@@ -109,8 +109,10 @@ pub(crate) struct Session {
     pub receipts: ReceiptLog,
     /// The consistency levels for commands.
     pub levels: SessionLevels,
-    /// The distinct levels at which the connection has written, which `WAIT` reports on.
+    /// The distinct levels at which the connection has written since its last `WAIT`.
     pub write_levels: SmallVec<[ConsistencyLevel; 1]>,
+    /// In a cluster, the writes that `WAIT` reports on.
+    pub writes: ClientWrites,
     /// Its pub/sub subscriptions, if any.
     pub subscriptions: Option<Box<Subscriptions>>,
     /// Whether `EXEC` is running its queue. Published messages are deferred until it ends.
@@ -139,6 +141,7 @@ impl Session {
             levels,
             receipts: ReceiptLog::default(),
             write_levels: SmallVec::new(),
+            writes: ClientWrites::default(),
             subscriptions: None,
             in_exec: false,
             watched: WatchList::default(),
@@ -205,6 +208,14 @@ impl Session {
         }
     }
 
+    /// Records that another node has run a write. That matters only if no majority may have it.
+    #[inline]
+    pub(crate) fn record_executor(&mut self, node: NodeNumber) {
+        if self.write_levels.iter().any(|level| !matches!(level, ConsistencyLevel::Quorum | ConsistencyLevel::All)) {
+            self.writes.add_executor(node);
+        }
+    }
+
     /// Selects a database.
     pub(crate) fn select(&mut self, database: Database) {
         self.database = database;
@@ -224,7 +235,6 @@ impl Session {
         self.set_protocol(2);
         self.levels.reset();
         self.receipts.set_enabled(false);
-        self.write_levels.clear();
         self.trust = trust;
         self.replies.reset();
         self.client.set_name(String::new());

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use annulus_base::types::{Args, Database, Span};
-use annulus_kv::replica::Fingerprint;
+use annulus_kv::replica::{AbsentWatch, Fingerprint};
 
 /// Maximum bytes of a queue, including its index of commands and arguments.
 pub(super) const MAX_QUEUE_BYTES: usize = 32 << 20;
@@ -77,21 +77,21 @@ const WATCH_OVERHEAD_BYTES: usize = 128;
 /// The keys that a connection watches, each with its state at the first `WATCH`.
 #[derive(Debug, Default)]
 pub(crate) struct WatchList {
-    keys: BTreeMap<(u8, Vec<u8>), Fingerprint>,
+    keys: BTreeMap<(u8, Vec<u8>), (Fingerprint, Option<AbsentWatch>)>,
     bytes: usize,
 }
 
 impl WatchList {
     /// Adds a key unless it is already watched. Returns `false` if the list is full.
     #[must_use]
-    pub(crate) fn add(&mut self, watched: Watched) -> bool {
+    pub(crate) fn add(&mut self, watched: Watched, absent: Option<AbsentWatch>) -> bool {
         let bytes = watched.key.len() + WATCH_OVERHEAD_BYTES;
         if self.bytes + bytes > MAX_WATCHED_BYTES {
             return self.keys.contains_key(&(watched.database.0, watched.key));
         }
         self.keys.entry((watched.database.0, watched.key)).or_insert_with(|| {
             self.bytes += bytes;
-            watched.fingerprint
+            (watched.fingerprint, absent)
         });
         true
     }
@@ -112,7 +112,12 @@ impl WatchList {
     pub(crate) fn take(&mut self) -> Vec<Watched> {
         self.bytes = 0;
         let keys = std::mem::take(&mut self.keys).into_iter();
-        keys.map(|((database, key), seen)| Watched { database: Database(database), key, fingerprint: seen }).collect()
+        let watched = |((database, key), (seen, absent)): (_, (_, Option<AbsentWatch>))| Watched {
+            database: Database(database),
+            key,
+            fingerprint: absent.map_or(seen, |it| it.fingerprint()),
+        };
+        keys.map(watched).collect()
     }
 }
 
@@ -132,13 +137,13 @@ mod tests {
             key,
             fingerprint: Fingerprint { hash, newest: Time::from_ms(1) },
         };
-        assert!(list.add(watched(b"a".to_vec(), 1)) && list.add(watched(b"a".to_vec(), 2)));
+        assert!(list.add(watched(b"a".to_vec(), 1), None) && list.add(watched(b"a".to_vec(), 2), None));
         assert_eq!(list.count(), 1);
-        let taken = (0..100_u8).take_while(|&index| list.add(watched(vec![index; 1 << 20], 1))).count();
+        let taken = (0..100_u8).take_while(|&index| list.add(watched(vec![index; 1 << 20], 1), None)).count();
         assert_eq!(taken, 31, "of 1 MB each");
-        assert!(list.add(watched(vec![0; 1 << 20], 3)), "it is watched already");
+        assert!(list.add(watched(vec![0; 1 << 20], 3), None), "it is watched already");
         assert_eq!(list.take().first().map(|watched| watched.fingerprint.hash), Some(1));
-        assert!(list.count() == 0 && list.add(watched(vec![99; 1 << 20], 1)));
+        assert!(list.count() == 0 && list.add(watched(vec![99; 1 << 20], 1), None));
     }
 
     #[test]

@@ -82,8 +82,6 @@ fn copies_go_to_other_keys_and_databases() {
         ("COPY a b DB 32", "-ERR DB index is out of range\r\n"),
         ("COPY a b DB x", "-ERR value is not an integer or out of range\r\n"),
         ("COPY a b DB", "-ERR syntax error\r\n"),
-        ("MOVE a 1", "-ERR MOVE is not supported: use COPY with DB, then DEL\r\n"),
-        ("SWAPDB 0 1", "-ERR SWAPDB is not supported: a database's number is part of its keys\r\n"),
     ]);
 }
 

@@ -268,17 +268,16 @@ fn majority_serves_and_minority_needs_level_one() {
 }
 
 #[test]
-fn wait_reports_replicas_according_to_the_write_level() {
+fn wait_knows_at_once_what_the_write_level_guarantees() {
     let nodes = cluster(&[]);
     let refused = "-ERR level 7 needs 7 of 3 replicas, more than the cluster has\r\n";
     for (length, node) in (1..).zip(&nodes) {
         let mut client = node.connect();
-        client.check(&[("WAIT 1 100", ":1\r\n"), ("APPEND n x", &format!(":{length}\r\n"))]);
-        client.check(&[("WAIT 1 100", ":1\r\n"), ("CONSISTENCY WRITE 7", refused)]);
-        client.check(&[("CONSISTENCY WRITE ALL", "+OK\r\n"), ("SET k v", "+OK\r\n"), ("WAIT 2 100", ":1\r\n")]);
-        client.check(&[("RESET", "+RESET\r\n"), ("CONSISTENCY WRITE ALL", "+OK\r\n"), ("SET k v", "+OK\r\n")]);
-        client.check(&[("WAIT 2 100", ":2\r\n"), ("CONSISTENCY NEXT WRITE ONE", "+OK\r\n"), ("GET k", "$1\r\nv\r\n")]);
-        client.check(&[("CONSISTENCY NEXT WRITE ONE", "+OK\r\n"), ("SET k w", "+OK\r\n"), ("WAIT 2 100", ":0\r\n")]);
+        client.check(&[("CONSISTENCY WRITE ALL", "+OK\r\n"), ("SET k v", "+OK\r\n"), ("WAIT 0 0", ":2\r\n")]);
+        client.check(&[("CONSISTENCY DEFAULT", "+OK\r\n"), ("APPEND n x", &format!(":{length}\r\n"))]);
+        client.check(&[("WAIT 0 0", ":1\r\n"), ("CONSISTENCY WRITE 7", refused)]);
+        client.check(&[("CONSISTENCY NEXT WRITE ONE", "+OK\r\n"), ("GET k", "$1\r\nv\r\n"), ("WAIT 0 0", ":1\r\n")]);
+        client.check(&[("CONSISTENCY NEXT WRITE ONE", "+OK\r\n"), ("SET j w", "+OK\r\n"), ("WAIT 0 0", ":0\r\n")]);
     }
 }
 

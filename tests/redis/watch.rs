@@ -1,5 +1,4 @@
-//! Tests of WATCH on absent keys, and of EXEC with arguments. The expected replies are those of Redis 7.0.15, except
-//! for a flush.
+//! Tests of WATCH on absent keys, and of EXEC with arguments. The expected replies are those of Redis 7.0.15.
 
 use crate::server::Server;
 
@@ -13,8 +12,8 @@ fn writes_to_an_absent_watched_key_abort_exec() {
         (&["SET k 1", "DEL k"][..], ABORTED),
         (&["SET k 1", "FLUSHALL"], ABORTED),
         (&["SET k 1", "FLUSHDB"], ABORTED),
-        // Redis would not abort, because it knows that the key was absent.
-        (&["FLUSHALL"], ABORTED),
+        (&["FLUSHALL"], DONE),
+        (&["MULTI", "SET k 1", "FLUSHALL", "FLUSHALL", "EXEC"], ABORTED),
         (&["SET k 1 PXAT 1"], ABORTED),
         (&["SET k 1 EXAT 1 GET"], ABORTED),
         (&["SET k 1 NX EXAT 1"], ABORTED),

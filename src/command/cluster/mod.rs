@@ -24,6 +24,7 @@ use annulus_resp::{Reply, parse_i64};
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
+use crate::command::inert::finish_replicas;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
 use crate::status::{ClusterStatus, MemberHealth, NodeIdentity};
 
@@ -56,6 +57,9 @@ static SUBCOMMANDS: &[Command] = &[
         "3.0.0",
         "Returns the keys in a hash slot.",
     ),
+    sub("replicas node-id", 3, finish_replicas, "Returns an empty list: every node is shown as a master."),
+    sub("slaves node-id", 3, finish_replicas, "Returns an empty list: every node is shown as a master."),
+    sub("saveconfig", 2, finish_ok, "Does nothing: the topology is always on disk."),
     sub("help", 2, finish_help, "Lists the subcommands."),
 ];
 

@@ -2,6 +2,7 @@
 
 use annulus_base::types::{Args, DATABASES, Database};
 use annulus_kv::coordinator::BatchResults;
+use annulus_kv::replica::Replica;
 
 use crate::command::context::{FinishContext, FinishResult, plan_nothing};
 use crate::command::table::{Command, CommandFlags, CommandGroup};
@@ -22,7 +23,7 @@ pub(in crate::command) static COMMANDS: &[Command] =
 fn finish_info(finishing: &mut FinishContext<'_>) -> FinishResult {
     let mut report = finishing.services.report(finishing.batch.now_ms());
     if finishing.batch.is_exclusive() {
-        apply_staged_counts(&mut report.status, finishing.batch);
+        apply_staged_counts(&mut report.status, finishing.batch, finishing.services.coordinator.replica());
     }
     let sections = INFO_SECTIONS.iter().filter(|section| is_requested(section, finishing.args));
     let texts: Vec<String> = sections.map(|section| section.text(&report)).collect();
@@ -31,10 +32,10 @@ fn finish_info(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 /// Adjusts the key counts to include the writes of the running transaction.
-fn apply_staged_counts(status: &mut NodeStatus, batch: &BatchResults) {
+fn apply_staged_counts(status: &mut NodeStatus, batch: &BatchResults, replica: &Replica) {
     let expires =
         |database| status.keyspace.iter().find(|known| known.database == database).map_or(0, |known| known.expires);
-    let counted = (0..DATABASES).map(Database).map(|database| (database, batch.exclusive_key_count(database)));
+    let counted = (0..DATABASES).map(Database).map(|database| (database, batch.exclusive_key_count(replica, database)));
     let counted = counted.filter(|(_, keys)| *keys > 0);
     status.keyspace = counted
         .map(|(database, keys)| KeyspaceStatus { database, keys, expires: expires(database).min(keys) })

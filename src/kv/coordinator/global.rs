@@ -50,12 +50,12 @@ impl Coordinator {
             },
             GlobalRequest::FlushAll => self.flush(batch, None).await,
             GlobalRequest::Count => Ok(Outcome::Count(match &batch.exclusive {
-                None => self.replica.count(database),
-                Some(held) => held.count(database),
+                None => self.replica.live_count(database),
+                Some(held) => held.live_count(&self.replica, database),
             })),
             GlobalRequest::CountSlot(slot) => Ok(Outcome::Count(match &batch.exclusive {
-                None => self.replica.count_in(slot, database),
-                Some(held) => held.count_in(slot, database),
+                None => self.replica.live_count_in(slot, database),
+                Some(held) => held.live_count_in(&self.replica, slot, database),
             })),
         };
         match outcome {

@@ -9,6 +9,7 @@
 //! progress.
 //! Invariant: no lock is held across an await; keys are locked and released between two awaits.
 
+mod acks;
 mod backup;
 mod batch;
 mod broadcast;
@@ -34,6 +35,7 @@ mod stats;
 mod txn_view;
 mod wakeups;
 
+pub use acks::{ACKS_TOPIC, Acks, ClientWrites};
 pub use backup::{
     BACKUP_TOPIC, BackupItem, BackupPage, BackupStart, BackupStats, BackupToken, BackupValue, EncodePiece, LargeSource,
     Piece,

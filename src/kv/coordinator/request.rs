@@ -39,7 +39,7 @@ pub(super) fn cell_operations(requests: &[BatchRequest]) -> impl Iterator<Item =
 pub enum GlobalRequest {
     /// A page of keys.
     Page(PageRequest),
-    /// The number of keys in the database (`DBSIZE`), including expired ones that are not yet reaped.
+    /// The number of keys in the database (`DBSIZE`).
     Count,
     /// The number of local keys in one slot of the database.
     CountSlot(Slot),

@@ -6,6 +6,7 @@
 use annulus_base::types::{Database, Lsn, PartitionId, ValueKind};
 use annulus_model::causality::{Context, FormatError, RecordDraft, RecordView, Time, Version, has_kinds, reap};
 use annulus_model::collection::{has_chunks, has_field_ttls, is_smaller, update_ttl_header};
+use annulus_model::quorum::CellDigest;
 use annulus_storage as storage;
 use annulus_storage::{Read, Update, Verdict};
 
@@ -322,7 +323,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
         let (args, nothing) = (&UpdateArgs { replica, partition, now, database, at_ms, before }, &Context::new());
         let mut decided = Ok(Outcome::Pending);
         let updated = self.cells.update(self.key, &mut |bytes, draft| {
-            let UpdateArgs { replica, partition, now, database, at_ms, before } = *args;
+            let UpdateArgs { replica, partition, database, at_ms, before, .. } = *args;
             let (mut replication, leader) =
                 if REPLICATED { (self.replication.as_mut(), self.leader) } else { (None, None) };
             // A flush chooses its time while no update runs, so under the key's lock this update either sees the flush
@@ -341,9 +342,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
                 let raw = &RecordView::decode_or_empty(bytes);
                 let raw = raw.as_ref().map_err(|error| unreadable(*error))?;
                 let (context, digest) = replication.as_ref().map_or((nothing, None), |it| (it.context, it.digest));
-                let has_read = leader.is_some();
-                let ctx =
-                    WriteContext { replica, partition, database, now, raw, context, digest, flushed, has_read, leader };
+                let ctx = args.write_context::<C>((raw, flushed), (context, digest), leader);
                 let mut old = raw.after_flush(flushed);
                 let merged = match &leader {
                     Some(leader) if !C::IS_OVERLAY => {
@@ -410,6 +409,20 @@ struct UpdateArgs<'a> {
     at_ms: u64,
     /// The length of [`Replication::record`] before this write.
     before: usize,
+}
+
+impl<'a> UpdateArgs<'a> {
+    #[inline]
+    fn write_context<C: Cells>(
+        &self,
+        (raw, flushed): (&'a RecordView<'a>, Time),
+        (context, digest): (&'a Context, Option<&'a CellDigest>),
+        leader: Option<LeaderContext<'a>>,
+    ) -> WriteContext<'a> {
+        let UpdateArgs { replica, partition, now, database, .. } = *self;
+        let (has_read, is_overlay) = (leader.is_some(), C::IS_OVERLAY);
+        WriteContext { replica, partition, database, now, raw, context, digest, flushed, has_read, is_overlay, leader }
+    }
 }
 
 /// Keeps `run` out of its caller's code and stack frame.

@@ -25,14 +25,17 @@ pub(crate) struct ExclusiveTxn {
 impl ExclusiveTxn {
     /// Number of keys in a database, as the transaction sees it.
     #[must_use]
-    pub(crate) fn count(&self, database: Database) -> u64 {
-        self.lock.database_count(database)
+    pub(crate) fn live_count(&self, replica: &Replica, database: Database) -> u64 {
+        let expired = if self.flushed.lock().contains_key(&database) { 0 } else { replica.expired_count(database) };
+        self.lock.database_count(database).saturating_sub(expired)
     }
 
     /// Number of keys of a database in one slot, as the transaction sees it.
     #[must_use]
-    pub(crate) fn count_in(&self, slot: Slot, database: Database) -> u64 {
-        self.lock.key_count(slot, database)
+    pub(crate) fn live_count_in(&self, replica: &Replica, slot: Slot, database: Database) -> u64 {
+        let is_flushed = self.flushed.lock().contains_key(&database);
+        let expired = if is_flushed { 0 } else { replica.expired_count_in(slot, database) };
+        self.lock.key_count(slot, database).saturating_sub(expired)
     }
 }
 
@@ -63,6 +66,10 @@ impl Replica {
         let newest = self.newest.iter().map(NewestDots::of_all).max().unwrap_or(Time::ZERO);
         let time = Time::from_ms(self.clock.system_time_ms()).max(self.clock.hlc().last()).max(newest).successor();
         self.clock.hlc().raise_floor(time);
+        for database in databases {
+            let previous = txn.flushed.lock().get(database).copied().unwrap_or_else(|| self.flush_time(*database));
+            self.advance_watches(*database, (previous, time), Some(txn));
+        }
         txn.lock.empty(databases, self.database_ranges(databases));
         txn.flushed.lock().extend(databases.iter().map(|database| (*database, time)));
     }
@@ -77,6 +84,9 @@ impl Replica {
         // The flush time hides versions from reads that race with the drop, so all versions disappear at the same
         // moment.
         let position = txn.lock.commit(&mut || {
+            if !flushed.is_empty() {
+                self.expiry.schedule.forget(|_, database| flushed.contains_key(&database));
+            }
             for (database, time) in &flushed {
                 self.flush_times[usize::from(database.0)].store(time.0, Ordering::Release);
             }

@@ -67,7 +67,9 @@ impl Replica {
     fn publish_flush_times(&self, flushes: &[(Database, Time)]) -> Result<(), Failure> {
         flushes.iter().for_each(|(_, time)| self.clock.hlc().raise_floor(*time));
         self.ledger.update(|facts| flushes.iter().for_each(|(database, time)| facts.start_flush(*database, *time)))?;
+        self.expiry.schedule.forget(|_, database| flushes.iter().any(|(flushed, _)| *flushed == database));
         for (database, time) in flushes {
+            self.advance_watches(*database, (self.flush_time(*database), *time), None);
             self.flush_times[usize::from(database.0)].store(time.0, Ordering::Release);
         }
         Ok(())

@@ -16,11 +16,13 @@
 //! Invariant: dots are allocated under their shard's lock and are later than every time in the record's context.
 //! Invariant: versions at or below their database's flush time are never visible, even if they are still stored.
 
+mod absent_watches;
 mod anti_entropy;
 mod apply;
 mod blocked_clients;
 mod cell_op;
 mod cells;
+mod contexts;
 mod exclusive;
 pub(crate) mod expiry;
 mod failure;
@@ -50,13 +52,16 @@ mod write;
 
 pub(crate) use crate::clock::NodeClock;
 pub use crate::clock::{Moment, OwnTime, TimeSource};
+pub use absent_watches::AbsentWatch;
 pub use apply::LOOK_AHEAD;
 pub(crate) use apply::{Applied, Scratch, Workspace};
 pub use blocked_clients::WaitTicket;
 pub(crate) use blocked_clients::{Awaited, BlockedClients, Candidate, Demand, DueReason, Interest, InterestState};
+pub(crate) use contexts::{ContextKey, ContextPage, key_position, slot_position};
 pub(crate) use exclusive::ExclusiveTxn;
 pub(crate) use expiry::buckets::bucket_of;
 pub(crate) use expiry::deadlines::ExpiryTracker;
+pub(crate) use expiry::monitor::ExpiryMonitor;
 pub(crate) use expiry::reaper::Reaper;
 pub use failure::Failure;
 pub(crate) use failure::Retry;
@@ -176,6 +181,7 @@ pub struct Replica {
     actors: AtomicU64,
     flushing: parking_lot::Mutex<()>,
     waiting: BlockedClients,
+    absent_watches: absent_watches::AbsentWatches,
 }
 
 /// The components that a replica depends on.
@@ -232,6 +238,7 @@ impl Replica {
             options,
             flushing: parking_lot::Mutex::default(),
             waiting: BlockedClients::default(),
+            absent_watches: absent_watches::AbsentWatches::default(),
         }
     }
 
@@ -257,12 +264,13 @@ impl Replica {
         self
     }
 
-    /// Returns the background workers: the reaper, the size check on a standalone node, and the purger if
+    /// Returns the background workers: the reaper, the expiry monitor, the size check on a standalone node, and the purger if
     /// `purge_interval` is set. Only a standalone node may run the purger, because a cluster member cannot know by
     /// itself that all replicas have stored a delete.
     #[must_use]
     pub fn workers(replica: &Arc<Replica>, purge_interval: Option<Duration>) -> Vec<Box<dyn Worker>> {
         let mut workers: Vec<Box<dyn Worker>> = vec![Box::new(Reaper::new(Arc::clone(replica)))];
+        workers.push(Box::new(ExpiryMonitor::new(Arc::clone(replica))));
         if !replica.is_clustered() {
             workers.push(Box::new(SizeChecker::new(Arc::clone(replica))));
         }

@@ -115,6 +115,7 @@ impl Replica {
             renewed = self.renew_actor();
             self.gc.floors.chunk_gc.abandon(|partition| stale.contains(&partition));
             if renewed.is_ok() {
+                self.expiry.schedule.forget(|partition, _| stale.contains(&partition));
                 stale.iter().map(|partition| self.partition_range(*partition)).collect()
             } else {
                 Vec::new()
@@ -135,6 +136,7 @@ impl Replica {
         self.engine.drop_ranges(&mut || {
             renewed = self.renew_actor();
             self.gc.floors.chunk_gc.abandon(|_| true);
+            self.expiry.schedule.forget(|_, _| is_lost);
             Vec::new()
         })?;
         renewed?;
@@ -160,6 +162,7 @@ impl Replica {
         };
         self.engine.drop_ranges(&mut || {
             self.gc.floors.chunk_gc.abandon(|partition| partitions.contains(&partition) && is_lost(&&partition));
+            self.expiry.schedule.forget(|partition, _| partitions.contains(&partition) && is_lost(&&partition));
             partitions.iter().filter(is_lost).map(|partition| self.partition_range(*partition)).collect()
         })?;
         Ok(())

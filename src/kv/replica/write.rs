@@ -35,6 +35,8 @@ pub(super) struct WriteContext<'a> {
     pub(super) flushed: Time,
     // Whether the write's time depends on the value that was read.
     pub(super) has_read: bool,
+    // Whether the write goes to an executor's private copy of the key.
+    pub(super) is_overlay: bool,
     // The leader's authority, for a computed write.
     pub(super) leader: Option<LeaderContext<'a>>,
 }
@@ -146,11 +148,8 @@ impl WriteContext<'_> {
         if self.replica.waiting.has_waiters() {
             self.wake_waiters(key, &change, versions);
         }
-        if let Some(expiry) = change.before.expiry
-            && change.after.expiry != change.before.expiry
-            && expiry.at_ms <= self.replica.clock.expiry_time(self.now).own_ms()
-        {
-            self.replica.expiry.expired.fetch_add(1, Ordering::Relaxed);
+        if change.before.expiry.is_some() | change.after.expiry.is_some() {
+            self.reschedule(key, versions);
         }
         // The maximum rarely changes, and a load avoids cache line contention.
         if actors as u64 > self.replica.actors.load(Ordering::Relaxed) {

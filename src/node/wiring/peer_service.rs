@@ -15,7 +15,9 @@
 use std::sync::Arc;
 
 use annulus_base::types::{Epoch, NodeId, NodeNumber};
-use annulus_kv::coordinator::{BACKUP_TOPIC, BROADCAST_TOPIC, LEADER_TOPIC, MemberService, TXN_TOPIC, WAKEUP_TOPIC};
+use annulus_kv::coordinator::{
+    ACKS_TOPIC, BACKUP_TOPIC, BROADCAST_TOPIC, LEADER_TOPIC, MemberService, TXN_TOPIC, WAKEUP_TOPIC,
+};
 use annulus_kv::gossip::{self, Gossip};
 use annulus_kv::peer::{IncomingRequest, PeerService, Peers, RemoteNode, ResponseFuture, ServiceResponse};
 use annulus_kv::repair::{self, AntiEntropyService};
@@ -109,6 +111,12 @@ impl NodeService {
             Ok(Asked::Cold { topic: LEADER_TOPIC | TXN_TOPIC, .. }) => match self.check_access(request) {
                 Some(refusal) => refusal,
                 None => self.serve_records(request).await,
+            },
+            Ok(Asked::Cold { topic: ACKS_TOPIC, bytes }) => match self.check_access(request) {
+                Some(refusal) => refusal,
+                None => Box::pin(self.services.coordinator.serve_acks_request(bytes))
+                    .await
+                    .unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed request for acknowledgements")),
             },
             Ok(Asked::Cold { topic: BROADCAST_TOPIC, bytes }) if self.is_member(&request.from) => {
                 let answer = self.commands.answer_broadcast(bytes);

@@ -17,6 +17,7 @@
 //! one takes over when it leaves.
 
 pub(crate) mod retry;
+mod wait;
 
 use std::ops::Range;
 use std::pin::Pin;

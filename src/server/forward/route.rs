@@ -200,7 +200,12 @@ impl Connection {
         }
         let before = work.output.len();
         match reply {
-            Ok(reply) => work.output.extend_from_slice(&reply.bytes),
+            Ok(reply) => {
+                if work.entries[index].step.command().is_some_and(|it| it.command.flags.has(CommandFlags::WRITE)) {
+                    self.session.record_executor(reply.node);
+                }
+                work.output.extend_from_slice(&reply.bytes);
+            }
             Err(failure) => self.exec_context(work).0.reply().error(&*CommandError::from(&failure).0),
         }
         self.end_entry(work, index, before);

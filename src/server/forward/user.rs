@@ -102,7 +102,10 @@ mod tests {
         let sent = DenialReason::ALL.map(|reason| Denial::new(reason, b"k"));
         let (mut bytes, mut received) = (b"+OK\r\n".to_vec(), Vec::new());
         attach_denials(&mut bytes, &sent);
-        let reply = detach_denials(ForwardedReply { verdict: CommandVerdict::Done, bytes }, &mut received);
+        let reply = detach_denials(
+            ForwardedReply { verdict: CommandVerdict::Done, bytes, node: annulus_base::types::NodeNumber(1) },
+            &mut received,
+        );
         assert_eq!((reply.expect("a valid reply").bytes, received), (b"+OK\r\n".to_vec(), sent.to_vec()));
     }
 }

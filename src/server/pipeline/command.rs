@@ -131,6 +131,9 @@ impl ExecContext<'_> {
     pub(crate) fn end(&mut self, before: usize, blamed: Option<ResolvedCommand>) {
         if self.is_counted && self.output.get(before) == Some(&b'-') {
             self.services.stats.count_error(&self.output[before..], blamed.map(|resolved| resolved.index));
+            if self.output[before..].starts_with(b"-TIMEOUT") {
+                self.session.writes.add_timeout();
+            }
         }
         if !self.session.replies.is_on() {
             self.output.truncate(before);

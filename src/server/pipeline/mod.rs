@@ -47,6 +47,8 @@ enum Gathered {
     Batch,
     /// A command whose keys are locked together, or `EXEC`.
     Atomic(ResolvedCommand, std::ops::Range<usize>),
+    /// `WAIT` or `WAITAOF`.
+    Wait(ResolvedCommand, std::ops::Range<usize>),
 }
 
 /// Whether a command name is the start of an HTTP line. A web page can make a browser send an HTTP request here with
@@ -82,7 +84,7 @@ pub(super) fn is_monitored(command: &Command) -> bool {
 fn writes(gathered: &Gathered, work: &BufferSet) -> bool {
     let may_write = |resolved: ResolvedCommand| !resolved.command.flags.has(CommandFlags::READONLY);
     match gathered {
-        Gathered::Nothing => false,
+        Gathered::Nothing | Gathered::Wait(..) => false,
         Gathered::Batch => work.entries.iter().filter_map(|entry| entry.step.command()).any(may_write),
         Gathered::Atomic(resolved, _) => may_write(*resolved),
     }
@@ -107,7 +109,7 @@ impl Connection {
         }
         if self.session.receipts.is_enabled() {
             match &gathered {
-                Gathered::Nothing => {}
+                Gathered::Nothing | Gathered::Wait(..) => {}
                 Gathered::Batch => self.begin_batch_receipt(work),
                 Gathered::Atomic(resolved, spans) => self.begin_atomic_receipt(work, *resolved, spans.start),
             }
@@ -119,6 +121,7 @@ impl Connection {
                 return Ok(None);
             }
             Gathered::Batch => self.run_batch(work).await?,
+            Gathered::Wait(resolved, spans) => Box::pin(self.run_wait(work, resolved, spans)).await?,
             Gathered::Atomic(resolved, spans) if resolved.command.flags.has(CommandFlags::BLOCKING) => {
                 Box::pin(self.run_blocking(work, resolved, spans)).await?;
             }
@@ -207,6 +210,9 @@ impl Connection {
                     || has_locks() && is_multi_key_read_txn(resolved.command)
                 {
                     return Gathered::Atomic(resolved, spans);
+                }
+                if resolved.command.waits_for_replicas() {
+                    return Gathered::Wait(resolved, spans);
                 }
                 self.plan(work, spans, step);
                 break;

@@ -201,6 +201,7 @@ impl ExecContext<'_> {
         }
         session.write_levels.iter().for_each(|level| self.session.record_write(*level));
         session.write_levels.clear();
+        self.session.writes.take_from(&mut session.writes, self.batch.now());
         self.end(before, Some(part.resolved));
         Ok(elapsed)
     }
@@ -244,6 +245,10 @@ impl ExecContext<'_> {
                 result?;
                 self.session.script_denials = denials;
                 self.batch.record_written(has_written);
+                if has_written {
+                    self.session.record_write(self.session.levels.write().0);
+                    self.session.writes.add_any_key(self.batch.now());
+                }
                 self.batch.extend_deferred(&announced);
                 let before = self.output.len();
                 self.output.extend_from_slice(&output);

@@ -118,6 +118,7 @@ impl Reactor {
                 return CommandVerdict::Changed;
             }
             Ok(reply) => {
+                stage.session.record_executor(reply.node);
                 stage.output.extend_from_slice(&reply.bytes);
                 reply.verdict
             }

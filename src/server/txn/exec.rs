@@ -61,10 +61,16 @@ impl Reactor {
         queue: &CommandQueue,
         watched: &[Watched],
     ) {
+        let mut commands = queued_commands(queue);
+        if !stage.is_isolated
+            && let Err(error) =
+                self.services.check_queue_supported(commands.iter().map(|it| (it.resolved.command, it.args)))
+        {
+            return stage.refuse(exec, &error.as_exec_abort());
+        }
         let before = stage.output.len();
         stage.reply().array(queue.count());
         stage.end(before, Some(exec.resolved));
-        let mut commands = queued_commands(queue);
         stage.recheck_queue(&mut commands);
         let started = self.clock.monotonic();
         let outcome = match stage.is_isolated {
@@ -163,6 +169,7 @@ impl Reactor {
                 let target =
                     ForwardRoute { members: candidates, epoch, levels, repeat: ForwardRetry::IfUnsent, database };
                 let replied = self.forward_one(&target, stage.session, args, None, None).await;
+                stage.session.writes.add_any_key(stage.batch.now());
                 stage.accept_replies(commands, levels, replied)
             };
             if !matches!(outcome, TxnOutcome::NotLeader(_)) || Instant::now() >= deadline {
@@ -225,7 +232,11 @@ impl ExecContext<'_> {
                 {
                     return None;
                 }
-                txn.run_here(self, scripting).await
+                let outcome = txn.run_here(self, scripting).await;
+                if outcome == TxnOutcome::Done {
+                    self.attach_written_keys();
+                }
+                outcome
             }
             None => Txn::new(commands, watched, scripting).run(self, TxnScope::Slot(SlotTxn::Exec)).await,
         };
@@ -253,10 +264,11 @@ impl ExecContext<'_> {
             Ok(ForwardedReply { verdict: CommandVerdict::NotLeader, .. }) | Err(Failure::NotFirst) => {
                 TxnOutcome::NotLeader(Vec::new())
             }
-            Ok(ForwardedReply { verdict, bytes }) => {
+            Ok(ForwardedReply { verdict, bytes, node }) => {
                 commands.iter().zip(split_replies(&bytes)).for_each(|(part, reply)| self.append_reply(part, reply));
                 if commands.iter().any(|part| !part.resolved.command.flags.has(CommandFlags::READONLY)) {
                     self.session.record_write(levels.write);
+                    self.session.record_executor(node);
                 }
                 if verdict.is_error() { TxnOutcome::Failed } else { TxnOutcome::Done }
             }

@@ -14,7 +14,7 @@ pub(in crate::server) type KeyRef<'a> = (Database, &'a [u8]);
 /// An owned [`KeyRef`].
 pub(in crate::server) type OwnedKey = (Database, Vec<u8>);
 
-/// The keys of a command that is issued in `database`. The destination of COPY may be in another database.
+/// The keys of a command that is issued in `database`. The destination of COPY or MOVE may be in another database.
 pub(super) fn command_keys<'a>(
     database: Database,
     command: &Command,
@@ -25,7 +25,9 @@ pub(super) fn command_keys<'a>(
     let option = (4..args.count()).rfind(|index| has_db_option && args.get(index - 1).eq_ignore_ascii_case(b"DB"));
     let destination = option.and_then(|index| parse_database(args.get(index))).unwrap_or(database);
     let keys = command.key_indexes(args).map(move |key| args.get(key));
-    keys.enumerate().map(move |(index, key)| (if index == 0 { database } else { destination }, key))
+    let moved_to = command.flags.has(CommandFlags::CHANGES_DATABASE).then(|| parse_database(args.get(2))).flatten();
+    let keys = keys.enumerate().map(move |(index, key)| (if index == 0 { database } else { destination }, key));
+    keys.chain(moved_to.map(|destination| (destination, args.get(1))))
 }
 
 /// The declared and the watched keys of a transaction that starts in `database`.

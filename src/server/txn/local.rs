@@ -8,7 +8,7 @@ use annulus_storage::Access;
 
 use crate::command::CommandFlags;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
-use crate::server::txn::keys::selected_database;
+use crate::server::txn::keys::{command_keys, selected_database};
 use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
 use crate::server::txn::runner::{Abort, Txn, TxnOutcome};
 use crate::server::txn::watch;
@@ -65,6 +65,9 @@ fn lock_set(txn: &Txn<'_>, mut database: Database) -> KeySet {
             if command.flags.has(CommandFlags::ANY_DATABASE) && args.count() > 3 {
                 (0..DATABASES).for_each(|other| keys.add(Database(other), args.get(index)));
             }
+        }
+        if command.flags.has(CommandFlags::CHANGES_DATABASE) {
+            command_keys(database, command, *args).for_each(|(database, key)| keys.add(database, key));
         }
         database = selected_database(part).unwrap_or(database);
     }

@@ -34,6 +34,7 @@ mod script;
 mod sequential;
 mod slot;
 mod watch;
+mod written;
 
 use std::ops::Range;
 

@@ -117,7 +117,8 @@ impl Reactor {
     ) -> TxnOutcome {
         let encoded = self.encode_with_sources(txn.commands, txn.watched, (Some(txn.routing), key));
         let receipt = stage.batch.receipt().cloned();
-        let replied = self.forward_one(target, stage.session, encoded.args(), None, receipt.as_deref()).await;
+        let mut replied = self.forward_one(target, stage.session, encoded.args(), None, receipt.as_deref()).await;
+        replied.iter_mut().for_each(|reply| stage.detach_written_keys(reply));
         stage.accept_replies(txn.commands, txn.levels, replied)
     }
 

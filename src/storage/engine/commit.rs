@@ -67,6 +67,12 @@ impl Engine {
         *self.shared.hook.write() = Some(hook);
     }
 
+    /// When writes are fsynced.
+    #[must_use]
+    pub fn durability(&self) -> Durability {
+        self.shared.options.durability
+    }
+
     /// Waits until `lsn` is on stable storage, in every mode. Blocks, so call it only on the pool.
     ///
     /// # Errors

@@ -10,7 +10,7 @@ use annulus_base::types::{Database, Lsn, Span};
 use crate::coordinator::WaitReason;
 use crate::coordinator::batch::BatchPlan;
 use crate::coordinator::request::cell_operations;
-use crate::replica::{Applied, ExclusiveTxn, Existed, Failure, Found, Outcome, Page};
+use crate::replica::{Applied, ExclusiveTxn, Existed, Failure, Found, Outcome, Page, Replica};
 
 /// Keyspace hits and misses of reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -166,8 +166,8 @@ impl BatchResults {
 
     /// The number of keys in a database including staged writes, or 0 without the exclusive lock.
     #[must_use]
-    pub fn exclusive_key_count(&self, database: Database) -> u64 {
-        self.exclusive.as_ref().map_or(0, |held| held.count(database))
+    pub fn exclusive_key_count(&self, replica: &Replica, database: Database) -> u64 {
+        self.exclusive.as_ref().map_or(0, |held| held.live_count(replica, database))
     }
 
     /// Releases the exclusive lock and discards everything done since

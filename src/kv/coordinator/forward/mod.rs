@@ -114,6 +114,8 @@ pub struct ForwardedReply {
     pub verdict: CommandVerdict,
     /// The bytes for the client.
     pub bytes: Vec<u8>,
+    /// The node that ran the command.
+    pub node: NodeNumber,
 }
 
 /// The reply or failure of each forwarded command.
@@ -444,7 +446,8 @@ impl Coordinator {
                 if let Some(receipt) = receipt {
                     items.clone().for_each(|item| merge_receipt(&item, receipt));
                 }
-                let replies: ForwardReplies = items.take_while(has_room).map(parse_reply).collect();
+                let replies: ForwardReplies =
+                    items.take_while(has_room).map(|reply| parse_reply(node, reply)).collect();
                 (!replies.is_empty()).then_some(replies)
             }
             Ok(PeerResponse::Refused(refused)) => {
@@ -491,12 +494,12 @@ fn merge_receipt(reply: &Reply<'_>, receipt: &Receipt) {
     }
 }
 
-fn parse_reply(reply: Reply<'_>) -> Result<ForwardedReply, Failure> {
+fn parse_reply(node: NodeNumber, reply: Reply<'_>) -> Result<ForwardedReply, Failure> {
     match reply {
         Reply::Bytes(bytes) | Reply::WithReceipt { reply: bytes, .. } => {
-            Ok(ForwardedReply { verdict: CommandVerdict::from_reply(bytes), bytes: bytes.to_vec() })
+            Ok(ForwardedReply { verdict: CommandVerdict::from_reply(bytes), bytes: bytes.to_vec(), node })
         }
-        Reply::WithVerdict { verdict, reply, .. } => Ok(ForwardedReply { verdict, bytes: reply.to_vec() }),
+        Reply::WithVerdict { verdict, reply, .. } => Ok(ForwardedReply { verdict, bytes: reply.to_vec(), node }),
         Reply::Refused(refusal) if refusal.reason == RefusalReason::Late => {
             let reported = "the command reached its coordinator after the deadline, according to the two nodes' \
                             clocks; it was not executed";
@@ -572,7 +575,7 @@ mod tests {
 
     #[test]
     fn possibly_applied_command_is_not_reported_as_refused() {
-        let refused = |reason, text| parse_reply(Reply::Refused(Refusal { reason, text }));
+        let refused = |reason, text| parse_reply(NodeNumber(1), Reply::Refused(Refusal { reason, text }));
         let reported = refused(RefusalReason::Failed, "the log has ended");
         assert!(
             matches!(&reported, Err(Failure::TimedOut(text)) if text.ends_with("may still take effect")),
@@ -588,7 +591,7 @@ mod tests {
 
     #[test]
     fn explicit_verdict_overrides_reply_bytes() {
-        let verdict = |reported| parse_reply(reported).expect("a reply").verdict;
+        let verdict = |reported| parse_reply(NodeNumber(1), reported).expect("a reply").verdict;
         let changed = &b"-CHANGED the key has changed\r\n"[..];
         assert_eq!(verdict(Reply::Bytes(changed)), CommandVerdict::Changed);
         for reported in [CommandVerdict::Done, CommandVerdict::Sequential] {

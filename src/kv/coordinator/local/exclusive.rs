@@ -110,9 +110,11 @@ impl Coordinator {
                 self.replica.page_in(&page_order(batch, input, (database, request)), Some(&held))
             }
             GlobalRequest::RandomKey => self.replica.random_key(database, batch.now(), Some(&held)),
-            GlobalRequest::Count => return self.finish_global(batch, Outcome::Count(held.count(database))),
+            GlobalRequest::Count => {
+                return self.finish_global(batch, Outcome::Count(held.live_count(&self.replica, database)));
+            }
             GlobalRequest::CountSlot(slot) => {
-                return self.finish_global(batch, Outcome::Count(held.count_in(slot, database)));
+                return self.finish_global(batch, Outcome::Count(held.live_count_in(&self.replica, slot, database)));
             }
             GlobalRequest::Flush | GlobalRequest::FlushAll => {
                 let all = (0..DATABASES).map(Database);

@@ -43,8 +43,8 @@ impl TxnTurn {
                 overlay.page((database, pattern), (cursor, limit), at_ms)?
             }
             GlobalRequest::RandomKey => overlay.random_key(database, replica.next_random(), at_ms)?,
-            GlobalRequest::Count => return overlay.count(database).map(|count| Ok(Outcome::Count(count))),
-            GlobalRequest::CountSlot(slot) => return Some(Ok(Outcome::Count(replica.count_in(slot, database)))),
+            GlobalRequest::Count => return overlay.count(database, at_ms).map(|count| Ok(Outcome::Count(count))),
+            GlobalRequest::CountSlot(slot) => return Some(Ok(Outcome::Count(replica.live_count_in(slot, database)))),
             GlobalRequest::Flush | GlobalRequest::FlushAll => {
                 let database = matches!(global, GlobalRequest::Flush).then_some(database);
                 replica.flush_overlay(overlay, &coordinator.cluster()?.flushed_databases(database), Time::ZERO);

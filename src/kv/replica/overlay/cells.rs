@@ -214,7 +214,7 @@ impl CellAccess for OverlayCells<'_> {
 
 impl Replica {
     /// The stored contents of `cell`, empty if it has none, or `None` if they have to be read from disk.
-    pub(super) fn read_warm(&self, cell: &[u8]) -> Option<Vec<u8>> {
+    pub(in crate::replica) fn read_warm(&self, cell: &[u8]) -> Option<Vec<u8>> {
         self.read_cell(cell, &[]).ok().flatten()
     }
 

@@ -145,14 +145,14 @@ impl Overlay {
     }
 
     /// Returns the number of keys in `database`, or `None` if the attempt has to run again.
-    pub(crate) fn count(&mut self, database: Database) -> Option<u64> {
+    pub(crate) fn count(&mut self, database: Database, at_ms: u64) -> Option<u64> {
         self.use_databases(DatabaseSet::of([database])).then_some(())?;
         let is_flushed = self.flush_time(database) > Time::ZERO;
         let Some(mut count) = (if is_flushed { Some(0) } else { self.counts.get(&database).copied() }) else {
             self.attempt.missing_listing.get_or_insert(MissingListing::Count(database));
             return None;
         };
-        let is_counted = |record: &[u8]| RecordView::decode(record).is_ok_and(|record| record.presence().is_live);
+        let is_counted = |record: &[u8]| RecordView::decode(record).is_ok_and(|record| record.winner(at_ms).is_some());
         for cell in self.own_cells(database) {
             let was_counted = !is_flushed && self.keys.get(&cell).is_some_and(|key| is_counted(&key.record));
             count += u64::from(self.record(&cell).is_some_and(|record| is_counted(&record)));
