@@ -148,11 +148,8 @@ impl WriteContext<'_> {
         if self.replica.waiting.has_waiters() {
             self.wake_waiters(key, &change, versions);
         }
-        if let Some(expiry) = change.before.expiry
-            && change.after.expiry != change.before.expiry
-            && expiry.at_ms <= self.replica.clock.expiry_time(self.now).own_ms()
-        {
-            self.replica.expiry.expired.fetch_add(1, Ordering::Relaxed);
+        if change.before.expiry.is_some() | change.after.expiry.is_some() {
+            self.reschedule(key, versions);
         }
         // The maximum rarely changes, and a load avoids cache line contention.
         if actors as u64 > self.replica.actors.load(Ordering::Relaxed) {
