@@ -62,14 +62,6 @@ struct PartitionSchedule {
 }
 
 impl Replica {
-    /// The one place where this replica finds that a key's TTL has passed. It is reached once per expiry, under the
-    /// key's lock, and before a write that replaces the expired value is stored.
-    ///
-    /// After a restart it is reached again for the keys that had expired and were not reaped yet.
-    fn on_key_expired(&self, _database: Database, _key: &[u8]) {
-        self.expiry.expired.fetch_add(1, Ordering::Relaxed);
-    }
-
     /// Number of keys of a database that have expired and are not reaped yet.
     #[must_use]
     pub fn expired_count(&self, database: Database) -> u64 {
@@ -130,9 +122,12 @@ impl WriteContext<'_> {
         }
     }
 
+    /// Runs once per expiry, under the key's lock, and before a write that replaces the expired value is stored. After a
+    /// restart it runs again for the keys that had expired and were not reaped yet.
     fn report_expiry(&self, cell: &[u8]) {
+        self.replica.expiry.expired.fetch_add(1, Ordering::Relaxed);
         if let Some(cell) = decode_key(cell) {
-            self.replica.on_key_expired(cell.database, cell.key);
+            self.observe_expiry(cell.key);
         }
     }
 }
