@@ -48,7 +48,7 @@ pub(crate) use blocking::{BlockingSpec, OwnedArgs};
 pub(crate) use connection::shared_scripts::{SCRIPT_TOPIC, SharedScripts};
 pub(crate) use context::{FinishContext, FinishResult, PlanContext, Services};
 pub(crate) use error::CommandError;
-pub(crate) use functions::{Libraries, Library, put_library};
+pub(crate) use functions::{Catalog, Libraries, Library, put_library};
 pub(crate) use keys::dump::payload;
 pub(crate) use keys::dump::pieces::encode_piece;
 pub(crate) use keys::encoding::EncodingLimits;

@@ -2,7 +2,8 @@
 //! with Redis.
 
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Output};
+use std::time::Duration;
 
 use rustix::process::Signal;
 
@@ -102,6 +103,7 @@ fn functions_work_through_every_node() {
     let (nodes, single) = (cluster(), Server::start());
     concurrent_loads_cannot_share_a_function_name(&nodes);
     a_change_may_be_repeated_once_through_each_node(&nodes);
+    a_flush_of_nothing_takes_no_epoch(&nodes[0]);
     for group in [&nodes[..], std::slice::from_ref(&single)] {
         assert_eq!(load(&mut group[0].connect(), LIBRARY), "$3\r\napp\r\n");
         group[0].connect().check(&[("FLUSHALL", OK), ("ACL SETUSER app on >pw ~app:* +@all", OK), ("SET limit 7", OK)]);
@@ -112,7 +114,9 @@ fn functions_work_through_every_node() {
             monitor_shows_each_call_once(node);
             a_running_function_is_shown_and_killed(&group[0], node);
         }
+        a_transaction_runs_one_version(&group[0]);
     }
+    monitor_keeps_its_order_after_a_killed_call(&nodes[0]);
 }
 
 fn concurrent_loads_cannot_share_a_function_name(nodes: &[Server]) {
@@ -138,6 +142,52 @@ fn a_change_may_be_repeated_once_through_each_node(nodes: &[Server]) {
     for node in nodes {
         node.connect().check(&[("FUNCTION DELETE each", OK), ("FUNCTION DELETE each", "-ERR Library not found\r\n")]);
     }
+}
+
+fn a_flush_of_nothing_takes_no_epoch(node: &Server) {
+    let epoch = || {
+        let info = node.connect().line("CLUSTER INFO");
+        info.lines().find(|line| line.starts_with("cluster_current_epoch:")).expect("the epoch").to_owned()
+    };
+    // The controller may take an epoch at the same time.
+    wait_until("that the epoch stays", || {
+        let before = epoch();
+        node.connect().check(&[("FUNCTION FLUSH", OK)]);
+        epoch() == before
+    });
+}
+
+/// The first call ends when its node has the second version, which has one more function.
+fn a_transaction_runs_one_version(node: &Server) {
+    let waits = "redis.register_function('wait', function()
+      repeat until redis.call('info', 'memory'):find('number_of_functions:8') return 0
+    end)";
+    let first = format!("{}\n{waits}", constant("versions", "version", 1));
+    let second =
+        format!("{}\n{waits}\nredis.register_function('more', function() end)", constant("versions", "version", 2));
+    let (mut client, mut admin) = (node.connect(), node.connect());
+    assert_eq!(load(&mut admin, &first), "$8\r\nversions\r\n");
+    client.check(&[("MULTI", OK), ("FCALL version 0", QUEUED), ("FCALL wait 0", QUEUED), ("FCALL version 0", QUEUED)]);
+    client.send(&[b"EXEC"]);
+    wait_until("that the function waits", || node.connect().line("FUNCTION STATS").contains("wait"));
+    assert_contains(&text(&admin.call(&[b"FUNCTION", b"LOAD", b"REPLACE", second.as_bytes()])), "versions");
+    assert_eq!(text(&client.reply()), "*3\r\n:1\r\n:0\r\n:1\r\n");
+    client.check(&[("FCALL version 0", ":2\r\n"), ("FUNCTION DELETE versions", OK)]);
+}
+
+fn monitor_keeps_its_order_after_a_killed_call(node: &Server) {
+    let (mut monitor, mut client) = (node.connect(), node.connect());
+    monitor.check(&[("MONITOR", OK)]);
+    // SCRIPT makes the transaction run command by command.
+    for line in ["MULTI", "SCRIPT EXISTS none", "FCALL slow 1 endless 1e15", "FCALL bump 0 after"] {
+        client.line(line);
+    }
+    client.send(&[b"EXEC"]);
+    wait_until("that the function is killed", || node.connect().line("FUNCTION KILL") == OK);
+    assert_contains(&text(&client.reply()), "Script killed");
+    let mut lines = std::iter::repeat_with(|| text(&monitor.reply())).skip_while(|line| !line.contains("endless"));
+    assert_contains(&lines.nth(1).expect("a line"), "\"FCALL\" \"bump\"");
+    assert_contains(&text(&monitor.reply()), "[0 lua] \"incr\" \"after\"");
 }
 
 fn calls_use_any_keys(node: &Server) {
@@ -224,11 +274,49 @@ fn limits_refuse_a_library_and_keep_the_others() {
     assert_contains(&load(&mut client, &padded(7)), "bytes; the limit is 8388608\r\n");
     assert_contains(&load(&mut client, "#!lua name=l\nwhile true do end"), "FUNCTION LOAD timeout");
     assert_contains(&load(&mut client, "#!lua name=l\nlocal s = ('x'):rep(1e9)"), "not enough memory");
+    let hoards = "local kept = {} for index = 1, 9 do kept[index] = large .. index end";
+    let hoards = format!("local large = ('x'):rep(1e3):rep(4e3) {hoards}");
+    let hoards = format!("#!lua name=l\n{hoards} redis.register_function('l', function() return #kept end)");
+    assert_contains(&load(&mut client, &hoards), "the limit is half of script-memory-max");
     client.check(&[("ACL SETUSER app on", OK), ("FCALL first 0", ":1\r\n"), ("FCALL second 0", NOT_FOUND)]);
     let saved =
         "\u{feff}#!lua name=saved\r\nserver.register_function('saved', function() return server.call('ping') end)";
     assert_eq!(load(&mut client, saved), "$5\r\nsaved\r\n");
     client.check(&[("FCALL saved 0", "+PONG\r\n")]);
+}
+
+/// The loop grows until it suits the speed of the machine.
+#[test]
+fn slow_top_level_code_runs_on_its_own_thread_and_is_killed() {
+    let node = Server::start();
+    let (mut client, mut admin) = (node.connect(), node.connect());
+    let is_killed = |step: u32| {
+        let code = format!("{}\nfor _ = 1, 1e6 * 1.3 ^ {} do end", constant("slow", "slow", 1), step % 20);
+        // A loop that is too long is refused, and the previous one stays.
+        client.call(&[b"FUNCTION", b"LOAD", b"REPLACE", code.as_bytes()]);
+        client.send(&[b"FCALL", b"slow", b"0"]);
+        let has_killed = (0..50).any(|_| {
+            std::thread::sleep(Duration::from_millis(1));
+            admin.line("FUNCTION KILL") == OK
+        });
+        text(&client.reply()).contains("Script killed") && has_killed
+    };
+    assert!((0..60).any(is_killed), "the top-level code is never killed");
+}
+
+/// The first attempt misses a key, so the second loads the library again. Only on the reactor is the next call counted.
+#[test]
+fn loading_a_library_does_not_use_up_the_time_of_its_function() {
+    let node = Server::start();
+    let mut client = node.connect();
+    let code = "#!lua name=app\nfor _ = 1, 3e5 do end local calls = 0
+      redis.register_function('count', function(_, args)
+        if args[1] then redis.call('get', args[1]) for _ = 1, 1000 do end end
+        calls = calls + 1 return calls
+      end)";
+    assert_eq!(load(&mut client, code), "$3\r\napp\r\n");
+    let stays_on_reactor = |_| client.number("FCALL count 0 undeclared") == 1 && client.number("FCALL count 0") == 2;
+    assert!((0..200).any(stays_on_reactor), "every call with an undeclared key takes the exclusive lock");
 }
 
 #[test]
@@ -243,10 +331,14 @@ fn monitor_says_when_it_omits_commands_of_a_script() {
     assert_contains(&shown[6], "\"PING\"");
 }
 
+fn run_tool(directory: &Path, line: &str) -> Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_annulus"));
+    command.args(line.split(' ')).current_dir(directory).output().expect("the tool starts")
+}
+
 /// Runs a tool in `directory`, and returns what it prints.
 fn tool(directory: &Path, line: &str) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_annulus"));
-    let output = command.args(line.split(' ')).current_dir(directory).output().expect("the tool starts");
+    let output = run_tool(directory, line);
     assert!(output.status.success(), "{line}: {}", text(&output.stderr));
     text(&output.stdout)
 }
@@ -278,4 +370,26 @@ fn backups_and_exports_have_the_libraries() {
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data");
     tool(&data, &format!("restore --from backup-2 --at 127.0.0.1:{}", empty.port()));
     empty.connect().check(&[("FCALL_RO seven 0", ":7\r\n")]);
+}
+
+#[test]
+fn tools_name_the_libraries_that_a_target_refuses() {
+    let (source, target) = (Server::start(), Server::with(&["--max-pair-bytes", "64KB"]));
+    let (mut client, directory) = (source.connect(), tempfile::tempdir().expect("a directory"));
+    load(&mut client, &noisy("large", 100_000));
+    load(&mut client, "#!lua name=valkey\nserver.register_function('valkey', function() return 1 end)");
+    load(&mut client, &format!("{} -- Asks the server. See observer.lua", constant("plain", "plain", 1)));
+    client.check(&[("SET a 1", OK)]);
+    let [from, to] = [&source, &target].map(|node| format!("--at 127.0.0.1:{}", node.port()));
+    let warnings = text(&run_tool(directory.path(), &format!("export dump.rdb {from}")).stderr);
+    assert_contains(&warnings, "`valkey` seems to use `server`");
+    assert!(!warnings.contains("`plain`"), "{warnings}");
+
+    tool(directory.path(), &format!("backup --to backups {from}"));
+    for (flag, end) in [("", "--skip-refused"), (" --skip-refused", "except for 0 keys and 1 function library")] {
+        let output = run_tool(directory.path(), &format!("restore --from backups {to}{flag}"));
+        assert_eq!(output.status.code(), Some(1));
+        ["`large`", "max-pair-bytes", end].iter().for_each(|part| assert_contains(&text(&output.stderr), part));
+    }
+    target.connect().check(&[("GET a", "$1\r\n1\r\n"), ("FCALL valkey 0", ":1\r\n"), ("FCALL large 0", NOT_FOUND)]);
 }

@@ -20,7 +20,7 @@ use crate::cli::backup::export::{RdbWriter, export};
 use crate::cli::backup::field_ttls::FieldTtls;
 use crate::cli::backup::location::{Location, MANIFESTS};
 use crate::cli::backup::manifest::Manifest;
-use crate::cli::backup::progress::{counted, print, print_error, warn};
+use crate::cli::backup::progress::{contents, counted, print, print_error, warn};
 use crate::cli::backup::restore::restore;
 use crate::cli::backup::retention::{Collected, collect_garbage, expire};
 use crate::cli::backup::snapshot::Snapshot;
@@ -65,7 +65,10 @@ pub fn backup_commands() -> [Command; 5] {
             location("from"),
             at.clone(),
             chosen,
-            switch("skip-refused", "List the keys that the cluster refuses and go on, instead of stopping"),
+            switch(
+                "skip-refused",
+                "List the keys and libraries that the cluster refuses and go on, instead of stopping",
+            ),
         ]);
     let export =
         Command::new("export").about("Write a running cluster's data as an RDB file for Redis or Valkey").args([
@@ -199,14 +202,6 @@ fn summary(manifest: &Manifest, state: &str) -> String {
     )
 }
 
-fn contents(keys: u64, libraries: usize) -> String {
-    match libraries {
-        0 => counted(keys, "key"),
-        1 => format!("{} and 1 function library", counted(keys, "key")),
-        _ => format!("{} and {libraries} function libraries", counted(keys, "key")),
-    }
-}
-
 async fn free_space(location: &Location) -> Result<()> {
     match collect_garbage(location).await? {
         Collected::Freed(0) => {}
@@ -281,6 +276,12 @@ async fn run_export(flags: &ArgMatches) -> Result<()> {
     ));
     if field_ttls == Some(FieldTtls::Drop) && exported.hashes_with_ttls > 0 {
         warn(&format!("the field TTLs of {} were dropped", counted(exported.hashes_with_ttls, "key")));
+    }
+    for name in &exported.valkey_libraries {
+        warn(&format!(
+            "the function library `{name}` seems to use `server`, which only Valkey knows; Redis may refuse the whole \
+             file. For Redis, replace `server` with `redis` in the library and export again"
+        ));
     }
     if exported.highest_database >= u64::from(SHARDED_DATABASES) {
         let needed = exported.highest_database + 1;

@@ -7,6 +7,7 @@ use annulus_base::codec::Crc64;
 use annulus_base::types::SLOTS;
 use annulus_env::os::{OsDisk, OsRandom};
 use annulus_env::{Disk as _, File, OpenMode, Random as _};
+use annulus_script::LibrarySource;
 
 use crate::cli::backup::error::{BackupError, Result};
 use crate::cli::backup::field_ttls::{FieldTtls, HashConverter, REDIS_HASH, count_bytes};
@@ -27,6 +28,8 @@ const BUFFER_BYTES: usize = 1 << 20;
 pub(super) struct Exported {
     pub(super) keys: u64,
     pub(super) libraries: usize,
+    /// The names of the libraries that seem to use the alias `server`.
+    pub(super) valkey_libraries: Vec<String>,
     pub(super) bytes: u64,
     pub(super) highest_database: u64,
     pub(super) hashes_with_ttls: u64,
@@ -37,6 +40,9 @@ pub(super) async fn export(snapshot: &Snapshot, mut writer: RdbWriter) -> Result
     let progress = Progress::new("exporting", snapshot.keys);
     snapshot.libraries.iter().for_each(|text| put_library(text, &mut writer.file.buffer));
     writer.summary.libraries = snapshot.libraries.len();
+    let sources = snapshot.libraries.iter().filter_map(|text| LibrarySource::new(text).ok());
+    writer.summary.valkey_libraries =
+        sources.filter(LibrarySource::mentions_server_alias).map(|source| source.name).collect();
     let mut reader = snapshot.read((0, SLOTS - 1));
     while let Some(pieces) = reader.next().await? {
         pieces.iter().try_for_each(|piece| writer.push(piece, snapshot.time_ms))?;

@@ -60,6 +60,14 @@ pub(super) fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
+pub(super) fn contents(keys: u64, libraries: usize) -> String {
+    match libraries {
+        0 => counted(keys, "key"),
+        1 => format!("{} and 1 function library", counted(keys, "key")),
+        _ => format!("{} and {libraries} function libraries", counted(keys, "key")),
+    }
+}
+
 pub(super) fn print(line: &str) {
     // A closed pipe is not an error.
     drop(writeln!(std::io::stdout(), "{line}"));

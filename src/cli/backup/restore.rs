@@ -20,7 +20,7 @@ use crate::cli::backup::layers::LayerMerge;
 use crate::cli::backup::location::Location;
 use crate::cli::backup::manifest::{LibraryText, Manifest, SlotRange};
 use crate::cli::backup::parallel::run_jobs;
-use crate::cli::backup::progress::{Progress, counted, print};
+use crate::cli::backup::progress::{Progress, contents, print, warn};
 use crate::cli::backup::record::{Entry, RDB_VERSION, Value};
 use crate::cli::backup::restore_marker::{MARKER_KEY, RestoreMarker};
 use crate::cli::backup::verify::verify;
@@ -60,7 +60,7 @@ pub(super) async fn restore(
         print(&format!("resuming the restore of backup {id}"));
     }
     let marker = RestoreMarker::claim(&mut target, (&id, manifest.ranges.len()), earlier).await?;
-    restore_libraries(&mut target, &manifest).await?;
+    let skipped_libraries = restore_libraries(&mut target, &manifest, skips_refused).await?;
     let shared = Arc::new(Restore {
         location: location.clone(),
         place: place.to_owned(),
@@ -76,26 +76,32 @@ pub(super) async fn restore(
         BackupError::Refused(_) => error,
         _ => BackupError::Failed(format!("{error}\nThe restore is incomplete. Run the command again to resume it.")),
     })?;
-    match shared.skipped.as_ref().map(|skipped| skipped.load(Ordering::Relaxed)) {
-        Some(keys @ 1..) => {
-            Err(BackupError::Failed(format!("backup {id} is restored except for {}", counted(keys, "key"))))
+    match (shared.skipped.as_ref().map_or(0, |skipped| skipped.load(Ordering::Relaxed)), skipped_libraries) {
+        (0, 0) => Ok(manifest),
+        (keys, libraries) => {
+            Err(BackupError::Failed(format!("backup {id} is restored except for {}", contents(keys, libraries))))
         }
-        _ => Ok(manifest),
     }
 }
 
-/// Loads the function libraries, in place of any with the same names.
-async fn restore_libraries(target: &mut KeySender, manifest: &Manifest) -> Result<()> {
+/// Loads the function libraries, in place of any with the same names. Returns how many it has skipped.
+async fn restore_libraries(target: &mut KeySender, manifest: &Manifest, skips_refused: bool) -> Result<usize> {
+    let mut skipped = 0;
     for LibraryText(text) in &manifest.libraries {
-        target.call_with_retry(&[b"FUNCTION", b"LOAD", b"REPLACE", text]).await.map_err(|error| {
-            let name = LibrarySource::new(text).map(|source| source.name).unwrap_or_default();
-            BackupError::Failed(format!(
-                "cannot load the function library `{name}`: {error}\nThe restore is incomplete. Remove the cause, and run \
-                 the command again to resume it."
-            ))
-        })?;
+        let Err(error) = target.call_with_retry(&[b"FUNCTION", b"LOAD", b"REPLACE", text]).await else { continue };
+        let (name, why) = (LibrarySource::new(text).map(|source| source.name).unwrap_or_default(), error.to_string());
+        let is_refused = why.starts_with("ERR ") || why.starts_with("NOPERM ");
+        let problem = format!("cannot load the function library `{name}`: {why}");
+        if !(is_refused && skips_refused) {
+            let skipping = if is_refused { " With --skip-refused it goes on without the library." } else { "" };
+            return Err(BackupError::Failed(format!(
+                "{problem}\nThe restore is incomplete. Remove the cause, and run the command again to resume it.{skipping}"
+            )));
+        }
+        warn(&problem);
+        skipped += 1;
     }
-    Ok(())
+    Ok(skipped)
 }
 
 /// Refuses to choose among the backups of several clusters, where the latest one might be that of a test cluster.

@@ -24,6 +24,10 @@ use crate::command::functions::store::{self, Library};
 const NOT_UPGRADED: &str = "a cluster member runs a release without functions, or has not reported its release yet; \
                             libraries can be changed once all nodes are upgraded";
 
+/// Ends a FUNCTION FLUSH that finds no library. Unlike an update that changes nothing, a refusal normally takes no epoch,
+/// so it does not abort a round of tombstone GC.
+const NOTHING_TO_FLUSH: &str = "no libraries";
+
 /// What happens to existing libraries when others are added.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Policy {
@@ -120,7 +124,19 @@ pub(super) fn plan_flush(planning: &mut PlanContext<'_>, args: Args<'_>) -> Resu
     if !editor.is_supported() && editor.libraries.catalog().libraries.is_empty() {
         return Ok(());
     }
-    planning.batch.wait_for(Box::pin(async move { editor.add(Vec::new(), Policy::Flush, str::to_owned).await }));
+    planning.batch.wait_for(Box::pin(async move {
+        let flush = |_: &Editor, metadata: &mut Metadata| {
+            store::entries(metadata).next().ok_or(NOTHING_TO_FLUSH)?;
+            store::remove_all(metadata);
+            Ok(())
+        };
+        match editor.update(flush).await {
+            Err(Failure::Remote(line)) if &*line == NOTHING_TO_FLUSH => {}
+            flushed => flushed?,
+        }
+        editor.libraries.mark_changed_here(|_| true);
+        Ok(())
+    }));
     Ok(())
 }
 

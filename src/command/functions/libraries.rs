@@ -37,6 +37,13 @@ pub(crate) struct Catalog {
     stored_bytes: usize,
 }
 
+impl Catalog {
+    /// Returns the library of a function, and the function's index in it.
+    pub(crate) fn find(&self, name: &[u8]) -> Option<(Arc<Library>, usize)> {
+        self.functions.get(&name.to_ascii_lowercase()).cloned()
+    }
+}
+
 impl Libraries {
     /// Returns libraries that stay up to date with the metadata.
     pub(crate) fn follow(admin: &dyn Admin, clock: &Arc<dyn Clock>) -> Arc<Libraries> {
@@ -52,11 +59,6 @@ impl Libraries {
 
     pub(crate) fn catalog(&self) -> Arc<Catalog> {
         Arc::clone(&self.catalog.read())
-    }
-
-    /// Returns the library of a function, and the function's index in it.
-    pub(crate) fn find(&self, name: &[u8]) -> Option<(Arc<Library>, usize)> {
-        self.catalog.read().functions.get(&name.to_ascii_lowercase()).cloned()
     }
 
     /// Returns how often the libraries have changed. Interpreters drop theirs when this changes.

@@ -21,7 +21,7 @@ use crate::command::functions::changes::{finish_load, plan_delete, plan_flush, p
 use crate::command::help::reply_help;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, PlanFn};
 
-pub(crate) use libraries::Libraries;
+pub(crate) use libraries::{Catalog, Libraries};
 pub(crate) use payload::put_library;
 pub(crate) use store::Library;
 

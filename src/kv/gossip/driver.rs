@@ -266,6 +266,9 @@ impl Gossip {
         if state.membership.is_agreed(WireFormat::LOCKS) {
             peers.require_locks();
         }
+        if state.membership.is_agreed(WireFormat::FUNCTIONS) {
+            peers.require_functions();
+        }
         let all_know_markers = !state.membership.is_unknown_to_some(WireFormat::DELETE_MARKERS);
         let all_read_prunable = state.membership.is_agreed(WireFormat::PRUNABLE);
         let [all_read_deltas, all_read_streams, all_copy_pages] =

@@ -12,7 +12,7 @@
 //!         The key is the secret, or the join secret if one end has no cluster
 //! flags   1: has a cluster | 2: the initiator can prove itself first. Without a cluster the flags are 0, and the 2 is the
 //!         first byte of the cluster field | 4, with a cluster only: the nonce begins with the incarnation, u64
-//!         | 8, placed like the 2: the node honours the key locks of transactions
+//!         | 8, placed like the 2: the node honours the key locks of transactions | 16, placed likewise: it knows FCALL
 //! ```
 //!
 //! Integers are little-endian. The magic and version keep their position in every version, so that any two versions can
@@ -23,7 +23,8 @@
 //! both ends use the old handshake, until all members support [`annulus_model::membership::WireFormat::INITIATOR_FIRST`]; from
 //! then on such a hello is refused. Likewise, once all members support
 //! [`annulus_model::membership::WireFormat::LOCKS`], both ends refuse a hello without flag 8: that node would answer reads
-//! of locked keys.
+//! of locked keys. The same goes for [`annulus_model::membership::WireFormat::FUNCTIONS`] and flag 16: that node would run a
+//! forwarded transaction without the commands that it does not know.
 //!
 //! Invariant: a proof covers its role and both hellos, so it can be neither reflected nor replayed. No proof is sent
 //! before the other end has agreed on version and cluster.
@@ -63,6 +64,9 @@ const HAS_CLUSTER: u8 = 1;
 const INITIATOR_FIRST: u8 = 2;
 const HAS_INCARNATION: u8 = 4;
 const HAS_LOCKS: u8 = 8;
+const HAS_FUNCTIONS: u8 = 16;
+/// The flags that describe this release.
+const FEATURES: u8 = INITIATOR_FIRST | HAS_LOCKS | HAS_FUNCTIONS;
 /// Roles in proofs.
 const INITIATOR: &[u8] = b"annulus peer asker";
 const RESPONDER: &[u8] = b"annulus peer answerer";
@@ -208,7 +212,7 @@ impl HandshakeSide {
         let mut nonce = self.nonce;
         match self.identity.cluster {
             Some(cluster) => {
-                out.push(HAS_CLUSTER | INITIATOR_FIRST | HAS_LOCKS | self.incarnation.map_or(0, |_| HAS_INCARNATION));
+                out.push(HAS_CLUSTER | FEATURES | self.incarnation.map_or(0, |_| HAS_INCARNATION));
                 if let Some(incarnation) = self.incarnation {
                     // Older releases read a fixed-length hello and do not inspect the nonce.
                     nonce[..8].copy_from_slice(&incarnation.0.to_le_bytes());
@@ -216,7 +220,7 @@ impl HandshakeSide {
                 out.extend_from_slice(&cluster.0);
             }
             None => {
-                out.extend_from_slice(&[0, INITIATOR_FIRST | HAS_LOCKS]);
+                out.extend_from_slice(&[0, FEATURES]);
                 out.extend_from_slice(&[0; 19]);
             }
         }
@@ -280,6 +284,7 @@ fn expect_mode(hello: &Hello, mode: HandshakeMode) -> Result<(), HandshakeError>
         HandshakeMode::All => true,
         HandshakeMode::InitiatorFirst => proves_first(hello),
         HandshakeMode::Locks => proves_first(hello) && has_flag(hello, HAS_LOCKS),
+        HandshakeMode::Functions => proves_first(hello) && has_flag(hello, HAS_FUNCTIONS),
     };
     if is_accepted {
         return Ok(());

@@ -44,6 +44,8 @@ pub(super) enum HandshakeMode {
     InitiatorFirst,
     /// Only those of releases that also honour key locks.
     Locks,
+    /// Only those of releases that also have functions.
+    Functions,
 }
 
 /// This node's identity, which changes once: when it founds or joins a cluster.
@@ -51,6 +53,8 @@ pub struct LocalIdentity {
     identity: Mutex<PeerIdentity>,
     pub(super) incarnation: Option<Incarnation>,
     pub(super) security: Arc<PeerSecurity>,
+    /// Whether all members support functions.
+    requires_functions: AtomicBool,
     /// Whether all members support the initiator-first handshake.
     initiator_first_only: AtomicBool,
     /// Whether all members support key locks.
@@ -65,6 +69,7 @@ impl LocalIdentity {
             identity: Mutex::new(identity),
             incarnation: None,
             security: Arc::default(),
+            requires_functions: AtomicBool::new(false),
             initiator_first_only: AtomicBool::new(false),
             requires_locks: AtomicBool::new(false),
         }
@@ -88,13 +93,20 @@ impl LocalIdentity {
         self.initiator_first_only.store(true, Ordering::Relaxed);
     }
 
+    /// Refuses releases without functions from now on. Called once all members support those.
+    pub(crate) fn require_functions(&self) {
+        self.requires_functions.store(true, Ordering::Relaxed);
+    }
+
     /// Refuses releases without key locks from now on. Called once all members support those.
     pub(crate) fn require_locks(&self) {
         self.requires_locks.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn handshake_mode(&self) -> HandshakeMode {
-        if self.requires_locks.load(Ordering::Relaxed) {
+        if self.requires_functions.load(Ordering::Relaxed) {
+            HandshakeMode::Functions
+        } else if self.requires_locks.load(Ordering::Relaxed) {
             HandshakeMode::Locks
         } else if self.initiator_first_only.load(Ordering::Relaxed) {
             HandshakeMode::InitiatorFirst

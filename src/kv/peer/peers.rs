@@ -52,6 +52,11 @@ impl Peers {
         self.parts.local.refuse_old_handshake();
     }
 
+    /// Refuses releases without functions from now on, because all members support those.
+    pub(crate) fn require_functions(&self) {
+        self.parts.local.require_functions();
+    }
+
     /// Refuses releases without key locks from now on, because all members support those.
     pub(crate) fn require_locks(&self) {
         self.parts.local.require_locks();

@@ -14,10 +14,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::gossip::{Gossip, NodeView};
 use crate::replica::Failure;
-use crate::topology::{Agreement, Error, TopologyRequest};
+use crate::topology::{Agreement, Error, TopologyRequest, TopologyResponse};
 
 /// How long the voters may take to agree on an update, including its retries.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a refusal waits for the members to confirm that this node is not behind.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an update waits for the other members to adopt it.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change waits for the members of a new cluster to report their formats.
@@ -79,31 +81,59 @@ impl Agreement {
     }
 
     /// An update that changes nothing takes an epoch too, because only consensus shows that this node's metadata is the
-    /// latest. *Breaks otherwise:* a node that missed the creation of a user reports that it has deleted that user.
+    /// latest. *Breaks otherwise:* a node that missed the creation of a user reports that it has deleted that user. A
+    /// refusal takes one for the same reason, unless all members confirm this node's topology.
     async fn decide_update(&self, mut update: MetadataUpdate, deadline: Instant) -> Result<(), Failure> {
         let _one_at_a_time = self.proposing.lock().await;
         loop {
             let base = self.current.topology();
-            let mut wanted = base.metadata().clone();
-            update(&mut wanted)?;
-            let edits = MetadataEdit::between(base.metadata(), &wanted);
-            let next = if edits.is_empty() {
-                base.with_next_epoch()
-            } else {
-                let next = base.propose(&TopologyChange::Metadata(edits.clone()), &self.connected_members(&base));
-                next.map_err(|refusal| Failure::Refused(refusal.to_string().into()))?
+            let (next, edits) = match self.apply_update(&mut update, &base) {
+                Ok((next, edits)) => (next, Ok(edits)),
+                Err(refusal) if self.is_latest_everywhere(&base).await => return Err(refusal),
+                Err(refusal) => (base.with_next_epoch(), Err(refusal)),
             };
-            let value = PaxosValue::new(&next.encode()).map_err(Error::from)?;
-            let decided = self.decide(&base, value.clone(), deadline).await?;
+            let (value, mut was_offered) = (PaxosValue::new(&next.encode()).map_err(Error::from)?, false);
+            let mut on_accept = |offered: &PaxosValue| was_offered |= *offered == value;
+            let decided = self.decide_observed(&base, value.clone(), deadline, &mut on_accept).await?;
             self.learn(&decided).await?;
-            // Another proposer may have completed this proposal and decided further epochs.
+            // Another proposer may have completed this proposal and decided further epochs, but only if the voters were
+            // offered it. Otherwise this node was behind, and its edits may be incomplete even if they are in effect.
             let now = self.current.topology();
-            let is_in_effect = !edits.is_empty() && edits.iter().all(|edit| edit.is_in_effect(now.metadata()));
-            if decided.value == value || is_in_effect {
-                return Ok(());
+            let is_in_effect = |edits: &Vec<MetadataEdit>| {
+                !edits.is_empty() && edits.iter().all(|edit| edit.is_in_effect(now.metadata()))
+            };
+            let may_have_won = decided.instance > next.epoch() && edits.as_ref().is_ok_and(is_in_effect);
+            if was_offered && (decided.value == value || may_have_won) {
+                return edits.map(drop).inspect_err(|_| self.broadcast());
             }
             self.broadcast();
         }
+    }
+
+    /// Returns the topology that follows `base` if `update` is decided, and its edits.
+    fn apply_update(
+        &self,
+        update: &mut MetadataUpdate,
+        base: &Topology,
+    ) -> Result<(Topology, Vec<MetadataEdit>), Failure> {
+        let mut wanted = base.metadata().clone();
+        update(&mut wanted)?;
+        let edits = MetadataEdit::between(base.metadata(), &wanted);
+        if edits.is_empty() {
+            return Ok((base.with_next_epoch(), edits));
+        }
+        let next = base.propose(&TopologyChange::Metadata(edits.clone()), &self.connected_members(base));
+        Ok((next.map_err(|refusal| Failure::Refused(refusal.to_string().into()))?, edits))
+    }
+
+    /// Whether all members confirm that they have no later topology than `base`. No later update can then have been
+    /// acknowledged, because its node adopts it before it replies.
+    async fn is_latest_everywhere(&self, base: &Topology) -> bool {
+        let request = TopologyRequest::Newer(base.epoch());
+        let others = base.members().iter().map(|member| member.id).filter(|id| *id != self.me);
+        let answers = join_all(others.map(|id| self.call(id, &request, CONFIRM_TIMEOUT))).await;
+        answers.iter().all(|answer| matches!(answer, Some(TopologyResponse::At(_))))
+            && self.current.epoch() == base.epoch()
     }
 
     /// Sends the current topology to the members, and waits a limited time until they have adopted it. Members that are

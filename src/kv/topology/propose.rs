@@ -48,13 +48,24 @@ impl Agreement {
 
     /// Runs consensus on the epoch after `base`. Returns `value`, or another proposer's value if that won.
     pub(super) async fn decide(&self, base: &Topology, value: PaxosValue, deadline: Instant) -> Result<Decided, Error> {
+        self.decide_observed(base, value, deadline, &mut |_| {}).await
+    }
+
+    /// Like [`Agreement::decide`], and shows `on_accept` each value that the voters are asked to accept.
+    pub(super) async fn decide_observed(
+        &self,
+        base: &Topology,
+        value: PaxosValue,
+        deadline: Instant,
+        on_accept: &mut (dyn FnMut(&PaxosValue) + Send),
+    ) -> Result<Decided, Error> {
         let ids = base.voters().iter().filter_map(|&voter| base.member(voter)).map(|member| member.id);
         let voters: BTreeSet<NodeId> = ids.collect();
         let instance = annulus_base::types::Epoch(base.epoch().0 + 1);
         let mut proposer = Proposer::new(self.me, instance, voters, value);
         let attempts = async {
             loop {
-                if let Some(decided) = self.attempt(&mut proposer).await {
+                if let Some(decided) = self.attempt(&mut proposer, on_accept).await {
                     return decided;
                 }
                 if self.current.epoch() >= instance {
@@ -67,7 +78,11 @@ impl Agreement {
     }
 
     /// Runs one attempt. Returns `None` if it decided nothing.
-    async fn attempt(&self, proposer: &mut Proposer) -> Option<Decided> {
+    async fn attempt(
+        &self,
+        proposer: &mut Proposer,
+        on_accept: &mut (dyn FnMut(&PaxosValue) + Send),
+    ) -> Option<Decided> {
         let time_limit = Instant::now() + ATTEMPT_TIMEOUT;
         let mut votes = FuturesUnordered::new();
         let first = proposer.start();
@@ -78,6 +93,9 @@ impl Agreement {
             match proposer.receive(from, &answer) {
                 ProposerAction::Wait => {}
                 ProposerAction::Send(request) => {
+                    if let paxos::PaxosRequest::Accept(accept) = &request {
+                        on_accept(&accept.value);
+                    }
                     proposer.voters().iter().for_each(|voter| votes.push(self.request_vote(*voter, request.clone())));
                 }
                 ProposerAction::Retry => return None,

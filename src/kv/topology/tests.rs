@@ -549,6 +549,46 @@ fn metadata_update_on_a_stale_member_sees_the_latest_value() {
 }
 
 #[test]
+fn stale_member_does_not_answer_from_its_own_metadata() {
+    let only = |key: &'static [u8]| -> MetadataUpdate {
+        Box::new(move |metadata| {
+            *metadata = [(key.to_vec(), Vec::new())].into();
+            Ok(())
+        })
+    };
+    let clear = || -> MetadataUpdate {
+        Box::new(|metadata| {
+            metadata.clear();
+            Ok(())
+        })
+    };
+    let delete = || -> MetadataUpdate {
+        Box::new(|metadata| {
+            metadata.remove(&b"b"[..]).map(drop).ok_or_else(|| crate::replica::Failure::Refused("not found".into()))
+        })
+    };
+    for update in [clear(), delete()] {
+        run(async {
+            let net = SimNet::default();
+            let mut members = cluster(&net).await;
+            members[0].agreement.update_metadata(only(b"a")).await.unwrap();
+            let epoch = members[0].epoch();
+            members[0].agreement.update_metadata(delete()).await.unwrap_err();
+            assert_eq!(members[0].epoch(), epoch, "all members confirm the refusal");
+            let disk = members.pop().unwrap().stop().await;
+            members[0].agreement.update_metadata(delete()).await.unwrap_err();
+            members[0].agreement.update_metadata(clear()).await.unwrap();
+            members[0].agreement.update_metadata(only(b"b")).await.unwrap();
+            let stale = start(3, &net, disk).await;
+            wait_until(|| stale.agreement.check_majority().is_ok()).await;
+            assert_eq!(stale.epoch(), epoch);
+            stale.agreement.update_metadata(update).await.unwrap();
+            assert!(members[0].agreement.current().topology().metadata().is_empty());
+        });
+    }
+}
+
+#[test]
 fn older_release_cannot_join_a_cluster_with_metadata() {
     run(async {
         let net = SimNet::default();

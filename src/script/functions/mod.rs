@@ -6,9 +6,8 @@
 mod register;
 mod source;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::ffi::c_int;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -26,8 +25,6 @@ pub use source::LibrarySource;
 
 /// How long the top-level code of a new library may run.
 const LOAD_TIME: Duration = Duration::from_millis(500);
-/// The same for a library that has been accepted, and must not fail just because this machine is busier.
-const RELOAD_TIME: Duration = Duration::from_secs(10);
 
 /// One call of a function.
 #[derive(Clone, Copy)]
@@ -55,35 +52,81 @@ pub(crate) struct LoadedLibraries {
     environment: Option<RegistryKey>,
 }
 
+/// Why a library was not loaded.
+enum LoadError {
+    Stopped(StopReason),
+    /// The error line for the client.
+    Invalid(String),
+}
+
 impl Interpreter {
     /// Loads a new library and returns its functions.
     ///
     /// # Errors
     /// The error line for the client.
     pub fn check_library(&self, library: &LibrarySource) -> Result<Vec<FunctionInfo>, String> {
-        let functions = self.load(library, LOAD_TIME)?.functions;
-        if functions.is_empty() { Err("ERR No functions registered".into()) } else { Ok(functions) }
+        let functions = match self.load(library, || self.limits_for(LOAD_TIME)) {
+            Ok(Registered { functions, .. }) => functions,
+            Err(LoadError::Invalid(line)) => return Err(line),
+            Err(LoadError::Stopped(_)) => {
+                return Err("ERR Error registering functions: ERR FUNCTION LOAD timeout".into());
+            }
+        };
+        if functions.is_empty() {
+            return Err("ERR No functions registered".into());
+        }
+        // Every call would have to load it into a new interpreter.
+        if self.needs_replacing() {
+            let bytes = self.lua.used_memory();
+            return Err(format!(
+                "ERR the library keeps {bytes} bytes in memory; the limit is half of script-memory-max"
+            ));
+        }
+        Ok(functions)
     }
 
-    /// Calls a function and writes its reply, which may be an error. Loading its library does not count towards the
-    /// deadline.
+    /// Loads a library unless it is loaded, and deducts the time that this takes from `time_left`. An error in the
+    /// library is left for [`Interpreter::call`] to report.
+    ///
+    /// # Errors
+    /// The time did not suffice.
+    pub fn preload(&self, library: &LibrarySource, time_left: &Cell<Duration>) -> Result<(), StopReason> {
+        let mut begun = None;
+        let loaded = self.ensure_loaded(library, || {
+            begun = Some(self.guard.now());
+            self.limits_for(time_left.get())
+        });
+        if let Some(begun) = begun {
+            time_left.set(time_left.get().saturating_sub(self.guard.now().saturating_sub(begun)));
+        }
+        if let Err(LoadError::Stopped(reason)) = loaded { Err(reason) } else { Ok(()) }
+    }
+
+    /// Calls a function and writes its reply, which may be an error. If its library has to be loaded, `limits` apply to
+    /// that too.
     ///
     /// # Errors
     /// Why the function was stopped; no reply is written.
     pub fn call(
         &self,
         call: &FunctionCall<'_>,
-        mut limits: ScriptLimits,
+        limits: ScriptLimits,
         host: &mut dyn CommandHost,
         reply: &mut Reply<'_>,
     ) -> Result<(), StopReason> {
-        match self.callback(call, &mut limits) {
+        let callback = self.ensure_loaded(call.library, || limits.clone()).and_then(|()| {
+            let callbacks = &self.libraries.borrow().callbacks[&call.library.digest];
+            let callback = callbacks.get(&call.name.to_ascii_lowercase()).map(RegistryKey::id);
+            callback.ok_or_else(|| LoadError::Invalid("ERR Function not found".into()))
+        });
+        match callback {
             Ok(callback) => {
                 let launch = || self.launcher.call(callback, &[call.keys, call.arguments]);
                 self.execute((&call.name, call.seed), limits, host, reply, launch)
             }
-            Err(error) => {
-                reply.error(error);
+            Err(LoadError::Stopped(reason)) => Err(reason),
+            Err(LoadError::Invalid(line)) => {
+                reply.error(line);
                 Ok(())
             }
         }
@@ -95,43 +138,44 @@ impl Interpreter {
         self.lua.expire_registry_values();
     }
 
-    /// Returns the registry index of a function. If its library has to be loaded, extends the deadline by that time.
-    fn callback(&self, call: &FunctionCall<'_>, limits: &mut ScriptLimits) -> Result<c_int, String> {
-        let digest = call.library.digest;
-        if !self.libraries.borrow().callbacks.contains_key(&digest) {
-            let begun = self.guard.now();
-            let callbacks = self.load(call.library, RELOAD_TIME)?.callbacks;
-            self.libraries.borrow_mut().callbacks.insert(digest, callbacks);
-            limits.deadline = limits.deadline.map(|deadline| deadline + self.guard.now().saturating_sub(begun));
-        }
-        let callback =
-            self.libraries.borrow().callbacks[&digest].get(&call.name.to_ascii_lowercase()).map(RegistryKey::id);
-        callback.ok_or_else(|| "ERR Function not found".into())
+    fn limits_for(&self, time: Duration) -> ScriptLimits {
+        ScriptLimits { deadline: Some(self.guard.now() + time), running: None }
     }
 
-    /// Runs a library's top-level code, for at most `time`.
-    fn load(&self, library: &LibrarySource, time: Duration) -> Result<Registered, String> {
+    fn ensure_loaded(&self, library: &LibrarySource, limits: impl FnOnce() -> ScriptLimits) -> Result<(), LoadError> {
+        if !self.libraries.borrow().callbacks.contains_key(&library.digest) {
+            let callbacks = self.load(library, limits)?.callbacks;
+            self.libraries.borrow_mut().callbacks.insert(library.digest, callbacks);
+        }
+        Ok(())
+    }
+
+    /// Runs a library's top-level code. Calls `limits` once that is compiled.
+    fn load(&self, library: &LibrarySource, limits: impl FnOnce() -> ScriptLimits) -> Result<Registered, LoadError> {
         // The previous call's deadline must not stop `environment.lua`.
         self.guard.begin(ScriptLimits::default());
         let (is_new, before) = (!self.libraries.borrow().chunks.contains_key(&library.digest), self.lua.used_memory());
         if is_new {
-            let compiled = self.compile_library(library);
-            compiled.map_err(|error| format!("ERR Error compiling function: {}", error_message(&error)))?;
+            self.compile_library(library).map_err(|error| {
+                LoadError::Invalid(format!("ERR Error compiling function: {}", error_message(&error)))
+            })?;
         }
         let registered = Rc::new(RefCell::new(Some(Registered::default())));
-        let failure = self.run_top_level(library, &registered, time);
-        let (registered, is_late) = (registered.take().unwrap_or_default(), self.guard.stopped().is_some());
+        let failure = self.run_top_level(library, &registered, limits());
+        let (registered, stopped) = (registered.take().unwrap_or_default(), self.guard.stopped());
         if is_new {
             self.allow_retained(library.text().len(), self.lua.used_memory().saturating_sub(before));
         }
-        self.clean_up(is_late);
+        self.clean_up(stopped.is_some());
+        if let Some(reason) = stopped {
+            return Err(LoadError::Stopped(reason));
+        }
         let why = match failure {
-            _ if is_late => "ERR FUNCTION LOAD timeout".to_owned(),
             Ok(None) => return Ok(registered),
             Ok(Some(line)) => String::from_utf8_lossy(&line).into_owned(),
             Err(error) => format!("ERR {}", error_message(&error)),
         };
-        Err(format!("ERR Error registering functions: {why}"))
+        Err(LoadError::Invalid(format!("ERR Error registering functions: {why}")))
     }
 
     fn compile_library(&self, library: &LibrarySource) -> mlua::Result<()> {
@@ -153,7 +197,7 @@ impl Interpreter {
         &self,
         library: &LibrarySource,
         registered: &Rc<RefCell<Option<Registered>>>,
-        time: Duration,
+        limits: ScriptLimits,
     ) -> mlua::Result<Option<Vec<u8>>> {
         let (lua, libraries) = (&self.lua, self.libraries.borrow());
         let create = libraries.environment.as_ref().expect("it is compiled before any library");
@@ -161,7 +205,7 @@ impl Interpreter {
             lua.registry_value::<Function>(create)?.call((&self.globals, register::function(lua, registered)?))?;
         let chunk = &libraries.chunks[&library.digest];
         lua.registry_value::<Function>(chunk)?.set_environment(environment)?;
-        self.guard.begin(ScriptLimits { deadline: Some(self.guard.now() + time), running: None });
+        self.guard.begin(limits);
         match self.launcher.call(chunk.id(), &[])? {
             (true, _) => finish.call::<()>(()).map(|()| None),
             (false, error) => Ok(Some(failure_parts(&error).0)),

@@ -44,6 +44,17 @@ impl LibrarySource {
         &self.text
     }
 
+    /// Whether the text has something like `server.call`, which only Valkey understands.
+    #[must_use]
+    pub fn mentions_server_alias(&self) -> bool {
+        self.body().windows(9).any(|window| match window {
+            [before, name @ .., after] if name == b"server." => {
+                !before.is_ascii_alphanumeric() && !b"_.".contains(before) && after.is_ascii_alphabetic()
+            }
+            _ => false,
+        })
+    }
+
     pub(super) fn body(&self) -> &[u8] {
         &self.text[self.body..]
     }

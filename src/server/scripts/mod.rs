@@ -25,16 +25,20 @@ use annulus_script::{Interpreter, Options, RunningScript, ScriptLimits, StopReas
 use smallvec::SmallVec;
 use tokio::time::timeout;
 
-use crate::command::{CommandError, CommandFlags, ResolvedCommand, Services};
+use crate::command::{Catalog, CommandError, CommandFlags, ResolvedCommand, Services};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand, REPLY_FULL, protocol_of};
 use crate::server::pipeline::is_monitored;
 use crate::server::scripts::host::{ScriptHost, ScriptLocks};
-use crate::server::scripts::program::{Program, called_function};
+use crate::server::scripts::program::{FoundFunction, Program, called_function};
 use crate::server::txn::{Abort, MAX_TXN_REPLY_BYTES};
 use crate::session::{CommandSource, Denial, ScriptTrace, Session, monitor_line};
 
 /// Longer than any script runs.
 const FOREVER: Duration = Duration::from_secs(365 * 86_400);
+
+/// How long the top-level code of libraries may block the reactor, in addition to the time of the scripts. A call that
+/// needs longer moves to its own thread, where it can be killed.
+const LOAD_TIME: Duration = Duration::from_millis(20);
 
 pub(super) const NO_SCRIPT: CommandError = CommandError::text("NOSCRIPT No matching script. Please use EVAL.");
 
@@ -86,17 +90,33 @@ pub(super) struct ScriptContext<'a> {
     seed: OnceCell<u64>,
     /// How much longer the scripts may block the reactor.
     time_left: Cell<Duration>,
+    /// What is left of [`LOAD_TIME`].
+    load_time_left: Cell<Duration>,
+    /// The libraries as of the attempt's first function call, so that all its calls run the same version.
+    catalog: RefCell<Option<Arc<Catalog>>>,
     /// Whether a script runs on past a key that is not locked, to discover further keys (see `caller`).
     pub(super) speculates: bool,
 }
 
 impl<'a> ScriptContext<'a> {
     pub(super) fn new(scripting: &'a ScriptRuntime) -> ScriptContext<'a> {
-        ScriptContext { scripting, seed: OnceCell::new(), time_left: Cell::default(), speculates: false }
+        let (seed, time_left, load_time_left, catalog) = Default::default();
+        ScriptContext { scripting, seed, time_left, load_time_left, catalog, speculates: false }
     }
 
     pub(super) fn set_time_left(&self, time: Duration) {
         self.time_left.set(time);
+        self.load_time_left.set(LOAD_TIME);
+    }
+
+    /// Makes the next function call use the node's latest libraries.
+    pub(super) fn refresh_libraries(&self) {
+        self.catalog.take();
+    }
+
+    fn find_function(&self, part: &ParsedCommand<'_>) -> FoundFunction {
+        let name = part.is_function().then(|| part.args.get(1))?;
+        self.catalog.borrow_mut().get_or_insert_with(|| self.scripting.services.libraries.catalog()).find(name)
     }
 
     /// Whether the scripts have used up their time on the reactor.
@@ -156,15 +176,23 @@ impl ExecContext<'_> {
             *vm = Some(ScriptVm::new(self.services, &scripting.clock, generation));
         }
         let Some(vm) = &mut *vm else { return Ok(()) };
+        let function = context.find_function(part);
+        if let Some((library, _)) = &function
+            && vm.interpreter.preload(&library.source, &context.load_time_left).is_err()
+        {
+            context.time_left.set(Duration::ZERO);
+            return Err(Abort::NeedsExclusive);
+        }
         let begun = scripting.clock.monotonic();
         let limits = ScriptLimits { deadline: Some(begun + context.time_left.get()), running: None };
-        let evaluated = self.evaluate(vm, ScriptLocks::locked(locked, context.speculates), part, (limits, seed, begun));
+        let locks = ScriptLocks::locked(locked, context.speculates);
+        let evaluated = self.evaluate(vm, locks, (part, function), (limits, seed, begun));
         // Excludes the wait for locks or for the disk.
         let spent = match &evaluated {
             Ok(elapsed) => *elapsed,
             Err(_) => scripting.clock.monotonic().saturating_sub(begun),
         };
-        context.set_time_left(context.time_left.get().saturating_sub(spent));
+        context.time_left.set(context.time_left.get().saturating_sub(spent));
         evaluated.map(drop)
     }
 
@@ -173,7 +201,7 @@ impl ExecContext<'_> {
         &mut self,
         vm: &mut ScriptVm,
         locks: ScriptLocks<'_>,
-        part: &ParsedCommand<'_>,
+        (part, function): (&ParsedCommand<'_>, FoundFunction),
         (limits, seed, begun): (ScriptLimits, u64, Duration),
     ) -> Result<Duration, Abort> {
         if self.output.len() > MAX_TXN_REPLY_BYTES {
@@ -184,7 +212,7 @@ impl ExecContext<'_> {
         if let Some(trace) = &mut self.session.script_trace {
             trace.begin_script();
         }
-        let (program, keys) = match Program::prepare(self.services, interpreter, part) {
+        let (program, keys) = match Program::prepare(self.services, interpreter, part, function) {
             Ok(prepared) => prepared,
             Err(error) => {
                 self.refuse(part, &error);
@@ -298,6 +326,7 @@ struct ScriptJob {
     clock: Arc<dyn Clock>,
     batch: Batch,
     resolved: ResolvedCommand,
+    function: FoundFunction,
     input: Vec<u8>,
     spans: Vec<Span>,
     session: Session,
@@ -336,13 +365,14 @@ impl ScriptJob {
             input.extend_from_slice(argument);
         }
         let (clock, batch) = (Arc::clone(&scripting.clock), exec.batch.sharing_lock());
-        ScriptJob { services, clock, batch, resolved: part.resolved, input, spans, session, seed, turn: None }
+        let (resolved, function) = (part.resolved, context.find_function(part));
+        ScriptJob { services, clock, batch, resolved, function, input, spans, session, seed, turn: None }
     }
 
     fn run(mut self) -> ScriptJobResult {
         let begun = self.clock.monotonic();
         let part = ParsedCommand { resolved: self.resolved, args: Args::new(&self.input, &self.spans) };
-        let running = self.services.scripts.begin_exclusive(begun, called_function(&self.services, &part));
+        let running = self.services.scripts.begin_exclusive(begun, called_function(&self.function, &part));
         let _ended = RunningScriptGuard(&self.services, Arc::clone(&running));
         let mut output = Vec::new();
         let (session, batch, services) = (&mut self.session, &mut self.batch, &*self.services);
@@ -351,7 +381,7 @@ impl ScriptJob {
         let mut vm = ScriptVm::new(services, &self.clock, 0);
         let limits = ScriptLimits { deadline: None, running: Some(running) };
         let locks = self.turn.as_mut().map_or(ScriptLocks::Exclusive, |turn| ScriptLocks::locked(turn, true));
-        let result = exec.evaluate(&mut vm, locks, &part, (limits, self.seed, begun)).map(drop);
+        let result = exec.evaluate(&mut vm, locks, (&part, self.function), (limits, self.seed, begun)).map(drop);
         let (position, has_written) = (self.batch.position(), self.batch.writes());
         let (announced, denials) = (self.batch.take_deferred(), self.session.script_denials);
         let (trace, turn) = (self.session.script_trace, self.turn);

@@ -16,6 +16,10 @@ use crate::server::scripts::NO_SCRIPT;
 /// FUNCTION STATS shows only the arguments that fit into this size.
 const MAX_SHOWN_BYTES: usize = 64 << 10;
 
+/// The library of the function that a command calls, and the function's index in it. `None` for a script, and for an
+/// unknown function.
+pub(super) type FoundFunction = Option<(Arc<Library>, usize)>;
+
 /// What EVAL, FCALL and their variants run.
 pub(super) enum Program {
     Script(Arc<Script>),
@@ -24,17 +28,17 @@ pub(super) enum Program {
 }
 
 impl Program {
-    /// Looks up a command's function, or looks up or compiles its script. Also returns its number of keys.
+    /// Checks the call of a command's function, or looks up or compiles its script. Also returns its number of keys.
     pub(super) fn prepare(
         services: &Services,
         interpreter: &Interpreter,
         part: &ParsedCommand<'_>,
+        function: FoundFunction,
     ) -> Result<(Program, usize), CommandError> {
         if !part.is_function() {
             return prepare_script(services, interpreter, part).map(|(script, keys)| (Program::Script(script), keys));
         }
-        let (library, index) =
-            services.libraries.find(part.args.get(1)).ok_or(CommandError::text("ERR Function not found"))?;
+        let (library, index) = function.ok_or(CommandError::text("ERR Function not found"))?;
         let keys = count_keys(part.args, CommandError::text("ERR Bad number of keys provided"))?;
         if part.resolved.command.flags.has(CommandFlags::READONLY) && !library.functions[index].is_read_only() {
             return Err(CommandError::text("ERR Can not execute a script with write flag using *_ro command."));
@@ -79,13 +83,13 @@ impl Program {
 }
 
 /// Describes a call for FUNCTION STATS. Returns `None` for a script.
-pub(super) fn called_function(services: &Services, part: &ParsedCommand<'_>) -> Option<CalledFunction> {
-    let (library, index) = services.libraries.find(part.is_function().then(|| part.args.get(1))?)?;
+pub(super) fn called_function(function: &FoundFunction, part: &ParsedCommand<'_>) -> Option<CalledFunction> {
+    let (library, index) = function.as_ref()?;
     let command = part.args.iter().scan(MAX_SHOWN_BYTES, |room, argument| {
         *room = room.checked_sub(argument.len() + 1)?;
         Some(argument.to_vec())
     });
-    Some(CalledFunction { name: library.functions[index].name.clone(), command: command.collect() })
+    Some(CalledFunction { name: library.functions[*index].name.clone(), command: command.collect() })
 }
 
 fn count_keys(args: Args<'_>, not_integer: CommandError) -> Result<usize, CommandError> {

@@ -3,6 +3,7 @@
 //! It takes what key locks cannot cover: commands on whole databases (DBSIZE, SCAN, FLUSHALL), and transactions that the `Local` scope
 //! gave up on. Commands may wait for the disk here, and each script runs on its own thread without a time limit.
 
+use crate::command::CommandFlags;
 use crate::server::pipeline::command::ExecContext;
 use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
 use crate::server::txn::runner::{Abort, Txn, TxnOutcome};
@@ -28,6 +29,9 @@ async fn run_commands(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Result<TxnO
         match command.is_script() {
             true => stage.run_script_on_thread(command, &txn.scripts, &mut None).await?,
             false => stage.run(command, MAX_TXN_REPLY_BYTES).await,
+        }
+        if command.resolved.command.flags.has(CommandFlags::CHANGES_LIBRARIES) {
+            txn.scripts.refresh_libraries();
         }
         stage.batch.truncate_arena(arena);
     }

@@ -32,6 +32,10 @@ use crate::session::{CommandQueue, Watched};
 /// The reply to an `EXEC` if a command was refused while it was queued.
 const QUEUE_BROKEN: CommandError = CommandError::text("EXECABORT Transaction discarded because of previous errors.");
 
+/// The reply to each command of a forwarded transaction if one of them is of a later release.
+const UNKNOWN_TO_LEADER: &str =
+    "ERR the node that has to run this transaction does not know one of its commands; upgrade all nodes";
+
 /// The delay before a transaction is routed again during a change of leader.
 pub(super) const REROUTE_DELAY: Duration = Duration::from_millis(5);
 
@@ -205,6 +209,10 @@ impl ExecContext<'_> {
         let Some((queue, watched)) = decode_exec(encoded) else { return Some(CommandVerdict::Sequential) };
         self.session.in_exec = routing.is_none_or(|routing| routing.is_exec);
         let mut commands = queued_commands(&queue);
+        if commands.len() < queue.count() {
+            (0..queue.count()).for_each(|_| self.reply().error(UNKNOWN_TO_LEADER));
+            return Some(CommandVerdict::Failed);
+        }
         let evals = inline_sources(&commands, &self.services.scripts);
         for (part, eval) in commands.iter_mut().zip(&evals) {
             if let Some(args) = eval.as_ref().map(OwnedArgs::args) {
@@ -285,11 +293,11 @@ impl ExecContext<'_> {
     }
 }
 
+/// Omits commands that do not resolve. Only a queue from another node can have any.
 fn queued_commands(queue: &CommandQueue) -> Vec<ParsedCommand<'_>> {
     (0..queue.count())
         .filter_map(|index| {
             let args = queue.command(index);
-            // Only commands that resolved were queued, so this drops none.
             resolve(args).ok().map(|resolved| ParsedCommand { resolved, args })
         })
         .collect()

@@ -133,6 +133,7 @@ impl<'a> Txn<'a> {
             if retries.is_first_attempt() || limits.script_time_is_per_attempt {
                 self.scripts.set_time_left(limits.script_time);
             }
+            self.scripts.refresh_libraries();
             self.scripts.speculates = retries.should_speculate(&limits);
             // Boxing keeps the rarer scopes out of every connection's future.
             let attempted = match scope {

@@ -59,7 +59,7 @@ pub(super) fn for_forwarding(part: &ParsedCommand<'_>, services: &Services) -> R
         let is_known =
             services.coordinator.cluster().is_some_and(|cluster| cluster.members().all_support(WireFormat::FUNCTIONS));
         // A node that has just joined may have the libraries before it hears that all members support them.
-        let is_known = is_known || services.libraries.find(argument).is_some();
+        let is_known = is_known || services.libraries.catalog().find(argument).is_some();
         return Ok(if is_known { OwnedArgs::copy_of(part.args) } else { as_eval(part, NO_FUNCTION) });
     }
     if is_evalsha(part) {

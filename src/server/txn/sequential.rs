@@ -27,7 +27,15 @@ pub(super) async fn attempt(stage: &mut ExecContext<'_>, txn: &Txn<'_>, reactor:
     let mut has_written = false;
     for (index, command) in txn.commands.iter().enumerate() {
         let arena = stage.batch.arena_bytes();
+        let traced = stage.session.script_trace.as_ref().map(|trace| trace.as_bytes().len());
         let flow = run_command(stage, reactor, command, &mut unwritten).await;
+        // MONITOR matches traces to scripts by position, so a script that has failed needs an empty one.
+        if let Some(trace) = &mut stage.session.script_trace
+            && command.is_script()
+            && traced == Some(trace.as_bytes().len())
+        {
+            trace.begin_script();
+        }
         stage.batch.truncate_arena(arena);
         if flow.is_break() {
             if !has_written {

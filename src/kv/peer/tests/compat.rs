@@ -132,6 +132,26 @@ fn release_without_key_locks_is_refused_once_all_members_have_them() {
 }
 
 #[test]
+fn release_without_functions_is_refused_once_all_members_have_them() {
+    run(async {
+        let net = SimNet::default();
+        let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
+        let mut hello = hello(&identity(1), 1);
+        hello[10] = 11;
+        server.local.require_locks();
+        for requires_functions in [false, true] {
+            if requires_functions {
+                server.local.require_functions();
+            }
+            let mut stream = net.connect(server.address).await.unwrap();
+            stream.write_all(&hello).await.unwrap();
+            assert_eq!(read_status(&mut *stream).await.is_err(), requires_functions);
+        }
+        TestClient::connected(net, server.address, Options::default()).await;
+    });
+}
+
+#[test]
 fn remote_refusal_text_is_escaped() {
     run(async {
         let net = SimNet::default();
