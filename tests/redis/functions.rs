@@ -304,19 +304,20 @@ fn slow_top_level_code_runs_on_its_own_thread_and_is_killed() {
     assert!((0..60).any(is_killed), "the top-level code is never killed");
 }
 
-/// The first attempt misses a key, so the second loads the library again. Only on the reactor is the next call counted.
+/// Each undeclared key makes the library load again. Its count survives only if the call has ended on the reactor.
 #[test]
 fn loading_a_library_does_not_use_up_the_time_of_its_function() {
     let node = Server::start();
     let mut client = node.connect();
     let code = "#!lua name=app\nfor _ = 1, 3e5 do end local calls = 0
       redis.register_function('count', function(_, args)
-        if args[1] then redis.call('get', args[1]) for _ = 1, 1000 do end end
+        for _, key in ipairs(args) do redis.call('get', key) end
+        for _ = 1, 1000 do end
         calls = calls + 1 return calls
       end)";
     assert_eq!(load(&mut client, code), "$3\r\napp\r\n");
-    let stays_on_reactor = |_| client.number("FCALL count 0 undeclared") == 1 && client.number("FCALL count 0") == 2;
-    assert!((0..200).any(stays_on_reactor), "every call with an undeclared key takes the exclusive lock");
+    let stays_on_reactor = |_| client.number("FCALL count 0 a b") == 1 && client.number("FCALL count 0") == 2;
+    assert!((0..200).any(stays_on_reactor), "every call with undeclared keys takes the exclusive lock");
 }
 
 #[test]
