@@ -52,7 +52,7 @@ pub(crate) use connection::shared_scripts::{SCRIPT_TOPIC, SharedScripts};
 pub(crate) use context::{FinishContext, FinishResult, PlanContext, Services};
 pub(crate) use error::CommandError;
 pub(crate) use events::{EventClasses, FEED_TOPIC, FeedInbox, FinishedCommand, answer_feed_request, follow_feeds};
-pub(crate) use functions::{Libraries, Library, put_library};
+pub(crate) use functions::{Catalog, Libraries, Library, put_library};
 pub(crate) use keys::dump::payload;
 pub(crate) use keys::dump::pieces::encode_piece;
 pub(crate) use keys::encoding::EncodingLimits;
