@@ -22,6 +22,7 @@ const fn generic(name: &'static str) -> Event {
 
 pub(super) const NEW: Event = Event { class: EventClasses::NEW_KEY, name: "new" };
 pub(super) const KEY_MISS: Event = Event { class: EventClasses::KEY_MISS, name: "keymiss" };
+const EXPIRED: Event = Event { class: EventClasses::EXPIRED, name: "expired" };
 const DEL: Event = generic("del");
 const EXPIRE: Event = generic("expire");
 
@@ -46,6 +47,8 @@ impl TracedWrite<'_> {
         let events = match name {
             "rename" | "renamenx" => [Some(generic(if self.is_first_key { "rename_from" } else { "rename_to" })), None],
             "move" => [Some(generic(if self.is_first_key { "move_from" } else { "move_to" })), None],
+            // A short TTL can pass before the write reaches its leader. The value is then never stored.
+            "set" | "setex" | "psetex" if !exists => return vec![own("set"), EXPIRE, EXPIRED],
             "set" | "setex" | "psetex" | "vset" => [Some(own("set")), self.sets_expiry().then_some(EXPIRE)],
             "xadd" => [Some(own("xadd")), has_side_effect.then(|| own("xtrim"))],
             "xreadgroup" | "xclaim" | "xautoclaim" => [has_side_effect.then(|| own("xgroup-createconsumer")), None],
@@ -129,7 +132,7 @@ impl TracedWrite<'_> {
 
     fn sets_expiry(&self) -> bool {
         match self.command.name {
-            "set" => self.has_expiry_option(3) && (self.trace.has_expiry || !self.trace.exists),
+            "set" => self.has_expiry_option(3) && self.trace.has_expiry,
             "vset" => self.trace.has_expiry,
             _ => true,
         }
