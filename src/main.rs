@@ -11,12 +11,13 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use annulus::cli::{
-    Access, Decommission, Import, LocalCluster, LostLedger, MAX_LOCAL_NODES, Report, SalvageMode, Scaler, access_flags,
+    Access, Decommission, Import, LiveImport, LocalCluster, LostLedger, MAX_LOCAL_NODES, Report, SalvageMode, Scaler,
+    access_flags, live_import_flags,
 };
 use annulus::config::{Config, Kind, SPECS, Sources, Spec, heading, meaning, print, summary, wrap};
 use annulus::env::Disk;
 use annulus::env::os::OsDisk;
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
 
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;
@@ -217,11 +218,24 @@ fn recover_command(data: Arg) -> Command {
 }
 
 fn import_command() -> Command {
-    let dump = Arg::new("dump").value_name("FILE").required(true).value_parser(clap::value_parser!(PathBuf));
+    let dump = Arg::new("dump").value_name("FILE").value_parser(clap::value_parser!(PathBuf));
+    let dump = dump.required_unless_present_any(["from", "finish"]).conflicts_with("live");
     Command::new("import")
-        .about("Import a Redis or Valkey RDB file into a running node, replacing keys that already exist")
+        .about("Copy the data of Redis or Valkey into a running node, from an RDB file or live from a server")
+        .after_help(
+            "To migrate a running server:\n  \
+             1. Run annulus import --from redis://HOST:PORT, and wait until it has caught up.\n  \
+             2. Stop the clients that write to that server.\n  \
+             3. Press Ctrl-C. The import applies the last writes, and says when it is safe to switch clients.",
+        )
         .arg(dump.help("RDB file: the dump.rdb of a redis-server, or the output of `redis-cli --rdb FILE`"))
         .arg(address_arg().default_value("127.0.0.1:6379").help("Client address of the node: HOST:PORT"))
+        .args(live_import_flags())
+        .group(
+            ArgGroup::new("live")
+                .args(live_import_flags().iter().map(Arg::get_id).filter(|id| *id != "from-pass"))
+                .multiple(true),
+        )
         .args(access_flags())
 }
 
@@ -303,8 +317,10 @@ fn scaler(flags: &ArgMatches) -> ExitCode {
 }
 
 fn import(flags: &ArgMatches) -> ExitCode {
+    let Some(dump) = flags.get_one::<PathBuf>("dump").cloned() else {
+        return LiveImport::from_flags(flags).map_or_else(|error| fail(&error), LiveImport::run);
+    };
     let imported = Access::from_flags(flags).and_then(|access| {
-        let dump = flags.get_one::<PathBuf>("dump").expect("the argument is required").clone();
         let place = flags.get_one::<String>("at").expect("the flag has a default").clone();
         Import { dump, place, password: String::new() }
             .run_with(&access, &mut |line| print_output(&format!("{line}\n")))

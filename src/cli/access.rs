@@ -50,35 +50,56 @@ impl Access {
     /// # Errors
     /// Fails if a password, certificate or key file cannot be used.
     pub fn from_flags(flags: &ArgMatches) -> Result<Access, Error> {
-        let text = |name| flags.get_one::<String>(name).filter(|text| !text.is_empty()).cloned();
-        let invalid = |name: &'static str, what| config::Error::Unfit { place: Origin::Flag(name.into()), name, what };
-        let certificate = match (text("cert"), text("key")) {
-            (None, Some(_)) => return Err(invalid("key", "pass --cert too".to_owned()).into()),
-            (cert, key) => {
-                cert.map(|cert| KeyPairFiles { key: key.unwrap_or(cert.clone()).into(), certificate: cert.into() })
-            }
-        };
-        let mut options = ConnectorOptions {
-            ca: text("cacert").map(PathBuf::from),
-            certificate,
-            server_name: text("sni"),
-            other_names: Vec::new(),
-            is_insecure: flags.get_flag("insecure"),
-        };
+        let mut options = tls_options(flags, ["cacert", "cert", "key", "sni", "insecure"])?;
         let uses_tls = flags.get_flag("tls") || options != ConnectorOptions::default();
         if uses_tls {
             let places = flags.try_get_many::<String>("at").ok().flatten().into_iter().flatten();
             options.other_names = places.map(|place| host_of(place).to_owned()).collect();
-            Connector::load(&OsDisk, &options)
-                .map_err(|error| config::Error::File { path: error.path, source: std::io::Error::other(error.what) })?;
+            check_tls_files(&options)?;
         }
-        Ok(Access { user: text("user"), password: password(flags)?, tls: uses_tls.then_some(options) })
+        let password = password(flags, &PASSWORD_FLAGS)?;
+        Ok(Access { user: flag_text(flags, "user"), password, tls: uses_tls.then_some(options) })
     }
 }
 
-/// Returns the password. A flag overrides every variable.
-fn password(flags: &ArgMatches) -> Result<String, Error> {
-    let given = PASSWORD_FLAGS.into_iter().filter_map(|(name, is_file)| {
+/// Returns the value of a flag, unless it is empty.
+pub(super) fn flag_text(flags: &ArgMatches, name: &str) -> Option<String> {
+    flags.get_one::<String>(name).filter(|text| !text.is_empty()).cloned()
+}
+
+pub(super) fn invalid_flag(name: &'static str, what: String) -> Error {
+    config::Error::Unfit { place: Origin::Flag(name.into()), name, what }.into()
+}
+
+/// Reads the TLS flags that have these names.
+pub(super) fn tls_options(
+    flags: &ArgMatches,
+    [cacert, cert, key, sni, insecure]: [&'static str; 5],
+) -> Result<ConnectorOptions, Error> {
+    let certificate = match (flag_text(flags, cert), flag_text(flags, key)) {
+        (None, Some(_)) => return Err(invalid_flag(key, format!("pass --{cert} too"))),
+        (cert, key) => {
+            cert.map(|cert| KeyPairFiles { key: key.unwrap_or(cert.clone()).into(), certificate: cert.into() })
+        }
+    };
+    Ok(ConnectorOptions {
+        ca: flag_text(flags, cacert).map(PathBuf::from),
+        certificate,
+        server_name: flag_text(flags, sni),
+        other_names: Vec::new(),
+        is_insecure: flags.get_flag(insecure),
+    })
+}
+
+pub(super) fn check_tls_files(options: &ConnectorOptions) -> Result<(), Error> {
+    Connector::load(&OsDisk, options)
+        .map_err(|error| config::Error::File { path: error.path, source: std::io::Error::other(error.what) })?;
+    Ok(())
+}
+
+/// Returns the password of the first of these flags that is given. A flag overrides every variable.
+pub(super) fn password(flags: &ArgMatches, names: &[(&str, bool)]) -> Result<String, Error> {
+    let given = names.iter().filter_map(|&(name, is_file)| {
         let text = flags.get_one::<String>(name).filter(|text| !text.is_empty())?;
         Some((flags.value_source(name) != Some(ValueSource::CommandLine), text, is_file))
     });

@@ -84,6 +84,11 @@ impl ErrorReply {
         ErrorReply::code_of(error).is_some_and(|code| code != ErrorCode::Loading)
     }
 
+    /// Returns the server's own words if `error` is an error reply, without the hint about flags.
+    pub(crate) fn text_of(error: &io::Error) -> Option<&str> {
+        Some(&error.get_ref()?.downcast_ref::<ErrorReply>()?.text)
+    }
+
     fn code_of(error: &io::Error) -> Option<ErrorCode> {
         Some(error.get_ref()?.downcast_ref::<ErrorReply>()?.code)
     }
@@ -118,6 +123,11 @@ impl NodeClient {
             (None, password) => drop(client.call(&["AUTH", password]).await?),
         }
         Ok(client)
+    }
+
+    /// Returns the connection, for an exchange that does not consist of requests and replies.
+    pub(crate) fn into_stream(self) -> Box<dyn Stream> {
+        self.stream
     }
 
     /// Sends one command and returns its reply. An error reply becomes an `Err`.

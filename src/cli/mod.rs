@@ -15,7 +15,7 @@ pub(crate) mod status;
 pub use access::access_flags;
 pub use backup::{backup_commands, run_backup_command};
 pub use client::Access;
-pub use import::{Import, Imported};
+pub use import::{Import, Imported, LiveImport, live_import_flags};
 pub use leave::Decommission;
 pub use local::{LocalCluster, MAX_LOCAL_NODES};
 pub use offline::{LostLedger, Recovery, Report, Salvage, SalvageMode, check, recover, salvage, snapshot};

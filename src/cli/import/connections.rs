@@ -1,4 +1,4 @@
-//! The connections of an import to its node.
+//! The connections of an import to a server.
 //!
 //! A node runs the RESTOREs of one connection one after the other, and each waits for the disks of a majority. So a
 //! batch with many is spread over several connections.
@@ -8,23 +8,30 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use redis_protocol::resp2::types::OwnedFrame;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cli::Access;
-use crate::cli::client::{ErrorReply, NodeClient};
+use crate::cli::client::{ErrorReply, NodeClient, unexpected_reply};
 use crate::cli::import::large::encode_request;
+use crate::cli::import::source::parse_slots;
 
-/// How long a node may take for a batch.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// How long a node may take for a batch, and how long [`Connections::query`] retries.
 const TIMEOUT: Duration = Duration::from_secs(60);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_CONNECTIONS: usize = 8;
 /// One more connection is used for every so many requests.
 const REQUESTS_PER_CONNECTION: usize = 16;
+/// The beginnings of errors after which the same request can succeed later.
+const TRANSIENT_ERRORS: [&str; 6] =
+    ["BUSY ", "LOADING ", "TIMEOUT ", "TRYAGAIN ", "UNAVAILABLE ", "ERR the server is shutting down"];
 
 /// One or more connections to a node.
 pub(super) struct Connections {
-    address: String,
+    /// The node in use, then those that may replace it.
+    addresses: Vec<String>,
     access: Access,
-    /// Never empty.
+    fails_over: bool,
     open: Vec<Connection>,
 }
 
@@ -36,36 +43,136 @@ struct Connection {
 impl Connections {
     pub(super) async fn open(address: &str, access: &Access) -> io::Result<Connections> {
         let open = vec![Connection::open(address, access).await?];
-        Ok(Connections { address: address.to_owned(), access: access.clone(), open })
+        Ok(Connections { addresses: vec![address.to_owned()], access: access.clone(), fails_over: false, open })
     }
 
-    /// Sends `count` requests in order, and returns their replies.
+    /// Opens connections that outlive their node. When one breaks, its requests are answered with `TIMEOUT`, and the
+    /// next requests go to another member. They read and write at `QUORUM`, whatever the cluster's defaults are.
+    pub(super) async fn open_with_failover(address: &str, access: &Access) -> io::Result<Connections> {
+        let mut first = Connection::open(address, access).await?;
+        first.use_quorums().await?;
+        // A node that presents itself as a standalone server names no members.
+        let slots = first.send(&encode_request(&[b"CLUSTER", b"SLOTS"]), 1).await?;
+        let primaries = slots.first().and_then(|slots| parse_slots(slots, address)).unwrap_or_default();
+        let mut addresses = vec![address.to_owned()];
+        for member in primaries.into_iter().map(|primary| primary.address) {
+            if !addresses.contains(&member) {
+                addresses.push(member);
+            }
+        }
+        Ok(Connections { addresses, access: access.clone(), fails_over: true, open: vec![first] })
+    }
+
+    /// Returns independent connections to the same nodes, which are opened when needed.
+    pub(super) fn duplicate(&self) -> Connections {
+        Connections { addresses: self.addresses.clone(), access: self.access.clone(), open: Vec::new(), ..*self }
+    }
+
+    /// Sends `count` requests in order, and returns their replies. Unless a call fails, the next one uses the same
+    /// connection.
     pub(super) async fn pipeline(
         &mut self,
         database: u64,
         requests: &[u8],
         count: usize,
     ) -> io::Result<Vec<OwnedFrame>> {
-        self.open[0].pipeline(database, requests, count).await
+        let sent = async {
+            self.grow(1).await?;
+            self.open[0].pipeline(database, requests, count).await
+        };
+        let replies = sent.await;
+        self.fail_over(replies, count)
     }
 
     /// Sends requests that may run in any order, and returns their replies in the order given.
     pub(super) async fn spread(&mut self, database: u64, requests: &[&[u8]]) -> io::Result<Vec<OwnedFrame>> {
         let wanted = requests.len().div_ceil(REQUESTS_PER_CONNECTION).clamp(1, MAX_CONNECTIONS);
-        while self.open.len() < wanted {
-            self.open.push(Connection::open(&self.address, &self.access).await?);
+        let sent = async {
+            self.grow(wanted).await?;
+            let shares = self.open.iter_mut().zip(requests.chunks(requests.len().div_ceil(wanted).max(1)));
+            let sent = shares
+                .map(async |(connection, share)| connection.pipeline(database, &share.concat(), share.len()).await);
+            Ok(try_join_all(sent).await?.into_iter().flatten().collect())
+        };
+        let replies = sent.await;
+        self.fail_over(replies, requests.len())
+    }
+
+    /// Sends independent, idempotent requests, and repeats those that fail with a transient error. Other error
+    /// replies are returned.
+    pub(super) async fn query(&mut self, database: u64, requests: &[Vec<u8>]) -> io::Result<Vec<OwnedFrame>> {
+        let (begun, mut replies) = (Instant::now(), vec![OwnedFrame::Null; requests.len()]);
+        let mut waiting: Vec<usize> = (0..requests.len()).collect();
+        while !waiting.is_empty() {
+            let bytes = waiting.iter().map(|index| requests[*index].as_slice()).collect::<Vec<_>>().concat();
+            let received = self.pipeline(database, &bytes, waiting.len()).await?;
+            for (index, reply) in std::mem::take(&mut waiting).into_iter().zip(received) {
+                match error(&reply).filter(|why| is_transient(why)) {
+                    Some(why) if begun.elapsed() >= TIMEOUT => return Err(reply_error(why)),
+                    Some(_) => waiting.push(index),
+                    None => replies[index] = reply,
+                }
+            }
+            if !waiting.is_empty() {
+                sleep(RETRY_DELAY).await;
+            }
         }
-        let shares = self.open.iter_mut().zip(requests.chunks(requests.len().div_ceil(wanted).max(1)));
-        let sent =
-            shares.map(async |(connection, share)| connection.pipeline(database, &share.concat(), share.len()).await);
-        Ok(try_join_all(sent).await?.into_iter().flatten().collect())
+        Ok(replies)
+    }
+
+    /// Like [`Connections::query`] for one command. An error reply becomes an `Err`.
+    pub(super) async fn call(&mut self, database: u64, words: &[&[u8]]) -> io::Result<OwnedFrame> {
+        checked(self.query(database, &[encode_request(words)]).await?.pop().ok_or_else(unexpected_reply)?)
+    }
+
+    /// Returns the next keys of a SCAN and advances `cursor`, which starts as [`first_cursor`]. `None` means the end.
+    pub(super) async fn scan(&mut self, database: u64, cursor: &mut Cursor) -> io::Result<Option<Vec<Vec<u8>>>> {
+        let Some(at) = cursor.take() else { return Ok(None) };
+        let keys;
+        (*cursor, keys) = scan_page(self.call(database, &[b"SCAN", &at, b"COUNT", b"1000"]).await?)?;
+        Ok(Some(keys))
+    }
+
+    async fn grow(&mut self, count: usize) -> io::Result<()> {
+        while self.open.len() < count {
+            let mut connection = Connection::open(&self.addresses[0], &self.access).await?;
+            if self.fails_over {
+                connection.use_quorums().await?;
+            }
+            self.open.push(connection);
+        }
+        Ok(())
+    }
+
+    fn fail_over(&mut self, replies: io::Result<Vec<OwnedFrame>>, count: usize) -> io::Result<Vec<OwnedFrame>> {
+        let is_refusal = |error: &io::Error| {
+            error.kind() == io::ErrorKind::InvalidInput
+                || ErrorReply::text_of(error).is_some_and(|why| !is_transient(why))
+        };
+        match replies {
+            Err(error) if self.fails_over && !is_refusal(&error) => {
+                let reply = OwnedFrame::Error(format!("TIMEOUT no reply from {}: {error}", self.addresses[0]));
+                self.open.clear();
+                self.addresses.rotate_left(1);
+                Ok(vec![reply; count])
+            }
+            replies => replies,
+        }
     }
 }
 
 impl Connection {
     async fn open(address: &str, access: &Access) -> io::Result<Connection> {
-        let client = timeout(TIMEOUT, NodeClient::connect_with(address, access)).await.map_err(|_| timed_out())??;
-        Ok(Connection { client, database: 0 })
+        let connected = timeout(CONNECT_TIMEOUT, NodeClient::connect_with(address, access)).await;
+        Ok(Connection { client: connected.map_err(|_| timed_out())??, database: 0 })
+    }
+
+    async fn use_quorums(&mut self) -> io::Result<()> {
+        let request = encode_request(&[b"CONSISTENCY", b"READ", b"QUORUM", b"WRITE", b"QUORUM"]);
+        match checked(self.send(&request, 1).await?.pop().ok_or_else(unexpected_reply)?) {
+            Err(error) if is_unknown_command(&error) => Err(unexpected_reply()),
+            reply => reply.map(drop),
+        }
     }
 
     async fn pipeline(&mut self, database: u64, requests: &[u8], count: usize) -> io::Result<Vec<OwnedFrame>> {
@@ -73,10 +180,10 @@ impl Connection {
         if self.database != database {
             let select = encode_request(&[b"SELECT", database.to_string().as_bytes()]);
             if let Some(OwnedFrame::Error(why)) = self.send(&select, 1).await?.pop() {
-                return Err(io::Error::other(format!(
-                    "cannot select database {database}: {}",
-                    ErrorReply::parse(&why)
-                )));
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidInput,
+                    format!("cannot select database {database}: {}", ErrorReply::parse(&why)),
+                ));
             }
             self.database = database;
         }
@@ -90,4 +197,59 @@ impl Connection {
 
 fn timed_out() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "the node is not responding; run the command again when it is back")
+}
+
+pub(super) fn is_transient(error: &str) -> bool {
+    TRANSIENT_ERRORS.iter().any(|start| error.starts_with(start))
+}
+
+/// Returns whether the server lacks a command or subcommand.
+pub(super) fn is_unknown_command(error: &io::Error) -> bool {
+    ErrorReply::text_of(error).is_some_and(|why| why.to_ascii_lowercase().starts_with("err unknown "))
+}
+
+/// Returns the text of an error reply.
+pub(super) fn error(reply: &OwnedFrame) -> Option<&str> {
+    if let OwnedFrame::Error(why) = reply { Some(why) } else { None }
+}
+
+pub(super) fn reply_error(why: &str) -> io::Error {
+    io::Error::other(ErrorReply::parse(why))
+}
+
+/// Turns an error reply into an `Err`.
+pub(super) fn checked(reply: OwnedFrame) -> io::Result<OwnedFrame> {
+    error(&reply).map(reply_error).map_or(Ok(reply), Err)
+}
+
+pub(super) fn into_bytes(reply: OwnedFrame) -> io::Result<Vec<u8>> {
+    match checked(reply)? {
+        OwnedFrame::BulkString(bytes) | OwnedFrame::SimpleString(bytes) => Ok(bytes),
+        _ => Err(unexpected_reply()),
+    }
+}
+
+pub(super) fn into_integer(reply: OwnedFrame) -> io::Result<i64> {
+    if let OwnedFrame::Integer(number) = checked(reply)? { Ok(number) } else { Err(unexpected_reply()) }
+}
+
+pub(super) fn into_items(reply: OwnedFrame) -> io::Result<Vec<OwnedFrame>> {
+    if let OwnedFrame::Array(items) = checked(reply)? { Ok(items) } else { Err(unexpected_reply()) }
+}
+
+pub(super) fn into_strings(reply: OwnedFrame) -> io::Result<Vec<Vec<u8>>> {
+    into_items(reply)?.into_iter().map(into_bytes).collect()
+}
+
+/// The cursor of a scan, or `None` once it has ended.
+pub(super) type Cursor = Option<Vec<u8>>;
+
+pub(super) fn first_cursor() -> Cursor {
+    Some(b"0".to_vec())
+}
+
+/// Splits the reply of a scan into its next cursor and its items.
+pub(super) fn scan_page(reply: OwnedFrame) -> io::Result<(Cursor, Vec<Vec<u8>>)> {
+    let [cursor, items] = into_items(reply)?.try_into().map_err(|_| unexpected_reply())?;
+    Ok((Some(into_bytes(cursor)?).filter(|cursor| cursor != b"0"), into_strings(items)?))
 }

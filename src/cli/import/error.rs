@@ -1,6 +1,7 @@
-//! Errors that prevent a dump file from being imported.
+//! Errors that prevent a dump file from being imported, or end a live import.
 
 use std::io;
+use std::process::ExitCode;
 
 /// An error that prevents a dump file from being imported.
 #[derive(Debug, thiserror::Error)]
@@ -40,5 +41,52 @@ pub(super) enum RdbError {
 impl From<io::Error> for RdbError {
     fn from(error: io::Error) -> Self {
         RdbError::File(error)
+    }
+}
+
+/// The exit code of an import that can be resumed, and of a comparison that could not decide.
+pub(super) const EXIT_UNFINISHED: u8 = 3;
+
+/// The reason why a live import or a comparison ends early.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum LiveError {
+    #[error("{0}")]
+    Failed(String),
+    /// The user has to change something before the import can start.
+    #[error("{0}")]
+    Refused(String),
+    /// The data on the node cannot be brought up to date, for this reason.
+    #[error(
+        "{0}, so the import needs a new snapshot. Pass --allow-flush to let it delete all keys and functions in Annulus \
+         and start over"
+    )]
+    NeedsSnapshot(String),
+    /// A signal has stopped the import before it could finish, for this reason.
+    #[error("the import is not finished, because {0}. Do not switch clients yet; run the command again to go on")]
+    Stopped(&'static str),
+}
+
+impl LiveError {
+    pub(super) fn exit_code(&self) -> ExitCode {
+        match self {
+            LiveError::Failed(_) => ExitCode::FAILURE,
+            LiveError::Refused(_) | LiveError::NeedsSnapshot(_) => ExitCode::from(2),
+            LiveError::Stopped(_) => ExitCode::from(EXIT_UNFINISHED),
+        }
+    }
+
+    pub(super) fn slots_moved() -> LiveError {
+        LiveError::Failed(
+            "the source cluster is moving slots between its primaries, which an import cannot follow. Wait until it \
+             has finished, then run the command again with --allow-flush"
+                .to_owned(),
+        )
+    }
+}
+
+/// Errors of the source are described where they occur, so this is one of the node.
+impl From<io::Error> for LiveError {
+    fn from(error: io::Error) -> Self {
+        LiveError::Failed(format!("Annulus: {error}"))
     }
 }

@@ -15,8 +15,9 @@ use annulus_model::collection::sorted::SortedSet;
 use annulus_model::collection::stream::{self, Stream};
 use annulus_model::collection::{Element, Hash, Set, Unreadable, bucket_bytes};
 
+use crate::cli::import::deferred_expiry::defer;
 use crate::cli::import::error::RdbError;
-use crate::cli::import::rdb::{has_items, is_stream, prefix_bytes, skip_element};
+use crate::cli::import::rdb::{has_field_ttls, has_items, is_stream, prefix_bytes, skip_element};
 use crate::cli::import::reader::RdbReader;
 use crate::cli::import::stream_groups::{StreamGroups, id_text};
 use crate::command::payload::{PayloadError, decode_part, put_length, with_footer};
@@ -40,6 +41,8 @@ pub(super) struct LargeValue {
     file_bytes: u64,
     code: u8,
     version: u16,
+    /// Whether the expiries of fields are [deferred](crate::cli::import::deferred_expiry).
+    defers_fields: bool,
 }
 
 /// The target node's size limits.
@@ -93,7 +96,13 @@ pub(super) struct SendPlan {
 
 impl LargeValue {
     pub(super) fn new(start: RdbReader, file_bytes: u64, code: u8, version: u16) -> LargeValue {
-        LargeValue { start, file_bytes, code, version }
+        LargeValue { start, file_bytes, code, version, defers_fields: false }
+    }
+
+    /// Defers the expiries of a hash's fields, and returns whether it has any.
+    pub(super) fn defer_fields(&mut self) -> bool {
+        self.defers_fields = has_field_ttls(self.code);
+        self.defers_fields
     }
 
     pub(super) fn is_string(&self) -> bool {
@@ -109,9 +118,9 @@ impl LargeValue {
         bytes.captured().map(|body| with_footer(body, self.version)).ok_or_else(refused)
     }
 
-    /// Returns the payload of a collection, or `None` if it is too large for one RESTORE.
+    /// Returns the payload of a collection, or `None` if it is too large for one RESTORE or has to be rewritten.
     pub(super) fn single_payload(&self) -> Result<Option<Vec<u8>>, SendError> {
-        if self.file_bytes >= RESTORE_BYTES as u64 {
+        if self.file_bytes >= RESTORE_BYTES as u64 || self.defers_fields {
             return Ok(None);
         }
         let mut bytes = self.start.at(self.start.offset());
@@ -198,7 +207,7 @@ impl PartReader<'_> {
         }
         part.append(&mut bytes.captured().ok_or_else(|| too_large(limit))?);
         match decode_part(&part, *version, MAX_TXN_BYTES.max(limit)) {
-            Ok((kind, value)) => Ok(Some(PartRequests::new(self.key, kind, &value)?)),
+            Ok((kind, value)) => Ok(Some(PartRequests::new(self.key, kind, &value, self.value.defers_fields)?)),
             Err(PayloadError::TooLarge { .. }) => Err(too_large(MAX_TXN_BYTES.max(limit))),
             Err(_) => Err(Unreadable.into()),
         }
@@ -230,7 +239,7 @@ pub(super) struct PartRequests {
 }
 
 impl PartRequests {
-    fn new(key: &[u8], kind: ValueKind, value: &[u8]) -> Result<PartRequests, Unreadable> {
+    fn new(key: &[u8], kind: ValueKind, value: &[u8], defers_fields: bool) -> Result<PartRequests, Unreadable> {
         let mut commands = PartRequests { bytes: value.len(), ..PartRequests::default() };
         let (mut words, mut scores) = (Vec::new(), Vec::new());
         let (name, width, counter) = match kind {
@@ -253,17 +262,8 @@ impl PartRequests {
                     let Element { name, value, expiry } = element?;
                     commands.add(name.len() + value.len());
                     commands.expiring += i64::from(expiry.is_some());
-                    match expiry.map(|expiry| expiry.to_string()) {
-                        Some(at) => commands.requests.push(encode_request(&[
-                            b"HSETEX",
-                            key,
-                            b"PXAT",
-                            at.as_bytes(),
-                            b"FIELDS",
-                            b"1",
-                            name,
-                            value,
-                        ])),
+                    match expiry.map(|at| if defers_fields { defer(at as i64) } else { at as i64 }) {
+                        Some(at) => commands.requests.push(expiring_field_request(key, (name, value), at)),
                         None => words.extend([name, value]),
                     }
                 }
@@ -315,6 +315,10 @@ impl PartRequests {
         self.elements += 1;
         self.longest = self.longest.max(element_bytes);
     }
+}
+
+fn expiring_field_request(key: &[u8], (name, value): (&[u8], &[u8]), at: i64) -> Vec<u8> {
+    encode_request(&[b"HSETEX", key, b"PXAT", at.to_string().as_bytes(), b"FIELDS", b"1", name, value])
 }
 
 /// Encodes a command in RESP.

@@ -1,4 +1,5 @@
-//! `annulus import`: loads a Redis RDB dump into a running node.
+//! `annulus import`: loads a Redis RDB dump into a running node. `live` does the same with the snapshot of a running
+//! server and then follows its writes, and `verify` compares that server with the node.
 //!
 //! The file is read twice. The first pass verifies all of it, so that nothing is written from a truncated file. The
 //! second sends it key by key, and each key replaces the node's value: in one SET or RESTORE if possible, otherwise in parts.
@@ -8,13 +9,19 @@
 //! its collections are. Only the pending entries of a stream are loaded all at once.
 
 mod connections;
+mod deferred_expiry;
 mod error;
+mod flags;
 mod large;
+mod live;
 mod rdb;
 mod reader;
 mod sender;
+mod source;
 mod stream_groups;
+mod verify;
 
+use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -28,6 +35,9 @@ use crate::cli::import::error::RdbError;
 use crate::cli::import::rdb::{RdbItem, RdbParser};
 use crate::cli::import::sender::RefusedKeys;
 use crate::node::error::Error;
+
+pub use flags::live_import_flags;
+pub use live::LiveImport;
 
 pub(super) use large::encode_request;
 pub(super) use rdb::RdbPair;
@@ -57,6 +67,8 @@ pub struct Import {
 pub struct Imported {
     keys: u64,
     refused: RefusedKeys,
+    libraries: u64,
+    refused_libraries: Vec<String>,
     left_out: Vec<String>,
 }
 
@@ -95,19 +107,15 @@ impl Import {
         let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
         runtime.block_on(async {
             let mut progress = ImportProgress { print, last_report: Instant::now() };
-            let mut imported =
-                Imported { left_out: self.verify(&mut progress).map_err(bad_dump)?, ..Imported::default() };
+            self.verify(&mut progress).map_err(bad_dump)?;
+            let mut imported = Imported::default();
             let mut sender = KeySender::connect(&self.place, access).await.map_err(failed)?;
             let mut dump = RdbParser::open(&OsDisk, &self.dump, VALUE_BYTES).map_err(bad_dump)?;
             loop {
+                let mut reporter = |line: &str| progress.report(|| line.to_owned());
                 match dump.next().map_err(bad_dump)? {
-                    RdbItem::Pair(pair) => {
-                        imported.keys += 1;
-                        sender.restore(pair, &mut |line| progress.report(|| line.to_owned())).await.map_err(failed)?;
-                    }
-                    RdbItem::Database(number) => sender.select(number),
-                    RdbItem::Skipped(_) => {}
                     RdbItem::End => break,
+                    item => imported.send(item, &mut sender, &mut reporter).await.map_err(failed)?,
                 }
                 if sender.refused.lines.len() >= MAX_BUFFERED_REFUSALS {
                     sender.refused.lines.drain(..).for_each(|line| (progress.print)(&format!("refused: {line}")));
@@ -119,25 +127,42 @@ impl Import {
         })
     }
 
-    /// Verifies the whole file, and returns descriptions of the contents that will not be imported.
-    fn verify(&self, progress: &mut ImportProgress<'_>) -> Result<Vec<String>, RdbError> {
-        let (mut dump, mut left_out) = (RdbParser::open(&OsDisk, &self.dump, 0)?, Vec::new());
-        loop {
-            match dump.next()? {
-                RdbItem::Skipped(what) if !left_out.contains(&what) => left_out.push(what),
-                RdbItem::End => return Ok(left_out),
-                _ => {}
-            }
+    /// Verifies the whole file.
+    fn verify(&self, progress: &mut ImportProgress<'_>) -> Result<(), RdbError> {
+        let mut dump = RdbParser::open(&OsDisk, &self.dump, 0)?;
+        while !matches!(dump.next()?, RdbItem::End) {
             progress.report(|| format!("{} % checked", dump.percent()));
         }
+        Ok(())
     }
 }
 
 impl Imported {
-    /// Returns whether the node accepted every key.
+    /// Sends one item of a dump, and counts it. `reporter` hears of each part of a large collection.
+    async fn send(&mut self, item: RdbItem, sender: &mut KeySender, reporter: &mut dyn FnMut(&str)) -> io::Result<()> {
+        match item {
+            RdbItem::Pair(pair) => {
+                self.keys += 1;
+                sender.restore(pair, reporter).await?;
+            }
+            RdbItem::Library(code) => match sender.load_library(&code).await? {
+                None => self.libraries += 1,
+                Some(why) => {
+                    let first_line = code.split(|byte| *byte == b'\n').next().unwrap_or_default();
+                    self.refused_libraries.push(format!("`{}`: {why}", display_key(first_line)));
+                }
+            },
+            RdbItem::Database(number) => sender.select(number),
+            RdbItem::Skipped(what) if !self.left_out.contains(&what) => self.left_out.push(what),
+            RdbItem::Skipped(_) | RdbItem::End => {}
+        }
+        Ok(())
+    }
+
+    /// Returns whether the node accepted every key and function library.
     #[must_use]
     pub fn is_whole(&self) -> bool {
-        self.refused.count == 0
+        self.refused.count == 0 && self.refused_libraries.is_empty()
     }
 
     /// Formats the result as a summary for the user.
@@ -145,6 +170,12 @@ impl Imported {
     pub fn text(&self) -> String {
         let keys = |count| if count == 1 { "1 key".to_owned() } else { format!("{count} keys") };
         let mut text = format!("{} imported\n", keys(self.keys - self.refused.count));
+        match self.libraries {
+            0 => {}
+            1 => text.push_str("1 function library imported\n"),
+            count => text.push_str(&format!("{count} function libraries imported\n")),
+        }
+        self.refused_libraries.iter().for_each(|line| text.push_str(&format!("refused: function library {line}\n")));
         self.left_out.iter().for_each(|what| text.push_str(&format!("skipped: {what}\n")));
         if self.refused.count > 0 {
             text.push_str(&format!("{} refused:\n", keys(self.refused.count)));

@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use annulus_base::types::{SLOTS, hash_slot};
 use annulus_env::Disk;
+use annulus_resp::parse_i64;
 
 use crate::cli::import::error::RdbError;
 use crate::cli::import::large::LargeValue;
@@ -30,6 +31,9 @@ use crate::command::payload::{ARRAY, KEY_METADATA, LAST_REDIS_VERSION, VALKEY_HA
 const FIRST_CHECKSUM_VERSION: u16 = 5;
 /// Longer keys are refused.
 const MAX_KEY_BYTES: u64 = 1 << 20;
+const MAX_LIBRARY_BYTES: u64 = 32 << 20;
+/// Longer auxiliary fields are skipped.
+const MAX_AUXILIARY_BYTES: u64 = 64;
 /// Valkey's record of a slot migration.
 const SLOT_IMPORT: u8 = 243;
 
@@ -40,6 +44,8 @@ pub(super) struct RdbParser {
     limit: usize,
     /// Slots that were being migrated to the server. Its keys in them are incomplete copies.
     migrating: Vec<RangeInclusive<u64>>,
+    /// In a snapshot for a replica, the database in which the replication stream goes on.
+    pub(super) stream_database: u64,
 }
 
 /// One item of a dump.
@@ -47,6 +53,8 @@ pub(super) enum RdbItem {
     /// The keys of this database follow.
     Database(u64),
     Pair(RdbPair),
+    /// The source code of a function library.
+    Library(Vec<u8>),
     /// A description of content that is not imported.
     Skipped(String),
     End,
@@ -98,7 +106,11 @@ impl RdbPair {
 impl RdbParser {
     /// Opens the dump at `path`. Values of at most `limit` uncompressed bytes are returned as payloads.
     pub(super) fn open(disk: &dyn Disk, path: &Path, limit: usize) -> Result<RdbParser, RdbError> {
-        let mut bytes = RdbReader::open(disk, path)?;
+        RdbParser::new(RdbReader::open(disk, path)?, limit)
+    }
+
+    /// Like [`RdbParser::open`], for a reader at the start of a dump.
+    pub(super) fn new(mut bytes: RdbReader, limit: usize) -> Result<RdbParser, RdbError> {
         let head = bytes.array::<9>().map_err(|error| match error {
             RdbError::Truncated { .. } => RdbError::NotRdb,
             error => error,
@@ -111,7 +123,7 @@ impl RdbParser {
         if !known.contains(&version) {
             return Err(RdbError::UnsupportedVersion { version });
         }
-        Ok(RdbParser { bytes, version, limit, migrating: Vec::new() })
+        Ok(RdbParser { bytes, version, limit, migrating: Vec::new(), stream_database: 0 })
     }
 
     /// Returns how much of the file has been read, in percent.
@@ -130,8 +142,11 @@ impl RdbParser {
                 252 => expiry = Some(i64::from_le_bytes(bytes.array()?)),
                 251 => bytes.skip_lengths(2)?,
                 250 => {
-                    bytes.skip_string()?;
-                    bytes.skip_string()?;
+                    let name = bytes.read_string(MAX_AUXILIARY_BYTES)?.unwrap_or_default();
+                    let value = bytes.read_string(MAX_AUXILIARY_BYTES)?.unwrap_or_default();
+                    if name == b"repl-stream-db" {
+                        self.stream_database = parse_i64(&value).map_or(0, |number| number.max(0) as u64);
+                    }
                 }
                 249 => bytes.skip(1)?,
                 248 => bytes.skip_lengths(1)?,
@@ -142,8 +157,8 @@ impl RdbParser {
                     return Ok(RdbItem::Skipped(format!("auxiliary data of module {module}")));
                 }
                 245 => {
-                    bytes.skip_string()?;
-                    return Ok(RdbItem::Skipped("a function library".to_owned()));
+                    let code = bytes.read_string(MAX_LIBRARY_BYTES)?;
+                    return code.map(RdbItem::Library).ok_or_else(|| bytes.corrupt("a function library exceeds 32 MB"));
                 }
                 244 => bytes.skip_lengths(3)?,
                 SLOT_IMPORT if self.version == VALKEY_VERSION => {
@@ -216,6 +231,11 @@ impl RdbParser {
 /// Returns whether the type code is that of a stream.
 pub(super) fn is_stream(code: u8) -> bool {
     matches!(code, 15 | 19 | 21 | 26 | 27)
+}
+
+/// Returns whether the type code is that of a hash with field TTLs, in Redis or Valkey.
+pub(super) fn has_field_ttls(code: u8) -> bool {
+    matches!(code, 22..=25)
 }
 
 /// Returns whether a value of this type is a count followed by that many items: elements, or nodes of several elements.
@@ -376,6 +396,7 @@ mod tests {
             found.push(match dump.next().map_err(|error| error.to_string())? {
                 RdbItem::Database(number) => format!("database {number}"),
                 RdbItem::Skipped(what) => what,
+                RdbItem::Library(code) => format!("library {}", code.escape_ascii()),
                 RdbItem::Pair(pair) => {
                     let key = String::from_utf8_lossy(&pair.key).into_owned();
                     let length = if let RdbValue::Payload(payload) = pair.value { Some(payload.len()) } else { None };
@@ -414,7 +435,7 @@ mod tests {
         );
         let found = parse_all(&dump).expect("a dump");
         let expected = [
-            "a function library",
+            "library lua",
             "auxiliary data of module IAAAAAAAA",
             "database 3",
             "a Some(77) Some(13)",

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::Access;
 use crate::cli::client::{ErrorReply, unexpected_reply};
-use crate::cli::import::connections::Connections;
+use crate::cli::import::connections::{Connections, RETRY_DELAY, error, is_transient};
 use crate::cli::import::large::{LargeValue, NodeLimits, SendError, SendPlan, encode_request};
 use crate::cli::import::rdb::{RdbPair, RdbValue};
 use crate::cli::import::{VALUE_BYTES, display_key};
@@ -23,9 +23,6 @@ const BATCH_BYTES: usize = 256 << 10;
 const BATCH_KEYS: usize = 1000;
 /// How long transient errors are retried.
 const TIMEOUT: Duration = Duration::from_secs(60);
-const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Error codes after which the same request can succeed later.
-const TRANSIENT_ERRORS: [&str; 5] = ["BUSY ", "LOADING ", "TIMEOUT ", "TRYAGAIN ", "UNAVAILABLE "];
 /// The transient error codes that guarantee that the request had no effect.
 const NOT_APPLIED: [&str; 2] = ["BUSY ", "LOADING "];
 /// The error text for a RESTORE whose value is too large once decompressed.
@@ -72,14 +69,18 @@ pub(in crate::cli) struct KeySender {
 
 impl KeySender {
     pub(in crate::cli) async fn connect(address: &str, access: &Access) -> io::Result<KeySender> {
-        Ok(KeySender {
-            connections: Connections::open(address, access).await?,
+        Connections::open(address, access).await.map(KeySender::new)
+    }
+
+    pub(super) fn new(connections: Connections) -> KeySender {
+        KeySender {
+            connections,
             database: 0,
             limits: None,
             batch: Vec::new(),
             batch_bytes: 0,
             refused: RefusedKeys::default(),
-        })
+        }
     }
 
     /// Selects the database for the following keys and commands.
@@ -116,6 +117,12 @@ impl KeySender {
         self.batch.push(QueuedKey { label, request, is_set });
         let is_full = self.batch_bytes >= BATCH_BYTES || self.batch.len() >= BATCH_KEYS;
         if is_full { self.flush().await } else { Ok(()) }
+    }
+
+    /// Loads a function library, replacing one of the same name. Returns the reason if the node refuses it.
+    pub(super) async fn load_library(&mut self, code: &[u8]) -> io::Result<Option<String>> {
+        let reply = self.send_with_retry(&encode_request(&[b"FUNCTION", b"LOAD", b"REPLACE", code])).await?;
+        Ok(error(&reply).map(|why| plain(why).to_string()))
     }
 
     async fn limits(&mut self) -> io::Result<NodeLimits> {
@@ -178,7 +185,7 @@ impl KeySender {
             let sent = match self.send_in_order(std::slice::from_ref(&plan.first), &mut 1).await {
                 Ok(()) => self.send_parts((large, key, limits), &plan, reporter).await,
                 // The old value is still there.
-                Err(SendError::Refused(why)) if attempts == 0 && !begins_with(&why, &TRANSIENT_ERRORS) => {
+                Err(SendError::Refused(why)) if attempts == 0 && !is_transient(&why) => {
                     return Err(SendError::Refused(why));
                 }
                 Err(stop) => Err(stop),
@@ -191,7 +198,7 @@ impl KeySender {
             attempts += 1;
             let may_retry =
                 first_failure.get_or_insert_with(Instant::now).elapsed() < TIMEOUT || attempts < MIN_ATTEMPTS;
-            if !(may_retry && begins_with(&why, &TRANSIENT_ERRORS)) {
+            if !(may_retry && is_transient(&why)) {
                 break why;
             }
             sleep(RETRY_DELAY).await;
@@ -276,9 +283,7 @@ impl KeySender {
         loop {
             let reply = self.pipeline(request, 1).await?.pop().ok_or_else(unexpected_reply)?;
             match error(&reply) {
-                Some(why) if begun.elapsed() < TIMEOUT && begins_with(why, &TRANSIENT_ERRORS) => {
-                    sleep(RETRY_DELAY).await
-                }
+                Some(why) if begun.elapsed() < TIMEOUT && is_transient(why) => sleep(RETRY_DELAY).await,
                 _ => return Ok(reply),
             }
         }
@@ -311,7 +316,7 @@ impl KeySender {
             }
             for (key, reply) in std::mem::take(&mut batch).into_iter().zip(replies) {
                 let OwnedFrame::Error(why) = reply else { continue };
-                if begun.elapsed() < TIMEOUT && begins_with(&why, &TRANSIENT_ERRORS) {
+                if begun.elapsed() < TIMEOUT && is_transient(&why) {
                     batch.push(key);
                 } else {
                     self.refused.add(&key.label, &why);
@@ -350,10 +355,6 @@ fn set_request(key: &[u8], expiry: Option<&str>, payload: &[u8]) -> Option<Vec<u
 
 fn begins_with(error: &str, codes: &[&str]) -> bool {
     codes.iter().any(|code| error.starts_with(code))
-}
-
-fn error(reply: &OwnedFrame) -> Option<&str> {
-    if let OwnedFrame::Error(why) = reply { Some(why) } else { None }
 }
 
 fn text(reply: &OwnedFrame) -> Option<&str> {

@@ -1,0 +1,296 @@
+//! `annulus import --from`: copies a running Redis or Valkey, as a replica of each of its primaries.
+//!
+//! Background tasks receive the snapshots and replication streams into temporary files (`link`, `spool`), and sample the
+//! source's offsets (`shard`). The main task loads the snapshots like dump files (`snapshot`), and then applies the
+//! streams (`follower`, `batch`, `translate`) in transactions that also record the progress (`checkpoint`).
+//!
+//! Invariant: no command of a stream is applied twice, and none is left out without a message.
+//! Invariant: without `--allow-flush`, the import deletes only what the source tells it to.
+
+mod batch;
+pub(super) mod checkpoint;
+pub(super) mod console;
+mod follower;
+mod link;
+mod shard;
+mod snapshot;
+mod spool;
+mod translate;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use indicatif::HumanBytes;
+use tokio::runtime::Builder;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use crate::cli::Access;
+use crate::cli::import::connections::Connections;
+use crate::cli::import::deferred_expiry::restore_all;
+use crate::cli::import::error::LiveError;
+use crate::cli::import::live::batch::MAX_COMMAND_BYTES;
+use crate::cli::import::live::checkpoint::{Checkpoint, Phase, Requests, Target};
+use crate::cli::import::live::console::Console;
+use crate::cli::import::live::follower::Follower;
+use crate::cli::import::live::link::Link;
+use crate::cli::import::live::shard::Shard;
+use crate::cli::import::live::spool::{Spool, spool_error, temporary_file};
+use crate::cli::import::source::{Primary, Source};
+use crate::cli::import::verify::verify;
+use crate::node::signal::{HangupAction, StopSignals};
+
+/// How often an idle import looks at its state.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A request to import from a running server, to compare it with Annulus, or to finish such an import.
+#[derive(Debug)]
+pub struct LiveImport {
+    pub(super) job: Job,
+    /// The client address of a node (`HOST:PORT`).
+    pub(super) place: String,
+    pub(super) access: Access,
+    pub(super) may_flush: bool,
+    pub(super) skips_refused: bool,
+    pub(super) spool_dir: PathBuf,
+    pub(super) spool_bytes: u64,
+}
+
+#[derive(Debug)]
+pub(super) enum Job {
+    Follow(Source),
+    Verify(Source),
+    Finish,
+}
+
+impl LiveImport {
+    /// Runs as the main job of this process, and returns the exit code.
+    #[must_use]
+    pub fn run(self) -> ExitCode {
+        annulus_env::os::keep_new_files_private();
+        let console = Console::new();
+        // The links have threads of their own, so they go on while this one reads a snapshot.
+        let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build();
+        let ended = runtime.map_err(LiveError::from).and_then(|runtime| {
+            let ended = runtime.block_on(Box::pin(self.run_job(&console)));
+            runtime.shutdown_background();
+            ended
+        });
+        console.clear();
+        ended.unwrap_or_else(|error| {
+            console.error(&format!("annulus: {error}"));
+            error.exit_code()
+        })
+    }
+
+    async fn run_job(&self, console: &Console) -> Result<ExitCode, LiveError> {
+        let connected = Connections::open_with_failover(&self.place, &self.access).await;
+        let node = connected.map_err(|error| LiveError::Failed(format!("cannot use {}: {error}", self.place)))?;
+        let source = match &self.job {
+            Job::Verify(source) => return verify(source, node, console).await,
+            Job::Follow(source) => Some(source),
+            Job::Finish => None,
+        };
+        let (stop, signals) = (CancellationToken::new(), StopSignals::new(HangupAction::Ignore)?);
+        let mut second_signal = tokio::spawn(watch_signals(signals, stop.clone()));
+        let mut session = Session {
+            import: self,
+            target: Target::new(&node, console, &stop),
+            node,
+            console: console.clone(),
+            stop,
+            shards: Vec::new(),
+            changed: Arc::default(),
+            tasks: JoinSet::new(),
+        };
+        tokio::select! {
+            ended = session.run(source) => ended,
+            _ = &mut second_signal => Err(LiveError::Stopped("it was interrupted")),
+        }
+    }
+}
+
+/// Cancels `stop` at the first signal, and returns at the second.
+async fn watch_signals(mut signals: StopSignals, stop: CancellationToken) {
+    signals.next().await;
+    stop.cancel();
+    signals.next().await;
+}
+
+/// A running import.
+struct Session<'a> {
+    import: &'a LiveImport,
+    /// For requests outside the transactions of `target`.
+    node: Connections,
+    target: Target,
+    console: Console,
+    stop: CancellationToken,
+    shards: Vec<Arc<Shard>>,
+    changed: Arc<Notify>,
+    /// The link and the monitor of each shard.
+    tasks: JoinSet<()>,
+}
+
+impl Session<'_> {
+    async fn run(&mut self, source: Option<&Source>) -> Result<ExitCode, LiveError> {
+        let checkpoint = match source {
+            Some(source) => self.follow(source).await?,
+            None => self.take_over(Phase::Finishing).await?,
+        };
+        self.tasks.shutdown().await;
+        self.finish(&checkpoint).await
+    }
+
+    /// Follows the source until it may finish, from a new snapshot whenever that is needed and allowed.
+    async fn follow(&mut self, source: &Source) -> Result<Checkpoint, LiveError> {
+        let dir = &self.import.spool_dir;
+        temporary_file(dir).map_err(|error| spool_error(dir, &error))?;
+        let mut ended = match self.target.begin_complete().await {
+            Ok(Some(earlier)) if earlier.phase == Phase::Finishing => {
+                self.console.event("an earlier import was interrupted while it finished");
+                return self.take_over(Phase::Finishing).await;
+            }
+            Ok(earlier) => self.follow_from(source, earlier).await,
+            Err(error) => Err(error),
+        };
+        loop {
+            match ended {
+                Err(LiveError::NeedsSnapshot(why)) if self.import.may_flush => {
+                    self.console.warn(&format!("{why}, so the import starts over"));
+                    ended = self.follow_from(source, None).await;
+                }
+                ended => return ended,
+            }
+        }
+    }
+
+    async fn follow_from(&mut self, source: &Source, earlier: Option<Checkpoint>) -> Result<Checkpoint, LiveError> {
+        let primaries = source.primaries().await?;
+        match &earlier {
+            None => self.check_empty().await?,
+            Some(earlier) => self.check_resumable(earlier, &primaries)?,
+        }
+        self.start_links(source, &primaries, earlier.as_ref()).await?;
+        let checkpoint = match earlier {
+            None => self.load_snapshots().await?,
+            // Only now, so that a command with the wrong source does not stop an import that is running.
+            Some(_) => self.take_over(Phase::Following).await?,
+        };
+        self.check_resumable(&checkpoint, &primaries)?;
+        Follower::new(self, checkpoint).run().await
+    }
+
+    fn check_resumable(&self, checkpoint: &Checkpoint, primaries: &[Primary]) -> Result<(), LiveError> {
+        let slots = checkpoint.positions.iter().map(|position| &position.slots);
+        let why = if checkpoint.phase == Phase::Loading {
+            "an earlier import has not loaded its whole snapshot"
+        } else if !slots.eq(primaries.iter().map(|primary| &primary.slots)) {
+            "the source has other slots than that of an earlier import"
+        } else if checkpoint.refused > 0 && !self.import.skips_refused {
+            return Err(refusal_error(checkpoint.refused));
+        } else {
+            return Ok(());
+        };
+        Err(LiveError::NeedsSnapshot(why.to_owned()))
+    }
+
+    /// Connects to every primary, and waits until each has resumed its stream or sent a snapshot.
+    async fn start_links(
+        &mut self,
+        source: &Source,
+        primaries: &[Primary],
+        earlier: Option<&Checkpoint>,
+    ) -> Result<(), LiveError> {
+        self.tasks.shutdown().await;
+        self.shards.clear();
+        let spool_dir = &self.import.spool_dir;
+        let spool_bytes = (self.import.spool_bytes / primaries.len() as u64).max(MAX_COMMAND_BYTES as u64);
+        for (index, primary) in primaries.iter().enumerate() {
+            let shard = Arc::new(Shard::new(primary, primaries, &source.access, &self.changed));
+            match earlier.map(|checkpoint| &checkpoint.positions[index]) {
+                Some(position) => {
+                    let mut state = shard.state.lock();
+                    (state.id, state.applied) = (position.id.clone(), position.offset);
+                    state.spool = Some(Spool::new(spool_dir, position.offset));
+                }
+                None => self.console.event(&format!("waiting for a snapshot of {}", primary.address)),
+            }
+            let link = Link {
+                shard: Arc::clone(&shard),
+                spool_dir: spool_dir.clone(),
+                spool_bytes,
+                console: self.console.clone(),
+            };
+            self.tasks.spawn(link.run());
+            self.tasks.spawn(Arc::clone(&shard).monitor(self.console.clone()));
+            self.shards.push(shard);
+        }
+        while !self.shards.iter().all(|shard| shard.state.lock().has_started) {
+            self.check()?;
+            if self.stop.is_cancelled() {
+                return Err(LiveError::Stopped("the source has not yet sent its data"));
+            }
+            let bytes = self.shards.iter().map(|shard| shard.state.lock().snapshot_bytes).sum();
+            self.console.status(|| format!("waiting for the source: {} received", HumanBytes(bytes)));
+            self.wait().await;
+        }
+        Ok(())
+    }
+
+    /// Makes the checkpoint of an earlier process that of this one, in `phase`.
+    async fn take_over(&mut self, phase: Phase) -> Result<Checkpoint, LiveError> {
+        loop {
+            let mut checkpoint = self.target.begin_complete().await?.unwrap_or_default();
+            if checkpoint.phase != phase && checkpoint.phase != Phase::Following {
+                return Err(LiveError::Refused("Annulus has no unfinished import whose snapshot is loaded".to_owned()));
+            }
+            checkpoint.phase = phase;
+            if self.target.try_commit(&Requests::default(), Some(&checkpoint)).await? {
+                return Ok(checkpoint);
+            }
+        }
+    }
+
+    async fn finish(&mut self, checkpoint: &Checkpoint) -> Result<ExitCode, LiveError> {
+        self.console.event(&match (checkpoint.refused, self.shards.is_empty()) {
+            (0, false) => "Annulus has every write of the source: it is safe to switch clients now".to_owned(),
+            (0, true) => "no more writes of the source will be applied: clients may switch now".to_owned(),
+            (refused, _) => {
+                format!("Annulus lacks the {refused} refused keys or commands: use --verify before you switch clients")
+            }
+        });
+        self.console.event("restoring TTLs; until then, imported keys do not expire");
+        let mut report = |count| self.console.status(|| format!("restoring TTLs: {count} done"));
+        let restored = restore_all(&mut self.node, checkpoint.has_field_ttls, &mut report).await.map_err(|error| {
+            LiveError::Failed(format!(
+                "cannot restore the TTLs: {error}. Run `annulus import --finish` to complete that"
+            ))
+        })?;
+        let is_last_phase = |found: Checkpoint| found.phase == Phase::Finishing;
+        while self.target.begin().await?.is_some_and(is_last_phase)
+            && !self.target.try_commit(&Requests::default(), None).await?
+        {}
+        self.console.event(&format!("finished: {restored} TTLs restored"));
+        Ok(if checkpoint.refused == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    }
+
+    /// Fails if a link or a monitor has.
+    fn check(&self) -> Result<(), LiveError> {
+        self.shards.iter().find_map(|shard| shard.state.lock().failure.clone()).map_or(Ok(()), Err)
+    }
+
+    async fn wait(&self) {
+        let _ = timeout(POLL_INTERVAL, self.changed.notified()).await;
+    }
+}
+
+fn refusal_error(count: u64) -> LiveError {
+    LiveError::Failed(format!(
+        "Annulus has refused {count} of the source's keys or commands. Pass --skip-refused to go on without them, or \
+         remove the cause, empty Annulus with FLUSHALL and start over"
+    ))
+}

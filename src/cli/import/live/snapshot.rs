@@ -1,0 +1,159 @@
+//! Starts an import from scratch: empties the node if that is allowed, and loads the snapshot of every primary.
+
+use std::time::Duration;
+
+use annulus_base::types::DATABASES;
+use redis_protocol::resp2::types::OwnedFrame;
+use tokio::time::Instant;
+
+use crate::cli::import::connections::is_unknown_command;
+use crate::cli::import::deferred_expiry::defer_pair;
+use crate::cli::import::error::{LiveError, RdbError};
+use crate::cli::import::large::encode_request;
+use crate::cli::import::live::Session;
+use crate::cli::import::live::checkpoint::{Checkpoint, Phase, Position, Requests};
+use crate::cli::import::live::shard::Shard;
+use crate::cli::import::rdb::{RdbItem, RdbParser};
+use crate::cli::import::reader::RdbReader;
+use crate::cli::import::verify::libraries;
+use crate::cli::import::{Imported, KeySender, MAX_BUFFERED_REFUSALS, VALUE_BYTES};
+
+/// How often a load makes sure that no other import has taken over.
+const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Session<'_> {
+    /// Fails if the import would have to delete something and may not.
+    pub(super) async fn check_empty(&mut self) -> Result<(), LiveError> {
+        if self.import.may_flush {
+            return Ok(());
+        }
+        let mut found = (!libraries(&mut self.node).await?.is_empty()).then(|| "function libraries".to_owned());
+        for database in (0..u64::from(DATABASES)).rev() {
+            if self.node.call(database, &[b"RANDOMKEY"]).await? != OwnedFrame::Null {
+                found = Some(format!("keys in database {database}"));
+            }
+        }
+        found.map_or(Ok(()), |what| {
+            Err(LiveError::Refused(format!(
+                "a live import needs an empty cluster, but Annulus has {what}. Pass --allow-flush to delete all its keys and functions"
+            )))
+        })
+    }
+
+    /// Loads the snapshots that the links have received, and returns the checkpoint from which to follow.
+    pub(super) async fn load_snapshots(&mut self) -> Result<Checkpoint, LiveError> {
+        let (shards, mut snapshots, mut positions) = (self.shards.clone(), Vec::new(), Vec::new());
+        for shard in &shards {
+            let (snapshot, offset) =
+                shard.state.lock().snapshot.take().expect("a link without an offset gets a snapshot");
+            let database = self.check_snapshot(shard, &snapshot)?;
+            positions.push(Position {
+                slots: shard.slots.clone(),
+                id: shard.state.lock().id.clone(),
+                offset,
+                database,
+            });
+            snapshots.push(snapshot);
+        }
+        self.claim_empty().await?;
+        let (mut sender, mut imported) = (KeySender::new(self.node.duplicate()), Imported::default());
+        let mut has_field_ttls = false;
+        for (shard, snapshot) in shards.iter().zip(snapshots) {
+            has_field_ttls |= self.load_snapshot(shard, snapshot, &mut sender, &mut imported).await?;
+        }
+        imported.refused = sender.finish().await?;
+        self.console.event(imported.text().trim_end());
+        let refused = imported.refused.count + imported.refused_libraries.len() as u64;
+        let loaded = |next: &mut Checkpoint| {
+            (next.phase, next.refused, next.has_field_ttls) = (Phase::Following, refused, has_field_ttls);
+            next.positions.clone_from(&positions);
+        };
+        self.target.update(&Requests::default(), loaded).await
+    }
+
+    /// Reads a whole snapshot before anything is written. Returns the database in which its stream goes on.
+    fn check_snapshot(&self, shard: &Shard, snapshot: &RdbReader) -> Result<u64, LiveError> {
+        let invalid = |error| invalid_snapshot(shard, &error);
+        let mut dump = RdbParser::new(snapshot.at(0), 0).map_err(invalid)?;
+        loop {
+            match dump.next().map_err(invalid)? {
+                RdbItem::Pair(pair) if !shard.slots.has_key(&pair.key) => return Err(LiveError::slots_moved()),
+                RdbItem::Database(number) if number >= u64::from(DATABASES) => {
+                    let address = shard.address();
+                    return Err(LiveError::Refused(format!(
+                        "{address} has keys in database {number}, but Annulus has only {DATABASES} databases"
+                    )));
+                }
+                RdbItem::End => return Ok(dump.stream_database),
+                _ => self.check_loading()?,
+            }
+            self.console.status(|| format!("checking the snapshot of {}: {} %", shard.address(), dump.percent()));
+        }
+    }
+
+    /// Leaves the node with nothing but a checkpoint of this process.
+    async fn claim_empty(&mut self) -> Result<(), LiveError> {
+        self.check_empty().await?;
+        let mut requests = Requests::default();
+        if self.import.may_flush {
+            self.console.event("deleting all keys and functions in Annulus");
+            requests.push(0, &encode_request(&[b"FLUSHALL"]));
+        }
+        loop {
+            if self.target.begin().await?.is_some_and(|found| !self.import.may_flush && !self.target.owns(&found)) {
+                return Err(LiveError::Refused("another `annulus import` is writing to this cluster".to_owned()));
+            }
+            if self.target.try_commit(&requests, Some(&Checkpoint::default())).await? {
+                break;
+            }
+        }
+        if self.import.may_flush
+            && let Err(error) = self.node.call(0, &[b"FUNCTION", b"FLUSH"]).await
+            && !is_unknown_command(&error)
+        {
+            return Err(error.into());
+        }
+        Ok(())
+    }
+
+    /// Sends a snapshot, and returns whether it has field TTLs.
+    async fn load_snapshot(
+        &mut self,
+        shard: &Shard,
+        snapshot: RdbReader,
+        sender: &mut KeySender,
+        imported: &mut Imported,
+    ) -> Result<bool, LiveError> {
+        let (address, invalid) = (shard.address(), |error| invalid_snapshot(shard, &error));
+        self.console.event(&format!("loading the snapshot of {address}"));
+        let mut dump = RdbParser::new(snapshot, VALUE_BYTES).map_err(invalid)?;
+        let (mut checked_at, mut has_field_ttls) = (Instant::now(), false);
+        loop {
+            self.check_loading()?;
+            if checked_at.elapsed() >= OWNER_CHECK_INTERVAL {
+                self.target.begin_as_owner().await?;
+                checked_at = Instant::now();
+            }
+            let mut item = dump.next().map_err(invalid)?;
+            match &mut item {
+                RdbItem::Pair(pair) => has_field_ttls |= defer_pair(pair),
+                RdbItem::End => return Ok(has_field_ttls),
+                _ => {}
+            }
+            imported.send(item, sender, &mut |line| self.console.status(|| line.to_owned())).await?;
+            if sender.refused.lines.len() >= MAX_BUFFERED_REFUSALS {
+                sender.refused.lines.drain(..).for_each(|line| self.console.event(&format!("refused: {line}")));
+            }
+            self.console
+                .status(|| format!("loading the snapshot of {address}: {} %, {} keys", dump.percent(), imported.keys));
+        }
+    }
+
+    fn check_loading(&self) -> Result<(), LiveError> {
+        if self.stop.is_cancelled() { Err(LiveError::Stopped("the snapshot is not loaded")) } else { self.check() }
+    }
+}
+
+fn invalid_snapshot(shard: &Shard, error: &RdbError) -> LiveError {
+    LiveError::Failed(format!("the snapshot of {} {error}", shard.address()))
+}

@@ -1,0 +1,207 @@
+//! The running Redis or Valkey that an import reads: its URL, and the primaries that it consists of.
+
+use std::io;
+use std::time::Duration;
+
+use annulus_base::types::{hash_slot, plain};
+use redis_protocol::resp2::types::OwnedFrame;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use crate::cli::Access;
+use crate::cli::client::{ErrorReply, NodeClient, host_of};
+use crate::cli::import::connections::into_bytes;
+use crate::cli::import::error::LiveError;
+
+/// How long the source may take to accept a connection or to answer a short command.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_PORT: u16 = 6379;
+
+/// The parts of `redis://USER:PASSWORD@HOST:PORT`.
+#[derive(Default)]
+pub(super) struct SourceUrl {
+    pub(super) address: String,
+    pub(super) user: Option<String>,
+    pub(super) password: Option<String>,
+    pub(super) uses_tls: bool,
+}
+
+impl SourceUrl {
+    /// Parses a URL. The error does not quote it, because it may contain a password.
+    pub(super) fn parse(url: &str) -> Result<SourceUrl, &'static str> {
+        let (uses_tls, rest) = match url.trim().split_once("://") {
+            Some(("redis" | "valkey", rest)) => (false, rest),
+            Some(("rediss" | "valkeys", rest)) => (true, rest),
+            _ => return Err("expected redis://HOST:PORT, or rediss://HOST:PORT for TLS"),
+        };
+        let (login, place) = rest.rsplit_once('@').unwrap_or(("", rest));
+        // As in redis-cli, a single word is the password.
+        let (user, password) = login.split_once(':').unwrap_or(("", login));
+        let (place, path) = place.split_once('/').unwrap_or((place, ""));
+        if !matches!(path, "" | "0") || place.contains('?') {
+            return Err("the URL cannot name a database or options: all databases are imported");
+        }
+        let (host, port) = match place.rsplit_once(':').filter(|_| !place.ends_with(']')) {
+            Some((host, port)) => (host, port.parse().map_err(|_| "the port is not a number up to 65535")?),
+            None => (place, DEFAULT_PORT),
+        };
+        if host.is_empty() {
+            return Err("the URL has no host");
+        }
+        Ok(SourceUrl {
+            address: format!("{host}:{port}"),
+            user: unescape(user)?,
+            password: unescape(password)?,
+            uses_tls,
+        })
+    }
+}
+
+/// Decodes `%XX`. Returns `None` for an empty text.
+fn unescape(text: &str) -> Result<Option<String>, &'static str> {
+    const INVALID: &str = "the user or password has an invalid escape; write a percent sign as %25";
+    let mut parts = text.split('%');
+    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(2).filter(|(digits, _)| !digits.starts_with('+')).ok_or(INVALID)?;
+        bytes.push(u8::from_str_radix(digits, 16).map_err(|_| INVALID)?);
+        bytes.extend_from_slice(rest.as_bytes());
+    }
+    String::from_utf8(bytes).map(|text| Some(text).filter(|text| !text.is_empty())).map_err(|_| INVALID)
+}
+
+/// The slots of a primary, as sorted ranges of first and last slot. Empty for a server that is not in a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Slots(Vec<(u16, u16)>);
+
+impl Slots {
+    pub(super) fn is_cluster(&self) -> bool {
+        !self.0.is_empty()
+    }
+
+    pub(super) fn has_key(&self, key: &[u8]) -> bool {
+        if !self.is_cluster() {
+            return true;
+        }
+        let slot = hash_slot(key).0;
+        self.0.get(self.0.partition_point(|(_, last)| *last < slot)).is_some_and(|(first, _)| *first <= slot)
+    }
+}
+
+/// A server with a replication stream of its own.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Primary {
+    pub(super) address: String,
+    pub(super) slots: Slots,
+    /// The addresses of its replicas in a cluster.
+    pub(super) replicas: Vec<String>,
+}
+
+/// Parses the reply to `CLUSTER SLOTS` from the server at `asked`. The primaries are sorted by their slots.
+pub(super) fn parse_slots(reply: &OwnedFrame, asked: &str) -> Option<Vec<Primary>> {
+    use OwnedFrame::{Array, BulkString, Integer};
+    let address = |node: &OwnedFrame| {
+        let Array(node) = node else { return None };
+        let [host, Integer(port), ..] = node.as_slice() else { return None };
+        // A server that does not know its own address is at the one that was asked.
+        let host = match host {
+            BulkString(host) if !host.is_empty() => plain(std::str::from_utf8(host).ok()?).to_string(),
+            _ => host_of(asked).to_owned(),
+        };
+        Some(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
+    };
+    let (Array(ranges), mut primaries) = (reply, Vec::<Primary>::new()) else { return None };
+    for range in ranges {
+        let Array(range) = range else { return None };
+        let [Integer(first), Integer(last), primary, replicas @ ..] = range.as_slice() else { return None };
+        let (range, primary) = ((u16::try_from(*first).ok()?, u16::try_from(*last).ok()?), address(primary)?);
+        match primaries.iter_mut().find(|known| known.address == primary) {
+            Some(known) => known.slots.0.push(range),
+            None => {
+                let replicas = replicas.iter().filter_map(address).collect();
+                primaries.push(Primary { address: primary, slots: Slots(vec![range]), replicas });
+            }
+        }
+    }
+    primaries.iter_mut().for_each(|primary| primary.slots.0.sort_unstable());
+    primaries.sort_by(|one, other| one.slots.cmp(&other.slots));
+    Some(primaries)
+}
+
+/// The server that `--from` names.
+#[derive(Clone, Debug)]
+pub(super) struct Source {
+    pub(super) address: String,
+    pub(super) access: Access,
+}
+
+impl Source {
+    /// Returns the server itself, or all primaries of its cluster.
+    pub(super) async fn primaries(&self) -> Result<Vec<Primary>, LiveError> {
+        let found = async {
+            let mut server = SourceClient::connect(&self.address, &self.access).await?;
+            let info = server.info("cluster").await?;
+            if info_field(&info, "collection_max_bytes").is_some() {
+                return Err(io::Error::other("it is an Annulus node; copy a cluster with `annulus backup`"));
+            }
+            if info_field(&info, "cluster_enabled") == Some("1") {
+                return server.primaries().await;
+            }
+            Ok(vec![Primary { address: self.address.clone(), ..Primary::default() }])
+        };
+        found.await.map_err(|error| source_error(&self.address, &error))
+    }
+}
+
+/// A connection to one server of the source, for short commands.
+pub(super) struct SourceClient {
+    pub(super) client: NodeClient,
+    pub(super) address: String,
+}
+
+impl SourceClient {
+    pub(super) async fn connect(address: &str, access: &Access) -> io::Result<SourceClient> {
+        let client = timeout(TIMEOUT, NodeClient::connect_with(address, access)).await??;
+        Ok(SourceClient { client, address: address.to_owned() })
+    }
+
+    pub(super) async fn call(&mut self, words: &[&str]) -> io::Result<OwnedFrame> {
+        timeout(TIMEOUT, self.client.call(words)).await?
+    }
+
+    pub(super) async fn info(&mut self, section: &str) -> io::Result<String> {
+        Ok(String::from_utf8_lossy(&into_bytes(self.call(&["INFO", section]).await?)?).into_owned())
+    }
+
+    pub(super) async fn primaries(&mut self) -> io::Result<Vec<Primary>> {
+        let primaries = parse_slots(&self.call(&["CLUSTER", "SLOTS"]).await?, &self.address);
+        primaries.filter(|found| !found.is_empty()).ok_or_else(|| io::Error::other("its cluster has no slots assigned"))
+    }
+}
+
+/// Returns a field of a reply to INFO.
+pub(super) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+}
+
+/// Describes a failure of the source at `address`, with the flags that concern the source.
+pub(super) fn source_error(address: &str, error: &io::Error) -> LiveError {
+    use io::ErrorKind::{ConnectionReset, InvalidData, UnexpectedEof};
+    let text = error.to_string();
+    let what = match ErrorReply::text_of(error) {
+        Some(why) if why.starts_with("NOAUTH") || why.starts_with("WRONGPASS") => {
+            format!("{why} Pass its password with --from-pass-file, and a user with --from-user.")
+        }
+        Some(why) => why.to_owned(),
+        None if error.kind() == InvalidData && text.starts_with("unexpected reply") => {
+            "unexpected reply: it is not a Redis or Valkey server".to_owned()
+        }
+        None if matches!(error.kind(), ConnectionReset | UnexpectedEof) => {
+            format!("{text}; if it uses TLS, write rediss://, and pass --from-cert if it asks for a certificate")
+        }
+        None => ["cacert", "cert", "key", "sni", "insecure"]
+            .iter()
+            .fold(text, |text, flag| text.replace(&format!("--{flag}"), &format!("--from-{flag}"))),
+    };
+    LiveError::Failed(format!("source {address}: {what}"))
+}
