@@ -84,7 +84,8 @@ def holding(connection: Connection, databases: tuple[str, ...] = DATABASES) -> d
         keys = plain(connection.call("KEYS", "*"))
         # Strings are most of the keys, and MGET gives a nil for the others.
         for page in (keys[start : start + PAGE] for start in range(0, len(keys), PAGE)):
-            strings = plain(connection.call("MGET", *page))
+            reply = connection.call("MGET", *page)
+            strings = [None] * len(page) if reply[0] == "-" and reply[1].startswith(b"CROSSSLOT") else plain(reply)
             connection.send(b"".join(encode((b"PEXPIRETIME", key)) for key in page))
             expiries = [connection.read()[1] for _ in page]
             # The commands of a pipeline share one timeout, which a busy machine can exceed.

@@ -82,6 +82,40 @@ fn list_may_exceed_the_pair_limit_and_import_needs_auth() {
     assert!(code == Some(1) && text.contains("NOAUTH") && text.contains("--requirepass"), "{text}");
 }
 
+#[test]
+fn invalid_live_flags_are_refused_without_showing_the_password() {
+    for (flags, expected) in [
+        ("--from 127.0.0.1:1", "expected redis://HOST:PORT"),
+        ("--from redis://:hunter2@127.0.0.1:port", "the port is not a number"),
+        ("--from redis://:hunter2%@127.0.0.1:1", "write a percent sign as %25"),
+        ("--from redis://:hunter2@127.0.0.1:1/3", "cannot name a database"),
+        ("--from redis://:hunter2@", "the URL has no host"),
+        ("--from redis://127.0.0.1:1 --from-insecure", "need a rediss:// URL"),
+        ("--from rediss://127.0.0.1:1 --from-key a.key", "pass --from-cert too"),
+        ("--from redis://127.0.0.1:1 --from-pass-file none.txt", "none.txt"),
+        ("--from redis://127.0.0.1:1 --spool-max lots", "expected a size"),
+        ("--from redis://127.0.0.1:1 --finish", "cannot be used with"),
+        ("dump.rdb --from redis://127.0.0.1:1", "cannot be used with"),
+        ("dump.rdb --allow-flush", "cannot be used with"),
+        ("--verify", "--from <URL>"),
+    ] {
+        let words: Vec<&str> = ["import", "--at", "127.0.0.1:1"].into_iter().chain(flags.split(' ')).collect();
+        let (code, text) = annulus(&words);
+        assert!(code == Some(2) && text.contains(expected) && !text.contains("hunter2"), "{flags}: {text}");
+    }
+}
+
+#[test]
+fn invalid_library_is_refused_by_name() {
+    let server = Server::start();
+    let records = [[&[0xF5][..], &string(b"#!lua name=broken\nnot lua")].concat(), record(0, "a", &string(b"1"))];
+    let (code, text) = import_bytes(server.port(), &dump_of("REDIS0010", &records));
+    assert!(
+        code == Some(1) && text.starts_with("1 key imported\nrefused: function library `#!lua name=broken`: ERR "),
+        "{text}"
+    );
+}
+
 fn import_bytes(port: u16, dump: &[u8]) -> (Option<i32>, String) {
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(file.path(), dump).expect("it can be written");
@@ -135,10 +169,12 @@ fn newer_dumps_import_except_unsupported_types() {
         let dump = std::fs::read(DUMP.replace("redis-7.0", name)).expect("the file is here");
         let (code, text) = import_bytes(server.port(), &dump);
         assert_eq!(code, Some(i32::from(!refused.is_empty())), "{name}: {text}");
-        assert!(text.starts_with(&format!("{keys} keys imported\nskipped: a function library\n")), "{name}: {text}");
+        assert!(text.starts_with(&format!("{keys} keys imported\n1 function library imported\n")), "{name}: {text}");
         assert!(refused.iter().all(|line| text.contains(line)), "{name}: {text}");
         client.check(&[
             ("DBSIZE", &format!(":{}\r\n", keys - 1)),
+            ("FCALL one 0", ":1\r\n"),
+            ("FUNCTION FLUSH", "+OK\r\n"),
             ("PEXPIRETIME soon", ":4102444800000\r\n"),
             ("LRANGE list 0 -1", "*3\r\n$1\r\na\r\n$1\r\nb\r\n$1\r\nc\r\n"),
             ("SMISMEMBER numbers 1 300000 3", "*3\r\n:1\r\n:1\r\n:0\r\n"),

@@ -27,6 +27,7 @@ pub fn live_import_flags() -> Vec<Arg> {
         )
         .value_name("URL"),
         switch("verify", "Write nothing, but compare the source with Annulus and list the keys that differ")
+            .requires("from")
             .conflicts_with_all(["allow-flush", "skip-refused"]),
         switch("finish", "End a stopped import without its source: restore the TTLs and remove the checkpoint")
             .conflicts_with_all(["from", "verify"]),

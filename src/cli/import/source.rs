@@ -196,6 +196,7 @@ pub(super) fn source_error(address: &str, error: &io::Error) -> LiveError {
         None if error.kind() == InvalidData && text.starts_with("unexpected reply") => {
             "unexpected reply: it is not a Redis or Valkey server".to_owned()
         }
+        None if text.contains("requires a client certificate") => format!("{text}; pass --from-cert and --from-key"),
         None if matches!(error.kind(), ConnectionReset | UnexpectedEof) => {
             format!("{text}; if it uses TLS, write rediss://, and pass --from-cert if it asks for a certificate")
         }

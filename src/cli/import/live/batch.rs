@@ -11,7 +11,7 @@ use annulus_resp::{RequestLimits, Scanned, Scanner};
 use crate::cli::import::display_key;
 use crate::cli::import::error::LiveError;
 use crate::cli::import::large::encode_request;
-use crate::cli::import::live::checkpoint::{CHECKPOINT_KEY, Checkpoint, Requests};
+use crate::cli::import::live::checkpoint::{Checkpoint, Requests};
 use crate::cli::import::live::shard::Shard;
 use crate::cli::import::live::translate::{Translation, check_database, translate};
 use crate::command::resolve;
@@ -186,7 +186,7 @@ impl Batch {
                 return Ok(true);
             }
             translation => {
-                let is_in_database = !matches!(name.as_slice(), b"FUNCTION" | b"FLUSHALL" | b"SWAPDB");
+                let is_in_database = !matches!(name.as_slice(), b"FUNCTION" | b"FLUSHALL");
                 let refusal =
                     rules.rejected.get(&id).cloned().or_else(|| check_database(database).filter(|_| is_in_database));
                 refusal.map_or(translation, Translation::Refused)
@@ -215,7 +215,7 @@ impl Batch {
                 )));
             }
             Translation::Function(request) => (self.prelude, self.is_closed) = (Some(Prelude::Function(request)), true),
-            _ => self.add_database_command(&origin, &words, shard),
+            _ => self.add_flush(&origin, shard),
         }
         self.has_client_write |= !matches!(origin.name.as_slice(), b"DEL" | b"UNLINK" | b"HDEL");
         origin.requests_end = self.requests.count;
@@ -223,19 +223,15 @@ impl Batch {
         Ok(true)
     }
 
-    fn add_database_command(&mut self, origin: &Origin, words: &[&[u8]], shard: &Shard) {
+    fn add_flush(&mut self, origin: &Origin, shard: &Shard) {
+        let is_all = origin.name == b"FLUSHALL";
         self.is_closed = true;
-        match origin.name.as_slice() {
-            b"FLUSHALL" if shard.slots.is_cluster() => self.prelude = Some(Prelude::Flush(0..u64::MAX)),
-            b"FLUSHDB" if shard.slots.is_cluster() => {
-                self.prelude = Some(Prelude::Flush(origin.database..origin.database + 1))
-            }
-            b"FLUSHDB" => self.requests.push(origin.database, &encode_request(words)),
-            _ => {
-                // SWAPDB must not take the checkpoint to another database.
-                self.requests.push(0, &encode_request(&[b"DEL", CHECKPOINT_KEY]));
-                self.requests.push(0, &encode_request(words));
-            }
+        if shard.slots.is_cluster() {
+            self.prelude =
+                Some(Prelude::Flush(if is_all { 0..u64::MAX } else { origin.database..origin.database + 1 }));
+        } else {
+            // It deletes the checkpoint too, which the same transaction stores again.
+            self.requests.push(if is_all { 0 } else { origin.database }, &encode_request(&[&origin.name]));
         }
     }
 }

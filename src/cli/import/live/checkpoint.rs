@@ -211,6 +211,12 @@ impl Target {
                 why.strip_prefix("EXECABORT Transaction discarded because of: ").unwrap_or(why)
             }
             (None, OwnedFrame::Array(replies)) => match replies.last().and_then(error) {
+                Some(why) if is_unmarked_part(replies) => {
+                    // Without the key, no later import takes the data for a state that it can resume.
+                    self.node.call(0, &[b"DEL", CHECKPOINT_KEY]).await?;
+                    let why = format!("only a part of a batch was applied ({})", plain(why));
+                    return Err(LiveError::NeedsSnapshot(why));
+                }
                 Some(why) => why,
                 None => {
                     self.failing_since = None;
@@ -268,4 +274,11 @@ impl Target {
         sleep(RETRY_DELAY).await;
         Ok(())
     }
+}
+
+/// Given the replies of a transaction that has not stored its checkpoint, returns whether it has had an effect that the
+/// key does not show. A full disk refuses both writes of the key, but accepts deletions.
+fn is_unmarked_part(replies: &[OwnedFrame]) -> bool {
+    let is_effect = |reply: &OwnedFrame| error(reply).is_none();
+    matches!(replies, [first, requests @ .., _, _] if !is_effect(first) && requests.iter().any(is_effect))
 }

@@ -178,11 +178,10 @@ impl Link {
     async fn receive_stream(&self, mut socket: Socket, address: &str) -> Result<(), LinkError> {
         let (mut ticks, mut heard_at, mut was_full) = (interval(ACK_INTERVAL), Instant::now(), false);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let start = self.shard.state.lock().snapshot.as_ref().map_or(0, |(_, offset)| *offset);
         loop {
             let is_full = {
                 let state = self.shard.state.lock();
-                state.spool.as_ref().map_or(0, Spool::end).saturating_sub(state.applied.max(start)) >= self.spool_bytes
+                state.spool.as_ref().is_some_and(|spool| spool.bytes_after(state.applied) >= self.spool_bytes)
             };
             if is_full {
                 heard_at = Instant::now();

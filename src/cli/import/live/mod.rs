@@ -106,10 +106,14 @@ impl LiveImport {
             shards: Vec::new(),
             changed: Arc::default(),
             tasks: JoinSet::new(),
+            is_finishing: false,
         };
         tokio::select! {
             ended = session.run(source) => ended,
-            _ = &mut second_signal => Err(LiveError::Stopped("it was interrupted")),
+            _ = &mut second_signal => Err(match session.is_finishing {
+                true => unrestored_error("interrupted"),
+                false => LiveError::Stopped("it was interrupted"),
+            }),
         }
     }
 }
@@ -133,6 +137,7 @@ struct Session<'a> {
     changed: Arc<Notify>,
     /// The link and the monitor of each shard.
     tasks: JoinSet<()>,
+    is_finishing: bool,
 }
 
 impl Session<'_> {
@@ -141,6 +146,7 @@ impl Session<'_> {
             Some(source) => self.follow(source).await?,
             None => self.take_over(Phase::Finishing).await?,
         };
+        self.is_finishing = true;
         self.tasks.shutdown().await;
         self.finish(&checkpoint).await
     }
@@ -178,7 +184,10 @@ impl Session<'_> {
         let checkpoint = match earlier {
             None => self.load_snapshots().await?,
             // Only now, so that a command with the wrong source does not stop an import that is running.
-            Some(_) => self.take_over(Phase::Following).await?,
+            Some(_) => {
+                self.console.warn("if the earlier import was killed, an error in its last batch was not listed; use --verify before you switch");
+                self.take_over(Phase::Following).await?
+            }
         };
         self.check_resumable(&checkpoint, &primaries)?;
         Follower::new(self, checkpoint).run().await
@@ -265,11 +274,9 @@ impl Session<'_> {
         });
         self.console.event("restoring TTLs; until then, imported keys do not expire");
         let mut report = |count| self.console.status(|| format!("restoring TTLs: {count} done"));
-        let restored = restore_all(&mut self.node, checkpoint.has_field_ttls, &mut report).await.map_err(|error| {
-            LiveError::Failed(format!(
-                "cannot restore the TTLs: {error}. Run `annulus import --finish` to complete that"
-            ))
-        })?;
+        let restored = restore_all(&mut self.node, checkpoint.has_field_ttls, &mut report)
+            .await
+            .map_err(|error| unrestored_error(&error.to_string()))?;
         let is_last_phase = |found: Checkpoint| found.phase == Phase::Finishing;
         while self.target.begin().await?.is_some_and(is_last_phase)
             && !self.target.try_commit(&Requests::default(), None).await?
@@ -286,6 +293,10 @@ impl Session<'_> {
     async fn wait(&self) {
         let _ = timeout(POLL_INTERVAL, self.changed.notified()).await;
     }
+}
+
+fn unrestored_error(why: &str) -> LiveError {
+    LiveError::Failed(format!("some TTLs are not yet restored ({why}). Run `annulus import --finish` to complete that"))
 }
 
 fn refusal_error(count: u64) -> LiveError {

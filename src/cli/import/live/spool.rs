@@ -45,6 +45,11 @@ impl Spool {
         self.end
     }
 
+    /// Returns how many of its bytes follow `offset`.
+    pub(super) fn bytes_after(&self, offset: u64) -> u64 {
+        self.end.saturating_sub(offset.max(self.start))
+    }
+
     pub(super) fn append(&mut self, mut bytes: &[u8]) -> Result<(), LiveError> {
         let failed = |error| spool_error(&self.dir, &error);
         while !bytes.is_empty() {

@@ -21,8 +21,8 @@ pub(super) enum Translation {
     Unneeded(&'static str),
     Select(u64),
     Write(Write),
-    /// FLUSHALL, FLUSHDB or SWAPDB.
-    Databases,
+    /// FLUSHALL or FLUSHDB.
+    Flush,
     /// An idempotent FUNCTION request, which cannot be part of a transaction.
     Function(Vec<u8>),
     /// It cannot be applied, for this reason.
@@ -52,7 +52,8 @@ pub(super) fn translate(name: &[u8], words: &[&[u8]], now_ms: i64) -> Translatio
             Some(number) => return Translation::Select(number),
             None => None,
         },
-        (b"FLUSHALL" | b"FLUSHDB" | b"SWAPDB", _) => return Translation::Databases,
+        (b"FLUSHALL" | b"FLUSHDB", _) => return Translation::Flush,
+        (b"SWAPDB", _) => return Translation::Refused("Annulus cannot swap databases".to_owned()),
         (b"FUNCTION", _) => return Translation::Function(function(words)),
         (b"EVAL" | b"EVALSHA", _) => {
             return Translation::Refused("the source sends scripts; set lua-replicate-commands to yes".to_owned());
