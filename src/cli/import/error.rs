@@ -76,11 +76,7 @@ impl LiveError {
     }
 
     pub(super) fn slots_moved() -> LiveError {
-        LiveError::Failed(
-            "the source cluster is moving slots between its primaries, which an import cannot follow. Wait until it \
-             has finished, then run the command again with --allow-flush"
-                .to_owned(),
-        )
+        LiveError::NeedsSnapshot("the source cluster has moved keys between its primaries".to_owned())
     }
 }
 

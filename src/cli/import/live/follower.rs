@@ -17,6 +17,8 @@ use crate::cli::import::live::spool::Spool;
 use crate::cli::import::live::{Session, refusal_error};
 
 const MAX_BATCH_COMMANDS: usize = 2048;
+/// Slow batches do not shrink below this size, because most of their time is then spent on round trips.
+const MIN_BATCH_COMMANDS: usize = 128;
 /// A batch that takes longer halves the size of the next, which keeps batches well below `request-timeout`.
 const BATCH_TIME: Duration = Duration::from_millis(500);
 /// Keys that one transaction deletes for a flushed primary.
@@ -36,8 +38,8 @@ pub(super) struct Follower<'a, 'b> {
     confirmed: Vec<Position>,
     /// For each shard, the end of the spool when it last had no complete command.
     exhausted: Vec<u64>,
-    /// For each shard, the offset of the last command that was reported as skipped.
-    reported: Vec<u64>,
+    /// The commands after the checkpoint that were reported as skipped.
+    reported: BTreeSet<CommandId>,
     rejected: BTreeMap<CommandId, String>,
     unneeded: BTreeSet<&'static str>,
     refused: u64,
@@ -55,11 +57,11 @@ impl<'a, 'b> Follower<'a, 'b> {
             session,
             confirmed: Vec::new(),
             exhausted: vec![0; shards],
-            reported: vec![0; shards],
+            reported: BTreeSet::new(),
             rejected: BTreeMap::new(),
             unneeded: BTreeSet::new(),
             refused: checkpoint.refused,
-            max_commands: MAX_BATCH_COMMANDS / 8,
+            max_commands: MIN_BATCH_COMMANDS,
             batches: 0,
             commands: 0,
             last_write: Instant::now(),
@@ -143,9 +145,9 @@ impl<'a, 'b> Follower<'a, 'b> {
 
     /// Reports what a batch leaves out. That is done before it is sent, because its replies may be lost.
     fn account_for(&mut self, batch: &mut Batch) {
-        for ((shard, offset), line) in &batch.skipped {
-            if *offset > self.reported[*shard] {
-                (self.reported[*shard], self.refused) = (*offset, self.refused + 1);
+        for (id, line) in &batch.skipped {
+            if self.reported.insert(*id) {
+                self.refused += 1;
                 self.session.console.event(&format!("refused: {line}"));
             }
         }
@@ -164,8 +166,11 @@ impl<'a, 'b> Follower<'a, 'b> {
         let halved = (self.max_commands / 2).max(1);
         match outcome {
             Outcome::Committed(errors) => {
-                self.max_commands =
-                    if begun.elapsed() > BATCH_TIME { halved } else { MAX_BATCH_COMMANDS.min(2 * self.max_commands) };
+                self.max_commands = if begun.elapsed() > BATCH_TIME {
+                    halved.max(MIN_BATCH_COMMANDS)
+                } else {
+                    MAX_BATCH_COMMANDS.min(2 * self.max_commands)
+                };
                 self.commands += batch.origins.len() as u64;
                 self.report_errors(&batch, &errors).await?;
                 self.confirm(batch.next.positions);
@@ -239,6 +244,7 @@ impl<'a, 'b> Follower<'a, 'b> {
     fn confirm(&mut self, positions: Vec<Position>) {
         self.session.shards.iter().zip(&positions).for_each(|(shard, position)| shard.set_applied(position.offset));
         self.rejected.retain(|(shard, offset), _| *offset > positions[*shard].offset);
+        self.reported.retain(|(shard, offset)| *offset > positions[*shard].offset);
         self.confirmed = positions;
     }
 

@@ -77,7 +77,10 @@ impl Session<'_> {
         let mut dump = RdbParser::new(snapshot.at(0), 0).map_err(invalid)?;
         loop {
             match dump.next().map_err(invalid)? {
-                RdbItem::Pair(pair) if !shard.slots.has_key(&pair.key) => return Err(LiveError::slots_moved()),
+                RdbItem::Pair(pair) if !shard.slots.has_key(&pair.key) => {
+                    let why = "the source cluster is moving a slot, which an import cannot follow; wait until it has finished";
+                    return Err(LiveError::Failed(why.to_owned()));
+                }
                 RdbItem::Database(number) if number >= u64::from(DATABASES) => {
                     let address = shard.address();
                     return Err(LiveError::Refused(format!(
