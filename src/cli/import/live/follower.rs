@@ -163,11 +163,11 @@ impl<'a, 'b> Follower<'a, 'b> {
     async fn commit(&mut self, batch: Batch) -> Result<(), LiveError> {
         let begun = Instant::now();
         let outcome = self.session.target.commit(&batch.requests, Some(&batch.next)).await?;
-        let halved = (self.max_commands / 2).max(1);
+        let halved = (batch.origins.len() / 2).max(1);
         match outcome {
             Outcome::Committed(errors) => {
                 self.max_commands = if begun.elapsed() > BATCH_TIME {
-                    halved.max(MIN_BATCH_COMMANDS)
+                    halved.max(MIN_BATCH_COMMANDS).min(self.max_commands)
                 } else {
                     MAX_BATCH_COMMANDS.min(2 * self.max_commands)
                 };
@@ -182,7 +182,7 @@ impl<'a, 'b> Follower<'a, 'b> {
             Outcome::Failed(why) => match batch.origins.as_slice() {
                 [] => return Err(LiveError::Failed(format!("Annulus: {why}"))),
                 [only] => drop(self.rejected.insert(only.id, why)),
-                several => self.max_commands = several.len() / 2,
+                _ => self.max_commands = halved,
             },
             Outcome::Conflict => {}
             Outcome::Unknown => self.max_commands = halved,
