@@ -7,6 +7,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_env::{Env, Listener, LocalFuture, Reactors, Unattached};
@@ -135,6 +136,7 @@ impl Server {
                 match services.registry.admit(connection.peer_address(), local, clock.wall_ms()) {
                     None => refuse(connection, &refusals).await,
                     Some(client) => {
+                        client.descriptor.store(connection.descriptor().unwrap_or(-1), Ordering::Relaxed);
                         next = (next + 1) % senders.len();
                         dispatch(&senders[next], Admitted { connection, client }, &services).await;
                     }
@@ -145,6 +147,7 @@ impl Server {
 
     /// Closes the listeners and asks every connection to close after its current batch.
     pub(crate) async fn drain(&mut self) {
+        self.services.sentinel.withdraw(&self.services);
         self.stopping.cancel();
         self.accepting.close();
         self.accepting.wait().await;

@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::task::Poll;
 
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 
 use crate::session::outbox::Outbox;
+use crate::session::pause::ClientPause;
 use crate::session::pubsub::SUBSCRIPTION_KINDS;
 use crate::session::user::{DEFAULT_USER, User};
 
@@ -35,7 +36,11 @@ pub(crate) struct Client {
     pub received_bytes: AtomicU64,
     /// Total bytes sent.
     pub sent_bytes: AtomicU64,
+    /// The index of its last command in the command table.
+    command: AtomicUsize,
     task: AtomicWaker,
+    /// Whether it is running commands, which `CLIENT PAUSE` waits for.
+    executing: AtomicBool,
     draining: AtomicBool,
     killed: AtomicBool,
     blocked: AtomicU8,
@@ -47,6 +52,8 @@ pub(crate) struct Client {
     pub protocol: AtomicU8,
     /// `CLIENT NO-EVICT`.
     pub no_evict: AtomicBool,
+    /// `CLIENT NO-TOUCH`.
+    pub no_touch: AtomicBool,
     /// Whether the connection has issued `MONITOR`.
     pub is_monitor: AtomicBool,
     /// Its pending push messages.
@@ -57,12 +64,16 @@ pub(crate) struct Client {
     pub address: SocketAddr,
     /// The address it connected to.
     pub local_address: SocketAddr,
+    /// The file descriptor of its socket, or -1.
+    pub descriptor: AtomicI32,
     /// When it connected, in milliseconds since the Unix epoch.
     pub created_ms: u64,
     /// Commands in its `MULTI` queue, -1 outside a transaction.
     pub queued: AtomicI64,
     /// Number of watched keys.
     pub watched: AtomicU64,
+    /// Bytes used by its queued commands and watched keys.
+    pub txn_bytes: AtomicU64,
     /// Its number of subscriptions of each kind.
     pub subscriptions: [AtomicU64; SUBSCRIPTION_KINDS],
     names: Mutex<ClientNames>,
@@ -93,13 +104,16 @@ const NOT_BLOCKED: u8 = 0;
 const BLOCKED: u8 = 1;
 const TIMED_OUT: u8 = 2;
 const REFUSED: u8 = 3;
+const HELD: u8 = 4;
+
+/// The value of `Client::command` before the first command.
+const NO_COMMAND: usize = usize::MAX;
 
 #[derive(Clone, Default)]
 struct ClientNames {
     name: String,
     library: String,
     library_version: String,
-    command: &'static str,
 }
 
 impl Client {
@@ -119,6 +133,11 @@ impl Client {
             received_bytes: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),
             no_evict: AtomicBool::new(false),
+            no_touch: AtomicBool::new(false),
+            descriptor: AtomicI32::new(-1),
+            txn_bytes: AtomicU64::new(0),
+            command: AtomicUsize::new(NO_COMMAND),
+            executing: AtomicBool::new(false),
             subscriptions: Default::default(),
             is_monitor: AtomicBool::new(false),
             outbox: Outbox::default(),
@@ -199,13 +218,16 @@ impl Client {
         self.names.lock().library_version = version;
     }
 
-    /// Name of the last command, "NULL" before the first.
+    /// Returns the index of its last command in the command table.
     #[must_use]
-    pub(crate) fn command(&self) -> &'static str {
-        match self.names.lock().command {
-            "" => "NULL",
-            command => command,
-        }
+    pub(crate) fn last_command(&self) -> Option<usize> {
+        Some(self.command.load(Ordering::Relaxed)).filter(|index| *index != NO_COMMAND)
+    }
+
+    /// Records the last command by its index in the command table.
+    #[inline]
+    pub(crate) fn set_last_command(&self, index: usize) {
+        self.command.store(index, Ordering::Relaxed);
     }
 
     /// Counts received bytes. Only the connection's own task may call this, because it avoids an atomic
@@ -221,8 +243,22 @@ impl Client {
         self.sent_bytes.store(self.sent_bytes.load(Ordering::Relaxed) + bytes as u64, Ordering::Relaxed);
     }
 
-    pub(super) fn set_command(&self, command: &'static str) {
-        self.names.lock().command = command;
+    /// Marks the connection as running commands.
+    #[inline]
+    pub(crate) fn begin_execution(&self) {
+        self.executing.store(true, Ordering::SeqCst);
+    }
+
+    /// Marks the connection as running no command.
+    #[inline]
+    pub(crate) fn end_execution(&self) {
+        self.executing.store(false, Ordering::Release);
+    }
+
+    /// Whether the connection is running commands.
+    #[must_use]
+    pub(crate) fn is_executing(&self) -> bool {
+        self.executing.load(Ordering::SeqCst)
     }
 
     /// Asks the connection's task to close it after sending the replies of the current batch.
@@ -279,12 +315,17 @@ impl Client {
         self.blocked.store(BLOCKED, Ordering::Release);
     }
 
+    /// Marks the client as blocked by `CLIENT PAUSE`, from which `CLIENT UNBLOCK` does not release it.
+    pub(crate) fn hold(&self) {
+        self.blocked.store(HELD, Ordering::Release);
+    }
+
     /// Marks the client as no longer blocked.
     pub(crate) fn unblock(&self) {
         self.blocked.store(NOT_BLOCKED, Ordering::Release);
     }
 
-    /// Whether the client is blocked in a blocking command.
+    /// Whether the client is blocked, in a blocking command or by a pause.
     #[must_use]
     pub(crate) fn is_blocked(&self) -> bool {
         self.blocked.load(Ordering::Acquire) != NOT_BLOCKED
@@ -333,6 +374,8 @@ pub(crate) struct KillFilter {
     pub subscribed: Option<bool>,
     /// The name of its user.
     pub user: Option<Vec<u8>>,
+    /// The latest time at which it connected, in milliseconds since the Unix epoch.
+    pub created_by_ms: Option<u64>,
     /// A connection to exclude (`SKIPME yes`).
     pub skip: Option<ClientId>,
 }
@@ -344,12 +387,15 @@ impl KillFilter {
             && self.local_address.as_ref().is_none_or(|address| *address == client.local_address.to_string())
             && self.subscribed.is_none_or(|listens| listens == client.is_subscribed())
             && self.user.as_ref().is_none_or(|user| *user == client.user_name())
+            && self.created_by_ms.is_none_or(|latest| client.created_ms <= latest)
             && self.skip != Some(client.id)
     }
 }
 
 /// All client connections of a node.
 pub(crate) struct ClientRegistry {
+    /// `CLIENT PAUSE`.
+    pub pause: ClientPause,
     next_id: AtomicU64,
     received: AtomicU64,
     rejected: AtomicU64,
@@ -372,6 +418,7 @@ impl ClientRegistry {
     #[must_use]
     pub(crate) fn new(limit: u64) -> Self {
         ClientRegistry {
+            pause: ClientPause::default(),
             next_id: AtomicU64::new(1),
             received: AtomicU64::new(0),
             rejected: AtomicU64::new(0),
@@ -438,6 +485,7 @@ impl ClientRegistry {
         self.unauthenticated.lock().remove(&id);
         let mut clients = self.clients.lock();
         if let Some(client) = clients.remove(&id) {
+            client.end_execution();
             self.past_received_bytes.fetch_add(client.received_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
             self.past_sent_bytes.fetch_add(client.sent_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
         }

@@ -1,14 +1,17 @@
-//! CLIENT and its subcommands, which name, list, unblock and close connections.
+//! CLIENT and its subcommands, which name, list, pause, unblock and close connections.
 
+use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_base::types::Args;
 use annulus_resp::parse_i64;
 
-use crate::command::acl::Users;
+use crate::command::acl::categories::ENTRIES;
 use crate::command::arguments::integer;
 use crate::command::connection::parse_client_name;
+use crate::command::connection::pause::{plan_pause, plan_unpause};
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
@@ -46,13 +49,22 @@ static SUBCOMMANDS: &[Command] = &[
     ),
     sub(
         "kill ip:port | ([ID client-id] [TYPE (NORMAL | MASTER | REPLICA | PUBSUB)] [USER username] \
-         [ADDR ip:port] [LADDR ip:port] [SKIPME (YES | NO)])",
+         [ADDR ip:port] [LADDR ip:port] [SKIPME (YES | NO)] [MAXAGE seconds])",
         -3,
         ADMIN,
         (plan_nothing, finish_kill),
         "Closes connections.",
     ),
     sub("no-evict ON | OFF", 3, ADMIN, (plan_no_evict, finish_ok), "Sets the no-evict flag of the connection."),
+    sub("no-touch ON | OFF", 3, COLD, (plan_no_touch, finish_ok), "Sets the no-touch flag of the connection."),
+    sub(
+        "pause timeout [WRITE | ALL]",
+        -3,
+        ADMIN,
+        (plan_pause, finish_ok),
+        "Suspends writes, or all commands, on all nodes for some milliseconds.",
+    ),
+    sub("unpause", 2, ADMIN, (plan_unpause, finish_ok), "Ends a pause on all nodes."),
     sub("reply ON | OFF | SKIP", 3, COLD, (plan_nothing, finish_reply), "Turns replies to this connection off and on."),
     sub(
         "unblock client-id [TIMEOUT | ERROR]",
@@ -114,7 +126,8 @@ fn finish_id(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn finish_info(finishing: &mut FinishContext<'_>) -> FinishResult {
-    let mut line = client_line(&finishing.session.client, finishing.batch.now_ms(), "client|info");
+    let command = if finishing.session.in_exec { "exec" } else { "client|info" };
+    let mut line = client_line(&finishing.session.client, finishing.batch.now_ms(), command);
     line.push('\n');
     finishing.reply.verbatim(&line);
     FinishResult::Done
@@ -124,8 +137,10 @@ fn finish_list(finishing: &mut FinishContext<'_>) -> FinishResult {
     match select_clients(finishing) {
         Ok(clients) => {
             let (now_ms, own) = (finishing.batch.now_ms(), finishing.session.client.id);
+            let own_command = if finishing.session.in_exec { "exec" } else { "client|list" };
             let lines = clients.iter().map(|client| {
-                let command = if client.id == own { "client|list" } else { client.command() };
+                let last = client.last_command().and_then(|index| ENTRIES.get(index));
+                let command = if client.id == own { own_command } else { last.map_or("NULL", |entry| &entry.name) };
                 client_line(client, now_ms, command) + "\n"
             });
             finishing.reply.verbatim(&lines.collect::<String>());
@@ -147,16 +162,16 @@ fn select_clients(finishing: &FinishContext<'_>) -> Result<Vec<Arc<Client>>> {
         return Ok(all.into_iter().filter(|client| Some(client.is_subscribed()) == wanted).collect());
     }
     if args.count() > 3 && args.get(2).eq_ignore_ascii_case(b"ID") {
-        let ids = args.iter().skip(3).map(|id| parse_id(id, "ERR Invalid client ID"));
-        let ids = ids.collect::<Result<Vec<_>>>()?;
-        return Ok(all.into_iter().filter(|client| ids.contains(&client.id)).collect());
+        let ids = args.iter().skip(3).map(|id| parse_i64(id).ok_or(CommandError::text("ERR Invalid client ID")));
+        let ids = ids.collect::<Result<BTreeSet<_>>>()?;
+        return Ok(all.into_iter().filter(|client| ids.contains(&(client.id.0 as i64))).collect());
     }
     Err(CommandError::SYNTAX)
 }
 
-fn parse_id(id: &[u8], error: &'static str) -> Result<ClientId> {
-    let id = parse_i64(id).and_then(|id| u64::try_from(id).ok()).filter(|id| *id > 0);
-    id.map(ClientId).ok_or(CommandError::text(error))
+fn parse_positive(number: &[u8], error: &'static str) -> Result<u64> {
+    let number = parse_i64(number).and_then(|number| u64::try_from(number).ok());
+    number.filter(|number| *number > 0).ok_or(CommandError::text(error))
 }
 
 /// Parses a client type into whether it means subscribed connections. Returns `None` for the replication types, which
@@ -169,46 +184,68 @@ fn parse_type(kind: &[u8]) -> Result<Option<bool>> {
         .ok_or_else(|| CommandError::quoting("ERR Unknown client type '", kind, "'"))
 }
 
-/// Formats one line of `CLIENT LIST`, with Redis's fields.
-pub(in crate::command) fn client_line(client: &Client, now_ms: u64, command: &str) -> String {
-    let seconds = |since_ms: u64| now_ms.saturating_sub(since_ms) / 1000;
-    let load = |value: &std::sync::atomic::AtomicU64| value.load(Ordering::Relaxed);
-    let (library, library_version) = client.library();
-    let user = String::from_utf8_lossy(&client.user_name()).into_owned();
-    let queued = client.queued.load(Ordering::Relaxed);
+/// Returns the `flags` of `CLIENT LIST`, in Redis's order: O P x b t R B A e T.
+fn client_flags(client: &Client) -> String {
     let shown = [
         (client.is_monitor.load(Ordering::Relaxed), 'O'),
         (client.is_subscribed(), 'P'),
-        (queued >= 0, 'x'),
+        (client.queued.load(Ordering::Relaxed) >= 0, 'x'),
         (client.is_blocked(), 'b'),
+        (client.is_killed(), 'A'),
         (client.no_evict.load(Ordering::Relaxed), 'e'),
+        (client.no_touch.load(Ordering::Relaxed), 'T'),
     ];
-    let mut flags: String = shown.into_iter().filter(|(is_set, _)| *is_set).map(|(_, letter)| letter).collect();
-    if flags.is_empty() {
-        flags.push('N');
-    }
+    let flags: String = shown.into_iter().filter(|(is_set, _)| *is_set).map(|(_, letter)| letter).collect();
+    if flags.is_empty() { "N".to_owned() } else { flags }
+}
+
+/// Formats one line of `CLIENT LIST`, with Redis's fields. Those that are always 0 describe buffers that a connection
+/// does not own here.
+pub(in crate::command) fn client_line(client: &Client, now_ms: u64, command: &str) -> String {
+    let seconds = |since_ms: u64| now_ms.saturating_sub(since_ms) / 1000;
+    let load = |value: &AtomicU64| value.load(Ordering::Relaxed);
+    let (library, library_version) = client.library();
     let [channels, patterns, shards] = client.subscriptions.each_ref().map(load);
-    let (query, reply) = (load(&client.query_bytes), load(&client.reply_bytes) + client.outbox.pending_bytes() as u64);
-    format!(
-        "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={flags} db={} sub={channels} psub={patterns} ssub={shards} multi={queued} \
-         watch={} qbuf={query} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem={reply} tot-mem={} \
-         events=r cmd={command} user={user} redir=-1 resp={} lib-name={library} lib-ver={library_version}",
-        client.id.0,
-        client.address,
-        client.local_address,
-        client.name(),
-        seconds(client.created_ms),
-        seconds(load(&client.active_ms)),
-        client.database.load(Ordering::Relaxed),
-        load(&client.watched),
-        query + reply,
-        client.protocol.load(Ordering::Relaxed),
-    )
+    let (query, replies, txn) = (load(&client.query_bytes), load(&client.reply_bytes), load(&client.txn_bytes));
+    let output = replies + client.outbox.pending_bytes() as u64;
+    let fields: &[(&str, &dyn Display)] = &[
+        ("id", &client.id.0),
+        ("addr", &client.address),
+        ("laddr", &client.local_address),
+        ("fd", &client.descriptor.load(Ordering::Relaxed)),
+        ("name", &client.name()),
+        ("age", &seconds(client.created_ms)),
+        ("idle", &seconds(load(&client.active_ms))),
+        ("flags", &client_flags(client)),
+        ("db", &client.database.load(Ordering::Relaxed)),
+        ("sub", &channels),
+        ("psub", &patterns),
+        ("ssub", &shards),
+        ("multi", &client.queued.load(Ordering::Relaxed)),
+        ("watch", &load(&client.watched)),
+        ("qbuf", &query),
+        ("qbuf-free", &0),
+        ("argv-mem", &0),
+        ("multi-mem", &txn),
+        ("rbs", &0),
+        ("rbp", &0),
+        ("obl", &replies),
+        ("oll", &0),
+        ("omem", &output),
+        ("tot-mem", &(size_of::<Client>() as u64 + query + txn + output)),
+        ("events", &if output > 0 { "rw" } else { "r" }),
+        ("cmd", &command),
+        ("user", &String::from_utf8_lossy(&client.user_name()).into_owned()),
+        ("redir", &-1),
+        ("resp", &client.protocol.load(Ordering::Relaxed)),
+        ("lib-name", &library),
+        ("lib-ver", &library_version),
+    ];
+    fields.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
 }
 
 fn finish_kill(finishing: &mut FinishContext<'_>) -> FinishResult {
     let args = finishing.args;
-    let own = finishing.session.client.id;
     if args.count() == 3 {
         let address = String::from_utf8_lossy(args.get(2)).into_owned();
         let filter = KillFilter { address: Some(address), ..KillFilter::default() };
@@ -217,7 +254,7 @@ fn finish_kill(finishing: &mut FinishContext<'_>) -> FinishResult {
         }
         return finishing.ok();
     }
-    match kill_filter(args, own, &finishing.services.users) {
+    match kill_filter(finishing) {
         Ok(None) => {
             finishing.reply.integer(0);
             FinishResult::Done
@@ -246,7 +283,8 @@ fn kill(finishing: &mut FinishContext<'_>, filter: &KillFilter) -> usize {
 }
 
 /// Parses the options of `CLIENT KILL`. Returns `None` if they can match no connection.
-fn kill_filter(args: Args<'_>, own: ClientId, users: &Users) -> Result<Option<KillFilter>> {
+fn kill_filter(finishing: &FinishContext<'_>) -> Result<Option<KillFilter>> {
+    let (args, own, users) = (finishing.args, finishing.session.client.id, &finishing.services.users);
     let mut filter = KillFilter { skip: Some(own), ..KillFilter::default() };
     let mut is_possible = true;
     let mut index = 2;
@@ -257,7 +295,10 @@ fn kill_filter(args: Args<'_>, own: ClientId, users: &Users) -> Result<Option<Ki
         let (option, value) = (args.get(index), args.get(index + 1));
         let text = || String::from_utf8_lossy(value).into_owned();
         if option.eq_ignore_ascii_case(b"ID") {
-            filter.id = Some(parse_id(value, "ERR client-id should be greater than 0")?);
+            filter.id = Some(ClientId(parse_positive(value, "ERR client-id should be greater than 0")?));
+        } else if option.eq_ignore_ascii_case(b"MAXAGE") {
+            let seconds = parse_positive(value, "ERR maxage should be greater than 0")?;
+            filter.created_by_ms = Some(finishing.batch.now_ms().saturating_sub(seconds.saturating_mul(1000)));
         } else if option.eq_ignore_ascii_case(b"TYPE") {
             filter.subscribed = parse_type(value)?;
             is_possible &= filter.subscribed.is_some();
@@ -285,6 +326,12 @@ fn kill_filter(args: Args<'_>, own: ClientId, users: &Users) -> Result<Option<Ki
 fn plan_no_evict(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let on = on_or_off(args.get(2)).ok_or(CommandError::SYNTAX)?;
     planning.session.client.no_evict.store(on, Ordering::Relaxed);
+    Ok(())
+}
+
+fn plan_no_touch(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let on = on_or_off(args.get(2)).ok_or(CommandError::SYNTAX)?;
+    planning.session.client.no_touch.store(on, Ordering::Relaxed);
     Ok(())
 }
 

@@ -4,11 +4,13 @@
 //! that changes the reply format or the authentication state forms a batch of its own.
 
 pub(super) mod client;
+pub(super) mod pause;
 pub(super) mod scripting;
 pub(super) mod shared_scripts;
 pub(super) mod transactions;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Args, DATABASES, Database};
 use annulus_resp::{AuthState, Protocol, parse_i64};
@@ -240,6 +242,8 @@ fn finish_reset(finishing: &mut FinishContext<'_>) -> FinishResult {
     finishing.services.unsubscribe_all(finishing.session);
     finishing.services.users.log_out(&finishing.session.client);
     finishing.session.reset(finishing.services.initial_trust());
+    let client = &finishing.session.client;
+    [&client.no_evict, &client.no_touch].into_iter().for_each(|flag| flag.store(false, Ordering::Relaxed));
     // Send pending messages first; after the reply they would be mistaken for replies.
     finishing.append_messages();
     finishing.reply.set_protocol(Protocol::Resp2);

@@ -6,6 +6,7 @@
 pub(super) mod config;
 pub(super) mod info;
 pub(super) mod introspection;
+pub(super) mod latency;
 pub(super) mod slowlog;
 
 use annulus_base::types::Args;
@@ -139,7 +140,7 @@ fn plan_snapshot(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 /// Refuses to save, because an OK would let a backup script continue without a dump file.
 fn plan_save(_: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
     Err(CommandError::text(
-        "ERR there is no dump file: every acknowledged write is already on disk. Use SNAPSHOT for backups",
+        "ERR there is no dump file: every acknowledged write is already on disk. Use `annulus backup` for backups",
     ))
 }
 

@@ -18,8 +18,9 @@ use annulus_model::causality::Hlc;
 use annulus_model::membership::{Key, WireFormat};
 use annulus_model::ring::Candidate;
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
-use crate::command::{Admin, Services};
+use crate::command::{Admin, ClusterPause, Services};
 use crate::config::Settings;
 use crate::node::admin::NodeAdmin;
 use crate::node::error::Error;
@@ -28,6 +29,7 @@ use crate::node::peer_listener::PeerListener;
 use crate::node::ports::advertised_tls_port;
 use crate::node::wiring::adopter::NodeAdopter;
 use crate::node::wiring::controller::ControllerTask;
+use crate::node::wiring::departure;
 use crate::node::wiring::discovery::Discovery;
 use crate::node::wiring::members::ClusterMembers;
 use crate::node::wiring::peer_service::NodeService;
@@ -195,15 +197,15 @@ impl PeerWiring {
     }
 
     /// Waits, for at most a second, until all reachable members have connected back to this node and reported their
-    /// clocks.
+    /// clocks. Then learns from them whether clients are paused.
     ///
     /// Until then they act as leader in its place. If it served clients meanwhile, two nodes could update the same
     /// value, and one result would be lost. If the clock readings take longer, the node forwards time-dependent
     /// commands to other members ([`Cluster::require_clock_sync`]).
-    pub(crate) fn wait_for_peers(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub(crate) fn wait_for_peers(&self, services: &Services) -> impl Future<Output = ()> + Send + use<> {
         let (peers, topology) = (Arc::clone(&self.peers), self.agreement.current().topology());
         let (gossip, cluster, me) = (Arc::clone(&self.gossip), Arc::clone(&self.cluster), self.local.identity().node);
-        let agreement = Arc::clone(&self.agreement);
+        let (agreement, pause) = (Arc::clone(&self.agreement), ClusterPause::new(services));
         async move {
             let others = || topology.members().iter().map(|member| member.id).filter(|id| *id != me);
             let are_states_known = || others().all(|id| peers.get(&id).is_some_and(|peer| peer.is_state_known()));
@@ -215,6 +217,7 @@ impl PeerWiring {
                 sleep(POLL_INTERVAL).await;
             }
             agreement.wait_until_current(&gossip).await;
+            pause.synchronize().await;
         }
     }
 
@@ -243,8 +246,10 @@ impl PeerWiring {
         let (known, followed, heard) = (Arc::clone(&peers), Arc::clone(&agreement), Arc::clone(&gossip));
         let discovery =
             Discovery { seeds, own: peer, parts: probe_parts, peers: known, agreement: followed, gossip: heard };
-        Box::new(move |stopping, commit| {
+        Box::new(move |drained, commit| {
             Box::pin(async move {
+                let stopping = CancellationToken::new();
+                let clients = follow_clients(Arc::clone(&services), drained, stopping.clone());
                 let (coordinator, own) = (Arc::clone(&services.coordinator), services.coordinator.cluster().cloned());
                 let records = own
                     .clone()
@@ -284,10 +289,25 @@ impl PeerWiring {
                         () = quarantine.run() => {}
                     }
                 };
-                tokio::join!(agreement.run(candidate, stopping.clone()), gossiping, background, monitoring);
+                tokio::join!(agreement.run(candidate, stopping.clone()), gossiping, background, monitoring, clients);
                 // The same token has cancelled it.
                 drop(serving.await);
             })
         })
     }
+}
+
+/// Keeps the Sentinel master and the pause of clients up to date until the last client is gone (`drained`). Then lets the other
+/// members finish their requests, and cancels `stopping`.
+async fn follow_clients(services: Arc<Services>, drained: CancellationToken, stopping: CancellationToken) {
+    let pause = ClusterPause::new(&services);
+    tokio::select! {
+        biased;
+        () = drained.cancelled() => {}
+        _ = async { tokio::join!(services.sentinel.run(&services), pause.run()) } => {}
+    }
+    if let Some(cluster) = services.coordinator.cluster() {
+        departure::announce(cluster).await;
+    }
+    stopping.cancel();
 }

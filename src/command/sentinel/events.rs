@@ -1,0 +1,161 @@
+//! Follows the choice of the master, and announces its changes to this node's own subscribers in Sentinel's formats.
+//!
+//! Lock order: the state here, then gossip, the settings or the pub/sub maps.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_kv::gossip::Gossip;
+use annulus_model::ring::Member;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use crate::command::context::Services;
+use crate::command::sentinel::master::{Instance, MasterChoice, Roles};
+use crate::session::{Client, SubscriptionKind};
+
+const SWITCH_CHANNEL: &str = "+switch-master";
+/// How often the choice is reconsidered when no client asks.
+const TICK: Duration = Duration::from_millis(100);
+/// After a tick that took this long, the other members may have sent the clients elsewhere.
+const STALL: Duration = Duration::from_secs(3);
+/// Limits on the master names that are remembered for announcements.
+const MAX_NAMES: usize = 64;
+const MAX_NAME_BYTES: usize = 256;
+
+/// This node's part as a Sentinel.
+pub(crate) struct Sentinel {
+    gossip: Arc<Gossip>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    choice: MasterChoice,
+    /// The roles as last announced. While this node is cut off, the master stays the last one.
+    announced: Roles,
+    /// The names that clients have asked for, most recent last.
+    names: VecDeque<String>,
+}
+
+impl Sentinel {
+    pub(crate) fn new(gossip: Arc<Gossip>) -> Sentinel {
+        Sentinel { gossip, state: Mutex::default() }
+    }
+
+    /// Announces changes as they happen. Never returns.
+    pub(crate) async fn run(&self, services: &Services) {
+        while !services.coordinator.is_standalone() {
+            self.roles(services);
+            let asleep = Instant::now();
+            sleep(TICK).await;
+            if asleep.elapsed() >= STALL {
+                self.state.lock().choice.restart();
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Sends clients to other nodes, because this one is stopping.
+    pub(crate) fn withdraw(&self, services: &Services) {
+        self.state.lock().choice.stop();
+        self.roles(services);
+    }
+
+    /// Includes a master name in future announcements.
+    pub(super) fn remember(&self, name: &[u8]) {
+        // The words of a message are separated by spaces.
+        let is_word = |name: &&str| (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_whitespace);
+        let Some(name) = str::from_utf8(name).ok().filter(is_word) else { return };
+        let names = &mut self.state.lock().names;
+        names.retain(|known| known != name);
+        if names.len() == MAX_NAMES {
+            names.pop_front();
+        }
+        names.push_back(name.to_owned());
+    }
+
+    /// Returns the current roles, after announcing what has changed.
+    pub(super) fn roles(&self, services: &Services) -> Roles {
+        let State { choice, announced, names } = &mut *self.state.lock();
+        let roles = choice.update(services, &self.gossip, announced.master.as_ref());
+        if roles.master.is_some() && roles != *announced {
+            if let (Some(old), Some(new)) = (&announced.master, &roles.master)
+                && old.member.id != new.member.id
+            {
+                tracing::info!(from = old.member.name, to = new.member.name, "Sentinel clients get a new master");
+            }
+            // Where Sentinel is not in use, applications that subscribe to patterns must not get its events.
+            let listeners = services.channels.subscriber_count(SubscriptionKind::Channel, SWITCH_CHANNEL.as_bytes());
+            if !names.is_empty() || listeners > 0 {
+                let names = BTreeSet::from_iter(configured_names(services).into_iter().chain(names.iter().cloned()));
+                announce(services, &names, announced, &roles);
+            }
+            announced.clone_from(&roles);
+        }
+        roles
+    }
+}
+
+/// Returns the names in `sentinel-master-names`.
+pub(super) fn configured_names(services: &Services) -> BTreeSet<String> {
+    let setting = services.admin.settings().into_iter().find(|setting| setting.name == "sentinel-master-names");
+    let names = setting.map(|setting| setting.value.replace(',', " ")).unwrap_or_default();
+    names.split_whitespace().map(str::to_owned).collect()
+}
+
+/// Whether `client` is connected to this node's separate TLS port.
+pub(super) fn is_on_tls_port(services: &Services, client: &Client) -> bool {
+    services.admin.tls_port(services.admin.identity().node_id) == Some(client.local_address.port())
+}
+
+/// Returns the announced address of `member`, with its TLS port if that is wanted and it has one.
+pub(super) fn announced_address(services: &Services, member: &Member, wants_tls_port: bool) -> SocketAddr {
+    let tls_port = wants_tls_port.then(|| services.admin.tls_port(member.id)).flatten();
+    SocketAddr::new(member.clients.ip(), tls_port.unwrap_or(member.clients.port()))
+}
+
+fn announce(services: &Services, names: &BTreeSet<String>, before: &Roles, after: &Roles) {
+    let tls_port = services.admin.tls_port(services.admin.identity().node_id);
+    let limit = (&services.admin.tunables().message_limit, services.coordinator.replica().clock().hlc_now().wall_ms());
+    for wants_tls_port in [false, true] {
+        let address = |instance: &Instance| announced_address(services, &instance.member, wants_tls_port);
+        let is_receiver = |client: &Client| (tls_port == Some(client.local_address.port())) == wants_tls_port;
+        for (channel, message) in names.iter().flat_map(|name| events(name, before, after, address)) {
+            let channel = (SubscriptionKind::Channel, channel.as_bytes());
+            services.channels.publish_to(channel, message.as_bytes(), limit, is_receiver);
+        }
+    }
+}
+
+/// Returns the channels and messages that describe a change of roles.
+fn events(
+    name: &str,
+    before: &Roles,
+    after: &Roles,
+    address: impl Fn(&Instance) -> SocketAddr,
+) -> Vec<(&'static str, String)> {
+    let (Some(old), Some(new)) = (&before.master, &after.master) else { return Vec::new() };
+    let words = |instance: &Instance| format!("{} {}", address(instance).ip(), address(instance).port());
+    let is_up = |roles: &Roles, id| roles.instances.iter().find(|it| it.member.id == id).map(Instance::is_up);
+    let (mut events, is_switch) = (Vec::new(), old.member.id != new.member.id || address(old) != address(new));
+    if is_switch {
+        if is_up(after, old.member.id) != Some(true) {
+            events.push(("+sdown", format!("master {name} {}", words(old))));
+        }
+        events.push((SWITCH_CHANNEL, format!("{name} {} {}", words(old), words(new))));
+    }
+    for replica in after.except(new.member.id) {
+        let channel = match (is_up(before, replica.member.id), replica.is_up()) {
+            (Some(true), false) => "+sdown",
+            (Some(false), true) => "-sdown",
+            (None, true) => "+slave",
+            (Some(true), true) if is_switch => "+slave",
+            _ => continue,
+        };
+        events.push((channel, format!("slave {} {} @ {name} {}", address(replica), words(replica), words(new))));
+    }
+    events
+}
