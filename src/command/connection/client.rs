@@ -297,6 +297,7 @@ fn kill_filter(finishing: &FinishContext<'_>) -> Result<Option<KillFilter>> {
         if option.eq_ignore_ascii_case(b"ID") {
             filter.id = Some(ClientId(parse_positive(value, "ERR client-id should be greater than 0")?));
         } else if option.eq_ignore_ascii_case(b"MAXAGE") {
+            parse_i64(value).ok_or(CommandError::text("ERR maxage is not an integer or out of range"))?;
             let seconds = parse_positive(value, "ERR maxage should be greater than 0")?;
             filter.created_by_ms = Some(finishing.batch.now_ms().saturating_sub(seconds.saturating_mul(1000)));
         } else if option.eq_ignore_ascii_case(b"TYPE") {

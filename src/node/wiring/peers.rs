@@ -246,9 +246,9 @@ impl PeerWiring {
         let (known, followed, heard) = (Arc::clone(&peers), Arc::clone(&agreement), Arc::clone(&gossip));
         let discovery =
             Discovery { seeds, own: peer, parts: probe_parts, peers: known, agreement: followed, gossip: heard };
+        let stopping = CancellationToken::new();
         Box::new(move |drained, commit| {
             Box::pin(async move {
-                let stopping = CancellationToken::new();
                 let clients = follow_clients(Arc::clone(&services), drained, stopping.clone());
                 let (coordinator, own) = (Arc::clone(&services.coordinator), services.coordinator.cluster().cloned());
                 let records = own
@@ -283,11 +283,7 @@ impl PeerWiring {
                 };
                 let monitoring = async {
                     let Some(quarantine) = quarantine else { return };
-                    tokio::select! {
-                        biased;
-                        () = stopping.cancelled() => {}
-                        () = quarantine.run() => {}
-                    }
+                    stopping.run_until_cancelled(quarantine.run()).await;
                 };
                 tokio::join!(agreement.run(candidate, stopping.clone()), gossiping, background, monitoring, clients);
                 // The same token has cancelled it.
