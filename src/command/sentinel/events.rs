@@ -17,8 +17,8 @@ use crate::command::sentinel::master::{Instance, MasterChoice, Roles};
 use crate::session::{Client, SubscriptionKind};
 
 const SWITCH_CHANNEL: &str = "+switch-master";
-/// How often the choice is reconsidered when no client asks.
-const TICK: Duration = Duration::from_millis(100);
+/// How often changes are looked for when no client asks.
+const TICK: Duration = Duration::from_millis(250);
 /// After a tick that took this long, the other members may have sent the clients elsewhere.
 const STALL: Duration = Duration::from_secs(3);
 /// Limits on the master names that are remembered for announcements.
@@ -47,8 +47,14 @@ impl Sentinel {
 
     /// Announces changes as they happen. Never returns.
     pub(crate) async fn run(&self, services: &Services) {
+        let mut seen = Arc::default();
         while !services.coordinator.is_standalone() {
-            self.roles(services);
+            // Gossip replaces its view in every round, and when a connection or the topology changes.
+            let view = self.gossip.view();
+            if !Arc::ptr_eq(&view, &seen) {
+                seen = view;
+                self.roles(services);
+            }
             let asleep = Instant::now();
             sleep(TICK).await;
             if asleep.elapsed() >= STALL {
