@@ -45,18 +45,18 @@ static SUBCOMMANDS: &[Command] = &[
     named("ckquorum name", finish_quorum, "Checks that this node reaches enough others to name a master."),
     sub("myid", finish_myid, "Returns the ID of this node."),
     sub("help", finish_help, "Lists the subcommands."),
-    unsupported("config"),
-    unsupported("debug"),
-    unsupported("failover"),
-    unsupported("flushconfig"),
-    unsupported("info-cache"),
-    unsupported("is-master-down-by-addr"),
-    unsupported("monitor"),
-    unsupported("pending-scripts"),
-    unsupported("remove"),
-    unsupported("reset"),
-    unsupported("set"),
-    unsupported("simulate-failure"),
+    unsupported("config [arg ...]"),
+    unsupported("debug [arg ...]"),
+    unsupported("failover [arg ...]"),
+    unsupported("flushconfig [arg ...]"),
+    unsupported("info-cache [arg ...]"),
+    unsupported("is-master-down-by-addr [arg ...]"),
+    unsupported("monitor [arg ...]"),
+    unsupported("pending-scripts [arg ...]"),
+    unsupported("remove [arg ...]"),
+    unsupported("reset [arg ...]"),
+    unsupported("set [arg ...]"),
+    unsupported("simulate-failure [arg ...]"),
 ];
 
 const NO_QUORUM: CommandError = CommandError::text("NOQUORUM this node does not reach a majority; ask another node");
@@ -69,8 +69,8 @@ const fn named(usage: &'static str, finish: FinishFn, summary: &'static str) -> 
     Command::new(usage, 3, FLAGS, (plan_named, finish)).docs(CommandGroup::Server, "2.8.4", summary)
 }
 
-const fn unsupported(name: &'static str) -> Command {
-    Command::new(name, -2, FLAGS, (plan_unsupported, finish_ok)).docs(CommandGroup::Server, "2.8.4", "Not supported.")
+const fn unsupported(usage: &'static str) -> Command {
+    Command::new(usage, -2, FLAGS, (plan_unsupported, finish_ok)).docs(CommandGroup::Server, "2.8.4", "Not supported.")
 }
 
 fn plan_named(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
