@@ -11,6 +11,10 @@ IS_MAIN = $PROGRAM_NAME == __FILE__
 ENV['JOBS_PORT'] = ARGV[1] if IS_MAIN && ARGV[0] == 'check'
 ENV['REDIS_URL'] = "redis://127.0.0.1:#{ENV.fetch('JOBS_PORT')}/#{ENV.fetch('JOBS_DATABASE', 0)}"
 Redis.silence_deprecations = true
+if ENV['JOBS_SENTINELS']
+  sentinels = ENV['JOBS_SENTINELS'].split(',').map { |port| { host: '127.0.0.1', port: port.to_i } }
+  Sidekiq.redis = { url: "redis://any-name/#{ENV.fetch('JOBS_DATABASE')}", sentinels: sentinels, role: :master }
+end
 # By default the first poll for scheduled jobs comes after ten seconds or more.
 Sidekiq.options[:poll_interval_average] = 0.2
 

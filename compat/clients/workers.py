@@ -6,6 +6,7 @@ Each function imports its own library, because importing all of them in every pr
 # ruff: noqa: PLC0415
 
 import base64
+import contextlib
 import json
 import os
 import pathlib
@@ -15,8 +16,11 @@ import traceback
 from collections.abc import Callable
 
 import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 URL = f"redis://127.0.0.1:{os.environ['JOBS_PORT']}/{os.environ['JOBS_DATABASE']}"
+SENTINELS = [("127.0.0.1", int(port)) for port in os.environ.get("JOBS_SENTINELS", "").split(",") if port]
 
 
 def log(event: str, number: int) -> None:
@@ -46,6 +50,9 @@ def celery(mode: str) -> None:
     from celery import Celery
 
     app = Celery("workers", broker=URL)
+    if SENTINELS:
+        app.conf.broker_url = ";".join(f"sentinel://{host}:{port}/{os.environ['JOBS_DATABASE']}" for host, port in SENTINELS)
+        app.conf.broker_transport_options = {"master_name": "mymaster", "sentinel_kwargs": {"retry": Retry(NoBackoff(), 0)}}
     task = app.task(job, name="job")
     if mode == "produce":
         produce(task.delay)
@@ -98,5 +105,16 @@ def huey(mode: str) -> None:
         queue.create_consumer().run()
 
 
+def redis_py(mode: str) -> None:
+    """A list as a queue, through redis-py's Sentinel client."""
+    client = redis.Sentinel(SENTINELS, min_other_sentinels=2).master_for("mymaster")
+    if mode == "produce":
+        produce(lambda number: client.rpush("redis-py", number))
+        return
+    while True:
+        with contextlib.suppress(redis.RedisError):
+            job(int(client.blpop("redis-py")[1]))
+
+
 if __name__ == "__main__":
-    {"celery": celery, "rq": rq, "dramatiq": dramatiq, "huey": huey}[sys.argv[1]](sys.argv[2])
+    {"celery": celery, "rq": rq, "dramatiq": dramatiq, "huey": huey, "redis-py": redis_py}[sys.argv[1]](sys.argv[2])

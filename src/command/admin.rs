@@ -72,6 +72,8 @@ pub(crate) struct Tunables {
     pub slowlog_slower_than_us: AtomicI64,
     /// `slowlog-max-len`: the number of entries kept.
     pub slowlog_max_len: AtomicU64,
+    /// `latency-monitor-threshold`: milliseconds; 0 records nothing.
+    pub latency_threshold_ms: AtomicU64,
     /// `keys-reply-max`: the maximum number of keys that `KEYS` returns.
     pub keys_reply_max: AtomicU64,
     /// `busy-reply-threshold`: milliseconds that a script may block writers before they get a BUSY error; 0 means

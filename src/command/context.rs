@@ -15,6 +15,8 @@ use crate::command::acl::Users;
 use crate::command::admin::Admin;
 use crate::command::connection::shared_scripts::SharedScripts;
 use crate::command::error::{CommandError, Result};
+use crate::command::sentinel::Sentinel;
+use crate::command::server::latency::LatencyMonitor;
 use crate::command::server::slowlog::SlowLog;
 use crate::command::token::TokenSigner;
 use crate::session::{
@@ -32,6 +34,10 @@ pub(crate) struct Services {
     pub stats: Stats,
     /// The slow log.
     pub slow_log: SlowLog,
+    /// Latency spikes.
+    pub latency: LatencyMonitor,
+    /// Names a live node to Sentinel clients.
+    pub sentinel: Sentinel,
     /// Signs and verifies version tokens.
     pub tokens: TokenSigner,
     /// The script cache.

@@ -14,10 +14,10 @@ use crate::command::geo::{self, search};
 use crate::command::hashes::{self, expiry as hash_expiry, get_set_ex, numbers as hash_numbers, scan as hash_walks};
 use crate::command::keys::{self, dump, expire, object, rename, scan, sort};
 use crate::command::lists::{self, blocking, index, moves};
-use crate::command::server::{self, config, info, introspection, slowlog};
+use crate::command::server::{self, config, info, introspection, latency, slowlog};
 use crate::command::sets::{self, combine, moves as set_moves};
 use crate::command::strings::{self, bitfield, bitmap, bitop, lcs, multi, numbers, ranges};
-use crate::command::{acl, backup, hyperloglog, pubsub, sorted, streams};
+use crate::command::{acl, backup, hyperloglog, pubsub, sentinel, sorted, streams};
 
 /// Plans a command's operations; an error becomes its reply.
 pub(crate) type PlanFn = fn(&mut PlanContext<'_>, Args<'_>) -> Result<()>;
@@ -429,6 +429,8 @@ static FAMILIES: &[&[Command]] = &[
     backup::COMMANDS,
     acl::COMMANDS,
     slowlog::COMMANDS,
+    latency::COMMANDS,
+    sentinel::COMMANDS,
     config::COMMANDS,
     info::COMMANDS,
     introspection::COMMANDS,

@@ -297,6 +297,14 @@ pub static SPECS: &[Spec] = &[
          either mode.",
     ),
     Spec::new(
+        "sentinel-master-names",
+        Kind::Text,
+        "mymaster",
+        "The master names that SENTINEL MASTERS lists, separated by commas. Clients such as redis-py look for their \
+         name in this list. The other SENTINEL commands accept any name.",
+    )
+    .live(),
+    Spec::new(
         "request-timeout",
         Kind::Duration(10, 3_600_000),
         "2s",
@@ -501,6 +509,13 @@ pub static SPECS: &[Spec] = &[
     )
     .live(),
     Spec::new("slowlog-max-len", Kind::Number(0, 1_000_000), "128", "Maximum number of entries in SLOWLOG.").live(),
+    Spec::new(
+        "latency-monitor-threshold",
+        Kind::Number(0, i64::MAX),
+        "0",
+        "Time in milliseconds from which LATENCY records a spike. 0: none is recorded.",
+    )
+    .live(),
     Spec::new(
         "log-level",
         Kind::Choice(&["error", "warn", "info", "debug", "trace"]),

@@ -201,6 +201,10 @@ pub trait Unattached: Send {
     fn local_address(&self) -> Option<SocketAddr> {
         None
     }
+    /// The file descriptor of the socket, if it has one.
+    fn descriptor(&self) -> Option<i32> {
+        None
+    }
 }
 
 /// A listening socket.

@@ -250,6 +250,7 @@ impl NodeAdmin {
         let new = tunables(settings);
         let pairs = [
             (&self.tunables.slowlog_max_len, new.slowlog_max_len),
+            (&self.tunables.latency_threshold_ms, new.latency_threshold_ms),
             (&self.tunables.keys_reply_max, new.keys_reply_max),
             (&self.tunables.idle_timeout_ms, new.idle_timeout_ms),
             (&self.tunables.busy_reply_ms, new.busy_reply_ms),
@@ -382,6 +383,7 @@ fn tunables(settings: &Settings) -> Tunables {
         shows_cluster: settings.text("cluster-mode") == "yes",
         slowlog_slower_than_us: settings.number("slowlog-log-slower-than").into(),
         slowlog_max_len: settings.count("slowlog-max-len").into(),
+        latency_threshold_ms: settings.count("latency-monitor-threshold").into(),
         keys_reply_max: settings.count("keys-reply-max").into(),
         encoding_limits: EncodingLimits::default(),
         idle_timeout_ms: (settings.count("timeout") * 1000).into(),

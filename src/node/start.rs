@@ -157,7 +157,7 @@ impl Node {
         };
         let admin = NodeAdmin::new(parts, settings, users);
         let services = services(&admin, settings, (tokens, wiring.cluster(&admin, settings)?));
-        let peers_ready = wiring.wait_for_peers();
+        let peers_ready = wiring.wait_for_peers(&services);
         let resident = wiring.into_task(peers, candidate, (Arc::clone(&services), Arc::clone(&admin)));
         let options = server_options(settings, &admin.buffers);
         let server = Server::start(&env, reactors, (Arc::clone(&services), resident), &options);
@@ -303,6 +303,8 @@ fn services(
         registry: Arc::clone(&admin.registry),
         stats: command::new_stats(),
         slow_log: SlowLog::default(),
+        latency: command::LatencyMonitor::default(),
+        sentinel: command::Sentinel::new(Arc::clone(&admin.gossip)),
         scripts,
         channels: Arc::default(),
         users: Arc::clone(&admin.users),

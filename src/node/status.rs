@@ -344,6 +344,7 @@ fn connections(registry: &ClientRegistry) -> ConnectionStatus {
     let count = clients.len() as u64;
     let mut status = ConnectionStatus {
         count,
+        pause: registry.pause.state(),
         limit: registry.limit(),
         received,
         rejected,

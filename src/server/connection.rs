@@ -145,7 +145,7 @@ pub(super) struct Connection {
     // Present until the connection authenticates.
     pending_login: Option<Box<PendingLogin>>,
     // The client has closed its sending side.
-    at_eof: bool,
+    pub(super) at_eof: bool,
 }
 
 impl Connection {
@@ -238,6 +238,7 @@ impl Connection {
             }
             // The box reuses the allocation that the previous connection just freed, so it is already in the CPU cache.
             let executed = Box::pin(self.execute_next(&mut work)).await?;
+            self.session.client.end_execution();
             if let Some(executed) = executed {
                 work = self.await_durable(work, executed).await?;
             }

@@ -226,6 +226,9 @@ impl LoadingConnection {
             b"select" | b"readonly" | b"readwrite" => reply.ok(),
             // Accept and ignore client names and library info, since this connection is short-lived.
             b"client" if args.count() > 2 && args.get(1).to_ascii_lowercase().starts_with(b"set") => reply.ok(),
+            // Some clients do not ask the next Sentinel after an error.
+            b"sentinel" if args.get(1).eq_ignore_ascii_case(b"GET-MASTER-ADDR-BY-NAME") => reply.null_array(),
+            b"sentinel" if args.get(1).eq_ignore_ascii_case(b"MASTERS") => reply.array(0),
             b"reset" => {
                 (self.trust, self.protocol) = (self.context.initial_trust(), Protocol::Resp2);
                 self.user = DEFAULT_USER.to_vec();

@@ -182,6 +182,10 @@ impl Unattached for Accepted {
     fn local_address(&self) -> Option<SocketAddr> {
         self.connection.local_address()
     }
+
+    fn descriptor(&self) -> Option<i32> {
+        self.connection.descriptor()
+    }
 }
 
 /// A stream whose first read or write performs the handshake.

@@ -3,6 +3,7 @@
 mod levels;
 mod monitors;
 mod outbox;
+mod pause;
 mod pubsub;
 mod registry;
 mod state;
@@ -11,6 +12,7 @@ mod user;
 
 pub(crate) use levels::{DEFAULT_LEVEL, LevelChoice, SessionLevels};
 pub(crate) use monitors::{CommandSource, Monitors, monitor_line};
+pub(crate) use pause::{PauseMode, PauseState};
 
 pub(crate) use pubsub::{Channels, OutputLimit, SubscriptionKind};
 pub(crate) use registry::{Client, ClientEvent, ClientId, ClientRegistry, KillFilter, UnblockReason};

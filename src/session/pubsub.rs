@@ -202,15 +202,26 @@ impl Channels {
     /// subscribers whose pending output exceeds `limit`.
     pub(crate) fn publish(
         &self,
+        channel: (SubscriptionKind, &[u8]),
+        payload: &[u8],
+        limit: (&OutputLimit, u64),
+    ) -> usize {
+        self.publish_to(channel, payload, limit, |_| true)
+    }
+
+    /// Like [`Channels::publish`], but skips the subscribers for which `is_receiver` is false. They are still counted.
+    pub(crate) fn publish_to(
+        &self,
         (topic, name): (SubscriptionKind, &[u8]),
         payload: &[u8],
         (limit, now_ms): (&OutputLimit, u64),
+        is_receiver: impl Fn(&Client) -> bool,
     ) -> usize {
         let kind: &[u8] = if topic == SubscriptionKind::Shard { b"smessage" } else { b"message" };
         let mut sent = 0;
         let send = |subscribers: &Subscribers, words: &[&[u8]]| {
             let mut encoded = EncodedMessage::new(words);
-            for client in subscribers.values() {
+            for client in subscribers.values().filter(|client| is_receiver(client)) {
                 let waiting = client.push_message(encoded.for_client(client))
                     + client.reply_bytes.load(Ordering::Relaxed) as usize;
                 if limit.is_exceeded(client, (waiting, now_ms)) {

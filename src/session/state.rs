@@ -121,8 +121,6 @@ pub(crate) struct Session {
     pub script_denials: Vec<Denial>,
     /// Set by `QUIT` and by errors after which the connection is closed once the reply is sent.
     pub closing: bool,
-    /// The last command name stored in `client`.
-    command: &'static str,
 }
 
 impl Session {
@@ -144,16 +142,6 @@ impl Session {
             watched: WatchList::default(),
             script_denials: Vec::new(),
             closing: false,
-            command: "",
-        }
-    }
-
-    /// Records the last command of a batch, for `CLIENT LIST`.
-    #[inline]
-    pub(crate) fn set_last_command(&mut self, command: &'static str) {
-        if !std::ptr::eq(self.command, command) {
-            self.command = command;
-            self.client.set_command(command);
         }
     }
 
@@ -249,6 +237,7 @@ impl Session {
     pub(crate) fn sync_txn_counts(&self) {
         let queued = self.queue.as_ref().map_or(-1, |queue| queue.count() as i64);
         self.client.queued.store(queued, Ordering::Relaxed);
+        self.client.txn_bytes.store(self.txn_bytes() as u64, Ordering::Relaxed);
         self.client.watched.store(self.watched.count() as u64, Ordering::Relaxed);
     }
 }

@@ -337,6 +337,19 @@ impl Stats {
         active.map(|(stats, counts)| (stats.command.name.clone(), counts, stats.latency())).collect()
     }
 
+    /// Returns the cumulative distribution of a command's latencies since the last reset: powers of two in microseconds, each with the
+    /// number of calls that took at most that long.
+    #[must_use]
+    pub(crate) fn latency_buckets(&self, index: usize) -> Vec<(u64, u64)> {
+        let Some(latency) = self.commands.get(index).and_then(|stats| stats.latency.get()) else { return Vec::new() };
+        let (mut buckets, mut calls) = (BTreeMap::new(), 0);
+        for bucket in latency.load().into_iter().filter(|bucket| bucket.count() > 0) {
+            calls += bucket.count();
+            buckets.insert(bucket.end().div_ceil(1000).next_power_of_two(), calls);
+        }
+        buckets.into_iter().collect()
+    }
+
     /// Returns the code and count of each error replied in the period.
     #[must_use]
     pub(crate) fn errors(&self, period: StatsPeriod) -> Vec<(String, u64)> {

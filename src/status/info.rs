@@ -12,7 +12,7 @@ use std::time::Duration;
 use annulus_base::types::NodeNumber;
 use annulus_model::ring::Topology;
 
-use crate::session::{DenialReason, SubscriptionKind};
+use crate::session::{DenialReason, PauseMode, SubscriptionKind};
 use crate::status::{ClusterStatus, HintsStatus, REDIS_VERSION, StatsPeriod, StatusReport};
 
 /// One section of INFO.
@@ -105,6 +105,13 @@ fn clients(report: &StatusReport<'_>, lines: &mut Lines) {
         ("client_recent_max_output_buffer", connections.largest_output_bytes),
         ("blocked_clients", connections.blocked),
     ]);
+    let (actions, left_ms) = match connections.pause.at(report.now_ms) {
+        Some((PauseMode::All, left_ms)) => ("all", left_ms),
+        Some((PauseMode::Write, left_ms)) => ("write", left_ms),
+        None => ("none", 0),
+    };
+    lines.line("paused_actions", actions);
+    lines.line("paused_timeout_milliseconds", left_ms);
 }
 
 fn memory(report: &StatusReport<'_>, lines: &mut Lines) {

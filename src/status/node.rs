@@ -15,6 +15,7 @@ use annulus_model::membership::Liveness;
 use annulus_model::ring::{Member, Topology};
 use annulus_storage as storage;
 
+use crate::session::PauseState;
 use crate::status::ScalingStatus;
 
 /// A snapshot of a node's state.
@@ -346,6 +347,8 @@ pub(crate) struct ConnectionStatus {
     pub count: u64,
     /// Connections that are blocked in a blocking command.
     pub blocked: u64,
+    /// The state of `CLIENT PAUSE`.
+    pub pause: PauseState,
     /// The connection limit.
     pub limit: u64,
     /// Connections accepted since the start.

@@ -43,7 +43,9 @@ fn save_is_refused_and_no_op_commands_succeed() {
     let server = Server::start();
     let mut client = server.connect();
     for line in ["SAVE", "BGSAVE", "BGREWRITEAOF"] {
-        assert!(client.line(line).starts_with("-ERR there is no dump file: every acknowledged write"));
+        let reply = client.line(line);
+        assert!(reply.starts_with("-ERR there is no dump file: every acknowledged write"), "{reply}");
+        assert!(reply.contains("annulus backup"), "{reply}");
     }
     client.check(&[("MEMORY PURGE", "+OK\r\n"), ("CLIENT UNBLOCK 7", ":0\r\n")]);
 }

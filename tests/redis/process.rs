@@ -106,9 +106,10 @@ fn requests_abandoned_during_a_pause_are_not_run() {
         client.send_bytes(b"SET k late\r\nSET other late\r\n");
     }
     patient.send_bytes(b"SET mine 1\r\n");
+    // Close early: a process that another test is starting keeps a copy of the sockets open until its exec.
+    drop((first, second));
     // A pause of less than a second is treated as ordinary load.
     std::thread::sleep(Duration::from_millis(1500));
-    drop((first, second));
     server.signal(Signal::CONT);
     assert_eq!(patient.reply(), b"+OK\r\n");
     while !patient.line("INFO clients").contains("connected_clients:1\r\n") {}

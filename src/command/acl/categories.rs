@@ -41,6 +41,7 @@ const ADMIN: &str = "admin dangerous";
 const EXCEPTIONS: &[(&str, &str)] = &[
     ("", "acl acl|cat acl|genpass acl|help acl|whoami config config|help slowlog slowlog|help time"),
     ("", "client function memory memory|doctor memory|help memory|purge memory|stats"),
+    ("", "latency latency|help"),
     ("", "object pubsub pubsub|help script xgroup xinfo"),
     ("", "cluster cluster|countkeysinslot cluster|getkeysinslot cluster|help cluster|info cluster|keyslot"),
     ("", "cluster|myid cluster|nodes cluster|shards cluster|slots"),

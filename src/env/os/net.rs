@@ -7,6 +7,7 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
 use rustix::io::Errno;
@@ -153,6 +154,10 @@ impl Unattached for Accepted {
 
     fn local_address(&self) -> Option<SocketAddr> {
         self.stream.local_addr().ok().map(canonical)
+    }
+
+    fn descriptor(&self) -> Option<i32> {
+        Some(self.stream.as_raw_fd())
     }
 }
 

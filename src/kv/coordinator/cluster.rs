@@ -147,6 +147,8 @@ const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 const AWAITS_TIME: u8 = 1;
 /// Flag: this node may have lost writes.
 const QUARANTINED: u8 = 2;
+/// Flag: this node is about to stop.
+const STOPPING: u8 = 4;
 
 /// A topology, with data that is derived from it once.
 pub struct ClusterView {
@@ -463,6 +465,12 @@ impl Cluster {
         };
     }
 
+    /// Stops this node from coordinating for good. Forwarded commands that have not started go back to their senders, and it does not
+    /// compete with the next leaders of its partitions.
+    pub fn stop_coordinating(&self) {
+        self.unready_flags.fetch_or(STOPPING, Ordering::Relaxed);
+    }
+
     /// Whether the local replica counts towards quorums.
     #[must_use]
     pub fn counts_in_quorum(&self) -> bool {
@@ -473,7 +481,8 @@ impl Cluster {
     #[inline]
     #[must_use]
     pub(crate) fn is_ready(&self) -> bool {
-        self.unready_flags.load(Ordering::Relaxed) == 0 || (self.trusts_clock() && self.counts_in_quorum())
+        let flags = self.unready_flags.load(Ordering::Relaxed);
+        flags == 0 || (flags & STOPPING == 0 && self.trusts_clock() && self.counts_in_quorum())
     }
 
     /// Whether this node's clock is reliable enough for it to coordinate.

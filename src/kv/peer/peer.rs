@@ -134,6 +134,11 @@ impl Peer {
         self.shared.queue.is_open()
     }
 
+    /// Treats the peer as disconnected until the next connection, but still awaits the requests in flight.
+    pub fn stop_sending(&self) {
+        self.shared.queue.stop_admitting();
+    }
+
     /// Records that the peer has connected to this node. It is evidently up, so the backoff delay is skipped.
     pub(crate) fn on_inbound(&self) {
         self.shared.has_inbound.store(true, Ordering::Relaxed);

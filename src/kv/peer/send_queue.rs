@@ -141,6 +141,11 @@ impl SendQueue {
         Stats::add(&self.stats.connected, 1);
     }
 
+    /// Admits no more requests on this connection. Those in flight continue.
+    pub(super) fn stop_admitting(&self) {
+        self.state.lock().is_open = false;
+    }
+
     /// Fails every request and admits no more. `written` bytes of the stream may have been sent.
     pub(super) fn close(&self, written: u64) {
         let mut state = self.state.lock();

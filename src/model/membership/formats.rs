@@ -141,7 +141,7 @@ impl WireFormat {
     /// Requests that ask a replica whether it has a connection's writes.
     pub const WRITE_ACKS: WireFormat = WireFormat(39);
 
-    /// Requests that pause the clients of all members.
+    /// Requests that pause the clients of all members, and the notice of a member that stops.
     pub const CLIENT_PAUSE: WireFormat = WireFormat(40);
 
     /// All formats that this release reads.

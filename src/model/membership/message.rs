@@ -72,6 +72,9 @@ impl Key {
     /// The cluster-wide settings that it does not follow.
     pub const SETTINGS: Key = Key(14);
 
+    /// Since when it has been serving clients, for the choice of the Sentinel master.
+    pub const SERVING_SINCE: Key = Key(22);
+
     /// Its port for TLS clients, as a little-endian `u16`, if that is not its client port.
     pub const TLS_PORT: Key = Key(20);
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod adopter;
 pub(crate) mod controller;
+mod departure;
 pub(crate) mod discovery;
 pub(crate) mod gossip;
 pub(crate) mod members;

@@ -25,8 +25,9 @@ use annulus_kv::wire::{Frame, MessageKind, PeerMessage, PeerRequest as Asked, Re
 use annulus_model::causality::Time;
 use annulus_model::paxos::Decided;
 
-use crate::command::{SCRIPT_TOPIC, Services, encode_piece};
+use crate::command::{CONTROL_TOPIC, ClusterPause, SCRIPT_TOPIC, Services, encode_piece};
 use crate::node::rejoin;
+use crate::node::wiring::departure;
 use crate::server::ForwardedService;
 
 /// The node's handler for peer requests.
@@ -114,7 +115,7 @@ impl NodeService {
                 let answer = self.commands.answer_broadcast(bytes);
                 answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed broadcast request"))
             }
-            Ok(Asked::Cold { topic: WAKEUP_TOPIC | SCRIPT_TOPIC | BACKUP_TOPIC, .. })
+            Ok(Asked::Cold { topic: WAKEUP_TOPIC | SCRIPT_TOPIC | BACKUP_TOPIC | CONTROL_TOPIC, .. })
                 if !self.is_member(&request.from) =>
             {
                 refused_non_member()
@@ -132,9 +133,18 @@ impl NodeService {
                 let answer = self.services.shared_scripts.answer(bytes);
                 answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed script request"))
             }
+            Ok(Asked::Cold { topic: CONTROL_TOPIC, bytes }) => Box::pin(self.serve_control(request, bytes)).await,
             Ok(Asked::Cold { topic, .. }) => refused(RefusalReason::Malformed, &format!("unknown topic {topic}")),
             Ok(_) => refused(RefusalReason::Malformed, "unexpected message type"),
         }
+    }
+
+    async fn serve_control(&self, request: &IncomingRequest, bytes: &[u8]) -> PeerMessage {
+        if bytes == departure::STOPPING {
+            return departure::answer(&self.peers, request).await;
+        }
+        let answer = ClusterPause::new(&self.services).answer(bytes).await;
+        answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed pause request"))
     }
 
     async fn serve_records(&self, request: &IncomingRequest) -> PeerMessage {

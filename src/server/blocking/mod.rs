@@ -175,7 +175,7 @@ impl Connection {
         let enter = || waiting.register(database, keys.iter().map(|key| args.get(*key)), (kind, group), &after);
         let mut woken = if waiting.uses_wakeups() { WakeReason::Registered } else { WakeReason::Poll };
         let mut waiter = enter();
-        self.session.set_last_command(resolved.command.name);
+        client.set_last_command(resolved.index);
         let deadline = sleep_until(Instant::now() + timeout.unwrap_or(FOREVER));
         tokio::pin!(deadline);
         let (mut due, mut blocked, mut throttle, mut is_announced) = (None, None, WakeupThrottle::default(), false);
@@ -235,6 +235,7 @@ impl Connection {
         (client, waiter): (&Client, &WaitTicket<'_>),
         (deadline, pause): (Pin<&mut Sleep>, Option<Duration>),
     ) -> WakeReason {
+        client.end_execution();
         tokio::select! {
             biased;
             call = client.next_event() => match call {

@@ -112,6 +112,9 @@ impl Connection {
         // A transaction with the exclusive lock wakes clients before it commits, and XREAD does not wait for that lock.
         let is_early = !pops && coordinator.replica().is_locked_exclusively();
         if pops {
+            if self.begin_execution() && self.reactor.services.client_pause().is_some() {
+                return Ok(RetryOutcome::Waits(Some(POLL_INTERVAL)));
+            }
             if !is_standalone && !is_announced {
                 let found = self.peek(work, args.get(key), kind, group).await;
                 if matches!(found, CommandVerdict::Nothing | CommandVerdict::WrongType) {

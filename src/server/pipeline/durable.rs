@@ -14,7 +14,7 @@ use annulus_kv::coordinator::DurabilityError;
 use annulus_resp::Reply;
 use smallvec::SmallVec;
 
-use crate::command::publish_deferred;
+use crate::command::{LatencyEvent, LatencyMonitor, publish_deferred};
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed, IMMEDIATE_SEND_BYTES};
 use crate::server::pipeline::command::protocol_of;
@@ -176,7 +176,11 @@ impl Connection {
         self.time_slice.end();
         let now = self.reactor.clock.monotonic();
         if durable.is_ok() {
-            self.reactor.services.stats.count_commit_wait(now.saturating_sub(begun));
+            let (services, waited) = (&self.reactor.services, now.saturating_sub(begun));
+            services.stats.count_commit_wait(waited);
+            if waited >= LatencyMonitor::RESOLUTION {
+                services.record_latency(LatencyEvent::CommitWait, waited, self.reactor.clock.wall_ms());
+            }
         }
         (durable, now)
     }

@@ -8,6 +8,7 @@
 
 pub(crate) mod command;
 pub(crate) mod durable;
+mod pause;
 pub(crate) mod prefetch;
 pub(crate) mod receipts;
 pub(crate) mod stats;
@@ -43,6 +44,8 @@ const NO_AUTH: CommandError = CommandError::text("NOAUTH Authentication required
 enum Gathered {
     /// No complete request.
     Nothing,
+    /// A request that has to wait for the end of `CLIENT PAUSE`.
+    Held,
     /// A planned batch.
     Batch,
     /// A command whose keys are locked together, or `EXEC`.
@@ -82,7 +85,7 @@ pub(super) fn is_monitored(command: &Command) -> bool {
 fn writes(gathered: &Gathered, work: &BufferSet) -> bool {
     let may_write = |resolved: ResolvedCommand| !resolved.command.flags.has(CommandFlags::READONLY);
     match gathered {
-        Gathered::Nothing => false,
+        Gathered::Nothing | Gathered::Held => false,
         Gathered::Batch => work.entries.iter().filter_map(|entry| entry.step.command()).any(may_write),
         Gathered::Atomic(resolved, _) => may_write(*resolved),
     }
@@ -101,13 +104,14 @@ impl Connection {
         self.waited = Duration::ZERO;
         work.begin(self.reactor.services.coordinator.replica().clock().now_at(started));
         work.batch.set_commit_queue(&self.reactor.commit);
-        let gathered = self.gather(work);
+        let gathered =
+            if self.begin_execution() { self.gather_during_pause(work) } else { self.gather(work, MAX_BATCH_COMMANDS) };
         if was_paused && writes(&gathered, work) && self.is_closed(work).await {
             return Err(ConnectionClosed);
         }
         if self.session.receipts.is_enabled() {
             match &gathered {
-                Gathered::Nothing => {}
+                Gathered::Nothing | Gathered::Held => {}
                 Gathered::Batch => self.begin_batch_receipt(work),
                 Gathered::Atomic(resolved, spans) => self.begin_atomic_receipt(work, *resolved, spans.start),
             }
@@ -118,6 +122,7 @@ impl Connection {
                 self.drop_consumed(work);
                 return Ok(None);
             }
+            Gathered::Held => return Box::pin(self.wait_out_pause(work)).await.map(Some),
             Gathered::Batch => self.run_batch(work).await?,
             Gathered::Atomic(resolved, spans) if resolved.command.flags.has(CommandFlags::BLOCKING) => {
                 Box::pin(self.run_blocking(work, resolved, spans)).await?;
@@ -182,7 +187,7 @@ impl Connection {
     }
 
     /// Scans and plans requests until the batch is full or no complete request is left.
-    fn gather(&mut self, work: &mut BufferSet) -> Gathered {
+    fn gather(&mut self, work: &mut BufferSet, max_commands: usize) -> Gathered {
         let before = self.scanner.consumed();
         loop {
             let spans = match self.next_request(work) {
@@ -212,7 +217,7 @@ impl Connection {
                 break;
             }
             self.plan(work, spans, step);
-            let full = work.entries.len() >= MAX_BATCH_COMMANDS || self.scanner.consumed() - before >= MAX_BATCH_BYTES;
+            let full = work.entries.len() >= max_commands || self.scanner.consumed() - before >= MAX_BATCH_BYTES;
             if full || !self.session.is_authenticated() || self.session.closing {
                 break;
             }

@@ -11,15 +11,15 @@ use std::time::Duration;
 use annulus_base::types::Args;
 use annulus_kv::coordinator::LookupCounts;
 
-use crate::command::{CommandFlags, ResolvedCommand, SlowBatch, SlowLog};
+use crate::command::{CommandFlags, LatencyEvent, LatencyMonitor, ResolvedCommand, SlowBatch, SlowLog};
 use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::Connection;
 use crate::server::pipeline::is_monitored;
 use crate::session::CommandSource;
 use crate::status::BatchTiming;
 
-/// The time of a lap at least this long is not shared with other laps.
-const SLOW_LAP: Duration = Duration::from_millis(1);
+/// The time of a lap at least this long is not shared with other laps, and may be a latency spike.
+const SLOW_LAP: Duration = LatencyMonitor::RESOLUTION;
 
 /// Times a batch: one lap for the commands planned together, and one for each unbatched command after them.
 pub(crate) struct LapTimer {
@@ -56,6 +56,7 @@ impl Connection {
         }
         let count = laps.ended - first;
         if took >= SLOW_LAP && count > 0 {
+            self.record_latency(work, first, took);
             work.slow.push((first..laps.ended, took.as_nanos() as u64 / count as u64));
         } else {
             (laps.short, laps.shared) = (laps.short + count, laps.shared + took);
@@ -72,6 +73,14 @@ impl Connection {
             first = long.end;
         }
         stats.count_batch(work.calls(first..work.entries.len()), took);
+    }
+
+    #[cold]
+    fn record_latency(&self, work: &BufferSet, first: usize, took: Duration) {
+        let mut commands = work.entries[first..].iter().filter_map(|entry| entry.step.command());
+        let is_fast = commands.all(|resolved| resolved.command.flags.has(CommandFlags::FAST));
+        let event = if is_fast { LatencyEvent::FastCommand } else { LatencyEvent::Command };
+        self.reactor.services.record_latency(event, took, self.reactor.clock.wall_ms());
     }
 
     #[cold]
@@ -126,8 +135,8 @@ impl Connection {
             }
         }
         services.stats.count_lookups(lookups);
-        if let Some(RequestEntry { step: RequestStep::Finish(resolved), .. }) = work.entries.last() {
-            self.session.set_last_command(resolved.command.name);
+        if let Some(resolved) = work.entries.last().and_then(|entry| entry.step.command()) {
+            client.set_last_command(resolved.index);
         }
     }
 }

@@ -102,6 +102,7 @@ impl Connection {
             && !session.is_restricted()
             && !session.receipts.is_enabled()
             && !services.monitors.is_active()
+            && !services.registry.pause.may_be_active()
             // A retry of the next command would discard all pending pub/sub messages.
             && work.batch.deferred_bytes() == 0
             && work.entries.len() < MAX_BATCH_COMMANDS

@@ -77,6 +77,8 @@ fn batching_pauses_after_a_slow_command() {
     trio.world.advance(SECOND);
     assert_eq!(ask_concurrently(&mut trio, count), (vec![":1\r\n".to_owned(); CLIENTS], 0));
     trio.world.advance(10 * SECOND);
+    // A batch is only sent to a leader that has just been heard from.
+    trio.ask(0, &format!("INCR {tag}"));
     let (answers, batched) = ask_concurrently(&mut trio, count);
     assert!(answers == vec![":2\r\n"; CLIENTS] && batched > 0, "{batched} {answers:?}");
 }
@@ -92,5 +94,7 @@ fn batching_pauses_after_a_process_pause() {
     trio.world.advance(SECOND);
     assert_eq!(ask_concurrently(&mut trio, count), (vec![":1\r\n".to_owned(); CLIENTS], 0));
     trio.world.advance(11 * SECOND);
+    // A batch is only sent to a leader that has just been heard from.
+    trio.ask(0, &format!("INCR {tag}"));
     assert!(ask_concurrently(&mut trio, count).1 > 0);
 }

@@ -66,7 +66,7 @@ impl Pki {
     }
 
     /// Returns a client that trusts this CA and presents the certificate `name`.
-    pub(super) fn client(&self, name: Option<&str>) -> Client {
+    pub(crate) fn client(&self, name: Option<&str>) -> Client {
         let certificate =
             |name: &str| CertificateDer::from_pem_file(self.path(&format!("{name}.crt"))).expect("a certificate");
         let mut roots = RootCertStore::empty();
@@ -84,10 +84,10 @@ impl Pki {
     }
 }
 
-pub(super) struct Client(Arc<ClientConfig>);
+pub(crate) struct Client(Arc<ClientConfig>);
 
 impl Client {
-    pub(super) fn connect(&self, port: u16) -> std::io::Result<StreamOwned<ClientConnection, TcpStream>> {
+    pub(crate) fn connect(&self, port: u16) -> std::io::Result<StreamOwned<ClientConnection, TcpStream>> {
         let socket = TcpStream::connect(("127.0.0.1", port))?;
         socket.set_read_timeout(Some(TIMEOUT))?;
         Ok(StreamOwned::new(
