@@ -17,6 +17,8 @@ use crate::command::connection::shared_scripts::SharedScripts;
 use crate::command::error::{CommandError, Result};
 use crate::command::events::FeedInbox;
 use crate::command::functions::Libraries;
+use crate::command::sentinel::Sentinel;
+use crate::command::server::latency::LatencyMonitor;
 use crate::command::server::slowlog::SlowLog;
 use crate::command::token::TokenSigner;
 use crate::session::{
@@ -35,6 +37,10 @@ pub(crate) struct Services {
     pub stats: Stats,
     /// The slow log.
     pub slow_log: SlowLog,
+    /// Latency spikes.
+    pub latency: LatencyMonitor,
+    /// Names a live node to Sentinel clients.
+    pub sentinel: Sentinel,
     /// Signs and verifies version tokens.
     pub tokens: TokenSigner,
     /// The script cache.

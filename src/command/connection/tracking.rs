@@ -3,6 +3,7 @@
 //! Source: the replies of Redis 7.0.15.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use annulus_base::types::Args;
 use annulus_kv::replica::FeedTopics;
@@ -118,7 +119,7 @@ fn parse(services: &Services, session: &Session, args: Args<'_>) -> Result<Optio
     if !is_word(args.get(2), "ON") {
         return Err(CommandError::SYNTAX);
     }
-    let options = request.options(services.tracking.options(session.client.id).map(|(options, _)| options))?;
+    let options = request.options(services.tracking.options(session.client.id))?;
     Ok(Some((request.target.unwrap_or_else(|| Arc::clone(&session.client)), options)))
 }
 
@@ -172,19 +173,14 @@ pub(super) fn plan_caching(planning: &mut PlanContext<'_>, args: Args<'_>) -> Re
     Ok(())
 }
 
-/// The id that a connection redirects to: 0 for none, and -1 if it does not track.
-pub(super) fn redirect_id(options: Option<&TrackingOptions>) -> i64 {
-    options.map_or(-1, |options| options.redirect.map_or(0, |ClientId(id)| id as i64))
-}
-
 pub(super) fn finish_getredir(finishing: &mut FinishContext<'_>) -> FinishResult {
-    let options = finishing.services.tracking.options(finishing.session.client.id);
-    finishing.reply.integer(redirect_id(options.as_ref().map(|(options, _)| options)));
+    finishing.reply.integer(finishing.session.client.redirect.load(Ordering::Relaxed));
     FinishResult::Done
 }
 
 pub(super) fn finish_trackinginfo(finishing: &mut FinishContext<'_>) -> FinishResult {
-    let (options, is_broken) = finishing.services.tracking.options(finishing.session.client.id).unzip();
+    let client = &finishing.session.client;
+    let options = finishing.services.tracking.options(client.id);
     let is = |mode| options.as_ref().is_some_and(|options| options.mode == mode);
     let has_call = finishing.session.tracking.is_some_and(|tracking| tracking.has_caching_call);
     let flags = [
@@ -196,7 +192,7 @@ pub(super) fn finish_trackinginfo(finishing: &mut FinishContext<'_>) -> FinishRe
         ("optout", is(TrackingMode::OptOut)),
         ("caching-no", is(TrackingMode::OptOut) && has_call),
         ("noloop", options.as_ref().is_some_and(|options| options.skips_own_writes)),
-        ("broken_redirect", is_broken == Some(true)),
+        ("broken_redirect", client.has_broken_redirect.load(Ordering::Relaxed)),
     ];
     let (flags, reply) = (flags.iter().filter(|(_, is_set)| *is_set), &mut finishing.reply);
     reply.map(3);
@@ -204,7 +200,7 @@ pub(super) fn finish_trackinginfo(finishing: &mut FinishContext<'_>) -> FinishRe
     reply.set(flags.clone().count());
     flags.for_each(|(name, _)| reply.bulk(name.as_bytes()));
     reply.bulk(b"redirect");
-    reply.integer(redirect_id(options.as_ref()));
+    reply.integer(client.redirect.load(Ordering::Relaxed));
     reply.bulk(b"prefixes");
     let prefixes = options.unwrap_or_default().prefixes;
     reply.array(prefixes.len());

@@ -132,9 +132,9 @@ impl TrackingTable {
         }
     }
 
-    /// Returns the options of the connection `id`, and whether the connection that it redirects to was found closed.
-    pub(crate) fn options(&self, id: ClientId) -> Option<(TrackingOptions, bool)> {
-        self.table.lock().recipients.get(&id).map(|recipient| (recipient.options.clone(), recipient.is_broken))
+    /// Returns the options of the connection `id`.
+    pub(crate) fn options(&self, id: ClientId) -> Option<TrackingOptions> {
+        self.table.lock().recipients.get(&id).map(|recipient| recipient.options.clone())
     }
 
     /// Tracks the keys that a batch of the connection `id` is about to read, and holds back the messages about its keys
@@ -250,7 +250,7 @@ impl TrackingTable {
 
 impl Table {
     fn remove(&mut self, id: ClientId) {
-        for prefix in self.recipients.remove(&id).into_iter().flat_map(|recipient| recipient.options.prefixes) {
+        for prefix in self.recipients.remove(&id).into_iter().flat_map(|recipient| recipient.close().prefixes) {
             if self.prefixes.get_mut(&prefix).is_some_and(|clients| clients.remove(&id) && clients.is_empty()) {
                 self.prefixes.remove(&prefix);
                 self.prefix_lengths.entry(prefix.len()).and_modify(|count| *count -= 1);

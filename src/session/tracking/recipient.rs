@@ -72,8 +72,6 @@ pub(super) struct Recipient {
     client: Arc<Client>,
     target: Arc<Client>,
     pub(super) options: TrackingOptions,
-    /// Whether a message has found the target closed.
-    pub(super) is_broken: bool,
     /// The keys of its running batch, each with the versions that have been reported meanwhile.
     held: BTreeMap<Box<[u8]>, SmallVec<[Option<Dot>; 1]>>,
     own_dots: VecDeque<Dot>,
@@ -81,7 +79,14 @@ pub(super) struct Recipient {
 
 impl Recipient {
     pub(super) fn new(client: Arc<Client>, target: Arc<Client>, options: TrackingOptions) -> Recipient {
-        Recipient { client, target, options, is_broken: false, held: BTreeMap::new(), own_dots: VecDeque::new() }
+        show_options(&client, Some(&options));
+        Recipient { client, target, options, held: BTreeMap::new(), own_dots: VecDeque::new() }
+    }
+
+    /// Ends the tracking, and returns its options.
+    pub(super) fn close(self) -> TrackingOptions {
+        show_options(&self.client, None);
+        self.options
     }
 
     pub(super) fn hold(&mut self, keys: &BatchKeys) {
@@ -117,7 +122,7 @@ impl Recipient {
     }
 
     /// Invalidates those of the batch's reads that were not held until its end, because it has blocked.
-    pub(super) fn invalidate_unheld(&mut self, keys: &BatchKeys, limits: PushLimits<'_>) {
+    pub(super) fn invalidate_unheld(&self, keys: &BatchKeys, limits: PushLimits<'_>) {
         for (key, _) in &keys.reads {
             if !self.held.contains_key(key) {
                 self.send(Some(key), limits);
@@ -132,9 +137,9 @@ impl Recipient {
     }
 
     /// Invalidates `key`, or all keys.
-    fn send(&mut self, key: Option<&[u8]>, limits: PushLimits<'_>) {
+    fn send(&self, key: Option<&[u8]>, limits: PushLimits<'_>) {
         if let Some(ClientId(id)) = self.options.redirect.filter(|_| self.target.is_closing()) {
-            self.is_broken = true;
+            self.client.has_broken_redirect.store(true, Ordering::Relaxed);
             return push(&self.client, limits, |reply| {
                 if reply.protocol() == Protocol::Resp3 {
                     reply.push(2);
@@ -174,6 +179,14 @@ impl Recipient {
             }
         });
     }
+}
+
+/// Copies a connection's options to the state that `CLIENT LIST` shows.
+fn show_options(client: &Client, options: Option<&TrackingOptions>) {
+    let redirect = options.map_or(-1, |options| options.redirect.map_or(0, |ClientId(id)| id as i64));
+    client.redirect.store(redirect, Ordering::Relaxed);
+    client.tracks_prefixes.store(options.is_some_and(|it| it.mode == TrackingMode::Broadcast), Ordering::Relaxed);
+    client.has_broken_redirect.store(false, Ordering::Relaxed);
 }
 
 /// Queues the message that `write` encodes, if any, and closes a connection that does not read its messages.
