@@ -1,5 +1,6 @@
 //! Changes settings at run time, atomically: all requested changes apply, or none.
 
+use crate::command::RedisSetting;
 use crate::config::error::Error;
 use crate::config::settings::Settings;
 use crate::config::table::{self, Change};
@@ -27,7 +28,13 @@ impl Settings {
         let mut changed = self.clone();
         for &(name, text) in changes {
             let refused = |why| (name.to_owned(), why);
-            let (index, spec) = table::find(name).ok_or_else(|| refused(ChangeError::Unknown))?;
+            let Some((index, spec)) = table::find(name) else {
+                let Some(RedisSetting::Kept(name, value)) = RedisSetting::parse(name, text) else {
+                    return Err(refused(ChangeError::Unknown));
+                };
+                changed.keep(name, value);
+                continue;
+            };
             if spec.change == Change::AtStart {
                 return Err(refused(ChangeError::AtStart));
             }

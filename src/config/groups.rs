@@ -16,6 +16,7 @@ const GROUPS: &[(&str, &str)] = &[
     ("Clocks, repair and rebalancing", "max-clock-skew"),
     ("Autoscaling", "autoscale"),
     ("Timeouts, snapshots and maintenance", "timeout"),
+    ("Cache mode", "max-data-bytes"),
     ("Request and reply limits", "max-pair-bytes"),
     ("Memory and threads", "memtable-bytes"),
     ("Logging", "slowlog-log-slower-than"),

@@ -28,7 +28,9 @@ pub fn print() -> String {
         for line in wrap(&meaning(spec), WIDTH) {
             let _ = writeln!(text, "# {line}");
         }
-        let _ = writeln!(text, "{} = {}", spec.name, default_as_toml(spec));
+        // An explicit value would not shrink with the memory settings, nor wait for the end of an upgrade.
+        let comment = if spec.name == "max-pair-bytes" { "# " } else { "" };
+        let _ = writeln!(text, "{comment}{} = {}", spec.name, default_as_toml(spec));
     }
     text
 }
@@ -96,7 +98,8 @@ mod tests {
         file::apply(&mut settings, &print(), Path::new("printed")).expect("a valid file");
         for spec in SPECS {
             assert_eq!(settings.value(spec.name), defaults.value(spec.name));
-            assert_ne!(settings.place(spec.name), defaults.place(spec.name), "{} is printed", spec.name);
+            let is_set = settings.place(spec.name) != defaults.place(spec.name);
+            assert_eq!(is_set, spec.name != "max-pair-bytes", "{} is printed", spec.name);
         }
     }
 }

@@ -7,6 +7,7 @@ use annulus_model::quorum::ConsistencyLevel;
 
 use crate::config::error::{Error, Origin};
 use crate::config::output_limits::OutputLimits;
+use crate::config::pair_limit::VALUE_BUFFERS;
 use crate::config::secrets;
 use crate::config::table::{self, SPECS, Spec};
 use crate::config::value::{Listen, Value, ValueError};
@@ -15,6 +16,8 @@ use crate::config::value::{Listen, Value, ValueError};
 #[derive(Clone, Debug)]
 pub struct Settings {
     values: Vec<(Value, Origin)>,
+    /// The values of Redis's settings that only `CONFIG GET` and `OBJECT ENCODING` use, in the order last set.
+    kept: Vec<(&'static str, String)>,
     /// Warnings about values that are valid but probably unintended.
     warnings: Vec<String>,
 }
@@ -25,7 +28,7 @@ impl Settings {
     pub fn new() -> Self {
         let default = |spec: &Spec| spec.kind.parse(spec.default).expect("a test checks that every default is valid");
         let values = SPECS.iter().map(|spec| (default(spec), Origin::Default)).collect();
-        Settings { values, warnings: Vec::new() }
+        Settings { values, kept: Vec::new(), warnings: Vec::new() }
     }
 
     /// Iterates over all settings and their values, in table order.
@@ -33,20 +36,31 @@ impl Settings {
         SPECS.iter().zip(self.values.iter().map(|(value, _)| value))
     }
 
-    /// Parses `text` and assigns it to a setting.
+    /// Parses `text` and assigns it to a setting, which may have one of Redis's names.
     ///
     /// # Errors
-    /// [`Error::Unknown`] or [`Error::Value`], with the given origin.
+    /// [`Error::Unknown`], [`Error::Value`] or [`Error::Unfit`], with the given origin.
     pub fn set(&mut self, name: &str, text: &str, place: Origin) -> Result<(), Error> {
-        let Some((index, spec)) = table::find(name) else {
-            return Err(Error::Unknown { place, name: name.to_owned(), suggestion: table::suggestion(name) });
-        };
+        let Some((index, spec)) = table::find(name) else { return self.set_redis_name(name, text, place) };
         let value = spec.kind.parse(text).map_err(|error| invalid_value(spec, text, &place, &error))?;
         if text.is_empty() && secrets::is_secret(name) && !self.text(name).is_empty() {
             self.add_warning(format!("{place}: `{name}` is empty and overrides the value from {}", self.place(name)));
         }
         self.values[index] = (value, place);
+        if self.has_default_pair_limit() && VALUE_BUFFERS.iter().any(|(buffer, _)| *buffer == name) {
+            self.values[index_of("max-pair-bytes")].0 = Value::Bytes(self.default_pair_bytes());
+        }
         Ok(())
+    }
+
+    pub(super) fn keep(&mut self, name: &'static str, value: String) {
+        self.kept.retain(|(other, _)| *other != name);
+        self.kept.push((name, value));
+    }
+
+    /// Returns the values that were given for Redis's settings without a counterpart.
+    pub(crate) fn kept(&self) -> &[(&'static str, String)] {
+        &self.kept
     }
 
     /// Records a warning to log at startup.

@@ -9,6 +9,7 @@ use annulus_env::Disk;
 use annulus_env::os::others_can_read;
 
 use crate::config::error::{Error, Origin};
+use crate::config::pair_limit::VALUE_BUFFERS;
 use crate::config::settings::{Settings, is_loopback};
 use crate::config::table::SPECS;
 use crate::config::{file, secrets};
@@ -174,18 +175,19 @@ impl Settings {
     }
 
     fn check_sizes(&self) -> Result<(), Error> {
-        self.check_fit(4, "max-pair-bytes", "memtable-bytes")?;
-        self.check_fit(2, "max-pair-bytes", "query-buffer-max")?;
-        self.check_fit(2, "query-buffer-max", "connection-buffers-max")?;
+        for (buffer, count) in VALUE_BUFFERS {
+            self.check_fit(count, ("max-pair-bytes", self.max_value_bytes()), buffer)?;
+        }
+        self.check_fit(2, ("query-buffer-max", self.bytes("query-buffer-max")), "connection-buffers-max")?;
         self.derived("peer-listen", 10_000)?;
         self.http_listens(2_000)?;
         Ok(())
     }
 
-    /// Checks that `count` times the size `small` fits into the size `large`. The error names the setting that the user
-    /// has changed.
-    fn check_fit(&self, count: u64, small: &'static str, large: &'static str) -> Result<(), Error> {
-        if self.bytes(small).saturating_mul(count) <= self.bytes(large) {
+    /// Checks that `count` times the `bytes` of the setting `small` fit into the size `large`. The error names the
+    /// setting that the user has changed.
+    fn check_fit(&self, count: u64, (small, bytes): (&'static str, u64), large: &'static str) -> Result<(), Error> {
+        if bytes.saturating_mul(count) <= self.bytes(large) {
             return Ok(());
         }
         let is_default = |name| *self.place(name) == Origin::Default;

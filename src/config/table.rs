@@ -417,10 +417,36 @@ pub static SPECS: &[Spec] = &[
         "Interval between rounds of tombstone garbage collection.",
     ),
     Spec::new(
+        "max-data-bytes",
+        Kind::Bytes(0, 1 << 50),
+        "0",
+        "Size of the live keys and values on a node's disk above which keys are evicted. It needs an evicting \
+         maxmemory-policy, and the same values on all nodes. At run time only RING CONFIG SET changes it. 0: no limit.",
+    )
+    .live(),
+    Spec::new(
+        "maxmemory-policy",
+        Kind::Choice(&[
+            "volatile-lru",
+            "volatile-lfu",
+            "volatile-random",
+            "volatile-ttl",
+            "allkeys-lru",
+            "allkeys-lfu",
+            "allkeys-random",
+            "noeviction",
+        ]),
+        "noeviction",
+        "Which keys are evicted above max-data-bytes. Without that setting it has no effect. At run time only RING \
+         CONFIG SET changes it.",
+    )
+    .live(),
+    Spec::new(
         "max-pair-bytes",
         Kind::Bytes(KB, 512 * MB),
-        "1MB",
-        "Maximum size of a key plus its value. In a collection, it limits the key plus one element.",
+        "16448KB",
+        "Maximum size of a key plus its value. In a collection, it limits the key plus one element. The default allows \
+         16 MB and a key of 64 KB. It shrinks with memtable-bytes and query-buffer-max, to no less than 1MB.",
     ),
     Spec::new(
         "collection-inline-max",

@@ -24,11 +24,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::command::{Admin, EncodingLimits, RefusedReason, Setting, SettingRefused, Tunables, Users};
-use crate::command::{ClusterSettingChange, SettingDrift};
+use crate::command::{ClusterSettingChange, RedisSetting, SettingDrift};
 use crate::config::{Change, ChangeError, OutputClass, Settings, ValueError};
 use crate::node::autoscale::AutoscaleSettings;
 use crate::node::cluster_settings::ClusterSettings;
 use crate::node::identity::check_levels;
+use crate::node::large_values::LargeValues;
 use crate::node::logging::LogControl;
 use crate::node::security::Security;
 use crate::node::wiring::members;
@@ -58,6 +59,7 @@ pub(crate) struct NodeAdmin {
     repair: OnceLock<RepairServices>,
     pub(super) cluster: OnceLock<Arc<Cluster>>,
     pub(super) cluster_settings: ClusterSettings,
+    large_values: LargeValues,
     tunables: Tunables,
     commands_per_second: AtomicU64,
     stop: Notify,
@@ -103,7 +105,7 @@ impl NodeAdmin {
             store,
             clients_ceiling,
         } = parts;
-        Arc::new(NodeAdmin {
+        let admin = Arc::new(NodeAdmin {
             runner: WorkerRunner::new(&env),
             started: env.clock.monotonic(),
             env,
@@ -122,6 +124,7 @@ impl NodeAdmin {
             repair: OnceLock::new(),
             cluster: OnceLock::new(),
             cluster_settings: ClusterSettings::new(settings),
+            large_values: LargeValues::new(settings),
             tunables: tunables(settings),
             commands_per_second: AtomicU64::new(0),
             stop: Notify::new(),
@@ -129,7 +132,14 @@ impl NodeAdmin {
             users,
             move_history: Mutex::default(),
             settings: Mutex::new(settings.clone()),
-        })
+        });
+        admin.refresh_large_values();
+        admin
+    }
+
+    /// Allows large values if all members support them by now.
+    pub(super) fn refresh_large_values(&self) {
+        self.large_values.refresh(self);
     }
 
     /// Registers the hinted handoff and repair services. Called once, at startup.
@@ -204,6 +214,7 @@ impl NodeAdmin {
         let settings = self.current_settings();
         let mut warnings = status::logged_warnings(self, &settings);
         warnings.extend(self.cluster_settings.warnings().into_iter().chain(self.level_warning(&settings)));
+        warnings.extend(self.cluster_settings.cache_warning(self));
         warnings
     }
 
@@ -284,7 +295,11 @@ impl Admin for NodeAdmin {
             is_mutable: spec.change == Change::WhileRunning,
             is_secret: spec.is_secret,
         });
-        shown.collect()
+        let ignored = RedisSetting::ignored().map(|(name, kept_as, default)| {
+            let value = settings.kept().iter().find(|(kept, _)| *kept == kept_as).map_or(default, |(_, value)| value);
+            Setting { name, value: value.to_owned(), is_mutable: true, is_secret: false }
+        });
+        shown.chain(ignored).collect()
     }
 
     fn set_settings(&self, changes: &[(&str, &str)]) -> Result<(), SettingRefused> {
@@ -308,6 +323,7 @@ impl Admin for NodeAdmin {
         let unapplied = self.cluster_settings.warnings();
         status.unapplied_settings = unapplied.len();
         status.warnings.extend(unapplied.into_iter().chain(self.level_warning(&settings)));
+        status.warnings.extend(self.cluster_settings.cache_warning(self));
         status
     }
 
@@ -378,12 +394,15 @@ fn output_limit([hard, soft, seconds]: OutputClass) -> OutputLimit {
 
 fn tunables(settings: &Settings) -> Tunables {
     let limits = settings.output_limits("client-output-buffer-limit");
+    let encoding_limits = EncodingLimits::default();
+    let configured = settings.kept().iter().filter_map(|(name, value)| EncodingLimits::parse(name, value)?.ok());
+    configured.for_each(|limit| encoding_limits.set(limit));
     Tunables {
         shows_cluster: settings.text("cluster-mode") == "yes",
         slowlog_slower_than_us: settings.number("slowlog-log-slower-than").into(),
         slowlog_max_len: settings.count("slowlog-max-len").into(),
         keys_reply_max: settings.count("keys-reply-max").into(),
-        encoding_limits: EncodingLimits::default(),
+        encoding_limits,
         idle_timeout_ms: (settings.count("timeout") * 1000).into(),
         busy_reply_ms: settings.count("busy-reply-threshold").into(),
         script_memory_bytes: settings.bytes("script-memory-max") as usize,

@@ -16,7 +16,7 @@ pub(super) fn options(settings: &Settings, dir: &Path, layout: PartitionLayout) 
         memtable_bytes: settings.bytes("memtable-bytes"),
         cache_bytes: settings.bytes("cache-bytes"),
         // The buffer must fit one pair, plus whatever is appended while that pair is being written.
-        log_buffer_bytes: defaults.log_buffer_bytes.max(settings.bytes("max-pair-bytes") as usize * 2),
+        log_buffer_bytes: defaults.log_buffer_bytes.max(settings.max_value_bytes() as usize * 2),
         ..defaults
     }
 }

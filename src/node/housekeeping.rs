@@ -1,5 +1,5 @@
-//! A node's periodic housekeeping: checks the store's health, closes idle connections, measures the command rate and
-//! paces rebalancing.
+//! A node's periodic housekeeping: checks the store's health, closes idle connections, measures the command rate,
+//! paces rebalancing and runs eviction.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +30,12 @@ pub(super) async fn run(
     joiner: Option<Candidate>,
     stopping: CancellationToken,
 ) -> Option<Ending> {
-    users::import_file_during(Arc::clone(&services), run_checks(services, admin, joiner, stopping)).await
+    let coordinator = Arc::clone(&services.coordinator);
+    tokio::select! {
+        biased;
+        ending = users::import_file_during(Arc::clone(&services), run_checks(services, admin, joiner, stopping)) => ending,
+        () = Box::pin(coordinator.run_eviction()) => None,
+    }
 }
 
 async fn run_checks(
@@ -65,6 +70,7 @@ async fn run_checks(
             return Some(Ending::Accompanied);
         }
         admin.record_moves();
+        admin.refresh_large_values();
         services.coordinator.repropose_refused();
         services.coordinator.resolve_old_locks();
         if tick.is_multiple_of(SLOW_TICKS) {

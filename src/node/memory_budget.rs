@@ -7,7 +7,7 @@ use annulus_env::os::MemoryLimit;
 use annulus_kv::replica::MAX_EDIT_LOG_BYTES;
 use annulus_storage::STAGED_BYTES;
 
-use crate::config::{Config, Origin, Settings};
+use crate::config::{Config, Origin, SMALL_PAIR_BYTES, Settings};
 
 const MB: u64 = 1 << 20;
 /// The most memtables that exist at once.
@@ -31,14 +31,18 @@ pub(super) fn fit(config: &Config, limit: Option<MemoryLimit>) -> Config {
     }
     let (needed_mb, limit_mb) = (total_bytes(&fitted.settings) / MB, limit.bytes() / MB);
     let of = if matches!(limit, MemoryLimit::Group(_)) { "the container's limit is" } else { "the machine has" };
-    let [memtable, cache] = ["memtable-bytes", "cache-bytes"].map(|name| fitted.settings.value(name).to_string());
+    let [memtable, cache, pair] =
+        ["memtable-bytes", "cache-bytes", "max-pair-bytes"].map(|name| fitted.settings.value(name).to_string());
     if total_bytes(&fitted.settings) > bytes {
         tracing::warn!(
             "memory budgets total {needed_mb} MB and {of} {limit_mb} MB: this node may be OOM-killed under load; add \
              memory, or lower memtable-bytes ({memtable}), cache-bytes ({cache}) and connection-buffers-max"
         );
     } else if total_bytes(&config.settings) > bytes {
-        tracing::info!("reduced memtable-bytes to {memtable} and cache-bytes to {cache}, because {of} {limit_mb} MB");
+        tracing::info!(
+            "reduced memtable-bytes to {memtable} and cache-bytes to {cache}, because {of} {limit_mb} MB; \
+             max-pair-bytes is {pair}"
+        );
     }
     fitted
 }
@@ -48,10 +52,17 @@ fn total_bytes(settings: &Settings) -> u64 {
     fixed_bytes(settings) + memtable_budgets(settings) + settings.bytes("cache-bytes")
 }
 
-/// Returns the sum of the budgets that `memtable-bytes` determines: the memtables and, on a cluster node, the edit log.
+/// Returns the sum of the budgets that `memtable-bytes` determines: the memtables, on a cluster node the edit log, and
+/// the WAL buffer as far as the default `max-pair-bytes` enlarges it.
 fn memtable_budgets(settings: &Settings) -> u64 {
     let memtable = settings.bytes("memtable-bytes");
-    MAX_MEMTABLES * memtable + if is_standalone(settings) { 0 } else { memtable.min(MAX_EDIT_LOG_BYTES as u64) }
+    let edit_log = if is_standalone(settings) { 0 } else { memtable.min(MAX_EDIT_LOG_BYTES as u64) };
+    let log_buffer = if settings.has_default_pair_limit() { log_buffer_bytes(settings) - WAL_BUFFER } else { 0 };
+    MAX_MEMTABLES * memtable + edit_log + log_buffer
+}
+
+fn log_buffer_bytes(settings: &Settings) -> u64 {
+    WAL_BUFFER.max(2 * settings.max_value_bytes())
 }
 
 fn is_standalone(settings: &Settings) -> bool {
@@ -59,7 +70,7 @@ fn is_standalone(settings: &Settings) -> bool {
 }
 
 fn fixed_bytes(settings: &Settings) -> u64 {
-    let log_buffer = WAL_BUFFER.max(2 * settings.bytes("max-pair-bytes"));
+    let log_buffer = if settings.has_default_pair_limit() { WAL_BUFFER } else { log_buffer_bytes(settings) };
     let hints = if is_standalone(settings) { 0 } else { HINTS };
     PROGRAM + log_buffer + hints + 2 * STAGED_BYTES as u64 + settings.bytes("connection-buffers-max")
 }
@@ -74,8 +85,9 @@ fn shrink(settings: &mut Settings, bytes: u64) {
     let all = memtable_budgets(settings) + cache;
     let left = bytes.saturating_sub(fixed_bytes(settings) + kept);
     let share = |of: u64| (u128::from(left) * u128::from(of) / u128::from((all - kept).max(1))) as u64;
-    // A memtable must fit several pairs of the maximum size.
-    let min_memtable = (4 * settings.bytes("max-pair-bytes")).next_multiple_of(MB);
+    // A memtable must fit several values of the maximum size, whose default shrinks with it.
+    let value = if settings.has_default_pair_limit() { SMALL_PAIR_BYTES } else { settings.max_value_bytes() };
+    let min_memtable = (4 * value).next_multiple_of(MB);
     if can_shrink_memtables {
         lower(settings, "memtable-bytes", share(memtable).max(min_memtable));
     }
@@ -111,8 +123,8 @@ mod tests {
     #[test]
     fn default_budgets_shrink_to_fit() {
         assert_eq!(fitted(4096, &[]), (64, 128, true));
-        assert_eq!(fitted(512, &[]), (32, 65, true));
-        assert_eq!(fitted(384, &[]), (16, 32, true));
+        assert_eq!(fitted(512, &[]), (31, 62, true));
+        assert_eq!(fitted(384, &[]), (15, 30, true));
         assert_eq!(fitted(128, &[]), (4, 8, false), "there is a least");
     }
 
@@ -120,7 +132,7 @@ mod tests {
     fn explicit_budgets_are_kept() {
         assert_eq!(fitted(512, &[("memtable-bytes", "64MB")]), (64, 8, false));
         assert_eq!(fitted(512, &[("memtable-bytes", "16MB")]), (16, 128, true));
-        assert_eq!(fitted(512, &[("cache-bytes", "100MB")]), (25, 100, true));
+        assert_eq!(fitted(512, &[("cache-bytes", "100MB")]), (23, 100, true));
         assert_eq!(fitted(512, &[("memtable-bytes", "64MB"), ("cache-bytes", "128MB")]), (64, 128, false));
     }
 

@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 
 use annulus_base::codec::{DecodeError, Reader, put_u16, put_varint};
-use annulus_base::types::PartitionLayout;
+use annulus_base::types::{DATABASES, PartitionLayout};
 
 use crate::count_delta::{Bucket, CountDelta};
 use crate::error::Error;
@@ -101,6 +101,13 @@ impl KeyCounts {
     pub(crate) fn expiries(&self, database: u8) -> Vec<(Bucket, u64)> {
         let of_database = self.expiries.range((database, 0)..=(database, u16::MAX));
         of_database.map(|((_, bucket), count)| (Bucket(*bucket), (*count).max(0).cast_unsigned())).collect()
+    }
+
+    /// Number of keys in the databases of clients, and how many of them are in an expiry bucket.
+    pub(crate) fn client_keys(&self) -> (u64, u64) {
+        let keys: i64 = self.keys.iter().filter(|(head, _)| head.database < DATABASES).map(|(_, count)| count).sum();
+        let expiring: i64 = self.expiries.range(..(DATABASES, 0)).map(|(_, count)| count).sum();
+        (keys.max(0).cast_unsigned(), expiring.max(0).cast_unsigned())
     }
 
     fn is_empty(&self) -> bool {

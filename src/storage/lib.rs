@@ -15,6 +15,7 @@ mod filter;
 mod finding;
 mod flush;
 mod key_counts;
+mod live_bytes;
 mod manifest;
 mod memtable;
 mod merge;
@@ -45,6 +46,7 @@ pub use engine::{
 pub use error::Error;
 pub use filter::{Depth, Filter, FilterDecision};
 pub use finding::{Finding, Severity};
+pub use live_bytes::EntrySize;
 pub use multi_get::MultiGet;
 pub use offline::{Inspection, Loss, LossKind, Recount, Salvaged, inspect, plan_salvage, salvage};
 pub use options::{Durability, Options};

@@ -375,6 +375,9 @@ impl<'a> Transaction<'a> {
     #[inline]
     pub fn commit(mut self) -> Result<Lsn, Error> {
         self.check()?;
+        if self.shared.entry_size.get().is_some() {
+            self.count_bytes();
+        }
         if !self.companions.is_empty() || self.staged.len() > 1 {
             return Ok(self.commit_many());
         }
@@ -382,6 +385,17 @@ impl<'a> Transaction<'a> {
             Some(changed) => self.commit_one(changed),
             None => self.keys.iter().map(|key| self.current(key).1).max().unwrap_or_default(),
         })
+    }
+
+    /// Counts the staged updates in the sizes of their partitions.
+    #[inline(never)]
+    fn count_bytes(&mut self) {
+        for UpdatedKey { key, staged, .. } in &self.staged {
+            let key = &self.keys[*key];
+            let Some(live) = &self.shards[key.shard].1.live_bytes else { continue };
+            let replaced = live.size(key.probe.key(), self.stored(key).0);
+            self.shards[key.shard].1.count_bytes(replaced, &staged.entry);
+        }
     }
 
     /// Fast path for a single update, the usual case for scripts and transactions. It works like [`Engine::update`].
@@ -443,9 +457,12 @@ impl<'a> Transaction<'a> {
     }
 
     fn current<'s>(&'s self, key: &'s Key<'_>) -> (Option<&'s [u8]>, Lsn) {
-        if let Some(staged) = self.staged_of(key) {
-            return (Some(staged.record()), Lsn(0));
-        }
+        self.staged_of(key).map_or_else(|| self.stored(key), |staged| (Some(staged.record()), Lsn(0)))
+    }
+
+    /// The record of `key` before this transaction.
+    #[inline]
+    fn stored<'s>(&'s self, key: &'s Key<'_>) -> (Option<&'s [u8]>, Lsn) {
         if let Some(record) = &key.table_record {
             return (record.as_deref(), Lsn(0));
         }

@@ -1,7 +1,8 @@
 //! CONFIG: reads and changes the node's settings, and emulates the Redis parameters that clients ask for.
 //!
 //! A Redis parameter ([`PARAMETERS`]) shows its equivalent here. Most are immutable, but setting one to its current
-//! value succeeds, because test suites and tools do that as a precaution.
+//! value succeeds, because test suites and tools do that as a precaution. Aliases, settings without effect and the
+//! reasons for refusals are in `redis_settings.rs`.
 //!
 //! Invariant: names are checked first, in the order given, then values; either all settings change or none does.
 //!
@@ -17,6 +18,9 @@ use crate::command::context::{FinishContext, FinishResult, finish_ok, plan_nothi
 use crate::command::error::CommandError;
 use crate::command::help::reply_help;
 use crate::command::keys::encoding::EncodingLimits;
+use crate::command::server::redis_settings::{
+    ALIASES, CACHE_MODE_SETTINGS, LOG_LEVELS, RedisSetting, START_CACHE_MODE,
+};
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn};
 
 const COLD: CommandFlags = CommandFlags::UNBATCHED
@@ -64,15 +68,10 @@ const PARAMETERS: &[(&str, ParameterSource)] = &[
     ("appendfsync", ParameterSource::Computed(appendfsync)),
     ("appendonly", ParameterSource::Fixed("yes")),
     ("bind", ParameterSource::Computed(|admin, _| admin.identity().client_address.ip().to_string())),
-    ("cluster-enabled", ParameterSource::Setting("cluster-mode")),
     ("cluster-require-full-coverage", ParameterSource::Fixed("yes")),
     ("databases", ParameterSource::Fixed("32")),
-    ("dir", ParameterSource::Setting("data")),
-    ("latency-tracking", ParameterSource::Fixed("yes")),
     ("loglevel", ParameterSource::LogLevel),
-    ("maxclients", ParameterSource::Setting("max-clients")),
     ("maxmemory", ParameterSource::Fixed("0")),
-    ("maxmemory-policy", ParameterSource::Fixed("noeviction")),
     ("notify-keyspace-events", ParameterSource::Fixed("")),
     ("port", ParameterSource::Computed(|admin, _| admin.identity().client_address.port().to_string())),
     ("proto-max-bulk-len", ParameterSource::Fixed("536870912")),
@@ -80,7 +79,6 @@ const PARAMETERS: &[(&str, ParameterSource)] = &[
     ("replica-read-only", ParameterSource::Fixed("yes")),
     ("save", ParameterSource::Fixed("")),
     ("slave-read-only", ParameterSource::Fixed("yes")),
-    ("tcp-keepalive", ParameterSource::Fixed("300")),
 ];
 
 fn appendfsync(_: &dyn Admin, settings: &Settings) -> String {
@@ -95,10 +93,6 @@ fn appendfsync(_: &dyn Admin, settings: &Settings) -> String {
 fn protected_mode(_: &dyn Admin, settings: &Settings) -> String {
     if settings["allow-open"].value == "true" { "no".to_owned() } else { "yes".to_owned() }
 }
-
-/// Pairs of Annulus and Redis log levels. When translating, the first match is used.
-const LOG_LEVELS: &[(&str, &str)] =
-    &[("trace", "debug"), ("debug", "verbose"), ("info", "notice"), ("warn", "warning"), ("error", "warning")];
 
 impl ParameterSource {
     fn show(self, admin: &dyn Admin, settings: &Settings) -> String {
@@ -119,8 +113,12 @@ fn settings_of(admin: &dyn Admin) -> Settings {
     admin.settings().into_iter().map(|setting| (setting.name, setting)).collect()
 }
 
+fn parameters() -> impl Iterator<Item = (&'static str, ParameterSource)> {
+    ALIASES.iter().map(|(alias, name)| (*alias, ParameterSource::Setting(name))).chain(PARAMETERS.iter().copied())
+}
+
 fn parameter(name: &str) -> Option<ParameterSource> {
-    PARAMETERS.iter().find(|(known, _)| *known == name).map(|(_, source)| *source)
+    parameters().find(|(known, _)| *known == name).map(|(_, source)| source)
 }
 
 fn finish_get(finishing: &mut FinishContext<'_>) -> FinishResult {
@@ -128,7 +126,7 @@ fn finish_get(finishing: &mut FinishContext<'_>) -> FinishResult {
     let settings = settings_of(admin);
     let ours = settings.values().filter(|setting| !setting.is_secret);
     let ours = ours.map(|setting| (setting.name, setting.value.clone()));
-    let theirs = PARAMETERS.iter().map(|(name, source)| (*name, source.show(admin, &settings)));
+    let theirs = parameters().map(|(name, source)| (name, source.show(admin, &settings)));
     let patterns: Vec<Vec<u8>> = finishing.args.iter().skip(2).map(<[u8]>::to_ascii_lowercase).collect();
     let is_asked = |name: &str| patterns.iter().any(|pattern| glob_match(pattern, name.as_bytes()));
     let limits = admin.tunables().encoding_limits.all().map(|(name, value)| (name, value.to_string()));
@@ -176,6 +174,12 @@ fn set(admin: &dyn Admin, args: Args<'_>) -> Result<(), CommandError> {
         if requested.iter().any(is_same) {
             return Err(refused(&change.name, "duplicate parameter"));
         }
+        if let Some(name) = change.setting.filter(|name| CACHE_MODE_SETTINGS.contains(name))
+            && !settings[name].value.eq_ignore_ascii_case(&change.value)
+        {
+            let reason = format!("eviction deletes data, so it is set for the whole cluster: {START_CACHE_MODE}");
+            return Err(refused(&change.name, &reason));
+        }
         requested.push(change);
     }
     let changes: Vec<(&str, &str)> =
@@ -202,6 +206,9 @@ pub(in crate::command) fn resolve_setting(
     pair: (&[u8], &[u8]),
 ) -> Result<(&'static str, String), String> {
     match parse_change(admin, &settings_of(admin), pair).map_err(|reason| reason.to_string())? {
+        ConfigChange { setting: Some(setting), .. } if RedisSetting::ignored().any(|(name, ..)| name == setting) => {
+            Err("it has no effect; use CONFIG SET".into())
+        }
         ConfigChange { setting: Some(setting), value, .. } => Ok((setting, value.into_owned())),
         ConfigChange { encoding_limit: Some(_), .. } => Err("it affects only OBJECT ENCODING; use CONFIG SET".into()),
         ConfigChange { .. } => Err(RefusedReason::Immutable.to_string()),
@@ -229,40 +236,30 @@ fn parse_change<'a>(
     let value = std::str::from_utf8(value).map_err(|_| RefusedReason::InvalidValue("argument must be UTF-8".into()))?;
     let value = Cow::Borrowed(value);
     let lower = asked.to_ascii_lowercase();
-    if let Some(Setting { name, is_mutable: can_change, .. }) = settings.get(lower.as_str()) {
-        return if *can_change {
-            Ok(ConfigChange { name: asked, setting: Some(name), encoding_limit: None, value })
-        } else {
-            Err(RefusedReason::Immutable)
-        };
-    }
     if let Some(limit) = EncodingLimits::parse(&lower, &value) {
         let limit = Some(limit.map_err(RefusedReason::InvalidValue)?);
         return Ok(ConfigChange { name: asked, setting: None, encoding_limit: limit, value });
     }
-    match parameter(&lower) {
-        Some(ParameterSource::Setting(name)) if settings[name].is_mutable => {
-            Ok(ConfigChange { name: asked, setting: Some(name), encoding_limit: None, value })
+    let is_unchanged = parameter(&lower).is_some_and(|source| source.show(admin, settings) == value);
+    let (setting, value) = match (RedisSetting::parse(&lower, &value), settings.get(lower.as_str())) {
+        (None, Some(setting)) if setting.is_mutable => (Some(setting.name), value),
+        (Some(RedisSetting::Alias(name, value) | RedisSetting::Kept(name, value)), _) if settings[name].is_mutable => {
+            (Some(name), Cow::Owned(value))
         }
-        Some(ParameterSource::LogLevel) => {
-            let found = LOG_LEVELS.iter().find(|(_, theirs)| value.eq_ignore_ascii_case(theirs));
-            let Some((ours, _)) = found else {
-                let what = "argument(s) must be one of the following: debug, verbose, notice, warning";
-                return Err(RefusedReason::InvalidValue(what.into()));
-            };
-            Ok(ConfigChange {
-                name: asked,
-                setting: Some("log-level"),
-                encoding_limit: None,
-                value: Cow::Borrowed(ours),
-            })
+        (Some(RedisSetting::Invalid(what)), _) => return Err(RefusedReason::InvalidValue(what)),
+        (Some(RedisSetting::MaxMemory(false)), _) => (None, value),
+        _ if is_unchanged => (None, value),
+        (Some(RedisSetting::MaxMemory(true)), _) => {
+            let reason = format!("data is on disk, not in memory; to evict keys, use {START_CACHE_MODE}");
+            return Err(RefusedReason::Failed(reason));
         }
-        Some(source) if source.show(admin, settings) == value => {
-            Ok(ConfigChange { name: asked, setting: None, encoding_limit: None, value })
+        (Some(RedisSetting::Refused(reason)), _) => {
+            return Err(RefusedReason::Failed(format!("{}; {reason}", RefusedReason::Immutable)));
         }
-        Some(_) => Err(RefusedReason::Immutable),
-        None => Err(RefusedReason::Unknown),
-    }
+        (None, None) if parameter(&lower).is_none() => return Err(RefusedReason::Unknown),
+        _ => return Err(RefusedReason::Immutable),
+    };
+    Ok(ConfigChange { name: asked, setting, encoding_limit: None, value })
 }
 
 fn to_error(name: &str, reason: &RefusedReason) -> CommandError {

@@ -113,7 +113,8 @@ impl PeerAcceptor {
                 let served = self.served(&from);
                 served.set(served.get() + 1);
                 let _leaving = ServedGuard(served);
-                let inbound = InboundLink::new(&*self.service, &self.stats, (stream, from), &self.options);
+                let inbound =
+                    InboundLink::new(&*self.service, &self.stats, (stream, from), (&self.options, &self.local));
                 let broken = inbound.run().await;
                 tracing::info!(peer = %from.node, %address, reason = %broken, "inbound peer connection closed");
             }

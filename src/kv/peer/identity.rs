@@ -55,6 +55,8 @@ pub struct LocalIdentity {
     initiator_first_only: AtomicBool,
     /// Whether all members support key locks.
     requires_locks: AtomicBool,
+    /// Whether all members read messages in fragments.
+    sends_fragments: AtomicBool,
 }
 
 impl LocalIdentity {
@@ -67,6 +69,7 @@ impl LocalIdentity {
             security: Arc::default(),
             initiator_first_only: AtomicBool::new(false),
             requires_locks: AtomicBool::new(false),
+            sends_fragments: AtomicBool::new(false),
         }
     }
 
@@ -91,6 +94,14 @@ impl LocalIdentity {
     /// Refuses releases without key locks from now on. Called once all members support those.
     pub(crate) fn require_locks(&self) {
         self.requires_locks.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_sends_fragments(&self, do_all_read: bool) {
+        self.sends_fragments.store(do_all_read, Ordering::Relaxed);
+    }
+
+    pub(super) fn sends_fragments(&self) -> bool {
+        self.sends_fragments.load(Ordering::Relaxed)
     }
 
     pub(super) fn handshake_mode(&self) -> HandshakeMode {

@@ -14,9 +14,10 @@ use tokio::time::{Duration, Instant, Sleep, sleep_until};
 use tokio_util::io::poll_read_buf;
 
 use crate::peer::error::LinkError;
+use crate::peer::large_frames::{LARGE_BODY_BYTES, LargeFrames, resume_later};
 use crate::peer::outbound::{MAX_IDLE_BUFFER_BYTES, READ_BYTES, flush};
 use crate::peer::stats::Stats;
-use crate::peer::{IncomingRequest, Options, PeerService, RemoteNode, ResponseFuture, ServiceResponse};
+use crate::peer::{IncomingRequest, LocalIdentity, Options, PeerService, RemoteNode, ResponseFuture, ServiceResponse};
 use crate::wire::{
     BODY_LIMIT, Frame, FrameDecoder, FrameHeader, MessageBuilder, MessageKind, PeerMessage, Refusal, RefusalReason,
     RefusedFrame, WireError, put_frame,
@@ -26,11 +27,14 @@ use crate::wire::{
 const PREFETCH_REQUESTS: usize = 32;
 /// How many times the limit on bytes in progress urgent requests may use.
 const URGENT_BYTES_FACTOR: usize = 4;
+/// A large message counts for this fraction of its size, so that a few of them do not make all other requests wait.
+const LARGE_BYTES_DIVISOR: usize = 8;
 
 /// A connection on which a peer sends requests.
 pub(super) struct InboundLink<'a> {
     service: &'a dyn PeerService,
     stats: &'a Stats,
+    local: &'a LocalIdentity,
     from: RemoteNode,
     stream: Box<dyn Stream>,
     max_requests: usize,
@@ -46,6 +50,8 @@ pub(super) struct InboundLink<'a> {
     /// Bytes of the requests in progress.
     held_bytes: usize,
     output: Vec<u8>,
+    /// The large responses that are sent in fragments.
+    fragmented: LargeFrames,
     last_received: Instant,
     timer: Pin<Box<Sleep>>,
 }
@@ -79,7 +85,7 @@ impl<'a> InboundLink<'a> {
         service: &'a dyn PeerService,
         stats: &'a Stats,
         (stream, from): (Box<dyn Stream>, RemoteNode),
-        options: &Options,
+        (options, local): (&Options, &'a LocalIdentity),
     ) -> Self {
         let now = Instant::now();
         // A live peer sends requests or pings. Twice its own timeout leaves room for delays.
@@ -91,6 +97,7 @@ impl<'a> InboundLink<'a> {
         InboundLink {
             service,
             stats,
+            local,
             from,
             stream,
             max_requests: options.serving,
@@ -103,6 +110,7 @@ impl<'a> InboundLink<'a> {
             serving: FuturesUnordered::new(),
             held_bytes: 0,
             output: Vec::new(),
+            fragmented: LargeFrames::default(),
             last_received: now,
             timer: Box::pin(sleep_until(now + idle)),
         }
@@ -137,15 +145,19 @@ impl<'a> InboundLink<'a> {
     }
 
     fn is_full(&self) -> bool {
-        self.serving.len() >= self.max_requests || self.held_bytes + self.output.len() >= self.max_bytes
+        self.serving.len() >= self.max_requests || self.held_bytes + self.unsent_bytes() >= self.max_bytes
+    }
+
+    fn unsent_bytes(&self) -> usize {
+        self.output.len() + self.fragmented.bytes() / LARGE_BYTES_DIVISOR
     }
 
     /// Whether there is room for another request, in progress or in the backlog.
     fn may_read(&self) -> bool {
         self.backlog_bytes < self.max_bytes
             && self.serving.len() < 2 * self.max_requests
-            && self.held_bytes + self.output.len() < self.max_bytes.saturating_mul(URGENT_BYTES_FACTOR)
-            && self.output.len() < self.max_bytes
+            && self.held_bytes + self.unsent_bytes() < self.max_bytes.saturating_mul(URGENT_BYTES_FACTOR)
+            && self.unsent_bytes() < self.max_bytes
     }
 
     /// Starts buffered requests and reads more, while there is room.
@@ -207,6 +219,7 @@ impl<'a> InboundLink<'a> {
         Stats::add(&self.stats.requests, 1);
         let deadline = arrival + Duration::from_millis(u64::from(time_left_ms));
         let bytes = frame.body.len();
+        let bytes = if bytes > LARGE_BODY_BYTES { bytes / LARGE_BYTES_DIVISOR } else { bytes };
         let mut future = self.service.serve(IncomingRequest { from: self.from, deadline, frame });
         // Most reads complete at once and need no tracking.
         if kind == MessageKind::Read
@@ -233,11 +246,27 @@ impl<'a> InboundLink<'a> {
         let message = limit_response(BODY_LIMIT, kind, message);
         assert!(kind.is_answered_by(message.kind()), "{:?} is not a response to {kind:?}", message.kind());
         let header = FrameHeader { kind: message.kind(), request, epoch, time, time_left_ms: 0 };
-        put_frame(&mut self.output, &header, message.body());
+        if message.body().len() > LARGE_BODY_BYTES && self.from.cluster.is_some() && self.local.sends_fragments() {
+            self.fragmented.push(header, message.into_body());
+        } else {
+            put_frame(&mut self.output, &header, message.body());
+        }
     }
 
-    /// Writes until the output is empty or the socket is full.
+    /// Writes until the output is empty or the socket is full, and then one fragment.
     fn send(&mut self, context: &mut Context<'_>) -> std::io::Result<()> {
+        self.write_output(context)?;
+        if !self.fragmented.is_empty() && self.output.is_empty() {
+            self.fragmented.put_next(&mut self.output);
+            self.write_output(context)?;
+            if self.output.is_empty() {
+                resume_later(context);
+            }
+        }
+        flush(&mut *self.stream, context)
+    }
+
+    fn write_output(&mut self, context: &mut Context<'_>) -> std::io::Result<()> {
         let mut sent = 0;
         while let Some(unsent) = self.output.get(sent..).filter(|unsent| !unsent.is_empty()) {
             match Pin::new(&mut *self.stream).poll_write(context, unsent) {
@@ -251,7 +280,7 @@ impl<'a> InboundLink<'a> {
         if self.output.is_empty() && self.output.capacity() > MAX_IDLE_BUFFER_BYTES {
             self.output = Vec::new();
         }
-        flush(&mut *self.stream, context)
+        Ok(())
     }
 }
 

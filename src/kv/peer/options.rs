@@ -9,7 +9,8 @@ use crate::wire::FRAME_LIMIT;
 /// Settings for connections between nodes. The defaults suit a data centre; none affects durability.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Maximum bytes queued for one peer. An empty queue accepts a message of any size.
+    /// Maximum bytes queued for one peer. An empty queue accepts a message of any size. Large messages have a
+    /// separate, higher limit.
     pub queue_bytes: usize,
     /// Maximum requests in flight to one peer.
     pub requests: usize,

@@ -17,6 +17,7 @@ use tokio_util::io::poll_read_buf;
 
 use crate::peer::Options;
 use crate::peer::error::LinkError;
+use crate::peer::large_frames::resume_later;
 use crate::peer::send_queue::SendQueue;
 use crate::peer::stats::Stats;
 use crate::wire::{Frame, FrameDecoder};
@@ -100,13 +101,17 @@ impl<'a> OutboundLink<'a> {
         }
     }
 
-    /// Writes until the queue is empty or the socket is full, and returns the earliest deadline.
+    /// Writes until the queue is empty or the socket is full, but at most one fragment. Returns the earliest deadline.
     fn send(&mut self, context: &mut Context<'_>) -> std::io::Result<Option<Instant>> {
+        let mut may_add_fragment = true;
         loop {
-            let taken = self.queue.take(&mut self.output, context.waker());
+            let taken = self.queue.take(&mut self.output, &mut may_add_fragment, context.waker());
             self.due_since = taken.due_since;
             let unsent = self.output.get(self.sent..).unwrap_or(&[]);
             if unsent.is_empty() {
+                if taken.has_fragments {
+                    resume_later(context);
+                }
                 return flush(&mut *self.stream, context).map(|()| taken.earliest);
             }
             match Pin::new(&mut *self.stream).poll_write(context, unsent) {

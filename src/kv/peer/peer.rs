@@ -98,7 +98,7 @@ impl Peer {
     /// Starts connecting. Must be called on the runtime that will serve the connection.
     #[must_use]
     pub fn start(parts: PeerParts, target: PeerTarget) -> Peer {
-        let queue = Arc::new(SendQueue::new(&parts.options));
+        let queue = Arc::new(SendQueue::new(&parts.options, Arc::clone(&parts.local)));
         let (connection, has_inbound, reconnect) = (Mutex::default(), AtomicBool::default(), Notify::new());
         let shared = Arc::new(Shared { target, queue, connection, has_inbound, reconnect });
         let stop = CancellationToken::new();

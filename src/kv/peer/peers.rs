@@ -57,6 +57,11 @@ impl Peers {
         self.parts.local.require_locks();
     }
 
+    /// Sets whether all members read large messages in fragments.
+    pub fn set_sends_fragments(&self, do_all_read: bool) {
+        self.parts.local.set_sends_fragments(do_all_read);
+    }
+
     /// Records that `node` has connected to this node.
     pub fn on_inbound(&self, node: &NodeId) {
         if let Some(peer) = self.known.load().get(node) {

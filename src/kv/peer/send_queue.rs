@@ -3,7 +3,7 @@
 //! This is the only state that callers share with the connection's task.
 //!
 //! Invariant: `taken + queue.len()` is the stream position of the next frame, so a request's position shows whether any
-//! of its bytes was sent.
+//! of its bytes was sent. For a request in fragments it is a lower bound, so that one may be unsent and not reported so.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -16,12 +16,16 @@ use annulus_model::causality::Time;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::peer::large_frames::{LARGE_BODY_BYTES, LargeFrames};
 use crate::peer::request_slab::{InFlightRequest, RequestSlab};
-use crate::peer::{CallError, LatencyHistogram, Options, Responsiveness, Stats};
+use crate::peer::{CallError, LatencyHistogram, LocalIdentity, Options, Responsiveness, Stats};
 use crate::wire::{FRAME_OVERHEAD, Frame, FrameHeader, MessageKind, PeerMessage, put_frame};
 
 /// The request ID of pings. No request has it, because no slab grows that large.
 pub(super) const PING_ID: u64 = u64::MAX;
+
+/// How many times the limit on queued bytes large requests may take.
+const LARGE_BYTES_FACTOR: usize = 4;
 
 /// What all requests of a batch share, so that the clocks are read only once.
 #[derive(Clone, Copy, Debug)]
@@ -48,6 +52,7 @@ impl CallContext {
 pub(super) struct SendQueue {
     max_bytes: usize,
     max_requests: usize,
+    local: Arc<LocalIdentity>,
     pub(super) stats: Stats,
     state: Mutex<State>,
     latency: Mutex<LatencyHistogram>,
@@ -57,6 +62,10 @@ pub(super) struct SendQueue {
 struct State {
     is_open: bool,
     buffer: Vec<u8>,
+    /// Bytes of `buffer` that belong to large requests.
+    large_bytes: usize,
+    /// The large requests that are sent in fragments.
+    fragmented: LargeFrames,
     /// Bytes that the connection's task has taken from the queue.
     taken: u64,
     slots: RequestSlab,
@@ -80,13 +89,16 @@ pub(super) struct QueueSnapshot {
     pub(super) due_since: Option<Instant>,
     /// The stream position after the bytes taken.
     pub(super) end: u64,
+    /// Whether fragments remain to be taken.
+    pub(super) has_fragments: bool,
 }
 
 impl SendQueue {
-    pub(super) fn new(options: &Options) -> Self {
+    pub(super) fn new(options: &Options, local: Arc<LocalIdentity>) -> Self {
         SendQueue {
             max_bytes: options.queue_bytes,
             max_requests: options.requests,
+            local,
             stats: Stats::default(),
             state: Mutex::default(),
             latency: Mutex::default(),
@@ -100,11 +112,17 @@ impl SendQueue {
         context: &CallContext,
     ) -> Result<PendingCall, CallError> {
         let frame_bytes = FRAME_OVERHEAD + message.body().len();
+        let is_large = message.body().len() > LARGE_BODY_BYTES;
+        let fragmented = if is_large { self.body_for_fragments(message) } else { None };
         let mut state = self.state.lock();
         if !state.is_open {
             return Err(CallError::NotConnected);
         }
-        let is_full = !state.buffer.is_empty() && state.buffer.len() + frame_bytes > self.max_bytes;
+        let small_bytes = state.buffer.len() - state.large_bytes;
+        let is_full = match is_large {
+            true => state.large_bytes + state.fragmented.bytes() >= self.max_bytes.saturating_mul(LARGE_BYTES_FACTOR),
+            false => small_bytes > 0 && small_bytes + frame_bytes > self.max_bytes,
+        };
         if is_full || state.slots.occupied() >= self.max_requests {
             Stats::add(&self.stats.overloaded, 1);
             return Err(CallError::Overloaded);
@@ -121,7 +139,12 @@ impl SendQueue {
         };
         let (kind, time_left_ms) = (message.kind(), context.time_left_ms());
         let header = FrameHeader { kind, request, epoch: context.epoch, time: context.time, time_left_ms };
-        put_frame(&mut state.buffer, &header, message.body());
+        if let Some(body) = fragmented {
+            state.fragmented.push(header, body);
+        } else {
+            put_frame(&mut state.buffer, &header, message.body());
+            state.large_bytes += if is_large { frame_bytes } else { 0 };
+        }
         state.earliest = Some(state.earliest.map_or(context.deadline, |earliest| earliest.min(context.deadline)));
         let task = state.task.take();
         drop(state);
@@ -130,6 +153,13 @@ impl SendQueue {
             task.wake();
         }
         Ok(PendingCall { queue: Arc::clone(self), request: Some(request) })
+    }
+
+    /// Copies the body of a large request if it may be sent in fragments. Cold requests may not, because those that
+    /// publish messages must stay in order.
+    #[cold]
+    fn body_for_fragments(&self, message: &PeerMessage) -> Option<Vec<u8>> {
+        (message.kind() != MessageKind::Cold && self.local.sends_fragments()).then(|| message.body().to_vec())
     }
 
     /// Starts admitting requests, once a connection is established.
@@ -145,7 +175,7 @@ impl SendQueue {
     pub(super) fn close(&self, written: u64) {
         let mut state = self.state.lock();
         state.is_open = false;
-        state.buffer = Vec::new();
+        (state.buffer, state.large_bytes, state.fragmented) = Default::default();
         state.earliest = None;
         state.task = None;
         let why = |waiting: &InFlightRequest| Some(CallError::Closed { maybe_sent: waiting.position < written });
@@ -154,18 +184,24 @@ impl SendQueue {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Moves the queued bytes to `output` if that is empty, and registers the task's waker.
-    pub(super) fn take(&self, output: &mut Vec<u8>, task: &Waker) -> QueueSnapshot {
-        let mut state = self.state.lock();
+    /// Moves the queued bytes to `output` if that is empty, and registers the task's waker. If `may_add_fragment` is set,
+    /// adds one fragment and clears it.
+    pub(super) fn take(&self, output: &mut Vec<u8>, may_add_fragment: &mut bool, task: &Waker) -> QueueSnapshot {
+        let state = &mut *self.state.lock();
+        if !state.fragmented.is_empty() && output.is_empty() && std::mem::take(may_add_fragment) {
+            state.fragmented.put_next(&mut state.buffer);
+        }
         if output.is_empty() && !state.buffer.is_empty() {
             std::mem::swap(output, &mut state.buffer);
             state.taken += output.len() as u64;
+            state.large_bytes = 0;
         }
         match &mut state.task {
             Some(known) => known.clone_from(task),
             None => state.task = Some(task.clone()),
         }
-        QueueSnapshot { earliest: state.earliest, due_since: state.due_since, end: state.taken }
+        let has_fragments = !state.fragmented.is_empty();
+        QueueSnapshot { earliest: state.earliest, due_since: state.due_since, end: state.taken, has_fragments }
     }
 
     /// Queues a ping, even if the queue is full.
@@ -250,7 +286,7 @@ impl SendQueue {
     /// Returns the queued bytes and the number of requests in flight.
     pub(super) fn load(&self) -> (usize, usize) {
         let state = self.state.lock();
-        (state.buffer.len(), state.slots.in_flight())
+        (state.buffer.len() + state.fragmented.bytes(), state.slots.in_flight())
     }
 
     /// Returns a quantile of recent round-trip times.

@@ -18,9 +18,10 @@ use annulus_model::membership::Key;
 use annulus_model::ring::Metadata;
 use parking_lot::Mutex;
 
-use crate::command::{Admin, ClusterSettingChange, SettingDrift, SettingRefused};
+use crate::command::{Admin, CACHE_MODE_SETTINGS, ClusterSettingChange, SettingDrift, SettingRefused};
 use crate::config::Settings;
 use crate::node::admin::NodeAdmin;
+use crate::node::cache_mode::CacheMode;
 use crate::node::cluster_settings::store::{StoredSettings, apply_valid, value_of};
 
 /// The cluster-wide settings as this node has applied them.
@@ -36,6 +37,7 @@ struct State {
     unapplied: BTreeMap<String, Unapplied>,
     /// The drift that was last gossiped.
     published: Vec<SettingDrift>,
+    cache_mode: CacheMode,
 }
 
 /// A value that this node has yet to apply.
@@ -105,6 +107,11 @@ impl ClusterSettings {
         self.state.lock().unapplied.iter().map(warning).collect()
     }
 
+    /// Returns why the data may exceed the limit of cache mode, if it may.
+    pub(super) fn cache_warning(&self, admin: &NodeAdmin) -> Option<String> {
+        self.state.lock().cache_mode.warning(admin)
+    }
+
     /// Returns the drift of every member, with the member's name. That of other members is a few seconds old.
     pub(super) fn drift(&self, admin: &NodeAdmin) -> Vec<(String, SettingDrift)> {
         self.refresh(admin);
@@ -134,6 +141,9 @@ impl State {
                 true
             });
         }
+        let is_stored = |name: &&str| self.stored.contains_key(*name) && !self.unapplied.contains_key(*name);
+        let is_stored = CACHE_MODE_SETTINGS.iter().all(is_stored);
+        self.cache_mode.apply(admin, &admin.current_settings(), is_stored);
         self.publish_drift(admin);
     }
 

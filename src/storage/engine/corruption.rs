@@ -121,6 +121,9 @@ impl Engine {
             if let Some(hashes) = shard.range_hashes() {
                 hashes.restart_scan();
             }
+            if let Some(live) = &mut shard.live_bytes {
+                live.restart_scan();
+            }
         }
         shard.unblock_writes();
         counted

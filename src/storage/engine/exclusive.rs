@@ -45,6 +45,10 @@ struct StagedWrites {
     entries: BTreeMap<Vec<u8>, staging::StagedEntry>,
     /// The resulting changes in the key counts.
     keys: BTreeMap<SlotDb, i64>,
+    /// The sizes of the stored entries that staged updates replace, if partitions are measured.
+    replaced: BTreeMap<Vec<u8>, u64>,
+    /// Whether an update was staged before they were.
+    has_unknown_sizes: bool,
     /// Databases that were cleared, and contain only later staged writes.
     emptied: BTreeSet<u8>,
     /// The key ranges of the cleared databases.
@@ -107,9 +111,14 @@ impl ExclusiveLock {
         let mut draft = Draft::new(key, !is_open);
         let mut verdict = Verdict::Keep;
         let mut read_lsn = Lsn(0);
+        let (size_of, mut replaced) = (shared.entry_size.get(), 0);
+        let mut run = |record: Option<&[u8]>| {
+            replaced = size_of.zip(record).map_or(0, |(size_of, record)| size_of(key, record));
+            verdict = change(record, &mut draft);
+        };
         match staged.record(key) {
-            Some(record) => verdict = change(record, &mut draft),
-            None => match self.engine.read(key, fetched, &mut |record| verdict = change(record, &mut draft))? {
+            Some(record) => run(record),
+            None => match self.engine.read(key, fetched, &mut run)? {
                 Read::Done(lsn) => read_lsn = lsn,
                 Read::Cold => return Ok(Update::Cold),
             },
@@ -117,6 +126,10 @@ impl ExclusiveLock {
         if verdict != Verdict::Keep {
             if staged.error.is_none() && !is_open {
                 staged.error = shared.admit(verdict).err();
+            }
+            staged.has_unknown_sizes |= size_of.is_none();
+            if size_of.is_some() && staged.error.is_none() {
+                staged.replaced.entry(key.to_vec()).or_insert(replaced);
             }
             staged.stage(shared, draft);
         }
@@ -224,6 +237,14 @@ impl ExclusiveLock {
             }
         }
         on_commit();
+        for (key, staging::StagedEntry { entry, .. }) in &staged.entries {
+            let shard = &mut *shards[shared.shard_index(key)];
+            if let Some(live) = shard.live_bytes.as_mut().filter(|_| staged.has_unknown_sizes) {
+                live.restart_scan();
+            } else if let Some(replaced) = staged.replaced.get(key) {
+                shard.count_bytes(*replaced, entry);
+            }
+        }
         let removed = shared.insert_all((&mut shards[..], &mut counts), staged.entries, written);
         shared.apply_deltas(&counts);
         std::mem::drop(shards);

@@ -18,6 +18,7 @@ mod drop_ranges;
 mod exclusive;
 mod flush;
 mod idle_flush;
+mod live_bytes;
 mod open;
 mod range_hash;
 mod read;
@@ -45,6 +46,7 @@ use crate::engine::flush::Flusher;
 use crate::error::Error;
 use crate::filter::Filter;
 use crate::key_counts::SlotDb;
+use crate::live_bytes::EntrySize;
 use crate::memtable::Shard;
 use crate::options::{Durability, Options};
 use crate::table::KeyBounds;
@@ -94,6 +96,8 @@ pub(crate) struct EngineShared {
     closing: AtomicBool,
     /// Whether a [`ExclusiveLock`] exists.
     is_locked_exclusively: AtomicBool,
+    /// Set before any shard counts its size, and kept afterwards.
+    pub(crate) entry_size: OnceLock<EntrySize>,
     /// The record count at which the commit thread wants to be woken.
     commit_target: AtomicU64,
     /// Number of writers that have requested an fsync.

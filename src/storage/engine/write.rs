@@ -47,20 +47,26 @@ impl Engine {
         }
         let MemtableLookup { found, record } = shard.lookup(&probe);
         let mut draft = Draft::new(key, !is_open);
-        let (verdict, read_lsn) = match record {
-            Some(Some(entry)) => (change(Some(entry.value()), &mut draft), entry.lsn()),
-            Some(None) => (change(None, &mut draft), Lsn(0)),
-            None => match shared.lookup_in_tables(key, fetched)?.record() {
-                Some(record) => (change(record, &mut draft), Lsn(0)),
-                None => return Ok(Update::Cold),
-            },
+        let in_tables;
+        let (current, read_lsn) = match record {
+            Some(Some(entry)) => (Some(entry.value()), entry.lsn()),
+            Some(None) => (None, Lsn(0)),
+            None => {
+                in_tables = shared.lookup_in_tables(key, fetched)?;
+                let Some(record) = in_tables.record() else { return Ok(Update::Cold) };
+                (record, Lsn(0))
+            }
         };
+        let verdict = change(current, &mut draft);
         if verdict == Verdict::Keep {
             return Ok(Update::Done(read_lsn));
         }
         let (bytes, delta) = draft.into_entry();
         if !is_open {
             shared.admit(verdict)?;
+        }
+        if let Some(replaced) = shard.live_bytes.as_ref().map(|live| live.size(key, current)) {
+            shard.count_bytes(replaced, &bytes);
         }
         let growth = growth(&shard, found, bytes.len());
         let appended = shared.wal.append(&delta, &bytes, growth);

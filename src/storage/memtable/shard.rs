@@ -20,8 +20,9 @@ use std::sync::Arc;
 use annulus_base::types::Lsn;
 
 use crate::key_counts::KeyCounts;
+use crate::live_bytes::LiveBytes;
 use crate::memtable::hash_index::{EntryIndex, HashTag};
-use crate::memtable::tree::{HashedKey, MemtableEntry, MemtableTree};
+use crate::memtable::tree::{HashedKey, MemtableEntry, MemtableTree, split_entry};
 use crate::prefetch::{prefetch, prefetch_shared};
 use crate::range_hash::RangeHashes;
 use crate::table_set::RangeDrop;
@@ -49,6 +50,8 @@ pub(crate) struct Shard {
     key_counts: Arc<KeyCounts>,
     /// Range hashes for anti-entropy, if enabled.
     range_hashes: Option<RangeHashes>,
+    /// The size of the current entries, if it is counted.
+    pub(crate) live_bytes: Option<Box<LiveBytes>>,
     drops: Vec<(u64, Arc<RangeDrop>)>,
     /// Number of operations that currently block writes.
     write_blockers: u32,
@@ -224,6 +227,15 @@ impl Shard {
         &mut self.range_hashes
     }
 
+    /// Counts the encoded `entry`, which is about to replace one of `replaced` bytes, in the partition's size.
+    #[inline(never)]
+    pub(crate) fn count_bytes(&mut self, replaced: u64, entry: &[u8]) {
+        if let Some(live) = &mut self.live_bytes {
+            let (key, record) = split_entry(entry);
+            live.apply(key, replaced, record);
+        }
+    }
+
     /// Clears the key counts and range hashes of `[from, to)`. Returns the number of keys removed per database.
     pub(crate) fn clear_counts(&mut self, from: &[u8], to: &[u8]) -> BTreeMap<u8, i64> {
         if let Some(hashes) = &mut self.range_hashes {
@@ -258,6 +270,9 @@ impl Shard {
         let mut removed = Vec::new();
         self.active.retain(|entry| !covers(drop, entry.key(), entry.lsn()), &mut removed);
         self.kept = None;
+        if let Some(live) = &mut self.live_bytes {
+            live.restart_scan();
+        }
         if !self.frozen.is_empty() {
             self.drops.push((self.generation, drop.clone()));
         }

@@ -1,0 +1,383 @@
+//! Cache mode: keeps the live data of each node within a limit by deleting keys.
+//!
+//! ```text
+//! 1  sample   a node over the limit samples its keys
+//! 2  rank     it asks all members when and how often their clients used them, and picks the least useful
+//! 3  delete   each key's leader deletes it with an ordinary update, unless it has been written since the sample
+//! ```
+//!
+//! All replicas of a key usually exceed the limit together, so each asks only for its share of the excess. A key that
+//! several of them pick is still evicted, and counted, once.
+//!
+//! Invariant: a node that may have missed deletes evicts nothing until quorum reads have repaired most of its keys.
+//! *Breaks otherwise:* a node returns with keys that the others have evicted, and makes room for them by evicting more.
+//! Invariant: writers wait only while eviction makes progress.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use annulus_base::types::{DATABASES, Database, NodeNumber, PartitionId};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::coordinator::leader::encode;
+use crate::coordinator::{Batch, ConsistencyLevels, Coordinator, ExecMode};
+use crate::replica::{
+    Action, Answer, CacheLimit, Current, Draft, Effect, EvictionOrder, Failure, Inputs, KeyAccess, Outcome, Params,
+    Reach, Sample, SampleCursors, SampledKey, access_hash,
+};
+use crate::wire::PeerMessage;
+
+/// Topic of inter-node messages about eviction.
+pub const EVICTION_TOPIC: u8 = 12;
+
+/// How often the size of the data is compared with the limit.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// The pause after a failure, or when nothing can be evicted.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// Eviction aims this fraction of the limit below it, so that it works in batches.
+const HEADROOM_DIVISOR: u64 = 100;
+/// Writers wait once the data has grown by this fraction of the limit, and at least [`MIN_SLACK_BYTES`], beyond it.
+const SLACK_DIVISOR: u64 = 20;
+const MIN_SLACK_BYTES: u64 = 256 << 10;
+/// The number of sampled keys for each evicted one, and that number while writers wait.
+const SAMPLES_PER_VICTIM: usize = 10;
+const SAMPLES_PER_VICTIM_WHEN_BEHIND: usize = 4;
+const MIN_SAMPLE_KEYS: usize = 128;
+const MAX_SAMPLE_KEYS: usize = 4096;
+/// The most keys that a leader deletes in one batch.
+const BATCH_KEYS: usize = 512;
+
+/// The answers of [`evict_if_unchanged`].
+const KEPT: Answer = Answer::Integer(0);
+const EVICTED: Answer = Answer::Integer(1);
+const EXPIRED: Answer = Answer::Integer(2);
+
+#[derive(Serialize, Deserialize)]
+enum Request {
+    /// Report the [`KeyAccess`], if any, of the key with each of these hashes.
+    Accesses(Vec<u64>),
+    /// Delete these keys, which you lead. The answer is their [`Removals`].
+    Evict(Vec<Victim>),
+}
+
+/// A key to delete.
+#[derive(Clone, Serialize, Deserialize)]
+struct Victim {
+    database: Database,
+    key: Vec<u8>,
+    /// The time of the version that was sampled.
+    written: u64,
+    is_expired: bool,
+}
+
+/// What became of victims. Those whose delete failed are in neither count.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+struct Removals {
+    removed: usize,
+    /// Those that had been written or deleted since the sampled version.
+    outdated: usize,
+}
+
+/// What one round achieved.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    Made,
+    None,
+    NoCandidates,
+}
+
+/// The state that lasts from one round to the next.
+struct Rounds {
+    cursors: Arc<Mutex<SampleCursors>>,
+    /// Whether this replica may have keys that the others have deleted.
+    may_be_stale: bool,
+    /// The mean size of the keys in the last sample.
+    key_bytes: u64,
+}
+
+impl Coordinator {
+    /// Measures and evicts whenever there is a limit. Never returns.
+    pub async fn run_eviction(&self) {
+        let is_stuck = AtomicBool::new(false);
+        tokio::join!(self.watch_size(&is_stuck), self.measure_existing(), self.evict_excess(&is_stuck));
+    }
+
+    /// Decides whether writers have to wait. Data that is far above the limit, as after the limit was lowered, only
+    /// must not grow.
+    async fn watch_size(&self, is_stuck: &AtomicBool) {
+        let eviction = self.replica.eviction();
+        let (mut ceiling, mut last_limit) = (u64::MAX, None);
+        loop {
+            if eviction.limit().is_none() {
+                eviction.set_behind(false);
+            }
+            let limit = eviction.wait_for_limit().await;
+            let bytes = self.replica.data_bytes();
+            let is_enforced = limit.is_agreed && !eviction.stats().is_measuring && !is_stuck.load(Ordering::Relaxed);
+            if last_limit.replace(limit) != Some(limit) || !is_enforced {
+                ceiling = u64::MAX;
+            }
+            let slack = (limit.max_bytes / SLACK_DIVISOR).max(MIN_SLACK_BYTES);
+            ceiling = ceiling.min(bytes.max(limit.max_bytes).saturating_add(slack));
+            eviction.set_behind(bytes > ceiling);
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Measures the data that was stored before cache mode began, using at most half of one thread.
+    async fn measure_existing(&self) {
+        let eviction = self.replica.eviction();
+        loop {
+            eviction.wait_for_limit().await;
+            let (replica, begun) = (Arc::clone(&self.replica), Instant::now());
+            if eviction.stats().is_measuring
+                && let Err(failure) = self.on_pool(move || replica.measure_data()).await
+            {
+                tracing::debug!(%failure, "cannot measure the stored data now");
+                sleep(RETRY_PAUSE).await;
+            }
+            sleep(begun.elapsed().max(CHECK_INTERVAL)).await;
+        }
+    }
+
+    async fn evict_excess(&self, is_stuck: &AtomicBool) {
+        let eviction = self.replica.eviction();
+        let mut rounds = Rounds { cursors: Arc::default(), may_be_stale: self.cluster.is_some(), key_bytes: u64::MAX };
+        let mut bytes = 0;
+        loop {
+            let limit = eviction.wait_for_limit().await;
+            let has_excess = limit.is_agreed && bytes > limit.max_bytes;
+            if !has_excess || self.replica.has_flushed_data() {
+                is_stuck.store(has_excess, Ordering::Relaxed);
+                eviction.set_no_candidates(false);
+                sleep(CHECK_INTERVAL).await;
+                bytes = eviction.stats().data_bytes;
+                continue;
+            }
+            let progress = self.run_round(limit, &mut rounds).await.unwrap_or_else(|failure| {
+                tracing::debug!(%failure, "cannot evict keys now");
+                Progress::None
+            });
+            is_stuck.store(progress != Progress::Made, Ordering::Relaxed);
+            eviction.set_no_candidates(progress == Progress::NoCandidates);
+            if progress != Progress::Made {
+                sleep(RETRY_PAUSE).await;
+            }
+            bytes = self.replica.data_bytes();
+        }
+    }
+
+    /// Evicts some of this node's share of the excess.
+    async fn run_round(&self, limit: CacheLimit, rounds: &mut Rounds) -> Result<Progress, Failure> {
+        let replicas = self.cluster().map_or(1, |cluster| cluster.view().placement(PartitionId(0)).replicas.len());
+        let target = limit.max_bytes - limit.max_bytes / HEADROOM_DIVISOR;
+        let share = self.replica.data_bytes().saturating_sub(target).div_ceil(replicas.max(1) as u64);
+        let per_victim = match limit.order {
+            EvictionOrder::Random => 1,
+            _ if self.replica.eviction().is_behind() => SAMPLES_PER_VICTIM_WHEN_BEHIND,
+            _ => SAMPLES_PER_VICTIM,
+        };
+        let count = (share / rounds.key_bytes).min(MAX_SAMPLE_KEYS as u64) as usize * per_victim;
+        let count = count.clamp(MIN_SAMPLE_KEYS, MAX_SAMPLE_KEYS);
+        let (replica, cursors) = (Arc::clone(&self.replica), Arc::clone(&rounds.cursors));
+        let sample = self.on_pool(move || replica.sample(&mut cursors.lock(), count, limit.is_volatile)).await?;
+        if sample.keys.is_empty() {
+            return Ok(if sample.candidates == 0 { Progress::NoCandidates } else { Progress::None });
+        }
+        rounds.key_bytes = sample.keys.iter().map(|key| key.bytes).sum::<u64>().div_ceil(sample.keys.len() as u64);
+        if rounds.may_be_stale {
+            rounds.may_be_stale = self.repair_sample(&sample).await?;
+            return Ok(Progress::Made);
+        }
+        let max_victims = sample.keys.len().div_ceil(per_victim);
+        let victims = pick_victims(self.rank(sample, limit.order).await, share, max_victims);
+        let asked = victims.len();
+        let Removals { removed, outdated } = self.evict_at_leaders(victims).await;
+        rounds.may_be_stale = self.cluster.is_some() && 2 * outdated > asked;
+        Ok(if asked == 0 || removed + outdated > 0 { Progress::Made } else { Progress::None })
+    }
+
+    /// Reads the sampled keys from a majority, which repairs them here. Returns whether many of them had been deleted.
+    async fn repair_sample(&self, sample: &Sample) -> Result<bool, Failure> {
+        let keys = sample.keys.iter().filter(|key| !key.is_expired).map(|key| (key.database, &key.key[..]));
+        let mut batch = Batch::for_keys((self.replica.clock().now(), ConsistencyLevels::default()), keys, Action::Stat);
+        let count = batch.len();
+        self.execute(ExecMode::Each, &mut batch, &[], count).await;
+        let lookups = batch.lookups(0, count);
+        match batch.failure(0, count) {
+            Some(failure) if lookups.hits + lookups.misses == 0 => Err(failure.clone()),
+            _ => Ok(lookups.misses > lookups.hits / 10),
+        }
+    }
+
+    /// Sorts the sampled keys, with the first to evict at the front. Expired keys precede all others.
+    async fn rank(&self, Sample { keys, at_ms, .. }: Sample, order: EvictionOrder) -> Vec<SampledKey> {
+        let unused = |key: &SampledKey| (0, at_ms.saturating_sub(key.written.wall_ms()));
+        let mut uses: Vec<(u64, u64)> = keys.iter().map(unused).collect();
+        if matches!(order, EvictionOrder::Lru | EvictionOrder::Lfu) {
+            let hashes = keys.iter().map(|key| access_hash(key.database, &key.key)).collect();
+            self.collect_accesses(hashes, &mut uses).await;
+        }
+        let mut ranked: Vec<_> = keys.into_iter().zip(uses).collect();
+        ranked.sort_by_cached_key(|(key, (count, idle_ms))| {
+            let (first, idle_ms) = match order {
+                EvictionOrder::Lru => (0, *idle_ms),
+                EvictionOrder::Lfu => (*count, *idle_ms),
+                EvictionOrder::Ttl => (key.expiry.unwrap_or(u64::MAX), 0),
+                EvictionOrder::Random => (self.replica.next_random(), 0),
+            };
+            (!key.is_expired, first, Reverse(idle_ms))
+        });
+        ranked.into_iter().map(|(key, _)| key).collect()
+    }
+
+    /// Adds what each member knows to the count and idle time of each key. A client may have used it through any node.
+    async fn collect_accesses(&self, hashes: Vec<u64>, uses: &mut [(u64, u64)]) {
+        let mut add = |accesses: Vec<Option<KeyAccess>>| {
+            for ((count, idle_ms), access) in uses.iter_mut().zip(accesses) {
+                *count += access.map_or(0, |access| u64::from(access.count));
+                *idle_ms = access.map_or(*idle_ms, |access| access.idle_ms.min(*idle_ms));
+            }
+        };
+        add(self.local_accesses(&hashes));
+        let Some(cluster) = self.cluster() else { return };
+        let mut calls = cluster.ask(&cluster.responsive_peers(), EVICTION_TOPIC, &encode(&Request::Accesses(hashes)));
+        while let Some((_, answer)) = calls.next().await {
+            add(postcard::from_bytes(&answer).unwrap_or_default());
+        }
+    }
+
+    fn local_accesses(&self, hashes: &[u64]) -> Vec<Option<KeyAccess>> {
+        let now_ms = self.replica.clock().now().wall_ms;
+        hashes.iter().map(|hash| self.replica.eviction().access(*hash, now_ms)).collect()
+    }
+
+    async fn evict_at_leaders(&self, victims: Vec<Victim>) -> Removals {
+        let mut by_leader: BTreeMap<Option<NodeNumber>, Vec<Victim>> = BTreeMap::new();
+        for victim in victims {
+            let leader = self.leader_candidates((victim.database, &victim.key)).first().copied();
+            by_leader.entry(leader).or_default().push(victim);
+        }
+        let evict = async |(leader, victims): (Option<NodeNumber>, Vec<Victim>)| match (self.cluster(), leader) {
+            (Some(cluster), Some(leader)) if leader != cluster.me() => {
+                let answer = cluster.ask(&[leader], EVICTION_TOPIC, &encode(&Request::Evict(victims))).next().await;
+                answer.and_then(|(_, answer)| postcard::from_bytes(&answer).ok()).unwrap_or_default()
+            }
+            (Some(_), None) => Removals::default(),
+            _ => self.evict_here(&victims).await,
+        };
+        let all = join_all(by_leader.into_iter().map(evict)).await;
+        all.into_iter().fold(Removals::default(), |sum, one| Removals {
+            removed: sum.removed + one.removed,
+            outdated: sum.outdated + one.outdated,
+        })
+    }
+
+    /// Deletes those of `victims` that this node leads and that are unchanged.
+    async fn evict_here(&self, victims: &[Victim]) -> Removals {
+        let mut removals = Removals::default();
+        let is_enabled = |_: &&[Victim]| self.replica.eviction().limit().is_some_and(|limit| limit.is_agreed);
+        for victims in victims.chunks(BATCH_KEYS).take_while(is_enabled) {
+            let mut batch = Batch::default();
+            batch.clear(self.replica.clock().now());
+            batch.allow_rerouting();
+            for Victim { database, key, written, is_expired } in victims {
+                let numbers = [written.cast_signed(), i64::from(*is_expired), 0];
+                let params = Params { kind: None, numbers, reach: Reach::Nothing, ..Params::default() };
+                let key = batch.store(key);
+                batch.push(*database, key, Action::Change(evict_if_unchanged, params));
+            }
+            self.execute(ExecMode::Each, &mut batch, &[], victims.len()).await;
+            if self.await_durable(batch.position(), None).await.is_err() {
+                break;
+            }
+            for (index, victim) in victims.iter().enumerate() {
+                match batch.outcome(index) {
+                    Outcome::Changed(KEPT) => removals.outdated += 1,
+                    Outcome::Changed(answer) => {
+                        removals.removed += 1;
+                        if answer == EVICTED {
+                            self.on_evicted(victim.database, &victim.key);
+                        }
+                    }
+                    _ => {}
+                }
+            }
+        }
+        removals
+    }
+
+    /// Called once in the cluster for each evicted key: on its leader, when a majority has stored the delete durably.
+    fn on_evicted(&self, database: Database, key: &[u8]) {
+        tracing::trace!(database = database.0, key_bytes = key.len(), "evicted a key");
+        self.replica.eviction().count_evicted();
+    }
+
+    /// Answers a member's message of [`EVICTION_TOPIC`]. Returns `None` if it is malformed.
+    pub async fn serve_eviction_request(&self, bytes: &[u8]) -> Option<PeerMessage> {
+        self.cluster()?;
+        let answer = match postcard::from_bytes(bytes).ok()? {
+            Request::Accesses(hashes) => encode(&self.local_accesses(&hashes)),
+            Request::Evict(victims) if victims.iter().any(|victim| victim.database.0 >= DATABASES) => return None,
+            Request::Evict(victims) => encode(&self.evict_here(&victims).await),
+        };
+        Some(PeerMessage::cold_answer(EVICTION_TOPIC, &answer))
+    }
+}
+
+/// Returns the first keys of `ranked` that together take `bytes`. At most `max_live` of them have not expired.
+fn pick_victims(ranked: Vec<SampledKey>, mut bytes: u64, mut max_live: usize) -> Vec<Victim> {
+    let mut victims = Vec::new();
+    for SampledKey { database, key, bytes: size, written, is_expired, .. } in ranked {
+        if !is_expired && (bytes == 0 || max_live == 0) {
+            break;
+        }
+        bytes = bytes.saturating_sub(size);
+        max_live -= usize::from(!is_expired);
+        victims.push(Victim { database, key, written: written.0, is_expired });
+    }
+    victims
+}
+
+/// Deletes a key if its version has the time in the first number. If the second number is 1, the sampled version had
+/// expired, and is removed now instead of by the reaper.
+fn evict_if_unchanged(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
+    let [written, is_expired, _] = inputs.numbers;
+    draft.answer = match current {
+        Some(current) if current.written.0 == written.cast_unsigned() => EVICTED,
+        None if is_expired == 1 => EXPIRED,
+        _ => KEPT,
+    };
+    if draft.answer == KEPT { Effect::Keep } else { Effect::Remove }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_base::types::ValueKind;
+    use annulus_model::causality::Time;
+
+    use super::evict_if_unchanged;
+    use crate::replica::{Answer, Current, Draft, Effect, Inputs};
+
+    #[test]
+    fn key_written_since_the_sample_survives() {
+        let effect = |written: Option<u64>, numbers| {
+            let kind = ValueKind::String;
+            let version = |time| Current { kind, value: b"v", expiry: None, written: Time(time), before: 0, after: 0 };
+            let (value, arena) = (&mut Vec::new(), &mut Vec::new());
+            let mut draft = Draft { value, kind, expiry: None, answer: Answer::Nil, arena };
+            evict_if_unchanged(written.map(version), &Inputs { numbers, ..Inputs::default() }, &mut draft)
+        };
+        assert_eq!([effect(Some(7), [7, 0, 0]), effect(None, [7, 1, 0])], [Effect::Remove; 2]);
+        assert_eq!(
+            [effect(Some(8), [7, 0, 0]), effect(Some(8), [7, 1, 0]), effect(None, [7, 0, 0])],
+            [Effect::Keep; 3]
+        );
+    }
+}

@@ -1,0 +1,41 @@
+//! What commands do for cache mode: they record which keys they use, and writers wait while eviction is behind.
+
+use std::time::Duration;
+
+use annulus_base::types::Args;
+
+use crate::command::ResolvedCommand;
+use crate::server::pipeline::command::ExecContext;
+
+/// The longest that a batch of a client's writes waits for eviction.
+pub(super) const CLIENT_THROTTLE: Duration = Duration::from_secs(1);
+/// The same for forwarded writes, whose sender has a timeout.
+pub(super) const FORWARDED_THROTTLE: Duration = Duration::from_millis(200);
+
+impl ExecContext<'_> {
+    /// Records a use of the command's keys. As in Redis, inspecting a key is no use of it.
+    #[inline(never)]
+    pub(super) fn touch_keys(&self, resolved: ResolvedCommand, args: Args<'_>) {
+        let inspects = matches!(
+            resolved.command.name,
+            "exists"
+                | "type"
+                | "ttl"
+                | "pttl"
+                | "expiretime"
+                | "pexpiretime"
+                | "encoding"
+                | "idletime"
+                | "freq"
+                | "refcount"
+                | "usage"
+        );
+        if inspects {
+            return;
+        }
+        let (eviction, now_ms) = (self.services.coordinator.replica().eviction(), self.batch.now_ms());
+        for index in resolved.command.key_indexes(args) {
+            eviction.touch(self.session.database, args.get(index), now_ms);
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! The engine's API for the sizes of partitions: see [`crate::live_bytes`].
+
+use annulus_base::types::PartitionId;
+
+use crate::engine::Engine;
+use crate::error::Error;
+use crate::live_bytes::{EntrySize, LiveBytes};
+use crate::types::{ScanLimit, ScanRange};
+
+impl Engine {
+    /// Starts counting the size of each partition, with the function that was passed first. [`Engine::measure_existing`]
+    /// adds the existing entries.
+    pub fn enable_live_bytes(&self, size_of: EntrySize) {
+        let size_of = *self.shared.entry_size.get_or_init(|| size_of);
+        for shard in &self.shared.shards {
+            shard.0.lock().live_bytes.get_or_insert_with(|| Box::new(LiveBytes::new(size_of)));
+        }
+    }
+
+    /// Stops counting the sizes of partitions.
+    pub fn disable_live_bytes(&self) {
+        self.shared.shards.iter().for_each(|shard| shard.0.lock().live_bytes = None);
+    }
+
+    /// Reads the next page of a partition's initial scan, which starts again after a range drop. Returns the bytes read,
+    /// or `None` if nothing is left to read. Blocks, so call it only on the pool, and on one thread at a time.
+    ///
+    /// # Errors
+    /// A table could not be read; the next call reads the page again.
+    ///
+    /// # Panics
+    /// If the layout has no such partition.
+    pub fn measure_existing(&self, partition: PartitionId, limit: ScanLimit) -> Result<Option<usize>, Error> {
+        let shard = self.shared.shard(usize::from(partition.0));
+        let position = shard.lock().live_bytes.as_mut().and_then(|live| live.begin_page());
+        let Some((position, size_of)) = position.zip(self.shared.entry_size.get()) else { return Ok(None) };
+        let bound = |partition: u16| (partition << self.shared.slot_shift).to_be_bytes().to_vec();
+        let range = ScanRange { from: position.max(bound(partition.0)), to: bound(partition.0 + 1) };
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        let next = self.scan(&range, limit, &mut |key, record| {
+            bytes += key.len() + record.len();
+            let size = size_of(key, record);
+            if size > 0 {
+                found.push((key.to_vec(), size));
+            }
+        });
+        let mut shard = shard.lock();
+        let Some(live) = &mut shard.live_bytes else { return Ok(None) };
+        let next = next.inspect_err(|_| live.abandon_page())?;
+        live.end_page(next, &found);
+        Ok(Some(bytes))
+    }
+
+    /// The size of a partition as far as it has been scanned, and whether that is all of it.
+    ///
+    /// # Panics
+    /// If the layout has no such partition.
+    #[must_use]
+    pub fn live_bytes(&self, partition: PartitionId) -> (u64, bool) {
+        self.shared.shard(usize::from(partition.0)).lock().live_bytes.as_ref().map_or((0, false), |live| live.total())
+    }
+
+    /// The number of a partition's keys in the databases of clients, and how many of them expire.
+    ///
+    /// # Panics
+    /// If the layout has no such partition.
+    #[must_use]
+    pub fn client_keys(&self, partition: PartitionId) -> (u64, u64) {
+        self.shared.shard(usize::from(partition.0)).lock().key_counts().client_keys()
+    }
+}
