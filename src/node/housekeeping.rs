@@ -30,6 +30,7 @@ pub(super) async fn run(
     joiner: Option<Candidate>,
     stopping: CancellationToken,
 ) -> Option<Ending> {
+    admin.refresh_large_values();
     let coordinator = Arc::clone(&services.coordinator);
     tokio::select! {
         biased;

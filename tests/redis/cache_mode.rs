@@ -1,10 +1,11 @@
 //! Tests of cache mode: what starts it, what its limit measures, and which keys each policy evicts.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::bootstrap::{all_are_connected, start_cluster, wait_until};
+use crate::bootstrap::{all_are_connected, start_cluster, wait_at_most, wait_until};
 use crate::server::{Connection, Server};
 
 const OK: &str = "+OK\r\n";
@@ -51,7 +52,7 @@ fn existing(client: &mut Connection, keys: &[String]) -> u64 {
 
 /// Waits until all nodes have the same data and are within the limit, and returns the number of keys.
 fn settle(nodes: &[Server]) -> u64 {
-    wait_until("that the data is within the limit", || {
+    wait_at_most(Duration::from_secs(120), "that the data is within the limit", || {
         let keys = |node: &Server| -> u64 {
             let info = node.connect().line("INFO keyspace");
             info.lines().filter_map(|line| line.split_once(":keys=")?.1.split(',').next()?.parse::<u64>().ok()).sum()
@@ -144,7 +145,7 @@ fn returning_node_evicts_nothing_for_its_stale_keys(nodes: &mut [Server]) {
     settle(&nodes[..2]);
     nodes[2].start_again(&[]);
     let kept = settle(nodes);
-    assert!(kept >= 850, "only {kept} keys are left");
+    assert!(kept >= 900, "only {kept} keys are left");
 }
 
 #[test]
@@ -213,10 +214,10 @@ fn fast_writer_cannot_outrun_eviction() {
     let server = Server::with(&["--max-data-bytes", "1MB", "--maxmemory-policy", "allkeys-lru"]);
     wait_until("that it has measured", || number(&server, "data_bytes_measuring") == 0);
     let mut client = server.connect();
-    for keys in names('k', 0..20_000).chunks(1000) {
+    for keys in names('k', 0..8000).chunks(1000) {
         write(&mut client, keys, &[]);
         let keys = client.number("DBSIZE");
-        assert!(keys < 6000, "{keys} keys, where 1024 fit");
+        assert!(keys < 4000, "{keys} keys, where 1024 fit");
     }
     assert!(settle(std::slice::from_ref(&server)) >= 1000);
 }

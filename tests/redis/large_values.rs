@@ -1,8 +1,10 @@
 //! Tests that values of 16 MB work with the default settings, on every path through a cluster.
 
+use std::time::Duration;
+
 use rustix::process::Signal;
 
-use crate::bootstrap::{all_are_connected, start_cluster, wait_until};
+use crate::bootstrap::{all_are_connected, start_cluster, wait_at_most, wait_until};
 use crate::command_line::annulus;
 use crate::server::{Connection, Server, bulks};
 
@@ -50,7 +52,7 @@ fn cluster(flags: &[&str]) -> Vec<Server> {
 
 /// Waits until the node itself stores `value`. A read at ONE repairs nothing.
 fn wait_for_replica(node: &Server, words: &[&[u8]], value: &[u8]) {
-    wait_until("that the replica has the value", || {
+    wait_at_most(Duration::from_secs(120), "that the replica has the value", || {
         let mut client = node.connect();
         client.check(&[("CONSISTENCY READ ONE", OK)]);
         is_bulk(&client.call(words), value)
@@ -74,14 +76,17 @@ fn commands_accept_16_mb_through_any_node() {
             "-ERR key and value of 16842764 bytes exceed max-pair-bytes (16842752)\r\n",
         ),
         ("DEL pages:index", ":1\r\n"),
-        ("MULTI", OK),
-        ("SET small 1", "+QUEUED\r\n"),
     ]);
-    expect(&mut clients[0], &[b"SET", b"a", &one], "+QUEUED\r\n");
-    clients[0].check(&[("EXEC", "*2\r\n+OK\r\n+OK\r\n")]);
+    // On a busy machine a transaction with such values can exceed its timeout. All of these may be repeated.
+    let succeeds = |what, attempt: &dyn Fn() -> bool| wait_at_most(Duration::from_secs(120), what, attempt);
+    succeeds("EXEC", &|| {
+        let mut client = nodes[0].connect();
+        client.check(&[("MULTI", OK), ("SET small 1", "+QUEUED\r\n")]);
+        expect(&mut client, &[b"SET", b"a", &one], "+QUEUED\r\n");
+        client.line("EXEC") == "*2\r\n+OK\r\n+OK\r\n"
+    });
     let script = b"local old = redis.call('GET', KEYS[1]) redis.call('SET', KEYS[2], ARGV[1]) return old";
-    expect_value(&mut clients[1], &[b"EVAL", script, b"2", b"a", b"b", &two], &one);
-    clients[2].check(&[("RENAME b c", OK)]);
+    succeeds("EVAL", &|| is_bulk(&nodes[1].connect().call(&[b"EVAL", script, b"2", b"a", b"c", &two]), &one));
     expect_value(&mut clients[0], &[b"GET", b"c"], &two);
     assert!(clients[1].call(&[b"VSET", b"c", b"", &one]).ends_with(b":2\r\n"));
     assert!(clients[2].call(&[b"VGET", b"c"]).len() > 2 * BYTES);

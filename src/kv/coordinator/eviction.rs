@@ -199,7 +199,7 @@ impl Coordinator {
         let victims = pick_victims(self.rank(sample, limit.order).await, share, max_victims);
         let asked = victims.len();
         let Removals { removed, outdated } = self.evict_at_leaders(victims).await;
-        rounds.may_be_stale = self.cluster.is_some() && 2 * outdated > asked;
+        rounds.may_be_stale = self.cluster.is_some() && 4 * outdated > asked;
         Ok(if asked == 0 || removed + outdated > 0 { Progress::Made } else { Progress::None })
     }
 
@@ -212,7 +212,7 @@ impl Coordinator {
         let lookups = batch.lookups(0, count);
         match batch.failure(0, count) {
             Some(failure) if lookups.hits + lookups.misses == 0 => Err(failure.clone()),
-            _ => Ok(lookups.misses > lookups.hits / 10),
+            _ => Ok(lookups.misses > lookups.hits / 50),
         }
     }
 

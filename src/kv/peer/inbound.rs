@@ -14,13 +14,13 @@ use tokio::time::{Duration, Instant, Sleep, sleep_until};
 use tokio_util::io::poll_read_buf;
 
 use crate::peer::error::LinkError;
-use crate::peer::large_frames::{LARGE_BODY_BYTES, LargeFrames, resume_later};
+use crate::peer::large_frames::{LargeFrames, resume_later};
 use crate::peer::outbound::{MAX_IDLE_BUFFER_BYTES, READ_BYTES, flush};
 use crate::peer::stats::Stats;
 use crate::peer::{IncomingRequest, LocalIdentity, Options, PeerService, RemoteNode, ResponseFuture, ServiceResponse};
 use crate::wire::{
-    BODY_LIMIT, Frame, FrameDecoder, FrameHeader, MessageBuilder, MessageKind, PeerMessage, Refusal, RefusalReason,
-    RefusedFrame, WireError, put_frame,
+    BODY_LIMIT, Frame, FrameDecoder, FrameHeader, LARGE_BODY_BYTES, MessageBuilder, MessageKind, PeerMessage, Refusal,
+    RefusalReason, RefusedFrame, WireError, put_frame,
 };
 
 /// Maximum number of requests passed to the service at once for prefetching.
@@ -246,8 +246,10 @@ impl<'a> InboundLink<'a> {
         let message = limit_response(BODY_LIMIT, kind, message);
         assert!(kind.is_answered_by(message.kind()), "{:?} is not a response to {kind:?}", message.kind());
         let header = FrameHeader { kind: message.kind(), request, epoch, time, time_left_ms: 0 };
-        if message.body().len() > LARGE_BODY_BYTES && self.from.cluster.is_some() && self.local.sends_fragments() {
-            self.fragmented.push(header, message.into_body());
+        if let Some(body) =
+            message.divisible_body().filter(|_| self.from.cluster.is_some() && self.local.sends_fragments())
+        {
+            self.fragmented.push(header, body.clone());
         } else {
             put_frame(&mut self.output, &header, message.body());
         }

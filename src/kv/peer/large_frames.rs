@@ -5,16 +5,16 @@ use std::collections::VecDeque;
 use std::pin::pin;
 use std::task::Context;
 
+use bytes::Bytes;
+
 use crate::wire::{FrameHeader, put_fragment};
 
-/// A message with a longer body is large. Batches of ordinary values stay below this.
-pub(super) const LARGE_BODY_BYTES: usize = 2 << 20;
 const FRAGMENT_BYTES: usize = 256 << 10;
 
 /// The large messages of one connection, in order.
 #[derive(Default)]
 pub(super) struct LargeFrames {
-    messages: VecDeque<(FrameHeader, Vec<u8>)>,
+    messages: VecDeque<(FrameHeader, Bytes)>,
     /// Bytes of the first body that have been sent.
     sent: usize,
     bytes: usize,
@@ -30,7 +30,7 @@ impl LargeFrames {
         self.messages.is_empty()
     }
 
-    pub(super) fn push(&mut self, header: FrameHeader, body: Vec<u8>) {
+    pub(super) fn push(&mut self, header: FrameHeader, body: Bytes) {
         self.bytes += body.len();
         self.messages.push_back((header, body));
     }
@@ -72,7 +72,7 @@ mod tests {
     fn small_frames_overtake_large_ones() {
         let body: Vec<u8> = (0..2 * FRAGMENT_BYTES + 1).map(|index| (index % 251) as u8).collect();
         let (mut large, mut stream) = (LargeFrames::default(), Vec::new());
-        (1..=2).for_each(|request| large.push(header(request), body.clone()));
+        (1..=2).for_each(|request| large.push(header(request), body.clone().into()));
         large.put_next(&mut stream);
         put_frame(&mut stream, &header(3), b"small");
         while !large.is_empty() {

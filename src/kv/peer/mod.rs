@@ -2,8 +2,8 @@
 //!
 //! Each pair of nodes has one connection in each direction. A node sends its requests on the connection it opened and
 //! receives the responses there. Many requests are in flight at once, and everything queued is sent in one write when
-//! the socket is ready. Large responses, writes and forwarded commands are sent in fragments, and later messages may
-//! overtake them (`large_frames.rs`).
+//! the socket is ready. Large messages are sent in fragments, unless they must stay in order, and later ones
+//! may overtake them (`large_frames.rs`).
 //!
 //! Read in this order: `options.rs` (limits), `identity.rs`, `security.rs`, `handshake.rs` and `connect.rs`
 //! (TLS and authentication), `request_slab.rs` (pending

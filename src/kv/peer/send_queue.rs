@@ -16,10 +16,10 @@ use annulus_model::causality::Time;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::peer::large_frames::{LARGE_BODY_BYTES, LargeFrames};
+use crate::peer::large_frames::LargeFrames;
 use crate::peer::request_slab::{InFlightRequest, RequestSlab};
 use crate::peer::{CallError, LatencyHistogram, LocalIdentity, Options, Responsiveness, Stats};
-use crate::wire::{FRAME_OVERHEAD, Frame, FrameHeader, MessageKind, PeerMessage, put_frame};
+use crate::wire::{FRAME_OVERHEAD, Frame, FrameHeader, LARGE_BODY_BYTES, MessageKind, PeerMessage, put_frame};
 
 /// The request ID of pings. No request has it, because no slab grows that large.
 pub(super) const PING_ID: u64 = u64::MAX;
@@ -113,7 +113,6 @@ impl SendQueue {
     ) -> Result<PendingCall, CallError> {
         let frame_bytes = FRAME_OVERHEAD + message.body().len();
         let is_large = message.body().len() > LARGE_BODY_BYTES;
-        let fragmented = if is_large { self.body_for_fragments(message) } else { None };
         let mut state = self.state.lock();
         if !state.is_open {
             return Err(CallError::NotConnected);
@@ -139,8 +138,8 @@ impl SendQueue {
         };
         let (kind, time_left_ms) = (message.kind(), context.time_left_ms());
         let header = FrameHeader { kind, request, epoch: context.epoch, time: context.time, time_left_ms };
-        if let Some(body) = fragmented {
-            state.fragmented.push(header, body);
+        if let Some(body) = message.divisible_body().filter(|_| self.local.sends_fragments()) {
+            state.fragmented.push(header, body.clone());
         } else {
             put_frame(&mut state.buffer, &header, message.body());
             state.large_bytes += if is_large { frame_bytes } else { 0 };
@@ -153,13 +152,6 @@ impl SendQueue {
             task.wake();
         }
         Ok(PendingCall { queue: Arc::clone(self), request: Some(request) })
-    }
-
-    /// Copies the body of a large request if it may be sent in fragments. Cold requests may not, because those that
-    /// publish messages must stay in order.
-    #[cold]
-    fn body_for_fragments(&self, message: &PeerMessage) -> Option<Vec<u8>> {
-        (message.kind() != MessageKind::Cold && self.local.sends_fragments()).then(|| message.body().to_vec())
     }
 
     /// Starts admitting requests, once a connection is established.

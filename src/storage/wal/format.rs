@@ -184,6 +184,8 @@ pub(crate) fn put_record(out: &mut Vec<u8>, delta: &CountDelta, entry: &[u8]) {
     delta.encode(out);
     out.extend_from_slice(&entry[..head]);
     put_varint(out, value.len() as u64);
+    // Without room for the frame's padding, a large value would be copied again when the frame is sealed.
+    out.reserve(value.len() + FRAME_ALIGN);
     out.extend_from_slice(value);
 }
 

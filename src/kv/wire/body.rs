@@ -1,0 +1,48 @@
+//! The body of an encoded message. A large one is shared between the send queues of its recipients instead of copied.
+
+use std::ops::Deref;
+
+use bytes::Bytes;
+
+/// A message with a longer body is large. Batches of ordinary values stay below this.
+pub(crate) const LARGE_BODY_BYTES: usize = 2 << 20;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Body {
+    /// Sharing would cost an allocation.
+    Small(Vec<u8>),
+    /// With whether later messages may overtake it.
+    Large(Bytes, Order),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Order {
+    Kept,
+    Any,
+}
+
+impl Body {
+    /// Sets whether later messages may overtake it. Only a large body is ever overtaken.
+    pub(super) fn with_order(self, order: Order) -> Body {
+        if let Body::Large(bytes, _) = self { Body::Large(bytes, order) } else { self }
+    }
+}
+
+impl From<Vec<u8>> for Body {
+    #[inline]
+    fn from(bytes: Vec<u8>) -> Self {
+        if bytes.len() > LARGE_BODY_BYTES { Body::Large(bytes.into(), Order::Any) } else { Body::Small(bytes) }
+    }
+}
+
+impl Deref for Body {
+    type Target = [u8];
+
+    #[inline]
+    fn deref(&self) -> &[u8] {
+        match self {
+            Body::Small(bytes) => bytes,
+            Body::Large(bytes, _) => bytes,
+        }
+    }
+}
