@@ -139,6 +139,8 @@ fn nodes_with_little_memory_receive_large_values() {
     let mut joined = Server::begin(&[&small[..], &["--join", &seed]].concat());
     joined.wait_until_it_answers();
     client.check(&[("RING REPLICAS 4", OK)]);
-    wait_until("that it has all keys", || joined.connect().line("INFO keyspace").contains("db0:keys=3,"));
+    wait_at_most(Duration::from_secs(120), "that it has all keys", || {
+        joined.connect().line("INFO keyspace").contains("db0:keys=3,")
+    });
     has_all(&joined);
 }
