@@ -25,7 +25,7 @@
 //! | `kv` | `wire`, `ledger`, `clock` | messages between nodes, node metadata, time |
 //! | | `replica`, `hints`, `peer` | local records and key locks, hinted handoff storage, connections between nodes |
 //! | | `gossip`, `repair`, `topology` | failure detection; anti-entropy, rebalancing, tombstone GC; ring agreement |
-//! | | `coordinator` | runs a batch locally or by quorum; transactions, wake-ups, catch-ups of large collections, backups |
+//! | | `coordinator` | runs a batch locally or by quorum; transactions, wake-ups, catch-ups of large collections, backups, eviction |
 //! | this one | `session`, `status`, `command` | connection state, INFO and metrics, the command table |
 //! | | `server` | connections, pipelines, transactions, forwarding |
 //! | | [`config`], [`node`], [`cli`] | settings, the composition root, command-line tools |
@@ -63,7 +63,7 @@
 //!
 //! Deliberately absent: versions or key deletion in [`storage`] (a delete is a tombstone); IO, time, randomness or threads outside
 //! [`mod@env`]; async in the engine; per-command tasks, channels or allocations on the hot path, apart from the stored entry;
-//! globals other than the logger and allocator; eviction; rollback in `EXEC`; memory maps. `unsafe` is confined to the allocator,
+//! globals other than the logger and allocator; rollback in `EXEC`; memory maps. `unsafe` is confined to the allocator,
 //! CPU prefetching, the Lua bridge and `build.rs`.
 //!
 //! # Lock order

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use annulus::cli::{
     Access, Decommission, Import, LocalCluster, LostLedger, MAX_LOCAL_NODES, Report, SalvageMode, Scaler, access_flags,
 };
-use annulus::config::{Config, Kind, SPECS, Sources, Spec, heading, meaning, print, summary, wrap};
+use annulus::config::{Config, Kind, SPECS, Sources, Spec, heading, meaning, print, redis_names, summary, wrap};
 use annulus::env::Disk;
 use annulus::env::os::OsDisk;
 use clap::{Arg, ArgAction, ArgMatches, Command};
@@ -65,6 +65,7 @@ fn command() -> Command {
         )
         .arg(file.help("TOML configuration file; `annulus config --print` shows one [env: ANNULUS_CONFIG]"))
         .arg(Arg::new("parent").long("parent").hide(true).value_parser(clap::value_parser!(u32)))
+        .args(redis_names().into_iter().map(|name| Arg::new(name).long(name).allow_hyphen_values(true).hide(true)))
         .args(SPECS.iter().map(flag));
     let print = Arg::new("print").long("print").action(ArgAction::SetTrue);
     let config = Command::new("config")
@@ -331,9 +332,9 @@ fn serve(flags: &ArgMatches) -> ExitCode {
 
 /// Loads a node's configuration from its flags, the environment and the file.
 fn load_config(flags: &ArgMatches) -> Result<Config, annulus::node::Error> {
-    let given = SPECS.iter().filter_map(|spec| {
-        let text = flags.get_one::<String>(spec.name)?;
-        Some((spec.name.to_owned(), text.clone()))
+    let given = redis_names().into_iter().chain(SPECS.iter().map(|spec| spec.name)).filter_map(|name| {
+        let text = flags.get_one::<String>(name)?;
+        Some((name.to_owned(), text.clone()))
     });
     let sources = Sources {
         file: flags.get_one::<PathBuf>("config").cloned(),

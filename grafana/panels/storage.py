@@ -82,5 +82,13 @@ def build() -> Dashboard:
                 Query(f"sum by (name) ({rate('annulus_device_reads_total')})", "{{name}}"),
                 width=8,
             )),
+            by_node(lines(
+                Text("Cached data", "Live data in cache mode. Normal is at most max-data-bytes, and 0 outside cache mode.", units.BytesIEC),
+                Query(f"sum by (name) ({gauge('annulus_data_bytes')})", "{{name}}"),
+            )),
+            by_node(lines(
+                Text("Evictions", "Keys evicted per second, counted by their leader. Normal is 0 outside cache mode.", units.OpsPerSecond),
+                Query(f"sum by (name) ({rate('annulus_evicted_keys_total')})", "{{name}}"),
+            )),
         ],
     )

@@ -52,6 +52,7 @@ pub(crate) use keys::dump::pieces::encode_piece;
 pub(crate) use keys::encoding::EncodingLimits;
 pub(crate) use lookup::{ResolvedCommand, new_stats, resolve};
 pub(crate) use pubsub::{answer_pubsub_query, publish_deferred};
+pub(crate) use server::redis_settings::{CACHE_MODE_SETTINGS, RedisSetting, START_CACHE_MODE};
 pub(crate) use server::slowlog::{SlowBatch, SlowLog};
 pub(crate) use table::{Command, CommandFlags, FinishFn, KeyRange, PlanFn};
 pub(crate) use token::TokenSigner;

@@ -13,6 +13,7 @@
 mod admin;
 mod autoscale;
 mod bootstrap;
+mod cache_mode;
 mod cluster_settings;
 pub(crate) mod data_dir;
 mod engine_options;
@@ -21,6 +22,7 @@ mod exit_reason;
 mod fd_budget;
 mod housekeeping;
 mod identity;
+mod large_values;
 mod logging;
 mod memory_budget;
 mod peer_listener;

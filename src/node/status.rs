@@ -49,6 +49,10 @@ pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
         let (used, limit) = admin.replica.large_store().edit_log_usage();
         budgets.push(MemoryBudget { name: "edit_log", used: used as u64, limit: limit as u64 });
     }
+    let eviction = admin.replica.eviction().stats();
+    if eviction.table_bytes > 0 {
+        budgets.push(MemoryBudget { name: "access_table", used: eviction.table_bytes, limit: eviction.table_bytes });
+    }
     let scaling = autoscale::status(&admin.gossip, &admin.agreement.current().topology());
     NodeStatus {
         uptime: admin.env.clock.monotonic().saturating_sub(admin.started),
@@ -56,6 +60,8 @@ pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
         connections,
         commands_per_second: 0,
         expired_keys: admin.replica.expiry().expired(),
+        eviction,
+        eviction_policy: if eviction.max_bytes > 0 { settings.text("maxmemory-policy") } else { "noeviction" }.into(),
         siblings: admin.replica.siblings(),
         siblings_resolved: admin.replica.siblings_resolved(),
         max_key_incarnations: admin.replica.actors(),

@@ -30,6 +30,7 @@ use tokio_util::io::poll_read_buf;
 use crate::command::Services;
 use crate::server::buffer_budget::{BufferAdmission, BufferBudget, BufferShare};
 use crate::server::buffer_pool::{BufferPool, BufferSet, READ_BYTES};
+use crate::server::cache_mode::CLIENT_THROTTLE;
 use crate::server::forward::ForwardBatcher;
 use crate::server::pause_detector::PauseDetector;
 use crate::server::scripts::ScriptRuntime;
@@ -239,6 +240,10 @@ impl Connection {
             // The box reuses the allocation that the previous connection just freed, so it is already in the CPU cache.
             let executed = Box::pin(self.execute_next(&mut work)).await?;
             if let Some(executed) = executed {
+                let eviction = self.reactor.services.coordinator.replica().eviction();
+                if eviction.is_behind() && work.batch.writes() {
+                    Box::pin(eviction.throttle(CLIENT_THROTTLE)).await;
+                }
                 work = self.await_durable(work, executed).await?;
             }
             self.update_auth_limits();
@@ -380,7 +385,7 @@ impl Connection {
         context: &mut Context<'_>,
     ) -> Poll<Result<Box<BufferSet>, ConnectionClosed>> {
         let mut work = slot.take().unwrap_or_else(|| self.reactor.pool.take());
-        match poll_receive(&mut *self.stream, &mut work.input, context) {
+        match poll_receive(&mut *self.stream, (&mut work.input, &self.scanner), context) {
             Poll::Pending => {
                 self.time_slice.end();
                 if work.is_idle() {
@@ -429,7 +434,7 @@ impl Connection {
     /// Reads the available input; is ready once the client has closed the connection.
     fn poll_closed(&mut self, work: &mut BufferSet, context: &mut Context<'_>) -> Poll<()> {
         while !self.at_eof && work.input.len() < self.reactor.limits.query_bytes {
-            match poll_receive(&mut *self.stream, &mut work.input, context) {
+            match poll_receive(&mut *self.stream, (&mut work.input, &self.scanner), context) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Ok(count)) => {
                     self.session.client.count_received(count);
@@ -541,7 +546,7 @@ impl Connection {
             if work.input.len() >= self.reactor.limits.query_bytes || self.reactor.buffers.is_scarce() {
                 return Poll::Pending;
             }
-            let count = ready!(poll_receive(&mut *self.stream, &mut work.input, context))?;
+            let count = ready!(poll_receive(&mut *self.stream, (&mut work.input, &self.scanner), context))?;
             self.session.client.count_received(count);
             self.session.client.query_bytes.store(work.input.len() as u64, Ordering::Relaxed);
             self.at_eof = count == 0;
@@ -551,10 +556,17 @@ impl Connection {
 }
 
 /// Appends the socket's available bytes to `input` and returns their count, which is 0 at the end of the stream.
-fn poll_receive(stream: &mut dyn Stream, input: &mut Vec<u8>, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+fn poll_receive(
+    stream: &mut dyn Stream,
+    (input, scanner): (&mut Vec<u8>, &Scanner),
+    context: &mut Context<'_>,
+) -> Poll<io::Result<usize>> {
     if input.capacity() - input.len() < READ_BYTES {
         // Large buffers grow by an eighth, because doubling a 64 MB buffer would waste too much.
-        input.reserve_exact(READ_BYTES.max(input.len() / if input.len() < DOUBLING_LIMIT_BYTES { 1 } else { 8 }));
+        let step = input.len() / if input.len() < DOUBLING_LIMIT_BYTES { 1 } else { 8 };
+        // Every step copies the buffer, so a long argument takes few. Memory still follows the bytes received.
+        let for_argument = (scanner.bytes_needed(input.len()) + 2 * READ_BYTES).min(7 * input.len());
+        input.reserve_exact(READ_BYTES.max(step).max(if input.len() > READ_BYTES { for_argument } else { 0 }));
     }
     poll_read_buf(Pin::new(stream), context, input)
 }

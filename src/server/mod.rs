@@ -18,6 +18,7 @@ mod accept_backoff;
 mod blocking;
 mod buffer_budget;
 mod buffer_pool;
+mod cache_mode;
 mod connection;
 mod evictable;
 mod forward;

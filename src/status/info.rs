@@ -112,7 +112,12 @@ fn memory(report: &StatusReport<'_>, lines: &mut Lines) {
     lines.bytes("used_memory", status.process.resident_bytes);
     lines.bytes("used_memory_rss", status.process.resident_bytes);
     lines.bytes("used_memory_peak", status.process.resident_peak_bytes);
-    lines.all(&[("maxmemory", "0"), ("maxmemory_policy", "noeviction"), ("mem_allocator", "mimalloc")]);
+    lines.all(&[("maxmemory", "0"), ("maxmemory_policy", &status.eviction_policy), ("mem_allocator", "mimalloc")]);
+    lines.all(&[
+        ("max_data_bytes", status.eviction.max_bytes),
+        ("data_bytes", status.eviction.data_bytes),
+        ("data_bytes_measuring", status.eviction.is_measuring.into()),
+    ]);
     for budget in &status.budgets {
         lines.line(&format!("budget_{}", budget.name), format_args!("used={},limit={}", budget.used, budget.limit));
     }
@@ -167,7 +172,7 @@ fn stats(report: &StatusReport<'_>, lines: &mut Lines) {
         ("total_net_output_bytes", totals.sent_bytes),
         ("rejected_connections", totals.connections_rejected),
         ("expired_keys", totals.expired_keys),
-        ("evicted_keys", 0),
+        ("evicted_keys", totals.evicted_keys),
         ("keyspace_hits", lookups.hits),
         ("keyspace_misses", lookups.misses),
         ("pubsub_channels", report.channels.count(SubscriptionKind::Channel) as u64),

@@ -121,6 +121,10 @@ fn memory(board: &mut MetricsSnapshot, status: &NodeStatus) {
 
 fn data(board: &mut MetricsSnapshot, status: &NodeStatus) {
     board.count(&metrics::EXPIRED_KEYS, &[], status.expired_keys);
+    board.count(&metrics::EVICTED_KEYS, &[], status.eviction.evicted_keys);
+    board.gauge(&metrics::DATA_BYTES, &[], status.eviction.data_bytes as f64);
+    board.gauge(&metrics::DATA_LIMIT, &[], status.eviction.max_bytes as f64);
+    board.seconds(&metrics::EVICTION_WAIT, &[], status.eviction.throttled);
     board.count(&metrics::SIBLINGS, &[], status.siblings);
     board.count(&metrics::SIBLINGS_RESOLVED, &[], status.siblings_resolved);
     board.gauge(&metrics::KEY_STARTS, &[], status.max_key_incarnations as f64);

@@ -30,6 +30,10 @@ pub(crate) struct NodeStatus {
     pub commands_per_second: u64,
     /// Keys removed by expiry since the start.
     pub expired_keys: u64,
+    /// The state of cache mode.
+    pub eviction: annulus_kv::replica::EvictionStats,
+    /// The policy by which keys are evicted now.
+    pub eviction_policy: String,
     /// Keys that gained siblings on this node since the start.
     pub siblings: u64,
     /// Keys on this node whose siblings were resolved to one value, or none, since the start.
@@ -116,6 +120,8 @@ pub(crate) struct Totals {
     pub received_bytes: u64,
     /// Bytes sent.
     pub sent_bytes: u64,
+    /// Keys that were evicted.
+    pub evicted_keys: u64,
     /// Keys that expired.
     pub expired_keys: u64,
 }
@@ -129,6 +135,7 @@ impl Totals {
             connections_rejected: self.connections_rejected.saturating_sub(before.connections_rejected),
             received_bytes: self.received_bytes.saturating_sub(before.received_bytes),
             sent_bytes: self.sent_bytes.saturating_sub(before.sent_bytes),
+            evicted_keys: self.evicted_keys.saturating_sub(before.evicted_keys),
             expired_keys: self.expired_keys.saturating_sub(before.expired_keys),
         }
     }
@@ -143,6 +150,7 @@ impl NodeStatus {
             connections_rejected: self.connections.rejected,
             received_bytes: self.connections.received_bytes,
             sent_bytes: self.connections.sent_bytes,
+            evicted_keys: self.eviction.evicted_keys,
             expired_keys: self.expired_keys,
         }
     }

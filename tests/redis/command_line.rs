@@ -142,7 +142,7 @@ fn every_setting_is_printed_and_explained() {
     let (code, text) = annulus(&["config", "--print"]);
     assert_eq!(code, Some(0));
     assert!(
-        text.contains("\nlisten = \"localhost:6379\"\n") && text.contains("\nmax-pair-bytes = \"1MB\"\n"),
+        text.contains("\nlisten = \"localhost:6379\"\n") && text.contains("\n# max-pair-bytes = \"16448KB\"\n"),
         "{text}"
     );
     let (code, help) = annulus(&["serve", "--help"]);

@@ -50,7 +50,7 @@ fn a_renamed_key_keeps_value_and_expiry() {
 /// The write of the new key is refused, so the old one stays.
 #[test]
 fn failed_rename_keeps_the_old_key() {
-    let server = Server::start();
+    let server = Server::with(&["--max-pair-bytes", "1MB"]);
     let mut client = server.connect();
     let value = vec![b'x'; (1 << 20) - 1];
     assert_eq!(client.call(&[b"SET", b"k", &value]), b"+OK\r\n");

@@ -139,7 +139,7 @@ fn pipelined_multi_key_writes_share_commit_waits() {
 
 #[test]
 fn oversized_pair_fails_the_whole_mset() {
-    let server = Server::start();
+    let server = Server::with(&["--max-pair-bytes", "1MB"]);
     let mut client = server.connect();
     let value = vec![b'x'; 1 << 20];
     let refused = b"-ERR key and value of 1048577 bytes exceed max-pair-bytes (1048576)\r\n";

@@ -165,7 +165,7 @@ fn large_stream_behaves_like_a_small_one() {
         ("XADD s 30000 f v", "-ERR The ID specified in XADD is equal or smaller than the target stream top item\r\n"),
     ]);
     assert!(client.number("MEMORY USAGE s") < 2000 && client.number("TTL s") > 900);
-    let long = client.call(&[b"XADD", b"s", b"*", b"f", &vec![b'v'; 1 << 20]]);
+    let long = client.call(&[b"XADD", b"s", b"*", b"f", &vec![b'v'; 16_448 << 10]]);
     assert!(long.starts_with(b"-ERR") && client.number("XLEN s") == 0, "{}", long.escape_ascii());
 }
 

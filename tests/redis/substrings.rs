@@ -78,7 +78,7 @@ fn lcs_matches_redis() {
 
 #[test]
 fn oversized_result_leaves_the_value_unchanged() {
-    let server = Server::start();
+    let server = Server::with(&["--max-pair-bytes", "1MB"]);
     let mut client = server.connect();
     let value = vec![b'x'; (1 << 20) - 2];
     assert_eq!(client.call(&[b"SET", b"a", &value]), b"+OK\r\n");

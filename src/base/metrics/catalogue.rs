@@ -132,6 +132,18 @@ topics! {
         KEYS = gauge("annulus_keys", &["database"], "Keys, including expired keys that have not been removed yet.");
         KEYS_EXPIRING = gauge("annulus_keys_expiring", &["database"], "Keys with a TTL.");
         EXPIRED_KEYS = counter("annulus_expired_keys_total", &[], "Keys removed because their TTL expired.");
+        EVICTED_KEYS = counter(
+            "annulus_evicted_keys_total",
+            &[],
+            "Keys evicted in cache mode. Only a key's leader counts it, so the sum over all nodes is the cluster's total."
+        );
+        DATA_BYTES = gauge("annulus_data_bytes", &[], "Live data that counts against `max-data-bytes`; 0 outside cache mode.");
+        DATA_LIMIT = gauge("annulus_data_limit_bytes", &[], "`max-data-bytes` while keys may be evicted, otherwise 0.");
+        EVICTION_WAIT = counter(
+            "annulus_eviction_wait_seconds_total",
+            &[],
+            "Time that writers have waited because eviction was behind, summed over connections."
+        );
         SIBLINGS = counter(
             "annulus_siblings_total",
             &[],

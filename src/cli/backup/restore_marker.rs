@@ -14,7 +14,7 @@ use crate::cli::backup::error::{BackupError, Result};
 use crate::cli::import::KeySender;
 
 /// The name of the key, in database 0.
-pub(super) const MARKER_KEY: &[u8] = b"annulus:unfinished-restore";
+pub(super) const MARKER_KEY: &[u8] = annulus_kv::replica::RESTORE_MARKER_KEY;
 
 /// The value of the key.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -69,7 +69,7 @@ impl EncodingLimits {
     ///
     /// # Errors
     /// The reason why the value is invalid.
-    pub(in crate::command) fn parse(name: &str, text: &str) -> Option<Result<(usize, i64), String>> {
+    pub(crate) fn parse(name: &str, text: &str) -> Option<Result<(usize, i64), String>> {
         let index = LIMITS.iter().position(|limit| limit.names.contains(&name))?;
         let (least, greatest) = LIMITS.get(index)?.range;
         Some(match parse_i64(text.as_bytes()) {
@@ -81,7 +81,7 @@ impl EncodingLimits {
     }
 
     /// Sets a threshold to a parsed value.
-    pub(in crate::command) fn set(&self, (index, value): (usize, i64)) {
+    pub(crate) fn set(&self, (index, value): (usize, i64)) {
         self.0.get(index).into_iter().for_each(|limit| limit.store(value, Ordering::Relaxed));
     }
 
@@ -187,8 +187,11 @@ mod tests {
     fn check(kind: ValueKind, value: &[u8], limits: &EncodingLimits, expected: &str) {
         let inputs = Inputs::default();
         let mut arena = Vec::new();
-        let answer =
-            read_value_stats(Some(Current { kind, value, expiry: None, before: 0, after: 0 }), &inputs, &mut arena);
+        let answer = read_value_stats(
+            Some(Current { kind, value, expiry: None, written: Default::default(), before: 0, after: 0 }),
+            &inputs,
+            &mut arena,
+        );
         assert!(matches!(answer, Answer::Bytes(_)), "{answer:?}");
         assert_eq!(encoding_name(&arena, limits), expected, "{kind:?} {value:?}");
     }

@@ -6,6 +6,7 @@
 pub(super) mod config;
 pub(super) mod info;
 pub(super) mod introspection;
+pub(super) mod redis_settings;
 pub(super) mod slowlog;
 
 use annulus_base::types::Args;

@@ -315,7 +315,14 @@ mod tests {
                 let run = |examine: annulus_kv::replica::Examine, rest| {
                     let inputs = Inputs { numbers: [start, end, rest], operand: &[], ..Inputs::default() };
                     examine(
-                        Some(Current { kind: ValueKind::String, value, expiry: None, before: 0, after: 0 }),
+                        Some(Current {
+                            kind: ValueKind::String,
+                            value,
+                            expiry: None,
+                            written: Default::default(),
+                            before: 0,
+                            after: 0,
+                        }),
                         &inputs,
                         &mut Vec::new(),
                     )

@@ -16,9 +16,11 @@ mod catch_up;
 mod cluster;
 mod commit_queue;
 mod epochs;
+mod eviction;
 mod flush_cleanup;
 mod forward;
 mod global;
+mod large_copy;
 mod large_transfer;
 mod leader;
 mod local;
@@ -46,6 +48,7 @@ pub use cluster::{Cluster, ClusterOptions, ClusterParts, ClusterStats, ClusterVi
 #[cfg(test)]
 pub(crate) use cluster::HintSink;
 pub use commit_queue::{CommitQueue, DurabilityError};
+pub use eviction::EVICTION_TOPIC;
 pub use forward::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, TIMEOUT_MARGIN};
 pub use leader::LEADER_TOPIC;
 pub use local::ScriptView;

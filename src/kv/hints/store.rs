@@ -21,7 +21,7 @@ use crate::hints::dirty_marks::DirtyMarks;
 use crate::hints::format::{self, StoredHint};
 use crate::hints::usage::{HintSize, UsageByNode};
 
-/// Maximum bytes of records that wait for the worker to read their existing hints from disk.
+/// Records that wait for the worker to read their existing hints from disk may exceed this size by one record.
 const QUEUE_BYTES: usize = 8 << 20;
 /// Maximum number of hints in a page.
 const PAGE_HINTS: usize = 1024;
@@ -378,7 +378,7 @@ impl HintStore {
     fn enqueue(&self, engine_key: Vec<u8>, record: &[u8]) {
         let bytes = engine_key.len() + record.len();
         let mut queue = self.queue.lock();
-        if queue.bytes + bytes > QUEUE_BYTES {
+        if queue.bytes >= QUEUE_BYTES {
             drop(queue);
             self.drop_record(&engine_key);
             return;

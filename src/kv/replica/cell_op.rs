@@ -364,7 +364,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
                 };
                 let verdict = allow_if_frees_space(verdict, (database, &old), draft);
                 if let Some(replication) = &mut replication {
-                    put_for_replicas(replication, verdict, &old, draft.record(), leader.is_some())?;
+                    put_for_replicas(replication, verdict, &old, draft, leader.is_some())?;
                     if !self.changes_chunks {
                         replica.large_store.edit_log.record_deltas(draft.key(), &replication.record[before..]);
                     }
@@ -418,15 +418,18 @@ fn out_of_line<T>(run: impl FnOnce() -> T) -> T {
     run()
 }
 
-/// Appends the record that the other replicas have to store: `new` if it is written, else `old` unless they have it.
+/// Appends the record that the other replicas have to store: `draft` if it is written, else `old` unless they have it.
 #[inline]
 fn put_for_replicas(
     replication: &mut Replication<'_>,
     verdict: Verdict,
     old: &RecordView<'_>,
-    new: &[u8],
+    draft: &storage::Draft<'_>,
     is_leader: bool,
 ) -> Result<(), Failure> {
+    let new = draft.record();
+    // The key follows the record, which would otherwise be copied again.
+    replication.record.reserve(new.len() + draft.key().len());
     match verdict {
         Verdict::Put | Verdict::Relieve if has_kinds(new) => {
             put_written(old, &raw_view(Some(new))?, replication.record)

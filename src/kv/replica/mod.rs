@@ -21,6 +21,7 @@ mod apply;
 mod blocked_clients;
 mod cell_op;
 mod cells;
+mod eviction;
 mod exclusive;
 pub(crate) mod expiry;
 mod failure;
@@ -54,6 +55,8 @@ pub use apply::LOOK_AHEAD;
 pub(crate) use apply::{Applied, Scratch, Workspace};
 pub use blocked_clients::WaitTicket;
 pub(crate) use blocked_clients::{Awaited, BlockedClients, Candidate, Demand, DueReason, Interest, InterestState};
+pub use eviction::{CacheLimit, Eviction, EvictionOrder, EvictionStats, RESTORE_MARKER_KEY};
+pub(crate) use eviction::{KeyAccess, Sample, SampleCursors, SampledKey, access_hash};
 pub(crate) use exclusive::ExclusiveTxn;
 pub(crate) use expiry::buckets::bucket_of;
 pub(crate) use expiry::deadlines::ExpiryTracker;
@@ -145,6 +148,7 @@ pub struct Replica {
     txn_log: TxnLog,
     locks: KeyLocks,
     expiry: ExpiryTracker,
+    eviction: Eviction,
     gc: Gc,
     large_store: LargeStore,
     // Whether this replica is the only one. The clock and the large store each keep a copy.
@@ -211,6 +215,7 @@ impl Replica {
             locks: KeyLocks::new(partitions),
             leadership,
             expiry: ExpiryTracker::new(partitions),
+            eviction: Eviction::default(),
             gc: Gc::new(parts.ledger.clone(), parts.floors, partitions),
             large_store: LargeStore::new(parts.hlc, options.max_pair_bytes),
             is_standalone: AtomicBool::new(true),
@@ -362,14 +367,14 @@ impl Replica {
     /// Maximum size of a key plus its value, in bytes.
     #[must_use]
     pub fn max_pair_bytes(&self) -> usize {
-        self.options.max_pair_bytes
+        self.large_store.pair_limit()
     }
 
     /// Maximum size of a value of `kind` stored in one operation, in bytes. Each element of a chunked collection must
     /// also fit the pair limit.
     #[must_use]
     pub fn max_value_bytes(&self, kind: ValueKind) -> usize {
-        if self.large_store.should_split(kind, usize::MAX) { MAX_TXN_BYTES } else { self.options.max_pair_bytes }
+        if self.large_store.should_split(kind, usize::MAX) { MAX_TXN_BYTES } else { self.max_pair_bytes() }
     }
 
     /// Returns an LSN that covers everything this replica has exposed so far.

@@ -208,6 +208,8 @@ pub struct Current<'a> {
     pub value: &'a [u8],
     /// When it expires, in milliseconds since the Unix epoch.
     pub expiry: Option<u64>,
+    /// The time of its version, which every write changes.
+    pub written: Time,
     /// Number of elements of a large collection before those in `value`.
     pub before: usize,
     /// Number of elements after those in `value`.

@@ -67,17 +67,17 @@ pub(super) fn base_value<'a>(
     if kind.is_some_and(|kind| kind != version.kind) {
         return Err(Failure::WrongKind);
     }
-    let (kind, expiry) = (version.kind, wall_expiry(&version, now));
+    let (kind, expiry, written) = (version.kind, wall_expiry(&version, now), version.dot.time);
     if let Some(count) = chunked_len(&version) {
         let (EdgeWindow { value, before, after }, edge) = match kind {
             ValueKind::List if !is_delta(&version) => list_part(version.payload, reach, numbers)?,
             _ if reach == Reach::Nothing => (EdgeWindow { value: &[0], before: count, after: 0 }, None),
             _ => return Err(Failure::Retry(Retry::Large)),
         };
-        return Ok(Some(BaseValue { kind, value: Cow::Borrowed(value), expiry, before, after, edge }));
+        return Ok(Some(BaseValue { kind, value: Cow::Borrowed(value), expiry, written, before, after, edge }));
     }
     let value = without_expired_fields(&version, now).map_or(Cow::Borrowed(version.payload), Cow::Owned);
-    Ok(Some(BaseValue { kind, value, expiry, before: 0, after: 0, edge: None }))
+    Ok(Some(BaseValue { kind, value, expiry, written, before: 0, after: 0, edge: None }))
 }
 
 /// Returns the part of a large list that an operation needs, provided that the key's cell contains it. Also returns the
@@ -132,6 +132,7 @@ pub(super) struct BaseValue<'a> {
     kind: ValueKind,
     value: Cow<'a, [u8]>,
     expiry: Option<u64>,
+    written: Time,
     /// Number of elements of a large list before and after `value`.
     before: usize,
     after: usize,
@@ -141,7 +142,8 @@ pub(super) struct BaseValue<'a> {
 impl BaseValue<'_> {
     #[inline]
     pub(super) fn current(&self) -> Current<'_> {
-        Current { kind: self.kind, value: &self.value, expiry: self.expiry, before: self.before, after: self.after }
+        let BaseValue { kind, expiry, written, before, after, .. } = *self;
+        Current { kind, value: &self.value, expiry, written, before, after }
     }
 
     /// Whether the value is one end of a large list.

@@ -2,7 +2,9 @@
 
 use annulus_base::codec::Reader;
 use annulus_base::types::{Args, Database};
+use bytes::Bytes;
 
+use crate::wire::body::{Body, Order};
 use crate::wire::page::read_count;
 use crate::wire::{
     Frame, IncomingCommand, KeyCountRequest, KeyPageRequest, KeyPageResponse, MessageItems, MessageKind, ReadAnswer,
@@ -13,32 +15,37 @@ use crate::wire::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerMessage {
     pub(super) kind: MessageKind,
-    pub(super) body: Vec<u8>,
+    pub(super) body: Body,
 }
 
 impl PeerMessage {
     /// Creates a liveness check.
     #[must_use]
     pub(crate) fn ping() -> Self {
-        PeerMessage { kind: MessageKind::Ping, body: Vec::new() }
+        PeerMessage { kind: MessageKind::Ping, body: Vec::new().into() }
     }
 
     /// Creates the response to a ping.
     #[must_use]
     pub fn pong() -> Self {
-        PeerMessage { kind: MessageKind::Pong, body: Vec::new() }
+        PeerMessage { kind: MessageKind::Pong, body: Vec::new().into() }
     }
 
-    /// Creates a cold request with a payload in the encoding of `topic`.
+    /// Creates a cold request with a payload in the encoding of `topic`. No later request overtakes it.
     #[must_use]
     pub fn cold(topic: u8, bytes: &[u8]) -> Self {
-        PeerMessage { kind: MessageKind::Cold, body: with_topic(topic, bytes) }
+        PeerMessage { kind: MessageKind::Cold, body: Body::from(with_topic(topic, bytes)).with_order(Order::Kept) }
+    }
+
+    /// Lets later requests overtake this one if it is large.
+    pub(crate) fn unordered(self) -> Self {
+        PeerMessage { body: self.body.with_order(Order::Any), ..self }
     }
 
     /// Creates a cold response with a payload in the encoding of `topic`.
     #[must_use]
     pub fn cold_answer(topic: u8, bytes: &[u8]) -> Self {
-        PeerMessage { kind: MessageKind::ColdAnswer, body: with_topic(topic, bytes) }
+        PeerMessage { kind: MessageKind::ColdAnswer, body: with_topic(topic, bytes).into() }
     }
 
     /// Creates the refusal of a whole frame.
@@ -47,7 +54,7 @@ impl PeerMessage {
         let mut body = Vec::new();
         refused.refusal.put(&mut body);
         body.extend_from_slice(refused.payload);
-        PeerMessage { kind: MessageKind::Refused, body }
+        PeerMessage { kind: MessageKind::Refused, body: body.into() }
     }
 
     /// Returns its kind.
@@ -60,6 +67,12 @@ impl PeerMessage {
     #[must_use]
     pub fn body(&self) -> &[u8] {
         &self.body
+    }
+
+    /// Returns its body if that may be sent in fragments.
+    #[inline]
+    pub(crate) fn divisible_body(&self) -> Option<&Bytes> {
+        if let Body::Large(bytes, Order::Any) = &self.body { Some(bytes) } else { None }
     }
 }
 

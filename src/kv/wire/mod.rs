@@ -15,6 +15,7 @@
 //! Invariant: each message has exactly one encoding; decoding rejects anything that encoding would not produce.
 
 mod batch;
+mod body;
 mod error;
 mod format;
 mod forward;
@@ -30,11 +31,13 @@ mod write;
 
 pub use batch::MessageBuilder;
 pub(crate) use batch::{DecodeItem, EncodeItem, MessageItems};
+pub(crate) use body::LARGE_BODY_BYTES;
 pub(crate) use error::WireError;
 pub(crate) use format::{BODY_LIMIT, FRAME_LIMIT, FRAME_OVERHEAD, ITEMS_LIMIT, TEXT_LIMIT};
 pub use format::{FRAME_TARGET, MessageKind};
 pub(crate) use forward::Piggyback;
 pub use forward::{IncomingCommand, OutgoingCommand, Reply, RespVersion, WatchedFingerprint};
+pub(crate) use frame::put_fragment;
 pub use frame::{Frame, FrameDecoder, FrameHeader, put_frame};
 pub(crate) use message::{KeyIndexesFn, for_each_key};
 pub use message::{PeerMessage, PeerRequest, PeerResponse};

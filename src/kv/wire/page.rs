@@ -49,7 +49,7 @@ impl<'a> KeyPageRequest<'a> {
         if let Some(pattern) = self.pattern {
             put_bytes(&mut body, pattern);
         }
-        PeerMessage { kind: MessageKind::Page, body }
+        PeerMessage { kind: MessageKind::Page, body: body.into() }
     }
 
     pub(super) fn decode(body: &'a [u8]) -> Result<Self, WireError> {
@@ -102,7 +102,7 @@ impl<'a> KeyPageResponse<'a> {
             put_u64(&mut body, fingerprint);
             put_bytes(&mut body, key);
         }
-        PeerMessage { kind: MessageKind::PageAnswer, body }
+        PeerMessage { kind: MessageKind::PageAnswer, body: body.into() }
     }
 
     pub(super) fn decode(body: &'a [u8]) -> Result<Self, WireError> {
@@ -183,7 +183,7 @@ impl KeyCountRequest {
     pub fn message(&self) -> PeerMessage {
         let mut body = vec![self.database.0];
         body.extend_from_slice(&self.slots.0[..]);
-        PeerMessage { kind: MessageKind::Count, body }
+        PeerMessage { kind: MessageKind::Count, body: body.into() }
     }
 
     pub(super) fn decode(body: &[u8]) -> Result<Self, WireError> {
@@ -200,7 +200,7 @@ impl KeyCountRequest {
 pub(crate) fn count_answer(count: u64) -> PeerMessage {
     let mut body = Vec::new();
     put_u64(&mut body, count);
-    PeerMessage { kind: MessageKind::CountAnswer, body }
+    PeerMessage { kind: MessageKind::CountAnswer, body: body.into() }
 }
 
 pub(super) fn read_count(body: &[u8]) -> Result<u64, WireError> {

@@ -74,6 +74,8 @@ impl Key {
 
     /// Its port for TLS clients, as a little-endian `u16`, if that is not its client port.
     pub const TLS_PORT: Key = Key(20);
+    /// Its `max-data-bytes` and `maxmemory-policy`, if they would start cache mode.
+    pub const CACHE_MODE: Key = Key(21);
 
     /// One part of its purge floors. They are split so that raising one does not resend all.
     #[must_use]

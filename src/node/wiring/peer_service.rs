@@ -15,7 +15,9 @@
 use std::sync::Arc;
 
 use annulus_base::types::{Epoch, NodeId, NodeNumber};
-use annulus_kv::coordinator::{BACKUP_TOPIC, BROADCAST_TOPIC, LEADER_TOPIC, MemberService, TXN_TOPIC, WAKEUP_TOPIC};
+use annulus_kv::coordinator::{
+    BACKUP_TOPIC, BROADCAST_TOPIC, EVICTION_TOPIC, LEADER_TOPIC, MemberService, TXN_TOPIC, WAKEUP_TOPIC,
+};
 use annulus_kv::gossip::{self, Gossip};
 use annulus_kv::peer::{IncomingRequest, PeerService, Peers, RemoteNode, ResponseFuture, ServiceResponse};
 use annulus_kv::repair::{self, AntiEntropyService};
@@ -131,6 +133,10 @@ impl NodeService {
             Ok(Asked::Cold { topic: SCRIPT_TOPIC, bytes }) => {
                 let answer = self.services.shared_scripts.answer(bytes);
                 answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed script request"))
+            }
+            Ok(Asked::Cold { topic: EVICTION_TOPIC, bytes }) if self.is_member(&request.from) => {
+                let answer = Box::pin(self.services.coordinator.serve_eviction_request(bytes)).await;
+                answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed eviction request"))
             }
             Ok(Asked::Cold { topic, .. }) => refused(RefusalReason::Malformed, &format!("unknown topic {topic}")),
             Ok(_) => refused(RefusalReason::Malformed, "unexpected message type"),

@@ -27,6 +27,7 @@ use crate::command::{
     Command, CommandError, CommandFlags, FinishResult, ResolvedCommand, Services, answer_pubsub_query,
     publish_deferred, resolve,
 };
+use crate::server::cache_mode::FORWARDED_THROTTLE;
 use crate::server::forward::user::{attach_denials, attached_user, header_length};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand, RunningCommand};
 use crate::server::scripts::ScriptRuntime;
@@ -191,6 +192,10 @@ impl ForwardedService {
         let Response { mut items, position, writes, .. } = response;
         if writes && !self.commit.is_durable(position) {
             self.commit.throttle().await;
+        }
+        let eviction = self.services.coordinator.replica().eviction();
+        if eviction.is_behind() && writes {
+            Box::pin(eviction.throttle(FORWARDED_THROTTLE)).await;
         }
         if let Err(error) = self.commit.wait(position).await {
             items = Items::new(MessageKind::ForwardAnswer);

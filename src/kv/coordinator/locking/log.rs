@@ -21,6 +21,7 @@ use annulus_base::codec::{Reader, put_bytes, put_u64, put_varint};
 use annulus_base::types::{Database, NodeNumber, PartitionId};
 use annulus_model::causality::{Ballot, RecordView, Time};
 
+use crate::coordinator::large_copy::yield_after_copy;
 use crate::coordinator::locking::delivery::{CommittedRecord, Nodes};
 use crate::coordinator::replicated::TxnLogWriter;
 use crate::coordinator::{Cluster, CommitQueue, Coordinator};
@@ -124,8 +125,11 @@ impl LogAccess<'_> {
         let LogAccess { coordinator, cluster, queue, log: partition } = self;
         let writer = TxnLogWriter { coordinator, cluster, queue, partition, ballot: leader.ballot };
         let cell = Replica::cell(Database::TXN_LOGS, &self.key());
-        let written = match writer.store_log((&cell, leader), &contents.encode()).await {
+        let encoded = contents.encode();
+        yield_after_copy(encoded.len()).await;
+        let written = match writer.store_log((&cell, leader), &encoded).await {
             Ok((record, position)) => {
+                yield_after_copy(record.len()).await;
                 let replicated = writer.replicate([(&cell[..], &record[..])], position).await;
                 replicated.map_err(|failure| WriteError { failure, may_be_written: true })
             }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tokio::time::Instant;
 
 use crate::coordinator::forward::probe_liveness;
+use crate::coordinator::large_copy::yield_after_copy;
 use crate::coordinator::leader::encode;
 use crate::coordinator::locking::snapshot::OpenRequest;
 use crate::coordinator::{Cluster, Coordinator};
@@ -177,7 +178,7 @@ impl Coordinator {
     ) -> impl Future<Output = Result<T, NoAnswer>> + use<T> {
         let now = Instant::now();
         let terms = CallContext { epoch, time: self.replica.clock().hlc_now(), now, deadline: now + limit };
-        let sent = cluster.members().request(node, &PeerMessage::cold(TXN_TOPIC, &encode(request)), &terms);
+        let sent = cluster.members().request(node, &PeerMessage::cold(TXN_TOPIC, &encode(request)).unordered(), &terms);
         let (coordinator, cluster) = (Arc::clone(self), Arc::clone(cluster));
         async move {
             let answer = sent.map_err(|_| NoAnswer::Refused)?.await;
@@ -186,6 +187,7 @@ impl Coordinator {
             coordinator.replica.clock().observe(frame.header.time, cluster.options().max_skew);
             match PeerResponse::decode(&frame) {
                 Ok(PeerResponse::Cold { topic: TXN_TOPIC, bytes }) => {
+                    yield_after_copy(bytes.len()).await;
                     postcard::from_bytes(bytes).map_err(|_| NoAnswer::Unknown)
                 }
                 Ok(PeerResponse::Refused(refused)) => {

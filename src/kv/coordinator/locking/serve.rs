@@ -11,6 +11,7 @@ use annulus_model::causality::{RecordDraft, RecordView, Time};
 use annulus_storage::Update;
 use tokio::time::{Instant, timeout};
 
+use crate::coordinator::large_copy::yield_after_copy;
 use crate::coordinator::leader::encode;
 use crate::coordinator::locking::message::{
     Blob, Grant, KeyRequest, KeyResponse, LockRequest, LockResponse, TXN_TOPIC, TxnRequest,
@@ -62,7 +63,10 @@ impl Coordinator {
             Err(_) => return refusal_message(RefusalReason::Malformed, "invalid transaction message"),
         };
         match answer {
-            Ok(bytes) => PeerMessage::cold_answer(TXN_TOPIC, &bytes),
+            Ok(bytes) => {
+                yield_after_copy(bytes.len()).await;
+                PeerMessage::cold_answer(TXN_TOPIC, &bytes)
+            }
             Err(failure) => {
                 let text = failure.to_string();
                 refusal_message(refusal_for(&failure, &text).reason, &text)
@@ -129,6 +133,7 @@ impl Coordinator {
                 commit: Some(Committed { is_locked }),
             };
             let upcoming = || request.records[index + 1..].iter().map(|(cell, _)| cell.0.to_vec()).collect();
+            yield_after_copy(request.records[index].1.0.len()).await;
             match loader.merge(cell, &upcoming, (&record, origin)).await {
                 Ok(MergeResult::Busy | MergeResult::Cold) => return Err(Failure::Busy { waited_ms: 0 }),
                 Err(failure) if is_locked => return Err(failure),
@@ -249,6 +254,7 @@ impl Coordinator {
                 }
                 Err(failure) => KeyResponse::Failed(failure.to_string()),
             });
+            yield_after_copy(record.len()).await;
         }
         responses
     }

@@ -51,6 +51,7 @@ use futures_util::future::join;
 use tokio::time::{Instant, sleep};
 
 use crate::coordinator::cluster::{Cluster, ClusterStats, NodeOrder};
+use crate::coordinator::large_copy::yield_after_copy;
 use crate::coordinator::large_transfer::{FetchedCollection, OnTransfer};
 use crate::coordinator::leader::{MIN_TERM, OwnedKey};
 use crate::coordinator::replicated::quorum_read::{CellRead, QuorumResult};
@@ -418,11 +419,12 @@ impl<'a> SegmentRun<'a> {
 
     /// Replicates the written records and forwards the writes of keys stored `elsewhere`, while the local WAL is
     /// written. Returns the operations that have to be executed again.
-    async fn replicate_writes(&mut self, writes: WriteRound<'_>, elsewhere: Vec<(usize, NodeOrder)>) -> Vec<usize> {
+    async fn replicate_writes(&mut self, mut writes: WriteRound<'_>, elsewhere: Vec<(usize, NodeOrder)>) -> Vec<usize> {
         (self.stops_at_lock, self.lock_waiter) = (false, None);
         if writes.is_empty() && elsewhere.is_empty() {
             return Vec::new();
         }
+        yield_after_copy(writes.records().len()).await;
         if let Some(commit) = self.batch.commit_queue() {
             commit.start_commit(self.batch.position());
         }

@@ -159,7 +159,8 @@ impl CoalescedOps<'_, '_> {
         let (kind, expiry) = (action.params().kind?, self.current.as_ref().and_then(|current| current.expiry));
         let current = match &window {
             Some(window) => current_value(self.current.as_ref(), window),
-            None => self.current.as_ref().map(|OwnedValue { value, .. }| Current {
+            None => self.current.as_ref().map(|OwnedValue { value, written, .. }| Current {
+                written: *written,
                 kind,
                 value,
                 expiry,

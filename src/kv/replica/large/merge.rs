@@ -18,7 +18,7 @@ use crate::replica::large::delta::{Delta, DeltaBase, is_delta, is_large};
 use crate::replica::large::edit_log::EditStep;
 use crate::replica::large::replicate::ChunkSupply;
 use crate::replica::large::value::{EMPTY_VALUE, ElementQuery, LargeValue};
-use crate::replica::large::write::ChunkCell;
+use crate::replica::large::write::{ChunkCell, chunk_cells};
 use crate::replica::large::{CellAccess, LargeError};
 use crate::replica::operation::{Inputs, Reach};
 use crate::replica::replication::MergeResult;
@@ -197,8 +197,7 @@ impl LargeStore {
         }
         let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, 0), room);
         let (header, written) = self.split_unchecked(&mut store, (kind, &value), (now, newest))?;
-        let cells = self.prepare_chunks(key, written)?;
-        self.put_chunks(access, cells);
+        self.put_chunks(access, chunk_cells(key, written));
         Ok(Some(header))
     }
 
@@ -218,7 +217,7 @@ impl LargeStore {
         if let Some(value) = header.as_mut().filter(|_| kind == ValueKind::Hash) {
             update_ttl_header(value, expiry);
         }
-        Ok((header.unwrap_or_else(|| EMPTY_VALUE.to_vec()), self.prepare_chunks(key, store.finish(kind))?))
+        Ok((header.unwrap_or_else(|| EMPTY_VALUE.to_vec()), chunk_cells(key, store.finish(kind))))
     }
 }
 

@@ -30,7 +30,7 @@ mod value;
 mod write;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use annulus_base::types::{Database, Lsn, Span, ValueKind};
 use annulus_model::causality::{Dot, Hlc, Time};
@@ -128,6 +128,8 @@ pub struct LargeStore {
     // Chunk sets are numbered by this clock.
     hlc: Arc<Hlc>,
     max_pair_bytes: usize,
+    // The limit on what clients write now. Records from other replicas are stored whatever their size.
+    pair_limit: AtomicUsize,
     // Size limits above which collections are split into chunks.
     pub(super) chunk_limits: ChunkLimits,
     is_replicated: AtomicBool,
@@ -150,6 +152,7 @@ impl LargeStore {
         LargeStore {
             hlc,
             max_pair_bytes,
+            pair_limit: AtomicUsize::new(max_pair_bytes),
             chunk_limits: ChunkLimits::new(INLINE_BYTES, max_pair_bytes),
             is_replicated: AtomicBool::new(false),
             peers_read_deltas: AtomicBool::new(false),
@@ -279,6 +282,7 @@ impl LargeStore {
         times: (Moment, Time),
     ) -> Result<(Vec<u8>, ChunkWrites), LargeError> {
         self.check_replicated_size(weighted_size(kind, value.len()))?;
+        self.check_element_sizes(store.key, (kind, value))?;
         let (header, written) = self.split_unchecked(store, (kind, value), times)?;
         if kind == ValueKind::Stream {
             // Consumer groups take more space as rows.
@@ -287,14 +291,13 @@ impl LargeStore {
         Ok((header, written))
     }
 
-    /// Splits without the replication size limit: a value that another replica accepted must be accepted here too.
+    /// Splits without size limits: a value that another replica accepted must be accepted here too.
     fn split_unchecked<S: CellAccess>(
         &self,
         store: &mut ChunkStore<'_, S>,
         (kind, value): (ValueKind, &[u8]),
         (now, newest): (Moment, Time),
     ) -> Result<(Vec<u8>, ChunkWrites), LargeError> {
-        self.check_element_sizes(store.key, (kind, value))?;
         let chunk_set = self.hlc.next(now.own_ms(), self.hlc.last().max(newest)).0;
         store.start_chunk_set(chunk_set);
         let large = LargeValue::split((kind, value), (chunk_set, self.inline_limit(kind)), store);
@@ -303,9 +306,19 @@ impl LargeStore {
         Ok((header.unwrap_or_default(), store.finish(kind)))
     }
 
+    /// Sets the maximum size of a key plus a value or element that clients write.
+    pub fn set_pair_limit(&self, bytes: usize) {
+        self.pair_limit.store(bytes, Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(super) fn pair_limit(&self) -> usize {
+        self.pair_limit.load(Ordering::Relaxed)
+    }
+
     /// Rejects a value with an element that exceeds the pair limit.
     fn check_element_sizes(&self, key: &[u8], (kind, value): (ValueKind, &[u8])) -> Result<(), Failure> {
-        let check = |bytes| check_pair_size(self.max_pair_bytes, key.len() + bytes);
+        let check = |bytes| check_pair_size(self.pair_limit(), key.len() + bytes);
         check(value.len()).or_else(|_| check(longest_element(kind, value)?))
     }
 
@@ -517,5 +530,6 @@ fn open_window<S: CellAccess>(
 
 fn current_value<'a>(current: Option<&OwnedValue>, window: &'a ListWindow) -> Option<Current<'a>> {
     let ListWindow { value, before, after } = window;
-    current.map(|current| Current { kind: current.kind, value, expiry: current.expiry, before: *before, after: *after })
+    let OwnedValue { kind, expiry, written, .. } = *current?;
+    Some(Current { kind, value, expiry, written, before: *before, after: *after })
 }

@@ -17,7 +17,7 @@ use crate::replica::cells::{Cells, ReadFn, UpdateFn};
 use crate::replica::large::CellAccess;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::delta::{Delta, DeltaBase};
-use crate::replica::large::write::{ChunkCell, put_new_chunks};
+use crate::replica::large::write::{ChunkCell, chunk_cells, put_new_chunks};
 
 /// The header and chunks of one version. They are used if that version is stored while this value is alive.
 pub(crate) struct Presplit {
@@ -60,7 +60,7 @@ impl Replica {
                 self.large_store.split_unchecked(&mut store, (kind, value), (self.clock.now(), record.newest_time()));
             let Ok((header, written)) = split else { continue };
             let chunk_set = written.chunk_set;
-            let Ok(cells) = self.large_store.prepare_chunks(key, written) else { continue };
+            let cells = chunk_cells(key, written);
             let split = Arc::new(Presplit { header, chunk_set, cells });
             let mut alive = self.large_store.presplits.0.lock();
             alive.retain(|_, split| split.strong_count() > 0);

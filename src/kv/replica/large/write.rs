@@ -19,7 +19,12 @@ impl LargeStore {
         written: ChunkWrites,
         step: impl FnOnce(&mut CellOp<'_, S>) -> Result<Applied, Failure>,
     ) -> Result<Applied, LargeError> {
-        let cells = self.prepare_chunks(op.cells_and_key().1, written)?;
+        let is_list = written.kind == ValueKind::List;
+        let cells = chunk_cells(op.cells_and_key().1, written);
+        for (chunk_cell, _, cell) in cells.iter().filter(|_| is_list) {
+            let bytes = chunk_cell.len() + cell.as_ref().map_or(0, Vec::len);
+            check_pair_size(self.pair_limit(), bytes.saturating_sub(CELL_OVERHEAD_BYTES))?;
+        }
         op.changes_chunks = true;
         let applied = step(&mut op)?;
         if matches!(applied, Applied::Done { .. }) {
@@ -33,29 +38,15 @@ impl LargeStore {
         self.sources.mark(&cells);
         put_new_chunks(access, cells);
     }
+}
 
-    /// Validates the changed chunks and returns their cells.
-    pub(super) fn prepare_chunks(
-        &self,
-        key: &[u8],
-        ChunkWrites { kind, chunk_set, changed }: ChunkWrites,
-    ) -> Result<Vec<ChunkCell>, Failure> {
-        let mut cells = Vec::with_capacity(changed.len());
-        for (number, (was_there, cell)) in changed {
-            if !was_there && cell.is_none() {
-                continue;
-            }
-            let chunk_cell = chunk_key(key, chunk_set, number);
-            if kind == ValueKind::List {
-                check_pair_size(
-                    self.max_pair_bytes,
-                    (chunk_cell.len() + cell.as_ref().map_or(0, Vec::len)).saturating_sub(CELL_OVERHEAD_BYTES),
-                )?;
-            }
-            cells.push((chunk_cell, i8::from(cell.is_some()) - i8::from(was_there), cell));
-        }
-        Ok(cells)
-    }
+/// Returns the cells of the changed chunks.
+pub(super) fn chunk_cells(key: &[u8], ChunkWrites { chunk_set, changed, .. }: ChunkWrites) -> Vec<ChunkCell> {
+    let changed = changed.into_iter().filter(|(_, (was_there, cell))| *was_there || cell.is_some());
+    let cell_of = |(number, (was_there, cell)): (i64, (bool, Option<Vec<u8>>))| {
+        (chunk_key(key, chunk_set, number), i8::from(cell.is_some()) - i8::from(was_there), cell)
+    };
+    changed.map(cell_of).collect()
 }
 
 /// A chunk's engine key, the change in the chunk count, and the new contents (`None` if it is deleted).
