@@ -63,6 +63,7 @@ pub(crate) use lookup::{ResolvedCommand, new_stats, resolve};
 pub(crate) use pubsub::{answer_pubsub_query, publish_deferred};
 pub(crate) use sentinel::Sentinel;
 pub(crate) use server::latency::{LatencyEvent, LatencyMonitor};
+pub(crate) use server::redis_settings::{CACHE_MODE_SETTINGS, RedisSetting, START_CACHE_MODE};
 pub(crate) use server::slowlog::{SlowBatch, SlowLog};
 pub(crate) use table::{Command, CommandFlags, FinishFn, KeyRange, PlanFn};
 pub(crate) use token::TokenSigner;

@@ -1,5 +1,5 @@
 //! A node's periodic housekeeping: checks the store's health, closes idle connections, measures the command rate,
-//! paces rebalancing and follows the change feeds.
+//! paces rebalancing, runs eviction and follows the change feeds.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,10 +30,12 @@ pub(super) async fn run(
     joiner: Option<Candidate>,
     stopping: CancellationToken,
 ) -> Option<Ending> {
-    let feeds = follow_feeds(Arc::clone(&services));
+    admin.refresh_large_values();
+    let (coordinator, feeds) = (Arc::clone(&services.coordinator), follow_feeds(Arc::clone(&services)));
     tokio::select! {
         biased;
         ending = users::import_file_during(Arc::clone(&services), run_checks(services, admin, joiner, stopping)) => ending,
+        () = Box::pin(coordinator.run_eviction()) => None,
         () = feeds => None,
     }
 }
@@ -70,6 +72,7 @@ async fn run_checks(
             return Some(Ending::Accompanied);
         }
         admin.record_moves();
+        admin.refresh_large_values();
         services.coordinator.repropose_refused();
         services.coordinator.resolve_old_locks();
         if tick.is_multiple_of(SLOW_TICKS) {

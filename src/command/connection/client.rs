@@ -10,8 +10,8 @@ use annulus_resp::parse_i64;
 
 use crate::command::acl::categories::ENTRIES;
 use crate::command::arguments::integer;
-use crate::command::connection::{parse_client_name, tracking};
 use crate::command::connection::pause::{plan_pause, plan_unpause};
+use crate::command::connection::{parse_client_name, tracking};
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;

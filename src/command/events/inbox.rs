@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, NodeNumber, slot_of};
 use annulus_env::Clock;
-use annulus_kv::coordinator::ExternalFuture;
+use annulus_kv::coordinator::{EVICTED_EVENT, ExternalFuture};
 use annulus_kv::replica::{FeedItem, FeedPage, FeedPoll, FeedTopics, Reported};
 use annulus_model::causality::Time;
 use annulus_model::membership::WireFormat;
@@ -262,12 +262,14 @@ impl Services {
     }
 
     fn process(&self, state: &mut State, from: NodeNumber, items: &[u8], now: Duration) {
-        let wants_expiries =
-            state.topics.has(FeedTopics::EVENTS) && self.admin.tunables().event_classes().has(EventClasses::EXPIRED);
+        let classes = self.admin.tunables().event_classes();
+        let wants_expiries = state.topics.has(FeedTopics::EVENTS) && classes.has(EventClasses::EXPIRED);
         for (item, _) in FeedItem::decode_all(items) {
             // After the write that has set the TTL, and before any write that has found the key expired.
             let expired = |at_ms| (Time::from_ms(at_ms).max(item.dot.time), &b"expired"[..]);
             let event = match item.reported {
+                // All other events were filtered by the command that caused them.
+                Reported::Event { name: EVICTED_EVENT } if !classes.has(EventClasses::EVICTED) => None,
                 Reported::Event { name } => Some((item.dot.time, name)),
                 Reported::Stored => {
                     self.invalidate(&item, from, now);

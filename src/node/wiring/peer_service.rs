@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use annulus_base::types::{Epoch, NodeId, NodeNumber};
 use annulus_kv::coordinator::{
-    ACKS_TOPIC, BACKUP_TOPIC, BROADCAST_TOPIC, LEADER_TOPIC, MemberService, TXN_TOPIC, WAKEUP_TOPIC,
+    ACKS_TOPIC, BACKUP_TOPIC, BROADCAST_TOPIC, EVICTION_TOPIC, LEADER_TOPIC, MemberService, TXN_TOPIC, WAKEUP_TOPIC,
 };
 use annulus_kv::gossip::{self, Gossip};
 use annulus_kv::peer::{IncomingRequest, PeerService, Peers, RemoteNode, ResponseFuture, ServiceResponse};
@@ -27,7 +27,9 @@ use annulus_kv::wire::{Frame, MessageKind, PeerMessage, PeerRequest as Asked, Re
 use annulus_model::causality::Time;
 use annulus_model::paxos::Decided;
 
-use crate::command::{CONTROL_TOPIC, ClusterPause, FEED_TOPIC, SCRIPT_TOPIC, Services, answer_feed_request, encode_piece};
+use crate::command::{
+    CONTROL_TOPIC, ClusterPause, FEED_TOPIC, SCRIPT_TOPIC, Services, answer_feed_request, encode_piece,
+};
 use crate::node::rejoin;
 use crate::node::wiring::departure;
 use crate::server::ForwardedService;
@@ -125,11 +127,9 @@ impl NodeService {
                 let answer = self.commands.answer_broadcast(bytes);
                 answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed broadcast request"))
             }
-            Ok(Asked::Cold { topic: WAKEUP_TOPIC | SCRIPT_TOPIC | BACKUP_TOPIC | FEED_TOPIC | CONTROL_TOPIC, .. })
-                if !self.is_member(&request.from) =>
-            {
-                refused_non_member()
-            }
+            Ok(Asked::Cold {
+                topic: WAKEUP_TOPIC | SCRIPT_TOPIC | BACKUP_TOPIC | FEED_TOPIC | CONTROL_TOPIC, ..
+            }) if !self.is_member(&request.from) => refused_non_member(),
             Ok(Asked::Cold { topic: WAKEUP_TOPIC, bytes }) => {
                 let coordinator = &self.services.coordinator;
                 let answer = Box::pin(coordinator.serve_wakeup_request(request.from.node, bytes)).await;
@@ -148,6 +148,10 @@ impl NodeService {
                 answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed change feed request"))
             }
             Ok(Asked::Cold { topic: CONTROL_TOPIC, bytes }) => Box::pin(self.serve_control(request, bytes)).await,
+            Ok(Asked::Cold { topic: EVICTION_TOPIC, bytes }) if self.is_member(&request.from) => {
+                let answer = Box::pin(self.services.coordinator.serve_eviction_request(bytes)).await;
+                answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed eviction request"))
+            }
             Ok(Asked::Cold { topic, .. }) => refused(RefusalReason::Malformed, &format!("unknown topic {topic}")),
             Ok(_) => refused(RefusalReason::Malformed, "unexpected message type"),
         }

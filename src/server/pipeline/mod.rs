@@ -119,7 +119,8 @@ impl Connection {
                 Gathered::Atomic(resolved, spans) => self.begin_atomic_receipt(work, *resolved, spans.start),
             }
         }
-        let is_tracked = self.reactor.services.tracking.is_used() && !matches!(gathered, Gathered::Nothing | Gathered::Held);
+        let is_tracked =
+            self.reactor.services.tracking.is_used() && !matches!(gathered, Gathered::Nothing | Gathered::Held);
         let tracked = is_tracked.then(|| self.begin_tracking(work, &gathered));
         match gathered {
             Gathered::Nothing => {
