@@ -32,7 +32,7 @@ impl Connection {
             && self.has_to_wait(spec.goal)
         {
             let (begun, mut writes) = (self.reactor.clock.monotonic(), std::mem::take(&mut self.session.writes));
-            self.session.set_last_command(resolved.command.name);
+            self.session.client.set_last_command(resolved.index);
             if let Some(error) = self.block(work, (&services, &mut writes), &spec).await? {
                 step = RequestStep::Refuse(error, Some(resolved));
             }

@@ -216,9 +216,8 @@ impl TrackingTable {
     /// Sends the broadcasts that have waited long enough.
     pub(crate) fn send_delayed(&self, now: Duration, limits: PushLimits<'_>) {
         let table = &mut *self.table.lock();
-        let is_due =
-            |_: &Box<[u8]>, delayed: &mut DelayedBroadcast| now.saturating_sub(delayed.since) >= BROADCAST_DELAY;
-        for (key, delayed) in table.delayed.extract_if(.., is_due).collect::<Vec<_>>() {
+        let due = table.delayed.extract_if(.., |_, delayed| now.saturating_sub(delayed.since) >= BROADCAST_DELAY);
+        for (key, delayed) in due.collect::<Vec<_>>() {
             table.broadcast(&key, delayed.dot, limits);
         }
     }

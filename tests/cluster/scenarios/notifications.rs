@@ -79,7 +79,7 @@ fn events_of_racing_writes_end_with_the_winner() {
 
 #[test]
 fn replica_that_missed_persist_publishes_no_expiry() {
-    for stale in 0..2 {
+    for stale in [0, 1] {
         let mut trio = start(4, "PSUBSCRIBE __keyspace@0__:*\r\n");
         trio.expect_ok(2, "SET kept 1 PX 6000");
         trio.expect_ok(2, "SET gone 1 PX 6000");
