@@ -184,6 +184,11 @@
 //! | **13 Backups** | |
 //! | views are opened under a lock on all databases, and read from a majority | `backups_show_one_moment_under_faults`, `backups_show_one_moment_under_churn` |
 //! | a snapshot that nobody reads is closed | `abandoned_snapshots_expire` |
+//! | **14 Keyspace events and invalidations** | |
+//! | events are published in the order of their writes, up to the members' watermarks | `events_of_a_key_keep_their_order_over_slow_links` |
+//! | plain writes go to the leader while events are wanted | `events_of_racing_writes_end_with_the_winner` |
+//! | `expired` takes the reports of a majority | `replica_that_missed_persist_publishes_no_expiry` |
+//! | a node that hears nothing from a member invalidates everything | `isolated_node_invalidates_everything` |
 
 #![expect(clippy::unwrap_used, reason = "what fails here fails the test")]
 
