@@ -190,6 +190,12 @@ fn counts_leave_out_expired_keys(node: &Server, other: &Server) {
     wait_until("that INFO agrees", || {
         [node, other].into_iter().all(|it| keyspace(it).contains("db0:keys=1,expires=0,"))
     });
+    // A transaction may run on the third node, which marks the keys at its own time.
+    wait_until("that a transaction agrees", || {
+        let mut client = node.connect();
+        client.check(&[("MULTI", OK), ("DBSIZE", QUEUED)]);
+        client.line("EXEC") == "*1\r\n:1\r\n"
+    });
     assert!(begun.elapsed() < Duration::from_secs(8), "the reaper removes nothing for ten seconds");
     client.check(&[("SET a again", OK), ("DEL b", ":0\r\n"), ("DBSIZE", ":2\r\n")]);
     client.check(&[("MULTI", OK), ("DBSIZE", QUEUED), ("INCR c", QUEUED), ("DBSIZE", QUEUED)]);

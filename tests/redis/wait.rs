@@ -62,13 +62,13 @@ fn wait_counts_only_the_replicas_that_have_the_writes() {
     nodes[2].wait_until_it_ends();
     let mut waiting = write_without_the_third(&nodes[1], 4);
     // More keys than a connection remembers one by one.
-    let (mut bulk, keys) = (nodes[0].connect(), (0..1500).map(|number| format!(" bulk{number}")).collect::<Vec<_>>());
+    let (mut bulk, keys) = (nodes[0].connect(), (0..5000).map(|number| format!(" bulk{number}")).collect::<Vec<_>>());
     bulk.check(&[(&format!("MSET{} v", keys.join(" v")), OK), ("WAIT 2 100", ":1\r\n")]);
     bulk.send(&[b"WAIT", b"2", b"0"]);
     nodes[0].connect().check(&[("WAIT 2 50", ":1\r\n")]);
     nodes[2].start_again(&["--durability", "none"]);
     assert_eq!(bulk.reply(), b":2\r\n");
-    local_reader(&nodes[2]).check(&[(&format!("EXISTS{}", keys.concat()), ":1500\r\n")]);
+    local_reader(&nodes[2]).check(&[(&format!("EXISTS{}", keys.concat()), ":5000\r\n")]);
     expect_the_third(&mut waiting, &nodes[2], 4);
 }
 
@@ -120,7 +120,7 @@ fn waitaof_fsyncs_every_replica_and_a_wait_can_be_ended() {
 
 #[test]
 fn wait_asks_the_replicas_of_keys_that_the_node_does_not_store() {
-    let nodes = upgraded_cluster(&["--replicas", "2"]);
+    let mut nodes = upgraded_cluster(&["--replicas", "2"]);
     for node in &nodes {
         let mut client = node.connect();
         client.check(&[("CONSISTENCY WRITE ONE", OK)]);
@@ -129,6 +129,53 @@ fn wait_asks_the_replicas_of_keys_that_the_node_does_not_store() {
             client.check(&[("WAIT 1 0", ":1\r\n"), ("WAITAOF 1 2 0", "*2\r\n:1\r\n:1\r\n")]);
         }
     }
+
+    // A dead node matters only for the keys that it stores.
+    let (mut client, third) = (nodes[0].connect(), format!(":{}\r\n", nodes[2].port()));
+    let keys = (0..2000).map(|number| format!("k{number}"));
+    let keys: Vec<_> = keys.filter(|key| !client.line(&format!("RING KEY {key}")).contains(&third)).collect();
+    nodes[2].signal(Signal::KILL);
+    nodes[2].wait_until_it_ends();
+    nodes[0].connect().until("WAIT 1 1", 0);
+    client.check(&[(&format!("MSET {} v", keys.join(" v ")), OK), ("WAITAOF 1 1 0", "*2\r\n:1\r\n:1\r\n")]);
+    client.check(&[("WAIT 1 0", ":1\r\n"), ("WAITAOF 1 1 0", "*2\r\n:1\r\n:1\r\n")]);
+}
+
+#[test]
+fn a_transaction_that_times_out_is_not_counted_as_confirmed() {
+    let nodes = upgraded_cluster(&["--request-timeout", "1s"]);
+    let prepare = |number: usize| {
+        let mut client = write(&nodes[0], &["SET earlier# v"], number);
+        client.check(&[("WAITAOF 1 2 0", "*2\r\n:1\r\n:2\r\n")]);
+        let lines = [["MULTI", "INCR k#", "EXEC"], ["PING", "PING", "EVAL redis.call('incr',KEYS[1]) 1 k#"]];
+        let [first, second, last] = lines[number % 2].map(|line| numbered(line, number));
+        client.line(&first);
+        client.line(&second);
+        (client, last)
+    };
+    let mut clients: Vec<_> = (0..40).map(prepare).collect();
+    nodes[2].stand_still();
+    for (client, last) in &mut clients {
+        client.send(&last.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+    }
+    for (client, last) in &mut clients {
+        let reply = String::from_utf8_lossy(&client.reply()).into_owned();
+        assert!(reply.contains("-UNAVAILABLE") || client.number("WAIT 2 1") < 2, "{last}: {reply}");
+    }
+}
+
+#[test]
+fn a_wait_that_times_out_reports_the_replicas_that_have_answered() {
+    let nodes = upgraded_cluster(&["--durability", "none"]);
+    // A loaded machine may need more than 45 ms. After 50 ms, the paused node would no longer be awaited anyway.
+    wait_until("that two answers count", || {
+        let mut client = write(&nodes[0], &["SET k v"], 0);
+        client.check(&[("WAIT 2 0", ":2\r\n")]);
+        nodes[2].stand_still();
+        let reply = client.line("WAITAOF 1 2 45");
+        nodes[2].signal(Signal::CONT);
+        reply == "*2\r\n:1\r\n:1\r\n"
+    });
 }
 
 fn fsyncs(node: &Server) -> u64 {

@@ -95,7 +95,8 @@ impl Services {
         let stored = acknowledged_replicas(self, session);
         session.writes.seal(stored);
         session.write_levels.clear();
-        session.writes.acks().unwrap_or_else(|| Acks::complete(cluster.live_replica_count()))
+        let all = Acks::complete(cluster.replica_count());
+        session.writes.acks(all).unwrap_or_else(|| Acks::complete(cluster.live_replica_count()))
     }
 
     fn syncs_every_write(&self) -> bool {

@@ -4,8 +4,9 @@
 //! the absent keys that its own clients watch, and looks each one up just before a flush. If the key is still
 //! unwritten, the watch moves to the time of the flush, as if it had begun there.
 //!
-//! Invariant: a watch that cannot be checked, because this node is not a replica of its key or has missed a flush,
-//! stays where it is. Its transaction then aborts.
+//! A watch that cannot be checked, because this node is not a replica of its key or has missed a flush, stays where it
+//! is, and its transaction aborts. Only this replica's record is checked, so a write that is flushed without ever
+//! reaching this node goes unnoticed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,8 +59,8 @@ impl AbsentWatch {
     pub fn fingerprint(&self) -> Fingerprint {
         let WatchedCell { cell, seen, unwritten_at } = &*self.watched;
         let moved = Time(unwritten_at.load(Ordering::Acquire));
-        // A write from before the flush may have reached this replica after it.
-        let is_written = || self.replica.read_warm(cell).is_some_and(|record| self.watched.is_written(&record));
+        // A write from before the flush may have reached this replica after it. A record on disk may be one.
+        let is_written = || self.replica.read_warm(cell).is_none_or(|record| self.watched.is_written(&record));
         Fingerprint { hash: 0, newest: if moved > *seen && !is_written() { moved } else { *seen } }
     }
 }

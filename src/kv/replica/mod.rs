@@ -61,8 +61,8 @@ pub(crate) use contexts::{ContextKey, ContextPage, key_position, slot_position};
 pub(crate) use exclusive::ExclusiveTxn;
 pub(crate) use expiry::buckets::bucket_of;
 pub(crate) use expiry::deadlines::ExpiryTracker;
-pub(crate) use expiry::monitor::ExpiryMonitor;
 pub(crate) use expiry::reaper::Reaper;
+pub(crate) use expiry::timer::ExpiryTimer;
 pub use failure::Failure;
 pub(crate) use failure::Retry;
 pub use gc::floors::PurgeFloors;
@@ -264,13 +264,13 @@ impl Replica {
         self
     }
 
-    /// Returns the background workers: the reaper, the expiry monitor, the size check on a standalone node, and the purger if
+    /// Returns the background workers: the reaper, the expiry timer, the size check on a standalone node, and the purger if
     /// `purge_interval` is set. Only a standalone node may run the purger, because a cluster member cannot know by
     /// itself that all replicas have stored a delete.
     #[must_use]
     pub fn workers(replica: &Arc<Replica>, purge_interval: Option<Duration>) -> Vec<Box<dyn Worker>> {
         let mut workers: Vec<Box<dyn Worker>> = vec![Box::new(Reaper::new(Arc::clone(replica)))];
-        workers.push(Box::new(ExpiryMonitor::new(Arc::clone(replica))));
+        workers.push(Box::new(ExpiryTimer::new(Arc::clone(replica))));
         if !replica.is_clustered() {
             workers.push(Box::new(SizeChecker::new(Arc::clone(replica))));
         }

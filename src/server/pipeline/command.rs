@@ -131,7 +131,8 @@ impl ExecContext<'_> {
     pub(crate) fn end(&mut self, before: usize, blamed: Option<ResolvedCommand>) {
         if self.is_counted && self.output.get(before) == Some(&b'-') {
             self.services.stats.count_error(&self.output[before..], blamed.map(|resolved| resolved.index));
-            if self.output[before..].starts_with(b"-TIMEOUT") {
+            let is_read = blamed.is_some_and(|it| it.command.flags.has(CommandFlags::READONLY));
+            if !is_read && self.output[before..].starts_with(b"-TIMEOUT") {
                 self.session.writes.add_timeout();
             }
         }

@@ -233,7 +233,7 @@ impl ExecContext<'_> {
                     return None;
                 }
                 let outcome = txn.run_here(self, scripting).await;
-                if outcome == TxnOutcome::Done {
+                if matches!(outcome, TxnOutcome::Done | TxnOutcome::Failed) {
                     self.attach_written_keys();
                 }
                 outcome

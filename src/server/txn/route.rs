@@ -118,7 +118,11 @@ impl Reactor {
         let encoded = self.encode_with_sources(txn.commands, txn.watched, (Some(txn.routing), key));
         let receipt = stage.batch.receipt().cloned();
         let mut replied = self.forward_one(target, stage.session, encoded.args(), None, receipt.as_deref()).await;
-        replied.iter_mut().for_each(|reply| stage.detach_written_keys(reply));
+        match &mut replied {
+            Ok(reply) => stage.detach_written_keys(reply),
+            Err(Failure::NotFirst | Failure::Unavailable(_)) => {}
+            Err(_) => stage.record_unanswered(txn),
+        }
         stage.accept_replies(txn.commands, txn.levels, replied)
     }
 

@@ -8,7 +8,10 @@ use annulus_kv::coordinator::ForwardedReply;
 use annulus_kv::wire::CommandVerdict;
 use annulus_model::quorum::ConsistencyLevel;
 
-use crate::server::pipeline::command::ExecContext;
+use crate::command::CommandFlags;
+use crate::server::pipeline::command::{ExecContext, ParsedCommand};
+use crate::server::txn::keys::{needs_whole_store, txn_keys};
+use crate::server::txn::route::ClusterTxn;
 
 /// No RESP reply starts with this byte.
 const MARKER: u8 = 0;
@@ -35,8 +38,30 @@ impl ExecContext<'_> {
                 }
                 reply.bytes.drain(..reply.bytes.len() - rest);
             }
-            None if reply.verdict == CommandVerdict::Done => session.writes.add_any_key(now),
+            None if matches!(reply.verdict, CommandVerdict::Done | CommandVerdict::Failed) => {
+                session.writes.add_any_key(now);
+            }
             None => {}
         }
+    }
+
+    /// Records what a transaction may have written if its executor has not said how it ended.
+    pub(super) fn record_unanswered(&mut self, txn: ClusterTxn<'_>) {
+        let may_write = |part: &&ParsedCommand<'_>| {
+            let flags = part.resolved.command.flags;
+            flags.has(CommandFlags::WRITE) || part.is_script() && !flags.has(CommandFlags::READONLY)
+        };
+        let (session, now) = (&mut *self.session, self.batch.now());
+        if !txn.commands.iter().any(|part| may_write(&part)) {
+            return;
+        }
+        if txn.commands.iter().filter(may_write).any(|part| part.is_script() || needs_whole_store(part)) {
+            session.writes.add_any_key(now);
+        }
+        for (database, key) in txn_keys(session.database, txn.commands, &[]) {
+            session.writes.add_key(database, key, now);
+        }
+        session.record_write(txn.levels.write);
+        session.writes.add_timeout();
     }
 }

@@ -65,14 +65,18 @@ impl Coordinator {
             // The weakest group decides the reply at a timeout, so it goes first.
             let short = writes.groups.iter().enumerate().filter(|(_, group)| !group.acks.reach(goal));
             let weakness = |acks: Acks| (acks.min(goal).synced, acks.stored);
-            let Some((index, group)) = short.min_by_key(|(_, group)| weakness(group.acks)) else {
-                if writes.acks().is_some() || Acks::complete(cluster.live_replica_count()).reach(goal) {
+            let Some((index, _)) = short.min_by_key(|(_, group)| weakness(group.acks)) else {
+                if writes.acks(all).is_some() || Acks::complete(cluster.live_replica_count()).reach(goal) {
                     return;
                 }
-                // With nothing to confirm, a replica counts if it is alive.
+                // For a connection that has never written, a replica counts if it is alive.
                 sleep(MAX_PAUSE).await;
                 continue;
             };
+            if check.is_none() {
+                writes.groups[index].merge_ranges();
+            }
+            let group = &writes.groups[index];
             let running = check.get_or_insert_with(|| Check::new(&self.replica, cluster, group, goal));
             let acks = self.ask_replicas(cluster, running, group, goal).await.max(group.acks);
             if acks.min(goal) == group.acks.min(goal) {
@@ -89,7 +93,8 @@ impl Coordinator {
         }
     }
 
-    /// Asks the responsive replicas once, until their answers reach `goal`, and returns the counts that they prove.
+    /// Asks the responsive replicas once, and returns the counts that they prove. It returns as soon as those are closer
+    /// to `goal`, so that a timeout loses nothing while a slow replica is awaited.
     async fn ask_replicas(&self, cluster: &Cluster, check: &mut Check, group: &WriteGroup, goal: Acks) -> Acks {
         let (view, me) = (cluster.view(), cluster.me());
         let mut peers = cluster.responsive_peers();
@@ -105,7 +110,7 @@ impl Coordinator {
         let mut answers = vec![(me, self.answer_acks_request(check.request.clone()).await)];
         loop {
             let acks = check.count(&Round { replica: &self.replica, view: &view, me, answers: &answers }, group);
-            if acks.reach(goal) {
+            if !group.acks.reach(acks.min(goal)) {
                 return acks;
             }
             let Some((node, bytes)) = calls.next().await else { return acks };

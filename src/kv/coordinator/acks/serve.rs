@@ -59,7 +59,10 @@ impl Coordinator {
             return Err(Failure::Unavailable("this node is quarantined".into()));
         }
         // A transaction is acknowledged before its records reach the replicas that have locked their keys.
-        self.await_locked_keys().await?;
+        let mut partitions: Vec<_> = request.ranges.iter().map(|it| self.replica.partition_at(it.start)).collect();
+        partitions.dedup();
+        let blockers = partitions.into_iter().flat_map(|partition| self.replica.partition_blockers(partition));
+        self.await_key_locks(blockers.collect()).await?;
         let replica = Arc::clone(&self.replica);
         self.on_pool(move || {
             let page = replica.context_page(&request.ranges, Time(request.since))?;

@@ -1,7 +1,7 @@
 //! What a connection remembers of its writes, and how many replicas are known to have them.
 //!
-//! A write costs one number, the position of its key. Beyond [`MAX_KEYS`], positions give way to a range that includes
-//! them, which only makes `WAIT` check more than it has to.
+//! A write costs one number, the position of its key. Beyond a limit, positions give way to the range of all keys,
+//! which makes `WAIT` scan.
 //!
 //! Invariant: every write is among the new ones, or in a group whose count holds for it, until all its replicas have
 //! fsynced it.
@@ -14,8 +14,11 @@ use smallvec::SmallVec;
 
 use crate::replica::{Moment, key_position, slot_position};
 
-/// Maximum number of new keys, and of the ranges in a group.
-const MAX_KEYS: usize = 512;
+/// Maximum number of new keys, and of the ranges in a group. A list that gets this long loses its duplicates, and is
+/// given up unless that halves it.
+const MAX_KEYS: usize = 32_768;
+/// The limit for the keys of a connection that has never called `WAIT`, and probably never will.
+const MAX_KEYS_BEFORE_WAIT: usize = 4096;
 /// The position after all keys.
 pub(super) const END: u64 = slot_position(Slot(SLOTS));
 
@@ -70,6 +73,10 @@ pub struct ClientWrites {
     since_ms: Option<u64>,
     /// The other nodes that have run some of them, unless their level put them on a majority.
     executors: SmallVec<[NodeNumber; 4]>,
+    /// Whether [`ClientWrites::seal`] was ever called.
+    has_waited: bool,
+    /// Whether it has ever found a write.
+    has_written: bool,
     /// The earlier writes. No two groups have the same counts.
     pub(super) groups: Vec<WriteGroup>,
 }
@@ -80,10 +87,24 @@ pub(super) struct WriteGroup {
     pub(super) acks: Acks,
     /// The number of replicas that have each acknowledged write, by its level.
     pub(super) guaranteed: usize,
-    /// The positions of their keys, in order.
+    /// The positions of their keys. Only [`WriteGroup::merge_ranges`] puts them in order.
     pub(super) ranges: Vec<Range<u64>>,
     pub(super) since_ms: u64,
     pub(super) executors: SmallVec<[NodeNumber; 4]>,
+}
+
+impl WriteGroup {
+    /// Sorts the ranges and joins those that touch.
+    pub(super) fn merge_ranges(&mut self) {
+        self.ranges.sort_unstable_by_key(|range| range.start);
+        self.ranges.dedup_by(|next, range| {
+            let joins = next.start <= range.end;
+            if joins {
+                range.end = range.end.max(next.end);
+            }
+            joins
+        });
+    }
 }
 
 impl ClientWrites {
@@ -106,7 +127,7 @@ impl ClientWrites {
         (self.has_any_key, self.keys) = (true, SmallVec::new());
     }
 
-    /// Records that a command, which may have been a write, has timed out.
+    /// Records that one of the new writes has timed out.
     pub fn add_timeout(&mut self) {
         self.has_timed_out = true;
     }
@@ -126,10 +147,11 @@ impl ClientWrites {
         }
         self.since_ms.get_or_insert_with(|| now.own_ms());
         self.keys.push(position);
-        if self.keys.len() == MAX_KEYS {
+        let limit = if self.has_waited { MAX_KEYS } else { MAX_KEYS_BEFORE_WAIT };
+        if self.keys.len() == limit {
             self.keys.sort_unstable();
             self.keys.dedup();
-            if self.keys.len() > MAX_KEYS / 2 {
+            if self.keys.len() > limit / 2 {
                 self.add_any_key(now);
             }
         }
@@ -171,16 +193,18 @@ impl ClientWrites {
     pub fn seal(&mut self, guaranteed: usize) {
         let stored = if std::mem::take(&mut self.has_timed_out) { 1 } else { guaranteed };
         let (keys, executors) = (std::mem::take(&mut self.keys), std::mem::take(&mut self.executors));
+        self.has_waited = true;
         let Some(since_ms) = self.since_ms.take() else { return };
+        self.has_written = true;
         let any_key = std::mem::take(&mut self.has_any_key).then_some(0..END);
         let ranges = keys.into_iter().map(|position| position..position + 1).chain(any_key).collect();
         self.insert(WriteGroup { acks: Acks { stored, ..Acks::default() }, guaranteed, ranges, since_ms, executors });
     }
 
-    /// The counts that hold for all sealed writes, or `None` if all replicas have fsynced all of them.
+    /// The counts that hold for all sealed writes, or `None` if there never was one. `all` stands for every replica.
     #[must_use]
-    pub fn acks(&self) -> Option<Acks> {
-        self.groups.iter().map(|group| group.acks).reduce(Acks::min)
+    pub fn acks(&self, all: Acks) -> Option<Acks> {
+        self.has_written.then(|| self.groups.iter().map(|group| group.acks).fold(all, Acks::min))
     }
 
     /// Removes the positions below `end` from the group at `index`, and returns them as a group.
@@ -199,27 +223,24 @@ impl ClientWrites {
         first
     }
 
-    pub(super) fn insert(&mut self, mut new: WriteGroup) {
-        if let Some(index) = self.groups.iter().position(|group| group.acks == new.acks) {
-            let old = self.groups.swap_remove(index);
-            new.ranges.extend(old.ranges);
-            new.guaranteed = new.guaranteed.min(old.guaranteed);
-            new.since_ms = new.since_ms.min(old.since_ms);
-            new.executors.extend(old.executors);
-            new.executors.sort_unstable();
-            new.executors.dedup();
+    pub(super) fn insert(&mut self, new: WriteGroup) {
+        let Some(group) = self.groups.iter_mut().find(|group| group.acks == new.acks) else {
+            return self.groups.push(new);
+        };
+        group.guaranteed = group.guaranteed.min(new.guaranteed);
+        group.since_ms = group.since_ms.min(new.since_ms);
+        group.executors.extend(new.executors);
+        group.executors.sort_unstable();
+        group.executors.dedup();
+        if group.ranges.first() != Some(&(0..END)) {
+            group.ranges.extend(new.ranges);
         }
-        new.ranges.sort_unstable_by_key(|range| range.start);
-        let is_too_long = new.ranges.len() > MAX_KEYS;
-        new.ranges.dedup_by(|next, range| {
-            let joins = next.start <= range.end || is_too_long;
-            if joins {
-                range.end = range.end.max(next.end);
+        if group.ranges.len() >= MAX_KEYS {
+            group.merge_ranges();
+            if group.ranges.len() > MAX_KEYS / 2 {
+                group.ranges = std::iter::once(0..END).collect();
             }
-            joins
-        });
-        new.ranges.shrink_to_fit();
-        self.groups.push(new);
+        }
     }
 }
 
@@ -227,7 +248,7 @@ impl ClientWrites {
 mod tests {
     use annulus_base::types::Database;
 
-    use super::{ClientWrites, END, MAX_KEYS};
+    use super::{Acks, ClientWrites, END, MAX_KEYS, MAX_KEYS_BEFORE_WAIT};
     use crate::replica::key_position;
 
     fn covers(writes: &ClientWrites, number: usize) -> bool {
@@ -235,21 +256,44 @@ mod tests {
         writes.groups.iter().flat_map(|group| &group.ranges).any(|range| range.contains(&position))
     }
 
+    fn write(writes: &mut ClientWrites, numbers: impl Iterator<Item = usize>) {
+        numbers.for_each(|number| writes.add_key(Database(3), &number.to_le_bytes(), 7.into()));
+    }
+
     #[test]
     fn any_number_of_writes_stays_covered_in_bounded_memory() {
-        for (distinct, seal_every) in [(10, 5000), (5000, 5000), (5000, 1), (5000, 300)] {
+        for (distinct, batch) in [(10, 50_000), (50_000, 50_000), (50_000, 1), (50_000, 1000)] {
             let mut writes = ClientWrites::default();
-            for number in 1..=5000 {
-                writes.add_key(Database(3), &(number % distinct as usize).to_le_bytes(), 7.into());
-                assert!(writes.keys.len() < MAX_KEYS);
-                if number % seal_every == 0 || number == 5000 {
-                    writes.seal(2);
-                    assert!(writes.groups.len() == 1 && writes.groups[0].ranges.len() <= MAX_KEYS);
-                }
+            for first in (0..50_000).step_by(batch) {
+                write(&mut writes, (first..first + batch).map(|number| number % distinct));
+                assert!(writes.keys.len() < MAX_KEYS_BEFORE_WAIT);
+                writes.seal(2);
+                assert!(writes.groups.len() == 1 && writes.groups[0].ranges.len() < MAX_KEYS);
             }
-            assert!((0..distinct as usize).all(|number| covers(&writes, number)));
+            writes.groups[0].merge_ranges();
+            assert!((0..distinct).all(|number| covers(&writes, number)));
             assert!(distinct > 10 || writes.groups[0].ranges.len() == 10, "a few keys stay exact");
         }
+    }
+
+    #[test]
+    fn batches_need_no_scan_and_restart_none() {
+        let scanned = |writes: &ClientWrites| -> Vec<_> {
+            writes.groups[0].ranges.iter().filter(|range| range.end - range.start > 1).cloned().collect()
+        };
+        let mut writes = ClientWrites::default();
+        for batch in [0..4000, 4000..20_000] {
+            write(&mut writes, batch);
+            writes.seal(2);
+            assert!(scanned(&writes).is_empty());
+        }
+        let mut writes = ClientWrites::default();
+        writes.add_any_key(7.into());
+        writes.seal(2);
+        writes.split_off(0, END / 2);
+        write(&mut writes, 0..2000);
+        writes.seal(2);
+        assert_eq!(scanned(&writes).iter().map(|range| range.start).min(), Some(END / 2));
     }
 
     #[test]
@@ -260,7 +304,8 @@ mod tests {
         let first = writes.split_off(0, 100);
         assert_eq!((first.ranges.first(), writes.groups[0].ranges.first()), (Some(&(0..100)), Some(&(100..END))));
         writes.split_off(0, u64::MAX);
-        assert_eq!(writes.acks(), None);
+        let all = Acks::complete(3);
+        assert_eq!((writes.acks(all), ClientWrites::default().acks(all)), (Some(all), None));
     }
 
     #[test]

@@ -72,7 +72,12 @@ impl Coordinator {
     /// A batch that has locked whole databases is exempt, because it may be the one that lists the keys. It is
     /// acknowledged only after its release.
     pub(in crate::coordinator) async fn await_locked_keys(&self) -> Result<(), Failure> {
-        let (Some(cluster), blockers) = (self.cluster(), self.replica.locks().all()) else { return Ok(()) };
+        self.await_key_locks(self.replica.locks().all()).await
+    }
+
+    /// Like [`Coordinator::await_locked_keys`], for `blockers` only.
+    pub(in crate::coordinator) async fn await_key_locks(&self, blockers: Blockers) -> Result<(), Failure> {
+        let Some(cluster) = self.cluster() else { return Ok(()) };
         let deadline = Instant::now() + cluster.options().timeout;
         for locks in blockers.iter().filter(|locks| !locks.has_databases()) {
             self.await_batch(locks, deadline, || locks.has_databases()).await?;

@@ -4,9 +4,10 @@
 //! schedule lets the replica report the expiry, and leave the key out of its counts, without waiting for that. It is
 //! kept only in memory and changes no record.
 //!
-//! Writes add the keys that expire within [`HORIZON_MS`], and the [monitor](crate::replica::expiry::monitor) finds the
-//! others. A write may be rolled back, so an upcoming entry is only a hint, which the monitor checks against the record.
-//! A key that is not in the schedule, for example because the schedule is full, is reported when its value is removed.
+//! Writes add the keys that expire within [`HORIZON_MS`], and the [timer](crate::replica::expiry::timer) finds the
+//! others. A write may be refused or rolled back, so it never removes or postpones an upcoming entry. An entry only says
+//! when the timer has to check the key's record. A key that is not in the schedule, for example because the schedule is
+//! full, is reported when its value is removed.
 //!
 //! Invariant: a key is among the expired ones only while the engine counts it.
 //! Invariant: a partition's schedule is a leaf lock.
@@ -17,48 +18,57 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use annulus_base::types::{DATABASES, Database, PartitionId, Slot};
 use annulus_model::causality::Version;
 use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64;
 
-use crate::replica::expiry::deadlines::{ExpiryDeadlines, UNKNOWN};
+use crate::replica::Replica;
+use crate::replica::expiry::deadlines::ExpiryDeadlines;
 use crate::replica::key::{decode_key, key_head};
 use crate::replica::write::WriteContext;
-use crate::replica::{GRACE_MS, Replica};
 
 /// Keys that expire within this time are scheduled.
 pub(super) const HORIZON_MS: u64 = 20_000;
-/// How long after its expiry an overwritten key is remembered. The reaper has normally been there by then.
-const REPLACED_MS: u64 = 2 * GRACE_MS;
+/// How often the horizon of a scan doubles between a half-full schedule and an empty one.
+const HORIZON_DOUBLINGS: usize = 8;
 /// Maximum memory of the schedule.
 const MAX_BYTES: usize = 16 << 20;
 /// Memory of an entry, apart from its key.
-const ENTRY_BYTES: usize = 64;
+const ENTRY_BYTES: usize = 96;
 
-/// An expiry time and the engine key that it belongs to.
+/// A time and the engine key that it belongs to.
 pub(super) type Entry = (u64, Vec<u8>);
 
 /// The expiry schedule of a replica.
 #[derive(Debug)]
 pub(crate) struct ExpirySchedule {
     partitions: Box<[Mutex<PartitionSchedule>]>,
-    /// When the monitor next has to look at each partition's entries.
+    /// When the timer next has to look at each partition's entries.
     pub(super) due: ExpiryDeadlines,
     /// The earliest expiry of each partition's keys that are not in the schedule.
     pub(super) unscheduled: ExpiryDeadlines,
     /// The number of expired keys per database.
     expired: [AtomicU64; DATABASES as usize],
+    /// No key was marked with a later expiry.
+    marked_until_ms: AtomicU64,
     bytes: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
 struct PartitionSchedule {
+    /// The keys to check, each once.
     upcoming: BTreeSet<Entry>,
+    /// The same by the hash of the key.
+    checks: BTreeMap<u64, Check>,
     /// Reported, and still stored.
     expired: BTreeSet<Entry>,
-    /// Reported, and then overwritten. A transaction that runs again overwrites them again.
-    replaced: BTreeSet<Entry>,
     /// The number of expired keys per slot and database.
     counts: BTreeMap<(Slot, Database), u64>,
-    /// No entry expires later.
-    latest_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Check {
+    at_ms: u64,
+    /// An expiry that was reported, and whose value may have been removed since.
+    reported_ms: Option<u64>,
 }
 
 impl Replica {
@@ -118,14 +128,14 @@ impl WriteContext<'_> {
             self.report_expiry(cell);
         }
         if let Some(at_ms) = after {
-            schedule.add(self.partition, (at_ms, cell), now_ms);
+            schedule.add(self.partition, (at_ms, cell), now_ms.saturating_add(HORIZON_MS));
         }
     }
 
-    /// Marks an upcoming key as expired, or drops the entry if the record has another expiry.
-    pub(super) fn expire(&self, entry: &Entry) {
-        let is_stored = key_expiry(self.raw.after_flush(self.flushed).greatest()) == Some(entry.0);
-        if self.replica.expiry.schedule.expire(self.partition, entry, is_stored) {
+    /// Checks an upcoming key against its record, and marks it if it had expired by `until_ms`.
+    pub(super) fn expire(&self, entry: &Entry, until_ms: u64) {
+        let stored = key_expiry(self.raw.after_flush(self.flushed).greatest());
+        if self.replica.expiry.schedule.expire(self.partition, entry, stored, until_ms) {
             self.report_expiry(&entry.1);
         }
     }
@@ -144,6 +154,7 @@ impl ExpirySchedule {
             due: ExpiryDeadlines::never(partitions),
             unscheduled: ExpiryDeadlines::unknown(partitions),
             expired: std::array::from_fn(|_| AtomicU64::new(0)),
+            marked_until_ms: AtomicU64::new(0),
             bytes: AtomicUsize::new(0),
         }
     }
@@ -157,6 +168,12 @@ impl ExpirySchedule {
         self.bytes.load(Ordering::Relaxed) < MAX_BYTES / 4 * 3
     }
 
+    /// How far ahead a scan schedules keys. The further, the later their partition has to be scanned again.
+    pub(super) fn scan_horizon_ms(&self) -> u64 {
+        let free = (MAX_BYTES / 2).saturating_sub(self.bytes.load(Ordering::Relaxed));
+        HORIZON_MS << (free * HORIZON_DOUBLINGS).div_ceil(MAX_BYTES / 2)
+    }
+
     fn reserve(&self, cell: &[u8]) -> bool {
         let grow = |bytes: usize| Some(bytes + ENTRY_BYTES + cell.len()).filter(|bytes| *bytes <= MAX_BYTES);
         self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, grow).is_ok()
@@ -166,60 +183,85 @@ impl ExpirySchedule {
         self.bytes.fetch_sub(ENTRY_BYTES + cell.len(), Ordering::Relaxed);
     }
 
-    /// Schedules a key, or leaves it to a later scan if its expiry is far away or there is no room.
-    pub(super) fn add(&self, partition: PartitionId, (at_ms, cell): (u64, &[u8]), now_ms: u64) {
-        if at_ms > now_ms.saturating_add(HORIZON_MS) || !self.reserve(cell) {
-            return self.unscheduled.lower(partition, at_ms);
+    /// Schedules a key, or leaves it to a later scan if it expires after `until_ms` or there is no room.
+    pub(super) fn add(&self, partition: PartitionId, (at_ms, cell): (u64, &[u8]), until_ms: u64) {
+        let check = Check { at_ms, reported_ms: None };
+        if at_ms > until_ms || !self.insert(partition, &mut self.of(partition).lock(), cell, check) {
+            self.unscheduled.lower(partition, at_ms);
         }
-        let (entry, mut schedule) = ((at_ms, cell.to_vec()), self.of(partition).lock());
-        if schedule.expired.contains(&entry) || schedule.replaced.contains(&entry) || !schedule.upcoming.insert(entry) {
-            return self.release(cell);
-        }
-        schedule.latest_ms = schedule.latest_ms.max(at_ms);
-        self.due.lower(partition, at_ms);
     }
 
-    /// Unschedules a key whose value is being replaced or removed. Returns whether it has expired without a report.
-    fn replace(&self, partition: PartitionId, (at_ms, cell): (u64, &[u8]), now_ms: u64) -> bool {
-        let mut schedule = self.of(partition).lock();
-        if at_ms > schedule.latest_ms.max(now_ms) {
-            return false;
-        }
-        let entry = (at_ms, cell.to_vec());
-        let was_expired = schedule.expired.remove(&entry);
-        if was_expired {
-            self.count(&mut schedule.counts, cell, -1);
-        }
-        if was_expired || schedule.upcoming.remove(&entry) {
-            self.release(cell);
-        }
-        if at_ms > now_ms || schedule.replaced.contains(&entry) {
-            return false;
-        }
-        // The reaper, which comes later, is never rolled back.
-        if now_ms - at_ms < GRACE_MS && self.reserve(cell) {
-            schedule.replaced.insert(entry);
-            self.due.lower(partition, at_ms + REPLACED_MS);
-        }
-        !was_expired
-    }
-
-    /// Moves an upcoming key to the expired ones if it `is_stored`, and otherwise drops it. Returns whether it moved.
-    fn expire(&self, partition: PartitionId, entry: &Entry, is_stored: bool) -> bool {
-        let mut schedule = self.of(partition).lock();
-        let Some(entry) = schedule.upcoming.take(entry) else { return false };
-        if is_stored {
-            self.count(&mut schedule.counts, &entry.1, 1);
-            schedule.expired.insert(entry);
+    /// Makes sure that a key is checked no later than `new` says. Returns `false` if there is no room.
+    fn insert(&self, partition: PartitionId, schedule: &mut PartitionSchedule, cell: &[u8], new: Check) -> bool {
+        let hash = xxh3_64(cell);
+        if let Some(check) = schedule.checks.get_mut(&hash) {
+            check.reported_ms = new.reported_ms.or(check.reported_ms);
+            if check.at_ms <= new.at_ms {
+                return true;
+            }
+            let Some((_, cell)) = schedule.upcoming.take(&(check.at_ms, cell.to_vec())) else { return false };
+            check.at_ms = new.at_ms;
+            schedule.upcoming.insert((new.at_ms, cell));
+        } else if self.reserve(cell) {
+            schedule.checks.insert(hash, new);
+            schedule.upcoming.insert((new.at_ms, cell.to_vec()));
         } else {
-            self.release(&entry.1);
+            return false;
         }
-        is_stored
+        self.due.lower(partition, new.at_ms);
+        true
+    }
+
+    /// Unmarks a key whose value is being replaced or removed. Returns whether it has expired without a report.
+    fn replace(&self, partition: PartitionId, (at_ms, cell): (u64, &[u8]), now_ms: u64) -> bool {
+        if at_ms > now_ms.max(self.marked_until_ms.load(Ordering::Relaxed)) {
+            return false;
+        }
+        let schedule = &mut *self.of(partition).lock();
+        if schedule.expired.remove(&(at_ms, cell.to_vec())) {
+            self.unmark(partition, schedule, (at_ms, cell));
+            return false;
+        }
+        let reported_ms = Some(at_ms);
+        if at_ms > now_ms || schedule.checks.get(&xxh3_64(cell)).is_some_and(|it| it.reported_ms == reported_ms) {
+            return false;
+        }
+        self.insert(partition, schedule, cell, Check { at_ms, reported_ms });
+        true
+    }
+
+    /// Accounts for a key that was taken from the expired ones. The timer marks it again if its value turns out to stay.
+    fn unmark(&self, partition: PartitionId, schedule: &mut PartitionSchedule, (at_ms, cell): (u64, &[u8])) {
+        self.count(&mut schedule.counts, cell, -1);
+        self.release(cell);
+        self.insert(partition, schedule, cell, Check { at_ms, reported_ms: Some(at_ms) });
+    }
+
+    /// Ends the check of an upcoming key whose record has the expiry `stored`. Returns whether that is to be reported.
+    fn expire(&self, partition: PartitionId, entry: &Entry, stored: Option<u64>, until_ms: u64) -> bool {
+        let mut schedule = self.of(partition).lock();
+        let Some((_, cell)) = schedule.upcoming.take(entry) else { return false };
+        let is_reported = schedule.checks.remove(&xxh3_64(&cell)).is_some_and(|check| check.reported_ms == stored);
+        let Some(at_ms) = stored.filter(|at_ms| *at_ms <= until_ms || is_reported) else {
+            drop(schedule);
+            self.release(&cell);
+            if let Some(at_ms) = stored {
+                self.add(partition, (at_ms, &cell), until_ms.saturating_add(self.scan_horizon_ms()));
+            }
+            return false;
+        };
+        if !schedule.expired.insert((at_ms, cell)) {
+            self.release(&entry.1);
+            return false;
+        }
+        self.marked_until_ms.fetch_max(at_ms, Ordering::Relaxed);
+        self.count(&mut schedule.counts, &entry.1, 1);
+        !is_reported
     }
 
     /// Drops an upcoming key whose record cannot be read.
     pub(super) fn skip(&self, partition: PartitionId, entry: &Entry) {
-        self.expire(partition, entry, false);
+        self.expire(partition, entry, None, 0);
     }
 
     fn count(&self, counts: &mut BTreeMap<(Slot, Database), u64>, cell: &[u8], change: i64) {
@@ -234,33 +276,23 @@ impl ExpirySchedule {
         }
     }
 
-    /// Returns up to `limit` upcoming keys that had expired by `until_ms`, and forgets old overwritten keys. The
-    /// partition stays due until a call finds no such key.
+    /// Returns up to `limit` upcoming keys that were due by `until_ms`. The partition stays due until a call finds none.
     pub(super) fn due_entries(&self, partition: PartitionId, until_ms: u64, limit: usize) -> Vec<Entry> {
-        let mut schedule = self.of(partition).lock();
-        let forget_at = |entry: &Entry| entry.0 + REPLACED_MS;
-        while schedule.replaced.first().is_some_and(|entry| forget_at(entry) <= until_ms) {
-            schedule.replaced.pop_first().inspect(|entry| self.release(&entry.1));
-        }
+        let schedule = self.of(partition).lock();
         self.due.take(partition);
-        let next = [schedule.upcoming.first().map(|entry| entry.0), schedule.replaced.first().map(forget_at)];
-        next.into_iter().flatten().for_each(|at_ms| self.due.lower(partition, at_ms));
+        if let Some((at_ms, _)) = schedule.upcoming.first() {
+            self.due.lower(partition, *at_ms);
+        }
         schedule.upcoming.iter().take_while(|entry| entry.0 <= until_ms).take(limit).cloned().collect()
     }
 
-    /// Forgets the keys whose ranges are being dropped. Call it while no write is in progress. A scan finds the keys
-    /// that survive the drop.
+    /// Unmarks the keys whose ranges are being dropped. Call it while no write is in progress.
     pub(in crate::replica) fn forget(&self, is_dropped: impl Fn(PartitionId, Database) -> bool) {
         for (partition, schedule) in (0..).map(PartitionId).zip(&self.partitions) {
             let is_dropped = |entry: &Entry| is_dropped(partition, key_head(&entry.1).unwrap_or_default().1);
-            let PartitionSchedule { upcoming, expired, counts, .. } = &mut *schedule.lock();
-            for (_, cell) in upcoming.extract_if(.., is_dropped) {
-                self.release(&cell);
-                self.unscheduled.lower(partition, UNKNOWN);
-            }
-            for (_, cell) in expired.extract_if(.., is_dropped) {
-                self.release(&cell);
-                self.count(counts, &cell, -1);
+            let schedule = &mut *schedule.lock();
+            for (at_ms, cell) in schedule.expired.extract_if(.., is_dropped).collect::<Vec<_>>() {
+                self.unmark(partition, schedule, (at_ms, &cell));
             }
         }
     }

@@ -6,7 +6,7 @@ mod clock_steps;
 mod copies;
 mod delete_markers;
 mod deltas;
-mod expiry_monitor;
+mod expiry_timer;
 mod flush_db;
 mod harness;
 mod large_hashes;

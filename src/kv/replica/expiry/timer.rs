@@ -1,7 +1,7 @@
-//! The expiry monitor: a worker that marks the keys of the [schedule](crate::replica::expiry::schedule) as expired when
+//! The expiry timer: a worker that marks the keys of the [schedule](crate::replica::expiry::schedule) as expired when
 //! their time comes, and scans partitions ahead of time for keys with long TTLs. It changes no record.
 //!
-//! One step handles a limited number of keys, or scans one page. The monitor uses at most a quarter of one CPU.
+//! One step handles a limited number of keys, or scans one page. The timer uses at most a quarter of one CPU.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::replica::expiry::schedule::{Entry, HORIZON_MS, key_expiry};
 use crate::replica::key::{is_chunk_key, skip_chunks};
 use crate::replica::{Failure, Outcome, Replica};
 
-/// How long the monitor sleeps when nothing is due.
+/// How long the timer sleeps when nothing is due.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long after its expiry a key is marked, so that a write that has extended the TTL just in time can arrive.
 const DELAY_MS: u64 = 100;
@@ -29,7 +29,7 @@ const LEAD_MS: u64 = HORIZON_MS / 2;
 const KEYS_PER_STEP: usize = 256;
 
 /// Finds out when keys expire.
-pub(crate) struct ExpiryMonitor {
+pub(crate) struct ExpiryTimer {
     replica: Arc<Replica>,
     /// The partition at which the search for due keys continues.
     next_due: u16,
@@ -41,11 +41,11 @@ pub(crate) struct ExpiryMonitor {
     failures: u64,
 }
 
-impl ExpiryMonitor {
-    /// A monitor for `replica`.
+impl ExpiryTimer {
+    /// A timer for `replica`.
     #[must_use]
     pub(crate) fn new(replica: Arc<Replica>) -> Self {
-        ExpiryMonitor { replica, next_due: 0, next_scan: 0, scan: None, scanned: 0, failures: 0 }
+        ExpiryTimer { replica, next_due: 0, next_scan: 0, scan: None, scanned: 0, failures: 0 }
     }
 
     /// Marks some of the keys that had expired by `until_ms`. Returns whether more may be due.
@@ -59,7 +59,7 @@ impl ExpiryMonitor {
                 continue;
             }
             for entry in schedule.due_entries(partition, until_ms, budget) {
-                match self.replica.mark_expired(&entry) {
+                match self.replica.mark_expired(&entry, until_ms) {
                     Ok(()) => budget -= 1,
                     Err(Failure::Locked) => {}
                     Err(Failure::Busy { .. }) => return false,
@@ -109,11 +109,12 @@ impl ExpiryMonitor {
             self.scan = None;
             return true;
         };
+        let until_ms = now_ms + schedule.scan_horizon_ms();
         let next = self.replica.engine.scan(&range, PAGE, &mut |cell, value| {
             self.scanned += 1;
             let record = RecordView::decode(value).ok().filter(|_| !is_chunk_key(cell));
             if let Some(at_ms) = record.and_then(|record| key_expiry(record.greatest())) {
-                schedule.add(*partition, (at_ms, cell), now_ms);
+                schedule.add(*partition, (at_ms, cell), until_ms);
             }
         });
         match next {
@@ -128,7 +129,7 @@ impl ExpiryMonitor {
     }
 }
 
-impl Worker for ExpiryMonitor {
+impl Worker for ExpiryTimer {
     fn name(&self) -> &'static str {
         "deadlines"
     }
@@ -153,7 +154,7 @@ impl Worker for ExpiryMonitor {
 
 impl Replica {
     /// Checks an entry of the schedule under its key's lock. May block on disk.
-    fn mark_expired(&self, entry: &Entry) -> Result<(), Failure> {
+    fn mark_expired(&self, entry: &Entry, until_ms: u64) -> Result<(), Failure> {
         let (cell, mut fetched) = (&entry.1, Vec::new());
         loop {
             let mut cells = SingleKeyCells { engine: &self.engine, fetched: &fetched };
@@ -162,7 +163,7 @@ impl Replica {
                 if self.locks.blockers(ctx.partition, cell, true).is_some() {
                     return Err(Failure::Locked);
                 }
-                ctx.expire(entry);
+                ctx.expire(entry, until_ms);
                 Ok((Outcome::Absent, Verdict::Keep))
             })?;
             match applied {
