@@ -63,12 +63,14 @@ fn wait_counts_only_the_replicas_that_have_the_writes() {
     let mut waiting = write_without_the_third(&nodes[1], 4);
     // More keys than a connection remembers one by one.
     let (mut bulk, keys) = (nodes[0].connect(), (0..5000).map(|number| format!(" bulk{number}")).collect::<Vec<_>>());
-    bulk.check(&[(&format!("MSET{} v", keys.join(" v")), OK), ("WAIT 2 100", ":1\r\n")]);
+    keys.chunks(250).for_each(|keys| bulk.check(&[(&format!("MSET{} v", keys.join(" v")), OK)]));
+    bulk.check(&[("WAIT 2 100", ":1\r\n")]);
     bulk.send(&[b"WAIT", b"2", b"0"]);
     nodes[0].connect().check(&[("WAIT 2 50", ":1\r\n")]);
     nodes[2].start_again(&["--durability", "none"]);
     assert_eq!(bulk.reply(), b":2\r\n");
-    local_reader(&nodes[2]).check(&[(&format!("EXISTS{}", keys.concat()), ":5000\r\n")]);
+    let mut reader = local_reader(&nodes[2]);
+    keys.chunks(250).for_each(|keys| reader.check(&[(&format!("EXISTS{}", keys.concat()), ":250\r\n")]));
     expect_the_third(&mut waiting, &nodes[2], 4);
 }
 
