@@ -226,7 +226,8 @@ fn import_command() -> Command {
             "To migrate a running server:\n  \
              1. Run annulus import --from redis://HOST:PORT, and wait until it has caught up.\n  \
              2. Stop the clients that write to that server.\n  \
-             3. Press Ctrl-C. The import applies the last writes, and says when it is safe to switch clients.",
+             3. Press Ctrl-C, or run the same command with --finish. The import applies the last writes, and says when it\n     \
+             is safe to switch clients. SIGTERM only pauses it.",
         )
         .arg(dump.help("RDB file: the dump.rdb of a redis-server, or the output of `redis-cli --rdb FILE`"))
         .arg(address_arg().default_value("127.0.0.1:6379").help("Client address of the node: HOST:PORT"))

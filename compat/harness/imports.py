@@ -2,6 +2,7 @@
 
 import itertools
 import pathlib
+import signal
 import subprocess
 import time
 from collections.abc import Callable
@@ -51,7 +52,7 @@ class Importer:
 
     def finish(self) -> str:
         """Ends the import as an operator does once the source is idle."""
-        self.process.terminate()
+        self.process.send_signal(signal.SIGINT)
         return self.ends(0, "safe to switch clients")
 
     def kill(self) -> None:

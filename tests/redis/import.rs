@@ -94,7 +94,7 @@ fn invalid_live_flags_are_refused_without_showing_the_password() {
         ("--from rediss://127.0.0.1:1 --from-key a.key", "pass --from-cert too"),
         ("--from redis://127.0.0.1:1 --from-pass-file none.txt", "none.txt"),
         ("--from redis://127.0.0.1:1 --spool-max lots", "expected a size"),
-        ("--from redis://127.0.0.1:1 --finish", "cannot be used with"),
+        ("--from redis://127.0.0.1:1 --verify --finish", "cannot be used with"),
         ("dump.rdb --from redis://127.0.0.1:1", "cannot be used with"),
         ("dump.rdb --allow-flush", "cannot be used with"),
         ("--verify", "--from <URL>"),

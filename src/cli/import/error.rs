@@ -44,7 +44,7 @@ impl From<io::Error> for RdbError {
     }
 }
 
-/// The exit code of an import that can be resumed, and of a comparison that could not decide.
+/// The exit code of an import that has to be run again, and of a comparison that could not decide.
 pub(super) const EXIT_UNFINISHED: u8 = 3;
 
 /// The reason why a live import or a comparison ends early.
@@ -62,8 +62,18 @@ pub(super) enum LiveError {
     )]
     NeedsSnapshot(String),
     /// A signal has stopped the import before it could finish, for this reason.
-    #[error("the import is not finished, because {0}. Do not switch clients yet; run the command again to go on")]
+    #[error("the import is not finished, because {0}. Do not switch clients yet; run the command again to resume")]
     Stopped(&'static str),
+    #[error(
+        "the import was stopped while it loaded the snapshot, which cannot be resumed. Do not switch clients; run the \
+         command again with --allow-flush to start over"
+    )]
+    StoppedLoading,
+    #[error(
+        "the import is not finished, because {0} is a replica and may lack writes of its primary. Do not switch clients \
+         yet; run the command again with the primary in --from to resume"
+    )]
+    SourceIsReplica(String),
 }
 
 impl LiveError {
@@ -71,7 +81,9 @@ impl LiveError {
         match self {
             LiveError::Failed(_) => ExitCode::FAILURE,
             LiveError::Refused(_) | LiveError::NeedsSnapshot(_) => ExitCode::from(2),
-            LiveError::Stopped(_) => ExitCode::from(EXIT_UNFINISHED),
+            LiveError::Stopped(_) | LiveError::StoppedLoading | LiveError::SourceIsReplica(_) => {
+                ExitCode::from(EXIT_UNFINISHED)
+            }
         }
     }
 

@@ -29,10 +29,13 @@ pub fn live_import_flags() -> Vec<Arg> {
         switch("verify", "Write nothing, but compare the source with Annulus and list the keys that differ")
             .requires("from")
             .conflicts_with_all(["allow-flush", "skip-refused"]),
-        switch("finish", "End a stopped import without its source: restore the TTLs and remove the checkpoint")
-            .conflicts_with_all(["from", "verify"]),
+        switch(
+            "finish",
+            "End the import and restore the TTLs. With --from, apply the last writes first, as Ctrl-C does",
+        )
+        .conflicts_with("verify"),
         switch("allow-flush", "Delete all keys and functions in Annulus whenever the import needs a new snapshot"),
-        switch("skip-refused", "List the keys and commands that Annulus refuses and go on, instead of stopping"),
+        switch("skip-refused", "List the keys and commands that Annulus refuses and continue, instead of stopping"),
         named(
             "spool-dir",
             "Directory for the snapshot and the writes that wait to be applied [default: $TMPDIR or /tmp]",
@@ -69,6 +72,7 @@ impl LiveImport {
             job,
             place: flags.get_one::<String>("at").expect("the flag has a default").clone(),
             access: Access::from_flags(flags)?,
+            finishes: flags.get_flag("finish"),
             may_flush: flags.get_flag("allow-flush"),
             skips_refused: flags.get_flag("skip-refused"),
             spool_dir: flags.get_one::<PathBuf>("spool-dir").cloned().unwrap_or_else(std::env::temp_dir),
@@ -87,10 +91,11 @@ fn source(url: &str, flags: &ArgMatches) -> Result<Source, Error> {
     } else if tls != ConnectorOptions::default() {
         return Err(invalid_flag("from", "the TLS flags of the source need a rediss:// URL".to_owned()));
     }
-    let password = match url.password {
-        Some(password) => password,
-        None => password(flags, &[("from-pass", false), ("from-pass-file", true)])?,
+    let given = password(flags, &[("from-pass", false), ("from-pass-file", true)])?;
+    let (user, password) = match url.password {
+        Some(word) if url.is_login_one_word && !given.is_empty() => (Some(word), given),
+        password => (url.user, password.unwrap_or(given)),
     };
-    let user = url.user.or_else(|| flag_text(flags, "from-user"));
+    let user = user.or_else(|| flag_text(flags, "from-user"));
     Ok(Source { address: url.address, access: Access { user, password, tls: url.uses_tls.then_some(tls) } })
 }

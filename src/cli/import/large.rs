@@ -66,7 +66,7 @@ impl NodeLimits {
 
 /// The reason why a value was not sent completely.
 pub(super) enum SendError {
-    /// The key is refused for this reason; the import goes on.
+    /// The key is refused for this reason; the import continues.
     Refused(String),
     /// The whole import fails.
     Failed(io::Error),

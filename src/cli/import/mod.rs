@@ -32,6 +32,7 @@ use tokio::time::Instant;
 
 use crate::cli::Access;
 use crate::cli::import::error::RdbError;
+use crate::cli::import::live::checkpoint::CHECKPOINT_KEY;
 use crate::cli::import::rdb::{RdbItem, RdbParser};
 use crate::cli::import::sender::RefusedKeys;
 use crate::node::error::Error;
@@ -110,6 +111,12 @@ impl Import {
             self.verify(&mut progress).map_err(bad_dump)?;
             let mut imported = Imported::default();
             let mut sender = KeySender::connect(&self.place, access).await.map_err(failed)?;
+            if sender.has_key(CHECKPOINT_KEY).await.map_err(failed)? {
+                (progress.print)(
+                    "warning: a live import is unfinished, and the keys that it copied do not expire. End it with \
+                     `annulus import --finish`",
+                );
+            }
             let mut dump = RdbParser::open(&OsDisk, &self.dump, VALUE_BYTES).map_err(bad_dump)?;
             loop {
                 let mut reporter = |line: &str| progress.report(|| line.to_owned());

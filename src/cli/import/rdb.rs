@@ -44,7 +44,7 @@ pub(super) struct RdbParser {
     limit: usize,
     /// Slots that were being migrated to the server. Its keys in them are incomplete copies.
     migrating: Vec<RangeInclusive<u64>>,
-    /// In a snapshot for a replica, the database in which the replication stream goes on.
+    /// In a snapshot for a replica, the database in which the replication stream continues.
     pub(super) stream_database: u64,
 }
 

@@ -125,6 +125,11 @@ impl KeySender {
         Ok(error(&reply).map(|why| plain(why).to_string()))
     }
 
+    /// Returns whether the selected database has this key. An error reply counts as no.
+    pub(super) async fn has_key(&mut self, key: &[u8]) -> io::Result<bool> {
+        Ok(self.send_with_retry(&encode_request(&[b"EXISTS", key])).await? == OwnedFrame::Integer(1))
+    }
+
     async fn limits(&mut self) -> io::Result<NodeLimits> {
         if let Some(limits) = self.limits {
             return Ok(limits);

@@ -23,6 +23,8 @@ pub(super) struct SourceUrl {
     pub(super) address: String,
     pub(super) user: Option<String>,
     pub(super) password: Option<String>,
+    /// Whether only one word precedes the `@`. It is returned as the password, as redis-cli reads it.
+    pub(super) is_login_one_word: bool,
     pub(super) uses_tls: bool,
 }
 
@@ -35,7 +37,6 @@ impl SourceUrl {
             _ => return Err("expected redis://HOST:PORT, or rediss://HOST:PORT for TLS"),
         };
         let (login, place) = rest.rsplit_once('@').unwrap_or(("", rest));
-        // As in redis-cli, a single word is the password.
         let (user, password) = login.split_once(':').unwrap_or(("", login));
         let (place, path) = place.split_once('/').unwrap_or((place, ""));
         if !matches!(path, "" | "0") || place.contains('?') {
@@ -52,6 +53,7 @@ impl SourceUrl {
             address: format!("{host}:{port}"),
             user: unescape(user)?,
             password: unescape(password)?,
+            is_login_one_word: !login.contains(':'),
             uses_tls,
         })
     }

@@ -156,7 +156,9 @@ impl Batch {
         let now_ms = OsClock::new().wall_ms() as i64;
         for (spans, end) in &window.commands {
             let (args, id) = (Args::new(&window.bytes, &window.spans[spans.clone()]), (index, start + *end as u64));
-            if self.is_closed || !self.add(args, (id, shard), rules, now_ms)? {
+            // A command that is longer than the usual window gets a batch of its own, so that it fits the node's queue.
+            let is_full = self.is_closed || (*end > WINDOW_BYTES && !self.origins.is_empty());
+            if is_full || !self.add(args, (id, shard), rules, now_ms)? {
                 break;
             }
             self.next.positions[index].offset = id.1;

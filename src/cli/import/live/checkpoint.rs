@@ -38,6 +38,8 @@ pub(in crate::cli::import) struct Checkpoint {
     /// Identifies the process that is importing. One that resumes takes over, and the other stops.
     run: u64,
     is_incomplete: bool,
+    /// Whether the import is being finished although a snapshot or a batch was applied only in part.
+    pub(super) is_partial: bool,
     pub(in crate::cli::import) phase: Phase,
     /// One for each primary, in the order of their slots.
     pub(in crate::cli::import) positions: Vec<Position>,
@@ -122,6 +124,8 @@ pub(super) enum Outcome {
 pub(super) struct Target {
     node: Connections,
     run: u64,
+    /// The process that had the checkpoint when this one started, and this one once it has stored its own.
+    owner: Option<u64>,
     is_in_transaction: bool,
     console: Console,
     stop: CancellationToken,
@@ -132,11 +136,24 @@ pub(super) struct Target {
 impl Target {
     pub(super) fn new(node: &Connections, console: &Console, stop: &CancellationToken) -> Target {
         let (node, run, console, stop) = (node.duplicate(), OsRandom.next_u64(), console.clone(), stop.clone());
-        Target { node, run, is_in_transaction: false, console, stop, failing_since: None, warned_at: None }
+        Target { node, run, owner: None, is_in_transaction: false, console, stop, failing_since: None, warned_at: None }
     }
 
-    pub(super) fn owns(&self, checkpoint: &Checkpoint) -> bool {
-        checkpoint.run == self.run
+    /// Remembers whose checkpoint this process may replace.
+    pub(super) async fn note_owner(&mut self) -> Result<(), LiveError> {
+        self.owner = self.begin().await?.map(|found| found.run);
+        Ok(())
+    }
+
+    /// Like [`Target::begin`], but fails if another process has taken or removed the checkpoint since
+    /// [`Target::note_owner`]. Clients may have switched by then.
+    pub(super) async fn begin_unless_superseded(&mut self) -> Result<(), LiveError> {
+        let found = self.begin().await?.map(|found| found.run);
+        if found != self.owner && found != Some(self.run) {
+            return Err(superseded_error(found.is_some()));
+        }
+        self.owner = found;
+        Ok(())
     }
 
     /// Starts a transaction, and returns the checkpoint that it depends on.
@@ -174,12 +191,10 @@ impl Target {
 
     /// Like [`Target::begin_complete`], but fails unless the checkpoint belongs to this process.
     pub(super) async fn begin_as_owner(&mut self) -> Result<Checkpoint, LiveError> {
-        let why = match self.begin_complete().await? {
-            Some(found) if self.owns(&found) => return Ok(found),
-            Some(_) => "another `annulus import` has taken over, so this one has stopped",
-            None => "the checkpoint is gone: another `annulus import` has finished, or Annulus was flushed",
-        };
-        Err(LiveError::Failed(why.to_owned()))
+        match self.begin_complete().await? {
+            Some(found) if found.run == self.run => Ok(found),
+            found => Err(superseded_error(found.is_some())),
+        }
     }
 
     /// Ends the transaction: runs `requests`, and stores `next` as a checkpoint of this process, or removes the key.
@@ -214,12 +229,15 @@ impl Target {
                 Some(why) if is_unmarked_part(replies) => {
                     // Without the key, no later import takes the data for a state that it can resume.
                     self.node.call(0, &[b"DEL", CHECKPOINT_KEY]).await?;
-                    let why = format!("only a part of a batch was applied ({})", plain(why));
-                    return Err(LiveError::NeedsSnapshot(why));
+                    return Err(LiveError::Refused(format!(
+                        "only a part of a batch was applied ({}). Remove the cause, and run the command again with \
+                         --allow-flush to start over",
+                        plain(why)
+                    )));
                 }
                 Some(why) => why,
                 None => {
-                    self.failing_since = None;
+                    (self.failing_since, self.owner) = (None, next.map(|_| self.run));
                     return Ok(Outcome::Committed(errors(replies)));
                 }
             },
@@ -274,6 +292,14 @@ impl Target {
         sleep(RETRY_DELAY).await;
         Ok(())
     }
+}
+
+fn superseded_error(has_checkpoint: bool) -> LiveError {
+    let why = match has_checkpoint {
+        true => "another `annulus import` has taken over, so this one has stopped",
+        false => "the checkpoint is gone: another `annulus import` has finished, or Annulus was flushed",
+    };
+    LiveError::Failed(why.to_owned())
 }
 
 /// Given the replies of a transaction that has not stored its checkpoint, returns whether it has had an effect that the

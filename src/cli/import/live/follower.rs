@@ -28,7 +28,7 @@ const CAUGHT_UP_LAG: Duration = Duration::from_secs(1);
 const BEHIND_LAG: Duration = Duration::from_secs(10);
 /// The source counts as idle after this long without a write of a client.
 const IDLE_TIME: Duration = Duration::from_secs(2);
-/// After a stop signal, how long the source may fail to report its offset.
+/// When the import is told to finish, how long the source may fail to report its offset.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of an import that follows its source.
@@ -71,13 +71,14 @@ impl<'a, 'b> Follower<'a, 'b> {
         follower
     }
 
-    /// Follows the source until a stop signal. If the source is idle then, it returns the checkpoint of the last phase.
+    /// Follows the source until it is told to finish. If the source is idle then, it returns the checkpoint of the last phase.
     pub(super) async fn run(mut self) -> Result<Checkpoint, LiveError> {
-        while !self.session.stop.is_cancelled() {
+        while !self.session.stop.is_cancelled() && !self.session.import.finishes {
             self.step().await?;
             self.announce();
         }
-        self.session.console.event("applying the last writes; a second signal stops at once");
+        self.session.check_paused()?;
+        self.session.console.event("applying the last writes; Ctrl-C stops without finishing");
         self.catch_up(Instant::now()).await?;
         let drained_at = Instant::now();
         self.catch_up(drained_at + IDLE_TIME).await?;
@@ -93,17 +94,25 @@ impl<'a, 'b> Follower<'a, 'b> {
 
     /// Applies every write that the source makes before `time`.
     async fn catch_up(&mut self, time: Instant) -> Result<(), LiveError> {
-        while self.session.shards.iter().any(|shard| shard.state.lock().synced_at.is_none_or(|at| at < time)) {
+        loop {
+            let shards = &self.session.shards;
+            let is_synced = shards.iter().all(|shard| shard.state.lock().synced_at.is_some_and(|at| at >= time));
+            if let Some(replica) = shards.iter().find(|shard| shard.state.lock().replica_at >= Some(time)) {
+                return Err(LiveError::SourceIsReplica(replica.address()));
+            }
+            self.session.check_paused()?;
+            if is_synced {
+                return self.session.check();
+            }
             let heard_at =
                 self.session.shards.iter().map(|shard| shard.state.lock().sampled_at.map_or(time, |at| at.max(time)));
             if heard_at.min().is_some_and(|at| at.elapsed() >= SOURCE_TIMEOUT) {
                 return Err(LiveError::Stopped(
-                    "the source does not answer, and may have more writes (if it is gone for good, use --finish)",
+                    "the source does not answer, and may have more writes (if it is gone for good, use --finish without --from)",
                 ));
             }
             self.step().await?;
         }
-        self.session.check()
     }
 
     /// Applies one batch, or waits briefly for more commands.
@@ -114,8 +123,7 @@ impl<'a, 'b> Follower<'a, 'b> {
             self.session.shards.iter().map(|shard| shard.state.lock().spool.as_ref().map_or(0, Spool::end)).collect();
         let is_done = |index: usize| ends[index] <= self.confirmed[index].offset.max(self.exhausted[index]);
         if (0..ends.len()).all(is_done) {
-            self.session.wait().await;
-            return Ok(());
+            return self.session.wait().await;
         }
         let checkpoint = self.session.target.begin_as_owner().await?;
         if checkpoint.positions != self.confirmed {
@@ -270,7 +278,7 @@ impl<'a, 'b> Follower<'a, 'b> {
         if !self.is_caught_up && lag.is_some_and(|lag| lag < CAUGHT_UP_LAG) {
             self.is_caught_up = true;
             self.session.console.event(
-                "caught up: to switch, stop the clients that write to the source, then press Ctrl-C or send SIGTERM",
+                "caught up: to switch, stop the clients that write to the source, then press Ctrl-C or send SIGINT",
             );
         } else if self.is_caught_up && lag.is_none_or(|lag| lag > BEHIND_LAG) {
             self.is_caught_up = false;

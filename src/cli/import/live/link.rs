@@ -37,6 +37,8 @@ use crate::cli::import::source::{SourceClient, source_error};
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 const ACK_INTERVAL: Duration = Duration::from_millis(500);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
+const MIN_SNAPSHOT_DELAY: Duration = Duration::from_secs(1);
+const MAX_SNAPSHOT_DELAY: Duration = Duration::from_secs(300);
 const READ_BYTES: usize = 256 << 10;
 const MAX_LINE_BYTES: u64 = 4096;
 const MARK_BYTES: usize = 40;
@@ -57,6 +59,8 @@ pub(super) struct Link {
 enum LinkError {
     /// Another attempt may succeed.
     Broken(io::Error),
+    /// The link broke after the source had begun to make a snapshot.
+    SnapshotBroken(io::Error),
     Fatal(LiveError),
 }
 
@@ -75,7 +79,7 @@ impl From<LiveError> for LinkError {
 impl Link {
     /// Keeps the link up until the task is cancelled or the shard fails.
     pub(super) async fn run(self) {
-        let mut is_reported = false;
+        let (mut is_reported, mut snapshot_delay) = (false, Duration::ZERO);
         loop {
             let address = self.shard.address();
             let broken = match self.synchronize(&address).await {
@@ -96,6 +100,15 @@ impl Link {
                     self.console.warn(&format!("the link to {address} is down, and is being retried: {error}"));
                 }
                 Err(LinkError::Broken(_)) => {}
+                Err(LinkError::SnapshotBroken(error)) => {
+                    snapshot_delay = next_snapshot_delay(snapshot_delay);
+                    self.console.warn(&format!(
+                        "the snapshot of {address} broke off ({error}); retrying in {} s. If that happens again, raise \
+                         `client-output-buffer-limit replica` on the source",
+                        snapshot_delay.as_secs()
+                    ));
+                    sleep(snapshot_delay).await;
+                }
             }
             sleep(RECONNECT_DELAY).await;
         }
@@ -133,13 +146,18 @@ impl Link {
             }
             (["+FULLRESYNC", ..], Some(_)) => {
                 let why = format!(
-                    "{address} no longer has the writes that Annulus lacks (it has restarted, or its repl-backlog-size is too small)"
+                    "{address} no longer has the writes that Annulus lacks (it has restarted, or its repl-backlog-size or client-output-buffer-limit is too small)"
                 );
                 return Err(LiveError::NeedsSnapshot(why).into());
             }
             (["+FULLRESYNC", id, offset], None) => {
                 let offset = offset.parse().map_err(|_| unexpected(address, &reply))?;
-                let snapshot = self.receive_snapshot(&mut socket, address).await?;
+                let snapshot = self.receive_snapshot(&mut socket, address).await.map_err(|error| match error {
+                    LinkError::Broken(error) if !ErrorReply::text_of(&error).is_some_and(is_permanent) => {
+                        LinkError::SnapshotBroken(error)
+                    }
+                    error => error,
+                })?;
                 let mut state = self.shard.state.lock();
                 (state.id, state.has_started) = ((*id).to_owned(), true);
                 (state.snapshot, state.spool) = (Some((snapshot, offset)), Some(Spool::new(&self.spool_dir, offset)));
@@ -215,6 +233,11 @@ impl Link {
             send(&mut socket, &[b"REPLCONF", b"ACK", applied.as_bytes()]).await?;
         }
     }
+}
+
+/// Returns how long to wait before asking for yet another snapshot, each of which makes the source fork.
+pub(super) fn next_snapshot_delay(last: Duration) -> Duration {
+    (2 * last).clamp(MIN_SNAPSHOT_DELAY, MAX_SNAPSHOT_DELAY)
 }
 
 /// Returns whether an error reply would be the same for the next attempt.

@@ -6,6 +6,7 @@
 //!
 //! Invariant: no command of a stream is applied twice, and none is left out without a message.
 //! Invariant: without `--allow-flush`, the import deletes only what the source tells it to.
+//! Invariant: an import that another has superseded never flushes Annulus.
 
 mod batch;
 pub(super) mod checkpoint;
@@ -26,7 +27,7 @@ use indicatif::HumanBytes;
 use tokio::runtime::Builder;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::Access;
@@ -37,7 +38,7 @@ use crate::cli::import::live::batch::MAX_COMMAND_BYTES;
 use crate::cli::import::live::checkpoint::{Checkpoint, Phase, Requests, Target};
 use crate::cli::import::live::console::Console;
 use crate::cli::import::live::follower::Follower;
-use crate::cli::import::live::link::Link;
+use crate::cli::import::live::link::{Link, next_snapshot_delay};
 use crate::cli::import::live::shard::Shard;
 use crate::cli::import::live::spool::{Spool, spool_error, temporary_file};
 use crate::cli::import::source::{Primary, Source};
@@ -46,6 +47,8 @@ use crate::node::signal::{HangupAction, StopSignals};
 
 /// How often an idle import looks at its state.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often an import that commits no batches makes sure that no other has taken over.
+const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request to import from a running server, to compare it with Annulus, or to finish such an import.
 #[derive(Debug)]
@@ -54,6 +57,8 @@ pub struct LiveImport {
     /// The client address of a node (`HOST:PORT`).
     pub(super) place: String,
     pub(super) access: Access,
+    /// Whether it finishes without waiting for SIGINT.
+    pub(super) finishes: bool,
     pub(super) may_flush: bool,
     pub(super) skips_refused: bool,
     pub(super) spool_dir: PathBuf,
@@ -73,7 +78,7 @@ impl LiveImport {
     pub fn run(self) -> ExitCode {
         annulus_env::os::keep_new_files_private();
         let console = Console::new();
-        // The links have threads of their own, so they go on while this one reads a snapshot.
+        // The links have threads of their own, so they continue while this one reads a snapshot.
         let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build();
         let ended = runtime.map_err(LiveError::from).and_then(|runtime| {
             let ended = runtime.block_on(Box::pin(self.run_job(&console)));
@@ -96,31 +101,47 @@ impl LiveImport {
             Job::Finish => None,
         };
         let (stop, signals) = (CancellationToken::new(), StopSignals::new(HangupAction::Ignore)?);
-        let mut second_signal = tokio::spawn(watch_signals(signals, stop.clone()));
+        let pause = CancellationToken::new();
+        let mut second_signal = tokio::spawn(watch_signals(signals, stop.clone(), pause.clone(), self.finishes));
         let mut session = Session {
             import: self,
             target: Target::new(&node, console, &stop),
             node,
             console: console.clone(),
             stop,
+            pause,
+            owner_checked_at: Instant::now(),
             shards: Vec::new(),
             changed: Arc::default(),
             tasks: JoinSet::new(),
+            is_loading: false,
             is_finishing: false,
         };
-        tokio::select! {
+        let ended = tokio::select! {
             ended = session.run(source) => ended,
             _ = &mut second_signal => Err(match session.is_finishing {
                 true => unrestored_error("interrupted"),
                 false => LiveError::Stopped("it was interrupted"),
             }),
+        };
+        match ended {
+            Err(LiveError::Stopped(_)) if session.is_loading => Err(LiveError::StoppedLoading),
+            ended => ended,
         }
     }
 }
 
-/// Cancels `stop` at the first signal, and returns at the second.
-async fn watch_signals(mut signals: StopSignals, stop: CancellationToken) {
-    signals.next().await;
+/// Cancels `stop` at the first signal, and returns at the second. Only SIGINT asks to finish, because a reboot or an
+/// eviction sends SIGTERM without anybody being ready to switch.
+async fn watch_signals(
+    mut signals: StopSignals,
+    stop: CancellationToken,
+    pause: CancellationToken,
+    is_told_to_finish: bool,
+) {
+    if signals.next().await.0 != "SIGINT" || is_told_to_finish {
+        pause.cancel();
+    }
     stop.cancel();
     signals.next().await;
 }
@@ -133,28 +154,33 @@ struct Session<'a> {
     target: Target,
     console: Console,
     stop: CancellationToken,
+    /// Cancelled before `stop` if the import must not finish.
+    pause: CancellationToken,
+    owner_checked_at: Instant,
     shards: Vec<Arc<Shard>>,
     changed: Arc<Notify>,
     /// The link and the monitor of each shard.
     tasks: JoinSet<()>,
+    is_loading: bool,
     is_finishing: bool,
 }
 
 impl Session<'_> {
     async fn run(&mut self, source: Option<&Source>) -> Result<ExitCode, LiveError> {
         let checkpoint = match source {
-            Some(source) => self.follow(source).await?,
-            None => self.take_over(Phase::Finishing).await?,
+            Some(source) => Some(self.follow(source).await?),
+            None => self.take_over_to_finish().await?,
         };
         self.is_finishing = true;
         self.tasks.shutdown().await;
-        self.finish(&checkpoint).await
+        self.finish(checkpoint.as_ref()).await
     }
 
     /// Follows the source until it may finish, from a new snapshot whenever that is needed and allowed.
     async fn follow(&mut self, source: &Source) -> Result<Checkpoint, LiveError> {
         let dir = &self.import.spool_dir;
         temporary_file(dir).map_err(|error| spool_error(dir, &error))?;
+        self.target.note_owner().await?;
         let mut ended = match self.target.begin_complete().await {
             Ok(Some(earlier)) if earlier.phase == Phase::Finishing => {
                 self.console.event("an earlier import was interrupted while it finished");
@@ -163,10 +189,17 @@ impl Session<'_> {
             Ok(earlier) => self.follow_from(source, earlier).await,
             Err(error) => Err(error),
         };
+        let mut delay = Duration::ZERO;
         loop {
             match ended {
                 Err(LiveError::NeedsSnapshot(why)) if self.import.may_flush => {
                     self.console.warn(&format!("{why}, so the import starts over"));
+                    self.tasks.shutdown().await;
+                    self.target.begin_unless_superseded().await?;
+                    if timeout(delay, self.stop.cancelled()).await.is_ok() {
+                        return Err(LiveError::Stopped("it needs a new snapshot"));
+                    }
+                    delay = next_snapshot_delay(delay);
                     ended = self.follow_from(source, None).await;
                 }
                 ended => return ended,
@@ -245,36 +278,61 @@ impl Session<'_> {
             }
             let bytes = self.shards.iter().map(|shard| shard.state.lock().snapshot_bytes).sum();
             self.console.status(|| format!("waiting for the source: {} received", HumanBytes(bytes)));
-            self.wait().await;
+            self.wait().await?;
         }
         Ok(())
     }
 
-    /// Makes the checkpoint of an earlier process that of this one, in `phase`.
+    /// Makes the checkpoint of an earlier process that of this one, if it is in `phase`.
     async fn take_over(&mut self, phase: Phase) -> Result<Checkpoint, LiveError> {
         loop {
-            let mut checkpoint = self.target.begin_complete().await?.unwrap_or_default();
-            if checkpoint.phase != phase && checkpoint.phase != Phase::Following {
-                return Err(LiveError::Refused("Annulus has no unfinished import whose snapshot is loaded".to_owned()));
+            let checkpoint = self.target.begin_complete().await?.unwrap_or_default();
+            if checkpoint.phase != phase {
+                return Err(LiveError::Refused("another `annulus import` has finished or started over".to_owned()));
             }
-            checkpoint.phase = phase;
             if self.target.try_commit(&Requests::default(), Some(&checkpoint)).await? {
                 return Ok(checkpoint);
             }
         }
     }
 
-    async fn finish(&mut self, checkpoint: &Checkpoint) -> Result<ExitCode, LiveError> {
-        self.console.event(&match (checkpoint.refused, self.shards.is_empty()) {
-            (0, false) => "Annulus has every write of the source: it is safe to switch clients now".to_owned(),
-            (0, true) => "no more writes of the source will be applied: clients may switch now".to_owned(),
-            (refused, _) => {
-                format!("Annulus lacks the {refused} refused keys or commands: use --verify before you switch clients")
+    /// Moves the checkpoint to the last phase, whatever state an earlier process has left it in.
+    async fn take_over_to_finish(&mut self) -> Result<Option<Checkpoint>, LiveError> {
+        loop {
+            let (found, is_incomplete) = match self.target.begin_complete().await {
+                Err(LiveError::NeedsSnapshot(_)) => (self.target.begin().await?, true),
+                found => (found?, false),
+            };
+            let Some(mut checkpoint) = found else { return Ok(None) };
+            checkpoint.is_partial |= is_incomplete || checkpoint.phase == Phase::Loading;
+            checkpoint.has_field_ttls |= checkpoint.is_partial;
+            checkpoint.phase = Phase::Finishing;
+            if self.target.try_commit(&Requests::default(), Some(&checkpoint)).await? {
+                return Ok(Some(checkpoint));
             }
-        });
+        }
+    }
+
+    async fn finish(&mut self, checkpoint: Option<&Checkpoint>) -> Result<ExitCode, LiveError> {
+        match checkpoint {
+            None => {
+                self.console.warn("Annulus has no unfinished import, so it is unknown whether its data is complete")
+            }
+            Some(Checkpoint { is_partial: true, .. }) => {
+                self.console
+                    .warn("the import was interrupted in a snapshot or a batch, so Annulus lacks some of the data");
+            }
+            Some(Checkpoint { refused: refused @ 1.., .. }) => self.console.event(&format!(
+                "Annulus lacks the {refused} refused keys or commands: use --verify before you switch clients"
+            )),
+            Some(_) if self.shards.is_empty() => {
+                self.console.event("no more writes of the source will be applied: clients may switch now");
+            }
+            Some(_) => self.console.event("Annulus has every write of the source: it is safe to switch clients now"),
+        }
         self.console.event("restoring TTLs; until then, imported keys do not expire");
         let mut report = |count| self.console.status(|| format!("restoring TTLs: {count} done"));
-        let restored = restore_all(&mut self.node, checkpoint.has_field_ttls, &mut report)
+        let restored = restore_all(&mut self.node, checkpoint.is_none_or(|found| found.has_field_ttls), &mut report)
             .await
             .map_err(|error| unrestored_error(&error.to_string()))?;
         let is_last_phase = |found: Checkpoint| found.phase == Phase::Finishing;
@@ -282,7 +340,8 @@ impl Session<'_> {
             && !self.target.try_commit(&Requests::default(), None).await?
         {}
         self.console.event(&format!("finished: {restored} TTLs restored"));
-        Ok(if checkpoint.refused == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        let is_whole = checkpoint.is_none_or(|found| found.refused == 0 && !found.is_partial);
+        Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
     /// Fails if a link or a monitor has.
@@ -290,8 +349,21 @@ impl Session<'_> {
         self.shards.iter().find_map(|shard| shard.state.lock().failure.clone()).map_or(Ok(()), Err)
     }
 
-    async fn wait(&self) {
+    fn check_paused(&self) -> Result<(), LiveError> {
+        if self.pause.is_cancelled() { Err(LiveError::Stopped("a signal has paused it")) } else { Ok(()) }
+    }
+
+    async fn check_owner(&mut self) -> Result<(), LiveError> {
+        if self.owner_checked_at.elapsed() >= OWNER_CHECK_INTERVAL {
+            self.target.begin_unless_superseded().await?;
+            self.owner_checked_at = Instant::now();
+        }
+        Ok(())
+    }
+
+    async fn wait(&mut self) -> Result<(), LiveError> {
         let _ = timeout(POLL_INTERVAL, self.changed.notified()).await;
+        self.check_owner().await
     }
 }
 
@@ -301,7 +373,7 @@ fn unrestored_error(why: &str) -> LiveError {
 
 fn refusal_error(count: u64) -> LiveError {
     LiveError::Failed(format!(
-        "Annulus has refused {count} of the source's keys or commands. Pass --skip-refused to go on without them, or \
-         remove the cause, empty Annulus with FLUSHALL and start over"
+        "Annulus has refused {count} of the source's keys or commands. Pass --skip-refused to continue without them, or \
+         remove the cause, empty Annulus with FLUSHALL and FUNCTION FLUSH, and start over"
     ))
 }

@@ -40,12 +40,12 @@ pub(super) struct ShardState {
     neighbours: Vec<String>,
     /// The current replication id.
     pub(super) id: String,
-    /// Whether the source has sent a snapshot to this process, or has agreed to go on without one.
+    /// Whether the source has sent a snapshot to this process, or has agreed to continue without one.
     pub(super) has_started: bool,
     pub(super) snapshot_bytes: u64,
     /// A snapshot that waits to be loaded, with its offset.
     pub(super) snapshot: Option<(RdbReader, u64)>,
-    /// `None` until there is an offset to go on from.
+    /// `None` until there is an offset to continue from.
     pub(super) spool: Option<Spool>,
     /// The offset up to which the node has the data; 0 until the snapshot is loaded.
     pub(super) applied: u64,
@@ -55,6 +55,8 @@ pub(super) struct ShardState {
     pub(super) sampled_at: Option<Instant>,
     /// The node has every write that the source had made by this time.
     pub(super) synced_at: Option<Instant>,
+    /// When the source last said that it is a replica.
+    pub(super) replica_at: Option<Instant>,
     pub(super) failure: Option<LiveError>,
 }
 
@@ -137,6 +139,12 @@ impl Shard {
         }
         let offset = info_field(&info, "master_repl_offset").and_then(|offset| offset.parse().ok());
         let mut state = self.state.lock();
+        // In a cluster, the server has just named itself as the primary.
+        let is_replica = !self.slots.is_cluster() && info_field(&info, "role") == Some("slave");
+        if is_replica && state.replica_at.replace(asked_at).is_none() {
+            console
+                .warn(&format!("{address} is a replica; to finish, run the import again with its primary in --from"));
+        }
         // The offset of a restarted server, or of a replica that is cut off, says nothing about the latest writes.
         let is_current = info_field(&info, "master_replid") == Some(&state.id)
             && info_field(&info, "master_link_status") != Some("down");

@@ -1,10 +1,7 @@
 //! Starts an import from scratch: empties the node if that is allowed, and loads the snapshot of every primary.
 
-use std::time::Duration;
-
 use annulus_base::types::DATABASES;
 use redis_protocol::resp2::types::OwnedFrame;
-use tokio::time::Instant;
 
 use crate::cli::import::connections::is_unknown_command;
 use crate::cli::import::deferred_expiry::defer_pair;
@@ -17,9 +14,6 @@ use crate::cli::import::rdb::{RdbItem, RdbParser};
 use crate::cli::import::reader::RdbReader;
 use crate::cli::import::verify::libraries;
 use crate::cli::import::{Imported, KeySender, MAX_BUFFERED_REFUSALS, VALUE_BYTES};
-
-/// How often a load makes sure that no other import has taken over.
-const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Session<'_> {
     /// Fails if the import would have to delete something and may not.
@@ -56,6 +50,7 @@ impl Session<'_> {
             snapshots.push(snapshot);
         }
         self.claim_empty().await?;
+        self.is_loading = true;
         let (mut sender, mut imported) = (KeySender::new(self.node.duplicate()), Imported::default());
         let mut has_field_ttls = false;
         for (shard, snapshot) in shards.iter().zip(snapshots) {
@@ -68,10 +63,12 @@ impl Session<'_> {
             (next.phase, next.refused, next.has_field_ttls) = (Phase::Following, refused, has_field_ttls);
             next.positions.clone_from(&positions);
         };
-        self.target.update(&Requests::default(), loaded).await
+        let checkpoint = self.target.update(&Requests::default(), loaded).await?;
+        self.is_loading = false;
+        Ok(checkpoint)
     }
 
-    /// Reads a whole snapshot before anything is written. Returns the database in which its stream goes on.
+    /// Reads a whole snapshot before anything is written. Returns the database in which its stream continues.
     fn check_snapshot(&self, shard: &Shard, snapshot: &RdbReader) -> Result<u64, LiveError> {
         let invalid = |error| invalid_snapshot(shard, &error);
         let mut dump = RdbParser::new(snapshot.at(0), 0).map_err(invalid)?;
@@ -99,12 +96,12 @@ impl Session<'_> {
         self.check_empty().await?;
         let mut requests = Requests::default();
         if self.import.may_flush {
-            self.console.event("deleting all keys and functions in Annulus");
             requests.push(0, &encode_request(&[b"FLUSHALL"]));
         }
         loop {
-            if self.target.begin().await?.is_some_and(|found| !self.import.may_flush && !self.target.owns(&found)) {
-                return Err(LiveError::Refused("another `annulus import` is writing to this cluster".to_owned()));
+            self.target.begin_unless_superseded().await?;
+            if self.import.may_flush {
+                self.console.event("deleting all keys and functions in Annulus");
             }
             if self.target.try_commit(&requests, Some(&Checkpoint::default())).await? {
                 break;
@@ -130,13 +127,10 @@ impl Session<'_> {
         let (address, invalid) = (shard.address(), |error| invalid_snapshot(shard, &error));
         self.console.event(&format!("loading the snapshot of {address}"));
         let mut dump = RdbParser::new(snapshot, VALUE_BYTES).map_err(invalid)?;
-        let (mut checked_at, mut has_field_ttls) = (Instant::now(), false);
+        let mut has_field_ttls = false;
         loop {
             self.check_loading()?;
-            if checked_at.elapsed() >= OWNER_CHECK_INTERVAL {
-                self.target.begin_as_owner().await?;
-                checked_at = Instant::now();
-            }
+            self.check_owner().await?;
             let mut item = dump.next().map_err(invalid)?;
             match &mut item {
                 RdbItem::Pair(pair) => has_field_ttls |= defer_pair(pair),

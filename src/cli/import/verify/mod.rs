@@ -48,15 +48,26 @@ pub(super) async fn verify(source: &Source, node: Connections, console: &Console
         console,
         suspects: BTreeMap::new(),
         counts: Counts::default(),
+        import_phase: None,
         is_import_stalled: false,
     };
     comparison.run().await?;
     let Counts { compared, different, changing } = comparison.counts;
+    match comparison.import_phase {
+        Some(Phase::Finishing) => console.warn(
+            "some TTLs are not yet restored, and those keys do not expire. If the import is no longer running, run \
+             `annulus import --finish`",
+        ),
+        Some(_) => {
+            console.warn("the TTLs are not yet restored: imported keys do not expire until the import has finished")
+        }
+        None => {}
+    }
     let undecided = if changing > 0 { format!(", {changing} kept changing") } else { String::new() };
     console.event(&format!("{compared} keys compared: {different} different{undecided}"));
     Ok(ExitCode::from(if different > 0 {
         1
-    } else if changing > 0 {
+    } else if changing > 0 || comparison.import_phase == Some(Phase::Finishing) {
         EXIT_UNFINISHED
     } else {
         0
@@ -120,6 +131,8 @@ struct Comparison<'a> {
     /// The mismatches in the current database.
     suspects: BTreeMap<Vec<u8>, Suspect>,
     counts: Counts,
+    /// The phase of an unfinished import, when it was last read.
+    import_phase: Option<Phase>,
     is_import_stalled: bool,
 }
 
@@ -184,18 +197,18 @@ impl Comparison<'_> {
         if self.suspects.len() >= MAX_SUSPECTS { self.recheck(database).await } else { Ok(()) }
     }
 
-    /// Reads keys on both sides.
+    /// Reads keys on both sides. Annulus is first, or else a write between the two reads could make up for a lost one.
     async fn read(&mut self, database: u64, keys: &[&[u8]]) -> Result<Vec<Suspect>, LiveError> {
         let unread = || Suspect { source: Summary::default(), target: Summary::default(), stable_rechecks: 0 };
         let mut found: Vec<Suspect> = keys.iter().map(|_| unread()).collect();
+        let summaries = or_no_database(self.target.summarize(database, keys).await)?;
+        found.iter_mut().zip(summaries).for_each(|(place, summary)| place.target = summary);
         for server in &mut self.servers {
             let own = keys.iter().zip(&mut found).filter(|(key, _)| server.primary.slots.has_key(key));
             let (keys, places): (Vec<&[u8]>, Vec<&mut Suspect>) = own.map(|(key, place)| (*key, place)).unzip();
             let summaries = or_no_database(server.side.summarize(database, &keys).await);
             places.into_iter().zip(server.described(summaries)?).for_each(|(place, summary)| place.source = summary);
         }
-        let summaries = or_no_database(self.target.summarize(database, keys).await)?;
-        found.iter_mut().zip(summaries).for_each(|(place, summary)| place.target = summary);
         Ok(found)
     }
 
@@ -209,12 +222,7 @@ impl Comparison<'_> {
             let suspects = std::mem::take(&mut self.suspects);
             let found = self.read(database, &suspects.keys().map(Vec::as_slice).collect::<Vec<_>>()).await?;
             for ((key, before), mut now) in suspects.into_iter().zip(found) {
-                // Annulus may by now have what the source had before.
-                let Some(what) =
-                    now.source.difference(&now.target).filter(|_| before.source.difference(&now.target).is_some())
-                else {
-                    continue;
-                };
+                let Some(what) = now.source.difference(&now.target) else { continue };
                 if before.source.difference(&now.source).or(before.target.difference(&now.target)).is_none() {
                     now.stable_rechecks = before.stable_rechecks + 1;
                 }
@@ -245,6 +253,7 @@ impl Comparison<'_> {
             sleep(RECHECK_DELAY).await;
             let checkpoint = Checkpoint::parse(&self.target.connections.call(0, &[b"GET", CHECKPOINT_KEY]).await?)?;
             self.target.defers_expiries = checkpoint.is_some();
+            self.import_phase = checkpoint.as_ref().map(|found| found.phase);
             let Some(checkpoint) = checkpoint.filter(|found| found.phase != Phase::Finishing) else { return Ok(()) };
             if checkpoint.phase == Phase::Loading {
                 return Err(LiveError::Refused("the import has not yet loaded its snapshot".to_owned()));
