@@ -28,7 +28,7 @@ const CAUGHT_UP_LAG: Duration = Duration::from_secs(1);
 const BEHIND_LAG: Duration = Duration::from_secs(10);
 /// The source counts as idle after this long without a write of a client.
 const IDLE_TIME: Duration = Duration::from_secs(2);
-/// When the import is told to finish, how long the source may fail to report its offset.
+/// When the import is asked to finish, how long the source may fail to report its offset.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of an import that follows its source.
@@ -71,7 +71,7 @@ impl<'a, 'b> Follower<'a, 'b> {
         follower
     }
 
-    /// Follows the source until it is told to finish. If the source is idle then, it returns the checkpoint of the last phase.
+    /// Follows the source until it is asked to finish. If the source is idle then, it returns the checkpoint of the last phase.
     pub(super) async fn run(mut self) -> Result<Checkpoint, LiveError> {
         while !self.session.stop.is_cancelled() && !self.session.import.finishes {
             self.step().await?;

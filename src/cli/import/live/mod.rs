@@ -133,13 +133,8 @@ impl LiveImport {
 
 /// Cancels `stop` at the first signal, and returns at the second. Only SIGINT asks to finish, because a reboot or an
 /// eviction sends SIGTERM without anybody being ready to switch.
-async fn watch_signals(
-    mut signals: StopSignals,
-    stop: CancellationToken,
-    pause: CancellationToken,
-    is_told_to_finish: bool,
-) {
-    if signals.next().await.0 != "SIGINT" || is_told_to_finish {
+async fn watch_signals(mut signals: StopSignals, stop: CancellationToken, pause: CancellationToken, only_pauses: bool) {
+    if signals.next().await.0 != "SIGINT" || only_pauses {
         pause.cancel();
     }
     stop.cancel();
