@@ -31,7 +31,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::Access;
-use crate::cli::import::connections::Connections;
+use crate::cli::import::connections::{Connections, into_bytes};
 use crate::cli::import::deferred_expiry::restore_all;
 use crate::cli::import::error::LiveError;
 use crate::cli::import::live::batch::MAX_COMMAND_BYTES;
@@ -41,7 +41,7 @@ use crate::cli::import::live::follower::Follower;
 use crate::cli::import::live::link::{Link, next_snapshot_delay};
 use crate::cli::import::live::shard::Shard;
 use crate::cli::import::live::spool::{Spool, spool_error, temporary_file};
-use crate::cli::import::source::{Primary, Source};
+use crate::cli::import::source::{Primary, Source, info_field};
 use crate::cli::import::verify::verify;
 use crate::node::signal::{HangupAction, StopSignals};
 
@@ -203,6 +203,7 @@ impl Session<'_> {
     }
 
     async fn follow_from(&mut self, source: &Source, earlier: Option<Checkpoint>) -> Result<Checkpoint, LiveError> {
+        self.check_no_eviction().await?;
         let primaries = source.primaries().await?;
         match &earlier {
             None => self.check_empty().await?,
@@ -219,6 +220,17 @@ impl Session<'_> {
         };
         self.check_resumable(&checkpoint, &primaries)?;
         Follower::new(self, checkpoint).run().await
+    }
+
+    /// A command such as INCR would recreate an evicted key with a wrong value.
+    async fn check_no_eviction(&mut self) -> Result<(), LiveError> {
+        let info = into_bytes(self.node.call(0, &[b"INFO", b"memory"]).await?)?;
+        if info_field(&String::from_utf8_lossy(&info), "max_data_bytes").is_none_or(|limit| limit == "0") {
+            return Ok(());
+        }
+        let text = "Annulus is in cache mode, and could evict keys that the source goes on to change. Run RING CONFIG SET \
+                    max-data-bytes 0, and set the limit again after the import";
+        Err(LiveError::Refused(text.to_owned()))
     }
 
     fn check_resumable(&self, checkpoint: &Checkpoint, primaries: &[Primary]) -> Result<(), LiveError> {
