@@ -19,6 +19,12 @@ const TABLE_DIVISOR: u64 = 8;
 /// How long after the start the settings of other members may be unknown without a warning.
 const GOSSIP_GRACE: Duration = Duration::from_secs(10);
 
+/// Returns the size of the table of accesses if `settings` need one, and otherwise zero.
+pub(super) fn table_bytes(settings: &Settings) -> u64 {
+    let has_table = limit_of(settings).is_some_and(|it| matches!(it.order, EvictionOrder::Lru | EvictionOrder::Lfu));
+    if has_table { settings.bytes("cache-bytes") / TABLE_DIVISOR } else { 0 }
+}
+
 /// Cache mode as this node last applied it.
 #[derive(Default)]
 pub(super) struct CacheMode {
@@ -56,7 +62,7 @@ impl CacheMode {
         if limit == self.limit {
             return;
         }
-        admin.replica.set_cache_limit(limit, (settings.bytes("cache-bytes") / TABLE_DIVISOR) as usize);
+        admin.replica.set_cache_limit(limit, table_bytes(settings) as usize);
         if limit.is_some_and(|limit| limit.is_agreed) {
             let [bytes, policy] = CACHE_MODE_SETTINGS.map(|name| settings.value(name));
             tracing::info!("cache mode is on: keys are evicted by {policy} once a node has more than {bytes} of data");

@@ -32,10 +32,14 @@ pub(super) async fn run(
 ) -> Option<Ending> {
     admin.refresh_large_values();
     let (coordinator, feeds) = (Arc::clone(&services.coordinator), follow_feeds(Arc::clone(&services)));
+    let is_paused = {
+        let services = Arc::clone(&services);
+        move || services.client_pause().is_some()
+    };
     tokio::select! {
         biased;
         ending = users::import_file_during(Arc::clone(&services), run_checks(services, admin, joiner, stopping)) => ending,
-        () = Box::pin(coordinator.run_eviction()) => None,
+        () = Box::pin(coordinator.run_eviction(&is_paused)) => None,
         () = feeds => None,
     }
 }

@@ -4,10 +4,12 @@
 //! Components without a setting (transactions, the WAL buffer, hints) have fixed limits, which count towards the total.
 
 use annulus_env::os::MemoryLimit;
+use annulus_kv::peer;
 use annulus_kv::replica::MAX_EDIT_LOG_BYTES;
 use annulus_storage::STAGED_BYTES;
 
 use crate::config::{Config, Origin, SMALL_PAIR_BYTES, Settings};
+use crate::node::cache_mode::table_bytes;
 
 const MB: u64 = 1 << 20;
 /// The most memtables that exist at once.
@@ -49,20 +51,33 @@ pub(super) fn fit(config: &Config, limit: Option<MemoryLimit>) -> Config {
 
 /// Returns the sum of all budgets.
 fn total_bytes(settings: &Settings) -> u64 {
-    fixed_bytes(settings) + memtable_budgets(settings) + settings.bytes("cache-bytes")
+    fixed_bytes(settings) + memtable_budgets(settings) + cache_budgets(settings)
+}
+
+/// Returns the sum of the budgets that `cache-bytes` determines.
+fn cache_budgets(settings: &Settings) -> u64 {
+    settings.bytes("cache-bytes") + table_bytes(settings)
 }
 
 /// Returns the sum of the budgets that `memtable-bytes` determines: the memtables, on a cluster node the edit log, and
-/// the WAL buffer as far as the default `max-pair-bytes` enlarges it.
+/// the buffers that the default `max-pair-bytes` enlarges.
 fn memtable_budgets(settings: &Settings) -> u64 {
     let memtable = settings.bytes("memtable-bytes");
     let edit_log = if is_standalone(settings) { 0 } else { memtable.min(MAX_EDIT_LOG_BYTES as u64) };
-    let log_buffer = if settings.has_default_pair_limit() { log_buffer_bytes(settings) - WAL_BUFFER } else { 0 };
-    MAX_MEMTABLES * memtable + edit_log + log_buffer
+    let large_values = if settings.has_default_pair_limit() { large_value_bytes(settings) } else { 0 };
+    MAX_MEMTABLES * memtable + edit_log + large_values
 }
 
-fn log_buffer_bytes(settings: &Settings) -> u64 {
-    WAL_BUFFER.max(2 * settings.max_value_bytes())
+/// Returns what large values add to the WAL buffer and to the buffers for peers. The number of peers is not known yet,
+/// and they are rarely all full at once, so one is counted.
+fn large_value_bytes(settings: &Settings) -> u64 {
+    let peer = if is_standalone(settings) { 0 } else { peer_options(settings).large_value_bytes() as u64 };
+    (2 * settings.max_value_bytes()).saturating_sub(WAL_BUFFER) + peer
+}
+
+/// Returns the options of the connections to other nodes, whose buffers grow with the largest value.
+pub(super) fn peer_options(settings: &Settings) -> peer::Options {
+    peer::Options { value_bytes: settings.max_value_bytes() as usize, ..peer::Options::default() }
 }
 
 fn is_standalone(settings: &Settings) -> bool {
@@ -70,9 +85,9 @@ fn is_standalone(settings: &Settings) -> bool {
 }
 
 fn fixed_bytes(settings: &Settings) -> u64 {
-    let log_buffer = if settings.has_default_pair_limit() { WAL_BUFFER } else { log_buffer_bytes(settings) };
+    let large_values = if settings.has_default_pair_limit() { 0 } else { large_value_bytes(settings) };
     let hints = if is_standalone(settings) { 0 } else { HINTS };
-    PROGRAM + log_buffer + hints + 2 * STAGED_BYTES as u64 + settings.bytes("connection-buffers-max")
+    PROGRAM + WAL_BUFFER + large_values + hints + 2 * STAGED_BYTES as u64 + settings.bytes("connection-buffers-max")
 }
 
 /// Shrinks the memtables and the cache proportionally, unless they were set explicitly.
@@ -80,9 +95,9 @@ fn shrink(settings: &mut Settings, bytes: u64) {
     let is_default = |name: &str| *settings.place(name) == Origin::Default;
     let (memtable, cache) = (settings.bytes("memtable-bytes"), settings.bytes("cache-bytes"));
     let (can_shrink_memtables, can_shrink_cache) = (is_default("memtable-bytes"), is_default("cache-bytes"));
-    let kept = [(!can_shrink_memtables, memtable_budgets(settings)), (!can_shrink_cache, cache)];
+    let kept = [(!can_shrink_memtables, memtable_budgets(settings)), (!can_shrink_cache, cache_budgets(settings))];
     let kept: u64 = kept.iter().filter(|(is_kept, _)| *is_kept).map(|(_, bytes)| bytes).sum();
-    let all = memtable_budgets(settings) + cache;
+    let all = memtable_budgets(settings) + cache_budgets(settings);
     let left = bytes.saturating_sub(fixed_bytes(settings) + kept);
     let share = |of: u64| (u128::from(left) * u128::from(of) / u128::from((all - kept).max(1))) as u64;
     // A memtable must fit several values of the maximum size, whose default shrinks with it.
@@ -134,6 +149,15 @@ mod tests {
         assert_eq!(fitted(512, &[("memtable-bytes", "16MB")]), (16, 128, true));
         assert_eq!(fitted(512, &[("cache-bytes", "100MB")]), (23, 100, true));
         assert_eq!(fitted(512, &[("memtable-bytes", "64MB"), ("cache-bytes", "128MB")]), (64, 128, false));
+    }
+
+    #[test]
+    fn peer_buffers_and_access_table_are_counted() {
+        assert_eq!(fitted(1024, &[]), (64, 128, true));
+        let (memtable, _, fits) = fitted(1024, &[("found", "3")]);
+        assert!(memtable < 64 && fits);
+        let (_, cache, fits) = fitted(512, &[("max-data-bytes", "1GB"), ("maxmemory-policy", "allkeys-lru")]);
+        assert!(cache < fitted(512, &[]).1 && fits);
     }
 
     #[test]

@@ -11,8 +11,12 @@
 //! it may exceed the limit until its buffers are empty. Uncounted connections do not wait at all as long as an extra
 //! quarter of the limit is available to them.
 //!
-//! Invariant: `held` is the sum of all live [`BufferShare`]s. It exceeds the limit only by the usage of the priority
-//! connection (a transaction is bounded), that extra quarter, and one read or reply per reactor.
+//! Connections that wait for the end of `CLIENT PAUSE` cannot free their buffers. They give up priority and take nothing
+//! from that quarter, so that `CLIENT UNPAUSE` gets through. Once they fill the limit alone, nobody gets priority.
+//!
+//! Invariant: `used` is the sum of all live [`BufferShare`]s. It exceeds the limit only by the usage of the priority
+//! connection (a transaction is bounded), that extra quarter, and one read or reply per reactor. Paused connections may
+//! add as much as the limit and one request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -38,6 +42,8 @@ pub(crate) struct BufferBudget {
     /// Bytes used by the connection that has priority.
     priority_bytes: AtomicUsize,
     priority_taken: AtomicBool,
+    /// Bytes used by paused connections.
+    paused_bytes: AtomicUsize,
     closed: AtomicU64,
     /// The separate budget of unauthenticated connections.
     pub(super) unauthenticated: Arc<LoginBudget>,
@@ -52,6 +58,7 @@ impl BufferBudget {
             used: AtomicUsize::new(0),
             priority_bytes: AtomicUsize::new(0),
             priority_taken: AtomicBool::new(false),
+            paused_bytes: AtomicUsize::new(0),
             closed: AtomicU64::new(0),
             unauthenticated: Arc::default(),
         })
@@ -85,7 +92,8 @@ impl BufferBudget {
 
     /// Whether even uncounted connections have to wait.
     fn is_exhausted(&self) -> bool {
-        self.used_bytes().saturating_sub(self.priority_bytes.load(Ordering::Relaxed)) >= self.limit + self.limit / 4
+        let exempt = self.priority_bytes.load(Ordering::Relaxed) + self.paused_bytes.load(Ordering::Relaxed);
+        self.used_bytes().saturating_sub(exempt) >= self.limit + self.limit / 4
     }
 
     /// Returns how long a client may occupy buffers without making progress.
@@ -100,6 +108,7 @@ pub(super) struct BufferShare {
     bytes: usize,
     /// When the connection got priority, if it has it.
     priority_since: Option<Duration>,
+    is_paused: bool,
 }
 
 /// Whether a connection may execute its next requests.
@@ -115,7 +124,7 @@ pub(super) enum BufferAdmission {
 
 impl BufferShare {
     pub(super) fn new(buffers: &Arc<BufferBudget>) -> Self {
-        BufferShare { buffers: Arc::clone(buffers), bytes: 0, priority_since: None }
+        BufferShare { buffers: Arc::clone(buffers), bytes: 0, priority_since: None, is_paused: false }
     }
 
     /// Updates the number of bytes that the connection uses.
@@ -126,12 +135,30 @@ impl BufferShare {
         } else if bytes < self.bytes {
             self.buffers.used.fetch_sub(self.bytes - bytes, Ordering::Relaxed);
         }
+        if self.is_paused {
+            self.buffers.paused_bytes.fetch_add(bytes, Ordering::Relaxed);
+            self.buffers.paused_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        }
         self.bytes = bytes;
         if self.priority_since.is_some() {
             self.buffers.priority_bytes.store(bytes, Ordering::Relaxed);
             if bytes == 0 {
                 self.release_priority();
             }
+        }
+    }
+
+    /// Marks the start or the end of the connection's wait for `CLIENT PAUSE`.
+    pub(super) fn set_paused(&mut self, is_paused: bool) {
+        match (std::mem::replace(&mut self.is_paused, is_paused), is_paused) {
+            (false, true) => {
+                self.buffers.paused_bytes.fetch_add(self.bytes, Ordering::Relaxed);
+                self.release_priority();
+            }
+            (true, false) => {
+                self.buffers.paused_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+            }
+            _ => {}
         }
     }
 
@@ -152,6 +179,7 @@ impl BufferShare {
                     BufferAdmission::Now
                 }
             }
+            None if self.buffers.paused_bytes.load(Ordering::Relaxed) >= self.buffers.limit => BufferAdmission::Later,
             None if self.buffers.priority_taken.swap(true, Ordering::Relaxed) => BufferAdmission::Later,
             None => {
                 self.priority_since = Some(now);
@@ -202,6 +230,21 @@ mod tests {
         assert_eq!(buffers.used_bytes(), 5 * FREE_BYTES);
         drop(shares);
         assert_eq!((buffers.is_scarce(), buffers.used_bytes()), (false, 0));
+    }
+
+    #[test]
+    fn paused_connections_give_up_priority_and_leave_room_for_small_ones() {
+        let buffers = BufferBudget::new(8 * FREE_BYTES);
+        let mut shares = [(); 4].map(|()| BufferShare::new(&buffers));
+        shares[..3].iter_mut().for_each(|share| share.set_bytes(6 * FREE_BYTES));
+        for share in &mut shares[..2] {
+            assert_eq!(share.admission(Duration::ZERO), BufferAdmission::Now);
+            share.set_paused(true);
+        }
+        assert_eq!(shares[2].admission(Duration::ZERO), BufferAdmission::Later);
+        assert_eq!(shares[3].admission(Duration::ZERO), BufferAdmission::Now);
+        shares[0].set_paused(false);
+        assert_eq!(shares[0].admission(MAX_PRIORITY_TIME), BufferAdmission::Now);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! What commands do for cache mode: they record which keys they use, and writers wait while eviction is behind.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::Args;
@@ -13,7 +14,7 @@ pub(super) const CLIENT_THROTTLE: Duration = Duration::from_secs(1);
 pub(super) const FORWARDED_THROTTLE: Duration = Duration::from_millis(200);
 
 impl ExecContext<'_> {
-    /// Records a use of the command's keys. As in Redis, inspecting a key is no use of it.
+    /// Records an access to the command's keys. As in Redis, inspecting a key does not count.
     #[inline(never)]
     pub(super) fn touch_keys(&self, resolved: ResolvedCommand, args: Args<'_>) {
         let inspects = matches!(
@@ -30,7 +31,7 @@ impl ExecContext<'_> {
                 | "refcount"
                 | "usage"
         );
-        if inspects {
+        if inspects || self.session.client.no_touch.load(Ordering::Relaxed) {
             return;
         }
         let (eviction, now_ms) = (self.services.coordinator.replica().eviction(), self.batch.now_ms());

@@ -142,7 +142,7 @@ pub(super) struct Connection {
     pub(super) arrived: Duration,
     pub(super) time_slice: TimeSlice,
     stream: Box<dyn Stream>,
-    share: BufferShare,
+    pub(super) share: BufferShare,
     // Present until the connection authenticates.
     pending_login: Option<Box<PendingLogin>>,
     // The client has closed its sending side.
@@ -241,11 +241,13 @@ impl Connection {
             let executed = Box::pin(self.execute_next(&mut work)).await?;
             self.session.client.end_execution();
             if let Some(executed) = executed {
-                let eviction = self.reactor.services.coordinator.replica().eviction();
-                if eviction.is_behind() && work.batch.writes() {
-                    Box::pin(eviction.throttle(CLIENT_THROTTLE)).await;
-                }
+                let is_throttled =
+                    self.reactor.services.coordinator.replica().eviction().is_behind() && work.batch.writes();
                 work = self.await_durable(work, executed).await?;
+                // Only the replies wait. The batch's messages and keyspace events have been published.
+                if is_throttled {
+                    Box::pin(self.reactor.services.coordinator.replica().eviction().throttle(CLIENT_THROTTLE)).await;
+                }
             }
             self.update_auth_limits();
             self.append_messages(&mut work);
@@ -273,11 +275,18 @@ impl Connection {
 
     /// Waits until the full buffer budget admits this connection.
     async fn wait_for_budget(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
-        let begun = self.reactor.clock.monotonic();
+        let mut begun = self.reactor.clock.monotonic();
         loop {
             self.update_share(work);
             let now = self.reactor.clock.monotonic();
-            match self.share.admission(now) {
+            let (services, admission) = (&self.reactor.services, self.share.admission(now));
+            let is_paused = admission == BufferAdmission::Later
+                && services.registry.pause.may_be_active()
+                && services.client_pause().is_some();
+            self.share.set_paused(is_paused);
+            match admission {
+                // Paused clients free nothing, so the timeout starts when the pause ends.
+                BufferAdmission::Later if is_paused => begun = now,
                 BufferAdmission::Now => return Ok(()),
                 BufferAdmission::Later if now.saturating_sub(begun) < BUDGET_TIMEOUT => {}
                 BufferAdmission::Later | BufferAdmission::Expired => return Err(self.evict(work).await),
@@ -430,6 +439,31 @@ impl Connection {
             closed
         })
         .await;
+    }
+
+    /// Like [`Connection::poll_closed`], for a client that waits for the end of a pause. Full buffers only stop the
+    /// reading, without a wakeup, so the caller has to poll again from time to time.
+    pub(super) fn poll_closed_while_paused(&mut self, work: &mut BufferSet, context: &mut Context<'_>) -> Poll<()> {
+        while !self.at_eof {
+            self.update_share(work);
+            let is_full = work.input.len() >= self.reactor.limits.query_bytes || self.reactor.buffers.is_scarce();
+            // A little is always read, to notice a disconnect right after the waiting request.
+            if is_full && work.input.len() - self.scanner.consumed() >= READ_BYTES {
+                return Poll::Pending;
+            }
+            let Poll::Ready(received) = poll_receive(&mut *self.stream, (&mut work.input, &self.scanner), context)
+            else {
+                if work.input.len() < READ_BYTES {
+                    // Many clients may stay paused for a long time.
+                    work.input.shrink_to_fit();
+                }
+                return Poll::Pending;
+            };
+            let count = received.unwrap_or(0);
+            self.session.client.count_received(count);
+            self.at_eof = count == 0;
+        }
+        Poll::Ready(())
     }
 
     /// Reads the available input; is ready once the client has closed the connection.

@@ -221,3 +221,35 @@ fn fast_writer_cannot_outrun_eviction() {
     }
     assert!(settle(std::slice::from_ref(&server)) >= 1000);
 }
+
+#[test]
+fn eviction_waits_for_a_pause_and_spares_the_import_checkpoint() {
+    let server = Server::start();
+    let mut client = server.connect();
+    write(&mut client, &names('k', 0..100), &[]);
+    client.check(&[
+        ("SET annulus:unfinished-import 1", OK),
+        ("CLIENT PAUSE 600000 WRITE", OK),
+        ("RING CONFIG SET max-data-bytes 1 maxmemory-policy allkeys-random", OK),
+    ]);
+    wait_until("that it has measured", || number(&server, "data_bytes") > 100 * KEY_BYTES);
+    // Gives a wrong eviction time to happen.
+    std::thread::sleep(Duration::from_millis(300));
+    client.check(&[("DBSIZE", ":101\r\n"), ("CLIENT UNPAUSE", OK)]);
+    wait_until("the evictions", || number(&server, "evicted_keys") >= 100);
+    client.check(&[("EXISTS annulus:unfinished-import", ":1\r\n")]);
+}
+
+#[test]
+fn no_touch_reads_do_not_protect_keys() {
+    let server = Server::with(&["--max-data-bytes", "1MB", "--maxmemory-policy", "allkeys-lru"]);
+    let (mut client, mut reader, old) = (server.connect(), server.connect(), names('o', 0..30));
+    reader.check(&[("CLIENT NO-TOUCH ON", OK)]);
+    write(&mut client, &old, &[]);
+    for keys in names('k', 0..2500).chunks(100) {
+        write(&mut client, keys, &[]);
+        for_each(&mut reader, "GET", &old, &[]);
+    }
+    settle(std::slice::from_ref(&server));
+    assert!(existing(&mut client, &old) < 15);
+}

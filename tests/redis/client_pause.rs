@@ -85,7 +85,11 @@ fn pause_of_all_commands_ends_by_time_or_by_unpause() {
     client.check(&[("CLIENT PAUSE 600000 ALL", OK)]);
     client.send(&[b"PING"]);
     let refused = "-NOAUTH Authentication required.\r\n";
-    server.connect().check(&[("CLIENT UNPAUSE", refused), ("AUTH word", OK), ("CLIENT UNPAUSE", OK)]);
+    let mut other = server.connect();
+    other.check(&[("CLIENT UNPAUSE", refused), ("AUTH word", OK), ("SELECT 1", OK)]);
+    other.check(&[("CLIENT SETINFO LIB-NAME test", OK), ("CLIENT SETNAME admin", OK)]);
+    assert!(other.line("ROLE").contains("master") && other.line("SENTINEL MASTERS").starts_with('*'));
+    other.check(&[("CLIENT UNPAUSE", OK)]);
     expect_replies(&mut client, &["+PONG\r\n"]);
 }
 
@@ -123,4 +127,49 @@ fn pause_applies_to_all_nodes() {
     nodes[1].signal(Signal::CONT);
     expect_replies(&mut writer, &[OK]);
     wait_until("that the pause has ended everywhere", || !nodes.iter().any(is_paused));
+}
+
+#[test]
+fn paused_clients_that_fill_the_buffers_are_served_afterwards_unless_they_leave() {
+    let server = Server::with(&["--connection-buffers-max", "4MB", "--query-buffer-max", "2MB"]);
+    let mut admin = server.connect();
+    admin.check(&[("CLIENT PAUSE 600000 WRITE", OK)]);
+    let leaving = held(&server, "SET abandoned 1\r\nPING\r\n", "set");
+    std::thread::scope(|scope| {
+        for _ in 0..16 {
+            let mut writer = server.connect();
+            scope.spawn(move || assert_eq!(writer.call(&[b"SET", b"k", &vec![b'v'; 900_000]]), OK.as_bytes()));
+        }
+        // Gives the writers time to fill the buffers, and the paused connection time to notice.
+        std::thread::sleep(Duration::from_millis(1200));
+        drop(leaving);
+        wait_until("that the closed connection ends", || {
+            server.connect().line("CLIENT LIST").matches("qbuf=").count() == 18
+        });
+        admin.check(&[("CLIENT UNPAUSE", OK)]);
+    });
+    admin.check(&[("EXISTS abandoned", ":0\r\n")]);
+}
+
+#[test]
+fn client_in_wait_receives_invalidations_and_does_not_delay_a_pause() {
+    let mut nodes = start_cluster(&["--request-timeout", "5s"]);
+    wait_until("that all are connected", || all_are_connected(&nodes));
+    wait_until("that all know the format", || nodes.iter().all(|node| node.connect().line("CLIENT PAUSE 0") == OK));
+    nodes[2].signal(Signal::KILL);
+    nodes[2].wait_until_it_ends();
+    let (mut admin, mut waiter) = (nodes[0].connect(), nodes[0].connect());
+    wait_until("that writes succeed", || nodes[0].connect().line("SET written 1") == OK);
+    waiter.check(&[("SET written 2", OK)]);
+    waiter.line("HELLO 3");
+    waiter.check(&[("CLIENT TRACKING ON", OK), ("GET k", "_\r\n")]);
+    waiter.send(&[b"WAIT", b"2", b"0"]);
+    wait_until("that it waits", || reports(&nodes[0], "blocked_clients:1\r\n"));
+    admin.check(&[("SET k 1", OK)]);
+    assert!(String::from_utf8_lossy(&waiter.reply()).contains("invalidate"));
+    wait_until("a pause that takes less than the longest wait", || {
+        let begun = Instant::now();
+        nodes[0].connect().check(&[("CLIENT PAUSE 0 WRITE", OK)]);
+        begun.elapsed() < Duration::from_millis(900)
+    });
 }

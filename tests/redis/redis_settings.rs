@@ -31,6 +31,7 @@ fn aliases_and_settings_without_effect_are_accepted() {
         ("CONFIG SET hz 20 lua-time-limit 1 busy-reply-threshold 2", "duplicate parameter"),
         ("CONFIG SET hz 20 min-replicas-to-write 1", "write-consistency says how many replicas"),
         ("CONFIG SET hz 20 appendonly no", "the setting durability"),
+        ("CONFIG SET hz 20 tcp-keepalive 60", "this setting is fixed at 300"),
         ("CONFIG SET hz 20 save 60", "annulus backup"),
         ("RING CONFIG SET hz 20", "it has no effect"),
     ] {

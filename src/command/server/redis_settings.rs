@@ -35,6 +35,8 @@ enum Allowed {
     /// A size with one of Redis's units.
     Memory,
     Text,
+    /// The value that is always in force.
+    Only(&'static str),
 }
 
 /// Settings without effect, with their defaults.
@@ -96,7 +98,7 @@ const IGNORED: &[(&str, Allowed, &str)] = &[
     ("stream-node-max-bytes", Allowed::Memory, "4096"),
     ("stream-node-max-entries", Allowed::From(0), "100"),
     ("tcp-backlog", Allowed::From(0), "511"),
-    ("tcp-keepalive", Allowed::From(0), "300"),
+    ("tcp-keepalive", Allowed::Only("300"), "300"),
 ];
 
 /// Redis's older names of settings in [`IGNORED`].
@@ -214,6 +216,8 @@ impl Allowed {
             }
             Allowed::Text if text.len() <= 256 => Ok(text.to_owned()),
             Allowed::Text => Err("argument must have at most 256 bytes".into()),
+            Allowed::Only(value) if text == value => Ok(lower),
+            Allowed::Only(value) => Err(format!("this setting is fixed at {value}")),
         }
     }
 }

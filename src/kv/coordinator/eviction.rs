@@ -105,10 +105,10 @@ struct Rounds {
 }
 
 impl Coordinator {
-    /// Measures and evicts whenever there is a limit. Never returns.
-    pub async fn run_eviction(&self) {
+    /// Measures and evicts whenever there is a limit, but evicts nothing while clients are paused. Never returns.
+    pub async fn run_eviction(&self, is_paused: &(dyn Fn() -> bool + Sync)) {
         let is_stuck = AtomicBool::new(false);
-        tokio::join!(self.watch_size(&is_stuck), self.measure_existing(), self.evict_excess(&is_stuck));
+        tokio::join!(self.watch_size(&is_stuck), self.measure_existing(), self.evict_excess(&is_stuck, is_paused));
     }
 
     /// Decides whether writers have to wait. Data that is far above the limit, as after the limit was lowered, only
@@ -117,10 +117,11 @@ impl Coordinator {
         let eviction = self.replica.eviction();
         let (mut ceiling, mut last_limit) = (u64::MAX, None);
         loop {
-            if eviction.limit().is_none() {
+            let Some(limit) = eviction.limit() else {
                 eviction.set_behind(false);
-            }
-            let limit = eviction.wait_for_limit().await;
+                eviction.wait_for_limit().await;
+                continue;
+            };
             let bytes = self.replica.data_bytes();
             let is_enforced = limit.is_agreed && !eviction.stats().is_measuring && !is_stuck.load(Ordering::Relaxed);
             if last_limit.replace(limit) != Some(limit) || !is_enforced {
@@ -149,21 +150,21 @@ impl Coordinator {
         }
     }
 
-    async fn evict_excess(&self, is_stuck: &AtomicBool) {
+    async fn evict_excess(&self, is_stuck: &AtomicBool, is_paused: &(dyn Fn() -> bool + Sync)) {
         let eviction = self.replica.eviction();
         let mut rounds = Rounds { cursors: Arc::default(), may_be_stale: self.cluster.is_some(), key_bytes: u64::MAX };
         let mut bytes = 0;
         loop {
             let limit = eviction.wait_for_limit().await;
             let has_excess = limit.is_agreed && bytes > limit.max_bytes;
-            if !has_excess || self.replica.has_flushed_data() {
+            if !has_excess || self.replica.has_flushed_data() || is_paused() {
                 is_stuck.store(has_excess, Ordering::Relaxed);
                 eviction.set_no_candidates(false);
                 sleep(CHECK_INTERVAL).await;
                 bytes = eviction.stats().data_bytes;
                 continue;
             }
-            let progress = self.run_round(limit, &mut rounds).await.unwrap_or_else(|failure| {
+            let progress = self.run_round(limit, &mut rounds, is_paused).await.unwrap_or_else(|failure| {
                 tracing::debug!(%failure, "cannot evict keys now");
                 Progress::None
             });
@@ -177,7 +178,12 @@ impl Coordinator {
     }
 
     /// Evicts some of this node's share of the excess.
-    async fn run_round(&self, limit: CacheLimit, rounds: &mut Rounds) -> Result<Progress, Failure> {
+    async fn run_round(
+        &self,
+        limit: CacheLimit,
+        rounds: &mut Rounds,
+        is_paused: &(dyn Fn() -> bool + Sync),
+    ) -> Result<Progress, Failure> {
         let replicas = self.cluster().map_or(1, |cluster| cluster.view().placement(PartitionId(0)).replicas.len());
         let target = limit.max_bytes - limit.max_bytes / HEADROOM_DIVISOR;
         let share = self.replica.data_bytes().saturating_sub(target).div_ceil(replicas.max(1) as u64);
@@ -200,6 +206,9 @@ impl Coordinator {
         }
         let max_victims = sample.keys.len().div_ceil(per_victim);
         let victims = pick_victims(self.rank(sample, limit.order).await, share, max_victims);
+        if is_paused() {
+            return Ok(Progress::None);
+        }
         let asked = victims.len();
         let Removals { removed, outdated } = self.evict_at_leaders(victims).await;
         rounds.may_be_stale = self.cluster.is_some() && 4 * outdated > asked;

@@ -172,9 +172,10 @@ fn large_cold_values_are_fetched_a_few_at_a_time() {
     node.freeze();
     node.machine.disk.set_cached(Cached::Never);
     let fetched = node.coordinator.replica().fetch_batch(&cold_keys(&node, &keys)).expect("a sound store");
-    assert_eq!(fetched.len(), 40, "one piece of the list is the least");
-    let many: Vec<Vec<u8>> = cold_keys(&node, &keys).into_iter().cycle().take(200).collect();
-    assert_eq!(node.coordinator.replica().fetch_batch(&many).expect("a sound store").len(), 40);
+    let bytes: usize = fetched.iter().map(annulus_storage::Fetched::value_bytes).sum();
+    assert!((4 << 20..(4 << 20) + 2 * PAIR_BYTES).contains(&bytes), "{bytes} bytes were fetched");
+    let first = node.coordinator.replica().fetch_within(&cold_keys(&node, &keys), 1).expect("a sound store");
+    assert_eq!(first.iter().map(annulus_storage::Fetched::key).collect::<Vec<_>>(), [&cold_keys(&node, &keys)[0][..]]);
 }
 
 fn cold_keys(node: &TestNode, keys: &[&str]) -> Vec<Vec<u8>> {

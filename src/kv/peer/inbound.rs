@@ -27,8 +27,6 @@ use crate::wire::{
 const PREFETCH_REQUESTS: usize = 32;
 /// How many times the limit on bytes in progress urgent requests may use.
 const URGENT_BYTES_FACTOR: usize = 4;
-/// A large message counts for this fraction of its size, so that a few of them do not make all other requests wait.
-const LARGE_BYTES_DIVISOR: usize = 8;
 
 /// A connection on which a peer sends requests.
 pub(super) struct InboundLink<'a> {
@@ -39,6 +37,8 @@ pub(super) struct InboundLink<'a> {
     stream: Box<dyn Stream>,
     max_requests: usize,
     max_bytes: usize,
+    /// A large message counts as this fraction of its size, so that a few of them do not make all other requests wait.
+    large_divisor: usize,
     idle_timeout: Duration,
     frames: FrameDecoder,
     /// Decoded requests that have not started, in reverse order.
@@ -102,6 +102,7 @@ impl<'a> InboundLink<'a> {
             stream,
             max_requests: options.serving,
             max_bytes: bytes,
+            large_divisor: options.large_serving_factor(),
             idle_timeout: idle,
             frames: FrameDecoder::new(frame_bytes),
             arrived: Vec::new(),
@@ -149,7 +150,7 @@ impl<'a> InboundLink<'a> {
     }
 
     fn unsent_bytes(&self) -> usize {
-        self.output.len() + self.fragmented.bytes() / LARGE_BYTES_DIVISOR
+        self.output.len() + self.fragmented.bytes() / self.large_divisor
     }
 
     /// Whether there is room for another request, in progress or in the backlog.
@@ -219,7 +220,7 @@ impl<'a> InboundLink<'a> {
         Stats::add(&self.stats.requests, 1);
         let deadline = arrival + Duration::from_millis(u64::from(time_left_ms));
         let bytes = frame.body.len();
-        let bytes = if bytes > LARGE_BODY_BYTES { bytes / LARGE_BYTES_DIVISOR } else { bytes };
+        let bytes = if bytes > LARGE_BODY_BYTES { bytes / self.large_divisor } else { bytes };
         let mut future = self.service.serve(IncomingRequest { from: self.from, deadline, frame });
         // Most reads complete at once and need no tracking.
         if kind == MessageKind::Read

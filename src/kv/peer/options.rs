@@ -4,13 +4,16 @@ use std::time::Duration;
 
 use annulus_model::paxos::MAX_VALUE_BYTES;
 
-use crate::wire::FRAME_LIMIT;
+use crate::wire::{FRAME_LIMIT, LARGE_BODY_BYTES};
+
+/// The limits for large messages do not grow beyond those for values of this size.
+const MAX_SCALED_VALUE_BYTES: usize = 16 << 20;
 
 /// Settings for connections between nodes. The defaults suit a data centre; none affects durability.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Maximum bytes queued for one peer. An empty queue accepts a message of any size. Large messages have a
-    /// separate, higher limit.
+    /// separate limit.
     pub queue_bytes: usize,
     /// Maximum requests in flight to one peer.
     pub requests: usize,
@@ -22,6 +25,8 @@ pub struct Options {
     pub serving: usize,
     /// Bytes of one peer's requests and responses in progress at which further requests wait.
     pub serving_bytes: usize,
+    /// The size of the largest value, with which the limits for large messages grow.
+    pub value_bytes: usize,
     /// Maximum inbound connections, counted separately for members and for nodes without a cluster.
     pub connections: usize,
     /// Maximum connections that have not authenticated yet.
@@ -42,6 +47,24 @@ pub struct Options {
     pub ping_timeout: Duration,
 }
 
+impl Options {
+    /// Returns how many times `serving_bytes` the large messages in progress may take.
+    pub(super) fn large_serving_factor(&self) -> usize {
+        (self.value_bytes.min(MAX_SCALED_VALUE_BYTES) / LARGE_BODY_BYTES).max(1)
+    }
+
+    /// Returns the maximum bytes of large requests that are queued for one peer.
+    pub(super) fn large_queue_bytes(&self) -> usize {
+        self.queue_bytes.saturating_mul(self.large_serving_factor().div_ceil(2))
+    }
+
+    /// Returns how much more the buffers for one peer may take than they do with small values.
+    #[must_use]
+    pub fn large_value_bytes(&self) -> usize {
+        self.serving_bytes.saturating_mul(self.large_serving_factor() - 1) + self.large_queue_bytes() - self.queue_bytes
+    }
+}
+
 impl Default for Options {
     fn default() -> Self {
         Options {
@@ -51,6 +74,7 @@ impl Default for Options {
             welcome_bytes: MAX_VALUE_BYTES + (64 << 10),
             serving: 1024,
             serving_bytes: 16 << 20,
+            value_bytes: MAX_SCALED_VALUE_BYTES,
             connections: 1024,
             unauthenticated_connections: 64,
             joining_frame_bytes: 16 << 10,

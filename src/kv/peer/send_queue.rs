@@ -24,9 +24,6 @@ use crate::wire::{FRAME_OVERHEAD, Frame, FrameHeader, LARGE_BODY_BYTES, MessageK
 /// The request ID of pings. No request has it, because no slab grows that large.
 pub(super) const PING_ID: u64 = u64::MAX;
 
-/// How many times the limit on queued bytes large requests may take.
-const LARGE_BYTES_FACTOR: usize = 4;
-
 /// What all requests of a batch share, so that the clocks are read only once.
 #[derive(Clone, Copy, Debug)]
 pub struct CallContext {
@@ -51,6 +48,7 @@ impl CallContext {
 /// The send queue and pending requests of one peer.
 pub(super) struct SendQueue {
     max_bytes: usize,
+    max_large_bytes: usize,
     max_requests: usize,
     local: Arc<LocalIdentity>,
     pub(super) stats: Stats,
@@ -97,6 +95,7 @@ impl SendQueue {
     pub(super) fn new(options: &Options, local: Arc<LocalIdentity>) -> Self {
         SendQueue {
             max_bytes: options.queue_bytes,
+            max_large_bytes: options.large_queue_bytes(),
             max_requests: options.requests,
             local,
             stats: Stats::default(),
@@ -119,7 +118,7 @@ impl SendQueue {
         }
         let small_bytes = state.buffer.len() - state.large_bytes;
         let is_full = match is_large {
-            true => state.large_bytes + state.fragmented.bytes() >= self.max_bytes.saturating_mul(LARGE_BYTES_FACTOR),
+            true => state.large_bytes + state.fragmented.bytes() >= self.max_large_bytes,
             false => small_bytes > 0 && small_bytes + frame_bytes > self.max_bytes,
         };
         if is_full || state.slots.occupied() >= self.max_requests {

@@ -455,7 +455,7 @@ impl Replica {
     /// Returns the storage error of any key.
     pub(crate) fn fetch_batch(&self, keys: &[Vec<u8>]) -> Result<Vec<Fetched>, Failure> {
         // An operation needs all of its chunks at once, and has its own size limit.
-        let are_elements = keys.last().is_some_and(|key| key::is_chunk_key(key));
+        let are_elements = keys.iter().any(|key| key::is_chunk_key(key));
         let max_bytes = if are_elements { 2 * (MAX_TXN_BYTES + self.options.max_pair_bytes) } else { FETCH_BYTES };
         self.fetch_within(keys, max_bytes)
     }
@@ -467,7 +467,7 @@ impl Replica {
     pub(crate) fn fetch_within(&self, keys: &[Vec<u8>], max_bytes: usize) -> Result<Vec<Fetched>, Failure> {
         let (mut fetched, mut bytes) = (Vec::new(), 0);
         for chunk in keys.chunks(FETCH_BATCH_KEYS) {
-            let some = self.fetch(chunk.to_vec())?;
+            let some = self.engine.fetch_prefix(chunk, max_bytes - bytes)?;
             bytes += some.iter().map(Fetched::value_bytes).sum::<usize>();
             fetched.extend(some);
             if bytes >= max_bytes {
@@ -475,6 +475,7 @@ impl Replica {
             }
         }
         fetched.sort_unstable_by(|a, b| a.key().cmp(b.key()));
+        fetched.dedup_by(|a, b| a.key() == b.key());
         Ok(fetched)
     }
 

@@ -25,6 +25,7 @@ use crate::config::Settings;
 use crate::node::admin::NodeAdmin;
 use crate::node::error::Error;
 use crate::node::identity::{self, BoundAddresses};
+use crate::node::memory_budget::peer_options;
 use crate::node::peer_listener::PeerListener;
 use crate::node::ports::advertised_tls_port;
 use crate::node::wiring::adopter::NodeAdopter;
@@ -72,6 +73,7 @@ pub(crate) struct PeerWiring {
     was_unclean: bool,
     /// Addresses at which to look for members that have moved.
     seeds: Vec<String>,
+    options: Options,
 }
 
 impl PeerWiring {
@@ -106,7 +108,7 @@ impl PeerWiring {
             net: Arc::clone(&env.net),
             random: Arc::clone(&env.random),
             local: Arc::clone(&local),
-            options: Options::default(),
+            options: peer_options(settings),
             observer: Arc::new(move |event: &PeerEvent| observing.observe(event)),
         }));
         let cluster = Arc::<OnceLock<Arc<Cluster>>>::default();
@@ -133,6 +135,7 @@ impl PeerWiring {
             incarnations: (last, incarnation),
             was_unclean,
             seeds,
+            options: peer_options(settings),
         })
     }
 
@@ -229,7 +232,7 @@ impl PeerWiring {
         candidate: Candidate,
         parts: (Arc<Services>, Arc<NodeAdmin>),
     ) -> ResidentTask {
-        let PeerWiring { agreement, gossip, peers, local, env, seeds, incarnations, .. } = self;
+        let PeerWiring { agreement, gossip, peers, local, env, seeds, incarnations, options, .. } = self;
         let (services, owner) = parts;
         let probe_parts = PeerParts {
             net: Arc::clone(&env.net),
@@ -249,7 +252,7 @@ impl PeerWiring {
         let stopping = CancellationToken::new();
         Box::new(move |drained, commit| {
             Box::pin(async move {
-                let clients = follow_clients(Arc::clone(&services), drained, stopping.clone());
+                let clients = run_until_departure(Arc::clone(&services), drained, stopping.clone());
                 let (coordinator, own) = (Arc::clone(&services.coordinator), services.coordinator.cluster().cloned());
                 let records = own
                     .clone()
@@ -266,7 +269,7 @@ impl PeerWiring {
                     let (agreement, gossip, peers) = (Arc::clone(&agreement), Arc::clone(&gossip), Arc::clone(&peers));
                     NodeService { me, agreement, gossip, peers, replica, records, anti_entropy, commands, services }
                 };
-                let acceptor = PeerAcceptor::new(Rc::new(service), local, Arc::clone(&env.random), Options::default());
+                let acceptor = PeerAcceptor::new(Rc::new(service), local, Arc::clone(&env.random), options);
                 let acceptor = acceptor.refusing_duplicates_of(Arc::clone(&peers));
                 let serving = tokio::task::spawn_local(Rc::new(acceptor).run(Box::new(port), stopping.clone()));
                 let topologies = agreement.current().watch();
@@ -293,9 +296,9 @@ impl PeerWiring {
     }
 }
 
-/// Keeps the Sentinel master and the pause of clients up to date until the last client is gone (`drained`). Then lets the other
-/// members finish their requests, and cancels `stopping`.
-async fn follow_clients(services: Arc<Services>, drained: CancellationToken, stopping: CancellationToken) {
+/// Keeps the Sentinel master and the pause of clients up to date until the last client is gone (`drained`). Then tells the
+/// other members that this node stops, lets them finish their requests, and cancels `stopping`.
+async fn run_until_departure(services: Arc<Services>, drained: CancellationToken, stopping: CancellationToken) {
     let pause = ClusterPause::new(&services);
     tokio::select! {
         biased;

@@ -68,6 +68,10 @@ impl Connection {
     ) -> Result<Option<CommandError>, ConnectionClosed> {
         let client = Arc::clone(&self.session.client);
         let _blocked = BlockedGuard::new(&client);
+        client.end_execution();
+        if self.session.tracking.is_some() {
+            services.tracking.begin_blocking(client.id, services.push_limits());
+        }
         let (deadline, reached) =
             (sleep(spec.timeout.map_or(FOREVER, |it| it.min(FOREVER))), reach(services, writes, spec.goal));
         tokio::pin!(deadline, reached);

@@ -199,14 +199,14 @@ impl ForwardedService {
         if writes && !self.commit.is_durable(position) {
             self.commit.throttle().await;
         }
-        let eviction = self.services.coordinator.replica().eviction();
-        if eviction.is_behind() && writes {
-            Box::pin(eviction.throttle(FORWARDED_THROTTLE)).await;
-        }
         if let Err(error) = self.commit.wait(position).await {
             items = Items::new(MessageKind::ForwardAnswer);
             let text = &error.to_string();
             refuse_rest(&mut items, commands.len(), Refusal { reason: RefusalReason::Failed, text });
+        }
+        let eviction = self.services.coordinator.replica().eviction();
+        if eviction.is_behind() && writes {
+            Box::pin(eviction.throttle(FORWARDED_THROTTLE)).await;
         }
         items.finish()
     }

@@ -103,13 +103,13 @@ impl Connection {
         self.waited = Duration::ZERO;
         let started = self.yield_if_due().await;
         self.arrived = started.saturating_sub(self.waited);
-        let was_paused = self.reactor.pause_detector.recently_paused(started) && self.session.is_authenticated();
+        let was_stalled = self.reactor.pause_detector.recently_paused(started) && self.session.is_authenticated();
         self.waited = Duration::ZERO;
         work.begin(self.reactor.services.coordinator.replica().clock().now_at(started));
         work.batch.set_commit_queue(&self.reactor.commit);
         let gathered =
             if self.begin_execution() { self.gather_during_pause(work) } else { self.gather(work, MAX_BATCH_COMMANDS) };
-        if was_paused && writes(&gathered, work) && self.is_closed(work).await {
+        if was_stalled && writes(&gathered, work) && self.is_closed(work).await {
             return Err(ConnectionClosed);
         }
         if self.session.receipts.is_enabled() {
@@ -143,7 +143,7 @@ impl Connection {
             }
         }
         let mut laps = LapTimer::new(started);
-        if self.has_unbatched_input(work) && !was_paused {
+        if self.has_unbatched_input(work) && !was_stalled {
             self.run_unbatched(work, &mut laps).await?;
         }
         if let Some(keys) = tracked {

@@ -3,8 +3,10 @@
 //! Invariant: a connection marks itself as executing before it looks for a pause, and a pause looks for executing
 //! connections after it has begun. So a write either waits for the pause, or the pause waits for it.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::Poll;
 use std::time::Duration;
 
 use annulus_base::types::Args;
@@ -25,6 +27,14 @@ fn may_write(command: &Command) -> bool {
     has(CommandFlags::WRITE)
         || has(CommandFlags::REPLICATES)
         || has(CommandFlags::RUNS_SCRIPT) && !has(CommandFlags::READONLY)
+}
+
+/// Whether a command runs during an `ALL` pause. Restarting a node does not end a pause, so a library must be able to
+/// find a node, set up a connection and end it.
+fn is_never_held(command: &Command, args: Args<'_>) -> bool {
+    command.flags.has(CommandFlags::NO_AUTH)
+        || matches!(command.name, "unpause" | "role" | "select" | "setinfo" | "setname")
+        || args.get(0).eq_ignore_ascii_case(b"SENTINEL")
 }
 
 impl Connection {
@@ -57,8 +67,7 @@ impl Connection {
         let resolved = resolve(args).ok().filter(|_| self.session.is_authenticated())?;
         let command = resolved.command;
         let is_held = match (mode, &self.session.queue) {
-            // Restarting a node does not end a pause, so it must be possible to log in and end it.
-            (PauseMode::All, _) => !command.flags.has(CommandFlags::NO_AUTH) && command.name != "unpause",
+            (PauseMode::All, _) => !is_never_held(command, args),
             (PauseMode::Write, Some(queue)) if command.flags.has(CommandFlags::RUNS_QUEUE) => {
                 (0..queue.count()).any(|index| resolve(queue.command(index)).is_ok_and(|it| may_write(it.command)))
             }
@@ -77,18 +86,15 @@ impl Connection {
     #[cold]
     pub(super) async fn wait_out_pause(&mut self, work: &mut BufferSet) -> Result<ExecutedBatch, ConnectionClosed> {
         let client = Arc::clone(&self.session.client);
-        let (mut changes, mut is_reading) = (self.reactor.services.registry.pause.watch(), true);
+        let mut changes = self.reactor.services.registry.pause.watch();
         client.end_execution();
         client.hold();
+        self.share.set_paused(true);
         while let Some(left) = self.hold_time(work) {
             let event = tokio::select! {
                 biased;
                 event = client.next_event() => Some(event),
-                () = self.closed(work), if is_reading => {
-                    // Otherwise the input is full, and the client has to wait with the rest.
-                    is_reading = false;
-                    self.at_eof.then_some(ClientEvent::Close)
-                }
+                () = poll_fn(|context| self.poll_closed_while_paused(work, context)) => Some(ClientEvent::Close),
                 _ = changes.changed() => None,
                 () = sleep(left.min(CLOCK_CHECK_INTERVAL)) => None,
             };
@@ -101,6 +107,10 @@ impl Connection {
                 None => {}
             }
         }
+        if poll_fn(|context| Poll::Ready(self.poll_closed_while_paused(work, context).is_ready())).await {
+            return Err(ConnectionClosed);
+        }
+        self.share.set_paused(false);
         client.active_ms.store(self.reactor.clock.wall_ms(), Ordering::Relaxed);
         client.unblock();
         self.time_slice.end();

@@ -95,11 +95,25 @@ impl Engine {
     pub fn fetch(&self, keys: &mut Vec<Vec<u8>>) -> Result<Vec<Fetched>, Error> {
         keys.sort_unstable();
         keys.dedup();
-        let view = self.shared.view();
-        let fetch = |key: &Vec<u8>| {
+        self.fetch_prefix(keys, usize::MAX)
+    }
+
+    /// Reads `keys` from the tables in the given order, and stops after the key with which the values reach
+    /// `max_bytes`. Blocks, so call it only on the pool.
+    ///
+    /// # Errors
+    /// A table could not be read.
+    pub fn fetch_prefix(&self, keys: &[Vec<u8>], max_bytes: usize) -> Result<Vec<Fetched>, Error> {
+        let (view, mut fetched, mut bytes) = (self.shared.view(), Vec::with_capacity(keys.len()), 0);
+        for key in keys {
             let value = view.get(key).inspect_err(|error| self.shared.record_corruption(error))?;
-            Ok(Fetched { key: key.clone(), value: value.map(|value| value.to_vec()), view: view.id() })
-        };
-        keys.iter().map(fetch).collect()
+            let one = Fetched { key: key.clone(), value: value.map(|value| value.to_vec()), view: view.id() };
+            bytes += one.value_bytes();
+            fetched.push(one);
+            if bytes >= max_bytes {
+                break;
+            }
+        }
+        Ok(fetched)
     }
 }

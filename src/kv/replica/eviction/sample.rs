@@ -10,7 +10,7 @@ use annulus_model::collection;
 use annulus_storage::{ScanLimit, ScanRange};
 
 use crate::replica::cell_op::view;
-use crate::replica::eviction::{RESTORE_MARKER_KEY, record_size};
+use crate::replica::eviction::{IMPORT_CHECKPOINT_KEY, RESTORE_MARKER_KEY, record_size};
 use crate::replica::key::{HEAD_BYTES, decode_key, skip_chunks};
 use crate::replica::{Failure, Replica};
 
@@ -32,6 +32,7 @@ pub(crate) struct SampledKey {
     pub bytes: u64,
     /// The time of its visible version, which every write changes.
     pub written: Time,
+    /// When its last value expires, if all have a TTL. Eviction deletes every sibling.
     pub expiry: Option<u64>,
     pub is_expired: bool,
 }
@@ -133,13 +134,14 @@ impl Replica {
         let cell = decode_key(cell).filter(|cell| cell.database.0 < DATABASES)?;
         let record = view(Some(record), self.flush_time(cell.database)).ok()?;
         let version = record.greatest().filter(|version| !version.is_delete_marker())?;
-        ((cell.database, cell.key) != (Database(0), RESTORE_MARKER_KEY)).then(|| SampledKey {
+        let is_exempt = cell.database == Database(0) && [RESTORE_MARKER_KEY, IMPORT_CHECKPOINT_KEY].contains(&cell.key);
+        (!is_exempt).then(|| SampledKey {
             database: cell.database,
             key: cell.key.to_vec(),
             bytes: record_size(cell.key, &record),
             written: version.dot.time,
-            expiry: key_expiry(&version),
-            is_expired: version.is_expired(at_ms),
+            expiry: record.values().try_fold(0, |latest, value| Some(key_expiry(&value)?.max(latest))),
+            is_expired: record.values().all(|value| value.is_expired(at_ms)),
         })
     }
 }
