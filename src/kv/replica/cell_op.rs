@@ -63,8 +63,10 @@ impl<'a, C: Cells> CellOp<'a, C> {
     }
 
     /// Adds to the trace of the update that has just run; see [`Draft::has_side_effect`].
-    pub(super) fn trace_side_effect(&mut self) {
-        self.traces.iter_mut().for_each(|traces| traces.mark_side_effect());
+    fn trace_side_effect(&mut self, has_side_effect: bool) {
+        if let Some(traces) = self.traces.as_mut().filter(|_| has_side_effect) {
+            traces.mark_side_effect();
+        }
     }
 
     /// Sets the inputs of a replicated write.
@@ -239,9 +241,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
         });
         if written != ValueKind::String {
             self.replica.waiting.signal(self.key, written);
-            if has_side_effect {
-                self.trace_side_effect();
-            }
+            self.trace_side_effect(has_side_effect);
         }
         step
     }
@@ -252,7 +252,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
         &mut self,
         (effect, has_shrunk): (Effect, bool),
         (kind, value, expiry): (ValueKind, &[u8], Option<u64>),
-        answer: Answer,
+        (answer, has_side_effect): (Answer, bool),
     ) -> OpResult {
         let (at_ms, mut value, expiry) = (self.at_ms(), value.to_vec(), self.to_own_time(expiry));
         let (effect, kind, expiry) = seal_field_ttl((effect, kind, expiry), (None, false), &mut value);
@@ -271,6 +271,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
         if matches!(effect, Effect::Write | Effect::Replace) && kind != ValueKind::String {
             self.replica.waiting.signal(self.key, kind);
         }
+        self.trace_side_effect(has_side_effect);
         step
     }
 
@@ -369,9 +370,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
                     }
                     _ => None,
                 };
-                if let Some(record) = &merged {
-                    old = record.view();
-                }
+                merged.iter().for_each(|record| old = record.view());
                 let expected = replication.as_ref().and_then(|replication| replication.expected);
                 if expected.is_some_and(|context| fingerprint_of(&old, at_ms, flushed).has_changed_since(context)) {
                     return Err(Failure::Changed);

@@ -113,7 +113,8 @@ impl Replica {
         }
         let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, chunks, .. } = coalesced.finish(before)?;
         let op = CellOp::new(self, &mut transaction, &key, now).with_traces(&mut work.scratch.traces);
-        let conclude = |op: &mut CellOp<'_, _>| op.write_large((effect, has_shrunk), (kind, &value, expiry), answer);
+        let conclude =
+            |op: &mut CellOp<'_, _>| op.write_large((effect, has_shrunk), (kind, &value, expiry), (answer, false));
         let Ok(Applied::Done { .. }) = self.large_store.write_large(op, chunks, conclude) else { return None };
         transaction.commit().ok()
     }

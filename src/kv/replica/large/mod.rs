@@ -464,11 +464,7 @@ impl Replica {
                 let is_swept = params.reach == Reach::SweepExpired && self.is_clustered();
                 let step = |op: &mut CellOp<'_, S>| match is_swept {
                     true => op.sweep((effect, &value), answer),
-                    false => op.write_large((effect, has_shrunk), (kind, &value, expiry), answer).inspect(|_| {
-                        if has_side_effect {
-                            op.trace_side_effect();
-                        }
-                    }),
+                    false => op.write_large((effect, has_shrunk), (kind, &value, expiry), (answer, has_side_effect)),
                 };
                 let op = CellOp::new(self, access, key, now).with_replication(replication).with_leader(leader);
                 return self.large_store.write_large(op.with_traces(&mut scratch.traces), chunks, step);
