@@ -126,8 +126,13 @@ fn unauthenticated_clients_use_no_client_buffers() {
 #[test]
 fn unauthenticated_connections_do_not_block_logins() {
     let server = Server::with(&["--requirepass", "secret", "--max-clients", "4"]);
-    let mut idle: Vec<Connection> = (0..4).map(|_| server.connect()).collect();
-    idle.iter_mut().for_each(|idle| idle.check(&[("PING", "-NOAUTH Authentication required.\r\n")]));
+    // A connection can be evicted only once the server has begun to serve it.
+    let connect = |_| {
+        let mut idle = server.connect();
+        idle.check(&[("PING", "-NOAUTH Authentication required.\r\n")]);
+        idle
+    };
+    let mut idle: Vec<Connection> = (0..4).map(connect).collect();
     let mut clients: Vec<Connection> = (0..4).map(|_| server.connect()).collect();
     clients.iter_mut().for_each(|client| client.check(&[("AUTH secret", "+OK\r\n")]));
     assert!(idle.iter_mut().all(Connection::is_closed), "they made room");

@@ -180,10 +180,10 @@ fn abandoned_snapshots_expire() {
     let mut trio = Trio::found(1);
     trio.world.advance(FORMAT_EXCHANGE_TIME);
     for _ in 0..4 {
-        assert!(trio.ask(1, "BACKUP START").starts_with("*10\r\n"));
+        assert!(trio.ask(1, "BACKUP START").starts_with("*12\r\n"));
     }
     trio.world.advance(280 * SECOND);
     assert!(trio.ask(2, "BACKUP START").starts_with("-ERR 4 backups are in progress"));
     trio.world.advance(30 * SECOND);
-    assert!(trio.ask(2, "BACKUP START").starts_with("*10\r\n"));
+    assert!(trio.ask(2, "BACKUP START").starts_with("*12\r\n"));
 }

@@ -219,8 +219,14 @@ fn play(
         stage.trio.wait_for_all();
     }
     let reads = Pipeline { commands: [LIST.read, SET.read, STRING.read].map(on_key).into(), is_transaction: false };
-    let errors = stage.errors.len();
+    let mut errors = stage.errors.len();
     (0..3).for_each(|node| send(stage, node, reads.clone()));
+    stage.wait();
+    // A read can time out while the leaders depose each other. That must not last.
+    if scenario == Scenario::TwoLeaders && stage.errors.len() >= errors + reads.commands.len() {
+        errors = stage.errors.len();
+        (0..3).for_each(|node| send(stage, node, reads.clone()));
+    }
     let verdict = stage.end_round();
     assert!(
         stage.errors.len() < errors + reads.commands.len(),

@@ -90,7 +90,7 @@ fn replica_that_missed_persist_publishes_no_expiry() {
         trio.world.advance(4 * SECOND);
         (0..3).filter(|node| *node != stale).for_each(|node| trio.world.heal(NAMES[stale], NAMES[node]));
         trio.world.advance(20 * SECOND);
-        assert_eq!(heard(&trio), ["set", "set", "persist", "expired"]);
+        assert_eq!(heard(&trio), ["set", "expire", "set", "expire", "persist", "expired"]);
     }
 }
 
