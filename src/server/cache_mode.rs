@@ -34,7 +34,7 @@ impl ExecContext<'_> {
         if inspects || self.session.client.no_touch.load(Ordering::Relaxed) {
             return;
         }
-        let (eviction, now_ms) = (self.services.coordinator.replica().eviction(), self.batch.now_ms());
+        let (eviction, now_ms) = (self.services.coordinator.replica().eviction(), self.batch.now().own_ms());
         for index in resolved.command.key_indexes(args) {
             eviction.touch(self.session.database, args.get(index), now_ms);
         }

@@ -81,7 +81,7 @@ fn cluster_evicts_by_each_policy() {
     returning_node_evicts_nothing_for_its_stale_keys(&mut nodes);
     let mut client = nodes[0].connect();
     client.check(&[("RING CONFIG RESET maxmemory-policy", OK), ("FLUSHALL", OK)]);
-    assert!(nodes.iter().all(|node| info(node, "maxmemory_policy") == "noeviction"));
+    wait_until("that all have the policy", || nodes.iter().all(|node| info(node, "maxmemory_policy") == "noeviction"));
     write(&mut client, &names('k', 0..1200), &[]);
     client.check(&[("DBSIZE", ":1200\r\n")]);
 }
@@ -144,6 +144,7 @@ fn returning_node_evicts_nothing_for_its_stale_keys(nodes: &mut [Server]) {
     client.check(&[("RING CONFIG SET max-data-bytes 1MB", OK)]);
     settle(&nodes[..2]);
     nodes[2].start_again(&[]);
+    wait_until("that it is back", || all_are_connected(nodes));
     let kept = settle(nodes);
     assert!(kept >= 900, "only {kept} keys are left");
 }

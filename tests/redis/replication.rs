@@ -142,7 +142,8 @@ fn any_node_lists_and_counts_the_keys_of_all() {
     assert_eq!((client.line("SET gone v"), client.line("DEL gone")), ("+OK\r\n".into(), ":1\r\n".into()));
     keys.sort_unstable();
     let tens: Vec<String> = keys.iter().filter(|key| key.ends_with('0')).cloned().collect();
-    wait_until("that what has expired is gone", || nodes.iter().all(|node| node.connect().number("DBSIZE") == 200));
+    let all_count_200 = |nodes: &[Server]| nodes.iter().all(|node| node.connect().number("DBSIZE") == 200);
+    wait_until("that what has expired is gone", || all_count_200(&nodes));
     for node in &nodes {
         assert!((1..200).contains(&held_by(node)), "it holds a part");
         let mut client = node.connect();
@@ -170,6 +171,8 @@ fn any_node_lists_and_counts_the_keys_of_all() {
     nodes[2].start_again(&[]);
     wait_until("that it is back", || all_are_connected(&nodes));
     assert_eq!(scan(&mut nodes[2].connect(), "COUNT 30"), keys);
+    // A restarted node counts the expired key again until its expiry timer has scanned the partition.
+    wait_until("that the restarted node has found the expired key", || all_count_200(&nodes));
     client.check(&[("MULTI", "+OK\r\n"), ("DBSIZE", "+QUEUED\r\n"), ("KEYS key:7", "+QUEUED\r\n")]);
     client.check(&[("EXEC", "*2\r\n:200\r\n*1\r\n$5\r\nkey:7\r\n"), ("FLUSHDB", "+OK\r\n")]);
     for node in &nodes {

@@ -63,8 +63,9 @@ const EXPIRED: Answer = Answer::Integer(2);
 
 #[derive(Serialize, Deserialize)]
 enum Request {
-    /// Report the [`KeyAccess`], if any, of the key with each of these hashes.
-    Accesses(Vec<u64>),
+    /// Report the [`KeyAccess`], if any, of the key with each of these hashes. Idle times are relative to the sample's
+    /// time, or a slow answer would make keys that were just read look older than keys that were written long ago.
+    Accesses { hashes: Vec<u64>, at_ms: u64 },
     /// Delete these keys, which you lead. The answer is their [`Removals`].
     Evict(Vec<Victim>),
 }
@@ -184,15 +185,12 @@ impl Coordinator {
         rounds: &mut Rounds,
         is_paused: &(dyn Fn() -> bool + Sync),
     ) -> Result<Progress, Failure> {
-        let replicas = self.cluster().map_or(1, |cluster| cluster.view().placement(PartitionId(0)).replicas.len());
-        let target = limit.max_bytes - limit.max_bytes / HEADROOM_DIVISOR;
-        let share = self.replica.data_bytes().saturating_sub(target).div_ceil(replicas.max(1) as u64);
         let per_victim = match limit.order {
             EvictionOrder::Random => 1,
             _ if self.replica.eviction().is_behind() => SAMPLES_PER_VICTIM_WHEN_BEHIND,
             _ => SAMPLES_PER_VICTIM,
         };
-        let count = (share / rounds.key_bytes).min(MAX_SAMPLE_KEYS as u64) as usize * per_victim;
+        let count = (self.share_of_excess(limit) / rounds.key_bytes).min(MAX_SAMPLE_KEYS as u64) as usize * per_victim;
         let count = count.clamp(MIN_SAMPLE_KEYS, MAX_SAMPLE_KEYS);
         let (replica, cursors) = (Arc::clone(&self.replica), Arc::clone(&rounds.cursors));
         let sample = self.on_pool(move || replica.sample(&mut cursors.lock(), count, limit.is_volatile)).await?;
@@ -205,7 +203,9 @@ impl Coordinator {
             return Ok(Progress::Made);
         }
         let max_victims = sample.keys.len().div_ceil(per_victim);
-        let victims = pick_victims(self.rank(sample, limit.order).await, share, max_victims);
+        let ranked = self.rank(sample, limit.order).await;
+        // The other replicas have gone on evicting meanwhile, so the share from before the sample would be too large.
+        let victims = pick_victims(ranked, self.share_of_excess(limit), max_victims);
         if is_paused() {
             return Ok(Progress::None);
         }
@@ -213,6 +213,13 @@ impl Coordinator {
         let Removals { removed, outdated } = self.evict_at_leaders(victims).await;
         rounds.may_be_stale = self.cluster.is_some() && 4 * outdated > asked;
         Ok(if asked == 0 || removed + outdated > 0 { Progress::Made } else { Progress::None })
+    }
+
+    /// The number of bytes that this node should evict now.
+    fn share_of_excess(&self, limit: CacheLimit) -> u64 {
+        let replicas = self.cluster().map_or(1, |cluster| cluster.view().placement(PartitionId(0)).replicas.len());
+        let target = limit.max_bytes - limit.max_bytes / HEADROOM_DIVISOR;
+        self.replica.data_bytes().saturating_sub(target).div_ceil(replicas.max(1) as u64)
     }
 
     /// Reads the sampled keys from a majority, which repairs them here. Returns whether many of them had been deleted.
@@ -234,7 +241,7 @@ impl Coordinator {
         let mut uses: Vec<(u64, u64)> = keys.iter().map(unused).collect();
         if matches!(order, EvictionOrder::Lru | EvictionOrder::Lfu) {
             let hashes = keys.iter().map(|key| access_hash(key.database, &key.key)).collect();
-            self.collect_accesses(hashes, &mut uses).await;
+            self.collect_accesses(hashes, at_ms, &mut uses).await;
         }
         let mut ranked: Vec<_> = keys.into_iter().zip(uses).collect();
         ranked.sort_by_cached_key(|(key, (count, idle_ms))| {
@@ -250,24 +257,24 @@ impl Coordinator {
     }
 
     /// Adds what each member knows to the count and idle time of each key. A client may have used it through any node.
-    async fn collect_accesses(&self, hashes: Vec<u64>, uses: &mut [(u64, u64)]) {
+    async fn collect_accesses(&self, hashes: Vec<u64>, at_ms: u64, uses: &mut [(u64, u64)]) {
         let mut add = |accesses: Vec<Option<KeyAccess>>| {
             for ((count, idle_ms), access) in uses.iter_mut().zip(accesses) {
                 *count += access.map_or(0, |access| u64::from(access.count));
                 *idle_ms = access.map_or(*idle_ms, |access| access.idle_ms.min(*idle_ms));
             }
         };
-        add(self.local_accesses(&hashes));
+        add(self.local_accesses(&hashes, at_ms));
         let Some(cluster) = self.cluster() else { return };
-        let mut calls = cluster.ask(&cluster.responsive_peers(), EVICTION_TOPIC, &encode(&Request::Accesses(hashes)));
+        let request = encode(&Request::Accesses { hashes, at_ms });
+        let mut calls = cluster.ask(&cluster.responsive_peers(), EVICTION_TOPIC, &request);
         while let Some((_, answer)) = calls.next().await {
             add(postcard::from_bytes(&answer).unwrap_or_default());
         }
     }
 
-    fn local_accesses(&self, hashes: &[u64]) -> Vec<Option<KeyAccess>> {
-        let now_ms = self.replica.clock().now().wall_ms;
-        hashes.iter().map(|hash| self.replica.eviction().access(*hash, now_ms)).collect()
+    fn local_accesses(&self, hashes: &[u64], at_ms: u64) -> Vec<Option<KeyAccess>> {
+        hashes.iter().map(|hash| self.replica.eviction().access(*hash, at_ms)).collect()
     }
 
     async fn evict_at_leaders(&self, victims: Vec<Victim>) -> Removals {
@@ -338,7 +345,7 @@ impl Coordinator {
     pub async fn serve_eviction_request(&self, bytes: &[u8]) -> Option<PeerMessage> {
         self.cluster()?;
         let answer = match postcard::from_bytes(bytes).ok()? {
-            Request::Accesses(hashes) => encode(&self.local_accesses(&hashes)),
+            Request::Accesses { hashes, at_ms } => encode(&self.local_accesses(&hashes, at_ms)),
             Request::Evict(victims) if victims.iter().any(|victim| victim.database.0 >= DATABASES) => return None,
             Request::Evict(victims) => encode(&self.evict_here(&victims).await),
         };

@@ -105,7 +105,7 @@ impl Eviction {
         self.tracks_access.load(Ordering::Relaxed)
     }
 
-    /// Records that a client of this node has used `key`.
+    /// Records that a client of this node has used `key`. The time is on the scale of versions and expiries.
     pub fn touch(&self, database: Database, key: &[u8], now_ms: u64) {
         if let Some(accesses) = self.accesses.get() {
             accesses.touch(access_hash(database, key), now_ms);
