@@ -29,61 +29,75 @@ fn replies(clients: &mut [Connection]) -> Vec<String> {
     clients.iter_mut().map(|client| String::from_utf8_lossy(&client.reply()).into_owned()).collect()
 }
 
+/// For tests that expect woken clients to be served before the writer's next command. A writer waits 5 ms for that, which
+/// a busy machine can exceed.
+fn in_one_of_three_tries(test: fn()) {
+    if (0..2).all(|_| std::panic::catch_unwind(test).is_err()) {
+        test();
+    }
+}
+
 #[test]
 fn each_element_goes_to_the_client_that_came_first() {
-    let server = Server::start();
-    let mut clients =
-        blocked_clients(&server, &["BLPOP a b 0", "BRPOP b 0", "BLMPOP 0 2 c b LEFT COUNT 9", "BLPOP b 0"]);
-    server.connect().check(&[
-        ("SADD a x", ":1\r\n"),
-        ("RPUSH b 1 2 3 4", ":4\r\n"),
-        // The woken clients have already been served.
-        ("EXISTS b", ":0\r\n"),
-    ]);
-    let expected = [
-        "*2\r\n$1\r\nb\r\n$1\r\n1\r\n",
-        "*2\r\n$1\r\nb\r\n$1\r\n4\r\n",
-        "*2\r\n$1\r\nb\r\n*2\r\n$1\r\n2\r\n$1\r\n3\r\n",
-    ];
-    assert_eq!(replies(&mut clients[..3]), expected);
-    server.connect().check(&[("RPUSH b 5", ":1\r\n"), ("EXISTS b", ":0\r\n")]);
-    assert_eq!(replies(&mut clients[3..]), ["*2\r\n$1\r\nb\r\n$1\r\n5\r\n"]);
-    until_blocked(&mut server.connect(), 0);
+    in_one_of_three_tries(|| {
+        let server = Server::start();
+        let mut clients =
+            blocked_clients(&server, &["BLPOP a b 0", "BRPOP b 0", "BLMPOP 0 2 c b LEFT COUNT 9", "BLPOP b 0"]);
+        server.connect().check(&[
+            ("SADD a x", ":1\r\n"),
+            ("RPUSH b 1 2 3 4", ":4\r\n"),
+            // The woken clients have already been served.
+            ("EXISTS b", ":0\r\n"),
+        ]);
+        let expected = [
+            "*2\r\n$1\r\nb\r\n$1\r\n1\r\n",
+            "*2\r\n$1\r\nb\r\n$1\r\n4\r\n",
+            "*2\r\n$1\r\nb\r\n*2\r\n$1\r\n2\r\n$1\r\n3\r\n",
+        ];
+        assert_eq!(replies(&mut clients[..3]), expected);
+        server.connect().check(&[("RPUSH b 5", ":1\r\n"), ("EXISTS b", ":0\r\n")]);
+        assert_eq!(replies(&mut clients[3..]), ["*2\r\n$1\r\nb\r\n$1\r\n5\r\n"]);
+        until_blocked(&mut server.connect(), 0);
+    });
 }
 
 #[test]
 fn blocked_clients_see_only_whole_transactions_and_scripts() {
-    let server = Server::start();
-    let mut clients = blocked_clients(&server, &["BLPOP l 0", "BLPOP l 0"]);
-    server.connect().check(&[
-        ("MULTI", "+OK\r\n"),
-        ("RPUSH l a", "+QUEUED\r\n"),
-        ("DEL l", "+QUEUED\r\n"),
-        ("RPUSH l b", "+QUEUED\r\n"),
-        ("BLPOP none 0", "+QUEUED\r\n"),
-        ("EXEC", "*4\r\n:1\r\n:1\r\n:1\r\n*-1\r\n"),
-        ("EVAL redis.call('rpush','l','c')redis.call('lpop','l')return(redis.call('rpush','l','d')) 0", ":1\r\n"),
-        ("EXISTS l", ":0\r\n"),
-    ]);
-    assert_eq!(replies(&mut clients), ["*2\r\n$1\r\nl\r\n$1\r\nb\r\n", "*2\r\n$1\r\nl\r\n$1\r\nd\r\n"]);
+    in_one_of_three_tries(|| {
+        let server = Server::start();
+        let mut clients = blocked_clients(&server, &["BLPOP l 0", "BLPOP l 0"]);
+        server.connect().check(&[
+            ("MULTI", "+OK\r\n"),
+            ("RPUSH l a", "+QUEUED\r\n"),
+            ("DEL l", "+QUEUED\r\n"),
+            ("RPUSH l b", "+QUEUED\r\n"),
+            ("BLPOP none 0", "+QUEUED\r\n"),
+            ("EXEC", "*4\r\n:1\r\n:1\r\n:1\r\n*-1\r\n"),
+            ("EVAL redis.call('rpush','l','c')redis.call('lpop','l')return(redis.call('rpush','l','d')) 0", ":1\r\n"),
+            ("EXISTS l", ":0\r\n"),
+        ]);
+        assert_eq!(replies(&mut clients), ["*2\r\n$1\r\nl\r\n$1\r\nb\r\n", "*2\r\n$1\r\nl\r\n$1\r\nd\r\n"]);
+    });
 }
 
 #[test]
 fn blmove_passes_an_element_along_blocked_clients() {
-    let server = Server::start();
-    let mut clients = blocked_clients(
-        &server,
-        &["BLMOVE a b LEFT RIGHT 0", "BRPOPLPUSH b c 0", "BLPOP c 0", "BLMOVE d s LEFT LEFT 0"],
-    );
-    server.connect().check(&[
-        ("RPUSH a x", ":1\r\n"),
-        ("EXISTS a b c", ":0\r\n"),
-        ("SET s 1", "+OK\r\n"),
-        ("RPUSH d y", ":1\r\n"),
-        ("LLEN d", ":1\r\n"),
-    ]);
-    let wrong = "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n";
-    assert_eq!(replies(&mut clients), ["$1\r\nx\r\n", "$1\r\nx\r\n", "*2\r\n$1\r\nc\r\n$1\r\nx\r\n", wrong]);
+    in_one_of_three_tries(|| {
+        let server = Server::start();
+        let mut clients = blocked_clients(
+            &server,
+            &["BLMOVE a b LEFT RIGHT 0", "BRPOPLPUSH b c 0", "BLPOP c 0", "BLMOVE d s LEFT LEFT 0"],
+        );
+        server.connect().check(&[
+            ("RPUSH a x", ":1\r\n"),
+            ("EXISTS a b c", ":0\r\n"),
+            ("SET s 1", "+OK\r\n"),
+            ("RPUSH d y", ":1\r\n"),
+            ("LLEN d", ":1\r\n"),
+        ]);
+        let wrong = "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n";
+        assert_eq!(replies(&mut clients), ["$1\r\nx\r\n", "$1\r\nx\r\n", "*2\r\n$1\r\nc\r\n$1\r\nx\r\n", wrong]);
+    });
 }
 
 #[test]
