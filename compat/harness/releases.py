@@ -1,4 +1,4 @@
-"""Binaries of other releases, cached under compat/target: Redis and Valkey from conda-forge, Annulus from this repository's history."""
+"""Binaries of other releases, cached under compat/target: Redis, Valkey and Kvrocks from conda-forge, Annulus from this repository's history."""
 
 import json
 import os
@@ -28,7 +28,7 @@ class Unavailable(Exception):
 
 
 def conda_server(package: str, version: str) -> pathlib.Path:
-    """Installs `redis-server` or `valkey-server` in this version; returns the binary."""
+    """Installs `redis-server`, `valkey-server` or `kvrocks` in this version; returns the binary."""
     place = TARGET / f"{package}-{version}"
     mark = place / "installed"
     if not mark.exists():
