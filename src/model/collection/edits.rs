@@ -8,12 +8,14 @@
 //! 2   list trim: zigzag varints of the first and last index to keep, as commands give them
 //! 3   named: collection of removed elements, prefixed | collection of added or changed elements, prefixed
 //! 4   stream: its changes, prefixed
+//! 5   list removal: for each element, a varint count of those kept since the previous one; all prefixed
+//! 6   list insertion: varint index | the element, prefixed
 //! ```
 
 use annulus_base::codec::{Reader, put_bytes, put_varint};
 use annulus_base::types::ValueKind;
 
-use crate::collection::list::{List, ListEnd, concat, push};
+use crate::collection::list::{List, ListEnd, concat, insert, push, remove_at};
 use crate::collection::sorted::{self, Scored, SortedSet};
 use crate::collection::stream::{Stream, StreamChanges};
 use crate::collection::{Element, ElementCodec, ElementSet, HashCodec, MapView, SetCodec, Unreadable};
@@ -23,6 +25,8 @@ const TAG_SET_INDEX: u8 = 1;
 const TAG_TRIM: u8 = 2;
 const TAG_NAMED: u8 = 3;
 const TAG_STREAM: u8 = 4;
+const TAG_REMOVE: u8 = 5;
+const TAG_INSERT: u8 = 6;
 
 /// One change to a collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +44,10 @@ pub enum CollectionEdit<'a> {
     SetIndex(usize, &'a [u8]),
     /// Keeps only the list elements between two indexes.
     Trim(i64, i64),
+    /// Removes the list elements at these indexes; see [`put_removal`] and [`removed_indexes`].
+    Remove(&'a [u8]),
+    /// Inserts a list element so that it has this index.
+    Insert(usize, &'a [u8]),
     /// Changes elements of a set, hash or sorted set.
     Named {
         /// The removed elements.
@@ -68,6 +76,15 @@ impl<'a> CollectionEdit<'a> {
             CollectionEdit::Trim(start, stop) => {
                 out.push(TAG_TRIM);
                 [start, stop].into_iter().for_each(|index| put_varint(out, (index << 1 ^ index >> 63) as u64));
+            }
+            CollectionEdit::Remove(gaps) => {
+                out.push(TAG_REMOVE);
+                put_bytes(out, gaps);
+            }
+            CollectionEdit::Insert(index, element) => {
+                out.push(TAG_INSERT);
+                put_varint(out, index as u64);
+                put_bytes(out, element);
             }
             CollectionEdit::Named { removed, added } => {
                 out.push(TAG_NAMED);
@@ -98,6 +115,8 @@ impl<'a> CollectionEdit<'a> {
                 let mut index = || reader.varint().map(|number| (number >> 1) as i64 ^ -((number & 1) as i64));
                 CollectionEdit::Trim(index()?, index()?)
             }
+            TAG_REMOVE => CollectionEdit::Remove(reader.prefixed()?),
+            TAG_INSERT => CollectionEdit::Insert(size(reader.varint()?)?, reader.prefixed()?),
             TAG_NAMED => CollectionEdit::Named { removed: reader.prefixed()?, added: reader.prefixed()? },
             TAG_STREAM => CollectionEdit::Stream(reader.prefixed()?),
             _ => return Err(Unreadable),
@@ -130,6 +149,15 @@ impl<'a> CollectionEdit<'a> {
             (CollectionEdit::Trim(start, stop), ValueKind::List) => {
                 let list = List::read(value)?;
                 concat(&[list.slice(list.index_range(start, stop))?], &mut out);
+            }
+            (CollectionEdit::Remove(gaps), ValueKind::List) => {
+                remove_at(List::read(value)?, (&removed_indexes(gaps)?, before), &mut out)?
+            }
+            (CollectionEdit::Insert(index, element), ValueKind::List) => {
+                let list = List::read(value)?;
+                let index = index.checked_sub(before).filter(|index| *index <= list.count()).ok_or(Unreadable)?;
+                let (front, back) = list.split_at(index)?;
+                insert(front, element, back, &mut out);
             }
             (CollectionEdit::Named { removed, added }, ValueKind::Set) => {
                 apply_named::<SetCodec>(value, (removed, added), &mut out)?
@@ -172,6 +200,30 @@ impl<'a> CollectionEdit<'a> {
         }
         Ok(names)
     }
+}
+
+/// Appends the edit that removes the list elements at `indexes`, which must be ascending.
+pub fn put_removal(indexes: &[usize], out: &mut Vec<u8>) {
+    let (mut gaps, mut next) = (Vec::new(), 0);
+    for index in indexes {
+        put_varint(&mut gaps, (index - next) as u64);
+        next = index + 1;
+    }
+    CollectionEdit::Remove(&gaps).encode(out);
+}
+
+/// Returns the ascending indexes of a [`CollectionEdit::Remove`].
+///
+/// # Errors
+/// Fails if they cannot be decoded.
+pub fn removed_indexes(gaps: &[u8]) -> Result<Vec<usize>, Unreadable> {
+    let (mut reader, mut indexes, mut next) = (Reader::new(gaps), Vec::new(), 0_usize);
+    while !reader.is_empty() {
+        let gap = usize::try_from(reader.varint()?).map_err(|_| Unreadable)?;
+        next = next.checked_add(gap).and_then(|index| index.checked_add(1)).ok_or(Unreadable)?;
+        indexes.push(next - 1);
+    }
+    Ok(indexes)
 }
 
 /// Appends the edit that turns `before` into `after`, two parts of a list that both lie at `end`.
@@ -290,7 +342,7 @@ mod tests {
     use proptest::collection::vec;
     use proptest::prelude::{ProptestConfig, Strategy, any, prop_assert, prop_assert_eq, proptest};
 
-    use super::{CollectionEdit, diff_end, diff_indexes, diff_named};
+    use super::{CollectionEdit, diff_end, diff_indexes, diff_named, put_removal};
     use crate::collection::list::{List, ListEnd, push};
     use crate::collection::{Element, Hash, Set, sorted};
 
@@ -395,11 +447,25 @@ mod tests {
     }
 
     #[test]
+    fn removal_and_insertion_have_a_stable_encoding() {
+        let mut bytes = Vec::new();
+        put_removal(&[0, 2, 3], &mut bytes);
+        CollectionEdit::Insert(2, b"x").encode(&mut bytes);
+        assert_eq!(bytes, b"\x05\x03\x00\x01\x00\x06\x02\x01x");
+        assert_eq!(applied(ValueKind::List, &bytes, &list(b"abcde"), 0), list(b"bex"));
+        for beyond in [CollectionEdit::Remove(&[2]), CollectionEdit::Insert(3, b"x")] {
+            assert!(beyond.apply(ValueKind::List, &list(b"ab"), 0).is_err(), "{beyond:?}");
+        }
+    }
+
+    #[test]
     fn any_bytes_are_read_without_a_panic() {
         let mut bytes = Vec::new();
         diff_end(ListEnd::Left, (&list(b"ab"), &list(b"xb")), &mut bytes).expect("lists");
         CollectionEdit::SetIndex(1, &list(b"y")).encode(&mut bytes);
         CollectionEdit::Trim(0, 4).encode(&mut bytes);
+        put_removal(&[0, 2], &mut bytes);
+        CollectionEdit::Insert(1, b"z").encode(&mut bytes);
         diff_named(ValueKind::Set, (&[0], &[0]), &mut bytes).expect("sets");
         any_bytes::check(vec![bytes], |bytes| {
             let mut reader = Reader::new(bytes);

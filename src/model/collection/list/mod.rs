@@ -33,6 +33,14 @@ pub enum ListEnd {
     Right,
 }
 
+impl ListEnd {
+    /// Returns the other end.
+    #[must_use]
+    pub fn opposite(self) -> ListEnd {
+        if self == ListEnd::Left { ListEnd::Right } else { ListEnd::Left }
+    }
+}
+
 /// The parameters of a search in a list.
 #[derive(Clone, Copy, Debug)]
 pub struct ListSearch<'a> {
@@ -46,6 +54,18 @@ pub struct ListSearch<'a> {
     pub max_matches: usize,
     /// The most elements to examine.
     pub max_scanned: usize,
+}
+
+impl<'a> ListSearch<'a> {
+    /// Creates a search from a rank, the most matches and the most elements to examine, as in LPOS. The rank is that of
+    /// the first match to return, and is negative to search from the tail. A limit of 0 is no limit.
+    #[must_use]
+    pub fn new(element: &'a [u8], [rank, max_matches, max_scanned]: [i64; 3]) -> Self {
+        let limit = |number: i64| if number == 0 { usize::MAX } else { number.unsigned_abs() as usize };
+        let from = if rank < 0 { ListEnd::Right } else { ListEnd::Left };
+        let skip = (rank.unsigned_abs() as usize).saturating_sub(1);
+        ListSearch { element, from, skip, max_matches: limit(max_matches), max_scanned: limit(max_scanned) }
+    }
 }
 
 impl<'a> List<'a> {
@@ -67,6 +87,13 @@ impl<'a> List<'a> {
     #[must_use]
     pub fn count(&self) -> usize {
         self.count
+    }
+
+    /// The size of the encoded elements.
+    #[inline]
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.elements.len()
     }
 
     /// Splits the list after the first `index` elements, or at its end if it is shorter.
@@ -214,16 +241,29 @@ pub fn remove(
         return Ok(0);
     }
     positions.sort_unstable();
-    put_header(list.count - positions.len(), list.elements.len(), out);
-    let (mut rest, mut passed) = (list, 0);
-    for position in &positions {
-        let (kept, removed) = rest.split_at(position - passed)?;
+    remove_at(list, (&positions, 0), out)?;
+    Ok(positions.len())
+}
+
+/// Appends the list without the elements at `indexes`, which must be ascending. Its first element has the index `first`.
+///
+/// # Errors
+/// Fails if the value cannot be decoded, or has no such elements.
+pub(crate) fn remove_at(
+    list: List<'_>,
+    (indexes, first): (&[usize], usize),
+    out: &mut Vec<u8>,
+) -> Result<(), Unreadable> {
+    put_header(list.count.checked_sub(indexes.len()).ok_or(Unreadable)?, list.elements.len(), out);
+    let (mut rest, mut passed) = (list, first);
+    for index in indexes {
+        let offset = index.checked_sub(passed).filter(|offset| *offset < rest.count).ok_or(Unreadable)?;
+        let (kept, removed) = rest.split_at(offset)?;
         out.extend_from_slice(kept.elements);
-        rest = removed.split_at(1)?.1;
-        passed = position + 1;
+        (rest, passed) = (removed.split_at(1)?.1, index + 1);
     }
     out.extend_from_slice(rest.elements);
-    Ok(positions.len())
+    Ok(())
 }
 
 fn put_header(count: usize, bytes: usize, out: &mut Vec<u8>) {

@@ -5,14 +5,16 @@ use std::ops::Range;
 use annulus_base::codec::{Reader, put_bytes, put_u64, put_varint};
 
 use crate::collection::Unreadable;
-use crate::collection::list::ListEnd;
 use crate::collection::list::large::{count_of, unzigzag, zigzag};
+use crate::collection::list::{List, ListEnd};
 
 /// An edge's element count times its size is at most this multiple of the inline limit. Every change writes the edges
 /// to the WAL, and spilling an edge costs about as much as writing a few thousand bytes. Edges of small elements
 /// therefore have few bytes, and edges of large elements have few elements.
 const EDGE_COST_FACTOR: usize = 4;
-/// The maximum size of the header before the edges.
+/// An element is large if it exceeds the inline limit divided by this number.
+const LARGE_ELEMENT_DIVISOR: usize = 4;
+/// The maximum size of the header before the edges, without an index.
 const HEAD_BYTES: usize = 56;
 /// The assumed element size when the edges contain no element to estimate it from.
 const ASSUMED_ELEMENT_BYTES: usize = 1024;
@@ -23,7 +25,10 @@ pub struct ListHead<'a> {
     pub(super) count: usize,
     pub(super) chunk_set: u64,
     pub(super) first: i64,
+    /// The chunks or, with an index, the numbers in use.
     pub(super) chunks: Range<i64>,
+    /// The size of the chunks, and the encoded index.
+    pub(super) index: Option<&'a [u8]>,
     pub(super) left: &'a [u8],
     pub(super) right: &'a [u8],
 }
@@ -70,9 +75,13 @@ impl<'a> ListHead<'a> {
         let doubled = reader.varint()?;
         let (chunk_set, first, start) = (reader.u64()?, unzigzag(reader.varint()?), unzigzag(reader.varint()?));
         let end = i64::try_from(reader.varint()?).ok().and_then(|count| start.checked_add(count)).ok_or(Unreadable)?;
-        let (left, right) = (reader.prefixed()?, reader.rest());
+        let (index, left) = match reader.prefixed()? {
+            [] => (Some(reader.prefixed()?), reader.prefixed()?),
+            left => (None, left),
+        };
+        let right = reader.rest();
         let count = usize::try_from(doubled / 2).map_err(|_| Unreadable)?;
-        let head = ListHead { count, chunk_set, first, chunks: start..end, left, right };
+        let head = ListHead { count, chunk_set, first, chunks: start..end, index, left, right };
         if doubled % 2 == 1 && count_of(left)? + count_of(right)? <= count { Ok(head) } else { Err(Unreadable) }
     }
 
@@ -82,17 +91,15 @@ impl<'a> ListHead<'a> {
         self.count
     }
 
-    /// Returns the size of the chunks, estimated from the elements in the edges, and the number of chunks.
+    /// Returns the approximate size of the chunks, and their number.
     #[must_use]
     pub(crate) fn chunk_sizes(&self) -> (usize, u64) {
-        let chunks = self.chunks.end.abs_diff(self.chunks.start);
-        let inline = self.inline_count();
-        let bytes = match (self.left.len() + self.right.len()).checked_div(inline) {
-            Some(each) => self.count.saturating_sub(inline).saturating_mul(each),
-            // Every element is too large for an edge.
-            None => usize::try_from(chunks).unwrap_or(usize::MAX).saturating_mul(ASSUMED_ELEMENT_BYTES),
-        };
-        (bytes, chunks)
+        if let Some(mut reader) = self.index.map(Reader::new) {
+            return (reader.varint().unwrap_or_default() as usize, reader.varint().unwrap_or_default());
+        }
+        let (chunks, inline) = (self.chunks.end.abs_diff(self.chunks.start), self.inline_count());
+        let edges = (inline, self.left.len() + self.right.len());
+        (estimate_chunk_bytes(edges, (self.count.saturating_sub(inline), chunks)), chunks)
     }
 
     /// Returns the number of elements in the edges.
@@ -140,11 +147,13 @@ impl<'a> ListHead<'a> {
         let (before, now, len) = (count_of(self.edge(end))?, count_of(value)?, value.len());
         let count = self.count - before + now;
         let other_edge_len = if end == ListEnd::Left { self.right.len() } else { self.left.len() };
-        if !fits_edge((now, len), inline_max) || fits_inline(&self.chunks, len + other_edge_len, inline_max) {
+        let limits = Limits { inline_max, has_index: self.index.is_some() };
+        if !limits.fits_edge((now, len)) || self.chunks.is_empty() && limits.fits_inline(len + other_edge_len) {
             return Ok(false);
         }
-        value.reserve(len + other_edge_len + HEAD_BYTES);
-        let first = if end == ListEnd::Left { self.first + before as i64 - now as i64 } else { self.first };
+        value.reserve(len + other_edge_len + HEAD_BYTES + self.index.map_or(0, <[u8]>::len));
+        let is_first_moved = end == ListEnd::Left && !limits.has_index;
+        let first = if is_first_moved { self.first + before as i64 - now as i64 } else { self.first };
         put_head(&ListHead { count, first, chunks: self.chunks.clone(), ..*self }, value);
         if end == ListEnd::Left {
             put_varint(value, len as u64);
@@ -159,31 +168,63 @@ impl<'a> ListHead<'a> {
     }
 }
 
-/// Returns whether this many elements and bytes fit into an edge.
-#[inline]
-pub(super) fn fits_edge((count, bytes): (usize, usize), inline_max: usize) -> bool {
-    count.saturating_mul(bytes) <= EDGE_COST_FACTOR * inline_max && bytes <= 2 * inline_max
+/// The sizes of a list's edges and chunks. A size is a number of elements and their bytes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    pub(super) inline_max: usize,
+    /// Whether the head may have an index. Otherwise it needs elements in the edges to estimate the list's size.
+    pub(super) has_index: bool,
 }
 
-/// Estimates how many elements fit into an edge, from a sample of `count` elements with `bytes` in total.
-pub(super) fn edge_count((count, bytes): (usize, usize), inline_max: usize) -> usize {
-    (EDGE_COST_FACTOR * inline_max / bytes.div_ceil(count.max(1)).max(1)).isqrt()
+impl Limits {
+    /// Returns whether the elements are, on average, too large to be written again with every change of the head.
+    #[inline]
+    pub(super) fn are_large(self, (count, bytes): (usize, usize)) -> bool {
+        self.has_index && count > 0 && bytes / count > self.inline_max / LARGE_ELEMENT_DIVISOR
+    }
+
+    #[inline]
+    pub(super) fn fits_edge(self, (count, bytes): (usize, usize)) -> bool {
+        count.saturating_mul(bytes) <= EDGE_COST_FACTOR * self.inline_max
+            && bytes <= 2 * self.inline_max
+            && !self.are_large((count, bytes))
+    }
+
+    /// Estimates how many elements fit into an edge, from a sample.
+    pub(super) fn edge_count(self, (count, bytes): (usize, usize)) -> usize {
+        (EDGE_COST_FACTOR * self.inline_max / bytes.div_ceil(count.max(1)).max(1)).isqrt()
+    }
+
+    pub(super) fn fits_chunk(self, (count, bytes): (usize, usize)) -> bool {
+        bytes <= self.chunk_bytes() || self.fits_edge((count, bytes))
+    }
+
+    /// Returns the maximum size of a chunk with many elements.
+    pub(super) fn chunk_bytes(self) -> usize {
+        self.inline_max / 4 * 3
+    }
+
+    /// Returns whether a list without chunks, with edges of this many bytes, should be stored inline.
+    #[inline]
+    pub(super) fn fits_inline(self, edges: usize) -> bool {
+        edges <= self.inline_max / 2
+    }
 }
 
-/// Returns whether this many elements and bytes fit into a chunk.
-pub(super) fn fits_chunk((count, bytes): (usize, usize), inline_max: usize) -> bool {
-    bytes <= chunk_bytes(inline_max) || fits_edge((count, bytes), inline_max)
+/// Returns whether `value` is an inline list of several large elements. With an index, they are cheaper in chunks.
+#[must_use]
+pub fn has_large_elements(value: &[u8], inline_max: usize) -> bool {
+    let limits = Limits { inline_max, has_index: true };
+    List::read(value).is_ok_and(|list| list.count() > 1 && limits.are_large((list.count(), list.bytes())))
 }
 
-/// Returns the maximum size of a chunk with many elements.
-pub(super) fn chunk_bytes(inline_max: usize) -> usize {
-    inline_max / 4 * 3
-}
-
-/// Returns whether a list with these chunks and this size of edges should be stored inline.
-#[inline]
-pub(super) fn fits_inline(chunks: &Range<i64>, edges: usize, inline_max: usize) -> bool {
-    chunks.is_empty() && edges <= inline_max / 2
+/// Estimates the size of `count` elements in `chunks` from the size of the edges.
+pub(super) fn estimate_chunk_bytes((inline, bytes): (usize, usize), (count, chunks): (usize, u64)) -> usize {
+    match bytes.checked_div(inline) {
+        Some(each) => count.saturating_mul(each),
+        // Every element is too large for an edge.
+        None => usize::try_from(chunks).unwrap_or(usize::MAX).saturating_mul(ASSUMED_ELEMENT_BYTES),
+    }
 }
 
 /// Appends a head without its edges.
@@ -194,4 +235,8 @@ pub(super) fn put_head(head: &ListHead<'_>, out: &mut Vec<u8>) {
     put_varint(out, zigzag(head.first));
     put_varint(out, zigzag(head.chunks.start));
     put_varint(out, head.chunks.end.abs_diff(head.chunks.start));
+    if let Some(index) = head.index {
+        out.push(0);
+        put_bytes(out, index);
+    }
 }

@@ -3,18 +3,26 @@
 //! ```text
 //! varint 2 * count + 1 | chunk set id u64 | position of the first element | first chunk, both zigzag varints
 //!                      | varint count of chunks | varint length, left edge | right edge, to the end
+//! with an index: varint 2 * count + 1 | chunk set id u64 | 0 | zigzag varint lowest number in use
+//!                      | varint count of numbers up to the highest | 0, which is no length of an edge
+//!                      | varint length, (varint approximate bytes in chunks | index) | the edges, as above
 //! a chunk: zigzag varint position of its first element | list
 //! ```
 //!
 //! Edges and chunks are inline lists. A push or pop changes only the edge at that end. An edge that grows too large
 //! keeps its newest element, and the others fill up the outermost chunk or become a new one. An empty edge takes the
-//! outer elements of that chunk. Positions are numbered continuously from end to end, so an element is found by index
-//! in a few lookups.
+//! outer elements of that chunk. Positions are numbered continuously within a run of chunks (`runs.rs`), so an element
+//! is found by index in a few lookups.
+//!
+//! The head has an index only if the list has several runs or large elements. Those bypass the edges, so that each is
+//! written once. Not every release reads an index; without [`LargeList::allow_index`] a list gets none.
 //!
 //! Invariant: edges are small whatever the size of the elements, because every change rewrites the key's cell.
-//! Invariant: only the outermost chunks gain or lose elements. A list that is rewritten gets a new chunk set.
 
 mod head;
+mod middle;
+mod runs;
+mod search;
 
 use std::ops::Range;
 
@@ -22,16 +30,16 @@ use annulus_base::codec::{Reader, put_bytes, put_varint, varint_len};
 
 use crate::collection::Unreadable;
 use crate::collection::chunks::{CHUNK_TAG, ChunkAccess, MissingChunk};
-use crate::collection::list::large::head::{chunk_bytes, edge_count, fits_chunk, fits_edge, fits_inline, put_head};
+use crate::collection::list::large::head::{Limits, estimate_chunk_bytes, put_head};
+use crate::collection::list::large::runs::{Run, RunIndex};
 use crate::collection::list::{List, ListEnd, concat, push};
 
-pub use head::{EdgeWindow, ListHead};
+pub use head::{EdgeWindow, ListHead, has_large_elements};
 pub(crate) use head::{large_list_len, list_chunk_set};
+pub use search::{SearchProgress, count_in_chunk};
 
 /// The number of interpolation steps before the chunk search falls back to bisection.
 const INTERPOLATION_STEPS: usize = 4;
-/// The approximate size of a chunk's header.
-const POSITION_BYTES: usize = 8;
 
 /// The last change at an end, which predicts the next one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,10 +57,23 @@ pub struct LargeList {
     inline_max: usize,
     chunk_set: u64,
     count: usize,
-    first: i64,
-    chunks: Range<i64>,
+    runs: RunIndex,
+    /// The approximate size of the elements in chunks. `None` unless the head may have an index.
+    chunk_bytes: Option<usize>,
     left: Vec<u8>,
     right: Vec<u8>,
+}
+
+/// A chunk and its place in the list. Indexes count only the elements in chunks.
+struct Located {
+    run: Run,
+    number: i64,
+    /// The index of its first element.
+    first: usize,
+    /// The number of elements before it in its run.
+    offset: usize,
+    count: usize,
+    bytes: usize,
 }
 
 /// A range of a large list as an inline list, with the number of elements before and after it.
@@ -78,8 +99,8 @@ impl LargeList {
     ) -> Result<LargeList, MissingChunk> {
         let mut whole = Vec::new();
         concat(&[elements], &mut whole);
-        let mut list =
-            LargeList { inline_max, chunk_set, count: 0, first: 0, chunks: 0..0, left: vec![0], right: vec![0] };
+        let (runs, left, right) = (RunIndex::default(), vec![0], vec![0]);
+        let mut list = LargeList { inline_max, chunk_set, count: 0, runs, chunk_bytes: None, left, right };
         list.write_end(ListEnd::Right, whole, chunks)?;
         Ok(list)
     }
@@ -89,8 +110,41 @@ impl LargeList {
     /// # Errors
     /// Fails if it is not a large list.
     pub fn read(value: &[u8], inline_max: usize) -> Result<LargeList, Unreadable> {
-        let ListHead { count, chunk_set, first, chunks, left, right } = ListHead::read(value)?;
-        Ok(LargeList { inline_max, chunk_set, count, first, chunks, left: left.to_vec(), right: right.to_vec() })
+        let ListHead { count, chunk_set, first, chunks, index, left, right } = ListHead::read(value)?;
+        let inside = count - count_of(left)? - count_of(right)?;
+        let (chunk_bytes, runs) = match index.map(Reader::new) {
+            Some(mut reader) => (Some(reader.varint()? as usize), RunIndex::decode(chunks, &mut reader)?),
+            None => {
+                let position = first.wrapping_add(count_of(left)? as i64);
+                (None, RunIndex::of(Run { chunks, position, count: inside }))
+            }
+        };
+        if runs.count() != inside {
+            return Err(Unreadable);
+        }
+        Ok(LargeList { inline_max, chunk_set, count, runs, chunk_bytes, left: left.to_vec(), right: right.to_vec() })
+    }
+
+    /// Whether the head may have an index.
+    #[must_use]
+    pub fn is_index_allowed(&self) -> bool {
+        self.chunk_bytes.is_some()
+    }
+
+    /// Lets the head have an index from now on.
+    pub fn allow_index(&mut self) {
+        self.chunk_bytes = Some(self.chunk_sizes().0);
+    }
+
+    /// Returns the approximate size of the elements in chunks, and the number of chunks.
+    #[must_use]
+    pub fn chunk_sizes(&self) -> (usize, u64) {
+        let (edges, inside) = (self.left.len() + self.right.len(), (self.runs.count(), self.runs.chunk_count()));
+        (self.chunk_bytes.unwrap_or_else(|| estimate_chunk_bytes((self.count - inside.0, edges), inside)), inside.1)
+    }
+
+    fn limits(&self) -> Limits {
+        Limits { inline_max: self.inline_max, has_index: self.is_index_allowed() }
     }
 
     /// Appends the value for the key's cell, as an inline list if it has become small.
@@ -98,16 +152,30 @@ impl LargeList {
     /// # Errors
     /// Fails if an edge cannot be decoded.
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), Unreadable> {
-        if fits_inline(&self.chunks, self.left.len() + self.right.len(), self.inline_max) {
+        let LargeList { chunk_set, count, ref runs, ref left, ref right, .. } = *self;
+        if runs.is_empty() && self.limits().fits_inline(left.len() + right.len()) {
             concat(&[self.edge(ListEnd::Left)?, self.edge(ListEnd::Right)?], out);
             return Ok(());
         }
-        let LargeList { chunk_set, count, first, left, right, .. } = self;
-        let (chunk_set, count, first, chunks) = (*chunk_set, *count, *first, self.chunks.clone());
-        put_head(&ListHead { count, chunk_set, first, chunks, left, right }, out);
-        put_bytes(out, &self.left);
-        out.extend_from_slice(&self.right);
+        let (mut index, mut first) = (Vec::new(), 0);
+        let is_needed = |bytes| runs.only_run().is_none() || self.limits().are_large((runs.count(), bytes));
+        if let Some(bytes) = self.chunk_bytes.filter(|bytes| !runs.is_empty() && is_needed(*bytes)) {
+            put_varint(&mut index, bytes as u64);
+            runs.encode(&mut index);
+        } else if let Some(run) = runs.only_run() {
+            first = run.position - count_of(left)? as i64;
+        }
+        let index = Some(&index[..]).filter(|index| !index.is_empty());
+        put_head(&ListHead { count, chunk_set, first, chunks: runs.numbers(), index, left, right }, out);
+        put_bytes(out, left);
+        out.extend_from_slice(right);
         Ok(())
+    }
+
+    /// The id of the chunk set.
+    #[must_use]
+    pub fn chunk_set(&self) -> u64 {
+        self.chunk_set
     }
 
     /// Number of elements.
@@ -120,26 +188,32 @@ impl LargeList {
         List::read(if end == ListEnd::Left { &self.left } else { &self.right })
     }
 
-    /// Visits the elements of one part, and returns the number of the next. The parts are the left edge, which is 0, the
-    /// chunks and the right edge.
+    fn edge_mut(&mut self, end: ListEnd) -> &mut Vec<u8> {
+        if end == ListEnd::Left { &mut self.left } else { &mut self.right }
+    }
+
+    /// Visits the elements of one edge or chunk, and returns the place of the next. A place is an index and a chunk
+    /// number. The first is `(0, 0)`.
     ///
     /// # Errors
     /// Fails if a chunk is unavailable.
     pub fn visit_part(
         &self,
-        part: u32,
+        (index, mut number): (usize, i64),
         chunks: &mut impl ChunkAccess,
         mut visit: impl FnMut(&[u8]),
-    ) -> Result<Option<u32>, MissingChunk> {
-        let number = self.chunks.start + i64::from(part) - 1;
-        let cell = if self.chunks.contains(&number) { Some(chunks.read(number)?) } else { None };
-        let (list, next) = match &cell {
-            Some(cell) => (decode_chunk(cell)?.1, part.checked_add(1)),
-            None if part == 0 => (self.edge(ListEnd::Left)?, Some(1)),
-            None => (self.edge(ListEnd::Right)?, None),
+    ) -> Result<Option<(usize, i64)>, MissingChunk> {
+        let (inner, cell) = (self.chunked_range()?, &mut Vec::new());
+        let list = if inner.contains(&index) {
+            let (passed, run) = self.runs.run_at(ListEnd::Left, index - inner.start, chunks)?;
+            number = if inner.start + passed == index { run.chunks.start } else { number };
+            *cell = chunks.read(number)?;
+            decode_chunk(cell)?.1
+        } else {
+            self.edge(if index < inner.start { ListEnd::Left } else { ListEnd::Right })?
         };
         list.elements().try_for_each(|element| element.map(&mut visit))?;
-        Ok(next)
+        Ok(Some((index + list.count(), number.wrapping_add(1))).filter(|(next, _)| *next < self.count))
     }
 
     /// Returns at least the outermost `wanted` elements at `end`, or all if there are fewer.
@@ -163,49 +237,100 @@ impl LargeList {
 
     /// Moves chunks into the edge at `end` until it has `wanted` elements, or the whole list.
     fn widen(&mut self, end: ListEnd, wanted: usize, chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {
-        let mut parts =
-            vec![std::mem::replace(if end == ListEnd::Left { &mut self.left } else { &mut self.right }, vec![0])];
+        let mut parts = vec![std::mem::replace(self.edge_mut(end), vec![0])];
         let mut found = count_of(&parts[0])?;
         while found < wanted {
-            if self.chunks.is_empty() {
+            if self.runs.is_empty() {
                 // All remaining elements are in the other edge.
-                parts.push(std::mem::replace(
-                    if end == ListEnd::Left { &mut self.right } else { &mut self.left },
-                    vec![0],
-                ));
+                parts.push(std::mem::replace(self.edge_mut(end.opposite()), vec![0]));
                 break;
             }
-            let number = self.outermost(end);
-            let cell = chunks.read(number).inspect_err(|_| {
-                // Request about as many of the following chunks as are needed.
-                let (inside, count) = (self.count - found.min(self.count), self.chunks.clone().count());
-                let more = ((wanted - found) / (inside / count).max(1)).saturating_add(1);
-                match end {
-                    ListEnd::Left => chunks.request(self.chunks.clone().take(more)),
-                    ListEnd::Right => chunks.request(self.chunks.clone().rev().take(more)),
-                }
-            })?;
+            let (_, run) = self.runs.run_at(end, 0, chunks)?;
+            let cell = chunks.read(run.outer_chunks(end, 1).start);
+            let cell = cell.inspect_err(|_| self.request_ahead(end, (0, run.clone()), wanted - found, chunks))?;
             let (_, part) = decode_chunk(&cell)?;
-            chunks.remove(number);
-            if end == ListEnd::Left {
-                self.chunks.start += 1
-            } else {
-                self.chunks.end -= 1
-            }
+            self.remove_chunks(end, &run, (1, part.count()), chunks)?;
             found += part.count();
             parts.push(encode_parts(&[part]));
         }
         if end == ListEnd::Right {
             parts.reverse();
         }
-        *if end == ListEnd::Left { &mut self.left } else { &mut self.right } = concat_encoded(&parts)?;
+        *self.edge_mut(end) = concat_encoded(&parts)?;
+        Ok(())
+    }
+
+    /// Requests about as many chunks as have the next `wanted` elements. They start with `run`, which is what remains of
+    /// a run after `passed` elements from `end`.
+    fn request_ahead(
+        &self,
+        end: ListEnd,
+        (mut passed, mut run): (usize, Run),
+        wanted: usize,
+        chunks: &mut impl ChunkAccess,
+    ) {
+        let until = passed.saturating_add(wanted).min(self.runs.count());
+        while passed < until {
+            let each = (run.count as u64 / run.chunk_count().max(1)).max(1);
+            let numbers = run.outer_chunks(end, ((until - passed) as u64).div_ceil(each));
+            if end == ListEnd::Left {
+                chunks.request(numbers)
+            } else {
+                chunks.request(numbers.rev())
+            }
+            passed += run.count;
+            let Some(Ok((_, next))) = (passed < until).then(|| self.runs.run_at(end, passed, chunks)) else { return };
+            run = next;
+        }
+    }
+
+    /// Deletes the outermost `count` chunks at `end`, which have `elements` and belong to `run`.
+    fn remove_chunks(
+        &mut self,
+        end: ListEnd,
+        run: &Run,
+        (count, elements): (u64, usize),
+        chunks: &mut impl ChunkAccess,
+    ) -> Result<(), MissingChunk> {
+        let (numbers, inside) = (run.outer_chunks(end, count), self.runs.count());
+        let remaining = inside.checked_sub(elements).ok_or(Unreadable)?;
+        // In proportion, because the chunks may not have been read. This also wears off the error of an estimate.
+        self.chunk_bytes = self.chunk_bytes.map(|bytes| (bytes as u128 * remaining as u128 / inside as u128) as usize);
+        numbers.clone().for_each(|number| chunks.remove(number));
+        self.runs.release(numbers);
+        let index = if end == ListEnd::Left { 0 } else { inside - 1 };
+        self.runs.replace(index, &[run.without(end, (count, elements))], chunks)
+    }
+
+    /// Adds `elements` in new chunks at `end`.
+    fn add_chunks(
+        &mut self,
+        end: ListEnd,
+        elements: List<'_>,
+        chunks: &mut impl ChunkAccess,
+    ) -> Result<(), MissingChunk> {
+        let (count, inside) = (elements.count(), self.runs.count());
+        let outer = if inside > 0 { Some(self.runs.run_at(end, 0, chunks)?.1) } else { None };
+        let position = outer.as_ref().map_or(0, |outer| match end {
+            ListEnd::Left => outer.position - count as i64,
+            ListEnd::Right => outer.position + outer.count as i64,
+        });
+        let cells = encode_chunks(elements, position, self.limits())?;
+        let new = Run { chunks: self.runs.allocate(end, cells.len()), position, count };
+        new.chunks.clone().zip(cells).for_each(|(number, cell)| chunks.write(number, cell));
+        self.chunk_bytes = self.chunk_bytes.map(|bytes| bytes + elements.bytes());
+        match (outer, end) {
+            (None, _) => self.runs = RunIndex::of(new),
+            (Some(outer), ListEnd::Left) => self.runs.replace(0, &[new, outer], chunks)?,
+            (Some(outer), ListEnd::Right) => self.runs.replace(inside - 1, &[outer, new], chunks)?,
+        }
         Ok(())
     }
 
     /// Replaces the edge at `end` with `elements`.
     ///
     /// # Errors
-    /// Fails if an edge cannot be decoded.
+    /// Fails if an edge cannot be decoded, or a node of the index is unavailable.
     pub fn write_end(
         &mut self,
         end: ListEnd,
@@ -214,101 +339,44 @@ impl LargeList {
     ) -> Result<(), MissingChunk> {
         let (before, now) = (self.edge(end)?.count(), count_of(&elements)?);
         self.count = self.count - before + now;
-        if end == ListEnd::Left {
-            self.first += before as i64 - now as i64;
-            self.left = elements;
-        } else {
-            self.right = elements;
-        }
-        self.spill_edge(end, if now > before { Trend::Growing } else { Trend::Shrinking }, chunks)
-    }
-
-    /// Moves the excess of an oversized edge into chunks.
-    fn spill_edge(&mut self, end: ListEnd, trend: Trend, chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {
-        let value = if end == ListEnd::Left { &self.left } else { &self.right };
-        let edge = List::read(value)?;
-        if fits_edge((edge.count(), value.len()), self.inline_max) {
+        if self.limits().fits_edge((now, elements.len())) {
+            *self.edge_mut(end) = elements;
             return Ok(());
         }
-        let (kept, rest) = split_edge((edge, value.len()), (end, trend), self.inline_max)?;
-        let mut start = match end {
-            ListEnd::Left => self.first + (edge.count() - rest.count()) as i64,
-            ListEnd::Right => self.first + (self.count - edge.count()) as i64,
-        };
-        let bytes = value.len().saturating_sub(kept.len());
-        let filled = if trend == Trend::Growing { self.chunk_with_room(end, bytes, chunks)? } else { None };
-        let cells = match filled {
-            None => encode_chunks(rest, start, self.inline_max)?,
-            Some(cell) => {
-                let (_, part) = decode_chunk(&cell)?;
-                chunks.remove(self.outermost(end));
-                if end == ListEnd::Left {
-                    self.chunks.start += 1;
-                    vec![encode_chunk(&[rest, part], start)]
-                } else {
-                    self.chunks.end -= 1;
-                    start -= part.count() as i64;
-                    vec![encode_chunk(&[part, rest], start)]
-                }
-            }
-        };
-        let added = cells.len() as i64;
-        let numbers = if end == ListEnd::Left { self.chunks.start - added.. } else { self.chunks.end.. };
-        numbers.zip(cells).for_each(|(number, cell)| chunks.write(number, cell));
-        if end == ListEnd::Left {
-            (self.left, self.chunks.start) = (kept, self.chunks.start - added);
-        } else {
-            (self.right, self.chunks.end) = (kept, self.chunks.end + added);
-        }
-        Ok(())
+        let trend = if now > before { Trend::Growing } else { Trend::Shrinking };
+        let (kept, rest) = split_edge((List::read(&elements)?, elements.len()), (end, trend), self.limits())?;
+        *self.edge_mut(end) = kept;
+        let filled = if trend == Trend::Growing { self.take_chunk_with_room(end, rest, chunks)? } else { None };
+        let Some(cell) = filled else { return self.add_chunks(end, rest, chunks) };
+        let part = decode_chunk(&cell)?.1;
+        let both = encode_parts(&if end == ListEnd::Left { [rest, part] } else { [part, rest] });
+        self.add_chunks(end, List::read(&both)?, chunks)
     }
 
-    /// Returns the outermost chunk at `end` if it has room for `bytes` more. A chunk that is not in memory counts as
-    /// full, so that a push never waits for the disk.
-    fn chunk_with_room(
-        &self,
+    /// Removes and returns the outermost chunk at `end` if it has room for `more`. A chunk that is not in memory counts
+    /// as full, so that a push does not wait for the disk.
+    fn take_chunk_with_room(
+        &mut self,
         end: ListEnd,
-        bytes: usize,
+        more: List<'_>,
         chunks: &mut impl ChunkAccess,
     ) -> Result<Option<Vec<u8>>, MissingChunk> {
+        let (limits, bytes) = (self.limits(), more.bytes());
         // A chunk is rarely smaller than what an edge spills.
-        if self.chunks.is_empty() || 2 * bytes > chunk_bytes(self.inline_max) {
+        if self.runs.is_empty() || 2 * bytes > limits.chunk_bytes() || limits.are_large((more.count(), bytes)) {
             return Ok(None);
         }
-        match chunks.read(self.outermost(end)) {
-            Ok(cell) => {
-                Ok(Some(cell).filter(|cell| cell.len() + bytes <= chunk_bytes(self.inline_max) + POSITION_BYTES))
-            }
-            Err(MissingChunk::Missing) => Ok(None),
-            Err(error) => Err(error),
+        let (_, run) = self.runs.run_at(end, 0, chunks)?;
+        let cell = match chunks.read(run.outer_chunks(end, 1).start) {
+            Err(MissingChunk::Missing) => return Ok(None),
+            cell => cell?,
+        };
+        let (_, part) = decode_chunk(&cell)?;
+        if part.bytes() + bytes >= limits.chunk_bytes() {
+            return Ok(None);
         }
-    }
-
-    /// Returns the number of the outermost chunk at `end`. The list must have chunks.
-    fn outermost(&self, end: ListEnd) -> i64 {
-        if end == ListEnd::Left { self.chunks.start } else { self.chunks.end - 1 }
-    }
-
-    /// Replaces the window that [`LargeList::read_range`] returned for a single index, which starts at `before`, with
-    /// equally many elements.
-    ///
-    /// # Errors
-    /// Fails if a chunk is unavailable.
-    pub fn replace(
-        &mut self,
-        before: usize,
-        elements: Vec<u8>,
-        chunks: &mut impl ChunkAccess,
-    ) -> Result<(), MissingChunk> {
-        let inner = self.chunked_range()?;
-        if before < inner.start {
-            return self.write_end(ListEnd::Left, elements, chunks);
-        } else if before >= inner.end {
-            return self.write_end(ListEnd::Right, elements, chunks);
-        }
-        let number = self.find_chunk(before, &inner, chunks)?;
-        chunks.replace(number, encode_chunk(&[List::read(&elements)?], self.first + before as i64));
-        Ok(())
+        self.remove_chunks(end, &run, (1, part.count()), chunks)?;
+        Ok(Some(cell))
     }
 
     /// Returns the range of indexes that is stored in chunks.
@@ -323,22 +391,10 @@ impl LargeList {
     pub fn read_range(&self, range: Range<usize>, chunks: &mut impl ChunkAccess) -> Result<ListWindow, MissingChunk> {
         let inner = self.chunked_range()?;
         let (mut cells, mut before) = (Vec::new(), (range.start < inner.start).then_some(0));
-        if range.start < inner.end && range.end > inner.start {
-            let mut index = range.start.max(inner.start);
-            let mut number = self.find_chunk(index, &inner, chunks)?;
-            while index < range.end.min(inner.end) {
-                let cell = chunks.read(number).inspect_err(|_| {
-                    // Request about as many of the following chunks as are needed.
-                    let each = (inner.len() / self.chunks.clone().count().max(1)).max(1);
-                    let more = ((range.end.min(inner.end) - index) / each) as i64 + 1;
-                    chunks.request(number + 1..self.chunks.end.min(number.saturating_add(more)));
-                })?;
-                let (position, part) = decode_chunk(&cell)?;
-                let start = (position - self.first) as usize;
-                before.get_or_insert(start);
-                (index, number) = (start + part.count(), number + 1);
-                cells.push(cell);
-            }
+        let inside = range.start.max(inner.start)..range.end.min(inner.end);
+        if !inside.is_empty() {
+            let first = self.read_chunks(inside.start - inner.start..inside.end - inner.start, &mut cells, chunks)?;
+            before.get_or_insert(inner.start + first);
         }
         let left = (range.start < inner.start).then(|| self.edge(ListEnd::Left));
         let right = (range.end > inner.end).then(|| self.edge(ListEnd::Right));
@@ -349,20 +405,36 @@ impl LargeList {
         Ok(ListWindow { value, before, after })
     }
 
-    /// Returns the number of the chunk that contains an index. `inner` is the range of indexes stored in chunks.
-    fn find_chunk(
+    /// Appends the chunks that have a range of the elements in chunks, and returns the index at which they start.
+    fn read_chunks(
         &self,
-        index: usize,
-        inner: &Range<usize>,
+        range: Range<usize>,
+        cells: &mut Vec<Vec<u8>>,
         chunks: &mut impl ChunkAccess,
-    ) -> Result<i64, MissingChunk> {
-        let (mut numbers, mut range) = (self.chunks.clone(), inner.clone());
-        for guess in 0.. {
-            let count = numbers.end - numbers.start;
-            if index <= range.start || count <= 1 {
-                break;
+    ) -> Result<usize, MissingChunk> {
+        let Located { run, number, first, offset, .. } = self.locate(range.start, chunks)?;
+        let (mut run, mut index) = (run.without(ListEnd::Left, (number.abs_diff(run.chunks.start), offset)), first);
+        while index < range.end {
+            if run.chunks.is_empty() {
+                run = self.runs.run_at(ListEnd::Left, index, chunks)?.1;
             }
-            let share = match guess {
+            let cell = chunks
+                .read(run.chunks.start)
+                .inspect_err(|_| self.request_ahead(ListEnd::Left, (index, run.clone()), range.end - index, chunks))?;
+            let count = decode_chunk(&cell)?.1.count();
+            (run, index) = (run.without(ListEnd::Left, (1, count)), index + count);
+            cells.push(cell);
+        }
+        Ok(first)
+    }
+
+    /// Finds the chunk of an element. `index` counts only the elements in chunks.
+    fn locate(&self, index: usize, chunks: &mut impl ChunkAccess) -> Result<Located, MissingChunk> {
+        let (passed, run) = self.runs.run_at(ListEnd::Left, index, chunks)?;
+        let (index, mut numbers, mut range, mut guesses) = (index - passed, run.chunks.clone(), 0..run.count, 0);
+        while !numbers.is_empty() {
+            let count = numbers.end - numbers.start;
+            let share = match guesses {
                 0..INTERPOLATION_STEPS => {
                     ((index - range.start) as i128 * i128::from(count) / range.len().max(1) as i128) as i64
                 }
@@ -370,17 +442,18 @@ impl LargeList {
             };
             let number = numbers.start + share.min(count - 1);
             let (position, part) = decode_chunk(chunks.get(number)?.ok_or(Unreadable)?)?;
-            let start = (position - self.first) as usize;
-            let end = start + part.count();
-            if index < start {
-                (numbers.end, range.end) = (number, start);
-            } else if index >= end {
-                (numbers.start, range.start) = (number + 1, end);
+            let offset = usize::try_from(position.wrapping_sub(run.position)).map_err(|_| Unreadable)?;
+            let (count, bytes) = (part.count(), part.bytes());
+            if index < offset {
+                (numbers.end, range.end) = (number, offset);
+            } else if index >= offset + count {
+                (numbers.start, range.start) = (number + 1, offset + count);
             } else {
-                return Ok(number);
+                return Ok(Located { run, number, first: passed + offset, offset, count, bytes });
             }
+            guesses += 1;
         }
-        Ok(numbers.start)
+        Err(MissingChunk::Unreadable)
     }
 
     /// Keeps only the elements in a non-empty range of indexes.
@@ -388,58 +461,47 @@ impl LargeList {
     /// # Errors
     /// Fails if a chunk is unavailable.
     pub fn trim(&mut self, range: Range<usize>, chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {
-        let inner = self.chunked_range()?;
-        // The chunks at the two boundaries become the edges. If they are the same chunk, it becomes the left edge.
-        let left = if range.start < inner.start { None } else { Some(self.find_chunk(range.start, &inner, chunks)?) };
-        let right = if range.end > inner.end { None } else { Some(self.find_chunk(range.end - 1, &inner, chunks)?) };
-        let window = |border: Range<usize>, list: &LargeList, chunks: &mut _| -> Result<Vec<u8>, MissingChunk> {
-            let ListWindow { value, before, .. } = list.read_range(border.clone(), chunks)?;
-            let mut cut = Vec::new();
-            concat(&[List::read(&value)?.slice(border.start - before..border.end - before)?], &mut cut);
-            Ok(cut)
-        };
-        let start = match left {
-            _ if range.start >= inner.end => self.chunks.end,
-            Some(number) => number + 1,
-            None => self.chunks.start,
-        };
-        let end = match right {
-            _ if range.end <= inner.start => self.chunks.start,
-            Some(number) => number,
-            None => self.chunks.end,
-        };
-        let (old, now) = (self.chunks.clone(), start..end.max(start));
-        if now.is_empty() {
-            // The remaining elements lie in two adjacent parts.
-            let rest = window(range.clone(), self, chunks)?;
-            (self.left, self.right) = (rest, vec![0]);
-        } else {
-            let first = match left {
-                Some(_) => self.first_index_of(now.start, chunks)?,
-                None => inner.start,
-            };
-            let last = match right {
-                Some(number) => self.first_index_of(number, chunks)?,
-                None => inner.end,
-            };
-            let (left, right) = (window(range.start..first, self, chunks)?, window(last..range.end, self, chunks)?);
-            (self.left, self.right) = (left, right);
+        self.discard(ListEnd::Right, self.count.saturating_sub(range.end), chunks)?;
+        self.discard(ListEnd::Left, range.start, chunks)
+    }
+
+    /// Removes the outermost `count` elements at `end`. Chunks that go entirely are not read.
+    fn discard(&mut self, end: ListEnd, mut count: usize, chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {
+        let in_edge = self.edge(end)?.count();
+        if count > in_edge {
+            self.write_end(end, vec![0], chunks)?;
+            count -= in_edge;
+            while count > 0 && !self.runs.is_empty() {
+                let (_, run) = self.runs.run_at(end, 0, chunks)?;
+                let outside = if count >= run.count {
+                    (run.chunk_count(), run.count)
+                } else if end == ListEnd::Left {
+                    let kept = self.locate(count, chunks)?;
+                    (kept.number.abs_diff(run.chunks.start), kept.offset)
+                } else {
+                    let kept = self.locate(self.runs.count() - count - 1, chunks)?;
+                    (run.chunks.end.abs_diff(kept.number + 1), run.count.saturating_sub(kept.offset + kept.count))
+                };
+                if outside.1 == 0 {
+                    break;
+                }
+                self.remove_chunks(end, &run, outside, chunks)?;
+                (self.count, count) = (self.count - outside.1, count.saturating_sub(outside.1));
+            }
         }
-        old.filter(|number| !now.contains(number)).for_each(|number| chunks.remove(number));
-        self.chunks = if now.is_empty() { 0..0 } else { now };
-        self.first += range.start as i64;
-        self.count = range.len();
-        self.spill_edge(ListEnd::Left, Trend::Shrinking, chunks)?;
-        self.spill_edge(ListEnd::Right, Trend::Shrinking, chunks)
+        if count == 0 {
+            return Ok(());
+        }
+        let window = self.read_end(end, count, chunks)?.value;
+        let list = List::read(&window)?;
+        let rest = if end == ListEnd::Left { count..list.count() } else { 0..list.count().saturating_sub(count) };
+        self.write_end(end, encode_parts(&[list.slice(rest)?]), chunks)
     }
 
     /// Empties the list. Its chunks become garbage.
     pub fn clear(&mut self) {
-        (self.count, self.chunks, self.left, self.right) = (0, 0..0, vec![0], vec![0]);
-    }
-
-    fn first_index_of(&self, number: i64, chunks: &mut impl ChunkAccess) -> Result<usize, MissingChunk> {
-        Ok((decode_chunk(&chunks.read(number)?)?.0 - self.first) as usize)
+        (self.count, self.runs, self.left, self.right) = (0, RunIndex::default(), vec![0], vec![0]);
+        self.chunk_bytes = self.chunk_bytes.map(|_| 0);
     }
 }
 
@@ -462,18 +524,19 @@ fn encode_parts(parts: &[List<'_>]) -> Vec<u8> {
 fn split_edge(
     (edge, bytes): (List<'_>, usize),
     (end, trend): (ListEnd, Trend),
-    inline_max: usize,
+    limits: Limits,
 ) -> Result<(Vec<u8>, List<'_>), Unreadable> {
-    let mut count = if trend == Trend::Growing { 1 } else { edge_count((edge.count(), bytes), inline_max) };
+    let mut count = if trend == Trend::Growing { 1 } else { limits.edge_count((edge.count(), bytes)) };
     loop {
         let (outer, rest) = match end {
             ListEnd::Left => edge.split_at(count)?,
             ListEnd::Right => edge.split_at(edge.count().saturating_sub(count)).map(|(rest, outer)| (outer, rest))?,
         };
         let kept = encode_parts(&[outer]);
+        let size = (outer.count(), kept.len());
         let fits = match trend {
-            Trend::Growing => kept.len() <= inline_max / 2,
-            Trend::Shrinking => fits_edge((outer.count(), kept.len()), inline_max),
+            Trend::Growing => kept.len() <= limits.inline_max / 2 && !limits.are_large(size),
+            Trend::Shrinking => limits.fits_edge(size),
         };
         if fits || count == 0 {
             return Ok((kept, rest));
@@ -491,7 +554,7 @@ fn encode_chunk(parts: &[List<'_>], position: i64) -> Vec<u8> {
 }
 
 /// Encodes `elements` into as many chunks as needed. The first element is at `position`.
-fn encode_chunks(elements: List<'_>, mut position: i64, inline_max: usize) -> Result<Vec<Vec<u8>>, Unreadable> {
+fn encode_chunks(elements: List<'_>, mut position: i64, limits: Limits) -> Result<Vec<Vec<u8>>, Unreadable> {
     let (mut cells, mut gathered, mut bytes) = (Vec::new(), Vec::new(), 1);
     let mut finish = |gathered: &mut Vec<&[u8]>| {
         let mut cell = vec![CHUNK_TAG];
@@ -503,7 +566,7 @@ fn encode_chunks(elements: List<'_>, mut position: i64, inline_max: usize) -> Re
     for element in elements.elements() {
         let element = element?;
         let len = varint_len(element.len() as u64) + element.len();
-        if !gathered.is_empty() && !fits_chunk((gathered.len() + 1, bytes + len), inline_max) {
+        if !gathered.is_empty() && !limits.fits_chunk((gathered.len() + 1, bytes + len)) {
             finish(&mut gathered);
             bytes = 1;
         }

@@ -5,10 +5,10 @@ use std::ops::Range;
 use proptest::collection::vec;
 use proptest::prelude::{ProptestConfig, Strategy, any, prop_assert_eq, prop_oneof, proptest};
 
-use super::{LargeList, ListHead, ListWindow, large_list_len};
+use super::{LargeList, ListHead, ListWindow, SearchProgress, large_list_len};
 use crate::collection::chunks::tests::MemoryChunks;
 use crate::collection::chunks::{ChunkAccess, MissingChunk};
-use crate::collection::list::{List, ListEnd, push};
+use crate::collection::list::{List, ListEnd, ListSearch, push};
 
 fn list(elements: &[Vec<u8>]) -> Vec<u8> {
     let mut value = Vec::new();
@@ -102,7 +102,9 @@ fn apply_at_end(list: &mut Vec<Vec<u8>>, (end, wanted): (ListEnd, usize), more: 
 fn via_head_only(large: &LargeList, (end, wanted): (ListEnd, usize), more: &[Vec<u8>]) -> Option<LargeList> {
     let mut value = Vec::new();
     large.encode(&mut value).expect("readable");
-    large_list_len(&value)?;
+    // The head does not tell whether it may get an index.
+    large_list_len(&value)
+        .filter(|_| !large.is_index_allowed() || ListHead::read(&value).is_ok_and(|it| it.index.is_some()))?;
     let head = ListHead::read(&value).expect("a head");
     let mut edge = elements(head.outermost(end, wanted).expect("readable")?.value);
     apply_at_end(&mut edge, (end, wanted), more);
@@ -189,6 +191,191 @@ fn push_never_waits_for_a_chunk() {
         large.write_end(ListEnd::Right, list(&edge), &mut cold).expect("at hand");
     }
     assert_eq!(elements(&large.read_range(0..200, &mut cold.0).expect("there").value), all);
+}
+
+/// In-memory chunks that count how many are read and written.
+#[derive(Default)]
+struct CountedChunks {
+    cells: MemoryChunks,
+    reads: usize,
+    writes: usize,
+    written_bytes: usize,
+}
+
+impl ChunkAccess for CountedChunks {
+    fn get(&mut self, number: i64) -> Result<Option<&[u8]>, MissingChunk> {
+        self.reads += 1;
+        self.cells.get(number)
+    }
+    fn get_owned(&mut self, number: i64) -> Result<Option<Vec<u8>>, MissingChunk> {
+        self.reads += 1;
+        self.cells.get_owned(number)
+    }
+    fn request(&mut self, _: impl Iterator<Item = i64>) {
+        panic!("all chunks are in memory");
+    }
+    fn write(&mut self, number: i64, cell: Vec<u8>) {
+        (self.writes, self.written_bytes) = (self.writes + 1, self.written_bytes + cell.len());
+        self.cells.write(number, cell);
+    }
+    fn remove(&mut self, number: i64) {
+        self.cells.remove(number);
+    }
+}
+
+fn indexed(all: &[Vec<u8>], inline_max: usize, chunks: &mut impl ChunkAccess) -> LargeList {
+    let mut large = LargeList::from_inline((7, inline_max), List::default(), chunks).expect("readable");
+    large.allow_index();
+    large.write_end(ListEnd::Right, list(all), chunks).expect("readable");
+    large
+}
+
+fn find(large: &LargeList, search: ListSearch<'_>, chunks: &mut impl ChunkAccess) -> Vec<usize> {
+    let mut progress = SearchProgress::new(search);
+    let result = large.find(&mut progress, chunks, |numbers, chunks| {
+        let number = if search.from == ListEnd::Left { numbers.start } else { numbers.end - 1 };
+        Ok(Some((number, chunks.read(number)?)))
+    });
+    result.map(|()| progress.matches).expect("all chunks are there")
+}
+
+fn header(large: &LargeList) -> Vec<u8> {
+    let mut value = Vec::new();
+    large.encode(&mut value).expect("readable");
+    value
+}
+
+#[test]
+fn indexed_encoding_is_stable() {
+    let (mut cells, all) = (MemoryChunks::default(), [b'a', b'b', b'c'].map(|byte| vec![byte; 30]));
+    let mut large = indexed(&all, 64, &mut cells);
+    large.remove(&[1], &mut cells).expect("there");
+    let index: &[&[u8]] = &[b"\x3e\x02\x00", b"\x00\x01\x00\x01", b"\x04\x01\x04\x01"];
+    let golden: &[&[u8]] = &[b"\x05\x07\0\0\0\0\0\0\0", b"\x00\x00\x03", b"\x00\x0b", &index.concat(), b"\x01\x00\x00"];
+    assert_eq!(header(&large), golden.concat());
+    assert_eq!(cells.0[&2], [b"\x80\x04\x02\x1e", &all[2][..]].concat());
+    assert_eq!(LargeList::read(&golden.concat(), 64), Ok(large));
+}
+
+#[test]
+fn search_reads_up_to_its_match_and_changes_write_few_chunks() {
+    let element = |number: usize| format!("{number:0100}").into_bytes();
+    let (mut chunks, mut model) = (CountedChunks::default(), (0..20_000).map(element).collect::<Vec<_>>());
+    let mut large = indexed(&model, 1024, &mut chunks);
+    for (rank, index) in [(1, 70), (-1, 19_930)] {
+        chunks.reads = 0;
+        assert_eq!(find(&large, ListSearch::new(&element(index), [rank, 1, 0]), &mut chunks), [index]);
+        assert!(chunks.reads <= 12, "{} reads", chunks.reads);
+    }
+    for step in 0..4000 {
+        (chunks.reads, chunks.writes) = (0, 0);
+        let index = step * 7919 % model.len();
+        if step % 2 == 0 {
+            large.remove(&[index], &mut chunks).expect("there");
+            model.remove(index);
+        } else {
+            large.insert(index, &element(step), &mut chunks).expect("there");
+            model.insert(index, element(step));
+        }
+        assert!(chunks.reads <= 16 && chunks.writes <= 8, "{} reads, {} writes", chunks.reads, chunks.writes);
+        assert!(header(&large).len() < 1500);
+    }
+    assert_eq!(elements(&large.read_range(0..model.len(), &mut chunks).expect("there").value), model);
+}
+
+#[test]
+fn large_elements_are_written_once() {
+    let mut chunks = CountedChunks::default();
+    let mut large = indexed(&vec![vec![0; 400]; 100], 1024, &mut chunks);
+    chunks.written_bytes = 0;
+    for _ in 0..1000 {
+        large.write_end(ListEnd::Left, list(&[vec![1; 400]]), &mut chunks).expect("readable");
+        assert_eq!(elements(&large.read_end(ListEnd::Right, 1, &mut chunks).expect("there").value).len(), 1);
+        large.write_end(ListEnd::Right, list(&[]), &mut chunks).expect("readable");
+        assert!(header(&large).len() < 40);
+    }
+    assert!(chunks.written_bytes < 1000 * 410, "{}", chunks.written_bytes);
+    assert_eq!(large.chunk_sizes(), (100 * 402, 100));
+}
+
+/// Applies a random operation to both lists. Elements recur, so that searches find several.
+fn step_at_random(large: &mut LargeList, cells: &mut MemoryChunks, model: &mut Vec<Vec<u8>>, state: &mut u64) {
+    let mut below = |limit: usize| {
+        *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (*state >> 33) as usize % limit
+    };
+    let element = |number: usize| vec![number as u8; [0, 1, 3, 9, 20, 20, 45, 300][number % 8]];
+    let (end, one, count) = ([ListEnd::Left, ListEnd::Right][below(2)], element(below(60)), model.len());
+    let numbers = [[1, -1, 2, -3][below(4)], [1, 1, 2, 0][below(4)], [0, 0, below(count + 1) as i64][below(3)]];
+    let search = ListSearch::new(&one, numbers);
+    match if count < 2 { 0 } else { below(20) } {
+        0..2 => change(large, cells, (end, 0), model, &(0..=below(40)).map(|_| element(below(60))).collect::<Vec<_>>()),
+        2 => change(large, cells, (end, 0), model, std::slice::from_ref(&one)),
+        3..5 => change(large, cells, (end, 1 + below(9)), model, &[]),
+        5 => {
+            let margin = 1 + count / [2, 30, 30, 30][below(4)];
+            let range = below(margin).min(count / 2 - 1)..count - below(margin).min(count / 2);
+            large.trim(range.clone(), cells).expect("there");
+            *model = model[range].to_vec();
+        }
+        6 => {
+            let index = below(count);
+            let ListWindow { value, before, .. } = large.read_range(index..index + 1, cells).expect("there");
+            let mut window = elements(&value);
+            window[index - before].clone_from(&one);
+            large.replace(before, list(&window), cells).expect("there");
+            model[index] = one;
+        }
+        7..13 => {
+            let index = below(count + 1);
+            large.insert(index, &one, cells).expect("there");
+            model.insert(index, one);
+        }
+        _ => {
+            let mut order: Vec<usize> = (0..count).collect();
+            order.sort_by_key(|index| if search.from == ListEnd::Left { *index } else { count - index });
+            let equal = order.into_iter().take(search.max_scanned).filter(|index| model[*index] == one);
+            let mut found: Vec<usize> = equal.skip(search.skip).take(search.max_matches).collect();
+            assert_eq!(find(large, search, cells), found, "{search:?}");
+            found.sort_unstable();
+            large.remove(&found, cells).expect("there");
+            found.iter().rev().for_each(|index| drop(model.remove(*index)));
+        }
+    }
+}
+
+#[test]
+fn list_with_an_index_is_a_list() {
+    let mut most_nodes = 0;
+    for seed in 0..24 {
+        let (mut cells, mut state, inline_max) = (MemoryChunks::default(), seed, [64, 200, 1024][seed as usize % 3]);
+        let mut model: Vec<_> = (0..[3, 1500][seed as usize % 2]).map(|number| vec![number as u8 % 60; 20]).collect();
+        // It begins as earlier releases store it.
+        let whole = list(&model);
+        let mut large =
+            LargeList::from_inline((7, inline_max), List::read(&whole).expect("a list"), &mut cells).expect("readable");
+        for step in 0..1200 {
+            large.allow_index();
+            step_at_random(&mut large, &mut cells, &mut model, &mut state);
+            if large_list_len(&header(&large)).is_some() {
+                large = LargeList::read(&header(&large), inline_max).expect("a large list");
+            }
+            assert_eq!(large.count(), model.len(), "seed {seed}, step {step}");
+            most_nodes = most_nodes.max(cells.0.len() - large.chunk_sizes().1 as usize);
+            if step % 100 == 99 {
+                let (mut place, mut visited) = (Some((0, 0)), Vec::new());
+                while let Some(next) = place {
+                    place =
+                        large.visit_part(next, &mut cells, |element| visited.push(element.to_vec())).expect("there");
+                }
+                assert_eq!(visited, model, "seed {seed}, step {step}");
+                assert_eq!(elements(&large.read_range(0..model.len(), &mut cells).expect("there").value), model);
+            }
+        }
+        change(&mut large, &mut cells, (ListEnd::Left, model.len()), &mut model, &[]);
+        assert!(cells.0.is_empty(), "seed {seed} leaves chunks or nodes");
+    }
+    assert!(most_nodes > 17, "{most_nodes} nodes: the index never had three levels");
 }
 
 proptest! {
