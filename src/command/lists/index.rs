@@ -1,16 +1,15 @@
 //! List commands that address elements by index or by value: LINDEX, LSET, LINSERT, LREM, LPOS.
 
-use annulus_base::codec::put_item;
 use annulus_base::types::{Args, ValueKind};
 use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Operand, Params, Reach};
-use annulus_model::collection::list::{List, ListEnd, ListSearch, insert, remove};
+use annulus_model::collection::list::{List, ListSearch, insert, remove};
 use annulus_resp::parse_i64;
 
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
 use crate::command::lists::{
-    UPDATE, finish_answer, list_of, partial_read_action, read_action, try_update, unloaded_counts, update_action,
+    UPDATE, finish_answer, list_of, partial_read_action, try_update, unloaded_counts, update_action,
 };
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
@@ -109,7 +108,7 @@ fn plan_insert(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let positions = [("BEFORE", 0), ("AFTER", 1)];
     let position = positions.into_iter().find(|(word, _)| is_word(args.get(2), word)).ok_or(CommandError::SYNTAX)?.1;
     let operand = planning.pack(args.from(3));
-    planning.push_op(args, 1, update_action(insert_at_pivot, [position, 0, 0], operand));
+    planning.push_op(args, 1, update_action(insert_at_pivot, [position, 0, 0], operand, Reach::Insert));
     Ok(())
 }
 
@@ -124,9 +123,7 @@ fn insert_at_pivot(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mu
     }
     try_update(draft, |draft| {
         let list = list_of(current)?;
-        let search =
-            ListSearch { element: pivot, from: ListEnd::Left, skip: 0, max_matches: 1, max_scanned: usize::MAX };
-        let Some(position) = list.find(search)?.first().copied() else {
+        let Some(position) = list.find(ListSearch::new(pivot, [1, 1, 0]))?.first().copied() else {
             draft.answer = Answer::Integer(-1);
             return Ok(Effect::Keep);
         };
@@ -137,18 +134,17 @@ fn insert_at_pivot(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mu
     })
 }
 
+/// Plans LREM. A count of 0 removes all; a positive count starts at the head, a negative one at the tail.
 fn plan_remove(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let count = integer(args.get(2))?;
-    planning.push_op(args, 1, update_action(remove_equal, [count, 0, 0], Operand::Input(args.span(3))));
+    let search = [if count < 0 { -1 } else { 1 }, count.saturating_abs(), 0];
+    planning.push_op(args, 1, update_action(remove_equal, search, Operand::Input(args.span(3)), Reach::Remove));
     Ok(())
 }
 
-/// Removes equal elements and answers how many. A count of 0 removes all; a positive count starts at the head, a
-/// negative one at the tail.
+/// Removes the elements that the search finds, and answers how many.
 fn remove_equal(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
-    let [count, ..] = inputs.numbers;
-    let from = if count < 0 { ListEnd::Right } else { ListEnd::Left };
-    let limit = if count == 0 { usize::MAX } else { count.unsigned_abs() as usize };
+    let ListSearch { from, max_matches: limit, .. } = ListSearch::new(inputs.operand, inputs.numbers);
     try_update(draft, |draft| {
         let list = list_of(current)?;
         let removed = remove(list, (from, limit), inputs.operand, draft.value)?;
@@ -199,43 +195,36 @@ const ZERO_RANK: &str = "ERR RANK can't be zero: use 1 to start from the first m
                          from the end of the list";
 
 fn plan_find(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let LposArgs { rank, count, max_len: examined } = LposArgs::parse(args)?;
-    planning.push_op(args, 1, read_action(find, [rank, count, examined], Operand::Input(args.span(2))));
+    let LposArgs { rank, count, max_len } = LposArgs::parse(args)?;
+    // In Redis, negating `i64::MIN` overflows to itself, so every match satisfies the rank and no count ends the
+    // search.
+    let (rank, count) = match (rank, count) {
+        (i64::MIN, NO_COUNT) => (-1, 1),
+        (i64::MIN, _) => (-1, 0),
+        (_, NO_COUNT) => (rank, 1),
+        _ => (rank, count),
+    };
+    let element = Operand::Input(args.span(2));
+    planning.push_op(args, 1, partial_read_action(find, [rank, count, max_len], element, Reach::Find));
     Ok(())
 }
 
-/// Answers the indexes of the matches, 8 bytes each.
+/// Answers the indexes of the matches.
 fn find(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
-    let [rank, count, examined] = inputs.numbers;
-    let all = |number: i64| if number == 0 { usize::MAX } else { number as usize };
-    // In Redis, negating `i64::MIN` overflows to itself, so every match satisfies the rank and no count ends the
-    // search.
-    let (skipped, wanted) = match (rank, count) {
-        (i64::MIN, NO_COUNT) => (0, 1),
-        (i64::MIN, _) => (0, usize::MAX),
-        (_, NO_COUNT) => (rank.unsigned_abs() as usize - 1, 1),
-        _ => (rank.unsigned_abs() as usize - 1, all(count)),
-    };
-    let from = if rank < 0 { ListEnd::Right } else { ListEnd::Left };
-    let search =
-        ListSearch { element: inputs.operand, from, skip: skipped, max_matches: wanted, max_scanned: all(examined) };
-    let Ok(positions) = list_of(current).and_then(|list: List<'_>| list.find(search)) else {
-        return Answer::UNREADABLE;
-    };
-    if count == NO_COUNT {
-        return positions.first().map_or(Answer::Nil, |position| Answer::Integer(*position as i64));
-    }
-    let start = arena.len();
-    positions.iter().for_each(|position| put_item(arena, &(*position as u64).to_le_bytes()));
-    Answer::list_from(start, arena)
+    let indexes = list_of(current).and_then(|list| list.find(ListSearch::new(inputs.operand, inputs.numbers)));
+    indexes.map_or(Answer::UNREADABLE, |indexes| Answer::indexes(&indexes, arena))
 }
 
 fn finish_find(finishing: &mut FinishContext<'_>) -> FinishResult {
     let Answer::List(_) = finishing.answer(0) else { return finishing.reply_answer(0) };
-    let positions =
-        finishing.items(0).flatten().filter_map(|position| position.try_into().ok().map(u64::from_le_bytes));
-    let positions: Vec<u64> = positions.collect();
-    finishing.reply.array(positions.len());
-    positions.iter().for_each(|position| finishing.reply.integer(*position as i64));
+    let indexes = finishing.items(0).flatten().filter_map(|index| index.try_into().ok().map(u64::from_le_bytes));
+    let indexes: Vec<u64> = indexes.collect();
+    // The arguments were already parsed during planning, so this cannot fail.
+    if LposArgs::parse(finishing.args).is_ok_and(|wanted| wanted.count != NO_COUNT) {
+        finishing.reply.array(indexes.len());
+    } else if indexes.is_empty() {
+        finishing.reply.null();
+    }
+    indexes.iter().for_each(|index| finishing.reply.integer(*index as i64));
     FinishResult::Done
 }

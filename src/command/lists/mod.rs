@@ -12,7 +12,7 @@ pub(super) mod moves;
 
 use annulus_base::codec::put_item;
 use annulus_base::types::{Args, ValueKind};
-use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Examine, Inputs, Operand, Params, Reach};
+use annulus_kv::replica::{Action, Answer, Change, Current, Draft, Effect, Examine, Inputs, Operand, Params, Reach};
 use annulus_model::collection::Unreadable;
 use annulus_model::collection::list::{List, ListEnd, concat, push};
 
@@ -79,24 +79,20 @@ fn write_parts(parts: &[List<'_>], draft: &mut Draft<'_>) -> Effect {
     Effect::Write
 }
 
-/// Returns an update of a whole list with the given parameters.
-fn update_action(change: annulus_kv::replica::Change, numbers: [i64; 3], operand: Operand) -> Action {
-    Action::Change(change, Params { kind: Some(ValueKind::List), numbers, operand, reach: Reach::All })
+/// Returns an update of a list with the given parameters.
+fn update_action(change: Change, numbers: [i64; 3], operand: Operand, reach: Reach) -> Action {
+    Action::Change(change, Params { kind: Some(ValueKind::List), numbers, operand, reach })
 }
 
 /// Returns an update that loads only the end that the first number names.
-fn end_update_action(change: annulus_kv::replica::Change, numbers: [i64; 3], operand: Operand) -> Action {
-    Action::Change(change, Params { kind: Some(ValueKind::List), numbers, operand, reach: Reach::End })
+fn end_update_action(change: Change, numbers: [i64; 3], operand: Operand) -> Action {
+    update_action(change, numbers, operand, Reach::End)
 }
 
 /// Returns a push at the end that the first number names.
 fn push_action(numbers: [i64; 3], elements: Operand) -> Action {
     let params = Params { kind: Some(ValueKind::List), numbers, operand: elements, reach: Reach::Edge };
     Action::Change(push_elements, params)
-}
-
-fn read_action(examine: Examine, numbers: [i64; 3], operand: Operand) -> Action {
-    partial_read_action(examine, numbers, operand, Reach::All)
 }
 
 fn partial_read_action(examine: Examine, numbers: [i64; 3], operand: Operand, reach: Reach) -> Action {
@@ -266,13 +262,18 @@ fn plan_range(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Returns the elements between two indexes, which must be loaded.
+fn elements_between(
+    current: Option<Current<'_>>,
+    [start, stop, _]: [i64; 3],
+) -> std::result::Result<List<'_>, Unreadable> {
+    let (list, (before, after)) = (list_of(current)?, unloaded_counts(current));
+    let indexes = List::index_range_of(before + list.count() + after, start, stop);
+    list.slice(indexes.start.saturating_sub(before)..indexes.end.saturating_sub(before))
+}
+
 fn range(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
-    let [start, stop, _] = inputs.numbers;
-    let part = list_of(current).and_then(|list| {
-        let (before, after) = unloaded_counts(current);
-        let indexes = List::index_range_of(before + list.count() + after, start, stop);
-        list.slice(indexes.start.saturating_sub(before)..indexes.end.saturating_sub(before))
-    });
+    let part = elements_between(current, inputs.numbers);
     part.and_then(|part| list_answer(part, ListEnd::Left, arena)).unwrap_or(Answer::UNREADABLE)
 }
 
@@ -285,15 +286,11 @@ fn plan_trim(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 
 /// Keeps only a range of elements. Counts as a write for WATCH even if nothing is removed.
 fn trim(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
-    let [start, stop, _] = inputs.numbers;
     draft.answer = Answer::Ok;
     if current.is_none() {
         return Effect::Keep;
     }
-    try_update(draft, |draft| {
-        let list = list_of(current)?;
-        Ok(write_parts(&[list.slice(list.index_range(start, stop))?], draft))
-    })
+    try_update(draft, |draft| Ok(write_parts(&[elements_between(current, inputs.numbers)?], draft)))
 }
 
 /// Parses LEFT or RIGHT.

@@ -1,11 +1,150 @@
 //! Opens and updates the parts of large lists that operations need.
 
-use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
-use annulus_model::collection::list::large::{LargeList, ListWindow};
-use annulus_model::collection::list::{List, ListEnd, concat, push};
+use std::sync::atomic::Ordering;
 
-use crate::replica::large::value::{EMPTY_VALUE, ElementQuery};
+use annulus_base::codec::put_item;
+use annulus_base::types::ValueKind;
+use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
+use annulus_model::collection::edits::{CollectionEdit, put_removal};
+use annulus_model::collection::list::large::{LargeList, ListWindow, has_large_elements};
+use annulus_model::collection::list::{List, ListEnd, ListSearch, concat, push};
+
+use crate::replica::LargeStore;
+use crate::replica::large::chunk_store::ChunkStore;
+use crate::replica::large::replicate::native_edits;
+use crate::replica::large::value::{EMPTY_VALUE, ElementQuery, LargeValue};
+use crate::replica::large::{CellAccess, LargeError};
 use crate::replica::operation::{Answer, Reach};
+
+/// A trim that would delete more chunks than this rewrites the rest instead, if that is a small part of the list.
+const MAX_TRIMMED_CHUNKS: u64 = 1 << 14;
+const REWRITTEN_SHARE: usize = 16;
+const MAX_REWRITTEN_BYTES: usize = 8 << 20;
+
+/// The answer of an operation that a collection has run directly, and its edits unless it has changed nothing.
+pub(super) type NativeResult = (Answer, Option<Vec<u8>>);
+
+impl LargeStore {
+    /// Sets whether all peers can read the index of a large list, and apply removals and insertions.
+    pub fn set_peers_read_list_indexes(&self, do_all: bool) {
+        self.peers_read_list_indexes.store(do_all, Ordering::Relaxed);
+    }
+
+    pub(super) fn allows_list_indexes(&self) -> bool {
+        !self.is_replicated() || self.peers_read_list_indexes.load(Ordering::Relaxed)
+    }
+
+    /// Opens a large collection from its header, in order to change it.
+    pub(super) fn open_large(&self, kind: ValueKind, header: &[u8]) -> Result<LargeValue, LargeError> {
+        let mut large = LargeValue::read((kind, header), self.inline_limit(kind))?;
+        if let (LargeValue::List(list), true) = (&mut large, self.allows_list_indexes()) {
+            list.allow_index();
+        }
+        Ok(large)
+    }
+
+    /// Whether the result of updating a value of `old_bytes` must be split into chunks. A list that shrinks stays
+    /// inline, because a full disk would refuse its chunks.
+    #[inline]
+    pub(in crate::replica) fn should_split_result(&self, kind: ValueKind, value: &[u8], old_bytes: usize) -> bool {
+        let is_cheaper = || has_large_elements(value, self.inline_limit(kind)) && self.allows_list_indexes();
+        self.should_split(kind, value.len()) || kind == ValueKind::List && value.len() > old_bytes && is_cheaper()
+    }
+
+    /// Runs an operation that the collection implements directly. Returns `None` for other operations.
+    pub(super) fn run_native<S: CellAccess>(
+        &self,
+        large: &mut LargeValue,
+        (query, arena): (&ElementQuery<'_>, &mut Vec<u8>),
+        store: &mut ChunkStore<'_, S>,
+    ) -> Result<Option<NativeResult>, LargeError> {
+        let result = match (query.reach, large) {
+            (Reach::Find, LargeValue::List(list)) => {
+                let search = ListSearch::new(query.inputs.operand, query.inputs.numbers);
+                let indexes = self.search_list((list, search), query.own_ms, store);
+                indexes.map(|indexes| Some((Answer::indexes(&indexes, arena), None)))
+            }
+            (Reach::Remove, LargeValue::List(list)) if list.is_index_allowed() => {
+                self.remove_matches(list, query, store).map(Some)
+            }
+            (Reach::Insert, LargeValue::List(list)) if list.is_index_allowed() => {
+                self.insert_at_pivot(list, query, store).map(Some)
+            }
+            (Reach::Trim, LargeValue::List(list)) if keeps_little(list, query.inputs.numbers) => Ok(None),
+            (_, large) => {
+                let answer = large.run_native(query, arena, store);
+                answer.map(|answer| answer.map(|answer| (answer, Some(native_edits(query, answer, arena)))))
+            }
+        };
+        result.map_err(|miss| store.error_for(miss))
+    }
+
+    fn remove_matches<S: CellAccess>(
+        &self,
+        list: &mut LargeList,
+        query: &ElementQuery<'_>,
+        store: &mut ChunkStore<'_, S>,
+    ) -> Result<NativeResult, MissingChunk> {
+        let search = ListSearch::new(query.inputs.operand, query.inputs.numbers);
+        let (mut indexes, mut edits) = (self.search_list((list, search), query.own_ms, store)?, Vec::new());
+        if indexes.is_empty() {
+            return Ok((Answer::Integer(0), None));
+        }
+        indexes.sort_unstable();
+        list.remove(&indexes, store)?;
+        put_removal(&indexes, &mut edits);
+        Ok((Answer::Integer(indexes.len() as i64), Some(edits)))
+    }
+
+    fn insert_at_pivot<S: CellAccess>(
+        &self,
+        list: &mut LargeList,
+        query: &ElementQuery<'_>,
+        store: &mut ChunkStore<'_, S>,
+    ) -> Result<NativeResult, MissingChunk> {
+        let (mut items, mut edits) = (query.inputs.items(), Vec::new());
+        let (search, element) = (ListSearch::new(items.next_bytes(), [1, 1, 0]), items.next_bytes());
+        let Some(pivot) = self.search_list((list, search), query.own_ms, store)?.pop() else {
+            return Ok((Answer::Integer(-1), None));
+        };
+        let index = pivot + usize::from(query.inputs.numbers[0] != 0);
+        list.insert(index, element, store)?;
+        CollectionEdit::Insert(index, element).encode(&mut edits);
+        Ok((Answer::Integer(list.count() as i64), Some(edits)))
+    }
+}
+
+impl Answer {
+    /// Appends list indexes to the arena, as items of 8 bytes in little endian, and returns them as an answer.
+    #[must_use]
+    pub fn indexes(indexes: &[usize], arena: &mut Vec<u8>) -> Answer {
+        let start = arena.len();
+        indexes.iter().for_each(|index| put_item(arena, &(*index as u64).to_le_bytes()));
+        Answer::list_from(start, arena)
+    }
+}
+
+/// Splits the inline list `value` into a new chunk set.
+pub(super) fn split(
+    value: &[u8],
+    (layout, allows_index): ((u64, usize), bool),
+    chunks: &mut impl ChunkAccess,
+) -> Result<LargeList, MissingChunk> {
+    let mut list = LargeList::from_inline(layout, List::default(), chunks)?;
+    if allows_index {
+        list.allow_index();
+    }
+    list.write_end(ListEnd::Right, value.to_vec(), chunks)?;
+    Ok(list)
+}
+
+/// Whether a trim to the elements between two indexes had better rewrite them, and leave the chunks to compaction.
+fn keeps_little(list: &LargeList, [start, stop, _]: [i64; 3]) -> bool {
+    let (kept, (bytes, chunks)) = (List::index_range_of(list.count(), start, stop).len(), list.chunk_sizes());
+    chunks > MAX_TRIMMED_CHUNKS
+        && (1..list.count() / REWRITTEN_SHARE).contains(&kept)
+        && (bytes / list.count()).saturating_mul(kept) <= MAX_REWRITTEN_BYTES
+}
 
 /// Decodes a list end from an operation's numeric parameter.
 #[inline]
@@ -31,8 +170,8 @@ pub(super) fn open(
             list.read_end(end_of(first), elements_needed(query.reach, query.inputs.numbers), chunks)
         }
         Reach::Index => list.read_range(List::index_range_of(list.count(), first, first), chunks),
-        Reach::IndexRange => list.read_range(List::index_range_of(list.count(), first, second), chunks),
-        Reach::All => list.read_range(0..list.count(), chunks),
+        Reach::IndexRange | Reach::Trim => list.read_range(List::index_range_of(list.count(), first, second), chunks),
+        Reach::All | Reach::Remove | Reach::Insert => list.read_range(0..list.count(), chunks),
         _ => Ok(ListWindow { value: EMPTY_VALUE.to_vec(), before: list.count(), after: 0 }),
     }
 }
