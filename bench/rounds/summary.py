@@ -132,14 +132,15 @@ def three_nodes(records: Records) -> str:
 
 
 def transactions(records: Records) -> str:
-    """Throughput and CPU time of scripts and of BullMQ on three nodes."""
+    """Throughput and CPU time of scripts and of job queues on three nodes."""
     scripts = [(f"Script on two keys: {name}", rounds) for name, rounds in records["leads"]["results"]["scripts"].items()]
-    jobs = [(f"BullMQ job: {name}", rounds) for name, rounds in records["jobs"]["results"].items()]
+    jobs = [(f"{queue}: {name}", rounds) for queue, rows in records["jobs"]["queues"].items() for name, rounds in rows.items()]
     rows = []
     for label, rounds in scripts + jobs:
         per_second, cpu_us = (statistics.median(one[figure] for one in rounds) for figure in ("rate", "cpu_us"))
-        rows.append([label, rate(per_second), f"{cpu_us:,.0f} us"])
-    return markdown(["", "Per second", "CPU of all servers"], rows)
+        logged = [one["bytes"] for one in rounds if "bytes" in one]
+        rows.append([label, rate(per_second), f"{cpu_us:,.0f} us", f"{statistics.median(logged):,.0f}" if logged else ""])
+    return markdown(["", "Per second", "CPU of all servers", "Bytes logged per node"], rows)
 
 
 def wakeups(records: Records) -> str:
@@ -216,7 +217,7 @@ def method(records: Records) -> str:
         "pressure": ("Compaction", "bench/pressure"),
         "cluster": ("Three nodes", "bench/cluster"),
         "leads": ("Script, INCR failover", "bench/leads"),
-        "jobs": ("BullMQ", "bench/jobs"),
+        "jobs": ("Job queues", "bench/jobs"),
         "wakeups": ("Blocked clients", "bench/wakeups"),
         "types": ("Collections", "bench/types"),
         "engines": ("Engine", f"bench/engines/run{'' if scale == 1 else f' --scale {scale:g}'}"),

@@ -35,6 +35,7 @@ mod hyperloglogs;
 mod import;
 mod keys;
 mod large_collections;
+mod large_lists;
 mod large_values;
 mod lists;
 mod local;

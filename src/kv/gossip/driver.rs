@@ -274,7 +274,9 @@ impl Gossip {
         let [all_read_deltas, all_read_streams, all_copy_pages] =
             [WireFormat::DELTAS, WireFormat::STREAMS, WireFormat::PAGED_COPIES]
                 .map(|it| state.membership.is_agreed(it));
+        let all_read_list_indexes = state.membership.is_agreed(WireFormat::LIST_INDEXES);
         drop(state);
+        owner.set_list_indexes_agreed(all_read_list_indexes);
         owner.set_delete_markers_known(all_know_markers);
         owner.set_prunable_agreed(all_read_prunable);
         owner.set_deltas_agreed(all_read_deltas);

@@ -74,6 +74,9 @@ pub trait GossipListener: Send + Sync {
     /// Reports each round whether [`annulus_model::membership::WireFormat::PAGED_COPIES`] is agreed.
     fn set_paged_copies_agreed(&self, _do_all: bool) {}
 
+    /// Reports each round whether [`annulus_model::membership::WireFormat::LIST_INDEXES`] is agreed.
+    fn set_list_indexes_agreed(&self, _do_all: bool) {}
+
     /// Reports an event, which has already been logged.
     fn on_event(&self, event: &GossipEvent);
 }

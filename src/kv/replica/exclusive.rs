@@ -92,6 +92,7 @@ impl Replica {
                 self.flush_times[usize::from(database.0)].store(time.0, Ordering::Release);
             }
         })?;
+        self.large_store.list_scans.end_exclusive();
         flushed.keys().for_each(|database| self.waiting.signal_flushed(*database));
         if !flushed.is_empty() {
             self.changes.append(&FeedItem::flushed());

@@ -454,6 +454,7 @@ impl Replica {
     /// # Errors
     /// Returns the storage error of any key.
     pub(crate) fn fetch_batch(&self, keys: &[Vec<u8>]) -> Result<Vec<Fetched>, Failure> {
+        self.run_list_scans(keys);
         // An operation needs all of its chunks at once, and has its own size limit.
         let are_elements = keys.iter().any(|key| key::is_chunk_key(key));
         let max_bytes = if are_elements { 2 * (MAX_TXN_BYTES + self.options.max_pair_bytes) } else { FETCH_BYTES };

@@ -140,11 +140,20 @@ pub enum Reach {
     Index,
     /// The elements between the Redis-style indexes in the first two numbers. Read-only.
     IndexRange,
-    /// No elements. The list is trimmed to the indexes in the first two numbers, and the answer is `OK`.
+    /// No elements, or at least those that stay. The list is trimmed to the indexes in the first two numbers, and the
+    /// answer is `OK`.
     Trim,
     /// No elements. The outermost element at the end in the first number moves to the end in the second, and is the
     /// answer.
     Rotate,
+    /// No elements. The answer is [`Answer::indexes`] of the list elements that equal the operand. The numbers are those
+    /// of [`annulus_model::collection::list::ListSearch::new`].
+    Find,
+    /// No elements, or all of them. The elements that `Find` would find are removed, and the answer is their number.
+    Remove,
+    /// No elements, or all of them. The operand's second item is inserted at the first list element that equals its
+    /// first: before it if the first number is 0, else after it. The answer is the new length, or -1.
+    Insert,
     /// All elements of a collection that has members; only existence for a list.
     Members,
     /// Like `Members` if the collection is small enough, otherwise only the element count.
@@ -183,6 +192,7 @@ impl Reach {
             Reach::End | Reach::Edge | Reach::Index | Reach::StreamSeek => true,
             Reach::Name | Reach::Names | Reach::Pairs | Reach::Random | Reach::Range => true,
             Reach::All | Reach::Nothing | Reach::IndexRange | Reach::Trim | Reach::Rotate => false,
+            Reach::Find | Reach::Remove | Reach::Insert => false,
             Reach::Members
             | Reach::AllIfSmall
             | Reach::Page

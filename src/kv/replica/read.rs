@@ -88,6 +88,7 @@ fn list_part(value: &[u8], reach: Reach, numbers: [i64; 3]) -> Result<(EdgeWindo
         Reach::End | Reach::Edge => head.outermost(end_of(numbers[0]), elements_needed(reach, numbers))?,
         Reach::IndexRange => head.edge_containing(&List::index_range_of(head.count(), numbers[0], numbers[1]))?,
         Reach::All | Reach::Index | Reach::Trim | Reach::Rotate => None,
+        Reach::Find | Reach::Remove | Reach::Insert => None,
         _ => Some(EdgeWindow { value: &[0], before: head.count(), after: 0 }),
     };
     let is_edge = matches!(reach, Reach::End | Reach::Edge);

@@ -275,7 +275,7 @@ impl WriteContext<'_> {
         if !matches!(effect, Effect::Write | Effect::Replace) {
             return Ok(effect);
         }
-        if self.replica.large_store.should_split(kind, value.len()) {
+        if self.replica.large_store.should_split_result(kind, value, start.map_or(0, |it| it.current().value.len())) {
             return Err(Failure::Retry(Retry::Large));
         }
         // An update that shrinks a collection is allowed, however large the rest is.

@@ -45,6 +45,10 @@ impl GossipListener for NodeAdmin {
         self.replica.large_store().set_peers_copy_pages(do_all);
     }
 
+    fn set_list_indexes_agreed(&self, do_all: bool) {
+        self.replica.large_store().set_peers_read_list_indexes(do_all);
+    }
+
     fn on_event(&self, event: &GossipEvent) {
         match event {
             GossipEvent::Reachable { .. } | GossipEvent::Back { .. } => self.deliver_hints(),

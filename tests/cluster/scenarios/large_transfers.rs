@@ -320,7 +320,7 @@ fn writes_wait_only_until_a_majority_has_caught_up() {
     fill(&mut trio, leader, "RPUSH {t} NEW", (75, MB / 50));
     [second, third].into_iter().for_each(|other| trio.inject(Fault::Delay(leader, other, 50)));
     // It rewrites the list, so that a replica that misses it needs a copy.
-    let lost = trio.send(leader, "LINSERT {t} BEFORE last missed");
+    let lost = trio.send(leader, "SORT {t} BY nosort STORE {t}");
     // Only the leader has the change.
     trio.world.advance(120 * MS);
     [second, third].into_iter().for_each(|other| trio.inject(Fault::Die(other, CrashKind::Kill)));

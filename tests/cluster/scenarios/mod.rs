@@ -23,6 +23,7 @@ pub(crate) mod key_locks_cluster;
 pub(crate) mod key_locks_log;
 pub(crate) mod key_locks_repair;
 pub(crate) mod large_collections;
+mod large_lists;
 pub(crate) mod large_transfers;
 pub(crate) mod leader_reorder;
 pub(crate) mod lists;

@@ -112,8 +112,8 @@ impl Cluster {
         Cluster::in_data_centres(&vec![DEFAULT_DC; count], seed, overrides)
     }
 
-    /// Like [`Cluster::with_nodes`], but the `old` nodes do not announce key locks. Until [`Cluster::upgrade`] has reached
-    /// them all, transactions use the older log of their partition.
+    /// Like [`Cluster::with_nodes`], but the `old` nodes announce neither key locks nor list indexes. Until
+    /// [`Cluster::upgrade`] has reached them all, transactions use the older log of their partition.
     pub(crate) fn with_old_nodes(count: usize, seed: u64, overrides: Overrides, old: &[usize]) -> Cluster {
         Cluster::start(&vec![DEFAULT_DC; count], seed, overrides, old)
     }
@@ -152,7 +152,8 @@ impl Cluster {
         let old_nodes = Rc::clone(&self.old_nodes);
         self.world.add_host_with_disk(node_name(node), disk, move |host| {
             let join_setting = join_settings.borrow()[node].clone();
-            let withheld: &[_] = if old_nodes.borrow().contains(&node) { &[WireFormat::LOCKS] } else { &[] };
+            let withheld: &[_] =
+                if old_nodes.borrow().contains(&node) { &[WireFormat::LOCKS, WireFormat::LIST_INDEXES] } else { &[] };
             run(host, config(node_name(node), (join_setting, dc), overrides), withheld)
         });
         node

@@ -17,6 +17,15 @@ pub(in crate::replica) trait CellAccess: Cells {
     fn has_size_limit(&self) -> bool {
         true
     }
+    /// Whether changes are staged under the exclusive lock, which lets others read meanwhile.
+    fn is_exclusive(&self) -> bool {
+        false
+    }
+    /// Returns the chunks of the collection at `cell` that are seen through a private copy, or `None` if the others are
+    /// not those of the local store.
+    fn private_chunks(&self, _cell: &[u8], _chunk_set: u64) -> Option<Vec<i64>> {
+        Some(Vec::new())
+    }
     fn read_chunk(&mut self, cell: &[u8], fetched: &[Fetched], see: ReadFn<'_>) -> Result<Read, storage::Error>;
     /// Writes a chunk's cell. `keys` is the change in the slot's chunk count.
     fn put_chunk(&mut self, cell: Vec<u8>, record: &[u8], keys: i8);
@@ -45,6 +54,10 @@ impl CellAccess for Transaction<'_> {
 }
 
 impl CellAccess for ExclusiveCells<'_> {
+    fn is_exclusive(&self) -> bool {
+        true
+    }
+
     fn read_chunk(&mut self, cell: &[u8], fetched: &[Fetched], visit: ReadFn<'_>) -> Result<Read, storage::Error> {
         self.lock.read(cell, Fetched::find(fetched, cell), visit)
     }

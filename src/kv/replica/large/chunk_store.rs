@@ -79,6 +79,10 @@ impl<'a, S: CellAccess> ChunkStore<'a, S> {
         self.read_budget
     }
 
+    pub(super) fn set_read_budget(&mut self, bytes: usize) {
+        self.read_budget = bytes;
+    }
+
     /// Returns the average size of the chunks written.
     pub(super) fn average_chunk_bytes(&self) -> usize {
         let made = || self.changed.values().filter_map(|(_, cell)| cell.as_ref());

@@ -5,7 +5,7 @@ use annulus_base::codec::{Reader, put_item};
 use annulus_base::types::ValueKind;
 use annulus_model::causality::{Derivation, Dot, Record, RecordDraft, RecordView, Version};
 use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
-use annulus_model::collection::edits::CollectionEdit;
+use annulus_model::collection::edits::{CollectionEdit, removed_indexes};
 use annulus_model::collection::list::ListEnd;
 use annulus_model::collection::stream::StreamChanges;
 use annulus_model::collection::{chunk_set_id, update_ttl_header};
@@ -182,8 +182,10 @@ impl LargeStore {
                 Some(own) => (own.payload.to_vec(), self.inline_limit(kind)),
             },
         };
-        for edit in decode_edits(delta.edits) {
-            value = edit?.apply(kind, &value, 0)?;
+        // Each edit of an inline value rewrites all of it, so the later ones are applied to its chunks.
+        let mut edits = Reader::new(delta.edits);
+        while !edits.is_empty() && value.len() <= self.inline_limit(kind) {
+            value = CollectionEdit::decode(&mut edits)?.apply(kind, &value, 0)?;
         }
         if value.len() <= inline_limit {
             if kind == ValueKind::Hash {
@@ -196,8 +198,9 @@ impl LargeStore {
             return Ok(Some(header));
         }
         let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, 0), room);
-        let (header, written) = self.split_unchecked(&mut store, (kind, &value), (now, newest))?;
-        self.put_chunks(access, chunk_cells(key, written));
+        let large = self.start_large(&mut store, (kind, &value), (now, newest))?;
+        let (header, cells) = finish_edits(large, (version, edits.rest()), store)?;
+        self.put_chunks(access, cells);
         Ok(Some(header))
     }
 
@@ -206,19 +209,27 @@ impl LargeStore {
     pub(super) fn edit_chunks<S: CellAccess>(
         &self,
         (access, key): (&mut S, &[u8]),
-        &Version { kind, expiry, .. }: &Version<'_>,
+        version: &Version<'_>,
         (base, edits): (&[u8], &[u8]),
         ((fetched, missing), room): (ChunkSupply<'_>, usize),
     ) -> Result<(Vec<u8>, Vec<ChunkCell>), LargeError> {
-        let mut large = LargeValue::read((kind, base), self.inline_limit(kind))?;
-        let mut store = ChunkStore::new((access, fetched, missing), (key, chunk_set_id(kind, base)?), room);
-        let header = apply_edits(&mut large, (kind, edits), &mut store).and_then(|()| large.encode(0, &mut store));
-        let mut header = header.map_err(|miss| store.error_for(miss))?;
-        if let Some(value) = header.as_mut().filter(|_| kind == ValueKind::Hash) {
-            update_ttl_header(value, expiry);
-        }
-        Ok((header.unwrap_or_else(|| EMPTY_VALUE.to_vec()), chunk_cells(key, store.finish(kind))))
+        let store = ChunkStore::new((access, fetched, missing), (key, chunk_set_id(version.kind, base)?), room);
+        finish_edits(self.open_large(version.kind, base)?, (version, edits), store)
     }
+}
+
+/// Applies `edits` to an open collection. Returns the payload of the resulting version and the chunks to write.
+fn finish_edits<S: CellAccess>(
+    mut large: LargeValue,
+    (&Version { kind, expiry, .. }, edits): (&Version<'_>, &[u8]),
+    mut store: ChunkStore<'_, S>,
+) -> Result<(Vec<u8>, Vec<ChunkCell>), LargeError> {
+    let header = apply_edits(&mut large, (kind, edits), &mut store).and_then(|()| large.encode(0, &mut store));
+    let mut header = header.map_err(|miss| store.error_for(miss))?;
+    if let Some(value) = header.as_mut().filter(|_| kind == ValueKind::Hash) {
+        update_ttl_header(value, expiry);
+    }
+    Ok((header.unwrap_or_else(|| EMPTY_VALUE.to_vec()), chunk_cells(store.key, store.finish(kind))))
 }
 
 /// Whether `version` was computed from a value that a plain write in `records` has replaced, so that no read will show it.
@@ -281,6 +292,16 @@ fn apply_edits(
             }
             CollectionEdit::SetIndex(place, _) => (Reach::Index, [place as i64, 0, 0]),
             CollectionEdit::Trim(start, stop) => (Reach::Trim, [start, stop, 0]),
+            CollectionEdit::Remove(gaps) => {
+                let LargeValue::List(list) = large else { return Err(MissingChunk::Unreadable) };
+                list.remove(&removed_indexes(gaps)?, chunks)?;
+                continue;
+            }
+            CollectionEdit::Insert(index, element) => {
+                let LargeValue::List(list) = large else { return Err(MissingChunk::Unreadable) };
+                list.insert(index, element, chunks)?;
+                continue;
+            }
             CollectionEdit::Stream(changes) => {
                 let LargeValue::Stream(stream) = large else { return Err(MissingChunk::Unreadable) };
                 stream.apply(&StreamChanges::read(changes)?, chunks)?;

@@ -19,6 +19,8 @@ pub(super) mod delta;
 pub(super) mod edit_log;
 mod error;
 mod export;
+mod list_scans;
+mod list_search;
 mod lists;
 pub(super) mod merge;
 mod missing;
@@ -47,9 +49,9 @@ use crate::replica::large::copy_source::CopySources;
 use crate::replica::large::copy_target::CopyTargets;
 use crate::replica::large::delta::ElementChange;
 use crate::replica::large::edit_log::{EditLog, MAX_EDIT_LOG_BYTES};
+use crate::replica::large::list_scans::ListScans;
 use crate::replica::large::missing::MissingChunks;
 use crate::replica::large::presplit::Presplits;
-use crate::replica::large::replicate::native_edits;
 use crate::replica::large::size_check::SizeCheck;
 use crate::replica::large::value::{ElementQuery, LargeValue, with_inputs};
 use crate::replica::operation::{
@@ -138,9 +140,11 @@ pub struct LargeStore {
     peers_read_deltas: AtomicBool,
     peers_read_streams: AtomicBool,
     peers_copy_pages: AtomicBool,
+    peers_read_list_indexes: AtomicBool,
     sends_headers: AtomicBool,
     // Chunks that waiting operations need from disk.
     pub(super) missing: MissingChunks,
+    pub(super) list_scans: ListScans,
     presplits: Presplits,
     pub(super) size_check: SizeCheck,
     pub(crate) edit_log: EditLog,
@@ -160,9 +164,11 @@ impl LargeStore {
             peers_read_streams: AtomicBool::new(false),
             sends_headers: AtomicBool::new(false),
             missing: MissingChunks::default(),
+            list_scans: ListScans::default(),
             presplits: Presplits::default(),
             size_check: SizeCheck::default(),
             peers_copy_pages: AtomicBool::new(false),
+            peers_read_list_indexes: AtomicBool::new(false),
             edit_log: EditLog::new(MAX_EDIT_LOG_BYTES),
             sources: CopySources::default(),
             targets: CopyTargets::default(),
@@ -231,14 +237,16 @@ impl LargeStore {
         let nothing = || (false, ChunkWrites::default(), ElementChange::Nothing);
         if let (Some(current), Some(large)) = (current, &mut large) {
             let before = large.len();
-            let answer = large.run_native(request, arena, store).map_err(|miss| store.error_for(miss))?;
-            if let Some(answer) = answer {
+            if let Some((answer, edits)) = self.run_native(large, (request, arena), store)? {
                 let (effect, kind, value, (has_shrunk, chunks, _)) =
-                    (Effect::Write, current.kind, Vec::new(), nothing());
-                let delta = ElementChange::Edits(native_edits(request, answer, arena));
+                    (if edits.is_some() { Effect::Write } else { Effect::Keep }, current.kind, Vec::new(), nothing());
+                let delta = edits.map_or(ElementChange::Nothing, ElementChange::Edits);
                 let has_side_effect = false;
                 let result =
                     UpdateResult { effect, kind, value, expiry, answer, has_shrunk, has_side_effect, chunks, delta };
+                if effect == Effect::Keep {
+                    return Ok(result);
+                }
                 return self.finish_update(result, (large, before), request.own_ms, store);
             }
         }
@@ -267,7 +275,9 @@ impl LargeStore {
                 large.close(request, (&window, &part), store).map_err(|miss| store.error_for(miss))?;
                 return self.finish_update(result, (&mut large, before), request.own_ms, store);
             }
-            (Effect::Write | Effect::Replace, _) if self.should_split(kind, result.value.len()) => {
+            (Effect::Write | Effect::Replace, _)
+                if self.should_split_result(kind, &result.value, window.value.len()) =>
+            {
                 let value = std::mem::take(&mut result.value);
                 (result.value, result.chunks) = self.split(store, (kind, &value), times)?;
                 result.delta = ElementChange::Replaced(value);
@@ -300,14 +310,25 @@ impl LargeStore {
         &self,
         store: &mut ChunkStore<'_, S>,
         (kind, value): (ValueKind, &[u8]),
-        (now, newest): (Moment, Time),
+        times: (Moment, Time),
     ) -> Result<(Vec<u8>, ChunkWrites), LargeError> {
-        let chunk_set = self.hlc.next(now.own_ms(), self.hlc.last().max(newest)).0;
-        store.start_chunk_set(chunk_set);
-        let large = LargeValue::split((kind, value), (chunk_set, self.inline_limit(kind)), store);
+        let mut large = self.start_large(store, (kind, value), times)?;
         // Nothing that was visible, or is being stored, has expired yet.
-        let header = large.and_then(|mut large| large.encode(0, store)).map_err(|miss| store.error_for(miss))?;
+        let header = large.encode(0, store).map_err(|miss| store.error_for(miss))?;
         Ok((header.unwrap_or_default(), store.finish(kind)))
+    }
+
+    /// Splits `value` into a new chunk set, and leaves the collection open.
+    fn start_large<S: CellAccess>(
+        &self,
+        store: &mut ChunkStore<'_, S>,
+        (kind, value): (ValueKind, &[u8]),
+        (now, newest): (Moment, Time),
+    ) -> Result<LargeValue, LargeError> {
+        let layout = (self.hlc.next(now.own_ms(), self.hlc.last().max(newest)).0, self.inline_limit(kind));
+        store.start_chunk_set(layout.0);
+        LargeValue::split((kind, value), layout, self.allows_list_indexes(), store)
+            .map_err(|miss| store.error_for(miss))
     }
 
     /// Sets the maximum size of a key plus a value or element that clients write.
@@ -423,8 +444,8 @@ impl Replica {
         let outcome = match operation.action {
             Action::Examine(examine, _) => {
                 let existed = if current.is_some() { Existed::Yes } else { Existed::No };
-                let answer = large.as_mut().map(|large| large.run_native(&request, arena, &mut store)).transpose();
-                if let Some(answer) = answer.map_err(|miss| store.error_for(miss))?.flatten() {
+                let run = |large| self.large_store.run_native(large, (&request, arena), &mut store);
+                if let Some((answer, _)) = large.as_mut().map(run).transpose()?.flatten() {
                     return Ok(Applied::Done { outcome: Outcome::Examined(answer, existed), position });
                 }
                 let window = open_window((current.as_ref(), large.as_mut()), &request, &mut store)?;
@@ -497,7 +518,7 @@ impl Replica {
             return Err(Failure::WrongKind.into());
         }
         if let Some(OwnedValue { kind, value, .. }) = current.as_ref().filter(|current| current.is_large()) {
-            large = Some(LargeValue::read((*kind, value), self.large_store.inline_limit(*kind))?);
+            large = Some(self.large_store.open_large(*kind, value)?);
             chunk_set = chunk_set_id(*kind, value)?;
         }
         Ok(InitialState { current, large, chunk_set, newest, greatest, position })

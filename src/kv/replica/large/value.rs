@@ -3,7 +3,6 @@
 
 use annulus_base::types::ValueKind;
 use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
-use annulus_model::collection::list::List;
 use annulus_model::collection::list::large::{LargeList, ListWindow};
 use annulus_model::collection::sorted::LargeSortedSet;
 use annulus_model::collection::stream::{LargeStream, StreamChanges};
@@ -51,10 +50,11 @@ impl LargeValue {
     pub(super) fn split(
         (kind, value): (ValueKind, &[u8]),
         layout: (u64, usize),
+        allows_list_index: bool,
         chunks: &mut impl ChunkAccess,
     ) -> Result<LargeValue, MissingChunk> {
         Ok(match kind {
-            ValueKind::List => LargeValue::List(LargeList::from_inline(layout, List::read(value)?, chunks)?),
+            ValueKind::List => LargeValue::List(lists::split(value, (layout, allows_list_index), chunks)?),
             ValueKind::Set => LargeValue::Set(LargeMap::from_inline(layout, value, chunks)?),
             ValueKind::SortedSet => LargeValue::SortedSet(LargeSortedSet::from_inline(layout, value, chunks)?),
             ValueKind::Stream => LargeValue::Stream(LargeStream::from_inline(layout, value, chunks)?),

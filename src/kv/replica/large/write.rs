@@ -36,6 +36,11 @@ impl LargeStore {
     /// Writes changed chunks of one collection, whose key is locked.
     pub(super) fn put_chunks(&self, access: &mut impl CellAccess, cells: Vec<ChunkCell>) {
         self.sources.mark(&cells);
+        if access.is_exclusive() {
+            self.list_scans.mark_exclusive(&cells, self.scan_time_ms(0));
+        } else if self.list_scans.has_any() {
+            self.list_scans.mark(&cells, self.scan_time_ms(0));
+        }
         put_new_chunks(access, cells);
     }
 }

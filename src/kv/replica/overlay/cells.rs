@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::replica::cell_op::raw_view;
 use crate::replica::cells::{Cells, ReadFn, UpdateFn};
-use crate::replica::key::{is_chunk_key, key_head, parse_chunk_key};
+use crate::replica::key::{chunk_key, chunk_number, is_chunk_key, key_head, parse_chunk_key};
 use crate::replica::large::CellAccess;
 use crate::replica::large::delta::is_large;
 use crate::replica::overlay::Overlay;
@@ -195,6 +195,16 @@ impl Cells for OverlayCells<'_> {
 }
 
 impl CellAccess for OverlayCells<'_> {
+    fn private_chunks(&self, cell: &[u8], chunk_set: u64) -> Option<Vec<i64>> {
+        let Overlay { keys, attempt, speculative, batch, .. } = &*self.overlay;
+        let (locked, current) = (keys.get(cell).filter(|key| key.source.is_none())?, self.replica.read_warm(cell)?);
+        let hash = |record: &[u8]| large_versions_hash(&RecordView::decode(record).ok()?);
+        let cells = chunk_key(cell, chunk_set, i64::MIN)..=chunk_key(cell, chunk_set, i64::MAX);
+        let chunks =
+            [&attempt.layer, speculative, batch].into_iter().flat_map(|layer| layer.cells.range(cells.clone()));
+        (hash(&current) == hash(&locked.record)).then(|| chunks.filter_map(|(chunk, _)| chunk_number(chunk)).collect())
+    }
+
     fn read_chunk(&mut self, cell: &[u8], _: &[Fetched], visit: ReadFn<'_>) -> Result<Read, storage::Error> {
         let mut show = |chunk: &[u8]| visit(Some(chunk).filter(|chunk| !chunk.is_empty()));
         if let Some(chunk) = self.overlay.lookup(cell) {
@@ -230,6 +240,7 @@ impl Replica {
     /// # Errors
     /// Returns storage errors.
     pub(crate) fn read_chunks(&self, request: &ChunkRequest) -> Result<Option<Vec<Vec<u8>>>, Failure> {
+        self.run_list_scans(&request.chunks);
         let (mut chunks, mut bytes, mut fetched) = (Vec::new(), 0, Vec::new());
         while let Some(cell) = request.chunks.get(chunks.len()).filter(|_| bytes < FETCH_BYTES) {
             match self.read_cell(cell, &fetched)? {
