@@ -31,6 +31,8 @@ fn logged(nodes: &[Server], work: impl FnOnce()) -> usize {
 
 fn assert_writes_are_small(nodes: &[Server]) {
     let mut client = nodes[0].connect();
+    // A replica that lags would log an earlier write during a measurement.
+    client.check(&[("CONSISTENCY WRITE ALL", "+OK\r\n")]);
     for length in [0, 1, 2, 10, 1000] {
         let key = format!("queue{length}");
         push(&mut client, &key, (0..length).map(job));

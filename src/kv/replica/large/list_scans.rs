@@ -27,7 +27,7 @@ const MAX_SCANS: usize = 64;
 const MAX_ELEMENT_BYTES: usize = 64 << 20;
 /// How long a scan is kept without being used. A finished one still serves a transaction that runs again.
 const TTL_MS: u64 = 10_000;
-/// Beyond this many changed chunks, a scan is abandoned.
+/// Beyond this many changed chunks, a scan is abandoned. The scans of one list share them.
 const MAX_MARKS: usize = 1 << 18;
 /// A scan returns the pool's thread after this many bytes. The retried search orders the rest.
 const BYTES_PER_ORDER: usize = 128 << 20;
@@ -157,14 +157,18 @@ impl ListScans {
     pub(super) fn mark(&self, cells: &[ChunkCell], now_ms: u64) {
         let Some(chunk_set) = chunk_set_of(cells) else { return };
         let mut all = self.all.lock();
+        let max_marks = MAX_MARKS / all.iter().filter(|scan| scan.chunk_set == chunk_set).count().max(1);
         all.retain(|scan| {
             let mut state = scan.state.lock();
-            for (cell, _, chunk) in cells.iter().filter(|_| scan.chunk_set == chunk_set) {
-                let size = chunk_number(cell).map(|number| (number, chunk.as_ref().map_or(0, Vec::len)));
-                state.findings.required.extend(size);
-                state.marks += 1;
+            if scan.chunk_set == chunk_set {
+                state.marks += cells.len();
+                if state.marks > max_marks {
+                    return false;
+                }
+                let size = |(cell, _, chunk): &ChunkCell| Some((chunk_number(cell)?, chunk.as_ref().map_or(0, Vec::len)));
+                state.findings.required.extend(cells.iter().filter_map(size));
             }
-            state.marks <= MAX_MARKS && now_ms < state.used_ms + TTL_MS
+            now_ms < state.used_ms + TTL_MS
         });
         self.has_any.store(!all.is_empty(), Ordering::Release);
     }
