@@ -5,6 +5,8 @@
 //! another is shown as master, as after a Redis failover. Every node serves every key, so READONLY, READWRITE and
 //! ASKING have no effect.
 //!
+//! If the replicas would split the slots into more than [`MAX_RANGES`] ranges, only the masters are shown.
+//!
 //! With `cluster-mode no` these commands fail as on a standalone Redis, for clients that would otherwise disable
 //! commands and databases. Every node still serves every key, and `RING` describes the cluster.
 
@@ -13,9 +15,10 @@ pub(super) mod receipts;
 pub(super) mod ring;
 pub(super) mod versions;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use annulus_base::types::{Args, PartitionId, SLOTS, Slot, hash_slot};
+use annulus_base::types::{Args, NodeNumber, PartitionId, SLOTS, Slot, hash_slot};
 use annulus_kv::coordinator::GlobalRequest;
 use annulus_kv::replica::{Outcome, PageLimit, PageRequest};
 use annulus_model::ring::{Member, Topology};
@@ -29,6 +32,12 @@ use crate::command::table::{Command, CommandFlags, CommandGroup};
 use crate::status::{ClusterStatus, MemberHealth, NodeIdentity};
 
 const COLD: CommandFlags = CommandFlags::UNBATCHED.with(CommandFlags::LOADING).with(CommandFlags::STALE);
+
+/// The most slot ranges that are shown with their replicas. The default number of partitions never has more.
+const MAX_RANGES: usize = 1024;
+
+/// The first slot, the last slot and the replicas of a range.
+type SlotRange<'a> = (u16, u16, Vec<&'a Member>);
 
 /// This family's entries in the command table.
 pub(super) static COMMANDS: &[Command] = &[
@@ -105,13 +114,9 @@ fn is_reachable(status: &ClusterStatus, identity: &NodeIdentity, member: &Member
 
 /// Returns the ranges of consecutive slots that have the same replicas in the same order: first slot, last slot and
 /// replicas. Reachable replicas come first, and among them those in this node's data centre.
-fn slot_ranges<'a>(
-    topology: &'a Topology,
-    status: &ClusterStatus,
-    identity: &'a NodeIdentity,
-) -> Vec<(u16, u16, Vec<&'a Member>)> {
+fn slot_ranges<'a>(topology: &'a Topology, status: &ClusterStatus, identity: &'a NodeIdentity) -> Vec<SlotRange<'a>> {
     let layout = topology.layout();
-    let mut runs: Vec<(u16, u16, Vec<&Member>)> = Vec::new();
+    let mut runs: Vec<SlotRange<'_>> = Vec::new();
     for partition in (0..layout.partitions()).map(PartitionId) {
         let (first, mut nodes) = (
             layout.first_slot(partition).0,
@@ -127,10 +132,28 @@ fn slot_ranges<'a>(
     runs
 }
 
+/// Drops all replicas but the masters, and merges the adjacent ranges that have the same one.
+fn master_ranges(mut ranges: Vec<SlotRange<'_>>) -> Vec<SlotRange<'_>> {
+    ranges.iter_mut().for_each(|(.., nodes)| nodes.truncate(1));
+    ranges.dedup_by(|next, before| {
+        let is_same = next.2 == before.2;
+        if is_same {
+            before.1 = next.1;
+        }
+        is_same
+    });
+    ranges
+}
+
+/// Leaves out the replicas if the ranges are too many. Clients fetch the map again after each failure.
+fn shown_ranges(ranges: Vec<SlotRange<'_>>) -> Vec<SlotRange<'_>> {
+    if ranges.len() > MAX_RANGES { master_ranges(ranges) } else { ranges }
+}
+
 fn finish_slots(finishing: &mut FinishContext<'_>) -> FinishResult {
     let topology = finishing.services.topology.topology();
     let (cluster, identity) = (finishing.services.admin.cluster(), finishing.services.admin.identity());
-    let runs = slot_ranges(&topology, &cluster, identity);
+    let runs = shown_ranges(slot_ranges(&topology, &cluster, identity));
     finishing.reply.array(runs.len());
     for (first, last, mut nodes) in runs {
         // Omit unreachable replicas, as Redis does, but always keep a master.
@@ -157,8 +180,10 @@ fn finish_shards(finishing: &mut FinishContext<'_>) -> FinishResult {
     let (cluster, identity) = (finishing.services.admin.cluster(), finishing.services.admin.identity());
     // Ranges with the same replicas in the same order form one shard.
     let mut shards: Vec<(Vec<&Member>, Vec<u16>)> = Vec::new();
-    for (first, last, nodes) in slot_ranges(&topology, &cluster, identity) {
-        match shards.iter_mut().find(|(replicas, _)| *replicas == nodes) {
+    let mut positions = BTreeMap::<Vec<NodeNumber>, usize>::new();
+    for (first, last, nodes) in shown_ranges(slot_ranges(&topology, &cluster, identity)) {
+        let position = *positions.entry(nodes.iter().map(|member| member.number).collect()).or_insert(shards.len());
+        match shards.get_mut(position) {
             Some((_, bounds)) => bounds.extend([first, last]),
             None => shards.push((nodes, vec![first, last])),
         }
@@ -207,7 +232,12 @@ fn finish_nodes(finishing: &mut FinishContext<'_>) -> FinishResult {
     let topology = finishing.services.topology.topology();
     let identity = finishing.services.admin.identity();
     let cluster = finishing.services.admin.cluster();
-    let runs = slot_ranges(&topology, &cluster, identity);
+    let mut ranges = BTreeMap::<NodeNumber, String>::new();
+    for (first, last, masters) in master_ranges(slot_ranges(&topology, &cluster, identity)) {
+        for master in masters {
+            ranges.entry(master.number).or_default().push_str(&format!(" {first}-{last}"));
+        }
+    }
     let mut text = String::new();
     for member in topology.members() {
         let (address, peers) = (endpoint(finishing, member), member.peer.port());
@@ -223,28 +253,11 @@ fn finish_nodes(finishing: &mut FinishContext<'_>) -> FinishResult {
         // No brackets even for IPv6, because clients split at the last colon.
         let (ip, port) = (address.ip(), address.port());
         text.push_str(&format!("{} {ip}:{port}@{peers} {flags} - 0 0 {epoch} {link}", member.id));
-        for range in primary_ranges(&runs, member) {
-            text.push_str(&format!(" {}-{}", range.0, range.1));
-        }
+        text.push_str(ranges.get(&member.number).map_or("", String::as_str));
         text.push('\n');
     }
     finishing.reply.verbatim(&text);
     FinishResult::Done
-}
-
-/// Returns the slots for which `member` is the first replica, merged into ranges.
-fn primary_ranges(runs: &[(u16, u16, Vec<&Member>)], member: &Member) -> Vec<(u16, u16)> {
-    let mut ranges: Vec<(u16, u16)> = Vec::new();
-    for (first, last, nodes) in runs {
-        if nodes.first().is_none_or(|leader| leader.id != member.id) {
-            continue;
-        }
-        match ranges.last_mut().filter(|range| range.1 + 1 == *first) {
-            Some(range) => range.1 = *last,
-            None => ranges.push((*first, *last)),
-        }
-    }
-    ranges
 }
 
 /// A slot counts as healthy while a majority of its replicas is reachable, which the default levels need.

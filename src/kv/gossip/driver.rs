@@ -32,9 +32,6 @@ pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for a response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Rounds between two measurements of this node.
-const MEASURE_ROUNDS: u64 = 5;
-
 /// A running exchange with one peer, which handles its own failures.
 type Exchange<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
@@ -127,10 +124,10 @@ impl Gossip {
     #[must_use]
     pub fn handle_request(&self, bytes: &[u8]) -> Option<wire::PeerMessage> {
         let message = match self.decode(bytes)? {
-            GossipMessage::Reply { .. } => return self.unreadable(),
+            response if response.is_response() => return self.unreadable(),
             request => request,
         };
-        let reply = self.receive(&message);
+        let reply = self.receive(&message, None);
         let mut bytes = self.time.system_time_ms().to_le_bytes().to_vec();
         bytes.extend(reply.map_or_else(Vec::new, |reply| self.encode(&reply)));
         Some(wire::PeerMessage::cold_answer(TOPIC, &bytes))
@@ -224,6 +221,16 @@ impl Gossip {
         self.view.load().is_reachable(node)
     }
 
+    /// The time between two routine updates of a value, such as the load. It grows with the cluster.
+    #[must_use]
+    pub fn report_interval(&self) -> Duration {
+        INTERVAL * self.report_rounds()
+    }
+
+    fn report_rounds(&self) -> u32 {
+        self.state.lock().membership.report_rounds()
+    }
+
     /// Gossip metrics.
     #[must_use]
     pub fn metrics(&self) -> GossipMetrics {
@@ -238,7 +245,7 @@ impl Gossip {
     /// Starts a round: advances the heartbeat, updates suspicions, and starts exchanges with the chosen peers.
     fn begin_round<'a>(&'a self, owner: &dyn GossipListener, peers: &Peers) -> Vec<Exchange<'a>> {
         let round = self.stats.begin_round();
-        if round.is_multiple_of(MEASURE_ROUNDS) {
+        if round.is_multiple_of(self.report_rounds().into()) {
             self.set_measurements(owner.measure());
         }
         // Connection events may have raced, so read the actual state.
@@ -251,10 +258,12 @@ impl Gossip {
         state.set_connections(&connected);
         state.membership.tick(now);
         state.membership.publish_formats();
-        let (chosen, open) = (state.membership.choose_targets(&numbers, 0, now).peers, state.membership.open(now));
+        let requests = state.membership.requests(&numbers, now);
+        // Probes of the accused find the dead connections, so that idle ones need few pings.
+        peers.set_pings_rarely(state.membership.has_neighbours());
         drop(state);
         self.report_formats(owner, peers);
-        self.start_exchanges(chosen, &open, peers)
+        self.start_exchanges(requests, peers)
     }
 
     /// Tells the node which formats it may use.
@@ -286,27 +295,21 @@ impl Gossip {
     fn exchange_with_new_peers<'a>(&'a self, peers: &Peers) -> Vec<Exchange<'a>> {
         let mut state = self.state.lock();
         let newly_connected = std::mem::take(&mut state.newly_connected);
-        if newly_connected.is_empty() {
-            return Vec::new();
-        }
-        let open = state.membership.open(self.now());
+        let now = self.now();
+        let greetings = newly_connected.into_iter().map(|node| (node, state.membership.greeting(node, now))).collect();
         drop(state);
-        self.start_exchanges(newly_connected, &open, peers)
+        self.start_exchanges(greetings, peers)
     }
 
-    fn start_exchanges<'a>(
-        &'a self,
-        nodes: impl IntoIterator<Item = NodeId>,
-        open: &GossipMessage,
-        peers: &Peers,
-    ) -> Vec<Exchange<'a>> {
-        let open = Arc::new(open.encode());
-        let exchange = |node| Some(Box::pin(self.exchange(peers.get(&node)?, Arc::clone(&open))) as Exchange<'_>);
-        nodes.into_iter().filter_map(exchange).collect()
+    fn start_exchanges<'a>(&'a self, requests: Vec<(NodeId, GossipMessage)>, peers: &Peers) -> Vec<Exchange<'a>> {
+        let exchange = |(node, request): (NodeId, GossipMessage)| {
+            Some(Box::pin(self.exchange(peers.get(&node)?, request.encode())) as Exchange<'_>)
+        };
+        requests.into_iter().filter_map(exchange).collect()
     }
 
     /// Runs one exchange: sends this node's digest, applies the peer's delta, and sends what the peer is missing.
-    async fn exchange(&self, peer: Arc<Peer>, open: Arc<Vec<u8>>) {
+    async fn exchange(&self, peer: Arc<Peer>, open: Vec<u8>) {
         let asked = self.time.uptime();
         let Some(call) = self.send(&peer, &open) else { return };
         let Ok(frame) = call.await else { return GossipCounters::add(&self.stats.unanswered) };
@@ -321,7 +324,7 @@ impl Gossip {
             Err(_) => return GossipCounters::add(&self.stats.unreadable),
         };
         let close = match message {
-            Some(reply @ GossipMessage::Reply { .. }) => self.receive(&reply),
+            Some(response) if response.is_response() => self.receive(&response, peer.target().node),
             _ => None,
         };
         // Do this after applying the peer's state, whose formats determine how to interpret its time.
@@ -371,9 +374,13 @@ impl Gossip {
         Some(call)
     }
 
-    fn receive(&self, message: &GossipMessage) -> Option<GossipMessage> {
+    /// Handles a request, or the response of `responder`.
+    fn receive(&self, message: &GossipMessage, responder: Option<NodeId>) -> Option<GossipMessage> {
         let mut state = self.state.lock();
-        let received = state.membership.receive(message, self.now());
+        let received = match responder {
+            Some(from) => state.membership.receive_response(from, message, self.now()),
+            None => state.membership.receive(message, self.now()),
+        };
         // An agreement cannot wait for the next round: if a member restarts first, its formats are unknown again.
         let before = state.membership.agreed_formats();
         state.membership.publish_formats();

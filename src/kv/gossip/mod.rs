@@ -4,8 +4,8 @@
 //! Reading order: `values.rs` (the published values), `view.rs` (what the rest of the node sees), `listener.rs` (callbacks
 //! and events), `driver.rs` (rounds, incoming messages and connections), `publish.rs` (builds views and events).
 //!
-//! An exchange is a request and a response, both cold messages of [`TOPIC`]: `OpenTable` is answered with `Reply`. A
-//! `Close`, if needed, is a separate request whose empty response is not awaited. Each response starts with the
+//! An exchange is a request and a response, both cold messages of [`TOPIC`]: `Open` is answered with `Reply`, and
+//! `Poll` with `Changes`. A `Close`, if needed, is a separate request whose empty response is not awaited. Each response starts with the
 //! responder's wall clock as 8 little-endian bytes, and its header contains the responder's cluster time, or zero while
 //! it is unsure of it. From these each node estimates the time and its own clock skew; see
 //! [`annulus_model::membership::PeerClocks`].

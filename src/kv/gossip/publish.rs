@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, Incarnation, NodeId};
-use annulus_model::membership::{ClockReading, ClockSkew, Key, Liveness, Membership, Options, PeerClocks, ZonedMember};
+use annulus_model::membership::{
+    ClockReading, ClockSkew, Key, Liveness, Membership, Options, PeerClocks, SMALL_CLUSTER_MEMBERS, ZonedMember,
+};
 use annulus_model::ring::Topology;
 
 use crate::gossip::{Gossip, GossipEvent, GossipListener, GossipView, NodeMeasurements, NodeView, values};
@@ -85,7 +87,9 @@ impl GossipState {
     }
 
     fn view(&self, now: Duration) -> GossipView {
-        let nodes = self.names.keys().map(|&node| (node, self.node_view(node, now)));
+        let mut accused = self.membership.accused_members(now);
+        let view = |&node| (node, self.node_view(node, accused.remove(&node).unwrap_or(Liveness::Up), now));
+        let nodes = self.names.keys().map(view);
         let candidates = self.membership.candidates(now).map(|(node, reported)| (node, reported.to_vec()));
         GossipView {
             nodes: nodes.collect(),
@@ -95,7 +99,7 @@ impl GossipState {
         }
     }
 
-    fn node_view(&self, node: NodeId, now: Duration) -> NodeView {
+    fn node_view(&self, node: NodeId, liveness: Liveness, now: Duration) -> NodeView {
         let value = |key| self.membership.value(node, key).unwrap_or_default();
         let reported = NodeMeasurements {
             load: values::decode(value(Key::LOAD)),
@@ -104,7 +108,7 @@ impl GossipState {
             asks_password: values::decode(value(Key::PASSWORD)),
         };
         NodeView {
-            liveness: self.membership.liveness(node, now),
+            liveness,
             is_reachable: self.membership.is_reachable(node, now),
             phi: self.membership.phi(node, now),
             incarnation: self.membership.incarnation(node),
@@ -181,7 +185,14 @@ impl GossipState {
     fn member_with_newer_topology(&self, view: &GossipView) -> Option<NodeId> {
         let reachable = view.nodes().filter(|(_, known)| known.is_reachable);
         let reported = reachable.filter_map(|(node, known)| known.epoch.map(|epoch| (epoch, node)));
-        reported.max().filter(|(epoch, _)| *epoch > self.epoch).map(|(_, node)| node)
+        // In a large cluster the nodes choose different members, so that none has to send the topology to all.
+        let is_spread = self.names.len() > SMALL_CLUSTER_MEMBERS;
+        let rank =
+            |node: NodeId| std::array::from_fn::<u8, 2, _>(|at| if is_spread { node.0[at] ^ self.me.0[at] } else { 0 });
+        reported
+            .max_by_key(|(epoch, node)| (*epoch, rank(*node), *node))
+            .filter(|(epoch, _)| *epoch > self.epoch)
+            .map(|(_, node)| node)
     }
 
     /// Logs an event.

@@ -1,12 +1,13 @@
 //! The listener for peer connections: accepts, authenticates and serves them.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_base::types::NodeId;
 use annulus_env::{Listener, Random, Stream, Unattached};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -42,6 +43,8 @@ pub struct PeerAcceptor {
     unauthenticated: Rc<HandshakeSlots>,
     /// The numbers of connections served, from members and from nodes without a cluster.
     served: [Cell<usize>; 2],
+    /// For each node, the token that its next connection cancels.
+    latest: RefCell<BTreeMap<NodeId, CancellationToken>>,
     /// When each refusal was last logged, by address and fault.
     logged: Mutex<BTreeMap<(IpAddr, HandshakeFault), Instant>>,
 }
@@ -57,8 +60,8 @@ impl PeerAcceptor {
     ) -> Self {
         let (unauthenticated, served) =
             (HandshakeSlots::new(options.unauthenticated_connections), <[Cell<usize>; 2]>::default());
-        let (stats, logged) = (Arc::default(), Mutex::default());
-        PeerAcceptor { service, local, random, options, peers: None, stats, unauthenticated, served, logged }
+        let (stats, latest, logged) = (Arc::default(), RefCell::default(), Mutex::default());
+        PeerAcceptor { service, local, random, options, peers: None, stats, unauthenticated, served, latest, logged }
     }
 
     /// Rejects a process that connects with the ID of one of `peers` while that peer is up.
@@ -115,7 +118,12 @@ impl PeerAcceptor {
                 let _leaving = ServedGuard(served);
                 let inbound =
                     InboundLink::new(&*self.service, &self.stats, (stream, from), (&self.options, &self.local));
-                let broken = inbound.run().await;
+                let superseded = CancellationToken::new();
+                self.latest.borrow_mut().insert(from.node, superseded.clone()).inspect(CancellationToken::cancel);
+                let broken = inbound.run(&superseded).await;
+                if !superseded.is_cancelled() {
+                    self.latest.borrow_mut().remove(&from.node);
+                }
                 tracing::info!(peer = %from.node, %address, reason = %broken, "inbound peer connection closed");
             }
             Err(error) => {
@@ -152,7 +160,8 @@ impl PeerAcceptor {
             peer.refuse_duplicate(&from).await?;
         }
         let refused = |text| HandshakeError::new(HandshakeFault::NotAdmitted, text);
-        let limit = self.options.connections;
+        // After a network failure, each member may have a dead connection beside its new one.
+        let limit = self.options.connections.max(peers.map_or(0, |peers| 2 * peers.len()));
         if self.served(&from).get() >= limit {
             return Err(refused(format!("the limit of {limit} peer connections is reached")));
         }
@@ -163,6 +172,8 @@ impl PeerAcceptor {
         &self,
         connection: Box<dyn Unattached>,
     ) -> Result<(Box<dyn Stream>, RemoteNode), HandshakeError> {
+        // All members connect at once to a node that has just started.
+        self.unauthenticated.reserve(self.peers.as_ref().map_or(0, |peers| peers.len()));
         let slot = self.unauthenticated.acquire(connection.peer_address().ip());
         let handshaking = async {
             let Transport { mut stream, binding } = self.local.security.accept(connection.attach()?).await?;

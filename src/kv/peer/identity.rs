@@ -1,7 +1,7 @@
 //! The identities of this node and of its authenticated peers.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use annulus_base::types::{ClusterId, Incarnation, NodeId};
 use parking_lot::Mutex;
@@ -61,6 +61,8 @@ pub struct LocalIdentity {
     requires_locks: AtomicBool,
     /// Whether all members read messages in fragments.
     sends_fragments: AtomicBool,
+    /// How many times longer than `ping_after` a connection may be idle before it is pinged.
+    idle_factor: AtomicU32,
 }
 
 impl LocalIdentity {
@@ -75,6 +77,7 @@ impl LocalIdentity {
             initiator_first_only: AtomicBool::new(false),
             requires_locks: AtomicBool::new(false),
             sends_fragments: AtomicBool::new(false),
+            idle_factor: AtomicU32::new(1),
         }
     }
 
@@ -112,6 +115,14 @@ impl LocalIdentity {
 
     pub(super) fn sends_fragments(&self) -> bool {
         self.sends_fragments.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_idle_factor(&self, factor: u32) {
+        self.idle_factor.store(factor, Ordering::Relaxed);
+    }
+
+    pub(super) fn idle_factor(&self) -> u32 {
+        self.idle_factor.load(Ordering::Relaxed)
     }
 
     pub(super) fn handshake_mode(&self) -> HandshakeMode {

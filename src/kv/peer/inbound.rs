@@ -5,13 +5,14 @@
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
 use annulus_env::Stream;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Duration, Instant, Sleep, sleep_until};
 use tokio_util::io::poll_read_buf;
+use tokio_util::sync::CancellationToken;
 
 use crate::peer::error::LinkError;
 use crate::peer::large_frames::{LargeFrames, resume_later};
@@ -39,7 +40,10 @@ pub(super) struct InboundLink<'a> {
     max_bytes: usize,
     /// A large message counts as this fraction of its size, so that a few of them do not make all other requests wait.
     large_divisor: usize,
+    /// The timeout while the peer pings as often as in a small cluster.
     idle_timeout: Duration,
+    /// Whether the peer has opened a newer connection. It has probably given this one up, so no long silence is allowed.
+    is_superseded: bool,
     frames: FrameDecoder,
     /// Decoded requests that have not started, in reverse order.
     arrived: Vec<Frame>,
@@ -104,6 +108,7 @@ impl<'a> InboundLink<'a> {
             max_bytes: bytes,
             large_divisor: options.large_serving_factor(),
             idle_timeout: idle,
+            is_superseded: false,
             frames: FrameDecoder::new(frame_bytes),
             arrived: Vec::new(),
             backlog: VecDeque::new(),
@@ -118,8 +123,20 @@ impl<'a> InboundLink<'a> {
     }
 
     /// Serves the connection until it ends, and returns the reason.
-    pub(super) async fn run(mut self) -> LinkError {
-        poll_fn(|context| self.poll_link(context)).await
+    pub(super) async fn run(mut self, superseded: &CancellationToken) -> LinkError {
+        let mut superseded = pin!(superseded.cancelled());
+        poll_fn(|context| {
+            if self.idle_factor() > 1 && superseded.as_mut().poll(context).is_ready() {
+                self.is_superseded = true;
+                self.timer.as_mut().reset(self.last_received + self.idle_timeout);
+            }
+            self.poll_link(context)
+        })
+        .await
+    }
+
+    fn idle_factor(&self) -> u32 {
+        if self.is_superseded || self.from.cluster.is_none() { 1 } else { self.local.idle_factor() }
     }
 
     fn poll_link(&mut self, context: &mut Context<'_>) -> Poll<LinkError> {
@@ -136,12 +153,13 @@ impl<'a> InboundLink<'a> {
                 // There is room again, and input that arrived meanwhile causes no second wakeup.
                 continue;
             }
-            if self.timer.deadline() < self.last_received + self.idle_timeout {
-                let next = self.last_received + self.idle_timeout;
+            let timeout = self.idle_timeout * self.idle_factor();
+            if self.timer.deadline() < self.last_received + timeout {
+                let next = self.last_received + timeout;
                 self.timer.as_mut().reset(next);
             }
             ready!(self.timer.as_mut().poll(context));
-            return Poll::Ready(LinkError::Silent(self.idle_timeout));
+            return Poll::Ready(LinkError::Silent(timeout));
         }
     }
 

@@ -27,9 +27,10 @@ pub struct Options {
     pub serving_bytes: usize,
     /// The size of the largest value, with which the limits for large messages grow.
     pub value_bytes: usize,
-    /// Maximum inbound connections, counted separately for members and for nodes without a cluster.
+    /// Maximum inbound connections, counted separately for members and for nodes without a cluster. Two per member
+    /// are always allowed.
     pub connections: usize,
-    /// Maximum connections that have not authenticated yet.
+    /// Maximum connections that have not authenticated yet. One per member is always allowed.
     pub unauthenticated_connections: usize,
     /// Largest frame accepted from a node without a cluster: enough for it to describe itself.
     pub joining_frame_bytes: usize,

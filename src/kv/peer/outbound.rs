@@ -4,7 +4,7 @@
 //! what has arrived and sends everything queued in one write.
 //!
 //! After a period of silence the peer is pinged, sooner if responses are due. If it stays silent, the connection is
-//! closed, whatever is in flight.
+//! closed, whatever is in flight. The period is longer in a large cluster; see [`crate::peer::Peers::set_pings_rarely`].
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -181,7 +181,7 @@ impl<'a> OutboundLink<'a> {
 
     /// Returns when to ping the peer if nothing arrives until then.
     fn ping_at(&self) -> Instant {
-        let idle = self.last_received + self.ping_after;
+        let idle = self.last_received + self.ping_after * self.queue.local.idle_factor();
         self.due_since.map_or(idle, |due| idle.min(due.max(self.last_received) + self.ping_due_after))
     }
 

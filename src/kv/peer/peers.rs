@@ -9,6 +9,9 @@ use parking_lot::Mutex;
 
 use crate::peer::{Peer, PeerParts, PeerStatus, PeerTarget};
 
+/// The most idle connections that a node of a large cluster pings per [`crate::peer::Options::ping_after`].
+const PINGS_PER_INTERVAL: usize = 8;
+
 /// The peers of a node. Every batch reads the set, and a new topology replaces it.
 pub struct Peers {
     parts: PeerParts,
@@ -65,6 +68,17 @@ impl Peers {
     /// Sets whether all members read large messages in fragments.
     pub fn set_sends_fragments(&self, do_all_read: bool) {
         self.parts.local.set_sends_fragments(do_all_read);
+    }
+
+    /// Sets whether the time between the pings of an idle connection grows with the number of peers. All members must
+    /// allow for that, or they close the connection.
+    pub(crate) fn set_pings_rarely(&self, is_rare: bool) {
+        let factor = if is_rare { self.len().div_ceil(PINGS_PER_INTERVAL).max(1) } else { 1 };
+        self.parts.local.set_idle_factor(factor as u32);
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.known.load().len()
     }
 
     /// Records that `node` has connected to this node.

@@ -50,7 +50,7 @@ pub(super) struct SendQueue {
     max_bytes: usize,
     max_large_bytes: usize,
     max_requests: usize,
-    local: Arc<LocalIdentity>,
+    pub(super) local: Arc<LocalIdentity>,
     pub(super) stats: Stats,
     state: Mutex<State>,
     latency: Mutex<LatencyHistogram>,

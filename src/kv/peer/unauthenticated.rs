@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 /// The unauthenticated connections of one listener.
 pub(super) struct HandshakeSlots {
-    capacity: usize,
+    capacity: Cell<usize>,
     next: Cell<u64>,
     occupied: RefCell<BTreeMap<u64, (IpAddr, CancellationToken)>>,
 }
@@ -26,13 +26,18 @@ pub(super) struct HandshakeSlot {
 
 impl HandshakeSlots {
     pub(super) fn new(capacity: usize) -> Rc<Self> {
-        Rc::new(HandshakeSlots { capacity, next: Cell::new(0), occupied: RefCell::default() })
+        Rc::new(HandshakeSlots { capacity: Cell::new(capacity), next: Cell::new(0), occupied: RefCell::default() })
+    }
+
+    /// Raises the number of slots to at least `slots`.
+    pub(super) fn reserve(&self, slots: usize) {
+        self.capacity.set(self.capacity.get().max(slots));
     }
 
     /// Allocates a slot for a connection from `address`, evicting another if needed.
     pub(super) fn acquire(self: &Rc<Self>, address: IpAddr) -> HandshakeSlot {
         let mut occupied = self.occupied.borrow_mut();
-        if occupied.len() >= self.capacity
+        if occupied.len() >= self.capacity.get()
             && let Some((_, eviction)) = eviction_victim(&occupied).and_then(|number| occupied.remove(&number))
         {
             eviction.cancel();

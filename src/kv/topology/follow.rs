@@ -1,8 +1,8 @@
 //! Background tasks that keep the peer connections in line with the topology and fetch topologies that this node
 //! missed.
 //!
-//! A node learns of a decision in four ways: the proposer broadcasts it; a node that rejects a message of an older
-//! epoch attaches the newer topology ([`Agreement::offer_topology`]); a message of a newer epoch makes the node ask its
+//! A node learns of a decision in four ways: the proposer broadcasts it, in a large cluster along a tree; a node that
+//! rejects a message of an older epoch attaches the newer topology ([`Agreement::offer_topology`]); a message of a newer epoch makes the node ask its
 //! sender ([`Agreement::record_newer_peer`]); and the node periodically polls a random member.
 
 use std::collections::BTreeMap;
@@ -35,6 +35,7 @@ impl Agreement {
             while changes.changed().await.is_ok() {
                 let topology = changes.borrow_and_update().clone();
                 self.peers.set_targets(&self.peer_addresses(&topology, &known));
+                self.relay(&topology);
                 known = topology;
             }
         };

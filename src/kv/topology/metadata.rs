@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_model::membership::WireFormat;
+use annulus_model::membership::{SMALL_CLUSTER_MEMBERS, WireFormat};
 use annulus_model::paxos::PaxosValue;
 use annulus_model::ring::{Metadata, MetadataEdit, Topology, TopologyChange};
 use futures_util::future::join_all;
@@ -22,6 +22,8 @@ const UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an update waits for the other members to adopt it.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a topology is given to pass down the broadcast tree of a large cluster.
+const RELAY_TIME: Duration = Duration::from_millis(250);
 /// How long a change waits for the members of a new cluster to report their formats.
 const FORMAT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a starting node waits for a newer topology that it has heard of.
@@ -143,7 +145,23 @@ impl Agreement {
         let responds =
             |id: &_| self.peers.get(id).is_some_and(|peer| peer.responsiveness().ping_overdue < ADOPTION_TIMEOUT);
         let others = topology.members().iter().map(|member| member.id).filter(|id| *id != self.me && responds(id));
-        join_all(others.map(|id| self.call(id, &request, ADOPTION_TIMEOUT))).await;
+        let is_large = topology.members().len() > SMALL_CLUSTER_MEMBERS;
+        let deadline = Instant::now() + ADOPTION_TIMEOUT;
+        if is_large {
+            self.broadcast();
+            sleep(RELAY_TIME).await;
+        }
+        let confirm = async |id| {
+            // Most members of a large cluster have it from the broadcast tree by now, and need no copy from here.
+            if is_large {
+                match self.call(id, &TopologyRequest::Newer(topology.epoch()), ADOPTION_TIMEOUT).await {
+                    Some(TopologyResponse::At(epoch)) if epoch < topology.epoch() => {}
+                    _ => return,
+                }
+            }
+            self.call(id, &request, deadline.saturating_duration_since(Instant::now())).await;
+        };
+        join_all(others.map(confirm)).await;
     }
 
     /// Waits a limited time until this node has the latest topology that gossip reports. A starting node thus serves no

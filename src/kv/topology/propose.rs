@@ -16,7 +16,9 @@ use annulus_model::ring::{Topology, TopologyChange};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::peer::CallContext;
 use crate::topology::{Agreement, Error, TopologyRequest, TopologyResponse};
+use crate::wire::PeerMessage;
 
 /// How long an attempt waits for votes: many times a round trip with an fsync.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -143,14 +145,26 @@ impl Agreement {
         TopologyResponse::decode(&call.await.ok()?)
     }
 
-    /// Sends the current topology to every member. Members that miss it fetch it later.
+    /// Sends the current topology to every member, or to the first of a large cluster, which pass it on. Members that
+    /// miss it fetch it later.
     pub(super) fn broadcast(&self) {
         let message = TopologyRequest::Decided(self.current.decided()).message();
         let terms = self.call_options(ATTEMPT_TIMEOUT);
         let topology = self.current.topology();
-        let peers = topology.members().iter().filter_map(|member| self.peers.get(&member.id));
+        self.send_down_the_tree(&topology, None, (&message, &terms));
+    }
+
+    /// Tells the members below this node in the broadcast tree that it has `topology`. They fetch it from here.
+    pub(super) fn relay(&self, topology: &Topology) {
+        let (message, terms) = (TopologyRequest::Newer(topology.epoch()).message(), self.call_options(ATTEMPT_TIMEOUT));
+        self.send_down_the_tree(topology, Some(self.me), (&message, &terms));
+    }
+
+    fn send_down_the_tree(&self, topology: &Topology, from: Option<NodeId>, request: (&PeerMessage, &CallContext)) {
+        let is_live = |id| id == self.me || self.peers.get(&id).is_some_and(|peer| peer.is_connected());
+        let peers = topology.broadcast_targets(from, is_live).into_iter().filter_map(|id| self.peers.get(&id));
         // The responses are ignored.
-        peers.for_each(|peer| drop(peer.call(&message, &terms)));
+        peers.for_each(|peer| drop(peer.call(request.0, request.1)));
     }
 
     /// Checks that enough voters are reachable for a proposal to be decided, so that callers can fail fast instead of

@@ -50,7 +50,11 @@ impl Membership {
                 let delta = self.delta_for(digest, MAX_MESSAGE_BYTES - FRAME_BYTES - wants.bytes(), now);
                 ReceiveResult { reply: Some(GossipMessage::Reply { delta, wants }), changes: Vec::new() }
             }
-            GossipMessage::Reply { delta, wants } => {
+            GossipMessage::Poll { digest, since } => {
+                self.observe(digest, now);
+                ReceiveResult { reply: Some(self.answer_poll(digest, *since, now)), changes: Vec::new() }
+            }
+            GossipMessage::Reply { delta, wants } | GossipMessage::Changes { delta, wants, .. } => {
                 let changes = self.apply(delta, now);
                 let delta = self.delta_for(wants, MAX_MESSAGE_BYTES - FRAME_BYTES, now);
                 ReceiveResult { reply: (!delta.nodes.is_empty()).then_some(GossipMessage::Close(delta)), changes }
@@ -59,13 +63,28 @@ impl Membership {
         }
     }
 
+    /// Handles the response of `from` to a request of this node.
+    pub fn receive_response(&mut self, from: NodeId, message: &GossipMessage, now: Duration) -> ReceiveResult {
+        let received = self.receive(message, now);
+        if let Some(node) = self.nodes.get_mut(&from) {
+            node.probed_at = None;
+        }
+        if let GossipMessage::Changes { delta, until, .. } = message {
+            self.advance_cursor(from, delta, *until);
+        }
+        received
+    }
+
     /// A digest of all known nodes, or of a rotating subset if that is too long. It takes at most half a message, which
     /// leaves the other half of the reply for the peer's requests.
     #[must_use]
     pub(crate) fn digest(&self, now: Duration) -> GossipDigest {
+        self.digest_within(MAX_MESSAGE_BYTES / 2 - FRAME_BYTES, now)
+    }
+
+    pub(super) fn digest_within(&self, mut room: usize, now: Duration) -> GossipDigest {
         let all: Vec<DigestEntry> = self.visible_nodes(now).map(|(id, node)| node.digest_entry(id)).collect();
         let mut digest = GossipDigest { is_complete: true, entries: Vec::with_capacity(all.len()) };
-        let mut room = MAX_MESSAGE_BYTES / 2 - FRAME_BYTES;
         for line in rotated(&all, self.turn) {
             let bytes = line.bytes();
             if bytes > room {
@@ -81,13 +100,18 @@ impl Membership {
     /// The updates that the sender of `digest` is missing, truncated to `max_bytes`.
     #[must_use]
     pub(crate) fn delta_for(&self, digest: &GossipDigest, max_bytes: usize, now: Duration) -> GossipDelta {
+        truncate_delta(&self.updates_for(digest, now), self.turn, max_bytes)
+    }
+
+    /// All updates that the sender of `digest` is missing. A partial digest asks only about the nodes in it.
+    pub(super) fn updates_for(&self, digest: &GossipDigest, now: Duration) -> Vec<NodeDelta> {
         let lines: BTreeMap<NodeId, &DigestEntry> = digest.entries.iter().map(|line| (line.node, line)).collect();
-        let update = |(id, node): (NodeId, &EndpointState)| match lines.get(&id) {
-            None if !digest.is_complete => None,
-            line => node.delta_for(id, line.copied()),
-        };
-        let all: Vec<NodeDelta> = self.visible_nodes(now).filter_map(update).collect();
-        truncate_delta(&rotated(&all, self.turn).collect::<Vec<_>>(), max_bytes)
+        let update = |(id, node): (NodeId, &EndpointState)| node.delta_for(id, lines.get(&id).copied());
+        if digest.is_complete {
+            return self.visible_nodes(now).filter_map(update).collect();
+        }
+        let named = lines.keys().filter_map(|id| Some((*id, self.nodes.get(id)?)));
+        named.filter(|(id, node)| self.is_visible(*id, node, now)).filter_map(update).collect()
     }
 
     /// Applies a delta and returns the values that changed.
@@ -97,9 +121,11 @@ impl Membership {
             let NodeDelta { node, incarnation, heartbeat, .. } = *update;
             self.observe_heartbeat(&DigestEntry { node, incarnation, heartbeat, version: 0 }, now);
             if let Some(known) = self.nodes.get_mut(&node).filter(|_| node != self.options.me) {
-                changes.extend(known.apply(update).into_iter().map(|key| ValueChange { node, key }));
+                let keys = self.changes.record((node, known), |known, position| known.apply(update, position));
+                changes.extend(keys.into_iter().map(|key| ValueChange { node, key }));
             }
         }
+        self.has_new_formats |= changes.iter().any(|change| change.key == Key::FORMATS);
         changes
     }
 
@@ -120,14 +146,14 @@ impl Membership {
         if let Some(node) = self.nodes.get_mut(&line.node) {
             node.observe_heartbeat(line, (interval, now));
         } else if !self.removed.contains(&line.node) && self.non_members() < MAX_NON_MEMBERS && line.incarnation.0 > 0 {
-            let mut node = EndpointState::unknown(interval, now);
+            let mut node = self.unknown_node(now);
             node.observe_heartbeat(line, (interval, now));
             self.nodes.insert(line.node, node);
         }
     }
 
     /// This node's versions of the nodes for which the sender of `digest` has newer values.
-    fn wants(&self, digest: &GossipDigest) -> GossipDigest {
+    pub(super) fn wants(&self, digest: &GossipDigest) -> GossipDigest {
         let is_behind = |line: &&DigestEntry| {
             let known = self.nodes.get(&line.node).filter(|_| line.node != self.options.me);
             known.is_some_and(|node| {
@@ -160,15 +186,16 @@ fn rotated<T>(items: &[T], turn: u64) -> impl Iterator<Item = &T> {
 }
 
 /// As much of `all` as fits in `max_bytes`: the headers first, then one entry per node in turn.
-fn truncate_delta(all: &[&NodeDelta], max_bytes: usize) -> GossipDelta {
+pub(super) fn truncate_delta(all: &[NodeDelta], turn: u64, max_bytes: usize) -> GossipDelta {
+    let all: Vec<&NodeDelta> = rotated(all, turn).collect();
     let mut room = max_bytes;
     let mut delta = GossipDelta::default();
-    for &update in all {
+    for &update in &all {
         if update.header_bytes() > room {
             break;
         }
         room -= update.header_bytes();
-        delta.nodes.push(NodeDelta { entries: Vec::new(), ..update.clone() });
+        delta.nodes.push(NodeDelta { entries: Vec::new(), ..*update });
     }
     let mut open: Vec<usize> = (0..delta.nodes.len()).collect();
     for rank in 0.. {

@@ -144,8 +144,11 @@ impl WireFormat {
     /// Requests that pause the clients of all members, and the notice of a member that stops.
     pub const CLIENT_PAUSE: WireFormat = WireFormat(40);
 
+    /// Gossip polls, and peer connections that stay open while they are idle.
+    pub const GOSSIP_POLLS: WireFormat = WireFormat(41);
+
     /// All formats that this release reads.
-    const ALL: [WireFormat; 41] = [
+    const ALL: [WireFormat; 42] = [
         WireFormat::INITIATOR_FIRST,
         WireFormat::DELETE_MARKERS,
         WireFormat::TIME,
@@ -187,6 +190,7 @@ impl WireFormat {
         WireFormat::LARGE_VALUES,
         WireFormat::WRITE_ACKS,
         WireFormat::CLIENT_PAUSE,
+        WireFormat::GOSSIP_POLLS,
     ];
 
     fn bit(self) -> u64 {
@@ -204,6 +208,9 @@ struct PublishedFormats {
 impl Membership {
     /// Publishes the formats that this release reads, and those that are agreed by now.
     pub fn publish_formats(&mut self) {
+        if !std::mem::take(&mut self.has_new_formats) {
+            return;
+        }
         let members = || self.members.keys().map(|node| self.formats(*node));
         let read = WireFormat::ALL.into_iter().fold(0, |read, format| read | format.bit()) & !self.withheld;
         // This node may not have published anything yet.
@@ -215,11 +222,15 @@ impl Membership {
         let value = postcard::to_allocvec(&published).expect("encoding into memory cannot fail");
         // Cannot fail: this is the first value that a node publishes, and its length barely changes.
         let _ = self.set(Key::FORMATS, &value);
+        // A member of an older release may appear after the agreement, and needs everybody's heartbeats.
+        let polls = WireFormat::GOSSIP_POLLS;
+        let is_older = |node: &NodeId| self.value(*node, Key::FORMATS).is_some() && !self.reads(*node, polls);
+        self.do_all_read_polls = self.is_agreed(polls) && !self.members.keys().any(is_older);
     }
 
     /// Restores the formats that an earlier incarnation knew to be agreed.
     pub fn restore_formats(&mut self, agreed: u64) {
-        self.agreed = agreed;
+        (self.agreed, self.has_new_formats) = (agreed, true);
     }
 
     /// Does not announce `formats`, like an older release. Call it before anything is published.

@@ -1,10 +1,12 @@
-//! The three gossip messages and their size limits.
+//! The gossip messages and their size limits.
 //!
 //! ```text
 //! a -- Open { digest of all that a knows } ---------------------------> b   records its heartbeats
 //! a <- Reply { delta: what a is missing, wants: where b is behind } --- b
 //! a -- Close { delta: what b is missing } ----------------------------> b   omitted if b is up to date
 //! ```
+//!
+//! In a large cluster, `Poll` and `Changes` take the places of `Open` and `Reply`; see `changes.rs`.
 //!
 //! Invariant: no message longer than [`MAX_MESSAGE_BYTES`] is sent or read. What does not fit is sent later: the start
 //! of digests and deltas rotates each round, so that every node gets its turn.
@@ -29,6 +31,8 @@ pub(crate) const MAX_KEYS: usize = 128;
 
 /// Overhead of a message: tags and counts.
 pub(super) const FRAME_BYTES: usize = 16;
+/// Maximum encoded size of an optional [`ChangeCursor`].
+pub(super) const CURSOR_BYTES: usize = 1 + 10 + 10;
 
 const _: () = assert!(MAX_VALUE_BYTES <= MAX_STATE_BYTES, "a value fits into a state");
 const _: () = assert!(MAX_VALUE_BYTES + 4 * FRAME_BYTES + 128 < MAX_MESSAGE_BYTES / 2, "any entry fits, beside wants");
@@ -143,6 +147,15 @@ pub struct GossipDelta {
     pub nodes: Vec<NodeDelta>,
 }
 
+/// A position in the changes that one node has learned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeCursor {
+    /// The incarnation of that node. Each counts from zero.
+    pub incarnation: Incarnation,
+    /// The number of changes.
+    pub position: u64,
+}
+
 /// One message of a gossip exchange.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GossipMessage {
@@ -157,6 +170,22 @@ pub enum GossipMessage {
     },
     /// Answers [`GossipMessage::Reply`].
     Close(GossipDelta),
+    /// Starts an exchange in a large cluster; see [`crate::membership::WireFormat::GOSSIP_POLLS`].
+    Poll {
+        /// A few nodes, or all if there is no cursor.
+        digest: GossipDigest,
+        /// How far the sender has read the receiver's changes.
+        since: Option<ChangeCursor>,
+    },
+    /// Answers [`GossipMessage::Poll`].
+    Changes {
+        /// The updates that the receiver is missing.
+        delta: GossipDelta,
+        /// The nodes for which the sender wants newer values.
+        wants: GossipDigest,
+        /// The cursor for the next poll, unless updates were left out.
+        until: Option<ChangeCursor>,
+    },
 }
 
 /// An error from decoding a gossip message.
@@ -171,6 +200,12 @@ pub enum GossipMessageError {
 }
 
 impl GossipMessage {
+    /// Whether it is sent as a response, and not as a request.
+    #[must_use]
+    pub fn is_response(&self) -> bool {
+        matches!(self, GossipMessage::Reply { .. } | GossipMessage::Changes { .. })
+    }
+
     /// Encodes the message.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -199,6 +234,8 @@ impl GossipMessage {
             GossipMessage::Open(digest) => digest.bytes(),
             GossipMessage::Reply { delta, wants } => delta.bytes() + wants.bytes(),
             GossipMessage::Close(delta) => delta.bytes(),
+            GossipMessage::Poll { digest, .. } => digest.bytes() + CURSOR_BYTES,
+            GossipMessage::Changes { delta, wants, .. } => delta.bytes() + wants.bytes() + CURSOR_BYTES,
         };
         FRAME_BYTES + body
     }
@@ -220,13 +257,15 @@ impl DigestEntry {
 impl GossipDelta {
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        let entries = self.nodes.iter().flat_map(|node| &node.entries);
-        self.nodes.iter().map(NodeDelta::header_bytes).sum::<usize>()
-            + entries.map(VersionedValue::bytes).sum::<usize>()
+        self.nodes.iter().map(NodeDelta::bytes).sum()
     }
 }
 
 impl NodeDelta {
+    pub(super) fn bytes(&self) -> usize {
+        self.header_bytes() + self.entries.iter().map(VersionedValue::bytes).sum::<usize>()
+    }
+
     /// Encoded size without the entries.
     pub(super) fn header_bytes(&self) -> usize {
         let NodeDelta { node, incarnation, heartbeat, since, entries: _ } = self;

@@ -2,13 +2,13 @@
 //!
 //! Reading order: `message.rs` (messages and limits), `node_state.rs` (the state of one node), `exchange.rs` (digests and
 //! deltas), `detector.rs` (phi accrual), `suspicion.rs` (from suspicion to down), `round.rs` (peer selection),
+//! `neighbours.rs` and `changes.rs` (large clusters),
 //! `clocks.rs` (cluster time and clock skew), `formats.rs` (feature negotiation). Start with `formats.rs` before you
 //! change anything that nodes exchange or store for each other.
 //!
 //! Once per [`Options::interval`] the driver calls [`Membership::tick`], passes random numbers to
-//! [`Membership::choose_targets`] to choose peers, and sends each of them [`Membership::open`]. It passes incoming
-//! messages to [`Membership::receive`], which may return a reply, and reports at once when a connection opens or
-//! closes.
+//! [`Membership::requests`], and sends those. It passes requests to [`Membership::receive`] and responses to
+//! [`Membership::receive_response`], which may return a reply, and reports at once when a connection opens or closes.
 //!
 //! Invariant: only the topology defines membership ([`Membership::set_members`]). Gossip adds no members. It carries
 //! the state of non-members as long as they send heartbeats ([`NON_MEMBER_TTL`]), so that all nodes learn of one that
@@ -21,9 +21,10 @@
 //! Invariant: while two nodes are alive, one node's suspicion never marks a member *down*; see `suspicion`.
 //!
 //! Heartbeats travel in the digests, and values only in deltas. In an idle cluster an exchange is thus one digest, plus
-//! the nodes for which one side had a newer heartbeat.
+//! the nodes for which one side had a newer heartbeat. That grows with the cluster, so more than
+//! [`SMALL_CLUSTER_MEMBERS`] members gossip with neighbours instead, once all of them can.
 //!
-//! The constants come from the measurements in `src/membership/tests/measurements.rs` (100 nodes, one round per second, 1 to 50 ms latency,
+//! The constants come from the measurements in `tests/measurements.rs` (100 nodes with full digests, one round per second, 1 to 50 ms latency,
 //! 1 % message loss, rounds up to a tenth late):
 //!
 //! | peers per round | time until all know of a change | messages per node and second | KB per node and second |
@@ -48,11 +49,13 @@
 //! Protocols" (2008), known as Scuttlebutt; Das, Gupta, Motivala, "SWIM" (2002) for refuting a suspicion by evidence;
 //! and the paper named in `detector`.
 
+mod changes;
 mod clocks;
 mod detector;
 mod exchange;
 mod formats;
 mod message;
+mod neighbours;
 mod node_state;
 mod round;
 mod suspicion;
@@ -69,6 +72,7 @@ pub(crate) use message::{
     DigestEntry, GossipDelta, GossipDigest, MAX_KEYS, MAX_MESSAGE_BYTES, MAX_STATE_BYTES, NodeDelta, VersionedValue,
 };
 pub use message::{GossipMessage, Key, MAX_VALUE_BYTES};
+pub use neighbours::SMALL_CLUSTER_MEMBERS;
 pub use round::{FAN_OUT, GossipTargets, RoundRandomness};
 pub use suspicion::Liveness;
 
@@ -79,6 +83,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use annulus_base::types::{Incarnation, NodeId};
+use changes::ChangeIndex;
+use neighbours::Neighbourhood;
 use node_state::EndpointState;
 
 /// A non-member is no longer gossiped after this long without a new heartbeat.
@@ -132,6 +138,9 @@ pub struct Membership {
     removed: BTreeSet<NodeId>,
     /// This node, all other members, and known non-members.
     nodes: BTreeMap<NodeId, EndpointState>,
+    changes: ChangeIndex,
+    /// The members that this node talks to, unless it gossips full digests.
+    neighbourhood: Option<Neighbourhood>,
     /// Number of rounds so far; it rotates the start of digests and deltas.
     turn: u64,
     ticked_at: Duration,
@@ -141,6 +150,9 @@ pub struct Membership {
     agreed: u64,
     /// The formats that this node does not announce. Empty outside tests.
     withheld: u64,
+    /// Whether the members or their formats have changed since this node's were published.
+    has_new_formats: bool,
+    do_all_read_polls: bool,
 }
 
 impl Membership {
@@ -154,11 +166,15 @@ impl Membership {
             members: BTreeMap::new(),
             removed: BTreeSet::new(),
             nodes: BTreeMap::from([(options.me, myself)]),
+            changes: ChangeIndex::default(),
+            neighbourhood: None,
             turn: 0,
             ticked_at: now,
             duplicate: None,
             agreed: 0,
             withheld: 0,
+            has_new_formats: true,
+            do_all_read_polls: false,
         }
     }
 
@@ -167,11 +183,19 @@ impl Membership {
     pub fn set_members(&mut self, members: &[ZonedMember], removed: &[NodeId], now: Duration) {
         self.members = members.iter().map(|member| (member.id, member.zone.clone())).collect();
         self.removed.extend(removed);
-        let (me, removed, interval) = (self.options.me, &self.removed, self.options.interval);
+        let (me, removed, unknown) = (self.options.me, &self.removed, self.unknown_node(now));
         self.nodes.retain(|id, _| *id == me || !removed.contains(id));
         for &id in self.members.keys().filter(|id| !removed.contains(id)) {
-            self.nodes.entry(id).or_insert_with(|| EndpointState::unknown(interval, now));
+            self.nodes.entry(id).or_insert_with(|| unknown.clone());
         }
+        self.changes.retain(|id| self.nodes.contains_key(id));
+        self.has_new_formats = true;
+    }
+
+    fn unknown_node(&self, now: Duration) -> EndpointState {
+        let mut node = EndpointState::unknown(self.options.interval, now);
+        node.is_watched = !self.has_neighbours();
+        node
     }
 
     /// Publishes `value` under `key`. An empty value retracts the previous one.
@@ -179,14 +203,15 @@ impl Membership {
     /// # Errors
     /// [`GossipStateFull`] beyond [`MAX_VALUE_BYTES`], [`MAX_STATE_BYTES`] or [`MAX_KEYS`].
     pub fn set(&mut self, key: Key, value: &[u8]) -> Result<(), GossipStateFull> {
-        let myself = self.myself();
+        let me = self.options.me;
+        let myself = self.nodes.get_mut(&me).expect("a node never forgets itself");
         if myself.value(key) == Some(value) {
             return Ok(());
         }
         if !myself.has_room(key, value.len()) {
             return Err(GossipStateFull { key, bytes: value.len() });
         }
-        myself.set(key, value);
+        self.changes.record((me, myself), |myself, position| myself.set(key, value, position));
         Ok(())
     }
 
@@ -194,12 +219,16 @@ impl Membership {
     pub fn tick(&mut self, now: Duration) {
         let gap = now.saturating_sub(self.ticked_at);
         if gap > self.options.interval * SLEEP_INTERVALS {
-            self.nodes.values_mut().for_each(|node| node.detector.discount_pause(gap));
+            for node in self.nodes.values_mut() {
+                node.detector.discount_pause(gap);
+                node.probed_at = node.probed_at.map(|at| at + gap);
+            }
         }
         self.ticked_at = now;
         self.turn = self.turn.wrapping_add(1);
         self.myself().heartbeat += 1;
         self.expire_non_members(now);
+        self.update_neighbourhood(now);
         self.publish_accusations(now);
     }
 
@@ -235,19 +264,24 @@ impl Membership {
 
     /// All nodes except non-members that were not heard from recently, sorted by id.
     fn visible_nodes(&self, now: Duration) -> impl Iterator<Item = (NodeId, &EndpointState)> {
-        let is_visible = move |(id, node): &(NodeId, &EndpointState)| {
-            self.members.contains_key(id) || *id == self.options.me || now <= node.last_heartbeat + NON_MEMBER_TTL
-        };
-        self.nodes.iter().map(|(&id, node)| (id, node)).filter(is_visible)
+        self.nodes.iter().map(|(&id, node)| (id, node)).filter(move |(id, node)| self.is_visible(*id, node, now))
+    }
+
+    fn is_visible(&self, id: NodeId, node: &EndpointState, now: Duration) -> bool {
+        now <= node.last_heartbeat + NON_MEMBER_TTL || id == self.options.me || self.members.contains_key(&id)
     }
 
     /// Removes non-members after twice their TTL. During the second TTL nobody gossips them, and messages still in
     /// flight bring nothing new. If they were removed at once, two nodes would keep reintroducing them to each other.
     fn expire_non_members(&mut self, now: Duration) {
+        if self.nodes.len() == self.members.len() {
+            return;
+        }
         let (me, members) = (self.options.me, &self.members);
         self.nodes.retain(|id, node| {
             *id == me || members.contains_key(id) || now <= node.last_heartbeat + 2 * NON_MEMBER_TTL
         });
+        self.changes.retain(|id| self.nodes.contains_key(id));
     }
 
     fn non_members(&self) -> usize {

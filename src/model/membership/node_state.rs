@@ -15,20 +15,34 @@ use crate::membership::detector::PhiDetector;
 use crate::membership::suspicion::{Accusation, decode_accusations};
 use crate::membership::{DigestEntry, Key, MAX_KEYS, MAX_STATE_BYTES, MAX_VALUE_BYTES, NodeDelta, VersionedValue};
 
+#[derive(Clone, Debug)]
+struct StoredValue {
+    version: u64,
+    /// Its position among the changes that this node has learned.
+    position: u64,
+    value: Arc<[u8]>,
+}
+
 /// The state of one node: authoritative for this node, and as last received for others.
 #[derive(Clone, Debug)]
 pub(super) struct EndpointState {
     pub(super) incarnation: Incarnation,
     pub(super) heartbeat: u64,
     version: u64,
-    entries: BTreeMap<Key, (u64, Arc<[u8]>)>,
+    entries: BTreeMap<Key, StoredValue>,
+    /// The position of its latest change among those that this node has learned.
+    pub(super) changed_at: u64,
     /// The decoded value of [`Key::SUSPECTS`], sorted by accused node. Cached, because each liveness check consults all
     /// members.
-    accusations: Vec<Accusation>,
+    pub(super) accusations: Vec<Accusation>,
     /// Total size of all values.
     bytes: usize,
 
+    /// Whether this node expects its heartbeats. In a large cluster it expects only those of its neighbours.
+    pub(super) is_watched: bool,
     pub(super) detector: PhiDetector,
+    /// Since when it has been accused by others and has not answered this node.
+    pub(super) probed_at: Option<Duration>,
     /// When its last new heartbeat arrived.
     pub(super) last_heartbeat: Duration,
     /// Whether this node's connection to it is closed.
@@ -43,9 +57,12 @@ impl EndpointState {
             heartbeat: 0,
             version: 0,
             entries: BTreeMap::new(),
+            changed_at: 0,
             accusations: Vec::new(),
             bytes: 0,
+            is_watched: true,
             detector: PhiDetector::new(interval, now),
+            probed_at: None,
             last_heartbeat: now,
             is_closed: false,
         }
@@ -55,35 +72,26 @@ impl EndpointState {
         DigestEntry { node, incarnation: self.incarnation, heartbeat: self.heartbeat, version: self.version }
     }
 
-    /// The nodes that it accuses.
-    #[cfg(test)]
-    pub(super) fn accused(&self) -> impl Iterator<Item = NodeId> {
-        self.accusations.iter().map(|(id, ..)| *id)
-    }
-
-    /// Whether it accuses the current incarnation of `id`, at the latest known heartbeat or a later one.
-    pub(super) fn accuses(&self, id: NodeId, accused: &EndpointState) -> bool {
-        let found = self.accusations.binary_search_by_key(&id, |(id, ..)| *id).ok();
-        let accusation = found.and_then(|index| self.accusations.get(index));
-        accusation.is_some_and(|(_, incarnation, heartbeat)| {
-            *incarnation == accused.incarnation && *heartbeat >= accused.heartbeat
-        })
+    /// Its accusation of `id`, if any.
+    pub(super) fn accusation_of(&self, id: NodeId) -> Option<&Accusation> {
+        self.accusations.get(self.accusations.binary_search_by_key(&id, |(id, ..)| *id).ok()?)
     }
 
     pub(super) fn value(&self, key: Key) -> Option<&[u8]> {
-        self.entries.get(&key).map(|(_, value)| &value[..])
+        self.entries.get(&key).map(|stored| &stored.value[..])
     }
 
-    /// Records a heartbeat and returns whether it is new. A newer incarnation resets all state except the connection
-    /// status.
+    /// Records a heartbeat and returns whether it is new. A newer incarnation resets all state except this node's
+    /// own bookkeeping.
     pub(super) fn observe_heartbeat(&mut self, line: &DigestEntry, (interval, now): (Duration, Duration)) -> bool {
         if line.incarnation > self.incarnation {
             let heartbeat = line.heartbeat;
-            let is_closed = self.is_closed;
             *self = EndpointState {
                 incarnation: line.incarnation,
                 heartbeat,
-                is_closed,
+                changed_at: self.changed_at,
+                is_watched: self.is_watched,
+                is_closed: self.is_closed,
                 ..EndpointState::unknown(interval, now)
             };
             return true;
@@ -92,7 +100,9 @@ impl EndpointState {
         if is_newer {
             self.heartbeat = line.heartbeat;
             self.last_heartbeat = now;
-            self.detector.on_heartbeat(now);
+            if self.is_watched {
+                self.detector.on_heartbeat(now);
+            }
         }
         is_newer
     }
@@ -107,16 +117,31 @@ impl EndpointState {
         if is_older || is_known || self.incarnation == Incarnation(0) {
             return None;
         }
-        let newer = self.entries.iter().filter(|(_, (version, _))| *version > since);
+        Some(self.delta_since(node, since))
+    }
+
+    /// The values that this node has learned after `position`.
+    pub(super) fn delta_after(&self, node: NodeId, position: u64) -> NodeDelta {
+        let earlier = self.entries.values().filter(|stored| stored.position <= position);
+        self.delta_since(node, earlier.map(|stored| stored.version).max().unwrap_or(0))
+    }
+
+    fn delta_since(&self, node: NodeId, since: u64) -> NodeDelta {
+        let newer = self.entries.iter().filter(|(_, stored)| stored.version > since);
         let mut entries: Vec<VersionedValue> = newer
-            .map(|(&key, (version, value))| VersionedValue { key, version: *version, value: value.clone() })
+            .map(|(&key, stored)| VersionedValue { key, version: stored.version, value: stored.value.clone() })
             .collect();
         entries.sort_by_key(|entry| entry.version);
-        Some(NodeDelta { node, incarnation: self.incarnation, heartbeat: self.heartbeat, since, entries })
+        NodeDelta { node, incarnation: self.incarnation, heartbeat: self.heartbeat, since, entries }
+    }
+
+    /// Whether `delta` has values that are missing here.
+    pub(super) fn is_behind(&self, delta: &NodeDelta) -> bool {
+        delta.incarnation == self.incarnation && delta.entries.last().is_some_and(|last| last.version > self.version)
     }
 
     /// Applies entries of the current incarnation and returns the changed keys. Stops at a gap or a limit.
-    pub(super) fn apply(&mut self, delta: &NodeDelta) -> Vec<Key> {
+    pub(super) fn apply(&mut self, delta: &NodeDelta, position: u64) -> Vec<Key> {
         let mut changed = Vec::new();
         if delta.incarnation != self.incarnation || delta.since > self.version {
             return changed;
@@ -128,7 +153,7 @@ impl EndpointState {
             if !self.has_room(entry.key, entry.value.len()) {
                 break;
             }
-            self.put(entry.key, entry.value.clone(), entry.version);
+            self.put(entry.key, StoredValue { version: entry.version, position, value: entry.value.clone() });
             changed.push(entry.key);
         }
         changed
@@ -142,18 +167,18 @@ impl EndpointState {
     }
 
     /// Sets `key` with the next version.
-    pub(super) fn set(&mut self, key: Key, value: &[u8]) {
-        self.put(key, value.into(), self.version + 1);
+    pub(super) fn set(&mut self, key: Key, value: &[u8], position: u64) {
+        self.put(key, StoredValue { version: self.version + 1, position, value: value.into() });
     }
 
-    fn put(&mut self, key: Key, value: Arc<[u8]>, version: u64) {
+    fn put(&mut self, key: Key, stored: StoredValue) {
         if key == Key::SUSPECTS {
-            self.accusations = decode_accusations(&value);
+            self.accusations = decode_accusations(&stored.value);
         }
-        self.bytes += value.len();
-        self.version = version;
-        if let Some((_, old)) = self.entries.insert(key, (version, value)) {
-            self.bytes -= old.len();
+        self.bytes += stored.value.len();
+        (self.version, self.changed_at) = (stored.version, stored.position);
+        if let Some(old) = self.entries.insert(key, stored) {
+            self.bytes -= old.value.len();
         }
     }
 }

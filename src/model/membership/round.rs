@@ -7,10 +7,15 @@ use std::time::Duration;
 
 use annulus_base::types::NodeId;
 
-use crate::membership::Membership;
+use crate::membership::{GossipMessage, Membership};
 
 /// Number of live peers per round.
 pub const FAN_OUT: usize = 3;
+
+/// The fewest rounds between two routine reports of a node.
+const MIN_REPORT_ROUNDS: usize = 5;
+/// How many members of a large cluster publish a routine report in one round.
+const REPORTS_PER_ROUND: usize = 8;
 
 /// Random numbers for a round: one for each live peer, one for the dead, one for the seeds.
 pub type RoundRandomness = [u64; FAN_OUT + 2];
@@ -25,6 +30,21 @@ pub struct GossipTargets {
 }
 
 impl Membership {
+    /// The requests of the round that [`Membership::tick`] has started, each with its recipient.
+    pub fn requests(&mut self, numbers: &RoundRandomness, now: Duration) -> Vec<(NodeId, GossipMessage)> {
+        self.polls_and_probes(numbers, now).unwrap_or_else(|| {
+            let open = self.open(now);
+            self.choose_targets(numbers, 0, now).peers.into_iter().map(|peer| (peer, open.clone())).collect()
+        })
+    }
+
+    /// The rounds between two routine updates of a value, such as the load. Every node receives every update, so they
+    /// are rarer in a large cluster.
+    #[must_use]
+    pub fn report_rounds(&self) -> u32 {
+        (self.members.len() / REPORTS_PER_ROUND).max(MIN_REPORT_ROUNDS) as u32
+    }
+
     /// Uses the random `numbers` to choose among the known nodes and `seeds` seed addresses.
     #[must_use]
     pub fn choose_targets(&self, numbers: &RoundRandomness, seeds: usize, now: Duration) -> GossipTargets {
@@ -46,6 +66,6 @@ impl Membership {
 }
 
 /// Maps `number` uniformly to `0..count`.
-fn scale(number: u64, count: usize) -> usize {
+pub(super) fn scale(number: u64, count: usize) -> usize {
     ((u128::from(number) * count as u128) >> u64::BITS) as usize
 }

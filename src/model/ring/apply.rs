@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, PartitionLayout};
 
+use crate::ring::member_index::MemberIndex;
 use crate::ring::metadata::SharedMetadata;
 use crate::ring::moves::with_since;
 use crate::ring::plan::{PlannedList, order_in_runs, plan};
@@ -43,6 +44,7 @@ impl Topology {
             replicas,
             epoch: Epoch(1),
             members: Vec::new(),
+            by_id: MemberIndex::default(),
             next_number: 1,
             removed: BTreeSet::new(),
             voters: Vec::new(),
@@ -51,7 +53,7 @@ impl Topology {
             metadata: SharedMetadata::default(),
         };
         for candidate in candidates {
-            if topology.is_member(candidate.id) {
+            if topology.members.last().is_some_and(|last| last.id == candidate.id) {
                 return Err(ChangeError::DuplicateId(candidate.id));
             }
             topology.add_member(candidate)?;

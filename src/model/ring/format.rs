@@ -28,6 +28,7 @@ use std::sync::Arc;
 use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, PartitionLayout};
 use serde::{Deserialize, Serialize};
 
+use crate::ring::member_index::MemberIndex;
 use crate::ring::metadata::SharedMetadata;
 use crate::ring::replication::ReplicationFactors;
 use crate::ring::{Member, PartitionPlacement, ReplicaEntry, Topology, validate};
@@ -168,6 +169,7 @@ impl Body {
             replicas: ReplicationFactors { default: self.replicas, overrides: extension.factors.into_iter().collect() },
             epoch: self.epoch,
             members: self.members,
+            by_id: MemberIndex::default(),
             next_number: self.next_number,
             removed: self.removed.into_iter().collect::<BTreeSet<_>>(),
             voters: self.voters,

@@ -13,10 +13,11 @@
 //! - `voters.rs`: the choice of voters. `plan/`: the target placement of partitions.
 //! - `diff.rs`: the moves between two topologies. `progress.rs`: rebalance progress. `forecast.rs`: dry runs.
 //! - `recovery.rs`: the topology that a single survivor builds.
-//! - `epochs.rs`: when nodes at different epochs are compatible.
+//! - `epochs.rs`: when nodes at different epochs are compatible. `broadcast.rs`: who passes a topology on to whom.
 //! - `format.rs`, `validate.rs`: the encoding and its validation.
 
 mod apply;
+mod broadcast;
 mod catch_up;
 mod change;
 mod diff;
@@ -26,6 +27,7 @@ mod fixtures;
 mod forecast;
 mod format;
 mod member;
+mod member_index;
 mod metadata;
 mod moves;
 mod placement;

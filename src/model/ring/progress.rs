@@ -1,6 +1,6 @@
 //! Rebalance progress: how far the partitions are from their planned placement.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_base::types::NodeNumber;
 
@@ -73,13 +73,13 @@ impl Topology {
             held_up += u32::from(missing.peek().is_some());
             awaited.extend(missing);
         }
-        let count = |node: NodeNumber| {
-            let holds = |list: &PreferenceList| u32::from(list.iter().any(|replica| replica.node == node));
-            let now = self.partitions.iter().map(|partition| holds(&partition.replicas)).sum();
-            (now, after.partitions.iter().map(|partition| holds(partition.target())).sum())
-        };
+        let mut counts = BTreeMap::<NodeNumber, (u32, u32)>::new();
+        for (partition, then) in self.partitions.iter().zip(&after.partitions) {
+            partition.replicas.iter().for_each(|replica| counts.entry(replica.node).or_default().0 += 1);
+            then.target().iter().for_each(|replica| counts.entry(replica.node).or_default().1 += 1);
+        }
         let node_progress = |member: &crate::ring::Member| {
-            let (now, then): (u32, u32) = count(member.number);
+            let (now, then) = counts.get(&member.number).copied().unwrap_or_default();
             let role = match now.cmp(&then) {
                 _ if member.is_leaving => RebalanceRole::Leaves,
                 std::cmp::Ordering::Less => RebalanceRole::Gains,

@@ -14,6 +14,7 @@ use std::ops::RangeInclusive;
 use annulus_base::types::SLOTS;
 use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, PartitionId, PartitionLayout, Slot};
 
+use crate::ring::member_index::MemberIndex;
 use crate::ring::metadata::SharedMetadata;
 use crate::ring::replication::ReplicationFactors;
 use crate::ring::{Member, PartitionPlacement, ReplicaEntry};
@@ -28,6 +29,7 @@ pub struct Topology {
     pub(super) replicas: ReplicationFactors,
     pub(super) epoch: Epoch,
     pub(super) members: Vec<Member>,
+    pub(super) by_id: MemberIndex,
     pub(super) next_number: u16,
     pub(super) removed: BTreeSet<NodeId>,
     pub(super) voters: Vec<NodeNumber>,
@@ -89,7 +91,7 @@ impl Topology {
     /// The member with this id.
     #[must_use]
     pub fn member_by_id(&self, id: NodeId) -> Option<&Member> {
-        self.members.iter().find(|member| member.id == id)
+        self.members.get(self.by_id.position(&self.members, id)?)
     }
 
     /// Whether a node with this id is in the cluster.

@@ -25,7 +25,7 @@ mod share;
 #[cfg(test)]
 mod tests;
 
-use annulus_base::types::NodeNumber;
+use annulus_base::types::{NodeNumber, PartitionLayout};
 use smallvec::SmallVec;
 
 use crate::ring::plan::data_centre::DataCentre;
@@ -42,13 +42,19 @@ pub(super) fn plan(
     replicas: &ReplicationFactors,
     partitions: &[PartitionPlacement],
 ) -> Vec<PlannedList> {
+    let is_new_cluster = partitions.iter().all(|partition| partition.replicas.is_empty());
     plan_each_dc(members, replicas, partitions, |draft| {
         let is_empty = draft.original.iter().all(NodeIndices::is_empty);
         fill::fill(draft);
         balance::balance(draft);
         if is_empty {
             draft.group_equal_lists();
-            return order::order_from_scratch(draft);
+            let mut lists = order::order_from_scratch(draft);
+            // With so many partitions the slot map shows only primaries, so each gets one range.
+            if lists.len() > usize::from(PartitionLayout::default().partitions()) && is_new_cluster {
+                lists.sort_unstable();
+            }
+            return lists;
         }
         order::order(draft)
     })
