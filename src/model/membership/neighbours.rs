@@ -19,6 +19,7 @@ use annulus_base::types::NodeId;
 use crate::membership::detector::PhiDetector;
 use crate::membership::message::ChangeCursor;
 use crate::membership::round::scale;
+use crate::membership::suspicion::Accusation;
 use crate::membership::{FAN_OUT, GossipDigest, GossipMessage, Membership, RoundRandomness};
 
 /// The most members that gossip all heartbeats and keep all their connections under watch.
@@ -141,11 +142,12 @@ impl Membership {
         found
     }
 
-    /// The other members that are accused by members that this node does not suspect.
+    /// The other members whose current incarnation is accused by members that this node does not suspect.
     fn accused_by_others(&self, now: Duration) -> BTreeSet<NodeId> {
         let me = self.options.me;
         let accusers = self.live_accusers(now).filter(|(id, _)| *id != me);
-        let accused = accusers.flat_map(|(_, accuser)| accuser.accusations.iter().map(|(id, ..)| *id));
+        let is_current = |(id, incarnation, _): &&Accusation| self.incarnation(*id) <= Some(*incarnation);
+        let accused = accusers.flat_map(|(_, accuser)| &accuser.accusations).filter(is_current).map(|(id, ..)| *id);
         accused.filter(|id| *id != me && self.members.contains_key(id)).collect()
     }
 
