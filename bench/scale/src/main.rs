@@ -103,6 +103,7 @@ fn gossip(topology: &Topology) {
     };
     println!("a killed process is down everywhere after at most {:.1?}", slowest(&mut model, 0, true));
     println!("a silent machine is down everywhere after at most {:.1?}", slowest(&mut model, 3, false));
+    println!("false alarms so far: {}", model.false_alarms);
     let (split, healed) = model.split_and_heal(10);
     println!(
         "a tenth is cut off: each side sees the other down after {split:.1?}, and up {healed:.1?} after reconnecting"

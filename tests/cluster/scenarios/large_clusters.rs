@@ -81,8 +81,8 @@ fn whole_nodes_of_a_large_cluster_keep_their_bounds() {
     let count: usize = std::env::var("ANNULUS_SCALE_NODES").map_or(22, |count| count.parse().unwrap());
     let mut cluster = Cluster::with_nodes(count, 3901, &[("partitions", "2048")]);
     cluster.world.advance(4 * SECOND);
-    let idle_packets = measure_idle(&mut cluster, count);
-    measure_commands(&mut cluster, idle_packets);
+    measure_idle(&mut cluster, count);
+    measure_commands(&mut cluster);
     for command in ["CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER NODES"] {
         println!("{command}: {} bytes", cluster.ask(0, command).len());
     }
@@ -90,6 +90,8 @@ fn whole_nodes_of_a_large_cluster_keep_their_bounds() {
     for command in ["CLUSTER SLOTS", "CLUSTER SHARDS"] {
         assert!(cluster.ask(1, command).starts_with(&format!("*{count}\r\n")), "{command} has one entry per master");
     }
+
+    measure_join(&mut cluster);
 
     let all = cluster.nodes();
     let epoch = |info: &str| info.lines().find(|line| line.starts_with("cluster_epoch:")).unwrap().to_owned();
@@ -116,7 +118,7 @@ fn whole_nodes_of_a_large_cluster_keep_their_bounds() {
     let others: Vec<usize> = all.into_iter().filter(|node| *node != victim).collect();
     let line = format!("name={},state=down", node_name(victim));
     let is_only_one_down = |info: &str| {
-        assert!(info.matches("state=up").count() >= count - 1, "a false alarm: {info}");
+        assert!(info.matches("state=up").count() >= count, "a false alarm: {info}");
         info.contains(&line)
     };
     let down = failover + time_until(&mut cluster, &others, is_only_one_down);
@@ -124,8 +126,8 @@ fn whole_nodes_of_a_large_cluster_keep_their_bounds() {
     assert!(failover < 2 * SECOND && down < 10 * SECOND);
 }
 
-/// Returns the packets per second of the whole idle cluster.
-fn measure_idle(cluster: &mut Cluster, count: usize) -> f64 {
+/// Checks what an idle node sends.
+fn measure_idle(cluster: &mut Cluster, count: usize) {
     // Whole rounds of the range hash checks, and longer than an inbound connection of a small cluster may be silent.
     let time = 10 * SECOND;
     let read = |cluster: &Cluster| {
@@ -141,27 +143,41 @@ fn measure_idle(cluster: &mut Cluster, count: usize) -> f64 {
     println!("{count} idle nodes: each sends {:.1} packets, {:.0} bytes per second", packets / nodes, bytes / nodes);
     assert!(packets / nodes < 55.0 && bytes / nodes < 6000.0);
     assert_eq!(after.2, before.2, "idle connections stay open");
-    packets
 }
 
 /// Counts the packets between nodes per command, sent one at a time to nodes that mostly do not store the key.
-fn measure_commands(cluster: &mut Cluster, idle_packets: f64) {
-    const COMMANDS: usize = 100;
+fn measure_commands(cluster: &mut Cluster) {
     let mut packets = |command: &dyn Fn(usize) -> String| {
-        let (before, begun, nodes) = (cluster.world.packets(), cluster.world.elapsed(), cluster.nodes().len());
-        for number in 0..COMMANDS {
+        let nodes = cluster.nodes().len();
+        let mut counts: [u64; 100] = std::array::from_fn(|number| {
+            let before = cluster.world.packets();
             assert!(!cluster.ask(number % nodes, &command(number)).starts_with('-'));
-        }
-        let idle = idle_packets * (cluster.world.elapsed() - begun).as_secs_f64();
-        ((cluster.world.packets() - before) as f64 - idle) / COMMANDS as f64
+            // The last replica may answer after the reply.
+            cluster.world.advance(Duration::from_millis(4));
+            cluster.world.packets() - before
+        });
+        // Background traffic adds to many of the counts, and the few commands that reach a replica need less.
+        counts.sort_unstable();
+        counts[25]
     };
-    // A node's first write makes it the leader of its partitions, which takes extra messages once.
-    (0..4).for_each(|round| _ = packets(&|number| format!("SET first{round}-{number} value")));
     let of_client = packets(&|_| "PING".to_owned());
     let set = packets(&|number| format!("SET key{number} value")) - of_client;
     let get = packets(&|number| format!("GET key{number}")) - of_client;
-    println!("packets between nodes: {set:.1} per SET, {get:.1} per GET");
-    assert!(set < 12.0 && get < 6.0);
+    println!("packets between nodes: {set} per SET, {get} per GET");
+    assert!((4..=14).contains(&set) && (2..=8).contains(&get));
+}
+
+/// Adds a node, and checks that it gets its share and that the keys stay.
+fn measure_join(cluster: &mut Cluster) {
+    let (begun, new) = (cluster.world.elapsed(), cluster.join(0));
+    cluster.world.advance_until(10 * SECOND, |events| events.count(node_name(new), "serves") > 0);
+    while !cluster.ask(0, "RING").contains("progress\r\n*0\r\n") {
+        assert!(cluster.world.elapsed() < begun + 60 * SECOND, "{}", cluster.ask(0, "RING"));
+        cluster.world.advance(SECOND);
+    }
+    println!("a join takes {:?}", cluster.world.elapsed() - begun);
+    (0..100).for_each(|number| assert_eq!(cluster.get(new, &format!("key{number}")).as_deref(), Some("value")));
+    cluster.wait_for_all();
 }
 
 /// Returns the time until the reply to `INFO cluster` of each of `nodes` has satisfied `is_done`.
