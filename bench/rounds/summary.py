@@ -6,7 +6,7 @@ Every function takes all records by name and depends on nothing else, so the sam
 import re
 import statistics
 
-from rounds import chosen, engine_rows, plot, table
+from rounds import chosen, engine_rows, nodes_table, plot, table
 
 Records = dict[str, dict]
 
@@ -265,6 +265,7 @@ BLOCKS = {
     "wakeups": wakeups,
     "types": types,
     "moves": moves,
+    "nodes": nodes_table.table,
     "engines": engines,
     "method": method,
 }

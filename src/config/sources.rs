@@ -5,6 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use annulus_base::types::PartitionLayout;
 use annulus_env::Disk;
 use annulus_env::os::others_can_read;
 
@@ -111,6 +112,7 @@ impl Settings {
     /// [`Error::Unfit`].
     pub fn check(&self) -> Result<(), Error> {
         self.check_cluster()?;
+        self.layout()?;
         let has_credentials = !self.text("requirepass").is_empty() || !self.text("aclfile").is_empty();
         if self.is_exposed() && !has_credentials && !self.is_on("allow-open") {
             let what = format!(
@@ -133,6 +135,11 @@ impl Settings {
     /// Returns the keyspace events that are enabled.
     pub(crate) fn event_classes(&self) -> EventClasses {
         EventClasses::parse(self.text("notify-keyspace-events")).unwrap_or_default()
+    }
+
+    /// Returns the partitions of a new cluster.
+    pub(crate) fn layout(&self) -> Result<PartitionLayout, Error> {
+        PartitionLayout::new(self.count("partitions") as u16).map_err(|what| self.conflict("partitions", what))
     }
 
     /// Checks the autoscaling bounds. Enabling autoscaling requires a maximum node count.

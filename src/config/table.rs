@@ -151,6 +151,13 @@ pub static SPECS: &[Spec] = &[
          when the cluster is bootstrapped; after that, use RING REPLICAS.",
     ),
     Spec::new(
+        "partitions",
+        Kind::Number(1024, 16_384),
+        "1024",
+        "Number of partitions, a power of two. It applies when the cluster is bootstrapped and cannot be changed \
+         afterwards. Allow at least 10 for each node that a data centre will ever have.",
+    ),
+    Spec::new(
         "name",
         Kind::Word,
         "",

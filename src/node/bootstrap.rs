@@ -137,7 +137,7 @@ impl BootstrapInputs<'_> {
         let (mut cluster, mut secret) = (ClusterId([0; 20]), Secret([0; 32]));
         self.env.random.fill(&mut cluster.0);
         self.env.random.fill(&mut secret.0);
-        let topology = self.first_topology(cluster, candidates, PartitionLayout::default())?;
+        let topology = self.first_topology(cluster, candidates, self.settings.layout()?)?;
         identity::check_levels(self.settings, &topology)?;
         tracing::info!(%cluster, nodes = topology.members().len(), "bootstrapped a new cluster");
         membership_in(own, secret, &topology)

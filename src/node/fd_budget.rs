@@ -10,6 +10,8 @@ const TABLE_FILES: u64 = 1_024;
 /// All other descriptors: WAL segments, manifests, SSTables being written, the HTTP port, standard streams and the
 /// runtimes' own.
 const OTHER_FILES: u64 = 192;
+/// The connections to and from the other members of the largest cluster.
+const PEER_FILES: u64 = 2 * 1_000;
 
 /// How many files of each kind may be open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +24,7 @@ pub(super) struct FdBudget {
 
 /// Returns the open-file limit that a node with these settings needs.
 pub(super) fn wanted_files(settings: &Settings) -> u64 {
-    settings.count("max-clients") + TABLE_FILES + OTHER_FILES
+    settings.count("max-clients") + TABLE_FILES + OTHER_FILES + PEER_FILES
 }
 
 /// Divides `open_files`: the store gets up to half, and connections get the rest.

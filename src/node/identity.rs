@@ -92,7 +92,8 @@ pub(super) fn member_settings(settings: &Settings, topology: &Topology, id: Node
     warn_about_mismatches(settings, topology, member);
     let (weight, replicas) = (member.weight.to_string(), topology.replicas_in(&member.dc).to_string());
     let facts = [("dc", &*member.dc), ("name", name), ("zone", zone), ("weight", &*weight), ("replicas", &*replicas)];
-    for (setting, value) in facts {
+    let partitions = topology.layout().partitions().to_string();
+    for (setting, value) in facts.into_iter().chain([("partitions", &*partitions)]) {
         effective.set(setting, value, settings.place(setting).clone())?;
     }
     Ok(effective)
@@ -142,6 +143,10 @@ fn warn_about_mismatches(settings: &Settings, topology: &Topology, member: &Memb
             stays,
             "the replicas setting is ignored: it applies only to a new cluster; change it with RING REPLICAS"
         );
+    }
+    let (asked, stays) = (settings.count("partitions"), topology.layout().partitions());
+    if is_given(settings, "partitions") && asked != u64::from(stays) {
+        tracing::warn!(asked, stays, "the partitions setting is ignored: it applies only to a new cluster");
     }
 }
 

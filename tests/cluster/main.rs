@@ -124,6 +124,8 @@
 //! | all survivors adopt a forced recovery, and the lost nodes are refused | `sole_survivor_recovers_and_refills_two_new_nodes`, `all_survivors_adopt_one_nodes_recovery` |
 //! | only a node that stores a partition, or never will, is a voter | `nodes_without_partitions_do_not_vote`, `moves_to_dead_new_nodes_are_cancelled` |
 //! | a metadata update that changes nothing is decided too | `metadata_update_on_a_stale_member_sees_the_latest_value` |
+//! | in a large cluster a node suspects only members that fail to answer it | `gossip_of_a_large_cluster_keeps_its_bounds` |
+//! | a member has neighbours in two zones | `node_is_down_although_its_nearest_neighbours_share_a_zone` |
 //! | **9 Rebalancing** | |
 //! | lists grow and shrink by any number of replicas in one move | `moves_between_lists_of_any_length_keep_acknowledged_writes`, `last_replica_fetches_the_writes_that_it_missed`, `transactions_are_serializable_while_the_replication_factor_changes` |
 //! | a new replica syncs with all live replicas and one of each majority; so does a remaining one when replicas are given up | `new_replica_syncs_with_live_nodes_and_every_majority`, `remaining_replicas_catch_up_when_the_list_shrinks` |

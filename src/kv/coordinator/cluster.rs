@@ -562,7 +562,10 @@ impl Cluster {
         for node in placement.nodes().filter(|node| coordinates(placement, *node)) {
             let is_last = match node == self.me {
                 true => (self.is_ready() && !self.yields(placement)).then_some(false),
-                false => self.members.pace_if_reachable(node).map(|pace| are_last(&pace)),
+                false => self.members.pace_if_reachable(node).map(|pace| {
+                    self.ping_if_idle(node, &pace);
+                    are_last(&pace)
+                }),
             };
             match is_last {
                 Some(false) => first.push(node),

@@ -9,11 +9,14 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, timeout};
 
 use crate::coordinator::Cluster;
-use crate::peer::CallContext;
+use crate::peer::{CallContext, Responsiveness};
 use crate::wire::{BODY_LIMIT, Frame, PeerMessage, PeerResponse};
 
 /// How often a caller looks whether the members that it waits for still show signs of life.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A silence that is only possible in a large cluster, where idle connections are rarely pinged.
+const IDLE_SILENCE: Duration = Duration::from_secs(2);
 
 type Call = Pin<Box<dyn Future<Output = (NodeNumber, Option<Frame>)> + Send>>;
 
@@ -38,6 +41,15 @@ impl Cluster {
     #[must_use]
     pub fn is_responsive(&self, node: NodeNumber) -> bool {
         self.members().pace_if_reachable(node).is_some_and(|pace| !pace.is_unresponsive())
+    }
+
+    /// Pings a member whose connection is idle, so that this node soon notices if it hangs.
+    pub(super) fn ping_if_idle(&self, node: NodeNumber, pace: &Responsiveness) {
+        if pace.silence > IDLE_SILENCE && pace.ping_overdue.is_zero() {
+            let (epoch, now) = (self.view().topology.epoch(), Instant::now());
+            let terms = CallContext { epoch, time: Time::ZERO, now, deadline: now + self.options().timeout };
+            drop(self.members().request(node, &PeerMessage::ping(), &terms));
+        }
     }
 
     /// Sends a cold request to each of `nodes` at once. Those to which it cannot be sent are skipped.

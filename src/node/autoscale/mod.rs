@@ -14,7 +14,7 @@ use annulus_kv::topology::{
     AutoscaleMode, AutoscaleRules, Autoscaler, ClusterObservation, ControllerView, NodeLoad, NodeObservation,
     ScaleInPolicy, controller,
 };
-use annulus_model::membership::{Key, Liveness};
+use annulus_model::membership::{Key, Liveness, SMALL_CLUSTER_MEMBERS};
 use annulus_model::ring::{Member, Topology, TopologyChange};
 
 use crate::config::Settings;
@@ -71,6 +71,8 @@ pub(super) struct AutoscaleTask {
     decided: ScalingDecisions,
     /// The time of the last poll, and the member count at that time.
     last_poll: Option<(Duration, usize)>,
+    /// When the last report was published, and whether this node was the controller then.
+    published: Option<(Duration, bool)>,
 }
 
 impl AutoscaleTask {
@@ -102,8 +104,15 @@ impl AutoscaleTask {
             None
         };
         let report = LoadReport::new(load, &rules, Some(&self.decided).filter(|_| is_controller));
-        if let Err(error) = task.gossip.set_value(Key::SCALING, &report.encode()) {
-            tracing::warn!(%error, "cannot publish this node's load");
+        // Every node receives every report, so the members of a large cluster publish fewer.
+        let is_recent = |(at, was_controller): (Duration, bool)| {
+            !was_controller && observation.now < at + task.gossip.report_interval()
+        };
+        if is_controller || members <= SMALL_CLUSTER_MEMBERS || !self.published.is_some_and(is_recent) {
+            self.published = Some((observation.now, is_controller));
+            if let Err(error) = task.gossip.set_value(Key::SCALING, &report.encode()) {
+                tracing::warn!(%error, "cannot publish this node's load");
+            }
         }
         if let Some(leaver) = leaver {
             task.propose(&TopologyChange::Absent(leaver)).await;

@@ -22,6 +22,7 @@ pub(crate) mod key_locks;
 pub(crate) mod key_locks_cluster;
 pub(crate) mod key_locks_log;
 pub(crate) mod key_locks_repair;
+pub(crate) mod large_clusters;
 pub(crate) mod large_collections;
 pub(crate) mod large_transfers;
 pub(crate) mod leader_reorder;

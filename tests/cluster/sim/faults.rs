@@ -15,7 +15,9 @@ const MORE_NAMES: [&str; 13] = [
 
 /// The name of the node with the given index.
 pub(crate) fn node_name(node: usize) -> &'static str {
-    NAMES.get(node).or_else(|| MORE_NAMES.get(node - NAMES.len())).expect("there are not so many nodes")
+    static NUMBERED: std::sync::LazyLock<Vec<String>> =
+        std::sync::LazyLock::new(|| (1..=1000).map(|number| format!("node{number}")).collect());
+    NAMES.get(node).or_else(|| MORE_NAMES.get(node - NAMES.len())).copied().unwrap_or_else(|| &NUMBERED[node])
 }
 
 /// A fault, a membership change, or the repair of a fault.

@@ -169,6 +169,11 @@ impl Network {
         self.with(|state| state.bandwidth = Some(bytes));
     }
 
+    /// The number of connections opened so far.
+    pub(crate) fn connections(&self) -> u64 {
+        self.with(|state| state.connections)
+    }
+
     /// Bytes sent on all connections so far.
     pub(crate) fn sent_bytes(&self) -> usize {
         self.with(|state| state.sent_bytes)
