@@ -147,8 +147,11 @@ impl WireFormat {
     /// Large lists with an index, and deltas that remove or insert list elements.
     pub const LIST_INDEXES: WireFormat = WireFormat(41);
 
+    /// Gossip polls, and peer connections that stay open while they are idle.
+    pub const GOSSIP_POLLS: WireFormat = WireFormat(42);
+
     /// All formats that this release reads.
-    const ALL: [WireFormat; 42] = [
+    const ALL: [WireFormat; 43] = [
         WireFormat::INITIATOR_FIRST,
         WireFormat::DELETE_MARKERS,
         WireFormat::TIME,
@@ -191,6 +194,7 @@ impl WireFormat {
         WireFormat::WRITE_ACKS,
         WireFormat::CLIENT_PAUSE,
         WireFormat::LIST_INDEXES,
+        WireFormat::GOSSIP_POLLS,
     ];
 
     fn bit(self) -> u64 {
@@ -208,6 +212,9 @@ struct PublishedFormats {
 impl Membership {
     /// Publishes the formats that this release reads, and those that are agreed by now.
     pub fn publish_formats(&mut self) {
+        if !std::mem::take(&mut self.has_new_formats) {
+            return;
+        }
         let members = || self.members.keys().map(|node| self.formats(*node));
         let read = WireFormat::ALL.into_iter().fold(0, |read, format| read | format.bit()) & !self.withheld;
         // This node may not have published anything yet.
@@ -219,11 +226,15 @@ impl Membership {
         let value = postcard::to_allocvec(&published).expect("encoding into memory cannot fail");
         // Cannot fail: this is the first value that a node publishes, and its length barely changes.
         let _ = self.set(Key::FORMATS, &value);
+        // A member of an older release may appear after the agreement, and needs everybody's heartbeats.
+        let polls = WireFormat::GOSSIP_POLLS;
+        let is_older = |node: &NodeId| self.value(*node, Key::FORMATS).is_some() && !self.reads(*node, polls);
+        self.do_all_read_polls = self.is_agreed(polls) && !self.members.keys().any(is_older);
     }
 
     /// Restores the formats that an earlier incarnation knew to be agreed.
     pub fn restore_formats(&mut self, agreed: u64) {
-        self.agreed = agreed;
+        (self.agreed, self.has_new_formats) = (agreed, true);
     }
 
     /// Does not announce `formats`, like an older release. Call it before anything is published.
