@@ -1,4 +1,4 @@
-"""Three servers that hold the same data, measured as one: Annulus, etcd, and a Redis with two replicas.
+"""Three servers that hold the same data, measured as one: Annulus, etcd, and Valkey with two replicas.
 
 Invariant: what a trio uses is the sum of its three processes. `ports` are those that clients write to when all is well,
 for Annulus and etcd that of one node: etcd's leader, which saves etcd the way from a follower to it.
@@ -9,7 +9,8 @@ import time
 import urllib.request
 
 from harness.resp import Connection
-from harness.servers import Annulus, Redis, Server, ServerFailed, free_port
+from harness.servers import Annulus, Server, ServerFailed, free_port
+from rounds.peers import Valkey
 
 READY_SECONDS = 60
 
@@ -124,16 +125,16 @@ class OtherTrio(AnnulusTrio):
     name = "other build"
 
 
-class RedisTrio(Trio):
-    """A Redis and two that replicate it; a write is acknowledged when `WAIT 1` says that one of them has it."""
+class ValkeyTrio(Trio):
+    """A Valkey primary and two replicas; a write is acknowledged when `WAIT 1` says that one of them has it."""
 
-    name = "Redis"
+    name = "Valkey"
     protocol = "resp-wait"
 
     def __init__(self, directory, durability):
-        primary = Redis(directory / "0", durability)
+        primary = Valkey(directory / "0", durability)
         follow = ["--replicaof", "127.0.0.1", str(primary.port)]
-        super().__init__([primary, *(Redis(directory / str(number), durability, follow) for number in (1, 2))])
+        super().__init__([primary, *(Valkey(directory / str(number), durability, follow) for number in (1, 2))])
 
     def is_whole(self):
         """Whether both replicas follow."""

@@ -24,7 +24,6 @@ def measure(cluster: Members, gigabytes: float, come: Callable[[], None]) -> dic
     told = Metrics(cluster.servers[-1].http_port)
     # A connection that was made anew counts from zero.
     asked = [now - was if now >= was else now for now, was in zip([sent_to(node, label) for node in others], before, strict=True)]
-    cluster.rest()
     return {
         "keys": told.sum("annulus_keys"), "due_bytes": told.sum("annulus_keys") * PAIR_BYTES,
         "received_bytes": told.sum("annulus_peer_received_bytes_total") + sum(asked), "asked_bytes": sum(asked),
