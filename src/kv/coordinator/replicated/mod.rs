@@ -14,6 +14,8 @@
 //! before it began. A segment also ends early once it has read [`READ_BYTES`] or written [`WRITTEN_BYTES`]; the next
 //! one queries the remaining keys again.
 //!
+//! Single writes of several connections may share a segment (`coordinator/replicated/shared.rs`).
+//!
 //! Writes that had no effect because the cluster changed meanwhile, and only those, are planned again
 //! (`coordinator/replicated/replan.rs`).
 //!
@@ -36,6 +38,7 @@ mod relay;
 mod remote_writes;
 mod replan;
 mod segment;
+mod shared;
 #[cfg(test)]
 pub(super) mod tests;
 mod txn;
@@ -68,6 +71,7 @@ use crate::replica::{
 pub(super) use read_round::decode_digest;
 pub(super) use relay::RelayedWrites;
 pub(super) use segment::add_majority_hint;
+pub use shared::SharedRounds;
 pub(super) use txn_log::{TxnLogStates, TxnLogWriter};
 
 /// Pause after an epoch mismatch, to let the other member or this node catch up.
@@ -144,6 +148,8 @@ struct SegmentRun<'a> {
     has_repaired: bool,
     /// Whether an operation on a locked key ends the segment instead of waiting, because earlier writes are not sent yet.
     stops_at_lock: bool,
+    /// Whether the operations belong to several connections, so that none of them may wait for a lock.
+    is_shared: bool,
     /// Keeps the next transaction from locking a key that this run has waited for.
     lock_waiter: Option<LockWaiter>,
 }
@@ -171,6 +177,7 @@ impl<'a> SegmentRun<'a> {
             collections,
             has_repaired: false,
             stops_at_lock: false,
+            is_shared: false,
             lock_waiter: None,
         }
     }
@@ -213,7 +220,7 @@ impl<'a> SegmentRun<'a> {
                 break;
             }
             let Some(operation) = self.batch.cell(index) else { break };
-            self.stops_at_lock = index > first;
+            self.stops_at_lock = index > first || self.is_shared;
             let outcome = match plan {
                 Ok(OpPlan::Remote(_)) if segment.is_late => Err(self.deadline_error()),
                 Ok(OpPlan::Remote(members)) => {

@@ -1,0 +1,87 @@
+//! Tests of the rounds that concurrent SETs of several connections share.
+
+use crate::scenarios::anti_entropy::coordinator_counter;
+use crate::scenarios::key_locks_cluster::{LockCluster, SECOND, STEP};
+use crate::sim::client::PendingReply;
+use crate::sim::cluster::Cluster;
+use crate::sim::faults::Fault;
+use crate::sim::machine::CrashKind;
+use crate::sim::trio::Trio;
+
+const CLIENTS: usize = 100;
+
+fn send_all(cluster: &mut Cluster, node: usize, command: impl Fn(usize) -> String) -> Vec<PendingReply> {
+    (0..CLIENTS).map(|client| cluster.send(node, &command(client))).collect()
+}
+
+/// Sends a command from each client at once. Returns the replies and the number of writes that shared a round.
+fn ask_all(trio: &mut Trio, command: impl Fn(usize) -> String) -> (Vec<String>, u64) {
+    let before = coordinator_counter(trio, 0, "shared_writes");
+    let replies = send_all(trio, 0, command).iter().map(|pending| trio.await_reply(pending).unwrap()).collect();
+    (replies, coordinator_counter(trio, 0, "shared_writes") - before)
+}
+
+#[test]
+fn shared_writes_are_durable_and_fail_without_a_quorum() {
+    let mut trio = Trio::found(1900);
+    trio.world.advance(10 * SECOND);
+    let (replies, shared) = ask_all(&mut trio, |client| match client % 3 {
+        0 => format!("SET same {client}"),
+        1 => format!("SET k{client} {client} EX 1000"),
+        _ => format!("SET k{client} {client}"),
+    });
+    assert!(replies == ["+OK\r\n"; CLIENTS] && shared > CLIENTS as u64 / 4, "{shared} {replies:?}");
+    (0..3).for_each(|node| trio.inject(Fault::Die(node, CrashKind::Power)));
+    (0..3).for_each(|node| trio.inject(Fault::Start(node)));
+    trio.wait_for_all();
+    trio.world.advance(12 * SECOND);
+    assert!(trio.get(1, "same").unwrap().parse::<usize>().unwrap().is_multiple_of(3));
+    for client in (0..CLIENTS).filter(|client| client % 3 > 0) {
+        assert_eq!(trio.get(1, &format!("k{client}")), Some(client.to_string()));
+        assert_eq!(trio.ask(2, &format!("TTL k{client}")) == ":-1\r\n", client % 3 == 2, "k{client}");
+    }
+    let large = "x".repeat(3000);
+    assert_eq!(ask_all(&mut trio, |client| format!("SET large{client} {large}")).1, 0);
+    [1, 2].into_iter().for_each(|node| trio.inject(Fault::Hold(0, node)));
+    let (replies, shared) = ask_all(&mut trio, |client| format!("SET new{client} 1"));
+    assert!(shared > 0 && replies.iter().all(|reply| reply.starts_with("-TIMEOUT")), "{shared} {replies:?}");
+}
+
+/// One query serves all writes of a round.
+#[test]
+fn shared_write_supersedes_a_value_that_its_coordinator_missed() {
+    let mut trio = Trio::found(1901);
+    trio.world.advance(10 * SECOND);
+    trio.inject(Fault::Hold(0, 1));
+    (0..CLIENTS).for_each(|client| trio.expect_ok(1, &format!("SET k{client} old")));
+    assert_eq!(trio.local_get(0, "k0"), None);
+    trio.world.advance(SECOND);
+    let (replies, shared) = ask_all(&mut trio, |client| format!("SET k{client} new"));
+    assert!(replies == ["+OK\r\n"; CLIENTS] && shared > 0, "{shared} {replies:?}");
+    for client in 0..CLIENTS {
+        let versions = trio.ask(2, &format!("VGET k{client}"));
+        assert!(versions.contains("new") && !versions.contains("old"), "{versions}");
+    }
+}
+
+#[test]
+fn locked_key_holds_up_no_other_write_for_long() {
+    let mut test = LockCluster::found(&[]);
+    let (log, [a, b, c], x) = (test.log, test.replicas, test.x.clone());
+    test.between(&log, &[c], Fault::Hold);
+    assert_eq!(test.commit_without_release(&test.incr_both(), &[a, b]), ":2\r\n");
+    let is_locked = |client: usize| client.is_multiple_of(10);
+    let command = |client| if is_locked(client) { format!("SET {x} 7") } else { format!("SET {x}{client} 1") };
+    let mut all = Vec::new();
+    // Replica c has no lock, so its first rounds wait for the others. It then shares no more.
+    for (node, is_delayed) in [(a, false), (c, true), (c, false)] {
+        let pending = send_all(&mut test.cluster, node, command);
+        test.advance(if is_delayed { 9 * STEP } else { 3 * STEP });
+        let waiting: Vec<usize> = (0..CLIENTS).filter(|client| !pending[*client].is_finished()).collect();
+        assert!(is_delayed || waiting == Vec::from_iter((0..CLIENTS).step_by(10)), "on {node}: {waiting:?}");
+        all.extend(pending);
+    }
+    test.heal();
+    all.iter().for_each(|pending| assert_eq!(test.reply(pending), "+OK\r\n"));
+    assert_eq!(test.cluster.get(b, &x).as_deref(), Some("7"));
+}
