@@ -174,10 +174,10 @@ impl Rebalancer {
         self.update_due(partition, topology);
     }
 
-    /// Returns the partitions due to be synced with `node`, starting at `first`.
-    pub(super) fn due_with(&self, node: NodeNumber, first: PartitionId) -> impl Iterator<Item = PartitionId> + '_ {
-        let due = self.due.get(&node).into_iter();
-        due.flat_map(move |partitions| partitions.range(first..).chain(partitions.range(..first))).copied()
+    /// Returns the partitions due to be synced with `node`. All members are asked in the same order, so a partition is
+    /// completed while its records are still in memory, and its move can end while others are copied.
+    pub(super) fn due_with(&self, node: NodeNumber) -> impl Iterator<Item = PartitionId> + '_ {
+        self.due.get(&node).into_iter().flatten().copied()
     }
 
     /// Recomputes the members with which `partition` is due to be synced.
@@ -288,9 +288,7 @@ mod tests {
             filler
         };
         let sources = |filler: &Rebalancer| -> Vec<u16> {
-            (1..=6)
-                .filter(|node| filler.due_with(NodeNumber(*node), PartitionId(0)).any(|due| due == partition))
-                .collect()
+            (1..=6).filter(|node| filler.due_with(NodeNumber(*node)).any(|due| due == partition)).collect()
         };
         assert_eq!(sources(&filler(first)), [1, 2, 3]);
         let mut other = filler(second);
@@ -320,7 +318,7 @@ mod tests {
         let (key, [one, two, three]) = ((partition, placement.changed), [1, 2, 3].map(NodeNumber));
         let mut new = Rebalancer::new(NodeNumber(4));
         new.apply_topology(&topology, |_| false);
-        let is_due = |new: &Rebalancer, node| new.due_with(node, PartitionId(0)).any(|due| due == partition);
+        let is_due = |new: &Rebalancer, node| new.due_with(node).any(|due| due == partition);
         new.mark_synced_quarantined(key, one, &topology);
         new.mark_synced(key, two, &topology);
         new.set_absent([three].into(), &topology);
@@ -349,12 +347,12 @@ mod tests {
         let mut new = Rebalancer::new(NodeNumber(4));
         new.apply_topology(&topology, |_| false);
         for node in all {
-            assert!(new.due_with(node, PartitionId(0)).eq(to_come.iter().copied()), "from each of them");
+            assert!(new.due_with(node).eq(to_come.iter().copied()), "from each of them");
             assert_eq!((new.progress().filled.len(), new.progress().unfilled), (0, to_come.len()));
             to_come.iter().for_each(|partition| {
                 new.mark_synced((*partition, topology.partition(*partition).changed), node, &topology)
             });
-            assert_eq!(new.due_with(node, PartitionId(0)).count(), 0);
+            assert_eq!(new.due_with(node).count(), 0);
         }
         let progress = new.progress();
         assert_eq!((progress.filled.len(), progress.unfilled, progress.to_hand_over), (to_come.len(), 0, 0));
@@ -363,7 +361,7 @@ mod tests {
         let gone: Vec<PartitionId> = to_come.iter().filter(leaving).copied().collect();
         let mut old = Rebalancer::new(NodeNumber(1));
         old.apply_topology(&topology, |_| true);
-        assert!(!gone.is_empty() && all.iter().all(|node| old.due_with(*node, PartitionId(0)).count() == 0));
+        assert!(!gone.is_empty() && all.iter().all(|node| old.due_with(*node).count() == 0));
         let moves = to_come
             .iter()
             .map(|partition| MoveId { partition: *partition, started: topology.partition(*partition).changed })
@@ -371,14 +369,14 @@ mod tests {
         let moved = with(&topology, &TopologyChange::Moved(moves));
         old.apply_topology(&moved, |partition| partition != gone[0]);
         assert_eq!(old.progress().to_hand_over, gone.len() - 1, "of one arc nothing lies there");
-        assert!(old.due_with(NodeNumber(4), PartitionId(0)).eq(gone[1..].iter().copied()) && old.is_outgoing(gone[1]));
+        assert!(old.due_with(NodeNumber(4)).eq(gone[1..].iter().copied()) && old.is_outgoing(gone[1]));
         for node in [2, 4].map(NodeNumber) {
             assert!(old.handed_over(&moved).is_empty());
             gone.iter()
                 .for_each(|partition| old.mark_synced((*partition, moved.partition(*partition).changed), node, &moved));
         }
         assert_eq!(old.handed_over(&moved), gone[1..]);
-        assert_eq!(old.due_with(NodeNumber(3), PartitionId(0)).count(), 0, "a majority is enough");
+        assert_eq!(old.due_with(NodeNumber(3)).count(), 0, "a majority is enough");
         old.mark_dropped(&gone);
         assert_eq!(old.progress().to_hand_over, 0);
         // After a restart it checks all partitions that others own.

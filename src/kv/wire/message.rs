@@ -48,6 +48,12 @@ impl PeerMessage {
         PeerMessage { kind: MessageKind::ColdAnswer, body: with_topic(topic, bytes).into() }
     }
 
+    /// Like [`PeerMessage::cold_answer`], but reuses the memory of a long payload.
+    pub(crate) fn cold_answer_from(topic: u8, mut bytes: Vec<u8>) -> Self {
+        bytes.insert(0, topic);
+        PeerMessage { kind: MessageKind::ColdAnswer, body: bytes.into() }
+    }
+
     /// Creates the refusal of a whole frame.
     #[must_use]
     pub fn refused(refused: &RefusedFrame<'_>) -> Self {

@@ -200,6 +200,11 @@ impl DiffResponseBuilder {
         DiffResponseBuilder { records: Vec::new(), count: 0 }
     }
 
+    /// Makes room for `bytes` of records, so that a long response is not copied while it grows.
+    pub(crate) fn reserve(&mut self, bytes: usize) {
+        self.records.reserve(bytes.saturating_sub(self.records.len()));
+    }
+
     pub(crate) fn push(&mut self, entry: DiffRecord<'_>) {
         self.records.push(entry.database.0);
         put_bytes(&mut self.records, entry.key);
@@ -212,16 +217,16 @@ impl DiffResponseBuilder {
     }
 
     /// Encodes the response. `unknown` has one flag per request hash, set if no local record matched it.
-    pub(crate) fn finish(self, (floor, fence): (Time, Time), next: Option<&[u8]>, unknown: &[bool]) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(64 + unknown.len() / 8 + self.records.len());
+    pub(crate) fn finish(mut self, (floor, fence): (Time, Time), next: Option<&[u8]>, unknown: &[bool]) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(64 + unknown.len() / 8);
         put_u64(&mut bytes, floor.0);
         put_u64(&mut bytes, fence.0);
         put_bytes(&mut bytes, next.unwrap_or_default());
         let bits = |eight: &[bool]| (0..).zip(eight).fold(0, |bits, (index, bit)| bits | u8::from(*bit) << index);
         bytes.extend(unknown.chunks(8).map(bits));
         put_varint(&mut bytes, self.count as u64);
-        bytes.extend(self.records);
-        bytes
+        self.records.splice(0..0, bytes);
+        self.records
     }
 }
 

@@ -51,8 +51,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const QUARANTINE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often progress is published while the worker is busy.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
-/// Partitions that were handed over are dropped in batches of this size, or when no move is in progress.
-const DROP_BATCH: usize = 256;
+/// While other partitions are moving, those that were handed over are kept for this long and then dropped together. A
+/// drop briefly blocks all writes, and compaction then rewrites every SSTable that it cuts.
+const DROP_DELAY: Duration = Duration::from_secs(30);
 /// Time from the end of one round to the next.
 const ROUND_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Time from a clean start to the first round.
@@ -124,6 +125,8 @@ pub struct AntiEntropy {
     rebalancer: Rebalancer,
     /// Partitions that are currently being synced for rebalancing.
     moves_in_progress: BTreeSet<PartitionId>,
+    /// Since when there have been partitions that were handed over and are not dropped yet.
+    handed_over_since: Option<Duration>,
     /// All running jobs, as member and partition.
     jobs_in_progress: BTreeSet<(NodeNumber, PartitionId)>,
     /// The data loss that the local replica must repair by comparing with all other members.
@@ -157,6 +160,7 @@ impl AntiEntropy {
             extra_queues: BTreeMap::new(),
             rebalancer,
             moves_in_progress: BTreeSet::new(),
+            handed_over_since: None,
             jobs_in_progress: BTreeSet::new(),
             data_loss: None,
             known_epoch: Epoch(u64::MAX),
@@ -242,7 +246,7 @@ impl AntiEntropy {
         let partitions = topology.layout().partitions();
         queue.backed_off.retain(|_, until| now < *until);
         let is_ready = |partition: &PartitionId| !is_moving(partition) && !queue.backed_off.contains_key(partition);
-        let rebalancer = self.rebalancer.due_with(node, PartitionId(queue.first)).find(is_ready);
+        let rebalancer = self.rebalancer.due_with(node).find(is_ready);
         if let Some(partition) = rebalancer {
             return Some((partition, SyncReason::Move));
         }
@@ -442,12 +446,19 @@ impl AntiEntropy {
     }
 
     /// Drops the partitions that were handed over, and publishes the progress of rebalancing.
-    fn finish_moves(&mut self, topology: &Topology) {
+    fn finish_moves(&mut self, (topology, now): (&Topology, Duration)) {
         let gone = self.rebalancer.handed_over(topology);
-        // Each drop briefly blocks all writes, so drops are batched.
-        if !gone.is_empty() && (self.moves_in_progress.is_empty() || gone.len() >= DROP_BATCH) {
+        self.handed_over_since = (!gone.is_empty()).then(|| self.handed_over_since.unwrap_or(now));
+        let is_due = |since| {
+            let is_last = self.moves_in_progress.is_empty() && !topology.is_moving();
+            is_last || now >= since + DROP_DELAY || self.parts.replica.engine().check_space().is_err()
+        };
+        if self.handed_over_since.is_some_and(is_due) {
             match self.parts.replica.drop_partitions(&gone) {
-                Ok(()) => self.rebalancer.mark_dropped(&gone),
+                Ok(()) => {
+                    self.rebalancer.mark_dropped(&gone);
+                    self.handed_over_since = None;
+                }
                 Err(failure) => tracing::warn!(%failure, "cannot yet drop partitions that moved to other nodes"),
             }
         }
@@ -514,7 +525,7 @@ impl Worker for AntiEntropy {
         // Progress need not be published after every step.
         if !pause.is_zero() || now.saturating_sub(self.published_at) >= PUBLISH_INTERVAL {
             self.published_at = now;
-            self.finish_moves(&topology);
+            self.finish_moves((&topology, now));
             self.publish_pending(&topology);
         }
         if pause.is_zero() { WorkState::Busy } else { WorkState::Idle(pause) }

@@ -112,8 +112,22 @@ impl RangeDiff {
         }
         // Ignore a `next` that makes no progress, or the range would be requested forever.
         let next = next.filter(|next| *next > &self.range.from[..] && *next < &self.range.to[..]);
-        self.begin_at(next.map_or_else(|| self.range.to.clone(), <[u8]>::to_vec));
+        match next {
+            Some(next) => self.discard_before(next),
+            None => self.begin_at(self.range.to.clone()),
+        }
         if self.range.from >= self.end { DiffProgress::Done } else { DiffProgress::Continue }
+    }
+
+    /// Keeps the hashes from `from` on. Otherwise each short response would cost a scan of the whole range.
+    fn discard_before(&mut self, from: &[u8]) {
+        let count = (0..self.hashes.len()).take_while(|index| self.key(*index) < from).count();
+        let bytes = count.checked_sub(1).map_or(0, |last| self.ends[last]);
+        self.hashes.drain(..count);
+        self.keys.drain(..bytes);
+        self.ends.drain(..count);
+        self.ends.iter_mut().for_each(|end| *end -= bytes);
+        self.range.from = from.to_vec();
     }
 
     fn begin_at(&mut self, from: Vec<u8>) {
@@ -258,6 +272,16 @@ mod tests {
         assert_eq!(sync(&mut mine, &mut theirs, 1 << 20), (3, 2), "one more question for the greater floor");
         assert_eq!((mine[&vec![1, 3]], theirs[&vec![1, 3]]), (5000, 5000));
         assert_eq!((mine[&vec![1, 7]], theirs[&vec![1, 7]]), (6000, 6000));
+    }
+
+    #[test]
+    fn short_response_causes_no_second_scan() {
+        let mut diff = RangeDiff::new(PartitionId(1), ScanRange { from: vec![0], to: vec![9] }, HashBounds::default());
+        (1..5).for_each(|key| diff.add(&vec![key; key.into()], key.into()));
+        diff.scanned_to(None);
+        assert_eq!(diff.advance(Time::ZERO, Some(&[3])), DiffProgress::Continue);
+        assert_eq!((diff.unscanned(), diff.request().hashes), (None, vec![3, 4]));
+        assert_eq!((diff.key(0), diff.key(1)), (&[3; 3][..], &[4; 4][..]));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! final, empty diff request is answered only after an fsync.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::NodeNumber;
@@ -21,25 +22,47 @@ use crate::repair::range_hash::{HashRequest, leaves_response, partitions_respons
 use crate::replica::{Failure, PurgeStep, Replica, decode_key, put_record};
 use crate::wire::{FRAME_TARGET, PeerMessage, Refusal, RefusalReason, RefusedFrame};
 
-/// How much is scanned between two checks of the response size.
-const PAGE: ScanLimit = ScanLimit { entries: 4096, bytes: 128 << 10 };
+/// Maximum number of entries scanned at a time.
+const PAGE_ENTRIES: usize = 4096;
+/// Bytes scanned at a time while clients are active.
+const MIN_PAGE_BYTES: usize = 128 << 10;
+/// Bytes scanned at a time otherwise. A connection keeps its send buffer after a response of this size.
+const MAX_PAGE_BYTES: usize = 448 << 10;
+/// A page is at most this fraction of what rebalancing may transfer in a second.
+const PAGES_PER_SECOND: u64 = 256;
+/// Room in a response for its header and for the record that exceeds its limit.
+const SPARE_BYTES: usize = 64 << 10;
 /// How long a request waits for a transaction to release its locks.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of pages scanned for one response.
-const MAX_PAGES: usize = 256;
+/// Maximum total size of the pages scanned for one response.
+const MAX_SCANNED_BYTES: usize = 32 << 20;
 
 /// Answers anti-entropy requests from this node's replica.
 pub struct AntiEntropyService {
     replica: Arc<Replica>,
     pool: Arc<dyn Pool>,
     hints: Option<Arc<HintStore>>,
+    move_bandwidth: Option<Arc<AtomicU64>>,
+}
+
+/// The size limits of one diff response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ResponseLimits {
+    page_bytes: usize,
+    response_bytes: usize,
 }
 
 impl AntiEntropyService {
     /// Creates the service for `replica`, which is read on threads of `pool`. `hints` is this node's hint store.
     #[must_use]
     pub fn new(replica: Arc<Replica>, pool: Arc<dyn Pool>, hints: Option<Arc<HintStore>>) -> Self {
-        AntiEntropyService { replica, pool, hints }
+        AntiEntropyService { replica, pool, hints, move_bandwidth: None }
+    }
+
+    /// Makes responses longer while `move_bandwidth`, the current limit for rebalancing, is high or 0 for none.
+    #[must_use]
+    pub fn with_move_bandwidth(self, move_bandwidth: Option<Arc<AtomicU64>>) -> Self {
+        AntiEntropyService { move_bandwidth, ..self }
     }
 
     /// Answers the payload of a cold message of [`ANTI_ENTROPY_TOPIC`] from `node`, a member with the same topology.
@@ -84,9 +107,11 @@ impl AntiEntropyService {
                 return refused(RefusalReason::Busy, "a transaction has locked keys of the partition");
             }
         }
+        let bandwidth = self.move_bandwidth.as_ref().map_or(1, |limit| limit.load(Ordering::Relaxed));
+        let limits = response_limits(request.hashes.len(), is_local_dc, bandwidth);
         self.run_in_background(move |replica| {
             let was_quarantined = replica.is_quarantined();
-            let mut answer = diff_response(replica, &request, response_limit(request.hashes.len(), is_local_dc))?;
+            let mut answer = diff_response(replica, &request, limits)?;
             if request.wants_quarantine {
                 answer.push(u8::from(was_quarantined || replica.is_quarantined()));
             }
@@ -105,7 +130,7 @@ impl AntiEntropyService {
         let job = Box::new(move || drop(sender.send(make(&replica))));
         let queued = self.pool.run_apart("compare", Priority::Low, job);
         match (queued, receiver.await) {
-            (Ok(()), Ok(Ok(bytes))) => PeerMessage::cold_answer(ANTI_ENTROPY_TOPIC, &bytes),
+            (Ok(()), Ok(Ok(bytes))) => PeerMessage::cold_answer_from(ANTI_ENTROPY_TOPIC, bytes),
             (Ok(()), Ok(Err(failure))) => refused(RefusalReason::Failed, &failure.to_string()),
             // The node is shutting down, or no thread is available.
             _ => refused(RefusalReason::Busy, ""),
@@ -123,17 +148,26 @@ fn run_purge_step(replica: &Replica, node: NodeNumber, purge: &PurgeRequest) -> 
     Ok(done.into_iter().map(u8::from).collect())
 }
 
-/// Returns the response size limit for a request with `hashes` record hashes.
+/// Returns the limits for a request with `hashes` record hashes, while rebalancing may use `bandwidth`.
 ///
-/// The requester merges a response in one go while its clients wait, so responses are short. They are long where
-/// another request is expensive: from another data centre, or with many hashes, which the requester recomputes for each
-/// request.
-fn response_limit(hashes: usize, is_local_dc: bool) -> usize {
-    if is_local_dc { hashes.saturating_mul(128).clamp(PAGE.bytes, FRAME_TARGET) } else { FRAME_TARGET }
+/// The requester merges a response in one go while its clients wait, so responses are short unless the bandwidth shows
+/// that clients leave room. They are also long where another request is expensive: from another data centre, or with
+/// many hashes, which are sent again with each request.
+fn response_limits(hashes: usize, is_local_dc: bool, bandwidth: u64) -> ResponseLimits {
+    let share = if bandwidth == 0 { u64::MAX } else { bandwidth / PAGES_PER_SECOND };
+    let page_bytes = share.clamp(MIN_PAGE_BYTES as u64, MAX_PAGE_BYTES as u64) as usize;
+    let response_bytes =
+        if is_local_dc { hashes.saturating_mul(128).clamp(page_bytes, FRAME_TARGET) } else { FRAME_TARGET };
+    ResponseLimits { page_bytes, response_bytes }
 }
 
-/// Builds the response to a diff request, of at most `max_bytes` bytes plus one page. Blocks on disk IO.
-fn diff_response(replica: &Replica, request: &message::DiffRequest, max_bytes: usize) -> Result<Vec<u8>, Failure> {
+/// Builds the response to a diff request. Blocks on disk IO.
+fn diff_response(
+    replica: &Replica,
+    request: &message::DiffRequest,
+    limits: ResponseLimits,
+) -> Result<Vec<u8>, Failure> {
+    let ResponseLimits { page_bytes, response_bytes } = limits;
     let partition = request.partition;
     let bounds = (replica.gc().floor(partition), replica.advertised_fence(partition));
     let mut matcher = HashMatcher::new(&request.hashes);
@@ -148,20 +182,24 @@ fn diff_response(replica: &Replica, request: &message::DiffRequest, max_bytes: u
         replica.sync_to_disk()?;
     }
     let mut range = ScanRange { from: from.max(&whole.from).clone(), to: to.min(&whole.to).clone() };
-    let mut pages = 1;
+    let (mut scanned, mut bytes) = (0, Vec::new());
     let next = loop {
-        let next = replica.scan_hashed(&range, (PAGE, request.common), &mut |cell_key, record, hash| {
+        let page = ScanLimit { entries: PAGE_ENTRIES, bytes: page_bytes.min(response_bytes - reply.bytes()) };
+        let next = replica.scan_hashed(&range, (page, request.common), &mut |cell_key, record, hash| {
             if let Some(cell) = decode_key(cell_key).filter(|_| !matcher.matches(hash)) {
-                let mut bytes = Vec::new();
+                bytes.clear();
                 put_record(record, &mut bytes);
+                reply.reserve(response_bytes + SPARE_BYTES);
                 reply.push(DiffRecord { database: cell.database, key: cell.key, record: &bytes });
             }
         })?;
+        scanned += page_bytes;
+        // A last, short page is not worth another seek in every SSTable.
+        let has_room = reply.bytes() < response_bytes - page_bytes / 2;
         match next {
-            Some(next) if reply.bytes() < max_bytes && pages < MAX_PAGES => range.from = next,
+            Some(next) if has_room && scanned < MAX_SCANNED_BYTES => range.from = next,
             next => break next,
         }
-        pages += 1;
     };
     Ok(reply.finish(bounds, next.as_deref(), &matcher.unknown))
 }

@@ -5,6 +5,7 @@
 //! await   the member returns the records that match none of the hashes
 //! merge   merge those records locally
 //! send    send the records that the member is missing; then go on to the next range
+//! commit  wait until the merged records are on disk
 //! close   the member confirms that it has everything on disk
 //! ```
 //!
@@ -20,7 +21,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Epoch, Lsn, NodeNumber, PartitionId};
 use annulus_model::causality::{HashBounds, RecordDraft, RecordView, Time};
-use annulus_storage::{Fetched, ScanLimit, ScanRange};
+use annulus_storage::{Durability, Fetched, ScanLimit, ScanRange};
 
 use crate::peer::CallContext;
 use crate::repair::anti_entropy::message::{self, ANTI_ENTROPY_TOPIC, DiffRecord, DiffRequest, RepairRequest};
@@ -44,6 +45,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Delay between two checks whether transactions have released their locks.
 const LOCK_POLL: Duration = Duration::from_millis(2);
+
+/// Delay between two checks whether the commit thread has fsynced the merged records, and the number of checks after
+/// which the job fsyncs them itself.
+const COMMIT_POLL: Duration = Duration::from_millis(1);
+const MAX_COMMIT_POLLS: u32 = 20;
 
 /// The peer and the resources that a job step uses.
 pub(crate) struct SyncContext<'a> {
@@ -99,7 +105,18 @@ enum SyncStep {
     Await,
     Merge(MergeState),
     Send(SendState),
+    Commit(CommitState),
     Close,
+}
+
+/// The end of a job whose ranges are all in sync.
+struct CommitState {
+    /// The WAL position that must be on stable storage.
+    position: Lsn,
+    polls: u32,
+    /// The member's purge floor and fence in its last response.
+    floor: Time,
+    fence: Time,
 }
 
 /// A response that is being merged.
@@ -181,6 +198,7 @@ impl SyncJob {
             SyncStep::Await => self.receive_diff(context, false),
             SyncStep::Merge(merging) => self.merge(merging, context),
             SyncStep::Send(sending) => self.send(sending, context),
+            SyncStep::Commit(committing) => self.commit(committing, context),
             SyncStep::Close => self.receive_diff(context, true),
         }
     }
@@ -422,22 +440,44 @@ impl SyncJob {
 
     /// Moves past a range that is in sync, and closes the job after the last one.
     fn next_range(&mut self, sending: &SendState, context: &SyncContext<'_>) -> Result<SyncProgress, Failure> {
+        if self.needs_local_sync {
+            start_commit(context.replica);
+        }
         if self.diff.advance(sending.floor, sending.next.as_deref()) != DiffProgress::Done {
             return Ok(SyncProgress::Busy(0));
         }
-        if std::mem::take(&mut self.needs_local_sync) {
-            context.replica.sync_to_disk()?;
+        let position = if std::mem::take(&mut self.needs_local_sync) { context.replica.visible_lsn() } else { Lsn(0) };
+        self.commit(CommitState { position, polls: 0, floor: sending.floor, fence: sending.fence }, context)
+    }
+
+    /// Ends the job once the merged records are on disk. An fsync on this thread would stop all other jobs meanwhile.
+    fn commit(&mut self, committing: CommitState, context: &SyncContext<'_>) -> Result<SyncProgress, Failure> {
+        let (CommitState { position, polls, floor, fence }, engine) = (committing, context.replica.engine());
+        if engine.durability() == Durability::Sync && engine.durable() < position && polls < MAX_COMMIT_POLLS {
+            self.step = SyncStep::Commit(CommitState { position, polls: polls + 1, floor, fence });
+            return Ok(SyncProgress::Later(COMMIT_POLL));
         }
+        engine.sync_to(position)?;
         if self.has_refused {
             return Ok(SyncProgress::Failed);
         }
-        if self.has_gaps && sending.fence > Time::ZERO {
-            context.replica.gc().adopt_floor(self.partition, sending.floor)?;
+        if self.has_gaps && fence > Time::ZERO {
+            context.replica.gc().adopt_floor(self.partition, floor)?;
         }
         if std::mem::take(&mut self.needs_remote_sync) {
             return Ok(self.request_diff(context, SyncStep::Close));
         }
         Ok(SyncProgress::Done)
+    }
+}
+
+/// Starts writing the WAL, so that the disk works while the next records are transferred.
+fn start_commit(replica: &Replica) {
+    let engine = replica.engine();
+    match engine.durability() {
+        Durability::Sync => engine.request_sync(0),
+        // The fsync at the end of the job reports a failure.
+        Durability::EverySec | Durability::None => drop(engine.write_out()),
     }
 }
 
