@@ -182,6 +182,7 @@ def moves(records: Records) -> str:
     purged = "not observed" if purge["purged_seconds"] is None else f"{purge['purged_seconds']:.0f} s"
     rows = [
         [f"Add a fourth node, which receives {join['due_bytes'] / 1e9:.1f} GB{busy(records, 'join')}", f"{join['seconds']:.0f} s"],
+        *join_rates(join),
         [f"Replace a node that held {refill['bytes'] / 1e9:.1f} GB{busy(records, 'refill')}", f"{refill['seconds']:.0f} s"],
         p99("get"),
         p99("set"),
@@ -190,6 +191,14 @@ def moves(records: Records) -> str:
         ["Autoscaling: from tripled load until a new node serves keys", f"{grow['decided_seconds'] + grow['served_seconds']:.0f} s"],
     ]
     return markdown(["Operation", "Result"], rows)
+
+
+def join_rates(join: dict) -> list[list[str]]:
+    """The rate of a join from its first move on, and that of a copy of the files if one was measured."""
+    rates = [("The rate of that join, from its first move on", join["due_bytes"] / join["moving_seconds"])]
+    if "copy_seconds" in join:
+        rates.append(("A copy of the SSTables over loopback, with fsync", join["copied_bytes"] / join["copy_seconds"]))
+    return [[label, f"{value / 1e6:.0f} MB/s"] for label, value in rates]
 
 
 def busy(records: Records, part: str) -> str:

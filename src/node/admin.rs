@@ -153,6 +153,11 @@ impl NodeAdmin {
         self.repair.get().map(|repair| Arc::clone(&repair.hints))
     }
 
+    /// Returns the current bandwidth limit for rebalancing, which changes over time.
+    pub(super) fn move_bandwidth(&self) -> Option<Arc<AtomicU64>> {
+        self.repair.get().map(|repair| Arc::clone(&repair.move_bandwidth))
+    }
+
     /// Returns the anti-entropy statistics.
     pub(super) fn anti_entropy_stats(&self) -> Option<Arc<AntiEntropyStats>> {
         self.repair.get().map(|repair| Arc::clone(&repair.anti_entropy_stats))

@@ -187,6 +187,8 @@ pub struct ClusterStats {
     pub writes: AtomicU64,
     /// Queries of a majority's causal context before a write.
     pub queries: AtomicU64,
+    /// Writes that shared their messages with those of other connections.
+    pub shared_writes: AtomicU64,
     /// Records that read repair sent to stale replicas.
     pub read_repairs: AtomicU64,
     /// Hedged requests, sent in addition to those to slow members.
@@ -685,12 +687,13 @@ impl ClusterView {
 impl ClusterStats {
     /// All counters, with their user-visible names.
     #[must_use]
-    pub fn named_counters(&self) -> [(&'static str, u64); 22] {
+    pub fn named_counters(&self) -> [(&'static str, u64); 23] {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("reads", load(&self.reads)),
             ("writes", load(&self.writes)),
             ("queries", load(&self.queries)),
+            ("shared_writes", load(&self.shared_writes)),
             ("write_backs", load(&self.read_repairs)),
             ("hedges", load(&self.hedges)),
             ("hinted", load(&self.hinted)),

@@ -60,6 +60,7 @@ pub use txn_view::TxnView;
 pub use member_service::MemberService;
 pub use peer_calls::PeerCalls;
 pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
+pub use replicated::SharedRounds;
 pub use request::GlobalRequest;
 pub(crate) use reservation::KeyReservation;
 pub use wakeups::WAKEUP_TOPIC;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::{Epoch, NodeId};
+use annulus_base::types::{Epoch, NodeId, NodeNumber};
 use annulus_kv::gossip::Gossip;
 use annulus_kv::peer::Peers;
 use annulus_kv::topology::{Agreement, Controller, ControllerView};
@@ -55,7 +55,7 @@ impl ControllerTask {
                 }
             }
             if poll.is_multiple_of(POLLS_PER_CONTROLLER_RUN) {
-                let observation = self.observe(&topology, begun.elapsed());
+                let observation = self.observe(me, &topology, begun.elapsed());
                 if let Some(change) = controller.next_change(me, &topology, &observation) {
                     self.propose(&change).await;
                 }
@@ -74,14 +74,14 @@ impl ControllerTask {
         }
     }
 
-    fn observe(&self, topology: &Topology, now: Duration) -> ControllerView {
+    fn observe(&self, me: NodeNumber, topology: &Topology, now: Duration) -> ControllerView {
         let is_live = |id| id == self.me || self.peers.get(&id).is_some_and(|peer| peer.is_connected());
         let live = topology.members().iter().filter(|member| is_live(member.id));
         let (live, know_order) = (live.map(|member| member.number).collect(), self.gossip.is_agreed(WireFormat::ORDER));
         let can_move = topology.is_multi_node()
             && (self.gossip.is_agreed(WireFormat::REBALANCE)
                 || all_support(&self.gossip, topology, WireFormat::REBALANCE));
-        let moves = can_move.then(|| collect_progress(&self.gossip, topology, self.admin.replica.stored_bytes()));
+        let moves = can_move.then(|| collect_progress(&self.gossip, topology, (me, self.admin.replica.stored_bytes())));
         ControllerView { now, live, all_support_order: know_order, moves }
     }
 

@@ -258,7 +258,8 @@ impl PeerWiring {
                     .clone()
                     .map(|cluster| MemberService::new(Arc::clone(&coordinator), cluster, Arc::clone(&commit)));
                 let replica = Arc::clone(coordinator.replica());
-                let anti_entropy = AntiEntropyService::new(Arc::clone(&replica), Arc::clone(&env.pool), owner.hints());
+                let anti_entropy = AntiEntropyService::new(Arc::clone(&replica), Arc::clone(&env.pool), owner.hints())
+                    .with_move_bandwidth(owner.move_bandwidth());
                 let commands = ForwardedService::new(Arc::clone(&services), Arc::clone(&env.clock), commit);
                 let quarantine = own.zip(owner.anti_entropy_stats()).map(|(cluster, anti_entropy)| {
                     let (replica, gossip, peers) = (Arc::clone(&replica), Arc::clone(&gossip), Arc::clone(&peers));

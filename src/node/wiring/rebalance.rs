@@ -17,10 +17,11 @@ use serde::{Deserialize, Serialize};
 
 /// The most ranges in one report. Further ranges follow when the first moves have finished.
 const MAX_RANGES: usize = 1024;
-/// The most partition moves that one node takes part in at once.
-const MAX_CONCURRENT_MOVES: u32 = 64;
-/// If a node stores fewer bytes than this, all partitions move at once.
-const SMALL_NODE_BYTES: u64 = 64 << 20;
+/// The size of the partitions whose moves one node takes part in at once. Ending moves and starting the next ones takes
+/// seconds, and the rest must keep the node busy meanwhile.
+const MOVING_BYTES: u64 = 1 << 30;
+/// The number of moves that one node may take part in at once, however large the partitions are.
+const MIN_CONCURRENT_MOVES: u64 = 64;
 
 /// The value that a node gossips under [`Key::REBALANCE`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,8 +91,12 @@ impl RebalanceReport {
     }
 }
 
-/// Summarises rebalance progress for the controller. `bytes` is the amount of data stored on this node.
-pub(crate) fn collect_progress(gossip: &Gossip, topology: &Topology, bytes: u64) -> topology::MoveStatus {
+/// Summarises rebalance progress for the controller. `bytes` is the amount of data stored on this node, `me`.
+pub(crate) fn collect_progress(
+    gossip: &Gossip,
+    topology: &Topology,
+    (me, bytes): (NodeNumber, u64),
+) -> topology::MoveStatus {
     let view = gossip.view();
     let report = |node: NodeNumber| {
         // Nothing can be assumed about a member that has not reported in its current incarnation.
@@ -121,8 +126,16 @@ pub(crate) fn collect_progress(gossip: &Gossip, topology: &Topology, bytes: u64)
         down: numbers(&|member| matches!(view.liveness(member.id), Some(Liveness::Down(_)))),
         full: numbers(&|member| is_full(&view, member)),
         drained: numbers(&|member| member.is_leaving && is_drained(member.number)),
-        max_moves_per_node: if bytes < SMALL_NODE_BYTES { u32::MAX } else { MAX_CONCURRENT_MOVES },
+        max_moves_per_node: max_concurrent_moves(bytes, topology.partitions_of(me).count()),
     }
+}
+
+/// Returns how many moves a node may take part in at once, given that this one stores `partitions` in `bytes`.
+fn max_concurrent_moves(bytes: u64, partitions: usize) -> u32 {
+    if bytes <= MOVING_BYTES {
+        return u32::MAX;
+    }
+    u32::try_from((MOVING_BYTES * partitions as u64 / bytes).max(MIN_CONCURRENT_MOVES)).unwrap_or(u32::MAX)
 }
 
 /// Returns whether less than a tenth of a member's disk is free.
@@ -136,7 +149,13 @@ mod tests {
     use annulus_base::types::{Epoch, PartitionId};
     use annulus_kv::repair::RebalanceProgress;
 
-    use super::RebalanceReport;
+    use super::{RebalanceReport, max_concurrent_moves};
+
+    #[test]
+    fn about_a_gigabyte_moves_at_a_time() {
+        let moves = [0, 1, 2, 8, 1000].map(|gigabytes| max_concurrent_moves(gigabytes << 30, 1024));
+        assert_eq!(moves, [u32::MAX, u32::MAX, 512, 128, 64]);
+    }
 
     #[test]
     fn rebalance_report_round_trips() {

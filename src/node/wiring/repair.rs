@@ -47,7 +47,7 @@ pub(crate) struct RepairServices {
     range_hash_stats: Arc<HashCheckerStats>,
     replica: Arc<Replica>,
     /// The bandwidth limit for rebalancing.
-    move_bandwidth: Arc<AtomicU64>,
+    pub(crate) move_bandwidth: Arc<AtomicU64>,
 }
 
 /// The parts of the node that the repair workers need.

@@ -18,6 +18,10 @@ const FIRST_SHARDS: usize = 4;
 /// The first pass covers one shard per this many entries of the page limit.
 const SHARD_ENTRIES: usize = 64;
 
+/// Maximum bytes copied from the memtables at a time. This bounds how long a shard stays locked, and keeps the copy
+/// below the size for which the allocator maps new memory.
+const COPY_BYTES: usize = 56 << 10;
+
 /// A callback that receives a key and its record.
 pub type VisitEntry<'a> = &'a mut dyn FnMut(&[u8], &[u8]);
 
@@ -77,13 +81,18 @@ impl MemtableCopy {
     fn push(&mut self, entry: &MemtableEntry) {
         let (key, value) = entry.parts();
         let start = self.bytes.len();
+        if start > COPY_BYTES / 4 {
+            // Doubling would overshoot.
+            self.bytes.reserve_exact((COPY_BYTES + COPY_BYTES / 8).saturating_sub(start));
+        }
         self.bytes.extend_from_slice(key);
         self.bytes.extend_from_slice(value);
         self.entries.push((start, start + key.len(), self.bytes.len()));
     }
 
     fn is_full(&self, limit: ScanLimit) -> bool {
-        !self.entries.is_empty() && (self.entries.len() >= limit.entries || self.bytes.len() >= limit.bytes)
+        !self.entries.is_empty()
+            && (self.entries.len() >= limit.entries || self.bytes.len() >= limit.bytes.min(COPY_BYTES))
     }
 }
 

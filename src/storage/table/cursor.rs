@@ -1,6 +1,6 @@
 //! A cursor over a key range of one SSTable, with readahead.
 //!
-//! A scan checks the block cache, and doubles its readahead on each miss up to 256 KB. Only its first blocks are
+//! A scan checks the block cache, and doubles its readahead on each miss up to 64 KB. Only its first blocks are
 //! cached, so that a long scan does not evict the blocks that lookups use. Compaction bypasses the cache.
 
 use std::sync::Arc;
@@ -12,6 +12,9 @@ use crate::table::format::BlockHandle;
 use crate::table::reader::{BlockIter, TableFile};
 
 const MAX_READAHEAD: usize = 256 << 10;
+/// The limit for a scan, which opens new cursors for each page. The allocator maps a larger buffer each time, and its
+/// page faults cost more than the reads.
+const MAX_SCAN_READAHEAD: usize = 64 << 10;
 /// Readahead on the second miss of a scan.
 const INITIAL_READAHEAD: usize = 8 << 10;
 /// A scan stops caching blocks once its readahead exceeds this.
@@ -88,7 +91,9 @@ impl TableCursor {
         if self.buffered(handle).is_none() {
             self.blocks.read_ahead(handle, self.readahead, &mut self.stored)?;
             self.stored_offset = handle.offset;
-            self.readahead = (self.readahead * 2).clamp(INITIAL_READAHEAD, MAX_READAHEAD);
+            if self.access == ReadPattern::Scan {
+                self.readahead = (self.readahead * 2).clamp(INITIAL_READAHEAD, MAX_SCAN_READAHEAD);
+            }
         }
         let stored = self.buffered(handle).unwrap_or(&[]);
         let contents = self.blocks.contents(handle, stored)?;

@@ -16,6 +16,9 @@ use crate::table::bloom::{Bloom, KeyHash};
 use crate::table::entries::{BlockBuilder, common_len};
 use crate::table::format::{BlockHandle, BlockKind, FILTER_KEYS, Footer, RESTART_ENTRIES, TableProperties};
 
+/// After this many incompressible blocks in a row, only one in [`RETRY_BLOCKS`] is tried, until one compresses.
+const MAX_FAILED_COMPRESSIONS: u32 = 32;
+const RETRY_BLOCKS: u32 = 16;
 /// Bytes buffered before a write.
 const WRITE_BYTES: usize = 256 << 10;
 /// Bytes written between two fsyncs.
@@ -56,6 +59,8 @@ pub(crate) struct TableWriter {
     first: Vec<u8>,
     last: Vec<u8>,
     keys: u64,
+    /// The number of data blocks since the last one that was compressed.
+    raw_blocks: u32,
 }
 
 /// An index or filter block that is written after the data.
@@ -83,6 +88,7 @@ impl TableWriter {
             first: Vec::new(),
             last: Vec::new(),
             keys: 0,
+            raw_blocks: 0,
         })
     }
 
@@ -158,7 +164,11 @@ impl TableWriter {
         if self.data.is_empty() {
             return Ok(());
         }
-        let handle = self.out.block(BlockKind::Data, self.data.finish(), self.options.compression);
+        let is_skipped = self.raw_blocks > MAX_FAILED_COMPRESSIONS && !self.raw_blocks.is_multiple_of(RETRY_BLOCKS);
+        let compression = if is_skipped { Compression::Raw } else { self.options.compression };
+        let contents = self.data.finish();
+        let handle = self.out.block(BlockKind::Data, contents, compression);
+        self.raw_blocks = if (handle.bytes as usize) < contents.len() { 0 } else { self.raw_blocks + 1 };
         self.data.clear();
         if self.index.is_empty() {
             self.index_first.clear();

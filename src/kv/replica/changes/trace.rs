@@ -60,6 +60,16 @@ impl WriteTraces {
         }
     }
 
+    /// Takes over the trace of operation `index`, which another batch has executed as its operation `other_index`.
+    pub(crate) fn adopt(&mut self, index: usize, (other, other_index): (&mut WriteTraces, usize)) {
+        let Some(trace) = other.take(other_index) else { return };
+        self.current = index;
+        self.record(trace);
+        if let Some(pending) = other.state.as_ref().and_then(|traced| traced.pending.as_ref()) {
+            self.hold(pending.feed.announce_events(pending.time));
+        }
+    }
+
     pub(in crate::replica) fn mark_side_effect(&mut self) {
         if let Some(trace) = self.state.as_mut().and_then(|traced| traced.by_operation.get_mut(&self.current)) {
             trace.has_side_effect = true;
