@@ -7,13 +7,15 @@ use std::ops::Range;
 use annulus_base::types::{Args, ValueKind};
 use annulus_kv::coordinator::BatchResults;
 use annulus_kv::replica::{Action, Operand};
-use annulus_model::collection::{ElementSet, MapView, Set, SetCodec, Unreadable, difference, intersection, union};
+use annulus_model::collection::sorted::Combination;
+use annulus_model::collection::{ElementSet, Set, difference, intersection, union};
 
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
 use crate::command::sorted::range::{finish_stored, is_stored};
 use crate::command::sources::SourceKeys;
+use crate::command::sources::probe::{SetInput, SetSources};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 const READ: CommandFlags = CommandFlags::READONLY.with(CommandFlags::UNBATCHED);
@@ -25,17 +27,17 @@ const STORE: CommandFlags = CommandFlags::WRITE
 
 /// This family's entries in the command table.
 pub(in crate::command) static COMMANDS: &[Command] = &[
-    Command::new("sunion key ...", -2, READ, (plan, finish_union)).keys(KeyRange::ALL).docs(
+    Command::new("sunion key ...", -2, READ, (plan_union::<1>, finish_union)).keys(KeyRange::ALL).docs(
         CommandGroup::Set,
         "1.0.0",
         "Returns the union of sets.",
     ),
-    Command::new("sinter key ...", -2, READ, (plan, finish_intersection)).keys(KeyRange::ALL).docs(
+    Command::new("sinter key ...", -2, READ, (plan_probes::<1>, finish_intersection)).keys(KeyRange::ALL).docs(
         CommandGroup::Set,
         "1.0.0",
         "Returns the intersection of sets.",
     ),
-    Command::new("sdiff key ...", -2, READ, (plan, finish_difference)).keys(KeyRange::ALL).docs(
+    Command::new("sdiff key ...", -2, READ, (plan_probes::<1>, finish_difference)).keys(KeyRange::ALL).docs(
         CommandGroup::Set,
         "1.0.0",
         "Returns the difference between the first set and the others.",
@@ -43,41 +45,38 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
     Command::new("sintercard numkeys key ... [LIMIT limit]", -3, READ, (plan_counted, finish_count))
         .numkeys_at(1)
         .docs(CommandGroup::Set, "7.0.0", "Returns the size of the intersection of sets."),
-    Command::new("sunionstore destination key ...", -3, STORE, (plan_store, store_union))
+    Command::new("sunionstore destination key ...", -3, STORE, (plan_union::<2>, store_union))
         .keys(KeyRange::ALL)
         .key_flags(&["OW update", "RO access"])
         .docs(CommandGroup::Set, "1.0.0", "Stores the union of sets."),
-    Command::new("sinterstore destination key ...", -3, STORE, (plan_store, store_intersection))
+    Command::new("sinterstore destination key ...", -3, STORE, (plan_probes::<2>, store_intersection))
         .keys(KeyRange::ALL)
         .key_flags(&["RW update", "RO access"])
         .docs(CommandGroup::Set, "1.0.0", "Stores the intersection of sets."),
-    Command::new("sdiffstore destination key ...", -3, STORE, (plan_store, store_difference))
+    Command::new("sdiffstore destination key ...", -3, STORE, (plan_probes::<2>, store_difference))
         .keys(KeyRange::ALL)
         .key_flags(&["OW update", "RO access"])
         .docs(CommandGroup::Set, "1.0.0", "Stores the difference between the first set and the others."),
 ];
-
-/// A function that combines sets.
-type Combine = for<'a> fn(&[Set<'a>]) -> std::result::Result<ElementSet<'a>, Unreadable>;
 
 /// Returns the source sets at the argument indexes `keys`.
 fn sources(keys: Range<usize>) -> SourceKeys {
     SourceKeys { keys, kinds: &[ValueKind::Set] }
 }
 
-fn plan(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    sources(1..args.count()).plan(planning, args);
+fn plan_union<const FIRST_KEY: usize>(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    sources(FIRST_KEY..args.count()).plan(planning, args);
     Ok(())
 }
 
-fn plan_store(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    sources(2..args.count()).plan(planning, args);
+fn plan_probes<const FIRST_KEY: usize>(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    sources(FIRST_KEY..args.count()).plan_counts(planning, args);
     Ok(())
 }
 
 fn plan_counted(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let (keys, _) = parse_intercard(args)?;
-    sources(keys).plan(planning, args);
+    sources(keys).plan_counts(planning, args);
     Ok(())
 }
 
@@ -100,81 +99,77 @@ fn parse_intercard(args: Args<'_>) -> Result<(Range<usize>, usize)> {
 }
 
 fn finish_union(finishing: &mut FinishContext<'_>) -> FinishResult {
-    reply_members(finishing, union)
+    reply_members(finishing, Combination::Union)
 }
 
 fn finish_intersection(finishing: &mut FinishContext<'_>) -> FinishResult {
-    reply_members(finishing, intersection)
+    reply_members(finishing, Combination::Intersection)
 }
 
 fn finish_difference(finishing: &mut FinishContext<'_>) -> FinishResult {
-    reply_members(finishing, difference)
+    reply_members(finishing, Combination::Difference)
 }
 
 fn finish_count(finishing: &mut FinishContext<'_>) -> FinishResult {
     // The arguments were already parsed during planning, so this cannot fail.
     let Ok((keys, limit)) = parse_intercard(finishing.args) else { return FinishResult::Done };
-    let sources = sources(keys);
-    if !sources.ensure_read(finishing) {
-        return FinishResult::More;
-    }
-    let reads = finishing.first..finishing.end;
-    match combine_sources(finishing.batch, reads, (&sources, intersection)).map(|members| members.len()) {
+    let sources = SetSources { keys: sources(keys), combination: Combination::Intersection, limit };
+    let Some(inputs) = sources.read(finishing).transpose() else { return FinishResult::More };
+    match combine_inputs(finishing.batch, inputs, sources.combination).map(|members| members.len()) {
         Ok(count) => finishing.reply.integer(count.min(limit) as i64),
         Err(error) => finishing.reply.error(&*error.0),
     }
-    FinishResult::Done
+    sources.finish(finishing)
 }
 
 fn store_union(finishing: &mut FinishContext<'_>) -> FinishResult {
-    store(finishing, union)
+    store(finishing, Combination::Union)
 }
 
 fn store_intersection(finishing: &mut FinishContext<'_>) -> FinishResult {
-    store(finishing, intersection)
+    store(finishing, Combination::Intersection)
 }
 
 fn store_difference(finishing: &mut FinishContext<'_>) -> FinishResult {
-    store(finishing, difference)
+    store(finishing, Combination::Difference)
 }
 
-/// Combines the source sets, all of which must have been read.
-fn combine_sources<'a>(
-    batch: &'a BatchResults,
-    reads: Range<usize>,
-    (sources, combine): (&SourceKeys, Combine),
-) -> Result<ElementSet<'a>> {
-    let values = sources.values(batch, reads)?;
-    let sets = values.iter().map(|source| MapView::<SetCodec>::decode_or_empty(source.map(|(_, value)| value)));
-    Ok(combine(&sets.collect::<std::result::Result<Vec<_>, _>>()?)?)
+fn combine_inputs(
+    batch: &BatchResults,
+    inputs: Result<Vec<SetInput>>,
+    combination: Combination,
+) -> Result<ElementSet<'_>> {
+    let open = |input: SetInput| Ok(Set::decode_or_empty(input.value(batch).map(|(_, value)| value))?);
+    let sets = inputs?.into_iter().map(open).collect::<Result<Vec<_>>>()?;
+    Ok(match combination {
+        Combination::Union => union(&sets)?,
+        Combination::Intersection => intersection(&sets)?,
+        Combination::Difference => difference(&sets)?,
+    })
 }
 
-fn reply_members(finishing: &mut FinishContext<'_>, combine: Combine) -> FinishResult {
-    let sources = sources(1..finishing.args.count());
-    if !sources.ensure_read(finishing) {
-        return FinishResult::More;
-    }
-    match combine_sources(finishing.batch, finishing.first..finishing.end, (&sources, combine)) {
+fn reply_members(finishing: &mut FinishContext<'_>, combination: Combination) -> FinishResult {
+    let sources = SetSources { keys: sources(1..finishing.args.count()), combination, limit: usize::MAX };
+    let Some(inputs) = sources.read(finishing).transpose() else { return FinishResult::More };
+    match combine_inputs(finishing.batch, inputs, combination) {
         Ok(members) => {
             finishing.reply.set(members.len());
             members.elements().iter().for_each(|member| finishing.reply.bulk(member.name));
         }
         Err(error) => finishing.reply.error(&*error.0),
     }
-    FinishResult::Done
+    sources.finish(finishing)
 }
 
 /// Writes the result to the first key, or deletes that key if the result is empty. Replies with the number of members.
-fn store(finishing: &mut FinishContext<'_>, combine: Combine) -> FinishResult {
+fn store(finishing: &mut FinishContext<'_>, combination: Combination) -> FinishResult {
     if is_stored(finishing) {
         return finish_stored(finishing);
     }
-    let sources = sources(2..finishing.args.count());
-    if !sources.ensure_read(finishing) {
-        return FinishResult::More;
-    }
+    let sources = SetSources { keys: sources(2..finishing.args.count()), combination, limit: usize::MAX };
+    let Some(inputs) = sources.read(finishing).transpose() else { return FinishResult::More };
     let mut value = Vec::new();
-    let count = match combine_sources(finishing.batch, finishing.first..finishing.end, (&sources, combine)) {
+    let count = match combine_inputs(finishing.batch, inputs, combination) {
         Ok(members) => {
             Set::put_all(&mut value, members.elements());
             members.len()

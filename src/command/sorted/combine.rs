@@ -1,8 +1,8 @@
 //! ZUNION, ZINTER, ZDIFF, their STORE variants, and ZINTERCARD. A set counts as a sorted set whose scores are all 1.
 
 use annulus_base::types::{Args, ValueKind};
-use annulus_model::collection::sorted::{Aggregate, Combination, CombineInput, Scored, SortedSet, combine, encode};
-use annulus_model::collection::{Set, Unreadable};
+use annulus_kv::coordinator::BatchResults;
+use annulus_model::collection::sorted::{Aggregate, Combination, Scored, combine, encode};
 use annulus_resp::{Protocol, parse_double, parse_i64};
 
 use crate::command::arguments::{integer, is_word};
@@ -11,6 +11,7 @@ use crate::command::error::{CommandError, Result};
 use crate::command::sorted::range::{finish_stored, is_stored, plan_store_result};
 use crate::command::sorted::{READ, WRITE, write_scored};
 use crate::command::sources::SourceKeys;
+use crate::command::sources::probe::{SetInput, SetSources};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 const MULTI_KEY_READ: CommandFlags = READ.with(CommandFlags::UNBATCHED);
@@ -23,7 +24,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         "zunion numkeys key ... [WEIGHTS weight ...] [AGGREGATE (SUM | MIN | MAX)] [WITHSCORES]",
         -3,
         MULTI_KEY_READ,
-        (plan, finish_union),
+        (plan_union::<1>, finish_union),
     )
     .numkeys_at(1)
     .docs(CommandGroup::SortedSet, "6.2.0", "Returns the union of sorted sets."),
@@ -31,21 +32,21 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         "zinter numkeys key ... [WEIGHTS weight ...] [AGGREGATE (SUM | MIN | MAX)] [WITHSCORES]",
         -3,
         MULTI_KEY_READ,
-        (plan, finish_intersection),
+        (plan_probes::<1>, finish_intersection),
     )
     .numkeys_at(1)
     .docs(CommandGroup::SortedSet, "6.2.0", "Returns the intersection of sorted sets."),
-    Command::new("zdiff numkeys key ... [WITHSCORES]", -3, MULTI_KEY_READ, (plan, finish_difference))
+    Command::new("zdiff numkeys key ... [WITHSCORES]", -3, MULTI_KEY_READ, (plan_probes::<1>, finish_difference))
         .numkeys_at(1)
         .docs(CommandGroup::SortedSet, "6.2.0", "Returns the difference between the first sorted set and the others."),
-    Command::new("zintercard numkeys key ... [LIMIT limit]", -3, MULTI_KEY_READ, (plan, finish_count))
+    Command::new("zintercard numkeys key ... [LIMIT limit]", -3, MULTI_KEY_READ, (plan_probes::<1>, finish_count))
         .numkeys_at(1)
         .docs(CommandGroup::SortedSet, "7.0.0", "Returns the size of the intersection of sorted sets."),
     Command::new(
         "zunionstore destination numkeys key ... [WEIGHTS weight ...] [AGGREGATE (SUM | MIN | MAX)]",
         -4,
         STORE,
-        (plan_store, store_union),
+        (plan_union::<2>, store_union),
     )
     .keys(KeyRange::ONE)
     .numkeys_at(2)
@@ -55,29 +56,33 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         "zinterstore destination numkeys key ... [WEIGHTS weight ...] [AGGREGATE (SUM | MIN | MAX)]",
         -4,
         STORE,
-        (plan_store, store_intersection),
+        (plan_probes::<2>, store_intersection),
     )
     .keys(KeyRange::ONE)
     .numkeys_at(2)
     .key_flags(STORE_USES)
     .docs(CommandGroup::SortedSet, "2.0.0", "Stores the intersection of sorted sets."),
-    Command::new("zdiffstore destination numkeys key ...", -4, STORE, (plan_store, store_difference))
+    Command::new("zdiffstore destination numkeys key ...", -4, STORE, (plan_probes::<2>, store_difference))
         .keys(KeyRange::ONE)
         .numkeys_at(2)
         .key_flags(STORE_USES)
         .docs(CommandGroup::SortedSet, "6.2.0", "Stores the difference between the first sorted set and the others."),
 ];
 
-fn plan(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    plan_keys(planning, args, 1)
+fn plan_union<const NUMKEYS_INDEX: usize>(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    check_numkeys(args, NUMKEYS_INDEX)?;
+    sources(args, NUMKEYS_INDEX).plan(planning, args);
+    Ok(())
 }
 
-fn plan_store(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    plan_keys(planning, args, 2)
+fn plan_probes<const NUMKEYS_INDEX: usize>(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    check_numkeys(args, NUMKEYS_INDEX)?;
+    sources(args, NUMKEYS_INDEX).plan_counts(planning, args);
+    Ok(())
 }
 
-/// Plans reads of the keys counted by the `numkeys` argument at index `numkeys_index`.
-fn plan_keys(planning: &mut PlanContext<'_>, args: Args<'_>, numkeys_index: usize) -> Result<()> {
+/// Validates the `numkeys` argument at index `numkeys_index`.
+fn check_numkeys(args: Args<'_>, numkeys_index: usize) -> Result<()> {
     let count = integer(args.get(numkeys_index))?;
     if count < 1 {
         let name = String::from_utf8_lossy(args.get(0)).to_ascii_lowercase();
@@ -85,9 +90,7 @@ fn plan_keys(planning: &mut PlanContext<'_>, args: Args<'_>, numkeys_index: usiz
     }
     let first = numkeys_index + 1;
     let count = usize::try_from(count).ok().filter(|count| *count <= args.count() - first);
-    count.ok_or(CommandError::SYNTAX)?;
-    sources(args, numkeys_index).plan(planning, args);
-    Ok(())
+    count.map(drop).ok_or(CommandError::SYNTAX)
 }
 
 /// Returns the keys counted by the argument at index `numkeys_index`, which has been validated.
@@ -110,15 +113,19 @@ struct CombineOptions {
     weights: Vec<f64>,
     aggregate: Aggregate,
     with_scores: bool,
-    /// The LIMIT of ZINTERCARD; 0 means none.
+    /// The LIMIT of ZINTERCARD.
     limit: usize,
 }
 
 impl CombineOptions {
     /// Parses `words`, which follow `keys` source keys.
     fn parse(words: Args<'_>, keys: usize, (combination, output): (Combination, Output)) -> Result<CombineOptions> {
-        let mut options =
-            CombineOptions { weights: vec![1.0; keys], aggregate: Aggregate::Sum, with_scores: false, limit: 0 };
+        let mut options = CombineOptions {
+            weights: vec![1.0; keys],
+            aggregate: Aggregate::Sum,
+            with_scores: false,
+            limit: usize::MAX,
+        };
         let takes_weights = combination != Combination::Difference && output != Output::Count;
         let mut index = 0;
         while index < words.count() {
@@ -138,7 +145,8 @@ impl CombineOptions {
                 index += 1;
             } else if output == Output::Count && left >= 2 && is_word(word, "LIMIT") {
                 let limit = parse_i64(words.get(index + 1)).and_then(|limit| usize::try_from(limit).ok());
-                options.limit = limit.ok_or(CommandError::text("ERR LIMIT can't be negative"))?;
+                let limit = limit.ok_or(CommandError::text("ERR LIMIT can't be negative"))?;
+                options.limit = if limit == 0 { usize::MAX } else { limit };
                 index += 2;
             } else {
                 return Err(CommandError::SYNTAX);
@@ -180,26 +188,21 @@ fn finish(finishing: &mut FinishContext<'_>, (combination, output): (Combination
     if is_stored(finishing) {
         return finish_stored(finishing);
     }
-    let sources = sources(finishing.args, if output == Output::Stored { 2 } else { 1 });
-    if !sources.ensure_read(finishing) {
-        return FinishResult::More;
-    }
+    let keys = sources(finishing.args, if output == Output::Stored { 2 } else { 1 });
+    let options = CombineOptions::parse(finishing.args.from(keys.keys.end), keys.keys.len(), (combination, output));
+    let sources = SetSources { keys, combination, limit: options.as_ref().map_or(0, |options| options.limit) };
     // Redis validates the options only after it has looked up the keys.
-    let combined = sources.values(finishing.batch, finishing.first..finishing.end).and_then(|values| {
-        let options =
-            CombineOptions::parse(finishing.args.from(sources.keys.end), values.len(), (combination, output))?;
-        let elements = combine_values(&values, &options, combination)?;
-        Ok((elements, options))
-    });
-    let (elements, options) = match combined {
-        Ok(combined) => combined,
+    let (inputs, options) = match (sources.read(finishing), options) {
+        (Ok(None), _) => return FinishResult::More,
+        (Ok(Some(inputs)), Ok(options)) => (inputs, options),
+        (Err(error), _) | (_, Err(error)) => return finishing.fail(&error),
+    };
+    let elements = match combine_inputs(finishing.batch, inputs, &options, combination) {
+        Ok(elements) => elements,
         Err(error) => return finishing.fail(&error),
     };
     match output {
-        Output::Count => {
-            let limit = if options.limit == 0 { usize::MAX } else { options.limit };
-            finishing.reply.integer(elements.len().min(limit) as i64);
-        }
+        Output::Count => finishing.reply.integer(elements.len().min(options.limit) as i64),
         Output::Members if options.with_scores => {
             let is_nested = finishing.reply.protocol() == Protocol::Resp3;
             write_scored(&mut finishing.reply, elements.into_iter(), is_nested);
@@ -214,22 +217,20 @@ fn finish(finishing: &mut FinishContext<'_>, (combination, output): (Combination
             return plan_store_result(finishing, 1, &value);
         }
     }
-    FinishResult::Done
+    sources.finish(finishing)
 }
 
-fn combine_values<'a>(
-    values: &[Option<(ValueKind, &'a [u8])>],
+fn combine_inputs<'a>(
+    batch: &'a BatchResults,
+    inputs: Vec<SetInput>,
     options: &CombineOptions,
     combination: Combination,
-) -> std::result::Result<Vec<Scored<'a>>, Unreadable> {
-    let source = |value: &Option<(ValueKind, &'a [u8])>| match value {
-        None => Ok(CombineInput::EMPTY),
-        Some((ValueKind::Set, value)) => Set::decode_or_empty(Some(value)).map(CombineInput::Set),
-        Some((_, value)) => SortedSet::read(value).map(CombineInput::SortedSet),
-    };
-    let mut sources = Vec::with_capacity(values.len());
-    for (value, weight) in values.iter().zip(&options.weights) {
-        sources.push((source(value)?, *weight));
+) -> Result<Vec<Scored<'a>>> {
+    let mut weighted: Vec<(SetInput, f64)> = inputs.into_iter().zip(options.weights.iter().copied()).collect();
+    if combination != Combination::Difference {
+        // Redis starts with the smallest collection, and floating-point sums depend on the order.
+        weighted.sort_by_key(|(input, _)| input.count);
     }
-    combine(combination, &mut sources, options.aggregate)
+    let opened = weighted.into_iter().map(|(input, weight)| Ok((input.open(batch)?, weight)));
+    Ok(combine(combination, &opened.collect::<Result<Vec<_>>>()?, options.aggregate)?)
 }

@@ -1,6 +1,4 @@
 //! Union, intersection and difference of sorted sets and sets.
-//!
-//! The inputs are processed in Redis's order, smallest first, because floating-point sums depend on the order.
 
 use crate::collection::sorted::{Scored, SortedSet, order};
 use crate::collection::{ElementSet, Set, Unreadable};
@@ -56,14 +54,20 @@ impl<'a> CombineInput<'a> {
     /// An empty input.
     pub const EMPTY: CombineInput<'static> = CombineInput::SortedSet(SortedSet::EMPTY);
 
-    fn len(&self) -> usize {
+    /// Number of members.
+    #[must_use]
+    pub fn len(&self) -> usize {
         match self {
             CombineInput::SortedSet(set) => set.len(),
             CombineInput::Set(set) => set.len(),
         }
     }
 
-    fn for_each(&self, mut take: impl FnMut(&'a [u8], f64)) -> Result<(), Unreadable> {
+    /// Visits each member with its score.
+    ///
+    /// # Errors
+    /// Fails if a member cannot be decoded.
+    pub fn for_each(&self, mut take: impl FnMut(&'a [u8], f64)) -> Result<(), Unreadable> {
         match self {
             CombineInput::SortedSet(set) => {
                 set.elements().try_for_each(|element| element.map(|element| take(element.member, element.score)))
@@ -73,21 +77,20 @@ impl<'a> CombineInput<'a> {
     }
 }
 
-/// Combines `sources`, each with its weight, and returns the elements in order.
+/// Combines `sources`, each with its weight, and returns the elements in order. Scores are aggregated in the order of
+/// the sources, on which floating-point sums depend.
 ///
 /// # Errors
 /// Fails if an input cannot be decoded.
 pub fn combine<'a>(
     combination: Combination,
-    sources: &mut [(CombineInput<'a>, f64)],
+    sources: &[(CombineInput<'a>, f64)],
     aggregate: Aggregate,
 ) -> Result<Vec<Scored<'a>>, Unreadable> {
     let mut elements = match combination {
         Combination::Difference => subtract(sources)?,
-        Combination::Union | Combination::Intersection => {
-            sources.sort_by_key(|(source, _)| source.len());
-            if combination == Combination::Union { union(sources, aggregate)? } else { intersect(sources, aggregate)? }
-        }
+        Combination::Union => union(sources, aggregate)?,
+        Combination::Intersection => intersect(sources, aggregate)?,
     };
     elements.sort_unstable_by(|one, another| order(*one, *another));
     Ok(elements)
@@ -165,12 +168,12 @@ mod tests {
         encode(&[(1.5, b"b"), (5.0, b"d"), (f64::INFINITY, b"i")], &mut another);
         let source = |value| CombineInput::SortedSet(SortedSet::read(value).expect("a sorted set"));
         let set = CombineInput::Set(Set::decode_or_empty(Some(b"\x06\x01b\x01c\x01i")).expect("a set"));
-        let mut sources = match combination {
+        let sources = match combination {
             Combination::Difference => vec![(source(&one), 1.0), (source(&another), 1.0)],
-            _ => vec![(source(&one), 2.0), (source(&another), -1.0), (set, 10.0)],
+            _ => vec![(source(&another), -1.0), (set, 10.0), (source(&one), 2.0)],
         };
         assert_eq!(
-            combine(combination, &mut sources, aggregate).expect("readable"),
+            combine(combination, &sources, aggregate).expect("readable"),
             expected,
             "{combination:?} {aggregate:?}"
         );
@@ -191,7 +194,7 @@ mod tests {
     #[test]
     fn corrupt_input_is_an_error() {
         let cut = Set::decode_or_empty(Some(b"\x04\x01b")).expect("that is seen later");
-        let combined = combine(Combination::Union, &mut [(CombineInput::Set(cut), 1.0)], Aggregate::Sum);
+        let combined = combine(Combination::Union, &[(CombineInput::Set(cut), 1.0)], Aggregate::Sum);
         assert_eq!(combined, Err(Unreadable));
     }
 }
