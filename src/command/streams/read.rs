@@ -11,7 +11,7 @@ use std::ops::Range;
 use annulus_base::codec::put_item;
 use annulus_base::types::{Args, ValueKind};
 use annulus_kv::coordinator::PhaseState;
-use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Examine, Inputs, Operand, Params};
+use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Examine, Inputs, Operand, Params, Wakes};
 use annulus_model::collection::stream::{
     EntryIndex, GroupRow, NameTag, PendingOwner, PendingRow, StreamChanges, StreamId, StreamView,
 };
@@ -283,7 +283,8 @@ fn finish_read_group(finishing: &mut FinishContext<'_>) -> FinishResult {
 
 /// Delivers the group's new entries to a consumer, or redelivers the consumer's pending entries.
 fn read_group(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
-    update_stream((current, inputs), draft, |reply, stream, changes| {
+    let mut wakes = Wakes::Nobody;
+    let effect = update_stream((current, inputs), draft, |reply, stream, changes| {
         let words = operand_words(inputs);
         let [_, id, name, consumer] = words[..] else { return Ok(Effect::Keep) };
         let [_, count, no_ack] = inputs.numbers;
@@ -295,6 +296,10 @@ fn read_group(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Dra
                 return Ok(Effect::Keep);
             }
             let ids: Vec<StreamId> = entries_in(&found)?.iter().map(|entry| entry.id).collect();
+            // The next consumer takes the entries that remain. It also has to learn when the stream expires.
+            if ids.last() != Some(&stream.last()) || current.is_some_and(|current| current.expiry.is_some()) {
+                wakes = Wakes::Group(group.tag());
+            }
             deliver((stream, changes), (&group, Some(tag).filter(|_| no_ack == 0)), &ids, now_ms)?;
             reply_name(reply, &words);
             reply_entries(reply, &found)?;
@@ -305,7 +310,9 @@ fn read_group(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Dra
         }
         stream.touch_consumer((group.tag(), consumer), now_ms, changes)?;
         Ok(Effect::Write)
-    })
+    });
+    draft.wakes = wakes;
+    effect
 }
 
 /// Advances a group to the last of `ids`, and records them as pending for `consumer`, which is `None` with NOACK.

@@ -118,10 +118,8 @@ impl BlockedClients {
     pub(crate) fn interests(&self) -> Vec<Interest> {
         let queues = self.queues.lock();
         let mut interests = Vec::with_capacity(queues.keys.len());
-        for cell in queues.keys.keys() {
-            let distinct: BTreeSet<&Awaited> = queues.waiters_at(cell).map(|(_, waiter)| &waiter.awaited).collect();
-            let interest = |awaited: &Awaited| Interest { cell: cell.clone(), awaited: awaited.clone() };
-            interests.extend(distinct.into_iter().map(interest));
+        for (cell, queues) in &queues.keys {
+            interests.extend(queues.keys().map(|awaited| Interest { cell: cell.clone(), awaited: awaited.clone() }));
         }
         interests
     }
@@ -135,8 +133,8 @@ impl BlockedClients {
     /// The state of `interest` at `now`.
     pub(crate) fn state_of(&self, interest: &Interest, now: Instant) -> InterestState {
         let (queues, cell) = (self.queues.lock(), &interest.cell);
-        let most = if interest.awaited.is_consumed() { 1 } else { usize::MAX };
-        let mut next = queues.waiters_for(cell, &interest.awaited).map(|(_, waiter)| waiter).take(most).peekable();
+        let mut next =
+            queues.next_in_turn(cell, &interest.awaited).filter_map(|next| queues.waiters.get(&next)).peekable();
         if next.peek().is_none() {
             return InterestState::Gone;
         }
@@ -161,14 +159,11 @@ impl BlockedClients {
 
     fn wake_first(&self, interest: &Interest, most: usize) {
         let mut queues = self.queues.lock();
-        let numbers = queues.waiters_for(&interest.cell, &interest.awaited).map(|(number, _)| number).take(most);
-        let numbers: Vec<u64> = numbers.collect();
+        let numbers: Vec<u64> = queues.queue(&interest.cell, &interest.awaited).take(most).collect();
         if numbers.is_empty() {
             self.mark_changed(&mut queues, interest.clone());
         }
-        queues.last_signal += 1;
-        let sequence = queues.last_signal;
-        let tasks = queues.signal_each(numbers, (&interest.cell, sequence), &self.signalled);
+        let tasks = queues.signal_each(numbers, (&interest.cell, None), &self.signalled);
         drop(queues);
         tasks.into_iter().for_each(Waker::wake);
     }
@@ -178,7 +173,7 @@ impl BlockedClients {
         let Some(Waiter { keys, awaited, .. }) = queues.waiters.get(&number).filter(|_| self.uses_wakeups()) else {
             return;
         };
-        let is_first = |cell: &[u8]| queues.waiters_for(cell, awaited).next().is_some_and(|(first, _)| first == number);
+        let is_first = |cell: &[u8]| queues.queue(cell, awaited).next() == Some(number);
         let cells = keys.get(only.map_or(0..keys.len(), |index| index..index + 1)).unwrap_or_default();
         let cells = cells.iter().filter(|cell| !awaited.is_consumed() || is_first(cell));
         let changed: Vec<_> = cells.map(|cell| Interest { cell: cell.clone(), awaited: awaited.clone() }).collect();
@@ -188,20 +183,5 @@ impl BlockedClients {
     fn mark_changed(&self, queues: &mut Queues, interest: Interest) {
         queues.changed.insert(interest);
         self.interests_changed.notify_one();
-    }
-}
-
-impl Queues {
-    /// The waiters of an engine key with their numbers, in arrival order.
-    fn waiters_at(&self, cell: &[u8]) -> impl Iterator<Item = (u64, &Waiter)> + use<'_> {
-        self.keys.get(cell).into_iter().flatten().filter_map(|number| Some((*number, self.waiters.get(number)?)))
-    }
-
-    fn waiters_for<'a>(
-        &'a self,
-        cell: &[u8],
-        awaited: &'a Awaited,
-    ) -> impl Iterator<Item = (u64, &'a Waiter)> + use<'a> {
-        self.waiters_at(cell).filter(move |(_, waiter)| waiter.awaited == *awaited)
     }
 }

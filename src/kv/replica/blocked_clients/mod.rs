@@ -5,6 +5,9 @@
 //! passes on those that it does not use. So the first three clients drain a list of three elements in order, and no
 //! client sleeps while an element is available.
 //!
+//! A key has one queue for each thing that clients wait for, such as an entry for one consumer group. An update of a
+//! stream says which queues it concerns ([`Wakes`]), so that delivering or acknowledging an entry wakes nobody in vain.
+//!
 //! Keys are served in the order in which they were written, as in Redis. Each signal has a sequence number, which it
 //! keeps when it is passed on, and a client does not try a key while an older signal on another of its keys can still
 //! reach it. The oldest signal never waits, so this cannot deadlock, and clients without a common key do not wait for
@@ -28,11 +31,11 @@ pub(crate) use registrations::{Candidate, DueReason};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use annulus_base::types::{Database, ValueKind};
-use annulus_model::collection::stream::StreamId;
+use annulus_model::collection::stream::{NameTag, StreamId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -45,6 +48,17 @@ use crate::replica::key::{encode_key, key_head};
 #[repr(align(128))]
 struct ObserverCount(AtomicUsize);
 
+/// The clients, blocked on its key, that an update concerns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wakes {
+    /// Those that wait for its type: every XREAD, and the first client of each other queue.
+    All,
+    /// The first consumer of this group.
+    Group(NameTag),
+    /// None of them.
+    Nobody,
+}
+
 /// The registry of all blocked clients.
 #[derive(Default)]
 pub struct BlockedClients {
@@ -54,6 +68,8 @@ pub struct BlockedClients {
     count: AtomicUsize,
     /// Number of clients that were signalled and have not gone back to sleep.
     signalled: AtomicUsize,
+    /// Number of signals that clients have acted on.
+    wakeups: AtomicU64,
     queues: Mutex<Queues>,
     uses_wakeups: AtomicBool,
     interests_changed: Notify,
@@ -68,8 +84,8 @@ struct Queues {
     /// Waiters that were signalled but must wait for an older signal to be resolved.
     deferred: BTreeSet<u64>,
     waiters: BTreeMap<u64, Waiter>,
-    /// The waiters of each engine key, in arrival order.
-    keys: BTreeMap<Vec<u8>, Vec<u64>>,
+    /// The queues of each engine key, none of them empty. Waiters are numbered in arrival order.
+    keys: BTreeMap<Vec<u8>, BTreeMap<Awaited, BTreeSet<u64>>>,
     /// The interests that have to be registered again or cancelled.
     changed: BTreeSet<Interest>,
 }
@@ -100,11 +116,6 @@ struct Waiter {
 }
 
 impl Waiter {
-    /// Whether what one of the two takes is gone for the other.
-    fn competes_with(&self, other: &Waiter) -> bool {
-        self.awaited == other.awaited && self.awaited.is_consumed()
-    }
-
     fn signals(&self) -> impl Iterator<Item = &Signal> {
         self.ready.iter().chain(&self.trying)
     }
@@ -155,6 +166,12 @@ impl BlockedClients {
         self.signalled.load(Ordering::Acquire) == 0
     }
 
+    /// The number of times that a blocked client was woken to try one of its keys.
+    #[must_use]
+    pub fn wakeup_count(&self) -> u64 {
+        self.wakeups.load(Ordering::Relaxed)
+    }
+
     /// Registers a client that waits for a value of `kind` at any of the distinct `keys`, optionally as a consumer in
     /// `group`. For XREAD, `after` has the ID after which it reads each key.
     pub fn register<'k>(
@@ -172,10 +189,12 @@ impl BlockedClients {
         let keys: Vec<Vec<u8>> = encoded.collect();
         let mut queues = self.queues.lock();
         queues.last_waiter += 1;
-        let number = queues.last_waiter;
-        keys.iter().for_each(|key| queues.keys.entry(key.clone()).or_default().push(number));
+        let (number, awaited) = (queues.last_waiter, Awaited::new(kind, group));
+        for key in &keys {
+            queues.keys.entry(key.clone()).or_default().entry(awaited.clone()).or_default().insert(number);
+        }
         let waiter = Waiter {
-            awaited: Awaited::new(kind, group),
+            awaited,
             keys,
             after: after.to_vec(),
             since: Instant::now(),
@@ -195,14 +214,28 @@ impl BlockedClients {
     /// Signals that a value of `kind` was written to the engine key `key`.
     #[inline]
     pub(super) fn signal(&self, key: &[u8], kind: ValueKind) {
-        if self.has_waiters() && !self.uses_wakeups() {
-            self.signal_waiters(key, kind);
+        self.signal_update(key, kind, Wakes::All);
+    }
+
+    /// Like [`BlockedClients::signal`], for an update that may concern only some clients.
+    #[inline]
+    pub(super) fn signal_update(&self, key: &[u8], kind: ValueKind, wakes: Wakes) {
+        if self.has_waiters() && wakes != Wakes::Nobody && !self.uses_wakeups() {
+            self.signal_waiters(key, kind, wakes);
         }
     }
 
     #[cold]
-    fn signal_waiters(&self, key: &[u8], kind: ValueKind) {
-        let tasks = self.queues.lock().signal((key, kind), None, &self.signalled);
+    fn signal_waiters(&self, key: &[u8], kind: ValueKind, wakes: Wakes) {
+        let is_concerned = |awaited: &&Awaited| match wakes {
+            Wakes::Group(tag) => awaited.group().is_some_and(|name| NameTag::new(name) == tag),
+            Wakes::All | Wakes::Nobody => awaited.kind() == kind,
+        };
+        let mut queues = self.queues.lock();
+        let concerned = queues.keys.get(key).into_iter().flat_map(BTreeMap::keys).filter(is_concerned);
+        let numbers = concerned.flat_map(|awaited| queues.next_in_turn(key, awaited)).collect();
+        let tasks = queues.signal_each(numbers, (key, None), &self.signalled);
+        drop(queues);
         tasks.into_iter().for_each(Waker::wake);
     }
 
@@ -215,23 +248,36 @@ impl BlockedClients {
 }
 
 impl Queues {
-    /// Signals the first waiter for a value of `kind` at `key`; for a stream, every XREAD and the first consumer of
-    /// each group. A signal that is passed on already has a `sequence` number. Returns the tasks to wake.
-    fn signal(&mut self, (key, kind): (&[u8], ValueKind), sequence: Option<u64>, called: &AtomicUsize) -> Vec<Waker> {
-        self.last_signal += 1;
-        let (sequence, mut groups) = (sequence.unwrap_or(self.last_signal), BTreeSet::new());
-        let is_next = |number: &&u64| {
-            let waiter = self.waiters.get(*number).filter(|waiter| waiter.awaited.kind() == kind);
-            waiter.is_some_and(|waiter| waiter.awaited.group().is_none_or(|group| groups.insert(group)))
-        };
-        let most = if kind == ValueKind::Stream { usize::MAX } else { 1 };
-        let numbers = self.keys.get(key).into_iter().flatten().filter(is_next).take(most);
-        let numbers: Vec<u64> = numbers.copied().collect();
-        self.signal_each(numbers, (key, sequence), called)
+    /// The numbers of the waiters in one queue, in arrival order.
+    fn queue(&self, key: &[u8], awaited: &Awaited) -> impl Iterator<Item = u64> + use<'_> {
+        self.keys.get(key).and_then(|queues| queues.get(awaited)).into_iter().flatten().copied()
     }
 
-    /// Signals the waiters with these numbers, and returns the tasks to wake.
-    fn signal_each(&mut self, numbers: Vec<u64>, (key, sequence): (&[u8], u64), called: &AtomicUsize) -> Vec<Waker> {
+    /// The first waiter in a queue, or all of them if they consume nothing.
+    fn next_in_turn(&self, key: &[u8], awaited: &Awaited) -> impl Iterator<Item = u64> + use<'_> {
+        self.queue(key, awaited).take(if awaited.is_consumed() { 1 } else { usize::MAX })
+    }
+
+    fn leave(&mut self, key: &[u8], awaited: &Awaited, number: u64) {
+        let Some(queues) = self.keys.get_mut(key) else { return };
+        if queues.get_mut(awaited).is_some_and(|queue| queue.remove(&number) && queue.is_empty()) {
+            queues.remove(awaited);
+        }
+        if queues.is_empty() {
+            self.keys.remove(key);
+        }
+    }
+
+    /// Signals the waiters with these numbers, and returns the tasks to wake. A signal that is passed on already has a
+    /// `sequence` number.
+    fn signal_each(
+        &mut self,
+        numbers: Vec<u64>,
+        (key, sequence): (&[u8], Option<u64>),
+        called: &AtomicUsize,
+    ) -> Vec<Waker> {
+        self.last_signal += 1;
+        let sequence = sequence.unwrap_or(self.last_signal);
         let mut tasks = Vec::new();
         for number in numbers {
             let Some(waiter) = self.waiters.get_mut(&number) else { continue };
@@ -248,8 +294,10 @@ impl Queues {
     /// Whether a signal older than `signal` may still be passed on to `waiter`.
     fn must_defer(&self, waiter: &Waiter, signal: Signal) -> bool {
         waiter.keys.iter().any(|key| {
-            let mut queue = self.keys.get(key).into_iter().flatten().filter_map(|number| self.waiters.get(number));
-            let first = queue.find(|other| other.competes_with(waiter) || std::ptr::eq(*other, waiter));
+            let first = match waiter.awaited.is_consumed() {
+                true => self.queue(key, &waiter.awaited).next().and_then(|first| self.waiters.get(&first)),
+                false => Some(waiter),
+            };
             first.is_some_and(|first| {
                 first.signals().any(|older| older.sequence < signal.sequence && first.keys.get(older.key) == Some(key))
             })
@@ -283,10 +331,9 @@ impl WaitTicket<'_> {
     #[must_use]
     pub fn start_polling(&self) -> bool {
         let mut queues = self.waiting.queues.lock();
-        let Queues { waiters, keys, .. } = &mut *queues;
-        let Some(waiter) = waiters.get_mut(&self.id) else { return false };
-        waiter.polls = true;
-        waiter.keys.iter().any(|key| keys.get(key).and_then(|queue| queue.first()) == Some(&self.id))
+        queues.waiters.entry(self.id).and_modify(|waiter| waiter.polls = true);
+        let Some(Waiter { keys, awaited, .. }) = queues.waiters.get(&self.id) else { return false };
+        keys.iter().any(|key| queues.queue(key, awaited).next() == Some(self.id))
     }
 
     /// Passes the key at index `key` on to the clients behind this one.
@@ -324,6 +371,7 @@ impl WaitTicket<'_> {
         if let Some(signal) = due {
             waiter.ready.retain(|other| *other != signal);
             waiter.trying = due;
+            self.waiting.wakeups.fetch_add(1, Ordering::Relaxed);
             return Poll::Ready(signal.key);
         }
         waiter.task = Some(context.waker().clone());
@@ -342,24 +390,16 @@ impl Drop for WaitTicket<'_> {
         let mut queues = waiting.queues.lock();
         waiting.mark_waiter_changed(&mut queues, self.id, None);
         let Some(waiter) = queues.waiters.remove(&self.id) else { return };
-        for key in &waiter.keys {
-            if let Some(queue) = queues.keys.get_mut(key) {
-                queue.retain(|number| *number != self.id);
-                if queue.is_empty() {
-                    queues.keys.remove(key);
-                }
-            }
-        }
-        // Pass unused signals to the next waiter before this one stops counting as signalled.
+        waiter.keys.iter().for_each(|key| queues.leave(key, &waiter.awaited, self.id));
+        // Pass unused signals to the next waiter before this one stops counting as signalled. Each XREAD has had its own.
         let mut tasks = queues.resume_deferred();
         if !waiting.uses_wakeups() {
-            let kind = waiter.awaited.kind();
-            for signal in &waiter.ready {
-                let Some(key) = waiter.keys.get(signal.key) else { continue };
-                tasks.extend(queues.signal((key, kind), Some(signal.sequence), &waiting.signalled));
-            }
-            for key in waiter.keys.iter().filter(|_| waiter.polls) {
-                tasks.extend(queues.signal((key, kind), None, &waiting.signalled));
+            let unused = waiter.ready.iter().filter(|_| waiter.awaited.is_consumed());
+            let unused = unused.filter_map(|signal| Some((waiter.keys.get(signal.key)?, Some(signal.sequence))));
+            let polled = waiter.keys.iter().filter(|_| waiter.polls).map(|key| (key, None));
+            for (key, sequence) in unused.chain(polled) {
+                let numbers = queues.next_in_turn(key, &waiter.awaited).collect();
+                tasks.extend(queues.signal_each(numbers, (key, sequence), &waiting.signalled));
             }
         }
         drop(queues);
