@@ -66,7 +66,7 @@ fn an_entry_wakes_one_consumer_of_each_group(nodes: &[Server]) {
         writer.line("XTRIM s MAXLEN 6");
     }
     let (woken, served) = (total(nodes, "client_wakeups") - before, groups * entries + readers);
-    // In a cluster, a write or the periodic check may wake a second node while the first is still trying.
+    // In a cluster, a second node may be woken if the first is slow.
     let most = if nodes.len() == 1 { served } else { 2 * served };
     assert!((served..=most).contains(&woken), "{woken} wake-ups for {served} replies");
     drop(clients);

@@ -197,7 +197,8 @@ impl Wakeups<'_> {
     async fn keep_waking(self) {
         loop {
             let candidates = self.clients.next_candidates().await;
-            let interests: Vec<_> = candidates.iter().map(|next| (&next.interest, next.demand.after)).collect();
+            let interests: Vec<_> =
+                candidates.iter().map(|next| (&next.interest, next.demand.after, next.trying)).collect();
             let are_ready = self.coordinator.are_ready(self.cluster, &interests).await;
             let (mut by_node, now) = (BTreeMap::<NodeNumber, Vec<Item>>::new(), Instant::now());
             for (Candidate { node, interest, .. }, _) in candidates.into_iter().zip(are_ready).filter(|pair| pair.1) {
@@ -232,7 +233,7 @@ impl Wakeups<'_> {
         if matches!(request.purpose, Purpose::Register | Purpose::Wake) {
             return Vec::new();
         }
-        let interests = request.items.iter().map(|(interest, demand)| (interest, demand.unwrap_or_default().after));
+        let interests = request.items.iter().map(|(interest, demand)| (interest, demand.unwrap_or_default().after, 0));
         let are_ready = self.coordinator.are_ready(self.cluster, &interests.collect::<Vec<_>>()).await;
         are_ready.into_iter().map(u8::from).collect()
     }

@@ -2,21 +2,22 @@
 
 use annulus_base::types::ValueKind;
 use annulus_model::collection::Unreadable;
-use annulus_model::collection::stream::{StreamId, StreamView};
+use annulus_model::collection::stream::{StreamId, StreamView, entries};
 
 use crate::coordinator::{Batch, Cluster, Coordinator};
 use crate::replica::{Action, Answer, Awaited, Current, Examine, Inputs, Interest, Outcome, Params, Reach};
 
 impl Coordinator {
-    /// For each interest, with the ID after which its XREAD clients read, whether a client that tried now would get a
-    /// reply. The answer is no for a key that this node does not store or cannot read.
-    pub(super) async fn are_ready(&self, cluster: &Cluster, interests: &[(&Interest, StreamId)]) -> Vec<bool> {
+    /// For each interest, whether a client that tried now would get a reply. It comes with the ID after which its XREAD
+    /// clients read, and the number of a group's consumers that are about to take an entry. The answer is no for a key
+    /// that this node does not store or cannot read.
+    pub(super) async fn are_ready(&self, cluster: &Cluster, interests: &[(&Interest, StreamId, usize)]) -> Vec<bool> {
         let mut batch = Batch::default();
         batch.clear(self.replica.clock().now());
-        for (interest, after) in interests {
+        for (interest, after, trying) in interests {
             let (database, key) = interest.key();
             let (key, operand) = (batch.store(key), batch.store(interest.awaited.group().unwrap_or_default()));
-            let numbers = [after.ms.cast_signed(), after.seq.cast_signed(), 0];
+            let numbers = [after.ms.cast_signed(), after.seq.cast_signed(), *trying as i64];
             let examine = |examine: Examine| {
                 Action::Examine(examine, Params { kind: None, numbers, operand, reach: Reach::StreamSeek })
             };
@@ -29,7 +30,7 @@ impl Coordinator {
         }
         self.execute_local(&mut batch, &[], interests.len()).await;
         let view = cluster.view();
-        let is_ready = |(index, (interest, _)): (usize, &(&Interest, StreamId))| {
+        let is_ready = |(index, (interest, ..)): (usize, &(&Interest, StreamId, usize))| {
             let placement = view.placement(self.replica.partition_of_cell(&interest.cell));
             let has_something = match batch.outcome(index) {
                 // An empty list or sorted set does not exist.
@@ -47,14 +48,16 @@ impl Coordinator {
 fn is_ready_for_reader(current: Option<Current<'_>>, inputs: &Inputs<'_>, _: &mut Vec<u8>) -> Answer {
     let after = StreamId { ms: inputs.numbers[0].cast_unsigned(), seq: inputs.numbers[1].cast_unsigned() };
     open_stream(current, inputs)
-        .map_or(Answer::Nil, |stream| to_answer(stream.and_then(|view| has_entry(&view, after))))
+        .map_or(Answer::Nil, |stream| to_answer(stream.and_then(|view| has_entries(&view, after, 1))))
 }
 
-/// Answers `Ok` if a stream has a new entry for the group in the operand, or if the stream or the group is gone, which
-/// ends the wait with an error.
+/// Answers `Ok` if a stream has more new entries than the third number for the group in the operand, or if the stream or
+/// the group is gone, which ends the wait with an error.
 fn is_ready_for_group(current: Option<Current<'_>>, inputs: &Inputs<'_>, _: &mut Vec<u8>) -> Answer {
-    let is_ready =
-        |view: StreamView<'_>| view.group(inputs.operand)?.map_or(Ok(true), |group| has_entry(&view, group.last));
+    let needed = inputs.numbers[2] as usize + 1;
+    let is_ready = |view: StreamView<'_>| {
+        view.group(inputs.operand)?.map_or(Ok(true), |group| has_entries(&view, group.last, needed))
+    };
     open_stream(current, inputs).map_or(Answer::Ok, |stream| to_answer(stream.and_then(is_ready)))
 }
 
@@ -64,8 +67,8 @@ fn open_stream<'a>(current: Option<Current<'a>>, inputs: &Inputs<'a>) -> Option<
 }
 
 /// The last ID alone does not tell, because its entry may have been deleted.
-fn has_entry(stream: &StreamView<'_>, after: StreamId) -> Result<bool, Unreadable> {
-    Ok(stream.last() > after && !stream.after(after, 1)?.is_empty())
+fn has_entries(stream: &StreamView<'_>, after: StreamId, count: usize) -> Result<bool, Unreadable> {
+    Ok(stream.last() > after && entries(&stream.after(after, count)?).count() == count)
 }
 
 fn to_answer(is_ready: Result<bool, Unreadable>) -> Answer {

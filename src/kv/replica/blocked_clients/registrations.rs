@@ -64,6 +64,8 @@ pub(crate) struct Candidate {
     pub(crate) node: NodeNumber,
     pub(crate) interest: Interest,
     pub(crate) demand: Demand,
+    /// The number of other nodes that were just woken for the same interest.
+    pub(crate) trying: usize,
 }
 
 /// The registrations of all nodes, this one included.
@@ -131,16 +133,18 @@ impl Registrations {
                 by_awaited.entry(&known.awaited).or_default().push(known);
             }
             for (awaited, mut chosen) in by_awaited {
-                let is_trying = chosen.iter().any(|known| known.woken.is_some_and(|woken| now < woken + ATTEMPT_TIME));
+                let trying =
+                    chosen.iter().filter_map(|known| known.woken).filter(|woken| now < *woken + ATTEMPT_TIME).count();
                 chosen.retain(|known| known.woken.is_none());
                 if awaited.is_consumed() {
                     let longest = chosen.iter().copied().max_by_key(|known| known.demand_at(now).waited);
-                    chosen = Vec::from_iter(longest.filter(|_| !is_trying || reason == DueReason::Written));
+                    chosen = Vec::from_iter(longest.filter(|_| trying == 0 || reason == DueReason::Written));
                 }
                 candidates.extend(chosen.into_iter().map(|known| Candidate {
                     node: known.node,
                     interest: Interest { cell: cell.clone(), awaited: awaited.clone() },
                     demand: known.demand_at(now),
+                    trying,
                 }));
             }
         }
