@@ -24,7 +24,7 @@ FILL_BYTES = 1 << 16
 def running(nodes: int) -> Iterator[list[Server]]:
     """Runs one node or three, which fsync every second."""
     with scratch("bench-complexity") as directory:
-        group = Annulus(directory) if nodes == 1 else AnnulusTrio(directory, "everysec")
+        group = Annulus(directory) if nodes == 1 else AnnulusTrio(directory, "everysec", ("--request-timeout", "60s"))
         try:
             group.start()
             yield [group] if nodes == 1 else group.servers
