@@ -6,7 +6,8 @@ Every function takes all records by name and depends on nothing else, so the sam
 import re
 import statistics
 
-from rounds import chosen, engine_rows, plot, table
+from rounds import chosen, consumers, engine_rows, plot, table
+from rounds.complexity import report as complexity
 
 Records = dict[str, dict]
 
@@ -263,6 +264,8 @@ BLOCKS = {
     "three-nodes": three_nodes,
     "transactions": transactions,
     "wakeups": wakeups,
+    "consumers": consumers.summary,
+    "complexity": complexity.summary,
     "types": types,
     "moves": moves,
     "engines": engines,

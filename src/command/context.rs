@@ -78,6 +78,7 @@ impl Services {
             topology: self.topology.topology(),
             cluster: self.coordinator.cluster().map(|cluster| cluster.stats()),
             wakeup_registrations: self.coordinator.replica().waiting().registration_count(),
+            client_wakeups: self.coordinator.replica().waiting().wakeup_count(),
             lock_holders: self.coordinator.lock_holders(),
             cached_scripts: self.scripts.size().0,
             functions: self.libraries.info(),

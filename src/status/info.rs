@@ -192,6 +192,7 @@ fn stats(report: &StatusReport<'_>, lines: &mut Lines) {
         ("tracking_total_items", report.tracking.items),
         ("tracking_total_prefixes", report.tracking.prefixes),
         ("total_error_replies", errors),
+        ("client_wakeups", report.client_wakeups),
         ("commit_waits", waits.count),
         ("commit_wait_usec", waits.nanoseconds / 1000),
     ]);

@@ -22,6 +22,8 @@ pub(crate) struct StatusReport<'a> {
     pub cluster: Option<&'a ClusterStats>,
     /// The registrations of blocked clients that it holds as a leader.
     pub wakeup_registrations: usize,
+    /// The number of times that a blocked client of this node was woken.
+    pub client_wakeups: u64,
     /// The transaction logs that hold locks on it.
     pub lock_holders: usize,
     /// The number of scripts in its cache.

@@ -5,6 +5,7 @@
 
 mod area;
 mod geohash;
+mod index;
 mod options;
 pub(super) mod search;
 

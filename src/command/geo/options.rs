@@ -2,13 +2,13 @@
 //! to produce the same errors.
 
 use annulus_base::types::Args;
-use annulus_model::collection::sorted::SortedSet;
 use annulus_resp::parse_double;
 
 use crate::command::arguments::{integer, is_word};
 use crate::command::error::{CommandError, Result};
 use crate::command::geo::area::SearchShape;
 use crate::command::geo::geohash::GeoPoint;
+use crate::command::geo::index::GeoIndex;
 use crate::command::geo::{parse_point, parse_unit};
 
 /// The search command being run.
@@ -99,7 +99,7 @@ pub(super) struct GeoOutput {
 struct QueryParser<'a> {
     args: Args<'a>,
     form: GeoCommand,
-    set: Option<SortedSet<'a>>,
+    set: Option<&'a GeoIndex<'a>>,
     centre: Option<GeoPoint>,
     is_from_member: bool,
     /// The shape, and the metres per unit.
@@ -112,7 +112,7 @@ struct QueryParser<'a> {
 
 impl GeoQuery {
     /// Parses `args` into a search in `set`, which is `None` if the key does not exist.
-    pub(super) fn parse<'a>(args: Args<'a>, form: GeoCommand, set: Option<SortedSet<'a>>) -> Result<GeoQuery> {
+    pub(super) fn parse<'a>(args: Args<'a>, form: GeoCommand, set: Option<&'a GeoIndex<'a>>) -> Result<GeoQuery> {
         let target = (form == GeoCommand::Store).then_some(1);
         let mut parser = QueryParser {
             args,
@@ -157,8 +157,8 @@ impl<'a> QueryParser<'a> {
 
     fn member(&mut self, index: usize) -> Result<()> {
         let Some(set) = self.set else { return Ok(()) };
-        let found = set.rank(self.args.get(index)).ok().flatten();
-        let (_, score) = found.ok_or(CommandError::text("ERR could not decode requested zset member"))?;
+        let found = set.score(self.args.get(index))?;
+        let score = found.ok_or(CommandError::text("ERR could not decode requested zset member"))?;
         self.centre = Some(GeoPoint::from_score(score));
         Ok(())
     }

@@ -1,20 +1,23 @@
 //! GEOSEARCH and GEOSEARCHSTORE, and their older forms GEORADIUS and GEORADIUSBYMEMBER.
 
+use std::ops::{ControlFlow, Range};
+
 use annulus_base::codec::{Items, put_item};
 use annulus_base::types::{Args, Span};
 use annulus_kv::replica::{Action, Answer, Current, Inputs, Reach};
 use annulus_model::collection::Unreadable;
-use annulus_model::collection::sorted::{Scored, ScoredElement, SortedSet, encode, order};
+use annulus_model::collection::sorted::{Scored, encode, order};
 use annulus_resp::Reply;
 
 use crate::command::collections::try_read;
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::Result;
 use crate::command::geo::geohash::GeoPoint;
+use crate::command::geo::index::GeoIndex;
 use crate::command::geo::options::{GeoCommand, GeoOrder, GeoOutput, GeoQuery};
 use crate::command::geo::{write_distance, write_point};
 use crate::command::sorted::range::{finish_stored, is_stored, plan_store_result};
-use crate::command::sorted::{READ, WRITE, params, score_of, set_of};
+use crate::command::sorted::{READ, WRITE, params, score_of};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 const STORE: CommandFlags = WRITE.with(CommandFlags::DENYOOM).with(CommandFlags::UNBATCHED).with(CommandFlags::ATOMIC);
@@ -109,13 +112,19 @@ fn plan_by_member_ro(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<(
 
 fn plan(planning: &mut PlanContext<'_>, args: Args<'_>, form: GeoCommand) -> Result<()> {
     let words = planning.pack(args);
-    planning.push_op(args, form.source(), Action::Examine(search, params([form as i64, 0, 0], (Reach::All, words))));
+    planning.push_op(
+        args,
+        form.source(),
+        Action::Examine(search, params([form as i64, 0, 0], (Reach::SortedSeek, words))),
+    );
     Ok(())
 }
 
 /// A member that matches a search.
-struct GeoMatch<'a> {
-    element: ScoredElement<'a>,
+struct GeoMatch {
+    /// Its position in the buffer of member names.
+    member: Range<usize>,
+    score: f64,
     distance: f64,
 }
 
@@ -130,38 +139,48 @@ fn search(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>
     }
     let args = Args::new(&buffer, &spans);
     try_read(|| {
-        let set = set_of(current)?;
-        let query = match GeoQuery::parse(args, GeoCommand::from_number(form), current.map(|_| set)) {
+        let set = current.map(|current| GeoIndex::open(current, inputs)).transpose()?;
+        let query = match GeoQuery::parse(args, GeoCommand::from_number(form), set.as_ref()) {
             Ok(query) => query,
             Err(error) => return Ok(Answer::bytes(&error.0, arena)),
         };
-        let found = if current.is_some() { find_matches(&set, &query)? } else { Vec::new() };
+        let mut members = Vec::new();
+        let found = set.map_or(Ok(Vec::new()), |set| find_matches(&set, &query, &mut members))?;
         let start = arena.len();
         put_item(arena, &encode_output(query.output));
-        for GeoMatch { element, distance } in found {
-            put_item(arena, element.member);
-            put_item(arena, &element.score.to_le_bytes());
+        for GeoMatch { member, score, distance } in found {
+            put_item(arena, &members[member]);
+            put_item(arena, &score.to_le_bytes());
             put_item(arena, &(distance / query.unit).to_le_bytes());
         }
         Ok(Answer::list_from(start, arena))
     })
 }
 
-/// Returns the matching members in the requested order.
-fn find_matches<'a>(set: &SortedSet<'a>, query: &GeoQuery) -> std::result::Result<Vec<GeoMatch<'a>>, Unreadable> {
-    let elements = set.slice(0..usize::MAX)?;
+/// Returns the matches in the requested order, and appends their names to `members`.
+fn find_matches(
+    set: &GeoIndex<'_>,
+    query: &GeoQuery,
+    members: &mut Vec<u8>,
+) -> std::result::Result<Vec<GeoMatch>, Unreadable> {
     let enough = if query.accepts_any { query.count } else { usize::MAX };
-    let mut found = Vec::new();
+    let (mut found, mut result) = (Vec::new(), Ok(()));
     for scores in query.shape.score_ranges(query.centre) {
-        let first = elements.partition_point(|element| element.score < scores.start as f64);
-        let inside = elements.iter().skip(first).take_while(|element| element.score < scores.end as f64);
-        let near = inside.filter_map(|element| {
-            let distance = query.shape.distance(query.centre, GeoPoint::from_score(element.score))?;
-            Some(GeoMatch { element: *element, distance })
-        });
-        found.extend(near.take(enough - found.len()));
+        if found.len() == enough {
+            break;
+        }
+        // Go on after an error, so that the missing chunks of all ranges are fetched together.
+        result = result.and(set.scan((scores, enough), |element| {
+            if let Some(distance) = query.shape.distance(query.centre, GeoPoint::from_score(element.score)) {
+                let member = members.len()..members.len() + element.member.len();
+                members.extend_from_slice(element.member);
+                found.push(GeoMatch { member, score: element.score, distance });
+            }
+            if found.len() == enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        }));
     }
-    let by_distance = |one: &GeoMatch<'_>, another: &GeoMatch<'_>| one.distance.total_cmp(&another.distance);
+    result?;
+    let by_distance = |one: &GeoMatch, another: &GeoMatch| one.distance.total_cmp(&another.distance);
     match query.order {
         GeoOrder::Any => {}
         GeoOrder::Nearest => found.sort_by(by_distance),

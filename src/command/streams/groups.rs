@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use annulus_base::types::Args;
-use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs};
+use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Wakes};
 use annulus_model::collection::stream::{
     GroupRow, NameTag, PendingOwner, PendingRow, StreamChanges, StreamId, StreamView,
 };
@@ -105,7 +105,7 @@ fn plan_group(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 }
 
 fn update_groups(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
-    update_stream((current, inputs), draft, |reply, stream, changes| {
+    let effect = update_stream((current, inputs), draft, |reply, stream, changes| {
         let words = operand_words(inputs);
         let (creates_stream, read) = parse_group_options(&words)?;
         let word = |index: usize| words.get(index).copied().unwrap_or_default();
@@ -151,7 +151,10 @@ fn update_groups(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut 
         } else {
             delete_consumer(reply, (stream, changes), (group.tag(), word(3)))
         }
-    })
+    });
+    // A group may be gone, or have older entries to deliver.
+    draft.wakes = Wakes::All;
+    effect
 }
 
 /// Deletes a consumer, and replies with the number of entries that it had pending.

@@ -13,7 +13,9 @@ pub(super) mod info;
 pub(super) mod read;
 
 use annulus_base::types::{Args, Span, ValueKind};
-use annulus_kv::replica::{Action, Answer, Change, Current, Draft, Effect, Examine, Inputs, Operand, Params, Reach};
+use annulus_kv::replica::{
+    Action, Answer, Change, Current, Draft, Effect, Examine, Inputs, Operand, Params, Reach, Wakes,
+};
 use annulus_model::collection::Unreadable;
 use annulus_model::collection::stream::{StreamChanges, StreamEntry, StreamId, StreamTrim, StreamView, entries};
 use annulus_resp::{Protocol, Reply};
@@ -124,6 +126,10 @@ fn update_stream(
         if write(reply, &stream, &mut changes)? == Effect::Write {
             stream.put(&changes, value)?;
             effect = Effect::Write;
+            // Acknowledgements, claims and deletions give blocked clients nothing.
+            if changes.last <= stream.last() {
+                draft.wakes = Wakes::Nobody;
+            }
             draft.has_side_effect = changes.trimmed > 0 || changes.adds_consumer();
         }
         Ok(())

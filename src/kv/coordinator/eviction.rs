@@ -378,7 +378,7 @@ mod tests {
     use annulus_model::causality::Time;
 
     use super::evict_if_unchanged;
-    use crate::replica::{Answer, Current, Draft, Effect, Inputs};
+    use crate::replica::{Current, Draft, Effect, Inputs};
 
     #[test]
     fn key_written_since_the_sample_survives() {
@@ -386,7 +386,7 @@ mod tests {
             let kind = ValueKind::String;
             let version = |time| Current { kind, value: b"v", expiry: None, written: Time(time), before: 0, after: 0 };
             let (value, arena) = (&mut Vec::new(), &mut Vec::new());
-            let mut draft = Draft { value, kind, expiry: None, answer: Answer::Nil, arena, has_side_effect: false };
+            let mut draft = Draft::new((kind, None), value, arena);
             evict_if_unchanged(written.map(version), &Inputs { numbers, ..Inputs::default() }, &mut draft)
         };
         assert_eq!([effect(Some(7), [7, 0, 0]), effect(None, [7, 1, 0])], [Effect::Remove; 2]);

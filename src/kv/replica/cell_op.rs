@@ -25,7 +25,7 @@ use crate::replica::read::{
 };
 use crate::replica::replication::{Replication, put_record};
 use crate::replica::write::WriteContext;
-use crate::replica::{Failure, Moment, Replica, Retry};
+use crate::replica::{Failure, Moment, Replica, Retry, Wakes};
 
 /// An operation in progress on one cell.
 pub(super) struct CellOp<'a, C> {
@@ -213,7 +213,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
         let now = self.expiry_time();
         let (at_ms, slew) = (now.own_ms(), now.slew);
         let UpdateCall { change, params, operand, value, arena } = call;
-        let (mut written, mut has_side_effect) = (ValueKind::String, false);
+        let (mut written, mut has_side_effect, mut wakes) = (ValueKind::String, false, Wakes::All);
         let step = self.update(|ctx, old, draft| {
             let ctx = &ctx.for_update();
             let start = base_value(old, now, (params.kind, params.reach, params.numbers))?;
@@ -225,7 +225,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
             let kind = params.kind.unwrap_or_default();
             let mut next = Draft::new((kind, expiry), value, arena);
             let effect = change(current, &inputs, &mut next);
-            has_side_effect = next.has_side_effect;
+            (has_side_effect, wakes) = (next.has_side_effect, next.wakes);
             let (kind, answer, expiry) = (next.kind, next.answer, next.expiry.map(|expiry| slew.to_node_ms(expiry)));
             let is_rebuilt = start.as_ref().is_some_and(BaseValue::is_rebuilt);
             let (effect, kind, expiry) = seal_field_ttl((effect, kind, expiry), (current, is_rebuilt), value);
@@ -240,7 +240,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
             Ok((Outcome::Changed(answer), verdict))
         });
         if written != ValueKind::String {
-            self.replica.waiting.signal(self.key, written);
+            self.replica.waiting.signal_update(self.key, written, wakes);
             self.trace_side_effect(has_side_effect);
         }
         step
@@ -252,7 +252,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
         &mut self,
         (effect, has_shrunk): (Effect, bool),
         (kind, value, expiry): (ValueKind, &[u8], Option<u64>),
-        (answer, has_side_effect): (Answer, bool),
+        (answer, has_side_effect, wakes): (Answer, bool, Wakes),
     ) -> OpResult {
         let (at_ms, mut value, expiry) = (self.at_ms(), value.to_vec(), self.to_own_time(expiry));
         let (effect, kind, expiry) = seal_field_ttl((effect, kind, expiry), (None, false), &mut value);
@@ -269,7 +269,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
             ))
         });
         if matches!(effect, Effect::Write | Effect::Replace) && kind != ValueKind::String {
-            self.replica.waiting.signal(self.key, kind);
+            self.replica.waiting.signal_update(self.key, kind, wakes);
         }
         self.trace_side_effect(has_side_effect);
         step

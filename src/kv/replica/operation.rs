@@ -11,7 +11,7 @@ use annulus_base::types::{Database, Span, ValueKind};
 use annulus_model::causality::{ClockSlew, Time};
 use annulus_model::collection::stream::StreamRows;
 
-use crate::replica::Moment;
+use crate::replica::{Moment, SortedSetReader, Wakes};
 
 /// The location of an operation's bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -149,6 +149,10 @@ pub enum Reach {
     Members,
     /// Like `Members` if the collection is small enough, otherwise only the element count.
     AllIfSmall,
+    /// No elements. The answer is the size of a large set or sorted set, in bytes.
+    Size,
+    /// No elements of a large sorted set, but [`Inputs::sorted_set`] to read them. Read-only.
+    SortedSeek,
     /// The element that the operand names. A write replaces the given elements.
     Name,
     /// Like `VersionKey`, for the elements that the operand's items name.
@@ -183,6 +187,7 @@ impl Reach {
             Reach::End | Reach::Edge | Reach::Index | Reach::StreamSeek => true,
             Reach::Name | Reach::Names | Reach::Pairs | Reach::Random | Reach::Range => true,
             Reach::All | Reach::Nothing | Reach::IndexRange | Reach::Trim | Reach::Rotate => false,
+            Reach::Size | Reach::SortedSeek => false,
             Reach::Members
             | Reach::AllIfSmall
             | Reach::Page
@@ -237,13 +242,15 @@ pub struct Inputs<'a> {
     pub slew: ClockSlew,
     /// Access to the chunks of a large stream.
     pub rows: Option<&'a dyn StreamRows>,
+    /// Access to the chunks of a large sorted set.
+    pub sorted_set: Option<&'a dyn SortedSetReader>,
 }
 
 impl<'a> Inputs<'a> {
     /// Creates the arguments of an operation that runs at `now`.
     #[inline]
     pub(super) fn at(now: Moment, numbers: [i64; 3], operand: &'a [u8]) -> Self {
-        Inputs { numbers, operand, now_ms: now.wall_ms, slew: now.slew, rows: None }
+        Inputs { numbers, operand, now_ms: now.wall_ms, slew: now.slew, rows: None, sorted_set: None }
     }
 
     /// Returns the byte strings in the operand.
@@ -270,17 +277,19 @@ pub struct Draft<'a> {
     /// Whether the update did more than its command's name says, which has a keyspace event of its own: XADD has trimmed
     /// the stream, or XREADGROUP has created a consumer.
     pub has_side_effect: bool,
+    /// The blocked clients for which the new value may have something.
+    pub wakes: Wakes,
 }
 
 impl<'a> Draft<'a> {
     /// Creates a draft with the type that the update expects, and the current expiry.
     #[inline]
-    pub(super) fn new(
+    pub(crate) fn new(
         (kind, expiry): (ValueKind, Option<u64>),
         value: &'a mut Vec<u8>,
         arena: &'a mut Vec<u8>,
     ) -> Self {
-        Draft { value, kind, expiry, answer: Answer::Nil, arena, has_side_effect: false }
+        Draft { value, kind, expiry, answer: Answer::Nil, arena, has_side_effect: false, wakes: Wakes::All }
     }
 
     /// Puts `bytes` into the arena and answers with them.

@@ -213,6 +213,25 @@ fn one_write_serves_as_many_waiters_as_it_has_elements() {
     }
 }
 
+#[test]
+fn an_entry_wakes_one_consumer_of_each_group() {
+    const GROUPS: usize = 8;
+    const ENTRIES: usize = 10;
+    let mut cluster = start_cluster(3, 3613, &[]);
+    (0..GROUPS).for_each(|group| cluster.expect_ok(0, &format!("XGROUP CREATE jobs g{group} $ MKSTREAM")));
+    let read = |index: usize| format!("XREADGROUP GROUP g{} c{index} COUNT 1 BLOCK 0 STREAMS jobs >", index / 6);
+    let replies = start_workers(&mut cluster, (0..6 * GROUPS).map(|index| (index % 3, read(index))).collect());
+    for entry in 1..=ENTRIES {
+        let took =
+            time_until(&mut cluster, (entry % 3, "XADD jobs * f x"), || replies.borrow().len() == entry * GROUPS);
+        assert!(took < 200 * MS, "{took:?}");
+        cluster.world.advance(50 * MS);
+    }
+    // The periodic check may also find an entry that is on its way.
+    let woken = total(&mut cluster, "client_wakeups") - total(&mut cluster, "coordinated_late_wakeups");
+    assert!(woken <= (ENTRIES * GROUPS) as u64, "{woken} wake-ups");
+}
+
 /// The executor of a transaction computes the result, and the key's leader gets it as a record to merge.
 #[test]
 fn record_that_the_leader_merges_wakes_a_waiter() {

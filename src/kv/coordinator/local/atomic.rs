@@ -9,7 +9,7 @@ use annulus_storage::Access;
 use crate::coordinator::batch::NextRequest;
 use crate::coordinator::request::BatchRequest;
 use crate::coordinator::{Batch, BatchProgress, Coordinator};
-use crate::replica::{Applied, LockResult};
+use crate::replica::{Action, Applied, LockResult, Operation, Params, Reach};
 
 /// How many bytes of values are read for one part of a reply.
 const REPLY_PART_BYTES: usize = 1 << 20;
@@ -138,6 +138,11 @@ impl Coordinator {
             match request {
                 BatchRequest::GlobalRequest(..) => return Atomicity::Independent,
                 BatchRequest::Cell(operation) if operation.action.is_write() => atomicity = Atomicity::MultiWrite,
+                // These follow a multi-get that has found large collections, whose chunks it cannot read.
+                BatchRequest::Cell(Operation {
+                    action: Action::Examine(_, Params { reach: Reach::Size | Reach::Names, .. }),
+                    ..
+                }) => return Atomicity::Independent,
                 BatchRequest::Cell(_) => {}
             }
         }

@@ -24,7 +24,7 @@ use crate::replica::large::value::{EMPTY_VALUE, ElementQuery, LargeValue, with_i
 use crate::replica::large::{InitialState, UpdateResult, current_value};
 use crate::replica::operation::{Action, Answer, Current, Draft, Effect, Existed, Inputs, Operation, Outcome, Reach};
 use crate::replica::read::OwnedValue;
-use crate::replica::{Moment, Replica};
+use crate::replica::{Moment, Replica, Wakes};
 
 /// Size of answers at which coalescing stops.
 const ANSWER_BYTES: usize = 32 << 10;
@@ -113,8 +113,9 @@ impl Replica {
         }
         let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, chunks, .. } = coalesced.finish(before)?;
         let op = CellOp::new(self, &mut transaction, &key, now).with_traces(&mut work.scratch.traces);
-        let conclude =
-            |op: &mut CellOp<'_, _>| op.write_large((effect, has_shrunk), (kind, &value, expiry), (answer, false));
+        let conclude = |op: &mut CellOp<'_, _>| {
+            op.write_large((effect, has_shrunk), (kind, &value, expiry), (answer, false, Wakes::All))
+        };
         let Ok(Applied::Done { .. }) = self.large_store.write_large(op, chunks, conclude) else { return None };
         transaction.commit().ok()
     }
@@ -229,6 +230,7 @@ impl CoalescedOps<'_, '_> {
             (self.effect, Answer::Nil, ChunkWrites::default(), ElementChange::Nothing);
         let result = UpdateResult {
             has_side_effect: false,
+            wakes: Wakes::All,
             effect,
             kind,
             value,

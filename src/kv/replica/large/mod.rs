@@ -26,6 +26,7 @@ pub(super) mod presplit;
 pub(super) mod replicate;
 pub(crate) mod size_check;
 mod sorted;
+pub(super) mod sorted_reader;
 mod value;
 mod write;
 
@@ -56,7 +57,7 @@ use crate::replica::operation::{
     Action, Answer, Change, Current, Draft, Effect, Existed, Found, Inputs, Operation, Outcome, Params, Reach,
 };
 use crate::replica::read::{OwnedValue, owned_value};
-use crate::replica::{Failure, MAX_TXN_BYTES, Moment, Replica, Retry};
+use crate::replica::{Failure, MAX_TXN_BYTES, Moment, Replica, Retry, Wakes};
 
 pub(super) use access::CellAccess;
 pub(super) use error::LargeError;
@@ -119,6 +120,7 @@ struct UpdateResult {
     /// Whether the collection has fewer elements than before.
     has_shrunk: bool,
     has_side_effect: bool,
+    wakes: Wakes,
     chunks: ChunkWrites,
     /// The change, for the other replicas.
     delta: ElementChange,
@@ -236,9 +238,19 @@ impl LargeStore {
                 let (effect, kind, value, (has_shrunk, chunks, _)) =
                     (Effect::Write, current.kind, Vec::new(), nothing());
                 let delta = ElementChange::Edits(native_edits(request, answer, arena));
-                let has_side_effect = false;
-                let result =
-                    UpdateResult { effect, kind, value, expiry, answer, has_shrunk, has_side_effect, chunks, delta };
+                let (has_side_effect, wakes) = (false, Wakes::All);
+                let result = UpdateResult {
+                    effect,
+                    kind,
+                    value,
+                    expiry,
+                    answer,
+                    has_shrunk,
+                    has_side_effect,
+                    wakes,
+                    chunks,
+                    delta,
+                };
                 return self.finish_update(result, (large, before), request.own_ms, store);
             }
         }
@@ -248,10 +260,10 @@ impl LargeStore {
         let mut draft = Draft::new((kind, expiry), &mut value, arena);
         let run = |inputs: &Inputs<'_>| change(current_value(current, &window), inputs, &mut draft);
         let effect = with_inputs(large.as_ref(), request, store, run).map_err(|miss| store.error_for(miss))?;
-        let Draft { kind, expiry, answer, has_side_effect, .. } = draft;
+        let Draft { kind, expiry, answer, has_side_effect, wakes, .. } = draft;
         let (has_shrunk, chunks, delta) = nothing();
         let mut result =
-            UpdateResult { effect, kind, value, expiry, answer, has_shrunk, has_side_effect, chunks, delta };
+            UpdateResult { effect, kind, value, expiry, answer, has_shrunk, has_side_effect, wakes, chunks, delta };
         match (effect, large) {
             (Effect::Keep | Effect::Touch, _) => {}
             // The update received a part and returns its replacement.
@@ -457,14 +469,14 @@ impl Replica {
             Action::Change(change, _) => {
                 let (start, times) = ((current.as_ref(), large), (now, newest));
                 let result =
-                    self.large_store.update_large(start, (change, params), (&request, arena, times), &mut store);
-                let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, has_side_effect, chunks, delta } =
-                    result?;
-                scratch.delta = if self.is_clustered() { delta } else { ElementChange::Nothing };
+                    self.large_store.update_large(start, (change, params), (&request, arena, times), &mut store)?;
+                let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, chunks, .. } = result;
+                let reported = (answer, result.has_side_effect, result.wakes);
+                scratch.delta = if self.is_clustered() { result.delta } else { ElementChange::Nothing };
                 let is_swept = params.reach == Reach::SweepExpired && self.is_clustered();
                 let step = |op: &mut CellOp<'_, S>| match is_swept {
                     true => op.sweep((effect, &value), answer),
-                    false => op.write_large((effect, has_shrunk), (kind, &value, expiry), (answer, has_side_effect)),
+                    false => op.write_large((effect, has_shrunk), (kind, &value, expiry), reported),
                 };
                 let op = CellOp::new(self, access, key, now).with_replication(replication).with_leader(leader);
                 return self.large_store.write_large(op.with_traces(&mut scratch.traces), chunks, step);

@@ -25,7 +25,7 @@ pub(super) fn open(
     // For scattered elements, the window indicates only that others exist.
     let some = |value| ListWindow { value, before: count.max(1), after: 0 };
     let part = match query.reach {
-        Reach::Nothing | Reach::StreamSeek => {
+        Reach::Nothing | Reach::StreamSeek | Reach::SortedSeek => {
             return Ok(ListWindow { value: EMPTY_VALUE.to_vec(), before: count, after: 0 });
         }
         Reach::AllIfSmall if set.bytes() > SMALL_COLLECTION_BYTES => Some(EMPTY_VALUE.to_vec()),

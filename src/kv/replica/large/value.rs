@@ -11,7 +11,7 @@ use annulus_model::collection::{
     ElementCodec, ElementSet, HashCodec, LargeMap, MapView, Sampler, SetCodec, Unreadable,
 };
 
-use crate::replica::large::{lists, sorted};
+use crate::replica::large::{lists, sorted, sorted_reader};
 use crate::replica::operation::{Answer, Inputs, Reach};
 
 /// Size above which `Reach::AllIfSmall` returns only the element count. Does not apply to lists.
@@ -123,6 +123,8 @@ impl LargeValue {
         match (query.reach, self) {
             (Reach::Trim, LargeValue::List(list)) => lists::trim(list, numbers, chunks).map(Some),
             (Reach::Rotate, LargeValue::List(list)) => lists::rotate(list, numbers, arena, chunks).map(Some),
+            (Reach::Size, LargeValue::Set(set)) => Ok(Some(Answer::Integer(set.size().0 as i64))),
+            (Reach::Size, LargeValue::SortedSet(set)) => Ok(Some(Answer::Integer(set.bytes() as i64))),
             (Reach::RangeCount, LargeValue::SortedSet(set)) => sorted::count_range(set, query, chunks),
             (Reach::SweepExpired, LargeValue::Hash(hash)) => {
                 let [from, until_ms, _] = numbers;
@@ -191,6 +193,9 @@ pub(super) fn with_inputs<T>(
     match large {
         Some(LargeValue::Stream(stream)) if query.reach == Reach::StreamSeek => {
             stream.with_rows(chunks, |rows| run(&Inputs { rows: Some(rows), ..query.inputs }))
+        }
+        Some(LargeValue::SortedSet(set)) if query.reach == Reach::SortedSeek => {
+            sorted_reader::with_reader(set, chunks, |set| run(&Inputs { sorted_set: Some(set), ..query.inputs }))
         }
         _ => Ok(run(&query.inputs)),
     }
