@@ -1,17 +1,26 @@
 //! ZRANGE with all its options, its legacy variants, and ZRANGESTORE.
 
+use std::ops::Range;
+
 use annulus_base::types::{Args, ValueKind};
-use annulus_kv::replica::{Action, Answer, Current, Examine, Inputs, Operand, Outcome, Reach};
-use annulus_model::collection::Unreadable;
-use annulus_model::collection::sorted::{Scored, ScoredElement, SortedRange, SortedSet, apply_limit, encode};
-use annulus_resp::Reply;
+use annulus_kv::replica::{
+    Action, Answer, CollectionSnapshot, Current, Examine, Inputs, MAX_FULL_SCAN, Operand, Outcome, Reach,
+};
+use annulus_model::collection::chunks::MissingChunk;
+use annulus_model::collection::sorted::{
+    LargeSortedSet, Scored, ScoredElement, SortedRange, SortedSet, apply_limit, encode,
+};
+use annulus_model::collection::{Unreadable, large_count};
+use annulus_resp::{Protocol, Reply};
 
 use crate::command::arguments::{integer, is_word};
 use crate::command::collections::try_read;
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
+use crate::command::keys::dump::pieces::NO_INLINE_LIMIT;
 use crate::command::sorted::bounds::BoundKind;
 use crate::command::sorted::{READ, WRITE, finish_scored, params, put_element, set_of};
+use crate::command::streamed::{Pages, Step};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 const STORE: CommandFlags = WRITE.with(CommandFlags::DENYOOM).with(CommandFlags::UNBATCHED).with(CommandFlags::ATOMIC);
@@ -212,6 +221,61 @@ fn read_range(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec
 fn finish(finishing: &mut FinishContext<'_>) -> FinishResult {
     let with_scores = finishing.args.iter().skip(4).any(|word| is_word(word, "WITHSCORES"));
     if with_scores { finish_scored(finishing) } else { finishing.reply_list(0, Reply::array) }
+}
+
+/// The position in a streamed range.
+pub(in crate::command) struct RangePages {
+    query: RangeQuery,
+    /// The remaining ranks, once the header is written.
+    left: Option<Range<usize>>,
+}
+
+impl RangePages {
+    /// Returns `None` for a lexicographic range of a few large members, which may be out of order.
+    pub(in crate::command) fn new(snapshot: &CollectionSnapshot) -> Option<RangePages> {
+        let query = RangeQuery::from_numbers(snapshot.numbers);
+        let count = large_count(snapshot.kind, &snapshot.header)?;
+        (query.bounds != BoundKind::Lex || count > MAX_FULL_SCAN).then_some(RangePages { query, left: None })
+    }
+}
+
+impl Pages for RangePages {
+    fn step(&mut self, step: Step<'_, '_, '_>) -> std::result::Result<bool, MissingChunk> {
+        let Step { snapshot, chunks, elements, mut reply } = step;
+        let RangeQuery { bounds, is_reverse, with_scores, offset, count } = self.query;
+        let set = LargeSortedSet::read(&snapshot.header, NO_INLINE_LIMIT)?;
+        let is_nested = with_scores && reply.protocol() == Protocol::Resp3;
+        let Some(left) = &mut self.left else {
+            let mut ranks = set.rank_range(&SortedRange::decode(&snapshot.operand)?, chunks)?;
+            if is_reverse && bounds == BoundKind::Rank {
+                ranks = set.len() - ranks.end..set.len() - ranks.start;
+            }
+            let total = self.left.insert(apply_limit(ranks, is_reverse, (offset, count))).len();
+            reply.array(if with_scores && !is_nested { 2 * total } else { total });
+            return Ok(total > 0);
+        };
+        let taken = left.len().min(elements);
+        let (ranks, rest) = match is_reverse {
+            true => (left.end - taken..left.end, left.start..left.end - taken),
+            false => (left.start..left.start + taken, left.start + taken..left.end),
+        };
+        let slice = set.slice(ranks, chunks)?;
+        let mut members = SortedSet::read(&slice)?.slice(0..usize::MAX)?;
+        if is_reverse {
+            members.reverse();
+        }
+        for ScoredElement { member, score, .. } in members {
+            if is_nested {
+                reply.array(2);
+            }
+            reply.bulk(member);
+            if with_scores {
+                reply.double(score);
+            }
+        }
+        *left = rest;
+        Ok(left.start < left.end)
+    }
 }
 
 fn plan_store(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {

@@ -5,6 +5,7 @@
 //! - `batch` combines commands of several connections into one message.
 //! - `user` attaches the permissions of a restricted user to its scripts and transactions.
 //! - `trace` brings back the commands that a script has called, for MONITOR.
+//! - `long` returns long commands to their senders, and carries the pages of streamed replies.
 //! - `serve` is the receiving side.
 //!
 //! Every sender builds [`OutboundCommand`]s and calls [`Coordinator::forward`](annulus_kv::coordinator::Coordinator::forward), which
@@ -12,6 +13,7 @@
 //! commands: piggybacking, running them locally if this node turns out to be first, and following a change of leader.
 
 mod batch;
+mod long;
 mod parallel;
 mod route;
 mod serve;

@@ -15,7 +15,7 @@ use crate::command::{Command, CommandError, CommandFlags, ResolvedCommand};
 use crate::server::buffer_pool::{BufferSet, ForwardRoute, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed};
 use crate::server::forward::parallel::ParallelGroup;
-use crate::server::forward::{first_key, wire_protocol};
+use crate::server::forward::{first_key, long, wire_protocol};
 use crate::server::pipeline::command::ParsedCommand;
 use crate::server::pipeline::receipts::{last_keyed_command, record_forward};
 
@@ -203,6 +203,9 @@ impl Connection {
         }
         let before = work.output.len();
         match reply {
+            Ok(reply) if long::is_long(&reply) => {
+                return Box::pin(self.finish_forwarded_long(work, index, reply)).await;
+            }
             Ok(reply) => {
                 if work.entries[index].step.command().is_some_and(|it| it.command.flags.has(CommandFlags::WRITE)) {
                     self.session.record_executor(reply.node);

@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{Args, Lsn, NodeNumber, Span};
@@ -19,6 +20,7 @@ use annulus_kv::wire::{
     PeerRequest, Refusal, RefusalReason, RefusedFrame, WatchedFingerprint,
 };
 use annulus_model::causality::Time;
+use annulus_model::membership::WireFormat;
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_resp::AuthState;
 use tokio::time::Instant;
@@ -28,6 +30,7 @@ use crate::command::{
     publish_deferred, resolve,
 };
 use crate::server::cache_mode::FORWARDED_THROTTLE;
+use crate::server::forward::long::PageRequest;
 use crate::server::forward::trace::{attach_trace, wants_trace};
 use crate::server::forward::user::{attach_denials, attached_user, header_length};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand, RunningCommand};
@@ -41,6 +44,8 @@ pub(crate) struct ForwardedService {
     clock: Arc<dyn Clock>,
     commit: Arc<CommitQueue>,
     scripting: ScriptRuntime,
+    /// Whether all members are known to take long commands back.
+    returns_long: AtomicBool,
 }
 
 /// How one forwarded command is handled.
@@ -51,6 +56,8 @@ enum Disposition {
     Atomic(ResolvedCommand),
     /// A whole transaction.
     Transaction(Option<txn::Routing>),
+    /// A request about a streamed reply.
+    Page(PageRequest),
     /// Answered with this error.
     Refused(CommandError),
     /// Not run: this node may not coordinate it.
@@ -97,7 +104,7 @@ impl ForwardedService {
     #[must_use]
     pub(crate) fn new(services: Arc<Services>, clock: Arc<dyn Clock>, commit: Arc<CommitQueue>) -> Self {
         let scripting = ScriptRuntime::new(&services, &clock);
-        ForwardedService { services, clock, commit, scripting }
+        ForwardedService { services, clock, commit, scripting, returns_long: AtomicBool::new(false) }
     }
 
     /// The positions of the keys among a forwarded command's arguments. A transaction has one key that represents all.
@@ -239,6 +246,7 @@ impl ForwardedService {
         let (session, batch, output) = (&mut session, &mut batch, &mut output);
         let mut stage = ExecContext { session, services, batch, output, is_isolated: false, is_counted: false };
         let dispositions = plan_group(&mut stage, commands, response.sender);
+        stage.batch.limit_work(self.may_return_long(commands, &dispositions));
         let (until, planned) = (stage.batch.len(), stage.batch.arena_bytes());
         let mut stopped = None;
         for (index, (command, (first, disposition))) in commands.iter().zip(dispositions).enumerate() {
@@ -259,6 +267,13 @@ impl ForwardedService {
                     stopped = Some(RefusalReason::Busy);
                     break;
                 }
+                Disposition::Planned(run) if let Some(resolved) = run.if_long(stage.batch) => {
+                    stage.return_long(resolved, command.arguments);
+                    self.push_reply(response, &mut stage, None, index + 1 == commands.len()).await;
+                    stopped = Some(RefusalReason::Busy);
+                    break;
+                }
+                Disposition::Page(request) => Box::pin(stage.answer_page_request(request)).await,
                 Disposition::Planned(mut run) => {
                     if stage.step(&mut run, command.arguments) != FinishResult::Done {
                         stage.reply().error("ERR a multi-step command cannot be forwarded by another node");
@@ -295,6 +310,20 @@ impl ForwardedService {
         response.position = response.position.max(batch.position());
         response.writes |= batch.writes();
         stopped
+    }
+
+    /// Whether the sender takes a long command back. It does for those of a client's pipeline, which ask for no verdict.
+    fn may_return_long(&self, commands: &[OutgoingCommand<'_>], dispositions: &[(usize, Disposition)]) -> bool {
+        if !self.returns_long.load(Ordering::Relaxed) {
+            let cluster = self.services.coordinator.cluster();
+            self.returns_long.store(
+                cluster.is_some_and(|it| it.has_locks() && it.members().all_support(WireFormat::LONG_COMMANDS)),
+                Ordering::Relaxed,
+            );
+        }
+        self.returns_long.load(Ordering::Relaxed)
+            && commands.iter().all(|command| !command.wants_verdict)
+            && !dispositions.iter().any(|(_, disposition)| matches!(disposition, Disposition::Atomic(_)))
     }
 
     /// Runs a script or another command that reads its keys first.
@@ -426,7 +455,7 @@ fn plan(stage: &mut ExecContext<'_>, args: Args<'_>, is_only: bool) -> Dispositi
             };
         }
         Ok(_) => return Disposition::WrongNode,
-        Err(error) => return Disposition::Refused(error),
+        Err(error) => return PageRequest::parse(args).map_or(Disposition::Refused(error), Disposition::Page),
     };
     match stage.plan(resolved, args) {
         Err(error) => Disposition::Refused(error),

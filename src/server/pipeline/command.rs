@@ -13,7 +13,8 @@
 use std::ops::Range;
 
 use annulus_base::types::Args;
-use annulus_kv::coordinator::{Batch, ExecMode, TxnView};
+use annulus_kv::coordinator::{Batch, ExecMode, ScriptView, TxnView};
+use annulus_kv::replica::Failure;
 use annulus_resp::{Protocol, Reply};
 
 use crate::command::{
@@ -71,6 +72,13 @@ impl RunningCommand {
     /// Records that all output so far was sent, so the reply continues at offset 0.
     pub(crate) fn reset_reply_start(&mut self) {
         self.reply_start = 0;
+    }
+
+    /// The command, if one of its operations has failed because it would take long.
+    #[inline]
+    pub(crate) fn if_long(&self, batch: &Batch) -> Option<ResolvedCommand> {
+        let is_long = |index| batch.failure(index, index + 1).is_some_and(Failure::is_long);
+        (batch.has_long_operation() && self.operations().any(is_long)).then_some(self.resolved)
     }
 
     /// Whether one of its operations has failed.
@@ -164,7 +172,11 @@ impl ExecContext<'_> {
     /// Counts the reply at offset `before` if it is an error, and drops it if the client has turned replies off.
     #[inline]
     pub(crate) fn end(&mut self, before: usize, blamed: Option<ResolvedCommand>) {
-        if self.is_counted && self.output.get(before) == Some(&b'-') {
+        // An attempt with a long operation is rolled back.
+        if self.is_counted
+            && self.output.get(before) == Some(&b'-')
+            && !(self.is_isolated && self.batch.has_long_operation())
+        {
             self.services.stats.count_error(&self.output[before..], blamed.map(|resolved| resolved.index));
             let is_read = blamed.is_some_and(|it| it.command.flags.has(CommandFlags::READONLY));
             if !is_read && self.output[before..].starts_with(b"-TIMEOUT") {
@@ -202,6 +214,22 @@ impl ExecContext<'_> {
         let (input, services) = (part.args.buffer(), self.services);
         loop {
             services.coordinator.advance_locked(locked, self.batch, input, run.operations.end);
+            if self.step_within(&mut run, part, max_bytes) == FinishResult::Done {
+                return self.finish(&run);
+            }
+        }
+    }
+
+    /// Like [`ExecContext::run_locked`], under the batch's exclusive lock. Blocks on disk.
+    pub(crate) fn run_exclusively(&mut self, part: &ParsedCommand<'_>, max_bytes: usize) {
+        let Some(mut run) = self.begin(part, max_bytes) else { return };
+        loop {
+            self.services.coordinator.advance_script(
+                ScriptView::Exclusive,
+                self.batch,
+                part.args.buffer(),
+                run.operations.end,
+            );
             if self.step_within(&mut run, part, max_bytes) == FinishResult::Done {
                 return self.finish(&run);
             }

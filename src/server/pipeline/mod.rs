@@ -8,6 +8,7 @@
 
 pub(crate) mod command;
 pub(crate) mod durable;
+pub(crate) mod long;
 mod pause;
 pub(crate) mod prefetch;
 pub(crate) mod receipts;
@@ -367,7 +368,9 @@ impl Connection {
     }
 
     async fn run_batch(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
-        if !self.reactor.services.coordinator.is_standalone() {
+        let cluster = self.reactor.services.coordinator.cluster();
+        work.batch.limit_work(cluster.is_none_or(|cluster| cluster.has_locks()));
+        if cluster.is_some() {
             return self.run_replicated(work).await;
         }
         let planned = work.batch.arena_bytes();
@@ -421,6 +424,10 @@ impl Connection {
             if is_partly_sent && run.has_failed(&work.batch) {
                 // Part of the reply is already sent, so an error cannot replace it.
                 return Err(ConnectionClosed);
+            }
+            if let Some(resolved) = run.if_long(&work.batch) {
+                work.output.truncate(before);
+                return Box::pin(self.finish_long(work, (index, resolved))).await;
             }
             let spans = work.entries[index].spans.clone();
             let (mut exec, input, all) = self.exec_context(work);

@@ -66,6 +66,7 @@ impl Connection {
         laps: &mut LapTimer,
     ) -> Result<(), ConnectionClosed> {
         let mut batchable = 0;
+        work.batch.limit_work(self.reactor.services.coordinator.is_standalone());
         while self.may_run_unbatched(work) {
             if self.has_woken_waiters(work) {
                 self.yield_to_waiters().await;

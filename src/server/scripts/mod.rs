@@ -104,6 +104,11 @@ impl<'a> ScriptContext<'a> {
         ScriptContext { scripting, seed, time_left, load_time_left, catalog, speculates: false }
     }
 
+    /// The services, for work on another thread.
+    pub(super) fn services(&self) -> Arc<Services> {
+        Arc::clone(&self.scripting.services)
+    }
+
     pub(super) fn set_time_left(&self, time: Duration) {
         self.time_left.set(time);
         self.load_time_left.set(LOAD_TIME);
@@ -246,7 +251,7 @@ impl ExecContext<'_> {
             Err(StopReason::TimedOut | StopReason::Host) => Err(Abort::NeedsExclusive),
             Ok(()) => Ok(()),
         };
-        if part.is_function() && (ended.is_err() || locks.has_missing_chunks()) {
+        if part.is_function() && (ended.is_err() || locks.has_missing_chunks() || self.batch.has_long_operation()) {
             program.discard_state(interpreter);
         }
         ended?;

@@ -2,16 +2,26 @@
 //!
 //! It takes what key locks cannot cover: commands on whole databases (DBSIZE, SCAN, FLUSHALL), and transactions that the `Local` scope
 //! gave up on. Commands may wait for the disk here, and each script runs on its own thread without a time limit.
+//!
+//! A long transaction that names all its keys makes only their writers wait.
 
 use crate::command::CommandFlags;
-use crate::server::pipeline::command::ExecContext;
+use crate::server::pipeline::command::{ExecContext, ParsedCommand};
+use crate::server::txn::keys::needs_whole_store;
+use crate::server::txn::local::lock_set;
 use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
 use crate::server::txn::runner::{Abort, Txn, TxnOutcome};
 use crate::server::txn::watch;
 
 pub(super) async fn attempt(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Result<TxnOutcome, Abort> {
     let coordinator = &stage.services.coordinator;
-    coordinator.lock_exclusive(stage.batch).await.map_err(Abort::Failure)?;
+    let mut _turn = None;
+    if txn.is_long && txn.commands.iter().all(names_its_keys) {
+        let keys = lock_set(txn, stage.session.database);
+        _turn = Some(coordinator.lock_keys(stage.batch, &keys).await.map_err(Abort::Failure)?);
+    } else {
+        coordinator.lock_exclusive(stage.batch).await.map_err(Abort::Failure)?;
+    }
     let result = run_commands(stage, txn).await;
     match result {
         Ok(TxnOutcome::Done) => coordinator.commit_exclusive(stage.batch).await.map_err(Abort::Failure)?,
@@ -20,16 +30,23 @@ pub(super) async fn attempt(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Resul
     result
 }
 
+fn names_its_keys(part: &ParsedCommand<'_>) -> bool {
+    !part.is_script() && !needs_whole_store(part) && !part.resolved.command.flags.has(CommandFlags::CHANGES_LIBRARIES)
+}
+
 async fn run_commands(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Result<TxnOutcome, Abort> {
     if let Err(outcome) = watch::check(stage, txn.watched).await {
         return Ok(outcome);
     }
     for command in txn.commands {
         let arena = stage.batch.arena_bytes();
+        stage.check_short_input(command)?;
         match command.is_script() {
             true => stage.run_script_on_thread(command, &txn.scripts, &mut None).await?,
+            false if txn.needs_thread(command) => stage.run_on_thread(command, txn, &mut None).await?,
             false => stage.run(command, MAX_TXN_REPLY_BYTES).await,
         }
+        stage.check_short_operations()?;
         if command.resolved.command.flags.has(CommandFlags::CHANGES_LIBRARIES) {
             txn.scripts.refresh_libraries();
         }

@@ -109,7 +109,7 @@ pub(super) fn can_defer_keyless(commands: &[ParsedCommand<'_>]) -> bool {
 }
 
 /// A channel does not count as a key.
-fn touches_keys(part: &ParsedCommand<'_>) -> bool {
+pub(super) fn touches_keys(part: &ParsedCommand<'_>) -> bool {
     let command = part.resolved.command;
     part.is_script() || !command.flags.has(CommandFlags::PUBSUB) && command.key_indexes(part.args).next().is_some()
 }

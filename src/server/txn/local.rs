@@ -35,12 +35,14 @@ pub(super) fn run_locked(
     let mut missing = Vec::new();
     for command in txn.commands {
         let arena = stage.batch.arena_bytes();
+        stage.check_short_input(command)?;
         match command.is_script().then(|| stage.run_script(locked, command, &txn.scripts)) {
             None => stage.run_locked(locked, command, MAX_TXN_REPLY_BYTES),
             // Go on, to collect the keys of all scripts in one attempt: otherwise a hundred scripts would take a hundred attempts.
             Some(Err(Abort::MissingKeys(keys))) => missing.extend(keys),
             Some(result) => result?,
         }
+        stage.check_short_operations()?;
         // In a cluster the remaining commands run too, so that all missing chunks are fetched together.
         if locked.has_missing_chunks() && stage.services.coordinator.is_standalone() {
             return Err(Abort::NeedsExclusive);
@@ -51,7 +53,7 @@ pub(super) fn run_locked(
 }
 
 /// Every key that the transaction may touch if it starts in `database`.
-fn lock_set(txn: &Txn<'_>, mut database: Database) -> KeySet {
+pub(super) fn lock_set(txn: &Txn<'_>, mut database: Database) -> KeySet {
     let is_read_only = txn.commands.iter().all(|part| part.resolved.command.flags.has(CommandFlags::READONLY));
     let mut keys = KeySet::new(if is_read_only { Access::Look } else { Access::Change });
     for watched in txn.watched {

@@ -30,6 +30,9 @@ pub(super) async fn attempt(
             Box::new(LockingTxn::new(coordinator, chosen, txn.levels.write, keys))
         }
     };
+    if txn.is_long && !state.runs_alone() {
+        state.run_alone();
+    }
     let result = take_turn(stage, txn, &mut state).await;
     // The client's node repeats each SELECT for the connection.
     stage.session.select(database);
@@ -82,12 +85,12 @@ async fn take_turn(
             if txn.scripts.is_out_of_time() && !state.runs_alone() {
                 state.run_alone();
             }
-            Err(Abort::Restart)
+            if matches!(result, Err(Abort::Long)) { result } else { Err(Abort::Restart) }
         }
     })
 }
 
-/// Like [`local::run_locked`], with each script on a thread of its own. `turn` is gone if that thread is.
+/// Like [`local::run_locked`], with each script or long command on a thread of its own. `turn` is gone if that thread is.
 async fn run_slowly(
     stage: &mut ExecContext<'_>,
     txn: &Txn<'_>,
@@ -98,8 +101,10 @@ async fn run_slowly(
     }
     for command in txn.commands {
         let arena = stage.batch.arena_bytes();
+        stage.check_short_input(command)?;
         match turn {
             None => break,
+            Some(_) if txn.needs_thread(command) => stage.run_on_thread(command, txn, turn).await?,
             Some(turn) if !command.is_script() => stage.run_locked(turn, command, MAX_TXN_REPLY_BYTES),
             Some(_) => match stage.run_script_on_thread(command, &txn.scripts, turn).await {
                 // The later commands go on to find their keys too.
@@ -107,6 +112,7 @@ async fn run_slowly(
                 Err(abort) => return Err(abort),
             },
         }
+        stage.check_short_operations()?;
         stage.batch.truncate_arena(arena);
     }
     Ok(TxnOutcome::Done)

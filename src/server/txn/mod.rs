@@ -14,6 +14,8 @@
 //! `route.rs` chooses the scope and the node in a cluster. Until all members support locks on replicas, `command.rs`, `script.rs` and
 //! `exec.rs` do that instead: they run several keys of one slot in the `Slot` scope, and nothing across slots is atomic.
 //!
+//! `long.rs` moves commands that would keep other clients waiting to a thread of their own.
+//!
 //! To add a scope, add a variant to `TxnScope` and a file with its `attempt`. The compiler then asks for an arm in the runner and
 //! for rows in the two tables of `policy.rs`.
 //!
@@ -27,6 +29,7 @@ mod exec;
 mod keys;
 mod local;
 mod locking;
+mod long;
 mod policy;
 mod route;
 mod runner;

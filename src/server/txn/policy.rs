@@ -103,12 +103,19 @@ impl TxnScope<'_> {
         }
     }
 
+    /// Whether an attempt ends in [`Abort::Long`] instead of keeping other clients waiting.
+    pub(super) fn limits_work(self) -> bool {
+        matches!(self, TxnScope::Local | TxnScope::Exclusive | TxnScope::Locking(_) | TxnScope::Slot(SlotTxn::OneKey))
+    }
+
     /// What follows an abort that cannot be retried, or has been retried too often.
     fn give_up(self, abort: &Abort) -> AfterAbort {
         use AfterAbort::{Fail, RetryExclusive, RetryLocking, Return};
         use TxnScope::{Exclusive, Local, Locking, Sequential, Slot};
         match (self, abort) {
             (_, Abort::Failure(failure)) => Fail(CommandError::from(failure)),
+            // The next attempt has no work limit, so this happens only once.
+            (Exclusive | Locking(_), Abort::Long) => AfterAbort::Retry,
 
             (Local | Locking(_), Abort::Killed) | (Exclusive, _) => Fail(KILLED),
             (Local, _) => RetryExclusive,
@@ -125,7 +132,9 @@ impl TxnScope<'_> {
             (Slot(SlotTxn::Script { .. }), Abort::MissingKeys(_)) => Fail(SCRIPT_UNDECLARED_KEYS),
             (Slot(SlotTxn::Script { .. }), Abort::TooLarge) => Fail(SCRIPT_TOO_LARGE),
             (Slot(SlotTxn::Script { .. }), Abort::CrossSlot) => Fail(SCRIPT_CROSS_SLOT),
-            (Slot(SlotTxn::Script { .. }), Abort::NeedsExclusive | Abort::Killed) => Fail(SCRIPT_TOO_SLOW),
+            (Slot(SlotTxn::Script { .. }), Abort::NeedsExclusive | Abort::Killed | Abort::Long) => {
+                Fail(SCRIPT_TOO_SLOW)
+            }
 
             (Slot(SlotTxn::Exec), Abort::Restart) => Return(TxnOutcome::NotLeader(Vec::new())),
             (Slot(SlotTxn::Exec), _) => Return(TxnOutcome::NeedsSequential),

@@ -77,6 +77,8 @@ pub(in crate::server) enum Abort {
     TooLarge,
     /// Key locks do not suffice: a script ran out of time or used a whole database, or a standalone node has to read chunks from disk.
     NeedsExclusive,
+    /// A command would keep other clients waiting, and has to run on a thread of its own.
+    Long,
     /// The keys are in several slots.
     CrossSlot,
     /// `SCRIPT KILL` stopped a script.
@@ -97,6 +99,8 @@ pub(super) struct Txn<'a> {
     /// Whether its commands may run one by one if its keys cannot be locked.
     pub(super) may_run_sequentially: bool,
     pub(super) locking: Option<Box<LockingTxn>>,
+    /// Whether an attempt has ended in [`Abort::Long`].
+    pub(super) is_long: bool,
 }
 
 impl<'a> Txn<'a> {
@@ -107,7 +111,16 @@ impl<'a> Txn<'a> {
     ) -> Txn<'a> {
         let (discovered, scripts, levels) =
             (BTreeSet::new(), ScriptContext::new(scripting), ConsistencyLevels::default());
-        Txn { commands, watched, discovered, scripts, levels, may_run_sequentially: true, locking: None }
+        Txn {
+            commands,
+            watched,
+            discovered,
+            scripts,
+            levels,
+            may_run_sequentially: true,
+            locking: None,
+            is_long: false,
+        }
     }
 
     /// What follows a failure of the cluster.
@@ -135,6 +148,7 @@ impl<'a> Txn<'a> {
             }
             self.scripts.refresh_libraries();
             self.scripts.speculates = retries.should_speculate(&limits);
+            let was_limited = stage.batch.limit_work(!self.is_long && scope.limits_work());
             // Boxing keeps the rarer scopes out of every connection's future.
             let attempted = match scope {
                 TxnScope::Local => local::attempt(stage, self).await,
@@ -143,6 +157,8 @@ impl<'a> Txn<'a> {
                 TxnScope::Locking(log) => Box::pin(locking::attempt(stage, self, log)).await,
                 TxnScope::Sequential(reactor) => Ok(Box::pin(sequential::attempt(stage, self, reactor)).await),
             };
+            self.is_long |= matches!(attempted, Err(Abort::Long));
+            stage.batch.limit_work(was_limited);
             if !matches!(attempted, Ok(TxnOutcome::Done)) {
                 stage.output.truncate(replies);
                 stage.batch.truncate_deferred(messages);

@@ -2,6 +2,7 @@
 
 mod collections;
 mod packed;
+mod pages;
 pub(crate) mod payload;
 pub(crate) mod pieces;
 mod stream_pieces;
@@ -15,6 +16,8 @@ use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
 use crate::command::keys::dump::payload::PayloadError;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
+
+pub(in crate::command) use pages::DumpPages;
 
 const RESTORE_FLAGS: CommandFlags = CommandFlags::WRITE
     .with(CommandFlags::DENYOOM)

@@ -37,7 +37,7 @@ pub(crate) const ARRAY: u8 = 28;
 /// Precedes the type of a key to which modules have attached metadata, since Redis 8.6.
 pub(crate) const KEY_METADATA: u8 = 243;
 /// Version and checksum.
-const FOOTER_BYTES: usize = 10;
+pub(super) const FOOTER_BYTES: usize = 10;
 const TYPE_STRING: u8 = 0;
 const INT8: u8 = 0xC0;
 const INT16: u8 = 0xC1;
@@ -69,8 +69,13 @@ pub(crate) enum PayloadError {
 pub(crate) fn encode(kind: ValueKind, value: &[u8], slew: ClockSlew) -> Result<Vec<u8>, Unreadable> {
     let mut out = Vec::with_capacity(value.len() + 10 + FOOTER_BYTES);
     put_value(kind, value, slew, &mut out)?;
-    let version = if collections::needs_field_ttl_version(&out) { FIELD_TTL_VERSION } else { VERSION };
+    let version = version_of(&out);
     Ok(with_footer(out, version))
+}
+
+/// Returns the RDB version for a value whose encoding starts with `start`.
+pub(super) fn version_of(start: &[u8]) -> u16 {
+    if collections::needs_field_ttl_version(start) { FIELD_TTL_VERSION } else { VERSION }
 }
 
 /// Appends the type and the value of a payload.

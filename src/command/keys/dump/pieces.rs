@@ -23,7 +23,7 @@ pub(super) const PIECE_BYTES: usize = 256 << 10;
 /// The time from which field expiries are counted. The earliest expiry would do, but all fields would change with it.
 const EXPIRY_BASE: u64 = 1;
 /// Only writers need the limit for inline collections.
-pub(super) const NO_INLINE_LIMIT: usize = 0;
+pub(in crate::command) const NO_INLINE_LIMIT: usize = 0;
 
 /// Encodes the piece at `position`, which is empty for the first.
 pub(crate) fn encode_piece(

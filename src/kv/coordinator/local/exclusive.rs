@@ -8,11 +8,11 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::{DATABASES, Database};
 use annulus_env::Priority;
-use tokio::sync::oneshot;
+use tokio::sync::{RwLockWriteGuard, oneshot};
 
 use crate::coordinator::global::page_order;
 use crate::coordinator::{Batch, Coordinator, FETCH_KEYS, GlobalRequest, StallTimer, WaitReason};
-use crate::replica::{ExclusiveTxn, Failure, Outcome};
+use crate::replica::{ExclusiveTxn, Failure, KeySet, Outcome};
 
 /// While this guard exists, writers fail at once instead of waiting for a long-running script's exclusive lock.
 pub struct ScriptOverdueGuard<'a>(&'a Coordinator);
@@ -34,13 +34,33 @@ impl Coordinator {
         Ok(())
     }
 
+    /// Like [`Coordinator::lock_exclusive`], for a long command: only the writers of `keys` wait. Long commands take
+    /// turns, and the next begins once the result is dropped.
+    ///
+    /// # Errors
+    /// Fails if another batch holds the lock of the whole store too long.
+    pub async fn lock_keys(&self, batch: &mut Batch, keys: &KeySet) -> Result<RwLockWriteGuard<'_, ()>, Failure> {
+        let mut backoff = StallTimer::default();
+        loop {
+            let turn = self.long_commands.write().await;
+            if let Some(held) = self.replica.lock_keys(keys) {
+                batch.exclusive = Some(Arc::new(held));
+                return Ok(turn);
+            }
+            drop(turn);
+            self.await_capacity(&mut backoff).await?;
+        }
+    }
+
     pub(in crate::coordinator) async fn acquire_exclusive(&self) -> Result<Arc<ExclusiveTxn>, Failure> {
         let mut backoff = StallTimer::default();
         loop {
-            match self.replica.lock_exclusive() {
-                Some(held) => return Ok(Arc::new(held)),
-                None => self.await_capacity(&mut backoff).await?,
+            let turn = self.long_commands.read().await;
+            if let Some(held) = self.replica.lock_exclusive() {
+                return Ok(Arc::new(held));
             }
+            drop(turn);
+            self.await_capacity(&mut backoff).await?;
         }
     }
 

@@ -1,0 +1,119 @@
+//! Replies that are written page by page from a snapshot of a large collection, so that neither their size nor a slow
+//! client affects other clients.
+//!
+//! Invariant: the pages add up to the reply that the command would have written at once, apart from the order of the
+//! elements of a set or hash.
+
+mod elements;
+pub(crate) mod remote;
+
+use std::sync::Arc;
+
+use annulus_base::types::Args;
+use annulus_kv::coordinator::Coordinator;
+use annulus_kv::replica::{CollectionSnapshot, Failure, Replica, ViewChunks};
+use annulus_model::collection::chunks::MissingChunk;
+use annulus_resp::{Protocol, Reply};
+
+use crate::command::keys::dump::DumpPages;
+use crate::command::sorted::range::RangePages;
+use crate::command::streamed::elements::{ListPages, MapForm, MapPages};
+use crate::command::streams::pages::EntryPages;
+use crate::command::table::Command;
+
+/// A page ends at this size.
+const PAGE_BYTES: usize = 128 << 10;
+/// It also ends after this many steps, which write nothing while they only measure the reply.
+const MAX_STEPS: usize = 16;
+/// The most elements that one step writes.
+const MAX_STEP_ELEMENTS: usize = 2048;
+/// A step that reads more is repeated with fewer elements.
+const MAX_STEP_BYTES: usize = 1 << 20;
+
+/// What a step works with.
+pub(super) struct Step<'a, 'b, 'c> {
+    pub(super) snapshot: &'a CollectionSnapshot,
+    pub(super) chunks: &'a mut ViewChunks<'b>,
+    /// About how many elements to write, at least one.
+    pub(super) elements: usize,
+    pub(super) reply: Reply<'c>,
+}
+
+/// The position in the reply of one command.
+pub(super) trait Pages: Send {
+    /// Writes the next part, and returns whether another follows. A step that fails must not change the position.
+    fn step(&mut self, step: Step<'_, '_, '_>) -> Result<bool, MissingChunk>;
+}
+
+/// A reply that is being streamed.
+pub(crate) struct StreamedReply {
+    snapshot: Box<CollectionSnapshot>,
+    pages: Box<dyn Pages>,
+    protocol: Protocol,
+    step_elements: usize,
+}
+
+impl StreamedReply {
+    /// Begins the reply to a read that has left `snapshot`. Returns `None` if the command cannot stream its reply.
+    pub(crate) fn begin(
+        replica: &Replica,
+        (command, args): (&Command, Args<'_>),
+        snapshot: Box<CollectionSnapshot>,
+        protocol: Protocol,
+    ) -> Option<StreamedReply> {
+        let pages: Box<dyn Pages> = match command.name {
+            "smembers" => Box::new(MapPages::new(MapForm::Members)),
+            "hkeys" => Box::new(MapPages::new(MapForm::Names)),
+            "hvals" => Box::new(MapPages::new(MapForm::Values)),
+            "hgetall" => Box::new(MapPages::new(MapForm::Pairs)),
+            "lrange" => Box::new(ListPages::default()),
+            "zrange" | "zrevrange" | "zrangebyscore" | "zrevrangebyscore" | "zrangebylex" | "zrevrangebylex" => {
+                Box::new(RangePages::new(&snapshot)?)
+            }
+            "xrange" => Box::new(EntryPages::new(args, false)?),
+            "xrevrange" => Box::new(EntryPages::new(args, true)?),
+            "dump" => Box::new(DumpPages::default()),
+            _ => return None,
+        };
+        replica.register_snapshot(&snapshot);
+        Some(StreamedReply { snapshot, pages, protocol, step_elements: MAX_STEP_ELEMENTS })
+    }
+
+    /// Returns the next page, which may be empty, and the rest of the reply if there is any.
+    pub(crate) async fn next_page(
+        mut self,
+        coordinator: &Coordinator,
+    ) -> Result<(Vec<u8>, Option<StreamedReply>), Failure> {
+        let replica = Arc::clone(coordinator.replica());
+        let write = move || {
+            let (mut page, mut has_more) = (Vec::new(), true);
+            for _ in 0..MAX_STEPS {
+                has_more = self.step(&replica, &mut page)?;
+                if !has_more || page.len() >= PAGE_BYTES {
+                    break;
+                }
+            }
+            Ok((page, has_more.then_some(self)))
+        };
+        coordinator.on_pool(write).await
+    }
+
+    fn step(&mut self, replica: &Replica, page: &mut Vec<u8>) -> Result<bool, Failure> {
+        let StreamedReply { snapshot, pages, protocol, step_elements } = self;
+        let start = page.len();
+        loop {
+            let (elements, reply) = (*step_elements, Reply::new(page, *protocol));
+            let max_bytes = if elements == 1 { usize::MAX } else { MAX_STEP_BYTES };
+            match snapshot.read(replica, max_bytes, |chunks| pages.step(Step { snapshot, chunks, elements, reply })) {
+                Err(Failure::ReadTooLarge) if elements > 1 => *step_elements = elements.div_ceil(8),
+                result => {
+                    if (1..PAGE_BYTES).contains(&(page.len() - start)) {
+                        *step_elements = MAX_STEP_ELEMENTS.min(2 * elements);
+                    }
+                    return result;
+                }
+            }
+            page.truncate(start);
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Limits the work that a client's operation does on a large collection under a shard's lock and on a reactor.
+//!
+//! An operation that exceeds the limit is *long*: it fails with [`Retry::Long`] and has no effect. Its command then runs
+//! on another thread. A long read leaves a snapshot of the collection, from which its reply can be streamed.
+
+use annulus_base::types::Lsn;
+use annulus_model::collection::{element_bytes, large_count};
+
+use crate::replica::apply::{Applied, Workspace, detached_operand};
+use crate::replica::key::chunk_set_prefix;
+use crate::replica::large::chunk_store::ChunkWrites;
+use crate::replica::large::snapshot::CollectionSnapshot;
+use crate::replica::large::{CellAccess, InitialState, LargeError};
+use crate::replica::operation::{Action, Operation, Reach};
+use crate::replica::read::OwnedValue;
+use crate::replica::{Failure, Replica, Retry};
+
+/// The bytes of a collection that an operation may always read. They take a few milliseconds if the elements are small.
+const MIN_READ_BYTES: usize = 512 << 10;
+/// It may read this many larger elements, up to [`MAX_READ_BYTES`].
+const READ_ELEMENTS: usize = 8192;
+const MAX_READ_BYTES: usize = 4 << 20;
+/// It may read this many elements of any size.
+const MIN_READ_ELEMENTS: usize = 4;
+/// The chunks that it may change or remove.
+const MAX_CHANGED_CHUNKS: usize = 4096;
+/// The largest value that is split into chunks under a shard's lock.
+pub const MAX_SHORT_VALUE_BYTES: usize = 256 << 10;
+
+/// Whether the operations of a batch are limited, and what the last long one has left.
+#[derive(Default)]
+pub(crate) struct WorkLimit {
+    pub(crate) is_enabled: bool,
+    pub(crate) is_exceeded: bool,
+    pub(crate) snapshot: Option<Box<CollectionSnapshot>>,
+}
+
+impl WorkLimit {
+    /// Whether the limit applies to `action`. It does not if the client's arguments bound the work.
+    #[inline]
+    fn applies_to(&self, action: &Action) -> bool {
+        use Reach::{Edge, Name, Names, Nothing, Pairs, Rank};
+        self.is_enabled && !matches!(action.params().reach, Name | Names | Pairs | Rank | Edge | Nothing)
+    }
+
+    /// Returns the bytes of chunks that `action` may read from `current`, at most `room`.
+    ///
+    /// # Errors
+    /// Fails if the action stores a large value.
+    #[inline]
+    pub(super) fn read_budget(
+        &self,
+        action: &Action,
+        current: Option<&OwnedValue>,
+        room: usize,
+    ) -> Result<usize, Failure> {
+        if !self.applies_to(action) {
+            return Ok(room);
+        }
+        if matches!(action, Action::Store { value, .. } if value.len() > MAX_SHORT_VALUE_BYTES) {
+            return Err(Failure::Retry(Retry::Long));
+        }
+        let Some(OwnedValue { kind, value, .. }) = current else { return Ok(room) };
+        let average = element_bytes(*kind, value) / large_count(*kind, value).unwrap_or(1).max(1);
+        let budget = average.saturating_mul(READ_ELEMENTS).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
+        Ok(budget.max(average.saturating_mul(MIN_READ_ELEMENTS)).min(room))
+    }
+
+    /// Fails if `action` changes too many chunks.
+    #[inline]
+    pub(super) fn check_changes(&self, action: &Action, chunks: &ChunkWrites) -> Result<(), Failure> {
+        let is_long = chunks.changed.len() > MAX_CHANGED_CHUNKS && self.applies_to(action);
+        if is_long { Err(Failure::Retry(Retry::Long)) } else { Ok(()) }
+    }
+
+    /// Whether `action` has failed with `error` because it is long.
+    pub(super) fn is_cause_of(&self, action: &Action, error: &LargeError) -> bool {
+        matches!(error, LargeError::Failed(Failure::ReadTooLarge | Failure::Retry(Retry::Long)))
+            && self.applies_to(action)
+    }
+}
+
+impl Replica {
+    /// Returns the result of a long operation on the locked `key`.
+    #[cold]
+    pub(super) fn refuse_long<S: CellAccess>(
+        &self,
+        (access, key): (&mut S, &[u8]),
+        operation: &Operation,
+        Workspace { input, arena, scratch, now, .. }: Workspace<'_>,
+    ) -> Applied {
+        let (limit, now, mut position) = (&mut scratch.work_limit, self.clock.expiry_time(now), Lsn(0));
+        (limit.is_exceeded, limit.snapshot) = (true, None);
+        if !operation.action.is_write()
+            && let Ok(InitialState { current: Some(current), chunk_set, position: read, .. }) =
+                self.load_initial_state((&mut *access, key), operation, now)
+            && let Some(view) = access.range_view(chunk_set_prefix(key, chunk_set))
+        {
+            let params = operation.action.params();
+            let query = (params.numbers, detached_operand(params.operand, input, arena).into_owned());
+            limit.snapshot = Some(Box::new(CollectionSnapshot::new((key, chunk_set), current, view, query, now)));
+            position = read;
+        }
+        Applied::Failed { failure: Failure::Retry(Retry::Long), position }
+    }
+}

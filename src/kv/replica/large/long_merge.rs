@@ -1,0 +1,154 @@
+//! Applies the delta of a long command before its key is locked, so that merging its record takes little time.
+//!
+//! Invariant: the result is used only while the version that it was computed from is unchanged. Otherwise the delta is
+//! applied under the lock, as any other.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use annulus_model::causality::{Dot, RecordView, Version};
+use annulus_model::collection::large_count;
+use annulus_storage::Fetched;
+use parking_lot::Mutex;
+
+use crate::replica::gc::chunks::SparedSet;
+use crate::replica::key::chunk_number;
+use crate::replica::large::CellAccess;
+use crate::replica::large::blocking::BlockingCells;
+use crate::replica::large::chunk_store::ChunkStore;
+use crate::replica::large::delta::{Delta, DeltaBase, is_delta, is_large};
+use crate::replica::large::edit_log::EditStep;
+use crate::replica::large::long::MAX_SHORT_VALUE_BYTES;
+use crate::replica::large::merge::decode_edits;
+use crate::replica::large::rewrite::Rewrite;
+use crate::replica::large::write::{ChunkCell, chunk_cells};
+use crate::replica::{LargeStore, Replica};
+
+/// A delta that removes more elements is long. One that adds elements is bounded by a client's arguments.
+const MAX_REMOVED_ELEMENTS: usize = 4096;
+
+/// What storing one version takes. It is used if that version is merged while this value is alive.
+pub(crate) struct PreparedMerge {
+    key: Vec<u8>,
+    dot: Dot,
+    /// The version that it was computed from, with its header.
+    base: Option<(Dot, Vec<u8>)>,
+    header: Vec<u8>,
+    cells: Vec<ChunkCell>,
+    /// The chunk set of `header`, if it is new.
+    set: Option<SparedSet>,
+}
+
+/// The merges that are prepared.
+#[derive(Default)]
+pub(super) struct PreparedMerges {
+    all: Mutex<Vec<Weak<PreparedMerge>>>,
+    /// Lets other merges skip the lock.
+    has_any: AtomicBool,
+}
+
+impl PreparedMerges {
+    fn update(&self, new: Option<&Arc<PreparedMerge>>) -> Vec<Arc<PreparedMerge>> {
+        let mut all = self.all.lock();
+        all.retain(|merge| merge.strong_count() > 0);
+        all.extend(new.map(Arc::downgrade));
+        self.has_any.store(!all.is_empty(), Ordering::Release);
+        all.iter().filter_map(Weak::upgrade).collect()
+    }
+}
+
+/// Returns the delta of `version` if applying it to the local record `mine` takes long.
+fn long_delta<'a>(version: &Version<'a>, mine: &RecordView<'_>) -> Option<Delta<'a>> {
+    let delta = Delta::parse(version.kind, version.payload)?.ok()?;
+    let is_long = match delta.base {
+        DeltaBase::Full(value) => value.len() > MAX_SHORT_VALUE_BYTES,
+        DeltaBase::Version(dot) => {
+            let base = mine.versions().find(|own| own.dot == dot)?;
+            large_count(base.kind, base.payload)? > delta.count.saturating_add(MAX_REMOVED_ELEMENTS)
+        }
+    };
+    (is_long && !mine.covers(version.dot)).then_some(delta)
+}
+
+impl LargeStore {
+    /// Writes the remaining chunks of `version` and returns its header, if it is prepared for the local record `mine`.
+    #[inline]
+    pub(super) fn put_prepared(
+        &self,
+        (access, key): (&mut impl CellAccess, &[u8]),
+        (version, delta): (&Version<'_>, &Delta<'_>),
+        mine: &RecordView<'_>,
+    ) -> Option<Vec<u8>> {
+        if !self.merges.has_any.load(Ordering::Acquire) {
+            return None;
+        }
+        let is_stored = |(dot, header): &(Dot, Vec<u8>)| {
+            delta.base == DeltaBase::Version(*dot)
+                && mine.versions().any(|own| own.dot == *dot && own.payload == header)
+        };
+        let prepared = self.merges.update(None).into_iter().find(|merge| {
+            (&merge.key[..], merge.dot) == (key, version.dot)
+                && merge.base.as_ref().is_none_or(is_stored)
+                && merge.set.as_ref().is_none_or(SparedSet::is_intact)
+        })?;
+        self.put_chunks(access, prepared.cells.clone());
+        if let Some((base, _)) = prepared.base {
+            self.edit_log.record(key, EditStep { dot: version.dot, base, edits: delta.edits.into() });
+        }
+        Some(prepared.header.clone())
+    }
+}
+
+impl Replica {
+    /// Whether `theirs` should be prepared before it is merged at `cell`. Never waits for the disk.
+    #[inline]
+    pub(crate) fn is_long_merge(&self, cell: &[u8], theirs: &RecordView<'_>, fetched: &[Fetched]) -> bool {
+        let mut is_long = false;
+        if theirs.versions().any(|version| is_delta(&version)) {
+            let visit = &mut |mine: &RecordView<'_>| {
+                is_long = theirs.versions().any(|version| long_delta(&version, mine).is_some());
+            };
+            // The merge reports an unreadable record.
+            drop(self.read_record(cell, fetched, visit));
+        }
+        is_long
+    }
+
+    /// Prepares the long deltas of `theirs`. Errors are ignored, since they recur in the merge. Blocks on disk.
+    pub(crate) fn prepare_merge(&self, cell: &[u8], theirs: &RecordView<'_>) -> Vec<Arc<PreparedMerge>> {
+        let Ok((bytes, _)) = BlockingCells(&self.engine).get(cell) else { return Vec::new() };
+        let Ok(mine) = self.visible_record(cell, bytes.as_deref()) else { return Vec::new() };
+        let prepared = theirs.versions().filter_map(|version| self.prepare_delta(cell, &version, &mine));
+        prepared.map(Arc::new).inspect(|merge| drop(self.large_store.merges.update(Some(merge)))).collect()
+    }
+
+    fn prepare_delta(&self, key: &[u8], version: &Version<'_>, mine: &RecordView<'_>) -> Option<PreparedMerge> {
+        let (delta, kind, large) = (long_delta(version, mine)?, version.kind, &self.large_store);
+        let (access, missing) = (&mut BlockingCells(&self.engine), &mut Vec::new());
+        let (base, mut set, (mut header, mut cells)) = match delta.base {
+            DeltaBase::Full(value) => {
+                let value = decode_edits(delta.edits)
+                    .try_fold(value.to_vec(), |value, edit| edit.ok()?.apply(kind, &value, 0).ok())?;
+                let value = Some(value).filter(|value| value.len() > large.inline_limit(kind))?;
+                let mut store = ChunkStore::new((access, &[], missing), (key, 0), usize::MAX);
+                let times = (self.clock.now(), mine.newest_time().max(version.dot.time));
+                let (header, written) = large.split_unchecked(&mut store, (kind, &value), times).ok()?;
+                let set = self.gc.floors.chunk_gc.spare(self.partition_of_cell(key), written.chunk_set);
+                (None, Some(set), (header, chunk_cells(key, written)))
+            }
+            DeltaBase::Version(dot) => {
+                let base = mine.versions().find(|own| own.dot == dot && own.kind == kind && is_large(own))?;
+                let supply = ((&[][..], missing), usize::MAX);
+                let edited = large.edit_chunks((access, key), version, (base.payload, delta.edits), supply).ok()?;
+                (Some((dot, base.payload.to_vec())), None, edited)
+            }
+        };
+        let changes = cells.iter().map(|(cell, _, chunk)| Some((chunk_number(cell)?, chunk.as_deref())));
+        match self.rewrite((key, None), (kind, &mut header), &changes.collect::<Option<Vec<_>>>()?) {
+            Rewrite::InPlace => {}
+            Rewrite::Unneeded => cells = Vec::new(),
+            Rewrite::Done(new) => (set, cells) = (Some(new), Vec::new()),
+        }
+        Some(PreparedMerge { key: key.to_vec(), dot: version.dot, base, header, cells, set })
+    }
+}

@@ -1,0 +1,126 @@
+//! Snapshots of single collections, from which long replies are streamed while writers go on.
+//!
+//! Invariant: the snapshots of a node keep at most [`MAX_RETAINED_BYTES`] of old memtable entries alive, or those of one
+//! snapshot if that is more. Beyond that the oldest are cancelled. The memtables' current contents come on top.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use annulus_base::types::ValueKind;
+use annulus_model::collection::Unreadable;
+use annulus_model::collection::chunks::MissingChunk;
+use annulus_storage::{Engine, RangeView};
+use parking_lot::Mutex;
+
+use crate::replica::key::chunk_key;
+use crate::replica::read::OwnedValue;
+use crate::replica::{Failure, Moment, Replica, ViewChunks};
+
+const MAX_RETAINED_BYTES: u64 = 128 << 20;
+/// How often the retained memory is measured, while snapshots are being read.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CANCELLED: &str = "the reply was read too slowly, and its snapshot of the collection was released";
+
+/// A view that another thread may cancel.
+type SharedView = Mutex<Option<Arc<RangeView>>>;
+
+/// One version of a large collection, with the read that found it too long.
+pub struct CollectionSnapshot {
+    /// The collection's type.
+    pub kind: ValueKind,
+    /// The value in the key's cell.
+    pub header: Vec<u8>,
+    /// The numeric parameters of the read.
+    pub numbers: [i64; 3],
+    /// The operand of the read.
+    pub operand: Vec<u8>,
+    /// The time at which expiry is evaluated.
+    pub now: Moment,
+    /// The engine key of one of its chunks.
+    cell: Vec<u8>,
+    view: Arc<SharedView>,
+}
+
+/// The snapshots that are being read.
+#[derive(Default)]
+pub(super) struct OpenSnapshots {
+    /// Oldest first.
+    views: Mutex<Vec<Weak<SharedView>>>,
+    checked: Mutex<Duration>,
+}
+
+impl OpenSnapshots {
+    /// Cancels the oldest snapshots while all together retain too much memory.
+    fn enforce_limit(&self, engine: &Engine, now: Duration) {
+        let Some(mut checked) = self.checked.try_lock().filter(|checked| now >= **checked + CHECK_INTERVAL) else {
+            return;
+        };
+        *checked = now;
+        drop(checked);
+        let open: Vec<_> = self.views.lock().iter().filter_map(Weak::upgrade).collect();
+        let (mut counted, mut total) = (BTreeSet::new(), 0);
+        for shared in open.iter().rev() {
+            let Some(view) = shared.lock().clone() else { continue };
+            let mut with_this = counted.clone();
+            let bytes = view.retained_bytes(engine, &mut with_this);
+            if total > 0 && bytes > 0 && total + bytes > MAX_RETAINED_BYTES {
+                *shared.lock() = None;
+            } else {
+                (counted, total) = (with_this, total + bytes);
+            }
+        }
+    }
+}
+
+impl CollectionSnapshot {
+    pub(super) fn new(
+        (key, chunk_set): (&[u8], u64),
+        OwnedValue { kind, value: header, .. }: OwnedValue,
+        view: RangeView,
+        (numbers, operand): ([i64; 3], Vec<u8>),
+        now: Moment,
+    ) -> CollectionSnapshot {
+        let (cell, view) = (chunk_key(key, chunk_set, 0), Arc::new(Mutex::new(Some(Arc::new(view)))));
+        CollectionSnapshot { kind, header, numbers, operand, now, cell, view }
+    }
+
+    /// Runs `read` on the chunks. Blocks, so call it only on the pool.
+    ///
+    /// # Errors
+    /// [`Failure::ReadTooLarge`] if it needs more than `max_bytes`. Also fails if the snapshot was cancelled or a chunk
+    /// cannot be read.
+    pub fn read<T>(
+        &self,
+        replica: &Replica,
+        max_bytes: usize,
+        read: impl FnOnce(&mut ViewChunks<'_>) -> Result<T, MissingChunk>,
+    ) -> Result<T, Failure> {
+        replica.large_store.snapshots.enforce_limit(&replica.engine, replica.clock.monotonic());
+        let view = self.view.lock().clone().ok_or_else(|| Failure::Refused(CANCELLED.into()))?;
+        let mut left = max_bytes;
+        let get = move |cell: &[u8]| {
+            let chunk = view.get(&replica.engine, cell)?;
+            left = left.checked_sub(chunk.as_ref().map_or(0, Vec::len)).ok_or(Failure::ReadTooLarge)?;
+            Ok(chunk)
+        };
+        let mut chunks = ViewChunks::new(self.cell.clone(), get);
+        let result = read(&mut chunks);
+        result.map_err(|_| chunks.failure.take().unwrap_or_else(|| Unreadable.into()))
+    }
+}
+
+impl Replica {
+    /// Counts `snapshot` against the node's limit until it is dropped.
+    pub fn register_snapshot(&self, snapshot: &CollectionSnapshot) {
+        let mut views = self.large_store.snapshots.views.lock();
+        views.retain(|view| view.strong_count() > 0);
+        views.push(Arc::downgrade(&snapshot.view));
+    }
+
+    /// The number of snapshots from which replies are being streamed.
+    #[must_use]
+    pub fn open_snapshots(&self) -> usize {
+        self.large_store.snapshots.views.lock().iter().filter(|view| view.strong_count() > 0).count()
+    }
+}

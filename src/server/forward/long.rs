@@ -1,0 +1,127 @@
+//! Forwarded commands that turn out to be long. The receiver does not keep the sender waiting, because its message has a
+//! deadline and may carry other clients' commands. In place of the reply it sends one of these, which no RESP reply starts with:
+//!
+//! ```text
+//! 1            the command has had no effect; the sender runs it as a transaction
+//! 2, id u64    the sender fetches the reply with the pseudo-command `reply page` id, or gives it up with `reply close` id
+//! ```
+//!
+//! The answer to `reply page` is the page followed by 1 if there is another and by 0 if not, or the text of an error followed by 2.
+
+use annulus_base::types::{Args, Database, NodeNumber};
+use annulus_kv::coordinator::{ConsistencyLevels, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand};
+use annulus_kv::replica::Failure;
+use annulus_kv::wire::RespVersion;
+
+use crate::command::{CommandError, OwnedArgs, ResolvedCommand, StreamedReply};
+use crate::server::buffer_pool::{BufferSet, RequestStep};
+use crate::server::connection::{Connection, ConnectionClosed, Reactor};
+use crate::server::pipeline::command::{ExecContext, protocol_of};
+use crate::server::pipeline::long::PageSource;
+
+const RUN_AS_TXN: u8 = 1;
+const FETCH_PAGES: u8 = 2;
+
+const PAGE: &[u8] = b"reply page";
+const CLOSE: &[u8] = b"reply close";
+
+const LAST_PAGE: u8 = 0;
+const MORE_PAGES: u8 = 1;
+const FAILED: u8 = 2;
+
+/// A request about a streamed reply.
+#[derive(Clone, Copy)]
+pub(super) enum PageRequest {
+    Next(u64),
+    Close(u64),
+}
+
+impl PageRequest {
+    pub(super) fn parse(args: Args<'_>) -> Option<PageRequest> {
+        let id = || Some(u64::from_le_bytes(args.iter().nth(1)?.try_into().ok()?));
+        match args.iter().next()? {
+            PAGE => id().map(PageRequest::Next),
+            CLOSE => id().map(PageRequest::Close),
+            _ => None,
+        }
+    }
+}
+
+/// Whether `reply` says that its command is long.
+#[inline]
+pub(super) fn is_long(reply: &ForwardedReply) -> bool {
+    matches!(reply.bytes.first(), Some(&(RUN_AS_TXN | FETCH_PAGES)))
+}
+
+impl ExecContext<'_> {
+    /// Answers a forwarded command whose operation was long.
+    pub(super) fn return_long(&mut self, resolved: ResolvedCommand, args: Args<'_>) {
+        let (coordinator, protocol) = (&self.services.coordinator, protocol_of(self.session));
+        let begin =
+            |snapshot| StreamedReply::begin(coordinator.replica(), (resolved.command, args), snapshot, protocol);
+        let Some(reply) = self.batch.take_snapshot().and_then(begin) else { return self.output.push(RUN_AS_TXN) };
+        match self.services.remote_replies.open(coordinator, reply) {
+            Ok(id) => self.output.extend([FETCH_PAGES].into_iter().chain(id.to_le_bytes())),
+            Err(failure) => self.reply().error(&*CommandError::from(&failure).0),
+        }
+    }
+
+    pub(super) async fn answer_page_request(&mut self, request: PageRequest) {
+        let replies = &self.services.remote_replies;
+        let (page, end) = match request {
+            PageRequest::Close(id) => return replies.close(id),
+            PageRequest::Next(id) => match replies.next_page(&self.services.coordinator, id).await {
+                Ok((page, has_more)) => (page, if has_more { MORE_PAGES } else { LAST_PAGE }),
+                Err(failure) => (failure.to_string().into_bytes(), FAILED),
+            },
+        };
+        *self.output = page;
+        self.output.push(end);
+    }
+}
+
+impl Reactor {
+    /// Returns the next page of the reply `id` on `node`, and whether another follows.
+    pub(in crate::server) async fn fetch_page(&self, node: NodeNumber, id: u64) -> Result<(Vec<u8>, bool), Failure> {
+        let mut page = self.ask_about_reply(node, PAGE, id).await?.bytes;
+        match page.pop() {
+            Some(end @ (LAST_PAGE | MORE_PAGES)) => Ok((page, end == MORE_PAGES)),
+            _ => Err(Failure::Unavailable(String::from_utf8_lossy(&page).into())),
+        }
+    }
+
+    /// Lets `node` drop the reply `id`. It does that after a timeout if this fails.
+    pub(in crate::server) async fn close_reply(&self, node: NodeNumber, id: u64) {
+        drop(self.ask_about_reply(node, CLOSE, id).await);
+    }
+
+    async fn ask_about_reply(&self, node: NodeNumber, name: &[u8], id: u64) -> Result<ForwardedReply, Failure> {
+        let args: OwnedArgs = [name, &id.to_le_bytes()].into_iter().collect();
+        let command = OutboundCommand::new(args.args(), Database(0), ConsistencyLevels::default(), RespVersion::Resp2);
+        let target = ForwardTarget { members: &[node], retry: ForwardRetry::IfUnsent, receipt: None, as_of: None };
+        self.send_or_serve(target, &[command]).await.pop().unwrap_or(Err(Failure::Stopping))
+    }
+}
+
+impl Connection {
+    /// Finishes the command at `index`, which another node has found to be long.
+    pub(super) async fn finish_forwarded_long(
+        &mut self,
+        work: &mut BufferSet,
+        index: usize,
+        reply: ForwardedReply,
+    ) -> Result<(), ConnectionClosed> {
+        if let [FETCH_PAGES, id @ ..] = &reply.bytes[..] {
+            let id = u64::from_le_bytes(id.try_into().map_err(|_| ConnectionClosed)?);
+            return self.stream_reply(work, index, PageSource::Remote(reply.node, id)).await;
+        }
+        let entry = &work.entries[index];
+        let levels = match &entry.step {
+            RequestStep::Forward(_, target) => target.levels,
+            _ => work.batch.levels(entry.operations.start),
+        };
+        let resolved = entry.step.command().ok_or(ConnectionClosed)?;
+        self.run_long(work, (index, resolved), levels).await;
+        Ok(())
+    }
+}

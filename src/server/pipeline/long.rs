@@ -1,0 +1,163 @@
+//! Takes over a pipelined command that has turned out to be long, here or on the node that it was forwarded to. Its reply is
+//! streamed if possible; otherwise it runs again as a transaction (`txn/long.rs`).
+//!
+//! Invariant: the connection's later commands have not run yet.
+//! Invariant: once a part of a reply is sent, a failure closes the connection.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_base::types::{Args, NodeNumber};
+use annulus_kv::coordinator::{Batch, ConsistencyLevels, LookupCounts};
+use annulus_kv::replica::Failure;
+use tokio::time::{Instant, timeout_at};
+
+use crate::command::{CommandError, ResolvedCommand, StreamedReply};
+use crate::server::buffer_pool::BufferSet;
+use crate::server::connection::{Connection, ConnectionClosed, Reactor};
+use crate::server::pipeline::command::{ExecContext, ParsedCommand, protocol_of};
+use crate::server::pipeline::receipts::last_keyed_command;
+
+/// A client has this long to read a streamed reply, plus the time that it takes at [`MIN_BYTES_PER_SECOND`]. The reply's
+/// snapshot keeps old files on disk.
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
+const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
+
+/// Where the rest of a streamed reply comes from.
+pub(crate) enum PageSource {
+    Local(StreamedReply),
+    /// The reply with this number on that node.
+    Remote(NodeNumber, u64),
+}
+
+impl PageSource {
+    async fn next_page(self, reactor: &Reactor) -> Result<(Vec<u8>, Option<PageSource>), Failure> {
+        match self {
+            PageSource::Local(reply) => {
+                let (page, rest) = reply.next_page(&reactor.services.coordinator).await?;
+                Ok((page, rest.map(PageSource::Local)))
+            }
+            PageSource::Remote(node, id) => {
+                let (page, has_more) = reactor.fetch_page(node, id).await?;
+                Ok((page, has_more.then_some(self)))
+            }
+        }
+    }
+
+    async fn close(self, reactor: &Reactor) {
+        if let PageSource::Remote(node, id) = self {
+            reactor.close_reply(node, id).await;
+        }
+    }
+}
+
+impl Connection {
+    /// Finishes the command at `index`, one of whose operations was long.
+    pub(super) async fn finish_long(
+        &mut self,
+        work: &mut BufferSet,
+        (index, resolved): (usize, ResolvedCommand),
+    ) -> Result<(), ConnectionClosed> {
+        let (snapshot, entry) = (work.batch.take_snapshot(), &work.entries[index]);
+        let (args, levels) =
+            (Args::new(&work.input, &work.spans[entry.spans.clone()]), work.batch.levels(entry.operations.start));
+        let (replica, protocol) = (self.reactor.services.coordinator.replica(), protocol_of(&self.session));
+        match snapshot.and_then(|snapshot| StreamedReply::begin(replica, (resolved.command, args), snapshot, protocol))
+        {
+            Some(reply) => {
+                self.reactor.services.stats.count_lookups(LookupCounts { hits: 1, misses: 0 });
+                self.stream_reply(work, index, PageSource::Local(reply)).await
+            }
+            None => {
+                self.run_long(work, (index, resolved), levels).await;
+                Ok(())
+            }
+        }
+    }
+
+    /// Runs the command at `index` as a transaction, in a batch of its own.
+    pub(crate) async fn run_long(
+        &mut self,
+        work: &mut BufferSet,
+        (index, resolved): (usize, ResolvedCommand),
+        levels: ConsistencyLevels,
+    ) {
+        let has_receipt = work.batch.receipt().is_some() && last_keyed_command(work) == Some(index);
+        if has_receipt {
+            // The first attempt has had no effect.
+            self.begin_batch_receipt(work);
+        }
+        let (reactor, before, mut batch) = (&*self.reactor, work.output.len(), Batch::default());
+        let (services, replica) = (&*reactor.services, reactor.services.coordinator.replica());
+        batch.clear(replica.clock().now_at(reactor.clock.monotonic()));
+        batch.set_commit_queue(&reactor.commit);
+        if let Some(receipt) = work.batch.receipt().filter(|_| has_receipt) {
+            batch.set_receipt(0, Arc::clone(receipt));
+        }
+        // Its batch ends before its events are published.
+        work.batch.await_events_of(replica);
+        let args = Args::new(&work.input, &work.spans[work.entries[index].spans.clone()]);
+        let (session, output, is_isolated) =
+            (&mut self.session, &mut work.output, services.coordinator.is_standalone());
+        let mut stage = ExecContext { session, services, batch: &mut batch, output, is_isolated, is_counted: true };
+        reactor.run_long_command(&mut stage, &ParsedCommand { resolved, args }, levels).await;
+        work.batch.raise_position(batch.position());
+        work.batch.record_written(batch.writes());
+        work.batch.extend_deferred(&batch.take_deferred());
+        work.replies += usize::from(work.output.len() > before);
+        self.session.replies.end_command();
+        self.time_slice.end();
+    }
+
+    /// Writes the reply to the command at `index` page by page, and sends each but the last before it gets the next.
+    pub(crate) async fn stream_reply(
+        &mut self,
+        work: &mut BufferSet,
+        index: usize,
+        source: PageSource,
+    ) -> Result<(), ConnectionClosed> {
+        let (reactor, before, mut deadline) =
+            (Rc::clone(&self.reactor), work.output.len(), Instant::now() + GRACE_PERIOD);
+        let (mut rest, mut is_partly_sent) = (Some(source), false);
+        while let Some(source) = rest.take_if(|_| self.session.replies.is_on()) {
+            let (begun, page) = (Instant::now(), source.next_page(&reactor).await);
+            match page {
+                Ok((page, next)) => {
+                    work.output.extend_from_slice(&page);
+                    rest = next;
+                    deadline +=
+                        begun.elapsed() + Duration::from_millis(1000 * page.len() as u64 / MIN_BYTES_PER_SECOND);
+                    if page.is_empty() || rest.is_none() {
+                        continue;
+                    }
+                }
+                Err(failure) if is_partly_sent => {
+                    tracing::warn!(address = %self.session.client.address, %failure, "cannot finish a large reply: connection closed");
+                    return Err(ConnectionClosed);
+                }
+                Err(failure) => {
+                    self.exec_context(work).0.reply().error(&*CommandError::from(&failure).0);
+                    break;
+                }
+            }
+            is_partly_sent = true;
+            if !matches!(timeout_at(deadline, self.deliver_part(work)).await, Ok(Ok(())))
+                || self.session.client.is_closing()
+            {
+                if let Some(source) = rest {
+                    source.close(&reactor).await;
+                }
+                return Err(ConnectionClosed);
+            }
+        }
+        if let Some(source) = rest {
+            source.close(&reactor).await;
+        }
+        // The last page of a reply may look like an error.
+        self.end_entry(work, index, if is_partly_sent { work.output.len() } else { before });
+        work.replies += usize::from(is_partly_sent);
+        self.time_slice.end();
+        Ok(())
+    }
+}
