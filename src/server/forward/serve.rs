@@ -303,13 +303,18 @@ impl ForwardedService {
                 stage.batch.truncate_arena(planned);
             }
         }
+        self.end_group(batch, response).await;
+        stopped
+    }
+
+    /// Publishes the messages of a finished batch, and adds its writes to `response`.
+    async fn end_group(&self, batch: &mut Batch, response: &mut Response) {
         // A failure is detected again before the response is sent.
         if batch.has_messages() && self.commit.wait(batch.position()).await.is_ok() {
-            publish_deferred(services, batch);
+            publish_deferred(&self.services, batch);
         }
         response.position = response.position.max(batch.position());
         response.writes |= batch.writes();
-        stopped
     }
 
     /// Whether the sender takes a long command back. It does for those of a client's pipeline, which ask for no verdict.

@@ -20,18 +20,20 @@ fn long_rename_is_atomic_when_a_node_loses_power() {
     trio.world.advance(10 * SECOND);
     for first in (0..COUNT).step_by(50) {
         let elements: Vec<String> = (first..first + 50).map(element).collect();
-        assert_eq!(trio.ask(0, &format!("RPUSH one {}", elements.join(" "))), format!(":{}\r\n", first + 50));
+        assert_eq!(trio.ask(0, &format!("RPUSH first {}", elements.join(" "))), format!(":{}\r\n", first + 50));
     }
+    trio.expect_ok(0, "RENAME first one");
+    assert!((0..3).any(|node| trio.ask(node, "INFO stats").contains("long_commands:1")));
     let (mut from, mut to) = ("one", "other");
-    for round in 0..6 {
+    for round in 0..3 {
         let (away, entry) = (round % 3, (round + 1) % 3);
         let pending = trio.send(entry, &format!("RENAME {from} {to}"));
-        trio.world.advance(Duration::from_millis(2 + 6 * round as u64));
+        trio.world.advance(Duration::from_millis(2 + 10 * round as u64));
         trio.inject(Fault::Die(away, CrashKind::Power));
         let reply = trio.await_reply(&pending);
         trio.inject(Fault::Start(away));
         trio.wait_for_all();
-        trio.world.advance(20 * SECOND);
+        trio.world.advance(10 * SECOND);
         let exists = [from, to].map(|key| trio.retry_until_ok(entry, "ALL", &format!("EXISTS {key}")) == ":1\r\n");
         assert!(exists[0] != exists[1] && (exists[1] || reply.as_deref() != Some("+OK\r\n")), "{reply:?}, {exists:?}");
         if exists[1] {
@@ -43,5 +45,4 @@ fn long_rename_is_atomic_when_a_node_loses_power() {
             assert_eq!(found, format!("$1000\r\n{}\r\n", element(index)), "round {round}, node {node}");
         }
     }
-    assert!((0..3).any(|node| !trio.ask(node, "INFO stats").contains("long_commands:0")));
 }

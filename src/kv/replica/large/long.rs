@@ -8,9 +8,9 @@ use annulus_model::collection::{element_bytes, large_count};
 
 use crate::replica::apply::{Applied, Workspace, detached_operand};
 use crate::replica::key::chunk_set_prefix;
-use crate::replica::large::chunk_store::ChunkWrites;
+
 use crate::replica::large::snapshot::CollectionSnapshot;
-use crate::replica::large::{CellAccess, InitialState, LargeError};
+use crate::replica::large::{CellAccess, InitialState, LargeError, UpdateResult};
 use crate::replica::operation::{Action, Operation, Reach};
 use crate::replica::read::OwnedValue;
 use crate::replica::{Failure, Replica, Retry};
@@ -66,11 +66,11 @@ impl WorkLimit {
         Ok(budget.max(average.saturating_mul(MIN_READ_ELEMENTS)).min(room))
     }
 
-    /// Fails if `action` changes too many chunks.
+    /// Returns the `result` of `action`, unless it changes too many chunks.
     #[inline]
-    pub(super) fn check_changes(&self, action: &Action, chunks: &ChunkWrites) -> Result<(), Failure> {
-        let is_long = chunks.changed.len() > MAX_CHANGED_CHUNKS && self.applies_to(action);
-        if is_long { Err(Failure::Retry(Retry::Long)) } else { Ok(()) }
+    pub(super) fn check_changes(&self, action: &Action, result: UpdateResult) -> Result<UpdateResult, Failure> {
+        let is_long = result.chunks.changed.len() > MAX_CHANGED_CHUNKS && self.applies_to(action);
+        if is_long { Err(Failure::Retry(Retry::Long)) } else { Ok(result) }
     }
 
     /// Whether `action` has failed with `error` because it is long.
