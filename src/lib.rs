@@ -41,7 +41,7 @@
 //!   asynchronously for a pool job or for memory, at most ten seconds.
 //! - No mutex is held across an await, except those that serialise topology changes, txn log writes, a log's lock requests and
 //!   turns on an overlay. On a standalone node, long exclusive work (`EXEC` with `KEYS` or `FLUSHDB`) makes other writers wait
-//!   while reads continue.
+//!   while reads continue. A long command makes only the writers of its keys wait (`server/txn/long.rs`).
 //! - A connection's commands take effect, and are answered, in order. In a cluster, a run of one command on different keys may
 //!   execute in parallel.
 //! - A read-modify-write runs under the key's lock, on the partition's leader. A majority has durably promised that leader's
@@ -77,14 +77,14 @@
 //! 4. The manifest, held across the fsync of an edit and never together with a shard.
 //! 5. The WAL: sync, writer, files or buffer, then its stopped flag. Under a shard, only the buffer is taken.
 //! 6. Leaf locks, one at a time: all others. Under a shard may be taken: blocked clients, the table of key locks, the edit log,
-//!    the change feed, the expiry schedule, copy sources and targets, missing and pre-split chunks, tombstone GC rounds, hint accounting, and a partition's pending
+//!    the change feed, the expiry schedule, copy sources and targets, missing, pre-split and prepared chunks, saved ranges, tombstone GC rounds, hint accounting, and a partition's pending
 //!    transactions, then its ballots. An outbox is taken under the pub/sub or monitor list, and a peer's round-trip times under its
 //!    queue. The list of files to remove may be taken under any lock.
 //!
 //! The table of users is taken before the list of connections and the pub/sub maps, and those before a connection's user.
 //! The feed inbox is taken before the tracking table and the pub/sub maps, and those before outboxes.
 //! The metadata listeners, then the cluster-wide settings, are locked before the node's settings.
-//! The async mutexes of an overlay and of a log's lock requests are taken before all of these. Transactions cannot deadlock on
+//! The queue of long commands and the async mutexes of an overlay and of a log's lock requests are taken before all of these. Transactions cannot deadlock on
 //! their key locks: the global log waits for a partition's log, never the reverse.
 //!
 //! # Glossary

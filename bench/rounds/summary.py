@@ -155,6 +155,17 @@ def wakeups(records: Records) -> str:
     return markdown(["Blocked clients", *(f"{size} nodes" for size in sizes)], rows)
 
 
+def long_commands(records: Records) -> str:
+    """How long each long command takes, and the longest wait of other clients meanwhile."""
+    sizes = records.get("long", {}).get("results")
+    if not sizes:
+        return ""
+    rows = [
+        [label, *(f"{one[label]['longest_wait_ms']:.0f} ms, in {one[label]['seconds']:.1f} s" for one in sizes.values())] for label in sizes["1"]
+    ]
+    return markdown(["Command", "One node", "Three nodes"], rows)
+
+
 def types(records: Records) -> str:
     """Throughput of collections, scripts and pub/sub."""
     rows = []
@@ -264,6 +275,7 @@ BLOCKS = {
     "transactions": transactions,
     "wakeups": wakeups,
     "types": types,
+    "long": long_commands,
     "moves": moves,
     "engines": engines,
     "method": method,

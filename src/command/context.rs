@@ -1,6 +1,7 @@
 //! The contexts in which a command is planned and finished, and the services that all connections share.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_base::codec::{Items, put_item};
 use annulus_base::types::{Args, Database};
@@ -20,6 +21,7 @@ use crate::command::functions::Libraries;
 use crate::command::sentinel::Sentinel;
 use crate::command::server::latency::LatencyMonitor;
 use crate::command::server::slowlog::SlowLog;
+use crate::command::streamed::remote::RemoteReplies;
 use crate::command::token::TokenSigner;
 use crate::session::{
     Channels, ClientRegistry, CommandSource, Monitors, PushLimits, Session, SessionLevels, SubscriptionKind,
@@ -51,6 +53,10 @@ pub(crate) struct Services {
     pub libraries: Arc<Libraries>,
     /// Pub/sub subscriptions.
     pub channels: Arc<Channels>,
+    /// The number of commands that have run on a thread of their own.
+    pub long_commands: AtomicU64,
+    /// The streamed replies that other nodes are fetching.
+    pub remote_replies: Arc<RemoteReplies>,
     /// The connections that use client-side caching, and their keys.
     pub tracking: TrackingTable,
     /// The subscriptions to the members' change feeds.
@@ -79,6 +85,8 @@ impl Services {
             cluster: self.coordinator.cluster().map(|cluster| cluster.stats()),
             wakeup_registrations: self.coordinator.replica().waiting().registration_count(),
             lock_holders: self.coordinator.lock_holders(),
+            long_commands: self.long_commands.load(Ordering::Relaxed),
+            streamed_replies: self.coordinator.replica().open_snapshots(),
             cached_scripts: self.scripts.size().0,
             functions: self.libraries.info(),
             backups: self.coordinator.backup_stats(),

@@ -308,6 +308,8 @@ fn services(
         sentinel: command::Sentinel::new(Arc::clone(&admin.gossip)),
         scripts,
         channels: Arc::default(),
+        remote_replies: Arc::default(),
+        long_commands: 0.into(),
         tracking: TrackingTable::default(),
         feeds: FeedInbox::new(Arc::clone(&admin.env.clock)),
         users: Arc::clone(&admin.users),

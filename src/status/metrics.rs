@@ -28,6 +28,7 @@ impl StatusReport<'_> {
         commands(&mut board, self.stats);
         connections(&mut board, status);
         notifications(&mut board, self);
+        long_commands(&mut board, self);
         memory(&mut board, status);
         data(&mut board, status);
         log(&mut board, self.stats, &status.store);
@@ -110,7 +111,13 @@ fn connections(board: &mut MetricsSnapshot, status: &NodeStatus) {
     board.count(&metrics::CONNECTIONS_REJECTED, &[], connections.rejected);
     board.count(&metrics::CONNECTIONS_CLOSED, &[], connections.closed_stalled);
     board.count(&metrics::RECEIVED_BYTES, &[], connections.received_bytes);
+
     board.count(&metrics::SENT_BYTES, &[], connections.sent_bytes);
+}
+
+fn long_commands(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
+    board.count(&metrics::LONG_COMMANDS, &[], report.long_commands);
+    board.gauge(&metrics::STREAMED_REPLIES, &[], report.streamed_replies as f64);
 }
 
 fn notifications(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {

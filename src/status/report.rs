@@ -24,6 +24,10 @@ pub(crate) struct StatusReport<'a> {
     pub wakeup_registrations: usize,
     /// The transaction logs that hold locks on it.
     pub lock_holders: usize,
+    /// The commands that it has run on a thread of their own.
+    pub long_commands: u64,
+    /// The replies that are being streamed from its snapshots.
+    pub streamed_replies: usize,
     /// The number of scripts in its cache.
     pub cached_scripts: usize,
     /// The INFO fields about function libraries.

@@ -40,8 +40,8 @@ pub use background_stats::WorkDone;
 pub use count_delta::{Bucket, CountDelta};
 pub use detect::has_store;
 pub use engine::{
-    Change, DurableHook, Engine, ExclusiveLock, PrefetchHandle, ReadView, SelectRanges, Stats, Visit, VisitEntry,
-    release_reserve,
+    Change, DurableHook, Engine, ExclusiveLock, PrefetchHandle, RangeView, ReadView, SelectRanges, Stats, Visit,
+    VisitEntry, release_reserve,
 };
 pub use error::Error;
 pub use filter::{Depth, Filter, FilterDecision};

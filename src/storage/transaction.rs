@@ -18,7 +18,9 @@ use annulus_base::types::Lsn;
 use parking_lot::{Mutex, MutexGuard};
 use smallvec::{SmallVec, smallvec};
 
-use crate::engine::{Change, DatabaseDeltas, Engine, EngineShared, PendingInsert, PrefetchHandle, Visit, growth};
+use crate::engine::{
+    Change, DatabaseDeltas, Engine, EngineShared, PendingInsert, PrefetchHandle, RangeView, Visit, growth,
+};
 use crate::error::Error;
 use crate::memtable::{EntryIndex, HashedKey, MemtableLookup, Shard};
 use crate::staging::{StagedEntry, StagingQuota};
@@ -197,7 +199,7 @@ impl<'a> Transaction<'a> {
         }
         let shard = self.shards.len() - 1;
         self.keys.push(Key { probe, shard, found: None, table_record: None, first_position: named, staged: None });
-        self.access == Access::Look || !self.shards[shard].1.is_write_blocked()
+        self.access == Access::Look || !self.shards[shard].1.is_write_blocked(key)
     }
 
     /// Locates the records of all keys, or returns why that is not possible now.
@@ -335,6 +337,12 @@ impl<'a> Transaction<'a> {
             Entry::Occupied(mut staged) => drop(staged.get_mut().replace((entry, delta))),
             Entry::Vacant(place) => _ = place.insert(StagedEntry { entry, delta }),
         }
+    }
+
+    /// Opens a view of the companion cells that start with `prefix`, without staged updates.
+    pub fn range_view(&mut self, prefix: Vec<u8>) -> RangeView {
+        let index = self.locked_index(&prefix);
+        RangeView::open(self.shared, &mut self.shards[index].1, prefix)
     }
 
     fn shard_of(&self, cell: &[u8]) -> &Shard {

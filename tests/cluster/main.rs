@@ -156,6 +156,7 @@
 //! | a replica yields the partition during a long catch-up, unless its sender is dead or catching up too | `a_leader_that_needs_a_copy_yields_until_it_has_caught_up`, `a_replica_does_not_yield_to_a_dead_sender`, `two_replicas_that_copy_from_each_other_do_not_both_yield` |
 //! | a reproposal that has timed out is not passed to the next replica | `after_a_fault_commands_recover_and_no_other_follower_needs_a_copy` |
 //! | the size limit stays until all members can copy in pages | `size_is_limited_until_all_peers_copy_pages` |
+//! | chunks that are written ahead of a long command's header are visible all at once or not at all | `long_rename_is_atomic_when_a_node_loses_power` |
 //! | **12 Key locks** | |
 //! | a replica answers no quorum read of a locked key until the release | `read_of_a_locked_key_waits_for_the_release` |
 //! | keys are counted or listed only after the release | `counting_keys_waits_for_the_release`, `listing_keys_waits_for_the_release` |

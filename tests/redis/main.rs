@@ -38,6 +38,7 @@ mod large_collections;
 mod large_values;
 mod lists;
 mod local;
+mod long_commands;
 mod maintenance;
 mod metrics;
 mod metrics_page;

@@ -27,6 +27,12 @@ pub fn crc64_redis(bytes: &[u8]) -> u64 {
     ::crc64::crc64(0, bytes)
 }
 
+/// [`crc64_redis`] of some bytes whose checksum is `checksum`, followed by `bytes`.
+#[must_use]
+pub fn continue_crc64_redis(checksum: u64, bytes: &[u8]) -> u64 {
+    ::crc64::crc64(checksum, bytes)
+}
+
 /// An incremental CRC-64, equal to [`crc64()`] of the concatenated pieces.
 #[derive(Clone, Debug)]
 pub struct Crc64 {

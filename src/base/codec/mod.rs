@@ -13,7 +13,7 @@ pub mod lzf;
 mod reader;
 mod varint;
 
-pub use checksum::{Crc64, crc64, crc64_redis};
+pub use checksum::{Crc64, continue_crc64_redis, crc64, crc64_redis};
 pub use items::{Items, put_item, put_null};
 pub use reader::{DecodeError, Reader};
 pub use varint::{MAX_VARINT_LEN, put_bytes, put_u16, put_u32, put_u64, put_varint, varint_len};

@@ -84,6 +84,16 @@ topics! {
              reached."
         );
         RECEIVED_BYTES = counter("annulus_received_bytes_total", &[], "Bytes received from clients.");
+        LONG_COMMANDS = counter(
+            "annulus_long_commands_total",
+            &[],
+            "Commands on large collections that this node ran on a thread of their own."
+        );
+        STREAMED_REPLIES = gauge(
+            "annulus_streamed_replies",
+            &[],
+            "Replies that are being streamed from this node's snapshots of large collections."
+        );
         SENT_BYTES = counter("annulus_sent_bytes_total", &[], "Bytes sent to clients.");
     }
     "Commands" {

@@ -10,6 +10,7 @@ pub(super) mod claims;
 pub(super) mod groups;
 pub(super) mod ids;
 pub(super) mod info;
+pub(super) mod pages;
 pub(super) mod read;
 
 use annulus_base::types::{Args, Span, ValueKind};

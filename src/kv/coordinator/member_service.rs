@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, Lsn, NodeId, PartitionId};
-use annulus_model::causality::{RecordView, Time, Version};
+use annulus_model::causality::{RecordDraft, RecordView, Time, Version};
 use annulus_storage::Fetched;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
@@ -432,8 +432,15 @@ impl<'a> CellLoader<'a> {
         upcoming: UpcomingCells<'_>,
         (record, origin): (&RecordView<'_>, RecordOrigin),
     ) -> Result<MergeResult, Failure> {
-        let (mut stall_timer, mut polls) = (StallTimer::default(), 0);
+        let (mut stall_timer, mut polls, mut prepared) = (StallTimer::default(), 0, None);
         loop {
+            if prepared.is_none() && self.coordinator.replica().is_long_merge(cell, record, &self.fetched) {
+                let (replica, cell) = (Arc::clone(self.coordinator.replica()), cell.to_vec());
+                let record = RecordDraft::from_record(record).to_record();
+                let prepare = move || replica.prepare_merge(&cell, &record.view());
+                prepared =
+                    Some(Box::pin(self.coordinator.run_on_own_thread("long-merge", prepare)).await.unwrap_or_default());
+            }
             match self.coordinator.replica().merge_record(cell, (record, origin), &self.fetched)? {
                 MergeResult::Cold => self.fetch(cell, upcoming).await?,
                 MergeResult::Busy => stall_timer.wait().await?,

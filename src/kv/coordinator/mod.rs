@@ -72,7 +72,7 @@ use annulus_base::types::{Database, Lsn};
 use annulus_env::Pool;
 use annulus_storage::Fetched;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{RwLock, oneshot};
 
 use crate::coordinator::backup::Snapshots;
 use crate::coordinator::reservation::ReservedKeys;
@@ -122,6 +122,8 @@ pub struct Coordinator {
     snapshots: Snapshots,
     /// Whether a script has held the exclusive lock for longer than other writers are willing to wait.
     is_script_overdue: AtomicBool,
+    /// A fair queue. A long command has the write lock while it locks its keys, and whoever waits for it takes a read lock.
+    long_commands: RwLock<()>,
 }
 
 impl Coordinator {
@@ -152,6 +154,7 @@ impl Coordinator {
             reserved,
             snapshots,
             is_script_overdue: is_overdue,
+            long_commands: RwLock::new(()),
         }
     }
 
@@ -195,6 +198,11 @@ impl Coordinator {
         if self.is_script_overdue.load(Ordering::Relaxed) {
             return Err(Failure::ScriptBusy);
         }
+        if self.long_commands.try_read().is_err() {
+            // Polling could miss every gap between long commands.
+            drop(self.long_commands.read().await);
+            return Ok(());
+        }
         stall_timer.wait().await.map_err(|failure| self.attribute_stall(failure))
     }
 
@@ -234,7 +242,11 @@ impl Coordinator {
         self.on_pool(move || replica.fetch_batch(&keys)).await
     }
 
-    async fn on_pool<T: Send + 'static>(
+    /// Runs `job` on the blocking pool.
+    ///
+    /// # Errors
+    /// Fails if the job does, or if the pool stays full.
+    pub async fn on_pool<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {

@@ -17,6 +17,7 @@ use crate::replica::cells::{Cells, SingleKeyCells};
 use crate::replica::changes::WriteTraces;
 use crate::replica::key::{encode_key, is_key_of};
 use crate::replica::large::delta::ElementChange;
+use crate::replica::large::long::WorkLimit;
 use crate::replica::large::{CellAccess, LargeError};
 use crate::replica::leader::{LeaderContext, Repropose};
 use crate::replica::operation::{Action, Change, Inputs, Operand, Operation, Outcome, Params, Reach};
@@ -43,6 +44,7 @@ pub(crate) struct Scratch {
     /// The greatest version that such an operation found under its lock.
     pub(super) base_dot: Option<Dot>,
     pub(crate) traces: WriteTraces,
+    pub(crate) work_limit: WorkLimit,
 }
 
 impl Scratch {

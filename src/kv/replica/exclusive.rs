@@ -9,18 +9,22 @@ use annulus_model::causality::Time;
 use annulus_storage::ExclusiveLock;
 use parking_lot::Mutex;
 
-use crate::replica::apply::{Applied, Workspace};
+use crate::replica::apply::{Applied, Workspace, operand_bytes};
 use crate::replica::cells::ExclusiveCells;
 use crate::replica::changes::FeedItem;
+use crate::replica::gc::chunks::SparedSet;
+use crate::replica::large::rewrite::LongCells;
 use crate::replica::newest::NewestDots;
 use crate::replica::operation::Operation;
-use crate::replica::{Failure, Replica};
+use crate::replica::{Failure, KeySet, Replica};
 
 /// A transaction that owns the exclusive lock. Dropping it without [`Replica::commit_exclusive`] discards its changes.
 pub(crate) struct ExclusiveTxn {
     pub(super) lock: ExclusiveLock,
     /// The databases to flush at commit, with their flush times.
     flushed: Mutex<BTreeMap<Database, Time>>,
+    /// The chunk sets that it has written ahead of its commit.
+    spared: Mutex<Vec<SparedSet>>,
 }
 
 impl ExclusiveTxn {
@@ -45,7 +49,17 @@ impl Replica {
     /// is taken.
     #[must_use]
     pub(crate) fn lock_exclusive(&self) -> Option<ExclusiveTxn> {
-        Some(ExclusiveTxn { lock: self.engine.lock_exclusive()?, flushed: Mutex::default() })
+        Some(ExclusiveTxn { lock: self.engine.lock_exclusive()?, flushed: Mutex::default(), spared: Mutex::default() })
+    }
+
+    /// Like [`Replica::lock_exclusive`], but blocks only the writers of `keys`. The transaction's operations on collections block on disk.
+    #[must_use]
+    pub(crate) fn lock_keys(&self, keys: &KeySet) -> Option<ExclusiveTxn> {
+        Some(ExclusiveTxn {
+            lock: self.engine.lock_keys(keys.keys())?,
+            flushed: Mutex::default(),
+            spared: Mutex::default(),
+        })
     }
 
     /// Whether the exclusive lock is taken.
@@ -57,7 +71,14 @@ impl Replica {
     /// Like [`Replica::apply`], within the transaction and on top of its staged changes.
     pub(crate) fn apply_exclusive(&self, txn: &ExclusiveTxn, operation: &Operation, work: Workspace<'_>) -> Applied {
         let mut cells = ExclusiveCells { lock: &txn.lock, fetched: work.fetched };
-        self.apply_with_chunks(&mut cells, operation, work)
+        if txn.lock.covers_all_keys() {
+            return self.apply_with_chunks(&mut cells, operation, work);
+        }
+        if !txn.lock.covers(&Replica::cell(operation.database, operand_bytes(operation.key, work.input, work.arena))) {
+            let failure = Failure::Refused("the operation cannot run under per-key locks".into());
+            return Applied::Failed { failure, position: Lsn(0) };
+        }
+        self.apply_with_chunks(&mut LongCells { replica: self, cells, spared: &txn.spared }, operation, work)
     }
 
     /// Flushes `databases` within the transaction; others see the flush at commit. Can be slow, so call it on the

@@ -20,6 +20,8 @@ pub enum Retry {
     Aborted,
     /// A large collection has to be transferred between replicas first.
     Transfer,
+    /// The operation would keep other clients waiting. Its command has to run on another thread.
+    Long,
 }
 
 /// The reason why an operation had no effect.
@@ -117,6 +119,14 @@ pub enum Failure {
     /// The node is shutting down.
     #[error("the node is shutting down")]
     Stopping,
+}
+
+impl Failure {
+    /// Whether the command has to run on another thread.
+    #[must_use]
+    pub fn is_long(&self) -> bool {
+        matches!(self, Failure::Retry(Retry::Long))
+    }
 }
 
 impl From<storage::Error> for Failure {

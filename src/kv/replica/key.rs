@@ -30,6 +30,14 @@ pub(super) fn chunk_key(key: &[u8], chunk_set: u64, number: i64) -> Vec<u8> {
     cell
 }
 
+/// Returns the start of the engine keys of all chunks in a chunk set.
+#[must_use]
+pub(super) fn chunk_set_prefix(key: &[u8], chunk_set: u64) -> Vec<u8> {
+    let mut prefix = chunk_key(key, chunk_set, 0);
+    prefix.truncate(prefix.len() - size_of::<i64>());
+    prefix
+}
+
 /// Changes the chunk number in a chunk's engine key.
 #[inline]
 pub(super) fn renumber(cell: &mut [u8], number: i64) {

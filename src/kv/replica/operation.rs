@@ -22,6 +22,14 @@ pub enum Operand {
     Arena(Span),
 }
 
+impl Operand {
+    /// The number of bytes.
+    pub(super) fn len(self) -> usize {
+        let (Operand::Input(span) | Operand::Arena(span)) = self;
+        span.len as usize
+    }
+}
+
 impl Default for Operand {
     fn default() -> Self {
         Operand::Input(Span::default())

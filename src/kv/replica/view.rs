@@ -94,24 +94,32 @@ impl ReplicaView {
 
     /// Returns a reader for the chunks of the collection at the engine key `cell`.
     pub(crate) fn chunks(&self, cell: &[u8], chunk_set: u64) -> ViewChunks<'_> {
-        ViewChunks { store: &self.store, cell: chunk_key(cell, chunk_set, 0), cache: BTreeMap::new(), failure: None }
+        ViewChunks::new(chunk_key(cell, chunk_set, 0), |cell| Ok(self.store.get(cell)?))
     }
 }
 
+/// Returns the contents of a cell.
+type ReadCell<'a> = Box<dyn FnMut(&[u8]) -> Result<Option<Vec<u8>>, Failure> + 'a>;
+
 /// Reads the chunks of one large collection from a view. It blocks on the disk instead of reporting a missing chunk.
 pub struct ViewChunks<'a> {
-    store: &'a ReadView,
+    get: ReadCell<'a>,
     cell: Vec<u8>,
     cache: BTreeMap<i64, Option<Vec<u8>>>,
     /// The reason why a chunk was unreadable.
     pub(crate) failure: Option<Failure>,
 }
 
-impl ViewChunks<'_> {
+impl<'a> ViewChunks<'a> {
+    /// Reads the chunk set that has the chunk `cell` with `get`.
+    pub(super) fn new(cell: Vec<u8>, get: impl FnMut(&[u8]) -> Result<Option<Vec<u8>>, Failure> + 'a) -> Self {
+        ViewChunks { get: Box::new(get), cell, cache: BTreeMap::new(), failure: None }
+    }
+
     fn fetch(&mut self, number: i64) -> Result<Option<Vec<u8>>, MissingChunk> {
         renumber(&mut self.cell, number);
-        let found = self.store.get(&self.cell).map_err(|error| {
-            self.failure = Some(error.into());
+        let found = (self.get)(&self.cell).map_err(|failure| {
+            self.failure = Some(failure);
             MissingChunk::Unreadable
         })?;
         Ok(found.filter(|chunk| chunk != CHUNK_TOMBSTONE))

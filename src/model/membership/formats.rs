@@ -144,8 +144,11 @@ impl WireFormat {
     /// Requests that pause the clients of all members, and the notice of a member that stops.
     pub const CLIENT_PAUSE: WireFormat = WireFormat(40);
 
+    /// Answers that return a long command to its sender, and requests for the pages of a streamed reply.
+    pub const LONG_COMMANDS: WireFormat = WireFormat(41);
+
     /// All formats that this release reads.
-    const ALL: [WireFormat; 41] = [
+    const ALL: [WireFormat; 42] = [
         WireFormat::INITIATOR_FIRST,
         WireFormat::DELETE_MARKERS,
         WireFormat::TIME,
@@ -187,6 +190,7 @@ impl WireFormat {
         WireFormat::LARGE_VALUES,
         WireFormat::WRITE_ACKS,
         WireFormat::CLIENT_PAUSE,
+        WireFormat::LONG_COMMANDS,
     ];
 
     fn bit(self) -> u64 {

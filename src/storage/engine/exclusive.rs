@@ -12,8 +12,12 @@
 //!
 //! Invariant: no flush runs during steps 1 to 3, because it would treat the frame as already stored in tables.
 //!
+//! [`Engine::lock_keys`] takes the same lock for some keys only (`key_lock.rs`).
+//!
 //! `drop_ranges` is not supported during an exclusive lock. It is used by cluster nodes, which never take the lock, and
 //! for hints.
+
+mod key_lock;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -37,6 +41,8 @@ use crate::wal::{Admission, Appended};
 pub struct ExclusiveLock {
     engine: Arc<Engine>,
     staged: Mutex<StagedWrites>,
+    /// The keys that it covers, unless it covers all.
+    keys: Option<BTreeSet<Vec<u8>>>,
 }
 
 #[derive(Default)]
@@ -66,7 +72,7 @@ impl Engine {
             return None;
         }
         self.shared.shards.iter().for_each(|shard| shard.0.lock().block_writes());
-        Some(ExclusiveLock { engine: Arc::clone(self), staged: Mutex::default() })
+        Some(ExclusiveLock { engine: Arc::clone(self), staged: Mutex::default(), keys: None })
     }
 
     /// Whether the exclusive lock is taken.
@@ -78,7 +84,10 @@ impl Engine {
 
 impl Drop for ExclusiveLock {
     fn drop(&mut self) {
-        self.engine.shared.shards.iter().for_each(|shard| shard.0.lock().unblock_writes());
+        match &self.keys {
+            Some(keys) => self.engine.shared.unlock_keys(keys),
+            None => self.engine.shared.shards.iter().for_each(|shard| shard.0.lock().unblock_writes()),
+        }
         self.engine.shared.is_locked_exclusively.store(false, Ordering::Release);
     }
 }
@@ -124,6 +133,7 @@ impl ExclusiveLock {
             },
         }
         if verdict != Verdict::Keep {
+            assert!(self.covers(key), "only locked keys are written");
             if staged.error.is_none() && !is_open {
                 staged.error = shared.admit(verdict).err();
             }
@@ -214,6 +224,9 @@ impl ExclusiveLock {
         if staged.entries.is_empty() && staged.emptied.is_empty() {
             // Each read has already returned the LSN of the record it saw.
             return Ok(Lsn(0));
+        }
+        if self.keys.is_some() {
+            return shared.commit_locked_keys(staged);
         }
         let one = shared.drop_lock.lock();
         let mut no_flush = shared.flusher.lock();

@@ -21,6 +21,7 @@ mod idle_flush;
 mod live_bytes;
 mod open;
 mod range_hash;
+mod range_view;
 mod read;
 mod read_view;
 mod rejection;
@@ -60,6 +61,7 @@ pub(crate) use crate::engine::reserve::NAME as RESERVE_FILE;
 
 pub use crate::engine::drop_ranges::SelectRanges;
 pub use crate::engine::exclusive::ExclusiveLock;
+pub use crate::engine::range_view::RangeView;
 pub use crate::engine::read::{PrefetchHandle, Visit};
 pub use crate::engine::read_view::ReadView;
 pub use crate::engine::reserve::release_reserve;

@@ -42,7 +42,7 @@ impl Engine {
         }
         let probe = HashedKey::new(key);
         let mut shard = shared.shard(shared.shard_index(key)).lock();
-        if shard.is_write_blocked() {
+        if shard.is_write_blocked(key) {
             return Ok(Update::Stalled);
         }
         let MemtableLookup { found, record } = shard.lookup(&probe);

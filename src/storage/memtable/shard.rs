@@ -14,7 +14,7 @@
 //!
 //! The caller handles locking and the WAL.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use annulus_base::types::Lsn;
@@ -22,6 +22,7 @@ use annulus_base::types::Lsn;
 use crate::key_counts::KeyCounts;
 use crate::live_bytes::LiveBytes;
 use crate::memtable::hash_index::{EntryIndex, HashTag};
+use crate::memtable::saved_range::SavedRanges;
 use crate::memtable::tree::{HashedKey, MemtableEntry, MemtableTree, split_entry};
 use crate::prefetch::{prefetch, prefetch_shared};
 use crate::range_hash::RangeHashes;
@@ -55,6 +56,10 @@ pub(crate) struct Shard {
     drops: Vec<(u64, Arc<RangeDrop>)>,
     /// Number of operations that currently block writes.
     write_blockers: u32,
+    /// The keys that only the holder of the exclusive lock may write.
+    pub(crate) locked_keys: BTreeSet<Vec<u8>>,
+    /// The ranges that views are reading.
+    pub(crate) saved: SavedRanges,
 }
 
 /// Whether to keep a flushed generation in memory.
@@ -133,6 +138,9 @@ impl Shard {
         entry: MemtableEntry,
     ) -> Option<MemtableEntry> {
         if generation == self.generation {
+            if !self.saved.is_empty() {
+                self.saved.save(entry.key(), found.and_then(|found| self.active.entry(found)));
+            }
             return self.active.put(found, entry);
         }
         self.rotate(generation);
@@ -144,6 +152,7 @@ impl Shard {
     pub(crate) fn rotate(&mut self, generation: u64) {
         while self.generation < generation {
             let tree = Arc::new(std::mem::take(&mut self.active));
+            self.saved.freeze(&tree);
             self.frozen.push_back(FrozenShard {
                 generation: self.generation,
                 tree,
@@ -173,6 +182,11 @@ impl Shard {
     /// The frozen entries of `generation`.
     pub(crate) fn frozen(&self, generation: u64) -> Option<&FrozenShard> {
         self.frozen.iter().find(|frozen| frozen.generation == generation)
+    }
+
+    /// The frozen trees, newest first.
+    pub(crate) fn frozen_trees(&self) -> impl Iterator<Item = &Arc<MemtableTree>> {
+        self.frozen.iter().rev().map(|frozen| &frozen.tree)
     }
 
     /// The frozen and kept trees, newest first.
@@ -249,10 +263,10 @@ impl Shard {
         Arc::make_mut(&mut self.key_counts)
     }
 
-    /// Whether writes must stall.
+    /// Whether writes of `key` must stall.
     #[inline]
-    pub(crate) fn is_write_blocked(&self) -> bool {
-        self.write_blockers > 0
+    pub(crate) fn is_write_blocked(&self, key: &[u8]) -> bool {
+        self.write_blockers > 0 || !self.locked_keys.is_empty() && self.locked_keys.contains(key)
     }
 
     /// Blocks writes until [`Shard::unblock_writes`].
@@ -269,6 +283,9 @@ impl Shard {
     pub(crate) fn apply_drop(&mut self, drop: &Arc<RangeDrop>) -> Vec<MemtableEntry> {
         let mut removed = Vec::new();
         self.active.retain(|entry| !covers(drop, entry.key(), entry.lsn()), &mut removed);
+        if !self.saved.is_empty() {
+            removed.iter().for_each(|entry| self.saved.save(entry.key(), Some(entry)));
+        }
         self.kept = None;
         if let Some(live) = &mut self.live_bytes {
             live.restart_scan();

@@ -26,6 +26,7 @@ pub(crate) mod large_collections;
 pub(crate) mod large_transfers;
 pub(crate) mod leader_reorder;
 pub(crate) mod lists;
+pub(crate) mod long_commands;
 pub(crate) mod membership;
 pub(crate) mod mixed_writes;
 pub(crate) mod multi_step_commands;

@@ -27,7 +27,8 @@ use crate::coordinator::large_transfer::OnTransfer;
 use crate::coordinator::receipt::Receipt;
 use crate::coordinator::request::{BatchRequest, cell_operations};
 use crate::replica::{
-    Action, ExclusiveTxn, FeedTopics, KeySet, Moment, Replica, Repropose, Scratch, Workspace, WriteTraces,
+    Action, CollectionSnapshot, ExclusiveTxn, FeedTopics, KeySet, Moment, Replica, Repropose, Scratch, Workspace,
+    WriteTraces,
 };
 
 /// Maximum memory for keys that a batch retains between commands.
@@ -114,6 +115,34 @@ impl Batch {
         self.scratch.traces.clear();
         self.prefers_leaders = false;
         self.on_transfer = OnTransfer::Wait;
+        self.limit_work(false);
+    }
+
+    /// Sets whether an operation fails if it would take long ([`crate::replica::Failure::is_long`]), and forgets any that has. Returns the previous setting.
+    #[inline]
+    pub fn limit_work(&mut self, is_enabled: bool) -> bool {
+        let limit = &mut self.scratch.work_limit;
+        (limit.is_exceeded, limit.snapshot) = (false, None);
+        std::mem::replace(&mut limit.is_enabled, is_enabled)
+    }
+
+    /// Whether an operation fails if it would take long.
+    #[inline]
+    #[must_use]
+    pub fn limits_work(&self) -> bool {
+        self.scratch.work_limit.is_enabled
+    }
+
+    /// Whether an operation has failed because it would take long.
+    #[inline]
+    #[must_use]
+    pub fn has_long_operation(&self) -> bool {
+        self.scratch.work_limit.is_exceeded
+    }
+
+    /// Takes the collection that the last long operation has found, if that only reads.
+    pub fn take_snapshot(&mut self) -> Option<Box<CollectionSnapshot>> {
+        self.scratch.work_limit.snapshot.take()
     }
 
     /// Marks the batch as possibly containing commands of several clients. A command that would wait for a collection

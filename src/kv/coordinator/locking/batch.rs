@@ -25,6 +25,10 @@ use crate::replica::{BatchWrites, DatabaseSet, Failure, Overlay, Sequence, TxnOu
 const BATCH_KEYS: usize = 4096;
 /// Rounds of locking after which finished transactions no longer wait for those that keep finding keys.
 const MAX_SHARED_ROUNDS: usize = 4;
+/// Beyond this size an overlay takes milliseconds to process or to free, and its records to apply.
+pub(super) const LARGE_OVERLAY_BYTES: usize = 1 << 20;
+/// How many request timeouts the reply to a large batch waits for the replicas to apply it.
+const LARGE_RELEASE_TIMEOUTS: u32 = 15;
 /// How long the executor sleeps while transactions run, if nothing wakes it.
 const TURN_POLL: Duration = Duration::from_secs(1);
 
@@ -106,15 +110,19 @@ impl ExecutorTask {
         let mut keys = BatchKeys::new(sequence);
         self.coordinator.replica.locks().set_executing(log, Some(sequence));
         self.run_rounds(&batch, &mut keys).await;
+        let is_large = batch.overlay.lock().await.bytes() > LARGE_OVERLAY_BYTES;
         let mut outcome = self.commit(&batch).await;
         self.coordinator.replica.locks().set_executing(log, None);
         drop(update_guard);
         self.state.dirty.extend(keys.asked);
         if !keys.databases.is_empty() && matches!(outcome, BatchOutcome::Committed) {
             match self.complete_flushes().await {
-                Ok(()) => self.await_release().await,
+                Ok(()) => self.await_release(1, u32::MAX).await,
                 Err(failure) => outcome = BatchOutcome::Failed(failure),
             }
+        } else if is_large && matches!(outcome, BatchOutcome::Committed) {
+            // Otherwise the client's next command would wait for the locks, and might time out.
+            self.await_release(LARGE_RELEASE_TIMEOUTS, LARGE_RELEASE_TIMEOUTS).await;
         }
         drop(batch.outcome.set(outcome));
     }
@@ -201,8 +209,15 @@ impl ExecutorTask {
         let earlier = log.records.len();
         let holders = |cell| overlay.key(cell).map(|key| key.holders.clone()).unwrap_or_default();
         log.records.extend(records.iter().map(|(cell, record)| ((cell.into(), record.into()), holders(cell))));
-        let finished = std::mem::replace(&mut *overlay, Overlay::new(batch.sequence.ballot)).finished;
-        drop((overlay, records));
+        let spent = std::mem::replace(&mut *overlay, Overlay::new(batch.sequence.ballot));
+        let (finished, is_large) = (spent.finished, spent.bytes() > LARGE_OVERLAY_BYTES);
+        drop(overlay);
+        let free = move || drop((spent, records));
+        if is_large {
+            drop(self.coordinator.pool.run(Box::new(free)));
+        } else {
+            free();
+        }
         if let Err(error) = self.log().write(batch.sequence.ballot, &log).await {
             tracing::debug!(arc = self.executor.log.0, failure = %error.failure, "cannot write a transaction log");
             if error.may_be_written {
@@ -222,17 +237,19 @@ impl ExecutorTask {
         BatchOutcome::Committed
     }
 
-    /// Releases the locks, and waits until the replicas that are up have confirmed that.
-    async fn await_release(&mut self) {
-        let deadline = Instant::now() + self.cluster.options().timeout;
+    /// Releases the locks, and waits until the replicas that are up have confirmed that. Gives up after this many request
+    /// timeouts or failed requests.
+    async fn await_release(&mut self, timeouts: u32, mut failures: u32) {
+        let deadline = Instant::now() + self.cluster.options().timeout * timeouts;
         let mut silent = self.state.dirty.clone();
         let (first, mut next_send) = (self.state.counter + 1, Instant::now());
-        while silent.iter().any(|node| !is_away(&self.cluster, *node)) && Instant::now() < deadline {
+        while silent.iter().any(|node| !is_away(&self.cluster, *node)) && Instant::now() < deadline && failures > 0 {
             if Instant::now() >= next_send {
                 self.release();
                 next_send = Instant::now() + RESEND_PAUSE;
             }
             let answer = self.next_event(next_send).await;
+            failures -= u32::from(answer.as_ref().is_some_and(|answer| answer.response.is_none()));
             if let Some(answer) = answer.filter(|answer| answer.message >= first && answer.response.is_some()) {
                 silent.remove(&answer.node);
             }

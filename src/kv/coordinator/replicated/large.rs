@@ -50,7 +50,7 @@ pub(super) struct TentativeRead {
     /// The index of the operation.
     index: usize,
     version: LiveDot,
-    outcome: Outcome,
+    outcome: Result<Outcome, Failure>,
 }
 
 /// Whether `later` is `earlier`, or was computed from it step by step.
@@ -193,7 +193,7 @@ impl<'a> SegmentRun<'a> {
         if let Some(tentative) = self.tentative_read.take().filter(|tentative| tentative.index == turn.index)
             && descends_from(held, Some(tentative.version))
         {
-            return Ok(tentative.outcome);
+            return tentative.outcome;
         }
         let cell = Replica::cell(turn.operation.database, self.batch.operand(turn.operation.key, self.input));
         while !self.is_past_deadline() {
@@ -213,12 +213,22 @@ impl<'a> SegmentRun<'a> {
             match replica.apply_at_version(&turn.operation, (&cell, dot), self.batch.workspace(self.input)) {
                 Some(Applied::Done { outcome, position }) => {
                     self.batch.raise_position(position);
-                    self.tentative_read =
-                        own.filter(|_| !is_held).map(|version| TentativeRead { index: turn.index, version, outcome });
+                    self.tentative_read = own.filter(|_| !is_held).map(|version| TentativeRead {
+                        index: turn.index,
+                        version,
+                        outcome: Ok(outcome),
+                    });
                     return if is_held { Ok(outcome) } else { Err(Failure::Moved) };
                 }
                 Some(Applied::Failed { failure, position }) => {
                     self.batch.raise_position(position);
+                    // A long read has left a snapshot of this version.
+                    let version = own.filter(|_| !is_held && failure.is_long());
+                    self.tentative_read = version.map(|version| TentativeRead {
+                        index: turn.index,
+                        version,
+                        outcome: Err(failure.clone()),
+                    });
                     return Err(if is_held { failure } else { Failure::Moved });
                 }
                 Some(Applied::Cold | Applied::Busy) => self.fetch_cold_from(turn.index).await?,

@@ -243,7 +243,7 @@ impl<'a> SegmentRun<'a> {
                 break;
             }
             // Later operations must not overtake it.
-            let is_rerouted = matches!(outcome, Err(Failure::NotFirst));
+            let is_rerouted = matches!(outcome, Err(Failure::NotFirst | Failure::Retry(Retry::Long)));
             self.batch.push_outcome(outcome);
             if is_rerouted {
                 break;

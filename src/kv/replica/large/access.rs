@@ -1,9 +1,10 @@
 //! Access to a key's cell and its chunks, under a transaction's locks or the exclusive lock.
 
 use annulus_storage as storage;
-use annulus_storage::{Fetched, PrefetchHandle, Read, Transaction};
+use annulus_storage::{Fetched, PrefetchHandle, RangeView, Read, Transaction};
 
 use crate::replica::cells::{Cells, ExclusiveCells, ReadFn};
+use crate::replica::large::chunk_store::ChunkWrites;
 
 /// Extends cell access to the chunks of large collections.
 pub(in crate::replica) trait CellAccess: Cells {
@@ -20,6 +21,12 @@ pub(in crate::replica) trait CellAccess: Cells {
     fn read_chunk(&mut self, cell: &[u8], fetched: &[Fetched], see: ReadFn<'_>) -> Result<Read, storage::Error>;
     /// Writes a chunk's cell. `keys` is the change in the slot's chunk count.
     fn put_chunk(&mut self, cell: Vec<u8>, record: &[u8], keys: i8);
+    /// Like [`Transaction::range_view`], where that is possible.
+    fn range_view(&mut self, _prefix: Vec<u8>) -> Option<RangeView> {
+        None
+    }
+    /// May store `chunks` before their `header` is written, and then takes them and adjusts the header.
+    fn write_ahead(&mut self, _key: &[u8], _header: &mut [u8], _chunks: &mut ChunkWrites) {}
 }
 
 impl CellAccess for Transaction<'_> {
@@ -41,6 +48,10 @@ impl CellAccess for Transaction<'_> {
 
     fn put_chunk(&mut self, cell: Vec<u8>, record: &[u8], keys: i8) {
         self.put_companion(cell, record, keys);
+    }
+
+    fn range_view(&mut self, prefix: Vec<u8>) -> Option<RangeView> {
+        Some(Transaction::range_view(self, prefix))
     }
 }
 

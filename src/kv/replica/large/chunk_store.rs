@@ -13,6 +13,8 @@ use crate::replica::large::{CHUNK_TOMBSTONE, CellAccess, LargeError};
 
 /// Maximum number of chunks fetched together.
 const MAX_FETCH_CHUNKS: usize = 1 << 18;
+/// What a chunk that is not in memory counts against the read budget.
+const MIN_CHUNK_BYTES: usize = 128;
 /// Maximum number of cached chunks.
 const MAX_CACHED_CHUNKS: usize = 128;
 
@@ -39,7 +41,7 @@ type ChunkChanges = BTreeMap<i64, (bool, Option<Vec<u8>>)>;
 
 /// The chunk changes to write for one collection.
 #[derive(Default)]
-pub(super) struct ChunkWrites {
+pub(in crate::replica) struct ChunkWrites {
     pub(super) kind: ValueKind,
     pub(super) chunk_set: u64,
     pub(super) changed: ChunkChanges,
@@ -120,6 +122,8 @@ impl<'a, S: CellAccess> ChunkStore<'a, S> {
                 Ok(found)
             }
             Ok(Read::Cold) => {
+                let read_budget = self.read_budget.checked_sub(MIN_CHUNK_BYTES);
+                self.read_budget = read_budget.ok_or_else(|| self.fail(Failure::ReadTooLarge))?;
                 self.missing.push(self.cell.clone());
                 Err(MissingChunk::Missing)
             }
@@ -153,7 +157,9 @@ impl<S: CellAccess> ChunkAccess for ChunkStore<'_, S> {
     }
 
     fn request(&mut self, numbers: impl Iterator<Item = i64>) {
-        let cells = numbers.take(MAX_FETCH_CHUNKS).map(|number| chunk_key(self.key, self.chunk_set, number));
+        let cells = numbers
+            .take(MAX_FETCH_CHUNKS.min(self.read_budget / MIN_CHUNK_BYTES))
+            .map(|number| chunk_key(self.key, self.chunk_set, number));
         self.missing.extend(cells);
     }
 

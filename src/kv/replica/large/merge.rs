@@ -162,6 +162,9 @@ impl LargeStore {
             // The merge drops this version.
             return Ok(Some(EMPTY_VALUE.to_vec()));
         }
+        if let Some(header) = self.put_prepared((&mut *access, key), (version, delta), mine) {
+            return Ok(Some(header));
+        }
         let kind = version.kind;
         let room = if access.has_size_limit() { MAX_TXN_BYTES + self.max_pair_bytes } else { usize::MAX };
         let (mut value, inline_limit) = match delta.base {
@@ -250,7 +253,7 @@ pub(crate) fn missing_versions<'a>(
 }
 
 /// Decodes a sequence of edits.
-fn decode_edits(
+pub(super) fn decode_edits(
     bytes: &[u8],
 ) -> impl Iterator<Item = Result<CollectionEdit<'_>, annulus_model::collection::Unreadable>> {
     let mut reader = Reader::new(bytes);

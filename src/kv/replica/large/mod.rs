@@ -20,11 +20,15 @@ pub(super) mod edit_log;
 mod error;
 mod export;
 mod lists;
+pub(super) mod long;
+mod long_merge;
 pub(super) mod merge;
 mod missing;
 pub(super) mod presplit;
 pub(super) mod replicate;
+pub(super) mod rewrite;
 pub(crate) mod size_check;
+pub(super) mod snapshot;
 mod sorted;
 mod value;
 mod write;
@@ -47,10 +51,12 @@ use crate::replica::large::copy_source::CopySources;
 use crate::replica::large::copy_target::CopyTargets;
 use crate::replica::large::delta::ElementChange;
 use crate::replica::large::edit_log::{EditLog, MAX_EDIT_LOG_BYTES};
+use crate::replica::large::long_merge::PreparedMerges;
 use crate::replica::large::missing::MissingChunks;
 use crate::replica::large::presplit::Presplits;
 use crate::replica::large::replicate::native_edits;
 use crate::replica::large::size_check::SizeCheck;
+use crate::replica::large::snapshot::OpenSnapshots;
 use crate::replica::large::value::{ElementQuery, LargeValue, with_inputs};
 use crate::replica::operation::{
     Action, Answer, Change, Current, Draft, Effect, Existed, Found, Inputs, Operation, Outcome, Params, Reach,
@@ -62,6 +68,7 @@ pub(super) use access::CellAccess;
 pub(super) use error::LargeError;
 pub(super) use lists::{elements_needed, end_of};
 pub use replicate::{MAX_REPLICATED_BYTES, weighted_size};
+pub use sorted::MAX_FULL_SCAN;
 
 /// The default size above which a collection is split.
 const INLINE_BYTES: usize = 4096;
@@ -142,6 +149,8 @@ pub struct LargeStore {
     // Chunks that waiting operations need from disk.
     pub(super) missing: MissingChunks,
     presplits: Presplits,
+    merges: PreparedMerges,
+    snapshots: OpenSnapshots,
     pub(super) size_check: SizeCheck,
     pub(crate) edit_log: EditLog,
     pub(crate) sources: CopySources,
@@ -161,6 +170,8 @@ impl LargeStore {
             sends_headers: AtomicBool::new(false),
             missing: MissingChunks::default(),
             presplits: Presplits::default(),
+            merges: PreparedMerges::default(),
+            snapshots: OpenSnapshots::default(),
             size_check: SizeCheck::default(),
             peers_copy_pages: AtomicBool::new(false),
             edit_log: EditLog::new(MAX_EDIT_LOG_BYTES),
@@ -397,8 +408,12 @@ impl Replica {
         let Workspace { input, arena, scratch, fetched, now, replication, leader } = work;
         let arena_len = arena.len();
         let work = Workspace { input, arena: &mut *arena, scratch: &mut *scratch, fetched, now, replication, leader };
-        self.try_large((access, key), operation, (work, &mut missing)).unwrap_or_else(|error| {
+        self.try_large((&mut *access, key), operation, (work, &mut missing)).unwrap_or_else(|error| {
             arena.truncate(arena_len);
+            if scratch.work_limit.is_cause_of(&operation.action, &error) {
+                let work = Workspace { input, arena, scratch, fetched, now, replication: None, leader: None };
+                return self.refuse_long((access, key), operation, work);
+            }
             scratch.abort(error, (key, missing))
         })
     }
@@ -417,6 +432,7 @@ impl Replica {
         scratch.set_large_key(if large.is_some() { key } else { &[] });
         let (params, own_ms) = (operation.action.params(), expiry_time.own_ms());
         let room = MAX_TXN_BYTES + self.options.max_pair_bytes;
+        let room = scratch.work_limit.read_budget(&operation.action, current.as_ref(), room)?;
         let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, chunk_set), room);
         let operand = &*detached_operand(params.operand, input, arena);
         let request = ElementQuery { reach: params.reach, inputs: Inputs::at(now, params.numbers, operand), own_ms };
@@ -435,21 +451,18 @@ impl Replica {
             }
             Action::ReadAny => {
                 let window = open_window((current.as_ref(), large.as_mut()), &request, &mut store)?;
-                let start = arena.len();
-                arena.extend_from_slice(&window.value);
-                current.map_or(Outcome::Absent, |OwnedValue { kind, expiry, written, .. }| {
-                    Outcome::Found(Found { kind, value: Span::new(start, window.value.len()), expiry, written })
-                })
+                found_whole(current, &window.value, arena)
             }
             Action::Store { kind, value, expiry } => {
                 let value = operand_bytes(value, input, arena);
-                let (value, chunks) = match self.large_store.should_split(kind, value.len()) {
+                let (mut value, mut chunks) = match self.large_store.should_split(kind, value.len()) {
                     true => {
                         scratch.delta = self.large_store.full_change(value);
                         self.large_store.split(&mut store, (kind, value), (now, newest))?
                     }
                     false => (value.to_vec(), ChunkWrites::default()),
                 };
+                access.write_ahead(key, &mut value, &mut chunks);
                 let step = |op: &mut CellOp<'_, S>| op.store_kind(kind, &value, expiry);
                 let op = CellOp::new(self, access, key, now).with_replication(replication).with_leader(leader);
                 return self.large_store.write_large(op.with_traces(&mut scratch.traces), chunks, step);
@@ -458,8 +471,10 @@ impl Replica {
                 let (start, times) = ((current.as_ref(), large), (now, newest));
                 let result =
                     self.large_store.update_large(start, (change, params), (&request, arena, times), &mut store);
+                let mut new = scratch.work_limit.check_changes(&operation.action, result?)?;
+                access.write_ahead(key, &mut new.value, &mut new.chunks);
                 let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, has_side_effect, chunks, delta } =
-                    result?;
+                    new;
                 scratch.delta = if self.is_clustered() { delta } else { ElementChange::Nothing };
                 let is_swept = params.reach == Reach::SweepExpired && self.is_clustered();
                 let step = |op: &mut CellOp<'_, S>| match is_swept {
@@ -531,6 +546,15 @@ fn open_window<S: CellAccess>(
             after: 0,
         }),
     }
+}
+
+/// Returns the outcome of reading `current`, whose elements are `value`.
+fn found_whole(current: Option<OwnedValue>, value: &[u8], arena: &mut Vec<u8>) -> Outcome {
+    let start = arena.len();
+    arena.extend_from_slice(value);
+    current.map_or(Outcome::Absent, |OwnedValue { kind, expiry, written, .. }| {
+        Outcome::Found(Found { kind, value: Span::new(start, value.len()), expiry, written })
+    })
 }
 
 fn current_value<'a>(current: Option<&OwnedValue>, window: &'a ListWindow) -> Option<Current<'a>> {

@@ -10,7 +10,7 @@ use crate::replica::operation::{Answer, Reach};
 
 /// Up to this many elements, a lexicographic range reads the whole set, to match Redis when members are not in
 /// lexicographic order.
-const MAX_FULL_SCAN: usize = 512;
+pub const MAX_FULL_SCAN: usize = 512;
 /// The bit in an operation's first number that reverses a range.
 const REVERSE: i64 = 4;
 

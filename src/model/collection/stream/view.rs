@@ -208,7 +208,10 @@ impl<'a> StreamView<'a> {
     }
 
     /// Returns the number of entries before `id`.
-    fn count_before(&self, id: StreamId) -> Result<usize, Unreadable> {
+    ///
+    /// # Errors
+    /// Fails if the stream cannot be read.
+    pub fn count_before(&self, id: StreamId) -> Result<usize, Unreadable> {
         if let Some(rows) = self.tree_rows(id)? {
             return Ok(rows.rank_range(RowClass::Entry, (&key(&[], Some(id)), &[]))?.start);
         }
