@@ -161,6 +161,7 @@
 //! | the size limit stays until all members can copy in pages | `size_is_limited_until_all_peers_copy_pages` |
 //! | lists get an index, removals and insertions only once all members read them | `list_is_rewritten_until_all_members_read_its_index` |
 //! | a search skips no chunk that has changed since a scan examined it | `random_list_commands_survive_the_absence_of_each_replica` |
+//! | chunks that are written ahead of a long command's header are visible all at once or not at all | `long_rename_is_atomic_when_a_node_loses_power` |
 //! | **12 Key locks** | |
 //! | a replica answers no quorum read of a locked key until the release | `read_of_a_locked_key_waits_for_the_release` |
 //! | keys are counted or listed only after the release | `counting_keys_waits_for_the_release`, `listing_keys_waits_for_the_release` |

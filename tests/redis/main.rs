@@ -39,6 +39,7 @@ mod large_lists;
 mod large_values;
 mod lists;
 mod local;
+mod long_commands;
 mod maintenance;
 mod metrics;
 mod metrics_page;

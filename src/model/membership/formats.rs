@@ -150,8 +150,11 @@ impl WireFormat {
     /// Gossip polls, and peer connections that stay open while they are idle.
     pub const GOSSIP_POLLS: WireFormat = WireFormat(42);
 
+    /// Answers that return a long command to its sender, and requests for the pages of a streamed reply.
+    pub const LONG_COMMANDS: WireFormat = WireFormat(43);
+
     /// All formats that this release reads.
-    const ALL: [WireFormat; 43] = [
+    const ALL: [WireFormat; 44] = [
         WireFormat::INITIATOR_FIRST,
         WireFormat::DELETE_MARKERS,
         WireFormat::TIME,
@@ -195,6 +198,7 @@ impl WireFormat {
         WireFormat::CLIENT_PAUSE,
         WireFormat::LIST_INDEXES,
         WireFormat::GOSSIP_POLLS,
+        WireFormat::LONG_COMMANDS,
     ];
 
     fn bit(self) -> u64 {

@@ -28,6 +28,7 @@ mod large_lists;
 pub(crate) mod large_transfers;
 pub(crate) mod leader_reorder;
 pub(crate) mod lists;
+pub(crate) mod long_commands;
 pub(crate) mod membership;
 pub(crate) mod mixed_writes;
 pub(crate) mod move_order;

@@ -165,7 +165,8 @@ impl ListScans {
                 if state.marks > max_marks {
                     return false;
                 }
-                let size = |(cell, _, chunk): &ChunkCell| Some((chunk_number(cell)?, chunk.as_ref().map_or(0, Vec::len)));
+                let size =
+                    |(cell, _, chunk): &ChunkCell| Some((chunk_number(cell)?, chunk.as_ref().map_or(0, Vec::len)));
                 state.findings.required.extend(cells.iter().filter_map(size));
             }
             now_ms < state.used_ms + TTL_MS
