@@ -5,7 +5,8 @@ import statistics
 
 from rounds.table import title
 
-STORES = ["Annulus", "Redis", "etcd"]
+# The order of bars and columns.
+STORES = ["Annulus", "Valkey", "Kvrocks", "Redis", "etcd"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -33,7 +34,7 @@ class Panel:
 
 
 def one_node(records: dict[str, dict]) -> list[Panel]:
-    """The figures of one node beside Redis."""
+    """The figures of one node beside its peers."""
     redis = records["redis"]["results"]
     each_second, each_reply = "fsync every second", "fsync before each reply"
     return [
@@ -49,7 +50,7 @@ def one_node(records: dict[str, dict]) -> list[Panel]:
 
 
 def three_nodes(records: dict[str, dict]) -> list[Panel]:
-    """The figures of three nodes beside Redis with two replicas and beside etcd."""
+    """The figures of three nodes beside their peers."""
     cluster = records["cluster"]["results"]
     each_reply = "fsync before each reply"
     return [
@@ -58,6 +59,11 @@ def three_nodes(records: dict[str, dict]) -> list[Panel]:
         measured(cluster, ("sync", "GET -P 1", "rate"), "linearizable"),
         measured(cluster, ("kill", "SET while a node is killed", "gap_ms"), "longest write pause", "Node killed"),
     ]
+
+
+def stores(results: list[dict]) -> list[str]:
+    """The stores that these results compare, in order."""
+    return [store for store in STORES if any(store in (result["ours_name"], result["peer_name"]) for result in results)]
 
 
 def measured(results: list[dict], what: tuple[str, str, str], under: str, name: str | None = None) -> Panel:
@@ -75,6 +81,5 @@ def measured(results: list[dict], what: tuple[str, str, str], under: str, name: 
 
 def stored(records: dict[str, dict], figure: str, name: str, unit: str) -> Panel:
     """A figure of the larger store of `bench/redis --memory`, measured once."""
-    pair = records["redis-memory"]["results"][-1]
-    bars = [Bar(store, one[figure], one[figure], one[figure]) for store, one in zip(("Annulus", "Redis"), pair, strict=True)]
+    bars = [Bar(one["store"], one[figure], one[figure], one[figure]) for one in records["redis-memory"]["results"][-1]]
     return Panel(name, "100-byte values", unit, bars)

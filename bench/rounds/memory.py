@@ -5,6 +5,7 @@ import time
 
 from harness.resp import Connection
 from rounds.load import wait_quiet
+from rounds.peers import Kvrocks
 
 VALUE_BYTES = 100
 BATCH = 10_000
@@ -22,7 +23,7 @@ def measure(server, keys):
         begin = time.monotonic()
         server.start()
         restart = time.monotonic() - begin
-        check(server.port, keys)
+        check(server, keys)
         wait_quiet([server])
         return {
             "keys": keys, "fill_seconds": filled, "resident_mb": resident / 1e6, "restart_seconds": restart,
@@ -59,30 +60,33 @@ def receive(connection, count):
         count -= len(data)
 
 
-def check(port, keys):
+def check(server, keys):
     """The first and the last key are there, and the count is right."""
-    connection = Connection(port, 60)
+    connection = Connection(server.port, 60)
     for number in (0, keys - 1):
         if len(connection.call("GET", b"key:%012d" % number)[1] or b"") != VALUE_BYTES:
             raise RuntimeError(f"key {number} is gone after the restart")
-    if connection.call("DBSIZE") != (":", keys):
+    # Kvrocks counts its keys only in a background scan.
+    if not isinstance(server, Kvrocks) and connection.call("DBSIZE") != (":", keys):
         raise RuntimeError(f"DBSIZE after the restart is {connection.call('DBSIZE')}")
     connection.close()
 
 
-def markdown(results, names=("Annulus", "Redis")):
-    """The table of all sizes."""
+def markdown(sizes):
+    """The table of all sizes. Each is a list of the stores' figures: ours, then the peers'."""
+    names = [one["store"] for one in sizes[0]]
     lines = [
         "Keys of 16 bytes, values of 100 bytes that do not compress, `everysec`. Restart: from `kill -9` until a GET is answered.",
         "",
-        f"| keys | figure | {names[0]} | {names[1]} | ratio | goal |",
-        "| ---: | --- | ---: | ---: | ---: | --- |",
+        f"| keys | figure | {' | '.join(names)} | {' | '.join(f'ratio to {name}' for name in names[1:])} | goal beside {names[1]} |",
+        f"| ---: | --- |{' ---: |' * (2 * len(names) - 1)} --- |",
     ]
-    for ours, peer in results:
+    for ours, *others in sizes:
         for figure, title, goal in FIGURES:
-            ratio = ours[figure] / peer[figure]
-            verdict = "" if goal is None else f"at most {goal}: {'met' if ratio <= goal else 'missed'}"
-            lines.append(f"| {ours['keys']:,} | {title} | {ours[figure]:,.2f} | {peer[figure]:,.2f} | **{ratio:.2f}** | {verdict} |")
+            ratios = [ours[figure] / other[figure] for other in others]
+            verdict = "" if goal is None else f"at most {goal}: {'met' if ratios[0] <= goal else 'missed'}"
+            cells = [*(f"{one[figure]:,.2f}" for one in (ours, *others)), *(f"**{ratio:.2f}**" for ratio in ratios)]
+            lines.append(f"| {ours['keys']:,} | {title} | {' | '.join(cells)} | {verdict} |")
     return "\n".join(lines) + "\n"
 
 

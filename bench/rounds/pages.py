@@ -9,7 +9,6 @@ import os
 import pathlib
 import platform
 import re
-import subprocess
 
 from harness.servers import ROOT
 from rounds import chosen, plot, summary
@@ -19,10 +18,9 @@ PAGES = [ROOT / "README.md", ROOT / "docs" / "performance.md"]
 PLACE = re.compile(r"(?<=<!-- figures: )(\S+)( -->\n).*?(?=<!-- end -->)", re.DOTALL)
 
 
-def machine() -> str:
-    """What figures beside Redis were measured on."""
-    redis = subprocess.run(["redis-server", "--version"], capture_output=True, text=True, check=True).stdout.split()[2]
-    return f"Measured {datetime.date.today().isoformat()} on {os.cpu_count()} cores, Linux {platform.release()}, Redis {redis.removeprefix('v=')}."
+def machine(*peers: str) -> str:
+    """When and on what figures were measured. `peers` are the names and versions of the stores that they compare with."""
+    return f"Measured {datetime.date.today().isoformat()} on {', '.join([f'{os.cpu_count()} cores', f'Linux {platform.release()}', *peers])}."
 
 
 def record(name: str, found: dict, out: pathlib.Path | None, is_whole: bool) -> None:

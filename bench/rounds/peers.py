@@ -8,6 +8,7 @@ from harness.servers import Redis, Server
 
 VALKEY = "9.1.0"
 KVROCKS = "2.14.0"
+VERSIONS = (f"Valkey {VALKEY}", f"Kvrocks {KVROCKS}")
 
 
 class Valkey(Redis):
@@ -35,3 +36,14 @@ class Kvrocks(Server):
         """Each flag is a setting of kvrocks.conf."""
         sync = ["--rocksdb.write_options.sync", "yes"] if self.durability == "sync" else []
         return [self.program, "--port", str(self.port), "--bind", self.host, "--dir", str(self.data), "--log-dir", "stdout", *sync, *self.options]
+
+
+def rotated(servers: dict[str, Server], turn: int) -> list[tuple[str, Server]]:
+    """The servers with their names, starting with another one at each turn."""
+    named = list(servers.items())
+    return named[turn % len(named) :] + named[: turn % len(named)]
+
+
+def pairs(rounds: list[dict[str, dict]], ours: str, peer: str) -> list[dict[str, dict]]:
+    """The figures of two of the servers in each round, as the tables compare them."""
+    return [{"ours": one[ours], "peer": one[peer]} for one in rounds]

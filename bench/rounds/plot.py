@@ -4,7 +4,7 @@ COLUMNS = 4
 PANEL_WIDTH, MARGIN, GAP = 208, 14, 12
 HEAD, BAR, STEP, FOOT = 52, 16, 23, 16
 NAME_WIDTH, BAR_WIDTH = 60, 80
-STORES = {"Annulus": "#0f766e", "Redis": "#94a3b8", "etcd": "#c3ccd8"}
+STORES = {"Annulus": "#0f766e", "Valkey": "#94a3b8", "Kvrocks": "#c3ccd8", "Redis": "#94a3b8", "etcd": "#c3ccd8"}
 INK, FAINT = "#1f2937", "#64748b"
 
 

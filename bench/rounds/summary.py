@@ -6,7 +6,7 @@ Every function takes all records by name and depends on nothing else, so the sam
 import re
 import statistics
 
-from rounds import chosen, engine_rows, plot, table
+from rounds import chosen, engine_rows, plot
 
 Records = dict[str, dict]
 
@@ -28,13 +28,16 @@ THREE_NODES = [
     ("everysec", "SET -P 16", "SET, pipeline 16"),
 ]
 LARGE_ZADD = "ZADD -r 1000000 -P 16"
+LARGE_XADD = "XADD of 400 bytes -P 16"
 TYPES = {
+    "DEL of 2 keys -P 16": "DEL of two keys",
     "LPUSH -P 16": "LPUSH",
     "HSET -r 1000000 -P 16": "HSET, up to 1M fields",
     "SADD -r 1000000 -P 16": "SADD, up to 1M members",
     LARGE_ZADD: "ZADD, up to 1M members",
     "ZRANK of 1000000 -P 16": "ZRANK, 1M members",
-    "XADD -P 16": "XADD",
+    "XADD -P 16": "XADD of 100 bytes",
+    LARGE_XADD: "XADD of 400 bytes",
     "unlock script -P 16": "Lua unlock script",
     "XREADGROUP COUNT 10 -P 1": "XREADGROUP COUNT 10, no pipeline",
     "LPUSH of 400 bytes -P 1": "LPUSH of 400 bytes, no pipeline",
@@ -79,32 +82,55 @@ def rate_and_p99(record: dict, mode: str, load: str, stores: list[str]) -> list[
     return [f"{rate(rates[store])}, {p99[store]:.1f} ms" if store in rates else "" for store in stores]
 
 
-def type_rates(records: Records, load: str) -> tuple[list[dict], dict[str, float]]:
-    """The rounds of a `bench/types` load, and the median throughput by store."""
-    rounds = next(row["rounds"] for row in records["types"]["results"]["rows"] if row["name"] == load)
-    return rounds, {store: statistics.median(one[who]["rate"] for one in rounds) for store, who in (("Annulus", "ours"), ("Redis", "peer"))}
+def type_rounds(records: Records, load: str) -> dict[str, list[dict]]:
+    """The rounds of a `bench/types` load, by peer."""
+    return {peer: row["rounds"] for peer, rows in records["types"]["results"]["peers"].items() for row in rows if row["name"] == load}
+
+
+def by_store(rounds: dict[str, list[dict]], figure: str) -> dict[str, float]:
+    """The median of a figure for Annulus and each peer, from the rounds by peer."""
+    sides = [(store, side, pairs) for peer, pairs in rounds.items() for store, side in (("Annulus", "ours"), (peer, "peer"))]
+    return {store: statistics.median(one[side][figure] for one in pairs) for store, side, pairs in sides}
+
+
+def compared(rounds: dict[str, list[dict]], peers: list[str], has_p99: bool) -> list[str]:
+    """A cell of figures for each store, then the ratio to each peer. What was not measured is empty."""
+    rates, cpu, p99 = by_store(rounds, "rate"), by_store(rounds, "cpu_us"), by_store(rounds, "p99_ms") if has_p99 else {}
+
+    def figures(store: str) -> str:
+        return f"{rate(rates[store])}, {cpu[store]:.1f} us" + (f", {p99[store]:.1f} ms" if has_p99 else "")
+
+    return [figures(store) if store in rates else "" for store in ["Annulus", *peers]] + [ratio(rounds[peer]) if peer in rounds else "" for peer in peers]
+
+
+def compared_head(peers: list[str]) -> list[str]:
+    """The headings of the cells of `compared`."""
+    return ["Annulus", *peers, *(f"Ratio to {peer}" for peer in peers)]
+
+
+def string_rounds(records: Records, mode: str, name: str) -> dict[str, list[dict]]:
+    """The rounds of a `bench/redis` load, by peer."""
+    results = [result for result in records["redis"]["results"] if result["mode"] == mode]
+    return {result["peer_name"]: load["rounds"] for result in results for load in result["loads"] if load["name"] == name}
 
 
 def one_node(records: Records) -> str:
-    """Throughput and p99 latency of one node and of Redis."""
-    record = records["redis"]
-    rounds = {(result["mode"], load["name"]): load["rounds"] for result in record["results"] for load in result["loads"]}
-    rows = [[label, f"`{mode}`", *rate_and_p99(record, mode, load, chosen.STORES[:2]), ratio(rounds[mode, load])] for mode, load, label in ONE_NODE]
-    return markdown(["Ops/s, p99", "Durability", "Annulus", "Redis", "Ratio"], rows, 2)
+    """Throughput, CPU time and p99 latency of one node and its peers."""
+    peers = chosen.stores(records["redis"]["results"])[1:]
+    rows = [[label, f"`{mode}`", *compared(string_rounds(records, mode, load), peers, True)] for mode, load, label in ONE_NODE]
+    return markdown(["Ops/s, CPU per op, p99", "Durability", *compared_head(peers)], rows, 2)
 
 
 def memory(records: Records) -> str:
     """Resident memory and restart time by number of keys."""
-    rows = [
-        [f"{pair[0]['keys']:,} keys", *(f"{one['resident_mb']:,.0f} MB, {one['restart_seconds']:.2f} s" for one in pair)]
-        for pair in records["redis-memory"]["results"]
-    ]
-    small = next(row for row in table.rows(records["redis"]["results"][0]) if row["figure"] == "resident_mb")
-    rows.insert(0, ["The SET test above", f"{small['ours']:.0f} MB", f"{small['peer']:.0f} MB"])
+    sizes, small = records["redis-memory"]["results"], by_store(string_rounds(records, "everysec", "SET -P 1"), "resident_mb")
+    stores = [one["store"] for one in sizes[0]]
+    rows = [["The SET test above", *(f"{small[store]:.0f} MB" if store in small else "" for store in stores)]]
+    rows += [[f"{size[0]['keys']:,} keys", *(f"{one['resident_mb']:,.0f} MB, {one['restart_seconds']:.2f} s" for one in size)] for size in sizes]
     for one in records["start"]["results"]:
         label = f"{one['table_bytes'] / 1e9:.0f} GB of SSTables" if one["store"] == "large" else f"{one['log_bytes'] >> 20} MB of WAL to replay"
-        rows.append([f"{label}, cold page cache", f"{statistics.median(one['cold_seconds']):.2f} s", ""])
-    return markdown(["RSS, restart after `kill -9`", "Annulus", "Redis"], rows)
+        rows.append([f"{label}, cold page cache", f"{statistics.median(one['cold_seconds']):.2f} s", *[""] * (len(stores) - 1)])
+    return markdown(["RSS, restart after `kill -9`", *stores], rows)
 
 
 def pressure(records: Records) -> str:
@@ -119,16 +145,17 @@ def pressure(records: Records) -> str:
 
 
 def three_nodes(records: Records) -> str:
-    """Throughput, p99 latency and failover of three nodes, Redis with two replicas, and etcd."""
+    """Throughput, p99 latency and failover of three nodes and their peers."""
     record, leads = records["cluster"], records["leads"]["results"]
-    rows = [[label, f"`{mode}`", *rate_and_p99(record, mode, load, chosen.STORES)] for mode, load, label in THREE_NODES]
+    stores = chosen.stores(record["results"])
+    rows = [[label, f"`{mode}`", *rate_and_p99(record, mode, load, stores)] for mode, load, label in THREE_NODES]
     takeover = statistics.median(one["slowest_ms"] for one in leads["takeovers"])
     gaps = medians(record, "kill", "SET while a node is killed", "gap_ms")
     rows += [
-        ["Node killed: longest write pause", "`sync`", *(plot.short(gaps[store], "ms") if store in gaps else "" for store in chosen.STORES)],
-        ["Node killed: slowest INCR afterwards", "`sync`", plot.short(takeover, "ms"), "", ""],
+        ["Node killed: longest write pause", "`sync`", *(plot.short(gaps[store], "ms") if store in gaps else "" for store in stores)],
+        ["Node killed: slowest INCR afterwards", "`sync`", plot.short(takeover, "ms"), *[""] * (len(stores) - 1)],
     ]
-    return markdown(["Ops/s, p99", "Durability", *chosen.STORES], rows, 2)
+    return markdown(["Ops/s, p99", "Durability", *stores], rows, 2)
 
 
 def transactions(records: Records) -> str:
@@ -156,14 +183,12 @@ def wakeups(records: Records) -> str:
 
 
 def types(records: Records) -> str:
-    """Throughput of collections, scripts and pub/sub."""
-    rows = []
-    for load, label in TYPES.items():
-        rounds, rates = type_rates(records, load)
-        rows.append([label, *map(rate, rates.values()), ratio(rounds)])
-    grown = records["types"]["results"]["large"][0]
+    """Throughput and CPU time of multi-key commands, collections, scripts and pub/sub."""
+    peers = list(records["types"]["results"]["peers"])
+    rows = [[label, *compared(rounds, peers, False)] for load, label in TYPES.items() if (rounds := type_rounds(records, load))]
+    grown = records["elements"]["results"]["large"][0]
     costs = grown["cpu_seconds"]
-    return markdown(["Ops/s", "Annulus", "Redis", "Ratio"], rows) + (
+    return markdown(["Ops/s, CPU per op", *compared_head(peers)], rows) + (
         f"\nA collection that outgrows the memtable needs a block read for each new member. Filling one set with {grown['elements'] / 1e6:.0f}M members\n"
         f"took {grown['seconds']:.0f} s, and the last tenth used {costs[-1] / costs[0]:.1f} times the CPU of the first.\n"
     )
@@ -210,7 +235,7 @@ def method(records: Records) -> str:
     """The command, date and machine behind each section."""
     scale = records["engines"]["scale"]
     commands = {
-        "redis": ("One node", "bench/redis"),
+        "redis": ("One node", records["redis"]["command"]),
         "redis-memory": ("Memory, restart", "bench/redis --memory"),
         "start": ("Cold restart", "bench/start"),
         "pressure": ("Compaction", "bench/pressure"),
@@ -218,7 +243,8 @@ def method(records: Records) -> str:
         "leads": ("Script, INCR failover", "bench/leads"),
         "jobs": ("BullMQ", "bench/jobs"),
         "wakeups": ("Blocked clients", "bench/wakeups"),
-        "types": ("Collections", "bench/types"),
+        "types": ("Collections", records["types"]["command"]),
+        "elements": ("One set of 10M members", "bench/types"),
         "engines": ("Engine", f"bench/engines/run{'' if scale == 1 else f' --scale {scale:g}'}"),
     }
     machines = [records[name]["machine"] for name in commands]
@@ -228,7 +254,7 @@ def method(records: Records) -> str:
     machines += [part["machine"] for part in parts]
     dates = ", ".join(sorted({date(part["machine"]) for part in parts}))
     rows.append(["Rebalancing", f"`bench/moves{flags}`; `bench/moves --only grow`", dates])
-    setup = sorted(set(re.findall(r"\d+ cores|Linux \d+\.\d+|(?:Redis|etcd|RocksDB|fjall) \d+(?:\.\d+)+", " ".join(machines))), key=str.lower)
+    setup = sorted(set(re.findall(r"\d+ cores|Linux \d+\.\d+|(?:Valkey|Kvrocks|etcd|RocksDB|fjall) \d+(?:\.\d+)+", " ".join(machines))), key=str.lower)
     return markdown(["Figures", "Command", "Date"], rows, 3) + f"\nSetup: {', '.join(setup)}.\n"
 
 
@@ -244,14 +270,17 @@ def headline(records: Records) -> str:
     rows = [
         ("1 node: SET, fsync before each reply", medians(redis, "sync", "SET -P 1", "rate"), "/s"),
         ("1 node: GET, no pipeline", medians(redis, "everysec", "GET -P 1", "rate"), "/s"),
-        ("1 node: pipelined ZADD, up to 1M members", type_rates(records, LARGE_ZADD)[1], "/s"),
-        ("1 node: resident memory, 5M keys (Annulus keeps them on disk)", resident, "MB"),
+        ("1 node: pipelined SET, fsync every second", medians(redis, "everysec", "SET -P 16", "rate"), "/s"),
+        ("1 node: pipelined XADD of 400 bytes", by_store(type_rounds(records, LARGE_XADD), "rate"), "/s"),
+        ("1 node: pipelined ZADD, up to 1M members", by_store(type_rounds(records, LARGE_ZADD), "rate"), "/s"),
+        ("1 node: resident memory, 5M keys (Annulus and Kvrocks keep them on disk)", resident, "MB"),
         ("3 nodes: SET, fsync before each reply", medians(cluster, "sync", "SET -P 1", "rate"), "/s"),
         ("3 nodes: SET, fsync every second", medians(cluster, "everysec", "SET -P 1", "rate"), "/s"),
         ("3 nodes: longest write pause when a node (etcd: the leader) is killed", medians(cluster, "kill", "SET while a node is killed", "gap_ms"), "ms"),
     ]
-    cells = [[label, *(plot.short(values[store], unit) if store in values else "" for store in chosen.STORES)] for label, values, unit in rows]
-    return markdown(["", *chosen.STORES], cells)
+    stores = [store for store in chosen.STORES if any(store in values for _, values, _ in rows)]
+    cells = [[label, *(plot.short(values[store], unit) if store in values else "" for store in stores)] for label, values, unit in rows if values]
+    return markdown(["", *stores], cells)
 
 
 # The text for each `<!-- figures: NAME -->` marker.

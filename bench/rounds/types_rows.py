@@ -13,6 +13,8 @@ from harness.resp import Connection, encode
 from harness.servers import Server
 from rounds import load
 from rounds.crowds import JOB_BYTES
+from rounds.peers import Kvrocks
+from rounds.summary import TYPES
 
 MANY = 1_000_000
 LOCK_BYTES = 16
@@ -32,7 +34,7 @@ COLLECTIONS = ["lpush", "rpush", "lpop", "rpop", "sadd", "hset", "spop", "zadd",
 
 @dataclasses.dataclass(frozen=True)
 class Row:
-    """A load: its name, how many commands it has, what does them, and the least that its rate is to be beside that of Redis."""
+    """A load: its name, how many commands it has, what does them, and the least that its rate is to be beside Valkey and Kvrocks."""
 
     name: str
     commands: int
@@ -41,6 +43,8 @@ class Row:
     prepare: Callable[[Server], None] = lambda _: None
     # How often the servers take turns in one round.
     turns: int = 1
+    kvrocks_goal: float | None = None
+    runs_on_kvrocks: bool = True
 
 
 def benchmark(port: int, requests: int, pipeline: int, *words: str, connections: int = load.CONNECTIONS) -> dict:
@@ -83,6 +87,26 @@ def several(requests: int) -> Row:
     """Reads of three keys that are there."""
     words = ("-r", str(load.KEYS), "MGET", *["key:__rand_int__"] * 3)
     return Row("MGET of 3 -P 16", requests, lambda server: benchmark(server.port, requests, 16, *words), None, lambda server: load.fill(server.port))
+
+
+def deletes(requests: int) -> Row:
+    """Deletes of two random keys. Most keys are there at first, and most are gone at the end."""
+    keys = ("-r", str(load.KEYS))
+    return Row(
+        "DEL of 2 keys -P 16", requests, lambda server: benchmark(server.port, requests, 16, *keys, "DEL", *["key:__rand_int__"] * 2), 1.0,
+        lambda server: benchmark(server.port, load.KEYS, 16, *keys, "-d", str(load.VALUE_BYTES), "-t", "set"), kvrocks_goal=2.3,
+    )
+
+
+def ranked(title: str, requests: int, goal: float | None, *words: str) -> Row:
+    """A read of the sorted set of a million. Kvrocks is left out, because it finds a rank by scanning."""
+    return dataclasses.replace(asked(title, requests, 16, goal, *words), runs_on_kvrocks=False)
+
+
+def stream_jobs(requests: int) -> Row:
+    """Jobs that are added to a new stream."""
+    row = asked(f"XADD of {JOB_BYTES} bytes", requests, 16, 1.0, "XADD", "job-stream", "*", "job", "j" * JOB_BYTES)
+    return dataclasses.replace(row, prepare=lambda server: call(server, b"DEL", b"job-stream"), kvrocks_goal=2.0)
 
 
 def queue(requests: int) -> list[Row]:
@@ -169,21 +193,30 @@ def rows(scale: float) -> list[Row]:
         *map(in_turns, ranges),
         *(connected(name, 6 * one) for name in ("set", "get")),
         several(many),
+        deletes(many),
         *(in_turns(line(name, many // 3, 16, 1.0)) for name in COLLECTIONS),
         scattered("sadd", many, 0.7),
         scattered("hset", many, 0.7),
-        scattered("zadd", many, 0.5),
+        dataclasses.replace(scattered("zadd", many, 1.0), kvrocks_goal=2.0),
         # The loads before have had its tables merged, which takes their blocks out of the cache; the goal is for those that are in it.
-        asked("ZRANK of 1000000 after merges", many // 2, 16, None, "ZRANK", "ranks", "member:__rand_int__"),
-        asked("ZRANK of 1000000", many // 2, 16, 0.5, "ZRANK", "ranks", "member:__rand_int__"),
-        asked("ZREVRANGE 0 9 of 1000000", many // 2, 16, 0.5, "ZREVRANGE", "ranks", "0", "9"),
+        ranked("ZRANK of 1000000 after merges", many // 2, None, "ZRANK", "ranks", "member:__rand_int__"),
+        ranked("ZRANK of 1000000", many // 2, 0.5, "ZRANK", "ranks", "member:__rand_int__"),
+        ranked("ZREVRANGE 0 9 of 1000000", many // 2, 0.5, "ZREVRANGE", "ranks", "0", "9"),
         *streams(many),
+        stream_jobs(many),
         *map(in_turns, queue(one // 2)),
         in_turns(publish(one, 1)),
         publish(one * 3 // 4, 100),
         in_turns(unlock(one, 1, 1.0)),
         unlock(many, 16, 0.7),
     ]
+
+
+def shown() -> list[Row]:
+    """The loads that the manual shows. Those with a goal beside Kvrocks are whole; the others have half the work."""
+    both = zip(rows(1.0), rows(0.5), strict=True)
+    # The first load of ZRANK fills the cache for the second.
+    return [whole if whole.kvrocks_goal else half for whole, half in both if whole.name in TYPES or whole.name.startswith("ZRANK")]
 
 
 def lines(scale: float) -> list[Row]:
@@ -205,7 +238,7 @@ def fill(server: Server) -> None:
     """Writes what some rows read, and loads the script."""
     connection = Connection(server.port, 120)
     connection.call("RPUSH", "letters", *[b"xxx"] * 1000)
-    for first in range(0, MANY, 1000):
+    for first in range(0, 0 if isinstance(server, Kvrocks) else MANY, 1000):
         pairs = ((b"%d" % (number * 7919 % MANY), b"member:%012d" % number) for number in range(first, first + 1000))
         connection.call("ZADD", "ranks", *(word for pair in pairs for word in pair))
     if connection.call("SCRIPT", "LOAD", UNLOCK)[1] != sha1(UNLOCK):

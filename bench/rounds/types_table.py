@@ -10,19 +10,18 @@ from rounds.types_rows import TURNS
 CHANCE = 0.1
 
 
-def markdown(found: dict) -> str:
-    """All that was measured."""
-    return "\n".join([*of_rows(found), "", *of_trio(found["trio"]), "", *of_memory(found["memory"]), "", *of_large(found["large"])]) + "\n"
+def of_elements(found: dict) -> list[str]:
+    """Small collections on three nodes, and what many elements take."""
+    return [*of_trio(found["trio"]), "", *of_memory(found["memory"]), "", *of_large(found["large"])]
 
 
 def of_rows(found: dict) -> list[str]:
-    """Rates and CPU beside Redis."""
+    """Rates and CPU beside each peer."""
     return [
         f"`everysec`, {found['connections']} connections, {found['rounds']} rounds, in turn; medians. Loads in capitals are those of",
         "`redis-benchmark`; with `-r` they draw from so many keys, or members of one collection. Each unlock script deletes a key that holds the right value.",
         f"Short loads take {TURNS} turns in a round, without a pause. A goal is *close* where rounds lie on both its sides about as often as by chance.",
-        "",
-        *compared(found["names"], found["rows"]),
+        *(line for peer, rows in found["peers"].items() for line in ["", *compared([found["name"], peer], rows)]),
     ]
 
 
@@ -80,7 +79,7 @@ def of_memory(found: dict) -> list[str]:
     ours, peer, goal = found["ours_mb"], found["peer_mb"], found["goal"]
     verdict = "met" if ours / peer <= goal else "missed"
     return [
-        f"{found['members']:,} members of 16 bytes in sets of {found['of_each']:,} take {ours:,.0f} MB of resident memory, in Redis {peer:,.0f} MB:",
+        f"{found['members']:,} members of 16 bytes in sets of {found['of_each']:,} take {ours:,.0f} MB of resident memory, in Valkey {peer:,.0f} MB:",
         f"**{ours / peer:.2f}**, at most {goal}: {verdict}.",
     ]
 

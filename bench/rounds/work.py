@@ -7,7 +7,7 @@ from rounds import load
 
 @dataclasses.dataclass(frozen=True)
 class Work:
-    """One row: how to run it on a server, how many commands it is, and the goals `figure -> ratio`."""
+    """One row: how to run it on a server, how many commands it is, and the goals `peer -> figure -> ratio`."""
 
     name: str
     commands: int
@@ -31,11 +31,11 @@ def everysec(scale):
     """The rows with a sync each second; `scale` 1 is the full work."""
     seconds = max(2, int(10 * scale))
     return [
-        closed("set", 1, int(500_000 * scale), {"rate": 1.0, "cpu_us": 1.0}),
-        closed("get", 1, int(500_000 * scale), {"rate": 1.0, "cpu_us": 1.0}),
-        closed("set", 16, int(2_000_000 * scale), {"rate": 1.2}),
-        closed("get", 16, int(3_000_000 * scale), {"rate": 1.1}),
-        offered("set", 15_000, seconds, {"p99_ms": 1.0, "p999_ms": 1.0}),
+        closed("set", 1, int(500_000 * scale), {"Valkey": {"rate": 1.0, "cpu_us": 1.0}, "Kvrocks": {"rate": 1.5}}),
+        closed("get", 1, int(500_000 * scale), {"Valkey": {"rate": 1.0, "cpu_us": 1.0}, "Kvrocks": {"rate": 1.4}}),
+        closed("set", 16, int(2_000_000 * scale), {"Valkey": {"rate": 1.6}, "Kvrocks": {"rate": 5.0}}),
+        closed("get", 16, int(3_000_000 * scale), {"Valkey": {"rate": 1.2}, "Kvrocks": {"rate": 3.3}}),
+        offered("set", 15_000, seconds, {"Valkey": {"p99_ms": 1.0, "p999_ms": 1.0}}),
         offered("get", 15_000, seconds, {}),
     ]
 
@@ -43,10 +43,10 @@ def everysec(scale):
 def sync(scale):
     """The rows with a sync before every reply."""
     seconds = max(2, int(10 * scale))
-    beside = Work("GET 2000/s beside 50 writers", 0, lambda server: load.beside_writers(server, 2_000, seconds), {"p99_ms": 0.5})
+    beside = Work("GET 2000/s beside 50 writers", 0, lambda server: load.beside_writers(server, 2_000, seconds), {"Valkey": {"p99_ms": 0.5}})
     return [
-        closed("set", 1, int(200_000 * scale), {"rate": 1.2}),
-        closed("set", 16, int(1_000_000 * scale), {"rate": 1.2}),
+        closed("set", 1, int(200_000 * scale), {"Valkey": {"rate": 1.2}}),
+        closed("set", 16, int(1_000_000 * scale), {"Valkey": {"rate": 1.2}}),
         beside,
     ]
 
