@@ -1,5 +1,5 @@
 //! Coalesces consecutive pipelined operations on one collection into one transaction, so that the key's cell and each
-//! changed chunk are read and written only once.
+//! changed chunk are read and written only once. The tree of a sorted set or stream is also edited once, at the end.
 //!
 //! Invariant: the outcomes are the same as if the operations ran one by one. On any obstacle, such as a cold chunk, a
 //! rejection or a full disk, nothing is done and the caller falls back on running them one by one.
@@ -8,9 +8,10 @@
 
 use annulus_base::types::{Lsn, ValueKind};
 use annulus_model::causality::Time;
-use annulus_model::collection::chunks::ChunkAccess;
+use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
 use annulus_model::collection::has_field_ttls;
 use annulus_model::collection::list::large::ListWindow;
+use annulus_model::collection::stream::StreamChanges;
 use annulus_storage::{Access, Begin, Transaction};
 use smallvec::SmallVec;
 
@@ -120,6 +121,11 @@ impl Replica {
     }
 }
 
+/// Whether an operation sees the staged edits of earlier ones, and may stage its own.
+fn can_stage(reach: Reach) -> bool {
+    matches!(reach, Reach::Name | Reach::Names | Reach::Pairs | Reach::StreamSeek)
+}
+
 impl CoalescedOps<'_, '_> {
     fn run(&mut self, operations: &[&Operation], work: &mut Workspace<'_>, outcomes: &mut Vec<Outcome>) -> Option<()> {
         let first_chunk = |Operation { action, .. }: &&Operation| {
@@ -158,6 +164,9 @@ impl CoalescedOps<'_, '_> {
         (value, arena): (&mut Vec<u8>, &mut Vec<u8>),
     ) -> Option<Outcome> {
         let query = self.query(action, operand);
+        if !can_stage(query.reach) {
+            self.flush().ok()?;
+        }
         let window = self.large.as_mut().map(|large| large.open(&query, &mut self.store)).transpose().ok()?;
         let (kind, expiry) = (action.params().kind?, self.current.as_ref().and_then(|current| current.expiry));
         let current = match &window {
@@ -218,12 +227,31 @@ impl CoalescedOps<'_, '_> {
     ) -> Option<Effect> {
         self.replica.large_store.check_element_sizes(self.store.key, (kind, part)).ok()?;
         let large = self.large.as_mut()?;
-        large.close(query, (window, part), &mut self.store).ok()?;
+        match large {
+            LargeValue::Stream(stream) => {
+                // A stream exists even without entries.
+                return stream.stage(&StreamChanges::read(part).ok()?, &mut self.store).ok().map(|()| Effect::Write);
+            }
+            LargeValue::SortedSet(set) if can_stage(query.reach) => {
+                set.stage_diff(&window.value, part, &mut self.store).ok()?;
+            }
+            _ => large.close(query, (window, part), &mut self.store).ok()?,
+        }
         Some(if large.len() == 0 { Effect::Remove } else { Effect::Write })
+    }
+
+    /// Applies the staged edits to the collection's tree.
+    fn flush(&mut self) -> Result<(), MissingChunk> {
+        match &mut self.large {
+            Some(LargeValue::SortedSet(set)) => set.flush(&mut self.store),
+            Some(LargeValue::Stream(stream)) => stream.flush(&mut self.store),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the final state of the collection. `before` is its initial length, if it is large.
     fn finish(mut self, before: usize) -> Option<UpdateResult> {
+        self.flush().ok()?;
         let OwnedValue { kind, expiry, value, .. } = self.current?;
         let (effect, answer, chunks, delta) =
             (self.effect, Answer::Nil, ChunkWrites::default(), ElementChange::Nothing);

@@ -9,13 +9,17 @@
 
 use std::ops::Range;
 
-use annulus_base::codec::{MAX_VARINT_LEN, Reader, put_varint};
+use annulus_base::codec::{MAX_VARINT_LEN, Reader, put_varint, varint_len};
+use smallvec::SmallVec;
 
 use crate::collection::Unreadable;
-use crate::collection::sorted::{Scored, ScoredElement, SortedSet, encode};
+use crate::collection::sorted::{Scored, ScoredElement, SortedSet, order, put_element};
 
 /// Tree nodes are numbered from here, above all bucket numbers.
 pub(super) const FIRST_NODE_NUMBER: i64 = 1 << 32;
+
+/// The member of a bound. Most are short, because only a prefix is needed.
+pub(super) type Bound = SmallVec<[u8; 32]>;
 
 /// A decoded child entry of a branch.
 #[derive(Clone, Debug, PartialEq)]
@@ -23,7 +27,7 @@ pub(super) struct Child {
     pub(super) number: i64,
     pub(super) count: usize,
     pub(super) score: f64,
-    pub(super) member: Vec<u8>,
+    pub(super) member: Bound,
 }
 
 impl Child {
@@ -48,6 +52,13 @@ pub(super) struct ChildRef {
     pub(super) count: usize,
     /// The number of elements in the preceding children.
     pub(super) before: usize,
+}
+
+/// A child entry whose count can be overwritten.
+#[derive(Clone, Debug)]
+pub(super) struct ChildEntry {
+    pub(super) number: i64,
+    pub(super) count: usize,
     /// The byte range of its count within the branch.
     count_range: Range<usize>,
 }
@@ -58,6 +69,16 @@ impl<'a> Branch<'a> {
         let start = u32::from_le_bytes(*len) as usize;
         let (bounds, numbers) = value.split_at_checked(start).ok_or(Unreadable)?;
         Ok(Branch { bounds: SortedSet::read(bounds)?, entries: numbers, start })
+    }
+
+    /// Number of children.
+    pub(super) fn len(self) -> usize {
+        self.bounds.len()
+    }
+
+    /// Returns the size of the encoded bounds.
+    pub(super) fn bounds_bytes(self) -> usize {
+        self.bounds.elements.len()
     }
 
     /// Iterates over the children in order. An error ends the iteration.
@@ -125,11 +146,16 @@ impl<'a> Branch<'a> {
     /// Reads the next child, which is preceded by `before` elements.
     #[inline(always)]
     fn child(&self, reader: &mut Reader<'a>, before: usize) -> Result<ChildRef, Unreadable> {
+        self.entry(reader).map(|ChildEntry { number, count, .. }| ChildRef { number, count, before })
+    }
+
+    #[inline(always)]
+    fn entry(&self, reader: &mut Reader<'a>) -> Result<ChildEntry, Unreadable> {
         let number = i64::try_from(reader.wide_varint()?).ok().and_then(|number| number.checked_add(FIRST_NODE_NUMBER));
         let start = reader.offset();
         let count = usize::try_from(reader.wide_varint()?).map_err(|_| Unreadable)?;
-        let rank = self.start + start..self.start + reader.offset();
-        Ok(ChildRef { number: number.ok_or(Unreadable)?, count, before, count_range: rank })
+        let count_range = self.start + start..self.start + reader.offset();
+        Ok(ChildEntry { number: number.ok_or(Unreadable)?, count, count_range })
     }
 
     /// Skips up to `children` children and returns their total element count.
@@ -167,41 +193,103 @@ impl<'a> Branch<'a> {
         if reader.is_empty() { Ok(None) } else { self.child(&mut reader, before).map(Some) }
     }
 
+    /// Divides sorted edits among the children. Visits each child that gets some, with their number.
+    pub(super) fn route(
+        self,
+        edits: &[(Scored<'_>, bool)],
+        mut visit: impl FnMut(ChildEntry, usize),
+    ) -> Result<(), Unreadable> {
+        let (mut bounds, mut reader, mut rest) = (self.bounds.elements(), Reader::new(self.entries), edits);
+        bounds.next().transpose()?;
+        // The bound of the child after the one that `reader` is at.
+        let mut next = bounds.next().transpose()?;
+        while let Some(&(first, _)) = rest.first() {
+            let mut passed = 0;
+            while next.is_some_and(|bound| order((bound.score, bound.member), first).is_le()) {
+                (next, passed) = (bounds.next().transpose()?, passed + 1);
+            }
+            pass_children(&mut reader, passed)?;
+            let is_inside = |scored| next.is_none_or(|bound| order(scored, (bound.score, bound.member)).is_lt());
+            let taken = rest.iter().take_while(|(scored, _)| is_inside(*scored)).count();
+            visit(self.entry(&mut { reader })?, taken);
+            rest = &rest[taken..];
+        }
+        Ok(())
+    }
+
+    /// Returns the last child.
+    pub(super) fn last(self) -> Result<ChildEntry, Unreadable> {
+        let mut reader = Reader::new(self.entries);
+        pass_children(&mut reader, self.len().saturating_sub(1))?;
+        self.entry(&mut reader)
+    }
+
+    /// Appends the branch with `more` children after its own, and optionally with a new count for its last child.
+    pub(super) fn put_extended(self, last: Option<(&ChildEntry, usize)>, more: &[Child], out: &mut Vec<u8>) {
+        let added: usize = more.iter().map(|child| child.member.len() + 3 * MAX_VARINT_LEN).sum();
+        out.reserve(self.start + self.entries.len() + added + 2 * MAX_VARINT_LEN);
+        let start = out.len();
+        put_varint(out, 2 * (self.len() + more.len()) as u64);
+        out.extend_from_slice(self.bounds.elements);
+        more.iter().for_each(|child| put_element(child.bound(), out));
+        let len = out.len() - start;
+        match last {
+            Some((last, count)) => {
+                out.extend_from_slice(&self.entries[..last.count_range.start - self.start]);
+                put_varint(out, count as u64);
+            }
+            None => out.extend_from_slice(self.entries),
+        }
+        for child in more {
+            put_varint(out, (child.number - FIRST_NODE_NUMBER) as u64);
+            put_varint(out, child.count as u64);
+        }
+        // The length comes last, because the decoder reads it from the end.
+        out.extend_from_slice(&(len as u32).to_le_bytes());
+    }
+
     /// Decodes all children with their bounds.
     pub(super) fn decode(self) -> Result<Vec<Child>, Unreadable> {
         let (mut children, mut found) = (Vec::with_capacity(self.bounds.len()), self.children());
         for bound in self.bounds.elements() {
             let ScoredElement { score, member, .. } = bound?;
             let ChildRef { number, count, .. } = found.next().ok_or(Unreadable)??;
-            children.push(Child { number, count, score, member: member.to_vec() });
+            children.push(Child { number, count, score, member: Bound::from_slice(member) });
         }
         if found.next().is_none() { Ok(children) } else { Err(Unreadable) }
     }
 }
 
-impl ChildRef {
+impl ChildEntry {
     /// Overwrites this child's count in its branch, which starts at `start` in `cell`.
     pub(super) fn write_count(&self, count: usize, (cell, start): (&mut Vec<u8>, usize)) {
-        let mut number = Vec::with_capacity(MAX_VARINT_LEN);
-        put_varint(&mut number, count as u64);
-        let rank = start + self.count_range.start..start + self.count_range.end;
-        match cell.get_mut(rank.clone()) {
-            Some(old) if old.len() == number.len() => old.copy_from_slice(&number),
-            _ => drop(cell.splice(rank, number)),
+        let (range, len) = (start + self.count_range.start..start + self.count_range.end, varint_len(count as u64));
+        let more = |index: usize| if index + 1 < len { 0x80 } else { 0 };
+        let varint = (0..len).map(|index| (count >> (7 * index)) as u8 & 0x7f | more(index));
+        if range.len() == len {
+            cell[range].iter_mut().zip(varint).for_each(|(old, new)| *old = new);
+        } else {
+            cell.splice(range, varint);
         }
     }
 }
 
+/// Skips children without decoding them. A child is two varints, and only the last byte of a varint has its top bit
+/// clear, so they are counted eight bytes at a time.
+#[inline]
+fn pass_children(reader: &mut Reader<'_>, children: usize) -> Result<(), Unreadable> {
+    const TOP_BITS: u64 = u64::from_ne_bytes([0x80; 8]);
+    let mut varints = 2 * children;
+    while varints >= 8 {
+        varints -= (!reader.u64()? & TOP_BITS).count_ones() as usize;
+    }
+    while varints > 0 {
+        varints -= usize::from(reader.u8()? < 0x80);
+    }
+    Ok(())
+}
+
 /// Appends a branch with these children.
 pub(super) fn encode_branch(children: &[Child], out: &mut Vec<u8>) {
-    let bounds: Vec<Scored<'_>> = children.iter().map(Child::bound).collect();
-    let start = out.len();
-    encode(&bounds, out);
-    let len = out.len() - start;
-    for child in children {
-        put_varint(out, (child.number - FIRST_NODE_NUMBER) as u64);
-        put_varint(out, child.count as u64);
-    }
-    // The length comes last, because the decoder reads it from the end.
-    out.extend_from_slice(&(len as u32).to_le_bytes());
+    Branch { bounds: SortedSet::EMPTY, entries: &[], start: 0 }.put_extended(None, children, out);
 }

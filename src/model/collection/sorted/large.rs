@@ -8,12 +8,16 @@
 use std::ops;
 
 use annulus_base::codec::{MAX_VARINT_LEN, Reader, put_bytes};
+use smallvec::SmallVec;
 
 use crate::collection::chunks::{ChunkAccess, MissingChunk};
 use crate::collection::sorted::range::resolve_ranks;
 use crate::collection::sorted::tree::{RankTree, TreeEdit};
 use crate::collection::sorted::{Scored, ScoredElement, SortedRange, SortedSet, encode, order};
 use crate::collection::{self, ElementCodec, ElementSet, LargeMap, MapView, Sampler, Unreadable};
+
+/// This many staged edits are applied to the tree without waiting for a flush.
+const MAX_STAGED_EDITS: usize = 64;
 
 /// The element encoding in buckets: the member, then its 8-byte score.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +43,12 @@ impl ElementCodec for ScoreCodec {
 pub struct LargeSortedSet {
     members: LargeMap<ScoreCodec>,
     tree: RankTree,
+    /// Edits that the buckets have and the tree does not, oldest first: score, member, and whether it is added.
+    staged: Vec<(f64, SmallVec<[u8; 32]>, bool)>,
 }
+
+/// The edits of one command, which are usually one or two.
+type Edits<'a> = SmallVec<[TreeEdit<'a>; 2]>;
 
 impl LargeSortedSet {
     /// Converts the inline `value` to a large sorted set in a new chunk set.
@@ -55,7 +64,7 @@ impl LargeSortedSet {
         let members = LargeMap::from_inline((chunk_set, inline_max), &encode_for_buckets(&elements), chunks)?;
         let mut tree = RankTree::new(inline_max);
         tree.edit(&elements.iter().map(|element| (*element, true)).collect::<Vec<_>>(), chunks)?;
-        Ok(LargeSortedSet { members, tree })
+        Ok(LargeSortedSet { members, tree, staged: Vec::new() })
     }
 
     /// Decodes the value in the key's cell.
@@ -65,11 +74,15 @@ impl LargeSortedSet {
     pub fn read(value: &[u8], inline_max: usize) -> Result<LargeSortedSet, Unreadable> {
         let mut reader = Reader::new(value);
         let (members, tree) = (LargeMap::decode(&mut reader, inline_max)?, RankTree::decode(&mut reader, inline_max)?);
-        if members.len() == tree.count()? { Ok(LargeSortedSet { members, tree }) } else { Err(Unreadable) }
+        if members.len() != tree.count()? {
+            return Err(Unreadable);
+        }
+        Ok(LargeSortedSet { members, tree, staged: Vec::new() })
     }
 
     /// Appends the value for the key's cell.
     pub fn encode(&self, out: &mut Vec<u8>) {
+        debug_assert!(self.staged.is_empty(), "staged edits were not flushed");
         self.members.encode(out);
         self.tree.encode(out);
     }
@@ -184,32 +197,58 @@ impl LargeSortedSet {
         after: &[u8],
         chunks: &mut impl ChunkAccess,
     ) -> Result<(), MissingChunk> {
-        let (before, after) = (decode_all(before)?, decode_all(after)?);
-        let (mut old, mut edits) = (before.iter().copied().peekable(), Vec::<TreeEdit<'_>>::new());
-        for new in after {
-            while let Some(gone) = old.next_if(|old| order(*old, new).is_lt()) {
-                edits.push((gone, false));
-            }
-            if old.next_if(|old| order(*old, new).is_eq()).is_none() {
-                edits.push((new, true));
-            }
+        let edits = diff(before, after)?;
+        self.edit_buckets(&edits, chunks)?;
+        self.tree.edit(&edits, chunks)
+    }
+
+    /// Like [`LargeSortedSet::apply_diff`], but leaves the tree to [`LargeSortedSet::flush`], which edits it once for
+    /// many commands. Until then, members may be accessed only by name.
+    ///
+    /// # Errors
+    /// Fails if a chunk is unavailable.
+    pub fn stage_diff(
+        &mut self,
+        before: &[u8],
+        after: &[u8],
+        chunks: &mut impl ChunkAccess,
+    ) -> Result<(), MissingChunk> {
+        let edits = diff(before, after)?;
+        self.edit_buckets(&edits, chunks)?;
+        let owned = |&((score, member), is_present): &TreeEdit<'_>| (score, SmallVec::from_slice(member), is_present);
+        self.staged.extend(edits.iter().map(owned));
+        if self.staged.len() < MAX_STAGED_EDITS { Ok(()) } else { self.flush(chunks) }
+    }
+
+    /// Applies the staged edits to the tree.
+    ///
+    /// # Errors
+    /// Fails if a chunk is unavailable.
+    pub fn flush(&mut self, chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {
+        if self.staged.is_empty() {
+            return Ok(());
         }
-        edits.extend(old.map(|gone| (gone, false)));
+        let staged = std::mem::take(&mut self.staged);
+        let mut edits: Vec<TreeEdit<'_>> =
+            staged.iter().map(|(score, member, is)| ((*score, &member[..]), *is)).collect();
+        edits.sort_by(|(one, _), (other, _)| order(*one, *other));
+        // The edits of one element alternate between adding and removing it, so they cancel in pairs.
+        let by_element = edits.chunk_by(|(one, _), (next, _)| order(*one, *next).is_eq());
+        let net: Vec<TreeEdit<'_>> = by_element.filter(|all| all.len() % 2 == 1).map(|all| all[0]).collect();
+        self.tree.edit(&net, chunks)
+    }
+
+    fn edit_buckets(&mut self, edits: &[TreeEdit<'_>], chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {
         let part =
             |is_present| edits.iter().filter(move |(_, there)| *there == is_present).map(|(element, _)| *element);
         if part(false).nth(1).is_some() || part(true).nth(1).is_some() {
             let [gone, new] = [false, true].map(|is_present| encode_for_buckets(&part(is_present).collect::<Vec<_>>()));
-            self.members.apply_diff(&gone, &new, chunks)?;
+            self.members.apply_diff(&gone, &new, chunks)
         } else {
             let new = part(true).next().map(|(score, name)| (name, score.to_le_bytes()));
             let new = new.as_ref().map(|(name, value)| collection::Element { name, value, expiry: None });
-            self.members.apply_one(
-                part(false).next().map(|(_, name)| collection::Element::named(name)),
-                new,
-                chunks,
-            )?;
+            self.members.apply_one(part(false).next().map(|(_, name)| collection::Element::named(name)), new, chunks)
         }
-        self.tree.edit(&edits, chunks)
     }
 
     /// If the set has become small, deletes its chunks and returns it as an inline value.
@@ -221,6 +260,30 @@ impl LargeSortedSet {
         self.tree.clear(chunks)?;
         Ok(Some(to_sorted_set(&short)?))
     }
+}
+
+/// Returns the edits that turn the inline value `before` into `after`, in order.
+fn diff<'a>(before: &'a [u8], after: &'a [u8]) -> Result<Edits<'a>, Unreadable> {
+    let (mut old, mut edits) = (SortedSet::read(before)?.elements(), Edits::new());
+    let mut next_old = || old.next().transpose().map(|old| old.map(|old| (old.score, old.member)));
+    let mut first = next_old()?;
+    for new in SortedSet::read(after)?.elements() {
+        let new = new.map(|new| (new.score, new.member))?;
+        while let Some(gone) = first.filter(|old| order(*old, new).is_lt()) {
+            edits.push((gone, false));
+            first = next_old()?;
+        }
+        if first.is_some_and(|old| order(old, new).is_eq()) {
+            first = next_old()?;
+        } else {
+            edits.push((new, true));
+        }
+    }
+    while let Some(gone) = first {
+        edits.push((gone, false));
+        first = next_old()?;
+    }
+    Ok(edits)
 }
 
 fn element((score, member): Scored<'_>) -> ScoredElement<'_> {
@@ -292,6 +355,30 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(200))]
+
+        #[test]
+        fn staged_edits_give_the_same_set(
+            begin in models(), acts in vec((0..40_u8, proptest::option::of(0..4_u8), 0..30_u8), 1..400), inline_max in 64..600_usize,
+        ) {
+            let (mut model, mut cells) = (begin, MemoryChunks::default());
+            let mut large = LargeSortedSet::from_inline((7, inline_max), &encoded(&model), &mut cells).expect("readable");
+            for (name, score, until_flush) in acts {
+                let member = vec![name; 9];
+                let before = large.get_many(&ElementSet::from_names(std::iter::once(&member[..])), &mut cells).expect("there");
+                let after: Model = score.map(|score| (member.clone(), f64::from(score))).into_iter().collect();
+                large.stage_diff(&before, &encoded(&after), &mut cells).expect("there");
+                model.remove(&member);
+                model.extend(after);
+                if until_flush == 0 {
+                    large.flush(&mut cells).expect("there");
+                    prop_assert_eq!(large.slice(0..usize::MAX, &mut cells), Ok(encoded(&model)));
+                    for (member, rank) in model.keys().map(|member| (member, large.rank(member, &mut cells))) {
+                        let expected = SortedSet::read(&encoded(&model)).and_then(|set| set.rank(member)).expect("readable");
+                        prop_assert_eq!(rank.expect("there").map(|(_, rank)| rank), expected.map(|(rank, _)| rank));
+                    }
+                }
+            }
+        }
 
         #[test]
         fn a_large_sorted_set_is_one(

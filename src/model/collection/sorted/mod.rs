@@ -24,7 +24,7 @@ pub(super) use tree::RankTree;
 use std::cmp::Ordering;
 use std::iter::FusedIterator;
 
-use annulus_base::codec::{Reader, put_varint};
+use annulus_base::codec::{Reader, put_varint, varint_len};
 use smallvec::SmallVec;
 
 use crate::collection::{ElementSet, Unreadable};
@@ -210,6 +210,13 @@ fn put_element((score, member): Scored<'_>, out: &mut Vec<u8>) {
     put_varint(out, header + u64::from(is_whole));
     out.extend_from_slice(member);
     if is_whole { put_varint(out, zigzag(whole)) } else { out.extend_from_slice(&score.to_le_bytes()) }
+}
+
+/// Returns the number of bytes that [`put_element`] appends.
+fn element_bytes(&(score, member): &Scored<'_>) -> usize {
+    let whole = score as i64;
+    let score_bytes = if whole as f64 == score { varint_len(zigzag(whole)) } else { size_of::<f64>() };
+    varint_len(2 * member.len() as u64) + member.len() + score_bytes
 }
 
 fn zigzag(number: i64) -> u64 {

@@ -150,6 +150,18 @@ impl StreamChanges {
         self.apply_to_entries((&Stream { groups: &groups, ..*stream }, self.trimmed), out)
     }
 
+    /// Like [`StreamChanges::apply_to_entries`] in place, for an inline stream that loses no entry.
+    pub(super) fn append_to(&self, value: &mut Vec<u8>) -> Result<(), Unreadable> {
+        let (stream, mut header) = (Stream::read(value)?, Vec::new());
+        let count = entries(&self.appended).try_fold(stream.count, |count, entry| entry.map(|_| count + 1))?;
+        let StreamChanges { last, added, max_deleted, .. } = *self;
+        Stream { count, last, added, max_deleted, groups: stream.groups, entries: &[] }.put(&mut header);
+        let old = ..value.len() - stream.entries.len();
+        value.splice(old, header);
+        value.extend_from_slice(&self.appended);
+        Ok(())
+    }
+
     /// Like [`StreamChanges::apply`], but leaves the groups unchanged and trims `trimmed` entries from the front.
     pub(super) fn apply_to_entries(
         &self,

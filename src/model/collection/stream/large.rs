@@ -22,7 +22,8 @@ use crate::collection::chunks::{ChunkAccess, MissingChunk};
 use crate::collection::map::large::LARGE_TAG;
 use crate::collection::sorted::{RankTree, Scored, SortedSet, order};
 use crate::collection::stream::rows::{
-    InlineRows, RowClass, RowVisitor, StreamRows, entry_row, for_each_group_row, key, prefix, put_entry_from_row,
+    InlineRows, RowClass, RowVisitor, StreamRows, entry_key, entry_row, for_each_group_row, key, prefix,
+    put_entry_from_row,
 };
 use crate::collection::stream::{Stream, StreamChanges};
 
@@ -32,8 +33,8 @@ const NODE_SIZE_FACTOR: usize = 4;
 const MAX_MEASURED_BYTES: usize = 48 << 20;
 /// In a larger tree, a range is read only if it seems to be at most this size. Otherwise its size is estimated.
 const SMALL_RANGE_BYTES: usize = 8 << 20;
-/// Up to this many group rows are edited in place, one by one. Delivering one entry to a consumer changes this many.
-const MAX_IN_PLACE_EDITS: usize = 6;
+/// While changes are staged, the edge may grow to this many times the inline limit.
+const STAGED_EDGE_FACTOR: usize = 8;
 /// The approximate overhead of a row in its leaf.
 const ROW_OVERHEAD: usize = 3;
 
@@ -212,6 +213,16 @@ impl LargeStream {
     /// # Errors
     /// Fails if a chunk is unavailable. The stream must then be discarded.
     pub fn apply(&mut self, changes: &StreamChanges, chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {
+        self.stage(changes, chunks)?;
+        self.flush(chunks)
+    }
+
+    /// Like [`LargeStream::apply`], but lets the edge grow until [`LargeStream::flush`], which extends the tree once for
+    /// many commands.
+    ///
+    /// # Errors
+    /// Fails if a chunk is unavailable. The stream must then be discarded.
+    pub fn stage(&mut self, changes: &StreamChanges, chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {
         self.has_grown |= !changes.appended.is_empty();
         self.entries.tree.number_after(&self.groups.tree);
         if !changes.removed.is_empty() {
@@ -220,13 +231,16 @@ impl LargeStream {
             let found = SortedSet::read(&found)?.slice(0..usize::MAX)?;
             self.entries.edit(&found.iter().map(|row| ((row.score, row.member), false)).collect::<Vec<_>>(), chunks)?;
         }
-        let older = changes.trimmed.min(self.entries.tree.count()?);
+        let older = if changes.trimmed == 0 { 0 } else { changes.trimmed.min(self.entries.tree.count()?) };
         self.entries.remove_range(0..older, chunks)?;
-        let mut edge = Vec::new();
-        changes.apply_to_entries((&Stream::read(&self.edge)?, changes.trimmed - older), &mut edge)?;
-        match Stream::read(&edge)? {
-            full if full.entries.len() > self.inline_max / 2 => self.flush_edge(&full, chunks)?,
-            _ => self.edge = edge,
+        if changes.removed.is_empty() && changes.trimmed == older {
+            changes.append_to(&mut self.edge)?;
+        } else {
+            let old = std::mem::take(&mut self.edge);
+            changes.apply_to_entries((&Stream::read(&old)?, changes.trimmed - older), &mut self.edge)?;
+        }
+        if self.edge.len() > STAGED_EDGE_FACTOR * self.inline_max {
+            self.flush(chunks)?;
         }
         self.groups.tree.number_after(&self.entries.tree);
         if let Some(tag) = changes.destroyed {
@@ -239,10 +253,24 @@ impl LargeStream {
         self.groups.edit(&rows.collect::<Vec<_>>(), chunks)
     }
 
+    /// Moves the entries of the edge into the tree, if they fill half a leaf.
+    ///
+    /// # Errors
+    /// Fails if a chunk is unavailable. The stream must then be discarded.
+    pub fn flush(&mut self, chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {
+        if Stream::read(&self.edge)?.entries.len() <= self.inline_max / 2 {
+            return Ok(());
+        }
+        self.entries.tree.number_after(&self.groups.tree);
+        let edge = std::mem::take(&mut self.edge);
+        self.flush_edge(&Stream::read(&edge)?, chunks)
+    }
+
     /// Moves the entries of `edge` into the tree, and keeps its header as the new edge.
     fn flush_edge(&mut self, edge: &Stream<'_>, chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {
         let rows = edge.entries().map(|entry| entry.map(|entry| entry_row(&entry))).collect::<Result<Vec<_>, _>>()?;
-        self.entries.edit(&rows.iter().map(|row| (RowClass::Entry.scored(row), true)).collect::<Vec<_>>(), chunks)?;
+        self.entries.bytes += rows.iter().map(|row| row.len() + ROW_OVERHEAD).sum::<usize>();
+        self.entries.tree.append(&scored(RowClass::Entry, &rows), entry_key, chunks)?;
         self.edge.clear();
         edge.with_entries(0, &[]).put(&mut self.edge);
         Ok(())
@@ -276,9 +304,7 @@ impl RowTree {
             let bytes = row.len() + ROW_OVERHEAD;
             self.bytes = if *is_present { self.bytes + bytes } else { self.bytes.saturating_sub(bytes) };
         }
-        // Entries arrive in adjacent batches that overflow a leaf, so only group rows are edited one by one.
-        let is_of_groups = edits.first().is_some_and(|((class, _), _)| RowClass::from_score(*class).is_ok());
-        self.tree.edit_keyed((edits, if is_of_groups { MAX_IN_PLACE_EDITS } else { 0 }), chunks)
+        self.tree.edit(edits, chunks)
     }
 
     fn remove_range(&mut self, ranks: Range<usize>, chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {

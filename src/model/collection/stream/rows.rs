@@ -113,12 +113,16 @@ impl NameTag {
 pub(super) fn key(tags: &[NameTag], id: Option<StreamId>) -> Vec<u8> {
     let mut key = Vec::with_capacity(KEY_BYTES);
     tags.iter().for_each(|tag| key.extend_from_slice(&tag.0));
-    for number in id.into_iter().flat_map(|id| [id.ms, id.seq]) {
-        let zeros = number.leading_zeros() as usize / 8;
-        key.push(8 - zeros as u8);
-        key.extend(number.to_be_bytes().into_iter().skip(zeros));
-    }
+    id.into_iter().for_each(|id| put_id(id, &mut key));
     key
+}
+
+fn put_id(id: StreamId, out: &mut Vec<u8>) {
+    for number in [id.ms, id.seq] {
+        let zeros = number.leading_zeros() as usize / 8;
+        out.push(8 - zeros as u8);
+        out.extend(number.to_be_bytes().into_iter().skip(zeros));
+    }
 }
 
 /// A capacity that fits most keys together with the rest of their row.
@@ -134,10 +138,17 @@ fn read_id(reader: &mut Reader<'_>) -> Result<StreamId, Unreadable> {
 
 /// Encodes an entry as a row.
 pub(super) fn entry_row(entry: &StreamEntry<'_>) -> Vec<u8> {
-    let mut row = key(&[], Some(entry.id));
+    let mut row = Vec::with_capacity(KEY_BYTES + entry.bytes.len());
+    put_id(entry.id, &mut row);
     put_varint(&mut row, entry.fields as u64);
     row.extend_from_slice(entry.bytes);
     row
+}
+
+/// Returns the key of an entry's row.
+pub(super) fn entry_key(row: &[u8]) -> &[u8] {
+    let mut reader = Reader::new(row);
+    read_id(&mut reader).map_or(row, |_| &row[..reader.offset()])
 }
 
 /// Appends the entry stored in `row`, in the inline encoding.

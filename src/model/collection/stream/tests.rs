@@ -175,6 +175,27 @@ proptest! {
 }
 
 #[test]
+fn staged_changes_give_the_same_stream() {
+    for inline_max in [16, 100, 1024] {
+        let (mut inline, mut cells) = (stream(&[], b""), MemoryChunks::default());
+        let mut large = LargeStream::from_inline((7, inline_max), &inline, &mut cells).expect("readable");
+        for step in 0..300_usize {
+            let (what, at, much) = ([0, 1, 3, 0, 6, 1, 7, 0, 5, 4, 1][step % 11], (step * 89) as u8, 1 + step % 19);
+            let (view, mut next) = (StreamView::new(&inline, None).expect("a stream"), Vec::new());
+            assert_eq!(with_view(&large, &mut cells, |view| answers(view, (at, much))), answers(&view, (at, much)));
+            let changes = random_changes(&view, (what, at, much)).expect("readable");
+            view.put(&changes, &mut next).expect("readable");
+            large.stage(&changes, &mut cells).expect("there");
+            inline = next;
+            if step % 13 == 0 {
+                large.flush(&mut cells).expect("there");
+                assert_eq!(large.to_inline(&mut cells), Ok(inline.clone()));
+            }
+        }
+    }
+}
+
+#[test]
 fn read_limits_and_sizes_use_actual_entry_sizes() {
     let (inline, mut cells) = (stream(&Vec::from_iter(1..=20_000), b"v"), MemoryChunks::default());
     let mut long = LargeStream::from_inline((7, 1024), &inline, &mut cells).expect("readable");

@@ -7,7 +7,7 @@ use crate::collection::Unreadable;
 use crate::collection::chunks::{CHUNK_TAG, ChunkAccess, MissingChunk};
 use crate::collection::sorted::branch::{Branch, Child, encode_branch};
 use crate::collection::sorted::tree::slice::SliceBuilder;
-use crate::collection::sorted::tree::{RankTree, TreeEdit, apply_to_leaf, decode_branch, decode_leaf};
+use crate::collection::sorted::tree::{RankTree, apply_to_leaf, decode_branch, decode_leaf};
 use crate::collection::sorted::{Scored, ScoredElement, SortedSet, encode, order};
 
 impl RankTree {
@@ -26,21 +26,6 @@ impl RankTree {
         let mut slice = SliceBuilder::with_limit(max_bytes);
         collect_by_keys((Branch::read(&self.root)?, self.height), keys, &mut slice, chunks)?;
         Ok(slice.into_value())
-    }
-
-    /// Like [`RankTree::edit`], but applies up to `few` edits one by one, removals first. Otherwise a separator might
-    /// fall between the old and the new member of a key, and a lookup of the key would go to the wrong side.
-    pub(in crate::collection) fn edit_keyed(
-        &mut self,
-        (edits, few): (&[TreeEdit<'_>], usize),
-        chunks: &mut impl ChunkAccess,
-    ) -> Result<(), MissingChunk> {
-        let those = |wanted| edits.iter().filter(move |(_, is_present)| *is_present == wanted);
-        let edited = match edits.len() > few {
-            true => self.edit_many(edits, chunks),
-            false => those(false).chain(those(true)).try_for_each(|edit| self.edit(std::slice::from_ref(edit), chunks)),
-        };
-        self.request_if_missing(edited, edits, chunks)
     }
 
     /// Removes the elements in a range of ranks.

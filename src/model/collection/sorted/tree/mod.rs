@@ -6,22 +6,22 @@
 //! a chunk: a leaf or a branch
 //! ```
 //!
-//! A single element is inserted or removed in place, and only the counts in the branches above it change.
-//! [`RankTree::edit_many`] splits and merges nodes. `branch.rs` has the branch format.
+//! Most edits fit into their leaves (`in_place.rs`). [`RankTree::edit_many`] applies the others, and splits and merges
+//! nodes. `branch.rs` has the branch format.
 //!
 //! Invariant: no node is empty. A node that underflows in a change is merged with the one before it.
 
+mod append;
+mod in_place;
 mod keyed;
 mod slice;
 
 use annulus_base::codec::{Reader, put_varint};
-use smallvec::SmallVec;
 
 use crate::collection::Unreadable;
 use crate::collection::chunks::{CHUNK_TAG, ChunkAccess, MissingChunk};
-use crate::collection::sorted::branch::{Branch, Child, ChildRef, FIRST_NODE_NUMBER, encode_branch};
-use crate::collection::sorted::edit::edit_one;
-use crate::collection::sorted::{Scored, ScoredElement, SortedSet, encode, order};
+use crate::collection::sorted::branch::{Bound, Branch, Child, FIRST_NODE_NUMBER, encode_branch};
+use crate::collection::sorted::{Scored, ScoredElement, SortedSet, element_bytes, encode, order};
 
 /// The maximum size of a node, unless it has a single large element.
 const NODE_BYTES: usize = 1024;
@@ -30,10 +30,12 @@ const UNDERFLOW_DIVISOR: usize = 8;
 /// The minimum average number of children per branch, however long their bounds are. Otherwise the height could grow
 /// without limit.
 const MIN_FANOUT: usize = 4;
-/// The approximate encoding overhead of an element.
+/// The least size that an element counts for in its leaf, besides its member.
 const ELEMENT_OVERHEAD: usize = 6;
-/// Up to this many edits are applied one by one.
-const MAX_IN_PLACE_EDITS: usize = 2;
+/// The size that a child counts for in its branch, besides the member of its bound.
+const CHILD_OVERHEAD: usize = 14;
+/// More edits than this are not tried in place.
+const MAX_IN_PLACE_EDITS: usize = 128;
 
 /// A counted B-tree of all elements in order.
 #[derive(Clone, Debug, PartialEq)]
@@ -110,65 +112,23 @@ impl RankTree {
         Ok(rank)
     }
 
-    /// Applies edits, which must be in order.
+    /// Applies edits, which must be in order. Those of one leaf are applied together, so no separator falls between an
+    /// element that is removed and one that is added.
     pub(in crate::collection) fn edit(
         &mut self,
         edits: &[TreeEdit<'_>],
         chunks: &mut impl ChunkAccess,
     ) -> Result<(), MissingChunk> {
-        let edited = if edits.len() > MAX_IN_PLACE_EDITS {
+        let edited = if edits.len() > MAX_IN_PLACE_EDITS || Branch::read(&self.root)?.len() == 0 {
             self.edit_many(edits, chunks)
         } else {
-            edits.iter().try_for_each(|edit| match self.edit_one(*edit, chunks)? {
-                true => Ok(()),
-                false => self.edit_many(std::slice::from_ref(edit), chunks),
-            })
+            let left = self.edit_in_place(edits, chunks);
+            left.and_then(|left| if left.is_empty() { Ok(()) } else { self.edit_many(&left, chunks) })
         };
-        self.request_if_missing(edited, edits, chunks)
-    }
-
-    /// Returns the result of the edits. If a node was missing, first requests all nodes that they need.
-    fn request_if_missing(
-        &self,
-        edited: Result<(), MissingChunk>,
-        edits: &[TreeEdit<'_>],
-        chunks: &mut impl ChunkAccess,
-    ) -> Result<(), MissingChunk> {
         if edited == Err(MissingChunk::Missing) {
             request_nodes(&Branch::read(&self.root)?.decode()?, self.height, edits, chunks)?;
         }
         edited
-    }
-
-    /// Applies one edit in place. Returns `false` and changes nothing if a node would overflow or underflow.
-    fn edit_one(&mut self, edit: TreeEdit<'_>, chunks: &mut impl ChunkAccess) -> Result<bool, MissingChunk> {
-        let (scored, is_present) = edit;
-        let is_before = |bound: Scored<'_>| order(bound, scored).is_le();
-        let Some(first) = Branch::read(&self.root)?.search(is_before)? else { return Ok(false) };
-        let (mut number, mut path) = (first.number, SmallVec::<[(i64, Vec<u8>, ChildRef); 4]>::new());
-        for _ in 0..self.height {
-            let cell = chunks.read(number)?;
-            let Some(found) = decode_branch(&cell)?.search(is_before)? else { return Ok(false) };
-            let above = std::mem::replace(&mut number, found.number);
-            path.push((above, cell, found));
-        }
-        let mut next = Vec::with_capacity(self.max_node_bytes);
-        next.push(CHUNK_TAG);
-        let is_done = edit_one(&decode_leaf(&chunks.read(number)?)?, edit, &mut next)?;
-        if !is_done
-            || next.len() > self.max_node_bytes
-            || !is_present && next.len() < self.max_node_bytes / UNDERFLOW_DIVISOR
-        {
-            return Ok(false);
-        }
-        chunks.replace(number, next);
-        let count = |found: &ChildRef| if is_present { found.count + 1 } else { found.count.saturating_sub(1) };
-        for (number, mut cell, found) in path {
-            found.write_count(count(&found), (&mut cell, 1));
-            chunks.replace(number, cell);
-        }
-        first.write_count(count(&first), (&mut self.root, 0));
-        Ok(true)
     }
 
     fn edit_many(&mut self, edits: &[TreeEdit<'_>], chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {
@@ -278,10 +238,9 @@ impl RankTree {
         chunks: &mut impl ChunkAccess,
     ) -> Vec<Child> {
         let (mut children, mut last) = (Vec::new(), None);
-        for elements in
-            split_evenly(elements, (self.max_node_bytes, 1, 1), |(_, member)| member.len() + ELEMENT_OVERHEAD)
-        {
-            let mut cell = vec![CHUNK_TAG];
+        for elements in split_evenly(elements, (self.max_node_bytes, 1, 1), size_of_element) {
+            let mut cell = Vec::with_capacity(self.max_node_bytes);
+            cell.push(CHUNK_TAG);
             encode(elements, &mut cell);
             let bound = elements.first().map(|first| separator(last, *first)).unwrap_or_default();
             children.push(self.write_node(old.filter(|_| last.is_none()), (elements.len(), bound), cell, chunks));
@@ -312,7 +271,7 @@ impl RankTree {
     fn write_node(
         &mut self,
         old: Option<&Child>,
-        (count, (score, member)): (usize, (f64, Vec<u8>)),
+        (count, (score, member)): (usize, (f64, Bound)),
         cell: Vec<u8>,
         chunks: &mut impl ChunkAccess,
     ) -> Child {
@@ -424,22 +383,31 @@ fn split_evenly<T>(items: &[T], (full, few, least): (usize, usize, usize), size:
 }
 
 /// Returns the shortest separator between the last element of one node and the first of the next.
-fn separator(last: Option<Scored<'_>>, (score, member): Scored<'_>) -> (f64, Vec<u8>) {
-    let Some((_, before)) = last.filter(|(before, _)| *before == score) else { return (score, Vec::new()) };
+fn separator(last: Option<Scored<'_>>, (score, member): Scored<'_>) -> (f64, Bound) {
+    let Some((_, before)) = last.filter(|(before, _)| *before == score) else { return (score, Bound::new()) };
     let common = before.iter().zip(member).take_while(|(one, other)| one == other).count();
-    (score, member.get(..=common).unwrap_or(member).to_vec())
+    (score, member.get(..=common).unwrap_or(member).into())
+}
+
+fn size_of_element(element: &Scored<'_>) -> usize {
+    element_bytes(element).max(element.1.len() + ELEMENT_OVERHEAD)
 }
 
 fn size_of_leaf(elements: &[Scored<'_>]) -> usize {
-    elements.iter().map(|(_, member)| member.len() + ELEMENT_OVERHEAD).sum()
+    elements.iter().map(size_of_element).sum()
 }
 
 fn size_of_child(child: &Child) -> usize {
-    child.member.len() + ELEMENT_OVERHEAD + 8
+    child.member.len() + CHILD_OVERHEAD
 }
 
 fn size_of_branch(children: &[Child]) -> usize {
     children.iter().map(size_of_child).sum()
+}
+
+/// Like [`size_of_branch`], without decoding. It is exact if each bound has two bytes besides its member, as in streams.
+fn size_of_encoded_branch(branch: Branch<'_>) -> usize {
+    branch.bounds_bytes() + branch.len() * (CHILD_OVERHEAD - 2)
 }
 
 fn decode_branch(cell: &[u8]) -> Result<Branch<'_>, Unreadable> {

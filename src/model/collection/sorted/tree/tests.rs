@@ -81,6 +81,45 @@ fn node_count_and_size_stay_bounded() {
 }
 
 #[test]
+fn appended_elements_are_found_by_rank_and_key() {
+    for (inline_max, together, padding) in [(64, 1, 0), (256, 3, 40), (4096, 16, 400), (256, 3000, 0)] {
+        let (mut tree, mut cells) = (RankTree::new(inline_max), MemoryChunks::default());
+        let member = |number: u32| [&number.to_be_bytes()[..], &vec![b'x'; padding]].concat();
+        let members: Vec<_> = (0..6000).map(|number| (0, member(number))).collect();
+        for some in members.chunks(together) {
+            tree.append(&some.iter().map(scored).collect::<Vec<_>>(), |member| &member[..4], &mut cells)
+                .expect("there");
+        }
+        assert!(tree.height > 0 && tree.root.len() < inline_max + 100, "{} {}", tree.height, tree.root.len());
+        assert_eq!(all(&tree.slice(0..usize::MAX, &mut cells).expect("there")), members);
+        for (rank, one) in members.iter().enumerate().step_by(7) {
+            assert_eq!(tree.rank(|other| super::order(other, scored(one)).is_lt(), &mut cells), Ok(rank));
+            let found = tree.get_by_keys((&[(0.0, &one.1[..4])], usize::MAX), &mut cells).expect("there");
+            assert_eq!(all(&found), std::slice::from_ref(one));
+        }
+        tree.clear(&mut cells).expect("there");
+        assert!(cells.0.is_empty());
+    }
+}
+
+#[test]
+fn counts_that_change_their_length_do_not_shift_their_neighbours() {
+    let (mut tree, mut cells, mut model) = (RankTree::new(512), MemoryChunks::default(), Model::new());
+    let mut apply = |members: Vec<(i64, Vec<u8>)>, is_present| {
+        tree.edit(&members.iter().map(|one| (scored(one), is_present)).collect::<Vec<_>>(), &mut cells).expect("there");
+        members.into_iter().for_each(|one| _ = if is_present { model.insert(one) } else { model.remove(&one) });
+        for border in model.iter().step_by(97) {
+            let rank = tree.rank(|one| super::order(one, scored(border)).is_lt(), &mut cells);
+            assert_eq!(rank, Ok(model.range(..border).count()));
+        }
+    };
+    // Each round edits leaves all over the tree, so the counts of many branches pass 128.
+    let round = |number: i64| (0..16).map(|part| (part * 1000 + number * 37 % 200, vec![b'm'; 8])).collect();
+    (0..200).for_each(|number| apply(round(number), true));
+    (0..200).for_each(|number| apply(round(number), false));
+}
+
+#[test]
 fn any_bytes_are_read_without_a_panic() {
     let (mut tree, mut cells) = (RankTree::new(64), MemoryChunks::default());
     let members: Vec<_> = (0..40).map(|number| (number / 9, vec![b'a' + number as u8])).collect();
@@ -88,6 +127,7 @@ fn any_bytes_are_read_without_a_panic() {
     any_bytes::check(vec![tree.root], |bytes| {
         let Ok(branch) = Branch::read(bytes) else { return };
         let _ = (branch.decode(), branch.search(|(score, _)| score < 3.0), branch.children().count());
+        let _ = (branch.last(), branch.route(&[((1.0, b"a"), true), ((3.0, b"z"), false)], |_, _| {}));
         let _ = [3, 30].map(|place| branch.children_from(place, 40).map(Iterator::count));
     });
 }

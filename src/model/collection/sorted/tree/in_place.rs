@@ -1,0 +1,121 @@
+//! Edits that fit into their leaves. No node is split or merged, so only the counts in the branches above change.
+//!
+//! The edits descend together, one level at a time: a branch is searched once for all of them, and the nodes of a level
+//! are prefetched together.
+
+use std::ops::Range;
+
+use smallvec::SmallVec;
+
+use crate::collection::Unreadable;
+use crate::collection::chunks::{CHUNK_TAG, ChunkAccess, MissingChunk};
+use crate::collection::sorted::branch::{Branch, ChildEntry};
+use crate::collection::sorted::edit::edit_one;
+use crate::collection::sorted::tree::{
+    RankTree, TreeEdit, UNDERFLOW_DIVISOR, apply_to_leaf, decode_branch, decode_leaf,
+};
+use crate::collection::sorted::{SortedSet, encode};
+
+/// A node that some of the edits pass through.
+struct PathNode {
+    /// The index of its parent among the visited nodes; `None` below the root.
+    parent: Option<usize>,
+    entry: ChildEntry,
+    edits: Range<usize>,
+    /// Its element count after the edits.
+    count: usize,
+    /// The cell of a branch, and whether a count in it has changed.
+    cell: Vec<u8>,
+    is_changed: bool,
+}
+
+/// The visited nodes, level by level and in order within a level.
+type Paths = SmallVec<[PathNode; 4]>;
+
+impl RankTree {
+    /// Applies sorted edits to a tree that is not empty. Returns those whose leaves would overflow or underflow.
+    pub(super) fn edit_in_place<'e>(
+        &mut self,
+        edits: &[TreeEdit<'e>],
+        chunks: &mut impl ChunkAccess,
+    ) -> Result<Vec<TreeEdit<'e>>, MissingChunk> {
+        let mut paths = Paths::new();
+        descend((Branch::read(&self.root)?, None), (edits, 0..edits.len()), &mut paths)?;
+        let mut level = 0..paths.len();
+        for _ in 0..self.height {
+            prefetch(&paths[level.clone()], chunks);
+            for index in level.clone() {
+                let (cell, here) = (chunks.read(paths[index].entry.number)?, paths[index].edits.clone());
+                descend((decode_branch(&cell)?, Some(index)), (edits, here), &mut paths)?;
+                paths[index].cell = cell;
+            }
+            level = level.end..paths.len();
+        }
+        prefetch(&paths[level.clone()], chunks);
+        let mut left = Vec::new();
+        for node in &mut paths[level] {
+            let (number, here) = (node.entry.number, &edits[node.edits.clone()]);
+            match self.edited_leaf(&decode_leaf(chunks.get(number)?.ok_or(Unreadable)?)?, here)? {
+                Some(cell) => {
+                    node.count = decode_leaf(&cell)?.len();
+                    chunks.replace(number, cell);
+                }
+                None => left.extend_from_slice(here),
+            }
+        }
+        self.write_counts(paths, chunks);
+        Ok(left)
+    }
+
+    /// Returns the cell of a leaf after its edits, unless it overflows or underflows.
+    fn edited_leaf<'a>(&self, leaf: &SortedSet<'a>, edits: &[TreeEdit<'a>]) -> Result<Option<Vec<u8>>, Unreadable> {
+        let mut cell = Vec::with_capacity(self.max_node_bytes);
+        cell.push(CHUNK_TAG);
+        match edits {
+            [only] if !edit_one(leaf, *only, &mut cell)? => return Ok(None),
+            [_] => {}
+            _ => encode(&apply_to_leaf(leaf, edits)?, &mut cell),
+        }
+        let count = decode_leaf(&cell)?.len();
+        let underflows = count == 0 || count < leaf.len() && cell.len() < self.max_node_bytes / UNDERFLOW_DIVISOR;
+        Ok((cell.len() <= self.max_node_bytes && !underflows).then_some(cell))
+    }
+
+    /// Carries the new counts up to the root. It goes backwards, because a count of another length moves those after it.
+    fn write_counts(&mut self, mut paths: Paths, chunks: &mut impl ChunkAccess) {
+        while let Some(PathNode { parent, entry, count, cell, is_changed, .. }) = paths.pop() {
+            if is_changed {
+                chunks.replace(entry.number, cell);
+            }
+            match parent.map(|index| &mut paths[index]) {
+                _ if count == entry.count => {}
+                Some(parent) => {
+                    entry.write_count(count, (&mut parent.cell, 1));
+                    parent.count = parent.count.saturating_add(count).saturating_sub(entry.count);
+                    parent.is_changed = true;
+                }
+                None => entry.write_count(count, (&mut self.root, 0)),
+            }
+        }
+    }
+}
+
+/// Adds the children of a branch that the edits in `here` pass through.
+fn descend(
+    (branch, parent): (Branch<'_>, Option<usize>),
+    (edits, here): (&[TreeEdit<'_>], Range<usize>),
+    paths: &mut Paths,
+) -> Result<(), Unreadable> {
+    let mut next = here.start;
+    branch.route(&edits[here], |entry, taken| {
+        let (edits, count) = (next..next + taken, entry.count);
+        next = edits.end;
+        paths.push(PathNode { parent, entry, edits, count, cell: Vec::new(), is_changed: false });
+    })
+}
+
+fn prefetch(level: &[PathNode], chunks: &mut impl ChunkAccess) {
+    if level.len() > 1 {
+        chunks.prefetch(level.iter().map(|node| node.entry.number));
+    }
+}
