@@ -165,14 +165,14 @@ impl Replica {
         (input, arena): (&[u8], &[u8]),
         scratch: &mut Scratch,
     ) {
-        let mut ahead = [None; LOOK_AHEAD];
         scratch.ahead.resize_with(LOOK_AHEAD, Vec::new);
         scratch.ahead_left = LOOK_AHEAD;
-        for ((ahead, cell), operation) in ahead.iter_mut().zip(scratch.ahead.iter_mut().rev()).zip(operations) {
+        let mut first = LOOK_AHEAD;
+        for (cell, operation) in scratch.ahead.iter_mut().rev().zip(operations) {
             encode_key(operation.database, operand_bytes(operation.key, input, arena), cell);
-            *ahead = Some(self.engine.prefetch_index(cell));
+            first -= 1;
         }
-        ahead.into_iter().flatten().for_each(|ahead| self.engine.prefetch_entry(ahead));
+        self.engine.prefetch_keys(&scratch.ahead[first..]);
     }
 
     /// Applies `operation`, holding the key's lock for its duration.

@@ -13,7 +13,7 @@
 //! The table is unordered, and the caller compares keys.
 
 use crate::memtable::tree::MemtableEntry;
-use crate::prefetch::prefetch;
+use crate::prefetch::{address_of, prefetch};
 
 /// Number of buckets in the first allocation.
 const INITIAL_BUCKETS: usize = 8;
@@ -66,12 +66,16 @@ impl HashIndex {
         self.used
     }
 
-    /// Prefetches the bucket where a search for `tag` starts.
+    /// Visits the addresses of the bucket where a search for `tag` starts.
     #[inline]
-    pub(crate) fn prefetch_bucket(&self, tag: HashTag) {
+    pub(crate) fn bucket_addresses(&self, tag: HashTag, mut visit: impl FnMut(*const i8)) {
         let bucket = tag.home_bucket(self.tags.len());
-        self.tags.get(bucket).into_iter().for_each(prefetch);
-        self.entries.get(bucket).into_iter().for_each(prefetch);
+        if let Some((tag, entry)) = self.tags.get(bucket).zip(self.entries.get(bucket)) {
+            visit(address_of(tag));
+            visit(address_of(entry));
+            // The entry is often in one of the next buckets.
+            self.entries.get(bucket + 2).map(address_of).into_iter().for_each(visit);
+        }
     }
 
     /// The position of the entry with this tag that satisfies the predicate.

@@ -23,7 +23,7 @@ use crate::key_counts::KeyCounts;
 use crate::live_bytes::LiveBytes;
 use crate::memtable::hash_index::{EntryIndex, HashTag};
 use crate::memtable::tree::{HashedKey, MemtableEntry, MemtableTree, split_entry};
-use crate::prefetch::{prefetch, prefetch_shared};
+use crate::prefetch::{address_of, prefetch_bytes, prefetch_line, prefetch_shared};
 use crate::range_hash::RangeHashes;
 use crate::table_set::RangeDrop;
 
@@ -85,14 +85,26 @@ impl Shard {
     /// Prefetches the hash buckets for `tag` in all generations.
     #[inline]
     pub(crate) fn prefetch_index(&self, tag: HashTag) {
-        self.active.prefetch_index(tag);
-        self.older().for_each(|tree| tree.prefetch_index(tag));
+        self.index_addresses(tag, prefetch_line);
+    }
+
+    /// Visits the addresses that [`Shard::prefetch_index`] prefetches.
+    #[inline]
+    pub(crate) fn index_addresses(&self, tag: HashTag, mut visit: impl FnMut(*const i8)) {
+        self.active.index_addresses(tag, &mut visit);
+        self.older().for_each(|tree| tree.index_addresses(tag, &mut visit));
     }
 
     /// Prefetches the leaf hash that an update of `key` changes.
     #[inline]
     pub(crate) fn prefetch_range_hash(&self, key: &[u8]) {
-        self.range_hashes.iter().filter_map(|hashes| hashes.leaf(key)).for_each(prefetch);
+        self.range_hash_address(key).into_iter().for_each(prefetch_line);
+    }
+
+    /// The address that [`Shard::prefetch_range_hash`] prefetches.
+    #[inline]
+    pub(crate) fn range_hash_address(&self, key: &[u8]) -> Option<*const i8> {
+        self.range_hashes.as_ref()?.leaf(key).map(address_of)
     }
 
     /// Prefetches the key counts, which an insert or delete changes.
@@ -104,7 +116,13 @@ impl Shard {
     /// Prefetches the newest entry with `tag`.
     #[inline]
     pub(crate) fn prefetch_entry(&self, tag: HashTag) {
-        let _is_there = self.active.prefetch_entry(tag) || self.older().any(|tree| tree.prefetch_entry(tag));
+        self.bytes_with_tag(tag).into_iter().for_each(prefetch_bytes);
+    }
+
+    /// The bytes of the newest entry with `tag`, found without reading them.
+    #[inline]
+    pub(crate) fn bytes_with_tag(&self, tag: HashTag) -> Option<&[u8]> {
+        self.active.bytes_with_tag(tag).or_else(|| self.older().find_map(|tree| tree.bytes_with_tag(tag)))
     }
 
     /// Position of the key's active entry.

@@ -205,17 +205,16 @@ impl MemtableTree {
         self.entries.len()
     }
 
-    /// Prefetches the bucket where a search for `tag` starts.
+    /// Visits the addresses of the bucket where a search for `tag` starts.
     #[inline]
-    pub(crate) fn prefetch_index(&self, tag: HashTag) {
-        self.entries.prefetch_bucket(tag);
+    pub(crate) fn index_addresses(&self, tag: HashTag, visit: impl FnMut(*const i8)) {
+        self.entries.bucket_addresses(tag, visit);
     }
 
-    /// Prefetches the entry with `tag`. Returns `false` if there is none.
+    /// The bytes of an entry with `tag`, found without reading them.
     #[inline]
-    pub(crate) fn prefetch_entry(&self, tag: HashTag) -> bool {
-        let entry = self.entries.find(tag, |_| true).and_then(|position| self.entry(position));
-        entry.inspect(|entry| prefetch_bytes(&entry.bytes)).is_some()
+    pub(crate) fn bytes_with_tag(&self, tag: HashTag) -> Option<&[u8]> {
+        Some(&self.entry(self.entries.find(tag, |_| true)?)?.bytes)
     }
 
     /// The position of a key's entry.
