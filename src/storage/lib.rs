@@ -4,6 +4,7 @@
 mod background_stats;
 mod cache;
 mod compaction;
+mod companions;
 mod count_delta;
 mod cursor;
 mod deprecated;

@@ -16,7 +16,13 @@ const BLOCK_LINES: usize = 72;
 /// Prefetches the first cache line of a value.
 #[inline]
 pub(super) fn prefetch<T>(target: &T) {
-    prefetch_line(std::ptr::from_ref(target).cast());
+    prefetch_line(address_of(target));
+}
+
+/// The address to pass to [`prefetch_line`].
+#[inline]
+pub(super) fn address_of<T>(target: &T) -> *const i8 {
+    std::ptr::from_ref(target).cast()
 }
 
 /// Prefetches a whole value.
@@ -34,7 +40,7 @@ pub(super) fn prefetch_shared<T>(shared: &Arc<T>) {
 }
 
 #[inline]
-fn prefetch_line(target: *const i8) {
+pub(super) fn prefetch_line(target: *const i8) {
     #[cfg(target_arch = "x86_64")]
     #[expect(
         unsafe_code,
@@ -52,7 +58,14 @@ fn prefetch_line(target: *const i8) {
 /// Prefetches the first few cache lines of `bytes`.
 #[inline]
 pub(super) fn prefetch_bytes(bytes: &[u8]) {
-    bytes.iter().step_by(LINE_BYTES).take(ENTRY_LINES).for_each(prefetch);
+    first_lines(bytes).for_each(prefetch_line);
+}
+
+/// Addresses in the first few cache lines of `bytes`, which may start anywhere in a line.
+#[inline]
+pub(super) fn first_lines(bytes: &[u8]) -> impl Iterator<Item = *const i8> {
+    let first = &bytes[..bytes.len().min(ENTRY_LINES * LINE_BYTES)];
+    first.iter().step_by(LINE_BYTES).chain(first.last()).map(address_of)
 }
 
 /// Prefetches a block before a search, which finds each entry only by reading the previous one.

@@ -11,16 +11,15 @@
 //!
 //! Invariant: nothing is inserted before `commit`, so the positions that `begin` found stay valid.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-
 use annulus_base::types::Lsn;
 use parking_lot::{Mutex, MutexGuard};
 use smallvec::{SmallVec, smallvec};
 
+use crate::companions::Companions;
 use crate::engine::{Change, DatabaseDeltas, Engine, EngineShared, PendingInsert, PrefetchHandle, Visit, growth};
 use crate::error::Error;
 use crate::memtable::{EntryIndex, HashedKey, MemtableLookup, Shard};
+use crate::prefetch::{prefetch_all, prefetch_block};
 use crate::staging::{StagedEntry, StagingQuota};
 use crate::table::prefix;
 use crate::types::{Draft, Fetched, Read, Verdict};
@@ -81,7 +80,7 @@ pub struct Transaction<'a> {
     /// The newest state of each updated key, in order of first update.
     staged: SmallVec<[UpdatedKey; 1]>,
     /// Staged writes of companion cells, see [`Transaction::read_companion`].
-    companions: BTreeMap<Vec<u8>, StagedEntry>,
+    companions: Companions,
     quota: StagingQuota,
     /// Whether all writes are admitted, rather than only those that free space.
     admits_all: bool,
@@ -151,12 +150,13 @@ impl Engine {
         {
             return held.map(|_| Begin::Stalled);
         }
+        keys.iter().skip(1).for_each(|key| prefetch_all(shared.shard(shared.shard_index(key))));
         // Sort by inline prefixes, so that full keys are rarely compared.
         let mut sorted: SmallVec<[_; INLINE_KEYS]> =
             keys.iter().enumerate().map(|(named, key)| (prefix(key), *key, named)).collect();
         sorted.sort_unstable();
         let (keys, named) = (Vec::with_capacity(keys.len()), smallvec![0; keys.len()]);
-        let (shards, staged, companions) = (SmallVec::new(), SmallVec::new(), BTreeMap::new());
+        let (shards, staged, companions) = (SmallVec::new(), SmallVec::new(), Companions::default());
         let (next, refusal, share) = (0, None, StagingQuota::default());
         let mut transaction = Transaction {
             shared,
@@ -172,8 +172,9 @@ impl Engine {
             admits_all: is_open,
             error: refusal,
         };
-        for (_, key, named) in sorted {
-            let is_new = transaction.keys.last().is_none_or(|last| last.probe.key() != key);
+        let mut last = None;
+        for (prefix, key, named) in sorted {
+            let is_new = last.replace((prefix, key)) != Some((prefix, key));
             if is_new && !transaction.add((key, named), lock) {
                 return Ok(Begin::Stalled);
             }
@@ -313,9 +314,9 @@ impl<'a> Transaction<'a> {
         ahead
     }
 
-    /// Like [`Engine::prefetch_entry`], for a companion cell.
+    /// Like [`Engine::prefetch_entry`], for a companion cell, which is read whole.
     pub fn prefetch_entry(&self, ahead: PrefetchHandle) {
-        self.shards[ahead.shard].1.prefetch_entry(ahead.tag);
+        self.shards[ahead.shard].1.bytes_with_tag(ahead.tag).into_iter().for_each(prefetch_block);
     }
 
     /// Stages a record for a companion cell. It is admitted if the update of its key is. `keys` is the change in the
@@ -323,17 +324,17 @@ impl<'a> Transaction<'a> {
     pub fn put_companion(&mut self, cell: Vec<u8>, record: &[u8], keys: i8) {
         assert_eq!(self.access, Access::Change, "a read-only transaction was admitted during an exclusive lock");
         let (entry, delta) = Draft::companion(&cell, record, keys).into_entry();
-        let place = self.companions.entry(cell);
-        let replaced = if let Entry::Occupied(staged) = &place { staged.get().entry.len() } else { 0 };
+        let known = self.companions.get_mut(&cell);
+        let replaced = known.as_ref().map_or(0, |staged| staged.entry.len());
         if self.error.is_none() {
             self.error = self.quota.stage(&self.shared.staged_bytes, entry.len(), replaced).err();
         }
         if self.error.is_some() {
             return;
         }
-        match place {
-            Entry::Occupied(mut staged) => drop(staged.get_mut().replace((entry, delta))),
-            Entry::Vacant(place) => _ = place.insert(StagedEntry { entry, delta }),
+        match known {
+            Some(staged) => drop(staged.replace((entry, delta))),
+            None => self.companions.insert(cell, StagedEntry { entry, delta }),
         }
     }
 
@@ -418,7 +419,8 @@ impl<'a> Transaction<'a> {
         };
         let growths: Vec<MemtableGrowth> = companions.iter().map(growth_of).collect();
         let records = staged.iter().map(|UpdatedKey { staged, growth, .. }| (&staged.delta, &*staged.entry, *growth));
-        let others = companions.values().zip(&growths).map(|(staged, growth)| (&staged.delta, &*staged.entry, *growth));
+        let others =
+            companions.iter().zip(&growths).map(|((_, staged), growth)| (&staged.delta, &*staged.entry, *growth));
         let records = records.chain(others);
         let rotated = self.shared.wal.append_all((&[], self.quota.bytes()), records, |each| appended.push(each));
         let (mut old, mut counts) =
@@ -435,7 +437,7 @@ impl<'a> Transaction<'a> {
             counts.add(insert.key_delta());
             old.extend(insert.into_shard(shard));
         }
-        for ((cell, StagedEntry { entry, delta }), appended) in companions.into_iter().zip(of_others) {
+        for ((cell, StagedEntry { entry, delta }), appended) in companions.into_entries().zip(of_others) {
             let (index, probe) = (self.locked_index(&cell), HashedKey::new(&cell));
             let shard = &mut *self.shards[index].1;
             let insert = PendingInsert { probe, found: shard.find(&probe), bytes: entry, delta, appended: *appended };

@@ -79,6 +79,87 @@ fn compare(inline_bytes: &str) {
     assert_eq!(looks.map(|line| server.connect().line(line)), left);
 }
 
+/// Sends each step as a pipeline in database 0 and command by command in database 1. `looks` follow each step.
+fn assert_same_replies(server: &Server, steps: &[Vec<String>], looks: &[&str]) {
+    let (mut together, mut separate) = (server.connect(), server.connect());
+    separate.line("SELECT 1");
+    for step in steps {
+        let lines: Vec<String> = step.iter().cloned().chain(looks.iter().map(|&look| look.to_owned())).collect();
+        for (line, reply) in lines.iter().zip(pipeline(&mut together, &lines)) {
+            assert_eq!(reply, separate.line(line), "{line} after {}", step[0]);
+        }
+    }
+}
+
+#[test]
+fn coalesced_stream_commands_match_sequential_execution() {
+    let server = Server::with(&["--durability", "none"]);
+    let value = "x".repeat(400);
+    let steps = [
+        vec!["XGROUP CREATE x g 0 MKSTREAM".to_owned()],
+        lines(&format!("XADD x 1-* f# {value}"), 200),
+        lines("XADD x 2-# f refused-unless-greater", 40),
+        lines("XDEL x 1-# 1-1#", 30),
+        lines(&format!("XADD x MAXLEN 15# 3-* f# {value}"), 70),
+        lines("XACK x g 1-1#", 5),
+        lines("XADD x MINID 3-# 4-* f v", 70),
+        lines("XADD x MAXLEN # 5-* f v", 70),
+    ];
+    let looks = [
+        "XLEN x",
+        "XRANGE x - +",
+        "XREVRANGE x 3-40 - COUNT 7",
+        "XREADGROUP GROUP g c COUNT 9 STREAMS x >",
+        "XPENDING x g",
+    ];
+    assert_same_replies(&server, &steps, &looks);
+}
+
+#[test]
+fn coalesced_multi_key_writes_match_sequential_execution() {
+    let mut server = Server::with(&["--max-pair-bytes", "4096", "--durability", "none"]);
+    let refused = ["MSET k1 a k2 b", &format!("MSET k3 c k4 {}", "x".repeat(4095)), "MSET k1 d k5", "MSET k2 e k6 f"];
+    let steps = [
+        lines("MSET k# a# k1# b k# c#", 70),
+        lines("DEL k1# k2# k1#", 70),
+        refused.map(String::from).to_vec(),
+        ["RPUSH k7 a", "DEL k7 k8", "DEL k7", "DEL k9 k10 k9", "MSET k7 x k8 y", "UNLINK k7 k0"]
+            .map(String::from)
+            .to_vec(),
+    ];
+    let all = format!("MGET {}", lines("k#", 61).join(" "));
+    assert_same_replies(&server, &steps, &[&all, "DBSIZE"]);
+    let left = [&all, "DBSIZE"].map(|line| server.connect().line(line));
+    server.signal(Signal::KILL);
+    server.wait_until_it_ends();
+    server.start_again(&[]);
+    assert_eq!([&all, "DBSIZE"].map(|line| server.connect().line(line)), left);
+}
+
+#[test]
+fn pipelined_msets_of_the_same_keys_are_logged_together() {
+    let server = Server::start();
+    let mut client = server.connect();
+    let before = logged(&mut client);
+    client.line("MSET a 10 b 10");
+    let after_one = logged(&mut client);
+    pipeline(&mut client, &lines("MSET a # b #", 64));
+    let (one, all) = (after_one - before, logged(&mut client) - after_one);
+    assert!(all < 16 * one, "{all} bytes, {one} for one");
+}
+
+#[test]
+fn pipelined_stream_entries_are_logged_once() {
+    let server = Server::start();
+    let mut client = server.connect();
+    let sixteen = lines(&format!("XADD x * f {}", "x".repeat(400)), 16);
+    (0..100).for_each(|_| drop(pipeline(&mut client, &sixteen)));
+    let before = logged(&mut client);
+    (0..100).for_each(|_| drop(pipeline(&mut client, &sixteen)));
+    let each = (logged(&mut client) - before) / 1600;
+    assert!(each < 500, "{each} bytes for an entry");
+}
+
 #[test]
 fn a_pipeline_writes_the_cell_of_the_key_once() {
     let server = Server::start();

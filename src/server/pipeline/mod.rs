@@ -379,10 +379,8 @@ impl Connection {
             }
             let first = work.entries[index].operations.start;
             if first >= prefetched_until {
-                prefetched_until = work.coalesce_or_prefetch(
-                    self.reactor.services.coordinator.replica(),
-                    index..receipt_index.unwrap_or(count),
-                );
+                prefetched_until = work
+                    .coalesce_or_prefetch(&self.reactor.services.coordinator, index..receipt_index.unwrap_or(count));
             }
             self.run_entry(work, index).await?;
             if work.output.len() > self.output_limit() {

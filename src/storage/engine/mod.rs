@@ -19,6 +19,7 @@ mod exclusive;
 mod flush;
 mod idle_flush;
 mod live_bytes;
+mod look_ahead;
 mod open;
 mod range_hash;
 mod read;

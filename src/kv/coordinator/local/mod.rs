@@ -3,10 +3,12 @@
 //! This file runs each operation independently. The submodules make several operations atomic:
 //!
 //! - `atomic`: one multi-key command, such as MSET;
+//! - `coalesced`: several such commands of a pipeline;
 //! - `locked`: operations under the locks of a known set of keys;
 //! - `exclusive`: operations under the exclusive lock of the whole store.
 
 mod atomic;
+mod coalesced;
 mod exclusive;
 mod locked;
 
