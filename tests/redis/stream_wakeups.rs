@@ -66,8 +66,8 @@ fn an_entry_wakes_one_consumer_of_each_group(nodes: &[Server]) {
         writer.line("XTRIM s MAXLEN 6");
     }
     let (woken, served) = (total(nodes, "client_wakeups") - before, groups * entries + readers);
-    // In a cluster, a second node may be woken if the first is slow.
-    let most = if nodes.len() == 1 { served } else { 2 * served };
+    // In a cluster, further nodes are woken while the first is slow. The simulation checks the upper bound there.
+    let most = if nodes.len() == 1 { served } else { usize::MAX };
     assert!((served..=most).contains(&woken), "{woken} wake-ups for {served} replies");
     drop(clients);
     until_blocked(nodes, 0);

@@ -167,6 +167,10 @@ impl Cells for LongCells<'_> {
 }
 
 impl CellAccess for LongCells<'_> {
+    fn is_exclusive(&self) -> bool {
+        self.cells.is_exclusive()
+    }
+
     /// Waits for the disk, because the operation would have to start again after a fetch.
     fn read_chunk(&mut self, cell: &[u8], _: &[Fetched], visit: ReadFn<'_>) -> Result<Read, storage::Error> {
         let mut fetched = Vec::new();
