@@ -61,7 +61,8 @@ fn an_entry_wakes_one_consumer_of_each_group(nodes: &[Server]) {
     for entry in 1..=entries {
         writer.line(&format!("XADD s {entry}-1 field {}", "v".repeat(300)));
         until_blocked(nodes, groups * (consumers - entry));
-        writer.check(&[(&format!("XACK s g0 {entry}-1"), ":1\r\n")]);
+        writer.send_bytes(format!("XACK s g0 {entry}-1\r\n").repeat(2).as_bytes());
+        assert_eq!([writer.reply(), writer.reply()], [b":1\r\n", b":0\r\n"]);
         writer.line(&format!("XCLAIM s g1 other 0 {entry}-1"));
         writer.line("XTRIM s MAXLEN 6");
     }

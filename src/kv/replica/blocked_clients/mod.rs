@@ -59,6 +59,17 @@ pub enum Wakes {
     Nobody,
 }
 
+impl Wakes {
+    /// The clients that either of two updates concerns.
+    pub(super) fn and(self, other: Wakes) -> Wakes {
+        match (self, other) {
+            (Wakes::Nobody, wakes) | (wakes, Wakes::Nobody) => wakes,
+            _ if self == other => self,
+            _ => Wakes::All,
+        }
+    }
+}
+
 /// The registry of all blocked clients.
 #[derive(Default)]
 pub struct BlockedClients {

@@ -43,6 +43,8 @@ struct CoalescedOps<'a, 't> {
     own_ms: u64,
     /// The combined effect on the key.
     effect: Effect,
+    /// The blocked clients that any of the operations concerns.
+    wakes: Wakes,
 }
 
 impl Action {
@@ -107,15 +109,17 @@ impl Replica {
             self.load_initial_state((&mut transaction, &key), first, expiry_time).ok()?;
         let (before, own_ms) = (large.as_ref().map_or(0, LargeValue::len), expiry_time.own_ms());
         let store = ChunkStore::new((&mut transaction, work.fetched, &mut missing), (&key, chunk_set), READ_BYTES);
-        let mut coalesced = CoalescedOps { replica: self, current, large, store, now, own_ms, effect: Effect::Keep };
+        let (effect, wakes) = (Effect::Keep, Wakes::Nobody);
+        let mut coalesced = CoalescedOps { replica: self, current, large, store, now, own_ms, effect, wakes };
         coalesced.run(operations, work, outcomes)?;
         if coalesced.effect == Effect::Keep {
             return Some(position);
         }
-        let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, chunks, .. } = coalesced.finish(before)?;
+        let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, wakes, chunks, .. } =
+            coalesced.finish(before)?;
         let op = CellOp::new(self, &mut transaction, &key, now).with_traces(&mut work.scratch.traces);
         let conclude = |op: &mut CellOp<'_, _>| {
-            op.write_large((effect, has_shrunk), (kind, &value, expiry), (answer, false, Wakes::All))
+            op.write_large((effect, has_shrunk), (kind, &value, expiry), (answer, false, wakes))
         };
         let Ok(Applied::Done { .. }) = self.large_store.write_large(op, chunks, conclude) else { return None };
         transaction.commit().ok()
@@ -194,6 +198,7 @@ impl CoalescedOps<'_, '_> {
         let run = |inputs: &Inputs<'_>| change(current, inputs, &mut draft);
         let effect = with_inputs(self.large.as_ref(), &query, &mut self.store, run).ok()?;
         let outcome = ((draft.kind, draft.expiry) == (kind, expiry)).then_some(Outcome::Changed(draft.answer))?;
+        self.wakes = self.wakes.and(draft.wakes);
         self.effect = match (effect, window) {
             // Opening a list end moves chunks into its edge, and only a write trims the edge again.
             (Effect::Keep, Some(_)) if kind == ValueKind::List => return None,
@@ -258,7 +263,7 @@ impl CoalescedOps<'_, '_> {
             (self.effect, Answer::Nil, ChunkWrites::default(), ElementChange::Nothing);
         let result = UpdateResult {
             has_side_effect: false,
-            wakes: Wakes::All,
+            wakes: self.wakes,
             effect,
             kind,
             value,
