@@ -7,6 +7,9 @@
 //! unless the partition is large, and tables that straddle its end are trimmed rather than rewritten. When there is
 //! nothing else to do, tables partly hidden by range drops are rewritten so that the drops can be removed.
 //!
+//! The levels above the deepest are sized from the bottom up. Otherwise a deepest level that has only begun to fill
+//! could have a second version of all its keys above it.
+//!
 //! Level 1 has one run fewer than level 0. With level 0 compressed, this writes no more than four runs would, uses a
 //! tenth less disk on average under overwrites, and leaves fewer runs for lookups to search.
 //!
@@ -27,6 +30,8 @@ use crate::view::{LEVELS, TableView};
 
 /// Size of a level 1 slice, in tables.
 const SLICE_TABLES: u64 = 4;
+/// The most level 1 runs that move down together. Each needs a read buffer.
+const MAX_SLICE_RUNS: usize = 16;
 
 /// A compaction to run.
 pub(crate) enum CompactionPlan {
@@ -127,7 +132,12 @@ fn score(view: &TableView, options: &Options, level: usize) -> f64 {
         0 => runs.len() as f64 / options.level0_runs.max(1) as f64,
         1 => runs.len() as f64 / options.level1_runs.max(1) as f64,
         // Add a byte, so that a level that is exactly full is not compacted.
-        _ => runs.iter().map(Run::bytes).sum::<u64>() as f64 / (level_bytes(options, level) as f64 + 1.0),
+        _ => {
+            let bytes = runs.iter().map(Run::bytes).sum::<u64>();
+            let fullness = bytes as f64 / (max_level_bytes(options, level) as f64 + 1.0);
+            // Reaching the target only saves space, so it has the lowest priority.
+            if bytes > target_bytes(view, options, level) { fullness.max(1.0) } else { fullness }
+        }
     }
 }
 
@@ -138,14 +148,24 @@ pub(crate) fn backlog_bytes(view: &TableView, options: &Options) -> u64 {
         match level {
             _ if score(view, options, level) < 1.0 => 0,
             0 | 1 => bytes,
-            _ => bytes.saturating_sub(level_bytes(options, level)),
+            _ => bytes.saturating_sub(target_bytes(view, options, level)),
         }
     };
     (0..LEVELS - 1).map(of_level).sum()
 }
 
-/// Target size of a level from 2 down.
-fn level_bytes(options: &Options, level: usize) -> u64 {
+/// Target size of a level from 2 down: `fanout` times smaller for each level between it and the deepest, but at least
+/// as large as level 1.
+fn target_bytes(view: &TableView, options: &Options, level: usize) -> u64 {
+    let max_bytes = max_level_bytes(options, level);
+    let Some(deepest) = (level + 1..LEVELS).rfind(|deeper| !view.levels[*deeper].is_empty()) else { return max_bytes };
+    let deepest_bytes = view.levels[deepest].iter().map(Run::bytes).sum::<u64>();
+    let share = deepest_bytes / options.fanout.max(2).saturating_pow((deepest - level) as u32);
+    share.max(max_level_bytes(options, 1)).min(max_bytes)
+}
+
+/// Size limit of a level from 1 down.
+fn max_level_bytes(options: &Options, level: usize) -> u64 {
     let runs = options.level0_runs.max(1) as u64 * options.level1_runs.max(1) as u64;
     let level1 = options.memtable_bytes.saturating_mul(runs);
     level1.saturating_mul(options.fanout.max(2).saturating_pow(level as u32 - 1))
@@ -201,10 +221,20 @@ pub(crate) fn reclaim(
     first_that_fits(vec![CompactionPlan::Merge(slice_level1(view, room, slice))], view, (bytes, unreadable))
 }
 
-/// The level 1 runs that move down first.
+/// The level 1 runs that move down first. Each pass over the keys rewrites level 2, so after a burst of writes it takes
+/// all waiting runs. Runs that appear during a pass wait for the next, because they would make it start again.
 fn oldest<'a>(view: &'a TableView, options: &Options) -> &'a [Run] {
     let runs = &view.levels[1];
-    runs.get(runs.len().saturating_sub(options.level1_runs)..).unwrap_or(runs)
+    let (newer, oldest) = runs.split_at(runs.len().saturating_sub(options.level1_runs));
+    let from = oldest.iter().filter_map(|run| run.tables().first()).map(|table| &table.info.first[..]).min();
+    let can_join = |run: &&Run| {
+        let first = run.tables().first().map_or(&[][..], |table| &table.info.first);
+        let passed = KeyBounds { from: first, to: from };
+        // Two tables of level 2 may straddle the ends of even the shortest range.
+        from.is_some_and(|from| first >= from) || view.levels[2].iter().all(|run| run.overlapping(passed).len() <= 2)
+    };
+    let joining = newer.iter().rev().take_while(can_join).take(MAX_SLICE_RUNS.saturating_sub(oldest.len())).count();
+    &runs[newer.len() - joining..]
 }
 
 /// Merges a slice of the `oldest` level 1 runs with the level 2 tables it overlaps. The slice starts at their smallest

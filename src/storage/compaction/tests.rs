@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use annulus_base::types::Lsn;
 use annulus_env::{Clock as _, Step};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -11,7 +12,10 @@ use crate::compaction::job::MergeJob;
 use crate::compaction::plan::{CompactionPlan, plan, plan_full_merge, reclaim};
 use crate::compaction::unreadable::UnreadableTables;
 use crate::manifest::{ManifestEdit, PlacedTable};
+use crate::options::Options;
+use crate::range_drop::TableAge;
 use crate::run::Run;
+use crate::table::Compression;
 use crate::table_set::JobProgress;
 use crate::table_set::tests::{Map, Store, TOMBSTONE, check_reads, live_entries};
 
@@ -448,4 +452,55 @@ fn runs_stay_bounded_above_a_corrupt_table() {
     assert_eq!(store.compactor.blocking_table(), Some(&*path));
     let (slot, value) = (key(99), fill(99..100, 39));
     assert_eq!(store.tables.view().get(&slot).expect("sound").as_deref(), value.get(&slot).map(Vec::as_slice));
+}
+
+/// Adds `batch` as a new run of level 1, or as the only run of a deeper level.
+fn place(store: &Store, level: u8, batch: &Map) {
+    let shared = &store.compactor.shared;
+    let mut writer = shared.run_writer((level, Compression::Raw), TableAge { max_lsn: Lsn(0), cleaned: 0 });
+    batch.iter().for_each(|(key, value)| writer.add(key, value).expect("sound"));
+    let run = if level == 1 { shared.next_number() } else { 0 };
+    let added = writer.finish().expect("sound").into_iter().map(|info| PlacedTable { level, run, info }).collect();
+    assert!(shared.commit(ManifestEdit { added, ..ManifestEdit::default() }).expect("sound"));
+}
+
+/// A store whose level 2 may grow to `level2_bytes`, eight times the size of level 1.
+fn store_with_level2_of(level2_bytes: u64) -> Store {
+    let Store { disk, options, .. } = Store::new(1);
+    Store::open(disk, Options { memtable_bytes: level2_bytes / 32, fanout: 8, ..options }).expect("sound")
+}
+
+#[test]
+fn backlog_of_level1_rewrites_level2_once() {
+    let mut store = store_with_level2_of(1 << 20);
+    let mut model = fill(0..2000, 0);
+    place(&store, 2, &model);
+    let level2_bytes = store.tables.view().stats()[2].bytes;
+    let mut add_run = |store: &Store, round: u8| {
+        let batch = fill((u16::from(round)..2000).step_by(10), round);
+        place(store, 1, &batch);
+        model.extend(batch);
+    };
+    (1..=8).for_each(|round| add_run(&store, round));
+    while store.tables.view().levels[1][0].tables()[0].info.first < key(500) {
+        assert_eq!(store.compactor.step().expect("sound"), JobProgress::Again, "the newest run was left behind");
+    }
+    add_run(&store, 9);
+    store.compact().expect("sound");
+    assert_eq!(runs_per_level(&store)[1], 1, "a run that came during the pass waits for the next");
+    let written = store.tables.background_stats().compaction_written_bytes;
+    assert!(written < level2_bytes * 3 / 2, "{written} bytes for a level of {level2_bytes}");
+    check_reads(&store.tables.view(), &model, &model.keys().cloned().collect());
+}
+
+#[test]
+fn level_above_the_deepest_stays_a_fraction_of_it() {
+    let mut store = store_with_level2_of(256 << 10);
+    let newer = fill(0..2000, 1);
+    place(&store, 3, &fill(0..2000, 0));
+    place(&store, 2, &newer);
+    store.compact().expect("sound");
+    let view = store.tables.view();
+    assert!(view.stats().iter().map(|level| level.keys).sum::<u64>() < 2400, "{:?}", view.stats());
+    check_reads(&view, &newer, &newer.keys().cloned().collect());
 }
