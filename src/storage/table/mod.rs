@@ -8,6 +8,7 @@
 mod block;
 mod bloom;
 mod bounds;
+mod compression_choice;
 mod cursor;
 mod entries;
 mod fence;

@@ -13,6 +13,7 @@ use annulus_env::{Disk, File, OpenMode};
 use crate::error::Error;
 use crate::table::block::{Compression, seal};
 use crate::table::bloom::{Bloom, KeyHash};
+use crate::table::compression_choice::CompressionChoice;
 use crate::table::entries::{BlockBuilder, common_len};
 use crate::table::format::{BlockHandle, BlockKind, FILTER_KEYS, Footer, RESTART_ENTRIES, TableProperties};
 
@@ -45,6 +46,7 @@ pub(crate) struct TableWriter {
     path: PathBuf,
     options: TableOptions,
     out: Output,
+    compression: CompressionChoice,
     data: BlockBuilder,
     data_first: Vec<u8>,
     index: BlockBuilder,
@@ -72,6 +74,7 @@ impl TableWriter {
             path: path.to_owned(),
             options,
             out: Output { file, buffer: Vec::with_capacity(WRITE_BYTES + options.block_bytes), offset: 0, synced: 0 },
+            compression: CompressionChoice::default(),
             data: BlockBuilder::default(),
             data_first: Vec::new(),
             index: BlockBuilder::default(),
@@ -158,7 +161,9 @@ impl TableWriter {
         if self.data.is_empty() {
             return Ok(());
         }
-        let handle = self.out.block(BlockKind::Data, self.data.finish(), self.options.compression);
+        let contents = self.data.finish();
+        let compression = self.compression.choose(self.options.compression, contents);
+        let handle = self.out.block(BlockKind::Data, contents, compression);
         self.data.clear();
         if self.index.is_empty() {
             self.index_first.clear();
