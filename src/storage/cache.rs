@@ -5,6 +5,9 @@
 //! this saves a tenth of the cost of an absent key, and half that of a hot one). Beyond that share, they compete with
 //! data blocks.
 //!
+//! Keys are ordered by hash, so the neighbours of a hot record are cold. A lookup therefore caches a record of medium
+//! size without the rest of its block, which lets four times as many records of 1 KB stay in memory.
+//!
 //! Invariant: the cache is bounded in bytes, including pinned entries. A table number is never reused within a process,
 //! so an entry cannot be mistaken for another table's.
 
@@ -17,12 +20,14 @@ use parking_lot::Mutex;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
-use crate::table::{Bloom, IndexBlock};
+use crate::table::{Bloom, IndexBlock, KeyHash};
 
 /// Overhead of an entry in bytes, on top of its contents.
 const ENTRY_BYTES: u64 = 96;
 /// Expected size of an entry, used to size the cache's hash table.
-const TYPICAL_BYTES: u64 = 4096;
+const TYPICAL_BYTES: u64 = 2048;
+/// Number of cache keys for the records of one data block. Every stored data block is longer than this.
+const RECORD_KEYS: u64 = 16;
 
 /// Identifies a block by table number and file offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -31,11 +36,30 @@ pub(crate) struct BlockKey {
     pub(crate) offset: u64,
 }
 
+impl BlockKey {
+    /// The cache key for a record of this data block: an offset inside the block. Two records may have the same.
+    #[inline]
+    pub(crate) fn record(self, hash: KeyHash) -> BlockKey {
+        self.inside(hash.index(RECORD_KEYS))
+    }
+
+    /// All cache keys that records of this data block can have.
+    pub(crate) fn records(self) -> impl Iterator<Item = BlockKey> {
+        (0..RECORD_KEYS).map(move |index| self.inside(index))
+    }
+
+    fn inside(self, index: u64) -> BlockKey {
+        BlockKey { offset: self.offset.wrapping_add(1 + index), ..self }
+    }
+}
+
 /// A cached block, by kind.
 #[derive(Clone, Debug)]
 pub(crate) enum CacheEntry {
     /// Contents of a data block.
     Block(Arc<[u8]>),
+    /// One entry of a data block: its key, followed by its value.
+    Record { bytes: Arc<[u8]>, key_len: u32 },
     /// An index block: the locations of data blocks.
     Index(Arc<IndexBlock>),
     /// A Bloom filter.
@@ -48,7 +72,7 @@ struct ByteWeighter;
 impl Weighter<BlockKey, CacheEntry> for ByteWeighter {
     fn weight(&self, _: &BlockKey, cached: &CacheEntry) -> u64 {
         let contents = match cached {
-            CacheEntry::Block(block) => block.len(),
+            CacheEntry::Block(bytes) | CacheEntry::Record { bytes, .. } => bytes.len(),
             CacheEntry::Index(index) => index.bytes(),
             CacheEntry::Filter(filter) => filter.bytes(),
         };

@@ -51,6 +51,11 @@ impl TableView {
         self.lookup(&TableProbe { key, hash: KeyHash::of(key), reads: ReadMode::Cached })
     }
 
+    /// Like [`Self::get_cached`], for a key that was cold a moment ago.
+    pub(crate) fn get_again(&self, key: &[u8]) -> Result<TableLookup, Error> {
+        self.lookup(&TableProbe { key, hash: KeyHash::of(key), reads: ReadMode::Retry })
+    }
+
     /// Looks `key` up; may block on the device.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<BlockValue>, Error> {
         match self.lookup(&TableProbe { key, hash: KeyHash::of(key), reads: ReadMode::Blocking })? {

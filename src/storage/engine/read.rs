@@ -7,6 +7,7 @@ use crate::error::Error;
 use crate::memtable::{HashTag, HashedKey};
 use crate::prefetch::prefetch_all;
 use crate::types::{Fetched, Read};
+use crate::view::TableLookup;
 
 /// A callback that receives a record, or `None` if there is none.
 pub type Visit<'a> = &'a mut dyn FnMut(Option<&[u8]>);
@@ -96,6 +97,29 @@ impl Engine {
         keys.sort_unstable();
         keys.dedup();
         self.fetch_prefix(keys, usize::MAX)
+    }
+
+    /// Like [`Engine::fetch`], but never blocks. A lookup that is `Cold` also starts the device read, so this usually
+    /// succeeds a moment later. Returns `None` if a key is still cold or unreadable, or if the values reach `max_bytes`
+    /// before the last key.
+    #[must_use]
+    pub fn try_fetch(&self, keys: &[Vec<u8>], max_bytes: usize) -> Option<Vec<Fetched>> {
+        let (view, mut fetched, mut bytes) = (self.shared.tables.borrow_view(), Vec::new(), 0);
+        for key in keys {
+            if bytes >= max_bytes {
+                return None;
+            }
+            let value = match view.get_again(key).ok()? {
+                TableLookup::Found(value) => Some(value.to_vec()),
+                TableLookup::Absent => None,
+                TableLookup::Cold => return None,
+            };
+            bytes += value.as_ref().map_or(0, Vec::len);
+            fetched.push(Fetched { key: key.clone(), value, view: view.id() });
+        }
+        fetched.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        fetched.dedup_by(|a, b| a.key == b.key);
+        Some(fetched)
     }
 
     /// Reads `keys` from the tables in the given order, and stops after the key with which the values reach

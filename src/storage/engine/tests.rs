@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use annulus_base::types::{Database, Lsn, PartitionId, PartitionLayout, Slot};
-use annulus_env::sim::SimMachine;
+use annulus_env::sim::{Cached, SimMachine};
 use annulus_env::{Clock as _, Env, os};
 
 use crate::{
@@ -456,4 +456,24 @@ fn read_view_is_unchanged_by_later_writes_drops_and_flushes() {
         assert_eq!(view.get(&key).unwrap(), Some(value));
     }
     assert_eq!(view.get(&dropped).unwrap(), None);
+}
+
+#[test]
+fn try_fetch_succeeds_once_the_blocks_are_in_the_page_cache() {
+    let machine = SimMachine::new(1);
+    // With so few memtables, none is kept for lookups.
+    let options = Options { frozen_memtables: 2, ..Options::new("data".into(), Durability::None) };
+    let engine = Engine::open(&machine.env(), options, Arc::new(KeepAll)).unwrap();
+    let keys = [key(2, 0, "two"), key(1, 0, "one"), key(1, 0, "other")];
+    put(&engine, &keys[0], &[2; 5000]);
+    put(&engine, &keys[1], &[1; 5000]);
+    engine.freeze().unwrap();
+    machine.disk.set_cached(Cached::Never);
+    assert!(engine.try_fetch(&keys, usize::MAX).is_none());
+    machine.disk.set_cached(Cached::Always);
+    let fetched = engine.try_fetch(&keys, usize::MAX).unwrap();
+    let values: Vec<_> = fetched.iter().map(|one| (one.key(), one.value.clone())).collect();
+    assert_eq!(values, [(&keys[1][..], Some(vec![1; 5000])), (&keys[2], None), (&keys[0], Some(vec![2; 5000]))]);
+    assert_eq!(engine.stats().reading.waits, 2, "both blocks came from the device");
+    assert!(engine.try_fetch(&keys, 5000).is_none() && engine.try_fetch(&keys[..1], 1).is_some());
 }

@@ -43,6 +43,12 @@ impl KeyHash {
         KeyHash(xxh3_64(key))
     }
 
+    /// A number below `count`.
+    #[inline]
+    pub(crate) fn index(self, count: u64) -> u64 {
+        self.0 % count
+    }
+
     /// The index of the key's line, out of `lines`.
     #[inline]
     fn line(self, lines: usize) -> usize {

@@ -14,15 +14,22 @@ pub(crate) struct ObsoleteTable {
     pub(super) number: u64,
     /// Its pinned index blocks. Data blocks listed only in other index blocks age out of the cache.
     pub(super) index: Vec<Arc<IndexBlock>>,
+    pub(super) has_cached_records: bool,
 }
 
 impl TableContext {
     /// Removes one obsolete table, or returns `false` if there is none. A failure leaves an orphan, which the next open
     /// removes.
     pub(crate) fn remove_obsolete_table(&self) -> bool {
-        let Some(ObsoleteTable { number, index }) = self.obsolete_tables.lock().pop() else { return false };
+        let Some(ObsoleteTable { number, index, has_cached_records }) = self.obsolete_tables.lock().pop() else {
+            return false;
+        };
         for handle in index.iter().flat_map(|block| block.items()) {
-            self.cache.remove(&BlockKey { table: number, offset: handle.offset });
+            let block = BlockKey { table: number, offset: handle.offset };
+            self.cache.remove(&block);
+            if has_cached_records {
+                block.records().for_each(|record| self.cache.remove(&record));
+            }
         }
         let _ = self.disk.remove(&table_path(&self.dir, number));
         true

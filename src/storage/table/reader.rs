@@ -1,6 +1,6 @@
 //! Reads SSTables: point lookups through filter, two-level index and data block, from the cache or the device.
 //!
-//! Invariant: with [`ReadMode::Cached`] nothing waits for a device; a lookup that would returns `Cold`. Only
+//! Invariant: without [`ReadMode::Blocking`] nothing waits for a device; a lookup that would returns `Cold`. Only
 //! a blocking reader opens a table, because opening resolves a path.
 //!
 //! Invariant: a file is removed only after its last handle is dropped, and never by the reader thread that drops it: it
@@ -32,11 +32,16 @@ use crate::table::meta_block::{BlockRef, IndexBlock, LazyBlock, LazyBlocks, Meta
 use crate::table::obsolete::ObsoleteTable;
 use crate::table::open_tables::OpenTables;
 
+/// Shorter values are cached with their block: one read then serves many, and an entry's overhead would be a large share.
+const MIN_CACHED_RECORD: usize = 512;
+
 /// Whether a reader may wait for a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadMode {
     /// Use only the block cache and the OS page cache.
     Cached,
+    /// Like `Cached`, after a lookup that was cold. A block that is found now came from the device.
+    Retry,
     /// Read from the device if necessary.
     Blocking,
 }
@@ -91,6 +96,7 @@ pub(crate) struct TableFile {
     resident_filters: OnceLock<Arc<LazyBlocks<Bloom>>>,
     used: AtomicBool,
     obsolete: AtomicBool,
+    has_cached_records: AtomicBool,
 }
 
 /// The file handle and fences of an open table.
@@ -118,6 +124,7 @@ impl TableFile {
             resident_filters: OnceLock::new(),
             used: AtomicBool::new(false),
             obsolete: AtomicBool::new(false),
+            has_cached_records: AtomicBool::new(false),
         }
     }
 
@@ -154,10 +161,7 @@ impl TableFile {
         let Some(part) = open.index.floor(key) else { return Ok(TableLookup::Absent) };
         let Some(index) = self.meta_block(open, part, reads)? else { return Ok(TableLookup::Cold) };
         let Some(handle) = index.floor(key).copied() else { return Ok(TableLookup::Absent) };
-        let Some(data) = self.data_block(open, handle, reads)? else { return Ok(TableLookup::Cold) };
-        let damaged = |_| self.corrupt(handle.offset, "empty data block");
-        let found = BlockEntries::new(&data).and_then(|entries| entries.find(key)).map_err(damaged)?;
-        Ok(found.map_or(TableLookup::Absent, |range| TableLookup::Found(BlockValue { block: data, range })))
+        self.get_in_block(open, handle, (key, hash), reads)
     }
 
     /// Opens the table for iteration over its data blocks.
@@ -294,18 +298,50 @@ impl TableFile {
         pinned
     }
 
+    /// Looks `key` up in the data block at `handle`.
     #[inline]
-    fn data_block(&self, open: &OpenTable, handle: BlockHandle, reads: ReadMode) -> Result<Option<Arc<[u8]>>, Error> {
-        let key = BlockKey { table: self.number, offset: handle.offset };
-        if let Some(CacheEntry::Block(block)) = self.context.cache.get(&key) {
+    fn get_in_block(
+        &self,
+        open: &OpenTable,
+        handle: BlockHandle,
+        (key, hash): (&[u8], KeyHash),
+        reads: ReadMode,
+    ) -> Result<TableLookup, Error> {
+        let (cache, block_key) = (&self.context.cache, BlockKey { table: self.number, offset: handle.offset });
+        let find = |block: &[u8]| {
+            let found = BlockEntries::new(block).and_then(|entries| entries.find(key));
+            found.map_err(|_| self.corrupt(handle.offset, "empty data block"))
+        };
+        if let Some(CacheEntry::Block(block)) = cache.get(&block_key) {
             prefetch_block(&block);
-            self.context.cache.record_hit();
-            return Ok(Some(block));
+            cache.record_hit();
+            return Ok(
+                find(&block)?.map_or(TableLookup::Absent, |range| TableLookup::Found(BlockValue { block, range }))
+            );
         }
-        let Some(contents) = self.read(&*open.file, handle, (BlockKind::Data, reads))? else { return Ok(None) };
-        self.context.cache.record_miss(reads == ReadMode::Blocking);
-        self.context.cache.insert(key, CacheEntry::Block(Arc::clone(&contents)));
-        Ok(Some(contents))
+        let record_key = block_key.record(hash);
+        let is_taken = match cache.get(&record_key) {
+            Some(CacheEntry::Record { bytes, key_len }) if bytes.get(..key_len as usize) == Some(key) => {
+                cache.record_hit();
+                return Ok(TableLookup::Found(BlockValue { range: key.len()..bytes.len(), block: bytes }));
+            }
+            other => other.is_some(),
+        };
+        let Some(block) = self.read(&*open.file, handle, (BlockKind::Data, reads))? else {
+            return Ok(TableLookup::Cold);
+        };
+        cache.record_miss(reads != ReadMode::Cached);
+        let found = find(&block)?;
+        match found.clone().filter(|value| (MIN_CACHED_RECORD..=block.len() / 2).contains(&value.len())) {
+            // Two records with one cache key would keep replacing each other, so their whole block is cached.
+            Some(value) if !is_taken => {
+                self.has_cached_records.store(true, Ordering::Relaxed);
+                let bytes = [key, &block[value]].concat().into();
+                cache.insert(record_key, CacheEntry::Record { bytes, key_len: key.len() as u32 });
+            }
+            _ => cache.insert(block_key, CacheEntry::Block(Arc::clone(&block))),
+        }
+        Ok(found.map_or(TableLookup::Absent, |range| TableLookup::Found(BlockValue { block, range })))
     }
 
     /// Reads a block from the file, bypassing the block cache. Returns `None` if a non-blocking read would have to
@@ -321,7 +357,7 @@ impl TableFile {
             stored.resize(handle.bytes as usize, 0);
             match how.1 {
                 ReadMode::Blocking => file.read_at(stored, handle.offset).map_err(|source| self.io(source))?,
-                ReadMode::Cached => {
+                ReadMode::Cached | ReadMode::Retry => {
                     if !file.read_if_cached(stored, handle.offset).map_err(|source| self.io(source))? {
                         return Ok(None);
                     }
@@ -359,7 +395,8 @@ impl Drop for TableFile {
             // Close the file first, because removing an open file frees no space.
             let pinned = |open: Arc<OpenTable>| open.index.pinned().cloned().collect();
             let index = self.open.swap(None).map_or_else(Vec::new, pinned);
-            self.context.obsolete_tables.lock().push(ObsoleteTable { number: self.number, index });
+            let has_cached_records = *self.has_cached_records.get_mut();
+            self.context.obsolete_tables.lock().push(ObsoleteTable { number: self.number, index, has_cached_records });
         }
     }
 }

@@ -358,3 +358,29 @@ fn pinned_blocks_are_counted_and_released_on_close() {
     assert!(context.cache.used_bytes() < all - 3000, "what was pinned is free again");
     assert!(get(&table, key, ReadMode::Blocking).expect("sound").is_some());
 }
+
+#[test]
+fn medium_records_are_cached_without_their_blocks() {
+    let disk = disk();
+    let context = context(&disk, 10);
+    let map: Map = (0..2000_u32).map(|index| (index.to_be_bytes().to_vec(), index.to_le_bytes().repeat(256))).collect();
+    let options = TableOptions { level: 2, compression: Compression::Raw, block_bytes: 4096 };
+    let infos = write_as(&context, &map, options, u64::MAX);
+    let table = Arc::new(TableFile::new(&context, infos[0].number, infos[0].bytes));
+    let assert_cached_after_one_read = |entries: Vec<(&Vec<u8>, &Vec<u8>)>| {
+        disk.set_cached(Cached::Never);
+        for reads in [ReadMode::Blocking, ReadMode::Cached] {
+            for (key, value) in &entries {
+                assert_eq!(get(&table, key, reads).expect("sound").as_ref(), Some(*value));
+            }
+        }
+    };
+    // One record of each block: the blocks would take twice the cache.
+    assert_cached_after_one_read(map.iter().step_by(4).collect());
+    // All records of some blocks, so that some have the same cache key.
+    assert_cached_after_one_read(map.iter().take(120).collect());
+    table.retire();
+    drop(table);
+    assert!(context.remove_obsolete_table());
+    assert_eq!(context.cache.used_bytes(), 0);
+}
