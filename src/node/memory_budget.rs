@@ -2,6 +2,9 @@
 //!
 //! Default budgets shrink until they fit. Explicitly configured budgets stay, with a warning if they do not fit.
 //! Components without a setting (transactions, the WAL buffer, hints) have fixed limits, which count towards the total.
+//!
+//! On a small machine, the budget for large transactions would leave almost nothing for the cache, although it is rarely
+//! used. The memtables and the cache then overlap with it, up to sizes at which they are efficient.
 
 use annulus_env::os::MemoryLimit;
 use annulus_kv::peer;
@@ -21,6 +24,10 @@ const WAL_BUFFER: u64 = 8 * MB;
 const HINTS: u64 = 52 * MB;
 /// The cache is never shrunk below this size automatically.
 const MIN_CACHE: u64 = 8 * MB;
+/// Smaller memtables multiply the work of compaction.
+const EFFICIENT_MEMTABLE: u64 = 12 * MB;
+/// Room for the indexes and filters of a few gigabytes, and as much again for records.
+const EFFICIENT_CACHE: u64 = 60 * MB;
 
 /// Returns `config` with budgets that fit into `limit`. Logs a message if a budget changed or the total does not fit.
 pub(super) fn fit(config: &Config, limit: Option<MemoryLimit>) -> Config {
@@ -31,11 +38,13 @@ pub(super) fn fit(config: &Config, limit: Option<MemoryLimit>) -> Config {
     if total_bytes(&config.settings) > bytes {
         shrink(&mut fitted.settings, bytes);
     }
+    let is_short = total_bytes(&fitted.settings) > bytes;
+    overlap_transactions(&mut fitted.settings, bytes);
     let (needed_mb, limit_mb) = (total_bytes(&fitted.settings) / MB, limit.bytes() / MB);
     let of = if matches!(limit, MemoryLimit::Group(_)) { "the container's limit is" } else { "the machine has" };
     let [memtable, cache, pair] =
         ["memtable-bytes", "cache-bytes", "max-pair-bytes"].map(|name| fitted.settings.value(name).to_string());
-    if total_bytes(&fitted.settings) > bytes {
+    if is_short || needed_mb > limit_mb {
         tracing::warn!(
             "memory budgets total {needed_mb} MB and {of} {limit_mb} MB: this node may be OOM-killed under load; add \
              memory, or lower memtable-bytes ({memtable}), cache-bytes ({cache}) and connection-buffers-max"
@@ -111,6 +120,27 @@ fn shrink(settings: &mut Settings, bytes: u64) {
     }
 }
 
+/// Raises default memtables and cache towards their efficient sizes, as far as they fit without the transactions' budget.
+fn overlap_transactions(settings: &mut Settings, bytes: u64) {
+    const STEPS: u64 = 12;
+    let sizes = [("memtable-bytes", EFFICIENT_MEMTABLE), ("cache-bytes", EFFICIENT_CACHE)];
+    if sizes.iter().any(|(name, _)| *settings.place(name) != Origin::Default) {
+        return;
+    }
+    for step in 1..=STEPS {
+        let mut raised = settings.clone();
+        for (name, efficient) in sizes {
+            let megabytes = (efficient * step / STEPS).max(settings.bytes(name)) / MB;
+            // Cannot fail: the value lies between the minimum and the default.
+            let _ = raised.set(name, &format!("{megabytes}MB"), Origin::Default);
+        }
+        if total_bytes(&raised) > bytes + 2 * STAGED_BYTES as u64 {
+            return;
+        }
+        *settings = raised;
+    }
+}
+
 fn lower(settings: &mut Settings, name: &str, bytes: u64) {
     let megabytes = (bytes / MB).min(settings.bytes(name) / MB);
     // Cannot fail: the value lies between the minimum and the default.
@@ -139,7 +169,9 @@ mod tests {
     fn default_budgets_shrink_to_fit() {
         assert_eq!(fitted(4096, &[]), (64, 128, true));
         assert_eq!(fitted(512, &[]), (31, 62, true));
-        assert_eq!(fitted(384, &[]), (15, 30, true));
+        assert_eq!(fitted(384, &[]), (15, 60, true));
+        assert_eq!(fitted(256, &[]), (12, 60, false), "large transactions do not fit");
+        assert_eq!(fitted(192, &[]), (6, 30, false));
         assert_eq!(fitted(128, &[]), (4, 8, false), "there is a least");
     }
 
