@@ -6,7 +6,7 @@ Every function takes all records by name and depends on nothing else, so the sam
 import re
 import statistics
 
-from rounds import chosen, engine_rows, plot
+from rounds import chosen, engine_rows, plot, ycsb_table
 
 Records = dict[str, dict]
 
@@ -247,6 +247,7 @@ def method(records: Records) -> str:
         "elements": ("One set of 10M members", "bench/types"),
         "engines": ("Engine", f"bench/engines/run{'' if scale == 1 else f' --scale {scale:g}'}"),
     }
+    commands |= {"ycsb": ("More data than memory", "bench/ycsb")} if "ycsb" in records else {}
     machines = [records[name]["machine"] for name in commands]
     rows = [[label, f"`{command}`", date(records[name]["machine"])] for name, (label, command) in commands.items()]
     parts = records["moves"]["parts"].values()
@@ -289,6 +290,7 @@ BLOCKS = {
     "one-node": one_node,
     "memory": memory,
     "pressure": pressure,
+    "ycsb": ycsb_table.block,
     "three-nodes": three_nodes,
     "transactions": transactions,
     "wakeups": wakeups,

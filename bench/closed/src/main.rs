@@ -9,7 +9,10 @@
 //! ```text
 //! closed load PROTOCOL fill|set|get|incr|unlock CONNECTIONS PIPELINE REQUESTS KEYS VALUE_BYTES PORT...
 //! closed gap PROTOCOL CONNECTIONS SECONDS VALUE_BYTES PID PORT...
+//! closed ycsb CONNECTIONS KEYS VALUE_BYTES PORT [READ_PERCENT SECONDS SEED]
 //! ```
+//!
+//! `ycsb` runs a YCSB workload over RESP. Without the last three arguments it writes every key once.
 //!
 //! `incr` increments counters under separate keys. With etcd it reads the counter and writes it in a transaction if it
 //! is unchanged. `unlock` deletes each key written by `fill` once, with a compare-and-delete script; it is RESP only.
@@ -22,6 +25,7 @@ mod gap;
 mod load;
 mod protocol;
 mod resp;
+mod ycsb;
 
 use protocol::{Outcome, Protocol};
 
@@ -54,6 +58,24 @@ fn main() -> Outcome<()> {
                 ports: ports.iter().map(|port| port.parse()).collect::<Result<_, _>>()?,
             };
             println!("{}", gap::run(&plan)?);
+        }
+        ["ycsb", connections, keys, value_bytes, port, mix @ ..] if matches!(mix.len(), 0 | 3) => {
+            let phase = match mix {
+                [read_percent, seconds, seed] => ycsb::Phase::Mix {
+                    read_percent: read_percent.parse()?,
+                    duration: std::time::Duration::try_from_secs_f64(seconds.parse()?)?,
+                    seed: seed.parse()?,
+                },
+                _ => ycsb::Phase::Fill,
+            };
+            let plan = ycsb::Plan {
+                phase,
+                connections: connections.parse()?,
+                keys: keys.parse()?,
+                value_bytes: value_bytes.parse()?,
+                port: port.parse()?,
+            };
+            println!("{}", ycsb::run(&plan)?);
         }
         _ => return Err("usage: see the head of bench/closed/src/main.rs".into()),
     }

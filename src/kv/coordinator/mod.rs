@@ -15,6 +15,7 @@ mod batch;
 mod broadcast;
 mod catch_up;
 mod cluster;
+mod cold_reads;
 mod commit_queue;
 mod epochs;
 mod eviction;
@@ -208,6 +209,9 @@ impl Coordinator {
 
     /// Fetches the first key of `cold`, and as many of the others as fit the size limit.
     async fn fetch_first(&self, mut cold: Vec<Vec<u8>>) -> Result<Vec<Fetched>, Failure> {
+        if let Some(fetched) = cold_reads::fetch_soon(self.replica.engine(), &cold).await {
+            return Ok(fetched);
+        }
         let fetched = self.fetch_some(cold.clone()).await;
         if fetched.is_ok() || cold.len() == 1 {
             return fetched;
