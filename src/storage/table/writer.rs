@@ -13,6 +13,7 @@ use annulus_env::{Disk, File, OpenMode};
 use crate::error::Error;
 use crate::table::block::{Compression, seal};
 use crate::table::bloom::{Bloom, KeyHash};
+use crate::table::compression_choice::CompressionChoice;
 use crate::table::entries::{BlockBuilder, common_len};
 use crate::table::format::{BlockHandle, BlockKind, FILTER_KEYS, Footer, RESTART_ENTRIES, TableProperties};
 
@@ -48,6 +49,7 @@ pub(crate) struct TableWriter {
     path: PathBuf,
     options: TableOptions,
     out: Output,
+    compression: CompressionChoice,
     data: BlockBuilder,
     data_first: Vec<u8>,
     index: BlockBuilder,
@@ -77,6 +79,7 @@ impl TableWriter {
             path: path.to_owned(),
             options,
             out: Output { file, buffer: Vec::with_capacity(WRITE_BYTES + options.block_bytes), offset: 0, synced: 0 },
+            compression: CompressionChoice::default(),
             data: BlockBuilder::default(),
             data_first: Vec::new(),
             index: BlockBuilder::default(),
@@ -165,9 +168,9 @@ impl TableWriter {
             return Ok(());
         }
         let is_skipped = self.raw_blocks > MAX_FAILED_COMPRESSIONS && !self.raw_blocks.is_multiple_of(RETRY_BLOCKS);
-        let compression = if is_skipped { Compression::Raw } else { self.options.compression };
         let contents = self.data.finish();
-        let handle = self.out.block(BlockKind::Data, contents, compression);
+        let wanted = if is_skipped { Compression::Raw } else { self.options.compression };
+        let handle = self.out.block(BlockKind::Data, contents, self.compression.choose(wanted, contents));
         self.raw_blocks = if (handle.bytes as usize) < contents.len() { 0 } else { self.raw_blocks + 1 };
         self.data.clear();
         if self.index.is_empty() {
