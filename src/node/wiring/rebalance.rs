@@ -121,21 +121,20 @@ pub(crate) fn collect_progress(
     let numbers = |is_one: &dyn Fn(&annulus_model::ring::Member) -> bool| -> BTreeSet<NodeNumber> {
         members().filter(|member| is_one(member)).map(|member| member.number).collect()
     };
+    let stored = topology.partitions_of(me).filter(|partition| !topology.partition(*partition).is_pending(me));
     topology::MoveStatus {
         synced: synced.collect(),
         down: numbers(&|member| matches!(view.liveness(member.id), Some(Liveness::Down(_)))),
         full: numbers(&|member| is_full(&view, member)),
         drained: numbers(&|member| member.is_leaving && is_drained(member.number)),
-        max_moves_per_node: max_concurrent_moves(bytes, topology.partitions_of(me).count()),
+        max_moves_per_node: max_concurrent_moves(bytes, stored.count()),
     }
 }
 
 /// Returns how many moves a node may take part in at once, given that this one stores `partitions` in `bytes`.
+/// Pending partitions must not be counted: they may still be empty.
 fn max_concurrent_moves(bytes: u64, partitions: usize) -> u32 {
-    if bytes <= MOVING_BYTES {
-        return u32::MAX;
-    }
-    u32::try_from((MOVING_BYTES * partitions as u64 / bytes).max(MIN_CONCURRENT_MOVES)).unwrap_or(u32::MAX)
+    u32::try_from((MOVING_BYTES * partitions as u64 / bytes.max(1)).max(MIN_CONCURRENT_MOVES)).unwrap_or(u32::MAX)
 }
 
 /// Returns whether less than a tenth of a member's disk is free.
@@ -154,7 +153,9 @@ mod tests {
     #[test]
     fn about_a_gigabyte_moves_at_a_time() {
         let moves = [0, 1, 2, 8, 1000].map(|gigabytes| max_concurrent_moves(gigabytes << 30, 1024));
-        assert_eq!(moves, [u32::MAX, u32::MAX, 512, 128, 64]);
+        assert_eq!(moves, [u32::MAX, 1024, 512, 128, 64]);
+        assert_eq!(max_concurrent_moves(1 << 29, 50), 100, "a node with a small share");
+        assert_eq!([0, 1 << 20].map(|bytes| max_concurrent_moves(bytes, 0)), [64, 64], "a new node");
     }
 
     #[test]

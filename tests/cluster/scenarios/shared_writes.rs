@@ -64,24 +64,46 @@ fn shared_write_supersedes_a_value_that_its_coordinator_missed() {
     }
 }
 
-#[test]
-fn locked_key_holds_up_no_other_write_for_long() {
-    let mut test = LockCluster::found(&[]);
+/// Locks `x` on two of its replicas and sends SETs, every tenth of them for `x`. Asserts that all the others succeed
+/// while it is locked, and returns those that wait.
+fn write_beside_a_lock(test: &mut LockCluster) -> Vec<PendingReply> {
     let (log, [a, b, c], x) = (test.log, test.replicas, test.x.clone());
     test.between(&log, &[c], Fault::Hold);
     assert_eq!(test.commit_without_release(&test.incr_both(), &[a, b]), ":2\r\n");
     let is_locked = |client: usize| client.is_multiple_of(10);
     let command = |client| if is_locked(client) { format!("SET {x} 7") } else { format!("SET {x}{client} 1") };
-    let mut all = Vec::new();
-    // Replica c has no lock, so its first rounds wait for the others. It then shares no more.
-    for (node, is_delayed) in [(a, false), (c, true), (c, false)] {
+    let mut locked = Vec::new();
+    // Replica c has no lock, so its first rounds wait for the others until it abandons them. It then shares no more.
+    for (node, time) in [(a, 3 * STEP), (c, 13 * STEP), (c, 3 * STEP)] {
         let pending = send_all(&mut test.cluster, node, command);
-        test.advance(if is_delayed { 9 * STEP } else { 3 * STEP });
+        test.advance(time);
         let waiting: Vec<usize> = (0..CLIENTS).filter(|client| !pending[*client].is_finished()).collect();
-        assert!(is_delayed || waiting == Vec::from_iter((0..CLIENTS).step_by(10)), "on {node}: {waiting:?}");
-        all.extend(pending);
+        assert_eq!(waiting, Vec::from_iter((0..CLIENTS).step_by(10)), "on {node} after {time:?}");
+        for (client, pending) in pending.into_iter().enumerate() {
+            if is_locked(client) {
+                locked.push(pending);
+            } else {
+                assert_eq!(test.reply(&pending), "+OK\r\n", "client {client} on {node}");
+            }
+        }
     }
+    locked
+}
+
+#[test]
+fn locked_key_holds_up_no_other_write_for_long() {
+    let mut test = LockCluster::found(&[]);
+    let locked = write_beside_a_lock(&mut test);
     test.heal();
-    all.iter().for_each(|pending| assert_eq!(test.reply(pending), "+OK\r\n"));
-    assert_eq!(test.cluster.get(b, &x).as_deref(), Some("7"));
+    locked.iter().for_each(|pending| assert_eq!(test.reply(pending), "+OK\r\n"));
+    assert_eq!(test.cluster.get(test.replicas[1], &test.x).as_deref(), Some("7"));
+}
+
+#[test]
+fn lock_that_outlasts_the_request_timeout_fails_only_the_writes_of_its_key() {
+    let mut test = LockCluster::found(&[]);
+    for pending in write_beside_a_lock(&mut test) {
+        let reply = test.reply(&pending);
+        assert!(reply.starts_with("-TIMEOUT"), "{reply}");
+    }
 }

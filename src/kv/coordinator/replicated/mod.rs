@@ -182,7 +182,7 @@ impl<'a> SegmentRun<'a> {
         }
     }
 
-    /// Executes the operations before `end`: at least one, if there is any.
+    /// Executes the operations before `end`: at least one, if there is any and the run is not shared.
     async fn run(&mut self, end: usize) {
         let first = self.batch.done();
         while let Some(epoch) = self.run_in_epoch(end).await.filter(|_| self.batch.done() == first) {
@@ -207,7 +207,9 @@ impl<'a> SegmentRun<'a> {
     /// Executes the operations before `end`. If a partition's placement changes meanwhile, returns the epoch that they
     /// were planned in; the rest must then be planned again.
     async fn run_in_epoch(&mut self, end: usize) -> Option<Epoch> {
-        let (mut segment, mut moved) = (self.prepare(self.batch.done()..end).await, None);
+        let (operations, mut moved) = (self.batch.done()..end, None);
+        let mut segment =
+            if self.is_shared { self.prepare_shared(operations).await? } else { self.prepare(operations).await };
         let is_plain = !segment.has_updates && segment.token_writes.is_empty();
         let claims = if is_plain { Vec::new() } else { self.await_pending_txns(&mut segment).await };
         let mut writes = WriteRound::new(self.cluster, segment.terms);

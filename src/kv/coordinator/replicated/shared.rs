@@ -3,14 +3,15 @@
 //!
 //! The first connection lets the other ready ones add their writes, runs the segment, and wakes them. It never waits for
 //! more requests to arrive. The writes of a round complete together, so a write that may take longer than the others runs
-//! alone: one that is large, whose key is locked or on disk, or whose replicas differ. Only another replica may know of
-//! a lock, so a slow round also suspends sharing for a while.
+//! alone: one that is large, whose key is locked or on disk, or whose replicas differ. Only the local replica is checked
+//! for that, so a round whose query is slow is abandoned, and any slow round suspends sharing for a while.
 //!
 //! Invariant: a round is closed before its query is sent, so that query is not older than any of its writes.
 //! Invariant: a write without an outcome has had no effect, and its connection runs it alone.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
+use std::ops::Range;
 use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
@@ -19,10 +20,11 @@ use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_model::quorum::ConsistencyLevel;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::replicated::SegmentRun;
+use crate::coordinator::replicated::segment::BatchSegment;
 use crate::coordinator::{Batch, Coordinator};
 use crate::replica::{Action, Failure, Operation, ReadResult, Replica};
 
@@ -33,7 +35,7 @@ const MAX_ROUND_WRITES: usize = 64;
 const MAX_ROUND_BYTES: usize = 24 << 10;
 /// Maximum number of rounds that accept writes at a time.
 const MAX_OPEN_ROUNDS: usize = 32;
-/// A round that takes longer than this may have delayed unrelated writes.
+/// A round that takes this long may have delayed unrelated writes.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(250);
 /// How long sharing stays suspended after a slow round.
 const SUSPENSION: Duration = Duration::from_secs(10);
@@ -76,7 +78,7 @@ struct RoundGuard<'a> {
 impl SharedRounds {
     fn is_suspended(&self, now: Instant) -> bool {
         self.suspended_until.get().is_some_and(|until| now < until)
-            || self.running.borrow().first().is_some_and(|since| now - *since > SLOW_THRESHOLD)
+            || self.running.borrow().first().is_some_and(|since| now - *since >= SLOW_THRESHOLD)
     }
 
     fn find_open(&self, key: &RoundKey) -> Option<Rc<Round>> {
@@ -105,7 +107,7 @@ impl Drop for RoundGuard<'_> {
             if let Some(index) = running.iter().position(|other| *other == since) {
                 running.remove(index);
             }
-            if now - since > SLOW_THRESHOLD {
+            if now - since >= SLOW_THRESHOLD {
                 self.rounds.suspended_until.set(Some(now + SUSPENSION));
             }
         }
@@ -124,7 +126,7 @@ impl Coordinator {
     }
 }
 
-impl SegmentRun<'_> {
+impl<'a> SegmentRun<'a> {
     async fn run_shared(mut self, rounds: &SharedRounds) {
         let Some(key) = self.round_key().filter(|_| !rounds.is_suspended(self.begun)) else { return };
         if let Some(round) = rounds.find_open(&key) {
@@ -212,9 +214,16 @@ impl SegmentRun<'_> {
         let mut run = SegmentRun { begun: self.begun, begun_ms: self.begun_ms, is_shared: true, ..run };
         Box::pin(run.run(index + 1)).await;
         drop(run);
-        ClusterStats::add(&self.cluster.stats().shared_writes, shared.done() as u64);
+        ClusterStats::add(&self.cluster.stats().shared_writes, shared.len() as u64);
         round.batch.replace(Some(shared));
         self.take_outcome(&round, index);
+    }
+
+    /// Runs the query of a round. Returns `None` if it is slow, so that each write still has time to run alone: a replica
+    /// answers for all keys at once, and one of them may be locked there. The query has no side effects.
+    pub(super) async fn prepare_shared(&mut self, operations: Range<usize>) -> Option<BatchSegment<'a>> {
+        let until = self.begun + SLOW_THRESHOLD.min(self.cluster.options().timeout / 2);
+        Box::pin(timeout_at(until, self.prepare(operations))).await.ok()
     }
 
     /// Copies the outcome of the write at `index` of an ended round, if it has one.

@@ -172,15 +172,15 @@ fn diff_response(
     let bounds = (replica.gc().floor(partition), replica.advertised_fence(partition));
     let mut matcher = HashMatcher::new(&request.hashes);
     let mut reply = DiffResponseBuilder::new();
+    let (from, to) = (&request.range.from, &request.range.to);
+    if from >= to {
+        replica.sync_to_disk()?;
+    }
     if bounds.0 > request.common.floor {
         // Record hashes depend on the purge floor, so the requester must recompute them first.
         return Ok(reply.finish(bounds, Some(&request.range.from), &matcher.unknown));
     }
     let whole = replica.partition_range(partition);
-    let (from, to) = (&request.range.from, &request.range.to);
-    if from >= to {
-        replica.sync_to_disk()?;
-    }
     let mut range = ScanRange { from: from.max(&whole.from).clone(), to: to.min(&whole.to).clone() };
     let (mut scanned, mut bytes) = (0, Vec::new());
     let next = loop {

@@ -5,7 +5,7 @@
 //! await   the member returns the records that match none of the hashes
 //! merge   merge those records locally
 //! send    send the records that the member is missing; then go on to the next range
-//! commit  wait until the merged records are on disk
+//! commit  wait until the local records are on disk
 //! close   the member confirms that it has everything on disk
 //! ```
 //!
@@ -14,7 +14,7 @@
 //! dropped.
 //!
 //! Invariant: a job succeeds only if nothing was refused and the records that each side received are on its stable
-//! storage, whatever the durability mode.
+//! storage, whatever the durability mode. This includes the records of an earlier job that failed before its fsyncs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,10 +85,8 @@ pub(crate) struct SyncJob {
     diff: RangeDiff,
     step: SyncStep,
     requests: PendingRequests<Epoch>,
-    /// Whether the member was sent records that it may not have on disk yet.
+    /// Whether this job or an earlier one may have sent the member records that it does not have on disk yet.
     needs_remote_sync: bool,
-    /// Whether records were merged here that may not be on disk yet.
-    needs_local_sync: bool,
     /// Whether the job only sends, because this node is no longer a replica of the partition.
     push_only: bool,
     /// Whether the local replica has gaps and so defers to the member.
@@ -163,7 +161,6 @@ impl SyncJob {
             step,
             requests,
             needs_remote_sync: false,
-            needs_local_sync: false,
             push_only,
             has_gaps,
             has_refused: false,
@@ -218,6 +215,8 @@ impl SyncJob {
 
     /// Sends the diff request for the current range, which is empty for the closing request.
     fn request_diff(&mut self, context: &SyncContext<'_>, step: SyncStep) -> SyncProgress {
+        // A record that matches may have been sent by a job that failed before the member's fsync.
+        self.needs_remote_sync |= self.diff.hashes() > 0;
         let wants_quarantine = context.transport.can_report_quarantine(context.node);
         let bytes = RepairRequest::Compare(DiffRequest { wants_quarantine, ..self.diff.request() }).encode();
         let message = PeerMessage::cold(ANTI_ENTROPY_TOPIC, &bytes);
@@ -327,7 +326,6 @@ impl SyncJob {
                     MergeResult::Stored(_) if self.push_only => {}
                     MergeResult::Stored(_) => {
                         context.replica.clock().observe(record.newest_time(), context.max_skew);
-                        self.needs_local_sync = true;
                     }
                     MergeResult::Busy => {
                         is_stalled = true;
@@ -374,7 +372,7 @@ impl SyncJob {
                         is_stalled = true;
                         break;
                     }
-                    _ => self.needs_local_sync = true,
+                    _ => {}
                 }
             }
             let Some(cell) = decode_key(cell_key).filter(|_| *theirs != PeerRecord::UpToDate) else {
@@ -440,13 +438,12 @@ impl SyncJob {
 
     /// Moves past a range that is in sync, and closes the job after the last one.
     fn next_range(&mut self, sending: &SendState, context: &SyncContext<'_>) -> Result<SyncProgress, Failure> {
-        if self.needs_local_sync {
-            start_commit(context.replica);
-        }
+        start_commit(context.replica);
         if self.diff.advance(sending.floor, sending.next.as_deref()) != DiffProgress::Done {
             return Ok(SyncProgress::Busy(0));
         }
-        let position = if std::mem::take(&mut self.needs_local_sync) { context.replica.visible_lsn() } else { Lsn(0) };
+        // Even if this job merged nothing, an earlier one may have failed between merging and its fsync.
+        let position = context.replica.visible_lsn();
         self.commit(CommitState { position, polls: 0, floor: sending.floor, fence: sending.fence }, context)
     }
 
