@@ -161,6 +161,17 @@ pub(crate) struct SavedCounts {
     pub(crate) partitions: Vec<(usize, KeyCounts)>,
 }
 
+impl SavedCounts {
+    /// Whether these counts can have been saved with `layout`.
+    pub(crate) fn fits(&self, layout: PartitionLayout) -> bool {
+        let last = usize::from(layout.partitions()) - 1;
+        let index_of = |head: SlotDb| usize::from(head.slot / layout.slots_per_partition()).min(last);
+        self.partitions
+            .iter()
+            .all(|(index, counts)| *index <= last && counts.keys.iter().all(|(head, _)| index_of(head) == *index))
+    }
+}
+
 /// Returns an entry's contribution to the counts, as if its key were new.
 pub(crate) type CountFn<'a> = &'a dyn Fn(&[u8], &[u8]) -> CountDelta;
 

@@ -49,7 +49,7 @@ pub use filter::{Depth, Filter, FilterDecision};
 pub use finding::{Finding, Severity};
 pub use live_bytes::EntrySize;
 pub use multi_get::MultiGet;
-pub use offline::{Inspection, Loss, LossKind, Recount, Salvaged, inspect, plan_salvage, salvage};
+pub use offline::{Inspection, Loss, LossKind, Recount, Salvaged, infer_layout, inspect, plan_salvage, salvage};
 pub use options::{Durability, Options};
 pub use prefetch::prefetch_all;
 pub use range_hash::{HashDelta, LEAVES, LeafHashes, leaf_range};

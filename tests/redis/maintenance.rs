@@ -168,6 +168,25 @@ fn a_lost_ledger_is_replaced_only_when_asked() {
 }
 
 #[test]
+fn a_new_ledger_keeps_the_number_of_partitions() {
+    let mut server = Server::with(&["--partitions", "4096", "--memtable-bytes", "4MB"]);
+    let (data, mut client) = (server.data(), server.connect());
+    // Many times the memtable, so that key counts have been flushed.
+    for number in 0..300 {
+        client.check(&[(&format!("SETRANGE key{number} 99999 x"), ":100000\r\n")]);
+    }
+    drop(client);
+    stop(&mut server);
+    for name in ["ledger", "ledger.copy"] {
+        std::fs::write(data.join(name), b"annulus").expect("a file");
+    }
+    let (code, text) = run_on(&data, "salvage", &["--write", "--new-ledger"]);
+    assert!(code == Some(0) && text.contains("salvaged"), "{text}");
+    server.start_again(&[]);
+    server.connect().check(&[("DBSIZE", ":300\r\n"), ("STRLEN key0", ":100000\r\n")]);
+}
+
+#[test]
 fn node_refuses_to_start_without_its_store() {
     let mut server = Server::start();
     let data = server.data();

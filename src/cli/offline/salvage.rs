@@ -13,7 +13,8 @@ use annulus_env::Env;
 use annulus_kv::ledger::Ledger;
 use annulus_kv::replica::{decode_key, recount};
 use annulus_storage::{
-    Durability, FOLDER, Inspection, LossKind, LostKeys, Options, Salvaged, plan_salvage, salvage as rebuild,
+    Durability, FOLDER, Inspection, LossKind, LostKeys, Options, Salvaged, infer_layout, plan_salvage,
+    salvage as rebuild,
 };
 
 use crate::cli::offline::check::{check, read_ledger};
@@ -70,8 +71,10 @@ pub fn salvage(env: &Env, dir: &Path, (mode, lost): (SalvageMode, LostLedger)) -
     {
         return Err(Error::LostLedger { path: damage.path.clone(), what: damage.what.clone() });
     }
-    let layout = ledger.as_ref().map_or_else(PartitionLayout::default, |ledger| ledger.facts.layout);
     let mut options = Options::new(dir.join(FOLDER), Durability::Sync);
+    // The store does not open with a layout that contradicts its key counts.
+    let known = ledger.as_ref().map(|ledger| ledger.facts.layout);
+    let layout = known.or_else(|| infer_layout(env, &options)).unwrap_or_default();
     options.layout = layout;
     let is_damaged = |folder: &Path| before.damages().any(|finding| finding.path.starts_with(folder));
     let lost_store = before.damages().any(|finding| finding.path == options.dir);

@@ -27,6 +27,7 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
+use annulus_base::types::PartitionLayout;
 use annulus_env::Env;
 
 use crate::count_delta::CountDelta;
@@ -36,6 +37,7 @@ use crate::offline::salvage::assess::assess;
 use crate::offline::salvage::rebuild::rebuild;
 use crate::options::Options;
 use crate::table::LostKeys;
+use crate::table_set::LoadedTables;
 
 /// Returns a record's contribution to the key counts, as if its key were new.
 pub type Recount<'a> = &'a dyn Fn(&[u8], &[u8]) -> CountDelta;
@@ -81,6 +83,16 @@ pub enum LossKind {
     Manifest,
     /// The key counts, which are recomputed.
     Counters,
+}
+
+/// Infers the layout of the store in `options.dir` from its key counts: the one with the fewest partitions that fits
+/// them, and no fewer than in `options`. Returns `None` if the store has no readable key counts. Changes nothing.
+#[must_use]
+pub fn infer_layout(env: &Env, options: &Options) -> Option<PartitionLayout> {
+    let _lock = lock_to_read(&*env.disk, &options.dir).ok()?;
+    let saved = LoadedTables::read(env, options).ok()?.key_counts().ok()??;
+    let doubled = |layout: &PartitionLayout| PartitionLayout::new(layout.partitions() * 2).ok();
+    std::iter::successors(Some(options.layout), doubled).find(|layout| saved.fits(*layout))
 }
 
 /// Reports what a salvage of the store in `options.dir` would keep and lose, without changing anything.
