@@ -1,7 +1,9 @@
-//! Divides the process's open-file limit between the store and client connections.
+//! Divides the process's open-file limit between the store, peer connections and client connections.
 //!
 //! Invariant: connections never use the descriptors that the store needs, because a flush that cannot open its SSTable
 //! would stop the node.
+
+use annulus_model::membership::SMALL_CLUSTER_MEMBERS;
 
 use crate::config::Settings;
 
@@ -10,8 +12,10 @@ const TABLE_FILES: u64 = 1_024;
 /// All other descriptors: WAL segments, manifests, SSTables being written, the HTTP port, standard streams and the
 /// runtimes' own.
 const OTHER_FILES: u64 = 192;
-/// The connections to and from the other members of the largest cluster.
-const PEER_FILES: u64 = 2 * 1_000;
+/// The connections to and from another member.
+const FILES_PER_PEER: u64 = 2;
+/// The connections of a member of the largest cluster.
+const PEER_FILES: u64 = FILES_PER_PEER * 1_000;
 
 /// How many files of each kind may be open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,11 +31,15 @@ pub(super) fn wanted_files(settings: &Settings) -> u64 {
     settings.count("max-clients") + TABLE_FILES + OTHER_FILES + PEER_FILES
 }
 
-/// Divides `open_files`: the store gets up to half, and connections get the rest.
-pub(super) fn divide(open_files: u64) -> FdBudget {
+/// Divides `open_files`: the store gets up to half, and connections get the rest. If the store has its full share, up
+/// to half of that rest is reserved for the other `members` of a large cluster.
+pub(super) fn divide(open_files: u64, members: usize) -> FdBudget {
     let store = (TABLE_FILES + OTHER_FILES).min(open_files / 2);
     let tables = store.saturating_sub(OTHER_FILES).max(store / 4);
-    FdBudget { tables, clients: open_files.saturating_sub(store).max(1) }
+    let connections = open_files - store;
+    let reserves = members > SMALL_CLUSTER_MEMBERS && store == TABLE_FILES + OTHER_FILES;
+    let peers = if reserves { (FILES_PER_PEER * (members as u64 - 1)).min(connections / 2) } else { 0 };
+    FdBudget { tables, clients: (connections - peers).max(1) }
 }
 
 #[cfg(test)]
@@ -43,7 +51,16 @@ mod tests {
         for (open_files, tables, clients) in
             [(u64::MAX, 1024, u64::MAX - 1216), (11_216, 1024, 10_000), (1024, 320, 512), (100, 12, 50)]
         {
-            assert_eq!(divide(open_files), FdBudget { tables, clients }, "{open_files}");
+            assert_eq!(divide(open_files, 3), FdBudget { tables, clients }, "{open_files}");
+        }
+    }
+
+    #[test]
+    fn clients_leave_room_for_the_peers_of_a_large_cluster() {
+        for (open_files, members, clients) in
+            [(11_216, 16, 10_000), (11_216, 17, 9968), (13_216, 1000, 10_002), (4096, 1000, 1440), (1024, 100, 512)]
+        {
+            assert_eq!(divide(open_files, members).clients, clients, "{open_files} files, {members} members");
         }
     }
 }

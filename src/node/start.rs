@@ -125,7 +125,7 @@ impl Node {
             (incarnation.ledger.clone(), Arc::clone(&incarnation.hlc), incarnation.previous, incarnation.was_unclean);
         let candidate = candidate(settings, &addresses, ledger.facts().node_id);
         let identity = identity(&resources, config, (&candidate, &addresses), ledger.facts().node_number);
-        let fd_budget = fd_budget::divide(resources.open_files);
+        let fd_budget = fd_budget::divide(resources.open_files, member_count(&ledger)?);
         let mut store = engine_options::options(settings, dir, incarnation.ledger.facts().layout);
         store.open_tables = store.open_tables.min(fd_budget.tables as usize);
         let tokens = TokenSigner::new(&incarnation.ledger.facts().secret);
@@ -203,6 +203,10 @@ fn effective_settings(settings: &Settings, ledger: &Ledger) -> Result<Settings, 
 /// Returns whether there are other members, which may have writes that this node loses.
 fn has_others(ledger: &Ledger) -> Result<bool, Error> {
     Ok(stored_topology(ledger)?.is_some_and(|topology| topology.is_multi_node()))
+}
+
+fn member_count(ledger: &Ledger) -> Result<usize, Error> {
+    Ok(stored_topology(ledger)?.map_or(1, |topology| topology.members().len()))
 }
 
 /// Returns the topology stored in the ledger.
