@@ -5,9 +5,9 @@
 //! and events), `driver.rs` (rounds, incoming messages and connections), `publish.rs` (builds views and events).
 //!
 //! An exchange is a request and a response, both cold messages of [`TOPIC`]: `Open` is answered with `Reply`, and
-//! `Poll` with `Changes`. A `Close`, if needed, is a separate request whose empty response is not awaited. Each response starts with the
-//! responder's wall clock as 8 little-endian bytes, and its header contains the responder's cluster time, or zero while
-//! it is unsure of it. From these each node estimates the time and its own clock skew; see
+//! `Poll` with `Changes`. A `Close`, if needed, is a separate request whose empty response is not awaited. Each
+//! response starts with the responder's wall clock as 8 little-endian bytes, and its header contains the responder's
+//! cluster time, or zero while it is unsure of it. From these each node estimates the time and its own clock skew; see
 //! [`annulus_model::membership::PeerClocks`].
 //!
 //! Invariant: the topology defines the members and their addresses. Every member is tried in turn, however long it has

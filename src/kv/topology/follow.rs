@@ -2,8 +2,9 @@
 //! missed.
 //!
 //! A node learns of a decision in four ways: the proposer broadcasts it, in a large cluster along a tree; a node that
-//! rejects a message of an older epoch attaches the newer topology ([`Agreement::offer_topology`]); a message of a newer epoch makes the node ask its
-//! sender ([`Agreement::record_newer_peer`]); and the node periodically polls a random member.
+//! rejects a message of an older epoch attaches the newer topology ([`Agreement::offer_topology`]); a message of a
+//! newer epoch makes the node ask its sender ([`Agreement::record_newer_peer`]); and the node periodically polls a
+//! random member.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

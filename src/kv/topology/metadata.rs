@@ -22,8 +22,10 @@ const UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an update waits for the other members to adopt it.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a topology is given to pass down the broadcast tree of a large cluster.
-const RELAY_TIME: Duration = Duration::from_millis(250);
+/// The least time that a topology is given to pass down the broadcast tree of a large cluster.
+const MIN_RELAY_TIME: Duration = Duration::from_millis(250);
+/// That time per member: both the depth of the tree and the size of the topology grow with the cluster.
+const RELAY_TIME_PER_MEMBER: Duration = Duration::from_micros(1500);
 /// How long a change waits for the members of a new cluster to report their formats.
 const FORMAT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a starting node waits for a newer topology that it has heard of.
@@ -146,11 +148,11 @@ impl Agreement {
             |id: &_| self.peers.get(id).is_some_and(|peer| peer.responsiveness().ping_overdue < ADOPTION_TIMEOUT);
         let others = topology.members().iter().map(|member| member.id).filter(|id| *id != self.me && responds(id));
         let is_large = topology.members().len() > SMALL_CLUSTER_MEMBERS;
-        let deadline = Instant::now() + ADOPTION_TIMEOUT;
         if is_large {
             self.broadcast();
-            sleep(RELAY_TIME).await;
+            sleep(MIN_RELAY_TIME.max(RELAY_TIME_PER_MEMBER * topology.members().len() as u32)).await;
         }
+        let deadline = Instant::now() + ADOPTION_TIMEOUT;
         let confirm = async |id| {
             // Most members of a large cluster have it from the broadcast tree by now, and need no copy from here.
             if is_large {

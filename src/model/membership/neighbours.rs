@@ -19,7 +19,7 @@ use annulus_base::types::NodeId;
 use crate::membership::detector::PhiDetector;
 use crate::membership::message::ChangeCursor;
 use crate::membership::round::scale;
-use crate::membership::suspicion::Accusation;
+use crate::membership::suspicion::{Accusation, PROBE_ROUNDS};
 use crate::membership::{FAN_OUT, GossipDigest, GossipMessage, Membership, RoundRandomness};
 
 /// The most members that gossip all heartbeats and keep all their connections under watch.
@@ -42,6 +42,8 @@ const RESUME_ROUNDS: u32 = 3;
 pub(super) struct Neighbourhood {
     /// The members that this node watches, including the dead ones between its live neighbours.
     neighbours: BTreeSet<NodeId>,
+    /// The neighbours that it polls. It only probes the others, which are all members if it is alone in its zone.
+    nearest: BTreeSet<NodeId>,
     /// The random members that it polls too, so that a change needs few hops.
     distant: Vec<NodeId>,
     /// How far it has read the changes of each member that it polls.
@@ -80,7 +82,7 @@ impl Membership {
     /// Switches between full digests and neighbours, and chooses whom to watch and to probe in this round.
     pub(super) fn update_neighbourhood(&mut self, now: Duration) {
         let Some(mut hood) = self.take_neighbourhood(now) else { return };
-        let neighbours = self.find_neighbours(now);
+        let neighbours = self.find_neighbours(true, now);
         for id in hood.neighbours.symmetric_difference(&neighbours) {
             if let Some(node) = self.nodes.get_mut(id) {
                 node.is_watched = neighbours.contains(id);
@@ -94,21 +96,31 @@ impl Membership {
             }
         }
         (hood.neighbours, hood.accused) = (neighbours, accused);
+        hood.nearest = self.find_neighbours(false, now);
         self.neighbourhood = Some(hood);
     }
 
-    /// Takes the neighbourhood if there is to be one, and resets the nodes' detectors if that has changed.
+    /// Takes the neighbourhood if there is to be one, and switches the nodes' detectors if that has changed.
     fn take_neighbourhood(&mut self, now: Duration) -> Option<Neighbourhood> {
         let is_wanted = self.members.len() > SMALL_CLUSTER_MEMBERS && self.do_all_read_polls;
-        if is_wanted != self.has_neighbours() {
-            let interval = self.options.interval;
-            for node in self.nodes.values_mut() {
-                (node.is_watched, node.probed_at) = (!is_wanted, None);
-                node.detector = PhiDetector::new(interval, now + RESUME_ROUNDS * interval);
-            }
+        if is_wanted == self.has_neighbours() {
+            return self.neighbourhood.take();
         }
-        let hood = self.neighbourhood.take();
-        is_wanted.then(|| hood.unwrap_or_default())
+        let suspects: BTreeSet<NodeId> = self.nodes.keys().copied().filter(|id| self.is_suspect(*id, now)).collect();
+        let interval = self.options.interval;
+        for (id, node) in &mut self.nodes {
+            // A suspect stays one, or a dead node would be up again for some seconds.
+            let is_suspect = suspects.contains(id);
+            if !is_suspect {
+                node.detector = PhiDetector::new(interval, now + RESUME_ROUNDS * interval);
+            } else if !node.is_watched {
+                node.detector = PhiDetector::new(interval, node.last_heartbeat);
+            }
+            node.is_watched = is_suspect || !is_wanted;
+            node.probed_at = (is_suspect && is_wanted).then(|| now.saturating_sub(PROBE_ROUNDS * interval));
+        }
+        self.neighbourhood = None;
+        is_wanted.then(|| Neighbourhood { neighbours: suspects.clone(), accused: suspects, ..Neighbourhood::default() })
     }
 
     /// The other members with their zones, in ring order after `id`.
@@ -117,9 +129,9 @@ impl Membership {
         ring.map(|(id, zone)| (*id, zone.as_str())).filter(|(id, _)| *id != self.options.me)
     }
 
-    /// Walks the ring in both directions until it has passed enough live members. Forwards it goes on while all of
-    /// them are in one other zone, because those beyond may have no neighbour in a second zone.
-    fn find_neighbours(&self, now: Duration) -> BTreeSet<NodeId> {
+    /// Walks the ring in both directions until it has passed enough live members. If it `seeks_zones`, it goes on
+    /// forwards while all of them are in one other zone, because those beyond may have no neighbour in a second zone.
+    fn find_neighbours(&self, seeks_zones: bool, now: Duration) -> BTreeSet<NodeId> {
         let me = self.options.me;
         let own_zone = self.members.get(&me).map(String::as_str);
         let mut found = BTreeSet::new();
@@ -137,7 +149,7 @@ impl Membership {
                 }
             }
         };
-        walk(&mut self.ring_after(me), true);
+        walk(&mut self.ring_after(me), seeks_zones);
         walk(&mut self.ring_after(me).rev(), false);
         found
     }
@@ -159,7 +171,7 @@ impl Membership {
     ) -> Option<Vec<(NodeId, GossipMessage)>> {
         let mut hood = self.neighbourhood.take()?;
         self.choose_distant(&mut hood, numbers, now);
-        let polled = hood.neighbours.iter().chain(&hood.distant).filter(|id| self.is_reachable(**id, now));
+        let polled = hood.nearest.iter().chain(&hood.distant).filter(|id| self.is_reachable(**id, now));
         hood.cursors = polled.map(|id| (*id, hood.cursors.get(id).copied().flatten())).collect();
 
         // Other neighbours relay these heartbeats, so that a broken link accuses nobody.

@@ -28,7 +28,7 @@ pub(crate) const PHI_SILENT: f64 = 10.0;
 pub(crate) const PHI_CLOSED: f64 = 3.0;
 
 /// The rounds in which an accused member of a large cluster must answer this node's probes.
-const PROBE_ROUNDS: u32 = 2;
+pub(super) const PROBE_ROUNDS: u32 = 2;
 
 /// Maximum number of accusations per node. If there are more suspects, the lowest ids are published.
 pub(crate) const MAX_SUSPECTS: usize = 400;

@@ -9,6 +9,7 @@ use annulus_model::membership::WireFormat;
 use crate::sim::cluster::Cluster;
 use crate::sim::faults::node_name;
 use crate::sim::gossip_model::GossipModel;
+use crate::sim::machine::CrashKind;
 use crate::sim::ring_model::{bootstrap, candidate, imbalance, join};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -33,8 +34,38 @@ fn gossip_of_a_large_cluster_keeps_its_bounds() {
 fn large_cluster_gossips_all_heartbeats_until_it_is_upgraded() {
     let mut model = GossipModel::new(&bootstrap(24, 3, 1024), 2, &[WireFormat::GOSSIP_POLLS]);
     assert!(model.idle(5 * SECOND).messages < 9.0);
+    model.upgrade(1..24);
+    model.run(5 * SECOND);
     assert!(model.stop(&[1], false) < 10 * SECOND);
+    model.run(5 * SECOND);
+    assert!(!model.has_neighbours(), "one node is not upgraded");
+
+    model.upgrade(0..1);
+    assert!(model.switch_to_neighbours(1) < 10 * SECOND);
+    model.run(5 * SECOND);
+    assert!(model.stop(&[1, 2], false) < 10 * SECOND);
     assert_eq!(model.false_alarms, 0);
+}
+
+#[test]
+fn only_the_founder_chooses_the_number_of_partitions() {
+    let mut cluster = Cluster::with_nodes(3, 3902, &[("partitions", "2048")]);
+    (0..20).for_each(|number| cluster.expect_ok(0, &format!("SET key{number} value")));
+
+    cluster.set_overrides(&[]);
+    cluster.world.crash(node_name(0), CrashKind::Kill);
+    cluster.world.restart(node_name(0));
+    cluster.world.advance_until(60 * SECOND, |events| events.count(node_name(0), "serves") > 1);
+    cluster.wait_for_all();
+
+    cluster.set_overrides(&[("partitions", "4096")]);
+    let new = cluster.join(1);
+    cluster.world.advance_until(60 * SECOND, |events| events.count(node_name(new), "serves") > 0);
+    cluster.wait_for_all();
+    for node in [0, new] {
+        assert!(cluster.ask(node, "CONFIG GET partitions").ends_with("\r\n2048\r\n"), "node {node}");
+        (0..20).for_each(|number| assert_eq!(cluster.get(node, &format!("key{number}")).as_deref(), Some("value")));
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! A node's index determines its name, address and machine. Indexes are never reused.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -95,7 +95,8 @@ pub(crate) async fn serve_standalone(host: Host) {
 pub(crate) struct Cluster {
     pub(crate) world: World,
     pub(crate) requests: RequestQueue,
-    overrides: Overrides,
+    /// The settings for each node's next start.
+    overrides: Rc<Cell<Overrides>>,
     /// The join setting for each node's next start.
     join_settings: Rc<RefCell<Vec<Option<JoinSetting>>>>,
     /// The data centre of each node.
@@ -126,6 +127,7 @@ impl Cluster {
     /// Founds a cluster with one node in each of the given data centres, of which the `old` do not announce key locks.
     pub(crate) fn start(data_centres: &[&'static str], seed: u64, overrides: Overrides, old: &[usize]) -> Cluster {
         let old_nodes = Rc::new(RefCell::new(old.iter().copied().collect()));
+        let overrides = Rc::new(Cell::new(overrides));
         let (world, count) = (World::new(seed), data_centres.len());
         let (requests, join_settings, gone) = (RequestQueue::default(), Rc::default(), BTreeSet::new());
         let mut cluster =
@@ -145,7 +147,7 @@ impl Cluster {
 
     /// Starts a node on a new machine, with the given disk or an empty one, and returns its index.
     fn add(&mut self, (join_setting, dc): (Option<JoinSetting>, &'static str), disk: Option<SimDisk>) -> usize {
-        let (join_settings, overrides) = (Rc::clone(&self.join_settings), self.overrides);
+        let (join_settings, overrides) = (Rc::clone(&self.join_settings), Rc::clone(&self.overrides));
         let node = join_settings.borrow().len();
         join_settings.borrow_mut().push(join_setting);
         self.data_centres.push(dc);
@@ -154,9 +156,14 @@ impl Cluster {
             let join_setting = join_settings.borrow()[node].clone();
             let withheld: &[_] =
                 if old_nodes.borrow().contains(&node) { &[WireFormat::LOCKS, WireFormat::LIST_INDEXES] } else { &[] };
-            run(host, config(node_name(node), (join_setting, dc), overrides), withheld)
+            run(host, config(node_name(node), (join_setting, dc), overrides.get()), withheld)
         });
         node
+    }
+
+    /// Replaces the settings of all nodes from their next start on.
+    pub(crate) fn set_overrides(&mut self, overrides: Overrides) {
+        self.overrides.set(overrides);
     }
 
     /// Makes an old node announce key locks from its next start on.
@@ -204,7 +211,7 @@ impl Cluster {
     /// Starts a copy of the node `of` on a new machine with this disk, under the same name; returns its index. The copy is not
     /// among [`Cluster::nodes`].
     pub(crate) fn start_copy(&mut self, of: usize, disk: SimDisk) -> usize {
-        let (node, dc, overrides) = (self.data_centres.len(), self.data_centres[of], self.overrides);
+        let (node, dc, overrides) = (self.data_centres.len(), self.data_centres[of], self.overrides.get());
         self.join_settings.borrow_mut().push(None);
         self.data_centres.push(dc);
         self.gone.insert(node);

@@ -69,8 +69,7 @@ pub(crate) struct GossipModel {
 impl GossipModel {
     /// Connects the members of `topology`, which do not announce the `withheld` formats, and lets them settle.
     pub(crate) fn new(topology: &Topology, seed: u64, withheld: &[WireFormat]) -> GossipModel {
-        let zoned = |member: &annulus_model::ring::Member| ZonedMember { id: member.id, zone: member.zone.clone() };
-        let members: Vec<ZonedMember> = topology.members().iter().map(zoned).collect();
+        let members = zoned_members(topology);
         let mut model = GossipModel {
             topology: topology.clone(),
             topology_bytes: topology.encode().len(),
@@ -250,6 +249,32 @@ impl GossipModel {
         (adopted, adopted + self.run_until(|node| node.gossip.value(id, Key::EPOCH) == Some(&[2])))
     }
 
+    /// Makes nodes announce all formats.
+    #[cfg(test)]
+    pub(crate) fn upgrade(&mut self, upgraded: std::ops::Range<usize>) {
+        let members = zoned_members(&self.topology);
+        for node in &mut self.nodes[upgraded] {
+            node.gossip.withhold_formats(&[]);
+            // This makes it publish its formats again.
+            node.gossip.set_members(&members, &[], self.now);
+        }
+    }
+
+    /// Whether any node gossips with neighbours.
+    #[cfg(test)]
+    pub(crate) fn has_neighbours(&self) -> bool {
+        self.nodes.iter().any(|node| node.gossip.has_neighbours())
+    }
+
+    /// Runs until all live nodes gossip with neighbours, and checks that each considers `dead` down all the while.
+    #[cfg(test)]
+    pub(crate) fn switch_to_neighbours(&mut self, dead: usize) -> Duration {
+        self.run_until(|node| {
+            assert!(node.down.contains(&dead), "the dead node is back");
+            node.gossip.has_neighbours()
+        })
+    }
+
     /// Stops nodes, and returns the time until all others consider them down. A process that is killed closes its
     /// connections; a machine that fails does not.
     pub(crate) fn stop(&mut self, stopped: &[usize], closes_connections: bool) -> Duration {
@@ -275,6 +300,10 @@ impl GossipModel {
         self.nodes.iter_mut().for_each(|node| node.side = false);
         (split, healed)
     }
+}
+
+fn zoned_members(topology: &Topology) -> Vec<ZonedMember> {
+    topology.members().iter().map(|member| ZonedMember { id: member.id, zone: member.zone.clone() }).collect()
 }
 
 impl Node {
