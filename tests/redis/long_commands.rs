@@ -184,8 +184,9 @@ fn run_long_commands(nodes: &[Server]) {
 
 fn check_results(node: &Server) {
     let bulk = |text: &str| format!("${}\r\n{text}\r\n", text.len());
-    node.connect().check(&[
-        ("CONSISTENCY READ ONE", "+OK\r\n"),
+    let mut client = node.connect();
+    client.check(&[("CONSISTENCY READ ONE", "+OK\r\n")]);
+    let expected: [(&str, &str); 7] = [
         ("ZCARD zset", ":3000\r\n"),
         (&format!("ZSCORE zset {}", name(8999)), "$-1\r\n"),
         (&format!("ZRANK zset {}", name(9001)), ":1\r\n"),
@@ -193,7 +194,56 @@ fn check_results(node: &Server) {
         ("LINDEX copy 1", &bulk("changed")),
         ("LINDEX copy 9000", &bulk(&name(COUNT - 9001))),
         ("GET counter", &bulk("1")),
-    ]);
+    ];
+    // This replica may not have been in the quorum of the writes.
+    for (line, reply) in expected {
+        wait_until(line, || client.line(line) == reply);
+    }
+}
+
+/// Sends `lines` at once, and returns their replies.
+fn pipeline(client: &mut Connection, lines: &[&str]) -> Vec<String> {
+    client.send_bytes(format!("{}\r\n", lines.join("\r\n")).as_bytes());
+    lines.iter().map(|_| String::from_utf8(client.reply()).unwrap()).collect()
+}
+
+/// Checks through every node that the commands behind a long one neither affect it nor are affected by it.
+fn check_later_session_changes(nodes: &[Server]) {
+    for node in nodes {
+        let mut client = node.connect();
+        fill(&mut client, "ZADD big", |number| format!("{number} {}", name(number)));
+        pipeline(&mut client, &["SELECT 1", "ZADD big 1 kept", "SELECT 0"]);
+        let before = total(nodes, "long_commands");
+        let lines = ["ZREMRANGEBYSCORE big 1 +inf", "SELECT 1", "CONSISTENCY NEXT READ ALL"];
+        assert_eq!(pipeline(&mut client, &lines).concat(), format!(":{}\r\n+OK\r\n+OK\r\n", COUNT - 1));
+        assert_eq!(total(nodes, "long_commands"), before + 1);
+        assert!(client.line("CONSISTENCY").contains("next"));
+        client.check(&[("ZSCORE big kept", "$1\r\n1\r\n"), ("SELECT 0", "+OK\r\n"), ("ZCARD big", ":1\r\n")]);
+    }
+}
+
+#[test]
+fn long_command_keeps_its_database_and_levels() {
+    let nodes = [Server::start()];
+    check_later_session_changes(&nodes);
+    let mut client = nodes[0].connect();
+    fill(&mut client, "ZADD big", |number| format!("{number} {}", name(number)));
+    // One node cannot satisfy this level, whether it refuses the choice or the next write.
+    let replies = pipeline(&mut client, &["ZREMRANGEBYSCORE big 1 +inf", "CONSISTENCY WRITE TWO"]);
+    assert_eq!(replies[0], format!(":{}\r\n", COUNT - 1));
+}
+
+#[test]
+fn long_commands_work_through_nodes_without_the_key() {
+    let nodes = start_cluster(&["--replicas", "1", "--request-timeout", "5s"]);
+    wait_until("the cluster's start", || all_are_connected(&nodes));
+    check_later_session_changes(&nodes);
+    fill(&mut nodes[0].connect(), "GEOADD places", |number| format!("13.{number:05} 52 {}", name(number)));
+    let search = "GEOSEARCH places FROMLONLAT 13 52 BYRADIUS 100 km ASC COUNT 1";
+    for node in &nodes {
+        let replies = pipeline(&mut node.connect(), &["CONSISTENCY READ ONE", search, "SELECT 1"]);
+        assert_eq!(replies[1], format!("*1\r\n$100\r\n{}\r\n", name(0)));
+    }
 }
 
 /// Reads more than 64 MB through each of `readers`, and changes the hash in the middle of each reply.

@@ -22,6 +22,7 @@ mod user;
 
 pub(super) use batch::ForwardBatcher;
 pub(crate) use serve::ForwardedService;
+pub(super) use serve::is_single_key;
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -477,7 +477,7 @@ fn plan(stage: &mut ExecContext<'_>, args: Args<'_>, is_only: bool) -> Dispositi
 }
 
 /// Whether a command with `count` arguments is a plain command on one key, so that this node can check that it is a replica.
-fn is_single_key(command: &Command, count: usize) -> bool {
+pub(in crate::server) fn is_single_key(command: &Command, count: usize) -> bool {
     let is_special = command.flags.has(CommandFlags::UNBATCHED) || command.flags.has(CommandFlags::BROADCAST);
     command.keys.indexes(count).count() == 1 && command.numkeys_index == 0 && !is_special
 }

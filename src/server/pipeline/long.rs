@@ -18,6 +18,7 @@ use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed, Reactor};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand, protocol_of};
 use crate::server::pipeline::receipts::last_keyed_command;
+use crate::session::SessionLevels;
 
 /// A client has this long to read a streamed reply, plus the time that it takes at [`MIN_BYTES_PER_SECOND`]. The reply's
 /// snapshot keeps old files on disk.
@@ -97,11 +98,17 @@ impl Connection {
         }
         // Its batch ends before its events are published.
         work.batch.await_events_of(replica);
+        // The later commands of the batch have been planned, so the session already shows their SELECT and CONSISTENCY.
+        let (last_database, last_levels) = (self.session.database, self.session.levels);
+        self.session.select(work.database_of(&work.entries[index]).unwrap_or(last_database));
+        self.session.levels = SessionLevels::new(levels.read, levels.write);
         let args = Args::new(&work.input, &work.spans[work.entries[index].spans.clone()]);
         let (session, output, is_isolated) =
             (&mut self.session, &mut work.output, services.coordinator.is_standalone());
         let mut stage = ExecContext { session, services, batch: &mut batch, output, is_isolated, is_counted: true };
         reactor.run_long_command(&mut stage, &ParsedCommand { resolved, args }, levels).await;
+        self.session.select(last_database);
+        self.session.levels = last_levels;
         work.batch.raise_position(batch.position());
         work.batch.record_written(batch.writes());
         work.batch.extend_deferred(&batch.take_deferred());

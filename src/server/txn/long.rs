@@ -17,7 +17,8 @@ use parking_lot::Mutex;
 
 use crate::command::{CommandFlags, OwnedArgs};
 use crate::server::connection::Reactor;
-use crate::server::pipeline::command::{ExecContext, ParsedCommand};
+use crate::server::forward::is_single_key;
+use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::txn::encode::Routing;
 use crate::server::txn::keys::touches_keys;
 use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
@@ -48,8 +49,24 @@ impl Reactor {
         let is_weak = is_read && matches!(levels.read, ConsistencyLevel::One | ConsistencyLevel::LocalOne);
         let locking =
             ClusterTxn { commands, watched: &[], levels, routing: Routing { is_exec: false, is_global: false } };
-        if is_weak || self.run_on_executor(stage, cluster, locking).await == TxnOutcome::NeedsSequential {
+        if !is_weak && self.run_on_executor(stage, cluster, locking).await != TxnOutcome::NeedsSequential {
+            return;
+        }
+        if is_read && is_single_key(part.resolved.command, part.args.count()) {
+            self.read_on_replica(stage, part).await;
+        } else {
             txn.run(stage, TxnScope::Sequential(self)).await;
+        }
+    }
+
+    /// Runs a read of one key without locks, on a replica of the key: no other node can read the chunks of a collection.
+    async fn read_on_replica(&self, stage: &mut ExecContext<'_>, part: &ParsedCommand<'_>) {
+        let Some(run) = stage.begin(part, NO_LIMIT) else { return };
+        let coordinator = &self.services.coordinator;
+        let epoch = coordinator.epoch();
+        match coordinator.route(stage.batch, part.args.buffer(), run.operations()) {
+            Some(members) => _ = self.forward_planned(stage, part, run, members, epoch, None).await,
+            None => stage.resume(run, part, NO_LIMIT).await,
         }
     }
 }
