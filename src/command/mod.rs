@@ -67,5 +67,6 @@ pub(crate) use server::latency::{LatencyEvent, LatencyMonitor};
 pub(crate) use server::redis_settings::{CACHE_MODE_SETTINGS, RedisSetting, START_CACHE_MODE};
 pub(crate) use server::slowlog::{SlowBatch, SlowLog};
 pub(crate) use streamed::StreamedReply;
+pub(crate) use streamed::remote::FIRST_PAGE_TIMEOUT;
 pub(crate) use table::{Command, CommandFlags, FinishFn, KeyRange, PlanFn};
 pub(crate) use token::TokenSigner;

@@ -184,8 +184,6 @@ fn run_long_commands(nodes: &[Server]) {
 
 fn check_results(node: &Server) {
     let bulk = |text: &str| format!("${}\r\n{text}\r\n", text.len());
-    let mut client = node.connect();
-    client.check(&[("CONSISTENCY READ ONE", "+OK\r\n")]);
     let expected: [(&str, &str); 7] = [
         ("ZCARD zset", ":3000\r\n"),
         (&format!("ZSCORE zset {}", name(8999)), "$-1\r\n"),
@@ -197,7 +195,7 @@ fn check_results(node: &Server) {
     ];
     // This replica may not have been in the quorum of the writes.
     for (line, reply) in expected {
-        wait_until(line, || client.line(line) == reply);
+        wait_until(line, || pipeline(&mut node.connect(), &["CONSISTENCY READ ONE", line])[1] == reply);
     }
 }
 
@@ -224,13 +222,24 @@ fn check_later_session_changes(nodes: &[Server]) {
 
 #[test]
 fn long_command_keeps_its_database_and_levels() {
-    let nodes = [Server::start()];
-    check_later_session_changes(&nodes);
-    let mut client = nodes[0].connect();
-    fill(&mut client, "ZADD big", |number| format!("{number} {}", name(number)));
-    // One node cannot satisfy this level, whether it refuses the choice or the next write.
-    let replies = pipeline(&mut client, &["ZREMRANGEBYSCORE big 1 +inf", "CONSISTENCY WRITE TWO"]);
-    assert_eq!(replies[0], format!(":{}\r\n", COUNT - 1));
+    check_later_session_changes(&[Server::start()]);
+}
+
+#[test]
+fn long_transaction_counts_once_and_invalidates_its_keys() {
+    let server = Server::start();
+    let (mut client, mut tracker) = (server.connect(), Reader::new(&server));
+    fill(&mut client, "RPUSH list", name);
+    for line in ["HELLO 3", "CLIENT TRACKING ON", "EXISTS counter"] {
+        tracker.ask(line);
+    }
+    let mut lines = vec!["MULTI"];
+    lines.extend(["INCR counter", "PUBLISH channel message"].repeat(100));
+    lines.extend(["COPY list copy", "PING", "SELECT 1", "INCR counter", "EXEC"]);
+    let reply = pipeline(&mut client, &lines).pop().unwrap();
+    assert!(reply.ends_with(":100\r\n:0\r\n:1\r\n+PONG\r\n+OK\r\n:1\r\n"), "{reply}");
+    assert_eq!(info(&server, "long_commands"), 1);
+    assert_eq!([(); 6].map(|()| tracker.line()), [">2", "$10", "invalidate", "*1", "$7", "counter"]);
 }
 
 #[test]

@@ -59,6 +59,8 @@ struct State {
     has_missed_own: bool,
     /// Whether invalidations wait for the end of the exclusive lock.
     awaits_unlock: bool,
+    /// Encoded items of this node's feed that wait for the end of a long command.
+    held: Vec<u8>,
     others: BTreeMap<NodeNumber, Source>,
     events: EventQueue,
     expiries: ExpiryReports,
@@ -165,21 +167,39 @@ impl Services {
             let page = replica.changes().poll(me, &poll, now);
             // Readers still see the old values of the keys that a transaction has written under the exclusive lock.
             let is_locked = replica.is_locked_exclusively();
-            if is_locked && page.id == poll.id && !page.items.is_empty() {
+            if replica.is_store_locked() && page.id == poll.id && !page.items.is_empty() {
                 state.awaits_unlock = true;
                 return;
             }
             state.has_missed_own |= state.own.advance(&poll, &page, now);
-            state.awaits_unlock = is_locked && state.has_missed_own;
+            let items = self.hold_back_locked(state, page.items, is_locked);
+            state.awaits_unlock = is_locked && state.has_missed_own || !state.held.is_empty();
             if !is_locked && std::mem::take(&mut state.has_missed_own) {
                 self.invalidate_all();
             }
-            self.process(state, me, &page.items, now);
+            self.process(state, me, &items, now);
             if !page.has_more && state.events.latest().is_none_or(|latest| latest <= wanted) {
                 break;
             }
         }
         self.publish_due(state, now);
+    }
+
+    /// Returns the items that were held back and the new `items`, except for the changes of a long command's keys, which
+    /// stay held back.
+    fn hold_back_locked(&self, state: &mut State, items: Vec<u8>, is_locked: bool) -> Vec<u8> {
+        if !is_locked && state.held.is_empty() {
+            return items;
+        }
+        let (all, mut ready, mut start) = ([std::mem::take(&mut state.held), items].concat(), Vec::new(), 0);
+        for (item, end) in FeedItem::decode_all(&all) {
+            let is_held = item.reported == Reported::Stored
+                && self.coordinator.replica().is_locked_by_long_command((item.database, item.key));
+            let target = if is_held { &mut state.held } else { &mut ready };
+            target.extend_from_slice(&all[start..end]);
+            start = end;
+        }
+        ready
     }
 
     /// Does the periodic work, and returns the polls to send and the time until it is due again. `None` means that there

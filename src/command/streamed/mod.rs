@@ -56,7 +56,7 @@ pub(crate) struct StreamedReply {
 impl StreamedReply {
     /// Begins the reply to a read that has left `snapshot`. Returns `None` if the command cannot stream its reply.
     pub(crate) fn begin(
-        replica: &Replica,
+        coordinator: &Arc<Coordinator>,
         (command, args): (&Command, Args<'_>),
         snapshot: Box<CollectionSnapshot>,
         protocol: Protocol,
@@ -75,7 +75,7 @@ impl StreamedReply {
             "dump" => Box::new(DumpPages::default()),
             _ => return None,
         };
-        replica.register_snapshot(&snapshot);
+        coordinator.register_snapshot(&snapshot);
         Some(StreamedReply { snapshot, pages, protocol, step_elements: MAX_STEP_ELEMENTS })
     }
 

@@ -15,8 +15,8 @@ use crate::command::streamed::StreamedReply;
 const MAX_REPLIES: usize = 4096;
 /// A reply is dropped if no page is requested for this long. The other node disconnects a stalled client sooner.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// The first page is requested at once, unless the answer was lost or another replica's was used.
-const FIRST_PAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The first page is requested soon, unless the answer was lost or another replica's was used.
+pub(crate) const FIRST_PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 struct OpenReply {

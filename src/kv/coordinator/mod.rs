@@ -33,6 +33,7 @@ mod replicated;
 mod request;
 mod reservation;
 mod scan;
+mod snapshot_limit;
 mod stats;
 mod txn_view;
 mod wakeups;
@@ -193,12 +194,13 @@ impl Coordinator {
         }
     }
 
-    /// Backpressure: pauses briefly before a stalled write is retried.
-    async fn await_capacity(&self, stall_timer: &mut StallTimer) -> Result<(), Failure> {
+    /// Backpressure: pauses briefly before a stalled write is retried. If a long command has locked one of its keys, waits
+    /// for that command instead, without a time limit.
+    async fn await_capacity(&self, stall_timer: &mut StallTimer, is_key_locked: bool) -> Result<(), Failure> {
         if self.is_script_overdue.load(Ordering::Relaxed) {
             return Err(Failure::ScriptBusy);
         }
-        if self.long_commands.try_read().is_err() {
+        if is_key_locked && self.long_commands.try_read().is_err() {
             // Polling could miss every gap between long commands.
             drop(self.long_commands.read().await);
             return Ok(());
@@ -209,7 +211,7 @@ impl Coordinator {
     /// Reports a stall as [`Failure::StoreLocked`] if the exclusive lock, which also blocks writes, is the cause.
     fn attribute_stall(&self, failure: Failure) -> Failure {
         match failure {
-            Failure::Busy { waited_ms } if self.replica.is_locked_exclusively() => Failure::StoreLocked { waited_ms },
+            Failure::Busy { waited_ms } if self.replica.is_store_locked() => Failure::StoreLocked { waited_ms },
             failure => failure,
         }
     }

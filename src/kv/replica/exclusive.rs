@@ -68,6 +68,23 @@ impl Replica {
         self.engine.is_locked_exclusively()
     }
 
+    /// Whether the exclusive lock is taken for the whole store.
+    #[must_use]
+    pub fn is_store_locked(&self) -> bool {
+        self.is_locked_exclusively() && self.engine.locked_keys().is_none()
+    }
+
+    /// Whether a long command has locked `key`.
+    #[must_use]
+    pub fn is_locked_by_long_command(&self, (database, key): (Database, &[u8])) -> bool {
+        self.engine.locked_keys().is_some_and(|locked| locked.contains(&Replica::cell(database, key)))
+    }
+
+    /// Whether a long command has locked one of `keys`.
+    pub(crate) fn is_any_locked_by_long_command(&self, keys: &KeySet) -> bool {
+        self.engine.locked_keys().is_some_and(|locked| keys.keys().any(|key| locked.contains(key)))
+    }
+
     /// Like [`Replica::apply`], within the transaction and on top of its staged changes.
     pub(crate) fn apply_exclusive(&self, txn: &ExclusiveTxn, operation: &Operation, work: Workspace<'_>) -> Applied {
         let mut cells = ExclusiveCells { lock: &txn.lock, fetched: work.fetched };

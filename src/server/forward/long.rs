@@ -12,8 +12,9 @@ use annulus_base::types::{Args, Database, NodeNumber};
 use annulus_kv::coordinator::{ConsistencyLevels, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand};
 use annulus_kv::replica::Failure;
 use annulus_kv::wire::RespVersion;
+use tokio::time::Instant;
 
-use crate::command::{CommandError, OwnedArgs, ResolvedCommand, StreamedReply};
+use crate::command::{CommandError, FIRST_PAGE_TIMEOUT, OwnedArgs, ResolvedCommand, StreamedReply};
 use crate::server::buffer_pool::{BufferSet, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed, Reactor};
 use crate::server::pipeline::command::{ExecContext, protocol_of};
@@ -53,12 +54,20 @@ pub(super) fn is_long(reply: &ForwardedReply) -> bool {
     matches!(reply.bytes.first(), Some(&(RUN_AS_TXN | FETCH_PAGES)))
 }
 
+/// The node and number of `reply`, if it is streamed and may expire before its first page is fetched, because the replies
+/// before it have taken long since its command was `sent`. The caller closes it and runs the read again.
+#[inline]
+pub(super) fn stale_stream(reply: &Result<ForwardedReply, Failure>, sent: Instant) -> Option<(NodeNumber, u64)> {
+    let reply = reply.as_ref().ok()?;
+    let id = u64::from_le_bytes(reply.bytes.strip_prefix(&[FETCH_PAGES])?.try_into().ok()?);
+    (sent.elapsed() > FIRST_PAGE_TIMEOUT / 4).then_some((reply.node, id))
+}
+
 impl ExecContext<'_> {
     /// Answers a forwarded command whose operation was long.
     pub(super) fn return_long(&mut self, resolved: ResolvedCommand, args: Args<'_>) {
         let (coordinator, protocol) = (&self.services.coordinator, protocol_of(self.session));
-        let begin =
-            |snapshot| StreamedReply::begin(coordinator.replica(), (resolved.command, args), snapshot, protocol);
+        let begin = |snapshot| StreamedReply::begin(coordinator, (resolved.command, args), snapshot, protocol);
         let Some(reply) = self.batch.take_snapshot().and_then(begin) else { return self.output.push(RUN_AS_TXN) };
         match self.services.remote_replies.open(coordinator, reply) {
             Ok(id) => self.output.extend([FETCH_PAGES].into_iter().chain(id.to_le_bytes())),

@@ -17,10 +17,12 @@ use annulus_base::types::{Args, Slot, slot_of};
 use annulus_kv::coordinator::ExecMode;
 use foldhash::fast::FixedState;
 use futures_util::future::{join, join_all};
+use tokio::time::Instant;
 
 use crate::command::{CommandFlags, ResolvedCommand};
 use crate::server::buffer_pool::{BufferSet, ForwardRoute, RequestEntry, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed};
+use crate::server::forward::long::stale_stream;
 use crate::server::forward::route::entry_args;
 
 /// Consecutive commands of a pipeline that run on several nodes at once.
@@ -107,7 +109,7 @@ impl Connection {
         group: ParallelGroup,
     ) -> Result<(), ConnectionClosed> {
         let ParallelGroup { commands, remote, local_end } = group;
-        let (reactor, planned) = (Rc::clone(&self.reactor), work.batch.arena_bytes());
+        let (reactor, planned, sent) = (Rc::clone(&self.reactor), work.batch.arena_bytes(), Instant::now());
         let BufferSet { input, spans, entries, batch, .. } = &mut *work;
         let (input, session) = (&**input, &self.session);
         let remote = remote.iter().map(async |RemoteShare { target, commands }| {
@@ -126,9 +128,12 @@ impl Connection {
         let (mut next, mut window) = (commands.start, usize::MAX);
         while next < commands.end {
             if let Some(reply) = replies.remove(&next) {
-                self.write_forwarded_reply(work, next, reply).await?;
-                next += 1;
-                continue;
+                let Some((node, id)) = stale_stream(&reply, sent) else {
+                    self.write_forwarded_reply(work, next, reply).await?;
+                    next += 1;
+                    continue;
+                };
+                Box::pin(reactor.close_reply(node, id)).await;
             }
             let next_answered = replies.first_key_value().map_or(commands.end, |(index, _)| *index);
             next += self.run_prefix(work, next..next_answered, &mut window).await?;

@@ -185,7 +185,12 @@ impl Connection {
         if commands.len() == 1 {
             self.reactor.forward_batcher.record_latency(started);
         }
-        for (index, reply) in commands.zip(replies) {
+        for (earlier, (index, reply)) in commands.zip(replies).enumerate() {
+            // No command behind a streamed reply has run.
+            if let Some((node, id)) = long::stale_stream(&reply, started).filter(|_| earlier > 0) {
+                Box::pin(self.reactor.close_reply(node, id)).await;
+                return Ok(earlier);
+            }
             self.write_forwarded_reply(work, index, reply).await?;
         }
         Ok(replied)

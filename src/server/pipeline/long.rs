@@ -63,8 +63,9 @@ impl Connection {
         let (snapshot, entry) = (work.batch.take_snapshot(), &work.entries[index]);
         let (args, levels) =
             (Args::new(&work.input, &work.spans[entry.spans.clone()]), work.batch.levels(entry.operations.start));
-        let (replica, protocol) = (self.reactor.services.coordinator.replica(), protocol_of(&self.session));
-        match snapshot.and_then(|snapshot| StreamedReply::begin(replica, (resolved.command, args), snapshot, protocol))
+        let (coordinator, protocol) = (&self.reactor.services.coordinator, protocol_of(&self.session));
+        match snapshot
+            .and_then(|snapshot| StreamedReply::begin(coordinator, (resolved.command, args), snapshot, protocol))
         {
             Some(reply) => {
                 self.reactor.services.stats.count_lookups(LookupCounts { hits: 1, misses: 0 });
@@ -96,8 +97,6 @@ impl Connection {
         if let Some(receipt) = work.batch.receipt().filter(|_| has_receipt) {
             batch.set_receipt(0, Arc::clone(receipt));
         }
-        // Its batch ends before its events are published.
-        work.batch.await_events_of(replica);
         // The later commands of the batch have been planned, so the session already shows their SELECT and CONSISTENCY.
         let (last_database, last_levels) = (self.session.database, self.session.levels);
         self.session.select(work.database_of(&work.entries[index]).unwrap_or(last_database));
@@ -111,6 +110,8 @@ impl Connection {
         self.session.levels = last_levels;
         work.batch.raise_position(batch.position());
         work.batch.record_written(batch.writes());
+        // Its batch ends before its events are published.
+        work.batch.traces().take_over_hold(batch.traces());
         work.batch.extend_deferred(&batch.take_deferred());
         work.replies += usize::from(work.output.len() > before);
         self.session.replies.end_command();

@@ -38,12 +38,15 @@ async fn run_commands(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Result<TxnO
     if let Err(outcome) = watch::check(stage, txn.watched).await {
         return Ok(outcome);
     }
-    for command in txn.commands {
-        let arena = stage.batch.arena_bytes();
+    let mut rest = txn.commands;
+    while let Some(command) = rest.first() {
+        let (arena, count) = (stage.batch.arena_bytes(), txn.commands_for_thread(rest));
+        let together = &rest[..count];
+        rest = &rest[count.max(1)..];
         stage.check_short_input(command)?;
         match command.is_script() {
             true => stage.run_script_on_thread(command, &txn.scripts, &mut None).await?,
-            false if txn.needs_thread(command) => stage.run_on_thread(command, txn, &mut None).await?,
+            false if count > 0 => stage.run_on_thread(together, txn, &mut None).await?,
             false => stage.run(command, MAX_TXN_REPLY_BYTES).await,
         }
         stage.check_short_operations()?;

@@ -99,12 +99,15 @@ async fn run_slowly(
     if turn.as_mut().is_some_and(|turn| watch::has_changed(stage, turn, txn.watched)) {
         return Ok(TxnOutcome::WatchChanged);
     }
-    for command in txn.commands {
-        let arena = stage.batch.arena_bytes();
+    let mut rest = txn.commands;
+    while let Some(command) = rest.first() {
+        let (arena, count) = (stage.batch.arena_bytes(), txn.commands_for_thread(rest));
+        let together = &rest[..count];
+        rest = &rest[count.max(1)..];
         stage.check_short_input(command)?;
         match turn {
             None => break,
-            Some(_) if txn.needs_thread(command) => stage.run_on_thread(command, txn, turn).await?,
+            Some(_) if count > 0 => stage.run_on_thread(together, txn, turn).await?,
             Some(turn) if !command.is_script() => stage.run_locked(turn, command, MAX_TXN_REPLY_BYTES),
             Some(_) => match stage.run_script_on_thread(command, &txn.scripts, turn).await {
                 // The later commands go on to find their keys too.

@@ -72,9 +72,16 @@ impl Reactor {
 }
 
 impl Txn<'_> {
-    /// Whether `part` runs on a thread of its own. Scripts have their own way to do that.
-    pub(super) fn needs_thread(&self, part: &ParsedCommand<'_>) -> bool {
-        self.is_long && !part.is_script() && touches_keys(part)
+    /// How many of the first commands of `rest` run together on another thread. Scripts have their own way to do that.
+    pub(super) fn commands_for_thread(&self, rest: &[ParsedCommand<'_>]) -> usize {
+        let needs_thread = |part: &ParsedCommand<'_>| !part.is_script() && touches_keys(part);
+        // Other commands without keys may need the reactor.
+        let may_join =
+            |part: &ParsedCommand<'_>| matches!(part.resolved.command.name, "select" | "publish" | "spublish");
+        if !self.is_long || !rest.first().is_some_and(needs_thread) {
+            return 0;
+        }
+        rest.iter().take_while(|part| needs_thread(part) || may_join(part)).count()
     }
 }
 
@@ -92,17 +99,20 @@ impl ExecContext<'_> {
         if self.batch.has_long_operation() { Err(Abort::Long) } else { Ok(()) }
     }
 
-    /// Runs a command on its own thread: on `turn` if there is one, else under the exclusive lock that the batch owns.
+    /// Runs commands on a thread of their own: on `turn` if there is one, else under the exclusive lock that the batch owns.
     /// The thread takes over the session, the batch and the output meanwhile.
     pub(super) async fn run_on_thread(
         &mut self,
-        part: &ParsedCommand<'_>,
+        parts: &[ParsedCommand<'_>],
         txn: &Txn<'_>,
         turn: &mut Option<TxnTurn>,
     ) -> Result<(), Abort> {
-        let (services, resolved, is_counted) = (txn.scripts.services(), part.resolved, self.is_counted);
-        services.long_commands.fetch_add(1, Ordering::Relaxed);
-        let args: OwnedArgs = part.args.iter().collect();
+        let (services, is_counted) = (txn.scripts.services(), self.is_counted);
+        if !txn.has_used_thread.replace(true) {
+            services.long_commands.fetch_add(1, Ordering::Relaxed);
+        }
+        let commands: Vec<(_, OwnedArgs)> =
+            parts.iter().map(|part| (part.resolved, part.args.iter().collect())).collect();
         let stand_in = Session::new(Arc::clone(&self.session.client), self.session.trust, self.session.levels);
         let (session, batch) = (std::mem::replace(self.session, stand_in), std::mem::take(self.batch));
         // Shared, so that it is not lost with the job if the thread cannot be started.
@@ -112,10 +122,14 @@ impl ExecContext<'_> {
             let mut lent = lent.lock();
             let Some((session, batch, output, turn)) = &mut *lent else { return };
             let mut stage = ExecContext { session, services: &services, batch, output, is_isolated: true, is_counted };
-            let part = ParsedCommand { resolved, args: args.args() };
-            match turn {
-                Some(turn) => stage.run_locked(turn, &part, MAX_TXN_REPLY_BYTES),
-                None => stage.run_exclusively(&part, MAX_TXN_REPLY_BYTES),
+            for (resolved, args) in &commands {
+                let (part, arena) =
+                    (ParsedCommand { resolved: *resolved, args: args.args() }, stage.batch.arena_bytes());
+                match turn {
+                    Some(turn) => stage.run_locked(turn, &part, MAX_TXN_REPLY_BYTES),
+                    None => stage.run_exclusively(&part, MAX_TXN_REPLY_BYTES),
+                }
+                stage.batch.truncate_arena(arena);
             }
         };
         let ran = self.services.coordinator.run_on_own_thread("long-command", job).await;

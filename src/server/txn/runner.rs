@@ -4,6 +4,7 @@
 //! Invariant: only an attempt that has written nothing is retried. After [`Abort::Failure`], a timeout for example, the writes may
 //! still take effect, so it is always final.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use annulus_base::types::{NodeNumber, PartitionId};
@@ -101,6 +102,8 @@ pub(super) struct Txn<'a> {
     pub(super) locking: Option<Box<LockingTxn>>,
     /// Whether an attempt has ended in [`Abort::Long`].
     pub(super) is_long: bool,
+    /// Whether it has been counted in `long_commands`.
+    pub(super) has_used_thread: Cell<bool>,
 }
 
 impl<'a> Txn<'a> {
@@ -120,6 +123,7 @@ impl<'a> Txn<'a> {
             may_run_sequentially: true,
             locking: None,
             is_long: false,
+            has_used_thread: Cell::new(false),
         }
     }
 

@@ -42,7 +42,7 @@ pub struct ExclusiveLock {
     engine: Arc<Engine>,
     staged: Mutex<StagedWrites>,
     /// The keys that it covers, unless it covers all.
-    keys: Option<BTreeSet<Vec<u8>>>,
+    keys: Option<Arc<BTreeSet<Vec<u8>>>>,
 }
 
 #[derive(Default)]

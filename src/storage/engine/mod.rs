@@ -33,6 +33,7 @@ mod stats;
 mod tests;
 mod write;
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -98,6 +99,8 @@ pub(crate) struct EngineShared {
     closing: AtomicBool,
     /// Whether a [`ExclusiveLock`] exists.
     is_locked_exclusively: AtomicBool,
+    /// Its keys, unless it covers all. A leaf lock.
+    locked_keys: Mutex<Option<Arc<BTreeSet<Vec<u8>>>>>,
     /// Set before any shard counts its size, and kept afterwards.
     pub(crate) entry_size: OnceLock<EntrySize>,
     /// The record count at which the commit thread wants to be woken.

@@ -77,6 +77,7 @@ impl Engine {
             database_keys,
             closing: AtomicBool::new(false),
             is_locked_exclusively: AtomicBool::new(false),
+            locked_keys: Mutex::default(),
             entry_size: OnceLock::new(),
             commit_target: AtomicU64::new(0),
             writers: AtomicU64::new(0),

@@ -55,23 +55,34 @@ impl RangeView {
         let shard = engine.shared.shard(self.shard).lock();
         let state = self.active.state.lock();
         if let Some(saved) = state.records.get(probe.key()) {
-            return saved.clone();
+            return saved.as_deref().map(<[u8]>::to_vec);
         }
         let tree = state.frozen.as_deref().or_else(|| shard.trees().next())?;
         tree.get(probe).map(|entry| entry.value().to_vec())
     }
 
-    /// Returns the memory that the engine would have freed without this view. Skips the trees whose addresses are in
-    /// `counted`, and adds the others, because views share trees. Takes time in proportion to the result.
-    pub fn retained_bytes(&self, engine: &Engine, counted: &mut BTreeSet<usize>) -> u64 {
-        let (saved_bytes, was_active) = {
+    /// Returns the memory that the engine would have freed without this view, and the addresses of its trees and
+    /// records. Skips those in `counted`, because views share them. Takes time in proportion to what the view keeps.
+    #[must_use]
+    pub fn retained_bytes(&self, engine: &Engine, counted: &BTreeSet<usize>) -> (u64, Vec<usize>) {
+        let (mut bytes, records, was_active) = {
             let state = self.active.state.lock();
-            (state.bytes, state.frozen.clone())
+            let records = state.records.values().flatten().map(|record| (record.as_ptr().addr(), record.len()));
+            (state.own_bytes, records.collect::<Vec<_>>(), state.frozen.clone())
         };
+        let mut addresses = Vec::new();
+        for (address, length) in records.into_iter().filter(|(address, _)| !counted.contains(address)) {
+            bytes += length as u64;
+            addresses.push(address);
+        }
         let address = |tree: &Arc<MemtableTree>| Arc::as_ptr(tree).addr();
-        counted.extend(engine.shared.shard(self.shard).lock().frozen_trees().map(address));
-        let trees = self.frozen.iter().chain(&was_active).filter(|tree| counted.insert(address(tree)));
-        let entries = trees.flat_map(|tree| tree.iter_from(TreePosition::BEFORE.next()));
-        saved_bytes + entries.map(MemtableEntry::footprint).sum::<u64>()
+        let unflushed: Vec<_> = engine.shared.shard(self.shard).lock().frozen_trees().map(address).collect();
+        for tree in self.frozen.iter().chain(&was_active) {
+            if !counted.contains(&address(tree)) && !unflushed.contains(&address(tree)) {
+                bytes += tree.iter_from(TreePosition::BEFORE.next()).map(MemtableEntry::footprint).sum::<u64>();
+                addresses.push(address(tree));
+            }
+        }
+        (bytes, addresses)
     }
 }

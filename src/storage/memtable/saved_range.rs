@@ -20,10 +20,10 @@ pub(crate) struct SavedRange {
 
 #[derive(Debug, Default)]
 pub(crate) struct SavedState {
-    /// The records of the keys that have changed since. `None` if the active tree had no entry.
-    pub(crate) records: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    /// The memory that `records` uses.
-    pub(crate) bytes: u64,
+    /// The records of the keys that have changed since. `None` if the active tree had no entry. Ranges share records.
+    pub(crate) records: BTreeMap<Vec<u8>, Option<Arc<[u8]>>>,
+    /// The memory that `records` uses, apart from the shared records.
+    pub(crate) own_bytes: u64,
     /// The tree that was active, once it is frozen.
     pub(crate) frozen: Option<Arc<MemtableTree>>,
 }
@@ -49,13 +49,15 @@ impl SavedRanges {
     /// Saves `old`, the active entry of `key`, before it is replaced or removed.
     #[cold]
     pub(super) fn save(&mut self, key: &[u8], old: Option<&MemtableEntry>) {
+        let mut shared: Option<Arc<[u8]>> = None;
         self.0.retain(|range| {
             let Some(range) = range.upgrade() else { return false };
             if key.starts_with(&range.prefix) {
                 let mut state = range.state.lock();
                 if !state.records.contains_key(key) {
-                    state.bytes += old.map_or(key.len() as u64 + ENTRY_OVERHEAD, MemtableEntry::footprint);
-                    state.records.insert(key.to_vec(), old.map(|old| old.value().to_vec()));
+                    let record = old.map(|old| Arc::clone(shared.get_or_insert_with(|| old.value().into())));
+                    state.own_bytes += key.len() as u64 + ENTRY_OVERHEAD;
+                    state.records.insert(key.to_vec(), record);
                 }
             }
             true

@@ -48,7 +48,7 @@ impl Coordinator {
                 return Ok(turn);
             }
             drop(turn);
-            self.await_capacity(&mut backoff).await?;
+            self.await_capacity(&mut backoff, false).await?;
         }
     }
 
@@ -60,7 +60,7 @@ impl Coordinator {
                 return Ok(Arc::new(held));
             }
             drop(turn);
-            self.await_capacity(&mut backoff).await?;
+            self.await_capacity(&mut backoff, false).await?;
         }
     }
 

@@ -51,7 +51,7 @@ impl Coordinator {
                 LockResult::Busy => None,
             };
             let Some(cold) = cold else {
-                self.await_capacity(&mut backoff).await?;
+                self.await_capacity(&mut backoff, self.replica.is_any_locked_by_long_command(keys)).await?;
                 continue;
             };
             let (replica, count) = (Arc::clone(&self.replica), cold.len());

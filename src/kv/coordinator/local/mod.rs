@@ -67,7 +67,10 @@ impl Coordinator {
                 WaitReason::Record => self.fetch_cold(batch, input).await,
                 WaitReason::Capacity => {
                     backoff.reset_for(batch.done());
-                    if let Err(failure) = self.await_capacity(&mut backoff).await {
+                    let is_key_locked = batch
+                        .key_of(batch.done(), input)
+                        .is_some_and(|key| self.replica.is_locked_by_long_command(key));
+                    if let Err(failure) = self.await_capacity(&mut backoff, is_key_locked).await {
                         batch.fail_operation(failure);
                     }
                 }

@@ -73,6 +73,13 @@ impl WriteTraces {
         }
     }
 
+    /// Holds back later events in place of `other`, whose events this batch will publish.
+    pub fn take_over_hold(&mut self, other: &mut WriteTraces) {
+        if let Some(pending) = other.state.as_mut().and_then(|traced| traced.pending.take()) {
+            self.hold(pending);
+        }
+    }
+
     fn held_time(&self) -> Option<Time> {
         Some(self.state.as_ref()?.pending.as_ref()?.time)
     }

@@ -1,16 +1,15 @@
 //! Snapshots of single collections, from which long replies are streamed while writers go on.
 //!
 //! Invariant: the snapshots of a node keep at most [`MAX_RETAINED_BYTES`] of old memtable entries alive, or those of one
-//! snapshot if that is more. Beyond that the oldest are cancelled. The memtables' current contents come on top.
+//! snapshot if that is more. The next check cancels the oldest beyond that. The memtables' current contents come on top.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use annulus_base::types::ValueKind;
 use annulus_model::collection::Unreadable;
 use annulus_model::collection::chunks::MissingChunk;
-use annulus_storage::{Engine, RangeView};
+use annulus_storage::RangeView;
 use parking_lot::Mutex;
 
 use crate::replica::key::chunk_key;
@@ -18,8 +17,6 @@ use crate::replica::read::OwnedValue;
 use crate::replica::{Failure, Moment, Replica, ViewChunks};
 
 const MAX_RETAINED_BYTES: u64 = 128 << 20;
-/// How often the retained memory is measured, while snapshots are being read.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CANCELLED: &str = "the reply was read too slowly, and its snapshot of the collection was released";
 
 /// A view that another thread may cancel.
@@ -45,32 +42,8 @@ pub struct CollectionSnapshot {
 /// The snapshots that are being read.
 #[derive(Default)]
 pub(super) struct OpenSnapshots {
-    /// Oldest first.
+    /// Oldest first. Empty exactly while no task enforces the limit.
     views: Mutex<Vec<Weak<SharedView>>>,
-    checked: Mutex<Duration>,
-}
-
-impl OpenSnapshots {
-    /// Cancels the oldest snapshots while all together retain too much memory.
-    fn enforce_limit(&self, engine: &Engine, now: Duration) {
-        let Some(mut checked) = self.checked.try_lock().filter(|checked| now >= **checked + CHECK_INTERVAL) else {
-            return;
-        };
-        *checked = now;
-        drop(checked);
-        let open: Vec<_> = self.views.lock().iter().filter_map(Weak::upgrade).collect();
-        let (mut counted, mut total) = (BTreeSet::new(), 0);
-        for shared in open.iter().rev() {
-            let Some(view) = shared.lock().clone() else { continue };
-            let mut with_this = counted.clone();
-            let bytes = view.retained_bytes(engine, &mut with_this);
-            if total > 0 && bytes > 0 && total + bytes > MAX_RETAINED_BYTES {
-                *shared.lock() = None;
-            } else {
-                (counted, total) = (with_this, total + bytes);
-            }
-        }
-    }
 }
 
 impl CollectionSnapshot {
@@ -96,7 +69,6 @@ impl CollectionSnapshot {
         max_bytes: usize,
         read: impl FnOnce(&mut ViewChunks<'_>) -> Result<T, MissingChunk>,
     ) -> Result<T, Failure> {
-        replica.large_store.snapshots.enforce_limit(&replica.engine, replica.clock.monotonic());
         let view = self.view.lock().clone().ok_or_else(|| Failure::Refused(CANCELLED.into()))?;
         let mut left = max_bytes;
         let get = move |cell: &[u8]| {
@@ -111,11 +83,34 @@ impl CollectionSnapshot {
 }
 
 impl Replica {
-    /// Counts `snapshot` against the node's limit until it is dropped.
-    pub fn register_snapshot(&self, snapshot: &CollectionSnapshot) {
+    /// Counts `snapshot` against the node's limit until it is dropped. Returns whether the caller has to start the task
+    /// that calls [`Replica::limit_snapshots`].
+    pub(crate) fn register_snapshot(&self, snapshot: &CollectionSnapshot) -> bool {
         let mut views = self.large_store.snapshots.views.lock();
-        views.retain(|view| view.strong_count() > 0);
         views.push(Arc::downgrade(&snapshot.view));
+        views.len() == 1
+    }
+
+    /// Cancels the oldest snapshots while all together retain too much memory. Returns `false` if none is open, which
+    /// ends the task. Can be slow, so call it on the pool.
+    pub(crate) fn limit_snapshots(&self) -> bool {
+        let open = {
+            let mut views = self.large_store.snapshots.views.lock();
+            views.retain(|view| view.strong_count() > 0);
+            views.clone()
+        };
+        let (mut counted, mut total) = (BTreeSet::new(), 0);
+        for shared in open.iter().rev().filter_map(Weak::upgrade) {
+            let Some(view) = shared.lock().clone() else { continue };
+            let (bytes, addresses) = view.retained_bytes(&self.engine, &counted);
+            if total > 0 && bytes > 0 && total + bytes > MAX_RETAINED_BYTES {
+                *shared.lock() = None;
+            } else {
+                counted.extend(addresses);
+                total += bytes;
+            }
+        }
+        !open.is_empty()
     }
 
     /// The number of snapshots from which replies are being streamed.

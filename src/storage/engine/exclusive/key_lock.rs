@@ -25,11 +25,18 @@ impl Engine {
         if self.shared.is_locked_exclusively.swap(true, Ordering::AcqRel) {
             return None;
         }
-        let keys: BTreeSet<Vec<u8>> = keys.map(<[u8]>::to_vec).collect();
-        for key in &keys {
+        let keys: Arc<BTreeSet<Vec<u8>>> = Arc::new(keys.map(<[u8]>::to_vec).collect());
+        *self.shared.locked_keys.lock() = Some(Arc::clone(&keys));
+        for key in keys.iter() {
             self.shared.shard(self.shared.shard_index(key)).lock().locked_keys.insert(key.clone());
         }
         Some(ExclusiveLock { engine: Arc::clone(self), staged: Mutex::default(), keys: Some(keys) })
+    }
+
+    /// The keys of the exclusive lock, if it is taken and does not cover the whole store.
+    #[must_use]
+    pub fn locked_keys(&self) -> Option<Arc<BTreeSet<Vec<u8>>>> {
+        self.shared.locked_keys.lock().clone()
     }
 }
 
@@ -52,6 +59,7 @@ impl EngineShared {
         for key in keys {
             self.shard(self.shard_index(key)).lock().locked_keys.remove(key);
         }
+        *self.locked_keys.lock() = None;
     }
 
     /// Appends the staged entries as one WAL frame, and inserts them.
