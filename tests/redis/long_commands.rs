@@ -184,8 +184,7 @@ fn run_long_commands(nodes: &[Server]) {
 
 fn check_results(node: &Server) {
     let bulk = |text: &str| format!("${}\r\n{text}\r\n", text.len());
-    node.connect().check(&[
-        ("CONSISTENCY READ ONE", "+OK\r\n"),
+    let expected: [(&str, &str); 7] = [
         ("ZCARD zset", ":3000\r\n"),
         (&format!("ZSCORE zset {}", name(8999)), "$-1\r\n"),
         (&format!("ZRANK zset {}", name(9001)), ":1\r\n"),
@@ -193,7 +192,67 @@ fn check_results(node: &Server) {
         ("LINDEX copy 1", &bulk("changed")),
         ("LINDEX copy 9000", &bulk(&name(COUNT - 9001))),
         ("GET counter", &bulk("1")),
-    ]);
+    ];
+    // This replica may not have been in the quorum of the writes.
+    for (line, reply) in expected {
+        wait_until(line, || pipeline(&mut node.connect(), &["CONSISTENCY READ ONE", line])[1] == reply);
+    }
+}
+
+/// Sends `lines` at once, and returns their replies.
+fn pipeline(client: &mut Connection, lines: &[&str]) -> Vec<String> {
+    client.send_bytes(format!("{}\r\n", lines.join("\r\n")).as_bytes());
+    lines.iter().map(|_| String::from_utf8(client.reply()).unwrap()).collect()
+}
+
+/// Checks through every node that the commands behind a long one neither affect it nor are affected by it.
+fn check_later_session_changes(nodes: &[Server]) {
+    for node in nodes {
+        let mut client = node.connect();
+        fill(&mut client, "ZADD big", |number| format!("{number} {}", name(number)));
+        pipeline(&mut client, &["SELECT 1", "ZADD big 1 kept", "SELECT 0"]);
+        let before = total(nodes, "long_commands");
+        let lines = ["ZREMRANGEBYSCORE big 1 +inf", "SELECT 1", "CONSISTENCY NEXT READ ALL"];
+        assert_eq!(pipeline(&mut client, &lines).concat(), format!(":{}\r\n+OK\r\n+OK\r\n", COUNT - 1));
+        assert_eq!(total(nodes, "long_commands"), before + 1);
+        assert!(client.line("CONSISTENCY").contains("next"));
+        client.check(&[("ZSCORE big kept", "$1\r\n1\r\n"), ("SELECT 0", "+OK\r\n"), ("ZCARD big", ":1\r\n")]);
+    }
+}
+
+#[test]
+fn long_command_keeps_its_database_and_levels() {
+    check_later_session_changes(&[Server::start()]);
+}
+
+#[test]
+fn long_transaction_counts_once_and_invalidates_its_keys() {
+    let server = Server::start();
+    let (mut client, mut tracker) = (server.connect(), Reader::new(&server));
+    fill(&mut client, "RPUSH list", name);
+    for line in ["HELLO 3", "CLIENT TRACKING ON", "EXISTS counter"] {
+        tracker.ask(line);
+    }
+    let mut lines = vec!["MULTI"];
+    lines.extend(["INCR counter", "PUBLISH channel message"].repeat(100));
+    lines.extend(["COPY list copy", "PING", "SELECT 1", "INCR counter", "EXEC"]);
+    let reply = pipeline(&mut client, &lines).pop().unwrap();
+    assert!(reply.ends_with(":100\r\n:0\r\n:1\r\n+PONG\r\n+OK\r\n:1\r\n"), "{reply}");
+    assert_eq!(info(&server, "long_commands"), 1);
+    assert_eq!([(); 6].map(|()| tracker.line()), [">2", "$10", "invalidate", "*1", "$7", "counter"]);
+}
+
+#[test]
+fn long_commands_work_through_nodes_without_the_key() {
+    let nodes = start_cluster(&["--replicas", "1", "--request-timeout", "5s"]);
+    wait_until("the cluster's start", || all_are_connected(&nodes));
+    check_later_session_changes(&nodes);
+    fill(&mut nodes[0].connect(), "GEOADD places", |number| format!("13.{number:05} 52 {}", name(number)));
+    let search = "GEOSEARCH places FROMLONLAT 13 52 BYRADIUS 100 km ASC COUNT 1";
+    for node in &nodes {
+        let replies = pipeline(&mut node.connect(), &["CONSISTENCY READ ONE", search, "SELECT 1"]);
+        assert_eq!(replies[1], format!("*1\r\n$100\r\n{}\r\n", name(0)));
+    }
 }
 
 /// Reads more than 64 MB through each of `readers`, and changes the hash in the middle of each reply.

@@ -17,7 +17,8 @@ use parking_lot::Mutex;
 
 use crate::command::{CommandFlags, OwnedArgs};
 use crate::server::connection::Reactor;
-use crate::server::pipeline::command::{ExecContext, ParsedCommand};
+use crate::server::forward::is_single_key;
+use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::txn::encode::Routing;
 use crate::server::txn::keys::touches_keys;
 use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
@@ -48,16 +49,39 @@ impl Reactor {
         let is_weak = is_read && matches!(levels.read, ConsistencyLevel::One | ConsistencyLevel::LocalOne);
         let locking =
             ClusterTxn { commands, watched: &[], levels, routing: Routing { is_exec: false, is_global: false } };
-        if is_weak || self.run_on_executor(stage, cluster, locking).await == TxnOutcome::NeedsSequential {
+        if !is_weak && self.run_on_executor(stage, cluster, locking).await != TxnOutcome::NeedsSequential {
+            return;
+        }
+        if is_read && is_single_key(part.resolved.command, part.args.count()) {
+            self.read_on_replica(stage, part).await;
+        } else {
             txn.run(stage, TxnScope::Sequential(self)).await;
+        }
+    }
+
+    /// Runs a read of one key without locks, on a replica of the key: no other node can read the chunks of a collection.
+    async fn read_on_replica(&self, stage: &mut ExecContext<'_>, part: &ParsedCommand<'_>) {
+        let Some(run) = stage.begin(part, NO_LIMIT) else { return };
+        let coordinator = &self.services.coordinator;
+        let epoch = coordinator.epoch();
+        match coordinator.route(stage.batch, part.args.buffer(), run.operations()) {
+            Some(members) => _ = self.forward_planned(stage, part, run, members, epoch, None).await,
+            None => stage.resume(run, part, NO_LIMIT).await,
         }
     }
 }
 
 impl Txn<'_> {
-    /// Whether `part` runs on a thread of its own. Scripts have their own way to do that.
-    pub(super) fn needs_thread(&self, part: &ParsedCommand<'_>) -> bool {
-        self.is_long && !part.is_script() && touches_keys(part)
+    /// How many of the first commands of `rest` run together on another thread. Scripts have their own way to do that.
+    pub(super) fn commands_for_thread(&self, rest: &[ParsedCommand<'_>]) -> usize {
+        let needs_thread = |part: &ParsedCommand<'_>| !part.is_script() && touches_keys(part);
+        // Other commands without keys may need the reactor.
+        let may_join =
+            |part: &ParsedCommand<'_>| matches!(part.resolved.command.name, "select" | "publish" | "spublish");
+        if !self.is_long || !rest.first().is_some_and(needs_thread) {
+            return 0;
+        }
+        rest.iter().take_while(|part| needs_thread(part) || may_join(part)).count()
     }
 }
 
@@ -75,17 +99,20 @@ impl ExecContext<'_> {
         if self.batch.has_long_operation() { Err(Abort::Long) } else { Ok(()) }
     }
 
-    /// Runs a command on its own thread: on `turn` if there is one, else under the exclusive lock that the batch owns.
+    /// Runs commands on a thread of their own: on `turn` if there is one, else under the exclusive lock that the batch owns.
     /// The thread takes over the session, the batch and the output meanwhile.
     pub(super) async fn run_on_thread(
         &mut self,
-        part: &ParsedCommand<'_>,
+        parts: &[ParsedCommand<'_>],
         txn: &Txn<'_>,
         turn: &mut Option<TxnTurn>,
     ) -> Result<(), Abort> {
-        let (services, resolved, is_counted) = (txn.scripts.services(), part.resolved, self.is_counted);
-        services.long_commands.fetch_add(1, Ordering::Relaxed);
-        let args: OwnedArgs = part.args.iter().collect();
+        let (services, is_counted) = (txn.scripts.services(), self.is_counted);
+        if !txn.has_used_thread.replace(true) {
+            services.long_commands.fetch_add(1, Ordering::Relaxed);
+        }
+        let commands: Vec<(_, OwnedArgs)> =
+            parts.iter().map(|part| (part.resolved, part.args.iter().collect())).collect();
         let stand_in = Session::new(Arc::clone(&self.session.client), self.session.trust, self.session.levels);
         let (session, batch) = (std::mem::replace(self.session, stand_in), std::mem::take(self.batch));
         // Shared, so that it is not lost with the job if the thread cannot be started.
@@ -95,10 +122,14 @@ impl ExecContext<'_> {
             let mut lent = lent.lock();
             let Some((session, batch, output, turn)) = &mut *lent else { return };
             let mut stage = ExecContext { session, services: &services, batch, output, is_isolated: true, is_counted };
-            let part = ParsedCommand { resolved, args: args.args() };
-            match turn {
-                Some(turn) => stage.run_locked(turn, &part, MAX_TXN_REPLY_BYTES),
-                None => stage.run_exclusively(&part, MAX_TXN_REPLY_BYTES),
+            for (resolved, args) in &commands {
+                let (part, arena) =
+                    (ParsedCommand { resolved: *resolved, args: args.args() }, stage.batch.arena_bytes());
+                match turn {
+                    Some(turn) => stage.run_locked(turn, &part, MAX_TXN_REPLY_BYTES),
+                    None => stage.run_exclusively(&part, MAX_TXN_REPLY_BYTES),
+                }
+                stage.batch.truncate_arena(arena);
             }
         };
         let ran = self.services.coordinator.run_on_own_thread("long-command", job).await;
