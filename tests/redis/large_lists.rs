@@ -113,6 +113,16 @@ fn list_above_the_read_limit_is_searched() {
 }
 
 #[test]
+fn search_of_a_few_large_elements_in_memory_ends() {
+    let server = Server::start();
+    let mut client = server.connect();
+    for _ in 0..4 {
+        push(&mut client, "l", std::iter::once("x".repeat(2 << 20)));
+    }
+    client.check(&[("LPOS l absent", "$-1\r\n"), ("LREM l 0 missing", ":0\r\n"), ("LINSERT l AFTER no x", ":-1\r\n")]);
+}
+
+#[test]
 fn trim_to_a_small_part_does_not_delete_chunk_by_chunk() {
     let server = [Server::with(&["--collection-inline-max", "256"])];
     let mut client = server[0].connect();

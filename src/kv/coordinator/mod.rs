@@ -220,7 +220,9 @@ impl Coordinator {
 
     /// Fetches the first key of `cold`, and as many of the others as fit the size limit.
     async fn fetch_first(&self, mut cold: Vec<Vec<u8>>) -> Result<Vec<Fetched>, Failure> {
-        if let Some(fetched) = cold_reads::fetch_soon(self.replica.engine(), &cold).await {
+        if !self.replica.has_list_scan_for(&cold)
+            && let Some(fetched) = cold_reads::fetch_soon(self.replica.engine(), &cold).await
+        {
             return Ok(fetched);
         }
         let fetched = self.fetch_some(cold.clone()).await;

@@ -13,7 +13,7 @@ use crate::replica::large::CellAccess;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::list_scans::{Findings, MATCH_BYTES, ScanOrder};
 
-/// A search reads this many times the inline limit under the key's lock, 4 MB by default, before it orders a scan.
+/// A search reads at most this many chunks' worth under the key's lock, 4 MB by default, before it orders a scan.
 const LOCKED_READ_FACTOR: usize = 4096;
 /// The most runs of chunks in one order.
 const MAX_ORDERED_RUNS: usize = 4096;
@@ -88,7 +88,9 @@ impl LargeStore {
         let mut findings = findings.unwrap_or_default();
         findings.required.extend(private.into_iter().flatten().map(|number| (number, 0)));
         loop {
-            let max_bytes = if can_scan { LOCKED_READ_FACTOR * self.chunk_limits.list } else { usize::MAX };
+            // A scan is cheaper than exceeding the budget, which would make the command long.
+            let locked_bytes = (LOCKED_READ_FACTOR * self.chunk_limits.list).min(budget / 2);
+            let max_bytes = if can_scan { locked_bytes } else { usize::MAX };
             let mut reader =
                 ChunkReader { from: search.from, findings, max_bytes, bytes: 0, chunks: 0, unexamined: None };
             let mut progress = SearchProgress::new(search);
