@@ -319,15 +319,16 @@ fn writes_wait_only_until_a_majority_has_caught_up() {
     let (mut trio, [leader, second, third]) = found(738);
     fill(&mut trio, leader, "RPUSH {t} NEW", (75, MB / 50));
     [second, third].into_iter().for_each(|other| trio.inject(Fault::Delay(leader, other, 50)));
-    // It rewrites the list, so that a replica that misses it needs a copy.
-    let lost = trio.send(leader, "SORT {t} BY nosort STORE {t}");
+    let lost = trio.send(leader, "RPUSH {t} lost");
     // Only the leader has the change.
     trio.world.advance(120 * MS);
     [second, third].into_iter().for_each(|other| trio.inject(Fault::Die(other, CrashKind::Kill)));
     assert!(is_error(&trio.await_reply(&lost).unwrap()));
+    // The leader forgets its edit log, so the others need a copy.
+    trio.inject(Fault::Die(leader, CrashKind::Kill));
     trio.inject(Fault::Heal);
     trio.world.network.limit_bandwidth(3 << 20);
-    [second, third].into_iter().for_each(|other| trio.inject(Fault::Start(other)));
+    [leader, second, third].into_iter().for_each(|node| trio.inject(Fault::Start(node)));
     trio.wait_for_all();
     let first = trio.send(leader, "RPUSH {t} first");
     trio.world.advance(100 * MS);
@@ -338,7 +339,7 @@ fn writes_wait_only_until_a_majority_has_caught_up() {
     assert!(bytes > MB / 4, "{bytes} bytes: no follower was fetching");
     clients[0].assert_no_error();
     assert!(clients[0].slowest < SECOND, "{:?}", clients[0].slowest);
-    assert!(first.is_finished());
+    assert_eq!(trio.await_reply(&first).unwrap(), ":78\r\n");
 }
 
 /// The restarted leader finds its successor's last transaction in the transaction log.

@@ -215,8 +215,9 @@ impl Coordinator {
     ) -> Result<Vec<u8>, Failure> {
         let (replica, cell) = (Arc::clone(&self.replica), Replica::cell(key.0, &key.1));
         let partition = replica.partition_of_cell(&cell);
-        let is_slow = cluster.catch_ups().running.lock().values().any(|it| it.partition == partition && it.is_slow);
-        let is_busy = is_slow || !cluster.coordinates(cluster.view().placement(partition));
+        // Even a catch-up that has just begun counts, because it may become slow before the next answer.
+        let is_behind = cluster.catch_ups().running.lock().values().any(|it| it.partition == partition);
+        let is_busy = is_behind || !cluster.coordinates(cluster.view().placement(partition));
         let mut state = SenderState { is_busy, is_urgent: cluster.transfers().blocks_writes(key) };
         match request {
             CatchUpRequest::Edits(known) => {
