@@ -218,7 +218,8 @@ fn stalled_write_waits_then_times_out() {
     }
     node.execute(&mut batch, &input);
     assert!((0..60).all(|index| matches!(batch.outcome(index), Outcome::Written)), "flushes make room");
-    // Now no flush runs, and each stalled write gets its own timeout.
+    // Now no flush runs, and each stalled write gets its own timeout. A new node has no table that the pool must read.
+    let node = TestNode::new(1, Durability::None);
     let (mut batch, mut input) = node.batch();
     for key in key_names(60) {
         let write = Action::Write { value: put(&mut input, &value), expiry: None };

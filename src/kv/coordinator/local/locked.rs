@@ -70,8 +70,15 @@ impl Coordinator {
         }
         let is_write = |request: &BatchRequest| request.cell().is_some_and(|operation| operation.action.is_write());
         let access = if next.iter().any(is_write) { Access::Change } else { Access::Look };
-        // The operations report a failure themselves when the caller runs them without locks.
-        drop(self.lock_and_commit(access, batch, input, until).await);
+        // The caller runs what is left undone here, without locks. The operations then report a failure themselves, and
+        // can wait for chunks on disk.
+        let (keys, first, kept) = (batch.take_keys(access, input, until), batch.done(), batch.arena_bytes());
+        let Ok(Some(mut locked)) = self.lock(&keys).await else { return };
+        self.advance_locked(&mut locked, batch, input, until);
+        if locked.has_missing_chunks() {
+            return batch.roll_back(first, kept);
+        }
+        commit_since(locked, batch, first);
     }
 
     /// Locks the keys of the operations before `until`, runs them and commits. Returns `false`, with nothing done, if
@@ -91,10 +98,7 @@ impl Coordinator {
     pub(super) fn apply_and_commit(&self, mut locked: LockedKeys<'_>, batch: &mut Batch, input: &[u8], until: usize) {
         let first = batch.done();
         self.advance_locked(&mut locked, batch, input, until);
-        match locked.commit() {
-            Ok(position) => batch.raise_position(position),
-            Err(failure) => batch.fail_since(first, failure),
-        }
+        commit_since(locked, batch, first);
     }
 
     #[inline]
@@ -134,5 +138,13 @@ impl Coordinator {
             batch.raise_position(position);
         }
         true
+    }
+}
+
+/// Commits `locked`. If that fails, so do the operations from `first` on.
+fn commit_since(locked: LockedKeys<'_>, batch: &mut Batch, first: usize) {
+    match locked.commit() {
+        Ok(position) => batch.raise_position(position),
+        Err(failure) => batch.fail_since(first, failure),
     }
 }
