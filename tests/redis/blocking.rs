@@ -297,7 +297,7 @@ fn disconnected_client_consumes_no_write_from_another_node() {
         clients.reverse();
         // Some of the first thirty disconnect while they poll, the others during their first attempt.
         for (command, write) in commands.iter().zip(&writes) {
-            drop(clients.pop().unwrap_or_else(|| {
+            Connection::disconnect(clients.pop().unwrap_or_else(|| {
                 let mut client = nodes[0].connect();
                 client.check(&[("PING", "+PONG\r\n")]);
                 client.send_bytes(format!("{command}\r\n").as_bytes());

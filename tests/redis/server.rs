@@ -283,6 +283,11 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
+    /// Closes the connection at once. Dropping it does not while a child that another test has just forked shares the socket.
+    pub(crate) fn disconnect(self) {
+        self.stream.shutdown(std::net::Shutdown::Both).expect("a connected socket");
+    }
+
     /// Sends a command and returns the raw reply.
     pub(crate) fn call(&mut self, words: &[&[u8]]) -> Vec<u8> {
         self.send(words);

@@ -198,7 +198,9 @@ impl CoalescedOps<'_, '_> {
         let run = |inputs: &Inputs<'_>| change(current, inputs, &mut draft);
         let effect = with_inputs(self.large.as_ref(), &query, &mut self.store, run).ok()?;
         let outcome = ((draft.kind, draft.expiry) == (kind, expiry)).then_some(Outcome::Changed(draft.answer))?;
-        self.wakes = self.wakes.and(draft.wakes);
+        if effect != Effect::Keep {
+            self.wakes = self.wakes.and(draft.wakes);
+        }
         self.effect = match (effect, window) {
             // Opening a list end moves chunks into its edge, and only a write trims the edge again.
             (Effect::Keep, Some(_)) if kind == ValueKind::List => return None,
