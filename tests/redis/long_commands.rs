@@ -38,16 +38,16 @@ struct Reader(BufReader<TcpStream>);
 
 impl Reader {
     fn new(node: &Server) -> Reader {
-        Reader(BufReader::new(TcpStream::connect(("127.0.0.1", node.port())).unwrap()))
+        Reader(BufReader::new(TcpStream::connect(("127.0.0.1", node.port())).expect("a running node")))
     }
 
     fn send(&mut self, line: &str) {
-        self.0.get_mut().write_all(format!("{line}\r\n").as_bytes()).unwrap();
+        self.0.get_mut().write_all(format!("{line}\r\n").as_bytes()).expect("an open socket");
     }
 
     fn line(&mut self) -> String {
         let mut line = String::new();
-        assert!(self.0.read_line(&mut line).unwrap() > 0, "the server closed the connection");
+        assert!(self.0.read_line(&mut line).expect("a reply") > 0, "the server closed the connection");
         line.trim_end().to_owned()
     }
 
@@ -59,7 +59,7 @@ impl Reader {
             let mut word = line.clone().into_bytes();
             if line.starts_with('$') {
                 word = vec![0; length + 2];
-                self.0.read_exact(&mut word).unwrap();
+                self.0.read_exact(&mut word).expect("a valid reply");
                 word.truncate(length);
             }
             words.push(word);
@@ -153,7 +153,7 @@ fn run_long_commands(nodes: &[Server]) {
         let reply = clients[1 % nodes.len()].line("ZREMRANGEBYSCORE zset 0 (9000");
         is_done.store(true, Ordering::Relaxed);
         assert_eq!(reply, ":9000\r\n");
-        writer.join().unwrap()
+        writer.join().expect("the writer succeeds")
     });
     assert_eq!(clients[0].number("ZREMRANGEBYSCORE zset -1 -1"), added);
     // As at the prompt of redis-cli.
@@ -161,7 +161,7 @@ fn run_long_commands(nodes: &[Server]) {
     // Through the leader and through the others, with a command behind it that must not overtake.
     for client in &mut clients {
         client.send_bytes(b"LREM list 0 extra\r\nRPUSH list extra\r\nLREM list 0 extra\r\n");
-        let replies = [(); 3].map(|()| String::from_utf8(client.reply()).unwrap());
+        let replies = [(); 3].map(|()| String::from_utf8(client.reply()).expect("text"));
         assert_eq!(replies.concat(), format!(":0\r\n:{}\r\n:1\r\n", COUNT + 1));
     }
     let steps = [
@@ -177,7 +177,7 @@ fn run_long_commands(nodes: &[Server]) {
         ("LSET copy 1 changed", "+QUEUED\r\n".to_owned()),
         ("EXEC", "*3\r\n:1\r\n:1\r\n+OK\r\n".to_owned()),
     ];
-    let last = clients.last_mut().unwrap();
+    let last = clients.last_mut().expect("a reply");
     steps.iter().for_each(|(line, reply)| last.check(&[(line, reply)]));
     assert!(total(nodes, "long_commands") >= 4);
 }
@@ -202,7 +202,7 @@ fn check_results(node: &Server) {
 /// Sends `lines` at once, and returns their replies.
 fn pipeline(client: &mut Connection, lines: &[&str]) -> Vec<String> {
     client.send_bytes(format!("{}\r\n", lines.join("\r\n")).as_bytes());
-    lines.iter().map(|_| String::from_utf8(client.reply()).unwrap()).collect()
+    lines.iter().map(|_| String::from_utf8(client.reply()).expect("text")).collect()
 }
 
 /// Checks through every node that the commands behind a long one neither affect it nor are affected by it.
