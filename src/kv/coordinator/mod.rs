@@ -125,7 +125,7 @@ pub struct Coordinator {
     snapshots: Snapshots,
     /// Whether a script has held the exclusive lock for longer than other writers are willing to wait.
     is_script_overdue: AtomicBool,
-    /// A fair queue. A long command has the write lock while it locks its keys, and whoever waits for it takes a read lock.
+    /// Queues long commands. One holds the write lock while its keys are locked; blocked writers wait for a read lock.
     long_commands: RwLock<()>,
 }
 
