@@ -142,11 +142,13 @@ fn returning_node_evicts_nothing_for_its_stale_keys(nodes: &mut [Server]) {
     nodes[2].signal(Signal::TERM);
     nodes[2].wait_until_it_ends();
     client.check(&[("RING CONFIG SET max-data-bytes 1MB", OK)]);
-    settle(&nodes[..2]);
+    let kept = settle(&nodes[..2]);
+    assert!(kept >= 900, "only {kept} keys are left");
     nodes[2].start_again(&[]);
     wait_until("that it is back", || all_are_connected(nodes));
-    let kept = settle(nodes);
-    assert!(kept >= 900, "only {kept} keys are left");
+    let left = settle(nodes);
+    // Each of the two may have been in its last round, which evicts at most a fiftieth of the data.
+    assert!(left + 45 >= kept, "only {left} of {kept} keys are left");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Cache mode: keeps the live data of each node within a limit by deleting keys.
 //!
 //! ```text
-//! 1  sample   a node over the limit samples its keys
+//! 1  sample   a node over the limit compares its size with the other replicas, and samples its keys
 //! 2  rank     it asks all members when and how often their clients used them, and picks the least useful
 //! 3  delete   each key's leader deletes it with an ordinary update, unless it has been written since the sample
 //! ```
@@ -9,12 +9,12 @@
 //! All replicas of a key usually exceed the limit together, so each asks only for its share of the excess. A key that
 //! several of them pick is still evicted, and counted, once.
 //!
-//! Invariant: a node that may have missed deletes evicts nothing until quorum reads have repaired most of its keys.
+//! Invariant: a partition counts for no more than its size on another replica.
 //! *Breaks otherwise:* a node returns with keys that the others have evicted, and makes room for them by evicting more.
 //! Invariant: writers wait only while eviction makes progress.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use crate::coordinator::leader::encode;
-use crate::coordinator::{Batch, ConsistencyLevels, Coordinator, ExecMode};
+use crate::coordinator::{Batch, Coordinator, ExecMode};
 use crate::replica::{
     Action, Answer, CacheLimit, Current, Draft, Effect, EvictionOrder, Failure, FeedItem, Inputs, KeyAccess, Outcome,
     Params, Reach, Reported, Sample, SampleCursors, SampledKey, WriteTrace, access_hash,
@@ -45,6 +45,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Eviction aims this fraction of the limit below it, so that it works in batches.
 const HEADROOM_DIVISOR: u64 = 100;
+/// In a cluster, a round evicts at most this fraction of the data. If it is delayed, the others evict its share too.
+const ROUND_DIVISOR: u64 = 50;
 /// Writers wait once the data has grown by this fraction of the limit, and at least [`MIN_SLACK_BYTES`], beyond it.
 const SLACK_DIVISOR: u64 = 20;
 const MIN_SLACK_BYTES: u64 = 256 << 10;
@@ -66,8 +68,10 @@ enum Request {
     /// Report the [`KeyAccess`], if any, of the key with each of these hashes. Idle times are relative to the sample's
     /// time, or a slow answer would make keys that were just read look older than keys that were written long ago.
     Accesses { hashes: Vec<u64>, at_ms: u64 },
-    /// Delete these keys, which you lead. The answer is their [`Removals`].
+    /// Delete these keys, which you lead. The answer is the number of those that no longer need eviction.
     Evict(Vec<Victim>),
+    /// Report the live bytes of each partition that you store.
+    Sizes,
 }
 
 /// A key to delete.
@@ -80,27 +84,19 @@ struct Victim {
     is_expired: bool,
 }
 
-/// What became of victims. Those whose delete failed are in neither count.
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
-struct Removals {
-    removed: usize,
-    /// Those that had been written or deleted since the sampled version.
-    outdated: usize,
-}
-
 /// What one round achieved.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
     Made,
     None,
     NoCandidates,
+    /// Only this replica has the excess, so repair will remove it or the others will soon have it too.
+    Unconfirmed,
 }
 
 /// The state that lasts from one round to the next.
 struct Rounds {
     cursors: Arc<Mutex<SampleCursors>>,
-    /// Whether this replica may have keys that the others have deleted.
-    may_be_stale: bool,
     /// The mean size of the keys in the last sample.
     key_bytes: u64,
 }
@@ -153,7 +149,7 @@ impl Coordinator {
 
     async fn evict_excess(&self, is_stuck: &AtomicBool, is_paused: &(dyn Fn() -> bool + Sync)) {
         let eviction = self.replica.eviction();
-        let mut rounds = Rounds { cursors: Arc::default(), may_be_stale: self.cluster.is_some(), key_bytes: u64::MAX };
+        let mut rounds = Rounds { cursors: Arc::default(), key_bytes: u64::MAX };
         let mut bytes = 0;
         loop {
             let limit = eviction.wait_for_limit().await;
@@ -171,8 +167,10 @@ impl Coordinator {
             });
             is_stuck.store(progress != Progress::Made, Ordering::Relaxed);
             eviction.set_no_candidates(progress == Progress::NoCandidates);
-            if progress != Progress::Made {
-                sleep(RETRY_PAUSE).await;
+            match progress {
+                Progress::Made => {}
+                Progress::Unconfirmed => sleep(CHECK_INTERVAL).await,
+                Progress::None | Progress::NoCandidates => sleep(RETRY_PAUSE).await,
             }
             bytes = self.replica.data_bytes();
         }
@@ -190,7 +188,12 @@ impl Coordinator {
             _ if self.replica.eviction().is_behind() => SAMPLES_PER_VICTIM_WHEN_BEHIND,
             _ => SAMPLES_PER_VICTIM,
         };
-        let count = (self.share_of_excess(limit) / rounds.key_bytes).min(MAX_SAMPLE_KEYS as u64) as usize * per_victim;
+        let unconfirmed = self.unconfirmed_bytes().await;
+        let share = self.share_of_excess(limit, unconfirmed);
+        if share == 0 && unconfirmed > 0 {
+            return Ok(Progress::Unconfirmed);
+        }
+        let count = (share / rounds.key_bytes).min(MAX_SAMPLE_KEYS as u64) as usize * per_victim;
         let count = count.clamp(MIN_SAMPLE_KEYS, MAX_SAMPLE_KEYS);
         let (replica, cursors) = (Arc::clone(&self.replica), Arc::clone(&rounds.cursors));
         let sample = self.on_pool(move || replica.sample(&mut cursors.lock(), count, limit.is_volatile)).await?;
@@ -198,41 +201,44 @@ impl Coordinator {
             return Ok(if sample.candidates == 0 { Progress::NoCandidates } else { Progress::None });
         }
         rounds.key_bytes = sample.keys.iter().map(|key| key.bytes).sum::<u64>().div_ceil(sample.keys.len() as u64);
-        if rounds.may_be_stale {
-            rounds.may_be_stale = self.repair_sample(&sample).await?;
-            return Ok(Progress::Made);
-        }
         let max_victims = sample.keys.len().div_ceil(per_victim);
         let ranked = self.rank(sample, limit.order).await;
         // The other replicas have gone on evicting meanwhile, so the share from before the sample would be too large.
-        let victims = pick_victims(ranked, self.share_of_excess(limit), max_victims);
+        let victims = pick_victims(ranked, self.share_of_excess(limit, unconfirmed), max_victims);
         if is_paused() {
             return Ok(Progress::None);
         }
-        let asked = victims.len();
-        let Removals { removed, outdated } = self.evict_at_leaders(victims).await;
-        rounds.may_be_stale = self.cluster.is_some() && 4 * outdated > asked;
-        Ok(if asked == 0 || removed + outdated > 0 { Progress::Made } else { Progress::None })
+        Ok(if victims.is_empty() || self.evict_at_leaders(victims).await > 0 { Progress::Made } else { Progress::None })
     }
 
-    /// The number of bytes that this node should evict now.
-    fn share_of_excess(&self, limit: CacheLimit) -> u64 {
-        let replicas = self.cluster().map_or(1, |cluster| cluster.view().placement(PartitionId(0)).replicas.len());
-        let target = limit.max_bytes - limit.max_bytes / HEADROOM_DIVISOR;
-        self.replica.data_bytes().saturating_sub(target).div_ceil(replicas.max(1) as u64)
-    }
-
-    /// Reads the sampled keys from a majority, which repairs them here. Returns whether many of them had been deleted.
-    async fn repair_sample(&self, sample: &Sample) -> Result<bool, Failure> {
-        let keys = sample.keys.iter().filter(|key| !key.is_expired).map(|key| (key.database, &key.key[..]));
-        let mut batch = Batch::for_keys((self.replica.clock().now(), ConsistencyLevels::default()), keys, Action::Stat);
-        let count = batch.len();
-        self.execute(ExecMode::Each, &mut batch, &[], count).await;
-        let lookups = batch.lookups(0, count);
-        match batch.failure(0, count) {
-            Some(failure) if lookups.hits + lookups.misses == 0 => Err(failure.clone()),
-            _ => Ok(lookups.misses > lookups.hits / 50),
+    /// The number of bytes that this node should evict now. `unconfirmed` of its bytes do not count.
+    fn share_of_excess(&self, limit: CacheLimit, unconfirmed: u64) -> u64 {
+        let bytes = self.replica.data_bytes().saturating_sub(unconfirmed);
+        let excess = bytes.saturating_sub(limit.max_bytes - limit.max_bytes / HEADROOM_DIVISOR);
+        match self.cluster().map_or(1, |cluster| cluster.view().placement(PartitionId(0)).replicas.len()) {
+            0 | 1 => excess,
+            replicas => excess.div_ceil(replicas as u64).min(bytes.div_ceil(ROUND_DIVISOR)),
         }
+    }
+
+    /// The bytes by which this node's partitions are larger than on all their other replicas. It may have missed deletes.
+    async fn unconfirmed_bytes(&self) -> u64 {
+        let Some(cluster) = self.cluster() else { return 0 };
+        let (view, mut sizes) = (cluster.view(), self.replica.partition_bytes());
+        let mut peers = BTreeSet::new();
+        sizes.retain(|(partition, _)| {
+            peers.extend(view.placement(*partition).nodes());
+            view.placement(*partition).nodes().any(|node| node != cluster.me())
+        });
+        let peers: Vec<_> = cluster.responsive_peers().into_iter().filter(|peer| peers.contains(peer)).collect();
+        let mut largest: BTreeMap<PartitionId, u64> = BTreeMap::new();
+        let mut calls = cluster.ask(&peers, EVICTION_TOPIC, &encode(&Request::Sizes));
+        while let Some((_, answer)) = calls.next().await {
+            for (partition, bytes) in postcard::from_bytes::<Vec<(PartitionId, u64)>>(&answer).unwrap_or_default() {
+                largest.entry(partition).and_modify(|largest| *largest = bytes.max(*largest)).or_insert(bytes);
+            }
+        }
+        sizes.iter().map(|(partition, bytes)| bytes.saturating_sub(largest.get(partition).copied().unwrap_or(0))).sum()
     }
 
     /// Sorts the sampled keys, with the first to evict at the front. Expired keys precede all others.
@@ -277,7 +283,7 @@ impl Coordinator {
         hashes.iter().map(|hash| self.replica.eviction().access(*hash, at_ms)).collect()
     }
 
-    async fn evict_at_leaders(&self, victims: Vec<Victim>) -> Removals {
+    async fn evict_at_leaders(&self, victims: Vec<Victim>) -> usize {
         let mut by_leader: BTreeMap<Option<NodeNumber>, Vec<Victim>> = BTreeMap::new();
         for victim in victims {
             let leader = self.leader_candidates((victim.database, &victim.key)).first().copied();
@@ -288,19 +294,15 @@ impl Coordinator {
                 let answer = cluster.ask(&[leader], EVICTION_TOPIC, &encode(&Request::Evict(victims))).next().await;
                 answer.and_then(|(_, answer)| postcard::from_bytes(&answer).ok()).unwrap_or_default()
             }
-            (Some(_), None) => Removals::default(),
+            (Some(_), None) => 0,
             _ => self.evict_here(&victims).await,
         };
-        let all = join_all(by_leader.into_iter().map(evict)).await;
-        all.into_iter().fold(Removals::default(), |sum, one| Removals {
-            removed: sum.removed + one.removed,
-            outdated: sum.outdated + one.outdated,
-        })
+        join_all(by_leader.into_iter().map(evict)).await.into_iter().fold(0, usize::saturating_add)
     }
 
-    /// Deletes those of `victims` that this node leads and that are unchanged.
-    async fn evict_here(&self, victims: &[Victim]) -> Removals {
-        let mut removals = Removals::default();
+    /// Deletes those of `victims` that this node leads and that are unchanged. Returns how many it deleted or found changed.
+    async fn evict_here(&self, victims: &[Victim]) -> usize {
+        let mut handled = 0;
         let is_enabled = |_: &&[Victim]| self.replica.eviction().limit().is_some_and(|limit| limit.is_agreed);
         for victims in victims.chunks(BATCH_KEYS).take_while(is_enabled) {
             let mut batch = Batch::default();
@@ -317,19 +319,14 @@ impl Coordinator {
                 break;
             }
             for (index, victim) in victims.iter().enumerate() {
-                match batch.outcome(index) {
-                    Outcome::Changed(KEPT) => removals.outdated += 1,
-                    Outcome::Changed(answer) => {
-                        removals.removed += 1;
-                        if answer == EVICTED {
-                            self.on_evicted(victim, batch.traces().take(index));
-                        }
-                    }
-                    _ => {}
+                let Outcome::Changed(answer) = batch.outcome(index) else { continue };
+                handled += 1;
+                if answer == EVICTED {
+                    self.on_evicted(victim, batch.traces().take(index));
                 }
             }
         }
-        removals
+        handled
     }
 
     /// Called once in the cluster for each evicted key: on its leader, when a majority has stored the delete durably.
@@ -346,6 +343,7 @@ impl Coordinator {
         self.cluster()?;
         let answer = match postcard::from_bytes(bytes).ok()? {
             Request::Accesses { hashes, at_ms } => encode(&self.local_accesses(&hashes, at_ms)),
+            Request::Sizes => encode(&self.replica.partition_bytes()),
             Request::Evict(victims) if victims.iter().any(|victim| victim.database.0 >= DATABASES) => return None,
             Request::Evict(victims) => encode(&self.evict_here(&victims).await),
         };

@@ -210,6 +210,11 @@ impl Replica {
         bytes
     }
 
+    /// Returns the same for each partition.
+    pub(crate) fn partition_bytes(&self) -> Vec<(PartitionId, u64)> {
+        self.owned_partitions().map(|partition| (partition, self.engine.live_bytes(partition).0)).collect()
+    }
+
     /// Whether the size still includes flushed keys, which the reaper is about to remove.
     pub(crate) fn has_flushed_data(&self) -> bool {
         self.unfinished_flush().is_some()
