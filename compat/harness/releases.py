@@ -1,5 +1,6 @@
 """Binaries of other releases, cached under compat/target: Redis, Valkey and Kvrocks from conda-forge, Annulus from this repository's history."""
 
+import fcntl
 import json
 import os
 import pathlib
@@ -31,13 +32,17 @@ def conda_server(package: str, version: str) -> pathlib.Path:
     """Installs `redis-server`, `valkey-server` or `kvrocks` in this version; returns the binary."""
     place = TARGET / f"{package}-{version}"
     mark = place / "installed"
-    if not mark.exists():
-        if shutil.which("micromamba") is None:
-            raise Unavailable(f"micromamba is not on the PATH; it is needed to install {package} {version} from conda-forge")
-        shutil.rmtree(place, ignore_errors=True)
-        channel = ["--override-channels", "--channel", "conda-forge"]
-        subprocess.run(["micromamba", "create", "--quiet", "--yes", "--prefix", place, *channel, f"{package}=={version}"], check=True)
-        mark.touch()
+    TARGET.mkdir(exist_ok=True)
+    # Suites that run at the same time need the same servers.
+    with (TARGET / "conda.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not mark.exists():
+            if shutil.which("micromamba") is None:
+                raise Unavailable(f"micromamba is not on the PATH; it is needed to install {package} {version} from conda-forge")
+            shutil.rmtree(place, ignore_errors=True)
+            channel = ["--override-channels", "--channel", "conda-forge"]
+            subprocess.run(["micromamba", "create", "--quiet", "--yes", "--prefix", place, *channel, f"{package}=={version}"], check=True)
+            mark.touch()
     return place / "bin" / package
 
 

@@ -122,7 +122,8 @@ fn concurrent_moves_leave_one_copy(node: &Server, other: &Server) {
         replies.sort();
         assert_eq!(replies, [b":0\r\n", b":1\r\n"]);
     }
-    assert_eq!([1, 20].map(|database| in_database(node, database).number("DBSIZE")).iter().sum::<i64>(), 10);
+    let count = |database| bulks(&in_database(node, database).line("KEYS *")).len();
+    assert_eq!(count(1) + count(20), 10);
 }
 
 /// The replies are those of Valkey 9.1, and for IFNE of Redis 8.8.
