@@ -10,6 +10,9 @@ use crate::collection::chunks::tests::MemoryChunks;
 use crate::collection::chunks::{ChunkAccess, MissingChunk};
 use crate::collection::list::{List, ListEnd, ListSearch, push};
 
+/// One cell per line: the name of a list, `head` or the number of a chunk or node, and the bytes in hex.
+const GOLDEN: &str = include_str!("../../../../../tests/data/list-index-1.txt");
+
 fn list(elements: &[Vec<u8>]) -> Vec<u8> {
     let mut value = Vec::new();
     push(List::default(), ListEnd::Right, elements.iter().map(|element| &element[..]), &mut value);
@@ -255,6 +258,46 @@ fn indexed_encoding_is_stable() {
     assert_eq!(header(&large), golden.concat());
     assert_eq!(cells.0[&2], [b"\x80\x04\x02\x1e", &all[2][..]].concat());
     assert_eq!(LargeList::read(&golden.concat(), 64), Ok(large));
+}
+
+/// Returns the head and the other cells of a list in the golden file.
+fn golden_list(name: &str) -> (Vec<u8>, MemoryChunks) {
+    let (mut head, mut cells) = (Vec::new(), MemoryChunks::default());
+    for (place, hex) in GOLDEN.lines().filter_map(|line| line.strip_prefix(name)?.trim_start().split_once(' ')) {
+        let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex digits");
+        let bytes: Vec<u8> = (0..hex.len()).step_by(2).map(byte).collect();
+        if place == "head" {
+            head = bytes;
+        } else {
+            cells.write(place.parse().expect("a number"), bytes);
+        }
+    }
+    (head, cells)
+}
+
+/// `large-elements` has one run and empty edges. `runs` has negative numbers and positions, gaps in both, and chunks
+/// out of numerical order. `tree` has two levels of nodes.
+#[test]
+fn indexed_lists_match_golden_file() {
+    for (name, last, len, chunk_sizes) in
+        [("large-elements", b'c', 20, (63, 3)), ("runs", b'k', 1, (16, 4)), ("tree", b'k', 1, (18, 6))]
+    {
+        let model: Vec<Vec<u8>> = (b'a'..=last).map(|letter| vec![letter; len]).collect();
+        let (head, mut cells) = golden_list(name);
+        let mut large = LargeList::read(&head, 64).expect("a large list");
+        assert_eq!((large.chunk_set(), large.chunk_sizes()), (0x0807_0605_0403_0201, chunk_sizes), "{name}");
+        assert_eq!(ListHead::read(&head).expect("a head").chunk_sizes(), chunk_sizes, "{name}");
+        assert_eq!(elements(&large.read_range(0..large.count(), &mut cells).expect("there").value), model, "{name}");
+        for (index, element) in model.iter().enumerate() {
+            let window = large.read_range(index..index + 1, &mut cells).expect("there");
+            assert_eq!(elements(&window.value)[index - window.before], *element, "{name} at {index}");
+            // Writes the element's chunk, and the nodes above it, again.
+            large.insert(index, b"x", &mut cells).expect("there");
+            large.remove(&[index], &mut cells).expect("there");
+            assert_eq!(header(&large), head, "{name} at {index}");
+            assert_eq!(cells.0, golden_list(name).1.0, "{name} at {index}");
+        }
+    }
 }
 
 #[test]
