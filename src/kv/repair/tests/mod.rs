@@ -1,6 +1,7 @@
-//! Tests of hinted handoff against scripted members. Rebalancing is tested in `rebalance.rs`, and tombstone GC in
-//! `tombstone_gc.rs`.
+//! Tests of hinted handoff against scripted members. Sync jobs are tested in `anti_entropy.rs`, rebalancing in
+//! `rebalance.rs`, and tombstone GC in `tombstone_gc.rs`.
 
+mod anti_entropy;
 mod rebalance;
 mod tombstone_gc;
 

@@ -1,0 +1,72 @@
+//! Tests of single sync jobs between two members that fsync only on request.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use annulus_base::types::Database;
+use annulus_model::ring::Topology;
+use tokio::time::Instant;
+
+use crate::peer::CallContext;
+use crate::repair::anti_entropy::sync_job::{SyncContext, SyncJob, SyncProgress};
+use crate::repair::range_hash::tests::TestMember;
+use crate::repair::tests::AWAY;
+use crate::repair::{AntiEntropyStats, ResponseWaker};
+
+const KEY: &str = "k";
+const MAX_STEPS: usize = 100;
+
+/// Runs a job of the first member for the partition of [`KEY`], until it succeeds or `is_interrupted`. Returns the
+/// number of records that it transferred.
+fn run_job(members: &[TestMember; 2], topology: &Topology, is_interrupted: impl Fn() -> bool) -> u64 {
+    let (replica, transport) = (&*members[0].replica, members[1].transport());
+    let (waker, stats, now) = (Arc::<ResponseWaker>::default(), AntiEntropyStats::default(), Instant::now());
+    let (time, deadline) = (replica.clock().hlc_now(), now + Duration::from_secs(3600));
+    let context = SyncContext {
+        node: AWAY,
+        replica,
+        transport: &transport,
+        waker: &waker,
+        terms: CallContext { epoch: topology.epoch(), time, now, deadline },
+        max_skew: Duration::from_secs(1),
+        stats: &stats,
+    };
+    let partition = replica.partition_of(Database(0), KEY.as_bytes());
+    let mut job = SyncJob::new(replica, (partition, topology.partition(partition).changed), false);
+    for _ in 0..MAX_STEPS {
+        let progress = job.work(&context).expect("a sound disk");
+        assert_ne!(progress, SyncProgress::Failed);
+        if progress == SyncProgress::Done || is_interrupted() {
+            return stats.sent.load(Ordering::Relaxed) + stats.received.load(Ordering::Relaxed);
+        }
+        for member in members {
+            member.machine.pool.run_until_idle();
+        }
+    }
+    panic!("the job does not end");
+}
+
+/// Interrupts a job as soon as it has copied a record from `source` to the other member, and retries it.
+fn assert_retry_fsyncs_the_copy(source: usize) {
+    let topology = Topology::uniform(2, 2);
+    let members = [1, 2].map(|number| TestMember::new(number, &topology));
+    let target = &members[1 - source];
+    let fsyncs = || target.replica.engine().stats().syncs.count();
+    members[source].put(KEY, 5);
+    let before = fsyncs();
+    assert_eq!(run_job(&members, &topology, || target.has(KEY)), 1);
+    assert_eq!(fsyncs(), before, "the first job ends before the copy is fsynced");
+    assert_eq!(run_job(&members, &topology, || false), 0, "the retry finds no difference");
+    assert!(fsyncs() > before, "the retry succeeded, but a power loss would undo the copy");
+}
+
+#[test]
+fn retried_sync_fsyncs_what_was_sent_before() {
+    assert_retry_fsyncs_the_copy(0);
+}
+
+#[test]
+fn retried_sync_fsyncs_what_was_received_before() {
+    assert_retry_fsyncs_the_copy(1);
+}
