@@ -33,7 +33,7 @@ pub(crate) fn wait_at_most(limit: Duration, what: &str, done: impl Fn() -> bool)
 }
 
 /// Returns a field of `INFO cluster`.
-fn cluster_info(node: &Server, name: &str) -> String {
+pub(crate) fn cluster_info(node: &Server, name: &str) -> String {
     let info = node.connect().line("INFO cluster");
     let line = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     line.unwrap_or_else(|| panic!("{name} is not told: {info}")).to_owned()

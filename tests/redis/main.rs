@@ -62,6 +62,7 @@ mod sentinel;
 mod server;
 mod sets;
 mod settings_page;
+mod shared_writes;
 mod sorted_sets;
 mod stream_wakeups;
 mod streams;
