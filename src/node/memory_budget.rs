@@ -3,8 +3,8 @@
 //! Default budgets shrink until they fit. Explicitly configured budgets stay, with a warning if they do not fit.
 //! Components without a setting (transactions, the WAL buffer, hints) have fixed limits, which count towards the total.
 //!
-//! On a small machine, the budget for large transactions would leave almost nothing for the cache, although it is rarely
-//! used. The memtables and the cache then overlap with it, up to sizes at which they are efficient.
+//! If even the smallest budgets exceed the limit, the worst case cannot be made to fit. The memtables and the cache then
+//! overlap with the budget for large transactions, which is rarely used, up to sizes at which they are efficient.
 
 use annulus_env::os::MemoryLimit;
 use annulus_kv::peer;
@@ -38,13 +38,14 @@ pub(super) fn fit(config: &Config, limit: Option<MemoryLimit>) -> Config {
     if total_bytes(&config.settings) > bytes {
         shrink(&mut fitted.settings, bytes);
     }
-    let is_short = total_bytes(&fitted.settings) > bytes;
-    overlap_transactions(&mut fitted.settings, bytes);
+    if total_bytes(&fitted.settings) > limit.bytes() {
+        overlap_transactions(&mut fitted.settings, bytes);
+    }
     let (needed_mb, limit_mb) = (total_bytes(&fitted.settings) / MB, limit.bytes() / MB);
     let of = if matches!(limit, MemoryLimit::Group(_)) { "the container's limit is" } else { "the machine has" };
     let [memtable, cache, pair] =
         ["memtable-bytes", "cache-bytes", "max-pair-bytes"].map(|name| fitted.settings.value(name).to_string());
-    if is_short || needed_mb > limit_mb {
+    if total_bytes(&fitted.settings) > bytes {
         tracing::warn!(
             "memory budgets total {needed_mb} MB and {of} {limit_mb} MB: this node may be OOM-killed under load; add \
              memory, or lower memtable-bytes ({memtable}), cache-bytes ({cache}) and connection-buffers-max"
@@ -169,10 +170,26 @@ mod tests {
     fn default_budgets_shrink_to_fit() {
         assert_eq!(fitted(4096, &[]), (64, 128, true));
         assert_eq!(fitted(512, &[]), (31, 62, true));
-        assert_eq!(fitted(384, &[]), (15, 60, true));
+        assert_eq!(fitted(384, &[]), (15, 30, true));
         assert_eq!(fitted(256, &[]), (12, 60, false), "large transactions do not fit");
         assert_eq!(fitted(192, &[]), (6, 30, false));
         assert_eq!(fitted(128, &[]), (4, 8, false), "there is a least");
+    }
+
+    #[test]
+    fn budgets_fit_every_limit_that_the_smallest_ones_fit() {
+        let cluster: &[(&str, &str)] = &[("found", "3")];
+        for (set, smallest_total) in [(&cluster[..0], 260), (cluster, 316)] {
+            let mut previous = (0, 0);
+            for limit in 64..=1280 {
+                let (memtable, cache, fits) = fitted(limit, set);
+                assert_eq!(fits, limit >= smallest_total, "{limit} MB with {set:?}");
+                // The overlap with the transactions' budget ends at `smallest_total`.
+                let is_monotonic = memtable >= previous.0 && cache >= previous.1;
+                assert!(is_monotonic || limit == smallest_total, "{limit} MB with {set:?}");
+                previous = (memtable, cache);
+            }
+        }
     }
 
     #[test]
