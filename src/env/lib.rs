@@ -21,12 +21,13 @@ pub mod os;
 pub mod tls;
 pub mod worker;
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -328,4 +329,18 @@ pub trait Reactors: Send + Sync {
     fn effort(&self) -> Option<Effort> {
         None
     }
+}
+
+/// Yields to the tasks that are already ready. `yield_now` would poll for new requests first, which costs a system call
+/// and lengthens the wait.
+pub async fn yield_to_ready() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }

@@ -21,7 +21,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use annulus_env::{Clock, Stream};
+use annulus_env::{Clock, Stream, yield_to_ready};
 use annulus_kv::coordinator::{CommitQueue, SharedRounds};
 use annulus_resp::{RequestLimits, Scanner};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -34,7 +34,7 @@ use crate::server::cache_mode::CLIENT_THROTTLE;
 use crate::server::forward::ForwardBatcher;
 use crate::server::pause_detector::PauseDetector;
 use crate::server::scripts::ScriptRuntime;
-use crate::server::time_slice::{TimeSlice, yield_to_ready};
+use crate::server::time_slice::TimeSlice;
 use crate::server::unauthenticated::{self, PendingLogin};
 use crate::session::{Client, ClientEvent, Session};
 

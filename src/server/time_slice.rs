@@ -7,8 +7,6 @@
 //! Invariant: a connection yields only between two commands, or between the parts of a multi-part command. Anything
 //! that must be atomic is one command or one part.
 
-use std::future::poll_fn;
-use std::task::Poll;
 use std::time::Duration;
 
 /// Length of a time slice. Yielding costs one or two microseconds, about 1% of it.
@@ -38,20 +36,6 @@ impl TimeSlice {
     pub(super) fn is_expired(&mut self, now: Duration) -> bool {
         now.saturating_sub(*self.begun.get_or_insert(now)) >= TIME_SLICE
     }
-}
-
-/// Yields to the tasks that are already ready. `yield_now` would poll for new requests first, which costs a system call
-/// and lengthens the wait.
-pub(super) async fn yield_to_ready() {
-    let mut is_last = false;
-    poll_fn(|context| {
-        if std::mem::replace(&mut is_last, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
 
 #[cfg(test)]

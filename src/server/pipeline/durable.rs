@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use annulus_base::types::Lsn;
+use annulus_env::yield_to_ready;
 use annulus_kv::coordinator::DurabilityError;
 use annulus_resp::Reply;
 use smallvec::SmallVec;
@@ -18,7 +19,6 @@ use crate::command::{LatencyEvent, LatencyMonitor, publish_deferred};
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed, IMMEDIATE_SEND_BYTES};
 use crate::server::pipeline::command::protocol_of;
-use crate::server::time_slice::yield_to_ready;
 use crate::status::{BatchTiming, CommandCall};
 
 /// Limits on the replies that wait without their buffer set. A larger batch amortises the cost of keeping its buffers.

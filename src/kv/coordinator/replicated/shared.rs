@@ -10,13 +10,12 @@
 //! Invariant: a write without an outcome has had no effect, and its connection runs it alone.
 
 use std::cell::{Cell, RefCell};
-use std::future::poll_fn;
 use std::ops::Range;
 use std::rc::Rc;
-use std::task::Poll;
 use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_env::yield_to_ready;
 use annulus_model::quorum::ConsistencyLevel;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
@@ -239,17 +238,4 @@ impl<'a> SegmentRun<'a> {
             self.batch.traces().adopt(0, (shared.traces(), index));
         }
     }
-}
-
-/// Yields to the tasks that are already ready, without polling the sockets.
-async fn yield_to_ready() {
-    let mut has_yielded = false;
-    poll_fn(|context| {
-        if std::mem::replace(&mut has_yielded, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
