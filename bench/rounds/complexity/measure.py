@@ -18,13 +18,18 @@ IDLE_SHARE, IDLE_SECONDS = 0.1, 0.02
 EMPTY_REPLIES = (b":0\r\n", b"$-1\r\n", b"*0\r\n", b"*-1\r\n")
 END = b"$14\r\nend-of-replies\r\n"
 FILL_BYTES = 1 << 16
+# RESTORE sends a whole collection in one request. All connections together must have room for two such requests.
+BUFFER_OPTIONS = ("--query-buffer-max", "256MB", "--connection-buffers-max", "512MB")
 
 
 @contextlib.contextmanager
 def running(nodes: int) -> Iterator[list[Server]]:
     """Runs one node or three, which fsync every second."""
     with scratch("bench-complexity") as directory:
-        group = Annulus(directory) if nodes == 1 else AnnulusTrio(directory, "everysec", ("--request-timeout", "60s"))
+        if nodes == 1:
+            group = Annulus(directory, options=BUFFER_OPTIONS)
+        else:
+            group = AnnulusTrio(directory, "everysec", (*BUFFER_OPTIONS, "--request-timeout", "60s"))
         try:
             group.start()
             yield [group] if nodes == 1 else group.servers
