@@ -1,16 +1,15 @@
-//! The global allocator: mimalloc, with a separate mapping for each large block. Small blocks are reused through a
+//! The global allocator: mimalloc, with a separate mapping for each large block (`large`). Small blocks are reused through a
 //! per-thread cache (`recent`), except for Lua's (`scripts`).
 //!
 //! mimalloc 3 packs blocks of up to 512 KB into 4 MB areas, and returns an area to the system only when all of it is
 //! free. Values of 100 KB arrive by the hundred, and each one that stayed in the block cache retained an area: 460 MB
-//! on top of 530 MB in use. An alignment above 64 KB makes mimalloc map a block separately, and unmap it when any
-//! thread frees it.
+//! on top of 530 MB in use.
 //!
-//! Invariant: a block is freed and resized with the layout it was allocated with, because both derive from
-//! [`mapped_layout`] or its size class.
+//! Invariant: a block is freed and resized by the part that allocated it, because its layout alone chooses the part.
 
 #![expect(unsafe_code, reason = "an allocator needs unsafe code; the measurements above justify it")]
 
+mod large;
 mod recent;
 mod scripts;
 
@@ -20,19 +19,8 @@ use mimalloc::MiMalloc;
 
 use crate::allocator::recent::Class;
 
-/// Larger blocks get their own mapping, whose cost and page faults are small compared with filling them.
-const LARGE_BYTES: usize = 64 << 10;
-/// The smallest alignment for which mimalloc creates a separate mapping.
-const OWN_MAPPING_ALIGN: usize = 128 << 10;
-
 /// The program's global allocator.
 pub(crate) struct Allocator;
-
-/// The layout actually requested from mimalloc.
-#[inline]
-fn mapped_layout(layout: Layout) -> Layout {
-    if layout.size() <= LARGE_BYTES { layout } else { layout.align_to(OWN_MAPPING_ALIGN).unwrap_or(layout) }
-}
 
 /// Allocates a small block.
 #[inline]
@@ -40,18 +28,25 @@ fn take(class: Class, layout: Layout) -> *mut u8 {
     if scripts::has(layout) { scripts::take(class) } else { class.take() }
 }
 
-// SAFETY: all memory comes from mimalloc, which is asked for at least the caller's alignment.
+// SAFETY: each part serves only layouts whose size and alignment it can provide.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the caller's guarantee, which a greater alignment does not affect.
-        Class::of(layout).map_or_else(|| unsafe { MiMalloc.alloc(mapped_layout(layout)) }, |class| take(class, layout))
+        match Class::of(layout) {
+            Some(class) => take(class, layout),
+            None if large::has(layout) => large::take(layout.size()),
+            // SAFETY: the caller's guarantee.
+            None => unsafe { MiMalloc.alloc(layout) },
+        }
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: as above.
-        let Some(class) = Class::of(layout) else { return unsafe { MiMalloc.alloc_zeroed(mapped_layout(layout)) } };
+        if large::has(layout) {
+            return large::take_zeroed(layout.size());
+        }
+        // SAFETY: the caller's guarantee.
+        let Some(class) = Class::of(layout) else { return unsafe { MiMalloc.alloc_zeroed(layout) } };
         let block = take(class, layout);
         if !block.is_null() {
             // SAFETY: the block is at least this long.
@@ -62,12 +57,12 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: the block was allocated with the same layout, which gives the same size class or the same result of
-        // `mapped_layout`.
+        // SAFETY: the block was allocated with the same layout.
         unsafe {
             match Class::of(layout) {
                 Some(class) if !scripts::has(layout) => class.give(block),
-                _ => MiMalloc.dealloc(block, mapped_layout(layout)),
+                _ if large::has(layout) => large::give(block, layout.size()),
+                _ => MiMalloc.dealloc(block, layout),
             }
         }
     }
@@ -78,9 +73,14 @@ unsafe impl GlobalAlloc for Allocator {
         let wanted = unsafe { Layout::from_size_align_unchecked(bytes, layout.align()) };
         match (Class::of(layout), Class::of(wanted)) {
             (Some(old), Some(new)) if old == new => return block,
-            // SAFETY: the caller's guarantee; neither the old nor the new block is small or large, so mimalloc has the
-            // layout unchanged.
-            (None, None) if layout.size().max(bytes) <= LARGE_BYTES => {
+            (None, None) if large::has(layout) && large::has(wanted) => {
+                // SAFETY: the block is large, and has this size.
+                if let Some(resized) = unsafe { large::resize(block, layout.size(), bytes) } {
+                    return resized;
+                }
+            }
+            (None, None) if !large::has(layout) && !large::has(wanted) => {
+                // SAFETY: the caller's guarantee; the old and the new block both belong to mimalloc.
                 return unsafe { MiMalloc.realloc(block, layout, bytes) };
             }
             _ => {}
@@ -122,13 +122,17 @@ mod tests {
         for round in 0..20_000_u32 {
             block.extend_from_slice(&round.to_le_bytes());
         }
-        block.extend_from_slice(&[7; 1 << 20]);
+        (0..9).for_each(|_| block.extend_from_slice(&vec![7; 1 << 20]));
+        block.truncate(3_000_001);
+        block.shrink_to_fit();
+        assert!(block[80_000..].iter().all(|byte| *byte == 7));
         block.truncate(80_000);
         block.shrink_to_fit();
         assert!(block.chunks(4).zip(0..).all(|(bytes, round): (_, u32)| *bytes == round.to_le_bytes()));
         block.truncate(40_000);
         block.shrink_to_fit();
         assert!(block.chunks(4).zip(0..).all(|(bytes, round): (_, u32)| *bytes == round.to_le_bytes()));
+        // The freed blocks of this size were not zero.
         assert!(vec![0_u8; 1 << 20].iter().all(|byte| *byte == 0));
     }
 }

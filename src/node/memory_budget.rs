@@ -17,7 +17,7 @@ use crate::node::cache_mode::table_bytes;
 const MB: u64 = 1 << 20;
 /// The most memtables that exist at once.
 const MAX_MEMTABLES: u64 = 5;
-/// Memory for the program, its threads, and small allocations outside any budget.
+/// Memory for the program, its threads, the allocator's caches, and small allocations outside any budget.
 const PROGRAM: u64 = 32 * MB;
 const WAL_BUFFER: u64 = 8 * MB;
 /// Memory for hints on a cluster node.

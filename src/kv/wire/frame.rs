@@ -125,7 +125,7 @@ impl FrameDecoder {
             });
         }
         if length > body.capacity() {
-            // Growing blocks the reactor for a copy, so the steps are few.
+            // Growing may block the reactor for a copy, so the steps are few.
             body.reserve_exact((4 * length).min(self.limit) - body.len());
         }
         body.extend_from_slice(&fragment.body);
