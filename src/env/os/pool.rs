@@ -1,4 +1,5 @@
-//! The real thread pool: a few threads that share a bounded job queue, and one thread per background task.
+//! The real thread pool: a few threads that share a bounded job queue, and one thread per background task. The thread of
+//! a long job waits briefly for another of its kind, because anti-entropy starts hundreds a second.
 //!
 //! Invariant: no wake-up is lost. A wake sets a flag and then unparks; the task's thread clears the flag before it
 //! decides to wait, and runs another step if it was set.
@@ -11,9 +12,9 @@
 use std::collections::VecDeque;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{Builder, JoinHandle, Thread};
+use std::sync::{Arc, mpsc};
+use std::thread::{Builder, JoinHandle, Thread, ThreadId};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
@@ -23,12 +24,16 @@ use crate::{Pool, PoolFull, Priority, Step, Wake, once};
 /// The nice value for [`Priority::Low`]: a tenth of the CPU next to one busy normal thread.
 const NICE: i32 = 10;
 
+/// How long the thread of a long job waits for the next one.
+const LINGER: Duration = Duration::from_millis(200);
+
 type Job = Box<dyn FnOnce() + Send>;
 
 /// A pool of operating system threads.
 pub struct OsPool {
     queue: Arc<Queue>,
     tasks: Mutex<Vec<Arc<TaskThread>>>,
+    idle: Arc<IdleThreads>,
 }
 
 impl OsPool {
@@ -44,7 +49,7 @@ impl OsPool {
             let queue = Arc::clone(&queue);
             spawn(format!("pool-{index}"), move || queue.serve());
         }
-        OsPool { queue, tasks: Mutex::new(Vec::new()) }
+        OsPool { queue, tasks: Mutex::new(Vec::new()), idle: Arc::default() }
     }
 }
 
@@ -91,10 +96,19 @@ impl Pool for OsPool {
     }
 
     fn run_apart(&self, name: &'static str, priority: Priority, job: Job) -> Result<(), PoolFull> {
-        self.spawn_task(name, priority, once(job)).map(drop).map_err(|_| PoolFull)
+        let Err(job) = self.idle.offer((name, priority), job) else { return Ok(()) };
+        let idle = Arc::clone(&self.idle);
+        let jobs = move || {
+            job();
+            while let Some(job) = idle.wait_for_job((name, priority)) {
+                job();
+            }
+        };
+        self.spawn_task(name, priority, once(Box::new(jobs))).map(drop).map_err(|_| PoolFull)
     }
 
     fn join(&self) {
+        self.idle.close();
         // New tasks may start while others end, so loop until none is left.
         loop {
             let Some(task) = self.tasks.lock().pop() else { break };
@@ -178,6 +192,42 @@ impl Queue {
     }
 }
 
+/// The name and priority of a thread.
+type ThreadKind = (&'static str, Priority);
+
+/// The threads that have finished a long job and wait for another.
+#[derive(Default)]
+struct IdleThreads(Mutex<IdleState>);
+
+#[derive(Default)]
+struct IdleState {
+    waiting: Vec<(ThreadKind, ThreadId, mpsc::Sender<Job>)>,
+    is_closed: bool,
+}
+
+impl IdleThreads {
+    /// Gives `job` to a waiting thread of this kind, or returns it.
+    fn offer(&self, kind: ThreadKind, job: Job) -> Result<(), Job> {
+        let mut state = self.0.lock();
+        let Some(index) = state.waiting.iter().rposition(|(waits_for, ..)| *waits_for == kind) else { return Err(job) };
+        state.waiting.remove(index).2.send(job).map_err(|unsent| unsent.0)
+    }
+
+    fn wait_for_job(&self, kind: ThreadKind) -> Option<Job> {
+        let ((sender, receiver), me) = (mpsc::channel(), std::thread::current().id());
+        Some(self.0.lock()).filter(|state| !state.is_closed)?.waiting.push((kind, me, sender));
+        receiver.recv_timeout(LINGER).ok().or_else(|| {
+            self.0.lock().waiting.retain(|(_, thread, _)| *thread != me);
+            // A job may have been sent between the timeout and the lock.
+            receiver.try_recv().ok()
+        })
+    }
+
+    fn close(&self) {
+        *self.0.lock() = IdleState { waiting: Vec::new(), is_closed: true };
+    }
+}
+
 /// The thread of one background task.
 struct TaskThread {
     name: &'static str,
@@ -250,6 +300,24 @@ mod tests {
 
     use super::OsPool;
     use crate::{Pool, PoolFull, Priority, Step};
+
+    #[test]
+    fn long_jobs_reuse_an_idle_thread_but_never_wait_for_a_busy_one() {
+        let (pool, (sender, threads)) = (OsPool::new(1, 1), mpsc::channel());
+        let (release, gate) = mpsc::channel::<()>();
+        pool.run_apart("job", Priority::Low, Box::new(move || _ = gate.recv())).unwrap();
+        let run = |name| {
+            let sender = sender.clone();
+            pool.run_apart(name, Priority::Low, Box::new(move || sender.send(std::thread::current()).unwrap()))
+                .unwrap();
+            threads.recv().unwrap()
+        };
+        let used: std::collections::HashSet<_> = (0..200).map(|_| run("job").id()).collect();
+        assert!(used.len() < 100, "{} threads", used.len());
+        assert_eq!(run("other").name(), Some("other"));
+        drop(release);
+        pool.join();
+    }
 
     #[test]
     fn a_full_queue_refuses_and_join_waits_for_the_rest() {
