@@ -32,9 +32,11 @@ pub enum CommandVerdict {
     NotLeader = 7,
     /// Nothing was done: this transaction has to run on the global transaction log.
     NeedsGlobalLog = 8,
+    /// Nothing was done: this node does not have the script of the `EVALSHA`.
+    UnknownScript = 9,
 }
 
-const VERDICTS: [CommandVerdict; 9] = [
+const VERDICTS: [CommandVerdict; 10] = [
     CommandVerdict::Done,
     CommandVerdict::Nothing,
     CommandVerdict::Failed,
@@ -44,6 +46,7 @@ const VERDICTS: [CommandVerdict; 9] = [
     CommandVerdict::Sequential,
     CommandVerdict::NotLeader,
     CommandVerdict::NeedsGlobalLog,
+    CommandVerdict::UnknownScript,
 ];
 
 impl CommandVerdict {

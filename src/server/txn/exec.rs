@@ -20,12 +20,12 @@ use crate::command::{CommandError, CommandFlags, OwnedArgs, resolve};
 use crate::server::buffer_pool::ForwardRoute;
 use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
-use crate::server::scripts::ScriptRuntime;
+use crate::server::scripts::{NO_SCRIPT, ScriptRuntime};
 use crate::server::txn::encode::{Routing, decode_exec, encode_exec};
 use crate::server::txn::keys::{KeyRef, RunsOn, can_defer_keyless, exec_routing_key, placements, txn_keys};
 use crate::server::txn::route::ClusterTxn;
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
-use crate::server::txn::script::{for_forwarding, inline_sources};
+use crate::server::txn::script::{for_forwarding, inline_sources, is_cached};
 use crate::server::txn::slot::SlotTxn;
 use crate::session::{CommandQueue, Watched};
 
@@ -220,6 +220,9 @@ impl ExecContext<'_> {
             (0..queue.count()).for_each(|_| self.reply().error(UNKNOWN_TO_LEADER));
             return Some(CommandVerdict::Failed);
         }
+        if !self.session.in_exec && commands.iter().any(|part| is_cached(part, &self.services.scripts) == Some(false)) {
+            return Some(CommandVerdict::UnknownScript);
+        }
         let evals = inline_sources(&commands, &self.services.scripts);
         for (part, eval) in commands.iter_mut().zip(&evals) {
             if let Some(args) = eval.as_ref().map(OwnedArgs::args) {
@@ -266,6 +269,7 @@ impl ExecContext<'_> {
             Ok(ForwardedReply { verdict: CommandVerdict::Changed, .. }) => TxnOutcome::WatchChanged,
             Ok(ForwardedReply { verdict: CommandVerdict::Sequential, .. }) => TxnOutcome::NeedsSequential,
             Ok(ForwardedReply { verdict: CommandVerdict::NeedsGlobalLog, .. }) => TxnOutcome::Elsewhere(GLOBAL_LOG),
+            Ok(ForwardedReply { verdict: CommandVerdict::UnknownScript, .. }) => self.fail_all(commands, &NO_SCRIPT),
             Ok(ForwardedReply { verdict: CommandVerdict::NotLeader, .. }) | Err(Failure::NotFirst) => {
                 TxnOutcome::NotLeader(Vec::new())
             }

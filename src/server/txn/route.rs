@@ -15,6 +15,7 @@ use std::slice;
 use annulus_base::types::{Database, PartitionId};
 use annulus_kv::coordinator::{Cluster, ConsistencyLevels, Coordinator, ForwardRetry};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
+use annulus_kv::wire::CommandVerdict;
 use annulus_model::quorum::ConsistencyLevel;
 use tokio::time::{Instant, sleep};
 
@@ -23,10 +24,11 @@ use crate::server::buffer_pool::ForwardRoute;
 use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::scripts::ScriptRuntime;
-use crate::server::txn::encode::Routing;
+use crate::server::txn::encode::{Routing, encode_exec};
 use crate::server::txn::exec::REROUTE_DELAY;
 use crate::server::txn::keys::{KeyRef, keys_by_command, log_of, needs_whole_store, txn_keys, uses_databases};
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
+use crate::server::txn::script::is_cached;
 use crate::server::txn::slot::SlotTxn;
 use crate::session::Watched;
 
@@ -115,9 +117,20 @@ impl Reactor {
         target: &ForwardRoute,
         key: Option<&[u8]>,
     ) -> TxnOutcome {
-        let encoded = self.encode_with_sources(txn.commands, txn.watched, (Some(txn.routing), key));
-        let receipt = stage.batch.receipt().cloned();
-        let mut replied = self.forward_one(target, stage.session, encoded.args(), None, receipt.as_deref()).await;
+        let (route, receipt) = ((Some(txn.routing), key), stage.batch.receipt().cloned());
+        // The leader usually has the script too, and those of job queues have tens of kilobytes.
+        let mut omits_source = !txn.routing.is_exec
+            && txn.commands.iter().all(|part| is_cached(part, &self.services.scripts) == Some(true));
+        let mut replied = loop {
+            let encoded = match omits_source {
+                true => encode_exec(txn.commands.iter().map(|part| part.args), txn.watched, route),
+                false => self.encode_with_sources(txn.commands, txn.watched, route),
+            };
+            match self.forward_one(target, stage.session, encoded.args(), None, receipt.as_deref()).await {
+                Ok(reply) if omits_source && reply.verdict == CommandVerdict::UnknownScript => omits_source = false,
+                replied => break replied,
+            }
+        };
         match &mut replied {
             Ok(reply) => stage.detach_written_keys(reply),
             Err(Failure::NotFirst | Failure::Unavailable(_)) => {}

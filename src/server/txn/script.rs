@@ -1,4 +1,5 @@
-//! Forwards scripts with their source, because each node has its own script cache. All nodes have the function libraries.
+//! Forwards scripts with their source where needed, because each node has its own script cache. All nodes have the function
+//! libraries.
 //!
 //! It also routes them during a rolling upgrade, until all members support key locks. All keys of a script then have to
 //! share a slot, and it runs on that slot's leader. One that declares no key starts on the client's node, and starts
@@ -86,6 +87,13 @@ pub(super) fn inline_sources(commands: &[ParsedCommand<'_>], cache: &ScriptCache
         Some(as_eval(part, sources.get(&ScriptSha::parse(argument).filter(|digest| !cache.contains(*digest))?)?))
     };
     commands.iter().map(inline).collect()
+}
+
+/// Whether `cache` has the script of an EVALSHA. `None` for other commands, and for a malformed SHA-1.
+pub(super) fn is_cached(part: &ParsedCommand<'_>, cache: &ScriptCache) -> Option<bool> {
+    let digest = ScriptSha::parse(is_evalsha(part).then(|| part.args.get(1))?)?;
+    // Unlike `contains`, this makes the script the last to be evicted.
+    Some(cache.get(digest).is_some())
 }
 
 fn is_evalsha(part: &ParsedCommand<'_>) -> bool {

@@ -100,3 +100,29 @@ fn many_clients_that_miss_one_script_cause_few_lookups() {
     assert!(calls.iter().all(|call| cluster.await_reply(call).as_deref() == Some("$-1\r\n")));
     assert!((1..=8).contains(&info(&mut cluster, 1, "coordinated_script_lookups")));
 }
+
+#[test]
+fn source_is_forwarded_only_to_a_leader_that_lacks_it() {
+    const PADDING: usize = 50_000;
+    let mut cluster = start_cluster(3, 3644);
+    // Its own NOSCRIPT error must not be taken for the leader's, or it would run twice.
+    let body = format!("redis.call('INCR', KEYS[1]) return redis.error_reply('{}')", NO_SCRIPT[1..].trim_end());
+    let load = format!("SCRIPT LOAD \"{body} --{}\"", "x".repeat(PADDING));
+    let sha = cluster.ask(0, &load).lines().nth(1).unwrap().to_owned();
+    let bytes_of_call = |cluster: &mut Cluster, node: usize| {
+        let before = cluster.world.network.sent_bytes();
+        assert_eq!(cluster.ask(node, &format!("EVALSHA {sha} 1 k")), NO_SCRIPT);
+        cluster.world.network.sent_bytes() - before
+    };
+    (0..3).for_each(|node| assert!(bytes_of_call(&mut cluster, node) < PADDING / 2, "node {node}"));
+    for restarted in 0..3 {
+        cluster.ask(0, &load);
+        cluster.inject(Fault::Die(restarted, CrashKind::Kill));
+        cluster.inject(Fault::Start(restarted));
+        cluster.world.advance(10 * SECOND);
+        let entry = (restarted + 1) % 3;
+        bytes_of_call(&mut cluster, entry);
+        assert!(bytes_of_call(&mut cluster, entry) < PADDING / 2, "node {restarted}");
+    }
+    assert_eq!(cluster.ask(0, "GET k"), "$1\r\n9\r\n");
+}
