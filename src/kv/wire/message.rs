@@ -37,6 +37,11 @@ impl PeerMessage {
         PeerMessage { kind: MessageKind::Cold, body: Body::from(with_topic(topic, bytes)).with_order(Order::Kept) }
     }
 
+    /// Like [`PeerMessage::cold`], for a payload that `put` appends in place.
+    pub(crate) fn cold_with(topic: u8, put: impl FnOnce(Vec<u8>) -> Vec<u8>) -> Self {
+        PeerMessage { kind: MessageKind::Cold, body: Body::from(put(vec![topic])).with_order(Order::Kept) }
+    }
+
     /// Lets later requests overtake this one if it is large.
     pub(crate) fn unordered(self) -> Self {
         PeerMessage { body: self.body.with_order(Order::Any), ..self }

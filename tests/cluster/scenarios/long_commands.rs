@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::sim::faults::Fault;
+use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::CrashKind;
 use crate::sim::trio::Trio;
 
@@ -45,4 +45,26 @@ fn long_rename_is_atomic_when_a_node_loses_power() {
             assert_eq!(found, format!("$1000\r\n{}\r\n", element(index)), "round {round}, node {node}");
         }
     }
+}
+
+#[test]
+fn other_transactions_wait_for_a_large_commit_without_a_timeout() {
+    let mut trio = Trio::found(3902);
+    trio.world.advance(10 * SECOND);
+    for first in (0..COUNT).step_by(50) {
+        let elements: Vec<String> = (first..first + 50).map(element).collect();
+        trio.ask(0, &format!("RPUSH list {}", elements.join(" ")));
+    }
+    let increment = |trio: &mut Trio| trio.ask(1, "MULTI\nINCR a\nINCR b\nEXEC");
+    increment(&mut trio);
+    trio.world.advance(5 * SECOND);
+    let copy = trio.send(1, "COPY list copy");
+    // With this seed, the locks do not need this node, but the release waits for it.
+    trio.world.slow_down(node_name(0), 3 * SECOND);
+    trio.world.advance(SECOND / 5);
+    trio.world.slow_down(node_name(0), SECOND / 1000);
+    let (begun, reply) = (trio.world.elapsed(), increment(&mut trio));
+    assert!(reply.ends_with("*2\r\n:2\r\n:2\r\n"), "{reply}");
+    assert!(trio.world.elapsed() - begun > 5 * SECOND / 2, "it has waited for longer than the request timeout");
+    assert_eq!(trio.await_reply(&copy).as_deref(), Some(":1\r\n"));
 }

@@ -111,6 +111,8 @@ impl ExecutorTask {
         self.coordinator.replica.locks().set_executing(log, Some(sequence));
         self.run_rounds(&batch, &mut keys).await;
         let is_large = batch.overlay.lock().await.bytes() > LARGE_OVERLAY_BYTES;
+        // Queued transactions wait for a large commit without a timeout, as they do for a long turn.
+        self.executor.is_running_turns.store(is_large, Ordering::Relaxed);
         let mut outcome = self.commit(&batch).await;
         self.coordinator.replica.locks().set_executing(log, None);
         drop(update_guard);
@@ -124,6 +126,7 @@ impl ExecutorTask {
             // Otherwise the client's next command would wait for the locks, and might time out.
             self.await_release(LARGE_RELEASE_TIMEOUTS, LARGE_RELEASE_TIMEOUTS).await;
         }
+        self.executor.is_running_turns.store(false, Ordering::Relaxed);
         drop(batch.outcome.set(outcome));
     }
 

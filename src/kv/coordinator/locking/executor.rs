@@ -23,6 +23,7 @@ use crate::coordinator::locking::log::{LogAccess, LogContents};
 use crate::coordinator::locking::message::{KeyRequest, LockRequest, LockResponse, TxnRequest};
 use crate::coordinator::{Cluster, ClusterView, CommitQueue, Coordinator};
 use crate::replica::{DatabaseSet, Failure, Sequence, TxnHistory, decode_key, without_elements};
+use crate::wire::LARGE_BODY_BYTES;
 
 /// How long the task stays after its last batch. It then removes the delivered records from the log.
 const LINGER: Duration = Duration::from_millis(200);
@@ -35,7 +36,7 @@ pub(super) struct Executor {
     pub(super) queue: Mutex<Queue>,
     /// Wakes the task.
     pub(super) wake: Notify,
-    /// Whether transactions are running, as opposed to waiting for replicas.
+    /// Whether transactions are running or a large batch is being committed. Queued transactions do not time out then.
     pub(super) is_running_turns: AtomicBool,
 }
 
@@ -364,21 +365,29 @@ pub(super) fn is_away(cluster: &Cluster, node: NodeNumber) -> bool {
     node != cluster.me() && cluster.members().pace_if_reachable(node).is_none_or(|pace| pace.is_unresponsive())
 }
 
-/// Starts a lock request at once, on this node or on another.
+/// Starts a lock request, on this node or on another.
 fn call(
     (coordinator, cluster, queue): (&Arc<Coordinator>, &Arc<Cluster>, Option<&Arc<CommitQueue>>),
     view: &ClusterView,
     (node, request): (NodeNumber, LockRequest),
 ) -> BoxFuture<'static, Option<LockResponse>> {
-    let limit = cluster.options().timeout;
-    if node != cluster.me() {
-        let answer = coordinator.call_txn(cluster, (node, view.topology.epoch(), limit), &TxnRequest::Lock(request));
+    let (limit, is_local) = (cluster.options().timeout, node == cluster.me());
+    let target = (node, view.topology.epoch(), limit);
+    if !is_local && request.records.iter().map(|(_, record)| record.0.len()).sum::<usize>() <= LARGE_BODY_BYTES {
+        let answer = coordinator.call_txn(cluster, target, &TxnRequest::Lock(request).to_message());
         return Box::pin(async move { answer.await.ok() });
     }
     let (coordinator, owned, queue) = (Arc::clone(coordinator), Arc::clone(cluster), queue.cloned());
     let deadline = Instant::now() + limit;
-    let task = cluster
-        .background()
-        .spawn(async move { coordinator.apply_lock_request(&owned, &request, (queue.as_ref(), deadline)).await });
-    Box::pin(async move { task.await.ok()?.ok() })
+    let task = cluster.background().spawn(async move {
+        if is_local {
+            return coordinator.apply_lock_request(&owned, &request, (queue.as_ref(), deadline)).await.ok();
+        }
+        // Later messages may overtake it meanwhile, as they may on the connection.
+        let message = coordinator.on_pool(move || Ok(TxnRequest::Lock(request).to_message())).await.ok()?;
+        let answer = coordinator.call_txn(&owned, target, &message);
+        drop(message);
+        answer.await.ok()
+    });
+    Box::pin(async move { task.await.ok()? })
 }

@@ -12,7 +12,6 @@ use tokio::time::Instant;
 
 use crate::coordinator::forward::probe_liveness;
 use crate::coordinator::large_copy::yield_after_copy;
-use crate::coordinator::leader::encode;
 use crate::coordinator::locking::snapshot::OpenRequest;
 use crate::coordinator::{Cluster, Coordinator};
 use crate::peer::CallContext;
@@ -75,6 +74,11 @@ pub(super) enum TxnRequest {
 }
 
 impl TxnRequest {
+    pub(super) fn to_message(&self) -> PeerMessage {
+        let put = |body| postcard::to_extend(self, body).expect("encoding into memory cannot fail");
+        PeerMessage::cold_with(TXN_TOPIC, put).unordered()
+    }
+
     /// The log whose leader has to serve it, if any.
     pub(super) fn led_log(&self) -> Option<PartitionId> {
         match self {
@@ -174,11 +178,11 @@ impl Coordinator {
         self: &Arc<Self>,
         cluster: &Arc<Cluster>,
         (node, epoch, limit): (NodeNumber, Epoch, Duration),
-        request: &TxnRequest,
+        request: &PeerMessage,
     ) -> impl Future<Output = Result<T, NoAnswer>> + use<T> {
         let now = Instant::now();
         let terms = CallContext { epoch, time: self.replica.clock().hlc_now(), now, deadline: now + limit };
-        let sent = cluster.members().request(node, &PeerMessage::cold(TXN_TOPIC, &encode(request)).unordered(), &terms);
+        let sent = cluster.members().request(node, request, &terms);
         let (coordinator, cluster) = (Arc::clone(self), Arc::clone(cluster));
         async move {
             let answer = sent.map_err(|_| NoAnswer::Refused)?.await;
@@ -211,7 +215,7 @@ impl Coordinator {
     ) -> Result<T, NoAnswer> {
         let (coordinator, cluster) = cluster.owned().ok_or(NoAnswer::Refused)?;
         let epoch = cluster.view().topology.epoch();
-        coordinator.call_txn(&cluster, (node, epoch, limit), request).await
+        coordinator.call_txn(&cluster, (node, epoch, limit), &request.to_message()).await
     }
 
     /// Sends `request` to the first leader candidate of `log` that can lead it. Returns `None` if that is this node.
