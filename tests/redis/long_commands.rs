@@ -180,6 +180,23 @@ fn run_long_commands(nodes: &[Server]) {
     let last = clients.last_mut().expect("a reply");
     steps.iter().for_each(|(line, reply)| last.check(&[(line, reply)]));
     assert!(total(nodes, "long_commands") >= 4);
+    check_long_probe(nodes);
+}
+
+/// An intersection is long if it probes many members, although it can read its smaller input within the work limit.
+fn check_long_probe(nodes: &[Server]) {
+    let mut client = nodes[0].connect();
+    (0..5).for_each(|part| fill(&mut client, "SADD many", |number| name(part * COUNT + number)));
+    let names = |count| (0..count).map(|number| name(14 * number)).collect::<Vec<_>>().join(" ");
+    client.check(&[
+        (&format!("SADD few {}", names(10)), ":10\r\n"),
+        (&format!("SADD some {}", names(4000)), ":4000\r\n"),
+    ]);
+    let before = total(nodes, "long_commands");
+    client.check(&[("SINTERCARD 2 few many", ":10\r\n")]);
+    assert_eq!(total(nodes, "long_commands"), before);
+    client.check(&[("SINTERCARD 2 some many", ":4000\r\n"), ("DEL few some many", ":3\r\n")]);
+    assert_eq!(total(nodes, "long_commands"), before + 1);
 }
 
 fn check_results(node: &Server) {

@@ -8,10 +8,9 @@ use annulus_model::collection::{element_bytes, large_count};
 
 use crate::replica::apply::{Applied, Workspace, detached_operand};
 use crate::replica::key::chunk_set_prefix;
-
 use crate::replica::large::snapshot::CollectionSnapshot;
 use crate::replica::large::{CellAccess, InitialState, LargeError, UpdateResult};
-use crate::replica::operation::{Action, Operation, Reach};
+use crate::replica::operation::{Action, Operation, Params, Reach};
 use crate::replica::read::OwnedValue;
 use crate::replica::{Failure, Replica, Retry};
 
@@ -24,6 +23,8 @@ const MAX_READ_BYTES: usize = 4 << 20;
 const MIN_READ_ELEMENTS: usize = 4;
 /// The chunks that it may change or remove.
 const MAX_CHANGED_CHUNKS: usize = 4096;
+/// An intersection may probe this many bytes of names, whatever it has to read for them.
+const MAX_SHORT_PROBE_BYTES: usize = 16 << 10;
 /// The largest value that is split into chunks under a shard's lock.
 pub const MAX_SHORT_VALUE_BYTES: usize = 256 << 10;
 
@@ -40,7 +41,10 @@ impl WorkLimit {
     #[inline]
     fn applies_to(&self, action: &Action) -> bool {
         use Reach::{Edge, Name, Names, Nothing, Pairs, Rank};
-        self.is_enabled && !matches!(action.params().reach, Name | Names | Pairs | Rank | Edge | Nothing)
+        let Params { reach, kind, operand, .. } = action.params();
+        // Only the probes of an intersection accept several types. Their names come from another collection.
+        let is_long_probe = || reach == Names && kind.is_none() && operand.len() > MAX_SHORT_PROBE_BYTES;
+        self.is_enabled && (!matches!(reach, Name | Names | Pairs | Rank | Edge | Nothing) || is_long_probe())
     }
 
     /// Returns the bytes of chunks that `action` may read from `current`, at most `room`.
