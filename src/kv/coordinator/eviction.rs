@@ -9,7 +9,7 @@
 //! All replicas of a key usually exceed the limit together, so each asks only for its share of the excess. A key that
 //! several of them pick is still evicted, and counted, once.
 //!
-//! Invariant: a partition counts for no more than its size on another replica.
+//! Invariant: a partition counts for no more than the size that a majority of its replicas reach.
 //! *Breaks otherwise:* a node returns with keys that the others have evicted, and makes room for them by evicting more.
 //! Invariant: writers wait only while eviction makes progress.
 
@@ -221,24 +221,26 @@ impl Coordinator {
         }
     }
 
-    /// The bytes by which this node's partitions are larger than on all their other replicas. It may have missed deletes.
+    /// The bytes by which this node's partitions exceed the size that a majority of their replicas reach. It may have
+    /// missed deletes.
     async fn unconfirmed_bytes(&self) -> u64 {
         let Some(cluster) = self.cluster() else { return 0 };
-        let (view, mut sizes) = (cluster.view(), self.replica.partition_bytes());
-        let mut peers = BTreeSet::new();
-        sizes.retain(|(partition, _)| {
-            peers.extend(view.placement(*partition).nodes());
-            view.placement(*partition).nodes().any(|node| node != cluster.me())
-        });
-        let peers: Vec<_> = cluster.responsive_peers().into_iter().filter(|peer| peers.contains(peer)).collect();
-        let mut largest: BTreeMap<PartitionId, u64> = BTreeMap::new();
+        let (view, sizes) = (cluster.view(), self.replica.partition_bytes());
+        let replicas: BTreeSet<_> =
+            sizes.iter().flat_map(|(partition, _)| view.placement(*partition).nodes()).collect();
+        let peers: Vec<_> = cluster.responsive_peers().into_iter().filter(|peer| replicas.contains(peer)).collect();
+        let mut reported: BTreeMap<PartitionId, Vec<u64>> = BTreeMap::new();
         let mut calls = cluster.ask(&peers, EVICTION_TOPIC, &encode(&Request::Sizes));
         while let Some((_, answer)) = calls.next().await {
             for (partition, bytes) in postcard::from_bytes::<Vec<(PartitionId, u64)>>(&answer).unwrap_or_default() {
-                largest.entry(partition).and_modify(|largest| *largest = bytes.max(*largest)).or_insert(bytes);
+                reported.entry(partition).or_default().push(bytes);
             }
         }
-        sizes.iter().map(|(partition, bytes)| bytes.saturating_sub(largest.get(partition).copied().unwrap_or(0))).sum()
+        let unconfirmed = |(partition, own): (PartitionId, u64)| {
+            let others = reported.remove(&partition).unwrap_or_default();
+            own - confirmed_size(own, others, view.placement(partition).replicas.len())
+        };
+        sizes.into_iter().map(unconfirmed).sum()
     }
 
     /// Sorts the sampled keys, with the first to evict at the front. Expired keys precede all others.
@@ -351,6 +353,12 @@ impl Coordinator {
     }
 }
 
+/// The greatest size up to `own` that a majority of a partition's `replicas` reach. One of those has each delete.
+fn confirmed_size(own: u64, mut others: Vec<u64>, replicas: usize) -> u64 {
+    others.sort_unstable_by_key(|bytes| Reverse(*bytes));
+    (replicas / 2).checked_sub(1).map_or(own, |index| others.get(index).map_or(0, |bytes| own.min(*bytes)))
+}
+
 /// Returns the first keys of `ranked` that together take `bytes`. At most `max_live` of them have not expired.
 fn pick_victims(ranked: Vec<SampledKey>, mut bytes: u64, mut max_live: usize) -> Vec<Victim> {
     let mut victims = Vec::new();
@@ -382,8 +390,15 @@ mod tests {
     use annulus_base::types::ValueKind;
     use annulus_model::causality::Time;
 
-    use super::evict_if_unchanged;
+    use super::{confirmed_size, evict_if_unchanged};
     use crate::replica::{Current, Draft, Effect, Inputs};
+
+    #[test]
+    fn a_stale_minority_does_not_confirm_its_own_size() {
+        assert_eq!(confirmed_size(25, vec![], 1), 25);
+        assert_eq!([vec![10, 11], vec![30, 10], vec![]].map(|others| confirmed_size(25, others, 3)), [11, 25, 0]);
+        assert_eq!([vec![10, 25, 10, 9], vec![25, 10, 25]].map(|others| confirmed_size(25, others, 5)), [10, 25]);
+    }
 
     #[test]
     fn key_written_since_the_sample_survives() {
