@@ -15,8 +15,8 @@ use crate::wire::{BODY_LIMIT, Frame, PeerMessage, PeerResponse};
 /// How often a caller looks whether the members that it waits for still show signs of life.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A silence that is only possible in a large cluster, where idle connections are rarely pinged.
-const IDLE_SILENCE: Duration = Duration::from_secs(2);
+/// A little more than a small cluster waits before it pings an idle connection. A large one rarely pings them.
+const IDLE_SILENCE: Duration = Duration::from_millis(1100);
 
 type Call = Pin<Box<dyn Future<Output = (NodeNumber, Option<Frame>)> + Send>>;
 

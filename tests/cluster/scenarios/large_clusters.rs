@@ -111,7 +111,8 @@ fn broadcast_tree_reaches_each_live_member_once() {
 fn whole_nodes_of_a_large_cluster_keep_their_bounds() {
     let count: usize = std::env::var("ANNULUS_SCALE_NODES").map_or(22, |count| count.parse().unwrap());
     let mut cluster = Cluster::with_nodes(count, 3901, &[("partitions", "2048")]);
-    cluster.world.advance(4 * SECOND);
+    // What each node has published at its start takes longer to spread in a larger cluster.
+    cluster.world.advance(SECOND * (count as u32 / 5).min(20));
     measure_idle(&mut cluster, count);
     measure_commands(&mut cluster);
     for command in ["CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER NODES"] {
@@ -142,9 +143,12 @@ fn whole_nodes_of_a_large_cluster_keep_their_bounds() {
         replicas.split("name\r\n").nth(1).is_some_and(|first| first.lines().nth(1) == Some(node_name(victim)))
     };
     let key = (0..2000).map(|number| format!("counter{number}")).find(|key| is_led(&mut cluster, key)).unwrap();
+    // The worst case: they have only just heard from it.
+    assert_eq!(cluster.ask(0, &format!("INCR {key}")), ":1\r\n");
+    cluster.world.advance(SECOND / 10);
     cluster.isolate(victim);
     let begun = cluster.world.elapsed();
-    assert_eq!(cluster.ask(0, &format!("INCR {key}")), ":1\r\n");
+    assert_eq!(cluster.ask(0, &format!("INCR {key}")), ":2\r\n");
     let failover = cluster.world.elapsed() - begun;
     let others: Vec<usize> = all.into_iter().filter(|node| *node != victim).collect();
     let line = format!("name={},state=down", node_name(victim));
@@ -154,7 +158,7 @@ fn whole_nodes_of_a_large_cluster_keep_their_bounds() {
     };
     let down = failover + time_until(&mut cluster, &others, is_only_one_down);
     println!("a silent node is replaced as leader after {failover:?}, and down everywhere after {down:?}");
-    assert!(failover < 2 * SECOND && down < 10 * SECOND);
+    assert!(failover < 3 * SECOND / 2 && down < 10 * SECOND);
 }
 
 /// Checks what an idle node sends.
@@ -176,26 +180,27 @@ fn measure_idle(cluster: &mut Cluster, count: usize) {
     assert_eq!(after.2, before.2, "idle connections stay open");
 }
 
-/// Counts the packets between nodes per command, sent one at a time to nodes that mostly do not store the key.
+/// Counts the packets between nodes per command. All nodes get one at the same time, so idle traffic adds little.
 fn measure_commands(cluster: &mut Cluster) {
     let mut packets = |command: &dyn Fn(usize) -> String| {
         let nodes = cluster.nodes().len();
-        let mut counts: [u64; 100] = std::array::from_fn(|number| {
+        let mut counts: [u64; 11] = std::array::from_fn(|round| {
             let before = cluster.world.packets();
-            assert!(!cluster.ask(number % nodes, &command(number)).starts_with('-'));
+            let sent: Vec<_> = (0..nodes).map(|node| cluster.send(node, &command(round * nodes + node))).collect();
+            assert!(sent.iter().all(|pending| cluster.await_reply(pending).is_some_and(|it| !it.starts_with('-'))));
             // The last replica may answer after the reply.
             cluster.world.advance(Duration::from_millis(4));
             cluster.world.packets() - before
         });
-        // Background traffic adds to many of the counts, and the few commands that reach a replica need less.
+        // The range hash checks of all nodes can fall into one round.
         counts.sort_unstable();
-        counts[25]
+        counts[5] as f64 / nodes as f64
     };
     let of_client = packets(&|_| "PING".to_owned());
     let set = packets(&|number| format!("SET key{number} value")) - of_client;
     let get = packets(&|number| format!("GET key{number}")) - of_client;
-    println!("packets between nodes: {set} per SET, {get} per GET");
-    assert!((4..=14).contains(&set) && (2..=8).contains(&get));
+    println!("packets between nodes: {set:.1} per SET, {get:.1} per GET");
+    assert!((4.0..=14.0).contains(&set) && (2.0..=8.0).contains(&get));
 }
 
 /// Adds a node, and checks that it gets its share and that the keys stay.
