@@ -29,7 +29,7 @@ def running(nodes: int) -> Iterator[list[Server]]:
         if nodes == 1:
             group = Annulus(directory, options=BUFFER_OPTIONS)
         else:
-            group = AnnulusTrio(directory, "everysec", (*BUFFER_OPTIONS, "--request-timeout", "60s"))
+            group = AnnulusTrio(directory, "everysec", (*BUFFER_OPTIONS, "--request-timeout", "5s"))
         try:
             group.start()
             yield [group] if nodes == 1 else group.servers
