@@ -4,8 +4,8 @@ import random
 import time
 
 from harness.resp import Connection
+from harness.servers import Annulus
 from rounds.load import wait_quiet
-from rounds.peers import Kvrocks
 
 VALUE_BYTES = 100
 BATCH = 10_000
@@ -61,13 +61,12 @@ def receive(connection, count):
 
 
 def check(server, keys):
-    """The first and the last key are there, and the count is right."""
-    connection = Connection(server.port, 60)
-    for number in (0, keys - 1):
+    """The first key is there. On Annulus so is the last, and the count is right: Valkey at `everysec` may lose its last writes."""
+    connection, is_ours = Connection(server.port, 60), isinstance(server, Annulus)
+    for number in (0, keys - 1) if is_ours else (0,):
         if len(connection.call("GET", b"key:%012d" % number)[1] or b"") != VALUE_BYTES:
-            raise RuntimeError(f"key {number} is gone after the restart")
-    # Kvrocks counts its keys only in a background scan.
-    if not isinstance(server, Kvrocks) and connection.call("DBSIZE") != (":", keys):
+            raise RuntimeError(f"key {number} is gone after the restart of {server.name}")
+    if is_ours and connection.call("DBSIZE") != (":", keys):
         raise RuntimeError(f"DBSIZE after the restart is {connection.call('DBSIZE')}")
     connection.close()
 

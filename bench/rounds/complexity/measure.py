@@ -20,16 +20,14 @@ END = b"$14\r\nend-of-replies\r\n"
 FILL_BYTES = 1 << 16
 # RESTORE sends a whole collection in one request. All connections together must have room for two such requests.
 BUFFER_OPTIONS = ("--query-buffer-max", "256MB", "--connection-buffers-max", "512MB")
+TRIO_OPTIONS = (*BUFFER_OPTIONS, "--request-timeout", "5s")
 
 
 @contextlib.contextmanager
 def running(nodes: int) -> Iterator[list[Server]]:
     """Runs one node or three, which fsync every second."""
     with scratch("bench-complexity") as directory:
-        if nodes == 1:
-            group = Annulus(directory, options=BUFFER_OPTIONS)
-        else:
-            group = AnnulusTrio(directory, "everysec", (*BUFFER_OPTIONS, "--request-timeout", "5s"))
+        group = Annulus(directory, options=BUFFER_OPTIONS) if nodes == 1 else AnnulusTrio(directory, "everysec", TRIO_OPTIONS)
         try:
             group.start()
             yield [group] if nodes == 1 else group.servers
