@@ -190,7 +190,7 @@ def long_commands(records: Records) -> str:
     if not sizes:
         return ""
     rows = [
-        [label, *(f"{one[label]['longest_wait_ms']:.0f} ms, in {one[label]['seconds']:.1f} s" for one in sizes.values())] for label in sizes["1"]
+        [label, *(f"{one[label]['longest_wait_ms']:.0f} ms, in {one[label]['seconds']:.2f} s" for one in sizes.values())] for label in sizes["1"]
     ]
     return markdown(["Command", "One node", "Three nodes"], rows)
 

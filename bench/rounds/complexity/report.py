@@ -30,7 +30,7 @@ def details(rows: list[dict], sizes: Sequence[int]) -> str:
     for row in rows:
         small, large = row["cpu_us"]
         growth = row["error"] or f"{large / small:.1f}"
-        cells = [row["collection"], f"`{row['command']}`", "linear" if row["is_linear"] else "constant", f"{small:,.0f}", f"{large:,.0f}"]
+        cells = [row["collection"], f"`{row['command']}`", "linear" if row["is_linear"] else "constant", f"{small:,.0f}", f"{large:,.0f}" if large else ""]
         lines.append(f"| {' | '.join(cells)} | {f'**{growth}**' if is_flagged(row, sizes) else growth} |")
     return "\n".join(lines) + "\n"
 

@@ -342,10 +342,15 @@ impl Coordinator {
 
     /// Answers a member's message of [`EVICTION_TOPIC`]. Returns `None` if it is malformed.
     pub async fn serve_eviction_request(&self, bytes: &[u8]) -> Option<PeerMessage> {
-        self.cluster()?;
+        let cluster = self.cluster()?;
         let answer = match postcard::from_bytes(bytes).ok()? {
             Request::Accesses { hashes, at_ms } => encode(&self.local_accesses(&hashes, at_ms)),
-            Request::Sizes => encode(&self.replica.partition_bytes()),
+            Request::Sizes => {
+                let (view, mut sizes) = (cluster.view(), self.replica.partition_bytes());
+                // A pending replica may have copied the stale keys of the node that asks.
+                sizes.retain(|(partition, _)| !view.placement(*partition).is_pending(cluster.me()));
+                encode(&sizes)
+            }
             Request::Evict(victims) if victims.iter().any(|victim| victim.database.0 >= DATABASES) => return None,
             Request::Evict(victims) => encode(&self.evict_here(&victims).await),
         };
