@@ -16,11 +16,12 @@
 //! Invariant: a job succeeds only if nothing was refused and the records that each side received are on its stable
 //! storage, whatever the durability mode. This includes the records of an earlier job that failed before its fsyncs.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, Lsn, NodeNumber, PartitionId};
-use annulus_model::causality::{HashBounds, RecordDraft, RecordView, Time};
+use annulus_model::causality::{HashBounds, PurgeBounds, RecordDraft, RecordView, Time, merge};
 use annulus_storage::{Durability, Fetched, ScanLimit, ScanRange};
 
 use crate::peer::CallContext;
@@ -28,7 +29,9 @@ use crate::repair::anti_entropy::message::{self, ANTI_ENTROPY_TOPIC, DiffRecord,
 use crate::repair::anti_entropy::range_diff::{DiffProgress, RangeDiff};
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
 use crate::repair::{AntiEntropyStats, RepairTransport};
-use crate::replica::{Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, decode_key, put_record};
+use crate::replica::{
+    Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, decode_key, has_delta, put_record,
+};
 use crate::wire::{
     self, FRAME_TARGET, Frame, ITEMS_LIMIT, MessageBuilder, MessageKind, PeerMessage, PeerResponse, RefusalReason,
     WriteAnswer, WriteItem,
@@ -130,6 +133,8 @@ struct MergeState {
 struct SendState {
     /// Local keys in order, each with the state of the member's record.
     keys: Vec<(Vec<u8>, PeerRecord)>,
+    /// For a job that only sends, the member's records of those keys that are [`PeerRecord::Behind`].
+    behind: BTreeMap<Vec<u8>, Vec<u8>>,
     /// How many of them have been processed.
     sent: usize,
     /// The member's purge floor.
@@ -255,7 +260,8 @@ impl SyncJob {
                 }
                 let (floor, fence, next) = (answer.floor, answer.fence, answer.next.map(<[u8]>::to_vec));
                 let keys = self.diff.keys_to_send(&answer).into_iter().map(|key| (key, PeerRecord::Missing)).collect();
-                let (count, left) = (answer.records().count(), SendState { keys, sent: 0, floor, fence, next });
+                let (count, behind) = (answer.records().count(), BTreeMap::new());
+                let left = SendState { keys, behind, sent: 0, floor, fence, next };
                 self.step = SyncStep::Merge(MergeState { frame, merged: 0, count, to_send: left });
                 Ok(SyncProgress::Busy(0))
             }
@@ -339,6 +345,9 @@ impl SyncJob {
                 if let Ok(index) = merging.to_send.keys.binary_search_by(|(key, _)| key.cmp(&cell)) {
                     let adds = adds_to(context.replica, &cell, &record)?;
                     merging.to_send.keys[index].1 = if adds { PeerRecord::Behind } else { PeerRecord::UpToDate };
+                    if adds && self.push_only {
+                        merging.to_send.behind.insert(cell, remote.record.to_vec());
+                    }
                 }
                 bytes += remote.record.len();
                 merging.merged += 1;
@@ -386,7 +395,17 @@ impl SyncJob {
                 fetched = fetch()?;
             }
             let (database, key, fence) = (cell.database, cell.key, context.replica.advertised_fence(self.partition));
-            batch.push(&WriteItem { origin: wire::WriteOrigin::AntiEntropy, database, fence, key, record: &record });
+            let (theirs, their_fence) = (sending.behind.get(cell_key).map(Vec::as_slice), sending.fence);
+            let their_fence = if their_fence > fence { their_fence } else { Time::ZERO };
+            if !(self.push_only && is_obsolete_collection(&record, theirs, their_fence)) {
+                batch.push(&WriteItem {
+                    origin: wire::WriteOrigin::AntiEntropy,
+                    database,
+                    fence,
+                    key,
+                    record: &record,
+                });
+            }
             sending.sent += 1;
         }
         if batch.count() == 0 {
@@ -494,6 +513,18 @@ fn fetch<'a>(
 ) -> Result<Vec<Fetched>, Failure> {
     let ahead = ahead.take(FETCH_AHEAD).map(|remote| Replica::cell(remote.database, remote.key));
     replica.fetch_batch(&replica.cold_cells(cell, ahead))
+}
+
+/// Whether `own` has a large collection, and a member with the record `theirs` and this fence would keep none of its versions.
+///
+/// A former replica must not send such a record. The member refuses a collection without its elements before it looks at ballots
+/// or at its fence, and a former replica never catches up, so the handover would not end.
+fn is_obsolete_collection(own: &[u8], theirs: Option<&[u8]>, fence: Time) -> bool {
+    let (Ok(own), Ok(theirs)) = (RecordView::decode(own), RecordView::decode_or_empty(theirs)) else { return false };
+    let dots = |record: &RecordView<'_>| record.versions().map(|version| version.dot).collect::<Vec<_>>();
+    has_delta(&own)
+        && merge(&theirs, &own, PurgeBounds { fence, floor: Time::ZERO })
+            .is_ok_and(|merged| dots(&merged.plan.to_record().view()) == dots(&theirs))
 }
 
 /// Whether the local record at `cell` contains anything that `theirs` does not.
