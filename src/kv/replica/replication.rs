@@ -20,7 +20,7 @@
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, Lsn, NodeNumber, PartitionId, slot_of};
-use annulus_model::causality::{Context, PurgeBounds, RecordView, Time, merge, unless_purgeable};
+use annulus_model::causality::{Context, PurgeBounds, RecordDraft, RecordView, Time, Version, merge, unless_purgeable};
 use annulus_model::quorum::CellDigest;
 use annulus_storage::{Fetched, Read, Verdict, prefetch_all};
 
@@ -92,7 +92,8 @@ pub enum MergeResult {
     /// The whole record is stored once this LSN is durable.
     Stored(Lsn),
     /// The fence rejected a version, and the rest is stored once this LSN is durable. This does not count towards a
-    /// quorum. After data loss, and while this replica is pending, nothing was merged.
+    /// quorum. After data loss, while this replica is pending, and if the rest would only remove versions,
+    /// nothing was merged.
     Fenced(Lsn),
     /// A fresh write's time is too far in the future. Nothing was done.
     TooFarAhead,
@@ -279,9 +280,9 @@ impl Replica {
                 return Ok((Outcome::Absent, Verdict::Keep));
             }
             fenced = merged.fenced;
-            if fenced > 0 && self.has_gaps(partition) {
-                // The context would be stored without its version, and the next anti-entropy round would delete the
-                // version everywhere.
+            if fenced > 0 && (self.has_gaps(partition) || only_removes(&merged.plan, mine)) {
+                // The context would be stored without its version. It would delete that version everywhere, or the one
+                // that the rejected version was to replace.
                 return Ok((Outcome::Absent, Verdict::Keep));
             }
             if !merged.plan.adds_to(mine) {
@@ -388,6 +389,12 @@ impl Replica {
             Read::Cold => ReadResult::Cold,
         })
     }
+}
+
+/// Whether `plan` lacks some of the versions of `mine`, and has no others.
+fn only_removes(plan: &RecordDraft<'_>, mine: &RecordView<'_>) -> bool {
+    let is_old = |version: &Version<'_>| mine.versions().any(|own| own.dot == version.dot);
+    plan.versions().len() < mine.versions().count() && plan.versions().iter().all(is_old)
 }
 
 /// Converts the result of the merge's update.

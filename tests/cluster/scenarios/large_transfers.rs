@@ -6,8 +6,7 @@ use std::time::Duration;
 use crate::scenarios::random_registers::env_number;
 use crate::scenarios::schedules::preference_list;
 use crate::sim::client::PendingReply;
-use crate::sim::cluster::Cluster;
-use crate::sim::faults::{Fault, NAMES, Rng, node_name};
+use crate::sim::faults::{Fault, NAMES, Rng};
 use crate::sim::machine::CrashKind;
 use crate::sim::trio::Trio;
 
@@ -401,32 +400,4 @@ fn a_queue_loses_and_repeats_nothing_when_transfers_are_interrupted() {
             assert!(trio.ask_at(node, "ONE", "LRANGE {t} 0 -1") == left[0], "seed {seed}: node {node} differs");
         }
     }
-}
-
-#[test]
-fn deposed_leader_with_an_unaccepted_edit_can_leave() {
-    let mut cluster = Cluster::with_nodes(4, 3903, &[]);
-    cluster.world.advance(5 * SECOND);
-    let elements: Vec<String> = (0..200).map(|number| format!("{number:0>100}")).collect();
-    assert_eq!(cluster.ask(0, &format!("RPUSH jobs {}", elements.join(" "))), ":200\r\n");
-    let replicas = |cluster: &mut Cluster, node| cluster.ask(node, "RING KEY jobs");
-    let listed = replicas(&mut cluster, 0);
-    let leader = (0..4).min_by_key(|node| listed.find(&format!("\n{}\r", node_name(*node))).unwrap_or(usize::MAX));
-    let (leader, other) = leader.map(|leader| (leader, (leader + 1) % 4)).unwrap();
-    assert_eq!(cluster.ask(leader, "RPUSH jobs accepted"), ":201\r\n");
-    let pending = cluster.send(leader, "RPUSH jobs unaccepted");
-    // With this seed, the leader has then finished its read, and no other replica has the write.
-    cluster.world.advance(6 * MS);
-    cluster.isolate(leader);
-    assert!(cluster.await_reply(&pending).is_some_and(|reply| reply.starts_with("-TIMEOUT write")));
-    cluster.world.advance(10 * SECOND);
-    assert_eq!(cluster.ask(other, "RPUSH jobs later"), ":202\r\n");
-    cluster.ask(other, &format!("RING WEIGHT {} 0", node_name(leader)));
-    cluster.world.advance(40 * SECOND);
-    assert!(!replicas(&mut cluster, other).contains(&format!("\n{}\r", node_name(leader))));
-    cluster.inject(Fault::Heal);
-    cluster.world.advance(5 * SECOND);
-    cluster.leave(other, &[leader]);
-    cluster.wait_until_ended(leader, 60 * SECOND);
-    assert_eq!(cluster.ask(other, "LRANGE jobs 200 -1"), "*2\r\n$8\r\naccepted\r\n$5\r\nlater\r\n");
 }

@@ -30,7 +30,7 @@ use crate::repair::anti_entropy::range_diff::{DiffProgress, RangeDiff};
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
 use crate::repair::{AntiEntropyStats, RepairTransport};
 use crate::replica::{
-    Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, decode_key, has_delta, put_record,
+    Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, decode_key, missing_versions, put_record,
 };
 use crate::wire::{
     self, FRAME_TARGET, Frame, ITEMS_LIMIT, MessageBuilder, MessageKind, PeerMessage, PeerResponse, RefusalReason,
@@ -398,13 +398,8 @@ impl SyncJob {
             let (theirs, their_fence) = (sending.behind.get(cell_key).map(Vec::as_slice), sending.fence);
             let their_fence = if their_fence > fence { their_fence } else { Time::ZERO };
             if !(self.push_only && is_obsolete_collection(&record, theirs, their_fence)) {
-                batch.push(&WriteItem {
-                    origin: wire::WriteOrigin::AntiEntropy,
-                    database,
-                    fence,
-                    key,
-                    record: &record,
-                });
+                let origin = wire::WriteOrigin::AntiEntropy;
+                batch.push(&WriteItem { origin, database, fence, key, record: &record });
             }
             sending.sent += 1;
         }
@@ -515,14 +510,14 @@ fn fetch<'a>(
     replica.fetch_batch(&replica.cold_cells(cell, ahead))
 }
 
-/// Whether `own` has a large collection, and a member with the record `theirs` and this fence would keep none of its versions.
+/// Whether a member with the record `theirs` and this fence lacks a large collection of `own`, and would keep none of its versions.
 ///
 /// A former replica must not send such a record. The member refuses a collection without its elements before it looks at ballots
 /// or at its fence, and a former replica never catches up, so the handover would not end.
 fn is_obsolete_collection(own: &[u8], theirs: Option<&[u8]>, fence: Time) -> bool {
     let (Ok(own), Ok(theirs)) = (RecordView::decode(own), RecordView::decode_or_empty(theirs)) else { return false };
     let dots = |record: &RecordView<'_>| record.versions().map(|version| version.dot).collect::<Vec<_>>();
-    has_delta(&own)
+    missing_versions(&theirs, &own).next().is_some()
         && merge(&theirs, &own, PurgeBounds { fence, floor: Time::ZERO })
             .is_ok_and(|merged| dots(&merged.plan.to_record().view()) == dots(&theirs))
 }
