@@ -149,6 +149,8 @@ const AWAITS_TIME: u8 = 1;
 const QUARANTINED: u8 = 2;
 /// Flag: this node is about to stop.
 const STOPPING: u8 = 4;
+/// Flag: this node is making its first connections, so it cannot tell yet whether it is cut off.
+const STARTING: u8 = 8;
 
 /// A topology, with data that is derived from it once.
 pub struct ClusterView {
@@ -450,33 +452,43 @@ impl Cluster {
         pace.p99.unwrap_or(self.options.timeout / 4)
     }
 
+    /// Sets whether this node is making its first connections. The other members may reach it before it reaches them.
+    /// It must not take that for being cut off, or it would fail their commands and answer from unconfirmed data.
+    pub fn set_starting(&self, is_starting: bool) {
+        self.set_flag(STARTING, is_starting);
+    }
+
     /// Stops this node from coordinating until it has learned the time from other members. With a wrong clock its dots
-    /// would be refused, and its writes would expire too early or too late. It relies on its own clock only while it
-    /// cannot reach a majority.
+    /// would be refused, and its writes would expire too early or too late. It relies on its own clock only while it is
+    /// cut off from the majority.
     pub fn require_clock_sync(&self) {
-        self.unready_flags.fetch_or(AWAITS_TIME, Ordering::Relaxed);
+        self.set_flag(AWAITS_TIME, true);
     }
 
     /// Sets quarantine. A replica that may have lost writes counts towards no quorum: other members are asked instead
     /// and coordinate this node's commands. The local data is still used while no majority is reachable, because it is
     /// better than nothing.
     pub fn set_quarantined(&self, is_quarantined: bool) {
-        match is_quarantined {
-            true => self.unready_flags.fetch_or(QUARANTINED, Ordering::Relaxed),
-            false => self.unready_flags.fetch_and(!QUARANTINED, Ordering::Relaxed),
-        };
+        self.set_flag(QUARANTINED, is_quarantined);
     }
 
     /// Stops this node from coordinating for good. Forwarded commands that have not started go back to their senders, and it does not
     /// compete with the next leaders of its partitions.
     pub fn stop_coordinating(&self) {
-        self.unready_flags.fetch_or(STOPPING, Ordering::Relaxed);
+        self.set_flag(STOPPING, true);
+    }
+
+    fn set_flag(&self, flag: u8, is_set: bool) {
+        match is_set {
+            true => self.unready_flags.fetch_or(flag, Ordering::Relaxed),
+            false => self.unready_flags.fetch_and(!flag, Ordering::Relaxed),
+        };
     }
 
     /// Whether the local replica counts towards quorums.
     #[must_use]
     pub fn counts_in_quorum(&self) -> bool {
-        self.unready_flags.load(Ordering::Relaxed) & QUARANTINED == 0 || !self.reaches_majority()
+        self.unready_flags.load(Ordering::Relaxed) & QUARANTINED == 0 || self.is_cut_off()
     }
 
     /// Whether this node may coordinate at all.
@@ -498,13 +510,19 @@ impl Cluster {
     #[cold]
     fn check_clock_sync(&self) -> bool {
         if self.members.is_clock_synced() {
-            self.unready_flags.fetch_and(!AWAITS_TIME, Ordering::Relaxed);
+            self.set_flag(AWAITS_TIME, false);
             return true;
         }
-        !self.reaches_majority()
+        self.is_cut_off()
     }
 
-    fn reaches_majority(&self) -> bool {
+    fn is_cut_off(&self) -> bool {
+        self.unready_flags.load(Ordering::Relaxed) & STARTING == 0 && !self.reaches_majority()
+    }
+
+    /// Whether this node and the members that it reaches are a majority.
+    #[must_use]
+    pub fn reaches_majority(&self) -> bool {
         let view = self.view.load();
         let members = view.topology.members();
         2 * members.iter().filter(|member| self.is_reachable(member.number)).count() > members.len()

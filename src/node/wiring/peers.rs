@@ -175,6 +175,7 @@ impl PeerWiring {
                 keys_among: ForwardedService::key_indexes,
             },
         });
+        cluster.set_starting(true);
         cluster.require_clock_sync();
         // Quarantined until the other members have confirmed this node's data.
         cluster.set_quarantined(true);
@@ -215,9 +216,13 @@ impl PeerWiring {
             let is_connected = |id: &NodeId| peers.get(id).is_some_and(|peer| peer.is_connected());
             let have_clocks = || gossip.has_clock_samples(&others().filter(is_connected).collect::<Vec<_>>());
             let until = Instant::now() + PEER_WAIT;
-            let counts = || cluster.get().is_none_or(|cluster| cluster.counts_in_quorum());
+            let counts =
+                || cluster.get().is_none_or(|cluster| cluster.counts_in_quorum() || !cluster.reaches_majority());
             while !(are_states_known() && have_clocks() && counts()) && Instant::now() < until {
                 sleep(POLL_INTERVAL).await;
+            }
+            if let Some(cluster) = cluster.get() {
+                cluster.set_starting(false);
             }
             agreement.wait_until_current(&gossip).await;
             pause.synchronize().await;

@@ -144,6 +144,8 @@ struct NetState {
     /// Bytes per second of each connection in each direction; `None` is unlimited.
     bandwidth: Option<u32>,
     sent_bytes: usize,
+    /// How long hosts wait before they open a connection.
+    connect_delays: BTreeMap<IpAddr, Duration>,
 }
 
 /// The connections of all hosts.
@@ -161,12 +163,18 @@ impl Network {
             woken,
             bandwidth: None,
             sent_bytes: 0,
+            connect_delays: BTreeMap::new(),
         }))
     }
 
     /// Limits each connection to the given bytes per second in each direction.
     pub(crate) fn limit_bandwidth(&self, bytes: u32) {
         self.with(|state| state.bandwidth = Some(bytes));
+    }
+
+    /// Delays the connections that `host` opens, but not those that it accepts.
+    pub(crate) fn delay_connects(&self, host: IpAddr, delay: Duration) {
+        self.with(|state| state.connect_delays.insert(host, delay));
     }
 
     /// The number of connections opened so far.
@@ -278,6 +286,9 @@ impl Net for HostNet {
 
     fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
+            if let Some(delay) = self.network.with(|state| state.connect_delays.get(&self.host).copied()) {
+                tokio::time::sleep(delay).await;
+            }
             let to = if address.ip().is_loopback() { SocketAddr::new(self.host, address.port()) } else { address };
             let stream = self.network.with(|state| {
                 state.connections += 1;
