@@ -459,6 +459,11 @@ impl ClientRegistry {
         Some(client)
     }
 
+    /// Returns the ID that the next connection will get. All earlier connections have lower ones.
+    pub(crate) fn next_id(&self) -> ClientId {
+        ClientId(self.next_id.load(Ordering::Relaxed))
+    }
+
     /// Sets the user of new connections.
     pub(crate) fn set_initial_user(&self, user: Option<Arc<User>>) {
         *self.initial_user.lock() = user;

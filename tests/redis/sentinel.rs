@@ -1,5 +1,7 @@
 //! Tests of SENTINEL. `compat/run sentinel` tests it with real clients.
 
+use std::time::{Duration, Instant};
+
 use rustix::process::Signal;
 
 use crate::bootstrap::{start_cluster, wait_until};
@@ -96,6 +98,23 @@ fn master_changes_only_when_it_fails() {
     assert!(
         ["MASTER", "CKQUORUM"].iter().all(|it| alone.line(&format!("SENTINEL {it} shop")).starts_with("-NOQUORUM"))
     );
+}
+
+/// ioredis gives up for good if it hears of the switch while it asks for the new master.
+#[test]
+fn switch_is_announced_after_clients_have_reconnected() {
+    let mut nodes = start_cluster(&[]);
+    let first = agreed_master(&nodes);
+    let (witness, old) = ((first + 1) % 3, nodes[first].port());
+    let mut subscriber = subscribe(&nodes[witness]);
+    let killed = Instant::now();
+    nodes[first].signal(Signal::KILL);
+    nodes[first].wait_until_it_ends();
+    wait_until("that another master is named", || master_port(&nodes[witness]).is_some_and(|port| port != old));
+    let mut reconnected = subscribe(&nodes[witness]);
+    assert!(next_message(&mut subscriber, "+switch-master").starts_with(&format!("shop 127.0.0.1 {old} ")));
+    assert!(killed.elapsed() >= Duration::from_secs(1));
+    assert_eq!(bulks(&reconnected.line("PING")), ["pong", ""]);
 }
 
 #[test]

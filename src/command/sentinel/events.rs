@@ -14,11 +14,14 @@ use tokio::time::{Instant, sleep};
 
 use crate::command::context::Services;
 use crate::command::sentinel::master::{Instance, MasterChoice, Roles};
-use crate::session::{Client, SubscriptionKind};
+use crate::session::{Client, ClientId, SubscriptionKind};
 
 const SWITCH_CHANNEL: &str = "+switch-master";
 /// How often changes are looked for when no client asks.
 const TICK: Duration = Duration::from_millis(250);
+/// How long announcements are held back. The clients of a killed master reconnect at once, and ioredis gives up for good
+/// if it hears of a switch while it asks for the new master.
+const ANNOUNCE_DELAY: Duration = Duration::from_secs(1);
 /// After a tick that took this long, the other members may have sent the clients elsewhere.
 const STALL: Duration = Duration::from_secs(3);
 /// Limits on the master names that are remembered for announcements.
@@ -36,8 +39,17 @@ struct State {
     choice: MasterChoice,
     /// The roles as last announced. While this node is cut off, the master stays the last one.
     announced: Roles,
+    /// The changes since then, oldest first. They wait for [`ANNOUNCE_DELAY`].
+    pending: VecDeque<Change>,
     /// The names that clients have asked for, most recent last.
     names: VecDeque<String>,
+}
+
+struct Change {
+    roles: Roles,
+    at: Instant,
+    /// Connections from this ID on were opened after the change. An announcement would only make them reconnect.
+    first_new_client: ClientId,
 }
 
 impl Sentinel {
@@ -45,7 +57,7 @@ impl Sentinel {
         Sentinel { gossip, state: Mutex::default() }
     }
 
-    /// Announces changes as they happen. Never returns.
+    /// Finds changes and announces them. Never returns.
     pub(crate) async fn run(&self, services: &Services) {
         let mut seen = Arc::default();
         while !services.coordinator.is_standalone() {
@@ -55,6 +67,7 @@ impl Sentinel {
                 seen = view;
                 self.roles(services);
             }
+            self.announce_pending(services, ANNOUNCE_DELAY);
             let asleep = Instant::now();
             sleep(TICK).await;
             if asleep.elapsed() >= STALL {
@@ -68,6 +81,7 @@ impl Sentinel {
     pub(crate) fn withdraw(&self, services: &Services) {
         self.state.lock().choice.stop();
         self.roles(services);
+        self.announce_pending(services, Duration::ZERO);
     }
 
     /// Includes a master name in future announcements.
@@ -83,25 +97,35 @@ impl Sentinel {
         names.push_back(name.to_owned());
     }
 
-    /// Returns the current roles, after announcing what has changed.
+    /// Returns the current roles, and queues an announcement if they have changed.
     pub(super) fn roles(&self, services: &Services) -> Roles {
-        let State { choice, announced, names } = &mut *self.state.lock();
-        let roles = choice.update(services, &self.gossip, announced.master.as_ref());
-        if roles.master.is_some() && roles != *announced {
-            if let (Some(old), Some(new)) = (&announced.master, &roles.master)
+        let State { choice, announced, pending, .. } = &mut *self.state.lock();
+        let last = pending.back().map_or(&*announced, |change| &change.roles);
+        let roles = choice.update(services, &self.gossip, last.master.as_ref());
+        if roles.master.is_some() && roles != *last {
+            if let (Some(old), Some(new)) = (&last.master, &roles.master)
                 && old.member.id != new.member.id
             {
                 tracing::info!(from = old.member.name, to = new.member.name, "Sentinel clients get a new master");
             }
+            let first_new_client = services.registry.next_id();
+            pending.push_back(Change { roles: roles.clone(), at: Instant::now(), first_new_client });
+        }
+        roles
+    }
+
+    /// Announces the changes that are at least `age` old.
+    fn announce_pending(&self, services: &Services, age: Duration) {
+        let State { announced, pending, names, .. } = &mut *self.state.lock();
+        while let Some(change) = pending.pop_front_if(|change| change.at.elapsed() >= age) {
             // Where Sentinel is not in use, applications that subscribe to patterns must not get its events.
             let listeners = services.channels.subscriber_count(SubscriptionKind::Channel, SWITCH_CHANNEL.as_bytes());
             if !names.is_empty() || listeners > 0 {
                 let names = BTreeSet::from_iter(configured_names(services).into_iter().chain(names.iter().cloned()));
-                announce(services, &names, announced, &roles);
+                announce(services, &names, announced, &change);
             }
-            announced.clone_from(&roles);
+            *announced = change.roles;
         }
-        roles
     }
 }
 
@@ -123,13 +147,15 @@ pub(super) fn announced_address(services: &Services, member: &Member, wants_tls_
     SocketAddr::new(member.clients.ip(), tls_port.unwrap_or(member.clients.port()))
 }
 
-fn announce(services: &Services, names: &BTreeSet<String>, before: &Roles, after: &Roles) {
+fn announce(services: &Services, names: &BTreeSet<String>, before: &Roles, change: &Change) {
     let tls_port = services.admin.tls_port(services.admin.identity().node_id);
     let limit = (&services.admin.tunables().message_limit, services.coordinator.replica().clock().hlc_now().wall_ms());
     for wants_tls_port in [false, true] {
         let address = |instance: &Instance| announced_address(services, &instance.member, wants_tls_port);
-        let is_receiver = |client: &Client| (tls_port == Some(client.local_address.port())) == wants_tls_port;
-        for (channel, message) in names.iter().flat_map(|name| events(name, before, after, address)) {
+        let is_receiver = |client: &Client| {
+            client.id < change.first_new_client && (tls_port == Some(client.local_address.port())) == wants_tls_port
+        };
+        for (channel, message) in names.iter().flat_map(|name| events(name, before, &change.roles, address)) {
             let channel = (SubscriptionKind::Channel, channel.as_bytes());
             services.channels.publish_to(channel, message.as_bytes(), limit, is_receiver);
         }
