@@ -250,7 +250,7 @@ impl TombstoneGc {
                         return Ok(GcProgress::Work(0));
                     };
                     let target = (partition, topology.partition(partition).changed);
-                    *job = Some((Box::new(SyncJob::new(&self.parts.replica, target, false)), node));
+                    *job = Some((Box::new(SyncJob::new(&self.parts.replica, target, false).for_purge()), node));
                 }
                 let Some((work, node)) = job else { return Ok(GcProgress::Failed) };
                 let context = SyncContext {

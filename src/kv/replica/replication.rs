@@ -320,6 +320,10 @@ impl Replica {
         (node, theirs, fence): (NodeNumber, &RecordView<'_>, Time),
         fetched: &[Fetched],
     ) -> Result<MergeResult, Failure> {
+        let forgotten = self.forget_fenced_overwrite(cell, (theirs, fence), fetched)?;
+        if !matches!(forgotten, MergeResult::Stored(_)) {
+            return Ok(forgotten);
+        }
         if !theirs.versions().any(|version| is_delta(&version)) {
             return self.defer_in(&mut SingleKeyCells { engine: &self.engine, fetched }, cell, (node, theirs, fence));
         }
@@ -330,6 +334,28 @@ impl Replica {
             self.leadership.queue_reproposal(cell);
         }
         Ok(result)
+    }
+
+    /// Empties the local record if `fence` rejects a version that was to replace one of `theirs`. Otherwise its context
+    /// would remain, and delete that version everywhere.
+    fn forget_fenced_overwrite(
+        &self,
+        cell: &[u8],
+        (theirs, fence): (&RecordView<'_>, Time),
+        fetched: &[Fetched],
+    ) -> Result<MergeResult, Failure> {
+        let (_, database) = key_head(cell).unwrap_or_default();
+        let theirs = theirs.after_flush(self.flush_time(database));
+        let mut cells = SingleKeyCells { engine: &self.engine, fetched };
+        let applied = CellOp::new(self, &mut cells, cell, self.clock.now()).update(|op, mine, draft| {
+            let merged = merge(&theirs, mine, PurgeBounds { fence, floor: op.purge_floor() })?;
+            if merged.fenced == 0 || !only_removes(&merged.plan, &theirs) {
+                return Ok((Outcome::Absent, Verdict::Keep));
+            }
+            op.store(&RecordDraft::from_record(&RecordView::default()), draft);
+            Ok((Outcome::Written, Verdict::Put))
+        })?;
+        merge_result(applied)
     }
 
     fn defer_in<C: Cells>(

@@ -15,13 +15,13 @@
 //!
 //! Invariant: a job succeeds only if nothing was refused and the records that each side received are on its stable
 //! storage, whatever the durability mode. This includes the records of an earlier job that failed before its fsyncs.
+//! The exceptions are records behind a fence, and a former replica's results that the member can never accept.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, Lsn, NodeNumber, PartitionId};
-use annulus_model::causality::{HashBounds, PurgeBounds, RecordDraft, RecordView, Time, merge};
+use annulus_model::causality::{HashBounds, RecordDraft, RecordView, Time};
 use annulus_storage::{Durability, Fetched, ScanLimit, ScanRange};
 
 use crate::peer::CallContext;
@@ -29,9 +29,7 @@ use crate::repair::anti_entropy::message::{self, ANTI_ENTROPY_TOPIC, DiffRecord,
 use crate::repair::anti_entropy::range_diff::{DiffProgress, RangeDiff};
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
 use crate::repair::{AntiEntropyStats, RepairTransport};
-use crate::replica::{
-    Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, decode_key, missing_versions, put_record,
-};
+use crate::replica::{Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, decode_key, put_record};
 use crate::wire::{
     self, FRAME_TARGET, Frame, ITEMS_LIMIT, MessageBuilder, MessageKind, PeerMessage, PeerResponse, RefusalReason,
     WriteAnswer, WriteItem,
@@ -92,6 +90,8 @@ pub(crate) struct SyncJob {
     needs_remote_sync: bool,
     /// Whether the job only sends, because this node is no longer a replica of the partition.
     push_only: bool,
+    /// Whether the job succeeds although the member's fence rejects records.
+    allows_fenced: bool,
     /// Whether the local replica has gaps and so defers to the member.
     has_gaps: bool,
     has_refused: bool,
@@ -133,8 +133,6 @@ struct MergeState {
 struct SendState {
     /// Local keys in order, each with the state of the member's record.
     keys: Vec<(Vec<u8>, PeerRecord)>,
-    /// For a job that only sends, the member's records of those keys that are [`PeerRecord::Behind`].
-    behind: BTreeMap<Vec<u8>, Vec<u8>>,
     /// How many of them have been processed.
     sent: usize,
     /// The member's purge floor.
@@ -167,11 +165,18 @@ impl SyncJob {
             requests,
             needs_remote_sync: false,
             push_only,
+            allows_fenced: push_only,
             has_gaps,
             has_refused: false,
             peer_quarantined: false,
             blockers: None,
         }
+    }
+
+    /// Makes the job part of a purge round. The member's fence may be higher than this node's, and only a finished round
+    /// makes them equal, so the records that it rejects must not fail the job.
+    pub(crate) fn for_purge(self) -> Self {
+        SyncJob { allows_fenced: true, ..self }
     }
 
     /// Restricts the job to a range within the partition.
@@ -260,8 +265,7 @@ impl SyncJob {
                 }
                 let (floor, fence, next) = (answer.floor, answer.fence, answer.next.map(<[u8]>::to_vec));
                 let keys = self.diff.keys_to_send(&answer).into_iter().map(|key| (key, PeerRecord::Missing)).collect();
-                let (count, behind) = (answer.records().count(), BTreeMap::new());
-                let left = SendState { keys, behind, sent: 0, floor, fence, next };
+                let (count, left) = (answer.records().count(), SendState { keys, sent: 0, floor, fence, next });
                 self.step = SyncStep::Merge(MergeState { frame, merged: 0, count, to_send: left });
                 Ok(SyncProgress::Busy(0))
             }
@@ -345,9 +349,6 @@ impl SyncJob {
                 if let Ok(index) = merging.to_send.keys.binary_search_by(|(key, _)| key.cmp(&cell)) {
                     let adds = adds_to(context.replica, &cell, &record)?;
                     merging.to_send.keys[index].1 = if adds { PeerRecord::Behind } else { PeerRecord::UpToDate };
-                    if adds && self.push_only {
-                        merging.to_send.behind.insert(cell, remote.record.to_vec());
-                    }
                 }
                 bytes += remote.record.len();
                 merging.merged += 1;
@@ -395,12 +396,7 @@ impl SyncJob {
                 fetched = fetch()?;
             }
             let (database, key, fence) = (cell.database, cell.key, context.replica.advertised_fence(self.partition));
-            let (theirs, their_fence) = (sending.behind.get(cell_key).map(Vec::as_slice), sending.fence);
-            let their_fence = if their_fence > fence { their_fence } else { Time::ZERO };
-            if !(self.push_only && is_obsolete_collection(&record, theirs, their_fence)) {
-                let origin = wire::WriteOrigin::AntiEntropy;
-                batch.push(&WriteItem { origin, database, fence, key, record: &record });
-            }
+            batch.push(&WriteItem { origin: wire::WriteOrigin::AntiEntropy, database, fence, key, record: &record });
             sending.sent += 1;
         }
         if batch.count() == 0 {
@@ -435,9 +431,12 @@ impl SyncJob {
         let Some(frame) = frame else { return SyncProgress::Failed };
         match PeerResponse::decode(&frame) {
             Ok(PeerResponse::Write(answers)) if frame.header.epoch == epoch => {
-                // A former replica need not deliver records that the member has purged.
-                let is_done =
-                    |answer| answer == WriteAnswer::Merged || self.push_only && answer == WriteAnswer::Ignored;
+                let is_done = |answer| match answer {
+                    WriteAnswer::Merged => true,
+                    WriteAnswer::Ignored => self.allows_fenced,
+                    // A former replica neither reproposes nor catches up, so the member would refuse the record forever.
+                    WriteAnswer::Refused(refusal) => self.push_only && refusal.reason == RefusalReason::Deposed,
+                };
                 self.has_refused |= !answers.into_iter().all(is_done);
                 SyncProgress::Busy(0)
             }
@@ -508,18 +507,6 @@ fn fetch<'a>(
 ) -> Result<Vec<Fetched>, Failure> {
     let ahead = ahead.take(FETCH_AHEAD).map(|remote| Replica::cell(remote.database, remote.key));
     replica.fetch_batch(&replica.cold_cells(cell, ahead))
-}
-
-/// Whether a member with the record `theirs` and this fence lacks a large collection of `own`, and would keep none of its versions.
-///
-/// A former replica must not send such a record. The member refuses a collection without its elements before it looks at ballots
-/// or at its fence, and a former replica never catches up, so the handover would not end.
-fn is_obsolete_collection(own: &[u8], theirs: Option<&[u8]>, fence: Time) -> bool {
-    let (Ok(own), Ok(theirs)) = (RecordView::decode(own), RecordView::decode_or_empty(theirs)) else { return false };
-    let dots = |record: &RecordView<'_>| record.versions().map(|version| version.dot).collect::<Vec<_>>();
-    missing_versions(&theirs, &own).next().is_some()
-        && merge(&theirs, &own, PurgeBounds { fence, floor: Time::ZERO })
-            .is_ok_and(|merged| dots(&merged.plan.to_record().view()) == dots(&theirs))
 }
 
 /// Whether the local record at `cell` contains anything that `theirs` does not.

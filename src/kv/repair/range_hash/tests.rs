@@ -111,9 +111,13 @@ impl RepairTransport for DirectTransport {
                     let mut answers = MessageBuilder::new(MessageKind::WriteAnswer);
                     for item in items {
                         let record = RecordView::decode(item.record).expect("a record");
-                        let taken = replica.merge_record(&Replica::cell(item.database, item.key), (&record, NOW), &[]);
-                        assert!(matches!(taken, Ok(MergeResult::Stored(_))));
-                        answers.push(&WriteAnswer::Merged);
+                        let (cell, origin) =
+                            (Replica::cell(item.database, item.key), RecordOrigin { fence: item.fence, ..NOW });
+                        answers.push(&match replica.merge_record(&cell, (&record, origin), &[]) {
+                            Ok(MergeResult::Stored(_)) => WriteAnswer::Merged,
+                            Ok(MergeResult::Fenced(_)) => WriteAnswer::Ignored,
+                            other => panic!("{other:?}"),
+                        });
                     }
                     answers.finish()
                 }

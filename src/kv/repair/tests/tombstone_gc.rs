@@ -14,6 +14,7 @@ use crate::repair::range_hash::tests::TestMember;
 use crate::repair::tests::ME;
 use crate::repair::tests::rebalance::ClusterTransport;
 use crate::repair::{TombstoneGc, TombstoneGcParts};
+use crate::replica::PurgeStep;
 
 const INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -88,6 +89,26 @@ fn all_replicas_sync_before_a_partition_is_fenced() {
         assert!(four.is_purged(key), "{key}");
         assert!(four.placement(key).nodes().all(|node| four.members[usize::from(node.0) - 1].has(key)), "{key}");
     }
+}
+
+/// A former replica hands a write over to the runner after its vote, so only the others have fenced.
+#[test]
+fn round_ends_although_the_fences_of_others_reject_a_write() {
+    let mut four = FourMembers::new();
+    let key = &four.write()[0];
+    four.purge();
+    let (partition, fence) = (four.partition(key), four.members[0].replica.gc().fence(four.partition(key)));
+    let (written, fenced) = (fence.wall_ms() + 1, Time::from_ms(fence.wall_ms() + 2));
+    four.members[0].put(key, written);
+    for node in four.placement(key).nodes().skip(1) {
+        for step in [PurgeStep::Close, PurgeStep::Vote, PurgeStep::Fence] {
+            let done = four.members[usize::from(node.0) - 1].replica.purge_step((step, ME, fenced), &[partition]);
+            assert_eq!(done.expect("a sound disk"), [true]);
+        }
+    }
+    four.members.iter().for_each(|member| member.machine.clock.advance(INTERVAL));
+    four.purge();
+    assert!(four.members[0].replica.gc().floor(partition) > fenced);
 }
 
 #[test]

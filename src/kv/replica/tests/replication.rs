@@ -192,6 +192,22 @@ fn restored_replica_drops_versions_purged_elsewhere() {
     );
 }
 
+#[test]
+fn restored_replica_takes_back_a_value_whose_replacement_is_fenced() {
+    let (restored, complete) = (member(1), member(2));
+    let value = set(&complete, "k", b"acknowledged", &Context::new());
+    merge_record(&restored, "k", &value.view(), REPAIR);
+    restored.advance(1000);
+    let fence = set(&restored, "k", b"never replicated", &Context::new()).view().newest_time();
+    let result =
+        restored.replica.defer_to(&Replica::cell(Database(0), b"k"), (NodeNumber(2), &value.view(), fence), &[]);
+    assert!(matches!(result, Ok(MergeResult::Stored(_))));
+    merge_record(&complete, "k", &read_record(&restored, "k").view(), REPAIR);
+    for replica in [restored, complete] {
+        assert_eq!(replica.get(0, "k"), Some((b"acknowledged".into(), None)));
+    }
+}
+
 /// Why a replica may be missing versions that its contexts cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Gap {
