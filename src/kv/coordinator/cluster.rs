@@ -44,6 +44,10 @@ pub trait Members: Send + Sync {
     fn is_reachable(&self, node: NodeNumber) -> bool {
         self.pace_if_reachable(node).is_some()
     }
+    /// Whether `node` has just connected to this node, and the connection back is still being attempted.
+    fn is_connecting_back(&self, _node: NodeNumber) -> bool {
+        false
+    }
     /// Sends a request. The returned future fails at the deadline at the latest.
     ///
     /// # Errors
@@ -452,8 +456,7 @@ impl Cluster {
         pace.p99.unwrap_or(self.options.timeout / 4)
     }
 
-    /// Sets whether this node is making its first connections. The other members may reach it before it reaches them.
-    /// It must not take that for being cut off, or it would fail their commands and answer from unconfirmed data.
+    /// Sets whether this node is making its first connections. Meanwhile it does not treat itself as cut off.
     pub fn set_starting(&self, is_starting: bool) {
         self.set_flag(STARTING, is_starting);
     }
@@ -476,6 +479,12 @@ impl Cluster {
     /// compete with the next leaders of its partitions.
     pub fn stop_coordinating(&self) {
         self.set_flag(STOPPING, true);
+    }
+
+    /// Whether [`Cluster::stop_coordinating`] has been called.
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.unready_flags.load(Ordering::Relaxed) & STOPPING != 0
     }
 
     fn set_flag(&self, flag: u8, is_set: bool) {
@@ -516,16 +525,23 @@ impl Cluster {
         self.is_cut_off()
     }
 
+    /// Other members can reach this node before it reaches them. If it treated itself as cut off then, it would fail
+    /// their forwarded commands, and answer their quorum reads from unconfirmed data.
     fn is_cut_off(&self) -> bool {
-        self.unready_flags.load(Ordering::Relaxed) & STARTING == 0 && !self.reaches_majority()
+        let is_in_contact = |node| self.members.is_connecting_back(node) || self.is_reachable(node);
+        self.unready_flags.load(Ordering::Relaxed) & STARTING == 0 && !self.is_majority(is_in_contact)
     }
 
     /// Whether this node and the members that it reaches are a majority.
     #[must_use]
     pub fn reaches_majority(&self) -> bool {
+        self.is_majority(|node| self.is_reachable(node))
+    }
+
+    fn is_majority(&self, is_counted: impl Fn(NodeNumber) -> bool) -> bool {
         let view = self.view.load();
         let members = view.topology.members();
-        2 * members.iter().filter(|member| self.is_reachable(member.number)).count() > members.len()
+        2 * members.iter().filter(|member| is_counted(member.number)).count() > members.len()
     }
 
     /// Whether this node may coordinate for a partition.

@@ -84,6 +84,8 @@ struct Shared {
     connection: Mutex<ConnectionState>,
     /// Whether the peer has connected to this node since this node started connecting to it.
     has_inbound: AtomicBool,
+    /// Whether the peer has connected to this node, and the connection back is still being attempted.
+    is_connecting_back: AtomicBool,
     /// Cuts the backoff delay short.
     reconnect: Notify,
 }
@@ -100,7 +102,8 @@ impl Peer {
     pub fn start(parts: PeerParts, target: PeerTarget) -> Peer {
         let queue = Arc::new(SendQueue::new(&parts.options, Arc::clone(&parts.local)));
         let (connection, has_inbound, reconnect) = (Mutex::default(), AtomicBool::default(), Notify::new());
-        let shared = Arc::new(Shared { target, queue, connection, has_inbound, reconnect });
+        let is_connecting_back = AtomicBool::default();
+        let shared = Arc::new(Shared { target, queue, connection, has_inbound, is_connecting_back, reconnect });
         let stop = CancellationToken::new();
         let (task, stopped) = (Arc::clone(&shared), stop.clone());
         tokio::spawn(async move {
@@ -142,7 +145,14 @@ impl Peer {
     /// Records that the peer has connected to this node. It is evidently up, so the backoff delay is skipped.
     pub(crate) fn on_inbound(&self) {
         self.shared.has_inbound.store(true, Ordering::Relaxed);
+        self.shared.is_connecting_back.store(!self.is_connected(), Ordering::Relaxed);
         self.shared.reconnect.notify_one();
+    }
+
+    /// Whether the peer has just connected to this node, and the connection back is still being attempted.
+    #[must_use]
+    pub fn is_connecting_back(&self) -> bool {
+        self.shared.is_connecting_back.load(Ordering::Relaxed)
     }
 
     /// Refuses `from` if this node is connected to another process with the same ID.
@@ -215,6 +225,7 @@ impl Peer {
 async fn keep_connected(parts: &PeerParts, shared: &Shared) {
     let mut backoff = ReconnectBackoff::new(&parts.options);
     loop {
+        let is_connecting_back = shared.is_connecting_back.load(Ordering::Relaxed);
         match connect(parts, shared.target).await {
             Ok((stream, remote)) => {
                 let since = Instant::now();
@@ -228,7 +239,11 @@ async fn keep_connected(parts: &PeerParts, shared: &Shared) {
                 shared.on_disconnected(parts);
                 backoff.on_disconnect(since.elapsed());
             }
-            Err(error) => shared.on_failure(error),
+            Err(error) => {
+                shared.on_failure(error);
+                // An attempt that began before the flag was set does not clear it.
+                shared.is_connecting_back.fetch_and(!is_connecting_back, Ordering::Relaxed);
+            }
         }
         tokio::select! {
             biased;
@@ -243,6 +258,7 @@ impl Shared {
         *self.connection.lock() = ConnectionState { connected: Some(remote), failure: None };
         tracing::info!(peer = %remote.node, address = %self.target.address, "connected to a peer");
         (parts.observer)(&PeerEvent::Connected(remote));
+        self.is_connecting_back.store(false, Ordering::Relaxed);
     }
 
     fn on_disconnected(&self, parts: &PeerParts) {

@@ -79,6 +79,10 @@ impl Members for ClusterMembers {
         topology.member(node).is_some_and(|member| self.gossip.reads(member.id, format) == Some(true))
     }
 
+    fn is_connecting_back(&self, node: NodeNumber) -> bool {
+        self.peer(node).is_some_and(|peer| peer.is_connecting_back())
+    }
+
     fn is_clock_synced(&self) -> bool {
         self.gossip.knows_time()
     }

@@ -9,7 +9,8 @@ use crate::sim::net::ip;
 use crate::sim::trio::Trio;
 
 const SECOND: Duration = Duration::from_secs(1);
-const CONNECT_DELAY: Duration = Duration::from_millis(800);
+/// Longer than a starting node waits for its peers.
+const CONNECT_DELAY: Duration = Duration::from_millis(1800);
 
 /// Starts a dead node whose own connections are slow to open, and returns when they begin to.
 fn start_with_slow_connects(cluster: &mut Cluster, node: usize) -> Duration {
