@@ -1,6 +1,7 @@
 //! Tests that the clients of other nodes do not notice when a node stops gracefully.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
@@ -16,6 +17,19 @@ fn count(mut client: Connection, name: &str, (calls, is_done): (&AtomicUsize, &A
         (reply != format!(":{}\r\n", number / 20 + 1)).then_some(reply)
     });
     unexpected.collect()
+}
+
+/// The member may have a forwarded write in its queue, which the stop would cut off.
+#[test]
+fn stopping_node_waits_for_a_stalled_member() {
+    let mut nodes = start_cluster(&[]);
+    let has_gossip = || nodes[0].connect().line("SENTINEL CKQUORUM any").starts_with("+OK 3 usable");
+    wait_until("that the first node has the gossip of all", has_gossip);
+    nodes[1].stand_still();
+    let begun = Instant::now();
+    nodes[0].signal(Signal::TERM);
+    nodes[0].wait_until_it_ends();
+    assert!(begun.elapsed() >= Duration::from_secs(1));
 }
 
 #[test]

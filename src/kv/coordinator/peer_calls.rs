@@ -70,6 +70,12 @@ impl Cluster {
 }
 
 impl PeerCalls<'_> {
+    /// Waits until all members have answered, refused or timed out. Unresponsive members are awaited only for `grace`.
+    pub async fn finish(mut self, grace: Duration) {
+        let until = Instant::now() + grace;
+        while self.next().await.is_some() || !self.calls.is_empty() && Instant::now() < until {}
+    }
+
     /// Waits for the next answer. Returns `None` once all members have answered, refused, timed out or stopped showing
     /// signs of life.
     pub async fn next(&mut self) -> Option<(NodeNumber, Vec<u8>)> {

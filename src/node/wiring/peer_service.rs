@@ -159,7 +159,7 @@ impl NodeService {
 
     async fn serve_control(&self, request: &IncomingRequest, bytes: &[u8]) -> PeerMessage {
         if bytes == departure::STOPPING {
-            return departure::answer(&self.peers, request).await;
+            return departure::answer(&self.peers, self.services.coordinator.cluster().map(Arc::as_ref), request).await;
         }
         let answer = ClusterPause::new(&self.services).answer(bytes).await;
         answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed pause request"))
