@@ -100,7 +100,7 @@ fn master_changes_only_when_it_fails() {
     );
 }
 
-/// ioredis gives up for good if it hears of the switch while it asks for the new master.
+/// ioredis stops reconnecting if it receives `+switch-master` while it asks for the new master.
 #[test]
 fn switch_is_announced_after_clients_have_reconnected() {
     let mut nodes = start_cluster(&[]);

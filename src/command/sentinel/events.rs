@@ -19,8 +19,8 @@ use crate::session::{Client, ClientId, SubscriptionKind};
 const SWITCH_CHANNEL: &str = "+switch-master";
 /// How often changes are looked for when no client asks.
 const TICK: Duration = Duration::from_millis(250);
-/// How long announcements are held back. The clients of a killed master reconnect at once, and ioredis gives up for good
-/// if it hears of a switch while it asks for the new master.
+/// How long announcements are held back. The clients of a killed master reconnect at once, and ioredis stops reconnecting
+/// if it receives `+switch-master` while it asks for the new master.
 const ANNOUNCE_DELAY: Duration = Duration::from_secs(1);
 /// After a tick that took this long, the other members may have sent the clients elsewhere.
 const STALL: Duration = Duration::from_secs(3);
@@ -39,7 +39,7 @@ struct State {
     choice: MasterChoice,
     /// The roles as last announced. While this node is cut off, the master stays the last one.
     announced: Roles,
-    /// The changes since then, oldest first. They wait for [`ANNOUNCE_DELAY`].
+    /// The changes since then, oldest first. They wait for [`ANNOUNCE_DELAY`], which limits their number.
     pending: VecDeque<Change>,
     /// The names that clients have asked for, most recent last.
     names: VecDeque<String>,

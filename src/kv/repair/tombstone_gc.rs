@@ -9,6 +9,8 @@
 //! floor   every replica learns that all do: tombstones up to T may be dropped
 //! ```
 //!
+//! If a fence rejected a record during the sync, the partition gets no floor until a later round.
+//!
 //! A round covers partitions with the same replicas, all of which must be reachable; an unreachable member delays GC
 //! for its partitions. A partition is worth a round if much of it is tombstones, or if there is little data to read.
 //!
@@ -97,6 +99,8 @@ struct GcRound {
     others: Vec<NodeNumber>,
     stage: GcStage,
     restarts: u32,
+    /// Partitions whose replicas may still differ, because a fence rejected a record. They are fenced but not purged.
+    unsynced: BTreeSet<PartitionId>,
 }
 
 enum GcStage {
@@ -181,7 +185,15 @@ impl TombstoneGc {
         self.last_attempt.extend(partitions.iter().map(|partition| (*partition, now)));
         let others = members.into_iter().filter(|node| *node != self.parts.me).collect();
         let stage = GcStage::Sync { left: VecDeque::new(), job: None };
-        Some(GcRound { time, epoch: topology.epoch(), partitions, others, stage, restarts: 0 })
+        Some(GcRound {
+            time,
+            epoch: topology.epoch(),
+            partitions,
+            others,
+            stage,
+            restarts: 0,
+            unsynced: BTreeSet::new(),
+        })
     }
 
     /// Whether this node is the first live replica of a partition that is not moving and whose other replicas are all
@@ -268,6 +280,7 @@ impl TombstoneGc {
                     SyncProgress::Later(pause) => GcProgress::Later(pause),
                     SyncProgress::Failed => GcProgress::Failed,
                     SyncProgress::Done => {
+                        round.unsynced.extend(work.was_fenced().then_some(work.partition));
                         *job = None;
                         GcProgress::Work(0)
                     }
@@ -288,6 +301,9 @@ impl TombstoneGc {
         let done = done.clone();
         let mut flags = done.iter();
         round.partitions.retain(|_| flags.next() == Some(&true));
+        if step == PurgeStep::Fence {
+            round.partitions.retain(|partition| !round.unsynced.contains(partition));
+        }
         if round.partitions.is_empty() {
             return Ok(GcProgress::Failed);
         }

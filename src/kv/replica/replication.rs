@@ -261,9 +261,15 @@ impl Replica {
                 fenced = 1;
                 return Ok((Outcome::Absent, Verdict::Keep));
             }
+            // The context would be stored without its version. It would delete that version everywhere, or the one that
+            // the rejected version was to replace.
+            let is_rejected = |fenced: usize, plan: &RecordDraft<'_>| {
+                fenced > 0 && (self.has_gaps(partition) || only_removes(plan, mine))
+            };
             let mut merged = merge(mine, &theirs, op.bounds(origin.fence))?;
             if self.gc.watched_until(partition) > Time::ZERO
                 && merged.plan.adds_to(mine)
+                && !is_rejected(merged.fenced, &merged.plan)
                 && !self.gc.admit_new_versions(partition, mine, &merged.plan)
             {
                 merged = merge(mine, &theirs, op.bounds(origin.fence))?;
@@ -280,12 +286,7 @@ impl Replica {
                 return Ok((Outcome::Absent, Verdict::Keep));
             }
             fenced = merged.fenced;
-            if fenced > 0 && (self.has_gaps(partition) || only_removes(&merged.plan, mine)) {
-                // The context would be stored without its version. It would delete that version everywhere, or the one
-                // that the rejected version was to replace.
-                return Ok((Outcome::Absent, Verdict::Keep));
-            }
-            if !merged.plan.adds_to(mine) {
+            if is_rejected(fenced, &merged.plan) || !merged.plan.adds_to(mine) {
                 return Ok((Outcome::Absent, Verdict::Keep));
             }
             op.raise_newest(merged.plan.context().newest_time());

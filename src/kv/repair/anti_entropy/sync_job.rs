@@ -15,7 +15,7 @@
 //!
 //! Invariant: a job succeeds only if nothing was refused and the records that each side received are on its stable
 //! storage, whatever the durability mode. This includes the records of an earlier job that failed before its fsyncs.
-//! The exceptions are records behind a fence, and a former replica's results that the member can never accept.
+//! The exceptions are records that a fence rejects, and a former replica's records with an old ballot or a missing base.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -95,6 +95,10 @@ pub(crate) struct SyncJob {
     /// Whether the local replica has gaps and so defers to the member.
     has_gaps: bool,
     has_refused: bool,
+    /// Whether either side's fence has rejected a record.
+    was_fenced: bool,
+    /// Whether a handover has skipped a record that the member refused.
+    has_skipped: bool,
     /// Whether the member reported that it is quarantined.
     peer_quarantined: bool,
     /// The transactions to wait for before the first scan. `None` until they have been looked up.
@@ -168,6 +172,8 @@ impl SyncJob {
             allows_fenced: push_only,
             has_gaps,
             has_refused: false,
+            was_fenced: false,
+            has_skipped: false,
             peer_quarantined: false,
             blockers: None,
         }
@@ -177,6 +183,11 @@ impl SyncJob {
     /// makes them equal, so the records that it rejects must not fail the job.
     pub(crate) fn for_purge(self) -> Self {
         SyncJob { allows_fenced: true, ..self }
+    }
+
+    /// Whether either side's fence has rejected a record, so that the two may still differ.
+    pub(crate) fn was_fenced(&self) -> bool {
+        self.was_fenced
     }
 
     /// Restricts the job to a range within the partition.
@@ -343,7 +354,10 @@ impl SyncJob {
                     }
                     // A record that was purged here is merely stale there, unless this replica has gaps and cannot
                     // know.
-                    MergeResult::Fenced(_) => self.has_refused |= self.has_gaps,
+                    MergeResult::Fenced(_) => {
+                        self.was_fenced = true;
+                        self.has_refused |= self.has_gaps;
+                    }
                     _ => self.has_refused = true,
                 }
                 if let Ok(index) = merging.to_send.keys.binary_search_by(|(key, _)| key.cmp(&cell)) {
@@ -431,13 +445,7 @@ impl SyncJob {
         let Some(frame) = frame else { return SyncProgress::Failed };
         match PeerResponse::decode(&frame) {
             Ok(PeerResponse::Write(answers)) if frame.header.epoch == epoch => {
-                let is_done = |answer| match answer {
-                    WriteAnswer::Merged => true,
-                    WriteAnswer::Ignored => self.allows_fenced,
-                    // A former replica neither reproposes nor catches up, so the member would refuse the record forever.
-                    WriteAnswer::Refused(refusal) => self.push_only && refusal.reason == RefusalReason::Deposed,
-                };
-                self.has_refused |= !answers.into_iter().all(is_done);
+                answers.into_iter().for_each(|answer| self.on_answer(&answer, context.node));
                 SyncProgress::Busy(0)
             }
             // The topology has changed meanwhile, so the range is compared again.
@@ -446,6 +454,28 @@ impl SyncJob {
                 self.on_refusal(context, (refused.refusal.reason, refused.payload), false)
             }
             _ => SyncProgress::Failed,
+        }
+    }
+
+    fn on_answer(&mut self, answer: &WriteAnswer<'_>, node: NodeNumber) {
+        match answer {
+            WriteAnswer::Merged => {}
+            WriteAnswer::Ignored => {
+                self.was_fenced = true;
+                self.has_refused |= !self.allows_fenced;
+            }
+            // A former replica neither reproposes nor catches up, so a retry would normally be refused too.
+            WriteAnswer::Refused(refusal) if self.push_only && refusal.reason == RefusalReason::Deposed => {
+                if !std::mem::replace(&mut self.has_skipped, true) {
+                    let (partition, member) = (self.partition.0, node.0);
+                    tracing::warn!(
+                        partition,
+                        member,
+                        "a new replica refused records with an old ballot or a missing base; the handover skips them"
+                    );
+                }
+            }
+            WriteAnswer::Refused(_) => self.has_refused = true,
         }
     }
 

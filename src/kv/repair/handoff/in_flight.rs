@@ -113,8 +113,8 @@ impl HintBatch {
                     match answer {
                         WriteAnswer::Merged | WriteAnswer::Ignored => entry.awaited_acks -= 1,
                         // Repairs and purges continue without this node, so a delta or a result of an old leader may
-                        // never apply again. Dropping it loses nothing: the replica that made it has a copy, which
-                        // anti-entropy or a move passes on.
+                        // never apply again. Dropping it loses no quorum write, because anti-entropy or a move
+                        // passes that on from the replicas that acknowledged it.
                         WriteAnswer::Refused(refusal)
                             if refusal.reason == RefusalReason::Deposed && !entry.is_replica =>
                         {

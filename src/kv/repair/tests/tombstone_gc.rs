@@ -108,6 +108,11 @@ fn round_ends_although_the_fences_of_others_reject_a_write() {
     }
     four.members.iter().for_each(|member| member.machine.clock.advance(INTERVAL));
     four.purge();
+    let gc = four.members[0].replica.gc();
+    assert!(gc.fence(partition) > fenced);
+    assert_eq!(gc.floor(partition), fence, "the replicas still differ");
+    four.members.iter().for_each(|member| member.machine.clock.advance(INTERVAL));
+    four.purge();
     assert!(four.members[0].replica.gc().floor(partition) > fenced);
 }
 
