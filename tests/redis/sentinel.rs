@@ -111,7 +111,8 @@ fn switch_is_announced_after_clients_have_reconnected() {
     nodes[first].signal(Signal::KILL);
     nodes[first].wait_until_it_ends();
     wait_until("that another master is named", || master_port(&nodes[witness]).is_some_and(|port| port != old));
-    let mut reconnected = subscribe(&nodes[witness]);
+    let mut reconnected = nodes[witness].connect();
+    reconnected.line("SUBSCRIBE +switch-master");
     assert!(next_message(&mut subscriber, "+switch-master").starts_with(&format!("shop 127.0.0.1 {old} ")));
     assert!(killed.elapsed() >= Duration::from_secs(1));
     assert_eq!(bulks(&reconnected.line("PING")), ["pong", ""]);

@@ -9,7 +9,7 @@
 //! floor   every replica learns that all do: tombstones up to T may be dropped
 //! ```
 //!
-//! If a fence rejected a record during the sync, the partition gets no floor until a later round.
+//! If a fence rejected a record during the sync, the partition gets no floor until the next pass.
 //!
 //! A round covers partitions with the same replicas, all of which must be reachable; an unreachable member delays GC
 //! for its partitions. A partition is worth a round if much of it is tombstones, or if there is little data to read.
@@ -85,6 +85,11 @@ pub struct TombstoneGc {
     next: u16,
     /// When each partition had its last round, or was first considered.
     last_attempt: BTreeMap<PartitionId, Duration>,
+    /// Partitions whose last round asked for fences but set no floor. They are due in the next pass, because a key that
+    /// only some of the fences reject is unavailable.
+    unfinished: BTreeSet<PartitionId>,
+    /// [`SMALL_STORE_BYTES`], except in tests.
+    pub(super) small_store_bytes: u64,
     free_at: Duration,
     rounds: u64,
     purged: u64,
@@ -139,6 +144,8 @@ impl TombstoneGc {
             round: None,
             next: 0,
             last_attempt,
+            unfinished: BTreeSet::new(),
+            small_store_bytes: SMALL_STORE_BYTES,
             free_at: Duration::ZERO,
             rounds,
             purged,
@@ -159,7 +166,7 @@ impl TombstoneGc {
 
     /// Builds a round from the next partitions that are due. Returns `None` when the pass is complete.
     fn next_round(&mut self, topology: &Topology, now: Duration) -> Option<GcRound> {
-        let is_small = self.parts.replica.stored_bytes() < SMALL_STORE_BYTES;
+        let is_small = self.parts.replica.stored_bytes() < self.small_store_bytes;
         let (mut partitions, mut members): (Vec<PartitionId>, BTreeSet<NodeNumber>) = (Vec::new(), BTreeSet::new());
         while self.next < topology.layout().partitions() && partitions.len() < PARTITIONS_PER_ROUND {
             let partition = PartitionId(self.next);
@@ -209,7 +216,8 @@ impl TombstoneGc {
     /// Whether a partition needs a round. With `is_cheap`, pruning contexts is reason enough.
     fn is_due(&self, partition: PartitionId, is_cheap: bool) -> bool {
         let replica = &self.parts.replica;
-        replica.has_writes_above_floor(partition) && (is_cheap || replica.has_many_tombstones(partition))
+        self.unfinished.contains(&partition)
+            || replica.has_writes_above_floor(partition) && (is_cheap || replica.has_many_tombstones(partition))
     }
 
     /// Requests `step` from the other replicas, and executes it locally.
@@ -262,7 +270,7 @@ impl TombstoneGc {
                         return Ok(GcProgress::Work(0));
                     };
                     let target = (partition, topology.partition(partition).changed);
-                    *job = Some((Box::new(SyncJob::new(&self.parts.replica, target, false).for_purge()), node));
+                    *job = Some((Box::new(SyncJob::new(&self.parts.replica, target, false)), node));
                 }
                 let Some((work, node)) = job else { return Ok(GcProgress::Failed) };
                 let context = SyncContext {
@@ -313,9 +321,13 @@ impl TombstoneGc {
                     round.others.iter().flat_map(|node| round.partitions.iter().map(|partition| (*partition, *node)));
                 round.stage = GcStage::Sync { left: pairs.collect(), job: None };
             }
-            PurgeStep::Vote => self.request_step(round, PurgeStep::Fence)?,
+            PurgeStep::Vote => {
+                self.unfinished.extend(&round.partitions);
+                self.request_step(round, PurgeStep::Fence)?;
+            }
             PurgeStep::Fence => self.request_step(round, PurgeStep::Floor)?,
             PurgeStep::Floor => {
+                self.unfinished.retain(|partition| !round.partitions.contains(partition));
                 self.purged += round.partitions.len() as u64;
                 return Ok(GcProgress::Done);
             }

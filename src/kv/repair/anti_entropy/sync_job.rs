@@ -15,7 +15,8 @@
 //!
 //! Invariant: a job succeeds only if nothing was refused and the records that each side received are on its stable
 //! storage, whatever the durability mode. This includes the records of an earlier job that failed before its fsyncs.
-//! The exceptions are records that a fence rejects, and a former replica's records with an old ballot or a missing base.
+//! The exceptions are records that a fence rejects while the local replica has no gaps, and a former replica's records
+//! with an old ballot or a missing base.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,8 +91,6 @@ pub(crate) struct SyncJob {
     needs_remote_sync: bool,
     /// Whether the job only sends, because this node is no longer a replica of the partition.
     push_only: bool,
-    /// Whether the job succeeds although the member's fence rejects records.
-    allows_fenced: bool,
     /// Whether the local replica has gaps and so defers to the member.
     has_gaps: bool,
     has_refused: bool,
@@ -169,7 +168,6 @@ impl SyncJob {
             requests,
             needs_remote_sync: false,
             push_only,
-            allows_fenced: push_only,
             has_gaps,
             has_refused: false,
             was_fenced: false,
@@ -177,12 +175,6 @@ impl SyncJob {
             peer_quarantined: false,
             blockers: None,
         }
-    }
-
-    /// Makes the job part of a purge round. The member's fence may be higher than this node's, and only a finished round
-    /// makes them equal, so the records that it rejects must not fail the job.
-    pub(crate) fn for_purge(self) -> Self {
-        SyncJob { allows_fenced: true, ..self }
     }
 
     /// Whether either side's fence has rejected a record, so that the two may still differ.
@@ -352,12 +344,7 @@ impl SyncJob {
                         is_stalled = true;
                         break;
                     }
-                    // A record that was purged here is merely stale there, unless this replica has gaps and cannot
-                    // know.
-                    MergeResult::Fenced(_) => {
-                        self.was_fenced = true;
-                        self.has_refused |= self.has_gaps;
-                    }
+                    MergeResult::Fenced(_) => self.on_fenced(),
                     _ => self.has_refused = true,
                 }
                 if let Ok(index) = merging.to_send.keys.binary_search_by(|(key, _)| key.cmp(&cell)) {
@@ -457,13 +444,17 @@ impl SyncJob {
         }
     }
 
+    /// A retry would be rejected too until a purge round makes the fences equal, and rounds wait for moves and dropped
+    /// hints. So the job fails only if this replica has gaps, and cannot know that the record is stale.
+    fn on_fenced(&mut self) {
+        self.was_fenced = true;
+        self.has_refused |= self.has_gaps;
+    }
+
     fn on_answer(&mut self, answer: &WriteAnswer<'_>, node: NodeNumber) {
         match answer {
             WriteAnswer::Merged => {}
-            WriteAnswer::Ignored => {
-                self.was_fenced = true;
-                self.has_refused |= !self.allows_fenced;
-            }
+            WriteAnswer::Ignored => self.on_fenced(),
             // A former replica neither reproposes nor catches up, so a retry would normally be refused too.
             WriteAnswer::Refused(refusal) if self.push_only && refusal.reason == RefusalReason::Deposed => {
                 if !std::mem::replace(&mut self.has_skipped, true) {

@@ -13,7 +13,7 @@ use crate::hints::{DirtyMark, HintStore, HintWorker};
 use crate::repair::range_hash::tests::TestMember;
 use crate::repair::tests::ME;
 use crate::repair::tests::rebalance::ClusterTransport;
-use crate::repair::{TombstoneGc, TombstoneGcParts};
+use crate::repair::{AntiEntropy, AntiEntropyParts, TombstoneGc, TombstoneGcParts};
 use crate::replica::PurgeStep;
 
 const INTERVAL: Duration = Duration::from_secs(3600);
@@ -23,6 +23,10 @@ struct FourMembers {
     topology: Arc<Topology>,
     hints: Arc<HintStore>,
     gc: TombstoneGc,
+}
+
+fn transport(members: &[TestMember]) -> Arc<ClusterTransport> {
+    Arc::new(ClusterTransport((2..).map(NodeNumber).zip(members[1..].iter().map(TestMember::transport)).collect()))
 }
 
 impl FourMembers {
@@ -39,9 +43,7 @@ impl FourMembers {
             hints: Arc::clone(&hints),
             replica: Arc::clone(&members[0].replica),
             topology: watched,
-            transport: Arc::new(ClusterTransport(
-                (2..).map(NodeNumber).zip(members[1..].iter().map(TestMember::transport)).collect(),
-            )),
+            transport: transport(&members),
             clock: members[0].machine.env().clock,
             interval: INTERVAL,
             bandwidth: 1 << 30,
@@ -67,11 +69,34 @@ impl FourMembers {
     /// Runs one pass over all partitions.
     fn purge(&mut self) {
         while !matches!(self.gc.work(), WorkState::Idle(INTERVAL)) {
-            for member in &self.members {
-                member.machine.pool.run_until_idle();
-                member.machine.clock.advance(Duration::from_millis(1));
+            self.advance(Duration::from_millis(1));
+        }
+    }
+
+    fn advance(&self, by: Duration) {
+        for member in &self.members {
+            member.machine.pool.run_until_idle();
+            member.machine.clock.advance(by);
+        }
+    }
+
+    /// A former replica hands an overwrite over to the runner after its vote, so only the others fence. Returns the key's
+    /// partition and their fence.
+    fn fence_only_others(&mut self) -> (PartitionId, Time) {
+        let key = &self.write()[0];
+        self.purge();
+        let partition = self.partition(key);
+        let written = self.members[0].replica.gc().fence(partition).wall_ms() + 1;
+        let fence = Time::from_ms(written + 1);
+        self.members[0].put(key, written);
+        for node in self.placement(key).nodes().skip(1) {
+            for step in [PurgeStep::Close, PurgeStep::Vote, PurgeStep::Fence] {
+                let done = self.members[usize::from(node.0) - 1].replica.purge_step((step, ME, fence), &[partition]);
+                assert_eq!(done.expect("a sound disk"), [true]);
             }
         }
+        self.advance(INTERVAL);
+        (partition, fence)
     }
 
     fn is_purged(&self, key: &str) -> bool {
@@ -91,29 +116,56 @@ fn all_replicas_sync_before_a_partition_is_fenced() {
     }
 }
 
-/// A former replica hands a write over to the runner after its vote, so only the others have fenced.
 #[test]
 fn round_ends_although_the_fences_of_others_reject_a_write() {
     let mut four = FourMembers::new();
-    let key = &four.write()[0];
-    four.purge();
-    let (partition, fence) = (four.partition(key), four.members[0].replica.gc().fence(four.partition(key)));
-    let (written, fenced) = (fence.wall_ms() + 1, Time::from_ms(fence.wall_ms() + 2));
-    four.members[0].put(key, written);
-    for node in four.placement(key).nodes().skip(1) {
-        for step in [PurgeStep::Close, PurgeStep::Vote, PurgeStep::Fence] {
-            let done = four.members[usize::from(node.0) - 1].replica.purge_step((step, ME, fenced), &[partition]);
-            assert_eq!(done.expect("a sound disk"), [true]);
-        }
-    }
-    four.members.iter().for_each(|member| member.machine.clock.advance(INTERVAL));
+    let (partition, fence) = four.fence_only_others();
     four.purge();
     let gc = four.members[0].replica.gc();
-    assert!(gc.fence(partition) > fenced);
-    assert_eq!(gc.floor(partition), fence, "the replicas still differ");
-    four.members.iter().for_each(|member| member.machine.clock.advance(INTERVAL));
+    assert!(gc.fence(partition) > fence);
+    assert!(gc.floor(partition) < fence, "the replicas still differ");
+}
+
+#[test]
+fn round_without_a_floor_is_repeated_once_in_a_large_store() {
+    let mut four = FourMembers::new();
+    let (partition, fence) = four.fence_only_others();
     four.purge();
-    assert!(four.members[0].replica.gc().floor(partition) > fenced);
+    four.gc.small_store_bytes = 0;
+    let floors = [(); 2].map(|()| {
+        four.advance(INTERVAL);
+        four.purge();
+        four.members[0].replica.gc().floor(partition)
+    });
+    assert!(floors[0] > fence);
+    assert_eq!(floors[1], floors[0]);
+}
+
+/// No round starts until that sync has ended, and only a round makes the fences equal.
+#[test]
+fn sync_for_dropped_hints_ends_although_a_fence_rejects_a_write() {
+    let mut four = FourMembers::new();
+    let (partition, _) = four.fence_only_others();
+    four.hints.mark_all_dirty();
+    assert!(four.hints.has_pending_for(&[partition]));
+    let (_sender, topology) = watch::channel(Arc::clone(&four.topology));
+    let mut anti_entropy = AntiEntropy::new(AntiEntropyParts {
+        me: ME,
+        hints: Arc::clone(&four.hints),
+        replica: Arc::clone(&four.members[0].replica),
+        topology,
+        transport: transport(&four.members),
+        clock: four.members[0].machine.env().clock,
+        bandwidth: 1 << 30,
+        move_bandwidth: Arc::default(),
+        max_skew: Duration::from_secs(1),
+        is_suspect: false,
+    });
+    for _ in 0..30_000 {
+        anti_entropy.work();
+        four.advance(Duration::from_millis(10));
+    }
+    assert!(!four.hints.has_pending_for(&[partition]));
 }
 
 #[test]
