@@ -1,7 +1,6 @@
 """Binaries of other releases, cached under compat/target: Redis, Valkey and Kvrocks from conda-forge, Annulus from this repository's history."""
 
 import fcntl
-import json
 import os
 import pathlib
 import shutil
@@ -13,8 +12,8 @@ from harness.servers import ROOT
 
 TARGET = ROOT / "compat" / "target"
 LAST_RELEASE = "7fd1cce"
-# The dev profile, minus what only slows a single build. These settings also keep its artifacts apart from the checkout's.
-PROFILE = ("debug=false", "incremental=false", "codegen-units=16")
+# Changes to the release profile that make the build quick.
+PROFILE = ("debug=false", "lto=false", "codegen-units=16", "opt-level=1", "package.annulus.opt-level=0")
 
 
 class Unavailable(Exception):
@@ -47,22 +46,18 @@ def conda_server(package: str, version: str) -> pathlib.Path:
 
 
 def annulus_release(commit: str) -> pathlib.Path:
-    """Builds Annulus as of a commit, with the dependencies that `cargo test` has built for this checkout; returns the binary."""
+    """Builds Annulus as of a commit; returns the binary."""
     binary = TARGET / f"annulus-{commit}"
     if binary.exists():
         return binary
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode != 0:
         raise Unavailable(f"commit {commit} is not in this checkout's history; `git fetch --unshallow` gets it")
-    metadata = subprocess.run(["cargo", "metadata", "--no-deps", "--format-version=1"], cwd=ROOT, capture_output=True, check=True)
-    environment = {**os.environ, "CARGO_BUILD_BUILD_DIR": json.loads(metadata.stdout)["build_directory"]}
     with tempfile.TemporaryDirectory(prefix="annulus-release-") as source:
-        # With the commit's file times, cargo would take a cached build of another commit for fresh.
-        subprocess.run(["tar", "-xm", "-C", source], input=archive.stdout, check=True)
-        # Building one test gives the dependencies the features that they have under `cargo test`.
-        command = ["cargo", "build", "--locked", "--quiet", "--bin=annulus", "--test=tidy", "--target-dir=target"]
-        profile = [f"--config=profile.dev.package.annulus.{setting}" for setting in PROFILE]
-        subprocess.run([*command, *profile], cwd=source, env=environment, check=True)
+        subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
+        command = ["cargo", "build", "--release", "--locked", "--quiet", "--bin=annulus", "--target-dir=target"]
+        profile = [f"--config=profile.release.{setting}" for setting in PROFILE]
+        subprocess.run([*command, *profile], cwd=source, check=True)
         TARGET.mkdir(exist_ok=True)
-        pathlib.Path(shutil.copy(pathlib.Path(source, "target/debug/annulus"), binary.with_suffix(".part"))).rename(binary)
+        pathlib.Path(shutil.copy(pathlib.Path(source, "target/release/annulus"), binary.with_suffix(".part"))).rename(binary)
     return binary
