@@ -116,7 +116,7 @@
 //! | an old hint is refused once a round has begun | `delayed_write_is_rejected_after_close` |
 //! | all members are compared before they set a fence | `all_replicas_sync_before_a_partition_is_fenced` |
 //! | a record that a fence rejects fails no sync of a complete replica, but postpones the floor | `sync_for_dropped_hints_ends_although_a_fence_rejects_a_write`, `round_ends_although_the_fences_of_others_reject_a_write` |
-//! | a round that set no floor is repeated in the next pass | `round_without_a_floor_is_repeated_once_in_a_large_store` |
+//! | a round that set no floor is repeated in the next pass | `round_without_a_floor_is_repeated_once_after_a_restart`, `round_in_which_only_the_runner_did_not_fence_is_repeated` |
 //! | a version that the fence rejects does not remove the one that it replaces | `write_behind_the_fence_does_not_remove_the_value_that_it_replaces`, `restored_replica_takes_back_a_value_whose_replacement_is_fenced` |
 //! | a handover skips results that the new replicas cannot accept | `unaccepted_edit_of_a_large_collection_does_not_block_the_handover` |
 //! | a starting node does not treat itself as cut off | `starting_node_fails_no_forwarded_command`, `starting_node_answers_no_quorum_read_from_restored_data` |

@@ -86,7 +86,7 @@ pub struct TombstoneGc {
     /// When each partition had its last round, or was first considered.
     last_attempt: BTreeMap<PartitionId, Duration>,
     /// Partitions whose last round asked for fences but set no floor. They are due in the next pass, because a key that
-    /// only some of the fences reject is unavailable.
+    /// only some of the fences reject is unavailable. The local fence shows such a round only if this node fenced too.
     unfinished: BTreeSet<PartitionId>,
     /// [`SMALL_STORE_BYTES`], except in tests.
     pub(super) small_store_bytes: u64,
@@ -217,6 +217,7 @@ impl TombstoneGc {
     fn is_due(&self, partition: PartitionId, is_cheap: bool) -> bool {
         let replica = &self.parts.replica;
         self.unfinished.contains(&partition)
+            || replica.gc().fence(partition) > replica.gc().floor(partition)
             || replica.has_writes_above_floor(partition) && (is_cheap || replica.has_many_tombstones(partition))
     }
 

@@ -369,6 +369,8 @@ impl AntiEntropy {
                 self.parts.hints.clear_mark(DirtyMark { node, partition: job.partition }, number)
             }
             SyncReason::Round(position) => queue.advance_round(position),
+            // The replicas still differ, so the range is found again until their fences are equal.
+            SyncReason::HashMismatch if job.was_fenced() => queue.range = None,
             SyncReason::HashMismatch => {
                 queue.range.take().into_iter().for_each(|part| self.suspect_ranges.mark_compared(node, part))
             }

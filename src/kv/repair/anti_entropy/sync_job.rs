@@ -16,7 +16,7 @@
 //! Invariant: a job succeeds only if nothing was refused and the records that each side received are on its stable
 //! storage, whatever the durability mode. This includes the records of an earlier job that failed before its fsyncs.
 //! The exceptions are records that a fence rejects while the local replica has no gaps, and a former replica's records
-//! with an old ballot or a missing base.
+//! that are fenced, or have an old ballot or a missing base.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -20,7 +20,9 @@ use crate::repair::tests::framed_at;
 use crate::repair::{
     AntiEntropy, AntiEntropyParts, AntiEntropyService, HashChecker, HashCheckerParts, PendingResponse, RepairTransport,
 };
-use crate::replica::{MergeResult, PurgeFloors, ReadResult, RecordOrigin, Replica, ReplicaOptions, ReplicaParts};
+use crate::replica::{
+    MergeResult, PurgeFloors, PurgeStep, ReadResult, RecordOrigin, Replica, ReplicaOptions, ReplicaParts,
+};
 use crate::wire::{MessageBuilder, MessageKind, PeerMessage, PeerRequest, WriteAnswer};
 
 const NOW: RecordOrigin = RecordOrigin {
@@ -151,14 +153,10 @@ impl RepairTransport for DirectTransport {
     fn on_epoch_mismatch(&self, _: NodeNumber, _: &[u8]) {}
 }
 
-#[test]
-fn silent_divergence_is_detected_and_repaired_narrowly() {
-    let topology = Topology::uniform(2, 2);
-    let (one, two) = (TestMember::new(1, &topology), TestMember::new(2, &topology));
-    for key in 0..500 {
-        [&one, &two].into_iter().for_each(|member| member.put(&format!("k{key}"), 5));
-    }
-    let (_sender, topology) = watch::channel(Arc::new(topology));
+/// Starts the repair workers of `one`. The result runs them for some seconds, and returns the records received and sent,
+/// the bytes sent, and the time as of which the two members are in sync.
+fn start_repair(one: &TestMember, two: &TestMember, topology: Topology) -> impl FnMut(u64) -> (u64, u64, u64, u64) {
+    let (_, topology) = watch::channel(Arc::new(topology));
     let transport = || Arc::new(two.transport());
     let env = one.machine.env();
     let hints = one.hints(topology.clone());
@@ -189,11 +187,11 @@ fn silent_divergence_is_detected_and_repaired_narrowly() {
         clock: Arc::clone(&env.clock),
         suspect_ranges: anti_entropy.suspect_ranges(),
     });
-    let mut pass = |seconds: u64| {
+    move |seconds: u64| {
         for _ in 0..seconds * 100 {
             anti_entropy.work();
             checker.work();
-            [&one, &two].into_iter().for_each(|member| {
+            [one, two].into_iter().for_each(|member| {
                 member.machine.pool.run_until_idle();
                 member.machine.clock.advance(Duration::from_millis(10));
             });
@@ -202,7 +200,38 @@ fn silent_divergence_is_detected_and_repaired_narrowly() {
         let in_sync_ms = known.in_sync_ms.lock().get(&NodeNumber(2)).copied().unwrap_or_default();
         let load = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
         (load(&compared.received), load(&compared.sent), load(&compared.sent_bytes), in_sync_ms)
+    }
+}
+
+#[test]
+fn range_is_not_in_sync_while_a_fence_rejects_a_record() {
+    let topology = Topology::uniform(2, 2);
+    let (one, two) = (TestMember::new(1, &topology), TestMember::new(2, &topology));
+    let fence = |member: &TestMember| {
+        member.replica.adopt_replica_lists(&topology).expect("a sound disk");
+        let partition = member.replica.partition_of(Database(0), b"k");
+        for step in [PurgeStep::Close, PurgeStep::Vote, PurgeStep::Fence] {
+            let done = member.replica.purge_step((step, NodeNumber(1), Time::from_ms(10)), &[partition]);
+            assert_eq!(done.expect("a sound disk"), [true]);
+        }
     };
+    one.put("k", 9);
+    fence(&two);
+    let mut pass = start_repair(&one, &two, topology.clone());
+    let (.., in_sync_ms) = pass(30);
+    assert_eq!((pass(30).3, two.has("k")), (in_sync_ms, false));
+    fence(&one);
+    assert!(pass(30).3 > in_sync_ms && two.has("k"));
+}
+
+#[test]
+fn silent_divergence_is_detected_and_repaired_narrowly() {
+    let topology = Topology::uniform(2, 2);
+    let (one, two) = (TestMember::new(1, &topology), TestMember::new(2, &topology));
+    for key in 0..500 {
+        [&one, &two].into_iter().for_each(|member| member.put(&format!("k{key}"), 5));
+    }
+    let mut pass = start_repair(&one, &two, topology);
     let (.., begun_ms) = pass(15);
     assert!(begun_ms > 0, "both are the same");
     one.put("only-one", 9);

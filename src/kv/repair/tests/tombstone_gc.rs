@@ -29,26 +29,30 @@ fn transport(members: &[TestMember]) -> Arc<ClusterTransport> {
     Arc::new(ClusterTransport((2..).map(NodeNumber).zip(members[1..].iter().map(TestMember::transport)).collect()))
 }
 
+fn start_gc(members: &[TestMember], hints: &Arc<HintStore>, topology: &Arc<Topology>) -> TombstoneGc {
+    TombstoneGc::new(TombstoneGcParts {
+        me: ME,
+        hints: Arc::clone(hints),
+        replica: Arc::clone(&members[0].replica),
+        topology: watch::channel(Arc::clone(topology)).1,
+        transport: transport(members),
+        clock: members[0].machine.env().clock,
+        interval: INTERVAL,
+        bandwidth: 1 << 30,
+        max_skew: Duration::from_secs(1),
+    })
+}
+
 impl FourMembers {
     fn new() -> FourMembers {
         let topology = Arc::new(Topology::uniform(4, 3));
         let members = [1, 2, 3, 4].map(|number| TestMember::new(number, &topology));
         members.iter().for_each(|member| member.replica.adopt_replica_lists(&topology).expect("a sound disk"));
         let watched = watch::channel(Arc::clone(&topology)).1;
-        let hints = members[0].hints(watched.clone());
+        let hints = members[0].hints(watched);
         let mut worker = HintWorker::new(Arc::clone(&hints));
         while let WorkState::Busy = worker.work() {}
-        let gc = TombstoneGc::new(TombstoneGcParts {
-            me: ME,
-            hints: Arc::clone(&hints),
-            replica: Arc::clone(&members[0].replica),
-            topology: watched,
-            transport: transport(&members),
-            clock: members[0].machine.env().clock,
-            interval: INTERVAL,
-            bandwidth: 1 << 30,
-            max_skew: Duration::from_secs(1),
-        });
+        let gc = start_gc(&members, &hints, &topology);
         FourMembers { members, topology, hints, gc }
     }
 
@@ -127,10 +131,11 @@ fn round_ends_although_the_fences_of_others_reject_a_write() {
 }
 
 #[test]
-fn round_without_a_floor_is_repeated_once_in_a_large_store() {
+fn round_without_a_floor_is_repeated_once_after_a_restart() {
     let mut four = FourMembers::new();
     let (partition, fence) = four.fence_only_others();
     four.purge();
+    four.gc = start_gc(&four.members, &four.hints, &four.topology);
     four.gc.small_store_bytes = 0;
     let floors = [(); 2].map(|()| {
         four.advance(INTERVAL);
@@ -139,6 +144,33 @@ fn round_without_a_floor_is_repeated_once_in_a_large_store() {
     });
     assert!(floors[0] > fence);
     assert_eq!(floors[1], floors[0]);
+}
+
+/// An old write reaches the runner one step later in each round, until it falls between the vote and the fence.
+#[test]
+fn round_in_which_only_the_runner_did_not_fence_is_repeated() {
+    let mut four = FourMembers::new();
+    let key = &four.write()[0];
+    four.purge();
+    let (partition, other) = (four.partition(key), four.placement(key).nodes().nth(1).expect("three replicas"));
+    let [runner, other] = [ME, other].map(|node| Arc::clone(&four.members[usize::from(node.0) - 1].replica));
+    let are_fences_equal = || runner.gc().fence(partition) == other.gc().fence(partition);
+    for steps in (0..200).take_while(|_| are_fences_equal()) {
+        four.advance(Duration::from_secs(60));
+        let fence_ms = runner.gc().fence(partition).wall_ms();
+        four.members[0].put(key, fence_ms + 1);
+        for _ in 0..steps {
+            four.gc.work();
+            four.advance(Duration::from_millis(1));
+        }
+        four.members[0].put(key, fence_ms + 2);
+        four.purge();
+    }
+    assert!(!are_fences_equal());
+    four.gc.small_store_bytes = 0;
+    four.advance(INTERVAL);
+    four.purge();
+    assert!(are_fences_equal());
 }
 
 /// No round starts until that sync has ended, and only a round makes the fences equal.
