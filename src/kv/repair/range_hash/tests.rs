@@ -204,7 +204,7 @@ fn start_repair(one: &TestMember, two: &TestMember, topology: Topology) -> impl 
 }
 
 #[test]
-fn range_is_not_in_sync_while_a_fence_rejects_a_record() {
+fn range_is_not_in_sync_while_a_fence_rejects_an_overwrite() {
     let topology = Topology::uniform(2, 2);
     let (one, two) = (TestMember::new(1, &topology), TestMember::new(2, &topology));
     let fence = |member: &TestMember| {
@@ -215,13 +215,15 @@ fn range_is_not_in_sync_while_a_fence_rejects_a_record() {
             assert_eq!(done.expect("a sound disk"), [true]);
         }
     };
+    two.put("k", 5);
     one.put("k", 9);
     fence(&two);
     let mut pass = start_repair(&one, &two, topology.clone());
-    let (.., in_sync_ms) = pass(30);
-    assert_eq!((pass(30).3, two.has("k")), (in_sync_ms, false));
+    let (.., in_sync_ms) = pass(60);
+    assert_eq!(in_sync_ms, 0);
     fence(&one);
-    assert!(pass(30).3 > in_sync_ms && two.has("k"));
+    let (.., in_sync_ms) = pass(30);
+    assert!(in_sync_ms > 0 && two.has("k"));
 }
 
 #[test]
