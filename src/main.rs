@@ -34,6 +34,8 @@ const FIRST_STEPS: &str = "Getting started:
   annulus serve -h           list the settings; --help describes them in full";
 
 fn main() -> ExitCode {
+    #[cfg(panic = "unwind")]
+    abort_on_panic();
     let matches = command().get_matches();
     match matches.subcommand() {
         Some(("serve", flags)) => serve(flags),
@@ -53,6 +55,16 @@ fn main() -> ExitCode {
         // Without a subcommand, clap has already printed the help.
         None => ExitCode::from(2),
     }
+}
+
+/// Cargo builds the binary for tests with unwinding, where a panic would end only its task. A release build aborts.
+#[cfg(panic = "unwind")]
+fn abort_on_panic() {
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        std::process::abort();
+    }));
 }
 
 fn command() -> Command {

@@ -99,7 +99,14 @@ impl Server {
 
     /// Restarts the stopped node without waiting, since it may need other nodes first.
     pub(crate) fn start_again_without_waiting(&mut self, flags: &[&str]) {
+        self.assert_no_panic();
         self.process = launch(&self.directory, self.ports, flags);
+    }
+
+    /// A cluster tolerates the loss of a node, so a test's own checks can miss a panic.
+    fn assert_no_panic(&self) {
+        let log = self.log();
+        assert!(!log.contains("panicked at"), "the server panicked: {log}");
     }
 
     /// Sends a signal.
@@ -221,6 +228,9 @@ impl Drop for Server {
         // The process may have exited already.
         drop(self.process.kill());
         drop(self.process.wait());
+        if !std::thread::panicking() {
+            self.assert_no_panic();
+        }
     }
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod anti_entropy;
 pub(crate) mod autoscaling;
 pub(crate) mod backups;
 pub(crate) mod ballots;
+pub(crate) mod blocked_clients;
 pub(crate) mod bootstrap;
 pub(crate) mod catch_ups;
 pub(crate) mod clock_detection;

@@ -9,6 +9,7 @@ pub(crate) mod gossip_model;
 pub(crate) mod links;
 pub(crate) mod machine;
 pub(crate) mod net;
+pub(crate) mod panics;
 pub(crate) mod process;
 pub(crate) mod random_commands;
 pub(crate) mod raw_replies;

@@ -2,7 +2,6 @@
 //!
 //! It runs only when the world steps it. In between it is frozen, whatever arrives or becomes due.
 
-use std::panic::resume_unwind;
 use std::time::Duration;
 
 use annulus_env::LocalFuture;
@@ -10,11 +9,13 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::{JoinHandle, LocalSet};
 use tokio::time::{advance, sleep};
 
+use crate::sim::panics;
+
 /// Dropping it kills the process: the runtime is dropped before its tasks.
 pub(crate) struct Process {
     runtime: Runtime,
     tasks: LocalSet,
-    main_task: Option<JoinHandle<()>>,
+    main_task: JoinHandle<()>,
 }
 
 impl Process {
@@ -23,30 +24,25 @@ impl Process {
         // Timers have millisecond resolution; this aligns the runtime's time to it.
         runtime.block_on(async { sleep(Duration::from_millis(1)).await });
         let tasks = LocalSet::new();
-        let main_task = Some(tasks.spawn_local(main_task));
+        let main_task = tasks.spawn_local(main_task);
         Process { runtime, tasks, main_task }
     }
 
-    /// Runs the process for the given time.
+    /// Runs the process for `time`. Before that, its time advances by `skipped`, so that timers due meanwhile fire late.
     ///
-    /// # Panics
-    /// Panics if its main task has panicked.
-    pub(crate) fn run(&mut self, time: Duration) {
-        self.runtime.block_on(self.tasks.run_until(async { sleep(time).await }));
-        if let Some(ended) = self.main_task.take_if(|main_task| main_task.is_finished())
-            && let Err(error) = self.runtime.block_on(ended)
-        {
-            resume_unwind(error.into_panic());
-        }
+    /// # Errors
+    /// Returns the message of the first panic in any of its tasks.
+    pub(crate) fn run(&mut self, skipped: Duration, time: Duration) -> Result<(), String> {
+        panics::watch(|| {
+            if !skipped.is_zero() {
+                self.runtime.block_on(advance(skipped));
+            }
+            self.runtime.block_on(self.tasks.run_until(async { sleep(time).await }));
+        })
     }
 
     /// Whether its main task has returned.
     pub(crate) fn has_ended(&self) -> bool {
-        self.main_task.is_none()
-    }
-
-    /// Advances its time without running it, so that timers due meanwhile fire late.
-    pub(crate) fn skip_time(&mut self, time: Duration) {
-        self.runtime.block_on(advance(time));
+        self.main_task.is_finished()
     }
 }

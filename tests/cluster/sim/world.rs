@@ -82,18 +82,19 @@ struct HostState {
 }
 
 impl HostState {
-    fn step(&mut self) {
+    /// Returns the message of a panic.
+    fn step(&mut self) -> Result<(), String> {
         self.pending_time += self.machine.advance(TICK, self.pause);
         if self.pause.is_some() {
-            return;
+            return Ok(());
         }
         // A runtime's time advances in whole milliseconds.
         let whole = Duration::from_millis(self.pending_time.as_millis() as u64);
         if let Some(process) = self.process.as_mut().filter(|_| !whole.is_zero()) {
-            process.skip_time(whole.saturating_sub(TICK));
-            process.run(TICK);
+            process.run(whole.saturating_sub(TICK), TICK)?;
         }
         self.pending_time -= whole;
+        Ok(())
     }
 }
 
@@ -172,10 +173,13 @@ impl World {
         let now = self.elapsed() + TICK;
         self.events.now.set(now);
         self.network.deliver(now);
-        let mut hosts: Vec<&mut HostState> = self.hosts.values_mut().collect();
+        let mut hosts: Vec<(&String, &mut HostState)> = self.hosts.iter_mut().collect();
         while !hosts.is_empty() {
             let next = self.order.below(hosts.len() as u64) as usize;
-            hosts.swap_remove(next).step();
+            let (name, host) = hosts.swap_remove(next);
+            if let Err(panic) = host.step() {
+                panic!("seed {}: after {now:?}, {name} {panic}", self.seed);
+            }
         }
     }
 
