@@ -1,7 +1,7 @@
 //! Finds the commit that the binary is built from.
 //!
-//! This is a macro because a build script that reruns makes Cargo rebuild its whole package, library and tests included. With a
-//! macro, a new commit rebuilds only the target that expands it.
+//! The macro runs whenever the binary is compiled, which any change of the code causes. It does not watch `.git`, so a commit
+//! alone causes no rebuild, and the binary keeps naming the commit whose code it has.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -23,15 +23,11 @@ const MODIFIED: &str = "-modified";
 pub fn version(_: TokenStream) -> TokenStream {
     let root = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_default());
     let code = match commit(&std::env::var(VARIABLE).unwrap_or_default(), ARCHIVED, &root) {
-        Ok(commit) => {
-            // The compiler reports the files and variables that a crate includes to Cargo, which then watches them.
-            let watched: String =
-                head_files(&root).iter().map(|path| format!("const _: &[u8] = include_bytes!({path:?});")).collect();
-            format!(
-                r#"{{ {watched} const _: Option<&str> = option_env!({VARIABLE:?});
-                concat!(env!("CARGO_PKG_VERSION"), " (", {commit:?}, ")") }}"#
-            )
-        }
+        // The compiler reports the variables that a crate reads to Cargo, which then watches them.
+        Ok(commit) => format!(
+            r#"{{ const _: Option<&str> = option_env!({VARIABLE:?});
+            concat!(env!("CARGO_PKG_VERSION"), " (", {commit:?}, ")") }}"#
+        ),
         Err(message) => format!("compile_error!({message:?})"),
     };
     code.parse().expect("the generated code is valid")
@@ -54,14 +50,6 @@ fn checked_out(root: &Path) -> Option<String> {
     let hash = abbreviate(&git(root, &["rev-parse", "HEAD"])?)?;
     let changes = git(root, &["status", "--porcelain", "--untracked-files=no", "src", "Cargo.toml", "Cargo.lock"])?;
     Some(if changes.is_empty() { hash } else { hash + MODIFIED })
-}
-
-/// Returns the files of which at least one changes when HEAD moves. In a worktree they lie outside `root`.
-fn head_files(root: &Path) -> Vec<String> {
-    let branch = git(root, &["symbolic-ref", "--quiet", "HEAD"]);
-    let names = ["HEAD", "logs/HEAD", "reftable/tables.list"].into_iter().chain(branch.as_deref());
-    let paths = names.filter_map(|name| git(root, &["rev-parse", "--git-path", name])).map(|path| root.join(path));
-    paths.filter(|path| path.is_file()).filter_map(|path| path.into_os_string().into_string().ok()).collect()
 }
 
 /// Returns the output of a git command that succeeds. A repository that merely contains `root` is someone else's.
