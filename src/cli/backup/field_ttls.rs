@@ -7,6 +7,7 @@
 //! ```
 
 use annulus_base::codec::Reader;
+use clap::builder::PossibleValue;
 
 use crate::command::payload::{VALKEY_HASH, read_len, read_string};
 
@@ -17,14 +18,26 @@ const PLAIN_HASH: u8 = 4;
 const LENGTH_64: u8 = 0x81;
 
 /// What an export does with field TTLs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FieldTtls {
-    /// Keep them; only Redis 7.4 and later load the file
     Redis,
-    /// Keep them; only Valkey 9 and later load the file
     Valkey,
-    /// Make such fields permanent; every server loads the file
     Drop,
+}
+
+impl clap::ValueEnum for FieldTtls {
+    fn value_variants<'a>() -> &'a [Self] {
+        &[FieldTtls::Redis, FieldTtls::Valkey, FieldTtls::Drop]
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        let (name, help) = match self {
+            FieldTtls::Redis => ("redis", "Keep them; only Redis 7.4 and later load the file"),
+            FieldTtls::Valkey => ("valkey", "Keep them; only Valkey 9 and later load the file"),
+            FieldTtls::Drop => ("drop", "Make such fields permanent; every server loads the file"),
+        };
+        Some(PossibleValue::new(name).help(help))
+    }
 }
 
 impl FieldTtls {
