@@ -1,7 +1,7 @@
 //! Large blocks. Each is a mapping of its own, and the last few that were freed are kept for reuse.
 //!
 //! The page faults of a new mapping cost several times as much as filling it, and messages between nodes, scans and large
-//! values each need such a buffer for a moment. Blocks too large to keep grow by remapping, which copies nothing.
+//! values each need such a buffer for a moment. On Linux, blocks too large to keep grow by remapping, without a copy.
 //!
 //! Invariant: a block's mapping has the length [`mapped_bytes`] of its size, so it can serve any size with that length.
 
@@ -32,7 +32,7 @@ struct Cache {
     bytes: usize,
 }
 
-/// This mutex never allocates, unlike that of `parking_lot`.
+/// This mutex never allocates a large block, unlike that of `parking_lot`. On macOS it allocates one small block.
 static CACHE: Mutex<Cache> = Mutex::new(Cache { blocks: [Unused(null_mut(), 0); CACHE_BLOCKS], count: 0, bytes: 0 });
 
 impl Cache {
@@ -117,8 +117,7 @@ pub(super) unsafe fn resize(block: *mut u8, old: usize, new: usize) -> Option<*m
         return Some(block);
     }
     // SAFETY: the caller owns the whole mapping.
-    let remap = || or_null(unsafe { libc::mremap(block.cast(), old, new, libc::MREMAP_MAYMOVE) });
-    (new > MAX_CACHED_BYTES).then(remap).filter(|moved| !moved.is_null())
+    if new > MAX_CACHED_BYTES { unsafe { annulus_env::os::remap(block, old, new) } } else { None }
 }
 
 #[cfg(test)]

@@ -75,11 +75,18 @@ fn lengths(disk: &dyn Disk, dir: &Path) {
     file.truncate(2).unwrap();
     file.truncate(4).unwrap();
     assert_eq!(contents(&*file), b"ab\0\0");
-    file.reserve(6).unwrap();
-    assert_eq!(contents(&*file), b"ab\0\0\0\0");
     file.reserve(0).unwrap();
-    file.reserve(3).unwrap();
-    assert_eq!(file.len().unwrap(), 6);
+    match file.reserve(6) {
+        Err(error) if cfg!(any(annulus_portable, not(target_os = "linux"))) => {
+            assert_eq!(error.kind(), ErrorKind::Unsupported);
+            assert_eq!(contents(&*file), b"ab\0\0");
+        }
+        reserved => {
+            reserved.unwrap();
+            file.reserve(3).unwrap();
+            assert_eq!(contents(&*file), b"ab\0\0\0\0");
+        }
+    }
     file.truncate(0).unwrap();
     assert_eq!(file.len().unwrap(), 0);
 }

@@ -174,7 +174,7 @@ pub trait File: Send + Sync {
     fn reserve(&self, bytes: u64) -> io::Result<()>;
     /// Truncates or extends the file to `bytes`.
     fn truncate(&self, bytes: u64) -> io::Result<()>;
-    /// Makes data and length durable (`fdatasync`).
+    /// Makes data and length durable (`fdatasync`, or `F_FULLFSYNC` on macOS).
     fn sync(&self) -> io::Result<()>;
     /// Length in bytes.
     fn len(&self) -> io::Result<u64>;

@@ -8,6 +8,8 @@ use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use rustix::io::Errno;
+
 #[derive(Debug)]
 struct PathError {
     action: &'static str,
@@ -30,7 +32,12 @@ impl Error for PathError {
 /// Wraps `source` with the action that failed on `path`.
 pub(crate) fn path_error(action: &'static str, path: &Path, source: impl Into<io::Error>) -> io::Error {
     let source = source.into();
-    let kind = if source.kind() == ErrorKind::QuotaExceeded { ErrorKind::StorageFull } else { source.kind() };
+    let kind = match source.kind() {
+        ErrorKind::QuotaExceeded => ErrorKind::StorageFull,
+        // On macOS this differs from `EOPNOTSUPP`, and std has no kind for it.
+        _ if Errno::from_io_error(&source) == Some(Errno::NOTSUP) => ErrorKind::Unsupported,
+        kind => kind,
+    };
     io::Error::new(kind, PathError { action, path: path.to_owned(), source })
 }
 
@@ -48,6 +55,7 @@ mod tests {
         let failure = |errno: Errno| path_error("write to", Path::new("/data/log"), errno);
         let (full, quota, broken) = (failure(Errno::NOSPC), failure(Errno::DQUOT), failure(Errno::IO));
         assert_eq!([full.kind(), quota.kind()], [ErrorKind::StorageFull; 2]);
+        assert_eq!(failure(Errno::NOTSUP).kind(), ErrorKind::Unsupported);
         assert_ne!(broken.kind(), ErrorKind::StorageFull);
         assert!(full.to_string().starts_with("cannot write to /data/log: No space left on device"), "{full}");
         assert!(std::error::Error::source(full.get_ref().expect("wraps an error")).is_some());

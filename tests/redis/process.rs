@@ -65,6 +65,7 @@ fn a_port_in_use_is_named_and_nothing_is_founded() {
 }
 
 #[test]
+#[cfg(all(target_os = "linux", not(annulus_portable)))]
 fn transparent_huge_pages_are_disabled() {
     let status = Server::start().status();
     assert!(status.contains("THP_enabled:\t0\n"), "{status}");

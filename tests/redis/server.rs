@@ -117,6 +117,7 @@ impl Server {
     }
 
     /// Returns the process's `/proc` status, as `NAME:\tVALUE` lines.
+    #[cfg(all(target_os = "linux", not(annulus_portable)))]
     pub(crate) fn status(&self) -> String {
         std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).expect("it runs")
     }
@@ -261,14 +262,15 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// Returns ports that were free a moment ago and that no other test in this process has received. Outgoing connections
-/// cannot take them, because Linux's ephemeral ports end at 60,999.
+/// cannot take them, because Linux's ephemeral ports end at 60,999, and those of macOS start at 49,152.
 pub(crate) fn free_ports() -> [u16; 3] {
+    const FIRST: u16 = if cfg!(target_os = "linux") { 61_000 } else { 44_000 };
     static GIVEN: AtomicU32 = AtomicU32::new(0);
     let start = std::process::id().wrapping_mul(37);
     [(); 3].map(|()| {
         loop {
             let index = start.wrapping_add(GIVEN.fetch_add(1, Ordering::Relaxed));
-            let port = 61_000 + (index % 4_500) as u16;
+            let port = FIRST + (index % 4_500) as u16;
             if TcpListener::bind(("127.0.0.1", port)).is_ok() {
                 return port;
             }

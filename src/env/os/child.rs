@@ -6,7 +6,9 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use rustix::process::{Pid, Signal, getppid, kill_process, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, getppid, kill_process};
+
+use crate::os::platform::native;
 
 /// A child process. It keeps running when this handle is dropped.
 #[derive(Debug)]
@@ -90,7 +92,7 @@ pub fn reexec() -> io::Error {
 /// # Errors
 /// The parent has already exited, or the system does not support this.
 pub fn end_with_parent(parent: u32) -> io::Result<()> {
-    set_parent_process_death_signal(Some(Signal::TERM))?;
+    native::watch_parent(parent)?;
     // Check afterwards, so that an exit of the parent in between is not missed.
     let now = getppid().map_or(0, |pid| pid.as_raw_nonzero().get() as u32);
     if now == parent { Ok(()) } else { Err(io::Error::other("the parent process has exited")) }

@@ -4,10 +4,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use annulus_base::codec::crc64;
-use rustix::time::{ClockId, clock_gettime};
-
 use crate::Clock;
+use crate::os::platform::native::{boot, monotonic_ns, up_secs};
 
 /// Wall and monotonic time of the machine.
 #[derive(Debug)]
@@ -53,23 +51,6 @@ impl Clock for OsClock {
     fn boot(&self) -> u64 {
         boot()
     }
-}
-
-/// Reads the clock of `Instant` directly: its checked arithmetic costs more than the read, and each batch reads it
-/// three times.
-fn monotonic_ns() -> u64 {
-    let now = clock_gettime(ClockId::Monotonic);
-    now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64
-}
-
-/// A hash of the kernel's random boot id. Containers see that of their host.
-fn boot() -> u64 {
-    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").map_or(0, |id| crc64(id.trim().as_bytes()))
-}
-
-/// Unlike the monotonic clock, the uptime from sysinfo(2) includes the time that the machine was suspended.
-fn up_secs() -> u64 {
-    u64::try_from(rustix::system::sysinfo().uptime).unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The real disk, with positional I/O: `pread`, `pwrite`, `preadv2`, `fdatasync`, `fallocate`.
+//! The real disk, with positional I/O.
 //!
 //! Invariant: every error names the path and the attempted action, and keeps the kind of the kernel's error.
 //!
@@ -10,15 +10,15 @@
     reason = "this is the disk the rest of the crate is handed"
 )]
 
-use std::io::{self, ErrorKind, IoSliceMut};
+use std::io::{self, ErrorKind};
 use std::num::NonZeroU64;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
-use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
-use rustix::io::{ReadWriteFlags, preadv2};
+use rustix::fs::{FlockOperation, flock};
 
+use crate::os::platform::native;
 use crate::path_error::path_error;
 use crate::syscall::{self, FsSpace, retry_interrupted};
 use crate::{Advice, Disk, File, FileLock, OpenMode};
@@ -58,7 +58,7 @@ impl Disk for OsDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        retry_interrupted(|| std::fs::rename(from, to)).map_err(|error| path_error("rename", from, error))
+        retry_interrupted(|| native::rename(from, to)).map_err(|error| path_error("rename", from, error))
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -88,7 +88,7 @@ impl Disk for OsDisk {
         // `flock` belongs to the open file description, so a second guard in the same process is rejected too.
         let lock = || flock(&file, FlockOperation::NonBlockingLockExclusive).map_err(io::Error::from);
         retry_interrupted(lock).map_err(|error| path_error("lock", path, error))?;
-        Ok(Box::new(OsLock { _file: file }))
+        Ok(Box::new(OsLock { file }))
     }
 
     fn lock_to_read(&self, path: &Path) -> io::Result<Option<Box<dyn FileLock>>> {
@@ -99,7 +99,7 @@ impl Disk for OsDisk {
         // Shared, because NFS gives an exclusive lock only on files that are open for writing.
         let lock = || flock(&file, FlockOperation::NonBlockingLockShared).map_err(io::Error::from);
         retry_interrupted(lock).map_err(|error| path_error("lock", path, error))?;
-        Ok(Some(Box::new(OsLock { _file: file })))
+        Ok(Some(Box::new(OsLock { file })))
     }
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
@@ -129,12 +129,18 @@ fn space(dir: &Path) -> io::Result<FsSpace> {
     Ok(FsSpace { blocks: stat.f_blocks, available: stat.f_bavail, block_bytes: stat.f_frsize })
 }
 
-/// Closing the file releases the lock.
 struct OsLock {
-    _file: std::fs::File,
+    file: std::fs::File,
 }
 
 impl FileLock for OsLock {}
+
+impl Drop for OsLock {
+    fn drop(&mut self) {
+        // Closing alone would leave the lock with a child that another thread has just forked, until its `exec`.
+        let _ = flock(&self.file, FlockOperation::Unlock);
+    }
+}
 
 struct OsFile {
     file: std::fs::File,
@@ -156,7 +162,7 @@ impl File for OsFile {
 
     fn read_if_cached(&self, bytes: &mut [u8], offset: u64) -> io::Result<bool> {
         Ok(syscall::read_if_cached(bytes, offset, &self.is_nowait_unsupported, |rest, at| {
-            preadv2(&self.file, &mut [IoSliceMut::new(rest)], at, ReadWriteFlags::NOWAIT)
+            native::read_without_waiting(&self.file, rest, at)
         }))
     }
 
@@ -168,7 +174,7 @@ impl File for OsFile {
         if bytes == 0 {
             return Ok(());
         }
-        let reserve = || fallocate(&self.file, FallocateFlags::empty(), 0, bytes).map_err(io::Error::from);
+        let reserve = || native::preallocate(&self.file, bytes).map_err(io::Error::from);
         syscall::reserve(reserve).map_err(|error| self.failed("reserve space for", error))
     }
 
@@ -185,13 +191,9 @@ impl File for OsFile {
     }
 
     fn advise(&self, offset: u64, bytes: u64, advice: Advice) {
-        let advice = match advice {
-            Advice::WillNeed => rustix::fs::Advice::WillNeed,
-            Advice::DontNeed => rustix::fs::Advice::DontNeed,
-        };
         if let Some(bytes) = NonZeroU64::new(bytes) {
             // Only a hint, so a failure costs nothing but speed.
-            let _ = rustix::fs::fadvise(&self.file, offset, Some(bytes), advice);
+            let _ = native::advise(&self.file, offset, bytes, advice);
         }
     }
 }

@@ -1,16 +1,15 @@
 //! The real machine: implementations of the environment traits on the operating system.
 //!
-//! It is written and measured for Linux, in safe code over `std`, `rustix`, `socket2` and tokio. Where a filesystem
-//! does not support a feature, a slower method with the same guarantee is used.
+//! It is measured on Linux. All unsafe code, and every call that differs on macOS, is in `platform`. Where a system or
+//! a filesystem does not support a feature, a slower method with the same guarantee is used.
 
-mod cgroups;
 mod child;
 mod clock;
-mod cpu;
 mod disk;
 mod memory_limit;
 mod net;
 mod permissions;
+mod platform;
 mod pool;
 mod process;
 mod random;
@@ -23,15 +22,18 @@ use crate::Env;
 
 pub use child::{Child, end_with_parent, reexec};
 pub use clock::OsClock;
-pub use cpu::cores;
 pub use disk::OsDisk;
 pub use memory_limit::{MemoryLimit, memory_limit};
 pub use net::OsNet;
 pub use permissions::{is_special_file, keep_new_files_private, others_can_read};
 pub use pool::OsPool;
-pub use process::{Usage, raise_open_files, refuse_huge_pages, system_name, usage};
+pub use process::{Usage, cores, raise_open_files, refuse_huge_pages, system_name, usage};
 pub use random::OsRandom;
 pub use reactors::OsReactors;
+
+// For the binary's allocator.
+#[doc(hidden)]
+pub use platform::remap;
 
 // Released names of renamed items.
 #[doc(hidden)]

@@ -14,6 +14,7 @@ use rustix::io::Errno;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::unix::AsyncFd;
 
+use crate::os::platform::native;
 use crate::{BoxFuture, Listener, Net, Stream, Unattached};
 
 /// The listen backlog.
@@ -117,18 +118,19 @@ impl Listener for OsListener {
 fn is_connection_error(error: &io::Error) -> bool {
     // The client gave up before it was accepted, or a firewall rule forbids the connection.
     const OVER: [Errno; 4] = [Errno::CONNABORTED, Errno::CONNRESET, Errno::INTR, Errno::PERM];
-    const PENDING: [Errno; 9] = [
+    const PENDING: [Errno; 8] = [
         Errno::NETDOWN,
         Errno::PROTO,
         Errno::NOPROTOOPT,
         Errno::HOSTDOWN,
-        Errno::NONET,
         Errno::HOSTUNREACH,
         Errno::OPNOTSUPP,
         Errno::NETUNREACH,
         Errno::TIMEDOUT,
     ];
-    Errno::from_io_error(error).is_some_and(|errno| OVER.contains(&errno) || PENDING.contains(&errno))
+    Errno::from_io_error(error).is_some_and(|errno| {
+        OVER.contains(&errno) || PENDING.contains(&errno) || native::ACCEPT_ERRORS.contains(&errno)
+    })
 }
 
 /// Converts an IPv4-mapped IPv6 address to IPv4.
@@ -144,7 +146,11 @@ struct Accepted {
 impl Unattached for Accepted {
     fn attach(self: Box<Self>) -> io::Result<Box<dyn Stream>> {
         self.stream.set_nonblocking(true)?;
-        configure(SockRef::from(&self.stream))?;
+        match configure(SockRef::from(&self.stream)) {
+            // macOS refuses options on a connection that was reset. The first read reports that, as on Linux.
+            Err(error) if error.kind() == ErrorKind::InvalidInput && self.stream.peer_addr().is_err() => {}
+            configured => configured?,
+        }
         Ok(Box::new(tokio::net::TcpStream::from_std(self.stream)?))
     }
 
@@ -183,7 +189,9 @@ mod tests {
     #[tokio::test]
     async fn connection_knows_its_local_address() {
         let listener = OsNet.listen(SocketAddr::from(([0, 0, 0, 0], 0))).await.expect("a free port");
-        let address = SocketAddr::from(([127, 0, 0, 7], listener.local_address().port()));
+        // macOS has only one IPv4 loopback address.
+        let host = if cfg!(target_os = "linux") { 7 } else { 1 };
+        let address = SocketAddr::from(([127, 0, 0, host], listener.local_address().port()));
         let (stream, accepted) = tokio::join!(OsNet.connect(address), listener.accept());
         assert!(stream.is_ok());
         assert_eq!(accepted.expect("one has come").local_address(), Some(address));

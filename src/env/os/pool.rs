@@ -19,10 +19,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
+use crate::os::platform::native;
 use crate::{Pool, PoolFull, Priority, Step, Wake, once};
-
-/// The nice value for [`Priority::Low`]: a tenth of the CPU next to one busy normal thread.
-const NICE: i32 = 10;
 
 /// How long the thread of a long job waits for the next one.
 const LINGER: Duration = Duration::from_millis(200);
@@ -256,8 +254,7 @@ impl Wake for TaskThread {
 
 fn apply_priority(priority: Priority) {
     if priority == Priority::Low {
-        // On Linux the nice value is per thread. A failure affects only latency.
-        let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICE);
+        native::lower_thread_priority();
     }
 }
 
@@ -385,13 +382,13 @@ mod tests {
         let mut steps = 0;
         let step = move || {
             steps += 1;
-            let nice = rustix::process::getpriority_process(Some(rustix::thread::gettid()));
-            send.send((std::thread::current().name().map(str::to_owned), nice.ok())).unwrap();
+            let is_low = crate::os::platform::native::has_low_priority();
+            send.send((std::thread::current().name().map(str::to_owned), is_low)).unwrap();
             if steps == 3 { Step::Done } else { Step::After(Duration::from_micros(1)) }
         };
         pool.drive("background", Priority::Low, Box::new(step)).join();
         let seen: Vec<_> = receive.iter().collect();
-        assert_eq!(seen, vec![(Some("background".to_owned()), Some(10)); 3]);
+        assert_eq!(seen, vec![(Some("background".to_owned()), true); 3]);
     }
 
     #[test]

@@ -5,27 +5,26 @@
 //! Measured: without pipelining, multi-threaded tokio uses 25-50 % more CPU time per command.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI32, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rustix::thread::gettid;
 use tokio::runtime::Builder;
 use tokio::task::LocalSet;
 
-use crate::os::cpu::{cores, process_cpu_time, thread_cpu_time};
+use crate::os::platform::native::{cores, process_cpu_time, thread_cpu_time, thread_id};
 use crate::os::pool::spawn;
 use crate::{Effort, MakeReactor, Reactors};
 
 /// Placeholder for a thread id until the thread has stored it.
-const STARTED: i32 = -1;
+const STARTED: u32 = u32::MAX;
 
 /// Reactors on threads named `name-0`, `name-1` and so on.
 pub struct OsReactors {
     name: &'static str,
     /// The thread id of each reactor; zero until it is started.
-    thread_ids: Arc<[AtomicI32]>,
+    thread_ids: Arc<[AtomicU32]>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -46,7 +45,7 @@ impl OsReactors {
     }
 
     fn named(name: &'static str, count: usize) -> Self {
-        let thread_ids = (0..count).map(|_| AtomicI32::new(0)).collect();
+        let thread_ids = (0..count).map(|_| AtomicU32::new(0)).collect();
         OsReactors { name, thread_ids, threads: Mutex::new(Vec::new()) }
     }
 }
@@ -61,7 +60,7 @@ impl Reactors for OsReactors {
         assert!(before == 0, "reactor {index} is already running");
         let thread_ids = Arc::clone(&self.thread_ids);
         let thread = spawn(format!("{}-{index}", self.name), move || {
-            thread_ids[index].store(gettid().as_raw_nonzero().get(), Ordering::Relaxed);
+            thread_ids[index].store(thread_id(), Ordering::Relaxed);
             let runtime =
                 Builder::new_current_thread().enable_all().build().expect("failed to create the async runtime");
             let local = LocalSet::new();
@@ -79,7 +78,8 @@ impl Reactors for OsReactors {
     }
 
     fn effort(&self) -> Option<Effort> {
-        let threads = self.thread_ids.iter().map(|id| id.load(Ordering::Relaxed)).filter(|thread| *thread > 0);
+        let threads =
+            self.thread_ids.iter().map(|id| id.load(Ordering::Relaxed)).filter(|id| ![0, STARTED].contains(id));
         Some(Effort { process: process_cpu_time(), reactors: threads.map(thread_cpu_time).collect(), cores: cores() })
     }
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use annulus_base::types::{ClusterId, NodeId, PartitionLayout};
 use annulus_model::ring::{Candidate, Topology, TopologyChange};
+use rustix::time::{ClockId, clock_gettime};
 
 fn thread_cpu_time() -> Duration {
-    let stat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
-    Duration::from_nanos(stat.split(' ').next().unwrap().parse().unwrap())
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap()
 }
 
 fn candidate(number: u8) -> Candidate {

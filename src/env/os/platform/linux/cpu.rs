@@ -3,16 +3,16 @@
 
 use std::time::Duration;
 
-use crate::os::cgroups::{CgroupVersion, ReadFileFn, cgroup_dirs};
-use crate::os::process::cpu_times;
+use crate::os::platform::linux::cgroups::{CgroupVersion, ReadFileFn, cgroup_dirs};
+use crate::os::platform::linux::process::cpu_times;
 
 /// CPU time of all threads of this process.
-pub(super) fn process_cpu_time() -> Duration {
+pub(crate) fn process_cpu_time() -> Duration {
     read_cpu_time("/proc/self/stat")
 }
 
 /// CPU time of one thread of this process.
-pub(super) fn thread_cpu_time(thread: i32) -> Duration {
+pub(crate) fn thread_cpu_time(thread: u32) -> Duration {
     read_cpu_time(&format!("/proc/self/task/{thread}/stat"))
 }
 
@@ -22,8 +22,7 @@ fn read_cpu_time(stat: &str) -> Duration {
 }
 
 /// The number of cores that this process may use: those in its affinity mask, capped by its cgroup quota.
-#[must_use]
-pub fn cores() -> f64 {
+pub(crate) fn cores() -> f64 {
     let allowed = rustix::thread::sched_getaffinity(None).map_or(1, |cores| cores.count().max(1));
     let quota = quota(&|path| std::fs::read_to_string(path).ok());
     quota.map_or(f64::from(allowed), |quota| quota.min(f64::from(allowed)))
