@@ -65,7 +65,7 @@
 //! [`mod@env`]; async in the engine; per-command tasks, channels or allocations on the hot path, apart from the stored entry,
 //! the expiry schedule's entry for a short TTL and the growth of a connection's list of written keys;
 //! globals other than the logger and allocator; rollback in `EXEC`; mapped files. `unsafe` is confined to the allocator,
-//! CPU prefetching, the Lua bridge and `build.rs`.
+//! the platform calls, CPU prefetching, the Lua bridge and `build.rs`.
 //!
 //! # Lock order
 //!
