@@ -41,8 +41,7 @@ pub(crate) trait Admin: Send + Sync {
     /// effect.
     fn propose_changes(&self, changes: Vec<TopologyChange>) -> ExternalFuture;
     /// Applies `update` atomically to the cluster-wide metadata, starting when the result is awaited. Completes once
-    /// the change is durable and every responsive member has run its listeners. Fails during a rolling upgrade from a
-    /// release without metadata. Also works on a standalone node.
+    /// the change is durable and every responsive member has run its listeners. Also works on a standalone node.
     fn update_metadata(&self, update: MetadataUpdate) -> ExternalFuture;
     /// Calls `listener` with the cluster-wide metadata at once, and again whenever it changes. Register it at startup,
     /// before clients are served.

@@ -8,7 +8,6 @@ use annulus_base::types::{Args, Database};
 use annulus_kv::coordinator::{BatchPlan, BatchResults, Cluster, Coordinator};
 use annulus_kv::replica::{Action, Answer, Failure, FeedTopics, Operand, Outcome};
 use annulus_kv::topology::CurrentTopology;
-use annulus_model::membership::WireFormat;
 use annulus_resp::{AuthState, Reply};
 use annulus_script::ScriptCache;
 
@@ -98,21 +97,6 @@ impl Services {
             shows_cluster: self.admin.tunables().shows_cluster,
             now_ms,
         }
-    }
-
-    /// Checks that data types other than strings may be written.
-    ///
-    /// # Errors
-    /// A member runs a release that supports only strings, or has not reported its formats yet.
-    pub(crate) fn check_collections_supported(&self) -> Result<()> {
-        let reads = |cluster: &Arc<Cluster>| cluster.members().all_support(WireFormat::KINDS);
-        if self.coordinator.cluster().is_none_or(reads) {
-            return Ok(());
-        }
-        Err(CommandError::text(
-            "UNAVAILABLE a cluster member runs a release that supports only strings, or has not reported its features \
-             yet",
-        ))
     }
 
     /// Publishes a message to the subscribers on this node, and returns their number.

@@ -45,9 +45,6 @@ impl ResolvedCommand {
         if self.command.flags.has(CommandFlags::WRITE) && !planning.services.coordinator.is_standalone() {
             record_written_keys(planning, self.command, args);
         }
-        if self.command.flags.has(CommandFlags::COLLECTION) {
-            planning.services.check_collections_supported()?;
-        }
         (self.command.plan)(planning, args)
     }
 }

@@ -118,8 +118,6 @@ impl CommandFlags {
     /// Writes its second key only if that does not exist: `RENAMENX`, `COPY`.
     pub(crate) const INSERTS_KEY: CommandFlags = CommandFlags(1 << 21);
 
-    /// May write data types other than strings.
-    pub(crate) const COLLECTION: CommandFlags = CommandFlags(1 << 22);
     /// Refused in a cluster if its keys span slots, because nothing could lock them together. Used with `ATOMIC`.
     pub(crate) const ONE_SLOT: CommandFlags = CommandFlags(1 << 23);
 
@@ -223,20 +221,6 @@ pub(crate) enum CommandGroup {
 }
 
 impl CommandGroup {
-    /// Whether releases that support only strings do not have its commands.
-    #[must_use]
-    pub(crate) const fn needs_collection_support(self) -> bool {
-        matches!(
-            self,
-            CommandGroup::List
-                | CommandGroup::Set
-                | CommandGroup::Hash
-                | CommandGroup::SortedSet
-                | CommandGroup::Geo
-                | CommandGroup::HyperLogLog
-        )
-    }
-
     /// Returns the name that Redis uses.
     #[must_use]
     pub(crate) fn name(self) -> &'static str {

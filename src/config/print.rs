@@ -28,7 +28,7 @@ pub fn print() -> String {
         for line in wrap(&meaning(spec), WIDTH) {
             let _ = writeln!(text, "# {line}");
         }
-        // An explicit value would not shrink with the memory settings, nor wait for the end of an upgrade.
+        // An explicit value would not shrink with the memory settings.
         let comment = if spec.name == "max-pair-bytes" { "# " } else { "" };
         let _ = writeln!(text, "{comment}{} = {}", spec.name, default_as_toml(spec));
     }

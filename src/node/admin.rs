@@ -29,7 +29,6 @@ use crate::config::{Change, ChangeError, OutputClass, Settings, ValueError};
 use crate::node::autoscale::AutoscaleSettings;
 use crate::node::cluster_settings::ClusterSettings;
 use crate::node::identity::check_levels;
-use crate::node::large_values::LargeValues;
 use crate::node::logging::LogControl;
 use crate::node::security::Security;
 use crate::node::wiring::members;
@@ -59,7 +58,6 @@ pub(crate) struct NodeAdmin {
     repair: OnceLock<RepairServices>,
     pub(super) cluster: OnceLock<Arc<Cluster>>,
     pub(super) cluster_settings: ClusterSettings,
-    large_values: LargeValues,
     tunables: Tunables,
     commands_per_second: AtomicU64,
     stop: Notify,
@@ -106,7 +104,7 @@ impl NodeAdmin {
             clients_ceiling,
         } = parts;
         replica.changes().enable_events(settings.event_classes().is_enabled());
-        let admin = Arc::new(NodeAdmin {
+        Arc::new(NodeAdmin {
             runner: WorkerRunner::new(&env),
             started: env.clock.monotonic(),
             env,
@@ -125,7 +123,6 @@ impl NodeAdmin {
             repair: OnceLock::new(),
             cluster: OnceLock::new(),
             cluster_settings: ClusterSettings::new(settings),
-            large_values: LargeValues::new(settings),
             tunables: tunables(settings),
             commands_per_second: AtomicU64::new(0),
             stop: Notify::new(),
@@ -133,14 +130,7 @@ impl NodeAdmin {
             users,
             move_history: Mutex::default(),
             settings: Mutex::new(settings.clone()),
-        });
-        admin.refresh_large_values();
-        admin
-    }
-
-    /// Allows large values if all members support them by now.
-    pub(super) fn refresh_large_values(&self) {
-        self.large_values.refresh(self);
+        })
     }
 
     /// Registers the hinted handoff and repair services. Called once, at startup.
@@ -344,12 +334,12 @@ impl Admin for NodeAdmin {
     fn propose_changes(&self, changes: Vec<ring::TopologyChange>) -> ExternalFuture {
         let (agreement, gossip) = (Arc::clone(&self.agreement), Arc::clone(&self.gossip));
         Box::pin(async move {
-            let is_new_format = changes.iter().any(ring::TopologyChange::needs_metadata_format);
-            if is_new_format {
-                agreement.require_metadata_format(&gossip).await?;
+            let changes_settings = changes.iter().any(ring::TopologyChange::changes_settings);
+            if changes_settings {
+                gossip.wait_for_founders(&agreement.current().topology()).await;
             }
             members::propose_all(Arc::clone(&agreement), changes).await?;
-            if is_new_format {
+            if changes_settings {
                 agreement.wait_for_adoption().await;
             }
             Ok(())
@@ -359,7 +349,7 @@ impl Admin for NodeAdmin {
     fn update_metadata(&self, update: MetadataUpdate) -> ExternalFuture {
         let (agreement, gossip) = (Arc::clone(&self.agreement), Arc::clone(&self.gossip));
         Box::pin(async move {
-            agreement.require_metadata_format(&gossip).await?;
+            gossip.wait_for_founders(&agreement.current().topology()).await;
             agreement.update_metadata(update).await
         })
     }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use annulus_kv::replica::{CacheLimit, EvictionOrder};
-use annulus_model::membership::{Key, WireFormat};
+use annulus_model::membership::Key;
 use annulus_model::ring::Member;
 
 use crate::command::{CACHE_MODE_SETTINGS, START_CACHE_MODE};
@@ -56,7 +56,7 @@ impl CacheMode {
             }
             self.choice = Some(choice);
         }
-        let agreement = wanted.map_or(Ok(()), |_| check_members(admin, (!is_stored).then_some(published.as_bytes())));
+        let agreement = if wanted.is_none() || is_stored { Ok(()) } else { check_members(admin, published.as_bytes()) };
         let limit = wanted.map(|wanted| CacheLimit { is_agreed: agreement.is_ok(), ..wanted });
         self.obstacle = agreement.err().flatten();
         if limit == self.limit {
@@ -93,28 +93,26 @@ fn limit_of(settings: &Settings) -> Option<CacheLimit> {
     Some(CacheLimit { max_bytes, order, is_volatile: keys == "volatile", is_agreed: false })
 }
 
-/// Checks that the other members can evict, and that they have gossiped `choice` if there is one.
+/// Checks that the other members have gossiped `choice`.
 ///
 /// # Errors
 /// The warning, unless it is too early for one.
-fn check_members(admin: &NodeAdmin, choice: Option<&[u8]>) -> Result<(), Option<String>> {
+fn check_members(admin: &NodeAdmin, choice: &[u8]) -> Result<(), Option<String>> {
     let (topology, gossip) = (admin.agreement.current().topology(), &admin.gossip);
     let is_starting = admin.env.clock.monotonic().saturating_sub(admin.started) < GOSSIP_GRACE;
-    let is_supported = gossip.is_agreed(WireFormat::EVICTION);
     // A joining node has no say until it stores data.
     let has_say = |member: &&Member| {
         member.id != admin.identity.node_id && topology.partitions_of(member.number).next().is_some()
     };
     for member in topology.members().iter().filter(has_say) {
-        let reads = gossip.reads(member.id, WireFormat::EVICTION);
-        let is_same = choice.is_none_or(|choice| gossip.value(member.id, Key::CACHE_MODE).as_deref() == Some(choice));
+        if gossip.value(member.id, Key::CACHE_MODE).as_deref() == Some(choice) {
+            continue;
+        }
         let name = &member.name;
-        let reason = match reads {
-            _ if is_same && (is_supported || reads == Some(true)) => continue,
-            None if is_starting => return Err(None),
-            None => format!("node {name} has not reported its settings"),
-            Some(false) => format!("node {name} runs a release without cache mode"),
-            Some(true) => format!(
+        let reason = match gossip.has_state_of(member.id) {
+            false if is_starting => return Err(None),
+            false => format!("node {name} has not reported its settings"),
+            true => format!(
                 "node {name} has another max-data-bytes or maxmemory-policy; start all nodes with the same values, or \
                  use {START_CACHE_MODE}"
             ),

@@ -30,7 +30,6 @@ pub(super) async fn run(
     joiner: Option<Candidate>,
     stopping: CancellationToken,
 ) -> Option<Ending> {
-    admin.refresh_large_values();
     let (coordinator, feeds) = (Arc::clone(&services.coordinator), follow_feeds(Arc::clone(&services)));
     let is_paused = {
         let services = Arc::clone(&services);
@@ -76,7 +75,6 @@ async fn run_checks(
             return Some(Ending::Accompanied);
         }
         admin.record_moves();
-        admin.refresh_large_values();
         services.coordinator.repropose_refused();
         services.coordinator.resolve_old_locks();
         if tick.is_multiple_of(SLOW_TICKS) {

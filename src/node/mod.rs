@@ -22,7 +22,6 @@ mod exit_reason;
 mod fd_budget;
 mod housekeeping;
 mod identity;
-mod large_values;
 mod logging;
 mod memory_budget;
 mod peer_listener;

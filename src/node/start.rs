@@ -11,7 +11,6 @@ use annulus_kv::coordinator::{Cluster, Coordinator};
 use annulus_kv::ledger::Ledger;
 use annulus_kv::replica::{PurgeFloors, Replica, ReplicaOptions, ReplicaParts, TimeSource};
 use annulus_kv::topology;
-use annulus_model::membership::WireFormat;
 use annulus_model::ring::{Candidate, Topology};
 use annulus_script::ScriptCache;
 use annulus_storage::{Durability, Engine, FOLDER, Options, release_reserve};
@@ -68,17 +67,6 @@ impl Node {
     /// # Errors
     /// Fails if the node cannot serve. Nothing is left running in that case.
     pub async fn start(resources: Resources, config: &Config) -> Result<Node, Error> {
-        Node::start_withholding(resources, config, &[]).await
-    }
-
-    /// Like [`Node::start`], but the node does not announce the `withheld` formats, so its cluster runs as it does during a
-    /// rolling upgrade. For the cluster simulation; not part of the stable API.
-    #[doc(hidden)]
-    pub async fn start_withholding(
-        resources: Resources,
-        config: &Config,
-        withheld: &[WireFormat],
-    ) -> Result<Node, Error> {
         let settings = &config.settings;
         let env = &resources.env;
         let dir = PathBuf::from(settings.text("data"));
@@ -97,7 +85,7 @@ impl Node {
         tokio::select! {
             biased;
             () = progress.stop_requested() => Err(Error::Asked),
-            node = Node::assemble(resources, config, (addresses, ports.peers), startup, withheld) => node,
+            node = Node::assemble(resources, config, (addresses, ports.peers), startup) => node,
         }
     }
 
@@ -107,7 +95,6 @@ impl Node {
         config: &Config,
         (addresses, peers): (BoundAddresses, PeerListener),
         StartupListeners { progress, http, loading, users }: StartupListeners,
-        withheld: &[WireFormat],
     ) -> Result<Node, Error> {
         let (settings, env) = (&config.settings, &resources.env);
         let dir = Path::new(settings.text("data"));
@@ -133,7 +120,7 @@ impl Node {
         let registry = Arc::new(ClientRegistry::new(client_limit(settings, fd_budget.clients)));
         let Resources { mut env, reactors, log, .. } = resources;
         let parts = PeerWiringParts { ledger, hlc, addresses, replica: Arc::clone(&replica), previous, was_unclean };
-        let wiring = PeerWiring::open(&env, settings, (parts, &peers), withheld)?;
+        let wiring = PeerWiring::open(&env, settings, parts, &peers)?;
         wiring.check_or_update_address(&candidate, settings).await?;
         let (agreement, gossip) = (Arc::clone(&wiring.agreement), Arc::clone(&wiring.gossip));
         if agreement.current().topology().is_multi_node() {

@@ -54,6 +54,11 @@ pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
         budgets.push(MemoryBudget { name: "access_table", used: eviction.table_bytes, limit: eviction.table_bytes });
     }
     let scaling = autoscale::status(&admin.gossip, &admin.agreement.current().topology());
+    let mut workers: Vec<_> = admin.runner.statuses().iter().map(|status| (status.name, status.to_string())).collect();
+    if !admin.agreement.current().topology().is_multi_node() {
+        // No such worker runs, but its INFO field is part of the stable interface.
+        workers.push(("lists", "state=idle,units=0,busy_ms=0,looked_at=0".to_owned()));
+    }
     NodeStatus {
         uptime: admin.env.clock.monotonic().saturating_sub(admin.started),
         process: process(),
@@ -65,7 +70,6 @@ pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
         siblings: admin.replica.siblings(),
         siblings_resolved: admin.replica.siblings_resolved(),
         max_key_incarnations: admin.replica.actors(),
-        collection_max_bytes: admin.replica.large_store().size_limit(),
         keyspace: keyspace(&admin.replica),
         budgets,
         store: StoreStatus {
@@ -81,7 +85,7 @@ pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
             stats,
         },
         gossip: admin.gossip.metrics(),
-        workers: admin.runner.statuses().iter().map(|status| (status.name, status.to_string())).collect(),
+        workers,
         cluster: cluster(admin),
         peers: admin.peers.status(),
         security: admin.security.status(),

@@ -262,7 +262,8 @@ fn cluster(report: &StatusReport<'_>, lines: &mut Lines) {
     lines.line("cluster_clock_ahead_ms", clock.ahead_ms);
     lines.line("cluster_clock_is_off", u64::from(clock.is_skewed));
     lines.line("cluster_clocks_apart_ms", clock.skew_ms);
-    lines.line("collection_max_bytes", report.status.collection_max_bytes.unwrap_or(0));
+    // No limit. `annulus import` assumes one if the field is missing.
+    lines.line("collection_max_bytes", 0);
     if let Some(cluster) = report.cluster {
         lines.line("cluster_lock_holders", report.lock_holders);
         lines.line("cluster_wakeup_registrations", report.wakeup_registrations);

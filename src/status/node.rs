@@ -41,8 +41,6 @@ pub(crate) struct NodeStatus {
     pub siblings_resolved: u64,
     /// The largest number of node incarnations in the context of any key written here.
     pub max_key_incarnations: u64,
-    /// The maximum size of a collection, while a member runs a release that needs one.
-    pub collection_max_bytes: Option<usize>,
     /// Databases that have keys.
     pub keyspace: Vec<KeyspaceStatus>,
     /// Memory that is bounded by settings.

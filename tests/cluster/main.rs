@@ -97,7 +97,6 @@
 //! | older log: an update of a key in a pending transaction sees that transaction or waits for it | `transactions_share_rounds_without_starving_others`, `slot_transfers_in_the_older_log_conserve_the_total_under_faults` |
 //! | older log: the log of key locks is recovered without it | `successor_recovers_the_older_log_while_its_keys_are_locked` |
 //! | older log: nothing is purged past a logged record | `round_does_not_close_past_the_txn_log` |
-//! | agreed formats are recorded at once, so that a member's restart does not undo them | `transactions_in_one_slot_are_serializable_during_the_switch_to_key_locks` |
 //! | **4 Reads** | |
 //! | a value is stored on R replicas before it is returned | `value_once_read_survives_its_writer`, `read_value_is_never_lost_by_later_reads`, `quorum_reads_are_monotonic` |
 //! | an "ignored" answer does not count as stored | `ignored_write_back_goes_to_another_member` |
@@ -164,8 +163,6 @@
 //! | a long copy delays no other replica's catch-up, and no write that a majority can acknowledge | `a_long_copy_does_not_hold_up_the_catch_up_of_another_replica`, `a_write_that_needs_all_replicas_does_not_hold_up_other_writes` |
 //! | a replica yields the partition during a long catch-up, unless its sender is dead or catching up too | `a_leader_that_needs_a_copy_yields_until_it_has_caught_up`, `a_replica_does_not_yield_to_a_dead_sender`, `two_replicas_that_copy_from_each_other_do_not_both_yield` |
 //! | a reproposal that has timed out is not passed to the next replica | `after_a_fault_commands_recover_and_no_other_follower_needs_a_copy` |
-//! | the size limit stays until all members can copy in pages | `size_is_limited_until_all_peers_copy_pages` |
-//! | lists get an index, removals and insertions only once all members read them | `list_is_rewritten_until_all_members_read_its_index` |
 //! | a search skips no chunk that has changed since a scan examined it | `random_list_commands_survive_the_absence_of_each_replica` |
 //! | chunks that are written ahead of a long command's header are visible all at once or not at all | `long_rename_is_atomic_when_a_node_loses_power` |
 //! | **12 Key locks** | |

@@ -10,17 +10,16 @@ mod ring_model;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use annulus_model::membership::WireFormat;
 use annulus_model::ring::{Candidate, Topology};
 
 use crate::gossip_model::GossipModel;
 use crate::ring_model::{bootstrap, candidate, imbalance, join};
 
 const USAGE: &str = "\
-usage: scale NODES PARTITIONS [ring | gossip | digests] [ZONES]
+usage: scale NODES PARTITIONS [ring | gossip] [ZONES]
 
 NODES is from 20 to 1000, PARTITIONS a power of two from 1024 to 16384, and ZONES from 1 to NODES (default 3).
-`ring` and `gossip` run one part. `digests` measures the idle gossip of a cluster that is not fully upgraded.";
+`ring` and `gossip` run one part.";
 
 const SEED: u64 = 1;
 
@@ -30,7 +29,7 @@ fn main() -> ExitCode {
     let nodes = number(0).filter(|nodes| (20..=1000).contains(nodes));
     let partitions = number(1).filter(|count| count.is_power_of_two() && (1024..=16_384).contains(count));
     let part = Some(arguments.get(2).map(String::as_str));
-    let part = part.filter(|part| matches!(part, None | Some("ring" | "gossip" | "digests")));
+    let part = part.filter(|part| matches!(part, None | Some("ring" | "gossip")));
     let zones =
         if arguments.len() > 3 { number(3).filter(|zones| *zones > 0 && Some(*zones) <= nodes) } else { Some(3) };
     let (Some(nodes), Some(partitions), Some(part), Some(zones), ..=4) =
@@ -47,10 +46,8 @@ fn main() -> ExitCode {
         describe(&topology);
         ring(nodes, zones, partitions);
     }
-    match part {
-        None | Some("gossip") => gossip(&topology),
-        Some("digests") => idle(&mut GossipModel::new(&topology, SEED, &[WireFormat::GOSSIP_POLLS]), 10),
-        Some(_) => {}
+    if matches!(part, None | Some("gossip")) {
+        gossip(&topology);
     }
     ExitCode::SUCCESS
 }
@@ -93,7 +90,7 @@ fn idle(model: &mut GossipModel, seconds: u64) {
 
 fn gossip(topology: &Topology) {
     let (nodes, before) = (topology.members().len(), resident_bytes());
-    let mut model = GossipModel::new(topology, SEED, &[]);
+    let mut model = GossipModel::new(topology, SEED);
     idle(&mut model, 120);
     println!("gossip state: {} KB per node", resident_bytes().saturating_sub(before) / nodes / 1000);
     let (adopted, announced) = model.change_topology();

@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 
 use annulus_base::codec::varint_len;
 use annulus_base::types::ValueKind;
-use annulus_kv::replica::{MAX_TXN_BYTES, weighted_size};
+use annulus_kv::replica::MAX_TXN_BYTES;
 use annulus_model::collection::list::List;
 use annulus_model::collection::sorted::SortedSet;
 use annulus_model::collection::stream::{self, Stream};
@@ -165,7 +165,8 @@ impl LargeValue {
             let restored = groups.add_to(key, &mut plan)?;
             // XADD has the lower limit, and precedes the pending entries that are claimed.
             limits.check_size(total + restored)?;
-            limits.check_size(weighted_size(ValueKind::Stream, total + groups.stored_bytes()?))?;
+            // A server with a limit lets consumer groups exceed it by half.
+            limits.check_size((total + groups.stored_bytes()?) / 3 * 2)?;
         }
         Ok(plan)
     }

@@ -4,7 +4,6 @@ use std::io;
 use std::time::Duration;
 
 use annulus_base::types::{ValueKind, plain};
-use annulus_kv::replica::MAX_REPLICATED_BYTES;
 use annulus_model::causality::ClockSlew;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::time::{Instant, sleep};
@@ -18,6 +17,8 @@ use crate::cli::import::{VALUE_BYTES, display_key};
 use crate::command::payload::decode;
 use crate::config::parse_size;
 
+/// The maximum size of a collection in a cluster whose `INFO` does not state one.
+const UNSTATED_COLLECTION_LIMIT: usize = 32 << 20;
 /// A batch is sent when it reaches this many bytes or requests.
 const BATCH_BYTES: usize = 256 << 10;
 const BATCH_KEYS: usize = 1000;
@@ -146,7 +147,7 @@ impl KeySender {
         let stated =
             text(&info).and_then(|info| info.lines().find_map(|line| line.strip_prefix("collection_max_bytes:")));
         // Older releases do not state their limit.
-        let limit = stated.map_or(Ok(MAX_REPLICATED_BYTES), str::parse).map_err(|_| unexpected_reply())?;
+        let limit = stated.map_or(Ok(UNSTATED_COLLECTION_LIMIT), str::parse).map_err(|_| unexpected_reply())?;
         let collection_bytes = Some(limit).filter(|limit| is_cluster && *limit > 0);
         Ok(*self.limits.insert(NodeLimits { pair_bytes, collection_bytes }))
     }

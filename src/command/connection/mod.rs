@@ -115,13 +115,13 @@ fn finish_echo(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn plan_select(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let database = parse_database(planning.services, args.get(1))?;
+    let database = parse_database(args.get(1))?;
     planning.session.select(database);
     Ok(())
 }
 
 /// Parses an argument as a database number.
-pub(super) fn parse_database(services: &Services, text: &[u8]) -> Result<Database> {
+pub(super) fn parse_database(text: &[u8]) -> Result<Database> {
     let number = integer(text)?;
     if i32::try_from(number).is_err() {
         let (least, most) = (i32::MIN, i32::MAX);
@@ -129,12 +129,7 @@ pub(super) fn parse_database(services: &Services, text: &[u8]) -> Result<Databas
         return Err(CommandError::line(line));
     }
     let database = u8::try_from(number).ok().filter(|database| *database < DATABASES);
-    let database = database.map(Database).ok_or(CommandError::text("ERR DB index is out of range"))?;
-    let is_known = || services.coordinator.cluster().is_none_or(|cluster| database.0 < cluster.databases());
-    if database.only_slot().is_some() && !is_known() {
-        return Err(CommandError::text("ERR databases 16 and above require all nodes to be upgraded"));
-    }
-    Ok(database)
+    database.map(Database).ok_or(CommandError::text("ERR DB index is out of range"))
 }
 
 fn finish_auth(finishing: &mut FinishContext<'_>) -> FinishResult {

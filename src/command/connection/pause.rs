@@ -16,7 +16,6 @@ use annulus_base::types::Args;
 use annulus_env::Clock as _;
 use annulus_kv::coordinator::{Cluster, Coordinator, PeerCalls};
 use annulus_kv::wire::PeerMessage;
-use annulus_model::membership::WireFormat;
 use annulus_resp::parse_i64;
 use tokio::time::{Instant, sleep};
 
@@ -37,14 +36,9 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_RUNNING_WAIT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-const NOT_UPGRADED: CommandError = CommandError::text("ERR CLIENT PAUSE requires all nodes to be upgraded");
-
 pub(super) fn plan_pause(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let (mode, milliseconds) = parse_pause(args)?;
     let pauses = ClusterPause::new(planning.services);
-    if pauses.cluster().is_some_and(|cluster| !cluster.members().all_support(WireFormat::CLIENT_PAUSE)) {
-        return Err(NOT_UPGRADED);
-    }
     let until_ms = pauses.now_ms().saturating_add(milliseconds);
     // A transaction may hold locks, so it does not wait.
     if planning.session.in_exec {
@@ -167,9 +161,7 @@ impl ClusterPause {
 
     fn send(&self, kind: u8, state: PauseState) -> Option<PeerCalls<'_>> {
         let (cluster, request) = (self.cluster()?, postcard::to_allocvec(&(kind, state)).ok()?);
-        let mut peers = cluster.responsive_peers();
-        peers.retain(|node| cluster.members().supports(*node, WireFormat::CLIENT_PAUSE));
-        Some(cluster.ask(&peers, CONTROL_TOPIC, &request))
+        Some(cluster.ask(&cluster.responsive_peers(), CONTROL_TOPIC, &request))
     }
 
     fn cluster(&self) -> Option<&Arc<Cluster>> {

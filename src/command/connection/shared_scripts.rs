@@ -27,7 +27,6 @@ use annulus_env::Clock;
 use annulus_kv::coordinator::{Cluster, Coordinator, ExternalFuture};
 use annulus_kv::replica::Failure;
 use annulus_kv::wire::PeerMessage;
-use annulus_model::membership::WireFormat;
 use annulus_script::{Script, ScriptCache, ScriptKind, ScriptOrigin, ScriptSha};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -122,7 +121,7 @@ impl SharedScripts {
             return None;
         }
         missing = missing.into_iter().take(MAX_MISSING).collect();
-        let (shared, cluster) = (Arc::clone(self), Arc::clone(self.sharing_cluster()?));
+        let (shared, cluster) = (Arc::clone(self), self.cluster.clone()?);
         Some(Box::pin(async move {
             if timeout(cluster.options().timeout, shared.look_up(&cluster, missing)).await.is_err() {
                 tracing::debug!("looking for scripts on other nodes took too long");
@@ -158,9 +157,10 @@ impl SharedScripts {
     /// Returns the future that kills the scripts of this kind on other members, and fails if there are none. `result`
     /// is that of this node.
     pub(super) fn kill_elsewhere(&self, kind: ScriptKind, mut result: KillResult) -> Option<ExternalFuture> {
-        let (cluster, request) = match kind {
-            ScriptKind::Eval => (Arc::clone(self.sharing_cluster()?), KILL),
-            ScriptKind::Function => (self.cluster_with_functions()?, KILL_FUNCTION),
+        let cluster = self.cluster.clone()?;
+        let request = match kind {
+            ScriptKind::Eval => KILL,
+            ScriptKind::Function => KILL_FUNCTION,
         };
         Some(Box::pin(async move {
             let mut calls = cluster.ask(&cluster.responsive_peers(), SCRIPT_TOPIC, &[request]);
@@ -188,7 +188,7 @@ impl SharedScripts {
     pub(in crate::command) fn find_running_function(
         &self,
     ) -> Option<impl Future<Output = Result<Vec<u8>, Failure>> + Send + use<>> {
-        let cluster = self.cluster_with_functions()?;
+        let cluster = self.cluster.clone()?;
         Some(async move {
             let mut calls = cluster.ask(&cluster.responsive_peers(), SCRIPT_TOPIC, &[RUNNING_FUNCTION]);
             while let Some((_, answer)) = calls.next().await {
@@ -230,18 +230,10 @@ impl SharedScripts {
         Some(PeerMessage::cold_answer(SCRIPT_TOPIC, &answer))
     }
 
-    fn sharing_cluster(&self) -> Option<&Arc<Cluster>> {
-        self.cluster.as_ref().filter(|cluster| cluster.members().all_support(WireFormat::SHARED_SCRIPTS))
-    }
-
-    fn cluster_with_functions(&self) -> Option<Arc<Cluster>> {
-        self.cluster.clone().filter(|cluster| cluster.members().all_support(WireFormat::FUNCTIONS))
-    }
-
     /// If the caller `may_wait`, returns a future that sends the request to all responsive members and waits for them.
     /// Otherwise sends it at once.
     fn announce(&self, (kind, payload): (u8, &[u8]), may_wait: bool) -> Option<ExternalFuture> {
-        let cluster = Arc::clone(self.sharing_cluster()?);
+        let cluster = self.cluster.clone()?;
         let request = [&[kind], payload].concat();
         if !may_wait {
             drop(cluster.ask(&cluster.responsive_peers(), SCRIPT_TOPIC, &request));

@@ -127,9 +127,6 @@ pub(super) fn plan_tracking(planning: &mut PlanContext<'_>, args: Args<'_>) -> R
     if parse(planning.services, planning.session, args)?.is_none() {
         return Ok(());
     }
-    if !planning.services.has_feeds() {
-        return Err(CommandError::text("UNAVAILABLE client-side caching works once all nodes are upgraded"));
-    }
     planning.subscribe_to_feeds(FeedTopics::KEYS);
     Ok(())
 }

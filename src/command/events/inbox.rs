@@ -18,7 +18,6 @@ use annulus_env::Clock;
 use annulus_kv::coordinator::{EVICTED_EVENT, ExternalFuture};
 use annulus_kv::replica::{FeedItem, FeedPage, FeedPoll, FeedTopics, Reported};
 use annulus_model::causality::Time;
-use annulus_model::membership::WireFormat;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -121,11 +120,6 @@ impl FeedInbox {
 }
 
 impl Services {
-    /// Whether all members have change feeds.
-    pub(in crate::command) fn has_feeds(&self) -> bool {
-        self.coordinator.cluster().is_none_or(|cluster| cluster.members().all_support(WireFormat::EVENTS))
-    }
-
     /// Subscribes to `topic`. In a cluster, returns the future that waits until the other members log it.
     pub(in crate::command) fn subscribe_to_feeds(&self, topic: FeedTopics) -> Option<ExternalFuture> {
         let (inbox, mut state) = (&self.feeds, self.feeds.state.lock());
@@ -251,8 +245,7 @@ impl Services {
             *until = if is_needed { now + LINGER } else { *until };
             state.topics = if now < *until { state.topics.with(topic) } else { state.topics };
         }
-        let Some(cluster) = self.coordinator.cluster().filter(|_| state.topics != FeedTopics::NONE && self.has_feeds())
-        else {
+        let Some(cluster) = self.coordinator.cluster().filter(|_| state.topics != FeedTopics::NONE) else {
             return;
         };
         let (view, mut known) = (cluster.view(), std::mem::take(&mut state.others));

@@ -18,17 +18,12 @@ pub(in crate::command) fn finish_config_set(
         return finishing.ok();
     }
     let (services, args) = (finishing.services, finishing.args);
-    let position = (2..args.count()).step_by(2).find(|index| is_word(args.get(*index), NAME));
-    let value = position.map(|index| args.get(index + 1)).filter(|_| !services.coordinator.is_standalone());
-    if value.is_some_and(|value| !value.is_empty()) && !services.has_feeds() {
-        return finishing
-            .fail(&CommandError::text("UNAVAILABLE keyspace notifications work once all nodes are upgraded"));
-    }
+    let is_named = (2..args.count()).step_by(2).any(|index| is_word(args.get(index), NAME));
     let before = services.admin.tunables().event_classes();
     if let Err(error) = set_here() {
         return finishing.fail(&error);
     }
-    if value.is_none() || !services.has_feeds() {
+    if !is_named || services.coordinator.is_standalone() {
         return finishing.ok();
     }
     let classes = services.admin.tunables().event_classes();

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use annulus_base::types::Args;
 use annulus_kv::coordinator::Coordinator;
 use annulus_kv::replica::Failure;
-use annulus_model::membership::WireFormat;
 use annulus_model::ring::Metadata;
 use annulus_script::{Interpreter, LibrarySource, Options};
 
@@ -20,9 +19,6 @@ use crate::command::error::{CommandError, Result};
 use crate::command::functions::libraries::Libraries;
 use crate::command::functions::payload;
 use crate::command::functions::store::{self, Library};
-
-const NOT_UPGRADED: &str = "a cluster member runs a release without functions, or has not reported its release yet; \
-                            libraries can be changed once all nodes are upgraded";
 
 /// Ends a FUNCTION FLUSH that finds no library. Unlike an update that changes nothing, a refusal normally takes no epoch,
 /// so it does not abort a round of tombstone GC.
@@ -120,10 +116,6 @@ pub(super) fn plan_flush(planning: &mut PlanContext<'_>, args: Args<'_>) -> Resu
         _ => return Err(too_many_arguments(args)),
     }
     let editor = Editor::new(planning.services);
-    // No library can have been loaded yet.
-    if !editor.is_supported() && editor.libraries.catalog().libraries.is_empty() {
-        return Ok(());
-    }
     planning.batch.wait_for(Box::pin(async move {
         let flush = |_: &Editor, metadata: &mut Metadata| {
             store::entries(metadata).next().ok_or(NOTHING_TO_FLUSH)?;
@@ -153,10 +145,6 @@ impl Editor {
     fn new(services: &Services) -> Editor {
         let Services { admin, coordinator, libraries, .. } = services;
         Editor { admin: Arc::clone(admin), coordinator: Arc::clone(coordinator), libraries: Arc::clone(libraries) }
-    }
-
-    fn is_supported(&self) -> bool {
-        self.coordinator.cluster().is_none_or(|cluster| cluster.members().all_support(WireFormat::FUNCTIONS))
     }
 
     fn may_repeat(&self, name: &[u8]) -> bool {
@@ -218,12 +206,7 @@ impl Editor {
         &self,
         edit: impl Fn(&Editor, &mut Metadata) -> std::result::Result<(), String> + Send + 'static,
     ) -> std::result::Result<(), Failure> {
-        let (editor, not_upgraded) = (self.clone(), || Failure::Unavailable(NOT_UPGRADED.into()));
-        // Checked inside the update, which first waits for the members of a new cluster to report their formats.
-        let updated = self.admin.update_metadata(Box::new(move |metadata| match editor.is_supported() {
-            true => edit(&editor, metadata).map_err(refusal),
-            false => Err(not_upgraded()),
-        }));
-        updated.await.map_err(|failure| if self.is_supported() { failure } else { not_upgraded() })
+        let editor = self.clone();
+        self.admin.update_metadata(Box::new(move |metadata| edit(&editor, metadata).map_err(refusal))).await
     }
 }

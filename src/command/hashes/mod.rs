@@ -20,7 +20,7 @@ use crate::command::error::{CommandError, Result};
 use crate::command::map::{all_names, contains, count, delete, map_elements, names, open, plan_read, plan_update};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
-const DELETE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::FAST).with(CommandFlags::COLLECTION);
+const DELETE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::FAST);
 const WRITE: CommandFlags = DELETE.with(CommandFlags::DENYOOM);
 const READ: CommandFlags = CommandFlags::READONLY.with(CommandFlags::FAST);
 

@@ -19,8 +19,7 @@ use crate::command::hyperloglog::registers::{HllRegisters, InvalidHll};
 use crate::command::sources::SourceKeys;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
-/// Flagged as collection writes, because releases without collections do not support these commands either.
-const WRITE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::DENYOOM).with(CommandFlags::COLLECTION);
+const WRITE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::DENYOOM);
 
 const COUNTS: CommandFlags = CommandFlags::READONLY.with(CommandFlags::UNBATCHED).with(CommandFlags::REPLICATES);
 

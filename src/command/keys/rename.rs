@@ -76,11 +76,10 @@ fn plan_rename(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 }
 
 fn plan_move(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let database = parse_database(planning.services, args.get(2))?;
+    let database = parse_database(args.get(2))?;
     if database == planning.session.database {
         return Err(SAME_OBJECT);
     }
-    planning.services.check_new_commands_supported()?;
     plan_reads(planning, args, Destination { database, key: 1 });
     Ok(())
 }
@@ -121,7 +120,7 @@ fn finish_renamenx(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn finish_move(finishing: &mut FinishContext<'_>) -> FinishResult {
-    match parse_database(finishing.services, finishing.args.get(2)) {
+    match parse_database(finishing.args.get(2)) {
         Ok(database) => {
             let state = rename_step(finishing, Destination { database, key: 1 }, Existing::Keep);
             reply_is_done(finishing, state)
@@ -224,7 +223,7 @@ struct CopyArguments {
 }
 
 impl CopyArguments {
-    fn parse(services: &Services, args: Args<'_>, selected: Database) -> Result<CopyArguments> {
+    fn parse(args: Args<'_>, selected: Database) -> Result<CopyArguments> {
         let mut parsed = CopyArguments { database: selected, existing: Existing::Keep };
         let mut index = 3;
         while index < args.count() {
@@ -233,7 +232,7 @@ impl CopyArguments {
                 parsed.existing = Existing::Replace;
                 index += 1;
             } else if is_word(option, "DB") && index + 1 < args.count() {
-                parsed.database = parse_database(services, args.get(index + 1))?;
+                parsed.database = parse_database(args.get(index + 1))?;
                 index += 2;
             } else {
                 return Err(CommandError::SYNTAX);
@@ -247,7 +246,7 @@ impl CopyArguments {
 }
 
 fn plan_copy(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let database = CopyArguments::parse(planning.services, args, planning.session.database)?.database;
+    let database = CopyArguments::parse(args, planning.session.database)?.database;
     planning.push_op(args, 1, Action::ReadAny);
     planning.batch.push(database, Operand::Input(args.span(2)), Action::Stat);
     Ok(())
@@ -261,7 +260,7 @@ fn finish_copy(finishing: &mut FinishContext<'_>) -> FinishResult {
         finishing.reply.integer(i64::from(is_done));
         return FinishResult::Done;
     }
-    let parsed = match CopyArguments::parse(finishing.services, args, finishing.session.database) {
+    let parsed = match CopyArguments::parse(args, finishing.session.database) {
         Ok(parsed) => parsed,
         Err(error) => return finishing.fail(&error),
     };

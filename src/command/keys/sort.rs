@@ -33,7 +33,6 @@ const TOO_MUCH: &str = "ERR the BY and GET lookups exceed the limit of 64 MB per
 
 const STORES: CommandFlags = CommandFlags::WRITE
     .with(CommandFlags::DENYOOM)
-    .with(CommandFlags::COLLECTION)
     .with(CommandFlags::UNBATCHED)
     .with(CommandFlags::ATOMIC)
     .with(CommandFlags::GLOBAL);

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use annulus_base::types::{Args, DATABASES, Database};
 use annulus_kv::coordinator::Acks;
-use annulus_model::membership::WireFormat;
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_resp::parse_i64;
 use annulus_storage::Durability;
@@ -28,12 +27,11 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         "3.0.0",
         "Waits until other replicas have the earlier writes of this connection, and returns their number.",
     ),
-    Command::new("waitaof numlocal numreplicas timeout", 4, CommandFlags::UNBATCHED, (plan_waitaof, finish_waitaof))
-        .docs(
-            CommandGroup::Generic,
-            "7.2.0",
-            "Waits until this node and other replicas have fsynced the earlier writes of this connection.",
-        ),
+    Command::new("waitaof numlocal numreplicas timeout", 4, CommandFlags::UNBATCHED, (plan_wait, finish_waitaof)).docs(
+        CommandGroup::Generic,
+        "7.2.0",
+        "Waits until this node and other replicas have fsynced the earlier writes of this connection.",
+    ),
 ];
 
 /// What a WAIT or WAITAOF waits for.
@@ -80,12 +78,6 @@ impl WaitSpec {
 }
 
 impl Services {
-    /// Whether all members can be asked which writes they have.
-    #[must_use]
-    pub(crate) fn can_ask_replicas(&self) -> bool {
-        self.coordinator.cluster().is_some_and(|cluster| cluster.members().all_support(WireFormat::WRITE_ACKS))
-    }
-
     /// Returns how many replicas are known to have each write that was acknowledged to `session`.
     pub(crate) fn known_acks(&self, session: &mut Session) -> Acks {
         let Some(cluster) = self.coordinator.cluster() else {
@@ -130,14 +122,6 @@ pub(in crate::command) fn record_written_keys(planning: &mut PlanContext<'_>, co
 
 fn plan_wait(_: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     WaitSpec::parse(args).map(drop)
-}
-
-fn plan_waitaof(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    WaitSpec::parse(args)?;
-    if planning.services.coordinator.is_standalone() || planning.services.can_ask_replicas() {
-        return Ok(());
-    }
-    Err(CommandError::text("UNAVAILABLE WAITAOF needs all nodes to be upgraded"))
 }
 
 fn reported_acks(finishing: &mut FinishContext<'_>) -> Acks {

@@ -22,7 +22,7 @@ use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
-const UPDATE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::COLLECTION);
+const UPDATE: CommandFlags = CommandFlags::WRITE;
 const PUSH: CommandFlags = UPDATE.with(CommandFlags::DENYOOM).with(CommandFlags::FAST);
 const POP: CommandFlags = UPDATE.with(CommandFlags::FAST);
 

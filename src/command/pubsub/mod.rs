@@ -178,7 +178,7 @@ fn query_all_nodes<'a>(finishing: &mut FinishContext<'_>, query: impl Iterator<I
         let own = answer_pubsub_query(services, &query, finishing.batch.now_ms()).unwrap_or_default();
         let own = pack_items([own.as_slice()].into_iter());
         // Other nodes cannot be awaited while locks are held.
-        if finishing.is_isolated || !services.coordinator.can_broadcast() {
+        if finishing.is_isolated || services.coordinator.is_standalone() {
             return Some(own);
         }
         finishing.batch.phase_state().bytes = own;
@@ -205,7 +205,7 @@ pub(crate) fn publish_deferred(services: &Services, batch: &mut Batch) {
             continue;
         }
         services.publish((subscription_kind(command), name), payload, batch.now_ms());
-        if services.coordinator.can_broadcast() {
+        if !services.coordinator.is_standalone() {
             services.coordinator.broadcast(&pack_items([command, name, payload].into_iter()));
         }
     }
@@ -282,7 +282,7 @@ fn finish_publish(finishing: &mut FinishContext<'_>) -> FinishResult {
         finishing.reply.integer(services.channels.receiver_count(kind, name) as i64);
         return FinishResult::Done;
     }
-    let receivers = if finishing.phase == 0 && !services.coordinator.can_broadcast() {
+    let receivers = if finishing.phase == 0 && services.coordinator.is_standalone() {
         services.publish((kind, name), payload, finishing.batch.now_ms()) as i64
     } else {
         let Some(answers) = query_all_nodes(finishing, args.iter()) else { return FinishResult::More };

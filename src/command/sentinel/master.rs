@@ -44,7 +44,7 @@ impl Instance {
 /// The cluster as this node describes it to Sentinel clients.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Roles {
-    /// All members, including this node, except those of older releases.
+    /// All members, including this node, except those that have not gossiped yet.
     pub(super) instances: Vec<Instance>,
     /// The master, or `None` while this node is cut off.
     pub(super) master: Option<Instance>,

@@ -19,11 +19,8 @@ use crate::command::sources::probe::{SetInput, SetSources};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 const READ: CommandFlags = CommandFlags::READONLY.with(CommandFlags::UNBATCHED);
-const STORE: CommandFlags = CommandFlags::WRITE
-    .with(CommandFlags::DENYOOM)
-    .with(CommandFlags::COLLECTION)
-    .with(CommandFlags::UNBATCHED)
-    .with(CommandFlags::ATOMIC);
+const STORE: CommandFlags =
+    CommandFlags::WRITE.with(CommandFlags::DENYOOM).with(CommandFlags::UNBATCHED).with(CommandFlags::ATOMIC);
 
 /// This family's entries in the command table.
 pub(in crate::command) static COMMANDS: &[Command] = &[

@@ -25,7 +25,7 @@ use crate::command::map::{
 };
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
-const DELETE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::FAST).with(CommandFlags::COLLECTION);
+const DELETE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::FAST);
 const READ: CommandFlags = CommandFlags::READONLY.with(CommandFlags::FAST);
 
 /// This family's entries in the command table.

@@ -28,7 +28,7 @@ use crate::command::table::CommandFlags;
 
 pub(super) const READ: CommandFlags = CommandFlags::READONLY;
 const FAST_READ: CommandFlags = READ.with(CommandFlags::FAST);
-pub(super) const WRITE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::COLLECTION);
+pub(super) const WRITE: CommandFlags = CommandFlags::WRITE;
 const FAST_WRITE: CommandFlags = WRITE.with(CommandFlags::FAST);
 
 /// Returns the operation parameters of a sorted set command.

@@ -27,7 +27,7 @@ use crate::command::error::{CommandError, Result};
 use crate::command::streams::ids::NewId;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
-const WRITE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::COLLECTION);
+const WRITE: CommandFlags = CommandFlags::WRITE;
 const GROW: CommandFlags = WRITE.with(CommandFlags::DENYOOM);
 
 /// This family's entries in the command table.

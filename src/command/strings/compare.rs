@@ -28,14 +28,12 @@ const EQUAL: i64 = 1;
 const DIFFERENT: i64 = 0;
 
 fn plan_delifeq(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    planning.services.check_new_commands_supported()?;
     let params = Params { numbers: [EQUAL, 0, 0], operand: Operand::Input(args.span(2)), ..Params::default() };
     planning.push_op(args, 1, Action::Change(delete_if, params));
     Ok(())
 }
 
 fn plan_delex(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    planning.services.check_new_commands_supported()?;
     let wanted = match args.count() {
         2 => {
             planning.push_op(args, 1, Action::Delete);

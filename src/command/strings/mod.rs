@@ -241,7 +241,6 @@ fn plan_set_with_options(planning: &mut PlanContext<'_>, args: Args<'_>) -> Resu
     let value = match options.condition.compared_index() {
         None => Operand::Input(args.span(2)),
         Some(index) => {
-            planning.services.check_new_commands_supported()?;
             let mut both = Vec::new();
             [2, index].into_iter().for_each(|index| put_item(&mut both, args.get(index)));
             planning.batch.store(&both)

@@ -5,7 +5,6 @@
 use annulus_base::codec::put_item;
 use annulus_base::types::{Lsn, NodeNumber, Span};
 use annulus_model::causality::Time;
-use annulus_model::membership::WireFormat;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, timeout_at};
 
@@ -18,15 +17,9 @@ use crate::wire::{self, BODY_LIMIT, PeerMessage};
 pub const BROADCAST_TOPIC: u8 = 4;
 
 impl Coordinator {
-    /// Whether this node is in a cluster whose members all support broadcasts.
-    #[must_use]
-    pub fn can_broadcast(&self) -> bool {
-        self.cluster().is_some_and(|cluster| cluster.members().all_support(WireFormat::PUBSUB))
-    }
-
     /// Sends a message to all other members without waiting for answers.
     pub fn broadcast(&self, payload: &[u8]) {
-        if let Some(cluster) = self.cluster().filter(|_| self.can_broadcast() && payload.len() < BODY_LIMIT) {
+        if let Some(cluster) = self.cluster().filter(|_| payload.len() < BODY_LIMIT) {
             let (message, terms) = (PeerMessage::cold(BROADCAST_TOPIC, payload), self.broadcast_terms(cluster));
             for node in reachable_peers(cluster) {
                 if let Err(error) = cluster.members().request(node, &message, &terms) {

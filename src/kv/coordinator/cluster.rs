@@ -8,9 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use annulus_base::types::{DATABASES, Database, Epoch, NodeNumber, PartitionId, SHARDED_DATABASES};
+use annulus_base::types::{DATABASES, Database, Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::Time;
-use annulus_model::membership::WireFormat;
 use annulus_model::quorum::{ConsistencyLevel, HedgeBudget, NodeNames, QuorumRequirement, QuorumTopology};
 use annulus_model::ring::{PartitionPlacement, PreferenceList, Topology};
 use arc_swap::ArcSwap;
@@ -67,10 +66,12 @@ pub trait Members: Send + Sync {
         database: Option<Database>,
         time: Time,
     ) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send>>;
-    /// Whether all members support `format`.
-    fn all_support(&self, format: WireFormat) -> bool;
-    /// Whether `node` is known to support the format.
-    fn supports(&self, node: NodeNumber, format: WireFormat) -> bool;
+    /// TEMP
+    fn all_support(&self, _: annulus_model::membership::WireFormat) -> bool {
+        true
+    }
+    /// Whether this node has received the gossip state of `node` since it started.
+    fn has_gossip_from(&self, node: NodeNumber) -> bool;
     /// Whether this node has learned the cluster's time from other members.
     fn is_clock_synced(&self) -> bool;
     /// Whether several members consider `node` down.
@@ -111,28 +112,12 @@ impl RepairTransport for Arc<dyn Members> {
         (**self).request(node, message, terms)
     }
 
-    fn can_compare(&self, node: NodeNumber) -> bool {
-        self.supports(node, WireFormat::ANTI_ENTROPY)
-    }
-
-    fn can_relay(&self) -> bool {
-        self.all_support(WireFormat::RELAYS)
+    fn has_gossip_from(&self, node: NodeNumber) -> bool {
+        (**self).has_gossip_from(node)
     }
 
     fn copied_partitions(&self, node: NodeNumber) -> BTreeSet<(Epoch, PartitionId)> {
         (**self).copied_partitions(node)
-    }
-
-    fn can_report_quarantine(&self, node: NodeNumber) -> bool {
-        self.supports(node, WireFormat::QUARANTINE)
-    }
-
-    fn can_purge(&self, node: NodeNumber) -> bool {
-        self.supports(node, WireFormat::PURGES)
-    }
-
-    fn can_report_hashes(&self, node: NodeNumber) -> bool {
-        self.supports(node, WireFormat::RANGE_HASHES)
     }
 
     fn is_down(&self, node: NodeNumber) -> bool {
@@ -378,7 +363,7 @@ impl Cluster {
     /// The number of databases that all members support.
     #[must_use]
     pub fn databases(&self) -> u8 {
-        if self.members().all_support(WireFormat::SINGLE_SLOT_DATABASES) { DATABASES } else { SHARDED_DATABASES }
+        DATABASES
     }
 
     /// The other members.
@@ -395,7 +380,7 @@ impl Cluster {
 
     /// Whether writes to other data centres go through relays.
     pub(super) fn uses_relays(&self) -> bool {
-        self.view.load().quorum_topology.is_multi_dc() && self.members.all_support(WireFormat::RELAYS)
+        self.view.load().quorum_topology.is_multi_dc()
     }
 
     pub(super) fn hints(&self) -> &Arc<dyn HintSink> {

@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, NodeNumber, slot_of};
-use annulus_model::membership::WireFormat;
 use annulus_model::ring::{EpochRange, PartitionPlacement, Topology};
 use tokio::time::Instant;
 
@@ -80,16 +79,11 @@ impl Cluster {
         is_fresh
     }
 
-    /// Returns the epoch to put in a message to `node` that was planned under `epoch`.
+    /// Returns the epoch to put in a message that was planned under `epoch`.
     #[cold]
-    pub(super) fn epoch_to_send(&self, node: NodeNumber, message: &PeerMessage, epoch: Epoch) -> Epoch {
+    pub(super) fn epoch_to_send(&self, message: &PeerMessage, epoch: Epoch) -> Epoch {
         let view = self.view();
-        let format = if message.kind() == MessageKind::Write {
-            WireFormat::PARTITION_EPOCHS
-        } else {
-            WireFormat::COMMAND_EPOCHS
-        };
-        if view.topology.epoch() != epoch || !self.members().supports(node, format) {
+        if view.topology.epoch() != epoch {
             return epoch;
         }
         let known = view.key_epochs(message.kind(), message.body(), self.options().keys_among);

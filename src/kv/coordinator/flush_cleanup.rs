@@ -5,7 +5,7 @@
 //! everything written until real time catches up would be flushed too. Values that a wrong clock has written beyond it
 //! are deleted key by key, as a client would do. Few other keys remain by then.
 
-use annulus_base::types::{Database, SLOTS};
+use annulus_base::types::{DATABASES, Database, SLOTS};
 use annulus_model::causality::Time;
 
 use crate::coordinator::{Batch, Cluster, ConsistencyLevels, Coordinator, GlobalRequest};
@@ -23,7 +23,7 @@ impl Coordinator {
         database: Option<Database>,
         time: Time,
     ) -> Result<(), Failure> {
-        for database in database.map_or(0..cluster.databases(), |one| one.0..one.0 + 1).map(Database) {
+        for database in database.map_or(0..DATABASES, |one| one.0..one.0 + 1).map(Database) {
             let mut cursor = Some(0);
             while let Some(from) = cursor {
                 cursor = self.delete_future_page(cluster, (database, from), time).await?;

@@ -1,8 +1,7 @@
 //! Repair of a large collection on replicas that have missed changes to it.
 //!
 //! Reads between replicas and reproposals carry only a collection's header. A replica fetches the elements by a catch-up
-//! (`catch_up/mod.rs`). While a member runs a release without catch-ups, it fetches a snapshot of the whole collection
-//! instead, in pages. The partition's leader runs at most one repair per key, in a task of its own:
+//! (`catch_up/mod.rs`). The partition's leader runs at most one repair per key, in a task of its own:
 //!
 //! ```text
 //! 1  if its own copy is behind, it fetches the elements from a replica that has them
@@ -17,7 +16,7 @@
 //! usual ballot check.
 //!
 //! Permits bound the collections that a node keeps in memory. There is one pool each for repairs, transaction log
-//! recoveries, fetches as a follower, and snapshots. A holder waits only for pools later in that list, on any node.
+//! recoveries and fetches as a follower. A holder waits only for pools later in that list, on any node.
 //! *Breaks otherwise:* with one pool, two nodes whose recoveries hold all permits wait for each other's fetches.
 
 use std::collections::BTreeMap;
@@ -27,7 +26,6 @@ use std::time::Duration;
 
 use annulus_base::types::NodeNumber;
 use annulus_model::causality::{Dot, Record, RecordDraft, RecordView, Time};
-use annulus_model::membership::WireFormat;
 use annulus_model::quorum::{ConsistencyLevel, QuorumOp};
 use futures_util::FutureExt as _;
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
@@ -37,15 +35,12 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::coordinator::catch_up::Goal;
-use crate::coordinator::leader::{LeaderRequest, OwnedKey, encode};
+use crate::coordinator::leader::{LeaderRequest, OwnedKey};
 use crate::coordinator::member_service::{CellLoader, POLLS_PER_KEY};
 use crate::coordinator::{Cluster, Coordinator};
-use crate::replica::{
-    Failure, MergeResult, PAGE_BYTES, Presplit, RecordOrigin, Replica, Repropose, has_delta, missing_versions,
-    put_record,
-};
+use crate::replica::{Failure, MergeResult, RecordOrigin, Replica, Repropose, has_delta, missing_versions, put_record};
 
-/// Time for one page, and how long a snapshot is kept without a request for its next page.
+/// Time for one page.
 pub(super) const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the leader waits for a follower to fetch a collection.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
@@ -54,8 +49,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 const STILL_FETCHING: &[u8] = &[1];
 /// Buffered deltas that are merged before other tasks get their turn.
 const DELTAS_PER_TURN: usize = 64;
-/// Attempts per page: requests are refused while the two nodes are in different epochs.
-const ATTEMPTS: usize = 10;
 /// Pause after a failure.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Pause between two checks whether a delta has arrived.
@@ -66,8 +59,6 @@ const DELTA_BYTES: usize = 32 << 20;
 const PARALLEL: usize = 8;
 /// Permits in each pool for fetching.
 const FETCH_PERMITS: usize = 4;
-/// Snapshots that a node keeps at a time. Abandoned ones count until they expire.
-const SNAPSHOT_PERMITS: usize = 8;
 /// Fetches that a follower runs or queues. Each occupies a request slot of the leader's connection, which pages need too.
 pub(super) const QUEUED_FETCHES: usize = 256;
 
@@ -132,24 +123,6 @@ impl CollectionRepair {
     }
 }
 
-/// A record with all its elements, which another replica reads page by page.
-struct TransferSnapshot {
-    record: Vec<u8>,
-    fence: Time,
-    used: Instant,
-    _permit: TransferPermit,
-}
-
-/// A record that was fetched with all its elements.
-pub(super) struct FetchedCollection {
-    pub(super) record: Record,
-    /// The sender's purge fence.
-    fence: Time,
-    /// To be kept until the record is stored.
-    chunks: Vec<Arc<Presplit>>,
-    pub(super) permit: TransferPermit,
-}
-
 /// Deltas that were refused during a fetch.
 #[derive(Default)]
 struct Deltas {
@@ -165,14 +138,11 @@ pub(super) struct Transfers {
     repairs: Mutex<BTreeMap<OwnedKey, CollectionRepair>>,
     /// The number of running repairs, which lets commands skip the lock.
     running: AtomicUsize,
-    /// Keyed by a random number that the fetching replica chooses.
-    snapshots: Mutex<BTreeMap<u64, TransferSnapshot>>,
     /// By engine key, for each collection that this node fetches as a follower.
     deltas: Mutex<BTreeMap<Vec<u8>, Deltas>>,
     repair_permits: Permits<FETCH_PERMITS>,
     recovery_permits: Permits<FETCH_PERMITS>,
     follower_permits: Permits<FETCH_PERMITS>,
-    snapshot_permits: Permits<SNAPSHOT_PERMITS>,
 }
 
 impl Transfers {
@@ -225,11 +195,6 @@ impl Transfers {
     pub(super) async fn leader_permit(&self, is_recovery: bool) -> TransferPermit {
         let permits = if is_recovery { &self.recovery_permits } else { &self.repair_permits };
         permits.acquire().await
-    }
-
-    /// Drops the snapshots of fetches that were abandoned.
-    pub(super) fn expire_snapshots(&self) {
-        self.snapshots.lock().retain(|_, snapshot| snapshot.used.elapsed() < PAGE_TIMEOUT);
     }
 }
 
@@ -300,11 +265,8 @@ impl Cluster {
 
 impl Coordinator {
     /// Whether all members support these transfers. Until then, elements are sent with reads and reproposals.
-    pub(super) fn has_transfers(&self, cluster: &Cluster) -> bool {
-        if !self.replica.large_store().sends_headers() && cluster.members().all_support(WireFormat::TRANSFERS) {
-            self.replica.large_store().enable_header_reproposals();
-        }
-        self.replica.large_store().sends_headers()
+    pub(super) fn has_transfers(&self, _: &Cluster) -> bool {
+        true
     }
 
     async fn run_repair(&self, RepairGuard(cluster, key): &RepairGuard, repair: &CollectionRepair) {
@@ -413,9 +375,6 @@ impl Coordinator {
         if header.greatest().and_then(|it| it.derivation).is_some_and(|source| Some(source.ballot) < promised) {
             return Err(Failure::Deposed);
         }
-        if !cluster.has_catch_ups() {
-            return self.fetch_snapshot(cluster, (key, leader)).await.map(|()| Vec::new());
-        }
         let others = self.followers(cluster, key).0.into_iter().filter(|node| *node != leader);
         let done =
             cluster.start_catch_up(key, Goal::AtLeast(wanted), std::iter::once(leader).chain(others).collect())?;
@@ -423,28 +382,6 @@ impl Coordinator {
             return Ok(STILL_FETCHING.to_vec());
         }
         self.missing_locally(&cell, &header, false).await?.map_or(Ok(Vec::new()), |_| Err(Failure::Changed))
-    }
-
-    /// Fetches the whole collection at `key` from `leader` and stores it, unless that is already under way.
-    async fn fetch_snapshot(&self, cluster: &Cluster, (key, leader): (&OwnedKey, NodeNumber)) -> Result<(), Failure> {
-        let (cell, transfers) = (Replica::cell(key.0, &key.1), cluster.transfers());
-        let _queued = {
-            let mut deltas = transfers.deltas.lock();
-            if deltas.len() >= QUEUED_FETCHES {
-                return Err(too_many_transfers());
-            }
-            if deltas.contains_key(&cell) {
-                return Ok(());
-            }
-            // No deltas are kept while it is queued: the snapshot will contain them.
-            deltas.insert(cell.clone(), Deltas { records: Vec::new(), bytes: DELTA_BYTES });
-            FetchGuard(transfers, &cell)
-        };
-        let permit = transfers.follower_permit().await;
-        transfers.deltas.lock().insert(cell.clone(), Deltas::default());
-        let FetchedCollection { record, fence, chunks: _chunks, permit: _permit } =
-            self.fetch_collection(cluster, (leader, key), permit).await?;
-        self.store_fetched(cluster, &cell, (record, fence)).await
     }
 
     /// Merges a fetched record, and then the deltas that were refused meanwhile.
@@ -483,87 +420,5 @@ impl Coordinator {
             records.sort_by_key(|(record, _)| record.view().newest_time());
         }
         Ok(())
-    }
-
-    /// Gets the version `wanted` of `key`, which `node` stores, ready for the leader's next majority read.
-    pub(super) async fn fetch_as_leader(
-        &self,
-        cluster: &Cluster,
-        (key, permit): (&OwnedKey, TransferPermit),
-        (node, wanted): (NodeNumber, Dot),
-    ) -> Result<FetchedCollection, Failure> {
-        if !cluster.has_catch_ups() {
-            return self.fetch_collection(cluster, (node, key), permit).await;
-        }
-        self.catch_up_as_leader(cluster, key, (node, wanted)).await?;
-        // The replica keeps the prepared version, so the header is enough.
-        let record = RecordDraft::from_record(&RecordView::default()).to_record();
-        Ok(FetchedCollection { record, fence: Time::ZERO, chunks: Vec::new(), permit })
-    }
-
-    /// The record of `key` at `node` with all its elements.
-    async fn fetch_collection(
-        &self,
-        cluster: &Cluster,
-        (node, key): (NodeNumber, &OwnedKey),
-        permit: TransferPermit,
-    ) -> Result<FetchedCollection, Failure> {
-        let failed = || Failure::TimedOut(format!("{} did not send the collection", cluster.node_name(node)).into());
-        let (mut snapshot, mut bytes, mut attempts) = (0, Vec::new(), 0);
-        while attempts < ATTEMPTS && cluster.is_reachable(node) && !cluster.background().is_closed() {
-            // A first request that is served late must not replace the snapshot of a later attempt.
-            if bytes.is_empty() {
-                snapshot = self.replica.next_random();
-            }
-            let request = LeaderRequest::Page { key: key.clone(), snapshot, offset: bytes.len() };
-            let Some(answer) = self.call_with_timeout(cluster, (node, PAGE_TIMEOUT), &request).await else {
-                attempts += 1;
-                sleep(RETRY_PAUSE).await;
-                continue;
-            };
-            let ((is_last, fence), page) = postcard::take_from_bytes::<(bool, u64)>(&answer).map_err(|_| failed())?;
-            bytes.extend_from_slice(page);
-            if is_last {
-                let record = Record::decode(bytes).map_err(|_| failed())?;
-                let (replica, cell) = (Arc::clone(&self.replica), Replica::cell(key.0, &key.1));
-                let split = move || {
-                    let chunks = replica.presplit(&cell, &record.view());
-                    Ok(FetchedCollection { record, fence: Time(fence), chunks, permit })
-                };
-                return self.on_pool(split).await;
-            }
-            attempts = 0;
-        }
-        Err(failed())
-    }
-
-    /// Answers a request for the page at `offset`. The first one takes the snapshot, the last one drops it.
-    pub(super) async fn serve_collection_page(
-        &self,
-        cluster: &Cluster,
-        key: &OwnedKey,
-        (number, offset): (u64, usize),
-    ) -> Result<Vec<u8>, Failure> {
-        let snapshots = &cluster.transfers().snapshots;
-        if offset == 0 {
-            let permit = timeout(PAGE_TIMEOUT / 2, cluster.transfers().snapshot_permits.acquire());
-            let permit = permit.await.map_err(|_| too_many_transfers())?;
-            let cell = Replica::cell(key.0, &key.1);
-            let fence = self.replica.advertised_fence(self.replica.partition_of_cell(&cell));
-            let (record, position) = CellLoader::new(self).read_with_elements(&cell, &Vec::new).await?;
-            self.await_durable(position, None).await?;
-            snapshots.lock().insert(number, TransferSnapshot { record, fence, used: Instant::now(), _permit: permit });
-        }
-        let mut snapshots = snapshots.lock();
-        let snapshot = snapshots.get_mut(&number).ok_or(Failure::Changed)?;
-        let rest = snapshot.record.get(offset..).ok_or(Failure::Changed)?;
-        let is_last = rest.len() <= PAGE_BYTES;
-        let mut answer = encode(&(is_last, snapshot.fence.0));
-        answer.extend_from_slice(&rest[..rest.len().min(PAGE_BYTES)]);
-        snapshot.used = Instant::now();
-        if is_last {
-            snapshots.remove(&number);
-        }
-        Ok(answer)
     }
 }

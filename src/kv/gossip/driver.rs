@@ -5,18 +5,18 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::{Incarnation, NodeId};
+use annulus_base::types::{Epoch, Incarnation, NodeId};
 use annulus_env::Env;
 use annulus_model::causality::Time;
 use annulus_model::membership::{
-    ClockReading, FAN_OUT, GossipMessage, GossipStateFull, Key, RoundRandomness, ValueChange, WireFormat,
+    ClockReading, FAN_OUT, GossipMessage, GossipStateFull, Key, RoundRandomness, ValueChange,
 };
 use annulus_model::ring::Topology;
 use arc_swap::ArcSwap;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::gossip::publish::GossipState;
@@ -31,6 +31,10 @@ pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait for a response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long after its start a node of a new cluster waits for the others.
+const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A running exchange with one peer, which handles its own failures.
 type Exchange<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
@@ -111,7 +115,6 @@ impl Gossip {
                 Ok(()) = topologies.changed() => self.set_topology(&topologies.borrow_and_update().clone()),
                 () = self.changed.notified() => {
                     exchanges.extend(self.exchange_with_new_peers(peers));
-                    self.report_formats(owner, peers);
                     self.publish(owner);
                 }
                 Some(()) = exchanges.next() => (),
@@ -184,29 +187,24 @@ impl Gossip {
         self.state.lock().membership.restore_formats(agreed);
     }
 
-    /// Does not announce `formats`, like an older release. Call it before [`Gossip::set_topology`].
-    pub fn withhold_formats(&self, formats: &[WireFormat]) {
-        self.state.lock().membership.withhold_formats(formats);
-    }
-
     /// The agreed formats, to be saved for the next incarnation.
     #[must_use]
     pub fn agreed_formats(&self) -> u64 {
         self.state.lock().membership.agreed_formats()
     }
 
-    /// Whether every member reads `format`, so that it may be sent and stored; see [`WireFormat`].
+    /// Whether this node has received the gossip state of `node` since it started.
     #[must_use]
-    pub fn is_agreed(&self, format: WireFormat) -> bool {
-        self.state.lock().membership.is_agreed(format)
+    pub fn has_state_of(&self, node: NodeId) -> bool {
+        self.state.lock().membership.value(node, Key::EPOCH).is_some()
     }
 
-    /// Whether `node` reads `format`; `None` if its formats are not known yet.
-    #[must_use]
-    pub fn reads(&self, node: NodeId, format: WireFormat) -> Option<bool> {
-        let state = self.state.lock();
-        state.membership.value(node, Key::EPOCH)?;
-        Some(state.membership.reads(node, format))
+    /// In the first seconds of a new cluster, waits until all its members have started and gossiped.
+    pub async fn wait_for_founders(&self, topology: &Topology) {
+        let have_started = || topology.members().iter().all(|member| self.has_state_of(member.id));
+        while topology.epoch() <= Epoch(1) && self.now() < FOUNDERS_TIMEOUT && !have_started() {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// The current view. Never blocks.
@@ -262,35 +260,7 @@ impl Gossip {
         // Probes of the accused find the dead connections, so that idle ones need few pings.
         peers.set_pings_rarely(state.membership.has_neighbours());
         drop(state);
-        self.report_formats(owner, peers);
         self.start_exchanges(requests, peers)
-    }
-
-    /// Tells the node which formats it may use.
-    fn report_formats(&self, owner: &dyn GossipListener, peers: &Peers) {
-        let state = self.state.lock();
-        if state.membership.is_agreed(WireFormat::INITIATOR_FIRST) {
-            peers.refuse_old_handshake();
-        }
-        if state.membership.is_agreed(WireFormat::LOCKS) {
-            peers.require_locks();
-        }
-        if state.membership.is_agreed(WireFormat::FUNCTIONS) {
-            peers.require_functions();
-        }
-        let all_know_markers = !state.membership.is_unknown_to_some(WireFormat::DELETE_MARKERS);
-        let all_read_prunable = state.membership.is_agreed(WireFormat::PRUNABLE);
-        let [all_read_deltas, all_read_streams, all_copy_pages] =
-            [WireFormat::DELTAS, WireFormat::STREAMS, WireFormat::PAGED_COPIES]
-                .map(|it| state.membership.is_agreed(it));
-        let all_read_list_indexes = state.membership.is_agreed(WireFormat::LIST_INDEXES);
-        drop(state);
-        owner.set_list_indexes_agreed(all_read_list_indexes);
-        owner.set_delete_markers_known(all_know_markers);
-        owner.set_prunable_agreed(all_read_prunable);
-        owner.set_deltas_agreed(all_read_deltas);
-        owner.set_streams_agreed(all_read_streams);
-        owner.set_paged_copies_agreed(all_copy_pages);
     }
 
     /// Starts exchanges with newly connected members at once, because a starting node needs to learn the time.
@@ -329,7 +299,6 @@ impl Gossip {
             Some(response) if response.is_response() => self.receive(&response, peer.target().node),
             _ => None,
         };
-        // Do this after applying the peer's state, whose formats determine how to interpret its time.
         self.record_clocks(&peer, (clock, frame.header.time), (asked, answered));
         if let Some(close) = close {
             // The response is empty, so do not wait for it.
@@ -341,7 +310,7 @@ impl Gossip {
     fn record_clocks(&self, peer: &Peer, (wall_ms, time): (u64, Time), round_trip: (Duration, Duration)) {
         let Some(node) = peer.target().node else { return };
         let mut state = self.state.lock();
-        let reports_time = time > Time::ZERO && state.membership.reads(node, WireFormat::TIME);
+        let reports_time = time > Time::ZERO;
         let (is_first, read) =
             (!state.clocks.knows(node), ClockReading { wall_ms, time_ms: reports_time.then(|| time.wall_ms()) });
         state.clocks.record(node, read, round_trip);

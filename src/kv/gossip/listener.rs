@@ -58,25 +58,6 @@ pub trait GossipListener: Send + Sync {
     /// Reports that `node` has a newer topology. Repeated each round until this node has caught up.
     fn on_newer_topology(&self, node: NodeId);
 
-    /// Reports each round whether all members know [`annulus_model::membership::WireFormat::DELETE_MARKERS`]. Irrelevant to a
-    /// node without records.
-    fn set_delete_markers_known(&self, _do_all: bool) {}
-
-    /// Reports each round whether [`annulus_model::membership::WireFormat::PRUNABLE`] is agreed.
-    fn set_prunable_agreed(&self, _do_all: bool) {}
-
-    /// Reports each round whether [`annulus_model::membership::WireFormat::DELTAS`] is agreed.
-    fn set_deltas_agreed(&self, _do_all: bool) {}
-
-    /// Reports each round whether [`annulus_model::membership::WireFormat::STREAMS`] is agreed.
-    fn set_streams_agreed(&self, _do_all: bool) {}
-
-    /// Reports each round whether [`annulus_model::membership::WireFormat::PAGED_COPIES`] is agreed.
-    fn set_paged_copies_agreed(&self, _do_all: bool) {}
-
-    /// Reports each round whether [`annulus_model::membership::WireFormat::LIST_INDEXES`] is agreed.
-    fn set_list_indexes_agreed(&self, _do_all: bool) {}
-
     /// Reports an event, which has already been logged.
     fn on_event(&self, event: &GossipEvent);
 }

@@ -45,14 +45,10 @@ pub use tombstone_gc::{TombstoneGc, TombstoneGcParts};
 /// A future that resolves to a member's response.
 pub type PendingResponse = Pin<Box<dyn Future<Output = Result<Frame, CallError>> + Send>>;
 
-/// Sends repair requests to other members and reports their state and capabilities.
+/// Sends repair requests to other members and reports their state.
 pub trait RepairTransport: Send + Sync {
     /// Whether a request can be sent to `node` now.
     fn is_reachable(&self, node: NodeNumber) -> bool;
-    /// Whether members can relay records to the other replicas in their data centre.
-    fn can_relay(&self) -> bool {
-        false
-    }
     /// Returns the moving partitions that `node` has reported as fully copied, each with the epoch in which its move
     /// began.
     fn copied_partitions(&self, _node: NodeNumber) -> BTreeSet<(Epoch, PartitionId)> {
@@ -68,14 +64,9 @@ pub trait RepairTransport: Send + Sync {
         message: &PeerMessage,
         terms: &CallContext,
     ) -> Result<PendingResponse, CallError>;
-    /// Whether `node` is known to support anti-entropy.
-    fn can_compare(&self, node: NodeNumber) -> bool;
-    /// Whether `node` is known to report its quarantine state in anti-entropy responses.
-    fn can_report_quarantine(&self, node: NodeNumber) -> bool;
-    /// Whether `node` is known to support purge rounds.
-    fn can_purge(&self, node: NodeNumber) -> bool;
-    /// Whether `node` is known to support range hashes.
-    fn can_report_hashes(&self, node: NodeNumber) -> bool;
+    /// Whether this node has received the gossip state of `node` since it started. Comparisons and purge rounds
+    /// wait for that, because gossip also brings the cluster time and the progress of moves.
+    fn has_gossip_from(&self, node: NodeNumber) -> bool;
     /// Whether several members consider `node` down.
     fn is_down(&self, node: NodeNumber) -> bool;
     /// Reports that `node` uses a different topology. `encoded` contains its topology if it sent a newer one.

@@ -207,7 +207,8 @@ impl TombstoneGc {
     /// available.
     fn is_runner(&self, placement: &PartitionPlacement) -> bool {
         let (me, transport) = (self.parts.me, &self.parts.transport);
-        let is_available = |node: NodeNumber| node == me || (transport.is_reachable(node) && transport.can_purge(node));
+        let is_available =
+            |node: NodeNumber| node == me || (transport.is_reachable(node) && transport.has_gossip_from(node));
         !placement.is_moving()
             && placement.nodes().find(|node| *node == me || transport.is_reachable(*node)) == Some(me)
             && placement.nodes().all(is_available)

@@ -323,7 +323,7 @@ impl Replica {
     }
 
     pub(super) fn check_pair_size(&self, bytes: usize) -> Result<(), Failure> {
-        check_pair_size(self.large_store.pair_limit(), bytes)
+        check_pair_size(self.max_pair_bytes(), bytes)
     }
 }
 

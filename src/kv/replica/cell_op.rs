@@ -307,7 +307,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
             let is_flushed = old.versions().count() < ctx.raw.versions().count();
             let shorter = trimmed_hashes(old, until_ms);
             let mut plan = match reap(old, until_ms) {
-                Some(plan) if ctx.replica.writes_delete_markers() => plan,
+                Some(plan) if ctx.replica.is_clustered() => plan,
                 Some(plan) => plan.without_delete_markers(),
                 None if is_flushed || !shorter.is_empty() => RecordDraft::from_record(old),
                 None if needs_sweep(old, until_ms) => return Err(Failure::Retry(Retry::Large)),

@@ -39,7 +39,6 @@ mod newest;
 mod operation;
 mod overlay;
 mod ownership;
-mod peer_features;
 mod quarantine;
 mod range_hash;
 mod read;
@@ -76,17 +75,16 @@ pub(crate) use gc::rounds::{Gc, PurgeStep};
 pub(crate) use key::cursor_for_key;
 pub use key::{CellKey, decode_key};
 pub(crate) use large::LargeStore;
+pub use large::MAX_FULL_SCAN;
 pub(crate) use large::copy_source::{ChunkPage, EditPage, PAGE_BYTES};
 pub(crate) use large::copy_target::Preparation;
-pub(crate) use large::delta::{Coalesced, coalesce, has_delta, with_elements, without_elements};
+pub(crate) use large::delta::{Coalesced, coalesce, has_delta, without_elements};
 pub(crate) use large::edit_log::EditStep;
 pub use large::edit_log::MAX_EDIT_LOG_BYTES;
 pub use large::long::MAX_SHORT_VALUE_BYTES;
 pub(crate) use large::merge::missing_versions;
-pub(crate) use large::presplit::Presplit;
 pub use large::snapshot::CollectionSnapshot;
 pub use large::sorted_reader::SortedSetReader;
-pub use large::{MAX_FULL_SCAN, MAX_REPLICATED_BYTES, weighted_size};
 pub(crate) use leader::{LeaderContext, Leadership, MajorityRead, Repropose};
 pub(crate) use locked::LockResult;
 pub use locked::{KeySet, LockedKeys, MAX_TXN_BYTES, WatchState, WatchedKey};
@@ -122,7 +120,6 @@ use crate::clock::StartBounds;
 use crate::ledger::Ledger;
 use crate::replica::large::ChunkLimits;
 use crate::replica::large::edit_log::EditLog;
-use crate::replica::large::size_check::SizeChecker;
 use crate::replica::ownership::PartitionState;
 
 /// Number of keys that one engine call fetches.
@@ -165,10 +162,6 @@ pub struct Replica {
     is_standalone: AtomicBool,
     // Whether this replica is excluded from all quorums.
     is_quarantined: AtomicBool,
-    // Whether some peers do not support delete markers.
-    has_peers_without_markers: AtomicBool,
-    // Whether all peers can read records with prunable context entries.
-    peers_read_prunable: AtomicBool,
     // Whether range hashes are maintained for anti-entropy.
     keeps_range_hashes: AtomicBool,
     random: Arc<dyn Random>,
@@ -232,8 +225,6 @@ impl Replica {
             large_store: LargeStore::new(parts.hlc, options.max_pair_bytes),
             is_standalone: AtomicBool::new(true),
             is_quarantined: AtomicBool::new(false),
-            has_peers_without_markers: AtomicBool::new(false),
-            peers_read_prunable: AtomicBool::new(false),
             keeps_range_hashes: AtomicBool::new(false),
             flush_times: std::array::from_fn(|database| AtomicU64::new(facts.flush(Database(database as u8)).time.0)),
             newest: (0..partitions).map(|_| newest::NewestDots::new(now)).collect(),
@@ -275,24 +266,13 @@ impl Replica {
         self
     }
 
-    /// Sets the maximum size, in bytes, of a collection that can be replicated.
-    #[must_use]
-    #[cfg(test)]
-    pub(crate) fn with_replication_limit(mut self, bytes: usize) -> Replica {
-        self.large_store.chunk_limits.max_replicated = bytes;
-        self
-    }
-
-    /// Returns the background workers: the reaper, the expiry timer, the size check on a standalone node, and the purger if
+    /// Returns the background workers: the reaper, the expiry timer, and the purger if
     /// `purge_interval` is set. Only a standalone node may run the purger, because a cluster member cannot know by
     /// itself that all replicas have stored a delete.
     #[must_use]
     pub fn workers(replica: &Arc<Replica>, purge_interval: Option<Duration>) -> Vec<Box<dyn Worker>> {
         let mut workers: Vec<Box<dyn Worker>> = vec![Box::new(Reaper::new(Arc::clone(replica)))];
         workers.push(Box::new(ExpiryTimer::new(Arc::clone(replica))));
-        if !replica.is_clustered() {
-            workers.push(Box::new(SizeChecker::new(Arc::clone(replica))));
-        }
         if let Some(interval) = purge_interval {
             workers.push(Box::new(Purger::new(Arc::clone(replica), interval)));
         }
@@ -304,6 +284,7 @@ impl Replica {
         self.is_standalone.store(false, Ordering::Relaxed);
         self.clock.join_cluster();
         self.large_store.join_cluster();
+        self.waiting.join_cluster();
         // Do not impose this machine's clock reading on the other nodes.
         self.newest.iter().for_each(|newest| newest.reset(self.recovered_time_bound));
     }
@@ -357,6 +338,7 @@ impl Replica {
         &self.waiting
     }
 
+    #[inline]
     pub(super) fn is_clustered(&self) -> bool {
         !self.is_standalone.load(Ordering::Relaxed)
     }
@@ -389,7 +371,7 @@ impl Replica {
     /// Maximum size of a key plus its value, in bytes.
     #[must_use]
     pub fn max_pair_bytes(&self) -> usize {
-        self.large_store.pair_limit()
+        self.options.max_pair_bytes
     }
 
     /// Maximum size of a value of `kind` stored in one operation, in bytes. Each element of a chunked collection must

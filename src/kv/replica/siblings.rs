@@ -40,7 +40,7 @@ impl<C: Cells> CellOp<'_, C> {
             write.check_no_pending_txn(draft.key())?;
             let (dot, floor) = (dot_after(write, old, token), write.purge_floor());
             let plan = if expiry.is_some_and(|expiry| expiry <= at_ms) {
-                let end = if write.replica.writes_delete_markers() { delete_covered } else { remove_covered };
+                let end = if write.replica.is_clustered() { delete_covered } else { remove_covered };
                 end(old, token, floor, dot)?
             } else {
                 replace_covered(old, token, floor, Version { dot, payload, expiry, ..Version::default() })?
@@ -69,7 +69,7 @@ impl<C: Cells> CellOp<'_, C> {
                 return Ok((outcome, Verdict::Keep));
             }
             let (floor, dot) = (write.purge_floor(), dot_after(write, old, token));
-            let plan = if makes_tombstone && write.replica.writes_delete_markers() {
+            let plan = if makes_tombstone && write.replica.is_clustered() {
                 delete_covered(old, token, floor, dot)?
             } else {
                 remove_covered(old, token, floor, dot)?

@@ -182,7 +182,7 @@ impl WriteContext<'_> {
     /// Like [`WriteContext::store`], for the result of a local write. May mark context entries as prunable.
     #[inline]
     pub(super) fn store_written(&self, mut plan: RecordDraft<'_>, draft: &mut storage::Draft<'_>) {
-        if plan.needs_pruning() && self.replica.allows_pruning() {
+        if plan.needs_pruning() {
             plan.mark_prunable(self.raw);
         }
         self.store(&plan, draft);
@@ -221,7 +221,7 @@ impl WriteContext<'_> {
     /// Deletes all versions.
     fn store_delete(&self, old: &RecordView<'_>, draft: &mut storage::Draft<'_>) -> Result<Verdict, Failure> {
         let (dot, floor) = (self.next_dot(old), self.purge_floor());
-        let plan = if self.replica.writes_delete_markers() {
+        let plan = if self.replica.is_clustered() {
             overwrite(
                 old,
                 self.context,

@@ -6,9 +6,7 @@
 //! | is a member, but lost contact before it learned that | it proves its claim to the id | accepted |
 //! | has a disconnected member's name or, if unnamed, its address | that member is down, and all other replicas of its partitions are up | replaces it on every list |
 //! | | otherwise | waits, and gets the reason |
-//! | is new | all members can move partitions, and it is reachable | becomes a member, and gets partitions later |
-//! | | some members cannot, or have not announced it | waits |
-//! | | its release cannot read the topology | waits |
+//! | is new | it is reachable | becomes a member, and gets partitions later |
 //! | asks a standalone node | that node can become part of a cluster | becomes a member, and the standalone node restarts |
 //!
 //! A replaced member that starts again on its data takes its place back if its replacement is down
@@ -19,7 +17,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use annulus_base::types::NodeId;
 use annulus_model::ring::{Candidate, Member, Topology, TopologyChange};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -33,17 +30,8 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a replaced member checks whether its replacement is down.
 const RECLAIM_INTERVAL: Duration = Duration::from_millis(500);
-/// Candidates whose support for paged copies is remembered. Each announces it again before every join request.
-const PAGING_CANDIDATES: usize = 64;
 
 impl Agreement {
-    /// Remembers that `candidate` can copy collections of any size, so that a standalone node need not check their sizes.
-    pub(super) fn note_paging_candidate(&self, candidate: NodeId) {
-        let mut candidates = self.paging_candidates.lock();
-        candidates.push_front(candidate);
-        candidates.truncate(PAGING_CANDIDATES);
-    }
-
     /// Answers a join request. On loopback anyone may ask, so a node that claims to be a member must prove its claim to
     /// the id: the answer contains everything needed to act as one.
     pub(crate) async fn handle_join(&self, request: &JoinRequest) -> JoinResponse {
@@ -61,30 +49,11 @@ impl Agreement {
         if topology.is_member(candidate.id) {
             return self.handle_rejoin(request);
         }
-        let copies_pages = self.paging_candidates.lock().contains(&candidate.id);
-        // The releases that cannot read such a topology are those that do not announce paged copies.
-        if topology.needs_metadata_format() && !copies_pages {
-            return JoinResponse::Later(
-                "an upgrade of this node: its release cannot read the cluster's users, settings or replication factor"
-                    .into(),
-            );
-        }
-        let is_replicable = |()| if copies_pages { Ok(true) } else { self.adopter.is_replicable() };
-        match self.adopter.standalone_status().map(|can_grow| can_grow.and_then(is_replicable)) {
-            Some(Err(reason)) => {
-                return JoinResponse::Refused(format!(
-                    "the cluster is a standalone node that cannot accept new members: {reason}"
-                ));
-            }
-            Some(Ok(false)) => {
-                return JoinResponse::Later(
-                    "its only member to check that its collections are small enough to replicate".into(),
-                );
-            }
-            // This node admits the candidate and then restarts in cluster mode.
-            Some(Ok(true)) => {}
-            None if !self.adopter.can_move_partitions() => return wait_for_upgrade(&topology),
-            None => {}
+        // A standalone node admits the candidate and then restarts in cluster mode.
+        if let Some(Err(reason)) = self.adopter.standalone_status() {
+            return JoinResponse::Refused(format!(
+                "the cluster is a standalone node that cannot accept new members: {reason}"
+            ));
         }
         let live = self.connected_members(&topology);
         let mut disconnected =
@@ -191,14 +160,6 @@ impl Agreement {
              open the port"
         ))
     }
-}
-
-/// The answer while some members cannot move partitions yet, so that no node can be added or replaced.
-fn wait_for_upgrade(topology: &Topology) -> JoinResponse {
-    let members = topology.members().len();
-    JoinResponse::Later(format!(
-        "all {members} members to report that their release supports rebalancing; upgrade older members first"
-    ))
 }
 
 fn refused(text: &str) -> JoinResponse {

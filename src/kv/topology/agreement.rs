@@ -43,22 +43,10 @@ pub trait TopologyAdopter: Send + Sync {
         true
     }
 
-    /// Returns whether the members can move partitions to a node that has none.
-    fn can_move_partitions(&self) -> bool;
-
     /// Returns `None` in cluster mode. A standalone node returns `Ok` if it could run in cluster mode after a restart,
     /// or else the setting that prevents it.
     fn standalone_status(&self) -> Option<Result<(), String>> {
         None
-    }
-
-    /// Returns whether the data of this standalone node can be replicated. `false` means that the check has not
-    /// finished: ask again.
-    ///
-    /// # Errors
-    /// The reason why it cannot be replicated.
-    fn is_replicable(&self) -> Result<bool, String> {
-        Ok(true)
     }
 
     /// Returns whether several members consider `node` down.
@@ -99,8 +87,6 @@ pub struct Agreement {
     // A newer topology received from another node and not yet adopted.
     pub(super) received: Mutex<Option<Decided>>,
     pub(super) is_behind: Notify,
-    // The last candidates that have announced support for paged copies.
-    pub(super) paging_candidates: Mutex<VecDeque<NodeId>>,
     pub(super) metadata_listeners: Arc<Mutex<MetadataListeners>>,
 }
 
@@ -129,7 +115,6 @@ impl Agreement {
             proposing: tokio::sync::Mutex::default(),
             adopting: tokio::sync::Mutex::default(),
             ahead_node: Mutex::default(),
-            paging_candidates: Mutex::default(),
             metadata_listeners,
             received: Mutex::default(),
             is_behind: Notify::new(),
@@ -172,10 +157,7 @@ impl Agreement {
                 Ok(self.newer_than(epoch))
             }
             TopologyRequest::Join(join) => Ok(TopologyResponse::Join(self.handle_join(&join).await)),
-            TopologyRequest::CopiesPages => {
-                self.note_paging_candidate(from);
-                Ok(TopologyResponse::At(self.current.epoch()))
-            }
+            TopologyRequest::CopiesPages => Ok(TopologyResponse::At(self.current.epoch())),
             TopologyRequest::Drained(epoch) => {
                 if epoch > self.current.epoch() {
                     self.record_newer_peer(from);

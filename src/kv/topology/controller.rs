@@ -42,9 +42,7 @@ pub struct ControllerView {
     pub now: Duration,
     /// The members that this node can send to, including itself.
     pub live: BTreeSet<NodeNumber>,
-    /// Whether all members support [`annulus_model::membership::WireFormat::ORDER`].
-    pub all_support_order: bool,
-    /// The status of the moves, or `None` while some members cannot move partitions.
+    /// The status of the moves, or `None` on a standalone node.
     pub moves: Option<MoveStatus>,
 }
 
@@ -205,7 +203,7 @@ impl Controller {
 
     fn reorder(&mut self, topology: &Topology, view: &ControllerView) -> Option<TopologyChange> {
         let are_all_live = topology.members().iter().all(|member| view.live.contains(&member.number));
-        if !view.all_support_order || !are_all_live || topology.is_moving() || self.ordered == topology.epoch() {
+        if !are_all_live || topology.is_moving() || self.ordered == topology.epoch() {
             return None;
         }
         // Keep proposing until it is in effect, because a proposal may fail.
@@ -279,7 +277,7 @@ mod tests {
             let topology = Topology::uniform(nodes, 3);
             let live = topology.members().iter().map(|member| member.number).collect();
             let moves = MoveStatus { max_moves_per_node: 64, ..MoveStatus::default() };
-            let view = ControllerView { now: SECOND, live, all_support_order: true, moves: Some(moves) };
+            let view = ControllerView { now: SECOND, live, moves: Some(moves) };
             let mut fixture = Fixture { topology, controller: Controller::default(), view, changes: Vec::new() };
             fixture.advance(2 * JOIN_GRACE);
             assert!(fixture.changes.is_empty(), "a cluster at rest needs nothing: {:?}", fixture.changes);
@@ -441,7 +439,7 @@ mod tests {
         let ordered = Topology::uniform(3, 3);
         let topology = ordered.with_rotated_lists();
         let live = topology.members().iter().map(|member| member.number).collect();
-        let view = ControllerView { live, all_support_order: true, ..ControllerView::default() };
+        let view = ControllerView { live, ..ControllerView::default() };
         let (mut controller, me) = (Controller::default(), NodeNumber(1));
         for _ in 0..2 {
             assert_eq!(controller.next_change(me, &topology, &view), Some(TopologyChange::Ordered));
@@ -452,14 +450,6 @@ mod tests {
             Controller::default().next_change(NodeNumber(2), &topology, &view),
             None,
             "another one is the steward"
-        );
-        assert_eq!(
-            Controller::default().next_change(
-                me,
-                &topology,
-                &ControllerView { all_support_order: false, ..view.clone() }
-            ),
-            None
         );
         let live = [me, NodeNumber(2)].into();
         assert_eq!(

@@ -26,7 +26,7 @@ pub enum TopologyRequest {
     Join(JoinRequest),
     /// Asks whether the node has adopted this epoch or a later one, and has finished all operations of earlier epochs.
     Drained(Epoch),
-    /// The sender is about to ask to join, and can copy collections of any size. Older releases refuse this as malformed.
+    /// The sender is about to ask to join, and can copy collections of any size. Only release a195fac needs to be told.
     CopiesPages,
 }
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_model::membership::{SMALL_CLUSTER_MEMBERS, WireFormat};
+use annulus_model::membership::SMALL_CLUSTER_MEMBERS;
 use annulus_model::paxos::PaxosValue;
 use annulus_model::ring::{Metadata, MetadataEdit, Topology, TopologyChange};
 use futures_util::future::join_all;
@@ -26,8 +26,6 @@ const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
 const MIN_RELAY_TIME: Duration = Duration::from_millis(250);
 /// That time per member: both the depth of the tree and the size of the topology grow with the cluster.
 const RELAY_TIME_PER_MEMBER: Duration = Duration::from_micros(1500);
-/// How long a change waits for the members of a new cluster to report their formats.
-const FORMAT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a starting node waits for a newer topology that it has heard of.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the gossip state is checked during these waits.
@@ -73,7 +71,7 @@ impl Agreement {
     }
 
     /// Applies `update` atomically to the latest metadata. Returns once the result is decided and the responsive
-    /// members have adopted it. Call [`Agreement::require_metadata_format`] first.
+    /// members have adopted it.
     ///
     /// # Errors
     /// That of `update`, or of the proposal. After [`Failure::TimedOut`] the update may still take effect.
@@ -173,35 +171,6 @@ impl Agreement {
         let is_ahead = |node: &NodeView| node.is_reachable && node.epoch > Some(self.current.epoch());
         while gossip.view().nodes().any(|(_, node)| is_ahead(node)) && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Checks that all members can read a topology with metadata or a changed replication factor. Waits briefly for
-    /// members that have not reported their formats yet.
-    ///
-    /// # Errors
-    /// [`Failure::Unavailable`], with the name of a member that is in the way.
-    pub async fn require_metadata_format(&self, gossip: &Gossip) -> Result<(), Failure> {
-        let deadline = Instant::now() + FORMAT_TIMEOUT;
-        loop {
-            let topology = self.current.topology();
-            let reporting = |reads: Option<bool>| {
-                topology.members().iter().find(|member| gossip.reads(member.id, WireFormat::CLUSTER_METADATA) == reads)
-            };
-            let (name, reason) = match reporting(Some(false)) {
-                Some(older) => (older.name.as_str(), "runs an older release"),
-                None if gossip.is_agreed(WireFormat::CLUSTER_METADATA) => return Ok(()),
-                None if Instant::now() < deadline => {
-                    sleep(POLL_INTERVAL).await;
-                    continue;
-                }
-                None => (reporting(None).map_or("a member", |silent| &silent.name), "has not reported its release"),
-            };
-            let text = format!(
-                "{name} {reason}; users, cluster-wide settings and the replication factor can be changed once all \
-                 nodes are upgraded"
-            );
-            return Err(Failure::Unavailable(text.into()));
         }
     }
 }

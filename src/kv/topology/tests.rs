@@ -106,10 +106,6 @@ impl TopologyAdopter for RecordingAdopter {
         Ok(())
     }
 
-    fn can_move_partitions(&self) -> bool {
-        true
-    }
-
     fn is_down(&self, _: NodeNumber) -> bool {
         true
     }
@@ -589,16 +585,13 @@ fn stale_member_does_not_answer_from_its_own_metadata() {
 }
 
 #[test]
-fn older_release_cannot_join_a_cluster_with_metadata() {
+fn joining_node_receives_the_metadata() {
     run(async {
         let net = SimNet::default();
         let members = cluster(&net).await;
         let agreement = &members[0].agreement;
         agreement.update_metadata(append(b'a')).await.unwrap();
         let _listener = net.listen(candidate(4).peer).await.unwrap();
-        let answer = agreement.handle_join(&join_request(4)).await;
-        assert!(matches!(&answer, JoinResponse::Later(text) if text.contains("upgrade")), "{answer:?}");
-        agreement.handle(id(4), TopologyRequest::CopiesPages).await.unwrap();
         let JoinResponse::Accepted(grant) = agreement.handle_join(&join_request(4)).await else { panic!("refused") };
         assert_eq!(Topology::decode(grant.topology.value.bytes()).unwrap().metadata().len(), 1);
     });

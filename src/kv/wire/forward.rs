@@ -33,14 +33,11 @@ const WITH_VERDICT: u8 = 3;
 
 /// Flag in the protocol byte: the command is conditional on a watched key.
 const IS_CONDITIONAL: u8 = 0x80;
-/// Flag in the protocol byte: a receipt is requested. Sent only if all members read
-/// [`annulus_model::membership::WireFormat::RECEIPTS`].
+/// Flag in the protocol byte: a receipt is requested.
 const WANTS_RECEIPT: u8 = 0x40;
-/// Flag in the protocol byte: the sender piggybacks its own read. Sent only if all members read
-/// [`annulus_model::membership::WireFormat::PIGGYBACK`].
+/// Flag in the protocol byte: the sender piggybacks its own read.
 const HAS_PIGGYBACK: u8 = 0x20;
-/// Flag in the protocol byte: a verdict is requested. Sent only if all members read
-/// [`annulus_model::membership::WireFormat::VERDICTS`].
+/// Flag in the protocol byte: a verdict is requested.
 const WANTS_VERDICT: u8 = 0x10;
 
 /// The forwarding node's own read of a command's key, which saves the leader a round trip.

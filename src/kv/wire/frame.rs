@@ -1,6 +1,6 @@
 //! Framing: the header of every message, frame encoding, and splitting a byte stream into frames.
 //!
-//! A large message may be sent as *fragments*, once all members read them: frames with the message's header, a flag in
+//! A large message may be sent as *fragments*: frames with the message's header, a flag in
 //! the kind byte and a part of its body. Whole frames may come between them, but no fragments of another message.
 
 use annulus_base::codec::{Reader, crc64, put_u32, put_u64};

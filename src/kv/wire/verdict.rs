@@ -3,8 +3,7 @@
 //!
 //! The reply itself is passed to the client unparsed, and its text may change in any release. The node that wrote a
 //! reply therefore classifies it, so that the reply and [`CommandVerdict::from_reply`] come from the same release. A
-//! node classifies another's reply only if that node sends no verdict, which means the first release, whose texts are
-//! fixed.
+//! node classifies another's reply only if it has asked for no verdict.
 
 use annulus_base::codec::Reader;
 

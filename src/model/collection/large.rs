@@ -94,14 +94,6 @@ pub fn is_smaller(kind: ValueKind, new: &[u8], old: &[u8]) -> bool {
     size(new) < size(old)
 }
 
-/// Returns the chunk count of a large list whose elements are all too large for its edges, and 0 for any other value.
-#[must_use]
-pub fn oversized_list_chunks(kind: ValueKind, value: &[u8]) -> u64 {
-    let head =
-        if kind == ValueKind::List && large_list_len(value).is_some() { ListHead::read(value).ok() } else { None };
-    head.filter(|head| head.inline_count() == 0).map_or(0, |head| head.chunk_sizes().1)
-}
-
 /// Returns the approximate size of the elements in chunks, and the number of chunks.
 fn chunk_sizes(kind: ValueKind, value: &[u8]) -> (usize, u64) {
     let chunks = match kind {

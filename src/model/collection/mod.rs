@@ -32,8 +32,7 @@ pub use element_set::ElementSet;
 pub use field_ttl::{first_expiry, has_field_ttls, key_expiry, update_ttl_header, without_expired};
 pub use hash::{Hash, HashCodec};
 pub use large::{
-    chunk_set_id, element_bytes, has_chunks, is_smaller, large_bytes, large_count, longest_element,
-    oversized_list_chunks, set_chunk_set_id,
+    chunk_set_id, element_bytes, has_chunks, is_smaller, large_bytes, large_count, longest_element, set_chunk_set_id,
 };
 pub use map::large::LargeMap;
 pub use map::large::bucket_bytes;

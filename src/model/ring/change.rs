@@ -60,9 +60,9 @@ pub enum TopologyChange {
 }
 
 impl TopologyChange {
-    /// Returns whether it may be proposed only once [`crate::membership::WireFormat::CLUSTER_METADATA`] is agreed.
+    /// Returns whether it changes the metadata or a replication factor.
     #[must_use]
-    pub fn needs_metadata_format(&self) -> bool {
+    pub fn changes_settings(&self) -> bool {
         matches!(self, TopologyChange::Metadata(_) | TopologyChange::Replicas { .. })
     }
 

@@ -86,9 +86,8 @@ struct EncodedPlacement {
 }
 
 impl Topology {
-    /// Returns whether only nodes that read [`crate::membership::WireFormat::CLUSTER_METADATA`] can decode it.
-    #[must_use]
-    pub fn needs_metadata_format(&self) -> bool {
+    /// Returns whether the first version of the format cannot express it.
+    fn needs_metadata_format(&self) -> bool {
         !self.metadata().is_empty() || !self.replicas.overrides.is_empty() || self.overreplicated_partitions() > 0
     }
 

@@ -7,7 +7,6 @@ use annulus_kv::coordinator::Cluster;
 use annulus_kv::replica::Replica;
 use annulus_kv::topology::TopologyAdopter;
 use annulus_model::causality::Time;
-use annulus_model::membership::WireFormat;
 use annulus_model::ring::Topology;
 
 /// Applies topologies to this node's replica.
@@ -36,16 +35,8 @@ impl TopologyAdopter for NodeAdopter {
         self.cluster.get().is_none_or(|cluster| cluster.has_drained(epoch))
     }
 
-    fn can_move_partitions(&self) -> bool {
-        self.cluster.get().is_some_and(|cluster| cluster.members().all_support(WireFormat::REBALANCE))
-    }
-
     fn standalone_status(&self) -> Option<Result<(), String>> {
         self.cluster.get().is_none().then(|| self.can_cluster.clone())
-    }
-
-    fn is_replicable(&self) -> Result<bool, String> {
-        self.replica.check_replicable()
     }
 
     fn is_down(&self, node: NodeNumber) -> bool {
@@ -84,10 +75,6 @@ mod tests {
     impl TopologyAdopter for CrashingAdopter {
         fn adopt(&self, topology: &Topology) -> Result<(), String> {
             if topology.epoch() == Epoch(1) { self.0.adopt(topology) } else { Err("it dies".into()) }
-        }
-
-        fn can_move_partitions(&self) -> bool {
-            false
         }
 
         fn is_down(&self, _: NodeNumber) -> bool {

@@ -8,13 +8,12 @@ use annulus_base::types::{Epoch, NodeId, NodeNumber};
 use annulus_kv::gossip::Gossip;
 use annulus_kv::peer::Peers;
 use annulus_kv::topology::{Agreement, Controller, ControllerView};
-use annulus_model::membership::{Key, WireFormat};
+use annulus_model::membership::Key;
 use annulus_model::ring::{Topology, TopologyChange};
 use tokio::time::{Instant, sleep};
 
 use crate::node::admin::NodeAdmin;
 use crate::node::autoscale::AutoscaleTask;
-use crate::node::wiring::members::all_support;
 use crate::node::wiring::rebalance::{RebalanceReport, collect_progress};
 
 /// How often the local rebalance progress is checked.
@@ -77,12 +76,11 @@ impl ControllerTask {
     fn observe(&self, me: NodeNumber, topology: &Topology, now: Duration) -> ControllerView {
         let is_live = |id| id == self.me || self.peers.get(&id).is_some_and(|peer| peer.is_connected());
         let live = topology.members().iter().filter(|member| is_live(member.id));
-        let (live, know_order) = (live.map(|member| member.number).collect(), self.gossip.is_agreed(WireFormat::ORDER));
-        let can_move = topology.is_multi_node()
-            && (self.gossip.is_agreed(WireFormat::REBALANCE)
-                || all_support(&self.gossip, topology, WireFormat::REBALANCE));
-        let moves = can_move.then(|| collect_progress(&self.gossip, topology, (me, self.admin.replica.stored_bytes())));
-        ControllerView { now, live, all_support_order: know_order, moves }
+        let live = live.map(|member| member.number).collect();
+        let moves = topology
+            .is_multi_node()
+            .then(|| collect_progress(&self.gossip, topology, (me, self.admin.replica.stored_bytes())));
+        ControllerView { now, live, moves }
     }
 
     /// Proposes a topology change. If the proposal fails, a later poll finds the need for it again.

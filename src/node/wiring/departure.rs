@@ -6,11 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::NodeNumber;
 use annulus_kv::coordinator::Cluster;
 use annulus_kv::peer::{IncomingRequest, Peers};
 use annulus_kv::wire::PeerMessage;
-use annulus_model::membership::WireFormat;
 use tokio::time::{Instant, sleep};
 
 use crate::command::CONTROL_TOPIC;
@@ -27,9 +25,8 @@ pub(super) async fn announce(cluster: &Cluster) {
     cluster.stop_coordinating();
     let (members, topology) = (cluster.members(), Arc::clone(&cluster.view().topology));
     let others = topology.members().iter().map(|member| member.number).filter(|node| *node != cluster.me());
-    let should_notify =
-        |node: &NodeNumber| members.is_reachable(*node) && members.supports(*node, WireFormat::CLIENT_PAUSE);
-    cluster.ask(&others.filter(should_notify).collect::<Vec<_>>(), CONTROL_TOPIC, STOPPING).finish(STALL_GRACE).await;
+    let reachable: Vec<_> = others.filter(|node| members.is_reachable(*node)).collect();
+    cluster.ask(&reachable, CONTROL_TOPIC, STOPPING).finish(STALL_GRACE).await;
 }
 
 /// Answers the notice of a member.

@@ -25,30 +25,6 @@ impl GossipListener for NodeAdmin {
         self.agreement.record_newer_peer(node);
     }
 
-    fn set_delete_markers_known(&self, do_all: bool) {
-        self.replica.set_peers_read_markers(do_all);
-    }
-
-    fn set_prunable_agreed(&self, do_all: bool) {
-        self.replica.set_peers_read_prunable(do_all);
-    }
-
-    fn set_deltas_agreed(&self, do_all: bool) {
-        self.replica.large_store().set_peers_read_deltas(do_all);
-    }
-
-    fn set_streams_agreed(&self, do_all: bool) {
-        self.replica.large_store().set_peers_read_streams(do_all);
-    }
-
-    fn set_paged_copies_agreed(&self, do_all: bool) {
-        self.replica.large_store().set_peers_copy_pages(do_all);
-    }
-
-    fn set_list_indexes_agreed(&self, do_all: bool) {
-        self.replica.large_store().set_peers_read_list_indexes(do_all);
-    }
-
     fn on_event(&self, event: &GossipEvent) {
         match event {
             GossipEvent::Reachable { .. } | GossipEvent::Back { .. } => self.deliver_hints(),

@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::{DATABASES, Database, Epoch, NodeNumber, PartitionId, SHARDED_DATABASES};
+use annulus_base::types::{DATABASES, Database, Epoch, NodeNumber, PartitionId};
 use annulus_kv::coordinator::{ExternalFuture, Members, PendingResponse};
 use annulus_kv::gossip::Gossip;
 use annulus_kv::peer::{CallContext, CallError, Peer, Peers, Responsiveness};
 use annulus_kv::topology::Agreement;
 use annulus_kv::wire::PeerMessage;
 use annulus_model::causality::Time;
-use annulus_model::membership::{Liveness, WireFormat};
-use annulus_model::ring::{Member, Topology, TopologyChange};
+use annulus_model::membership::Liveness;
+use annulus_model::ring::TopologyChange;
 use tokio::time::Instant;
 
 use crate::node::wiring::rebalance::RebalanceReport;
@@ -63,20 +63,14 @@ impl Members for ClusterMembers {
     fn flush(&self, database: Option<Database>, time: Time) -> ExternalFuture {
         let change = match database {
             Some(database) => TopologyChange::Flush(database, time.0),
-            None if self.all_support(WireFormat::SINGLE_SLOT_DATABASES) => TopologyChange::FlushAll(DATABASES, time.0),
-            // Not all members support the higher databases, so those contain no keys.
-            None => TopologyChange::FlushAll(SHARDED_DATABASES, time.0),
+            None => TopologyChange::FlushAll(DATABASES, time.0),
         };
         propose_all(Arc::clone(&self.agreement), vec![change])
     }
 
-    fn all_support(&self, format: WireFormat) -> bool {
-        self.gossip.is_agreed(format) || all_support(&self.gossip, &self.agreement.current().topology(), format)
-    }
-
-    fn supports(&self, node: NodeNumber, format: WireFormat) -> bool {
+    fn has_gossip_from(&self, node: NodeNumber) -> bool {
         let topology = self.agreement.current().topology();
-        topology.member(node).is_some_and(|member| self.gossip.reads(member.id, format) == Some(true))
+        topology.member(node).is_some_and(|member| self.gossip.has_state_of(member.id))
     }
 
     fn is_connecting_back(&self, node: NodeNumber) -> bool {
@@ -110,13 +104,6 @@ impl Members for ClusterMembers {
             self.agreement.record_newer_peer(member.id);
         }
     }
-}
-
-/// Returns whether all relevant members support `format`. A member that owns no partitions and has never been heard
-/// from is ignored: it may be permanently dead, and otherwise it announces its formats before it receives any data.
-pub(crate) fn all_support(gossip: &Gossip, topology: &Topology, format: WireFormat) -> bool {
-    let can_wait = |member: &Member| topology.partitions_of(member.number).next().is_none();
-    topology.members().iter().all(|member| gossip.reads(member.id, format).unwrap_or_else(|| can_wait(member)))
 }
 
 /// Proposes `changes` one at a time and waits for consensus on each.

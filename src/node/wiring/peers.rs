@@ -15,7 +15,7 @@ use annulus_kv::repair::AntiEntropyService;
 use annulus_kv::replica::{OwnTime, Replica};
 use annulus_kv::topology::{Agreement, AgreementParts};
 use annulus_model::causality::Hlc;
-use annulus_model::membership::{Key, WireFormat};
+use annulus_model::membership::Key;
 use annulus_model::ring::Candidate;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -78,12 +78,12 @@ pub(crate) struct PeerWiring {
 
 impl PeerWiring {
     /// Builds the components and adopts the ledger's topology, without connecting to any peer yet. May block on the
-    /// disk. The node does not announce the `withheld` formats.
+    /// disk.
     pub(crate) fn open(
         env: &Env,
         settings: &Settings,
-        (parts, port): (PeerWiringParts, &PeerListener),
-        withheld: &[WireFormat],
+        parts: PeerWiringParts,
+        port: &PeerListener,
     ) -> Result<PeerWiring, Error> {
         let PeerWiringParts { ledger, hlc, addresses, replica, previous: last, was_unclean } = parts;
         let facts = ledger.facts();
@@ -96,7 +96,6 @@ impl PeerWiring {
         let gossip = gossip::GossipParts { me, incarnation, env: env.clone(), time: Arc::clone(&time), max_skew };
         let gossip = Arc::new(Gossip::new(gossip));
         gossip.restore_formats(facts.formats);
-        gossip.withhold_formats(withheld);
         if let Some(port) = advertised_tls_port(settings) {
             // Without the value, clients are sent to the client port, which accepts TLS too.
             let _ = gossip.set_value(Key::TLS_PORT, &port.to_le_bytes());
@@ -147,6 +146,7 @@ impl PeerWiring {
         if !topology.is_multi_node() {
             return Ok(None);
         }
+        self.peers.set_sends_fragments(true);
         let (agreement, gossip, peers) =
             (Arc::clone(&self.agreement), Arc::clone(&self.gossip), Arc::clone(&self.peers));
         let cluster_members = ClusterMembers { agreement, gossip, peers };

@@ -18,7 +18,6 @@
 //! Invariant: if so many replicas of a partition are suspect that the rest are no majority, the suspect ones do count,
 //! because nothing better exists; a warning is logged. Quarantine is also bounded: once nothing more can be compared,
 //! the node waits ten minutes for absent members.
-//! Invariant: no node is quarantined while any member runs an older release without anti-entropy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,7 +32,7 @@ use annulus_kv::ledger::SuspectData;
 use annulus_kv::peer::{CallContext, Peers};
 use annulus_kv::repair::{AntiEntropyStats, decode_incarnation, incarnation_request};
 use annulus_kv::replica::{Failure, Replica};
-use annulus_model::membership::{Key, WireFormat};
+use annulus_model::membership::Key;
 use annulus_model::quorum::NodeNames as _;
 use annulus_model::ring::{Member, Topology};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -137,13 +136,11 @@ impl QuarantineMonitor {
     }
 
     /// Returns whether `member` confirms this node's data. It does if it knows of no newer incarnation, or if it knows
-    /// of one and the data has been marked as restored. A member on an older release tracks no incarnations and always
-    /// confirms.
+    /// of one and the data has been marked as restored.
     async fn confirms(&self, member: &Member) -> bool {
-        match self.gossip.reads(member.id, WireFormat::ANTI_ENTROPY) {
-            None => return false,
-            Some(false) => return true,
-            Some(true) => {}
+        // Whether this node stays quarantined depends on what the others gossip about their own data.
+        if !self.gossip.has_state_of(member.id) {
+            return false;
         }
         let Some(peer) = self.peers.get(&member.id) else { return false };
         let now = Instant::now();
@@ -219,7 +216,6 @@ impl QuarantineMonitor {
     /// Returns whether suspect data requires this node to be quarantined.
     fn needs_quarantine(&self, topology: &Topology) -> bool {
         let has_suspect_data = self.replica.data_loss().is_some();
-        let can_compare = |member: &Member| self.gossip.reads(member.id, WireFormat::ANTI_ENTROPY) != Some(false);
         let is_suspect = |member: &&Member| {
             let is_announced =
                 || self.gossip.value(member.id, Key::SUSPECT_DATA).is_some_and(|value| !value.is_empty());
@@ -227,7 +223,7 @@ impl QuarantineMonitor {
         };
         let suspects = topology.members().iter().filter(is_suspect).map(|member| member.number).collect();
         let is_waiting = has_suspect_data && !self.wait_expired();
-        is_waiting && topology.members().iter().all(can_compare) && !leave_no_majority(topology, &suspects)
+        is_waiting && !leave_no_majority(topology, &suspects)
     }
 
     /// Persists the incarnations of other members, so that this node can inform a member that has been restored to an

@@ -13,8 +13,7 @@
 //! then reads sees only the remaining elements.
 //!
 //! In a cluster, the key's leader sends a wake-up (`coordinator/wakeups`). It reads the key when a client is registered,
-//! which replaces the second try. Until all members support wake-ups, the first waiter of each key polls, and the next
-//! one takes over when it leaves.
+//! which replaces the second try.
 
 pub(crate) mod retry;
 mod wait;
@@ -37,10 +36,6 @@ use crate::server::connection::{Connection, ConnectionClosed, Reactor};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::session::{Client, ClientEvent, UnblockReason};
 
-/// Poll interval of a key's first waiter in a cluster without wake-ups.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Poll interval of the other waiters, in case the first one missed an element.
-const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time that a writer waits for the clients it woke to retry.
 const MAX_WRITER_WAIT: Duration = Duration::from_millis(5);
 /// Number of times a writer checks on woken clients before it starts to sleep between checks. A client that takes
@@ -53,16 +48,6 @@ const MAX_FUTILE_WAKEUPS: u32 = 4;
 const FUTILE_PAUSE: Duration = Duration::from_millis(10);
 /// A timer duration that never expires in practice.
 const FOREVER: Duration = Duration::from_secs(30 * 365 * 86_400);
-
-/// Returns how long a client may sleep: until a retry is `due` and, if it `polls`, until its next poll.
-fn max_sleep(due: Option<Instant>, polls: bool, waiter: &WaitTicket<'_>) -> Option<Duration> {
-    if !polls && due.is_none() {
-        return None;
-    }
-    let poll = if waiter.start_polling() { POLL_INTERVAL } else { SLOW_POLL_INTERVAL };
-    let due = due.map(|due| due.saturating_duration_since(Instant::now()));
-    due.into_iter().chain(polls.then_some(poll)).min()
-}
 
 /// Counts the wake-ups of one client that follow each other closely.
 #[derive(Default)]
@@ -101,7 +86,7 @@ enum WakeReason {
     /// The key with this index was written.
     KeyWritten(usize),
     /// It is time to retry all keys.
-    Poll,
+    RetryDue,
     /// Push messages are waiting in the client's outbox.
     Messages,
     TimedOut,
@@ -179,7 +164,7 @@ impl Connection {
         let (waiting, database) = (services.coordinator.replica().waiting(), self.session.database);
         let after = resolved.command.stream_positions(args, &keys, stream_ids);
         let enter = || waiting.register(database, keys.iter().map(|key| args.get(*key)), (kind, group), &after);
-        let mut woken = if waiting.uses_wakeups() { WakeReason::Registered } else { WakeReason::Poll };
+        let mut woken = if waiting.uses_wakeups() { WakeReason::Registered } else { WakeReason::RetryDue };
         let mut waiter = enter();
         client.set_last_command(resolved.index);
         let deadline = sleep_until(Instant::now() + timeout.unwrap_or(FOREVER));
@@ -189,7 +174,7 @@ impl Connection {
             let tried = match woken {
                 WakeReason::Registered => 0..0,
                 WakeReason::KeyWritten(index) => index..index + 1,
-                WakeReason::Poll => 0..keys.len(),
+                WakeReason::RetryDue => 0..keys.len(),
                 WakeReason::Messages => {
                     work.output.clear();
                     client.outbox.move_into(&mut work.output);
@@ -224,8 +209,11 @@ impl Connection {
             }
             // After the first retry, which ignores the queue order: a client listed as blocked is served in order.
             blocked.get_or_insert_with(|| BlockedGuard::new(&client));
-            let polls = !services.coordinator.is_standalone() && !waiting.uses_wakeups();
-            let (pause, asleep) = (max_sleep(due, polls, &waiter), Instant::now());
+            if due.is_some() {
+                waiter.mark_timed_retry();
+            }
+            let asleep = Instant::now();
+            let pause = due.map(|due| due.saturating_duration_since(asleep));
             woken = self.next_wake(work, (&client, &waiter), (deadline.as_mut(), pause)).await;
             is_announced = waiting.uses_wakeups() && matches!(woken, WakeReason::KeyWritten(_));
             if is_announced {
@@ -234,7 +222,7 @@ impl Connection {
         }
     }
 
-    /// Waits for the next event that concerns the waiter `waiter`, for at most `max_sleep` if it has to poll.
+    /// Waits for the next event that concerns `waiter`, for at most `pause`.
     async fn next_wake(
         &mut self,
         work: &mut BufferSet,
@@ -252,7 +240,7 @@ impl Connection {
             () = self.closed(work) => WakeReason::Disconnected,
             index = waiter.signalled() => WakeReason::KeyWritten(index),
             () = deadline => WakeReason::TimedOut,
-            () = sleep(pause.unwrap_or(FOREVER)), if pause.is_some() => WakeReason::Poll,
+            () = sleep(pause.unwrap_or(FOREVER)), if pause.is_some() => WakeReason::RetryDue,
         }
     }
 

@@ -3,7 +3,7 @@
 //! A blocking command must not pop an element that was pushed after its client disconnected. In a cluster the pop takes
 //! a round trip, during which both events can happen. The key is therefore read first, then the connection is checked,
 //! and only then does the command run, so the client was still connected when an element was available. The reads are
-//! ordinary commands, which nodes of every release support. A wake-up replaces them, because its sender has read the key.
+//! ordinary commands. A wake-up replaces them, because its sender has read the key.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -14,14 +14,15 @@ use annulus_kv::wire::CommandVerdict;
 use annulus_resp::parse_i64;
 
 use crate::command::{BlockingSpec, CommandError, CommandFlags, OwnedArgs, ResolvedCommand, resolve};
-use crate::server::blocking::POLL_INTERVAL;
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed};
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
-use crate::server::txn::is_single_slot;
 
 const STREAM_GONE: &str = "UNBLOCKED the stream key no longer exists";
 const GROUP_GONE: &str = "NOGROUP the consumer group this client was blocked on no longer exists";
+
+/// The pause before a command is retried after a temporary obstacle, whose end causes no wake-up.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The reply of PTTL for a key that does not exist.
 const NO_KEY: i64 = -2;
@@ -87,11 +88,7 @@ impl Connection {
         let is_valid = self.exec_context(work).0.plan(resolved, args).is_ok();
         self.session.levels = levels;
         let mut ids = args.iter().skip(args.count().saturating_sub(command.key_indexes(args).count()));
-        is_valid
-            && (!command.flags.has(CommandFlags::ONE_SLOT)
-                || is_single_slot(self.session.database, command, args)
-                || self.reactor.services.coordinator.cluster().is_some_and(|cluster| cluster.has_locks()))
-            && (!command.flags.has(CommandFlags::STREAMS) || ids.all(|id| id == b">"))
+        is_valid && (!command.flags.has(CommandFlags::STREAMS) || ids.all(|id| id == b">"))
     }
 
     /// Retries a blocked command at one key.
@@ -113,7 +110,7 @@ impl Connection {
         let is_early = !pops && coordinator.replica().is_locked_exclusively();
         if pops {
             if self.begin_execution() && self.reactor.services.client_pause().is_some() {
-                return Ok(RetryOutcome::Waits(Some(POLL_INTERVAL)));
+                return Ok(RetryOutcome::Waits(Some(RETRY_DELAY)));
             }
             if !is_standalone && !is_announced {
                 let found = self.peek(work, args.get(key), kind, group).await;
@@ -132,9 +129,9 @@ impl Connection {
         self.publish_before_blocking(work).await;
         Ok(match verdict {
             // The script that woke the client is still running.
-            CommandVerdict::Busy => RetryOutcome::Waits(Some(POLL_INTERVAL)),
+            CommandVerdict::Busy => RetryOutcome::Waits(Some(RETRY_DELAY)),
             CommandVerdict::Nothing | CommandVerdict::WrongType if !pops => {
-                RetryOutcome::Waits(is_early.then_some(POLL_INTERVAL))
+                RetryOutcome::Waits(is_early.then_some(RETRY_DELAY))
             }
             CommandVerdict::Nothing if group.is_some() && is_standalone => {
                 RetryOutcome::Waits(self.until_expiry(work, key).await)
@@ -147,7 +144,7 @@ impl Connection {
                 let is_gone = self.ttl(work, key).await == Some(NO_KEY);
                 self.unblock_with(work, if is_gone { STREAM_GONE } else { GROUP_GONE })
             }
-            CommandVerdict::Failed if is_transient(&work.output) => RetryOutcome::Waits(Some(POLL_INTERVAL)),
+            CommandVerdict::Failed if is_transient(&work.output) => RetryOutcome::Waits(Some(RETRY_DELAY)),
             verdict => RetryOutcome::Replied(verdict),
         })
     }
@@ -187,7 +184,7 @@ impl Connection {
         match self.read(work, &[b"LLEN", destination]).await {
             CommandVerdict::WrongType => RetryOutcome::Replied(CommandVerdict::WrongType),
             // One of the keys has changed meanwhile.
-            _ => RetryOutcome::Waits(Some(POLL_INTERVAL)),
+            _ => RetryOutcome::Waits(Some(RETRY_DELAY)),
         }
     }
 
@@ -196,7 +193,7 @@ impl Connection {
         match self.ttl(work, key).await {
             Some(NO_KEY) => Some(Duration::ZERO),
             Some(ms) => u64::try_from(ms).ok().map(|ms| Duration::from_millis(ms + 1)),
-            None => Some(POLL_INTERVAL),
+            None => Some(RETRY_DELAY),
         }
     }
 

@@ -49,13 +49,13 @@ impl Connection {
         self.run_entry(work, 0).await
     }
 
-    /// Nobody waits for replicas that do not exist, or that cannot be asked during an upgrade.
+    /// Nobody waits for replicas that do not exist.
     fn has_to_wait(&mut self, goal: Acks) -> bool {
         let services = &self.reactor.services;
         let known = services.known_acks(&mut self.session);
         match services.coordinator.is_standalone() {
             true => !known.reach(goal.min(Acks::complete(1))),
-            false => !known.reach(goal) && services.can_ask_replicas(),
+            false => !known.reach(goal),
         }
     }
 

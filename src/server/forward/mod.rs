@@ -32,7 +32,6 @@ use annulus_base::types::Args;
 use annulus_kv::coordinator::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, Receipt};
 use annulus_kv::replica::{Failure, Fingerprint, LOOK_AHEAD};
 use annulus_kv::wire;
-use annulus_model::membership::WireFormat;
 use annulus_resp::Protocol;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
@@ -87,14 +86,7 @@ impl Reactor {
     ) -> Result<ForwardedReply, Failure> {
         let user = session.client.restricted_user().filter(|_| user::may_run_scripts(args));
         let message = user.map(|user| user::attach_user(&user, args));
-        let is_supported =
-            |format| self.services.coordinator.cluster().is_some_and(|cluster| cluster.members().all_support(format));
-        if message.is_some() && !is_supported(WireFormat::USERS) {
-            let text = "a restricted user can run scripts and transactions once all nodes are upgraded";
-            return Err(Failure::Unavailable(text.into()));
-        }
-        let is_traced =
-            session.script_trace.is_some() && user::may_run_scripts(args) && is_supported(WireFormat::FUNCTIONS);
+        let is_traced = session.script_trace.is_some() && user::may_run_scripts(args);
         let args = message.as_ref().map_or(args, OwnedArgs::args);
         let traced = is_traced.then(|| trace::request_trace(args));
         let args = traced.as_ref().map_or(args, OwnedArgs::args);
@@ -144,7 +136,7 @@ impl Reactor {
     async fn serve_locally(&self, commands: &[OutboundCommand<'_>], receipt: Option<&Receipt>) -> ForwardReplies {
         let Reactor { services, clock, commit, .. } = self;
         let service = ForwardedService::new(Arc::clone(services), Arc::clone(clock), Arc::clone(commit));
-        let commands: Vec<_> = services.coordinator.wire_commands(commands).collect();
+        let commands: Vec<_> = commands.iter().map(OutboundCommand::to_wire).collect();
         let response = service.execute(&commands, self.forward_deadline(), None).await;
         services.coordinator.parse_local_replies(&response, commands.len(), receipt)
     }

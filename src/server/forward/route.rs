@@ -28,7 +28,7 @@ impl Connection {
         resolved: ResolvedCommand,
     ) -> RequestStep {
         let coordinator = &self.reactor.services.coordinator;
-        let Command { keys, numkeys_index: counter, group, .. } = resolved.command;
+        let Command { keys, numkeys_index: counter, .. } = resolved.command;
         let is_unbatched = resolved.command.flags.has(CommandFlags::UNBATCHED);
         if coordinator.is_standalone() || keys.last != keys.first || *counter > 0 || is_unbatched {
             return RequestStep::Finish(resolved);
@@ -36,13 +36,6 @@ impl Connection {
         let as_of = coordinator.epoch();
         match coordinator.route(&work.batch, &work.input, first..work.batch.len()) {
             Some(members) => {
-                // The target may run a release that does not know this data type.
-                if group.needs_collection_support()
-                    && let Err(error) = self.reactor.services.check_collections_supported()
-                {
-                    work.batch.discard_from(first);
-                    return RequestStep::Refuse(error, Some(resolved));
-                }
                 let (levels, database) = (work.batch.levels(first), self.session.database);
                 let repeat = if resolved.command.flags.has(CommandFlags::READONLY) {
                     ForwardRetry::IfSlow

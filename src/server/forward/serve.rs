@@ -20,7 +20,6 @@ use annulus_kv::wire::{
     PeerRequest, Refusal, RefusalReason, RefusedFrame, WatchedFingerprint,
 };
 use annulus_model::causality::Time;
-use annulus_model::membership::WireFormat;
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_resp::AuthState;
 use tokio::time::Instant;
@@ -44,8 +43,6 @@ pub(crate) struct ForwardedService {
     clock: Arc<dyn Clock>,
     commit: Arc<CommitQueue>,
     scripting: ScriptRuntime,
-    /// Whether all members are known to take long commands back.
-    returns_long: AtomicBool,
 }
 
 /// How one forwarded command is handled.
@@ -104,7 +101,7 @@ impl ForwardedService {
     #[must_use]
     pub(crate) fn new(services: Arc<Services>, clock: Arc<dyn Clock>, commit: Arc<CommitQueue>) -> Self {
         let scripting = ScriptRuntime::new(&services, &clock);
-        ForwardedService { services, clock, commit, scripting, returns_long: AtomicBool::new(false) }
+        ForwardedService { services, clock, commit, scripting }
     }
 
     /// The positions of the keys among a forwarded command's arguments. A transaction has one key that represents all.
@@ -319,14 +316,7 @@ impl ForwardedService {
 
     /// Whether the sender takes a long command back. It does for those of a client's pipeline, which ask for no verdict.
     fn may_return_long(&self, commands: &[OutgoingCommand<'_>], dispositions: &[(usize, Disposition)]) -> bool {
-        if !self.returns_long.load(Ordering::Relaxed) {
-            let cluster = self.services.coordinator.cluster();
-            self.returns_long.store(
-                cluster.is_some_and(|it| it.has_locks() && it.members().all_support(WireFormat::LONG_COMMANDS)),
-                Ordering::Relaxed,
-            );
-        }
-        self.returns_long.load(Ordering::Relaxed)
+        !self.services.coordinator.is_standalone()
             && commands.iter().all(|command| !command.wants_verdict)
             && !dispositions.iter().any(|(_, disposition)| matches!(disposition, Disposition::Atomic(_)))
     }

@@ -2,7 +2,7 @@
 //!
 //! The receiver judges a script's commands by the rules in the message, not by its own copy of the user, which may be
 //! older or missing. It returns the denials for the sender's ACL LOG. No real command has a space in its name, so a
-//! client cannot send such a message, and a release without users refuses it.
+//! client cannot send such a message.
 //!
 //! ```text
 //! arguments   "as user" | name | permissions, as rules | the arguments of the command

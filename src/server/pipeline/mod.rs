@@ -218,9 +218,8 @@ impl Connection {
                     self.deferred = Some(spans);
                     break;
                 }
-                let has_locks = || self.reactor.services.coordinator.cluster().is_some_and(|it| it.has_locks());
                 if resolved.command.flags.has(CommandFlags::ATOMIC)
-                    || has_locks() && is_multi_key_read_txn(resolved.command)
+                    || !self.reactor.services.coordinator.is_standalone() && is_multi_key_read_txn(resolved.command)
                 {
                     return Gathered::Atomic(resolved, spans);
                 }
@@ -368,9 +367,8 @@ impl Connection {
     }
 
     async fn run_batch(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
-        let cluster = self.reactor.services.coordinator.cluster();
-        work.batch.limit_work(cluster.is_none_or(|cluster| cluster.has_locks()));
-        if cluster.is_some() {
+        work.batch.limit_work(true);
+        if self.reactor.services.coordinator.cluster().is_some() {
             return self.run_replicated(work).await;
         }
         let planned = work.batch.arena_bytes();

@@ -4,8 +4,6 @@
 
 use std::time::Duration;
 
-use annulus_model::membership::WireFormat;
-
 use crate::sim::cluster::Cluster;
 use crate::sim::faults::node_name;
 use crate::sim::gossip_model::GossipModel;
@@ -16,7 +14,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
 fn gossip_of_a_large_cluster_keeps_its_bounds() {
-    let mut model = GossipModel::new(&bootstrap(64, 3, 1024), 1, &[]);
+    let mut model = GossipModel::new(&bootstrap(64, 3, 1024), 1);
     let idle = model.idle(10 * SECOND);
     assert!(idle.bytes < 4500.0 && idle.most_bytes < 8000.0 && idle.messages < 24.0, "{idle:?}");
     let (adopted, announced) = model.change_topology();
@@ -27,23 +25,6 @@ fn gossip_of_a_large_cluster_keeps_its_bounds() {
     }
     let (split, healed) = model.split_and_heal(5);
     assert!(split < 20 * SECOND && healed < 5 * SECOND, "{split:?}, {healed:?}");
-    assert_eq!(model.false_alarms, 0);
-}
-
-#[test]
-fn large_cluster_gossips_all_heartbeats_until_it_is_upgraded() {
-    let mut model = GossipModel::new(&bootstrap(24, 3, 1024), 2, &[WireFormat::GOSSIP_POLLS]);
-    assert!(model.idle(5 * SECOND).messages < 9.0);
-    model.upgrade(1..24);
-    model.run(5 * SECOND);
-    assert!(model.stop(&[1], false) < 10 * SECOND);
-    model.run(5 * SECOND);
-    assert!(!model.has_neighbours(), "one node is not upgraded");
-
-    model.upgrade(0..1);
-    assert!(model.switch_to_neighbours(1) < 10 * SECOND);
-    model.run(5 * SECOND);
-    assert!(model.stop(&[1, 2], false) < 10 * SECOND);
     assert_eq!(model.false_alarms, 0);
 }
 
@@ -73,7 +54,7 @@ fn node_is_down_although_its_nearest_neighbours_share_a_zone() {
     // Only one node is in the second zone, and it must agree.
     let mut topology = bootstrap(23, 1, 1024);
     topology = join(&topology, &[candidate(23, 2)]).topology;
-    let mut model = GossipModel::new(&topology, 3, &[]);
+    let mut model = GossipModel::new(&topology, 3);
     for node in [2, 12] {
         assert!(model.stop(&[node], false) < 10 * SECOND);
     }

@@ -20,8 +20,8 @@ struct Checked {
 }
 
 impl Checked {
-    fn new(seed: u64, old: &[usize], count: usize) -> Checked {
-        let mut cluster = Cluster::with_old_nodes(3, seed, SMALL, old);
+    fn new(seed: u64, count: usize) -> Checked {
+        let mut cluster = Cluster::with_nodes(3, seed, SMALL);
         cluster.world.advance(10 * SECOND);
         let model: Vec<String> = (0..count).map(|number| format!("{number:0500}")).collect();
         for some in model.chunks(50) {
@@ -140,7 +140,7 @@ impl Checked {
 fn random_list_commands_survive_the_absence_of_each_replica() {
     let first = env_number("ANNULUS_CLUSTER_SEED", 3901);
     for seed in first..first + env_number("ANNULUS_CLUSTER_SEEDS", 1) {
-        let mut list = Checked::new(seed, &[], 1200);
+        let mut list = Checked::new(seed, 1200);
         assert!(list.bytes_of_a_removal() < 10_000);
         list.run(&[0, 1, 2], 40);
         for away in 0..3 {
@@ -155,14 +155,8 @@ fn random_list_commands_survive_the_absence_of_each_replica() {
 }
 
 #[test]
-fn list_is_rewritten_until_all_members_read_its_index() {
-    let mut list = Checked::new(3902, &[1], 200);
-    assert!(list.bytes_of_a_removal() > 150_000);
-    list.run(&[0, 1, 2], 15);
-    list.assert_all_replicas_have_the_list();
-    list.cluster.upgrade(1);
-    list.kill(1);
-    list.restart(1);
+fn removal_writes_little_of_the_list() {
+    let mut list = Checked::new(3902, 200);
     list.run(&[0, 1, 2], 15);
     list.assert_all_replicas_have_the_list();
     assert!(list.bytes_of_a_removal() < 10_000);

@@ -1,5 +1,4 @@
-//! Tests that a multi-key transaction is atomic when its leader is cut off at any step. Each runs on the older log
-//! per partition, which a cluster uses during a rolling upgrade, and then on key locks.
+//! Tests that a multi-key transaction is atomic when its leader is cut off at any step.
 
 use std::time::Duration;
 
@@ -14,23 +13,10 @@ const DETECTION_TIME: Duration = Duration::from_secs(5);
 /// The latency of node 0's messages.
 const LATENCY_MS: u32 = 20;
 
-/// A script on two slots, which only a node that uses key locks runs.
-pub(crate) const ACROSS_SLOTS: &str = "EVAL \"return redis.call('MGET', KEYS[1], KEYS[2])\" 2 a b";
-
-/// Runs `test` with the older log and with key locks, on three nodes and two keys that node 0 leads.
-fn on_both_protocols(seed: u64, test: fn(Trio, [String; 2])) {
-    for has_locks in [false, true] {
-        println!("key locks: {has_locks}");
-        let (trio, keys) = found(seed, has_locks);
-        test(trio, keys);
-    }
-}
-
-fn found(seed: u64, has_locks: bool) -> (Trio, [String; 2]) {
-    let mut trio = Trio::with_old_nodes(3, seed, &[], if has_locks { &[] } else { &[2] });
+/// Returns three nodes, and two keys that node 0 leads.
+fn found(seed: u64) -> (Trio, [String; 2]) {
+    let mut trio = Trio::with_nodes(3, seed, &[]);
     trio.world.advance(DETECTION_TIME);
-    let reply = trio.ask(0, ACROSS_SLOTS);
-    assert_eq!(reply.starts_with("-CROSSSLOT"), !has_locks, "{reply}");
     let tag =
         (0..200).map(|tag| format!("{{{tag}}}")).find(|tag| preference_list(&mut trio, tag) == [0, 1, 2]).unwrap();
     (trio, ["from", "to"].map(|name| format!("{tag}{name}")))
@@ -58,97 +44,71 @@ fn ask_integer(trio: &mut Trio, node: usize, command: &str) -> i64 {
 /// log yet.
 #[test]
 fn isolated_script_applies_to_all_keys_or_none() {
-    on_both_protocols(990, |mut trio, [from, to]| {
-        let script = transfer(&from, &to);
-        let mut moved = Vec::new();
-        for hops in [2, 2, 3, 4] {
-            let before = ask_integer(&mut trio, 0, &format!("INCRBY {to} 0"));
-            send_and_advance(&mut trio, &script, hops);
-            trio.isolate(0);
-            trio.world.advance(DETECTION_TIME);
-            let taken = ask_integer(&mut trio, 1, &format!("INCRBY {from} 0"));
-            trio.inject(Fault::Heal);
-            // Prevents a majority from reproposing the keys without the first node's data.
-            trio.isolate(2);
-            trio.world.advance(DETECTION_TIME);
-            let pair = [&from, &to].map(|key| ask_integer(&mut trio, 0, &format!("INCRBY {key} 0")));
-            assert_eq!(pair, [taken, -taken], "after {hops} messages");
-            moved.push(-taken - before);
-            trio.inject(Fault::Heal);
-            trio.wait_for_all();
-            trio.world.advance(DETECTION_TIME);
-            ask_integer(&mut trio, 0, &script);
-            // Waits until the transaction log is empty.
-            trio.world.advance(DETECTION_TIME);
-        }
-        assert!(moved.contains(&0) && moved.contains(&1), "{moved:?}");
-    });
+    let (mut trio, [from, to]) = found(990);
+    let script = transfer(&from, &to);
+    let mut moved = Vec::new();
+    for hops in [2, 2, 3, 4] {
+        let before = ask_integer(&mut trio, 0, &format!("INCRBY {to} 0"));
+        send_and_advance(&mut trio, &script, hops);
+        trio.isolate(0);
+        trio.world.advance(DETECTION_TIME);
+        let taken = ask_integer(&mut trio, 1, &format!("INCRBY {from} 0"));
+        trio.inject(Fault::Heal);
+        // Prevents a majority from reproposing the keys without the first node's data.
+        trio.isolate(2);
+        trio.world.advance(DETECTION_TIME);
+        let pair = [&from, &to].map(|key| ask_integer(&mut trio, 0, &format!("INCRBY {key} 0")));
+        assert_eq!(pair, [taken, -taken], "after {hops} messages");
+        moved.push(-taken - before);
+        trio.inject(Fault::Heal);
+        trio.wait_for_all();
+        trio.world.advance(DETECTION_TIME);
+        ask_integer(&mut trio, 0, &script);
+        // Waits until the transaction log is empty.
+        trio.world.advance(DETECTION_TIME);
+    }
+    assert!(moved.contains(&0) && moved.contains(&1), "{moved:?}");
 }
 
 /// Clients only read afterwards, so no command involves a leader.
 #[test]
 fn committed_move_completes_after_leader_dies() {
-    on_both_protocols(991, |mut trio, [from, to]| {
-        let jobs: Vec<String> = (0..100).map(|job| format!("{job:040}")).collect();
-        for key in [&from, &to] {
-            ask_integer(&mut trio, 0, &format!("RPUSH {key} {}", jobs.join(" ")));
-        }
-        let command = format!("LMOVE {from} {to} LEFT RIGHT");
-        assert!(trio.ask(0, &command).contains(&jobs[0]));
-        send_and_advance(&mut trio, &command, 3);
-        trio.inject(Fault::Die(0, CrashKind::Power));
-        trio.world.advance(DETECTION_TIME);
-        assert_eq!([&from, &to].map(|key| ask_integer(&mut trio, 2, &format!("LLEN {key}"))), [98, 102]);
-        assert!(trio.ask(2, &format!("LINDEX {to} -1")).contains(&jobs[1]));
-        assert_eq!(ask_integer(&mut trio, 1, "DBSIZE"), 2, "no client sees a journal");
-    });
+    let (mut trio, [from, to]) = found(991);
+    let jobs: Vec<String> = (0..100).map(|job| format!("{job:040}")).collect();
+    for key in [&from, &to] {
+        ask_integer(&mut trio, 0, &format!("RPUSH {key} {}", jobs.join(" ")));
+    }
+    let command = format!("LMOVE {from} {to} LEFT RIGHT");
+    assert!(trio.ask(0, &command).contains(&jobs[0]));
+    send_and_advance(&mut trio, &command, 3);
+    trio.inject(Fault::Die(0, CrashKind::Power));
+    trio.world.advance(DETECTION_TIME);
+    assert_eq!([&from, &to].map(|key| ask_integer(&mut trio, 2, &format!("LLEN {key}"))), [98, 102]);
+    assert!(trio.ask(2, &format!("LINDEX {to} -1")).contains(&jobs[1]));
+    assert_eq!(ask_integer(&mut trio, 1, "DBSIZE"), 2, "no client sees a journal");
 }
 
 #[test]
 fn transactions_share_rounds_without_starving_others() {
-    on_both_protocols(992, |mut trio, [from, to]| {
-        let script = transfer(&from, &to);
-        ask_integer(&mut trio, 0, &script);
-        send_and_advance(&mut trio, &script, 0);
-        let single = format!("INCR {to}");
-        let asked: Vec<_> = (0..30).map(|turn| trio.send(0, if turn % 10 == 5 { &single } else { &script })).collect();
-        trio.world.advance(24 * LATENCY_MS * MS);
-        assert!(asked.iter().all(|asked| asked.is_finished()));
-        assert_eq!([&from, &to].map(|key| ask_integer(&mut trio, 1, &format!("INCRBY {key} 0"))), [-29, 32]);
-    });
+    let (mut trio, [from, to]) = found(992);
+    let script = transfer(&from, &to);
+    ask_integer(&mut trio, 0, &script);
+    send_and_advance(&mut trio, &script, 0);
+    let single = format!("INCR {to}");
+    let asked: Vec<_> = (0..30).map(|turn| trio.send(0, if turn % 10 == 5 { &single } else { &script })).collect();
+    trio.world.advance(24 * LATENCY_MS * MS);
+    assert!(asked.iter().all(|asked| asked.is_finished()));
+    assert_eq!([&from, &to].map(|key| ask_integer(&mut trio, 1, &format!("INCRBY {key} 0"))), [-29, 32]);
 }
 
 /// The second transaction replaces the first in the log, so only the keys' replicas still have the first.
 #[test]
 fn transaction_survives_its_leader_after_its_entry_is_replaced() {
-    on_both_protocols(993, |mut trio, [from, to]| {
-        for suffix in ["", "2"] {
-            assert_eq!(ask_integer(&mut trio, 0, &transfer(&format!("{from}{suffix}"), &format!("{to}{suffix}"))), 1);
-        }
-        trio.inject(Fault::Die(0, CrashKind::Power));
-        trio.world.advance(DETECTION_TIME);
-        assert_eq!([&from, &to].map(|key| ask_integer(&mut trio, 1, &format!("INCRBY {key} 0"))), [-1, 1]);
-    });
-}
-
-/// The upgrade takes less time than an applied entry stays in the older log.
-#[test]
-fn successor_recovers_the_older_log_while_its_keys_are_locked() {
-    let (mut trio, [from, to]) = found(994, false);
-    trio.inject(Fault::Die(2, CrashKind::Kill));
-    assert_eq!(ask_integer(&mut trio, 0, &transfer(&from, &to)), 1);
-    trio.upgrade(2);
-    trio.inject(Fault::Start(2));
-    trio.world.advance(300 * MS);
-    assert!(trio.ask(0, ACROSS_SLOTS).starts_with('*'));
-    send_and_advance(&mut trio, &transfer(&from, &to), 0);
-    let is_locked = (0..100).any(|_| {
-        trio.world.advance(MS);
-        trio.ask(1, "INFO cluster").contains("cluster_lock_holders:1")
-    });
-    assert!(is_locked, "the transaction has locked nothing");
-    trio.inject(Fault::Die(0, CrashKind::Kill));
+    let (mut trio, [from, to]) = found(993);
+    for suffix in ["", "2"] {
+        assert_eq!(ask_integer(&mut trio, 0, &transfer(&format!("{from}{suffix}"), &format!("{to}{suffix}"))), 1);
+    }
+    trio.inject(Fault::Die(0, CrashKind::Power));
     trio.world.advance(DETECTION_TIME);
-    let pair = [&from, &to].map(|key| ask_integer(&mut trio, 1, &format!("INCRBY {key} 0")));
-    assert!(pair == [-1, 1] || pair == [-2, 2], "{pair:?}");
+    assert_eq!([&from, &to].map(|key| ask_integer(&mut trio, 1, &format!("INCRBY {key} 0"))), [-1, 1]);
 }

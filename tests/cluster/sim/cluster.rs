@@ -12,7 +12,6 @@ use std::time::Duration;
 use annulus::config::{Config, Origin, Settings};
 use annulus::node::Node;
 use annulus_env::sim::SimDisk;
-use annulus_model::membership::WireFormat;
 
 use crate::sim::client::{RequestQueue, run_client};
 use crate::sim::faults::{Fault, FaultScript, NAMES, dead_after, node_name};
@@ -72,11 +71,11 @@ fn config(name: &str, (join_setting, dc): (Option<JoinSetting>, &str), overrides
 /// Runs one of three nodes for the lifetime of its host, founding or joining if necessary.
 pub(crate) async fn serve(host: Host, name: &'static str) {
     let node = NAMES.iter().position(|one| *one == name).unwrap();
-    run(host, config(name, (Some(bootstrap_setting(node, NAMES.len())), DEFAULT_DC), &[]), &[]).await;
+    run(host, config(name, (Some(bootstrap_setting(node, NAMES.len())), DEFAULT_DC), &[])).await;
 }
 
-async fn run(host: Host, config: Config, withheld: &[WireFormat]) {
-    match Node::start_withholding(host.boot.resources(), &config, withheld).await {
+async fn run(host: Host, config: Config) {
+    match Node::start(host.boot.resources(), &config).await {
         Ok(mut node) => {
             host.log("serves");
             let ending = node.ending().await;
@@ -88,7 +87,7 @@ async fn run(host: Host, config: Config, withheld: &[WireFormat]) {
 
 /// Runs a standalone node.
 pub(crate) async fn serve_standalone(host: Host) {
-    run(host, config("alone", (Some(("found", "1".to_owned())), DEFAULT_DC), &[]), &[]).await;
+    run(host, config("alone", (Some(("found", "1".to_owned())), DEFAULT_DC), &[])).await;
 }
 
 /// The nodes of one cluster, and their test client.
@@ -103,8 +102,6 @@ pub(crate) struct Cluster {
     data_centres: Vec<&'static str>,
     /// Nodes that are no longer expected to run.
     gone: BTreeSet<usize>,
-    /// Nodes that do not announce key locks at their next start.
-    old_nodes: Rc<RefCell<BTreeSet<usize>>>,
 }
 
 impl Cluster {
@@ -113,25 +110,12 @@ impl Cluster {
         Cluster::in_data_centres(&vec![DEFAULT_DC; count], seed, overrides)
     }
 
-    /// Like [`Cluster::with_nodes`], but the `old` nodes announce neither key locks nor list indexes. Until
-    /// [`Cluster::upgrade`] has reached them all, transactions use the older log of their partition.
-    pub(crate) fn with_old_nodes(count: usize, seed: u64, overrides: Overrides, old: &[usize]) -> Cluster {
-        Cluster::start(&vec![DEFAULT_DC; count], seed, overrides, old)
-    }
-
     /// Like [`Cluster::with_nodes`], with one node in each of the given data centres.
     pub(crate) fn in_data_centres(data_centres: &[&'static str], seed: u64, overrides: Overrides) -> Cluster {
-        Cluster::start(data_centres, seed, overrides, &[])
-    }
-
-    /// Founds a cluster with one node in each of the given data centres, of which the `old` do not announce key locks.
-    pub(crate) fn start(data_centres: &[&'static str], seed: u64, overrides: Overrides, old: &[usize]) -> Cluster {
-        let old_nodes = Rc::new(RefCell::new(old.iter().copied().collect()));
         let overrides = Rc::new(Cell::new(overrides));
         let (world, count) = (World::new(seed), data_centres.len());
         let (requests, join_settings, gone) = (RequestQueue::default(), Rc::default(), BTreeSet::new());
-        let mut cluster =
-            Cluster { world, requests, overrides, join_settings, data_centres: Vec::new(), gone, old_nodes };
+        let mut cluster = Cluster { world, requests, overrides, join_settings, data_centres: Vec::new(), gone };
         for (node, dc) in data_centres.iter().enumerate() {
             cluster.add((Some(bootstrap_setting(node, count)), dc), None);
         }
@@ -151,12 +135,9 @@ impl Cluster {
         let node = join_settings.borrow().len();
         join_settings.borrow_mut().push(join_setting);
         self.data_centres.push(dc);
-        let old_nodes = Rc::clone(&self.old_nodes);
         self.world.add_host_with_disk(node_name(node), disk, move |host| {
             let join_setting = join_settings.borrow()[node].clone();
-            let withheld: &[_] =
-                if old_nodes.borrow().contains(&node) { &[WireFormat::LOCKS, WireFormat::LIST_INDEXES] } else { &[] };
-            run(host, config(node_name(node), (join_setting, dc), overrides.get()), withheld)
+            run(host, config(node_name(node), (join_setting, dc), overrides.get()))
         });
         node
     }
@@ -164,12 +145,6 @@ impl Cluster {
     /// Replaces the settings of all nodes from their next start on.
     pub(crate) fn set_overrides(&mut self, overrides: Overrides) {
         self.overrides.set(overrides);
-    }
-
-    /// Makes an old node announce key locks from its next start on.
-    pub(crate) fn upgrade(&mut self, node: usize) {
-        self.world.log(&format!("{} is upgraded", node_name(node)));
-        self.old_nodes.borrow_mut().remove(&node);
     }
 
     /// The nodes that are expected to run.
@@ -218,7 +193,7 @@ impl Cluster {
         self.world.add_host_with_disk(node_name(node), Some(disk), move |host| {
             let mut config = config(node_name(node), (Some(join_setting(0)), dc), overrides);
             config.settings.set("name", node_name(of), Origin::Default).unwrap();
-            run(host, config, &[])
+            run(host, config)
         });
         node
     }

@@ -37,27 +37,22 @@ pub(crate) const CHURN_RUN_TIME: Duration = Duration::from_secs((GROUPS + 1) * G
 impl ClusterShape {
     /// Founds the cluster, with the given settings unless the shape needs its own.
     pub(crate) fn found(self, seed: u64, defaults: Overrides) -> Trio {
-        self.found_with_old_nodes(seed, defaults, &[])
-    }
-
-    /// Like [`ClusterShape::found`], but the `old` nodes do not announce key locks.
-    pub(crate) fn found_with_old_nodes(self, seed: u64, defaults: Overrides, old: &[usize]) -> Trio {
         match self {
-            ClusterShape::ThreeNodes => Trio::with_old_nodes(3, seed, defaults, old),
+            ClusterShape::ThreeNodes => Trio::with_nodes(3, seed, defaults),
             ClusterShape::Rebalancing => {
-                let mut trio = Trio::with_old_nodes(3, seed, defaults, old);
+                let mut trio = Trio::with_nodes(3, seed, defaults);
                 trio.join(0);
                 trio.world.advance(REBALANCE_DELAY);
                 trio
             }
             ClusterShape::TwoDataCentres => {
                 let overrides: Overrides = &[("purge-interval", "10s"), ("replicas", "2")];
-                let mut trio = Trio::start(&["east", "west", "west"], seed, overrides, old);
+                let mut trio = Trio::in_data_centres(&["east", "west", "west"], seed, overrides);
                 trio.world.advance(FORMAT_EXCHANGE_TIME);
                 trio
             }
             ClusterShape::Churn => {
-                let mut four = Cluster::with_old_nodes(INITIAL_NODES, seed, &[("purge-interval", "1s")], old);
+                let mut four = Cluster::with_nodes(INITIAL_NODES, seed, &[("purge-interval", "1s")]);
                 four.world.advance(FORMAT_EXCHANGE_TIME);
                 four
             }

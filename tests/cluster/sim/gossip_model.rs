@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use annulus_base::types::{Incarnation, NodeId};
-use annulus_model::membership::{GossipMessage, Key, Liveness, Membership, Options, WireFormat, ZonedMember};
+use annulus_model::membership::{GossipMessage, Key, Liveness, Membership, Options, ZonedMember};
 use annulus_model::ring::Topology;
 
 const ROUND: Duration = Duration::from_secs(1);
@@ -67,14 +67,14 @@ pub(crate) struct GossipModel {
 }
 
 impl GossipModel {
-    /// Connects the members of `topology`, which do not announce the `withheld` formats, and lets them settle.
-    pub(crate) fn new(topology: &Topology, seed: u64, withheld: &[WireFormat]) -> GossipModel {
+    /// Connects the members of `topology` and lets them settle.
+    pub(crate) fn new(topology: &Topology, seed: u64) -> GossipModel {
         let members = zoned_members(topology);
         let mut model = GossipModel {
             topology: topology.clone(),
             topology_bytes: topology.encode().len(),
             indexes: members.iter().map(|member| member.id).zip(0..).collect(),
-            nodes: members.iter().map(|member| Node::new(member.id, &members, withheld)).collect(),
+            nodes: members.iter().map(|member| Node::new(member.id, &members)).collect(),
             now: Duration::ZERO,
             events: BTreeMap::new(),
             scheduled: 0,
@@ -249,32 +249,6 @@ impl GossipModel {
         (adopted, adopted + self.run_until(|node| node.gossip.value(id, Key::EPOCH) == Some(&[2])))
     }
 
-    /// Makes nodes announce all formats.
-    #[cfg(test)]
-    pub(crate) fn upgrade(&mut self, upgraded: std::ops::Range<usize>) {
-        let members = zoned_members(&self.topology);
-        for node in &mut self.nodes[upgraded] {
-            node.gossip.withhold_formats(&[]);
-            // This makes it publish its formats again.
-            node.gossip.set_members(&members, &[], self.now);
-        }
-    }
-
-    /// Whether any node gossips with neighbours.
-    #[cfg(test)]
-    pub(crate) fn has_neighbours(&self) -> bool {
-        self.nodes.iter().any(|node| node.gossip.has_neighbours())
-    }
-
-    /// Runs until all live nodes gossip with neighbours, and checks that each considers `dead` down all the while.
-    #[cfg(test)]
-    pub(crate) fn switch_to_neighbours(&mut self, dead: usize) -> Duration {
-        self.run_until(|node| {
-            assert!(node.down.contains(&dead), "the dead node is back");
-            node.gossip.has_neighbours()
-        })
-    }
-
     /// Stops nodes, and returns the time until all others consider them down. A process that is killed closes its
     /// connections; a machine that fails does not.
     pub(crate) fn stop(&mut self, stopped: &[usize], closes_connections: bool) -> Duration {
@@ -308,10 +282,9 @@ fn zoned_members(topology: &Topology) -> Vec<ZonedMember> {
 
 impl Node {
     /// A node that publishes values of about the sizes that a real one does.
-    fn new(me: NodeId, members: &[ZonedMember], withheld: &[WireFormat]) -> Node {
+    fn new(me: NodeId, members: &[ZonedMember]) -> Node {
         let options = Options { me, incarnation: Incarnation(1 << 40), interval: ROUND };
         let mut gossip = Membership::new(options, Duration::ZERO);
-        gossip.withhold_formats(withheld);
         gossip.set_members(members, &[], Duration::ZERO);
         gossip.publish_formats();
         let values = [(Key::EPOCH, 1), (Key::LOAD, 4), (Key::DISK, 12), (Key::HINTS, 3), (Key::ADDRESSES, 24)];

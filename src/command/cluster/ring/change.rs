@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use annulus_base::types::Args;
 use annulus_kv::coordinator::Cluster;
-use annulus_model::membership::WireFormat;
 use annulus_model::ring::{ForecastChange, ForecastError, Topology, TopologyChange};
 
 use crate::command::cluster::ring::plan::parse_weight;
@@ -26,7 +25,6 @@ pub(super) fn plan_remove(planning: &mut PlanContext<'_>, args: Args<'_>) -> Res
     }
     let requests: Vec<ForecastChange> = nodes.iter().cloned().map(ForecastChange::Remove).collect();
     check_changes(&topology, &requests, is_forced)?;
-    check_rebalance_supported(planning.services)?;
     let leaving = |name: &String| topology.find_member(name).map(|member| TopologyChange::Absent(member.id));
     let changes = nodes.iter().map(leaving).collect::<std::result::Result<_, _>>();
     planning
@@ -42,7 +40,6 @@ pub(super) fn plan_weight(planning: &mut PlanContext<'_>, args: Args<'_>) -> Res
     let weight = parse_weight(name, Some(weight))?;
     let topology = planning.services.topology.topology();
     check_changes(&topology, &[ForecastChange::Weight(name.clone(), weight)], is_forced)?;
-    check_rebalance_supported(planning.services)?;
     let node = topology.find_member(name).map_err(|error| to_command_error(&error))?.number;
     planning.batch.wait_for(planning.services.admin.propose_changes(vec![TopologyChange::Weight(node, weight)]));
     Ok(())
@@ -53,18 +50,6 @@ pub(super) fn parse_words(args: Args<'_>) -> (Vec<String>, bool) {
     let mut words: Vec<String> = args.iter().skip(2).map(|word| String::from_utf8_lossy(word).into_owned()).collect();
     let is_forced = words.pop_if(|last| last.eq_ignore_ascii_case("FORCE")).is_some();
     (words, is_forced)
-}
-
-/// Checks that all members of a cluster support moving partitions.
-fn check_rebalance_supported(services: &Services) -> Result<()> {
-    let read = |cluster: &Arc<Cluster>| cluster.members().all_support(WireFormat::REBALANCE);
-    if services.coordinator.cluster().is_none_or(read) {
-        return Ok(());
-    }
-    Err(CommandError::text(
-        "UNAVAILABLE a cluster member runs a release without rebalancing, or has not reported its features yet; \
-         upgrade all nodes first",
-    ))
 }
 
 /// Checks that the changes yield a valid topology and, unless forced, one with a node for each replica of a key.

@@ -19,11 +19,8 @@ use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 pub(in crate::command) use pages::DumpPages;
 
-const RESTORE_FLAGS: CommandFlags = CommandFlags::WRITE
-    .with(CommandFlags::DENYOOM)
-    .with(CommandFlags::COLLECTION)
-    .with(CommandFlags::UNBATCHED)
-    .with(CommandFlags::ATOMIC);
+const RESTORE_FLAGS: CommandFlags =
+    CommandFlags::WRITE.with(CommandFlags::DENYOOM).with(CommandFlags::UNBATCHED).with(CommandFlags::ATOMIC);
 
 /// This family's entries in the command table.
 pub(in crate::command) static COMMANDS: &[Command] = &[

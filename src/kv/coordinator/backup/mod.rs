@@ -21,7 +21,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use annulus_base::types::NodeNumber;
-use annulus_model::membership::WireFormat;
 use serde::{Deserialize, Serialize};
 
 use crate::coordinator::backup::message::BackupRequest;
@@ -83,11 +82,6 @@ impl Coordinator {
     /// Too few nodes are available, or too many snapshots are open.
     pub async fn start_backup(&self) -> Result<BackupStart, Failure> {
         let start = match self.cluster() {
-            Some(cluster) if !cluster.members().all_support(WireFormat::BACKUPS) => {
-                let text =
-                    "a cluster member runs a release without cluster backups, or has not reported its features yet";
-                return Err(Failure::Unavailable(text.into()));
-            }
             Some(cluster) => Box::pin(self.snapshot_under_locks(cluster)).await?,
             None => {
                 let (id, now) = (self.replica.next_random(), self.replica.clock().now());

@@ -26,7 +26,6 @@ use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_model::causality::Dot;
-use annulus_model::membership::WireFormat;
 use annulus_model::ring::PartitionPlacement;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -127,11 +126,6 @@ impl CatchUps {
 }
 
 impl Cluster {
-    /// Whether all members support catch-ups. Until then, a collection is transferred in one record.
-    pub(super) fn has_catch_ups(&self) -> bool {
-        self.members().all_support(WireFormat::PAGED_COPIES)
-    }
-
     /// How long a write waits for a copy that cannot keep up. It leaves the write enough time to succeed.
     pub(super) fn max_wait_for_copy(&self) -> Duration {
         self.options().timeout / 4

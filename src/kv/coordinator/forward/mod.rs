@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use annulus_base::types::{Args, Database, Epoch, NodeNumber, PartitionId, slot_of};
 use annulus_model::causality::{Ballot, Time};
-use annulus_model::membership::WireFormat;
 use annulus_model::ring::PartitionPlacement;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -67,9 +66,9 @@ pub struct OutboundCommand<'a> {
     pub write_level: Cow<'static, str>,
     /// If set, the command runs only if its key still has this fingerprint.
     pub expected: Option<Fingerprint>,
-    /// Whether to request a receipt, provided that all members support them.
+    /// Whether to request a receipt.
     pub wants_receipt: bool,
-    /// Whether to request a verdict, provided that all members support them.
+    /// Whether to request a verdict.
     pub wants_verdict: bool,
     /// The ballot that this node has promised for the key, and its digest of the key's record.
     pub piggyback: Option<(Ballot, Vec<u8>)>,
@@ -89,6 +88,22 @@ impl<'a> OutboundCommand<'a> {
             wants_receipt: false,
             wants_verdict: false,
             piggyback: None,
+        }
+    }
+
+    /// Returns the command in its wire form.
+    #[must_use]
+    pub fn to_wire(&self) -> OutgoingCommand<'_> {
+        OutgoingCommand {
+            database: self.database,
+            protocol: self.protocol,
+            read_level: &self.read_level,
+            write_level: &self.write_level,
+            watched: self.expected.map(|Fingerprint { hash, newest }| WatchedFingerprint { hash, newest }),
+            wants_receipt: self.wants_receipt,
+            wants_verdict: self.wants_verdict,
+            piggyback: self.piggyback.as_ref().map(|(ballot, digest)| Piggyback { ballot: *ballot, answer: digest }),
+            arguments: self.args,
         }
     }
 }
@@ -137,7 +152,7 @@ impl ForwardCall<'_> {
     /// The request terms for `node`.
     fn terms_for(&self, cluster: &Cluster, node: NodeNumber) -> CallContext {
         let epoch = if self.has_recent_topology {
-            cluster.epoch_to_send(node, self.message, self.terms.epoch)
+            cluster.epoch_to_send(self.message, self.terms.epoch)
         } else {
             self.terms.epoch
         };
@@ -243,7 +258,7 @@ impl Coordinator {
         if is_batch && !members.iter().all(|node| cluster.members().pace(*node).is_active()) {
             return Some(Vec::new());
         }
-        let (message, count) = encode_commands(self.wire_commands(commands));
+        let (message, count) = encode_commands(commands.iter().map(OutboundCommand::to_wire));
         if !is_batch {
             ClusterStats::add(&cluster.stats().forwarded, count as u64);
         }
@@ -292,27 +307,6 @@ impl Coordinator {
             has_recent_topology = false;
             tokio::time::sleep(RETRY_PAUSE).await;
         }
-    }
-
-    /// Converts commands to their wire form, without the requests that some member would not understand.
-    pub fn wire_commands<'a>(
-        &self,
-        commands: &'a [OutboundCommand<'a>],
-    ) -> impl Iterator<Item = OutgoingCommand<'a>> + use<'a> {
-        let is_supported = |format| self.cluster().is_some_and(|cluster| cluster.members().all_support(format));
-        let receipts = commands.iter().any(|command| command.wants_receipt) && is_supported(WireFormat::RECEIPTS);
-        let verdicts = commands.iter().any(|command| command.wants_verdict) && is_supported(WireFormat::VERDICTS);
-        commands.iter().map(move |command| OutgoingCommand {
-            database: command.database,
-            protocol: command.protocol,
-            read_level: &command.read_level,
-            write_level: &command.write_level,
-            watched: command.expected.map(|Fingerprint { hash, newest }| WatchedFingerprint { hash, newest }),
-            wants_receipt: command.wants_receipt && receipts,
-            wants_verdict: command.wants_verdict && verdicts,
-            piggyback: command.piggyback.as_ref().map(|(ballot, digest)| Piggyback { ballot: *ballot, answer: digest }),
-            arguments: command.args,
-        })
     }
 
     fn forward_terms(&self, cluster: &Cluster, (now, deadline): (Instant, Instant)) -> CallContext {

@@ -17,7 +17,6 @@ use std::sync::Arc;
 
 use annulus_base::types::{Database, NodeNumber};
 use annulus_model::causality::{Ballot, Time};
-use annulus_model::membership::WireFormat;
 use annulus_model::quorum::CellDigest;
 
 use crate::coordinator::replicated::decode_digest;
@@ -36,13 +35,10 @@ pub(crate) struct PiggybackedRead {
 }
 
 impl Coordinator {
-    /// Whether this node may piggyback reads and all members support them.
+    /// Whether this node may piggyback reads.
     #[must_use]
     pub fn can_piggyback(&self) -> bool {
-        let can = |cluster: &Arc<Cluster>| {
-            cluster.has_ballots() && cluster.counts_in_quorum() && cluster.members().all_support(WireFormat::PIGGYBACK)
-        };
-        self.cluster().is_some_and(can)
+        self.cluster().is_some_and(|cluster| cluster.counts_in_quorum())
     }
 
     /// Appends the digest of the local record of `key` and returns the promised ballot. Returns `None` if this node is

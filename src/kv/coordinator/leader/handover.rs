@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use annulus_base::types::{Epoch, NodeNumber};
 use annulus_model::causality::Time;
-use annulus_model::membership::WireFormat;
 use annulus_model::ring::{PartitionPlacement, Topology};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -162,10 +161,7 @@ impl Cluster {
 
     /// Whether `node` has finished the work begun before `epoch`, or is unreachable.
     async fn is_peer_drained(&self, node: NodeNumber, epoch: Epoch) -> bool {
-        if !self.members().all_support(WireFormat::ORDER)
-            || !self.is_reachable(node)
-            || self.members().pace(node).is_unresponsive()
-        {
+        if !self.is_reachable(node) || self.members().pace(node).is_unresponsive() {
             return true;
         }
         let now = Instant::now();

@@ -26,7 +26,6 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, NodeNumber, PartitionId};
 use annulus_model::causality::Ballot;
-use annulus_model::membership::WireFormat;
 use annulus_model::quorum::ConsistencyLevel;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -70,7 +69,7 @@ pub(super) enum LeaderRequest {
     Repropose(Vec<OwnedKey>),
     /// Lead this partition, and report which entries of its transaction log are committed.
     History(PartitionId),
-    /// Send the page at `offset` of a snapshot of this key's record, with all elements.
+    /// Never sent, and refused. It keeps the positions of the later variants.
     Page { key: OwnedKey, snapshot: u64, offset: usize },
     /// Fetch this key's collection from `leader`, unless you have the versions of `header`.
     CatchUp { key: OwnedKey, leader: NodeNumber, header: Vec<u8> },
@@ -87,8 +86,6 @@ pub(super) struct LeaderState {
     is_taking_over: AtomicBool,
     /// When this node last took over.
     last_takeover: Mutex<Option<Instant>>,
-    /// Whether all members support ballots.
-    is_supported: AtomicBool,
     /// Every in-flight update holds a clone.
     in_flight: Mutex<Arc<()>>,
     /// Whether keys are being reproposed in the background.
@@ -97,15 +94,12 @@ pub(super) struct LeaderState {
 
 impl LeaderState {
     pub(super) fn new(partitions: u16) -> Self {
-        let own = (0..partitions).map(|_| Mutex::default()).collect();
-        let (is_taking, taken, are_known, in_flight, mode) = Default::default();
         LeaderState {
-            ballot: own,
-            is_taking_over: is_taking,
-            last_takeover: taken,
-            is_supported: are_known,
-            in_flight,
-            is_reproposing: mode,
+            ballot: (0..partitions).map(|_| Mutex::default()).collect(),
+            is_taking_over: AtomicBool::new(false),
+            last_takeover: Mutex::default(),
+            in_flight: Mutex::default(),
+            is_reproposing: AtomicBool::new(false),
         }
     }
 
@@ -134,16 +128,7 @@ impl Cluster {
     #[inline]
     #[must_use]
     pub fn has_ballots(&self) -> bool {
-        self.leader_state().is_supported.load(Ordering::Relaxed) || self.check_ballot_support()
-    }
-
-    #[cold]
-    fn check_ballot_support(&self) -> bool {
-        let do_all = self.members().all_support(WireFormat::BALLOTS);
-        if do_all {
-            self.leader_state().is_supported.store(true, Ordering::Relaxed);
-        }
-        do_all
+        true
     }
 
     /// Returns the guard that an update holds while it is in flight.
@@ -265,8 +250,8 @@ impl Coordinator {
             Ok(LeaderRequest::ReproposeUrgently(keys)) => {
                 self.repropose_for_peer(cluster, &keys, WriteBlocking::UntilMajority).await.map(|()| Vec::new())
             }
-            Ok(LeaderRequest::Page { key, snapshot, offset }) => {
-                self.serve_collection_page(cluster, &key, (snapshot, offset)).await
+            Ok(LeaderRequest::Page { .. }) => {
+                return refused(RefusalReason::Failed, "collections are copied in chunks");
             }
             Ok(LeaderRequest::CatchUp { key, leader, header }) => self.catch_up(cluster, (&key, leader), &header).await,
             Ok(LeaderRequest::Missed(key, request)) => self.serve_catch_up(cluster, &key, request).await,
@@ -323,8 +308,7 @@ impl Coordinator {
 
     /// Like [`Coordinator::repropose`], for large collections that clients wait for. Their copies run at full speed.
     pub(super) async fn repropose_urgently(&self, cluster: &Cluster, keys: Vec<OwnedKey>) -> Result<(), Failure> {
-        let blocks = if cluster.has_catch_ups() { WriteBlocking::UntilMajority } else { WriteBlocking::Never };
-        self.request_reproposal(cluster, keys, blocks).await
+        self.request_reproposal(cluster, keys, WriteBlocking::UntilMajority).await
     }
 
     async fn request_reproposal(
@@ -442,9 +426,6 @@ impl Coordinator {
     /// A key that fails is detected again later.
     pub fn repropose_refused(self: &Arc<Self>) {
         let Some(cluster) = self.cluster().cloned() else { return };
-        // Enables header-only reproposals once all members support them.
-        self.has_transfers(&cluster);
-        cluster.transfers().expire_snapshots();
         self.replica.expire_copies();
         if !self.replica.leadership().has_pending_reproposals()
             || cluster.leader_state().is_reproposing.swap(true, Ordering::AcqRel)

@@ -144,8 +144,7 @@ impl<'a> InFlight<'a> {
     /// Sends one message to one member.
     fn dispatch(&mut self, message: &PeerMessage, requests: &[ReplicaRequest], sent_at: Instant) {
         let (node, epoch, requests) = (requests[0].node, self.terms.epoch, ReplicaRequests::from_slice(requests));
-        let sent_epoch =
-            if self.has_recent_topology { self.cluster.epoch_to_send(node, message, epoch) } else { epoch };
+        let sent_epoch = if self.has_recent_topology { self.cluster.epoch_to_send(message, epoch) } else { epoch };
         match self.cluster.members().request(node, message, &CallContext { epoch: sent_epoch, ..self.terms }) {
             Ok(answering) => {
                 self.sent.push(SentMessage { node, requests, sent_at, hedged: 0, epoch, sent_epoch, answering })

@@ -64,11 +64,10 @@ fn descends_from(later: Option<LiveDot>, earlier: Option<LiveDot>) -> bool {
 impl<'a> SegmentRun<'a> {
     /// Whether [`SegmentRun::await_transfers`] can have anything to do.
     pub(super) fn may_need_transfer(&self, segment: &BatchSegment<'_>) -> bool {
-        let is_possible = self.batch.repropose != Repropose::IfNeeded
+        self.batch.repropose != Repropose::IfNeeded
             || self.cluster.transfers().has_repairs()
             || segment.has_updates && self.coordinator.replica.large_store().sources.has_any()
-            || segment.reads.iter().any(|read| !read.headers.is_empty());
-        is_possible && self.coordinator.has_transfers(self.cluster)
+            || segment.reads.iter().any(|read| !read.headers.is_empty())
     }
 
     /// Returns the part of `segment` that needs no transfer. If there is none, waits for the transfer and returns
@@ -151,11 +150,11 @@ impl<'a> SegmentRun<'a> {
                 return Err(Failure::TimedOut(IN_TRANSFER.into()));
             }
             let permit = match self.collections.first() {
-                Some((_, fetched)) => Arc::clone(&fetched.permit),
+                Some((_, permit)) => Arc::clone(permit),
                 None => self.cluster.transfers().leader_permit(self.batch.is_recovery).await,
             };
-            let collection = self.coordinator.fetch_as_leader(self.cluster, (&key, permit), (node, wanted)).await?;
-            self.collections.push((key, collection));
+            self.coordinator.catch_up_as_leader(self.cluster, &key, (node, wanted)).await?;
+            self.collections.push((key, permit));
             // No client's deadline applies to this batch.
             (self.begun, self.begun_ms) = (Instant::now(), self.coordinator.replica.clock().system_time_ms());
             return Ok(());

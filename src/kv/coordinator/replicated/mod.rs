@@ -55,7 +55,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::coordinator::cluster::{Cluster, ClusterStats, NodeOrder};
 use crate::coordinator::large_copy::yield_after_copy;
-use crate::coordinator::large_transfer::{FetchedCollection, OnTransfer};
+use crate::coordinator::large_transfer::{OnTransfer, TransferPermit};
 use crate::coordinator::leader::{MIN_TERM, OwnedKey};
 use crate::coordinator::replicated::quorum_read::{CellRead, QuorumResult};
 use crate::coordinator::replicated::read_round::RoundEnd;
@@ -143,7 +143,7 @@ struct SegmentRun<'a> {
     begun_ms: u64,
     tentative_read: Option<large::TentativeRead>,
     /// Large collections that this run has fetched itself.
-    collections: Vec<(OwnedKey, FetchedCollection)>,
+    collections: Vec<(OwnedKey, TransferPermit)>,
     /// Whether it has waited for followers to catch up.
     has_repaired: bool,
     /// Whether an operation on a locked key ends the segment instead of waiting, because earlier writes are not sent yet.

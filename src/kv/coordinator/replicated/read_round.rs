@@ -15,7 +15,6 @@ use smallvec::{SmallVec, smallvec};
 use tokio::time::Instant;
 
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView};
-use crate::coordinator::large_transfer::FetchedCollection;
 use crate::coordinator::leader::OwnedKey;
 use crate::coordinator::member_service::{CellLoader, POLLS_PER_KEY};
 use crate::coordinator::receipt::{ReadRepairStatus, ReplicaAnswer};
@@ -28,7 +27,7 @@ use crate::coordinator::replicated::segment::{BatchSegment, LocalOp, OpPlan};
 use crate::coordinator::replicated::{EPOCH_PAUSE, READ_BYTES, SegmentRun};
 use crate::coordinator::{Batch, Coordinator};
 use crate::peer::CallContext;
-use crate::replica::{Failure, LOOK_AHEAD, MergeResult, RecordOrigin, Replica, has_delta, put_record, with_elements};
+use crate::replica::{Failure, LOOK_AHEAD, MergeResult, RecordOrigin, Replica, has_delta, put_record};
 use crate::wire::{self, ReadAnswer, ReadExtent, ReadItem, RefusalReason, WriteAnswer, WriteItem};
 
 /// How a read round ended.
@@ -45,8 +44,6 @@ struct ReadRound<'a, 'b> {
     coordinator: &'a Coordinator,
     cluster: &'a Cluster,
     view: &'a ClusterView,
-    /// Large collections that were fetched for these reads.
-    collections: &'b [(OwnedKey, FetchedCollection)],
     reads: &'b mut [CellRead],
     /// How many of the reads complete in this round; the others are deferred.
     active: usize,
@@ -88,7 +85,6 @@ impl SegmentRun<'_> {
             coordinator: self.coordinator,
             cluster: self.cluster,
             view: &segment.view,
-            collections: &self.collections,
             active: segment.reads.len(),
             read_bytes: 0,
             reads: &mut segment.reads,
@@ -447,21 +443,13 @@ impl ReadRound<'_, '_> {
     fn wants_header(&self, read: &CellRead) -> bool {
         let partition = self.coordinator.replica.partition_of(read.database, self.batch.operand(read.key, self.input));
         let placement = self.view.placement(partition);
-        self.coordinator.has_transfers(self.cluster)
-            && read.local_error.is_none()
-            && (self.cluster.coordinates(placement) || self.cluster.has_catch_ups())
-            && 2 * self.cluster.leader_candidates(placement).len() > placement.replicas.len()
+        read.local_error.is_none() && 2 * self.cluster.leader_candidates(placement).len() > placement.replicas.len()
     }
 
-    /// Decodes the record that `node` answered with, and adds the elements that were fetched for it.
+    /// Decodes the record that `node` answered with, and notes the large collections that it has.
     fn record_from(&mut self, job: usize, node: NodeNumber, bytes: &[u8]) -> Result<Record, Failure> {
         let read = &mut self.reads[job];
-        let key = (read.database, self.batch.operand(read.key, self.input));
-        let fetched = self.collections.iter().filter(|((database, name), _)| (*database, &name[..]) == key);
-        let complete = |bytes: Vec<u8>, (_, whole): &(OwnedKey, FetchedCollection)| {
-            with_elements(&bytes, &whole.record.view()).unwrap_or(bytes)
-        };
-        let record = decode(fetched.fold(bytes.to_vec(), complete))?;
+        let record = decode(bytes.to_vec())?;
         if has_delta(&record.view()) {
             read.headers.extend(record.view().versions().map(|version| (version.dot, node)));
         }

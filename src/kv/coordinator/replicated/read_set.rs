@@ -7,7 +7,7 @@ use annulus_model::causality::{Ballot, Context, Record, Time};
 use annulus_model::quorum::ConsistencyLevel;
 
 use crate::coordinator::cluster::{Cluster, ClusterView};
-use crate::coordinator::large_transfer::FetchedCollection;
+use crate::coordinator::large_transfer::TransferPermit;
 use crate::coordinator::leader::{NOOP_UPDATE, OwnedKey};
 use crate::coordinator::replicated::quorum_read::QuorumResult;
 use crate::coordinator::replicated::segment::OpPlan;
@@ -24,9 +24,8 @@ pub(super) struct ReadSet {
     pub(super) level: ConsistencyLevel,
     /// Held until the transaction has run.
     pub(super) update_guard: Option<Arc<()>>,
-    /// Large collections fetched for a transaction log recovery. Dropping them before they are stored discards their
-    /// chunks.
-    pub(super) collections: Vec<(OwnedKey, FetchedCollection)>,
+    /// Large collections fetched for a transaction log recovery. Their permits are held until they are stored.
+    pub(super) collections: Vec<(OwnedKey, TransferPermit)>,
 }
 
 /// A key and the result of its majority read.

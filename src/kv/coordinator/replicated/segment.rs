@@ -208,9 +208,7 @@ impl<'a> BatchSegment<'a> {
             {
                 return Err(Failure::NotFirst);
             }
-            if self.cluster.has_ballots() {
-                ballot = Some(self.ballot(coordinator, new)?);
-            }
+            ballot = Some(self.ballot(coordinator, new)?);
         }
         let (last, level) = match &need {
             ReadNeed::Nothing => {
@@ -245,11 +243,7 @@ impl<'a> BatchSegment<'a> {
         let (cluster, partition) = (self.cluster, update.partition);
         match coordinator.ballot(cluster, partition) {
             None => self.needs_leadership = Some(partition),
-            Some(ballot)
-                if cluster.txn_logs().is_recovered(partition, ballot)
-                    || !update.needs_recovery
-                    || !cluster.has_txn_logs() =>
-            {
+            Some(ballot) if cluster.txn_logs().is_recovered(partition, ballot) || !update.needs_recovery => {
                 return Ok(ballot);
             }
             Some(_) => self.unrecovered.push(partition),

@@ -20,7 +20,6 @@ use annulus_env::Env;
 use annulus_env::sim::SimMachine;
 use annulus_env::worker::Worker;
 use annulus_model::causality::{Hlc, Record, Time};
-use annulus_model::membership::WireFormat;
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_model::ring::Topology;
 use annulus_storage::{Durability, Engine, Options};
@@ -99,11 +98,7 @@ struct TestLinks {
 }
 
 impl Members for TestLinks {
-    fn all_support(&self, _: WireFormat) -> bool {
-        true
-    }
-
-    fn supports(&self, _: NodeNumber, _: WireFormat) -> bool {
+    fn has_gossip_from(&self, _: NodeNumber) -> bool {
         true
     }
 

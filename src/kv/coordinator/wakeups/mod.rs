@@ -24,7 +24,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, NodeId, NodeNumber, PartitionId};
-use annulus_model::membership::WireFormat;
 use futures_util::future::{join, join_all, join3};
 use tokio::time::{Instant, sleep};
 
@@ -66,10 +65,9 @@ struct Wakeups<'a> {
     clients: &'a BlockedClients,
 }
 
-/// Everything that decides whether and where interests are registered.
+/// Everything that decides where interests are registered.
 #[derive(PartialEq, Eq)]
 struct Routing {
-    is_supported: bool,
     epoch: Epoch,
     is_ready: bool,
     responsive: Vec<NodeNumber>,
@@ -121,9 +119,8 @@ impl Wakeups<'_> {
     async fn keep_checking(self) {
         loop {
             let routing = self.routing();
-            self.clients.set_uses_wakeups(routing.is_supported);
             self.clients.with_registrations(|registrations| registrations.expire(Instant::now()));
-            let interests = if routing.is_supported { self.clients.interests() } else { Vec::new() };
+            let interests = self.clients.interests();
             let rerouted = async {
                 while self.routing() == routing {
                     sleep(WATCH_INTERVAL).await;
@@ -139,12 +136,7 @@ impl Wakeups<'_> {
 
     fn routing(self) -> Routing {
         let (view, cluster) = (self.cluster.view(), self.cluster);
-        Routing {
-            is_supported: cluster.members().all_support(WireFormat::WAKEUPS),
-            epoch: view.topology.epoch(),
-            is_ready: cluster.is_ready(),
-            responsive: cluster.responsive_peers(),
-        }
+        Routing { epoch: view.topology.epoch(), is_ready: cluster.is_ready(), responsive: cluster.responsive_peers() }
     }
 
     /// Renews `interests` with their leaders, and wakes the clients for which one of a majority has something.

@@ -291,7 +291,7 @@ impl AntiEntropy {
 
     /// Runs one step of a queue, and returns how long the queue will be idle.
     fn step(&mut self, node: NodeNumber, queue: &mut PeerQueue, (topology, now): (&Topology, Duration)) -> Duration {
-        if !self.parts.transport.is_reachable(node) || !self.parts.transport.can_compare(node) {
+        if !self.parts.transport.is_reachable(node) || !self.parts.transport.has_gossip_from(node) {
             // Let other members supply the moving partition.
             queue.job.take_if(|(_, reason)| matches!(reason, SyncReason::Move));
             return POLL_INTERVAL;
@@ -421,7 +421,7 @@ impl AntiEntropy {
         }
         let partitions = topology.layout().partitions();
         let is_stuck = |(node, queue): (&NodeNumber, &PeerQueue)| {
-            let can_go_on = self.parts.transport.is_reachable(*node) && self.parts.transport.can_compare(*node);
+            let can_go_on = self.parts.transport.is_reachable(*node) && self.parts.transport.has_gossip_from(*node);
             queue.round_complete || !can_go_on || queue.round == Some(partitions)
         };
         let are_stuck = data_loss.is_some() && self.queues.iter().all(is_stuck);

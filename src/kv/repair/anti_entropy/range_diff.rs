@@ -88,7 +88,7 @@ impl RangeDiff {
 
     pub(crate) fn request(&self) -> DiffRequest {
         let (range, hashes) = (self.range.clone(), self.hashes.clone());
-        DiffRequest { wants_quarantine: false, partition: self.partition, common: self.common, range, hashes }
+        DiffRequest { wants_quarantine: true, partition: self.partition, common: self.common, range, hashes }
     }
 
     /// Returns the number of hashes in the request.

@@ -230,8 +230,7 @@ impl SyncJob {
     fn request_diff(&mut self, context: &SyncContext<'_>, step: SyncStep) -> SyncProgress {
         // A record that matches may have been sent by a job that failed before the member's fsync.
         self.needs_remote_sync |= self.diff.hashes() > 0;
-        let wants_quarantine = context.transport.can_report_quarantine(context.node);
-        let bytes = RepairRequest::Compare(DiffRequest { wants_quarantine, ..self.diff.request() }).encode();
+        let bytes = RepairRequest::Compare(self.diff.request()).encode();
         let message = PeerMessage::cold(ANTI_ENTROPY_TOPIC, &bytes);
         self.step = step;
         if self

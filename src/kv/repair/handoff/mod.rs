@@ -244,10 +244,10 @@ impl HintedHandoff {
     }
 
     /// Returns the members of `node`'s data centre that can relay its hints, `node` first. Empty if it is in this data
-    /// centre or relaying is not supported.
+    /// centre.
     fn relay_candidates(&self, node: NodeNumber, topology: &Topology) -> Vec<NodeNumber> {
         let dc = |node| topology.member(node).map(|member| member.dc.as_str());
-        if dc(node).is_none() || dc(node) == dc(self.parts.me) || !self.parts.transport.can_relay() {
+        if dc(node).is_none() || dc(node) == dc(self.parts.me) {
             return Vec::new();
         }
         let others = topology.members().iter().map(|member| member.number);

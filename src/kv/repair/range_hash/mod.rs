@@ -227,7 +227,7 @@ impl HashChecker {
         if !peer.requests.is_empty() {
             return TIMEOUT;
         }
-        if !self.parts.transport.is_reachable(node) || !self.parts.transport.can_report_hashes(node) {
+        if !self.parts.transport.is_reachable(node) || !self.parts.transport.has_gossip_from(node) {
             return LEAF_CHECK_INTERVAL;
         }
         let Some(sent) = peer.next(now, |partition| self.parts.replica.range_hash(partition)) else {
@@ -334,14 +334,8 @@ impl HashChecker {
             (least > 0).then_some((*node, least))
         });
         *self.stats.in_sync_ms.lock() = in_sync.collect();
-        // A member whose release has no range hashes does not make partitions overdue.
-        let transport = &self.parts.transport;
-        let peers = self
-            .peers
-            .iter()
-            .filter(|(node, _)| transport.can_report_hashes(**node) || !transport.is_reachable(**node));
-        let partitions =
-            peers.flat_map(|(_, peer)| &peer.shared).map(|(partition, in_sync_ms)| (*partition, *in_sync_ms));
+        let shared = self.peers.values().flat_map(|peer| &peer.shared);
+        let partitions = shared.map(|(partition, in_sync_ms)| (*partition, *in_sync_ms));
         let now_ms = self.parts.replica.clock().hlc_now().wall_ms();
         self.stats.synced.lock().update(partitions, now_ms);
     }

@@ -100,19 +100,7 @@ impl RepairTransport for FakeTransport {
         Ok(Box::pin(ready(Ok(framed(&answer, epoch)))))
     }
 
-    fn can_compare(&self, _: NodeNumber) -> bool {
-        true
-    }
-
-    fn can_report_quarantine(&self, _: NodeNumber) -> bool {
-        true
-    }
-
-    fn can_purge(&self, _: NodeNumber) -> bool {
-        true
-    }
-
-    fn can_report_hashes(&self, _: NodeNumber) -> bool {
+    fn has_gossip_from(&self, _: NodeNumber) -> bool {
         true
     }
 

@@ -101,17 +101,15 @@ pub(crate) enum InterestState {
 }
 
 impl BlockedClients {
-    /// Whether clients are woken by the leaders of their keys, rather than by local writes and by polling.
+    /// Whether clients are woken by the leaders of their keys, rather than by local writes.
     #[must_use]
     pub fn uses_wakeups(&self) -> bool {
         self.uses_wakeups.load(Ordering::Relaxed)
     }
 
-    /// Switches wake-ups on or off. When they are switched off all clients retry, and so begin to poll.
-    pub(crate) fn set_uses_wakeups(&self, is_on: bool) {
-        if self.uses_wakeups.swap(is_on, Ordering::Relaxed) && !is_on {
-            self.interests().iter().for_each(|interest| self.wake_all(interest));
-        }
+    /// From now on clients are woken by the leaders of their keys.
+    pub(in crate::replica) fn join_cluster(&self) {
+        self.uses_wakeups.store(true, Ordering::Relaxed);
     }
 
     /// All interests, in the order of their engine keys.

@@ -16,7 +16,7 @@
 //! Invariant: a registered client tries once before it sleeps. The key's lock orders each write either before that
 //! attempt, which then sees the element, or after it, in which case the write signals the client.
 //!
-//! In a cluster whose members all support wake-ups, signals come from the key's leader instead of local writes, and the
+//! In a cluster, signals come from the key's leader instead of local writes, and the
 //! leader passes on unused ones (see `coordinator/wakeups`). `interests.rs` has what this node registers there, and
 //! `registrations.rs` what is registered here.
 //!
@@ -121,7 +121,7 @@ struct Waiter {
     /// The signal that the waiter is acting on.
     trying: Option<Signal>,
     is_signalled: bool,
-    /// Whether this waiter polls for writes on other nodes, in which case the next waiter must check when it leaves.
+    /// Whether this waiter retries on a timer, in which case the next waiter must check when it leaves.
     polls: bool,
     task: Option<Waker>,
 }
@@ -337,14 +337,9 @@ impl Queues {
 }
 
 impl WaitTicket<'_> {
-    /// Records that this client retries on a timer, so the next one must take over when it leaves. Returns whether it
-    /// is first in the queue of any key.
-    #[must_use]
-    pub fn start_polling(&self) -> bool {
-        let mut queues = self.waiting.queues.lock();
-        queues.waiters.entry(self.id).and_modify(|waiter| waiter.polls = true);
-        let Some(Waiter { keys, awaited, .. }) = queues.waiters.get(&self.id) else { return false };
-        keys.iter().any(|key| queues.queue(key, awaited).next() == Some(self.id))
+    /// Records that this client retries on a timer, so the next one must take over when it leaves.
+    pub fn mark_timed_retry(&self) {
+        self.waiting.queues.lock().waiters.entry(self.id).and_modify(|waiter| waiter.polls = true);
     }
 
     /// Passes the key at index `key` on to the clients behind this one.
@@ -453,14 +448,14 @@ mod tests {
     }
 
     #[test]
-    fn only_first_waiter_polls_and_next_takes_over() {
+    fn next_waiter_takes_over_a_timed_retry() {
         let waiting = BlockedClients::default();
         let tickets = [enter(&waiting, &["a"]), enter(&waiting, &["a"]), enter(&waiting, &["a", "b"])];
-        assert_eq!(tickets.each_ref().map(WaitTicket::start_polling), [true, false, true], "at b nobody else waits");
+        tickets.iter().for_each(WaitTicket::mark_timed_retry);
         assert_eq!(tickets.each_ref().map(called), [None, None, None]);
         let [first, second, third] = tickets;
         drop(first);
-        assert_eq!((called(&second), called(&third), second.start_polling()), (Some(0), None, true));
+        assert_eq!((called(&second), called(&third)), (Some(0), None));
     }
 
     #[test]

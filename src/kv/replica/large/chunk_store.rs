@@ -85,12 +85,6 @@ impl<'a, S: CellAccess> ChunkStore<'a, S> {
         self.read_budget = bytes;
     }
 
-    /// Returns the average size of the chunks written.
-    pub(super) fn average_chunk_bytes(&self) -> usize {
-        let made = || self.changed.values().filter_map(|(_, cell)| cell.as_ref());
-        made().map(Vec::len).sum::<usize>() / made().count().max(1)
-    }
-
     /// Takes the buffered changes.
     pub(super) fn finish(&mut self, kind: ValueKind) -> ChunkWrites {
         ChunkWrites { kind, chunk_set: self.chunk_set, changed: std::mem::take(&mut self.changed) }

@@ -291,18 +291,6 @@ pub(crate) fn without_elements(bytes: &[u8]) -> Option<Vec<u8>> {
     replace_payloads(&record, &made)
 }
 
-/// Returns the record `header` with the elements that `whole` has for the same versions, or `None` if it has none.
-#[must_use]
-pub(crate) fn with_elements(header: &[u8], whole: &RecordView<'_>) -> Option<Vec<u8>> {
-    let header = RecordView::decode(header).ok()?;
-    let is_wanted = |version: &Version<'_>| {
-        is_delta(version) && header.versions().any(|other| other.dot == version.dot && is_delta(&other))
-    };
-    let found: Payloads =
-        whole.versions().filter(is_wanted).map(|version| (version.dot, version.payload.to_vec())).collect();
-    replace_payloads(&header, &found)
-}
-
 fn replace_payloads(record: &RecordView<'_>, payloads: &[(Dot, Vec<u8>)]) -> Option<Vec<u8>> {
     if payloads.is_empty() {
         return None;

@@ -1,7 +1,5 @@
 //! Opens and updates the parts of large lists that operations need.
 
-use std::sync::atomic::Ordering;
-
 use annulus_base::codec::put_item;
 use annulus_base::types::ValueKind;
 use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
@@ -25,19 +23,10 @@ const MAX_REWRITTEN_BYTES: usize = 8 << 20;
 pub(super) type NativeResult = (Answer, Option<Vec<u8>>);
 
 impl LargeStore {
-    /// Sets whether all peers can read the index of a large list, and apply removals and insertions.
-    pub fn set_peers_read_list_indexes(&self, do_all: bool) {
-        self.peers_read_list_indexes.store(do_all, Ordering::Relaxed);
-    }
-
-    pub(super) fn allows_list_indexes(&self) -> bool {
-        !self.is_replicated() || self.peers_read_list_indexes.load(Ordering::Relaxed)
-    }
-
     /// Opens a large collection from its header, in order to change it.
     pub(super) fn open_large(&self, kind: ValueKind, header: &[u8]) -> Result<LargeValue, LargeError> {
         let mut large = LargeValue::read((kind, header), self.inline_limit(kind))?;
-        if let (LargeValue::List(list), true) = (&mut large, self.allows_list_indexes()) {
+        if let LargeValue::List(list) = &mut large {
             list.allow_index();
         }
         Ok(large)
@@ -47,7 +36,7 @@ impl LargeStore {
     /// inline, because a full disk would refuse its chunks.
     #[inline]
     pub(in crate::replica) fn should_split_result(&self, kind: ValueKind, value: &[u8], old_bytes: usize) -> bool {
-        let is_cheaper = || has_large_elements(value, self.inline_limit(kind)) && self.allows_list_indexes();
+        let is_cheaper = || has_large_elements(value, self.inline_limit(kind));
         self.should_split(kind, value.len()) || kind == ValueKind::List && value.len() > old_bytes && is_cheaper()
     }
 
@@ -64,12 +53,8 @@ impl LargeStore {
                 let indexes = self.search_list((list, search), query.own_ms, store);
                 indexes.map(|indexes| Some((Answer::indexes(&indexes, arena), None)))
             }
-            (Reach::Remove, LargeValue::List(list)) if list.is_index_allowed() => {
-                self.remove_matches(list, query, store).map(Some)
-            }
-            (Reach::Insert, LargeValue::List(list)) if list.is_index_allowed() => {
-                self.insert_at_pivot(list, query, store).map(Some)
-            }
+            (Reach::Remove, LargeValue::List(list)) => self.remove_matches(list, query, store).map(Some),
+            (Reach::Insert, LargeValue::List(list)) => self.insert_at_pivot(list, query, store).map(Some),
             (Reach::Trim, LargeValue::List(list)) if keeps_little(list, query.inputs.numbers) => Ok(None),
             (_, large) => {
                 let answer = large.run_native(query, arena, store);
@@ -127,13 +112,11 @@ impl Answer {
 /// Splits the inline list `value` into a new chunk set.
 pub(super) fn split(
     value: &[u8],
-    (layout, allows_index): ((u64, usize), bool),
+    layout: (u64, usize),
     chunks: &mut impl ChunkAccess,
 ) -> Result<LargeList, MissingChunk> {
     let mut list = LargeList::from_inline(layout, List::default(), chunks)?;
-    if allows_index {
-        list.allow_index();
-    }
+    list.allow_index();
     list.write_end(ListEnd::Right, value.to_vec(), chunks)?;
     Ok(list)
 }

@@ -197,9 +197,6 @@ impl LargeStore {
             return Ok(Some(value));
         }
         let newest = mine.newest_time().max(version.dot.time);
-        if let Some(header) = self.presplits.put(access, (key, version.dot), newest) {
-            return Ok(Some(header));
-        }
         let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, 0), room);
         let large = self.start_large(&mut store, (kind, &value), (now, newest))?;
         let (header, cells) = finish_edits(large, (version, edits.rest()), store)?;

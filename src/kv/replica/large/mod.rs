@@ -26,10 +26,8 @@ pub(super) mod long;
 mod long_merge;
 pub(super) mod merge;
 mod missing;
-pub(super) mod presplit;
 pub(super) mod replicate;
 pub(super) mod rewrite;
-pub(crate) mod size_check;
 pub(super) mod snapshot;
 mod sorted;
 pub(super) mod sorted_reader;
@@ -37,13 +35,13 @@ mod value;
 mod write;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use annulus_base::types::{Database, Lsn, Span, ValueKind};
 use annulus_model::causality::{Dot, Hlc, Time};
 use annulus_model::collection::chunks::CHUNK_TAG;
 use annulus_model::collection::list::large::ListWindow;
-use annulus_model::collection::{chunk_set_id, element_bytes, has_chunks, longest_element, oversized_list_chunks};
+use annulus_model::collection::{chunk_set_id, has_chunks, longest_element};
 use annulus_storage::{Access, Begin, Read};
 
 use crate::replica::apply::{Applied, Workspace, check_pair_size, detached_operand, operand_bytes};
@@ -57,8 +55,6 @@ use crate::replica::large::edit_log::{EditLog, MAX_EDIT_LOG_BYTES};
 use crate::replica::large::list_scans::ListScans;
 use crate::replica::large::long_merge::PreparedMerges;
 use crate::replica::large::missing::MissingChunks;
-use crate::replica::large::presplit::Presplits;
-use crate::replica::large::size_check::SizeCheck;
 use crate::replica::large::snapshot::OpenSnapshots;
 use crate::replica::large::value::{ElementQuery, LargeValue, with_inputs};
 use crate::replica::operation::{
@@ -70,7 +66,6 @@ use crate::replica::{Failure, MAX_TXN_BYTES, Moment, Replica, Retry, Wakes};
 pub(super) use access::CellAccess;
 pub(super) use error::LargeError;
 pub(super) use lists::{elements_needed, end_of};
-pub use replicate::{MAX_REPLICATED_BYTES, weighted_size};
 pub use sorted::MAX_FULL_SCAN;
 
 /// The default size above which a collection is split.
@@ -89,19 +84,13 @@ pub(super) const CHUNK_TOMBSTONE: &[u8] = &[CHUNK_TAG];
 pub(super) struct ChunkLimits {
     list: usize,
     other: usize,
-    /// Maximum size of the elements of a replicated collection, in bytes.
-    pub(super) max_replicated: usize,
 }
 
 impl ChunkLimits {
     /// Splits collections larger than `inline_bytes`, and always those that would not fit a pair of `pair_bytes`.
     pub(super) fn new(inline_bytes: usize, pair_bytes: usize) -> ChunkLimits {
         let list = (inline_bytes / LIST_DIVISOR).max(MIN_LIST_INLINE_BYTES);
-        ChunkLimits {
-            list: list.min(pair_bytes / 2),
-            other: inline_bytes.min(pair_bytes / 2),
-            max_replicated: MAX_REPLICATED_BYTES,
-        }
+        ChunkLimits { list: list.min(pair_bytes / 2), other: inline_bytes.min(pair_bytes / 2) }
     }
 }
 
@@ -139,25 +128,16 @@ struct UpdateResult {
 pub struct LargeStore {
     // Chunk sets are numbered by this clock.
     hlc: Arc<Hlc>,
+    // The limit on what clients write. Records from other replicas are stored whatever their size.
     max_pair_bytes: usize,
-    // The limit on what clients write now. Records from other replicas are stored whatever their size.
-    pair_limit: AtomicUsize,
     // Size limits above which collections are split into chunks.
     pub(super) chunk_limits: ChunkLimits,
     is_replicated: AtomicBool,
-    // Whether all peers can apply deltas of large collections.
-    peers_read_deltas: AtomicBool,
-    peers_read_streams: AtomicBool,
-    peers_copy_pages: AtomicBool,
-    peers_read_list_indexes: AtomicBool,
-    sends_headers: AtomicBool,
     // Chunks that waiting operations need from disk.
     pub(super) missing: MissingChunks,
     pub(super) list_scans: ListScans,
-    presplits: Presplits,
     merges: PreparedMerges,
     snapshots: OpenSnapshots,
-    pub(super) size_check: SizeCheck,
     pub(crate) edit_log: EditLog,
     pub(crate) sources: CopySources,
     targets: CopyTargets,
@@ -168,20 +148,12 @@ impl LargeStore {
         LargeStore {
             hlc,
             max_pair_bytes,
-            pair_limit: AtomicUsize::new(max_pair_bytes),
             chunk_limits: ChunkLimits::new(INLINE_BYTES, max_pair_bytes),
             is_replicated: AtomicBool::new(false),
-            peers_read_deltas: AtomicBool::new(false),
-            peers_read_streams: AtomicBool::new(false),
-            sends_headers: AtomicBool::new(false),
             missing: MissingChunks::default(),
             list_scans: ListScans::default(),
-            presplits: Presplits::default(),
             merges: PreparedMerges::default(),
             snapshots: OpenSnapshots::default(),
-            size_check: SizeCheck::default(),
-            peers_copy_pages: AtomicBool::new(false),
-            peers_read_list_indexes: AtomicBool::new(false),
             edit_log: EditLog::new(MAX_EDIT_LOG_BYTES),
             sources: CopySources::default(),
             targets: CopyTargets::default(),
@@ -211,25 +183,7 @@ impl LargeStore {
     /// Whether a value of this type and size must be split into chunks.
     #[inline]
     pub(super) fn should_split(&self, kind: ValueKind, bytes: usize) -> bool {
-        let peers_support =
-            || if kind == ValueKind::Stream { &self.peers_read_streams } else { &self.peers_read_deltas };
-        bytes > self.inline_limit(kind) && (!self.is_replicated() || peers_support().load(Ordering::Relaxed))
-    }
-
-    /// Sets whether all peers can apply deltas of large collections. Until they can, each collection is stored in one
-    /// cell.
-    pub fn set_peers_read_deltas(&self, do_all: bool) {
-        self.peers_read_deltas.store(do_all, Ordering::Relaxed);
-    }
-
-    /// Sets whether all peers can apply deltas of large streams.
-    pub fn set_peers_read_streams(&self, do_all: bool) {
-        self.peers_read_streams.store(do_all, Ordering::Relaxed);
-    }
-
-    /// Sets whether all peers can copy a collection in pages, which lifts the limit on its size.
-    pub fn set_peers_copy_pages(&self, do_all: bool) {
-        self.peers_copy_pages.store(do_all, Ordering::Relaxed);
+        bytes > self.inline_limit(kind)
     }
 
     /// Returns the bytes that the edit log uses, and their limit.
@@ -318,14 +272,8 @@ impl LargeStore {
         (kind, value): (ValueKind, &[u8]),
         times: (Moment, Time),
     ) -> Result<(Vec<u8>, ChunkWrites), LargeError> {
-        self.check_replicated_size(weighted_size(kind, value.len()))?;
         self.check_element_sizes(store.key, (kind, value))?;
-        let (header, written) = self.split_unchecked(store, (kind, value), times)?;
-        if kind == ValueKind::Stream {
-            // Consumer groups take more space as rows.
-            self.check_replicated_size(weighted_size(kind, element_bytes(kind, &header)))?;
-        }
-        Ok((header, written))
+        self.split_unchecked(store, (kind, value), times)
     }
 
     /// Splits without size limits: a value that another replica accepted must be accepted here too.
@@ -350,23 +298,12 @@ impl LargeStore {
     ) -> Result<LargeValue, LargeError> {
         let layout = (self.hlc.next(now.own_ms(), self.hlc.last().max(newest)).0, self.inline_limit(kind));
         store.start_chunk_set(layout.0);
-        LargeValue::split((kind, value), layout, self.allows_list_indexes(), store)
-            .map_err(|miss| store.error_for(miss))
-    }
-
-    /// Sets the maximum size of a key plus a value or element that clients write.
-    pub fn set_pair_limit(&self, bytes: usize) {
-        self.pair_limit.store(bytes, Ordering::Relaxed);
-    }
-
-    #[inline]
-    pub(super) fn pair_limit(&self) -> usize {
-        self.pair_limit.load(Ordering::Relaxed)
+        LargeValue::split((kind, value), layout, store).map_err(|miss| store.error_for(miss))
     }
 
     /// Rejects a value with an element that exceeds the pair limit.
     fn check_element_sizes(&self, key: &[u8], (kind, value): (ValueKind, &[u8])) -> Result<(), Failure> {
-        let check = |bytes| check_pair_size(self.pair_limit(), key.len() + bytes);
+        let check = |bytes| check_pair_size(self.max_pair_bytes, key.len() + bytes);
         check(value.len()).or_else(|_| check(longest_element(kind, value)?))
     }
 
@@ -381,16 +318,6 @@ impl LargeStore {
         let value = large.encode(own_ms, store).map_err(|miss| store.error_for(miss))?;
         let effect = if value.is_some() { Effect::Write } else { Effect::Remove };
         let (has_shrunk, value) = (large.len() < before, value.unwrap_or_default());
-        if !has_shrunk && self.has_replication_limit() && has_chunks(result.kind, &value) {
-            let hidden =
-                store.average_chunk_bytes().saturating_mul(oversized_list_chunks(result.kind, &value) as usize);
-            let bytes = element_bytes(result.kind, &value).max(hidden);
-            self.check_replicated_size(if large.has_new_entries() {
-                bytes
-            } else {
-                weighted_size(result.kind, bytes)
-            })?;
-        }
         let chunks = store.finish(result.kind);
         Ok(UpdateResult { effect, value, has_shrunk, chunks, ..result })
     }

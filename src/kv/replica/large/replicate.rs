@@ -4,10 +4,8 @@
 //! ```text
 //! merge    the quorum's record into the local one
 //! update   the local chunks
-//! send     the delta; on a reproposal, all elements to replicas of older releases
+//! send     the delta; on a reproposal, only the header
 //! ```
-
-use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Lsn, ValueKind};
 use annulus_model::causality::{Dot, RecordView, Version};
@@ -31,25 +29,10 @@ use crate::replica::operation::{Answer, Operation, Outcome, Reach};
 use crate::replica::replication::Replication;
 use crate::replica::{Failure, LargeStore, Moment, Replica, Retry};
 
-/// Maximum size of the elements that one record carries. It limits the size of a collection until all members can copy
-/// one in pages.
-pub const MAX_REPLICATED_BYTES: usize = 32 << 20;
-
 /// The records that were fetched, and the keys that are still missing.
 pub(super) type ChunkSupply<'a> = (&'a [Fetched], &'a mut Vec<Vec<u8>>);
 
 impl LargeStore {
-    /// Whether collections are replicated to a node that may not support paged copies, or are about to be.
-    pub(super) fn has_replication_limit(&self) -> bool {
-        self.is_replicated() && !self.peers_copy_pages.load(Ordering::Relaxed) || self.size_check.is_requested()
-    }
-
-    /// Returns the maximum size of a collection in bytes, if there is one.
-    #[must_use]
-    pub fn size_limit(&self) -> Option<usize> {
-        self.has_replication_limit().then_some(self.chunk_limits.max_replicated)
-    }
-
     /// Appends the record of the locked `cell` in its replication encoding, and adds its delta to the edit log.
     pub(in crate::replica) fn put_logged(
         &self,
@@ -62,27 +45,10 @@ impl LargeStore {
         self.edit_log.record_deltas(cell, &out[start..]);
     }
 
-    /// Makes reproposals carry only the headers of large collections, once all replicas can fetch the elements
-    /// themselves.
-    pub(crate) fn enable_header_reproposals(&self) {
-        self.sends_headers.store(true, Ordering::Relaxed);
-    }
-
     /// Whether [`LargeStore::enable_header_reproposals`] was called.
     #[must_use]
     pub(crate) fn sends_headers(&self) -> bool {
-        self.sends_headers.load(Ordering::Relaxed)
-    }
-
-    /// Fails if a collection of `bytes` exceeds the replication limit and that limit applies.
-    pub(super) fn check_replicated_size(&self, bytes: usize) -> Result<(), Failure> {
-        let limit = self.chunk_limits.max_replicated;
-        if bytes > limit && self.has_replication_limit() {
-            let digest =
-                format!("a replicated collection is limited to {}; this one would exceed that", format_size(limit));
-            return Err(Failure::Refused(digest.into()));
-        }
-        Ok(())
+        true
     }
 
     /// Returns the change to replicate for a collection that was rewritten.
@@ -172,19 +138,9 @@ impl Replica {
                 None => chain.extend(initial, before, ElementChange::Nothing),
             }
         }
-        let repropose = leader.map_or(Repropose::IfNeeded, |leader| leader.repropose);
-        if repropose != Repropose::IfNeeded && self.large_store.sends_headers() {
+        if leader.is_some_and(|leader| leader.repropose != Repropose::IfNeeded) {
             self.put_changed((transaction, key), &chain, replication.record);
             return Applied::Done { outcome: Outcome::Changed(Answer::Nil), position: joined_lsn };
-        }
-        if matches!(repropose, Repropose::Always | Repropose::IfStill(_)) {
-            // Some replica is missing the delta's base.
-            return match self.put_full_record((transaction, key), (fetched, &mut missing), replication.record) {
-                Ok(position) => {
-                    Applied::Done { outcome: Outcome::Changed(Answer::Nil), position: position.max(joined_lsn) }
-                }
-                Err(error) => scratch.abort(error, (key, missing)),
-            };
         }
         scratch.delta = ElementChange::Nothing;
         let leader = leader.map(|leader| LeaderContext { quorum: None, repropose: Repropose::IfNeeded, ..leader });
@@ -263,17 +219,6 @@ impl Replica {
             }
         });
     }
-}
-
-/// Returns the size that counts against the limit for a collection that gains no entries. A full stream keeps headroom
-/// for its consumer groups, since it could not be drained otherwise.
-pub fn weighted_size(kind: ValueKind, bytes: usize) -> usize {
-    if kind == ValueKind::Stream { bytes / 3 * 2 } else { bytes }
-}
-
-/// Formats a byte count for messages.
-pub(in crate::replica) fn format_size(bytes: usize) -> String {
-    if bytes.is_multiple_of(1 << 20) { format!("{} MB", bytes >> 20) } else { format!("{bytes} bytes") }
 }
 
 /// Returns the state of the record at `key`, for detecting changes that must be replicated.

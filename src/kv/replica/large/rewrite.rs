@@ -61,7 +61,7 @@ impl Replica {
             return Rewrite::Unneeded;
         };
         // The write in place decides whether such a chunk is allowed.
-        let is_oversized = sizes().any(|bytes| key.len() + bytes > self.large_store.pair_limit());
+        let is_oversized = sizes().any(|bytes| key.len() + bytes > self.max_pair_bytes());
         if is_oversized || cost < large_bytes(kind, header) / MIN_FRACTION {
             return Rewrite::InPlace;
         }

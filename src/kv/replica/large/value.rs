@@ -50,11 +50,10 @@ impl LargeValue {
     pub(super) fn split(
         (kind, value): (ValueKind, &[u8]),
         layout: (u64, usize),
-        allows_list_index: bool,
         chunks: &mut impl ChunkAccess,
     ) -> Result<LargeValue, MissingChunk> {
         Ok(match kind {
-            ValueKind::List => LargeValue::List(lists::split(value, (layout, allows_list_index), chunks)?),
+            ValueKind::List => LargeValue::List(lists::split(value, layout, chunks)?),
             ValueKind::Set => LargeValue::Set(LargeMap::from_inline(layout, value, chunks)?),
             ValueKind::SortedSet => LargeValue::SortedSet(LargeSortedSet::from_inline(layout, value, chunks)?),
             ValueKind::Stream => LargeValue::Stream(LargeStream::from_inline(layout, value, chunks)?),
@@ -71,11 +70,6 @@ impl LargeValue {
             LargeValue::SortedSet(set) => set.len(),
             LargeValue::Stream(stream) => stream.element_count(),
         }
-    }
-
-    /// Whether it is a stream to which an entry was added.
-    pub(super) fn has_new_entries(&self) -> bool {
-        matches!(self, LargeValue::Stream(stream) if stream.has_grown())
     }
 
     /// Returns the chunk that an operation reads first, if it names an element.

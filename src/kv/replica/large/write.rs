@@ -23,7 +23,7 @@ impl LargeStore {
         let cells = chunk_cells(op.cells_and_key().1, written);
         for (chunk_cell, _, cell) in cells.iter().filter(|_| is_list) {
             let bytes = chunk_cell.len() + cell.as_ref().map_or(0, Vec::len);
-            check_pair_size(self.pair_limit(), bytes.saturating_sub(CELL_OVERHEAD_BYTES))?;
+            check_pair_size(self.max_pair_bytes, bytes.saturating_sub(CELL_OVERHEAD_BYTES))?;
         }
         op.changes_chunks = true;
         let applied = step(&mut op)?;
@@ -41,7 +41,9 @@ impl LargeStore {
         } else if self.list_scans.has_any() {
             self.list_scans.mark(&cells, self.scan_time_ms(0));
         }
-        put_new_chunks(access, cells);
+        for (chunk_cell, keys, cell) in cells {
+            access.put_chunk(chunk_cell, cell.as_deref().unwrap_or(CHUNK_TOMBSTONE), keys);
+        }
     }
 }
 
@@ -56,10 +58,3 @@ pub(super) fn chunk_cells(key: &[u8], ChunkWrites { chunk_set, changed, .. }: Ch
 
 /// A chunk's engine key, the change in the chunk count, and the new contents (`None` if it is deleted).
 pub(super) type ChunkCell = (Vec<u8>, i8, Option<Vec<u8>>);
-
-/// Writes the chunks of a new chunk set, which no replica can be copying yet.
-pub(super) fn put_new_chunks(access: &mut impl CellAccess, cells: Vec<ChunkCell>) {
-    for (chunk_cell, keys, cell) in cells {
-        access.put_chunk(chunk_cell, cell.as_deref().unwrap_or(CHUNK_TOMBSTONE), keys);
-    }
-}

@@ -8,7 +8,7 @@ use annulus_storage::ScanLimit;
 
 use crate::replica::large::copy_target::IncomingCopy;
 use crate::replica::tests::deltas::{assert_stored, list, pair, pop, push};
-use crate::replica::tests::harness::{REPLICATED_BYTES, TestReplica};
+use crate::replica::tests::harness::TestReplica;
 use crate::replica::tests::large_lists::{PUSH, params};
 use crate::replica::tests::replication::{REPAIR, merge_record, read_record};
 use crate::replica::{Action, MergeResult, Preparation, Reach, Replica};
@@ -17,10 +17,9 @@ fn cell() -> Vec<u8> {
     Replica::cell(Database(0), b"list")
 }
 
-/// Returns two replicas without a size limit, of which the first has a list of more than one page.
+/// Returns two replicas, of which the first has a list of more than one page.
 fn source_and_empty_target() -> (TestReplica, TestReplica) {
     let (source, target) = pair();
-    [&source, &target].iter().for_each(|node| node.replica.large_store().set_peers_copy_pages(true));
     for number in 0..700 {
         let action = Action::Change(PUSH, params([1, 0, 0], Reach::Edge));
         source.apply(0, "list", action, format!("{number:900}").as_bytes());
@@ -52,15 +51,6 @@ fn prepare(source: &TestReplica, target: &TestReplica) -> (Preparation, Record) 
     let steps: BTreeMap<_, _> = page.steps.into_iter().map(|step| (step.dot, step)).collect();
     let record = Record::decode(page.record).expect("a record");
     (replica.prepare_versions(&cell, &record.view(), &steps).expect("readable"), record)
-}
-
-#[test]
-fn size_is_limited_until_all_peers_copy_pages() {
-    let (node, _) = pair();
-    let try_push = || node.try_apply(0, "list", Action::Change(PUSH, params([1, 0, 0], Reach::Edge)), &[b'x'; 100]);
-    assert!((0..REPLICATED_BYTES / 50).any(|_| try_push().is_err()));
-    node.replica.large_store().set_peers_copy_pages(true);
-    assert!((0..REPLICATED_BYTES / 50).all(|_| try_push().is_ok()));
 }
 
 #[test]

@@ -78,14 +78,11 @@ fn update_does_not_hide_a_concurrent_write() {
 }
 
 #[test]
-fn no_delete_markers_until_all_peers_support_them() {
+fn only_cluster_members_write_delete_markers() {
     let node = cluster_member(1);
-    for (supported, left) in [(false, 0), (true, 1)] {
-        node.replica.set_peers_read_markers(supported);
-        node.set(0, "k", b"v");
-        assert!(node.delete(0, "k"));
-        assert_eq!((versions(&node), node.count(0)), (left, 0));
-    }
+    node.set(0, "k", b"v");
+    assert!(node.delete(0, "k"));
+    assert_eq!((versions(&node), node.count(0)), (1, 0));
     let standalone = member(2);
     standalone.set(0, "k", b"v");
     standalone.delete(0, "k");

@@ -13,12 +13,11 @@ use crate::replica::{
     without_elements,
 };
 
-/// Returns two replicas that both support deltas.
+/// Returns two replicas of one cluster.
 pub(super) fn pair() -> (TestReplica, TestReplica) {
     let nodes = [1, 2].map(|seed| {
         let node = member(seed);
         node.join_cluster();
-        node.replica.large_store().set_peers_read_deltas(true);
         node
     });
     nodes.into()

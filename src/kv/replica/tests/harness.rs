@@ -21,8 +21,6 @@ use crate::replica::{
 
 /// Maximum size of a key plus its value.
 pub(super) const PAIR_BYTES: usize = 1 << 10;
-/// Maximum size of a replicated collection.
-pub(super) const REPLICATED_BYTES: usize = 64 << 10;
 
 /// A running replica.
 pub(super) struct TestReplica {
@@ -83,7 +81,7 @@ impl TestReplica {
         let hlc = Arc::new(Hlc::new(Time::from_ms(env.clock.wall_ms())));
         let parts = ReplicaParts { engine, ledger: ledger.clone(), floors, hlc, clock: env.clock, random: env.random };
         let options = ReplicaOptions { actor, layout: layout(), max_pair_bytes: PAIR_BYTES };
-        let replica = Arc::new(Replica::open(parts, options).with_replication_limit(REPLICATED_BYTES));
+        let replica = Arc::new(Replica::open(parts, options));
         let (reaper, purger) =
             (Reaper::new(Arc::clone(&replica)), Purger::new(Arc::clone(&replica), Duration::from_secs(60)));
         Ok(TestReplica { machine, replica, ledger, reaper, purger })

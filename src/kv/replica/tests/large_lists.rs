@@ -7,7 +7,6 @@ use annulus_env::worker::{WorkState, Worker};
 use annulus_model::collection::list::{List, ListEnd, concat, push};
 use annulus_storage::{Depth, Filter, FilterDecision};
 
-use crate::replica::large::size_check::{IDLE_INTERVAL, SizeChecker};
 use crate::replica::tests::harness::TestReplica;
 use crate::replica::tests::power_loss::{PossibleStates, RangeShift, lose_power, number_in};
 use crate::replica::{Action, Answer, Change, Effect, Examine, Failure, Operand, Outcome, Params, Reach};
@@ -195,30 +194,6 @@ fn large_list_survives_power_loss_at_any_point() {
     };
     let losses = lose_power(9, write, |node| read_all(node).iter().map(|found| number_in(found, element)).collect());
     assert!(losses > 5, "{losses}");
-}
-
-#[test]
-fn size_check_finds_oversized_list_and_limits_growth() {
-    let node = TestReplica::fresh(7);
-    let mut checker = SizeChecker::new(Arc::clone(&node.replica));
-    let long = [b'x'; 100];
-    (0..700).for_each(|_| assert!(add(&node, 1, &long) > 0));
-    assert_eq!(checker.work(), WorkState::Idle(IDLE_INTERVAL), "no check was requested");
-    assert_eq!(node.replica.check_replicable(), Ok(false));
-    while checker.work() == WorkState::Busy {}
-    let error = node.replica.check_replicable().expect_err("the list exceeds the limit");
-    assert!(error.contains("\"list\" is larger"), "{error}");
-
-    take(&node, 1, 400);
-    assert_eq!(node.replica.check_replicable(), Ok(false));
-    while checker.work() == WorkState::Busy {}
-    assert_eq!(node.replica.check_replicable(), Ok(true));
-    let push = Action::Change(PUSH, params([1, 0, 0], Reach::Edge));
-    let grown = (0..700).take_while(|_| node.try_apply(0, "list", push, &long).is_ok()).count();
-    assert!((100..400).contains(&grown), "{grown}");
-    node.advance(600_000);
-    checker.work();
-    assert!(add(&node, 1, &long) > 0, "nobody wishes it any more");
 }
 
 #[test]

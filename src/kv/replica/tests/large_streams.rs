@@ -122,16 +122,3 @@ fn destroying_a_group_keeps_all_entry_chunks() {
         assert_eq!(names().map(|name| stream.consumer_count(NameTag::new(name))), [Ok(0), Ok(90), Ok(0)]);
     }
 }
-
-#[test]
-fn stream_stays_inline_until_all_peers_support_chunks() {
-    let node = member(1);
-    node.join_cluster();
-    node.replica.large_store().set_peers_read_deltas(true);
-    let grow = |count| (0..count).for_each(|_| drop(node.replicate("stream", (step(0), b""), &Context::new())));
-    grow(4);
-    assert_eq!(node.replica.chunk_count(), 0);
-    node.replica.large_store().set_peers_read_streams(true);
-    grow(1);
-    assert_eq!((ids(&node), node.replica.chunk_count() > 0), (Vec::from_iter(1..=5), true));
-}

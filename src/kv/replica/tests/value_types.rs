@@ -55,13 +55,11 @@ fn command_rejects_values_of_another_type() {
 }
 
 #[test]
-fn oversized_collection_can_still_shrink() {
+fn inline_collection_can_shrink_on_a_full_disk() {
     let node = TestReplica::fresh(1);
-    // Nothing is split until all peers support large collections.
     node.join_cluster();
     let stream = Some(ValueKind::Stream);
-    node.apply(0, "s", on(stream, ADD), &vec![b'x'; PAIR_BYTES - 1]);
-    assert!(matches!(node.try_apply(0, "s", on(stream, ADD), b"y"), Err(Failure::PairTooLarge { .. })));
+    node.apply(0, "s", on(stream, ADD), &[b'x'; PAIR_BYTES / 4]);
     node.machine.disk.set_capacity(Some(node.machine.disk.used_bytes() + (90 << 10)));
     node.replica.engine().freeze().expect("the reserve is for flushes too");
     assert!(matches!(node.try_apply(0, "s", on(stream, ADD), b""), Err(Failure::Storage(_))), "as long as before");

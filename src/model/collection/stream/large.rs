@@ -47,7 +47,6 @@ pub struct LargeStream {
     entries: RowTree,
     groups: RowTree,
     edge: Vec<u8>,
-    has_grown: bool,
 }
 
 /// A tree and the total size of its rows.
@@ -98,7 +97,7 @@ impl LargeStream {
         let (stream, empty) =
             (Stream::read(value)?, RowTree { tree: RankTree::new(NODE_SIZE_FACTOR * inline_max), bytes: 0 });
         let (entries, groups) = (empty.clone(), empty);
-        let mut large = LargeStream { inline_max, chunk_set, entries, groups, edge: Vec::new(), has_grown: false };
+        let mut large = LargeStream { inline_max, chunk_set, entries, groups, edge: Vec::new() };
         large.flush_edge(&Stream { groups: &[], ..stream }, chunks)?;
         let InlineRows(rows) = InlineRows::from_stream(&stream)?;
         large.groups.tree.number_after(&large.entries.tree);
@@ -120,8 +119,7 @@ impl LargeStream {
             })
         };
         let (entries, groups) = (row_tree(entries)?, row_tree(groups)?);
-        let large =
-            LargeStream { inline_max, chunk_set, entries, groups, edge: reader.rest().to_vec(), has_grown: false };
+        let large = LargeStream { inline_max, chunk_set, entries, groups, edge: reader.rest().to_vec() };
         if large.count()? == count { Ok(large) } else { Err(Unreadable) }
     }
 
@@ -159,12 +157,6 @@ impl LargeStream {
     #[must_use]
     pub fn element_count(&self) -> usize {
         [self.count(), self.groups.tree.count()].into_iter().flatten().fold(1, usize::saturating_add)
-    }
-
-    /// Returns whether an entry was added since the stream was decoded.
-    #[must_use]
-    pub fn has_grown(&self) -> bool {
-        self.has_grown
     }
 
     /// Returns the edge and the number of entries before it.
@@ -223,7 +215,6 @@ impl LargeStream {
     /// # Errors
     /// Fails if a chunk is unavailable. The stream must then be discarded.
     pub fn stage(&mut self, changes: &StreamChanges, chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {
-        self.has_grown |= !changes.appended.is_empty();
         self.entries.tree.number_after(&self.groups.tree);
         if !changes.removed.is_empty() {
             let keys: Vec<Vec<u8>> = changes.removed.iter().map(|id| key(&[], Some(*id))).collect();

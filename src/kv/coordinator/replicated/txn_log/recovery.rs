@@ -18,7 +18,7 @@ use annulus_storage::{Access, Fetched};
 use futures_util::future::join_all;
 
 use crate::coordinator::cluster::{Cluster, ClusterStats};
-use crate::coordinator::large_transfer::FetchedCollection;
+use crate::coordinator::large_transfer::TransferPermit;
 use crate::coordinator::leader::{FlagGuard, OwnedKey, owned_key};
 use crate::coordinator::replicated::read_set::{LeaderRead, ReadSet, ReadSetKey};
 use crate::coordinator::replicated::txn_log::LeaderTerm;
@@ -120,7 +120,7 @@ impl Coordinator {
         &self,
         cluster: &Cluster,
         keys: &[OwnedKey],
-    ) -> Result<(Vec<ReadSetKey>, Vec<(OwnedKey, FetchedCollection)>), Failure> {
+    ) -> Result<(Vec<ReadSetKey>, Vec<(OwnedKey, TransferPermit)>), Failure> {
         let mut batch = self.internal_batch();
         batch.is_recovery = true;
         let ReadSet { keys: known, collections, .. } = self.read_majority(cluster, &mut batch, keys).await?;

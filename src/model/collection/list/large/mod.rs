@@ -15,7 +15,7 @@
 //! is found by index in a few lookups.
 //!
 //! The head has an index only if the list has several runs or large elements. Those bypass the edges, so that each is
-//! written once. Not every release reads an index; without [`LargeList::allow_index`] a list gets none.
+//! written once. Older releases stored lists without an index; without [`LargeList::allow_index`] a list gets none.
 //!
 //! Invariant: edges are small whatever the size of the elements, because every change rewrites the key's cell.
 
@@ -127,7 +127,7 @@ impl LargeList {
 
     /// Whether the head may have an index.
     #[must_use]
-    pub fn is_index_allowed(&self) -> bool {
+    fn is_index_allowed(&self) -> bool {
         self.chunk_bytes.is_some()
     }
 
