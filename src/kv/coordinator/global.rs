@@ -187,10 +187,7 @@ impl Coordinator {
             false => self.replica.clock().hlc_now().successor(),
         };
         drop(view);
-        match cluster.has_locks() {
-            true => self.flush_under_locks(cluster, (database, time), queue).await?,
-            false => cluster.members().flush(database, time).await?,
-        }
+        self.flush_under_locks(cluster, (database, time), queue).await?;
         let outcome = self.await_adoption(cluster).await?;
         if has_future_values {
             self.delete_future_values(cluster, database, time).await?;

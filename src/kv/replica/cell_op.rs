@@ -365,9 +365,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
                 let ctx = args.write_context::<C>((raw, flushed), (context, digest), leader);
                 let mut old = raw.after_flush(flushed);
                 let merged = match &leader {
-                    Some(leader) if !C::IS_OVERLAY => {
-                        ctx.merge_quorum(leader, &old, (draft.key(), replication.is_some()))?
-                    }
+                    Some(leader) if !C::IS_OVERLAY => ctx.merge_quorum(leader, &old, draft.key())?,
                     _ => None,
                 };
                 merged.iter().for_each(|record| old = record.view());

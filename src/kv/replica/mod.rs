@@ -104,7 +104,7 @@ pub use replication::{Committed, MergeResult, ReadResult, RecordOrigin};
 pub(crate) use replication::{Replication, put_record};
 pub(crate) use scan::{Page, PageConsumer, PageQuery};
 pub use snapshot::write_snapshot;
-pub(crate) use txn_log::{KeyBaseline, TxnEntry, TxnHistory, TxnLog, TxnLogCell, TxnOutcome, TxnRecords, TxnWrites};
+pub(crate) use txn_log::{TxnHistory, TxnLog, TxnLogCell, TxnRecords};
 pub(crate) use view::ReplicaView;
 pub use view::ViewChunks;
 
@@ -154,7 +154,7 @@ pub struct Replica {
     engine: Arc<Engine>,
     ledger: Ledger,
     clock: NodeClock,
-    leadership: Arc<Leadership>,
+    leadership: Leadership,
     txn_log: TxnLog,
     locks: KeyLocks,
     expiry: ExpiryTracker,
@@ -220,10 +220,10 @@ impl Replica {
         let (disk, dir) = parts.ledger.place();
         let (clock, StartBounds { now, noted }) =
             NodeClock::open(parts.clock, Arc::clone(&parts.hlc), facts.hlc_floor, disk, dir);
-        let leadership = Arc::new(Leadership::new(parts.ledger.clone(), partitions));
+        let leadership = Leadership::new(parts.ledger.clone(), partitions);
         Replica {
             clock,
-            txn_log: TxnLog::new(options.layout, Arc::clone(&leadership)),
+            txn_log: TxnLog::new(options.layout),
             locks: KeyLocks::new(partitions),
             leadership,
             expiry: ExpiryTracker::new(partitions),

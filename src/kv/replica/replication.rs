@@ -140,7 +140,6 @@ impl Replica {
         self.newest.get(usize::from(partition.0)).into_iter().for_each(prefetch_all);
         self.gc.prefetch(partition);
         self.leadership.prefetch(partition);
-        self.txn_log.prefetch(partition);
     }
 
     /// Prefetches the records of `keys` into the CPU cache. It works in stages over all keys, because each stage

@@ -36,8 +36,6 @@ impl<C: Cells> CellOp<'_, C> {
     ) -> Result<Applied, Failure> {
         let (at_ms, expiry) = (self.at_ms(), self.to_own_time(expiry));
         self.update(|write, old, draft| {
-            // The new dot would cover pending txns that this write has not seen.
-            write.check_no_pending_txn(draft.key())?;
             let (dot, floor) = (dot_after(write, old, token), write.purge_floor());
             let plan = if expiry.is_some_and(|expiry| expiry <= at_ms) {
                 let end = if write.replica.writes_delete_markers() { delete_covered } else { remove_covered };
@@ -60,7 +58,6 @@ impl<C: Cells> CellOp<'_, C> {
     pub(super) fn remove_covered(&mut self, token: &Context, makes_tombstone: bool) -> Result<Applied, Failure> {
         let at_ms = self.at_ms();
         self.update(|write, old, draft| {
-            write.check_no_pending_txn(draft.key())?;
             // VGET also returns values that a delete marker hides.
             let existed = if old.unexpired(at_ms).next().is_some() { Existed::Yes } else { Existed::No };
             let outcome = Outcome::Deleted(existed);

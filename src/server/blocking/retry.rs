@@ -90,7 +90,7 @@ impl Connection {
         is_valid
             && (!command.flags.has(CommandFlags::ONE_SLOT)
                 || is_single_slot(self.session.database, command, args)
-                || self.reactor.services.coordinator.cluster().is_some_and(|cluster| cluster.has_locks()))
+                || self.reactor.services.coordinator.cluster().is_some())
             && (!command.flags.has(CommandFlags::STREAMS) || ids.all(|id| id == b">"))
     }
 

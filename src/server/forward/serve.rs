@@ -322,7 +322,7 @@ impl ForwardedService {
         if !self.returns_long.load(Ordering::Relaxed) {
             let cluster = self.services.coordinator.cluster();
             self.returns_long.store(
-                cluster.is_some_and(|it| it.has_locks() && it.members().all_support(WireFormat::LONG_COMMANDS)),
+                cluster.is_some_and(|it| it.members().all_support(WireFormat::LONG_COMMANDS)),
                 Ordering::Relaxed,
             );
         }

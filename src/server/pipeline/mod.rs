@@ -218,9 +218,9 @@ impl Connection {
                     self.deferred = Some(spans);
                     break;
                 }
-                let has_locks = || self.reactor.services.coordinator.cluster().is_some_and(|it| it.has_locks());
+                let is_clustered = || !self.reactor.services.coordinator.is_standalone();
                 if resolved.command.flags.has(CommandFlags::ATOMIC)
-                    || has_locks() && is_multi_key_read_txn(resolved.command)
+                    || is_clustered() && is_multi_key_read_txn(resolved.command)
                 {
                     return Gathered::Atomic(resolved, spans);
                 }
@@ -369,7 +369,7 @@ impl Connection {
 
     async fn run_batch(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
         let cluster = self.reactor.services.coordinator.cluster();
-        work.batch.limit_work(cluster.is_none_or(|cluster| cluster.has_locks()));
+        work.batch.limit_work(true);
         if cluster.is_some() {
             return self.run_replicated(work).await;
         }

@@ -1,12 +1,12 @@
 //! Chooses the node and the scope for one atomic command (MSETNX, RENAME, COPY, RESTORE, BITOP, LMOVE, LMPOP, EVAL).
 //!
-//! In a cluster it is a transaction like any other (`route.rs`). The rest of this file serves clusters that are being upgraded, and
-//! commands that cannot lock their keys. There, a command whose keys share a slot runs on the slot's leader in the `Slot` scope.
-//! Across slots other commands may come between its steps:
+//! In a cluster it is a transaction like any other (`route.rs`). The rest of this file serves commands that could not lock their keys,
+//! and those that a starting node of the previous release forwards as they are. If the keys share a slot, its leader tries to lock
+//! them. Otherwise other commands may come between the steps:
 //!
 //! - RENAME runs on the leader of its source, where other updates of the source wait for it;
 //! - a command that writes a key only if it is absent runs on the leader of that key;
-//! - a command that changes two keys which belong together (LMOVE, SMOVE) is refused;
+//! - a script, or a command that changes two keys which belong together (LMOVE, SMOVE), is refused;
 //! - a command that pops from the first non-empty key (LMPOP) tries one key after the other.
 
 use std::slice;
@@ -15,7 +15,6 @@ use annulus_base::types::{Epoch, NodeNumber};
 use annulus_kv::coordinator::{ForwardRetry, ForwardedReply};
 use annulus_kv::replica::Fingerprint;
 use annulus_kv::wire::CommandVerdict;
-use annulus_model::membership::WireFormat;
 
 use crate::command::{CommandError, CommandFlags};
 use crate::server::buffer_pool::ForwardRoute;
@@ -24,12 +23,9 @@ use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand, Run
 use crate::server::pipeline::receipts::record_forward;
 use crate::server::scripts::ScriptRuntime;
 use crate::server::txn::keys::{is_single_slot, routing_key};
-use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
-use crate::server::txn::slot::SlotTxn;
-
-const CROSS_SLOT: CommandError = CommandError::text(
-    "CROSSSLOT Keys in request don't hash to the same slot; finish the upgrade of all nodes, or use a common {tag} in the key names",
-);
+use crate::server::txn::policy::COMMAND_TOO_LARGE;
+use crate::server::txn::route::must_be_atomic;
+use crate::server::txn::runner::{Txn, TxnScope};
 
 impl Reactor {
     /// Runs one atomic command and writes its reply.
@@ -59,35 +55,28 @@ impl Reactor {
 
     /// Runs the command here or forwards it. Returns no verdict if the reply has to supply it.
     async fn route_command(&self, stage: &mut ExecContext<'_>, part: &ParsedCommand<'_>) -> Option<CommandVerdict> {
-        if let Some(cluster) = self.services.coordinator.cluster().filter(|cluster| cluster.has_locks())
+        if let Some(cluster) = self.services.coordinator.cluster()
             && self.run_command_on_executor(stage, cluster, part).await
         {
             return None;
         }
-        if part.is_script() {
-            self.route_script(stage, part).await;
-            return None;
-        }
         let (coordinator, command, database) =
             (&self.services.coordinator, part.resolved.command, stage.session.database);
-        if command.flags.has(CommandFlags::ONE_SLOT) && !is_single_slot(database, command, part.args) {
-            stage.refuse(part, &CROSS_SLOT);
+        let key = routing_key(database, command, part.args);
+        if must_be_atomic(part) && (key.is_none() || !is_single_slot(database, command, part.args)) {
+            stage.refuse(part, &COMMAND_TOO_LARGE);
             return None;
         }
         if command.flags.has(CommandFlags::FIRST_NON_EMPTY) && !is_single_slot(database, command, part.args) {
             return Some(self.run_key_by_key(stage, part).await);
         }
-        let (Some(key), Some(cluster)) = (routing_key(database, command, part.args), coordinator.cluster()) else {
+        let (Some(key), Some(cluster)) = (key, coordinator.cluster()) else {
             stage.run(part, NO_LIMIT).await;
             return None;
         };
         let (epoch, candidates) = (coordinator.epoch(), coordinator.leader_candidates(key));
         if candidates.first() == Some(&cluster.me()) {
             stage.run_as_leader(part, &self.scripting).await;
-            return None;
-        }
-        if !cluster.members().all_support(WireFormat::SEVERAL_KEYS) {
-            stage.run(part, NO_LIMIT).await;
             return None;
         }
         let run = stage.begin(part, NO_LIMIT)?;
@@ -135,17 +124,8 @@ impl Reactor {
 impl ExecContext<'_> {
     /// Runs an atomic command that was routed to this node, by itself or by another one.
     pub(in crate::server) async fn run_as_leader(&mut self, part: &ParsedCommand<'_>, scripting: &ScriptRuntime) {
-        let (command, mut txn) = (part.resolved.command, Txn::new(slice::from_ref(part), &[], scripting));
-        if part.is_script() {
-            if self.begin(part, NO_LIMIT).is_some() {
-                txn.run(self, TxnScope::Slot(SlotTxn::Script { may_forward: false })).await;
-            }
-            return;
-        }
-        let scope = TxnScope::Slot(SlotTxn::Command { must_be_atomic: command.flags.has(CommandFlags::ONE_SLOT) });
-        if !is_single_slot(self.session.database, command, part.args)
-            || txn.run(self, scope).await == TxnOutcome::NeedsSequential
-        {
+        let may_lock = must_be_atomic(part) || is_single_slot(self.session.database, part.resolved.command, part.args);
+        if !may_lock || !self.run_command_here(part, scripting).await {
             self.run_unlocked(part).await;
         }
     }

@@ -23,11 +23,17 @@ pub(in crate::server) struct Routing {
     pub(super) is_global: bool,
 }
 
-/// No real command has a space in its name. The first is an `EXEC` on one slot, from a node that does not use locks on replicas yet.
+impl Routing {
+    pub(super) const EXEC: Routing = Routing { is_exec: true, is_global: false };
+    pub(super) const COMMAND: Routing = Routing { is_exec: false, is_global: false };
+}
+
+/// No real command has a space in its name. The first is only received: it is an `EXEC` on one slot, from a node of the previous
+/// release that is starting and has not yet learned that all members lock keys.
 const NAMES: [(&[u8], Option<Routing>); 5] = [
     (b"exec whole", None),
-    (b"txn exec", Some(Routing { is_exec: true, is_global: false })),
-    (b"txn command", Some(Routing { is_exec: false, is_global: false })),
+    (b"txn exec", Some(Routing::EXEC)),
+    (b"txn command", Some(Routing::COMMAND)),
     (b"txn global exec", Some(Routing { is_exec: true, is_global: true })),
     (b"txn global command", Some(Routing { is_exec: false, is_global: true })),
 ];
@@ -47,7 +53,8 @@ pub(in crate::server) fn routing_key_index(args: Args<'_>) -> Option<usize> {
 pub(super) fn encode_exec<'a>(
     commands: impl Iterator<Item = Args<'a>>,
     watched: &[Watched],
-    (routing, key): (Option<Routing>, Option<&[u8]>),
+    routing: Routing,
+    key: Option<&[u8]>,
 ) -> OwnedArgs {
     let mut bytes = Vec::new();
     put_item(&mut bytes, &(watched.len() as u32).to_le_bytes());
@@ -61,7 +68,7 @@ pub(super) fn encode_exec<'a>(
         put_item(&mut bytes, &(args.count() as u32).to_le_bytes());
         args.iter().for_each(|argument| put_item(&mut bytes, argument));
     }
-    let name = NAMES.iter().filter(|(_, named)| *named == routing).map(|(name, _)| *name);
+    let name = NAMES.iter().filter(|(_, named)| *named == Some(routing)).map(|(name, _)| *name);
     name.chain([&bytes[..]]).chain(key).collect()
 }
 
@@ -101,10 +108,11 @@ mod tests {
         let seen = Fingerprint { hash: 7, newest: Time(9) };
         let watched = [Watched { database: Database(3), key: b"w".to_vec(), fingerprint: seen }];
         let commands = ["SET a 1", "INCR b"].map(|line| line.split(' ').map(str::as_bytes).collect::<OwnedArgs>());
-        for ((_, routing), key) in NAMES.into_iter().zip([Some(&b"a"[..]), None].into_iter().cycle()) {
-            let sent = encode_exec(commands.iter().map(OwnedArgs::args), &watched, (routing, key));
+        let routings = NAMES.into_iter().filter_map(|(_, routing)| routing);
+        for (routing, key) in routings.zip([Some(&b"a"[..]), None].into_iter().cycle()) {
+            let sent = encode_exec(commands.iter().map(OwnedArgs::args), &watched, routing, key);
             let (named, body) = encoded_exec(sent.args()).expect("a transaction");
-            assert_eq!(named, routing);
+            assert_eq!(named, Some(routing));
             assert_eq!(routing_key_index(sent.args()).map(|index| sent.args().get(index)), key);
             let (queue, read) = decode_exec(body).expect("what was sent");
             assert_eq!((read[0].database, &*read[0].key, read[0].fingerprint), (Database(3), &b"w"[..], seen));

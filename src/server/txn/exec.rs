@@ -6,27 +6,21 @@
 //! Invariant: the keyless commands run only if the commands on keys took effect, so no message reports a write that did not happen.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::Duration;
 
-use annulus_kv::coordinator::{Cluster, ConsistencyLevels, ForwardRetry, ForwardedReply};
+use annulus_kv::coordinator::{ConsistencyLevels, ForwardedReply};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
 use annulus_kv::wire::CommandVerdict;
-use annulus_model::membership::WireFormat;
 use annulus_resp::split_replies;
-use tokio::time::{Instant, sleep};
 
 use crate::command::{CommandError, CommandFlags, OwnedArgs, resolve};
-use crate::server::buffer_pool::ForwardRoute;
 use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::scripts::{NO_SCRIPT, ScriptRuntime};
 use crate::server::txn::encode::{Routing, decode_exec, encode_exec};
-use crate::server::txn::keys::{KeyRef, RunsOn, can_defer_keyless, exec_routing_key, placements, txn_keys};
+use crate::server::txn::keys::{RunsOn, can_defer_keyless, placements, txn_keys};
 use crate::server::txn::route::ClusterTxn;
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
 use crate::server::txn::script::{for_forwarding, inline_sources, is_cached};
-use crate::server::txn::slot::SlotTxn;
 use crate::session::{CommandQueue, Watched};
 
 /// The reply to an `EXEC` if a command was refused while it was queued.
@@ -35,9 +29,6 @@ const QUEUE_BROKEN: CommandError = CommandError::text("EXECABORT Transaction dis
 /// The reply to each command of a forwarded transaction if one of them is of a later release.
 const UNKNOWN_TO_LEADER: &str =
     "ERR the node that has to run this transaction does not know one of its commands; upgrade all nodes";
-
-/// The delay before a transaction is routed again during a change of leader.
-pub(super) const REROUTE_DELAY: Duration = Duration::from_millis(5);
 
 impl Reactor {
     /// Runs `EXEC` and writes its reply.
@@ -65,12 +56,6 @@ impl Reactor {
         watched: &[Watched],
     ) {
         let mut commands = queued_commands(queue);
-        if !stage.is_isolated
-            && let Err(error) =
-                self.services.check_queue_supported(commands.iter().map(|it| (it.resolved.command, it.args)))
-        {
-            return stage.refuse(exec, &error.as_exec_abort());
-        }
         let before = stage.output.len();
         stage.reply().array(queue.count());
         stage.end(before, Some(exec.resolved));
@@ -111,7 +96,6 @@ impl Reactor {
             TxnOutcome::NeedsSequential => {
                 Txn::new(commands, watched, &self.scripting).run(stage, TxnScope::Sequential(self)).await
             }
-            TxnOutcome::NotLeader(_) => stage.fail_all(commands, &CommandError::from(&Failure::NotFirst)),
             outcome => outcome,
         }
     }
@@ -123,22 +107,14 @@ impl Reactor {
         commands: &[ParsedCommand<'_>],
         watched: &[Watched],
     ) -> TxnOutcome {
-        let is_supported =
-            |cluster: &&Arc<Cluster>| cluster.has_ballots() && cluster.members().all_support(WireFormat::QUEUES);
-        let Some(cluster) = self.services.coordinator.cluster().filter(is_supported) else {
+        let Some(cluster) = self.services.coordinator.cluster().filter(|_| can_defer_keyless(commands)) else {
             return TxnOutcome::NeedsSequential;
         };
         let before = stage.output.len();
         let for_leader = placements(commands).filter(|(_, runs_on)| *runs_on != RunsOn::Origin);
         let for_leader: Vec<ParsedCommand<'_>> = for_leader.map(|(part, _)| *part).collect();
-        let outcome = if cluster.has_locks() && can_defer_keyless(commands) {
-            let (levels, routing) = (stage.session_levels(), Routing { is_exec: true, is_global: false });
-            self.run_on_executor(stage, cluster, ClusterTxn { commands: &for_leader, watched, levels, routing }).await
-        } else if let Some(key) = exec_routing_key(stage.session.database, commands, watched) {
-            self.run_on_leader(stage, cluster, key, &for_leader, watched).await
-        } else {
-            TxnOutcome::NeedsSequential
-        };
+        let txn = ClusterTxn { commands: &for_leader, watched, levels: stage.session_levels(), routing: Routing::EXEC };
+        let outcome = self.run_on_executor(stage, cluster, txn).await;
         if matches!(outcome, TxnOutcome::Done | TxnOutcome::Failed)
             && placements(commands).any(|(_, runs_on)| runs_on != RunsOn::Leader)
         {
@@ -147,46 +123,14 @@ impl Reactor {
         outcome
     }
 
-    /// Runs `commands`, whose keys share a slot, on the leader of `key`, here or elsewhere, and follows changes of leader until the request times out.
-    async fn run_on_leader(
-        &self,
-        stage: &mut ExecContext<'_>,
-        cluster: &Cluster,
-        key: KeyRef<'_>,
-        commands: &[ParsedCommand<'_>],
-        watched: &[Watched],
-    ) -> TxnOutcome {
-        let (database, deadline) = (stage.session.database, Instant::now() + cluster.options().timeout);
-        let (levels, mut encoded) = (stage.session_levels(), None);
-        loop {
-            let (epoch, candidates) =
-                (cluster.view().topology.epoch(), self.services.coordinator.leader_candidates(key));
-            let outcome = if candidates.first() == Some(&cluster.me()) {
-                Txn::new(commands, watched, &self.scripting).run(stage, TxnScope::Slot(SlotTxn::Exec)).await
-            } else {
-                let key = Some(key.1).filter(|_| key.0 == database);
-                let args =
-                    encoded.get_or_insert_with(|| self.encode_with_sources(commands, watched, (None, key))).args();
-                let target =
-                    ForwardRoute { members: candidates, epoch, levels, repeat: ForwardRetry::IfUnsent, database };
-                let replied = self.forward_one(&target, stage.session, args, None, None).await;
-                stage.session.writes.add_any_key(stage.batch.now());
-                stage.accept_replies(commands, levels, replied)
-            };
-            if !matches!(outcome, TxnOutcome::NotLeader(_)) || Instant::now() >= deadline {
-                return outcome;
-            }
-            sleep(REROUTE_DELAY).await;
-        }
-    }
-
     /// The first call of each script carries its source. A call whose source is unknown or invalid is sent as it is, and the leader
     /// reports the error.
     pub(super) fn encode_with_sources<'a>(
         &self,
         commands: &[ParsedCommand<'a>],
         watched: &[Watched],
-        route: (Option<Routing>, Option<&[u8]>),
+        routing: Routing,
+        key: Option<&[u8]>,
     ) -> OwnedArgs {
         let mut sent = BTreeSet::new();
         let eval = |part: &ParsedCommand<'a>| {
@@ -195,7 +139,7 @@ impl Reactor {
         };
         let evals: Vec<Option<OwnedArgs>> = commands.iter().map(eval).collect();
         let commands = commands.iter().zip(&evals).map(|(part, eval)| eval.as_ref().map_or(part.args, OwnedArgs::args));
-        encode_exec(commands, watched, route)
+        encode_exec(commands, watched, routing, key)
     }
 }
 
@@ -246,7 +190,14 @@ impl ExecContext<'_> {
                 }
                 outcome
             }
-            None => Txn::new(commands, watched, scripting).run(self, TxnScope::Slot(SlotTxn::Exec)).await,
+            // This sender understands neither the written keys nor a request for the global log.
+            None => {
+                match (ClusterTxn { commands, watched, levels, routing: Routing::EXEC }).run_here(self, scripting).await
+                {
+                    TxnOutcome::Elsewhere(_) => TxnOutcome::NotLeader,
+                    outcome => outcome,
+                }
+            }
         };
         Some(match outcome {
             TxnOutcome::Elsewhere(_) => CommandVerdict::NeedsGlobalLog,
@@ -254,7 +205,7 @@ impl ExecContext<'_> {
             TxnOutcome::Failed => CommandVerdict::Failed,
             TxnOutcome::WatchChanged | TxnOutcome::WatchUnknown(_) => CommandVerdict::Changed,
             TxnOutcome::NeedsSequential => CommandVerdict::Sequential,
-            TxnOutcome::NotLeader(_) => CommandVerdict::NotLeader,
+            TxnOutcome::NotLeader => CommandVerdict::NotLeader,
         })
     }
 
@@ -271,7 +222,7 @@ impl ExecContext<'_> {
             Ok(ForwardedReply { verdict: CommandVerdict::NeedsGlobalLog, .. }) => TxnOutcome::Elsewhere(GLOBAL_LOG),
             Ok(ForwardedReply { verdict: CommandVerdict::UnknownScript, .. }) => self.fail_all(commands, &NO_SCRIPT),
             Ok(ForwardedReply { verdict: CommandVerdict::NotLeader, .. }) | Err(Failure::NotFirst) => {
-                TxnOutcome::NotLeader(Vec::new())
+                TxnOutcome::NotLeader
             }
             Ok(ForwardedReply { verdict, bytes, node }) => {
                 commands.iter().zip(split_replies(&bytes)).for_each(|(part, reply)| self.append_reply(part, reply));

@@ -114,7 +114,7 @@ pub(super) fn touches_keys(part: &ParsedCommand<'_>) -> bool {
     part.is_script() || !command.flags.has(CommandFlags::PUBSUB) && command.key_indexes(part.args).next().is_some()
 }
 
-pub(super) fn share_slot<'a>(keys: impl Iterator<Item = KeyRef<'a>>) -> bool {
+fn share_slot<'a>(keys: impl Iterator<Item = KeyRef<'a>>) -> bool {
     let mut slots = keys.map(|(database, key)| slot_of(database, key));
     let first = slots.next();
     slots.all(|slot| Some(slot) == first)
@@ -140,19 +140,6 @@ pub(in crate::server) fn routing_key<'a>(database: Database, command: &Command, 
 fn runs_anywhere(command: &Command) -> bool {
     let flags = command.flags;
     flags.has(CommandFlags::GLOBAL) || flags.has(CommandFlags::STREAMS) && flags.has(CommandFlags::READONLY)
-}
-
-/// The key on whose leader an `EXEC` runs. `None` if it has no command on keys, spans slots, or cannot be atomic for another reason.
-pub(super) fn exec_routing_key<'a>(
-    database: Database,
-    commands: &[ParsedCommand<'a>],
-    watched: &'a [Watched],
-) -> Option<KeyRef<'a>> {
-    if commands.iter().any(needs_whole_store) || !can_defer_keyless(commands) {
-        return None;
-    }
-    let keys = txn_keys(database, commands, watched);
-    keys.first().copied().filter(|_| share_slot(keys.iter().copied()))
 }
 
 /// Whether a keyless command changes what later commands do or reply, so that it cannot be deferred until after them.
@@ -191,13 +178,13 @@ mod tests {
     use annulus_kv::replica::Fingerprint;
     use annulus_model::causality::Time;
 
-    use super::{exec_routing_key, routing_key};
+    use super::{can_defer_keyless, needs_whole_store, routing_key, share_slot, txn_keys};
     use crate::command::{OwnedArgs, resolve};
     use crate::server::pipeline::command::ParsedCommand;
     use crate::session::Watched;
 
     #[test]
-    fn an_exec_is_atomic_if_all_its_keys_share_a_slot() {
+    fn an_exec_is_known_to_be_atomic_within_one_slot() {
         for (line, watched_key, expected) in [
             ("INCR {t}b", "t", true),
             ("INCR {t}b", "u", false),
@@ -226,7 +213,9 @@ mod tests {
             let parts = parts.map(|args| ParsedCommand { resolved: resolve(args).expect("a command"), args });
             let seen = Fingerprint { hash: 7, newest: Time(9) };
             let watched = [Watched { database: Database(3), key: watched_key.into(), fingerprint: seen }];
-            assert_eq!(exec_routing_key(Database(3), &parts, &watched).is_some(), expected, "{line}");
+            let is_in_one_slot =
+                share_slot(txn_keys(Database(3), &parts, &watched).into_iter()) && !parts.iter().any(needs_whole_store);
+            assert_eq!(is_in_one_slot && can_defer_keyless(&parts), expected, "{line}");
         }
     }
 

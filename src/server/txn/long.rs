@@ -47,8 +47,7 @@ impl Reactor {
         }
         // Locks need a majority, which a read at these levels must not depend on.
         let is_weak = is_read && matches!(levels.read, ConsistencyLevel::One | ConsistencyLevel::LocalOne);
-        let locking =
-            ClusterTxn { commands, watched: &[], levels, routing: Routing { is_exec: false, is_global: false } };
+        let locking = ClusterTxn { commands, watched: &[], levels, routing: Routing::COMMAND };
         if !is_weak && self.run_on_executor(stage, cluster, locking).await != TxnOutcome::NeedsSequential {
             return;
         }

@@ -11,8 +11,7 @@
 //! | `Locking` | `locking.rs` | leader of a transaction log | locks on a majority of each key's replicas |
 //! | `Sequential` | `sequential.rs` | the client's node | none: one command after the other |
 //!
-//! `route.rs` chooses the scope and the node in a cluster. Until all members support locks on replicas, `command.rs`, `script.rs` and
-//! `exec.rs` do that instead: they run several keys of one slot in the `Slot` scope, and nothing across slots is atomic.
+//! `route.rs` chooses the scope and the node in a cluster.
 //!
 //! `long.rs` moves commands that would keep other clients waiting to a thread of their own.
 //!

@@ -3,7 +3,7 @@
 //! | keys | node | scope |
 //! | --- | --- | --- |
 //! | none yet, as in a script that declares none | the client's | `Slot`, until it uses a key |
-//! | one | the key's leader | `Slot`: it is an update like INCR |
+//! | one | the key's leader | `Slot`: it is an update like INCR. With VSET or VDEL, `Locking` |
 //! | several in one partition | that partition's leader | `Locking` |
 //! | any others, or whole databases | the leader of the global log | `Locking` |
 //!
@@ -11,6 +11,7 @@
 //! it can stay where it is.
 
 use std::slice;
+use std::time::Duration;
 
 use annulus_base::types::{Database, PartitionId};
 use annulus_kv::coordinator::{Cluster, ConsistencyLevels, Coordinator, ForwardRetry};
@@ -25,12 +26,13 @@ use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::scripts::ScriptRuntime;
 use crate::server::txn::encode::{Routing, encode_exec};
-use crate::server::txn::exec::REROUTE_DELAY;
 use crate::server::txn::keys::{KeyRef, keys_by_command, log_of, needs_whole_store, txn_keys, uses_databases};
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
 use crate::server::txn::script::is_cached;
-use crate::server::txn::slot::SlotTxn;
 use crate::session::Watched;
+
+/// The delay before a transaction is routed again during a change of leader.
+const REROUTE_DELAY: Duration = Duration::from_millis(5);
 
 /// The commands of an `EXEC` that run under its locks, or one command.
 #[derive(Clone, Copy)]
@@ -41,28 +43,84 @@ pub(super) struct ClusterTxn<'a> {
     pub(super) routing: Routing,
 }
 
-impl ClusterTxn<'_> {
+impl<'a> ClusterTxn<'a> {
     /// The log for its declared `keys`, or `None` if it has none.
     pub(super) fn log(self, coordinator: &Coordinator, keys: &[KeyRef<'_>]) -> Option<PartitionId> {
         if self.routing.is_global { Some(GLOBAL_LOG) } else { log_of(coordinator, keys) }
     }
 
     /// Runs the transaction on this node, which is to lead its log.
-    pub(super) async fn run_here(self, stage: &mut ExecContext<'_>, scripting: &ScriptRuntime) -> TxnOutcome {
-        let keys = txn_keys(stage.session.database, self.commands, self.watched);
-        let scope = if self.routing.is_global {
+    pub(super) async fn run_here(self, exec: &mut ExecContext<'_>, scripting: &'a ScriptRuntime) -> TxnOutcome {
+        let scope = self.first_scope(exec);
+        self.to_txn(scripting).run(exec, scope).await
+    }
+
+    fn first_scope(self, exec: &ExecContext<'_>) -> TxnScope<'static> {
+        let keys = txn_keys(exec.session.database, self.commands, self.watched);
+        if self.routing.is_global {
             TxnScope::Locking(Some(GLOBAL_LOG))
         } else if keys.iter().all(|key| *key == keys[0]) && !self.commands.iter().any(needs_whole_store) {
-            TxnScope::Slot(SlotTxn::OneKey)
+            TxnScope::Slot
         } else {
-            TxnScope::Locking(log_of(&stage.services.coordinator, &keys))
-        };
-        let must_be_atomic =
-            |part: &ParsedCommand<'_>| part.is_script() || part.resolved.command.flags.has(CommandFlags::ONE_SLOT);
+            TxnScope::Locking(log_of(&exec.services.coordinator, &keys))
+        }
+    }
+
+    fn to_txn(self, scripting: &'a ScriptRuntime) -> Txn<'a> {
         let mut txn = Txn::new(self.commands, self.watched, scripting);
         txn.may_run_sequentially = self.routing.is_exec || !self.commands.iter().any(must_be_atomic);
+        txn.needs_majority = self.levels.write.has_query();
         txn.levels = self.levels;
-        txn.run(stage, scope).await
+        txn
+    }
+}
+
+/// Whether a command fails rather than run in steps.
+pub(super) fn must_be_atomic(command: &ParsedCommand<'_>) -> bool {
+    command.is_script() || command.resolved.command.flags.has(CommandFlags::ONE_SLOT)
+}
+
+impl ExecContext<'_> {
+    /// Runs one command as a transaction on this node, for a sender that cannot take it to another log. Returns `false`, with nothing
+    /// done, if its keys are too large to lock.
+    pub(super) async fn run_command_here(&mut self, command: &ParsedCommand<'_>, scripting: &ScriptRuntime) -> bool {
+        let chosen = self.session.levels;
+        let commands = slice::from_ref(command);
+        let routed = ClusterTxn { commands, watched: &[], levels: self.session_levels(), routing: Routing::COMMAND };
+        if !self.validate(command) {
+            return true;
+        }
+        let timeout = self.services.coordinator.cluster().map_or(Duration::ZERO, |cluster| cluster.options().timeout);
+        let deadline = Instant::now() + timeout;
+        let scope = routed.first_scope(self);
+        loop {
+            let mut txn = Txn { needs_majority: true, ..routed.to_txn(scripting) };
+            match txn.run(self, scope).await {
+                // The global log may only have locked one of the keys for a moment.
+                TxnOutcome::Elsewhere(_) if Instant::now() + REROUTE_DELAY < deadline => sleep(REROUTE_DELAY).await,
+                TxnOutcome::Elsewhere(_) | TxnOutcome::NotLeader => {
+                    self.refuse(command, &CommandError::from(&Failure::NotFirst));
+                    return true;
+                }
+                TxnOutcome::NeedsSequential => {
+                    self.session.levels = chosen;
+                    return false;
+                }
+                _ => return true,
+            }
+        }
+    }
+
+    /// Replies to an invalid command, so that it costs no round trip. Returns whether the command still has to run.
+    fn validate(&mut self, command: &ParsedCommand<'_>) -> bool {
+        let first = self.batch.len();
+        self.is_isolated = true;
+        let is_valid = self.begin(command, NO_LIMIT).is_some();
+        self.is_isolated = false;
+        if is_valid {
+            self.batch.discard_from(first);
+        }
+        is_valid
     }
 }
 
@@ -94,10 +152,10 @@ impl Reactor {
                     (log, txn.routing.is_global) = (Some(next), next == GLOBAL_LOG);
                     deadline = Instant::now() + cluster.options().timeout;
                 }
-                TxnOutcome::Elsewhere(_) | TxnOutcome::NotLeader(_) if Instant::now() < deadline => {
+                TxnOutcome::Elsewhere(_) | TxnOutcome::NotLeader if Instant::now() < deadline => {
                     sleep(REROUTE_DELAY).await;
                 }
-                TxnOutcome::Elsewhere(_) | TxnOutcome::NotLeader(_) => {
+                TxnOutcome::Elsewhere(_) | TxnOutcome::NotLeader => {
                     return stage.fail_all(txn.commands, &CommandError::from(&Failure::NotFirst));
                 }
                 outcome => {
@@ -117,14 +175,14 @@ impl Reactor {
         target: &ForwardRoute,
         key: Option<&[u8]>,
     ) -> TxnOutcome {
-        let (route, receipt) = ((Some(txn.routing), key), stage.batch.receipt().cloned());
+        let receipt = stage.batch.receipt().cloned();
         // The leader usually has the script too, and those of job queues have tens of kilobytes.
         let mut omits_source = !txn.routing.is_exec
             && txn.commands.iter().all(|part| is_cached(part, &self.services.scripts) == Some(true));
         let mut replied = loop {
             let encoded = match omits_source {
-                true => encode_exec(txn.commands.iter().map(|part| part.args), txn.watched, route),
-                false => self.encode_with_sources(txn.commands, txn.watched, route),
+                true => encode_exec(txn.commands.iter().map(|part| part.args), txn.watched, txn.routing, key),
+                false => self.encode_with_sources(txn.commands, txn.watched, txn.routing, key),
             };
             match self.forward_one(target, stage.session, encoded.args(), None, receipt.as_deref()).await {
                 Ok(reply) if omits_source && reply.verdict == CommandVerdict::UnknownScript => omits_source = false,
@@ -157,17 +215,10 @@ impl Reactor {
             }
             levels.write = ConsistencyLevel::Quorum;
         }
-        // An invalid command costs no round trip.
-        let first = stage.batch.len();
-        stage.is_isolated = true;
-        let planned = stage.begin(part, NO_LIMIT);
-        stage.is_isolated = false;
-        if planned.is_none() {
+        if !stage.validate(part) {
             return true;
         }
-        stage.batch.discard_from(first);
-        let routing = Routing { is_exec: false, is_global: false };
-        let txn = ClusterTxn { commands: slice::from_ref(part), watched: &[], levels, routing };
+        let txn = ClusterTxn { commands: slice::from_ref(part), watched: &[], levels, routing: Routing::COMMAND };
         let has_run = self.run_on_executor(stage, cluster, txn).await != TxnOutcome::NeedsSequential;
         if !has_run {
             stage.session.levels = chosen;

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
-use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::{ConsistencyLevels, LockingTxn};
 use annulus_kv::replica::Failure;
 
@@ -17,8 +17,7 @@ use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::scripts::{ScriptContext, ScriptRuntime};
 use crate::server::txn::keys::{OwnedKey, needs_whole_store};
 use crate::server::txn::policy::{AfterAbort, RetryCounts};
-use crate::server::txn::slot::{self, SlotTxn};
-use crate::server::txn::{exclusive, local, locking, sequential};
+use crate::server::txn::{exclusive, local, locking, sequential, slot};
 use crate::session::Watched;
 
 /// How a transaction is isolated and committed.
@@ -28,8 +27,8 @@ pub(super) enum TxnScope<'a> {
     Local,
     /// On a standalone node, under the exclusive lock of the store.
     Exclusive,
-    /// On the leader of its slot, under that node's locks of its keys.
-    Slot(SlotTxn),
+    /// On the leader of its only key, under that node's lock of the key.
+    Slot,
     /// On the leader of this transaction log, under locks on the keys' replicas. Without a log, the keys choose one.
     Locking(Option<PartitionId>),
     /// In a cluster, without atomicity. The reactor forwards each command to its own coordinator.
@@ -61,8 +60,8 @@ pub(super) enum TxnOutcome {
     WatchUnknown(CommandError),
     /// It cannot run atomically. The caller, or the node that forwarded it, has to run it sequentially.
     NeedsSequential,
-    /// Another node has to run it. Has the leader candidates if only the attempt could know the slot, as with a script.
-    NotLeader(Vec<NodeNumber>),
+    /// Another node has to run it.
+    NotLeader,
     /// It has turned out to need this transaction log, which another node leads.
     Elsewhere(PartitionId),
 }
@@ -80,8 +79,8 @@ pub(in crate::server) enum Abort {
     NeedsExclusive,
     /// A command would keep other clients waiting, and has to run on a thread of its own.
     Long,
-    /// The keys are in several slots.
-    CrossSlot,
+    /// The leader's own lock does not suffice: there are several keys, the value is too large, or VSET or VDEL has written.
+    NeedsLocking,
     /// `SCRIPT KILL` stopped a script.
     Killed,
     /// The store or the cluster failed.
@@ -99,6 +98,8 @@ pub(super) struct Txn<'a> {
     pub(super) levels: ConsistencyLevels,
     /// Whether its commands may run one by one if its keys cannot be locked.
     pub(super) may_run_sequentially: bool,
+    /// Whether it fails even so if no majority is reachable.
+    pub(super) needs_majority: bool,
     pub(super) locking: Option<Box<LockingTxn>>,
     /// Whether an attempt has ended in [`Abort::Long`].
     pub(super) is_long: bool,
@@ -121,6 +122,7 @@ impl<'a> Txn<'a> {
             scripts,
             levels,
             may_run_sequentially: true,
+            needs_majority: true,
             locking: None,
             is_long: false,
             has_used_thread: Cell::new(false),
@@ -129,11 +131,12 @@ impl<'a> Txn<'a> {
 
     /// What follows a failure of the cluster.
     pub(super) fn after_failure(&self, failure: Failure) -> Result<TxnOutcome, Abort> {
-        let needs_majority = self.levels.write.has_query();
         match failure {
             // At a level that needs no majority, the commands may still succeed one by one.
-            Failure::Unavailable(_) if self.may_run_sequentially && !needs_majority => Ok(TxnOutcome::NeedsSequential),
-            Failure::NotFirst | Failure::Deposed | Failure::Moved => Ok(TxnOutcome::NotLeader(Vec::new())),
+            Failure::Unavailable(_) if self.may_run_sequentially && !self.needs_majority => {
+                Ok(TxnOutcome::NeedsSequential)
+            }
+            Failure::NotFirst | Failure::Deposed | Failure::Moved => Ok(TxnOutcome::NotLeader),
             failure => Err(Abort::Failure(failure)),
         }
     }
@@ -157,7 +160,7 @@ impl<'a> Txn<'a> {
             let attempted = match scope {
                 TxnScope::Local => local::attempt(stage, self).await,
                 TxnScope::Exclusive => Box::pin(exclusive::attempt(stage, self)).await,
-                TxnScope::Slot(kind) => Box::pin(slot::attempt(stage, self, kind)).await,
+                TxnScope::Slot => Box::pin(slot::attempt(stage, self)).await,
                 TxnScope::Locking(log) => Box::pin(locking::attempt(stage, self, log)).await,
                 TxnScope::Sequential(reactor) => Ok(Box::pin(sequential::attempt(stage, self, reactor)).await),
             };
@@ -178,7 +181,6 @@ impl<'a> Txn<'a> {
                 AfterAbort::Retry => {}
                 AfterAbort::RetryExclusive => scope = TxnScope::Exclusive,
                 AfterAbort::RetryLocking => (scope, retries) = (TxnScope::Locking(None), RetryCounts::default()),
-                AfterAbort::Return(outcome) => return outcome,
                 AfterAbort::Fail(error) => return stage.fail_all(self.commands, &error),
             }
             if let Abort::MissingKeys(keys) = abort {

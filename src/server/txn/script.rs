@@ -1,54 +1,14 @@
 //! Forwards scripts with their source where needed, because each node has its own script cache. All nodes have the function
 //! libraries.
-//!
-//! It also routes them during a rolling upgrade, until all members support key locks. All keys of a script then have to
-//! share a slot, and it runs on that slot's leader. One that declares no key starts on the client's node, and starts
-//! again on the leader of the first key that it uses.
 
 use std::collections::BTreeMap;
-use std::slice;
 use std::sync::Arc;
 
-use annulus_model::membership::WireFormat;
 use annulus_script::{Script, ScriptCache, ScriptOrigin, ScriptSha, check_syntax};
 
-use crate::command::{CommandError, OwnedArgs, Services, resolve};
-use crate::server::connection::Reactor;
-use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
+use crate::command::{CommandError, OwnedArgs, Services};
+use crate::server::pipeline::command::ParsedCommand;
 use crate::server::scripts::NO_SCRIPT;
-use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
-use crate::server::txn::slot::SlotTxn;
-
-const OLD_RELEASE: CommandError =
-    CommandError::text("ERR a cluster member runs a release without scripting; upgrade all nodes first");
-
-/// Stands in for a function until all members know FCALL. No library can be loaded before that.
-const NO_FUNCTION: &[u8] = b"return redis.error_reply('ERR Function not found')";
-
-impl Reactor {
-    /// Runs a script here, or forwards it to the leader of its keys.
-    pub(super) async fn route_script(&self, stage: &mut ExecContext<'_>, part: &ParsedCommand<'_>) {
-        let Some(run) = stage.begin(part, NO_LIMIT) else { return };
-        let (coordinator, scope) = (&self.services.coordinator, TxnScope::Slot(SlotTxn::Script { may_forward: true }));
-        let epoch = coordinator.epoch();
-        let outcome = Txn::new(slice::from_ref(part), &[], &self.scripting).run(stage, scope).await;
-        let TxnOutcome::NotLeader(candidates) = outcome else { return };
-        if !coordinator.cluster().is_some_and(|cluster| cluster.members().all_support(WireFormat::SCRIPTS)) {
-            return stage.refuse(part, &OLD_RELEASE);
-        }
-        let eval = match for_forwarding(part, &self.services) {
-            Ok(eval) => eval,
-            Err(error) => return stage.refuse(part, &error),
-        };
-        let args = eval.args();
-        match resolve(args) {
-            Ok(resolved) => {
-                self.forward_planned(stage, &ParsedCommand { resolved, args }, run, candidates, epoch, None).await;
-            }
-            Err(error) => stage.refuse(part, &error),
-        }
-    }
-}
 
 /// The call of a function, or that of a script as an EVAL. The source of an EVAL is cached here too: the client may use its SHA-1 next.
 ///
@@ -57,11 +17,7 @@ impl Reactor {
 pub(super) fn for_forwarding(part: &ParsedCommand<'_>, services: &Services) -> Result<OwnedArgs, CommandError> {
     let (argument, cache) = (part.args.get(1), &services.scripts);
     if part.is_function() {
-        let is_known =
-            services.coordinator.cluster().is_some_and(|cluster| cluster.members().all_support(WireFormat::FUNCTIONS));
-        // A node that has just joined may have the libraries before it hears that all members support them.
-        let is_known = is_known || services.libraries.catalog().find(argument).is_some();
-        return Ok(if is_known { OwnedArgs::copy_of(part.args) } else { as_eval(part, NO_FUNCTION) });
+        return Ok(OwnedArgs::copy_of(part.args));
     }
     if is_evalsha(part) {
         let script = ScriptSha::parse(argument).and_then(|digest| cache.get(digest)).ok_or(NO_SCRIPT)?;

@@ -1,8 +1,8 @@
 //! Tells the client's node which keys a forwarded transaction has written, for `WAIT`. Only the executor knows the keys
 //! of a script.
 //!
-//! Once all members support it, the replies are preceded by [`MARKER`] and the encoded keys. Without that, any key may
-//! have been written.
+//! The replies are preceded by [`MARKER`] and the encoded keys. A starting node of the previous release may omit them; any
+//! key may then have been written.
 
 use annulus_kv::coordinator::ForwardedReply;
 use annulus_kv::wire::CommandVerdict;
@@ -19,11 +19,9 @@ const MARKER: u8 = 0;
 impl ExecContext<'_> {
     /// Puts the keys that the session has written before its replies.
     pub(super) fn attach_written_keys(&mut self) {
-        if self.services.can_ask_replicas() {
-            let mut header = vec![MARKER];
-            self.session.writes.encode(&mut header);
-            self.output.splice(..0, header);
-        }
+        let mut header = vec![MARKER];
+        self.session.writes.encode(&mut header);
+        self.output.splice(..0, header);
     }
 
     /// Records the keys that an executor has written, and removes them from its replies.

@@ -19,7 +19,7 @@ use crate::coordinator::locking::executor::{Executor, ExecutorTask, RESEND_PAUSE
 use crate::coordinator::locking::locker::BatchKeys;
 use crate::coordinator::locking::log::LogContents;
 use crate::coordinator::locking::message::Blob;
-use crate::replica::{BatchWrites, DatabaseSet, Failure, Overlay, Sequence, TxnOutcome};
+use crate::replica::{BatchWrites, DatabaseSet, Failure, Overlay, Sequence};
 
 /// A batch admits no further transaction once it has this many keys.
 const BATCH_KEYS: usize = 4096;
@@ -60,6 +60,16 @@ impl TurnRequest {
     pub(super) fn fail(self, failure: Failure) {
         drop(self.reply.send(Err(Refusal::Failed(failure))));
     }
+}
+
+/// The final outcome of a batch's transactions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TxnOutcome {
+    Committed,
+    /// None of them ever takes effect.
+    Aborted,
+    /// The outcome could not be determined in time.
+    Unknown,
 }
 
 /// How the commit of a batch has ended.

@@ -143,7 +143,7 @@ impl Coordinator {
     ) -> Result<TxnHistory, Failure> {
         let (executor, (sender, receiver)) = (cluster.executors().get(log).ok_or(Failure::Moved)?, oneshot::channel());
         if after.node() == cluster.me() {
-            self.replica.txn_log().resign(log, after);
+            self.replica.leadership().resign(log, after);
         }
         self.replica.leadership().observe_ballot(log, after);
         executor.submit(cluster, commit, |queue| queue.history_requests.push(sender));

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::Database;
+use annulus_base::types::{DATABASES, Database};
 use annulus_model::causality::Time;
 use annulus_model::quorum::ConsistencyLevel;
 use tokio::time::{Instant, sleep};
@@ -20,11 +20,9 @@ use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
-impl Cluster {
-    /// `database`, or all databases.
-    pub(super) fn flushed_databases(&self, database: Option<Database>) -> Vec<Database> {
-        database.map_or_else(|| (0..self.databases()).map(Database).collect(), |one| vec![one])
-    }
+/// `database`, or all databases.
+pub(super) fn flushed_databases(database: Option<Database>) -> Vec<Database> {
+    database.map_or_else(|| (0..DATABASES).map(Database).collect(), |one| vec![one])
 }
 
 impl Coordinator {
@@ -68,7 +66,7 @@ impl Coordinator {
         (database, time): (Option<Database>, Time),
         queue: Option<&Arc<CommitQueue>>,
     ) -> FlushResponse {
-        let (databases, mut batch) = (cluster.flushed_databases(database), Batch::default());
+        let (databases, mut batch) = (flushed_databases(database), Batch::default());
         queue.into_iter().for_each(|queue| batch.set_commit_queue(queue));
         let mut txn = LockingTxn::new(self, GLOBAL_LOG, ConsistencyLevel::Quorum, []);
         txn.databases = DatabaseSet::of(databases.iter().copied());
@@ -97,7 +95,7 @@ impl ExecutorTask {
         let is_agreed = |database, time: Time| cluster.view().topology.flushed_to(database) >= time.0;
         while let Some((&database, &time)) = term.flushes.first_key_value() {
             if !is_agreed(database, time) {
-                let is_all = (0..cluster.databases()).all(|other| term.flushes.get(&Database(other)) >= Some(&time));
+                let is_all = (0..DATABASES).all(|other| term.flushes.get(&Database(other)) >= Some(&time));
                 let agreed = cluster.members().flush(Some(database).filter(|_| !is_all), time).await;
                 agreed.map_err(|failure| {
                     let text =

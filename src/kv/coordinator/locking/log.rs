@@ -22,8 +22,8 @@ use annulus_base::types::{Database, NodeNumber, PartitionId};
 use annulus_model::causality::{Ballot, RecordView, Time};
 
 use crate::coordinator::large_copy::yield_after_copy;
+use crate::coordinator::locking::TxnLogWriter;
 use crate::coordinator::locking::delivery::{CommittedRecord, Nodes};
-use crate::coordinator::replicated::TxnLogWriter;
 use crate::coordinator::{Cluster, CommitQueue, Coordinator};
 use crate::replica::{Failure, LeaderContext, Replica, TxnHistory, decode_key};
 

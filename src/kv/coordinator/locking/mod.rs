@@ -30,6 +30,7 @@ mod snapshot;
 mod turn;
 mod txn;
 mod wait;
+mod writer;
 
 pub(super) use log::is_lock_log;
 pub(super) use message::Blob;
@@ -37,28 +38,25 @@ pub use message::TXN_TOPIC;
 pub(super) use quorum::merge_records;
 pub use turn::TxnTurn;
 pub use txn::{LockError, LockingTxn, TurnResult};
+pub(super) use writer::TxnLogWriter;
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use annulus_base::types::PartitionId;
-use annulus_model::membership::WireFormat;
 
+use crate::coordinator::Coordinator;
 use crate::coordinator::locking::executor::Executor;
-use crate::coordinator::{Cluster, Coordinator};
 
 /// This node's executors.
 pub(super) struct Executors {
     /// Runs the executors' tasks.
     coordinator: OnceLock<Weak<Coordinator>>,
     logs: Box<[OnceLock<Arc<Executor>>]>,
-    is_supported: AtomicBool,
 }
 
 impl Executors {
     pub(super) fn new(partitions: u16) -> Executors {
-        let (coordinator, is_supported) = Default::default();
-        Executors { coordinator, logs: (0..partitions).map(|_| OnceLock::new()).collect(), is_supported }
+        Executors { coordinator: OnceLock::new(), logs: (0..partitions).map(|_| OnceLock::new()).collect() }
     }
 
     /// Sets the coordinator that runs the executors.
@@ -68,17 +66,5 @@ impl Executors {
 
     fn get(&self, log: PartitionId) -> Option<&Arc<Executor>> {
         Some(self.logs.get(usize::from(log.0))?.get_or_init(|| Executor::new(log)))
-    }
-}
-
-impl Cluster {
-    /// Whether transactions lock their keys on the replicas, which they do once all members support that.
-    #[must_use]
-    pub fn has_locks(&self) -> bool {
-        let is_supported = &self.executors().is_supported;
-        if !is_supported.load(Ordering::Relaxed) && self.members().all_support(WireFormat::LOCKS) {
-            is_supported.store(true, Ordering::Relaxed);
-        }
-        is_supported.load(Ordering::Relaxed)
     }
 }

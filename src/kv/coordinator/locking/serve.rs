@@ -235,19 +235,18 @@ impl Coordinator {
             // Read before the record, so that no result of a lower ballot arrives unseen.
             let partition = replica.partition_of_cell(cell);
             let (promised, floor) = (replica.leadership().promised(partition), replica.gc().floor(partition).0);
-            let (mut record, mut is_pending) = (Vec::new(), false);
+            let mut record = Vec::new();
             let upcoming = || keys[index + 1..].iter().map(|key| key.cell.0.to_vec()).collect();
             let visit = &mut |found: &RecordView<'_>| {
                 if found.entries().len() > 0 {
                     RecordDraft::from_record(found).encode(&mut record);
                 }
-                is_pending = replica.txn_log().has_pending_record(partition, cell);
             };
             responses.push(match loader.read(cell, &upcoming, visit).await {
                 Ok(_) => {
                     bytes += record.len();
                     let is_own = promised.is_some() && self.ballot(cluster, partition) == promised;
-                    let is_leader = is_own && !is_pending && self.is_ready_leader(cluster, partition);
+                    let is_leader = is_own && self.is_ready_leader(cluster, partition);
                     let may_lead = is_leader || self.may_lead(partition);
                     let (is_copy_outpaced, record) = (replica.is_copy_outpaced(cell), record[..].into());
                     KeyResponse::Granted(Grant { promised, is_leader, may_lead, is_copy_outpaced, floor, record })

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::coordinator::global::shortfall;
 use crate::coordinator::locking::executor::is_away;
+use crate::coordinator::locking::flush::flushed_databases;
 use crate::coordinator::locking::message::{NoAnswer, TxnRequest};
 use crate::coordinator::locking::{LockError, LockingTxn, TurnResult};
 use crate::coordinator::{BackupStart, BackupToken, Batch, Cluster, Coordinator};
@@ -100,7 +101,7 @@ impl Coordinator {
         self.snapshots.check_room()?;
         let (id, batch) = (self.replica.next_random(), Batch::default());
         let mut txn = LockingTxn::new(self, GLOBAL_LOG, ConsistencyLevel::Quorum, []);
-        txn.databases = all_databases(cluster);
+        txn.databases = all_databases();
         let mut attempt = async || {
             let turn = self.await_turn(&mut txn, &batch).await?;
             let sequence = txn.batch().ok_or_else(|| later("the leader has changed"))?;
@@ -160,7 +161,7 @@ impl Coordinator {
 
     /// Opens this node's view, once the batch's lock is the only one here.
     pub(super) async fn open_locked_view(&self, cluster: &Cluster, request: OpenRequest, deadline: Instant) -> Opened {
-        let is_locked = || self.replica.locks().is_sole_holder(request.batch, all_databases(cluster));
+        let is_locked = || self.replica.locks().is_sole_holder(request.batch, all_databases());
         let check = || match cluster.view() {
             _ if !cluster.counts_in_quorum() => Err(later("quarantined")),
             view if view.topology.epoch() != request.epoch => Err(later("the topology has changed")),
@@ -179,6 +180,6 @@ impl Coordinator {
     }
 }
 
-fn all_databases(cluster: &Cluster) -> DatabaseSet {
-    DatabaseSet::of(cluster.flushed_databases(None))
+fn all_databases() -> DatabaseSet {
+    DatabaseSet::of(flushed_databases(None))
 }

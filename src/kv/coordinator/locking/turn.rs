@@ -11,6 +11,7 @@ use tokio::sync::OwnedMutexGuard;
 use crate::coordinator::batch::NextRequest;
 use crate::coordinator::leader::owned_key;
 use crate::coordinator::locking::batch::OpenBatch;
+use crate::coordinator::locking::flush::flushed_databases;
 use crate::coordinator::locking::message::{Blob, TxnRequest};
 use crate::coordinator::receipt::{ReplicaAnswer, newest_dot};
 use crate::coordinator::request::BatchRequest;
@@ -47,7 +48,7 @@ impl TxnTurn {
             GlobalRequest::CountSlot(slot) => return Some(Ok(Outcome::Count(replica.live_count_in(slot, database)))),
             GlobalRequest::Flush | GlobalRequest::FlushAll => {
                 let database = matches!(global, GlobalRequest::Flush).then_some(database);
-                replica.flush_overlay(overlay, &coordinator.cluster()?.flushed_databases(database), Time::ZERO);
+                replica.flush_overlay(overlay, &flushed_databases(database), Time::ZERO);
                 return Some(Ok(Outcome::Written));
             }
             _ => Err(Failure::Refused("the command cannot run inside a transaction or script in a cluster".into())),

@@ -72,7 +72,7 @@ pub(super) use read_round::decode_digest;
 pub(super) use relay::RelayedWrites;
 pub(super) use segment::add_majority_hint;
 pub use shared::SharedRounds;
-pub(super) use txn_log::{TxnLogStates, TxnLogWriter};
+pub(super) use txn_log::TxnLogStates;
 
 /// Pause after an epoch mismatch, to let the other member or this node catch up.
 const EPOCH_PAUSE: Duration = Duration::from_millis(3);
@@ -210,8 +210,6 @@ impl<'a> SegmentRun<'a> {
         let (operations, mut moved) = (self.batch.done()..end, None);
         let mut segment =
             if self.is_shared { self.prepare_shared(operations).await? } else { self.prepare(operations).await };
-        let is_plain = !segment.has_updates && segment.token_writes.is_empty();
-        let claims = if is_plain { Vec::new() } else { self.await_pending_txns(&mut segment).await };
         let mut writes = WriteRound::new(self.cluster, segment.terms);
         let mut elsewhere = Vec::new();
         let (first, held) = (self.batch.done(), self.batch.arena_bytes());
@@ -258,7 +256,6 @@ impl<'a> SegmentRun<'a> {
                 break;
             }
         }
-        drop(claims);
         let passed: Vec<usize> = elsewhere.iter().map(|(index, _)| *index).collect();
         let unfinished = self.replicate_writes(writes, elsewhere).await;
         if !unfinished.is_empty() {

@@ -6,7 +6,7 @@ use annulus_base::types::Database;
 use annulus_model::causality::{Ballot, Context, Record, Time};
 use annulus_model::quorum::ConsistencyLevel;
 
-use crate::coordinator::cluster::{Cluster, ClusterView};
+use crate::coordinator::cluster::Cluster;
 use crate::coordinator::large_transfer::FetchedCollection;
 use crate::coordinator::leader::{NOOP_UPDATE, OwnedKey};
 use crate::coordinator::replicated::quorum_read::QuorumResult;
@@ -19,7 +19,6 @@ use crate::replica::{Action, Failure, LeaderContext, MajorityRead, Params, Repro
 /// The keys of a transaction, each with the result of its majority read.
 pub(super) struct ReadSet {
     pub(super) keys: Vec<ReadSetKey>,
-    pub(super) view: Arc<ClusterView>,
     pub(super) terms: CallContext,
     pub(super) level: ConsistencyLevel,
     /// Held until the transaction has run.
@@ -111,10 +110,10 @@ impl Coordinator {
                 let held = if is_held { record.view().context() } else { Context::new() };
                 known.push(ReadSetKey { database, key, majority_context: held, leader_read });
             }
-            let (view, terms, update_guard) = (Arc::clone(&segment.view), segment.terms, segment.update_guard.clone());
+            let (terms, update_guard) = (segment.terms, segment.update_guard.clone());
             batch.raise_position(reads.position());
             if known.len() == keys.len() {
-                return Ok(ReadSet { keys: known, view, terms, level: levels.write, update_guard, collections });
+                return Ok(ReadSet { keys: known, terms, level: levels.write, update_guard, collections });
             }
         }
     }

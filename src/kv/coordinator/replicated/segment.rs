@@ -15,7 +15,7 @@ use crate::coordinator::replicated::quorum_read::{CellRead, ReadProtocol};
 use crate::coordinator::request::BatchRequest;
 use crate::coordinator::{Batch, ConsistencyLevels, Coordinator};
 use crate::peer::CallContext;
-use crate::replica::{Action, Failure, Operand, Operation};
+use crate::replica::{Action, Failure, Operation};
 
 /// A planned segment of a batch.
 pub(super) struct BatchSegment<'a> {
@@ -30,8 +30,6 @@ pub(super) struct BatchSegment<'a> {
     pub(super) is_late: bool,
     /// Whether any operation depends on the old value.
     pub(super) has_updates: bool,
-    /// The keys written with a client's context token.
-    pub(super) token_writes: Vec<(Database, Operand)>,
     /// A partition that this node has to take over before it can run the updates.
     pub(super) needs_leadership: Option<PartitionId>,
     /// Partitions whose transaction logs have to be recovered first.
@@ -110,7 +108,6 @@ impl<'a> BatchSegment<'a> {
             plans,
             is_late: false,
             has_updates: false,
-            token_writes: Vec::new(),
             needs_leadership: None,
             unrecovered: Vec::new(),
             was_deposed: false,
@@ -214,9 +211,6 @@ impl<'a> BatchSegment<'a> {
         }
         let (last, level) = match &need {
             ReadNeed::Nothing => {
-                if matches!(operation.action, Action::ReplaceCovered { .. } | Action::RemoveCovered { .. }) {
-                    self.token_writes.push((operation.database, operation.key));
-                }
                 return Ok(OpPlan::Local(LocalOp { cell: cell.number, partition, read: None }));
             }
             ReadNeed::Query(_) => (&mut cell.query, levels.write),
@@ -245,11 +239,7 @@ impl<'a> BatchSegment<'a> {
         let (cluster, partition) = (self.cluster, update.partition);
         match coordinator.ballot(cluster, partition) {
             None => self.needs_leadership = Some(partition),
-            Some(ballot)
-                if cluster.txn_logs().is_recovered(partition, ballot)
-                    || !update.needs_recovery
-                    || !cluster.has_txn_logs() =>
-            {
+            Some(ballot) if cluster.txn_logs().is_recovered(partition, ballot) || !update.needs_recovery => {
                 return Ok(ballot);
             }
             Some(_) => self.unrecovered.push(partition),

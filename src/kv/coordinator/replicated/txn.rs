@@ -1,24 +1,21 @@
-//! Slot transactions run on the partition's leader, under its local locks, as on a standalone node. They have one key,
-//! or during a rolling upgrade several keys of one slot.
+//! Transactions on one key run on the partition's leader, under its local lock, as on a standalone node.
 //!
 //! ```text
-//! read        read all keys from a majority
-//! run         lock the keys, merge in that read and the pending transactions, and run the command
-//! collect     before unlocking, copy the records that a majority may not have yet
-//! replicate   send those to the other replicas, until the consistency level is met
+//! read        read the key from a majority
+//! run         lock the key, merge in that read, and run the commands
+//! collect     before unlocking, copy the record if a majority may not have it yet
+//! replicate   send it to the other replicas, until the consistency level is met
 //! ```
 //!
-//! A command that has several keys and writes, or that has read from a pending transaction, does not write its keys
-//! directly but commits through the transaction log. A single written key is enough to require this: the write must not
-//! surface much later, when the values that it was computed from have changed.
+//! Invariant: a write of VSET or VDEL is never committed here. *Breaks otherwise:* its record has no ballot for replicas to
+//! check, so a deposed leader commits what it has computed from an outdated value.
 //!
 //! Invariant: when the command is answered, everything that it read or wrote is stored on as many replicas as its level
 //! requires.
 //!
-//! The choice of the leader ([`Coordinator::leader_candidates`]) and commands across slots are not handled here.
+//! The choice of the leader ([`Coordinator::leader_candidates`]) and transactions on several keys are not handled here.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::slice;
 
 use annulus_base::types::{Database, PartitionId};
 use annulus_model::causality::{RecordView, Time};
@@ -30,16 +27,11 @@ use crate::coordinator::cluster::{Cluster, ClusterStats};
 use crate::coordinator::replicated::read_set::{ReadSet, ReadSetKey};
 use crate::coordinator::replicated::write_round::{DeposedWrite, LocalWrite, WriteRound};
 use crate::coordinator::replicated::{DEPOSED_MESSAGE, is_at_most_a_majority};
-use crate::coordinator::request::cell_operations;
 use crate::coordinator::{Batch, Coordinator};
 use crate::peer::CallContext;
-use crate::replica::{
-    Failure, KeyBaseline, KeySet, LockedKeys, Replica, Repropose, Retry, TxnEntry, TxnOutcome, TxnWrites,
-};
+use crate::replica::{Failure, KeySet, LockedKeys, Replica, Repropose, Retry};
 
 const LOCK_TIMEOUT_MESSAGE: &str = "the keys could not be locked in time; the command was not executed";
-const UNDECIDED_MESSAGE: &str =
-    "too few replicas of the keys answered in time; the command may still take effect, entirely or not at all";
 
 /// The record of a key at the end of a transaction.
 struct TxnRecord {
@@ -54,20 +46,15 @@ enum TxnRunResult {
     Aborted,
     /// These elements have to be fetched first.
     MissingElements(Vec<Vec<u8>>),
-    /// These large collections have to be reproposed first.
-    Stale(Vec<(Database, Vec<u8>)>),
     /// It only read.
     Read(Vec<TxnRecord>),
-    /// It wrote its keys directly.
+    /// It wrote its key.
     Written(Vec<TxnRecord>),
-    /// It was added to the pending transactions.
-    Pending(Arc<TxnEntry>, Vec<TxnRecord>),
 }
 
 impl Coordinator {
-    /// Has `run` carry out the next operations of the batch, and those that they lead to, under the locks of their keys and of
-    /// `keys`, all of which are of one slot; if it answers `false`, nothing of that takes effect. `false` if more would have to be
-    /// held than there is room for; then nothing was done.
+    /// Calls `run` under the lock of `key`, and commits its writes if it returns `true`. Returns `false`, with nothing done, if the
+    /// transaction has to lock the key on its replicas instead: the value is too large, or VSET or VDEL has written.
     ///
     /// # Errors
     /// Why it was not carried out, or not on as many members as its level asks for. [`Failure::Retry`] or [`Failure::ReadTooLarge`]: nothing was done,
@@ -75,41 +62,37 @@ impl Coordinator {
     pub async fn run_slot_txn(
         &self,
         batch: &mut Batch,
-        input: &[u8],
-        keys: &[(Database, Vec<u8>)],
+        key: &(Database, Vec<u8>),
         run: impl FnOnce(&mut LockedKeys<'_>, &mut Batch) -> bool,
     ) -> Result<bool, Failure> {
         let Some(cluster) = self.cluster() else { return Ok(false) };
-        let planned = cell_operations(&batch.requests[batch.done()..]);
-        let planned = planned.map(|operation| (operation.database, batch.operand(operation.key, input)));
-        let named = distinct(keys.iter().map(|(database, key)| (*database, &**key)).chain(planned));
+        let (database, name) = key;
         let mut locks = KeySet::new(Access::Change);
-        named.iter().for_each(|(database, key)| locks.add(*database, key));
-        let partition =
-            named.first().map(|(database, key)| self.replica.partition_of(*database, key)).unwrap_or_default();
+        locks.add(*database, name);
+        let partition = self.replica.partition_of(*database, name);
         let until = Instant::now() + cluster.options().timeout;
         let (read_set, result) = loop {
-            let read_set = self.read_majority(cluster, batch, &named).await?;
-            self.await_admission(cluster, partition, read_set.terms.deadline).await;
-            let mut waiter = None;
-            for (database, key) in named.iter().filter(|_| self.lock_holders() > 0) {
-                waiter = self.await_readable(&Replica::cell(*database, key), until).await?.or(waiter);
-            }
+            let read_set = self.read_majority(cluster, batch, slice::from_ref(key)).await?;
+            let _waiter = match self.lock_holders() {
+                0 => None,
+                _ => self.await_readable(&Replica::cell(*database, name), until).await?,
+            };
             let Some(mut locked) = self.lock(&locks).await? else { return Ok(false) };
-            let bases = match self.merge_read_set(&mut locked, batch, (partition, &read_set)) {
+            match self.merge_read_set(&mut locked, batch, partition, &read_set) {
                 // The placement or the ballot has changed, so the majority read is outdated, or a key is locked again.
                 Err(Failure::Moved | Failure::Deposed | Failure::Locked) if Instant::now() < until => continue,
                 Err(Failure::Retry(_) | Failure::ReadTooLarge) => {
                     break (read_set, TxnRunResult::MissingElements(locked.take_missing()));
                 }
                 joined => joined?,
-            };
+            }
             if Instant::now() >= read_set.terms.deadline {
                 return Err(Failure::TimedOut(LOCK_TIMEOUT_MESSAGE.into()));
             }
             let result = match run(&mut locked, batch) {
                 _ if locked.has_missing_chunks() => TxnRunResult::MissingElements(locked.take_missing()),
-                true => self.commit_and_unlock(cluster, (locked, bases), batch, (partition, &read_set))?,
+                true if locked.has_token_write() => return Ok(false),
+                true => self.commit_and_unlock(locked, batch, partition, &read_set)?,
                 false => TxnRunResult::Aborted,
             };
             break (read_set, result);
@@ -130,35 +113,33 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Merges the pending transactions and the majority read into the local records. Returns the state of each key read
-    /// under a ballot, from before the majority read was merged.
+    /// Merges the majority read into the local record.
     fn merge_read_set(
         &self,
         locked: &mut LockedKeys<'_>,
         batch: &mut Batch,
-        (partition, read_set): (PartitionId, &ReadSet),
-    ) -> Result<Vec<KeyBaseline>, Failure> {
+        partition: PartitionId,
+        read_set: &ReadSet,
+    ) -> Result<(), Failure> {
         if self.replica.has_moved(partition, read_set.terms.epoch) {
             return Err(Failure::Moved);
         }
-        let mut bases = Vec::with_capacity(read_set.keys.len());
         for ReadSetKey { database, key, leader_read, .. } in &read_set.keys {
             if let Some(leader_read) = leader_read {
                 let cell = Replica::cell(*database, key);
-                bases.push(self.replica.stage_pending(locked, (partition, &cell), &batch.fetched)?);
                 batch.raise_position(self.replica.merge_quorum_locked(locked, &cell, leader_read.leadership())?);
             }
         }
-        Ok(bases)
+        Ok(())
     }
 
-    /// Commits a command that has run, directly or as a pending transaction, and releases its locks.
+    /// Commits a transaction that has run on this replica, and releases its lock.
     fn commit_and_unlock(
         &self,
-        cluster: &Cluster,
-        (mut locked, bases): (LockedKeys<'_>, Vec<KeyBaseline>),
+        mut locked: LockedKeys<'_>,
         batch: &mut Batch,
-        (partition, read_set): (PartitionId, &ReadSet),
+        partition: PartitionId,
+        read_set: &ReadSet,
     ) -> Result<TxnRunResult, Failure> {
         let first = read_set.keys.first().and_then(|known| known.leader_read.as_ref());
         if first.is_some_and(|leader_read| !self.replica.leadership().is_leader(partition, leader_read.ballot)) {
@@ -166,43 +147,9 @@ impl Coordinator {
             return Err(Failure::Retry(Retry::Aborted));
         }
         let has_written = locked.has_written();
-        // A record written by VSET or VDEL may have no ballot for replicas to check; the transaction log always has
-        // one.
-        let has_no_ballot = locked.has_token_write() && !bases.is_empty();
-        let needs_txn_log = has_written && (bases.len() > 1 || has_no_ballot) && cluster.has_txn_logs();
-        if !needs_txn_log && !bases.iter().any(|base| base.has_pending) {
-            let records = self.records_to_replicate(&mut locked, batch, read_set)?;
-            batch.raise_position(locked.commit()?);
-            return Ok(if has_written { TxnRunResult::Written(records) } else { TxnRunResult::Read(records) });
-        }
-        if bases.len() < read_set.keys.len() {
-            // Ballots were enabled while the keys were being read.
-            return Err(Failure::Retry(Retry::Aborted));
-        }
-        let (mut made, mut stale) = (TxnWrites::default(), Vec::new());
-        for (ReadSetKey { database, key, majority_context: held, .. }, base) in read_set.keys.iter().zip(bases) {
-            let cell = Replica::cell(*database, key);
-            match self.replica.collect_txn_record(&mut locked, (cell, base, held), &batch.fetched, &mut made) {
-                Ok(true) => {}
-                Ok(false) => stale.push((*database, key.clone())),
-                Err(Failure::Retry(_) | Failure::ReadTooLarge) => {
-                    return Ok(TxnRunResult::MissingElements(locked.take_missing()));
-                }
-                Err(failure) => return Err(failure),
-            }
-        }
-        if !stale.is_empty() {
-            return Ok(TxnRunResult::Stale(stale));
-        }
-        // A log entry goes to a majority for all its commands. A command that needs more replicas, or a receipt, also
-        // sends its own records.
-        let wants_more = !is_at_most_a_majority(read_set.level) || batch.receipt().is_some();
-        let records = if wants_more { self.records_to_replicate(&mut locked, batch, read_set)? } else { Vec::new() };
-        ClusterStats::add(&cluster.stats().txn_logged, 1);
-        match self.replica.defer_txn(locked, partition, made) {
-            Err(Failure::Deposed) => Err(Failure::Retry(Retry::Aborted)),
-            entry => Ok(TxnRunResult::Pending(entry?, records)),
-        }
+        let records = self.records_to_replicate(&mut locked, batch, read_set)?;
+        batch.raise_position(locked.commit()?);
+        Ok(if has_written { TxnRunResult::Written(records) } else { TxnRunResult::Read(records) })
     }
 
     /// Returns the records that a majority does not have yet, whether this command or an earlier one wrote them.
@@ -241,53 +188,22 @@ impl Coordinator {
         read_set: ReadSet,
         result: TxnRunResult,
     ) -> Result<(), Failure> {
-        let ReadSet { keys, view, terms, level, update_guard: _update_guard, .. } = read_set;
-        // The next leader waits for old views only if ballots are not in use. Otherwise the view is dropped, because
-        // this node may have to ask that leader.
-        let _view = Some(view).filter(|_| !cluster.has_ballots());
+        let ReadSet { terms, level, update_guard: _update_guard, .. } = read_set;
         let deposed = match result {
             TxnRunResult::Aborted => return Ok(()),
             TxnRunResult::MissingElements(missing) => {
                 return self.fetch_more(&mut batch.fetched, missing).await.and(Err(Failure::Retry(Retry::Fetch)));
             }
-            TxnRunResult::Stale(keys) => {
-                return match self
-                    .repropose_locally(cluster, keys, (Repropose::ForTxnLog, ConsistencyLevel::Quorum))
-                    .await
-                {
-                    // The retry gets the same error before anything has run.
-                    Ok(()) | Err(Failure::Unavailable(_) | Failure::NotFirst | Failure::Deposed | Failure::Moved) => {
-                        Err(Failure::Retry(Retry::Aborted))
-                    }
-                    failed => failed,
-                };
-            }
             TxnRunResult::Read(records) => {
-                let deposed = self.replicate_records(cluster, batch, (terms, level), records).await?;
+                let deposed = self.replicate_records(cluster, batch, terms, level, records).await?;
                 if deposed.is_empty() {
                     return Ok(());
                 }
-                // The values that it read from different keys may no longer be consistent.
+                // The value that it read may never reach a majority.
                 drop(self.repropose_deposed(cluster, deposed).await);
                 return Err(Failure::Retry(Retry::Aborted));
             }
-            TxnRunResult::Written(records) => {
-                match self.replicate_records(cluster, batch, (terms, level), records).await? {
-                    deposed if deposed.is_empty() || keys.len() == 1 => deposed,
-                    _ => return Err(Failure::TimedOut(DEPOSED_MESSAGE.into())),
-                }
-            }
-            TxnRunResult::Pending(entry, records) => {
-                match self.commit_entry(cluster, (&entry, terms.deadline), batch.commit_queue()).await {
-                    TxnOutcome::Committed => {}
-                    TxnOutcome::Aborted if Instant::now() < terms.deadline => {
-                        return Err(Failure::Retry(Retry::Aborted));
-                    }
-                    TxnOutcome::Aborted => return Err(Failure::TimedOut(LOCK_TIMEOUT_MESSAGE.into())),
-                    TxnOutcome::Unknown => return Err(Failure::TimedOut(UNDECIDED_MESSAGE.into())),
-                }
-                return self.replicate_committed(cluster, batch, (terms, level), records).await;
-            }
+            TxnRunResult::Written(records) => self.replicate_records(cluster, batch, terms, level, records).await?,
         };
         self.repropose_deposed(cluster, deposed).await
     }
@@ -301,30 +217,14 @@ impl Coordinator {
         if is_done { Ok(()) } else { Err(Failure::TimedOut(DEPOSED_MESSAGE.into())) }
     }
 
-    /// Replicates records that a majority has already stored or replaced.
-    async fn replicate_committed(
-        &self,
-        cluster: &Cluster,
-        batch: &mut Batch,
-        (terms, level): (CallContext, ConsistencyLevel),
-        records: Vec<TxnRecord>,
-    ) -> Result<(), Failure> {
-        let replicated = self.replicate_records(cluster, batch, (terms, level), records).await;
-        if is_at_most_a_majority(level) {
-            return Ok(());
-        }
-        let keys = replicated?.into_iter().map(|deposed| deposed.key).collect();
-        let reproposed = self.repropose_locally(cluster, keys, (Repropose::Always, level)).await;
-        reproposed.map_err(|_| Failure::TimedOut(DEPOSED_MESSAGE.into()))
-    }
-
     /// Sends `records` to the other replicas and waits until the level is met. Returns the writes that a greater ballot
     /// prevented.
     async fn replicate_records(
         &self,
         cluster: &Cluster,
         batch: &mut Batch,
-        (terms, level): (CallContext, ConsistencyLevel),
+        terms: CallContext,
+        level: ConsistencyLevel,
         records: Vec<TxnRecord>,
     ) -> Result<Vec<DeposedWrite>, Failure> {
         if records.is_empty() {
@@ -359,10 +259,4 @@ impl Coordinator {
         let unfinished = writes.finish().await;
         unfinished.failed.into_iter().next().map_or(Ok(unfinished.deposed), |(_, failure)| Err(failure))
     }
-}
-
-/// Returns each key once, in order of first appearance.
-fn distinct<'a>(named: impl Iterator<Item = (Database, &'a [u8])>) -> Vec<(Database, Vec<u8>)> {
-    let mut known = BTreeSet::new();
-    named.filter(|key| known.insert(*key)).map(|(database, key)| (database, key.to_vec())).collect()
 }

@@ -174,6 +174,13 @@ impl Leadership {
         self.ballots(partition).is_some_and(leadership)
     }
 
+    /// Gives up leadership under `ballot`.
+    pub(crate) fn resign(&self, partition: PartitionId, ballot: Ballot) {
+        if let Some(next) = Ballot::after(Some(ballot), ballot.epoch(), ballot.node()) {
+            self.observe_ballot(partition, next);
+        }
+    }
+
     /// Records that other replicas have promised `ballot`, or computed under it.
     pub(crate) fn observe_ballot(&self, partition: PartitionId, ballot: Ballot) {
         if let Some(known) = self.ballots(partition) {
@@ -305,14 +312,7 @@ impl WriteContext<'_> {
         leader.floor.max(self.purge_floor()).max(self.flushed)
     }
 
-    /// Fails if a pending txn has a record for `cell`. A single-key command that depends on the cell's value must then
-    /// be replanned.
-    pub(super) fn check_no_pending_txn(&self, cell: &[u8]) -> Result<(), Failure> {
-        if self.replica.txn_log.has_pending_record(self.partition, cell) { Err(Failure::Deposed) } else { Ok(()) }
-    }
-
-    /// Merges the quorum's record with `mine`, and returns `None` if that adds nothing. `is_single_key` marks a command on
-    /// `cell` that does not see the pending txns.
+    /// Merges the quorum's record with `mine`, and returns `None` if that adds nothing.
     ///
     /// # Errors
     /// Returns [`Failure::Deposed`] if a greater ballot has been used, and [`Failure::Moved`] if the quorum must be
@@ -322,12 +322,8 @@ impl WriteContext<'_> {
         &self,
         leader: &LeaderContext<'_>,
         mine: &RecordView<'_>,
-        (cell, is_single_key): (&[u8], bool),
+        cell: &[u8],
     ) -> Result<Option<Record>, Failure> {
-        // Check this before the ballot: abandoned pending txns are cleared only after the ballot changes.
-        if is_single_key {
-            self.check_no_pending_txn(cell)?;
-        }
         if !self.replica.leadership.is_leader(self.partition, leader.ballot) {
             return Err(Failure::Deposed);
         }

@@ -1,141 +1,23 @@
-//! Connects locked keys and the txn log: commands read and extend the pending txns, and logged records are written to
-//! their keys.
+//! Writes the records of the older txn log to their keys.
 //!
-//! Invariant: any majority can reconstruct a key's value from its records in the txn log. A delta of a large collection
-//! is therefore based on a version that a majority stores and that the same ballot wrote; otherwise the record carries
-//! all elements. *Breaks otherwise:* only the leader had the base version, or a deposed leader's write has replaced it
-//! on one member; an element is then popped from one list and cannot be pushed onto the other.
+//! Any majority can reconstruct a key's value from them: a delta of a large collection was logged only if a majority
+//! stored its base version.
 
-use std::sync::Arc;
-
-use annulus_base::types::{Lsn, PartitionId, ValueKind};
-use annulus_model::causality::{Ballot, Context, Dot, RecordView, Time, merge};
+use annulus_base::types::{Lsn, ValueKind};
+use annulus_model::causality::{Dot, RecordView, Time, merge};
 use annulus_storage::{Fetched, Verdict};
 
 use crate::replica::cell_op::{CellOp, raw_view};
 use crate::replica::key::key_head;
 use crate::replica::large::LargeError;
-use crate::replica::large::delta::{Delta, DeltaBase, is_large};
+use crate::replica::large::delta::{Delta, DeltaBase};
 use crate::replica::large::merge::Localized;
 use crate::replica::replication::merge_result;
-use crate::replica::{
-    Failure, LeaderContext, LockedKeys, MergeResult, Outcome, Replica, Repropose, Retry, TxnEntry, TxnRecords,
-    put_record,
-};
-
-/// The records that commands have produced for the txn log.
-#[derive(Debug, Default)]
-pub(crate) struct TxnWrites {
-    /// The records written, and those read that a majority may not store.
-    pub changes: TxnRecords,
-    /// The stored records that deltas are based on, which a majority must store first.
-    pub bases: TxnRecords,
-}
-
-/// A key's state before a command ran.
-#[derive(Debug, Default)]
-pub(crate) struct KeyBaseline {
-    /// Whether pending txns contributed to it.
-    pub has_pending: bool,
-    /// For a large collection: its dot, the ballot that wrote it, and its record in the replication encoding.
-    large: Option<(Dot, Option<Ballot>, Vec<u8>)>,
-}
+use crate::replica::{Failure, LeaderContext, LockedKeys, MergeResult, Outcome, Replica, Repropose, Retry, TxnRecords};
 
 impl Replica {
-    /// Stages a locked cell's records from the pending txns. If there are any, the locks must not be committed.
-    ///
-    /// # Errors
-    /// Returns [`Retry::Fetch`] if chunks must be fetched first. Also fails if the record cannot be read.
-    pub(crate) fn stage_pending(
-        &self,
-        locked: &mut LockedKeys<'_>,
-        (partition, cell): (PartitionId, &[u8]),
-        fetched: &[Fetched],
-    ) -> Result<KeyBaseline, Failure> {
-        let records = self.txn_log.pending_records(partition, cell);
-        self.redo(locked, (cell, &records), fetched)?;
-        let mut baseline = KeyBaseline { has_pending: !records.is_empty(), large: None };
-        self.read_locked(locked, cell, &mut |record| {
-            baseline.large = record.greatest().filter(is_large).map(|version| {
-                let mut encoded = Vec::new();
-                put_record(record, &mut encoded);
-                (version.dot, version.derivation.map(|source| source.ballot), encoded)
-            });
-        })?;
-        Ok(baseline)
-    }
-
-    /// Adds the record of a locked cell to `writes`, unless the majority's context `acknowledged` covers it. Returns
-    /// `false` if the large collection that it is based on must first be reproposed under the locks' ballot.
-    ///
-    /// # Errors
-    /// Returns [`Failure::Retry`] if chunks must be fetched first. Also fails if the record cannot be read.
-    pub(crate) fn collect_txn_record(
-        &self,
-        locked: &mut LockedKeys<'_>,
-        (cell, baseline, acknowledged): (Vec<u8>, KeyBaseline, &Context),
-        fetched: &[Fetched],
-        writes: &mut TxnWrites,
-    ) -> Result<bool, Failure> {
-        let mut record = Vec::new();
-        self.encode_locked(locked, &cell, &|found| found.entries().all(|dot| acknowledged.covers(dot)), &mut record)?;
-        if record.is_empty() {
-            return Ok(true);
-        }
-        match (&delta_bases(&raw_view(Some(&record))?)[..], baseline.large) {
-            ([], _) => {}
-            ([base], Some((dot, ballot, encoded))) if *base == dot => {
-                if ballot != locked.leadership.map(|(ballot, _)| ballot) {
-                    return Ok(false);
-                }
-                if !baseline.has_pending && !acknowledged.covers(dot) {
-                    writes.bases.push(cell.clone(), encoded);
-                }
-            }
-            _ => record = self.full_record_locked(locked, &cell, fetched)?,
-        }
-        writes.changes.push(cell, record);
-        Ok(true)
-    }
-
-    /// Adds `writes` to the pending txns, and releases the locks without writing anything.
-    ///
-    /// # Errors
-    /// Fails if the engine would reject the writes, or with [`Failure::Deposed`].
-    pub(crate) fn defer_txn(
-        &self,
-        mut locked: LockedKeys<'_>,
-        partition: PartitionId,
-        writes: TxnWrites,
-    ) -> Result<Arc<TxnEntry>, Failure> {
-        locked.transaction.check()?;
-        let (ballot, _) = locked.leadership.ok_or(Failure::Deposed)?;
-        self.txn_log.add_pending_txn(partition, ballot, writes)
-    }
-
-    /// Stages the records of the sealed `entry` at their locked keys, and removes it from the pending txns.
-    ///
-    /// # Errors
-    /// Returns [`Retry::Fetch`] if chunks must be fetched first. After any other error, the next leader applies
-    /// the entry.
-    pub(crate) fn apply_entry(
-        &self,
-        locked: &mut LockedKeys<'_>,
-        (entry, changes): (&TxnEntry, &TxnRecords),
-        fetched: &[Fetched],
-    ) -> Result<(), Failure> {
-        for cell in changes.cells() {
-            if !self.redo(locked, (cell, changes.get(cell)), fetched)? {
-                return Err(Failure::Changed);
-            }
-        }
-        locked.transaction.check()?;
-        self.txn_log.end_sealed(entry)
-    }
-
     /// Merges the majority's record of a locked cell with its `records` from the txn log, and stages the result under
-    /// the ballot of `leader`, so that every replica accepts it. Returns the record, with all elements unless
-    /// [`crate::replica::LargeStore::sends_headers`].
+    /// the ballot of `leader`, so that every replica accepts it. Returns the record.
     ///
     /// # Errors
     /// Returns [`Retry::Fetch`] if chunks must be fetched first. Otherwise fails like an update.
@@ -151,29 +33,14 @@ impl Replica {
         else {
             return Err(Failure::Moved);
         };
-        self.redo(locked, (cell, records), fetched)?;
-        self.merge_quorum_locked(locked, cell, LeaderContext { repropose: Repropose::ForTxnLog, ..leader })?;
-        if !self.large_store.sends_headers() {
-            return self.full_record_locked(locked, cell, fetched);
+        for record in records {
+            // A delta whose base is missing has been applied or superseded already.
+            self.merge_locked(locked, cell, (&raw_view(Some(record))?, Time::ZERO), fetched)?;
         }
+        self.merge_quorum_locked(locked, cell, LeaderContext { repropose: Repropose::ForTxnLog, ..leader })?;
         let mut record = Vec::new();
         self.encode_locked(locked, cell, &|_| false, &mut record)?;
         Ok(record)
-    }
-
-    /// Merges logged or pending records. Returns `false` if the base version of one is missing here.
-    fn redo(
-        &self,
-        locked: &mut LockedKeys<'_>,
-        (cell, records): (&[u8], &[Vec<u8>]),
-        fetched: &[Fetched],
-    ) -> Result<bool, Failure> {
-        let mut is_complete = true;
-        for record in records {
-            let result = self.merge_locked(locked, cell, (&raw_view(Some(record))?, Time::ZERO), fetched)?;
-            is_complete &= matches!(result, MergeResult::Stored(_));
-        }
-        Ok(is_complete)
     }
 
     /// Like [`Replica::merge_record`], without checking the record's ballot.
@@ -210,19 +77,8 @@ impl Replica {
         merge_result(applied).map(|result| if fenced > 0 { MergeResult::Fenced(Lsn(0)) } else { result })
     }
 
-    fn full_record_locked(
-        &self,
-        locked: &mut LockedKeys<'_>,
-        cell: &[u8],
-        fetched: &[Fetched],
-    ) -> Result<Vec<u8>, Failure> {
-        let (LockedKeys { transaction, missing, .. }, mut record) = (locked, Vec::new());
-        self.put_full_record((transaction, cell), (fetched, missing), &mut record).map_err(to_failure)?;
-        Ok(record)
-    }
-
     /// Wakes the clients blocked on the keys of `changes`, because readers saw no elements while the records were
-    /// pending.
+    /// only in the log.
     pub(crate) fn signal_blocked(&self, changes: &TxnRecords) {
         for (cell, record) in changes.iter() {
             let kind = RecordView::decode(record).ok().and_then(|record| Some(record.greatest()?.kind));

@@ -123,13 +123,6 @@ impl TxnRecords {
         records.push(record);
     }
 
-    /// Adds all records of `later`.
-    pub(crate) fn append(&mut self, later: TxnRecords) {
-        for (cell, records) in later.records {
-            records.into_iter().for_each(|record| self.push(cell.clone(), record));
-        }
-    }
-
     /// Returns the records of `cell`, in order.
     #[must_use]
     pub(crate) fn get(&self, cell: &[u8]) -> &[Vec<u8>] {

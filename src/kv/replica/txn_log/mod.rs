@@ -1,5 +1,5 @@
-//! The txn log: a per-partition cell, hidden from clients, that stores the records produced by multi-key commands. A
-//! majority stores them there as one value before any is written to its key, which makes the commands atomic.
+//! The older txn log: a per-partition cell, hidden from clients, in which earlier releases store the records of a
+//! transaction before they write any to its key.
 //!
 //! The cell is an ordinary computed version: ballots protect it, and hinted handoff, anti-entropy and rebalancing carry
 //! it.
@@ -7,54 +7,39 @@
 //! Invariant: no purge round closes a partition past a record in its txn log. *Breaks otherwise:* all nodes are down
 //! for a minute, and the fence then rejects the half of a transaction that has yet to be written.
 //!
-//! See [`crate::coordinator`] for when the log is written and how its entries are completed.
+//! See [`crate::coordinator`] for how its entries are completed.
 
 mod apply;
 mod format;
-mod pending;
 
 pub(super) use apply::delta_bases;
-pub(crate) use apply::{KeyBaseline, TxnWrites};
 pub(crate) use format::{TxnHistory, TxnLogCell, TxnRecords};
-pub(crate) use pending::{TxnEntry, TxnOutcome};
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use annulus_base::types::{Database, PartitionId, PartitionLayout, ValueKind};
 use annulus_model::causality::{Context, Time};
-use annulus_storage::{Fetched, prefetch_all};
-use parking_lot::Mutex;
+use annulus_storage::Fetched;
 
 use crate::replica::cell_op::CellOp;
 use crate::replica::cells::SingleKeyCells;
-use crate::replica::txn_log::pending::PendingTxns;
-use crate::replica::{Applied, Failure, LeaderContext, Leadership, ReadResult, Replica, Replication};
+use crate::replica::{Applied, Failure, LeaderContext, ReadResult, Replica, Replication};
 
 /// The in-memory state of each partition's txn log. The log itself is a cell, which [`Replica`] reads and writes.
 pub(crate) struct TxnLog {
     layout: PartitionLayout,
-    leadership: Arc<Leadership>,
     partitions: Box<[PartitionLog]>,
 }
 
 #[derive(Default)]
 struct PartitionLog {
-    /// Transactions computed here that are waiting for the txn log.
-    pending_txns: Mutex<PendingTxns>,
     /// Whether the txn log is known to contain no records.
     is_txn_log_empty: AtomicBool,
 }
 
 impl TxnLog {
-    pub(super) fn new(layout: PartitionLayout, leadership: Arc<Leadership>) -> TxnLog {
-        TxnLog { layout, leadership, partitions: (0..layout.partitions()).map(|_| PartitionLog::default()).collect() }
-    }
-
-    /// Prefetches the state of a partition into the CPU cache.
-    #[inline]
-    pub(super) fn prefetch(&self, partition: PartitionId) {
-        self.partitions.get(usize::from(partition.0)).into_iter().for_each(prefetch_all);
+    pub(super) fn new(layout: PartitionLayout) -> TxnLog {
+        TxnLog { layout, partitions: (0..layout.partitions()).map(|_| PartitionLog::default()).collect() }
     }
 
     /// Returns the key of the txn log of `partition` in [`Database::TXN_LOGS`].

@@ -20,17 +20,19 @@ use futures_util::future::join_all;
 use crate::coordinator::cluster::{Cluster, ClusterStats};
 use crate::coordinator::large_transfer::FetchedCollection;
 use crate::coordinator::leader::{FlagGuard, OwnedKey, owned_key};
+use crate::coordinator::locking::TxnLogWriter;
 use crate::coordinator::replicated::read_set::{LeaderRead, ReadSet, ReadSetKey};
 use crate::coordinator::replicated::txn_log::LeaderTerm;
-use crate::coordinator::replicated::txn_log::commit::TxnLogWriter;
 use crate::coordinator::{Batch, CommitQueue, ConsistencyLevels, Coordinator};
-use crate::replica::{Failure, KeySet, LockedKeys, TxnHistory, TxnLogCell, TxnRecords};
+use crate::replica::{Failure, KeySet, LeaderContext, LockedKeys, Retry, TxnHistory, TxnLogCell, TxnRecords};
 use crate::wire::FRAME_TARGET;
 
 /// How long an entry stays in a log before members sweep it.
 const SWEEP_AGE_MS: u64 = 1000;
 /// Logs that are swept concurrently.
 const SWEEP_CONCURRENCY: usize = 64;
+/// Maximum number of element fetches for one key.
+const MAX_FETCHES: usize = 256;
 
 impl Coordinator {
     /// Recovers the transaction logs of `partitions` under this node's ballots. The caller must not hold a view.
@@ -59,7 +61,7 @@ impl Coordinator {
         cluster: &Cluster,
         partition: PartitionId,
     ) -> Result<TxnHistory, Failure> {
-        if !cluster.has_txn_logs() || partition.0 >= self.replica.layout().partitions() {
+        if partition.0 >= self.replica.layout().partitions() {
             return Err(Failure::Moved);
         }
         let leader_read = self.read_as_leader(cluster, self.txn_log_key(partition)).await?;
@@ -79,7 +81,7 @@ impl Coordinator {
     /// Sweeps logs with an old entry. Either the entry is applied and can be removed, or its leader has died and
     /// recovery must not wait for the next command.
     pub fn sweep_txn_logs(self: &Arc<Self>) {
-        let Some(cluster) = self.cluster().filter(|cluster| cluster.has_txn_logs()) else { return };
+        let Some(cluster) = self.cluster() else { return };
         if !self.replica.has_logged_txns() || cluster.txn_logs().is_sweeping.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -103,7 +105,7 @@ impl Coordinator {
             return drop(self.request_history(cluster, partition).await);
         };
         let writer = TxnLogWriter { coordinator: self, cluster, queue: None, partition, ballot: term.ballot };
-        if let Some(history) = &*term.history.lock().await
+        if let Some(history) = &term.history
             && let Err(failure) = writer.write_log(history, &TxnRecords::default()).await
         {
             tracing::debug!(arc = partition.0, %failure, "cannot clear a transaction log now");
@@ -149,9 +151,7 @@ impl TxnLogWriter<'_> {
             None => None,
             Some(_) => Some(Box::pin(self.take_over()).await?),
         };
-        self.coordinator.replica.txn_log().reset_pending_txns(self.partition, self.ballot);
-        *state.term.lock() = Some(Arc::new(LeaderTerm { ballot: self.ballot, history: history.into() }));
-        self.notify_shrunk();
+        *state.term.lock() = Some(Arc::new(LeaderTerm { ballot: self.ballot, history }));
         Ok(())
     }
 
@@ -203,7 +203,7 @@ impl TxnLogWriter<'_> {
     /// Like [`TxnLogWriter::replicate`], but lets replicas that refuse a large collection fetch it first.
     async fn replicate_recovered(self, written: &TxnRecords, position: Lsn) -> Result<(), Failure> {
         let replicated = self.replicate(written.iter(), position).await;
-        if !matches!(replicated, Err(Failure::Deposed)) || !self.coordinator.has_transfers(self.cluster) {
+        if !matches!(replicated, Err(Failure::Deposed)) {
             return replicated;
         }
         let keys: Vec<_> = written.cells().filter_map(owned_key).collect();
@@ -211,6 +211,36 @@ impl TxnLogWriter<'_> {
             self.coordinator.update_followers(self.cluster, key, None).await;
         }
         self.replicate(written.iter(), position).await
+    }
+
+    /// Writes the transaction log to a majority.
+    async fn write_log(self, history: &TxnHistory, changes: &TxnRecords) -> Result<(), Failure> {
+        let cell = self.coordinator.replica.txn_log().txn_log_cell(self.partition);
+        let leader = LeaderContext::without_quorum(self.ballot);
+        let (record, position) = self.store_log((&cell, leader), &TxnLogCell::encode(history, changes)).await?;
+        self.replicate([(&cell[..], &record[..])], position).await
+    }
+
+    /// Runs `stage` under the locks of `keys` and commits it, fetching any missing elements first.
+    async fn apply_locked<T>(
+        self,
+        keys: &KeySet,
+        stage: impl Fn(&mut LockedKeys<'_>, &[Fetched]) -> Result<T, Failure>,
+    ) -> Result<(T, Lsn), Failure> {
+        let mut fetched = Vec::new();
+        for _ in 0..MAX_FETCHES {
+            let missing = {
+                let mut locked = self.coordinator.lock(keys).await?.ok_or(Failure::ReadTooLarge)?;
+                match stage(&mut locked, &fetched) {
+                    Err(Failure::Retry(_) | Failure::ReadTooLarge) if locked.has_missing_chunks() => {
+                        locked.take_missing()
+                    }
+                    staged => return Ok((staged?, locked.commit()?)),
+                }
+            };
+            self.coordinator.fetch_more(&mut fetched, missing).await?;
+        }
+        Err(Failure::Retry(Retry::Fetch))
     }
 
     fn leader_read(self, known: &ReadSetKey) -> Result<&LeaderRead, Failure> {

@@ -1,0 +1,45 @@
+//! Writes a transaction log under its leader's ballot. The recovery of the older log uses this too.
+
+use std::sync::Arc;
+
+use annulus_base::types::{Lsn, PartitionId};
+use annulus_model::causality::Ballot;
+
+use crate::coordinator::cluster::Cluster;
+use crate::coordinator::{CommitQueue, Coordinator, StallTimer};
+use crate::replica::{Applied, Failure, LeaderContext};
+
+/// Writes a partition's transaction log and keys on behalf of its leader.
+#[derive(Clone, Copy)]
+pub(in crate::coordinator) struct TxnLogWriter<'a> {
+    pub(in crate::coordinator) coordinator: &'a Coordinator,
+    pub(in crate::coordinator) cluster: &'a Cluster,
+    /// The reactor's commit queue, if a client is waiting.
+    pub(in crate::coordinator) queue: Option<&'a Arc<CommitQueue>>,
+    pub(in crate::coordinator) partition: PartitionId,
+    pub(in crate::coordinator) ballot: Ballot,
+}
+
+impl TxnLogWriter<'_> {
+    /// Writes `value` to the local copy of the log at `cell`. Returns the record to replicate, and its WAL position.
+    pub(in crate::coordinator) async fn store_log(
+        self,
+        (cell, leader): (&[u8], LeaderContext<'_>),
+        value: &[u8],
+    ) -> Result<(Vec<u8>, Lsn), Failure> {
+        let (mut record, mut fetched, mut stall_timer) = (Vec::new(), Vec::new(), StallTimer::default());
+        loop {
+            match self.coordinator.replica.write_txn_log((cell, leader), value, &fetched, &mut record)? {
+                Applied::Done { position, .. } => return Ok((record, position)),
+                Applied::Failed { failure, .. } => return Err(failure),
+                Applied::Cold => fetched = self.coordinator.fetch_some(vec![cell.to_vec()]).await?,
+                Applied::Busy => stall_timer.wait().await?,
+            }
+        }
+    }
+
+    /// Gives up the ballot, so that the next one recovers the partition's logs.
+    pub(super) fn resign(self) {
+        self.coordinator.replica.leadership().resign(self.partition, self.ballot);
+    }
+}
