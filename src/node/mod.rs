@@ -104,6 +104,13 @@ impl Node {
         self.admin.identity()
     }
 
+    /// Lets tests produce the messages and data of earlier releases.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn coordinator(&self) -> &Arc<annulus_kv::coordinator::Coordinator> {
+        &self.services.coordinator
+    }
+
     /// Waits until the node must stop, and returns the reason.
     pub async fn ending(&mut self) -> Ending {
         tokio::select! {

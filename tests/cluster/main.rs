@@ -91,13 +91,11 @@
 //! | a node that has just filled a partition does not count at once | `bootstrap_source_is_trusted_but_compared_again` |
 //! | nothing is computed from a greater ballot's result | `leader_is_deposed_by_a_higher_ballots_result` |
 //! | nothing is computed from a record that the fence refuses | `update_fails_on_a_fenced_version` |
-//! | older log (rolling upgrades): a majority stores an empty log before the first entry | `isolated_script_applies_to_all_keys_or_none` |
-//! | older log: an entry is replaced only after a majority has its records at their keys | `transaction_survives_its_leader_after_its_entry_is_replaced` |
-//! | older log: an entry is completed even if no client touches it | `committed_move_completes_after_leader_dies` |
-//! | older log: an update of a key in a pending transaction sees that transaction or waits for it | `transactions_share_rounds_without_starving_others`, `slot_transfers_in_the_older_log_conserve_the_total_under_faults` |
+//! | VSET and VDEL in a transaction commit under a ballot | `a_deposed_leader_cannot_hide_an_update_behind_a_later_write` |
+//! | older log: an entry is completed even if no client touches it | `older_log_is_swept_after_its_leader_dies`, `older_log_is_swept_after_all_nodes_restart` |
+//! | older log: a leader recovers it before any update or lock | `successor_recovers_the_older_log_before_it_computes` |
 //! | older log: the log of key locks is recovered without it | `successor_recovers_the_older_log_while_its_keys_are_locked` |
 //! | older log: nothing is purged past a logged record | `round_does_not_close_past_the_txn_log` |
-//! | agreed formats are recorded at once, so that a member's restart does not undo them | `transactions_in_one_slot_are_serializable_during_the_switch_to_key_locks` |
 //! | **4 Reads** | |
 //! | a value is stored on R replicas before it is returned | `value_once_read_survives_its_writer`, `read_value_is_never_lost_by_later_reads`, `quorum_reads_are_monotonic` |
 //! | an "ignored" answer does not count as stored | `ignored_write_back_goes_to_another_member` |

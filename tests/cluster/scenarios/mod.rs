@@ -40,6 +40,7 @@ pub(crate) mod peer_connections;
 pub(crate) mod pipelines;
 pub(crate) mod placement_time;
 pub(crate) mod power_loss;
+mod previous_release;
 pub(crate) mod pubsub;
 pub(crate) mod random_bank;
 pub(crate) mod random_locks;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use crate::scenarios::random_registers::env_number;
-use crate::sim::churn::{DiskLoss, INITIAL_NODES, churn_script};
+use crate::sim::churn::{DiskLoss, churn_script};
 use crate::sim::cluster_shape::{CHURN_RUN_TIME, ClusterShape};
 use crate::sim::faults::{FaultKind, FaultScript, Rng, random_script_of, shrink_and_fail};
 use crate::sim::net::ip;
@@ -106,8 +106,8 @@ async fn client(host: Host, observed: Rc<Observations>, shape: ClusterShape, mut
 }
 
 /// Runs the clients under `script`. Returns their observations and the event log.
-fn run(seed: u64, script: &FaultScript, shape: ClusterShape, old_nodes: &[usize]) -> (Rc<Observations>, String) {
-    let (mut trio, observed) = (shape.found_with_old_nodes(seed, &[], old_nodes), Rc::<Observations>::default());
+fn run(seed: u64, script: &FaultScript, shape: ClusterShape) -> (Rc<Observations>, String) {
+    let (mut trio, observed) = (shape.found(seed, &[]), Rc::<Observations>::default());
     // Waits until all nodes know that all support scripts and these databases.
     trio.world.advance(2 * SECOND);
     let jobs = (0..JOBS).map(|job| format!("{job:040}")).collect::<Vec<_>>().join(" ");
@@ -126,7 +126,7 @@ fn run(seed: u64, script: &FaultScript, shape: ClusterShape, old_nodes: &[usize]
     (observed, trio.world.events.text())
 }
 
-fn check_transfers(usual: u64, shape: ClusterShape, old_nodes: &[usize]) {
+fn check_transfers(usual: u64, shape: ClusterShape) {
     let (first, count) = (env_number("ANNULUS_CLUSTER_SEED", 41), env_number("ANNULUS_CLUSTER_SEEDS", usual));
     let mut shown = 0;
     for seed in first..first + count {
@@ -134,10 +134,10 @@ fn check_transfers(usual: u64, shape: ClusterShape, old_nodes: &[usize]) {
             ClusterShape::Churn => churn_script(seed, CHURN_RUN_TIME, DiskLoss::Once),
             _ => random_script_of(seed, FAULT_TIME, &[FaultKind::Deaths, FaultKind::Links, FaultKind::Stops]),
         };
-        let (observed, text) = run(seed, &script, shape, old_nodes);
+        let (observed, text) = run(seed, &script, shape);
         if let Some(violation) = observed.violation.take() {
             shrink_and_fail((seed, script), (violation, text), |script| {
-                let (observed, text) = run(seed, script, shape, old_nodes);
+                let (observed, text) = run(seed, script, shape);
                 (observed.violation.take(), text)
             });
         }
@@ -149,21 +149,10 @@ fn check_transfers(usual: u64, shape: ClusterShape, old_nodes: &[usize]) {
 
 #[test]
 fn slot_transfers_conserve_the_total_under_faults() {
-    check_transfers(2, ClusterShape::ThreeNodes, &[]);
+    check_transfers(2, ClusterShape::ThreeNodes);
 }
 
 #[test]
 fn slot_transfers_conserve_the_total_under_churn() {
-    check_transfers(1, ClusterShape::Churn, &[]);
-}
-
-#[test]
-fn slot_transfers_in_the_older_log_conserve_the_total_under_faults() {
-    check_transfers(2, ClusterShape::ThreeNodes, &[0]);
-}
-
-/// All founders are old, so the older log stays in use whichever of them leaves.
-#[test]
-fn slot_transfers_in_the_older_log_conserve_the_total_under_churn() {
-    check_transfers(1, ClusterShape::Churn, &Vec::from_iter(0..INITIAL_NODES));
+    check_transfers(1, ClusterShape::Churn);
 }

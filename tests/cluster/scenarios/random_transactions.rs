@@ -21,13 +21,12 @@ use crate::scenarios::large_collections::has_logged_elements;
 use crate::scenarios::random_registers::env_number;
 use crate::scenarios::replication_factor::is_placed;
 use crate::scenarios::tombstone_gc::{now_ms, parse_purge_floor};
-use crate::scenarios::txn_log::ACROSS_SLOTS;
 use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::cluster_shape::FORMAT_EXCHANGE_TIME;
-use crate::sim::faults::{Fault, Rng, node_name, others};
+use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::{CrashKind, PauseKind};
 use crate::sim::transaction_clients::{Clients, Pace, Probe, ProbeJob};
-use crate::sim::transaction_workload::{Generator, KEYS, KINDS_WITH_FLUSHES, Kind, Kinds, USUAL_KINDS};
+use crate::sim::transaction_workload::{Generator, KEYS, KINDS_WITH_FLUSHES, Kinds, USUAL_KINDS};
 
 /// All keys must be usable this soon after a node has died, or after all nodes have reconnected.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(2);
@@ -44,14 +43,11 @@ struct Setup {
     overrides: Overrides,
     kinds: Kinds,
     prefix: &'static str,
-    /// Nodes that start without announcing key locks.
-    old_nodes: &'static [usize],
     /// The number of nodes, from the first on, that are in a second data centre.
     remote_nodes: usize,
 }
 
-const USUAL: Setup =
-    Setup { sizes: &[3, 7], overrides: &[], kinds: USUAL_KINDS, prefix: "", old_nodes: &[], remote_nodes: 0 };
+const USUAL: Setup = Setup { sizes: &[3, 7], overrides: &[], kinds: USUAL_KINDS, prefix: "", remote_nodes: 0 };
 
 /// A cluster with clients.
 struct Run {
@@ -79,7 +75,7 @@ fn wait_for_formats(cluster: &mut Cluster, prefix: &str) {
 impl Run {
     fn start(setup: Setup, size: usize, seed: u64) -> Run {
         let data_centres = Vec::from_iter((0..size).map(|node| if node < setup.remote_nodes { "dc2" } else { "dc1" }));
-        let mut cluster = Cluster::start(&data_centres, seed, setup.overrides, setup.old_nodes);
+        let mut cluster = Cluster::in_data_centres(&data_centres, seed, setup.overrides);
         let prefix = std::env::var("ANNULUS_CLUSTER_PREFIX").unwrap_or_else(|_| setup.prefix.to_owned());
         wait_for_formats(&mut cluster, &prefix);
         let clients = Rc::new(Clients::new(Generator::new(setup.kinds), prefix, (0..size).map(node_name).collect()));
@@ -254,47 +250,6 @@ fn transactions_are_serializable_under_kills() {
 #[test]
 fn transactions_in_one_slot_are_serializable_under_kills() {
     check_runs(Setup { sizes: &[3], prefix: "{tag}", ..USUAL }, kills);
-}
-
-/// Restarts the last old node with key locks. Returns whether one node used locks while another used the older log.
-fn upgrade_last_node(run: &mut Run, last: usize) -> bool {
-    let mut others = others(last);
-    others.rotate_left(run.rng.below(2) as usize);
-    run.kill(last);
-    run.work(Pace::Fast, 20, 600);
-    // The late node learns of the upgrade only in a round of gossip with the early one.
-    let [early, late] = others;
-    run.cluster.inject(Fault::Hold(last, late));
-    run.cluster.inject(Fault::Delay(early, late, 1 + run.rng.below(10)));
-    run.cluster.upgrade(last);
-    run.cluster.inject(Fault::Start(last));
-    let mut rounds = Vec::new();
-    for _ in 0..25 {
-        rounds.push(others.map(|node| run.cluster.send(node, ACROSS_SLOTS)));
-        run.work(Pace::Fast, 50, 50);
-    }
-    run.cluster.inject(Fault::Heal);
-    run.work(Pace::Fast, 500, 500);
-    let mut has_locks = |reply| !run.cluster.await_reply(reply).unwrap().starts_with("-CROSSSLOT");
-    let rounds: Vec<_> = rounds.iter().map(|round| round.each_ref().map(&mut has_locks)).collect();
-    assert_eq!(rounds.last(), Some(&[true; 2]), "the nodes have not switched to key locks");
-    rounds.contains(&[true, false])
-}
-
-/// Each node is the last to be upgraded once, so the slot's leader is too. There are no plain commands, because under
-/// the older log a plain read may see one key of a transaction written and the next not yet.
-#[test]
-fn transactions_in_one_slot_are_serializable_during_the_switch_to_key_locks() {
-    let kinds: Kinds = &[(8, Kind::Command), (9, Kind::Multi), (4, Kind::Watch), (6, Kind::Script)];
-    let have_overlapped = Cell::new(false);
-    for old_nodes in [&[0], &[1], &[2]] {
-        check_runs(Setup { sizes: &[3], kinds, prefix: "{tag}", old_nodes, ..USUAL }, |run| {
-            if upgrade_last_node(run, old_nodes[0]) {
-                have_overlapped.set(true);
-            }
-        });
-    }
-    assert!(have_overlapped.get(), "all nodes switched at the same time");
 }
 
 #[test]

@@ -79,6 +79,7 @@ async fn run(host: Host, config: Config, withheld: &[WireFormat]) {
     match Node::start_withholding(host.boot.resources(), &config, withheld).await {
         Ok(mut node) => {
             host.log("serves");
+            host.set_coordinator(node.coordinator());
             let ending = node.ending().await;
             host.log(&format!("ended: {ending:?}"));
         }

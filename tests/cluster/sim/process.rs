@@ -40,6 +40,11 @@ impl Process {
         }
     }
 
+    /// Adds a task.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.tasks.spawn_local(task);
+    }
+
     /// Whether its main task has returned.
     pub(crate) fn has_ended(&self) -> bool {
         self.main_task.is_none()

@@ -8,12 +8,13 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use annulus_base::codec::crc64;
 use annulus_env::LocalFuture;
 use annulus_env::sim::SimDisk;
+use annulus_kv::coordinator::Coordinator;
 
 use crate::sim::faults::Rng;
 use crate::sim::links::LinkState;
@@ -62,10 +63,16 @@ impl EventLog {
 pub(crate) struct Host {
     pub(crate) name: String,
     pub(crate) boot: MachineBoot,
+    coordinator: Rc<RefCell<Weak<Coordinator>>>,
     pub(crate) events: EventLog,
 }
 
 impl Host {
+    /// Makes the coordinator of the node on this host available to [`World::with_coordinator`].
+    pub(crate) fn set_coordinator(&self, coordinator: &Arc<Coordinator>) {
+        self.coordinator.replace(Arc::downgrade(coordinator));
+    }
+
     pub(crate) fn log(&self, what: &str) {
         self.events.log(&self.name, what);
     }
@@ -76,6 +83,7 @@ struct HostState {
     machine: Machine,
     main: Box<dyn Fn(Host) -> LocalFuture>,
     process: Option<Process>,
+    coordinator: Rc<RefCell<Weak<Coordinator>>>,
     pause: Option<PauseKind>,
     /// Time that has passed on the machine but that its process has not run yet.
     pending_time: Duration,
@@ -134,7 +142,14 @@ impl World {
             machine.set_disk(disk);
         }
         let main = Box::new(move |host| Box::pin(main(host)) as LocalFuture);
-        let state = HostState { machine, main, process: None, pause: None, pending_time: Duration::ZERO };
+        let state = HostState {
+            machine,
+            main,
+            process: None,
+            coordinator: Rc::default(),
+            pause: None,
+            pending_time: Duration::ZERO,
+        };
         assert!(self.hosts.insert(name.to_owned(), state).is_none(), "there is a host {name}");
         self.restart(name);
     }
@@ -273,6 +288,21 @@ impl World {
         &mut self.host_state(name).machine
     }
 
+    /// Runs `task` in the node on a host, and advances until it has returned.
+    pub(crate) fn with_coordinator<F: Future + 'static>(
+        &mut self,
+        name: &str,
+        task: impl FnOnce(Arc<Coordinator>) -> F,
+    ) -> F::Output {
+        let state = self.host_state(name);
+        let task = task(state.coordinator.borrow().upgrade().unwrap());
+        let output = Rc::new(RefCell::new(None));
+        let shared = Rc::clone(&output);
+        state.process.as_ref().unwrap().spawn(async move { drop(shared.replace(Some(task.await))) });
+        self.advance_until(Duration::from_secs(30), |_| output.borrow().is_some());
+        output.take().unwrap()
+    }
+
     /// Pauses a host until [`World::resume`].
     pub(crate) fn pause(&mut self, name: &str, pause: PauseKind) {
         self.host_state(name).pause = Some(pause);
@@ -304,6 +334,7 @@ impl World {
         let state = self.host_state(name);
         let boot = state.machine.start();
         state.pending_time = Duration::ZERO;
-        state.process = Some(Process::start((state.main)(Host { name: name.to_owned(), boot, events })));
+        let coordinator = Rc::clone(&state.coordinator);
+        state.process = Some(Process::start((state.main)(Host { name: name.to_owned(), boot, coordinator, events })));
     }
 }

@@ -1,0 +1,239 @@
+//! Tests of what the previous release leaves to this one: entries in the older transaction log, and the forms in which a
+//! starting node forwards transactions. No node of this release produces either, so the tests do.
+
+use std::time::Duration;
+
+use annulus_base::codec::{Reader, put_bytes, put_item};
+use annulus_base::types::{Args, Database, Span};
+use annulus_kv::coordinator::{
+    Batch, ConsistencyLevels, Coordinator, ExecMode, ForwardRetry, ForwardTarget, OutboundCommand,
+};
+use annulus_kv::replica::{Action, Outcome};
+use annulus_kv::wire::{CommandVerdict, RespVersion};
+use annulus_model::quorum::ConsistencyLevel;
+use tokio::time::sleep;
+
+use crate::scenarios::schedules::preference_list;
+use crate::scenarios::txn_log::{DETECTION_TIME, ask_integer, found, send_and_advance, transfer};
+use crate::sim::faults::{Fault, node_name};
+use crate::sim::machine::CrashKind;
+use crate::sim::trio::Trio;
+
+const MS: Duration = Duration::from_millis(1);
+/// The older log without history or records.
+const EMPTY_LOG: [u8; 2] = [1, 0];
+
+/// The key of the older log for the partition of `key`. That of the current log has a zero byte before it.
+fn older_log_key(coordinator: &Coordinator, key: &str) -> [u8; 2] {
+    let replica = coordinator.replica();
+    replica.layout().first_slot(replica.partition_of(Database(0), key.as_bytes())).some_key()
+}
+
+/// Writes `value` to a log on all replicas, or without one returns the local copy.
+async fn access_log(coordinator: &Coordinator, log: &[u8], value: Option<&[u8]>) -> Option<Vec<u8>> {
+    let mut batch = Batch::default();
+    batch.clear(coordinator.replica().clock().now());
+    batch.set_levels(ConsistencyLevels { read: ConsistencyLevel::One, write: ConsistencyLevel::All });
+    let action = value.map_or(Action::Read, |value| Action::Write { value: batch.store(value), expiry: None });
+    let log = batch.store(log);
+    batch.push(Database::TXN_LOGS, log, action);
+    coordinator.execute(ExecMode::Each, &mut batch, &[], 1).await;
+    assert!(batch.failure(0, 1).is_none(), "{:?}", batch.failure(0, 1));
+    if let Outcome::Found(found) = batch.outcome(0) { Some(batch.bytes(found.value).to_vec()) } else { None }
+}
+
+/// Converts the records of a current log to an older log. `None` if there are none.
+fn to_older_log(current: &[u8]) -> Option<Vec<u8>> {
+    let mut reader = Reader::new(current.strip_prefix(&[2]).unwrap());
+    for _ballot in 0..reader.varint().unwrap() {
+        reader.u64().and(reader.u64()).and(reader.varint()).unwrap();
+    }
+    assert_eq!(reader.varint().unwrap(), 0, "flushes");
+    let mut older = EMPTY_LOG.to_vec();
+    while !reader.is_empty() {
+        put_bytes(&mut older, reader.prefixed().unwrap());
+        put_bytes(&mut older, reader.prefixed().unwrap());
+        for _holder in 0..reader.varint().unwrap() {
+            reader.varint().unwrap();
+        }
+    }
+    (older != EMPTY_LOG).then_some(older)
+}
+
+/// Runs the first transaction of the partition of `key` on node 0, and returns an older log with its records.
+fn record_entry(trio: &mut Trio, key: &str, command: &str) -> Vec<u8> {
+    let pending = trio.send(0, command);
+    let key = key.to_owned();
+    let entry = trio.world.with_coordinator(node_name(0), |coordinator| async move {
+        let [high, low] = older_log_key(&coordinator, &key);
+        loop {
+            match access_log(&coordinator, &[0, high, low], None).await.as_deref().and_then(to_older_log) {
+                Some(entry) => return entry,
+                None => sleep(MS).await,
+            }
+        }
+    });
+    let reply = trio.await_reply(&pending).unwrap();
+    assert!(!reply.starts_with('-'), "{reply}");
+    entry
+}
+
+/// [`access_log`] through node 2, for the older log of the partition of `key`.
+fn access_older_log(trio: &mut Trio, key: &str, value: Option<Vec<u8>>) -> Option<Vec<u8>> {
+    let key = key.to_owned();
+    trio.world.with_coordinator(node_name(2), |coordinator| async move {
+        access_log(&coordinator, &older_log_key(&coordinator, &key), value.as_deref()).await
+    })
+}
+
+/// Returns a cluster whose node 0 has committed an LMOVE between two large lists to the older log, and has written neither
+/// list. The records come from another run with the same seed.
+fn found_with_unapplied_move(seed: u64) -> (Trio, [String; 2]) {
+    let found_with_lists = || {
+        let (mut trio, keys) = found(seed);
+        let jobs = Vec::from_iter((0..100).map(|job| format!("{job:040}"))).join(" ");
+        for key in &keys {
+            ask_integer(&mut trio, 0, &format!("RPUSH {key} {jobs}"));
+        }
+        trio.world.advance(100 * MS);
+        (trio, keys)
+    };
+    let entry = {
+        let (mut trio, [from, to]) = found_with_lists();
+        record_entry(&mut trio, &from, &format!("LMOVE {from} {to} LEFT RIGHT"))
+    };
+    let (mut trio, keys) = found_with_lists();
+    trio.world.advance(100 * MS);
+    access_older_log(&mut trio, &keys[0], Some(entry));
+    assert_eq!(lengths(&mut trio, &keys), [100, 100]);
+    (trio, keys)
+}
+
+fn lengths(trio: &mut Trio, keys: &[String; 2]) -> [i64; 2] {
+    keys.each_ref().map(|key| ask_integer(trio, 2, &format!("LLEN {key}")))
+}
+
+/// No command before this check involves a leader.
+fn assert_move_is_swept(trio: &mut Trio, keys: &[String; 2]) {
+    trio.world.advance(DETECTION_TIME);
+    assert_eq!(access_older_log(trio, &keys[0], None).unwrap(), EMPTY_LOG);
+    assert_eq!(lengths(trio, keys), [99, 101]);
+    assert_eq!(trio.ask(2, &format!("LINDEX {} -1", keys[1])), format!("$40\r\n{:040}\r\n", 0));
+    assert_eq!(ask_integer(trio, 1, "DBSIZE"), 2);
+}
+
+#[test]
+fn older_log_is_swept_after_its_leader_dies() {
+    let (mut trio, keys) = found_with_unapplied_move(995);
+    trio.inject(Fault::Die(0, CrashKind::Power));
+    assert_move_is_swept(&mut trio, &keys);
+}
+
+#[test]
+fn older_log_is_swept_after_all_nodes_restart() {
+    let (mut trio, keys) = found_with_unapplied_move(996);
+    (0..3).for_each(|node| trio.inject(Fault::Die(node, CrashKind::Kill)));
+    (0..3).for_each(|node| trio.inject(Fault::Start(node)));
+    trio.wait_for_all();
+    assert_move_is_swept(&mut trio, &keys);
+}
+
+/// The commands arrive before the entry is old enough for the sweep.
+#[test]
+fn successor_recovers_the_older_log_before_it_computes() {
+    for locks_keys in [false, true] {
+        let (mut trio, [from, to]) = found_with_unapplied_move(997);
+        trio.inject(Fault::Die(0, CrashKind::Kill));
+        trio.world.advance(100 * MS);
+        let command = if locks_keys { format!("LMOVE {from} {to} LEFT RIGHT") } else { format!("LPOP {from}") };
+        assert_eq!(trio.ask(1, &command), format!("$40\r\n{:040}\r\n", 1));
+        assert_eq!(lengths(&mut trio, &[from, to]), [98, 101 + i64::from(locks_keys)]);
+    }
+}
+
+/// An applied entry stays in the older log until it is swept.
+#[test]
+fn successor_recovers_the_older_log_while_its_keys_are_locked() {
+    let (mut trio, [from, to]) = found(994);
+    let entry = record_entry(&mut trio, &from, &transfer(&from, &to));
+    access_older_log(&mut trio, &from, Some(entry));
+    trio.world.advance(300 * MS);
+    send_and_advance(&mut trio, &transfer(&from, &to), 0);
+    let is_locked = (0..100).any(|_| {
+        trio.world.advance(MS);
+        trio.ask(1, "INFO cluster").contains("cluster_lock_holders:1")
+    });
+    assert!(is_locked, "the transaction has locked nothing");
+    trio.inject(Fault::Die(0, CrashKind::Kill));
+    trio.world.advance(DETECTION_TIME);
+    let pair = [&from, &to].map(|key| ask_integer(&mut trio, 1, &format!("INCRBY {key} 0")));
+    assert!(pair == [-1, 1] || pair == [-2, 2], "{pair:?}");
+}
+
+/// Forwards `arguments` unchanged from node 2 to the leader of `key`.
+fn forward(trio: &mut Trio, key: &str, arguments: &[&[u8]]) -> (CommandVerdict, String) {
+    let mut buffer = Vec::new();
+    let mut spans = Vec::new();
+    for argument in arguments {
+        spans.push(Span::new(buffer.len(), argument.len()));
+        buffer.extend_from_slice(argument);
+    }
+    let key = key.to_owned();
+    trio.world.with_coordinator(node_name(2), |coordinator| async move {
+        let members = coordinator.leader_candidates((Database(0), key.as_bytes()));
+        let target = ForwardTarget { members: &members, retry: ForwardRetry::IfUnsent, receipt: None, as_of: None };
+        let levels = ConsistencyLevels { read: ConsistencyLevel::Quorum, write: ConsistencyLevel::Quorum };
+        let command = OutboundCommand::new(Args::new(&buffer, &spans), Database(0), levels, RespVersion::Resp2);
+        let commands = [OutboundCommand { wants_verdict: true, ..command }];
+        let reply = coordinator.forward(target, &commands).await.unwrap().remove(0).unwrap();
+        (reply.verdict, String::from_utf8(reply.bytes).unwrap())
+    })
+}
+
+fn forward_command(trio: &mut Trio, key: &str, line: &str) -> String {
+    forward(trio, key, &Vec::from_iter(line.split(' ').map(str::as_bytes))).1
+}
+
+/// Forwards an `EXEC` without watched keys in its old form.
+fn forward_exec(trio: &mut Trio, key: &str, commands: &str) -> (CommandVerdict, String) {
+    let mut body = Vec::new();
+    put_item(&mut body, &0_u32.to_le_bytes());
+    for line in commands.lines() {
+        put_item(&mut body, &(line.split(' ').count() as u32).to_le_bytes());
+        line.split(' ').for_each(|word| put_item(&mut body, word.as_bytes()));
+    }
+    forward(trio, key, &[b"exec whole", &body, key.as_bytes()])
+}
+
+#[test]
+fn old_forwarded_forms_run_without_the_older_log() {
+    let (mut trio, [from, to]) = found(998);
+    let done = |replies: &str| (CommandVerdict::Done, replies.to_owned());
+    assert_eq!(forward_exec(&mut trio, &from, &format!("RPUSH {from} a b\nLLEN {from}")), done(":2\r\n:2\r\n"));
+    assert_eq!(forward_exec(&mut trio, &from, &format!("RPUSH {from} c\nRPUSH {to} d")), done(":3\r\n:1\r\n"));
+    for (line, element) in [
+        (format!("LMOVE {from} {to} RIGHT LEFT"), 'c'),
+        (format!("EVAL return(redis.call('rpoplpush',KEYS[1],KEYS[2])) 2 {from} {to}"), 'b'),
+        (format!("EVAL return(redis.call('rpoplpush',ARGV[1],ARGV[2])) 0 {from} {to}"), 'a'),
+    ] {
+        assert_eq!(forward_command(&mut trio, &from, &line), format!("$1\r\n{element}\r\n"), "{line}");
+    }
+    assert_eq!(forward_command(&mut trio, &from, &format!("RENAME {to} {from}")), "+OK\r\n");
+    assert_eq!(access_older_log(&mut trio, &from, None), None);
+    assert_eq!(lengths(&mut trio, &[from, to]), [4, 0]);
+}
+
+/// Their sender would take a request for the global log as a transaction that has run.
+#[test]
+fn old_forwarded_forms_that_need_the_global_log_have_no_effect() {
+    let (mut trio, _) = found(999);
+    let in_first_slot = "06S";
+    let excluded = [2, preference_list(&mut trio, in_first_slot)[0]];
+    let mut keys = (0..200).map(|key| key.to_string());
+    let key = keys.find(|key| !excluded.contains(&preference_list(&mut trio, key)[0])).unwrap();
+    let script = format!("EVAL redis.call('incr',KEYS[1]);redis.call('incr',ARGV[1]) 1 {key} {in_first_slot}");
+    assert_eq!(forward_exec(&mut trio, &key, &script), (CommandVerdict::NotLeader, String::new()));
+    let reply = forward_command(&mut trio, &key, &script);
+    assert!(reply.starts_with("-UNAVAILABLE"), "{reply}");
+    assert_eq!(ask_integer(&mut trio, 0, "DBSIZE"), 0);
+}
