@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_base::codec::{Items, put_item};
 use annulus_base::types::{Args, Database};
-use annulus_kv::coordinator::{BatchPlan, BatchResults, Cluster, Coordinator};
+use annulus_kv::coordinator::{BatchPlan, BatchResults, Coordinator};
 use annulus_kv::replica::{Action, Answer, Failure, FeedTopics, Operand, Outcome};
 use annulus_kv::topology::CurrentTopology;
 use annulus_resp::{AuthState, Reply};

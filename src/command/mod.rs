@@ -44,7 +44,6 @@ mod strings;
 mod syntax;
 mod table;
 mod token;
-mod upgrade;
 
 pub(crate) use acl::{AclFileError, DenialContext, DenialSource, UserSettings, Users};
 pub(crate) use admin::{Admin, RefusedReason, Setting, SettingRefused, Tunables};

@@ -18,7 +18,7 @@ use annulus_resp::{AuthState, Protocol, parse_i64};
 
 use crate::command::acl::{DenialContext, DenialSource};
 use crate::command::arguments::{integer, is_word};
-use crate::command::context::{FinishContext, FinishResult, PlanContext, Services, finish_ok, plan_nothing};
+use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::table::{Command, CommandFlags, CommandGroup};
 use crate::session::{DEFAULT_USER, Denial, DenialReason};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::command::arguments::is_word;
 use crate::command::context::{FinishContext, FinishResult};
-use crate::command::error::{CommandError, Result};
+use crate::command::error::Result;
 
 const NAME: &str = "notify-keyspace-events";
 

@@ -10,7 +10,7 @@ use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Found, Inputs,
 
 use crate::command::arguments::is_word;
 use crate::command::connection::parse_database;
-use crate::command::context::{FinishContext, FinishResult, PlanContext, Services, finish_ok};
+use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok};
 use crate::command::error::{CommandError, Result};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 use crate::command::token::TokenScope;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use annulus_base::types::{DATABASES, Database, Epoch, NodeNumber, PartitionId};
+use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::Time;
 use annulus_model::quorum::{ConsistencyLevel, HedgeBudget, NodeNames, QuorumRequirement, QuorumTopology};
 use annulus_model::ring::{PartitionPlacement, PreferenceList, Topology};
@@ -66,10 +66,6 @@ pub trait Members: Send + Sync {
         database: Option<Database>,
         time: Time,
     ) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send>>;
-    /// TEMP
-    fn all_support(&self, _: annulus_model::membership::WireFormat) -> bool {
-        true
-    }
     /// Whether this node has received the gossip state of `node` since it started.
     fn has_gossip_from(&self, node: NodeNumber) -> bool;
     /// Whether this node has learned the cluster's time from other members.
@@ -358,12 +354,6 @@ impl Cluster {
     #[must_use]
     pub fn stats(&self) -> &ClusterStats {
         &self.stats
-    }
-
-    /// The number of databases that all members support.
-    #[must_use]
-    pub fn databases(&self) -> u8 {
-        DATABASES
     }
 
     /// The other members.

@@ -9,7 +9,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use annulus_base::types::{Epoch, NodeNumber, slot_of};
+use annulus_base::types::{Epoch, slot_of};
 use annulus_model::ring::{EpochRange, PartitionPlacement, Topology};
 use tokio::time::Instant;
 

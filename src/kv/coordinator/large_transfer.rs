@@ -264,11 +264,6 @@ impl Cluster {
 }
 
 impl Coordinator {
-    /// Whether all members support these transfers. Until then, elements are sent with reads and reproposals.
-    pub(super) fn has_transfers(&self, _: &Cluster) -> bool {
-        true
-    }
-
     async fn run_repair(&self, RepairGuard(cluster, key): &RepairGuard, repair: &CollectionRepair) {
         let (live, all) = self.followers(cluster, key);
         // `Always` waits for every replica that is connected.

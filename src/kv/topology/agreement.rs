@@ -8,7 +8,6 @@
 //! Lock order: `proposing`, then `adopting`. Both are held across awaits, and no other lock is.
 
 use std::collections::BTreeSet;
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 

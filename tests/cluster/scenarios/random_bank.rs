@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use crate::scenarios::random_registers::env_number;
-use crate::sim::churn::{DiskLoss, INITIAL_NODES, churn_script};
+use crate::sim::churn::{DiskLoss, churn_script};
 use crate::sim::cluster_shape::{CHURN_RUN_TIME, ClusterShape};
 use crate::sim::faults::{FaultKind, FaultScript, Rng, random_script_of, shrink_and_fail};
 use crate::sim::net::ip;

@@ -23,10 +23,10 @@ use crate::scenarios::replication_factor::is_placed;
 use crate::scenarios::tombstone_gc::{now_ms, parse_purge_floor};
 use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::cluster_shape::FORMAT_EXCHANGE_TIME;
-use crate::sim::faults::{Fault, Rng, node_name, others};
+use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::{CrashKind, PauseKind};
 use crate::sim::transaction_clients::{Clients, Pace, Probe, ProbeJob};
-use crate::sim::transaction_workload::{Generator, KEYS, KINDS_WITH_FLUSHES, Kind, Kinds, USUAL_KINDS};
+use crate::sim::transaction_workload::{Generator, KEYS, KINDS_WITH_FLUSHES, Kinds, USUAL_KINDS};
 
 /// All keys must be usable this soon after a node has died, or after all nodes have reconnected.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(2);

@@ -1,4 +1,5 @@
-//! Tests that a multi-key transaction is atomic when its leader is cut off at any step.
+//! Tests that a multi-key transaction is atomic when its leader is cut off at any step. A transaction with VSET or VDEL
+//! commits through the same log.
 
 use std::time::Duration;
 
@@ -9,13 +10,13 @@ use crate::sim::trio::Trio;
 
 const MS: Duration = Duration::from_millis(1);
 /// Longer than a node takes to give up a silent connection.
-const DETECTION_TIME: Duration = Duration::from_secs(5);
+pub(crate) const DETECTION_TIME: Duration = Duration::from_secs(5);
 /// The latency of node 0's messages.
 const LATENCY_MS: u32 = 20;
 
-/// Returns three nodes, and two keys that node 0 leads.
-fn found(seed: u64) -> (Trio, [String; 2]) {
-    let mut trio = Trio::with_nodes(3, seed, &[]);
+/// Founds three nodes, and returns two keys of one slot that node 0 leads.
+pub(crate) fn found(seed: u64) -> (Trio, [String; 2]) {
+    let mut trio = Trio::found(seed);
     trio.world.advance(DETECTION_TIME);
     let tag =
         (0..200).map(|tag| format!("{{{tag}}}")).find(|tag| preference_list(&mut trio, tag) == [0, 1, 2]).unwrap();
@@ -23,19 +24,19 @@ fn found(seed: u64) -> (Trio, [String; 2]) {
 }
 
 /// A script that moves one unit between two counters.
-fn transfer(from: &str, to: &str) -> String {
+pub(crate) fn transfer(from: &str, to: &str) -> String {
     format!("EVAL \"redis.call('decr',KEYS[1]) return redis.call('incr',KEYS[2])\" 2 {from} {to}")
 }
 
 /// Starts a command on node 0, and advances until the given number of its successive messages have arrived.
-fn send_and_advance(trio: &mut Trio, command: &str, hops: u32) {
+pub(crate) fn send_and_advance(trio: &mut Trio, command: &str, hops: u32) {
     [1, 2].into_iter().for_each(|node| trio.inject(Fault::Delay(0, node, LATENCY_MS.into())));
     drop(trio.send(0, command));
     trio.world.advance((hops * LATENCY_MS + 3 * LATENCY_MS / 4) * MS);
 }
 
 #[track_caller]
-fn ask_integer(trio: &mut Trio, node: usize, command: &str) -> i64 {
+pub(crate) fn ask_integer(trio: &mut Trio, node: usize, command: &str) -> i64 {
     let reply = trio.ask(node, command);
     reply.trim_start_matches(':').trim().parse().unwrap_or_else(|_| panic!("{command}: {reply}"))
 }
@@ -111,4 +112,61 @@ fn transaction_survives_its_leader_after_its_entry_is_replaced() {
     trio.inject(Fault::Die(0, CrashKind::Power));
     trio.world.advance(DETECTION_TIME);
     assert_eq!([&from, &to].map(|key| ask_integer(&mut trio, 1, &format!("INCRBY {key} 0"))), [-1, 1]);
+}
+
+/// The reply to `command` as the only one of an `EXEC` at the write level `level`.
+fn exec_at(trio: &mut Trio, node: usize, level: &str, command: &str) -> String {
+    let reply = trio.ask(node, &format!("CONSISTENCY WRITE {level}\nMULTI\n{command}\nEXEC"));
+    reply.strip_prefix("+OK\r\n+OK\r\n+QUEUED\r\n*1\r\n").unwrap_or_else(|| panic!("{reply}")).to_owned()
+}
+
+/// The token in a reply to VGET or VSET.
+fn token_in(reply: &str) -> String {
+    reply.lines().nth(2).unwrap_or_else(|| panic!("{reply}")).to_owned()
+}
+
+/// The sorted values of `key`, read at `level`.
+fn siblings(trio: &mut Trio, node: usize, level: &str, key: &str) -> Vec<String> {
+    let reply = trio.ask_at(node, level, &format!("VGET {key}"));
+    let mut values = Vec::from_iter(reply.lines().skip(4).step_by(2).map(str::to_owned));
+    values.sort();
+    values
+}
+
+#[test]
+fn token_writes_in_a_transaction_on_one_key_replace_only_what_they_cover() {
+    let (mut trio, keys) = found(988);
+    for node in 0..3 {
+        let key = format!("{}{node}", keys[0]);
+        let first = token_in(&exec_at(&mut trio, node, "QUORUM", &format!("VSET {key} '' a")));
+        let second = token_in(&exec_at(&mut trio, node, "QUORUM", &format!("VSET {key} {first} b")));
+        assert_eq!(exec_at(&mut trio, node, "QUORUM", &format!("VSET {key} {first} c")), "*2\r\n$-1\r\n:2\r\n");
+        assert_eq!(siblings(&mut trio, 2, "QUORUM", &key), ["b", "c"]);
+        assert_eq!(exec_at(&mut trio, node, "QUORUM", &format!("VDEL {key} {second}")), ":1\r\n");
+        assert_eq!(siblings(&mut trio, 2, "QUORUM", &key), ["c"]);
+        let script = format!("EVAL \"return redis.call('vset',ARGV[1],'','d')[2]\" 0 {key}");
+        assert_eq!(ask_integer(&mut trio, node, &script), 2);
+        let both = token_in(&trio.ask(1, &format!("VGET {key}")));
+        exec_at(&mut trio, node, "QUORUM", &format!("VSET {key} {both} e"));
+        assert_eq!(siblings(&mut trio, 2, "QUORUM", &key), ["e"]);
+    }
+}
+
+#[test]
+fn token_writes_in_a_transaction_on_one_key_meet_their_level() {
+    let (mut trio, [key, _]) = found(989);
+    let vset = |trio: &mut Trio, level, value| exec_at(trio, 0, level, &format!("VSET {key} '' {value}"));
+    trio.inject(Fault::Delay(0, 2, LATENCY_MS.into()));
+    assert!(vset(&mut trio, "ALL", "a").ends_with(":1\r\n"));
+    assert_eq!(siblings(&mut trio, 2, "ONE", &key), ["a"]);
+    for (dead, unmet, met, value) in [(2, "ALL", "QUORUM", "b"), (1, "QUORUM", "ONE", "c")] {
+        trio.inject(Fault::Die(dead, CrashKind::Kill));
+        trio.world.advance(DETECTION_TIME);
+        let refused = vset(&mut trio, unmet, "refused");
+        assert!(refused.starts_with("-UNAVAILABLE"), "{unmet}: {refused}");
+        assert!(vset(&mut trio, met, value).starts_with("*2\r\n"), "{met}");
+        // Lets the release reach the replicas.
+        trio.world.advance(100 * MS);
+    }
+    assert_eq!(siblings(&mut trio, 0, "ONE", &key), ["a", "b", "c"]);
 }

@@ -78,6 +78,7 @@ async fn run(host: Host, config: Config) {
     match Node::start(host.boot.resources(), &config).await {
         Ok(mut node) => {
             host.log("serves");
+            host.set_coordinator(node.coordinator());
             let ending = node.ending().await;
             host.log(&format!("ended: {ending:?}"));
         }

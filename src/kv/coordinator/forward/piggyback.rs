@@ -13,14 +13,12 @@
 //! record was read. *Breaks otherwise:* a write under an older ballot arrives between the read and the promise and is
 //! acknowledged, and the leader does not see it.
 
-use std::sync::Arc;
-
 use annulus_base::types::{Database, NodeNumber};
 use annulus_model::causality::{Ballot, Time};
 use annulus_model::quorum::CellDigest;
 
 use crate::coordinator::replicated::decode_digest;
-use crate::coordinator::{Batch, Cluster, CommitQueue, Coordinator};
+use crate::coordinator::{Batch, CommitQueue, Coordinator};
 use crate::replica::{ReadResult, Replica};
 use crate::wire::{self, DigestEncoder, EncodeItem as _, ReadExtent};
 

@@ -124,13 +124,6 @@ impl Drop for FlagGuard<'_> {
 }
 
 impl Cluster {
-    /// Whether updates need a ballot, which they do once all members support ballots.
-    #[inline]
-    #[must_use]
-    pub fn has_ballots(&self) -> bool {
-        true
-    }
-
     /// Returns the guard that an update holds while it is in flight.
     pub(super) fn update_guard(&self) -> Arc<()> {
         Arc::clone(&self.leader_state().in_flight.lock())

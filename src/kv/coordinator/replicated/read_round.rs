@@ -15,7 +15,6 @@ use smallvec::{SmallVec, smallvec};
 use tokio::time::Instant;
 
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView};
-use crate::coordinator::leader::OwnedKey;
 use crate::coordinator::member_service::{CellLoader, POLLS_PER_KEY};
 use crate::coordinator::receipt::{ReadRepairStatus, ReplicaAnswer};
 use crate::coordinator::replicated::in_flight::{

@@ -26,7 +26,7 @@ use annulus_model::causality::{HashBounds, RecordDraft, RecordView, Time};
 use annulus_storage::{Durability, Fetched, ScanLimit, ScanRange};
 
 use crate::peer::CallContext;
-use crate::repair::anti_entropy::message::{self, ANTI_ENTROPY_TOPIC, DiffRecord, DiffRequest, RepairRequest};
+use crate::repair::anti_entropy::message::{self, ANTI_ENTROPY_TOPIC, DiffRecord, RepairRequest};
 use crate::repair::anti_entropy::range_diff::{DiffProgress, RangeDiff};
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
 use crate::repair::{AntiEntropyStats, RepairTransport};

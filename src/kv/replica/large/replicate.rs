@@ -45,12 +45,6 @@ impl LargeStore {
         self.edit_log.record_deltas(cell, &out[start..]);
     }
 
-    /// Whether [`LargeStore::enable_header_reproposals`] was called.
-    #[must_use]
-    pub(crate) fn sends_headers(&self) -> bool {
-        true
-    }
-
     /// Returns the change to replicate for a collection that was rewritten.
     pub(super) fn full_change(&self, value: &[u8]) -> ElementChange {
         if self.is_replicated() { ElementChange::Replaced(value.to_vec()) } else { ElementChange::Nothing }

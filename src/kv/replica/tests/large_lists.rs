@@ -1,9 +1,6 @@
 //! Tests of large lists, whose elements are stored in chunks that are dropped with the list.
 
-use std::sync::Arc;
-
 use annulus_base::types::ValueKind;
-use annulus_env::worker::{WorkState, Worker};
 use annulus_model::collection::list::{List, ListEnd, concat, push};
 use annulus_storage::{Depth, Filter, FilterDecision};
 

@@ -1,12 +1,10 @@
 //! Tests that the edge, entry tree and group tree of a large stream stay consistent.
 
 use annulus_base::types::ValueKind;
-use annulus_model::causality::Context;
 use annulus_model::collection::stream::{GroupRow, NameTag, StreamId, StreamView, entries};
 
 use crate::replica::tests::harness::TestReplica;
 use crate::replica::tests::power_loss::{PossibleStates, RangeShift, lose_power};
-use crate::replica::tests::replication::member;
 use crate::replica::{Action, Change, Effect, Outcome, Params, Reach};
 
 const GROUP: &[u8] = b"group";
