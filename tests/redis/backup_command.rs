@@ -76,13 +76,6 @@ fn contents(client: &mut Connection) -> Vec<Value> {
 }
 
 fn start(node: &Server) -> String {
-    // A new cluster first has to agree on its formats.
-    wait_until("that a backup starts", || {
-        let Ok(reply) = try_call::<Vec<Value>>(&mut connect(node), "BACKUP START") else { return false };
-        let token = String::from_redis_value_ref(&reply[1]).expect("a token");
-        call::<()>(&mut connect(node), &format!("BACKUP END {token}"));
-        true
-    });
     let reply: Vec<Value> = call(&mut connect(node), "BACKUP START");
     String::from_redis_value_ref(&reply[1]).expect("a token")
 }

@@ -54,7 +54,6 @@ fn setting_reaches_running_absent_and_new_nodes() {
     nodes[3].start_again(&[]);
     assert_eq!(value(&nodes[3], "max-clients"), "500", "from its own disk");
     let refused = nodes[3].connect().line("RING CONFIG SET timeout 5");
-    // The reason depends on whether it had stored the other nodes' formats before it was killed.
     assert!(refused.starts_with("-UNAVAILABLE"), "{refused}");
 }
 

@@ -10,13 +10,10 @@ const QUEUED: &str = "+QUEUED\r\n";
 const NIL: &str = "$-1\r\n";
 const WRONG_TYPE: &str = "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n";
 
-/// Starts three nodes and waits until they use all features.
-pub(crate) fn upgraded_cluster(flags: &[&str]) -> Vec<Server> {
+/// Starts three nodes and waits until they are connected.
+pub(crate) fn connected_cluster(flags: &[&str]) -> Vec<Server> {
     let nodes = start_cluster(flags);
     wait_until("that all are connected", || all_are_connected(&nodes));
-    wait_until("that all know the others' formats", || {
-        nodes.iter().all(|node| node.connect().line("MOVE none 1") == ":0\r\n")
-    });
     nodes
 }
 
@@ -52,7 +49,7 @@ fn on_one_node() {
 #[test]
 fn through_any_node_of_three() {
     // A flush takes long in a debug build on a busy machine.
-    run_cases(&upgraded_cluster(&["--request-timeout", "20s"]));
+    run_cases(&connected_cluster(&["--request-timeout", "20s"]));
 }
 
 fn in_database(node: &Server, database: u8) -> Connection {

@@ -4,8 +4,9 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 
-use crate::bootstrap::{start_cluster, wait_until};
+use crate::bootstrap::start_cluster;
 use crate::command_line::annulus;
+use crate::everywhere::connected_cluster;
 use crate::server::{Connection, Server};
 
 const DUMP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/redis-7.0.rdb");
@@ -413,11 +414,8 @@ fn cluster_imports_collections_larger_than_32_mb() {
         record(stream[0], "stream", &stream[1..]),
     ];
 
-    let nodes = start_cluster(&[]);
+    let nodes = connected_cluster(&[]);
     let mut client = nodes[0].connect();
-    wait_until("the end of the limit", || {
-        nodes.iter().all(|node| node.connect().line("INFO cluster").contains("collection_max_bytes:0"))
-    });
     let (code, text) = import_bytes(nodes[0].port(), &dump_of("REDIS0010", &records));
     assert_eq!(code, Some(0), "{text}");
     client.check(&[("ZCARD zset", ":33400\r\n"), ("XLEN stream", ":1000\r\n")]);

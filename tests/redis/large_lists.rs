@@ -1,6 +1,6 @@
 //! Tests that commands on large lists cost in proportion to what they do, on one node and on three.
 
-use crate::bootstrap::{start_cluster, wait_until};
+use crate::everywhere::connected_cluster;
 use crate::server::{Connection, Server};
 
 const JOB_BYTES: usize = 400;
@@ -66,11 +66,7 @@ fn one_node_writes_little_more_than_the_changed_elements() {
 
 #[test]
 fn three_nodes_write_little_more_than_the_changed_elements() {
-    let nodes = start_cluster(&[]);
-    // Lists get an index once all members are known to read it.
-    wait_until("all nodes use the newest formats", || {
-        nodes.iter().all(|node| node.connect().line("INFO cluster").contains("collection_max_bytes:0"))
-    });
+    let nodes = connected_cluster(&[]);
     assert_writes_are_small(&nodes);
 
     // The replicas apply the later changes to the chunks of the new hash.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use rustix::process::Signal;
 
 use crate::bootstrap::wait_until;
-use crate::everywhere::upgraded_cluster;
+use crate::everywhere::connected_cluster;
 use crate::server::{Connection, Server, bulks};
 
 const WRONG_TYPE: &str = "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n";
@@ -35,7 +35,7 @@ fn on_one_node() {
 
 #[test]
 fn through_any_node_of_three() {
-    let nodes = upgraded_cluster(&["--request-timeout", "30s"]);
+    let nodes = connected_cluster(&["--request-timeout", "30s"]);
     run_cases(&nodes);
     // At this level the commands take no locks.
     let mut client = nodes[1].connect();

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use crate::bootstrap::cluster_info;
-use crate::everywhere::upgraded_cluster;
+use crate::everywhere::connected_cluster;
 use crate::server::{Connection, Server};
 
 const OK: &str = "+OK\r\n";
@@ -77,7 +77,7 @@ fn write_together(node: &Server, prefix: &str, failing_level: Option<&str>) -> V
 
 #[test]
 fn shared_writes_keep_their_database_level_and_wait() {
-    let mut nodes = upgraded_cluster(FLAGS);
+    let mut nodes = connected_cluster(FLAGS);
     for mut writer in write_together(&nodes[0], "up", None) {
         writer.client.check(&[("WAIT 2 0", ":2\r\n")]);
         nodes.iter().for_each(|node| writer.assert_stored_on(node));

@@ -1,7 +1,7 @@
 //! Tests of the wake-ups of clients that block on streams: one for each entry and group, and none is missed.
 
 use crate::bootstrap::wait_until;
-use crate::everywhere::upgraded_cluster;
+use crate::everywhere::connected_cluster;
 use crate::server::{Connection, Server};
 
 fn run_cases(nodes: &[Server]) {
@@ -17,7 +17,7 @@ fn on_one_node() {
 
 #[test]
 fn through_three_nodes() {
-    run_cases(&upgraded_cluster(&["--request-timeout", "20s"]));
+    run_cases(&connected_cluster(&["--request-timeout", "20s"]));
 }
 
 /// The sum of a field of INFO over all nodes.

@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 
 use crate::bootstrap::wait_until;
-use crate::everywhere::upgraded_cluster;
+use crate::everywhere::connected_cluster;
 use crate::server::{Connection, Server};
 
 const OK: &str = "+OK\r\n";
@@ -45,7 +45,7 @@ fn blocked_clients(node: &Server) -> bool {
 
 #[test]
 fn wait_counts_only_the_replicas_that_have_the_writes() {
-    let mut nodes = upgraded_cluster(&["--durability", "none"]);
+    let mut nodes = connected_cluster(&["--durability", "none"]);
     nodes[0].connect().check(&[("MSET old0 v old1 v old2 v old3 v old4 v", OK), ("WAIT 2 0", ":2\r\n")]);
     for (number, node) in nodes.iter().enumerate() {
         for (lines, read, expected) in WRITES {
@@ -97,7 +97,7 @@ fn expect_the_third(waiting: &mut [Connection], third: &Server, number: usize) {
 
 #[test]
 fn waitaof_fsyncs_every_replica_and_a_wait_can_be_ended() {
-    let nodes = upgraded_cluster(&["--durability", "none", "--request-timeout", "1s"]);
+    let nodes = connected_cluster(&["--durability", "none", "--request-timeout", "1s"]);
     let (mut client, before) = (nodes[0].connect(), nodes.iter().map(fsyncs).collect::<Vec<_>>());
     client.check(&[("SET k v", OK), ("WAITAOF 0 0 0", "*2\r\n:0\r\n:0\r\n"), ("WAITAOF 1 2 0", "*2\r\n:1\r\n:2\r\n")]);
     nodes.iter().zip(before).for_each(|(node, before)| assert!(fsyncs(node) > before));
@@ -122,7 +122,7 @@ fn waitaof_fsyncs_every_replica_and_a_wait_can_be_ended() {
 
 #[test]
 fn wait_asks_the_replicas_of_keys_that_the_node_does_not_store() {
-    let mut nodes = upgraded_cluster(&["--replicas", "2"]);
+    let mut nodes = connected_cluster(&["--replicas", "2"]);
     for node in &nodes {
         let mut client = node.connect();
         client.check(&[("CONSISTENCY WRITE ONE", OK)]);
@@ -145,7 +145,7 @@ fn wait_asks_the_replicas_of_keys_that_the_node_does_not_store() {
 
 #[test]
 fn a_transaction_that_times_out_is_not_counted_as_confirmed() {
-    let nodes = upgraded_cluster(&["--request-timeout", "1s"]);
+    let nodes = connected_cluster(&["--request-timeout", "1s"]);
     let prepare = |number: usize| {
         let mut client = write(&nodes[0], &["SET earlier# v"], number);
         client.check(&[("WAITAOF 1 2 0", "*2\r\n:1\r\n:2\r\n")]);
@@ -168,7 +168,7 @@ fn a_transaction_that_times_out_is_not_counted_as_confirmed() {
 
 #[test]
 fn a_wait_that_times_out_reports_the_replicas_that_have_answered() {
-    let nodes = upgraded_cluster(&["--durability", "none"]);
+    let nodes = connected_cluster(&["--durability", "none"]);
     // A loaded machine may need more than 45 ms. After 50 ms, the paused node would no longer be awaited anyway.
     wait_until("that two answers count", || {
         let mut client = write(&nodes[0], &["SET k v"], 0);

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::scenarios::random_registers::env_number;
 use crate::sim::churn::{DiskLoss, churn_script};
-use crate::sim::cluster_shape::{CHURN_RUN_TIME, ClusterShape, FORMAT_EXCHANGE_TIME};
+use crate::sim::cluster_shape::{CHURN_RUN_TIME, ClusterShape};
 use crate::sim::faults::{FaultKind, FaultScript, Rng, random_script_of, shrink_and_fail};
 use crate::sim::net::ip;
 use crate::sim::resp_value::{RespValue, ask, encode_command};
@@ -178,7 +178,6 @@ fn backups_show_one_moment_under_churn() {
 #[test]
 fn abandoned_snapshots_expire() {
     let mut trio = Trio::found(1);
-    trio.world.advance(FORMAT_EXCHANGE_TIME);
     for _ in 0..4 {
         assert!(trio.ask(1, "BACKUP START").starts_with("*12\r\n"));
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::sim::client::PendingReply;
 use crate::sim::cluster::{Cluster, Overrides};
-use crate::sim::cluster_shape::FORMAT_EXCHANGE_TIME;
+use crate::sim::cluster_shape::SETTLE_TIME;
 use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::CrashKind;
 
@@ -74,7 +74,7 @@ pub(crate) fn incr_both(first: &str, second: &str) -> String {
 impl LockCluster {
     pub(crate) fn found(overrides: Overrides) -> LockCluster {
         let mut cluster = Cluster::with_nodes(NODES, SEED, overrides);
-        cluster.world.advance(FORMAT_EXCHANGE_TIME);
+        cluster.world.advance(SETTLE_TIME);
         let log = preference_list(&mut cluster, KEY_IN_FIRST_SLOT);
         let (replicas, x, y) = find_pair(&mut cluster, log);
         cluster.expect_ok(replicas[0], &format!("SET {x} 0"));

@@ -8,7 +8,7 @@ use annulus_kv::ledger::Ledger;
 use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, LockCluster, MS, SECOND, STEP, incr_both};
 use crate::scenarios::tombstone_gc::{now_ms, parse_purge_floor};
 use crate::sim::cluster::{Cluster, Overrides};
-use crate::sim::cluster_shape::FORMAT_EXCHANGE_TIME;
+use crate::sim::cluster_shape::SETTLE_TIME;
 use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::CrashKind;
 use crate::sim::trio::Trio;
@@ -104,7 +104,7 @@ fn grant_after_the_request_timeout_does_not_count() {
 #[test]
 fn restored_replica_waits_one_request_timeout_before_it_syncs() {
     let mut trio = Trio::found_with(1301, &[("request-timeout", "5s")]);
-    trio.world.advance(FORMAT_EXCHANGE_TIME);
+    trio.world.advance(SETTLE_TIME);
     trio.expect_ok(0, "SET k v");
     restore(&mut trio, 1);
     let start = trio.world.elapsed();

@@ -171,10 +171,7 @@ impl Model {
 }
 
 fn start_cluster(seed: u64) -> Trio {
-    let mut trio = Trio::found_with(seed, SMALL_INLINE_LIMIT);
-    // Waits until all nodes know each other's supported formats.
-    trio.world.advance(10 * SECOND);
-    trio
+    Trio::found_with(seed, SMALL_INLINE_LIMIT)
 }
 
 /// Whether a node's WAL contains a chunk of `key`. No command reveals the storage form, and few chunks are still alive

@@ -22,7 +22,6 @@ struct Checked {
 impl Checked {
     fn new(seed: u64, count: usize) -> Checked {
         let mut cluster = Cluster::with_nodes(3, seed, SMALL);
-        cluster.world.advance(10 * SECOND);
         let model: Vec<String> = (0..count).map(|number| format!("{number:0500}")).collect();
         for some in model.chunks(50) {
             assert!(cluster.ask(0, &format!("RPUSH {{l}} {}", some.join(" "))).starts_with(':'));

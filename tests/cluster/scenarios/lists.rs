@@ -6,18 +6,9 @@ use std::time::Duration;
 use crate::sim::client::PendingReply;
 use crate::sim::trio::Trio;
 
-/// Longest time for nodes to learn each other's supported formats.
-const FORMAT_EXCHANGE_TIME: Duration = Duration::from_secs(10);
-
-fn start_cluster(seed: u64) -> Trio {
-    let mut trio = Trio::found(seed);
-    trio.world.advance(FORMAT_EXCHANGE_TIME);
-    trio
-}
-
 #[test]
 fn blocked_pop_gets_push_through_another_node() {
-    let mut trio = start_cluster(91);
+    let mut trio = Trio::found(91);
     // Keys in three slots, possibly each with a different leader.
     let waiting: Vec<PendingReply> = (0..3).map(|node| trio.send(node, "BLPOP urgent jobs later 0")).collect();
     trio.world.advance(Duration::from_millis(200));
@@ -34,7 +25,7 @@ fn blocked_pop_gets_push_through_another_node() {
 
 #[test]
 fn moves_across_slots_work_through_any_node() {
-    let mut trio = start_cluster(97);
+    let mut trio = Trio::found(97);
     let moves = [
         ("RPUSH list a b c d\nSADD set x\nXADD stream 1 f v", ":4\r\n:1\r\n$3\r\n1-0\r\n"),
         ("XGROUP CREATE stream g 0\nXGROUP CREATE other g 0 MKSTREAM", "+OK\r\n+OK\r\n"),
@@ -57,7 +48,7 @@ fn moves_across_slots_work_through_any_node() {
 
 #[test]
 fn lmove_hands_each_element_out_once() {
-    let mut trio = start_cluster(92);
+    let mut trio = Trio::found(92);
     let mut taken = BTreeSet::new();
     for round in 0..30 {
         let push = trio.send(round % 3, &format!("RPUSH todo{{q}} {round}"));
@@ -80,7 +71,7 @@ fn lmove_hands_each_element_out_once() {
 
 #[test]
 fn lmpop_without_replies_pops_first_nonempty_list() {
-    let mut trio = start_cluster(93);
+    let mut trio = Trio::found(93);
     for node in 0..3 {
         assert_eq!((trio.ask(0, "RPUSH jobs a"), trio.ask(0, "RPUSH later b")), (":1\r\n".into(), ":1\r\n".into()));
         let _unanswered = trio.send(node, "CLIENT REPLY OFF\r\nLMPOP 3 urgent jobs later LEFT");

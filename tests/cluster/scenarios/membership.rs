@@ -13,7 +13,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(120);
 const KEYS: usize = 100;
 
-/// A cluster whose nodes know each other's supported formats.
+/// A cluster whose nodes have stored each other's incarnations.
 fn ready_cluster(nodes: usize, seed: u64) -> Cluster {
     let mut cluster = Cluster::with_nodes(nodes, seed, &[]);
     cluster.world.advance(5 * SECOND);

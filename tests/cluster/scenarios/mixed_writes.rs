@@ -11,7 +11,6 @@ use std::time::Duration;
 use crate::checkers::linearizability::STRIDE;
 use crate::scenarios::random_registers::env_number;
 use crate::sim::cluster::Overrides;
-use crate::sim::cluster_shape::FORMAT_EXCHANGE_TIME;
 use crate::sim::faults::{Fault, Rng};
 use crate::sim::machine::{CrashKind, PauseKind};
 use crate::sim::schedule_runner::{ModelledCommand, Pipeline, ScheduleRunner};
@@ -240,7 +239,6 @@ fn play(
 fn run(seed: u64, scenario: Scenario, generate: impl Fn(&mut Generator) -> Vec<Round>) -> Vec<String> {
     let (settings, element_bytes) = if seed % 2 == 1 { (SMALL_CHUNKS, LARGE_ELEMENT_BYTES) } else { (&[][..], 0) };
     let mut stage = ScheduleRunner::new(seed, settings);
-    stage.trio.world.advance(FORMAT_EXCHANGE_TIME);
     let tag = stage.tag.clone();
     let mut generator = Generator { rng: Rng(seed), tag, element_bytes, values: 0, sources: Vec::new() };
     let rounds = generate(&mut generator);

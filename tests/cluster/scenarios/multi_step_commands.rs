@@ -12,9 +12,6 @@ pub(crate) const PAYLOAD: &str =
 /// Pairs of key names: one in a single slot and one in two slots.
 const PAIRS: [(&str, &str); 2] = [("old{%}", "new{%}"), ("old%", "new%")];
 
-/// Longest time for nodes to learn each other's supported formats.
-const FORMAT_EXCHANGE_TIME: Duration = Duration::from_secs(10);
-
 fn pair((old, new): &(&str, &str), round: u64) -> (String, String) {
     let round = round.to_string();
     (old.replace('%', &round), new.replace('%', &round))
@@ -24,7 +21,6 @@ fn pair((old, new): &(&str, &str), round: u64) -> (String, String) {
 fn set_during_rename_lands_under_one_name() {
     for names in &PAIRS {
         let mut trio = Trio::found(80);
-        trio.world.advance(FORMAT_EXCHANGE_TIME);
         for round in 0..36 {
             let (old, new) = pair(names, round);
             trio.expect_ok(0, &format!("SET {old} before"));
@@ -43,7 +39,6 @@ fn set_during_rename_lands_under_one_name() {
 #[test]
 fn set_during_getdel_is_returned_or_kept() {
     let mut trio = Trio::found(83);
-    trio.world.advance(FORMAT_EXCHANGE_TIME);
     for round in 0..60 {
         let key = format!("box{round}");
         trio.expect_ok(0, &format!("SET {key} before"));
@@ -82,7 +77,6 @@ fn increments_continue_from_a_concurrent_set() {
 fn renamed_counter_keeps_each_increment_once() {
     for names in &PAIRS {
         let mut trio = Trio::found(81);
-        trio.world.advance(FORMAT_EXCHANGE_TIME);
         for round in 0..12 {
             let (old, new) = pair(names, round);
             let count = |trio: &mut Trio| -> Vec<PendingReply> {
@@ -107,7 +101,6 @@ fn renamed_counter_keeps_each_increment_once() {
 #[test]
 fn contested_key_has_one_winner_through_any_node() {
     let mut trio = Trio::found(82);
-    trio.world.advance(FORMAT_EXCHANGE_TIME);
     let commands = [
         "MSETNX lock% @".to_owned(),
         "MSETNX lock{%} @ more{%} @".to_owned(),

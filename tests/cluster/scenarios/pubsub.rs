@@ -36,8 +36,6 @@ async fn subscriber(host: Host) {
 #[test]
 fn messages_reach_subscribers_on_all_nodes_in_order() {
     let mut trio = Trio::found(90);
-    // Waits until all nodes know that all support pub/sub.
-    trio.world.advance(Duration::from_secs(2));
     trio.world.add_host("listener", subscriber);
     trio.world.advance_until(Duration::from_secs(5), |events| events.count("listener", "listens") == 1);
     for (count, node) in [0, 1, 2, 0].into_iter().enumerate() {

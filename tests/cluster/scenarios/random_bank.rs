@@ -108,8 +108,6 @@ async fn client(host: Host, observed: Rc<Observations>, shape: ClusterShape, mut
 /// Runs the clients under `script`. Returns their observations and the event log.
 fn run(seed: u64, script: &FaultScript, shape: ClusterShape) -> (Rc<Observations>, String) {
     let (mut trio, observed) = (shape.found(seed, &[]), Rc::<Observations>::default());
-    // Waits until all nodes know that all support scripts and these databases.
-    trio.world.advance(2 * SECOND);
     let jobs = (0..JOBS).map(|job| format!("{job:040}")).collect::<Vec<_>>().join(" ");
     let filled = trio.ask(0, &format!("SELECT 16\r\nRPUSH l0 {jobs}\r\nRPUSH l1 {jobs}"));
     assert_eq!(filled, format!("+OK\r\n:{JOBS}\r\n:{JOBS}\r\n"));

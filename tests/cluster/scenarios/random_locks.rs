@@ -135,8 +135,6 @@ async fn compare_and_set(host: &Host, node: &str) -> Option<i64> {
 /// Runs the clients under `script`. Returns their observations and the event log.
 fn run(seed: u64, script: &FaultScript) -> (Rc<Observations>, String) {
     let (mut trio, observed) = (Trio::found(seed), Rc::<Observations>::default());
-    // Waits until all nodes know that all support scripts.
-    trio.world.advance(2 * SECOND);
     for number in 0..CLIENTS {
         let rng = seed.wrapping_mul(47).wrapping_add(number);
         let (shared, also) = (Rc::clone(&observed), Rc::clone(&observed));

@@ -21,8 +21,6 @@ use crate::sim::world::Host;
 const SECOND: Duration = Duration::from_secs(1);
 const FAULT_TIME: Duration = Duration::from_secs(12);
 const CLIENTS: u64 = 3;
-/// Longest time for nodes to learn each other's supported formats.
-const FORMAT_EXCHANGE_TIME: Duration = Duration::from_secs(10);
 const LOCK_TTL: Duration = Duration::from_millis(2000);
 /// By how much nodes may differ about a lock's expiry.
 const TOLERANCE: Duration = Duration::from_millis(600);
@@ -174,7 +172,6 @@ async fn auditor(host: Host, observed: Rc<Observations>) {
 /// Runs the clients under `script`. Returns their observations and the event log.
 fn run(seed: u64, script: &FaultScript) -> (Rc<Observations>, String) {
     let (mut trio, observed) = (Trio::found(seed), Rc::<Observations>::default());
-    trio.world.advance(FORMAT_EXCHANGE_TIME);
     for number in 0..CLIENTS {
         let rng = seed.wrapping_mul(41).wrapping_add(number);
         let (shared, also) = (Rc::clone(&observed), Rc::clone(&observed));
@@ -308,7 +305,6 @@ async fn inspector(host: Host, observed: Rc<FlushObservations>) {
 /// Runs writers and a flusher under `script`. Returns their observations and the event log.
 fn run_flushes(seed: u64, script: &FaultScript) -> (Rc<FlushObservations>, String) {
     let (mut trio, observed) = (Trio::found(seed), Rc::<FlushObservations>::default());
-    trio.world.advance(FORMAT_EXCHANGE_TIME);
     for number in 0..CLIENTS {
         let (rng, shared) = (seed.wrapping_mul(43).wrapping_add(number), Rc::clone(&observed));
         trio.world.add_host(&format!("writer-{number}"), move |host| writer(host, Rc::clone(&shared), Rng(rng)));

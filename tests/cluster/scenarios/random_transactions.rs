@@ -22,7 +22,6 @@ use crate::scenarios::random_registers::env_number;
 use crate::scenarios::replication_factor::is_placed;
 use crate::scenarios::tombstone_gc::{now_ms, parse_purge_floor};
 use crate::sim::cluster::{Cluster, Overrides};
-use crate::sim::cluster_shape::FORMAT_EXCHANGE_TIME;
 use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::{CrashKind, PauseKind};
 use crate::sim::transaction_clients::{Clients, Pace, Probe, ProbeJob};
@@ -59,25 +58,11 @@ struct Run {
     outages: u64,
 }
 
-/// Waits until every node runs scripts on keys with this prefix, which needs all nodes to know each other's formats.
-fn wait_for_formats(cluster: &mut Cluster, prefix: &str) {
-    let script = format!("EVAL \"return redis.call('MGET', KEYS[1], KEYS[2])\" 2 {prefix}a {prefix}b");
-    let end = cluster.world.elapsed() + FORMAT_EXCHANGE_TIME;
-    for node in cluster.nodes() {
-        while cluster.ask(node, &script).starts_with('-') && cluster.world.elapsed() < end {
-            cluster.world.advance(Duration::from_millis(100));
-        }
-    }
-    // A node stores the agreed formats within 200 ms. One that dies sooner restarts as if in a mixed cluster.
-    cluster.world.advance(Duration::from_millis(300));
-}
-
 impl Run {
     fn start(setup: Setup, size: usize, seed: u64) -> Run {
         let data_centres = Vec::from_iter((0..size).map(|node| if node < setup.remote_nodes { "dc2" } else { "dc1" }));
         let mut cluster = Cluster::in_data_centres(&data_centres, seed, setup.overrides);
         let prefix = std::env::var("ANNULUS_CLUSTER_PREFIX").unwrap_or_else(|_| setup.prefix.to_owned());
-        wait_for_formats(&mut cluster, &prefix);
         let clients = Rc::new(Clients::new(Generator::new(setup.kinds), prefix, (0..size).map(node_name).collect()));
         let shared = Rc::clone(&clients);
         cluster.world.add_host("clients", move |host| Rc::clone(&shared).run(host, seed));

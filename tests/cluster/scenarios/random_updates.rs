@@ -22,7 +22,7 @@ use crate::checkers::linearizability::{STRIDE, check, is_read_only};
 use crate::scenarios::large_collections::has_logged_elements;
 use crate::scenarios::random_registers::{clocks_stay_within_skew, env_number};
 use crate::sim::churn::{DiskLoss, churn_script};
-use crate::sim::cluster_shape::{CHURN_RUN_TIME, ClusterShape, FORMAT_EXCHANGE_TIME};
+use crate::sim::cluster_shape::{CHURN_RUN_TIME, ClusterShape};
 use crate::sim::faults::{FaultKind, FaultScript, Rng, node_name, random_script, random_script_of, shrink};
 use crate::sim::net::ip;
 use crate::sim::resp_value::{RespValue, ask};
@@ -183,9 +183,6 @@ struct Run {
 
 fn run(seed: u64, script: &FaultScript, (shape, member_bytes): Setting) -> Run {
     let mut trio = shape.found(seed, &[("purge-interval", "4s")]);
-    if member_bytes == LARGE_MEMBER_BYTES {
-        trio.world.advance(FORMAT_EXCHANGE_TIME);
-    }
     let observed = Rc::new(Observations {
         shape,
         member_bytes,

@@ -105,8 +105,6 @@ fn large_collection_update_is_atomic_across_crashes() {
 #[test]
 fn scripts_through_any_node_lose_nothing() {
     let mut trio = Trio::found(81);
-    // Waits until all nodes know that all support scripts.
-    trio.world.advance(Duration::from_secs(2));
     let script = "EVAL \"local n = redis.call('get',KEYS[1]) or 0 redis.call('set',KEYS[1],n+1) return redis.call('incr','{k}other')\" 1 {k}\r\n";
     for count in 1..10 {
         let reply = trio.ask(count % 3, script.trim_end());

@@ -15,10 +15,7 @@ const RESULT: &str = "$1\r\nk\r\n";
 const NO_SCRIPT: &str = "-NOSCRIPT No matching script. Please use EVAL.\r\n";
 
 fn start_cluster(nodes: usize, seed: u64) -> Cluster {
-    let mut cluster = Cluster::with_nodes(nodes, seed, &[]);
-    // The nodes learn each other's formats.
-    cluster.world.advance(3 * SECOND);
-    cluster
+    Cluster::with_nodes(nodes, seed, &[])
 }
 
 fn run(cluster: &mut Cluster, node: usize) -> String {

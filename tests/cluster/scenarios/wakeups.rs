@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::sim::cluster::{Cluster, Overrides, PORT};
+use crate::sim::cluster::{Cluster, PORT};
 use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::{CrashKind, PauseKind};
 use crate::sim::net::ip;
@@ -30,13 +30,6 @@ const COMMANDS: [(&str, &str); 5] = [
 
 /// The replies that workers have received, each with its worker's index.
 type Replies = Rc<RefCell<Vec<(usize, String)>>>;
-
-fn start_cluster(nodes: usize, seed: u64, overrides: Overrides) -> Cluster {
-    let mut cluster = Cluster::with_nodes(nodes, seed, overrides);
-    // The nodes learn each other's formats.
-    cluster.world.advance(3 * SECOND);
-    cluster
-}
 
 /// Starts clients that each repeat a command through a node, without a timeout.
 fn start_workers(cluster: &mut Cluster, workers: Vec<(usize, String)>) -> Replies {
@@ -122,7 +115,7 @@ fn packets_in(cluster: &mut Cluster, time: Duration) -> u64 {
 #[test]
 fn idle_blocked_clients_cause_few_messages_and_no_reads() {
     const WORKERS: usize = 600;
-    let mut cluster = start_cluster(5, 3601, &[]);
+    let mut cluster = Cluster::with_nodes(5, 3601, &[]);
     let key = |index: usize| format!("{{{index}}}");
     let groups = (4..WORKERS).step_by(5).map(|index| format!("XGROUP CREATE {} g $ MKSTREAM\n", key(index)));
     cluster.ask(0, &groups.collect::<String>());
@@ -150,7 +143,7 @@ fn idle_blocked_clients_cause_few_messages_and_no_reads() {
 #[test]
 fn write_reaches_a_waiter_on_any_node_within_twice_the_time_of_an_incr() {
     const HOP: Duration = Duration::from_millis(4);
-    let mut cluster = start_cluster(5, 3602, &[]);
+    let mut cluster = Cluster::with_nodes(5, 3602, &[]);
     let hosts: Vec<&str> = (0..5).map(node_name).chain(["client"]).collect();
     hosts.iter().for_each(|one| hosts.iter().for_each(|other| cluster.world.delay(one, other, Some(HOP))));
     cluster.ask(0, "INCR {k}n");
@@ -176,7 +169,7 @@ fn write_reaches_a_waiter_on_any_node_within_twice_the_time_of_an_incr() {
 #[test]
 fn workers_get_equal_shares_whichever_node_they_use() {
     for (command, write) in [COMMANDS[0], COMMANDS[2], COMMANDS[4]] {
-        let mut cluster = start_cluster(5, 3603, &[]);
+        let mut cluster = Cluster::with_nodes(5, 3603, &[]);
         if command.contains("GROUP") {
             cluster.expect_ok(0, "XGROUP CREATE jobs g $ MKSTREAM");
         }
@@ -196,7 +189,7 @@ fn workers_get_equal_shares_whichever_node_they_use() {
 
 #[test]
 fn one_write_serves_as_many_waiters_as_it_has_elements() {
-    let mut cluster = start_cluster(3, 3604, &[("collection-inline-max", "64")]);
+    let mut cluster = Cluster::with_nodes(3, 3604, &[("collection-inline-max", "64")]);
     cluster.expect_ok(0, "XGROUP CREATE {s} g $ MKSTREAM");
     let entries = format!("MULTI\n{}EXEC", "XADD {s} * field of-a-stream-that-is-stored-in-chunks\n".repeat(9));
     let push = format!("RPUSH {{l}}{}", " of-a-list-that-is-stored-in-chunks".repeat(9));
@@ -217,7 +210,7 @@ fn one_write_serves_as_many_waiters_as_it_has_elements() {
 fn an_entry_wakes_one_consumer_of_each_group() {
     const GROUPS: usize = 8;
     const ENTRIES: usize = 10;
-    let mut cluster = start_cluster(3, 3613, &[]);
+    let mut cluster = Cluster::with_nodes(3, 3613, &[]);
     (0..GROUPS).for_each(|group| cluster.expect_ok(0, &format!("XGROUP CREATE jobs g{group} $ MKSTREAM")));
     let read = |index: usize| format!("XREADGROUP GROUP g{} c{index} COUNT 1 BLOCK 0 STREAMS jobs >", index / 6);
     let replies = start_workers(&mut cluster, (0..6 * GROUPS).map(|index| (index % 3, read(index))).collect());
@@ -235,7 +228,7 @@ fn an_entry_wakes_one_consumer_of_each_group() {
 /// The executor of a transaction computes the result, and the key's leader gets it as a record to merge.
 #[test]
 fn record_that_the_leader_merges_wakes_a_waiter() {
-    let mut cluster = start_cluster(3, 3605, &[]);
+    let mut cluster = Cluster::with_nodes(3, 3605, &[]);
     cluster.ask(0, "ZADD source 1 x");
     for (writer, waiter) in (0..3).flat_map(|writer| (0..3).map(move |waiter| (writer, waiter))) {
         let blocked = cluster.send(waiter, "BZPOPMIN jobs 0");
@@ -249,7 +242,7 @@ fn record_that_the_leader_merges_wakes_a_waiter() {
 
 #[test]
 fn unused_wakeup_goes_to_a_waiter_on_another_node() {
-    let mut cluster = start_cluster(3, 3606, &[]);
+    let mut cluster = Cluster::with_nodes(3, 3606, &[]);
     cluster.expect_ok(0, "SET {q}text x");
     for first in 0..3 {
         let refused = cluster.send(first, "BLMOVE {q} {q}text LEFT LEFT 0");
@@ -264,7 +257,7 @@ fn unused_wakeup_goes_to_a_waiter_on_another_node() {
 
 #[test]
 fn consumers_learn_that_their_group_or_stream_is_gone() {
-    let mut cluster = start_cluster(3, 3607, &[]);
+    let mut cluster = Cluster::with_nodes(3, 3607, &[]);
     for (write, error, limit) in [
         ("XGROUP DESTROY s g", "-NOGROUP", 100 * MS),
         ("DEL s", "-UNBLOCKED", 100 * MS),
@@ -285,7 +278,7 @@ fn consumers_learn_that_their_group_or_stream_is_gone() {
 
 #[test]
 fn waiter_follows_a_change_of_leader() {
-    let mut cluster = start_cluster(3, 3608, &[]);
+    let mut cluster = Cluster::with_nodes(3, 3608, &[]);
     let leader = leader_of(&mut cluster, "jobs");
     let (waiter, writer) = ((leader + 1) % 3, (leader + 2) % 3);
     let replies = start_workers(&mut cluster, vec![(waiter, "BLPOP jobs 0".to_owned())]);
@@ -310,7 +303,7 @@ fn waiter_follows_a_change_of_leader() {
 /// The leader still answers the waiter's node, but gets no writes: another replica leads in its place.
 #[test]
 fn check_finds_a_write_that_the_leader_has_missed() {
-    let mut cluster = start_cluster(5, 3609, &[]);
+    let mut cluster = Cluster::with_nodes(5, 3609, &[]);
     let leader = leader_of(&mut cluster, "{jobs}");
     cluster.expect_ok(0, "SET {jobs}marker 1");
     cluster.world.advance(100 * MS);
@@ -330,7 +323,7 @@ fn check_finds_a_write_that_the_leader_has_missed() {
 
 #[test]
 fn element_of_a_lost_wakeup_goes_to_another_node() {
-    let mut cluster = start_cluster(3, 3610, &[]);
+    let mut cluster = Cluster::with_nodes(3, 3610, &[]);
     let leader = leader_of(&mut cluster, "jobs");
     let (first, second) = ((leader + 1) % 3, (leader + 2) % 3);
     let cut_off = cluster.send(first, "BLPOP jobs 0");
@@ -347,7 +340,7 @@ fn element_of_a_lost_wakeup_goes_to_another_node() {
 
 #[test]
 fn registrations_end_with_their_clients_or_their_node() {
-    let mut cluster = start_cluster(3, 3611, &[]);
+    let mut cluster = Cluster::with_nodes(3, 3611, &[]);
     let registered = |cluster: &mut Cluster| [0, 1].map(|node| info(cluster, node, "cluster_wakeup_registrations"));
     let keys: String = (0..30).map(|key| format!(" {key}")).collect();
     cluster.send(2, &format!("BLPOP{keys} 0.5"));
@@ -366,7 +359,7 @@ fn registrations_end_with_their_clients_or_their_node() {
 #[test]
 fn each_job_is_delivered_once_and_promptly_while_nodes_join() {
     const KEYS: usize = 40;
-    let (mut cluster, mut rng) = (start_cluster(3, 3612, &[]), Rng(3612));
+    let (mut cluster, mut rng) = (Cluster::with_nodes(3, 3612, &[]), Rng(3612));
     let workers = (0..2 * KEYS).map(|index| (index % 3, format!("BLPOP jobs{} 0", index / 2)));
     let replies = start_workers(&mut cluster, workers.collect());
     let new = [cluster.join(0), cluster.join(1)];
@@ -398,7 +391,7 @@ fn each_job_is_delivered_once_and_promptly_while_nodes_join() {
 #[test]
 fn no_job_is_stranded_or_delivered_twice_under_faults() {
     for seed in 3620..3624 {
-        let (mut cluster, mut rng) = (start_cluster(5, seed, &[]), Rng(seed));
+        let (mut cluster, mut rng) = (Cluster::with_nodes(5, seed, &[]), Rng(seed));
         let replies =
             start_workers(&mut cluster, (0..6).map(|index| (index % 3, "BLPOP a b c 0".to_owned())).collect());
         let mut pushes = Vec::new();

@@ -23,8 +23,8 @@ pub(crate) enum ClusterShape {
     Churn,
 }
 
-/// How long nodes take to learn each other's supported formats.
-pub(crate) const FORMAT_EXCHANGE_TIME: Duration = Duration::from_secs(5);
+/// How long the nodes of a new cluster take to store each other's incarnations and measure their response times.
+pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// Time from a node's arrival until partitions move to it.
 const REBALANCE_DELAY: Duration = Duration::from_millis(10_500);
 /// How long one group of keys is in use. Purged tombstones are at least ten seconds old.
@@ -47,15 +47,9 @@ impl ClusterShape {
             }
             ClusterShape::TwoDataCentres => {
                 let overrides: Overrides = &[("purge-interval", "10s"), ("replicas", "2")];
-                let mut trio = Trio::in_data_centres(&["east", "west", "west"], seed, overrides);
-                trio.world.advance(FORMAT_EXCHANGE_TIME);
-                trio
+                Trio::in_data_centres(&["east", "west", "west"], seed, overrides)
             }
-            ClusterShape::Churn => {
-                let mut four = Cluster::with_nodes(INITIAL_NODES, seed, &[("purge-interval", "1s")]);
-                four.world.advance(FORMAT_EXCHANGE_TIME);
-                four
-            }
+            ClusterShape::Churn => Cluster::with_nodes(INITIAL_NODES, seed, &[("purge-interval", "1s")]),
         }
     }
 
