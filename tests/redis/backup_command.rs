@@ -144,7 +144,6 @@ fn backup_survives_the_replica_that_supplies_a_large_value() {
     let nodes = start_cluster(&["--request-timeout", "5s"]);
     wait_until("that all are connected", || all_are_connected(&nodes));
     let mut client = connect(&nodes[0]);
-    call::<()>(&mut client, &format!("BACKUP END {}", start(&nodes[0])));
     fill(&mut client);
     let before = contents(&mut client);
     // At ALL, so that the node which is killed has the list.

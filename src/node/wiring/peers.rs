@@ -146,7 +146,6 @@ impl PeerWiring {
         if !topology.is_multi_node() {
             return Ok(None);
         }
-        self.peers.set_sends_fragments(true);
         let (agreement, gossip, peers) =
             (Arc::clone(&self.agreement), Arc::clone(&self.gossip), Arc::clone(&self.peers));
         let cluster_members = ClusterMembers { agreement, gossip, peers };
