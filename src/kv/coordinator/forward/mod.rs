@@ -149,8 +149,7 @@ struct ForwardCall<'a> {
 }
 
 impl ForwardCall<'_> {
-    /// The request terms for `node`.
-    fn terms_for(&self, cluster: &Cluster, node: NodeNumber) -> CallContext {
+    fn terms_to_send(&self, cluster: &Cluster) -> CallContext {
         let epoch = if self.has_recent_topology {
             cluster.epoch_to_send(self.message, self.terms.epoch)
         } else {
@@ -335,7 +334,7 @@ impl Coordinator {
                 reported = ForwardAttempt::RetryLater;
                 continue;
             }
-            let terms = call.terms_for(cluster, *node);
+            let terms = call.terms_to_send(cluster);
             let deadline = if call.waits_while_alive { terms.now + LONGEST_WAIT } else { terms.deadline };
             let answer = match cluster.members().request(*node, call.message, &CallContext { deadline, ..terms }) {
                 Ok(answering) if call.waits_while_alive => {
@@ -375,7 +374,7 @@ impl Coordinator {
         let mut asked = FuturesUnordered::new();
         let (mut reported, mut epoch_mismatch) = (ForwardAttempt::Unreachable, false);
         for (index, node) in members.iter().enumerate() {
-            let terms = call.terms_for(cluster, *node);
+            let terms = call.terms_to_send(cluster);
             let Ok(answering) = cluster.members().request(*node, call.message, &terms) else { continue };
             asked.push(async move { (*node, terms.epoch, answering.await) });
             let is_last = index + 1 == members.len();
