@@ -32,7 +32,7 @@ fn older_log_key(coordinator: &Coordinator, key: &str) -> [u8; 2] {
 /// Writes `value` to a log on all replicas, or without one returns the local copy.
 async fn access_log(coordinator: &Coordinator, log: &[u8], value: Option<&[u8]>) -> Option<Vec<u8>> {
     let mut batch = Batch::default();
-    batch.clear(coordinator.replica().clock().now());
+    batch.clear(coordinator.replica().clock().hlc_now().wall_ms());
     batch.set_levels(ConsistencyLevels { read: ConsistencyLevel::One, write: ConsistencyLevel::All });
     let action = value.map_or(Action::Read, |value| Action::Write { value: batch.store(value), expiry: None });
     let log = batch.store(log);

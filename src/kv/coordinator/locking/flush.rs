@@ -40,7 +40,7 @@ impl Coordinator {
             let response =
                 match self.ask_leader(cluster, (GLOBAL_LOG, 3 * limit), &TxnRequest::Flush(flush.0, flush.1.0)).await {
                     Some(response) => response,
-                    None => Ok(self.execute_flush(cluster, flush, queue).await),
+                    None => Ok(self.execute_flush(flush, queue).await),
                 };
             match response {
                 Ok(FlushResponse::Done) => return Ok(()),
@@ -62,7 +62,6 @@ impl Coordinator {
     /// Runs a flush on the leader of the global log.
     pub(super) async fn execute_flush(
         &self,
-        cluster: &Cluster,
         (database, time): (Option<Database>, Time),
         queue: Option<&Arc<CommitQueue>>,
     ) -> FlushResponse {

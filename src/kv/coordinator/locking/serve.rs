@@ -56,7 +56,7 @@ impl Coordinator {
             }
             Ok(TxnRequest::Chunks(request)) => self.local_chunks(request).await.map(|chunks| encode(&chunks)),
             Ok(TxnRequest::Flush(database, time)) => {
-                Ok(encode(&self.execute_flush(cluster, (database, Time(time)), Some(queue)).await))
+                Ok(encode(&self.execute_flush((database, Time(time)), Some(queue)).await))
             }
             Ok(TxnRequest::Snapshot) => Ok(encode(&Box::pin(self.take_snapshot(cluster)).await)),
             Ok(TxnRequest::OpenView(request)) => Ok(encode(&self.open_locked_view(cluster, request, deadline).await)),
