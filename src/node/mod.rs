@@ -22,7 +22,6 @@ mod exit_reason;
 mod fd_budget;
 mod housekeeping;
 mod identity;
-mod large_values;
 mod logging;
 mod memory_budget;
 mod peer_listener;
@@ -102,6 +101,13 @@ impl Node {
     #[must_use]
     pub fn identity(&self) -> &NodeIdentity {
         self.admin.identity()
+    }
+
+    /// Lets tests produce the messages and data of earlier releases.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn coordinator(&self) -> &Arc<annulus_kv::coordinator::Coordinator> {
+        &self.services.coordinator
     }
 
     /// Waits until the node must stop, and returns the reason.

@@ -76,13 +76,6 @@ fn contents(client: &mut Connection) -> Vec<Value> {
 }
 
 fn start(node: &Server) -> String {
-    // A new cluster first has to agree on its formats.
-    wait_until("that a backup starts", || {
-        let Ok(reply) = try_call::<Vec<Value>>(&mut connect(node), "BACKUP START") else { return false };
-        let token = String::from_redis_value_ref(&reply[1]).expect("a token");
-        call::<()>(&mut connect(node), &format!("BACKUP END {token}"));
-        true
-    });
     let reply: Vec<Value> = call(&mut connect(node), "BACKUP START");
     String::from_redis_value_ref(&reply[1]).expect("a token")
 }
@@ -151,7 +144,6 @@ fn backup_survives_the_replica_that_supplies_a_large_value() {
     let nodes = start_cluster(&["--request-timeout", "5s"]);
     wait_until("that all are connected", || all_are_connected(&nodes));
     let mut client = connect(&nodes[0]);
-    call::<()>(&mut client, &format!("BACKUP END {}", start(&nodes[0])));
     fill(&mut client);
     let before = contents(&mut client);
     // At ALL, so that the node which is killed has the list.

@@ -23,8 +23,8 @@ pub(crate) enum ClusterShape {
     Churn,
 }
 
-/// How long nodes take to learn each other's supported formats.
-pub(crate) const FORMAT_EXCHANGE_TIME: Duration = Duration::from_secs(5);
+/// How long the nodes of a new cluster take to store each other's incarnations and measure their response times.
+pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// Time from a node's arrival until partitions move to it.
 const REBALANCE_DELAY: Duration = Duration::from_millis(10_500);
 /// How long one group of keys is in use. Purged tombstones are at least ten seconds old.
@@ -37,30 +37,19 @@ pub(crate) const CHURN_RUN_TIME: Duration = Duration::from_secs((GROUPS + 1) * G
 impl ClusterShape {
     /// Founds the cluster, with the given settings unless the shape needs its own.
     pub(crate) fn found(self, seed: u64, defaults: Overrides) -> Trio {
-        self.found_with_old_nodes(seed, defaults, &[])
-    }
-
-    /// Like [`ClusterShape::found`], but the `old` nodes do not announce key locks.
-    pub(crate) fn found_with_old_nodes(self, seed: u64, defaults: Overrides, old: &[usize]) -> Trio {
         match self {
-            ClusterShape::ThreeNodes => Trio::with_old_nodes(3, seed, defaults, old),
+            ClusterShape::ThreeNodes => Trio::with_nodes(3, seed, defaults),
             ClusterShape::Rebalancing => {
-                let mut trio = Trio::with_old_nodes(3, seed, defaults, old);
+                let mut trio = Trio::with_nodes(3, seed, defaults);
                 trio.join(0);
                 trio.world.advance(REBALANCE_DELAY);
                 trio
             }
             ClusterShape::TwoDataCentres => {
                 let overrides: Overrides = &[("purge-interval", "10s"), ("replicas", "2")];
-                let mut trio = Trio::start(&["east", "west", "west"], seed, overrides, old);
-                trio.world.advance(FORMAT_EXCHANGE_TIME);
-                trio
+                Trio::in_data_centres(&["east", "west", "west"], seed, overrides)
             }
-            ClusterShape::Churn => {
-                let mut four = Cluster::with_old_nodes(INITIAL_NODES, seed, &[("purge-interval", "1s")], old);
-                four.world.advance(FORMAT_EXCHANGE_TIME);
-                four
-            }
+            ClusterShape::Churn => Cluster::with_nodes(INITIAL_NODES, seed, &[("purge-interval", "1s")]),
         }
     }
 

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::Database;
+use annulus_base::types::{DATABASES, Database};
 use annulus_model::causality::Time;
 use annulus_model::quorum::ConsistencyLevel;
 use tokio::time::{Instant, sleep};
@@ -20,11 +20,9 @@ use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
-impl Cluster {
-    /// `database`, or all databases.
-    pub(super) fn flushed_databases(&self, database: Option<Database>) -> Vec<Database> {
-        database.map_or_else(|| (0..self.databases()).map(Database).collect(), |one| vec![one])
-    }
+/// `database`, or all databases.
+pub(super) fn flushed_databases(database: Option<Database>) -> Vec<Database> {
+    database.map_or_else(|| (0..DATABASES).map(Database).collect(), |one| vec![one])
 }
 
 impl Coordinator {
@@ -42,7 +40,7 @@ impl Coordinator {
             let response =
                 match self.ask_leader(cluster, (GLOBAL_LOG, 3 * limit), &TxnRequest::Flush(flush.0, flush.1.0)).await {
                     Some(response) => response,
-                    None => Ok(self.execute_flush(cluster, flush, queue).await),
+                    None => Ok(self.execute_flush(flush, queue).await),
                 };
             match response {
                 Ok(FlushResponse::Done) => return Ok(()),
@@ -64,11 +62,10 @@ impl Coordinator {
     /// Runs a flush on the leader of the global log.
     pub(super) async fn execute_flush(
         &self,
-        cluster: &Cluster,
         (database, time): (Option<Database>, Time),
         queue: Option<&Arc<CommitQueue>>,
     ) -> FlushResponse {
-        let (databases, mut batch) = (cluster.flushed_databases(database), Batch::default());
+        let (databases, mut batch) = (flushed_databases(database), Batch::default());
         queue.into_iter().for_each(|queue| batch.set_commit_queue(queue));
         let mut txn = LockingTxn::new(self, GLOBAL_LOG, ConsistencyLevel::Quorum, []);
         txn.databases = DatabaseSet::of(databases.iter().copied());
@@ -97,7 +94,7 @@ impl ExecutorTask {
         let is_agreed = |database, time: Time| cluster.view().topology.flushed_to(database) >= time.0;
         while let Some((&database, &time)) = term.flushes.first_key_value() {
             if !is_agreed(database, time) {
-                let is_all = (0..cluster.databases()).all(|other| term.flushes.get(&Database(other)) >= Some(&time));
+                let is_all = (0..DATABASES).all(|other| term.flushes.get(&Database(other)) >= Some(&time));
                 let agreed = cluster.members().flush(Some(database).filter(|_| !is_all), time).await;
                 agreed.map_err(|failure| {
                     let text =

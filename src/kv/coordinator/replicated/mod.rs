@@ -55,7 +55,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::coordinator::cluster::{Cluster, ClusterStats, NodeOrder};
 use crate::coordinator::large_copy::yield_after_copy;
-use crate::coordinator::large_transfer::{FetchedCollection, OnTransfer};
+use crate::coordinator::large_transfer::{OnTransfer, TransferPermit};
 use crate::coordinator::leader::{MIN_TERM, OwnedKey};
 use crate::coordinator::replicated::quorum_read::{CellRead, QuorumResult};
 use crate::coordinator::replicated::read_round::RoundEnd;
@@ -72,7 +72,7 @@ pub(super) use read_round::decode_digest;
 pub(super) use relay::RelayedWrites;
 pub(super) use segment::add_majority_hint;
 pub use shared::SharedRounds;
-pub(super) use txn_log::{TxnLogStates, TxnLogWriter};
+pub(super) use txn_log::TxnLogStates;
 
 /// Pause after an epoch mismatch, to let the other member or this node catch up.
 const EPOCH_PAUSE: Duration = Duration::from_millis(3);
@@ -143,7 +143,7 @@ struct SegmentRun<'a> {
     begun_ms: u64,
     tentative_read: Option<large::TentativeRead>,
     /// Large collections that this run has fetched itself.
-    collections: Vec<(OwnedKey, FetchedCollection)>,
+    collections: Vec<(OwnedKey, TransferPermit)>,
     /// Whether it has waited for followers to catch up.
     has_repaired: bool,
     /// Whether an operation on a locked key ends the segment instead of waiting, because earlier writes are not sent yet.
@@ -210,8 +210,6 @@ impl<'a> SegmentRun<'a> {
         let (operations, mut moved) = (self.batch.done()..end, None);
         let mut segment =
             if self.is_shared { self.prepare_shared(operations).await? } else { self.prepare(operations).await };
-        let is_plain = !segment.has_updates && segment.token_writes.is_empty();
-        let claims = if is_plain { Vec::new() } else { self.await_pending_txns(&mut segment).await };
         let mut writes = WriteRound::new(self.cluster, segment.terms);
         let mut elsewhere = Vec::new();
         let (first, held) = (self.batch.done(), self.batch.arena_bytes());
@@ -258,7 +256,6 @@ impl<'a> SegmentRun<'a> {
                 break;
             }
         }
-        drop(claims);
         let passed: Vec<usize> = elsewhere.iter().map(|(index, _)| *index).collect();
         let unfinished = self.replicate_writes(writes, elsewhere).await;
         if !unfinished.is_empty() {

@@ -26,7 +26,7 @@ use annulus_model::causality::{HashBounds, RecordDraft, RecordView, Time};
 use annulus_storage::{Durability, Fetched, ScanLimit, ScanRange};
 
 use crate::peer::CallContext;
-use crate::repair::anti_entropy::message::{self, ANTI_ENTROPY_TOPIC, DiffRecord, DiffRequest, RepairRequest};
+use crate::repair::anti_entropy::message::{self, ANTI_ENTROPY_TOPIC, DiffRecord, RepairRequest};
 use crate::repair::anti_entropy::range_diff::{DiffProgress, RangeDiff};
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
 use crate::repair::{AntiEntropyStats, RepairTransport};
@@ -230,8 +230,7 @@ impl SyncJob {
     fn request_diff(&mut self, context: &SyncContext<'_>, step: SyncStep) -> SyncProgress {
         // A record that matches may have been sent by a job that failed before the member's fsync.
         self.needs_remote_sync |= self.diff.hashes() > 0;
-        let wants_quarantine = context.transport.can_report_quarantine(context.node);
-        let bytes = RepairRequest::Compare(DiffRequest { wants_quarantine, ..self.diff.request() }).encode();
+        let bytes = RepairRequest::Compare(self.diff.request()).encode();
         let message = PeerMessage::cold(ANTI_ENTROPY_TOPIC, &bytes);
         self.step = step;
         if self
