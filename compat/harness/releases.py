@@ -11,9 +11,11 @@ from harness.report import Report
 from harness.servers import ROOT
 
 TARGET = ROOT / "compat" / "target"
-LAST_RELEASE = "7fd1cce"
-# Changes to the release profile that make the build quick.
-PROFILE = ("debug=false", "lto=false", "codegen-units=16", "opt-level=1", "package.annulus.opt-level=0")
+LAST_RELEASE = "a195fac"
+# Releases whose data this version opens, but whose nodes it refuses as peers.
+OLDER_RELEASES = ("e15610a", "7fd1cce")
+# Changes to the release profile that make the build quick. The dev profile would optimise the dependencies.
+PROFILE = ("debug=false", 'lto="off"', "codegen-units=16", "opt-level=0", "strip=true")
 
 
 class Unavailable(Exception):
@@ -53,11 +55,17 @@ def annulus_release(commit: str) -> pathlib.Path:
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode != 0:
         raise Unavailable(f"commit {commit} is not in this checkout's history; `git fetch --unshallow` gets it")
-    with tempfile.TemporaryDirectory(prefix="annulus-release-") as source:
-        subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
-        command = ["cargo", "build", "--release", "--locked", "--quiet", "--bin=annulus", "--target-dir=target"]
+    # All releases share one target directory, so that their dependencies are compiled once.
+    build = TARGET / "releases"
+    TARGET.mkdir(exist_ok=True)
+    with (TARGET / "releases.lock").open("w") as lock, tempfile.TemporaryDirectory(prefix="annulus-release-") as source:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if binary.exists():
+            return binary
+        # With the commit's timestamps, cargo would take the crates of the release that it built last as up to date.
+        subprocess.run(["tar", "-x", "-m", "-C", source], input=archive.stdout, check=True)
+        command = ["cargo", "build", "--release", "--locked", "--quiet", "--bin=annulus", f"--target-dir={build}"]
         profile = [f"--config=profile.release.{setting}" for setting in PROFILE]
-        subprocess.run([*command, *profile], cwd=source, check=True)
-        TARGET.mkdir(exist_ok=True)
-        pathlib.Path(shutil.copy(pathlib.Path(source, "target/release/annulus"), binary.with_suffix(".part"))).rename(binary)
+        subprocess.run([*command, *profile], cwd=source, env={**os.environ, "SOURCE_COMMIT": commit}, check=True)
+        pathlib.Path(shutil.copy(build / "release/annulus", binary.with_suffix(".part"))).rename(binary)
     return binary

@@ -98,13 +98,16 @@ impl ClusterStatus {
             }
             None => format!("{replicas} per data centre"),
         };
+        let level =
+            self.ring.get("protocol-level").map(|level| format!(", protocol level {level}")).unwrap_or_default();
         let mut text = format!(
-            "{nodes} nodes, epoch {epoch}, replication factor {replicas}, {moving} of {partitions} partitions moving\n\n"
+            "{nodes} nodes, epoch {epoch}, replication factor {replicas}, {moving} of {partitions} partitions moving{level}\n\n"
         );
         rows.iter().for_each(|row| text.push_str(&format_row(row, &rows)));
         let sections = [
             ("if a data centre is lost", self.dc_loss_lines(partitions)),
             ("in progress", self.progress()),
+            ("upgrade", self.lines("upgrade")),
             ("warnings from the queried node", self.lines("concerns")),
         ];
         for (heading, lines) in sections {

@@ -53,6 +53,9 @@ pub(crate) trait Admin: Send + Sync {
     fn change_cluster_settings(&self, changes: Vec<ClusterSettingChange>) -> ExternalFuture;
     /// Returns the cluster-wide settings that members do not follow, each with the member's name.
     fn setting_drift(&self) -> Vec<(String, SettingDrift)>;
+    /// Raises the cluster to this release's protocol level, starting when the result is awaited. Fails unless all members
+    /// are known to support it.
+    fn finalize_upgrade(&self) -> ExternalFuture;
     /// Returns the partition moves that this node has observed.
     fn move_history(&self) -> MoveHistory;
     /// Returns the time in milliseconds up to which the local replica of `partition` is known to be in sync with all others,

@@ -420,6 +420,14 @@ pub static SPECS: &[Spec] = &[
          after its stop signal.",
     ),
     Spec::new(
+        "upgrade-hold",
+        Kind::Choice(&["yes", "no"]),
+        "no",
+        "Whether the cluster stays at its protocol level after an upgrade until RING FINALIZE, so that nodes can go \
+         back to the previous release. One member with yes holds the whole cluster. With no on all members, the \
+         level rises as soon as all are upgraded.",
+    ),
+    Spec::new(
         "snapshot-dir",
         Kind::Text,
         "",

@@ -32,6 +32,7 @@ use crate::node::identity::check_levels;
 use crate::node::large_values::LargeValues;
 use crate::node::logging::LogControl;
 use crate::node::security::Security;
+use crate::node::upgrade::Upgrade;
 use crate::node::wiring::members;
 use crate::node::wiring::repair::RepairServices;
 use crate::node::{Ending, status, users};
@@ -48,6 +49,7 @@ pub(crate) struct NodeAdmin {
     pub(super) agreement: Arc<Agreement>,
     pub(super) gossip: Arc<Gossip>,
     pub(super) peers: Arc<Peers>,
+    pub(super) upgrade: Arc<Upgrade>,
     pub(super) security: Arc<Security>,
     pub(super) registry: Arc<ClientRegistry>,
     pub(super) buffers: Arc<BufferBudget>,
@@ -79,6 +81,7 @@ pub(super) struct AdminParts {
     pub(super) agreement: Arc<Agreement>,
     pub(super) gossip: Arc<Gossip>,
     pub(super) peers: Arc<Peers>,
+    pub(super) upgrade: Arc<Upgrade>,
     pub(super) security: Arc<Security>,
     pub(super) registry: Arc<ClientRegistry>,
     pub(super) buffers: Arc<BufferBudget>,
@@ -98,6 +101,7 @@ impl NodeAdmin {
             agreement,
             gossip,
             peers,
+            upgrade,
             security,
             registry,
             buffers,
@@ -116,6 +120,7 @@ impl NodeAdmin {
             agreement,
             gossip,
             peers,
+            upgrade,
             security,
             registry,
             buffers,
@@ -378,6 +383,10 @@ impl Admin for NodeAdmin {
 
     fn setting_drift(&self) -> Vec<(String, SettingDrift)> {
         self.cluster_settings.drift(self)
+    }
+
+    fn finalize_upgrade(&self) -> ExternalFuture {
+        Box::pin(Arc::clone(&self.upgrade).finalize())
     }
 
     fn move_history(&self) -> MoveHistory {

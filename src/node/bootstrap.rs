@@ -12,6 +12,7 @@ use annulus_env::Env;
 use annulus_kv::ledger::{Candidacy, Cause, Claim, Ledger, Membership, Secret, TopologyValue};
 use annulus_kv::peer::{LocalIdentity, Options, PeerAcceptor, PeerParts};
 use annulus_kv::topology::{self, JoinRequest, JoinState, PendingBootstrap};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::{Candidate, Topology};
 use tokio::task::{LocalSet, spawn_local};
 use tokio_util::sync::CancellationToken;
@@ -21,6 +22,7 @@ use crate::node::data_dir::{self, StartMode};
 use crate::node::error::Error;
 use crate::node::identity::{self, BoundAddresses};
 use crate::node::peer_listener::PeerListener;
+use crate::node::upgrade;
 use crate::server::Lifecycle;
 
 /// The inputs of the bootstrap.
@@ -76,17 +78,21 @@ impl BootstrapInputs<'_> {
         if wanted != 1 {
             candidacy.keep()?;
         }
+        let id = own.id;
         // Connection tasks stay on this thread.
-        let membership = match wanted {
-            0 => LocalSet::new().run_until(self.join(own, candidacy.claim())).await?,
-            1 => self.found(own.id, vec![own])?,
-            _ => {
-                let id = own.id;
-                let gathered = LocalSet::new().run_until(self.wait_for_founders(own, wanted)).await;
-                self.found(id, gathered)?
+        let (founders, level) = match wanted {
+            0 => {
+                let membership = LocalSet::new().run_until(self.join(own, candidacy.claim())).await?;
+                return Ok(candidacy.become_member(membership)?);
             }
+            1 => (vec![own], ProtocolLevel::LATEST),
+            _ => LocalSet::new().run_until(self.wait_for_founders(own, wanted)).await,
         };
-        Ok(candidacy.become_member(membership)?)
+        let ledger = candidacy.become_member(self.found(id, founders)?)?;
+        // The other founders learn the level from this node before they serve clients.
+        let level = if upgrade::is_held(self.settings) { ProtocolLevel::OLDEST } else { level };
+        ledger.update(|facts| facts.formats = level.formats())?;
+        Ok(ledger)
     }
 
     /// Returns the description that this node advertises.
@@ -143,16 +149,17 @@ impl BootstrapInputs<'_> {
         membership_in(own, secret, &topology)
     }
 
-    /// Waits until `wanted` nodes are present, including `own`.
-    async fn wait_for_founders(&self, own: Candidate, wanted: u16) -> Vec<Candidate> {
+    /// Waits until `wanted` nodes are present, including `own`. Returns them, and a level that all support.
+    async fn wait_for_founders(&self, own: Candidate, wanted: u16) -> (Vec<Candidate>, ProtocolLevel) {
         let local = Arc::new(self.local_identity(own.id, None));
         let address = own.peer;
         let bootstrap =
             Rc::new(PendingBootstrap::new(own, wanted, self.settings.duration("max-clock-skew"), self.env.clone()));
         let random = Arc::clone(&self.env.random);
         let acceptor = PeerAcceptor::new(Rc::<PendingBootstrap>::clone(&bootstrap), local, random, Options::default());
+        let acceptor = Rc::new(acceptor);
         let stop = CancellationToken::new();
-        let serving = spawn_local(Rc::new(acceptor).run(Box::new(self.peers.clone()), stop.clone()));
+        let serving = spawn_local(Rc::clone(&acceptor).run(Box::new(self.peers.clone()), stop.clone()));
         let report = |present| {
             self.progress.set_waiting_for(format!("bootstrapping a cluster: {present} of {wanted} nodes are present"));
             tracing::info!(
@@ -165,7 +172,7 @@ impl BootstrapInputs<'_> {
         stop.cancel();
         // Whether the task finished or was cancelled, it serves no more connections.
         drop(serving.await);
-        candidates
+        (candidates, acceptor.lowest_level())
     }
 
     /// Sends join requests until this node is a member.

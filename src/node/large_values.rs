@@ -29,7 +29,6 @@ impl LargeValues {
         let is_supported = !topology.is_multi_node()
             || admin.gossip.is_agreed(WireFormat::LARGE_VALUES)
             || all_support(&admin.gossip, &topology, WireFormat::LARGE_VALUES);
-        admin.peers.set_sends_fragments(is_supported && topology.is_multi_node());
         let limit = if is_supported { self.pair_bytes } else { self.pair_bytes_during_upgrade };
         admin.replica.large_store().set_pair_limit(limit);
     }

@@ -148,6 +148,7 @@ impl Node {
             agreement,
             gossip,
             peers: Arc::clone(&wiring.peers),
+            upgrade: Arc::clone(&wiring.upgrade),
             security: Arc::clone(&peers.security),
             registry,
             buffers: BufferBudget::new(settings.bytes("connection-buffers-max") as usize),

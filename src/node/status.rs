@@ -68,18 +68,7 @@ pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
         collection_max_bytes: admin.replica.large_store().size_limit(),
         keyspace: keyspace(&admin.replica),
         budgets,
-        store: StoreStatus {
-            durability: engine_options::durability_name(settings),
-            log_bytes: engine.appended().0,
-            log_durable_bytes: engine.durable().0,
-            disk_free_bytes: admin.env.disk.free_bytes(admin.identity().data.as_ref()).unwrap_or(0),
-            disk_size_bytes: admin.env.disk.size_bytes(admin.identity().data.as_ref()).unwrap_or(0),
-            accepts_writes: engine.writable().is_ok(),
-            engine: engine_options::info_fields(&stats, &admin.store),
-            last_error: stats.last_error.clone(),
-            damage: stats.damage.clone(),
-            stats,
-        },
+        store: store(admin, settings, stats),
         gossip: admin.gossip.metrics(),
         workers: admin.runner.statuses().iter().map(|status| (status.name, status.to_string())).collect(),
         cluster: cluster(admin),
@@ -95,7 +84,24 @@ pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
         refusals: refusals(admin, settings),
         warnings: [warnings(admin, settings), scaling.notices.clone()].concat(),
         unapplied_settings: 0,
+        upgrade: admin.upgrade.status(),
         scaling,
+    }
+}
+
+fn store(admin: &NodeAdmin, settings: &Settings, stats: annulus_storage::Stats) -> StoreStatus {
+    let engine = admin.replica.engine();
+    StoreStatus {
+        durability: engine_options::durability_name(settings),
+        log_bytes: engine.appended().0,
+        log_durable_bytes: engine.durable().0,
+        disk_free_bytes: admin.env.disk.free_bytes(admin.identity().data.as_ref()).unwrap_or(0),
+        disk_size_bytes: admin.env.disk.size_bytes(admin.identity().data.as_ref()).unwrap_or(0),
+        accepts_writes: engine.writable().is_ok(),
+        engine: engine_options::info_fields(&stats, &admin.store),
+        last_error: stats.last_error.clone(),
+        damage: stats.damage.clone(),
+        stats,
     }
 }
 

@@ -10,6 +10,7 @@ use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
 use annulus_base::types::NodeNumber;
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 
 use crate::session::{DenialReason, PauseMode, SubscriptionKind};
@@ -258,6 +259,9 @@ fn cluster(report: &StatusReport<'_>, lines: &mut Lines) {
     lines.line("cluster_nodes", topology.members().len());
     lines.line("cluster_replicas", topology.replicas_in(&identity.dc));
     lines.line("cluster_nodes_unreachable", report.status.cluster.unreachable());
+    lines.line("cluster_protocol_level", report.status.upgrade.level);
+    lines.line("cluster_protocol_level_supported", ProtocolLevel::LATEST);
+    lines.line("cluster_upgrade_held", u64::from(report.status.upgrade.is_held()));
     let clock = report.status.cluster.view.clock();
     lines.line("cluster_clock_ahead_ms", clock.ahead_ms);
     lines.line("cluster_clock_is_off", u64::from(clock.is_skewed));

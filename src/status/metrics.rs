@@ -207,6 +207,8 @@ fn cluster(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
     }
     board.gauge(&metrics::CLUSTER_METADATA_BYTES, &[], topology.metadata_bytes() as f64);
     board.gauge(&metrics::CLUSTER_SETTINGS_UNAPPLIED, &[], status.unapplied_settings as f64);
+    board.gauge(&metrics::CLUSTER_PROTOCOL_LEVEL, &[], f64::from(status.upgrade.level));
+    board.gauge(&metrics::CLUSTER_UPGRADE_HELD, &[], f64::from(status.upgrade.is_held()));
     board.gauge(&metrics::PARTITIONS, &[], status.partitions.count as f64);
     board.gauge(&metrics::PARTITIONS_WITHOUT_QUORUM, &[], status.partitions.without_quorum as f64);
     board.gauge(&metrics::PARTITIONS_MOVING, &[], status.partitions.moving as f64);

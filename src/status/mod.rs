@@ -16,6 +16,7 @@ mod node;
 mod report;
 mod scaling;
 mod security;
+mod upgrade;
 
 pub(crate) use command_stats::{BatchTiming, CallMode, CommandCall, CountedCommand, Stats, StatsPeriod};
 pub(crate) use family::CommandFamily;
@@ -29,3 +30,4 @@ pub(crate) use node::{
 pub(crate) use report::StatusReport;
 pub(crate) use scaling::ScalingStatus;
 pub(crate) use security::{ReloadStatus, SecurityStatus};
+pub(crate) use upgrade::UpgradeStatus;

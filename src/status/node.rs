@@ -16,7 +16,7 @@ use annulus_model::ring::{Member, Topology};
 use annulus_storage as storage;
 
 use crate::session::PauseState;
-use crate::status::ScalingStatus;
+use crate::status::{ScalingStatus, UpgradeStatus};
 
 /// A snapshot of a node's state.
 #[derive(Clone, Debug, Default)]
@@ -79,6 +79,8 @@ pub(crate) struct NodeStatus {
     pub warnings: Vec<String>,
     /// Cluster-wide settings that this node cannot apply.
     pub unapplied_settings: usize,
+    /// The protocol level, and what keeps it from rising.
+    pub upgrade: UpgradeStatus,
     /// Node load and the desired number of nodes.
     pub scaling: ScalingStatus,
 }

@@ -1,9 +1,10 @@
 //! Tests that data written by earlier releases opens unchanged: every key, with its expiry and its siblings or
-//! elements.
+//! elements. Also tests the upgrade hold.
 //!
 //! `compat/upgrade` generates the fixtures. `tests/data/RELEASE.txt` has the release's replies. `RELEASE.tar.gz` has a
 //! standalone node that was killed with SSTables and an unflushed WAL, and a member of a three-node cluster that stores
-//! hints for another member.
+//! hints for another member. `RELEASE-cluster.*` has all three members of a cluster: the third missed writes, and the others
+//! were killed while they committed transactions.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,11 +13,14 @@ use std::process::Command;
 use rustix::process::Signal;
 use sha2::{Digest as _, Sha256};
 
-use crate::bootstrap::wait_until;
+use crate::bootstrap::{all_are_connected, cluster_info, wait_until};
 use crate::command_line::annulus;
 use crate::server::{Connection, Server, bulks};
 
-const RELEASES: [&str; 2] = ["e15610a", "7fd1cce"];
+const RELEASES: [&str; 3] = ["e15610a", "7fd1cce", LAST_RELEASE];
+const LAST_RELEASE: &str = "a195fac";
+const HOLD: &[&str] = &["--upgrade-hold", "yes"];
+const OK: &str = "+OK\r\n";
 
 fn kept(release: &str, extension: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(format!("{release}.{extension}"))
@@ -144,6 +148,122 @@ fn member_reads_all_data_and_hints_of_earlier_releases() {
         let count: usize = count.parse().expect("a number");
         wait_until("that all hints are read", || hints(&server.connect().line("INFO cluster")) == count);
     }
+}
+
+/// Starts all members of a cluster of `release`, at new addresses. Only the first gets `flags`.
+fn old_cluster(release: &str, flags: &[&str]) -> [Server; 3] {
+    let mut nodes = ["1", "2", "3"].map(|name| old_node(&format!("{release}-cluster"), name));
+    let seeds = nodes.each_ref().map(|node| format!("127.0.0.1:{}", node.peer_port())).join(",");
+    for (node, flags) in nodes.iter_mut().zip([flags, &[], &[]]) {
+        node.start_again_without_waiting(&[&["--join", &seeds, "--hints-max-age", "8760h"], flags].concat());
+    }
+    nodes.iter_mut().for_each(Server::wait_until_it_answers);
+    wait_until("that all are connected", || all_are_connected(&nodes));
+    let addresses = nodes.each_ref().map(|node| format!("@{} ", node.peer_port()));
+    for node in &nodes {
+        wait_until("that the topology has the new addresses", || {
+            let lines = node.connect().line("CLUSTER NODES");
+            addresses.iter().all(|address| lines.contains(address))
+        });
+        wait_until("that it has a quorum", || node.connect().line("GET whole").starts_with('$'));
+    }
+    nodes
+}
+
+/// Checks that the interrupted transfers are complete or absent and that none that was acknowledged is lost. Then deletes
+/// their keys, which must not be locked.
+fn check_transfers(fixture: &str, client: &mut Connection) {
+    let text = std::fs::read_to_string(kept(fixture, "txt")).expect("it is kept");
+    for line in text.lines().filter_map(|line| line.strip_prefix("transfers ")) {
+        let (keys, acknowledged) = line.rsplit_once(' ').expect("two keys and a number");
+        let reply = client.line(&format!("EVAL return(redis.call('MGET',KEYS[1],KEYS[2])) 2 {keys}"));
+        let balances: Vec<i64> = bulks(&reply).iter().map(|balance| balance.parse().expect("a number")).collect();
+        let acknowledged: i64 = acknowledged.parse().expect("a number");
+        let is_atomic = matches!(balances[..], [debit, credit] if debit + credit == 0 && credit >= acknowledged);
+        assert!(is_atomic, "{fixture}: {line}: {reply}");
+        assert_eq!(client.number(&format!("DEL {keys}")), 2);
+    }
+}
+
+fn level(node: &Server) -> String {
+    cluster_info(node, "cluster_protocol_level")
+}
+
+/// The format version of the node's ledger. The last release reads up to 7.
+fn ledger_version(node: &Server) -> u8 {
+    std::fs::read(node.data().join("ledger")).expect("every node has one")[8]
+}
+
+fn kill(node: &mut Server) {
+    node.signal(Signal::KILL);
+    node.wait_until_it_ends();
+}
+
+#[test]
+fn clusters_of_earlier_releases_open_whole_when_all_nodes_start() {
+    for release in RELEASES {
+        let fixture = format!("{release}-cluster");
+        let nodes = old_cluster(release, &[]);
+        check_transfers(&fixture, &mut nodes[0].connect());
+        for node in &nodes {
+            let found = differences(&fixture, "cluster", &mut node.connect());
+            // DBSIZE asks one replica, which may not have caught up yet.
+            assert!(found.iter().all(|difference| difference.starts_with("database ")), "{release}: {found:?}");
+        }
+        wait_until("that the third member has caught up", || {
+            let mut client = nodes[2].connect();
+            client.check(&[("CONSISTENCY READ ONE", OK)]);
+            differences(&fixture, "cluster", &mut client).is_empty()
+        });
+        wait_until("that the level rises", || nodes.iter().all(|node| level(node) == "2"));
+    }
+}
+
+#[test]
+fn one_member_holds_an_upgrade_until_ring_finalize() {
+    let mut nodes = old_cluster(LAST_RELEASE, HOLD);
+    let held = format!("held until RING FINALIZE by upgrade-hold on: {}", cluster_info(&nodes[0], "node_name"));
+    for node in &nodes {
+        node.wait_until_it_logs(&held);
+        wait_until("that INFO shows the hold", || cluster_info(node, "cluster_upgrade_held") == "1");
+        assert_eq!((level(node).as_str(), ledger_version(node)), ("1", 7));
+    }
+    let metrics = nodes[0].http("/metrics");
+    assert!(metrics.contains("\nannulus_cluster_protocol_level 1\n"), "{metrics}");
+    assert!(metrics.contains("\nannulus_cluster_upgrade_held 1\n"), "{metrics}");
+    let (_, status) = annulus(&["status", "--at", &format!("127.0.0.1:{}", nodes[0].port())]);
+    assert!(status.contains(", protocol level 1\n") && status.contains(&held), "{status}");
+
+    let absent = cluster_info(&nodes[2], "node_name");
+    kill(&mut nodes[2]);
+    wait_until("that it is missed", || cluster_info(&nodes[1], "cluster_nodes_unreachable") == "1");
+    let refusal = nodes[1].connect().line("RING FINALIZE");
+    assert!(refusal.starts_with("-UNAVAILABLE") && refusal.contains(&absent), "{refusal}");
+    nodes[2].start_again(&[]);
+    wait_until("that it is back", || all_are_connected(&nodes));
+
+    nodes[1].connect().check(&[("RING FINALIZE", OK), ("RING FINALIZE", OK)]);
+    nodes.iter().for_each(|node| node.wait_until_it_logs("the protocol level has risen"));
+    nodes.iter_mut().for_each(kill);
+    assert_eq!(nodes.each_ref().map(ledger_version), [8; 3]);
+    nodes[0].start_again(HOLD);
+    assert_eq!([level(&nodes[0]), cluster_info(&nodes[0], "cluster_upgrade_held")], ["2", "0"]);
+}
+
+#[test]
+fn standalone_node_rises_at_its_first_start_unless_it_is_held() {
+    let mut automatic = old_node(LAST_RELEASE, "alone");
+    automatic.start_again(&[]);
+    assert_eq!(level(&automatic), "2");
+    let mut held = old_node(LAST_RELEASE, "alone");
+    held.start_again(HOLD);
+    held.wait_until_it_logs("held until RING FINALIZE");
+    let mut user = held.connect();
+    user.check(&[("AUTH app secret", OK)]);
+    assert!(user.line("RING FINALIZE").starts_with("-NOPERM"));
+    assert_eq!((level(&held).as_str(), ledger_version(&held)), ("1", 7));
+    held.connect().check(&[("RING FINALIZE", OK)]);
+    assert_eq!((level(&held).as_str(), ledger_version(&held)), ("2", 8));
 }
 
 /// Counts the hints that the node stores or has dropped for their age. The fixtures will eventually be older than any

@@ -216,6 +216,16 @@ topics! {
             &[],
             "Values from RING CONFIG that this node cannot apply. Normally 0."
         );
+        CLUSTER_PROTOCOL_LEVEL = gauge(
+            "annulus_cluster_protocol_level",
+            &[],
+            "Protocol level in use. Releases with a lower level are refused."
+        );
+        CLUSTER_UPGRADE_HELD = gauge(
+            "annulus_cluster_upgrade_held",
+            &[],
+            "1 while upgrade-hold on a reachable member keeps the protocol level from rising."
+        );
         PARTITIONS = gauge(
             "annulus_arcs",
             &[],

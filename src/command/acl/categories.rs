@@ -155,6 +155,7 @@ mod tests {
         let expected = [
             ("ring", "slow"),
             ("ring|nodes", "slow"),
+            ("ring|finalize", "admin slow dangerous"),
             ("ring|remove", "admin slow dangerous"),
             ("ring|weight", "admin slow dangerous"),
             ("snapshot", "admin slow dangerous"),

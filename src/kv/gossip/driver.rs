@@ -257,7 +257,6 @@ impl Gossip {
         let mut state = self.state.lock();
         state.set_connections(&connected);
         state.membership.tick(now);
-        state.membership.publish_formats();
         let requests = state.membership.requests(&numbers, now);
         // Probes of the accused find the dead connections, so that idle ones need few pings.
         peers.set_pings_rarely(state.membership.has_neighbours());
@@ -267,17 +266,8 @@ impl Gossip {
     }
 
     /// Tells the node which formats it may use.
-    fn report_formats(&self, owner: &dyn GossipListener, peers: &Peers) {
+    fn report_formats(&self, owner: &dyn GossipListener, _peers: &Peers) {
         let state = self.state.lock();
-        if state.membership.is_agreed(WireFormat::INITIATOR_FIRST) {
-            peers.refuse_old_handshake();
-        }
-        if state.membership.is_agreed(WireFormat::LOCKS) {
-            peers.require_locks();
-        }
-        if state.membership.is_agreed(WireFormat::FUNCTIONS) {
-            peers.require_functions();
-        }
         let all_know_markers = !state.membership.is_unknown_to_some(WireFormat::DELETE_MARKERS);
         let all_read_prunable = state.membership.is_agreed(WireFormat::PRUNABLE);
         let [all_read_deltas, all_read_streams, all_copy_pages] =
@@ -383,12 +373,8 @@ impl Gossip {
             Some(from) => state.membership.receive_response(from, message, self.now()),
             None => state.membership.receive(message, self.now()),
         };
-        // An agreement cannot wait for the next round: if a member restarts first, its formats are unknown again.
-        let before = state.membership.agreed_formats();
-        state.membership.publish_formats();
-        let has_new_formats = state.membership.agreed_formats() != before;
         drop(state);
-        if has_new_formats || received.changes.iter().any(is_urgent) {
+        if received.changes.iter().any(is_urgent) {
             self.changed.notify_one();
         }
         received.reply

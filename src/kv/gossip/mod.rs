@@ -23,6 +23,7 @@
 //! Connections are made by [`crate::peer`], and the owner decides how to react to a node that is down.
 
 mod driver;
+mod level;
 mod listener;
 mod publish;
 mod stats;
@@ -35,6 +36,7 @@ pub use driver::{Gossip, GossipContext, GossipParts};
 
 #[cfg(test)]
 pub(crate) use driver::INTERVAL;
+pub use level::UpgradeReadiness;
 pub use listener::{GossipEvent, GossipListener};
 pub use stats::GossipStats;
 pub use values::{DiskUsage, HintBacklog, HintsForNode, NodeAddresses, NodeLoad, NodeMeasurements};

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use annulus_base::types::{ClusterId, Epoch, Incarnation, NodeId, NodeNumber, PartitionLayout};
 use annulus_env::sim::SimMachine;
-use annulus_model::membership::{self, GossipMessage, Key, Liveness, Membership, Options};
+use annulus_model::membership::{self, GossipMessage, Key, Liveness, Membership, Options, ProtocolLevel};
 use annulus_model::ring::{Candidate, Topology, TopologyChange};
 use parking_lot::Mutex;
 
 use crate::gossip::{
     DiskUsage, Gossip, GossipEvent, GossipListener, GossipParts, HintBacklog, HintsForNode, NodeLoad, NodeMeasurements,
-    TOPIC, values,
+    TOPIC, UpgradeReadiness, values,
 };
 use crate::replica::TimeSource;
 use crate::{peer, wire};
@@ -144,6 +144,35 @@ fn invalid_requests_get_no_response() {
 }
 
 #[test]
+fn upgrade_relies_only_on_current_reports_of_the_connected_process() {
+    let (gossip, _listener) = node_one();
+    let remote = |incarnation, level| peer::RemoteNode {
+        node: id(2),
+        cluster: Some(ClusterId([1; 20])),
+        incarnation: Some(Incarnation(incarnation)),
+        level: ProtocolLevel(level),
+    };
+    let report = |mut two: Membership, epoch| {
+        two.publish_formats();
+        two.set(Key::EPOCH, &values::encode(Some(&Epoch(epoch)))).unwrap();
+        exchange(&gossip, &mut two);
+    };
+    let readiness = |remote| gossip.upgrade_readiness(remote, Epoch(1));
+    gossip.observe(&peer::PeerEvent::Connected(remote(1, 2)));
+    assert_eq!(readiness(remote(1, 2)), UpgradeReadiness::Unknown);
+    report(peer_state(2, 1), 1);
+    assert_eq!(readiness(remote(1, 2)), UpgradeReadiness::Ready);
+    assert_eq!(readiness(remote(2, 1)), UpgradeReadiness::Old, "it was rolled back");
+    assert_eq!(readiness(remote(3, 2)), UpgradeReadiness::Unknown, "it may have been restarted with the hold");
+    let mut holding = peer_state(2, 3);
+    holding.hold_upgrade();
+    report(holding, 1);
+    assert_eq!(readiness(remote(3, 2)), UpgradeReadiness::Holding);
+    report(peer_state(2, 4), 2);
+    assert_eq!(readiness(remote(4, 2)), UpgradeReadiness::Unknown, "an old node may have joined");
+}
+
+#[test]
 fn newer_topology_is_reported_until_adopted() {
     let (gossip, listener) = node_one();
     let mut two = peer_state(2, 1);
@@ -155,6 +184,7 @@ fn newer_topology_is_reported_until_adopted() {
         node: id(2),
         cluster: Some(ClusterId([1; 20])),
         incarnation: None,
+        level: ProtocolLevel::LATEST,
     }));
     gossip.publish(&*listener);
     gossip.publish(&*listener);
@@ -199,7 +229,12 @@ fn a_copied_data_directory_is_noticed() {
 #[test]
 fn connection_events_change_reachability_at_once() {
     let (gossip, listener) = node_one();
-    let remote = peer::RemoteNode { node: id(2), cluster: Some(ClusterId([1; 20])), incarnation: None };
+    let remote = peer::RemoteNode {
+        node: id(2),
+        cluster: Some(ClusterId([1; 20])),
+        incarnation: None,
+        level: ProtocolLevel::LATEST,
+    };
     let seen = |event: &peer::PeerEvent| {
         gossip.observe(event);
         gossip.publish(&*listener);

@@ -16,7 +16,7 @@
 //!           has a store u8 | sequence number u64                                           since version 5
 //!           0 u8, or 1 u8 | boot u64 | may lose u8                                         since version 6
 //!           count, varint | count x (node u16, last incarnation u64, previous u64)  nodes ascending   since version 6
-//!           formats that all members read u64                                              since version 6
+//!           formats of the protocol level u64                                              since version 6
 //! ```
 //!
 //! Integers are little-endian. The length is that of the body, and the CRC covers everything but itself. Every version
@@ -26,10 +26,14 @@
 //! was salvaged or restored; before version 4 no partition is stale; before version 5 no store is known, and the single
 //! copy has sequence number 0; before version 6 every shutdown counts as clean; before version 7 no ballot was
 //! promised.
+//!
+//! Version 8 has the body of version 7. It is written from protocol level 2 on, so that older releases refuse a directory
+//! whose data they may not understand.
 
 use annulus_base::codec::{Crc64, DecodeError, Reader, put_bytes, put_u16, put_u32, put_u64, put_varint};
 use annulus_base::types::{DATABASES, Database, Epoch, Incarnation, NodeId, NodeNumber, PartitionId, PartitionLayout};
 use annulus_model::causality::{Ballot, MAX_INCARNATION, Time};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::paxos::PaxosAcceptor;
 
 use crate::ledger::{
@@ -40,8 +44,8 @@ use crate::ledger::{
 /// The first bytes of every ledger. The last one stops a terminal that prints the file.
 const MAGIC: [u8; 8] = *b"annulus\x1a";
 
-/// The format version that this code writes, and the newest that it reads.
-pub(super) const VERSION: u32 = 7;
+/// The newest format version that this code reads and writes.
+pub(super) const VERSION: u32 = 8;
 
 /// The first version with votes on the next topology.
 const WITH_ACCEPTOR: u32 = 2;
@@ -111,7 +115,8 @@ pub(super) fn encode(facts: &Facts, sequence: u64) -> Vec<u8> {
     body.push(u8::from(facts.has_store));
     put_u64(&mut body, sequence);
     put_incarnations(&mut body, facts);
-    with_head(VERSION, &body)
+    let can_roll_back = ProtocolLevel::from_formats(facts.formats) == ProtocolLevel::OLDEST;
+    with_head(if can_roll_back { WITH_BALLOTS } else { VERSION }, &body)
 }
 
 /// Decodes a file into its state and sequence number.

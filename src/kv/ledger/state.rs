@@ -129,7 +129,7 @@ pub struct Facts {
     pub running: Option<Running>,
     /// The latest known incarnations of the other members.
     pub incarnations: BTreeMap<NodeNumber, KnownIncarnations>,
-    /// The formats that all members were known to read, numbered as in [`annulus_model::membership::WireFormat`].
+    /// The protocol level in use; see [`annulus_model::membership::ProtocolLevel::formats`].
     pub formats: u64,
 }
 

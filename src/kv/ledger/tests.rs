@@ -10,6 +10,7 @@ use annulus_env::os::OsDisk;
 use annulus_env::sim::{Fault, OperationKind, SeededRandom, SimDisk, Survival};
 use annulus_env::{Disk, OpenMode};
 use annulus_model::causality::{self, Time};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::paxos::{AcceptorOutcome, PaxosAcceptor, PaxosBallot, PaxosRequest, Prepare};
 use proptest::prelude::{ProptestConfig, any, proptest};
 
@@ -136,6 +137,16 @@ fn encoding_matches_the_golden_file() {
     let written: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(written, GOLDEN.trim(), "a stored ledger would no longer be read: this needs a new format version");
     assert_eq!(format::decode(&bytes), Ok((sample(), SEQUENCE)));
+}
+
+#[test]
+fn older_releases_can_read_the_ledger_only_at_the_first_level() {
+    let at_level = |level| Facts { formats: ProtocolLevel(level).formats(), ..sample() };
+    assert_eq!(format::encode(&at_level(1), SEQUENCE)[8..12], 7_u32.to_le_bytes());
+    let bytes = format::encode(&at_level(2), SEQUENCE);
+    let written: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    assert_eq!(written, include_str!("../../../tests/data/ledger-8.txt").trim());
+    assert_eq!(format::decode(&bytes), Ok((at_level(2), SEQUENCE)));
 }
 
 /// Removes the promised ballots, which earlier formats did not store.
@@ -293,7 +304,7 @@ fn every_corruption_is_detected() {
         }
         assert!(matches!(format::decode(&bytes[..at]), Err(LedgerDecodeError::Corrupt { .. })), "cut at {at}");
     }
-    assert_eq!(format::decode(&format::with_head(8, b"what comes")), Err(LedgerDecodeError::Future { version: 8 }));
+    assert_eq!(format::decode(&format::with_head(9, b"what comes")), Err(LedgerDecodeError::Future { version: 9 }));
 }
 
 /// Flips a bit in one copy of the ledger.
@@ -347,10 +358,10 @@ fn open_fails_with_advice_if_no_copy_is_intact() {
     let reading = Ledger::read(&disk, Path::new(DIR)).expect("the other is sound");
     assert!(matches!(reading.copy_error, Some(Error::TooLarge { .. })), "read before its length is looked at");
     drop(reading);
-    let later = format::with_head(8, b"what comes");
+    let later = format::with_head(9, b"what comes");
     file.truncate(later.len() as u64).and_then(|()| file.write_at(&later, 0)).expect("no limit");
     let error = open(&disk).err().expect("from the future").to_string();
-    assert_eq!(error, "ledger srv/data/ledger has format 8, this version reads up to 7");
+    assert_eq!(error, "ledger srv/data/ledger has format 9, this version reads up to 8");
 }
 
 #[test]
@@ -548,7 +559,7 @@ proptest! {
         body[at] = byte;
         let file = format::with_head(format::VERSION, &body);
         match format::decode(&file) {
-            Ok((facts, sequence)) => assert_eq!(format::encode(&facts, sequence), file, "one ledger, one encoding"),
+            Ok((facts, sequence)) => assert_eq!(format::encode(&facts, sequence)[24..], body, "one ledger, one encoding"),
             Err(copy_error) => assert!(matches!(copy_error, LedgerDecodeError::Corrupt { .. })),
         }
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use annulus_base::types::NodeId;
 use annulus_env::{Listener, Random, Stream, Unattached};
+use annulus_model::membership::ProtocolLevel;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -47,6 +48,7 @@ pub struct PeerAcceptor {
     latest: RefCell<BTreeMap<NodeId, CancellationToken>>,
     /// When each refusal was last logged, by address and fault.
     logged: Mutex<BTreeMap<(IpAddr, HandshakeFault), Instant>>,
+    lowest_level: Cell<ProtocolLevel>,
 }
 
 impl PeerAcceptor {
@@ -61,13 +63,31 @@ impl PeerAcceptor {
         let (unauthenticated, served) =
             (HandshakeSlots::new(options.unauthenticated_connections), <[Cell<usize>; 2]>::default());
         let (stats, latest, logged) = (Arc::default(), RefCell::default(), Mutex::default());
-        PeerAcceptor { service, local, random, options, peers: None, stats, unauthenticated, served, latest, logged }
+        PeerAcceptor {
+            service,
+            local,
+            random,
+            options,
+            peers: None,
+            stats,
+            unauthenticated,
+            served,
+            latest,
+            logged,
+            lowest_level: Cell::new(ProtocolLevel::LATEST),
+        }
     }
 
     /// Rejects a process that connects with the ID of one of `peers` while that peer is up.
     #[must_use]
     pub fn refusing_duplicates_of(self, peers: Arc<Peers>) -> Self {
         PeerAcceptor { peers: Some(peers), ..self }
+    }
+
+    /// The level of the oldest release among this node and all that it has admitted.
+    #[must_use]
+    pub fn lowest_level(&self) -> ProtocolLevel {
+        self.lowest_level.get()
     }
 
     /// Returns a snapshot of its connections' counters.
@@ -113,6 +133,7 @@ impl PeerAcceptor {
         match self.authenticate(connection).await {
             Ok((stream, from)) => {
                 Stats::add(&self.stats.connected, 1);
+                self.lowest_level.set(self.lowest_level().min(from.level));
                 let served = self.served(&from);
                 served.set(served.get() + 1);
                 let _leaving = ServedGuard(served);
@@ -120,7 +141,11 @@ impl PeerAcceptor {
                     InboundLink::new(&*self.service, &self.stats, (stream, from), (&self.options, &self.local));
                 let superseded = CancellationToken::new();
                 self.latest.borrow_mut().insert(from.node, superseded.clone()).inspect(CancellationToken::cancel);
-                let broken = inbound.run(&superseded).await;
+                let broken = tokio::select! {
+                    biased;
+                    outdated = self.local.outdated(from) => outdated,
+                    broken = inbound.run(&superseded) => broken,
+                };
                 if !superseded.is_cancelled() {
                     self.latest.borrow_mut().remove(&from.node);
                 }
@@ -180,9 +205,8 @@ impl PeerAcceptor {
             let (identity, previous_secret) = self.local.with_previous_secret();
             let side = HandshakeSide::new(identity, self.local.incarnation, &*self.random);
             let side = HandshakeSide { previous_secret, binding, ..side };
-            let greetings = self.local.handshake_mode();
-            let from =
-                handshake::respond(&mut *stream, (&side, greetings), async |from| self.admit(from).await).await?;
+            let level = self.local.required_level();
+            let from = handshake::respond(&mut *stream, &side, level, async |from| self.admit(from).await).await?;
             Ok((stream, from))
         };
         let limit = self.options.connect_timeout;

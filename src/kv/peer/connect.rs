@@ -48,7 +48,7 @@ async fn connect_as(parts: &PeerParts, target: PeerTarget, identity: PeerIdentit
 async fn introduce(parts: &PeerParts, target: PeerTarget, identity: PeerIdentity, transport: Transport) -> Connected {
     let Transport { mut stream, binding } = transport;
     let side = HandshakeSide { binding, ..HandshakeSide::new(identity, parts.local.incarnation, &*parts.random) };
-    let remote = handshake::initiate(&mut *stream, (&side, parts.local.handshake_mode()), target.node).await?;
+    let remote = handshake::initiate(&mut *stream, &side, parts.local.required_level(), target.node).await?;
     Ok((stream, remote))
 }
 

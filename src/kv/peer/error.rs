@@ -126,4 +126,6 @@ pub(super) enum LinkError {
     UnexpectedResponse,
     #[error("the peer was silent for {0:?}")]
     Silent(std::time::Duration),
+    #[error("the peer's release does not support the cluster's new protocol level")]
+    Outdated,
 }

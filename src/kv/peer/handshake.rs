@@ -10,21 +10,16 @@
 //! hello   "annulus\n" | version u16 | flags u8 | cluster, 20 bytes | node, 20 bytes | nonce, 32 bytes
 //! proof   HMAC-SHA-256 of: role | initiator's hello | responder's hello | over TLS, the session's channel binding
 //!         The key is the secret, or the join secret if one end has no cluster
-//! flags   1: has a cluster | 2: the initiator can prove itself first. Without a cluster the flags are 0, and the 2 is the
-//!         first byte of the cluster field | 4, with a cluster only: the nonce begins with the incarnation, u64
-//!         | 8, placed like the 2: the node honours the key locks of transactions | 16, placed likewise: it knows FCALL
+//! flags   1: has a cluster | 4, with a cluster only: the nonce begins with the incarnation, u64 | 2, 8 and 16: protocol
+//!         level 1 | the top three bits: further levels that the release supports. Without a cluster the byte is 0, and the
+//!         flags are the first byte of the cluster field
 //! ```
 //!
 //! Integers are little-endian. The magic and version keep their position in every version, so that any two versions can
 //! identify each other.
 //!
-//! In the first release the responder's proof comes with its hello, and the last message is a single 0. Any initiator
-//! thus gets material for guessing the secret offline. That release ignores flag 2. If either hello lacks the flag,
-//! both ends use the old handshake, until all members support [`annulus_model::membership::WireFormat::INITIATOR_FIRST`]; from
-//! then on such a hello is refused. Likewise, once all members support
-//! [`annulus_model::membership::WireFormat::LOCKS`], both ends refuse a hello without flag 8: that node would answer reads
-//! of locked keys. The same goes for [`annulus_model::membership::WireFormat::FUNCTIONS`] and flag 16: that node would run a
-//! forwarded transaction without the commands that it does not know.
+//! Both ends refuse a release below the cluster's [`ProtocolLevel`]. The initiator proves itself first, so that it gets no
+//! material for guessing the secret offline.
 //!
 //! Invariant: a proof covers its role and both hellos, so it can be neither reflected nor replayed. No proof is sent
 //! before the other end has agreed on version and cluster.
@@ -40,12 +35,12 @@
 use annulus_base::codec::{Reader, put_u16};
 use annulus_base::types::{ClusterId, Incarnation, NodeId, plain};
 use annulus_env::{Random, Stream};
+use annulus_model::membership::ProtocolLevel;
 use hmac::{Hmac, Mac as _};
 use sha2::Sha256;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::ledger::Secret;
-use crate::peer::identity::HandshakeMode;
 use crate::peer::{HandshakeError, HandshakeFault, PeerIdentity, RemoteNode};
 
 /// Version of the protocol after the handshake, and of the handshake's second half.
@@ -61,12 +56,11 @@ const TEXT_LIMIT: usize = 512;
 const ACCEPTED: u8 = 0;
 /// Flags of a hello.
 const HAS_CLUSTER: u8 = 1;
-const INITIATOR_FIRST: u8 = 2;
 const HAS_INCARNATION: u8 = 4;
-const HAS_LOCKS: u8 = 8;
-const HAS_FUNCTIONS: u8 = 16;
+const FIRST_LEVEL: u8 = 2 | 8 | 16;
+const LEVEL_SHIFT: u32 = 5;
 /// The flags that describe this release.
-const FEATURES: u8 = INITIATOR_FIRST | HAS_LOCKS | HAS_FUNCTIONS;
+const FEATURES: u8 = FIRST_LEVEL | ((ProtocolLevel::LATEST.0 - 1) * (1 << LEVEL_SHIFT));
 /// Roles in proofs.
 const INITIATOR: &[u8] = b"annulus peer asker";
 const RESPONDER: &[u8] = b"annulus peer answerer";
@@ -92,40 +86,33 @@ pub(super) struct HandshakeSide {
     pub(super) binding: Option<[u8; 32]>,
 }
 
-/// Runs the handshake as the initiator. `expected` is the node expected at the other end, if known.
+/// Runs the handshake as the initiator, in a cluster at `level`. `expected` is the node expected at the other end, if known.
 pub(super) async fn initiate(
     stream: &mut dyn Stream,
-    (side, mode): (&HandshakeSide, HandshakeMode),
+    side: &HandshakeSide,
+    level: ProtocolLevel,
     expected: Option<NodeId>,
 ) -> Result<RemoteNode, HandshakeError> {
     let own = side.hello();
     send(stream, &own).await?;
     read_status(stream).await.map_err(downgrade_unproven)?;
     let theirs: Hello = read_array(stream).await?;
-    let is_new = proves_first(&theirs);
-    let early = if is_new { None } else { Some(read_array::<PROOF_BYTES>(stream).await?) };
-    let check = |remote: &RemoteNode, proof: &[u8]| {
-        side.verify(&side.identity.secret_for(remote), RESPONDER, [&own, &theirs], proof)
-    };
-    let agreed = side.check_hello(&theirs).and_then(|remote| {
-        expect_mode(&theirs, mode)?;
+    let agreed = side.check_hello(&theirs, level).and_then(|remote| {
         expect_cluster(&side.identity, &remote)?;
-        early.map_or(Ok(()), |proof| check(&remote, &proof))?;
         expect_node(expected, remote.node).map(|()| remote)
     });
     let remote = match agreed {
         Ok(remote) => remote,
         Err(error) => return Err(refuse(stream, error).await),
     };
-    let proof = side.prove(&side.identity.secret_for(&remote), INITIATOR, [&own, &theirs]).finalize().into_bytes();
+    let key = side.identity.secret_for(&remote);
+    let proof = side.prove(&key, INITIATOR, [&own, &theirs]).finalize().into_bytes();
     send(stream, &[&[ACCEPTED][..], &proof].concat()).await?;
     let agreed = match read_status(stream).await {
         Err(error) if error.fault != HandshakeFault::Duplicate => return Err(error),
         agreed => agreed,
     };
-    if is_new {
-        check(&remote, &read_array::<PROOF_BYTES>(stream).await?)?;
-    }
+    side.verify(&key, RESPONDER, [&own, &theirs], &read_array::<PROOF_BYTES>(stream).await?)?;
     agreed.map(|()| remote)
 }
 
@@ -138,16 +125,15 @@ fn downgrade_unproven(error: HandshakeError) -> HandshakeError {
     }
 }
 
-/// Runs the handshake as the responder, if `mode` allows the initiator's variant. `admit` may still reject an
-/// authenticated node.
+/// Runs the handshake as the responder, in a cluster at `level`. `admit` may still reject an authenticated node.
 pub(super) async fn respond(
     stream: &mut dyn Stream,
-    (side, mode): (&HandshakeSide, HandshakeMode),
+    side: &HandshakeSide,
+    level: ProtocolLevel,
     admit: impl AsyncFnOnce(RemoteNode) -> Result<(), HandshakeError>,
 ) -> Result<RemoteNode, HandshakeError> {
     let theirs: Hello = read_hello(stream).await?;
-    let is_new = proves_first(&theirs);
-    let remote = match side.check_hello(&theirs).and_then(|remote| expect_mode(&theirs, mode).map(|()| remote)) {
+    let remote = match side.check_hello(&theirs, level) {
         Ok(remote) => remote,
         // Send nothing to a client that does not speak the protocol.
         Err(error) if error.fault == HandshakeFault::Garbage => return Err(error),
@@ -155,20 +141,17 @@ pub(super) async fn respond(
     };
     let own = side.hello();
     let key = side.identity.secret_for(&remote);
-    let own_proof = |key: &Secret| side.prove(key, RESPONDER, [&theirs, &own]).finalize().into_bytes().to_vec();
-    let early = if is_new { Vec::new() } else { own_proof(&key) };
-    send(stream, &[&[ACCEPTED][..], &own, &early].concat()).await?;
+    send(stream, &[&[ACCEPTED][..], &own].concat()).await?;
     read_status(stream).await?;
     let proof: [u8; PROOF_BYTES] = read_array(stream).await?;
     let check = |key: Secret| side.verify(&key, INITIATOR, [&theirs, &own], &proof).map(|()| key);
-    let late = match check(key).or_else(|error| side.previous_secret.map_or(Err(error), check)) {
-        Ok(key) if is_new => own_proof(&key),
-        Ok(_) => Vec::new(),
+    let own_proof = match check(key).or_else(|error| side.previous_secret.map_or(Err(error), check)) {
+        Ok(key) => side.prove(&key, RESPONDER, [&theirs, &own]).finalize().into_bytes(),
         Err(error) => return Err(refuse(stream, error).await),
     };
     match admit(remote).await {
-        Ok(()) => send(stream, &[&[ACCEPTED][..], &late].concat()).await.map(|()| remote),
-        Err(error) if error.fault == HandshakeFault::Duplicate => Err(refuse_with(stream, error, &late).await),
+        Ok(()) => send(stream, &[&[ACCEPTED][..], &own_proof].concat()).await.map(|()| remote),
+        Err(error) if error.fault == HandshakeFault::Duplicate => Err(refuse_with(stream, error, &own_proof).await),
         Err(error) => Err(refuse(stream, error).await),
     }
 }
@@ -214,7 +197,6 @@ impl HandshakeSide {
             Some(cluster) => {
                 out.push(HAS_CLUSTER | FEATURES | self.incarnation.map_or(0, |_| HAS_INCARNATION));
                 if let Some(incarnation) = self.incarnation {
-                    // Older releases read a fixed-length hello and do not inspect the nonce.
                     nonce[..8].copy_from_slice(&incarnation.0.to_le_bytes());
                 }
                 out.extend_from_slice(&cluster.0);
@@ -230,14 +212,15 @@ impl HandshakeSide {
     }
 
     /// Parses `hello` and checks that its sender is compatible with this side.
-    fn check_hello(&self, hello: &Hello) -> Result<RemoteNode, HandshakeError> {
+    fn check_hello(&self, hello: &Hello, level: ProtocolLevel) -> Result<RemoteNode, HandshakeError> {
         let mut reader = Reader::new(hello);
         let garbage =
             |_| HandshakeError::new(HandshakeFault::Garbage, "the remote end does not speak the Annulus peer protocol");
         let magic = reader.array::<8>().map_err(garbage)?;
         let version = reader.u16().map_err(garbage)?;
         let flags = reader.u8().map_err(garbage)?;
-        let (cluster, node) = (reader.array().map_err(garbage)?, reader.array().map_err(garbage)?);
+        let cluster: [u8; 20] = reader.array().map_err(garbage)?;
+        let node = NodeId(reader.array().map_err(garbage)?);
         if magic != MAGIC {
             return Err(HandshakeError::new(
                 HandshakeFault::Garbage,
@@ -250,7 +233,8 @@ impl HandshakeSide {
         }
         let incarnation = Incarnation(u64::from_le_bytes(reader.array().map_err(garbage)?));
         let remote = RemoteNode {
-            node: NodeId(node),
+            node,
+            level: supported_level(if flags == 0 { cluster[0] } else { flags }),
             cluster: (flags != 0).then_some(ClusterId(cluster)),
             incarnation: (flags & HAS_INCARNATION != 0).then_some(incarnation),
         };
@@ -266,31 +250,32 @@ impl HandshakeSide {
             let text = format!("node {} has connected to itself; another node's address points to it", remote.node);
             return Err(HandshakeError::new(HandshakeFault::Itself, text));
         }
-        Ok(remote)
+        expect_level(&remote, level).map(|()| remote)
     }
 }
 
-/// Whether the sender of `hello` supports the handshake in which the initiator proves itself first.
-fn proves_first(hello: &Hello) -> bool {
-    has_flag(hello, INITIATOR_FIRST)
+/// The highest level of the release that sends `flags`; 0 for releases before the first level.
+fn supported_level(flags: u8) -> ProtocolLevel {
+    ProtocolLevel(if flags & FIRST_LEVEL == FIRST_LEVEL { 1 + (flags >> LEVEL_SHIFT) } else { 0 })
 }
 
-fn has_flag(hello: &Hello, flag: u8) -> bool {
-    matches!(hello.get(MAGIC.len() + 2..), Some([0, flags, ..] | [flags, ..]) if flags & flag != 0)
-}
-
-fn expect_mode(hello: &Hello, mode: HandshakeMode) -> Result<(), HandshakeError> {
-    let is_accepted = match mode {
-        HandshakeMode::All => true,
-        HandshakeMode::InitiatorFirst => proves_first(hello),
-        HandshakeMode::Locks => proves_first(hello) && has_flag(hello, HAS_LOCKS),
-        HandshakeMode::Functions => proves_first(hello) && has_flag(hello, HAS_FUNCTIONS),
-    };
-    if is_accepted {
+/// Both ends log the refusal, so it names the node instead of saying "this" or "the other".
+fn expect_level(remote: &RemoteNode, required: ProtocolLevel) -> Result<(), HandshakeError> {
+    let RemoteNode { node, level, .. } = *remote;
+    let text = if level < ProtocolLevel::OLDEST {
+        format!(
+            "node {node} runs a release older than a195fac, which cannot be a peer of the new version: either upgrade \
+             node by node to a195fac first and then to the new version, or stop all nodes and start them all on the new \
+             version"
+        )
+    } else if level < required {
+        format!(
+            "node {node} runs a release of protocol level {level}, but the cluster has risen to level {required} and \
+             cannot go back: start that node with the version of the other members"
+        )
+    } else {
         return Ok(());
-    }
-    let text = "all members of this cluster run a newer release and no longer accept this handshake; upgrade the node \
-                to their release";
+    };
     Err(HandshakeError::new(HandshakeFault::Version, text))
 }
 

@@ -1,13 +1,16 @@
 //! The identities of this node and of its authenticated peers.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use annulus_base::types::{ClusterId, Incarnation, NodeId};
+use annulus_model::membership::ProtocolLevel;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::ledger::Secret;
 use crate::peer::PeerSecurity;
+use crate::peer::error::LinkError;
 
 /// What a node announces and proves in a handshake.
 #[derive(Clone, Copy)]
@@ -35,32 +38,13 @@ impl PeerIdentity {
     }
 }
 
-/// Which handshake variants a node accepts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HandshakeMode {
-    /// Also that of the first release, in which the responder proves itself first.
-    All,
-    /// Only those in which the initiator proves itself first.
-    InitiatorFirst,
-    /// Only those of releases that also honour key locks.
-    Locks,
-    /// Only those of releases that also have functions.
-    Functions,
-}
-
 /// This node's identity, which changes once: when it founds or joins a cluster.
 pub struct LocalIdentity {
     identity: Mutex<PeerIdentity>,
     pub(super) incarnation: Option<Incarnation>,
     pub(super) security: Arc<PeerSecurity>,
-    /// Whether all members support functions.
-    requires_functions: AtomicBool,
-    /// Whether all members support the initiator-first handshake.
-    initiator_first_only: AtomicBool,
-    /// Whether all members support key locks.
-    requires_locks: AtomicBool,
-    /// Whether all members read messages in fragments.
-    sends_fragments: AtomicBool,
+    /// The level that every peer must support.
+    level: watch::Sender<ProtocolLevel>,
     /// How many times longer than `ping_after` a connection may be idle before it is pinged.
     idle_factor: AtomicU32,
 }
@@ -73,10 +57,7 @@ impl LocalIdentity {
             identity: Mutex::new(identity),
             incarnation: None,
             security: Arc::default(),
-            requires_functions: AtomicBool::new(false),
-            initiator_first_only: AtomicBool::new(false),
-            requires_locks: AtomicBool::new(false),
-            sends_fragments: AtomicBool::new(false),
+            level: watch::Sender::new(ProtocolLevel::OLDEST),
             idle_factor: AtomicU32::new(1),
         }
     }
@@ -93,28 +74,23 @@ impl LocalIdentity {
         LocalIdentity { security, ..self }
     }
 
-    /// Refuses the old handshake from now on, because it lets any initiator guess the secret offline. Called once all
-    /// members support the initiator-first one.
-    pub(crate) fn refuse_old_handshake(&self) {
-        self.initiator_first_only.store(true, Ordering::Relaxed);
+    /// Refuses releases below `level` from now on, and closes their connections.
+    pub fn require_level(&self, level: ProtocolLevel) {
+        self.level.send_modify(|required| *required = level.max(*required));
     }
 
-    /// Refuses releases without functions from now on. Called once all members support those.
-    pub(crate) fn require_functions(&self) {
-        self.requires_functions.store(true, Ordering::Relaxed);
+    pub(super) fn required_level(&self) -> ProtocolLevel {
+        *self.level.borrow()
     }
 
-    /// Refuses releases without key locks from now on. Called once all members support those.
-    pub(crate) fn require_locks(&self) {
-        self.requires_locks.store(true, Ordering::Relaxed);
-    }
-
-    pub(super) fn set_sends_fragments(&self, do_all_read: bool) {
-        self.sends_fragments.store(do_all_read, Ordering::Relaxed);
-    }
-
-    pub(super) fn sends_fragments(&self) -> bool {
-        self.sends_fragments.load(Ordering::Relaxed)
+    /// Completes when the required level has risen above that of `remote`.
+    pub(super) async fn outdated(&self, remote: RemoteNode) -> LinkError {
+        if remote.level >= ProtocolLevel::LATEST {
+            // This is polled whenever the connection is, so the usual case must cost nothing.
+            return std::future::pending().await;
+        }
+        drop(self.level.subscribe().wait_for(|required| *required > remote.level).await);
+        LinkError::Outdated
     }
 
     pub(super) fn set_idle_factor(&self, factor: u32) {
@@ -123,18 +99,6 @@ impl LocalIdentity {
 
     pub(super) fn idle_factor(&self) -> u32 {
         self.idle_factor.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn handshake_mode(&self) -> HandshakeMode {
-        if self.requires_functions.load(Ordering::Relaxed) {
-            HandshakeMode::Functions
-        } else if self.requires_locks.load(Ordering::Relaxed) {
-            HandshakeMode::Locks
-        } else if self.initiator_first_only.load(Ordering::Relaxed) {
-            HandshakeMode::InitiatorFirst
-        } else {
-            HandshakeMode::All
-        }
     }
 
     /// Returns the current identity.
@@ -159,6 +123,8 @@ pub struct RemoteNode {
     pub node: NodeId,
     /// Its cluster, or `None` if it has not founded or joined one yet.
     pub cluster: Option<ClusterId>,
-    /// The incarnation that its process started with. Older releases send none.
+    /// The incarnation that its process started with; `None` while it is joining or starting.
     pub incarnation: Option<Incarnation>,
+    /// The highest level that its release supports.
+    pub level: ProtocolLevel,
 }

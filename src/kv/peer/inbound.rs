@@ -265,9 +265,7 @@ impl<'a> InboundLink<'a> {
         let message = limit_response(BODY_LIMIT, kind, message);
         assert!(kind.is_answered_by(message.kind()), "{:?} is not a response to {kind:?}", message.kind());
         let header = FrameHeader { kind: message.kind(), request, epoch, time, time_left_ms: 0 };
-        if let Some(body) =
-            message.divisible_body().filter(|_| self.from.cluster.is_some() && self.local.sends_fragments())
-        {
+        if let Some(body) = message.divisible_body().filter(|_| self.from.cluster.is_some()) {
             self.fragmented.push(header, body.clone());
         } else {
             put_frame(&mut self.output, &header, message.body());

@@ -137,6 +137,13 @@ impl Peer {
         self.shared.queue.is_open()
     }
 
+    /// Returns the authenticated node, while it is connected.
+    #[must_use]
+    pub fn remote(&self) -> Option<RemoteNode> {
+        let is_open = self.is_connected();
+        self.shared.connection.lock().connected.filter(|_| is_open)
+    }
+
     /// Treats the peer as disconnected until the next connection, but still awaits the requests in flight.
     pub fn stop_sending(&self) {
         self.shared.queue.stop_admitting();
@@ -234,7 +241,11 @@ async fn keep_connected(parts: &PeerParts, shared: &Shared) {
                 let frame_bytes = if is_member { parts.options.frame_bytes } else { parts.options.welcome_bytes };
                 let options = Options { frame_bytes, ..parts.options.clone() };
                 let link = OutboundLink::new(&shared.queue, stream, &options);
-                let broken = link.run(|| shared.on_connected(parts, remote)).await;
+                let broken = tokio::select! {
+                    biased;
+                    outdated = parts.local.outdated(remote) => outdated,
+                    broken = link.run(|| shared.on_connected(parts, remote)) => broken,
+                };
                 tracing::info!(peer = %remote.node, reason = %broken, "outbound peer connection closed");
                 shared.on_disconnected(parts);
                 backoff.on_disconnect(since.elapsed());

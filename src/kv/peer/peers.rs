@@ -49,27 +49,6 @@ impl Peers {
         self.known.store(Arc::new(kept.collect()));
     }
 
-    /// Refuses the old handshake from now on, because all members support the initiator-first one. See
-    /// [`crate::peer::LocalIdentity`].
-    pub(crate) fn refuse_old_handshake(&self) {
-        self.parts.local.refuse_old_handshake();
-    }
-
-    /// Refuses releases without functions from now on, because all members support those.
-    pub(crate) fn require_functions(&self) {
-        self.parts.local.require_functions();
-    }
-
-    /// Refuses releases without key locks from now on, because all members support those.
-    pub(crate) fn require_locks(&self) {
-        self.parts.local.require_locks();
-    }
-
-    /// Sets whether all members read large messages in fragments.
-    pub fn set_sends_fragments(&self, do_all_read: bool) {
-        self.parts.local.set_sends_fragments(do_all_read);
-    }
-
     /// Sets whether the time between the pings of an idle connection grows with the number of peers. All members must
     /// allow for that, or they close the connection.
     pub(crate) fn set_pings_rarely(&self, is_rare: bool) {

@@ -137,7 +137,7 @@ impl SendQueue {
         };
         let (kind, time_left_ms) = (message.kind(), context.time_left_ms());
         let header = FrameHeader { kind, request, epoch: context.epoch, time: context.time, time_left_ms };
-        if let Some(body) = message.divisible_body().filter(|_| self.local.sends_fragments()) {
+        if let Some(body) = message.divisible_body() {
             state.fragmented.push(header, body.clone());
         } else {
             put_frame(&mut state.buffer, &header, message.body());

@@ -125,7 +125,6 @@ impl Membership {
                 changes.extend(keys.into_iter().map(|key| ValueChange { node, key }));
             }
         }
-        self.has_new_formats |= changes.iter().any(|change| change.key == Key::FORMATS);
         changes
     }
 

@@ -60,7 +60,7 @@ impl Key {
 
     /// By how many milliseconds its clock is ahead, while it considers it skewed.
     pub const CLOCK: Key = Key(7);
-    /// The formats that it reads; see [`crate::membership::WireFormat`].
+    /// The levels that it offers and uses; see [`crate::membership::ProtocolLevel`].
     pub(crate) const FORMATS: Key = Key(8);
     /// Whether it requires a password from clients.
     pub const PASSWORD: Key = Key(9);
@@ -170,7 +170,7 @@ pub enum GossipMessage {
     },
     /// Answers [`GossipMessage::Reply`].
     Close(GossipDelta),
-    /// Starts an exchange in a large cluster; see [`crate::membership::WireFormat::GOSSIP_POLLS`].
+    /// Starts an exchange in a large cluster.
     Poll {
         /// A few nodes, or all if there is no cursor.
         digest: GossipDigest,

@@ -3,7 +3,7 @@
 //! Reading order: `message.rs` (messages and limits), `node_state.rs` (the state of one node), `exchange.rs` (digests and
 //! deltas), `detector.rs` (phi accrual), `suspicion.rs` (from suspicion to down), `round.rs` (peer selection),
 //! `neighbours.rs` and `changes.rs` (large clusters),
-//! `clocks.rs` (cluster time and clock skew), `formats.rs` (feature negotiation). Start with `formats.rs` before you
+//! `clocks.rs` (cluster time and clock skew), `formats.rs` (protocol levels). Start with `formats.rs` before you
 //! change anything that nodes exchange or store for each other.
 //!
 //! Once per [`Options::interval`] the driver calls [`Membership::tick`], passes random numbers to
@@ -22,7 +22,7 @@
 //!
 //! Heartbeats travel in the digests, and values only in deltas. In an idle cluster an exchange is thus one digest, plus
 //! the nodes for which one side had a newer heartbeat. That grows with the cluster, so more than
-//! [`SMALL_CLUSTER_MEMBERS`] members gossip with neighbours instead, once all of them can.
+//! [`SMALL_CLUSTER_MEMBERS`] members gossip with neighbours instead.
 //!
 //! The constants come from the measurements in `tests/measurements.rs` (100 nodes with full digests, one round per second, 1 to 50 ms latency,
 //! 1 % message loss, rounds up to a tenth late):
@@ -59,13 +59,14 @@ mod neighbours;
 mod node_state;
 mod round;
 mod suspicion;
+mod wire_format;
 
 #[cfg(test)]
 mod tests;
 
 pub use clocks::{ClockEstimate, ClockReading, ClockSkew, PeerClocks};
 pub use exchange::{ReceiveResult, ValueChange};
-pub use formats::WireFormat;
+pub use formats::ProtocolLevel;
 #[cfg(test)]
 pub(crate) use message::GossipMessageError;
 pub(crate) use message::{
@@ -75,6 +76,7 @@ pub use message::{GossipMessage, Key, MAX_VALUE_BYTES};
 pub use neighbours::SMALL_CLUSTER_MEMBERS;
 pub use round::{FAN_OUT, GossipTargets, RoundRandomness};
 pub use suspicion::Liveness;
+pub use wire_format::WireFormat;
 
 #[cfg(test)]
 pub(crate) use suspicion::PHI_SILENT;
@@ -146,13 +148,10 @@ pub struct Membership {
     ticked_at: Duration,
     /// The incarnation of another process that uses this node's id.
     duplicate: Option<Incarnation>,
-    /// The formats that an earlier incarnation knew to be agreed.
-    agreed: u64,
-    /// The formats that this node does not announce. Empty outside tests.
-    withheld: u64,
-    /// Whether the members or their formats have changed since this node's were published.
-    has_new_formats: bool,
-    do_all_read_polls: bool,
+    level: ProtocolLevel,
+    holds_upgrade: bool,
+    /// The most members that gossip full digests. Tests raise it, to measure those at any size.
+    full_digest_members: usize,
 }
 
 impl Membership {
@@ -171,10 +170,9 @@ impl Membership {
             turn: 0,
             ticked_at: now,
             duplicate: None,
-            agreed: 0,
-            withheld: 0,
-            has_new_formats: true,
-            do_all_read_polls: false,
+            level: ProtocolLevel::OLDEST,
+            holds_upgrade: false,
+            full_digest_members: SMALL_CLUSTER_MEMBERS,
         }
     }
 
@@ -189,7 +187,6 @@ impl Membership {
             self.nodes.entry(id).or_insert_with(|| unknown.clone());
         }
         self.changes.retain(|id| self.nodes.contains_key(id));
-        self.has_new_formats = true;
     }
 
     fn unknown_node(&self, now: Duration) -> EndpointState {

@@ -57,7 +57,7 @@ pub(super) struct Neighbourhood {
 }
 
 impl Membership {
-    /// Whether this node gossips with neighbours: the cluster is large, and all members can do so.
+    /// Whether this node gossips with neighbours, as it does in a large cluster.
     #[must_use]
     pub fn has_neighbours(&self) -> bool {
         self.neighbourhood.is_some()
@@ -69,7 +69,7 @@ impl Membership {
         if self.members.len() > SMALL_CLUSTER_MEMBERS { self.probe(id) } else { self.open(now) }
     }
 
-    /// Starts an exchange of only this node's state and that of `id`. Every release answers it.
+    /// Starts an exchange of only this node's state and that of `id`.
     fn probe(&self, id: NodeId) -> GossipMessage {
         GossipMessage::Open(self.digest_of([self.options.me, id]))
     }
@@ -102,7 +102,7 @@ impl Membership {
 
     /// Takes the neighbourhood if there is to be one, and switches the nodes' detectors if that has changed.
     fn take_neighbourhood(&mut self, now: Duration) -> Option<Neighbourhood> {
-        let is_wanted = self.members.len() > SMALL_CLUSTER_MEMBERS && self.do_all_read_polls;
+        let is_wanted = self.members.len() > self.full_digest_members;
         if is_wanted == self.has_neighbours() {
             return self.neighbourhood.take();
         }

@@ -37,7 +37,7 @@ impl ControllerTask {
     /// Runs forever. Must run on the runtime that serves the peer connections.
     pub(crate) async fn run(self) {
         let (mut controller, mut scale, begun) = (Controller::default(), AutoscaleTask::default(), Instant::now());
-        let (mut published, mut known, mut formats) = (None, Epoch(0), 0);
+        let (mut published, mut known) = (None, Epoch(0));
         for poll in 1_u32.. {
             sleep(POLL_INTERVAL).await;
             let topology = self.agreement.current().topology();
@@ -47,13 +47,6 @@ impl ControllerTask {
                 self.admin.deliver_hints();
             }
             self.publish_progress(&mut published);
-            let agreed = self.gossip.agreed_formats();
-            if agreed != formats {
-                match self.agreement.persist_formats(agreed).await {
-                    Ok(()) => formats = agreed,
-                    Err(error) => tracing::warn!(%error, "cannot store the format version that all members support"),
-                }
-            }
             if poll.is_multiple_of(POLLS_PER_CONTROLLER_RUN) {
                 let observation = self.observe(me, &topology, begun.elapsed());
                 if let Some(change) = controller.next_change(me, &topology, &observation) {

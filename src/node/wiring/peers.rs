@@ -28,6 +28,7 @@ use crate::node::identity::{self, BoundAddresses};
 use crate::node::memory_budget::peer_options;
 use crate::node::peer_listener::PeerListener;
 use crate::node::ports::advertised_tls_port;
+use crate::node::upgrade::Upgrade;
 use crate::node::wiring::adopter::NodeAdopter;
 use crate::node::wiring::controller::ControllerTask;
 use crate::node::wiring::departure;
@@ -63,6 +64,7 @@ pub(crate) struct PeerWiring {
     pub(crate) agreement: Arc<Agreement>,
     pub(crate) gossip: Arc<Gossip>,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) upgrade: Arc<Upgrade>,
     cluster: Arc<OnceLock<Arc<Cluster>>>,
     local: Arc<LocalIdentity>,
     env: Env,
@@ -121,12 +123,14 @@ impl PeerWiring {
             adopter: Arc::new(NodeAdopter { replica, cluster: Arc::clone(&cluster), can_cluster }),
             max_skew: settings.duration("max-clock-skew"),
         })?;
-        gossip.set_topology(&agreement.current().topology());
         let (agreement, env, seeds) = (Arc::new(agreement), env.clone(), settings.join().to_vec());
+        let upgrade = Upgrade::new(&agreement, &gossip, &peers, &local, facts.formats, settings);
+        gossip.set_topology(&agreement.current().topology());
         Ok(PeerWiring {
             agreement,
             gossip,
             peers,
+            upgrade,
             cluster,
             local,
             env,
@@ -210,6 +214,7 @@ impl PeerWiring {
         let (peers, topology) = (Arc::clone(&self.peers), self.agreement.current().topology());
         let (gossip, cluster, me) = (Arc::clone(&self.gossip), Arc::clone(&self.cluster), self.local.identity().node);
         let (agreement, pause) = (Arc::clone(&self.agreement), ClusterPause::new(services));
+        let upgrade = Arc::clone(&self.upgrade);
         async move {
             let others = || topology.members().iter().map(|member| member.id).filter(|id| *id != me);
             let are_states_known = || others().all(|id| peers.get(&id).is_some_and(|peer| peer.is_state_known()));
@@ -225,7 +230,19 @@ impl PeerWiring {
                 cluster.set_starting(false);
             }
             agreement.wait_until_current(&gossip).await;
+            // The background task retries, and logs the error.
+            drop(upgrade.advance().await);
             pause.synchronize().await;
+        }
+    }
+
+    fn probe_parts(&self) -> PeerParts {
+        PeerParts {
+            net: Arc::clone(&self.env.net),
+            random: Arc::clone(&self.env.random),
+            local: Arc::clone(&self.local),
+            options: Options::default(),
+            observer: Arc::new(|_| ()),
         }
     }
 
@@ -237,15 +254,9 @@ impl PeerWiring {
         candidate: Candidate,
         parts: (Arc<Services>, Arc<NodeAdmin>),
     ) -> ResidentTask {
+        let probe_parts = self.probe_parts();
         let PeerWiring { agreement, gossip, peers, local, env, seeds, incarnations, options, .. } = self;
         let (services, owner) = parts;
-        let probe_parts = PeerParts {
-            net: Arc::clone(&env.net),
-            random: Arc::clone(&env.random),
-            local: Arc::clone(&local),
-            options: Options::default(),
-            observer: Arc::new(|_| ()),
-        };
         let (me, gossip_of, peers_of) = (local.identity().node, Arc::clone(&gossip), Arc::clone(&peers));
         let (agreed, admin) = (Arc::clone(&agreement), Arc::clone(&owner));
         let controller = ControllerTask { me, agreement: agreed, gossip: gossip_of, peers: peers_of, admin };
@@ -294,7 +305,9 @@ impl PeerWiring {
                     let Some(quarantine) = quarantine else { return };
                     stopping.run_until_cancelled(quarantine.run()).await;
                 };
-                tokio::join!(agreement.run(candidate, stopping.clone()), gossiping, background, monitoring, clients);
+                let upgrading = stopping.run_until_cancelled(owner.upgrade.run());
+                let agreeing = agreement.run(candidate, stopping.clone());
+                tokio::join!(agreeing, gossiping, background, monitoring, upgrading, clients);
                 // The same token has cancelled it.
                 drop(serving.await);
             })

@@ -62,4 +62,5 @@ pub(crate) mod tombstone_gc;
 pub(crate) mod transactions;
 pub(crate) mod txn_log;
 pub(crate) mod undecided_flush;
+pub(crate) mod upgrade_hold;
 pub(crate) mod wakeups;

@@ -11,7 +11,7 @@ mod scale;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use annulus_base::types::{NodeId, SLOTS, slot_of};
+use annulus_base::types::{Args, NodeId, SLOTS, slot_of};
 use annulus_model::ring::{Member, Topology};
 use annulus_resp::Reply;
 
@@ -23,7 +23,8 @@ use crate::command::cluster::ring::moves::finish_moves;
 use crate::command::cluster::ring::plan::finish_plan;
 use crate::command::cluster::ring::replicas::{finish_replicas, plan_replicas, reply_factors};
 use crate::command::cluster::ring::scale::finish_scale;
-use crate::command::context::{FinishContext, FinishResult, finish_ok, plan_nothing};
+use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
+use crate::command::error::Result;
 use crate::command::help::reply_help;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, PlanFn};
 
@@ -83,6 +84,13 @@ static SUBCOMMANDS: &[Command] = &[
         "Shows, sets or removes settings that hold on all nodes and survive restarts. DRIFT lists the nodes that use \
          other values.",
     ),
+    mutating(
+        "finalize",
+        2,
+        plan_finalize,
+        "Completes an upgrade that upgrade-hold has held: raises the protocol level, after which no node can go back to \
+         the previous release.",
+    ),
     sub(
         "moves",
         2,
@@ -132,6 +140,11 @@ impl RingView {
 /// The number of fields that [`RingView::reply_node`] writes.
 const NODE_FIELDS: usize = 7;
 
+fn plan_finalize(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
+    planning.batch.wait_for(planning.services.admin.finalize_upgrade());
+    Ok(())
+}
+
 fn finish_help(finishing: &mut FinishContext<'_>) -> FinishResult {
     reply_help(finishing, "RING", SUBCOMMANDS)
 }
@@ -140,7 +153,7 @@ fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
     let ring = RingView::new(finishing);
     let status = finishing.services.admin.status();
     let reply = &mut finishing.reply;
-    reply.map(11);
+    reply.map(14);
     let topology = &ring.topology;
     number_field(reply, "epoch", topology.epoch().0);
     number_field(reply, "nodes", topology.members().len() as u64);
@@ -166,6 +179,12 @@ fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
     reply_losses(reply, topology);
     reply.bulk(b"replicas-by-dc");
     reply_factors(reply, topology);
+    number_field(reply, "protocol-level", u64::from(status.upgrade.level));
+    number_field(reply, "upgrade-held", u64::from(status.upgrade.is_held()));
+    let upgrade = status.upgrade.lines();
+    reply.bulk(b"upgrade");
+    reply.array(upgrade.len());
+    upgrade.iter().for_each(|line| reply.bulk(line.as_bytes()));
     FinishResult::Done
 }
 

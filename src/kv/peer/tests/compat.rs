@@ -1,23 +1,38 @@
-//! Tests of handshake compatibility with the first release, whose side is reproduced byte for byte.
+//! Tests of handshake compatibility with earlier releases, whose side is reproduced byte for byte.
+
+use std::time::Duration;
 
 use annulus_env::sim::SimNet;
 use annulus_env::{Net as _, Stream};
+use annulus_model::membership::ProtocolLevel;
 use hmac::{Hmac, Mac as _};
 use sha2::Sha256;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::timeout;
 
 use crate::peer::tests::{TestClient, TestServer, identity, parts, run, wait_until};
 use crate::peer::{HandshakeFault, Options, Peer, PeerIdentity, PeerTarget};
 
+/// Far less than it takes to close a silent connection.
+const AT_ONCE: Duration = Duration::from_millis(100);
 const HELLO_BYTES: usize = 83;
 type Hello = [u8; HELLO_BYTES];
 
-/// Returns the first release's hello.
-fn hello(identity: &PeerIdentity, nonce: u8) -> Hello {
-    let cluster = identity.cluster.map_or([0; 20], |cluster| cluster.0);
-    let parts =
-        [b"annulus\n", &[1, 0, u8::from(identity.cluster.is_some())][..], &cluster, &identity.node.0, &[nonce; 32]];
-    parts.concat().try_into().unwrap()
+/// The flags by which the releases describe themselves.
+const RELEASE_E15610A: u8 = 0;
+const RELEASE_7FD1CCE: u8 = 2;
+const RELEASE_A195FAC: u8 = 2 | 8 | 16;
+
+fn hello(identity: &PeerIdentity, release: u8) -> Hello {
+    let cluster = match identity.cluster {
+        Some(cluster) => [&[release | 1][..], &cluster.0].concat(),
+        None => [&[0, release][..], &[0; 19]].concat(),
+    };
+    [&b"annulus\n\x01\x00"[..], &cluster, &identity.node.0, &[1; 32]].concat().try_into().unwrap()
+}
+
+fn joiner() -> PeerIdentity {
+    PeerIdentity { cluster: None, secret: identity(7).join_secret, ..identity(7) }
 }
 
 fn proof(identity: &PeerIdentity, role: &str, hellos: [&Hello; 2]) -> Vec<u8> {
@@ -27,18 +42,19 @@ fn proof(identity: &PeerIdentity, role: &str, hellos: [&Hello; 2]) -> Vec<u8> {
     mac.finalize().into_bytes().to_vec()
 }
 
-/// Initiates the handshake as the first release does. A refusal is returned as its first byte and its text.
-async fn initiate(stream: &mut dyn Stream, own: &PeerIdentity) -> Result<(), (u8, String)> {
-    let hello = hello(own, 1);
+/// Initiates the handshake. A refusal is returned as its first byte and its text.
+async fn initiate(stream: &mut dyn Stream, own: &PeerIdentity, release: u8) -> Result<(), (u8, String)> {
+    let hello = hello(own, release);
     stream.write_all(&hello).await.unwrap();
     read_status(stream).await?;
     let mut theirs = [0; HELLO_BYTES];
     stream.read_exact(&mut theirs).await.unwrap();
+    stream.write_all(&[&[0], &proof(own, "annulus peer asker", [&hello, &theirs])[..]].concat()).await.unwrap();
+    read_status(stream).await?;
     let mut proved = [0; 32];
     stream.read_exact(&mut proved).await.unwrap();
     assert_eq!(proved[..], proof(own, "annulus peer answerer", [&hello, &theirs]));
-    stream.write_all(&[&[0], &proof(own, "annulus peer asker", [&hello, &theirs])[..]].concat()).await.unwrap();
-    read_status(stream).await
+    Ok(())
 }
 
 async fn read_status(stream: &mut dyn Stream) -> Result<(), (u8, String)> {
@@ -51,45 +67,77 @@ async fn read_status(stream: &mut dyn Stream) -> Result<(), (u8, String)> {
     Err((status, String::from_utf8(text).unwrap()))
 }
 
-/// Responds to the handshake as the first release does.
-async fn respond(stream: &mut dyn Stream, own: &PeerIdentity) {
+async fn respond(stream: &mut dyn Stream, own: &PeerIdentity, release: u8) -> Result<(), (u8, String)> {
     let mut theirs = [0; HELLO_BYTES];
     stream.read_exact(&mut theirs).await.unwrap();
-    assert_eq!((&theirs[..10], theirs[10] != 0), (&b"annulus\n\x01\x00"[..], true), "what that release looks at");
-    let hello = hello(own, 2);
-    let proved = proof(own, "annulus peer answerer", [&theirs, &hello]);
-    stream.write_all(&[&[0], &hello[..], &proved].concat()).await.unwrap();
-    read_status(stream).await.unwrap();
+    assert!(theirs.starts_with(b"annulus\n\x01\x00") && theirs[10] & release == release, "what that release requires");
+    let hello = hello(own, release);
+    stream.write_all(&[&[0], &hello[..]].concat()).await.unwrap();
+    read_status(stream).await?;
     let mut proved = [0; 32];
     stream.read_exact(&mut proved).await.unwrap();
     assert_eq!(proved[..], proof(own, "annulus peer asker", [&theirs, &hello]));
-    stream.write_all(&[0]).await.unwrap();
+    stream.write_all(&[&[0], &proof(own, "annulus peer answerer", [&theirs, &hello])[..]].concat()).await.unwrap();
+    Ok(())
+}
+
+#[track_caller]
+fn expect_refusal(result: Result<(), (u8, String)>, parts: &[&str]) {
+    let (fault, text) = result.unwrap_err();
+    assert!(fault == HandshakeFault::Version as u8 && parts.iter().all(|part| text.contains(part)), "{text}");
 }
 
 #[test]
-fn old_handshake_is_accepted_until_all_members_upgrade() {
-    run(async {
-        let net = SimNet::default();
-        let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
-        let mut stream = net.connect(server.address).await.unwrap();
-        initiate(&mut *stream, &identity(1)).await.unwrap();
-        server.local.refuse_old_handshake();
-        let mut stream = net.connect(server.address).await.unwrap();
-        let (fault, text) = initiate(&mut *stream, &identity(1)).await.unwrap_err();
-        assert!(fault == HandshakeFault::Version as u8 && text.contains("run a newer release"), "{text}");
-        TestClient::connected(net, server.address, Options::default()).await;
-    });
+fn older_releases_are_refused_with_both_ways_to_upgrade() {
+    let ways = ["node by node to a195fac", "stop all nodes and start them all on the new version"];
+    for release in [RELEASE_E15610A, RELEASE_7FD1CCE] {
+        run(async {
+            let net = SimNet::default();
+            let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
+            for own in [identity(1), joiner()] {
+                let mut stream = net.connect(server.address).await.unwrap();
+                expect_refusal(initiate(&mut *stream, &own, release).await, &ways);
+            }
+            let listener = net.listen("10.0.0.3:1".parse().unwrap()).await.unwrap();
+            let _client = TestClient::start(net, listener.local_address(), Options::default());
+            let mut stream = listener.accept().await.unwrap().attach().unwrap();
+            expect_refusal(respond(&mut *stream, &identity(2), release).await, &ways);
+        });
+    }
 }
 
 #[test]
-fn connects_to_a_first_release_node() {
+fn last_release_is_accepted_until_the_level_rises() {
+    for own in [identity(1), joiner()] {
+        run(async {
+            let net = SimNet::default();
+            let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
+            let mut stream = net.connect(server.address).await.unwrap();
+            initiate(&mut *stream, &own, RELEASE_A195FAC).await.unwrap();
+            wait_until(|| server.acceptor.lowest_level() == ProtocolLevel::OLDEST).await;
+            server.local.require_level(ProtocolLevel::LATEST);
+            assert_eq!(timeout(AT_ONCE, stream.read(&mut [0])).await.unwrap().unwrap(), 0);
+            let mut stream = net.connect(server.address).await.unwrap();
+            expect_refusal(initiate(&mut *stream, &own, RELEASE_A195FAC).await, &["has risen to level 2"]);
+            TestClient::connected(net, server.address, Options::default()).await;
+        });
+    }
+}
+
+#[test]
+fn connects_to_the_last_release_until_the_level_rises() {
     run(async {
         let net = SimNet::default();
         let listener = net.listen("10.0.0.2:1".parse().unwrap()).await.unwrap();
-        let client = TestClient::start(net, listener.local_address(), Options::default());
+        let (parts, _events) = parts(net, identity(1), Options::default());
+        let peer = Peer::start(parts.clone(), PeerTarget { node: None, address: listener.local_address() });
         let mut stream = listener.accept().await.unwrap().attach().unwrap();
-        respond(&mut *stream, &identity(2)).await;
-        wait_until(|| client.peer.is_connected()).await;
+        respond(&mut *stream, &identity(2), RELEASE_A195FAC).await.unwrap();
+        wait_until(|| peer.remote().is_some_and(|remote| remote.level == ProtocolLevel::OLDEST)).await;
+        parts.local.require_level(ProtocolLevel::LATEST);
+        timeout(AT_ONCE, wait_until(|| !peer.is_connected())).await.unwrap();
+        let mut stream = listener.accept().await.unwrap().attach().unwrap();
+        expect_refusal(respond(&mut *stream, &identity(2), RELEASE_A195FAC).await, &["has risen to level 2"]);
     });
 }
 
@@ -98,10 +146,8 @@ fn unauthenticated_initiator_gets_no_proof() {
     run(async {
         let net = SimNet::default();
         let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
-        server.local.refuse_old_handshake();
         let mut stream = net.connect(server.address).await.unwrap();
-        let mut hello = hello(&identity(1), 1);
-        hello[10] = 3;
+        let hello = hello(&identity(1), RELEASE_A195FAC);
         stream.write_all(&hello).await.unwrap();
         read_status(&mut *stream).await.unwrap();
         stream.read_exact(&mut [0; HELLO_BYTES]).await.unwrap();
@@ -113,41 +159,26 @@ fn unauthenticated_initiator_gets_no_proof() {
 }
 
 #[test]
-fn release_without_key_locks_is_refused_once_all_members_have_them() {
+fn reflected_proof_is_refused() {
     run(async {
         let net = SimNet::default();
         let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
-        let mut hello = hello(&identity(1), 1);
-        hello[10] = 3;
-        for requires_locks in [false, true] {
-            if requires_locks {
-                server.local.require_locks();
-            }
+        // The initiator's hello and nonce are identical both times; only the responder's nonce differs.
+        let hello = hello(&identity(1), RELEASE_A195FAC);
+        let mut proofs = Vec::new();
+        for _ in 0..2 {
             let mut stream = net.connect(server.address).await.unwrap();
             stream.write_all(&hello).await.unwrap();
-            assert_eq!(read_status(&mut *stream).await.is_err(), requires_locks);
+            read_status(&mut *stream).await.unwrap();
+            let mut theirs = [0; HELLO_BYTES];
+            stream.read_exact(&mut theirs).await.unwrap();
+            let reflected = proof(&identity(2), "annulus peer answerer", [&hello, &theirs]);
+            stream.write_all(&[&[0], &reflected[..]].concat()).await.unwrap();
+            assert_eq!(read_status(&mut *stream).await.unwrap_err().0, HandshakeFault::Secret as u8);
+            proofs.push(reflected);
         }
-        TestClient::connected(net, server.address, Options::default()).await;
-    });
-}
-
-#[test]
-fn release_without_functions_is_refused_once_all_members_have_them() {
-    run(async {
-        let net = SimNet::default();
-        let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
-        let mut hello = hello(&identity(1), 1);
-        hello[10] = 11;
-        server.local.require_locks();
-        for requires_functions in [false, true] {
-            if requires_functions {
-                server.local.require_functions();
-            }
-            let mut stream = net.connect(server.address).await.unwrap();
-            stream.write_all(&hello).await.unwrap();
-            assert_eq!(read_status(&mut *stream).await.is_err(), requires_functions);
-        }
-        TestClient::connected(net, server.address, Options::default()).await;
+        assert_ne!(proofs[0], proofs[1]);
+        assert_eq!(server.acceptor.counters().faults, [(HandshakeFault::Secret, 2)]);
     });
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use annulus_base::types::Epoch;
 use annulus_env::sim::SimNet;
 use annulus_model::causality::Time;
+use annulus_model::membership::ProtocolLevel;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep};
 
@@ -185,9 +186,7 @@ fn malformed_request_closes_the_connection() {
         let mut stream = annulus_env::Net::connect(&net, server.address).await.unwrap();
         let side =
             crate::peer::handshake::HandshakeSide::new(identity(1), None, &annulus_env::sim::SeededRandom::new(1));
-        crate::peer::handshake::initiate(&mut *stream, (&side, crate::peer::identity::HandshakeMode::All), None)
-            .await
-            .unwrap();
+        crate::peer::handshake::initiate(&mut *stream, &side, ProtocolLevel::OLDEST, None).await.unwrap();
         stream.write_all(&[0; 64]).await.unwrap();
         assert_eq!(stream.read(&mut [0; 1]).await.unwrap(), 0);
         assert_eq!(server.received_count(), 0);

@@ -136,42 +136,11 @@ fn foreign_protocol_gets_no_reply() {
     });
 }
 
-#[test]
-fn reflected_proof_is_refused() {
-    run(async {
-        let net = SimNet::default();
-        let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
-        // The initiator's hello and nonce are identical both times; only the responder's nonce differs.
-        let mut proofs = Vec::new();
-        for _ in 0..2 {
-            let mut stream = net.connect(server.address).await.unwrap();
-            let mut hello = b"annulus\n".to_vec();
-            hello.extend([1, 0, 1]);
-            hello.extend([9; 20]);
-            hello.extend([1; 20 + 32]);
-            stream.write_all(&hello).await.unwrap();
-            let mut answer = [0; 1 + 83 + 32];
-            stream.read_exact(&mut answer).await.unwrap();
-            proofs.push(answer[84..].to_vec());
-            // The responder's own proof, reflected, must not pass as the initiator's.
-            stream.write_all(&[&[0], &answer[84..]].concat()).await.unwrap();
-            let [fault] = {
-                let mut one = [0];
-                stream.read_exact(&mut one).await.unwrap();
-                one
-            };
-            assert_eq!(fault, HandshakeFault::Secret as u8);
-        }
-        assert_ne!(proofs[0], proofs[1]);
-        assert_eq!(server.acceptor.counters().faults, [(HandshakeFault::Secret, 2)]);
-    });
-}
-
 /// That refusal stops the initiator's process.
 #[test]
 fn duplicate_refusal_needs_a_proof() {
     let refusal = [HandshakeFault::Duplicate as u8, 0, 0];
-    let hello = [&b"annulus\n"[..], &[1, 0, 3], &[9; 20], &[2; 20 + 32]].concat();
+    let hello = [&b"annulus\n"[..], &[1, 0, 27], &[9; 20], &[2; 20 + 32]].concat();
     let after_hello = [&[0][..], &hello, &refusal, &[0; 32]].concat();
     for (answer, expected) in [(refusal.to_vec(), HandshakeFault::NotAdmitted), (after_hello, HandshakeFault::Secret)] {
         run(async {

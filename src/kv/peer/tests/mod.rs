@@ -19,6 +19,7 @@ use annulus_base::types::{ClusterId, Epoch, NodeId};
 use annulus_env::sim::{SeededRandom, SimNet};
 use annulus_env::{Net, Stream};
 use annulus_model::causality::Time;
+use annulus_model::membership::ProtocolLevel;
 use parking_lot::Mutex;
 use tokio::task::LocalSet;
 use tokio::time::{Instant, sleep};
@@ -26,7 +27,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::ledger::Secret;
 use crate::peer::handshake::{self, HandshakeSide};
-use crate::peer::identity::HandshakeMode;
 use crate::peer::{
     CallContext, CallError, IncomingRequest, LocalIdentity, Options, Peer, PeerAcceptor, PeerEvent, PeerIdentity,
     PeerParts, PeerService, PeerTarget, PendingCall, RemoteNode, ResponseFuture, ServiceResponse,
@@ -201,7 +201,7 @@ async fn raw_server(net: &SimNet, address: &str) -> (SocketAddr, impl Future<Out
     let accepting = async move {
         let mut stream = listener.accept().await.unwrap().attach().unwrap();
         let side = HandshakeSide::new(identity(2), None, &SeededRandom::new(3));
-        handshake::respond(&mut *stream, (&side, HandshakeMode::All), async |_| Ok(())).await.unwrap();
+        handshake::respond(&mut *stream, &side, ProtocolLevel::OLDEST, async |_| Ok(())).await.unwrap();
         stream
     };
     (address, accepting)

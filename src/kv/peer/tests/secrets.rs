@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use annulus_env::Net as _;
 use annulus_env::sim::{SeededRandom, SimNet};
+use annulus_model::membership::ProtocolLevel;
 use tokio_util::sync::CancellationToken;
 
 use crate::ledger::Secret;
 use crate::peer::handshake::{self, HandshakeSide};
-use crate::peer::identity::HandshakeMode;
 use crate::peer::tests::{Echo, identity, node, parts, run, wait_until};
 use crate::peer::{
     ClusterSecrets, HandshakeFault, LocalIdentity, Options, Peer, PeerAcceptor, PeerParts, PeerSecurity, PeerTarget,
@@ -56,8 +56,8 @@ fn proof_from_another_tls_session_is_refused() {
             let (initiator, responder) = (side(1, theirs), side(2, Some([1; 32])));
             let (mut one, mut other) = tokio::io::duplex(1024);
             let (initiated, responded) = tokio::join!(
-                handshake::initiate(&mut one, (&initiator, HandshakeMode::All), None),
-                handshake::respond(&mut other, (&responder, HandshakeMode::All), async |_| Ok(())),
+                handshake::initiate(&mut one, &initiator, ProtocolLevel::OLDEST, None),
+                handshake::respond(&mut other, &responder, ProtocolLevel::OLDEST, async |_| Ok(())),
             );
             assert_eq!([initiated, responded].map(|result| result.err().map(|error| error.fault)), [expected; 2]);
         });

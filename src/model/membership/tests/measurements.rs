@@ -107,7 +107,7 @@ fn liveness_of_a_hundred_nodes_takes_milliseconds() {
     let ids: Vec<NodeId> = (0..100).map(id).collect();
     let (dead, alive) = ids.split_at(50);
     let options = Options { me: alive[0], incarnation: Incarnation(1), interval: INTERVAL };
-    let mut node = Membership::new(options, Duration::ZERO);
+    let mut node = Membership { full_digest_members: usize::MAX, ..Membership::new(options, Duration::ZERO) };
     let zone = |id: &NodeId| ZonedMember { id: *id, zone: id.to_string() };
     node.set_members(&ids.iter().map(zone).collect::<Vec<_>>(), &[], Duration::ZERO);
     let accusations: Vec<(NodeId, Incarnation, u64)> = dead.iter().map(|id| (*id, Incarnation(1), 1)).collect();

@@ -27,7 +27,8 @@ pub(super) fn members(count: usize, zones: usize) -> Vec<ZonedMember> {
 }
 
 pub(super) fn node(number: usize, incarnation: u64, now: Duration) -> Membership {
-    Membership::new(Options { me: id(number), incarnation: Incarnation(incarnation), interval: INTERVAL }, now)
+    let options = Options { me: id(number), incarnation: Incarnation(incarnation), interval: INTERVAL };
+    Membership { full_digest_members: usize::MAX, ..Membership::new(options, now) }
 }
 
 enum Event {

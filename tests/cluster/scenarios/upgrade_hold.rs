@@ -1,0 +1,87 @@
+//! Tests of when the protocol level rises. A cluster that is founded with `upgrade-hold` is in the same state as one that
+//! has been upgraded with it.
+
+use std::time::Duration;
+
+use crate::sim::cluster::Cluster;
+use crate::sim::faults::{Fault, node_name};
+use crate::sim::machine::CrashKind;
+
+const HOLD: &[(&str, &str)] = &[("upgrade-hold", "yes")];
+const GOSSIP_TIME: Duration = Duration::from_secs(5);
+
+#[track_caller]
+fn expect_level(cluster: &mut Cluster, nodes: &[usize], level: u8) {
+    for node in nodes {
+        let info = cluster.ask(*node, "INFO cluster");
+        assert!(info.contains(&format!("cluster_protocol_level:{level}\r")), "{}: {info}", node_name(*node));
+    }
+}
+
+fn restart(cluster: &mut Cluster, node: usize) {
+    cluster.inject(Fault::Die(node, CrashKind::Kill));
+    cluster.inject(Fault::Start(node));
+    cluster.world.advance(GOSSIP_TIME);
+}
+
+fn settle(cluster: &mut Cluster) {
+    cluster.wait_for_all();
+    cluster.world.advance(GOSSIP_TIME);
+}
+
+#[test]
+fn new_cluster_has_the_latest_level_which_a_later_hold_does_not_lower() {
+    let mut cluster = Cluster::with_nodes(3, 5101, &[]);
+    expect_level(&mut cluster, &[0], 2);
+    cluster.set_overrides(HOLD);
+    cluster.join(0);
+    settle(&mut cluster);
+    restart(&mut cluster, 0);
+    expect_level(&mut cluster, &[0, 1, 2, 3], 2);
+}
+
+#[test]
+fn one_member_holds_the_level_through_restarts_and_joins() {
+    let mut cluster = Cluster::with_nodes(3, 5102, HOLD);
+    cluster.set_overrides(&[]);
+    restart(&mut cluster, 0);
+    cluster.join(0);
+    settle(&mut cluster);
+    restart(&mut cluster, 1);
+    expect_level(&mut cluster, &[0, 1, 2, 3], 1);
+    assert!(cluster.ask(3, "RING").contains(&format!("by upgrade-hold on: {}\r", node_name(2))));
+    restart(&mut cluster, 2);
+    settle(&mut cluster);
+    expect_level(&mut cluster, &[0, 1, 2, 3], 2);
+}
+
+/// Gossip still has that member's offer, but it may come back with the older release.
+#[test]
+fn level_does_not_rise_while_a_member_is_down() {
+    let mut cluster = Cluster::with_nodes(3, 5103, HOLD);
+    cluster.set_overrides(&[]);
+    restart(&mut cluster, 0);
+    restart(&mut cluster, 1);
+    cluster.inject(Fault::Die(0, CrashKind::Kill));
+    cluster.world.advance(2 * GOSSIP_TIME);
+    restart(&mut cluster, 2);
+    let reply = cluster.ask(1, "RING FINALIZE");
+    assert!(reply.starts_with("-UNAVAILABLE") && reply.contains(&format!("reported: {};", node_name(0))), "{reply}");
+    expect_level(&mut cluster, &[1, 2], 1);
+    cluster.inject(Fault::Start(0));
+    settle(&mut cluster);
+    expect_level(&mut cluster, &[0, 1, 2], 2);
+}
+
+#[test]
+fn finalized_level_survives_a_power_failure_of_all_nodes() {
+    let mut cluster = Cluster::with_nodes(3, 5104, HOLD);
+    settle(&mut cluster);
+    expect_level(&mut cluster, &[0, 1, 2], 1);
+    cluster.expect_ok(1, "RING FINALIZE");
+    (0..3).for_each(|node| cluster.inject(Fault::Die(node, CrashKind::Power)));
+    cluster.inject(Fault::Start(2));
+    cluster.world.advance(GOSSIP_TIME);
+    expect_level(&mut cluster, &[2], 2);
+    cluster.expect_ok(2, "RING FINALIZE");
+}
