@@ -9,16 +9,19 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use rustix::process::Signal;
 use sha2::{Digest as _, Sha256};
 
-use crate::bootstrap::{all_are_connected, cluster_info, wait_until};
+use crate::bootstrap::{all_are_connected, cluster_info, wait_at_most, wait_until};
 use crate::command_line::annulus;
 use crate::server::{Connection, Server, bulks};
 
 const RELEASES: [&str; 3] = ["e15610a", "7fd1cce", LAST_RELEASE];
 const LAST_RELEASE: &str = "a195fac";
+/// Long enough for anti-entropy, which takes over once the fixtures' hints are too old.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 const HOLD: &[&str] = &["--upgrade-hold", "yes"];
 const OK: &str = "+OK\r\n";
 
@@ -210,7 +213,7 @@ fn clusters_of_earlier_releases_open_whole_when_all_nodes_start() {
             // DBSIZE asks one replica, which may not have caught up yet.
             assert!(found.iter().all(|difference| difference.starts_with("database ")), "{release}: {found:?}");
         }
-        wait_until("that the third member has caught up", || {
+        wait_at_most(CATCH_UP_TIMEOUT, "that the third member has caught up", || {
             let mut client = nodes[2].connect();
             client.check(&[("CONSISTENCY READ ONE", OK)]);
             differences(&fixture, "cluster", &mut client).is_empty()
