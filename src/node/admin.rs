@@ -31,6 +31,7 @@ use crate::node::cluster_settings::ClusterSettings;
 use crate::node::identity::check_levels;
 use crate::node::logging::LogControl;
 use crate::node::security::Security;
+use crate::node::upgrade::Upgrade;
 use crate::node::wiring::members;
 use crate::node::wiring::repair::RepairServices;
 use crate::node::{Ending, status, users};
@@ -47,6 +48,7 @@ pub(crate) struct NodeAdmin {
     pub(super) agreement: Arc<Agreement>,
     pub(super) gossip: Arc<Gossip>,
     pub(super) peers: Arc<Peers>,
+    pub(super) upgrade: Arc<Upgrade>,
     pub(super) security: Arc<Security>,
     pub(super) registry: Arc<ClientRegistry>,
     pub(super) buffers: Arc<BufferBudget>,
@@ -77,6 +79,7 @@ pub(super) struct AdminParts {
     pub(super) agreement: Arc<Agreement>,
     pub(super) gossip: Arc<Gossip>,
     pub(super) peers: Arc<Peers>,
+    pub(super) upgrade: Arc<Upgrade>,
     pub(super) security: Arc<Security>,
     pub(super) registry: Arc<ClientRegistry>,
     pub(super) buffers: Arc<BufferBudget>,
@@ -96,6 +99,7 @@ impl NodeAdmin {
             agreement,
             gossip,
             peers,
+            upgrade,
             security,
             registry,
             buffers,
@@ -114,6 +118,7 @@ impl NodeAdmin {
             agreement,
             gossip,
             peers,
+            upgrade,
             security,
             registry,
             buffers,
@@ -368,6 +373,10 @@ impl Admin for NodeAdmin {
 
     fn setting_drift(&self) -> Vec<(String, SettingDrift)> {
         self.cluster_settings.drift(self)
+    }
+
+    fn finalize_upgrade(&self) -> ExternalFuture {
+        Box::pin(Arc::clone(&self.upgrade).finalize())
     }
 
     fn move_history(&self) -> MoveHistory {

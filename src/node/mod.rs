@@ -34,6 +34,7 @@ mod security;
 pub(crate) mod signal;
 mod start;
 mod status;
+mod upgrade;
 mod users;
 pub(crate) mod wiring;
 

@@ -255,7 +255,6 @@ impl Gossip {
         let mut state = self.state.lock();
         state.set_connections(&connected);
         state.membership.tick(now);
-        state.membership.publish_formats();
         let requests = state.membership.requests(&numbers, now);
         // Probes of the accused find the dead connections, so that idle ones need few pings.
         peers.set_pings_rarely(state.membership.has_neighbours());
@@ -352,12 +351,8 @@ impl Gossip {
             Some(from) => state.membership.receive_response(from, message, self.now()),
             None => state.membership.receive(message, self.now()),
         };
-        // An agreement cannot wait for the next round: if a member restarts first, its formats are unknown again.
-        let before = state.membership.agreed_formats();
-        state.membership.publish_formats();
-        let has_new_formats = state.membership.agreed_formats() != before;
         drop(state);
-        if has_new_formats || received.changes.iter().any(is_urgent) {
+        if received.changes.iter().any(is_urgent) {
             self.changed.notify_one();
         }
         received.reply
