@@ -54,8 +54,7 @@ fn nodes_write_every_metric_of_the_catalogue() {
     assert_eq!((cluster_only.len(), others), (28, vec![never_salvaged]), "{cluster_only:?}");
 }
 
-/// The warnings of `promtool` about older metric names are known. CI has the tool; the test passes trivially without
-/// it.
+/// The warnings of `promtool` about older metric names are known. Only CI must have the tool.
 #[test]
 fn promtool_reports_only_known_problems() {
     let server = Server::start();
@@ -64,7 +63,10 @@ fn promtool_reports_only_known_problems() {
     let (_, text) = answer.split_once("\r\n\r\n").expect("a head, then a body");
     let promtool =
         Command::new("promtool").args(["check", "metrics"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
-    let Ok(mut promtool) = promtool else { return };
+    let Ok(mut promtool) = promtool else {
+        assert!(std::env::var_os("CI").is_none(), "promtool is not installed");
+        return;
+    };
     promtool.stdin.take().expect("a pipe").write_all(text.as_bytes()).expect("it reads");
     let output = promtool.wait_with_output().expect("a child of this process");
     let complaints: BTreeSet<String> = String::from_utf8_lossy(&output.stderr).lines().map(str::to_owned).collect();
