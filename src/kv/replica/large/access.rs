@@ -6,14 +6,24 @@ use annulus_storage::{Fetched, PrefetchHandle, RangeView, Read, Transaction};
 use crate::replica::cells::{Cells, ExclusiveCells, ReadFn};
 use crate::replica::large::chunk_store::ChunkWrites;
 
-/// Extends cell access to the chunks of large collections.
-pub(in crate::replica) trait CellAccess: Cells {
+/// Reads chunks. It is used as a trait object, so that the code of large collections is compiled only once.
+pub(in crate::replica) trait ChunkReads {
     /// Like [`Transaction::prefetch_index`], where prefetching helps.
     fn prefetch_index(&self, _cell: &[u8]) -> Option<PrefetchHandle> {
         None
     }
     /// Like [`Transaction::prefetch_entry`].
     fn prefetch_entry(&self, _ahead: PrefetchHandle) {}
+    /// Returns the chunks of the collection at `cell` that are seen through a private copy, or `None` if the others are
+    /// not those of the local store.
+    fn private_chunks(&self, _cell: &[u8], _chunk_set: u64) -> Option<Vec<i64>> {
+        Some(Vec::new())
+    }
+    fn read_chunk(&mut self, cell: &[u8], fetched: &[Fetched], see: ReadFn<'_>) -> Result<Read, storage::Error>;
+}
+
+/// Extends cell access to the chunks of large collections.
+pub(in crate::replica) trait CellAccess: Cells + ChunkReads {
     /// Like [`Transaction::has_size_limit`].
     fn has_size_limit(&self) -> bool {
         true
@@ -22,12 +32,6 @@ pub(in crate::replica) trait CellAccess: Cells {
     fn is_exclusive(&self) -> bool {
         false
     }
-    /// Returns the chunks of the collection at `cell` that are seen through a private copy, or `None` if the others are
-    /// not those of the local store.
-    fn private_chunks(&self, _cell: &[u8], _chunk_set: u64) -> Option<Vec<i64>> {
-        Some(Vec::new())
-    }
-    fn read_chunk(&mut self, cell: &[u8], fetched: &[Fetched], see: ReadFn<'_>) -> Result<Read, storage::Error>;
     /// Writes a chunk's cell. `keys` is the change in the slot's chunk count.
     fn put_chunk(&mut self, cell: Vec<u8>, record: &[u8], keys: i8);
     /// Like [`Transaction::range_view`], where that is possible.
@@ -38,7 +42,7 @@ pub(in crate::replica) trait CellAccess: Cells {
     fn write_ahead(&mut self, _key: &[u8], _header: &mut [u8], _chunks: &mut ChunkWrites) {}
 }
 
-impl CellAccess for Transaction<'_> {
+impl ChunkReads for Transaction<'_> {
     fn prefetch_index(&self, cell: &[u8]) -> Option<PrefetchHandle> {
         Some(Transaction::prefetch_index(self, cell))
     }
@@ -47,12 +51,14 @@ impl CellAccess for Transaction<'_> {
         Transaction::prefetch_entry(self, ahead);
     }
 
-    fn has_size_limit(&self) -> bool {
-        Transaction::has_size_limit(self)
-    }
-
     fn read_chunk(&mut self, cell: &[u8], fetched: &[Fetched], visit: ReadFn<'_>) -> Result<Read, storage::Error> {
         self.read_companion(cell, fetched, visit)
+    }
+}
+
+impl CellAccess for Transaction<'_> {
+    fn has_size_limit(&self) -> bool {
+        Transaction::has_size_limit(self)
     }
 
     fn put_chunk(&mut self, cell: Vec<u8>, record: &[u8], keys: i8) {
@@ -64,13 +70,15 @@ impl CellAccess for Transaction<'_> {
     }
 }
 
+impl ChunkReads for ExclusiveCells<'_> {
+    fn read_chunk(&mut self, cell: &[u8], fetched: &[Fetched], visit: ReadFn<'_>) -> Result<Read, storage::Error> {
+        self.lock.read(cell, Fetched::find(fetched, cell), visit)
+    }
+}
+
 impl CellAccess for ExclusiveCells<'_> {
     fn is_exclusive(&self) -> bool {
         true
-    }
-
-    fn read_chunk(&mut self, cell: &[u8], fetched: &[Fetched], visit: ReadFn<'_>) -> Result<Read, storage::Error> {
-        self.lock.read(cell, Fetched::find(fetched, cell), visit)
     }
 
     fn put_chunk(&mut self, cell: Vec<u8>, record: &[u8], keys: i8) {

@@ -5,7 +5,7 @@ use annulus_storage as storage;
 use annulus_storage::{Access, Begin, Engine, Fetched, Read, Transaction, Update};
 
 use crate::replica::cells::{Cells, ReadFn, UpdateFn};
-use crate::replica::large::CellAccess;
+use crate::replica::large::{CellAccess, ChunkReads};
 use crate::replica::{Failure, MAX_TXN_BYTES};
 
 /// Read-only access to any cell. No lock is held between two reads.
@@ -49,11 +49,13 @@ impl Cells for BlockingCells<'_> {
     }
 }
 
-impl CellAccess for BlockingCells<'_> {
+impl ChunkReads for BlockingCells<'_> {
     fn read_chunk(&mut self, cell: &[u8], _: &[Fetched], visit: ReadFn<'_>) -> Result<Read, storage::Error> {
         self.read(cell, visit)
     }
+}
 
+impl CellAccess for BlockingCells<'_> {
     fn put_chunk(&mut self, _: Vec<u8>, _: &[u8], _: i8) {
         unreachable!("changes to chunks are buffered and written under the key's lock");
     }

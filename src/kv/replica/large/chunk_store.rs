@@ -9,7 +9,7 @@ use annulus_storage::{Fetched, Read};
 
 use crate::replica::Failure;
 use crate::replica::key::{chunk_key, renumber};
-use crate::replica::large::{CHUNK_TOMBSTONE, CellAccess, LargeError};
+use crate::replica::large::{CHUNK_TOMBSTONE, ChunkReads, LargeError};
 
 /// Maximum number of chunks fetched together.
 const MAX_FETCH_CHUNKS: usize = 1 << 18;
@@ -19,8 +19,8 @@ const MIN_CHUNK_BYTES: usize = 128;
 const MAX_CACHED_CHUNKS: usize = 128;
 
 /// The chunks that an operation works on.
-pub(super) struct ChunkStore<'a, S> {
-    pub(super) access: &'a mut S,
+pub(super) struct ChunkStore<'a> {
+    pub(super) access: &'a mut dyn ChunkReads,
     fetched: &'a [Fetched],
     /// The chunks to fetch before the operation is retried, including previously fetched ones that it has used.
     missing: &'a mut Vec<Vec<u8>>,
@@ -47,10 +47,10 @@ pub(in crate::replica) struct ChunkWrites {
     pub(super) changed: ChunkChanges,
 }
 
-impl<'a, S: CellAccess> ChunkStore<'a, S> {
+impl<'a> ChunkStore<'a> {
     /// Opens the chunks of the collection at `key`, with a read budget of `read_budget` bytes.
     pub(super) fn new(
-        (access, fetched, missing): (&'a mut S, &'a [Fetched], &'a mut Vec<Vec<u8>>),
+        (access, fetched, missing): (&'a mut impl ChunkReads, &'a [Fetched], &'a mut Vec<Vec<u8>>),
         (key, chunk_set): (&'a [u8], u64),
         read_budget: usize,
     ) -> Self {
@@ -130,7 +130,7 @@ impl<'a, S: CellAccess> ChunkStore<'a, S> {
     }
 }
 
-impl<S: CellAccess> ChunkAccess for ChunkStore<'_, S> {
+impl ChunkAccess for ChunkStore<'_> {
     fn get(&mut self, number: i64) -> Result<Option<&[u8]>, MissingChunk> {
         if !self.changed.is_empty() && self.changed.contains_key(&number) {
             return Ok(self.changed.get(&number).and_then(|(_, cell)| cell.as_deref()));

@@ -12,7 +12,7 @@ use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
 use annulus_model::collection::has_field_ttls;
 use annulus_model::collection::list::large::ListWindow;
 use annulus_model::collection::stream::StreamChanges;
-use annulus_storage::{Access, Begin, Transaction};
+use annulus_storage::{Access, Begin};
 use smallvec::SmallVec;
 
 use crate::replica::apply::{Applied, Workspace, operand_bytes};
@@ -33,12 +33,12 @@ const ANSWER_BYTES: usize = 32 << 10;
 const READ_BYTES: usize = 1 << 20;
 
 /// A collection that stays open across consecutive operations.
-struct CoalescedOps<'a, 't> {
+struct CoalescedOps<'a> {
     replica: &'a Replica,
     current: Option<OwnedValue>,
     /// The current value, if it is stored in chunks.
     large: Option<LargeValue>,
-    store: ChunkStore<'a, Transaction<'t>>,
+    store: ChunkStore<'a>,
     now: Moment,
     own_ms: u64,
     /// The combined effect on the key.
@@ -131,7 +131,7 @@ fn can_stage(reach: Reach) -> bool {
     matches!(reach, Reach::Name | Reach::Names | Reach::Pairs | Reach::StreamSeek)
 }
 
-impl CoalescedOps<'_, '_> {
+impl CoalescedOps<'_> {
     fn run(&mut self, operations: &[&Operation], work: &mut Workspace<'_>, outcomes: &mut Vec<Outcome>) -> Option<()> {
         let first_chunk = |Operation { action, .. }: &&Operation| {
             self.large

@@ -9,7 +9,6 @@ use annulus_model::collection::list::{ListEnd, ListSearch};
 
 use crate::replica::LargeStore;
 use crate::replica::key::chunk_key;
-use crate::replica::large::CellAccess;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::list_scans::{Findings, MATCH_BYTES, ScanOrder};
 
@@ -75,11 +74,11 @@ impl ChunkReader {
 impl LargeStore {
     /// Returns the indexes of the matches, in the order found. Leaves the read budget as it was, for the changes that
     /// follow.
-    pub(super) fn search_list<S: CellAccess>(
+    pub(super) fn search_list(
         &self,
         (list, search): (&LargeList, ListSearch<'_>),
         own_ms: u64,
-        store: &mut ChunkStore<'_, S>,
+        store: &mut ChunkStore<'_>,
     ) -> Result<Vec<usize>, MissingChunk> {
         let (scans, chunk_set, budget) = (&self.list_scans, list.chunk_set(), store.read_budget());
         let (private, now_ms) = (store.access.private_chunks(store.key, chunk_set), self.scan_time_ms(own_ms));

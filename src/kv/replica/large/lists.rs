@@ -8,10 +8,10 @@ use annulus_model::collection::list::large::{LargeList, ListWindow, has_large_el
 use annulus_model::collection::list::{List, ListEnd, ListSearch, concat, push};
 
 use crate::replica::LargeStore;
+use crate::replica::large::LargeError;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::replicate::native_edits;
 use crate::replica::large::value::{EMPTY_VALUE, ElementQuery, LargeValue};
-use crate::replica::large::{CellAccess, LargeError};
 use crate::replica::operation::{Answer, Reach};
 
 /// A trim that would delete more chunks than this rewrites the rest instead, if that is a small part of the list.
@@ -41,11 +41,11 @@ impl LargeStore {
     }
 
     /// Runs an operation that the collection implements directly. Returns `None` for other operations.
-    pub(super) fn run_native<S: CellAccess>(
+    pub(super) fn run_native(
         &self,
         large: &mut LargeValue,
         (query, arena): (&ElementQuery<'_>, &mut Vec<u8>),
-        store: &mut ChunkStore<'_, S>,
+        store: &mut ChunkStore<'_>,
     ) -> Result<Option<NativeResult>, LargeError> {
         let result = match (query.reach, large) {
             (Reach::Find, LargeValue::List(list)) => {
@@ -64,11 +64,11 @@ impl LargeStore {
         result.map_err(|miss| store.error_for(miss))
     }
 
-    fn remove_matches<S: CellAccess>(
+    fn remove_matches(
         &self,
         list: &mut LargeList,
         query: &ElementQuery<'_>,
-        store: &mut ChunkStore<'_, S>,
+        store: &mut ChunkStore<'_>,
     ) -> Result<NativeResult, MissingChunk> {
         let search = ListSearch::new(query.inputs.operand, query.inputs.numbers);
         let (mut indexes, mut edits) = (self.search_list((list, search), query.own_ms, store)?, Vec::new());
@@ -81,11 +81,11 @@ impl LargeStore {
         Ok((Answer::Integer(indexes.len() as i64), Some(edits)))
     }
 
-    fn insert_at_pivot<S: CellAccess>(
+    fn insert_at_pivot(
         &self,
         list: &mut LargeList,
         query: &ElementQuery<'_>,
-        store: &mut ChunkStore<'_, S>,
+        store: &mut ChunkStore<'_>,
     ) -> Result<NativeResult, MissingChunk> {
         let (mut items, mut edits) = (query.inputs.items(), Vec::new());
         let (search, element) = (ListSearch::new(items.next_bytes(), [1, 1, 0]), items.next_bytes());

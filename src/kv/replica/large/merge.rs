@@ -219,10 +219,10 @@ impl LargeStore {
 }
 
 /// Applies `edits` to an open collection. Returns the payload of the resulting version and the chunks to write.
-fn finish_edits<S: CellAccess>(
+fn finish_edits(
     mut large: LargeValue,
     (&Version { kind, expiry, .. }, edits): (&Version<'_>, &[u8]),
-    mut store: ChunkStore<'_, S>,
+    mut store: ChunkStore<'_>,
 ) -> Result<(Vec<u8>, Vec<ChunkCell>), LargeError> {
     let header = apply_edits(&mut large, (kind, edits), &mut store).and_then(|()| large.encode(0, &mut store));
     let mut header = header.map_err(|miss| store.error_for(miss))?;

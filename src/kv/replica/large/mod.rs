@@ -63,7 +63,7 @@ use crate::replica::operation::{
 use crate::replica::read::{OwnedValue, owned_value};
 use crate::replica::{Failure, MAX_TXN_BYTES, Moment, Replica, Retry, Wakes};
 
-pub(super) use access::CellAccess;
+pub(super) use access::{CellAccess, ChunkReads};
 pub(super) use error::LargeError;
 pub(super) use lists::{elements_needed, end_of};
 pub use sorted::MAX_FULL_SCAN;
@@ -193,12 +193,12 @@ impl LargeStore {
     }
 
     /// Runs an update on the part that it needs, and replaces that part with the result.
-    fn update_large<S: CellAccess>(
+    fn update_large(
         &self,
         (current, mut large): (Option<&OwnedValue>, Option<LargeValue>),
         (change, params): (Change, Params),
         (request, arena, times): (&ElementQuery<'_>, &mut Vec<u8>, (Moment, Time)),
-        store: &mut ChunkStore<'_, S>,
+        store: &mut ChunkStore<'_>,
     ) -> Result<UpdateResult, LargeError> {
         let expiry = current.and_then(|current| current.expiry);
         let nothing = || (false, ChunkWrites::default(), ElementChange::Nothing);
@@ -266,9 +266,9 @@ impl LargeStore {
 
     /// Splits `value` into a new chunk set, and returns the header for the key's cell and the chunks. `newest` is the
     /// newest time in the record's context.
-    fn split<S: CellAccess>(
+    fn split(
         &self,
-        store: &mut ChunkStore<'_, S>,
+        store: &mut ChunkStore<'_>,
         (kind, value): (ValueKind, &[u8]),
         times: (Moment, Time),
     ) -> Result<(Vec<u8>, ChunkWrites), LargeError> {
@@ -277,9 +277,9 @@ impl LargeStore {
     }
 
     /// Splits without size limits: a value that another replica accepted must be accepted here too.
-    fn split_unchecked<S: CellAccess>(
+    fn split_unchecked(
         &self,
-        store: &mut ChunkStore<'_, S>,
+        store: &mut ChunkStore<'_>,
         (kind, value): (ValueKind, &[u8]),
         times: (Moment, Time),
     ) -> Result<(Vec<u8>, ChunkWrites), LargeError> {
@@ -290,9 +290,9 @@ impl LargeStore {
     }
 
     /// Splits `value` into a new chunk set, and leaves the collection open.
-    fn start_large<S: CellAccess>(
+    fn start_large(
         &self,
-        store: &mut ChunkStore<'_, S>,
+        store: &mut ChunkStore<'_>,
         (kind, value): (ValueKind, &[u8]),
         (now, newest): (Moment, Time),
     ) -> Result<LargeValue, LargeError> {
@@ -308,12 +308,12 @@ impl LargeStore {
     }
 
     /// Encodes the result of updating a collection that had `before` elements.
-    fn finish_update<S: CellAccess>(
+    fn finish_update(
         &self,
         result: UpdateResult,
         (large, before): (&mut LargeValue, usize),
         own_ms: u64,
-        store: &mut ChunkStore<'_, S>,
+        store: &mut ChunkStore<'_>,
     ) -> Result<UpdateResult, LargeError> {
         let value = large.encode(own_ms, store).map_err(|miss| store.error_for(miss))?;
         let effect = if value.is_some() { Effect::Write } else { Effect::Remove };
@@ -493,10 +493,10 @@ impl OwnedValue {
 }
 
 /// Returns the part of the value that the operation needs.
-fn open_window<S: CellAccess>(
+fn open_window(
     (current, large): (Option<&OwnedValue>, Option<&mut LargeValue>),
     request: &ElementQuery<'_>,
-    store: &mut ChunkStore<'_, S>,
+    store: &mut ChunkStore<'_>,
 ) -> Result<ListWindow, LargeError> {
     match large {
         Some(large) => large.open(request, store).map_err(|miss| store.error_for(miss)),

@@ -16,7 +16,7 @@ use crate::replica::gc::chunks::SparedSet;
 use crate::replica::key::{chunk_key, chunk_number};
 use crate::replica::large::blocking::BlockingCells;
 use crate::replica::large::chunk_store::ChunkWrites;
-use crate::replica::large::{CHUNK_TOMBSTONE, CellAccess};
+use crate::replica::large::{CHUNK_TOMBSTONE, CellAccess, ChunkReads};
 use crate::replica::{Failure, Replica};
 
 /// What writing a chunk costs besides its contents, in bytes that take as long.
@@ -166,11 +166,7 @@ impl Cells for LongCells<'_> {
     }
 }
 
-impl CellAccess for LongCells<'_> {
-    fn is_exclusive(&self) -> bool {
-        self.cells.is_exclusive()
-    }
-
+impl ChunkReads for LongCells<'_> {
     /// Waits for the disk, because the operation would have to start again after a fetch.
     fn read_chunk(&mut self, cell: &[u8], _: &[Fetched], visit: ReadFn<'_>) -> Result<Read, storage::Error> {
         let mut fetched = Vec::new();
@@ -180,6 +176,12 @@ impl CellAccess for LongCells<'_> {
                 done => return Ok(done),
             }
         }
+    }
+}
+
+impl CellAccess for LongCells<'_> {
+    fn is_exclusive(&self) -> bool {
+        self.cells.is_exclusive()
     }
 
     fn put_chunk(&mut self, cell: Vec<u8>, record: &[u8], keys: i8) {

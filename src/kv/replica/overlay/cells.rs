@@ -17,8 +17,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::replica::cell_op::raw_view;
 use crate::replica::cells::{Cells, ReadFn, UpdateFn};
 use crate::replica::key::{chunk_key, chunk_number, is_chunk_key, key_head, parse_chunk_key};
-use crate::replica::large::CellAccess;
 use crate::replica::large::delta::is_large;
+use crate::replica::large::{CellAccess, ChunkReads};
 use crate::replica::overlay::Overlay;
 use crate::replica::{FETCH_BYTES, Failure, MAX_TXN_BYTES, Replica};
 
@@ -194,7 +194,7 @@ impl Cells for OverlayCells<'_> {
     }
 }
 
-impl CellAccess for OverlayCells<'_> {
+impl ChunkReads for OverlayCells<'_> {
     fn private_chunks(&self, cell: &[u8], chunk_set: u64) -> Option<Vec<i64>> {
         let Overlay { keys, attempt, speculative, batch, .. } = &*self.overlay;
         let (locked, current) = (keys.get(cell).filter(|key| key.source.is_none())?, self.replica.read_warm(cell)?);
@@ -216,7 +216,9 @@ impl CellAccess for OverlayCells<'_> {
             Read::Done(Lsn(0))
         }))
     }
+}
 
+impl CellAccess for OverlayCells<'_> {
     fn put_chunk(&mut self, cell: Vec<u8>, record: &[u8], _: i8) {
         self.stage(cell, record);
     }
