@@ -1,15 +1,17 @@
 """How a check is counted: one line `pass NAME` or `fail NAME: why` each, whatever language the checks are written in.
 
-What this machine does not allow is a line `skip NAME: why`, which counts as neither.
+What this machine does not allow is a line `skip NAME: why`, which is counted separately. If `CI` is set, a skip fails unless
+its reason matches the regular expression in `COMPAT_EXPECTED_SKIPS`.
 """
 
+import os
 import re
 import subprocess
 import sys
 import traceback
 from typing import TextIO
 
-CLOSING = re.compile(r"\d+ passed, \d+ failed|failed: .*")
+CLOSING = re.compile(r"\d+ passed, \d+ failed(, \d+ skipped)?|(failed|skipped): .*")
 
 
 class Report:
@@ -19,12 +21,17 @@ class Report:
         self.output = output
         self.passed = 0
         self.failures: list[str] = []
-        self.skipped = 0
+        self.skips: list[str] = []
 
     @property
     def failed(self) -> int:
         """How many checks have failed."""
         return len(self.failures)
+
+    @property
+    def skipped(self) -> int:
+        """How many checks were skipped."""
+        return len(self.skips)
 
     def say(self, line: str) -> None:
         """Prints one line."""
@@ -33,7 +40,7 @@ class Report:
     def add(self, other: "Report") -> None:
         """Adds the counts of another report."""
         self.passed += other.passed
-        self.skipped += other.skipped
+        self.skips += other.skips
         self.failures += other.failures
 
     def record(self, name, problem=None):
@@ -47,8 +54,12 @@ class Report:
 
     def skip(self, name, reason):
         """Counts what this machine does not allow."""
-        self.skipped += 1
-        self.say(f"skip {name}: {one_line(reason)}")
+        expected = os.environ.get("COMPAT_EXPECTED_SKIPS")
+        if "CI" in os.environ and not (expected and re.search(expected, str(reason))):
+            self.record(name, f"unexpected skip in CI: {reason}")
+            return
+        self.skips.append(f"{name}: {one_line(reason)}")
+        self.say(f"skip {self.skips[-1]}")
 
     def run(self, name, check, *arguments):
         """Counts the check `check(*arguments)`, which raises when something is wrong."""
@@ -83,18 +94,23 @@ class Report:
             if CLOSING.fullmatch(line):
                 continue
             kind, _, rest = line.partition(" ")
+            if kind == "skip":
+                check, _, reason = rest.partition(": ")
+                self.skip(f"{name}: {check}", reason)
+                continue
             self.passed += kind == "pass"
             if kind == "fail":
                 self.failures.append(f"{name}: {rest}")
-            self.skipped += kind == "skip"
-            self.say(f"{kind} {name}: {rest}" if kind in ("pass", "fail", "skip") else line)
+            self.say(f"{kind} {name}: {rest}" if kind in ("pass", "fail") else line)
 
     def close(self):
-        """Prints the failures once more, for who sees only the end of a long output, and the closing line; returns the exit code."""
+        """Prints the skips and failures once more, for who sees only the end of a long output, and the closing line; returns the exit code."""
+        for skip in self.skips:
+            self.say(f"skipped: {skip}")
         for failure in self.failures:
             self.say(f"failed: {failure}")
-        self.say(f"{self.passed} passed, {self.failed} failed")
-        return 1 if self.failed or not self.passed else 0
+        self.say(f"{self.passed} passed, {self.failed} failed" + (f", {self.skipped} skipped" if self.skips else ""))
+        return 1 if self.failed or not (self.passed or self.skips) else 0
 
 
 def expect(actual, wanted, what="reply"):

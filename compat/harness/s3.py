@@ -1,7 +1,8 @@
-"""A real S3 server on loopback: SeaweedFS from conda-forge."""
+"""S3 servers on loopback: SeaweedFS from conda-forge, and the emulator Moto from PyPI."""
 
 import json
 import pathlib
+import sys
 import urllib.request
 
 from harness.releases import conda_server
@@ -12,7 +13,38 @@ BUCKET = "backups"
 KEY_ID, SECRET = "test-key", "test-secret"
 
 
-class SeaweedFs(Server):
+class S3Server(Server):
+    """A server that has the bucket once it is started."""
+
+    checks_signatures = True
+
+    def environment(self, secret: str = SECRET) -> dict[str, str]:
+        """Variables that lead a client to this server and nowhere else. Without them it would ask Amazon or the cloud's metadata service."""
+        kept = {name: value for name, value in plain_environment().items() if not name.startswith("AWS_") and not name.upper().endswith("_PROXY")}
+        return {**kept, "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.port}", "AWS_ACCESS_KEY_ID": KEY_ID, "AWS_SECRET_ACCESS_KEY": secret}
+
+
+class Moto(S3Server):
+    """An emulator, which must be installed for this Python."""
+
+    name = "moto"
+    checks_signatures = False
+
+    def command(self) -> list[str]:
+        """It listens only on loopback."""
+        return [sys.executable, "-m", "moto.server", "--host", self.host, "--port", str(self.port)]
+
+    def answers(self) -> bool:
+        """Whether the bucket could be created."""
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        try:
+            direct.open(urllib.request.Request(f"http://{self.host}:{self.port}/{BUCKET}", method="PUT"), timeout=30).close()
+        except OSError:
+            return False
+        return True
+
+
+class SeaweedFs(S3Server):
     """One process that is master, volume server, filer and S3 gateway."""
 
     name = "seaweedfs"
@@ -42,8 +74,3 @@ class SeaweedFs(Server):
         except OSError:
             return False
         return True
-
-    def environment(self, secret: str = SECRET) -> dict[str, str]:
-        """Variables that lead a client to this server and nowhere else. Without them it would ask Amazon or the cloud's metadata service."""
-        kept = {name: value for name, value in plain_environment().items() if not name.startswith("AWS_") and not name.upper().endswith("_PROXY")}
-        return {**kept, "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.port}", "AWS_ACCESS_KEY_ID": KEY_ID, "AWS_SECRET_ACCESS_KEY": secret}
