@@ -77,9 +77,9 @@
 //! 4. The manifest, held across the fsync of an edit and never together with a shard.
 //! 5. The WAL: sync, writer, files or buffer, then its stopped flag. Under a shard, only the buffer is taken.
 //! 6. Leaf locks, one at a time: all others. Under a shard may be taken: blocked clients, the table of key locks, the edit log,
-//!    the change feed, the expiry schedule, copy sources and targets, list scans, missing, pre-split and prepared chunks, saved
-//!    ranges, tombstone GC rounds, hint accounting, and a partition's pending
-//!    transactions, then its ballots. An outbox is taken under the pub/sub or monitor list, and a peer's round-trip times under its
+//!    the change feed, the expiry schedule, copy sources and targets, list scans, missing and prepared chunks, saved
+//!    ranges, tombstone GC rounds, hint accounting, and a partition's
+//!    ballots. An outbox is taken under the pub/sub or monitor list, and a peer's round-trip times under its
 //!    queue. The list of files to remove may be taken under any lock.
 //!
 //! The table of users is taken before the list of connections and the pub/sub maps, and those before a connection's user.
@@ -137,7 +137,7 @@
 //!
 //! Unit tests lie beside the code (`cargo test -p annulus-storage wal`). `tests/engine` crashes the engine on a simulated disk.
 //! `tests/cluster` runs whole nodes in a seeded simulator, `tests/redis` and `compat/` test real processes, and `tests/fuzz` feeds
-//! random bytes to every parser. `.ci/run` runs everything.
+//! random bytes to every parser. `.ci/run --full` runs everything.
 //!
 //! # Where to start
 //!

@@ -256,11 +256,6 @@ fn plan_set_with_options(planning: &mut PlanContext<'_>, args: Args<'_>) -> Resu
     Ok(())
 }
 
-/// Whether the arguments of a SET have a valid IFEQ or IFNE option.
-pub(super) fn compares_value(args: Args<'_>) -> bool {
-    SetOptions::parse_set(args).is_ok_and(|options| options.condition.compared_index().is_some())
-}
-
 fn finish_set(finishing: &mut FinishContext<'_>) -> FinishResult {
     match finishing.batch.outcome(finishing.first) {
         Outcome::Changed(_) => finishing.reply_answer(0),
