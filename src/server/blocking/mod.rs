@@ -154,11 +154,10 @@ impl Connection {
         (resolved, spans): (ResolvedCommand, Range<usize>),
         stream_ids: &[u8],
     ) -> Result<(), ConnectionClosed> {
-        let args = Args::new(&work.input, &work.spans[spans]);
-        let Some(BlockingSpec { timeout, keys, kind, group }) = resolved.command.blocking_spec(args) else {
+        let command = OwnedArgs::copy_of(Args::new(&work.input, &work.spans[spans]));
+        let Some(BlockingSpec { timeout, keys, kind, group }) = resolved.command.blocking_spec(command.args()) else {
             return Ok(());
         };
-        let command = OwnedArgs::copy_of(args);
         let (args, group) = (command.args(), group.map(|group| command.args().get(group)));
         let (services, client) = (Arc::clone(&self.reactor.services), Arc::clone(&self.session.client));
         let (waiting, database) = (services.coordinator.replica().waiting(), self.session.database);
@@ -167,8 +166,7 @@ impl Connection {
         let mut woken = if waiting.uses_wakeups() { WakeReason::Registered } else { WakeReason::RetryDue };
         let mut waiter = enter();
         client.set_last_command(resolved.index);
-        let deadline = sleep_until(Instant::now() + timeout.unwrap_or(FOREVER));
-        tokio::pin!(deadline);
+        let mut deadline = std::pin::pin!(sleep_until(Instant::now() + timeout.unwrap_or(FOREVER)));
         let (mut due, mut blocked, mut throttle, mut is_announced) = (None, None, WakeupThrottle::default(), false);
         loop {
             let tried = match woken {
@@ -189,8 +187,7 @@ impl Connection {
                 WakeReason::Disconnected => return Err(ConnectionClosed),
             };
             due = due.filter(|_| tried.len() < keys.len());
-            for index in tried {
-                let Some(key) = keys.get(index).copied() else { continue };
+            for (index, key) in tried.filter_map(|index| Some((index, *keys.get(index)?))) {
                 let command = BlockedCommand { resolved, args, key, kind, group, stream_ids, is_announced };
                 match self.retry(work, &command).await.inspect_err(|_| waiter.pass_on(index))? {
                     RetryOutcome::Waits(delay) => {
