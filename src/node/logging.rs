@@ -32,7 +32,13 @@ impl LogControl {
         let started = tracing_subscriber::registry().with(level).with(lines).try_init();
         started.map_err(|error| error.to_string())?;
         if Self::is_json(settings) {
-            std::panic::set_hook(Box::new(|panic| tracing::error!("{panic}")));
+            std::panic::set_hook(Box::new(|panic| {
+                tracing::error!("{panic}");
+                // This hook replaces the one by which a debug build of the binary aborts.
+                if cfg!(debug_assertions) {
+                    std::process::abort();
+                }
+            }));
         }
         Ok(LogControl { level: handle })
     }

@@ -155,13 +155,15 @@ impl Upgrade {
 
     async fn raise(&self, level: ProtocolLevel) -> Result<(), topology::Error> {
         let mut stored = self.stored.lock().await;
-        if level.formats() & !*stored != 0 {
-            self.agreement.persist_formats(level.formats()).await?;
-            *stored |= level.formats();
+        if level.formats() & !*stored == 0 {
+            return Ok(());
         }
-        if level > self.gossip.protocol_level() {
-            self.local.require_level(level);
-            self.gossip.raise_level(level);
+        self.agreement.persist_formats(level.formats()).await?;
+        *stored |= level.formats();
+        let before = self.gossip.protocol_level();
+        self.local.require_level(level);
+        self.gossip.raise_level(level);
+        if level > before {
             tracing::info!(
                 protocol_level = level.0,
                 "the protocol level has risen; older releases are refused from now on"

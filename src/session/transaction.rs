@@ -36,12 +36,17 @@ impl CommandQueue {
         if self.used_bytes() + more > MAX_QUEUE_BYTES {
             return false;
         }
+        self.push_unlimited(args);
+        true
+    }
+
+    /// [`CommandQueue::push`] for a command that another node has already admitted.
+    pub(crate) fn push_unlimited(&mut self, args: Args<'_>) {
         for arg in args.iter() {
             self.spans.push(Span { start: self.bytes.len() as u32, len: arg.len() as u32 });
             self.bytes.extend_from_slice(arg);
         }
         self.ends.push(self.spans.len());
-        true
     }
 
     /// Returns the bytes that the queue uses.

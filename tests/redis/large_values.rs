@@ -144,3 +144,26 @@ fn nodes_with_little_memory_receive_large_values() {
     });
     has_all(&joined);
 }
+
+#[test]
+fn forwarded_script_takes_more_arguments_than_a_multi() {
+    let nodes = cluster(&[]);
+    let argument = &value(1)[..12 << 20];
+    let script = b"return redis.call('incrby','total',#ARGV)";
+    for (index, node) in nodes.iter().enumerate() {
+        let total = format!(":{}\r\n", 3 * (index + 1));
+        expect(&mut node.connect(), &[b"EVAL", script, b"0", argument, argument, argument], &total);
+    }
+}
+
+#[test]
+fn keys_that_are_too_large_to_lock() {
+    let nodes = cluster(&[]);
+    let mut client = nodes[0].connect();
+    let keys = Vec::from_iter((0..6).map(|key| format!("{{t}}{key}")));
+    let large = value(1);
+    keys.iter().for_each(|key| expect(&mut client, &[b"SET", key.as_bytes(), &large], OK));
+    let script = format!("EVAL return(redis.call('del',unpack(KEYS))) 6 {}", keys.join(" "));
+    assert_eq!(client.line(&script), "-ERR the keys are too large to process atomically\r\n");
+    assert_eq!(client.line(&format!("MSETNX {} x", keys.join(" x "))), ":0\r\n");
+}

@@ -45,6 +45,8 @@ pub struct GossipParts {
     pub me: NodeId,
     /// This node's incarnation.
     pub incarnation: Incarnation,
+    /// Whether an earlier incarnation knew other members.
+    pub has_met_members: bool,
     /// The environment.
     pub env: Env,
     /// The node's clock, which gossip adjusts to the cluster time.
@@ -68,6 +70,7 @@ pub struct Gossip {
     env: Env,
     pub(super) time: Arc<TimeSource>,
     started: Instant,
+    has_met_members: bool,
     pub(super) max_skew: Duration,
 
     stats: GossipCounters,
@@ -82,9 +85,10 @@ impl Gossip {
     /// Creates a service that knows no members until [`Gossip::set_topology`].
     #[must_use]
     pub fn new(parts: GossipParts) -> Self {
-        let GossipParts { me, incarnation, env, time, max_skew } = parts;
+        let GossipParts { me, incarnation, has_met_members, env, time, max_skew } = parts;
         let options = annulus_model::membership::Options { me, incarnation, interval: INTERVAL };
         Gossip {
+            has_met_members,
             env,
             time,
             started: Instant::now(),
@@ -187,12 +191,6 @@ impl Gossip {
         self.state.lock().membership.restore_formats(agreed);
     }
 
-    /// The agreed formats, to be saved for the next incarnation.
-    #[must_use]
-    pub fn agreed_formats(&self) -> u64 {
-        self.state.lock().membership.agreed_formats()
-    }
-
     /// Whether this node has received the gossip state of `node` since it started.
     #[must_use]
     pub fn has_state_of(&self, node: NodeId) -> bool {
@@ -202,7 +200,8 @@ impl Gossip {
     /// In the first seconds of a new cluster, waits until all its members have started and gossiped.
     pub async fn wait_for_founders(&self, topology: &Topology) {
         let have_started = || topology.members().iter().all(|member| self.has_state_of(member.id));
-        while topology.epoch() <= Epoch(1) && self.now() < FOUNDERS_TIMEOUT && !have_started() {
+        let is_new = !self.has_met_members && topology.epoch() <= Epoch(1);
+        while is_new && self.now() < FOUNDERS_TIMEOUT && !have_started() {
             sleep(POLL_INTERVAL).await;
         }
     }

@@ -73,7 +73,14 @@ fn node_one() -> (Gossip, Arc<RecordingListener>) {
     let listener = Arc::<RecordingListener>::default();
     let env = SimMachine::new(1).env();
     let time = Arc::new(TimeSource::fresh(Arc::clone(&env.clock)));
-    let parts = GossipParts { me: id(1), incarnation: INCARNATION, env, time, max_skew: Duration::from_millis(500) };
+    let parts = GossipParts {
+        me: id(1),
+        incarnation: INCARNATION,
+        has_met_members: false,
+        env,
+        time,
+        max_skew: Duration::from_millis(500),
+    };
     let gossip = Gossip::new(parts);
     gossip.set_topology(&topology());
     (gossip, listener)

@@ -11,8 +11,8 @@
 //! value   offered | used     each a set of 64 bits, as postcard writes a u64; later releases may add to the end
 //! ```
 //!
-//! Level 1 is bits 0 to 43, which its release negotiates one by one. They are always set, so that its nodes use all
-//! their formats at once. Each later level adds one bit.
+//! Level 1 is bits 0 to 43, which its release negotiates one by one. They are published as used only once they are
+//! stored: its nodes adopt them, which would cut off a member of an older release. Each later level adds one bit.
 
 use std::fmt;
 
@@ -62,8 +62,8 @@ struct PublishedFormats {
 impl Membership {
     /// Publishes the levels that this node offers and uses.
     pub fn publish_formats(&mut self) {
-        let offered = if self.holds_upgrade { self.level } else { ProtocolLevel::LATEST };
-        let published = PublishedFormats { offered: offered.formats(), used: self.agreed_formats() };
+        let offered = if self.holds_upgrade { self.protocol_level() } else { ProtocolLevel::LATEST };
+        let published = PublishedFormats { offered: offered.formats(), used: self.stored_formats };
         let value = postcard::to_allocvec(&published).expect("encoding into memory cannot fail");
         // Cannot fail: this is the first value that a node publishes, and its length barely changes.
         let _ = self.set(Key::FORMATS, &value);
@@ -71,7 +71,7 @@ impl Membership {
 
     /// Rises to the level of `agreed`, which must be on disk.
     pub fn restore_formats(&mut self, agreed: u64) {
-        self.level = self.level.max(ProtocolLevel::from_formats(agreed));
+        self.stored_formats |= agreed & ProtocolLevel::LATEST.formats();
     }
 
     /// Offers no higher level than the one in use. Call it before anything is published.
@@ -79,16 +79,10 @@ impl Membership {
         self.holds_upgrade = true;
     }
 
-    /// The formats of the level in use.
-    #[must_use]
-    pub fn agreed_formats(&self) -> u64 {
-        self.level.formats()
-    }
-
     /// The level whose formats this node may send and store.
     #[must_use]
     pub fn protocol_level(&self) -> ProtocolLevel {
-        self.level
+        ProtocolLevel::from_formats(self.stored_formats)
     }
 
     /// The level that the last known incarnation of `node` offers.
@@ -133,11 +127,12 @@ mod tests {
     }
 
     #[test]
-    fn first_level_is_agreed_whatever_was_stored() {
+    fn only_stored_formats_are_published_as_used() {
         for stored in [0, 0x03ff_ffff, FIRST] {
             let mut node = node();
             node.restore_formats(stored);
-            assert_eq!(published(&mut node), (SECOND, FIRST));
+            assert_eq!(published(&mut node), (SECOND, stored));
+            assert_eq!(node.protocol_level(), ProtocolLevel::OLDEST);
         }
     }
 
@@ -145,7 +140,7 @@ mod tests {
     fn holding_node_offers_the_level_in_use_which_never_falls() {
         let mut node = node();
         node.hold_upgrade();
-        assert_eq!(published(&mut node), (FIRST, FIRST));
+        assert_eq!(published(&mut node), (FIRST, 0));
         for stored in [SECOND, FIRST, u64::MAX] {
             node.restore_formats(stored);
             assert_eq!(published(&mut node), (SECOND, SECOND));

@@ -146,7 +146,7 @@ pub struct Membership {
     ticked_at: Duration,
     /// The incarnation of another process that uses this node's id.
     duplicate: Option<Incarnation>,
-    level: ProtocolLevel,
+    stored_formats: u64,
     holds_upgrade: bool,
     /// The most members that gossip full digests. Tests raise it, to measure those at any size.
     full_digest_members: usize,
@@ -168,7 +168,7 @@ impl Membership {
             turn: 0,
             ticked_at: now,
             duplicate: None,
-            level: ProtocolLevel::OLDEST,
+            stored_formats: 0,
             holds_upgrade: false,
             full_digest_members: SMALL_CLUSTER_MEMBERS,
         }

@@ -95,7 +95,15 @@ impl PeerWiring {
         let local = Arc::new(local.with_incarnation(incarnation).with_security(Arc::clone(&port.security.peers)));
         let max_skew = settings.duration("max-clock-skew");
         let time = Arc::clone(replica.clock().time_source());
-        let gossip = gossip::GossipParts { me, incarnation, env: env.clone(), time: Arc::clone(&time), max_skew };
+        let has_met_members = !facts.incarnations.is_empty();
+        let gossip = gossip::GossipParts {
+            me,
+            incarnation,
+            has_met_members,
+            env: env.clone(),
+            time: Arc::clone(&time),
+            max_skew,
+        };
         let gossip = Arc::new(Gossip::new(gossip));
         gossip.restore_formats(facts.formats);
         if let Some(port) = advertised_tls_port(settings) {

@@ -16,7 +16,7 @@ use annulus_kv::coordinator::{ForwardRetry, ForwardedReply};
 use annulus_kv::replica::Fingerprint;
 use annulus_kv::wire::CommandVerdict;
 
-use crate::command::{CommandError, CommandFlags};
+use crate::command::{CommandError, CommandFlags, OwnedArgs};
 use crate::server::buffer_pool::ForwardRoute;
 use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand, RunningCommand};
@@ -26,6 +26,7 @@ use crate::server::txn::keys::{is_single_slot, routing_key};
 use crate::server::txn::policy::COMMAND_TOO_LARGE;
 use crate::server::txn::route::must_be_atomic;
 use crate::server::txn::runner::{Txn, TxnScope};
+use crate::server::txn::script::for_forwarding;
 
 impl Reactor {
     /// Runs one atomic command and writes its reply.
@@ -70,7 +71,8 @@ impl Reactor {
         if command.flags.has(CommandFlags::FIRST_NON_EMPTY) && !is_single_slot(database, command, part.args) {
             return Some(self.run_key_by_key(stage, part).await);
         }
-        let (Some(key), Some(cluster)) = (key, coordinator.cluster()) else {
+        let only_reads = command.flags.has(CommandFlags::READONLY) && !part.is_script();
+        let (Some(key), Some(cluster)) = (key.filter(|_| !only_reads), coordinator.cluster()) else {
             stage.run(part, NO_LIMIT).await;
             return None;
         };
@@ -80,6 +82,8 @@ impl Reactor {
             return None;
         }
         let run = stage.begin(part, NO_LIMIT)?;
+        let with_source = part.is_script().then(|| for_forwarding(part, &self.services).ok()).flatten();
+        let part = &ParsedCommand { args: with_source.as_ref().map_or(part.args, OwnedArgs::args), ..*part };
         Some(self.forward_planned(stage, part, run, candidates, epoch, None).await)
     }
 

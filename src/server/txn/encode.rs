@@ -72,7 +72,7 @@ pub(super) fn encode_exec<'a>(
     name.chain([&bytes[..]]).chain(key).collect()
 }
 
-/// The commands and the watched keys in a body. `None` if it is malformed or exceeds the size limit of a queue.
+/// The commands and the watched keys in a body. `None` if it is malformed.
 pub(super) fn decode_exec(bytes: &[u8]) -> Option<(CommandQueue, Vec<Watched>)> {
     let mut items = Items::new(bytes).map(Option::unwrap_or_default);
     let count = |item: &[u8]| Some(u32::from_le_bytes(item.try_into().ok()?));
@@ -86,9 +86,10 @@ pub(super) fn decode_exec(bytes: &[u8]) -> Option<(CommandQueue, Vec<Watched>)> 
     let mut queue = CommandQueue::default();
     while let Some(item) = items.next() {
         let command: OwnedArgs = (0..count(item)?).map(|_| items.next()).collect::<Option<_>>()?;
-        if command.args().count() == 0 || !queue.push(command.args()) {
+        if command.args().count() == 0 {
             return None;
         }
+        queue.push_unlimited(command.args());
     }
     Some((queue, watched))
 }

@@ -156,7 +156,6 @@ impl ExecContext<'_> {
         (routing, encoded): (Option<Routing>, &[u8]),
         scripting: &ScriptRuntime,
     ) -> Option<CommandVerdict> {
-        // With the sources of its scripts it may exceed the size limit of a queue.
         let Some((queue, watched)) = decode_exec(encoded) else { return Some(CommandVerdict::Sequential) };
         self.session.in_exec = routing.is_none_or(|routing| routing.is_exec);
         let mut commands = queued_commands(&queue);

@@ -103,6 +103,7 @@ async fn run_gossip(host: Host, (index, incarnation): (usize, u64), addresses: A
     let owner = RecordingOwner { used_bytes: incarnation * 100, ..RecordingOwner::default() };
     let time = Arc::new(TimeSource::fresh(Arc::clone(&env.clock)));
     let parts = GossipParts {
+        has_met_members: false,
         me: id(index),
         incarnation: Incarnation(incarnation),
         env: env.clone(),

@@ -20,8 +20,8 @@ use crate::sim::machine::CrashKind;
 use crate::sim::trio::Trio;
 
 const MS: Duration = Duration::from_millis(1);
-/// The older log without history or records.
-const EMPTY_LOG: [u8; 2] = [1, 0];
+/// The older log without records. Its history, from which a deposed leader learns what it has committed, has one ballot.
+const EMPTY_LOG: [u8; 19] = [1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 7];
 
 /// The key of the older log for the partition of `key`. That of the current log has a zero byte before it.
 fn older_log_key(coordinator: &Coordinator, key: &str) -> [u8; 2] {
