@@ -135,7 +135,7 @@
 //! `storage/count_delta.rs`, `kv/clock/file.rs`, `kv/coordinator/locking/log.rs` and `kv/replica/locks/store.rs`.
 //! A format change adds a golden file to `tests/data/` and alters none.
 //!
-//! Unit tests lie beside the code (`cargo test -p annulus-storage wal`). `tests/engine` crashes the engine on a simulated disk.
+//! Unit tests lie beside the code (`cargo test --test storage wal`). `tests/engine` crashes the engine on a simulated disk.
 //! `tests/cluster` runs whole nodes in a seeded simulator, `tests/redis` and `compat/` test real processes, and `tests/fuzz` feeds
 //! random bytes to every parser. `.ci/run --full` runs everything.
 //!
