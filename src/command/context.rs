@@ -17,7 +17,7 @@ use crate::command::connection::shared_scripts::SharedScripts;
 use crate::command::error::{CommandError, Result};
 use crate::command::events::FeedInbox;
 use crate::command::functions::Libraries;
-use crate::command::sentinel::Sentinel;
+use crate::command::sentinel::{Sentinel, is_sentinel_channel};
 use crate::command::server::latency::LatencyMonitor;
 use crate::command::server::slowlog::SlowLog;
 use crate::command::streamed::remote::RemoteReplies;
@@ -101,6 +101,10 @@ impl Services {
 
     /// Publishes a message to the subscribers on this node, and returns their number.
     pub(crate) fn publish(&self, channel: (SubscriptionKind, &[u8]), payload: &[u8], now_ms: u64) -> usize {
+        // A member of an earlier release relays such messages from its clients.
+        if channel.0 == SubscriptionKind::Channel && is_sentinel_channel(channel.1) {
+            return 0;
+        }
         self.channels.publish(channel, payload, (&self.admin.tunables().message_limit, now_ms))
     }
 

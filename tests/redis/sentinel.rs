@@ -61,6 +61,22 @@ fn standalone_node_names_itself_under_any_name() {
 }
 
 #[test]
+fn clients_cannot_publish_announcements() {
+    let server = Server::start();
+    let (mut client, mut subscriber) = (server.connect(), subscribe(&server));
+    for channel in ["+switch-master", "+sdown", "-sdown", "+slave", "+sentinel"] {
+        let publish = format!("PUBLISH {channel} forged");
+        let script = format!("EVAL return(redis.call('PUBLISH','{channel}','forged')) 0");
+        for lines in [&[publish.as_str()][..], &[&script], &["MULTI", &publish, "EXEC"]] {
+            let replies: String = lines.iter().map(|line| client.line(line)).collect();
+            assert!(replies.contains("reserved for Sentinel's announcements"), "{lines:?}: {replies}");
+        }
+    }
+    client.check(&[("PUBLISH +15550100 ordinary", ":1\r\n")]);
+    assert_eq!(bulks(&String::from_utf8_lossy(&subscriber.reply()))[3], "ordinary");
+}
+
+#[test]
 fn starting_node_names_no_master() {
     let mut founder = Server::begin(&["--found", "3"]);
     founder.wait_until_it_listens();

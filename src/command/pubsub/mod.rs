@@ -20,6 +20,7 @@ use crate::command::error::{CommandError, Result};
 use crate::command::events::DEFERRED_EVENTS;
 use crate::command::help::reply_help;
 use crate::command::pubsub::cluster::{merge_names, sum_counts};
+use crate::command::sentinel::is_sentinel_channel;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, KeyRange};
 use crate::session::{Session, SubscriptionKind};
 
@@ -61,7 +62,7 @@ pub(super) static COMMANDS: &[Command] = &[
     )
     .keys(KeyRange::ALL)
     .key_flags(NO_KEY),
-    Command::new("publish channel message", 3, PUBLISHES, (plan_nothing, finish_publish)).docs(
+    Command::new("publish channel message", 3, PUBLISHES, (plan_publish, finish_publish)).docs(
         CommandGroup::PubSub,
         "2.0.0",
         "Publishes a message to a channel and returns the number of receivers.",
@@ -240,6 +241,13 @@ fn plan_subscription(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<(
     let (is_subscribe, kind) = (args.get(0).len() <= "psubscribe".len(), subscription_kind(args.get(0)));
     if is_subscribe && args.iter().skip(1).any(|name| kind.may_get_keyspace_events(name)) {
         planning.subscribe_to_feeds(FeedTopics::EVENTS);
+    }
+    Ok(())
+}
+
+fn plan_publish(_: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    if is_sentinel_channel(args.get(1)) {
+        return Err(CommandError::text("ERR this channel is reserved for Sentinel's announcements"));
     }
     Ok(())
 }

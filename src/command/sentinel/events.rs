@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::command::context::Services;
+use crate::command::sentinel::is_sentinel_channel;
 use crate::command::sentinel::master::{Instance, MasterChoice, Roles};
 use crate::session::{Client, ClientId, SubscriptionKind};
 
@@ -156,6 +157,7 @@ fn announce(services: &Services, names: &BTreeSet<String>, before: &Roles, chang
             client.id < change.first_new_client && (tls_port == Some(client.local_address.port())) == wants_tls_port
         };
         for (channel, message) in names.iter().flat_map(|name| events(name, before, &change.roles, address)) {
+            debug_assert!(is_sentinel_channel(channel.as_bytes()), "clients could forge {channel}");
             let channel = (SubscriptionKind::Channel, channel.as_bytes());
             services.channels.publish_to(channel, message.as_bytes(), limit, is_receiver);
         }

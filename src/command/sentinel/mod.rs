@@ -5,9 +5,11 @@
 //!
 //! Source: the replies of Redis Sentinel 7.0.15.
 
+mod channels;
 mod events;
 mod master;
 
+pub(super) use channels::is_sentinel_channel;
 pub(crate) use events::Sentinel;
 
 use std::net::SocketAddr;
