@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use annulus_base::types::Database;
-use annulus_env::sim::SimMachine;
+use annulus_env::sim::{Fault, OperationKind, SimMachine};
 use annulus_env::{Disk as _, OpenMode};
 use annulus_storage::{CountDelta, Engine, Error, LossKind, Salvaged, ScanRange, Severity, plan_salvage, salvage};
 
@@ -325,4 +325,44 @@ fn range_drop_in_wal_survives_manifest_loss() {
     let engine = open(&machine, &usual()).unwrap();
     assert_eq!(contents(&engine, 50).unwrap(), left);
     check_counters(&engine, &left);
+}
+
+/// Makes the reads of a file fail, after this many have succeeded.
+fn fail_reads(machine: &SimMachine, path: &Path, successes: usize) {
+    let name = path.file_name().unwrap().to_owned();
+    let mut reads = 0;
+    machine.disk.fail_where(move |operation| {
+        let is_hit = operation.kind == OperationKind::Read && operation.path.ends_with(&name);
+        reads += usize::from(is_hit);
+        (is_hit && reads > successes).then_some(Fault::Io)
+    });
+}
+
+#[test]
+fn unreadable_wal_segment_is_never_lost_silently() {
+    let mut outcomes = Vec::new();
+    for successes in 0..6 {
+        let (machine, past) = small_frames(100);
+        let log = corruption::logs(&machine)[0].clone();
+        fail_reads(&machine, &log, successes);
+        let salvaged = run(&machine);
+        machine.disk.heal();
+        let is_reported = salvaged.as_ref().is_ok_and(|done| done.losses.iter().any(|loss| loss.path.ends_with(&log)));
+        let what = format!("after {successes} reads: {salvaged:?}");
+        assert!(verify(&machine, &past, &what) == past.last || is_reported, "{what}");
+        outcomes.push(salvaged.ok().map(|_| is_reported));
+    }
+    assert!(outcomes[0] == Some(true) && outcomes.contains(&None), "{outcomes:?}");
+}
+
+#[test]
+fn unreadable_table_is_reported_without_a_manifest() {
+    let (machine, _) = closed_store(&usual());
+    let (manifests, others): (Vec<_>, Vec<_>) = files(&machine).into_iter().partition(is_manifest);
+    manifests.iter().for_each(|(path, _)| machine.disk.remove(path).unwrap());
+    let is_table = |path: &Path| path.extension().is_some_and(|kind| kind == "table");
+    machine.disk.fail_where(move |operation| is_table(operation.path).then_some(Fault::Io));
+    let losses = plan_salvage(&machine.env(), &usual()).unwrap().losses;
+    let tables = others.iter().filter(|(path, _)| is_table(path)).count();
+    assert!(tables > 0 && losses.iter().filter(|loss| is_table(&loss.path)).count() == tables, "{losses:?}");
 }

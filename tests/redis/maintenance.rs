@@ -1,8 +1,16 @@
 //! Tests of `annulus check`, `salvage` and `snapshot`, and of the SNAPSHOT command.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use annulus::cli::{LostLedger, SalvageMode, salvage};
+use annulus_env::Env;
+use annulus_env::os::OsDisk;
+use annulus_env::sim::SimMachine;
 use rustix::process::Signal;
+use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
 
 use crate::command_line::annulus;
 use crate::server::{Connection, Server};
@@ -68,6 +76,45 @@ fn damaged_wal_is_reported_and_salvaged() {
     assert!(client.line("INFO persistence").contains("data_setback:salvaged"));
     assert_eq!(client.number("DBSIZE"), 19, "one frame with one write is lost");
     client.check(&[("GET key19", "$7\r\nvalue19\r\n"), ("SET key0 again", "+OK\r\n"), ("GET key0", "$5\r\nagain\r\n")]);
+}
+
+/// Salvages `data` while `path` has this mode, and asserts that it fails and changes nothing.
+fn assert_salvage_is_denied(data: &Path, path: &Path, mode: u32) {
+    let ledger = || std::fs::read(data.join("ledger")).expect("a file");
+    let before = ledger();
+    std::fs::set_permissions(path, Permissions::from_mode(mode)).expect("it is ours");
+    let attempt = || {
+        // Permissions bind root only on a thread without capabilities.
+        let own = capabilities(None).expect("they can be read");
+        set_capabilities(None, CapabilitySets { effective: CapabilitySet::empty(), ..own })
+            .expect("they can be dropped");
+        let env = Env { disk: Arc::new(OsDisk), ..SimMachine::new(1).env() };
+        salvage(&env, data, (SalvageMode::Write, LostLedger::Replace)).expect_err("it is denied").to_string()
+    };
+    let error = std::thread::scope(|scope| scope.spawn(attempt).join()).expect("it is denied");
+    std::fs::set_permissions(path, Permissions::from_mode(0o700)).expect("it is ours");
+    assert!(error.contains("Permission denied") && error.contains(&path.display().to_string()), "{error}");
+    assert!(ledger() == before && !data.join("salvage-1").exists(), "{error}");
+}
+
+#[test]
+fn permission_error_stops_salvage_with_nothing_changed() {
+    let mut server = Server::start();
+    let data = server.data();
+    server.connect().check(&[("SET key value", "+OK\r\n")]);
+    stop(&mut server);
+    let current = data.join("store/CURRENT");
+    for path in [&largest_wal_segment(&data), &current, &data.join("ledger")] {
+        assert_salvage_is_denied(&data, path, 0o000);
+    }
+    let intact = std::fs::read(&current).expect("a file");
+    std::fs::write(&current, "damaged").expect("a file");
+    for name in ["store", "store/lock", "ledger.lock"] {
+        assert_salvage_is_denied(&data, &data.join(name), 0o500);
+    }
+    std::fs::write(&current, intact).expect("a file");
+    server.start_again(&[]);
+    server.connect().check(&[("GET key", "$5\r\nvalue\r\n")]);
 }
 
 #[test]

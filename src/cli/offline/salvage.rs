@@ -5,11 +5,12 @@
 //! A corrupt hint store is not worth rebuilding. It is moved aside, and the node starts with an empty one.
 
 use std::fmt::Write as _;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use annulus_base::types::PartitionLayout;
-use annulus_env::Env;
+use annulus_env::{Disk, Env, OpenMode};
 use annulus_kv::ledger::Ledger;
 use annulus_kv::replica::{decode_key, recount};
 use annulus_storage::{
@@ -86,6 +87,7 @@ pub fn salvage(env: &Env, dir: &Path, (mode, lost): (SalvageMode, LostLedger)) -
     if mode == SalvageMode::Tell || done.has_nothing_to_do() {
         return Ok(done);
     }
+    check_writable(&*env.disk, dir)?;
     let backup_dir = create_backup_dir(env, dir)?;
     drop(ledger);
     let ledger = match done.new_ledger {
@@ -127,6 +129,22 @@ fn count_by_kind(files: &[String]) -> String {
     let parts: Vec<_> =
         counted.iter().filter(|(count, _)| *count > 0).map(|(count, kind)| format!("{count} {kind}")).collect();
     parts.join(", ")
+}
+
+/// Finds missing permissions before the ledger is marked, which would quarantine the node.
+fn check_writable(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
+    let locks = [dir.join("ledger.lock"), dir.join(FOLDER).join("lock")];
+    let opened = locks.map(|path| disk.open(&path, OpenMode::ReadWrite).map(drop));
+    let created = [FOLDER, HINTS].map(|folder| {
+        let probe = dir.join(folder).join("salvage.probe");
+        // It is removed even if it was left by a crash.
+        disk.open(&probe, OpenMode::CreateNew).map(drop).and(disk.remove(&probe))
+    });
+    let mut errors = opened.into_iter().chain(created).filter_map(Result::err);
+    match errors.find(|error| error.kind() == ErrorKind::PermissionDenied) {
+        Some(source) => Err(Error::Machine { tried: "cannot write to the data directory", source }),
+        None => Ok(()),
+    }
 }
 
 /// Creates a new backup folder.

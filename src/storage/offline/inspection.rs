@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use annulus_env::{Disk, FileLock};
+use annulus_env::{Disk, FileLock, OpenMode};
 
 use crate::engine::LOCK;
 use crate::error::Error;
@@ -69,7 +69,7 @@ impl Inspection {
 /// Verifies every file of the store in `dir`.
 ///
 /// # Errors
-/// `LockedKeys` while a process has the store open; `FutureFormat`; an I/O error on the directory.
+/// `LockedKeys` while a process has the store open; `FutureFormat`; an I/O error on the directory; a permission error.
 pub fn inspect(disk: &dyn Disk, dir: &Path) -> Result<Inspection, Error> {
     let _lock = lock_to_read(disk, dir)?;
     let mut inspector = Inspector { disk, dir, found: Inspection::default(), live: BTreeSet::new() };
@@ -93,6 +93,26 @@ pub(crate) fn lock_to_read(disk: &dyn Disk, dir: &Path) -> Result<Option<Box<dyn
     disk.lock_to_read(&path).map_err(|source| locked(path, source))
 }
 
+/// Lists `dir`. Fails if this user may not read a file of the store, which would otherwise be taken for damaged.
+pub(crate) fn list_readable(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>, Error> {
+    let names = disk.list(dir).map_err(|source| Error::io(dir, source))?;
+    for path in names.iter().filter(|name| is_store_file(name)).map(|name| dir.join(name)) {
+        if let Err(source) = disk.open(&path, OpenMode::Read)
+            && source.kind() == io::ErrorKind::PermissionDenied
+        {
+            return Err(Error::Io { path, source });
+        }
+    }
+    Ok(names)
+}
+
+fn is_store_file(name: &str) -> bool {
+    [".table", ".tally", ".manifest", ".mirror"].iter().any(|kind| name.ends_with(kind))
+        || name == "CURRENT"
+        || wal::segment_generation(name).is_some()
+        || manifest::is_left_over(name)
+}
+
 fn locked(path: PathBuf, source: io::Error) -> Error {
     match source.kind() {
         io::ErrorKind::WouldBlock => Error::Locked { path },
@@ -110,7 +130,7 @@ struct Inspector<'a> {
 
 impl Inspector<'_> {
     fn run(&mut self) -> Result<(), Error> {
-        let names = self.disk.list(self.dir).map_err(|source| Error::io(self.dir, source))?;
+        let names = list_readable(self.disk, self.dir)?;
         let manifest = manifest::verify(self.disk, self.dir)?;
         self.live.extend([LOCK, crate::engine::RESERVE_FILE, "CURRENT"].map(str::to_owned));
         if let Some(number) = manifest.number {
@@ -229,10 +249,7 @@ impl Inspector<'_> {
 
     fn report_unreferenced(&mut self, names: &[String]) {
         for name in names.iter().filter(|name| !self.live.contains(*name)) {
-            let is_ours = [".table", ".tally", ".manifest", ".mirror"].iter().any(|kind| name.ends_with(kind))
-                || wal::segment_generation(name).is_some()
-                || manifest::is_left_over(name);
-            let (severity, what) = match is_ours {
+            let (severity, what) = match is_store_file(name) {
                 true => (Severity::Orphan, "unreferenced file; the next start removes it"),
                 false => (Severity::Note, "not an Annulus file"),
             };

@@ -65,6 +65,8 @@ pub(crate) struct SegmentReport {
     pub(crate) torn: Vec<Corruption>,
     /// LSN ranges that are missing although they were durable.
     pub(crate) lost: Vec<(u64, Option<u64>)>,
+    /// Whether an I/O error hid the rest of the file. Nothing else may show that it had durable frames.
+    pub(crate) has_read_error: bool,
 }
 
 /// A callback that receives the generation of a record's segment and the record's effect.
@@ -95,6 +97,7 @@ pub(crate) fn verify(
         match segment.read(disk, &mut reader, (flushed, &mut *visit)) {
             // After a read error, the rest of the segment counts as lost.
             Err(Error::Io { path, .. }) if path == segment.path => {
+                segment.has_read_error = true;
                 segment.corruptions.push(Corruption { offset: 0, what: "I/O error reading the WAL segment" });
             }
             other => other?,
@@ -117,7 +120,17 @@ pub(crate) fn verify(
 impl SegmentReport {
     fn new(path: PathBuf, generation: u64) -> Self {
         let (corruptions, torn, lost) = Default::default();
-        SegmentReport { path, generation, bytes: 0, frames: 0, records: 0, corruptions, torn, lost }
+        SegmentReport {
+            path,
+            generation,
+            bytes: 0,
+            frames: 0,
+            records: 0,
+            corruptions,
+            torn,
+            lost,
+            has_read_error: false,
+        }
     }
 
     /// Reads the segment and passes its records above the LSN `flushed` to the callback.
@@ -140,7 +153,11 @@ impl SegmentReport {
                 self.records += 1;
                 ReplayedOp::from_record(lsn, record).map_or(Ok(()), |op| visit(generation, op))
             })?;
-            self.corruptions.extend(corruption);
+            if let Some(corruption) = corruption {
+                let valid_bytes = corruption.offset - frame.offset - FRAME_HEADER as u64;
+                self.lost.push((frame.head.first + valid_bytes, Some(frame.head.end())));
+                self.corruptions.push(corruption);
+            }
             Ok(())
         })?;
         Ok(())

@@ -11,6 +11,7 @@ use annulus_env::Disk;
 use crate::error::Error;
 use crate::key_counts;
 use crate::manifest::{self, ManifestState, PlacedTable, SalvagedEdits, counts_path, read_counts};
+use crate::offline::inspection::list_readable;
 use crate::offline::salvage::{Loss, LossKind, Salvaged};
 use crate::range_drop::{NumberedDrop, RangeDrop, RangeDrops};
 use crate::table::{self, LostKeys, TableInfo, TableReport, table_path};
@@ -39,7 +40,7 @@ pub(super) struct Assessment {
 
 /// Reads the whole store in `dir`.
 pub(super) fn assess(disk: &dyn Disk, dir: &Path) -> Result<Assessment, Error> {
-    let names = disk.list(dir).map_err(|source| Error::io(dir, source))?;
+    let names = list_readable(disk, dir)?;
     let number_of = |name: &str| name.split_once('.').and_then(|(stem, _)| stem.parse::<u64>().ok());
     let mut found = Assessment { next_number: 2, ..Assessment::default() };
     found.next_number = names.iter().filter_map(|name| number_of(name)).max().map_or(2, |number| number + 1);
@@ -113,7 +114,10 @@ impl Assessment {
         let mut remains = manifest::salvage_edits(disk, dir)?;
         for number in numbers.iter().filter(|number| !remains.removed.contains(number)) {
             let path = table_path(dir, *number);
-            let Some(found) = read_table(disk, &path)? else { continue };
+            let Some(found) = read_table(disk, &path)? else {
+                self.record_loss(&path, LossKind::Entries { count: None, keys: Vec::new() });
+                continue;
+            };
             let info = match &found.properties {
                 Some(own) => info_without_manifest((*number, found.bytes), own, &remains),
                 // Its age and range are unknown, so its readable blocks go below all other tables.
@@ -145,6 +149,9 @@ impl Assessment {
         for segment in &report.segments {
             for (from, to) in &segment.lost {
                 self.record_loss(&segment.path, LossKind::Writes { bytes: to.map(|to| to - from) });
+            }
+            if segment.has_read_error && segment.lost.iter().all(|(_, to)| to.is_some()) {
+                self.record_loss(&segment.path, LossKind::Writes { bytes: None });
             }
         }
         for (path, _) in &report.missing {

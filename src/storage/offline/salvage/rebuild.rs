@@ -35,9 +35,14 @@ pub(super) fn rebuild(
 ) -> Result<(), Error> {
     let (disk, dir) = (&env.disk, &options.dir);
     keep_copies(&**disk, keep, assessment)?;
-    let builder = Builder::new(env, options, assessment);
+    let mut builder = Builder::new(env, options, assessment);
     let mut state = builder.rebuild_tables()?;
     builder.flush_wal(&mut state)?;
+    // The report comes from an earlier read, and a failing disk may not return the same data twice.
+    if builder.entries_read != assessment.salvaged.kept {
+        let why = "two reads of the store returned different data; copy it to another disk and salvage the copy";
+        return Err(Error::io(dir, std::io::Error::other(why)));
+    }
     let counts = builder.recount_keys(&state, recount)?;
     let number = builder.next_number();
     write_counts(&**disk, &counts_path(dir, number), &counts)?;
@@ -71,6 +76,8 @@ struct Builder<'a> {
     assessment: &'a Assessment,
     context: Arc<TableContext>,
     numbers: Arc<AtomicU64>,
+    /// Entries read from corrupt tables and from the WAL.
+    entries_read: u64,
 }
 
 impl<'a> Builder<'a> {
@@ -83,7 +90,7 @@ impl<'a> Builder<'a> {
             obsolete_tables: Mutex::new(Vec::new()),
         };
         let numbers = Arc::new(AtomicU64::new(assessment.next_number));
-        Builder { options, assessment, context: Arc::new(context), numbers }
+        Builder { options, assessment, context: Arc::new(context), numbers, entries_read: 0 }
     }
 
     fn next_number(&self) -> u64 {
@@ -99,7 +106,7 @@ impl<'a> Builder<'a> {
     }
 
     /// Builds a state from the intact tables, and from new tables with the intact blocks of the others.
-    fn rebuild_tables(&self) -> Result<ManifestState, Error> {
+    fn rebuild_tables(&mut self) -> Result<ManifestState, Error> {
         let mut state = ManifestState {
             drops: self.assessment.drops.clone(),
             flushed_to: self.assessment.end,
@@ -114,10 +121,13 @@ impl<'a> Builder<'a> {
             }
             let mut writer = self.writer(placed.level, placed.info.age());
             let path = table_path(&self.options.dir, placed.info.number);
-            table::verify(&*self.context.disk, &path, &mut |key, value| match key >= placed.info.first.as_slice() {
+            let found = table::verify(&*self.context.disk, &path, &mut |key, value| match key
+                >= placed.info.first.as_slice()
+            {
                 true => writer.add(key, value),
                 false => Ok(()),
             })?;
+            self.entries_read += found.keys;
             self.add_run(&mut state, writer, (placed.level, placed.run))?;
         }
         Ok(state)
@@ -131,12 +141,14 @@ impl<'a> Builder<'a> {
     }
 
     /// Writes each WAL segment as a run.
-    fn flush_wal(&self, state: &mut ManifestState) -> Result<(), Error> {
+    fn flush_wal(&mut self, state: &mut ManifestState) -> Result<(), Error> {
         let mut generation = 0;
+        let mut entries_read = 0;
         let mut writes = SegmentWrites::default();
         wal::verify(&*self.context.disk, &self.options.dir, &self.assessment.wal, &mut |segment, op| {
             // The assessment has already collected the drops.
             let ReplayedOp::Write(write) = op else { return Ok(()) };
+            entries_read += 1;
             if segment != generation {
                 self.flush(state, std::mem::take(&mut writes))?;
                 generation = segment;
@@ -147,6 +159,7 @@ impl<'a> Builder<'a> {
             writes.end = write.lsn;
             Ok(())
         })?;
+        self.entries_read += entries_read;
         self.flush(state, writes)?;
         if self.assessment.wal.flushed_to.is_none() {
             assign_runs(state);
