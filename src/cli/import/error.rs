@@ -88,7 +88,7 @@ impl LiveError {
     }
 
     pub(super) fn slots_moved() -> LiveError {
-        LiveError::NeedsSnapshot("the source cluster has moved keys between its primaries".to_owned())
+        LiveError::NeedsSnapshot("the source cluster has moved keys between its primaries, or is about to".to_owned())
     }
 }
 

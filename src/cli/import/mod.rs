@@ -16,6 +16,7 @@ mod large;
 mod live;
 mod rdb;
 mod reader;
+mod resharding;
 mod sender;
 mod source;
 mod stream_groups;

@@ -12,6 +12,7 @@ use crate::cli::Access;
 use crate::cli::client::{ErrorReply, NodeClient, host_of};
 use crate::cli::import::connections::into_bytes;
 use crate::cli::import::error::LiveError;
+use crate::cli::import::resharding::check_not_resharding;
 
 /// How long the source may take to accept a connection or to answer a short command.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -110,7 +111,7 @@ pub(super) fn parse_slots(reply: &OwnedFrame, asked: &str) -> Option<Vec<Primary
             BulkString(host) if !host.is_empty() => plain(std::str::from_utf8(host).ok()?).to_string(),
             _ => host_of(asked).to_owned(),
         };
-        Some(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
+        Some(join_address(&host, *port))
     };
     let (Array(ranges), mut primaries) = (reply, Vec::<Primary>::new()) else { return None };
     for range in ranges {
@@ -130,6 +131,10 @@ pub(super) fn parse_slots(reply: &OwnedFrame, asked: &str) -> Option<Vec<Primary
     Some(primaries)
 }
 
+pub(super) fn join_address(host: &str, port: i64) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
 /// The server that `--from` names.
 #[derive(Clone, Debug)]
 pub(super) struct Source {
@@ -138,8 +143,18 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// Returns the server itself, or all primaries of its cluster.
+    /// Returns the server itself, or the primaries of its cluster that own slots. Fails unless those have all keys.
     pub(super) async fn primaries(&self) -> Result<Vec<Primary>, LiveError> {
+        let owners = self.slot_owners().await?;
+        if !owners.iter().any(|owner| owner.slots.is_cluster()) {
+            return Ok(owners);
+        }
+        check_not_resharding(&owners, &self.access).await?;
+        // A migration may have ended just before the check.
+        self.slot_owners().await
+    }
+
+    async fn slot_owners(&self) -> Result<Vec<Primary>, LiveError> {
         let found = async {
             let mut server = SourceClient::connect(&self.address, &self.access).await?;
             let info = server.info("cluster").await?;

@@ -15,6 +15,7 @@ use crate::cli::import::live::batch::{Batch, BatchRules, CommandId, Prelude};
 use crate::cli::import::live::checkpoint::{CHECKPOINT_KEY, Checkpoint, Outcome, Phase, Position, Requests};
 use crate::cli::import::live::spool::Spool;
 use crate::cli::import::live::{Session, refusal_error};
+use crate::cli::import::source::Source;
 
 const MAX_BATCH_COMMANDS: usize = 2048;
 /// Slow batches do not shrink below this size, because most of their time is then spent on round trips.
@@ -85,11 +86,22 @@ impl<'a, 'b> Follower<'a, 'b> {
         if self.last_write > drained_at {
             return Err(LiveError::Stopped("clients are still writing to the source"));
         }
+        self.check_slots().await?;
         let refused = self.refused;
         self.session
             .target
             .update(&Requests::default(), |next| (next.phase, next.refused) = (Phase::Finishing, refused))
             .await
+    }
+
+    /// Fails unless the shards still have all keys of a cluster. Their monitors see no primary without slots.
+    async fn check_slots(&self) -> Result<(), LiveError> {
+        let shards = &self.session.shards;
+        let Some(shard) = shards.first().filter(|shard| shard.slots.is_cluster()) else { return Ok(()) };
+        // The server in `--from` may have failed since.
+        let primaries = Source { address: shard.address(), access: shard.access.clone() }.primaries().await?;
+        let is_same = primaries.iter().map(|primary| &primary.slots).eq(shards.iter().map(|shard| &shard.slots));
+        if is_same { Ok(()) } else { Err(LiveError::slots_moved()) }
     }
 
     /// Applies every write that the source makes before `time`.

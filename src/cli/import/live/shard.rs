@@ -15,6 +15,7 @@ use crate::cli::import::error::LiveError;
 use crate::cli::import::live::console::Console;
 use crate::cli::import::live::spool::Spool;
 use crate::cli::import::reader::RdbReader;
+use crate::cli::import::resharding::ClusterNodes;
 use crate::cli::import::source::{Primary, Slots, SourceClient, info_field};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
@@ -134,6 +135,11 @@ impl Shard {
         };
         let asked_at = Instant::now();
         let info = server.info("replication").await?;
+        // Before the slots are read, so that a migration which has begun by this offset shows in one of the two.
+        if self.slots.is_cluster() && ClusterNodes::read(server).await?.open_slot().is_some() {
+            self.fail(LiveError::slots_moved());
+            return Ok(());
+        }
         if self.slots.is_cluster() && !self.locate(&server.primaries().await?, console) {
             return Ok(());
         }

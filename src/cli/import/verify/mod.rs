@@ -22,6 +22,7 @@ use crate::cli::import::error::{EXIT_UNFINISHED, LiveError};
 use crate::cli::import::large::encode_request;
 use crate::cli::import::live::checkpoint::{CHECKPOINT_KEY, Checkpoint, Phase};
 use crate::cli::import::live::console::Console;
+use crate::cli::import::resharding::stray_keys_error;
 use crate::cli::import::source::{Primary, Source, info_field, source_error};
 use crate::cli::import::verify::summary::{Side, Summary, map_field};
 
@@ -52,6 +53,10 @@ pub(super) async fn verify(source: &Source, node: Connections, console: &Console
         is_import_stalled: false,
     };
     comparison.run().await?;
+    let compared_slots = comparison.servers.iter().map(|server| &server.primary.slots);
+    if !source.primaries().await?.iter().map(|primary| &primary.slots).eq(compared_slots) {
+        return Err(LiveError::Failed("the source cluster has moved slots during the comparison".to_owned()));
+    }
     let Counts { compared, different, changing } = comparison.counts;
     match comparison.import_phase {
         Some(Phase::Finishing) => console.warn(
@@ -164,6 +169,9 @@ impl Comparison<'_> {
             let server = &mut self.servers[index];
             let page = server.side.connections.scan(database, &mut cursor).await;
             let Some(keys) = server.described(page)? else { return Ok(()) };
+            if !keys.iter().all(|key| server.primary.slots.has_key(key)) {
+                return server.described(Err(stray_keys_error()));
+            }
             self.compare(database, keys).await?;
         }
     }
