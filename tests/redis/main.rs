@@ -8,6 +8,7 @@
 mod administration;
 mod atomicity;
 mod backup_command;
+mod backup_tools;
 mod bitmaps;
 mod blocking;
 mod bootstrap;

@@ -144,8 +144,14 @@ async fn with_snapshot<T>(
     let mut signals = StopSignals::new(HangupAction::Ignore)?;
     let work = async {
         let snapshot = Snapshot::start(text(flags, "at"), &access, &interrupt).await?;
+        let read = async {
+            if interrupt.run_until_cancelled(snapshot.detect_import()).await.ok_or(BackupError::Interrupted)?? {
+                warn("a live import is unfinished, so this copy may lack data of its source");
+            }
+            job(&snapshot, &interrupt).await
+        };
         let result = tokio::select! {
-            result = job(&snapshot, &interrupt) => result,
+            result = read => result,
             never = snapshot.keep_open() => match never {},
         };
         snapshot.end().await;

@@ -1,4 +1,4 @@
-//! Rewrites hashes with field TTLs for the server that will load an export.
+//! Rewrites hashes with field TTLs for the server that will load an export, or to correct deferred expiries.
 //!
 //! ```text
 //! 24, Redis 7.4   first expiry u64 | count | each: expiry as milliseconds after the first + 1, or 0 | field | value
@@ -9,7 +9,8 @@
 use annulus_base::codec::Reader;
 use clap::builder::PossibleValue;
 
-use crate::command::payload::{VALKEY_HASH, read_len, read_string};
+use crate::cli::import::real_expiry;
+use crate::command::payload::{VALKEY_HASH, put_length, read_len, read_string};
 
 /// The type that a snapshot uses for a hash with field TTLs.
 pub(super) const REDIS_HASH: u8 = 24;
@@ -51,10 +52,10 @@ impl FieldTtls {
     }
 }
 
-/// Converts one hash of type 24 to type 22 or 4, from pieces that are cut anywhere. Fields that have already
+/// Converts one hash of type 24 to one of the three types, from pieces that are cut anywhere. Fields that have already
 /// expired are left out, since type 4 would make them permanent.
 pub(super) struct HashConverter {
-    keeps_ttls: bool,
+    output: FieldTtls,
     now_ms: u64,
     /// The fields that were written, and those that were left out.
     counts: (u64, u64),
@@ -67,14 +68,16 @@ pub(super) struct HashConverter {
 impl HashConverter {
     /// Returns `None` if the hash needs no conversion.
     pub(super) fn new(choice: FieldTtls, now_ms: u64) -> Option<HashConverter> {
-        let keeps_ttls = choice == FieldTtls::Valkey;
-        (choice != FieldTtls::Redis).then(|| HashConverter {
-            keeps_ttls,
-            now_ms,
-            counts: (0, 0),
-            state: None,
-            pending: Vec::new(),
-        })
+        (choice != FieldTtls::Redis).then(|| HashConverter::with_output(choice, now_ms))
+    }
+
+    /// Keeps type 24 and all fields, but corrects the expiries that a live import has deferred.
+    pub(super) fn with_real_expiries() -> HashConverter {
+        HashConverter::with_output(FieldTtls::Redis, 0)
+    }
+
+    fn with_output(output: FieldTtls, now_ms: u64) -> HashConverter {
+        HashConverter { output, now_ms, counts: (0, 0), state: None, pending: Vec::new() }
     }
 
     /// Takes the next bytes after the type, and appends the fields that they complete to `out`.
@@ -105,6 +108,10 @@ impl HashConverter {
         let Some((first, left)) = self.state else {
             let (first, count) = (reader.u64().ok()?, read_len(&mut reader).ok()?);
             self.state = Some((first, count));
+            if self.output == FieldTtls::Redis {
+                // The earliest real expiry is not known yet. Counted from 1, each is written as it is.
+                out.extend_from_slice(&1_u64.to_le_bytes());
+            }
             out.extend_from_slice(&count_bytes(count));
             return Some(reader.offset());
         };
@@ -118,8 +125,11 @@ impl HashConverter {
             self.counts.1 += 1;
         } else {
             self.counts.0 += 1;
+            if self.output == FieldTtls::Redis {
+                put_length(expiry.map_or(0, |expiry| real_expiry(expiry as i64) as u64), out);
+            }
             out.extend_from_slice(&bytes[start..reader.offset()]);
-            if self.keeps_ttls {
+            if self.output == FieldTtls::Valkey {
                 out.extend_from_slice(&expiry.map_or(-1, |expiry| expiry as i64).to_le_bytes());
             }
         }

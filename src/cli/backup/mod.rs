@@ -38,6 +38,7 @@ mod retention;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod unfinished_import;
 mod verify;
 
 pub use commands::{backup_commands, run_backup_command};

@@ -3,18 +3,19 @@
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use annulus_base::types::plain;
+use annulus_base::types::{hash_slot, plain};
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::Access;
 use crate::cli::backup::error::{BackupError, Result};
+use crate::cli::backup::unfinished_import::{ExpiryRewriter, is_checkpoint};
 use crate::cli::client::{ErrorReply, NodeClient, pairs, unexpected_reply};
-use crate::cli::import::encode_request;
+use crate::cli::import::{CHECKPOINT_KEY, encode_request};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,6 +42,7 @@ pub(super) struct Snapshot {
     access: Access,
     /// The keys read so far that have further concurrent values.
     pub(super) keys_with_siblings: AtomicU64,
+    has_unfinished_import: AtomicBool,
 }
 
 /// A key with some bytes of its value. An offset of 0 discards the earlier pieces of the same key.
@@ -87,9 +89,27 @@ impl Snapshot {
                 live_node: AtomicUsize::new(0),
                 access: access.clone(),
                 keys_with_siblings: AtomicU64::new(0),
+                has_unfinished_import: AtomicBool::new(false),
             })
         };
         parse().map(Arc::new).ok_or_else(|| failed(&unexpected_reply().to_string()))
+    }
+
+    /// Returns whether the snapshot was taken during a live import. If so, later readers correct its expiries.
+    pub(super) async fn detect_import(&self) -> Result<bool> {
+        let slot = hash_slot(CHECKPOINT_KEY).0;
+        let mut reader = self.read((slot, slot));
+        let mut is_found = false;
+        while let Some(pieces) = reader.next().await? {
+            is_found = pieces.iter().any(is_checkpoint);
+            if is_found || pieces.iter().any(|piece| piece.database > 0) {
+                break;
+            }
+        }
+        // These keys will be read again.
+        self.keys_with_siblings.store(0, Ordering::Relaxed);
+        self.has_unfinished_import.store(is_found, Ordering::Relaxed);
+        Ok(is_found)
     }
 
     /// Releases the snapshot. If no node answers, it expires by itself.
@@ -123,6 +143,7 @@ impl Snapshot {
             client: None,
             cursor,
             order,
+            rewriter: self.has_unfinished_import.load(Ordering::Relaxed).then(ExpiryRewriter::default),
         }
     }
 }
@@ -137,19 +158,24 @@ pub(super) struct SnapshotReader<'a> {
     /// `None` once the range is finished.
     cursor: Option<Vec<u8>>,
     order: PieceOrder,
+    rewriter: Option<ExpiryRewriter>,
 }
 
 impl SnapshotReader<'_> {
     /// Returns the next pieces, which may be none, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Piece>>> {
         let Some(cursor) = self.cursor.take() else { return Ok(None) };
-        let (cursor, pieces, siblings) =
+        let (cursor, mut pieces, siblings) =
             parse_page(self.read_with_retry(&cursor).await?).ok_or_else(unexpected_reply)?;
         self.snapshot.keys_with_siblings.fetch_add(siblings, Ordering::Relaxed);
         self.cursor = Some(cursor).filter(|cursor| !cursor.is_empty());
         let is_ordered = pieces.iter().all(|piece| self.order.accept(piece));
         if !is_ordered || (self.cursor.is_none() && self.order.next_offset.is_some()) {
             return Err(BackupError::Failed("the cluster sent a key out of order or incompletely".to_owned()));
+        }
+        if let Some(rewriter) = &mut self.rewriter {
+            pieces.retain(|piece| !is_checkpoint(piece));
+            pieces.iter_mut().try_for_each(|piece| rewriter.rewrite(piece))?;
         }
         Ok(Some(pieces))
     }

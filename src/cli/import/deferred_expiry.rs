@@ -54,7 +54,7 @@ pub(super) fn defer(at_ms: i64) -> i64 {
 }
 
 /// Returns the real expiry for a stored one.
-pub(super) fn real(stored_ms: i64) -> i64 {
+pub(in crate::cli) fn real(stored_ms: i64) -> i64 {
     if is_deferred(stored_ms) { stored_ms - OFFSET_MS } else { stored_ms }
 }
 

@@ -25,7 +25,7 @@ use crate::cli::import::live::console::Console;
 use crate::cli::import::source::Slots;
 
 /// The name of the key, in database 0.
-pub(in crate::cli::import) const CHECKPOINT_KEY: &[u8] = b"annulus:unfinished-import";
+pub(in crate::cli) const CHECKPOINT_KEY: &[u8] = b"annulus:unfinished-import";
 /// How long a transaction that is not atomic may take.
 const INCOMPLETE_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a stop signal, how long a node that fails is retried.
