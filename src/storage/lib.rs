@@ -54,7 +54,7 @@ pub use options::{Durability, Options};
 pub use prefetch::prefetch_all;
 pub use range_hash::{HashDelta, LEAVES, LeafHashes, leaf_range};
 pub use snapshot::Snapshot;
-pub use staging::STAGED_BYTES;
+pub use staging::{EditStaged, STAGED_BYTES};
 pub use table::LostKeys;
 pub use transaction::{Access, Begin, Transaction};
 pub use types::{Draft, Fetched, Read, ScanLimit, ScanRange, Update, Verdict};

@@ -22,11 +22,15 @@ pub const STAGED_BYTES: usize = 64 << 20;
 /// Transactions that stage less than this skip the shared counter. Most write only a few short keys.
 const UNCOUNTED_BYTES: usize = 64 << 10;
 
+/// Changes a staged record in place. It receives a buffer, and the offset from which the record fills it. It returns the
+/// count delta, or `None` if it has changed nothing.
+pub type EditStaged<'a> = &'a mut dyn FnMut(&mut Vec<u8>, usize) -> Option<CountDelta>;
+
 /// The net result of all updates of one key.
 #[derive(Debug)]
 pub(crate) struct StagedEntry {
-    /// The entry written by the last update.
-    pub(crate) entry: Box<[u8]>,
+    /// The entry written by the last update. It has spare capacity only after an edit in place.
+    pub(crate) entry: Vec<u8>,
     /// The combined count delta of all updates.
     pub(crate) delta: CountDelta,
 }
@@ -38,9 +42,17 @@ impl StagedEntry {
     }
 
     /// Applies a later update and returns the superseded entry.
-    pub(crate) fn replace(&mut self, (entry, delta): (Box<[u8]>, CountDelta)) -> Box<[u8]> {
+    pub(crate) fn replace(&mut self, (entry, delta): (Box<[u8]>, CountDelta)) -> Vec<u8> {
         self.delta = self.delta.followed_by(delta);
-        std::mem::replace(&mut self.entry, entry)
+        std::mem::replace(&mut self.entry, entry.into_vec())
+    }
+
+    /// Applies a later update in place, and returns its count delta if it has changed the record.
+    pub(crate) fn edit(&mut self, edit: EditStaged<'_>) -> Option<CountDelta> {
+        let start = self.entry.len() - self.record().len();
+        let delta = edit(&mut self.entry, start)?;
+        self.delta = self.delta.followed_by(delta);
+        Some(delta)
     }
 }
 

@@ -22,7 +22,7 @@ use crate::engine::{
 use crate::error::Error;
 use crate::memtable::{EntryIndex, HashedKey, MemtableLookup, Shard};
 use crate::prefetch::{prefetch_all, prefetch_block};
-use crate::staging::{StagedEntry, StagingQuota};
+use crate::staging::{EditStaged, StagedEntry, StagingQuota};
 use crate::table::prefix;
 use crate::types::{Draft, Fetched, Read, Verdict};
 use crate::wal::MemtableGrowth;
@@ -280,9 +280,26 @@ impl<'a> Transaction<'a> {
             drop(changed.staged.replace((entry, delta)));
         } else {
             self.keys[index].staged = Some(self.staged.len());
-            self.staged.push(UpdatedKey { key: index, staged: StagedEntry { entry, delta }, growth });
+            self.staged.push(UpdatedKey { key: index, staged: StagedEntry { entry: entry.into_vec(), delta }, growth });
         }
         Some(lsn)
+    }
+
+    /// Calls `edit` if an update of at least `min_bytes` is staged for `key`, and any further one would be admitted.
+    pub fn edit_staged(&mut self, key: &[u8], min_bytes: usize, edit: EditStaged<'_>) {
+        if self.quota.bytes() < min_bytes || self.error.is_some() {
+            return;
+        }
+        let Ok(index) = self.keys.binary_search_by(|other| other.probe.key().cmp(key)) else { return };
+        let Key { shard, found, staged: Some(staged), .. } = self.keys[index] else { return };
+        let updated = &mut self.staged[staged];
+        let before = updated.staged.entry.len();
+        let is_admitted = self.admits_all || self.shared.admit(Verdict::Put).is_ok();
+        if before >= min_bytes && is_admitted && updated.staged.edit(edit).is_some() {
+            let after = updated.staged.entry.len();
+            updated.growth = growth(&self.shards[shard].1, found, after);
+            self.error = self.quota.stage(&self.shared.staged_bytes, after, before).err();
+        }
     }
 
     /// Like [`Engine::read`], for a companion cell: one that belongs to a locked key and therefore lies in a locked
@@ -336,7 +353,7 @@ impl<'a> Transaction<'a> {
         }
         match known {
             Some(staged) => drop(staged.replace((entry, delta))),
-            None => self.companions.insert(cell, StagedEntry { entry, delta }),
+            None => self.companions.insert(cell, StagedEntry { entry: entry.into_vec(), delta }),
         }
     }
 
@@ -413,7 +430,7 @@ impl<'a> Transaction<'a> {
         let appended = self.shared.wal.append(&delta, &entry, growth);
         let old = self
             .shared
-            .insert(&mut self.shards[shard].1, PendingInsert { probe, found, bytes: entry, delta, appended });
+            .insert(&mut self.shards[shard].1, PendingInsert { probe, found, bytes: entry.into(), delta, appended });
         self.unlock(old, appended.rotated);
         Lsn(appended.lsn)
     }
@@ -441,14 +458,15 @@ impl<'a> Transaction<'a> {
             let probe = key.probe;
             // Earlier inserts may have moved the entry.
             let found = key.found.and_then(|_| shard.find(&probe));
-            let insert = PendingInsert { probe, found, bytes: entry, delta, appended: *appended };
+            let insert = PendingInsert { probe, found, bytes: entry.into(), delta, appended: *appended };
             counts.add(insert.key_delta());
             old.extend(insert.into_shard(shard));
         }
         for ((cell, StagedEntry { entry, delta }), appended) in companions.into_entries().zip(of_others) {
             let (index, probe) = (self.locked_index(&cell), HashedKey::new(&cell));
             let shard = &mut *self.shards[index].1;
-            let insert = PendingInsert { probe, found: shard.find(&probe), bytes: entry, delta, appended: *appended };
+            let insert =
+                PendingInsert { probe, found: shard.find(&probe), bytes: entry.into(), delta, appended: *appended };
             counts.add(insert.key_delta());
             old.extend(insert.into_shard(shard));
         }

@@ -5,8 +5,10 @@
 //!
 //! Source: Redis 7.0.15 `bitops.c` (`bitfieldGeneric`).
 
+use std::collections::BTreeMap;
+
 use annulus_base::types::Args;
-use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Params};
+use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Params, Reach};
 use annulus_resp::parse_i64;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -163,6 +165,21 @@ impl FieldOperation {
         field.write(value, new);
         Some(if is_set { old } else { field.read(value) } as i64)
     }
+
+    /// Like [`FieldOperation::apply`], on the value `old` with the bytes in `written`, by index, laid over it.
+    fn apply_over(self, old: &[u8], written: &mut BTreeMap<usize, u8>) -> Option<i64> {
+        let indexes = (self.field.offset / 8) as usize..self.field.end();
+        let mut bytes = [0; FIELD_BYTES];
+        for (byte, index) in bytes.iter_mut().zip(indexes.clone()) {
+            *byte = written.get(&index).or(old.get(index)).copied().unwrap_or(0);
+        }
+        let field = Field { offset: self.field.offset % 8, ..self.field };
+        let answer = FieldOperation { field, ..self }.apply(&mut bytes);
+        if self.verb != FieldAction::Get {
+            written.extend(indexes.zip(bytes));
+        }
+        answer
+    }
 }
 
 fn parse(args: Args<'_>) -> Result<Vec<FieldOperation>> {
@@ -198,8 +215,12 @@ fn plan(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let written = operations.iter().filter(|operation| operation.verb != FieldAction::Get);
     let grows_to = written.map(|operation| operation.field.end()).max();
     let operand = planning.batch.store(&encode(&operations));
-    let params = Params { numbers: [grows_to.unwrap_or(0) as i64, 0, 0], operand, ..Params::default() };
-    let action = if grows_to.is_some() { Action::Change(apply_all, params) } else { Action::Examine(read_all, params) };
+    let params = Params { operand, ..Params::default() };
+    let action = if grows_to.is_some() {
+        Action::Change(apply_all, params)
+    } else {
+        Action::Examine(read_all, Params { reach: Reach::Bytes, ..params })
+    };
     planning.check_pair(args.get(1), grows_to.unwrap_or(0))?;
     planning.push_op(args, 1, action);
     Ok(())
@@ -223,12 +244,14 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Vec<T> {
 
 fn apply_all(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
     let old = current.map_or(&[][..], |current| current.value);
-    draft.value.extend_from_slice(old);
-    draft.value.resize(old.len().max(inputs.numbers[0] as usize), 0);
+    let mut written = BTreeMap::new();
     let operations = decode::<FieldOperation>(inputs.operand).into_iter();
-    let answers: Vec<_> = operations.map(|operation| operation.apply(draft.value)).collect();
+    let answers: Vec<_> = operations.map(|operation| operation.apply_over(old, &mut written)).collect();
     draft.answer_bytes(&encode(&answers));
-    if draft.value == old { Effect::Keep } else { Effect::Write }
+    written.retain(|index, byte| old.get(*index) != Some(&*byte));
+    // From the end, so that the value grows only once.
+    written.iter().rev().for_each(|(index, byte)| draft.overwrite(old, *index, &[*byte]));
+    if written.is_empty() { Effect::Keep } else { Effect::Write }
 }
 
 fn read_all(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {

@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use annulus_base::types::Args;
-use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Outcome, Params};
+use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Outcome, Params, Reach};
 use annulus_resp::parse_i64;
 
 use crate::command::arguments::{integer, is_word};
@@ -70,22 +70,20 @@ fn set_bit(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<
     let [offset, bit, _] = inputs.numbers;
     let (index, mask) = byte_and_mask(offset);
     let old = current.map_or(&[][..], |current| current.value);
-    let was = old.get(index).is_some_and(|byte| byte & mask != 0);
+    let byte = old.get(index).copied().unwrap_or(0);
+    let was = byte & mask != 0;
     draft.answer = Answer::Integer(i64::from(was));
     if index < old.len() && was == (bit == 1) {
         return Effect::Keep;
     }
-    draft.value.extend_from_slice(old);
-    draft.value.resize(old.len().max(index + 1), 0);
-    if let Some(byte) = draft.value.get_mut(index) {
-        *byte = if bit == 1 { *byte | mask } else { *byte & !mask };
-    }
+    draft.overwrite(old, index, &[if bit == 1 { byte | mask } else { byte & !mask }]);
     Effect::Write
 }
 
 fn plan_getbit(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let offset = bit_offset(args.get(2))?;
-    planning.push_op(args, 1, Action::Examine(get_bit, Params { numbers: [offset, 0, 0], ..Params::default() }));
+    let params = Params { numbers: [offset, 0, 0], reach: Reach::Bytes, ..Params::default() };
+    planning.push_op(args, 1, Action::Examine(get_bit, params));
     Ok(())
 }
 

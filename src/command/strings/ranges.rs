@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use annulus_base::types::{Args, ValueKind};
-use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Operand, Params};
+use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Operand, Params, Reach};
 
 use crate::command::arguments::integer;
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
@@ -63,9 +63,7 @@ fn append(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'
         draft.answer = Answer::Error(TOO_LONG);
         return Effect::Keep;
     }
-    draft.value.reserve(bytes);
-    draft.value.extend_from_slice(old);
-    draft.value.extend_from_slice(inputs.operand);
+    draft.overwrite(old, old.len(), inputs.operand);
     draft.answer = Answer::Integer(bytes as i64);
     Effect::Write
 }
@@ -85,7 +83,8 @@ fn finish_strlen(finishing: &mut FinishContext<'_>) -> FinishResult {
 
 fn plan_getrange(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let (start, end) = (integer(args.get(2))?, integer(args.get(3))?);
-    planning.push_op(args, 1, Action::Examine(substring, Params { numbers: [start, end, 0], ..Params::default() }));
+    let params = Params { numbers: [start, end, 0], reach: Reach::Bytes, ..Params::default() };
+    planning.push_op(args, 1, Action::Examine(substring, params));
     Ok(())
 }
 
@@ -114,7 +113,7 @@ fn plan_setrange(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let (offset, bytes) = (integer(args.get(2))?, args.get(3));
     let offset = u64::try_from(offset).map_err(|_| CommandError::text("ERR offset is out of range"))?;
     let action = if bytes.is_empty() {
-        Action::Examine(length, Params::default())
+        Action::Examine(length, Params { reach: Reach::Bytes, ..Params::default() })
     } else if offset.saturating_add(bytes.len() as u64) > VALUE_BYTES_MAX {
         // Report the error from a read, so that WRONGTYPE takes precedence.
         Action::Examine(|_, _, _| Answer::Error(TOO_LONG), Params::default())
@@ -139,12 +138,8 @@ fn splice(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'
     let start = offset as usize;
     let end = start + inputs.operand.len();
     let old = current.map_or(&[][..], |current| current.value);
-    draft.value.extend_from_slice(old);
-    draft.value.resize(old.len().max(end), 0);
-    if let Some(position) = draft.value.get_mut(start..end) {
-        position.copy_from_slice(inputs.operand);
-    }
-    draft.answer = Answer::Integer(draft.value.len() as i64);
+    draft.overwrite(old, start, inputs.operand);
+    draft.answer = Answer::Integer(old.len().max(end) as i64);
     Effect::Write
 }
 

@@ -249,8 +249,20 @@ impl Replica {
         work: Workspace<'_>,
     ) -> Applied {
         let Workspace {
-            input, arena, scratch: Scratch { value: scratch, traces, .. }, now, replication, leader, ..
+            input,
+            arena,
+            scratch: Scratch { value: scratch, traces, work_limit, .. },
+            now,
+            replication,
+            leader,
+            ..
         } = work;
+        if C::IS_STAGED
+            && let Err(failure) = work_limit.check_total()
+        {
+            return Applied::Failed { failure, position: Lsn(0) };
+        }
+        let arena_len = arena.len();
         let key_bytes = operand_bytes(operation.key, input, arena).len();
         let mut op = CellOp::new(self, cells, engine_key, now)
             .with_replication(replication)
@@ -295,6 +307,9 @@ impl Replica {
                 op.examine((examine, (params.kind, params.reach)), &inputs, arena)
             }
         };
+        if C::IS_STAGED {
+            work_limit.add_to_total(&operation.action, op.processed_bytes + arena.len().saturating_sub(arena_len));
+        }
         result.unwrap_or_else(|failure| Applied::Failed { failure, position: Lsn(0) })
     }
 

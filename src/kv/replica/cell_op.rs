@@ -14,6 +14,7 @@ use crate::replica::apply::{Applied, UpdateCall};
 use crate::replica::cells::Cells;
 use crate::replica::changes::{CellWrite, WriteTraces};
 use crate::replica::expiry::fields::{needs_sweep, trimmed_hashes};
+use crate::replica::in_place::{DetachedString, edit_string};
 use crate::replica::key::key_head;
 use crate::replica::large::CELL_OVERHEAD_BYTES;
 use crate::replica::large::delta::put_written;
@@ -41,6 +42,8 @@ pub(super) struct CellOp<'a, C> {
     pub(super) changes_chunks: bool,
     /// Receives the trace of a client's write while the change feed is active.
     traces: Option<&'a mut WriteTraces>,
+    /// The bytes that an update has copied, or an examination of a string may have scanned.
+    pub(super) processed_bytes: usize,
 }
 
 type OpResult = Result<Applied, Failure>;
@@ -53,7 +56,19 @@ impl<'a, C: Cells> CellOp<'a, C> {
         let (slot, database) = key_head(key).unwrap_or_default();
         let partition = replica.options.layout.partition_of(slot);
         let (replication, leader, traces) = (None, None, None);
-        CellOp { replica, cells, key, partition, database, now, replication, leader, changes_chunks: false, traces }
+        CellOp {
+            replica,
+            cells,
+            key,
+            partition,
+            database,
+            now,
+            replication,
+            leader,
+            changes_chunks: false,
+            traces,
+            processed_bytes: 0,
+        }
     }
 
     /// Sets where the operation's trace goes.
@@ -125,10 +140,16 @@ impl<'a, C: Cells> CellOp<'a, C> {
         arena: &mut Vec<u8>,
     ) -> OpResult {
         let (replica, partition, now) = (self.replica, self.partition, self.expiry_time());
-        self.try_inspect(|record| {
+        let mut scanned_bytes = 0;
+        let step = self.try_inspect(|record| {
+            if C::IS_STAGED && kind == (Some(ValueKind::String), Reach::All) {
+                scanned_bytes = record.greatest().map_or(0, |version| version.payload.len());
+            }
             replica.expiry.schedule_field_expiry(partition, record.greatest().into_iter());
             run_examine(record, now, (examine, kind, inputs), arena)
-        })
+        });
+        self.processed_bytes = scanned_bytes;
+        step
     }
 
     /// Returns the record's fingerprint.
@@ -209,27 +230,74 @@ impl<'a, C: Cells> CellOp<'a, C> {
     }
 
     /// A read-modify-write.
-    pub(super) fn run_update(&mut self, call: UpdateCall<'_>, key_bytes: usize) -> OpResult {
+    #[inline]
+    pub(super) fn run_update(&mut self, mut call: UpdateCall<'_>, key_bytes: usize) -> OpResult {
+        if C::IS_STAGED
+            && let Some(step) = self.update_in_place(&mut call, key_bytes)
+        {
+            return step;
+        }
+        self.compute(&mut call, key_bytes, None)
+    }
+
+    /// Runs the update without copying the value, if that is a large string which the transaction has already written.
+    fn update_in_place(&mut self, call: &mut UpdateCall<'_>, key_bytes: usize) -> Option<OpResult> {
+        let CellOp { replica, key, now, leader, .. } = *self;
+        let needs_whole_record = self.replication.is_some() || leader.is_some_and(|leader| leader.quorum.is_some());
+        if needs_whole_record || call.params.kind.is_some_and(|kind| kind != ValueKind::String) {
+            return None;
+        }
+        let mut step = None;
+        self.cells.edit_staged(key, &mut |buffer, start| {
+            let edited = edit_string::<C>(buffer, start, |header, string| {
+                let mut op = CellOp::new(replica, header, key, now).with_leader(leader);
+                op.traces = self.traces.as_deref_mut();
+                step = Some(op.compute(call, key_bytes, Some(string)));
+            })?;
+            self.processed_bytes = edited.copied_bytes;
+            Some(edited.delta)
+        });
+        step
+    }
+
+    /// Calls the update function and stores its result. With `detached`, the cell has only the header of that string.
+    fn compute(
+        &mut self,
+        call: &mut UpdateCall<'_>,
+        key_bytes: usize,
+        mut detached: Option<&mut DetachedString<'_>>,
+    ) -> OpResult {
         let now = self.expiry_time();
         let (at_ms, slew) = (now.own_ms(), now.slew);
-        let UpdateCall { change, params, operand, value, arena } = call;
+        let UpdateCall { change, params, operand, .. } = *call;
+        let (value, arena) = (&mut *call.value, &mut *call.arena);
+        let mut copied_bytes = 0;
         let (mut written, mut has_side_effect, mut wakes) = (ValueKind::String, false, Wakes::All);
         let step = self.update(|ctx, old, draft| {
             let ctx = &ctx.for_update();
             let start = base_value(old, now, (params.kind, params.reach, params.numbers))?;
-            let current = start.as_ref().map(BaseValue::current);
+            let mut current = start.as_ref().map(BaseValue::current);
             value.clear();
             let arena_len = arena.len();
             let inputs = Inputs::at(now, params.numbers, operand);
             let expiry = current.and_then(|current| current.expiry);
             let kind = params.kind.unwrap_or_default();
             let mut next = Draft::new((kind, expiry), value, arena);
+            if let (Some(current), Some(string)) = (&mut current, &mut detached) {
+                current.value = string.bytes;
+                next.patches = Some(&mut string.patches);
+            }
             let effect = change(current, &inputs, &mut next);
             (has_side_effect, wakes) = (next.has_side_effect, next.wakes);
             let (kind, answer, expiry) = (next.kind, next.answer, next.expiry.map(|expiry| slew.to_node_ms(expiry)));
             let is_rebuilt = start.as_ref().is_some_and(BaseValue::is_rebuilt);
             let (effect, kind, expiry) = seal_field_ttl((effect, kind, expiry), (current, is_rebuilt), value);
-            let fits = ctx.check_fit(start.as_ref(), (effect, kind), value, key_bytes);
+            let patched_len = detached.as_mut().and_then(|string| {
+                string.effect = effect;
+                string.patched_len()
+            });
+            copied_bytes = value.len();
+            let fits = ctx.check_fit(start.as_ref(), (effect, kind), value, key_bytes + patched_len.unwrap_or(0));
             let effect = fits.inspect_err(|_| arena.truncate(arena_len))?;
             let effect = if current.is_none() && effect == Effect::Touch { Effect::Keep } else { effect };
             let is_emptied = current.is_some_and(|current| current.kind != ValueKind::String);
@@ -237,8 +305,12 @@ impl<'a, C: Cells> CellOp<'a, C> {
             if matches!(effect, Effect::Write | Effect::Replace) {
                 written = kind;
             }
+            if C::IS_STAGED {
+                copied_bytes = draft.record().len();
+            }
             Ok((Outcome::Changed(answer), verdict))
         });
+        self.processed_bytes = copied_bytes;
         if written != ValueKind::String {
             self.replica.waiting.signal_update(self.key, written, wakes);
             self.trace_side_effect(has_side_effect);

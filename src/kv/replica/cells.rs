@@ -2,7 +2,10 @@
 //! exclusive lock.
 
 use annulus_storage as storage;
-use annulus_storage::{Draft, Engine, ExclusiveLock, Fetched, Read, Transaction, Update, Verdict};
+use annulus_storage::{Draft, EditStaged, Engine, ExclusiveLock, Fetched, Read, Transaction, Update, Verdict};
+
+/// A smaller record is copied about as fast as it is edited in place.
+pub(super) const MIN_IN_PLACE_BYTES: usize = 16 << 10;
 
 /// A callback that receives a record.
 pub(super) type ReadFn<'a> = &'a mut dyn FnMut(Option<&[u8]>);
@@ -13,7 +16,11 @@ pub(super) type UpdateFn<'a> = &'a mut dyn FnMut(Option<&[u8]>, &mut Draft<'_>) 
 pub(super) trait Cells {
     /// Whether these are an executor's private copies of locked keys, on which it computes in their leaders' stead.
     const IS_OVERLAY: bool = false;
+    /// Whether writes stay private until a commit.
+    const IS_STAGED: bool = false;
 
+    /// Calls `edit` if the transaction has staged at least [`MIN_IN_PLACE_BYTES`] for `key`, and may change them.
+    fn edit_staged(&mut self, _key: &[u8], _edit: EditStaged<'_>) {}
     fn read(&mut self, key: &[u8], see: ReadFn<'_>) -> Result<Read, storage::Error>;
     fn update(&mut self, key: &[u8], change: UpdateFn<'_>) -> Result<Update, storage::Error>;
 }
@@ -43,6 +50,12 @@ pub(super) struct ExclusiveCells<'a> {
 }
 
 impl Cells for ExclusiveCells<'_> {
+    const IS_STAGED: bool = true;
+
+    fn edit_staged(&mut self, key: &[u8], edit: EditStaged<'_>) {
+        self.lock.edit_staged(key, MIN_IN_PLACE_BYTES, edit);
+    }
+
     fn read(&mut self, key: &[u8], visit: ReadFn<'_>) -> Result<Read, storage::Error> {
         self.lock.read(key, Fetched::find(self.fetched, key), visit)
     }
@@ -54,6 +67,12 @@ impl Cells for ExclusiveCells<'_> {
 
 /// A key that is not locked is reported as cold, because a transaction must know its keys in advance.
 impl Cells for Transaction<'_> {
+    const IS_STAGED: bool = true;
+
+    fn edit_staged(&mut self, key: &[u8], edit: EditStaged<'_>) {
+        Transaction::edit_staged(self, key, MIN_IN_PLACE_BYTES, edit);
+    }
+
     fn read(&mut self, key: &[u8], visit: ReadFn<'_>) -> Result<Read, storage::Error> {
         Ok(Transaction::read(self, key, visit).map_or(Read::Cold, Read::Done))
     }

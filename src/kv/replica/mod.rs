@@ -30,6 +30,7 @@ pub(crate) mod expiry;
 mod failure;
 mod flush_db;
 pub(crate) mod gc;
+mod in_place;
 mod key;
 mod large;
 mod leader;

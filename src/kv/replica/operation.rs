@@ -195,6 +195,8 @@ pub enum Reach {
     SweepExpired,
     /// The newest entries of a stream, with [`Inputs::rows`] for the rest. A write consists of its changes.
     StreamSeek,
+    /// Of a string, only the bytes that the arguments name or the answer contains. Read-only.
+    Bytes,
 }
 
 impl Reach {
@@ -205,7 +207,7 @@ impl Reach {
             Reach::Name | Reach::Names | Reach::Pairs | Reach::Random | Reach::Range => true,
             Reach::All | Reach::Nothing | Reach::IndexRange | Reach::Trim | Reach::Rotate => false,
             Reach::Find | Reach::Remove | Reach::Insert => false,
-            Reach::Size | Reach::SortedSeek => false,
+            Reach::Size | Reach::SortedSeek | Reach::Bytes => false,
             Reach::Members
             | Reach::AllIfSmall
             | Reach::Page
@@ -297,6 +299,15 @@ pub struct Draft<'a> {
     pub has_side_effect: bool,
     /// The blocked clients for which the new value may have something.
     pub wakes: Wakes,
+    /// Receives the edits of [`Draft::overwrite`] instead of `value`, if the string is changed in place.
+    pub(super) patches: Option<&'a mut Vec<Patch>>,
+}
+
+/// New bytes for a part of a string.
+#[derive(Debug)]
+pub(super) struct Patch {
+    pub(super) offset: usize,
+    pub(super) bytes: Vec<u8>,
 }
 
 impl<'a> Draft<'a> {
@@ -307,7 +318,32 @@ impl<'a> Draft<'a> {
         value: &'a mut Vec<u8>,
         arena: &'a mut Vec<u8>,
     ) -> Self {
-        Draft { value, kind, expiry, answer: Answer::Nil, arena, has_side_effect: false, wakes: Wakes::All }
+        Draft {
+            value,
+            kind,
+            expiry,
+            answer: Answer::Nil,
+            arena,
+            has_side_effect: false,
+            wakes: Wakes::All,
+            patches: None,
+        }
+    }
+
+    /// Makes the new value the current string `old` with `bytes` at `offset`, padded with zeros up to there. Further
+    /// calls add to that. An update that calls this must not use `value`, because a transaction may skip the copy.
+    pub fn overwrite(&mut self, old: &[u8], offset: usize, bytes: &[u8]) {
+        if let Some(patches) = &mut self.patches {
+            return patches.push(Patch { offset, bytes: bytes.to_vec() });
+        }
+        let end = offset + bytes.len();
+        if self.value.is_empty() {
+            self.value.reserve(old.len().max(end));
+            self.value.extend_from_slice(old);
+        }
+        let len = self.value.len().max(end);
+        self.value.resize(len, 0);
+        self.value[offset..end].copy_from_slice(bytes);
     }
 
     /// Puts `bytes` into the arena and answers with them.

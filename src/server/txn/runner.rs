@@ -155,7 +155,7 @@ impl<'a> Txn<'a> {
             }
             self.scripts.refresh_libraries();
             self.scripts.speculates = retries.should_speculate(&limits);
-            let was_limited = stage.batch.limit_work(!self.is_long && scope.limits_work());
+            let was_limited = stage.batch.limit_txn_work(!self.is_long && scope.limits_work());
             // Boxing keeps the rarer scopes out of every connection's future.
             let attempted = match scope {
                 TxnScope::Local => local::attempt(stage, self).await,

@@ -32,7 +32,7 @@ use crate::engine::{Change, DatabaseDeltas, Engine, EngineShared, PendingInsert,
 use crate::error::Error;
 use crate::key_counts::SlotDb;
 use crate::memtable::{HashedKey, MemtableEntry, Shard};
-use crate::staging::{self, StagingQuota};
+use crate::staging::{self, EditStaged, StagingQuota};
 use crate::table_set::RangeDrop;
 use crate::types::{Draft, Fetched, Read, ScanLimit, ScanRange, Update, Verdict};
 use crate::wal::{Admission, Appended};
@@ -144,6 +144,21 @@ impl ExclusiveLock {
             staged.stage(shared, draft);
         }
         Ok(Update::Done(read_lsn))
+    }
+
+    /// Like [`Transaction::edit_staged`](crate::Transaction::edit_staged).
+    pub fn edit_staged(&self, key: &[u8], min_bytes: usize, edit: EditStaged<'_>) {
+        let shared = &self.engine.shared;
+        let StagedWrites { entries, keys, quota, error, .. } = &mut *self.staged.lock();
+        let Some(staged) = entries.get_mut(key) else { return };
+        let before = staged.entry.len();
+        if before < min_bytes || error.is_some() || shared.admit(Verdict::Put).is_err() {
+            return;
+        }
+        if let Some(delta) = staged.edit(edit) {
+            *keys.entry(SlotDb::from_key(key)).or_insert(0) += i64::from(delta.keys);
+            *error = quota.stage(&shared.staged_bytes, staged.entry.len(), before).err();
+        }
     }
 
     /// Like [`Transaction::put_companion`](crate::Transaction::put_companion). It reads nothing, so it never needs a
@@ -311,7 +326,7 @@ impl StagedWrites {
         *self.keys.entry(SlotDb::from_key(key)).or_insert(0) += i64::from(delta.keys);
         match self.entries.get_mut(key) {
             Some(staged) => drop(staged.replace((entry, delta))),
-            None => drop(self.entries.insert(key.to_vec(), staging::StagedEntry { entry, delta })),
+            None => drop(self.entries.insert(key.to_vec(), staging::StagedEntry { entry: entry.into_vec(), delta })),
         }
     }
 }
@@ -365,10 +380,11 @@ impl EngineShared {
         appended: &[Appended],
     ) -> Vec<MemtableEntry> {
         let mut old = Vec::new();
-        for ((key, staging::StagedEntry { entry: bytes, delta }), appended) in entries.into_iter().zip(appended) {
+        for ((key, staging::StagedEntry { entry, delta }), appended) in entries.into_iter().zip(appended) {
             let shard = &mut *shards[self.shard_index(&key)];
             let probe = HashedKey::new(&key);
-            let insert = PendingInsert { probe, found: shard.find(&probe), bytes, delta, appended: *appended };
+            let insert =
+                PendingInsert { probe, found: shard.find(&probe), bytes: entry.into(), delta, appended: *appended };
             let (database, keys) = insert.key_delta();
             counts.add((database, keys));
             old.extend(insert.into_shard(shard));

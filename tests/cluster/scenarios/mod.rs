@@ -27,6 +27,7 @@ pub(crate) mod key_locks_repair;
 pub(crate) mod large_clusters;
 pub(crate) mod large_collections;
 mod large_lists;
+mod large_strings;
 pub(crate) mod large_transfers;
 pub(crate) mod leader_reorder;
 pub(crate) mod lists;

@@ -122,8 +122,16 @@ impl Batch {
     #[inline]
     pub fn limit_work(&mut self, is_enabled: bool) -> bool {
         let limit = &mut self.scratch.work_limit;
-        (limit.is_exceeded, limit.snapshot) = (false, None);
+        (limit.is_exceeded, limit.snapshot, limit.total_bytes) = (false, None, None);
         std::mem::replace(&mut limit.is_enabled, is_enabled)
+    }
+
+    /// Like [`Batch::limit_work`], and also limits the operations together. Any of them may then fail, so the caller
+    /// must be able to roll back all.
+    pub fn limit_txn_work(&mut self, is_enabled: bool) -> bool {
+        let was_enabled = self.limit_work(is_enabled);
+        self.scratch.work_limit.total_bytes = is_enabled.then_some(0);
+        was_enabled
     }
 
     /// Whether an operation fails if it would take long.

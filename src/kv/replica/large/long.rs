@@ -2,6 +2,8 @@
 //!
 //! An operation that exceeds the limit is *long*: it fails with [`Retry::Long`] and has no effect. Its command then runs
 //! on another thread. A long read leaves a snapshot of the collection, from which its reply can be streamed.
+//!
+//! A transaction is also long if its operations together copy or scan too many bytes of large values.
 
 use annulus_base::types::Lsn;
 use annulus_model::collection::{element_bytes, large_count};
@@ -27,6 +29,10 @@ const MAX_CHANGED_CHUNKS: usize = 4096;
 const MAX_SHORT_PROBE_BYTES: usize = 16 << 10;
 /// The largest value that is split into chunks under a shard's lock.
 pub const MAX_SHORT_VALUE_BYTES: usize = 256 << 10;
+/// The bytes that the operations of a transaction may copy or scan together. They take about a tenth of a second.
+const MAX_TOTAL_BYTES: usize = 128 << 20;
+/// An operation on fewer bytes does not count towards that: the size of a transaction bounds their number.
+const MIN_COUNTED_BYTES: usize = 4 << 10;
 
 /// Whether the operations of a batch are limited, and what the last long one has left.
 #[derive(Default)]
@@ -34,9 +40,32 @@ pub(crate) struct WorkLimit {
     pub(crate) is_enabled: bool,
     pub(crate) is_exceeded: bool,
     pub(crate) snapshot: Option<Box<CollectionSnapshot>>,
+    /// The bytes that a transaction's operations have copied or scanned, if those are limited.
+    pub(crate) total_bytes: Option<usize>,
 }
 
 impl WorkLimit {
+    /// Fails if the earlier operations of the transaction have used up its limit.
+    #[inline]
+    pub(in crate::replica) fn check_total(&mut self) -> Result<(), Failure> {
+        let is_long = self.total_bytes.is_some_and(|total| total > MAX_TOTAL_BYTES);
+        self.is_exceeded |= is_long;
+        if is_long { Err(Failure::Retry(Retry::Long)) } else { Ok(()) }
+    }
+
+    /// Counts an operation that has processed `bytes`, besides the value that `action` stores.
+    #[inline]
+    pub(in crate::replica) fn add_to_total(&mut self, action: &Action, bytes: usize) {
+        let Some(total) = &mut self.total_bytes else { return };
+        let bytes = match action {
+            Action::Write { value, .. } | Action::Store { value, .. } => bytes + value.len(),
+            _ => bytes,
+        };
+        if bytes >= MIN_COUNTED_BYTES {
+            *total += bytes;
+        }
+    }
+
     /// Whether the limit applies to `action`. It does not if the client's arguments bound the work.
     #[inline]
     fn applies_to(&self, action: &Action) -> bool {

@@ -8,7 +8,7 @@
 use annulus_base::types::ValueKind;
 use annulus_model::collection::{chunk_set_id, has_chunks, large_bytes, set_chunk_set_id};
 use annulus_storage as storage;
-use annulus_storage::{Access, Durability, ExclusiveLock, Fetched, Read, ScanLimit, ScanRange, Update};
+use annulus_storage::{Access, Durability, EditStaged, ExclusiveLock, Fetched, Read, ScanLimit, ScanRange, Update};
 use parking_lot::Mutex;
 
 use crate::replica::cells::{Cells, ExclusiveCells, ReadFn, UpdateFn};
@@ -157,6 +157,12 @@ pub(in crate::replica) struct LongCells<'a> {
 }
 
 impl Cells for LongCells<'_> {
+    const IS_STAGED: bool = true;
+
+    fn edit_staged(&mut self, key: &[u8], edit: EditStaged<'_>) {
+        self.cells.edit_staged(key, edit);
+    }
+
     fn read(&mut self, key: &[u8], visit: ReadFn<'_>) -> Result<Read, storage::Error> {
         self.cells.read(key, visit)
     }

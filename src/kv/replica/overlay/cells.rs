@@ -10,12 +10,12 @@ use annulus_base::types::{Lsn, NodeNumber};
 use annulus_model::causality::{RecordDraft, RecordView, Time};
 use annulus_model::collection::chunk_set_id;
 use annulus_storage as storage;
-use annulus_storage::{Draft, Fetched, Read, Update, Verdict};
+use annulus_storage::{Draft, EditStaged, Fetched, Read, Update, Verdict};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::replica::cell_op::raw_view;
-use crate::replica::cells::{Cells, ReadFn, UpdateFn};
+use crate::replica::cells::{Cells, MIN_IN_PLACE_BYTES, ReadFn, UpdateFn};
 use crate::replica::key::{chunk_key, chunk_number, is_chunk_key, key_head, parse_chunk_key};
 use crate::replica::large::delta::is_large;
 use crate::replica::large::{CellAccess, ChunkReads};
@@ -73,7 +73,9 @@ impl Overlay {
         let flushed = self.flush_time(key_head(cell).unwrap_or_default().1);
         let record = self.lookup(cell)?;
         Some(match (flushed > Time::ZERO).then(|| RecordView::decode(record)) {
-            Some(Ok(view)) => Cow::Owned(RecordDraft::from_record(&view.after_flush(flushed)).to_record().into_bytes()),
+            Some(Ok(view)) if view.after_flush(flushed).versions().count() < view.versions().count() => {
+                Cow::Owned(RecordDraft::from_record(&view.after_flush(flushed)).to_record().into_bytes())
+            }
             _ => Cow::Borrowed(record),
         })
     }
@@ -172,6 +174,24 @@ impl OverlayCells<'_> {
 
 impl Cells for OverlayCells<'_> {
     const IS_OVERLAY: bool = true;
+    const IS_STAGED: bool = true;
+
+    fn edit_staged(&mut self, key: &[u8], edit: EditStaged<'_>) {
+        let overlay = &mut *self.overlay;
+        let before = overlay.attempt.layer.cells.get(key).map_or(0, Vec::len);
+        if before < MIN_IN_PLACE_BYTES || overlay.keys.get(key).is_some_and(|key| key.disk_full.is_some()) {
+            return;
+        }
+        let is_flushed = matches!(overlay.record(key), Some(Cow::Owned(_)));
+        if is_flushed || overlay.check_size(self.replica.max_pair_bytes()).is_err() {
+            return;
+        }
+        let layer = &mut overlay.attempt.layer;
+        if let Some(record) = layer.cells.get_mut(key) {
+            edit(record, 0);
+            layer.bytes = layer.bytes + record.len() - before;
+        }
+    }
 
     fn read(&mut self, key: &[u8], visit: ReadFn<'_>) -> Result<Read, storage::Error> {
         let Some(record) = self.overlay.record(key) else { return Ok(Read::Cold) };

@@ -89,7 +89,8 @@ impl EngineShared {
                 shard.count_bytes(*replaced, &entry);
             }
             let probe = HashedKey::new(&key);
-            let insert = PendingInsert { probe, found: shard.find(&probe), bytes: entry, delta, appended: *appended };
+            let insert =
+                PendingInsert { probe, found: shard.find(&probe), bytes: entry.into(), delta, appended: *appended };
             counts.add(insert.key_delta());
             old.extend(insert.into_shard(shard));
         }
