@@ -69,6 +69,8 @@ pub(super) struct Batch {
 /// The limits of a batch.
 pub(super) struct BatchRules<'a> {
     pub(super) max_commands: usize,
+    /// A transaction of the source may exceed `max_commands` by this much, so that it is not split.
+    pub(super) extra_commands: usize,
     /// Commands that the node has refused, each with the reason.
     pub(super) rejected: &'a BTreeMap<CommandId, String>,
     pub(super) skips_refused: bool,
@@ -84,15 +86,15 @@ struct Window {
 
 impl Window {
     /// Reads the commands from `offset` on. It ends between two of the source's transactions, unless the first is too large.
-    fn read(shard: &Shard, offset: u64, max_commands: usize) -> Result<Window, LiveError> {
+    fn read(shard: &Shard, offset: u64, max_commands: usize, extra_commands: usize) -> Result<Window, LiveError> {
         let mut limit = WINDOW_BYTES;
         loop {
             let bytes = shard.state.lock().spool.as_ref().map_or(Ok(Vec::new()), |spool| spool.read(offset, limit))?;
             let mut window = Window { bytes, spans: Vec::new(), commands: Vec::new() };
-            let whole = window.scan(max_commands).map_err(|what| {
+            let whole = window.scan(max_commands, extra_commands).map_err(|what| {
                 LiveError::Failed(format!("the stream of {} is invalid after offset {offset}: {what}", shard.address()))
             })?;
-            let has_more = window.bytes.len() == limit || window.commands.len() == max_commands;
+            let has_more = window.bytes.len() == limit || window.commands.len() == max_commands + extra_commands;
             if whole > 0 || !has_more {
                 window.commands.truncate(whole);
                 return Ok(window);
@@ -109,10 +111,10 @@ impl Window {
     }
 
     /// Finds the commands, and returns how many of them precede an unfinished transaction.
-    fn scan(&mut self, max_commands: usize) -> Result<usize, String> {
+    fn scan(&mut self, max_commands: usize, extra_commands: usize) -> Result<usize, String> {
         let mut scanner = Scanner::new(RequestLimits { argument_bytes: 1 << 30, request_bytes: 1 << 30 });
         let (mut whole, mut is_in_transaction) = (0, false);
-        while self.commands.len() < max_commands {
+        while self.commands.len() < max_commands + if is_in_transaction { extra_commands } else { 0 } {
             let found = scanner.next(&mut self.bytes, &mut self.spans).map_err(|error| format!("{error:?}"))?;
             let Scanned::Request(spans) = found else { break };
             let name = self.spans[spans.start].of(&self.bytes);
@@ -152,7 +154,7 @@ impl Batch {
             return Ok(());
         }
         let start = self.next.positions[index].offset;
-        let window = Window::read(shard, start, rules.max_commands - self.origins.len())?;
+        let window = Window::read(shard, start, rules.max_commands - self.origins.len(), rules.extra_commands)?;
         let now_ms = OsClock::new().wall_ms() as i64;
         for (spans, end) in &window.commands {
             let (args, id) = (Args::new(&window.bytes, &window.spans[spans.clone()]), (index, start + *end as u64));

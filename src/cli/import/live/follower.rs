@@ -45,6 +45,8 @@ pub(super) struct Follower<'a, 'b> {
     unneeded: BTreeSet<&'static str>,
     refused: u64,
     max_commands: usize,
+    /// Whether the last batch failed, possibly for its size.
+    has_failed: bool,
     batches: usize,
     commands: u64,
     last_write: Instant,
@@ -63,6 +65,7 @@ impl<'a, 'b> Follower<'a, 'b> {
             unneeded: BTreeSet::new(),
             refused: checkpoint.refused,
             max_commands: MIN_BATCH_COMMANDS,
+            has_failed: false,
             batches: 0,
             commands: 0,
             last_write: Instant::now(),
@@ -145,6 +148,7 @@ impl<'a, 'b> Follower<'a, 'b> {
         let mut batch = Batch::new(checkpoint);
         let rules = BatchRules {
             max_commands: self.max_commands,
+            extra_commands: if self.has_failed { 0 } else { MAX_BATCH_COMMANDS },
             rejected: &self.rejected,
             skips_refused: self.session.import.skips_refused,
         };
@@ -183,6 +187,7 @@ impl<'a, 'b> Follower<'a, 'b> {
     async fn commit(&mut self, batch: Batch) -> Result<(), LiveError> {
         let begun = Instant::now();
         let outcome = self.session.target.commit(&batch.requests, Some(&batch.next)).await?;
+        self.has_failed = matches!(outcome, Outcome::Failed(_) | Outcome::Unknown);
         let halved = (batch.origins.len() / 2).max(1);
         match outcome {
             Outcome::Committed(errors) => {
