@@ -31,6 +31,7 @@ pub struct Context {
 
 impl Context {
     /// Creates a context that covers nothing.
+    #[inline]
     #[must_use]
     pub fn new() -> Self {
         Context::default()
@@ -140,6 +141,7 @@ impl Context {
     }
 
     /// The greatest time of any entry; zero if there is none.
+    #[inline]
     #[must_use]
     pub fn newest_time(&self) -> Time {
         self.iter().map(|entry| entry.time).max().unwrap_or(Time::ZERO)
@@ -152,6 +154,7 @@ impl Context {
     }
 
     /// Whether nothing is covered.
+    #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()

@@ -208,6 +208,7 @@ impl Shard {
     }
 
     /// The frozen and kept trees, newest first.
+    #[inline]
     fn older(&self) -> impl Iterator<Item = &MemtableTree> {
         self.frozen.iter().rev().map(|frozen| &frozen.tree).chain(&self.kept).map(Arc::as_ref)
     }

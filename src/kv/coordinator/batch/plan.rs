@@ -88,6 +88,7 @@ impl BatchPlan {
     }
 
     /// Adds an operation on `key` and returns the index of its outcome.
+    #[inline]
     pub fn push(&mut self, database: Database, key: Operand, action: Action) -> usize {
         self.requests.push(BatchRequest::Cell(Operation { database, key, action }));
         self.requests.len() - 1

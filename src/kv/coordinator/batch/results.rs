@@ -101,6 +101,7 @@ impl BatchResults {
     }
 
     /// Counts the hits and misses of the operations `from..to`.
+    #[inline]
     #[must_use]
     pub fn lookups(&self, from: usize, to: usize) -> LookupCounts {
         let mut lookups = LookupCounts::default();
@@ -124,6 +125,7 @@ impl BatchResults {
     }
 
     /// The bytes of the value that operation `index` read.
+    #[inline]
     #[must_use]
     pub fn value(&self, index: usize) -> Option<&[u8]> {
         self.found(index).map(|found| self.bytes(found.value))
@@ -136,6 +138,7 @@ impl BatchResults {
     }
 
     /// The first failure among the outcomes `from..to`.
+    #[inline]
     #[must_use]
     pub fn failure(&self, from: usize, to: usize) -> Option<&Failure> {
         if self.failures.is_empty() {
@@ -154,6 +157,7 @@ impl BatchResults {
     }
 
     /// Raises the position that must be durable.
+    #[inline]
     pub fn raise_position(&mut self, position: Lsn) {
         self.position = self.position.max(position);
     }
