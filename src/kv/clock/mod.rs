@@ -57,15 +57,27 @@ pub struct Moment {
     pub wall_ms: u64,
     /// The mapping between the wall clock and own time.
     pub slew: ClockSlew,
+    /// Whether it is the time of a transaction, which stands still. Otherwise expiry follows the hybrid clock.
+    is_fixed: bool,
 }
 
 impl From<u64> for Moment {
     fn from(wall_ms: u64) -> Self {
-        Moment { wall_ms, slew: ClockSlew::default() }
+        Moment::new(wall_ms, ClockSlew::default())
     }
 }
 
 impl Moment {
+    #[inline]
+    fn new(wall_ms: u64, slew: ClockSlew) -> Moment {
+        Moment { wall_ms, slew, is_fixed: false }
+    }
+
+    /// Whether this is the time of a transaction.
+    pub(crate) fn is_fixed(self) -> bool {
+        self.is_fixed
+    }
+
     /// Returns this moment in own time, in which expiries are stored.
     #[inline]
     #[must_use]
@@ -76,7 +88,7 @@ impl Moment {
     /// Returns the moment at which the own time is `own_ms`.
     #[must_use]
     pub(crate) fn at_own(self, own_ms: u64) -> Moment {
-        Moment { wall_ms: self.slew.to_wall_ms(own_ms), slew: self.slew }
+        Moment { wall_ms: self.slew.to_wall_ms(own_ms), ..self }
     }
 }
 
@@ -179,7 +191,7 @@ impl TimeSource {
     fn extrapolate(&self, pace: u64, monotonic_ms: u64) -> Moment {
         if pace == MEDIAN_SLEWING {
             let uneven = self.median_slew.load();
-            return Moment { wall_ms: monotonic_ms.wrapping_add(uneven.0), slew: uneven.1 };
+            return Moment::new(monotonic_ms.wrapping_add(uneven.0), uneven.1);
         }
         Moment::from(monotonic_ms.wrapping_add(pace))
     }
@@ -285,7 +297,7 @@ impl TimeSource {
         self.wall_offset_ms.store(wall_ms.wrapping_sub(monotonic_ms), Ordering::Release);
         if let Some(median_ms) = state.median_ms {
             let wall_ms = monotonic_ms.wrapping_add(median_ms);
-            return Moment { wall_ms, slew: state.slew };
+            return Moment::new(wall_ms, state.slew);
         }
         if wall_ms.abs_diff(expected_ms) > TOLERANCE_MS {
             state.slew = ClockSlew::new(wall_ms, state.slew.to_node_ms(expected_ms));
@@ -297,7 +309,7 @@ impl TimeSource {
         }
         self.offset_or_mode
             .store(if state.slew == ClockSlew::default() { SYSTEM_CLOCK } else { SYSTEM_SLEWING }, Ordering::Release);
-        Moment { wall_ms, slew: state.slew }
+        Moment::new(wall_ms, state.slew)
     }
 
     /// Returns how long the machine was suspended since the last read, given that its wall clock is `ahead_ms` ahead of
@@ -442,14 +454,22 @@ impl NodeClock {
         self.time_source.now()
     }
 
+    /// Returns the time for an attempt at a transaction. Call it once the keys are locked: no command has then seen one of
+    /// them at a later time.
+    #[must_use]
+    pub fn txn_time(&self) -> Moment {
+        Moment { is_fixed: true, ..self.expiry_time(self.now()) }
+    }
+
+    /// Returns the time for the commands that follow an attempt which ran at `time`.
+    pub(crate) fn time_after_txn(&self, time: Moment) -> Moment {
+        if self.is_standalone.load(Ordering::Relaxed) { Moment::new(time.wall_ms, time.slew) } else { self.now() }
+    }
+
     /// Returns the time at which an operation running at `now` evaluates expiry.
     #[inline]
     pub(crate) fn expiry_time(&self, now: Moment) -> Moment {
-        if self.is_standalone.load(Ordering::Relaxed) {
-            now
-        } else {
-            self.expiry_time_at(now, self.hlc.reading(now.own_ms()))
-        }
+        if self.is_standalone.load(Ordering::Relaxed) { now } else { self.expiry_time_at(now, self.hlc.last()) }
     }
 
     /// Returns the time at which replicas evaluate expiry when the latest of their hybrid clocks reads `time`. A `time`
@@ -458,7 +478,20 @@ impl NodeClock {
     #[must_use]
     pub(crate) fn expiry_time_at(&self, now: Moment, time: Time) -> Moment {
         let now_ms = now.own_ms();
-        if time.wall_ms() > now_ms && self.hlc.is_within(now_ms, time) { now.at_own(time.wall_ms()) } else { now }
+        if time.wall_ms() <= now_ms || now.is_fixed {
+            now
+        } else if self.hlc.is_within(now_ms, time) {
+            now.at_own(time.wall_ms())
+        } else {
+            self.expiry_time_beyond_skew(now, time)
+        }
+    }
+
+    /// Either `time` is wrong, or the command has waited since `now` for longer than the allowed skew.
+    #[cold]
+    fn expiry_time_beyond_skew(&self, now: Moment, time: Time) -> Moment {
+        let current_ms = self.time_source.own_ms().max(now.own_ms());
+        now.at_own(if self.hlc.is_within(current_ms, time) { time.wall_ms() } else { current_ms })
     }
 
     /// Returns a notice for the operator if a step of the wall clock still affects TTLs.

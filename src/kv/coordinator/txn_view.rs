@@ -9,6 +9,11 @@ pub trait TxnView {
     /// Applies the next operation of `batch`. Returns `false`, with nothing done, if it needs data that the view lacks.
     fn try_apply(&mut self, coordinator: &Coordinator, batch: &mut Batch, input: &[u8]) -> bool;
 
+    /// The time of an attempt that starts now.
+    fn time(&self, replica: &Replica) -> Moment {
+        replica.clock().txn_time()
+    }
+
     /// Checks whether a watched key has changed.
     fn check_watched(&mut self, replica: &Replica, watched: WatchedKey<'_>, now: Moment) -> WatchState;
 

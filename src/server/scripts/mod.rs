@@ -2,7 +2,7 @@
 //! commands arrive one by one: each is planned, executed and finished under the locks of the whole transaction.
 //!
 //! 1. It runs on the reactor under the locks of KEYS.
-//! 2. If it needs a key that is not locked, it is restarted with it locked too, and the same time and random seed.
+//! 2. If it needs a key that is not locked, it is restarted with it locked too, and the same random seed.
 //! 3. If it takes too long, or works on whole databases, it is restarted on its own thread: under the exclusive lock of a
 //!    standalone node, or on an executor's overlay in a cluster (see `server::txn`).
 //!

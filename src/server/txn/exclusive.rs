@@ -22,6 +22,7 @@ pub(super) async fn attempt(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Resul
     } else {
         coordinator.lock_exclusive(stage.batch).await.map_err(Abort::Failure)?;
     }
+    stage.batch.set_time(coordinator.replica().clock().txn_time());
     let result = run_commands(stage, txn).await;
     match result {
         Ok(TxnOutcome::Done) => coordinator.commit_exclusive(stage.batch).await.map_err(Abort::Failure)?,

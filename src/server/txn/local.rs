@@ -29,6 +29,7 @@ pub(super) fn run_locked(
     txn: &Txn<'_>,
     locked: &mut impl TxnView,
 ) -> Result<TxnOutcome, Abort> {
+    stage.batch.set_time(locked.time(stage.services.coordinator.replica()));
     if watch::has_changed(stage, locked, txn.watched) {
         return Ok(TxnOutcome::WatchChanged);
     }

@@ -2,7 +2,7 @@
 //! commits the writes through that log. The keys may be in any partitions, and scripts may run for any time.
 
 use annulus_base::types::PartitionId;
-use annulus_kv::coordinator::{Coordinator, LockError, LockingTxn, TurnResult, TxnTurn};
+use annulus_kv::coordinator::{Coordinator, LockError, LockingTxn, TurnResult, TxnTurn, TxnView as _};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
 
 use crate::server::pipeline::command::ExecContext;
@@ -67,6 +67,7 @@ async fn take_turn(
     let mut turn = coordinator.await_turn(state, stage.batch).await?;
     let first = stage.batch.len();
     let result = if state.runs_alone() {
+        stage.batch.set_time(turn.time(coordinator.replica()));
         let mut lent = Some(turn);
         let result = Box::pin(run_slowly(stage, txn, &mut lent)).await;
         turn = lent.ok_or(Failure::Stopping)?;

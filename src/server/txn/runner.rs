@@ -166,6 +166,7 @@ impl<'a> Txn<'a> {
             };
             self.is_long |= matches!(attempted, Err(Abort::Long));
             stage.batch.limit_work(was_limited);
+            stage.batch.end_attempt(stage.services.coordinator.replica());
             if !matches!(attempted, Ok(TxnOutcome::Done)) {
                 stage.output.truncate(replies);
                 stage.batch.truncate_deferred(messages);

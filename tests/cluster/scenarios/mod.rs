@@ -63,6 +63,7 @@ pub(crate) mod sync_status;
 pub(crate) mod tombstone_gc;
 pub(crate) mod transactions;
 pub(crate) mod txn_log;
+mod txn_time;
 pub(crate) mod undecided_flush;
 pub(crate) mod upgrade_hold;
 pub(crate) mod wakeups;

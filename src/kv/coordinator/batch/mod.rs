@@ -118,6 +118,16 @@ impl Batch {
         self.limit_work(false);
     }
 
+    /// Plans and evaluates the operations from now on at `now`.
+    pub fn set_time(&mut self, now: Moment) {
+        self.results.plan.now = now;
+    }
+
+    /// Ends an attempt at a transaction, during which time has stood still.
+    pub fn end_attempt(&mut self, replica: &Replica) {
+        self.set_time(replica.clock().time_after_txn(self.now()));
+    }
+
     /// Sets whether an operation fails if it would take long ([`crate::replica::Failure::is_long`]), and forgets any that has. Returns the previous setting.
     #[inline]
     pub fn limit_work(&mut self, is_enabled: bool) -> bool {

@@ -164,6 +164,7 @@ impl ExecutorTask {
                 queue.waiting = rest;
                 requests.extend::<std::collections::VecDeque<_>>(ready);
             }
+            batch.overlay.lock().await.time = self.coordinator.replica.clock().txn_time();
             self.run_turns(batch, keys, requests).await;
             requests = std::mem::take(&mut *batch.retries.lock());
             if requests.is_empty() || round >= MAX_SHARED_ROUNDS && batch.overlay.lock().await.finished > 0 {

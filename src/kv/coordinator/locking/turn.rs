@@ -35,7 +35,7 @@ impl TxnTurn {
         (database, global): (Database, GlobalRequest),
     ) -> Option<Result<Outcome, Failure>> {
         let (replica, overlay) = (&coordinator.replica, &mut *self.overlay);
-        let at_ms = replica.clock().expiry_time(batch.now()).own_ms();
+        let at_ms = overlay.time.own_ms();
         let page = match global {
             GlobalRequest::Page(PageRequest { cursor, limit, pattern, .. })
                 if !matches!(limit, PageLimit::First(_)) =>
@@ -58,6 +58,10 @@ impl TxnTurn {
 }
 
 impl TxnView for TxnTurn {
+    fn time(&self, _: &Replica) -> Moment {
+        self.overlay.time
+    }
+
     fn try_apply(&mut self, coordinator: &Coordinator, batch: &mut Batch, input: &[u8]) -> bool {
         let NextRequest { request, work, .. } = batch.next_request(input);
         match *request {

@@ -115,6 +115,8 @@ impl Attempt {
 pub(crate) struct Overlay {
     /// The executor's own ballot, which guesses are computed under.
     ballot: Ballot,
+    /// The time at which attempts run. All keys were locked by then, and their transactions had arrived.
+    pub(crate) time: Moment,
     keys: BTreeMap<Vec<u8>, LockedKey>,
     databases: DatabaseSet,
     batch: Layer,
@@ -146,6 +148,7 @@ impl Overlay {
         let (chunk_reads, listings, counts, used, records, finished) = Default::default();
         Overlay {
             ballot,
+            time: Moment::default(),
             keys,
             databases,
             batch,
@@ -227,6 +230,7 @@ impl Replica {
         work: Workspace<'_>,
     ) -> Applied {
         let Workspace { input, arena, scratch, now, .. } = work;
+        debug_assert!(now.is_fixed() && now == overlay.time, "an attempt has one time, taken after its locks");
         let cell = Replica::cell(operation.database, operand_bytes(operation.key, input, arena));
         let leader = Some(self.use_key(overlay, &cell));
         let cells = &mut OverlayCells { overlay, replica: self };
