@@ -55,10 +55,17 @@ impl WriteContext<'_> {
     /// Allocates a dot later than `covered`. Call it under the key's lock.
     #[inline]
     pub(super) fn next_dot_after(&self, covered: Time) -> Dot {
-        let time = self.replica.clock.hlc().next(self.now.own_ms(), covered);
+        let time = self.replica.clock.hlc().next(self.dot_clock_ms(), covered);
         self.raise_newest(time);
         let time = if self.has_read { self.update_time(covered) } else { time };
         Dot { actor: self.replica.actor(), time }
+    }
+
+    /// The own time for new dots. That of an overlay stands still for as long as its scripts run, and the hybrid clock would
+    /// take itself to be too far ahead of it.
+    #[inline]
+    pub(super) fn dot_clock_ms(&self) -> u64 {
+        if self.is_overlay { self.replica.clock.time_source().own_ms() } else { self.now.own_ms() }
     }
 
     /// Whether `old` and the quorum's digest together have an unexpired value. A value that either side knows to be
@@ -81,7 +88,7 @@ impl WriteContext<'_> {
     fn update_time(&self, covered: Time) -> Time {
         if let Some(leader) = &self.leader {
             let time =
-                self.replica.clock.hlc().next(self.now.own_ms(), covered.max(self.deleted_until(leader).successor()));
+                self.replica.clock.hlc().next(self.dot_clock_ms(), covered.max(self.deleted_until(leader).successor()));
             self.raise_newest(time);
             return time;
         }

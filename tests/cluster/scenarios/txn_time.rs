@@ -50,3 +50,31 @@ fn update_that_has_waited_does_not_bring_back_an_expired_key() {
     test.heal();
     assert_eq!(test.reply(&waiting), ":3\r\n:0\r\n");
 }
+
+/// The script follows a chain of keys, one per round trip, for longer than purge rounds lag the clock. It then writes to many
+/// partitions while purge rounds run.
+#[test]
+fn fence_rejects_no_write_of_a_script_that_arrived_long_ago() {
+    const LINKS: usize = 60;
+    const KEYS: usize = 400;
+    let mut test = LockCluster::found(&[("purge-interval", "1s"), ("request-timeout", "5s")]);
+    let (executor, x) = (test.log[0], test.x.clone());
+    let chain: Vec<String> = (0..LINKS).map(|link| format!("{x}{link} {x}{}", link + 1)).collect();
+    test.cluster.expect_ok(executor, &format!("MSET {}", chain.join(" ")));
+    let increment =
+        format!("local sum = 0 for i = 1, {KEYS} do sum = sum + redis.call('incr', 'k' .. i) end return sum");
+    assert_eq!(test.cluster.ask(executor, &format!("EVAL \"{increment}\" 0")), format!(":{KEYS}\r\n"));
+    for node in test.cluster.nodes() {
+        (0..node).for_each(|other| test.cluster.inject(Fault::Delay(node, other, 100)));
+    }
+    let follow = format!("local key = KEYS[1] for i = 1, {LINKS} do key = redis.call('get', key) end");
+    // The client gives up before the reply.
+    drop(test.cluster.send(executor, &format!("EVAL \"{follow} {increment}\" 2 {x}0 {}", test.y)));
+    test.advance(11 * SECOND);
+    let leader = test.replicas[0];
+    assert!(test.has_locks(leader));
+    test.wait_until(SECOND / 2, |test| !test.has_locks(leader));
+    test.advance(SECOND);
+    test.heal();
+    assert_eq!(test.cluster.ask(executor, &format!("EVAL \"{increment}\" 0")), format!(":{}\r\n", 3 * KEYS));
+}

@@ -154,6 +154,7 @@ impl ExecutorTask {
             let mut overlay = batch.overlay.lock().await;
             locked.into_iter().for_each(|(cell, key)| overlay.add_key(cell.0.to_vec(), key));
             overlay.add_databases(keys.databases);
+            self.coordinator.replica.write_overlay_after(&mut overlay, keys.closed_until);
             overlay.clear_speculation();
             drop(overlay);
             if is_shared && round <= MAX_SHARED_ROUNDS {

@@ -55,6 +55,8 @@ pub(super) struct BatchKeys {
     pub(super) asked: BTreeSet<NodeNumber>,
     /// The keys whose copies cannot keep up with the writers.
     outpaced: BTreeSet<Blob>,
+    /// The time up to which some replica may reject their records.
+    pub(super) closed_until: Time,
 }
 
 impl BatchKeys {
@@ -71,6 +73,7 @@ impl BatchKeys {
             database_grants,
             asked,
             outpaced,
+            closed_until: Time::ZERO,
         }
     }
 
@@ -160,6 +163,7 @@ impl BatchKeys {
         if !response.counts {
             return self.wanted.iter_mut().for_each(|key| key.declined.push(node));
         }
+        self.closed_until = self.closed_until.max(Time(response.closed_until));
         let disk_full: Option<Arc<str>> = response.disk_full.map(Arc::from);
         let asked = self.wanted.iter_mut().filter(|key| view.placement(key.partition).includes(node));
         for (key, response) in asked.zip(response.keys).filter(|(key, _)| key.result.is_err()) {

@@ -126,6 +126,14 @@ pub(super) struct LockResponse {
     pub(super) databases: Option<u64>,
     /// Its error for writes that need space.
     pub(super) disk_full: Option<String>,
+    /// The time up to which tombstone collection may reject records of the keys in spite of their locks. The previous release
+    /// neither sends nor reads this last field.
+    #[serde(deserialize_with = "zero_if_absent")]
+    pub(super) closed_until: u64,
+}
+
+fn zero_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    Ok(u64::deserialize(deserializer).unwrap_or_default())
 }
 
 #[derive(Clone, Serialize, Deserialize)]

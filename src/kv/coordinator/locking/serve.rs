@@ -105,7 +105,22 @@ impl Coordinator {
         }
         let disk_full = self.replica.engine().check_space().err().map(|error| error.to_string());
         self.await_durable(self.replica.visible_lsn(), queue).await?;
-        Ok(LockResponse { counts: counted_before && cluster.counts_in_quorum(), ballot, keys, databases, disk_full })
+        let counts = counted_before && cluster.counts_in_quorum();
+        Ok(LockResponse {
+            counts,
+            ballot,
+            keys,
+            databases,
+            disk_full,
+            closed_until: self.closed_until(&request.keys).0,
+        })
+    }
+
+    /// The latest time of a purge round that has begun for one of `keys`. Call it once they are locked: later rounds wait for that.
+    fn closed_until(&self, keys: &[KeyRequest]) -> Time {
+        let gc = self.replica.gc();
+        let partitions = keys.iter().map(|key| self.replica.partition_of_cell(&key.cell.0));
+        partitions.map(|partition| gc.closed_until(partition).max(gc.fence(partition))).max().unwrap_or_default()
     }
 
     /// Whether all keys are well-formed and belong to the request's log.
@@ -135,10 +150,17 @@ impl Coordinator {
             let upcoming = || request.records[index + 1..].iter().map(|(cell, _)| cell.0.to_vec()).collect();
             yield_after_copy(request.records[index].1.0.len()).await;
             match loader.merge(cell, &upcoming, (&record, origin)).await {
-                Ok(MergeResult::Busy | MergeResult::Cold) => return Err(Failure::Busy { waited_ms: 0 }),
+                Ok(MergeResult::Busy | MergeResult::Cold | MergeResult::TooFarAhead) => {
+                    return Err(Failure::Busy { waited_ms: 0 });
+                }
                 Err(failure) if is_locked => return Err(failure),
                 // A replica without the lock is repaired like one that has missed any other write.
-                Ok(_) | Err(_) => {}
+                // A lock holder rejects only what is superseded: a repeated record whose key has since been purged, or a delta
+                // whose base a later write has replaced.
+                Ok(
+                    MergeResult::Stored(_) | MergeResult::Fenced(_) | MergeResult::Deposed | MergeResult::MissingBase,
+                )
+                | Err(_) => {}
             }
         }
         Ok(())

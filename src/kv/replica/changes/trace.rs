@@ -178,7 +178,7 @@ impl WriteContext<'_> {
         let has_written = write.has_written;
         let time = match new.as_ref().filter(|_| has_written) {
             Some(new) => new.newest_time(),
-            None => self.replica.clock.hlc().next(self.now.own_ms(), write.old.newest_time()),
+            None => self.replica.clock.hlc().next(self.dot_clock_ms(), write.old.newest_time()),
         };
         let (shown, before) = (after.filter(|version| !version.is_expired(at_ms)), write.old.greatest());
         // Without a majority's record, this replica may have missed the write that extended the TTL.

@@ -117,6 +117,8 @@ pub(crate) struct Overlay {
     ballot: Ballot,
     /// The time at which attempts run. All keys were locked by then, and their transactions had arrived.
     pub(crate) time: Moment,
+    /// The time up to which the replicas' fences may reject records.
+    closed_until: Time,
     keys: BTreeMap<Vec<u8>, LockedKey>,
     databases: DatabaseSet,
     batch: Layer,
@@ -149,6 +151,7 @@ impl Overlay {
         Overlay {
             ballot,
             time: Moment::default(),
+            closed_until: Time::ZERO,
             keys,
             databases,
             batch,
@@ -222,6 +225,12 @@ impl Overlay {
 }
 
 impl Replica {
+    /// Makes all further writes to `overlay` later than `closed_until`, whatever this node's clock says.
+    pub(crate) fn write_overlay_after(&self, overlay: &mut Overlay, closed_until: Time) {
+        self.clock.hlc().raise_floor(closed_until);
+        overlay.closed_until = closed_until;
+    }
+
     /// Like [`Replica::apply`], on `overlay`. `Cold` means that the attempt has to run again.
     pub(crate) fn apply_to_overlay(
         &self,
@@ -301,6 +310,10 @@ impl Replica {
         for (cell, chain) in &written {
             overlay.check_changeable(cell)?;
             let Some(record) = self.encode_result(overlay, cell, chain)? else { return Ok(None) };
+            debug_assert!(
+                RecordView::decode(&record).is_ok_and(|record| record.newest_time() > overlay.closed_until),
+                "no fence may reject a committed record"
+            );
             records.push((cell.clone(), record));
         }
         records.into_iter().for_each(|(cell, record)| overlay.records.push(cell, record));
