@@ -110,7 +110,7 @@ pub(super) fn load_elements<F: ElementCodec>(
 
 /// Returns the operation parameters for sampling `count` elements: the count and a random seed.
 pub(super) fn sample_params(planning: &PlanContext<'_>, count: i64) -> [i64; 3] {
-    [count, planning.services.coordinator.replica().next_random() as i64, 0]
+    [count, planning.batch.next_random(planning.services.coordinator.replica()) as i64, 0]
 }
 
 /// Returns the sample size and the random generator from an operation's inputs.

@@ -59,6 +59,8 @@ pub struct Moment {
     pub slew: ClockSlew,
     /// Whether it is the time of a transaction, which stands still. Otherwise expiry follows the hybrid clock.
     is_fixed: bool,
+    /// How far it lay in the future when it was chosen.
+    lead_ms: u32,
 }
 
 impl From<u64> for Moment {
@@ -70,12 +72,23 @@ impl From<u64> for Moment {
 impl Moment {
     #[inline]
     fn new(wall_ms: u64, slew: ClockSlew) -> Moment {
-        Moment { wall_ms, slew, is_fixed: false }
+        Moment { wall_ms, slew, is_fixed: false, lead_ms: 0 }
     }
 
     /// Whether this is the time of a transaction.
     pub(crate) fn is_fixed(self) -> bool {
         self.is_fixed
+    }
+
+    /// Returns the moment that lies `lead_ms` after this one, which is the present.
+    pub(crate) fn ahead_by(self, lead_ms: u32) -> Moment {
+        Moment { lead_ms, ..self.at_own(self.own_ms() + u64::from(lead_ms)) }
+    }
+
+    /// Returns the own time at which this moment was chosen.
+    #[inline]
+    pub(crate) fn chosen_ms(self) -> u64 {
+        self.own_ms().saturating_sub(self.lead_ms.into())
     }
 
     /// Returns this moment in own time, in which expiries are stored.

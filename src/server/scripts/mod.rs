@@ -129,7 +129,7 @@ impl<'a> ScriptContext<'a> {
         self.time_left.get().is_zero()
     }
 
-    fn seed(&self) -> u64 {
+    pub(super) fn seed(&self) -> u64 {
         *self.seed.get_or_init(|| {
             let ScriptRuntime { seeds, clock, .. } = self.scripting;
             let last = if seeds.get() == 0 { clock.monotonic().as_nanos() as u64 | 1 } else { seeds.get() };

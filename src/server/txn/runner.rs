@@ -154,6 +154,7 @@ impl<'a> Txn<'a> {
                 self.scripts.set_time_left(limits.script_time);
             }
             self.scripts.refresh_libraries();
+            stage.batch.begin_attempt(self.scripts.seed());
             self.scripts.speculates = retries.should_speculate(&limits);
             let was_limited = stage.batch.limit_work(!self.is_long && scope.limits_work());
             // Boxing keeps the rarer scopes out of every connection's future.

@@ -78,3 +78,58 @@ fn fence_rejects_no_write_of_a_script_that_arrived_long_ago() {
     test.heal();
     assert_eq!(test.cluster.ask(executor, &format!("EVAL \"{increment}\" 0")), format!(":{}\r\n", 3 * KEYS));
 }
+
+/// Runs `body` from several clients at once. It defines `id`, and the script writes a key that is made from that.
+fn assert_converges(trio: &mut Trio, keys: &str, body: &str) {
+    let script = format!("EVAL \"{body} redis.call('incr', 'job:' .. id) return id\" {keys}");
+    let begun = trio.world.elapsed();
+    let pending: Vec<_> = (0..6).map(|client| trio.send(client % 3, &script)).collect();
+    let replies: Vec<_> = pending.iter().map(|pending| trio.await_reply(pending).unwrap()).collect();
+    let elapsed = trio.world.elapsed() - begun;
+    assert!(elapsed < SECOND, "{body}: {elapsed:?}");
+    for reply in &replies {
+        assert!(reply.starts_with('$'), "{body}: {reply}");
+        let count = replies.iter().filter(|other| *other == reply).count();
+        assert_eq!(trio.get(0, &format!("job:{}", reply.lines().nth(1).unwrap())), Some(count.to_string()), "{body}");
+    }
+}
+
+#[test]
+fn script_with_keys_made_from_random_elements_converges() {
+    let mut trio = Trio::found(5202);
+    let fill = "for i = 1, 300 do redis.call('sadd', 's', 's' .. i) redis.call('hset', 'h', 'h' .. i, 1) \
+                redis.call('zadd', 'z', i, 'z' .. i) end return 1";
+    assert_eq!(trio.ask(0, &format!("EVAL \"{fill}\" 3 s h z")), ":1\r\n");
+    delay_all_links(&mut trio, 3);
+    for (command, key) in [("spop", "s"), ("srandmember", "s"), ("hrandfield", "h"), ("zrandmember", "z")] {
+        let body = format!("local id = table.concat(redis.call('{command}', KEYS[1], 5))");
+        assert_converges(&mut trio, &format!("1 {key}"), &body);
+    }
+    let draw = "table.concat(redis.call('srandmember', KEYS[1], 5))";
+    let script = format!("EVAL \"return {draw}\" 1 s");
+    assert_ne!(trio.ask(0, &script), trio.ask(0, &script));
+    assert_eq!(trio.ask(0, &format!("EVAL \"return {draw} ~= {draw}\" 1 s")), ":1\r\n");
+}
+
+#[test]
+fn script_with_keys_made_from_the_time_converges() {
+    let mut trio = Trio::found(5203);
+    delay_all_links(&mut trio, 3);
+    let time = "local id = table.concat(redis.call('time'), '.')";
+    assert_converges(&mut trio, "0", time);
+    assert_converges(&mut trio, "2 a b", time);
+    assert_converges(&mut trio, "1 s", "local id = redis.call('xadd', KEYS[1], '*', 'f', 'v')");
+}
+
+/// The locks are slow and the commit is fast, so the script's time is still far ahead when it has run.
+#[test]
+fn script_is_not_answered_before_its_time() {
+    let mut test = LockCluster::found(&[]);
+    let (executor, replicas) = (test.log[0], test.replicas);
+    test.between(&[executor], &replicas, |one, other| Fault::Delay(one, other, 50));
+    let time = "local t = redis.call('time') local ms = t[1] * 1000 + t[2] / 1000";
+    let write = format!("EVAL \"{time} redis.call('set', KEYS[1] .. ms, 1) return ms\" 2 {} {}", test.x, test.y);
+    let [ran, answered] = [write, format!("EVAL \"{time} return ms\" 0")]
+        .map(|script| test.cluster.ask(executor, &script)[1..].trim().parse::<u64>().unwrap());
+    assert!((ran..ran + 50).contains(&answered), "{ran} {answered}");
+}

@@ -123,7 +123,7 @@ impl ClientWrites {
 
     /// Records a write of unknown keys that starts at `now` or later.
     pub fn add_any_key(&mut self, now: Moment) {
-        self.since_ms.get_or_insert_with(|| now.own_ms());
+        self.since_ms.get_or_insert_with(|| now.chosen_ms());
         (self.has_any_key, self.keys) = (true, SmallVec::new());
     }
 
@@ -145,7 +145,7 @@ impl ClientWrites {
         if self.has_any_key || self.keys.last() == Some(&position) {
             return;
         }
-        self.since_ms.get_or_insert_with(|| now.own_ms());
+        self.since_ms.get_or_insert_with(|| now.chosen_ms());
         self.keys.push(position);
         let limit = if self.has_waited { MAX_KEYS } else { MAX_KEYS_BEFORE_WAIT };
         if self.keys.len() == limit {

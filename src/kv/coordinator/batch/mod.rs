@@ -123,8 +123,14 @@ impl Batch {
         self.results.plan.now = now;
     }
 
+    /// Begins an attempt at a transaction, whose random numbers depend only on `seed`.
+    pub fn begin_attempt(&mut self, seed: u64) {
+        self.results.plan.draws = Some(seed.into());
+    }
+
     /// Ends an attempt at a transaction, during which time has stood still.
     pub fn end_attempt(&mut self, replica: &Replica) {
+        self.results.plan.draws = None;
         self.set_time(replica.clock().time_after_txn(self.now()));
     }
 
@@ -293,6 +299,7 @@ impl Batch {
     pub fn sharing_lock(&self) -> Batch {
         let mut other = Batch::default();
         other.clear(self.now());
+        other.results.plan.draws = self.next_draw().map(Into::into);
         other.exclusive.clone_from(&self.exclusive);
         other
     }

@@ -2,14 +2,16 @@
 //! client's input.
 
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_base::codec::put_item;
 use annulus_base::types::{Database, Span};
 use annulus_model::quorum::ConsistencyLevel;
 use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::coordinator::request::{BatchRequest, GlobalRequest, cell_operations};
-use crate::replica::{Action, Failure, Fingerprint, Moment, Operand, Operation};
+use crate::replica::{Action, Failure, Fingerprint, Moment, Operand, Operation, Replica};
 
 /// The arena keeps at most this much capacity between batches.
 const ARENA_KEPT_BYTES: usize = 64 << 10;
@@ -68,6 +70,8 @@ pub struct BatchPlan {
     /// Whether any dropped operation was a write.
     pub(super) has_written: bool,
     pub(super) now: Moment,
+    /// During an attempt at a transaction, the counter that random numbers are derived from.
+    pub(super) draws: Option<AtomicU64>,
 }
 
 impl BatchPlan {
@@ -75,6 +79,7 @@ impl BatchPlan {
     pub(super) fn reset(&mut self, now: Moment) {
         self.requests.clear();
         self.now = now;
+        self.draws = None;
         self.levels.clear();
         self.deferred_messages.clear();
         self.expected = None;
@@ -219,6 +224,16 @@ impl BatchPlan {
     #[must_use]
     pub fn now(&self) -> Moment {
         self.now
+    }
+
+    /// A random number for a command. All attempts at a transaction get the same sequence, so that they use the same keys.
+    #[must_use]
+    pub fn next_random(&self, replica: &Replica) -> u64 {
+        self.next_draw().unwrap_or_else(|| replica.next_random())
+    }
+
+    pub(super) fn next_draw(&self) -> Option<u64> {
+        Some(xxh3_64(&self.draws.as_ref()?.fetch_add(1, Ordering::Relaxed).to_le_bytes()))
     }
 
     /// Defers a pub/sub message (command name, channel, payload) until the enclosing transaction has taken effect.

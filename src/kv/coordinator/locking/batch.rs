@@ -19,7 +19,7 @@ use crate::coordinator::locking::executor::{Executor, ExecutorTask, RESEND_PAUSE
 use crate::coordinator::locking::locker::BatchKeys;
 use crate::coordinator::locking::log::LogContents;
 use crate::coordinator::locking::message::Blob;
-use crate::replica::{BatchWrites, DatabaseSet, Failure, Overlay, Sequence};
+use crate::replica::{BatchWrites, DatabaseSet, Failure, Moment, Overlay, Sequence};
 
 /// A batch admits no further transaction once it has this many keys.
 const BATCH_KEYS: usize = 4096;
@@ -51,6 +51,8 @@ pub(super) struct TurnRequest {
     pub(super) databases: DatabaseSet,
     /// Whether it needs a batch of its own.
     pub(super) runs_alone: bool,
+    /// Whether its last attempt has used other keys instead of some that the one before it used.
+    pub(super) has_replaced_keys: bool,
     /// Whether it is refused while a copy of one of its keys cannot keep up with the writers.
     pub(super) waits_for_copies: bool,
     pub(super) reply: oneshot::Sender<Result<Ticket, Refusal>>,
@@ -120,6 +122,9 @@ impl ExecutorTask {
         let mut keys = BatchKeys::new(sequence);
         self.coordinator.replica.locks().set_executing(log, Some(sequence));
         self.run_rounds(&batch, &mut keys).await;
+        if batch.overlay.lock().await.finished > 0 {
+            self.await_planned_time(&keys).await;
+        }
         let is_large = batch.overlay.lock().await.bytes() > LARGE_OVERLAY_BYTES;
         // Queued transactions wait for a large commit without a timeout, as they do for a long turn.
         self.executor.is_running_turns.store(is_large, Ordering::Relaxed);
@@ -150,12 +155,12 @@ impl ExecutorTask {
             if is_shared && round <= 2 {
                 self.admit(&mut requests, keys);
             }
+            let begun = Instant::now();
             let locked = self.lock(keys).await;
             let mut overlay = batch.overlay.lock().await;
             locked.into_iter().for_each(|(cell, key)| overlay.add_key(cell.0.to_vec(), key));
             overlay.add_databases(keys.databases);
             self.coordinator.replica.write_overlay_after(&mut overlay, keys.closed_until);
-            overlay.clear_speculation();
             drop(overlay);
             if is_shared && round <= MAX_SHARED_ROUNDS {
                 // The locks cover these late arrivals too: a write that they did not see is not acknowledged yet.
@@ -165,9 +170,7 @@ impl ExecutorTask {
                 queue.waiting = rest;
                 requests.extend::<std::collections::VecDeque<_>>(ready);
             }
-            batch.overlay.lock().await.time = self.coordinator.replica.clock().txn_time();
-            self.run_turns(batch, keys, requests).await;
-            requests = std::mem::take(&mut *batch.retries.lock());
+            requests = self.run_round(batch, keys, requests, round, begun).await;
             if requests.is_empty() || round >= MAX_SHARED_ROUNDS && batch.overlay.lock().await.finished > 0 {
                 let mut queue = self.executor.queue.lock();
                 return requests.into_iter().rev().for_each(|request| queue.waiting.push_front(request));
@@ -186,8 +189,18 @@ impl ExecutorTask {
         }
     }
 
-    /// Lets the transactions run whose keys are locked, and waits for them.
-    async fn run_turns(&mut self, batch: &Arc<OpenBatch>, keys: &BatchKeys, requests: Vec<TurnRequest>) {
+    /// Lets the transactions run at `time` unless their keys were refused. Returns those that need more locks.
+    pub(super) async fn run_turns(
+        &mut self,
+        batch: &Arc<OpenBatch>,
+        keys: &BatchKeys,
+        requests: Vec<TurnRequest>,
+        time: Moment,
+    ) -> Vec<TurnRequest> {
+        let mut overlay = batch.overlay.lock().await;
+        overlay.clear_speculation();
+        overlay.time = time;
+        drop(overlay);
         let is_shared = requests.len() > 1;
         for (index, request) in requests.into_iter().enumerate() {
             let answer = match keys.refusal(&request) {
@@ -207,6 +220,7 @@ impl ExecutorTask {
             self.resolve_stale(batch.sequence);
         }
         self.executor.is_running_turns.store(false, Ordering::Relaxed);
+        std::mem::take(&mut *batch.retries.lock())
     }
 
     async fn commit(&mut self, batch: &OpenBatch) -> BatchOutcome {

@@ -19,6 +19,7 @@ use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::executor::{Answer, ExecutorTask, is_away};
 use crate::coordinator::locking::message::{Blob, KeyRequest, KeyResponse};
 use crate::coordinator::locking::quorum::{NotLocked, Vote, count_votes};
+use crate::coordinator::locking::time::BatchTime;
 use crate::coordinator::replicated::add_majority_hint;
 use crate::coordinator::{Cluster, ClusterView};
 use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, LockedKey, Sequence};
@@ -57,6 +58,7 @@ pub(super) struct BatchKeys {
     outpaced: BTreeSet<Blob>,
     /// The time up to which some replica may reject their records.
     pub(super) closed_until: Time,
+    pub(super) time: BatchTime,
 }
 
 impl BatchKeys {
@@ -74,6 +76,7 @@ impl BatchKeys {
             asked,
             outpaced,
             closed_until: Time::ZERO,
+            time: BatchTime::default(),
         }
     }
 

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! `executor.rs` has the task that drives these steps, `serve.rs` the replica's side, and `wait.rs` what other commands do
-//! at a locked key.
+//! at a locked key. `time.rs` chooses the time at which transactions run.
 //!
 //! Invariant: a replica never has to learn whether a batch has committed. Any later message of the log carries the
 //! records that it needs, and releases it.
@@ -27,6 +27,7 @@ mod message;
 mod quorum;
 mod serve;
 mod snapshot;
+mod time;
 mod turn;
 mod txn;
 mod wait;

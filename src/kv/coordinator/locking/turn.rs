@@ -43,7 +43,7 @@ impl TxnTurn {
                 let pattern = pattern.map(|pattern| batch.operand(pattern, input));
                 overlay.page((database, pattern), (cursor, limit), at_ms)?
             }
-            GlobalRequest::RandomKey => overlay.random_key(database, replica.next_random(), at_ms)?,
+            GlobalRequest::RandomKey => overlay.random_key(database, batch.next_random(replica), at_ms)?,
             GlobalRequest::Count => return overlay.count(database, at_ms).map(|count| Ok(Outcome::Count(count))),
             GlobalRequest::CountSlot(slot) => return Some(Ok(Outcome::Count(replica.live_count_in(slot, database)))),
             GlobalRequest::Flush | GlobalRequest::FlushAll => {
