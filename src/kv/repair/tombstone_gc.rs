@@ -85,9 +85,6 @@ pub struct TombstoneGc {
     next: u16,
     /// When each partition had its last round, or was first considered.
     last_attempt: BTreeMap<PartitionId, Duration>,
-    /// Partitions whose last round asked for fences but set no floor. They are due in the next pass, because a key that
-    /// only some of the fences reject is unavailable. The local fence shows such a round only if this node fenced too.
-    unfinished: BTreeSet<PartitionId>,
     /// [`SMALL_STORE_BYTES`], except in tests.
     pub(super) small_store_bytes: u64,
     free_at: Duration,
@@ -144,7 +141,6 @@ impl TombstoneGc {
             round: None,
             next: 0,
             last_attempt,
-            unfinished: BTreeSet::new(),
             small_store_bytes: SMALL_STORE_BYTES,
             free_at: Duration::ZERO,
             rounds,
@@ -217,8 +213,10 @@ impl TombstoneGc {
     /// Whether a partition needs a round. With `is_cheap`, pruning contexts is reason enough.
     fn is_due(&self, partition: PartitionId, is_cheap: bool) -> bool {
         let replica = &self.parts.replica;
-        self.unfinished.contains(&partition)
-            || replica.gc().fence(partition) > replica.gc().floor(partition)
+        let gc = replica.gc();
+        // A round without a floor may have left unequal fences, and a key that only some of them reject is unavailable. Every
+        // replica closes durably before any fences, and so does a new one, so whichever runs the next pass knows.
+        gc.closed_until(partition).max(gc.fence(partition)) > gc.floor(partition)
             || replica.has_writes_above_floor(partition) && (is_cheap || replica.has_many_tombstones(partition))
     }
 
@@ -323,13 +321,9 @@ impl TombstoneGc {
                     round.others.iter().flat_map(|node| round.partitions.iter().map(|partition| (*partition, *node)));
                 round.stage = GcStage::Sync { left: pairs.collect(), job: None };
             }
-            PurgeStep::Vote => {
-                self.unfinished.extend(&round.partitions);
-                self.request_step(round, PurgeStep::Fence)?;
-            }
+            PurgeStep::Vote => self.request_step(round, PurgeStep::Fence)?,
             PurgeStep::Fence => self.request_step(round, PurgeStep::Floor)?,
             PurgeStep::Floor => {
-                self.unfinished.retain(|partition| !round.partitions.contains(partition));
                 self.purged += round.partitions.len() as u64;
                 return Ok(GcProgress::Done);
             }

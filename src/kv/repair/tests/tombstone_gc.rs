@@ -148,7 +148,7 @@ fn round_without_a_floor_is_repeated_once_after_a_restart() {
 
 /// An old write reaches the runner one step later in each round, until it falls between the vote and the fence.
 #[test]
-fn round_in_which_only_the_runner_did_not_fence_is_repeated() {
+fn round_in_which_only_the_runner_did_not_fence_is_repeated_after_a_restart() {
     let mut four = FourMembers::new();
     let key = &four.write()[0];
     four.purge();
@@ -167,6 +167,7 @@ fn round_in_which_only_the_runner_did_not_fence_is_repeated() {
         four.purge();
     }
     assert!(!are_fences_equal());
+    four.gc = start_gc(&four.members, &four.hints, &four.topology);
     four.gc.small_store_bytes = 0;
     four.advance(INTERVAL);
     four.purge();
