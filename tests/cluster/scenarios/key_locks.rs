@@ -208,3 +208,19 @@ fn write_at_one_waits_for_a_lock_only_on_the_executor() {
     assert_eq!([txn, own].map(|pending| test.reply(&pending)), [":3\r\n", "+OK\r\n+OK\r\n"]);
     assert_eq!([key, test.x.clone()].map(|key| test.read(executor, &key)), [Some(100); 2]);
 }
+
+/// Keys keep arriving under the lock of the database. Writes at ONE do that without having to query before the lock.
+#[test]
+fn listings_and_reads_of_a_transaction_agree_about_concurrent_writes() {
+    let mut test = LockCluster::found(&[]);
+    let (executor, replicas, x) = (test.log[0], test.replicas, test.x.clone());
+    test.between(&[executor], &replicas, |one, other| Fault::Delay(one, other, 10));
+    let script = "local first, second = redis.call('keys', '*new*'), redis.call('keys', '*ne*') \
+                  return {#second - #first, redis.call('exists', 'absent', unpack(first)) - #first}";
+    let txn = test.cluster.send(executor, &format!("EVAL \"{script}\" 0"));
+    for key in (0..200).take_while(|_| !txn.is_finished()) {
+        drop(test.cluster.send_at_level(replicas[0], "ONE", &format!("SET {x}new{key} v")));
+        test.advance(5 * MS);
+    }
+    assert_eq!(test.reply(&txn), "*2\r\n:0\r\n:0\r\n");
+}

@@ -34,7 +34,7 @@ pub(crate) struct KeyListing {
     pub cursors: Range<u64>,
     /// Their engine keys.
     pub cells: BTreeSet<Vec<u8>>,
-    /// Those among them on which the replicas disagree. Each has to be locked, to find out whether it exists.
+    /// Those among them on which replicas or listings disagree. Each has to be locked, to find out whether it exists.
     pub disputed: BTreeSet<Vec<u8>>,
 }
 
@@ -42,8 +42,34 @@ fn cursor_of(cell: &[u8]) -> u64 {
     decode_key(cell).map_or(END_CURSOR, |key| encode_cursor(key.slot, key.hash))
 }
 
+impl KeyListing {
+    /// Marks as disputed, in both listings, the keys of `other` that this one would have if they had existed.
+    fn dispute_missing(&mut self, other: &mut KeyListing) {
+        let shared = self.cursors.start.max(other.cursors.start)..self.cursors.end.min(other.cursors.end);
+        if self.database != other.database || shared.is_empty() {
+            return;
+        }
+        for cell in &other.cells {
+            let matches = |pattern| decode_key(cell).is_some_and(|key| glob_match(pattern, key.key));
+            if shared.contains(&cursor_of(cell))
+                && self.pattern.as_deref().is_none_or(matches)
+                && !self.cells.contains(cell)
+            {
+                self.cells.insert(cell.clone());
+                self.disputed.insert(cell.clone());
+                other.disputed.insert(cell.clone());
+            }
+        }
+    }
+}
+
 impl Overlay {
-    pub(crate) fn add_listing(&mut self, listing: KeyListing) {
+    pub(crate) fn add_listing(&mut self, mut listing: KeyListing) {
+        // Replicas store writes under the lock of a database, and keys expire, so two listings can disagree.
+        for earlier in &mut self.listings {
+            listing.dispute_missing(earlier);
+            earlier.dispute_missing(&mut listing);
+        }
         self.batch.bytes += listing.cells.iter().map(|cell| cell.len() + LISTED_KEY_OVERHEAD).sum::<usize>();
         self.listings.push(listing);
     }
