@@ -154,6 +154,7 @@ impl<'a> Txn<'a> {
                 self.scripts.set_time_left(limits.script_time);
             }
             self.scripts.refresh_libraries();
+            stage.batch.begin_attempt(self.scripts.seed());
             self.scripts.speculates = retries.should_speculate(&limits);
             let was_limited = stage.batch.limit_txn_work(!self.is_long && scope.limits_work());
             // Boxing keeps the rarer scopes out of every connection's future.
@@ -166,6 +167,7 @@ impl<'a> Txn<'a> {
             };
             self.is_long |= matches!(attempted, Err(Abort::Long));
             stage.batch.limit_work(was_limited);
+            stage.batch.end_attempt(stage.services.coordinator.replica());
             if !matches!(attempted, Ok(TxnOutcome::Done)) {
                 stage.output.truncate(replies);
                 stage.batch.truncate_deferred(messages);

@@ -118,6 +118,22 @@ impl Batch {
         self.limit_work(false);
     }
 
+    /// Plans and evaluates the operations from now on at `now`.
+    pub fn set_time(&mut self, now: Moment) {
+        self.results.plan.now = now;
+    }
+
+    /// Begins an attempt at a transaction, whose random numbers depend only on `seed`.
+    pub fn begin_attempt(&mut self, seed: u64) {
+        self.results.plan.draws = Some(seed.into());
+    }
+
+    /// Ends an attempt at a transaction, during which time has stood still.
+    pub fn end_attempt(&mut self, replica: &Replica) {
+        self.results.plan.draws = None;
+        self.set_time(replica.clock().time_after_txn(self.now()));
+    }
+
     /// Sets whether an operation fails if it would take long ([`crate::replica::Failure::is_long`]), and forgets any that has. Returns the previous setting.
     #[inline]
     pub fn limit_work(&mut self, is_enabled: bool) -> bool {
@@ -291,6 +307,7 @@ impl Batch {
     pub fn sharing_lock(&self) -> Batch {
         let mut other = Batch::default();
         other.clear(self.now());
+        other.results.plan.draws = self.next_draw().map(Into::into);
         other.exclusive.clone_from(&self.exclusive);
         other
     }

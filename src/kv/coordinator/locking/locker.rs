@@ -19,6 +19,7 @@ use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::executor::{Answer, ExecutorTask, is_away};
 use crate::coordinator::locking::message::{Blob, KeyRequest, KeyResponse};
 use crate::coordinator::locking::quorum::{NotLocked, Vote, count_votes};
+use crate::coordinator::locking::time::BatchTime;
 use crate::coordinator::replicated::add_majority_hint;
 use crate::coordinator::{Cluster, ClusterView};
 use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, LockedKey, Sequence};
@@ -55,6 +56,9 @@ pub(super) struct BatchKeys {
     pub(super) asked: BTreeSet<NodeNumber>,
     /// The keys whose copies cannot keep up with the writers.
     outpaced: BTreeSet<Blob>,
+    /// The time up to which some replica may reject their records.
+    pub(super) closed_until: Time,
+    pub(super) time: BatchTime,
 }
 
 impl BatchKeys {
@@ -71,6 +75,8 @@ impl BatchKeys {
             database_grants,
             asked,
             outpaced,
+            closed_until: Time::ZERO,
+            time: BatchTime::default(),
         }
     }
 
@@ -160,6 +166,7 @@ impl BatchKeys {
         if !response.counts {
             return self.wanted.iter_mut().for_each(|key| key.declined.push(node));
         }
+        self.closed_until = self.closed_until.max(Time(response.closed_until));
         let disk_full: Option<Arc<str>> = response.disk_full.map(Arc::from);
         let asked = self.wanted.iter_mut().filter(|key| view.placement(key.partition).includes(node));
         for (key, response) in asked.zip(response.keys).filter(|(key, _)| key.result.is_err()) {

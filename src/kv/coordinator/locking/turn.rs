@@ -35,7 +35,7 @@ impl TxnTurn {
         (database, global): (Database, GlobalRequest),
     ) -> Option<Result<Outcome, Failure>> {
         let (replica, overlay) = (&coordinator.replica, &mut *self.overlay);
-        let at_ms = replica.clock().expiry_time(batch.now()).own_ms();
+        let at_ms = overlay.time.own_ms();
         let page = match global {
             GlobalRequest::Page(PageRequest { cursor, limit, pattern, .. })
                 if !matches!(limit, PageLimit::First(_)) =>
@@ -43,7 +43,7 @@ impl TxnTurn {
                 let pattern = pattern.map(|pattern| batch.operand(pattern, input));
                 overlay.page((database, pattern), (cursor, limit), at_ms)?
             }
-            GlobalRequest::RandomKey => overlay.random_key(database, replica.next_random(), at_ms)?,
+            GlobalRequest::RandomKey => overlay.random_key(database, batch.next_random(replica), at_ms)?,
             GlobalRequest::Count => return overlay.count(database, at_ms).map(|count| Ok(Outcome::Count(count))),
             GlobalRequest::CountSlot(slot) => return Some(Ok(Outcome::Count(replica.live_count_in(slot, database)))),
             GlobalRequest::Flush | GlobalRequest::FlushAll => {
@@ -58,6 +58,10 @@ impl TxnTurn {
 }
 
 impl TxnView for TxnTurn {
+    fn time(&self, _: &Replica) -> Moment {
+        self.overlay.time
+    }
+
     fn try_apply(&mut self, coordinator: &Coordinator, batch: &mut Batch, input: &[u8]) -> bool {
         let NextRequest { request, work, .. } = batch.next_request(input);
         match *request {
