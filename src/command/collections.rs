@@ -13,6 +13,7 @@ use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
 use crate::command::keys::scan::parse_cursor;
+use crate::command::limits::TOO_MANY_RANDOM;
 
 /// Applies `change` to a collection. An unreadable value is left unchanged and answered with an error.
 pub(super) fn try_update(
@@ -148,7 +149,7 @@ pub(super) fn finish_collection_scan(finishing: &mut FinishContext<'_>) -> Finis
 
 /// Maximum size of a sample with repetitions, whose count is otherwise unbounded.
 const MAX_SAMPLE_BYTES: usize = 64 << 20;
-const TOO_MANY: Answer = Answer::Error("ERR the requested random elements exceed 64 MB; use a smaller count");
+const TOO_MANY: Answer = Answer::Error(TOO_MANY_RANDOM);
 
 /// Parses argument 2 as a sample size. A positive count asks for distinct elements; a negative one allows repetitions.
 pub(super) fn parse_sample(args: Args<'_>) -> Result<i64> {

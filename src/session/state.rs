@@ -92,6 +92,15 @@ impl ReceiptLog {
     }
 }
 
+/// The settings of a connection that affect how its commands run and reply.
+#[derive(Clone, Copy)]
+pub(crate) struct SessionSettings {
+    database: Database,
+    protocol: u8,
+    replies: ReplyMode,
+    levels: SessionLevels,
+}
+
 /// The state of one connection, owned by the task that serves it.
 pub(crate) struct Session {
     /// The state that other connections can see, for `CLIENT LIST` and `CLIENT KILL`.
@@ -120,6 +129,8 @@ pub(crate) struct Session {
     pub tracking: Option<SessionTracking>,
     /// Whether `EXEC` is running its queue. Published messages are deferred until it ends.
     pub in_exec: bool,
+    /// The first error line of the running transaction or script that Redis would not have given. It aborts the attempt.
+    pub txn_error: Option<Box<[u8]>>,
     /// The watched keys, which `EXEC` checks.
     pub watched: WatchList,
     /// What the scripts of the current command were refused. It is logged once no retry can follow.
@@ -148,6 +159,7 @@ impl Session {
             subscriptions: None,
             tracking: None,
             in_exec: false,
+            txn_error: None,
             watched: WatchList::default(),
             script_denials: Vec::new(),
             script_trace: None,
@@ -221,6 +233,20 @@ impl Session {
     pub(crate) fn set_protocol(&mut self, protocol: u8) {
         self.protocol = protocol;
         self.client.protocol.store(protocol, Ordering::Relaxed);
+    }
+
+    /// Returns the current settings, for [`Session::restore`].
+    #[must_use]
+    pub(crate) fn settings(&self) -> SessionSettings {
+        SessionSettings { database: self.database, protocol: self.protocol, replies: self.replies, levels: self.levels }
+    }
+
+    /// Undoes any SELECT, HELLO, CLIENT REPLY and CONSISTENCY since `settings` were taken.
+    pub(crate) fn restore(&mut self, settings: SessionSettings) {
+        self.select(settings.database);
+        self.set_protocol(settings.protocol);
+        self.replies = settings.replies;
+        self.levels = settings.levels;
     }
 
     /// Restores the state of a new connection (`RESET`), except for the library name.

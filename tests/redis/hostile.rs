@@ -224,8 +224,8 @@ fn transaction_reply_is_limited() {
         client.check(&[("GET key", "+QUEUED\r\n")]);
     }
     let reply = client.line("EXEC");
-    assert!(reply.starts_with("*70\r\n$") && reply.len() < 66 << 20);
-    assert!(reply.ends_with("-ERR the reply of this transaction exceeds 64 MB; this command was not run\r\n"));
+    let full = "-ERR the reply of this transaction exceeds 64 MB; this command was not run\r\n";
+    assert!(reply == format!("*70\r\n{}", full.repeat(70)), "{reply:.200}");
     // The limit also applies to a single command.
     client.check(&[("MULTI", "+OK\r\n"), (&format!("MGET{}", " key".repeat(70)), "+QUEUED\r\n")]);
     let reply = client.line("EXEC");

@@ -69,6 +69,7 @@ mod streams;
 mod strings;
 mod substrings;
 mod tls;
+mod transaction_limits;
 mod upgrade;
 mod users;
 mod versions;

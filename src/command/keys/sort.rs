@@ -25,11 +25,11 @@ use annulus_resp::parse_double;
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result, c_string};
+use crate::command::limits::LOOKUPS_TOO_LARGE;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 /// Maximum total bytes that one command looks up.
 const MAX_LOOKUP_BYTES: usize = 64 << 20;
-const TOO_MUCH: &str = "ERR the BY and GET lookups exceed the limit of 64 MB per command; use LIMIT";
 
 const STORES: CommandFlags = CommandFlags::WRITE
     .with(CommandFlags::DENYOOM)
@@ -269,7 +269,7 @@ fn look_up(finishing: &mut FinishContext<'_>, target_key: Option<(Vec<u8>, Optio
 fn read_referenced(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
     let [wanted, ..] = inputs.numbers;
     let mut keep = |value: &[u8]| match arena.len() + value.len() > MAX_LOOKUP_BYTES {
-        true => Answer::Error(TOO_MUCH),
+        true => Answer::Error(LOOKUPS_TOO_LARGE),
         false => Answer::bytes(value, arena),
     };
     match current {

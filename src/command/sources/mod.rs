@@ -14,10 +14,10 @@ use annulus_kv::replica::{Action, Answer, Current, Examine, Inputs, Operation, O
 
 use crate::command::context::{FinishContext, PlanContext};
 use crate::command::error::{CommandError, Result};
+use crate::command::limits::SOURCES_TOO_LARGE;
 
 /// Maximum total bytes that one command reads.
 const MAX_TOTAL_BYTES: usize = 64 << 20;
-const TOO_MUCH: &str = "ERR the source keys exceed the limit of 64 MB per command; combine fewer at a time";
 const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 
 /// A key's data type and encoded value.
@@ -119,7 +119,7 @@ fn read<const LIMIT: usize>(current: Option<Current<'_>>, inputs: &Inputs<'_>, a
         return Answer::Error(WRONG_TYPE);
     }
     if arena.len() + value.len() > LIMIT {
-        return Answer::Error(TOO_MUCH);
+        return Answer::Error(SOURCES_TOO_LARGE);
     }
     let start = arena.len();
     arena.push(kind as u8);

@@ -18,14 +18,13 @@ use annulus_kv::replica::Failure;
 use annulus_resp::{Protocol, Reply};
 
 use crate::command::{
-    CommandError, CommandFlags, FinishContext, FinishResult, FinishedCommand, PlanContext, ResolvedCommand, Services,
+    CommandError, CommandFlags, FinishContext, FinishResult, FinishedCommand, PlanContext, REPLY_FULL, ResolvedCommand,
+    Services, is_limit_error,
 };
 use crate::session::Session;
 
 /// The reply size limit for a command that terminates by itself and blocks no other client.
 pub(crate) const NO_LIMIT: usize = usize::MAX;
-
-pub(crate) const REPLY_FULL: &str = "ERR the reply of this transaction exceeds 64 MB; this command was not run";
 
 /// The session, services and buffers with which commands are executed.
 pub(crate) struct ExecContext<'a> {
@@ -172,10 +171,10 @@ impl ExecContext<'_> {
     /// Counts the reply at offset `before` if it is an error, and drops it if the client has turned replies off.
     #[inline]
     pub(crate) fn end(&mut self, before: usize, blamed: Option<ResolvedCommand>) {
-        // An attempt with a long operation is rolled back.
+        // An attempt with a long operation or an aborting error is rolled back.
         if self.is_counted
             && self.output.get(before) == Some(&b'-')
-            && !(self.is_isolated && self.batch.has_long_operation())
+            && !(self.is_isolated && (self.batch.has_long_operation() || self.session.txn_error.is_some()))
         {
             self.services.stats.count_error(&self.output[before..], blamed.map(|resolved| resolved.index));
             let is_read = blamed.is_some_and(|it| it.command.flags.has(CommandFlags::READONLY));
@@ -268,6 +267,9 @@ impl ExecContext<'_> {
         match planned {
             Ok(operations) => Some(RunningCommand::new(part.resolved, operations, before)),
             Err(error) => {
+                if self.is_isolated && is_limit_error(&error.0) {
+                    self.session.txn_error.get_or_insert_with(|| error.0[..].into());
+                }
                 self.refuse(part, &error);
                 None
             }
@@ -289,15 +291,25 @@ impl ExecContext<'_> {
         part: &ParsedCommand<'_>,
         max_bytes: usize,
     ) -> FinishResult {
-        let next = self.step(run, part.args);
-        if next == FinishResult::Done || self.output.len() - run.reply_start <= max_bytes {
-            return next;
+        // A `Remote` failure is the command's own error, such as a syntax error in a library.
+        let failure = self.batch.failure(run.operations.start, run.operations.end);
+        let has_failed = failure.is_some_and(|failure| !matches!(failure, Failure::WrongKind | Failure::Remote(_)));
+        if self.step(run, part.args) == FinishResult::More {
+            if self.output.len() - run.reply_start <= max_bytes {
+                return FinishResult::More;
+            }
+            // Discard the operations that it has just planned.
+            run.operations.end = self.batch.done();
+            self.batch.discard_from(run.operations.end);
+            self.output.truncate(run.reply_start);
+            self.reply().error(REPLY_FULL);
         }
-        // Discard the operations that it has just planned.
-        run.operations.end = self.batch.done();
-        self.batch.discard_from(run.operations.end);
-        self.output.truncate(run.reply_start);
-        self.reply().error(REPLY_FULL);
+        if let Some([b'-', line @ .., b'\r', b'\n']) = self.output.get(run.reply_start..)
+            && self.is_isolated
+            && (has_failed || is_limit_error(line))
+        {
+            self.session.txn_error.get_or_insert_with(|| line.into());
+        }
         FinishResult::Done
     }
 

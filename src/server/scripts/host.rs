@@ -193,6 +193,10 @@ impl CommandHost for ScriptHost<'_, '_> {
         // The operations point into a buffer that the next command reuses.
         self.batch.drop_done(first);
         self.batch.truncate_arena(kept);
+        // The script must not catch the error. An attempt that lacks data goes on, to find out what else it needs.
+        if self.session.txn_error.is_some() && self.missing.is_empty() && !self.locks.is_speculative() {
+            return Err(Stopped);
+        }
         Ok(())
     }
 

@@ -25,8 +25,8 @@ use annulus_script::{Interpreter, Options, RunningScript, ScriptLimits, StopReas
 use smallvec::SmallVec;
 use tokio::time::timeout;
 
-use crate::command::{Catalog, CommandError, CommandFlags, ResolvedCommand, Services};
-use crate::server::pipeline::command::{ExecContext, ParsedCommand, REPLY_FULL, protocol_of};
+use crate::command::{Catalog, CommandError, CommandFlags, REPLY_FULL, ResolvedCommand, Services};
+use crate::server::pipeline::command::{ExecContext, ParsedCommand, protocol_of};
 use crate::server::pipeline::is_monitored;
 use crate::server::scripts::host::{ScriptHost, ScriptLocks};
 use crate::server::scripts::program::{FoundFunction, Program, called_function};
@@ -210,7 +210,7 @@ impl ExecContext<'_> {
         (limits, seed, begun): (ScriptLimits, u64, Duration),
     ) -> Result<Duration, Abort> {
         if self.output.len() > MAX_TXN_REPLY_BYTES {
-            self.refuse(part, &CommandError::text(REPLY_FULL));
+            self.session.txn_error.get_or_insert_with(|| REPLY_FULL.as_bytes().into());
             return Ok(Duration::ZERO);
         }
         let ScriptVm { interpreter, clock, session, .. } = vm;
@@ -245,29 +245,36 @@ impl ExecContext<'_> {
         let call = (part.args.from(3).first(keys), part.args.from(3 + keys), seed);
         let run = program.run(interpreter, call, limits, &mut caller, &mut Reply::new(self.output, protocol));
         let ScriptHost { missing, calls, lookups, locks, .. } = caller;
+        let error = session.txn_error.take().or_else(|| memory_error(&self.output[before..]));
         let ended = match run {
             Err(StopReason::Killed) => Err(Abort::Killed),
             _ if !missing.is_empty() || locks.is_speculative() => Err(Abort::MissingKeys(missing)),
+            _ if error.is_some() => Ok(()),
             Err(StopReason::TimedOut | StopReason::Host) => Err(Abort::NeedsExclusive),
             Ok(()) => Ok(()),
         };
-        if part.is_function() && (ended.is_err() || locks.has_missing_chunks() || self.batch.has_long_operation()) {
+        if part.is_function() && (ended.is_err() || error.is_some() || locks.has_missing_chunks()) {
             program.discard_state(interpreter);
         }
         ended?;
+        self.session.txn_error = self.session.txn_error.take().or(error);
         let elapsed = clock.monotonic().saturating_sub(begun);
-        if self.is_counted && !calls.is_empty() {
-            self.services.stats.count_lookups(lookups);
-            let share_ns = elapsed.as_nanos() as u64 / calls.iter().map(|(_, count)| *count as u64).sum::<u64>();
-            for (resolved, count) in calls {
-                self.services.stats.count_txn_commands(repeat_n(resolved.index, count), share_ns);
-            }
-        }
+        self.count_script_calls(&calls, lookups, elapsed);
         session.write_levels.iter().for_each(|level| self.session.record_write(*level));
         session.write_levels.clear();
         self.session.writes.take_from(&mut session.writes, self.batch.now());
         self.end(before, Some(part.resolved));
         Ok(elapsed)
+    }
+
+    fn count_script_calls(&self, calls: &[(ResolvedCommand, usize)], lookups: LookupCounts, elapsed: Duration) {
+        if self.is_counted && !calls.is_empty() {
+            self.services.stats.count_lookups(lookups);
+            let share_ns = elapsed.as_nanos() as u64 / calls.iter().map(|(_, count)| *count as u64).sum::<u64>();
+            for (resolved, count) in calls {
+                self.services.stats.count_txn_commands(repeat_n(resolved.index, *count), share_ns);
+            }
+        }
     }
 
     /// Runs a script on its own thread: on `turn` if there is one, else under the exclusive lock that the batch owns.
@@ -278,7 +285,7 @@ impl ExecContext<'_> {
         turn: &mut Option<TxnTurn>,
     ) -> Result<(), Abort> {
         if self.output.len() > MAX_TXN_REPLY_BYTES {
-            self.refuse(part, &CommandError::text(REPLY_FULL));
+            self.session.txn_error.get_or_insert_with(|| REPLY_FULL.as_bytes().into());
             return Ok(());
         }
         let mut job = ScriptJob { turn: turn.take(), ..ScriptJob::new(self, part, context) };
@@ -301,6 +308,7 @@ impl ExecContext<'_> {
         match ran {
             Ok(ScriptJobResult {
                 result,
+                error,
                 output,
                 position,
                 has_written,
@@ -311,6 +319,7 @@ impl ExecContext<'_> {
             }) => {
                 (*turn, self.session.script_trace) = (returned, trace);
                 result?;
+                self.session.txn_error = self.session.txn_error.take().or(error);
                 self.session.script_denials = denials;
                 self.batch.record_written(has_written);
                 if has_written {
@@ -326,10 +335,17 @@ impl ExecContext<'_> {
                 self.end(before, Some(part.resolved));
                 self.is_counted = is_counted;
             }
-            Err(failure) => self.refuse(part, &CommandError::from(&failure)),
+            Err(failure) => return Err(Abort::Failure(failure)),
         }
         Ok(())
     }
+}
+
+/// The error line of a script's `reply`, if it says that the script has exceeded `script-memory-max`.
+fn memory_error(reply: &[u8]) -> Option<Box<[u8]>> {
+    const MESSAGE: &[u8] = b"not enough memory";
+    let line = reply.strip_prefix(b"-")?.trim_ascii_end();
+    (line.starts_with(b"ERR ") && line.windows(MESSAGE.len()).any(|words| words == MESSAGE)).then(|| line.into())
 }
 
 /// A script call with owned copies of all it needs to run on its own thread.
@@ -349,6 +365,8 @@ struct ScriptJob {
 /// The result of a script that ran on its own thread.
 struct ScriptJobResult {
     result: Result<(), Abort>,
+    /// See [`Session::txn_error`].
+    error: Option<Box<[u8]>>,
     output: Vec<u8>,
     position: Lsn,
     has_written: bool,
@@ -397,7 +415,8 @@ impl ScriptJob {
         let (position, has_written) = (self.batch.position(), self.batch.writes());
         let (announced, denials) = (self.batch.take_deferred(), self.session.script_denials);
         let (trace, turn) = (self.session.script_trace, self.turn);
-        ScriptJobResult { result, output, position, has_written, messages: announced, denials, trace, turn }
+        let error = self.session.txn_error;
+        ScriptJobResult { result, error, output, position, has_written, messages: announced, denials, trace, turn }
     }
 }
 

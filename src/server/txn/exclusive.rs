@@ -50,6 +50,7 @@ async fn run_commands(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Result<TxnO
             false => stage.run(command, MAX_TXN_REPLY_BYTES).await,
         }
         stage.check_short_operations()?;
+        stage.check_not_refused()?;
         if command.resolved.command.flags.has(CommandFlags::CHANGES_LIBRARIES) {
             txn.scripts.refresh_libraries();
         }

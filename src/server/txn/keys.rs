@@ -77,10 +77,10 @@ pub(super) fn needs_whole_store(part: &ParsedCommand<'_>) -> bool {
         && (command.keys == KeyRange::NONE || (2..args.count()).any(|index| refers_to_keys(args.get(index))))
 }
 
-/// Whether a command lists, counts or deletes the keys of whole databases.
+/// Whether a command lists, counts, deletes or swaps the keys of whole databases.
 pub(super) fn uses_databases(part: &ParsedCommand<'_>) -> bool {
-    let Command { flags, keys, .. } = part.resolved.command;
-    flags.has(CommandFlags::GLOBAL)
+    let Command { name, flags, keys, .. } = part.resolved.command;
+    (flags.has(CommandFlags::GLOBAL) || *name == "swapdb")
         && *keys == KeyRange::NONE
         && (flags.has(CommandFlags::READONLY) || flags.has(CommandFlags::WRITE))
 }

@@ -47,6 +47,9 @@ pub(super) fn run_locked(
         if locked.has_missing_chunks() && stage.services.coordinator.is_standalone() {
             return Err(Abort::NeedsExclusive);
         }
+        if missing.is_empty() && !locked.has_missing_chunks() && !locked.is_speculative() {
+            stage.check_not_refused()?;
+        }
         stage.batch.truncate_arena(arena);
     }
     if missing.is_empty() { Ok(TxnOutcome::Done) } else { Err(Abort::MissingKeys(missing)) }

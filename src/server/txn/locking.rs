@@ -2,7 +2,7 @@
 //! commits the writes through that log. The keys may be in any partitions, and scripts may run for any time.
 
 use annulus_base::types::PartitionId;
-use annulus_kv::coordinator::{Coordinator, LockError, LockingTxn, TurnResult, TxnTurn};
+use annulus_kv::coordinator::{Coordinator, LockError, LockingTxn, TurnResult, TxnTurn, TxnView as _};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
 
 use crate::server::pipeline::command::ExecContext;
@@ -79,7 +79,7 @@ async fn take_turn(
     }
     let commits = matches!(result, Ok(TxnOutcome::Done));
     Ok(match coordinator.end_turn(state, (turn, commits), stage.batch).await? {
-        TurnResult::Committed | TurnResult::RolledBack if result.is_ok() => result,
+        TurnResult::Committed | TurnResult::RolledBack if matches!(result, Ok(_) | Err(Abort::Refused(_))) => result,
         _ => {
             stage.batch.discard_from(first);
             if txn.scripts.is_out_of_time() && !state.runs_alone() {
@@ -116,6 +116,9 @@ async fn run_slowly(
             },
         }
         stage.check_short_operations()?;
+        if turn.as_ref().is_some_and(|turn| !turn.is_speculative()) {
+            stage.check_not_refused()?;
+        }
         stage.batch.truncate_arena(arena);
     }
     Ok(TxnOutcome::Done)

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::command::CommandError;
 use crate::server::txn::runner::{Abort, TxnScope};
 
-/// Once the replies of a transaction that holds locks exceed this, its remaining commands are refused.
+/// Once the replies of a transaction that holds locks exceed this, any further command aborts it.
 pub(in crate::server) const MAX_TXN_REPLY_BYTES: usize = 64 << 20;
 
 const KILLED: CommandError = CommandError::text("ERR Script killed by user with SCRIPT KILL...");
@@ -85,6 +85,13 @@ impl TxnScope<'_> {
         use TxnScope::{Exclusive, Local, Locking, Sequential, Slot};
         match (self, abort) {
             (_, Abort::Failure(failure)) => Fail(CommandError::from(failure)),
+            // The key's leader has changed while the commands ran.
+            (Slot, Abort::Refused(error))
+                if error.0.starts_with(b"UNAVAILABLE ") || error.0.starts_with(b"TIMEOUT ") =>
+            {
+                RetryLocking
+            }
+            (_, Abort::Refused(error)) => Fail(error.clone()),
             // The next attempt has no work limit, so this happens only once.
             (Exclusive | Locking(_), Abort::Long) => AfterAbort::Retry,
 

@@ -114,9 +114,7 @@ impl ExecContext<'_> {
     /// Replies to an invalid command, so that it costs no round trip. Returns whether the command still has to run.
     fn validate(&mut self, command: &ParsedCommand<'_>) -> bool {
         let first = self.batch.len();
-        self.is_isolated = true;
         let is_valid = self.begin(command, NO_LIMIT).is_some();
-        self.is_isolated = false;
         if is_valid {
             self.batch.discard_from(first);
         }

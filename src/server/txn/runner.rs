@@ -1,6 +1,7 @@
 //! The transaction runner: the one loop that attempts a transaction, rolls it back and retries it.
 //!
 //! Invariant: an aborted attempt leaves neither a reply nor a pub/sub message behind.
+//! Invariant: an attempt in which a command has met an error that Redis would not give is never committed.
 //! Invariant: only an attempt that has written nothing is retried. After [`Abort::Failure`], a timeout for example, the writes may
 //! still take effect, so it is always final.
 
@@ -83,6 +84,8 @@ pub(in crate::server) enum Abort {
     NeedsLocking,
     /// `SCRIPT KILL` stopped a script.
     Killed,
+    /// A command has met an error that Redis would not give, such as a size limit.
+    Refused(CommandError),
     /// The store or the cluster failed.
     Failure(Failure),
 }
@@ -147,7 +150,9 @@ impl<'a> Txn<'a> {
         let (replies, messages) = (stage.output.len(), stage.batch.deferred_bytes());
         let denials = stage.session.script_denials.len();
         let traced = stage.session.script_trace.as_ref().map_or(0, |trace| trace.as_bytes().len());
-        let (database, mut retries) = (stage.session.database, RetryCounts::default());
+        let settings = stage.session.settings();
+        let mut retries = RetryCounts::default();
+        stage.session.txn_error = None;
         loop {
             let limits = scope.limits();
             if retries.is_first_attempt() || limits.script_time_is_per_attempt {
@@ -166,7 +171,10 @@ impl<'a> Txn<'a> {
             };
             self.is_long |= matches!(attempted, Err(Abort::Long));
             stage.batch.limit_work(was_limited);
-            if !matches!(attempted, Ok(TxnOutcome::Done)) {
+            let error = stage.session.txn_error.take();
+            if matches!(attempted, Ok(TxnOutcome::Done)) {
+                debug_assert!(error.is_none(), "a transaction has committed although one of its commands was refused");
+            } else {
                 stage.output.truncate(replies);
                 stage.batch.truncate_deferred(messages);
                 stage.batch.traces().roll_back();
@@ -177,22 +185,33 @@ impl<'a> Txn<'a> {
                 Ok(outcome) => return outcome,
                 Err(abort) => abort,
             };
+            stage.session.restore(settings);
             match retries.recover(scope, &abort) {
                 AfterAbort::Retry => {}
                 AfterAbort::RetryExclusive => scope = TxnScope::Exclusive,
                 AfterAbort::RetryLocking => (scope, retries) = (TxnScope::Locking(None), RetryCounts::default()),
-                AfterAbort::Fail(error) => return stage.fail_all(self.commands, &error),
+                AfterAbort::Fail(error) => {
+                    stage.session.levels.end_next();
+                    return stage.fail_all(self.commands, &error);
+                }
             }
             if let Abort::MissingKeys(keys) = abort {
                 self.discovered.extend(keys);
             }
-            // The attempt may have run a SELECT.
-            stage.session.select(database);
         }
     }
 }
 
 impl ExecContext<'_> {
+    /// Aborts the attempt if a command has met an error that Redis would not give. Call it only if the attempt has had all its data.
+    #[inline]
+    pub(super) fn check_not_refused(&self) -> Result<(), Abort> {
+        match &self.session.txn_error {
+            Some(line) => Err(Abort::Refused(CommandError(line.to_vec().into()))),
+            None => Ok(()),
+        }
+    }
+
     /// Replies to each of `commands` with `error`.
     pub(super) fn fail_all(&mut self, commands: &[ParsedCommand<'_>], error: &CommandError) -> TxnOutcome {
         commands.iter().for_each(|command| self.refuse(command, error));
