@@ -118,11 +118,7 @@ impl CommandFlags {
     /// Writes its second key only if that does not exist: `RENAMENX`, `COPY`.
     pub(crate) const INSERTS_KEY: CommandFlags = CommandFlags(1 << 21);
 
-    /// Fails instead of running in steps if it cannot be atomic. Used with `ATOMIC`.
-    pub(crate) const ONE_SLOT: CommandFlags = CommandFlags(1 << 23);
-
-    /// Pops from its first non-empty key. In a cluster, keys in different slots are tried one after another. Used with
-    /// `ATOMIC`.
+    /// Pops from its first non-empty key. Used with `ATOMIC`.
     pub(crate) const FIRST_NON_EMPTY: CommandFlags = CommandFlags(1 << 25);
 
     /// In a cluster, queries all members and forms a batch of its own.

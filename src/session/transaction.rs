@@ -84,9 +84,27 @@ const WATCH_OVERHEAD_BYTES: usize = 128;
 pub(crate) struct WatchList {
     keys: BTreeMap<(u8, Vec<u8>), (Fingerprint, Option<AbsentWatch>)>,
     bytes: usize,
+    /// The number of `WATCH` commands that have begun and not succeeded.
+    unfinished: usize,
 }
 
 impl WatchList {
+    /// Records that a `WATCH` has begun.
+    pub(crate) fn begin_watch(&mut self) {
+        self.unfinished += 1;
+    }
+
+    /// Records that it has added all its keys.
+    pub(crate) fn finish_watch(&mut self) {
+        self.unfinished -= 1;
+    }
+
+    /// Whether the list has all keys that the client has asked to watch.
+    #[must_use]
+    pub(crate) fn is_complete(&self) -> bool {
+        self.unfinished == 0
+    }
+
     /// Adds a key unless it is already watched. Returns `false` if the list is full.
     #[must_use]
     pub(crate) fn add(&mut self, watched: Watched, absent: Option<AbsentWatch>) -> bool {
@@ -115,8 +133,7 @@ impl WatchList {
 
     /// Removes and returns all keys.
     pub(crate) fn take(&mut self) -> Vec<Watched> {
-        self.bytes = 0;
-        let keys = std::mem::take(&mut self.keys).into_iter();
+        let keys = std::mem::take(self).keys.into_iter();
         let watched = |((database, key), (seen, absent)): (_, (_, Option<AbsentWatch>))| Watched {
             database: Database(database),
             key,

@@ -178,7 +178,6 @@ fn a_transaction_runs_one_version(node: &Server) {
 fn monitor_keeps_its_order_after_a_killed_call(node: &Server) {
     let (mut monitor, mut client) = (node.connect(), node.connect());
     monitor.check(&[("MONITOR", OK)]);
-    // SCRIPT makes the transaction run command by command.
     for line in ["MULTI", "SCRIPT EXISTS none", "FCALL slow 1 endless 1e15", "FCALL bump 0 after"] {
         client.line(line);
     }
@@ -187,7 +186,8 @@ fn monitor_keeps_its_order_after_a_killed_call(node: &Server) {
     assert_contains(&text(&client.reply()), "Script killed");
     let mut lines = std::iter::repeat_with(|| text(&monitor.reply())).skip_while(|line| !line.contains("endless"));
     assert_contains(&lines.nth(1).expect("a line"), "\"FCALL\" \"bump\"");
-    assert_contains(&text(&monitor.reply()), "[0 lua] \"incr\" \"after\"");
+    assert!(!text(&monitor.reply()).contains("[0 lua]"), "the whole transaction is rolled back");
+    client.check(&[("EXISTS after", ":0\r\n")]);
 }
 
 fn calls_use_any_keys(node: &Server) {

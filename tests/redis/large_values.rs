@@ -164,6 +164,9 @@ fn keys_that_are_too_large_to_lock() {
     let large = value(1);
     keys.iter().for_each(|key| expect(&mut client, &[b"SET", key.as_bytes(), &large], OK));
     let script = format!("EVAL return(redis.call('del',unpack(KEYS))) 6 {}", keys.join(" "));
-    assert_eq!(client.line(&script), "-ERR the keys are too large to process atomically\r\n");
-    assert_eq!(client.line(&format!("MSETNX {} x", keys.join(" x "))), ":0\r\n");
+    let refused = "-ERR the keys are too large to process atomically\r\n";
+    assert_eq!(client.line(&script), refused);
+    assert_eq!(client.line(&format!("MSETNX {} x", keys.join(" x "))), refused);
+    client.check(&[("MULTI", OK), ("INCR n", "+QUEUED\r\n"), (&format!("DEL {}", keys.join(" ")), "+QUEUED\r\n")]);
+    client.check(&[("EXEC", &format!("*2\r\n{refused}{refused}")), ("EXISTS n", ":0\r\n"), ("EXISTS {t}0", ":1\r\n")]);
 }

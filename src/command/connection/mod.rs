@@ -18,7 +18,7 @@ use annulus_resp::{AuthState, Protocol, parse_i64};
 
 use crate::command::acl::{DenialContext, DenialSource};
 use crate::command::arguments::{integer, is_word};
-use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
+use crate::command::context::{FinishContext, FinishResult, PlanContext, Services, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::table::{Command, CommandFlags, CommandGroup};
 use crate::session::{DEFAULT_USER, Denial, DenialReason};
@@ -165,6 +165,22 @@ fn finish_hello(finishing: &mut FinishContext<'_>) -> FinishResult {
         Ok(()) => FinishResult::Done,
         Err(error) => finishing.fail(&error),
     }
+}
+
+/// The RESP version that a HELLO is going to select, or `None` if it names none or is going to fail.
+pub(crate) fn protocol_after_hello(services: &Services, args: Args<'_>) -> Option<u8> {
+    let protocol = parse_protocol(args).ok()??;
+    let mut options = args.iter().skip(2);
+    while let Some(option) = options.next() {
+        let is_valid = match is_word(option, "AUTH") {
+            true => services.users.log_in(options.next()?, options.next()?, |_| {}),
+            false => is_word(option, "SETNAME") && parse_client_name(options.next()?).is_ok(),
+        };
+        if !is_valid {
+            return None;
+        }
+    }
+    Some(protocol)
 }
 
 fn parse_protocol(args: Args<'_>) -> Result<Option<u8>> {

@@ -61,6 +61,7 @@ fn plan_watch(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     if planning.session.queue.is_some() {
         return Err(CommandError::text("ERR WATCH inside MULTI is not allowed"));
     }
+    planning.session.watched.begin_watch();
     for index in 1..args.count() {
         planning.push_op(args, index, Action::Fingerprint);
     }
@@ -82,6 +83,7 @@ fn finish_watch(finishing: &mut FinishContext<'_>) -> FinishResult {
             }
         }
     }
+    finishing.session.watched.finish_watch();
     finishing.session.sync_txn_counts();
     finishing.ok()
 }

@@ -4,6 +4,7 @@
 //! A Redis Cluster keeps libraries per shard, so its clients send each change to every node. A node therefore accepts
 //! once, as if it were new, a change that has just been made through another node.
 
+use std::pin::Pin;
 use std::sync::Arc;
 
 use annulus_base::types::Args;
@@ -11,6 +12,7 @@ use annulus_kv::coordinator::Coordinator;
 use annulus_kv::replica::Failure;
 use annulus_model::ring::Metadata;
 use annulus_script::{Interpreter, LibrarySource, Options};
+use parking_lot::Mutex;
 
 use crate::command::admin::Admin;
 use crate::command::arguments::is_word;
@@ -34,13 +36,23 @@ enum Policy {
 
 /// What a change needs after its command has been planned.
 #[derive(Clone)]
-struct Editor {
+pub(super) struct Editor {
     admin: Arc<dyn Admin>,
     coordinator: Arc<Coordinator>,
     libraries: Arc<Libraries>,
+    /// The private copy to edit instead of the cluster's metadata.
+    draft: Option<Arc<Mutex<Metadata>>>,
 }
 
-pub(super) fn plan_load(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+/// A change that starts when it is awaited. That of FUNCTION LOAD returns the library's name.
+type Change = Pin<Box<dyn Future<Output = std::result::Result<Vec<u8>, Failure>> + Send>>;
+
+pub(super) fn plan_change(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    planning.batch.wait_for_bytes(Editor::new(planning.services, None).change(args)?);
+    Ok(())
+}
+
+fn load(editor: Editor, args: Args<'_>) -> Result<Change> {
     let (last, mut policy) = (args.count() - 1, Policy::Append);
     for option in args.first(last).iter().skip(2) {
         if !is_word(option, "REPLACE") {
@@ -49,9 +61,9 @@ pub(super) fn plan_load(planning: &mut PlanContext<'_>, args: Args<'_>) -> Resul
         policy = Policy::Replace;
     }
     let source = LibrarySource::new(args.get(last)).map_err(CommandError::line)?;
-    let (editor, name) = (Editor::new(planning.services), source.name.clone());
+    let name = source.name.clone();
     let exists = |name: &str| format!("ERR Library '{name}' already exists");
-    planning.batch.wait_for_bytes(async move {
+    Ok(Box::pin(async move {
         let checked = editor.check(move || Ok(vec![source])).await;
         // Redis reports a name that is taken before an error in the code.
         if checked.is_err()
@@ -62,8 +74,7 @@ pub(super) fn plan_load(planning: &mut PlanContext<'_>, args: Args<'_>) -> Resul
         }
         editor.add(checked?, policy, exists).await?;
         Ok(name.into_bytes())
-    });
-    Ok(())
+    }))
 }
 
 pub(super) fn finish_load(finishing: &mut FinishContext<'_>) -> FinishResult {
@@ -72,7 +83,7 @@ pub(super) fn finish_load(finishing: &mut FinishContext<'_>) -> FinishResult {
     FinishResult::Done
 }
 
-pub(super) fn plan_restore(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+fn restore(editor: Editor, args: Args<'_>) -> Result<Change> {
     let policy = match args.count() {
         3 => Policy::Append,
         4 if is_word(args.get(3), "APPEND") => Policy::Append,
@@ -85,38 +96,36 @@ pub(super) fn plan_restore(planning: &mut PlanContext<'_>, args: Args<'_>) -> Re
         }
         _ => return Err(too_many_arguments(args)),
     };
-    let (editor, dump) = (Editor::new(planning.services), args.get(2).to_vec());
-    planning.batch.wait_for(Box::pin(async move {
+    let dump = args.get(2).to_vec();
+    Ok(Box::pin(async move {
         let sources = move || payload::decode(&dump)?.iter().map(|text| LibrarySource::new(text)).collect();
-        editor.add(editor.check(sources).await?, policy, |name| format!("ERR Library {name} already exists")).await
-    }));
-    Ok(())
+        editor.add(editor.check(sources).await?, policy, |name| format!("ERR Library {name} already exists")).await?;
+        Ok(Vec::new())
+    }))
 }
 
-pub(super) fn plan_delete(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let (editor, name) = (Editor::new(planning.services), args.get(2).to_vec());
-    planning.batch.wait_for(Box::pin(async move {
+fn delete(editor: Editor, args: Args<'_>) -> Change {
+    let name = args.get(2).to_vec();
+    Box::pin(async move {
         let deleted = name.clone();
         let delete = move |editor: &Editor, metadata: &mut Metadata| match metadata.remove(&store::key(&deleted)) {
             None if !editor.may_repeat(&deleted) => Err("ERR Library not found".to_owned()),
             _ => Ok(()),
         };
         editor.update(delete).await?;
-        editor.libraries.mark_changed_here(|changed| changed == name);
-        Ok(())
-    }));
-    Ok(())
+        editor.mark_changed_here(|changed| changed == name);
+        Ok(Vec::new())
+    })
 }
 
-pub(super) fn plan_flush(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+fn flush(editor: Editor, args: Args<'_>) -> Result<Change> {
     match args.count() {
         2 => {}
         3 if is_word(args.get(2), "SYNC") || is_word(args.get(2), "ASYNC") => {}
         3 => return Err(CommandError::text("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")),
         _ => return Err(too_many_arguments(args)),
     }
-    let editor = Editor::new(planning.services);
-    planning.batch.wait_for(Box::pin(async move {
+    Ok(Box::pin(async move {
         let flush = |_: &Editor, metadata: &mut Metadata| {
             store::entries(metadata).next().ok_or(NOTHING_TO_FLUSH)?;
             store::remove_all(metadata);
@@ -126,10 +135,9 @@ pub(super) fn plan_flush(planning: &mut PlanContext<'_>, args: Args<'_>) -> Resu
             Err(Failure::Remote(line)) if &*line == NOTHING_TO_FLUSH => {}
             flushed => flushed?,
         }
-        editor.libraries.mark_changed_here(|_| true);
-        Ok(())
-    }));
-    Ok(())
+        editor.mark_changed_here(|_| true);
+        Ok(Vec::new())
+    }))
 }
 
 fn too_many_arguments(args: Args<'_>) -> CommandError {
@@ -142,9 +150,30 @@ fn refusal(line: String) -> Failure {
 }
 
 impl Editor {
-    fn new(services: &Services) -> Editor {
+    pub(super) fn new(services: &Services, draft: Option<Arc<Mutex<Metadata>>>) -> Editor {
         let Services { admin, coordinator, libraries, .. } = services;
-        Editor { admin: Arc::clone(admin), coordinator: Arc::clone(coordinator), libraries: Arc::clone(libraries) }
+        Editor {
+            admin: Arc::clone(admin),
+            coordinator: Arc::clone(coordinator),
+            libraries: Arc::clone(libraries),
+            draft,
+        }
+    }
+
+    pub(super) fn change(self, args: Args<'_>) -> Result<Change> {
+        match args.get(1).to_ascii_lowercase().as_slice() {
+            b"load" => load(self, args),
+            b"restore" => restore(self, args),
+            b"delete" => Ok(delete(self, args)),
+            b"flush" => flush(self, args),
+            _ => Err(CommandError::SYNTAX),
+        }
+    }
+
+    fn mark_changed_here(&self, is_changed: impl Fn(&[u8]) -> bool) {
+        if self.draft.is_none() {
+            self.libraries.mark_changed_here(is_changed);
+        }
     }
 
     fn may_repeat(&self, name: &[u8]) -> bool {
@@ -198,7 +227,7 @@ impl Editor {
         };
         self.update(add).await?;
         let is_changed = |name: &[u8]| policy == Policy::Flush || names.iter().any(|added| added.as_bytes() == name);
-        self.libraries.mark_changed_here(is_changed);
+        self.mark_changed_here(is_changed);
         Ok(())
     }
 
@@ -206,6 +235,12 @@ impl Editor {
         &self,
         edit: impl Fn(&Editor, &mut Metadata) -> std::result::Result<(), String> + Send + 'static,
     ) -> std::result::Result<(), Failure> {
+        if let Some(draft) = &self.draft {
+            let mut edited = draft.lock().clone();
+            edit(self, &mut edited).map_err(refusal)?;
+            *draft.lock() = edited;
+            return Ok(());
+        }
         let editor = self.clone();
         self.admin.update_metadata(Box::new(move |metadata| edit(&editor, metadata).map_err(refusal))).await
     }

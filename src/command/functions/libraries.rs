@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use annulus_base::types::Args;
 use annulus_env::Clock;
 use annulus_model::ring::Metadata;
 use parking_lot::{Mutex, RwLock};
@@ -38,6 +39,20 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
+    /// Builds a catalog from the stored forms of its libraries.
+    pub(crate) fn decode(stored: Args<'_>) -> Catalog {
+        let mut catalog = Catalog::default();
+        stored.iter().filter_map(Library::decode).for_each(|library| catalog.insert(Arc::new(library)));
+        catalog
+    }
+
+    fn insert(&mut self, library: Arc<Library>) {
+        for (index, function) in library.functions.iter().enumerate() {
+            self.functions.insert(function.name.to_ascii_lowercase().into_bytes(), (Arc::clone(&library), index));
+        }
+        self.libraries.insert(library.source.name.clone().into_bytes(), library);
+    }
+
     /// Returns the library of a function, and the function's index in it.
     pub(crate) fn find(&self, name: &[u8]) -> Option<(Arc<Library>, usize)> {
         self.functions.get(&name.to_ascii_lowercase()).cloned()
@@ -99,10 +114,7 @@ impl Libraries {
                 tracing::warn!(library = %name.escape_ascii(), "this release cannot read a function library");
                 continue;
             };
-            for (index, function) in library.functions.iter().enumerate() {
-                new.functions.insert(function.name.to_ascii_lowercase().into_bytes(), (Arc::clone(&library), index));
-            }
-            new.libraries.insert(name.to_vec(), library);
+            new.insert(library);
         }
         changed.extend(old.libraries.keys().filter(|name| !new.libraries.contains_key(*name)).cloned());
         if changed.is_empty() {

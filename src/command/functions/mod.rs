@@ -4,6 +4,7 @@
 //! `changes` edits them.
 
 mod changes;
+mod draft;
 mod libraries;
 mod payload;
 mod store;
@@ -17,10 +18,11 @@ use crate::command::connection::scripting::{EVAL, EVAL_RO, eval_command, finish_
 use crate::command::connection::shared_scripts::RunningFunction;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
-use crate::command::functions::changes::{finish_load, plan_delete, plan_flush, plan_load, plan_restore};
+use crate::command::functions::changes::{finish_load, plan_change};
 use crate::command::help::reply_help;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, PlanFn};
 
+pub(crate) use draft::{LibraryDraft, USE_LIBRARIES, resolve_in_txn};
 pub(crate) use libraries::{Catalog, Libraries};
 pub(crate) use payload::put_library;
 pub(crate) use store::Library;
@@ -40,9 +42,9 @@ pub(super) static COMMANDS: &[Command] = &[
 ];
 
 static SUBCOMMANDS: &[Command] = &[
-    sub("delete library-name", 3, REMOVES, (plan_delete, finish_ok), "Deletes a library and its functions."),
+    sub("delete library-name", 3, REMOVES, (plan_change, finish_ok), "Deletes a library and its functions."),
     sub("dump", 2, READS, (plan_nothing, finish_dump), "Returns all libraries as a payload for FUNCTION RESTORE."),
-    sub("flush [ASYNC | SYNC]", -2, REMOVES, (plan_flush, finish_ok), "Deletes all libraries."),
+    sub("flush [ASYNC | SYNC]", -2, REMOVES, (plan_change, finish_ok), "Deletes all libraries."),
     sub("help", 2, HELP, (plan_nothing, finish_help), "Lists the subcommands."),
     sub(
         "kill",
@@ -58,12 +60,12 @@ static SUBCOMMANDS: &[Command] = &[
         (plan_nothing, finish_list),
         "Lists the libraries and their functions.",
     ),
-    sub("load [REPLACE] function-code", -3, ADDS, (plan_load, finish_load), "Stores a library and returns its name."),
+    sub("load [REPLACE] function-code", -3, ADDS, (plan_change, finish_load), "Stores a library and returns its name."),
     sub(
         "restore serialized-value [FLUSH | APPEND | REPLACE]",
         -3,
         ADDS,
-        (plan_restore, finish_ok),
+        (plan_change, finish_ok),
         "Stores the libraries in a payload of FUNCTION DUMP.",
     ),
     sub(

@@ -1,19 +1,15 @@
 //! RENAME, RENAMENX, MOVE and COPY, and the error for the unsupported SWAPDB.
 //!
-//! The destination is written before the source is deleted, and each step runs only if the previous one succeeded. A
-//! refused write (the new key may make the pair too large) therefore changes nothing. If both keys are locked together,
-//! they change atomically. Otherwise only the versions that were read are deleted, so concurrent writes remain under
-//! the old name.
+//! They always run under the locks of both keys.
 
 use annulus_base::types::{Args, Database, ValueKind};
-use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Found, Inputs, Operand, Outcome, Params, Reach};
+use annulus_kv::replica::{Action, Current, Draft, Effect, Found, Inputs, Operand, Params, Reach};
 
 use crate::command::arguments::is_word;
 use crate::command::connection::parse_database;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok};
 use crate::command::error::{CommandError, Result};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
-use crate::command::token::TokenScope;
 
 const ATOMIC_WRITE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::UNBATCHED).with(CommandFlags::ATOMIC);
 /// The keys are the first two arguments.
@@ -47,9 +43,6 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
 
 const NO_SUCH_KEY: CommandError = CommandError::text("ERR no such key");
 const SAME_OBJECT: CommandError = CommandError::text("ERR source and destination objects are the same");
-
-/// The operand that stands for no expiry.
-const NO_EXPIRY: i64 = -1;
 
 /// Indexes of the operations that read the source and the destination.
 const SOURCE: usize = 0;
@@ -85,10 +78,6 @@ fn plan_move(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 }
 
 fn plan_reads(planning: &mut PlanContext<'_>, args: Args<'_>, to: Destination) {
-    if !planning.is_isolated {
-        // Read the context before the value: a write in between is then both moved and kept, but never lost.
-        planning.push_op(args, 1, Action::ReadContext);
-    }
     planning.push_op(args, 1, Action::ReadAny);
     planning.batch.push(to.database, Operand::Input(args.span(to.key)), Action::Stat);
 }
@@ -140,11 +129,8 @@ fn reply_is_done(finishing: &mut FinishContext<'_>, state: RenameState) -> Finis
 fn rename_step(finishing: &mut FinishContext<'_>, to: Destination, existing: Existing) -> RenameState {
     let (args, database) = (finishing.args, finishing.session.database);
     let batch = &mut finishing.batch;
-    let seen = match batch.outcome(finishing.first) {
-        Outcome::Context(context) => Some(context),
-        _ => None,
-    };
-    let first = finishing.first + usize::from(seen.is_some());
+    let first = finishing.first;
+    debug_assert!(finishing.is_isolated, "a key is moved without locks");
     match finishing.phase {
         0 => {
             let Some(source) = batch.found(first + SOURCE) else { return RenameState::NoSource };
@@ -155,24 +141,11 @@ fn rename_step(finishing: &mut FinishContext<'_>, to: Destination, existing: Exi
             if existing == Existing::Keep && batch.found(first + TARGET).is_some() {
                 return RenameState::Skipped;
             }
-            let rechecks = !finishing.is_isolated
-                && finishing.services.coordinator.coordinates_key((to.database, args.get(to.key)));
-            let write = write_action(source, existing, rechecks);
-            batch.push(to.database, Operand::Input(args.span(to.key)), write);
+            batch.push(to.database, Operand::Input(args.span(to.key)), write_action(source));
             RenameState::InProgress
         }
-        // Another client created the destination first.
-        1 if batch.outcome(finishing.end - 1).changed() == Some(Answer::Nil) => RenameState::Skipped,
         1 => {
-            let removal = match seen {
-                Some(context) => {
-                    let scope = TokenScope { database, key: args.get(1) };
-                    let signed = finishing.services.tokens.sign(scope, batch.bytes(context));
-                    let signed = batch.store(signed.as_bytes());
-                    Action::RemoveCovered { token: Operand::Arena(context), signed, leaves_marker: true }
-                }
-                None => Action::Change(remove, Params { kind: None, reach: Reach::Nothing, ..Params::default() }),
-            };
+            let removal = Action::Change(remove, Params { kind: None, reach: Reach::Nothing, ..Params::default() });
             batch.push(database, Operand::Input(args.span(1)), removal);
             RenameState::InProgress
         }
@@ -180,40 +153,16 @@ fn rename_step(finishing: &mut FinishContext<'_>, to: Destination, existing: Exi
     }
 }
 
-/// Returns the action that writes the destination. If it must not exist and concurrent writes are possible, the write
-/// checks that again.
-fn write_action(source: Found, existing: Existing, rechecks: bool) -> Action {
+/// Returns the action that writes the destination.
+fn write_action(source: Found) -> Action {
     let Found { kind, value, expiry, .. } = source;
     let value = Operand::Arena(value);
-    match existing {
-        Existing::Keep if rechecks => {
-            let expiry = expiry.map_or(NO_EXPIRY, |expiry| expiry as i64);
-            Action::Change(
-                insert,
-                Params { kind: None, numbers: [expiry, kind as i64, 0], operand: value, reach: Reach::Nothing },
-            )
-        }
-        _ if kind == ValueKind::String => Action::Write { value, expiry },
-        _ => Action::Store { kind, value, expiry },
-    }
+    if kind == ValueKind::String { Action::Write { value, expiry } } else { Action::Store { kind, value, expiry } }
 }
 
 /// Deletes the source.
 fn remove(current: Option<Current<'_>>, _: &Inputs<'_>, _: &mut Draft<'_>) -> Effect {
     if current.is_some() { Effect::Remove } else { Effect::Keep }
-}
-
-/// Like SET NX for a value of any type, with the source's expiry.
-fn insert(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
-    if current.is_some() {
-        return Effect::Keep;
-    }
-    draft.value.extend_from_slice(inputs.operand);
-    let [expiry, kind, _] = inputs.numbers;
-    draft.expiry = u64::try_from(expiry).ok();
-    draft.kind = u8::try_from(kind).ok().and_then(ValueKind::of).unwrap_or_default();
-    draft.answer = Answer::Ok;
-    Effect::Replace
 }
 
 /// The destination database of COPY, and whether it may replace a value.
@@ -256,8 +205,7 @@ fn finish_copy(finishing: &mut FinishContext<'_>) -> FinishResult {
     let (args, first) = (finishing.args, finishing.first);
     let batch = &mut finishing.batch;
     if finishing.phase > 0 {
-        let is_done = batch.outcome(finishing.end - 1).changed() != Some(Answer::Nil);
-        finishing.reply.integer(i64::from(is_done));
+        finishing.reply.integer(1);
         return FinishResult::Done;
     }
     let parsed = match CopyArguments::parse(args, finishing.session.database) {
@@ -266,10 +214,7 @@ fn finish_copy(finishing: &mut FinishContext<'_>) -> FinishResult {
     };
     match batch.found(first + SOURCE) {
         Some(source) if parsed.existing == Existing::Replace || batch.found(first + TARGET).is_none() => {
-            let rechecks = !finishing.is_isolated
-                && finishing.services.coordinator.coordinates_key((parsed.database, args.get(2)));
-            let write = write_action(source, parsed.existing, rechecks);
-            batch.push(parsed.database, Operand::Input(args.span(2)), write);
+            batch.push(parsed.database, Operand::Input(args.span(2)), write_action(source));
             FinishResult::More
         }
         _ => {

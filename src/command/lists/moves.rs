@@ -22,7 +22,7 @@ use crate::command::lists::{
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 const ATOMIC_UPDATE: CommandFlags = UPDATE.with(CommandFlags::UNBATCHED).with(CommandFlags::ATOMIC);
-pub(super) const MOVES: CommandFlags = ATOMIC_UPDATE.with(CommandFlags::DENYOOM).with(CommandFlags::ONE_SLOT);
+pub(super) const MOVES: CommandFlags = ATOMIC_UPDATE.with(CommandFlags::DENYOOM);
 pub(super) const FROM_FIRST: CommandFlags = ATOMIC_UPDATE.with(CommandFlags::FIRST_NON_EMPTY);
 /// The keys are the first two arguments.
 pub(super) const PAIR: KeyRange = KeyRange { first: 1, last: 2, step: 1 };

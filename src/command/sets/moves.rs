@@ -15,8 +15,7 @@ use crate::command::map::{delete, open};
 use crate::command::sets::{DELETE, add};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
-const FLAGS: CommandFlags =
-    DELETE.with(CommandFlags::UNBATCHED).with(CommandFlags::ATOMIC).with(CommandFlags::ONE_SLOT);
+const FLAGS: CommandFlags = DELETE.with(CommandFlags::UNBATCHED).with(CommandFlags::ATOMIC);
 const SOURCE: usize = 1;
 const TARGET: usize = 2;
 const MEMBER: usize = 3;

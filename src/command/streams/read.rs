@@ -27,7 +27,7 @@ use crate::command::table::{Command, CommandFlags, CommandGroup as Family};
 
 const BLOCKS: CommandFlags =
     CommandFlags::BLOCKING.with(CommandFlags::UNBATCHED).with(CommandFlags::ATOMIC).with(CommandFlags::STREAMS);
-const CONSUMES: CommandFlags = BLOCKS.with(CommandFlags::WRITE).with(CommandFlags::ONE_SLOT);
+const CONSUMES: CommandFlags = BLOCKS.with(CommandFlags::WRITE);
 
 /// This family's entries in the command table.
 pub(in crate::command) static COMMANDS: &[Command] = &[

@@ -32,7 +32,6 @@ mod peer_calls;
 mod receipt;
 mod replicated;
 mod request;
-mod reservation;
 mod scan;
 mod snapshot_limit;
 mod stats;
@@ -64,7 +63,6 @@ pub use peer_calls::PeerCalls;
 pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
 pub use replicated::SharedRounds;
 pub use request::GlobalRequest;
-pub(crate) use reservation::KeyReservation;
 pub use wakeups::WAKEUP_TOPIC;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -78,7 +76,6 @@ use parking_lot::Mutex;
 use tokio::sync::{RwLock, oneshot};
 
 use crate::coordinator::backup::Snapshots;
-use crate::coordinator::reservation::ReservedKeys;
 use crate::replica::{Failure, Replica};
 
 /// How far a batch got.
@@ -120,7 +117,6 @@ pub struct Coordinator {
     snapshot_guard: Mutex<Weak<()>>,
     // `None` on a standalone node.
     cluster: Option<Arc<Cluster>>,
-    reserved: ReservedKeys,
     /// The open snapshots of cluster backups.
     snapshots: Snapshots,
     /// Whether a script has held the exclusive lock for longer than other writers are willing to wait.
@@ -148,13 +144,12 @@ impl Coordinator {
     }
 
     fn from_parts(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Option<Arc<Cluster>>) -> Self {
-        let (copying, reserved, snapshots, is_overdue) = Default::default();
+        let (copying, snapshots, is_overdue) = Default::default();
         Coordinator {
             replica,
             pool,
             snapshot_guard: copying,
             cluster,
-            reserved,
             snapshots,
             is_script_overdue: is_overdue,
             long_commands: RwLock::new(()),
@@ -165,11 +160,6 @@ impl Coordinator {
     #[must_use]
     pub fn cluster(&self) -> Option<&Arc<Cluster>> {
         self.cluster.as_ref()
-    }
-
-    /// Delays other updates of `key` on this node until the returned guard is dropped.
-    pub async fn reserve(&self, database: Database, key: &[u8]) -> KeyReservation<'_> {
-        self.reserved.reserve(database, key).await
     }
 
     /// This node's replica.

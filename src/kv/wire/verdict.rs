@@ -25,7 +25,7 @@ pub enum CommandVerdict {
     WrongType = 4,
     /// Nothing was done: a watched key has changed.
     Changed = 5,
-    /// Nothing was done: the commands of this transaction have to run one by one.
+    /// Nothing was done: the keys of this transaction could not be locked. Only the previous release sends this.
     Sequential = 6,
     /// Nothing was done: another member has to run this transaction.
     NotLeader = 7,

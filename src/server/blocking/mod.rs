@@ -29,11 +29,10 @@ use annulus_kv::replica::WaitTicket;
 use annulus_kv::wire::CommandVerdict;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-use crate::command::{BlockingSpec, Command, OwnedArgs, ResolvedCommand};
+use crate::command::{BlockingSpec, OwnedArgs, ResolvedCommand};
 use crate::server::blocking::retry::{BlockedCommand, RetryOutcome};
 use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
-use crate::server::connection::{Connection, ConnectionClosed, Reactor};
-use crate::server::pipeline::command::{ExecContext, ParsedCommand};
+use crate::server::connection::{Connection, ConnectionClosed};
 use crate::session::{Client, ClientEvent, UnblockReason};
 
 /// Maximum time that a writer waits for the clients it woke to retry.
@@ -277,29 +276,5 @@ impl Connection {
             (waited, checks) = (self.reactor.clock.monotonic().saturating_sub(begun), checks + 1);
         }
         self.waited += waited;
-    }
-}
-
-impl Reactor {
-    /// Runs a command that pops from its first non-empty key when the keys span several slots, by trying one key at a
-    /// time.
-    pub(super) async fn run_key_by_key(&self, stage: &mut ExecContext<'_>, part: &ParsedCommand<'_>) -> CommandVerdict {
-        let (before, command): (usize, &Command) = (stage.output.len(), part.resolved.command);
-        // The reply shows whether an element was found, so it is needed even with CLIENT REPLY OFF.
-        let (reply_mode, mut verdict) = (std::mem::take(&mut stage.session.replies), CommandVerdict::Nothing);
-        for key in command.key_indexes(part.args) {
-            stage.output.truncate(before);
-            let made = command.on_one_key(part.args, key);
-            let one = ParsedCommand { resolved: part.resolved, args: made.args() };
-            verdict = Box::pin(self.run_in_cluster(stage, &one)).await;
-            if verdict != CommandVerdict::Nothing {
-                break;
-            }
-        }
-        stage.session.replies = reply_mode;
-        if !reply_mode.is_on() {
-            stage.output.truncate(before);
-        }
-        verdict
     }
 }

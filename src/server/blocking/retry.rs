@@ -247,7 +247,7 @@ impl Connection {
         // Forward the read: a node that is not a replica of the key would have to fetch the whole collection.
         let as_of = coordinator.epoch();
         if let Some(members) = coordinator.route(stage.batch, part.args.buffer(), run.operations()) {
-            return reactor.forward_planned(&mut stage, part, run, members, as_of, None).await;
+            return reactor.forward_planned(&mut stage, part, run, members, as_of).await;
         }
         stage.resume(run, part, NO_LIMIT).await;
         CommandVerdict::from_reply(stage.output)

@@ -25,7 +25,7 @@ use annulus_script::{Interpreter, Options, RunningScript, ScriptLimits, StopReas
 use smallvec::SmallVec;
 use tokio::time::timeout;
 
-use crate::command::{Catalog, CommandError, CommandFlags, REPLY_FULL, ResolvedCommand, Services};
+use crate::command::{Catalog, CommandError, CommandFlags, REPLY_FULL, ResolvedCommand, Services, USE_LIBRARIES};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand, protocol_of};
 use crate::server::pipeline::is_monitored;
 use crate::server::scripts::host::{ScriptHost, ScriptLocks};
@@ -117,6 +117,14 @@ impl<'a> ScriptContext<'a> {
     /// Makes the next function call use the node's latest libraries.
     pub(super) fn refresh_libraries(&self) {
         self.catalog.take();
+    }
+
+    /// If `command` carries libraries, makes the following function calls of the attempt use those.
+    #[inline]
+    pub(super) fn follow_libraries(&self, command: &ParsedCommand<'_>) {
+        if std::ptr::eq(command.resolved.command, &USE_LIBRARIES) {
+            self.catalog.replace(Some(Arc::new(Catalog::decode(command.args.from(1)))));
+        }
     }
 
     fn find_function(&self, part: &ParsedCommand<'_>) -> FoundFunction {

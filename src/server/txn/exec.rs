@@ -1,30 +1,43 @@
 //! `EXEC`: chooses the node and the scope for the queued commands, and assembles the reply.
 //!
-//! In a cluster, only its commands on keys go to the node that runs the transaction. The others (PUBLISH, PING, CLIENT) concern the
-//! client's connection and node, so they run on that node afterwards, and their replies are merged in.
+//! In a cluster, only its commands on keys go to the node that runs the transaction (`split.rs`).
 //!
+//! Invariant: the commands on keys run as one transaction, or not at all.
 //! Invariant: the keyless commands run only if the commands on keys took effect, so no message reports a write that did not happen.
 
 use std::collections::BTreeSet;
 
-use annulus_kv::coordinator::{ConsistencyLevels, ForwardedReply};
+use annulus_kv::coordinator::{Cluster, ConsistencyLevels, ForwardedReply};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
 use annulus_kv::wire::CommandVerdict;
 use annulus_resp::split_replies;
 
-use crate::command::{CommandError, CommandFlags, OwnedArgs, resolve};
+use crate::command::{CommandError, CommandFlags, OwnedArgs, resolve, resolve_in_txn};
 use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::scripts::{NO_SCRIPT, ScriptRuntime};
 use crate::server::txn::encode::{Routing, decode_exec, encode_exec};
-use crate::server::txn::keys::{RunsOn, can_defer_keyless, placements, txn_keys};
+use crate::server::txn::keys::{touches_keys, txn_keys, uses_databases};
+use crate::server::txn::policy::COMMAND_TOO_LARGE;
 use crate::server::txn::route::ClusterTxn;
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
 use crate::server::txn::script::{for_forwarding, inline_sources, is_cached};
-use crate::session::{CommandQueue, Watched};
+use crate::server::txn::split::SplitExec;
+use crate::server::txn::watch;
+use crate::session::{CommandQueue, ReplyMode, SessionLevels, Watched};
 
 /// The reply to an `EXEC` if a command was refused while it was queued.
 const QUEUE_BROKEN: CommandError = CommandError::text("EXECABORT Transaction discarded because of previous errors.");
+
+/// The reply to an `EXEC` whose client may rely on a key that is not watched.
+const WATCH_FAILED: CommandError = CommandError::text(
+    "EXECABORT Transaction discarded because of: an earlier WATCH has failed; the transaction was not executed",
+);
+
+/// At a weak level, an executor of the previous release does not say why it could not lock the keys.
+const NOT_LOCKED: CommandError = CommandError::text(
+    "UNAVAILABLE no majority of the replicas is reachable, or the keys are too large to process atomically; the command was not executed",
+);
 
 /// The reply to each command of a forwarded transaction if one of them is of a later release.
 const UNKNOWN_TO_LEADER: &str =
@@ -36,12 +49,14 @@ impl Reactor {
         let Some(queue) = stage.session.queue.take() else {
             return stage.refuse(exec, &CommandError::text("ERR EXEC without MULTI"));
         };
+        let is_guarded = stage.session.watched.is_complete();
         let watched = stage.session.watched.take();
         stage.session.sync_txn_counts();
         stage.session.levels.begin_exec();
         stage.session.in_exec = true;
         match queue.aborted {
             true => stage.refuse(exec, &QUEUE_BROKEN),
+            false if !is_guarded => stage.refuse(exec, &WATCH_FAILED),
             false => self.run_queue(stage, exec, &queue, &watched).await,
         }
         stage.session.levels.end_exec();
@@ -61,9 +76,9 @@ impl Reactor {
         stage.end(before, Some(exec.resolved));
         stage.recheck_queue(&mut commands);
         let started = self.clock.monotonic();
-        let outcome = match stage.is_isolated {
-            true => Txn::new(&commands, watched, &self.scripting).run(stage, TxnScope::standalone(&commands)).await,
-            false => Box::pin(self.run_queue_in_cluster(stage, &commands, watched)).await,
+        let outcome = match self.services.coordinator.cluster() {
+            None => Txn::new(&commands, watched, &self.scripting).run(stage, TxnScope::standalone(&commands)).await,
+            Some(cluster) => Box::pin(self.run_queue_in_cluster(stage, cluster, &commands, watched)).await,
         };
         match outcome {
             TxnOutcome::WatchChanged => {
@@ -85,40 +100,36 @@ impl Reactor {
         self.services.stats.count_txn_commands(commands.iter().map(|part| part.resolved.index), share_ns);
     }
 
-    /// Runs a transaction in a cluster: atomically if possible, else sequentially.
+    /// Runs the commands on keys on their executor, then the others here.
     async fn run_queue_in_cluster(
         &self,
         stage: &mut ExecContext<'_>,
+        cluster: &Cluster,
         commands: &[ParsedCommand<'_>],
         watched: &[Watched],
     ) -> TxnOutcome {
-        match self.run_atomically(stage, commands, watched).await {
-            TxnOutcome::NeedsSequential => {
-                Txn::new(commands, watched, &self.scripting).run(stage, TxnScope::Sequential(self)).await
-            }
-            outcome => outcome,
+        let uses_data = |part: &ParsedCommand<'_>| touches_keys(part) || uses_databases(part);
+        if !commands.iter().any(uses_data) {
+            return stage.run_without_data(commands, watched).await;
         }
-    }
-
-    /// Runs the commands on keys on their leader, then the others here.
-    async fn run_atomically(
-        &self,
-        stage: &mut ExecContext<'_>,
-        commands: &[ParsedCommand<'_>],
-        watched: &[Watched],
-    ) -> TxnOutcome {
-        let Some(cluster) = self.services.coordinator.cluster().filter(|_| can_defer_keyless(commands)) else {
-            return TxnOutcome::NeedsSequential;
+        let txn = ClusterTxn { commands, watched, levels: stage.session_levels(), routing: Routing::EXEC };
+        if commands.iter().all(uses_data) {
+            return self.run_on_executor(stage, cluster, txn).await;
+        }
+        let split = match SplitExec::new(stage, commands).await {
+            Ok(split) => split,
+            Err(error) => return stage.fail_all(commands, &error),
         };
+        let txn = ClusterTxn { commands: &split.for_executor(), levels: split.levels(), ..txn };
         let before = stage.output.len();
-        let for_leader = placements(commands).filter(|(_, runs_on)| *runs_on != RunsOn::Origin);
-        let for_leader: Vec<ParsedCommand<'_>> = for_leader.map(|(part, _)| *part).collect();
-        let txn = ClusterTxn { commands: &for_leader, watched, levels: stage.session_levels(), routing: Routing::EXEC };
+        let settings = stage.session.settings();
+        stage.session.replies = ReplyMode::default();
+        stage.session.levels = SessionLevels::new(txn.levels.read, txn.levels.write);
         let outcome = self.run_on_executor(stage, cluster, txn).await;
-        if matches!(outcome, TxnOutcome::Done | TxnOutcome::Failed)
-            && placements(commands).any(|(_, runs_on)| runs_on != RunsOn::Leader)
-        {
-            stage.run_keyless(commands, before, outcome == TxnOutcome::Done).await;
+        stage.session.restore(settings);
+        if matches!(outcome, TxnOutcome::Done | TxnOutcome::Failed) {
+            let replies = stage.output.split_off(before);
+            split.finish(stage, &replies, outcome == TxnOutcome::Done).await;
         }
         outcome
     }
@@ -150,13 +161,13 @@ impl ExecContext<'_> {
     }
 
     /// Runs a transaction that another node has forwarded. Its replies are concatenated; there are none if it did not run.
-    /// Returns `None` if this node cannot lead its log, so that the next replica has to.
+    /// Returns `None` if this node cannot decode it or lead its log, so that the next replica has to.
     pub(in crate::server) async fn run_forwarded_exec(
         &mut self,
         (routing, encoded): (Option<Routing>, &[u8]),
         scripting: &ScriptRuntime,
     ) -> Option<CommandVerdict> {
-        let Some((queue, watched)) = decode_exec(encoded) else { return Some(CommandVerdict::Sequential) };
+        let (queue, watched) = decode_exec(encoded)?;
         self.session.in_exec = routing.is_none_or(|routing| routing.is_exec);
         let mut commands = queued_commands(&queue);
         if commands.len() < queue.count() {
@@ -203,7 +214,6 @@ impl ExecContext<'_> {
             TxnOutcome::Done => CommandVerdict::Done,
             TxnOutcome::Failed => CommandVerdict::Failed,
             TxnOutcome::WatchChanged | TxnOutcome::WatchUnknown(_) => CommandVerdict::Changed,
-            TxnOutcome::NeedsSequential => CommandVerdict::Sequential,
             TxnOutcome::NotLeader => CommandVerdict::NotLeader,
         })
     }
@@ -217,7 +227,9 @@ impl ExecContext<'_> {
     ) -> TxnOutcome {
         match replied {
             Ok(ForwardedReply { verdict: CommandVerdict::Changed, .. }) => TxnOutcome::WatchChanged,
-            Ok(ForwardedReply { verdict: CommandVerdict::Sequential, .. }) => TxnOutcome::NeedsSequential,
+            Ok(ForwardedReply { verdict: CommandVerdict::Sequential, .. }) => {
+                self.fail_all(commands, &if levels.write.has_query() { COMMAND_TOO_LARGE } else { NOT_LOCKED })
+            }
             Ok(ForwardedReply { verdict: CommandVerdict::NeedsGlobalLog, .. }) => TxnOutcome::Elsewhere(GLOBAL_LOG),
             Ok(ForwardedReply { verdict: CommandVerdict::UnknownScript, .. }) => self.fail_all(commands, &NO_SCRIPT),
             Ok(ForwardedReply { verdict: CommandVerdict::NotLeader, .. }) | Err(Failure::NotFirst) => {
@@ -235,27 +247,21 @@ impl ExecContext<'_> {
         }
     }
 
-    fn append_reply(&mut self, part: &ParsedCommand<'_>, reply: &[u8]) {
+    pub(super) fn append_reply(&mut self, part: &ParsedCommand<'_>, reply: &[u8]) {
         let before = self.output.len();
         self.output.extend_from_slice(reply);
         self.end(before, Some(part.resolved));
     }
 
-    /// Runs the commands that belong on the client's node, and merges their replies with the leader's, which start at `before`. Unless
-    /// the leader has `committed`, they get its error instead.
-    async fn run_keyless(&mut self, commands: &[ParsedCommand<'_>], before: usize, committed: bool) {
-        let from_leader = self.output.split_off(before);
-        let mut replies = split_replies(&from_leader);
-        // Empty if the client has turned replies off.
-        let error = split_replies(&from_leader).next().unwrap_or_default();
-        for (part, runs_on) in placements(commands) {
-            let reply = if runs_on == RunsOn::Origin { None } else { replies.next() };
-            match runs_on {
-                RunsOn::Leader => self.output.extend_from_slice(reply.unwrap_or_default()),
-                _ if committed => self.run(part, NO_LIMIT).await,
-                _ => self.append_reply(part, error),
-            }
+    /// Runs a transaction that has nothing to lock, because none of its commands uses a key.
+    async fn run_without_data(&mut self, commands: &[ParsedCommand<'_>], watched: &[Watched]) -> TxnOutcome {
+        if let Err(outcome) = watch::check(self, watched).await {
+            return outcome;
         }
+        for command in commands {
+            self.run(command, NO_LIMIT).await;
+        }
+        TxnOutcome::Done
     }
 }
 
@@ -264,7 +270,7 @@ fn queued_commands(queue: &CommandQueue) -> Vec<ParsedCommand<'_>> {
     (0..queue.count())
         .filter_map(|index| {
             let args = queue.command(index);
-            resolve(args).ok().map(|resolved| ParsedCommand { resolved, args })
+            resolve_in_txn(args).ok().map(|resolved| ParsedCommand { resolved, args })
         })
         .collect()
 }

@@ -99,15 +99,6 @@ pub(super) fn log_of(coordinator: &Coordinator, keys: &[KeyRef<'_>]) -> Option<P
     partitions.reduce(|log, partition| if log == partition { log } else { GLOBAL_LOG })
 }
 
-/// Whether an `EXEC` has a command on data, and its keyless commands can be deferred until after those.
-pub(super) fn can_defer_keyless(commands: &[ParsedCommand<'_>]) -> bool {
-    let last = commands.iter().rposition(|part| touches_keys(part) || uses_databases(part));
-    let changes_libraries = |part: &ParsedCommand<'_>| part.resolved.command.flags.has(CommandFlags::CHANGES_LIBRARIES);
-    let last_call = commands.iter().rposition(ParsedCommand::is_function).unwrap_or(0);
-    last.is_some_and(|last| !commands[..last].iter().any(affects_later_commands))
-        && !commands[..last_call].iter().any(changes_libraries)
-}
-
 /// A channel does not count as a key.
 pub(super) fn touches_keys(part: &ParsedCommand<'_>) -> bool {
     let command = part.resolved.command;
@@ -125,7 +116,7 @@ pub(in crate::server) fn is_single_slot(database: Database, command: &Command, a
     share_slot(command_keys(database, command, args))
 }
 
-/// The key on whose leader an atomic command runs, or `None` if any node runs it.
+/// The key to whose leader the previous release may forward an atomic command as it is.
 pub(in crate::server) fn routing_key<'a>(database: Database, command: &Command, args: Args<'a>) -> Option<KeyRef<'a>> {
     let mut keys = command_keys(database, command, args);
     let first = keys.next().filter(|_| command.flags.has(CommandFlags::ATOMIC) && !runs_anywhere(command))?;
@@ -142,43 +133,13 @@ fn runs_anywhere(command: &Command) -> bool {
     flags.has(CommandFlags::GLOBAL) || flags.has(CommandFlags::STREAMS) && flags.has(CommandFlags::READONLY)
 }
 
-/// Whether a keyless command changes what later commands do or reply, so that it cannot be deferred until after them.
-fn affects_later_commands(part: &ParsedCommand<'_>) -> bool {
-    let is_named = |name: &&str| part.args.get(0).eq_ignore_ascii_case(name.as_bytes());
-    ["script", "hello", "consistency"].iter().any(is_named) || part.resolved.command.name == "reply"
-}
-
-/// Where a command of an atomic `EXEC` runs.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum RunsOn {
-    /// On the leader, under the transaction's locks.
-    Leader,
-    /// On the client's node, after the commit.
-    Origin,
-    /// On both: `SELECT`.
-    Both,
-}
-
-/// Each command with the node that runs it. A script may publish too, so if there is one, all messages are sent from the leader, which
-/// keeps them in order.
-pub(super) fn placements<'p, 'a>(
-    commands: &'p [ParsedCommand<'a>],
-) -> impl Iterator<Item = (&'p ParsedCommand<'a>, RunsOn)> {
-    let has_script = commands.iter().any(ParsedCommand::is_script);
-    commands.iter().map(move |part| match part.resolved.command.name {
-        "select" => (part, RunsOn::Both),
-        "publish" | "spublish" if has_script => (part, RunsOn::Leader),
-        _ => (part, if touches_keys(part) || uses_databases(part) { RunsOn::Leader } else { RunsOn::Origin }),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use annulus_base::types::Database;
     use annulus_kv::replica::Fingerprint;
     use annulus_model::causality::Time;
 
-    use super::{can_defer_keyless, needs_whole_store, routing_key, share_slot, txn_keys};
+    use super::{needs_whole_store, routing_key, share_slot, txn_keys};
     use crate::command::{OwnedArgs, resolve};
     use crate::server::pipeline::command::ParsedCommand;
     use crate::session::Watched;
@@ -202,10 +163,6 @@ mod tests {
             ("SORT {t}b STORE {t}c", "t", true),
             ("SORT {t}b BY w*", "t", false),
             ("FLUSHALL", "t", false),
-            ("SCRIPT LOAD x", "t", false),
-            ("HELLO 3", "t", false),
-            ("CONSISTENCY WRITE ALL", "t", false),
-            ("CLIENT REPLY OFF", "t", false),
         ] {
             let commands = ["SET {t}a 1", line, "GET {t}a", "SCRIPT FLUSH"];
             let commands = commands.map(|line| line.split(' ').map(str::as_bytes).collect::<OwnedArgs>());
@@ -215,7 +172,7 @@ mod tests {
             let watched = [Watched { database: Database(3), key: watched_key.into(), fingerprint: seen }];
             let is_in_one_slot =
                 share_slot(txn_keys(Database(3), &parts, &watched).into_iter()) && !parts.iter().any(needs_whole_store);
-            assert_eq!(is_in_one_slot && can_defer_keyless(&parts), expected, "{line}");
+            assert_eq!(is_in_one_slot, expected, "{line}");
         }
     }
 

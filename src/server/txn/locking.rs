@@ -43,9 +43,8 @@ pub(super) async fn attempt(
             Err(Abort::Restart)
         }
         Err(LockError::NeedsGlobalLog) => Ok(TxnOutcome::Elsewhere(GLOBAL_LOG)),
-        Err(LockError::TooLarge) if txn.may_run_sequentially => Ok(TxnOutcome::NeedsSequential),
         Err(LockError::TooLarge) => Err(Abort::TooLarge),
-        Err(LockError::Failed(failure)) => txn.after_failure(failure),
+        Err(LockError::Failed(failure)) => Txn::after_failure(failure),
     };
     txn.locking = matches!(result, Err(Abort::Restart)).then_some(state);
     result
@@ -105,6 +104,7 @@ async fn run_slowly(
         let together = &rest[..count];
         rest = &rest[count.max(1)..];
         stage.check_short_input(command)?;
+        txn.scripts.follow_libraries(command);
         match turn {
             None => break,
             Some(_) if count > 0 => stage.run_on_thread(together, txn, turn).await?,

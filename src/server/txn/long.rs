@@ -23,7 +23,7 @@ use crate::server::txn::encode::Routing;
 use crate::server::txn::keys::touches_keys;
 use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
 use crate::server::txn::route::ClusterTxn;
-use crate::server::txn::runner::{Abort, Txn, TxnOutcome, TxnScope};
+use crate::server::txn::runner::{Abort, Txn, TxnScope};
 use crate::session::Session;
 
 impl Reactor {
@@ -48,13 +48,12 @@ impl Reactor {
         // Locks need a majority, which a read at these levels must not depend on.
         let is_weak = is_read && matches!(levels.read, ConsistencyLevel::One | ConsistencyLevel::LocalOne);
         let locking = ClusterTxn { commands, watched: &[], levels, routing: Routing::COMMAND };
-        if !is_weak && self.run_on_executor(stage, cluster, locking).await != TxnOutcome::NeedsSequential {
-            return;
-        }
-        if is_read && is_single_key(part.resolved.command, part.args.count()) {
+        if !is_weak {
+            self.run_on_executor(stage, cluster, locking).await;
+        } else if is_single_key(part.resolved.command, part.args.count()) {
             self.read_on_replica(stage, part).await;
         } else {
-            txn.run(stage, TxnScope::Sequential(self)).await;
+            stage.run(part, NO_LIMIT).await;
         }
     }
 
@@ -64,7 +63,7 @@ impl Reactor {
         let coordinator = &self.services.coordinator;
         let epoch = coordinator.epoch();
         match coordinator.route(stage.batch, part.args.buffer(), run.operations()) {
-            Some(members) => _ = self.forward_planned(stage, part, run, members, epoch, None).await,
+            Some(members) => _ = self.forward_planned(stage, part, run, members, epoch).await,
             None => stage.resume(run, part, NO_LIMIT).await,
         }
     }

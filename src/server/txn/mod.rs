@@ -9,7 +9,6 @@
 //! | `Exclusive` | `exclusive.rs` | standalone node | all other writers wait |
 //! | `Slot` | `slot.rs` | leader of the key | the key's lock on that leader |
 //! | `Locking` | `locking.rs` | leader of a transaction log | locks on a majority of each key's replicas |
-//! | `Sequential` | `sequential.rs` | the client's node | none: one command after the other |
 //!
 //! `route.rs` chooses the scope and the node in a cluster.
 //!
@@ -33,8 +32,8 @@ mod policy;
 mod route;
 mod runner;
 mod script;
-mod sequential;
 mod slot;
+mod split;
 mod watch;
 mod written;
 

@@ -62,27 +62,22 @@ pub(super) enum AfterAbort {
     Fail(CommandError),
 }
 
-impl TxnScope<'_> {
+impl TxnScope {
     pub(super) fn limits(self) -> TxnLimits {
         match self {
             TxnScope::Local => TxnLimits { key_misses: 8, script_time: Duration::from_millis(1), ..NO_RETRY },
             TxnScope::Locking(_) => LOCKING,
             // A script without declared keys may find one.
             TxnScope::Slot => TxnLimits { restarts: 16, key_misses: 2, speculate_after: None, ..LOCKING },
-            // Neither runs a script on the reactor itself.
-            TxnScope::Exclusive | TxnScope::Sequential(_) => NO_RETRY,
+            // It runs no script on the reactor itself.
+            TxnScope::Exclusive => NO_RETRY,
         }
-    }
-
-    /// Whether an attempt ends in [`Abort::Long`] instead of keeping other clients waiting.
-    pub(super) fn limits_work(self) -> bool {
-        matches!(self, TxnScope::Local | TxnScope::Exclusive | TxnScope::Locking(_) | TxnScope::Slot)
     }
 
     /// What follows an abort that cannot be retried, or has been retried too often.
     fn give_up(self, abort: &Abort) -> AfterAbort {
         use AfterAbort::{Fail, RetryExclusive, RetryLocking};
-        use TxnScope::{Exclusive, Local, Locking, Sequential, Slot};
+        use TxnScope::{Exclusive, Local, Locking, Slot};
         match (self, abort) {
             (_, Abort::Failure(failure)) => Fail(CommandError::from(failure)),
             // The key's leader has changed while the commands ran.
@@ -100,8 +95,7 @@ impl TxnScope<'_> {
 
             (Slot, _) => RetryLocking,
             (Locking(_), Abort::TooLarge) => Fail(COMMAND_TOO_LARGE),
-            // `Sequential` never aborts: each command reports its own error.
-            (Locking(_) | Sequential(_), _) => Fail(TOO_MANY_RESTARTS),
+            (Locking(_), _) => Fail(TOO_MANY_RESTARTS),
         }
     }
 }
@@ -123,7 +117,7 @@ impl RetryCounts {
     }
 
     /// Counts `abort` and decides what follows it.
-    pub(super) fn recover(&mut self, scope: TxnScope<'_>, abort: &Abort) -> AfterAbort {
+    pub(super) fn recover(&mut self, scope: TxnScope, abort: &Abort) -> AfterAbort {
         let (count, limit) = match abort {
             Abort::Restart => (&mut self.restarts, scope.limits().restarts),
             Abort::MissingKeys(_) => (&mut self.key_misses, scope.limits().key_misses),
@@ -144,7 +138,7 @@ mod tests {
     use crate::command::CommandError;
     use crate::server::txn::runner::{Abort, TxnScope};
 
-    const LOCKING: TxnScope<'_> = TxnScope::Locking(None);
+    const LOCKING: TxnScope = TxnScope::Locking(None);
     const MISS: Abort = Abort::MissingKeys(Vec::new());
 
     fn fail(text: &'static str) -> AfterAbort {
@@ -152,7 +146,7 @@ mod tests {
     }
 
     /// The number of attempts if all of them end in `abort`, and what follows the last one.
-    fn exhaust(scope: TxnScope<'_>, abort: &Abort) -> (usize, AfterAbort) {
+    fn exhaust(scope: TxnScope, abort: &Abort) -> (usize, AfterAbort) {
         let mut retries = RetryCounts::default();
         let mut attempts = (1..10_000).map(|attempt| (attempt, retries.recover(scope, abort)));
         attempts.find(|(_, recovery)| *recovery != AfterAbort::Retry).expect("retries are bounded")

@@ -26,7 +26,9 @@ use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::scripts::ScriptRuntime;
 use crate::server::txn::encode::{Routing, encode_exec};
-use crate::server::txn::keys::{KeyRef, keys_by_command, log_of, needs_whole_store, txn_keys, uses_databases};
+use crate::server::txn::keys::{
+    KeyRef, is_single_slot, keys_by_command, log_of, needs_whole_store, txn_keys, uses_databases,
+};
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
 use crate::server::txn::script::is_cached;
 use crate::session::Watched;
@@ -55,7 +57,7 @@ impl<'a> ClusterTxn<'a> {
         self.to_txn(scripting).run(exec, scope).await
     }
 
-    fn first_scope(self, exec: &ExecContext<'_>) -> TxnScope<'static> {
+    fn first_scope(self, exec: &ExecContext<'_>) -> TxnScope {
         let keys = txn_keys(exec.session.database, self.commands, self.watched);
         if self.routing.is_global {
             TxnScope::Locking(Some(GLOBAL_LOG))
@@ -68,45 +70,34 @@ impl<'a> ClusterTxn<'a> {
 
     fn to_txn(self, scripting: &'a ScriptRuntime) -> Txn<'a> {
         let mut txn = Txn::new(self.commands, self.watched, scripting);
-        txn.may_run_sequentially = self.routing.is_exec || !self.commands.iter().any(must_be_atomic);
-        txn.needs_majority = self.levels.write.has_query();
         txn.levels = self.levels;
         txn
     }
 }
 
-/// Whether a command fails rather than run in steps.
-pub(super) fn must_be_atomic(command: &ParsedCommand<'_>) -> bool {
-    command.is_script() || command.resolved.command.flags.has(CommandFlags::ONE_SLOT)
-}
-
 impl ExecContext<'_> {
-    /// Runs one command as a transaction on this node, for a sender that cannot take it to another log. Returns `false`, with nothing
-    /// done, if its keys are too large to lock.
-    pub(super) async fn run_command_here(&mut self, command: &ParsedCommand<'_>, scripting: &ScriptRuntime) -> bool {
-        let chosen = self.session.levels;
+    /// Runs one command as a transaction on this node. A node of the previous release has forwarded it as it is, and cannot take it
+    /// to another log.
+    pub(in crate::server) async fn run_as_leader(&mut self, command: &ParsedCommand<'_>, scripting: &ScriptRuntime) {
         let commands = slice::from_ref(command);
         let routed = ClusterTxn { commands, watched: &[], levels: self.session_levels(), routing: Routing::COMMAND };
         if !self.validate(command) {
-            return true;
+            return;
         }
         let timeout = self.services.coordinator.cluster().map_or(Duration::ZERO, |cluster| cluster.options().timeout);
         let deadline = Instant::now() + timeout;
-        let scope = routed.first_scope(self);
+        let scope = match is_single_slot(self.session.database, command.resolved.command, command.args) {
+            true => routed.first_scope(self),
+            false => TxnScope::Locking(None),
+        };
         loop {
-            let mut txn = Txn { needs_majority: true, ..routed.to_txn(scripting) };
-            match txn.run(self, scope).await {
+            match routed.to_txn(scripting).run(self, scope).await {
                 // The global log may only have locked one of the keys for a moment.
                 TxnOutcome::Elsewhere(_) if Instant::now() + REROUTE_DELAY < deadline => sleep(REROUTE_DELAY).await,
                 TxnOutcome::Elsewhere(_) | TxnOutcome::NotLeader => {
-                    self.refuse(command, &CommandError::from(&Failure::NotFirst));
-                    return true;
+                    return self.refuse(command, &CommandError::from(&Failure::NotFirst));
                 }
-                TxnOutcome::NeedsSequential => {
-                    self.session.levels = chosen;
-                    return false;
-                }
-                _ => return true,
+                _ => return,
             }
         }
     }
@@ -195,33 +186,30 @@ impl Reactor {
         stage.accept_replies(txn.commands, txn.levels, replied)
     }
 
-    /// Runs one command as a transaction. Returns `false`, with nothing done, if it has to run without locks.
-    pub(super) async fn run_command_on_executor(
+    /// Runs one command as a transaction, unless it is a read that needs no locks.
+    pub(super) async fn run_command_in_cluster(
         &self,
         stage: &mut ExecContext<'_>,
         cluster: &Cluster,
         part: &ParsedCommand<'_>,
-    ) -> bool {
-        let (flags, chosen, mut levels) = (part.resolved.command.flags, stage.session.levels, stage.session_levels());
+    ) {
+        let flags = part.resolved.command.flags;
+        let mut levels = stage.session_levels();
         if flags.has(CommandFlags::READONLY) && !part.is_script() {
             let is_weak = matches!(levels.read, ConsistencyLevel::One | ConsistencyLevel::LocalOne);
             let is_plain_read = !needs_whole_store(part) && part.resolved.command.key_indexes(part.args).count() < 2;
             // A blocking XREAD goes on to wait for entries after the ids that it has found on this node.
             let blocks = flags.has(CommandFlags::BLOCKING) && part.resolved.command.blocking_spec(part.args).is_some();
             if is_weak || is_plain_read || blocks {
-                return false;
+                return stage.run(part, NO_LIMIT).await;
             }
             levels.write = ConsistencyLevel::Quorum;
         }
         if !stage.validate(part) {
-            return true;
+            return;
         }
         let txn = ClusterTxn { commands: slice::from_ref(part), watched: &[], levels, routing: Routing::COMMAND };
-        let has_run = self.run_on_executor(stage, cluster, txn).await != TxnOutcome::NeedsSequential;
-        if !has_run {
-            stage.session.levels = chosen;
-        }
-        has_run
+        self.run_on_executor(stage, cluster, txn).await;
     }
 }
 

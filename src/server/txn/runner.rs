@@ -13,17 +13,16 @@ use annulus_kv::coordinator::{ConsistencyLevels, LockingTxn};
 use annulus_kv::replica::Failure;
 
 use crate::command::{CommandError, CommandFlags};
-use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::scripts::{ScriptContext, ScriptRuntime};
 use crate::server::txn::keys::{OwnedKey, needs_whole_store};
 use crate::server::txn::policy::{AfterAbort, RetryCounts};
-use crate::server::txn::{exclusive, local, locking, sequential, slot};
+use crate::server::txn::{exclusive, local, locking, slot};
 use crate::session::Watched;
 
 /// How a transaction is isolated and committed.
 #[derive(Clone, Copy)]
-pub(super) enum TxnScope<'a> {
+pub(super) enum TxnScope {
     /// On a standalone node, under the locks of its keys.
     Local,
     /// On a standalone node, under the exclusive lock of the store.
@@ -32,11 +31,9 @@ pub(super) enum TxnScope<'a> {
     Slot,
     /// On the leader of this transaction log, under locks on the keys' replicas. Without a log, the keys choose one.
     Locking(Option<PartitionId>),
-    /// In a cluster, without atomicity. The reactor forwards each command to its own coordinator.
-    Sequential(&'a Reactor),
 }
 
-impl TxnScope<'_> {
+impl TxnScope {
     /// The scope in which a standalone node starts `commands`.
     pub(super) fn standalone(commands: &[ParsedCommand<'_>]) -> Self {
         let waits = |part: &ParsedCommand<'_>| part.resolved.command.flags.has(CommandFlags::CHANGES_LIBRARIES);
@@ -59,8 +56,6 @@ pub(super) enum TxnOutcome {
     WatchChanged,
     /// A watched key could not be read.
     WatchUnknown(CommandError),
-    /// It cannot run atomically. The caller, or the node that forwarded it, has to run it sequentially.
-    NeedsSequential,
     /// Another node has to run it.
     NotLeader,
     /// It has turned out to need this transaction log, which another node leads.
@@ -99,10 +94,6 @@ pub(super) struct Txn<'a> {
     pub(super) scripts: ScriptContext<'a>,
     /// The consistency levels of all its commands, in a cluster.
     pub(super) levels: ConsistencyLevels,
-    /// Whether its commands may run one by one if its keys cannot be locked.
-    pub(super) may_run_sequentially: bool,
-    /// Whether it fails even so if no majority is reachable.
-    pub(super) needs_majority: bool,
     pub(super) locking: Option<Box<LockingTxn>>,
     /// Whether an attempt has ended in [`Abort::Long`].
     pub(super) is_long: bool,
@@ -124,8 +115,6 @@ impl<'a> Txn<'a> {
             discovered,
             scripts,
             levels,
-            may_run_sequentially: true,
-            needs_majority: true,
             locking: None,
             is_long: false,
             has_used_thread: Cell::new(false),
@@ -133,20 +122,15 @@ impl<'a> Txn<'a> {
     }
 
     /// What follows a failure of the cluster.
-    pub(super) fn after_failure(&self, failure: Failure) -> Result<TxnOutcome, Abort> {
+    pub(super) fn after_failure(failure: Failure) -> Result<TxnOutcome, Abort> {
         match failure {
-            // At a level that needs no majority, the commands may still succeed one by one.
-            Failure::Unavailable(_) if self.may_run_sequentially && !self.needs_majority => {
-                Ok(TxnOutcome::NeedsSequential)
-            }
             Failure::NotFirst | Failure::Deposed | Failure::Moved => Ok(TxnOutcome::NotLeader),
             failure => Err(Abort::Failure(failure)),
         }
     }
 
     /// Runs the transaction, starting in `scope`, and appends its replies to the output.
-    pub(super) async fn run(&mut self, stage: &mut ExecContext<'_>, mut scope: TxnScope<'_>) -> TxnOutcome {
-        // Not always zero: a command of a sequential EXEC must keep the replies and messages of those before it.
+    pub(super) async fn run(&mut self, stage: &mut ExecContext<'_>, mut scope: TxnScope) -> TxnOutcome {
         let (replies, messages) = (stage.output.len(), stage.batch.deferred_bytes());
         let denials = stage.session.script_denials.len();
         let traced = stage.session.script_trace.as_ref().map_or(0, |trace| trace.as_bytes().len());
@@ -160,14 +144,13 @@ impl<'a> Txn<'a> {
             }
             self.scripts.refresh_libraries();
             self.scripts.speculates = retries.should_speculate(&limits);
-            let was_limited = stage.batch.limit_work(!self.is_long && scope.limits_work());
+            let was_limited = stage.batch.limit_work(!self.is_long);
             // Boxing keeps the rarer scopes out of every connection's future.
             let attempted = match scope {
                 TxnScope::Local => local::attempt(stage, self).await,
                 TxnScope::Exclusive => Box::pin(exclusive::attempt(stage, self)).await,
                 TxnScope::Slot => Box::pin(slot::attempt(stage, self)).await,
                 TxnScope::Locking(log) => Box::pin(locking::attempt(stage, self, log)).await,
-                TxnScope::Sequential(reactor) => Ok(Box::pin(sequential::attempt(stage, self, reactor)).await),
             };
             self.is_long |= matches!(attempted, Err(Abort::Long));
             stage.batch.limit_work(was_limited);

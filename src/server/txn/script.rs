@@ -52,7 +52,7 @@ pub(super) fn is_cached(part: &ParsedCommand<'_>, cache: &ScriptCache) -> Option
     Some(cache.get(digest).is_some())
 }
 
-fn is_evalsha(part: &ParsedCommand<'_>) -> bool {
+pub(super) fn is_evalsha(part: &ParsedCommand<'_>) -> bool {
     part.resolved.command.name.starts_with("evalsha")
 }
 

@@ -50,12 +50,11 @@ async fn attempt_on_key(stage: &mut ExecContext<'_>, txn: &Txn<'_>, key: &OwnedK
     let database = stage.session.database;
     stage.batch.set_levels(txn.levels);
     let result = with_lock(stage, key, |stage, locked| local::run_locked(stage, txn, locked)).await;
-    // A sequential fallback checks the watched keys at a quorum, whatever the session's level.
     stage.batch.reset_levels();
     // The client's node repeats each SELECT for the connection.
     stage.session.select(database);
     match result {
-        Err(Abort::Failure(failure)) => txn.after_failure(failure),
+        Err(Abort::Failure(failure)) => Txn::after_failure(failure),
         result => result,
     }
 }

@@ -107,9 +107,7 @@ enum StepOutcome {
 
 /// Whether an error is about the cluster's state rather than the command.
 fn is_cluster_error(error: &str) -> bool {
-    ["TIMEOUT ", "UNAVAILABLE ", "LOADING ", "BUSY ", "MISCONF ", "EXECABORT a watched"]
-        .iter()
-        .any(|word| error.starts_with(word))
+    ["TIMEOUT ", "UNAVAILABLE ", "LOADING ", "BUSY ", "MISCONF "].iter().any(|word| error.starts_with(word))
 }
 
 /// Classifies a step by its replies.

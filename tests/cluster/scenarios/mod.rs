@@ -24,6 +24,7 @@ pub(crate) mod key_locks;
 pub(crate) mod key_locks_cluster;
 pub(crate) mod key_locks_log;
 pub(crate) mod key_locks_repair;
+pub(crate) mod keyless_commands;
 pub(crate) mod large_clusters;
 pub(crate) mod large_collections;
 mod large_lists;

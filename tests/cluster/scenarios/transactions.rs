@@ -175,7 +175,7 @@ fn slot_transaction_accepts_every_kind_of_command() {
         let answer = trio.ask(node, &format!("MULTI\n{queued}\nEXEC\nGET {{t}}m\nCLIENT GETNAME"));
         assert!(answer.ends_with(&format!("*10\r\n{replies}\r\n$1\r\n3\r\n$4\r\nmine\r\n")), "{node}: {answer}");
         trio.expect_ok(node, "SCRIPT FLUSH");
-        // Its key is in another slot, so each command runs separately.
+        // Its key is in another slot.
         let answer = trio.ask(node, &format!("MULTI\nSET u 1\nEVAL {script} 0\nEXEC"));
         assert!(answer.ends_with("*2\r\n+OK\r\n:3\r\n"), "{node}: {answer}");
     }
@@ -273,9 +273,15 @@ fn levels_set_before_multi_apply_to_exec() {
     trio.inject(Fault::Die(1, CrashKind::Kill));
     trio.world.advance(Duration::from_secs(1));
     let answer = trio.ask(0, "CONSISTENCY NEXT WRITE ONE\nMULTI\nSET a 1\nSET b 2\nEXEC\nSET c 3");
-    assert!(answer.contains("*2\r\n+OK\r\n+OK\r\n-UNAVAILABLE write needs 2 of 3 replicas"), "{answer}");
+    assert_eq!(answer.matches("-UNAVAILABLE").count(), 3, "a transaction needs a majority at any level: {answer}");
+    for line in ["RENAME k a", "MSETNX a 1 b 2", "COPY k {k}2"] {
+        assert!(trio.ask_at(0, "ONE", line).starts_with("-UNAVAILABLE"), "{line}");
+    }
+    assert_eq!(trio.ask_at(0, "ONE", "EXISTS a b {k}2"), ":0\r\n");
     // Only a majority knows whether a watched key has changed. Without one, EXEC fails instead of retrying forever.
     let answer = trio.ask(0, "CONSISTENCY READ ONE WRITE ONE\nWATCH k\nMULTI\nSET k w\nEXEC\nGET k");
+    assert!(answer.contains("*1\r\n-UNAVAILABLE") && answer.ends_with("$1\r\nv\r\n"), "{answer}");
+    let answer = trio.ask(0, "CONSISTENCY READ ONE WRITE ONE\nWATCH k\nMULTI\nPING\nEXEC\nGET k");
     let refused = "-EXECABORT Transaction discarded because of: UNAVAILABLE read needs 2 of 3 replicas";
     assert!(answer.contains(refused) && answer.ends_with("$1\r\nv\r\n"), "{answer}");
 }

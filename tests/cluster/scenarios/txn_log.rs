@@ -159,14 +159,17 @@ fn token_writes_in_a_transaction_on_one_key_meet_their_level() {
     trio.inject(Fault::Delay(0, 2, LATENCY_MS.into()));
     assert!(vset(&mut trio, "ALL", "a").ends_with(":1\r\n"));
     assert_eq!(siblings(&mut trio, 2, "ONE", &key), ["a"]);
-    for (dead, unmet, met, value) in [(2, "ALL", "QUORUM", "b"), (1, "QUORUM", "ONE", "c")] {
-        trio.inject(Fault::Die(dead, CrashKind::Kill));
-        trio.world.advance(DETECTION_TIME);
-        let refused = vset(&mut trio, unmet, "refused");
-        assert!(refused.starts_with("-UNAVAILABLE"), "{unmet}: {refused}");
-        assert!(vset(&mut trio, met, value).starts_with("*2\r\n"), "{met}");
-        // Lets the release reach the replicas.
-        trio.world.advance(100 * MS);
+    trio.inject(Fault::Die(2, CrashKind::Kill));
+    trio.world.advance(DETECTION_TIME);
+    assert!(vset(&mut trio, "ALL", "refused").starts_with("-UNAVAILABLE"));
+    assert!(vset(&mut trio, "QUORUM", "b").starts_with("*2\r\n"));
+    // Lets the release reach the replicas.
+    trio.world.advance(100 * MS);
+    trio.inject(Fault::Die(1, CrashKind::Kill));
+    trio.world.advance(DETECTION_TIME);
+    for level in ["QUORUM", "ONE"] {
+        let refused = vset(&mut trio, level, "refused");
+        assert!(refused.starts_with("-UNAVAILABLE"), "{level}: {refused}");
     }
-    assert_eq!(siblings(&mut trio, 0, "ONE", &key), ["a", "b", "c"]);
+    assert_eq!(siblings(&mut trio, 0, "ONE", &key), ["a", "b"]);
 }

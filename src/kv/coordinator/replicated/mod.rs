@@ -513,11 +513,6 @@ impl<'a> SegmentRun<'a> {
             Some(QuorumResult::Record(..)) | None => (&nothing, &nothing, None),
         };
         let leadership = read.and_then(|read| segment.reads[read].leadership(self.batch.repropose));
-        let is_change = matches!(operation.action, Action::Change(..));
-        let (database, key) = (operation.database, self.batch.operand(operation.key, self.input));
-        if is_change && self.coordinator.reserved.wait_for(database, key).await && self.is_past_deadline() {
-            return Err(self.deadline_error());
-        }
         let (offset, expected, epoch) = (writes.records().len(), self.batch.expected, segment.terms.epoch);
         let (record, is_quorum) = (writes.records(), read.is_some() || level.has_query());
         let replication = Replication { context, digest, acknowledged, record, expected, epoch, is_quorum };
@@ -529,6 +524,7 @@ impl<'a> SegmentRun<'a> {
             let (fence, has_queried) = (replica.gc().fence(partition), read.is_some());
             let record = writes.records().get(offset..).unwrap_or_default();
             let origin = replica.origin_of(record, self.cluster.options().max_skew);
+            let database = operation.database;
             let written = LocalWrite { index, cell, database, key, offset, level, fence, origin, has_queried };
             writes.add(&written, || segment.view.requirement(level, partition));
             if let Some(receipt) = self.batch.receipt_of(index) {

@@ -1,0 +1,68 @@
+//! Lets a transaction in a cluster call the libraries that it changes. The changes are stored only after its commit, so they are
+//! first applied to a private copy, which goes to the executor as a pseudo-command.
+
+use std::iter::once;
+use std::sync::Arc;
+
+use annulus_base::types::Args;
+use annulus_kv::replica::Failure;
+use annulus_model::ring::Metadata;
+use parking_lot::Mutex;
+
+use crate::command::blocking::OwnedArgs;
+use crate::command::context::{Services, finish_ok, plan_nothing};
+use crate::command::error::{CommandError, Result};
+use crate::command::functions::changes::Editor;
+use crate::command::functions::store;
+use crate::command::lookup::{ResolvedCommand, resolve};
+use crate::command::table::{Command, CommandFlags};
+
+/// Its arguments are the stored forms of the libraries for the calls after it. It is not in the command table, so no client can
+/// send it, and an executor of the previous release refuses the whole transaction.
+pub(crate) static USE_LIBRARIES: Command =
+    Command::new("use-libraries", -1, CommandFlags::NONE, (plan_nothing, finish_ok));
+
+/// Like [`resolve`], for the commands that an executor receives.
+pub(crate) fn resolve_in_txn(args: Args<'_>) -> Result<ResolvedCommand> {
+    if args.get(0) != USE_LIBRARIES.name.as_bytes() {
+        return resolve(args);
+    }
+    // In the statistics it is a part of EXEC.
+    let mut resolved = resolve(once(&b"exec"[..]).collect::<OwnedArgs>().args())?;
+    resolved.command = &USE_LIBRARIES;
+    Ok(resolved)
+}
+
+/// A private copy of the libraries.
+pub(crate) struct LibraryDraft {
+    editor: Editor,
+    metadata: Arc<Mutex<Metadata>>,
+    is_changed: bool,
+}
+
+impl LibraryDraft {
+    pub(crate) fn new(services: &Services) -> LibraryDraft {
+        let catalog = services.libraries.catalog();
+        let entries = catalog.libraries.iter().map(|(name, library)| (store::key(name), library.stored.clone()));
+        let metadata = Arc::new(Mutex::new(entries.collect::<Metadata>()));
+        LibraryDraft { editor: Editor::new(services, Some(Arc::clone(&metadata))), metadata, is_changed: false }
+    }
+
+    /// Applies a FUNCTION command that changes libraries. An invalid one changes nothing, and reports that when it runs.
+    pub(crate) async fn apply(&mut self, args: Args<'_>) -> Result<()> {
+        let Ok(change) = self.editor.clone().change(args) else { return Ok(()) };
+        match change.await {
+            Ok(_) => self.is_changed = true,
+            Err(Failure::Remote(_)) => {}
+            Err(failure) => return Err(CommandError::from(&failure)),
+        }
+        Ok(())
+    }
+
+    /// Returns a [`USE_LIBRARIES`] command, if the libraries have changed since the last one.
+    pub(crate) fn take_changed(&mut self) -> Option<OwnedArgs> {
+        let metadata = self.metadata.lock();
+        let command = once(USE_LIBRARIES.name.as_bytes()).chain(metadata.values().map(Vec::as_slice));
+        std::mem::take(&mut self.is_changed).then(|| command.collect())
+    }
+}

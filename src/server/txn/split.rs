@@ -1,0 +1,260 @@
+//! Splits an `EXEC` in a cluster. Its commands on keys run on the executor. The others (PING, CLIENT, CONFIG) concern the client's
+//! connection and node, so they run there after the commit, and their replies are merged in.
+//!
+//! Some of those affect the commands that follow them. That effect is worked out beforehand:
+//!
+//! | command | the executor gets |
+//! | --- | --- |
+//! | SELECT, HELLO | the command too; HELLO without its options |
+//! | CONSISTENCY | a level that satisfies those of all commands on keys |
+//! | SCRIPT LOAD, SCRIPT FLUSH | the source for an EVALSHA, or a digest that no script has |
+//! | FUNCTION LOAD and other changes | the resulting libraries, before the next FCALL |
+//! | CLIENT REPLY | nothing: replies are dropped when they are merged |
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use annulus_base::types::Args;
+use annulus_kv::coordinator::ConsistencyLevels;
+use annulus_model::quorum::ConsistencyLevel;
+use annulus_resp::{Protocol, Reply, split_replies};
+use annulus_script::{Script, ScriptOrigin, ScriptSha, check_syntax};
+
+use crate::command::{
+    CommandError, CommandFlags, LibraryDraft, OwnedArgs, ResolvedCommand, Services, protocol_after_hello,
+    resolve_in_txn,
+};
+use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
+use crate::server::txn::keys::{touches_keys, uses_databases};
+use crate::server::txn::script::{for_forwarding, is_evalsha};
+
+/// Maximum bytes of all versions of the libraries that one transaction carries.
+const MAX_LIBRARY_BYTES: usize = 16 << 20;
+const TOO_MANY_VERSIONS: CommandError =
+    CommandError::text("ERR the transaction calls more than 16 MB of changed function libraries; it was not executed");
+const UNKNOWN_DIGEST: &[u8] = &[b'0'; 40];
+
+enum Step<'a> {
+    /// Runs on the executor, with other arguments if there are any.
+    Executor(ParsedCommand<'a>, Option<OwnedArgs>),
+    /// Prepares the executor for the following commands. The client does not see its reply.
+    Setup(ResolvedCommand, OwnedArgs),
+    /// Runs on the client's node.
+    Origin(ParsedCommand<'a>),
+    /// Has this reply.
+    Answered(ParsedCommand<'a>, Vec<u8>),
+}
+
+impl Step<'_> {
+    fn setup(args: OwnedArgs) -> Result<Self, CommandError> {
+        Ok(Step::Setup(resolve_in_txn(args.args())?, args))
+    }
+
+    fn set_protocol(version: u8) -> Result<Self, CommandError> {
+        Step::setup([&b"hello"[..], &[b'0' + version]].into_iter().collect())
+    }
+}
+
+/// The commands of an `EXEC`, each with the place where it runs.
+#[derive(Default)]
+pub(super) struct SplitExec<'a> {
+    steps: Vec<Step<'a>>,
+    levels: Option<ConsistencyLevels>,
+    /// Present if there is a SCRIPT command.
+    scripts: Option<KnownScripts>,
+}
+
+impl<'a> SplitExec<'a> {
+    pub(super) async fn new(exec: &mut ExecContext<'_>, commands: &[ParsedCommand<'a>]) -> Result<Self, CommandError> {
+        let scripts = commands.iter().any(|command| is_named(command, "script")).then(KnownScripts::default);
+        let mut split = SplitExec { scripts, ..SplitExec::default() };
+        let settings = exec.session.settings();
+        let added = split.add_all(exec, commands).await;
+        exec.session.restore(settings);
+        added.map(|()| split)
+    }
+
+    async fn add_all(
+        &mut self,
+        exec: &mut ExecContext<'_>,
+        commands: &[ParsedCommand<'a>],
+    ) -> Result<(), CommandError> {
+        if commands.iter().any(|command| is_named(command, "hello")) {
+            // Every attempt has to start with this protocol, wherever it runs.
+            self.steps.push(Step::set_protocol(exec.session.protocol)?);
+        }
+        // A script may publish too, so if there is one, all messages are sent from the executor, which keeps them in order.
+        let has_script = commands.iter().any(ParsedCommand::is_script);
+        let last_call = commands.iter().rposition(ParsedCommand::is_function).unwrap_or(0);
+        let mut draft = None;
+        let mut library_bytes = 0;
+        for (index, command) in commands.iter().enumerate() {
+            if command.resolved.command.flags.has(CommandFlags::CHANGES_LIBRARIES) && index < last_call {
+                draft.get_or_insert_with(|| LibraryDraft::new(exec.services)).apply(command.args).await?;
+            }
+            if command.is_function()
+                && let Some(libraries) = draft.as_mut().and_then(LibraryDraft::take_changed)
+            {
+                library_bytes += libraries.args().buffer().len();
+                if library_bytes > MAX_LIBRARY_BYTES {
+                    return Err(TOO_MANY_VERSIONS);
+                }
+                self.steps.push(Step::setup(libraries)?);
+            }
+            if touches_keys(command) || uses_databases(command) {
+                self.add_keyed(exec, command);
+            } else if has_script && matches!(command.resolved.command.name, "publish" | "spublish") {
+                self.steps.push(Step::Executor(*command, None));
+            } else {
+                self.add_keyless(exec, command)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn add_keyed(&mut self, exec: &mut ExecContext<'_>, command: &ParsedCommand<'a>) {
+        let own = exec.session_levels();
+        exec.session.levels.end_next();
+        let ConsistencyLevels { read, write } = self.levels.unwrap_or(own);
+        self.levels = Some(ConsistencyLevels { read: covering(read, own.read), write: covering(write, own.write) });
+        let replaced = self.scripts.as_mut().and_then(|scripts| scripts.call(exec.services, command));
+        self.steps.push(Step::Executor(*command, replaced));
+    }
+
+    fn add_keyless(&mut self, exec: &mut ExecContext<'_>, command: &ParsedCommand<'a>) -> Result<(), CommandError> {
+        let ParsedCommand { resolved, args } = *command;
+        let scripts = self.scripts.as_mut().filter(|_| is_named(command, "script"));
+        match (resolved.command.name, scripts) {
+            ("load", Some(scripts)) => scripts.load(exec.services, args.get(2)),
+            ("flush", Some(scripts)) => scripts.flush(args.from(2)),
+            ("exists", Some(scripts)) => {
+                self.steps.push(Step::Answered(*command, scripts.exists(exec.services, args.from(2))));
+                return Ok(());
+            }
+            ("select", _) => self.steps.push(Step::Setup(resolved, OwnedArgs::copy_of(args))),
+            ("hello", _) => {
+                self.steps.extend(protocol_after_hello(exec.services, args).map(Step::set_protocol).transpose()?)
+            }
+            // These take effect when they are planned. An error is reported when they run.
+            ("read" | "write" | "next" | "default", _) if is_named(command, "consistency") => {
+                drop(exec.plan(resolved, args))
+            }
+            _ => {}
+        }
+        self.steps.push(Step::Origin(*command));
+        Ok(())
+    }
+
+    /// The levels of the transaction.
+    pub(super) fn levels(&self) -> ConsistencyLevels {
+        self.levels.unwrap_or_default()
+    }
+
+    pub(super) fn for_executor(&self) -> Vec<ParsedCommand<'_>> {
+        let commands = self.steps.iter().filter_map(|step| match step {
+            Step::Executor(command, None) => Some(*command),
+            Step::Executor(ParsedCommand { resolved, .. }, Some(args)) | Step::Setup(resolved, args) => {
+                Some(ParsedCommand { resolved: *resolved, args: args.args() })
+            }
+            Step::Origin(_) | Step::Answered(..) => None,
+        });
+        commands.collect()
+    }
+
+    /// Runs the commands that belong on the client's node, and merges their replies with the executor's. Unless that has committed,
+    /// they get its error instead.
+    pub(super) async fn finish(&self, exec: &mut ExecContext<'_>, replies: &[u8], is_committed: bool) {
+        let error = split_replies(replies).next().unwrap_or_default();
+        let mut replies = split_replies(replies);
+        for step in &self.steps {
+            match step {
+                Step::Setup(..) => _ = replies.next(),
+                Step::Executor(command, _) => {
+                    let reply = replies.next().filter(|_| exec.session.replies.is_on());
+                    exec.output.extend_from_slice(reply.unwrap_or_default());
+                    if touches_keys(command) || uses_databases(command) {
+                        exec.session.levels.end_next();
+                    }
+                    if self.scripts.is_some() && command.is_script() {
+                        // Caches the source of an EVAL again, in case a SCRIPT FLUSH came before it.
+                        drop(for_forwarding(command, exec.services));
+                    }
+                }
+                Step::Origin(command) | Step::Answered(command, _) if !is_committed => {
+                    exec.append_reply(command, error)
+                }
+                Step::Origin(command) => exec.run(command, NO_LIMIT).await,
+                Step::Answered(command, reply) => exec.append_reply(command, reply),
+            }
+        }
+    }
+}
+
+fn is_named(command: &ParsedCommand<'_>, name: &str) -> bool {
+    command.args.get(0).eq_ignore_ascii_case(name.as_bytes())
+}
+
+/// A level at which a transaction satisfies both levels. It reaches a majority at any level.
+fn covering(one: ConsistencyLevel, other: ConsistencyLevel) -> ConsistencyLevel {
+    use ConsistencyLevel::{All, EachQuorum, LocalOne, LocalQuorum, Number, One, Quorum, Two};
+    match (one, other) {
+        _ if one == other => one,
+        (One | LocalOne | Two | Number(1 | 2), level) | (level, One | LocalOne | Two | Number(1 | 2)) => level,
+        (Quorum, level) | (level, Quorum) => level,
+        (LocalQuorum, EachQuorum) | (EachQuorum, LocalQuorum) => EachQuorum,
+        _ => All,
+    }
+}
+
+/// The script cache as it is going to be after the commands so far.
+#[derive(Default)]
+struct KnownScripts {
+    is_flushed: bool,
+    added: BTreeSet<ScriptSha>,
+}
+
+impl KnownScripts {
+    fn contains(&self, services: &Services, digest: ScriptSha) -> bool {
+        self.added.contains(&digest) || !self.is_flushed && services.scripts.contains(digest)
+    }
+
+    /// Caches the script already, as EVAL would, so that its source can be sent to the executor.
+    fn load(&mut self, services: &Services, source: &[u8]) {
+        if let Ok(script) = Script::new(source)
+            && check_syntax(&script).is_ok()
+        {
+            self.added.insert(script.digest);
+            services.scripts.insert(&Arc::new(script), ScriptOrigin::Eval);
+        }
+    }
+
+    fn flush(&mut self, options: Args<'_>) {
+        let is_mode = |option: &[u8]| option.eq_ignore_ascii_case(b"SYNC") || option.eq_ignore_ascii_case(b"ASYNC");
+        if options.count() <= 1 && options.iter().all(is_mode) {
+            *self = KnownScripts { is_flushed: true, added: BTreeSet::new() };
+        }
+    }
+
+    fn exists(&self, services: &Services, digests: Args<'_>) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
+        reply.array(digests.count());
+        for digest in digests.iter().map(ScriptSha::parse) {
+            reply.integer(i64::from(digest.is_some_and(|digest| self.contains(services, digest))));
+        }
+        bytes
+    }
+
+    /// Follows a command on keys. Returns other arguments for an EVALSHA that must not find its script.
+    fn call(&mut self, services: &Services, command: &ParsedCommand<'_>) -> Option<OwnedArgs> {
+        let args = command.args;
+        if is_evalsha(command) {
+            let unknown = [args.get(0), UNKNOWN_DIGEST].into_iter().chain(args.from(2).iter());
+            return (!self.contains(services, ScriptSha::parse(args.get(1))?)).then(|| unknown.collect());
+        }
+        if command.is_script() && !command.is_function() {
+            self.load(services, args.get(1));
+        }
+        None
+    }
+}
