@@ -84,6 +84,7 @@
 //!
 //! The table of users is taken before the list of connections and the pub/sub maps, and those before a connection's user.
 //! The feed inbox is taken before the tracking table and the pub/sub maps, and those before outboxes.
+//! The publisher of pending messages is locked before the pub/sub maps and before their queue, which may be taken under a shard.
 //! The metadata listeners, then the cluster-wide settings, are locked before the node's settings.
 //! The queue of long commands and the async mutexes of an overlay and of a log's lock requests are taken before all of these.
 //! Transactions cannot deadlock on their key locks: the global log waits for a partition's log, never the reverse.

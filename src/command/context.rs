@@ -17,6 +17,7 @@ use crate::command::connection::shared_scripts::SharedScripts;
 use crate::command::error::{CommandError, Result};
 use crate::command::events::FeedInbox;
 use crate::command::functions::Libraries;
+use crate::command::pubsub::PendingMessages;
 use crate::command::sentinel::Sentinel;
 use crate::command::server::latency::LatencyMonitor;
 use crate::command::server::slowlog::SlowLog;
@@ -52,6 +53,8 @@ pub(crate) struct Services {
     pub libraries: Arc<Libraries>,
     /// Pub/sub subscriptions.
     pub channels: Arc<Channels>,
+    /// The messages of transactions that are not durable yet.
+    pub pending_messages: PendingMessages,
     /// The number of commands that have run on a thread of their own.
     pub long_commands: AtomicU64,
     /// The streamed replies that other nodes are fetching.

@@ -63,7 +63,10 @@ pub(crate) use keys::encoding::EncodingLimits;
 pub(crate) use keys::wait::WaitSpec;
 pub(crate) use limits::{REPLY_FULL, is_limit_error};
 pub(crate) use lookup::{ResolvedCommand, new_stats, resolve};
-pub(crate) use pubsub::{answer_pubsub_query, publish_deferred};
+pub(crate) use pubsub::{
+    ChannelSet, PendingMessages, answer_pubsub_query, deferred_messages, fetch_subscribers, publish_deferred,
+    subscription_kind, take_messages,
+};
 pub(crate) use sentinel::Sentinel;
 pub(crate) use server::latency::{LatencyEvent, LatencyMonitor};
 pub(crate) use server::redis_settings::{CACHE_MODE_SETTINGS, RedisSetting, START_CACHE_MODE};

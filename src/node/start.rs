@@ -17,7 +17,7 @@ use annulus_storage::{Durability, Engine, FOLDER, Options, release_reserve};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::command::{self, Admin, FeedInbox, Services, SharedScripts, SlowLog, TokenSigner, Users};
+use crate::command::{self, Admin, FeedInbox, PendingMessages, Services, SharedScripts, SlowLog, TokenSigner, Users};
 use crate::config::{Config, Settings};
 use crate::node::admin::{AdminParts, NodeAdmin};
 use crate::node::bootstrap::BootstrapInputs;
@@ -300,6 +300,7 @@ fn services(
         sentinel: command::Sentinel::new(Arc::clone(&admin.gossip)),
         scripts,
         channels: Arc::default(),
+        pending_messages: PendingMessages::default(),
         remote_replies: Arc::default(),
         long_commands: 0.into(),
         tracking: TrackingTable::default(),

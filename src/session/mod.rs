@@ -6,6 +6,7 @@ mod outbox;
 mod pause;
 mod pubsub;
 mod registry;
+mod remote_subscribers;
 mod state;
 mod tracking;
 mod transaction;
@@ -17,6 +18,7 @@ pub(crate) use pause::{PauseMode, PauseState};
 
 pub(crate) use pubsub::{Channels, OutputLimit, SubscriptionKind};
 pub(crate) use registry::{Client, ClientEvent, ClientId, ClientRegistry, KillFilter, UnblockReason};
+pub(crate) use remote_subscribers::RemoteSubscribers;
 pub(crate) use state::{ReplyMode, Session};
 pub(crate) use tracking::{
     BatchKeys, KeyChange, PushLimits, SessionTracking, TrackingMode, TrackingOptions, TrackingStats, TrackingTable,

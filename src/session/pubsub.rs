@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use crate::session::{Client, ClientId, Session};
 
 /// The kind of a subscription.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SubscriptionKind {
     /// A channel: `SUBSCRIBE`.
     Channel,

@@ -12,6 +12,7 @@ use smallvec::SmallVec;
 use crate::session::levels::SessionLevels;
 use crate::session::pubsub::{SubscriptionKind, Subscriptions};
 use crate::session::registry::Client;
+use crate::session::remote_subscribers::RemoteSubscribers;
 use crate::session::tracking::SessionTracking;
 use crate::session::transaction::{CommandQueue, WatchList};
 use crate::session::user::Denial;
@@ -125,6 +126,8 @@ pub(crate) struct Session {
     pub writes: ClientWrites,
     /// Its pub/sub subscriptions, if any.
     pub subscriptions: Option<Box<Subscriptions>>,
+    /// What the running transaction or script knows about subscribers on other nodes.
+    pub remote_subscribers: Option<Arc<RemoteSubscribers>>,
     /// Set while `CLIENT TRACKING` is on.
     pub tracking: Option<SessionTracking>,
     /// Whether `EXEC` is running its queue. Published messages are deferred until it ends.
@@ -157,6 +160,7 @@ impl Session {
             write_levels: SmallVec::new(),
             writes: ClientWrites::default(),
             subscriptions: None,
+            remote_subscribers: None,
             tracking: None,
             in_exec: false,
             txn_error: None,

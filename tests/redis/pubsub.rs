@@ -118,3 +118,20 @@ fn a_monitor_sees_what_others_send() {
         assert!(line.starts_with('+') && line.ends_with(end), "{line:?} does not end in {end:?}");
     }
 }
+
+#[test]
+fn messages_of_concurrent_scripts_arrive_in_commit_order() {
+    let server = Server::start();
+    let mut listener = server.connect();
+    listener.line("SUBSCRIBE c");
+    std::thread::scope(|scope| {
+        for mut client in [(); 8].map(|()| server.connect()) {
+            scope.spawn(move || {
+                (0..50).for_each(|_| drop(client.line("EVAL redis.call('publish','c',redis.call('incr','n')) 1 n")))
+            });
+        }
+    });
+    for number in 1..=400 {
+        assert!(listener.reply().ends_with(format!("\n{number}\r\n").as_bytes()), "{number}");
+    }
+}

@@ -4,15 +4,24 @@
 //! query    the words of the command: publish c m; pubsub channels *; pubsub numsub a b; pubsub numpat     one item each
 //! answer   a count; names; counts; the patterns                                                          one item each
 //! ```
+//!
+//! Transactions ask `pubsub receivers`, with a kind and a name for each channel, or `pubsub subscriptions`. The answer has a kind, a
+//! name and a count for each entry. A node of the previous release refuses both, so its subscribers are not counted.
 
 use std::collections::BTreeSet;
 
 use annulus_base::codec::{Items, put_item};
+use annulus_kv::coordinator::{BROADCAST_TOPIC, Cluster};
 use annulus_resp::parse_i64;
 
 use crate::command::context::Services;
-use crate::command::pubsub::subscription_kind;
-use crate::session::SubscriptionKind;
+use crate::command::pubsub::{pack_items, subscription_kind};
+use crate::session::{RemoteSubscribers, SubscriptionKind};
+
+/// Channels, each with its kind.
+pub(crate) type ChannelSet = BTreeSet<(SubscriptionKind, Vec<u8>)>;
+
+const KINDS: [SubscriptionKind; 3] = [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard];
 
 /// Answers a query for this node's connections. Returns `None` if the query is malformed.
 pub(crate) fn answer_pubsub_query(services: &Services, query: &[u8], now_ms: u64) -> Option<Vec<u8>> {
@@ -36,9 +45,54 @@ pub(crate) fn answer_pubsub_query(services: &Services, query: &[u8], now_ms: u64
         b"numpat" => {
             channels.names(SubscriptionKind::Pattern, b"*").iter().for_each(|name| put_item(&mut answer, name))
         }
+        b"receivers" => {
+            while let Some((kind, name)) = next_channel(&mut words) {
+                put_channel(&mut answer, kind, name);
+                put_count(&mut answer, channels.receiver_count(kind, name));
+            }
+        }
+        b"subscriptions" => {
+            for kind in KINDS {
+                for name in channels.names(kind, b"*") {
+                    put_channel(&mut answer, kind, &name);
+                    put_count(&mut answer, channels.subscriber_count(kind, &name));
+                }
+            }
+        }
         _ => return None,
     }
     Some(answer)
+}
+
+/// Adds the receivers of `channels` on the responsive members to `known`. Without channels, replaces it with all their subscriptions.
+pub(crate) async fn fetch_subscribers(cluster: &Cluster, known: &mut RemoteSubscribers, channels: Option<&ChannelSet>) {
+    let subcommand: &[u8] = if channels.is_some() { b"receivers" } else { b"subscriptions" };
+    let mut query = pack_items([&b"pubsub"[..], subcommand].into_iter());
+    if let Some(channels) = channels {
+        for (kind, name) in channels {
+            put_channel(&mut query, *kind, name);
+            known.add(*kind, name, 0);
+        }
+    } else {
+        *known = RemoteSubscribers::for_all();
+    }
+    let mut calls = cluster.ask(&cluster.responsive_peers(), BROADCAST_TOPIC, &query);
+    while let Some((_, answer)) = calls.next().await {
+        let mut words = Items::new(&answer).flatten();
+        while let Some((kind, name)) = next_channel(&mut words) {
+            let count = words.next().and_then(parse_i64).and_then(|count| u32::try_from(count).ok());
+            known.add(kind, name, count.unwrap_or(0) as usize);
+        }
+    }
+}
+
+fn put_channel(out: &mut Vec<u8>, kind: SubscriptionKind, name: &[u8]) {
+    put_item(out, &[kind as u8]);
+    put_item(out, name);
+}
+
+fn next_channel<'a>(words: &mut impl Iterator<Item = &'a [u8]>) -> Option<(SubscriptionKind, &'a [u8])> {
+    Some((*KINDS.get(usize::from(*words.next()?.first()?))?, words.next()?))
 }
 
 fn put_count(answer: &mut Vec<u8>, count: usize) {

@@ -6,18 +6,19 @@
 //! Source: Redis 7.0.15 `pubsub.c`.
 
 mod cluster;
+mod deferred;
 
-pub(crate) use cluster::answer_pubsub_query;
+pub(crate) use cluster::{ChannelSet, answer_pubsub_query, fetch_subscribers};
+pub(crate) use deferred::{PendingMessages, deferred_messages, publish_deferred, take_messages};
 
 use annulus_base::codec::{Items, put_item};
 use annulus_base::types::Args;
-use annulus_kv::coordinator::{Batch, GlobalRequest};
+use annulus_kv::coordinator::GlobalRequest;
 use annulus_kv::replica::{Answer, FeedTopics};
 use annulus_resp::Reply;
 
-use crate::command::context::{FinishContext, FinishResult, PlanContext, Services, finish_ok, plan_nothing};
+use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
-use crate::command::events::DEFERRED_EVENTS;
 use crate::command::help::reply_help;
 use crate::command::pubsub::cluster::{merge_names, sum_counts};
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, KeyRange};
@@ -144,7 +145,7 @@ fn finish_help(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 /// Derives the subscription kind from the first letters of a command name.
-fn subscription_kind(name: &[u8]) -> SubscriptionKind {
+pub(crate) fn subscription_kind(name: &[u8]) -> SubscriptionKind {
     let is = |prefix: &str| name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()));
     if is("ps") || is("pun") {
         SubscriptionKind::Pattern
@@ -191,30 +192,6 @@ fn query_all_nodes<'a>(finishing: &mut FinishContext<'_>, query: impl Iterator<I
         answers.extend_from_slice(finishing.batch.bytes(span));
     }
     Some(answers)
-}
-
-/// Publishes the messages and keyspace events that a batch has deferred. Its writes must be durable.
-#[cold]
-pub(crate) fn publish_deferred(services: &Services, batch: &mut Batch) {
-    let (deferred, mut events) = (batch.take_deferred(), Vec::new());
-    let mut items = Items::new(&deferred);
-    while let Some(Some(command)) = items.next() {
-        let (name, payload) = (items.next_bytes(), items.next_bytes());
-        if command == DEFERRED_EVENTS {
-            events.extend_from_slice(payload);
-            continue;
-        }
-        services.publish((subscription_kind(command), name), payload, batch.now_ms());
-        if !services.coordinator.is_standalone() {
-            services.coordinator.broadcast(&pack_items([command, name, payload].into_iter()));
-        }
-    }
-    services.coordinator.replica().changes().append_events(&events);
-    batch.traces().mark_published();
-    // As in Redis, the subscribers then have the events before the writer has its reply.
-    if !events.is_empty() && services.coordinator.is_standalone() {
-        services.read_own_feed();
-    }
 }
 
 /// Confirms a subscribe or unsubscribe to the client.
@@ -279,7 +256,9 @@ fn finish_publish(finishing: &mut FinishContext<'_>) -> FinishResult {
     if finishing.is_isolated || finishing.session.in_exec {
         // Defer the message until the whole transaction has taken effect.
         finishing.batch.defer_message([args.get(0), name, payload]);
-        finishing.reply.integer(services.channels.receiver_count(kind, name) as i64);
+        // If the number is unknown, the transaction asks for it and runs again.
+        let remote = finishing.session.remote_subscribers.as_ref().and_then(|remote| remote.receivers(kind, name));
+        finishing.reply.integer((services.channels.receiver_count(kind, name) + remote.unwrap_or(0)) as i64);
         return FinishResult::Done;
     }
     let receivers = if finishing.phase == 0 && services.coordinator.is_standalone() {

@@ -2,6 +2,8 @@
 //!
 //! A member that is unreachable or does not answer within its usual time is skipped.
 
+use std::collections::BTreeMap;
+
 use annulus_base::codec::put_item;
 use annulus_base::types::{Lsn, NodeNumber, Span};
 use annulus_model::causality::Time;
@@ -16,16 +18,40 @@ use crate::wire::{self, BODY_LIMIT, PeerMessage};
 /// Topic of inter-node messages that concern all clients rather than a key.
 pub const BROADCAST_TOPIC: u8 = 4;
 
+/// The pub/sub messages of one transaction.
+pub struct TxnMessages {
+    /// The request to the other members for each message.
+    pub requests: Vec<Vec<u8>>,
+    /// Serves such a request on this node.
+    pub deliver: DeliverFn,
+}
+
+type DeliverFn = Box<dyn Fn(&[u8]) + Send + Sync>;
+
 impl Coordinator {
-    /// Sends a message to all other members without waiting for answers.
-    pub fn broadcast(&self, payload: &[u8]) {
-        if let Some(cluster) = self.cluster().filter(|_| payload.len() < BODY_LIMIT) {
-            let (message, terms) = (PeerMessage::cold(BROADCAST_TOPIC, payload), self.broadcast_terms(cluster));
-            for node in reachable_peers(cluster) {
-                if let Err(error) = cluster.members().request(node, &message, &terms) {
-                    // An unreachable member misses the message, and so do its clients.
-                    tracing::debug!(%error, node = node.0, "dropped a pub/sub message for another node");
+    /// Delivers the messages of `transactions` on all members, in order, and waits until the responsive ones have them.
+    pub async fn publish(&self, transactions: Vec<TxnMessages>) {
+        let Some(cluster) = self.cluster().filter(|_| !transactions.is_empty()) else { return };
+        let terms = self.broadcast_terms(cluster);
+        // A member serves these requests in order, so its last answer confirms all.
+        let mut last_answers = BTreeMap::new();
+        for TxnMessages { requests, deliver } in transactions {
+            requests.iter().for_each(|request| deliver(request));
+            for request in requests.iter().filter(|request| request.len() < BODY_LIMIT) {
+                let message = PeerMessage::cold(BROADCAST_TOPIC, request);
+                for node in reachable_peers(cluster) {
+                    match cluster.members().request(node, &message, &terms) {
+                        Ok(answer) => drop(last_answers.insert(node, answer)),
+                        Err(error) => {
+                            tracing::debug!(%error, node = node.0, "dropped a pub/sub message for another node")
+                        }
+                    }
                 }
+            }
+        }
+        for (node, answer) in last_answers {
+            if cluster.is_responsive(node) {
+                drop(timeout_at(terms.deadline, answer).await);
             }
         }
     }

@@ -44,7 +44,7 @@ pub use backup::{
     Piece,
 };
 pub use batch::{Batch, BatchPlan, BatchResults, ConsistencyLevels, ExternalFuture, LookupCounts, PhaseState};
-pub use broadcast::BROADCAST_TOPIC;
+pub use broadcast::{BROADCAST_TOPIC, TxnMessages};
 pub use catch_up::CatchUpStats;
 pub use cluster::{Cluster, ClusterOptions, ClusterParts, ClusterStats, ClusterView, Members, PendingResponse};
 

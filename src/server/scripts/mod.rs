@@ -105,8 +105,8 @@ impl<'a> ScriptContext<'a> {
     }
 
     /// The services, for work on another thread.
-    pub(super) fn services(&self) -> Arc<Services> {
-        Arc::clone(&self.scripting.services)
+    pub(super) fn services(&self) -> &Arc<Services> {
+        &self.scripting.services
     }
 
     pub(super) fn set_time_left(&self, time: Duration) {
@@ -234,6 +234,7 @@ impl ExecContext<'_> {
         };
         session.database = self.session.database;
         session.levels = self.session.levels;
+        session.remote_subscribers.clone_from(&self.session.remote_subscribers);
         let (before, protocol) = (self.output.len(), protocol_of(self.session));
         let is_read_only = program.is_read_only() || part.resolved.command.flags.has(CommandFlags::READONLY);
         let user = self.session.client.restricted_user();
@@ -393,6 +394,7 @@ impl ScriptJob {
         let mut session = Session::new(services.registry.peer_client(), AuthState::Authenticated, services.levels);
         session.database = exec.session.database;
         session.protocol = exec.session.protocol;
+        session.remote_subscribers.clone_from(&exec.session.remote_subscribers);
         session.script_denials.clone_from(&exec.session.script_denials);
         if let Some(user) = exec.session.client.restricted_user() {
             session.client.set_user(user);

@@ -5,6 +5,8 @@
 //!
 //! A long transaction that names all its keys makes only their writers wait.
 
+use annulus_kv::replica::Failure;
+
 use crate::command::CommandFlags;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::txn::keys::needs_whole_store;
@@ -24,10 +26,18 @@ pub(super) async fn attempt(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Resul
     }
     let result = run_commands(stage, txn).await;
     match result {
-        Ok(TxnOutcome::Done) => coordinator.commit_exclusive(stage.batch).await.map_err(Abort::Failure)?,
+        Ok(TxnOutcome::Done) => commit(stage).await.map_err(Abort::Failure)?,
         _ => stage.batch.release_exclusive(),
     }
     result
+}
+
+async fn commit(exec: &mut ExecContext<'_>) -> Result<(), Failure> {
+    // Keeps the lock until the messages have their place in the queue.
+    let _lock = exec.batch.has_messages().then(|| exec.batch.sharing_lock());
+    exec.services.coordinator.commit_exclusive(exec.batch).await?;
+    let position = exec.batch.position();
+    exec.services.pending_messages.commit(exec.batch, || Ok(position))
 }
 
 fn names_its_keys(part: &ParsedCommand<'_>) -> bool {

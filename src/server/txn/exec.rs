@@ -3,7 +3,7 @@
 //! In a cluster, only its commands on keys go to the node that runs the transaction (`split.rs`).
 //!
 //! Invariant: the commands on keys run as one transaction, or not at all.
-//! Invariant: the keyless commands run only if the commands on keys took effect, so no message reports a write that did not happen.
+//! Invariant: the keyless commands run only if the commands on keys took effect.
 
 use std::collections::BTreeSet;
 
@@ -19,6 +19,7 @@ use crate::server::scripts::{NO_SCRIPT, ScriptRuntime};
 use crate::server::txn::encode::{Routing, decode_exec, encode_exec};
 use crate::server::txn::keys::{touches_keys, txn_keys, uses_databases};
 use crate::server::txn::policy::COMMAND_TOO_LARGE;
+use crate::server::txn::publish::ChannelLookup;
 use crate::server::txn::route::ClusterTxn;
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
 use crate::server::txn::script::{for_forwarding, inline_sources, is_cached};
@@ -110,7 +111,9 @@ impl Reactor {
     ) -> TxnOutcome {
         let uses_data = |part: &ParsedCommand<'_>| touches_keys(part) || uses_databases(part);
         if !commands.iter().any(uses_data) {
-            return stage.run_without_data(commands, watched).await;
+            let outcome = stage.run_without_data(commands, watched).await;
+            stage.publish_now(&self.services).await;
+            return outcome;
         }
         let txn = ClusterTxn { commands, watched, levels: stage.session_levels(), routing: Routing::EXEC };
         if commands.iter().all(uses_data) {
@@ -258,6 +261,7 @@ impl ExecContext<'_> {
         if let Err(outcome) = watch::check(self, watched).await {
             return outcome;
         }
+        ChannelLookup::new(self, commands).run(self).await;
         for command in commands {
             self.run(command, NO_LIMIT).await;
         }

@@ -18,7 +18,7 @@ pub(super) async fn attempt(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Resul
     let mut locked = services.coordinator.lock(&keys).await.map_err(Abort::Failure)?.ok_or(Abort::TooLarge)?;
     let outcome = run_locked(stage, txn, &mut locked)?;
     if outcome == TxnOutcome::Done {
-        stage.batch.raise_position(locked.commit().map_err(Abort::Failure)?);
+        services.pending_messages.commit(stage.batch, || locked.commit()).map_err(Abort::Failure)?;
     }
     Ok(outcome)
 }

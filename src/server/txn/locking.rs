@@ -5,6 +5,7 @@ use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::{Coordinator, LockError, LockingTxn, TurnResult, TxnTurn, TxnView as _};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
 
+use crate::command::take_messages;
 use crate::server::pipeline::command::ExecContext;
 use crate::server::txn::keys::{log_of, txn_keys};
 use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
@@ -76,7 +77,9 @@ async fn take_turn(
     if matches!(result, Err(Abort::Killed)) {
         return Ok(result);
     }
+    let result = result.and_then(|outcome| stage.check_receivers(outcome));
     let commits = matches!(result, Ok(TxnOutcome::Done));
+    state.messages = if commits { take_messages(txn.scripts.services(), stage.batch) } else { None };
     Ok(match coordinator.end_turn(state, (turn, commits), stage.batch).await? {
         TurnResult::Committed | TurnResult::RolledBack if matches!(result, Ok(_) | Err(Abort::Refused(_))) => result,
         _ => {

@@ -105,7 +105,7 @@ impl ExecContext<'_> {
         txn: &Txn<'_>,
         turn: &mut Option<TxnTurn>,
     ) -> Result<(), Abort> {
-        let (services, is_counted) = (txn.scripts.services(), self.is_counted);
+        let (services, is_counted) = (Arc::clone(txn.scripts.services()), self.is_counted);
         if !txn.has_used_thread.replace(true) {
             services.long_commands.fetch_add(1, Ordering::Relaxed);
         }

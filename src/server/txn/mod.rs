@@ -29,6 +29,7 @@ mod local;
 mod locking;
 mod long;
 mod policy;
+mod publish;
 mod route;
 mod runner;
 mod script;
@@ -77,6 +78,7 @@ impl Connection {
             }
             false => reactor.run_atomic_command(&mut stage, &command).await,
         };
+        stage.session.remote_subscribers = None;
         if !stage.session.script_denials.is_empty() {
             stage.log_script_denials(resolved.command.name);
         }

@@ -3,7 +3,7 @@
 //! | keys | node | scope |
 //! | --- | --- | --- |
 //! | none yet, as in a script that declares none | the client's | `Slot`, until it uses a key |
-//! | one | the key's leader | `Slot`: it is an update like INCR. With VSET or VDEL, `Locking` |
+//! | one | the key's leader | `Slot`: it is an update like INCR. With VSET, VDEL or PUBLISH, `Locking` |
 //! | several in one partition | that partition's leader | `Locking` |
 //! | any others, or whole databases | the leader of the global log | `Locking` |
 //!
@@ -29,6 +29,7 @@ use crate::server::txn::encode::{Routing, encode_exec};
 use crate::server::txn::keys::{
     KeyRef, is_single_slot, keys_by_command, log_of, needs_whole_store, txn_keys, uses_databases,
 };
+use crate::server::txn::publish::is_publish;
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
 use crate::server::txn::script::is_cached;
 use crate::session::Watched;
@@ -59,9 +60,11 @@ impl<'a> ClusterTxn<'a> {
 
     fn first_scope(self, exec: &ExecContext<'_>) -> TxnScope {
         let keys = txn_keys(exec.session.database, self.commands, self.watched);
+        let needs_locking =
+            |command: &ParsedCommand<'_>| needs_whole_store(command) || !keys.is_empty() && is_publish(command);
         if self.routing.is_global {
             TxnScope::Locking(Some(GLOBAL_LOG))
-        } else if keys.iter().all(|key| *key == keys[0]) && !self.commands.iter().any(needs_whole_store) {
+        } else if keys.iter().all(|key| *key == keys[0]) && !self.commands.iter().any(needs_locking) {
             TxnScope::Slot
         } else {
             TxnScope::Locking(log_of(&exec.services.coordinator, &keys))

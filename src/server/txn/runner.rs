@@ -17,6 +17,7 @@ use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::scripts::{ScriptContext, ScriptRuntime};
 use crate::server::txn::keys::{OwnedKey, needs_whole_store};
 use crate::server::txn::policy::{AfterAbort, RetryCounts};
+use crate::server::txn::publish::ChannelLookup;
 use crate::server::txn::{exclusive, local, locking, slot};
 use crate::session::Watched;
 
@@ -67,7 +68,7 @@ pub(super) enum TxnOutcome {
 pub(in crate::server) enum Abort {
     /// A script used these keys, which were not locked.
     MissingKeys(Vec<OwnedKey>),
-    /// Chunks had to be fetched, more keys had to be locked on their replicas, or the leader has changed.
+    /// Chunks or numbers of subscribers had to be fetched, more keys had to be locked on their replicas, or the leader has changed.
     Restart,
     /// The values of the keys are too large to keep under locks.
     TooLarge,
@@ -75,7 +76,7 @@ pub(in crate::server) enum Abort {
     NeedsExclusive,
     /// A command would keep other clients waiting, and has to run on a thread of its own.
     Long,
-    /// The leader's own lock does not suffice: there are several keys, the value is too large, or VSET or VDEL has written.
+    /// The leader's own lock does not suffice: there are several keys, the value is too large, VSET or VDEL has written, or it publishes.
     NeedsLocking,
     /// `SCRIPT KILL` stopped a script.
     Killed,
@@ -137,7 +138,10 @@ impl<'a> Txn<'a> {
         let settings = stage.session.settings();
         let mut retries = RetryCounts::default();
         stage.session.txn_error = None;
+        stage.session.remote_subscribers = None;
+        let mut channels = ChannelLookup::new(stage, self.commands);
         loop {
+            channels.run(stage).await;
             let limits = scope.limits();
             if retries.is_first_attempt() || limits.script_time_is_per_attempt {
                 self.scripts.set_time_left(limits.script_time);
@@ -159,6 +163,7 @@ impl<'a> Txn<'a> {
                 debug_assert!(error.is_none(), "a transaction has committed although one of its commands was refused");
             } else {
                 stage.output.truncate(replies);
+                channels.add_attempt(stage);
                 stage.batch.truncate_deferred(messages);
                 stage.batch.traces().roll_back();
                 stage.session.script_denials.truncate(denials);

@@ -5,6 +5,7 @@
 
 use annulus_kv::replica::{Failure, KeySet, LockedKeys};
 
+use crate::command::deferred_messages;
 use crate::server::pipeline::command::ExecContext;
 use crate::server::txn::keys::{OwnedKey, txn_keys};
 use crate::server::txn::local;
@@ -17,7 +18,9 @@ pub(super) async fn attempt(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Resul
         let database = stage.session.database;
         let result = without_keys(stage, |stage, locked| local::run_locked(stage, txn, locked)).await;
         stage.session.select(database);
-        return result;
+        let outcome = stage.check_receivers(result?)?;
+        stage.publish_now(txn.scripts.services()).await;
+        return Ok(outcome);
     };
     if keys.iter().any(|other| *other != keys[0]) {
         return Err(Abort::NeedsLocking);
@@ -49,7 +52,12 @@ async fn without_keys(
 async fn attempt_on_key(stage: &mut ExecContext<'_>, txn: &Txn<'_>, key: &OwnedKey) -> Result<TxnOutcome, Abort> {
     let database = stage.session.database;
     stage.batch.set_levels(txn.levels);
-    let result = with_lock(stage, key, |stage, locked| local::run_locked(stage, txn, locked)).await;
+    let result = with_lock(stage, key, |stage, locked| {
+        let outcome = local::run_locked(stage, txn, locked)?;
+        // This lock ends before the commit, so it cannot order messages.
+        if deferred_messages(stage.batch).next().is_some() { Err(Abort::NeedsLocking) } else { Ok(outcome) }
+    })
+    .await;
     stage.batch.reset_levels();
     // The client's node repeats each SELECT for the connection.
     stage.session.select(database);

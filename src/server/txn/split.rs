@@ -1,4 +1,4 @@
-//! Splits an `EXEC` in a cluster. Its commands on keys run on the executor. The others (PING, CLIENT, CONFIG) concern the client's
+//! Splits an `EXEC` in a cluster. Its commands on keys and PUBLISH run on the executor. The others (PING, CONFIG) concern the client's
 //! connection and node, so they run there after the commit, and their replies are merged in.
 //!
 //! Some of those affect the commands that follow them. That effect is worked out beforehand:
@@ -26,6 +26,7 @@ use crate::command::{
 };
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::txn::keys::{touches_keys, uses_databases};
+use crate::server::txn::publish::is_publish;
 use crate::server::txn::script::{for_forwarding, is_evalsha};
 
 /// Maximum bytes of all versions of the libraries that one transaction carries.
@@ -83,8 +84,6 @@ impl<'a> SplitExec<'a> {
             // Every attempt has to start with this protocol, wherever it runs.
             self.steps.push(Step::set_protocol(exec.session.protocol)?);
         }
-        // A script may publish too, so if there is one, all messages are sent from the executor, which keeps them in order.
-        let has_script = commands.iter().any(ParsedCommand::is_script);
         let last_call = commands.iter().rposition(ParsedCommand::is_function).unwrap_or(0);
         let mut draft = None;
         let mut library_bytes = 0;
@@ -103,7 +102,7 @@ impl<'a> SplitExec<'a> {
             }
             if touches_keys(command) || uses_databases(command) {
                 self.add_keyed(exec, command);
-            } else if has_script && matches!(command.resolved.command.name, "publish" | "spublish") {
+            } else if is_publish(command) {
                 self.steps.push(Step::Executor(*command, None));
             } else {
                 self.add_keyless(exec, command)?;

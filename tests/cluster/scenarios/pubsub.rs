@@ -4,10 +4,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use annulus_env::Stream;
+use tokio::io::AsyncReadExt as _;
 
-use crate::sim::faults::NAMES;
+use crate::sim::faults::{Fault, NAMES};
 use crate::sim::net::ip;
-use crate::sim::raw_replies::ask;
+use crate::sim::raw_replies::{ask, end_of};
 use crate::sim::trio::{PORT, Trio};
 use crate::sim::world::Host;
 
@@ -28,8 +29,12 @@ async fn subscriber(host: Host) {
     let mut stream = connect(&host).await;
     ask(&mut *stream, "SUBSCRIBE news\r\n", 1).await.unwrap();
     host.log("listens");
-    while let Some(message) = ask(&mut *stream, "", 1).await {
-        host.log(&format!("heard {}", message.strip_prefix(MESSAGE).unwrap().replace("\r\n", " ")));
+    let mut bytes = Vec::new();
+    while stream.read_buf(&mut bytes).await.is_ok_and(|count| count > 0) {
+        while let Some(end) = end_of(&bytes, 1) {
+            let message = String::from_utf8(bytes.drain(..end).collect()).unwrap();
+            host.log(&format!("heard {}", message.strip_prefix(MESSAGE).unwrap().replace("\r\n", " ")));
+        }
     }
 }
 
@@ -43,11 +48,7 @@ fn messages_reach_subscribers_on_all_nodes_in_order() {
     }
     assert_eq!(trio.ask(2, "PUBSUB NUMSUB news x"), "*4\r\n$4\r\nnews\r\n:1\r\n$1\r\nx\r\n:0\r\n");
     assert_eq!(trio.ask(0, "PUBSUB CHANNELS"), "*1\r\n$4\r\nnews\r\n");
-    assert_eq!(
-        trio.ask(0, "EVAL \"return redis.call('publish','news','script')\" 1 k"),
-        ":0\r\n",
-        "it counts who is here"
-    );
+    assert_eq!(trio.ask(0, "EVAL \"return redis.call('publish','news','script')\" 1 k"), ":1\r\n");
     trio.world.advance_until(Duration::from_secs(5), |events| events.count("listener", "heard $6 script ") == 1);
     // The script restarts when it needs an undeclared key, but its message is delivered once.
     let restarting = "redis.call('publish','news','anew') redis.call('set','{k}x','1') return redis.call('get','{k}x')";
@@ -74,4 +75,56 @@ fn watch_does_not_treat_channel_as_key() {
     let replies = "+OK +OK +QUEUED +QUEUED *2 :0 +OK ";
     trio.world.advance_until(Duration::from_secs(5), |events| events.count("speaker", replies) == 1);
     assert_eq!(trio.get(0, "a").as_deref(), Some("1"));
+}
+
+#[test]
+fn messages_of_transactions_arrive_in_commit_order() {
+    let mut trio = Trio::found(92);
+    trio.world.add_host("listener", subscriber);
+    trio.world.advance(Duration::from_secs(2));
+    trio.inject(Fault::Delay(0, 1, 8));
+    for round in 0..18 {
+        let forms = [
+            "MULTI\nRPUSH log# @\nPUBLISH news @\nEXEC",
+            "MULTI\nRPUSH log# @\nINCR other\nPUBLISH news @\nEXEC",
+            "EVAL \"redis.call('rpush','log#','@') return redis.call('publish','news','@')\" 0",
+        ];
+        let sent = [0, 1, 2].map(|node| {
+            let lines = forms[(round + node * (round / 6)) % 3].replace('@', &format!("m#-{node}"));
+            trio.send(node, &lines.replace('#', &round.to_string()))
+        });
+        for pending in &sent {
+            let replies = trio.await_reply(pending).unwrap();
+            assert!(replies.ends_with(":1\r\n"), "{replies}");
+        }
+        trio.world.advance(Duration::from_millis(50));
+        let prefix = format!("m{round}-");
+        let order = |text: &str| String::from_iter(text.split(&prefix).skip(1).map(|rest| &rest[..1]));
+        let committed = order(&trio.ask(0, &format!("LRANGE log{round} 0 -1")));
+        let heard: String = trio.world.events.text().lines().filter(|line| line.contains("heard ")).collect();
+        assert_eq!((order(&heard), committed.len()), (committed, 3), "round {round}");
+    }
+}
+
+#[test]
+fn transactions_count_the_subscribers_on_all_nodes() {
+    let mut trio = Trio::found(93);
+    trio.world.add_host("listener", |host| async move {
+        let mut stream = connect(&host).await;
+        ask(&mut *stream, "SUBSCRIBE news\r\nPSUBSCRIBE n*\r\nSSUBSCRIBE news\r\n", 3).await.unwrap();
+        while stream.read(&mut [0; 4096]).await.is_ok_and(|count| count > 0) {}
+    });
+    trio.world.advance(Duration::from_secs(2));
+    // Each attempt finds only one more of these channels.
+    let chain = "local n = 0 while n < 9 and redis.call('publish','n'..n,'') == 1 do n = n + 1 end return n";
+    for node in 0..3 {
+        for first in ["PING", "SET a 1", "MSET a 1 b 2"] {
+            let replies =
+                trio.ask(node, &format!("MULTI\n{first}\nPUBLISH news x\nSPUBLISH news x\nPUBLISH x x\nEXEC"));
+            assert!(replies.ends_with(":2\r\n:1\r\n:0\r\n"), "{node}: {replies}");
+        }
+        for keys in ["0", "1 a", "2 a b"] {
+            assert_eq!(trio.ask(node, &format!("EVAL \"{chain}\" {keys}")), ":9\r\n", "{node}: {keys}");
+        }
+    }
 }

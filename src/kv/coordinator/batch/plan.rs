@@ -231,6 +231,12 @@ impl BatchPlan {
         std::mem::take(&mut self.deferred_messages)
     }
 
+    /// The deferred messages, encoded as [`annulus_base::codec::Items`].
+    #[must_use]
+    pub fn deferred(&self) -> &[u8] {
+        &self.deferred_messages
+    }
+
     /// The size of the deferred messages, for [`BatchPlan::truncate_deferred`].
     #[must_use]
     pub fn deferred_bytes(&self) -> usize {

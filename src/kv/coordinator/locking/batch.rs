@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, SetOnce, oneshot};
 use tokio::time::Instant;
 
+use crate::coordinator::TxnMessages;
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::leader::OwnedKey;
 use crate::coordinator::locking::executor::{Executor, ExecutorTask, RESEND_PAUSE, is_away};
@@ -90,6 +91,8 @@ pub(super) struct OpenBatch {
     pub(super) overlay: Arc<tokio::sync::Mutex<Overlay>>,
     /// The transactions that need more locks, in the order in which they have run.
     pub(super) retries: Mutex<Vec<TurnRequest>>,
+    /// The pub/sub messages of the finished transactions, in the order of their turns.
+    pub(super) messages: Mutex<Vec<TxnMessages>>,
     tickets: AtomicUsize,
     pub(super) outcome: SetOnce<BatchOutcome>,
     /// What the next executor says of an undecided batch.
@@ -113,8 +116,8 @@ impl ExecutorTask {
         self.state.counter += 1;
         let (sequence, log) = (Sequence { ballot, number: self.state.counter }, self.executor.log);
         let (overlay, executor) = (Arc::new(Overlay::new(ballot).into()), Arc::clone(&self.executor));
-        let (retries, tickets, outcome, decision) = Default::default();
-        let batch = Arc::new(OpenBatch { executor, sequence, overlay, retries, tickets, outcome, decision });
+        let (retries, messages, tickets, outcome, decision) = Default::default();
+        let batch = Arc::new(OpenBatch { executor, sequence, overlay, retries, messages, tickets, outcome, decision });
         // A leader that steps down waits briefly for this guard.
         let update_guard = self.cluster.update_guard();
         let mut keys = BatchKeys::new(sequence);
@@ -246,6 +249,9 @@ impl ExecutorTask {
         if let Some(term) = &mut self.state.term {
             (term.history, term.flushes, term.logged_records) = (log.history, log.flushes, log.records.len());
         }
+        // Before the release, so that no later transaction on these keys can publish first, on any executor.
+        let messages = std::mem::take(&mut *batch.messages.lock());
+        self.coordinator.publish(messages).await;
         self.deliver(log.records.split_off(earlier));
         BatchOutcome::Committed
     }

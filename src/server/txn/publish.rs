@@ -1,0 +1,65 @@
+//! Counts the receivers of a transaction's messages on all nodes. The channels of queued commands are looked up before the first
+//! attempt. An attempt whose script publishes to another channel is repeated, as for a key that was not declared.
+
+use std::sync::Arc;
+
+use crate::command::{ChannelSet, Services, deferred_messages, fetch_subscribers, subscription_kind, take_messages};
+use crate::server::pipeline::command::{ExecContext, ParsedCommand};
+use crate::server::txn::runner::{Abort, TxnOutcome};
+
+/// After this many lookups, all subscriptions are fetched: the script may name another channel in every attempt.
+const MAX_LOOKUPS: usize = 3;
+
+pub(super) fn is_publish(command: &ParsedCommand<'_>) -> bool {
+    matches!(command.resolved.command.name, "publish" | "spublish")
+}
+
+/// The channels that a transaction has to ask the other nodes about.
+#[derive(Default)]
+pub(super) struct ChannelLookup {
+    unknown: ChannelSet,
+    lookups: usize,
+}
+
+impl ChannelLookup {
+    pub(super) fn new(exec: &ExecContext<'_>, commands: &[ParsedCommand<'_>]) -> ChannelLookup {
+        if exec.services.coordinator.is_standalone() {
+            return ChannelLookup::default();
+        }
+        let messages = commands.iter().filter(|command| is_publish(command)).map(|command| command.args);
+        let unknown = messages.map(|args| (subscription_kind(args.get(0)), args.get(1).to_vec())).collect();
+        ChannelLookup { unknown, lookups: 0 }
+    }
+
+    /// Notes the channels of an attempt that is about to be rolled back.
+    pub(super) fn add_attempt(&mut self, exec: &ExecContext<'_>) {
+        self.unknown = exec.unknown_channels();
+    }
+
+    /// Asks the other nodes, if there is anything to ask.
+    pub(super) async fn run(&mut self, exec: &mut ExecContext<'_>) {
+        let Some(cluster) = exec.services.coordinator.cluster().filter(|_| !self.unknown.is_empty()) else { return };
+        self.lookups += 1;
+        let known = Arc::make_mut(exec.session.remote_subscribers.get_or_insert_default());
+        Box::pin(fetch_subscribers(cluster, known, (self.lookups <= MAX_LOOKUPS).then_some(&self.unknown))).await;
+    }
+}
+
+impl ExecContext<'_> {
+    fn unknown_channels(&self) -> ChannelSet {
+        let known = self.session.remote_subscribers.as_deref();
+        let channels = deferred_messages(self.batch).map(|[command, name, _]| (subscription_kind(command), name));
+        let unknown = channels.filter(|(kind, name)| known.is_none_or(|known| known.receivers(*kind, name).is_none()));
+        unknown.map(|(kind, name)| (kind, name.to_vec())).collect()
+    }
+
+    /// In a cluster, aborts an attempt that has had to guess a number of receivers.
+    pub(super) fn check_receivers(&self, outcome: TxnOutcome) -> Result<TxnOutcome, Abort> {
+        if self.unknown_channels().is_empty() { Ok(outcome) } else { Err(Abort::Restart) }
+    }
+
+    /// In a cluster, delivers the messages of a transaction that has used no key, and so has no commit.
+    pub(super) async fn publish_now(&mut self, services: &Arc<Services>) {
+        services.coordinator.publish(Vec::from_iter(take_messages(services, self.batch))).await;
+    }
+}
