@@ -86,7 +86,7 @@
 //! The feed inbox is taken before the tracking table and the pub/sub maps, and those before outboxes.
 //! The publisher of pending messages is locked before the pub/sub maps and before their queue, which may be taken under a shard.
 //! The metadata listeners, then the cluster-wide settings, are locked before the node's settings.
-//! The queue of long commands and the async mutexes of an overlay and of a log's lock requests are taken before all of these.
+//! The queue of long commands, the followed watches, and the async mutexes of an overlay and of a log's lock requests come first.
 //! Transactions cannot deadlock on their key locks: the global log waits for a partition's log, never the reverse.
 //!
 //! # Glossary

@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 
 use annulus_base::types::{Args, Database, Span};
-use annulus_kv::replica::{AbsentWatch, Fingerprint};
+use annulus_kv::replica::{AbsentWatch, Fingerprint, WatchedKey};
+use annulus_model::causality::Time;
 
 /// Maximum bytes of a queue, including its index of commands and arguments.
 pub(super) const MAX_QUEUE_BYTES: usize = 32 << 20;
@@ -72,6 +73,14 @@ pub(crate) struct Watched {
     pub key: Vec<u8>,
     /// The fingerprint of its record at the time of `WATCH`.
     pub fingerprint: Fingerprint,
+    /// For an absent key, [`AbsentWatch::checked_until`].
+    pub checked_until: Option<Time>,
+}
+
+impl Watched {
+    pub(crate) fn as_key(&self) -> WatchedKey<'_> {
+        WatchedKey { database: self.database, key: &self.key, fingerprint: self.fingerprint }
+    }
 }
 
 /// Maximum bytes of one connection's watched keys.
@@ -137,7 +146,8 @@ impl WatchList {
         let watched = |((database, key), (seen, absent)): (_, (_, Option<AbsentWatch>))| Watched {
             database: Database(database),
             key,
-            fingerprint: absent.map_or(seen, |it| it.fingerprint()),
+            fingerprint: absent.as_ref().map_or(seen, AbsentWatch::certain_fingerprint),
+            checked_until: absent.as_ref().map(AbsentWatch::checked_until),
         };
         keys.map(watched).collect()
     }
@@ -158,6 +168,7 @@ mod tests {
             database: Database(0),
             key,
             fingerprint: Fingerprint { hash, newest: Time::from_ms(1) },
+            checked_until: None,
         };
         assert!(list.add(watched(b"a".to_vec(), 1), None) && list.add(watched(b"a".to_vec(), 2), None));
         assert_eq!(list.count(), 1);

@@ -9,6 +9,9 @@ use crate::command::error::{CommandError, Result};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 use crate::session::{CommandQueue, WatchList, Watched};
 
+/// In a cluster, any flush counts as a change of a connection's further keys.
+const MAX_ANNOUNCED_KEYS: usize = 64;
+
 const IMMEDIATE: CommandFlags =
     CommandFlags::UNBATCHED.with(CommandFlags::NOT_QUEUED).with(CommandFlags::NOSCRIPT).with(CommandFlags::LOADING);
 
@@ -74,7 +77,10 @@ fn finish_watch(finishing: &mut FinishContext<'_>) -> FinishResult {
         if let Outcome::Fingerprint(seen) = finishing.batch.outcome(operation) {
             let key = finishing.args.get(index).to_vec();
             let absent = AbsentWatch::start(finishing.services.coordinator.replica(), (database, &key), seen);
-            let watched = Watched { database, key, fingerprint: seen };
+            let watched = Watched { database, key, fingerprint: seen, checked_until: None };
+            if finishing.session.watched.count() < MAX_ANNOUNCED_KEYS {
+                finishing.services.coordinator.announce_watch(watched.as_key());
+            }
             if !finishing.session.watched.add(watched, absent) {
                 finishing.session.sync_txn_counts();
                 return finishing.fail(&CommandError::text(

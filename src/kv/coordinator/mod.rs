@@ -37,6 +37,7 @@ mod snapshot_limit;
 mod stats;
 mod txn_view;
 mod wakeups;
+mod watches;
 
 pub use acks::{ACKS_TOPIC, Acks, ClientWrites};
 pub use backup::{
@@ -64,6 +65,7 @@ pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
 pub use replicated::SharedRounds;
 pub use request::GlobalRequest;
 pub use wakeups::WAKEUP_TOPIC;
+pub use watches::WATCH_TOPIC;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -117,6 +119,7 @@ pub struct Coordinator {
     snapshot_guard: Mutex<Weak<()>>,
     // `None` on a standalone node.
     cluster: Option<Arc<Cluster>>,
+    followed_watches: watches::FollowedWatches,
     /// The open snapshots of cluster backups.
     snapshots: Snapshots,
     /// Whether a script has held the exclusive lock for longer than other writers are willing to wait.
@@ -150,6 +153,7 @@ impl Coordinator {
             pool,
             snapshot_guard: copying,
             cluster,
+            followed_watches: watches::FollowedWatches::default(),
             snapshots,
             is_script_overdue: is_overdue,
             long_commands: RwLock::new(()),

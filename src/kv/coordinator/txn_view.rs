@@ -1,6 +1,8 @@
 //! The data that a transaction's commands run on, without waiting: locked keys of the local store, or an executor's
 //! overlay.
 
+use annulus_model::causality::Time;
+
 use crate::coordinator::{Batch, Coordinator};
 use crate::replica::{Failure, Moment, Replica, WatchState, WatchedKey};
 
@@ -14,6 +16,11 @@ pub trait TxnView {
 
     /// Whether an operation needed chunks that are not in memory. The whole transaction must then be retried.
     fn has_missing_chunks(&self) -> bool;
+
+    /// The latest time up to which tombstones of a watched key may be missing from the view.
+    fn purge_bound(&self, replica: &Replica, watched: WatchedKey<'_>) -> Time {
+        replica.purge_bound(watched.database, watched.key)
+    }
 
     /// Whether the attempt goes on only to find out what it needs, and is then run again.
     fn is_speculative(&self) -> bool {

@@ -466,7 +466,7 @@ impl Replica {
     }
 
     #[inline]
-    fn flush_time(&self, database: Database) -> Time {
+    pub(crate) fn flush_time(&self, database: Database) -> Time {
         // Txn logs are never flushed.
         self.flush_times.get(usize::from(database.0)).map_or(Time::ZERO, |time| Time(time.load(Ordering::Acquire)))
     }

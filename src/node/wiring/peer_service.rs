@@ -17,6 +17,7 @@ use std::sync::Arc;
 use annulus_base::types::{Epoch, NodeId, NodeNumber};
 use annulus_kv::coordinator::{
     ACKS_TOPIC, BACKUP_TOPIC, BROADCAST_TOPIC, EVICTION_TOPIC, LEADER_TOPIC, MemberService, TXN_TOPIC, WAKEUP_TOPIC,
+    WATCH_TOPIC,
 };
 use annulus_kv::gossip::{self, Gossip};
 use annulus_kv::peer::{IncomingRequest, PeerService, Peers, RemoteNode, ResponseFuture, ServiceResponse};
@@ -152,9 +153,15 @@ impl NodeService {
                 let answer = Box::pin(self.services.coordinator.serve_eviction_request(bytes)).await;
                 answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed eviction request"))
             }
+            Ok(Asked::Cold { topic: WATCH_TOPIC, bytes }) if self.is_member(&request.from) => self.serve_watch(bytes),
             Ok(Asked::Cold { topic, .. }) => refused(RefusalReason::Malformed, &format!("unknown topic {topic}")),
             Ok(_) => refused(RefusalReason::Malformed, "unexpected message type"),
         }
+    }
+
+    fn serve_watch(&self, bytes: &[u8]) -> PeerMessage {
+        let answer = self.services.coordinator.serve_watch_request(bytes);
+        answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed request about a watched key"))
     }
 
     async fn serve_control(&self, request: &IncomingRequest, bytes: &[u8]) -> PeerMessage {

@@ -4,6 +4,7 @@
 //! arguments   name | body | one of the keys, to identify the partition; absent if it is not in the command's database
 //! name        see [`NAMES`]
 //! body        items: number of watched keys | for each: database, key, hash, time | for each command: number of arguments, arguments
+//! database    one byte; for an absent key, then `Watched::checked_until`, which the previous release omits and ignores
 //! ```
 
 use annulus_base::codec::{Items, put_item};
@@ -58,8 +59,10 @@ pub(super) fn encode_exec<'a>(
 ) -> OwnedArgs {
     let mut bytes = Vec::new();
     put_item(&mut bytes, &(watched.len() as u32).to_le_bytes());
-    for Watched { database, key, fingerprint: seen } in watched {
-        put_item(&mut bytes, &[database.0]);
+    for Watched { database, key, fingerprint: seen, checked_until } in watched {
+        let mut head = vec![database.0];
+        head.extend(checked_until.iter().flat_map(|time| time.0.to_le_bytes()));
+        put_item(&mut bytes, &head);
         put_item(&mut bytes, key);
         put_item(&mut bytes, &seen.hash.to_le_bytes());
         put_item(&mut bytes, &seen.newest.0.to_le_bytes());
@@ -78,10 +81,13 @@ pub(super) fn decode_exec(bytes: &[u8]) -> Option<(CommandQueue, Vec<Watched>)> 
     let count = |item: &[u8]| Some(u32::from_le_bytes(item.try_into().ok()?));
     let mut watched = Vec::new();
     for _ in 0..count(items.next()?)? {
-        let (database, key) = (Database(*items.next()?.first()?), items.next()?.to_vec());
+        let (database, time) = items.next()?.split_first()?;
+        let database = Database(*database);
+        let checked_until = time.try_into().ok().map(u64::from_le_bytes).map(Time);
+        let key = items.next()?.to_vec();
         let mut word = || Some(u64::from_le_bytes(items.next()?.try_into().ok()?));
         let seen = Fingerprint { hash: word()?, newest: Time(word()?) };
-        watched.push(Watched { database, key, fingerprint: seen });
+        watched.push(Watched { database, key, fingerprint: seen, checked_until });
     }
     let mut queue = CommandQueue::default();
     while let Some(item) = items.next() {
@@ -107,7 +113,8 @@ mod tests {
     #[test]
     fn a_transaction_survives_a_round_trip() {
         let seen = Fingerprint { hash: 7, newest: Time(9) };
-        let watched = [Watched { database: Database(3), key: b"w".to_vec(), fingerprint: seen }];
+        let watched =
+            [Watched { database: Database(3), key: b"w".to_vec(), fingerprint: seen, checked_until: Some(Time(5)) }];
         let commands = ["SET a 1", "INCR b"].map(|line| line.split(' ').map(str::as_bytes).collect::<OwnedArgs>());
         let routings = NAMES.into_iter().filter_map(|(_, routing)| routing);
         for (routing, key) in routings.zip([Some(&b"a"[..]), None].into_iter().cycle()) {
@@ -117,6 +124,7 @@ mod tests {
             assert_eq!(routing_key_index(sent.args()).map(|index| sent.args().get(index)), key);
             let (queue, read) = decode_exec(body).expect("what was sent");
             assert_eq!((read[0].database, &*read[0].key, read[0].fingerprint), (Database(3), &b"w"[..], seen));
+            assert_eq!(read[0].checked_until, Some(Time(5)));
             let is_same = |(index, sent): (usize, &OwnedArgs)| queue.command(index).iter().eq(sent.args().iter());
             assert!(queue.count() == 2 && commands.iter().enumerate().all(is_same));
         }

@@ -51,7 +51,10 @@ impl Reactor {
             return stage.refuse(exec, &CommandError::text("ERR EXEC without MULTI"));
         };
         let is_guarded = stage.session.watched.is_complete();
-        let watched = stage.session.watched.take();
+        let mut watched = stage.session.watched.take();
+        if !watched.is_empty() && !self.services.coordinator.is_standalone() {
+            Box::pin(watch::skip_harmless_flushes(&self.services.coordinator, &mut watched)).await;
+        }
         stage.session.sync_txn_counts();
         stage.session.levels.begin_exec();
         stage.session.in_exec = true;

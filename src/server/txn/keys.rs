@@ -169,7 +169,8 @@ mod tests {
             let parts = commands.each_ref().map(OwnedArgs::args);
             let parts = parts.map(|args| ParsedCommand { resolved: resolve(args).expect("a command"), args });
             let seen = Fingerprint { hash: 7, newest: Time(9) };
-            let watched = [Watched { database: Database(3), key: watched_key.into(), fingerprint: seen }];
+            let watched =
+                [Watched { database: Database(3), key: watched_key.into(), fingerprint: seen, checked_until: None }];
             let is_in_one_slot =
                 share_slot(txn_keys(Database(3), &parts, &watched).into_iter()) && !parts.iter().any(needs_whole_store);
             assert_eq!(is_in_one_slot, expected, "{line}");

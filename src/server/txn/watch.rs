@@ -1,7 +1,7 @@
 //! Checks that the keys of `WATCH` are unchanged.
 
-use annulus_kv::coordinator::{ExecMode, TxnView};
-use annulus_kv::replica::{Action, Outcome, WatchState, WatchedKey};
+use annulus_kv::coordinator::{Coordinator, ExecMode, TxnView};
+use annulus_kv::replica::{Action, Outcome, WatchState};
 
 use crate::command::CommandError;
 use crate::server::pipeline::command::ExecContext;
@@ -11,10 +11,13 @@ use crate::session::Watched;
 /// Whether any of the `watched` keys, all of which are locked, has changed.
 pub(super) fn has_changed(stage: &mut ExecContext<'_>, locked: &mut impl TxnView, watched: &[Watched]) -> bool {
     let (now, replica) = (stage.batch.now(), stage.services.coordinator.replica());
-    for Watched { database, key, fingerprint: seen } in watched {
-        let key = WatchedKey { database: *database, key, fingerprint: *seen };
+    for watched in watched {
+        let key = watched.as_key();
         if let WatchState::Changed(position) = locked.check_watched(replica, key, now) {
             stage.batch.raise_position(position);
+            return true;
+        }
+        if watched.checked_until.is_some_and(|time| locked.purge_bound(replica, key) > time) {
             return true;
         }
     }
@@ -31,8 +34,10 @@ pub(super) async fn check(stage: &mut ExecContext<'_>, watched: &[Watched]) -> R
         let index = stage.batch.push(key.database, name, Action::Fingerprint);
         let until = stage.batch.len();
         stage.services.coordinator.execute(ExecMode::Each, stage.batch, &[], until).await;
+        let replica = stage.services.coordinator.replica();
+        let may_be_purged = key.checked_until.is_some_and(|time| replica.purge_bound(key.database, &key.key) > time);
         match stage.batch.outcome(index) {
-            Outcome::Fingerprint(now) if !now.has_changed_since(key.fingerprint) => {}
+            Outcome::Fingerprint(now) if !may_be_purged && !now.has_changed_since(key.fingerprint) => {}
             Outcome::Failed(_) => {
                 let error = stage.batch.failure(index, until).map(CommandError::from);
                 return Err(error.map_or(TxnOutcome::WatchChanged, TxnOutcome::WatchUnknown));
@@ -41,4 +46,12 @@ pub(super) async fn check(stage: &mut ExecContext<'_>, watched: &[Watched]) -> R
         }
     }
     Ok(())
+}
+
+/// In a cluster, moves the watches of absent keys past the flushes that have not affected them.
+pub(super) async fn skip_harmless_flushes(coordinator: &Coordinator, watched: &mut [Watched]) {
+    for key in watched {
+        let Some(fingerprint) = coordinator.fingerprint_after_flushes(key.as_key()).await else { return };
+        key.fingerprint = fingerprint;
+    }
 }

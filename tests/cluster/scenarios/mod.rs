@@ -67,3 +67,4 @@ pub(crate) mod txn_log;
 pub(crate) mod undecided_flush;
 pub(crate) mod upgrade_hold;
 pub(crate) mod wakeups;
+pub(crate) mod watches;

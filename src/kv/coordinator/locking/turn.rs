@@ -83,6 +83,10 @@ impl TxnView for TxnTurn {
         !self.overlay.attempt.missing_chunks.is_empty()
     }
 
+    fn purge_bound(&self, _: &Replica, watched: WatchedKey<'_>) -> Time {
+        self.overlay.key(&Replica::cell(watched.database, watched.key)).map_or(Time::ZERO, |key| key.floor)
+    }
+
     fn is_speculative(&self) -> bool {
         self.overlay.attempt.is_speculative || self.overlay.attempt.has_missing_data()
     }

@@ -91,6 +91,7 @@ impl Replica {
         // A writer allocates its dot and appends under the shard lock, so taking the lock waits for all dots up to T.
         partitions.iter().for_each(|partition| drop(self.engine.databases_of(*partition)));
         self.engine.sync_to(self.engine.appended())?;
+        self.check_watches_before_purge(&partitions, time);
         self.ledger.update(|facts| {
             for partition in &partitions {
                 facts.close(*partition, time);

@@ -247,7 +247,10 @@ impl Replica {
         match step {
             PurgeStep::Close => self.close_for_purge(runner, time, partitions),
             PurgeStep::Vote => Ok(self.gc.vote(runner, time, partitions)),
-            PurgeStep::Fence => self.gc.set_fences(runner, time, partitions),
+            PurgeStep::Fence => {
+                self.check_watches_before_purge(partitions, time);
+                self.gc.set_fences(runner, time, partitions)
+            }
             PurgeStep::Floor => self.gc.set_floors(runner, time, partitions),
         }
     }

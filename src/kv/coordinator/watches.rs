@@ -1,0 +1,121 @@
+//! Decides whether a flush has erased a write of a watched absent key. WATCH tells the key's replicas, which look the key up before
+//! each flush. If there was a flush, EXEC asks them. Every acknowledged write is on one of a majority.
+//!
+//! Invariant: a request that is lost, forgotten or refused, as by the previous release, can only make a transaction abort.
+
+use std::collections::VecDeque;
+
+use annulus_base::types::{Database, NodeNumber};
+use annulus_model::causality::Time;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::coordinator::{Cluster, Coordinator, PeerCalls};
+use crate::replica::{AbsentWatch, Fingerprint, WatchedKey};
+use crate::wire::PeerMessage;
+
+/// Topic of inter-node messages about watched keys.
+pub const WATCH_TOPIC: u8 = 16;
+
+/// A replica follows only this many of the latest watches, so nobody has to end them.
+const MAX_FOLLOWED: usize = 1024;
+const MAX_KEY_BYTES: usize = 1024;
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct WatchId {
+    /// The [`Fingerprint::newest`] that the client saw.
+    seen: u64,
+    database: Database,
+    key: Vec<u8>,
+}
+
+impl WatchId {
+    fn of(watched: WatchedKey<'_>) -> Option<WatchId> {
+        let WatchedKey { database, key, fingerprint } = watched;
+        (fingerprint.hash == 0 && key.len() <= MAX_KEY_BYTES).then(|| WatchId {
+            seen: fingerprint.newest.0,
+            database,
+            key: key.to_vec(),
+        })
+    }
+}
+
+/// The answer is one byte: 1 for yes.
+#[derive(Serialize, Deserialize)]
+struct WatchRequest {
+    id: WatchId,
+    /// Asks whether the key was unwritten up to the flush at this time. Without one, starts to follow the key.
+    flushed: Option<u64>,
+}
+
+impl WatchRequest {
+    fn send<'a>(&self, cluster: &'a Cluster, replicas: &[NodeNumber]) -> PeerCalls<'a> {
+        let others = Vec::from_iter(replicas.iter().copied().filter(|node| *node != cluster.me()));
+        cluster.ask(&others, WATCH_TOPIC, &postcard::to_allocvec(self).expect("encoding into memory cannot fail"))
+    }
+}
+
+/// The watches that this replica follows for the clients of all nodes, oldest first.
+#[derive(Default)]
+pub(super) struct FollowedWatches(Mutex<VecDeque<(WatchId, AbsentWatch)>>);
+
+impl Coordinator {
+    /// In a cluster, has the replicas of an absent key follow it through flushes. Does not wait for them.
+    pub fn announce_watch(&self, watched: WatchedKey<'_>) {
+        let Some(cluster) = self.cluster() else { return };
+        let Some(id) = WatchId::of(watched) else { return };
+        let replicas = self.settled_replicas(cluster, &id);
+        let request = WatchRequest { id, flushed: None };
+        drop(request.send(cluster, &replicas));
+        if replicas.contains(&cluster.me()) {
+            self.answer_watch_request(request);
+        }
+    }
+
+    /// Returns the fingerprint that the key has after the flushes since its WATCH, if nothing has written it. Returns `None` if a
+    /// flush may have changed the key.
+    pub async fn fingerprint_after_flushes(&self, watched: WatchedKey<'_>) -> Option<Fingerprint> {
+        let flushed = self.replica.flush_time(watched.database);
+        if flushed <= watched.fingerprint.newest {
+            return Some(watched.fingerprint);
+        }
+        let cluster = self.cluster()?;
+        let request = WatchRequest { id: WatchId::of(watched)?, flushed: Some(flushed.0) };
+        let replicas = self.settled_replicas(cluster, &request.id);
+        let mut calls = request.send(cluster, &replicas);
+        let mut votes = usize::from(replicas.contains(&cluster.me()) && self.answer_watch_request(request));
+        while votes <= replicas.len() / 2 {
+            votes += usize::from(calls.next().await?.1 == [1]);
+        }
+        Some(Fingerprint { hash: 0, newest: flushed })
+    }
+
+    /// Answers another member's request. Returns `None` if it is malformed.
+    #[must_use]
+    pub fn serve_watch_request(&self, bytes: &[u8]) -> Option<PeerMessage> {
+        let request =
+            postcard::from_bytes::<WatchRequest>(bytes).ok().filter(|request| request.id.key.len() <= MAX_KEY_BYTES)?;
+        Some(PeerMessage::cold_answer(WATCH_TOPIC, &[u8::from(self.answer_watch_request(request))]))
+    }
+
+    fn answer_watch_request(&self, WatchRequest { id, flushed }: WatchRequest) -> bool {
+        let mut followed = self.followed_watches.0.lock();
+        if let Some(flushed) = flushed {
+            return followed.iter().any(|(other, watch)| *other == id && watch.fingerprint().newest.0 >= flushed);
+        }
+        if followed.len() == MAX_FOLLOWED {
+            followed.pop_front();
+        }
+        let watch =
+            AbsentWatch::start(&self.replica, (id.database, &id.key), Fingerprint { hash: 0, newest: Time(id.seen) });
+        followed.extend(watch.map(|watch| (id, watch)));
+        true
+    }
+
+    /// The replicas of the key, or none while they change.
+    fn settled_replicas(&self, cluster: &Cluster, id: &WatchId) -> Vec<NodeNumber> {
+        let view = cluster.view();
+        let placement = view.placement(self.replica.partition_of(id.database, &id.key));
+        placement.nodes().filter(|_| !placement.is_moving()).collect()
+    }
+}
