@@ -64,7 +64,7 @@
 //! Deliberately absent: versions or key deletion in [`storage`] (a delete is a tombstone); IO, time, randomness or threads outside
 //! [`mod@env`]; async in the engine; per-command tasks, channels or allocations on the hot path, apart from the stored entry,
 //! the expiry schedule's entry for a short TTL and the growth of a connection's list of written keys;
-//! globals other than the logger and allocator; rollback in `EXEC`; mapped files. `unsafe` is confined to the allocator,
+//! globals other than the logger and allocator; rollback after Redis's own errors; mapped files. `unsafe` is confined to the allocator,
 //! the platform calls, CPU prefetching, the Lua bridge and `build.rs`.
 //!
 //! # Lock order
@@ -84,8 +84,9 @@
 //!
 //! The table of users is taken before the list of connections and the pub/sub maps, and those before a connection's user.
 //! The feed inbox is taken before the tracking table and the pub/sub maps, and those before outboxes.
+//! The publisher of pending messages is locked before the pub/sub maps and before their queue, which may be taken under a shard.
 //! The metadata listeners, then the cluster-wide settings, are locked before the node's settings.
-//! The queue of long commands and the async mutexes of an overlay and of a log's lock requests are taken before all of these.
+//! The queue of long commands, the followed watches, and the async mutexes of an overlay and of a log's lock requests come first.
 //! Transactions cannot deadlock on their key locks: the global log waits for a partition's log, never the reverse.
 //!
 //! # Glossary

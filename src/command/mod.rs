@@ -29,6 +29,7 @@ mod help;
 mod hyperloglog;
 mod inert;
 mod keys;
+mod limits;
 mod lists;
 mod lookup;
 mod map;
@@ -50,17 +51,22 @@ pub(crate) use admin::{Admin, RefusedReason, Setting, SettingRefused, Tunables};
 pub(crate) use admin::{ClusterSettingChange, SettingDrift};
 pub(crate) use blocking::{BlockingSpec, OwnedArgs};
 pub(crate) use connection::pause::{CONTROL_TOPIC, ClusterPause};
+pub(crate) use connection::protocol_after_hello;
 pub(crate) use connection::shared_scripts::{SCRIPT_TOPIC, SharedScripts};
 pub(crate) use context::{FinishContext, FinishResult, PlanContext, Services};
 pub(crate) use error::CommandError;
 pub(crate) use events::{EventClasses, FEED_TOPIC, FeedInbox, FinishedCommand, answer_feed_request, follow_feeds};
-pub(crate) use functions::{Catalog, Libraries, Library, put_library};
+pub(crate) use functions::{Catalog, Libraries, Library, LibraryDraft, USE_LIBRARIES, put_library, resolve_in_txn};
 pub(crate) use keys::dump::payload;
 pub(crate) use keys::dump::pieces::encode_piece;
 pub(crate) use keys::encoding::EncodingLimits;
 pub(crate) use keys::wait::WaitSpec;
+pub(crate) use limits::{REPLY_FULL, is_limit_error};
 pub(crate) use lookup::{ResolvedCommand, new_stats, resolve};
-pub(crate) use pubsub::{answer_pubsub_query, publish_deferred};
+pub(crate) use pubsub::{
+    ChannelSet, PendingMessages, answer_pubsub_query, deferred_messages, fetch_subscribers, publish_deferred,
+    subscription_kind, take_messages,
+};
 pub(crate) use sentinel::Sentinel;
 pub(crate) use server::latency::{LatencyEvent, LatencyMonitor};
 pub(crate) use server::redis_settings::{CACHE_MODE_SETTINGS, RedisSetting, START_CACHE_MODE};

@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 
 use annulus_base::types::{Args, Database, Span};
-use annulus_kv::replica::{AbsentWatch, Fingerprint};
+use annulus_kv::replica::{AbsentWatch, Fingerprint, WatchedKey};
+use annulus_model::causality::Time;
 
 /// Maximum bytes of a queue, including its index of commands and arguments.
 pub(super) const MAX_QUEUE_BYTES: usize = 32 << 20;
@@ -72,6 +73,14 @@ pub(crate) struct Watched {
     pub key: Vec<u8>,
     /// The fingerprint of its record at the time of `WATCH`.
     pub fingerprint: Fingerprint,
+    /// For an absent key, [`AbsentWatch::checked_until`].
+    pub checked_until: Option<Time>,
+}
+
+impl Watched {
+    pub(crate) fn as_key(&self) -> WatchedKey<'_> {
+        WatchedKey { database: self.database, key: &self.key, fingerprint: self.fingerprint }
+    }
 }
 
 /// Maximum bytes of one connection's watched keys.
@@ -84,9 +93,27 @@ const WATCH_OVERHEAD_BYTES: usize = 128;
 pub(crate) struct WatchList {
     keys: BTreeMap<(u8, Vec<u8>), (Fingerprint, Option<AbsentWatch>)>,
     bytes: usize,
+    /// The number of `WATCH` commands that have begun and not succeeded.
+    unfinished: usize,
 }
 
 impl WatchList {
+    /// Records that a `WATCH` has begun.
+    pub(crate) fn begin_watch(&mut self) {
+        self.unfinished += 1;
+    }
+
+    /// Records that it has added all its keys.
+    pub(crate) fn finish_watch(&mut self) {
+        self.unfinished -= 1;
+    }
+
+    /// Whether the list has all keys that the client has asked to watch.
+    #[must_use]
+    pub(crate) fn is_complete(&self) -> bool {
+        self.unfinished == 0
+    }
+
     /// Adds a key unless it is already watched. Returns `false` if the list is full.
     #[must_use]
     pub(crate) fn add(&mut self, watched: Watched, absent: Option<AbsentWatch>) -> bool {
@@ -115,12 +142,12 @@ impl WatchList {
 
     /// Removes and returns all keys.
     pub(crate) fn take(&mut self) -> Vec<Watched> {
-        self.bytes = 0;
-        let keys = std::mem::take(&mut self.keys).into_iter();
+        let keys = std::mem::take(self).keys.into_iter();
         let watched = |((database, key), (seen, absent)): (_, (_, Option<AbsentWatch>))| Watched {
             database: Database(database),
             key,
-            fingerprint: absent.map_or(seen, |it| it.fingerprint()),
+            fingerprint: absent.as_ref().map_or(seen, AbsentWatch::certain_fingerprint),
+            checked_until: absent.as_ref().map(AbsentWatch::checked_until),
         };
         keys.map(watched).collect()
     }
@@ -141,6 +168,7 @@ mod tests {
             database: Database(0),
             key,
             fingerprint: Fingerprint { hash, newest: Time::from_ms(1) },
+            checked_until: None,
         };
         assert!(list.add(watched(b"a".to_vec(), 1), None) && list.add(watched(b"a".to_vec(), 2), None));
         assert_eq!(list.count(), 1);

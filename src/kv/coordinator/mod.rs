@@ -32,12 +32,12 @@ mod peer_calls;
 mod receipt;
 mod replicated;
 mod request;
-mod reservation;
 mod scan;
 mod snapshot_limit;
 mod stats;
 mod txn_view;
 mod wakeups;
+mod watches;
 
 pub use acks::{ACKS_TOPIC, Acks, ClientWrites};
 pub use backup::{
@@ -45,7 +45,7 @@ pub use backup::{
     Piece,
 };
 pub use batch::{Batch, BatchPlan, BatchResults, ConsistencyLevels, ExternalFuture, LookupCounts, PhaseState};
-pub use broadcast::BROADCAST_TOPIC;
+pub use broadcast::{BROADCAST_TOPIC, TxnMessages};
 pub use catch_up::CatchUpStats;
 pub use cluster::{Cluster, ClusterOptions, ClusterParts, ClusterStats, ClusterView, Members, PendingResponse};
 
@@ -64,8 +64,8 @@ pub use peer_calls::PeerCalls;
 pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
 pub use replicated::SharedRounds;
 pub use request::GlobalRequest;
-pub(crate) use reservation::KeyReservation;
 pub use wakeups::WAKEUP_TOPIC;
+pub use watches::WATCH_TOPIC;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -78,7 +78,6 @@ use parking_lot::Mutex;
 use tokio::sync::{RwLock, oneshot};
 
 use crate::coordinator::backup::Snapshots;
-use crate::coordinator::reservation::ReservedKeys;
 use crate::replica::{Failure, Replica};
 
 /// How far a batch got.
@@ -120,7 +119,7 @@ pub struct Coordinator {
     snapshot_guard: Mutex<Weak<()>>,
     // `None` on a standalone node.
     cluster: Option<Arc<Cluster>>,
-    reserved: ReservedKeys,
+    followed_watches: watches::FollowedWatches,
     /// The open snapshots of cluster backups.
     snapshots: Snapshots,
     /// Whether a script has held the exclusive lock for longer than other writers are willing to wait.
@@ -148,13 +147,13 @@ impl Coordinator {
     }
 
     fn from_parts(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Option<Arc<Cluster>>) -> Self {
-        let (copying, reserved, snapshots, is_overdue) = Default::default();
+        let (copying, snapshots, is_overdue) = Default::default();
         Coordinator {
             replica,
             pool,
             snapshot_guard: copying,
             cluster,
-            reserved,
+            followed_watches: watches::FollowedWatches::default(),
             snapshots,
             is_script_overdue: is_overdue,
             long_commands: RwLock::new(()),
@@ -165,11 +164,6 @@ impl Coordinator {
     #[must_use]
     pub fn cluster(&self) -> Option<&Arc<Cluster>> {
         self.cluster.as_ref()
-    }
-
-    /// Delays other updates of `key` on this node until the returned guard is dropped.
-    pub async fn reserve(&self, database: Database, key: &[u8]) -> KeyReservation<'_> {
-        self.reserved.reserve(database, key).await
     }
 
     /// This node's replica.

@@ -18,7 +18,7 @@ pub(super) async fn attempt(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Resul
     let mut locked = services.coordinator.lock(&keys).await.map_err(Abort::Failure)?.ok_or(Abort::TooLarge)?;
     let outcome = run_locked(stage, txn, &mut locked)?;
     if outcome == TxnOutcome::Done {
-        stage.batch.raise_position(locked.commit().map_err(Abort::Failure)?);
+        services.pending_messages.commit(stage.batch, || locked.commit()).map_err(Abort::Failure)?;
     }
     Ok(outcome)
 }
@@ -37,6 +37,7 @@ pub(super) fn run_locked(
     for command in txn.commands {
         let arena = stage.batch.arena_bytes();
         stage.check_short_input(command)?;
+        txn.scripts.follow_libraries(command);
         match command.is_script().then(|| stage.run_script(locked, command, &txn.scripts)) {
             None => stage.run_locked(locked, command, MAX_TXN_REPLY_BYTES),
             // Go on, to collect the keys of all scripts in one attempt: otherwise a hundred scripts would take a hundred attempts.
@@ -47,6 +48,9 @@ pub(super) fn run_locked(
         // In a cluster the remaining commands run too, so that all missing chunks are fetched together.
         if locked.has_missing_chunks() && stage.services.coordinator.is_standalone() {
             return Err(Abort::NeedsExclusive);
+        }
+        if missing.is_empty() && !locked.has_missing_chunks() && !locked.is_speculative() {
+            stage.check_not_refused()?;
         }
         stage.batch.truncate_arena(arena);
     }

@@ -5,6 +5,7 @@ use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::{Coordinator, LockError, LockingTxn, TurnResult, TxnTurn, TxnView as _};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
 
+use crate::command::take_messages;
 use crate::server::pipeline::command::ExecContext;
 use crate::server::txn::keys::{log_of, txn_keys};
 use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
@@ -43,9 +44,8 @@ pub(super) async fn attempt(
             Err(Abort::Restart)
         }
         Err(LockError::NeedsGlobalLog) => Ok(TxnOutcome::Elsewhere(GLOBAL_LOG)),
-        Err(LockError::TooLarge) if txn.may_run_sequentially => Ok(TxnOutcome::NeedsSequential),
         Err(LockError::TooLarge) => Err(Abort::TooLarge),
-        Err(LockError::Failed(failure)) => txn.after_failure(failure),
+        Err(LockError::Failed(failure)) => Txn::after_failure(failure),
     };
     txn.locking = matches!(result, Err(Abort::Restart)).then_some(state);
     result
@@ -78,9 +78,11 @@ async fn take_turn(
     if matches!(result, Err(Abort::Killed)) {
         return Ok(result);
     }
+    let result = result.and_then(|outcome| stage.check_receivers(outcome));
     let commits = matches!(result, Ok(TxnOutcome::Done));
+    state.messages = if commits { take_messages(txn.scripts.services(), stage.batch) } else { None };
     Ok(match coordinator.end_turn(state, (turn, commits), stage.batch).await? {
-        TurnResult::Committed | TurnResult::RolledBack if result.is_ok() => result,
+        TurnResult::Committed | TurnResult::RolledBack if matches!(result, Ok(_) | Err(Abort::Refused(_))) => result,
         _ => {
             stage.batch.discard_from(first);
             if txn.scripts.is_out_of_time() && !state.runs_alone() {
@@ -106,6 +108,7 @@ async fn run_slowly(
         let together = &rest[..count];
         rest = &rest[count.max(1)..];
         stage.check_short_input(command)?;
+        txn.scripts.follow_libraries(command);
         match turn {
             None => break,
             Some(_) if count > 0 => stage.run_on_thread(together, txn, turn).await?,
@@ -117,6 +120,9 @@ async fn run_slowly(
             },
         }
         stage.check_short_operations()?;
+        if turn.as_ref().is_some_and(|turn| !turn.is_speculative()) {
+            stage.check_not_refused()?;
+        }
         stage.batch.truncate_arena(arena);
     }
     Ok(TxnOutcome::Done)

@@ -9,7 +9,6 @@
 //! | `Exclusive` | `exclusive.rs` | standalone node | all other writers wait |
 //! | `Slot` | `slot.rs` | leader of the key | the key's lock on that leader |
 //! | `Locking` | `locking.rs` | leader of a transaction log | locks on a majority of each key's replicas |
-//! | `Sequential` | `sequential.rs` | the client's node | none: one command after the other |
 //!
 //! `route.rs` chooses the scope and the node in a cluster.
 //!
@@ -30,11 +29,12 @@ mod local;
 mod locking;
 mod long;
 mod policy;
+mod publish;
 mod route;
 mod runner;
 mod script;
-mod sequential;
 mod slot;
+mod split;
 mod watch;
 mod written;
 
@@ -78,6 +78,7 @@ impl Connection {
             }
             false => reactor.run_atomic_command(&mut stage, &command).await,
         };
+        stage.session.remote_subscribers = None;
         if !stage.session.script_denials.is_empty() {
             stage.log_script_denials(resolved.command.name);
         }

@@ -1,6 +1,7 @@
 //! The transaction runner: the one loop that attempts a transaction, rolls it back and retries it.
 //!
 //! Invariant: an aborted attempt leaves neither a reply nor a pub/sub message behind.
+//! Invariant: an attempt in which a command has met an error that Redis would not give is never committed.
 //! Invariant: only an attempt that has written nothing is retried. After [`Abort::Failure`], a timeout for example, the writes may
 //! still take effect, so it is always final.
 
@@ -12,17 +13,17 @@ use annulus_kv::coordinator::{ConsistencyLevels, LockingTxn};
 use annulus_kv::replica::Failure;
 
 use crate::command::{CommandError, CommandFlags};
-use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::scripts::{ScriptContext, ScriptRuntime};
 use crate::server::txn::keys::{OwnedKey, needs_whole_store};
 use crate::server::txn::policy::{AfterAbort, RetryCounts};
-use crate::server::txn::{exclusive, local, locking, sequential, slot};
+use crate::server::txn::publish::ChannelLookup;
+use crate::server::txn::{exclusive, local, locking, slot};
 use crate::session::Watched;
 
 /// How a transaction is isolated and committed.
 #[derive(Clone, Copy)]
-pub(super) enum TxnScope<'a> {
+pub(super) enum TxnScope {
     /// On a standalone node, under the locks of its keys.
     Local,
     /// On a standalone node, under the exclusive lock of the store.
@@ -31,11 +32,9 @@ pub(super) enum TxnScope<'a> {
     Slot,
     /// On the leader of this transaction log, under locks on the keys' replicas. Without a log, the keys choose one.
     Locking(Option<PartitionId>),
-    /// In a cluster, without atomicity. The reactor forwards each command to its own coordinator.
-    Sequential(&'a Reactor),
 }
 
-impl TxnScope<'_> {
+impl TxnScope {
     /// The scope in which a standalone node starts `commands`.
     pub(super) fn standalone(commands: &[ParsedCommand<'_>]) -> Self {
         let waits = |part: &ParsedCommand<'_>| part.resolved.command.flags.has(CommandFlags::CHANGES_LIBRARIES);
@@ -58,8 +57,6 @@ pub(super) enum TxnOutcome {
     WatchChanged,
     /// A watched key could not be read.
     WatchUnknown(CommandError),
-    /// It cannot run atomically. The caller, or the node that forwarded it, has to run it sequentially.
-    NeedsSequential,
     /// Another node has to run it.
     NotLeader,
     /// It has turned out to need this transaction log, which another node leads.
@@ -71,7 +68,7 @@ pub(super) enum TxnOutcome {
 pub(in crate::server) enum Abort {
     /// A script used these keys, which were not locked.
     MissingKeys(Vec<OwnedKey>),
-    /// Chunks had to be fetched, more keys had to be locked on their replicas, or the leader has changed.
+    /// Chunks or numbers of subscribers had to be fetched, more keys had to be locked on their replicas, or the leader has changed.
     Restart,
     /// The values of the keys are too large to keep under locks.
     TooLarge,
@@ -79,10 +76,12 @@ pub(in crate::server) enum Abort {
     NeedsExclusive,
     /// A command would keep other clients waiting, and has to run on a thread of its own.
     Long,
-    /// The leader's own lock does not suffice: there are several keys, the value is too large, or VSET or VDEL has written.
+    /// The leader's own lock does not suffice: there are several keys, the value is too large, VSET or VDEL has written, or it publishes.
     NeedsLocking,
     /// `SCRIPT KILL` stopped a script.
     Killed,
+    /// A command has met an error that Redis would not give, such as a size limit.
+    Refused(CommandError),
     /// The store or the cluster failed.
     Failure(Failure),
 }
@@ -96,10 +95,6 @@ pub(super) struct Txn<'a> {
     pub(super) scripts: ScriptContext<'a>,
     /// The consistency levels of all its commands, in a cluster.
     pub(super) levels: ConsistencyLevels,
-    /// Whether its commands may run one by one if its keys cannot be locked.
-    pub(super) may_run_sequentially: bool,
-    /// Whether it fails even so if no majority is reachable.
-    pub(super) needs_majority: bool,
     pub(super) locking: Option<Box<LockingTxn>>,
     /// Whether an attempt has ended in [`Abort::Long`].
     pub(super) is_long: bool,
@@ -121,8 +116,6 @@ impl<'a> Txn<'a> {
             discovered,
             scripts,
             levels,
-            may_run_sequentially: true,
-            needs_majority: true,
             locking: None,
             is_long: false,
             has_used_thread: Cell::new(false),
@@ -130,25 +123,25 @@ impl<'a> Txn<'a> {
     }
 
     /// What follows a failure of the cluster.
-    pub(super) fn after_failure(&self, failure: Failure) -> Result<TxnOutcome, Abort> {
+    pub(super) fn after_failure(failure: Failure) -> Result<TxnOutcome, Abort> {
         match failure {
-            // At a level that needs no majority, the commands may still succeed one by one.
-            Failure::Unavailable(_) if self.may_run_sequentially && !self.needs_majority => {
-                Ok(TxnOutcome::NeedsSequential)
-            }
             Failure::NotFirst | Failure::Deposed | Failure::Moved => Ok(TxnOutcome::NotLeader),
             failure => Err(Abort::Failure(failure)),
         }
     }
 
     /// Runs the transaction, starting in `scope`, and appends its replies to the output.
-    pub(super) async fn run(&mut self, stage: &mut ExecContext<'_>, mut scope: TxnScope<'_>) -> TxnOutcome {
-        // Not always zero: a command of a sequential EXEC must keep the replies and messages of those before it.
+    pub(super) async fn run(&mut self, stage: &mut ExecContext<'_>, mut scope: TxnScope) -> TxnOutcome {
         let (replies, messages) = (stage.output.len(), stage.batch.deferred_bytes());
         let denials = stage.session.script_denials.len();
         let traced = stage.session.script_trace.as_ref().map_or(0, |trace| trace.as_bytes().len());
-        let (database, mut retries) = (stage.session.database, RetryCounts::default());
+        let settings = stage.session.settings();
+        let mut retries = RetryCounts::default();
+        stage.session.txn_error = None;
+        stage.session.remote_subscribers = None;
+        let mut channels = ChannelLookup::new(stage, self.commands);
         loop {
+            channels.run(stage).await;
             let limits = scope.limits();
             if retries.is_first_attempt() || limits.script_time_is_per_attempt {
                 self.scripts.set_time_left(limits.script_time);
@@ -156,20 +149,23 @@ impl<'a> Txn<'a> {
             self.scripts.refresh_libraries();
             stage.batch.begin_attempt(self.scripts.seed());
             self.scripts.speculates = retries.should_speculate(&limits);
-            let was_limited = stage.batch.limit_txn_work(!self.is_long && scope.limits_work());
+            let was_limited = stage.batch.limit_txn_work(!self.is_long);
             // Boxing keeps the rarer scopes out of every connection's future.
             let attempted = match scope {
                 TxnScope::Local => local::attempt(stage, self).await,
                 TxnScope::Exclusive => Box::pin(exclusive::attempt(stage, self)).await,
                 TxnScope::Slot => Box::pin(slot::attempt(stage, self)).await,
                 TxnScope::Locking(log) => Box::pin(locking::attempt(stage, self, log)).await,
-                TxnScope::Sequential(reactor) => Ok(Box::pin(sequential::attempt(stage, self, reactor)).await),
             };
             self.is_long |= matches!(attempted, Err(Abort::Long));
             stage.batch.limit_work(was_limited);
             stage.batch.end_attempt(stage.services.coordinator.replica());
-            if !matches!(attempted, Ok(TxnOutcome::Done)) {
+            let error = stage.session.txn_error.take();
+            if matches!(attempted, Ok(TxnOutcome::Done)) {
+                debug_assert!(error.is_none(), "a transaction has committed although one of its commands was refused");
+            } else {
                 stage.output.truncate(replies);
+                channels.add_attempt(stage);
                 stage.batch.truncate_deferred(messages);
                 stage.batch.traces().roll_back();
                 stage.session.script_denials.truncate(denials);
@@ -179,22 +175,33 @@ impl<'a> Txn<'a> {
                 Ok(outcome) => return outcome,
                 Err(abort) => abort,
             };
+            stage.session.restore(settings);
             match retries.recover(scope, &abort) {
                 AfterAbort::Retry => {}
                 AfterAbort::RetryExclusive => scope = TxnScope::Exclusive,
                 AfterAbort::RetryLocking => (scope, retries) = (TxnScope::Locking(None), RetryCounts::default()),
-                AfterAbort::Fail(error) => return stage.fail_all(self.commands, &error),
+                AfterAbort::Fail(error) => {
+                    stage.session.levels.end_next();
+                    return stage.fail_all(self.commands, &error);
+                }
             }
             if let Abort::MissingKeys(keys) = abort {
                 self.discovered.extend(keys);
             }
-            // The attempt may have run a SELECT.
-            stage.session.select(database);
         }
     }
 }
 
 impl ExecContext<'_> {
+    /// Aborts the attempt if a command has met an error that Redis would not give. Call it only if the attempt has had all its data.
+    #[inline]
+    pub(super) fn check_not_refused(&self) -> Result<(), Abort> {
+        match &self.session.txn_error {
+            Some(line) => Err(Abort::Refused(CommandError(line.to_vec().into()))),
+            None => Ok(()),
+        }
+    }
+
     /// Replies to each of `commands` with `error`.
     pub(super) fn fail_all(&mut self, commands: &[ParsedCommand<'_>], error: &CommandError) -> TxnOutcome {
         commands.iter().for_each(|command| self.refuse(command, error));
