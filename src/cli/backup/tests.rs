@@ -330,7 +330,10 @@ async fn pruning_spares_other_clusters_foreign_files_and_newer_formats() {
 /// The directory holds a full and an incremental backup, made by `annulus backup` of release 0.2.0.
 #[tokio::test(flavor = "multi_thread")]
 async fn version_1_is_read() {
-    let location = Location::open(concat!(env!("CARGO_MANIFEST_DIR"), "/../data/backup-1")).unwrap();
+    // This test is built by the root package and by tests/unit.
+    let mut paths =
+        std::path::Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|dir| dir.join("tests/data/backup-1"));
+    let location = Location::open(paths.find(|path| path.exists()).unwrap().to_str().unwrap()).unwrap();
     let ids = Manifest::list(&location).await.unwrap();
     let long = [&b"\0\x80\0\x03\x0d\x40"[..], &b"0123456789".repeat(20_000)].concat();
     let mut expected = Data::from([

@@ -21,7 +21,6 @@ use crate::replica::large::long::WorkLimit;
 use crate::replica::large::{CellAccess, LargeError};
 use crate::replica::leader::{LeaderContext, Repropose};
 use crate::replica::operation::{Action, Change, Inputs, Operand, Operation, Outcome, Params, Reach};
-use crate::replica::read::context_outcome;
 use crate::replica::replication::Replication;
 use crate::replica::{Failure, Moment, Replica, Retry};
 
@@ -286,7 +285,6 @@ impl Replica {
             }
             Action::Delete => op.delete(),
             Action::Versions => op.versions(arena),
-            Action::ReadContext => op.inspect(|record| context_outcome(record, arena)),
             Action::ReplaceCovered { token, value, expiry } => {
                 let token = read_token(operand_bytes(token, input, arena));
                 let value = &*detached_operand(value, input, arena);

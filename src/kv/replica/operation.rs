@@ -82,9 +82,6 @@ pub enum Action {
     Delete,
     /// Returns all unexpired versions and the record's causal context.
     Versions,
-    /// Returns the record's causal context. A caller that reads the value afterwards can delete exactly those versions
-    /// with [`Action::RemoveCovered`].
-    ReadContext,
     /// Writes a value that supersedes the versions that `token` covers, and keeps other siblings. An expiry in the past
     /// leaves no new value.
     ReplaceCovered {
@@ -468,8 +465,6 @@ pub enum Outcome {
     Fingerprint(Fingerprint),
     /// An encoded record in the arena, with its full context but without expired or flushed versions.
     Record(Span),
-    /// A context in the arena, encoded.
-    Context(Span),
     /// A write that supersedes selected siblings is done.
     Replaced {
         /// Number of remaining unexpired versions, including the new one.

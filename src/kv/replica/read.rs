@@ -236,13 +236,6 @@ pub(super) fn versions(record: &RecordView<'_>, at_ms: u64, arena: &mut Vec<u8>)
     Outcome::Record(Span::new(start, arena.len() - start))
 }
 
-/// Copies the record's causal context to the arena.
-pub(super) fn context_outcome(record: &RecordView<'_>, arena: &mut Vec<u8>) -> Outcome {
-    let start = arena.len();
-    record.context().encode(arena);
-    Outcome::Context(Span::new(start, arena.len() - start))
-}
-
 /// Returns the fingerprint of a record whose database was flushed at `flushed`. A flush counts as a write to every key,
 /// because the keys it removed are no longer known.
 pub(super) fn fingerprint_of(record: &RecordView<'_>, at_ms: u64, flushed: Time) -> Fingerprint {
@@ -267,7 +260,6 @@ pub(super) fn read_outcome(
         Action::ReadAny => found_outcome(record, now, &mut |version| copy_payload(version, arena)),
         Action::Stat => found_outcome(record, now, &mut payload_size),
         Action::Versions => versions(record, now.own_ms(), arena),
-        Action::ReadContext => context_outcome(record, arena),
         Action::Fingerprint => fingerprint(record, now.own_ms(), flushed),
         Action::Examine(examine, params) => {
             let operand = &*detached_operand(params.operand, input, arena);

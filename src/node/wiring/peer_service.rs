@@ -74,6 +74,8 @@ impl PeerService for NodeService {
             Ok(Asked::Ping | Asked::Cold { topic: TOPOLOGY_TOPIC | gossip::TOPIC | SCRIPT_TOPIC | FEED_TOPIC, .. }) => {
                 true
             }
+            // An executor counts subscribers and publishes while it holds locks.
+            Ok(Asked::Cold { topic: BROADCAST_TOPIC, .. }) => true,
             _ => MemberService::is_urgent(request),
         }
     }

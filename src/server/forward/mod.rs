@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use annulus_base::types::Args;
 use annulus_kv::coordinator::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, Receipt};
-use annulus_kv::replica::{Failure, Fingerprint, LOOK_AHEAD};
+use annulus_kv::replica::{Failure, LOOK_AHEAD};
 use annulus_kv::wire;
 use annulus_resp::Protocol;
 use smallvec::SmallVec;
@@ -81,7 +81,6 @@ impl Reactor {
         target: &ForwardRoute,
         session: &mut Session,
         args: Args<'_>,
-        expected: Option<Fingerprint>,
         receipt: Option<&Receipt>,
     ) -> Result<ForwardedReply, Failure> {
         let user = session.client.restricted_user().filter(|_| user::may_run_scripts(args));
@@ -90,26 +89,24 @@ impl Reactor {
         let args = message.as_ref().map_or(args, OwnedArgs::args);
         let traced = is_traced.then(|| trace::request_trace(args));
         let args = traced.as_ref().map_or(args, OwnedArgs::args);
-        let mut reply = self.forward_checked(target, session, args, expected, receipt).await?;
+        let mut reply = self.forward_checked(target, session, args, receipt).await?;
         if let Some(trace) = session.script_trace.as_mut().filter(|_| is_traced) {
             trace::detach_trace(&mut reply, trace)?;
         }
         if message.is_some() { user::detach_denials(reply, &mut session.script_denials) } else { Ok(reply) }
     }
 
-    /// Forwards one command, and follows changes of its key's leader, which may be this node, until the request timeout. With
-    /// `expected`, the command runs only if its key still has that fingerprint. The receiver does not check its permissions again.
+    /// Forwards one command, and follows changes of its key's leader, which may be this node, until the request timeout.
+    /// The receiver does not check its permissions again.
     async fn forward_checked(
         &self,
         target: &ForwardRoute,
         session: &Session,
         args: Args<'_>,
-        expected: Option<Fingerprint>,
         receipt: Option<&Receipt>,
     ) -> Result<ForwardedReply, Failure> {
         let wants_receipt = receipt.is_some();
-        let command =
-            [OutboundCommand { expected, wants_receipt, wants_verdict: true, ..target.command(session, args) }];
+        let command = [OutboundCommand { wants_receipt, wants_verdict: true, ..target.command(session, args) }];
         let (coordinator, deadline) = (&self.services.coordinator, self.forward_deadline());
         let mut target = Cow::Borrowed(target);
         loop {

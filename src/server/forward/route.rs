@@ -226,7 +226,7 @@ impl Connection {
     async fn reroute(&self, work: &BufferSet, index: usize) -> Result<ForwardedReply, Failure> {
         let Some(target) = self.leader_target(work, index) else { return Err(Failure::NotFirst) };
         let receipt = work.batch.receipt().cloned();
-        self.reactor.forward_checked(&target, &self.session, entry_args(work, index), None, receipt.as_deref()).await
+        self.reactor.forward_checked(&target, &self.session, entry_args(work, index), receipt.as_deref()).await
     }
 }
 

@@ -352,9 +352,8 @@ impl ExecContext<'_> {
 
 /// The error line of a script's `reply`, if it says that the script has exceeded `script-memory-max`.
 fn memory_error(reply: &[u8]) -> Option<Box<[u8]>> {
-    const MESSAGE: &[u8] = b"not enough memory";
     let line = reply.strip_prefix(b"-")?.trim_ascii_end();
-    (line.starts_with(b"ERR ") && line.windows(MESSAGE.len()).any(|words| words == MESSAGE)).then(|| line.into())
+    (line == b"ERR not enough memory" || line.starts_with(b"ERR not enough memory script: ")).then(|| line.into())
 }
 
 /// A script call with owned copies of all it needs to run on its own thread.

@@ -49,7 +49,7 @@ impl Reactor {
         if let Some(receipt) = &receipt {
             record_forward(receipt, part, &target);
         }
-        let verdict = match self.forward_one(&target, stage.session, part.args, None, receipt.as_deref()).await {
+        let verdict = match self.forward_one(&target, stage.session, part.args, receipt.as_deref()).await {
             Ok(reply) => {
                 stage.session.record_executor(reply.node);
                 stage.output.extend_from_slice(&reply.bytes);

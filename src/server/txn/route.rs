@@ -176,7 +176,7 @@ impl Reactor {
                 true => encode_exec(txn.commands.iter().map(|part| part.args), txn.watched, txn.routing, key),
                 false => self.encode_with_sources(txn.commands, txn.watched, txn.routing, key),
             };
-            match self.forward_one(target, stage.session, encoded.args(), None, receipt.as_deref()).await {
+            match self.forward_one(target, stage.session, encoded.args(), receipt.as_deref()).await {
                 Ok(reply) if omits_source && reply.verdict == CommandVerdict::UnknownScript => omits_source = false,
                 replied => break replied,
             }

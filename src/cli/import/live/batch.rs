@@ -21,6 +21,8 @@ use crate::command::resolve;
 const WINDOW_BYTES: usize = 2 << 20;
 /// The longest command. A node queues no more than this for a transaction.
 pub(super) const MAX_COMMAND_BYTES: usize = 32 << 20;
+/// Part of a node's error for keys whose values do not fit into one transaction.
+pub(super) const TOO_LARGE: &str = "too large to process atomically";
 
 /// Identifies a command by the index of its shard and the offset at which it ends.
 pub(super) type CommandId = (usize, u64);
@@ -30,7 +32,7 @@ pub(super) struct Origin {
     pub(super) id: CommandId,
     name: Vec<u8>,
     key: Option<Vec<u8>>,
-    database: u64,
+    pub(super) database: u64,
     /// The number of requests in the batch after its own were added.
     requests_end: usize,
 }
@@ -48,6 +50,8 @@ pub(super) enum Prelude {
     Function(Vec<u8>),
     /// One primary of a cluster was flushed, so only the keys in its slots are deleted, in these databases.
     Flush(Range<u64>),
+    /// The keys of a DEL whose values do not fit into one transaction.
+    Delete(Vec<Vec<u8>>),
 }
 
 /// The commands of one transaction.
@@ -206,6 +210,13 @@ impl Batch {
             Translation::Write(write) => {
                 write.requests.iter().for_each(|request| self.requests.push(database, request));
                 self.next.has_field_ttls |= write.has_field_ttls;
+            }
+            Translation::Refused(why) if why.contains(TOO_LARGE) && matches!(&origin.name[..], b"DEL" | b"UNLINK") => {
+                if !is_first {
+                    return Ok(false);
+                }
+                self.prelude = Some(Prelude::Delete(args.from(1).iter().map(<[u8]>::to_vec).collect()));
+                self.is_closed = true;
             }
             Translation::Refused(why) if rules.skips_refused => {
                 self.skipped.push((id, origin.describe(&why)));

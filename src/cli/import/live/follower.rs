@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::cli::import::connections::{error, first_cursor};
 use crate::cli::import::error::LiveError;
 use crate::cli::import::large::encode_request;
-use crate::cli::import::live::batch::{Batch, BatchRules, CommandId, Prelude};
+use crate::cli::import::live::batch::{Batch, BatchRules, CommandId, Prelude, TOO_LARGE};
 use crate::cli::import::live::checkpoint::{CHECKPOINT_KEY, Checkpoint, Outcome, Phase, Position, Requests};
 use crate::cli::import::live::spool::Spool;
 use crate::cli::import::live::{Session, refusal_error};
@@ -242,6 +242,7 @@ impl<'a, 'b> Follower<'a, 'b> {
                 }
             }
             Some(Prelude::Flush(databases)) => self.flush_slots(id.0, databases).await?,
+            Some(Prelude::Delete(keys)) => self.delete_keys(batch.origins[0].database, keys).await?,
             None => {}
         }
         Ok(self.session.target.begin_as_owner().await?.positions == self.confirmed)
@@ -255,12 +256,24 @@ impl<'a, 'b> Follower<'a, 'b> {
                 keys.retain(|key| {
                     self.session.shards[shard].slots.has_key(key) && (database != 0 || key != CHECKPOINT_KEY)
                 });
-                for keys in keys.chunks(KEYS_PER_DELETE) {
-                    let mut requests = Requests::default();
-                    keys.iter().for_each(|key| requests.push(database, &encode_request(&[b"DEL", key])));
-                    self.session.target.update(&requests, |_| {}).await?;
-                }
+                self.delete_keys(database, &keys).await?;
                 self.session.console.status(|| self.status());
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes keys in transactions that shrink until their values fit.
+    async fn delete_keys(&mut self, database: u64, mut keys: &[Vec<u8>]) -> Result<(), LiveError> {
+        let mut limit = KEYS_PER_DELETE;
+        while !keys.is_empty() {
+            let (part, rest) = keys.split_at(limit.min(keys.len()));
+            let mut requests = Requests::default();
+            part.iter().for_each(|key| requests.push(database, &encode_request(&[b"DEL", key])));
+            match self.session.target.update(&requests, |_| {}).await {
+                Ok(_) => keys = rest,
+                Err(LiveError::Failed(why)) if part.len() > 1 && why.contains(TOO_LARGE) => limit = part.len() / 2,
+                Err(error) => return Err(error),
             }
         }
         Ok(())

@@ -22,6 +22,8 @@ use crate::replica::Moment;
 
 /// From this round on, keys may depend on the time even if each attempt only adds to them.
 const MANY_ROUNDS: usize = 8;
+/// A longer round may have stalled only once, so the lead grows beyond twice this by doubling alone.
+const MAX_ROUND_MS: u32 = 100;
 
 /// What a batch has found out about keys that depend on the time.
 #[derive(Default)]
@@ -56,7 +58,7 @@ impl ExecutorTask {
             return retries;
         }
         let round_ms = u32::try_from(begun.elapsed().as_millis() + 1).unwrap_or(u32::MAX);
-        let lead_ms = round_ms.max(keys.time.lead_ms).saturating_mul(2);
+        let lead_ms = round_ms.min(MAX_ROUND_MS).max(keys.time.lead_ms).saturating_mul(2);
         let future = self.coordinator.replica.clock().txn_time().ahead_by(lead_ms);
         let due = Instant::now() + Duration::from_millis(lead_ms.into());
         let (count, cells) = (retries.len(), cells_of(&retries));
