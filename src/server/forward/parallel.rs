@@ -1,10 +1,8 @@
 //! Parallel forwarding: consecutive calls of one command on different keys, such as a pipeline of INCR, HSET or GET, run on several
 //! nodes at once.
 //!
-//! Invariant: commands on one key take effect in order, and a command that may signal or release something waits for all before it.
-//! That is any different command on another key, and any command that removes data. *Breaks otherwise:* with `HSET job:1 ..`,
-//! `LPUSH queue 1` in one pipeline, a worker pops the number and finds no job. With `INCR count`, `DEL lock`, the lock's next owner
-//! reads the old count.
+//! Invariant: commands on one key take effect in order. A command that removes data, and so may release something, joins no group.
+//! Different commands on different keys are never in one batch (`pipeline/order.rs`).
 //!
 //! Invariant: each target gets one message, which bounds the replies buffered here. Commands left without a reply, because it did not
 //! fit or because an earlier command was redirected, run later in pipeline order.
@@ -77,8 +75,7 @@ impl ParallelGroup {
             let Some(database) = work.database_of(entry) else { break };
             let mut slots = resolved.command.key_indexes(args).map(|key| slot_of(database, args.get(key)));
             let (Some(slot), None) = (slots.next(), slots.next()) else { break };
-            // Setting a TTL between the other commands signals nothing.
-            let may_join = resolved.index == head.index || matches!(resolved.command.name, "expire" | "pexpire");
+            let may_join = resolved.index == head.index;
             if !may_join || may_remove(resolved, args) || *assigned.entry(slot).or_insert(assignment) != assignment {
                 break;
             }

@@ -5,10 +5,13 @@
 //! before the next one begins, so its results do not stay in the arena. The wait for durability happens once, at the
 //! end (`durable.rs`). Records are prefetched a few commands ahead, because a pipelined command otherwise spends most of
 //! its time on CPU cache misses.
+//!
+//! In a cluster, a batch also ends before a command that could overtake an earlier one (`order.rs`).
 
 pub(crate) mod command;
 pub(crate) mod durable;
 pub(crate) mod long;
+mod order;
 mod pause;
 pub(crate) mod prefetch;
 pub(crate) mod receipts;
@@ -27,6 +30,7 @@ use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed};
 use crate::server::pipeline::command::{ExecContext, RunningCommand, protocol_of};
 use crate::server::pipeline::durable::ExecutedBatch;
+use crate::server::pipeline::order::BatchOrder;
 use crate::server::pipeline::receipts::last_keyed_command;
 use crate::server::pipeline::stats::LapTimer;
 use crate::server::time_slice::COMMANDS_PER_CLOCK_CHECK;
@@ -200,6 +204,7 @@ impl Connection {
     /// Scans and plans requests until the batch is full or no complete request is left.
     fn gather(&mut self, work: &mut BufferSet, max_commands: usize) -> Gathered {
         let before = self.scanner.consumed();
+        let mut order = self.reactor.services.coordinator.cluster().map(|_| BatchOrder::default());
         loop {
             let spans = match self.next_request(work) {
                 Some(Ok(spans)) => spans,
@@ -227,6 +232,13 @@ impl Connection {
                     return Gathered::Wait(resolved, spans);
                 }
                 self.plan(work, spans, step);
+                break;
+            }
+            if let Some(order) = &mut order
+                && let RequestStep::Finish(resolved) = step
+                && !order.admit(resolved, args)
+            {
+                self.deferred = Some(spans);
                 break;
             }
             self.plan(work, spans, step);

@@ -1,4 +1,4 @@
-//! Tests of pipelines: commands on different keys run concurrently, on whichever nodes lead them.
+//! Tests of pipelines: calls of one command run concurrently, on whichever nodes lead their keys, and all others in order.
 
 use std::time::Duration;
 
@@ -94,4 +94,32 @@ fn commands_on_one_key_stay_ordered_across_failover() {
         }
     }
     assert!(whole > 1100, "{whole}");
+}
+
+#[test]
+fn pipelined_read_follows_a_write_of_another_key() {
+    let mut trio = Trio::found(615);
+    delay(&mut trio, &[(0, 1), (0, 2), (1, 2)], Duration::from_millis(5));
+    let pairs = [("SET # 1", "GET #"), ("SET # 1 NX", "GET #"), ("SET # 1", "GETEX # PERSIST"), ("INCR #", "GETDEL #")];
+    for (round, (write, read)) in pairs.into_iter().cycle().take(KEYS).enumerate() {
+        let keys = [format!("a{round}"), format!("b{round}")];
+        let pipeline =
+            |node: usize| format!("{}\n{}", write.replace('#', &keys[node]), read.replace('#', &keys[1 - node]));
+        let pending = [0, 1].map(|node| trio.send(node, &pipeline(node)));
+        let replies = pending.map(|pending| trio.await_reply(&pending).unwrap());
+        assert!(replies.iter().any(|reply| reply.ends_with("$1\r\n1\r\n")), "{write}, {read}: {replies:?}");
+    }
+}
+
+#[test]
+fn pipelined_expire_waits_for_a_write_of_another_key() {
+    let mut trio = Trio::found(616);
+    (0..KEYS).for_each(|key| trio.expect_ok(1, &format!("SET flag{key} v NX")));
+    delay(&mut trio, &[(0, 2)], Duration::from_millis(50));
+    for key in 0..KEYS {
+        let pipeline = trio.send(0, &format!("INCR count{key}\nEXPIRE flag{key} 100"));
+        while !pipeline.is_finished() && trio.ask(1, &format!("TTL flag{key}")) == ":-1\r\n" {}
+        assert_eq!(trio.get(1, &format!("count{key}")).as_deref(), Some("1"), "count{key}");
+        assert_eq!(trio.await_reply(&pipeline).as_deref(), Some(":1\r\n:1\r\n"));
+    }
 }

@@ -8,8 +8,8 @@
 //! 4  wait     until W replicas have acknowledged each write; replicas that never do get a hint
 //! ```
 //!
-//! A batch runs in *segments*. A read of a key that an earlier operation writes starts a new segment, so that a
-//! connection's commands take effect in order. So does a plain write after a read-modify-write of the same key, which a
+//! A batch runs in *segments*. A read that follows a write starts a new segment, so that the operations
+//! on one key take effect in order. So does a plain write after a read-modify-write of the same key, which a
 //! majority has to accept first. One query per key serves all of a segment's writes to it, because all were received
 //! before it began. A segment also ends early once it has read [`READ_BYTES`] or written [`WRITTEN_BYTES`]; the next
 //! one queries the remaining keys again.
@@ -111,7 +111,7 @@ impl Coordinator {
             return Box::pin(self.run_cluster_global(cluster, batch, input, (database, global))).await;
         }
         let limit = batch.segment_limit.unwrap_or(SEGMENT_OPERATIONS);
-        let end = segment_end(batch, input, until.min(batch.done() + limit));
+        let end = segment_end(batch, until.min(batch.done() + limit));
         let begun = batch.done();
         self.replicate_segment(cluster, batch, input, end).await;
         // Without this limit, all remaining operations would be planned again for each large value.
@@ -220,6 +220,7 @@ impl<'a> SegmentRun<'a> {
                 break;
             }
             let Some(operation) = self.batch.cell(index) else { break };
+            debug_assert!(operation.action.is_write() || writes.is_empty(), "a read has overtaken a write");
             self.stops_at_lock = index > first || self.is_shared;
             let outcome = match plan {
                 Ok(OpPlan::Remote(_)) if segment.is_late => Err(self.deadline_error()),

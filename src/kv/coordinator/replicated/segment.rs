@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::mem::discriminant;
 use std::sync::Arc;
 
-use annulus_base::types::{Database, NodeNumber, PartitionId, hash_slot, slot_of};
+use annulus_base::types::{Database, NodeNumber, PartitionId, slot_of};
 use annulus_model::causality::Ballot;
 use annulus_model::quorum::{ConsistencyLevel, QueryQuorum, QuorumOp, QuorumRequirement, ReadQuorum};
 use foldhash::fast::FixedState;
@@ -359,19 +359,14 @@ pub(in crate::coordinator) fn add_majority_hint(failure: Failure) -> Failure {
 }
 
 /// Returns the end of the segment that starts at the next operation: before a request about whole databases, and before
-/// a read of a key that the segment writes.
-pub(super) fn segment_end(batch: &Batch, input: &[u8], until: usize) -> usize {
-    let mut written = 0_u64;
+/// a read that follows a write, because a segment reads first.
+pub(super) fn segment_end(batch: &Batch, until: usize) -> usize {
+    let mut has_write = false;
     for index in batch.done()..until {
-        let Some(operation) = batch.cell(index) else { return index };
-        if until == batch.done() + 1 {
-            break;
-        }
-        let bit = 1 << (hash_slot(batch.operand(operation.key, input)).0 % 64);
-        if operation.action.is_write() {
-            written |= bit;
-        } else if written & bit != 0 {
-            return index;
+        match batch.cell(index) {
+            Some(operation) if operation.action.is_write() => has_write = true,
+            Some(_) if !has_write => {}
+            _ => return index,
         }
     }
     until
