@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::Time;
-use annulus_model::quorum::{ConsistencyLevel, HedgeBudget, NodeNames, QuorumRequirement, QuorumTopology};
+use annulus_model::quorum::{ConsistencyLevel, HedgeBudget, NodeNames, QuorumOp, QuorumRequirement, QuorumTopology};
 use annulus_model::ring::{PartitionPlacement, PreferenceList, Topology};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -609,6 +609,22 @@ enum Latency {
 impl<'a> ReachabilityCache<'a> {
     pub(super) fn new(cluster: &'a Cluster) -> Self {
         ReachabilityCache { cluster, known: SmallVec::new() }
+    }
+
+    /// Returns the requirement of a level, if enough replicas are reachable.
+    pub(super) fn check(
+        &mut self,
+        view: &ClusterView,
+        level: ConsistencyLevel,
+        purpose: QuorumOp,
+        partition: PartitionId,
+    ) -> Result<Arc<QuorumRequirement>, Failure> {
+        let requirement = view.requirement(level, partition);
+        let up = requirement.set_of(requirement.nodes().iter().copied().filter(|node| self.is_reachable(*node)));
+        match requirement.shortfall(purpose, up) {
+            None => Ok(requirement),
+            Some(short) => Err(Failure::Unavailable(short.describe(&view.quorum_topology).into())),
+        }
     }
 
     /// Whether `node` is reachable. This node is, unless it is quarantined.

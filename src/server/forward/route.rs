@@ -26,12 +26,16 @@ impl Connection {
         work: &mut BufferSet,
         first: usize,
         resolved: ResolvedCommand,
+        spans: Range<usize>,
     ) -> RequestStep {
         let coordinator = &self.reactor.services.coordinator;
         let Command { keys, numkeys_index: counter, .. } = resolved.command;
         let is_unbatched = resolved.command.flags.has(CommandFlags::UNBATCHED);
-        if coordinator.is_standalone() || keys.last != keys.first || *counter > 0 || is_unbatched {
+        if coordinator.is_standalone() || *counter > 0 || is_unbatched {
             return RequestStep::Finish(resolved);
+        }
+        if keys.last != keys.first {
+            return self.admit_multi_key(work, first, resolved, spans);
         }
         let as_of = coordinator.epoch();
         match coordinator.route(&work.batch, &work.input, first..work.batch.len()) {
@@ -44,6 +48,29 @@ impl Connection {
                 };
                 work.batch.discard_from(first);
                 RequestStep::Forward(resolved, ForwardRoute { members, epoch: as_of, levels, repeat, database })
+            }
+            None => RequestStep::Finish(resolved),
+        }
+    }
+
+    /// Refuses a command that runs key by key if it could write only some of its keys.
+    fn admit_multi_key(
+        &self,
+        work: &mut BufferSet,
+        first: usize,
+        resolved: ResolvedCommand,
+        spans: Range<usize>,
+    ) -> RequestStep {
+        if work.batch.len() - first < 2 || !resolved.command.flags.has(CommandFlags::WRITE) {
+            return RequestStep::Finish(resolved);
+        }
+        let args = Args::new(&work.input, &work.spans[spans]);
+        let keys = &mut resolved.command.key_indexes(args).map(|index| args.get(index));
+        let level = work.batch.levels(first).write;
+        match self.reactor.services.coordinator.partial_write_failure(self.session.database, keys, level) {
+            Some(failure) => {
+                work.batch.discard_from(first);
+                RequestStep::Refuse(CommandError::from(&failure), Some(resolved))
             }
             None => RequestStep::Finish(resolved),
         }

@@ -20,6 +20,7 @@ use annulus_resp::{Protocol, Reply};
 use crate::command::{
     CommandError, CommandFlags, FinishContext, FinishResult, FinishedCommand, PlanContext, ResolvedCommand, Services,
 };
+use crate::server::pipeline::partial;
 use crate::session::Session;
 
 /// The reply size limit for a command that terminates by itself and blocks no other client.
@@ -145,7 +146,12 @@ impl ExecContext<'_> {
     fn reply_or_plan(&mut self, run: &mut RunningCommand, args: Args<'_>) -> FinishResult {
         let Range { start: first, end } = run.operations;
         if let Some(failure) = self.batch.failure(first, end) {
-            let error = CommandError::from(failure);
+            let flags = run.resolved.command.flags;
+            let has_written = run.phase > 0 && flags.has(CommandFlags::CHUNKED) && flags.has(CommandFlags::WRITE);
+            let error = match self.is_isolated {
+                true => CommandError::from(failure),
+                false => partial::command_error(self.batch, first..end, failure, has_written),
+            };
             self.output.truncate(run.reply_start);
             self.reply().error(&*error.0);
             return FinishResult::Done;

@@ -12,6 +12,7 @@ pub(crate) mod command;
 pub(crate) mod durable;
 pub(crate) mod long;
 mod order;
+mod partial;
 mod pause;
 pub(crate) mod prefetch;
 pub(crate) mod receipts;
@@ -368,7 +369,7 @@ impl Connection {
             RequestStep::Finish(resolved) => {
                 let (mut exec, input, all) = self.exec_context(work);
                 match exec.plan(resolved, Args::new(input, &all[spans.clone()])) {
-                    Ok(_) => self.route(work, first, resolved),
+                    Ok(_) => self.route(work, first, resolved, spans.clone()),
                     Err(error) => RequestStep::Refuse(error, Some(resolved)),
                 }
             }

@@ -45,6 +45,13 @@ fn preference_list(cluster: &mut Cluster, key: &str) -> [usize; 3] {
     list.try_into().unwrap()
 }
 
+/// The nodes of a cluster of five, starting with the preference list of `key`.
+pub(crate) fn replicas_first(cluster: &mut Cluster, key: &str) -> [usize; 5] {
+    let replicas = preference_list(cluster, key);
+    let others = (0..5).filter(|node| !replicas.contains(node));
+    replicas.into_iter().chain(others).collect::<Vec<_>>().try_into().unwrap()
+}
+
 fn hash_tags() -> impl Iterator<Item = String> {
     (0..2000).map(|tag| format!("{{{tag}}}"))
 }

@@ -36,6 +36,7 @@ pub(crate) mod mixed_writes;
 mod move_order;
 pub(crate) mod multi_step_commands;
 pub(crate) mod notifications;
+mod partial_writes;
 mod pauses;
 pub(crate) mod peer_connections;
 pub(crate) mod pipelines;

@@ -297,7 +297,10 @@ impl<'a> BatchSegment<'a> {
     /// Returns the read that an operation needs, if enough replicas are reachable.
     fn read_need(&self, new: &OpToPlan<'_>, reachable: &mut ReachabilityCache<'_>) -> Result<ReadNeed, Failure> {
         let OpToPlan { operation, partition, levels: ConsistencyLevels { read, write }, .. } = *new;
-        let mut check = |level, purpose| self.check_reachable(level, purpose, partition, reachable);
+        let mut check = |level, purpose| {
+            let checked = reachable.check(&self.view, level, purpose, partition);
+            checked.inspect_err(|_| ClusterStats::add(&self.cluster.stats().unavailable, 1))
+        };
         match operation.action {
             _ if self.is_conditional && operation.action.is_write() => {
                 check(write, QuorumOp::Write)?;
@@ -327,24 +330,33 @@ impl<'a> BatchSegment<'a> {
             }
         }
     }
+}
 
-    /// Returns the requirement of a level, if enough replicas are reachable.
-    fn check_reachable(
+impl Coordinator {
+    /// Returns why some of `keys` cannot be written at `level`, if others can.
+    pub fn partial_write_failure(
         &self,
+        database: Database,
+        keys: &mut dyn Iterator<Item = &[u8]>,
         level: ConsistencyLevel,
-        purpose: QuorumOp,
-        partition: PartitionId,
-        reachable: &mut ReachabilityCache<'_>,
-    ) -> Result<Arc<QuorumRequirement>, Failure> {
-        let requirement = self.view.requirement(level, partition);
-        let up = requirement.set_of(requirement.nodes().iter().copied().filter(|node| reachable.is_reachable(*node)));
-        match requirement.shortfall(purpose, up) {
-            None => Ok(requirement),
-            Some(short) => {
-                ClusterStats::add(&self.cluster.stats().unavailable, 1);
-                Err(Failure::Unavailable(short.describe(&self.view.quorum_topology).into()))
+    ) -> Option<Failure> {
+        let cluster = self.cluster()?;
+        let view = cluster.view();
+        let mut reachable = ReachabilityCache::new(cluster);
+        let mut failure = None;
+        let mut is_any_writable = false;
+        for key in keys {
+            let partition = self.replica.partition_of(database, key);
+            match reachable.check(&view, level, QuorumOp::Write, partition) {
+                Ok(_) => is_any_writable = true,
+                Err(unavailable) => failure = Some(unavailable),
+            }
+            if is_any_writable && failure.is_some() {
+                ClusterStats::add(&cluster.stats().unavailable, 1);
+                return failure;
             }
         }
+        None
     }
 }
 
