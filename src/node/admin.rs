@@ -32,8 +32,8 @@ use crate::node::identity::check_levels;
 use crate::node::logging::LogControl;
 use crate::node::security::Security;
 use crate::node::upgrade::Upgrade;
-use crate::node::wiring::members;
 use crate::node::wiring::repair::RepairServices;
+use crate::node::wiring::{members, quarantine};
 use crate::node::{Ending, status, users};
 use crate::server::BufferBudget;
 use crate::session::{ClientRegistry, OutputLimit};
@@ -377,6 +377,10 @@ impl Admin for NodeAdmin {
 
     fn finalize_upgrade(&self) -> ExternalFuture {
         Box::pin(Arc::clone(&self.upgrade).finalize())
+    }
+
+    fn override_quarantine(&self) -> ExternalFuture {
+        Box::pin(quarantine::skip_unreachable(Arc::clone(&self.replica), self.cluster.get().cloned()))
     }
 
     fn move_history(&self) -> MoveHistory {

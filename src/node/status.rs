@@ -10,7 +10,7 @@ use annulus_env::os;
 use annulus_kv::coordinator::ClusterView;
 use annulus_kv::peer::{self, HandshakeFault};
 use annulus_kv::replica::Replica;
-use annulus_model::membership::{ClockSkew, Key};
+use annulus_model::membership::ClockSkew;
 use annulus_model::quorum::{ConsistencyLevel, QuorumOp, QuorumRequirement, QuorumTopology, QuorumUnavailable};
 use annulus_model::ring::{Member, PartitionPlacement};
 
@@ -201,33 +201,30 @@ struct QuorumShortfall {
 fn quorum_shortfall(admin: &NodeAdmin, level: ConsistencyLevel, purpose: QuorumOp) -> Option<QuorumShortfall> {
     let cluster = admin.cluster.get()?;
     let view = cluster.view();
-    let numbers = |is_so: &dyn Fn(&Member) -> bool| -> Vec<NodeNumber> {
-        view.topology.members().iter().filter(|member| is_so(member)).map(|member| member.number).collect()
-    };
-    let is_me = |member: &Member| member.number == cluster.me();
-    let members = Availability {
-        reachable: numbers(&|member| is_me(member) || cluster.members().is_reachable(member.number)),
-        quarantined: numbers(&|member| {
-            if is_me(member) { !cluster.counts_in_quorum() } else { is_quarantined(admin, member) }
-        }),
-    };
-    if members.reachable.len() == view.topology.members().len() && members.quarantined.is_empty() {
+    let quarantine = cluster.quarantine();
+    let members = view.topology.members().iter().map(|member| member.number);
+    let reachable: Vec<_> =
+        members.filter(|node| *node == cluster.me() || cluster.members().is_reachable(*node)).collect();
+    let unconfirmed = (!cluster.is_confirmed()).then(|| cluster.me());
+    if reachable.len() == view.topology.members().len() && quarantine.suspects.is_empty() && unconfirmed.is_none() {
         return None;
     }
     // Cache by replica list: many partitions share one, and this runs repeatedly during an outage.
     let mut known = BTreeMap::<Vec<NodeNumber>, Option<QuorumUnavailable>>::new();
-    let look = |partition: &PartitionPlacement| members.shortfall(&view.quorum_topology, partition, (level, purpose));
+    let look = |partition: &PartitionPlacement| {
+        let is_quarantined = |node: &NodeNumber| Some(*node) == unconfirmed || quarantine.contains(*node, partition);
+        let replicas = Availability {
+            reachable: partition.nodes().filter(|node| reachable.contains(node)).collect(),
+            quarantined: partition.nodes().filter(is_quarantined).collect(),
+        };
+        replicas.shortfall(&view.quorum_topology, partition, (level, purpose))
+    };
     let partitions = view.topology.partitions().iter().filter_map(|partition| match partition.is_moving() {
         true => look(partition),
         false => known.entry(partition.nodes().collect()).or_insert_with(|| look(partition)).clone(),
     });
     let partitions = partitions.collect();
     Some(QuorumShortfall { view, partitions })
-}
-
-/// Returns whether another member gossips that it may be missing writes and joins no quorum.
-fn is_quarantined(admin: &NodeAdmin, member: &Member) -> bool {
-    admin.gossip.value(member.id, Key::SUSPECT_DATA).is_some_and(|reported| reported == [1])
 }
 
 /// Members classified by how they can contribute to a quorum.
@@ -248,8 +245,9 @@ impl Availability {
     ) -> Option<QuorumUnavailable> {
         let requirement = quorum_topology.requirement(level, partition);
         let quarantined = partition.nodes().filter(|node| self.quarantined.contains(node)).count();
-        // If half of the replicas are suspect, they count anyway, because nothing better exists.
-        let are_asked = 2 * quarantined >= partition.nodes().count();
+        // If half of the replicas are quarantined, they answer, but a quorum needs all replicas.
+        let are_all_reachable = partition.nodes().all(|node| self.reachable.contains(&node));
+        let are_asked = 2 * quarantined >= partition.nodes().count() && (are_all_reachable || !level.has_query());
         let answer = |node: &NodeNumber| are_asked || !self.quarantined.contains(node);
         let of = |requirement: &QuorumRequirement, purpose, counts: &dyn Fn(&NodeNumber) -> bool| {
             let counted = self.reachable.iter().copied().filter(|node| counts(node));
@@ -418,7 +416,8 @@ mod tests {
         check(&[1, 3], &[3], ConsistencyLevel::Quorum, [true, true]);
         check(&[1, 3], &[], ConsistencyLevel::Quorum, [false, false]);
         check(&[1, 3], &[3], ConsistencyLevel::Two, [true, false]);
-        check(&[1, 3], &[1, 3], ConsistencyLevel::Quorum, [false, false]);
+        check(&[1, 3], &[1, 3], ConsistencyLevel::Quorum, [true, true]);
+        check(&[1, 2, 3], &[1, 3], ConsistencyLevel::Quorum, [false, false]);
         check(&[1], &[], ConsistencyLevel::Quorum, [true, true]);
     }
 }

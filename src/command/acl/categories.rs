@@ -157,6 +157,7 @@ mod tests {
             ("ring|nodes", "slow"),
             ("ring|finalize", "admin slow dangerous"),
             ("ring|remove", "admin slow dangerous"),
+            ("ring|unquarantine", "admin slow dangerous"),
             ("ring|weight", "admin slow dangerous"),
             ("snapshot", "admin slow dangerous"),
             ("vget", "read string fast"),

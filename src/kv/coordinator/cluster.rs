@@ -25,6 +25,7 @@ use crate::coordinator::large_transfer::Transfers;
 use crate::coordinator::leader::LeaderState;
 use crate::coordinator::leader::handover::{LeaderHandover, OrderAge};
 use crate::coordinator::locking::Executors;
+use crate::coordinator::quarantine::{Quarantine, SharedQuarantine};
 use crate::coordinator::replicated::TxnLogStates;
 use crate::coordinator::stats::QuorumStats;
 use crate::hints::HintStore;
@@ -150,6 +151,7 @@ pub struct ClusterView {
     /// How long the partitions have had their current first replicas.
     pub(super) order_age: OrderAge,
     pub(super) history: EpochHistory,
+    pub(super) quarantine: Arc<SharedQuarantine>,
 }
 
 /// Settings of a coordinator in a cluster.
@@ -258,6 +260,7 @@ pub struct Cluster {
     pub(super) has_recent_topology: AtomicBool,
     // One bit for each reason why this node must not coordinate.
     unready_flags: AtomicU8,
+    pub(super) quarantine: Arc<SharedQuarantine>,
     background: TaskTracker,
 }
 
@@ -269,12 +272,13 @@ impl Cluster {
         let quorum_topology = QuorumTopology::new(topology.members(), &dc);
         let (leadership, txn_logs) =
             (LeaderState::new(topology.layout().partitions()), TxnLogStates::new(topology.layout().partitions()));
+        let quarantine = Arc::<SharedQuarantine>::default();
         Arc::new_cyclic(|itself| Cluster {
             weak_self: Weak::clone(itself),
             me,
             dc,
             executors: Executors::new(topology.layout().partitions()),
-            view: ArcSwap::from_pointee(ClusterView::new(me, topology, quorum_topology)),
+            view: ArcSwap::from_pointee(ClusterView::new(me, topology, quorum_topology, Arc::clone(&quarantine))),
             handover: LeaderHandover::default(),
             leader_state: leadership,
             txn_logs,
@@ -287,6 +291,7 @@ impl Cluster {
             hedges: Mutex::default(),
             has_recent_topology: AtomicBool::new(true),
             unready_flags: AtomicU8::new(0),
+            quarantine,
             background: TaskTracker::new(),
         })
     }
@@ -303,7 +308,7 @@ impl Cluster {
         self.view.store(Arc::new(ClusterView {
             order_age: age,
             history: update,
-            ..ClusterView::new(self.me, topology, quorum_topology)
+            ..ClusterView::new(self.me, topology, quorum_topology, Arc::clone(&self.quarantine))
         }));
         self.has_recent_topology.store(true, Ordering::Relaxed);
     }
@@ -443,11 +448,11 @@ impl Cluster {
         self.set_flag(AWAITS_TIME, true);
     }
 
-    /// Sets quarantine. A replica that may have lost writes counts towards no quorum: other members are asked instead
-    /// and coordinate this node's commands. The local data is still used while no majority is reachable, because it is
-    /// better than nothing.
-    pub fn set_quarantined(&self, is_quarantined: bool) {
-        self.set_flag(QUARANTINED, is_quarantined);
+    /// Replaces what this node knows about lost data. Calls must not overlap.
+    pub fn set_quarantine(&self, quarantine: Quarantine) {
+        let is_affected = quarantine.confirmed_by.is_some() || quarantine.suspects.contains_key(&self.me);
+        self.quarantine.store(quarantine);
+        self.set_flag(QUARANTINED, is_affected);
     }
 
     /// Stops this node from coordinating for good. Forwarded commands that have not started go back to their senders, and it does not
@@ -469,10 +474,10 @@ impl Cluster {
         };
     }
 
-    /// Whether the local replica counts towards quorums.
-    #[must_use]
-    pub fn counts_in_quorum(&self) -> bool {
-        self.unready_flags.load(Ordering::Relaxed) & QUARANTINED == 0 || self.is_cut_off()
+    /// Whether this node's data is unconfirmed or suspect.
+    #[inline]
+    pub(super) fn may_be_quarantined(&self) -> bool {
+        self.unready_flags.load(Ordering::Relaxed) & QUARANTINED != 0
     }
 
     /// Whether this node may coordinate at all.
@@ -480,7 +485,7 @@ impl Cluster {
     #[must_use]
     pub(crate) fn is_ready(&self) -> bool {
         let flags = self.unready_flags.load(Ordering::Relaxed);
-        flags == 0 || (flags & STOPPING == 0 && self.trusts_clock() && self.counts_in_quorum())
+        flags == 0 || (flags & STOPPING == 0 && self.trusts_clock() && self.is_confirmed())
     }
 
     /// Whether this node's clock is reliable enough for it to coordinate.
@@ -502,9 +507,12 @@ impl Cluster {
 
     /// Other members can reach this node before it reaches them. If it treated itself as cut off then, it would fail
     /// their forwarded commands, and answer their quorum reads from unconfirmed data.
-    fn is_cut_off(&self) -> bool {
-        let is_in_contact = |node| self.members.is_connecting_back(node) || self.is_reachable(node);
-        self.unready_flags.load(Ordering::Relaxed) & STARTING == 0 && !self.is_majority(is_in_contact)
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.unready_flags.load(Ordering::Relaxed) & STARTING == 0 && !self.is_majority(|node| self.is_in_contact(node))
+    }
+
+    pub(super) fn is_in_contact(&self, node: NodeNumber) -> bool {
+        self.members.is_connecting_back(node) || self.is_reachable(node)
     }
 
     /// Whether this node and the members that it reaches are a majority.
@@ -521,12 +529,15 @@ impl Cluster {
 
     /// Whether this node may coordinate for a partition.
     pub(super) fn coordinates(&self, placement: &PartitionPlacement) -> bool {
-        self.is_ready() && coordinates(placement, self.me) && !self.yields(placement)
+        self.is_ready()
+            && coordinates(placement, self.me)
+            && !self.yields(placement)
+            && self.may_use_own_replica(placement)
     }
 
     /// Whether this node may coordinate for every partition.
     pub(super) fn coordinates_all(&self, view: &ClusterView) -> bool {
-        view.coordinates_all && self.is_ready() && !self.catch_ups.is_yielding()
+        view.coordinates_all && self.is_ready() && self.counts_in_quorum() && !self.catch_ups.is_yielding()
     }
 
     /// The error for a command that neither this node nor any reachable member may coordinate.
@@ -572,7 +583,7 @@ impl Cluster {
         let (mut first, mut last) = (NodeOrder::new(), NodeOrder::new());
         for node in placement.nodes().filter(|node| coordinates(placement, *node)) {
             let is_last = match node == self.me {
-                true => (self.is_ready() && !self.yields(placement)).then_some(false),
+                true => self.coordinates(placement).then_some(false),
                 false => self.members.pace_if_reachable(node).map(|pace| {
                     self.ping_if_idle(node, &pace);
                     are_last(&pace)
@@ -619,25 +630,33 @@ impl<'a> ReachabilityCache<'a> {
         purpose: QuorumOp,
         partition: PartitionId,
     ) -> Result<Arc<QuorumRequirement>, Failure> {
-        let requirement = view.requirement(level, partition);
-        let up = requirement.set_of(requirement.nodes().iter().copied().filter(|node| self.is_reachable(*node)));
+        let cluster = self.cluster;
+        cluster.check_quarantine(view, level, partition)?;
+        let requirement = view.read_requirement(level, partition);
+        let is_usable = |node: &NodeNumber| match *node == cluster.me {
+            true if level.has_query() => cluster.counts_for([partition]),
+            true => cluster.may_use_own_replica(view.placement(partition)),
+            false => self.latency(*node).is_some(),
+        };
+        let up = requirement.set_of(requirement.nodes().iter().copied().filter(is_usable));
         match requirement.shortfall(purpose, up) {
             None => Ok(requirement),
             Some(short) => Err(Failure::Unavailable(short.describe(&view.quorum_topology).into())),
         }
     }
 
-    /// Whether `node` is reachable. This node is, unless it is quarantined.
-    pub(super) fn is_reachable(&mut self, node: NodeNumber) -> bool {
-        self.latency(node).is_some()
-    }
-
     /// The reachable replicas of a partition: this node first, then by response time.
     pub(super) fn order(&mut self, placement: &PartitionPlacement) -> NodeOrder {
         let mut order: SmallVec<[(Latency, NodeNumber); 4]> =
             placement.nodes().filter_map(|node| self.latency(node).map(|speed| (speed, node))).collect();
+        if !self.cluster.may_use_own_replica(placement) {
+            order.retain(|(_, node)| *node != self.cluster.me);
+        }
         // Pending replicas go last: they are still receiving data and would disagree with the others.
         order.sort_by_key(|(speed, node)| (placement.is_pending(*node), *speed));
+        if let Some(quarantine) = self.cluster.quarantine.if_active() {
+            order.sort_by_key(|(_, node)| *node != self.cluster.me && quarantine.contains(*node, placement));
+        }
         order.into_iter().map(|(_, node)| node).collect()
     }
 
@@ -650,7 +669,7 @@ impl<'a> ReachabilityCache<'a> {
             false => Latency::Usual(pace.p99.unwrap_or_default()),
         };
         let speed = match node == self.cluster.me {
-            true => self.cluster.counts_in_quorum().then_some(Latency::Local),
+            true => Some(Latency::Local),
             false => self.cluster.members.pace_if_reachable(node).map(latency_of),
         };
         self.known.push((node, speed));
@@ -659,7 +678,12 @@ impl<'a> ReachabilityCache<'a> {
 }
 
 impl ClusterView {
-    fn new(me: NodeNumber, topology: Arc<Topology>, quorum_topology: QuorumTopology) -> ClusterView {
+    fn new(
+        me: NodeNumber,
+        topology: Arc<Topology>,
+        quorum_topology: QuorumTopology,
+        quarantine: Arc<SharedQuarantine>,
+    ) -> ClusterView {
         let partitions = topology.partitions().iter();
         let coordinates_all = partitions.clone().all(|placement| coordinates(placement, me));
         // Partitions with the same lists share one requirement, which keeps it in the CPU cache.
@@ -682,6 +706,7 @@ impl ClusterView {
             coordinates_all,
             order_age: OrderAge::default(),
             history: update,
+            quarantine,
         }
     }
 
@@ -700,6 +725,7 @@ impl ClusterView {
         partition: PartitionId,
     ) -> Option<Arc<QuorumRequirement>> {
         match level {
+            _ if self.reads_all_replicas(level, partition) => Some(self.requirement(ConsistencyLevel::All, partition)),
             ConsistencyLevel::Quorum => Some(self.requirement(level, partition)),
             _ => self.quorum_topology.query(level, self.placement(partition)).map(Arc::new),
         }

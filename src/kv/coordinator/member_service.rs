@@ -14,7 +14,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::{Database, Epoch, Lsn, NodeId, PartitionId};
+use annulus_base::types::{Database, Epoch, Lsn, NodeId, PartitionId, SLOTS, Slot};
 use annulus_model::causality::{RecordDraft, RecordView, Time, Version};
 use annulus_storage::Fetched;
 use smallvec::SmallVec;
@@ -134,12 +134,7 @@ impl MemberService {
             tracing::debug!(time = ?frame.header.time, "rejected writes from a node whose clock is too far ahead");
         }
         let request = PeerRequest::decode(frame);
-        let shows = match &request {
-            Ok(PeerRequest::Read(items)) => items.len() > 0,
-            Ok(PeerRequest::Page(_) | PeerRequest::Count(_)) => true,
-            _ => false,
-        };
-        if shows && !self.cluster.counts_in_quorum() {
+        if request.as_ref().is_ok_and(|request| !self.may_answer(request)) {
             return Some(refusal_message(
                 RefusalReason::NotMember,
                 "this node is quarantined until anti-entropy has repaired it",
@@ -153,6 +148,25 @@ impl MemberService {
             Ok(_) => return None,
             Err(error) => refusal_message(RefusalReason::Malformed, &error.to_string()),
         })
+    }
+
+    /// Whether quarantine allows an answer to `request`. Reads and writes are also checked key by key.
+    fn may_answer(&self, request: &PeerRequest<'_>) -> bool {
+        let partition_of = |slot| self.coordinator.replica().layout().partition_of(slot);
+        match request {
+            PeerRequest::Read(items) => items.len() == 0 || self.cluster.is_confirmed(),
+            PeerRequest::Page(ask) => {
+                let slots = u16::try_from(ask.cursor >> 32).unwrap_or(SLOTS)..ask.end_slot;
+                self.cluster.counts_for(slots.map(Slot).map(partition_of))
+            }
+            PeerRequest::Count(ask) => self.cluster.counts_for(ask.slots.iter().map(partition_of)),
+            _ => true,
+        }
+    }
+
+    /// Whether the local replica counts towards the quorums of `cell`.
+    fn counts_for(&self, cell: &[u8]) -> bool {
+        self.cluster.counts_for(std::iter::once_with(|| self.coordinator.replica().partition_of_cell(cell)))
     }
 
     /// Promises the ballots that `items` carry, unless a greater one is already promised.
@@ -192,7 +206,8 @@ impl MemberService {
             }
             Replica::encode_cell((item.database, item.key), &mut cell);
             let mut _waiter = None;
-            if self.coordinator.blockers(&cell).is_some() {
+            let counts = self.counts_for(&cell);
+            if counts && self.coordinator.blockers(&cell).is_some() {
                 match Box::pin(self.coordinator.await_readable(&cell, deadline_of(frame))).await {
                     Ok(waiter) => _waiter = waiter,
                     Err(_) => {
@@ -207,6 +222,11 @@ impl MemberService {
                 replica.leadership().promised(partition).filter(|own| item.ballot.is_some_and(|asked| *own > asked))
             {
                 batch.push(&ReadAnswer::Deposed(promised));
+                continue;
+            }
+            // Only now, because a leader has to learn of a promise that keeps its records from repairing this replica.
+            if !counts {
+                batch.push(&ReadAnswer::Refused(Refusal::bare(RefusalReason::NotMember)));
                 continue;
             }
             match loader.answer(&cell, &upcoming, (item.extent, partition), &mut batch).await {
@@ -247,7 +267,7 @@ impl MemberService {
             let upcoming = || items.clone().map(|item| Replica::cell(item.database, item.key)).collect();
             let taken = match RecordView::decode(item.record) {
                 // A quarantined replica may have forgotten its promises.
-                Ok(record) if counts_for_quorum && record.may_be_computed() && !self.cluster.counts_in_quorum() => {
+                Ok(record) if counts_for_quorum && record.may_be_computed() && !self.counts_for(&cell) => {
                     if has_delta(&record) {
                         // The elements would not arrive by any other path.
                         let origin = RecordOrigin { counts_for_quorum: false, ..origin };
@@ -274,7 +294,7 @@ impl MemberService {
                 Ok(MergeResult::Stored(position)) => {
                     written = written.max(position);
                     // A quarantined replica may have forgotten a lock that would hold back its acknowledgement.
-                    let counts = !counts_for_quorum || self.cluster.counts_in_quorum();
+                    let counts = !counts_for_quorum || self.counts_for(&cell);
                     batch.push(&if counts { WriteAnswer::Merged } else { refused(RefusalReason::NotMember) });
                     blockers
                         .extend(self.coordinator.blockers(&cell).filter(|_| counts_for_quorum).into_iter().flatten());

@@ -29,6 +29,7 @@ mod local;
 mod locking;
 mod member_service;
 mod peer_calls;
+mod quarantine;
 mod receipt;
 mod replicated;
 mod request;
@@ -61,6 +62,7 @@ pub use txn_view::TxnView;
 
 pub use member_service::MemberService;
 pub use peer_calls::PeerCalls;
+pub use quarantine::Quarantine;
 pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
 pub use replicated::SharedRounds;
 pub use request::GlobalRequest;

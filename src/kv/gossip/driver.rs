@@ -173,6 +173,12 @@ impl Gossip {
         self.state.lock().membership.set(key, value)
     }
 
+    /// Exchanges state with `nodes` before the next round.
+    pub fn exchange_soon(&self, nodes: impl IntoIterator<Item = NodeId>) {
+        self.state.lock().newly_connected.extend(nodes);
+        self.changed.notify_one();
+    }
+
     /// Publishes the addresses of this incarnation.
     pub fn set_addresses(&self, addresses: &NodeAddresses) {
         if let Err(error) = self.set_value(Key::ADDRESSES, &values::encode(Some(addresses))) {

@@ -31,7 +31,7 @@ pub(super) struct GossipState {
     /// The peers' clock samples, and the last estimate of this node's skew.
     pub(super) clocks: PeerClocks,
     clock: ClockSkew,
-    /// Newly connected members, whose clocks are to be sampled at once.
+    /// Newly connected members, whose clocks are to be sampled at once, and others with which an exchange is urgent.
     pub(super) newly_connected: BTreeSet<NodeId>,
 }
 

@@ -97,6 +97,7 @@ pub use operation::{
 pub(crate) use overlay::{
     Attempt, BatchWrites, ChunkRequest, KeyListing, LockedKey, MissingListing, Overlay, large_versions_hash,
 };
+pub use quarantine::RepairProgress;
 pub use recount::recount;
 pub use replication::{Committed, MergeResult, ReadResult, RecordOrigin};
 pub(crate) use replication::{Replication, put_record};
@@ -160,8 +161,7 @@ pub struct Replica {
     large_store: LargeStore,
     // Whether this replica is the only one. The clock and the large store each keep a copy.
     is_standalone: AtomicBool,
-    // Whether this replica is excluded from all quorums.
-    is_quarantined: AtomicBool,
+    quarantine: parking_lot::Mutex<quarantine::QuarantineState>,
     // Whether range hashes are maintained for anti-entropy.
     keeps_range_hashes: AtomicBool,
     random: Arc<dyn Random>,
@@ -224,7 +224,7 @@ impl Replica {
             gc: Gc::new(parts.ledger.clone(), parts.floors, partitions),
             large_store: LargeStore::new(parts.hlc, options.max_pair_bytes),
             is_standalone: AtomicBool::new(true),
-            is_quarantined: AtomicBool::new(false),
+            quarantine: parking_lot::Mutex::default(),
             keeps_range_hashes: AtomicBool::new(false),
             flush_times: std::array::from_fn(|database| AtomicU64::new(facts.flush(Database(database as u8)).time.0)),
             newest: (0..partitions).map(|_| newest::NewestDots::new(now)).collect(),

@@ -4,12 +4,39 @@
 //! A restored backup cannot detect that it is stale. The other members remember each node's last incarnation, so an
 //! incarnation that does not follow it has lost the data of those in between.
 
-use std::sync::atomic::Ordering;
+use std::collections::BTreeSet;
 
-use annulus_base::types::{Incarnation, NodeNumber};
+use annulus_base::types::{Incarnation, NodeNumber, PartitionId};
+use annulus_model::ring::PartitionPlacement;
+use serde::{Deserialize, Serialize};
 
 use crate::ledger::SuspectData;
 use crate::replica::{Failure, Replica};
+
+/// How far a node that may have lost writes has been repaired. Gossiped, and not stored.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepairProgress {
+    /// The members with which it has compared all shared partitions.
+    pub compared: BTreeSet<NodeNumber>,
+    /// The members for whose partitions an operator has ended the quarantine.
+    pub skipped: BTreeSet<NodeNumber>,
+}
+
+impl RepairProgress {
+    /// Whether this progress of `node` ends its quarantine for a partition.
+    pub(crate) fn covers(&self, node: NodeNumber, placement: &PartitionPlacement) -> bool {
+        placement.replicas.iter().all(|other| other.node == node || self.compared.contains(&other.node))
+            || placement.nodes().any(|other| self.skipped.contains(&other))
+    }
+}
+
+#[derive(Default)]
+pub(super) struct QuarantineState {
+    partitions: BTreeSet<PartitionId>,
+    /// The loss that `progress` belongs to.
+    loss: Option<SuspectData>,
+    progress: RepairProgress,
+}
 
 impl Replica {
     /// Returns whether, and when, this node's data was salvaged, restored or partly lost in a power failure, so that
@@ -19,16 +46,37 @@ impl Replica {
         self.ledger.facts().suspect_data
     }
 
-    /// Sets the quarantine flag. A quarantined replica may be missing writes that others rely on, so it joins no
-    /// quorum.
-    pub fn set_quarantined(&self, is_quarantined: bool) {
-        self.is_quarantined.store(is_quarantined, Ordering::Release);
+    /// Returns how far `loss` has been repaired.
+    #[must_use]
+    pub fn repair_progress(&self, loss: SuspectData) -> RepairProgress {
+        let state = self.quarantine.lock();
+        if state.loss == Some(loss) { state.progress.clone() } else { RepairProgress::default() }
     }
 
-    /// Whether this replica is excluded from quorums.
+    /// Changes the progress of repairing `loss`, and forgets that of any other loss.
+    pub fn update_repair_progress(&self, loss: SuspectData, update: impl FnOnce(&mut RepairProgress)) {
+        let mut state = self.quarantine.lock();
+        if state.loss.replace(loss) != Some(loss) {
+            state.progress = RepairProgress::default();
+        }
+        update(&mut state.progress);
+    }
+
+    /// Sets the partitions of which this replica may be missing writes, so that moves do not rely on it.
+    pub fn set_quarantined(&self, partitions: impl IntoIterator<Item = PartitionId>) {
+        self.quarantine.lock().partitions = partitions.into_iter().collect();
+    }
+
+    /// Whether this replica is quarantined for `partition`.
     #[must_use]
-    pub(crate) fn is_quarantined(&self) -> bool {
-        self.is_quarantined.load(Ordering::Acquire)
+    pub(crate) fn is_quarantined(&self, partition: PartitionId) -> bool {
+        self.quarantine.lock().partitions.contains(&partition)
+    }
+
+    /// Whether this replica is quarantined for any partition.
+    #[must_use]
+    pub(crate) fn has_quarantined_partitions(&self) -> bool {
+        !self.quarantine.lock().partitions.is_empty()
     }
 
     /// Records that the other members have supplied all data missing since `suspect_data`. Blocks on disk.
@@ -36,7 +84,7 @@ impl Replica {
     /// # Errors
     /// Fails if the ledger cannot be written.
     pub(crate) fn mark_repaired(&self, loss: SuspectData) -> Result<(), Failure> {
-        self.fence_lost_promises()?;
+        self.fence_lost_promises(|_| true)?;
         Ok(self.ledger.make_up_for(loss)?)
     }
 

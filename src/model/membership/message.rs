@@ -66,6 +66,8 @@ impl Key {
     pub const PASSWORD: Key = Key(9);
     /// That it may have lost writes, until anti-entropy has compared it with all other replicas.
     pub const SUSPECT_DATA: Key = Key(10);
+    /// How far its lost writes are repaired, and the members whose loss it knows of.
+    pub const QUARANTINE: Key = Key(23);
 
     /// Its rebalance progress.
     pub const REBALANCE: Key = Key(11);

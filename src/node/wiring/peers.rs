@@ -35,7 +35,7 @@ use crate::node::wiring::departure;
 use crate::node::wiring::discovery::Discovery;
 use crate::node::wiring::members::ClusterMembers;
 use crate::node::wiring::peer_service::NodeService;
-use crate::node::wiring::quarantine::QuarantineMonitor;
+use crate::node::wiring::quarantine::{self, QuarantineMonitor};
 use crate::node::wiring::repair::{RepairDeps, RepairServices};
 use crate::server::{ForwardedService, ResidentTask};
 
@@ -188,9 +188,7 @@ impl PeerWiring {
         });
         cluster.set_starting(true);
         cluster.require_clock_sync();
-        // Quarantined until the other members have confirmed this node's data.
-        cluster.set_quarantined(true);
-        admin.replica.set_quarantined(true);
+        quarantine::require_confirmation(&admin.replica, &cluster);
         // Set only once, at startup.
         drop(self.cluster.set(Arc::clone(&cluster)));
         admin.set_cluster(Arc::clone(&cluster));
@@ -228,8 +226,11 @@ impl PeerWiring {
             let is_connected = |id: &NodeId| peers.get(id).is_some_and(|peer| peer.is_connected());
             let have_clocks = || gossip.has_clock_samples(&others().filter(is_connected).collect::<Vec<_>>());
             let until = Instant::now() + PEER_WAIT;
-            let counts =
-                || cluster.get().is_none_or(|cluster| cluster.counts_in_quorum() || !cluster.reaches_majority());
+            let counts = || {
+                cluster.get().is_none_or(|cluster| {
+                    cluster.counts_in_quorum() || !cluster.reaches_majority() && cluster.is_confirmed_by_contacts()
+                })
+            };
             while !(are_states_known() && have_clocks() && counts()) && Instant::now() < until {
                 sleep(POLL_INTERVAL).await;
             }
@@ -284,10 +285,10 @@ impl PeerWiring {
                 let anti_entropy = AntiEntropyService::new(Arc::clone(&replica), Arc::clone(&env.pool), owner.hints())
                     .with_move_bandwidth(owner.move_bandwidth());
                 let commands = ForwardedService::new(Arc::clone(&services), Arc::clone(&env.clock), commit);
-                let quarantine = own.zip(owner.anti_entropy_stats()).map(|(cluster, anti_entropy)| {
+                let quarantine = own.map(|cluster| {
                     let (replica, gossip, peers) = (Arc::clone(&replica), Arc::clone(&gossip), Arc::clone(&peers));
                     let pool = Arc::clone(&env.pool);
-                    QuarantineMonitor { incarnations, replica, cluster, gossip, peers, anti_entropy, pool }
+                    QuarantineMonitor { incarnations, replica, cluster, gossip, peers, pool }
                 });
                 let service = {
                     let (agreement, gossip, peers) = (Arc::clone(&agreement), Arc::clone(&gossip), Arc::clone(&peers));

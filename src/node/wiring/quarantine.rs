@@ -6,8 +6,8 @@
 //!   data.
 //!
 //! - When its data is suspect: it was salvaged, restored from a copy, or lost power with unsynced writes. The
-//!   quarantine lasts until anti-entropy ([`annulus_kv::repair::AntiEntropy`]) has compared its data with all other replicas
-//!   and cleared the mark.
+//!   quarantine of a partition lasts until anti-entropy ([`annulus_kv::repair::AntiEntropy`]) has compared the node with
+//!   its other replicas, or until `RING UNQUARANTINE`.
 //!
 //! - When an SSTable is corrupt. Once all other members are reachable and complete, the node quarantines itself,
 //!   replaces the table with its intact parts, and fetches the rest from them.
@@ -15,39 +15,71 @@
 //! *Breaks otherwise:* X and Y acknowledge a `SET`; X is restored from a copy; {X, Z} is a majority that does not know
 //! the value.
 //!
-//! Invariant: if so many replicas of a partition are suspect that the rest are no majority, the suspect ones do count,
-//! because nothing better exists; a warning is logged. Quarantine is also bounded: once nothing more can be compared,
-//! the node waits ten minutes for absent members.
+//! This file keeps the coordinator's [`Quarantine`] current, from the local replica and from gossip.
+//!
+//! Invariant: a node gossips that it knows of a suspect only once its coordinator does.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use annulus_base::types::{Epoch, Incarnation, NodeId, NodeNumber};
+use annulus_base::types::{Epoch, Incarnation, NodeNumber, PartitionId};
 use annulus_env::Pool;
-use annulus_kv::coordinator::Cluster;
+use annulus_kv::coordinator::{Cluster, Quarantine};
 use annulus_kv::gossip::Gossip;
 use annulus_kv::ledger::SuspectData;
 use annulus_kv::peer::{CallContext, Peers};
-use annulus_kv::repair::{AntiEntropyStats, decode_incarnation, incarnation_request};
-use annulus_kv::replica::{Failure, Replica};
+use annulus_kv::repair::{decode_incarnation, incarnation_request};
+use annulus_kv::replica::{Failure, RepairProgress, Replica};
 use annulus_model::membership::Key;
 use annulus_model::quorum::NodeNames as _;
 use annulus_model::ring::{Member, Topology};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use crate::status::HintsStatus;
 
-/// Polling intervals: the initial and maximum ones while confirmations are outstanding, and the one used afterwards.
+/// Polling intervals: the initial and maximum ones while confirmations or repairs are outstanding, and the usual one.
 const POLL_MIN: Duration = Duration::from_millis(2);
 const POLL_MAX: Duration = Duration::from_millis(64);
 const POLL_IDLE: Duration = Duration::from_millis(500);
 /// How long to wait after a failed SSTable repair before retrying.
 const REPAIR_RETRY_DELAY: Duration = Duration::from_secs(60);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long `RING UNQUARANTINE` waits for the monitor.
+const OVERRIDE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The values of [`Key::SUSPECT_DATA`] for a node that is quarantined, and for a suspect that is not.
+const QUARANTINED: &[u8] = &[1];
+const NOT_QUARANTINED: &[u8] = &[2];
+
+/// The value of [`Key::QUARANTINE`].
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct QuarantineReport {
+    /// `None` unless the node's own data is suspect.
+    progress: Option<RepairProgress>,
+    known_suspects: BTreeSet<NodeNumber>,
+}
+
+/// What the monitor remembers between polls.
+#[derive(Default)]
+struct MonitorState {
+    confirmed_by: BTreeSet<NodeNumber>,
+    loss: Option<SuspectData>,
+    /// The partitions whose forgotten promises have been outbid since `loss`, with the epochs of their replica lists.
+    fenced: BTreeSet<(PartitionId, Epoch)>,
+    /// The last state that was applied, and the epoch of the topology then.
+    applied: Option<(Quarantine, Epoch)>,
+    report: QuarantineReport,
+}
+
+impl MonitorState {
+    fn is_confirmed(&self, topology: &Topology) -> bool {
+        2 * (self.confirmed_by.len() + 1) > topology.members().len()
+    }
+}
 
 /// Decides whether this node's replicas count towards quorums.
 pub(crate) struct QuarantineMonitor {
@@ -57,7 +89,6 @@ pub(crate) struct QuarantineMonitor {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) gossip: Arc<Gossip>,
     pub(crate) peers: Arc<Peers>,
-    pub(crate) anti_entropy: Arc<AntiEntropyStats>,
     pub(crate) pool: Arc<dyn Pool>,
 }
 
@@ -69,70 +100,193 @@ fn leave_no_majority(topology: &Topology, nodes: &BTreeSet<NodeNumber>) -> bool 
     })
 }
 
+/// Quarantines a node until its monitor decides otherwise.
+pub(crate) fn require_confirmation(replica: &Replica, cluster: &Cluster) {
+    let suspects = replica.data_loss().map(|_| (cluster.me(), RepairProgress::default())).into_iter().collect();
+    cluster.set_quarantine(Quarantine { suspects, confirmed_by: Some(BTreeSet::new()), ..Quarantine::default() });
+    replica.set_quarantined((0..replica.layout().partitions()).map(PartitionId));
+}
+
+/// Ends this node's quarantine for the partitions that have an unreachable replica.
+pub(crate) async fn skip_unreachable(replica: Arc<Replica>, cluster: Option<Arc<Cluster>>) -> Result<(), Failure> {
+    let Some((cluster, loss)) = cluster.zip(replica.data_loss()) else {
+        return Err(Failure::Refused("this node is not quarantined".into()));
+    };
+    let me = cluster.me();
+    let view = cluster.view();
+    let replicas = view.topology.partitions_of(me).flat_map(|partition| view.placement(partition).nodes());
+    let mut skipped: BTreeSet<NodeNumber> = replicas.collect();
+    skipped.retain(|node| *node != me && !cluster.members().is_reachable(*node));
+    if skipped.is_empty() {
+        return Err(Failure::Refused("all other replicas are reachable, so the quarantine ends by itself".into()));
+    }
+    let members = skipped.iter().map(|node| view.quorum_topology.node(*node)).collect::<Vec<_>>().join(", ");
+    drop(view);
+    tracing::warn!(members, "RING UNQUARANTINE: writes that only these members have may be lost");
+    replica.update_repair_progress(loss, |progress| progress.skipped.extend(&skipped));
+    let deadline = Instant::now() + OVERRIDE_TIMEOUT;
+    while cluster.quarantine().suspects.get(&me).is_some_and(|progress| !progress.skipped.is_superset(&skipped)) {
+        if Instant::now() >= deadline {
+            return Err(Failure::TimedOut(
+                "the ledger cannot be written now; the command may still take effect".into(),
+            ));
+        }
+        sleep(POLL_MAX).await;
+    }
+    Ok(())
+}
+
 impl QuarantineMonitor {
     /// Runs the polling loop forever.
     pub(crate) async fn run(self) {
-        let (mut confirmed, mut outbid) = (BTreeSet::<NodeId>::new(), None);
-        let (mut was_quarantined, mut value, mut pause, mut next_repair) = (None, &[][..], POLL_MIN, Instant::now());
+        let mut state = MonitorState::default();
+        let mut pause = POLL_MIN;
+        let mut next_repair = Instant::now();
         loop {
+            self.refresh(&mut state).await;
             let topology = Arc::clone(&self.cluster.view().topology);
             self.persist_incarnations(&topology).await;
-            let is_confirmed = self.collect_confirmations(&topology, &mut confirmed).await;
-            let new_value = self.gossip_value();
-            if new_value != value && self.gossip.set_value(Key::SUSPECT_DATA, new_value).is_ok() {
-                value = new_value;
-            }
-            let is_suspect =
-                is_confirmed && (self.needs_quarantine(&topology) || !self.has_outbid(&topology, &mut outbid).await);
-            self.set_quarantined(!is_confirmed || is_suspect);
-            if is_confirmed && was_quarantined != Some(is_suspect) {
-                if is_suspect {
-                    tracing::warn!(
-                        "quarantined: this node may be missing acknowledged writes, and joins no quorum until \
-                         anti-entropy with all other members completes"
-                    );
-                } else if was_quarantined == Some(true) {
-                    tracing::info!("quarantine ended: this node counts towards quorums again");
-                }
-                was_quarantined = Some(is_suspect);
-            }
+            self.collect_confirmations(&topology, &mut state).await;
+            let is_confirmed = state.is_confirmed(&topology);
             if is_confirmed && Instant::now() >= next_repair && self.can_repair_tables(&topology) {
-                next_repair =
-                    Instant::now() + if self.repair_tables().await { Duration::ZERO } else { REPAIR_RETRY_DELAY };
+                let is_repaired = self.repair_tables(&mut state).await;
+                next_repair = Instant::now() + if is_repaired { Duration::ZERO } else { REPAIR_RETRY_DELAY };
             }
-            pause = if is_confirmed { POLL_IDLE } else { POLL_MAX.min(2 * pause) };
+            let is_idle = is_confirmed && state.report.known_suspects.is_empty();
+            pause = if is_idle { POLL_IDLE } else { POLL_MAX.min(2 * pause) };
             sleep(pause).await;
         }
     }
 
-    /// Returns whether the replicas can count before anti-entropy has finished without breaking a ballot promise that
-    /// the node has forgotten. `outbid` records when this was last ensured. It must not happen earlier: no leader
-    /// learns of the new promise until the node counts, and the node would reject all their updates.
-    async fn has_outbid(&self, topology: &Topology, outbid: &mut Option<(SuspectData, Epoch)>) -> bool {
-        let now = self.replica.data_loss().map(|suspect_data| (suspect_data, topology.epoch()));
-        let replica = Arc::clone(&self.replica);
-        if now.is_some() && now != *outbid && !self.on_pool(move || replica.fence_lost_promises()).await {
-            return false;
+    /// Passes the current state to the replica and the coordinator, and then gossips it.
+    async fn refresh(&self, state: &mut MonitorState) {
+        let me = self.cluster.me();
+        let topology = Arc::clone(&self.cluster.view().topology);
+        let loss = self.replica.data_loss();
+        if std::mem::replace(&mut state.loss, loss) != loss {
+            (state.fenced, state.applied) = Default::default();
         }
-        *outbid = now;
-        true
+        let mut quarantine = self.read_reports(&topology);
+        quarantine.suspects.extend(loss.map(|loss| (me, self.replica.repair_progress(loss))));
+        let was_confirmed = self.cluster.quarantine().confirmed_by.is_none();
+        let is_confirmed = was_confirmed || state.is_confirmed(&topology);
+        quarantine.confirmed_by = (!is_confirmed).then(|| state.confirmed_by.clone());
+        let current = Some((quarantine.clone(), topology.epoch()));
+        if current == state.applied {
+            return;
+        }
+        state.applied = current;
+        if loss.is_some() && !self.fence_lost_promises(&topology, &quarantine, state).await {
+            quarantine.suspects.insert(me, RepairProgress::default());
+            quarantine.known_suspects.clear();
+            state.applied = None;
+        }
+        let partitions = (0..topology.layout().partitions()).map(PartitionId);
+        let is_quarantined = |partition: PartitionId| quarantine.contains(me, topology.partition(partition));
+        self.replica
+            .set_quarantined(partitions.clone().filter(|partition| !is_confirmed || is_quarantined(*partition)));
+        quarantine.has_own_partitions = partitions.into_iter().any(is_quarantined);
+        match (self.cluster.quarantine().has_own_partitions, quarantine.has_own_partitions) {
+            (false, true) => tracing::warn!(
+                "quarantined: this node may be missing acknowledged writes, and joins no quorum until anti-entropy has \
+                 compared it with the other replicas"
+            ),
+            (true, false) => tracing::info!("quarantine ended: this node counts towards quorums again"),
+            _ => {}
+        }
+        self.cluster.set_quarantine(quarantine);
+        self.publish_report(&topology, state);
     }
 
-    /// Asks the members that have not confirmed yet, and returns whether a majority has. Returns as soon as the
-    /// majority is first reached, without waiting for unresponsive members.
-    async fn collect_confirmations(&self, topology: &Topology, confirmed: &mut BTreeSet<NodeId>) -> bool {
-        let is_majority = |confirmed: &BTreeSet<NodeId>| 2 * (confirmed.len() + 1) > topology.members().len();
-        let had_majority = is_majority(confirmed);
+    /// Collects what the other members gossip.
+    fn read_reports(&self, topology: &Topology) -> Quarantine {
+        let mut quarantine = Quarantine::default();
+        for member in topology.members().iter().filter(|member| member.number != self.cluster.me()) {
+            let value = self.gossip.value(member.id, Key::QUARANTINE);
+            let report: QuarantineReport =
+                value.and_then(|value| postcard::from_bytes(&value).ok()).unwrap_or_default();
+            // The previous release gossips only this.
+            let is_quarantined = self.gossip.value(member.id, Key::SUSPECT_DATA).as_deref() == Some(QUARANTINED);
+            if report.progress.is_some() || is_quarantined {
+                quarantine.suspects.insert(member.number, report.progress.unwrap_or_default());
+            }
+            if !report.known_suspects.is_empty() {
+                quarantine.known_suspects.insert(member.number, report.known_suspects);
+            }
+        }
+        quarantine
+    }
+
+    /// Gossips the coordinator's state, and sends a change at once to the members whose quorums depend on it.
+    fn publish_report(&self, topology: &Topology, state: &mut MonitorState) {
+        let quarantine = self.cluster.quarantine();
+        let progress = quarantine.suspects.get(&self.cluster.me()).cloned();
+        let report = QuarantineReport { progress, known_suspects: quarantine.suspects.keys().copied().collect() };
+        if report == state.report {
+            return;
+        }
+        let summary = match report.progress {
+            None => &[][..],
+            Some(_) if quarantine.has_own_partitions => QUARANTINED,
+            Some(_) => NOT_QUARANTINED,
+        };
+        let value = postcard::to_allocvec(&report).expect("sets of numbers can be encoded");
+        if self
+            .gossip
+            .set_value(Key::QUARANTINE, &value)
+            .and(self.gossip.set_value(Key::SUSPECT_DATA, summary))
+            .is_err()
+        {
+            state.applied = None;
+            return;
+        }
+        let is_affected = |node| report.progress != state.report.progress || report.known_suspects.contains(&node);
         let others = topology.members().iter().filter(|member| member.number != self.cluster.me());
-        let ask = async |member: &Member| self.confirms(member).await.then_some(member.id);
-        let mut asked: FuturesUnordered<_> = others.filter(|member| !confirmed.contains(&member.id)).map(ask).collect();
-        while let Some(id) = asked.next().await {
-            confirmed.extend(id);
-            if !had_majority && is_majority(confirmed) {
+        self.gossip.exchange_soon(others.filter(|member| is_affected(member.number)).map(|member| member.id));
+        state.report = report;
+    }
+
+    /// Outbids the ballot promises that this node may have forgotten, in the partitions that it is about to answer for.
+    /// Returns whether that succeeded. In the others it would only reject the records that are to repair it.
+    async fn fence_lost_promises(
+        &self,
+        topology: &Topology,
+        quarantine: &Quarantine,
+        state: &mut MonitorState,
+    ) -> bool {
+        let me = self.cluster.me();
+        let is_due = |partition: &PartitionId| {
+            let placement = topology.partition(*partition);
+            (!quarantine.contains(me, placement) || quarantine.needs_all_replicas(placement))
+                && !state.fenced.contains(&(*partition, placement.changed))
+        };
+        let due: BTreeSet<PartitionId> = topology.partitions_of(me).filter(is_due).collect();
+        let fenced: Vec<_> = due.iter().map(|partition| (*partition, topology.partition(*partition).changed)).collect();
+        let replica = Arc::clone(&self.replica);
+        let is_done = due.is_empty()
+            || self.on_pool(move || replica.fence_lost_promises(|partition| due.contains(&partition))).await;
+        if is_done {
+            state.fenced.extend(fenced);
+        }
+        is_done
+    }
+
+    /// Asks the members that have not confirmed yet. Returns as soon as a majority is first reached, without waiting
+    /// for unresponsive members.
+    async fn collect_confirmations(&self, topology: &Topology, state: &mut MonitorState) {
+        let had_majority = state.is_confirmed(topology);
+        let others = topology.members().iter().filter(|member| member.number != self.cluster.me());
+        let ask = async |member: &Member| self.confirms(member).await.then_some(member.number);
+        let mut asked: FuturesUnordered<_> =
+            others.filter(|member| !state.confirmed_by.contains(&member.number)).map(ask).collect();
+        while let Some(answer) = asked.next().await {
+            let Some(node) = answer else { continue };
+            state.confirmed_by.insert(node);
+            self.refresh(state).await;
+            if !had_majority && state.is_confirmed(topology) {
                 break;
             }
         }
-        is_majority(confirmed)
     }
 
     /// Returns whether `member` confirms this node's data. It does if it knows of no newer incarnation, or if it knows
@@ -171,12 +325,12 @@ impl QuarantineMonitor {
 
     /// Repairs corrupt SSTables and returns whether that succeeded. Anti-entropy may find another corrupt table
     /// afterwards.
-    async fn repair_tables(&self) -> bool {
+    async fn repair_tables(&self, state: &mut MonitorState) -> bool {
         let replica = Arc::clone(&self.replica);
         if !self.on_pool(move || replica.begin_salvage()).await {
             return false;
         }
-        self.set_quarantined(true);
+        self.refresh(state).await;
         // Wait for requests that began before the quarantine to finish reading.
         sleep(REPLY_TIMEOUT).await;
         let replica = Arc::clone(&self.replica);
@@ -189,41 +343,6 @@ impl QuarantineMonitor {
             repaired.map(|_| ())
         };
         self.on_pool(repair).await
-    }
-
-    /// Sets the quarantine flag in both the replica and the coordinator.
-    fn set_quarantined(&self, is_quarantined: bool) {
-        self.replica.set_quarantined(is_quarantined);
-        self.cluster.set_quarantined(is_quarantined);
-    }
-
-    /// Returns the state to gossip: 1 if the data is suspect, 2 if it is suspect but counts anyway, and empty
-    /// otherwise.
-    fn gossip_value(&self) -> &'static [u8] {
-        match (self.replica.data_loss(), self.wait_expired()) {
-            (None, _) => &[],
-            (Some(_), false) => &[1],
-            (Some(_), true) => &[2],
-        }
-    }
-
-    /// Returns whether the members still to be compared with have been absent so long that the node no longer waits for
-    /// them.
-    fn wait_expired(&self) -> bool {
-        self.anti_entropy.gave_up_waiting.load(Ordering::Relaxed)
-    }
-
-    /// Returns whether suspect data requires this node to be quarantined.
-    fn needs_quarantine(&self, topology: &Topology) -> bool {
-        let has_suspect_data = self.replica.data_loss().is_some();
-        let is_suspect = |member: &&Member| {
-            let is_announced =
-                || self.gossip.value(member.id, Key::SUSPECT_DATA).is_some_and(|value| !value.is_empty());
-            if member.number == self.cluster.me() { has_suspect_data } else { is_announced() }
-        };
-        let suspects = topology.members().iter().filter(is_suspect).map(|member| member.number).collect();
-        let is_waiting = has_suspect_data && !self.wait_expired();
-        is_waiting && !leave_no_majority(topology, &suspects)
     }
 
     /// Persists the incarnations of other members, so that this node can inform a member that has been restored to an
@@ -261,14 +380,14 @@ pub(crate) fn notices(replica: &Replica, cluster: &Cluster, hints: &HintsStatus)
     };
     let suspect = replica.data_loss().map(|suspect_data| {
         let value = suspect_data.cause.description();
-        match cluster.counts_in_quorum() {
-            false => format!(
-                "this node's data {value} and may be missing writes: it is quarantined and joins no quorum until \
-                 anti-entropy with all other members completes; {left}"
-            ),
+        match cluster.quarantine().has_own_partitions {
             true => format!(
-                "this node's data {value} and may be missing writes, and other members are also affected or \
-                 unreachable: reads may be stale until anti-entropy completes; {left}"
+                "this node's data {value} and may be missing writes: it is quarantined and joins no quorum of a \
+                 partition until it has been compared with the other replicas, or until RING UNQUARANTINE; {left}"
+            ),
+            false => format!(
+                "this node's data {value} and may be missing writes, but it counts towards quorums: reads may be stale \
+                 until anti-entropy completes; {left}"
             ),
         }
     });
@@ -286,7 +405,7 @@ mod tests {
     use super::leave_no_majority;
 
     #[test]
-    fn suspect_replicas_count_when_no_majority_remains() {
+    fn half_of_any_replica_list_leaves_no_majority() {
         let check = |nodes, suspects: &[u16], expected| {
             let topology = Topology::uniform(nodes, 3);
             let suspects = suspects.iter().copied().map(NodeNumber).collect();

@@ -161,7 +161,7 @@ fn restored_replica_is_quarantined_until_repaired() {
 /// Two nodes cannot form a majority while one is quarantined, and the third, which never returns, cannot end the
 /// quarantine.
 #[test]
-fn quarantine_ends_though_a_member_is_gone() {
+fn only_an_operator_ends_a_quarantine_while_a_replica_is_gone() {
     let mut trio = Trio::found(841);
     trio.expect_ok(0, "SET k v");
     trio.world.advance(2 * SECOND);
@@ -173,6 +173,9 @@ fn quarantine_ends_though_a_member_is_gone() {
     let reply = trio.try_ask(0, "GET k");
     assert!(reply.as_deref().is_none_or(|reply| reply.starts_with('-')), "{reply:?}");
     trio.world.advance(600 * SECOND);
+    assert!(trio.ask(0, "GET k").starts_with("-UNAVAILABLE"));
+    trio.expect_ok(1, "RING UNQUARANTINE");
+    trio.world.advance(SECOND);
     assert_eq!(trio.get(0, "k").as_deref(), Some("v"), "{}", trio.world.events.text());
     assert_eq!(trio.get(1, "k").as_deref(), Some("v"));
 }
@@ -201,7 +204,9 @@ fn increment_survives_a_restore_that_forgot_a_promise() {
     trio.world.machine(NAMES[2]).set_disk(copy);
     trio.inject(Fault::Heal);
     trio.inject(Fault::Start(2));
-    trio.world.advance(660 * SECOND);
+    trio.world.advance(30 * SECOND);
+    trio.expect_ok(2, "RING UNQUARANTINE");
+    trio.world.advance(SECOND);
     assert_eq!(trio.ask(0, &format!("INCR {key}")), ":2\r\n");
     trio.inject(Fault::Start(1));
     trio.wait_for_all();

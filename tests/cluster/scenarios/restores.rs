@@ -312,8 +312,7 @@ fn too_short(cluster: &mut Cluster) {
     assert!(cluster.ask(0, "INFO persistence").contains("data_setback:restored"));
 }
 
-/// Increments are lost here, as would be values that only the first two nodes had; the manual warns of both.
 #[test]
 fn overlapping_restores_keep_the_values_that_the_third_replica_has() {
-    assert_eq!(restore_two(1122, false, too_short).0, 0);
+    assert_eq!(restore_two(1122, false, too_short), (0, 0));
 }

@@ -91,6 +91,13 @@ static SUBCOMMANDS: &[Command] = &[
         "Completes an upgrade that upgrade-hold has held: raises the protocol level, after which no node can go back to \
          the previous release.",
     ),
+    mutating(
+        "unquarantine",
+        2,
+        plan_unquarantine,
+        "Lets this quarantined node count towards quorums without waiting for the replicas that are unreachable. Writes \
+         that only they have can be lost.",
+    ),
     sub(
         "moves",
         2,
@@ -142,6 +149,11 @@ const NODE_FIELDS: usize = 7;
 
 fn plan_finalize(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
     planning.batch.wait_for(planning.services.admin.finalize_upgrade());
+    Ok(())
+}
+
+fn plan_unquarantine(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
+    planning.batch.wait_for(planning.services.admin.override_quarantine());
     Ok(())
 }
 

@@ -55,12 +55,12 @@ impl Coordinator {
     }
 
     async fn read_contexts(&self, request: AcksRequest) -> Result<AcksResponse, Failure> {
-        if !self.cluster().is_some_and(|cluster| cluster.counts_in_quorum()) {
+        let mut partitions: Vec<_> = request.ranges.iter().map(|it| self.replica.partition_at(it.start)).collect();
+        partitions.dedup();
+        if !self.cluster().is_some_and(|cluster| cluster.counts_for(partitions.iter().copied())) {
             return Err(Failure::Unavailable("this node is quarantined".into()));
         }
         // A transaction is acknowledged before its records reach the replicas that have locked their keys.
-        let mut partitions: Vec<_> = request.ranges.iter().map(|it| self.replica.partition_at(it.start)).collect();
-        partitions.dedup();
         let blockers = partitions.into_iter().flat_map(|partition| self.replica.partition_blockers(partition));
         self.await_key_locks(blockers.collect()).await?;
         let replica = Arc::clone(&self.replica);

@@ -168,7 +168,7 @@ impl BatchKeys {
                 self.outpaced.insert(key.cell.clone());
             }
             key.votes.push(Vote { node, response, disk_full: disk_full.clone() });
-            let requirement = view.requirement(ConsistencyLevel::Quorum, key.partition);
+            let requirement = view.read_requirement(ConsistencyLevel::Quorum, key.partition);
             let is_current = |locked: &LockedKey| locked.ballot.epoch() == view.placement(key.partition).changed;
             key.result = match count_votes(&requirement, task.cluster.me(), &key.votes) {
                 Ok(locked) if !is_current(&locked) => Err(NotLocked::NoQuorum(None)),
@@ -179,7 +179,7 @@ impl BatchKeys {
             task.coordinator.replica.clock().observe(Time(newest), task.cluster.options().max_skew);
             self.database_grants.push(node);
             let is_granted = |partition| {
-                let requirement = view.requirement(ConsistencyLevel::Quorum, PartitionId(partition));
+                let requirement = view.read_requirement(ConsistencyLevel::Quorum, PartitionId(partition));
                 requirement.shortfall(QuorumOp::Write, requirement.set_of(self.database_grants.clone())).is_none()
             };
             if (0..view.topology.layout().partitions()).all(is_granted) {
@@ -225,7 +225,8 @@ pub(super) fn check_reachable(
     view: &ClusterView,
     (level, partition): (ConsistencyLevel, PartitionId),
 ) -> Result<(), Failure> {
-    let requirement = view.requirement(level, partition);
+    cluster.check_quarantine(view, level, partition)?;
+    let requirement = view.read_requirement(level, partition);
     let up = requirement.set_of(requirement.nodes().iter().copied().filter(|node| cluster.is_reachable(*node)));
     let Some(short) = requirement.shortfall(QuorumOp::Write, up) else { return Ok(()) };
     ClusterStats::add(&cluster.stats().unavailable, 1);

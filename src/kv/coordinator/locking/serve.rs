@@ -87,7 +87,7 @@ impl Coordinator {
         if Instant::now() >= deadline {
             return Err(Failure::Busy { waited_ms: 0 });
         }
-        let counted_before = cluster.counts_in_quorum();
+        let counted_before = self.counts_for_request(cluster, request);
         self.merge_committed(request).await?;
         let mut acquired = None;
         if *applied < Some(request.sequence) {
@@ -105,7 +105,17 @@ impl Coordinator {
         }
         let disk_full = self.replica.engine().check_space().err().map(|error| error.to_string());
         self.await_durable(self.replica.visible_lsn(), queue).await?;
-        Ok(LockResponse { counts: counted_before && cluster.counts_in_quorum(), ballot, keys, databases, disk_full })
+        let counts = counted_before && self.counts_for_request(cluster, request);
+        Ok(LockResponse { counts, ballot, keys, databases, disk_full })
+    }
+
+    /// Whether this replica counts towards the quorums of everything that `request` stores or locks.
+    fn counts_for_request(&self, cluster: &Cluster, request: &LockRequest) -> bool {
+        if !request.databases.is_empty() {
+            return cluster.counts_for((0..self.replica.layout().partitions()).map(PartitionId));
+        }
+        let cells = request.records.iter().map(|(cell, _)| cell).chain(request.keys.iter().map(|key| &key.cell));
+        cluster.counts_for(cells.map(|cell| self.replica.partition_of_cell(&cell.0)))
     }
 
     /// Whether all keys are well-formed and belong to the request's log.

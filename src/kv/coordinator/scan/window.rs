@@ -1,6 +1,6 @@
 //! Chooses the range of the ring to scan next, and the members that cover it.
 
-use annulus_base::types::{NodeNumber, SLOTS, Slot};
+use annulus_base::types::{NodeNumber, PartitionId, SLOTS, Slot};
 use annulus_model::quorum::{ConsistencyLevel, QuorumOp, QuorumUnavailable};
 use annulus_model::ring::PartitionPlacement;
 
@@ -37,7 +37,7 @@ pub(super) fn next_window(
         if known.iter().any(|known| known.replicas == placement.replicas && known.next == placement.next) {
             continue;
         }
-        let requirement = view.quorum_topology.requirement(level, placement);
+        let requirement = view.read_requirement(level, PartitionId(partition));
         let asked = requirement.set_of(nodes.iter().copied());
         let more = requirement.choose(asked, &order(placement));
         let short = requirement.shortfall(QuorumOp::Read, asked.union(more));

@@ -20,7 +20,7 @@ pub(crate) mod sync_job;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, NodeNumber, PartitionId};
@@ -46,9 +46,6 @@ use crate::replica::Replica;
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// How often the worker checks for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Once everything else is compared, how long unreachable members and partitions that cannot be compared keep this node
-/// quarantined.
-const QUARANTINE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often progress is published while the worker is busy.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 /// While other partitions are moving, those that were handed over are kept for this long and then dropped together. A
@@ -104,8 +101,6 @@ pub struct AntiEntropyStats {
     pub pending: Mutex<BTreeMap<NodeNumber, u64>>,
     /// The progress of rebalancing.
     pub moves: Mutex<RebalanceProgress>,
-    /// Whether the remaining work has been unreachable for so long that the quarantine ends without it.
-    pub gave_up_waiting: AtomicBool,
 }
 
 impl AntiEntropyStats {
@@ -133,8 +128,6 @@ pub struct AntiEntropy {
     data_loss: Option<SuspectData>,
     /// The last topology epoch seen.
     known_epoch: Epoch,
-    /// Since when work remains but none of it can proceed.
-    stuck_since: Option<Duration>,
     limiter: BandwidthLimiter,
     /// The limiter for rebalancing.
     move_limiter: BandwidthLimiter,
@@ -164,7 +157,6 @@ impl AntiEntropy {
             jobs_in_progress: BTreeSet::new(),
             data_loss: None,
             known_epoch: Epoch(u64::MAX),
-            stuck_since: None,
             limiter: BandwidthLimiter::default(),
             move_limiter: BandwidthLimiter::default(),
             published_at: Duration::ZERO,
@@ -198,7 +190,7 @@ impl AntiEntropy {
         self.extra_queues.retain(|(node, _), _| topology.member(*node).is_some());
         let members = topology.members().iter().map(|member| member.number);
         for (index, node) in members.enumerate().filter(|(_, node)| *node != me) {
-            let round_at = match is_suspect {
+            let round_at = match is_suspect || self.data_loss.is_some() {
                 true => now,
                 false if me < node => now + FIRST_ROUND_DELAY,
                 false => Duration::MAX,
@@ -407,7 +399,7 @@ impl AntiEntropy {
     }
 
     /// Restarts all rounds after a local data loss, and clears the loss once they are all complete.
-    fn track_data_loss(&mut self, (topology, now): (&Topology, Duration)) {
+    fn track_data_loss(&mut self, topology: &Topology) {
         let data_loss = self.parts.replica.data_loss();
         if data_loss != self.data_loss {
             self.data_loss = data_loss;
@@ -419,23 +411,15 @@ impl AntiEntropy {
                 queue.retries.clear();
             }
         }
-        let partitions = topology.layout().partitions();
-        let is_stuck = |(node, queue): (&NodeNumber, &PeerQueue)| {
-            let can_go_on = self.parts.transport.is_reachable(*node) && self.parts.transport.has_gossip_from(*node);
-            queue.round_complete || !can_go_on || queue.round == Some(partitions)
-        };
-        let are_stuck = data_loss.is_some() && self.queues.iter().all(is_stuck);
-        self.stuck_since = are_stuck.then(|| self.stuck_since.unwrap_or(now));
-        self.stats
-            .gave_up_waiting
-            .store(self.stuck_since.is_some_and(|since| now - since >= QUARANTINE_TIMEOUT), Ordering::Relaxed);
+        let Some(data_loss) = data_loss else { return };
+        let compared = self.queues.iter().filter(|(_, queue)| queue.round_complete).map(|(node, _)| *node);
+        self.parts.replica.update_repair_progress(data_loss, |progress| progress.compared.extend(compared));
         // A member that shares no partition with this node cannot supply anything.
         let shares = |node| {
             topology.partitions().iter().any(|placement| placement.includes(node) && placement.includes(self.parts.me))
         };
         let is_through = |(node, queue): (&NodeNumber, &PeerQueue)| queue.round_complete || !shares(*node);
-        let is_over = data_loss.is_some() && !self.queues.is_empty() && self.queues.iter().all(is_through);
-        if let Some(data_loss) = data_loss.filter(|_| is_over) {
+        if !self.queues.is_empty() && self.queues.iter().all(is_through) {
             match self.parts.replica.mark_repaired(data_loss) {
                 Ok(()) => {
                     tracing::info!("quarantine ended: anti-entropy has repaired this node from all other replicas")
@@ -466,7 +450,7 @@ impl AntiEntropy {
         }
         let members = topology.members().iter().map(|member| member.number);
         let is_absent = |node: &NodeNumber| match *node == self.parts.me {
-            true => self.parts.replica.is_quarantined(),
+            true => self.parts.replica.has_quarantined_partitions(),
             false => self.parts.transport.is_down(*node),
         };
         let absent: BTreeSet<NodeNumber> = members.filter(is_absent).collect();
@@ -504,7 +488,7 @@ impl Worker for AntiEntropy {
         let topology = Arc::clone(&self.parts.topology.borrow());
         self.update_queues(&topology, now);
         self.rebalancer.apply_topology(&topology, |partition| self.parts.replica.has_data(partition).unwrap_or(true));
-        self.track_data_loss((&topology, now));
+        self.track_data_loss(&topology);
         if now >= self.polled_copies_at + POLL_INTERVAL {
             self.polled_copies_at = now;
             for node in self.rebalancer.awaited() {

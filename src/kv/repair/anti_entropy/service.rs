@@ -110,10 +110,10 @@ impl AntiEntropyService {
         let bandwidth = self.move_bandwidth.as_ref().map_or(1, |limit| limit.load(Ordering::Relaxed));
         let limits = response_limits(request.hashes.len(), is_local_dc, bandwidth);
         self.run_in_background(move |replica| {
-            let was_quarantined = replica.is_quarantined();
+            let was_quarantined = replica.is_quarantined(request.partition);
             let mut answer = diff_response(replica, &request, limits)?;
             if request.wants_quarantine {
-                answer.push(u8::from(was_quarantined || replica.is_quarantined()));
+                answer.push(u8::from(was_quarantined || replica.is_quarantined(request.partition)));
             }
             Ok(answer)
         })

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::NodeNumber;
+use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_env::worker::{WorkState, Worker as _};
 use annulus_model::ring::{Topology, TopologyChange};
 use tokio::sync::watch;
@@ -85,9 +85,9 @@ fn quarantined_member_does_not_count_towards_filling() {
         assert_eq!(moves.filled.len() + moves.unfilled, moving);
         moves.filled.len()
     };
-    one.replica.set_quarantined(true);
+    one.replica.set_quarantined((0..one.replica.layout().partitions()).map(PartitionId));
     assert_eq!(filled_after(30), 0);
     assert!((0..50).any(|key| new.has(&format!("k{key}"))), "what there is is taken all the same");
-    one.replica.set_quarantined(false);
+    one.replica.set_quarantined([]);
     assert!(filled_after(30) > 0);
 }

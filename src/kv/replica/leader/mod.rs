@@ -227,19 +227,19 @@ impl Leadership {
 
 impl Replica {
     /// Promises a ballot above any that this node can have promised before it lost data, which forces every leader to
-    /// obtain a new promise from it. Blocks on disk.
+    /// obtain a new promise from it for the selected partitions. Blocks on disk.
     ///
     /// *Breaks otherwise:* b has a promise from c, and a result that no other node has; c is restored from a backup; a,
     /// which never saw b's ballot, continues with c; b returns, and its result hides all of those updates.
     ///
     /// # Errors
     /// Fails if the ledger cannot be written.
-    pub fn fence_lost_promises(&self) -> Result<(), Failure> {
+    pub fn fence_lost_promises(&self, is_selected: impl Fn(PartitionId) -> bool) -> Result<(), Failure> {
         let now_ms = self.clock.time_source().own_ms();
         let owned = (0..)
             .map(PartitionId)
             .zip(&self.ownership)
-            .filter(|(_, partition)| partition.is_owned.load(Ordering::Acquire));
+            .filter(|(partition, state)| is_selected(*partition) && state.is_owned.load(Ordering::Acquire));
         let beyond = |(partition, state): (PartitionId, &PartitionState)| {
             Some((partition, Ballot::above_all(Epoch(state.lists_epoch.load(Ordering::Acquire)), now_ms)?))
         };
