@@ -87,7 +87,7 @@ impl Coordinator {
         if Instant::now() >= deadline {
             return Err(Failure::Busy { waited_ms: 0 });
         }
-        let counted_before = cluster.counts_in_quorum();
+        let counted_before = self.counts_for_request(cluster, request);
         self.merge_committed(request).await?;
         let mut acquired = None;
         if *applied < Some(request.sequence) {
@@ -105,7 +105,7 @@ impl Coordinator {
         }
         let disk_full = self.replica.engine().check_space().err().map(|error| error.to_string());
         self.await_durable(self.replica.visible_lsn(), queue).await?;
-        let counts = counted_before && cluster.counts_in_quorum();
+        let counts = counted_before && self.counts_for_request(cluster, request);
         Ok(LockResponse {
             counts,
             ballot,
@@ -121,6 +121,15 @@ impl Coordinator {
         let gc = self.replica.gc();
         let partitions = keys.iter().map(|key| self.replica.partition_of_cell(&key.cell.0));
         partitions.map(|partition| gc.closed_until(partition).max(gc.fence(partition))).max().unwrap_or_default()
+    }
+
+    /// Whether this replica counts towards the quorums of everything that `request` stores or locks.
+    fn counts_for_request(&self, cluster: &Cluster, request: &LockRequest) -> bool {
+        if !request.databases.is_empty() {
+            return cluster.counts_for((0..self.replica.layout().partitions()).map(PartitionId));
+        }
+        let cells = request.records.iter().map(|(cell, _)| cell).chain(request.keys.iter().map(|key| &key.cell));
+        cluster.counts_for(cells.map(|cell| self.replica.partition_of_cell(&cell.0)))
     }
 
     /// Whether all keys are well-formed and belong to the request's log.

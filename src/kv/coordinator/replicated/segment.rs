@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::mem::discriminant;
 use std::sync::Arc;
 
-use annulus_base::types::{Database, NodeNumber, PartitionId, hash_slot, slot_of};
+use annulus_base::types::{Database, NodeNumber, PartitionId, slot_of};
 use annulus_model::causality::Ballot;
 use annulus_model::quorum::{ConsistencyLevel, QueryQuorum, QuorumOp, QuorumRequirement, ReadQuorum};
 use foldhash::fast::FixedState;
@@ -297,7 +297,10 @@ impl<'a> BatchSegment<'a> {
     /// Returns the read that an operation needs, if enough replicas are reachable.
     fn read_need(&self, new: &OpToPlan<'_>, reachable: &mut ReachabilityCache<'_>) -> Result<ReadNeed, Failure> {
         let OpToPlan { operation, partition, levels: ConsistencyLevels { read, write }, .. } = *new;
-        let mut check = |level, purpose| self.check_reachable(level, purpose, partition, reachable);
+        let mut check = |level, purpose| {
+            let checked = reachable.check(&self.view, level, purpose, partition);
+            checked.inspect_err(|_| ClusterStats::add(&self.cluster.stats().unavailable, 1))
+        };
         match operation.action {
             _ if self.is_conditional && operation.action.is_write() => {
                 check(write, QuorumOp::Write)?;
@@ -327,24 +330,33 @@ impl<'a> BatchSegment<'a> {
             }
         }
     }
+}
 
-    /// Returns the requirement of a level, if enough replicas are reachable.
-    fn check_reachable(
+impl Coordinator {
+    /// Returns why some of `keys` cannot be written at `level`, if others can.
+    pub fn partial_write_failure(
         &self,
+        database: Database,
+        keys: &mut dyn Iterator<Item = &[u8]>,
         level: ConsistencyLevel,
-        purpose: QuorumOp,
-        partition: PartitionId,
-        reachable: &mut ReachabilityCache<'_>,
-    ) -> Result<Arc<QuorumRequirement>, Failure> {
-        let requirement = self.view.requirement(level, partition);
-        let up = requirement.set_of(requirement.nodes().iter().copied().filter(|node| reachable.is_reachable(*node)));
-        match requirement.shortfall(purpose, up) {
-            None => Ok(requirement),
-            Some(short) => {
-                ClusterStats::add(&self.cluster.stats().unavailable, 1);
-                Err(Failure::Unavailable(short.describe(&self.view.quorum_topology).into()))
+    ) -> Option<Failure> {
+        let cluster = self.cluster()?;
+        let view = cluster.view();
+        let mut reachable = ReachabilityCache::new(cluster);
+        let mut failure = None;
+        let mut is_any_writable = false;
+        for key in keys {
+            let partition = self.replica.partition_of(database, key);
+            match reachable.check(&view, level, QuorumOp::Write, partition) {
+                Ok(_) => is_any_writable = true,
+                Err(unavailable) => failure = Some(unavailable),
+            }
+            if is_any_writable && failure.is_some() {
+                ClusterStats::add(&cluster.stats().unavailable, 1);
+                return failure;
             }
         }
+        None
     }
 }
 
@@ -359,19 +371,14 @@ pub(in crate::coordinator) fn add_majority_hint(failure: Failure) -> Failure {
 }
 
 /// Returns the end of the segment that starts at the next operation: before a request about whole databases, and before
-/// a read of a key that the segment writes.
-pub(super) fn segment_end(batch: &Batch, input: &[u8], until: usize) -> usize {
-    let mut written = 0_u64;
+/// a read that follows a write, because a segment reads first.
+pub(super) fn segment_end(batch: &Batch, until: usize) -> usize {
+    let mut has_write = false;
     for index in batch.done()..until {
-        let Some(operation) = batch.cell(index) else { return index };
-        if until == batch.done() + 1 {
-            break;
-        }
-        let bit = 1 << (hash_slot(batch.operand(operation.key, input)).0 % 64);
-        if operation.action.is_write() {
-            written |= bit;
-        } else if written & bit != 0 {
-            return index;
+        match batch.cell(index) {
+            Some(operation) if operation.action.is_write() => has_write = true,
+            Some(_) if !has_write => {}
+            _ => return index,
         }
     }
     until
