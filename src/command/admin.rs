@@ -55,8 +55,9 @@ pub(crate) trait Admin: Send + Sync {
     /// Raises the cluster to this release's protocol level, starting when the result is awaited. Fails unless all members
     /// are known to support it.
     fn finalize_upgrade(&self) -> ExternalFuture;
-    /// Ends this node's quarantine for the partitions that have an unreachable replica, starting when the result is awaited.
-    fn override_quarantine(&self) -> ExternalFuture;
+    /// Ends this node's quarantine for the partitions that have an unreachable replica, or for all if `is_forced`,
+    /// starting when the result is awaited.
+    fn override_quarantine(&self, is_forced: bool) -> ExternalFuture;
     /// Returns the partition moves that this node has observed.
     fn move_history(&self) -> MoveHistory;
     /// Returns the time in milliseconds up to which the local replica of `partition` is known to be in sync with all others,

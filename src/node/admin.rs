@@ -379,8 +379,8 @@ impl Admin for NodeAdmin {
         Box::pin(Arc::clone(&self.upgrade).finalize())
     }
 
-    fn override_quarantine(&self) -> ExternalFuture {
-        Box::pin(quarantine::skip_unreachable(Arc::clone(&self.replica), self.cluster.get().cloned()))
+    fn override_quarantine(&self, is_forced: bool) -> ExternalFuture {
+        Box::pin(quarantine::skip_comparison(Arc::clone(&self.replica), self.cluster.get().cloned(), is_forced))
     }
 
     fn move_history(&self) -> MoveHistory {

@@ -107,8 +107,12 @@ pub(crate) fn require_confirmation(replica: &Replica, cluster: &Cluster) {
     replica.set_quarantined((0..replica.layout().partitions()).map(PartitionId));
 }
 
-/// Ends this node's quarantine for the partitions that have an unreachable replica.
-pub(crate) async fn skip_unreachable(replica: Arc<Replica>, cluster: Option<Arc<Cluster>>) -> Result<(), Failure> {
+/// Ends this node's quarantine for the partitions that have an unreachable replica, or for all if `is_forced`.
+pub(crate) async fn skip_comparison(
+    replica: Arc<Replica>,
+    cluster: Option<Arc<Cluster>>,
+    is_forced: bool,
+) -> Result<(), Failure> {
     let Some((cluster, loss)) = cluster.zip(replica.data_loss()) else {
         return Err(Failure::Refused("this node is not quarantined".into()));
     };
@@ -116,13 +120,15 @@ pub(crate) async fn skip_unreachable(replica: Arc<Replica>, cluster: Option<Arc<
     let view = cluster.view();
     let replicas = view.topology.partitions_of(me).flat_map(|partition| view.placement(partition).nodes());
     let mut skipped: BTreeSet<NodeNumber> = replicas.collect();
-    skipped.retain(|node| *node != me && !cluster.members().is_reachable(*node));
+    skipped.retain(|node| *node != me && (is_forced || !cluster.members().is_reachable(*node)));
     if skipped.is_empty() {
-        return Err(Failure::Refused("all other replicas are reachable, so the quarantine ends by itself".into()));
+        let text =
+            "all other replicas are reachable, so anti-entropy should end the quarantine; add FORCE if it cannot";
+        return Err(Failure::Refused(text.into()));
     }
     let members = skipped.iter().map(|node| view.quorum_topology.node(*node)).collect::<Vec<_>>().join(", ");
     drop(view);
-    tracing::warn!(members, "RING UNQUARANTINE: writes that only these members have may be lost");
+    tracing::warn!(members, "RING UNQUARANTINE: writes to partitions shared with these members may be lost");
     replica.update_repair_progress(loss, |progress| progress.skipped.extend(&skipped));
     let deadline = Instant::now() + OVERRIDE_TIMEOUT;
     while cluster.quarantine().suspects.get(&me).is_some_and(|progress| !progress.skipped.is_superset(&skipped)) {
@@ -313,8 +319,9 @@ impl QuarantineMonitor {
     /// Returns whether there are corrupt SSTables and all other members are available to supply the lost data.
     fn can_repair_tables(&self, topology: &Topology) -> bool {
         let is_healthy = |member: &Member| {
-            let is_suspect = self.gossip.value(member.id, Key::SUSPECT_DATA).is_some_and(|value| !value.is_empty());
-            self.cluster.members().is_reachable(member.number) && !is_suspect
+            // A suspect whose quarantine was overridden may be waiting for this very repair.
+            let is_quarantined = self.gossip.value(member.id, Key::SUSPECT_DATA).as_deref() == Some(QUARANTINED);
+            self.cluster.members().is_reachable(member.number) && !is_quarantined
         };
         !self.replica.engine().damage().is_empty()
             && self.replica.failure().is_none()

@@ -113,6 +113,8 @@ fn restored_majority_waits_for_the_intact_replica() {
     cluster.world.advance(SECOND);
     assert_eq!(cluster.ask(stale, &format!("INCR {COUNTER}")), ":21\r\n");
     assert!(cluster.ask(stale, "RING UNQUARANTINE").starts_with("-ERR all other replicas are reachable"));
+    assert_eq!(cluster.ask(stale, "RING UNQUARANTINE NOW"), "-ERR syntax error\r\n");
+    cluster.expect_ok(stale, "RING UNQUARANTINE FORCE");
 }
 
 #[test]

@@ -92,11 +92,11 @@ static SUBCOMMANDS: &[Command] = &[
          the previous release.",
     ),
     mutating(
-        "unquarantine",
-        2,
+        "unquarantine [FORCE]",
+        -2,
         plan_unquarantine,
-        "Lets this quarantined node count towards quorums without waiting for the replicas that are unreachable. Writes \
-         that only they have can be lost.",
+        "Lets this quarantined node count towards the quorums of partitions with an unreachable replica, or with FORCE \
+         of all. Writes that it lacks can be lost.",
     ),
     sub(
         "moves",
@@ -152,8 +152,12 @@ fn plan_finalize(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
     Ok(())
 }
 
-fn plan_unquarantine(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
-    planning.batch.wait_for(planning.services.admin.override_quarantine());
+fn plan_unquarantine(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let is_forced = args.count() == 3 && args.get(2).eq_ignore_ascii_case(b"FORCE");
+    if args.count() > 2 && !is_forced {
+        return Err(CommandError::SYNTAX);
+    }
+    planning.batch.wait_for(planning.services.admin.override_quarantine(is_forced));
     Ok(())
 }
 
