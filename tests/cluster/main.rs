@@ -8,6 +8,8 @@
 //!   `sim/links.rs` decides the fate of each message, and `sim/net.rs` builds connections on that.
 //!   `sim/cluster.rs` starts whole nodes, `sim/client.rs` sends them commands, and
 //!   `sim/faults.rs` and `sim/churn.rs` generate faults.
+//! - The oracle: `oracle/mod.rs` checks that one Redis could have produced the history of a random mix of commands,
+//!   limits and faults.
 //! - The checkers: `checkers/register.rs` checks histories of GET, SET and DEL. `checkers/linearizability.rs` also
 //!   checks updates, against the model in `checkers/key_model.rs`.
 //! - The scenarios: hand-written schedules, such as `scenarios/schedules.rs` and `scenarios/ballots.rs`, and
@@ -201,5 +203,6 @@
 #![expect(clippy::unwrap_used, reason = "what fails here fails the test")]
 
 pub(crate) mod checkers;
+mod oracle;
 pub(crate) mod scenarios;
 pub(crate) mod sim;

@@ -102,6 +102,12 @@ impl<M> Links<M> {
         self.in_flight.insert((due, self.count), sent);
     }
 
+    /// Delays the messages that were sent since [`Links::count`] returned `count`.
+    pub(crate) fn postpone_since(&mut self, count: u64, delay: Duration) {
+        let late = Vec::from_iter(self.in_flight.extract_if(.., |(_, number), _| *number > count));
+        self.in_flight.extend(late.into_iter().map(|((due, number), sent)| ((due + delay, number), sent)));
+    }
+
     /// Removes and returns the messages that have arrived by `now`, in order.
     pub(crate) fn arrived(&mut self, now: Duration) -> Vec<Packet<M>> {
         self.now = now;

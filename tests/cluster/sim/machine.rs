@@ -13,6 +13,7 @@ use annulus::node::Resources;
 use annulus_env::sim::{Jobs, SeededRandom, SimDisk, SteppedPool};
 use annulus_env::{Clock, Disk as _, Effort, Env, LocalFuture, MakeReactor, OpenMode, Reactors};
 
+use crate::sim::cpu::{Cpu, TimedPool};
 use crate::sim::net::{HostNet, Network};
 
 /// 2026-01-01, so that timestamps look realistic.
@@ -82,7 +83,7 @@ impl Machine {
             random: Arc::new(SeededRandom::new(seed)),
             disk: Arc::new(self.disk.clone()),
             net: Arc::<HostNet>::clone(&self.net),
-            pool: Arc::new(pool.clone()),
+            pool: Arc::new(TimedPool { pool: pool.clone(), cpu: Arc::clone(&self.clock.cpu) }),
         };
         MachineBoot { env, pool, pool_delay: Rc::clone(&self.pool_delay), busy_ns: Arc::clone(&self.busy.1) }
     }
@@ -97,6 +98,10 @@ impl Machine {
     /// Sets the load, in percent of its one core, that the machine reports from now on.
     pub(crate) fn keep_busy(&mut self, percent: u32) {
         self.busy.0 = percent;
+    }
+
+    pub(crate) fn cpu(&self) -> &Cpu {
+        &self.clock.cpu
     }
 
     /// Sets the wall clock off by the given number of milliseconds.
@@ -187,6 +192,7 @@ struct SimClock {
     drift_ppm: AtomicI64,
     /// How often the machine was switched on.
     boots: AtomicU64,
+    cpu: Arc<Cpu>,
 }
 
 impl SimClock {
@@ -199,6 +205,7 @@ impl SimClock {
             offset_ns: AtomicI64::new(0),
             drift_ppm: AtomicI64::new(0),
             boots: AtomicU64::new(1),
+            cpu: Arc::default(),
         }
     }
 
@@ -211,6 +218,7 @@ impl SimClock {
             None | Some(PauseKind::Process) => {
                 self.offset_ns.fetch_add(drift_ns, Ordering::Relaxed);
                 self.monotonic_ns.fetch_add(own_ns, Ordering::Relaxed);
+                self.cpu.advance(own_ns);
                 return Duration::from_nanos(own_ns);
             }
             Some(PauseKind::Sleep) => drop(self.asleep_ns.fetch_add(own_ns, Ordering::Relaxed)),
@@ -222,12 +230,14 @@ impl SimClock {
 
 impl Clock for SimClock {
     fn wall_ms(&self) -> u64 {
-        let wall_ns = self.true_ns.load(Ordering::Relaxed) as i64 + self.offset_ns.load(Ordering::Relaxed);
+        let true_ns = self.true_ns.load(Ordering::Relaxed) + self.cpu.ahead_ns();
+        let wall_ns = true_ns as i64 + self.offset_ns.load(Ordering::Relaxed);
         START_MS.saturating_add_signed(wall_ns.div_euclid(NS_PER_MS))
     }
 
     fn monotonic(&self) -> Duration {
-        Duration::from_nanos(self.monotonic_ns.load(Ordering::Relaxed))
+        self.cpu.count_reading();
+        Duration::from_nanos(self.monotonic_ns.load(Ordering::Relaxed) + self.cpu.ahead_ns())
     }
 
     fn asleep(&self) -> Duration {

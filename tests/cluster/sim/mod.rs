@@ -4,6 +4,7 @@ pub(crate) mod churn;
 pub(crate) mod client;
 pub(crate) mod cluster;
 pub(crate) mod cluster_shape;
+pub(crate) mod cpu;
 pub(crate) mod faults;
 pub(crate) mod gossip_model;
 pub(crate) mod links;

@@ -42,8 +42,8 @@ impl Process {
     }
 
     /// Adds a task.
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.tasks.spawn_local(task);
+    pub(crate) fn spawn<F: Future + 'static>(&self, task: F) -> JoinHandle<F::Output> {
+        self.tasks.spawn_local(task)
     }
 
     /// Whether its main task has returned.

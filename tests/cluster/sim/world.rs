@@ -15,6 +15,7 @@ use annulus_base::codec::crc64;
 use annulus_env::LocalFuture;
 use annulus_env::sim::SimDisk;
 use annulus_kv::coordinator::Coordinator;
+use tokio::task::JoinHandle;
 
 use crate::sim::faults::Rng;
 use crate::sim::links::LinkState;
@@ -91,15 +92,19 @@ struct HostState {
 
 impl HostState {
     /// Returns the message of a panic.
-    fn step(&mut self) -> Result<(), String> {
+    fn step(&mut self, network: &Network) -> Result<(), String> {
         self.pending_time += self.machine.advance(TICK, self.pause);
-        if self.pause.is_some() {
+        if self.pause.is_some() || self.machine.cpu().ahead_ns() > 0 {
             return Ok(());
         }
         // A runtime's time advances in whole milliseconds.
         let whole = Duration::from_millis(self.pending_time.as_millis() as u64);
         if let Some(process) = self.process.as_mut().filter(|_| !whole.is_zero()) {
+            let sent = network.links(|links| links.count());
             process.run(whole.saturating_sub(TICK), TICK)?;
+            if let ahead_ns @ 1.. = self.machine.cpu().ahead_ns() {
+                network.links(|links| links.postpone_since(sent, Duration::from_nanos(ahead_ns)));
+            }
         }
         self.pending_time -= whole;
         Ok(())
@@ -192,7 +197,7 @@ impl World {
         while !hosts.is_empty() {
             let next = self.order.below(hosts.len() as u64) as usize;
             let (name, host) = hosts.swap_remove(next);
-            if let Err(panic) = host.step() {
+            if let Err(panic) = host.step(&self.network) {
                 panic!("seed {}: after {now:?}, {name} {panic}", self.seed);
             }
         }
@@ -307,6 +312,11 @@ impl World {
         output.take().unwrap()
     }
 
+    /// Adds a task to the process on a host.
+    pub(crate) fn spawn<F: Future + 'static>(&mut self, name: &str, task: F) -> JoinHandle<F::Output> {
+        self.host_state(name).process.as_ref().unwrap().spawn(task)
+    }
+
     /// Pauses a host until [`World::resume`].
     pub(crate) fn pause(&mut self, name: &str, pause: PauseKind) {
         self.host_state(name).pause = Some(pause);
@@ -325,6 +335,11 @@ impl World {
         let state = self.host_state(name);
         state.process = None;
         state.machine.crash(kind);
+    }
+
+    /// Whether a host has crashed and not been restarted.
+    pub(crate) fn is_dead(&self, name: &str) -> bool {
+        self.hosts[name].process.is_none()
     }
 
     /// Whether a host's main task has returned.

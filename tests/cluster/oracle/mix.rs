@@ -1,0 +1,153 @@
+//! What a seed tests: the cluster's size and settings, the kinds of requests, and the kinds of faults.
+
+use std::collections::BTreeSet;
+
+use crate::scenarios::random_registers::env_number;
+use crate::sim::cluster::Overrides;
+use crate::sim::faults::Rng;
+
+/// What only a standalone node guarantees. `docs/consistency.md` describes these exceptions.
+const OFF_IN_CLUSTERS: &[Feature] = &[Feature::RunOrder, Feature::MultiKey, Feature::DelCount];
+const OFF_ON_ONE_NODE: &[Feature] = &[Feature::Cuts, Feature::SlowLinks, Feature::Joins, Feature::Restores];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Feature {
+    Lists,
+    Hashes,
+    Sets,
+    SortedSets,
+    Streams,
+    /// Commands on keys of another type.
+    MixedTypes,
+    /// Rounds whose keys share a slot.
+    HashTags,
+    Ttls,
+    Blocking,
+    Flushes,
+    /// KEYS inside transactions.
+    Listing,
+    Publish,
+    /// The messages of a channel arrive in commit order, until the first fault.
+    MessageOrder,
+    Pipelines,
+    /// Consecutive commands of a pipeline with the same name and different keys.
+    RunOrder,
+    /// MSET, MGET, DEL and EXISTS on several keys, outside transactions.
+    MultiKey,
+    /// The reply of a DEL outside transactions is exact.
+    DelCount,
+    Multi,
+    Watch,
+    Scripts,
+    UndeclaredKeys,
+    /// Scripts that compute a key from a random draw or a reply.
+    RandomScripts,
+    SlowScripts,
+    /// Slow scripts that queue for longer than tombstone collection waits.
+    Backlog,
+    /// Tiny limits, and commands that exceed them.
+    SizeLimits,
+    /// Collections of a few elements are stored in chunks.
+    Chunks,
+    /// Tombstones are collected every second.
+    Purges,
+    /// Other writes fill the memtables.
+    FullMemtables,
+    Kills,
+    PowerLoss,
+    Pauses,
+    Cuts,
+    SlowLinks,
+    FullDisks,
+    FailingDisks,
+    ClockSteps,
+    Joins,
+    Restores,
+}
+
+/// All features, by the percentage of seeds that have them.
+fn frequencies() -> [(u64, &'static [Feature]); 5] {
+    use Feature::*;
+    [
+        (100, &[MessageOrder, RunOrder, MultiKey, DelCount]),
+        (75, &[Pipelines, Multi, Scripts, Chunks]),
+        (
+            50,
+            &[
+                Lists,
+                Hashes,
+                Sets,
+                SortedSets,
+                Streams,
+                HashTags,
+                Ttls,
+                Blocking,
+                Watch,
+                UndeclaredKeys,
+                RandomScripts,
+                SlowScripts,
+                Purges,
+                Kills,
+                PowerLoss,
+            ],
+        ),
+        (30, &[MixedTypes, Flushes, Listing, Publish, SizeLimits, FullMemtables, Pauses, Cuts, SlowLinks]),
+        (20, &[Backlog, FullDisks, FailingDisks, ClockSteps, Joins, Restores]),
+    ]
+}
+
+/// The features that an environment variable names.
+fn named_in(variable: &str) -> Vec<Feature> {
+    let find = |name: &str| {
+        let mut all = frequencies().into_iter().flat_map(|(_, features)| features);
+        *all.find(|feature| format!("{feature:?}") == name).unwrap_or_else(|| panic!("{variable}: no feature {name}"))
+    };
+    std::env::var(variable).unwrap_or_default().split_whitespace().map(find).collect()
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Mix {
+    pub(crate) seed: u64,
+    pub(crate) nodes: usize,
+    features: BTreeSet<Feature>,
+}
+
+impl Mix {
+    pub(crate) fn draw(seed: u64) -> Mix {
+        let mut rng = Rng(seed ^ 0x006d_6978);
+        let nodes = env_number("ANNULUS_CLUSTER_NODES", rng.pick(&[1, 1, 3, 3, 3, 5, 5, 7])) as usize;
+        let mut features = BTreeSet::new();
+        for (percent, group) in frequencies() {
+            features.extend(group.iter().copied().filter(|_| rng.below(100) < percent));
+        }
+        features.retain(|feature| nodes == 1 || !OFF_IN_CLUSTERS.contains(feature));
+        features.extend(named_in("ANNULUS_CLUSTER_ON"));
+        features.retain(|feature| nodes > 1 || !OFF_ON_ONE_NODE.contains(feature));
+        let off = named_in("ANNULUS_CLUSTER_OFF");
+        features.retain(|feature| !off.contains(feature));
+        Mix { seed, nodes, features }
+    }
+
+    pub(crate) fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+
+    pub(crate) fn settings(&self, rng: &mut Rng) -> Overrides {
+        let mut settings = vec![("memtable-bytes", "1MB"), ("cache-bytes", "1MB")];
+        if self.has(Feature::SizeLimits) {
+            settings.extend([("max-pair-bytes", "1KB"), ("keys-reply-max", rng.pick(&["1", "2", "3"]))]);
+        } else {
+            settings.push(("max-pair-bytes", "256KB"));
+        }
+        if self.has(Feature::Chunks) {
+            settings.push(("collection-inline-max", rng.pick(&["64", "128"])));
+        }
+        if self.has(Feature::Purges) {
+            settings.push(("purge-interval", "1s"));
+        }
+        if self.nodes >= 5 {
+            settings.push(("replicas", rng.pick(&["3", "3", "3", "5"])));
+        }
+        settings.leak()
+    }
+}

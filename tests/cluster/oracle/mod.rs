@@ -1,0 +1,43 @@
+//! Checks that the history of all connections is one that a single Redis could have produced, and that all commands
+//! succeed again soon after the faults end.
+//!
+//! A seed draws a cluster size and a set of features (`mix.rs`), and runs many short rounds (`run.rs`). In each round a few
+//! clients (`clients.rs`) send random requests (`workload.rs`) on a few new keys, in some rounds under faults
+//! (`outage.rs`). Then `search.rs` looks for an order in which the model (`model.rs`) gives the same replies.
+//!
+//! | variable | effect |
+//! | --- | --- |
+//! | `ANNULUS_CLUSTER_SEED`, `ANNULUS_CLUSTER_SEEDS` | the first seed (0) and the number of seeds (1), instead of the fixed ones |
+//! | `ANNULUS_CLUSTER_NODES` | runs on this many nodes |
+//! | `ANNULUS_CLUSTER_OFF`, `ANNULUS_CLUSTER_ON` | switch features off or on, such as `Ttls Kills`; see `mix.rs` |
+
+mod clients;
+mod history;
+mod mix;
+mod model;
+mod outage;
+mod report;
+mod run;
+mod search;
+mod tests;
+mod values;
+mod workload;
+
+use crate::oracle::mix::Mix;
+use crate::oracle::run::Run;
+use crate::scenarios::random_registers::env_number;
+
+/// They cover all cluster sizes and features in about a minute.
+const FIXED_SEEDS: &[u64] = &[0, 1, 3, 5, 9, 13, 19, 20, 29, 476];
+
+#[test]
+fn histories_are_those_of_a_single_redis() {
+    let first = env_number("ANNULUS_CLUSTER_SEED", 0);
+    let is_chosen = ["ANNULUS_CLUSTER_SEED", "ANNULUS_CLUSTER_SEEDS"].iter().any(|name| std::env::var(name).is_ok());
+    let chosen = first..first + env_number("ANNULUS_CLUSTER_SEEDS", 1);
+    for seed in if is_chosen { Vec::from_iter(chosen) } else { FIXED_SEEDS.to_vec() } {
+        let mix = Mix::draw(seed);
+        println!("{mix:?}");
+        Run::start(mix).complete();
+    }
+}

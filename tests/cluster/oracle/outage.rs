@@ -1,0 +1,104 @@
+//! The faults of a round: how each begins and ends.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use annulus_env::sim::{Fault as DiskFault, OperationKind, SimDisk};
+use annulus_kv::ledger::Ledger;
+
+use crate::oracle::mix::Feature;
+use crate::sim::cluster::Cluster;
+use crate::sim::faults::{Fault, Rng, node_name};
+use crate::sim::machine::{CrashKind, PauseKind};
+
+/// The faults that may come on top of another, on a second node.
+pub(crate) const SECOND_FAULTS: [Feature; 4] = [Feature::Kills, Feature::Pauses, Feature::Cuts, Feature::SlowLinks];
+pub(crate) const OTHER_FAULTS: [Feature; 5] =
+    [Feature::PowerLoss, Feature::FullDisks, Feature::FailingDisks, Feature::ClockSteps, Feature::Restores];
+
+/// One fault of one node.
+pub(crate) struct Outage {
+    kind: Feature,
+    node: usize,
+    /// The old data that a restore goes back to.
+    snapshot: Option<SimDisk>,
+}
+
+impl Outage {
+    pub(crate) fn prepare(cluster: &mut Cluster, kind: Feature, node: usize) -> Outage {
+        let snapshot = (kind == Feature::Restores).then(|| cluster.world.machine(node_name(node)).copy_disk());
+        Outage { kind, node, snapshot }
+    }
+
+    pub(crate) fn begin(&mut self, cluster: &mut Cluster, rng: &mut Rng) {
+        let node = self.node;
+        let disk = cluster.world.machine(node_name(node)).disk();
+        cluster.world.log(&format!("{:?} on {}", self.kind, node_name(node)));
+        match self.kind {
+            Feature::Kills => cluster.inject(Fault::Die(node, CrashKind::Kill)),
+            Feature::PowerLoss => {
+                for node in if rng.one_in(3) { cluster.nodes() } else { vec![node] } {
+                    cluster.inject(Fault::Die(node, CrashKind::Power));
+                }
+            }
+            Feature::Pauses => cluster.inject(Fault::Pause(node, PauseKind::Process)),
+            Feature::Cuts | Feature::SlowLinks => self.disturb_links(cluster, rng),
+            Feature::FullDisks => disk.set_capacity(Some(disk.used_bytes())),
+            Feature::FailingDisks => {
+                let failing = rng.pick(&[OperationKind::Write, OperationKind::Sync]);
+                disk.fail_where(move |operation| (operation.kind == failing).then_some(DiskFault::Io));
+            }
+            Feature::ClockSteps => {
+                let step_ms = rng.pick(&[-1, 1]) * rng.pick(&[50, 400, 20_000, 86_400_000]);
+                cluster.inject(rng.pick(&[Fault::Skew(node, step_ms), Fault::SkewAll(step_ms)]));
+            }
+            Feature::Restores => {
+                let snapshot = self.snapshot.take().unwrap();
+                Ledger::open(Arc::new(snapshot.clone()), Path::new("/data")).unwrap().mark_restored(1).unwrap();
+                cluster.inject(Fault::Die(node, CrashKind::Kill));
+                cluster.world.machine(node_name(node)).set_disk(snapshot);
+                cluster.inject(Fault::Start(node));
+            }
+            other => panic!("{other:?} is no fault"),
+        }
+    }
+
+    /// Affects all links of the node, or about half of them, so that the other nodes disagree about it.
+    fn disturb_links(&self, cluster: &mut Cluster, rng: &mut Rng) {
+        let node = self.node;
+        let shape = rng.below(3);
+        let is_total = rng.one_in(2);
+        for other in cluster.nodes().into_iter().filter(|other| *other != node) {
+            let fault = match (self.kind, shape) {
+                (Feature::Cuts, 0) => Fault::Cut(node, other),
+                (Feature::Cuts, 1) => Fault::CutOneWay(node, other),
+                (Feature::Cuts, _) => Fault::CutOneWay(other, node),
+                (_, 0) => Fault::Hold(node, other),
+                _ => Fault::Delay(node, other, rng.pick(&[3, 10, 30, 200])),
+            };
+            if is_total || rng.one_in(2) {
+                cluster.inject(fault);
+            }
+        }
+    }
+
+    pub(crate) fn end(self, cluster: &mut Cluster) {
+        let disk = cluster.world.machine(node_name(self.node)).disk();
+        match self.kind {
+            Feature::Pauses => cluster.inject(Fault::GoOn(self.node)),
+            Feature::Cuts | Feature::SlowLinks => cluster.inject(Fault::Heal),
+            Feature::FullDisks => disk.set_capacity(None),
+            Feature::FailingDisks => {
+                disk.heal();
+                cluster.inject(Fault::Die(self.node, CrashKind::Power));
+            }
+            Feature::ClockSteps => cluster.inject(Fault::SkewAll(0)),
+            _ => {}
+        }
+        for node in cluster.nodes() {
+            if cluster.world.is_dead(node_name(node)) {
+                cluster.inject(Fault::Start(node));
+            }
+        }
+    }
+}

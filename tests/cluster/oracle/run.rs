@@ -1,0 +1,325 @@
+//! Runs the rounds of one seed, and checks the history of each.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+
+use crate::oracle::clients::Round;
+use crate::oracle::history::{Command, Form, Operation, Outcome, PADDING, Request};
+use crate::oracle::mix::{Feature, Mix};
+use crate::oracle::model::Tolerance;
+use crate::oracle::outage::{OTHER_FAULTS, Outage, SECOND_FAULTS};
+use crate::oracle::report::verify;
+use crate::oracle::workload::{Workload, slow_script, writes_beside};
+use crate::sim::cluster::Cluster;
+use crate::sim::faults::{Fault, Rng, node_name};
+use crate::sim::machine::CrashKind;
+use crate::sim::world::Host;
+
+const CLIENTS: &str = "clients";
+const BACKLOG_SCRIPTS: usize = 18;
+const HEALTHY_ROUNDS: usize = 12;
+/// All commands must succeed through all nodes this soon after the faults end. Reconnecting can take 20 seconds.
+const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
+/// Longest time for a rebalance or the repair of a restored node.
+const BACKGROUND_LIMIT: Duration = Duration::from_secs(120);
+/// By how much the nodes' times may differ before the first fault, and after it, when `max-clock-skew` is the bound.
+const HEALTHY_SKEW_MS: i64 = 25;
+const MAX_SKEW_MS: i64 = 500;
+/// Time from a delete until its tombstone is collected.
+const PURGE_DELAY_MS: u64 = 12_000;
+/// The leader of this key's partition executes the transactions that span partitions.
+const KEY_IN_FIRST_SLOT: &str = "06S";
+
+pub(crate) struct Run {
+    mix: Mix,
+    rng: Rng,
+    cluster: Cluster,
+    host: Rc<Host>,
+    rounds: Vec<Rc<Round>>,
+    clients: Vec<JoinHandle<()>>,
+    /// Whether there has been no fault or overload, so that no request may fail.
+    is_healthy: bool,
+}
+
+impl Run {
+    pub(crate) fn start(mix: Mix) -> Run {
+        let mut rng = Rng(mix.seed ^ 0x0072_756e);
+        let mut cluster = Cluster::with_nodes(mix.nodes, mix.seed, mix.settings(&mut rng));
+        let slot = Rc::new(RefCell::new(None));
+        let shared = Rc::clone(&slot);
+        cluster.world.add_host(CLIENTS, move |host| {
+            shared.replace(Some(Rc::new(host)));
+            async {}
+        });
+        Run { mix, rng, cluster, host: slot.take().unwrap(), rounds: Vec::new(), clients: Vec::new(), is_healthy: true }
+    }
+
+    pub(crate) fn complete(mut self) {
+        (0..HEALTHY_ROUNDS).for_each(|_| self.plain_round());
+        let mut kinds = [&SECOND_FAULTS[..], &OTHER_FAULTS, &[Feature::Joins, Feature::Backlog]].concat();
+        kinds.retain(|kind| self.mix.has(*kind));
+        while !kinds.is_empty() {
+            self.is_healthy = false;
+            match kinds.swap_remove(self.rng.below(kinds.len() as u64) as usize) {
+                Feature::Joins => self.join(),
+                Feature::Backlog => self.backlog_round(),
+                kind => self.fault_round(kind),
+            }
+            self.plain_round();
+        }
+        self.read_old_keys();
+        let all = Vec::from_iter(self.rounds.iter().flat_map(|round| round.history.take()));
+        let failed = all.iter().filter(|operation| operation.outcome.is_failure()).count();
+        println!("{} rounds, {} requests, {failed} failed, {:?}", self.rounds.len(), all.len(), self.now());
+    }
+
+    fn now(&self) -> Duration {
+        self.cluster.world.elapsed()
+    }
+
+    fn random_node(&mut self) -> &'static str {
+        node_name(self.rng.pick(&self.cluster.nodes()))
+    }
+
+    /// Advances time. The process of a node that has stopped exits.
+    fn advance(&mut self, ms: u64) {
+        for _ in 0..ms {
+            self.cluster.world.advance(Duration::from_millis(1));
+            for node in self.cluster.nodes() {
+                if self.cluster.world.has_ended(node_name(node)) {
+                    self.cluster.inject(Fault::Die(node, CrashKind::Kill));
+                }
+            }
+        }
+    }
+
+    fn advance_up_to(&mut self, ms: u64) {
+        let drawn = self.rng.below(ms);
+        self.advance(drawn);
+    }
+
+    fn spawn(&mut self, client: impl Future + 'static) {
+        self.clients.push(self.cluster.world.spawn(CLIENTS, async { drop(client.await) }));
+    }
+
+    fn set_script_time(&mut self, ms: u64) {
+        for node in self.cluster.nodes() {
+            self.cluster.world.machine(node_name(node)).cpu().set_script_time(Duration::from_millis(ms));
+        }
+    }
+
+    fn begin_round(&mut self) -> Rc<Round> {
+        let workload = Workload::new(&self.mix, self.rounds.len(), Rng(self.rng.next()));
+        let declares_keys = !self.mix.has(Feature::UndeclaredKeys) || self.rng.one_in(2);
+        let round = Rc::new(Round::new(&self.host, workload, declares_keys));
+        round.history.replace(self.pending_flushes());
+        self.rounds.push(Rc::clone(&round));
+        let script_ms = self.rng.pick(&[5, 40, 150]);
+        self.set_script_time(if self.mix.has(Feature::SlowScripts) { script_ms } else { 0 });
+        // Uneven latencies let a request overtake the replication of an earlier one.
+        let longest_ms = self.rng.pick(&[0, 0, 3, 8]);
+        self.draw_latencies(&[0, longest_ms]);
+        if self.mix.has(Feature::Publish) {
+            let subscriber = Rc::clone(&round).subscribe(self.random_node());
+            let task = self.cluster.world.spawn(CLIENTS, subscriber);
+            self.cluster.world.advance_until(RECOVERY_LIMIT, |_| round.is_subscribed.get() || task.is_finished());
+        }
+        if self.mix.has(Feature::FullMemtables) && self.rng.one_in(4) {
+            self.fill_memtables(&round);
+        }
+        round
+    }
+
+    /// Gives each link one of these latencies. Zero stands for the default.
+    fn draw_latencies(&mut self, choices_ms: &[u64]) {
+        for one in self.cluster.nodes() {
+            for other in 0..one {
+                let latency = Some(Duration::from_millis(self.rng.pick(choices_ms))).filter(|time| !time.is_zero());
+                self.cluster.world.delay(node_name(one), node_name(other), latency);
+            }
+        }
+    }
+
+    fn fill_memtables(&mut self, round: &Rc<Round>) {
+        let value_bytes = if self.mix.has(Feature::SizeLimits) { 1000 } else { 200_000 };
+        let client = Rc::clone(round).fill_memtables(self.random_node(), value_bytes);
+        self.spawn(client);
+    }
+
+    /// The recent flushes with an unknown outcome, which may still remove the keys of a new round.
+    fn pending_flushes(&self) -> Vec<Operation> {
+        let oldest_ms = self.now().saturating_sub(RECOVERY_LIMIT).as_millis() as i64;
+        let Some(history) = self.rounds.last().map(|round| round.history.borrow()) else { return Vec::new() };
+        let pending = history.iter().filter(|one| one.is_unknown_write() && has_flush(one) && one.call_ms >= oldest_ms);
+        let request = Request::parse(Form::Plain, "FLUSHALL");
+        pending.map(|flush| Operation { connection: 0, request: request.clone(), ..flush.clone() }).collect()
+    }
+
+    fn start_clients(&mut self, round: &Rc<Round>) {
+        for _ in 0..2 + self.rng.below(4) {
+            let client = Rc::clone(round).work(self.random_node(), Rng(self.rng.next()));
+            self.spawn(client);
+        }
+    }
+
+    fn await_clients(&mut self, round: &Round, deadline: Duration) {
+        while !self.clients.iter().all(JoinHandle::is_finished) {
+            if self.now() > deadline {
+                self.fail(&format!("commands still fail or hang after {RECOVERY_LIMIT:?}:\n{}", last_failures(round)));
+            }
+            self.advance(1);
+        }
+        self.clients.clear();
+    }
+
+    /// Waits for the clients, requires that reads succeed and that writes succeed through `nodes`, and checks the history.
+    fn end_round(&mut self, round: &Rc<Round>, nodes: &[usize]) {
+        let deadline = self.now() + RECOVERY_LIMIT;
+        self.await_clients(round, deadline);
+        let workload = round.workload.borrow();
+        let reads = (self.random_node(), workload.reads());
+        let probes = nodes.iter().map(|node| (node_name(*node), [workload.probes(), workload.reads()].concat()));
+        for (node, requests) in [reads].into_iter().chain(probes) {
+            self.spawn(Rc::clone(round).retry_all(node, requests));
+            self.await_clients(round, deadline);
+        }
+        let tolerance = Tolerance {
+            clock_ms: if self.is_healthy { HEALTHY_SKEW_MS } else { MAX_SKEW_MS },
+            del_count: !self.mix.has(Feature::DelCount),
+            subscriber_count: !self.is_healthy,
+            message_order: !self.is_healthy || !self.mix.has(Feature::MessageOrder),
+        };
+        if let Err(report) = verify(&round.history.borrow(), tolerance) {
+            self.fail(&report);
+        }
+        if self.is_healthy && !last_failures(round).is_empty() {
+            self.fail(&format!("commands failed without a fault:\n{}", last_failures(round)));
+        }
+    }
+
+    fn plain_round(&mut self) {
+        let round = self.begin_round();
+        self.start_clients(&round);
+        self.end_round(&round, &[]);
+    }
+
+    /// The clients work when the faults begin, at some time while they last, and when they end.
+    fn fault_round(&mut self, kind: Feature) {
+        let mut nodes = self.cluster.nodes();
+        let victim = if self.rng.one_in(2) { self.executor() } else { self.rng.pick(&nodes) };
+        let mut outages = vec![Outage::prepare(&mut self.cluster, kind, victim)];
+        nodes.retain(|node| *node != victim);
+        let second = self.rng.pick(&SECOND_FAULTS);
+        if self.mix.has(second) && !nodes.is_empty() {
+            let outage = Outage::prepare(&mut self.cluster, second, self.rng.pick(&nodes));
+            outages.insert(self.rng.below(2) as usize, outage);
+        }
+        let round = self.begin_round();
+        for outage in &mut outages {
+            self.start_clients(&round);
+            self.advance(5);
+            self.advance_up_to(40);
+            outage.begin(&mut self.cluster, &mut self.rng);
+        }
+        if kind == Feature::FullDisks {
+            (0..2).for_each(|_| self.fill_memtables(&round));
+        }
+        let longest_ms = self.rng.pick(&[50, 500, 3000]);
+        self.advance_up_to(longest_ms);
+        self.start_clients(&round);
+        self.advance_up_to(longest_ms);
+        outages.into_iter().for_each(|outage| outage.end(&mut self.cluster));
+        self.advance_up_to(50);
+        self.start_clients(&round);
+        self.end_round(&round, &self.cluster.nodes());
+        if kind == Feature::Restores {
+            self.work_until(victim, "INFO persistence", |info| info.contains("data_setback:none"));
+        }
+    }
+
+    fn executor(&mut self) -> usize {
+        let reply = self.cluster.ask(0, &format!("RING KEY {KEY_IN_FIRST_SLOT}"));
+        let position = |node: &usize| reply.find(&format!("\r\n{}\r\n", node_name(*node))).unwrap_or(usize::MAX);
+        self.cluster.nodes().into_iter().min_by_key(position).unwrap()
+    }
+
+    /// Queues scripts that together take longer than the ten seconds by which tombstone collection lags.
+    fn backlog_round(&mut self) {
+        let executor = node_name(self.executor());
+        // The executor knows the fences of the keys that it stores, so other keys are the harder case.
+        let mut tags = Vec::from_iter((0..80).map(|number| format!("{{q{number}}}")));
+        tags.sort_by_cached_key(|tag| {
+            self.cluster.ask(0, &format!("RING KEY {tag}")).contains(&format!("\r\n{executor}\r\n"))
+        });
+        tags.truncate(24);
+        let round = self.begin_round();
+        self.set_script_time(3000);
+        for (script, some) in tags.chunks(8).cycle().take(BACKLOG_SCRIPTS).enumerate() {
+            let keys = Vec::from_iter(some.iter().map(|tag| format!("{tag}{script}")));
+            let node = if self.rng.one_in(4) { self.random_node() } else { executor };
+            self.spawn(Rc::clone(&round).send_all(node, slow_script(&keys)));
+        }
+        self.advance(4000);
+        self.spawn(Rc::clone(&round).send_all(executor, writes_beside(&tags)));
+        self.advance(7000);
+        // Short scripts and slow links make it likely that a key is locked in the middle of a purge round.
+        self.set_script_time(100);
+        self.draw_latencies(&[15]);
+        self.end_round(&round, &self.cluster.nodes());
+    }
+
+    fn join(&mut self) {
+        let is_still = |ring: &str| ring.contains("moving-arcs\r\n:0\r\n");
+        self.cluster.join(0);
+        self.work_until(0, "RING", |ring| !is_still(ring));
+        self.work_until(0, "RING", is_still);
+    }
+
+    /// Runs rounds until a node's reply to `command` satisfies `is_done`.
+    fn work_until(&mut self, node: usize, command: &str, is_done: impl Fn(&str) -> bool) {
+        let deadline = self.now() + BACKGROUND_LIMIT;
+        loop {
+            match self.cluster.try_ask(node, command) {
+                Some(reply) if is_done(&reply) => return,
+                reply if self.now() > deadline => self.fail(&format!("{command} still returns {reply:?}")),
+                _ if self.rng.one_in(5) => self.plain_round(),
+                _ => self.advance(200),
+            }
+        }
+    }
+
+    /// Checks that the keys since the last flush have survived all later faults, and that no deleted one is back.
+    fn read_old_keys(&mut self) {
+        if self.mix.has(Feature::Purges) && self.rng.one_in(3) {
+            self.advance(PURGE_DELAY_MS);
+        }
+        let flushed = self.rounds.iter().rposition(|round| round.history.borrow().iter().any(has_flush));
+        for round in self.rounds.clone().split_off(flushed.unwrap_or(0)) {
+            self.end_round(&round, &[]);
+        }
+    }
+
+    fn fail(&self, problem: &str) -> ! {
+        let events = self.cluster.world.events.text();
+        let faults = Vec::from_iter(events.lines().filter(|line| !line.contains(" client: ")).skip(self.mix.nodes));
+        let seed = self.mix.seed;
+        panic!(
+            "seed {seed}: {problem}\nfaults:\n{}\nreplay with ANNULUS_CLUSTER_SEED={seed} ANNULUS_CLUSTER_SEEDS=1",
+            faults.join("\n")
+        );
+    }
+}
+
+fn has_flush(operation: &Operation) -> bool {
+    matches!(operation.outcome, Outcome::Replied(_) | Outcome::Unknown(_))
+        && operation.request.commands.iter().any(Command::is_flush)
+}
+
+fn last_failures(round: &Round) -> String {
+    let history = round.history.borrow();
+    let lines = Vec::from_iter(history.iter().filter(|one| one.outcome.is_failure()).map(Operation::to_string));
+    lines[lines.len().saturating_sub(10)..].join("\n").replace(PADDING, "")
+}

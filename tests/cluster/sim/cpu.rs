@@ -1,0 +1,74 @@
+//! Makes scripts take simulated time. Unless a test asks for that, all computation is instantaneous.
+//!
+//! A script on a reactor reads the clock every few hundred instructions, so readings serve as the measure of work: many in
+//! one tick put the machine's clocks ahead of the world. Its process and its messages then wait until the world has caught
+//! up. A script on its own thread reads no clock, and takes a fixed time.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use annulus_env::sim::SteppedPool;
+use annulus_env::{Pool, PoolFull, Priority, Step, Wake};
+
+const FREE_READINGS_PER_TICK: u64 = 200;
+const READING_NS: u64 = 40_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct Cpu {
+    script_ns: AtomicU64,
+    readings: AtomicU64,
+    ahead_ns: AtomicU64,
+}
+
+impl Cpu {
+    /// Sets how long a script on its own thread takes. Zero makes all scripts instantaneous.
+    pub(crate) fn set_script_time(&self, time: Duration) {
+        self.script_ns.store(time.as_nanos() as u64, Ordering::Relaxed);
+    }
+
+    /// How far the machine's clocks are ahead of the world.
+    pub(crate) fn ahead_ns(&self) -> u64 {
+        self.ahead_ns.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_reading(&self) {
+        if self.script_ns.load(Ordering::Relaxed) > 0
+            && self.readings.fetch_add(1, Ordering::Relaxed) >= FREE_READINGS_PER_TICK
+        {
+            self.ahead_ns.fetch_add(READING_NS, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn advance(&self, ns: u64) {
+        self.readings.store(0, Ordering::Relaxed);
+        self.ahead_ns.store(self.ahead_ns().saturating_sub(ns), Ordering::Relaxed);
+    }
+}
+
+/// A pool in which the thread of a script takes time.
+pub(crate) struct TimedPool {
+    pub(crate) pool: SteppedPool,
+    pub(crate) cpu: Arc<Cpu>,
+}
+
+impl Pool for TimedPool {
+    fn run(&self, job: Box<dyn FnOnce() + Send>) -> Result<(), PoolFull> {
+        self.pool.run(job)
+    }
+
+    fn drive(
+        &self,
+        name: &'static str,
+        priority: Priority,
+        mut step: Box<dyn FnMut() -> Step + Send>,
+    ) -> Arc<dyn Wake> {
+        let script_ns = self.cpu.script_ns.load(Ordering::Relaxed);
+        let mut delay = (name == "script" && script_ns > 0).then_some(Duration::from_nanos(script_ns));
+        self.pool.drive(name, priority, Box::new(move || delay.take().map_or_else(&mut step, Step::After)))
+    }
+
+    fn join(&self) {
+        self.pool.join();
+    }
+}
