@@ -24,7 +24,7 @@ use crate::command::cluster::ring::plan::finish_plan;
 use crate::command::cluster::ring::replicas::{finish_replicas, plan_replicas, reply_factors};
 use crate::command::cluster::ring::scale::finish_scale;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
-use crate::command::error::Result;
+use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, PlanFn};
 
