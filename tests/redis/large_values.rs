@@ -147,7 +147,7 @@ fn nodes_with_little_memory_receive_large_values() {
 
 #[test]
 fn forwarded_script_takes_more_arguments_than_a_multi() {
-    let nodes = cluster(&["--query-buffer-max", "64MB"]);
+    let nodes = cluster(&["--query-buffer-max", "64MB", "--connection-buffers-max", "128MB"]);
     let argument = &value(1)[..12 << 20];
     let script = b"return redis.call('incrby','total',#ARGV)";
     for (index, node) in nodes.iter().enumerate() {
