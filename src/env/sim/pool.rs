@@ -46,6 +46,8 @@ struct State {
     generator: Generator,
     jobs: Vec<Job>,
     tasks: Vec<Task>,
+    /// Indices of the tasks that are not done, in ascending order.
+    unfinished: Vec<usize>,
     running: usize,
     /// No task is due before this time unless it is woken, so the search can be skipped.
     idle_until: Duration,
@@ -89,6 +91,7 @@ impl SteppedPool {
             generator: generator(seed),
             jobs: Vec::new(),
             tasks: Vec::new(),
+            unfinished: Vec::new(),
             running: 0,
             idle_until: Duration::ZERO,
         };
@@ -134,9 +137,11 @@ impl Pool for SteppedPool {
 
     fn drive(&self, name: &'static str, _priority: Priority, step: StepFn) -> Arc<dyn Wake> {
         let mut state = self.inner.state.lock();
+        let index = state.tasks.len();
+        state.unfinished.push(index);
         state.tasks.push(Task { name, step: Some(step), next_step: NextStep::Now, woken: false });
         state.idle_until = Duration::ZERO;
-        Arc::new(SteppedWake { inner: Arc::clone(&self.inner), index: state.tasks.len() - 1 })
+        Arc::new(SteppedWake { inner: Arc::clone(&self.inner), index })
     }
 
     /// Runs everything to completion on the calling thread, skipping delays.
@@ -168,13 +173,12 @@ impl Wake for SteppedWake {
 impl State {
     /// Indices of the tasks that are due.
     fn due(&self, now: Duration, delays: Delays) -> Vec<usize> {
-        let due = self.tasks.iter().enumerate().filter(|(_, task)| task.is_due(now, delays));
-        due.map(|(index, _)| index).collect()
+        self.unfinished.iter().copied().filter(|index| self.tasks[*index].is_due(now, delays)).collect()
     }
 
     /// When the next delayed task is due.
     fn next_due(&self) -> Option<Duration> {
-        let times = self.tasks.iter().map(|task| task.next_step);
+        let times = self.unfinished.iter().map(|index| self.tasks[*index].next_step);
         times.filter_map(|next_steps| if let NextStep::At(due) = next_steps { Some(due) } else { None }).min()
     }
 }
@@ -295,6 +299,8 @@ impl Drop for Running<'_> {
         if let Some(index) = self.index {
             state.tasks[index].next_step = NextStep::Nothing;
         }
+        let State { tasks, unfinished, .. } = &mut *state;
+        unfinished.retain(|index| !tasks[*index].is_done());
         drop(state);
         self.inner.ended.notify_all();
     }
