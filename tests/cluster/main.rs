@@ -63,6 +63,7 @@
 //! | the first live member of the preference list coordinates updates | `concurrent_updates_through_all_nodes_lose_nothing` |
 //! | a member that hangs is asked last, and requests to it are hedged | `hanging_node_delays_no_reads_or_writes`, `member_that_hangs_mid_read_is_hedged` |
 //! | the next member takes over as leader when the first shows no sign of life | `updates_fail_over_when_the_leader_hangs` |
+//! | a former leader's repairs and transactions do not keep deposing its successor | `a_node_fetches_few_collections_at_a_time`, `two_executors_with_slow_scripts_stop_deposing_each_other` |
 //! | a watched key is written only if unchanged, under its lock on its coordinator | `watch_through_any_node_loses_no_update` |
 //! | a script runs on the leader of its keys, under the locks of all of them | `scripts_through_any_node_lose_nothing` |
 //! | a delete leaves a marker, which hides replaced values that it had not seen | `replaced_value_stays_hidden_after_concurrent_delete`, `overwritten_value_arriving_after_delete_stays_hidden` |

@@ -87,3 +87,25 @@ fn committed_record_is_accepted_after_a_change_of_leader() {
     test.between(&log, &[b, c], Fault::Release);
     assert_eq!(test.read_both(b), [Some(2); 2]);
 }
+
+/// While they cannot reach each other, both nodes take themselves for the executor. Each script outlasts a takeover.
+#[test]
+fn two_executors_with_slow_scripts_stop_deposing_each_other() {
+    let mut test = LockCluster::found(&[]);
+    let [first, second, _] = test.log;
+    test.between(&[first], &[second], Fault::Hold);
+    test.advance(2 * SECOND);
+    let source = "for i = 1, 400000 do end redis.call('incr', KEYS[1]) return redis.call('incr', KEYS[2])";
+    let script = format!("EVAL \"{source}\" 2 {} {}", test.x, test.y);
+    let calls = [first, second].map(|node| {
+        test.cluster.world.machine(node_name(node)).cpu().set_script_time(300 * MS);
+        let call = test.cluster.send(node, &script);
+        test.advance(100 * MS);
+        call
+    });
+    assert!(calls.iter().all(|call| !call.is_finished()));
+    test.heal();
+    let mut replies = calls.map(|call| test.reply(&call));
+    replies.sort();
+    assert_eq!(replies, [":2\r\n", ":3\r\n"]);
+}

@@ -10,6 +10,7 @@ use annulus_model::quorum::{ConsistencyLevel, QueryQuorum, QuorumOp, QuorumRequi
 use foldhash::fast::FixedState;
 
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView, NodeOrder, ReachabilityCache};
+use crate::coordinator::large_transfer::OnTransfer;
 use crate::coordinator::locking::is_lock_log;
 use crate::coordinator::replicated::quorum_read::{CellRead, ReadProtocol};
 use crate::coordinator::request::BatchRequest;
@@ -42,6 +43,8 @@ pub(super) struct BatchSegment<'a> {
     is_conditional: bool,
     /// Whether updates may be rerouted to another leader.
     is_routed: bool,
+    /// Whether the batch is the background repair of a large collection.
+    is_repair: bool,
     /// Whether updates read from all replicas, if all are reachable and none hangs.
     pub(super) reads_all_replicas: bool,
     /// Whether the operations are being retried. If so, they may be anywhere in the batch rather than the next ones.
@@ -114,6 +117,7 @@ impl<'a> BatchSegment<'a> {
             update_guard: None,
             is_conditional: false,
             is_routed: false,
+            is_repair: false,
             reads_all_replicas: false,
             is_replan: false,
         }
@@ -133,6 +137,7 @@ impl<'a> BatchSegment<'a> {
         let mut known: HashMap<(Database, &[u8]), CellReads, _> =
             HashMap::with_capacity_and_hasher(room, FixedState::default());
         (self.is_conditional, self.is_routed) = (batch.expected.is_some(), batch.is_routed);
+        self.is_repair = batch.on_transfer == OnTransfer::Fetch;
         self.plans.reserve(operations.len());
         let (mut first_action, mut is_mixed, mut is_sent_to_leader) = (None, false, false);
         for index in operations {
@@ -236,6 +241,10 @@ impl<'a> BatchSegment<'a> {
     fn ballot(&mut self, coordinator: &Coordinator, update: &OpToPlan<'_>) -> Result<Ballot, Failure> {
         let (cluster, partition) = (self.cluster, update.partition);
         match coordinator.ballot(cluster, partition) {
+            // The repairs of a former leader would depose its successor again and again, and fail clients' writes.
+            None if self.is_repair && !cluster.is_first_candidate(self.view.placement(partition)) => {
+                return Err(Failure::NotFirst);
+            }
             None => self.needs_leadership = Some(partition),
             Some(ballot) if cluster.txn_logs().is_recovered(partition, ballot) || !update.needs_recovery => {
                 return Ok(ballot);
