@@ -56,7 +56,7 @@ struct PendingTxn {
 }
 
 /// On a standalone node, the messages of committed transactions that wait for the WAL: at most one entry per connection. The
-/// connections wake up in any order, so each also publishes the durable entries before its own.
+/// connections wake up in any order, so each also waits for the entries before its own, and publishes them.
 #[derive(Default)]
 pub(crate) struct PendingMessages {
     next_number: AtomicU64,
@@ -80,8 +80,17 @@ impl PendingMessages {
             if result.is_err() {
                 self.queue.lock().remove(&number);
             }
+            // A value that the batch has read may lie before the end of its writer's WAL frame.
+            self.committed_until(number).for_each(|(_, position, _)| batch.raise_position(position));
         }
         result
+    }
+
+    /// The committed entries up to `last`, with their positions. Waits at most for commits in memory on other threads.
+    fn committed_until(&self, last: u64) -> impl Iterator<Item = (u64, Lsn, Arc<PendingTxn>)> {
+        let entries: Vec<_> =
+            self.queue.lock().range(..=last).map(|(number, txn)| (*number, Arc::clone(txn))).collect();
+        entries.into_iter().filter_map(|(number, txn)| Some((number, (*txn.position.wait())?, txn)))
     }
 
     fn push(&self, batch: &mut Batch, queries: Vec<Vec<u8>>) -> (u64, Arc<PendingTxn>) {
@@ -92,17 +101,13 @@ impl PendingMessages {
         (number, pending)
     }
 
-    /// Publishes the entries up to `last` that are durable because `batch` is. The batch depends on none of the others.
+    /// Publishes the entries up to `last`, which is that of the durable `batch`.
     fn publish_until(&self, services: &Services, last: u64, batch: &Batch) {
         let _in_order = self.publishing.lock();
-        let earlier: Vec<_> =
-            self.queue.lock().range(..=last).map(|(number, txn)| (*number, Arc::clone(txn))).collect();
-        for (number, txn) in earlier {
-            // This waits at most for a commit in memory on another thread.
-            if txn.position.wait().is_some_and(|position| position <= batch.position()) {
-                self.queue.lock().remove(&number);
-                txn.queries.iter().for_each(|query| drop(answer_pubsub_query(services, query, batch.now_ms())));
-            }
+        for (number, position, txn) in self.committed_until(last) {
+            debug_assert!(position <= batch.position(), "a message would precede the durability of its transaction");
+            self.queue.lock().remove(&number);
+            txn.queries.iter().for_each(|query| drop(answer_pubsub_query(services, query, batch.now_ms())));
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_env::sim::{Fault as DiskFault, OperationKind, SimDisk};
 use annulus_kv::ledger::Ledger;
@@ -92,7 +93,11 @@ impl Outage {
                 disk.heal();
                 cluster.inject(Fault::Die(self.node, CrashKind::Power));
             }
-            Feature::ClockSteps => cluster.inject(Fault::SkewAll(0)),
+            Feature::ClockSteps => {
+                cluster.inject(Fault::SkewAll(0));
+                // A step that a crash keeps from being saved shifts expiry, as it would in Redis.
+                cluster.world.advance(Duration::from_millis(1100));
+            }
             _ => {}
         }
         for node in cluster.nodes() {

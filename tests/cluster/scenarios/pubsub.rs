@@ -6,6 +6,7 @@ use std::time::Duration;
 use annulus_env::Stream;
 use tokio::io::AsyncReadExt as _;
 
+use crate::sim::cluster::Cluster;
 use crate::sim::faults::{Fault, NAMES};
 use crate::sim::net::ip;
 use crate::sim::raw_replies::{ask, end_of};
@@ -14,8 +15,8 @@ use crate::sim::world::Host;
 
 const MESSAGE: &str = "*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n";
 
-async fn connect(host: &Host) -> Box<dyn Stream> {
-    let address = SocketAddr::new(ip(NAMES[1]), PORT);
+async fn connect(host: &Host, node: usize) -> Box<dyn Stream> {
+    let address = SocketAddr::new(ip(NAMES[node]), PORT);
     loop {
         tokio::time::sleep(Duration::from_millis(10)).await;
         if let Ok(stream) = host.boot.env.net.connect(address).await {
@@ -24,9 +25,9 @@ async fn connect(host: &Host) -> Box<dyn Stream> {
     }
 }
 
-/// Subscribes on the second node and logs the messages.
-async fn subscriber(host: Host) {
-    let mut stream = connect(&host).await;
+/// Subscribes on `node` and logs the messages.
+async fn subscriber(host: Host, node: usize) {
+    let mut stream = connect(&host, node).await;
     ask(&mut *stream, "SUBSCRIBE news\r\n", 1).await.unwrap();
     host.log("listens");
     let mut bytes = Vec::new();
@@ -41,7 +42,7 @@ async fn subscriber(host: Host) {
 #[test]
 fn messages_reach_subscribers_on_all_nodes_in_order() {
     let mut trio = Trio::found(90);
-    trio.world.add_host("listener", subscriber);
+    trio.world.add_host("listener", |host| subscriber(host, 1));
     trio.world.advance_until(Duration::from_secs(5), |events| events.count("listener", "listens") == 1);
     for (count, node) in [0, 1, 2, 0].into_iter().enumerate() {
         assert_eq!(trio.ask(node, &format!("PUBLISH news {count}")), ":1\r\n", "node {node}");
@@ -62,7 +63,7 @@ fn messages_reach_subscribers_on_all_nodes_in_order() {
 
 /// Publishes in a transaction that watches a key with the channel's name.
 async fn publish_in_watched_txn(host: Host) {
-    let mut stream = connect(&host).await;
+    let mut stream = connect(&host, 1).await;
     let replies = ask(&mut *stream, "WATCH a\r\nMULTI\r\nSPUBLISH a hi\r\nSET a 1\r\nEXEC\r\n", 5).await.unwrap();
     host.log(&replies.replace("\r\n", " "));
 }
@@ -80,7 +81,7 @@ fn watch_does_not_treat_channel_as_key() {
 #[test]
 fn messages_of_transactions_arrive_in_commit_order() {
     let mut trio = Trio::found(92);
-    trio.world.add_host("listener", subscriber);
+    trio.world.add_host("listener", |host| subscriber(host, 1));
     trio.world.advance(Duration::from_secs(2));
     trio.inject(Fault::Delay(0, 1, 8));
     for round in 0..18 {
@@ -106,11 +107,37 @@ fn messages_of_transactions_arrive_in_commit_order() {
     }
 }
 
+/// The reader waits for an earlier position of the same WAL frame, so it wakes up before the writer.
+#[test]
+fn message_of_a_reading_script_follows_that_of_the_write_that_it_saw() {
+    let mut node = Cluster::with_nodes(1, 94, &[]);
+    node.world.add_host("listener", |host| subscriber(host, 0));
+    node.world.advance_until(Duration::from_secs(5), |events| events.count("listener", "listens") == 1);
+    node.expect_ok(0, "SET n 100");
+    for (name, command, pauses) in [("writer", "incr", 4), ("reader", "get", 3), ("poller", "get", 2)] {
+        node.world.add_host(name, move |host| async move {
+            let mut stream = connect(&host, 0).await;
+            let publish = format!("redis.call('publish', 'news', redis.call('{command}', KEYS[1]) .. '{command}')");
+            let rest = if command == "incr" { "redis.call('mset', 'a', 1, 'x', 1, 'y', 1, 'z', 1)" } else { "" };
+            for round in 0..100 {
+                ask(&mut *stream, &format!("EVAL \"{publish} {rest}\" 1 n\r\n"), 1).await.unwrap();
+                tokio::time::sleep(Duration::from_millis(round % pauses)).await;
+            }
+        });
+    }
+    node.world.advance(Duration::from_secs(1));
+    let events = node.world.events.text();
+    let messages =
+        events.lines().filter(|line| line.contains("heard ")).filter_map(|line| line.split_whitespace().last());
+    let heard = Vec::from_iter(messages.map(|message| (&message[..3], message.ends_with("get"))));
+    assert!(heard.len() == 300 && heard.is_sorted(), "{heard:?}");
+}
+
 #[test]
 fn transactions_count_the_subscribers_on_all_nodes() {
     let mut trio = Trio::found(93);
     trio.world.add_host("listener", |host| async move {
-        let mut stream = connect(&host).await;
+        let mut stream = connect(&host, 1).await;
         ask(&mut *stream, "SUBSCRIBE news\r\nPSUBSCRIBE n*\r\nSSUBSCRIBE news\r\n", 3).await.unwrap();
         while stream.read(&mut [0; 4096]).await.is_ok_and(|count| count > 0) {}
     });
