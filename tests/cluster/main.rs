@@ -103,7 +103,7 @@
 //! | an "ignored" answer does not count as stored | `ignored_write_back_goes_to_another_member` |
 //! | expiry is evaluated by the greatest clock, and the greatest version wins, expired or not | `winner_expired_by_the_latest_clock_hides_its_sibling`, `replaced_value_stays_hidden_after_expiry` |
 //! | GET, SET and DEL at QUORUM are linearizable | `registers_are_linearizable_under_faults` |
-//! | updates are linearizable together with them | `updates_are_linearizable_under_faults`, `lock_is_exclusive_and_counter_values_are_unique` |
+//! | updates are linearizable together with them | `updates_are_linearizable_under_faults`, `histories_are_those_of_a_single_redis` |
 //! | **5 Durability** | |
 //! | local and remote acknowledgements wait for the disk | `acknowledged_write_survives_total_power_loss`, `acknowledged_writes_survive_power_loss` |
 //! | a sync that finds no difference still ends with fsyncs | `retried_sync_fsyncs_what_was_sent_before`, `retried_sync_fsyncs_what_was_received_before` |

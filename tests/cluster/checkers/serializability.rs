@@ -218,7 +218,7 @@ mod tests {
     use crate::checkers::keyspace_model::{KeyspaceModel, split};
     use crate::sim::faults::Rng;
     use crate::sim::resp_value::RespValue;
-    use crate::sim::transaction_workload::{Generator, USUAL_KINDS};
+    use crate::sim::transaction_workload::Generator;
 
     /// Parses lines of call time, return time or `?`, commands, and replies after `=`. A reply is `OK`, `nil`, `:integer`
     /// or a string.
@@ -312,7 +312,7 @@ mod tests {
 
     /// Generates a valid history of six clients. About one operation in `timeout_odds` is indeterminate.
     fn random(seed: u64, length: usize, timeout_odds: u64) -> Vec<Operation> {
-        let (mut rng, mut state, generator) = (Rng(seed), KeyspaceModel::default(), Generator::new(USUAL_KINDS));
+        let (mut rng, mut state, generator) = (Rng(seed), KeyspaceModel::default(), Generator::new());
         let (mut clients, mut history): ([Option<Operation>; 6], Vec<Operation>) = Default::default();
         let mut now = 0;
         while history.len() < length {

@@ -48,7 +48,6 @@ mod previous_release;
 pub(crate) mod pubsub;
 mod quarantine;
 pub(crate) mod random_bank;
-pub(crate) mod random_locks;
 pub(crate) mod random_races;
 pub(crate) mod random_registers;
 pub(crate) mod random_siblings;

@@ -1,5 +1,8 @@
 //! Randomised tests that transactions, scripts and multi-key commands on any keys are strictly serializable together
-//! with plain commands, and that the keys stay usable, on three and on seven nodes. There is one test per fault class.
+//! with plain commands, and that the keys stay usable, on three and on seven nodes.
+//!
+//! They cover what the oracle's runs lack: sleeping machines, a node that leaves, changes of the replication factor in two
+//! data centres, writes to purged keys, and recovery within two seconds.
 //!
 //! | variable | effect |
 //! | --- | --- |
@@ -9,12 +12,8 @@
 //! | `ANNULUS_CLUSTER_PREFIX` | starts every key with this, such as the hash tag `{t}` |
 
 use std::cell::Cell;
-use std::path::Path;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
-
-use annulus_kv::ledger::Ledger;
 
 use crate::checkers::serializability::check;
 use crate::scenarios::large_collections::has_logged_elements;
@@ -25,12 +24,12 @@ use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::{CrashKind, PauseKind};
 use crate::sim::transaction_clients::{Clients, Pace, Probe, ProbeJob};
-use crate::sim::transaction_workload::{Generator, KEYS, KINDS_WITH_FLUSHES, Kinds, USUAL_KINDS};
+use crate::sim::transaction_workload::{Generator, KEYS};
 
 /// All keys must be usable this soon after a node has died, or after all nodes have reconnected.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL: Duration = Duration::from_millis(400);
-/// Longest time for a rebalance, a purge or the repair of a restored node.
+/// Longest time for a rebalance or a purge.
 const BACKGROUND_LIMIT: Duration = Duration::from_secs(120);
 /// A key in slot 0. The leader of its partition executes the transactions that span partitions.
 const KEY_IN_FIRST_SLOT: &str = "06S";
@@ -40,13 +39,11 @@ const KEY_IN_FIRST_SLOT: &str = "06S";
 struct Setup {
     sizes: &'static [usize],
     overrides: Overrides,
-    kinds: Kinds,
-    prefix: &'static str,
     /// The number of nodes, from the first on, that are in a second data centre.
     remote_nodes: usize,
 }
 
-const USUAL: Setup = Setup { sizes: &[3, 7], overrides: &[], kinds: USUAL_KINDS, prefix: "", remote_nodes: 0 };
+const USUAL: Setup = Setup { sizes: &[3, 7], overrides: &[], remote_nodes: 0 };
 
 /// A cluster with clients.
 struct Run {
@@ -62,8 +59,8 @@ impl Run {
     fn start(setup: Setup, size: usize, seed: u64) -> Run {
         let data_centres = Vec::from_iter((0..size).map(|node| if node < setup.remote_nodes { "dc2" } else { "dc1" }));
         let mut cluster = Cluster::in_data_centres(&data_centres, seed, setup.overrides);
-        let prefix = std::env::var("ANNULUS_CLUSTER_PREFIX").unwrap_or_else(|_| setup.prefix.to_owned());
-        let clients = Rc::new(Clients::new(Generator::new(setup.kinds), prefix, (0..size).map(node_name).collect()));
+        let prefix = std::env::var("ANNULUS_CLUSTER_PREFIX").unwrap_or_default();
+        let clients = Rc::new(Clients::new(Generator::new(), prefix, (0..size).map(node_name).collect()));
         let shared = Rc::clone(&clients);
         cluster.world.add_host("clients", move |host| Rc::clone(&shared).run(host, seed));
         Run { cluster, clients, rng: Rng(seed ^ ((size as u64) << 32)), seed, size, outages: seed }
@@ -207,34 +204,9 @@ fn no_faults(run: &mut Run) {
     assert!((0..run.size).any(is_chunked), "the large lists stayed inline");
 }
 
-fn kills(run: &mut Run) {
-    for node in run.victims() {
-        run.kill(node);
-        run.work_through_outage(1000);
-        run.cluster.inject(Fault::Start(node));
-        run.work(Pace::Fast, 100, 500);
-    }
-}
-
-/// Validates the model and the clients on the simplest server.
-#[test]
-fn transactions_are_serializable_on_a_standalone_node() {
-    check_runs(Setup { sizes: &[1], kinds: KINDS_WITH_FLUSHES, ..USUAL }, |run| run.work(Pace::Fast, 1000, 1000));
-}
-
 #[test]
 fn transactions_are_serializable_without_faults() {
     check_runs(USUAL, no_faults);
-}
-
-#[test]
-fn transactions_are_serializable_under_kills() {
-    check_runs(USUAL, kills);
-}
-
-#[test]
-fn transactions_in_one_slot_are_serializable_under_kills() {
-    check_runs(Setup { sizes: &[3], prefix: "{tag}", ..USUAL }, kills);
 }
 
 #[test]
@@ -335,37 +307,6 @@ fn transactions_are_serializable_during_tombstone_collection() {
         run.clients.current.set(rested);
         run.work(Pace::Fast, 300, 600);
         run.cluster.inject(Fault::Start(victim));
-    });
-}
-
-#[test]
-fn transactions_are_serializable_with_flushes() {
-    check_runs(Setup { kinds: KINDS_WITH_FLUSHES, ..USUAL }, |run| {
-        run.work(Pace::Fast, 1000, 1000);
-        let [victim, ..] = run.victims();
-        run.kill(victim);
-        run.work_through_outage(1000);
-        run.cluster.inject(Fault::Start(victim));
-    });
-}
-
-/// Each node catches up before the next is restored, so only a minority of any key's replicas has lost data.
-#[test]
-fn transactions_are_serializable_when_a_replica_is_restored() {
-    check_runs(USUAL, |run| {
-        // A repair is expensive to simulate, so only odd seeds restore a second node.
-        for node in run.victims().into_iter().take(1 + run.seed as usize % 2) {
-            let snapshot = run.cluster.world.machine(node_name(node)).copy_disk();
-            Ledger::open(Arc::new(snapshot.clone()), Path::new("/data")).unwrap().mark_restored(1).unwrap();
-            run.work(Pace::Fast, 50, 400);
-            run.cluster.inject(Fault::Die(node, CrashKind::Kill));
-            run.cluster.world.log(&format!("{} is restored from a snapshot", node_name(node)));
-            run.cluster.world.machine(node_name(node)).set_disk(snapshot);
-            run.cluster.inject(Fault::Start(node));
-            run.work(Pace::Fast, 400, 400);
-            run.work_until(Pace::Slow, (node, "INFO persistence"), |info| info.contains("data_setback:none"));
-            run.cluster.wait_for_all();
-        }
     });
 }
 

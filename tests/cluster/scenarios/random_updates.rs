@@ -299,16 +299,3 @@ fn large_collections_are_linearizable_under_faults() {
 fn large_collections_are_linearizable_during_rebalance() {
     check_histories(1, (ClusterShape::Rebalancing, LARGE_MEMBER_BYTES));
 }
-
-#[test]
-fn updates_are_linearizable_without_faults() {
-    let calm = vec![(FAULT_TIME / 3, crate::sim::faults::Fault::Heal)];
-    for seed in 0..2 {
-        let run = run(seed, &calm, (ClusterShape::ThreeNodes, 1));
-        assert_eq!(
-            find_violation(&run).map(|(key, violation)| (violation, key_log(&run.text, key))),
-            None,
-            "seed {seed}"
-        );
-    }
-}

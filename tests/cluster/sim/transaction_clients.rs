@@ -216,9 +216,7 @@ impl Clients {
 
     /// Returns `None` if the request failed.
     async fn send_random(&self, connection: &mut Connection<'_>, rng: &mut Rng) -> Option<Vec<RespValue>> {
-        // A flush would have to be in the history of every group.
-        let may_flush = self.generator.has(Kind::Flush) || self.generator.has(Kind::Database);
-        if !may_flush && self.groups.borrow()[self.current.get()].indeterminate >= MAX_INDETERMINATE {
+        if self.groups.borrow()[self.current.get()].indeterminate >= MAX_INDETERMINATE {
             self.start_group();
         }
         let (group, other) = (self.current.get(), rng.below(self.groups.borrow().len() as u64) as usize);

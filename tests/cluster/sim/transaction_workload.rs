@@ -59,8 +59,6 @@ const TRANSACTIONS: Templates = &[
     (1, "LRANGE l0 0 -1; LRANGE l1 0 -1; LLEN b0; LLEN b1"),
 ];
 const COMPUTED: Templates = &[(2, "INCR n0; GETSET s$ #"), (1, "INCR n0; GET s$; SET sA #"), (1, "INCR sA; INCR s$")];
-const FLUSHES: Templates = &[(1, "FLUSHDB"), (1, "FLUSHALL")];
-const WHOLE_DATABASE: Templates = &[(3, "KEYS *; SET sA #"), (1, "GET sA; FLUSHDB; SET sB #")];
 
 /// A kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,31 +74,16 @@ pub(crate) enum Kind {
     Script,
     /// A script that declares no keys, and computes one from a reply.
     Computed,
-    Flush,
-    /// A script that calls KEYS or FLUSHDB.
-    Database,
 }
 
 /// Kinds and their weights.
-pub(crate) type Kinds = &'static [(u64, Kind)];
-
-pub(crate) const USUAL_KINDS: Kinds = &[
+const KINDS: &[(u64, Kind)] = &[
     (30, Kind::Plain),
     (8, Kind::Command),
     (9, Kind::Multi),
     (4, Kind::Watch),
     (6, Kind::Script),
     (3, Kind::Computed),
-];
-pub(crate) const KINDS_WITH_FLUSHES: Kinds = &[
-    (30, Kind::Plain),
-    (8, Kind::Command),
-    (12, Kind::Multi),
-    (4, Kind::Watch),
-    (6, Kind::Script),
-    (3, Kind::Computed),
-    (2, Kind::Flush),
-    (2, Kind::Database),
 ];
 
 /// Commands that must take effect atomically, and how they are sent.
@@ -122,13 +105,13 @@ fn pick<T: Copy>(rng: &mut Rng, choices: &[(u64, T)]) -> T {
 }
 
 impl Generator {
-    /// Uses the given kinds, or those of them that `ANNULUS_CLUSTER_KINDS` names.
-    pub(crate) fn new(kinds: Kinds) -> Generator {
+    /// Uses all kinds, or those that `ANNULUS_CLUSTER_KINDS` names.
+    pub(crate) fn new() -> Generator {
         let named = std::env::var("ANNULUS_CLUSTER_KINDS").ok();
         let is_selected = |(_, kind): &(u64, Kind)| {
             named.as_ref().is_none_or(|named| named.split(' ').any(|name| name == format!("{kind:?}")))
         };
-        Generator { kinds: kinds.iter().copied().filter(is_selected).collect(), values: Cell::new(0) }
+        Generator { kinds: KINDS.iter().copied().filter(is_selected).collect(), values: Cell::new(0) }
     }
 
     pub(crate) fn has(&self, kind: Kind) -> bool {
@@ -141,8 +124,6 @@ impl Generator {
             Kind::Plain => vec![SINGLE_KEY],
             Kind::Command => vec![MULTI_KEY],
             Kind::Computed => vec![COMPUTED],
-            Kind::Flush => vec![FLUSHES],
-            Kind::Database => vec![WHOLE_DATABASE],
             _ if rng.below(2) == 0 => vec![TRANSACTIONS],
             _ => (0..=rng.below(4)).map(|_| pick(rng, &[(2, SINGLE_KEY), (1, MULTI_KEY)])).collect(),
         };
@@ -196,7 +177,7 @@ pub(crate) fn read_command(key: &str) -> String {
 
 fn encode_word(prefix: &str, word: &str) -> String {
     match word {
-        _ if word == "*" || KEYS.contains(&word) => format!("{prefix}{word}"),
+        _ if KEYS.contains(&word) => format!("{prefix}{word}"),
         _ if word.ends_with('+') => word.to_owned() + &"+".repeat(PADDED_BYTES),
         _ => word.to_owned(),
     }
@@ -212,9 +193,9 @@ impl Request {
     pub(crate) fn encode(&self, prefix: &str) -> (Vec<u8>, usize) {
         let lines: Vec<&str> = self.sent_commands().collect();
         let lines = match self.kind {
-            Kind::Plain | Kind::Command | Kind::Flush => lines,
+            Kind::Plain | Kind::Command => lines,
             Kind::Multi | Kind::Watch => [&["MULTI"], &lines[..], &["EXEC"]].concat(),
-            Kind::Script | Kind::Computed | Kind::Database => return (self.encode_script(prefix), 1),
+            Kind::Script | Kind::Computed => return (self.encode_script(prefix), 1),
         };
         (lines.iter().flat_map(|line| encode_line(prefix, line)).collect(), lines.len())
     }
@@ -247,7 +228,7 @@ impl Request {
     /// Turns the last reply to this request into one reply per command, as the model gives them.
     pub(crate) fn decode(&self, prefix: &str, reply: RespValue) -> Vec<RespValue> {
         let mut replies = match (self.kind, strip(prefix, reply)) {
-            (Kind::Plain | Kind::Command | Kind::Flush, reply) => vec![reply],
+            (Kind::Plain | Kind::Command, reply) => vec![reply],
             (_, RespValue::Array(replies)) => replies,
             (_, reply) => vec![reply],
         };
