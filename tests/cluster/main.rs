@@ -10,8 +10,8 @@
 //!   `sim/faults.rs` and `sim/churn.rs` generate faults.
 //! - The oracle: `oracle/mod.rs` checks that one Redis could have produced the history of a random mix of commands,
 //!   limits and faults.
-//! - The checkers: `checkers/register.rs` checks histories of GET, SET and DEL. `checkers/linearizability.rs` also
-//!   checks updates, against the model in `checkers/key_model.rs`.
+//! - The single-key checker: `checkers/linearizability.rs` checks histories with too many unknown outcomes for the
+//!   oracle's search, against the model in `checkers/key_model.rs`.
 //! - The scenarios: hand-written schedules, such as `scenarios/schedules.rs` and `scenarios/ballots.rs`, and
 //!   runs with random clients and faults, such as `scenarios/random_registers.rs`, `scenarios/random_updates.rs` and
 //!   `scenarios/mixed_writes.rs`. `scenarios/differential.rs` compares a cluster with a standalone node.

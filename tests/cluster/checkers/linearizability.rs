@@ -1,9 +1,8 @@
 //! A linearizability checker for the history of one key, including read-modify-write commands.
 //!
 //! It decides whether overlapping commands can be ordered so that each takes effect at one instant between its call and
-//! its return and gives the reply that it gave. Unlike the operations in `tests/cluster/checkers/register.rs`, each command here
-//! may both read and write. The search goes from return to return, keeping all orders that explain the replies so far
-//! (Lowe, 2017), and places each command as late as possible. These rules keep the orders few:
+//! its return and gives the reply that it gave. The search goes from return to return, keeping all orders that explain
+//! the replies so far (Lowe, 2017), and places each command as late as possible. These rules keep the orders few:
 //!
 //! - a command whose reply shows that it changed nothing is placed first;
 //! - of two orders with the same result, the one that assumes fewer commands of unknown outcome is kept;

@@ -4,5 +4,4 @@ pub(crate) mod history;
 pub(crate) mod key_model;
 pub(crate) mod keyspace_model;
 pub(crate) mod linearizability;
-pub(crate) mod register;
 pub(crate) mod serializability;

@@ -4,7 +4,7 @@
 //! further ahead writes versions that a flush by the other clocks does not reach.)
 //!
 //! Clients send one or a few commands at a time to random nodes, and switch nodes when a reply does not come.
-//! `tests/cluster/checkers/register.rs` checks their history key by key. A write without a reply or with TIMEOUT may take effect
+//! `checkers/linearizability.rs` checks their history key by key. A write without a reply or with TIMEOUT may take effect
 //! at any later time or never; one answered with UNAVAILABLE must not.
 //!
 //! `ANNULUS_CLUSTER_SEEDS` sets the number of runs (by default 1 to 5, depending on the test), and
@@ -19,7 +19,8 @@ use std::time::Duration;
 use annulus_env::Stream;
 use tokio::time::{sleep, timeout};
 
-use crate::checkers::register::{RegisterEvent, RegisterOp, check, find_unwritten_read};
+use crate::checkers::history::{CallId, KeyHistory};
+use crate::checkers::linearizability::{STRIDE, check, is_read_only};
 use crate::scenarios::tombstone_gc::parse_purge_floor;
 use crate::sim::churn::{DiskLoss, churn_script};
 use crate::sim::cluster_shape::{CHURN_RUN_TIME, ClusterShape};
@@ -28,7 +29,7 @@ use crate::sim::faults::{
 };
 use crate::sim::machine::PauseKind;
 use crate::sim::net::ip;
-use crate::sim::raw_replies::{self, bulk_value};
+use crate::sim::resp_value::{RespValue, ask};
 use crate::sim::trio::{PORT, Trio};
 use crate::sim::world::Host;
 
@@ -42,80 +43,46 @@ const HALF_SKEW_MS: u64 = 240;
 #[derive(Default)]
 struct Observations {
     shape: ClusterShape,
-    clock: Cell<u64>,
-    values: Cell<u32>,
+    values: Cell<u64>,
     is_over: Cell<bool>,
     may_flush: bool,
-    events: RefCell<BTreeMap<u64, Vec<RegisterEvent>>>,
-    refused: Cell<u64>,
+    histories: RefCell<BTreeMap<u64, KeyHistory>>,
 }
 
 impl Observations {
-    fn now(&self) -> u64 {
-        self.clock.set(self.clock.get() + 1);
-        self.clock.get()
-    }
-
-    /// A random operation. Every written value is fresh.
-    fn draw(&self, rng: &mut Rng) -> RegisterOp {
+    /// A random command, without its key. Every written value is fresh.
+    fn draw(&self, rng: &mut Rng) -> String {
         // Under churn, keys should mostly be deleted when their group rests.
         let deletes = if self.shape == ClusterShape::Churn { 3 } else { 1 };
         match rng.below(10) {
-            drawn if drawn < deletes => RegisterOp::Write(None),
+            drawn if drawn < deletes => "DEL".to_owned(),
             1..5 => {
                 self.values.set(self.values.get() + 1);
-                RegisterOp::Write(Some(self.values.get()))
+                format!("SET {}", self.values.get() * STRIDE)
             }
-            _ => RegisterOp::Read(None),
+            _ => "GET".to_owned(),
         }
     }
 
     /// Records the call of an operation on `key`. Its outcome is unknown until it ends.
-    fn begin(&self, key: u64, op: RegisterOp) -> PendingOp {
-        let called = self.now();
-        let mut events = self.events.borrow_mut();
-        let of_key = events.entry(key).or_default();
-        of_key.push(RegisterEvent { op, called, returned: None });
-        PendingOp { key, index: of_key.len() - 1 }
+    fn begin(&self, key: u64, command: &str) -> PendingOp {
+        PendingOp { key, call: self.histories.borrow_mut().entry(key).or_default().begin(command) }
     }
 
-    /// Records the `reply` to an operation.
-    fn end(&self, begun: PendingOp, reply: Option<&str>) {
-        let returned = self.now();
-        let mut events = self.events.borrow_mut();
-        let event = &mut events.get_mut(&begun.key).unwrap()[begun.index];
-        match (&mut event.op, reply) {
-            (RegisterOp::Read(shown), reply) => {
-                if let Ok(value) = bulk_value(reply) {
-                    *shown = value.map(|value| value.parse().unwrap());
-                    event.returned = Some(returned);
-                }
-            }
-            (RegisterOp::Write(_), Some(text)) if text.starts_with('+') || text.starts_with(':') => {
-                event.returned = Some(returned);
-            }
-            (RegisterOp::Write(_), Some(text)) if text.starts_with("-UNAVAILABLE") => {
-                // Treated like an unanswered read, which has no effect.
-                event.op = RegisterOp::Read(None);
-                self.refused.set(self.refused.get() + 1);
-            }
-            _ => {}
-        }
+    fn end(&self, begun: PendingOp, reply: Option<RespValue>) {
+        self.histories.borrow_mut().entry(begun.key).or_default().end(begun.call, reply);
     }
 }
 
 /// An operation in flight.
 struct PendingOp {
     key: u64,
-    index: usize,
+    call: CallId,
 }
 
-fn command(key: u64, op: RegisterOp) -> String {
-    match op {
-        RegisterOp::Write(Some(value)) => format!("SET key-{key} {value}\r\n"),
-        RegisterOp::Write(None) => format!("DEL key-{key}\r\n"),
-        RegisterOp::Read(_) => format!("GET key-{key}\r\n"),
-    }
+fn line(key: u64, command: &str) -> String {
+    let (name, value) = command.split_once(' ').unwrap_or((command, ""));
+    format!("{name} key-{key} {value}\r\n")
 }
 
 /// Sends commands until the run is over.
@@ -138,15 +105,12 @@ async fn client(host: Host, observed: Rc<Observations>, mut rng: Rng) {
             let count = if rng.below(5) == 0 { 3 } else { 1 };
             let first = KEYS * observed.shape.group(host.events.now());
             let batch: Vec<_> = (0..count).map(|_| (first + rng.below(KEYS), observed.draw(&mut rng))).collect();
-            let request: String = batch.iter().map(|(key, op)| command(*key, *op)).collect();
-            let begun: Vec<PendingOp> = batch.into_iter().map(|(key, op)| observed.begin(key, op)).collect();
-            let answer = raw_replies::ask(&mut *stream, &request, count).await;
+            let request: String = batch.iter().map(|(key, op)| line(*key, op)).collect();
+            let begun: Vec<PendingOp> = batch.into_iter().map(|(key, op)| observed.begin(key, &op)).collect();
+            let answer = ask(&mut *stream, request.as_bytes(), count).await;
             host.log(&format!("{node} {request:?}: {answer:?}"));
-            let mut rest = answer.as_deref();
-            for one in begun {
-                let reply = rest.map(|text| text.split_at(raw_replies::end_of(text.as_bytes(), 1).unwrap()));
-                observed.end(one, reply.map(|(reply, _)| reply));
-                rest = reply.map(|(_, rest)| rest);
+            for (index, one) in begun.into_iter().enumerate() {
+                observed.end(one, answer.as_ref().map(|replies| replies[index].clone()));
             }
             if answer.is_none() || observed.is_over.get() {
                 break;
@@ -157,13 +121,12 @@ async fn client(host: Host, observed: Rc<Observations>, mut rng: Rng) {
 
 /// Sends FLUSHDB and returns whether there was a reply.
 async fn flush(host: &Host, observed: &Observations, (node, stream): (&str, &mut dyn Stream)) -> bool {
-    let begun: Vec<PendingOp> =
-        (0..KEYS * observed.shape.groups()).map(|key| observed.begin(key, RegisterOp::Write(None))).collect();
-    let answer = raw_replies::ask(stream, "FLUSHDB\r\n", 1).await;
+    let begun: Vec<PendingOp> = (0..KEYS * observed.shape.groups()).map(|key| observed.begin(key, "DEL")).collect();
+    let answer = ask(stream, b"FLUSHDB\r\n", 1).await;
     host.log(&format!("{node} FLUSHDB: {answer:?}"));
     // A flush without a quorum now may still be decided later.
-    let done = answer.as_deref().filter(|answer| answer.starts_with('+'));
-    begun.into_iter().for_each(|one| observed.end(one, done));
+    let done = answer.iter().flatten().find(|reply| matches!(reply, RespValue::Simple(_)));
+    begun.into_iter().for_each(|one| observed.end(one, done.cloned()));
     answer.is_some()
 }
 
@@ -171,8 +134,7 @@ async fn flush(host: &Host, observed: &Observations, (node, stream): (&str, &mut
 struct Run {
     digest: u64,
     text: String,
-    events: BTreeMap<u64, Vec<RegisterEvent>>,
-    refused: u64,
+    histories: BTreeMap<u64, KeyHistory>,
     /// The number of keys whose partitions have purged tombstones.
     purged: usize,
 }
@@ -201,15 +163,15 @@ fn run(seed: u64, script: &FaultScript, shape: ClusterShape) -> Run {
     trio.wait_for_all();
     for key in 0..KEYS * shape.groups() {
         for node in trio.nodes() {
-            let begun = observed.begin(key, RegisterOp::Read(None));
-            let answer = trio.try_ask(node, command(key, RegisterOp::Read(None)).trim_end());
-            observed.end(begun, answer.as_deref());
+            let begun = observed.begin(key, "GET");
+            let answer = trio.try_ask(node, line(key, "GET").trim_end());
+            observed.end(begun, answer.and_then(|text| RespValue::parse(text.as_bytes())).map(|(reply, _)| reply));
         }
     }
-    let events = observed.events.borrow().clone();
+    let histories = observed.histories.borrow().clone();
     let (digest, text) = (trio.world.events.digest(), trio.world.events.text());
     let purged = (0..KEYS * shape.groups()).filter(|key| is_purged(&mut trio, &format!("key-{key}"))).count();
-    Run { digest, text, events, refused: observed.refused.get(), purged }
+    Run { digest, text, histories, purged }
 }
 
 /// Whether any node has purged tombstones in a key's partition.
@@ -221,10 +183,9 @@ pub(crate) fn is_purged(trio: &mut Trio, key: &str) -> bool {
 
 /// Returns a description if the run is not linearizable.
 fn find_violation(run: &Run) -> Option<String> {
-    run.events.iter().find_map(|(key, events)| {
-        let invented = find_unwritten_read(events).map(|event| format!("key-{key}: {event:?} shows what nobody wrote"));
-        invented.or_else(|| check(events).err().map(|stuck| format!("key-{key}: no order for {stuck:?}")))
-    })
+    run.histories
+        .iter()
+        .find_map(|(key, history)| check(&history.events).err().map(|stuck| format!("key-{key}: {stuck:?}")))
 }
 
 /// The faults of a run: the basic kinds for even seeds, all kinds for odd ones.
@@ -275,14 +236,15 @@ fn check_histories(usual: u64, shape: ClusterShape) {
             let (violation, text) = rerun_for_violation(seed, &least, shape).unwrap_or((violation, run_of.text));
             panic!("seed {seed}: {violation}\nwith the faults {least:?}:\n{text}");
         }
-        for event in run_of.events.values().flatten() {
-            match event.op {
-                RegisterOp::Write(_) => writes += 1,
-                RegisterOp::Read(_) => reads += 1,
+        for event in run_of.histories.values().flat_map(|history| &history.events) {
+            if is_read_only(&event.command) {
+                reads += 1;
+            } else {
+                writes += 1;
+                open += usize::from(event.returned.is_none());
             }
-            open += usize::from(event.returned.is_none() && matches!(event.op, RegisterOp::Write(_)));
         }
-        refused += run_of.refused;
+        refused += run_of.histories.values().map(|history| history.refused).sum::<u64>();
         purged += run_of.purged;
         faults += script.len();
     }
