@@ -12,13 +12,13 @@
 //! | `ANNULUS_CLUSTER_OFF`, `ANNULUS_CLUSTER_ON` | switch features off or on, such as `Ttls Kills`; see `mix.rs` |
 
 mod clients;
-mod history;
+pub(crate) mod history;
 mod mix;
-mod model;
+pub(crate) mod model;
 mod outage;
 mod report;
 mod run;
-mod search;
+pub(crate) mod search;
 mod tests;
 mod values;
 mod workload;

@@ -2,7 +2,7 @@
 //! with plain commands, and that the keys stay usable, on three and on seven nodes.
 //!
 //! They cover what the oracle's runs lack: sleeping machines, a node that leaves, changes of the replication factor in two
-//! data centres, writes to purged keys, and recovery within two seconds.
+//! data centres, writes to purged keys, and recovery within two seconds. The oracle's model and search check the histories.
 //!
 //! | variable | effect |
 //! | --- | --- |
@@ -15,7 +15,9 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::checkers::serializability::check;
+use crate::oracle::history::Operation;
+use crate::oracle::model::Tolerance;
+use crate::oracle::search::{DeadEnd, Verdict, check};
 use crate::scenarios::large_collections::has_logged_elements;
 use crate::scenarios::random_registers::env_number;
 use crate::scenarios::replication_factor::is_placed;
@@ -33,6 +35,9 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(400);
 const BACKGROUND_LIMIT: Duration = Duration::from_secs(120);
 /// A key in slot 0. The leader of its partition executes the transactions that span partitions.
 const KEY_IN_FIRST_SLOT: &str = "06S";
+const SEARCH_LIMIT: usize = 1_000_000;
+/// How many operations a report shows, in addition to earlier writes of unknown outcome.
+const REPORTED_OPERATIONS: usize = 60;
 
 /// What distinguishes the tests, apart from their faults.
 #[derive(Clone, Copy)]
@@ -160,10 +165,16 @@ impl Run {
     }
 
     fn check_histories(&self) {
+        // The count that a plain DEL returns is not linearizable.
+        let tolerance = Tolerance { del_count: true, ..Tolerance::default() };
         for (number, group) in self.clients.groups.borrow().iter().enumerate() {
-            if let Err(report) = check(&group.history.values().cloned().collect::<Vec<_>>()) {
-                self.fail(&format!("on the keys {}*, {report}", self.clients.prefix(number)));
-            }
+            let (problem, dead_end) = match check(&group.history, tolerance, SEARCH_LIMIT) {
+                Verdict::Valid => continue,
+                Verdict::Invalid(dead_end) => ("no serial order explains", dead_end),
+                Verdict::Undecided(dead_end) => ("the search gave up explaining", dead_end),
+            };
+            let report = excerpt(&group.history, &dead_end);
+            self.fail(&format!("on the keys {}*, {problem}\n{report}", self.clients.prefix(number)));
         }
     }
 
@@ -177,6 +188,15 @@ impl Run {
             self.size
         );
     }
+}
+
+/// Describes a dead end. These histories are too long for the reduction in `oracle/report.rs`.
+fn excerpt(history: &[Operation], DeadEnd { operation, state }: &DeadEnd) -> String {
+    let called = Vec::from_iter(history.iter().filter(|other| other.call_ms < operation.return_ms));
+    let (earlier, recent) = called.split_at(called.len().saturating_sub(REPORTED_OPERATIONS));
+    let shown = earlier.iter().filter(|other| other.is_unknown_write()).chain(recent);
+    let lines = Vec::from_iter(shown.map(ToString::to_string)).join("\n");
+    format!("{operation}\nin the history\n{lines}\none possible state: {state:?}")
 }
 
 /// Runs `faults` for each seed and cluster size. It must leave all nodes running and all links open.

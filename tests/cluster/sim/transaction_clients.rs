@@ -1,7 +1,8 @@
 //! Clients that send the requests of `transaction_workload.rs` and record their history.
 //!
 //! Keys come in groups, each with its own history. Clients write to one group and sometimes read the others. They move
-//! to a new group when the current one has as many indeterminate writes as the checker handles quickly.
+//! to a new group when the current one has as many operations or indeterminate writes as the oracle's search handles
+//! quickly.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -15,21 +16,21 @@ use tokio::sync::Notify;
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
-use crate::checkers::keyspace_model::NO_SUCH_KEY;
-use crate::checkers::serializability::Operation;
+use crate::oracle::history::{NEVER, Operation, Outcome};
 use crate::sim::cluster::PORT;
 use crate::sim::faults::Rng;
 use crate::sim::net::ip;
 use crate::sim::resp_value::{RespValue, ask};
-use crate::sim::transaction_workload::{Generator, KEYS, Kind, Request, encode_line, read_command};
+use crate::sim::transaction_workload::{Generator, KEYS, Kind, Request, decode, encode_line, read_command};
 use crate::sim::world::Host;
 
 const CLIENTS: u64 = 6;
+const MAX_OPERATIONS: usize = 1000;
 const MAX_INDETERMINATE: usize = 8;
 /// Slightly longer than `request-timeout`, so that a paused node does not hold a client for the rest of the run.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(2500);
-/// Errors after which a request must have had no effect.
-const REFUSALS: [&str; 3] = ["UNAVAILABLE", "LOADING", "EXECABORT"];
+/// The errors that a fault or the workload can cause.
+const EXPECTED_ERRORS: [&str; 5] = ["UNAVAILABLE", "LOADING", "EXECABORT", "TIMEOUT", "ERR no such key"];
 
 /// How often the clients send requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,9 +46,14 @@ pub(crate) enum Pace {
 /// The history of one group of keys.
 #[derive(Default)]
 pub(crate) struct Group {
-    /// Operations by the time of their call.
-    pub(crate) history: BTreeMap<u64, Operation>,
+    pub(crate) history: Vec<Operation>,
     indeterminate: usize,
+}
+
+impl Group {
+    fn is_full(&self) -> bool {
+        self.history.len() >= MAX_OPERATIONS || self.indeterminate >= MAX_INDETERMINATE
+    }
 }
 
 /// The requests of one kind, by outcome. An EXEC that WATCH aborted is in neither count.
@@ -68,7 +74,7 @@ pub(crate) struct Clients {
     pub(crate) groups: RefCell<Vec<Group>>,
     /// The group that clients write to.
     pub(crate) current: Cell<usize>,
-    clock: Cell<u64>,
+    connections: Cell<usize>,
     pub(crate) outcomes: RefCell<BTreeMap<String, Outcomes>>,
     /// The first error that is wrong under any fault.
     pub(crate) unexpected_error: RefCell<Option<String>>,
@@ -95,36 +101,36 @@ pub(crate) enum ProbeJob {
 
 struct Connection<'a> {
     host: &'a Host,
+    number: usize,
     node: &'static str,
     stream: Box<dyn Stream>,
 }
 
 impl<'a> Connection<'a> {
-    async fn open(host: &'a Host, node: &'static str) -> Option<Connection<'a>> {
+    async fn open(host: &'a Host, node: &'static str, number: usize) -> Option<Connection<'a>> {
         let connecting = host.boot.env.net.connect(SocketAddr::new(ip(node), PORT));
         let stream = timeout(Duration::from_millis(300), connecting).await.ok()?.ok()?;
-        Some(Connection { host, node, stream })
+        Some(Connection { host, number, node, stream })
+    }
+
+    fn now_ms(&self) -> i64 {
+        self.host.events.now().as_millis() as i64
+    }
+
+    /// The operation for a request that is sent now.
+    fn begin(&self, request: &Request) -> Operation {
+        Operation {
+            connection: self.number,
+            node: self.node,
+            request: request.modelled(),
+            outcome: Outcome::Unknown("no reply".to_owned()),
+            call_ms: self.now_ms(),
+            return_ms: NEVER,
+        }
     }
 
     async fn ask(&mut self, request: &[u8], replies: usize) -> Option<Vec<RespValue>> {
         timeout(CLIENT_TIMEOUT, ask(&mut *self.stream, request, replies)).await.ok()?
-    }
-}
-
-/// Whether an error promises that the request had no effect.
-fn is_refusal(error: &str) -> bool {
-    REFUSALS.iter().any(|code| error.starts_with(code)) || error.ends_with("was not executed")
-}
-
-/// An EXEC that fails as a whole may repeat one error for each command. A mix of errors and results stays as it is, and
-/// fails the check.
-fn collapse_failed_exec(reply: RespValue) -> RespValue {
-    let RespValue::Array(replies) = &reply else { return reply };
-    match replies.first() {
-        Some(first @ RespValue::Error(text)) if text != NO_SUCH_KEY && replies.iter().all(|other| other == first) => {
-            first.clone()
-        }
-        _ => reply,
     }
 }
 
@@ -137,7 +143,7 @@ impl Clients {
             pace: Cell::new(Pace::Stopped),
             groups: RefCell::new(vec![Group::default()]),
             current: Cell::new(0),
-            clock: Cell::new(0),
+            connections: Cell::new(0),
             outcomes: RefCell::default(),
             unexpected_error: RefCell::default(),
             last_failure: RefCell::default(),
@@ -177,7 +183,7 @@ impl Clients {
     /// The last requests on the current group, for reports.
     pub(crate) fn recent_requests(&self) -> String {
         let history = &self.groups.borrow()[self.current.get()].history;
-        let recent = history.values().skip(history.len().saturating_sub(15));
+        let recent = history.iter().skip(history.len().saturating_sub(15));
         recent.map(Operation::to_string).collect::<Vec<_>>().join("\n")
     }
 
@@ -192,7 +198,7 @@ impl Clients {
             sleep(Duration::from_millis(10)).await;
             let nodes = self.nodes.borrow().clone();
             let node = nodes[rng.below(nodes.len() as u64) as usize];
-            let Some(mut connection) = Connection::open(host, node).await else { continue };
+            let Some(mut connection) = Connection::open(host, node, self.next_connection()).await else { continue };
             while stays || rng.below(20) > 0 {
                 sleep(Duration::from_millis(if rng.below(8) == 0 { rng.below(60) } else { 0 })).await;
                 while !self.is_due(host) {
@@ -215,8 +221,8 @@ impl Clients {
     }
 
     /// Returns `None` if the request failed.
-    async fn send_random(&self, connection: &mut Connection<'_>, rng: &mut Rng) -> Option<Vec<RespValue>> {
-        if self.groups.borrow()[self.current.get()].indeterminate >= MAX_INDETERMINATE {
+    async fn send_random(&self, connection: &mut Connection<'_>, rng: &mut Rng) -> Option<()> {
+        if self.groups.borrow()[self.current.get()].is_full() {
             self.start_group();
         }
         let (group, other) = (self.current.get(), rng.below(self.groups.borrow().len() as u64) as usize);
@@ -224,77 +230,57 @@ impl Clients {
             let read = read_command(KEYS[rng.below(KEYS.len() as u64) as usize]);
             return self.send(connection, other, &self.generator.single(read)).await;
         }
-        let mut request = self.generator.draw(rng);
+        let request = self.generator.draw(rng);
         if request.kind == Kind::Watch {
             let key = KEYS[rng.below(3) as usize];
-            request.commands.insert(0, self.watch(connection, group, key).await?);
+            self.watch(connection, group, key).await?;
         }
         self.send(connection, group, &request).await
     }
 
-    /// Watches and reads a key, and returns the condition for the transaction to commit.
-    async fn watch(&self, connection: &mut Connection<'_>, group: usize, key: &str) -> Option<String> {
-        let replies = connection.ask(&encode_line(&self.prefix(group), &format!("WATCH {key}")), 1).await?;
-        if let RespValue::Error(text) = &replies[0] {
+    /// Watches and reads a key. A failed WATCH is not recorded, because its connection is not used again.
+    async fn watch(&self, connection: &mut Connection<'_>, group: usize, key: &str) -> Option<()> {
+        let request = Request { kind: Kind::Plain, commands: vec![format!("WATCH {key}")] };
+        let begun = connection.begin(&request);
+        let reply = connection.ask(&encode_line(&self.prefix(group), &request.commands[0]), 1).await?.pop()?;
+        if let RespValue::Error(text) = &reply {
             self.note_error(text, "WATCH");
             return None;
         }
+        let operation = Operation { outcome: Outcome::Replied(reply), return_ms: connection.now_ms(), ..begun };
+        self.groups.borrow_mut()[group].history.push(operation);
         // MULTI would end the WATCH.
         let kind = if self.generator.has(Kind::Plain) { Kind::Plain } else { Kind::Script };
-        match &self.send(connection, group, &Request { kind, commands: vec![read_command(key)] }).await?[..] {
-            [RespValue::Bulk(value)] => Some(format!("WATCHED {key} {}", String::from_utf8_lossy(value))),
-            _ => Some(format!("WATCHED {key} -")),
-        }
+        self.send(connection, group, &Request { kind, commands: vec![read_command(key)] }).await
     }
 
-    fn tick(&self) -> u64 {
-        self.clock.set(self.clock.get() + 1);
-        self.clock.get()
+    fn next_connection(&self) -> usize {
+        self.connections.update(|count| count + 1);
+        self.connections.get()
     }
 
-    /// Sends a request and records it. Returns its replies, or `None` if it failed.
-    async fn send(&self, connection: &mut Connection<'_>, group: usize, request: &Request) -> Option<Vec<RespValue>> {
-        let (prefix, called, kind) = (self.prefix(group), self.tick(), request.kind);
-        let note = format!(
-            "{:.3}s {:<5} {:<8}",
-            connection.host.events.now().as_secs_f64(),
-            connection.node,
-            format!("{kind:?}")
-        );
-        let mut operation =
-            Operation { commands: request.commands.clone(), called, returned: None, replies: None, note };
-        self.groups.borrow_mut()[group].history.insert(called, operation.clone());
-        let (bytes, count) = request.encode(&prefix);
-        let mut all = connection.ask(&bytes, count).await.unwrap_or_default();
-        all.iter().for_each(|reply| self.note_errors(reply, &operation));
-        let reply = all.pop().map(collapse_failed_exec);
+    /// Sends a request and records it. Returns `None` if it failed.
+    async fn send(&self, connection: &mut Connection<'_>, group: usize, request: &Request) -> Option<()> {
+        let index = self.groups.borrow()[group].history.len();
+        self.groups.borrow_mut()[group].history.push(connection.begin(request));
+        let (bytes, count) = request.encode(&self.prefix(group));
+        let mut replies = connection.ask(&bytes, count).await.unwrap_or_default();
         let (mut groups, mut outcomes) = (self.groups.borrow_mut(), self.outcomes.borrow_mut());
-        let (group, outcomes) = (&mut groups[group], outcomes.entry(format!("{kind:?}")).or_default());
-        let error = match reply {
-            Some(RespValue::Nil) if kind == Kind::Watch => {
-                group.history.remove(&called);
-                return Some(Vec::new());
-            }
-            Some(RespValue::Error(text)) if text != NO_SUCH_KEY => text,
-            None => "no reply".to_owned(),
-            Some(reply) => {
-                let replies = request.decode(&prefix, reply);
-                // The count that a plain DEL returns is not linearizable.
-                let is_checked = kind != Kind::Plain || !request.commands[0].starts_with("DEL");
-                (operation.returned, operation.replies) = (Some(self.tick()), is_checked.then(|| replies.clone()));
-                group.history.insert(called, operation);
-                outcomes.succeeded += 1;
-                return Some(replies);
-            }
-        };
-        outcomes.failed += 1;
-        self.last_failure.replace(format!("{operation}: {error}"));
-        if is_refusal(&error) || operation.is_read_only() {
-            group.history.remove(&called);
-        } else {
-            group.indeterminate += 1;
+        let (group, outcomes) = (&mut groups[group], outcomes.entry(format!("{:?}", request.kind)).or_default());
+        let operation = &mut group.history[index];
+        replies.iter().for_each(|reply| self.note_errors(reply, operation));
+        if let Some(reply) = replies.pop() {
+            operation.outcome = Outcome::of(operation.request.form, decode(reply));
+            operation.return_ms = connection.now_ms();
         }
-        None
+        if operation.outcome.is_failure() {
+            outcomes.failed += 1;
+            group.indeterminate += usize::from(operation.is_unknown_write());
+            self.last_failure.replace(operation.to_string());
+            return None;
+        }
+        outcomes.succeeded += u64::from(operation.reply().is_some());
+        Some(())
     }
 
     fn note_errors(&self, reply: &RespValue, operation: &Operation) {
@@ -307,7 +293,7 @@ impl Clients {
 
     /// Records any error that faults do not explain, such as CROSSSLOT.
     fn note_error(&self, text: &str, request: &str) {
-        if !REFUSALS.iter().chain(&["TIMEOUT", NO_SUCH_KEY]).any(|code| text.starts_with(code)) {
+        if !EXPECTED_ERRORS.iter().any(|code| text.starts_with(code)) {
             self.unexpected_error.borrow_mut().get_or_insert_with(|| format!("-{text}\nin reply to {request}"));
         }
     }
@@ -318,7 +304,7 @@ impl Clients {
             ProbeJob::DeleteAllKeys => self.current.get()..self.current.get() + 1,
         };
         let run = async |group: usize| {
-            let mut connection = Connection::open(host, probe.node).await?;
+            let mut connection = Connection::open(host, probe.node, self.next_connection()).await?;
             for request in self.probe_requests(probe.job) {
                 self.send(&mut connection, group, &request).await?;
             }

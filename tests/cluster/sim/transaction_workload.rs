@@ -1,12 +1,12 @@
 //! Random transactions, scripts and plain commands on a few keys, and their encoding as requests.
 //!
-//! Commands are written as `checkers/keyspace_model.rs` reads them. Encoding adds a prefix to the keys and pads each
-//! value that ends in `+`; decoding a reply undoes both.
+//! Commands are written as `oracle/model.rs` reads them. Encoding adds a prefix to the keys and pads each
+//! value that ends in `+`; decoding a reply removes the padding.
 
 use std::cell::Cell;
 
-use crate::checkers::keyspace_model::COMPUTED_KEYS;
 use crate::checkers::linearizability::STRIDE;
+use crate::oracle::history::{self, Form};
 use crate::sim::faults::Rng;
 use crate::sim::resp_value::{RespValue, encode_command};
 
@@ -46,7 +46,7 @@ const MULTI_KEY: Templates = &[
     (3, "SUNIONSTORE tA tB t2"),
     (1, "RENAME tA tB"),
     (2, "SMOVE tA tB @"),
-    (1, "SUNION tA tB"),
+    (1, "SINTER tA tB"),
 ];
 /// MSET, MGET and DEL are atomic only here.
 const TRANSACTIONS: Templates = &[
@@ -58,7 +58,9 @@ const TRANSACTIONS: Templates = &[
     (2, "DEL sA sB"),
     (1, "LRANGE l0 0 -1; LRANGE l1 0 -1; LLEN b0; LLEN b1"),
 ];
-const COMPUTED: Templates = &[(2, "INCR n0; GETSET s$ #"), (1, "INCR n0; GET s$; SET sA #"), (1, "INCR sA; INCR s$")];
+/// `$` stands for the previous reply.
+const COMPUTED: Templates =
+    &[(2, "EXISTS sA lA; SET s$ # GET"), (1, "DEL sA; GET s$; SET sB #"), (1, "SADD tA @; INCR s$")];
 
 /// A kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -191,7 +193,7 @@ pub(crate) fn encode_line(prefix: &str, command: &str) -> Vec<u8> {
 impl Request {
     /// Returns the bytes to send and the number of replies to expect.
     pub(crate) fn encode(&self, prefix: &str) -> (Vec<u8>, usize) {
-        let lines: Vec<&str> = self.sent_commands().collect();
+        let lines: Vec<&str> = self.commands.iter().map(String::as_str).collect();
         let lines = match self.kind {
             Kind::Plain | Kind::Command => lines,
             Kind::Multi | Kind::Watch => [&["MULTI"], &lines[..], &["EXEC"]].concat(),
@@ -200,17 +202,24 @@ impl Request {
         (lines.iter().flat_map(|line| encode_line(prefix, line)).collect(), lines.len())
     }
 
-    fn sent_commands(&self) -> impl Iterator<Item = &str> {
-        self.commands.iter().map(String::as_str).filter(|command| !command.starts_with("WATCHED"))
+    /// The request as the oracle's model reads it.
+    pub(crate) fn modelled(&self) -> history::Request {
+        let form = match self.kind {
+            Kind::Plain | Kind::Command => Form::Plain,
+            Kind::Multi => Form::Multi,
+            Kind::Watch => Form::Watched,
+            Kind::Script | Kind::Computed => Form::Pcall,
+        };
+        history::Request::parse(form, &self.commands.join("; "))
     }
 
     /// An EVAL that runs the commands and returns their replies, like EXEC.
     fn encode_script(&self, prefix: &str) -> Vec<u8> {
         let (mut keys, mut arguments, mut script) = (Vec::new(), Vec::new(), "local r = {}".to_owned());
-        for command in self.sent_commands() {
+        for command in &self.commands {
             let mut expression = |word: &str| {
                 if let Some(family) = word.strip_suffix('$') {
-                    return format!("'{prefix}{family}' .. r[#r] % {COMPUTED_KEYS}");
+                    return format!("'{prefix}{family}' .. r[#r]");
                 }
                 let is_declared = self.kind == Kind::Script && KEYS.contains(&word);
                 let (name, list) = if is_declared { ("KEYS", &mut keys) } else { ("ARGV", &mut arguments) };
@@ -224,32 +233,13 @@ impl Request {
         let head = ["EVAL".to_owned(), script + " return r", keys.len().to_string()];
         encode_command(&head.into_iter().chain(keys).chain(arguments).map(String::into_bytes).collect::<Vec<_>>())
     }
-
-    /// Turns the last reply to this request into one reply per command, as the model gives them.
-    pub(crate) fn decode(&self, prefix: &str, reply: RespValue) -> Vec<RespValue> {
-        let mut replies = match (self.kind, strip(prefix, reply)) {
-            (Kind::Plain | Kind::Command, reply) => vec![reply],
-            (_, RespValue::Array(replies)) => replies,
-            (_, reply) => vec![reply],
-        };
-        for (command, reply) in self.sent_commands().zip(&mut replies) {
-            match reply {
-                RespValue::Array(members) if command.starts_with(['S', 'K']) => members.sort(),
-                _ => {}
-            }
-        }
-        replies
-    }
 }
 
-/// Removes key prefixes and padding. Anything else, such as truncated padding, stays and fails the check.
-fn strip(prefix: &str, reply: RespValue) -> RespValue {
+/// Removes padding. Truncated padding stays and fails the check.
+pub(crate) fn decode(reply: RespValue) -> RespValue {
     match reply {
-        RespValue::Array(list) => RespValue::Array(list.into_iter().map(|reply| strip(prefix, reply)).collect()),
-        RespValue::Bulk(bytes) => {
-            let short = bytes.strip_prefix(prefix.as_bytes()).or_else(|| bytes.strip_suffix(&[b'+'; PADDED_BYTES]));
-            RespValue::Bulk(short.unwrap_or(&bytes).to_vec())
-        }
+        RespValue::Array(list) => RespValue::Array(list.into_iter().map(decode).collect()),
+        RespValue::Bulk(bytes) => RespValue::Bulk(bytes.strip_suffix(&[b'+'; PADDED_BYTES]).unwrap_or(&bytes).to_vec()),
         other => other,
     }
 }
