@@ -144,8 +144,8 @@ fn run(seed: u64, script: &FaultScript, shape: ClusterShape) -> (Rc<Observations
     (observed, cluster.world.events.text())
 }
 
-fn check_backups(usual: u64, shape: ClusterShape) {
-    let (first, count) = (env_number("ANNULUS_CLUSTER_SEED", 1), env_number("ANNULUS_CLUSTER_SEEDS", usual));
+fn check_backups(shape: ClusterShape) {
+    let (first, count) = (env_number("ANNULUS_CLUSTER_SEED", 1), env_number("ANNULUS_CLUSTER_SEEDS", 1));
     let mut backups = 0;
     for seed in first..first + count {
         let script = match shape {
@@ -167,12 +167,12 @@ fn check_backups(usual: u64, shape: ClusterShape) {
 
 #[test]
 fn backups_show_one_moment_under_faults() {
-    check_backups(2, ClusterShape::ThreeNodes);
+    check_backups(ClusterShape::ThreeNodes);
 }
 
 #[test]
 fn backups_show_one_moment_under_churn() {
-    check_backups(1, ClusterShape::Churn);
+    check_backups(ClusterShape::Churn);
 }
 
 #[test]

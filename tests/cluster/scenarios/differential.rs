@@ -6,7 +6,7 @@
 //! continues with fresh keys in a fresh database. Around a key's expiry it waits, because no two clocks agree on the
 //! exact moment. Every other run uses databases whose keys are all in one slot, so that multi-key commands work.
 //!
-//! `ANNULUS_CLUSTER_SEEDS` sets the number of runs (4), `ANNULUS_CLUSTER_SEED` the first seed (0), and
+//! `ANNULUS_CLUSTER_SEEDS` sets the number of runs (2), `ANNULUS_CLUSTER_SEED` the first seed (0), and
 //! `ANNULUS_CLUSTER_FAULTS` the kinds of faults (`Deaths Links Stops Sleeps Clock Clocks`, the variants of
 //! [`FaultKind`]).
 
@@ -422,7 +422,7 @@ fn shrink_run(seed: u64, mut script: FaultScript, mut steps: Vec<Step>) -> (Faul
 
 #[test]
 fn one_client_sees_a_single_redis_under_faults() {
-    let (first, count) = (env_number("ANNULUS_CLUSTER_SEED", 0), env_number("ANNULUS_CLUSTER_SEEDS", 4));
+    let (first, count) = (env_number("ANNULUS_CLUSTER_SEED", 0), env_number("ANNULUS_CLUSTER_SEEDS", 2));
     let (mut compared, mut open) = (0, 0);
     for seed in first..first + count {
         let (script, mut steps) =

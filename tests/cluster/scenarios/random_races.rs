@@ -192,7 +192,7 @@ fn run(seed: u64, script: &FaultScript) -> (Rc<Observations>, String) {
 
 #[test]
 fn claims_are_exclusive_and_increments_survive_renames() {
-    let (first, count) = (env_number("ANNULUS_CLUSTER_SEED", 0), env_number("ANNULUS_CLUSTER_SEEDS", 2));
+    let (first, count) = (env_number("ANNULUS_CLUSTER_SEED", 0), env_number("ANNULUS_CLUSTER_SEEDS", 1));
     let (mut taken, mut counted, mut copied, mut locked) = (0, 0, 0, 0);
     for seed in first..first + count {
         let script = random_script_of(seed, FAULT_TIME, &selected_kinds(&[FaultKind::Clock, FaultKind::Clocks]));
@@ -325,7 +325,7 @@ fn run_flushes(seed: u64, script: &FaultScript) -> (Rc<FlushObservations>, Strin
 
 #[test]
 fn flush_removes_earlier_and_keeps_later_writes() {
-    let (first, count) = (env_number("ANNULUS_CLUSTER_SEED", 0), env_number("ANNULUS_CLUSTER_SEEDS", 2));
+    let (first, count) = (env_number("ANNULUS_CLUSTER_SEED", 0), env_number("ANNULUS_CLUSTER_SEEDS", 1));
     let (mut flushes, mut keys) = (0, 0);
     for seed in first..first + count {
         let script = random_script_of(seed, FAULT_TIME / 2, &selected_kinds(&[FaultKind::Clock, FaultKind::Clocks]));

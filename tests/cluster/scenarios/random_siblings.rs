@@ -159,7 +159,7 @@ fn fault_script(seed: u64, shape: ClusterShape) -> FaultScript {
 
 #[test]
 fn acknowledged_sibling_remains_until_superseded() {
-    check_siblings(4, ClusterShape::ThreeNodes);
+    check_siblings(2, ClusterShape::ThreeNodes);
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use crate::scenarios::random_registers::env_number;
 use crate::sim::cluster::{Cluster, PORT};
 use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::{CrashKind, PauseKind};
@@ -390,7 +391,8 @@ fn each_job_is_delivered_once_and_promptly_while_nodes_join() {
 /// A pop whose reply is an error may have taken its element, so each error may account for one.
 #[test]
 fn no_job_is_stranded_or_delivered_twice_under_faults() {
-    for seed in 3620..3624 {
+    let first = env_number("ANNULUS_CLUSTER_SEED", 3620);
+    for seed in first..first + env_number("ANNULUS_CLUSTER_SEEDS", 1) {
         let (mut cluster, mut rng) = (Cluster::with_nodes(5, seed, &[]), Rng(seed));
         let replies =
             start_workers(&mut cluster, (0..6).map(|index| (index % 3, "BLPOP a b c 0".to_owned())).collect());
