@@ -10,8 +10,8 @@
 //!   `sim/faults.rs` and `sim/churn.rs` generate faults.
 //! - The oracle: `oracle/mod.rs` checks that one Redis could have produced the history of a random mix of commands,
 //!   limits and faults.
-//! - The checkers: `checkers/register.rs` checks histories of GET, SET and DEL. `checkers/linearizability.rs` also
-//!   checks updates, against the model in `checkers/key_model.rs`.
+//! - The single-key checker: `checkers/linearizability.rs` checks histories with too many unknown outcomes for the
+//!   oracle's search, against the model in `checkers/key_model.rs`.
 //! - The scenarios: hand-written schedules, such as `scenarios/schedules.rs` and `scenarios/ballots.rs`, and
 //!   runs with random clients and faults, such as `scenarios/random_registers.rs`, `scenarios/random_updates.rs` and
 //!   `scenarios/mixed_writes.rs`. `scenarios/differential.rs` compares a cluster with a standalone node.
@@ -104,7 +104,7 @@
 //! | an "ignored" answer does not count as stored | `ignored_write_back_goes_to_another_member` |
 //! | expiry is evaluated by the greatest clock, and the greatest version wins, expired or not | `winner_expired_by_the_latest_clock_hides_its_sibling`, `replaced_value_stays_hidden_after_expiry` |
 //! | GET, SET and DEL at QUORUM are linearizable | `registers_are_linearizable_under_faults` |
-//! | updates are linearizable together with them | `updates_are_linearizable_under_faults`, `lock_is_exclusive_and_counter_values_are_unique` |
+//! | updates are linearizable together with them | `updates_are_linearizable_under_faults`, `histories_are_those_of_a_single_redis` |
 //! | **5 Durability** | |
 //! | local and remote acknowledgements wait for the disk | `acknowledged_write_survives_total_power_loss`, `acknowledged_writes_survive_power_loss` |
 //! | a sync that finds no difference still ends with fsyncs | `retried_sync_fsyncs_what_was_sent_before`, `retried_sync_fsyncs_what_was_received_before` |
