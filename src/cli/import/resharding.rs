@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use annulus_base::types::plain;
 
 use crate::cli::Access;
+use crate::cli::client::ErrorReply;
 use crate::cli::import::connections::into_bytes;
 use crate::cli::import::error::LiveError;
 use crate::cli::import::source::{Primary, SourceClient, join_address, source_error};
@@ -45,7 +46,7 @@ pub(super) struct ClusterNodes(String);
 
 impl ClusterNodes {
     pub(super) async fn read(server: &mut SourceClient) -> io::Result<ClusterNodes> {
-        let reply = into_bytes(server.call(&["CLUSTER", "NODES"]).await?)?;
+        let reply = into_bytes(server.call(&["CLUSTER", "NODES"]).await.map_err(name_missing_permission)?)?;
         Ok(ClusterNodes(String::from_utf8_lossy(&reply).into_owned()))
     }
 
@@ -62,6 +63,16 @@ impl ClusterNodes {
             .flat_map(|line| line.slots)
             .find_map(|word| word.strip_prefix('[')?.split('-').next()?.parse().ok())
     }
+}
+
+/// No other command shows open slots, so the import cannot go on without this one.
+fn name_missing_permission(error: io::Error) -> io::Error {
+    if !ErrorReply::text_of(&error).is_some_and(|why| why.starts_with("NOPERM ")) {
+        return error;
+    }
+    let advice = "The import needs CLUSTER NODES to notice slots that are moving: grant its user `+cluster|nodes` on every \
+                  server of the source, including replicas";
+    io::Error::new(io::ErrorKind::PermissionDenied, format!("{error}. {advice}"))
 }
 
 /// Fails if keys may be elsewhere than at the `owners` of their slots, or a primary cannot be asked.

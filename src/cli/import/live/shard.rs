@@ -16,7 +16,7 @@ use crate::cli::import::live::console::Console;
 use crate::cli::import::live::spool::Spool;
 use crate::cli::import::reader::RdbReader;
 use crate::cli::import::resharding::ClusterNodes;
-use crate::cli::import::source::{Primary, Slots, SourceClient, info_field};
+use crate::cli::import::source::{Primary, Slots, SourceClient, info_field, source_error};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// With more samples than this, every second one is dropped.
@@ -136,9 +136,16 @@ impl Shard {
         let asked_at = Instant::now();
         let info = server.info("replication").await?;
         // Before the slots are read, so that a migration which has begun by this offset shows in one of the two.
-        if self.slots.is_cluster() && ClusterNodes::read(server).await?.open_slot().is_some() {
-            self.fail(LiveError::slots_moved());
-            return Ok(());
+        if self.slots.is_cluster() {
+            let failure = match ClusterNodes::read(server).await {
+                // Each server has its own users, so a promoted replica may lack the permission.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Some(source_error(&address, &error)),
+                nodes => nodes?.open_slot().map(|_| LiveError::slots_moved()),
+            };
+            if let Some(failure) = failure {
+                self.fail(failure);
+                return Ok(());
+            }
         }
         if self.slots.is_cluster() && !self.locate(&server.primaries().await?, console) {
             return Ok(());
