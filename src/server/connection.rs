@@ -238,6 +238,9 @@ impl Connection {
             if self.reactor.buffers.is_full() && self.pending_login.is_none() {
                 Box::pin(self.wait_for_budget(&mut work)).await?;
             }
+            if self.is_fence_due() {
+                Box::pin(self.check_fence(&mut work)).await?;
+            }
             // The box reuses the allocation that the previous connection just freed, so it is already in the CPU cache.
             let executed = Box::pin(self.execute_next(&mut work)).await?;
             self.session.client.end_execution();

@@ -21,6 +21,7 @@ mod buffer_pool;
 mod cache_mode;
 mod connection;
 mod evictable;
+mod fence;
 mod forward;
 mod http;
 mod lifecycle;

@@ -1,5 +1,6 @@
 //! Per-connection session state, the registry of all connections, and pub/sub and MONITOR subscriptions.
 
+mod fence;
 mod levels;
 mod monitors;
 mod outbox;
@@ -12,6 +13,7 @@ mod tracking;
 mod transaction;
 mod user;
 
+pub(crate) use fence::{FENCE_LEASE, SessionFence};
 pub(crate) use levels::{DEFAULT_LEVEL, LevelChoice, SessionLevels};
 pub(crate) use monitors::{CommandSource, Monitors, ScriptTrace, monitor_line};
 pub(crate) use pause::{PauseMode, PauseState};

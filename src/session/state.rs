@@ -9,6 +9,7 @@ use annulus_model::quorum::ConsistencyLevel;
 use annulus_resp::AuthState;
 use smallvec::SmallVec;
 
+use crate::session::fence::SessionFence;
 use crate::session::levels::SessionLevels;
 use crate::session::pubsub::{SubscriptionKind, Subscriptions};
 use crate::session::registry::Client;
@@ -112,6 +113,8 @@ pub(crate) struct Session {
     pub protocol: u8,
     /// Whether commands other than AUTH, HELLO, QUIT and RESET are allowed.
     pub trust: AuthState,
+    /// Set by `HELLO ... FENCE`.
+    pub fence: Option<Box<SessionFence>>,
     /// Which replies are sent.
     pub replies: ReplyMode,
     /// Commands queued since `MULTI`.
@@ -153,6 +156,7 @@ impl Session {
             database: Database(0),
             protocol: 2,
             trust,
+            fence: None,
             replies: ReplyMode::default(),
             queue: None,
             levels,
@@ -261,6 +265,7 @@ impl Session {
         self.levels.reset();
         self.receipts.set_enabled(false);
         self.trust = trust;
+        self.fence = None;
         self.replies.reset();
         self.client.set_name(String::new());
     }

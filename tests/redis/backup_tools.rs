@@ -1,5 +1,11 @@
 //! Tests of `annulus backup`, `export` and `restore` beside other tools. `compat/backup` tests them on clusters.
 
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
 use crate::command_line::annulus;
 use crate::server::Server;
 
@@ -51,4 +57,140 @@ fn copies_taken_during_an_import_have_real_ttls() {
         }
         client.line("SET annulus:unfinished-import {}");
     }
+}
+
+/// Starts a proxy for `server` that stops a request just before `text`. Returns its address, and a channel with a handle
+/// for each such request. Dropping the handle lets the rest pass, and dropping the channel all later requests.
+fn delaying_proxy(server: &Server, text: &'static str) -> (String, Receiver<Sender<()>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = listener.local_addr().expect("it is bound").to_string();
+    let port = server.port();
+    let (report, delayed) = channel();
+    let relay = move |mut client: TcpStream| -> io::Result<()> {
+        let mut node = TcpStream::connect(("127.0.0.1", port))?;
+        let (mut from, mut to) = (node.try_clone()?, client.try_clone()?);
+        thread::spawn(move || {
+            drop(io::copy(&mut from, &mut to));
+            to.shutdown(Shutdown::Both)
+        });
+        let mut buffer = [0; 4096];
+        while let Ok(length @ 1..) = client.read(&mut buffer) {
+            let (handle, released) = channel();
+            let found = buffer[..length].windows(text.len()).position(|bytes| bytes == text.as_bytes());
+            let (head, rest) = buffer[..length].split_at(found.unwrap_or(length));
+            node.write_all(head)?;
+            if found.is_some() && report.send(handle).is_ok() {
+                released.recv().expect_err("the handle is only dropped");
+            }
+            node.write_all(rest)?;
+        }
+        node.shutdown(Shutdown::Write)
+    };
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let relay = relay.clone();
+            thread::spawn(move || relay(client));
+        }
+    });
+    (address, delayed)
+}
+
+fn fill(server: &Server, word: &str) {
+    let mut client = server.connect();
+    client.line(&format!("SET string {word}-string"));
+    client.line(&format!("HSET hash field {word}-field"));
+    let library = format!("#!lua name=l\nredis.register_function('f', function() return '{word}-code' end)");
+    client.call(&[b"FUNCTION", b"LOAD", b"REPLACE", library.as_bytes()]);
+}
+
+fn check_filled(server: &Server, word: &str) {
+    server.connect().check(&[
+        ("GET string", &format!("$10\r\n{word}-string\r\n")),
+        ("HGET hash field", &format!("$9\r\n{word}-field\r\n")),
+        ("FCALL f 0", &format!("$8\r\n{word}-code\r\n")),
+        ("EXISTS annulus:unfinished-restore", ":0\r\n"),
+    ]);
+}
+
+fn wait_until_others_disconnect(server: &Server) {
+    let begun = Instant::now();
+    let mut client = server.connect();
+    while !client.line("INFO clients").contains("connected_clients:1\r\n") {
+        assert!(begun.elapsed() < Duration::from_secs(60), "a connection stays open");
+        thread::sleep(Duration::from_millis(10));
+    }
+}
+
+fn old_backup() -> tempfile::TempDir {
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let source = Server::start();
+    fill(&source, "old");
+    run_at(&source, &["backup", "--to", temp_dir.path().to_str().expect("a short path")]);
+    temp_dir
+}
+
+#[test]
+fn delayed_restore_writes_nothing_after_another_has_finished() {
+    let temp_dir = old_backup();
+    let backups = temp_dir.path().to_str().expect("a short path");
+    thread::scope(|scope| {
+        for text in ["\r\nNX\r\n", "FENCE", "IFEQ", "old-code", "old-string", "old-field"] {
+            scope.spawn(move || {
+                let target = Server::start();
+                let (proxy, delayed) = delaying_proxy(&target, text);
+                let first = scope.spawn(move || annulus(&["restore", "--from", backups, "--at", &proxy]));
+                let request = delayed.recv_timeout(Duration::from_secs(60)).expect("the restore sends it");
+                run_at(&target, &["restore", "--from", backups]);
+                fill(&target, "new");
+                drop((delayed, request));
+                let (code, output) = first.join().expect("the restore ends");
+                assert_eq!(code, Some(2), "{text}: {output}");
+                wait_until_others_disconnect(&target);
+                check_filled(&target, "new");
+            });
+        }
+    });
+}
+
+#[test]
+fn restore_needs_no_permission_for_its_fence() {
+    let temp_dir = old_backup();
+    let backups = temp_dir.path().to_str().expect("a short path");
+    let target = Server::start();
+    let user = "ACL SETUSER tool on >secret ~* +info +select +scan +type +get +set +del +restore +function|load";
+    target.connect().check(&[(user, "+OK\r\n")]);
+    let output = run_at(&target, &["restore", "--from", backups, "--user", "tool", "--requirepass", "secret"]);
+    assert!(!output.contains("older release"), "{output}");
+    check_filled(&target, "old");
+}
+
+#[test]
+fn fence_closes_a_connection_unless_its_user_can_read_the_prefix() {
+    let server = Server::start();
+    let mut admin = server.connect();
+    for line in ["MSET claim mine:1 hidden mine:1", "RPUSH claims mine", "ACL SETUSER app on nopass ~c* +@all"] {
+        admin.line(line);
+    }
+    for (fence, reply) in [
+        ("claim mine", ":1"),
+        ("claim yours", "-FENCED"),
+        ("claimed ''", "-FENCED"),
+        ("claims ''", "-FENCED"),
+        ("hidden mine", "-NOPERM"),
+        ("hidden yours", "-NOPERM"),
+    ] {
+        let mut client = server.connect();
+        assert!(client.line(&format!("HELLO 2 AUTH app any FENCE {fence}")).starts_with('*'));
+        assert!(client.line("INCR count").starts_with(reply), "{fence}");
+        assert!(reply == ":1" || client.is_closed(), "{fence}");
+    }
+    admin.check(&[
+        ("GET count", "$1\r\n1\r\n"),
+        ("MULTI", "+OK\r\n"),
+        ("HELLO 2 FENCE claim yours", "+QUEUED\r\n"),
+        ("EXEC", "*1\r\n-ERR Syntax error in HELLO option 'FENCE'\r\n"),
+        ("CONFIG SET requirepass secret", "+OK\r\n"),
+    ]);
+    server.connect().check(&[("HELLO 2 FENCE claim", "-ERR Syntax error in HELLO option 'FENCE'\r\n")]);
+    assert!(server.connect().line("HELLO 2 FENCE claim mine").starts_with("-NOAUTH"));
 }

@@ -50,7 +50,9 @@ pub(super) async fn restore(
     if wanted.is_none() {
         check_one_cluster(location, &manifest).await?;
     }
-    check_target(&mut target, &manifest).await?;
+    if check_target(&mut target, &manifest).await?.is_none() {
+        check_empty(&mut target, None).await?;
+    }
     verify(location, &manifest).await?;
 
     // Verifying can take hours, so the connection and the check are renewed.
@@ -59,23 +61,22 @@ pub(super) async fn restore(
     if earlier.is_some() {
         print(&format!("resuming the restore of backup {id}"));
     }
-    let marker = RestoreMarker::claim(&mut target, (&id, manifest.ranges.len()), earlier).await?;
-    let skipped_libraries = restore_libraries(&mut target, &manifest, skips_refused).await?;
+    let marker = RestoreMarker::claim(&mut target, &id, earlier).await?;
     let shared = Arc::new(Restore {
         location: location.clone(),
         place: place.to_owned(),
         access: access.clone(),
         skipped: skips_refused.then(AtomicU64::default),
-        marker: Mutex::new(marker),
+        marker: Mutex::new(marker.clone()),
         large_values: Semaphore::new(LARGE_VALUE_MEGABYTES),
         progress: Progress::new("restoring", manifest.keys()),
     });
-    let sent = shared.send_all(&manifest, &mut target).await;
+    let written = shared.write_all(&manifest, &mut target).await;
     shared.progress.clear();
-    sent.map_err(|error| match error {
-        BackupError::Refused(_) => error,
-        _ => BackupError::Failed(format!("{error}\nThe restore is incomplete. Run the command again to resume it.")),
-    })?;
+    let skipped_libraries = match written {
+        Ok(skipped) => skipped,
+        Err(error) => return Err(marker.explain(&mut target, error).await),
+    };
     match (shared.skipped.as_ref().map_or(0, |skipped| skipped.load(Ordering::Relaxed)), skipped_libraries) {
         (0, 0) => Ok(manifest),
         (keys, libraries) => {
@@ -121,7 +122,7 @@ async fn check_one_cluster(location: &Location, latest: &Manifest) -> Result<()>
     Ok(())
 }
 
-/// Checks that the cluster may receive the backup. Returns the marker if it has received a part of it.
+/// Checks that the cluster, if it is empty, may receive the backup. Returns the marker if it has received a part of it.
 async fn check_target(target: &mut KeySender, manifest: &Manifest) -> Result<Option<RestoreMarker>> {
     let refused = |why: String| Err(BackupError::Refused(why));
     let OwnedFrame::BulkString(info) = target.call_with_retry(&[b"INFO", b"cluster"]).await? else {
@@ -134,32 +135,35 @@ async fn check_target(target: &mut KeySender, manifest: &Manifest) -> Result<Opt
         return refused(format!("backup {id} was taken from this cluster; restore it into a new one"));
     }
     match RestoreMarker::read(target).await? {
-        Some(marker) if marker.backup == *id => return Ok(Some(marker)),
-        Some(RestoreMarker { backup, .. }) => {
-            return refused(format!(
-                "the cluster holds an unfinished restore of backup {}; resume that, or restore {id} into a new cluster",
-                plain(&backup)
-            ));
-        }
-        None => {}
+        Some(RestoreMarker { backup, .. }) if backup != *id => refused(format!(
+            "the cluster holds an unfinished restore of backup {}; resume that, or restore {id} into a new cluster",
+            plain(&backup)
+        )),
+        marker => Ok(marker),
     }
+}
+
+/// Refuses a cluster that has keys, apart from `own_key` in database 0.
+async fn check_empty(target: &mut KeySender, own_key: Option<&[u8]>) -> Result<()> {
     for database in 0..DATABASES {
         target.select(database.into());
-        if has_keys(target).await? {
-            return refused(format!("the cluster is not empty (database {database} has keys); restore into a new one"));
+        if has_keys(target, own_key.filter(|_| database == 0)).await? {
+            let why = format!("the cluster is not empty (database {database} has keys); restore into a new one");
+            return Err(BackupError::Refused(why));
         }
     }
-    Ok(None)
+    Ok(())
 }
 
 /// Scans the selected database, because DBSIZE is approximate.
-async fn has_keys(target: &mut KeySender) -> Result<bool> {
+async fn has_keys(target: &mut KeySender, ignored: Option<&[u8]>) -> Result<bool> {
+    let is_ignored = |key: &OwnedFrame| matches!(key, OwnedFrame::BulkString(key) if Some(&key[..]) == ignored);
     let mut cursor = b"0".to_vec();
     loop {
         let reply = target.call_with_retry(&[b"SCAN", &cursor, b"COUNT", b"1000"]).await?;
         let OwnedFrame::Array(reply) = reply else { return Err(unexpected_reply().into()) };
         match reply.as_slice() {
-            [_, OwnedFrame::Array(keys)] if !keys.is_empty() => return Ok(true),
+            [_, OwnedFrame::Array(keys)] if !keys.iter().all(is_ignored) => return Ok(true),
             [OwnedFrame::BulkString(next), _] if next == b"0" => return Ok(false),
             [OwnedFrame::BulkString(next), _] => cursor.clone_from(next),
             _ => return Err(unexpected_reply().into()),
@@ -180,6 +184,36 @@ struct Restore {
 }
 
 impl Restore {
+    /// Does everything that follows the claim. Returns how many libraries it has skipped.
+    async fn write_all(self: &Arc<Self>, manifest: &Manifest, target: &mut KeySender) -> Result<usize> {
+        let incomplete = |error: BackupError| match error {
+            BackupError::Refused(_) => error,
+            _ => {
+                BackupError::Failed(format!("{error}\nThe restore is incomplete. Run the command again to resume it."))
+            }
+        };
+        self.begin(manifest, target).await.map_err(incomplete)?;
+        let skipped = restore_libraries(target, manifest, self.skipped.is_some()).await?;
+        self.send_all(manifest, target).await.map_err(incomplete)?;
+        Ok(skipped)
+    }
+
+    /// Checks once more that the cluster is empty: another restore may have run from start to end before the claim.
+    async fn begin(&self, manifest: &Manifest, target: &mut KeySender) -> Result<()> {
+        let mut marker = self.marker.lock().clone();
+        if marker.positions.is_empty() {
+            let checked = check_empty(target, Some(MARKER_KEY)).await;
+            if matches!(checked, Err(BackupError::Refused(_))) {
+                marker.remove(target).await?;
+            }
+            checked?;
+        }
+        marker.positions.resize(manifest.ranges.len(), Vec::new());
+        marker.save(target).await?;
+        *self.marker.lock() = marker;
+        Ok(())
+    }
+
     /// Sends all ranges while it records their progress, and then removes the marker.
     async fn send_all(self: &Arc<Self>, manifest: &Manifest, target: &mut KeySender) -> Result<()> {
         let jobs = manifest.ranges.iter().cloned().enumerate().map(|(index, range)| {
@@ -205,6 +239,7 @@ impl Restore {
         let mut merge = LayerMerge::open(&self.location, &range.layers, 0).await?;
         let chunks = Arc::new(Mutex::new(ChunkReader::new(&self.location, range.packs)?));
         let mut sender = KeySender::connect(&self.place, &self.access).await?;
+        sender.set_fence(Some(self.marker.lock().fence()));
         let restored = self.marker.lock().positions[index].clone();
         let (mut keys, mut bytes, mut last_checkpoint) = (0, 0, Instant::now());
         while let Some(versions) = merge.next().await? {

@@ -1,20 +1,24 @@
 //! The key in which an unfinished restore records its progress.
 //!
 //! It lives in the target cluster, so that a restore can be resumed from any machine and needs no writable storage. It
-//! also distinguishes a half-restored cluster from one that is in use.
+//! also distinguishes a half-restored cluster from one that is in use, and is the fence for all writes of a restore.
 
 use std::io;
+use std::time::Duration;
 
 use annulus_env::Random as _;
 use annulus_env::os::OsRandom;
 use redis_protocol::resp2::types::OwnedFrame;
 use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
 
 use crate::cli::backup::error::{BackupError, Result};
-use crate::cli::import::KeySender;
+use crate::cli::import::{Fence, KeySender, TAKEOVER_DELAY};
 
 /// The name of the key, in database 0.
 pub(super) const MARKER_KEY: &[u8] = annulus_kv::replica::RESTORE_MARKER_KEY;
+/// How long a restore that has failed tries to find out whether another has taken over.
+const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The value of the key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -22,7 +26,8 @@ pub(super) struct RestoreMarker {
     pub(super) backup: String,
     /// Identifies the process that is restoring. One that resumes takes over, and the other stops.
     run: u64,
-    /// For each range, the position up to which all keys have been restored.
+    /// For each range, the position up to which all keys have been restored. Empty until the cluster has been found
+    /// empty with the marker in place.
     pub(super) positions: Vec<Vec<u8>>,
 }
 
@@ -39,40 +44,81 @@ impl RestoreMarker {
         }
     }
 
-    /// Creates the marker of a backup with this many ranges, or takes over that of an earlier run.
+    /// Creates the marker of a backup, or takes over that of an earlier run and waits until that cannot write. Fences
+    /// `target`.
     pub(super) async fn claim(
         target: &mut KeySender,
-        (backup, ranges): (&str, usize),
-        earlier: Option<RestoreMarker>,
+        backup: &str,
+        mut earlier: Option<RestoreMarker>,
     ) -> Result<RestoreMarker> {
-        let condition = if earlier.is_some() { b"XX" } else { b"NX" };
-        let mut positions = earlier.map(|marker| marker.positions).unwrap_or_default();
-        positions.resize(ranges, Vec::new());
-        let marker = RestoreMarker { backup: backup.to_owned(), run: OsRandom.next_u64(), positions };
-        marker.write(target, condition).await?;
+        let mut marker = RestoreMarker { backup: backup.to_owned(), run: OsRandom.next_u64(), positions: Vec::new() };
+        let takes_over = earlier.is_some();
+        if !takes_over {
+            marker.write(target, &[b"NX"]).await?;
+        }
+        while let Some(replaced) = earlier {
+            marker.positions.clone_from(&replaced.positions);
+            marker.write(target, &[b"IFEQ", &replaced.json()]).await?;
+            // The earlier run may just have recorded more progress.
+            earlier = RestoreMarker::read(target)
+                .await?
+                .filter(|found| found.run == replaced.run && found.positions != replaced.positions);
+        }
         marker.check_owner(target).await?;
+        if takes_over {
+            sleep(TAKEOVER_DELAY).await;
+        }
+        target.set_fence(Some(marker.fence()));
         Ok(marker)
     }
 
+    pub(super) fn fence(&self) -> Fence {
+        let backup = serde_json::Value::from(self.backup.as_str());
+        let prefix = format!(r#"{{"backup":{backup},"run":{},"#, self.run);
+        assert!(self.json().starts_with(prefix.as_bytes()), "a marker starts with its owner");
+        Fence { key: MARKER_KEY, prefix }
+    }
+
     pub(super) async fn save(&self, target: &mut KeySender) -> Result<()> {
-        self.check_owner(target).await?;
-        Ok(self.write(target, b"XX").await?)
+        let stored = self.check_owner(target).await?;
+        Ok(self.write(target, &[b"IFEQ", &stored.json()]).await?)
     }
 
     pub(super) async fn remove(&self, target: &mut KeySender) -> Result<()> {
         self.check_owner(target).await?;
-        target.call_with_retry(&[b"DEL", MARKER_KEY]).await?;
-        Ok(())
+        let Err(error) = target.call_with_retry(&[b"DEL", MARKER_KEY]).await else { return Ok(()) };
+        // If an attempt that timed out has removed the key, the fence refuses the next one.
+        target.set_fence(None);
+        if matches!(RestoreMarker::read(target).await, Ok(None)) { Ok(()) } else { Err(error.into()) }
     }
 
-    async fn write(&self, target: &mut KeySender, condition: &[u8]) -> io::Result<()> {
+    /// Returns the reason to report for `error`. A fence that no longer holds can look like any broken connection.
+    pub(super) async fn explain(&self, target: &mut KeySender, error: BackupError) -> BackupError {
+        if matches!(error, BackupError::Refused(_)) {
+            return error;
+        }
+        target.set_fence(None);
+        match timeout(EXPLAIN_TIMEOUT, self.check_owner(target)).await {
+            Ok(Err(superseded @ BackupError::Refused(_))) => superseded,
+            _ => error,
+        }
+    }
+
+    fn json(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("it has no maps")
+    }
+
+    async fn write(&self, target: &mut KeySender, condition: &[&[u8]]) -> io::Result<()> {
+        let json = self.json();
+        let set: [&[u8]; 3] = [b"SET", MARKER_KEY, &json];
         target.select(0);
-        target.call_with_retry(&[b"SET", MARKER_KEY, &serde_json::to_vec(self)?, condition]).await.map(drop)
+        target.call_with_retry(&[&set[..], condition].concat()).await.map(drop)
     }
 
-    async fn check_owner(&self, target: &mut KeySender) -> Result<()> {
+    /// Returns the stored marker, if it is that of this process.
+    async fn check_owner(&self, target: &mut KeySender) -> Result<RestoreMarker> {
         let why = match RestoreMarker::read(target).await? {
-            Some(found) if found.run == self.run => return Ok(()),
+            Some(found) if found.run == self.run => return Ok(found),
             Some(_) => "another `annulus restore` is writing to this cluster, so this one has stopped",
             None => {
                 "another `annulus restore` has finished meanwhile, or the cluster was flushed; this one has stopped"

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cli::Access;
 use crate::cli::client::{ErrorReply, NodeClient, unexpected_reply};
+use crate::cli::import::fence::{FENCED, Fence};
 use crate::cli::import::large::encode_request;
 use crate::cli::import::source::parse_slots;
 
@@ -32,6 +33,7 @@ pub(super) struct Connections {
     addresses: Vec<String>,
     access: Access,
     fails_over: bool,
+    fence: Option<Fence>,
     open: Vec<Connection>,
 }
 
@@ -43,7 +45,13 @@ struct Connection {
 impl Connections {
     pub(super) async fn open(address: &str, access: &Access) -> io::Result<Connections> {
         let open = vec![Connection::open(address, access).await?];
-        Ok(Connections { addresses: vec![address.to_owned()], access: access.clone(), fails_over: false, open })
+        Ok(Connections {
+            addresses: vec![address.to_owned()],
+            access: access.clone(),
+            fails_over: false,
+            fence: None,
+            open,
+        })
     }
 
     /// Opens connections that outlive their node. When one breaks, its requests are answered with `TIMEOUT`, and the
@@ -60,12 +68,24 @@ impl Connections {
                 addresses.push(member);
             }
         }
-        Ok(Connections { addresses, access: access.clone(), fails_over: true, open: vec![first] })
+        Ok(Connections { addresses, access: access.clone(), fails_over: true, fence: None, open: vec![first] })
     }
 
     /// Returns independent connections to the same nodes, which are opened when needed.
     pub(super) fn duplicate(&self) -> Connections {
-        Connections { addresses: self.addresses.clone(), access: self.access.clone(), open: Vec::new(), ..*self }
+        Connections {
+            addresses: self.addresses.clone(),
+            access: self.access.clone(),
+            fence: self.fence.clone(),
+            open: Vec::new(),
+            ..*self
+        }
+    }
+
+    /// Closes the connections. Those that replace them have this fence.
+    pub(super) fn set_fence(&mut self, fence: Option<Fence>) {
+        self.fence = fence;
+        self.open.clear();
     }
 
     /// Sends `count` requests in order, and returns their replies. Unless a call fails, the next one uses the same
@@ -139,6 +159,9 @@ impl Connections {
             if self.fails_over {
                 connection.use_quorums().await?;
             }
+            if let Some(requests) = self.fence.as_ref().map(Fence::requests) {
+                Fence::check_replies(&connection.send(&requests.concat(), requests.len()).await?)?;
+            }
             self.open.push(connection);
         }
         Ok(())
@@ -191,7 +214,11 @@ impl Connection {
     }
 
     async fn send(&mut self, requests: &[u8], count: usize) -> io::Result<Vec<OwnedFrame>> {
-        timeout(TIMEOUT, self.client.pipeline(requests, count)).await.map_err(|_| timed_out())?
+        let replies = timeout(TIMEOUT, self.client.pipeline(requests, count)).await.map_err(|_| timed_out())??;
+        match replies.last().and_then(error) {
+            Some(why) if why.starts_with(FENCED) => Err(reply_error(why)),
+            _ => Ok(replies),
+        }
     }
 }
 

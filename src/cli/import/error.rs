@@ -3,6 +3,8 @@
 use std::io;
 use std::process::ExitCode;
 
+use crate::cli::import::fence::is_fenced;
+
 /// An error that prevents a dump file from being imported.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RdbError {
@@ -95,6 +97,10 @@ impl LiveError {
 /// Errors of the source are described where they occur, so this is one of the node.
 impl From<io::Error> for LiveError {
     fn from(error: io::Error) -> Self {
+        if is_fenced(&error) {
+            let why = "another `annulus import` has taken over or finished, or Annulus was flushed";
+            return LiveError::Failed(why.to_owned());
+        }
         LiveError::Failed(format!("Annulus: {error}"))
     }
 }

@@ -11,6 +11,7 @@
 mod connections;
 mod deferred_expiry;
 mod error;
+mod fence;
 mod flags;
 mod large;
 mod live;
@@ -41,6 +42,7 @@ pub use flags::live_import_flags;
 pub use live::LiveImport;
 
 pub(super) use deferred_expiry::real as real_expiry;
+pub(super) use fence::{Fence, TAKEOVER_DELAY};
 pub(super) use large::encode_request;
 pub(super) use live::checkpoint::CHECKPOINT_KEY;
 pub(super) use rdb::RdbPair;

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::cli::Access;
 use crate::cli::client::{ErrorReply, unexpected_reply};
 use crate::cli::import::connections::{Connections, RETRY_DELAY, error, is_transient};
+use crate::cli::import::fence::Fence;
 use crate::cli::import::large::{LargeValue, NodeLimits, SendError, SendPlan, encode_request};
 use crate::cli::import::rdb::{RdbPair, RdbValue};
 use crate::cli::import::{VALUE_BYTES, display_key};
@@ -82,6 +83,11 @@ impl KeySender {
             batch_bytes: 0,
             refused: RefusedKeys::default(),
         }
+    }
+
+    /// Sends the following keys and commands on new connections, which have this fence.
+    pub(in crate::cli) fn set_fence(&mut self, fence: Option<Fence>) {
+        self.connections.set_fence(fence);
     }
 
     /// Selects the database for the following keys and commands.

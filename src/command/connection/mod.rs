@@ -12,6 +12,7 @@ pub(super) mod transactions;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use annulus_base::types::{Args, DATABASES, Database};
 use annulus_resp::{AuthState, Protocol, parse_i64};
@@ -21,7 +22,7 @@ use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext, Services, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::table::{Command, CommandFlags, CommandGroup};
-use crate::session::{DEFAULT_USER, Denial, DenialReason};
+use crate::session::{DEFAULT_USER, Denial, DenialReason, SessionFence};
 use crate::status::HELLO_VERSION;
 
 /// Flags of commands that are allowed before authentication and form a batch of their own.
@@ -205,6 +206,17 @@ fn apply_hello_options(finishing: &mut FinishContext<'_>) -> Result<()> {
         } else if is_word(option, "SETNAME") && left >= 1 {
             finishing.session.client.set_name(parse_client_name(args.get(index + 1))?);
             index += 2;
+        } else if is_word(option, "FENCE") && left >= 2 && !finishing.session.in_exec {
+            if !finishing.session.is_authenticated() {
+                return Err(HELLO_NEEDS_AUTH);
+            }
+            finishing.session.fence = Some(Box::new(SessionFence {
+                database: finishing.session.database,
+                key: args.get(index + 1).to_vec(),
+                prefix: args.get(index + 2).to_vec(),
+                lease_end: Duration::ZERO,
+            }));
+            index += 3;
         } else {
             return Err(CommandError::quoting("ERR Syntax error in HELLO option '", option, "'"));
         }

@@ -105,6 +105,9 @@ impl Connection {
         work: &mut BufferSet,
         group: ParallelGroup,
     ) -> Result<(), ConnectionClosed> {
+        if self.is_fence_due() {
+            Box::pin(self.check_fence_in_batch(work)).await?;
+        }
         let ParallelGroup { commands, remote, local_end } = group;
         let (reactor, planned, sent) = (Rc::clone(&self.reactor), work.batch.arena_bytes(), Instant::now());
         let BufferSet { input, spans, entries, batch, .. } = &mut *work;

@@ -107,6 +107,9 @@ impl Connection {
         commands: Range<usize>,
         window: &mut usize,
     ) -> Result<usize, ConnectionClosed> {
+        if self.is_fence_due() {
+            Box::pin(self.check_fence_in_batch(work)).await?;
+        }
         let first = commands.start;
         let target = planned_target(work, first);
         let count = commands.take_while(|next| planned_target(work, *next) == target).count();

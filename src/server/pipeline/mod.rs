@@ -390,6 +390,9 @@ impl Connection {
         for index in 0..receipt_index.unwrap_or(count) {
             if index % COMMANDS_PER_CLOCK_CHECK == COMMANDS_PER_CLOCK_CHECK - 1 {
                 self.yield_if_due().await;
+                if self.is_fence_due() {
+                    Box::pin(self.check_fence_in_batch(work)).await?;
+                }
             }
             let first = work.entries[index].operations.start;
             if first >= prefetched_until {

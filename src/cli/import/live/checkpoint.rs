@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cli::client::unexpected_reply;
 use crate::cli::import::connections::{Connections, RETRY_DELAY, error, is_transient, reply_error};
 use crate::cli::import::error::LiveError;
+use crate::cli::import::fence::{Fence, TAKEOVER_DELAY};
 use crate::cli::import::large::encode_request;
 use crate::cli::import::live::console::Console;
 use crate::cli::import::source::Slots;
@@ -127,6 +128,8 @@ pub(super) struct Target {
     /// The process that had the checkpoint when this one started, and this one once it has stored its own.
     owner: Option<u64>,
     is_in_transaction: bool,
+    /// Whether this process has tried to take over from one that was loading, and has not yet waited for it.
+    awaits_other_load: bool,
     console: Console,
     stop: CancellationToken,
     failing_since: Option<Instant>,
@@ -136,7 +139,37 @@ pub(super) struct Target {
 impl Target {
     pub(super) fn new(node: &Connections, console: &Console, stop: &CancellationToken) -> Target {
         let (node, run, console, stop) = (node.duplicate(), OsRandom.next_u64(), console.clone(), stop.clone());
-        Target { node, run, owner: None, is_in_transaction: false, console, stop, failing_since: None, warned_at: None }
+        Target {
+            node,
+            run,
+            owner: None,
+            is_in_transaction: false,
+            awaits_other_load: false,
+            console,
+            stop,
+            failing_since: None,
+            warned_at: None,
+        }
+    }
+
+    /// Returns the fence for writes outside transactions. `run` is the first field of a checkpoint.
+    pub(super) fn fence(&self) -> Fence {
+        Fence { key: CHECKPOINT_KEY, prefix: format!(r#"{{"run":{},"#, self.run) }
+    }
+
+    /// Takes the next step to stop another process that is loading a snapshot: takes over its checkpoint `found`, or
+    /// waits until it cannot write. Returns whether there was a step, after which the transaction has to begin again.
+    pub(super) async fn stop_other_load(&mut self, found: Option<&Checkpoint>) -> Result<bool, LiveError> {
+        if found.is_some_and(|found| found.phase == Phase::Loading && found.run != self.run) {
+            self.awaits_other_load = true;
+            self.try_commit(&Requests::default(), found).await?;
+        } else if std::mem::take(&mut self.awaits_other_load) {
+            self.console.event("waiting until the earlier import can no longer write");
+            sleep(TAKEOVER_DELAY).await;
+        } else {
+            return Ok(false);
+        }
+        Ok(true)
     }
 
     /// Remembers whose checkpoint this process may replace.
@@ -147,13 +180,14 @@ impl Target {
 
     /// Like [`Target::begin`], but fails if another process has taken or removed the checkpoint since
     /// [`Target::note_owner`]. Clients may have switched by then.
-    pub(super) async fn begin_unless_superseded(&mut self) -> Result<(), LiveError> {
-        let found = self.begin().await?.map(|found| found.run);
+    pub(super) async fn begin_unless_superseded(&mut self) -> Result<Option<Checkpoint>, LiveError> {
+        let checkpoint = self.begin().await?;
+        let found = checkpoint.as_ref().map(|found| found.run);
         if found != self.owner && found != Some(self.run) {
             return Err(superseded_error(found.is_some()));
         }
         self.owner = found;
-        Ok(())
+        Ok(checkpoint)
     }
 
     /// Starts a transaction, and returns the checkpoint that it depends on.

@@ -310,6 +310,9 @@ impl Session<'_> {
                 Err(LiveError::NeedsSnapshot(_)) => (self.target.begin().await?, true),
                 found => (found?, false),
             };
+            if self.target.stop_other_load(found.as_ref()).await? {
+                continue;
+            }
             let Some(mut checkpoint) = found else { return Ok(None) };
             checkpoint.is_partial |= is_incomplete || checkpoint.phase == Phase::Loading;
             checkpoint.has_field_ttls |= checkpoint.is_partial;

@@ -3,7 +3,7 @@
 use annulus_base::types::DATABASES;
 use redis_protocol::resp2::types::OwnedFrame;
 
-use crate::cli::import::connections::is_unknown_command;
+use crate::cli::import::connections::{Connections, is_unknown_command};
 use crate::cli::import::deferred_expiry::defer_pair;
 use crate::cli::import::error::{LiveError, RdbError};
 use crate::cli::import::large::encode_request;
@@ -49,9 +49,11 @@ impl Session<'_> {
             });
             snapshots.push(snapshot);
         }
-        self.claim_empty().await?;
+        let mut fenced = self.node.duplicate();
+        fenced.set_fence(Some(self.target.fence()));
+        self.claim_empty(&mut fenced).await?;
         self.is_loading = true;
-        let (mut sender, mut imported) = (KeySender::new(self.node.duplicate()), Imported::default());
+        let (mut sender, mut imported) = (KeySender::new(fenced), Imported::default());
         let mut has_field_ttls = false;
         for (shard, snapshot) in shards.iter().zip(snapshots) {
             has_field_ttls |= self.load_snapshot(shard, snapshot, &mut sender, &mut imported).await?;
@@ -92,14 +94,17 @@ impl Session<'_> {
     }
 
     /// Leaves the node with nothing but a checkpoint of this process.
-    async fn claim_empty(&mut self) -> Result<(), LiveError> {
+    async fn claim_empty(&mut self, fenced: &mut Connections) -> Result<(), LiveError> {
         self.check_empty().await?;
         let mut requests = Requests::default();
         if self.import.may_flush {
             requests.push(0, &encode_request(&[b"FLUSHALL"]));
         }
         loop {
-            self.target.begin_unless_superseded().await?;
+            let found = self.target.begin_unless_superseded().await?;
+            if self.target.stop_other_load(found.as_ref()).await? {
+                continue;
+            }
             if self.import.may_flush {
                 self.console.event("deleting all keys and functions in Annulus");
             }
@@ -108,7 +113,7 @@ impl Session<'_> {
             }
         }
         if self.import.may_flush
-            && let Err(error) = self.node.call(0, &[b"FUNCTION", b"FLUSH"]).await
+            && let Err(error) = fenced.call(0, &[b"FUNCTION", b"FLUSH"]).await
             && !is_unknown_command(&error)
         {
             return Err(error.into());
