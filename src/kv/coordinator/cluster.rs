@@ -71,6 +71,10 @@ pub trait Members: Send + Sync {
     fn has_gossip_from(&self, node: NodeNumber) -> bool;
     /// Whether this node has learned the cluster's time from other members.
     fn is_clock_synced(&self) -> bool;
+    /// Whether all members understand the messages of the latest protocol level.
+    fn has_latest_level(&self) -> bool {
+        false
+    }
     /// Whether several members consider `node` down.
     fn is_down(&self, node: NodeNumber) -> bool;
     /// The moving partitions that `node` has reported as fully copied, each with the epoch in which its move began.

@@ -86,7 +86,7 @@ pub use large::long::MAX_SHORT_VALUE_BYTES;
 pub(crate) use large::merge::missing_versions;
 pub use large::snapshot::CollectionSnapshot;
 pub use large::sorted_reader::SortedSetReader;
-pub(crate) use leader::{LeaderContext, Leadership, MajorityRead, Repropose};
+pub(crate) use leader::{LeaderContext, Leadership, MajorityRead, Repropose, has_unconfirmed_expiry};
 pub(crate) use locked::LockResult;
 pub use locked::{KeySet, LockedKeys, MAX_TXN_BYTES, WatchState, WatchedKey};
 pub use locks::GLOBAL_LOG;
@@ -141,7 +141,7 @@ pub struct ReplicaOptions {
 
 /// How far in the past an expiry or write time must be before data is removed because of it. Far greater than the
 /// allowed clock skew.
-const GRACE_MS: u64 = 10_000;
+pub(crate) const GRACE_MS: u64 = 10_000;
 
 /// Maximum age of the late writes accepted for a partition that this node is about to receive. The other replicas never
 /// fence off the last [`GRACE_MS`], so everything they have fenced is older than this, and every current write is

@@ -12,7 +12,7 @@ use annulus_kv::peer::{CallContext, CallError, Peer, Peers, Responsiveness};
 use annulus_kv::topology::Agreement;
 use annulus_kv::wire::PeerMessage;
 use annulus_model::causality::Time;
-use annulus_model::membership::Liveness;
+use annulus_model::membership::{Liveness, ProtocolLevel};
 use annulus_model::ring::TopologyChange;
 use tokio::time::Instant;
 
@@ -66,6 +66,10 @@ impl Members for ClusterMembers {
             None => TopologyChange::FlushAll(DATABASES, time.0),
         };
         propose_all(Arc::clone(&self.agreement), vec![change])
+    }
+
+    fn has_latest_level(&self) -> bool {
+        self.gossip.protocol_level() == ProtocolLevel::LATEST
     }
 
     fn has_gossip_from(&self, node: NodeNumber) -> bool {

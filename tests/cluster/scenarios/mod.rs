@@ -13,6 +13,7 @@ pub(crate) mod clock_faults;
 pub(crate) mod data_centres;
 pub(crate) mod deletes;
 pub(crate) mod differential;
+pub(crate) mod expiry;
 pub(crate) mod forced_recovery;
 pub(crate) mod former_leaders;
 pub(crate) mod forward_batches;

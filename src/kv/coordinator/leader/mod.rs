@@ -77,6 +77,8 @@ pub(super) enum LeaderRequest {
     Missed(OwnedKey, CatchUpRequest),
     /// Like `Repropose`, for large collections that a transaction cannot lock until a majority has caught up.
     ReproposeUrgently(Vec<OwnedKey>),
+    /// Have a majority store whether these keys have expired. Sent only at the latest protocol level.
+    ConfirmExpiries(Vec<OwnedKey>),
 }
 
 /// The partitions that this node leads.
@@ -242,6 +244,9 @@ impl Coordinator {
             }
             Ok(LeaderRequest::ReproposeUrgently(keys)) => {
                 self.repropose_for_peer(cluster, &keys, WriteBlocking::UntilMajority).await.map(|()| Vec::new())
+            }
+            Ok(LeaderRequest::ConfirmExpiries(keys)) => {
+                self.confirm_expiries(cluster, &keys).await.map(|()| Vec::new())
             }
             Ok(LeaderRequest::Page { .. }) => {
                 return refused(RefusalReason::Failed, "collections are copied in chunks");

@@ -209,7 +209,9 @@ impl<'a> SegmentRun<'a> {
                     self.batch.is_routed && self.cluster.yields(self.cluster.view().placement(turn.local.partition));
                 return Err(if is_yielded { Failure::NotFirst } else { Failure::Moved });
             }
-            match replica.apply_at_version(&turn.operation, (&cell, dot), self.batch.workspace(self.input)) {
+            let applied = replica.apply_at_version(&turn.operation, (&cell, dot), self.batch.workspace(self.input));
+            let now_ms = replica.clock().expiry_time(self.batch.now()).own_ms();
+            match applied.filter(|_| !own.is_some_and(|own| own.is_expired(now_ms))) {
                 Some(Applied::Done { outcome, position }) => {
                     self.batch.raise_position(position);
                     self.tentative_read = own.filter(|_| !is_held).map(|version| TentativeRead {
@@ -231,7 +233,7 @@ impl<'a> SegmentRun<'a> {
                     return Err(if is_held { failure } else { Failure::Moved });
                 }
                 Some(Applied::Cold | Applied::Busy) => self.fetch_cold_from(turn.index).await?,
-                // Another reactor has written meanwhile.
+                // Another reactor has written meanwhile, or the key has expired since the read round.
                 None => {
                     self.batch.truncate_arena(kept);
                     return Err(Failure::Moved);

@@ -28,6 +28,7 @@
 //! Requests about whole databases are in `coordinator/scan/mod.rs` and `coordinator/global.rs`; forwarding of whole
 //! commands is in `coordinator/forward/mod.rs`.
 
+mod expiry;
 mod in_flight;
 mod large;
 mod quorum_read;
@@ -292,12 +293,9 @@ impl<'a> SegmentRun<'a> {
     /// Plans the operations, which are either the next ones or earlier ones being retried, and runs their read round.
     async fn prepare(&mut self, operations: impl ExactSizeIterator<Item = usize> + Clone) -> BatchSegment<'a> {
         let is_replan = operations.clone().next().is_some_and(|first| first < self.batch.done());
-        let (mut deposed, mut has_failed) = (0, false);
+        let (mut deposed, mut has_failed, mut expiry_time) = (0, false, None);
         loop {
-            let (view, now, deadline) = (self.cluster.view(), self.begun, self.deadline());
-            let (epoch, time) = (view.topology.epoch(), self.coordinator.replica.clock().hlc_now());
-            let terms = CallContext { epoch, time, now, deadline };
-            let mut segment = BatchSegment::new(self.cluster, view, terms);
+            let mut segment = self.new_segment();
             segment.was_deposed = deposed > 0;
             // A refusal does not name the promised ballot, so after repeated refusals all replicas are asked for
             // theirs.
@@ -337,14 +335,17 @@ impl<'a> SegmentRun<'a> {
             let stale_keys = self.keys_to_repropose(&segment);
             if !stale_keys.is_empty() && !self.is_past_deadline() {
                 drop(segment);
-                if let Err(failure) = self.coordinator.repropose(self.cluster, stale_keys).await {
-                    tracing::debug!(%failure, "cannot reconcile keys that differ between replicas now");
-                    sleep(RETRY_PAUSE).await;
-                }
+                self.repropose(stale_keys).await;
+                continue;
+            }
+            let expired_keys = self.unconfirmed_expiries(&mut segment, &mut expiry_time);
+            if !expired_keys.is_empty() && Instant::now() < self.deadline() {
+                drop(segment);
+                Box::pin(self.confirm_expiries(expired_keys)).await;
                 continue;
             }
             // A member that refused or lost its connection may answer shortly.
-            if segment.reads.iter().any(CellRead::has_timed_out) && Instant::now() + RETRY_PAUSE < deadline {
+            if segment.reads.iter().any(CellRead::has_timed_out) && Instant::now() + RETRY_PAUSE < self.deadline() {
                 has_failed = true;
                 drop(segment);
                 sleep(RETRY_PAUSE).await;
@@ -358,6 +359,21 @@ impl<'a> SegmentRun<'a> {
                 }
                 return segment;
             }
+        }
+    }
+
+    fn new_segment(&self) -> BatchSegment<'a> {
+        let view = self.cluster.view();
+        let time = self.coordinator.replica.clock().hlc_now();
+        let terms = CallContext { epoch: view.topology.epoch(), time, now: self.begun, deadline: self.deadline() };
+        BatchSegment::new(self.cluster, view, terms)
+    }
+
+    /// Has the leaders of `keys` repropose them, or pauses if that fails.
+    async fn repropose(&self, keys: Vec<OwnedKey>) {
+        if let Err(failure) = self.coordinator.repropose(self.cluster, keys).await {
+            tracing::debug!(%failure, "cannot reconcile keys that differ between replicas now");
+            sleep(RETRY_PAUSE).await;
         }
     }
 

@@ -15,7 +15,9 @@ pub(super) struct CellRead {
     pub(super) key: Operand,
     protocol: ReadProtocol,
     /// The greatest clock among the answers, set once a read is decided.
-    expiry_time: Time,
+    pub(super) expiry_time: Time,
+    /// Whether the key's leader has to confirm a recent expiry.
+    pub(super) confirms_expiry: bool,
     end: Option<Result<(), Failure>>,
     /// The smallest fence among the replicas that sent records. A replica that has purged further may have to reject
     /// the merged record.
@@ -61,6 +63,7 @@ impl CellRead {
             key,
             protocol,
             expiry_time: Time::ZERO,
+            confirms_expiry: false,
             end: None,
             fence: None,
             merges: false,

@@ -222,7 +222,12 @@ impl<'a> BatchSegment<'a> {
                 let order = reachable.order(self.view.placement(partition));
                 self.reads.extend(self.new_read(operation, (need, ballot), &order));
                 let waits_for_locks = !matches!(level, ConsistencyLevel::One | ConsistencyLevel::LocalOne);
-                self.reads.last_mut().into_iter().for_each(|read| read.waits_for_locks = waits_for_locks);
+                let is_majority =
+                    matches!(level, ConsistencyLevel::Quorum | ConsistencyLevel::EachQuorum | ConsistencyLevel::All);
+                if let Some(read) = self.reads.last_mut() {
+                    read.waits_for_locks = waits_for_locks;
+                    read.confirms_expiry = is_majority && !operation.action.is_write();
+                }
                 self.reads.len() - 1
             }
         };

@@ -220,6 +220,9 @@ fn is_change(before: &RecordView<'_>, after: &RecordView<'_>, at_ms: u64) -> boo
         (Some(before), Some(after)) if before.dot == after.dot => {
             !before.is_expired(at_ms) && before.payload != after.payload
         }
+        (Some(before), Some(after)) if after.is_delete_marker() && !before.is_delete_marker() => {
+            !before.is_expired(at_ms)
+        }
         (Some(before), None) => !before.is_expired(at_ms),
         _ => true,
     }

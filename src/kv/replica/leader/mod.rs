@@ -42,7 +42,7 @@ use crate::replica::leader::lineage::Lineage;
 use crate::replica::operation::Outcome;
 use crate::replica::ownership::PartitionState;
 use crate::replica::write::WriteContext;
-use crate::replica::{Failure, Replica, Retry};
+use crate::replica::{Failure, GRACE_MS, Replica, Retry};
 
 /// Marks a partition whose bootstrap is over, so that the ballots of all incoming versions are checked.
 const BOOTSTRAP_DONE: u64 = u64::MAX;
@@ -289,6 +289,12 @@ impl Replica {
 
 const MAX_PENDING_REPROPOSALS: usize = 4096;
 
+/// Whether `version` has expired within `window_ms` before `now_ms`, and an update may have found it alive.
+pub(crate) fn has_unconfirmed_expiry(version: &Version<'_>, now_ms: u64, window_ms: u64) -> bool {
+    let since_ms = version.dot.time.wall_ms().max(now_ms.saturating_sub(window_ms));
+    version.is_expired(now_ms) && !version.is_expired(since_ms) && !version.is_delete_marker()
+}
+
 impl WriteContext<'_> {
     /// Returns the source of a write computed from `old`, or `None` for a plain write.
     #[inline]
@@ -381,27 +387,37 @@ impl WriteContext<'_> {
             Err(failure @ Failure::WrongKind) => Err(failure),
             Err(failure) => return Err(failure),
         };
-        let Some(plan) = self.reproposal(leader, old)? else { return Ok((decided, Verdict::Keep)) };
+        // After a mere merge, a write may follow that has to report the expiry before its own event.
+        let is_last_step = matches!(decided, Ok(Outcome::Changed(_))) || leader.repropose == Repropose::Always;
+        let confirms_expiry = is_last_step && leader.quorum.is_some() && self.has_just_expired(old);
+        let Some(plan) = self.reproposal(leader, old, confirms_expiry)? else { return Ok((decided, Verdict::Keep)) };
         self.store_written(plan, draft);
         Ok((decided, if leader.repropose == Repropose::ForTxnLog { Verdict::Relieve } else { Verdict::Put }))
     }
 
+    /// The window is wider than that of a read, which asks until the expiry is confirmed.
+    fn has_just_expired(&self, old: &RecordView<'_>) -> bool {
+        let now_ms = self.replica.clock.expiry_time(self.now).own_ms();
+        old.greatest().is_some_and(|version| has_unconfirmed_expiry(&version, now_ms, 2 * GRACE_MS))
+    }
+
     /// Plans a record with the same visible value as `old` that every member accepts. Returns `None` if a majority
-    /// already stores the value.
+    /// already stores the value. An expiry is confirmed by a delete marker, which hides the results of earlier leaders.
     fn reproposal<'a>(
         &self,
         leader: &LeaderContext<'_>,
         old: &RecordView<'a>,
+        confirms_expiry: bool,
     ) -> Result<Option<RecordDraft<'a>>, Failure> {
         let is_on_majority = |found: MajorityRead<'_>| {
             let theirs = found.record.view();
             found.is_in_sync && old.entries().all(|entry| entry.time <= leader.floor || theirs.covers(entry))
         };
-        if leader.repropose == Repropose::IfNeeded && leader.quorum.is_none_or(is_on_majority) {
+        if leader.repropose == Repropose::IfNeeded && leader.quorum.is_none_or(is_on_majority) && !confirms_expiry {
             return Ok(None);
         }
         let (dot, source) = (self.next_dot(old), Some(self.source_under(leader, old)));
-        let version = match old.greatest() {
+        let version = match old.greatest().filter(|_| !confirms_expiry) {
             Some(greatest) => Version { dot, derivation: source, ..greatest },
             None => Version { derivation: source, ..Version::delete_marker(dot) },
         };

@@ -1,0 +1,103 @@
+//! Confirms an expiry with the key's leader, which may have extended the TTL just before it ended.
+//!
+//! The leader runs an update that changes nothing. That replicates its result in flight, or else a delete marker.
+//!
+//! Invariant: a majority read reports a recent expiry only from a delete marker, or from a version that was written after it.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+
+use annulus_base::types::NodeNumber;
+use annulus_model::causality::Time;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::coordinator::cluster::Cluster;
+use crate::coordinator::leader::{LeaderRequest, NOOP_UPDATE, OwnedKey};
+use crate::coordinator::replicated::quorum_read::{CellRead, QuorumResult};
+use crate::coordinator::replicated::segment::BatchSegment;
+use crate::coordinator::replicated::{RETRY_PAUSE, SegmentRun};
+use crate::coordinator::{Batch, ConsistencyLevels, Coordinator};
+use crate::replica::{Action, Failure, GRACE_MS, Params, Reach, has_unconfirmed_expiry};
+
+impl SegmentRun<'_> {
+    /// Returns the keys that the reads may not report as expired yet.
+    ///
+    /// `latest` keeps the time of the first round that had any. At a later time, each round could find further ones.
+    pub(super) fn unconfirmed_expiries(
+        &self,
+        segment: &mut BatchSegment<'_>,
+        latest: &mut Option<Time>,
+    ) -> Vec<OwnedKey> {
+        let mut keys = Vec::new();
+        for read in segment.reads.iter_mut().filter(|read| read.confirms_expiry) {
+            read.expiry_time = latest.map_or(read.expiry_time, |latest| latest.min(read.expiry_time));
+            if self.is_unconfirmed(read) {
+                keys.push((read.database, self.batch.operand(read.key, self.input).to_vec()));
+            }
+        }
+        if !keys.is_empty() && latest.is_none() {
+            *latest = segment.reads.iter().map(|read| read.expiry_time).max();
+        }
+        keys
+    }
+
+    fn is_unconfirmed(&self, read: &CellRead) -> bool {
+        let Some(Ok(QuorumResult::Record(record, time))) = read.has_ended().then(|| read.result()) else {
+            return false;
+        };
+        record.view().greatest().filter(|version| version.expiry.is_some()).is_some_and(|version| {
+            let now = self.coordinator.replica.clock().expiry_time_at(self.batch.now(), time);
+            has_unconfirmed_expiry(&version, now.own_ms(), GRACE_MS)
+        })
+    }
+
+    /// Asks the leaders of `keys` in parallel. The next read round shows whether they have succeeded.
+    pub(super) async fn confirm_expiries(&self, keys: Vec<OwnedKey>) {
+        let mut by_leader: BTreeMap<_, Vec<OwnedKey>> = BTreeMap::new();
+        for key in keys {
+            by_leader.entry(self.leader_of(&key)).or_default().push(key);
+        }
+        join_all(by_leader.into_iter().map(|(leader, keys)| self.confirm_with(leader, keys))).await;
+    }
+
+    fn leader_of(&self, key: &OwnedKey) -> Option<NodeNumber> {
+        self.coordinator.leader_candidates((key.0, &key.1)).first().copied()
+    }
+
+    async fn confirm_with(&self, leader: Option<NodeNumber>, keys: Vec<OwnedKey>) {
+        let SegmentRun { coordinator, cluster, .. } = *self;
+        let mut confirming = pin!(async {
+            let is_confirmed = match leader {
+                Some(node) if node == cluster.me() => coordinator.confirm_expiries(cluster, &keys).await.is_ok(),
+                Some(node) if cluster.members().has_latest_level() => {
+                    let request = LeaderRequest::ConfirmExpiries(keys.clone());
+                    coordinator.call_with_timeout(cluster, (node, cluster.options().timeout), &request).await.is_some()
+                }
+                _ => false,
+            };
+            // A reproposal costs more, but any replica of any release can run it.
+            if !is_confirmed && let Err(failure) = coordinator.repropose(cluster, keys.clone()).await {
+                tracing::debug!(%failure, "cannot confirm now that keys have expired");
+                sleep(RETRY_PAUSE).await;
+            }
+        });
+        // A leader that hangs is replaced long before its request times out.
+        let is_leader = || keys.first().is_some_and(|key| self.leader_of(key) == leader);
+        while timeout(RETRY_PAUSE, &mut confirming).await.is_err() && is_leader() && Instant::now() < self.deadline() {}
+    }
+}
+
+impl Coordinator {
+    /// As the leader of `keys`, has a majority store whether they have expired.
+    pub(in crate::coordinator) async fn confirm_expiries(
+        &self,
+        cluster: &Cluster,
+        keys: &[OwnedKey],
+    ) -> Result<(), Failure> {
+        let keys = keys.iter().map(|(database, key)| (*database, &key[..]));
+        let noop = Action::Change(NOOP_UPDATE, Params { kind: None, reach: Reach::Nothing, ..Params::default() });
+        let mut batch = Batch::for_keys((self.replica.clock().now(), ConsistencyLevels::default()), keys, noop);
+        self.run_reproposal(cluster, &mut batch).await
+    }
+}

@@ -1,0 +1,121 @@
+//! Tests of keys that expire while a command on them is under way.
+
+use crate::scenarios::key_locks_cluster::{MS, SECOND};
+use crate::sim::cluster::Overrides;
+use crate::sim::faults::{Fault, node_name, others};
+use crate::sim::machine::PauseKind;
+use crate::sim::trio::{PendingReply, Trio};
+
+/// The nodes then send only what the previous release understands.
+const HOLD: Overrides = &[("upgrade-hold", "yes")];
+
+/// Returns a cluster and the leader of the key `k`.
+fn found(seed: u64, overrides: Overrides) -> (Trio, usize) {
+    let mut trio = Trio::found_with(seed, overrides);
+    trio.world.advance(5 * SECOND);
+    let ring = trio.ask(0, "RING KEY k");
+    let leader = (0..3).min_by_key(|node| ring.find(&format!("\n{}\r", node_name(*node)))).unwrap();
+    (trio, leader)
+}
+
+fn large_push() -> String {
+    format!("RPUSH k{}", format!(" {:0>100}", 0).repeat(100))
+}
+
+/// Returns once the TTL of `k` has passed. The leader has run `update` before that, and the result needs another 60 ms.
+fn expire_during(trio: &mut Trio, leader: usize, update: &str) -> PendingReply {
+    assert_eq!(trio.ask(leader, "PEXPIRE k 250"), ":1\r\n");
+    trio.world.advance(10 * MS);
+    others(leader).into_iter().for_each(|node| trio.inject(Fault::Delay(leader, node, 100)));
+    let pending = trio.send(leader, update);
+    trio.world.advance(240 * MS);
+    pending
+}
+
+#[test]
+fn read_does_not_miss_a_key_that_an_update_in_flight_keeps() {
+    for overrides in [&[], HOLD] {
+        let (mut trio, leader) = found(5211, overrides);
+        for (create, update, read) in [
+            ("SET k v", "PERSIST k", "EXISTS k"),
+            ("SET k v", "PEXPIRE k 60000", "STRLEN k"),
+            ("SET k v", "GETEX k PERSIST", "EXISTS absent k"),
+            ("SET k v", "SET k w XX", "EXISTS k"),
+            ("SET k v", "MULTI\nPERSIST k\nEXEC", "EXISTS k"),
+            ("SET k v", "PERSIST k", "MULTI\nGET other\nEXISTS k\nEXEC"),
+            (&large_push(), "PERSIST k", "EXISTS k"),
+        ] {
+            trio.ask(leader, &format!("DEL k\n{create}"));
+            let pending = expire_during(&mut trio, leader, update);
+            let reply = trio.ask(others(leader)[0], read);
+            trio.await_reply(&pending);
+            trio.inject(Fault::Heal);
+            trio.world.advance(SECOND);
+            assert_eq!(trio.ask(leader, "EXISTS k"), ":1\r\n", "{update}");
+            assert!(reply.ends_with(":1\r\n"), "{update}, {read}: {reply}");
+        }
+    }
+}
+
+#[test]
+fn former_leader_does_not_bring_back_a_key_that_was_shown_as_expired() {
+    for read in ["EXISTS k", "PERSIST k"] {
+        let (mut trio, leader) = found(5212, &[]);
+        trio.expect_ok(leader, "SET k v");
+        drop(expire_during(&mut trio, leader, "PERSIST k"));
+        trio.isolate(leader);
+        assert_eq!(trio.local_get(leader, "k").as_deref(), Some("v"));
+        trio.world.advance(SECOND);
+        assert_eq!(trio.ask(others(leader)[0], read), ":0\r\n");
+        trio.inject(Fault::Heal);
+        trio.wait_for_all();
+        assert_eq!(trio.retry_until_ok(leader, "ALL", "EXISTS k"), ":0\r\n", "{read}");
+    }
+}
+
+#[test]
+fn expired_key_is_read_while_any_replica_hangs() {
+    let (mut trio, _) = found(5213, &[]);
+    for node in 0..3 {
+        trio.expect_ok(node, "SET k v PX 50");
+        trio.world.advance(60 * MS);
+        trio.inject(Fault::Pause(node, PauseKind::Process));
+        let begun = trio.world.elapsed();
+        assert_eq!(trio.get(others(node)[0], "k"), None);
+        assert!(trio.world.elapsed() - begun < 600 * MS, "node {node}");
+        trio.inject(Fault::GoOn(node));
+        trio.world.advance(2 * SECOND);
+    }
+}
+
+#[test]
+fn only_the_first_quorum_read_of_an_expired_key_needs_the_leader() {
+    for overrides in [&[], HOLD] {
+        let (mut trio, leader) = found(5214, overrides);
+        let reader = others(leader)[0];
+        trio.expect_ok(leader, "SET {k}old v PX 50");
+        trio.world.advance(11 * SECOND);
+        trio.ask(leader, &format!("{}\nPEXPIRE k 50\nSET {{k}}weak v PX 50\nSET {{k}}live v EX 60", large_push()));
+        trio.world.advance(100 * MS);
+        assert_eq!(trio.ask(reader, "LRANGE k 0 -1"), "*0\r\n");
+        trio.world.advance(100 * MS);
+        trio.inject(Fault::Pause(leader, PauseKind::Process));
+        let begun = trio.world.elapsed();
+        assert_eq!(trio.ask(reader, "EXISTS k {k}old {k}live {k}absent"), ":1\r\n");
+        assert_eq!(trio.ask_at(reader, "LOCAL_QUORUM", "EXISTS {k}weak"), ":0\r\n");
+        assert_eq!(trio.local_get(reader, "{k}weak"), None);
+        assert!(trio.world.elapsed() - begun < 150 * MS);
+    }
+}
+
+#[test]
+fn read_of_many_keys_ends_although_they_keep_expiring() {
+    let (mut trio, _) = found(5215, &[]);
+    let writes = Vec::from_iter((1..=200).map(|key| format!("SET k{key} v PX {}", 20 * key)));
+    trio.ask(0, &writes.join("\n"));
+    trio.world.advance(SECOND / 2);
+    [(0, 1), (0, 2), (1, 2)].into_iter().for_each(|(one, other)| trio.inject(Fault::Delay(one, other, 10)));
+    let keys = Vec::from_iter((1..=200).map(|key| format!("k{key}")));
+    let reply = trio.ask(0, &format!("EXISTS {}", keys.join(" ")));
+    assert!(reply[1..].trim().parse().is_ok_and(|count: u32| (150..=175).contains(&count)), "{reply}");
+}
