@@ -4,6 +4,7 @@
 //!
 //! Source: Redis 7.0.15 `object.c` (`getLongLongFromObject`), `t_string.c` (`getExpireMillisecondsOrReply`).
 
+use annulus_kv::coordinator::BatchPlan;
 use annulus_resp::parse_i64;
 
 use crate::command::error::{CommandError, Result, c_string};
@@ -43,6 +44,14 @@ impl ExpiryForm {
             ("PXAT", ExpiryForm::AtMilliseconds),
         ];
         forms.into_iter().find(|(word, _)| is_word(argument, word)).map(|(_, form)| form)
+    }
+
+    /// Returns the present time, for computing the deadline of the next operation of `batch`.
+    pub(super) fn begin(self, batch: &mut BatchPlan) -> u64 {
+        match self {
+            ExpiryForm::Seconds | ExpiryForm::Milliseconds => batch.begin_ttl(),
+            ExpiryForm::AtSeconds | ExpiryForm::AtMilliseconds => batch.now_ms(),
+        }
     }
 
     /// Parses `argument` into a deadline in milliseconds since the Unix epoch. `command` is used in the error text.

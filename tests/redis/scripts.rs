@@ -522,3 +522,52 @@ fn a_weak_table_gives_a_complete_reply() {
     let reply = eval(&mut server.connect(), script, &[], &[]);
     assert!(reply.starts_with('*') || reply.contains("weak table"), "{reply:.300}");
 }
+
+/// Runs `setup` and then an endless script, and returns once that blocks other writers.
+fn block_writers(server: &Server, setup: &str) -> Connection {
+    let mut client = server.connect();
+    client.line(setup);
+    client.send(&[
+        b"EVAL",
+        b"redis.call('dbsize') redis.log(redis.LOG_WARNING, 'script has begun') while true do end",
+        b"0",
+    ]);
+    server.wait_until_it_logs("script has begun");
+    client
+}
+
+#[test]
+fn read_waits_for_a_script_that_may_keep_an_expired_key() {
+    let server = Server::with(&["--busy-reply-threshold", "50"]);
+    let mut reader = server.connect();
+    reader.check(&[("SET live v EX 600", "+OK\r\n"), ("SET old v PX 1", "+OK\r\n")]);
+    std::thread::sleep(Duration::from_millis(5));
+    let mut client = block_writers(&server, "SET k v PX 1500");
+    std::thread::sleep(Duration::from_millis(1500));
+    reader.check(&[("GET old", "$-1\r\n"), ("EXISTS live old absent", ":1\r\n")]);
+    for read in ["GET k", "MGET live k", "SINTER k absent"] {
+        let reply = reader.line(read);
+        assert!(reply.starts_with("-BUSY "), "{read}: {reply}");
+    }
+    kill(&server);
+    client.reply();
+    reader.check(&[("GET k", "$-1\r\n")]);
+}
+
+#[test]
+fn command_behind_a_script_runs_at_the_end_of_its_wait() {
+    let server = Server::start();
+    let _client = block_writers(&server, "SET k v PX 500");
+    let (mut writer, mut deleter) = (server.connect(), server.connect());
+    writer.send_bytes(b"PERSIST k\r\nSET n 1 EX 60\r\nHSETEX h EX 60 FIELDS 1 f v\r\nSET at v PXAT 99999999999999\r\n");
+    deleter.send_bytes(b"DEL k absent\r\n");
+    std::thread::sleep(Duration::from_millis(600));
+    let ended_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
+    kill(&server);
+    assert_eq!([writer.reply(), deleter.reply()], [b":0\r\n"; 2]);
+    (0..3).for_each(|_| drop(writer.reply()));
+    assert!(writer.number("PEXPIRETIME n") > ended_ms + 59_900);
+    let field = writer.line("HPEXPIRETIME h FIELDS 1 f");
+    assert!(field["*1\r\n:".len()..].trim().parse::<i64>().unwrap() > ended_ms + 59_900);
+    assert_eq!(writer.number("PEXPIRETIME at"), 99_999_999_999_999);
+}

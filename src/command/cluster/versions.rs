@@ -69,7 +69,7 @@ fn plan_vset(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
         4 => None,
         6 => {
             let form = ExpiryForm::from_option(args.get(4)).ok_or(CommandError::SYNTAX)?;
-            Some(form.parse_deadline(args.get(5), planning.batch.now_ms(), "vset")?)
+            Some(form.parse_deadline(args.get(5), form.begin(planning.batch), "vset")?)
         }
         _ => return Err(CommandError::SYNTAX),
     };

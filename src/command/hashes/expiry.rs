@@ -120,12 +120,12 @@ pub(super) fn parse_deadline(argument: &[u8], (unit_ms, origin_ms): (i64, i64), 
 }
 
 fn plan_expire(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let now_ms = planning.batch.now_ms() as i64;
+    let now_ms = planning.batch.begin_ttl() as i64;
     plan_at(planning, args, ("hexpire", 1000, now_ms))
 }
 
 fn plan_pexpire(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let now_ms = planning.batch.now_ms() as i64;
+    let now_ms = planning.batch.begin_ttl() as i64;
     plan_at(planning, args, ("hpexpire", 1, now_ms))
 }
 

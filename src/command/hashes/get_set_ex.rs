@@ -62,10 +62,15 @@ fn put_value(field: &Option<Element<'_>>, arena: &mut Vec<u8>) {
 }
 
 /// Parses the expiry option at argument `at` into a deadline. Returns `None` if the argument is not an expiry option.
-fn parse_expiry_option(args: Args<'_>, at: usize, (now_ms, command): (u64, &str)) -> Option<Result<i64>> {
+fn parse_expiry_option(
+    planning: &mut PlanContext<'_>,
+    args: Args<'_>,
+    at: usize,
+    command: &str,
+) -> Option<Result<i64>> {
     let count = match ExpiryForm::from_option(args.get(at))? {
-        ExpiryForm::Seconds => (1000, now_ms as i64),
-        ExpiryForm::Milliseconds => (1, now_ms as i64),
+        ExpiryForm::Seconds => (1000, planning.batch.begin_ttl() as i64),
+        ExpiryForm::Milliseconds => (1, planning.batch.begin_ttl() as i64),
         ExpiryForm::AtSeconds => (1000, 0),
         ExpiryForm::AtMilliseconds => (1, 0),
     };
@@ -76,12 +81,11 @@ fn parse_expiry_option(args: Args<'_>, at: usize, (now_ms, command): (u64, &str)
 const NEVER: i64 = -1;
 
 fn plan_get(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let now_ms = planning.batch.now_ms();
     if is_word(args.get(2), "PERSIST") {
         let fields = parse_fields(args, 3, NOT_POSITIVE)?;
         return plan_field_update(planning, args, (get_and_expire, [NEVER, 0, 0]), (Reach::Names, fields));
     }
-    match parse_expiry_option(args, 2, (now_ms, "hgetex")) {
+    match parse_expiry_option(planning, args, 2, "hgetex") {
         Some(deadline) => {
             let (deadline, fields) = (deadline?, parse_fields(args, 4, NOT_POSITIVE)?);
             plan_field_update(planning, args, (get_and_expire, [deadline, 0, 0]), (Reach::Names, fields))
@@ -112,7 +116,6 @@ const ALL_EXIST: i64 = 2;
 
 fn plan_set(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let (mut deadline, mut condition, mut keeps_ttl, mut at) = (None, 0, false, 2);
-    let now_ms = planning.batch.now_ms();
     while !is_word(args.get(at), "FIELDS") {
         let conditions = [("FNX", NONE_EXIST), ("FXX", ALL_EXIST)];
         let is_keep = is_word(args.get(at), "KEEPTTL");
@@ -130,7 +133,7 @@ fn plan_set(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
                 ));
             }
             keeps_ttl = is_keep;
-            deadline = parse_expiry_option(args, at, (now_ms, "hsetex")).transpose()?;
+            deadline = parse_expiry_option(planning, args, at, "hsetex").transpose()?;
             at += usize::from(!is_keep);
         } else {
             return Err(CommandError::quoting("ERR unknown argument: ", args.get(at), ""));

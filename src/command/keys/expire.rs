@@ -147,7 +147,7 @@ fn plan_variant(planning: &mut PlanContext<'_>, args: Args<'_>, form: &ExpireVar
     let conditions = Conditions::parse(args.from(3))?;
     let amount = integer(args.get(2))?;
     let origin_ms = match form.origin {
-        Origin::Now => i64::try_from(planning.batch.now_ms()).unwrap_or(i64::MAX),
+        Origin::Now => i64::try_from(planning.batch.begin_ttl()).unwrap_or(i64::MAX),
         Origin::Epoch => 0,
     };
     let when = amount.checked_mul(form.unit_ms).and_then(|when| when.checked_add(origin_ms));

@@ -216,6 +216,12 @@ impl SetOptions {
         Ok(())
     }
 
+    /// Like [`SetOptions::deadline`], for the operation that is planned next.
+    fn plan_deadline(&self, planning: &mut PlanContext<'_>, args: Args<'_>, command: &str) -> Result<Option<u64>> {
+        let TtlChange::Set { form, .. } = self.ttl else { return Ok(None) };
+        self.deadline(args, form.begin(planning.batch), command)
+    }
+
     /// Returns the expiry to set, in milliseconds since the Unix epoch.
     fn deadline(&self, args: Args<'_>, now_ms: u64, command: &str) -> Result<Option<u64>> {
         match self.ttl {
@@ -236,8 +242,7 @@ fn plan_set(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 
 fn plan_set_with_options(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let options = SetOptions::parse_set(args)?;
-    let now_ms = planning.batch.now_ms();
-    let expiry = options.deadline(args, now_ms, "set")?;
+    let expiry = options.plan_deadline(planning, args, "set")?;
     let value = match options.condition.compared_index() {
         None => Operand::Input(args.span(2)),
         Some(index) => {
@@ -284,7 +289,7 @@ fn plan_psetex(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 
 fn plan_set_for(planning: &mut PlanContext<'_>, args: Args<'_>, command: (ExpiryForm, &str)) -> Result<()> {
     let (form, name) = command;
-    let now_ms = planning.batch.now_ms();
+    let now_ms = form.begin(planning.batch);
     let expiry = form.parse_deadline(args.get(2), now_ms, name)?;
     planning.push_op(args, 1, Action::Write { value: Operand::Input(args.span(3)), expiry: Some(expiry) });
     Ok(())
@@ -370,7 +375,7 @@ fn get_and_delete(current: Option<Current<'_>>, _: &Inputs<'_>, draft: &mut Draf
 
 fn plan_getex(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let options = SetOptions::parse_getex(args)?;
-    let action = match options.deadline(args, planning.batch.now_ms(), "getex") {
+    let action = match options.plan_deadline(planning, args, "getex") {
         Ok(None) if options.ttl == TtlChange::Unspecified => Action::Read,
         Ok(expiry) => {
             let numbers = [expiry.map_or(0, |expiry| expiry as i64), 0, 0];

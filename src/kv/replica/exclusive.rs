@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Database, Lsn, Slot};
 use annulus_model::causality::Time;
-use annulus_storage::ExclusiveLock;
+use annulus_storage::{ExclusiveLock, Fetched};
 use parking_lot::Mutex;
 
 use crate::replica::apply::{Applied, Workspace, operand_bytes};
@@ -49,17 +49,33 @@ impl Replica {
     /// is taken.
     #[must_use]
     pub(crate) fn lock_exclusive(&self) -> Option<ExclusiveTxn> {
-        Some(ExclusiveTxn { lock: self.engine.lock_exclusive()?, flushed: Mutex::default(), spared: Mutex::default() })
+        self.engine.lock_exclusive().map(|lock| self.begin_exclusive(lock))
     }
 
     /// Like [`Replica::lock_exclusive`], but blocks only the writers of `keys`. The transaction's operations on collections block on disk.
     #[must_use]
     pub(crate) fn lock_keys(&self, keys: &KeySet) -> Option<ExclusiveTxn> {
-        Some(ExclusiveTxn {
-            lock: self.engine.lock_keys(keys.keys())?,
-            flushed: Mutex::default(),
-            spared: Mutex::default(),
-        })
+        self.engine.lock_keys(keys.keys()).map(|lock| self.begin_exclusive(lock))
+    }
+
+    fn begin_exclusive(&self, lock: ExclusiveLock) -> ExclusiveTxn {
+        self.expiry.locked_at_ms.store(self.clock.now().own_ms(), Ordering::Release);
+        ExclusiveTxn { lock, flushed: Mutex::default(), spared: Mutex::default() }
+    }
+
+    /// Whether `cell` has expired since the exclusive lock was taken. Its holder still sees the key, and may extend the TTL.
+    #[cold]
+    pub(crate) fn is_expiry_undecided(&self, cell: &[u8], fetched: &[Fetched]) -> bool {
+        let locked_at_ms = self.expiry.locked_at_ms.load(Ordering::Acquire);
+        let mut expiry = None;
+        // A cold record is checked again once it is fetched, and an unreadable one fails its operation.
+        drop(
+            self.read_record(cell, fetched, &mut |record| {
+                expiry = record.winner(locked_at_ms).and_then(|it| it.expiry)
+            }),
+        );
+        expiry.is_some_and(|at_ms| at_ms <= self.clock.now().own_ms())
+            && self.engine.locked_keys().is_none_or(|locked| locked.contains(cell))
     }
 
     /// Whether the exclusive lock is taken.

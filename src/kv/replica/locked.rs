@@ -234,6 +234,9 @@ impl Replica {
     /// # Errors
     /// Returns storage errors.
     pub(crate) fn lock<'a>(&'a self, keys: &'a KeySet, fetched: &[Fetched]) -> Result<LockResult<'a>, Failure> {
+        if self.is_locked_exclusively() && keys.keys().any(|key| self.is_expiry_undecided(key, fetched)) {
+            return Ok(LockResult::Busy);
+        }
         let mut refs: SmallVec<[&[u8]; 4]> = keys.keys().collect();
         Ok(match self.engine.begin(&refs, fetched, (keys.access, MAX_TXN_BYTES))? {
             Begin::Ready(transaction) => LockResult::Ready(LockedKeys::new(transaction)),

@@ -390,6 +390,7 @@ impl Connection {
         for index in 0..receipt_index.unwrap_or(count) {
             if index % COMMANDS_PER_CLOCK_CHECK == COMMANDS_PER_CLOCK_CHECK - 1 {
                 self.yield_if_due().await;
+                work.batch.refresh_time(self.reactor.services.coordinator.replica());
             }
             let first = work.entries[index].operations.start;
             if first >= prefetched_until {
@@ -399,6 +400,7 @@ impl Connection {
             self.run_entry(work, index).await?;
             if work.output.len() > self.output_limit() {
                 self.deliver(work).await?;
+                work.batch.refresh_time(self.reactor.services.coordinator.replica());
             }
             // The results of coalesced commands stay in the arena until the last reply is written.
             if work.batch.arena_bytes() > planned + ARENA_BYTES
@@ -436,7 +438,9 @@ impl Connection {
             }
             if let Some(resolved) = run.if_long(&work.batch) {
                 work.output.truncate(before);
-                return Box::pin(self.finish_long(work, (index, resolved))).await;
+                Box::pin(self.finish_long(work, (index, resolved))).await?;
+                work.batch.refresh_time(self.reactor.services.coordinator.replica());
+                return Ok(());
             }
             let spans = work.entries[index].spans.clone();
             let (mut exec, input, all) = self.exec_context(work);

@@ -19,7 +19,7 @@ use crate::server::connection::{Connection, ConnectionClosed, IMMEDIATE_SEND_BYT
 use crate::server::pipeline::MAX_BATCH_COMMANDS;
 use crate::server::pipeline::stats::LapTimer;
 
-/// Pipelined commands share one timestamp for at most this long.
+/// Pipelined commands share one pass for at most this long.
 const MAX_SHARED_TIME: Duration = Duration::from_millis(10);
 /// Maximum number of consecutive batchable commands that run unbatched. Further ones start a new batch.
 const MAX_BATCHABLE_IN_A_ROW: usize = 8;
@@ -85,6 +85,7 @@ impl Connection {
                     self.run_atomic(work, resolved, spans).await;
                 }
                 step => {
+                    work.batch.set_time(self.reactor.services.coordinator.replica().clock().now_at(now));
                     let index = work.entries.len();
                     self.plan(work, spans, step);
                     self.run_entry(work, index).await?;

@@ -1,6 +1,6 @@
 //! Tests of keys that expire while a command on them is under way.
 
-use crate::scenarios::key_locks_cluster::{MS, SECOND};
+use crate::scenarios::key_locks_cluster::{LockCluster, MS, SECOND};
 use crate::sim::cluster::Overrides;
 use crate::sim::faults::{Fault, node_name, others};
 use crate::sim::machine::PauseKind;
@@ -118,4 +118,20 @@ fn read_of_many_keys_ends_although_they_keep_expiring() {
     let keys = Vec::from_iter((1..=200).map(|key| format!("k{key}")));
     let reply = trio.ask(0, &format!("EXISTS {}", keys.join(" ")));
     assert!(reply[1..].trim().parse().is_ok_and(|count: u32| (150..=175).contains(&count)), "{reply}");
+}
+
+#[test]
+fn relative_ttl_counts_from_the_end_of_a_wait_for_a_lock() {
+    let mut test = LockCluster::found(&[]);
+    let (executor, leader, key) = (test.log[0], test.replicas[0], test.x.clone());
+    for command in ["SET # 1 PX 500", "SET # 1 XX PX 500", "PSETEX # 500 1", "PEXPIRE # 500", "GETEX # PX 500"] {
+        drop(test.run_until_commit(executor, &test.incr_both()));
+        let waiting = test.cluster.send(leader, &command.replace('#', &key));
+        test.advance(900 * MS);
+        assert!(!waiting.is_finished());
+        test.heal();
+        test.reply(&waiting);
+        assert_eq!(test.cluster.ask(leader, &format!("PERSIST {key}")), ":1\r\n", "{command}");
+        test.advance(2 * SECOND);
+    }
 }

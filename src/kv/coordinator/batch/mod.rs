@@ -123,6 +123,12 @@ impl Batch {
         self.results.plan.now = now;
     }
 
+    /// Runs the remaining operations at the present time. Call it after a wait: other clients may have seen keys expire.
+    pub fn refresh_time(&mut self, replica: &Replica) {
+        let first = self.done();
+        self.refresh_time_from(replica, first);
+    }
+
     /// Begins an attempt at a transaction, whose random numbers depend only on `seed`.
     pub fn begin_attempt(&mut self, seed: u64) {
         self.results.plan.draws = Some(seed.into());

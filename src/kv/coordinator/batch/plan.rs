@@ -70,6 +70,8 @@ pub struct BatchPlan {
     /// Whether any dropped operation was a write.
     pub(super) has_written: bool,
     pub(super) now: Moment,
+    /// The indexes of the operations whose expiry counts from `now`, in ascending order.
+    relative_ttls: Vec<usize>,
     /// During an attempt at a transaction, the counter that random numbers are derived from.
     pub(super) draws: Option<AtomicU64>,
 }
@@ -79,6 +81,7 @@ impl BatchPlan {
     pub(super) fn reset(&mut self, now: Moment) {
         self.requests.clear();
         self.now = now;
+        self.relative_ttls.clear();
         self.draws = None;
         self.levels.clear();
         self.deferred_messages.clear();
@@ -175,6 +178,7 @@ impl BatchPlan {
     /// Removes the operations from `first` on.
     pub(super) fn truncate(&mut self, first: usize) {
         self.requests.truncate(first);
+        self.relative_ttls.truncate(self.relative_ttls.partition_point(|index| *index < first));
         self.levels.retain(|(from, _)| *from <= first);
     }
 
@@ -225,6 +229,37 @@ impl BatchPlan {
     #[must_use]
     pub fn now(&self) -> Moment {
         self.now
+    }
+
+    /// Returns the time from which the TTL of the next operation counts. If that operation waits, its expiry is postponed. An
+    /// update must have the expiry as its first number.
+    pub fn begin_ttl(&mut self) -> u64 {
+        self.relative_ttls.push(self.requests.len());
+        self.now_ms()
+    }
+
+    pub(in crate::coordinator) fn has_relative_ttl(&self, index: usize) -> bool {
+        self.relative_ttls.binary_search(&index).is_ok()
+    }
+
+    /// Runs the operations from `first` on at the present time, unless they belong to a transaction.
+    pub(in crate::coordinator) fn refresh_time_from(&mut self, replica: &Replica, first: usize) {
+        let now = replica.clock().now();
+        if self.now.is_fixed() || now.own_ms() <= self.now.own_ms() {
+            return;
+        }
+        let passed_ms = now.wall_ms.wrapping_sub(self.now.wall_ms) as i64;
+        self.now = now;
+        for index in self.relative_ttls.iter().rev().take_while(|index| **index >= first) {
+            let Some(BatchRequest::Cell(operation)) = self.requests.get_mut(*index) else { continue };
+            match &mut operation.action {
+                Action::Write { expiry: Some(at_ms), .. } | Action::ReplaceCovered { expiry: Some(at_ms), .. } => {
+                    *at_ms = (*at_ms as i64).saturating_add(passed_ms) as u64;
+                }
+                Action::Change(_, params) => params.numbers[0] = params.numbers[0].saturating_add(passed_ms),
+                _ => {}
+            }
+        }
     }
 
     /// A random number for a command. All attempts at a transaction get the same sequence, so that they use the same keys.

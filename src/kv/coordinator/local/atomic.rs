@@ -8,7 +8,7 @@ use annulus_storage::Access;
 
 use crate::coordinator::batch::NextRequest;
 use crate::coordinator::request::BatchRequest;
-use crate::coordinator::{Batch, BatchProgress, Coordinator};
+use crate::coordinator::{Batch, BatchProgress, Coordinator, StallTimer};
 use crate::replica::{Action, Applied, LockResult, Operation, Params, Reach};
 
 /// How many bytes of values are read for one part of a reply.
@@ -58,14 +58,18 @@ impl Coordinator {
         if let Err(failure) = self.lock_exclusive(batch).await {
             return batch.fail_until(until, failure);
         }
+        batch.refresh_time(&self.replica);
         self.execute_until(batch, input, until).await;
         if let Err(failure) = self.commit_exclusive(batch).await {
             batch.fail_since(first, failure);
         }
     }
 
-    /// Reads all keys at one instant. Returns `Waiting`, with nothing done, if a record must be fetched first.
+    /// Reads all keys at one instant. Returns `Waiting`, with nothing done, if one cannot be read yet.
     fn try_multi_get(&self, batch: &mut Batch, input: &[u8], until: usize) -> BatchProgress {
+        if self.has_undecided_expiry(batch, input, until) {
+            return BatchProgress::Waiting;
+        }
         let (first, kept) = (batch.done(), batch.arena_bytes());
         let keys = batch.take_keys(Access::Look, input, until);
         let snapshot = self.replica.multi_get(&keys);
@@ -109,6 +113,14 @@ impl Coordinator {
                 Ok(fetched) if fetched.len() == count => batch.fetched = fetched,
                 _ => return false,
             }
+            let mut stall_timer = StallTimer::default();
+            while self.has_undecided_expiry(batch, input, until) {
+                if let Err(failure) = self.await_capacity(&mut stall_timer, !self.replica.is_store_locked()).await {
+                    batch.fail_until(until, failure);
+                    return true;
+                }
+            }
+            batch.refresh_time(&self.replica);
             if self.try_multi_get(batch, input, until) == BatchProgress::Done {
                 return true;
             }

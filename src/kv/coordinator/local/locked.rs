@@ -74,6 +74,7 @@ impl Coordinator {
         // can wait for chunks on disk.
         let (keys, first, kept) = (batch.take_keys(access, input, until), batch.done(), batch.arena_bytes());
         let Ok(Some(mut locked)) = self.lock(&keys).await else { return };
+        batch.refresh_time(&self.replica);
         self.advance_locked(&mut locked, batch, input, until);
         if locked.has_missing_chunks() {
             return batch.roll_back(first, kept);
@@ -92,6 +93,7 @@ impl Coordinator {
     ) -> Result<bool, Failure> {
         let keys = batch.take_keys(access, input, until);
         let locked = self.lock(&keys).await?;
+        batch.refresh_time(&self.replica);
         Ok(locked.map(|locked| self.apply_and_commit(locked, batch, input, until)).is_some())
     }
 

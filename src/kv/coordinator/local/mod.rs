@@ -18,6 +18,7 @@ use annulus_model::causality::RecordView;
 use crate::coordinator::batch::NextRequest;
 use crate::coordinator::request::BatchRequest;
 use crate::coordinator::{Batch, BatchProgress, Coordinator, FETCH_KEYS, StallTimer, TxnView, WaitReason};
+use crate::replica::Replica;
 
 /// How many operations run before the task yields to other connections.
 const OPERATIONS_PER_YIELD: usize = 1024;
@@ -61,6 +62,7 @@ impl Coordinator {
             let Some(want) = self.apply_ready(batch, input, next) else {
                 if next < until {
                     tokio::task::yield_now().await;
+                    batch.refresh_time(&self.replica);
                 }
                 continue;
             };
@@ -77,6 +79,7 @@ impl Coordinator {
                     }
                 }
             }
+            batch.refresh_time(&self.replica);
         }
     }
 
@@ -84,6 +87,9 @@ impl Coordinator {
     #[inline]
     fn apply_ready(&self, batch: &mut Batch, input: &[u8], until: usize) -> Option<WaitReason> {
         while batch.done() < until {
+            if self.has_undecided_expiry(batch, input, batch.done() + 1) {
+                return Some(WaitReason::Capacity);
+            }
             let NextRequest { request, exclusive: held, work } = batch.next_request(input);
             let applied = match (request, held) {
                 (BatchRequest::Cell(operation), None) => self.replica.apply(operation, work),
@@ -97,6 +103,19 @@ impl Coordinator {
             }
         }
         None
+    }
+
+    /// Whether an operation before `until` has to wait for another batch; see [`Replica::is_expiry_undecided`].
+    #[inline]
+    fn has_undecided_expiry(&self, batch: &Batch, input: &[u8], until: usize) -> bool {
+        if !self.replica.is_locked_exclusively() || batch.is_exclusive() {
+            return false;
+        }
+        (batch.done()..until).any(|index| {
+            batch.key_of(index, input).is_some_and(|(database, key)| {
+                self.replica.is_expiry_undecided(&Replica::cell(database, key), &batch.fetched)
+            })
+        })
     }
 
     /// Reads the next operation's record from disk, together with those of later operations that are cold too.

@@ -560,11 +560,15 @@ impl<'a> SegmentRun<'a> {
     ) -> Result<Outcome, Failure> {
         let mut stall_timer = StallTimer::default();
         loop {
+            if self.batch.has_relative_ttl(turn.index) {
+                self.batch.refresh_time_from(&self.coordinator.replica, turn.index);
+            }
+            let operation = self.batch.cell(turn.index).unwrap_or(turn.operation);
             let mut work = self.batch.workspace(self.input);
             work.replication = Some(replication.reborrow());
             work.leader = leadership;
             work.scratch.traces.current = turn.index;
-            match self.coordinator.replica.apply(&turn.operation, work) {
+            match self.coordinator.replica.apply(&operation, work) {
                 Applied::Done { outcome, position } => {
                     self.batch.expected = None;
                     self.batch.raise_position(position);

@@ -70,6 +70,8 @@ pub struct ExpiryTracker {
     // Number of versions and flushed records removed.
     pub(crate) reaped: AtomicU64,
     pub(crate) expired: AtomicU64,
+    // When the exclusive lock was last taken, in own time.
+    pub(crate) locked_at_ms: AtomicU64,
 }
 
 impl ExpiryTracker {
@@ -80,6 +82,7 @@ impl ExpiryTracker {
             schedule: ExpirySchedule::new(partitions),
             reaped: AtomicU64::new(0),
             expired: AtomicU64::new(0),
+            locked_at_ms: AtomicU64::new(0),
         }
     }
 
