@@ -393,6 +393,7 @@ impl Connection {
                 if self.is_fence_due() {
                     Box::pin(self.check_fence_in_batch(work)).await?;
                 }
+                work.batch.refresh_time(self.reactor.services.coordinator.replica());
             }
             let first = work.entries[index].operations.start;
             if first >= prefetched_until {
@@ -402,6 +403,7 @@ impl Connection {
             self.run_entry(work, index).await?;
             if work.output.len() > self.output_limit() {
                 self.deliver(work).await?;
+                work.batch.refresh_time(self.reactor.services.coordinator.replica());
             }
             // The results of coalesced commands stay in the arena until the last reply is written.
             if work.batch.arena_bytes() > planned + ARENA_BYTES
@@ -439,7 +441,9 @@ impl Connection {
             }
             if let Some(resolved) = run.if_long(&work.batch) {
                 work.output.truncate(before);
-                return Box::pin(self.finish_long(work, (index, resolved))).await;
+                Box::pin(self.finish_long(work, (index, resolved))).await?;
+                work.batch.refresh_time(self.reactor.services.coordinator.replica());
+                return Ok(());
             }
             let spans = work.entries[index].spans.clone();
             let (mut exec, input, all) = self.exec_context(work);
