@@ -81,7 +81,7 @@ fn plan_vset(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 fn plan_vdel(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let token = plan_token(planning, args)?;
     let signed = Operand::Input(args.span(2));
-    planning.push_op(args, 1, Action::RemoveCovered { token, signed, leaves_marker: false });
+    planning.push_op(args, 1, Action::RemoveCovered { token, signed });
     Ok(())
 }
 

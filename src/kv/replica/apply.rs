@@ -291,9 +291,8 @@ impl Replica {
                 let fits = self.check_pair_size(key_bytes + value.len());
                 fits.and(token).and_then(|token| op.replace_covered(&token, (value, expiry), arena))
             }
-            Action::RemoveCovered { token, leaves_marker: makes_tombstone, .. } => {
-                read_token(operand_bytes(token, input, arena))
-                    .and_then(|token| op.remove_covered(&token, makes_tombstone))
+            Action::RemoveCovered { token, .. } => {
+                read_token(operand_bytes(token, input, arena)).and_then(|token| op.remove_covered(&token))
             }
             Action::Change(change, params) => {
                 let operand = &*detached_operand(params.operand, input, arena);

@@ -98,9 +98,6 @@ pub enum Action {
         token: Operand,
         /// The token in the signed form that clients use, for forwarding the command to another member.
         signed: Operand,
-        /// Whether to leave a delete marker, which hides superseded versions that arrive late. RENAME removes the key
-        /// and sets this; VDEL removes only values.
-        leaves_marker: bool,
     },
     /// A read-modify-write.
     Change(Change, Params),

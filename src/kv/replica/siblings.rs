@@ -54,8 +54,8 @@ impl<C: Cells> CellOp<'_, C> {
     }
 
     /// Deletes the versions that `token` covers. Writes nothing if the token covers no value and adds nothing to the
-    /// context, so a token alone never undoes a delete. With `makes_tombstone`, a delete marker replaces the greatest version.
-    pub(super) fn remove_covered(&mut self, token: &Context, makes_tombstone: bool) -> Result<Applied, Failure> {
+    /// context, so a token alone never undoes a delete.
+    pub(super) fn remove_covered(&mut self, token: &Context) -> Result<Applied, Failure> {
         let at_ms = self.at_ms();
         self.update(|write, old, draft| {
             // VGET also returns values that a delete marker hides.
@@ -66,12 +66,7 @@ impl<C: Cells> CellOp<'_, C> {
                 return Ok((outcome, Verdict::Keep));
             }
             let (floor, dot) = (write.purge_floor(), dot_after(write, old, token));
-            let plan = if makes_tombstone && write.replica.is_clustered() {
-                delete_covered(old, token, floor, dot)?
-            } else {
-                remove_covered(old, token, floor, dot)?
-            };
-            write.store_written(plan, draft);
+            write.store_written(remove_covered(old, token, floor, dot)?, draft);
             Ok((outcome, Verdict::Put))
         })
     }

@@ -102,11 +102,8 @@ impl SegmentRun<'_> {
                             {tag}, or use database 16 or higher";
                 Err(Failure::Refused(text.into()))
             }
-            Action::RemoveCovered { signed, leaves_marker: makes_tombstone, .. } => {
-                let name: &[u8] = if makes_tombstone { b"VSET" } else { b"VDEL" };
-                let built = built.arg(name).arg(key).arg(self.batch.operand(signed, self.input));
-                // Writes an already expired value, which all releases understand.
-                Ok(if makes_tombstone { built.arg(b"").arg(b"PXAT").arg(b"1") } else { built })
+            Action::RemoveCovered { signed, .. } => {
+                Ok(built.arg(b"VDEL").arg(key).arg(self.batch.operand(signed, self.input)))
             }
             _ => Err(elsewhere()),
         }

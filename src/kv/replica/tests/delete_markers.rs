@@ -115,8 +115,7 @@ fn token_delete_does_not_undo_a_delete() {
     let remove = |record: &Record| {
         let mut token = Vec::new();
         record.view().context().encode(&mut token);
-        let action =
-            Action::RemoveCovered { token: Operand::default(), signed: Operand::default(), leaves_marker: false };
+        let action = Action::RemoveCovered { token: Operand::default(), signed: Operand::default() };
         match node.apply(0, "k", action, &token).0 {
             Outcome::Deleted(existed) => existed,
             other => panic!("{other:?}"),

@@ -47,7 +47,7 @@ fn set(node: &TestReplica, key: &str, token: &[u8], value: &str) -> (usize, Opti
 }
 
 fn remove(node: &TestReplica, key: &str, token: &[u8]) -> Existed {
-    let action = Action::RemoveCovered { token: Operand::default(), signed: Operand::default(), leaves_marker: false };
+    let action = Action::RemoveCovered { token: Operand::default(), signed: Operand::default() };
     match node.apply(0, key, action, token).0 {
         Outcome::Deleted(existed) => existed,
         other => panic!("{other:?}"),

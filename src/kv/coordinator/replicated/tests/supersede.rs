@@ -26,7 +26,7 @@ fn delete_seen(trio: &TestCluster, node: u16) -> (Action, Vec<u8>) {
     let mut token = Vec::new();
     trio.local_record(node, "k").view().context().encode(&mut token);
     let place = Operand::Input(Span { start: 1, len: token.len() as u32 });
-    (Action::RemoveCovered { token: place, signed: place, leaves_marker: false }, token)
+    (Action::RemoveCovered { token: place, signed: place }, token)
 }
 
 /// A delete through node 2 takes effect there but times out, and is then retried.
