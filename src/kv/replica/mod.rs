@@ -96,7 +96,8 @@ pub use operation::{
     Outcome, PageLimit, PageRequest, Params, Reach,
 };
 pub(crate) use overlay::{
-    Attempt, BatchWrites, ChunkRequest, KeyListing, LockedKey, MissingListing, Overlay, large_versions_hash,
+    Attempt, BatchWrites, ChunkRequest, KeyListing, LockedKey, MissingListing, Overlay, ReadCoverage,
+    large_versions_hash,
 };
 pub use quarantine::RepairProgress;
 pub use recount::recount;

@@ -224,3 +224,49 @@ fn listings_and_reads_of_a_transaction_agree_about_concurrent_writes() {
     }
     assert_eq!(test.reply(&txn), "*2\r\n:0\r\n:0\r\n");
 }
+
+#[test]
+fn count_and_listing_of_a_transaction_agree_about_concurrent_writes() {
+    let mut test = LockCluster::found(&[]);
+    let (executor, replicas, x) = (test.log[0], test.replicas, test.x.clone());
+    test.between(&[executor], &replicas, |one, other| Fault::Delay(one, other, 10));
+    let txn = test.cluster.send(executor, "EVAL \"return redis.call('dbsize') - #redis.call('keys', '*')\" 0");
+    for key in (0..200).take_while(|_| !txn.is_finished()) {
+        drop(test.cluster.send_at_level(replicas[0], "ONE", &format!("SET {x}new{key} v")));
+        test.advance(5 * MS);
+    }
+    assert_eq!(test.reply(&txn), ":0\r\n");
+}
+
+/// Only c stores the write when the transaction reads, and c is the last to answer.
+#[test]
+fn transaction_sees_the_writes_that_it_flushes() {
+    let mut test = LockCluster::found(&[]);
+    let (executor, [a, b, c], x) = (test.log[0], test.replicas, test.x.clone());
+    test.cluster.expect_ok(executor, "FLUSHDB");
+    test.between(&[c], &[a, b], |one, other| Fault::Delay(one, other, 200));
+    test.cluster.inject(Fault::Delay(executor, c, 5));
+    for (read, seen) in [(&*format!("GET {x}"), "100"), ("KEYS *", &x), ("DBSIZE", ":1")] {
+        test.advance(SECOND);
+        let set = test.cluster.send(c, &format!("SET {x} 100"));
+        test.wait_until(5 * MS, |test| test.cluster.local_get(c, &x).is_some());
+        let replies = test.cluster.ask(executor, &format!("MULTI\n{read}\nFLUSHDB\nEXEC"));
+        assert_eq!((&*test.reply(&set), test.read(a, &x)), ("+OK\r\n", None), "{read}");
+        assert!(replies.ends_with(&format!("{seen}\r\n+OK\r\n")), "{read}: {replies}");
+    }
+}
+
+#[test]
+fn flushed_write_that_the_transaction_could_not_see_is_not_acknowledged() {
+    let mut test = LockCluster::found(&[]);
+    let (log, [a, b, c], x) = (test.log, test.replicas, test.x.clone());
+    test.between(&log[..1], &[c], Fault::Hold);
+    test.between(&[c], &[a, b], |one, other| Fault::Delay(one, other, 200));
+    test.advance(5 * SECOND);
+    let set = test.cluster.send(c, &format!("SET {x} 100"));
+    test.wait_until(5 * MS, |test| test.cluster.local_get(c, &x).as_deref() == Some("100"));
+    let replies = test.cluster.ask(log[1], &format!("MULTI\nGET {x}\nFLUSHDB\nEXEC"));
+    assert!(replies.ends_with("$1\r\n1\r\n+OK\r\n"), "{replies}");
+    let reply = test.reply(&set);
+    assert!(reply.starts_with("-TIMEOUT"), "{reply}");
+}

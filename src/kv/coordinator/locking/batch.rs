@@ -52,6 +52,8 @@ pub(super) struct TurnRequest {
     pub(super) databases: DatabaseSet,
     /// Whether it needs a batch of its own.
     pub(super) runs_alone: bool,
+    /// Whether it flushes what it has read, so that a majority does not suffice.
+    pub(super) reads_all_replicas: bool,
     /// Whether its last attempt has used other keys instead of some that the one before it used.
     pub(super) has_replaced_keys: bool,
     /// Whether it is refused while a copy of one of its keys cannot keep up with the writers.
@@ -127,6 +129,7 @@ impl ExecutorTask {
         self.run_rounds(&batch, &mut keys).await;
         if batch.overlay.lock().await.finished > 0 {
             self.await_planned_time(&keys).await;
+            self.await_unseen_writes(&keys).await;
         }
         let is_large = batch.overlay.lock().await.bytes() > LARGE_OVERLAY_BYTES;
         // Queued transactions wait for a large commit without a timeout, as they do for a long turn.
@@ -163,6 +166,7 @@ impl ExecutorTask {
             let mut overlay = batch.overlay.lock().await;
             locked.into_iter().for_each(|(cell, key)| overlay.add_key(cell.0.to_vec(), key));
             overlay.add_databases(keys.databases);
+            overlay.coverage = keys.coverage;
             self.coordinator.replica.write_overlay_after(&mut overlay, keys.closed_until);
             drop(overlay);
             if is_shared && round <= MAX_SHARED_ROUNDS {

@@ -13,10 +13,11 @@ use annulus_model::quorum::ConsistencyLevel;
 use tokio::time::{Instant, sleep};
 
 use crate::coordinator::locking::executor::ExecutorTask;
+use crate::coordinator::locking::locker::BatchKeys;
 use crate::coordinator::locking::message::{FlushResponse, NoAnswer, TxnRequest};
 use crate::coordinator::locking::{LockError, LockingTxn, TurnResult};
 use crate::coordinator::{Batch, Cluster, CommitQueue, Coordinator};
-use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG};
+use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, ReadCoverage};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
@@ -87,6 +88,13 @@ impl Coordinator {
 }
 
 impl ExecutorTask {
+    /// Keeps the locks until no replica that the batch could not read can acknowledge a write that began before them.
+    pub(super) async fn await_unseen_writes(&mut self, keys: &BatchKeys) {
+        if keys.coverage == ReadCoverage::Incomplete {
+            self.hold_locks(keys, Instant::now() + self.cluster.options().timeout).await;
+        }
+    }
+
     /// Has the cluster agree on the flushes in the log. A replica accepts a message only under its sender's topology, so
     /// it has applied them when it unlocks.
     pub(super) async fn complete_flushes(&mut self) -> Result<(), Failure> {

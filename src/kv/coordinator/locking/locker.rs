@@ -22,7 +22,7 @@ use crate::coordinator::locking::quorum::{NotLocked, Vote, count_votes};
 use crate::coordinator::locking::time::BatchTime;
 use crate::coordinator::replicated::add_majority_hint;
 use crate::coordinator::{Cluster, ClusterView};
-use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, LockedKey, Sequence};
+use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, LockedKey, ReadCoverage, Sequence};
 
 /// The pause in milliseconds before each further request for keys that are not locked yet.
 const PAUSES_MS: [u64; 7] = [0, 1, 2, 4, 8, 16, 32];
@@ -39,6 +39,15 @@ struct WantedKey {
     /// The replicas that have answered that they cannot lead its partition now.
     declined: Nodes,
     result: Result<LockedKey, NotLocked>,
+}
+
+impl WantedKey {
+    /// The replicas whose records `locked` may lack.
+    fn unread(&self, view: &ClusterView, locked: &LockedKey) -> Nodes {
+        let agrees = |vote: &Vote| vote.grant().is_some_and(|grant| grant.promised == Some(locked.ballot));
+        let is_read = |node| self.votes.iter().any(|vote| vote.node == node && agrees(vote));
+        view.placement(self.partition).nodes().filter(|node| !is_read(*node)).collect()
+    }
 }
 
 /// What a batch has locked or failed to lock.
@@ -59,6 +68,9 @@ pub(super) struct BatchKeys {
     /// The time up to which some replica may reject their records.
     pub(super) closed_until: Time,
     pub(super) time: BatchTime,
+    pub(super) coverage: ReadCoverage,
+    /// The nodes whose grants this round waits for even if it has a majority.
+    required: BTreeSet<NodeNumber>,
 }
 
 impl BatchKeys {
@@ -77,6 +89,8 @@ impl BatchKeys {
             outpaced,
             closed_until: Time::ZERO,
             time: BatchTime::default(),
+            coverage: ReadCoverage::Majority,
+            required: BTreeSet::new(),
         }
     }
 
@@ -87,6 +101,10 @@ impl BatchKeys {
 
     /// Adds what `request` needs to the next round.
     pub(super) fn want(&mut self, request: &TurnRequest) {
+        if request.reads_all_replicas && self.coverage == ReadCoverage::Majority {
+            debug_assert!(self.keys.is_empty() && self.databases.is_empty(), "it has a batch of its own");
+            self.coverage = ReadCoverage::All;
+        }
         for (partition, cell) in &request.cells {
             if !self.keys.contains_key(cell) {
                 self.keys.insert(cell.clone(), None);
@@ -179,6 +197,14 @@ impl BatchKeys {
             let is_current = |locked: &LockedKey| locked.ballot.epoch() == view.placement(key.partition).changed;
             key.result = match count_votes(&requirement, task.cluster.me(), &key.votes) {
                 Ok(locked) if !is_current(&locked) => Err(NotLocked::NoQuorum(None)),
+                Ok(locked) if self.coverage == ReadCoverage::All => {
+                    let unread = key.unread(view, &locked);
+                    if accept_without(&unread, &self.required, &mut self.coverage) {
+                        Ok(locked)
+                    } else {
+                        Err(NotLocked::NoQuorum(key.votes.iter().filter_map(|vote| vote.grant()?.promised).max()))
+                    }
+                }
                 result => result,
             };
         }
@@ -189,7 +215,12 @@ impl BatchKeys {
                 let requirement = view.read_requirement(ConsistencyLevel::Quorum, PartitionId(partition));
                 requirement.shortfall(QuorumOp::Write, requirement.set_of(self.database_grants.clone())).is_none()
             };
-            if (0..view.topology.layout().partitions()).all(is_granted) {
+            let members = view.topology.members().iter().map(|member| member.number);
+            let unread: Nodes = members.filter(|node| !self.database_grants.contains(node)).collect();
+            if !self.wanted_databases.is_empty()
+                && (0..view.topology.layout().partitions()).all(is_granted)
+                && accept_without(&unread, &self.required, &mut self.coverage)
+            {
                 self.databases = self.databases.union(std::mem::take(&mut self.wanted_databases));
             }
         }
@@ -226,6 +257,17 @@ impl BatchKeys {
     }
 }
 
+/// Whether a majority's lock counts without the grants of the `unread` nodes. If so, `coverage` records that they are missing.
+fn accept_without(unread: &[NodeNumber], required: &BTreeSet<NodeNumber>, coverage: &mut ReadCoverage) -> bool {
+    if *coverage == ReadCoverage::All && !unread.is_empty() {
+        if unread.iter().any(|node| required.contains(node)) {
+            return false;
+        }
+        *coverage = ReadCoverage::Incomplete;
+    }
+    true
+}
+
 /// Fails unless enough replicas of a partition are reachable for a level.
 pub(super) fn check_reachable(
     cluster: &Cluster,
@@ -252,6 +294,10 @@ impl ExecutorTask {
             }
             let requests = (keys.requests(&self.cluster, &view), keys.wanted_databases);
             keys.asked.extend(requests.0.keys());
+            keys.required.clear();
+            if keys.coverage == ReadCoverage::All && round <= PAUSES_MS.len() {
+                keys.required.extend(requests.0.keys().filter(|node| !is_away(&self.cluster, **node)));
+            }
             let (message, mut silent) = self.send(&view, Some(keys.batch.number), requests);
             while !keys.is_decided() && silent.iter().any(|node| !is_away(&self.cluster, *node)) {
                 let answer = self.next_event(deadline.min(Instant::now() + CHECK_INTERVAL)).await;

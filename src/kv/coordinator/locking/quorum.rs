@@ -22,7 +22,7 @@ pub(super) struct Vote {
 }
 
 impl Vote {
-    fn grant(&self) -> Option<&Grant> {
+    pub(super) fn grant(&self) -> Option<&Grant> {
         if let KeyResponse::Granted(grant) = &self.response { Some(grant) } else { None }
     }
 }

@@ -76,11 +76,16 @@ impl ExecutorTask {
     /// Waits until the time at which transactions have run has come.
     pub(super) async fn await_planned_time(&mut self, keys: &BatchKeys) {
         let Some((time, due)) = keys.time.planned else { return };
+        self.hold_locks(keys, due).await;
+        self.coordinator.replica.clock().observe(Time::from_ms(time.own_ms()), self.cluster.options().max_skew);
+    }
+
+    /// Delays the commit until `due`. Queued transactions do not time out meanwhile.
+    pub(super) async fn hold_locks(&mut self, keys: &BatchKeys, due: Instant) {
         self.executor.is_running_turns.store(true, Ordering::Relaxed);
         while Instant::now() < due {
             self.next_event(due).await;
             self.resolve_stale(keys.batch);
         }
-        self.coordinator.replica.clock().observe(Time::from_ms(time.own_ms()), self.cluster.options().max_skew);
     }
 }

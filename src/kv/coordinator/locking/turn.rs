@@ -17,8 +17,8 @@ use crate::coordinator::receipt::{ReplicaAnswer, newest_dot};
 use crate::coordinator::request::BatchRequest;
 use crate::coordinator::{Batch, Cluster, Coordinator, GlobalRequest, TxnView};
 use crate::replica::{
-    Attempt, ChunkRequest, Failure, MissingListing, Moment, Outcome, Overlay, PageLimit, PageRequest, Replica,
-    WatchState, WatchedKey,
+    Attempt, ChunkRequest, Failure, MissingListing, Moment, Outcome, Overlay, PageLimit, PageRequest, ReadCoverage,
+    Replica, WatchState, WatchedKey,
 };
 
 /// Exclusive access to the overlay of a batch.
@@ -156,7 +156,9 @@ impl Coordinator {
             MissingListing::Keys { database, pattern, cursor, limit } => {
                 let count = open.overlay.lock().await.next_listing_keys();
                 let limit = if let PageLimit::Examine(_) = limit { PageLimit::Examine(count) } else { limit };
-                let listing = self.list_locked_keys(cluster, (database, pattern), (cursor, limit)).await?;
+                let reads_all = open.overlay.lock().await.coverage == ReadCoverage::All;
+                let level = if reads_all { ConsistencyLevel::All } else { ConsistencyLevel::Quorum };
+                let listing = self.list_locked_keys(cluster, (database, pattern), (cursor, limit), level).await?;
                 let mut overlay = open.overlay.lock().await;
                 overlay.add_listing(listing);
                 overlay.check_size(self.replica.max_pair_bytes())?;

@@ -138,10 +138,12 @@ impl Coordinator {
         cluster: &Cluster,
         (database, pattern): (Database, Option<Vec<u8>>),
         (cursor, limit): (u64, PageLimit),
+        level: ConsistencyLevel,
     ) -> Result<KeyListing, Failure> {
         let mut batch = Batch::default();
         batch.clear(self.replica.clock().now());
         let mut scan = ClusterScan::new(self, cluster, (&batch, database), pattern.clone());
+        scan.level = level;
         scan.unverified = Some(KeyList::default());
         let next = scan.fill_page(cursor..END_CURSOR, limit).await?;
         let cells =

@@ -15,6 +15,8 @@ use crate::replica::{DatabaseSet, Failure, Page, PageLimit};
 const END_CURSOR: u64 = (SLOTS as u64) << 32;
 const FIRST_LISTING_KEYS: usize = 1 << 16;
 const MAX_LISTING_DOUBLINGS: usize = 4;
+/// DBSIZE lists a database with up to this many keys. The replicas' counters cannot tell which concurrent writes they include.
+const MAX_LISTED_COUNT: u64 = 10_000;
 /// The memory that a listed key takes besides its bytes.
 const LISTED_KEY_OVERHEAD: usize = 48;
 
@@ -92,6 +94,10 @@ impl Overlay {
 
     /// Whether the key at `cell` has a value, or `None` if the overlay does not have the key.
     fn exists(&mut self, cell: &[u8], at_ms: u64) -> Option<bool> {
+        if self.keys.get(cell).is_some_and(|key| !key.is_in_sync) {
+            // It has to be written back, even if the transaction that locked it is rolled back.
+            self.attempt.cells.insert(cell.to_vec());
+        }
         Some(RecordView::decode(&self.record(cell)?).is_ok_and(|record| record.winner(at_ms).is_some()))
     }
 
@@ -178,6 +184,9 @@ impl Overlay {
             self.attempt.missing_listing.get_or_insert(MissingListing::Count(database));
             return None;
         };
+        if !is_flushed && count <= MAX_LISTED_COUNT {
+            return self.count_listed(database, at_ms);
+        }
         let is_counted = |record: &[u8]| RecordView::decode(record).is_ok_and(|record| record.winner(at_ms).is_some());
         for cell in self.own_cells(database) {
             let was_counted = !is_flushed && self.keys.get(&cell).is_some_and(|key| is_counted(&key.record));
@@ -185,5 +194,26 @@ impl Overlay {
             count = count.saturating_sub(u64::from(was_counted));
         }
         Some(count)
+    }
+
+    /// Counts the keys that KEYS would return.
+    fn count_listed(&mut self, database: Database, at_ms: u64) -> Option<u64> {
+        let is_whole =
+            |it: &&KeyListing| it.database == database && it.pattern.is_none() && it.cursors == (0..END_CURSOR);
+        let Some(listing) = self.listings.iter().find(is_whole) else {
+            let limit = PageLimit::All(usize::MAX);
+            self.attempt.missing_listing.get_or_insert(MissingListing::Keys {
+                database,
+                pattern: None,
+                cursor: 0,
+                limit,
+            });
+            return None;
+        };
+        self.attempt.is_speculative |= listing.disputed.iter().any(|cell| !self.keys.contains_key(cell));
+        self.attempt.cells.extend(listing.disputed.iter().cloned());
+        let own = self.own_cells(database);
+        let others = listing.cells.len() - own.intersection(&listing.cells).count();
+        Some((others + own.iter().filter(|cell| self.exists(cell, at_ms) == Some(true)).count()) as u64)
     }
 }

@@ -86,6 +86,8 @@ pub(crate) struct Attempt {
     pub cells: BTreeSet<Vec<u8>>,
     /// The databases that it has used as a whole.
     pub databases: DatabaseSet,
+    /// Whether it has flushed a database after reading from it.
+    pub flushes_after_read: bool,
     /// Whether it has used a guess.
     pub is_speculative: bool,
     /// The chunks of locked keys that have to be fetched.
@@ -105,10 +107,28 @@ impl Attempt {
         !self.missing_chunks.is_empty() || self.missing_listing.is_some()
     }
 
+    /// Whether it may depend on what `database` contained before its first flush, which is still to come.
+    fn has_read(&self, database: Database) -> bool {
+        !self.layer.flushes.contains_key(&database)
+            && (self.databases.includes(DatabaseSet::of([database]))
+                || self.cells.iter().any(|cell| key_head(cell).is_some_and(|head| head.1 == database)))
+    }
+
     /// The engine keys of the keys that it has written.
     pub(crate) fn written(&self) -> impl Iterator<Item = &[u8]> {
         self.written.keys().map(Vec::as_slice)
     }
+}
+
+/// The replicas that a batch reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadCoverage {
+    /// A write that the batch misses is ordered after it, so it must not flush what it has read.
+    Majority,
+    /// It sees every write that a coordinator has stored.
+    All,
+    /// It needs all, but some have not answered. It commits only once their writes have timed out.
+    Incomplete,
 }
 
 /// The state of one batch of transactions.
@@ -117,6 +137,7 @@ pub(crate) struct Overlay {
     ballot: Ballot,
     /// The time at which attempts run. All keys were locked by then, and their transactions had arrived.
     pub(crate) time: Moment,
+    pub(crate) coverage: ReadCoverage,
     /// The time up to which the replicas' fences may reject records.
     closed_until: Time,
     keys: BTreeMap<Vec<u8>, LockedKey>,
@@ -151,6 +172,7 @@ impl Overlay {
         Overlay {
             ballot,
             time: Moment::default(),
+            coverage: ReadCoverage::Majority,
             closed_until: Time::ZERO,
             keys,
             databases,
@@ -294,6 +316,10 @@ impl Replica {
 
     /// Flushes `databases` within the attempt, at a time after everything that this node has observed.
     pub(crate) fn flush_overlay(&self, overlay: &mut Overlay, databases: &[Database], at_least: Time) {
+        if databases.iter().any(|database| overlay.attempt.has_read(*database)) {
+            overlay.attempt.flushes_after_read = true;
+            overlay.attempt.is_speculative |= overlay.coverage == ReadCoverage::Majority;
+        }
         overlay.use_databases(DatabaseSet::of(databases.iter().copied()));
         let time = self.clock.hlc_now().max(self.clock.hlc().last()).successor().max(at_least);
         self.clock.hlc().raise_floor(time);
@@ -324,6 +350,10 @@ impl Replica {
                 overlay.used.insert(cell.clone());
             }
         }
+        debug_assert!(
+            !attempt.flushes_after_read || overlay.coverage != ReadCoverage::Majority,
+            "a flush removes no acknowledged write that its transaction has missed"
+        );
         overlay.finished += 1;
         Ok(Some(attempt))
     }
