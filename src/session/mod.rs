@@ -10,6 +10,7 @@ mod remote_subscribers;
 mod state;
 mod tracking;
 mod transaction;
+mod txn_subscriptions;
 mod user;
 
 pub(crate) use levels::{DEFAULT_LEVEL, LevelChoice, SessionLevels};
@@ -24,6 +25,7 @@ pub(crate) use tracking::{
     BatchKeys, KeyChange, PushLimits, SessionTracking, TrackingMode, TrackingOptions, TrackingStats, TrackingTable,
 };
 pub(crate) use transaction::{CommandQueue, WatchList, Watched};
+pub(crate) use txn_subscriptions::TxnSubscriptions;
 pub(crate) use user::{
     DEFAULT_USER, Denial, DenialReason, KeyAccess, MAX_LOGGED_NAME_BYTES, PasswordHash, Selector, User,
 };

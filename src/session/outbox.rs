@@ -8,6 +8,7 @@
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use annulus_resp::split_replies;
 use parking_lot::Mutex;
 
 /// The pending push messages of one connection.
@@ -46,6 +47,19 @@ impl Outbox {
         messages.extend_from_slice(message);
         self.pending.store(messages.len(), Ordering::Release);
         messages.len()
+    }
+
+    /// Keeps the messages that `keep` accepts. It gets each without its type byte, which becomes that of `protocol`.
+    pub(super) fn retain(&self, protocol: u8, mut keep: impl FnMut(&[u8]) -> bool) {
+        let mut messages = self.messages.lock();
+        let all = std::mem::take(&mut *messages);
+        for message in split_replies(&all).filter(|message| keep(&message[1..])) {
+            let is_push = matches!(message[0], b'*' | b'>');
+            let marker = if protocol == 3 { b'>' } else { b'*' };
+            messages.push(if is_push { marker } else { message[0] });
+            messages.extend_from_slice(&message[1..]);
+        }
+        self.pending.store(messages.len(), Ordering::Release);
     }
 
     /// Moves all messages to the end of `output`.

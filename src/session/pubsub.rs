@@ -3,7 +3,8 @@
 //! A message is copied into the outbox of every subscriber, in that subscriber's protocol version, and is not stored. A
 //! subscriber that does not read its messages is disconnected at a limit ([`OutputLimit`]).
 //!
-//! Invariant: a connection is in a name's subscriber list exactly while the name is in its [`Subscriptions`].
+//! Invariant: a connection is in a name's subscriber list exactly while the name is in its [`Subscriptions`], or in the
+//! [`crate::session::TxnSubscriptions`] of its running transaction.
 //!
 //! Lock order: a map of names, then outboxes or a connection's user.
 
@@ -30,6 +31,15 @@ pub(crate) enum SubscriptionKind {
 }
 
 impl SubscriptionKind {
+    /// The first word of its messages.
+    pub(super) fn message_name(self) -> &'static [u8] {
+        match self {
+            SubscriptionKind::Channel => b"message",
+            SubscriptionKind::Pattern => b"pmessage",
+            SubscriptionKind::Shard => b"smessage",
+        }
+    }
+
     /// Whether a subscription of this kind to `name` may receive keyspace events.
     pub(crate) fn may_get_keyspace_events(self, name: &[u8]) -> bool {
         const PREFIX: &[u8] = b"__key";
@@ -43,10 +53,12 @@ impl SubscriptionKind {
 /// The number of subscription kinds.
 pub(crate) const SUBSCRIPTION_KINDS: usize = 3;
 
+pub(super) type NamesByKind = [BTreeSet<Box<[u8]>>; SUBSCRIPTION_KINDS];
+
 /// The subscriptions of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
-    names: [BTreeSet<Box<[u8]>>; SUBSCRIPTION_KINDS],
+    pub(super) names: NamesByKind,
     bytes: usize,
 }
 
@@ -158,10 +170,7 @@ impl Channels {
         if subscriptions.names[topic as usize].insert(name.into()) {
             subscriptions.bytes += bytes;
             self.keyspace_subscriptions.fetch_add(usize::from(topic.may_get_keyspace_events(name)), Ordering::Relaxed);
-            self.update(topic, |names| {
-                let subscribers = names.entry(name.into()).or_default();
-                subscribers.insert(session.client.id, Arc::clone(&session.client));
-            });
+            self.add_subscriber(&session.client, topic, name);
             session.sync_subscription_counts();
             // The user may have lost the channel since the command was checked.
             close_if_forbidden(&session.client, topic, name);
@@ -184,14 +193,7 @@ impl Channels {
         if subscriptions.names[topic as usize].remove(name) {
             subscriptions.bytes -= name.len() + NAME_OVERHEAD_BYTES;
             self.keyspace_subscriptions.fetch_sub(usize::from(topic.may_get_keyspace_events(name)), Ordering::Relaxed);
-            self.update(topic, |names| {
-                let subscribers = names.get_mut(name);
-                if subscribers.is_some_and(|subscribers| {
-                    subscribers.remove(&session.client.id).is_some() && subscribers.is_empty()
-                }) {
-                    names.remove(name);
-                }
-            });
+            self.remove_subscriber(session.client.id, topic, name);
         }
         if subscriptions.is_empty() {
             session.subscriptions = None;
@@ -205,6 +207,21 @@ impl Channels {
             let names = session.subscriptions.as_ref().map(|subscriptions| subscriptions.names(topic));
             names.into_iter().flatten().for_each(|name| self.unsubscribe(session, topic, &name));
         }
+    }
+
+    pub(super) fn add_subscriber(&self, client: &Arc<Client>, topic: SubscriptionKind, name: &[u8]) {
+        self.update(topic, |names| drop(names.entry(name.into()).or_default().insert(client.id, Arc::clone(client))));
+    }
+
+    pub(super) fn remove_subscriber(&self, id: ClientId, topic: SubscriptionKind, name: &[u8]) {
+        self.update(topic, |names| {
+            if names
+                .get_mut(name)
+                .is_some_and(|subscribers| subscribers.remove(&id).is_some() && subscribers.is_empty())
+            {
+                names.remove(name);
+            }
+        });
     }
 
     fn update(&self, topic: SubscriptionKind, update: impl FnOnce(&mut BTreeMap<Box<[u8]>, Subscribers>)) {
@@ -232,7 +249,7 @@ impl Channels {
         (limit, now_ms): (&OutputLimit, u64),
         is_receiver: impl Fn(&Client) -> bool,
     ) -> usize {
-        let kind: &[u8] = if topic == SubscriptionKind::Shard { b"smessage" } else { b"message" };
+        let kind = topic.message_name();
         let mut sent = 0;
         let send = |subscribers: &Subscribers, words: &[&[u8]]| {
             let mut encoded = EncodedMessage::new(words);

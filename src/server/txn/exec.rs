@@ -122,10 +122,11 @@ impl Reactor {
         if commands.iter().all(uses_data) {
             return self.run_on_executor(stage, cluster, txn).await;
         }
-        let split = match SplitExec::new(stage, commands).await {
+        let mut split = match SplitExec::new(stage, commands).await {
             Ok(split) => split,
             Err(error) => return stage.fail_all(commands, &error),
         };
+        let subscriptions = split.listen(&self.services.channels, stage.session);
         let txn = ClusterTxn { commands: &split.for_executor(), levels: split.levels(), ..txn };
         let before = stage.output.len();
         let settings = stage.session.settings();
@@ -136,6 +137,11 @@ impl Reactor {
         if matches!(outcome, TxnOutcome::Done | TxnOutcome::Failed) {
             let replies = stage.output.split_off(before);
             split.finish(stage, &replies, outcome == TxnOutcome::Done).await;
+        }
+        match subscriptions {
+            Some(subscriptions) if outcome == TxnOutcome::Done => subscriptions.commit(stage.session),
+            Some(subscriptions) => subscriptions.roll_back(stage.session),
+            None => {}
         }
         outcome
     }

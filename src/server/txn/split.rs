@@ -9,6 +9,7 @@
 //! | CONSISTENCY | a level that satisfies those of all commands on keys |
 //! | SCRIPT LOAD, SCRIPT FLUSH | the source for an EVALSHA, or a digest that no script has |
 //! | FUNCTION LOAD and other changes | the resulting libraries, before the next FCALL |
+//! | SUBSCRIBE and its variants | nothing: the connection listens before the transaction is sent |
 //! | CLIENT REPLY | nothing: replies are dropped when they are merged |
 
 use std::collections::BTreeSet;
@@ -17,17 +18,18 @@ use std::sync::Arc;
 use annulus_base::types::Args;
 use annulus_kv::coordinator::ConsistencyLevels;
 use annulus_model::quorum::ConsistencyLevel;
-use annulus_resp::{Protocol, Reply, split_replies};
+use annulus_resp::{Protocol, Reply, parse_i64, split_replies};
 use annulus_script::{Script, ScriptOrigin, ScriptSha, check_syntax};
 
 use crate::command::{
     CommandError, CommandFlags, LibraryDraft, OwnedArgs, ResolvedCommand, Services, protocol_after_hello,
-    resolve_in_txn,
+    resolve_in_txn, subscription_kind,
 };
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::txn::keys::{touches_keys, uses_databases};
 use crate::server::txn::publish::is_publish;
 use crate::server::txn::script::{for_forwarding, is_evalsha};
+use crate::session::{Channels, Session, TxnSubscriptions};
 
 /// Maximum bytes of all versions of the libraries that one transaction carries.
 const MAX_LIBRARY_BYTES: usize = 16 << 20;
@@ -38,6 +40,8 @@ const UNKNOWN_DIGEST: &[u8] = &[b'0'; 40];
 enum Step<'a> {
     /// Runs on the executor, with other arguments if there are any.
     Executor(ParsedCommand<'a>, Option<OwnedArgs>),
+    /// Runs on the executor, which counts this many receivers too many.
+    Publish(ParsedCommand<'a>, usize),
     /// Prepares the executor for the following commands. The client does not see its reply.
     Setup(ResolvedCommand, OwnedArgs),
     /// Runs on the client's node.
@@ -103,7 +107,7 @@ impl<'a> SplitExec<'a> {
             if touches_keys(command) || uses_databases(command) {
                 self.add_keyed(exec, command);
             } else if is_publish(command) {
-                self.steps.push(Step::Executor(*command, None));
+                self.steps.push(Step::Publish(*command, 0));
             } else {
                 self.add_keyless(exec, command)?;
             }
@@ -144,6 +148,34 @@ impl<'a> SplitExec<'a> {
         Ok(())
     }
 
+    /// Has the connection listen to what it subscribes to before the executor's last command. Returns `None` if its subscriptions
+    /// do not change until then.
+    pub(super) fn listen<'c>(&mut self, channels: &'c Channels, session: &Session) -> Option<TxnSubscriptions<'c>> {
+        let last = self.steps.iter().rposition(|step| matches!(step, Step::Executor(..) | Step::Publish(..)))?;
+        let steps = &mut self.steps[..=last];
+        steps.iter().find(|step| matches!(step, Step::Origin(it) if is_subscribe(it) || is_unsubscribe(it)))?;
+        let mut subscriptions = TxnSubscriptions::new(channels, session);
+        let kind = |command: &ParsedCommand<'_>| subscription_kind(command.args.get(0));
+        for step in &*steps {
+            if let Step::Origin(command) = step
+                && is_subscribe(command)
+            {
+                subscriptions.listen(kind(command), command.args.from(1));
+            }
+        }
+        for step in steps {
+            match step {
+                Step::Origin(it) if is_subscribe(it) => subscriptions.follow_subscribe(kind(it), it.args.from(1)),
+                Step::Origin(it) if is_unsubscribe(it) => subscriptions.follow_unsubscribe(kind(it), it.args.from(1)),
+                Step::Publish(it, surplus) => {
+                    *surplus = subscriptions.follow_publish(kind(it), it.args.get(1), it.args.get(2))
+                }
+                _ => {}
+            }
+        }
+        Some(subscriptions)
+    }
+
     /// The levels of the transaction.
     pub(super) fn levels(&self) -> ConsistencyLevels {
         self.levels.unwrap_or_default()
@@ -151,7 +183,7 @@ impl<'a> SplitExec<'a> {
 
     pub(super) fn for_executor(&self) -> Vec<ParsedCommand<'_>> {
         let commands = self.steps.iter().filter_map(|step| match step {
-            Step::Executor(command, None) => Some(*command),
+            Step::Executor(command, None) | Step::Publish(command, _) => Some(*command),
             Step::Executor(ParsedCommand { resolved, .. }, Some(args)) | Step::Setup(resolved, args) => {
                 Some(ParsedCommand { resolved: *resolved, args: args.args() })
             }
@@ -168,12 +200,17 @@ impl<'a> SplitExec<'a> {
         for step in &self.steps {
             match step {
                 Step::Setup(..) => _ = replies.next(),
+                Step::Publish(_, surplus) => {
+                    let reply = replies.next().filter(|_| exec.session.replies.is_on()).unwrap_or_default();
+                    match reply.trim_ascii_end().strip_prefix(b":").and_then(parse_i64) {
+                        Some(count) => exec.reply().integer((count - *surplus as i64).max(0)),
+                        None => exec.output.extend_from_slice(reply),
+                    }
+                }
                 Step::Executor(command, _) => {
                     let reply = replies.next().filter(|_| exec.session.replies.is_on());
                     exec.output.extend_from_slice(reply.unwrap_or_default());
-                    if touches_keys(command) || uses_databases(command) {
-                        exec.session.levels.end_next();
-                    }
+                    exec.session.levels.end_next();
                     if self.scripts.is_some() && command.is_script() {
                         // Caches the source of an EVAL again, in case a SCRIPT FLUSH came before it.
                         drop(for_forwarding(command, exec.services));
@@ -187,6 +224,14 @@ impl<'a> SplitExec<'a> {
             }
         }
     }
+}
+
+fn is_subscribe(command: &ParsedCommand<'_>) -> bool {
+    matches!(command.resolved.command.name, "subscribe" | "psubscribe" | "ssubscribe")
+}
+
+fn is_unsubscribe(command: &ParsedCommand<'_>) -> bool {
+    matches!(command.resolved.command.name, "unsubscribe" | "punsubscribe" | "sunsubscribe")
 }
 
 fn is_named(command: &ParsedCommand<'_>, name: &str) -> bool {

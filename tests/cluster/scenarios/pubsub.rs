@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use annulus_env::Stream;
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::sim::faults::{Fault, NAMES};
 use crate::sim::net::ip;
@@ -127,4 +127,59 @@ fn transactions_count_the_subscribers_on_all_nodes() {
             assert_eq!(trio.ask(node, &format!("EVAL \"{chain}\" {keys}")), ":9\r\n", "{node}: {keys}");
         }
     }
+}
+
+/// Sends `lines` to the second node and calls `meanwhile`. Returns all output after the last QUEUED, without the lengths.
+fn exec_output(trio: &mut Trio, name: &'static str, lines: String, meanwhile: impl FnOnce(&mut Trio)) -> String {
+    trio.world.add_host(name, move |host| {
+        let request = format!("{lines}\n").replace('\n', "\r\n");
+        async move {
+            let (mut stream, mut bytes) = (connect(&host).await, Vec::new());
+            stream.write_all(request.as_bytes()).await.unwrap();
+            while let Ok(Ok(1..)) = tokio::time::timeout(Duration::from_millis(500), stream.read_buf(&mut bytes)).await
+            {
+            }
+            let text = String::from_utf8(bytes).unwrap();
+            let words = text.rsplit("+QUEUED\r\n").next().unwrap().lines().filter(|line| !line.starts_with('$'));
+            host.log(&format!("output {}", Vec::from_iter(words).join(" ")));
+        }
+    });
+    meanwhile(trio);
+    trio.world.advance(Duration::from_secs(2));
+    trio.world.events.text().rsplit("output ").next().unwrap().lines().next().unwrap().to_owned()
+}
+
+#[test]
+fn subscriptions_apply_to_the_later_messages_of_their_transaction() {
+    let mut trio = Trio::found(94);
+    trio.world.advance(Duration::from_secs(2));
+    for (name, lines, expected) in [
+        ("plain", "PUBLISH c x\nSUBSCRIBE c\nPUBLISH c y", "*4 +OK :0 *3 subscribe c :1 :1 *3 message c y"),
+        ("shard", "SSUBSCRIBE c\nSPUBLISH c x", "*3 +OK *3 ssubscribe c :1 :1 *3 smessage c x"),
+        (
+            "script",
+            "SUBSCRIBE c\nEVAL \"return redis.call('publish','c','x')\" 0",
+            "*3 +OK *3 subscribe c :1 :1 *3 message c x",
+        ),
+        (
+            "pattern",
+            "PSUBSCRIBE c*\nPUBLISH c x\nPUNSUBSCRIBE\nPUBLISH c y",
+            "*5 +OK *3 psubscribe c* :1 :1 *3 punsubscribe c* :0 :0 *4 pmessage c* c x",
+        ),
+    ] {
+        assert_eq!(exec_output(&mut trio, name, format!("MULTI\nSET {name} 1\n{lines}\nEXEC"), |_| {}), expected);
+    }
+}
+
+#[test]
+fn aborted_transaction_leaves_no_subscription_and_no_message() {
+    let mut trio = Trio::found(95);
+    trio.inject(Fault::Delay(0, 1, 10));
+    trio.inject(Fault::Delay(1, 2, 10));
+    trio.world.advance(Duration::from_secs(2));
+    let lines = "WATCH a\nSET a 1\nMULTI\nSUBSCRIBE c\nSET b 1\nEXEC\nPUBLISH c x";
+    let output = exec_output(&mut trio, "listener", lines.into(), |trio| {
+        assert!((0..50).any(|_| trio.ask(1, "PUBLISH c x") == ":1\r\n"), "it listens during the transaction");
+    });
+    assert_eq!(output, "*-1 :0");
 }
