@@ -11,7 +11,7 @@ pub(super) const SOURCES_TOO_LARGE: &str =
 pub(crate) const REPLY_FULL: &str = "ERR the reply of this transaction exceeds 64 MB; this command was not run";
 
 /// How each of the errors begins.
-const PREFIXES: [&str; 9] = [
+const PREFIXES: [&str; 11] = [
     TOO_MANY_RANDOM,
     LOOKUPS_TOO_LARGE,
     SOURCES_TOO_LARGE,
@@ -19,6 +19,8 @@ const PREFIXES: [&str; 9] = [
     "ERR key and value of ",
     "ERR value of ",
     "ERR the payload contains ",
+    "ERR all function libraries would take ",
+    "ERR function libraries, users and cluster-wide settings would take ",
     "ERR SWAPDB is not supported",
     "UNAVAILABLE ",
 ];

@@ -1,5 +1,6 @@
 //! Lets a transaction in a cluster call the libraries that it changes. The changes are stored only after its commit, so they are
-//! first applied to a private copy, which goes to the executor as a pseudo-command.
+//! first applied to a private copy, which goes to the executor as a pseudo-command. A change that exceeds a limit, or for which
+//! too few voters answer, thus fails the transaction before it has written anything.
 
 use std::iter::once;
 use std::sync::Arc;
@@ -14,8 +15,12 @@ use crate::command::context::{Services, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::functions::changes::Editor;
 use crate::command::functions::store;
+use crate::command::limits::is_limit_error;
 use crate::command::lookup::{ResolvedCommand, resolve};
 use crate::command::table::{Command, CommandFlags};
+
+/// Ends the update that reads the metadata. A refusal normally takes no epoch.
+const ONLY_READ: &str = "only read";
 
 /// Its arguments are the stored forms of the libraries for the calls after it. It is not in the command table, so no client can
 /// send it, and an executor of the previous release refuses the whole transaction.
@@ -41,11 +46,19 @@ pub(crate) struct LibraryDraft {
 }
 
 impl LibraryDraft {
-    pub(crate) fn new(services: &Services) -> LibraryDraft {
-        let catalog = services.libraries.catalog();
-        let entries = catalog.libraries.iter().map(|(name, library)| (store::key(name), library.stored.clone()));
-        let metadata = Arc::new(Mutex::new(entries.collect::<Metadata>()));
-        LibraryDraft { editor: Editor::new(services, Some(Arc::clone(&metadata))), metadata, is_changed: false }
+    /// Copies the latest metadata. That needs the same majority of the voters as a change.
+    pub(crate) async fn new(services: &Services) -> Result<LibraryDraft> {
+        let metadata = Arc::new(Mutex::new(Metadata::new()));
+        let copy = Arc::clone(&metadata);
+        let read = move |latest: &mut Metadata| {
+            copy.lock().clone_from(latest);
+            Err(Failure::Remote(ONLY_READ.into()))
+        };
+        match services.admin.update_metadata(Box::new(read)).await {
+            Err(Failure::Remote(line)) if &*line == ONLY_READ => {}
+            result => result.map_err(|failure| CommandError::from(&failure))?,
+        }
+        Ok(LibraryDraft { editor: Editor::new(services, Some(Arc::clone(&metadata))), metadata, is_changed: false })
     }
 
     /// Applies a FUNCTION command that changes libraries. An invalid one changes nothing, and reports that when it runs.
@@ -53,7 +66,7 @@ impl LibraryDraft {
         let Ok(change) = self.editor.clone().change(args) else { return Ok(()) };
         match change.await {
             Ok(_) => self.is_changed = true,
-            Err(Failure::Remote(_)) => {}
+            Err(Failure::Remote(line)) if !is_limit_error(line.as_bytes()) => {}
             Err(failure) => return Err(CommandError::from(&failure)),
         }
         Ok(())
@@ -62,7 +75,7 @@ impl LibraryDraft {
     /// Returns a [`USE_LIBRARIES`] command, if the libraries have changed since the last one.
     pub(crate) fn take_changed(&mut self) -> Option<OwnedArgs> {
         let metadata = self.metadata.lock();
-        let command = once(USE_LIBRARIES.name.as_bytes()).chain(metadata.values().map(Vec::as_slice));
+        let command = once(USE_LIBRARIES.name.as_bytes()).chain(store::entries(&metadata).map(|(_, stored)| stored));
         std::mem::take(&mut self.is_changed).then(|| command.collect())
     }
 }

@@ -88,12 +88,14 @@ impl<'a> SplitExec<'a> {
             // Every attempt has to start with this protocol, wherever it runs.
             self.steps.push(Step::set_protocol(exec.session.protocol)?);
         }
-        let last_call = commands.iter().rposition(ParsedCommand::is_function).unwrap_or(0);
-        let mut draft = None;
+        let is_change =
+            |command: &ParsedCommand<'_>| command.resolved.command.flags.has(CommandFlags::CHANGES_LIBRARIES);
+        let mut draft =
+            if commands.iter().any(is_change) { Some(LibraryDraft::new(exec.services).await?) } else { None };
         let mut library_bytes = 0;
-        for (index, command) in commands.iter().enumerate() {
-            if command.resolved.command.flags.has(CommandFlags::CHANGES_LIBRARIES) && index < last_call {
-                draft.get_or_insert_with(|| LibraryDraft::new(exec.services)).apply(command.args).await?;
+        for command in commands {
+            if let Some(draft) = draft.as_mut().filter(|_| is_change(command)) {
+                draft.apply(command.args).await?;
             }
             if command.is_function()
                 && let Some(libraries) = draft.as_mut().and_then(LibraryDraft::take_changed)

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::scenarios::key_locks_cluster::LockCluster;
 use crate::sim::faults::Fault;
 use crate::sim::machine::CrashKind;
 use crate::sim::trio::Trio;
@@ -78,4 +79,25 @@ fn exec_after_a_failed_watch_is_refused() {
     let replies = trio.ask(0, &format!("{failed}\nWATCH other\n{increment}\n{increment}"));
     assert!(replies.contains("an earlier WATCH has failed") && replies.ends_with("*1\r\n:1\r\n"), "{replies}");
     assert!(trio.ask(0, &format!("{failed}\nUNWATCH\n{increment}")).ends_with("*1\r\n:2\r\n"));
+}
+
+#[test]
+fn no_key_changes_if_too_few_voters_answer_for_a_library() {
+    let mut test = LockCluster::found(&[]);
+    let ([a, b, _], x) = (test.replicas, test.x.clone());
+    test.cluster.nodes().into_iter().filter(|node| ![a, b].contains(node)).for_each(|node| test.kill(node));
+    test.advance(SECOND);
+    let replies = test.cluster.ask(a, &format!("MULTI\nINCR {x}\n{}\nEXEC", load_library(1)));
+    assert_eq!(replies.matches("\n-").count(), 2, "{replies}");
+    assert_eq!(test.cluster.ask(a, &format!("INCR {x}")), ":2\r\n");
+}
+
+#[test]
+fn no_key_changes_if_the_libraries_would_be_too_large() {
+    let mut trio = found(5205);
+    let function = "{function_name='f', callback=function() end, description=('d'):rep(2^21)}";
+    let replies =
+        exec(&mut trio, 0, &format!("SET a 1\nFUNCTION LOAD \"#!lua name=l\\nredis.register_function{function}\""));
+    assert_eq!(replies.matches("-ERR all function libraries would take").count(), 2, "{replies}");
+    assert_eq!(trio.get(0, "a"), None);
 }
