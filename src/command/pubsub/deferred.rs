@@ -73,24 +73,22 @@ impl PendingMessages {
         batch: &mut Batch,
         commit: impl FnOnce() -> Result<Lsn, Failure>,
     ) -> Result<(), Failure> {
-        let pending = take_queries(batch).map(|queries| self.push(batch, queries));
+        let Some(queries) = take_queries(batch) else { return commit().map(|position| batch.raise_position(position)) };
+        let (number, pending) = self.push(batch, queries);
         let result = commit().map(|position| batch.raise_position(position));
-        if let Some((number, pending)) = pending {
-            pending.position.get_or_init(|| result.is_ok().then_some(batch.position()));
-            if result.is_err() {
-                self.queue.lock().remove(&number);
-            }
-            // A value that the batch has read may lie before the end of its writer's WAL frame.
-            self.committed_until(number).for_each(|(_, position, _)| batch.raise_position(position));
+        // A value that the batch has read may lie before the end of its writer's WAL frame.
+        batch.raise_position(self.position_before(number).unwrap_or(Lsn(0)));
+        pending.position.get_or_init(|| result.is_ok().then_some(batch.position()));
+        if result.is_err() {
+            self.queue.lock().remove(&number);
         }
         result
     }
 
-    /// The committed entries up to `last`, with their positions. Waits at most for commits in memory on other threads.
-    fn committed_until(&self, last: u64) -> impl Iterator<Item = (u64, Lsn, Arc<PendingTxn>)> {
-        let entries: Vec<_> =
-            self.queue.lock().range(..=last).map(|(number, txn)| (*number, Arc::clone(txn))).collect();
-        entries.into_iter().filter_map(|(number, txn)| Some((number, (*txn.position.wait())?, txn)))
+    /// The position of the last committed entry before `number`. Waits at most for commits in memory on other threads.
+    fn position_before(&self, number: u64) -> Option<Lsn> {
+        let (number, txn) = self.queue.lock().range(..number).next_back().map(|(at, txn)| (*at, Arc::clone(txn)))?;
+        txn.position.wait().or_else(|| self.position_before(number))
     }
 
     fn push(&self, batch: &mut Batch, queries: Vec<Vec<u8>>) -> (u64, Arc<PendingTxn>) {
@@ -104,9 +102,10 @@ impl PendingMessages {
     /// Publishes the entries up to `last`, which is that of the durable `batch`.
     fn publish_until(&self, services: &Services, last: u64, batch: &Batch) {
         let _in_order = self.publishing.lock();
-        for (number, position, txn) in self.committed_until(last) {
+        let earlier: Vec<_> = self.queue.lock().extract_if(..=last, |_, _| true).collect();
+        for (_, txn) in earlier {
+            let Some(position) = *txn.position.wait() else { continue };
             debug_assert!(position <= batch.position(), "a message would precede the durability of its transaction");
-            self.queue.lock().remove(&number);
             txn.queries.iter().for_each(|query| drop(answer_pubsub_query(services, query, batch.now_ms())));
         }
     }
