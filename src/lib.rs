@@ -64,7 +64,8 @@
 //! Deliberately absent: versions or key deletion in [`storage`] (a delete is a tombstone); IO, time, randomness or threads outside
 //! [`mod@env`]; async in the engine; per-command tasks, channels or allocations on the hot path, apart from the stored entry,
 //! the expiry schedule's entry for a short TTL and the growth of a connection's list of written keys;
-//! globals other than the logger and allocator; rollback after Redis's own errors; mapped files. `unsafe` is confined to the allocator,
+//! globals other than the logger, the allocator and, for tests, `kv/planted.rs`;
+//! rollback after Redis's own errors; mapped files. `unsafe` is confined to the allocator,
 //! the platform calls, CPU prefetching, the Lua bridge and `build.rs`.
 //!
 //! # Lock order

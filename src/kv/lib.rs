@@ -6,6 +6,7 @@ pub mod gossip;
 pub mod hints;
 pub mod ledger;
 pub mod peer;
+pub mod planted;
 pub mod repair;
 pub mod replica;
 pub mod topology;

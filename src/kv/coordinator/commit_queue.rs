@@ -23,6 +23,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
+use crate::planted::Bug;
+
 /// How long the task waits for a signal before it checks anyway.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -111,7 +113,7 @@ impl CommitQueue {
             }
             self.waiters.lock().push((position, context.waker().clone()));
             self.request_commit(position);
-            Poll::Pending
+            if Bug::AckBeforeFsync.is_planted() { Poll::Ready(Ok(())) } else { Poll::Pending }
         })
         .await
     }

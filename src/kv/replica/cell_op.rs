@@ -10,6 +10,7 @@ use annulus_model::quorum::CellDigest;
 use annulus_storage as storage;
 use annulus_storage::{Read, Update, Verdict};
 
+use crate::planted::Bug;
 use crate::replica::apply::{Applied, UpdateCall};
 use crate::replica::cells::Cells;
 use crate::replica::changes::{CellWrite, WriteTraces};
@@ -487,7 +488,7 @@ impl Replica {
         // A transaction under the shard lock is checked once, when it merges the majority's record.
         let is_checked = replication.is_some() || leader.is_some_and(|leader| leader.quorum.is_some());
         let is_quorum = leader.is_some() || replication.is_some_and(|write| write.is_quorum);
-        is_checked && self.locks.blockers(partition, cell, is_quorum).is_some()
+        is_checked && !Bug::UpdateIgnoresLock.is_planted() && self.locks.blockers(partition, cell, is_quorum).is_some()
     }
 }
 

@@ -11,6 +11,7 @@ use annulus_base::types::{Database, Span, ValueKind};
 use annulus_model::causality::{ClockSlew, Time};
 use annulus_model::collection::stream::StreamRows;
 
+use crate::planted::Bug;
 use crate::replica::{Moment, SortedSetReader, Wakes};
 
 /// The location of an operation's bytes.
@@ -415,7 +416,7 @@ impl Fingerprint {
     /// One that had already expired and has now been removed does not.
     #[must_use]
     pub fn has_changed_since(&self, seen: Fingerprint) -> bool {
-        self.hash != seen.hash || self.newest > seen.newest
+        self.hash != seen.hash || self.newest > seen.newest && !Bug::WatchIgnoresTombstone.is_planted()
     }
 }
 

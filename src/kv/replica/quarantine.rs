@@ -11,6 +11,7 @@ use annulus_model::ring::PartitionPlacement;
 use serde::{Deserialize, Serialize};
 
 use crate::ledger::SuspectData;
+use crate::planted::Bug;
 use crate::replica::{Failure, Replica};
 
 /// How far a node that may have lost writes has been repaired. Gossiped, and not stored.
@@ -43,7 +44,7 @@ impl Replica {
     /// acknowledged writes may be missing. Returns `None` again once the other members have repaired it.
     #[must_use]
     pub fn data_loss(&self) -> Option<SuspectData> {
-        self.ledger.facts().suspect_data
+        self.ledger.facts().suspect_data.filter(|_| !Bug::RestoreSkipsQuarantine.is_planted())
     }
 
     /// Returns how far `loss` has been repaired.

@@ -24,6 +24,7 @@ use annulus_model::causality::{Context, PurgeBounds, RecordDraft, RecordView, Ti
 use annulus_model::quorum::CellDigest;
 use annulus_storage::{Fetched, Read, Verdict, prefetch_all};
 
+use crate::planted::Bug;
 use crate::replica::cell_op::{CellOp, raw_view};
 use crate::replica::cells::{Cells, SingleKeyCells};
 use crate::replica::key::{encode_key, key_head};
@@ -285,7 +286,8 @@ impl Replica {
                 return Ok((Outcome::Absent, Verdict::Keep));
             }
             fenced = merged.fenced;
-            if is_rejected(fenced, &merged.plan) || !merged.plan.adds_to(mine) {
+            let is_dropped = Bug::ReplicaDropsTombstone.is_planted() && theirs.is_tombstone();
+            if is_dropped || is_rejected(fenced, &merged.plan) || !merged.plan.adds_to(mine) {
                 return Ok((Outcome::Absent, Verdict::Keep));
             }
             op.raise_newest(merged.plan.context().newest_time());

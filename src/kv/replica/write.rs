@@ -14,6 +14,7 @@ use annulus_model::quorum::{CellDigest, LiveDot};
 use annulus_storage as storage;
 use annulus_storage::{CountDelta, Verdict};
 
+use crate::planted::Bug;
 use crate::replica::cell_op::existed;
 use crate::replica::leader::LeaderContext;
 use crate::replica::operation::{Current, Effect, Existed};
@@ -65,7 +66,11 @@ impl WriteContext<'_> {
     /// take itself to be too far ahead of it.
     #[inline]
     pub(super) fn dot_clock_ms(&self) -> u64 {
-        if self.is_overlay { self.replica.clock.time_source().own_ms() } else { self.now.own_ms() }
+        if self.is_overlay && !Bug::FenceRejectsCommit.is_planted() {
+            self.replica.clock.time_source().own_ms()
+        } else {
+            self.now.own_ms()
+        }
     }
 
     /// Whether `old` and the quorum's digest together have an unexpired value. A value that either side knows to be
@@ -228,7 +233,7 @@ impl WriteContext<'_> {
     /// Deletes all versions.
     fn store_delete(&self, old: &RecordView<'_>, draft: &mut storage::Draft<'_>) -> Result<Verdict, Failure> {
         let (dot, floor) = (self.next_dot(old), self.purge_floor());
-        let plan = if self.replica.is_clustered() {
+        let plan = if self.replica.is_clustered() && !Bug::DeleteLeavesNoMarker.is_planted() {
             overwrite(
                 old,
                 self.context,

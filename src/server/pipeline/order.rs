@@ -7,6 +7,7 @@
 //! `DEL lock`, the lock's next owner reads the old count.
 
 use annulus_base::types::{Args, Span};
+use annulus_kv::planted::Bug;
 
 use crate::command::ResolvedCommand;
 
@@ -38,6 +39,6 @@ impl BatchOrder {
         } else {
             *self = BatchOrder { has_keys: true, command: Some(resolved), key: is_single.then(|| args.span(first)) };
         }
-        self.command.is_some() || self.key.is_some()
+        self.command.is_some() || self.key.is_some() || Bug::ReadOvertakesWrite.is_planted()
     }
 }

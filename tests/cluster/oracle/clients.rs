@@ -123,9 +123,18 @@ impl Round {
         Some(has_succeeded)
     }
 
-    /// Sends random requests, until one fails.
-    pub(crate) async fn work(self: Rc<Self>, node: &'static str, mut rng: Rng) -> Option<()> {
+    /// Sends random requests, until one fails. After each, reads one of its keys through `read_nodes` in turn.
+    pub(crate) async fn work(
+        self: Rc<Self>,
+        node: &'static str,
+        read_nodes: Vec<&'static str>,
+        mut rng: Rng,
+    ) -> Option<()> {
         let mut connection = self.connect(node).await?;
+        let mut readers = Vec::new();
+        for node in read_nodes {
+            readers.extend(self.connect(node).await);
+        }
         let longest_pause_ms = rng.pick(&[1, 4, 12]);
         for _ in 0..2 + rng.below(5) {
             sleep(Duration::from_millis(rng.below(longest_pause_ms))).await;
@@ -139,6 +148,13 @@ impl Round {
                 has_succeeded &= self.send(&mut connection, pipeline).await?;
             }
             has_succeeded.then_some(())?;
+            for reader in &mut readers {
+                let keys = pipelines.last()?.last()?.commands.last()?.keys();
+                let reads = self.workload.borrow().reads();
+                if let Some(read) = reads.into_iter().find(|read| keys.contains(&read.commands[0].keys()[0])) {
+                    self.send(reader, &[read]).await?.then_some(())?;
+                }
+            }
         }
         Some(())
     }

@@ -2,13 +2,18 @@
 
 use std::collections::BTreeSet;
 
+use crate::oracle::outage::{LONG_FAULTS, all_faults};
 use crate::scenarios::random_registers::env_number;
 use crate::sim::cluster::Overrides;
 use crate::sim::faults::Rng;
 
 /// What only a standalone node guarantees. `docs/consistency.md` describes these exceptions.
 const OFF_IN_CLUSTERS: &[Feature] = &[Feature::RunOrder, Feature::MultiKey, Feature::DelCount];
-const OFF_ON_ONE_NODE: &[Feature] = &[Feature::Cuts, Feature::SlowLinks, Feature::Joins, Feature::Restores];
+const OFF_ON_ONE_NODE: &[Feature] =
+    &[Feature::Cuts, Feature::SlowLinks, Feature::Joins, Feature::Restores, Feature::Stalls];
+const HEALTHY_ROUNDS: usize = 12;
+/// How often each short fault of a focused mix occurs.
+const FOCUSED_REPEATS: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Feature {
@@ -63,10 +68,24 @@ pub(crate) enum Feature {
     ClockSteps,
     Joins,
     Restores,
+    /// A leader's messages arrive after others have taken over.
+    Stalls,
+    /// Some nodes take long to fsync during faults.
+    SlowDisks,
+    /// In every round, some links are much slower than others.
+    UnevenLinks,
+    /// A client reads through other nodes as soon as it has a reply.
+    ReadBack,
+    /// A watched absent key is written and deleted.
+    UndoneWrites,
+    /// Another replica has missed the writes that a restore loses.
+    LaggingReplica,
+    /// With three, any two replicas that have a write are a majority.
+    FiveReplicas,
 }
 
 /// All features, by the percentage of seeds that have them.
-fn frequencies() -> [(u64, &'static [Feature]); 5] {
+fn frequencies() -> [(u64, &'static [Feature]); 6] {
     use Feature::*;
     [
         (100, &[MessageOrder, RunOrder, MultiKey, DelCount]),
@@ -93,6 +112,7 @@ fn frequencies() -> [(u64, &'static [Feature]); 5] {
         ),
         (30, &[MixedTypes, Flushes, Listing, Publish, SizeLimits, FullMemtables, Pauses, Cuts, SlowLinks]),
         (20, &[Backlog, FullDisks, FailingDisks, ClockSteps, Joins, Restores]),
+        (30, &[Stalls, SlowDisks, UnevenLinks, ReadBack, UndoneWrites, LaggingReplica, FiveReplicas]),
     ]
 }
 
@@ -110,12 +130,26 @@ pub(crate) struct Mix {
     pub(crate) seed: u64,
     pub(crate) nodes: usize,
     features: BTreeSet<Feature>,
+    repeats: usize,
 }
 
 impl Mix {
     pub(crate) fn draw(seed: u64) -> Mix {
+        Mix::draw_among(seed, &[1, 1, 3, 3, 3, 5, 5, 7])
+    }
+
+    /// Draws a mix of `features` and random data types. It repeats the faults among them.
+    pub(crate) fn focus(seed: u64, nodes: usize, features: &[Feature]) -> Mix {
+        use Feature::*;
+        let mut mix = Mix::draw_among(seed, &[nodes as u64]);
+        mix.features.retain(|feature| matches!(feature, Lists | Hashes | Sets | SortedSets | Streams));
+        mix.features.extend(features);
+        Mix { repeats: FOCUSED_REPEATS, ..mix }
+    }
+
+    fn draw_among(seed: u64, sizes: &[u64]) -> Mix {
         let mut rng = Rng(seed ^ 0x006d_6978);
-        let nodes = env_number("ANNULUS_CLUSTER_NODES", rng.pick(&[1, 1, 3, 3, 3, 5, 5, 7])) as usize;
+        let nodes = env_number("ANNULUS_CLUSTER_NODES", rng.pick(sizes)) as usize;
         let mut features = BTreeSet::new();
         for (percent, group) in frequencies() {
             features.extend(group.iter().copied().filter(|_| rng.below(100) < percent));
@@ -125,7 +159,17 @@ impl Mix {
         features.retain(|feature| nodes > 1 || !OFF_ON_ONE_NODE.contains(feature));
         let off = named_in("ANNULUS_CLUSTER_OFF");
         features.retain(|feature| !off.contains(feature));
-        Mix { seed, nodes, features }
+        Mix { seed, nodes, features, repeats: 1 }
+    }
+
+    pub(crate) fn healthy_rounds(&self) -> usize {
+        if self.repeats > 1 && !self.faults().is_empty() { 1 } else { HEALTHY_ROUNDS }
+    }
+
+    /// One entry for each round with faults.
+    pub(crate) fn faults(&self) -> Vec<Feature> {
+        let kinds = all_faults().into_iter().filter(|kind| self.has(*kind));
+        kinds.flat_map(|kind| vec![kind; if LONG_FAULTS.contains(&kind) { 1 } else { self.repeats }]).collect()
     }
 
     pub(crate) fn has(&self, feature: Feature) -> bool {
@@ -146,7 +190,7 @@ impl Mix {
             settings.push(("purge-interval", "1s"));
         }
         if self.nodes >= 5 {
-            settings.push(("replicas", rng.pick(&["3", "3", "3", "5"])));
+            settings.push(("replicas", if self.has(Feature::FiveReplicas) { "5" } else { "3" }));
         }
         settings.leak()
     }

@@ -10,12 +10,15 @@
 //! | `ANNULUS_CLUSTER_SEED`, `ANNULUS_CLUSTER_SEEDS` | the first seed (0) and the number of seeds (1), instead of the fixed ones |
 //! | `ANNULUS_CLUSTER_NODES` | runs on this many nodes |
 //! | `ANNULUS_CLUSTER_OFF`, `ANNULUS_CLUSTER_ON` | switch features off or on, such as `Ttls Kills`; see `mix.rs` |
+//! | `ANNULUS_CLUSTER_BUG` | the bugs that `planted.rs` has to catch, or `all` |
 
 mod clients;
 mod history;
 mod mix;
 mod model;
 mod outage;
+#[cfg(debug_assertions)]
+mod planted;
 mod report;
 mod run;
 mod search;

@@ -13,8 +13,13 @@ use crate::sim::machine::{CrashKind, PauseKind};
 
 /// The faults that may come on top of another, on a second node.
 pub(crate) const SECOND_FAULTS: [Feature; 4] = [Feature::Kills, Feature::Pauses, Feature::Cuts, Feature::SlowLinks];
-pub(crate) const OTHER_FAULTS: [Feature; 5] =
+const OTHER_FAULTS: [Feature; 5] =
     [Feature::PowerLoss, Feature::FullDisks, Feature::FailingDisks, Feature::ClockSteps, Feature::Restores];
+pub(crate) const LONG_FAULTS: [Feature; 2] = [Feature::Joins, Feature::Backlog];
+
+pub(crate) fn all_faults() -> Vec<Feature> {
+    [&SECOND_FAULTS[..], &OTHER_FAULTS, &LONG_FAULTS, &[Feature::Stalls]].concat()
+}
 
 /// One fault of one node.
 pub(crate) struct Outage {

@@ -9,7 +9,7 @@ use crate::oracle::model::Tolerance;
 use crate::oracle::search::{DeadEnd, Verdict, check};
 use crate::sim::resp_value::RespValue;
 
-const INVALID: &str = "no single Redis could have produced this history";
+pub(crate) const INVALID: &str = "no single Redis could have produced this history";
 const SEARCH_LIMIT: usize = 300_000;
 const SEARCH_LIMIT_PER_REDUCTION: usize = 2000;
 

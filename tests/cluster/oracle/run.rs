@@ -10,7 +10,7 @@ use crate::oracle::clients::Round;
 use crate::oracle::history::{Command, Form, Operation, Outcome, PADDING, Request};
 use crate::oracle::mix::{Feature, Mix};
 use crate::oracle::model::Tolerance;
-use crate::oracle::outage::{OTHER_FAULTS, Outage, SECOND_FAULTS};
+use crate::oracle::outage::{Outage, SECOND_FAULTS};
 use crate::oracle::report::verify;
 use crate::oracle::workload::{Workload, slow_script, writes_beside};
 use crate::sim::cluster::Cluster;
@@ -19,8 +19,7 @@ use crate::sim::machine::CrashKind;
 use crate::sim::world::Host;
 
 const CLIENTS: &str = "clients";
-const BACKLOG_SCRIPTS: usize = 18;
-const HEALTHY_ROUNDS: usize = 12;
+const BACKLOG_SCRIPTS: usize = 24;
 /// All commands must succeed through all nodes this soon after the faults end. Reconnecting can take 20 seconds.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 /// Longest time for a rebalance or the repair of a restored node.
@@ -30,6 +29,8 @@ const HEALTHY_SKEW_MS: i64 = 25;
 const MAX_SKEW_MS: i64 = 500;
 /// Time from a delete until its tombstone is collected.
 const PURGE_DELAY_MS: u64 = 12_000;
+/// All partitions are due for tombstone collection from the start until about this time.
+const FIRST_PURGE_END: Duration = Duration::from_secs(14);
 /// The leader of this key's partition executes the transactions that span partitions.
 const KEY_IN_FIRST_SLOT: &str = "06S";
 
@@ -58,14 +59,14 @@ impl Run {
     }
 
     pub(crate) fn complete(mut self) {
-        (0..HEALTHY_ROUNDS).for_each(|_| self.plain_round());
-        let mut kinds = [&SECOND_FAULTS[..], &OTHER_FAULTS, &[Feature::Joins, Feature::Backlog]].concat();
-        kinds.retain(|kind| self.mix.has(*kind));
+        (0..self.mix.healthy_rounds()).for_each(|_| self.plain_round());
+        let mut kinds = self.mix.faults();
         while !kinds.is_empty() {
             self.is_healthy = false;
             match kinds.swap_remove(self.rng.below(kinds.len() as u64) as usize) {
                 Feature::Joins => self.join(),
                 Feature::Backlog => self.backlog_round(),
+                Feature::Stalls => self.stall_round(),
                 kind => self.fault_round(kind),
             }
             self.plain_round();
@@ -120,7 +121,7 @@ impl Run {
         let script_ms = self.rng.pick(&[5, 40, 150]);
         self.set_script_time(if self.mix.has(Feature::SlowScripts) { script_ms } else { 0 });
         // Uneven latencies let a request overtake the replication of an earlier one.
-        let longest_ms = self.rng.pick(&[0, 0, 3, 8]);
+        let longest_ms = self.rng.pick(if self.mix.has(Feature::UnevenLinks) { &[8, 12] } else { &[0, 0, 3, 8] });
         self.draw_latencies(&[0, longest_ms]);
         if self.mix.has(Feature::Publish) {
             let subscriber = Rc::clone(&round).subscribe(self.random_node());
@@ -143,6 +144,12 @@ impl Run {
         }
     }
 
+    fn draw_disk_times(&mut self, choices_ms: &[u64]) {
+        for node in self.cluster.nodes().into_iter().filter(|_| self.mix.has(Feature::SlowDisks)) {
+            self.cluster.world.slow_down(node_name(node), Duration::from_millis(self.rng.pick(choices_ms)));
+        }
+    }
+
     fn fill_memtables(&mut self, round: &Rc<Round>) {
         let value_bytes = if self.mix.has(Feature::SizeLimits) { 1000 } else { 200_000 };
         let client = Rc::clone(round).fill_memtables(self.random_node(), value_bytes);
@@ -160,7 +167,9 @@ impl Run {
 
     fn start_clients(&mut self, round: &Rc<Round>) {
         for _ in 0..2 + self.rng.below(4) {
-            let client = Rc::clone(round).work(self.random_node(), Rng(self.rng.next()));
+            let count = if self.mix.has(Feature::ReadBack) { 2 } else { 0 };
+            let read_nodes = Vec::from_iter((0..count).map(|_| self.random_node()));
+            let client = Rc::clone(round).work(self.random_node(), read_nodes, Rng(self.rng.next()));
             self.spawn(client);
         }
     }
@@ -218,6 +227,11 @@ impl Run {
             outages.insert(self.rng.below(2) as usize, outage);
         }
         let round = self.begin_round();
+        let has_lagging_replica = kind == Feature::Restores && self.mix.has(Feature::LaggingReplica);
+        if has_lagging_replica {
+            self.leave_behind(&round, &nodes);
+        }
+        self.draw_disk_times(&[1, 5, 20]);
         for outage in &mut outages {
             self.start_clients(&round);
             self.advance(5);
@@ -231,6 +245,10 @@ impl Run {
         self.advance_up_to(longest_ms);
         self.start_clients(&round);
         self.advance_up_to(longest_ms);
+        self.draw_disk_times(&[1]);
+        if has_lagging_replica {
+            self.cluster.inject(Fault::Heal);
+        }
         outages.into_iter().for_each(|outage| outage.end(&mut self.cluster));
         self.advance_up_to(50);
         self.start_clients(&round);
@@ -240,34 +258,95 @@ impl Run {
         }
     }
 
+    /// Lets one of `nodes` miss some writes, and keeps the rest of them from repairing it.
+    fn leave_behind(&mut self, round: &Rc<Round>, nodes: &[usize]) {
+        let lagging = self.rng.pick(nodes);
+        self.cluster.inject(Fault::Die(lagging, CrashKind::Kill));
+        self.start_clients(round);
+        self.advance(300);
+        for other in nodes.iter().filter(|other| **other != lagging) {
+            self.cluster.inject(Fault::Hold(lagging, *other));
+        }
+        self.cluster.inject(Fault::Start(lagging));
+    }
+
+    /// Holds back the messages to or from a busy leader while the others take over. Its links then resume one by one.
+    fn stall_round(&mut self) {
+        let round = self.begin_round();
+        let key = round.workload.borrow().keys().swap_remove(0);
+        let victim = if self.rng.one_in(2) { self.executor() } else { self.leader_of(&key) };
+        let others = self.cluster.nodes().into_iter().filter(|node| *node != victim);
+        let mut links = Vec::from_iter(others.map(|other| [victim, other].map(node_name)));
+        self.start_clients(&round);
+        self.advance(5);
+        self.advance_up_to(40);
+        for [victim, other] in links.iter().copied() {
+            self.cluster.world.log(&format!("Stalls between {victim} and {other}"));
+            match self.rng.below(4) {
+                0 => self.cluster.world.hold_one_way(other, victim),
+                1 => self.cluster.world.hold_one_way(victim, other),
+                _ => self.cluster.world.hold(victim, other),
+            }
+        }
+        self.advance_up_to(900);
+        while !links.is_empty() {
+            self.start_clients(&round);
+            self.advance_up_to(200);
+            let [victim, other] = links.swap_remove(self.rng.below(links.len() as u64) as usize);
+            self.cluster.world.log(&format!("{victim} and {other} resume"));
+            self.cluster.world.heal(victim, other);
+        }
+        self.end_round(&round, &self.cluster.nodes());
+    }
+
     fn executor(&mut self) -> usize {
-        let reply = self.cluster.ask(0, &format!("RING KEY {KEY_IN_FIRST_SLOT}"));
+        self.leader_of(KEY_IN_FIRST_SLOT)
+    }
+
+    fn leader_of(&mut self, key: &str) -> usize {
+        let reply = self.cluster.ask(0, &format!("RING KEY {key}"));
         let position = |node: &usize| reply.find(&format!("\r\n{}\r\n", node_name(*node))).unwrap_or(usize::MAX);
         self.cluster.nodes().into_iter().min_by_key(position).unwrap()
     }
 
     /// Queues scripts that together take longer than the ten seconds by which tombstone collection lags.
     fn backlog_round(&mut self) {
+        if self.mix.has(Feature::Purges) && self.mix.nodes > 3 {
+            // Each purge round on the executor advances its clock, which would hide a stale time.
+            self.draw_latencies(&[0]);
+            self.advance(FIRST_PURGE_END.saturating_sub(self.now()).as_millis() as u64);
+        }
         let executor = node_name(self.executor());
         // The executor knows the fences of the keys that it stores, so other keys are the harder case.
         let mut tags = Vec::from_iter((0..80).map(|number| format!("{{q{number}}}")));
         tags.sort_by_cached_key(|tag| {
             self.cluster.ask(0, &format!("RING KEY {tag}")).contains(&format!("\r\n{executor}\r\n"))
         });
-        tags.truncate(24);
+        // A purge round of many partitions is slow, so a later one on the executor would overtake it.
+        tags.truncate(6);
         let round = self.begin_round();
-        self.set_script_time(3000);
-        for (script, some) in tags.chunks(8).cycle().take(BACKLOG_SCRIPTS).enumerate() {
-            let keys = Vec::from_iter(some.iter().map(|tag| format!("{tag}{script}")));
+        self.draw_latencies(&[0]);
+        self.set_script_time(3500);
+        // These use other partitions, because a lock holds up the purge rounds of its partition.
+        for script in 0..4 {
+            let keys = [format!("first{script}"), format!("second{script}")];
+            self.spawn(Rc::clone(&round).send_all(executor, slow_script(&keys)));
+        }
+        self.advance(300);
+        for (script, tag) in tags.iter().cycle().take(BACKLOG_SCRIPTS).enumerate() {
+            let keys = [format!("{tag}{script}"), format!("{{{KEY_IN_FIRST_SLOT}}}{script}")];
             let node = if self.rng.one_in(4) { self.random_node() } else { executor };
             self.spawn(Rc::clone(&round).send_all(node, slow_script(&keys)));
         }
-        self.advance(4000);
+        self.advance(10_500);
         self.spawn(Rc::clone(&round).send_all(executor, writes_beside(&tags)));
-        self.advance(7000);
-        // Short scripts and slow links make it likely that a key is locked in the middle of a purge round.
-        self.set_script_time(100);
+        self.advance(3000);
+        // Slow links make it likely that a key is locked in the middle of a purge round. The script has to be short, or a later
+        // round on the executor advances its clock before it writes.
+        self.set_script_time(1);
         self.draw_latencies(&[15]);
+        self.await_clients(&round, self.now() + RECOVERY_LIMIT);
+        self.draw_latencies(&[0]);
         self.end_round(&round, &self.cluster.nodes());
     }
 

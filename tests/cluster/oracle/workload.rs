@@ -123,7 +123,7 @@ impl Workload {
         [0, 1].map(|number| self.key(&format!("{}{number}", family.letter)))
     }
 
-    fn keys(&self) -> Vec<String> {
+    pub(crate) fn keys(&self) -> Vec<String> {
         self.families.iter().flat_map(|family| self.keys_of(family)).collect()
     }
 
@@ -217,6 +217,9 @@ impl Workload {
         if self.is_crosswise && !self.rng.one_in(4) {
             return vec![self.write_then_read()];
         }
+        if self.draws(Feature::UndoneWrites, 30) {
+            return self.watch_undone_write();
+        }
         if self.draws(Feature::Watch, 8) {
             let keys = self.keys();
             let watch = Request::parse(Form::Plain, &format!("WATCH {}", self.rng.pick(&Vec::from_iter(&keys))));
@@ -232,6 +235,15 @@ impl Workload {
             }
         }
         vec![pipeline]
+    }
+
+    /// Only a tombstone shows that the watched key has changed.
+    fn watch_undone_write(&mut self) -> Vec<Pipeline> {
+        let family = self.families[0];
+        let keys = self.keys_of(family);
+        let templates = ["DEL K", "WATCH K", family.templates.split(',').next().unwrap(), "DEL K"];
+        let plain = templates.map(|template| Request { form: Form::Plain, commands: vec![self.fill(template, &keys)] });
+        vec![plain.to_vec(), vec![self.request(Form::Watched)]]
     }
 
     /// A write and then a read of the other key. If two clients do this crosswise, one must see the other's write.

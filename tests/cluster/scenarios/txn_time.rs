@@ -1,7 +1,7 @@
 //! Tests of the time at which a transaction runs, and of keys that differ from one attempt to the next.
 
 use crate::scenarios::key_locks_cluster::{LockCluster, MS, SECOND};
-use crate::sim::faults::Fault;
+use crate::sim::faults::{Fault, node_name};
 use crate::sim::trio::Trio;
 
 fn delay_all_links(trio: &mut Trio, ms: u64) {
@@ -51,18 +51,23 @@ fn update_that_has_waited_does_not_bring_back_an_expired_key() {
     assert_eq!(test.reply(&waiting), ":3\r\n:0\r\n");
 }
 
-/// The script follows a chain of keys, one per round trip, for longer than purge rounds lag the clock. It then writes to many
+/// The script follows a chain of keys, one per round trip, for longer than purge rounds lag the clock. It then writes to a few
 /// partitions while purge rounds run.
 #[test]
 fn fence_rejects_no_write_of_a_script_that_arrived_long_ago() {
-    const LINKS: usize = 60;
-    const KEYS: usize = 400;
+    const LINKS: usize = 61;
+    const KEYS: usize = 8;
     let mut test = LockCluster::found(&[("purge-interval", "1s"), ("request-timeout", "5s")]);
     let (executor, x) = (test.log[0], test.x.clone());
+    // A purge round on the executor would advance its clock. So it stores none of the keys, and the first pass has to end.
+    let name = format!("\r\n{}\r\n", node_name(executor));
+    let is_elsewhere = |key: &String| !test.cluster.ask(0, &format!("RING KEY {key}")).contains(&name);
+    let keys = Vec::from_iter((0..).map(|number| format!("k{number}")).filter(is_elsewhere).take(KEYS)).join("','");
+    test.advance(14 * SECOND);
     let chain: Vec<String> = (0..LINKS).map(|link| format!("{x}{link} {x}{}", link + 1)).collect();
     test.cluster.expect_ok(executor, &format!("MSET {}", chain.join(" ")));
     let increment =
-        format!("local sum = 0 for i = 1, {KEYS} do sum = sum + redis.call('incr', 'k' .. i) end return sum");
+        format!("local sum = 0 for _, k in ipairs({{'{keys}'}}) do sum = sum + redis.call('incr', k) end return sum");
     assert_eq!(test.cluster.ask(executor, &format!("EVAL \"{increment}\" 0")), format!(":{KEYS}\r\n"));
     for node in test.cluster.nodes() {
         (0..node).for_each(|other| test.cluster.inject(Fault::Delay(node, other, 100)));

@@ -26,6 +26,7 @@ use crate::coordinator::forward::piggyback::PiggybackedRead;
 use crate::coordinator::large_transfer::OnTransfer;
 use crate::coordinator::receipt::Receipt;
 use crate::coordinator::request::{BatchRequest, cell_operations};
+use crate::planted::Bug;
 use crate::replica::{
     Action, CollectionSnapshot, ExclusiveTxn, FeedTopics, KeySet, Moment, Replica, Repropose, Scratch, Workspace,
     WriteTraces,
@@ -120,7 +121,7 @@ impl Batch {
 
     /// Plans and evaluates the operations from now on at `now`.
     pub fn set_time(&mut self, now: Moment) {
-        self.results.plan.now = now;
+        self.results.plan.now = if Bug::keeps_arrival_time() { self.now() } else { now };
     }
 
     /// Begins an attempt at a transaction, whose random numbers depend only on `seed`.

@@ -20,6 +20,7 @@ use crate::coordinator::locking::executor::{Executor, ExecutorTask, RESEND_PAUSE
 use crate::coordinator::locking::locker::BatchKeys;
 use crate::coordinator::locking::log::LogContents;
 use crate::coordinator::locking::message::Blob;
+use crate::planted::Bug;
 use crate::replica::{BatchWrites, DatabaseSet, Failure, Moment, Overlay, Sequence};
 
 /// A batch admits no further transaction once it has this many keys.
@@ -131,6 +132,10 @@ impl ExecutorTask {
         let is_large = batch.overlay.lock().await.bytes() > LARGE_OVERLAY_BYTES;
         // Queued transactions wait for a large commit without a timeout, as they do for a long turn.
         self.executor.is_running_turns.store(is_large, Ordering::Relaxed);
+        if Bug::ReleaseBeforeCommit.is_planted() {
+            self.state.dirty.extend(&keys.asked);
+            self.release();
+        }
         let mut outcome = self.commit(&batch).await;
         self.coordinator.replica.locks().set_executing(log, None);
         drop(update_guard);

@@ -22,6 +22,7 @@ use crate::coordinator::locking::delivery::{CommittedRecord, Deliveries, Nodes};
 use crate::coordinator::locking::log::{LogAccess, LogContents};
 use crate::coordinator::locking::message::{KeyRequest, LockRequest, LockResponse, TxnRequest};
 use crate::coordinator::{Cluster, ClusterView, CommitQueue, Coordinator};
+use crate::planted::Bug;
 use crate::replica::{DatabaseSet, Failure, Sequence, TxnHistory, decode_key, without_elements};
 use crate::wire::LARGE_BODY_BYTES;
 
@@ -225,7 +226,7 @@ impl ExecutorTask {
             ClusterStats::add(&self.cluster.stats().txn_recovered, records.len() as u64);
             let (deliveries, logged_records) = (Deliveries::default(), records.len());
             self.state.term = Some(Term { ballot, history, flushes, deliveries, logged_records });
-            self.deliver(records);
+            self.deliver(if Bug::RecoveryDropsRecords.is_planted() { Vec::new() } else { records });
         }
         self.complete_flushes().await
     }

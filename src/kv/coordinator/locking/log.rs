@@ -25,6 +25,7 @@ use crate::coordinator::large_copy::yield_after_copy;
 use crate::coordinator::locking::TxnLogWriter;
 use crate::coordinator::locking::delivery::{CommittedRecord, Nodes};
 use crate::coordinator::{Cluster, CommitQueue, Coordinator};
+use crate::planted::Bug;
 use crate::replica::{Failure, LeaderContext, Replica, TxnHistory, decode_key};
 
 const VERSION: u8 = 2;
@@ -128,6 +129,7 @@ impl LogAccess<'_> {
         let encoded = contents.encode();
         yield_after_copy(encoded.len()).await;
         let written = match writer.store_log((&cell, leader), &encoded).await {
+            Ok(_) if Bug::LogNotReplicated.is_planted() => Ok(()),
             Ok((record, position)) => {
                 yield_after_copy(record.len()).await;
                 let replicated = writer.replicate([(&cell[..], &record[..])], position).await;

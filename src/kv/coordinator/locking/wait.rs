@@ -9,6 +9,7 @@ use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::leader::FlagGuard;
 use crate::coordinator::locking::message::TxnRequest;
 use crate::coordinator::{Cluster, Coordinator};
+use crate::planted::Bug;
 use crate::replica::{BatchLocks, Blockers, Failure, LockWaiter};
 
 /// How long a command waits for a lock before it asks the log's leader about it, and again between two such requests.
@@ -52,7 +53,11 @@ impl Coordinator {
     #[inline]
     pub(in crate::coordinator) fn blockers(&self, cell: &[u8]) -> Option<Blockers> {
         let locks = self.replica.locks();
-        if locks.holders() == 0 { None } else { locks.blockers(self.replica.partition_of_cell(cell), cell, true) }
+        if locks.holders() == 0 || Bug::ReadIgnoresLock.is_planted() {
+            None
+        } else {
+            locks.blockers(self.replica.partition_of_cell(cell), cell, true)
+        }
     }
 
     /// Waits until all `blockers` have released their locks. Later batches do not matter: they see what is stored now.

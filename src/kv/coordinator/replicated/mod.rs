@@ -64,6 +64,7 @@ use crate::coordinator::replicated::write_round::{DeposedWrite, LocalWrite, Writ
 use crate::coordinator::request::BatchRequest;
 use crate::coordinator::{Batch, Coordinator, FETCH_KEYS, StallTimer};
 use crate::peer::CallContext;
+use crate::planted::Bug;
 use crate::replica::{
     Action, Applied, Failure, LeaderContext, LockWaiter, Operation, Outcome, Replica, Replication, Repropose, Retry,
 };
@@ -111,7 +112,7 @@ impl Coordinator {
             return Box::pin(self.run_cluster_global(cluster, batch, input, (database, global))).await;
         }
         let limit = batch.segment_limit.unwrap_or(SEGMENT_OPERATIONS);
-        let end = segment_end(batch, until.min(batch.done() + limit));
+        let end = segment_end(batch, input, until.min(batch.done() + limit));
         let begun = batch.done();
         self.replicate_segment(cluster, batch, input, end).await;
         // Without this limit, all remaining operations would be planned again for each large value.
@@ -220,7 +221,10 @@ impl<'a> SegmentRun<'a> {
                 break;
             }
             let Some(operation) = self.batch.cell(index) else { break };
-            debug_assert!(operation.action.is_write() || writes.is_empty(), "a read has overtaken a write");
+            debug_assert!(
+                operation.action.is_write() || writes.is_empty() || Bug::ReadOvertakesWrite.is_planted(),
+                "a read has overtaken a write"
+            );
             self.stops_at_lock = index > first || self.is_shared;
             let outcome = match plan {
                 Ok(OpPlan::Remote(_)) if segment.is_late => Err(self.deadline_error()),

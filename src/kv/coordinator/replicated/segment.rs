@@ -15,6 +15,7 @@ use crate::coordinator::replicated::quorum_read::{CellRead, ReadProtocol};
 use crate::coordinator::request::BatchRequest;
 use crate::coordinator::{Batch, ConsistencyLevels, Coordinator};
 use crate::peer::CallContext;
+use crate::planted::Bug;
 use crate::replica::{Action, Failure, Operation};
 
 /// A planned segment of a batch.
@@ -324,6 +325,7 @@ impl<'a> BatchSegment<'a> {
             // The token supplies the context, so no read is needed.
             _ if operation.action.is_write() => check(write, QuorumOp::Write).map(|_| ReadNeed::Nothing),
             _ => {
+                let read = if Bug::ReadAsksOneReplica.is_planted() { ConsistencyLevel::One } else { read };
                 let requirement = check(read, QuorumOp::Read)?;
                 self.cluster.record_read();
                 Ok(ReadNeed::Read(requirement))
@@ -370,14 +372,21 @@ pub(in crate::coordinator) fn add_majority_hint(failure: Failure) -> Failure {
     }
 }
 
+fn follows_write_of_its_key(batch: &Batch, input: &[u8], index: usize) -> bool {
+    let key = batch.cell(index).map(|read| batch.operand(read.key, input));
+    let mut earlier = (batch.done()..index).filter_map(|earlier| batch.cell(earlier));
+    earlier.any(|other| other.action.is_write() && Some(batch.operand(other.key, input)) == key)
+}
+
 /// Returns the end of the segment that starts at the next operation: before a request about whole databases, and before
 /// a read that follows a write, because a segment reads first.
-pub(super) fn segment_end(batch: &Batch, until: usize) -> usize {
+pub(super) fn segment_end(batch: &Batch, input: &[u8], until: usize) -> usize {
     let mut has_write = false;
     for index in batch.done()..until {
         match batch.cell(index) {
             Some(operation) if operation.action.is_write() => has_write = true,
             Some(_) if !has_write => {}
+            Some(_) if Bug::ReadOvertakesWrite.is_planted() && !follows_write_of_its_key(batch, input, index) => {}
             _ => return index,
         }
     }

@@ -29,6 +29,7 @@ use crate::coordinator::replicated::receipt_recorder::ReceiptRecorder;
 use crate::coordinator::replicated::relay::{Relays, keep_one_per_data_centre};
 use crate::coordinator::replicated::{EPOCH_PAUSE, RETRY_PAUSE};
 use crate::peer::CallContext;
+use crate::planted::Bug;
 use crate::replica::{Coalesced, Failure, coalesce, without_elements};
 use crate::wire::{self, WriteAnswer, WriteItem};
 
@@ -168,6 +169,7 @@ impl PendingWrites {
                     let quorum = &mut self.all[job].quorum;
                     match item {
                         WriteAnswer::Merged => quorum.acknowledged(node, epoch),
+                        _ if Bug::RefusalCountsAsAck.is_planted() => quorum.acknowledged(node, epoch),
                         WriteAnswer::Ignored | WriteAnswer::Refused(_) => quorum.failed(node),
                     };
                     if let Some(recorder) = &self.recorder {
@@ -488,7 +490,8 @@ impl<'a> WriteRound<'a> {
         let view = self.cluster.view();
         let is_undecided = |write: &&PendingWrite| !write.is_flushed && write.quorum.status() != QuorumStatus::Met;
         let failed = self.writes.all.iter().filter(is_undecided).flat_map(|write| {
-            let failure = Failure::TimedOut(write.quorum.timeout(waited).describe(&view.quorum_topology).into());
+            let kind = if Bug::TimeoutClaimsNoEffect.is_planted() { Failure::Unavailable } else { Failure::TimedOut };
+            let failure = kind(write.quorum.timeout(waited).describe(&view.quorum_topology).into());
             write.indexes.iter().map(move |index| (*index, failure.clone()))
         });
         let failed: Vec<_> = failed.collect();

@@ -37,6 +37,7 @@ use annulus_storage::{Verdict, prefetch_all};
 use parking_lot::Mutex;
 
 use crate::ledger::Ledger;
+use crate::planted::Bug;
 use crate::replica::large::delta::is_delta;
 use crate::replica::leader::lineage::Lineage;
 use crate::replica::operation::Outcome;
@@ -259,7 +260,7 @@ impl Replica {
         mut versions: impl Iterator<Item = Version<'a>>,
         source_node: Option<NodeNumber>,
     ) -> bool {
-        let promised = self.leadership.promised(partition);
+        let promised = self.leadership.promised(partition).filter(|_| !Bug::StaleBallotAccepted.is_planted());
         let is_stale = |version: &Version<'_>| version.derivation.is_some_and(|source| Some(source.ballot) < promised);
         let is_new = |version: &Version<'_>| mine.versions().all(|own| own.dot != version.dot);
         versions.any(|version| is_stale(&version) && is_new(&version))
@@ -331,7 +332,7 @@ impl WriteContext<'_> {
         if let Some(found) = &leader.quorum {
             let theirs = found.record.view().after_flush(self.flushed);
             let mut merged = merge(mine, &theirs, self.bounds(found.fence))?;
-            if merged.plan.adds_to(mine) {
+            if merged.plan.adds_to(mine) && !Bug::LeaderIgnoresMajority.is_planted() {
                 if self.replica.gc.watched_until(self.partition) > Time::ZERO
                     && !self.replica.gc.admit_new_versions(self.partition, mine, &merged.plan)
                 {

@@ -23,6 +23,7 @@ use smallvec::SmallVec;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use crate::planted::Bug;
 use crate::replica::Replica;
 use crate::replica::key::key_head;
 
@@ -134,7 +135,7 @@ struct Held {
 
 impl Held {
     fn covers(&self, cell: &[u8]) -> bool {
-        self.databases.has_cell(cell) || self.cells.contains(cell)
+        self.databases.has_cell(cell) && !Bug::FlushLocksNothing.is_planted() || self.cells.contains(cell)
     }
 }
 
@@ -263,6 +264,7 @@ impl KeyLocks {
         own.is_stored &= own.databases.includes(databases);
         let mut grant = |(partition, cell): (PartitionId, &[u8])| {
             let is_free = logs_of(partition).filter_map(|other| table.held.get(&other)).all(|held| !held.covers(cell));
+            let is_free = is_free || Bug::LockGrantedTwice.is_planted();
             if own.cells.contains(cell) {
                 return is_free || log != GLOBAL_LOG;
             }

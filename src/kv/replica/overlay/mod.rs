@@ -28,6 +28,7 @@ use annulus_base::types::{Database, NodeNumber};
 use annulus_model::causality::{Ballot, RecordView, Time};
 use smallvec::SmallVec;
 
+use crate::planted::Bug;
 use crate::replica::apply::{Applied, Workspace, needs_chunks, operand_bytes};
 use crate::replica::cell_op::{CellOp, raw_view};
 use crate::replica::key::{is_chunk_key, key_head};
@@ -212,7 +213,11 @@ impl Overlay {
     fn flush_time(&mut self, database: Database) -> Time {
         self.attempt.is_speculative |= self.speculative.flushes.contains_key(&database);
         let layers = [&self.attempt.layer, &self.speculative, &self.batch];
-        layers.iter().find_map(|layer| layer.flushes.get(&database).copied()).unwrap_or_default()
+        layers
+            .iter()
+            .find_map(|layer| layer.flushes.get(&database).copied())
+            .filter(|_| !Bug::BatchIgnoresOwnFlush.is_planted())
+            .unwrap_or_default()
     }
 
     /// Records that the attempt uses `databases` as a whole, and returns whether they are locked.
@@ -227,6 +232,7 @@ impl Overlay {
 impl Replica {
     /// Makes all further writes to `overlay` later than `closed_until`, whatever this node's clock says.
     pub(crate) fn write_overlay_after(&self, overlay: &mut Overlay, closed_until: Time) {
+        let closed_until = if Bug::FenceRejectsCommit.is_planted() { Time::ZERO } else { closed_until };
         self.clock.hlc().raise_floor(closed_until);
         overlay.closed_until = closed_until;
     }
@@ -239,7 +245,10 @@ impl Replica {
         work: Workspace<'_>,
     ) -> Applied {
         let Workspace { input, arena, scratch, now, .. } = work;
-        debug_assert!(now.is_fixed() && now == overlay.time, "an attempt has one time, taken after its locks");
+        debug_assert!(
+            now.is_fixed() && now == overlay.time || Bug::keeps_arrival_time(),
+            "an attempt has one time, taken after its locks"
+        );
         let cell = Replica::cell(operation.database, operand_bytes(operation.key, input, arena));
         let leader = Some(self.use_key(overlay, &cell));
         let cells = &mut OverlayCells { overlay, replica: self };
@@ -272,7 +281,7 @@ impl Replica {
             overlay.attempt.cells.insert(cell.to_vec());
         }
         if !overlay.keys.contains_key(cell) {
-            overlay.attempt.is_speculative = true;
+            overlay.attempt.is_speculative |= !Bug::UndeclaredKeyNotLocked.is_planted();
             if !overlay.attempt.layer.cells.contains_key(cell) && !overlay.speculative.cells.contains_key(cell) {
                 overlay.attempt.layer.put(cell.to_vec(), self.read_warm(cell).unwrap_or_default());
             }
@@ -286,7 +295,7 @@ impl Replica {
         self.use_key(overlay, &cell);
         match CellOp::new(self, &mut OverlayCells { overlay, replica: self }, &cell, now).fingerprint() {
             Ok(Applied::Done { outcome: Outcome::Fingerprint(found), .. }) => {
-                found.has_changed_since(watched.fingerprint)
+                found.has_changed_since(watched.fingerprint) && !Bug::ExecutorIgnoresWatch.is_planted()
             }
             _ => true,
         }
