@@ -27,6 +27,10 @@ macro_rules! bugs {
 bugs! {
     /// A node starts the fsync, and answers without waiting for it.
     AckBeforeFsync,
+    /// Only the coordinator waits for the fsync.
+    ReplicaSkipsFsync,
+    /// A read returns a value that no majority stores.
+    ReadSkipsWriteBack,
     /// A quorum read takes the first answer.
     ReadAsksOneReplica,
     /// A replica that rejects a write counts towards its quorum.

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep};
 use crate::coordinator::replicated::RelayedWrites;
 use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, LEADER_TOPIC, StallTimer, TXN_TOPIC};
 use crate::peer::CallContext;
+use crate::planted::Bug;
 use crate::replica::{Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, has_delta, put_record};
 use crate::wire::WriteOrigin::{Fresh, Hint, HintRelay, ReadRepair, Relay};
 use crate::wire::{
@@ -351,7 +352,7 @@ impl MemberService {
         {
             return refusal_message(RefusalReason::Busy, &failure.to_string());
         }
-        match self.await_durable(position).await {
+        match self.await_durable(if Bug::ReplicaSkipsFsync.is_planted() { Lsn(0) } else { position }).await {
             Ok(()) => batch.finish(),
             Err(error) => refusal_message(RefusalReason::Failed, &error.to_string()),
         }

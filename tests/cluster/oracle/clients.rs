@@ -19,6 +19,7 @@ use crate::sim::world::Host;
 
 /// Clients only read while this many writes of their round are in flight or unknown. The search is exponential in them.
 const MAX_OPEN_WRITES: usize = 7;
+const POLL_MS: i64 = 300;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Takes over 20 ms on a machine that charges for CPU time.
@@ -154,6 +155,21 @@ impl Round {
                 if let Some(read) = reads.into_iter().find(|read| keys.contains(&read.commands[0].keys()[0])) {
                     self.send(reader, &[read]).await?.then_some(())?;
                 }
+            }
+        }
+        Some(())
+    }
+
+    /// Sends `read` through each of `nodes` in turn, for a while.
+    pub(crate) async fn poll(self: Rc<Self>, nodes: Vec<&'static str>, read: Request) -> Option<()> {
+        let mut connections = Vec::new();
+        for node in nodes {
+            connections.push(self.connect(node).await?);
+        }
+        let end_ms = self.now_ms() + POLL_MS;
+        while self.now_ms() < end_ms {
+            for connection in &mut connections {
+                self.send(connection, std::slice::from_ref(&read)).await?;
             }
         }
         Some(())

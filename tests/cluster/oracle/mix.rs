@@ -10,7 +10,7 @@ use crate::sim::faults::Rng;
 /// What only a standalone node guarantees. `docs/consistency.md` describes these exceptions.
 const OFF_IN_CLUSTERS: &[Feature] = &[Feature::RunOrder, Feature::MultiKey, Feature::DelCount];
 const OFF_ON_ONE_NODE: &[Feature] =
-    &[Feature::Cuts, Feature::SlowLinks, Feature::Joins, Feature::Restores, Feature::Stalls];
+    &[Feature::Cuts, Feature::SlowLinks, Feature::Joins, Feature::Restores, Feature::Stalls, Feature::SlowWriters];
 const HEALTHY_ROUNDS: usize = 12;
 /// How often each short fault of a focused mix occurs.
 const FOCUSED_REPEATS: usize = 4;
@@ -82,6 +82,8 @@ pub(crate) enum Feature {
     LaggingReplica,
     /// With three, any two replicas that have a write are a majority.
     FiveReplicas,
+    /// Writes reach a minority long before the rest, while clients read through one node after another.
+    SlowWriters,
 }
 
 /// All features, by the percentage of seeds that have them.
@@ -112,7 +114,7 @@ fn frequencies() -> [(u64, &'static [Feature]); 6] {
         ),
         (30, &[MixedTypes, Flushes, Listing, Publish, SizeLimits, FullMemtables, Pauses, Cuts, SlowLinks]),
         (20, &[Backlog, FullDisks, FailingDisks, ClockSteps, Joins, Restores]),
-        (30, &[Stalls, SlowDisks, UnevenLinks, ReadBack, UndoneWrites, LaggingReplica, FiveReplicas]),
+        (30, &[Stalls, SlowDisks, UnevenLinks, ReadBack, UndoneWrites, LaggingReplica, FiveReplicas, SlowWriters]),
     ]
 }
 

@@ -19,7 +19,7 @@ const OTHER_FAULTS: [Feature; 5] =
 pub(crate) const LONG_FAULTS: [Feature; 2] = [Feature::Joins, Feature::Backlog];
 
 pub(crate) fn all_faults() -> Vec<Feature> {
-    [&SECOND_FAULTS[..], &OTHER_FAULTS, &LONG_FAULTS, &[Feature::Stalls]].concat()
+    [&SECOND_FAULTS[..], &OTHER_FAULTS, &LONG_FAULTS, &[Feature::Stalls, Feature::SlowWriters]].concat()
 }
 
 /// One fault of one node.

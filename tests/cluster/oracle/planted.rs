@@ -19,6 +19,8 @@ fn mix_for(bug: Bug, seed: u64) -> Mix {
     use Feature::*;
     let (nodes, features): (usize, &[Feature]) = match bug {
         AckBeforeFsync => (1, &[PowerLoss, SlowDisks]),
+        ReplicaSkipsFsync => (3, &[PowerLoss, SlowDisks, Kills, ReadBack]),
+        ReadSkipsWriteBack => (5, &[FiveReplicas, SlowWriters]),
         ReadAsksOneReplica => (3, &[UnevenLinks, ReadBack]),
         LeaderIgnoresMajority | DeleteLeavesNoMarker => (3, &[Stalls, UnevenLinks, ReadBack]),
         TimeoutClaimsNoEffect => (3, &[Cuts]),

@@ -67,6 +67,7 @@ impl Run {
                 Feature::Joins => self.join(),
                 Feature::Backlog => self.backlog_round(),
                 Feature::Stalls => self.stall_round(),
+                Feature::SlowWriters => self.slow_writer_round(),
                 kind => self.fault_round(kind),
             }
             self.plain_round();
@@ -297,6 +298,28 @@ impl Run {
             self.cluster.world.heal(victim, other);
         }
         self.end_round(&round, &self.cluster.nodes());
+    }
+
+    /// Slows down all links of a leader but one, and sends the writes through it.
+    fn slow_writer_round(&mut self) {
+        let round = self.begin_round();
+        let reads = round.workload.borrow().reads();
+        let writer = node_name(self.leader_of(reads[0].commands[0].keys()[0]));
+        let mut others = Vec::from_iter(self.cluster.nodes().into_iter().map(node_name).filter(|node| *node != writer));
+        let near = self.rng.below(others.len() as u64) as usize;
+        others.rotate_left(near);
+        self.draw_latencies(&[0]);
+        for other in &others[1..] {
+            self.cluster.world.delay(writer, other, Some(Duration::from_millis(25)));
+        }
+        for _ in 0..3 {
+            let client = Rc::clone(&round).work(writer, Vec::new(), Rng(self.rng.next()));
+            self.spawn(client);
+        }
+        for read in reads.into_iter().take(2) {
+            self.spawn(Rc::clone(&round).poll(others.clone(), read));
+        }
+        self.end_round(&round, &[]);
     }
 
     fn executor(&mut self) -> usize {

@@ -273,6 +273,7 @@ impl<'a> BatchSegment<'a> {
             ReadNeed::Query(requirement) => ReadProtocol::Query(Box::new(QueryQuorum::new(requirement, epoch, order))),
             ReadNeed::Read(requirement) | ReadNeed::Merge(requirement) => {
                 let read = ReadQuorum::new(requirement, epoch, order);
+                let read = if Bug::ReadSkipsWriteBack.is_planted() { read.without_repair() } else { read };
                 ReadProtocol::Read(Box::new(if ballot.is_some() { read.without_repair() } else { read }))
             }
         };
