@@ -59,12 +59,12 @@ pub(super) type NamesByKind = [BTreeSet<Box<[u8]>>; SUBSCRIPTION_KINDS];
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
     pub(super) names: NamesByKind,
-    bytes: usize,
+    pub(super) bytes: usize,
 }
 
 /// Maximum bytes of subscribed names per connection, including the overhead of each.
-const MAX_SUBSCRIPTION_BYTES: usize = 16 << 20;
-const NAME_OVERHEAD_BYTES: usize = 64;
+pub(super) const MAX_SUBSCRIPTION_BYTES: usize = 16 << 20;
+pub(super) const NAME_OVERHEAD_BYTES: usize = 64;
 
 /// The error for a connection that has reached its subscription limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -169,11 +169,8 @@ impl Channels {
         let subscriptions = session.subscriptions.get_or_insert_default();
         if subscriptions.names[topic as usize].insert(name.into()) {
             subscriptions.bytes += bytes;
-            self.keyspace_subscriptions.fetch_add(usize::from(topic.may_get_keyspace_events(name)), Ordering::Relaxed);
             self.add_subscriber(&session.client, topic, name);
             session.sync_subscription_counts();
-            // The user may have lost the channel since the command was checked.
-            close_if_forbidden(&session.client, topic, name);
         }
         Ok(())
     }
@@ -192,7 +189,6 @@ impl Channels {
         let Some(subscriptions) = &mut session.subscriptions else { return };
         if subscriptions.names[topic as usize].remove(name) {
             subscriptions.bytes -= name.len() + NAME_OVERHEAD_BYTES;
-            self.keyspace_subscriptions.fetch_sub(usize::from(topic.may_get_keyspace_events(name)), Ordering::Relaxed);
             self.remove_subscriber(session.client.id, topic, name);
         }
         if subscriptions.is_empty() {
@@ -210,15 +206,24 @@ impl Channels {
     }
 
     pub(super) fn add_subscriber(&self, client: &Arc<Client>, topic: SubscriptionKind, name: &[u8]) {
-        self.update(topic, |names| drop(names.entry(name.into()).or_default().insert(client.id, Arc::clone(client))));
+        self.update(topic, |names| {
+            if names.entry(name.into()).or_default().insert(client.id, Arc::clone(client)).is_none() {
+                self.keyspace_subscriptions
+                    .fetch_add(usize::from(topic.may_get_keyspace_events(name)), Ordering::Relaxed);
+            }
+        });
+        // The user may have lost the channel since the command was checked.
+        close_if_forbidden(client, topic, name);
     }
 
     pub(super) fn remove_subscriber(&self, id: ClientId, topic: SubscriptionKind, name: &[u8]) {
         self.update(topic, |names| {
-            if names
-                .get_mut(name)
-                .is_some_and(|subscribers| subscribers.remove(&id).is_some() && subscribers.is_empty())
-            {
+            let Some(subscribers) = names.get_mut(name) else { return };
+            if subscribers.remove(&id).is_some() {
+                self.keyspace_subscriptions
+                    .fetch_sub(usize::from(topic.may_get_keyspace_events(name)), Ordering::Relaxed);
+            }
+            if subscribers.is_empty() {
                 names.remove(name);
             }
         });
@@ -313,9 +318,12 @@ impl Channels {
     }
 }
 
+pub(super) fn is_forbidden(client: &Client, topic: SubscriptionKind, name: &[u8]) -> bool {
+    client.with_restricted_user(|user| user.allows_channel(name, topic == SubscriptionKind::Pattern)) == Some(false)
+}
+
 fn close_if_forbidden(client: &Client, topic: SubscriptionKind, name: &[u8]) {
-    if client.with_restricted_user(|user| user.allows_channel(name, topic == SubscriptionKind::Pattern)) == Some(false)
-    {
+    if is_forbidden(client, topic, name) {
         client.kill();
     }
 }

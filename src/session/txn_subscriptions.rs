@@ -8,7 +8,7 @@ use std::sync::Arc;
 use annulus_base::types::{Args, glob_match};
 use annulus_resp::{Protocol, Reply};
 
-use crate::session::pubsub::NamesByKind;
+use crate::session::pubsub::{MAX_SUBSCRIPTION_BYTES, NAME_OVERHEAD_BYTES, NamesByKind, is_forbidden};
 use crate::session::{Channels, Client, Session, SubscriptionKind};
 
 /// Follows a connection's subscriptions through the commands of its transaction.
@@ -23,20 +23,28 @@ pub(crate) struct TxnSubscriptions<'a> {
     inactive: NamesByKind,
     /// How many copies of each message it gets through those.
     surplus: BTreeMap<Vec<u8>, usize>,
+    /// The size of all names that it listens to.
+    bytes: usize,
 }
 
 impl<'a> TxnSubscriptions<'a> {
     pub(crate) fn new(channels: &'a Channels, session: &Session) -> Self {
         let active = session.subscriptions.as_ref().map(|all| all.names.clone()).unwrap_or_default();
+        let bytes = session.subscriptions.as_ref().map_or(0, |all| all.bytes);
         let (early, inactive, surplus) = Default::default();
-        TxnSubscriptions { channels, client: Arc::clone(&session.client), early, active, inactive, surplus }
+        TxnSubscriptions { channels, client: Arc::clone(&session.client), early, active, inactive, surplus, bytes }
     }
 
-    /// Starts to collect the messages for `names`. Call it before following any command.
+    /// Starts to collect the messages for those `names` that the connection may subscribe to. Call it before following any command.
     pub(crate) fn listen(&mut self, kind: SubscriptionKind, names: Args<'_>) {
         for name in names.iter() {
+            let bytes = self.bytes + name.len() + NAME_OVERHEAD_BYTES;
+            if bytes > MAX_SUBSCRIPTION_BYTES || is_forbidden(&self.client, kind, name) {
+                continue;
+            }
             if !self.active[kind as usize].contains(name) && self.inactive[kind as usize].insert(name.into()) {
                 self.channels.add_subscriber(&self.client, kind, name);
+                self.bytes = bytes;
                 self.early.push((kind, name.into()));
             }
         }

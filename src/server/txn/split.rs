@@ -150,11 +150,10 @@ impl<'a> SplitExec<'a> {
         Ok(())
     }
 
-    /// Has the connection listen to what it subscribes to before the executor's last command. Returns `None` if its subscriptions
-    /// do not change until then.
+    /// Has the connection listen to what it subscribes to, even in the last command: another client may answer right after the
+    /// commit. Returns `None` if its subscriptions do not change.
     pub(super) fn listen<'c>(&mut self, channels: &'c Channels, session: &Session) -> Option<TxnSubscriptions<'c>> {
-        let last = self.steps.iter().rposition(|step| matches!(step, Step::Executor(..) | Step::Publish(..)))?;
-        let steps = &mut self.steps[..=last];
+        let steps = &mut self.steps;
         steps.iter().find(|step| matches!(step, Step::Origin(it) if is_subscribe(it) || is_unsubscribe(it)))?;
         let mut subscriptions = TxnSubscriptions::new(channels, session);
         let kind = |command: &ParsedCommand<'_>| subscription_kind(command.args.get(0));

@@ -161,7 +161,7 @@ fn exec_output(trio: &mut Trio, name: &'static str, lines: String, meanwhile: im
     trio.world.add_host(name, move |host| {
         let request = format!("{lines}\n").replace('\n', "\r\n");
         async move {
-            let (mut stream, mut bytes) = (connect(&host).await, Vec::new());
+            let (mut stream, mut bytes) = (connect(&host, 1).await, Vec::new());
             stream.write_all(request.as_bytes()).await.unwrap();
             while let Ok(Ok(1..)) = tokio::time::timeout(Duration::from_millis(500), stream.read_buf(&mut bytes)).await
             {
@@ -182,6 +182,7 @@ fn subscriptions_apply_to_the_later_messages_of_their_transaction() {
     trio.world.advance(Duration::from_secs(2));
     for (name, lines, expected) in [
         ("plain", "PUBLISH c x\nSUBSCRIBE c\nPUBLISH c y", "*4 +OK :0 *3 subscribe c :1 :1 *3 message c y"),
+        ("last", "PUBLISH c x\nSUBSCRIBE c", "*3 +OK :0 *3 subscribe c :1"),
         ("shard", "SSUBSCRIBE c\nSPUBLISH c x", "*3 +OK *3 ssubscribe c :1 :1 *3 smessage c x"),
         (
             "script",
@@ -209,4 +210,19 @@ fn aborted_transaction_leaves_no_subscription_and_no_message() {
         assert!((0..50).any(|_| trio.ask(1, "PUBLISH c x") == ":1\r\n"), "it listens during the transaction");
     });
     assert_eq!(output, "*-1 :0");
+}
+
+#[test]
+fn subscription_at_the_end_of_a_transaction_gets_a_fast_answer() {
+    let mut trio = Trio::found(96);
+    trio.world.advance(Duration::from_secs(2));
+    trio.inject(Fault::Delay(0, 1, 30));
+    trio.inject(Fault::Delay(1, 2, 30));
+    for key in ["a", "b", "c"] {
+        let output = exec_output(&mut trio, key, format!("MULTI\nSET {key} job\nSUBSCRIBE reply\nEXEC"), |trio| {
+            assert!((0..500).any(|_| trio.local_get(0, key).is_some()));
+            trio.ask(1, "PUBLISH reply done");
+        });
+        assert_eq!(output, "*2 +OK *3 subscribe reply :1 *3 message reply done");
+    }
 }
