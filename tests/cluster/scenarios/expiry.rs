@@ -135,3 +135,44 @@ fn relative_ttl_counts_from_the_end_of_a_wait_for_a_lock() {
         test.advance(2 * SECOND);
     }
 }
+
+#[test]
+fn expired_key_is_read_while_all_disks_are_full() {
+    let (mut trio, leader) = found(5216, &[]);
+    trio.ask(leader, &format!("SET live v\nSET small v EX 20\n{}\nEXPIRE k 20", large_push()));
+    let expiry = trio.world.elapsed() + 20 * SECOND;
+    for node in 0..3 {
+        let disk = trio.world.machine(node_name(node)).disk();
+        disk.set_capacity(Some(disk.used_bytes()));
+    }
+    trio.world.advance(2 * SECOND);
+    let fill = format!("SET filler {}", "x".repeat(30_000));
+    for node in 0..3 {
+        assert!((0..300).any(|_| trio.ask_at(node, "ONE", &fill).starts_with("-MISCONF")));
+    }
+    trio.world.advance(expiry + 100 * MS - trio.world.elapsed());
+    assert_eq!(trio.ask(others(leader)[0], "GET small\nLLEN k\nEXISTS live"), "$-1\r\n:0\r\n:1\r\n");
+    assert!(trio.ask(leader, &fill).starts_with("-MISCONF"));
+}
+
+#[test]
+fn unconfirmed_expiry_fails_no_other_read() {
+    let (mut trio, leader) = found(5217, &[]);
+    trio.ask(leader, "SET live v\nSET k v PX 500");
+    trio.world.advance(SECOND);
+    (0..3).for_each(|node| trio.world.slow_down(node_name(node), 20 * SECOND));
+    let replies = trio.ask(others(leader)[0], "EXISTS live\nGET k\nEXISTS live");
+    assert!(replies.starts_with(":1\r\n-TIMEOUT") && replies.ends_with("\n:1\r\n"), "{replies}");
+}
+
+#[test]
+fn live_key_is_read_while_no_successor_can_confirm_an_expiry() {
+    let (mut trio, leader) = found(5218, &[]);
+    trio.ask(leader, "SET live v\nSET k v PX 500");
+    trio.world.advance(SECOND);
+    others(leader).into_iter().for_each(|node| trio.world.slow_down(node_name(node), 20 * SECOND));
+    trio.inject(Fault::Pause(leader, PauseKind::Process));
+    trio.world.advance(SECOND);
+    let replies = trio.ask(others(leader)[0], "GET k\nEXISTS live");
+    assert!(replies.starts_with("-TIMEOUT the key's leader") && replies.ends_with("\n:1\r\n"), "{replies}");
+}

@@ -172,6 +172,9 @@ fn restore_action(finishing: &mut FinishContext<'_>) -> Result<Option<Action>> {
     if expiry.is_some_and(|expiry| expiry <= now_ms) {
         return Ok(exists.then_some(Action::Delete));
     }
+    if options.origin == Origin::Now && expiry.is_some() {
+        finishing.batch.begin_ttl();
+    }
     let value = finishing.batch.store(&value);
     Ok(Some(match kind {
         ValueKind::String => Action::Write { value, expiry },

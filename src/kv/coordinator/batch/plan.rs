@@ -253,7 +253,9 @@ impl BatchPlan {
         for index in self.relative_ttls.iter().rev().take_while(|index| **index >= first) {
             let Some(BatchRequest::Cell(operation)) = self.requests.get_mut(*index) else { continue };
             match &mut operation.action {
-                Action::Write { expiry: Some(at_ms), .. } | Action::ReplaceCovered { expiry: Some(at_ms), .. } => {
+                Action::Write { expiry: Some(at_ms), .. }
+                | Action::Store { expiry: Some(at_ms), .. }
+                | Action::ReplaceCovered { expiry: Some(at_ms), .. } => {
                     *at_ms = (*at_ms as i64).saturating_add(passed_ms) as u64;
                 }
                 Action::Change(_, params) => params.numbers[0] = params.numbers[0].saturating_add(passed_ms),

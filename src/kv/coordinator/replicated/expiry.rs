@@ -12,7 +12,7 @@ use annulus_model::causality::Time;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::coordinator::cluster::Cluster;
+use crate::coordinator::cluster::{Cluster, ClusterStats};
 use crate::coordinator::leader::{LeaderRequest, NOOP_UPDATE, OwnedKey};
 use crate::coordinator::replicated::quorum_read::{CellRead, QuorumResult};
 use crate::coordinator::replicated::segment::BatchSegment;
@@ -52,20 +52,36 @@ impl SegmentRun<'_> {
         })
     }
 
+    /// Returns the time until which leaders are asked, unless it has passed. The first call sets `until`, and leaves time for a last
+    /// read round, which answers the other reads.
+    pub(super) fn confirmation_deadline(&self, until: &mut Option<Instant>) -> Option<Instant> {
+        let now = Instant::now();
+        let until = *until.get_or_insert(now + self.deadline().saturating_duration_since(now) * 3 / 4);
+        (now < until).then_some(until)
+    }
+
+    #[cold]
+    pub(super) fn fail_unconfirmed(&self, segment: &mut BatchSegment<'_>) {
+        for read in segment.reads.iter_mut().filter(|read| read.confirms_expiry && self.is_unconfirmed(read)) {
+            ClusterStats::add(&self.cluster.stats().timeouts, 1);
+            read.reject(Failure::TimedOut("the key's leader could not confirm that the key has expired".into()));
+        }
+    }
+
     /// Asks the leaders of `keys` in parallel. The next read round shows whether they have succeeded.
-    pub(super) async fn confirm_expiries(&self, keys: Vec<OwnedKey>) {
+    pub(super) async fn confirm_expiries(&self, keys: Vec<OwnedKey>, until: Instant) {
         let mut by_leader: BTreeMap<_, Vec<OwnedKey>> = BTreeMap::new();
         for key in keys {
             by_leader.entry(self.leader_of(&key)).or_default().push(key);
         }
-        join_all(by_leader.into_iter().map(|(leader, keys)| self.confirm_with(leader, keys))).await;
+        join_all(by_leader.into_iter().map(|(leader, keys)| self.confirm_with(leader, keys, until))).await;
     }
 
     fn leader_of(&self, key: &OwnedKey) -> Option<NodeNumber> {
         self.coordinator.leader_candidates((key.0, &key.1)).first().copied()
     }
 
-    async fn confirm_with(&self, leader: Option<NodeNumber>, keys: Vec<OwnedKey>) {
+    async fn confirm_with(&self, leader: Option<NodeNumber>, keys: Vec<OwnedKey>, until: Instant) {
         let SegmentRun { coordinator, cluster, .. } = *self;
         let mut confirming = pin!(async {
             let is_confirmed = match leader {
@@ -84,7 +100,7 @@ impl SegmentRun<'_> {
         });
         // A leader that hangs is replaced long before its request times out.
         let is_leader = || keys.first().is_some_and(|key| self.leader_of(key) == leader);
-        while timeout(RETRY_PAUSE, &mut confirming).await.is_err() && is_leader() && Instant::now() < self.deadline() {}
+        while timeout(RETRY_PAUSE, &mut confirming).await.is_err() && is_leader() && Instant::now() < until {}
     }
 }
 

@@ -293,7 +293,7 @@ impl<'a> SegmentRun<'a> {
     /// Plans the operations, which are either the next ones or earlier ones being retried, and runs their read round.
     async fn prepare(&mut self, operations: impl ExactSizeIterator<Item = usize> + Clone) -> BatchSegment<'a> {
         let is_replan = operations.clone().next().is_some_and(|first| first < self.batch.done());
-        let (mut deposed, mut has_failed, mut expiry_time) = (0, false, None);
+        let (mut deposed, mut has_failed, mut expiry_time, mut confirm_until) = (0, false, None, None);
         loop {
             let mut segment = self.new_segment();
             segment.was_deposed = deposed > 0;
@@ -339,9 +339,11 @@ impl<'a> SegmentRun<'a> {
                 continue;
             }
             let expired_keys = self.unconfirmed_expiries(&mut segment, &mut expiry_time);
-            if !expired_keys.is_empty() && Instant::now() < self.deadline() {
+            if !expired_keys.is_empty()
+                && let Some(until) = self.confirmation_deadline(&mut confirm_until)
+            {
                 drop(segment);
-                Box::pin(self.confirm_expiries(expired_keys)).await;
+                Box::pin(self.confirm_expiries(expired_keys, until)).await;
                 continue;
             }
             // A member that refused or lost its connection may answer shortly.
@@ -352,13 +354,20 @@ impl<'a> SegmentRun<'a> {
                 continue;
             }
             if end == RoundEnd::Answered {
-                // After a process pause the answers may be outdated.
-                segment.is_late = !segment.reads.is_empty() && self.is_past_deadline();
-                if segment.reads.iter().any(|read| read.ballot.is_some()) {
-                    segment.update_guard = Some(self.cluster.update_guard());
-                }
+                self.finish_read_round(&mut segment, &expired_keys);
                 return segment;
             }
+        }
+    }
+
+    fn finish_read_round(&self, segment: &mut BatchSegment<'a>, expired_keys: &[OwnedKey]) {
+        if !expired_keys.is_empty() {
+            self.fail_unconfirmed(segment);
+        }
+        // After a process pause the answers may be outdated.
+        segment.is_late = !segment.reads.is_empty() && self.is_past_deadline();
+        if segment.reads.iter().any(|read| read.ballot.is_some()) {
+            segment.update_guard = Some(self.cluster.update_guard());
         }
     }
 
@@ -561,7 +570,8 @@ impl<'a> SegmentRun<'a> {
         let mut stall_timer = StallTimer::default();
         loop {
             if self.batch.has_relative_ttl(turn.index) {
-                self.batch.refresh_time_from(&self.coordinator.replica, turn.index);
+                // Earlier operations may still be forwarded or planned again.
+                self.batch.refresh_time_from(&self.coordinator.replica, 0);
             }
             let operation = self.batch.cell(turn.index).unwrap_or(turn.operation);
             let mut work = self.batch.workspace(self.input);

@@ -123,6 +123,11 @@ impl CellRead {
         self.end.get_or_insert(result);
     }
 
+    /// Replaces the result of a read that has ended.
+    pub(super) fn reject(&mut self, failure: Failure) {
+        self.end = Some(Err(failure));
+    }
+
     /// The merged record of a read.
     pub(super) fn merged(&self) -> Option<&Record> {
         match &self.protocol {
