@@ -270,3 +270,14 @@ fn flushed_write_that_the_transaction_could_not_see_is_not_acknowledged() {
     let reply = test.reply(&set);
     assert!(reply.starts_with("-TIMEOUT"), "{reply}");
 }
+
+#[test]
+fn transaction_reads_and_flushes_although_a_replica_has_a_slow_disk() {
+    let mut test = LockCluster::found(&[]);
+    let (log, [.., c], x) = (test.log, test.replicas, test.x.clone());
+    test.cluster.world.slow_down(node_name(c), 20 * SECOND);
+    let begun = test.cluster.world.elapsed();
+    let replies = test.cluster.ask(log[1], &format!("MULTI\nGET {x}\nFLUSHDB\nEXEC"));
+    assert!(replies.ends_with("$1\r\n1\r\n+OK\r\n"), "{replies}");
+    assert!(test.cluster.world.elapsed() - begun > SECOND, "it waits for the writes that it could not see");
+}

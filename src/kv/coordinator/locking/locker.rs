@@ -286,6 +286,8 @@ impl ExecutorTask {
     /// Locks the wanted keys and databases, and returns the keys that are newly locked.
     pub(super) async fn lock(&mut self, keys: &mut BatchKeys) -> Vec<(Blob, LockedKey)> {
         let (mut locked, deadline) = (Vec::new(), Instant::now() + self.cluster.options().timeout);
+        // The other half is left for a round that does without a slow node.
+        let required_until = deadline - self.cluster.options().timeout / 2;
         for round in 1.. {
             let view = self.cluster.view();
             keys.fail_unavailable(&self.cluster, &view);
@@ -295,13 +297,14 @@ impl ExecutorTask {
             let requests = (keys.requests(&self.cluster, &view), keys.wanted_databases);
             keys.asked.extend(requests.0.keys());
             keys.required.clear();
-            if keys.coverage == ReadCoverage::All && round <= PAUSES_MS.len() {
+            if keys.coverage == ReadCoverage::All && round <= PAUSES_MS.len() && Instant::now() < required_until {
                 keys.required.extend(requests.0.keys().filter(|node| !is_away(&self.cluster, **node)));
             }
+            let round_end = if keys.required.is_empty() { deadline } else { required_until };
             let (message, mut silent) = self.send(&view, Some(keys.batch.number), requests);
             while !keys.is_decided() && silent.iter().any(|node| !is_away(&self.cluster, *node)) {
-                let answer = self.next_event(deadline.min(Instant::now() + CHECK_INTERVAL)).await;
-                if Instant::now() >= deadline {
+                let answer = self.next_event(round_end.min(Instant::now() + CHECK_INTERVAL)).await;
+                if Instant::now() >= round_end {
                     break;
                 }
                 if let Some(answer) = answer.filter(|answer| answer.message == message) {
