@@ -16,6 +16,11 @@ use crate::server::connection::{Connection, ConnectionClosed};
 use crate::session::{FENCE_LEASE, SessionFence};
 
 const FENCED: CommandError = CommandError::text("FENCED the key of this connection's fence was changed or removed");
+const TOO_SLOW: CommandError = CommandError::text(
+    "UNAVAILABLE quorum reads of the key of this connection's fence take over a second; check the nodes' disks and network",
+);
+/// How many successful reads may outlast their own lease before the connection is closed.
+const MAX_LATE_READS: usize = 3;
 /// The pause before a key that was unavailable is read again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -43,7 +48,8 @@ impl Connection {
 
     /// Waits until the connection has a lease, or returns the reason why it gets none.
     async fn renew_lease(&mut self, work: &mut BufferSet) -> Result<Option<CommandError>, ConnectionClosed> {
-        loop {
+        let mut reads = 0;
+        while reads < MAX_LATE_READS {
             let Some(fence) = &self.session.fence else { return Ok(None) };
             // HELLO needs no permission, and the fence would reveal the value.
             let get: OwnedArgs = [&b"GET"[..], &fence.key[..]].into_iter().collect();
@@ -52,7 +58,10 @@ impl Connection {
             }
             let begun = self.reactor.clock.monotonic();
             match self.fence_holds(fence).await {
-                Ok(true) => self.session.fence.iter_mut().for_each(|fence| fence.lease_end = begun + FENCE_LEASE),
+                Ok(true) => {
+                    self.session.fence.iter_mut().for_each(|fence| fence.lease_end = begun + FENCE_LEASE);
+                    reads += 1;
+                }
                 Ok(false) | Err(Failure::WrongKind) => return Ok(Some(FENCED)),
                 Err(Failure::Stopping) => return Err(ConnectionClosed),
                 Err(_) => sleep(RETRY_DELAY).await,
@@ -64,6 +73,7 @@ impl Connection {
                 return Err(ConnectionClosed);
             }
         }
+        Ok(Some(TOO_SLOW))
     }
 
     /// Reads the key at `QUORUM`, whatever the connection's level is.
