@@ -206,7 +206,8 @@ impl Run {
             self.fail(&report);
         }
         if self.is_healthy && !last_failures(round).is_empty() {
-            self.fail(&format!("commands failed without a fault:\n{}", last_failures(round)));
+            let history = Vec::from_iter(round.history.borrow().iter().map(Operation::to_string)).join("\n");
+            self.fail(&format!("commands failed without a fault:\n{}", history.replace(PADDING, "")));
         }
     }
 

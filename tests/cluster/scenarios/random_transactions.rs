@@ -290,7 +290,7 @@ fn transactions_are_serializable_during_rebalancing() {
 /// A key has 2, 5, 7, 4 and then 3 replicas in two data centres. A node dies during each rebalance.
 #[test]
 fn transactions_are_serializable_while_the_replication_factor_changes() {
-    check_runs(Setup { sizes: &[7], overrides: &[("replicas", "1")], remote_nodes: 2, ..USUAL }, |run| {
+    check_runs(Setup { sizes: &[7], overrides: &[("replicas", "1")], remote_nodes: 2 }, |run| {
         for change in ["3", "5 DC dc1", "2", "1 DC dc2"] {
             let [victim, ..] = run.victims();
             let by = run.random_node_except(Some(victim));
