@@ -69,8 +69,15 @@ pub(super) struct BatchKeys {
     pub(super) closed_until: Time,
     pub(super) time: BatchTime,
     pub(super) coverage: ReadCoverage,
-    /// The nodes whose grants this round waits for even if it has a majority.
-    required: BTreeSet<NodeNumber>,
+    required: RequiredNodes,
+}
+
+/// The nodes whose grants a round waits for even if it has a majority.
+#[derive(Default)]
+struct RequiredNodes {
+    nodes: BTreeSet<NodeNumber>,
+    /// Whether they have held up a lock that a majority had granted.
+    have_delayed: bool,
 }
 
 impl BatchKeys {
@@ -90,7 +97,7 @@ impl BatchKeys {
             closed_until: Time::ZERO,
             time: BatchTime::default(),
             coverage: ReadCoverage::Majority,
-            required: BTreeSet::new(),
+            required: RequiredNodes::default(),
         }
     }
 
@@ -199,7 +206,7 @@ impl BatchKeys {
                 Ok(locked) if !is_current(&locked) => Err(NotLocked::NoQuorum(None)),
                 Ok(locked) if self.coverage == ReadCoverage::All => {
                     let unread = key.unread(view, &locked);
-                    if accept_without(&unread, &self.required, &mut self.coverage) {
+                    if accept_without(&unread, &mut self.required, &mut self.coverage) {
                         Ok(locked)
                     } else {
                         Err(NotLocked::NoQuorum(key.votes.iter().filter_map(|vote| vote.grant()?.promised).max()))
@@ -219,7 +226,7 @@ impl BatchKeys {
             let unread: Nodes = members.filter(|node| !self.database_grants.contains(node)).collect();
             if !self.wanted_databases.is_empty()
                 && (0..view.topology.layout().partitions()).all(is_granted)
-                && accept_without(&unread, &self.required, &mut self.coverage)
+                && accept_without(&unread, &mut self.required, &mut self.coverage)
             {
                 self.databases = self.databases.union(std::mem::take(&mut self.wanted_databases));
             }
@@ -258,9 +265,10 @@ impl BatchKeys {
 }
 
 /// Whether a majority's lock counts without the grants of the `unread` nodes. If so, `coverage` records that they are missing.
-fn accept_without(unread: &[NodeNumber], required: &BTreeSet<NodeNumber>, coverage: &mut ReadCoverage) -> bool {
+fn accept_without(unread: &[NodeNumber], required: &mut RequiredNodes, coverage: &mut ReadCoverage) -> bool {
     if *coverage == ReadCoverage::All && !unread.is_empty() {
-        if unread.iter().any(|node| required.contains(node)) {
+        if unread.iter().any(|node| required.nodes.contains(node)) {
+            required.have_delayed = true;
             return false;
         }
         *coverage = ReadCoverage::Incomplete;
@@ -288,6 +296,8 @@ impl ExecutorTask {
         let (mut locked, deadline) = (Vec::new(), Instant::now() + self.cluster.options().timeout);
         // The other half is left for a round that does without a slow node.
         let required_until = deadline - self.cluster.options().timeout / 2;
+        // A round that lacks a majority too, as behind another log's locks, is no reason to do without a node.
+        let mut delayed_rounds = 0;
         for round in 1.. {
             let view = self.cluster.view();
             keys.fail_unavailable(&self.cluster, &view);
@@ -296,11 +306,12 @@ impl ExecutorTask {
             }
             let requests = (keys.requests(&self.cluster, &view), keys.wanted_databases);
             keys.asked.extend(requests.0.keys());
-            keys.required.clear();
-            if keys.coverage == ReadCoverage::All && round <= PAUSES_MS.len() && Instant::now() < required_until {
-                keys.required.extend(requests.0.keys().filter(|node| !is_away(&self.cluster, **node)));
+            keys.required = RequiredNodes::default();
+            if keys.coverage == ReadCoverage::All && delayed_rounds < PAUSES_MS.len() && Instant::now() < required_until
+            {
+                keys.required.nodes.extend(requests.0.keys().filter(|node| !is_away(&self.cluster, **node)));
             }
-            let round_end = if keys.required.is_empty() { deadline } else { required_until };
+            let round_end = if keys.required.nodes.is_empty() { deadline } else { required_until };
             let (message, mut silent) = self.send(&view, Some(keys.batch.number), requests);
             while !keys.is_decided() && silent.iter().any(|node| !is_away(&self.cluster, *node)) {
                 let answer = self.next_event(round_end.min(Instant::now() + CHECK_INTERVAL)).await;
@@ -314,7 +325,9 @@ impl ExecutorTask {
             }
             drop(view);
             let is_leader = self.coordinator.ballot(&self.cluster, self.executor.log) == Some(keys.batch.ballot);
-            let pause = PAUSES_MS.get(round - 1).filter(|_| is_leader && Instant::now() < deadline);
+            delayed_rounds += usize::from(keys.required.have_delayed);
+            let pause = PAUSES_MS.get(round - 1).or(PAUSES_MS.last().filter(|_| keys.required.have_delayed));
+            let pause = pause.filter(|_| is_leader && Instant::now() < deadline);
             locked.extend(keys.end_round(self.executor.log, (round, pause.is_none())));
             let until = Instant::now() + Duration::from_millis(pause.copied().unwrap_or_default());
             while !keys.is_decided() && Instant::now() < until {
