@@ -57,9 +57,8 @@ impl Replica {
             if published.is_ok() { self.droppable_ranges(&flushes, &mut needs_scan) } else { Vec::new() }
         })?;
         published?;
-        for (database, time) in flushes.into_iter().filter(|(database, _)| !needs_scan.contains(database)) {
-            self.finish_flush(&[database], time)?;
-        }
+        let dropped = flushes.iter().filter(|(database, _)| !needs_scan.contains(database));
+        self.ledger.update(|facts| dropped.for_each(|(database, time)| facts.finish_flush(*database, *time)))?;
         Ok(())
     }
 
