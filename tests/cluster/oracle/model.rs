@@ -96,7 +96,11 @@ impl Execution<'_> {
         let mut replies = Vec::new();
         for command in &request.commands {
             let previous = replies.last().and_then(text_of).unwrap_or_else(|| "0".to_owned());
-            let words = Vec::from_iter(command.words.iter().map(|word| word.replace('$', &previous)));
+            let mut words = Vec::from_iter(command.words.iter().map(|word| word.replace('$', &previous)));
+            // The server chooses stream ids. The model checks that they grow, which also rules out most orders early.
+            if let ("XADD", Some(RespValue::Bulk(id))) = (command.name(), self.actual_reply(replies.len())) {
+                words[2] = String::from_utf8_lossy(id).into_owned();
+            }
             match self.command(&Vec::from_iter(words.iter().map(String::as_str))) {
                 Err(error) if request.form == Form::Call => return Expected::Error(error),
                 result => replies.push(result.unwrap_or_else(Expected::Error)),
@@ -109,6 +113,14 @@ impl Execution<'_> {
             }
             Form::Plain => replies.remove(0),
             _ => Expected::Array(replies),
+        }
+    }
+
+    /// The reply that the client got to the command at `index` of the request.
+    fn actual_reply(&self, index: usize) -> Option<&RespValue> {
+        match self.operation.reply()? {
+            RespValue::Array(replies) if self.operation.request.form != Form::Plain => replies.get(index),
+            reply => Some(reply),
         }
     }
 

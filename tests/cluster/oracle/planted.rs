@@ -9,7 +9,7 @@ use crate::oracle::report::INVALID;
 use crate::oracle::run::Run;
 use crate::scenarios::random_registers::env_number;
 
-const SEED_LIMIT: u64 = 300;
+const SEED_LIMIT: u64 = 1000;
 /// Without `ANNULUS_CLUSTER_BUG`, one cheap bug shows that planting works.
 const DEFAULT_BUG: Bug = Bug::ReleaseBeforeCommit;
 

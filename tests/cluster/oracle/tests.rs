@@ -61,6 +61,7 @@ fn model_knows_each_type() {
     expect("HSET a f 1 g 2 -> 2 | HGETALL a -> ?", &["['g, '2, 'f, '1]"], &["['g, '1, 'f, '2]", "['f, '1]"]);
     expect("SADD a x y -> 2 | SMOVE a b x -> 1 | SUNIONSTORE a a b -> 2 | SINTER a b -> ?", &["['x]"], &["[]"]);
     expect("ZADD a 2 x 1 y -> 2 | BZPOPMIN a 1 -> ?", &["['a, 'y, '1]"], &["['a, 'x, '2]", "nil"]);
+    expect("XADD a * f x -> '9-1 | XADD a * f y -> ?", &["'9-2", "'10-0"], &["'9-1", "'8-5"]);
     expect("XADD a * f x -> '1-0 | XADD a * f y -> '1-1 | XTRIM a MAXLEN 1 -> 1 | XLEN a -> ?", &["1"], &["2"]);
     expect("SADD a x -> 1 | RENAME a b -> OK | GET b -> ?", &["-WRONGTYPE Operation"], &["nil", "-ERR other"]);
 }

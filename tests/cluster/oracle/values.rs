@@ -70,8 +70,8 @@ pub(crate) enum Value {
     Hash(BTreeMap<String, String>),
     Set(BTreeSet<String>),
     SortedSet(BTreeMap<String, i64>),
-    /// The values of entries whose only field is `f`.
-    Stream(Vec<String>),
+    /// The ids, or `*` where no reply has shown one, and the values of entries whose only field is `f`.
+    Stream(Vec<(String, String)>),
 }
 
 impl Value {
@@ -206,10 +206,18 @@ fn on_sorted_set(scores: &mut BTreeMap<String, i64>, words: &[&str]) -> Expected
     }
 }
 
-fn on_stream(entries: &mut Vec<String>, words: &[&str]) -> Expected {
+fn stream_id(text: &str) -> Option<(u64, u64)> {
+    let (ms, sequence) = text.split_once('-')?;
+    ms.parse().ok().zip(sequence.parse().ok())
+}
+
+fn on_stream(entries: &mut Vec<(String, String)>, words: &[&str]) -> Expected {
     match *words {
-        ["XADD", "*", "f", value] => {
-            entries.push(value.to_owned());
+        ["XADD", id, ..] if id != "*" && entries.iter().any(|(earlier, _)| stream_id(earlier) >= stream_id(id)) => {
+            Expected::Error("a greater stream id")
+        }
+        ["XADD", id, "f", value] => {
+            entries.push((id.to_owned(), value.to_owned()));
             Expected::StreamId
         }
         ["XTRIM", "MAXLEN", length] => {
@@ -217,8 +225,11 @@ fn on_stream(entries: &mut Vec<String>, words: &[&str]) -> Expected {
         }
         ["XLEN"] => integer(entries.len()),
         ["XRANGE", "-", "+"] => {
-            let fields = entries.iter().map(|value| Expected::Array(vec![bulk("f"), bulk(value)]));
-            Expected::Array(fields.map(|fields| Expected::Array(vec![Expected::StreamId, fields])).collect())
+            let entry = |(id, value): &(String, String)| {
+                let id = if id == "*" { Expected::StreamId } else { bulk(id) };
+                Expected::Array(vec![id, Expected::Array(vec![bulk("f"), bulk(value)])])
+            };
+            Expected::Array(entries.iter().map(entry).collect())
         }
         _ => panic!("the model has no {words:?}"),
     }
