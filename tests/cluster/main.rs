@@ -192,6 +192,7 @@
 //! | quarantined replicas make up no quorum without the intact ones | `restored_replica_does_not_count_in_a_minority`, `restored_majority_waits_for_the_intact_replica` |
 //! | grants count only within one request timeout, and a restored replica waits that long before it syncs | `grant_after_the_request_timeout_does_not_count`, `restored_replica_waits_one_request_timeout_before_it_syncs` |
 //! | a flush locks whole databases until its time is in the topology | `flush_removes_all_of_a_transaction_or_nothing` |
+//! | the listing of a transaction compares tombstones | `listing_of_a_transaction_completes_a_partial_delete` |
 //! | the reaper skips locked keys | `reaper_spares_a_locked_list_whose_ttl_a_transaction_has_removed` |
 //! | **13 Backups** | |
 //! | views are opened under a lock on all databases, and read from a majority | `backups_show_one_moment_under_faults`, `backups_show_one_moment_under_churn` |

@@ -70,7 +70,8 @@ fn questions() -> Vec<PeerMessage> {
     });
     let mut cells = MessageBuilder::new(MessageKind::Read);
     cells.push(&ReadItem { extent: ReadExtent::Record, database, key: b"secret", ballot: None });
-    let page = KeyPageRequest { database, cursor: 0, end_slot: SLOTS, examine: 10, pattern: None };
+    let page =
+        KeyPageRequest { database, cursor: 0, end_slot: SLOTS, examine: 10, pattern: None, with_tombstones: false };
     let count = KeyCountRequest { database, slots: SlotSet::default() };
     vec![
         commands.finish(),

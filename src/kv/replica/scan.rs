@@ -21,7 +21,9 @@
 use std::cmp::Ordering;
 
 use annulus_base::types::{DATABASES, Database, SLOTS, Slot, Span, glob_match};
+use annulus_model::causality::RecordView;
 use annulus_storage::{ScanLimit, ScanRange};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::replica::cell_op::view;
 use crate::replica::key::{decode_cursor, decode_key, encode_cursor, range_end, range_start};
@@ -50,6 +52,15 @@ pub(crate) enum PageConsumer {
     Client,
     /// A node that compares pages, which receives as many keys and hashes as fit in one message.
     Node,
+    /// Like `Node`, for a transaction. It receives tombstones too, to notice a delete that no majority has yet.
+    Txn,
+}
+
+impl PageConsumer {
+    /// Whether `hash`, in a page for this recipient, stands for a key without a value.
+    pub(crate) fn is_tombstone(self, hash: u64) -> bool {
+        self == PageConsumer::Txn && hash & 1 == 0
+    }
 }
 
 /// A page of keys.
@@ -79,6 +90,8 @@ const MAX_EXAMINED_KEYS: usize = 1 << 20;
 const MAX_SKIPPED_KEYS: usize = 1 << 14;
 /// Maximum bytes of dead entries that a page skips, once it has covered the requested count.
 const MAX_SKIPPED_BYTES: usize = 4 << 20;
+/// Maximum slots that a page with tombstones reads one by one.
+const MAX_SEEKS: u16 = 2048;
 /// Size of keys at which a resumable page ends.
 const PAGE_BYTES: usize = 16 << 20;
 /// Size of keys at which a page for a node ends.
@@ -188,19 +201,22 @@ impl Replica {
 
     /// Returns how many slots to read as one range: all of them, unless too much of that range belongs to other
     /// databases or to chunks.
-    fn slots_per_range(&self, database: Database) -> u16 {
+    fn slots_per_range(&self, database: Database, consumer: PageConsumer) -> u16 {
         let others = (0..DATABASES).map(Database).filter(|other| *other != database);
         let others: u64 = others.map(|other| self.count(other)).sum();
-        if others + self.chunk_count() <= self.count(database) / 4 { SLOTS } else { 1 }
+        // Tombstones are not counted, so a page with them would have to seek in every slot.
+        let seeks = if consumer == PageConsumer::Txn { u64::from(SLOTS) } else { 0 };
+        if others + self.chunk_count() <= self.count(database) / 4 + seeks { SLOTS } else { 1 }
     }
 }
 
 impl PageBuilder<'_> {
     /// Reads from `place` up to the slot `end`. Returns the position to resume from if the page fills up first.
     fn fill(&mut self, mut position: ScanPosition, end: u16) -> Result<Option<ScanPosition>, Failure> {
-        let slots_per_range = self.replica.slots_per_range(self.query.database);
+        let slots_per_range = self.replica.slots_per_range(self.query.database, self.query.consumer);
+        let first = position.0.0;
         while position.0.0 < end {
-            if self.is_full() {
+            if self.is_full() || self.query.consumer == PageConsumer::Txn && position.0.0 - first >= MAX_SEEKS {
                 return Ok(Some(position));
             }
             let range_end = end.min(position.0.0.saturating_add(slots_per_range));
@@ -217,7 +233,8 @@ impl PageBuilder<'_> {
     fn read(&mut self, position: ScanPosition, end: u16) -> Result<Option<ScanPosition>, Failure> {
         let (replica, database) = (self.replica, self.query.database);
         let (slot, hash) = position;
-        if end == slot.0 + 1 && replica.slot_key_count(self.txn, slot, database) == 0 {
+        let may_skip = end == slot.0 + 1 && self.query.consumer != PageConsumer::Txn;
+        if may_skip && replica.slot_key_count(self.txn, slot, database) == 0 {
             return Ok(None);
         }
         let mut range = ScanRange { from: range_start(slot.0, database, hash), to: range_end(end - 1, database) };
@@ -261,7 +278,7 @@ impl PageBuilder<'_> {
     fn is_full(&self) -> bool {
         match self.query.request.limit {
             PageLimit::Examine(count) => {
-                let bytes = if self.query.consumer == PageConsumer::Node { NODE_PAGE_BYTES } else { PAGE_BYTES };
+                let bytes = if self.query.consumer == PageConsumer::Client { PAGE_BYTES } else { NODE_PAGE_BYTES };
                 let count = count.clamp(1, MAX_EXAMINED_KEYS);
                 let has_passed_enough = self.skipped >= MAX_SKIPPED_KEYS || self.skipped_bytes >= MAX_SKIPPED_BYTES;
                 self.page.examined >= count
@@ -306,18 +323,35 @@ impl PageBuilder<'_> {
                 return;
             }
         };
-        if record.winner(self.at_ms).is_none() {
-            return self.skip(key, value);
+        let has_value = record.winner(self.at_ms).is_some();
+        if has_value {
+            self.page.examined += 1;
+        } else {
+            self.skip(key, value);
         }
-        self.page.examined += 1;
-        if self.query.pattern.as_ref().is_none_or(|pattern| glob_match(pattern, cell.key)) {
-            let before = self.page.keys.len();
+        let is_wanted = has_value || self.query.consumer == PageConsumer::Txn;
+        if !is_wanted || self.query.pattern.as_ref().is_some_and(|pattern| !glob_match(pattern, cell.key)) {
+            return;
+        }
+        // A zero hash means that the key is absent.
+        let hash = match self.query.consumer {
+            PageConsumer::Client => return self.push_key(cell.key),
+            PageConsumer::Node => Some(record.fingerprint(self.at_ms).max(1)),
+            PageConsumer::Txn if has_value => Some(record.fingerprint(self.at_ms) | 1),
+            PageConsumer::Txn => self.tombstone_hash(cell.slot, &record).map(|hash| (hash & !1).max(2)),
+        };
+        if let Some(hash) = hash {
             self.push_key(cell.key);
-            if self.query.consumer == PageConsumer::Node && self.page.keys.len() > before {
-                // A zero hash means that the key is absent.
-                self.page.hashes.push(record.fingerprint(self.at_ms).max(1));
-            }
+            self.page.hashes.resize(self.page.keys.len(), hash);
         }
+    }
+
+    /// A hash of what a record without a value covers, or `None` if other replicas may have purged or flushed all of that.
+    fn tombstone_hash(&self, slot: Slot, record: &RecordView<'_>) -> Option<u64> {
+        let floor = self.replica.gc.floor(self.replica.options.layout.partition_of(slot));
+        let since = floor.max(self.replica.flush_time(self.query.database));
+        let entries = record.entries().filter(|dot| dot.time > since);
+        entries.map(|dot| xxh3_64_with_seed(&dot.actor.bits().to_le_bytes(), dot.time.0)).reduce(u64::wrapping_add)
     }
 
     /// Counts an entry that has no visible value in this database.

@@ -1,14 +1,14 @@
 //! Requests for a page of a replica's keys and for its key count, on which SCAN, KEYS, RANDOMKEY and DBSIZE are built.
 //!
 //! ```text
-//! page      database u8 | cursor u64 | end slot u16 | keys to examine u32 | has pattern u8 | [pattern, prefixed]
+//! page      database u8 | cursor u64 | end slot u16 | keys to examine u32 | flags u8 | [pattern, prefixed]
 //! response  next cursor u64, 0 at the end | keys examined, varint | count, varint | count x (fingerprint u64 | key, prefixed)
 //! count     database u8 | one bit for each slot, lowest first, 2048 bytes
 //! response  number of keys u64
 //! ```
 //!
 //! A fingerprint identifies the visible versions of a key, and is equal on replicas that see the same ones. It is never
-//! zero, which stands for a key without versions.
+//! zero, which stands for a key without versions. In a page with tombstones, it is odd for a value and even for a tombstone.
 
 use annulus_base::codec::{Reader, put_bytes, put_u16, put_u32, put_u64, put_varint};
 use annulus_base::types::{Database, SLOTS, Slot};
@@ -20,6 +20,8 @@ use crate::wire::{MessageKind, PeerMessage, WireError};
 const SET_BYTES: usize = SLOTS as usize / 8;
 /// Minimum bytes of a key in a response: its fingerprint and its length.
 const KEY_BYTES: usize = 8 + 1;
+const HAS_PATTERN: u8 = 1;
+const WITH_TOMBSTONES: u8 = 2;
 
 /// A request for a page of keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +36,8 @@ pub struct KeyPageRequest<'a> {
     pub examine: u32,
     /// A glob pattern that the returned keys must match.
     pub pattern: Option<&'a [u8]>,
+    /// Whether deleted and expired keys are returned too. Only members at the latest protocol level understand this.
+    pub with_tombstones: bool,
 }
 
 impl<'a> KeyPageRequest<'a> {
@@ -45,7 +49,7 @@ impl<'a> KeyPageRequest<'a> {
         put_u64(&mut body, self.cursor);
         put_u16(&mut body, self.end_slot);
         put_u32(&mut body, self.examine);
-        body.push(u8::from(self.pattern.is_some()));
+        body.push(u8::from(self.pattern.is_some()) * HAS_PATTERN + u8::from(self.with_tombstones) * WITH_TOMBSTONES);
         if let Some(pattern) = self.pattern {
             put_bytes(&mut body, pattern);
         }
@@ -59,13 +63,20 @@ impl<'a> KeyPageRequest<'a> {
         if end_slot > SLOTS {
             return Err(WireError::value("end of a page", end_slot));
         }
-        let pattern = match reader.u8()? {
-            0 => None,
-            1 => Some(reader.prefixed()?),
-            other => return Err(WireError::value("pattern flag", other)),
-        };
+        let flags = reader.u8()?;
+        if flags & !(HAS_PATTERN | WITH_TOMBSTONES) != 0 {
+            return Err(WireError::value("page flags", flags));
+        }
+        let pattern = (flags & HAS_PATTERN != 0).then(|| reader.prefixed()).transpose()?;
         reader.end()?;
-        Ok(KeyPageRequest { database, cursor, end_slot, examine, pattern })
+        Ok(KeyPageRequest {
+            database,
+            cursor,
+            end_slot,
+            examine,
+            pattern,
+            with_tombstones: flags & WITH_TOMBSTONES != 0,
+        })
     }
 }
 

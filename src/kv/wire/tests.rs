@@ -198,7 +198,14 @@ fn verdict_replies() -> [Reply<'static>; 8] {
 }
 
 fn page_request(pattern: Option<&[u8]>) -> KeyPageRequest<'_> {
-    KeyPageRequest { database: Database(3), cursor: 5 << 32 | 77, end_slot: SLOTS, examine: 10, pattern }
+    KeyPageRequest {
+        database: Database(3),
+        cursor: 5 << 32 | 77,
+        end_slot: SLOTS,
+        examine: 10,
+        pattern,
+        with_tombstones: false,
+    }
 }
 
 fn slots(slots: &[u16]) -> SlotSet {
@@ -443,7 +450,7 @@ fn invalid_values_are_rejected() {
     check(MessageKind::Forward, &[1, 0, 0, 2, 0, 0, 0xff, 0xff, 0xff, 0x7f], "arguments, at most 1048576");
     check(MessageKind::Page, &[32, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], "bad database (32)");
     check(MessageKind::Page, &[0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 64, 0, 0, 0, 0, 0], "bad end of a page (16385)");
-    check(MessageKind::Page, &[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2], "bad pattern flag (2)");
+    check(MessageKind::Page, &[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 4], "bad page flags (4)");
     check(MessageKind::PageAnswer, &[0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0, 0, 0], "2 keys, at most 1");
     check(MessageKind::PageAnswer, &[0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0], "bad mark (0)");
     check(MessageKind::WriteAnswer, &[1, 0, 2, 99, 0], "bad reason (99)");

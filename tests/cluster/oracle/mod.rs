@@ -31,7 +31,7 @@ use crate::oracle::run::Run;
 use crate::scenarios::random_registers::env_number;
 
 /// They cover all cluster sizes and features in about a minute.
-const FIXED_SEEDS: &[u64] = &[0, 1, 3, 5, 9, 13, 19, 20, 29, 476, 10014];
+const FIXED_SEEDS: &[u64] = &[0, 1, 3, 5, 9, 13, 19, 20, 29, 476, 10014, 41937];
 
 #[test]
 fn histories_are_those_of_a_single_redis() {

@@ -8,6 +8,8 @@ use crate::sim::trio::{PendingReply, Trio};
 
 /// The nodes then send only what the previous release understands.
 const HOLD: Overrides = &[("upgrade-hold", "yes")];
+const SLOT_READ: &str = "EVAL \"return redis.call('exists', KEYS[1])\" 1 k";
+const LOCKING_READ: &str = "EVAL \"return redis.call('exists', KEYS[1])\" 2 k other";
 
 /// Returns a cluster and the leader of the key `k`.
 fn found(seed: u64, overrides: Overrides) -> (Trio, usize) {
@@ -59,7 +61,7 @@ fn read_does_not_miss_a_key_that_an_update_in_flight_keeps() {
 
 #[test]
 fn former_leader_does_not_bring_back_a_key_that_was_shown_as_expired() {
-    for read in ["EXISTS k", "PERSIST k"] {
+    for read in ["EXISTS k", "PERSIST k", SLOT_READ, LOCKING_READ] {
         let (mut trio, leader) = found(5212, &[]);
         trio.expect_ok(leader, "SET k v");
         drop(expire_during(&mut trio, leader, "PERSIST k"));
@@ -70,6 +72,24 @@ fn former_leader_does_not_bring_back_a_key_that_was_shown_as_expired() {
         trio.inject(Fault::Heal);
         trio.wait_for_all();
         assert_eq!(trio.retry_until_ok(leader, "ALL", "EXISTS k"), ":0\r\n", "{read}");
+    }
+}
+
+#[test]
+fn transaction_confirms_the_expiry_of_a_large_collection() {
+    for (read, overrides) in [(SLOT_READ, &[][..]), (LOCKING_READ, &[]), (LOCKING_READ, HOLD)] {
+        let (mut trio, leader) = found(5219, overrides);
+        trio.ask(leader, &format!("{}\nPEXPIRE k 50", large_push()));
+        trio.world.advance(60 * MS);
+        assert_eq!(trio.ask(leader, read), ":0\r\n");
+        trio.world.advance(SECOND);
+        for node in 0..3 {
+            assert!(trio.ask(node, "INFO stats").contains("\nexpired_keys:1\r"), "{read}, node {node}");
+        }
+        trio.inject(Fault::Pause(leader, PauseKind::Process));
+        let begun = trio.world.elapsed();
+        assert_eq!(trio.ask(others(leader)[0], "LLEN k"), ":0\r\n");
+        assert!(trio.world.elapsed() - begun < 150 * MS, "{read}");
     }
 }
 
@@ -139,7 +159,7 @@ fn relative_ttl_counts_from_the_end_of_a_wait_for_a_lock() {
 #[test]
 fn expired_key_is_read_while_all_disks_are_full() {
     let (mut trio, leader) = found(5216, &[]);
-    trio.ask(leader, &format!("SET live v\nSET small v EX 20\n{}\nEXPIRE k 20", large_push()));
+    trio.ask(leader, &format!("SET live v\nSET small v EX 20\nSET other v EX 20\n{}\nEXPIRE k 20", large_push()));
     let expiry = trio.world.elapsed() + 20 * SECOND;
     for node in 0..3 {
         let disk = trio.world.machine(node_name(node)).disk();
@@ -152,6 +172,7 @@ fn expired_key_is_read_while_all_disks_are_full() {
     }
     trio.world.advance(expiry + 100 * MS - trio.world.elapsed());
     assert_eq!(trio.ask(others(leader)[0], "GET small\nLLEN k\nEXISTS live"), "$-1\r\n:0\r\n:1\r\n");
+    assert_eq!(trio.ask(leader, "MULTI\nEXISTS other\nEXEC"), "+OK\r\n+QUEUED\r\n*1\r\n:0\r\n");
     assert!(trio.ask(leader, &fill).starts_with("-MISCONF"));
 }
 

@@ -238,6 +238,23 @@ fn count_and_listing_of_a_transaction_agree_about_concurrent_writes() {
     assert_eq!(test.reply(&txn), ":0\r\n");
 }
 
+/// The value is on a and c, and its delete only on a. The transaction lists a and b, neither of which has a value.
+#[test]
+fn listing_of_a_transaction_completes_a_partial_delete() {
+    let mut test = LockCluster::found(&[]);
+    let (executor, [a, b, c], key) = (test.log[0], test.replicas, format!("{}new", test.x));
+    test.between(&[b], &[a, c], Fault::Cut);
+    test.cluster.expect_ok(a, &format!("SET {key} v"));
+    test.between(&[c], &[a, executor], Fault::Cut);
+    assert_eq!(test.cluster.ask_at(a, "ONE", &format!("DEL {key}")), ":1\r\n");
+    test.advance(SECOND);
+    assert_eq!(test.cluster.ask(executor, "EVAL \"return #redis.call('keys', '*new')\" 0"), ":0\r\n");
+    assert_eq!(test.cluster.local_get(c, &key).as_deref(), Some("v"));
+    test.kill(a);
+    test.heal();
+    assert_eq!(test.cluster.retry_until_ok(c, "QUORUM", &format!("EXISTS {key}")), ":0\r\n");
+}
+
 /// Only c stores the write when the transaction reads, and c is the last to answer.
 #[test]
 fn transaction_sees_the_writes_that_it_flushes() {

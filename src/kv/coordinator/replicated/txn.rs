@@ -29,7 +29,7 @@ use crate::coordinator::replicated::write_round::{DeposedWrite, LocalWrite, Writ
 use crate::coordinator::replicated::{DEPOSED_MESSAGE, is_at_most_a_majority};
 use crate::coordinator::{Batch, Coordinator};
 use crate::peer::CallContext;
-use crate::replica::{Failure, KeySet, LockedKeys, Replica, Repropose, Retry};
+use crate::replica::{Failure, GRACE_MS, KeySet, LockedKeys, Replica, Repropose, Retry};
 
 const LOCK_TIMEOUT_MESSAGE: &str = "the keys could not be locked in time; the command was not executed";
 
@@ -54,7 +54,8 @@ enum TxnRunResult {
 
 impl Coordinator {
     /// Calls `run` under the lock of `key`, and commits its writes if it returns `true`. Returns `false`, with nothing done, if the
-    /// transaction has to lock the key on its replicas instead: the value is too large, or VSET or VDEL has written.
+    /// transaction has to lock the key on its replicas instead: the value is too large or has just expired, or VSET or VDEL has
+    /// written.
     ///
     /// # Errors
     /// Why it was not carried out, or not on as many members as its level asks for. [`Failure::Retry`] or [`Failure::ReadTooLarge`]: nothing was done,
@@ -91,13 +92,28 @@ impl Coordinator {
             }
             let result = match run(&mut locked, batch) {
                 _ if locked.has_missing_chunks() => TxnRunResult::MissingElements(locked.take_missing()),
-                true if locked.has_token_write() => return Ok(false),
+                true if locked.has_token_write() || self.has_read_expiry(&mut locked, key)? => return Ok(false),
                 true => self.commit_and_unlock(locked, batch, partition, &read_set)?,
                 false => TxnRunResult::Aborted,
             };
             break (read_set, result);
         };
         self.finish_txn(cluster, batch, read_set, result).await.map(|()| true)
+    }
+
+    /// Whether the transaction may have found `key` expired, and has written nothing that makes this final.
+    fn has_read_expiry(&self, locked: &mut LockedKeys<'_>, key: &(Database, Vec<u8>)) -> Result<bool, Failure> {
+        let mut has_expired = false;
+        if !locked.has_written() {
+            let (cell, now_ms) = (Replica::cell(key.0, &key.1), self.replica.clock().txn_time().own_ms());
+            // The version's own time says nothing here: the merge may just have reproposed it.
+            self.replica.read_locked(locked, &cell, &mut |record| {
+                let value = record.greatest().filter(|version| !version.is_delete_marker());
+                has_expired =
+                    value.is_some_and(|it| it.is_expired(now_ms) && !it.is_expired(now_ms.saturating_sub(GRACE_MS)));
+            })?;
+        }
+        Ok(has_expired)
     }
 
     /// Fetches missing elements in addition to those already fetched.

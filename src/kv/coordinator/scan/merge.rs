@@ -7,7 +7,7 @@ use annulus_model::ring::Topology;
 
 use crate::coordinator::scan::PAGE_BYTES_MAX;
 use crate::coordinator::scan::round::MemberPage;
-use crate::replica::{Failure, cursor_for_key};
+use crate::replica::{Failure, PageConsumer, cursor_for_key};
 
 /// Keys stored contiguously.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -86,7 +86,7 @@ struct KeyReport<'a> {
 /// # Errors
 /// Fails if the keys exceed the byte limit of a list.
 pub(super) fn merge_pages(
-    database: Database,
+    (database, consumer): (Database, PageConsumer),
     page: &[MemberPage],
     range: Range<u64>,
     topology: &Topology,
@@ -119,7 +119,7 @@ pub(super) fn merge_pages(
         let is_same =
             reports.len() == count && count == members.len() && reports.iter().all(|report| report.hash == *mark);
         let keys = if is_same { &mut merged.agreed } else { &mut merged.disputed };
-        if count > 0 {
+        if count > 0 && !(is_same && consumer.is_tombstone(*mark)) {
             keys.push(key)?;
         }
     }

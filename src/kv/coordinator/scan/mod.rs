@@ -261,8 +261,13 @@ impl<'a> ClusterScan<'a> {
     ) -> Result<Option<MergedPage>, Failure> {
         let view = self.cluster.view();
         let mut order = self.round.order();
-        let window = next_window(&view, (self.level, self.max_nodes), from, &mut order)
-            .map_err(|short| self.round.shortfall_error(&view, &short))?;
+        let mut window_at = |level| next_window(&view, (level, self.max_nodes), from, &mut order);
+        // A transaction must notice a delete that only a minority has. Asking all replicas is cheaper than comparing tombstones.
+        let is_txn = self.unverified.is_some();
+        let of_all = is_txn.then(|| window_at(ConsistencyLevel::All)).filter(Result::is_ok);
+        let with_tombstones = is_txn && of_all.is_none() && self.cluster.members().has_latest_level();
+        let window = of_all.unwrap_or_else(|| window_at(self.level));
+        let window = window.map_err(|short| self.round.shortfall_error(&view, &short))?;
         let range = range.start..range.end.min(cursor_of(window.end_slot));
         let ask = KeyPageRequest {
             database: self.database,
@@ -271,6 +276,7 @@ impl<'a> ClusterScan<'a> {
             end_slot: u16::try_from(range.end.div_ceil(cursor_of(1))).unwrap_or(SLOTS),
             examine: u32::try_from(examine).unwrap_or(u32::MAX),
             pattern: self.pattern.as_deref(),
+            with_tombstones,
         };
         let asks = window.nodes.iter().map(|node| (*node, ask.message())).collect();
         let pending = self.round.send(&view, asks)?;
@@ -285,7 +291,7 @@ impl<'a> ClusterScan<'a> {
         pages.extend(own);
         // If the window was sparse, the next one covers more of the ring.
         self.max_nodes = window.nodes.len() * 2;
-        merge_pages(self.database, &pages, range, &view.topology).map(Some)
+        merge_pages((self.database, consumer_of(&ask)), &pages, range, &view.topology).map(Some)
     }
 
     /// Reads `keys` at the scan's level and adds those that have a value.
@@ -316,6 +322,10 @@ impl<'a> ClusterScan<'a> {
     }
 }
 
+fn consumer_of(ask: &KeyPageRequest<'_>) -> PageConsumer {
+    if ask.with_tombstones { PageConsumer::Txn } else { PageConsumer::Node }
+}
+
 /// Converts another node's page request into a job for the replica.
 fn peer_page_order(ask: &KeyPageRequest<'_>, now_ms: u64) -> PageQuery {
     let limit = PageLimit::Examine((ask.examine as usize).min(PART_KEYS));
@@ -324,6 +334,6 @@ fn peer_page_order(ask: &KeyPageRequest<'_>, now_ms: u64) -> PageQuery {
         request: PageRequest { cursor: ask.cursor, end_slot: ask.end_slot, limit, pattern: None },
         pattern: ask.pattern.map(<[u8]>::to_vec),
         now: now_ms.into(),
-        consumer: PageConsumer::Node,
+        consumer: consumer_of(ask),
     }
 }

@@ -251,7 +251,8 @@ fn merge_cuts_at_smallest_cursor_and_flags_disputes() {
     places.sort_unstable();
     let [first, second, third, fourth] = places[..] else { unreachable!("four") };
     let check = |pages: &[MemberPage], range: Range<u64>, (agreed, disputed, next): (&[&str], &[&str], u64)| {
-        let union = merge_pages(Database(0), pages, range, &view.topology).expect("few bytes");
+        let union = merge_pages((Database(0), crate::replica::PageConsumer::Node), pages, range, &view.topology)
+            .expect("few bytes");
         let list =
             |keys: &KeyList| keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect::<Vec<_>>();
         assert_eq!(

@@ -390,7 +390,8 @@ impl WriteContext<'_> {
         };
         // After a mere merge, a write may follow that has to report the expiry before its own event.
         let is_last_step = matches!(decided, Ok(Outcome::Changed(_))) || leader.repropose == Repropose::Always;
-        let confirms_expiry = is_last_step && leader.quorum.is_some() && self.has_just_expired(old);
+        let ends_batch = self.is_overlay && leader.repropose == Repropose::ForTxnLog;
+        let confirms_expiry = (is_last_step && leader.quorum.is_some() || ends_batch) && self.has_just_expired(old);
         let Some(plan) = self.reproposal(leader, old, confirms_expiry)? else { return Ok((decided, Verdict::Keep)) };
         self.store_written(plan, draft);
         Ok((decided, if leader.repropose == Repropose::ForTxnLog { Verdict::Relieve } else { Verdict::Put }))

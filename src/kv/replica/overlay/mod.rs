@@ -35,10 +35,12 @@ use crate::replica::key::{is_chunk_key, key_head};
 use crate::replica::large::LargeError;
 use crate::replica::large::delta::{DeltaChain, ElementChange, put_replicated};
 use crate::replica::large::replicate::key_state;
+use crate::replica::leader::has_unconfirmed_expiry;
 use crate::replica::overlay::cells::OverlayCells;
 use crate::replica::txn_log::delta_bases;
 use crate::replica::{
-    DatabaseSet, Failure, LeaderContext, Moment, Operation, Outcome, Replica, Repropose, TxnRecords, WatchedKey,
+    DatabaseSet, Failure, GRACE_MS, LeaderContext, Moment, Operation, Outcome, Replica, Repropose, TxnRecords,
+    WatchedKey,
 };
 
 /// A key that a majority of its replicas has locked for the batch.
@@ -397,26 +399,33 @@ impl Replica {
     /// Ends the batch and returns what it has to commit.
     ///
     /// A key that was only read is written again unless its lock holders are in sync. *Breaks otherwise:* a transaction
-    /// sees a value that only one replica has, and that value later disappears.
+    /// sees a value that only one replica has, and that value later disappears. One that has just expired gets a delete marker.
     ///
     /// # Errors
     /// Fails if such a key cannot be written.
     pub(crate) fn seal_overlay(&self, overlay: &mut Overlay) -> Result<BatchWrites, Failure> {
         (overlay.attempt, overlay.is_sealed) = (Attempt::default(), true);
         overlay.clear_speculation();
+        let now = self.clock.txn_time();
+        let is_settled = |key: &LockedKey| {
+            let greatest = RecordView::decode(&key.record).unwrap_or_default().greatest();
+            key.is_in_sync && !greatest.is_some_and(|version| has_unconfirmed_expiry(&version, now.own_ms(), GRACE_MS))
+        };
         for cell in std::mem::take(&mut overlay.used) {
-            if overlay.keys.get(&cell).is_none_or(|key| key.is_in_sync) || !overlay.records.get(&cell).is_empty() {
+            if !overlay.records.get(&cell).is_empty() || overlay.keys.get(&cell).is_none_or(is_settled) {
                 continue;
             }
             let leader = LeaderContext { repropose: Repropose::ForTxnLog, ..self.use_key(overlay, &cell) };
             let cells = &mut OverlayCells { overlay, replica: self };
-            let mut op = CellOp::new(self, cells, &cell, self.clock.now()).with_leader(Some(leader));
+            let mut op = CellOp::new(self, cells, &cell, now).with_leader(Some(leader));
             if let Applied::Failed { failure, .. } = op.merge_quorum()? {
                 return Err(failure);
             }
-            // Large collections are always in sync, so this record has its whole value.
-            let record = overlay.attempt.layer.cells.remove(&cell).filter(|record| RecordView::decode(record).is_ok());
-            overlay.records.push(cell, record.ok_or(Failure::ReadTooLarge)?);
+            // Large collections are always in sync, so the replicas have the elements of any that remain.
+            let stored = overlay.attempt.layer.cells.remove(&cell).ok_or(Failure::ReadTooLarge)?;
+            let mut record = Vec::new();
+            put_replicated(&raw_view(Some(&stored))?, None, &mut record);
+            overlay.records.push(cell, record);
         }
         let (records, flushes) = (std::mem::take(&mut overlay.records), std::mem::take(&mut overlay.batch.flushes));
         Ok(BatchWrites { records, flushes })
