@@ -38,6 +38,10 @@ pub(super) struct Origin {
 }
 
 impl Origin {
+    pub(super) fn is_delete(&self) -> bool {
+        matches!(&self.name[..], b"DEL" | b"UNLINK")
+    }
+
     /// Describes the command without its values.
     pub(super) fn describe(&self, why: &str) -> String {
         let key = self.key.as_ref().map_or_else(String::new, |key| format!(" {}", display_key(key)));
@@ -50,7 +54,7 @@ pub(super) enum Prelude {
     Function(Vec<u8>),
     /// One primary of a cluster was flushed, so only the keys in its slots are deleted, in these databases.
     Flush(Range<u64>),
-    /// The keys of a DEL whose values do not fit into one transaction.
+    /// The keys of a DEL whose values do not fit into one transaction, or take too long to lock.
     Delete(Vec<Vec<u8>>),
 }
 
@@ -211,7 +215,7 @@ impl Batch {
                 write.requests.iter().for_each(|request| self.requests.push(database, request));
                 self.next.has_field_ttls |= write.has_field_ttls;
             }
-            Translation::Refused(why) if why.contains(TOO_LARGE) && matches!(&origin.name[..], b"DEL" | b"UNLINK") => {
+            Translation::Refused(why) if why.contains(TOO_LARGE) && origin.is_delete() => {
                 if !is_first {
                     return Ok(false);
                 }

@@ -210,7 +210,11 @@ impl<'a, 'b> Follower<'a, 'b> {
                 _ => self.max_commands = halved,
             },
             Outcome::Conflict => {}
-            Outcome::Unknown => self.max_commands = halved,
+            Outcome::Unknown => match batch.origins.as_slice() {
+                // A slow cluster times out before it finds the values too large, and would do so on every attempt.
+                [only] if only.is_delete() => drop(self.rejected.insert(only.id, TOO_LARGE.to_owned())),
+                _ => self.max_commands = halved,
+            },
         }
         Ok(())
     }
@@ -263,15 +267,21 @@ impl<'a, 'b> Follower<'a, 'b> {
         Ok(())
     }
 
-    /// Deletes keys in transactions that shrink until their values fit.
+    /// Deletes keys in transactions that shrink until their values fit, and can be locked in time.
     async fn delete_keys(&mut self, database: u64, mut keys: &[Vec<u8>]) -> Result<(), LiveError> {
         let mut limit = KEYS_PER_DELETE;
         while !keys.is_empty() {
             let (part, rest) = keys.split_at(limit.min(keys.len()));
             let mut requests = Requests::default();
             part.iter().for_each(|key| requests.push(database, &encode_request(&[b"DEL", key])));
-            match self.session.target.update(&requests, |_| {}).await {
-                Ok(_) => keys = rest,
+            let checkpoint = self.session.target.begin_as_owner().await?;
+            if checkpoint.positions != self.confirmed {
+                // An earlier attempt at the whole command has committed after all.
+                return Ok(());
+            }
+            match self.session.target.try_commit(&requests, Some(&checkpoint)).await {
+                Ok(true) => (keys, limit) = (rest, KEYS_PER_DELETE.min(limit + 1)),
+                Ok(false) => limit = part.len().div_ceil(2),
                 Err(LiveError::Failed(why)) if part.len() > 1 && why.contains(TOO_LARGE) => limit = part.len() / 2,
                 Err(error) => return Err(error),
             }
