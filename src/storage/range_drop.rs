@@ -70,7 +70,9 @@ impl RangeDrops {
             old
         });
         self.ranges.splice(start..end, before.into_iter().chain([new]).chain(after));
-        debug_assert!(self.ranges.is_sorted_by(|one, next| one.drop.to <= next.drop.from), "ranges are disjoint");
+        // Only the neighbours, because a flush inserts a drop for each slot.
+        let changed = self.ranges.iter().skip(start.saturating_sub(1)).take(5);
+        debug_assert!(changed.is_sorted_by(|one, next| one.drop.to <= next.drop.from), "ranges are disjoint");
     }
 
     /// Whether `key` is hidden in a table of the given age.
