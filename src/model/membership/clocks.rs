@@ -29,6 +29,10 @@ const MAX_SAMPLE_AGE: Duration = Duration::from_secs(1800);
 const MAX_TIME_AGE: Duration = Duration::from_secs(30);
 /// Two monotonic clocks may drift apart by one part in this many.
 const DRIFT_PARTS: u128 = 10_000;
+/// While it slews, the cluster time deviates from a monotonic clock by one part in this many.
+const SLEW_PARTS: u128 = 100;
+/// A sample whose error is at most this much greater than the last one's always replaces it.
+const JITTER_MS: i64 = 20;
 
 /// One sample of a peer's clocks.
 #[derive(Clone, Copy, Debug)]
@@ -41,6 +45,17 @@ struct PeerClock {
     time_ms: Option<i64>,
     /// Error bound of both offsets.
     error_ms: i64,
+}
+
+impl PeerClock {
+    /// Whether this sample is much more precise than `later`, which does not contradict it. A node that is paused during a round
+    /// trip would otherwise find all peers off by half the pause, and step its time.
+    fn is_better_than(&self, later: &PeerClock) -> bool {
+        let error_ms = self.error_ms + (later.at.saturating_sub(self.at).as_millis() / SLEW_PARTS) as i64;
+        let agree = |one: i64, other: i64| one.abs_diff(other) <= (error_ms + later.error_ms).unsigned_abs();
+        let times_agree = self.time_ms.zip(later.time_ms).map_or(self.time_ms == later.time_ms, |it| agree(it.0, it.1));
+        error_ms + JITTER_MS < later.error_ms && agree(self.wall_ms, later.wall_ms) && times_agree
+    }
 }
 
 /// A node's clocks at one moment.
@@ -95,7 +110,10 @@ impl PeerClocks {
         // Half the round trip, plus the sub-millisecond truncation of both clocks.
         let error_ms = (round_trip / 2).as_millis() as i64 + 2;
         let (wall_ms, time_ms) = (offset(read.wall_ms), read.time_ms.map(offset));
-        self.readings.insert(node, PeerClock { at: answered, wall_ms, time_ms, error_ms });
+        let sample = PeerClock { at: answered, wall_ms, time_ms, error_ms };
+        if !self.readings.get(&node).is_some_and(|known| known.is_better_than(&sample)) {
+            self.readings.insert(node, sample);
+        }
     }
 
     /// Discards the samples of nodes that are not members.
@@ -295,5 +313,19 @@ mod tests {
         }
         let later = 1002 + MAX_SAMPLE_AGE.as_millis() as u64 + 1;
         assert!(estimate(later - 1, -700) && !estimate(later, -700), "nobody was heard for long");
+    }
+
+    #[test]
+    fn slow_round_trip_moves_the_time_only_if_it_contradicts_the_last_sample() {
+        let (at, reading) = (Duration::from_millis, |ms| ClockReading { wall_ms: ms, time_ms: Some(ms) });
+        for (read_ms, expected_ms) in [(2000, 6000), (6000, 6000), (50_000, 52_000)] {
+            let mut clocks = PeerClocks::default();
+            for peer in [NodeId([1; 20]), NodeId([2; 20])] {
+                clocks.record(peer, reading(1000), (at(1000), at(1000)));
+                clocks.record(peer, reading(read_ms), (at(2000), at(6000)));
+            }
+            let estimate = clocks.estimate((at(6000), reading(6000)), at(500));
+            assert_eq!((estimate.wall_ms, estimate.time_ms), (expected_ms, Some(expected_ms)), "{read_ms}");
+        }
     }
 }
