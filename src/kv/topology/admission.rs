@@ -43,7 +43,7 @@ impl Agreement {
                  a new node",
             );
         }
-        if let Some(objection) = skew_error(request, self.env.clock.wall_ms(), self.max_skew) {
+        if let Some(objection) = skew_error(request, self.wall_clock.wall_ms(), self.max_skew) {
             return JoinResponse::Refused(objection);
         }
         if topology.is_member(candidate.id) {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, NodeId, NodeNumber};
-use annulus_env::{Env, Pool};
+use annulus_env::{Clock, Env, Pool};
 use annulus_model::causality::Hlc;
 use annulus_model::paxos::{self, AcceptorOutcome, Decided, PaxosValue};
 use annulus_model::ring::Topology;
@@ -64,6 +64,8 @@ pub struct AgreementParts {
     pub env: Env,
     /// Applies new topologies to the node.
     pub adopter: Arc<dyn TopologyAdopter>,
+    /// The cluster's wall clock, which that of a joining node must match. After a step, the clock of `env` takes long to reach it.
+    pub wall_clock: Arc<dyn Clock>,
     /// Maximum clock skew of a joining node.
     pub max_skew: Duration,
 }
@@ -75,6 +77,7 @@ pub struct Agreement {
     pub(super) current: Arc<CurrentTopology>,
     pub(super) peers: Arc<Peers>,
     pub(super) env: Env,
+    pub(super) wall_clock: Arc<dyn Clock>,
     pub(super) max_skew: Duration,
     hlc: Arc<Hlc>,
     pub(super) adopter: Arc<dyn TopologyAdopter>,
@@ -95,7 +98,7 @@ impl Agreement {
     /// # Errors
     /// The ledger has no topology, or one that cannot be decoded or adopted.
     pub fn open(parts: AgreementParts) -> Result<Self, Error> {
-        let AgreementParts { ledger, peers, hlc, env, adopter, max_skew } = parts;
+        let AgreementParts { ledger, peers, hlc, env, adopter, wall_clock, max_skew } = parts;
         let state = ledger.facts();
         let value = state.topology.as_ref().ok_or(Error::Mismatch("missing"))?;
         let topology = decode_checked(value.epoch, &value.bytes, &state)?;
@@ -108,6 +111,7 @@ impl Agreement {
             current,
             peers,
             env,
+            wall_clock,
             max_skew,
             hlc,
             adopter,

@@ -222,6 +222,7 @@ async fn start_as(candidate: Candidate, net: &SimNet, (number, disk): (u8, SimDi
         peers: Arc::new(Peers::new(parts)),
         hlc: Arc::new(Hlc::new(Time::ZERO)),
         env: env.clone(),
+        wall_clock: Arc::clone(&env.clock),
         adopter: Arc::<RecordingAdopter>::clone(&adopted),
         max_skew: MAX_SKEW,
     });

@@ -126,6 +126,7 @@ mod tests {
             ledger,
             peers: Arc::new(Peers::new(peers)),
             hlc,
+            wall_clock: Arc::clone(&env.clock),
             env,
             adopter: if dies { Arc::new(CrashingAdopter(adoption)) } else { Arc::new(adoption) },
             max_skew: Duration::from_millis(500),

@@ -111,7 +111,7 @@ impl PeerWiring {
             let _ = gossip.set_value(Key::TLS_PORT, &port.to_le_bytes());
         }
         // Hints and gossip use the cluster's time, not this machine's wall clock.
-        let env = &Env { clock: Arc::new(OwnTime(time)), ..env.clone() };
+        let env = &Env { clock: Arc::new(OwnTime(Arc::clone(&time))), ..env.clone() };
         let observing = Arc::clone(&gossip);
         let peers = Arc::new(Peers::new(PeerParts {
             net: Arc::clone(&env.net),
@@ -128,6 +128,7 @@ impl PeerWiring {
             hlc: Arc::clone(&hlc),
             env: env.clone(),
             adopter: Arc::new(NodeAdopter { replica, cluster: Arc::clone(&cluster), can_cluster }),
+            wall_clock: time,
             max_skew: settings.duration("max-clock-skew"),
         })?;
         let (agreement, env, seeds) = (Arc::new(agreement), env.clone(), settings.join().to_vec());

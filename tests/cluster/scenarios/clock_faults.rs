@@ -69,6 +69,28 @@ fn stepping_all_clocks_is_harmless() {
 }
 
 #[test]
+fn node_without_data_joins_after_all_clocks_were_stepped() {
+    for (seed, ahead_ms) in (705..).zip([-HOUR_MS, 8 * HOUR_MS]) {
+        let mut trio = Trio::found(seed);
+        write_long_ttl_keys(&mut trio);
+        trio.world.advance(5 * SECOND);
+        skew_all_nodes(&mut trio, ahead_ms);
+        trio.world.advance(5 * SECOND);
+        drop(trio.lose_disk(2, 0));
+        trio.inject(Fault::Start(2));
+        while trio.try_ask(2, "EXISTS lock").is_none_or(|reply| reply.starts_with('-')) {
+            assert!(trio.world.elapsed() < 80 * SECOND, "{}", trio.world.events.text());
+            trio.world.advance(SECOND / 50);
+        }
+        assert_eq!(trio.retry_until_ok(2, "QUORUM", "EXISTS lock"), ":1\r\n");
+        trio.world.advance(20 * SECOND);
+        check(&mut trio, &format!("{ahead_ms} ms"));
+        let left: i64 = trio.ask(2, "TTL session").trim()[1..].parse().unwrap();
+        assert!((2880..=3000).contains(&left), "{left}");
+    }
+}
+
+#[test]
 fn briefly_wrong_clock_is_harmless() {
     for (seed, wrong, ahead_ms) in [(711, 2, HOUR_MS), (712, 0, -HOUR_MS), (713, 1, 600)] {
         let mut trio = Trio::found(seed);
