@@ -279,7 +279,9 @@ impl<'a, 'b> Follower<'a, 'b> {
                 // An earlier attempt at the whole command has committed after all.
                 return Ok(());
             }
+            let begun = Instant::now();
             match self.session.target.try_commit(&requests, Some(&checkpoint)).await {
+                Ok(true) if begun.elapsed() > BATCH_TIME => keys = rest,
                 Ok(true) => (keys, limit) = (rest, KEYS_PER_DELETE.min(limit + 1)),
                 Ok(false) => limit = part.len().div_ceil(2),
                 Err(LiveError::Failed(why)) if part.len() > 1 && why.contains(TOO_LARGE) => limit = part.len() / 2,

@@ -30,8 +30,8 @@ use annulus_model::quorum::ConsistencyLevel;
 
 use crate::coordinator::scan::merge::{KeyList, MergedPage, merge_pages};
 use crate::coordinator::scan::round::{MemberPage, ScanRound};
-use crate::coordinator::scan::window::next_window;
-use crate::coordinator::{Batch, Cluster, ConsistencyLevels, Coordinator, GlobalRequest};
+use crate::coordinator::scan::window::{ScanWindow, next_window};
+use crate::coordinator::{Batch, Cluster, ClusterView, ConsistencyLevels, Coordinator, GlobalRequest};
 use crate::replica::{
     Action, Failure, KeyListing, Outcome, Page, PageConsumer, PageLimit, PageQuery, PageRequest, Replica,
 };
@@ -50,6 +50,8 @@ const PAGE_BYTES: usize = 16 << 20;
 const PAGE_BYTES_MAX: usize = 256 << 20;
 /// Keys read per batch when replicas disagree about them.
 const READ_KEYS: usize = 256;
+/// With more disputed keys in one part, a replica is far behind, and a majority is listed rather than all those keys locked.
+const MAX_DISPUTES_OF_ALL: usize = 256;
 /// Keys examined in the first attempt to find a random key.
 const RANDOM_KEYS: usize = 16;
 
@@ -85,6 +87,8 @@ struct ClusterScan<'a> {
     keys: KeyList,
     /// If set, the keys on which the replicas disagree are listed here too instead of being read, because they are locked.
     unverified: Option<KeyList>,
+    /// A transaction must notice a delete that only a minority has. Asking all replicas is cheaper than comparing tombstones.
+    prefers_all: bool,
     /// The local position that must be durable before the keys are returned.
     position: Lsn,
 }
@@ -143,7 +147,7 @@ impl Coordinator {
         let mut batch = Batch::default();
         batch.clear(self.replica.clock().now());
         let mut scan = ClusterScan::new(self, cluster, (&batch, database), pattern.clone());
-        scan.level = level;
+        (scan.level, scan.prefers_all) = (level, level != ConsistencyLevel::All);
         scan.unverified = Some(KeyList::default());
         let next = scan.fill_page(cursor..END_CURSOR, limit).await?;
         let cells =
@@ -171,6 +175,7 @@ impl<'a> ClusterScan<'a> {
             max_nodes: 0,
             keys: KeyList::default(),
             unverified: None,
+            prefers_all: false,
             position: Lsn(0),
         }
     }
@@ -261,12 +266,11 @@ impl<'a> ClusterScan<'a> {
     ) -> Result<Option<MergedPage>, Failure> {
         let view = self.cluster.view();
         let mut order = self.round.order();
-        let mut window_at = |level| next_window(&view, (level, self.max_nodes), from, &mut order);
-        // A transaction must notice a delete that only a minority has. Asking all replicas is cheaper than comparing tombstones.
-        let is_txn = self.unverified.is_some();
-        let of_all = is_txn.then(|| window_at(ConsistencyLevel::All)).filter(Result::is_ok);
-        let with_tombstones = is_txn && of_all.is_none() && self.cluster.members().has_latest_level();
-        let window = of_all.unwrap_or_else(|| window_at(self.level));
+        let of_all = self.window_of_all(&view, from);
+        let is_optional = of_all.is_some();
+        let is_majority = self.unverified.is_some() && !is_optional && self.level != ConsistencyLevel::All;
+        let with_tombstones = is_majority && self.cluster.members().has_latest_level();
+        let window = of_all.map_or_else(|| next_window(&view, (self.level, self.max_nodes), from, &mut order), Ok);
         let window = window.map_err(|short| self.round.shortfall_error(&view, &short))?;
         let range = range.start..range.end.min(cursor_of(window.end_slot));
         let ask = KeyPageRequest {
@@ -291,7 +295,24 @@ impl<'a> ClusterScan<'a> {
         pages.extend(own);
         // If the window was sparse, the next one covers more of the ring.
         self.max_nodes = window.nodes.len() * 2;
-        merge_pages((self.database, consumer_of(&ask)), &pages, range, &view.topology).map(Some)
+        let merged = merge_pages((self.database, consumer_of(&ask)), &pages, range, &view.topology)?;
+        if is_optional && merged.disputed.len() > MAX_DISPUTES_OF_ALL {
+            self.prefers_all = false;
+            return Ok(None);
+        }
+        Ok(Some(merged))
+    }
+
+    /// Returns a window with all replicas, if the scan prefers that and none of them is slow or still filling.
+    fn window_of_all(&self, view: &ClusterView, from: Slot) -> Option<ScanWindow> {
+        let mut order = self.prefers_all.then(|| self.round.order())?;
+        let is_stalled = |node| node != self.cluster.me() && self.cluster.members().pace(node).is_stalled();
+        let window = next_window(view, (ConsistencyLevel::All, self.max_nodes), from, &mut |placement| {
+            let mut nodes = order(placement);
+            nodes.retain(|node| !placement.is_pending(*node) && !is_stalled(*node));
+            nodes
+        });
+        window.ok()
     }
 
     /// Reads `keys` at the scan's level and adds those that have a value.
