@@ -10,7 +10,6 @@ use annulus_env::Env;
 use annulus_env::os::OsDisk;
 use annulus_env::sim::SimMachine;
 use rustix::process::Signal;
-use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
 
 use crate::command_line::annulus;
 use crate::server::{Connection, Server};
@@ -85,9 +84,13 @@ fn assert_salvage_is_denied(data: &Path, path: &Path, mode: u32) {
     std::fs::set_permissions(path, Permissions::from_mode(mode)).expect("it is ours");
     let attempt = || {
         // Permissions bind root only on a thread without capabilities.
-        let own = capabilities(None).expect("they can be read");
-        set_capabilities(None, CapabilitySets { effective: CapabilitySet::empty(), ..own })
-            .expect("they can be dropped");
+        #[cfg(target_os = "linux")]
+        {
+            use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
+            let own = capabilities(None).expect("they can be read");
+            set_capabilities(None, CapabilitySets { effective: CapabilitySet::empty(), ..own })
+                .expect("they can be dropped");
+        }
         let env = Env { disk: Arc::new(OsDisk), ..SimMachine::new(1).env() };
         salvage(&env, data, (SalvageMode::Write, LostLedger::Replace)).expect_err("it is denied").to_string()
     };
