@@ -61,6 +61,13 @@ impl QuorumStats {
         });
     }
 
+    /// Counts a read that has met its quorum for each of `levels`.
+    pub(super) fn record_met_reads(&self, levels: impl Iterator<Item = ConsistencyLevel>) {
+        for_each_run(levels.map(|level| level.label_index()), |place, times| {
+            self.0[0][place][QuorumOutcome::Met as usize].fetch_add(times, Ordering::Relaxed);
+        });
+    }
+
     /// Returns all non-zero counts, and all counts of the default level given by `usual`.
     pub fn snapshot(
         &self,

@@ -72,7 +72,7 @@ impl CellDigest {
 
     /// Whether both replicas store the same versions and context, ignoring what may have been purged.
     #[must_use]
-    pub(crate) fn matches(&self, other: &CellDigest) -> bool {
+    pub fn matches(&self, other: &CellDigest) -> bool {
         let floor = self.floor.max(other.floor);
         // A version's expiry changes only when it becomes a delete marker.
         self.live_after_purge(floor) == other.live_after_purge(floor)

@@ -136,6 +136,14 @@ impl CellRead {
         }
     }
 
+    /// The greatest purge floor among the replicas that were read.
+    pub(super) fn floor(&self) -> Time {
+        match &self.protocol {
+            ReadProtocol::Read(read) => read.floor(),
+            ReadProtocol::Query(_) => Time::ZERO,
+        }
+    }
+
     /// Whether `node` is known to store the merged record.
     pub(super) fn is_stored_on(&self, node: NodeNumber) -> bool {
         matches!(&self.protocol, ReadProtocol::Read(read) if read.is_stored_at(node))
