@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use annulus_base::types::{DATABASES, Database, NodeNumber};
+use annulus_base::types::{DATABASES, Database, NodeNumber, PartitionId};
 use annulus_env::Priority;
 use annulus_model::causality::Time;
 use annulus_model::quorum::{ConsistencyLevel, QuorumOp, QuorumUnavailable};
@@ -261,8 +261,8 @@ where
 
 /// Returns the shortfall if `nodes` are not a majority of every key's replicas.
 pub(super) fn shortfall(view: &ClusterView, nodes: &[NodeNumber]) -> Option<QuorumUnavailable> {
-    view.topology.partitions().iter().find_map(|placement| {
-        let requirement = view.quorum_topology.requirement(ConsistencyLevel::Quorum, placement);
+    (0..view.topology.layout().partitions()).find_map(|partition| {
+        let requirement = view.requirement(ConsistencyLevel::Quorum, PartitionId(partition));
         requirement.shortfall(QuorumOp::Write, requirement.set_of(nodes.iter().copied()))
     })
 }

@@ -329,7 +329,7 @@ impl Facts {
             Some("the clock floor decreases")
         } else if flushed_back() {
             Some("a flush is reverted")
-        } else if is_broken() {
+        } else if self.partitions != old.partitions && is_broken() {
             Some("a promised ballot decreases")
         } else if self.epoch() < old.epoch() {
             Some("the topology epoch decreases")

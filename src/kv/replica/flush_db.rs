@@ -6,23 +6,27 @@
 //! every later write has a dot above T, and no write that read older data can finish after the flush.
 //!
 //! Versions at or below T are hidden even before they are dropped. An interrupted flush stays marked as unfinished, and
-//! the reaper removes its records one by one, because newer records may share their ranges by then.
+//! the reaper removes its records one by one, because newer records may share their ranges by then. The mark of
+//! a finished flush is cleared in the background; a restart before that costs only a scan.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
-use annulus_base::types::{DATABASES, Database, SLOTS, Slot};
+use annulus_base::types::{DATABASES, Database, PartitionId, SLOTS, Slot};
 use annulus_model::causality::Time;
 use annulus_storage::ScanRange;
 
+use crate::ledger::Flush;
 use crate::replica::apply::Applied;
 use crate::replica::cell_op::CellOp;
 use crate::replica::cells::SingleKeyCells;
 use crate::replica::changes::FeedItem;
 use crate::replica::key::range_end;
-use crate::replica::newest::NewestDots;
 use crate::replica::operation::Outcome;
 use crate::replica::{Failure, Replica, Retry};
+
+/// The time of each database's last flush that this process has dropped completely.
+pub(super) type DroppedFlushes = BTreeMap<Database, Time>;
 
 /// A flush that was decided but not completed.
 #[derive(Clone, Copy, Debug)]
@@ -43,9 +47,8 @@ impl Replica {
     /// # Errors
     /// Returns storage errors. Once the flush time is durable, the data stays hidden even if a later step fails.
     pub fn apply_flushes(&self, flushes: impl IntoIterator<Item = (Database, Time)>) -> Result<(), Failure> {
-        let _one_at_a_time = self.flushing.lock();
-        let facts = self.ledger.facts();
-        let is_new = |(database, time): &(Database, Time)| *time > facts.flush(*database).time;
+        let mut dropped = self.flushing.lock();
+        let is_new = |(database, time): &(Database, Time)| *time > self.flush_time(*database);
         let flushes: Vec<(Database, Time)> = flushes.into_iter().filter(is_new).collect();
         if flushes.is_empty() {
             return Ok(());
@@ -57,8 +60,19 @@ impl Replica {
             if published.is_ok() { self.droppable_ranges(&flushes, &mut needs_scan) } else { Vec::new() }
         })?;
         published?;
-        let dropped = flushes.iter().filter(|(database, _)| !needs_scan.contains(database));
-        self.ledger.update(|facts| dropped.for_each(|(database, time)| facts.finish_flush(*database, *time)))?;
+        dropped.extend(flushes.into_iter().filter(|(database, _)| !needs_scan.contains(database)));
+        Ok(())
+    }
+
+    /// Marks the dropped flushes as complete in the ledger. Blocks on disk if there are new ones.
+    pub(super) fn record_dropped_flushes(&self) -> Result<(), Failure> {
+        let Some(mut dropped) = self.flushing.try_lock().map(|dropped| dropped.clone()) else { return Ok(()) };
+        let facts = self.ledger.facts();
+        dropped.retain(|database, time| facts.flush(*database) == Flush { time: *time, is_applied: false });
+        if !dropped.is_empty() {
+            self.ledger
+                .update(|facts| dropped.iter().for_each(|(database, time)| facts.finish_flush(*database, *time)))?;
+        }
         Ok(())
     }
 
@@ -66,7 +80,12 @@ impl Replica {
     /// engine blocks writes.
     fn publish_flush_times(&self, flushes: &[(Database, Time)]) -> Result<(), Failure> {
         flushes.iter().for_each(|(_, time)| self.clock.hlc().raise_floor(*time));
-        self.ledger.update(|facts| flushes.iter().for_each(|(database, time)| facts.start_flush(*database, *time)))?;
+        // They are usually stored with their topology.
+        let stored = self.ledger.facts();
+        if flushes.iter().any(|(database, time)| *time > stored.flush(*database).time) {
+            self.ledger
+                .update(|facts| flushes.iter().for_each(|(database, time)| facts.start_flush(*database, *time)))?;
+        }
         self.expiry.schedule.forget(|_, database| flushes.iter().any(|(flushed, _)| *flushed == database));
         for (database, time) in flushes {
             self.advance_watches(*database, (self.flush_time(*database), *time), None);
@@ -80,17 +99,17 @@ impl Replica {
     /// keys in other partitions to `needs_scan`.
     fn droppable_ranges(&self, flushes: &[(Database, Time)], needs_scan: &mut BTreeSet<Database>) -> Vec<ScanRange> {
         let mut ranges = Vec::new();
-        for slot in (0..SLOTS).map(Slot) {
-            let partition = self.options.layout.partition_of(slot);
-            let newest = self.newest.get(usize::from(partition.0)).map_or(Time::ZERO, NewestDots::of_keys);
-            for (database, time) in flushes.iter().filter(|(database, _)| self.engine.key_count(slot, *database) > 0) {
-                if newest <= *time {
-                    let from = [&slot.0.to_be_bytes()[..], &[database.0]].concat();
-                    ranges.push(ScanRange { from, to: range_end(slot.0, *database) });
+        for (partition, newest) in (0..self.options.layout.partitions()).map(PartitionId).zip(&self.newest) {
+            let stored = self.engine.databases_of(partition);
+            let mut droppable = Vec::new();
+            for (database, time) in flushes.iter().filter(|(database, _)| stored.contains(database)) {
+                if newest.of_keys() <= *time {
+                    droppable.push(*database);
                 } else {
                     needs_scan.insert(*database);
                 }
             }
+            ranges.extend(self.nonempty_ranges_in(partition, &droppable));
         }
         ranges
     }
@@ -103,9 +122,13 @@ impl Replica {
 
     /// Returns a flush that a crash or a full disk interrupted, if any. Returns `None` while a flush is running.
     pub(super) fn unfinished_flush(&self) -> Option<UnfinishedFlush> {
-        let _none_under_way = self.flushing.try_lock()?;
+        let dropped = self.flushing.try_lock()?;
         let facts = self.ledger.facts();
-        let mut flushes = facts.flushes.iter().filter(|(_, flush)| !flush.is_applied);
+        let mut flushes = facts.flushes.iter().filter(|(database, flush)| {
+            // Until its time is published, the reaper would find nothing to remove.
+            let is_published = flush.time <= self.flush_time(**database);
+            !flush.is_applied && is_published && dropped.get(*database) != Some(&flush.time)
+        });
         flushes.next().map(|(database, flush)| UnfinishedFlush { database: *database, time: flush.time })
     }
 
@@ -117,13 +140,20 @@ impl Replica {
             let bound = |slot: u16| slot.to_be_bytes().to_vec();
             return vec![ScanRange { from: bound(0), to: bound(SLOTS) }];
         }
-        self.nonempty_ranges((0..SLOTS).map(Slot), databases)
+        let in_partition = |partition| {
+            let mut stored = self.engine.databases_of(partition);
+            stored.retain(|database| databases.contains(database));
+            self.nonempty_ranges_in(partition, &stored)
+        };
+        (0..self.options.layout.partitions()).map(PartitionId).flat_map(in_partition).collect()
     }
 
-    /// Returns the non-empty key ranges of `databases` in `slots`.
-    pub(super) fn nonempty_ranges(&self, slots: impl Iterator<Item = Slot>, databases: &[Database]) -> Vec<ScanRange> {
+    /// Returns the non-empty key ranges of `databases` in a partition.
+    pub(super) fn nonempty_ranges_in(&self, partition: PartitionId, databases: &[Database]) -> Vec<ScanRange> {
+        let layout = self.options.layout;
+        let first = layout.first_slot(partition).0;
         let mut ranges = Vec::new();
-        for slot in slots {
+        for slot in (first..first + layout.slots_per_partition()).map(Slot) {
             for database in databases.iter().filter(|database| self.engine.key_count(slot, **database) > 0) {
                 let from = [&slot.0.to_be_bytes()[..], &[database.0]].concat();
                 ranges.push(ScanRange { from, to: range_end(slot.0, *database) });

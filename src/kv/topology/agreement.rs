@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use annulus_base::types::{Epoch, NodeId, NodeNumber};
 use annulus_env::{Clock, Env, Pool};
-use annulus_model::causality::Hlc;
-use annulus_model::paxos::{self, AcceptorOutcome, Decided, PaxosValue};
+use annulus_model::causality::{Hlc, Time};
+use annulus_model::paxos::{self, AcceptorOutcome, Decided, PaxosValue, RoundZero};
 use annulus_model::ring::Topology;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -82,7 +82,7 @@ pub struct Agreement {
     hlc: Arc<Hlc>,
     pub(super) adopter: Arc<dyn TopologyAdopter>,
     // Serialise proposals and adoptions, respectively.
-    pub(super) proposing: tokio::sync::Mutex<()>,
+    pub(super) proposing: tokio::sync::Mutex<Option<RoundZero>>,
     adopting: tokio::sync::Mutex<()>,
     // A node that has mentioned an epoch unknown here.
     pub(super) ahead_node: Mutex<Option<NodeId>>,
@@ -210,6 +210,8 @@ impl Agreement {
             let value = TopologyValue { epoch: next.epoch(), bytes: value.bytes().to_vec() };
             ledger.update(|state| {
                 state.adopt(value);
+                // This saves the adopter a write of its own.
+                next.flushes().iter().for_each(|(database, time)| state.start_flush(*database, Time(*time)));
                 state.stale.extend(stale);
                 if was_dropped {
                     state.suspect_data = Some(SuspectData { cause: Cause::GivenUp, wall_ms: now_ms });

@@ -4,37 +4,39 @@
 //! so it may find that its change is already in effect. Duelling proposers are separated by randomised exponential
 //! backoff.
 
-use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::NodeId;
-use annulus_model::paxos::{self, Decided, PaxosValue, Proposer, ProposerAction};
+use annulus_base::types::{Epoch, NodeId};
+use annulus_model::paxos::{self, Decided, PaxosValue, Proposer, ProposerAction, RoundZero};
 use annulus_model::ring::{Topology, TopologyChange};
+use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::peer::CallContext;
+use crate::peer::PendingCall;
 use crate::topology::{Agreement, Error, TopologyRequest, TopologyResponse};
-use crate::wire::PeerMessage;
 
 /// How long an attempt waits for votes: many times a round trip with an fsync.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a flush waits for the others to adopt it. Until then they would refuse the release of its locks, which is
+/// sent again only after a pause.
+const FLUSH_ADOPTION_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// A pending vote: the voter, and its vote if one arrives.
 type VoteFuture<'a> = Pin<Box<dyn Future<Output = (NodeId, Option<paxos::PaxosResponse>)> + Send + 'a>>;
 
 impl Agreement {
     /// Puts `change` into effect and returns the resulting topology, which this node has then adopted. If the change is
-    /// already in effect, that is the current topology. The other members are notified at once, but not waited for.
+    /// already in effect, that is the current topology. The other members are notified at once, but may not have it yet.
     ///
     /// # Errors
     /// [`Error::Refused`] if the change is not allowed. [`Error::NoMajority`] at `deadline`; the change may still take
     /// effect afterwards, within seconds or once enough voters are reachable.
     pub async fn propose(&self, change: &TopologyChange, deadline: Instant) -> Result<Arc<Topology>, Error> {
-        let _one_at_a_time = self.proposing.lock().await;
+        let mut round_zero = self.proposing.lock().await;
         loop {
             let base = self.current.topology();
             let next = base.propose(change, &self.connected_members(&base))?;
@@ -42,10 +44,37 @@ impl Agreement {
                 return Ok(base);
             }
             let value = PaxosValue::new(&next.encode())?;
-            let decided = self.decide(&base, value, deadline).await?;
-            self.learn(&decided).await?;
-            self.broadcast();
+            if matches!(change, TopologyChange::Flush(..) | TopologyChange::FlushAll(..)) {
+                self.propose_flush(&base, value, &mut round_zero, deadline).await?;
+            } else {
+                let decided = self.decide(&base, value, deadline).await?;
+                self.learn(&decided).await?;
+                self.broadcast();
+            }
         }
+    }
+
+    /// Decides and adopts the epoch after `base` with fewer steps in a row, because test suites flush before every
+    /// test. Other changes do without round zero: a node that is cut off would accept its own proposal, which could
+    /// then take effect whenever it returns. A flush is committed in the global log already.
+    async fn propose_flush(
+        &self,
+        base: &Topology,
+        value: PaxosValue,
+        round_zero: &mut Option<RoundZero>,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let mut proposer = self.proposer(base, value.clone()).with_round_zero(round_zero.take());
+        let decided = self.run_proposer(base, &mut proposer, deadline, &mut |_| {}).await?;
+        *round_zero = proposer.into_round_zero();
+        if decided.value != value {
+            return self.learn(&decided).await.map(|()| self.broadcast());
+        }
+        // A flush keeps the members of `base`, so they can adopt it while this node does.
+        let adoptions = self.send_down_the_tree(base, None, &TopologyRequest::Decided(decided.clone()));
+        self.learn(&decided).await?;
+        drop(timeout(FLUSH_ADOPTION_TIMEOUT, join_all(adoptions)).await);
+        Ok(())
     }
 
     /// Runs consensus on the epoch after `base`. Returns `value`, or another proposer's value if that won.
@@ -61,16 +90,29 @@ impl Agreement {
         deadline: Instant,
         on_accept: &mut (dyn FnMut(&PaxosValue) + Send),
     ) -> Result<Decided, Error> {
-        let ids = base.voters().iter().filter_map(|&voter| base.member(voter)).map(|member| member.id);
-        let voters: BTreeSet<NodeId> = ids.collect();
-        let instance = annulus_base::types::Epoch(base.epoch().0 + 1);
-        let mut proposer = Proposer::new(self.me, instance, voters, value);
+        self.run_proposer(base, &mut self.proposer(base, value), deadline, on_accept).await
+    }
+
+    /// Returns a proposer of `value` for the epoch after `base`.
+    fn proposer(&self, base: &Topology, value: PaxosValue) -> Proposer {
+        let voters = base.voters().iter().filter_map(|&voter| base.member(voter)).map(|member| member.id);
+        Proposer::new(self.me, Epoch(base.epoch().0 + 1), voters.collect(), value)
+    }
+
+    /// Makes attempts until the epoch after `base` is decided.
+    async fn run_proposer(
+        &self,
+        base: &Topology,
+        proposer: &mut Proposer,
+        deadline: Instant,
+        on_accept: &mut (dyn FnMut(&PaxosValue) + Send),
+    ) -> Result<Decided, Error> {
         let attempts = async {
             loop {
-                if let Some(decided) = self.attempt(&mut proposer, on_accept).await {
+                if let Some(decided) = self.attempt(proposer, on_accept).await {
                     return decided;
                 }
-                if self.current.epoch() >= instance {
+                if self.current.epoch() > base.epoch() {
                     return self.current.decided();
                 }
                 sleep(proposer.back_off(self.env.random.next_u64())).await;
@@ -148,23 +190,26 @@ impl Agreement {
     /// Sends the current topology to every member, or to the first of a large cluster, which pass it on. Members that
     /// miss it fetch it later.
     pub(super) fn broadcast(&self) {
-        let message = TopologyRequest::Decided(self.current.decided()).message();
-        let terms = self.call_options(ATTEMPT_TIMEOUT);
-        let topology = self.current.topology();
-        self.send_down_the_tree(&topology, None, (&message, &terms));
+        let request = TopologyRequest::Decided(self.current.decided());
+        drop(self.send_down_the_tree(&self.current.topology(), None, &request));
     }
 
     /// Tells the members below this node in the broadcast tree that it has `topology`. They fetch it from here.
     pub(super) fn relay(&self, topology: &Topology) {
-        let (message, terms) = (TopologyRequest::Newer(topology.epoch()).message(), self.call_options(ATTEMPT_TIMEOUT));
-        self.send_down_the_tree(topology, Some(self.me), (&message, &terms));
+        drop(self.send_down_the_tree(topology, Some(self.me), &TopologyRequest::Newer(topology.epoch())));
     }
 
-    fn send_down_the_tree(&self, topology: &Topology, from: Option<NodeId>, request: (&PeerMessage, &CallContext)) {
+    fn send_down_the_tree(
+        &self,
+        topology: &Topology,
+        from: Option<NodeId>,
+        request: &TopologyRequest,
+    ) -> Vec<PendingCall> {
+        let message = request.message();
+        let context = self.call_options(ATTEMPT_TIMEOUT);
         let is_live = |id| id == self.me || self.peers.get(&id).is_some_and(|peer| peer.is_connected());
         let peers = topology.broadcast_targets(from, is_live).into_iter().filter_map(|id| self.peers.get(&id));
-        // The responses are ignored.
-        peers.for_each(|peer| drop(peer.call(request.0, request.1)));
+        peers.filter_map(|peer| peer.call(&message, &context).ok()).collect()
     }
 
     /// Checks that enough voters are reachable for a proposal to be decided, so that callers can fail fast instead of

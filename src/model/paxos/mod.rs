@@ -53,7 +53,7 @@ pub use message::{
     Accept, Decided, MAX_VALUE_BYTES, PaxosBallot, PaxosRequest, PaxosResponse, PaxosValue, Prepare, ValueTooLong,
 };
 pub(crate) use message::{Accepted, MAX_VOTERS, Nack, Promise};
-pub use proposer::{Proposer, ProposerAction};
+pub use proposer::{Proposer, ProposerAction, RoundZero};
 
 #[cfg(test)]
 pub(crate) use proposer::{MAX_BACK_OFF, MIN_BACK_OFF};

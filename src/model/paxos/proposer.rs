@@ -2,7 +2,8 @@
 //!
 //! Invariant: answers are counted per voter, never per message, and answers from other nodes are not counted.
 //!
-//! Invariant: the proposer sends its own value only if no promise of the majority reports an accepted value.
+//! Invariant: the proposer sends its own value only if no promise of the majority reports an accepted value, or
+//! in round zero, below which nothing can have been accepted.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,6 +20,16 @@ pub(crate) const MIN_BACK_OFF: Duration = Duration::from_millis(40);
 /// The backoff window doubles with each attempt, up to this limit.
 pub(crate) const MAX_BACK_OFF: Duration = Duration::from_secs(2);
 
+/// The right to make one attempt in round zero of an instance, which needs no promises.
+///
+/// It goes to the proposer that found no accepted value in the previous instance, and then got a majority to accept.
+/// There is at most one, because every higher ballot finds an accepted value. It is not stored, so a restarted proposer
+/// cannot use it again.
+#[derive(Debug)]
+pub struct RoundZero {
+    instance: Epoch,
+}
+
 /// A proposer of one value in one instance.
 #[derive(Clone, Debug)]
 pub struct Proposer {
@@ -33,6 +44,8 @@ pub struct Proposer {
     attempts: u32,
     refused: BTreeSet<NodeId>,
     phase: ProposerPhase,
+    starts_in_round_zero: bool,
+    has_earned_round_zero: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -46,6 +59,8 @@ enum ProposerPhase {
     Accepting {
         value: PaxosValue,
         accepted: BTreeSet<NodeId>,
+        /// Whether no value can have been chosen under a lower ballot.
+        is_first: bool,
     },
     Finished,
 }
@@ -79,9 +94,32 @@ impl Proposer {
     #[must_use]
     pub fn new(me: NodeId, instance: Epoch, voters: BTreeSet<NodeId>, own: PaxosValue) -> Self {
         assert!(voters.len() % 2 == 1 && voters.len() <= MAX_VOTERS, "{} voters", voters.len());
-        let ballot = PaxosBallot { round: 0, proposer: me };
-        let (refused, phase) = (BTreeSet::new(), ProposerPhase::Idle);
-        Proposer { me, instance, voters, own_value: own, ballot, highest_round: 0, attempts: 0, refused, phase }
+        Proposer {
+            me,
+            instance,
+            voters,
+            own_value: own,
+            ballot: PaxosBallot { round: 0, proposer: me },
+            highest_round: 0,
+            attempts: 0,
+            refused: BTreeSet::new(),
+            phase: ProposerPhase::Idle,
+            starts_in_round_zero: false,
+            has_earned_round_zero: false,
+        }
+    }
+
+    /// Makes the first attempt skip the prepare phase, if `right` is for this instance.
+    #[must_use]
+    pub fn with_round_zero(mut self, right: Option<RoundZero>) -> Self {
+        self.starts_in_round_zero = right.is_some_and(|right| right.instance == self.instance);
+        self
+    }
+
+    /// Returns the right to round zero of the next instance, if this proposer has earned it.
+    #[must_use]
+    pub fn into_round_zero(self) -> Option<RoundZero> {
+        self.has_earned_round_zero.then_some(RoundZero { instance: Epoch(self.instance.0 + 1) })
     }
 
     /// The nodes that its requests are sent to.
@@ -98,9 +136,12 @@ impl Proposer {
     #[must_use]
     pub fn start(&mut self) -> PaxosRequest {
         assert!(!matches!(self.phase, ProposerPhase::Finished), "a finished instance accepts no proposals");
+        self.attempts = self.attempts.saturating_add(1);
+        if self.starts_in_round_zero && self.attempts == 1 {
+            return self.start_accepting(None);
+        }
         self.highest_round = self.highest_round.saturating_add(1);
         self.ballot = PaxosBallot { round: self.highest_round, proposer: self.me };
-        self.attempts = self.attempts.saturating_add(1);
         self.refused.clear();
         self.phase = ProposerPhase::Preparing { promised: BTreeSet::new(), highest: None };
         PaxosRequest::Prepare(Prepare { instance: self.instance, ballot: self.ballot })
@@ -157,19 +198,29 @@ impl Proposer {
         if promised.len() < majority {
             return ProposerAction::Wait;
         }
-        let value = highest.take().map_or_else(|| self.own_value.clone(), |(_, value)| value);
-        self.phase = ProposerPhase::Accepting { value: value.clone(), accepted: BTreeSet::new() };
+        let found = highest.take().map(|(_, value)| value);
+        ProposerAction::Send(self.start_accepting(found))
+    }
+
+    /// Asks the voters to accept the value `found` under a lower ballot, or else this proposer's own.
+    fn start_accepting(&mut self, found: Option<PaxosValue>) -> PaxosRequest {
+        let is_first = found.is_none();
+        let value = found.unwrap_or_else(|| self.own_value.clone());
+        self.phase = ProposerPhase::Accepting { value: value.clone(), accepted: BTreeSet::new(), is_first };
         self.refused.clear();
-        ProposerAction::Send(PaxosRequest::Accept(Accept { instance: self.instance, ballot: self.ballot, value }))
+        PaxosRequest::Accept(Accept { instance: self.instance, ballot: self.ballot, value })
     }
 
     fn accepted(&mut self, from: NodeId) -> ProposerAction {
         let majority = self.majority();
-        let ProposerPhase::Accepting { value, accepted } = &mut self.phase else { return ProposerAction::Wait };
+        let ProposerPhase::Accepting { value, accepted, is_first } = &mut self.phase else {
+            return ProposerAction::Wait;
+        };
         accepted.insert(from);
         if accepted.len() < majority {
             return ProposerAction::Wait;
         }
+        self.has_earned_round_zero = *is_first;
         let decided = Decided { instance: self.instance, value: value.clone() };
         self.decided(&decided)
     }

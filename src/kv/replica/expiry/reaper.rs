@@ -21,7 +21,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::{Database, PartitionId, Slot};
+use annulus_base::types::{Database, PartitionId};
 use annulus_env::worker::{WorkState, Worker, WorkerField};
 use annulus_model::causality::{RecordView, reap};
 use annulus_storage::{ScanLimit, ScanRange};
@@ -122,6 +122,10 @@ impl Reaper {
 
     /// Returns the next sweep, if one is due among the partitions that one step may check.
     fn next_sweep(&mut self) -> Option<Sweep> {
+        // Expiry has to go on, because it frees space on a full disk.
+        if let Err(failure) = self.replica.record_dropped_flushes() {
+            tracing::debug!(%failure, "cannot record a finished flush in the ledger now");
+        }
         if let Some(unfinished) = self.replica.unfinished_flush() {
             let ranges = self.replica.database_ranges(&[unfinished.database]);
             return Some(Sweep { ranges, found: Vec::new(), until_ms: 0, target: SweepTarget::Flush(unfinished) });
@@ -302,13 +306,5 @@ impl Replica {
         let first = layout.first_slot(partition).0;
         let bound = |slot: u16| slot.to_be_bytes().to_vec();
         ScanRange { from: bound(first), to: bound(first + layout.slots_per_partition()) }
-    }
-
-    /// Returns the non-empty key ranges of `databases` in a partition.
-    fn nonempty_ranges_in(&self, partition: PartitionId, databases: &[Database]) -> Vec<ScanRange> {
-        let layout = self.options.layout;
-        let first = layout.first_slot(partition).0;
-        let slots = (first..first + layout.slots_per_partition()).map(Slot);
-        self.nonempty_ranges(slots, databases)
     }
 }

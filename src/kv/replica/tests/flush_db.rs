@@ -82,6 +82,28 @@ fn cluster_flush_removes_only_writes_up_to_its_time() {
     }
 }
 
+#[test]
+fn flush_stored_with_its_topology_is_not_finished_before_it_is_applied() {
+    for restarts in [false, true] {
+        let mut node = filled(1, &[0, 3]);
+        let time = node.replica.clock().hlc_now().successor();
+        node.ledger.update(|facts| facts.start_flush(Database(0), time)).expect("a sound disk");
+        node.reap();
+        assert!(!node.ledger.facts().flush(Database(0)).is_applied);
+        if restarts {
+            node = node.restart();
+        }
+        node.replica.apply_flushes([(Database(0), time)]).expect("a sound disk");
+        assert_eq!((visible(&node, 0), node.replica.has_flushed_data()), (0, restarts));
+        node.set(0, "k1", b"new");
+        node.sync();
+        let mut node = node.restart();
+        node.reap();
+        assert_eq!((visible(&node, 0), node.count(0), node.count(3)), (1, 1, 60));
+        assert!(node.ledger.facts().flush(Database(0)).is_applied);
+    }
+}
+
 /// Increments keys until `ends` is set, and checks that each counts up by one or restarts at one after a flush.
 fn count_up(node: &TestReplica, (writer, database): (usize, u8), flushes: &AtomicU64, ends: &AtomicBool) -> u64 {
     let keys: Vec<String> = (0..7).map(|index| format!("{writer}:{index}")).collect();

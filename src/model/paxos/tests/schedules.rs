@@ -324,3 +324,47 @@ fn back_off_grows_and_has_a_limit() {
     }
     assert_eq!(p.back_off(1 << 63), MAX_BACK_OFF / 2);
 }
+
+/// A proposer of `own` that has won the instance before, whose only voter it was.
+fn last_winner(schedule: &mut Schedule, own: &str) -> Proposer {
+    let instance = Epoch(INSTANCE.0 - 1);
+    let mut last = Proposer::new(node(3), instance, BTreeSet::from([node(3)]), value("last"));
+    let ballot = last.start().ballot();
+    let _ = last.receive(node(3), &PaxosResponse::Promise(Promise { instance, ballot, accepted: None }));
+    let _ = last.receive(node(3), &PaxosResponse::Accepted(Accepted { instance, ballot }));
+    schedule.proposer(3, own).with_round_zero(last.into_round_zero())
+}
+
+/// Every set of voters that round zero can reach before, between and after the phases of a rival, who may even propose
+/// the same value.
+#[test]
+fn round_zero_keeps_agreement_and_passes_to_at_most_one_proposer() {
+    for (arrivals, rivals_value) in (0..64_usize).flat_map(|arrivals| [(arrivals, "x"), (arrivals, "y")]) {
+        let at = |time: usize| Vec::from_iter((1..=3_usize).filter(|voter| (arrivals >> (2 * voter - 2)) & 3 == time));
+        let mut schedule = Schedule::new(3);
+        let mut winner = last_winner(&mut schedule, "x");
+        let mut rival = schedule.proposer(1, rivals_value);
+        let zero = winner.start();
+        assert!(matches!(zero, PaxosRequest::Accept(_)));
+        let _ = schedule.deliver(&mut winner, &zero, &at(0));
+        let prepare = rival.start();
+        let accept = sent(schedule.deliver(&mut rival, &prepare, &[1, 2]));
+        let _ = schedule.deliver(&mut winner, &zero, &at(1));
+        assert!(matches!(schedule.deliver(&mut rival, &accept, &[2, 3]), ProposerAction::Decided { .. }));
+        let _ = schedule.deliver(&mut winner, &zero, &at(2));
+        assert!(winner.into_round_zero().is_none() || rival.into_round_zero().is_none(), "{arrivals}");
+    }
+}
+
+#[test]
+fn round_zero_is_for_one_attempt_in_one_instance() {
+    let mut schedule = Schedule::new(3);
+    let mut winner = last_winner(&mut schedule, "x");
+    assert_eq!(winner.start().ballot().round, 0);
+    let prepare = winner.start();
+    let accept = sent(schedule.deliver(&mut winner, &prepare, &[1, 2]));
+    let _ = schedule.deliver(&mut winner, &accept, &[1, 2]);
+    let for_next_instance = winner.into_round_zero();
+    assert!(for_next_instance.is_some());
+    assert!(matches!(schedule.proposer(3, "y").with_round_zero(for_next_instance).start(), PaxosRequest::Prepare(_)));
+}
