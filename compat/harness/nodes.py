@@ -2,9 +2,11 @@
 
 import contextlib
 import pathlib
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Sequence
 
-from harness.servers import Annulus, Redis, Server, build_annulus
+from harness.resp import Connection
+from harness.servers import START_SECONDS, Annulus, Redis, Server, ServerFailed, build_annulus
 
 
 class Node(Annulus):
@@ -20,7 +22,7 @@ class Node(Annulus):
 
 
 @contextlib.contextmanager
-def running_nodes(directory: pathlib.Path, count: int, is_reference: bool) -> Iterator[list[Server]]:
+def running_nodes(directory: pathlib.Path, count: int, is_reference: bool, options: Sequence[str] = ()) -> Iterator[list[Server]]:
     """Runs `count` nodes until the block ends, or as the reference one real Redis that fsyncs before each reply."""
     if is_reference:
         nodes: list[Server] = [Redis(directory / "redis", "sync")]
@@ -30,6 +32,7 @@ def running_nodes(directory: pathlib.Path, count: int, is_reference: bool) -> It
         nodes = [founder, *(Node(directory / f"node-{number}", count, founder) for number in range(2, count + 1))]
     try:
         for node in nodes:
+            node.options += options
             node.launch()
         for node in nodes:
             node.wait_ready()
@@ -37,3 +40,15 @@ def running_nodes(directory: pathlib.Path, count: int, is_reference: bool) -> It
     finally:
         for node in nodes:
             node.kill()
+
+
+def wait_until_whole(nodes: list[Server]) -> None:
+    """Waits until each node has left the oldest protocol level, and can write to all replicas."""
+    deadline = time.monotonic() + START_SECONDS
+    for node in nodes:
+        with contextlib.closing(Connection(node.port)) as connection:
+            connection.call("CONSISTENCY", "WRITE", "ALL")
+            while b"cluster_protocol_level:1\r" in connection.call("INFO", "cluster")[1] or connection.call("SET", "whole", 1)[0] != "+":
+                if time.monotonic() > deadline:
+                    raise ServerFailed(f"the cluster was not whole within {START_SECONDS} s:\n{node.log_tail()}")
+                time.sleep(0.05)

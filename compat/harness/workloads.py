@@ -7,7 +7,8 @@ import threading
 import time
 
 from harness.report import expect
-from harness.resp import Connection
+from harness.resp import Connection, encode
+from harness.rivals import is_open, twice
 from harness.servers import Server
 
 # A multiple of the number of each client's kinds of step, so that every node gets all of them.
@@ -33,9 +34,10 @@ class Workload(threading.Thread):
     # The kinds of step, which are taken in turn.
     KINDS: tuple[str, ...] = ()
 
-    def __init__(self, nodes: list[Server]) -> None:
+    def __init__(self, nodes: list[Server], first_node: int = 0) -> None:
         super().__init__(daemon=True)
         self.nodes = nodes
+        self.first_node = first_node
         self.acknowledged: list[int] = []
         # Acknowledged steps by port and kind, and the last error by port.
         self.progress: collections.Counter[tuple[int, str]] = collections.Counter()
@@ -45,7 +47,7 @@ class Workload(threading.Thread):
     def run(self) -> None:
         """Takes numbered steps; after an error it goes on through the next node."""
         for turn in itertools.count():
-            port = self.nodes[turn % len(self.nodes)].port
+            port = self.nodes[(self.first_node + turn) % len(self.nodes)].port
             try:
                 with contextlib.closing(Connection(port)) as connection:
                     for number in range(turn * STEPS_PER_CONNECTION + 1, (turn + 1) * STEPS_PER_CONNECTION + 1):
@@ -206,3 +208,67 @@ class Transfers(Workload):
         debit, credit = map(int, Transactions.execute(connection, [("GET", key) for key in self.keys]))
         expect(debit + credit, 0, f"the sum of {self.keys}")
         expect(credit >= max(self.last_credit, len(self.acknowledged)), True, f"whether {credit} counts all acknowledged transfers")
+
+
+class Pushes(Workload):
+    """Pushes unique elements by every kind of transaction and by a mixed pipeline. Several of these clients share the lists.
+
+    All kinds push to one list, so they conflict whichever way they commit. Most also push to a second list of their kind.
+    RPUSH returns a position, so each reply can be checked against the lists.
+    """
+
+    SHARED = "load:{pushes}:all"
+    SECOND_LISTS = (None, "load:{pushes}:same-slot", "load:pushes:undeclared", "load:pushes:multi", "load:pushes:pipeline")
+    KINDS = ("script on one key", "script on two keys", "script with an undeclared key", "MULTI", "pipeline")
+    PUSH = "return redis.call('RPUSH', KEYS[1], ARGV[1])"
+    PUSH_TO_BOTH = f"redis.call('RPUSH', KEYS[2] or ARGV[2], ARGV[1]) {PUSH}"
+
+    def __init__(self, nodes: list[Server], first_node: int) -> None:
+        super().__init__(nodes, first_node)
+        # By list and element: its position, or `None` if it was refused. Unknown outcomes are left out.
+        self.positions: dict[str, dict[bytes, int | None]] = collections.defaultdict(dict)
+        self.stale_reads: list[str] = []
+
+    def step(self, connection: Connection, number: int) -> None:
+        """Pushes an element that starts with the index of its kind."""
+        index, kind = number % len(self.KINDS), self.kind(number)
+        second, element, own = self.SECOND_LISTS[index], f"{index}:{self.name}:{number}", f"load:pushes:{self.name}"
+        push = ("RPUSH", self.SHARED, element)
+        commands = {
+            "script on one key": [("EVAL", self.PUSH, 1, self.SHARED, element)],
+            "script on two keys": [("EVAL", self.PUSH_TO_BOTH, 2, self.SHARED, second, element)],
+            "script with an undeclared key": [("EVAL", self.PUSH_TO_BOTH, 1, self.SHARED, element, second)],
+            "MULTI": [("MULTI",), ("RPUSH", second, element), push, ("EXEC",)],
+            "pipeline": [("SET", f"{own}:{number}", element), ("EVAL", self.PUSH, 1, second, element), ("GETDEL", f"{own}:{number}"), push],
+        }[kind]
+        connection.send(b"".join(encode([str(word).encode() for word in command]) for command in commands))
+        replies = [connection.read()[1] for _ in commands]
+        if replies[-1][0] == "*":
+            replies = replies[-1][1]
+        self.record(self.SHARED, element, replies[-1])
+        if kind == "pipeline":
+            self.record(second, element, replies[1])
+        if errors := [value for reply_type, value in replies if reply_type == "-"]:
+            raise Refused(f"{kind}: {errors[0].decode()}")
+        if kind == "pipeline" and replies[2][1] != element.encode():
+            self.stale_reads.append(element)
+
+    def record(self, key: str, element: str, reply: tuple) -> None:
+        """Keeps what a reply says about the element."""
+        if not is_open(reply):
+            self.positions[key][element.encode()] = reply[1] if reply[0] == ":" else None
+
+    def check(self, connection: Connection) -> None:
+        """Each element is where its reply said and nowhere else, and transactions reached both lists in the same order."""
+        expect(self.stale_reads, [], "what pipelines wrote and did not read back")
+        keys = [self.SHARED, *filter(None, self.SECOND_LISTS)]
+        replies = Transactions.execute(connection, [("LRANGE", key, 0, -1) for key in keys])
+        lists = {key: [element for _, element in reply] for key, reply in zip(keys, replies, strict=True)}
+        for key, elements in lists.items():
+            expect(twice(elements), [], f"what is twice in {key}")
+            found = {element: position for position, element in enumerate(elements, 1)}
+            wrong = [(element, told, found.get(element)) for element, told in self.positions[key].items() if found.get(element) != told]
+            expect(wrong, [], f"what is not where its reply said in {key} (element, told, found)")
+        for index, (kind, key) in enumerate(zip(self.KINDS, self.SECOND_LISTS, strict=True)):
+            if key and kind != "pipeline":
+                expect(lists[key], [element for element in lists[self.SHARED] if element.startswith(b"%d:" % index)], key)
