@@ -14,9 +14,9 @@ function fail(error) {
   process.exit(1)
 }
 
-// Waits until one replica has fsynced all earlier writes of this connection.
+// Waits until one replica has fsynced all earlier writes of this connection, given `appendfsync always`.
 async function replicate(owner) {
-  if (waitsForReplica) await (await owner.client).call('WAITAOF', 1, 1, 0)
+  if (waitsForReplica) await (await owner.client).call('WAIT', 1, 0)
 }
 
 let [added, completed] = [0, 0]

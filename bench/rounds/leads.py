@@ -5,6 +5,7 @@ import statistics
 import subprocess
 import time
 
+from harness.callers import KINDS, calling
 from harness.resp import Connection
 from harness.servers import ServerFailed
 from rounds import load
@@ -13,6 +14,7 @@ from rounds.trios import AnnulusTrio
 # Each node leads some of them.
 COUNTERS = 60
 TAKEOVER_GOAL_MS = 10
+FAILOVER_GOAL_MS = 500
 MOVE = "redis.call('decr', KEYS[1]) return redis.call('incr', KEYS[2])"
 # What is told of a load, its connections, requests, the two keys, and their database. All keys of database 16 are in one slot.
 SCRIPTS = [
@@ -48,6 +50,19 @@ def take_over(trio: AnnulusTrio, number: int) -> dict[str, float]:
     return {"usual_ms": statistics.median(usual), "slowest_ms": max(after)}
 
 
+def fail_over(trio: AnnulusTrio, number: int) -> dict[str, dict[str, float]]:
+    """Kills a node while clients of the others have updates and transactions in flight. Returns the figures by kind of call."""
+    victim = trio.victim(number)
+    with calling(trio.ports(victim)[1:], KINDS) as callers:
+        victim.kill()
+    trio.mourn(victim)
+    by_kind = {kind: [caller for caller in callers if caller.kind == kind] for kind in KINDS}
+    return {
+        kind: {"slowest_ms": 1000 * max(caller.slowest_seconds for caller in some), "failed": sum(len(caller.errors) for caller in some)}
+        for kind, some in by_kind.items()
+    }
+
+
 def script(trio: AnnulusTrio, connections: int, requests: int, keys: tuple[str, str], database: int) -> dict[str, float] | None:
     """Rate and CPU of a script that changes two keys; `None` if the build refuses it, as older ones do across slots."""
     with contextlib.closing(Connection(trio.entry().port)) as connection:
@@ -78,6 +93,10 @@ def markdown(found: dict) -> str:
         (f"| the slowest of {COUNTERS} right after a node was killed, the ledger's syncs included; none fails "
          f"| **{statistics.median(slowest):.1f} ms** ({min(slowest):.1f} - {max(slowest):.1f}) | at most {TAKEOVER_GOAL_MS} ms: {verdict} |"),
     ]
+    for kind, rounds in found["failovers"].items():
+        worst, failed = max(one["slowest_ms"] for one in rounds), sum(one["failed"] for one in rounds)
+        goal = f"at most {FAILOVER_GOAL_MS} ms: {'met' if worst <= FAILOVER_GOAL_MS else 'missed'}"
+        lines.append(f"| the slowest {kind} of all rounds when a node is killed under load | {worst:.0f} ms; {failed} failed | {goal} |")
     for name, rounds in found["scripts"].items():
         figures = "refused" if None in rounds else f"{median(rounds, 'rate'):,.0f} a second, {median(rounds, 'cpu_us'):.0f} us of CPU"
         lines.append(f"| a script that changes two keys: {name} | {figures} |  |")

@@ -11,10 +11,10 @@ const waitsForReplica = process.argv[6] === 'wait'
 const ports = process.argv.slice(7).map(Number)
 const [waiting, active] = ['waiting', 'active'].map((name) => `{bench-${process.pid}}:${name}`)
 
-// WAITAOF is sent right behind the command, so it costs no round trip of its own.
+// WAIT is sent right behind the command, so it costs no round trip of its own.
 async function durably(client, ...command) {
   const replies = [client.call(...command)]
-  if (waitsForReplica) replies.push(client.call('WAITAOF', 1, 1, 0))
+  if (waitsForReplica) replies.push(client.call('WAIT', 1, 0))
   return (await Promise.all(replies))[0]
 }
 

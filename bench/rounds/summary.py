@@ -6,7 +6,7 @@ Every function takes all records by name and depends on nothing else, so the sam
 import re
 import statistics
 
-from rounds import chosen, consumers, engine_rows, nodes_table, plot, ycsb_table
+from rounds import application_rows, chosen, consumers, engine_rows, nodes_table, plot, ycsb_table
 from rounds.complexity import report as complexity
 
 Records = dict[str, dict]
@@ -69,7 +69,8 @@ def rate(value: float) -> str:
 def ratio(rounds: list[dict]) -> str:
     """The median and range of the per-round throughput ratios."""
     ratios = [one["ours"]["rate"] / one["peer"]["rate"] for one in rounds]
-    return f"{statistics.median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})"
+    digits = 2 if statistics.median(ratios) >= 0.1 else 3
+    return f"{statistics.median(ratios):.{digits}f} ({min(ratios):.{digits}f}-{max(ratios):.{digits}f})"
 
 
 def medians(record: dict, mode: str, load: str, figure: str) -> dict[str, float]:
@@ -156,6 +157,10 @@ def three_nodes(records: Records) -> str:
         ["Node killed: longest write pause", "`sync`", *(plot.short(gaps[store], "ms") if store in gaps else "" for store in stores)],
         ["Node killed: slowest INCR afterwards", "`sync`", plot.short(takeover, "ms"), *[""] * (len(stores) - 1)],
     ]
+    for kind, kills in leads.get("failovers", {}).items():
+        slowest, failed = max(one["slowest_ms"] for one in kills), sum(one["failed"] for one in kills)
+        figures = f"{plot.short(slowest, 'ms')}; {failed} failed in {len(kills)} kills"
+        rows.append([f"Node killed under load: slowest {kind}", "`sync`", figures, *[""] * (len(stores) - 1)])
     return markdown(["Ops/s, p99", "Durability", *stores], rows, 2)
 
 
@@ -169,6 +174,23 @@ def transactions(records: Records) -> str:
         logged = [one["bytes"] for one in rounds if "bytes" in one]
         rows.append([label, rate(per_second), f"{cpu_us:,.0f} us", f"{statistics.median(logged):,.0f}" if logged else ""])
     return markdown(["", "Per second", "CPU of all servers", "Bytes logged per node"], rows)
+
+
+def applications(records: Records) -> str:
+    """Each load of `bench/applications` beside what it is compared with, and the fsyncs of one client."""
+    record = records.get("applications", {"rows": {}, "fsyncs": {}})
+
+    def figures(row: dict, side: str) -> str:
+        per_second, cpu_us = (statistics.median(one[side][figure] for one in row["rounds"]) for figure in ("rate", "cpu_us"))
+        return f"{rate(per_second) if per_second >= 1000 else f'{per_second:.1f}'}, {cpu_us:,.0f} us"
+
+    rates = [[name, row["peer"], figures(row, "ours"), figures(row, "peer"), ratio(row["rounds"])] for name, row in record["rows"].items()]
+    fsyncs = [[name, f"{one['continuous']:.1f}", f"{one['paused']:.1f}"] for name, one in record["fsyncs"].items()]
+    tables = [
+        (["Calls/s, CPU per call", "Compared with", "Annulus", "The other", "Ratio"], rates, 2),
+        (["WAL fsyncs per call and node, one client", "Without pauses", "With pauses of 30 ms"], fsyncs, 1),
+    ]
+    return "\n".join(markdown(head, rows, labels) for head, rows, labels in tables if rows)
 
 
 def wakeups(records: Records) -> str:
@@ -262,7 +284,7 @@ def method(records: Records) -> str:
         "start": ("Cold restart", "bench/start"),
         "pressure": ("Compaction", "bench/pressure"),
         "cluster": ("Three nodes", "bench/cluster"),
-        "leads": ("Script, INCR failover", "bench/leads"),
+        "leads": ("Script, failover of updates and transactions", "bench/leads"),
         "jobs": ("Job queues", "bench/jobs"),
         "wakeups": ("Blocked clients", "bench/wakeups"),
         "types": ("Collections", records["types"]["command"]),
@@ -270,6 +292,8 @@ def method(records: Records) -> str:
         "engines": ("Engine", f"bench/engines/run{'' if scale == 1 else f' --scale {scale:g}'}"),
     }
     commands |= {"ycsb": ("More data than memory", "bench/ycsb")} if "ycsb" in records else {}
+    if "applications" in records:
+        commands["applications"] = ("Pipelines and transactions", records["applications"]["command"])
     machines = [records[name]["machine"] for name in commands]
     rows = [[label, f"`{command}`", date(records[name]["machine"])] for name, (label, command) in commands.items()]
     parts = records["moves"]["parts"].values()
@@ -290,6 +314,8 @@ def headline(records: Records) -> str:
     """The README's table, with loads that Annulus wins and loads that it loses."""
     redis, cluster = records["redis"], records["cluster"]
     resident = {bar.name: bar.median for bar in chosen.stored(records, "resident_mb", "", "MB").bars}
+    multi = records.get("applications", {}).get("rows", {}).get(application_rows.HEADLINE)
+    slowest = [one["slowest_ms"] for kills in records["leads"]["results"].get("failovers", {}).values() for one in kills]
     rows = [
         ("1 node: SET, fsync before each reply", medians(redis, "sync", "SET -P 1", "rate"), "/s"),
         ("1 node: GET, no pipeline", medians(redis, "everysec", "GET -P 1", "rate"), "/s"),
@@ -299,7 +325,9 @@ def headline(records: Records) -> str:
         ("1 node: resident memory, 5M keys (Annulus and Kvrocks keep them on disk)", resident, "MB"),
         ("3 nodes: SET, fsync before each reply", medians(cluster, "sync", "SET -P 1", "rate"), "/s"),
         ("3 nodes: SET, fsync every second", medians(cluster, "everysec", "SET -P 1", "rate"), "/s"),
+        ("3 nodes: MULTI of three writes, fsync before each reply", by_store({"Valkey": multi["rounds"]}, "rate") if multi else {}, "/s"),
         ("3 nodes: longest write pause when a node (etcd: the leader) is killed", medians(cluster, "kill", "SET while a node is killed", "gap_ms"), "ms"),
+        ("3 nodes: slowest update or transaction when another node is killed", {"Annulus": max(slowest)} if slowest else {}, "ms"),
     ]
     stores = [store for store in chosen.STORES if any(store in values for _, values, _ in rows)]
     cells = [[label, *(plot.short(values[store], unit) if store in values else "" for store in stores)] for label, values, unit in rows if values]
@@ -315,6 +343,7 @@ BLOCKS = {
     "ycsb": ycsb_table.block,
     "three-nodes": three_nodes,
     "transactions": transactions,
+    "applications": applications,
     "wakeups": wakeups,
     "consumers": consumers.summary,
     "complexity": complexity.summary,

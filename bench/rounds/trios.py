@@ -132,7 +132,7 @@ class ValkeyTrio(Trio):
     protocol = "resp-wait"
 
     def __init__(self, directory, durability):
-        primary = Valkey(directory / "0", durability)
+        primary = Valkey(directory / "0", durability, ["--repl-diskless-sync-delay", "0"])
         follow = ["--replicaof", "127.0.0.1", str(primary.port)]
         super().__init__([primary, *(Valkey(directory / str(number), durability, follow) for number in (1, 2))])
 
