@@ -21,7 +21,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::{Database, PartitionId};
+use annulus_base::types::PartitionId;
 use annulus_env::worker::{WorkState, Worker, WorkerField};
 use annulus_model::causality::{RecordView, reap};
 use annulus_storage::{ScanLimit, ScanRange};
