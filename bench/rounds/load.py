@@ -42,6 +42,8 @@ def client(name, *words):
 def fill(port, keys=KEYS, prefix=b"key:"):
     """Writes every key that the loads use."""
     connection = Connection(port, 120)
+    # Other servers answer with an error.
+    connection.call("CONSISTENCY", "ORDERING", "SLOT")
     for start in range(0, keys, 1000):
         count = min(1000, keys - start)
         connection.send(b"".join(encode((b"SET", prefix + b"%012d" % number, b"x" * VALUE_BYTES)) for number in range(start, start + count)))

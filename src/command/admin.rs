@@ -6,7 +6,7 @@
 //! Naming, parsing and storing settings is done in `config`, and gathering the status in `node`.
 
 use std::fmt;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::ExternalFuture;
@@ -99,6 +99,10 @@ pub(crate) struct Tunables {
     pub event_classes: AtomicU64,
     /// `tracking-table-max-keys`; 0 means no limit.
     pub tracking_max_keys: AtomicU64,
+    /// Whether `ordering` is `slot`.
+    pub orders_by_slot: AtomicBool,
+    /// `exactly-once-updates`.
+    pub exactly_once_updates: AtomicBool,
 }
 
 impl Tunables {

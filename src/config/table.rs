@@ -296,6 +296,22 @@ pub static SPECS: &[Spec] = &[
         "Default consistency level for writes. A connection can override it with CONSISTENCY.",
     ),
     Spec::new(
+        "ordering",
+        Kind::Choice(&["global", "slot"]),
+        "global",
+        "Where pipelined commands stay in order and MSET, MGET and DEL are atomic. global: among all keys, as on one \
+         Redis; slot: within a slot, as in Redis Cluster. A connection can override it with CONSISTENCY.",
+    )
+    .live(),
+    Spec::new(
+        "exactly-once-updates",
+        Kind::Choice(&["yes", "no"]),
+        "no",
+        "Whether single updates such as INCR and LPOP run as transactions. They are then slower, but get their reply \
+         instead of TIMEOUT when another node fails.",
+    )
+    .live(),
+    Spec::new(
         "cluster-mode",
         Kind::Choice(&["yes", "no"]),
         "yes",

@@ -270,6 +270,8 @@ impl NodeAdmin {
             (&self.tunables.tracking_max_keys, new.tracking_max_keys),
         ];
         pairs.into_iter().for_each(|(old, new)| old.store(new.into_inner(), Ordering::Relaxed));
+        self.tunables.orders_by_slot.store(new.orders_by_slot.into_inner(), Ordering::Relaxed);
+        self.tunables.exactly_once_updates.store(new.exactly_once_updates.into_inner(), Ordering::Relaxed);
         self.replica.changes().enable_events(settings.event_classes().is_enabled());
         self.tunables.reply_limit.replace(new.reply_limit);
         self.tunables.message_limit.replace(new.message_limit);
@@ -424,6 +426,8 @@ fn tunables(settings: &Settings) -> Tunables {
         message_limit: output_limit(limits.pubsub),
         event_classes: u64::from(settings.event_classes().0).into(),
         tracking_max_keys: settings.count("tracking-table-max-keys").into(),
+        orders_by_slot: (settings.text("ordering") == "slot").into(),
+        exactly_once_updates: (settings.text("exactly-once-updates") == "yes").into(),
     }
 }
 

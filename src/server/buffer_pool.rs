@@ -2,11 +2,13 @@
 //! pool of sets.
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::ops::Range;
 
 use annulus_base::types::{Database, Epoch, NodeNumber, Span};
 use annulus_kv::coordinator::{Batch, ConsistencyLevels, ForwardRetry};
 use annulus_kv::replica::Moment;
+use annulus_resp::Scanned;
 
 use crate::command::{CommandError, CommandFlags, ResolvedCommand};
 use crate::status::{CallMode, CommandCall};
@@ -97,6 +99,8 @@ pub(super) struct BufferSet {
     pub(super) input: Vec<u8>,
     /// Arguments of the batch's requests.
     pub(super) spans: Vec<Span>,
+    /// Requests that were scanned and wait for a later batch.
+    pub(super) scanned: VecDeque<Scanned>,
     /// The batch's requests.
     pub(super) entries: Vec<RequestEntry>,
     /// Their operations and outcomes.
@@ -121,6 +125,11 @@ impl BufferSet {
         self.entries.clear();
         self.slow.clear();
         (self.replies, self.batch_bytes) = (0, None);
+    }
+
+    /// Leaves the request that was just taken to the next batch.
+    pub(super) fn defer(&mut self, spans: Range<usize>) {
+        self.scanned.push_front(Scanned::Request(spans));
     }
 
     /// Returns the calls to record in the statistics for a range of requests.
@@ -152,6 +161,7 @@ impl BufferSet {
         let BufferSet {
             input,
             spans,
+            scanned,
             entries,
             batch,
             output,
@@ -168,10 +178,13 @@ impl BufferSet {
         input.clear();
         output.clear();
         spans.clear();
+        scanned.clear();
         entries.clear();
         long.clear();
         (*replies, *is_torn) = (0, false);
-        let of_entries = entries.capacity() * size_of::<RequestEntry>() + spans.capacity() * size_of::<Span>();
+        let of_entries = entries.capacity() * size_of::<RequestEntry>()
+            + spans.capacity() * size_of::<Span>()
+            + scanned.capacity() * size_of::<Scanned>();
         size_of::<BufferSet>() + input.capacity() + output.capacity() + of_entries + *of_batch
     }
 }

@@ -18,7 +18,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use annulus_env::{Clock, Stream, yield_to_ready};
@@ -33,6 +33,7 @@ use crate::server::buffer_pool::{BufferPool, BufferSet, READ_BYTES};
 use crate::server::cache_mode::CLIENT_THROTTLE;
 use crate::server::forward::ForwardBatcher;
 use crate::server::pause_detector::PauseDetector;
+use crate::server::pipeline::group::RunLimits;
 use crate::server::scripts::ScriptRuntime;
 use crate::server::time_slice::TimeSlice;
 use crate::server::unauthenticated::{self, PendingLogin};
@@ -135,8 +136,7 @@ pub(super) struct Connection {
     pub(super) reactor: Rc<Reactor>,
     pub(super) session: Session,
     pub(super) scanner: Scanner,
-    // A request that was scanned but must wait for the preceding batch.
-    pub(super) deferred: Option<std::ops::Range<usize>>,
+    pub(super) run_limits: RunLimits,
     // Time within the current batch spent sending replies or yielding to other connections.
     pub(super) waited: Duration,
     // Arrival time of the current batch, moved forward by the time the client took to read earlier replies.
@@ -160,7 +160,7 @@ impl Connection {
             reactor,
             session,
             scanner,
-            deferred: None,
+            run_limits: RunLimits::default(),
             waited: Duration::ZERO,
             arrived: Duration::ZERO,
             time_slice: TimeSlice::default(),
@@ -472,7 +472,20 @@ impl Connection {
 
     /// Reads the available input; is ready once the client has closed the connection.
     fn poll_closed(&mut self, work: &mut BufferSet, context: &mut Context<'_>) -> Poll<()> {
-        while !self.at_eof && work.input.len() < self.reactor.limits.query_bytes {
+        self.poll_input(work, usize::MAX, context)
+    }
+
+    /// Reads what has arrived of a long pipeline, until the input has `max_bytes`, so that more commands share a commit.
+    pub(super) fn read_ahead(&mut self, work: &mut BufferSet, max_bytes: usize) {
+        if work.input.len() >= READ_BYTES / 2 && !self.reactor.buffers.is_scarce() {
+            // The end of the stream is remembered, and the next wait for input registers its own waker.
+            _ = self.poll_input(work, max_bytes, &mut Context::from_waker(Waker::noop()));
+            self.update_share(work);
+        }
+    }
+
+    fn poll_input(&mut self, work: &mut BufferSet, max_bytes: usize, context: &mut Context<'_>) -> Poll<()> {
+        while !self.at_eof && work.input.len() < max_bytes.min(self.reactor.limits.query_bytes) {
             match poll_receive(&mut *self.stream, (&mut work.input, &self.scanner), context) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Ok(count)) => {

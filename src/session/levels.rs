@@ -6,6 +6,26 @@ use annulus_model::quorum::ConsistencyLevel;
 /// The consistency level of reads and writes unless the server or the connection sets another.
 pub(crate) const DEFAULT_LEVEL: ConsistencyLevel = ConsistencyLevel::Quorum;
 
+/// Among which keys a connection's commands take effect in order, and MSET and the like are atomic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CommandOrdering {
+    /// All keys, as on one Redis server.
+    Global,
+    /// Those of one slot, as in Redis Cluster.
+    Slot,
+}
+
+impl CommandOrdering {
+    /// The value of the setting `ordering`.
+    #[must_use]
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            CommandOrdering::Global => "global",
+            CommandOrdering::Slot => "slot",
+        }
+    }
+}
+
 /// Optional read and write consistency levels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LevelChoice {
@@ -85,6 +105,12 @@ impl SessionLevels {
     pub(crate) fn choose_next(&mut self, choice: LevelChoice) {
         self.next = choice;
         self.refresh();
+    }
+
+    /// Whether the next command has levels of its own.
+    #[must_use]
+    pub(crate) fn has_next(&self) -> bool {
+        self.next != LevelChoice::default()
     }
 
     /// Restores the server's defaults.

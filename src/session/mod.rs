@@ -15,7 +15,7 @@ mod txn_subscriptions;
 mod user;
 
 pub(crate) use fence::{FENCE_LEASE, SessionFence};
-pub(crate) use levels::{DEFAULT_LEVEL, LevelChoice, SessionLevels};
+pub(crate) use levels::{CommandOrdering, DEFAULT_LEVEL, LevelChoice, SessionLevels};
 pub(crate) use monitors::{CommandSource, Monitors, ScriptTrace, monitor_line};
 pub(crate) use pause::{PauseMode, PauseState};
 

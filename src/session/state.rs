@@ -10,7 +10,7 @@ use annulus_resp::AuthState;
 use smallvec::SmallVec;
 
 use crate::session::fence::SessionFence;
-use crate::session::levels::SessionLevels;
+use crate::session::levels::{CommandOrdering, SessionLevels};
 use crate::session::pubsub::{SubscriptionKind, Subscriptions};
 use crate::session::registry::Client;
 use crate::session::remote_subscribers::RemoteSubscribers;
@@ -101,6 +101,7 @@ pub(crate) struct SessionSettings {
     protocol: u8,
     replies: ReplyMode,
     levels: SessionLevels,
+    ordering: Option<CommandOrdering>,
 }
 
 /// The state of one connection, owned by the task that serves it.
@@ -123,6 +124,8 @@ pub(crate) struct Session {
     pub receipts: ReceiptLog,
     /// The consistency levels for commands.
     pub levels: SessionLevels,
+    /// Chosen by `CONSISTENCY ORDERING`. Otherwise the server's setting applies.
+    pub ordering: Option<CommandOrdering>,
     /// The distinct levels at which the connection has written since its last `WAIT`.
     pub write_levels: SmallVec<[ConsistencyLevel; 1]>,
     /// In a cluster, the writes that `WAIT` reports on.
@@ -160,6 +163,7 @@ impl Session {
             replies: ReplyMode::default(),
             queue: None,
             levels,
+            ordering: None,
             receipts: ReceiptLog::default(),
             write_levels: SmallVec::new(),
             writes: ClientWrites::default(),
@@ -246,7 +250,13 @@ impl Session {
     /// Returns the current settings, for [`Session::restore`].
     #[must_use]
     pub(crate) fn settings(&self) -> SessionSettings {
-        SessionSettings { database: self.database, protocol: self.protocol, replies: self.replies, levels: self.levels }
+        SessionSettings {
+            database: self.database,
+            protocol: self.protocol,
+            replies: self.replies,
+            levels: self.levels,
+            ordering: self.ordering,
+        }
     }
 
     /// Undoes any SELECT, HELLO, CLIENT REPLY and CONSISTENCY since `settings` were taken.
@@ -255,6 +265,7 @@ impl Session {
         self.set_protocol(settings.protocol);
         self.replies = settings.replies;
         self.levels = settings.levels;
+        self.ordering = settings.ordering;
     }
 
     /// Restores the state of a new connection (`RESET`), except for the library name.
@@ -263,6 +274,7 @@ impl Session {
         self.select(Database(0));
         self.set_protocol(2);
         self.levels.reset();
+        self.ordering = None;
         self.receipts.set_enabled(false);
         self.trust = trust;
         self.fence = None;

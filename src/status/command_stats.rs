@@ -40,6 +40,8 @@ pub(crate) struct Stats {
     errors: Mutex<BTreeMap<String, ErrorCount>>,
     hits: ResettableCounter,
     misses: ResettableCounter,
+    runs: ResettableCounter,
+    splits: ResettableCounter,
     denials: [ResettableCounter; DenialReason::ALL.len()],
     /// Client waits, indexed by family and then by level.
     waits: [[DurationHistogram; ConsistencyLevel::LABELS.len()]; CommandFamily::ALL.len()],
@@ -203,6 +205,8 @@ impl Stats {
             errors: Mutex::default(),
             hits: ResettableCounter::default(),
             misses: ResettableCounter::default(),
+            runs: ResettableCounter::default(),
+            splits: ResettableCounter::default(),
             denials: Default::default(),
             waits: Default::default(),
             commits: DurationHistogram::default(),
@@ -264,6 +268,24 @@ impl Stats {
     #[must_use]
     pub(crate) fn lookups(&self, period: StatsPeriod) -> LookupCounts {
         LookupCounts { hits: self.hits.in_period(period), misses: self.misses.in_period(period) }
+    }
+
+    /// Counts an attempt to execute pipelined commands as one transaction.
+    pub(crate) fn count_run(&self) {
+        self.runs.add(1);
+    }
+
+    pub(crate) fn runs(&self, period: StatsPeriod) -> u64 {
+        self.runs.in_period(period)
+    }
+
+    /// Counts a run that has failed without effect and is split.
+    pub(crate) fn count_split(&self) {
+        self.splits.add(1);
+    }
+
+    pub(crate) fn splits(&self, period: StatsPeriod) -> u64 {
+        self.splits.in_period(period)
     }
 
     /// Counts a batch that waited `waited` for durability.
@@ -371,7 +393,10 @@ impl Stats {
     pub(crate) fn reset(&self, totals: Totals) {
         *self.totals_at_reset.lock() = totals;
         *self.commits_at_reset.lock() = CommitWaits::from(self.commits.read());
-        [&self.hits, &self.misses].into_iter().chain(&self.denials).for_each(ResettableCounter::reset);
+        [&self.hits, &self.misses, &self.runs, &self.splits]
+            .into_iter()
+            .chain(&self.denials)
+            .for_each(ResettableCounter::reset);
         for stats in &self.commands {
             let pairs = stats.at_reset.all().into_iter().zip(stats.total.all());
             pairs.for_each(|(mark, total)| mark.store(total.load(Ordering::Relaxed), Ordering::Relaxed));

@@ -198,6 +198,8 @@ fn stats(report: &StatusReport<'_>, lines: &mut Lines) {
         ("commit_wait_usec", waits.nanoseconds / 1000),
         ("long_commands", report.long_commands),
         ("streamed_replies", report.streamed_replies as u64),
+        ("pipeline_runs", commands.runs(StatsPeriod::SinceReset)),
+        ("pipeline_splits", commands.splits(StatsPeriod::SinceReset)),
     ]);
     for (reason, name) in DenialReason::ALL.into_iter().zip(["auth", "cmd", "key", "channel"]) {
         lines.line(&format!("acl_access_denied_{name}"), commands.denials(reason, StatsPeriod::SinceReset));

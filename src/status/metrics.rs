@@ -29,6 +29,7 @@ impl StatusReport<'_> {
         connections(&mut board, status);
         notifications(&mut board, self);
         long_commands(&mut board, self);
+        pipelines(&mut board, self.stats);
         memory(&mut board, status);
         data(&mut board, status);
         log(&mut board, self.stats, &status.store);
@@ -118,6 +119,11 @@ fn connections(board: &mut MetricsSnapshot, status: &NodeStatus) {
 fn long_commands(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
     board.count(&metrics::LONG_COMMANDS, &[], report.long_commands);
     board.gauge(&metrics::STREAMED_REPLIES, &[], report.streamed_replies as f64);
+}
+
+fn pipelines(board: &mut MetricsSnapshot, stats: &Stats) {
+    board.count(&metrics::PIPELINE_RUNS, &[], stats.runs(StatsPeriod::SinceStart));
+    board.count(&metrics::PIPELINE_SPLITS, &[], stats.splits(StatsPeriod::SinceStart));
 }
 
 fn notifications(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {

@@ -33,6 +33,9 @@ fn replies_are_suppressed_inside_transactions() {
 fn reply_mode_and_protocol_change_inside_transactions_in_a_cluster() {
     for node in &connected_cluster(&[]) {
         check_transactions(node);
+        let lines =
+            ["CLIENT REPLY SKIP", "MSET b 1 c 2", "INCR b", "CLIENT REPLY OFF", "INCR b", "INCR c", "RESET", "DEL b c"];
+        check(node, &lines, ":2\r\n+RESET\r\n:2\r\n+OK\r\n");
         let mut client = node.connect();
         client.send_bytes(
             b"MULTI\r\nHELLO 3 AUTH no body\r\nGET x\r\nHELLO 3 SETNAME me\r\nGET y\r\nEXEC\r\nGET z\r\nQUIT\r\n",

@@ -139,6 +139,7 @@ fn wait_asks_the_replicas_of_keys_that_the_node_does_not_store() {
     nodes[2].signal(Signal::KILL);
     nodes[2].wait_until_it_ends();
     nodes[0].connect().until("WAIT 1 1", 0);
+    client.check(&[("CONSISTENCY ORDERING SLOT", OK)]);
     client.check(&[(&format!("MSET {} v", keys.join(" v ")), OK), ("WAITAOF 1 1 0", "*2\r\n:1\r\n:1\r\n")]);
     client.check(&[("WAIT 1 0", ":1\r\n"), ("WAITAOF 1 1 0", "*2\r\n:1\r\n:1\r\n")]);
 }

@@ -40,6 +40,8 @@ def write(port: int, numbers: range, keys: int) -> None:
     """Writes the keys of `numbers`, some pipelines at a time."""
     pool = random.Random(numbers.start).randbytes(pressure.POOL_BYTES + pressure.VALUE_BYTES)
     connections, together = [Connection(port, 120) for _ in range(CONNECTIONS)], PIPELINE * CONNECTIONS
+    for connection in connections:
+        connection.call("CONSISTENCY", "ORDERING", "SLOT")
     for first in range(0, len(numbers), together):
         left, refused = list(numbers[first : first + together]), 0
         while left := send(connections, left, (keys, pool)):

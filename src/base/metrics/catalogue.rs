@@ -94,6 +94,16 @@ topics! {
             &[],
             "Replies that are being streamed from this node's snapshots of large collections."
         );
+        PIPELINE_RUNS = counter(
+            "annulus_pipeline_runs_total",
+            &[],
+            "Transactions started for pipelined commands, for MSET and the like, and for exactly-once updates."
+        );
+        PIPELINE_SPLITS = counter(
+            "annulus_pipeline_splits_total",
+            &[],
+            "Transactions of pipelined commands that failed without effect and were split."
+        );
         SENT_BYTES = counter("annulus_sent_bytes_total", &[], "Bytes sent to clients.");
     }
     "Commands" {

@@ -1,7 +1,7 @@
 //! The connections of an import to a server.
 //!
-//! A node runs the RESTOREs of one connection one after the other, and each waits for the disks of a majority. So a
-//! batch with many is spread over several connections.
+//! At protocol level 1, a node runs the RESTOREs of one connection one after the other, and each waits for the disks of a
+//! majority. So a batch with many is spread over several connections.
 
 use std::io;
 use std::time::Duration;
@@ -33,6 +33,8 @@ pub(super) struct Connections {
     addresses: Vec<String>,
     access: Access,
     fails_over: bool,
+    /// Whether the server is the node that is written to.
+    is_target: bool,
     fence: Option<Fence>,
     open: Vec<Connection>,
 }
@@ -49,9 +51,17 @@ impl Connections {
             addresses: vec![address.to_owned()],
             access: access.clone(),
             fails_over: false,
+            is_target: false,
             fence: None,
             open,
         })
+    }
+
+    pub(super) async fn open_target(address: &str, access: &Access) -> io::Result<Connections> {
+        let mut connections = Connections::open(address, access).await?;
+        connections.is_target = true;
+        connections.open[0].order_by_slot().await?;
+        Ok(connections)
     }
 
     /// Opens connections that outlive their node. When one breaks, its requests are answered with `TIMEOUT`, and the
@@ -59,6 +69,7 @@ impl Connections {
     pub(super) async fn open_with_failover(address: &str, access: &Access) -> io::Result<Connections> {
         let mut first = Connection::open(address, access).await?;
         first.use_quorums().await?;
+        first.order_by_slot().await?;
         // A node that presents itself as a standalone server names no members.
         let slots = first.send(&encode_request(&[b"CLUSTER", b"SLOTS"]), 1).await?;
         let primaries = slots.first().and_then(|slots| parse_slots(slots, address)).unwrap_or_default();
@@ -68,7 +79,14 @@ impl Connections {
                 addresses.push(member);
             }
         }
-        Ok(Connections { addresses, access: access.clone(), fails_over: true, fence: None, open: vec![first] })
+        Ok(Connections {
+            addresses,
+            access: access.clone(),
+            fails_over: true,
+            is_target: true,
+            fence: None,
+            open: vec![first],
+        })
     }
 
     /// Returns independent connections to the same nodes, which are opened when needed.
@@ -159,6 +177,9 @@ impl Connections {
             if self.fails_over {
                 connection.use_quorums().await?;
             }
+            if self.is_target {
+                connection.order_by_slot().await?;
+            }
             if let Some(requests) = self.fence.as_ref().map(Fence::requests) {
                 Fence::check_replies(&connection.send(&requests.concat(), requests.len()).await?)?;
             }
@@ -188,6 +209,11 @@ impl Connection {
     async fn open(address: &str, access: &Access) -> io::Result<Connection> {
         let connected = timeout(CONNECT_TIMEOUT, NodeClient::connect_with(address, access)).await;
         Ok(Connection { client: connected.map_err(|_| timed_out())??, database: 0 })
+    }
+
+    /// Lets the node write different keys concurrently. That affects only speed, so the error of an earlier release is ignored.
+    async fn order_by_slot(&mut self) -> io::Result<()> {
+        self.send(&encode_request(&[b"CONSISTENCY", b"ORDERING", b"SLOT"]), 1).await.map(drop)
     }
 
     async fn use_quorums(&mut self) -> io::Result<()> {

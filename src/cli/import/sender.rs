@@ -71,7 +71,7 @@ pub(in crate::cli) struct KeySender {
 
 impl KeySender {
     pub(in crate::cli) async fn connect(address: &str, access: &Access) -> io::Result<KeySender> {
-        Connections::open(address, access).await.map(KeySender::new)
+        Connections::open_target(address, access).await.map(KeySender::new)
     }
 
     pub(super) fn new(connections: Connections) -> KeySender {

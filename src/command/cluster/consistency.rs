@@ -1,4 +1,4 @@
-//! CONSISTENCY: sets a connection's read and write consistency levels, and checks each command against them.
+//! CONSISTENCY: sets a connection's read and write consistency levels and its ordering, and checks each command against the levels.
 //!
 //! A choice takes effect during planning, so it applies to the following commands of a pipeline. A connection that has
 //! chosen nothing pays one flag test per command.
@@ -8,6 +8,7 @@
 //! most replicas that a key may ever have.
 
 use std::borrow::Cow;
+use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Args, NodeNumber, PartitionId};
 use annulus_kv::coordinator::ConsistencyLevels;
@@ -21,7 +22,7 @@ use crate::command::context::{FinishContext, FinishResult, PlanContext, Services
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, PlanFn};
-use crate::session::{LevelChoice, Session};
+use crate::session::{CommandOrdering, LevelChoice, Session};
 use crate::status::NodeIdentity;
 
 const QUICK: CommandFlags =
@@ -60,7 +61,15 @@ static SUBCOMMANDS: &[Command] = &[
         (plan_next, finish_ok),
         "Sets the levels for the next command on keys. Sent before MULTI, it applies to the whole transaction.",
     ),
-    sub("default", 2, QUICK, (plan_default, finish_ok), "Restores the server's default levels."),
+    sub(
+        "ordering [GLOBAL | SLOT]",
+        -2,
+        COLD,
+        (plan_ordering, finish_ordering),
+        "Sets or returns where this connection's commands stay in order and MSET, MGET and DEL are atomic: among all \
+         keys, or within a slot.",
+    ),
+    sub("default", 2, QUICK, (plan_default, finish_ok), "Restores the server's default levels and ordering."),
     sub(
         "last",
         2,
@@ -130,7 +139,37 @@ fn plan_next(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 
 fn plan_default(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
     planning.session.levels.reset();
+    planning.session.ordering = None;
     Ok(())
+}
+
+fn plan_ordering(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    planning.session.ordering = match args.count() {
+        2 => return Ok(()),
+        3 if is_word(args.get(2), "GLOBAL") => Some(CommandOrdering::Global),
+        3 if is_word(args.get(2), "SLOT") => Some(CommandOrdering::Slot),
+        _ => return Err(CommandError::SYNTAX),
+    };
+    Ok(())
+}
+
+fn finish_ordering(finishing: &mut FinishContext<'_>) -> FinishResult {
+    if finishing.args.count() > 2 {
+        return finishing.ok();
+    }
+    let ordering = finishing.services.ordering(finishing.session);
+    finishing.reply.bulk(ordering.name().as_bytes());
+    FinishResult::Done
+}
+
+impl Services {
+    /// The ordering that the connection has chosen, or else the server's.
+    pub(crate) fn ordering(&self, session: &Session) -> CommandOrdering {
+        session.ordering.unwrap_or_else(|| match self.admin.tunables().orders_by_slot.load(Ordering::Relaxed) {
+            true => CommandOrdering::Slot,
+            false => CommandOrdering::Global,
+        })
+    }
 }
 
 /// Parses `READ level` and `WRITE level`, in any order and each at most once.

@@ -17,7 +17,7 @@ pub(super) mod wait;
 
 use annulus_base::types::{Args, Database};
 use annulus_kv::coordinator::{BatchPlan, PhaseState};
-use annulus_kv::replica::{Action, Existed, Operand, Outcome};
+use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Existed, Inputs, Operand, Outcome, Params, Reach};
 
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::Result;
@@ -85,8 +85,29 @@ fn plan_part(batch: &mut BatchPlan, args: Args<'_>, (database, action): (Databas
 }
 
 fn plan_delete(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    plan_each(planning, args, Action::Delete);
+    let action = if args.count() == 2 { delete_action(planning) } else { Action::Delete };
+    plan_each(planning, args, action);
     Ok(())
+}
+
+/// The action that deletes a command's only key. At a quorum level it is an update, because two concurrent plain deletes
+/// could both count the key.
+pub(super) fn delete_action(planning: &PlanContext<'_>) -> Action {
+    let is_update = planning.services.coordinator.cluster().is_some_and(|cluster| {
+        !planning.is_isolated
+            && planning.batch.levels(planning.batch.len()).write.is_global_quorum()
+            && cluster.members().has_latest_level()
+    });
+    match is_update {
+        true => Action::Change(remove, Params { kind: None, reach: Reach::Nothing, ..Params::default() }),
+        false => Action::Delete,
+    }
+}
+
+/// Answers OK if there was a value. Expired values and the siblings that they hide are removed too.
+fn remove(current: Option<Current<'_>>, _: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
+    draft.answer = if current.is_some() { Answer::Ok } else { Answer::Nil };
+    Effect::Remove
 }
 
 fn plan_lookup(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
@@ -123,7 +144,9 @@ fn reply_count(
 }
 
 fn finish_deleted(finishing: &mut FinishContext<'_>) -> FinishResult {
-    reply_count(finishing, Action::Delete, |outcome| matches!(outcome, Outcome::Deleted(Existed::Yes)))
+    reply_count(finishing, Action::Delete, |outcome| {
+        matches!(outcome, Outcome::Deleted(Existed::Yes) | Outcome::Changed(Answer::Ok))
+    })
 }
 
 fn finish_present(finishing: &mut FinishContext<'_>) -> FinishResult {

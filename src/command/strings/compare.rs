@@ -7,6 +7,7 @@ use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Existed, Input
 use crate::command::arguments::is_word;
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
+use crate::command::keys::delete_action;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 const DELETE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::FAST);
@@ -36,7 +37,8 @@ fn plan_delifeq(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 fn plan_delex(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let wanted = match args.count() {
         2 => {
-            planning.push_op(args, 1, Action::Delete);
+            let action = delete_action(planning);
+            planning.push_op(args, 1, action);
             return Ok(());
         }
         4 if is_word(args.get(2), "IFEQ") => EQUAL,

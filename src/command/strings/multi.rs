@@ -4,8 +4,8 @@
 //! keys. It then writes the values it has to the reply and continues with the next part, so a command on thousands of
 //! long values keeps few of them in memory. Only each part is atomic in that case.
 //!
-//! MSETNX runs under the locks of all its keys, and on a standalone node so does MSET. In a cluster, MGET and MSET work
-//! key by key.
+//! MSETNX runs under the locks of all its keys, and on a standalone node so does MSET. In a cluster, the connection's
+//! ordering decides whether MGET and MSET are transactions (`server/pipeline/group.rs`).
 //!
 //! Invariant: an oversized pair is detected before any pair is written.
 //!

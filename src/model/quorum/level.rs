@@ -71,6 +71,12 @@ impl ConsistencyLevel {
         matches!(self, Quorum | LocalQuorum | LocalQuorumOf(_) | EachQuorum | All)
     }
 
+    /// Whether this level is `QUORUM` or stronger, and so involves more than the local data centre.
+    #[must_use]
+    pub fn is_global_quorum(self) -> bool {
+        matches!(self, ConsistencyLevel::Quorum | ConsistencyLevel::EachQuorum | ConsistencyLevel::All)
+    }
+
     /// The level to use when `node` forwards a client's command: local levels refer to the data centre of `node`.
     #[must_use]
     pub fn for_client_of(self, node: NodeNumber) -> ConsistencyLevel {

@@ -1,8 +1,7 @@
-//! Parallel forwarding: consecutive calls of one command on different keys, such as a pipeline of INCR, HSET or GET, run on several
-//! nodes at once.
+//! Parallel forwarding: the commands of a batch run on several nodes at once. Those on different keys are in one batch only if
+//! they need no order (`pipeline/order.rs`).
 //!
-//! Invariant: commands on one key take effect in order. A command that removes data, and so may release something, joins no group.
-//! Different commands on different keys are never in one batch (`pipeline/order.rs`).
+//! Invariant: commands on one key take effect in order.
 //!
 //! Invariant: each target gets one message, which bounds the replies buffered here. Commands left without a reply, because it did not
 //! fit or because an earlier command was redirected, run later in pipeline order.
@@ -17,7 +16,6 @@ use foldhash::fast::FixedState;
 use futures_util::future::{join, join_all};
 use tokio::time::Instant;
 
-use crate::command::{CommandFlags, ResolvedCommand};
 use crate::server::buffer_pool::{BufferSet, ForwardRoute, RequestEntry, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed};
 use crate::server::forward::long::stale_stream;
@@ -44,22 +42,11 @@ enum Assignment {
     Remote(usize),
 }
 
-/// Whether a command may remove data. In Redis these are the writes that are allowed when memory is full.
-fn may_remove(ResolvedCommand { command, .. }: ResolvedCommand, args: Args<'_>) -> bool {
-    let has_positive_ttl = || args.get(2).first().is_some_and(|digit| (b'1'..=b'9').contains(digit));
-    match command.name {
-        "expire" | "pexpire" if args.count() > 2 => !has_positive_ttl(),
-        "persist" => false,
-        _ => command.flags.has(CommandFlags::WRITE) && !command.flags.has(CommandFlags::DENYOOM),
-    }
-}
-
 impl ParallelGroup {
     /// The longest group that starts at the command `first`; `None` unless it has several targets.
     pub(super) fn starting_at(work: &BufferSet, first: usize) -> Option<ParallelGroup> {
         let is_forwarded = |entry: &RequestEntry| matches!(entry.step, RequestStep::Forward(..));
         let rest = work.entries.get(first..)?;
-        let head = rest.first()?.step.command()?;
         if rest.len() < 2 || work.batch.receipt().is_some() || !rest.iter().any(is_forwarded) {
             return None;
         }
@@ -75,8 +62,7 @@ impl ParallelGroup {
             let Some(database) = work.database_of(entry) else { break };
             let mut slots = resolved.command.key_indexes(args).map(|key| slot_of(database, args.get(key)));
             let (Some(slot), None) = (slots.next(), slots.next()) else { break };
-            let may_join = resolved.index == head.index;
-            if !may_join || may_remove(resolved, args) || *assigned.entry(slot).or_insert(assignment) != assignment {
+            if *assigned.entry(slot).or_insert(assignment) != assignment {
                 break;
             }
             match assignment {

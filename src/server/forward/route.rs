@@ -34,7 +34,7 @@ impl Connection {
         if coordinator.is_standalone() || *counter > 0 || is_unbatched {
             return RequestStep::Finish(resolved);
         }
-        if keys.last != keys.first {
+        if keys.last != keys.first && !work.batch.is_update(first) {
             return self.admit_multi_key(work, first, resolved, spans);
         }
         let as_of = coordinator.epoch();

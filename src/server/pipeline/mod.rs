@@ -6,16 +6,19 @@
 //! end (`durable.rs`). Records are prefetched a few commands ahead, because a pipelined command otherwise spends most of
 //! its time on CPU cache misses.
 //!
-//! In a cluster, a batch also ends before a command that could overtake an earlier one (`order.rs`).
+//! In a cluster, `group.rs` decides where a batch ends, and which requests execute as one transaction instead.
 
 pub(crate) mod command;
 pub(crate) mod durable;
+pub(crate) mod group;
 pub(crate) mod long;
+mod lookahead;
 mod order;
 mod partial;
 mod pause;
 pub(crate) mod prefetch;
 pub(crate) mod receipts;
+mod run;
 pub(crate) mod stats;
 mod tracking;
 pub(crate) mod unbatched;
@@ -31,7 +34,8 @@ use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed};
 use crate::server::pipeline::command::{ExecContext, RunningCommand, protocol_of};
 use crate::server::pipeline::durable::ExecutedBatch;
-use crate::server::pipeline::order::BatchOrder;
+use crate::server::pipeline::group::RequestGroup;
+use crate::server::pipeline::lookahead::Run;
 use crate::server::pipeline::receipts::last_keyed_command;
 use crate::server::pipeline::stats::LapTimer;
 use crate::server::time_slice::COMMANDS_PER_CLOCK_CHECK;
@@ -57,6 +61,8 @@ enum Gathered {
     Batch,
     /// A command whose keys are locked together, or `EXEC`.
     Atomic(ResolvedCommand, std::ops::Range<usize>),
+    /// Requests that execute as one transaction.
+    Run(Box<Run>),
     /// `WAIT` or `WAITAOF`.
     Wait(ResolvedCommand, std::ops::Range<usize>),
 }
@@ -97,6 +103,7 @@ fn writes(gathered: &Gathered, work: &BufferSet) -> bool {
         Gathered::Nothing | Gathered::Held | Gathered::Wait(..) => false,
         Gathered::Batch => work.entries.iter().filter_map(|entry| entry.step.command()).any(may_write),
         Gathered::Atomic(resolved, _) => may_write(*resolved),
+        Gathered::Run(run) => run.commands().any(|request| may_write(request.resolved)),
     }
 }
 
@@ -119,15 +126,12 @@ impl Connection {
             return Err(ConnectionClosed);
         }
         if self.session.receipts.is_enabled() {
-            match &gathered {
-                Gathered::Nothing | Gathered::Held | Gathered::Wait(..) => {}
-                Gathered::Batch => self.begin_batch_receipt(work),
-                Gathered::Atomic(resolved, spans) => self.begin_atomic_receipt(work, *resolved, spans.start),
-            }
+            self.begin_gathered_receipt(work, &gathered);
         }
         let is_tracked =
             self.reactor.services.tracking.is_used() && !matches!(gathered, Gathered::Nothing | Gathered::Held);
         let tracked = is_tracked.then(|| self.begin_tracking(work, &gathered));
+        let is_run = matches!(gathered, Gathered::Run(_));
         match gathered {
             Gathered::Nothing => {
                 self.drop_consumed(work);
@@ -135,6 +139,7 @@ impl Connection {
             }
             Gathered::Held => return Box::pin(self.wait_out_pause(work)).await.map(Some),
             Gathered::Batch => self.run_batch(work).await?,
+            Gathered::Run(mut run) => Box::pin(self.execute_run(work, &mut run)).await?,
             Gathered::Wait(resolved, spans) => Box::pin(self.run_wait(work, resolved, spans)).await?,
             Gathered::Atomic(resolved, spans) if resolved.command.flags.has(CommandFlags::BLOCKING) => {
                 Box::pin(self.run_blocking(work, resolved, spans)).await?;
@@ -160,8 +165,8 @@ impl Connection {
         }
         let at = self.reactor.clock.monotonic();
         self.end_lap(work, &mut laps, at);
-        self.record_batch(work);
-        if self.deferred.is_none() {
+        self.record_batch(work, is_run);
+        if work.scanned.is_empty() {
             self.drop_consumed(work);
         }
         Ok(Some(ExecutedBatch { finished_at: at, share_ns: laps.share_ns() }))
@@ -204,9 +209,15 @@ impl Connection {
 
     /// Scans and plans requests until the batch is full or no complete request is left.
     fn gather(&mut self, work: &mut BufferSet, max_commands: usize) -> Gathered {
+        let max_commands = match self.reactor.services.coordinator.is_standalone() {
+            true => max_commands,
+            false => match self.next_group(work, max_commands) {
+                RequestGroup::Batch(count) => count,
+                RequestGroup::Run(run) => return Gathered::Run(run),
+            },
+        };
         let before = self.scanner.consumed();
-        let mut order = self.reactor.services.coordinator.cluster().map(|_| BatchOrder::default());
-        loop {
+        while work.entries.len() < max_commands {
             let spans = match self.next_request(work) {
                 Some(Ok(spans)) => spans,
                 Some(Err(error)) => {
@@ -221,7 +232,7 @@ impl Connection {
                 && resolved.command.is_unbatched(spans.len(), || !self.reactor.services.coordinator.is_standalone())
             {
                 if !work.entries.is_empty() {
-                    self.deferred = Some(spans);
+                    work.defer(spans);
                     break;
                 }
                 if resolved.command.flags.has(CommandFlags::ATOMIC)
@@ -235,15 +246,8 @@ impl Connection {
                 self.plan(work, spans, step);
                 break;
             }
-            if let Some(order) = &mut order
-                && let RequestStep::Finish(resolved) = step
-                && !order.admit(resolved, args)
-            {
-                self.deferred = Some(spans);
-                break;
-            }
             self.plan(work, spans, step);
-            let full = work.entries.len() >= max_commands || self.scanner.consumed() - before >= MAX_BATCH_BYTES;
+            let full = self.scanner.consumed() - before >= MAX_BATCH_BYTES;
             if full || !self.session.is_authenticated() || self.session.closing {
                 break;
             }
@@ -257,14 +261,15 @@ impl Connection {
         &mut self,
         work: &mut BufferSet,
     ) -> Option<Result<std::ops::Range<usize>, CommandError>> {
-        if let Some(held) = self.deferred.take() {
-            return Some(Ok(held));
-        }
         if self.session.closing {
             return None;
         }
         self.scanner.set_auth(self.session.trust);
-        match self.scanner.next(&mut work.input, &mut work.spans) {
+        let scanned = match work.scanned.pop_front() {
+            Some(scanned) => Ok(scanned),
+            None => self.scanner.next(&mut work.input, &mut work.spans),
+        };
+        match scanned {
             Ok(Scanned::Request(spans)) => Some(Ok(spans)),
             // No valid login is this large.
             Ok(Scanned::TooLarge(_)) if !self.session.is_authenticated() => Some(Err(NO_AUTH)),

@@ -1,4 +1,4 @@
-//! Errors of commands that write key by key, such as MSET and DEL in a cluster.
+//! Errors of commands that write key by key, such as MSET and DEL at a weak level or under `ordering slot`.
 //!
 //! Invariant: `UNAVAILABLE`, `BUSY` and "not executed" mean that the command has changed no key. It is refused before its
 //! first write if a key is known to be unavailable. If one fails later, the error is a `TIMEOUT`.

@@ -10,6 +10,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use annulus_base::types::Args;
+use annulus_resp::Scanned;
 use tokio::time::sleep;
 
 use crate::command::{Command, CommandFlags, resolve};
@@ -56,14 +57,15 @@ impl Connection {
                 return Gathered::Batch;
             }
         };
-        self.deferred = Some(spans);
+        work.defer(spans);
         if self.hold_time(work).is_some() { Gathered::Held } else { self.gather(work, 1) }
     }
 
     /// Returns how long the deferred request has to wait, if it does.
     fn hold_time(&self, work: &BufferSet) -> Option<Duration> {
         let (mode, left) = self.reactor.services.client_pause()?;
-        let args = Args::new(&work.input, &work.spans[self.deferred.clone()?]);
+        let Scanned::Request(spans) = work.scanned.front()? else { return None };
+        let args = Args::new(&work.input, &work.spans[spans.clone()]);
         let resolved = resolve(args).ok().filter(|_| self.session.is_authenticated())?;
         let command = resolved.command;
         let is_held = match (mode, &self.session.queue) {

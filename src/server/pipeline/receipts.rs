@@ -6,6 +6,7 @@ use annulus_kv::coordinator::{ExecMode, Receipt};
 use crate::command::{CommandFlags, KeyRange, ResolvedCommand};
 use crate::server::buffer_pool::{BufferSet, ForwardRoute};
 use crate::server::connection::{Connection, ConnectionClosed};
+use crate::server::pipeline::Gathered;
 use crate::server::pipeline::command::ParsedCommand;
 
 /// Returns the index of the last command in the batch that has keys.
@@ -37,12 +38,18 @@ impl Connection {
         self.begin_receipt(work, first, name);
     }
 
-    /// Starts a receipt for an atomic command whose name is the argument at index `name`. An `EXEC` without `MULTI`
-    /// gets none.
+    /// Starts a receipt for the gathered requests. An `EXEC` without `MULTI` gets none.
     #[cold]
-    pub(crate) fn begin_atomic_receipt(&mut self, work: &mut BufferSet, resolved: ResolvedCommand, name: usize) {
-        if self.session.queue.is_some() || !resolved.command.flags.has(CommandFlags::RUNS_QUEUE) {
-            self.begin_receipt(work, 0, name);
+    pub(super) fn begin_gathered_receipt(&mut self, work: &mut BufferSet, gathered: &Gathered) {
+        match gathered {
+            Gathered::Batch => self.begin_batch_receipt(work),
+            Gathered::Run(run) => self.begin_receipt(work, 0, run.requests[0].spans.start),
+            Gathered::Atomic(resolved, spans)
+                if self.session.queue.is_some() || !resolved.command.flags.has(CommandFlags::RUNS_QUEUE) =>
+            {
+                self.begin_receipt(work, 0, spans.start);
+            }
+            Gathered::Atomic(..) | Gathered::Nothing | Gathered::Held | Gathered::Wait(..) => {}
         }
     }
 

@@ -115,13 +115,14 @@ impl Connection {
         }
     }
 
-    /// Records the batch's effects, except for its calls, which are counted when their replies are ready.
+    /// Records the batch's effects, except for its calls, which are counted when their replies are ready. A run has
+    /// already been shown to MONITOR clients.
     #[inline]
-    pub(crate) fn record_batch(&mut self, work: &BufferSet) {
+    pub(crate) fn record_batch(&mut self, work: &BufferSet, is_run: bool) {
         let services = &self.reactor.services;
         // A monitor also sets the write notification flag, which is cheaper to check because it is already in the CPU
         // cache.
-        if services.coordinator.replica().waiting().has_observers() && services.monitors.is_active() {
+        if services.coordinator.replica().waiting().has_observers() && services.monitors.is_active() && !is_run {
             self.feed_monitors(work);
         }
         let client = &self.session.client;

@@ -56,6 +56,12 @@ impl Connection {
             }
             collector.end_command(args_at(spans));
         }
+        if let Gathered::Run(run) = gathered {
+            for request in run.commands() {
+                collector.add(request.resolved.command, args_at(&request.spans), false);
+                collector.end_command(args_at(&request.spans));
+            }
+        }
         for entry in &work.entries {
             if let RequestStep::Finish(resolved) | RequestStep::Forward(resolved, _) = &entry.step {
                 collector.add(resolved.command, args_at(&entry.spans), matches!(entry.step, RequestStep::Finish(_)));

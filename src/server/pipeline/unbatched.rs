@@ -3,7 +3,7 @@
 //!
 //! On a standalone node they run one by one after the preceding batch. Waiting for the WAL and sending a reply cost
 //! more than most of these commands, so a pipeline of them, even with a few ordinary commands in between, does both
-//! only once.
+//! only once. In a cluster, only the requests from `MULTI` to `EXEC` follow each other in this way.
 //!
 //! Invariant: none of these commands blocks on another client, because the replies before it would be delayed too.
 //! Invariant: a client blocked on a key that one of them wrote retries before the next one runs, as in Redis.
@@ -56,7 +56,7 @@ impl Connection {
                 .is_some_and(|one| one.command.flags.has(CommandFlags::ATOMIC) || is_multi_key_read(one.command))
         };
         let is_among_them = || self.session.queue.is_some() || work.entries.last().is_some_and(is_one);
-        self.deferred.is_some() || work.input.len() > self.scanner.consumed() && is_among_them()
+        !work.scanned.is_empty() || work.input.len() > self.scanner.consumed() && is_among_them()
     }
 
     /// Runs the commands that follow the batch just executed.
@@ -82,6 +82,10 @@ impl Connection {
             work.batch.truncate_arena(0);
             match step {
                 RequestStep::Finish(resolved) if resolved.command.flags.has(CommandFlags::ATOMIC) => {
+                    let args = Args::new(&work.input, &work.spans[spans.clone()]);
+                    if let Some(fetched) = self.fetch_scripts(resolved, args) {
+                        drop(fetched.await);
+                    }
                     self.run_atomic(work, resolved, spans).await;
                 }
                 step => {
@@ -98,8 +102,8 @@ impl Connection {
     /// Whether more input is available and no feature needs a step after each individual command.
     fn may_run_unbatched(&self, work: &BufferSet) -> bool {
         let (services, session) = (&self.reactor.services, &self.session);
-        (self.deferred.is_some() || work.input.len() > self.scanner.consumed())
-            && services.coordinator.is_standalone()
+        (!work.scanned.is_empty() || work.input.len() > self.scanner.consumed())
+            && (services.coordinator.is_standalone() || session.queue.is_some() && !services.tracking.is_used())
             && !session.is_restricted()
             && !session.receipts.is_enabled()
             && session.tracking.is_none()
@@ -131,7 +135,7 @@ impl Connection {
         if is_eligible {
             return Some(spans);
         }
-        self.deferred = Some(spans);
+        work.defer(spans);
         None
     }
 }

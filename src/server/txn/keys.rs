@@ -1,8 +1,6 @@
 //! Which keys a command or a transaction names, whether they share a slot, and by which of them it is routed.
 
-use annulus_base::types::{Args, DATABASES, Database, PartitionId, slot_of};
-use annulus_kv::coordinator::Coordinator;
-use annulus_kv::replica::GLOBAL_LOG;
+use annulus_base::types::{Args, DATABASES, Database, slot_of};
 use annulus_resp::parse_i64;
 
 use crate::command::{Command, CommandFlags, KeyRange};
@@ -70,7 +68,7 @@ fn parse_database(argument: &[u8]) -> Option<Database> {
 }
 
 /// Whether a command may need keys that its arguments do not name. SORT does only with a pattern or with GET.
-pub(super) fn needs_whole_store(part: &ParsedCommand<'_>) -> bool {
+pub(in crate::server) fn needs_whole_store(part: &ParsedCommand<'_>) -> bool {
     let (command, args) = (part.resolved.command, part.args);
     let refers_to_keys = |argument: &[u8]| argument.contains(&b'*') || argument.eq_ignore_ascii_case(b"GET");
     command.flags.has(CommandFlags::GLOBAL)
@@ -86,21 +84,15 @@ pub(super) fn uses_databases(part: &ParsedCommand<'_>) -> bool {
 }
 
 /// Whether a command that is not atomic by its flags has to be a transaction in a cluster, because it combines the values of several
-/// keys. MGET does not: it stays key by key, so that it scales with the nodes.
+/// keys. For MGET that depends on the connection's ordering.
 pub(in crate::server) fn is_multi_key_read_txn(command: &Command) -> bool {
     let has = |flag| command.flags.has(flag);
     let has_keys = command.keys != KeyRange::NONE || command.numkeys_index > 0;
     has(CommandFlags::READONLY) && has(CommandFlags::UNBATCHED) && has_keys && command.name != "mget"
 }
 
-/// The transaction log for `keys`, or `None` if there are none.
-pub(super) fn log_of(coordinator: &Coordinator, keys: &[KeyRef<'_>]) -> Option<PartitionId> {
-    let partitions = keys.iter().map(|(database, key)| coordinator.replica().partition_of(*database, key));
-    partitions.reduce(|log, partition| if log == partition { log } else { GLOBAL_LOG })
-}
-
 /// A channel does not count as a key.
-pub(super) fn touches_keys(part: &ParsedCommand<'_>) -> bool {
+pub(in crate::server) fn touches_keys(part: &ParsedCommand<'_>) -> bool {
     let command = part.resolved.command;
     part.is_script() || !command.flags.has(CommandFlags::PUBSUB) && command.key_indexes(part.args).next().is_some()
 }
@@ -112,7 +104,7 @@ fn share_slot<'a>(keys: impl Iterator<Item = KeyRef<'a>>) -> bool {
 }
 
 /// Whether all keys of a command share a slot.
-pub(in crate::server) fn is_single_slot(database: Database, command: &Command, args: Args<'_>) -> bool {
+fn is_single_slot(database: Database, command: &Command, args: Args<'_>) -> bool {
     share_slot(command_keys(database, command, args))
 }
 

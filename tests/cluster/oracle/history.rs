@@ -91,6 +91,15 @@ impl Request {
             && self.commands.iter().all(|command| READS.split(' ').any(|name| name == command.name()))
     }
 
+    /// The hash tag or key that decides the slot of a plain command on one key.
+    pub(crate) fn slot(&self) -> Option<&str> {
+        let [command] = &self.commands[..] else { return None };
+        let keys = command.keys();
+        let [key] = keys[..] else { return None };
+        let is_plain = self.form == Form::Plain && !matches!(command.name(), "WATCH" | "PUBLISH" | "RECEIVE");
+        key.split('}').next().filter(|_| is_plain)
+    }
+
     /// The keys and channels that it uses, or `None` if it may use any.
     pub(crate) fn keys(&self) -> Option<BTreeSet<&str>> {
         let uses_any = self.commands.iter().any(|command| command.is_flush() || command.reads_any_key());

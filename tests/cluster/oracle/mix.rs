@@ -7,10 +7,15 @@ use crate::scenarios::random_registers::env_number;
 use crate::sim::cluster::Overrides;
 use crate::sim::faults::Rng;
 
-/// What only a standalone node guarantees. `docs/consistency.md` describes these exceptions.
-const OFF_IN_CLUSTERS: &[Feature] = &[Feature::RunOrder, Feature::MultiKey, Feature::DelCount];
-const OFF_ON_ONE_NODE: &[Feature] =
-    &[Feature::Cuts, Feature::SlowLinks, Feature::Joins, Feature::Restores, Feature::Stalls, Feature::SlowWriters];
+const OFF_ON_ONE_NODE: &[Feature] = &[
+    Feature::Cuts,
+    Feature::SlowLinks,
+    Feature::Joins,
+    Feature::Restores,
+    Feature::Stalls,
+    Feature::SlowWriters,
+    Feature::SlotOrdering,
+];
 const HEALTHY_ROUNDS: usize = 12;
 /// How often each short fault of a focused mix occurs.
 const FOCUSED_REPEATS: usize = 4;
@@ -35,12 +40,12 @@ pub(crate) enum Feature {
     /// The messages of a channel arrive in commit order, until the first fault.
     MessageOrder,
     Pipelines,
-    /// Consecutive commands of a pipeline with the same name and different keys.
-    RunOrder,
+    /// The setting `ordering slot`.
+    SlotOrdering,
+    /// The setting `exactly-once-updates`.
+    ExactlyOnce,
     /// MSET, MGET, DEL and EXISTS on several keys, outside transactions.
     MultiKey,
-    /// The reply of a DEL outside transactions is exact.
-    DelCount,
     Multi,
     Watch,
     Scripts,
@@ -87,10 +92,11 @@ pub(crate) enum Feature {
 }
 
 /// All features, by the percentage of seeds that have them.
-fn frequencies() -> [(u64, &'static [Feature]); 6] {
+fn frequencies() -> [(u64, &'static [Feature]); 7] {
     use Feature::*;
     [
-        (100, &[MessageOrder, RunOrder, MultiKey, DelCount]),
+        (100, &[MessageOrder, MultiKey]),
+        (30, &[SlotOrdering, ExactlyOnce]),
         (75, &[Pipelines, Multi, Scripts, Chunks]),
         (
             50,
@@ -156,7 +162,6 @@ impl Mix {
         for (percent, group) in frequencies() {
             features.extend(group.iter().copied().filter(|_| rng.below(100) < percent));
         }
-        features.retain(|feature| nodes == 1 || !OFF_IN_CLUSTERS.contains(feature));
         features.extend(named_in("ANNULUS_CLUSTER_ON"));
         features.retain(|feature| nodes > 1 || !OFF_ON_ONE_NODE.contains(feature));
         let off = named_in("ANNULUS_CLUSTER_OFF");
@@ -190,6 +195,12 @@ impl Mix {
         }
         if self.has(Feature::Purges) {
             settings.push(("purge-interval", "1s"));
+        }
+        if self.has(Feature::SlotOrdering) {
+            settings.push(("ordering", "slot"));
+        }
+        if self.has(Feature::ExactlyOnce) {
+            settings.push(("exactly-once-updates", "yes"));
         }
         if self.nodes >= 5 {
             settings.push(("replicas", if self.has(Feature::FiveReplicas) { "5" } else { "3" }));

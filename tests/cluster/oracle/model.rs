@@ -17,8 +17,8 @@ use crate::sim::resp_value::RespValue;
 pub(crate) struct Tolerance {
     /// By how much a key may expire early or late.
     pub(crate) clock_ms: i64,
-    /// Whether a DEL outside a transaction may return a wrong count.
-    pub(crate) del_count: bool,
+    /// Whether a connection's plain commands on different slots may overtake each other.
+    pub(crate) slot_order: bool,
     /// Whether PUBLISH may fail to count the subscriber.
     pub(crate) subscriber_count: bool,
     /// Whether the messages of a channel may overtake each other.
@@ -106,11 +106,7 @@ impl Execution<'_> {
                 result => replies.push(result.unwrap_or_else(Expected::Error)),
             }
         }
-        let first = &request.commands[0];
         match request.form {
-            Form::Plain if self.tolerance.del_count && first.name() == "DEL" && !first.is_script => {
-                Expected::Between(0..=first.keys().len() as i64)
-            }
             Form::Plain => replies.remove(0),
             _ => Expected::Array(replies),
         }

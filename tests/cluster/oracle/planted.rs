@@ -31,6 +31,7 @@ fn mix_for(bug: Bug, seed: u64) -> Mix {
         UndeclaredKeyNotLocked => (5, &[Scripts, UndeclaredKeys]),
         LogNotReplicated | RecoveryDropsRecords => (3, &[Multi, Scripts, Stalls]),
         UndecidedBatchRetried | UndecidedBatchAcked => (3, &[Multi, Scripts, Stalls]),
+        LostAttemptRepeated => (3, &[Multi, Scripts, ExactlyOnce, Stalls, Kills]),
         ExecutorIgnoresWatch => (3, &[Watch]),
         WatchIgnoresTombstone => (3, &[UndoneWrites]),
         FlushLocksNothing | BatchIgnoresOwnFlush => (3, &[Multi, Scripts, Pipelines, Flushes]),

@@ -198,7 +198,7 @@ impl Run {
         }
         let tolerance = Tolerance {
             clock_ms: if self.is_healthy { HEALTHY_SKEW_MS } else { MAX_SKEW_MS },
-            del_count: !self.mix.has(Feature::DelCount),
+            slot_order: self.mix.has(Feature::SlotOrdering),
             subscriber_count: !self.is_healthy,
             message_order: !self.is_healthy || !self.mix.has(Feature::MessageOrder),
         };

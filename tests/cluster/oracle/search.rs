@@ -51,8 +51,8 @@ impl PartialOrder {
 /// An operation, with what the search needs to know about it.
 struct Step<'a> {
     operation: &'a Operation,
-    /// The last earlier operation of its connection that has a reply.
-    predecessor: Option<usize>,
+    /// The earlier operations of its pipeline that have a reply, and that it must follow.
+    predecessors: Vec<usize>,
     keys: Option<BTreeSet<&'a str>>,
     is_read_only: bool,
 }
@@ -92,6 +92,15 @@ pub(crate) fn check(history: &[Operation], tolerance: Tolerance, limit: usize) -
     if queue.is_empty() { Verdict::Invalid(dead_end) } else { Verdict::Undecided(dead_end) }
 }
 
+/// Whether their connection orders two operations that real time does not.
+fn must_follow(later: &Operation, earlier: &Operation, tolerance: Tolerance) -> bool {
+    let differ_in_slot = || later.request.slot().zip(earlier.request.slot()).is_some_and(|(one, other)| one != other);
+    earlier.connection == later.connection
+        && earlier.reply().is_some()
+        && earlier.return_ms >= later.call_ms
+        && !(tolerance.slot_order && differ_in_slot())
+}
+
 impl<'a> Search<'a> {
     fn new(history: &'a [Operation], tolerance: Tolerance) -> Search<'a> {
         let mut sorted = Vec::from_iter(history.iter().enumerate());
@@ -99,9 +108,10 @@ impl<'a> Search<'a> {
         sorted.sort_by_key(|(_, operation)| operation.latest_ms());
         let steps = sorted.iter().map(|&(position, operation)| Step {
             operation,
-            predecessor: sorted.iter().rposition(|(earlier, other)| {
-                *earlier < position && other.connection == operation.connection && other.reply().is_some()
-            }),
+            predecessors: Vec::from_iter(
+                (0..sorted.len())
+                    .filter(|index| sorted[*index].0 < position && must_follow(operation, sorted[*index].1, tolerance)),
+            ),
             keys: operation.request.keys(),
             is_read_only: operation.request.is_read_only(),
         });
@@ -145,7 +155,7 @@ impl<'a> Search<'a> {
         let mut candidates = BTreeSet::new();
         while let Some(index) = relevant.pop() {
             let step = &self.steps[index];
-            if let Some(predecessor) = step.predecessor.filter(|predecessor| !order.has(*predecessor)) {
+            if let Some(predecessor) = step.predecessors.iter().copied().rfind(|predecessor| !order.has(*predecessor)) {
                 relevant.extend(others.extract_if(.., |other| *other == predecessor));
                 continue;
             }

@@ -80,6 +80,15 @@ fn order_respects_pipelines() {
 }
 
 #[test]
+fn slot_order_binds_only_the_keys_of_one_slot() {
+    let text =
+        "0 99 1: SET {a}1 1 -> OK | 0 99 1: SET {c}1 1 -> OK | 0 99 1: SET ? 1 -> OK | GET ? -> '1 | GET {a}1 -> nil";
+    expect(text, &[], &["{a}2", "{b}2"]);
+    let tolerance = Tolerance { slot_order: true, ..Tolerance::default() };
+    assert_eq!(["{a}2", "{b}2"].map(|key| verify(&history(&text.replace('?', key)), tolerance).is_ok()), [false, true]);
+}
+
+#[test]
 fn errors_are_taken_at_their_word() {
     let refusals = ["-UNAVAILABLE down", "-TIMEOUT it was not executed", "-ERR exceed max-pair-bytes"];
     expect("SET a 1 -> ? | GET a -> nil | GET a -> '1", &["-TIMEOUT late"], &refusals);

@@ -181,8 +181,9 @@ impl Workload {
         let mut command = self.fill(template, &keys);
         let is_multi_key = ["MSET", "MGET", "DEL", "EXISTS"].contains(&command.name()) && command.keys().len() > 1;
         let is_blocking = template.ends_with(" W");
+        let is_atomic = self.has_one_slot || !self.mix.has(Feature::SlotOrdering);
         let is_allowed = match form {
-            Form::Plain => !is_multi_key || self.mix.has(Feature::MultiKey),
+            Form::Plain => !is_multi_key || self.mix.has(Feature::MultiKey) && is_atomic,
             Form::Multi | Form::Watched => true,
             Form::Call | Form::Pcall => !is_blocking,
         };
@@ -229,10 +230,7 @@ impl Workload {
         let mut pipeline = Pipeline::new();
         while pipeline.len() < length {
             let form = self.rng.pick(&self.forms);
-            let request = self.request(form);
-            if self.mix.has(Feature::RunOrder) || !pipeline.last().is_some_and(|last| is_run(last, &request)) {
-                pipeline.push(request);
-            }
+            pipeline.push(self.request(form));
         }
         vec![pipeline]
     }
@@ -286,10 +284,4 @@ pub(crate) fn slow_script(keys: &[String]) -> Vec<Pipeline> {
 /// Writes to the partitions of hash tags, which makes them due for tombstone collection.
 pub(crate) fn writes_beside(tags: &[String]) -> Vec<Pipeline> {
     tags.iter().map(|tag| vec![Request::parse(Form::Plain, &format!("SET {tag}beside 1"))]).collect()
-}
-
-fn is_run(first: &Request, second: &Request) -> bool {
-    [first.form, second.form] == [Form::Plain; 2]
-        && first.commands[0].name() == second.commands[0].name()
-        && first.keys() != second.keys()
 }

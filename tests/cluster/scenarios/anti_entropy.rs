@@ -324,7 +324,7 @@ fn unsynced_power_loss_quarantines_until_repaired() {
 /// A disk returns different bytes than were written.
 #[test]
 fn corrupt_table_is_repaired_and_refilled() {
-    let mut trio = Trio::found_with(861, &[("memtable-bytes", "4MB")]);
+    let mut trio = Trio::found_with(861, &[("memtable-bytes", "4MB"), ("ordering", "slot")]);
     let value = "x".repeat(30_000);
     let keys: Vec<String> = (0..400).map(|key| format!("k{key}")).collect();
     for some in keys.chunks(20) {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::scenarios::ordering::BY_SLOT;
 use crate::sim::faults::{Fault, NAMES};
 use crate::sim::trio::Trio;
 
@@ -13,7 +14,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// returns w. Then the delete covers w.
 #[test]
 fn replaced_value_stays_hidden_after_concurrent_delete() {
-    let mut trio = Trio::found(81);
+    let mut trio = Trio::found_with(81, BY_SLOT);
     trio.inject(Fault::Delay(0, 1, 100));
     trio.inject(Fault::Delay(0, 2, 1500));
     // Waits until all nodes have measured their latencies.
@@ -23,7 +24,7 @@ fn replaced_value_stays_hidden_after_concurrent_delete() {
     trio.expect_ok(1, "SET k w");
     assert!(!s.is_answered());
     trio.inject(Fault::Delay(1, 2, 20));
-    let delete = trio.send(2, "DEL k");
+    let delete = trio.send(2, "DEL k absent");
     trio.world.advance(10 * MS);
     trio.inject(Fault::Delay(1, 2, 700));
     assert_eq!(trio.await_reply(&s).as_deref(), Some("+OK\r\n"));

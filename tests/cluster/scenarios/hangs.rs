@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::scenarios::ordering::BY_SLOT;
 use crate::scenarios::schedules::preference_list;
 use crate::sim::faults::{Fault, others};
 use crate::sim::trio::{PendingReply, Trio};
@@ -31,7 +32,8 @@ fn max_latency(trio: &mut Trio, nodes: [usize; 2], time: Duration) -> Duration {
     let mut round = 0;
     while trio.world.elapsed() < end {
         round += 1;
-        let commands = [format!("SET key-{round} {round}"), format!("GET key-{}", round - 1), "DEL one".to_owned()];
+        let commands =
+            [format!("SET key-{round} {round}"), format!("GET key-{}", round - 1), "DEL one other".to_owned()];
         let begun = trio.world.elapsed();
         let ask = |command: &String| nodes.map(|node| trio.send(node, command));
         let asked: Vec<PendingReply> = commands.iter().flat_map(ask).collect();
@@ -48,7 +50,7 @@ fn max_latency(trio: &mut Trio, nodes: [usize; 2], time: Duration) -> Duration {
 #[test]
 fn hanging_node_delays_no_reads_or_writes() {
     for hanging in 0..3 {
-        let mut trio = Trio::found(40 + hanging as u64);
+        let mut trio = Trio::found_with(40 + hanging as u64, BY_SLOT);
         let nodes = others(hanging);
         let usual = max_latency(&mut trio, nodes, SECOND);
         assert!(usual <= USUAL_LATENCY, "{usual:?}");

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::scenarios::ordering::BY_SLOT;
 use crate::sim::faults::{Fault, NAMES, others};
 use crate::sim::machine::{CrashKind, PauseKind};
 use crate::sim::trio::{PendingReply, Trio};
@@ -13,7 +14,7 @@ const SECOND: Duration = Duration::from_secs(1);
 #[test]
 fn hanging_node_delays_nothing_during_topology_change() {
     for (seed, flushing) in [(110, 0), (111, 1)] {
-        let mut trio = Trio::found(seed);
+        let mut trio = Trio::found_with(seed, BY_SLOT);
         trio.expect_ok(0, "SET k v");
         for other in others(2) {
             trio.inject(Fault::Hold(2, other));
@@ -26,7 +27,7 @@ fn hanging_node_delays_nothing_during_topology_change() {
             assert!(round < 1000, "the flush takes too long");
             let now = trio.world.elapsed();
             for node in [0, 1] {
-                for command in [format!("SET a{round} v"), "GET k".to_owned(), format!("DEL a{}", round / 2)] {
+                for command in [format!("SET a{round} v"), "GET k".to_owned(), format!("DEL a{} absent", round / 2)] {
                     let answer = trio.send(node, &command);
                     asked.push((now, command, answer));
                 }
@@ -74,7 +75,7 @@ fn value_read_before_flush_does_not_reappear() {
 
 #[test]
 fn repeated_delete_through_stale_node_finds_nothing() {
-    let mut trio = Trio::found(113);
+    let mut trio = Trio::found_with(113, BY_SLOT);
     trio.expect_ok(0, "SET job v");
     trio.world.advance(SECOND);
     trio.isolate(2);
@@ -85,7 +86,7 @@ fn repeated_delete_through_stale_node_finds_nothing() {
     trio.inject(Fault::Heal);
     trio.world.advance(9 * SECOND);
     assert_eq!(trio.local_get(2, "job").as_deref(), Some("v"));
-    assert_eq!(trio.ask(2, "DEL job"), ":0\r\n", "{}", trio.world.events.text());
+    assert_eq!(trio.ask(2, "DEL job absent\nDEL job"), ":0\r\n:0\r\n", "{}", trio.world.events.text());
 }
 
 #[test]

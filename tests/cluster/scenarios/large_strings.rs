@@ -77,7 +77,8 @@ fn edits_in_a_transaction_match_separate_commands() {
             let commands = Vec::from_iter(MIXED.lines().filter(|line| opening != "PING" || is_on_one_key(line)));
             let [(separate, expected), (together, state)] = [false, true].map(|is_atomic| {
                 // Several writers give the record its longer encoding.
-                cluster.nodes().into_iter().for_each(|node| cluster.expect_ok(node, "MSET k v other 0"));
+                cluster.nodes().into_iter().for_each(|node| cluster.expect_ok(node, "SET k v"));
+                cluster.expect_ok(0, "SET other 0");
                 let replies: String = match is_atomic {
                     true => cluster.ask(0, &format!("MULTI\n{opening}\n{}\nEXEC", commands.join("\n"))),
                     false => commands.iter().map(|command| cluster.ask(0, command)).collect(),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::scenarios::ordering::BY_SLOT;
 use crate::scenarios::random_registers::env_number;
 use crate::scenarios::schedules::preference_list;
 use crate::sim::client::PendingReply;
@@ -38,9 +39,9 @@ pub(crate) fn is_error(answer: &str) -> bool {
     answer.lines().any(|line| line.starts_with('-'))
 }
 
-/// Three nodes with default settings, and the replicas of the slot of `{t}`, leader first.
+/// Three nodes, and the replicas of the slot of `{t}`, leader first.
 fn found(seed: u64) -> (Trio, [usize; 3]) {
-    let mut trio = Trio::found(seed);
+    let mut trio = Trio::found_with(seed, BY_SLOT);
     trio.world.advance(10 * SECOND);
     let replicas = preference_list(&mut trio, "{t}").try_into().unwrap();
     (trio, replicas)
@@ -94,7 +95,7 @@ fn race(seed: u64, types: &[CollectionType], change: &str, plain: &str) {
 
 #[test]
 fn delete_racing_with_update_gives_no_error() {
-    race(721, &TYPES, "ADD", "DEL KEY");
+    race(721, &TYPES, "ADD", "DEL KEY absent");
 }
 
 #[test]
@@ -112,9 +113,9 @@ fn flush_racing_with_update_gives_no_error() {
 
 #[test]
 fn delete_racing_with_transaction_gives_no_error() {
-    race(725, &[LIST], "MULTI\nADD\nEXEC", "DEL KEY");
-    race(726, &TYPES[..2], "MULTI\nADD\nINCR {t}count\nEXEC", "DEL KEY");
-    race(727, &[LIST], "LMOVE KEY KEYdone LEFT LEFT\nLMOVE KEY KEYdone LEFT LEFT", "DEL KEY");
+    race(725, &[LIST], "MULTI\nADD\nEXEC", "DEL KEY absent");
+    race(726, &TYPES[..2], "MULTI\nADD\nINCR {t}count\nEXEC", "DEL KEY absent");
+    race(727, &[LIST], "LMOVE KEY KEYdone LEFT LEFT\nLMOVE KEY KEYdone LEFT LEFT", "DEL KEY absent");
 }
 
 #[test]
@@ -129,7 +130,7 @@ fn a_deposed_leaders_pop_is_refused_though_the_list_is_deleted() {
     [second, third].into_iter().for_each(|other| trio.inject(Fault::Hold(leader, other)));
     trio.world.advance(200 * MS);
     assert_eq!(trio.ask(second, "LPOP {t}"), "$3\r\njob\r\n");
-    assert_eq!(trio.ask(second, "DEL {t}"), ":1\r\n");
+    assert_eq!(trio.ask(second, "DEL {t} absent"), ":1\r\n");
     assert!(!stale.is_finished());
     [second, third].into_iter().for_each(|other| trio.inject(Fault::Release(leader, other)));
     let answer = trio.await_reply(&stale).unwrap();

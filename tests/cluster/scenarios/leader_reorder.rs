@@ -10,6 +10,7 @@ use annulus_base::types::{NodeId, PartitionId};
 use annulus_kv::ledger::{Ledger, TopologyValue};
 use annulus_model::ring::{Candidate, MoveId, Topology, TopologyChange};
 
+use crate::scenarios::ordering::BY_SLOT;
 use crate::sim::faults::NAMES;
 use crate::sim::machine::CrashKind;
 use crate::sim::trio::{PendingReply, Trio};
@@ -71,7 +72,7 @@ fn install_scrambled_topology(trio: &mut Trio) {
 
 #[test]
 fn counters_stay_exact_while_leaders_are_reordered() {
-    let mut trio = Trio::found(401);
+    let mut trio = Trio::found_with(401, BY_SLOT);
     install_scrambled_topology(&mut trio);
     assert!(slot_range_count(&mut trio) > 100, "they are in disorder");
     let mut counting: Vec<Vec<PendingReply>> = vec![Vec::new(); KEYS];

@@ -1,7 +1,8 @@
-//! Tests of pipelines: calls of one command run concurrently, on whichever nodes lead their keys, and all others in order.
+//! Tests of pipelines: commands run in order, except that under `slot` different slots run concurrently, on their leaders.
 
 use std::time::Duration;
 
+use crate::scenarios::ordering::BY_SLOT;
 use crate::sim::faults::NAMES;
 use crate::sim::machine::PauseKind;
 use crate::sim::trio::Trio;
@@ -22,7 +23,7 @@ fn timed(trio: &mut Trio, commands: &str) -> Duration {
 
 #[test]
 fn pipeline_on_many_keys_runs_concurrently() {
-    let mut trio = Trio::found(611);
+    let mut trio = Trio::found_with(611, BY_SLOT);
     let line = |command: &str, key| format!("{command} count{key}");
     let all = |command: &str| (0..KEYS).map(|key| line(command, key)).collect::<Vec<_>>().join("\n");
     // The leaders have to take over their partitions first.
@@ -71,7 +72,7 @@ fn pipelined_unlock_waits_for_earlier_writes() {
 /// The leader pauses, and takes over again when it resumes.
 #[test]
 fn commands_on_one_key_stay_ordered_across_failover() {
-    let mut trio = Trio::found(614);
+    let mut trio = Trio::found_with(614, BY_SLOT);
     let mut pipelines = Vec::new();
     for round in 0..1200 {
         match round % 200 {

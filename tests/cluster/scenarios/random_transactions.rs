@@ -165,8 +165,7 @@ impl Run {
     }
 
     fn check_histories(&self) {
-        // The count that a plain DEL returns is not linearizable.
-        let tolerance = Tolerance { del_count: true, ..Tolerance::default() };
+        let tolerance = Tolerance::default();
         for (number, group) in self.clients.groups.borrow().iter().enumerate() {
             let (problem, dead_end) = match check(&group.history, tolerance, SEARCH_LIMIT) {
                 Verdict::Valid => continue,

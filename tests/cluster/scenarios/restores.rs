@@ -277,7 +277,7 @@ fn wait_until_caught_up(cluster: &mut Cluster, node: usize) {
 /// Takes snapshots of the first two nodes, writes, and restores both, with `pause` between them. Returns how many acknowledged
 /// SETs and INCRs are lost.
 fn restore_two(seed: u64, is_third_down: bool, pause: impl Fn(&mut Cluster)) -> (usize, usize) {
-    let mut cluster = filled(seed, &[]);
+    let mut cluster = filled(seed, &[("ordering", "slot")]);
     let pipeline =
         |command: &str| (0..KEYS).map(|key| command.replace('#', &key.to_string()) + "\n").collect::<String>();
     let [first, second] = [0, 1].map(|node| snapshot(&mut cluster, node));

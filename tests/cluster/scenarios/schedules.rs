@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use crate::scenarios::ordering::BY_SLOT;
 use crate::sim::faults::{Fault, NAMES, others};
 use crate::sim::machine::CrashKind;
 use crate::sim::trio::Trio;
@@ -85,10 +86,10 @@ fn restarted_node_counts_as_soon_as_it_serves() {
 
 #[test]
 fn delete_through_stale_node_is_final() {
-    let mut trio = Trio::found(3);
+    let mut trio = Trio::found_with(3, BY_SLOT);
     write_missed_by(&mut trio, 1, "SET k 1");
     assert_eq!(trio.local_get(1, "k"), None);
-    assert_eq!(trio.ask(1, "DEL k"), ":1\r\n");
+    assert_eq!(trio.ask(1, "DEL k absent"), ":1\r\n");
     trio.inject(Fault::Start(others(1)[0]));
     trio.wait_for_all();
     for (node, name) in (0..).zip(NAMES) {
@@ -146,7 +147,7 @@ fn forwarded_pipeline_takes_few_rounds() {
 #[test]
 fn large_forwarded_replies_arrive_in_parts() {
     const LAST: usize = 700_000;
-    let mut trio = Trio::found(22);
+    let mut trio = Trio::found_with(22, BY_SLOT);
     let key = key_led_by_node_1(&mut trio);
     assert_eq!(trio.ask(0, &format!("SETRANGE {key} {LAST} x")), format!(":{}\r\n", LAST + 1));
     let answer = trio.ask(0, &format!("{}INCR other", format!("GETEX {key} PERSIST\n").repeat(8)));
@@ -190,7 +191,7 @@ fn update_through_stale_node_keeps_latest_write() {
 
 #[test]
 fn concurrent_updates_through_all_nodes_lose_nothing() {
-    let mut trio = Trio::found(7);
+    let mut trio = Trio::found_with(7, BY_SLOT);
     let asked: Vec<_> = (0..60).map(|index| trio.send(index % 3, "INCR n\nAPPEND text x")).collect();
     let answers: Vec<_> = asked.iter().map(|asked| trio.await_reply(asked).unwrap()).collect();
     let mut counts: Vec<u64> =
@@ -271,7 +272,7 @@ fn flush_without_a_majority_is_refused() {
 
 #[test]
 fn flush_covers_writes_of_dead_fast_clock_node() {
-    let mut trio = Trio::found(15);
+    let mut trio = Trio::found_with(15, BY_SLOT);
     trio.inject(Fault::Skew(2, 400));
     // The last of several pipelined writes is a little later than the clock in their messages.
     trio.ask(2, "SET a v\nSET b v\nSET c v\nSET d v\nSET k v");

@@ -48,7 +48,6 @@ const MULTI_KEY: Templates = &[
     (2, "SMOVE tA tB @"),
     (1, "SINTER tA tB"),
 ];
-/// MSET, MGET and DEL are atomic only here.
 const TRANSACTIONS: Templates = &[
     (5, "GET sA; SET sB #"),
     (3, "GET sA; GET sB"),

@@ -1,0 +1,201 @@
+//! Chooses how the next requests of a pipeline execute in a cluster: as a batch if that keeps their order (`order.rs`), and
+//! otherwise as a run, which is one transaction (`run.rs`).
+//!
+//! Invariant: a command that changes the session shares neither with a command on keys.
+
+use std::sync::atomic::Ordering;
+
+use annulus_base::types::slot_of;
+use annulus_kv::replica::GLOBAL_LOG;
+
+use crate::command::{CommandFlags, ResolvedCommand};
+use crate::server::buffer_pool::BufferSet;
+use crate::server::connection::Connection;
+use crate::server::pipeline::command::ParsedCommand;
+use crate::server::pipeline::lookahead::{Request, Run, Unit};
+use crate::server::pipeline::order::BatchOrder;
+use crate::server::pipeline::{MAX_BATCH_BYTES, MAX_BATCH_COMMANDS};
+use crate::server::txn::touches_keys;
+use crate::session::CommandOrdering;
+
+/// Under `slot`, a batch of this many commands is preferred to a longer run.
+const MIN_SLOT_BATCH: usize = 16;
+/// The longest run while the buffer budget is scarce. All replies of a run are in memory at once.
+const SCARCE_RUN_UNITS: usize = 16;
+
+pub(super) enum RequestGroup {
+    /// A batch of this many requests, or one command that is planned on its own.
+    Batch(usize),
+    Run(Box<Run>),
+}
+
+/// What limits a connection's next run.
+pub(in crate::server) struct RunLimits {
+    /// Whether the cluster was seen at protocol level 2. Asking takes a lock.
+    are_supported: bool,
+    /// Halved when a run fails, and doubled after each other group.
+    pub(super) max_units: usize,
+    /// How many more units execute without sharing a transaction.
+    pub(super) separate_units: usize,
+}
+
+impl Default for RunLimits {
+    fn default() -> Self {
+        RunLimits { are_supported: false, max_units: MAX_BATCH_COMMANDS, separate_units: 0 }
+    }
+}
+
+impl RunLimits {
+    pub(super) fn record_executed(&mut self, units: usize) {
+        self.max_units = (2 * self.max_units).min(MAX_BATCH_COMMANDS);
+        self.separate_units = self.separate_units.saturating_sub(units);
+    }
+}
+
+impl Connection {
+    /// Groups at most `max_commands` of the next requests.
+    #[inline(never)]
+    pub(super) fn next_group(&mut self, work: &mut BufferSet, max_commands: usize) -> RequestGroup {
+        if !self.session.is_authenticated() {
+            return RequestGroup::Batch(1);
+        }
+        if self.session.queue.is_some() {
+            let count = self.count_while(work, max_commands, |_, request, _| !request.has(CommandFlags::NOT_QUEUED));
+            return RequestGroup::Batch(count.max(1));
+        }
+        let Some(first) = self.peek_request(work, 0) else { return RequestGroup::Batch(1) };
+        if !self.run_limits.are_supported {
+            // At level 1, a forwarded transaction that has failed may still take effect, and so could not be split.
+            self.run_limits.are_supported = self.reactor.services.coordinator.global_log() == GLOBAL_LOG;
+        }
+        let group = if first.is_multi() || touches_keys(&first.parsed(&work.input, &work.spans)) {
+            // CONSISTENCY NEXT and CLIENT CACHING apply to one command.
+            let has_override =
+                self.session.levels.has_next() || self.session.tracking.is_some_and(|it| it.has_caching_call);
+            self.group_on_keys(work, &first, if has_override { 1 } else { max_commands })
+        } else {
+            let count =
+                self.count_while(work, max_commands, |_, _, command| is_batchable(command) && !touches_keys(command));
+            RequestGroup::Batch(count.max(1))
+        };
+        if let RequestGroup::Batch(count) = group {
+            self.run_limits.record_executed(count);
+        }
+        group
+    }
+
+    fn group_on_keys(&mut self, work: &mut BufferSet, first: &Request, max_commands: usize) -> RequestGroup {
+        let ordering = self.ordering_of(first.resolved);
+        if ordering.is_some() {
+            self.read_ahead(work, MAX_BATCH_BYTES);
+        }
+        if self.needs_txn(&first.parsed(&work.input, &work.spans)) {
+            let run = self.next_run(work, max_commands);
+            // It is empty if the command has just been forbidden.
+            return if run.units.is_empty() { RequestGroup::Batch(1) } else { RequestGroup::Run(Box::new(run)) };
+        }
+        if self.peek_request(work, 1).is_none() {
+            return RequestGroup::Batch(1);
+        }
+        let mut order = BatchOrder::new(ordering, self.session.database);
+        let count = self.count_while(work, max_commands, |connection, request, command| {
+            let is_similar = touches_keys(command) && connection.ordering_of(request.resolved) == ordering;
+            (is_similar || request.is_constant())
+                && is_batchable(command)
+                && !connection.needs_txn(command)
+                && order.admit(command)
+        });
+        let prefers_run = ordering.is_some_and(|it| it == CommandOrdering::Global || count < MIN_SLOT_BATCH);
+        if prefers_run && self.peek_request(work, count).is_some() {
+            let run = self.next_run(work, max_commands);
+            if run.units.iter().skip(count.max(1)).any(Unit::has_keys) {
+                return RequestGroup::Run(Box::new(run));
+            }
+        }
+        RequestGroup::Batch(count.max(1))
+    }
+
+    /// Returns a run with at most one unit, or with several that have keys.
+    fn next_run(&mut self, work: &mut BufferSet, max_commands: usize) -> Run {
+        let mut max_units = self.run_limits.max_units.min(max_commands);
+        if self.run_limits.separate_units > 0 {
+            max_units = 1;
+        } else if self.reactor.buffers.is_scarce() {
+            max_units = max_units.min(SCARCE_RUN_UNITS);
+        }
+        let mut run = self.peek_run(work, max_units);
+        if self.session.receipts.is_enabled() {
+            // A receipt describes only the last command on keys.
+            run.truncate(run.units.iter().rposition(Unit::has_keys).unwrap_or(0).max(1));
+        }
+        if !run.units.iter().skip(1).any(Unit::has_keys) {
+            run.truncate(1);
+        }
+        run
+    }
+
+    fn count_while(
+        &mut self,
+        work: &mut BufferSet,
+        max_commands: usize,
+        mut joins: impl FnMut(&Connection, &Request, &ParsedCommand<'_>) -> bool,
+    ) -> usize {
+        let mut count = 0;
+        while count < max_commands
+            && let Some(request) = self.peek_request(work, count)
+            && joins(self, &request, &request.parsed(&work.input, &work.spans))
+        {
+            count += 1;
+        }
+        count
+    }
+
+    /// The ordering that applies to a command. There is none at a level that must not depend on a majority of all replicas.
+    pub(super) fn ordering_of(&self, resolved: ResolvedCommand) -> Option<CommandOrdering> {
+        let levels = &self.session.levels;
+        let (level, _) =
+            if resolved.command.flags.has(CommandFlags::READONLY) { levels.read() } else { levels.write() };
+        (self.run_limits.are_supported && level.is_global_quorum())
+            .then(|| self.reactor.services.ordering(&self.session))
+    }
+
+    /// Whether a command such as MSET is not atomic on this connection.
+    pub(super) fn runs_key_by_key(&self, command: &ParsedCommand<'_>) -> bool {
+        has_independent_keys(command) && !self.needs_txn(command)
+    }
+
+    /// Whether a command has to be a run even if it is alone.
+    fn needs_txn(&self, command: &ParsedCommand<'_>) -> bool {
+        let ParsedCommand { resolved, args } = *command;
+        let Some(ordering) = self.ordering_of(resolved) else { return false };
+        if has_independent_keys(command) {
+            let slot = |index| slot_of(self.session.database, args.get(index));
+            let first = slot(1);
+            return ordering == CommandOrdering::Global
+                || resolved.command.key_indexes(args).all(|index| slot(index) == first);
+        }
+        self.reactor.services.admin.tunables().exactly_once_updates.load(Ordering::Relaxed) && is_update(command)
+    }
+}
+
+fn is_batchable(command: &ParsedCommand<'_>) -> bool {
+    !command.resolved.command.is_unbatched(command.args.count(), || true)
+}
+
+/// Whether a command has several keys, and does the same to each.
+pub(super) fn has_independent_keys(parsed: &ParsedCommand<'_>) -> bool {
+    let command = parsed.resolved.command;
+    (command.flags.has(CommandFlags::CHUNKED) || matches!(command.name, "mset" | "mget"))
+        && command.key_indexes(parsed.args).nth(1).is_some()
+}
+
+/// Whether a command on one key would run on that key's leader, without a transaction log.
+fn is_update(command: &ParsedCommand<'_>) -> bool {
+    let ParsedCommand { resolved, args } = *command;
+    let is_ttl_option = |word: &str| args.get(3).eq_ignore_ascii_case(word.as_bytes());
+    let is_plain_write = match resolved.command.name {
+        "set" => args.count() == 3 || args.count() == 5 && ["EX", "PX", "EXAT", "PXAT"].into_iter().any(is_ttl_option),
+        name => matches!(name, "setex" | "psetex" | "mset" | "vset" | "vdel"),
+    };
+    resolved.command.flags.has(CommandFlags::WRITE) && is_batchable(command) && !is_plain_write
+}
