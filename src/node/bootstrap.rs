@@ -88,9 +88,9 @@ impl BootstrapInputs<'_> {
             1 => (vec![own], ProtocolLevel::LATEST),
             _ => LocalSet::new().run_until(self.wait_for_founders(own, wanted)).await,
         };
-        let ledger = candidacy.become_member(self.found(id, founders)?)?;
         // The other founders learn the level from this node before they serve clients.
         let level = if upgrade::is_held(self.settings) { ProtocolLevel::OLDEST } else { level };
+        let ledger = candidacy.become_member(self.found(id, founders, level)?)?;
         ledger.update(|facts| facts.formats = level.formats())?;
         Ok(ledger)
     }
@@ -139,11 +139,12 @@ impl BootstrapInputs<'_> {
     }
 
     /// Creates a cluster of all `candidates` and returns the membership of `own` in it.
-    fn found(&self, own: NodeId, candidates: Vec<Candidate>) -> Result<Membership, Error> {
+    fn found(&self, own: NodeId, candidates: Vec<Candidate>, level: ProtocolLevel) -> Result<Membership, Error> {
         let (mut cluster, mut secret) = (ClusterId([0; 20]), Secret([0; 32]));
         self.env.random.fill(&mut cluster.0);
         self.env.random.fill(&mut secret.0);
         let topology = self.first_topology(cluster, candidates, self.settings.layout()?)?;
+        let topology = if level == ProtocolLevel::LATEST { topology.with_global_log() } else { topology };
         identity::check_levels(self.settings, &topology)?;
         tracing::info!(%cluster, nodes = topology.members().len(), "bootstrapped a new cluster");
         membership_in(own, secret, &topology)

@@ -37,6 +37,8 @@ pub(super) struct QuarantineState {
     /// The loss that `progress` belongs to.
     loss: Option<SuspectData>,
     progress: RepairProgress,
+    /// The last loss after which this node has received the global log again.
+    global_log_repaired: Option<SuspectData>,
 }
 
 impl Replica {
@@ -45,6 +47,16 @@ impl Replica {
     #[must_use]
     pub fn data_loss(&self) -> Option<SuspectData> {
         self.ledger.facts().suspect_data.filter(|_| !Bug::RestoreSkipsQuarantine.is_planted())
+    }
+
+    /// Like [`Replica::data_loss`], for the global transaction log, which its executor repairs.
+    pub(crate) fn global_log_loss(&self) -> Option<SuspectData> {
+        self.data_loss().filter(|loss| self.quarantine.lock().global_log_repaired != Some(*loss))
+    }
+
+    /// Records that this node has durably stored the global log since `loss`.
+    pub(crate) fn mark_global_log_repaired(&self, loss: SuspectData) {
+        self.quarantine.lock().global_log_repaired = Some(loss);
     }
 
     /// Returns how far `loss` has been repaired.

@@ -237,7 +237,7 @@ fn remove_departed(topology: &Topology, moves: &MoveStatus) -> Option<TopologyCh
     let has_left = |node: NodeNumber| moves.drained.contains(&node) || moves.down.contains(&node);
     let mut leavers = topology.members().iter().filter(|member| member.is_leaving);
     leavers
-        .find(|member| has_left(member.number) && !holds(member.number))
+        .find(|member| has_left(member.number) && !holds(member.number) && !topology.is_log_acceptor(member.number))
         .map(|member| TopologyChange::Gone(member.id))
 }
 

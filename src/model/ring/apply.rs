@@ -51,6 +51,7 @@ impl Topology {
             partitions: vec![empty; usize::from(layout.partitions())],
             flushes: BTreeMap::new(),
             metadata: SharedMetadata::default(),
+            global_log: None,
         };
         for candidate in candidates {
             if topology.members.last().is_some_and(|last| last.id == candidate.id) {
@@ -96,12 +97,15 @@ impl Topology {
             TopologyChange::Reinstated { member, replacement } => next.reinstate(*member, *replacement)?,
             TopologyChange::Metadata(edits) => next.edit_metadata(edits)?,
             TopologyChange::Replicas { dc, replicas } => next.set_replicas(dc.as_deref(), *replicas)?,
+            TopologyChange::LogCreated => next.create_global_log(),
+            TopologyChange::LogMoved(started) => next.end_log_move(*started),
         }
         if next.voters.iter().any(|&voter| next.member(voter).is_none())
             || (self.members.len() != next.members.len() && !matches!(change, TopologyChange::Voters(_)))
         {
             next.voters = next.choose_voters(&next.member_numbers());
         }
+        next.track_voters(self);
         let epoch = std::mem::replace(&mut next.epoch, self.epoch);
         if next == *self {
             return Ok(next);
@@ -122,8 +126,11 @@ impl Topology {
     /// As [`Topology::apply`].
     pub fn propose(&self, change: &TopologyChange, live: &BTreeSet<NodeNumber>) -> Result<Topology, ChangeError> {
         let mut next = self.apply(change)?;
-        if next.epoch != self.epoch && !matches!(change, TopologyChange::Voters(_)) {
+        let keeps_voters =
+            matches!(change, TopologyChange::Voters(_) | TopologyChange::LogCreated | TopologyChange::LogMoved(_));
+        if next.epoch != self.epoch && !keeps_voters {
             next.voters = next.choose_voters(live);
+            next.track_voters(self);
         }
         Ok(next)
     }

@@ -1,7 +1,7 @@
 //! The encoding of a topology, as decided by consensus, sent between nodes and stored in the ledger.
 //!
 //! ```text
-//! version u8 | body | extension, in version 2
+//! version u8 | body | extension, from version 2 on | global log, in version 3
 //!
 //! body, in postcard: integers are varints, sequences and strings are length-prefixed, options are prefixed with 0 or 1
 //!     cluster 20 | partitions u16 | N u8 | epoch | members | next number u16 | removed ids | voters | placements | flushes
@@ -14,11 +14,13 @@
 //! extension, in postcard
 //!     metadata    sequence of: key | value
 //!     factors     sequence of: data centre | its N u8, where that differs from the N of the body
+//!
+//! global log, in postcard: acceptors | changed, an epoch
 //! ```
 //!
 //! Members are sorted by number, and all other sets and maps by value or key. Version 2 is written only if version 1
 //! cannot express the topology, because older releases read only that; it allows no list with more than N nodes in a
-//! data centre. A topology thus has exactly one encoding.
+//! data centre. Version 3 is written once there is a global log. A topology thus has exactly one encoding.
 //! The code that stores or sends the bytes adds a checksum. The decoder reads the version first, to distinguish a newer
 //! format from corruption.
 
@@ -31,12 +33,14 @@ use serde::{Deserialize, Serialize};
 use crate::ring::member_index::MemberIndex;
 use crate::ring::metadata::SharedMetadata;
 use crate::ring::replication::ReplicationFactors;
-use crate::ring::{Member, PartitionPlacement, ReplicaEntry, Topology, validate};
+use crate::ring::{LogPlacement, Member, PartitionPlacement, ReplicaEntry, Topology, validate};
 
 /// The format version that every release reads.
 const FIRST_VERSION: u8 = 1;
+/// The first one with the extension.
+const METADATA_VERSION: u8 = 2;
 /// The newest format version.
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 
 /// Maximum accepted encoding size: several times that of a thousand nodes with 16,384 moving partitions.
 pub(crate) const MAX_TOPOLOGY_BYTES: usize = 16 << 20;
@@ -111,12 +115,15 @@ impl Topology {
             placements: self.partitions.iter().map(placement).collect(),
             flushes: self.flushes.iter().map(|(&database, &time)| (database, time)).collect(),
         };
-        let encoded = if self.needs_metadata_format() {
+        let encoded = if self.needs_metadata_format() || self.global_log.is_some() {
             let extension = Extension {
                 metadata: self.metadata().clone().into_iter().collect(),
                 factors: self.replicas.overrides.clone().into_iter().collect(),
             };
-            postcard::to_extend(&(body, extension), vec![VERSION])
+            match &self.global_log {
+                Some(log) => postcard::to_extend(&(body, extension, log), vec![VERSION]),
+                None => postcard::to_extend(&(body, extension), vec![METADATA_VERSION]),
+            }
         } else {
             postcard::to_extend(&body, vec![FIRST_VERSION])
         };
@@ -133,18 +140,23 @@ impl Topology {
         }
         let parts = match bytes.split_first() {
             Some((&FIRST_VERSION, body)) => {
-                postcard::take_from_bytes::<Body>(body).map(|(body, rest)| ((body, Extension::default()), rest))
+                postcard::take_from_bytes::<Body>(body).map(|(body, rest)| ((body, Extension::default(), None), rest))
             }
-            Some((&VERSION, body)) => postcard::take_from_bytes::<(Body, Extension)>(body),
+            Some((&METADATA_VERSION, body)) => postcard::take_from_bytes::<(Body, Extension)>(body)
+                .map(|((body, extension), rest)| ((body, extension, None), rest)),
+            Some((&VERSION, body)) => postcard::take_from_bytes::<(Body, Extension, LogPlacement)>(body)
+                .map(|((body, extension, log), rest)| ((body, extension, Some(log)), rest)),
             Some((0, _)) | None => return Err(TopologyDecodeError::Malformed("it has no version")),
             Some((&version, _)) => return Err(TopologyDecodeError::NewerVersion { version }),
         };
         let topology = match parts {
-            Ok(((body, extension), [])) => body.into_topology(extension).map_err(TopologyDecodeError::Invalid)?,
+            Ok(((body, extension, log), [])) => {
+                body.into_topology(extension, log).map_err(TopologyDecodeError::Invalid)?
+            }
             Ok(_) => return Err(TopologyDecodeError::Malformed("it has trailing bytes")),
             Err(_) => return Err(TopologyDecodeError::Malformed("it is truncated or damaged")),
         };
-        if topology.needs_metadata_format() != (bytes[0] == VERSION) {
+        if bytes[0] != VERSION && topology.needs_metadata_format() != (bytes[0] == METADATA_VERSION) {
             return Err(TopologyDecodeError::Invalid("its version does not match its contents"));
         }
         Ok(topology)
@@ -152,7 +164,7 @@ impl Topology {
 }
 
 impl Body {
-    fn into_topology(self, extension: Extension) -> Result<Topology, &'static str> {
+    fn into_topology(self, extension: Extension, global_log: Option<LogPlacement>) -> Result<Topology, &'static str> {
         let placement = |placement: EncodedPlacement| PartitionPlacement {
             replicas: placement.replicas.into(),
             next: placement.next.map(Into::into),
@@ -175,6 +187,7 @@ impl Body {
             partitions: self.placements.into_iter().map(placement).collect(),
             flushes: self.flushes.into_iter().collect::<BTreeMap<_, _>>(),
             metadata: SharedMetadata(Arc::new(extension.metadata.into_iter().collect())),
+            global_log,
         };
         let error = if is_ordered { validate::topology_error(&topology) } else { Some("a list is out of order") };
         error.map_or(Ok(topology), Err)

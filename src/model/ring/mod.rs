@@ -10,7 +10,8 @@
 //! - `change.rs`: the possible changes. `apply.rs`: how they are applied.
 //! - `moves.rs`: how partitions move between preference lists. `catch_up.rs`: when a move is complete.
 //! - `replication.rs`: the replication factor of each data centre.
-//! - `voters.rs`: the choice of voters. `plan/`: the target placement of partitions.
+//! - `voters.rs`: the choice of voters. `global_log.rs`: the transaction log that follows them.
+//! - `plan/`: the target placement of partitions.
 //! - `diff.rs`: the moves between two topologies. `progress.rs`: rebalance progress. `forecast.rs`: dry runs.
 //! - `recovery.rs`: the topology that a single survivor builds.
 //! - `epochs.rs`: when nodes at different epochs are compatible. `broadcast.rs`: who passes a topology on to whom.
@@ -26,6 +27,7 @@ mod epochs;
 mod fixtures;
 mod forecast;
 mod format;
+mod global_log;
 mod member;
 mod member_index;
 mod metadata;
@@ -49,6 +51,7 @@ pub use change::{ChangeError, MoveId, TopologyChange};
 pub use epochs::EpochRange;
 pub use forecast::{ForecastChange, ForecastError};
 pub use format::TopologyDecodeError;
+pub use global_log::LogPlacement;
 
 #[cfg(test)]
 pub(crate) use format::MAX_TOPOLOGY_BYTES;

@@ -208,6 +208,9 @@ impl Topology {
         if self.partitions.iter().any(|partition| partition.includes(member.number)) {
             return Err(ChangeError::Invalid("the node still holds keys"));
         }
+        if self.is_log_acceptor(member.number) {
+            return Err(ChangeError::Invalid("the node still holds the transaction log"));
+        }
         self.members.remove(index);
         self.removed.insert(id);
         Ok(())

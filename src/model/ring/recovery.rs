@@ -18,12 +18,15 @@ use crate::ring::{ChangeError, PartitionPlacement, PreferenceList, ReplicaEntry,
 const SKIPPED_NUMBERS: u16 = 64;
 
 impl Topology {
-    /// Returns whether the cluster can continue without `lost`: it still has a majority of voters and a quorum for
-    /// every partition.
+    /// Returns whether the cluster can continue without `lost`: it still has a majority of voters, and a quorum for
+    /// the global log and for every partition.
     #[must_use]
     pub fn has_majorities_without(&self, lost: &BTreeSet<NodeNumber>) -> bool {
-        let voters = self.voters.iter().filter(|voter| !lost.contains(voter)).count();
-        2 * voters > self.voters.len() && self.partitions_without_quorum(lost) == 0
+        let survives = |node: &&NodeNumber| !lost.contains(*node) && self.member(**node).is_some();
+        let has_majority = |nodes: &[NodeNumber]| 2 * nodes.iter().filter(survives).count() > nodes.len();
+        has_majority(&self.voters)
+            && self.global_log().is_none_or(|log| has_majority(&log.acceptors))
+            && self.partitions_without_quorum(lost) == 0
     }
 
     /// Returns whether a recovery since `known` removed the node `id`, which was not leaving in `known`.
@@ -72,6 +75,7 @@ impl Topology {
         }
         // The survivor is the only node known to be up.
         next.voters = next.choose_voters(&[survivor].into());
+        next.recover_global_log();
         next.validated()
     }
 

@@ -17,7 +17,7 @@ use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, Partit
 use crate::ring::member_index::MemberIndex;
 use crate::ring::metadata::SharedMetadata;
 use crate::ring::replication::ReplicationFactors;
-use crate::ring::{Member, PartitionPlacement, ReplicaEntry};
+use crate::ring::{LogPlacement, Member, PartitionPlacement, ReplicaEntry};
 
 /// One agreed state of the cluster. It is immutable: a change produces the next topology.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +36,7 @@ pub struct Topology {
     pub(super) partitions: Vec<PartitionPlacement>,
     pub(super) flushes: BTreeMap<Database, u64>,
     pub(super) metadata: SharedMetadata,
+    pub(super) global_log: Option<LogPlacement>,
 }
 
 /// A node's share of the ring, counted over the lists that apply once all moves have finished.

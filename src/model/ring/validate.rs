@@ -17,6 +17,7 @@ pub(super) fn topology_error(topology: &Topology) -> Option<&'static str> {
         .or_else(|| {
             require(topology.voters.iter().all(|&node| topology.member(node).is_some()), "a voter is not a member")
         })
+        .or_else(|| global_log_error(topology))
         .or_else(|| topology.flushes.iter().find_map(|(&database, &time)| flush_error(database, time)))
         .or_else(|| require(topology.metadata_bytes() <= MAX_METADATA_BYTES, "the metadata is too large"))
         .or_else(|| {
@@ -48,6 +49,12 @@ fn members_error(topology: &Topology) -> Option<&'static str> {
 pub(super) fn voters_error(voters: &[NodeNumber]) -> Option<&'static str> {
     require(matches!(voters.len(), 1 | 3 | 5 | 7), "the number of voters must be 1, 3, 5 or 7")
         .or_else(|| require(voters.is_sorted_by(|a, b| a < b), "voters are out of order or duplicated"))
+}
+
+fn global_log_error(topology: &Topology) -> Option<&'static str> {
+    let log = topology.global_log()?;
+    let is_valid = voters_error(&log.acceptors).is_none() && (Epoch(1)..=topology.epoch).contains(&log.changed);
+    require(is_valid, "the placement of the transaction log is invalid")
 }
 
 /// Returns the reason why a flush is invalid, if it is.

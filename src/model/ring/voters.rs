@@ -21,7 +21,7 @@ impl Topology {
     /// Chooses the voters, given the nodes that are `live`. They are spread over data centres and zones, current voters
     /// are preferred, and dead or leaving nodes are chosen only if there are too few others.
     ///
-    /// A node can be a voter, or raise the number of voters, only if it has a partition, or is up and has weight 0.
+    /// A node can be a voter, or raise the number of voters, only if it has a partition, or is up, stays and has weight 0.
     /// *Breaks otherwise:* a single node admits two nodes that never start. Only one of three voters is alive, and it
     /// can no longer decide anything, not even to remove them.
     #[must_use]
@@ -29,7 +29,8 @@ impl Topology {
         let data_nodes: BTreeSet<NodeNumber> =
             self.partitions.iter().flat_map(|partition| &partition.replicas).map(|replica| replica.node).collect();
         let is_eligible = |member: &&Member| {
-            data_nodes.contains(&member.number) || (member.weight == 0 && live.contains(&member.number))
+            data_nodes.contains(&member.number)
+                || (member.weight == 0 && !member.is_leaving && live.contains(&member.number))
         };
         let mut rest: Vec<&Member> = self.members.iter().filter(is_eligible).collect();
         let wanted = voter_count(rest.len());

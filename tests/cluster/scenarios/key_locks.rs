@@ -29,8 +29,7 @@ fn read_of_a_locked_key_waits_for_the_release() {
 #[test]
 fn counting_keys_waits_for_the_release() {
     let mut test = LockCluster::found(&[]);
-    let (log, replicas) = (test.log, test.replicas);
-    let other = test.cluster.nodes().into_iter().find(|node| !log.contains(node) && !replicas.contains(node)).unwrap();
+    let (other, replicas) = (test.other, test.replicas);
     let txn = incr_both(&format!("{}new", test.x), &format!("{}new", test.y));
     assert_eq!(test.commit_without_release(&txn, &replicas), ":1\r\n");
     let counts = [replicas[0], other].map(|node| test.cluster.send(node, "DBSIZE"));

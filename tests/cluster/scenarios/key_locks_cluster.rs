@@ -1,9 +1,13 @@
 //! A cluster for the tests of key locks, in which a transaction can be stopped at each of its steps.
 //!
-//! The global log and the keys have no replica in common, so that the links of one can be held without the other's.
+//! A majority of the global log's acceptors stores neither key, so that the links of one can be held without the other's.
+//! The five acceptors are `log`, `other` and the last of `replicas`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
+
+use annulus_model::ring::{Topology, TopologyChange};
 
 use crate::sim::client::PendingReply;
 use crate::sim::cluster::{Cluster, Overrides};
@@ -16,19 +20,21 @@ pub(crate) const SECOND: Duration = Duration::from_secs(1);
 /// Enough for a few round trips and fsyncs, and too short for any failover.
 pub(crate) const STEP: Duration = Duration::from_millis(30);
 
-/// With seven, the nodes outside the log's preference list are a majority and can confirm a restarted node.
+/// With seven, the nodes outside `log` are a majority and can confirm a restarted node.
 const NODES: usize = 7;
 /// Always gives the same ring.
 const SEED: u64 = 1300;
-/// A key in slot 0, whose partition has the global log.
+/// A key in slot 0, whose replicas lead the global log.
 pub(crate) const KEY_IN_FIRST_SLOT: &str = "06S";
 const INCR_BOTH: &str = "\"redis.call('incr',KEYS[1]) return redis.call('incr',KEYS[2])\"";
 
 /// Seven nodes with two keys in different partitions. Both keys start at 1.
 pub(crate) struct LockCluster {
     pub(crate) cluster: Cluster,
-    /// The preference list of the global log. The first is its executor.
+    /// The first leader candidates of the global log. The first is its executor.
     pub(crate) log: [usize; 3],
+    /// The seventh node.
+    pub(crate) other: usize,
     /// The preference list of `x`.
     pub(crate) replicas: [usize; 3],
     /// A hash tag, so that appending to it gives further keys of its partition.
@@ -37,7 +43,24 @@ pub(crate) struct LockCluster {
     pub(crate) y: String,
 }
 
-fn preference_list(cluster: &mut Cluster, key: &str) -> [usize; 3] {
+pub(crate) fn topology_of(cluster: &mut Cluster, node: usize) -> Arc<Topology> {
+    cluster.world.with_coordinator(node_name(node), |coordinator| async move {
+        Arc::clone(&coordinator.cluster().unwrap().view().topology)
+    })
+}
+
+/// Makes `nodes` the voters, and waits until the global log has followed.
+fn set_voters(cluster: &mut Cluster, nodes: [usize; 5]) {
+    let topology = topology_of(cluster, 0);
+    let voters = nodes.map(|node| topology.find_member(node_name(node)).unwrap().number).to_vec();
+    cluster.world.with_coordinator(node_name(0), |coordinator| async move {
+        coordinator.cluster().unwrap().members().propose(TopologyChange::Voters(voters)).await.unwrap();
+    });
+    cluster.world.advance(SECOND);
+    assert_eq!(topology_of(cluster, 0).global_log_move(), None);
+}
+
+pub(crate) fn preference_list(cluster: &mut Cluster, key: &str) -> [usize; 3] {
     let reply = cluster.ask(0, &format!("RING KEY {key}"));
     let position = |node: usize| reply.find(&format!("\r\n{}\r\n", node_name(node)));
     let mut list: Vec<usize> = (0..NODES).filter(|node| position(*node).is_some()).collect();
@@ -84,12 +107,14 @@ impl LockCluster {
         cluster.world.advance(SETTLE_TIME);
         let log = preference_list(&mut cluster, KEY_IN_FIRST_SLOT);
         let (replicas, x, y) = find_pair(&mut cluster, log);
+        let other = (0..NODES).find(|node| !log.contains(node) && !replicas.contains(node)).unwrap();
+        set_voters(&mut cluster, [log[0], log[1], log[2], other, replicas[2]]);
         cluster.expect_ok(replicas[0], &format!("SET {x} 0"));
         cluster.expect_ok(replicas[1], &format!("SET {y} 0"));
         // The executor and both leaders take their ballots now, so that later transactions need no further round.
         assert_eq!(cluster.ask(log[0], &incr_both(&x, &y)), ":1\r\n");
         cluster.world.advance(SECOND / 2);
-        LockCluster { cluster, log, replicas, x, y }
+        LockCluster { cluster, log, other, replicas, x, y }
     }
 
     pub(crate) fn advance(&mut self, time: Duration) {
@@ -114,7 +139,7 @@ impl LockCluster {
 
     /// Starts a transaction on `executor`, which locks its keys and runs it, but cannot write the log to a majority.
     pub(crate) fn run_until_commit(&mut self, executor: usize, command: &str) -> PendingReply {
-        let followers: Vec<usize> = self.log.into_iter().filter(|node| *node != executor).collect();
+        let followers: Vec<usize> = self.log.into_iter().chain([self.other]).filter(|node| *node != executor).collect();
         self.between(&[executor], &followers, Fault::Hold);
         let pending = self.cluster.send(executor, command);
         self.advance(STEP);
@@ -122,11 +147,12 @@ impl LockCluster {
     }
 
     /// Commits a transaction on the first executor and returns its reply. The replicas in `locked` keep their locks,
-    /// because they hear nothing more from the log's replicas.
+    /// because they hear nothing more from `log`. Nor does `other`, which could otherwise take over for them.
     pub(crate) fn commit_without_release(&mut self, command: &str, locked: &[usize]) -> String {
         let log = self.log;
         let pending = self.run_until_commit(log[0], command);
         self.between(&log, locked, Fault::Hold);
+        self.between(&log[1..], &[self.other], Fault::Hold);
         self.between(&log[..1], &log[1..], Fault::Release);
         self.reply(&pending)
     }

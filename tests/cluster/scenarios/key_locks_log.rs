@@ -6,11 +6,12 @@ use crate::sim::faults::{Fault, node_name};
 /// Kills the executor when only its own copy of the log has a transaction on `x` and `y`.
 fn kill_executor_before_commit(test: &mut LockCluster) {
     let log = test.log;
+    test.between(&log[..1], &[test.replicas[2]], Fault::Hold);
     let txn = test.run_until_commit(log[0], &test.incr_both());
     assert!(!txn.is_finished());
     assert_eq!(test.cluster.local_get(test.replicas[0], &test.x).as_deref(), Some("1"), "a record has left");
     assert!(test.has_locks(test.replicas[0]));
-    test.between(&log[..1], &log[1..], Fault::Cut);
+    test.between(&log[..1], &[log[1], log[2], test.other, test.replicas[2]], Fault::Cut);
     test.kill(log[0]);
 }
 
@@ -45,14 +46,18 @@ fn transaction_that_one_recovery_has_missed_is_not_found_by_the_next() {
     assert_eq!(test.cluster.ask(first, &test.incr_both()), ":2\r\n");
 }
 
-/// The log's second replica stores the transaction, but its acknowledgement does not arrive.
+/// Four acceptors store the transaction, but too few acknowledgements arrive.
 #[test]
 fn executor_releases_nothing_after_a_failed_write_of_the_log() {
     let mut test = LockCluster::found(&[("request-timeout", "500ms")]);
-    let ([executor, second, _], leader) = (test.log, test.replicas[0]);
+    let ([executor, second, third], leader) = (test.log, test.replicas[0]);
+    // Otherwise this acceptor could take over for the leader.
+    test.between(&[executor, second, third], &[test.replicas[2]], Fault::Hold);
     let txn = test.run_until_commit(executor, &test.incr_both());
-    test.cluster.inject(Fault::Release(executor, second));
-    test.cluster.world.hold_one_way(node_name(second), node_name(executor));
+    for acceptor in [second, third, test.other] {
+        test.cluster.inject(Fault::Release(executor, acceptor));
+        test.cluster.world.hold_one_way(node_name(acceptor), node_name(executor));
+    }
     let reply = test.reply(&txn);
     assert!(reply.starts_with("-TIMEOUT"), "{reply}");
     assert!(test.has_locks(leader));

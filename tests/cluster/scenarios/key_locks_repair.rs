@@ -24,9 +24,13 @@ fn is_purged(test: &mut LockCluster, node: usize, key: &str, time_ms: u64) -> bo
 #[test]
 fn partition_is_not_purged_while_a_replica_has_a_lock_in_it() {
     let mut test = LockCluster::found(FREQUENT_PURGES);
-    let ([a, b, _], keys) = (test.replicas, [test.x.clone(), test.y.clone()]);
+    let ([a, b, c], keys) = (test.replicas, [test.x.clone(), test.y.clone()]);
     assert_eq!(test.commit_without_release(&test.incr_both(), &[a]), ":2\r\n");
     let committed = now_ms(&mut test.cluster);
+    test.advance(STEP);
+    // Otherwise one of them would take over the log, and release a.
+    let log = test.log;
+    test.between(&log, &[b, c], Fault::Hold);
     test.advance(SECOND);
     for key in &keys {
         test.cluster.expect_ok(b, &format!("SET {key}deleted v"));

@@ -24,7 +24,8 @@ impl TxnLogWriter<'_> {
     /// Writes `value` to the local copy of the log at `cell`. Returns the record to replicate, and its WAL position.
     pub(in crate::coordinator) async fn store_log(
         self,
-        (cell, leader): (&[u8], LeaderContext<'_>),
+        cell: &[u8],
+        leader: LeaderContext<'_>,
         value: &[u8],
     ) -> Result<(Vec<u8>, Lsn), Failure> {
         let (mut record, mut fetched, mut stall_timer) = (Vec::new(), Vec::new(), StallTimer::default());

@@ -419,7 +419,8 @@ impl AntiEntropy {
             topology.partitions().iter().any(|placement| placement.includes(node) && placement.includes(self.parts.me))
         };
         let is_through = |(node, queue): (&NodeNumber, &PeerQueue)| queue.round_complete || !shares(*node);
-        if !self.queues.is_empty() && self.queues.iter().all(is_through) {
+        let awaits_log = topology.stores_global_log(self.parts.me) && self.parts.replica.global_log_loss().is_some();
+        if !self.queues.is_empty() && self.queues.iter().all(is_through) && !awaits_log {
             match self.parts.replica.mark_repaired(data_loss) {
                 Ok(()) => {
                     tracing::info!("quarantine ended: anti-entropy has repaired this node from all other replicas")

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use annulus_base::types::{PartitionId, PartitionLayout};
+use annulus_base::types::{PartitionId, PartitionLayout, SLOTS};
 use annulus_model::causality::{PurgeOutcome, RecordView, Time, purge};
 use annulus_model::collection::chunks::CHUNK_TAG;
 use annulus_storage::{CountDelta, Depth, Error, Filter, FilterDecision, prefetch_all};
@@ -93,6 +93,10 @@ impl Filter for PurgeFloors {
             return self.chunk_gc.judge(key, value, depth);
         }
         let Some((slot, _)) = key_head(key) else { return FilterDecision::Keep };
+        // A deleted cell of the global transaction log.
+        if slot.0 >= SLOTS && value == CHUNK_TOMBSTONE && depth == Depth::Deepest {
+            return FilterDecision::Drop;
+        }
         // Keep an undecodable record unchanged, so that a read reports the error.
         let Ok(record) = RecordView::decode(value) else { return FilterDecision::Keep };
         match purge(&record, self.floor(self.layout.partition_of(slot))) {

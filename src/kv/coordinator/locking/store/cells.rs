@@ -1,0 +1,152 @@
+//! The engine cells in which an acceptor stores the global log.
+//!
+//! They sort after the last slot and after the locks. They belong to no partition, and are never counted, repaired or moved.
+//!
+//! ```text
+//! key     16385 u16 BE | database 32 u8 | `Cell`, in postcard
+//! value   0x80, which starts no record | unless deleted: version u8 = 1 | a ballot or an entry in postcard, or a part's bytes
+//! ```
+
+use std::sync::Arc;
+
+use annulus_base::types::{Database, Lsn, SLOTS};
+use annulus_model::causality::Ballot;
+use annulus_model::collection::chunks::CHUNK_TAG;
+use annulus_storage::{Engine, Fetched, Read, ScanLimit, ScanRange, Update, Verdict};
+use serde::{Deserialize, Serialize};
+
+use crate::coordinator::StallTimer;
+use crate::coordinator::locking::message::Blob;
+use crate::coordinator::locking::store::message::{Entry, PartId};
+use crate::coordinator::locking::store::{LogAccess, PART_BYTES};
+use crate::replica::Failure;
+
+const SLOT: u16 = SLOTS + 1;
+const KEY_PREFIX: [u8; 3] = [SLOT.to_be_bytes()[0], SLOT.to_be_bytes()[1], Database::TXN_LOGS.0];
+const VALUE_PREFIX: &[u8] = &[CHUNK_TAG, 1];
+/// Compaction drops a cell with this value.
+const DELETED: &[u8] = &[CHUNK_TAG];
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) enum Cell {
+    Promise,
+    Entry,
+    Part(PartId),
+}
+
+impl Cell {
+    fn key(self) -> Vec<u8> {
+        postcard::to_extend(&self, KEY_PREFIX.to_vec()).expect("encoding into memory cannot fail")
+    }
+}
+
+/// All cells, without the bytes of parts.
+#[derive(Default)]
+pub(super) struct StoredCells {
+    pub(super) promised: Option<Ballot>,
+    pub(super) accepted: Option<Entry>,
+    pub(super) parts: Vec<PartId>,
+}
+
+impl StoredCells {
+    fn scan(engine: &Engine) -> Result<StoredCells, Failure> {
+        let mut range = ScanRange { from: KEY_PREFIX.to_vec(), to: (SLOT + 1).to_be_bytes().to_vec() };
+        let limit = ScanLimit { entries: 1024, bytes: PART_BYTES };
+        let mut cells = StoredCells::default();
+        let mut is_valid = true;
+        while let Some(next) = engine.scan(&range, limit, &mut |key, value| {
+            is_valid &= value == DELETED || cells.insert(key, value).is_some();
+        })? {
+            range.from = next;
+        }
+        if is_valid { Ok(cells) } else { Err(Failure::Storage("the global transaction log cannot be decoded".into())) }
+    }
+
+    fn insert(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
+        let bytes = value.strip_prefix(VALUE_PREFIX)?;
+        match postcard::from_bytes::<Cell>(key.strip_prefix(&KEY_PREFIX)?).ok()? {
+            Cell::Promise => self.promised = Some(postcard::from_bytes(bytes).ok()?),
+            Cell::Entry => self.accepted = Some(postcard::from_bytes(bytes).ok()?),
+            Cell::Part(id) => self.parts.push(id),
+        }
+        Some(())
+    }
+}
+
+impl LogAccess<'_> {
+    pub(super) async fn load_cells(self) -> Result<StoredCells, Failure> {
+        let engine = Arc::clone(self.coordinator.replica.engine());
+        self.coordinator.on_pool(move || StoredCells::scan(&engine)).await
+    }
+
+    pub(super) async fn read_cell(self, cell: Cell) -> Result<Option<Blob>, Failure> {
+        let key = cell.key();
+        let mut fetched = Vec::new();
+        loop {
+            let mut found = None;
+            let read = self.coordinator.replica.engine().read(&key, Fetched::find(&fetched, &key), &mut |value| {
+                found = value.and_then(|value| value.strip_prefix(VALUE_PREFIX)).map(Blob::from);
+            })?;
+            match read {
+                Read::Done(_) => return Ok(found),
+                Read::Cold => fetched = self.coordinator.fetch_some(vec![key.clone()]).await?,
+            }
+        }
+    }
+
+    /// Appends a write of `cell`, or its deletion, to the WAL. If the future is dropped, nothing has been written.
+    pub(super) async fn write_cell(self, cell: Cell, bytes: Option<&[u8]>) -> Result<Lsn, Failure> {
+        let key = cell.key();
+        let prefix = if bytes.is_some() { VALUE_PREFIX } else { DELETED };
+        let bytes = bytes.unwrap_or_default();
+        let engine = self.coordinator.replica.engine();
+        let mut fetched = Vec::new();
+        let mut stall_timer = StallTimer::default();
+        loop {
+            let update = engine.update(&key, Fetched::find(&fetched, &key), &mut |_, draft| {
+                let value = draft.value(prefix.len() + bytes.len());
+                value.extend_from_slice(prefix);
+                value.extend_from_slice(bytes);
+                // Transactions that free space must work on a full disk.
+                Verdict::Relieve
+            })?;
+            match update {
+                Update::Done(position) => return Ok(position),
+                Update::Cold => fetched = self.coordinator.fetch_some(vec![key.clone()]).await?,
+                Update::Stalled => stall_timer.wait().await?,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_model::causality::Ballot;
+
+    use super::{Cell, StoredCells};
+    use crate::coordinator::leader::encode;
+    use crate::coordinator::locking::store::message::{Entry, PartId, PieceInfo};
+    use crate::replica::Sequence;
+
+    #[test]
+    fn the_format_is_stable() {
+        let ballot = Ballot::from_words([2, 3]).unwrap();
+        let part = PartId { ballot, piece: 7, index: 0 };
+        let pieces = [(7, PieceInfo { ballot, parts: 1 })].into();
+        let entry = Entry { sequence: Sequence { ballot, number: 300 }, pieces, head: b"hi"[..].into() };
+        let stored: [(Cell, &[u8], &[u8]); 3] = [
+            (Cell::Promise, b"\x40\x01\x20\0", b"\x80\x01\x02\x03"),
+            (Cell::Entry, b"\x40\x01\x20\x01", b"\x80\x01\x02\x03\xac\x02\x01\x07\x02\x03\x01\x02hi"),
+            (Cell::Part(part), b"\x40\x01\x20\x02\x02\x03\x07\0", b"\x80\x01bytes"),
+        ];
+        let mut cells = StoredCells::default();
+        for (cell, key, value) in stored {
+            assert_eq!(cell.key(), key);
+            assert_eq!(cells.insert(key, b"\x80\x02\x02\x03"), None, "a later version");
+            cells.insert(key, value).unwrap();
+        }
+        assert_eq!(encode(&entry), stored[1].2[2..]);
+        assert!(entry.parts().eq([part]));
+        assert_eq!((cells.promised, cells.accepted, cells.parts), (Some(ballot), Some(entry), vec![part]));
+    }
+}

@@ -1,0 +1,82 @@
+//! Which nodes may lead a log, and under which ballot this one does.
+
+use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_model::causality::Ballot;
+
+use crate::coordinator::locking::store::votes::NodeList;
+use crate::coordinator::{Cluster, Coordinator};
+use crate::replica::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG};
+
+impl Coordinator {
+    /// The reachable members that may lead `log`, in order of preference.
+    #[must_use]
+    pub fn log_leaders(&self, log: PartitionId) -> Vec<NodeNumber> {
+        match self.cluster() {
+            Some(cluster) if log == GLOBAL_LOG => {
+                let mut candidates = global_candidates(cluster);
+                candidates.retain(|node| *node != cluster.me() || may_lead_global(cluster));
+                cluster.rank_leaders(candidates.into_iter()).into_vec()
+            }
+            Some(_) if log.0 < self.replica.layout().partitions() => self.partition_leaders(log),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Whether `log` exists and this node may be its executor now.
+    #[must_use]
+    pub fn may_lead_log(&self, log: PartitionId) -> bool {
+        match self.cluster() {
+            Some(cluster) if log == GLOBAL_LOG => may_lead_global(cluster),
+            _ => self.may_lead(log),
+        }
+    }
+
+    /// This node's ballot for `log`, unless it has to take over or to recover again.
+    pub(in crate::coordinator::locking) fn log_ballot(&self, cluster: &Cluster, log: PartitionId) -> Option<Ballot> {
+        if log != GLOBAL_LOG {
+            return self.ballot(cluster, log);
+        }
+        let epoch = cluster.view().topology.global_log()?.changed;
+        cluster.executors().stores.proposer.lock().ballot().filter(|ballot| ballot.epoch() == epoch)
+    }
+
+    /// Ends any lesser ballot of this node, and makes its next one greater.
+    pub(in crate::coordinator::locking) fn observe_log_ballot(
+        &self,
+        cluster: &Cluster,
+        log: PartitionId,
+        ballot: Ballot,
+    ) {
+        match log == GLOBAL_LOG {
+            true => cluster.executors().stores.proposer.lock().observe(ballot, cluster.me()),
+            false => self.replica.leadership().observe_ballot(log, ballot),
+        }
+    }
+
+    /// Gives up `ballot`.
+    pub(in crate::coordinator::locking) fn resign_log(&self, cluster: &Cluster, log: PartitionId, ballot: Ballot) {
+        if let Some(next) = Ballot::after(Some(ballot), ballot.epoch(), ballot.node()) {
+            self.observe_log_ballot(cluster, log, next);
+        }
+    }
+}
+
+/// The replicas of partition 0 come first, so that the executor stays where it is when the protocol level rises.
+fn global_candidates(cluster: &Cluster) -> NodeList {
+    let view = cluster.view();
+    let replicas = &view.placement(LEVEL_1_GLOBAL_LOG).replicas;
+    let mut candidates: NodeList = replicas.iter().map(|replica| replica.node).collect();
+    let voters = view.topology.voters().iter().copied();
+    candidates.extend(voters.filter(|voter| replicas.iter().all(|replica| replica.node != *voter)));
+    candidates
+}
+
+/// An executor needs its own replica's locks, so a quarantined node is the last resort.
+fn may_lead_global(cluster: &Cluster) -> bool {
+    let candidates = global_candidates(cluster);
+    let is_intact =
+        |node: &NodeNumber| cluster.is_responsive(*node) && !cluster.quarantine().suspects.contains_key(node);
+    cluster.is_ready()
+        && candidates.contains(&cluster.me())
+        && (cluster.counts_in_quorum() || !candidates.iter().any(is_intact))
+}

@@ -1,0 +1,174 @@
+//! Stores transaction logs, without knowing their contents. Each is a Paxos register that its executor writes.
+//! `docs/architecture/transaction-logs.md` has the rules and why each is needed.
+//!
+//! ```text
+//! a partition's log   hidden keys of the partition, under its leader's ballot   partition.rs
+//! the global log      local cells of the voters, under ballots of its own       proposer.rs, acceptor.rs, maintenance.rs
+//! ```
+//!
+//! Invariant: the log that a new executor finds is written again under its ballot before it is returned. *Breaks
+//! otherwise:* it misses a batch and releases the locks; the next executor finds that batch and applies it.
+
+mod acceptor;
+mod cells;
+mod leaders;
+mod maintenance;
+mod message;
+mod partition;
+mod proposer;
+mod round;
+mod votes;
+
+pub(super) use message::StoreRequest;
+pub(in crate::coordinator) use partition::is_lock_log;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_model::causality::Ballot;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+
+use crate::coordinator::leader::encode;
+use crate::coordinator::locking::message::Blob;
+use crate::coordinator::locking::store::acceptor::Acceptor;
+use crate::coordinator::locking::store::message::StoreResponse;
+use crate::coordinator::locking::store::partition::PartCells;
+use crate::coordinator::locking::store::proposer::Proposer;
+use crate::coordinator::{Cluster, CommitQueue, Coordinator};
+use crate::replica::{Failure, GLOBAL_LOG};
+
+/// A piece is sent and stored in parts of this size. It belongs to the format of the global log.
+const PART_BYTES: usize = 1 << 20;
+/// How many parts are read or written at a time.
+const PARALLEL_PARTS: usize = 4;
+
+/// The bytes of a log.
+#[derive(Clone, Default)]
+pub(super) struct LogImage {
+    /// Replaced by every write. Empty if there was none; otherwise it does not start with zero.
+    pub head: Vec<u8>,
+    /// Stored once. An id names the same bytes throughout a term. A piece that was lost with its replicas is recovered empty.
+    pub pieces: BTreeMap<u64, Blob>,
+}
+
+/// Why a log was not written.
+pub(super) struct WriteError {
+    pub failure: Failure,
+    /// Whether a later executor may find the new contents.
+    pub may_be_written: bool,
+}
+
+impl WriteError {
+    fn not_written(failure: Failure) -> WriteError {
+        WriteError { failure, may_be_written: false }
+    }
+
+    fn undecided(failure: Failure) -> WriteError {
+        WriteError { failure, may_be_written: true }
+    }
+}
+
+/// What this node knows about the storage of all logs.
+#[derive(Default)]
+pub(super) struct LogStores {
+    /// The logs of partitions that have had pieces in their current term.
+    part_cells: Mutex<BTreeMap<PartitionId, PartCells>>,
+    proposer: Mutex<Proposer>,
+    /// Locked while a request is applied, but not during its fsync.
+    acceptor: tokio::sync::Mutex<Acceptor>,
+    /// For each acceptor, locked while it is sent parts.
+    uploads: Mutex<BTreeMap<NodeNumber, Arc<tokio::sync::Mutex<()>>>>,
+    is_maintaining: AtomicBool,
+}
+
+/// Reads and writes one log. Its executor makes one call at a time.
+#[derive(Clone, Copy)]
+pub(super) struct LogAccess<'a> {
+    pub coordinator: &'a Coordinator,
+    pub cluster: &'a Cluster,
+    pub queue: Option<&'a Arc<CommitQueue>>,
+    pub log: PartitionId,
+}
+
+impl<'a> LogAccess<'a> {
+    /// Takes over the log if necessary, and returns the ballot with the log's final contents.
+    pub(super) async fn recover(self) -> Result<(Ballot, LogImage), Failure> {
+        let recovery: BoxFuture<'_, _> = match self.log == GLOBAL_LOG {
+            true => Box::pin(self.recover_global()),
+            false => Box::pin(self.recover_partition()),
+        };
+        recovery.await
+    }
+
+    /// Replaces the log on a majority. After a failure this node no longer leads under `ballot`.
+    pub(super) async fn write(self, ballot: Ballot, image: &LogImage) -> Result<(), WriteError> {
+        let written = match self.log == GLOBAL_LOG {
+            true => self.write_global(ballot, image).await,
+            false => self.write_partition(ballot, image).await,
+        };
+        written.inspect_err(|_| self.resign(ballot))
+    }
+
+    /// Checks that a majority has promised no greater ballot. After a failure this node no longer leads under `ballot`.
+    pub(super) async fn confirm(self, ballot: Ballot) -> Result<(), Failure> {
+        let quorum = if self.log == GLOBAL_LOG { self.term_quorum(ballot) } else { self.partition_quorum(ballot) };
+        let confirmed = match quorum {
+            Ok(quorum) => self.gather(&quorum, StoreRequest::Confirm(self.log, ballot), &BTreeMap::new()).await,
+            Err(failure) => Err(failure),
+        };
+        confirmed.map(drop).inspect_err(|_| self.resign(ballot))
+    }
+
+    fn resign(self, ballot: Ballot) {
+        self.coordinator.resign_log(self.cluster, self.log, ballot);
+    }
+
+    fn stores(self) -> &'a LogStores {
+        &self.cluster.executors().stores
+    }
+
+    /// Serves a request of any node, including this one. After an error, the sender tries again.
+    async fn respond(self, request: &StoreRequest) -> Result<StoreResponse, Failure> {
+        // This node may yet turn out to have been restored.
+        if !self.cluster.is_confirmed() {
+            return Err(Failure::Busy { waited_ms: 0 });
+        }
+        let response = match request {
+            StoreRequest::Prepare(ballot) => self.promise(*ballot).await,
+            StoreRequest::Accept(entry, parts) => self.accept(entry, parts).await,
+            StoreRequest::PutPart(sequence, id, bytes) => self.put_part(*sequence, *id, bytes).await,
+            StoreRequest::GetPart(id) => self.get_part(*id).await,
+            StoreRequest::Confirm(log, ballot) if *log == GLOBAL_LOG => self.check_promise(*ballot).await,
+            StoreRequest::Confirm(log, ballot) => LogAccess { log: *log, ..self }.check_partition_promise(*ballot),
+            StoreRequest::Rewrite(node, promised) => self.start_rewrite(*node, *promised),
+        };
+        Ok(response.unwrap_or_else(|failure| StoreResponse::Failed(failure.to_string())))
+    }
+
+    async fn join_parts(self, parts: Vec<Blob>) -> Result<Blob, Failure> {
+        if let [only] = &parts[..] {
+            return Ok(only.clone());
+        }
+        let join = move || {
+            let slices: Vec<&[u8]> = parts.iter().map(|part| &*part.0).collect();
+            Ok(Blob(slices.concat().into()))
+        };
+        self.coordinator.on_pool(join).await
+    }
+}
+
+impl Coordinator {
+    /// Returns the encoded response to another member's request.
+    pub(super) async fn serve_store_request(
+        &self,
+        cluster: &Cluster,
+        request: StoreRequest,
+        queue: Option<&Arc<CommitQueue>>,
+    ) -> Result<Vec<u8>, Failure> {
+        let access = LogAccess { coordinator: self, cluster, queue, log: GLOBAL_LOG };
+        Ok(encode(&access.respond(&request).await?))
+    }
+}
