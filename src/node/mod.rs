@@ -124,6 +124,14 @@ impl Node {
         }
     }
 
+    /// The part of [`Node::stop`] that clients and other nodes see. It needs no thread, so that simulated nodes can run it.
+    #[doc(hidden)]
+    pub async fn drain(&mut self) {
+        self.stopping.cancel();
+        self.server.drain().await;
+        self.server.drained().await;
+    }
+
     /// Shuts down gracefully: executed commands get their replies, and acknowledged writes are made durable.
     ///
     /// # Errors

@@ -1,8 +1,9 @@
 //! The server's lifecycle: starts the reactors, accepts connections, distributes them round-robin, and drains them at
 //! shutdown.
 //!
-//! Draining closes the listeners; each connection finishes its current batch, sends the replies and closes; then the
-//! reactors stop. Every acknowledged write is durable, and no command is acknowledged without being executed.
+//! Draining closes the listeners; each connection finishes its current batch, sends the replies and closes; the resident
+//! task ends; then the reactors stop. Every acknowledged write is durable, and no command is acknowledged without being
+//! executed.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -63,6 +64,7 @@ pub(crate) struct Server {
     senders: Vec<mpsc::Sender<Admitted>>,
     stopping: CancellationToken,
     accepting: TaskTracker,
+    resident_ended: CancellationToken,
 }
 
 impl Server {
@@ -76,12 +78,17 @@ impl Server {
     ) -> Server {
         let busy = TaskTracker::new();
         let mut resident = Some(resident);
+        let resident_ended = CancellationToken::new();
         let signals: Vec<Arc<Notify>> = (0..reactors.count()).map(|_| Arc::default()).collect();
         let senders = signals.iter().enumerate().map(|(index, signal)| {
             let (sender, receiver) = mpsc::channel(HANDOFF_QUEUE_LEN);
             let (env, services, options) = (env.clone(), Arc::clone(&services), options.clone());
             let signal = Arc::clone(signal);
-            let shared = ShutdownSync { busy: (busy.token(), busy.clone()), resident: resident.take() };
+            let shared = ShutdownSync {
+                busy: (busy.token(), busy.clone()),
+                resident: resident.take(),
+                resident_ended: resident_ended.clone(),
+            };
             let make = move || -> LocalFuture {
                 let engine = Arc::clone(services.coordinator.replica().engine());
                 let commit = CommitQueue::new(engine, options.durability, signal);
@@ -108,7 +115,14 @@ impl Server {
         let senders = senders.collect();
         let hook = move |_| signals.iter().for_each(|signal| signal.notify_one());
         services.coordinator.replica().engine().on_durable(Arc::new(hook));
-        Server { services, reactors, senders, stopping: CancellationToken::new(), accepting: TaskTracker::new() }
+        Server {
+            services,
+            reactors,
+            senders,
+            stopping: CancellationToken::new(),
+            accepting: TaskTracker::new(),
+            resident_ended,
+        }
     }
 
     /// Serves connections of `listener` too until the server is stopped; must be called on a runtime.
@@ -158,6 +172,11 @@ impl Server {
         }
     }
 
+    /// Waits until the connections and the resident task have ended after [`Server::drain`].
+    pub(crate) async fn drained(&self) {
+        self.resident_ended.cancelled().await;
+    }
+
     /// Closes all remaining connections, even if they have unsent replies.
     pub(crate) fn kill_connections(&self) {
         for client in self.services.registry.list() {
@@ -193,6 +212,7 @@ struct ShutdownSync {
     /// This reactor's token, kept while it serves connections, and the tracker of all tokens.
     busy: (TaskTrackerToken, TaskTracker),
     resident: Option<ResidentTask>,
+    resident_ended: CancellationToken,
 }
 
 /// The main task of a reactor: serves the connections it receives until the server drains.
@@ -220,11 +240,6 @@ async fn run_reactor(reactor: Rc<Reactor>, mut connections: mpsc::Receiver<Admit
     }
     serving.close();
     serving.wait().await;
-    if let Some(cluster) = reactor.services.coordinator.cluster() {
-        // Wait for writes that were answered but that some replicas have not acknowledged yet. They become hints at the
-        // latest when they time out.
-        cluster.drain_background().await;
-    }
     let (own, all) = shared.busy;
     drop(own);
     if let Some(resident) = resident {
@@ -233,7 +248,10 @@ async fn run_reactor(reactor: Rc<Reactor>, mut connections: mpsc::Receiver<Admit
         all.wait().await;
         stop.cancel();
         drop(resident.await);
+        shared.resident_ended.cancel();
     }
+    // The resident task waits for the cluster's background work, which runs on all reactors.
+    shared.resident_ended.cancelled().await;
     commit.abort();
     ticker.abort();
 }

@@ -24,6 +24,7 @@ use crate::coordinator::forward::coordinates;
 use crate::coordinator::large_transfer::Transfers;
 use crate::coordinator::leader::LeaderState;
 use crate::coordinator::leader::handover::{LeaderHandover, OrderAge};
+use crate::coordinator::leader::health::NodeHealth;
 use crate::coordinator::locking::Executors;
 use crate::coordinator::quarantine::{Quarantine, SharedQuarantine};
 use crate::coordinator::replicated::TxnLogStates;
@@ -80,6 +81,12 @@ pub trait Members: Send + Sync {
     /// The moving partitions that `node` has reported as fully copied, each with the epoch in which its move began.
     fn copied_partitions(&self, _node: NodeNumber) -> BTreeSet<(Epoch, PartitionId)> {
         BTreeSet::new()
+    }
+    /// Sends this node's health report to all members at once. An empty one retracts the last.
+    fn publish_health(&self, _report: &[u8]) {}
+    /// The health report of `node`, if it has published one.
+    fn health_report(&self, _node: NodeNumber) -> Option<Vec<u8>> {
+        None
     }
     /// Reports that `node` uses a different topology. `encoded` is its topology if that is newer and was sent,
     /// otherwise empty.
@@ -214,6 +221,10 @@ pub struct ClusterStats {
     pub txn_batches: AtomicU64,
     /// Attempts at transactions that were repeated with more keys or data.
     pub txn_reruns: AtomicU64,
+    /// Forwarded transactions whose outcome had to be looked up.
+    pub txn_lookups: AtomicU64,
+    /// Replies that were found that way.
+    pub txn_replayed: AtomicU64,
     /// Times that a command waited for a transaction's lock.
     pub lock_waits: AtomicU64,
     /// Operations refused because too few members could be reached.
@@ -224,6 +235,8 @@ pub struct ClusterStats {
     pub quorums: QuorumStats,
     /// Catch-ups with large collections.
     pub catch_ups: CatchUpStats,
+    /// How fit this node is to lead now.
+    pub health: Mutex<NodeHealth>,
 }
 
 /// The parts of a [`Cluster`].
@@ -440,7 +453,8 @@ impl Cluster {
         pace.p99.unwrap_or(self.options.timeout / 4)
     }
 
-    /// Sets whether this node is making its first connections. Meanwhile it does not treat itself as cut off.
+    /// Sets whether this node is making its first connections. Meanwhile it does not treat itself as cut off. Nor does it
+    /// coordinate, because it could not ask the current leaders to step down.
     pub fn set_starting(&self, is_starting: bool) {
         self.set_flag(STARTING, is_starting);
     }
@@ -461,11 +475,11 @@ impl Cluster {
 
     /// Stops this node from coordinating for good. Forwarded commands that have not started go back to their senders, and it does not
     /// compete with the next leaders of its partitions.
-    pub fn stop_coordinating(&self) {
+    pub(super) fn stop_coordinating(&self) {
         self.set_flag(STOPPING, true);
     }
 
-    /// Whether [`Cluster::stop_coordinating`] has been called.
+    /// Whether [`Cluster::stop_leading`] has been called.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
         self.unready_flags.load(Ordering::Relaxed) & STOPPING != 0
@@ -489,7 +503,7 @@ impl Cluster {
     #[must_use]
     pub(crate) fn is_ready(&self) -> bool {
         let flags = self.unready_flags.load(Ordering::Relaxed);
-        flags == 0 || (flags & STOPPING == 0 && self.trusts_clock() && self.is_confirmed())
+        flags == 0 || (flags & (STOPPING | STARTING) == 0 && self.trusts_clock() && self.is_confirmed())
     }
 
     /// Whether this node's clock is reliable enough for it to coordinate.
@@ -537,11 +551,16 @@ impl Cluster {
             && coordinates(placement, self.me)
             && !self.yields(placement)
             && self.may_use_own_replica(placement)
+            && !self.avoids_own_disk(placement)
     }
 
     /// Whether this node may coordinate for every partition.
     pub(super) fn coordinates_all(&self, view: &ClusterView) -> bool {
-        view.coordinates_all && self.is_ready() && self.counts_in_quorum() && !self.catch_ups.is_yielding()
+        view.coordinates_all
+            && self.is_ready()
+            && self.counts_in_quorum()
+            && !self.catch_ups.is_yielding()
+            && !self.has_bad_disk(self.me)
     }
 
     /// The error for a command that neither this node nor any reachable member may coordinate.
@@ -558,49 +577,6 @@ impl Cluster {
                     .into()
             }
         })
-    }
-
-    /// The reachable members that may coordinate for a partition, with those that hang last.
-    pub(super) fn coordinators(&self, placement: &PartitionPlacement) -> NodeOrder {
-        self.candidates(placement, Responsiveness::is_stalled)
-    }
-
-    /// The members that may lead a partition, in order of preference. All nodes should choose the same one, so a member
-    /// moves to the end only if its process shows no sign of life, not if it is merely slow.
-    pub(super) fn leader_candidates(&self, placement: &PartitionPlacement) -> NodeOrder {
-        self.candidates(placement, Responsiveness::is_unresponsive)
-    }
-
-    /// Whether this node is the first of [`Cluster::leader_candidates`].
-    pub(super) fn is_first_candidate(&self, placement: &PartitionPlacement) -> bool {
-        self.is_preferred_leader(placement) || self.leader_candidates(placement).first() == Some(&self.me)
-    }
-
-    /// Whether this node is the first leader candidate regardless of which other members are reachable.
-    pub(super) fn is_preferred_leader(&self, placement: &PartitionPlacement) -> bool {
-        placement.nodes().next() == Some(self.me) && self.coordinates(placement)
-    }
-
-    /// The reachable members that may coordinate for a partition, in preference order, with those matching `are_last`
-    /// at the end.
-    fn candidates(&self, placement: &PartitionPlacement, are_last: impl Fn(&Responsiveness) -> bool) -> NodeOrder {
-        let (mut first, mut last) = (NodeOrder::new(), NodeOrder::new());
-        for node in placement.nodes().filter(|node| coordinates(placement, *node)) {
-            let is_last = match node == self.me {
-                true => self.coordinates(placement).then_some(false),
-                false => self.members.pace_if_reachable(node).map(|pace| {
-                    self.ping_if_idle(node, &pace);
-                    are_last(&pace)
-                }),
-            };
-            match is_last {
-                Some(false) => first.push(node),
-                Some(true) => last.push(node),
-                None => {}
-            }
-        }
-        first.extend(last);
-        first
     }
 }
 
@@ -658,6 +634,12 @@ impl<'a> ReachabilityCache<'a> {
         }
         // Pending replicas go last: they are still receiving data and would disagree with the others.
         order.sort_by_key(|(speed, node)| (placement.is_pending(*node), *speed));
+        if let Some(unfit) = self.cluster.unfit_nodes() {
+            order.sort_by_key(|(speed, node)| match *node == self.cluster.me {
+                true => self.cluster.avoids_own_disk(placement),
+                false => unfit.has_bad_disk(*node) || *speed == Latency::Hanging,
+            });
+        }
         if let Some(quarantine) = self.cluster.quarantine.if_active() {
             order.sort_by_key(|(_, node)| *node != self.cluster.me && quarantine.contains(*node, placement));
         }
@@ -745,7 +727,7 @@ impl ClusterView {
 impl ClusterStats {
     /// All counters, with their user-visible names.
     #[must_use]
-    pub fn named_counters(&self) -> [(&'static str, u64); 23] {
+    pub fn named_counters(&self) -> [(&'static str, u64); 25] {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("reads", load(&self.reads)),
@@ -771,6 +753,8 @@ impl ClusterStats {
             ("txn_batches", load(&self.txn_batches)),
             ("txn_reruns", load(&self.txn_reruns)),
             ("lock_waits", load(&self.lock_waits)),
+            ("txn_lookups", load(&self.txn_lookups)),
+            ("txn_replayed", load(&self.txn_replayed)),
         ]
     }
 

@@ -8,6 +8,7 @@ use annulus_kv::replica::Replica;
 use annulus_kv::topology::TopologyAdopter;
 use annulus_model::causality::Time;
 use annulus_model::ring::Topology;
+use futures_util::future::BoxFuture;
 
 /// Applies topologies to this node's replica.
 pub(crate) struct NodeAdopter {
@@ -19,6 +20,10 @@ pub(crate) struct NodeAdopter {
 }
 
 impl TopologyAdopter for NodeAdopter {
+    fn prepare<'a>(&'a self, topology: &'a Topology) -> Option<BoxFuture<'a, ()>> {
+        Some(self.cluster.get()?.prepare_adoption(topology))
+    }
+
     fn adopt(&self, topology: &Topology) -> Result<(), String> {
         // A failed store cannot apply anything. The node is about to stop, and retries at its next start.
         self.replica.failure().map_or(Ok(()), Err)?;

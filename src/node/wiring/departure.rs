@@ -1,4 +1,4 @@
-//! The last step of a graceful stop: the node has the other members stop sending to it before it closes their
+//! A step of a graceful stop: the node has the other members stop sending to it before it closes their
 //! connections. A forwarded write that is cut off cannot be sent elsewhere, because it may have taken effect.
 //!
 //! A member treats the node as unreachable from the notice on, and answers once its earlier requests are answered.
@@ -20,9 +20,9 @@ pub(super) const STOPPING: &[u8] = &[2];
 const STALL_GRACE: Duration = Duration::from_millis(1500);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Stops coordinating, sends the notice, and waits for the answers for at most the request timeout.
+/// Stops leading, sends the notice, and waits for the answers for at most the request timeout.
 pub(super) async fn announce(cluster: &Cluster) {
-    cluster.stop_coordinating();
+    cluster.stop_leading().await;
     let (members, topology) = (cluster.members(), Arc::clone(&cluster.view().topology));
     let others = topology.members().iter().map(|member| member.number).filter(|node| *node != cluster.me());
     let reachable: Vec<_> = others.filter(|node| members.is_reachable(*node)).collect();

@@ -12,7 +12,7 @@ use annulus_kv::peer::{CallContext, CallError, Peer, Peers, Responsiveness};
 use annulus_kv::topology::Agreement;
 use annulus_kv::wire::PeerMessage;
 use annulus_model::causality::Time;
-use annulus_model::membership::{Liveness, ProtocolLevel};
+use annulus_model::membership::{Key, Liveness, ProtocolLevel};
 use annulus_model::ring::TopologyChange;
 use tokio::time::Instant;
 
@@ -97,6 +97,17 @@ impl Members for ClusterMembers {
             .member(node)
             .and_then(|member| RebalanceReport::from_gossip(&self.gossip, member.id))
             .map_or_else(BTreeSet::new, |report| report.copied())
+    }
+
+    fn publish_health(&self, report: &[u8]) {
+        if let Err(error) = self.gossip.set_value(Key::HEALTH, report) {
+            tracing::warn!(%error, "cannot gossip this node's health");
+        }
+        self.gossip.exchange_soon(self.agreement.current().topology().members().iter().map(|member| member.id));
+    }
+
+    fn health_report(&self, node: NodeNumber) -> Option<Vec<u8>> {
+        self.gossip.value(self.agreement.current().topology().member(node)?.id, Key::HEALTH)
     }
 
     fn on_topology_mismatch(&self, node: NodeNumber, encoded: &[u8]) {

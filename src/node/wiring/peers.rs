@@ -308,6 +308,7 @@ impl PeerWiring {
                         () = discovery.run() => {}
                         () = controller.run() => {}
                         () = coordinator.run_wakeups() => {}
+                        () = coordinator.run_health_checks() => {}
                     }
                 };
                 let monitoring = async {
@@ -325,7 +326,7 @@ impl PeerWiring {
 }
 
 /// Keeps the Sentinel master and the pause of clients up to date until the last client is gone (`drained`). Then tells the
-/// other members that this node stops, lets them finish their requests, and cancels `stopping`.
+/// other members that this node stops, finishes their requests and the background work, and cancels `stopping`.
 async fn run_until_departure(services: Arc<Services>, drained: CancellationToken, stopping: CancellationToken) {
     let pause = ClusterPause::new(&services);
     tokio::select! {
@@ -335,6 +336,9 @@ async fn run_until_departure(services: Arc<Services>, drained: CancellationToken
     }
     if let Some(cluster) = services.coordinator.cluster() {
         departure::announce(cluster).await;
+        // Only now, because an executor runs for as long as it is sent transactions. Writes that some replicas have not
+        // acknowledged become hints at the latest when they time out.
+        cluster.drain_background().await;
     }
     stopping.cancel();
 }

@@ -8,7 +8,7 @@ use crate::engine::flush::Flusher;
 use crate::engine::reserve::resume_free_bytes;
 use crate::engine::{Engine, EngineShared};
 use crate::error::Error;
-use crate::wal::DiskSpace;
+use crate::wal::{Admission, DiskSpace};
 
 /// How long writes must be admitted before the recovery is logged. On a shared disk, free space may come and go.
 const RECOVERY_DELAY: Duration = Duration::from_secs(2);
@@ -30,6 +30,12 @@ impl Engine {
     /// The reason for the rejection.
     pub fn writable(&self) -> Result<(), Error> {
         self.shared.writable()
+    }
+
+    /// Whether writes have to wait for the WAL, a flush or a compaction.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.shared.wal.admission() == Admission::Stalled
     }
 }
 

@@ -1,8 +1,8 @@
 //! Schedules on whole nodes that lose, hide or duplicate an update if one of the leadership rules is removed. Where
 //! timing matters, a schedule is repeated with one step earlier or later.
 //!
-//! Two members act as leaders at the same time if neither can reach the other and both can reach the third. Otherwise
-//! the first member leads.
+//! Two members act as leaders at the same time if neither can reach the other and both can reach the third, until they
+//! report the cut. Otherwise the first member leads.
 
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ const ALL: [usize; 3] = [0, 1, 2];
 /// needs one read round; the other has to take over first.
 fn two_leaders(seed: u64) -> ScheduleRunner {
     let mut stage = ScheduleRunner::new(seed, &[]);
+    stage.trio.suppress_health_reports();
     stage.trio.inject(Fault::Cut(0, 1));
     stage.trio.world.advance(DETECTION_TIME);
     stage.ask_each(&[0, 1, 0, 1], "INCR");

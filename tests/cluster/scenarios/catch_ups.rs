@@ -342,6 +342,8 @@ fn a_copy_resumes_after_its_connection_was_lost() {
     fill(&mut trio, leader, "RPUSH {t} NEW", (200, MB / 50));
     miss_for_long(&mut trio, third, "RPUSH {t} missed");
     start(&mut trio, third);
+    run_until(&mut trio, &mut [], |trio| is_copying(trio, third));
+    trio.suppress_health_reports();
     run_until(&mut trio, &mut [], |trio| counter(trio, third, "collection_received_bytes") > 3 * MB);
     // The next request arrives, and its answer is lost.
     trio.inject(Fault::CutOneWay(leader, third));
@@ -359,6 +361,8 @@ fn a_lost_last_page_does_not_restart_a_copy() {
     fill(&mut trio, leader, "RPUSH {t} NEW", (112, MB / 50));
     miss_for_long(&mut trio, third, "RPUSH {t} missed");
     start(&mut trio, third);
+    run_until(&mut trio, &mut [], |trio| is_copying(trio, third));
+    trio.suppress_health_reports();
     run_until(&mut trio, &mut [], |trio| counter(trio, third, "collection_received_bytes") > 2 * MB);
     assert!(is_copying(&mut trio, third));
     trio.inject(Fault::CutOneWay(leader, third));

@@ -50,6 +50,7 @@ fn long_rename_is_atomic_when_a_node_loses_power() {
 #[test]
 fn other_transactions_wait_for_a_large_commit_without_a_timeout() {
     let mut trio = Trio::found(3902);
+    trio.suppress_health_reports();
     trio.world.advance(10 * SECOND);
     for first in (0..COUNT).step_by(50) {
         let elements: Vec<String> = (first..first + 50).map(element).collect();

@@ -245,6 +245,7 @@ fn run(seed: u64, scenario: Scenario, generate: impl Fn(&mut Generator) -> Vec<R
     let created = stage.trio.ask(0, &generator.sources.join("\n"));
     assert_eq!(created, ":2\r\n".repeat(generator.sources.len()));
     if scenario == Scenario::TwoLeaders {
+        stage.trio.suppress_health_reports();
         stage.trio.inject(Fault::Cut(0, 1));
         stage.trio.world.advance(DETECTION);
     }

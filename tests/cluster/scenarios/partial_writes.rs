@@ -50,6 +50,7 @@ fn command_with_an_unavailable_key_changes_no_key() {
 #[test]
 fn command_that_has_changed_some_keys_says_so() {
     let (mut cluster, [first, second, third, outside, _], available) = found(5202);
+    cluster.suppress_health_reports();
     [second, third].into_iter().for_each(|node| cluster.inject(Fault::Cut(first, node)));
     for command in commands(&available) {
         cluster.expect_ok(outside, &format!("SET {available} old"));

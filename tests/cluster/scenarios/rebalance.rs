@@ -151,8 +151,7 @@ fn three_nodes_become_five_while_clients_read_and_write() {
     }
 }
 
-/// Each change of a partition's preference list ends its ballot, and in-flight updates under that ballot are refused.
-/// Their leader proposes them again, unless it is no longer a replica. Only those few end in `TIMEOUT`.
+/// Each change of a partition's preference list ends its ballot, so the leader has to finish its updates first.
 #[test]
 fn concurrent_increments_are_exact_during_rebalance() {
     const AT_ONCE: usize = 6;
@@ -176,26 +175,17 @@ fn concurrent_increments_are_exact_during_rebalance() {
             workload.cluster.world.advance(SECOND / 250);
         }
     }
-    let (mut numbers, mut undecided) = (BTreeSet::new(), [0; AT_ONCE]);
+    let mut numbers = BTreeSet::new();
     for (key, asked) in &asked {
         let answer = workload.cluster.await_reply(asked).unwrap_or_default();
-        if answer.starts_with("-TIMEOUT the key's leader changed") {
-            undecided[*key] += 1;
-            continue;
-        }
         assert!(
             answer.starts_with(':') && numbers.insert((key, answer.clone())),
             "n{key}: {answer}\n{}",
             workload.event_log()
         );
     }
-    for (key, undecided) in undecided.into_iter().enumerate() {
-        let count: usize = workload.cluster.get(0, &format!("n{key}")).unwrap().parse().unwrap();
-        let sent = asked.len() / AT_ONCE;
-        assert!(
-            undecided <= 4 && (sent - undecided..=sent).contains(&count),
-            "{count} of {sent}, {undecided} undecided"
-        );
+    for key in 0..AT_ONCE {
+        assert_eq!(workload.cluster.get(0, &format!("n{key}")), Some((asked.len() / AT_ONCE).to_string()), "n{key}");
     }
 }
 

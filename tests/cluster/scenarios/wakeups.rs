@@ -311,6 +311,7 @@ fn check_finds_a_write_that_the_leader_has_missed() {
     let stores_key = |cluster: &mut Cluster, node: usize| cluster.ask(node, "INFO keyspace").contains("keys=1");
     let (replicas, others): (Vec<usize>, Vec<usize>) = (0..5).partition(|node| stores_key(&mut cluster, *node));
     let followers: Vec<usize> = replicas.into_iter().filter(|node| *node != leader).collect();
+    cluster.suppress_health_reports();
     followers.iter().for_each(|follower| cluster.inject(Fault::Cut(leader, *follower)));
     cluster.world.advance(5 * SECOND);
     // The first attempt reads from a follower, once the leader has failed to.

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use annulus::config::{Config, Origin, Settings};
-use annulus::node::Node;
+use annulus::node::{Ending, Node};
 use annulus_env::sim::SimDisk;
 
 use crate::sim::client::{RequestQueue, run_client};
@@ -80,6 +80,9 @@ async fn run(host: Host, config: Config) {
             host.log("serves");
             host.set_coordinator(node.coordinator());
             let ending = node.ending().await;
+            if matches!(ending, Ending::Asked) {
+                node.drain().await;
+            }
             host.log(&format!("ended: {ending:?}"));
         }
         Err(error) => host.log(&format!("does not start: {error}")),
@@ -260,6 +263,15 @@ impl Cluster {
             self.restart_ended(&nodes);
             self.stop_former_members(&nodes, &info);
             self.world.advance(SECOND / 10);
+        }
+    }
+
+    /// Keeps the running processes from reporting cut links and bad disks, so that those faults move no leader.
+    pub(crate) fn suppress_health_reports(&mut self) {
+        for node in self.nodes() {
+            self.world.with_coordinator(node_name(node), |coordinator| async move {
+                coordinator.cluster().unwrap().suppress_health_report();
+            });
         }
     }
 

@@ -36,7 +36,7 @@ impl Coordinator {
     /// Whether this node may piggyback reads.
     #[must_use]
     pub fn can_piggyback(&self) -> bool {
-        self.cluster().is_some_and(|cluster| cluster.counts_in_quorum())
+        self.cluster().is_some_and(|cluster| cluster.counts_in_quorum() && !cluster.has_bad_disk(cluster.me()))
     }
 
     /// Appends the digest of the local record of `key` and returns the promised ballot. Returns `None` if this node is

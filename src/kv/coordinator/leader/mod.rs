@@ -1,30 +1,36 @@
 //! Partition leadership: which partitions this node leads and how it takes over. A leader serialises updates
 //! (read-modify-writes) under a ballot that a majority has promised.
 //!
-//! There is no election. Commands go to the first live member of a partition's preference list. A node that must run an
+//! There is no election. Commands go to the first live and fit replica of a partition (`ranking.rs`). A node that must run an
 //! update and has no ballot picks the next one, promises it locally, and sends it with its reads. No data is copied on
 //! takeover: the previous leader's results are found key by key and in the partition's transaction log.
 //!
 //! ```text
-//! take over   pick the next ballot for all partitions that this node should lead, and ask the others to promise it
+//! take over   pick the next ballot for all partitions that this node should lead, announce it, and ask for promises
 //! update      as long as that ballot is still the one promised locally
-//! step down   when asked for a greater ballot: start nothing new, finish what is in flight, then promise
+//! step down   on hearing of a greater ballot: start nothing new, and finish what is in flight (`step_down.rs`)
 //! ```
 //!
 //! Invariant: leadership ends with the process; a restarted node picks a new ballot. *Breaks otherwise:* a result is
 //! sent and its sender loses power; a client reads it where it arrived, and after the restart a different result is
 //! computed under the same ballot without it.
-//! Invariant: nothing here waits for other members longer than [`TAKEOVER_TIMEOUT`]; later reads discover what they
+//! Invariant: a takeover waits for promises no longer than [`TAKEOVER_TIMEOUT`]; later reads discover what the others
 //! have promised.
 
+mod disk_check;
 pub(crate) mod handover;
+pub(super) mod health;
+mod in_flight;
+mod link_check;
+mod ranking;
+pub(super) mod step_down;
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use annulus_base::types::{Database, NodeNumber, PartitionId};
+use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::Ballot;
 use annulus_model::quorum::ConsistencyLevel;
 use futures_util::future::join_all;
@@ -35,6 +41,9 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::coordinator::catch_up::CatchUpRequest;
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView};
 use crate::coordinator::large_transfer::{OnTransfer, WriteBlocking};
+use crate::coordinator::leader::health::HealthState;
+use crate::coordinator::leader::in_flight::InFlightWork;
+use crate::coordinator::leader::step_down::TakeoverDelays;
 use crate::coordinator::{Batch, ConsistencyLevels, Coordinator};
 use crate::peer::CallContext;
 use crate::replica::{
@@ -45,12 +54,14 @@ use crate::wire::{self, PeerMessage, Refusal, RefusalReason, RefusedFrame};
 /// Topic of inter-node messages about leadership.
 pub const LEADER_TOPIC: u8 = 5;
 
-/// How long to wait for in-flight updates when stepping down, and for promises when taking over.
+/// How long to wait for promises when taking over, and for running work before a promise.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_millis(50);
 /// Minimum time between two takeovers by one node, so that two competing leaders each make progress. A deposed leader
 /// leaves its successor at least this long.
 pub(super) const MIN_TERM: Duration = Duration::from_millis(20);
 const POLL_PAUSE: Duration = Duration::from_millis(1);
+/// How often a member whose answer is awaited is checked for signs of life.
+const LIVENESS_POLL: Duration = Duration::from_millis(20);
 /// Keys reproposed per message.
 const REPROPOSE_BATCH: usize = 512;
 
@@ -79,6 +90,13 @@ pub(super) enum LeaderRequest {
     ReproposeUrgently(Vec<OwnedKey>),
     /// Have a majority store whether these keys have expired. Sent only at the latest protocol level.
     ConfirmExpiries(Vec<OwnedKey>),
+    /// Finish your updates under lesser ballots. The answer lists the greater ballots that the member knows. This and the
+    /// following are sent only at the latest protocol level too.
+    StepDown(Vec<(PartitionId, Ballot)>),
+    /// Finish your updates of these partitions, whose lists change in this epoch.
+    Pause(Epoch, Vec<PartitionId>),
+    /// Ping these members. The answer lists those that have responded.
+    Probe(Vec<NodeNumber>),
 }
 
 /// The partitions that this node leads.
@@ -88,8 +106,14 @@ pub(super) struct LeaderState {
     is_taking_over: AtomicBool,
     /// When this node last took over.
     last_takeover: Mutex<Option<Instant>>,
-    /// Every in-flight update holds a clone.
-    in_flight: Mutex<Arc<()>>,
+    /// Whether a takeover is waiting for the disk.
+    is_promising: AtomicBool,
+    delays: TakeoverDelays,
+    /// The updates whose results are being replicated.
+    updates: InFlightWork,
+    /// The running batches of transactions.
+    batches: InFlightWork,
+    health: HealthState,
     /// Whether keys are being reproposed in the background.
     is_reproposing: AtomicBool,
 }
@@ -100,7 +124,11 @@ impl LeaderState {
             ballot: (0..partitions).map(|_| Mutex::default()).collect(),
             is_taking_over: AtomicBool::new(false),
             last_takeover: Mutex::default(),
-            in_flight: Mutex::default(),
+            is_promising: AtomicBool::new(false),
+            delays: TakeoverDelays::default(),
+            updates: InFlightWork::default(),
+            batches: InFlightWork::default(),
+            health: HealthState::default(),
             is_reproposing: AtomicBool::new(false),
         }
     }
@@ -126,9 +154,14 @@ impl Drop for FlagGuard<'_> {
 }
 
 impl Cluster {
-    /// Returns the guard that an update holds while it is in flight.
+    /// Returns the guard that an update holds from before its ballot is checked until its result is replicated.
     pub(super) fn update_guard(&self) -> Arc<()> {
-        Arc::clone(&self.leader_state().in_flight.lock())
+        self.leader_state().updates.begin()
+    }
+
+    /// Returns the guard that a batch of transactions holds until it has committed.
+    pub(super) fn batch_guard(&self) -> Arc<()> {
+        self.leader_state().batches.begin()
     }
 }
 
@@ -146,7 +179,8 @@ impl Coordinator {
     /// Fails if the ledger cannot be written.
     pub(super) async fn take_leadership(&self, cluster: &Cluster, partition: PartitionId) -> Result<(), Failure> {
         let state = cluster.leader_state();
-        if state.is_taking_over.swap(true, Ordering::AcqRel) {
+        let announces = cluster.members().has_latest_level();
+        if announces && cluster.delays_takeover(partition) || state.is_taking_over.swap(true, Ordering::AcqRel) {
             sleep(POLL_PAUSE).await;
             return Ok(());
         }
@@ -155,15 +189,21 @@ impl Coordinator {
         if let Some(early) = last.and_then(|last| MIN_TERM.checked_sub(last.elapsed())) {
             sleep(early).await;
         }
-        let view = cluster.view();
-        let ballots = self.next_ballots(cluster, &view, partition);
+        let ballots = match announces {
+            true => self.announce_ballots(cluster, partition).await,
+            false => self.next_ballots(cluster, &cluster.view(), partition),
+        };
         if ballots.is_empty() {
-            // The partition's preference list has changed, and this node has not adopted the new topology yet.
+            // Another node is taking over, or this one has not adopted the partition's new lists yet.
             sleep(POLL_PAUSE).await;
             return Ok(());
         }
         let (replica, own) = (Arc::clone(&self.replica), ballots.clone());
+        state.is_promising.store(true, Ordering::Release);
+        let promising = FlagGuard(&state.is_promising);
         self.on_pool(move || replica.leadership().promise(&own)).await?;
+        drop(promising);
+        let view = cluster.view();
         let answers = |node: &NodeNumber| cluster.is_reachable(*node) && !cluster.members().pace(*node).is_stalled();
         let asked = other_members(&view, cluster.me()).into_iter().filter(answers);
         let asked = asked.map(|node| self.request_promises(cluster, (node, &view), &ballots));
@@ -185,7 +225,7 @@ impl Coordinator {
     ) -> Vec<(PartitionId, Ballot)> {
         let me = cluster.me();
         let is_mine = |id: &PartitionId| {
-            *id == partition || (self.ballot(cluster, *id).is_none() && cluster.is_first_candidate(view.placement(*id)))
+            self.ballot(cluster, *id).is_none() && (*id == partition || cluster.is_first_candidate(view.placement(*id)))
         };
         let partitions = (0..view.topology.layout().partitions()).map(PartitionId).filter(is_mine);
         let next = |id: PartitionId| {
@@ -207,11 +247,29 @@ impl Coordinator {
         }
         let Some(bytes) = self.call_member(cluster, node, &LeaderRequest::Promise(asked)).await else { return };
         let greater: Vec<(PartitionId, Ballot)> = postcard::from_bytes(&bytes).unwrap_or_default();
-        greater.into_iter().for_each(|(partition, ballot)| self.replica.leadership().observe_ballot(partition, ballot));
+        self.observe_ballots(&greater);
     }
 
     async fn call_member(&self, cluster: &Cluster, node: NodeNumber, request: &LeaderRequest) -> Option<Vec<u8>> {
-        self.call_with_timeout(cluster, (node, cluster.options().timeout), request).await
+        self.call_unless_hung(cluster, node, request, cluster.options().timeout).await
+    }
+
+    /// Like [`Coordinator::call_with_timeout`], but gives up as soon as `node` hangs.
+    async fn call_unless_hung(
+        &self,
+        cluster: &Cluster,
+        node: NodeNumber,
+        request: &LeaderRequest,
+        limit: Duration,
+    ) -> Option<Vec<u8>> {
+        let mut call = pin!(self.call_with_timeout(cluster, (node, limit), request));
+        loop {
+            match timeout(LIVENESS_POLL, &mut call).await {
+                Ok(answer) => return answer,
+                Err(_) if cluster.is_hung(node) => return None,
+                Err(_) => {}
+            }
+        }
     }
 
     /// Returns the answer of `node`, unless it refuses or takes longer than `limit`.
@@ -239,6 +297,12 @@ impl Coordinator {
         };
         let answer = match postcard::from_bytes(bytes) {
             Ok(LeaderRequest::Promise(asked)) => self.promise(cluster, asked).await.map(|greater| encode(&greater)),
+            Ok(LeaderRequest::StepDown(ballots)) => Ok(encode(&self.serve_step_down(cluster, ballots).await)),
+            Ok(LeaderRequest::Pause(epoch, partitions)) => {
+                self.pause_leading(cluster, epoch, &partitions).await;
+                Ok(Vec::new())
+            }
+            Ok(LeaderRequest::Probe(targets)) => Ok(encode(&cluster.serve_probe(targets).await)),
             Ok(LeaderRequest::Repropose(keys)) => {
                 self.repropose_for_peer(cluster, &keys, WriteBlocking::Never).await.map(|()| Vec::new())
             }
@@ -286,7 +350,10 @@ impl Coordinator {
         let (fresh, rest): (Vec<_>, Vec<_>) =
             asked.into_iter().partition(|(partition, ballot)| promised(*partition) < Some(*ballot));
         if !fresh.is_empty() {
-            step_down(cluster, fresh.iter().map(|(partition, _)| *partition)).await;
+            cluster.record_successors(&fresh, Duration::ZERO);
+            if self.stop_computing(cluster, &fresh).await {
+                cluster.leader_state().updates.drain(TAKEOVER_TIMEOUT).await;
+            }
             let (replica, fresh) = (Arc::clone(&self.replica), fresh);
             self.on_pool(move || replica.leadership().promise(&fresh)).await?;
         }
@@ -452,20 +519,6 @@ pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
 pub(super) fn owned_key(cell: &[u8]) -> Option<OwnedKey> {
     let key = decode_key(cell)?;
     Some((key.database, key.key.to_vec()))
-}
-
-/// Starts no further updates on `partitions`, and waits briefly for those in flight.
-async fn step_down(cluster: &Cluster, partitions: impl Iterator<Item = PartitionId>) {
-    let state = cluster.leader_state();
-    let led = partitions.filter(|partition| state.ballot(*partition).is_some());
-    if led.map(|partition| state.set(partition, None)).count() == 0 {
-        return;
-    }
-    let before = Arc::downgrade(&std::mem::take(&mut *state.in_flight.lock()));
-    let until = Instant::now() + TAKEOVER_TIMEOUT;
-    while before.strong_count() > 0 && Instant::now() < until {
-        sleep(POLL_PAUSE).await;
-    }
 }
 
 fn other_members(view: &ClusterView, me: NodeNumber) -> Vec<NodeNumber> {

@@ -46,13 +46,14 @@ mod txn;
 mod txn_log;
 mod write_round;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, PartitionId, slot_of};
 use annulus_model::causality::{Context, Dot, RecordView};
 use annulus_model::quorum::{ConsistencyLevel, QueryResult};
 use futures_util::future::join;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::cluster::{Cluster, ClusterStats, NodeOrder};
 use crate::coordinator::large_copy::yield_after_copy;
@@ -154,6 +155,8 @@ struct SegmentRun<'a> {
     is_shared: bool,
     /// Keeps the next transaction from locking a key that this run has waited for.
     lock_waiter: Option<LockWaiter>,
+    /// Makes a leader that steps down wait for the results that this run has computed.
+    update_guard: Option<Arc<()>>,
 }
 
 /// The operation being executed.
@@ -181,6 +184,7 @@ impl<'a> SegmentRun<'a> {
             stops_at_lock: false,
             is_shared: false,
             lock_waiter: None,
+            update_guard: None,
         }
     }
 
@@ -326,7 +330,7 @@ impl<'a> SegmentRun<'a> {
                 continue;
             }
             // The read round has no side effects, so it can be restarted.
-            let end = self.run_read_round(&mut segment).await;
+            let end = self.read_replicas(&mut segment).await;
             if end == RoundEnd::Answered && segment.reads.iter().any(CellRead::is_deposed) && !self.is_past_deadline() {
                 drop(segment);
                 self.back_off(&mut deposed).await;
@@ -364,15 +368,33 @@ impl<'a> SegmentRun<'a> {
         }
     }
 
+    /// Runs the read round, unless the segment has to be planned again with other replicas.
+    async fn read_replicas(&mut self, segment: &mut BatchSegment<'a>) -> RoundEnd {
+        if segment.awaits_connection {
+            sleep(EPOCH_PAUSE).await;
+            return RoundEnd::Outdated;
+        }
+        if !segment.reads_all_replicas {
+            return self.run_read_round(segment).await;
+        }
+        let cluster = self.cluster;
+        let awaited = segment.working_replicas();
+        let mut round = Box::pin(self.run_read_round(segment));
+        loop {
+            match timeout(RETRY_PAUSE, &mut round).await {
+                Ok(end) => return end,
+                Err(_) if awaited.iter().any(|node| cluster.is_hung(*node)) => return RoundEnd::Outdated,
+                Err(_) => {}
+            }
+        }
+    }
+
     fn finish_read_round(&self, segment: &mut BatchSegment<'a>, expired_keys: &[OwnedKey]) {
         if !expired_keys.is_empty() {
             self.fail_unconfirmed(segment);
         }
         // After a process pause the answers may be outdated.
         segment.is_late = !segment.reads.is_empty() && self.is_past_deadline();
-        if segment.reads.iter().any(|read| read.ballot.is_some()) {
-            segment.update_guard = Some(self.cluster.update_guard());
-        }
     }
 
     fn new_segment(&self) -> BatchSegment<'a> {
@@ -457,6 +479,7 @@ impl<'a> SegmentRun<'a> {
     /// written. Returns the operations that have to be executed again.
     async fn replicate_writes(&mut self, mut writes: WriteRound<'_>, elsewhere: Vec<(usize, NodeOrder)>) -> Vec<usize> {
         (self.stops_at_lock, self.lock_waiter) = (false, None);
+        let update_guard = self.update_guard.take();
         if writes.is_empty() && elsewhere.is_empty() {
             return Vec::new();
         }
@@ -469,6 +492,7 @@ impl<'a> SegmentRun<'a> {
             true => (writes.finish().await, Vec::new()),
             false => Box::pin(join(writes.finish(), self.forward_writes(elsewhere, as_of))).await,
         };
+        drop(update_guard);
         for (index, failure) in unfinished.failed {
             self.batch.set_outcome(index, Err(failure));
         }
@@ -577,19 +601,28 @@ impl<'a> SegmentRun<'a> {
                 // Earlier operations may still be forwarded or planned again.
                 self.batch.refresh_time_from(&self.coordinator.replica, 0);
             }
+            if leadership.is_some() && self.update_guard.is_none() {
+                self.update_guard = Some(self.cluster.update_guard());
+            }
             let operation = self.batch.cell(turn.index).unwrap_or(turn.operation);
             let mut work = self.batch.workspace(self.input);
             work.replication = Some(replication.reborrow());
             work.leader = leadership;
             work.scratch.traces.current = turn.index;
-            match self.coordinator.replica.apply(&operation, work) {
+            let applied = self.coordinator.replica.apply(&operation, work);
+            match applied {
                 Applied::Done { outcome, position } => {
                     self.batch.expected = None;
                     self.batch.raise_position(position);
                     return Ok(outcome);
                 }
                 Applied::Failed { failure: Failure::Locked, .. } if !self.stops_at_lock => {
+                    // The transaction may be waiting for this node to step down.
+                    self.update_guard = None;
                     Box::pin(self.await_unlock(&turn.operation, replication.is_quorum)).await?;
+                }
+                Applied::Failed { failure: Failure::Storage(_), .. } if self.leaves_to_healthy_replicas(&turn) => {
+                    return Err(Failure::Moved);
                 }
                 Applied::Failed { failure, position } => {
                     self.batch.raise_position(position);
@@ -602,6 +635,15 @@ impl<'a> SegmentRun<'a> {
                 return Err(self.deadline_error());
             }
         }
+    }
+
+    /// Whether a write that the store has just refused goes to another replica if it is planned again.
+    #[cold]
+    fn leaves_to_healthy_replicas(&self, turn: &CurrentOp) -> bool {
+        self.coordinator.report_write_refusal(self.cluster);
+        self.batch.is_routed
+            && turn.operation.action.is_write()
+            && self.cluster.avoids_own_disk(self.cluster.view().placement(turn.local.partition))
     }
 
     /// Waits for the transaction that has locked the key of `operation`.

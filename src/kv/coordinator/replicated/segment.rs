@@ -1,6 +1,6 @@
 //! Planning of a batch segment: which reads its operations need, and which node executes each.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::mem::discriminant;
 use std::sync::Arc;
 
@@ -11,6 +11,7 @@ use foldhash::fast::FixedState;
 
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView, NodeOrder, ReachabilityCache};
 use crate::coordinator::large_transfer::OnTransfer;
+use crate::coordinator::leader::step_down::CONNECT_BACK_WAIT;
 use crate::coordinator::locking::is_lock_log;
 use crate::coordinator::replicated::quorum_read::{CellRead, ReadProtocol};
 use crate::coordinator::request::BatchRequest;
@@ -38,8 +39,8 @@ pub(super) struct BatchSegment<'a> {
     pub(super) unrecovered: Vec<PartitionId>,
     /// Whether the last read round found another node's ballot promised.
     pub(super) was_deposed: bool,
-    /// Held while updates are in flight.
-    pub(super) update_guard: Option<Arc<()>>,
+    /// Whether an operation lacks a replica to which this node is just connecting, as after a pause of its process.
+    pub(super) awaits_connection: bool,
     /// Whether the first write is conditional on the existing record.
     is_conditional: bool,
     /// Whether updates may be rerouted to another leader.
@@ -115,7 +116,7 @@ impl<'a> BatchSegment<'a> {
             needs_leadership: None,
             unrecovered: Vec::new(),
             was_deposed: false,
-            update_guard: None,
+            awaits_connection: false,
             is_conditional: false,
             is_routed: false,
             is_repair: false,
@@ -202,7 +203,9 @@ impl<'a> BatchSegment<'a> {
             let goes_back = self.is_routed && (!is_plain || self.is_conditional);
             return if goes_back { Err(Failure::NotFirst) } else { Ok(OpPlan::Remote(members)) };
         }
-        let need = self.read_need(new, reachable)?;
+        let need = self.read_need(new, reachable);
+        self.awaits_connection |= need.is_err() && self.is_connecting(partition);
+        let need = need?;
         let mut ballot = None;
         if matches!(need, ReadNeed::Merge(_)) {
             self.has_updates = true;
@@ -247,8 +250,10 @@ impl<'a> BatchSegment<'a> {
     fn ballot(&mut self, coordinator: &Coordinator, update: &OpToPlan<'_>) -> Result<Ballot, Failure> {
         let (cluster, partition) = (self.cluster, update.partition);
         match coordinator.ballot(cluster, partition) {
-            // The repairs of a former leader would depose its successor again and again, and fail clients' writes.
-            None if self.is_repair && !cluster.is_first_candidate(self.view.placement(partition)) => {
+            // Repairs, and commands that were on their way to a former leader, would depose its successor again and again.
+            None if (self.is_repair || self.is_routed && cluster.is_changing_leader(partition))
+                && !cluster.is_first_candidate(self.view.placement(partition)) =>
+            {
                 return Err(Failure::NotFirst);
             }
             None => self.needs_leadership = Some(partition),
@@ -305,9 +310,26 @@ impl<'a> BatchSegment<'a> {
         (is_plain && is_global && order.first().is_some_and(|leader| *leader != self.cluster.me())).then_some(order)
     }
 
-    fn has_unresponsive_replica(&self, partition: PartitionId) -> bool {
-        let (members, mut nodes) = (self.cluster.members(), self.view.placement(partition).nodes());
-        nodes.any(|node| node != self.cluster.me() && members.pace(node).is_unresponsive())
+    fn has_hung_replica(&self, partition: PartitionId) -> bool {
+        self.view.placement(partition).nodes().any(|node| self.cluster.is_hung(node))
+    }
+
+    #[cold]
+    fn is_connecting(&self, partition: PartitionId) -> bool {
+        self.terms.now.elapsed() < CONNECT_BACK_WAIT.min(self.cluster.options().timeout / 2)
+            && self.view.placement(partition).nodes().any(|node| self.cluster.members().is_connecting_back(node))
+    }
+
+    /// The replicas of the planned operations, except for those that hang.
+    pub(super) fn working_replicas(&self) -> BTreeSet<NodeNumber> {
+        let mut nodes = BTreeSet::new();
+        for plan in self.plans.iter().flatten() {
+            if let OpPlan::Local(local) = plan {
+                nodes.extend(self.view.placement(local.partition).nodes());
+            }
+        }
+        nodes.retain(|node| !self.cluster.is_hung(*node));
+        nodes
     }
 
     /// Returns the read that an operation needs, if enough replicas are reachable.
@@ -325,7 +347,7 @@ impl<'a> BatchSegment<'a> {
             Action::Change(..) => {
                 check(write, QuorumOp::Write)?;
                 // Reading all replicas also reproposes a version that only one of them has.
-                let is_all = self.reads_all_replicas && !self.has_unresponsive_replica(partition);
+                let is_all = self.reads_all_replicas && !self.has_hung_replica(partition);
                 let all = if is_all { check(ConsistencyLevel::All, QuorumOp::Write).ok() } else { None };
                 let asked = all.map_or_else(|| check(ConsistencyLevel::Quorum, QuorumOp::Write), Ok);
                 asked.map(ReadNeed::Merge).map_err(add_majority_hint)

@@ -18,7 +18,7 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView};
+use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView, NodeOrder};
 use crate::coordinator::receipt::{Receipt, ReplicaAnswer};
 use crate::coordinator::replicated::in_flight::{
     CompletedMessage, InFlight, ReplicaOp, ReplicaRequest, ReplicaRequests, ReplicaResponse, SentMessage,
@@ -64,6 +64,11 @@ impl PendingWrite {
 
     pub(super) fn is_pending(&self) -> bool {
         !self.is_flushed && self.quorum.status() == QuorumStatus::Pending
+    }
+
+    /// Whether it is the result of an update that a replica has refused. A reproposal helps sooner than an absent replica.
+    fn needs_reproposal(&self, bytes: &[u8]) -> bool {
+        self.is_deposed && source_of(slice_of(bytes, &self.record)).is_some()
     }
 
     /// Schedules a resend to the disconnected replicas if too few others remain, and returns whether it did.
@@ -395,6 +400,9 @@ impl<'a> WriteRound<'a> {
                 }
                 None => break,
             }
+            if self.give_up_on_hung_replicas() {
+                retry_at.get_or_insert_with(|| Instant::now() + RETRY_PAUSE);
+            }
         }
         let flushed = self.writes.all.iter().filter(|write| write.is_flushed).flat_map(|write| &write.indexes);
         let unfinished = UnfinishedWrites {
@@ -412,8 +420,23 @@ impl<'a> WriteRound<'a> {
             return false;
         }
         let is_over = Instant::now() >= self.terms.deadline.min(self.terms.now + RECONNECT_WINDOW);
-        !is_over
-            && self.writes.all.iter_mut().map(PendingWrite::retry_disconnected).fold(false, |one, other| one | other)
+        let PendingWrites { all, bytes, .. } = &mut self.writes;
+        let writes = all.iter_mut().filter(|write| !write.needs_reproposal(bytes));
+        !is_over && writes.map(PendingWrite::retry_disconnected).fold(false, |one, other| one | other)
+    }
+
+    /// Stops waiting for hung replicas where another one has refused a result. Returns whether to check again later.
+    fn give_up_on_hung_replicas(&mut self) -> bool {
+        let PendingWrites { all, bytes, .. } = &mut self.writes;
+        let mut is_waiting = false;
+        for write in all.iter_mut().filter(|write| write.needs_reproposal(bytes) && write.is_pending()) {
+            let hung: NodeOrder = write.quorum.silent().filter(|node| self.cluster.is_hung(*node)).collect();
+            for node in hung {
+                write.quorum.failed(node);
+            }
+            is_waiting |= write.is_pending();
+        }
+        is_waiting
     }
 
     /// Sends the records to the replicas in this data centre and to one relay in each other. Returns the deadline for

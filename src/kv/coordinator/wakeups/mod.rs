@@ -21,6 +21,7 @@ mod readiness;
 pub use message::WAKEUP_TOPIC;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, NodeId, NodeNumber, PartitionId};
@@ -28,6 +29,7 @@ use futures_util::future::{join, join_all, join3};
 use tokio::time::{Instant, sleep};
 
 use crate::coordinator::cluster::{ClusterStats, NodeOrder};
+use crate::coordinator::leader::health::UnfitNodes;
 use crate::coordinator::wakeups::message::{Item, Purpose, WakeupRequest};
 use crate::coordinator::{Cluster, Coordinator};
 use crate::replica::{BlockedClients, Candidate, DueReason, Interest, InterestState};
@@ -71,6 +73,7 @@ struct Routing {
     epoch: Epoch,
     is_ready: bool,
     responsive: Vec<NodeNumber>,
+    unfit: Option<Arc<UnfitNodes>>,
 }
 
 /// Finds the replicas to ask about keys. Engine keys in order come partition by partition, so it remembers the last.
@@ -136,7 +139,12 @@ impl Wakeups<'_> {
 
     fn routing(self) -> Routing {
         let (view, cluster) = (self.cluster.view(), self.cluster);
-        Routing { epoch: view.topology.epoch(), is_ready: cluster.is_ready(), responsive: cluster.responsive_peers() }
+        Routing {
+            epoch: view.topology.epoch(),
+            is_ready: cluster.is_ready(),
+            responsive: cluster.responsive_peers(),
+            unfit: cluster.unfit_nodes(),
+        }
     }
 
     /// Renews `interests` with their leaders, and wakes the clients for which one of a majority has something.

@@ -1,0 +1,112 @@
+//! Decides whether this node's disk is fit for a leader.
+//!
+//! Time is counted in checks, about ten a second, so that a pause of the whole process does not count against the disk.
+
+use annulus_base::types::Lsn;
+use annulus_storage::{Durability, Error};
+use serde::{Deserialize, Serialize};
+
+use crate::replica::Replica;
+
+/// A disk is slow once a write has waited for this many checks.
+const SLOW_CHECKS: u32 = 10;
+/// A bad disk has recovered after this many checks in which no write was refused or waited for half as long.
+const RECOVERY_CHECKS: u32 = 100;
+
+/// The state of a node's disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DiskState {
+    /// It keeps up.
+    #[default]
+    Ok,
+    /// It has no space for new values.
+    Full,
+    /// Writes wait for a second or more.
+    Slow,
+    /// Errors keep the store from writing.
+    Failing,
+}
+
+impl DiskState {
+    /// The name in INFO and in logs.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            DiskState::Ok => "ok",
+            DiskState::Full => "full",
+            DiskState::Slow => "slow",
+            DiskState::Failing => "failing",
+        }
+    }
+}
+
+/// Why the store refuses new values, if it does.
+pub(super) fn write_refusal(replica: &Replica) -> Option<DiskState> {
+    match replica.engine().writable() {
+        Ok(()) => replica.failure().map(|_| DiskState::Failing),
+        Err(Error::Full { .. }) => Some(DiskState::Full),
+        Err(_) => Some(DiskState::Failing),
+    }
+}
+
+#[derive(Default)]
+pub(super) struct DiskCheck {
+    state: DiskState,
+    /// The end of the WAL at the last check that found nothing waiting.
+    position: Lsn,
+    waiting_checks: u32,
+    good_checks: u32,
+}
+
+impl DiskCheck {
+    /// `is_promising` says whether a takeover is writing the ledger, which is fsynced in every durability mode.
+    pub(super) fn run(&mut self, replica: &Replica, is_promising: bool) -> DiskState {
+        let engine = replica.engine();
+        let is_unsynced = engine.durability() == Durability::Sync && engine.durable() < self.position;
+        if is_unsynced {
+            // Nobody may have asked for an fsync of background writes.
+            engine.request_sync(0);
+        }
+        let is_waiting = is_unsynced || is_promising || engine.is_stalled() && engine.appended() == self.position;
+        if !is_waiting {
+            self.position = engine.appended();
+        }
+        self.record(write_refusal(replica), is_waiting)
+    }
+
+    fn record(&mut self, refusal: Option<DiskState>, is_waiting: bool) -> DiskState {
+        self.waiting_checks = if is_waiting { self.waiting_checks.saturating_add(1) } else { 0 };
+        let is_good = refusal.is_none() && self.waiting_checks < SLOW_CHECKS / 2;
+        self.good_checks = if is_good { self.good_checks.saturating_add(1) } else { 0 };
+        self.state = match refusal {
+            Some(state) => state,
+            None if self.waiting_checks >= SLOW_CHECKS => DiskState::Slow,
+            None if self.good_checks >= RECOVERY_CHECKS => DiskState::Ok,
+            None => self.state,
+        };
+        self.state
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{DiskCheck, DiskState, RECOVERY_CHECKS, SLOW_CHECKS};
+
+    /// The state after a write that has waited for this many checks.
+    fn write(check: &mut DiskCheck, checks: u32) -> DiskState {
+        for _ in 0..checks {
+            check.record(None, true);
+        }
+        check.record(None, false)
+    }
+
+    #[test]
+    fn latency_near_the_threshold_changes_the_state_once() {
+        let check = &mut DiskCheck::default();
+        assert!((0..100).all(|_| write(check, SLOW_CHECKS - 1) == DiskState::Ok));
+        assert_eq!(write(check, SLOW_CHECKS), DiskState::Slow);
+        assert!((0..100).all(|_| write(check, SLOW_CHECKS - 1) == DiskState::Slow));
+        assert!((2..RECOVERY_CHECKS).all(|_| write(check, 0) == DiskState::Slow));
+        assert_eq!(write(check, 0), DiskState::Ok);
+    }
+}

@@ -1,0 +1,295 @@
+//! Which members are unfit to lead: those with a bad disk, and those at either end of a cut link.
+//!
+//! Each node checks itself (`disk_check.rs`, `link_check.rs`) and publishes a report by gossip. All nodes derive the same
+//! order of leaders from the reports (`ranking.rs`). While all is well there are none, and commands read only one flag.
+//!
+//! Invariant: nothing is reported below the latest protocol level. *Breaks otherwise:* a node of the previous release
+//! keeps sending updates to the first replica, which competes with its substitute.
+//!
+//! Lock order: the reports come before the leaf locks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_model::membership::SMALL_CLUSTER_MEMBERS;
+use annulus_model::ring::{PartitionPlacement, PreferenceList};
+use arc_swap::ArcSwap;
+use futures_util::future::{BoxFuture, join};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::coordinator::Coordinator;
+use crate::coordinator::cluster::{Cluster, NodeOrder};
+use crate::coordinator::leader::disk_check::{DiskCheck, DiskState, write_refusal};
+use crate::coordinator::leader::encode;
+use crate::coordinator::leader::link_check::{LinkCheck, PROBE_INTERVAL};
+
+/// How often the disk is checked and, in a small cluster, the reports of the others are read.
+const TICK: Duration = Duration::from_millis(100);
+/// The most ticks between two readings of the reports.
+const MAX_READ_TICKS: usize = 10;
+
+/// What a node publishes about itself, encoded by postcard. Fields are only added at the end.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct HealthReport {
+    disk: DiskState,
+    /// The members that it cannot reach although others can.
+    unreachable: BTreeSet<NodeNumber>,
+}
+
+type Reports = BTreeMap<NodeNumber, HealthReport>;
+
+/// How fit a member is to lead.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeHealth {
+    /// The state of its disk.
+    pub disk: DiskState,
+    /// The number of live members that it cannot reach, or that cannot reach it.
+    pub cut_links: usize,
+}
+
+impl NodeHealth {
+    /// Whether its disk is full, slow or failing.
+    #[must_use]
+    pub fn has_bad_disk(self) -> bool {
+        self.disk != DiskState::Ok
+    }
+}
+
+/// The members that are unfit to lead.
+#[derive(Default, PartialEq, Eq)]
+pub(in crate::coordinator) struct UnfitNodes {
+    nodes: BTreeMap<NodeNumber, NodeHealth>,
+    /// Those with a slow or failing disk that no majority depends on.
+    dispensable: BTreeSet<NodeNumber>,
+}
+
+impl UnfitNodes {
+    fn from_reports(reports: &Reports) -> UnfitNodes {
+        let mut unfit = UnfitNodes::default();
+        let mut links = BTreeSet::new();
+        for (&node, report) in reports {
+            unfit.nodes.entry(node).or_default().disk = report.disk;
+            links.extend(report.unreachable.iter().map(|&other| [node.min(other), node.max(other)]));
+        }
+        for node in links.into_iter().flatten() {
+            unfit.nodes.entry(node).or_default().cut_links += 1;
+        }
+        unfit
+    }
+
+    pub(super) fn contains(&self, node: NodeNumber) -> bool {
+        self.nodes.contains_key(&node)
+    }
+
+    pub(super) fn health(&self, node: NodeNumber) -> NodeHealth {
+        self.nodes.get(&node).copied().unwrap_or_default()
+    }
+
+    pub(in crate::coordinator) fn has_bad_disk(&self, node: NodeNumber) -> bool {
+        self.health(node).has_bad_disk()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct HealthState {
+    has_unfit: AtomicBool,
+    unfit: ArcSwap<UnfitNodes>,
+    /// Only those that report a problem, including this node's.
+    reports: Mutex<Reports>,
+    is_suppressed: AtomicBool,
+}
+
+fn nodes_of(list: &PreferenceList) -> NodeOrder {
+    list.iter().map(|replica| replica.node).collect()
+}
+
+fn is_majority(nodes: &[NodeNumber], is_counted: impl Fn(NodeNumber) -> bool) -> bool {
+    2 * nodes.iter().filter(|node| is_counted(**node)).count() > nodes.len()
+}
+
+impl Cluster {
+    /// Returns `None` if all members are fit.
+    #[inline]
+    pub(in crate::coordinator) fn unfit_nodes(&self) -> Option<Arc<UnfitNodes>> {
+        let state = &self.leader_state().health;
+        state.has_unfit.load(Ordering::Acquire).then(|| state.unfit.load_full())
+    }
+
+    /// Whether the disk of `node` is full, slow or failing.
+    #[inline]
+    pub(in crate::coordinator) fn has_bad_disk(&self, node: NodeNumber) -> bool {
+        self.unfit_nodes().is_some_and(|unfit| unfit.has_bad_disk(node))
+    }
+
+    /// Whether the disk of `node`, which may be this one, is not worth waiting for. It is while a majority needs it.
+    pub(in crate::coordinator) fn has_slow_disk(&self, node: NodeNumber) -> bool {
+        self.unfit_nodes().is_some_and(|unfit| unfit.dispensable.contains(&node))
+    }
+
+    /// Whether `node` is another member whose process or disk hangs.
+    pub(in crate::coordinator) fn is_hung(&self, node: NodeNumber) -> bool {
+        node != self.me() && (self.members().pace(node).is_unresponsive() || self.has_slow_disk(node))
+    }
+
+    /// Whether this node has a bad disk, and leaves the partition to a majority of healthy replicas.
+    #[inline]
+    pub(in crate::coordinator) fn avoids_own_disk(&self, placement: &PartitionPlacement) -> bool {
+        self.has_bad_disk(self.me()) && self.avoids_own_disk_among(&nodes_of(&placement.replicas))
+    }
+
+    /// Like [`Cluster::avoids_own_disk`], for any set of replicas.
+    pub(in crate::coordinator) fn avoids_own_disk_among(&self, nodes: &[NodeNumber]) -> bool {
+        self.has_bad_disk(self.me()) && is_majority(nodes, |node| !self.has_bad_disk(node) && self.is_responsive(node))
+    }
+
+    /// Keeps this process from reporting problems, so that tests can have two leaders compete.
+    #[doc(hidden)]
+    pub fn suppress_health_report(&self) {
+        self.leader_state().health.is_suppressed.store(true, Ordering::Relaxed);
+    }
+
+    fn may_report_health(&self) -> bool {
+        !self.leader_state().health.is_suppressed.load(Ordering::Relaxed) && self.members().has_latest_level()
+    }
+
+    fn update_own_report(&self, change: impl FnOnce(&mut HealthReport)) {
+        let mut reports = self.leader_state().health.reports.lock();
+        let before = reports.get(&self.me()).cloned().unwrap_or_default();
+        let mut report = before.clone();
+        change(&mut report);
+        if report == before || !self.may_report_health() {
+            return;
+        }
+        self.log_changes(&before, &report);
+        if report == HealthReport::default() {
+            self.members().publish_health(&[]);
+            reports.remove(&self.me());
+        } else {
+            self.members().publish_health(&encode(&report));
+            reports.insert(self.me(), report);
+        }
+        self.apply_reports(&reports);
+    }
+
+    fn log_changes(&self, before: &HealthReport, report: &HealthReport) {
+        match report.disk {
+            disk if disk == before.disk => {}
+            DiskState::Ok => tracing::info!("this node's disk has recovered; it leads again"),
+            disk => tracing::warn!("this node's disk is {}; healthy replicas lead in its place", disk.name()),
+        }
+        for node in report.unreachable.difference(&before.unreachable) {
+            tracing::warn!(
+                name = self.node_name(*node),
+                "cannot reach a node that others can reach; they lead instead"
+            );
+        }
+        for node in before.unreachable.difference(&report.unreachable) {
+            tracing::info!(name = self.node_name(*node), "the link to a node no longer counts as cut");
+        }
+    }
+
+    fn read_reports(&self) {
+        let view = self.view();
+        let mut reports = self.leader_state().health.reports.lock();
+        reports.retain(|node, _| *node == self.me());
+        for node in view.topology.members().iter().map(|member| member.number).filter(|node| *node != self.me()) {
+            // A node that is down cannot retract its report.
+            if let Some(bytes) = self.members().health_report(node)
+                && let Ok((report, _)) = postcard::take_from_bytes::<HealthReport>(&bytes)
+                && !self.members().is_down(node)
+            {
+                reports.insert(node, report);
+            }
+        }
+        self.apply_reports(&reports);
+    }
+
+    fn apply_reports(&self, reports: &Reports) {
+        let state = &self.leader_state().health;
+        if reports.is_empty() && !state.has_unfit.load(Ordering::Acquire) {
+            return;
+        }
+        let mut unfit = UnfitNodes::from_reports(reports);
+        unfit.dispensable = self.dispensable_nodes(&unfit);
+        *self.stats().health.lock() = unfit.health(self.me());
+        state.unfit.store(Arc::new(unfit));
+        state.has_unfit.store(!reports.is_empty(), Ordering::Release);
+        if self.has_bad_disk(self.me()) {
+            self.drop_avoided_ballots();
+        }
+    }
+
+    /// With its ballots, this node would go on granting locks as the leader until another one has taken over.
+    fn drop_avoided_ballots(&self) {
+        let view = self.view();
+        for partition in (0..view.topology.layout().partitions()).map(PartitionId) {
+            if self.leader_state().ballot(partition).is_some() && self.avoids_own_disk(view.placement(partition)) {
+                self.leader_state().set(partition, None);
+            }
+        }
+    }
+
+    fn dispensable_nodes(&self, unfit: &UnfitNodes) -> BTreeSet<NodeNumber> {
+        let is_slow = |node: &NodeNumber| matches!(unfit.health(*node).disk, DiskState::Slow | DiskState::Failing);
+        let mut slow: BTreeSet<_> = unfit.nodes.keys().copied().filter(is_slow).collect();
+        if slow.is_empty() {
+            return slow;
+        }
+        let live = self.responsive_peers().into_iter().chain([self.me()]);
+        let healthy: BTreeSet<_> = live.filter(|node| !unfit.has_bad_disk(*node)).collect();
+        let view = self.view();
+        let lists = view.topology.partitions().iter().flat_map(|it| std::iter::once(&it.replicas).chain(&it.next));
+        for nodes in lists.map(nodes_of).chain([NodeOrder::from_slice(view.topology.voters())]) {
+            if !is_majority(&nodes, |node| healthy.contains(&node)) {
+                slow.retain(|node| !nodes.contains(node));
+            }
+        }
+        slow
+    }
+}
+
+impl Coordinator {
+    /// Keeps this node's report, and its view of the others', up to date. Never returns.
+    pub fn run_health_checks(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Some(cluster) = self.cluster() else { return std::future::pending().await };
+            join(self.keep_checking_disk(cluster), self.keep_checking_links(cluster)).await;
+        })
+    }
+
+    /// Reports at once if the store refuses writes, so that no command fails until the next periodic check.
+    pub(in crate::coordinator) fn report_write_refusal(&self, cluster: &Cluster) {
+        if let Some(disk) = write_refusal(&self.replica) {
+            cluster.update_own_report(|report| report.disk = disk);
+        }
+    }
+
+    async fn keep_checking_disk(&self, cluster: &Cluster) {
+        let mut check = DiskCheck::default();
+        loop {
+            let members = cluster.view().topology.members().len();
+            for _ in 0..members.div_ceil(SMALL_CLUSTER_MEMBERS).clamp(1, MAX_READ_TICKS) {
+                sleep(TICK).await;
+                let disk = check.run(&self.replica, cluster.leader_state().is_promising.load(Ordering::Acquire));
+                cluster.update_own_report(|report| report.disk = disk);
+            }
+            cluster.read_reports();
+        }
+    }
+
+    async fn keep_checking_links(&self, cluster: &Cluster) {
+        let mut check = LinkCheck::default();
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            if cluster.may_report_health() {
+                let unreachable = check.run(self, cluster).await;
+                cluster.update_own_report(|report| report.unreachable = unreachable);
+            }
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Finds the members that this node cannot reach although others can, by indirect probes as in SWIM.
+//!
+//! A member that nobody reaches is dead or isolated, which says nothing about this node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use annulus_base::types::NodeNumber;
+use annulus_model::causality::Time;
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use crate::coordinator::Coordinator;
+use crate::coordinator::cluster::Cluster;
+use crate::coordinator::leader::LeaderRequest;
+use crate::peer::CallContext;
+use crate::wire::PeerMessage;
+
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// How long others must have reached a member in every round. One that starts connects to all nodes sooner.
+const CUT_AFTER: Duration = Duration::from_millis(1500);
+/// How long a link stays cut after the last such round.
+const HEALED_AFTER: Duration = Duration::from_secs(3);
+/// The members that are asked in one round.
+const WITNESSES: usize = 3;
+/// The members that are probed in one round.
+const MAX_TARGETS: usize = 64;
+
+#[derive(Default)]
+pub(super) struct LinkCheck {
+    /// The first and the last round in which only others have reached each member.
+    suspects: BTreeMap<NodeNumber, Range<Instant>>,
+    round: usize,
+}
+
+impl LinkCheck {
+    /// Runs one round, and returns the members to which the link is cut.
+    pub(super) async fn run(&mut self, coordinator: &Coordinator, cluster: &Cluster) -> BTreeSet<NodeNumber> {
+        let targets = cluster.silent_members();
+        let witnesses = if targets.is_empty() { Vec::new() } else { self.next_witnesses(cluster) };
+        let request = LeaderRequest::Probe(targets.clone());
+        let limit = cluster.options().timeout;
+        let calls = witnesses.into_iter().map(|node| coordinator.call_unless_hung(cluster, node, &request, limit));
+        let answers = join_all(calls).await;
+        let now = Instant::now();
+        for answer in answers.into_iter().flatten() {
+            let reached: Vec<NodeNumber> = postcard::from_bytes(&answer).unwrap_or_default();
+            for node in targets.iter().filter(|node| reached.contains(node)) {
+                self.suspects.entry(*node).or_insert(now..now).end = now;
+            }
+        }
+        let is_cut = |rounds: &Range<Instant>| rounds.end - rounds.start >= CUT_AFTER;
+        self.suspects.retain(|_, rounds| rounds.end == now || is_cut(rounds) && now < rounds.end + HEALED_AFTER);
+        self.suspects.iter().filter(|(_, rounds)| is_cut(rounds)).map(|(node, _)| *node).collect()
+    }
+
+    fn next_witnesses(&mut self, cluster: &Cluster) -> Vec<NodeNumber> {
+        let mut peers = cluster.responsive_peers();
+        // Witnesses that reach a member are kept, because the next ones might not.
+        self.round += usize::from(self.suspects.is_empty());
+        let first = (usize::from(cluster.me().0) + self.round * WITNESSES) % peers.len().max(1);
+        peers.rotate_left(first);
+        peers.truncate(WITNESSES);
+        peers
+    }
+}
+
+impl Cluster {
+    /// The members that do not answer this node and are not known to be down.
+    fn silent_members(&self) -> Vec<NodeNumber> {
+        let view = self.view();
+        let others = view.topology.members().iter().map(|member| member.number).filter(|node| *node != self.me());
+        others.filter(|node| !self.is_responsive(*node) && !self.members().is_down(*node)).take(MAX_TARGETS).collect()
+    }
+
+    /// Returns those of `targets` that answer a ping.
+    pub(super) async fn serve_probe(&self, targets: Vec<NodeNumber>) -> Vec<NodeNumber> {
+        let pings = targets.into_iter().take(MAX_TARGETS).map(|node| self.ping_for_peer(node));
+        join_all(pings).await.into_iter().flatten().collect()
+    }
+
+    async fn ping_for_peer(&self, node: NodeNumber) -> Option<NodeNumber> {
+        let pace = self.members().pace_if_reachable(node).filter(|pace| !pace.is_unresponsive())?;
+        let epoch = self.view().topology.epoch();
+        let now = Instant::now();
+        let context = CallContext { epoch, time: Time::ZERO, now, deadline: now + pace.liveness_timeout() };
+        let pong = self.members().request(node, &PeerMessage::ping(), &context).ok()?;
+        pong.await.is_ok().then_some(node)
+    }
+}

@@ -1,0 +1,63 @@
+//! The order in which a partition's replicas are asked to lead or to coordinate.
+//!
+//! All nodes should choose the same leader. The order therefore depends only on the preference list, on the health that
+//! the members publish, and on whether a process answers at all. A member that is merely slow keeps its place.
+
+use annulus_base::types::NodeNumber;
+use annulus_model::ring::PartitionPlacement;
+use smallvec::SmallVec;
+
+use crate::coordinator::cluster::{Cluster, NodeOrder};
+use crate::coordinator::forward::coordinates;
+use crate::peer::Responsiveness;
+
+impl Cluster {
+    /// The reachable ones of `nodes`, and this node only if it is ready. Unfit and then unresponsive ones come last.
+    pub(in crate::coordinator) fn rank_leaders(&self, nodes: impl Iterator<Item = NodeNumber>) -> NodeOrder {
+        self.rank(&nodes.collect::<NodeOrder>(), self.is_ready(), Responsiveness::is_unresponsive)
+    }
+
+    /// The members that may lead a partition, in the order of [`Cluster::rank_leaders`].
+    pub(in crate::coordinator) fn leader_candidates(&self, placement: &PartitionPlacement) -> NodeOrder {
+        let mut order = self.rank_leaders(placement.nodes().filter(|node| coordinates(placement, *node)));
+        order.retain(|node| *node != self.me() || self.coordinates(placement));
+        order
+    }
+
+    /// Whether this node is the first of [`Cluster::leader_candidates`].
+    pub(in crate::coordinator) fn is_first_candidate(&self, placement: &PartitionPlacement) -> bool {
+        self.is_preferred_leader(placement) || self.leader_candidates(placement).first() == Some(&self.me())
+    }
+
+    /// Whether this node is the first leader candidate regardless of the state of the other members.
+    pub(in crate::coordinator) fn is_preferred_leader(&self, placement: &PartitionPlacement) -> bool {
+        placement.nodes().next() == Some(self.me())
+            && self.coordinates(placement)
+            && self.unfit_nodes().is_none_or(|unfit| !unfit.contains(self.me()))
+    }
+
+    /// The reachable members that may coordinate for a partition. Unfit and then stalled ones come last.
+    pub(in crate::coordinator) fn coordinators(&self, placement: &PartitionPlacement) -> NodeOrder {
+        let nodes: NodeOrder = placement.nodes().filter(|node| coordinates(placement, *node)).collect();
+        self.rank(&nodes, self.coordinates(placement), Responsiveness::is_stalled)
+    }
+
+    fn rank(&self, nodes: &[NodeNumber], includes_me: bool, is_last: fn(&Responsiveness) -> bool) -> NodeOrder {
+        let mut ranked = SmallVec::<[(bool, NodeNumber); 4]>::new();
+        for node in nodes.iter().copied() {
+            if node == self.me() {
+                ranked.extend(includes_me.then_some((false, node)));
+            } else if let Some(pace) = self.members().pace_if_reachable(node) {
+                self.ping_if_idle(node, &pace);
+                ranked.push((is_last(&pace), node));
+            }
+        }
+        if let Some(unfit) = self.unfit_nodes() {
+            // Without a majority of good disks, another leader would only turn refusals into timeouts.
+            let disks_count = 2 * nodes.iter().filter(|node| unfit.has_bad_disk(**node)).count() < nodes.len();
+            ranked.sort_by_key(|(_, node)| (disks_count && unfit.has_bad_disk(*node), unfit.health(*node).cut_links));
+        }
+        ranked.sort_by_key(|(is_last, _)| *is_last);
+        ranked.into_iter().map(|(_, node)| node).collect()
+    }
+}
