@@ -39,14 +39,14 @@
 //! - No reply is sent before what it shows is durable. Every outcome carries an LSN, and the batch waits for the greatest.
 //! - No mutex holder and no reactor waits for the disk. The engine returns `Cold` or `Stalled`, and the coordinator waits
 //!   asynchronously for a pool job or for memory, at most ten seconds.
-//! - No mutex is held across an await, except those that serialise topology changes, txn log writes, a log's lock requests and
+//! - No mutex is held across an await, except those that serialise topology changes, txn log writes and uploads, a log's lock requests and
 //!   turns on an overlay. On a standalone node, long exclusive work (`EXEC` with `KEYS` or `FLUSHDB`) makes other writers wait
 //!   while reads continue. A long command makes only the writers of its keys wait (`server/txn/long.rs`).
-//! - A connection's commands take effect, and are answered, in order. In a cluster, a run of one command on different keys may
-//!   execute in parallel.
+//! - A connection's commands take effect, and are answered, in order. In a cluster, the ordering `slot` and weak levels let
+//!   those on different slots execute in parallel.
 //! - A read-modify-write runs under the key's lock, on the partition's leader. A majority has durably promised that leader's
 //!   ballot and rejects lower ballots.
-//! - In a cluster, a transaction on several keys locks each on a majority of its replicas, durably, before it reads. No record
+//! - In a cluster, a transaction that writes locks each key on a majority of its replicas, durably, before it reads. No record
 //!   leaves its executor before a majority stores it in the txn log.
 //! - A replica answers no quorum read of a locked key, and acknowledges no quorum write of it, until the release.
 //! - A record's context covers a write only if the record contains it, merged what superseded it, or outlived its TTL.
@@ -98,8 +98,9 @@
 //! - **record**: a causal context and the live versions (siblings) of a cell. A **dot** identifies one write.
 //! - **delete marker**: a version without a value. A **tombstone** is a record that shows nothing at any time.
 //! - **leader**: the replica that serialises a partition's read-modify-write commands, under a **ballot**.
-//! - **txn log**: a cell per partition that stores committed transactions until the replicas that locked their keys have them.
-//!   The partition's leader is its **executor**. Transactions across partitions use that of partition 0, the **global log**.
+//! - **txn log**: stores committed transactions until the replicas that locked their keys have them. Each partition has one, and
+//!   its leader is that log's **executor**. Transactions across partitions use the **global log**, which the voters store.
+//! - **origin**: the node of a forwarded transaction's client. A **run** is a part of a pipeline that executes as one transaction.
 //! - **overlay**: an executor's private copy of the locked keys, on which transactions run.
 //! - **edit log**: the recent deltas of large collections, in memory. A stale replica **catches up** from it, or by a copy.
 //! - **change feed**: a node's log, in memory, of changed keys and keyspace events, which nodes with interested clients poll.
@@ -117,7 +118,7 @@
 //!
 //! In a cluster, `server/forward` sends a command to the node that must coordinate it. `kv/coordinator/replicated/read_round.rs` reads
 //! a quorum, `write_round.rs` replicates the new records, and `kv/coordinator/member_service.rs` serves the other side. `server/txn`
-//! has the one runner for `EXEC`, scripts and multi-key commands. On several keys it uses `kv/coordinator/locking`.
+//! has the one runner for `EXEC`, scripts, multi-key commands and runs. In a cluster it uses `kv/coordinator/locking`.
 //!
 //! # Durability
 //!

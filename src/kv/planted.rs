@@ -59,6 +59,8 @@ bugs! {
     UndecidedBatchRetried,
     /// Transactions are acknowledged after a failed write of the log.
     UndecidedBatchAcked,
+    /// A node forwards a transaction again without asking what has become of the first attempt.
+    LostAttemptRepeated,
     /// An executor does not compare the watched keys.
     ExecutorIgnoresWatch,
     /// WATCH misses that an absent key was written and deleted.

@@ -22,7 +22,7 @@ pub(crate) use pause::{PauseMode, PauseState};
 pub(crate) use pubsub::{Channels, OutputLimit, SubscriptionKind};
 pub(crate) use registry::{Client, ClientEvent, ClientId, ClientRegistry, KillFilter, UnblockReason};
 pub(crate) use remote_subscribers::RemoteSubscribers;
-pub(crate) use state::{ReplyMode, Session};
+pub(crate) use state::{ReplyMode, Session, SessionSettings};
 pub(crate) use tracking::{
     BatchKeys, KeyChange, PushLimits, SessionTracking, TrackingMode, TrackingOptions, TrackingStats, TrackingTable,
 };

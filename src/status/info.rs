@@ -271,6 +271,9 @@ fn cluster(report: &StatusReport<'_>, lines: &mut Lines) {
     // No limit. `annulus import` assumes one if the field is missing.
     lines.line("collection_max_bytes", 0);
     if let Some(cluster) = report.cluster {
+        let health = *cluster.health.lock();
+        lines.line("cluster_disk_state", health.disk.name());
+        lines.line("cluster_cut_links", health.cut_links);
         lines.line("cluster_lock_holders", report.lock_holders);
         lines.line("cluster_wakeup_registrations", report.wakeup_registrations);
         for (name, count) in cluster.named_counters() {

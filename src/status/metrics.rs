@@ -309,6 +309,9 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
         let kind = if purpose == QuorumOp::Read { "read" } else { "write" };
         board.count(&metrics::QUORUMS, &[kind, level, ended.name()], count);
     }
+    let health = *stats.health.lock();
+    board.gauge(&metrics::LEADER_UNFIT, &["disk"], f64::from(health.has_bad_disk()));
+    board.gauge(&metrics::LEADER_UNFIT, &["link"], f64::from(health.cut_links > 0));
     board.gauge(&metrics::LOCK_HOLDERS, &[], report.lock_holders as f64);
     board.gauge(&metrics::BACKUPS_OPEN, &[], report.backups.open as f64);
     board.count(&metrics::BACKUP_READ_BYTES, &[], report.backups.read_bytes);
@@ -328,6 +331,8 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
             "takeovers" => Some(&metrics::TAKEOVERS),
             "journaled" => Some(&metrics::TXN_LOGGED),
             "txn_batches" => Some(&metrics::TXN_BATCHES),
+            "txn_lookups" => Some(&metrics::TXN_LOOKUPS),
+            "txn_replayed" => Some(&metrics::TXN_REPLAYED),
             "txn_reruns" => Some(&metrics::TXN_RERUNS),
             "lock_waits" => Some(&metrics::LOCK_WAITS),
             "completed" => Some(&metrics::COMPLETED),

@@ -50,9 +50,9 @@
 //! | a write queries first and has one dot, so reads never see x, z, x | `overwritten_slow_write_does_not_reappear`, `registers_are_linearizable_under_faults` |
 //! | writes that share a round keep their guarantees, and none waits long for another's lock | `shared_writes_are_durable_and_fail_without_a_quorum`, `shared_write_supersedes_a_value_that_its_coordinator_missed`, `locked_key_holds_up_no_other_write_for_long` |
 //! | the dots of a pipeline are drawn in its order | `pipelined_writes_apply_in_order` |
-//! | a run of one command on different keys executes concurrently, on whichever nodes | `pipeline_on_many_keys_runs_concurrently` |
+//! | under `slot`, commands on different slots execute concurrently, on whichever nodes | `pipeline_on_many_keys_runs_concurrently` |
 //! | commands on one key keep their order, whichever node executes them | `commands_on_one_key_stay_ordered_across_failover` |
-//! | a different command waits for such a run, and so does one that removes something | `pipelined_unlock_waits_for_earlier_writes` |
+//! | under `global`, a pipeline takes effect in order | `later_write_of_a_pipeline_is_never_seen_without_the_earlier`, `pipelined_unlock_waits_for_earlier_writes` |
 //! | a write refused for its epoch is resent unchanged, and acknowledgements of different epochs are not added | `write_resent_in_newer_epoch_stays_one_version`, `each_acknowledgement_is_counted_in_its_own_epoch` |
 //! | the resend does not wait for silent replicas | `hanging_node_delays_nothing_during_topology_change` |
 //! | a retried delete is acknowledged by as many replicas as the first | `retried_delete_meets_its_level` |
@@ -63,6 +63,9 @@
 //! | the first live member of the preference list coordinates updates | `concurrent_updates_through_all_nodes_lose_nothing` |
 //! | a member that hangs is asked last, and requests to it are hedged | `hanging_node_delays_no_reads_or_writes`, `member_that_hangs_mid_read_is_hedged` |
 //! | the next member takes over as leader when the first shows no sign of life | `updates_fail_over_when_the_leader_hangs` |
+//! | a live leader finishes its updates before any replica rejects its ballot | `rolling_restart_fails_no_call`, `decommission_fails_no_call`, `concurrent_increments_are_exact_during_rebalance` |
+//! | a node with a bad disk leads only if the healthy replicas are no majority | `full_disk_fails_no_call_through_any_node`, `hung_disk_fails_no_call_once_it_is_noticed`, `full_cluster_refuses_new_values_and_deletes_keys` |
+//! | the ends of a cut link lead last | `replica_that_reaches_both_ends_of_a_cut_link_leads`, `absent_node_makes_no_other_unfit` |
 //! | a former leader's repairs and transactions do not keep deposing its successor | `a_node_fetches_few_collections_at_a_time`, `two_executors_with_slow_scripts_stop_deposing_each_other` |
 //! | a watched key is written only if unchanged, under its lock on its coordinator | `watch_through_any_node_loses_no_update` |
 //! | a script runs on the leader of its keys, under the locks of all of them | `scripts_through_any_node_lose_nothing` |

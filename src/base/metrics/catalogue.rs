@@ -404,6 +404,11 @@ topics! {
             "Times that this node took over as leader of its partitions. Restarts and rebalancing cause a few; one per \
              second means that nodes cannot reach each other."
         );
+        LEADER_UNFIT = gauge(
+            "annulus_leader_unfit",
+            &["reason"],
+            "1 while this node leaves leading to other replicas, by reason: a full, slow or failing disk, or a cut link."
+        );
         REPROPOSED = counter(
             "annulus_settled_keys_total",
             &[],
@@ -419,6 +424,16 @@ topics! {
             "annulus_transaction_batches_total",
             &[],
             "Writes of a transaction log by this node. Each commits all transactions that were waiting."
+        );
+        TXN_LOOKUPS = counter(
+            "annulus_transaction_lookups_total",
+            &[],
+            "Forwarded transactions whose answer was lost, so that this node looked up their outcome in the log."
+        );
+        TXN_REPLAYED = counter(
+            "annulus_transaction_replays_total",
+            &[],
+            "Look-ups that found the transaction committed, and returned its stored reply."
         );
         TXN_RERUNS = counter(
             "annulus_transaction_reruns_total",

@@ -11,7 +11,7 @@ use std::time::Duration;
 use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::Time;
 use annulus_model::quorum::{ConsistencyLevel, HedgeBudget, NodeNames, QuorumOp, QuorumRequirement, QuorumTopology};
-use annulus_model::ring::{PartitionPlacement, PreferenceList, Topology};
+use annulus_model::ring::{PartitionPlacement, PreferenceList, Topology, TopologyChange};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -68,6 +68,8 @@ pub trait Members: Send + Sync {
         database: Option<Database>,
         time: Time,
     ) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send>>;
+    /// Has the cluster agree on `change`. Resolves once this node has adopted the decision.
+    fn propose(&self, change: TopologyChange) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send>>;
     /// Whether this node has received the gossip state of `node` since it started.
     fn has_gossip_from(&self, node: NodeNumber) -> bool;
     /// Whether this node has learned the cluster's time from other members.
@@ -227,6 +229,10 @@ pub struct ClusterStats {
     pub txn_replayed: AtomicU64,
     /// Times that a command waited for a transaction's lock.
     pub lock_waits: AtomicU64,
+    /// Read-only transactions that were answered without locks.
+    pub read_only_txns: AtomicU64,
+    /// Read-only transactions that went to an executor instead.
+    pub read_only_fallbacks: AtomicU64,
     /// Operations refused because too few members could be reached.
     pub unavailable: AtomicU64,
     /// Operations that too few members answered in time.
@@ -727,7 +733,7 @@ impl ClusterView {
 impl ClusterStats {
     /// All counters, with their user-visible names.
     #[must_use]
-    pub fn named_counters(&self) -> [(&'static str, u64); 25] {
+    pub fn named_counters(&self) -> [(&'static str, u64); 27] {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("reads", load(&self.reads)),
@@ -753,6 +759,8 @@ impl ClusterStats {
             ("txn_batches", load(&self.txn_batches)),
             ("txn_reruns", load(&self.txn_reruns)),
             ("lock_waits", load(&self.lock_waits)),
+            ("read_only_txns", load(&self.read_only_txns)),
+            ("read_only_fallbacks", load(&self.read_only_fallbacks)),
             ("txn_lookups", load(&self.txn_lookups)),
             ("txn_replayed", load(&self.txn_replayed)),
         ]

@@ -190,7 +190,7 @@ impl MemberService {
         let replica = self.coordinator.replica();
         let mut loader = CellLoader::new(&self.coordinator);
         let mut batch = MessageBuilder::new(MessageKind::ReadAnswer);
-        let (mut shown, mut has_promised, mut blockers) = (Lsn(0), false, Blockers::new());
+        let (mut shown, mut has_promised) = (Lsn(0), false);
         let (mut cell, mut items) = (Vec::with_capacity(CELL_BYTES), items);
         loop {
             let rest = items.clone();
@@ -206,11 +206,11 @@ impl MemberService {
                 continue;
             }
             Replica::encode_cell((item.database, item.key), &mut cell);
-            let mut _waiter = None;
+            let mut waiter = None;
             let counts = self.counts_for(&cell);
             if counts && self.coordinator.blockers(&cell).is_some() {
                 match Box::pin(self.coordinator.await_readable(&cell, deadline_of(frame))).await {
-                    Ok(waiter) => _waiter = waiter,
+                    Ok(waited) => waiter = waited,
                     Err(_) => {
                         batch.push(&ReadAnswer::Refused(Refusal::bare(RefusalReason::Busy)));
                         continue;
@@ -234,9 +234,15 @@ impl MemberService {
                 Ok(position) => shown = shown.max(position),
                 Err(failure) => batch.push(&ReadAnswer::Refused(refusal_for(&failure, &failure.to_string()))),
             }
-            blockers.extend(self.coordinator.blockers(&cell).into_iter().flatten());
+            drop(waiter);
+            // Before the next item, which may validate a read-only transaction and has to follow this read.
+            if let Some(blockers) = self.coordinator.blockers(&cell)
+                && let Err(failure) = Box::pin(self.coordinator.await_release(blockers, deadline_of(frame))).await
+            {
+                return refusal_message(RefusalReason::Busy, &failure.to_string());
+            }
         }
-        self.finish_when_released((shown, blockers), batch, frame).await
+        self.finish_when_released((shown, Blockers::new()), batch, frame).await
     }
 
     /// How `item` is merged, if this node accepts fresh timestamps up to `latest`.

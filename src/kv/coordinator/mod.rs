@@ -57,14 +57,14 @@ pub use eviction::{EVICTED_EVENT, EVICTION_TOPIC};
 pub use forward::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, TIMEOUT_MARGIN};
 pub use leader::LEADER_TOPIC;
 pub use local::ScriptView;
-pub use locking::{LockError, LockingTxn, TXN_TOPIC, TurnResult, TxnTurn};
+pub use locking::{AttemptId, AttemptOutcome, ForwardedAttempt, LockError, LockingTxn, TXN_TOPIC, TurnResult, TxnTurn};
 pub use txn_view::TxnView;
 
 pub use member_service::MemberService;
 pub use peer_calls::PeerCalls;
 pub use quarantine::Quarantine;
 pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
-pub use replicated::SharedRounds;
+pub use replicated::{ReadSnapshot, ReadSnapshotError, SharedRounds};
 pub use request::GlobalRequest;
 pub use wakeups::WAKEUP_TOPIC;
 pub use watches::WATCH_TOPIC;

@@ -374,7 +374,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
     pub(super) fn reap(&mut self, until_ms: u64) -> OpResult {
         self.update(|ctx, old, draft| {
             // A transaction that has locked the key may have extended its TTL.
-            if ctx.replica.locks.blockers(ctx.partition, draft.key(), true).is_some() {
+            if ctx.replica.locks.blockers(draft.key(), true).is_some() {
                 return Err(Failure::Busy { waited_ms: 0 });
             }
             let is_flushed = old.versions().count() < ctx.raw.versions().count();
@@ -429,7 +429,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
                         return Err(Failure::Moved);
                     }
                 }
-                if replica.must_wait_for_lock((partition, draft.key()), replication.as_deref(), leader.as_ref()) {
+                if replica.must_wait_for_lock(draft.key(), replication.as_deref(), leader.as_ref()) {
                     return Err(Failure::Locked);
                 }
                 let raw = &RecordView::decode_or_empty(bytes);
@@ -481,14 +481,14 @@ impl Replica {
     #[inline]
     fn must_wait_for_lock(
         &self,
-        (partition, cell): (PartitionId, &[u8]),
+        cell: &[u8],
         replication: Option<&Replication<'_>>,
         leader: Option<&LeaderContext<'_>>,
     ) -> bool {
         // A transaction under the shard lock is checked once, when it merges the majority's record.
         let is_checked = replication.is_some() || leader.is_some_and(|leader| leader.quorum.is_some());
         let is_quorum = leader.is_some() || replication.is_some_and(|write| write.is_quorum);
-        is_checked && !Bug::UpdateIgnoresLock.is_planted() && self.locks.blockers(partition, cell, is_quorum).is_some()
+        is_checked && !Bug::UpdateIgnoresLock.is_planted() && self.locks.blockers(cell, is_quorum).is_some()
     }
 }
 

@@ -16,8 +16,6 @@ pub enum Retry {
     Large,
     /// Chunks have to be read from disk first.
     Fetch,
-    /// The transaction was aborted, usually because the partition's ballot changed.
-    Aborted,
     /// A large collection has to be transferred between replicas first.
     Transfer,
     /// The operation would keep other clients waiting. Its command has to run on another thread.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use annulus_base::codec::MAX_VARINT_LEN;
 use annulus_base::types::{Database, Lsn};
-use annulus_model::causality::{Ballot, RecordView, Time};
+use annulus_model::causality::RecordView;
 use annulus_storage::{Access, Begin, Fetched, MultiGet, Read, Transaction};
 use smallvec::SmallVec;
 
@@ -14,8 +14,8 @@ use crate::replica::key::{HEAD_BYTES, append_key, encode_key, is_key_of, key_hea
 use crate::replica::large::LargeError;
 use crate::replica::large::delta::{DeltaChain, ElementChange};
 use crate::replica::large::replicate::key_state;
-use crate::replica::leader::{LeaderContext, Repropose};
-use crate::replica::operation::{Action, Fingerprint, Operation, Outcome};
+use crate::replica::leader::LeaderContext;
+use crate::replica::operation::{Fingerprint, Operation, Outcome};
 use crate::replica::read::read_outcome;
 use crate::replica::{Failure, Moment, Replica, Retry};
 
@@ -102,15 +102,8 @@ pub struct LockedKeys<'a> {
     pub(super) transaction: Transaction<'a>,
     /// Chunks that must be fetched from disk. The operations that needed them did nothing.
     pub(super) missing: Vec<Vec<u8>>,
-    /// The ballot under which this replica may compute from the keys, and the quorum's purge floor.
-    pub(super) leadership: Option<(Ballot, Time)>,
     /// Changes to large collections that must be replicated, by engine key.
     delta_chains: BTreeMap<Vec<u8>, DeltaChain>,
-    /// Fingerprints before and after for each key reproposed under these locks, so that WATCH does not treat a
-    /// reproposal as a change.
-    reproposed: BTreeMap<Vec<u8>, (Fingerprint, Fingerprint)>,
-    has_written: bool,
-    has_token_write: bool,
 }
 
 /// The result of locking a set of keys.
@@ -148,34 +141,13 @@ pub enum WatchState {
 
 impl<'a> LockedKeys<'a> {
     fn new(transaction: Transaction<'a>) -> LockedKeys<'a> {
-        let (delta_chains, reproposed) = (BTreeMap::new(), BTreeMap::new());
-        LockedKeys {
-            transaction,
-            missing: Vec::new(),
-            leadership: None,
-            delta_chains,
-            reproposed,
-            has_written: false,
-            has_token_write: false,
-        }
+        LockedKeys { transaction, missing: Vec::new(), delta_chains: BTreeMap::new() }
     }
 
     /// Whether an operation needed chunks that are not in memory. The whole transaction must then be retried.
     #[must_use]
     pub fn has_missing_chunks(&self) -> bool {
         !self.missing.is_empty()
-    }
-
-    /// Whether an operation made a change that must be replicated.
-    #[must_use]
-    pub(crate) fn has_written(&self) -> bool {
-        self.has_written
-    }
-
-    /// Whether VSET or VDEL has written. Unlike all other writes under these locks, theirs carry no ballot.
-    #[must_use]
-    pub(crate) fn has_token_write(&self) -> bool {
-        self.has_token_write
     }
 
     /// Takes the keys of the chunks that must be fetched.
@@ -257,31 +229,9 @@ impl Replica {
         operation: &Operation,
         work: Workspace<'_>,
     ) -> Applied {
-        if !self.is_clustered() || !operation.action.is_write() {
-            return self.apply_in_txn(locked, operation, work);
-        }
-        let mut key = Vec::new();
-        encode_key(operation.database, operand_bytes(operation.key, work.input, work.arena), &mut key);
-        let before = key_state(&mut locked.transaction, &key);
-        let Workspace { input, arena, scratch, fetched, now, replication, leader } = work;
-        scratch.delta = ElementChange::Nothing;
-        let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication, leader };
-        let applied = self.apply_in_txn(locked, operation, work);
-        let after = key_state(&mut locked.transaction, &key);
-        if after != before {
-            locked.has_written = true;
-            locked.has_token_write |=
-                matches!(operation.action, Action::ReplaceCovered { .. } | Action::RemoveCovered { .. });
-            locked.delta_chains.entry(key).or_default().extend(before, after, std::mem::take(&mut scratch.delta));
-        }
-        applied
-    }
-
-    fn apply_in_txn(&self, locked: &mut LockedKeys<'_>, operation: &Operation, work: Workspace<'_>) -> Applied {
         let transaction = &mut locked.transaction;
         let Workspace { input, arena, scratch, fetched, now, replication, .. } = work;
-        let leader_of = |(ballot, floor)| LeaderContext { ballot, floor, quorum: None, repropose: Repropose::IfNeeded };
-        let leader = locked.leadership.map(leader_of);
+        let leader = None;
         let key = operand_bytes(operation.key, input, arena);
         // Usually this is the next locked key, which need not be encoded again.
         let next = transaction.next_key().filter(|next| is_key_of(next, operation.database, key));
@@ -307,8 +257,8 @@ impl Replica {
         applied
     }
 
-    /// Merges the quorum's record of a locked cell into the local one. All later operations under these locks are
-    /// computed under the ballot of `leader`. Returns the LSN that must be durable before the reply.
+    /// Merges the quorum's record of a locked cell into the local one.
+    /// Returns the LSN that must be durable before the reply.
     ///
     /// # Errors
     /// Fails like an update does, if the quorum must be read again or another leader has taken over.
@@ -326,17 +276,7 @@ impl Replica {
             locked.delta_chains.entry(cell.to_vec()).or_default().extend(before, after, ElementChange::Nothing);
         }
         match joined.map_err(LargeError::into_failure)? {
-            Applied::Done { outcome, position } => {
-                if let Outcome::Fingerprint(found) = outcome
-                    && after != before
-                    && let Some((left, _)) = self.fingerprint_locked(locked, cell, now)
-                {
-                    locked.reproposed.insert(cell.to_vec(), (found, left));
-                }
-                let floor = locked.leadership.map_or(leader.floor, |(_, floor)| floor.max(leader.floor));
-                locked.leadership = Some((leader.ballot, floor));
-                Ok(position)
-            }
+            Applied::Done { position, .. } => Ok(position),
             Applied::Failed { failure, .. } => Err(failure),
             Applied::Cold | Applied::Busy => Err(Failure::Moved),
         }
@@ -362,8 +302,8 @@ impl Replica {
         result.map(|()| position.unwrap_or_default())
     }
 
-    /// Appends the current record of a locked cell to `out` for replication, unless `is_replicated` reports that the other
-    /// replicas have it. Returns the LSN that must be durable before the record is sent.
+    /// Appends the current record of a locked cell to `out` for replication.
+    /// Returns the LSN that must be durable before the record is sent.
     ///
     /// # Errors
     /// Fails if the record cannot be decoded.
@@ -371,14 +311,11 @@ impl Replica {
         &self,
         locked: &mut LockedKeys<'_>,
         cell: &[u8],
-        is_replicated: &dyn Fn(&RecordView<'_>) -> bool,
         out: &mut Vec<u8>,
     ) -> Result<Lsn, Failure> {
         let chain = locked.delta_chains.get(cell).cloned();
         self.read_locked(locked, cell, &mut |record| {
-            if !is_replicated(record) {
-                self.large_store.put_logged((cell, record), chain.as_ref(), out);
-            }
+            self.large_store.put_logged((cell, record), chain.as_ref(), out);
         })
     }
 
@@ -391,8 +328,6 @@ impl Replica {
         let Some((found, position)) = self.fingerprint_locked(locked, &key, now) else {
             return WatchState::Changed(Lsn(0));
         };
-        let found =
-            locked.reproposed.get(&key).filter(|(_, after)| *after == found).map_or(found, |(before, _)| *before);
         if found.has_changed_since(watched.fingerprint) { WatchState::Changed(position) } else { WatchState::Unchanged }
     }
 

@@ -89,8 +89,9 @@ pub use large::sorted_reader::SortedSetReader;
 pub(crate) use leader::{LeaderContext, Leadership, MajorityRead, Repropose, has_unconfirmed_expiry};
 pub(crate) use locked::LockResult;
 pub use locked::{KeySet, LockedKeys, MAX_TXN_BYTES, WatchState, WatchedKey};
-pub use locks::GLOBAL_LOG;
 pub(crate) use locks::{Acquired, BatchLocks, Blockers, DatabaseSet, KeyLocks, LockWaiter, Sequence};
+pub use locks::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG};
+pub(crate) use locks::{is_global_log, log_index};
 pub use operation::{
     Action, Answer, Change, Current, Draft, Effect, Examine, Existed, Fingerprint, Found, Inputs, Operand, Operation,
     Outcome, PageLimit, PageRequest, Params, Reach,
@@ -183,7 +184,7 @@ pub struct Replica {
     siblings_resolved: AtomicU64,
     // Greatest number of actors in a record written here.
     actors: AtomicU64,
-    flushing: parking_lot::Mutex<()>,
+    flushing: parking_lot::Mutex<flush_db::DroppedFlushes>,
     waiting: BlockedClients,
     changes: Arc<ChangeFeed>,
     absent_watches: absent_watches::AbsentWatches,
@@ -399,6 +400,11 @@ impl Replica {
     #[must_use]
     pub fn siblings_resolved(&self) -> u64 {
         self.siblings_resolved.load(Ordering::Relaxed)
+    }
+
+    /// The incarnation of this node's new dots.
+    pub(crate) fn incarnation(&self) -> annulus_base::types::Incarnation {
+        self.actor().incarnation()
     }
 
     /// Greatest number of actors (node incarnations) in any record written here since startup; see

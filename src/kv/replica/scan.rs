@@ -1,7 +1,8 @@
 //! Paged key scans in disk order, for SCAN, KEYS, RANDOMKEY and CLUSTER GETKEYSINSLOT.
 //!
 //! A cursor is `slot << 32 | hash` of the first unexamined key, so it is stateless and survives restarts. Slots whose
-//! key count is zero are skipped. If one database has nearly all keys, consecutive slots are read as one range;
+//! key count is zero are skipped, except for a transaction, which needs their tombstones.
+//! If one database has nearly all keys, consecutive slots are read as one range;
 //! otherwise each (slot, database) is read separately.
 //!
 //! Invariant: a page never splits keys of equal hash, so a key that exists throughout a scan appears in exactly one

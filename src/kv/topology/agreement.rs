@@ -16,6 +16,7 @@ use annulus_env::{Clock, Env, Pool};
 use annulus_model::causality::{Hlc, Time};
 use annulus_model::paxos::{self, AcceptorOutcome, Decided, PaxosValue, RoundZero};
 use annulus_model::ring::Topology;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
@@ -30,6 +31,11 @@ const POOL_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Applies a topology to the rest of the node before the topology becomes visible.
 pub trait TopologyAdopter: Send + Sync {
+    /// Returns what has to finish before the decided `topology` is stored. It takes a limited time.
+    fn prepare<'a>(&'a self, _topology: &'a Topology) -> Option<BoxFuture<'a, ()>> {
+        None
+    }
+
     /// Updates the node's data to match the durable `topology`: flush times, and partitions gained or lost. It is
     /// called once per topology and again at every start, so it must be idempotent. Runs on the pool and may block.
     ///
@@ -200,6 +206,9 @@ impl Agreement {
             return Ok(());
         }
         let topology = decode_checked(decided.instance, decided.value.bytes(), &self.ledger.facts())?;
+        if let Some(preparation) = self.adopter.prepare(&topology) {
+            preparation.await;
+        }
         let (ledger, adopter) = (self.ledger.clone(), Arc::clone(&self.adopter));
         let (known, now_ms) = (self.current.topology(), self.env.clock.wall_ms());
         let stale = topology.newly_assigned(&known, ledger.facts().node_number);

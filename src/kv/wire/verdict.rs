@@ -33,9 +33,13 @@ pub enum CommandVerdict {
     NeedsGlobalLog = 8,
     /// Nothing was done: this node does not have the script of the `EVALSHA`.
     UnknownScript = 9,
+    /// Nothing was done: `SCRIPT KILL` has stopped this transaction. This and the next are sent only for numbered attempts.
+    Killed = 10,
+    /// The replies are errors, but this transaction may take effect.
+    Unknown = 11,
 }
 
-const VERDICTS: [CommandVerdict; 10] = [
+const VERDICTS: [CommandVerdict; 12] = [
     CommandVerdict::Done,
     CommandVerdict::Nothing,
     CommandVerdict::Failed,
@@ -46,6 +50,8 @@ const VERDICTS: [CommandVerdict; 10] = [
     CommandVerdict::NotLeader,
     CommandVerdict::NeedsGlobalLog,
     CommandVerdict::UnknownScript,
+    CommandVerdict::Killed,
+    CommandVerdict::Unknown,
 ];
 
 impl CommandVerdict {

@@ -107,6 +107,12 @@ impl Topology {
         self.removed.contains(&id)
     }
 
+    /// Returns whether `number` belonged to a former member. Numbers are not reused.
+    #[must_use]
+    pub fn has_left(&self, number: NodeNumber) -> bool {
+        number.0 < self.next_number && self.member(number).is_none()
+    }
+
     /// The ids of all removed members.
     pub fn removed(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.removed.iter().copied()

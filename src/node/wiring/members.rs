@@ -68,6 +68,10 @@ impl Members for ClusterMembers {
         propose_all(Arc::clone(&self.agreement), vec![change])
     }
 
+    fn propose(&self, change: TopologyChange) -> ExternalFuture {
+        propose_all(Arc::clone(&self.agreement), vec![change])
+    }
+
     fn has_latest_level(&self) -> bool {
         self.gossip.protocol_level() == ProtocolLevel::LATEST
     }

@@ -24,12 +24,13 @@ pub(super) use batch::ForwardBatcher;
 pub(crate) use serve::ForwardedService;
 pub(super) use serve::is_single_key;
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::Args;
-use annulus_kv::coordinator::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, Receipt};
+use annulus_kv::coordinator::{
+    Coordinator, ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, Receipt,
+};
 use annulus_kv::replica::{Failure, LOOK_AHEAD};
 use annulus_kv::wire;
 use annulus_resp::Protocol;
@@ -47,6 +48,36 @@ const REROUTE_DELAY: Duration = Duration::from_millis(2);
 
 /// Initial capacity of a piggybacked read; enough for the digest of most records.
 const DIGEST_BYTES: usize = 128;
+
+/// How one attempt to reach a leader has ended.
+pub(super) enum Step<T> {
+    Done(T),
+    /// It has had no effect, and the leader is changing.
+    Retry,
+    /// It has had no effect, but has shown where to go on. The caller bounds how often that happens.
+    Restart,
+}
+
+/// Repeats `attempt`, which chooses the leader anew each time. Returns `None` if it has been refused for a whole request timeout.
+pub(super) async fn follow_leader<T>(
+    coordinator: &Coordinator,
+    mut attempt: impl AsyncFnMut() -> Step<T>,
+) -> Option<T> {
+    let mut first_refusal = None;
+    loop {
+        match attempt().await {
+            Step::Done(result) => return Some(result),
+            Step::Restart => first_refusal = None,
+            Step::Retry => {
+                if first_refusal.get_or_insert_with(Instant::now).elapsed() >= coordinator.cluster()?.options().timeout
+                {
+                    return None;
+                }
+                sleep(REROUTE_DELAY).await;
+            }
+        }
+    }
+}
 
 impl ForwardRoute {
     fn destination<'a>(&'a self, receipt: Option<&'a Receipt>) -> ForwardTarget<'a> {
@@ -107,19 +138,19 @@ impl Reactor {
     ) -> Result<ForwardedReply, Failure> {
         let wants_receipt = receipt.is_some();
         let command = [OutboundCommand { wants_receipt, wants_verdict: true, ..target.command(session, args) }];
-        let (coordinator, deadline) = (&self.services.coordinator, self.forward_deadline());
-        let mut target = Cow::Borrowed(target);
-        loop {
-            let replies = self.send_or_serve(target.destination(receipt), &command).await;
+        let coordinator = &self.services.coordinator;
+        let mut moved_key = None;
+        let attempt = async || {
+            let rerouted = moved_key.map(|key| {
+                let epoch = coordinator.epoch();
+                ForwardRoute { members: coordinator.leader_candidates((target.database, key)), epoch, ..*target }
+            });
+            let replies = self.send_or_serve(rerouted.as_ref().unwrap_or(target).destination(receipt), &command).await;
             let reply = replies.into_iter().next().unwrap_or(Err(Failure::Stopping));
-            if !matches!(reply, Err(Failure::NotFirst)) || Instant::now() >= deadline {
-                return reply;
-            }
-            let Some(key) = first_key(args) else { return reply };
-            sleep(REROUTE_DELAY).await;
-            let (as_of, members) = (coordinator.epoch(), coordinator.leader_candidates((target.database, key)));
-            target = Cow::Owned(ForwardRoute { members, epoch: as_of, ..*target });
-        }
+            moved_key = if matches!(reply, Err(Failure::NotFirst)) { first_key(args) } else { None };
+            if moved_key.is_some() { Step::Retry } else { Step::Done(reply) }
+        };
+        follow_leader(coordinator, attempt).await.unwrap_or(Err(Failure::NotFirst))
     }
 
     /// Sends the commands, or runs them here if no candidate ahead of this node responds.

@@ -51,7 +51,7 @@ enum Disposition {
     /// A command that reads its keys first, and is planned when it runs.
     Atomic(ResolvedCommand),
     /// A whole transaction.
-    Transaction(Option<txn::Routing>),
+    Transaction,
     /// A request about a streamed reply.
     Page(PageRequest),
     /// Answered with this error.
@@ -275,12 +275,11 @@ impl ForwardedService {
                         stage.reply().error("ERR a multi-step command cannot be forwarded by another node");
                     }
                 }
-                Disposition::Atomic(resolved) => {
-                    Box::pin(self.run_atomic(&mut stage, resolved, command.arguments)).await
-                }
-                Disposition::Transaction(routing) => {
-                    let encoded = (routing, command.arguments.get(1));
-                    verdict = Box::pin(stage.run_forwarded_exec(encoded, &self.scripting)).await;
+                Disposition::Atomic(resolved) => self.run_atomic(&mut stage, resolved, command.arguments).await,
+                Disposition::Transaction => {
+                    if let Some((header, body)) = txn::encoded_exec(command.arguments) {
+                        verdict = Box::pin(stage.run_forwarded_txn(header, body, &self.scripting)).await;
+                    }
                     if verdict.is_none() {
                         response.items.push(&wire::Reply::Refused(Refusal::bare(RefusalReason::NotMember)));
                         continue;
@@ -322,7 +321,7 @@ impl ForwardedService {
 
     /// Runs a script or another command that reads its keys first.
     async fn run_atomic(&self, stage: &mut ExecContext<'_>, resolved: ResolvedCommand, args: Args<'_>) {
-        stage.run_as_leader(&ParsedCommand { resolved, args }, &self.scripting).await;
+        Box::pin(stage.run_as_leader(&ParsedCommand { resolved, args }, &self.scripting)).await;
     }
 
     /// Creates a batch. With `expected`, its command runs only if the key still has that fingerprint.
@@ -425,11 +424,11 @@ fn plan_group(
 
 /// Plans one command, if this node may coordinate it.
 fn plan(stage: &mut ExecContext<'_>, args: Args<'_>, is_only: bool) -> Disposition {
-    if is_only && let Some((routing, _)) = txn::encoded_exec(args) {
+    if is_only && txn::encoded_exec(args).is_some() {
         // The sender tries the next replica only after this refusal.
         let is_replica = |key| stage.services.coordinator.coordinates_key((stage.session.database, key));
         return if args.iter().nth(2).is_none_or(is_replica) {
-            Disposition::Transaction(routing)
+            Disposition::Transaction
         } else {
             Disposition::WrongNode
         };

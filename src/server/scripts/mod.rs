@@ -88,6 +88,8 @@ pub(super) struct ScriptContext<'a> {
     scripting: &'a ScriptRuntime,
     /// Drawn once, so that a retry sees the same random numbers.
     seed: OnceCell<u64>,
+    /// The number of scripts that the attempt has run.
+    calls: Cell<u64>,
     /// How much longer the scripts may block the reactor.
     time_left: Cell<Duration>,
     /// What is left of [`LOAD_TIME`].
@@ -100,8 +102,8 @@ pub(super) struct ScriptContext<'a> {
 
 impl<'a> ScriptContext<'a> {
     pub(super) fn new(scripting: &'a ScriptRuntime) -> ScriptContext<'a> {
-        let (seed, time_left, load_time_left, catalog) = Default::default();
-        ScriptContext { scripting, seed, time_left, load_time_left, catalog, speculates: false }
+        let (seed, calls, time_left, load_time_left, catalog) = Default::default();
+        ScriptContext { scripting, seed, calls, time_left, load_time_left, catalog, speculates: false }
     }
 
     /// The services, for work on another thread.
@@ -112,6 +114,12 @@ impl<'a> ScriptContext<'a> {
     pub(super) fn set_time_left(&self, time: Duration) {
         self.time_left.set(time);
         self.load_time_left.set(LOAD_TIME);
+    }
+
+    /// Starts the random numbers over, and refreshes the libraries.
+    pub(super) fn begin_attempt(&self) {
+        self.calls.set(0);
+        self.refresh_libraries();
     }
 
     /// Makes the next function call use the node's latest libraries.
@@ -135,6 +143,12 @@ impl<'a> ScriptContext<'a> {
     /// Whether the scripts have used up their time on the reactor.
     pub(super) fn is_out_of_time(&self) -> bool {
         self.time_left.get().is_zero()
+    }
+
+    /// The seed for the attempt's next script, so that two calls do not draw the same numbers.
+    fn next_seed(&self) -> u64 {
+        let call = self.calls.replace(self.calls.get() + 1);
+        self.seed().wrapping_add(call.wrapping_mul(0x9E37_79B9_7F4A_7C15))
     }
 
     pub(super) fn seed(&self) -> u64 {
@@ -182,7 +196,7 @@ impl ExecContext<'_> {
         part: &ParsedCommand<'_>,
         context: &ScriptContext<'_>,
     ) -> Result<(), Abort> {
-        let (scripting, seed) = (context.scripting, context.seed());
+        let (scripting, seed) = (context.scripting, context.next_seed());
         let mut vm = scripting.vms[usize::from(part.is_function())].borrow_mut();
         let generation = ScriptVm::generation(self.services, part);
         if vm.as_ref().is_none_or(|vm| vm.generation != generation || vm.interpreter.needs_replacing()) {
@@ -388,7 +402,7 @@ struct ScriptJobResult {
 
 impl ScriptJob {
     fn new(exec: &ExecContext<'_>, part: &ParsedCommand<'_>, context: &ScriptContext<'_>) -> ScriptJob {
-        let (scripting, seed) = (context.scripting, context.seed());
+        let (scripting, seed) = (context.scripting, context.next_seed());
         let services = Arc::clone(&scripting.services);
         let mut session = Session::new(services.registry.peer_client(), AuthState::Authenticated, services.levels);
         session.database = exec.session.database;

@@ -2,47 +2,87 @@
 //!
 //! ```text
 //! arguments   name | body | one of the keys, to identify the partition; absent if it is not in the command's database
-//! name        see [`NAMES`]
+//! name        "txn attempt " | kind u8 | whether sources are omitted u8 | the attempt's header; below protocol level 2, see [`NAMES`]
 //! body        items: number of watched keys | for each: database, key, hash, time | for each command: number of arguments, arguments
 //! database    one byte; for an absent key, then `Watched::checked_until`, which the previous release omits and ignores
 //! ```
 
 use annulus_base::codec::{Items, put_item};
-use annulus_base::types::{Args, Database};
-use annulus_kv::replica::Fingerprint;
+use annulus_base::types::{Args, Database, PartitionId};
+use annulus_kv::replica::{Fingerprint, LEVEL_1_GLOBAL_LOG};
 use annulus_model::causality::Time;
 
 use crate::command::OwnedArgs;
+use crate::server::txn::route::TxnKind;
 use crate::session::{CommandQueue, Watched};
 
 /// How a transaction is to run on the leader of its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::server) struct Routing {
-    /// Whether it is an `EXEC` rather than one command.
-    pub(super) is_exec: bool,
-    /// Whether it needs the global log, whatever keys it declares.
-    pub(super) is_global: bool,
+pub(in crate::server) struct TxnHeader<'a> {
+    pub(super) kind: TxnKind,
+    /// Whether the sender repeats it with the sources of its scripts if the leader lacks one.
+    pub(super) omits_sources: bool,
+    pub(super) destination: Destination<'a>,
 }
 
-impl Routing {
-    pub(super) const EXEC: Routing = Routing { is_exec: true, is_global: false };
-    pub(super) const COMMAND: Routing = Routing { is_exec: false, is_global: false };
+/// How the receiver finds the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Destination<'a> {
+    /// The header of a numbered attempt names it.
+    Attempt(&'a [u8]),
+    Global,
+    ByKeys,
+    /// By its keys, which share a slot. Only a starting node of the previous release sends this.
+    Slot,
 }
 
-/// No real command has a space in its name. The first is only received: it is an `EXEC` on one slot, from a node of the previous
-/// release that is starting and has not yet learned that all members lock keys.
-const NAMES: [(&[u8], Option<Routing>); 5] = [
-    (b"exec whole", None),
-    (b"txn exec", Some(Routing::EXEC)),
-    (b"txn command", Some(Routing::COMMAND)),
-    (b"txn global exec", Some(Routing { is_exec: true, is_global: true })),
-    (b"txn global command", Some(Routing { is_exec: false, is_global: true })),
+impl<'a> Destination<'a> {
+    pub(super) fn new(attempt: Option<&'a [u8]>, log: PartitionId) -> Destination<'a> {
+        attempt.map_or(
+            if log == LEVEL_1_GLOBAL_LOG { Destination::Global } else { Destination::ByKeys },
+            Destination::Attempt,
+        )
+    }
+}
+
+/// No real command has a space in its name.
+const ATTEMPT: &[u8] = b"txn attempt ";
+const NAMES: [(&[u8], TxnKind, Destination<'_>); 5] = [
+    (b"exec whole", TxnKind::Exec, Destination::Slot),
+    (b"txn exec", TxnKind::Exec, Destination::ByKeys),
+    (b"txn command", TxnKind::Command, Destination::ByKeys),
+    (b"txn global exec", TxnKind::Exec, Destination::Global),
+    (b"txn global command", TxnKind::Command, Destination::Global),
 ];
 
-/// The routing of a forwarded transaction, or `None` for any other command. Its body is the first argument.
-pub(in crate::server) fn encoded_exec(args: Args<'_>) -> Option<(Option<Routing>, &[u8])> {
-    let (_, routing) = NAMES.iter().find(|(name, _)| args.count() >= 2 && args.get(0) == *name)?;
-    Some((*routing, args.get(1)))
+impl TxnHeader<'_> {
+    fn from_name(name: &[u8]) -> Option<TxnHeader<'_>> {
+        if let Some([kind, omits_sources, attempt @ ..]) = name.strip_prefix(ATTEMPT) {
+            let kind =
+                [TxnKind::Command, TxnKind::Exec, TxnKind::Pipeline].into_iter().find(|it| *it as u8 == *kind)?;
+            return Some(TxnHeader {
+                kind,
+                omits_sources: *omits_sources != 0,
+                destination: Destination::Attempt(attempt),
+            });
+        }
+        let (_, kind, destination) = NAMES.into_iter().find(|(known, ..)| *known == name)?;
+        Some(TxnHeader { kind, omits_sources: kind == TxnKind::Command, destination })
+    }
+
+    fn name(self) -> Vec<u8> {
+        if let Destination::Attempt(attempt) = self.destination {
+            return [ATTEMPT, &[self.kind as u8, self.omits_sources.into()], attempt].concat();
+        }
+        let named =
+            NAMES.into_iter().find(|(_, kind, destination)| *kind == self.kind && *destination == self.destination);
+        named.expect("a pipeline is a transaction only once attempts are numbered").0.to_vec()
+    }
+}
+
+/// The header and the body of a forwarded transaction, or `None` for any other command.
+pub(in crate::server) fn encoded_exec(args: Args<'_>) -> Option<(TxnHeader<'_>, &[u8])> {
+    (args.count() >= 2).then(|| Some((TxnHeader::from_name(args.get(0))?, args.get(1))))?
 }
 
 /// The index of the key among the arguments of a forwarded `EXEC`, if it has one.
@@ -54,7 +94,7 @@ pub(in crate::server) fn routing_key_index(args: Args<'_>) -> Option<usize> {
 pub(super) fn encode_exec<'a>(
     commands: impl Iterator<Item = Args<'a>>,
     watched: &[Watched],
-    routing: Routing,
+    header: TxnHeader<'_>,
     key: Option<&[u8]>,
 ) -> OwnedArgs {
     let mut bytes = Vec::new();
@@ -71,8 +111,7 @@ pub(super) fn encode_exec<'a>(
         put_item(&mut bytes, &(args.count() as u32).to_le_bytes());
         args.iter().for_each(|argument| put_item(&mut bytes, argument));
     }
-    let name = NAMES.iter().filter(|(_, named)| *named == Some(routing)).map(|(name, _)| *name);
-    name.chain([&bytes[..]]).chain(key).collect()
+    [&header.name()[..], &bytes].into_iter().chain(key).collect()
 }
 
 /// The commands and the watched keys in a body. `None` if it is malformed.
@@ -106,7 +145,7 @@ mod tests {
     use annulus_kv::replica::Fingerprint;
     use annulus_model::causality::Time;
 
-    use super::{NAMES, decode_exec, encode_exec, encoded_exec, routing_key_index};
+    use super::{Destination, NAMES, TxnHeader, TxnKind, decode_exec, encode_exec, encoded_exec, routing_key_index};
     use crate::command::OwnedArgs;
     use crate::session::Watched;
 
@@ -116,11 +155,13 @@ mod tests {
         let watched =
             [Watched { database: Database(3), key: b"w".to_vec(), fingerprint: seen, checked_until: Some(Time(5)) }];
         let commands = ["SET a 1", "INCR b"].map(|line| line.split(' ').map(str::as_bytes).collect::<OwnedArgs>());
-        let routings = NAMES.into_iter().filter_map(|(_, routing)| routing);
-        for (routing, key) in routings.zip([Some(&b"a"[..]), None].into_iter().cycle()) {
-            let sent = encode_exec(commands.iter().map(OwnedArgs::args), &watched, routing, key);
+        let numbered =
+            TxnHeader { kind: TxnKind::Pipeline, omits_sources: true, destination: Destination::Attempt(b"id") };
+        let headers = NAMES.into_iter().filter_map(|(name, ..)| TxnHeader::from_name(name)).chain([numbered]);
+        for (header, key) in headers.zip([Some(&b"a"[..]), None].into_iter().cycle()) {
+            let sent = encode_exec(commands.iter().map(OwnedArgs::args), &watched, header, key);
             let (named, body) = encoded_exec(sent.args()).expect("a transaction");
-            assert_eq!(named, Some(routing));
+            assert_eq!(named, header);
             assert_eq!(routing_key_index(sent.args()).map(|index| sent.args().get(index)), key);
             let (queue, read) = decode_exec(body).expect("what was sent");
             assert_eq!((read[0].database, &*read[0].key, read[0].fingerprint), (Database(3), &b"w"[..], seen));

@@ -5,24 +5,15 @@
 //! Invariant: the commands on keys run as one transaction, or not at all.
 //! Invariant: the keyless commands run only if the commands on keys took effect.
 
-use std::collections::BTreeSet;
+use annulus_kv::coordinator::{Cluster, ConsistencyLevels};
 
-use annulus_kv::coordinator::{Cluster, ConsistencyLevels, ForwardedReply};
-use annulus_kv::replica::{Failure, GLOBAL_LOG};
-use annulus_kv::wire::CommandVerdict;
-use annulus_resp::split_replies;
-
-use crate::command::{CommandError, CommandFlags, OwnedArgs, resolve, resolve_in_txn};
+use crate::command::{CommandError, resolve_in_txn};
 use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
-use crate::server::scripts::{NO_SCRIPT, ScriptRuntime};
-use crate::server::txn::encode::{Routing, decode_exec, encode_exec};
-use crate::server::txn::keys::{touches_keys, txn_keys, uses_databases};
-use crate::server::txn::policy::COMMAND_TOO_LARGE;
+use crate::server::txn::keys::{touches_keys, uses_databases};
 use crate::server::txn::publish::ChannelLookup;
-use crate::server::txn::route::ClusterTxn;
+use crate::server::txn::route::{ClusterTxn, TxnKind};
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
-use crate::server::txn::script::{for_forwarding, inline_sources, is_cached};
 use crate::server::txn::split::SplitExec;
 use crate::server::txn::watch;
 use crate::session::{CommandQueue, ReplyMode, SessionLevels, Watched};
@@ -34,15 +25,6 @@ const QUEUE_BROKEN: CommandError = CommandError::text("EXECABORT Transaction dis
 const WATCH_FAILED: CommandError = CommandError::text(
     "EXECABORT Transaction discarded because of: an earlier WATCH has failed; the transaction was not executed",
 );
-
-/// At a weak level, an executor of the previous release does not say why it could not lock the keys.
-const NOT_LOCKED: CommandError = CommandError::text(
-    "UNAVAILABLE no majority of the replicas is reachable, or the keys are too large to process atomically; the command was not executed",
-);
-
-/// The reply to each command of a forwarded transaction if one of them is of a later release.
-const UNKNOWN_TO_LEADER: &str =
-    "ERR the node that has to run this transaction does not know one of its commands; upgrade all nodes";
 
 impl Reactor {
     /// Runs `EXEC` and writes its reply.
@@ -118,9 +100,9 @@ impl Reactor {
             stage.publish_now(&self.services).await;
             return outcome;
         }
-        let txn = ClusterTxn { commands, watched, levels: stage.session_levels(), routing: Routing::EXEC };
+        let txn = ClusterTxn { commands, watched, levels: stage.session_levels(), kind: TxnKind::Exec };
         if commands.iter().all(uses_data) {
-            return self.run_on_executor(stage, cluster, txn).await;
+            return self.run_in_cluster(stage, cluster, txn).await;
         }
         let mut split = match SplitExec::new(stage, commands).await {
             Ok(split) => split,
@@ -132,9 +114,9 @@ impl Reactor {
         let settings = stage.session.settings();
         stage.session.replies = ReplyMode::default();
         stage.session.levels = SessionLevels::new(txn.levels.read, txn.levels.write);
-        let outcome = self.run_on_executor(stage, cluster, txn).await;
+        let outcome = self.run_in_cluster(stage, cluster, txn).await;
         stage.session.restore(settings);
-        if matches!(outcome, TxnOutcome::Done | TxnOutcome::Failed) {
+        if outcome.has_replies() {
             let replies = stage.output.split_off(before);
             split.finish(stage, &replies, outcome == TxnOutcome::Done).await;
         }
@@ -145,124 +127,12 @@ impl Reactor {
         }
         outcome
     }
-
-    /// The first call of each script carries its source. A call whose source is unknown or invalid is sent as it is, and the leader
-    /// reports the error.
-    pub(super) fn encode_with_sources<'a>(
-        &self,
-        commands: &[ParsedCommand<'a>],
-        watched: &[Watched],
-        routing: Routing,
-        key: Option<&[u8]>,
-    ) -> OwnedArgs {
-        let mut sent = BTreeSet::new();
-        let eval = |part: &ParsedCommand<'a>| {
-            let is_first_call = part.is_function() || part.is_script() && sent.insert(part.args.get(1));
-            if is_first_call { for_forwarding(part, &self.services).ok() } else { None }
-        };
-        let evals: Vec<Option<OwnedArgs>> = commands.iter().map(eval).collect();
-        let commands = commands.iter().zip(&evals).map(|(part, eval)| eval.as_ref().map_or(part.args, OwnedArgs::args));
-        encode_exec(commands, watched, routing, key)
-    }
 }
 
 impl ExecContext<'_> {
     /// The consistency levels of the connection. The batch has none until a queued command is planned.
     pub(super) fn session_levels(&self) -> ConsistencyLevels {
         ConsistencyLevels { read: self.session.levels.read().0, write: self.session.levels.write().0 }
-    }
-
-    /// Runs a transaction that another node has forwarded. Its replies are concatenated; there are none if it did not run.
-    /// Returns `None` if this node cannot decode it or lead its log, so that the next replica has to.
-    pub(in crate::server) async fn run_forwarded_exec(
-        &mut self,
-        (routing, encoded): (Option<Routing>, &[u8]),
-        scripting: &ScriptRuntime,
-    ) -> Option<CommandVerdict> {
-        let (queue, watched) = decode_exec(encoded)?;
-        self.session.in_exec = routing.is_none_or(|routing| routing.is_exec);
-        let mut commands = queued_commands(&queue);
-        if commands.len() < queue.count() {
-            (0..queue.count()).for_each(|_| self.reply().error(UNKNOWN_TO_LEADER));
-            return Some(CommandVerdict::Failed);
-        }
-        if !self.session.in_exec && commands.iter().any(|part| is_cached(part, &self.services.scripts) == Some(false)) {
-            return Some(CommandVerdict::UnknownScript);
-        }
-        let evals = inline_sources(&commands, &self.services.scripts);
-        for (part, eval) in commands.iter_mut().zip(&evals) {
-            if let Some(args) = eval.as_ref().map(OwnedArgs::args) {
-                *part = resolve(args).map_or(*part, |resolved| ParsedCommand { resolved, args });
-            }
-        }
-        let (commands, watched, levels) = (&commands[..], &watched[..], self.session_levels());
-        let outcome = match routing {
-            Some(routing) => {
-                let (txn, coordinator) =
-                    (ClusterTxn { commands, watched, levels, routing }, &self.services.coordinator);
-                if txn
-                    .log(coordinator, &txn_keys(self.session.database, commands, watched))
-                    .is_some_and(|log| !coordinator.may_lead(log))
-                {
-                    return None;
-                }
-                let outcome = txn.run_here(self, scripting).await;
-                if matches!(outcome, TxnOutcome::Done | TxnOutcome::Failed) {
-                    self.attach_written_keys();
-                }
-                outcome
-            }
-            // This sender understands neither the written keys nor a request for the global log.
-            None => {
-                match (ClusterTxn { commands, watched, levels, routing: Routing::EXEC }).run_here(self, scripting).await
-                {
-                    TxnOutcome::Elsewhere(_) => TxnOutcome::NotLeader,
-                    outcome => outcome,
-                }
-            }
-        };
-        Some(match outcome {
-            TxnOutcome::Elsewhere(_) => CommandVerdict::NeedsGlobalLog,
-            TxnOutcome::Done => CommandVerdict::Done,
-            TxnOutcome::Failed => CommandVerdict::Failed,
-            TxnOutcome::WatchChanged | TxnOutcome::WatchUnknown(_) => CommandVerdict::Changed,
-            TxnOutcome::NotLeader => CommandVerdict::NotLeader,
-        })
-    }
-
-    /// Takes over the leader's answer to [`ExecContext::run_forwarded_exec`].
-    pub(super) fn accept_replies(
-        &mut self,
-        commands: &[ParsedCommand<'_>],
-        levels: ConsistencyLevels,
-        replied: Result<ForwardedReply, Failure>,
-    ) -> TxnOutcome {
-        match replied {
-            Ok(ForwardedReply { verdict: CommandVerdict::Changed, .. }) => TxnOutcome::WatchChanged,
-            Ok(ForwardedReply { verdict: CommandVerdict::Sequential, .. }) => {
-                self.fail_all(commands, &if levels.write.has_query() { COMMAND_TOO_LARGE } else { NOT_LOCKED })
-            }
-            Ok(ForwardedReply { verdict: CommandVerdict::NeedsGlobalLog, .. }) => TxnOutcome::Elsewhere(GLOBAL_LOG),
-            Ok(ForwardedReply { verdict: CommandVerdict::UnknownScript, .. }) => self.fail_all(commands, &NO_SCRIPT),
-            Ok(ForwardedReply { verdict: CommandVerdict::NotLeader, .. }) | Err(Failure::NotFirst) => {
-                TxnOutcome::NotLeader
-            }
-            Ok(ForwardedReply { verdict, bytes, node }) => {
-                commands.iter().zip(split_replies(&bytes)).for_each(|(part, reply)| self.append_reply(part, reply));
-                if commands.iter().any(|part| !part.resolved.command.flags.has(CommandFlags::READONLY)) {
-                    self.session.record_write(levels.write);
-                    self.session.record_executor(node);
-                }
-                if verdict.is_error() { TxnOutcome::Failed } else { TxnOutcome::Done }
-            }
-            Err(failure) => self.fail_all(commands, &CommandError::from(&failure)),
-        }
-    }
-
-    pub(super) fn append_reply(&mut self, part: &ParsedCommand<'_>, reply: &[u8]) {
-        let before = self.output.len();
-        self.output.extend_from_slice(reply);
-        self.end(before, Some(part.resolved));
     }
 
     /// Runs a transaction that has nothing to lock, because none of its commands uses a key.
@@ -279,7 +149,7 @@ impl ExecContext<'_> {
 }
 
 /// Omits commands that do not resolve. Only a queue from another node can have any.
-fn queued_commands(queue: &CommandQueue) -> Vec<ParsedCommand<'_>> {
+pub(super) fn queued_commands(queue: &CommandQueue) -> Vec<ParsedCommand<'_>> {
     (0..queue.count())
         .filter_map(|index| {
             let args = queue.command(index);

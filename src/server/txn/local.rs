@@ -33,8 +33,18 @@ pub(super) fn run_locked(
     if watch::has_changed(stage, locked, txn.watched) {
         return Ok(TxnOutcome::WatchChanged);
     }
+    run_commands(stage, txn, txn.commands, locked)
+}
+
+/// Runs some of the commands of `txn`.
+pub(super) fn run_commands(
+    stage: &mut ExecContext<'_>,
+    txn: &Txn<'_>,
+    commands: &[ParsedCommand<'_>],
+    locked: &mut impl TxnView,
+) -> Result<TxnOutcome, Abort> {
     let mut missing = Vec::new();
-    for command in txn.commands {
+    for command in commands {
         let arena = stage.batch.arena_bytes();
         stage.check_short_input(command)?;
         txn.scripts.follow_libraries(command);

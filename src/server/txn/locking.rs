@@ -2,15 +2,18 @@
 //! commits the writes through that log. The keys may be in any partitions, and scripts may run for any time.
 
 use annulus_base::types::PartitionId;
-use annulus_kv::coordinator::{Coordinator, LockError, LockingTxn, TurnResult, TxnTurn, TxnView as _};
-use annulus_kv::replica::{Failure, GLOBAL_LOG};
+use annulus_kv::coordinator::{LockError, LockingTxn, TurnResult, TxnTurn, TxnView as _};
+use annulus_kv::replica::Failure;
 
 use crate::command::take_messages;
-use crate::server::pipeline::command::ExecContext;
-use crate::server::txn::keys::{log_of, txn_keys};
+use crate::server::pipeline::command::{ExecContext, ParsedCommand};
+use crate::server::txn::keys::txn_keys;
 use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
-use crate::server::txn::runner::{Abort, Txn, TxnOutcome};
+use crate::server::txn::runner::{Abort, Txn, TxnOutcome, TxnScope};
 use crate::server::txn::{local, watch};
+
+/// How many commands share one time slice for scripts.
+const COMMANDS_PER_SLICE: usize = 32;
 
 /// Makes one attempt on the executor of `log`. Without a log, the transaction has outgrown another scope, and its keys decide.
 pub(super) async fn attempt(
@@ -24,11 +27,14 @@ pub(super) async fn attempt(
         None => {
             let mut keys = txn_keys(database, txn.commands, txn.watched);
             keys.extend(txn.discovered.iter().map(|(database, key)| (*database, &key[..])));
-            let chosen = log.or_else(|| log_of(coordinator, &keys)).unwrap_or(GLOBAL_LOG);
-            if log.is_none() && !is_leader(coordinator, chosen) {
+            let chosen = log.or_else(|| coordinator.log_for(&keys)).unwrap_or_else(|| coordinator.global_log());
+            if log.is_none() && !coordinator.is_log_leader(chosen) {
                 return Ok(TxnOutcome::Elsewhere(chosen));
             }
-            Box::new(LockingTxn::new(coordinator, chosen, txn.levels.write, keys))
+            let mut state = Box::new(LockingTxn::new(coordinator, chosen, txn.levels.write, keys));
+            state.id = txn.id;
+            state.has_scripts = txn.commands.iter().any(ParsedCommand::is_script);
+            state
         }
     };
     if txn.is_long && !state.runs_alone() {
@@ -39,21 +45,20 @@ pub(super) async fn attempt(
     stage.session.select(database);
     let result = match result {
         Ok(result) => result,
-        Err(LockError::NeedsGlobalLog) if is_leader(coordinator, GLOBAL_LOG) => {
-            state.use_global_log();
+        // The origin of a numbered attempt looks for it only in the log that it has named.
+        Err(LockError::NeedsGlobalLog) if txn.id.is_none() && coordinator.is_log_leader(coordinator.global_log()) => {
+            coordinator.prefer_global_log(&txn_keys(database, txn.commands, txn.watched));
+            state.move_to(coordinator.global_log());
             Err(Abort::Restart)
         }
-        Err(LockError::NeedsGlobalLog) => Ok(TxnOutcome::Elsewhere(GLOBAL_LOG)),
+        Err(LockError::NeedsGlobalLog) => Ok(TxnOutcome::Elsewhere(coordinator.global_log())),
         Err(LockError::TooLarge) => Err(Abort::TooLarge),
-        Err(LockError::Failed(failure)) => Txn::after_failure(failure),
+        Err(LockError::Failed(Failure::NotFirst | Failure::Deposed | Failure::Moved)) => Ok(TxnOutcome::NotLeader),
+        Err(LockError::Failed(failure)) => Err(Abort::Failure(failure)),
+        Err(LockError::Unknown(failure)) => Err(Abort::Unknown(failure)),
     };
     txn.locking = matches!(result, Err(Abort::Restart)).then_some(state);
     result
-}
-
-/// Whether this node is the first leader candidate of `partition`.
-pub(super) fn is_leader(coordinator: &Coordinator, partition: PartitionId) -> bool {
-    coordinator.partition_leaders(partition).first().copied() == coordinator.cluster().map(|cluster| cluster.me())
 }
 
 async fn take_turn(
@@ -66,14 +71,16 @@ async fn take_turn(
     let coordinator = &stage.services.coordinator;
     let mut turn = coordinator.await_turn(state, stage.batch).await?;
     let first = stage.batch.len();
-    let result = if state.runs_alone() {
-        stage.batch.set_time(turn.time(coordinator.replica()));
+    stage.batch.set_time(turn.time(coordinator.replica()));
+    let result = if watch::has_changed(stage, &mut turn, txn.watched) {
+        Ok(TxnOutcome::WatchChanged)
+    } else if state.runs_alone() {
         let mut lent = Some(turn);
         let result = Box::pin(run_slowly(stage, txn, &mut lent)).await;
         turn = lent.ok_or(Failure::Stopping)?;
         result
     } else {
-        local::run_locked(stage, txn, &mut turn)
+        run_in_slices(stage, txn, &mut turn).await
     };
     if matches!(result, Err(Abort::Killed)) {
         return Ok(result);
@@ -81,6 +88,10 @@ async fn take_turn(
     let result = result.and_then(|outcome| stage.check_receivers(outcome));
     let commits = matches!(result, Ok(TxnOutcome::Done));
     state.messages = if commits { take_messages(txn.scripts.services(), stage.batch) } else { None };
+    if commits && txn.id.is_some() {
+        state.reply = stage.written_keys();
+        state.reply.extend_from_slice(stage.output);
+    }
     Ok(match coordinator.end_turn(state, (turn, commits), stage.batch).await? {
         TurnResult::Committed | TurnResult::RolledBack if matches!(result, Ok(_) | Err(Abort::Refused(_))) => result,
         _ => {
@@ -93,15 +104,30 @@ async fn take_turn(
     })
 }
 
-/// Like [`local::run_locked`], with each script or long command on a thread of its own. `turn` is gone if that thread is.
+/// Runs the commands on the reactor, and lets its other tasks run between groups of scripts.
+async fn run_in_slices(exec: &mut ExecContext<'_>, txn: &Txn<'_>, turn: &mut TxnTurn) -> Result<TxnOutcome, Abort> {
+    let mut result = Ok(TxnOutcome::Done);
+    for (index, commands) in txn.commands.chunks(COMMANDS_PER_SLICE).enumerate() {
+        if index > 0 && !txn.scripts.is_out_of_time() && commands.iter().any(ParsedCommand::is_script) {
+            tokio::task::yield_now().await;
+            txn.scripts.set_time_left(TxnScope::Locking(None).limits().script_time);
+        }
+        match local::run_commands(exec, txn, commands, turn) {
+            Ok(_) => {}
+            // The later commands go on to find their keys too.
+            missing @ Err(Abort::MissingKeys(_)) => result = missing,
+            aborted => return aborted,
+        }
+    }
+    result
+}
+
+/// Like [`local::run_commands`], with each script or long command on a thread of its own. `turn` is gone if that thread is.
 async fn run_slowly(
     stage: &mut ExecContext<'_>,
     txn: &Txn<'_>,
     turn: &mut Option<TxnTurn>,
 ) -> Result<TxnOutcome, Abort> {
-    if turn.as_mut().is_some_and(|turn| watch::has_changed(stage, turn, txn.watched)) {
-        return Ok(TxnOutcome::WatchChanged);
-    }
     let mut rest = txn.commands;
     while let Some(command) = rest.first() {
         let (arena, count) = (stage.batch.arena_bytes(), txn.commands_for_thread(rest));

@@ -19,10 +19,9 @@ use crate::command::{CommandFlags, OwnedArgs};
 use crate::server::connection::Reactor;
 use crate::server::forward::is_single_key;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
-use crate::server::txn::encode::Routing;
 use crate::server::txn::keys::touches_keys;
 use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
-use crate::server::txn::route::ClusterTxn;
+use crate::server::txn::route::{ClusterTxn, TxnKind};
 use crate::server::txn::runner::{Abort, Txn, TxnScope};
 use crate::session::Session;
 
@@ -47,7 +46,7 @@ impl Reactor {
         }
         // Locks need a majority, which a read at these levels must not depend on.
         let is_weak = is_read && matches!(levels.read, ConsistencyLevel::One | ConsistencyLevel::LocalOne);
-        let locking = ClusterTxn { commands, watched: &[], levels, routing: Routing::COMMAND };
+        let locking = ClusterTxn { commands, watched: &[], levels, kind: TxnKind::Command };
         if !is_weak {
             self.run_on_executor(stage, cluster, locking).await;
         } else if is_single_key(part.resolved.command, part.args.count()) {

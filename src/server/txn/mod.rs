@@ -7,10 +7,11 @@
 //! | --- | --- | --- | --- |
 //! | `Local` | `local.rs` | standalone node | locks on the keys |
 //! | `Exclusive` | `exclusive.rs` | standalone node | all other writers wait |
-//! | `Slot` | `slot.rs` | leader of the key | the key's lock on that leader |
+//! | `Keyless` | `keyless.rs` | any node of a cluster | none, until it uses a key |
 //! | `Locking` | `locking.rs` | leader of a transaction log | locks on a majority of each key's replicas |
 //!
-//! `route.rs` chooses the scope and the node in a cluster.
+//! `route.rs` chooses the scope and the node in a cluster, and `forward.rs` takes the transaction there. One that only reads
+//! first tries `read_only.rs`, which needs no locks.
 //!
 //! `long.rs` moves commands that would keep other clients waiting to a thread of their own.
 //!
@@ -24,16 +25,18 @@ mod command;
 mod encode;
 mod exclusive;
 mod exec;
+mod forward;
+mod keyless;
 mod keys;
 mod local;
 mod locking;
 mod long;
 mod policy;
 mod publish;
+mod read_only;
 mod route;
 mod runner;
 mod script;
-mod slot;
 mod split;
 mod watch;
 mod written;
@@ -48,10 +51,10 @@ use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::Connection;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 
-pub(super) use encode::{Routing, encoded_exec, routing_key_index};
-pub(super) use keys::{is_multi_key_read_txn, routing_key};
+pub(super) use encode::{encoded_exec, routing_key_index};
+pub(super) use keys::{is_multi_key_read_txn, needs_whole_store, routing_key, touches_keys};
 pub(super) use policy::MAX_TXN_REPLY_BYTES;
-pub(super) use runner::Abort;
+pub(super) use runner::{Abort, TxnOutcome};
 
 impl Connection {
     /// Runs `EXEC` or one atomic command and writes its reply.

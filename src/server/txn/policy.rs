@@ -67,8 +67,7 @@ impl TxnScope {
         match self {
             TxnScope::Local => TxnLimits { key_misses: 8, script_time: Duration::from_millis(1), ..NO_RETRY },
             TxnScope::Locking(_) => LOCKING,
-            // A script without declared keys may find one.
-            TxnScope::Slot => TxnLimits { restarts: 16, key_misses: 2, speculate_after: None, ..LOCKING },
+            TxnScope::Keyless => TxnLimits { restarts: 16, speculate_after: None, ..LOCKING },
             // It runs no script on the reactor itself.
             TxnScope::Exclusive => NO_RETRY,
         }
@@ -77,15 +76,9 @@ impl TxnScope {
     /// What follows an abort that cannot be retried, or has been retried too often.
     fn give_up(self, abort: &Abort) -> AfterAbort {
         use AfterAbort::{Fail, RetryExclusive, RetryLocking};
-        use TxnScope::{Exclusive, Local, Locking, Slot};
+        use TxnScope::{Exclusive, Keyless, Local, Locking};
         match (self, abort) {
-            (_, Abort::Failure(failure)) => Fail(CommandError::from(failure)),
-            // The key's leader has changed while the commands ran.
-            (Slot, Abort::Refused(error))
-                if error.0.starts_with(b"UNAVAILABLE ") || error.0.starts_with(b"TIMEOUT ") =>
-            {
-                RetryLocking
-            }
+            (_, Abort::Failure(failure) | Abort::Unknown(failure)) => Fail(CommandError::from(failure)),
             (_, Abort::Refused(error)) => Fail(error.clone()),
             // The next attempt has no work limit, so this happens only once.
             (Exclusive | Locking(_), Abort::Long) => AfterAbort::Retry,
@@ -93,7 +86,7 @@ impl TxnScope {
             (Local | Locking(_), Abort::Killed) | (Exclusive, _) => Fail(KILLED),
             (Local, _) => RetryExclusive,
 
-            (Slot, _) => RetryLocking,
+            (Keyless, _) => RetryLocking,
             (Locking(_), Abort::TooLarge) => Fail(COMMAND_TOO_LARGE),
             (Locking(_), _) => Fail(TOO_MANY_RESTARTS),
         }
@@ -166,7 +159,7 @@ mod tests {
     fn restarts_in_a_cluster_are_bounded() {
         let text = "UNAVAILABLE too many retries, caused by leader changes or by fetching elements; the command was \
                     not executed";
-        assert_eq!(exhaust(TxnScope::Slot, &Abort::Restart), (16, AfterAbort::RetryLocking));
+        assert_eq!(exhaust(TxnScope::Keyless, &Abort::Restart), (16, AfterAbort::RetryLocking));
         assert_eq!(exhaust(LOCKING, &Abort::Restart), (4096, fail(text)));
     }
 
@@ -176,18 +169,16 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_that_outgrows_one_key_locks_on_the_replicas() {
-        let one_key = TxnScope::Slot;
-        assert_eq!(exhaust(one_key, &MISS), (2, AfterAbort::RetryLocking));
-        for abort in [Abort::TooLarge, Abort::NeedsExclusive, Abort::NeedsLocking] {
-            assert_eq!(exhaust(one_key, &abort), (1, AfterAbort::RetryLocking), "{abort:?}");
+    fn a_script_that_needs_keys_after_all_locks_them_on_the_replicas() {
+        for abort in [MISS, Abort::NeedsExclusive] {
+            assert_eq!(exhaust(TxnScope::Keyless, &abort), (1, AfterAbort::RetryLocking), "{abort:?}");
         }
     }
 
     #[test]
     fn a_failure_is_never_retried() {
-        let timeout = Abort::Failure(Failure::TimedOut("undecided".into()));
-        for scope in [TxnScope::Local, TxnScope::Exclusive, TxnScope::Slot, LOCKING] {
+        let timeout = Abort::Unknown(Failure::TimedOut("undecided".into()));
+        for scope in [TxnScope::Local, TxnScope::Exclusive, TxnScope::Keyless, LOCKING] {
             assert_eq!(exhaust(scope, &timeout), (1, fail("TIMEOUT undecided")));
         }
     }
@@ -195,7 +186,7 @@ mod tests {
     #[test]
     fn scripts_get_more_time_and_speculate_only_in_a_cluster() {
         for (scope, ms, is_per_attempt, speculates_after) in
-            [(TxnScope::Local, 1, false, None), (TxnScope::Slot, 20, true, None), (LOCKING, 20, true, Some(0))]
+            [(TxnScope::Local, 1, false, None), (TxnScope::Keyless, 20, true, None), (LOCKING, 20, true, Some(0))]
         {
             let limits = scope.limits();
             assert_eq!(limits.script_time, Duration::from_millis(ms));

@@ -1,112 +1,87 @@
-//! Chooses the node and the scope for a transaction in a cluster, and forwards it there.
+//! Chooses the node and the scope for a transaction in a cluster.
 //!
 //! | keys | node | scope |
 //! | --- | --- | --- |
-//! | none yet, as in a script that declares none | the client's | `Slot`, until it uses a key |
-//! | one | the key's leader | `Slot`: it is an update like INCR. With VSET, VDEL or PUBLISH, `Locking` |
-//! | several in one partition | that partition's leader | `Locking` |
+//! | none yet, as in a script that declares none | the client's | `Keyless`, until it uses a key |
+//! | all in one partition | that partition's leader | `Locking` |
 //! | any others, or whole databases | the leader of the global log | `Locking` |
 //!
-//! A transaction that turns out to need more moves down the table. A forwarded one goes back to its client's node for that, unless
-//! it can stay where it is.
+//! A transaction that turns out to need more moves down the table. A forwarded one goes back to its client's node for that.
 
 use std::slice;
 use std::time::Duration;
 
-use annulus_base::types::{Database, PartitionId};
-use annulus_kv::coordinator::{Cluster, ConsistencyLevels, Coordinator, ForwardRetry};
+use annulus_base::types::PartitionId;
+use annulus_kv::coordinator::{AttemptId, Cluster, ConsistencyLevels, ForwardRetry};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
-use annulus_kv::wire::CommandVerdict;
 use annulus_model::quorum::ConsistencyLevel;
-use tokio::time::{Instant, sleep};
 
 use crate::command::{CommandError, CommandFlags};
 use crate::server::buffer_pool::ForwardRoute;
 use crate::server::connection::Reactor;
+use crate::server::forward::{Step, follow_leader};
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::scripts::ScriptRuntime;
-use crate::server::txn::encode::{Routing, encode_exec};
-use crate::server::txn::keys::{
-    KeyRef, is_single_slot, keys_by_command, log_of, needs_whole_store, txn_keys, uses_databases,
-};
-use crate::server::txn::publish::is_publish;
+use crate::server::txn::keys::{keys_by_command, needs_whole_store, txn_keys, uses_databases};
+use crate::server::txn::read_only::is_read_only;
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
-use crate::server::txn::script::is_cached;
 use crate::session::Watched;
 
-/// The delay before a transaction is routed again during a change of leader.
-const REROUTE_DELAY: Duration = Duration::from_millis(5);
+/// How long an executor may hang before the origin looks its attempt up. That deposes the executor, so the time doubles with each lost
+/// attempt, in case the transaction itself keeps its executor from answering.
+const HANG_TIMEOUT: Duration = Duration::from_millis(300);
+/// Further lost attempts do not extend the request timeout.
+const MAX_LOST_ATTEMPTS: u32 = 4;
 
-/// The commands of an `EXEC` that run under its locks, or one command.
+/// What a client has sent. The numbers are part of the wire format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TxnKind {
+    Command = 0,
+    Exec = 1,
+    /// Consecutive commands of a pipeline.
+    Pipeline = 2,
+}
+
+/// Commands that run as one transaction in a cluster.
 #[derive(Clone, Copy)]
 pub(super) struct ClusterTxn<'a> {
     pub(super) commands: &'a [ParsedCommand<'a>],
     pub(super) watched: &'a [Watched],
     pub(super) levels: ConsistencyLevels,
-    pub(super) routing: Routing,
+    pub(super) kind: TxnKind,
 }
 
 impl<'a> ClusterTxn<'a> {
-    /// The log for its declared `keys`, or `None` if it has none.
-    pub(super) fn log(self, coordinator: &Coordinator, keys: &[KeyRef<'_>]) -> Option<PartitionId> {
-        if self.routing.is_global { Some(GLOBAL_LOG) } else { log_of(coordinator, keys) }
-    }
-
-    /// Runs the transaction on this node, which is to lead its log.
-    pub(super) async fn run_here(self, exec: &mut ExecContext<'_>, scripting: &'a ScriptRuntime) -> TxnOutcome {
-        let scope = self.first_scope(exec);
-        self.to_txn(scripting).run(exec, scope).await
-    }
-
-    fn first_scope(self, exec: &ExecContext<'_>) -> TxnScope {
-        let keys = txn_keys(exec.session.database, self.commands, self.watched);
-        let needs_locking =
-            |command: &ParsedCommand<'_>| needs_whole_store(command) || !keys.is_empty() && is_publish(command);
-        if self.routing.is_global {
-            TxnScope::Locking(Some(GLOBAL_LOG))
-        } else if keys.iter().all(|key| *key == keys[0]) && !self.commands.iter().any(needs_locking) {
-            TxnScope::Slot
-        } else {
-            TxnScope::Locking(log_of(&exec.services.coordinator, &keys))
-        }
-    }
-
-    fn to_txn(self, scripting: &'a ScriptRuntime) -> Txn<'a> {
+    /// Runs the transaction on this node, which is to lead `log`. One without declared keys has no log yet.
+    pub(super) async fn run_here(
+        self,
+        exec: &mut ExecContext<'_>,
+        scripting: &'a ScriptRuntime,
+        log: Option<PartitionId>,
+        id: Option<AttemptId>,
+    ) -> TxnOutcome {
+        let is_keyless = log.is_none() && !self.commands.iter().any(needs_whole_store);
         let mut txn = Txn::new(self.commands, self.watched, scripting);
         txn.levels = self.levels;
-        txn
+        txn.id = id;
+        txn.may_be_split = self.may_be_split();
+        txn.run(exec, if is_keyless { TxnScope::Keyless } else { TxnScope::Locking(log) }).await
+    }
+
+    /// Whether its commands are tried again in smaller groups if it fails.
+    pub(super) fn may_be_split(self) -> bool {
+        self.kind == TxnKind::Pipeline && self.commands.len() > 1
+    }
+
+    /// Replies to each command with `error`. None has had an effect.
+    pub(super) fn fail(self, exec: &mut ExecContext<'_>, error: &CommandError) -> TxnOutcome {
+        exec.fail_without_effect(self.commands, error, self.may_be_split())
     }
 }
 
 impl ExecContext<'_> {
-    /// Runs one command as a transaction on this node. A node of the previous release has forwarded it as it is, and cannot take it
-    /// to another log.
-    pub(in crate::server) async fn run_as_leader(&mut self, command: &ParsedCommand<'_>, scripting: &ScriptRuntime) {
-        let commands = slice::from_ref(command);
-        let routed = ClusterTxn { commands, watched: &[], levels: self.session_levels(), routing: Routing::COMMAND };
-        if !self.validate(command) {
-            return;
-        }
-        let timeout = self.services.coordinator.cluster().map_or(Duration::ZERO, |cluster| cluster.options().timeout);
-        let deadline = Instant::now() + timeout;
-        let scope = match is_single_slot(self.session.database, command.resolved.command, command.args) {
-            true => routed.first_scope(self),
-            false => TxnScope::Locking(None),
-        };
-        loop {
-            match routed.to_txn(scripting).run(self, scope).await {
-                // The global log may only have locked one of the keys for a moment.
-                TxnOutcome::Elsewhere(_) if Instant::now() + REROUTE_DELAY < deadline => sleep(REROUTE_DELAY).await,
-                TxnOutcome::Elsewhere(_) | TxnOutcome::NotLeader => {
-                    return self.refuse(command, &CommandError::from(&Failure::NotFirst));
-                }
-                _ => return,
-            }
-        }
-    }
-
     /// Replies to an invalid command, so that it costs no round trip. Returns whether the command still has to run.
-    fn validate(&mut self, command: &ParsedCommand<'_>) -> bool {
+    pub(super) fn validate(&mut self, command: &ParsedCommand<'_>) -> bool {
         let first = self.batch.len();
         let is_valid = self.begin(command, NO_LIMIT).is_some();
         if is_valid {
@@ -117,76 +92,86 @@ impl ExecContext<'_> {
 }
 
 impl Reactor {
-    /// Runs a transaction on the leader of its log, and follows changes of leader until the request times out.
-    pub(super) async fn run_on_executor(
+    /// Runs consecutive commands of a pipeline as one transaction. The cluster must have the latest protocol level.
+    pub(in crate::server) async fn run_pipelined(
         &self,
-        stage: &mut ExecContext<'_>,
-        cluster: &Cluster,
-        mut txn: ClusterTxn<'_>,
+        exec: &mut ExecContext<'_>,
+        commands: &[ParsedCommand<'_>],
     ) -> TxnOutcome {
-        let (coordinator, database) = (&self.services.coordinator, stage.session.database);
-        let keys = txn_keys(database, txn.commands, txn.watched);
-        txn.routing.is_global = txn.commands.iter().any(uses_databases);
-        let mut log = txn.log(coordinator, &keys);
-        let mut deadline = Instant::now() + cluster.options().timeout;
-        loop {
-            let (epoch, members) = (coordinator.epoch(), log.map(|log| coordinator.partition_leaders(log)));
-            let outcome = match members.filter(|members| members.first() != Some(&cluster.me())) {
-                None => txn.run_here(stage, &self.scripting).await,
-                Some(members) => {
-                    let repeat = ForwardRetry::IfUnsentWhileAlive;
-                    let target = ForwardRoute { members, epoch, levels: txn.levels, repeat, database };
-                    self.forward_txn(stage, txn, &target, routing_key(coordinator, (database, log), &keys)).await
-                }
-            };
-            match outcome {
-                TxnOutcome::Elsewhere(next) if log != Some(next) || next == GLOBAL_LOG && !txn.routing.is_global => {
-                    (log, txn.routing.is_global) = (Some(next), next == GLOBAL_LOG);
-                    deadline = Instant::now() + cluster.options().timeout;
-                }
-                TxnOutcome::Elsewhere(_) | TxnOutcome::NotLeader if Instant::now() < deadline => {
-                    sleep(REROUTE_DELAY).await;
-                }
-                TxnOutcome::Elsewhere(_) | TxnOutcome::NotLeader => {
-                    return stage.fail_all(txn.commands, &CommandError::from(&Failure::NotFirst));
-                }
-                outcome => {
-                    if let Some(receipt) = stage.batch.receipt() {
-                        receipt.attribute_keys(&keys_by_command(database, txn.commands));
-                    }
-                    return outcome;
-                }
-            }
+        let mut txn = ClusterTxn { commands, watched: &[], levels: exec.session_levels(), kind: TxnKind::Pipeline };
+        if commands.iter().all(|command| command.resolved.command.flags.has(CommandFlags::READONLY)) {
+            txn.levels.write = ConsistencyLevel::Quorum;
+        }
+        match self.services.coordinator.cluster() {
+            Some(cluster) => self.run_in_cluster(exec, cluster, txn).await,
+            None => txn.fail(exec, &CommandError::from(&Failure::Stopping)),
         }
     }
 
-    async fn forward_txn(
+    /// Runs a transaction without locks if it only reads, and otherwise on its executor.
+    pub(super) async fn run_in_cluster(
         &self,
-        stage: &mut ExecContext<'_>,
+        exec: &mut ExecContext<'_>,
+        cluster: &Cluster,
         txn: ClusterTxn<'_>,
-        target: &ForwardRoute,
-        key: Option<&[u8]>,
     ) -> TxnOutcome {
-        let receipt = stage.batch.receipt().cloned();
-        // The leader usually has the script too, and those of job queues have tens of kilobytes.
-        let mut omits_source = !txn.routing.is_exec
-            && txn.commands.iter().all(|part| is_cached(part, &self.services.scripts) == Some(true));
-        let mut replied = loop {
-            let encoded = match omits_source {
-                true => encode_exec(txn.commands.iter().map(|part| part.args), txn.watched, txn.routing, key),
-                false => self.encode_with_sources(txn.commands, txn.watched, txn.routing, key),
+        let database = exec.session.database;
+        let read = if is_read_only(txn) { Box::pin(exec.run_read_only(txn, &self.scripting)).await } else { None };
+        let outcome = match read {
+            Some(outcome) => outcome,
+            None => Box::pin(self.run_on_executor(exec, cluster, txn)).await,
+        };
+        if let Some(receipt) = exec.batch.receipt() {
+            receipt.attribute_keys(&keys_by_command(database, txn.commands));
+        }
+        outcome
+    }
+
+    /// Runs a transaction on the leader of its log, exactly once.
+    pub(super) async fn run_on_executor(
+        &self,
+        exec: &mut ExecContext<'_>,
+        cluster: &Cluster,
+        txn: ClusterTxn<'_>,
+    ) -> TxnOutcome {
+        let coordinator = &self.services.coordinator;
+        let database = exec.session.database;
+        let keys = txn_keys(database, txn.commands, txn.watched);
+        let uses_databases = txn.commands.iter().any(uses_databases);
+        // The log that an attempt has turned out to need.
+        let mut needed = uses_databases.then(|| coordinator.global_log());
+        let mut lost_attempts = 0;
+        let attempt = async || {
+            let epoch = coordinator.epoch();
+            let log = needed.or_else(|| coordinator.log_for(&keys));
+            let remote = log.map(|log| (log, coordinator.log_leaders(log)));
+            let outcome = match remote.filter(|(_, members)| members.first() != Some(&cluster.me())) {
+                None => Some(txn.run_here(exec, &self.scripting, log, None).await),
+                Some((log, members)) => {
+                    let global = coordinator.global_log();
+                    let hang_timeout = (global == GLOBAL_LOG).then(|| HANG_TIMEOUT * 2_u32.pow(lost_attempts));
+                    let repeat = ForwardRetry::IfUnsentWhileAlive { hang_timeout };
+                    let route = ForwardRoute { members, epoch, levels: txn.levels, repeat, database };
+                    let key = keys.first().filter(|(of, _)| *of == database && needed.is_none() && log != global);
+                    self.forward_txn(exec, txn, log, &route, key.map(|(_, key)| *key)).await
+                }
             };
-            match self.forward_one(target, stage.session, encoded.args(), receipt.as_deref()).await {
-                Ok(reply) if omits_source && reply.verdict == CommandVerdict::UnknownScript => omits_source = false,
-                replied => break replied,
+            match outcome {
+                None if lost_attempts < MAX_LOST_ATTEMPTS => {
+                    lost_attempts += 1;
+                    Step::Restart
+                }
+                Some(TxnOutcome::Elsewhere(next)) if log != Some(next) => {
+                    coordinator.prefer_global_log(&keys);
+                    needed = Some(next);
+                    Step::Restart
+                }
+                None | Some(TxnOutcome::Elsewhere(_) | TxnOutcome::NotLeader) => Step::Retry,
+                Some(outcome) => Step::Done(outcome),
             }
         };
-        match &mut replied {
-            Ok(reply) => stage.detach_written_keys(reply),
-            Err(Failure::NotFirst | Failure::Unavailable(_)) => {}
-            Err(_) => stage.record_unanswered(txn),
-        }
-        stage.accept_replies(txn.commands, txn.levels, replied)
+        let outcome = follow_leader(coordinator, attempt).await;
+        outcome.unwrap_or_else(|| txn.fail(exec, &CommandError::from(&Failure::NotFirst)))
     }
 
     /// Runs one command as a transaction, unless it is a read that needs no locks.
@@ -211,18 +196,7 @@ impl Reactor {
         if !stage.validate(part) {
             return;
         }
-        let txn = ClusterTxn { commands: slice::from_ref(part), watched: &[], levels, routing: Routing::COMMAND };
-        self.run_on_executor(stage, cluster, txn).await;
+        let txn = ClusterTxn { commands: slice::from_ref(part), watched: &[], levels, kind: TxnKind::Command };
+        self.run_in_cluster(stage, cluster, txn).await;
     }
-}
-
-/// A key that identifies the partition of `log` to the receiver of a command in `database`.
-fn routing_key<'a>(
-    coordinator: &Coordinator,
-    (database, log): (Database, Option<PartitionId>),
-    keys: &[KeyRef<'a>],
-) -> Option<&'a [u8]> {
-    let is_in_log =
-        |(of, key): &&KeyRef<'_>| *of == database && Some(coordinator.replica().partition_of(*of, key)) == log;
-    keys.first().filter(is_in_log).map(|(_, key)| *key)
 }

@@ -2,14 +2,14 @@
 //!
 //! Invariant: an aborted attempt leaves neither a reply nor a pub/sub message behind.
 //! Invariant: an attempt in which a command has met an error that Redis would not give is never committed.
-//! Invariant: only an attempt that has written nothing is retried. After [`Abort::Failure`], a timeout for example, the writes may
-//! still take effect, so it is always final.
+//! Invariant: only an attempt that has written nothing is retried. After [`Abort::Unknown`] the writes may still take effect,
+//! so it is final.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use annulus_base::types::PartitionId;
-use annulus_kv::coordinator::{ConsistencyLevels, LockingTxn};
+use annulus_kv::coordinator::{AttemptId, ConsistencyLevels, LockingTxn};
 use annulus_kv::replica::Failure;
 
 use crate::command::{CommandError, CommandFlags};
@@ -18,7 +18,7 @@ use crate::server::scripts::{ScriptContext, ScriptRuntime};
 use crate::server::txn::keys::{OwnedKey, needs_whole_store};
 use crate::server::txn::policy::{AfterAbort, RetryCounts};
 use crate::server::txn::publish::ChannelLookup;
-use crate::server::txn::{exclusive, local, locking, slot};
+use crate::server::txn::{exclusive, keyless, local, locking};
 use crate::session::Watched;
 
 /// How a transaction is isolated and committed.
@@ -28,8 +28,8 @@ pub(super) enum TxnScope {
     Local,
     /// On a standalone node, under the exclusive lock of the store.
     Exclusive,
-    /// On the leader of its only key, under that node's lock of the key.
-    Slot,
+    /// On any node of a cluster, as long as it uses no key.
+    Keyless,
     /// On the leader of this transaction log, under locks on the keys' replicas. Without a log, the keys choose one.
     Locking(Option<PartitionId>),
 }
@@ -46,13 +46,17 @@ impl TxnScope {
     }
 }
 
-/// How a transaction ended. Only `Done` and `Failed` leave replies in the output, one for each command.
+/// How a transaction ended.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum TxnOutcome {
+pub(in crate::server) enum TxnOutcome {
     /// The commands ran. Some of them may have replied with an error.
     Done,
-    /// Every reply is the same error.
+    /// Every reply is the same error. In a cluster at the latest protocol level, it has certainly had no effect.
     Failed,
+    /// Like `Failed`, by `SCRIPT KILL`.
+    Killed,
+    /// Every reply is the same error, but it may take effect.
+    Unknown,
     /// A watched key has changed.
     WatchChanged,
     /// A watched key could not be read.
@@ -61,6 +65,13 @@ pub(super) enum TxnOutcome {
     NotLeader,
     /// It has turned out to need this transaction log, which another node leads.
     Elsewhere(PartitionId),
+}
+
+impl TxnOutcome {
+    /// Whether the output has one reply for each command. Otherwise it has none.
+    pub(super) fn has_replies(&self) -> bool {
+        matches!(self, TxnOutcome::Done | TxnOutcome::Failed | TxnOutcome::Killed | TxnOutcome::Unknown)
+    }
 }
 
 /// Why an attempt did not commit. `policy` decides what follows.
@@ -76,14 +87,14 @@ pub(in crate::server) enum Abort {
     NeedsExclusive,
     /// A command would keep other clients waiting, and has to run on a thread of its own.
     Long,
-    /// The leader's own lock does not suffice: there are several keys, the value is too large, VSET or VDEL has written, or it publishes.
-    NeedsLocking,
     /// `SCRIPT KILL` stopped a script.
     Killed,
     /// A command has met an error that Redis would not give, such as a size limit.
     Refused(CommandError),
     /// The store or the cluster failed.
     Failure(Failure),
+    /// The cluster failed, and may commit the attempt nonetheless.
+    Unknown(Failure),
 }
 
 /// A transaction, with the state that its attempts share.
@@ -96,6 +107,10 @@ pub(super) struct Txn<'a> {
     /// The consistency levels of all its commands, in a cluster.
     pub(super) levels: ConsistencyLevels,
     pub(super) locking: Option<Box<LockingTxn>>,
+    /// Set if another node has forwarded it and may look it up.
+    pub(super) id: Option<AttemptId>,
+    /// Whether its commands are tried again in smaller groups if it fails.
+    pub(super) may_be_split: bool,
     /// Whether an attempt has ended in [`Abort::Long`].
     pub(super) is_long: bool,
     /// Whether it has been counted in `long_commands`.
@@ -117,17 +132,21 @@ impl<'a> Txn<'a> {
             scripts,
             levels,
             locking: None,
+            id: None,
+            may_be_split: false,
             is_long: false,
             has_used_thread: Cell::new(false),
         }
     }
 
-    /// What follows a failure of the cluster.
-    pub(super) fn after_failure(failure: Failure) -> Result<TxnOutcome, Abort> {
-        match failure {
-            Failure::NotFirst | Failure::Deposed | Failure::Moved => Ok(TxnOutcome::NotLeader),
-            failure => Err(Abort::Failure(failure)),
-        }
+    fn fail(&self, exec: &mut ExecContext<'_>, abort: &Abort, error: &CommandError) -> TxnOutcome {
+        let outcome = match abort {
+            Abort::Killed => TxnOutcome::Killed,
+            Abort::Unknown(_) => TxnOutcome::Unknown,
+            _ => return exec.fail_without_effect(self.commands, error, self.may_be_split),
+        };
+        exec.fail_all(self.commands, error);
+        outcome
     }
 
     /// Runs the transaction, starting in `scope`, and appends its replies to the output.
@@ -146,7 +165,7 @@ impl<'a> Txn<'a> {
             if retries.is_first_attempt() || limits.script_time_is_per_attempt {
                 self.scripts.set_time_left(limits.script_time);
             }
-            self.scripts.refresh_libraries();
+            self.scripts.begin_attempt();
             stage.batch.begin_attempt(self.scripts.seed());
             self.scripts.speculates = retries.should_speculate(&limits);
             let was_limited = stage.batch.limit_txn_work(!self.is_long);
@@ -154,7 +173,7 @@ impl<'a> Txn<'a> {
             let attempted = match scope {
                 TxnScope::Local => local::attempt(stage, self).await,
                 TxnScope::Exclusive => Box::pin(exclusive::attempt(stage, self)).await,
-                TxnScope::Slot => Box::pin(slot::attempt(stage, self)).await,
+                TxnScope::Keyless => Box::pin(keyless::attempt(stage, self)).await,
                 TxnScope::Locking(log) => Box::pin(locking::attempt(stage, self, log)).await,
             };
             self.is_long |= matches!(attempted, Err(Abort::Long));
@@ -182,7 +201,7 @@ impl<'a> Txn<'a> {
                 AfterAbort::RetryLocking => (scope, retries) = (TxnScope::Locking(None), RetryCounts::default()),
                 AfterAbort::Fail(error) => {
                     stage.session.levels.end_next();
-                    return stage.fail_all(self.commands, &error);
+                    return self.fail(stage, &abort, &error);
                 }
             }
             if let Abort::MissingKeys(keys) = abort {
@@ -200,6 +219,20 @@ impl ExecContext<'_> {
             Some(line) => Err(Abort::Refused(CommandError(line.to_vec().into()))),
             None => Ok(()),
         }
+    }
+
+    /// Like [`ExecContext::fail_all`]. If the commands `may_be_split`, the client does not see the errors, so they are not counted.
+    pub(super) fn fail_without_effect(
+        &mut self,
+        commands: &[ParsedCommand<'_>],
+        error: &CommandError,
+        may_be_split: bool,
+    ) -> TxnOutcome {
+        let was_counted = self.is_counted;
+        self.is_counted &= !may_be_split;
+        let outcome = self.fail_all(commands, error);
+        self.is_counted = was_counted;
+        outcome
     }
 
     /// Replies to each of `commands` with `error`.

@@ -10,15 +10,12 @@ use crate::command::{CommandError, OwnedArgs, Services};
 use crate::server::pipeline::command::ParsedCommand;
 use crate::server::scripts::NO_SCRIPT;
 
-/// The call of a function, or that of a script as an EVAL. The source of an EVAL is cached here too: the client may use its SHA-1 next.
+/// The call of a script as an EVAL. The source of an EVAL is cached here too: the client may use its SHA-1 next.
 ///
 /// # Errors
 /// The SHA-1 is unknown, or the source does not compile.
 pub(super) fn for_forwarding(part: &ParsedCommand<'_>, services: &Services) -> Result<OwnedArgs, CommandError> {
     let (argument, cache) = (part.args.get(1), &services.scripts);
-    if part.is_function() {
-        return Ok(OwnedArgs::copy_of(part.args));
-    }
     if is_evalsha(part) {
         let script = ScriptSha::parse(argument).and_then(|digest| cache.get(digest)).ok_or(NO_SCRIPT)?;
         return Ok(as_eval(part, script.text()));

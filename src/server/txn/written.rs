@@ -19,9 +19,15 @@ const MARKER: u8 = 0;
 impl ExecContext<'_> {
     /// Puts the keys that the session has written before its replies.
     pub(super) fn attach_written_keys(&mut self) {
+        let header = self.written_keys();
+        self.output.splice(..0, header);
+    }
+
+    /// What precedes the replies.
+    pub(super) fn written_keys(&self) -> Vec<u8> {
         let mut header = vec![MARKER];
         self.session.writes.encode(&mut header);
-        self.output.splice(..0, header);
+        header
     }
 
     /// Records the keys that an executor has written, and removes them from its replies.

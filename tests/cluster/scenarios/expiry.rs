@@ -61,7 +61,7 @@ fn read_does_not_miss_a_key_that_an_update_in_flight_keeps() {
 
 #[test]
 fn former_leader_does_not_bring_back_a_key_that_was_shown_as_expired() {
-    for read in ["EXISTS k", "PERSIST k", SLOT_READ, LOCKING_READ] {
+    for read in ["EXISTS k", "PERSIST k", "SINTERCARD 2 k other", SLOT_READ, LOCKING_READ] {
         let (mut trio, leader) = found(5212, &[]);
         trio.expect_ok(leader, "SET k v");
         drop(expire_during(&mut trio, leader, "PERSIST k"));

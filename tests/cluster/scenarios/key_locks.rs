@@ -185,7 +185,8 @@ fn value_that_a_transaction_has_read_survives_its_only_replica() {
     let ([a, b, c], x) = (test.replicas, test.x.clone());
     test.between(&[a], &[b, c], Fault::Hold);
     assert_eq!(test.cluster.ask_at(a, "ONE", &format!("SET {x} 7")), "+OK\r\n");
-    let reply = test.cluster.ask(test.log[0], &format!("MULTI\nGET {x}\nGET {}\nEXEC", test.y));
+    let reply =
+        test.cluster.ask(test.log[0], &format!("EVAL \"return redis.call('mget', unpack(KEYS))\" 2 {x} {}", test.y));
     assert!(reply.ends_with("*2\r\n$1\r\n7\r\n$1\r\n1\r\n"), "{reply}");
     test.kill(a);
     assert_eq!(test.read(b, &x), Some(7));

@@ -105,6 +105,7 @@ impl LockCluster {
     pub(crate) fn found(overrides: Overrides) -> LockCluster {
         let mut cluster = Cluster::with_nodes(NODES, SEED, overrides);
         cluster.world.advance(SETTLE_TIME);
+        cluster.suppress_health_reports();
         let log = preference_list(&mut cluster, KEY_IN_FIRST_SLOT);
         let (replicas, x, y) = find_pair(&mut cluster, log);
         let other = (0..NODES).find(|node| !log.contains(node) && !replicas.contains(node)).unwrap();

@@ -25,7 +25,10 @@ fn transaction_that_no_majority_has_logged_changes_nothing() {
 #[test]
 fn transaction_that_only_reads_waits_for_a_majority_of_the_log() {
     let mut test = LockCluster::found(&[]);
-    let txn = test.run_until_commit(test.log[0], &format!("MULTI\nGET {}\nGET {}\nEXEC", test.x, test.y));
+    let txn = test.run_until_commit(
+        test.log[0],
+        &format!("EVAL \"return redis.call('mget', unpack(KEYS))\" 2 {} {}", test.x, test.y),
+    );
     test.assert_waits(&txn);
     test.heal();
     assert!(test.reply(&txn).ends_with("*2\r\n$1\r\n1\r\n$1\r\n1\r\n"));

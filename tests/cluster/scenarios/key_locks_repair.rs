@@ -132,11 +132,12 @@ fn flush_removes_all_of_a_transaction_or_nothing() {
     let flush = test.cluster.send(executor, "FLUSHDB");
     let mut txns = Vec::new();
     for [old, new] in &pairs {
-        txns.push(test.cluster.send(leader, &format!("SET {new} 0\n{}", incr_both(old, new))));
+        // SELECT keeps the SET out of the transaction.
+        txns.push(test.cluster.send(leader, &format!("SET {new} 0\nSELECT 0\n{}", incr_both(old, new))));
         test.advance(20 * MS);
     }
     assert_eq!(test.reply(&flush), "+OK\r\n");
-    txns.iter().for_each(|txn| assert_eq!(test.reply(txn), "+OK\r\n:1\r\n"));
+    txns.iter().for_each(|txn| assert_eq!(test.reply(txn), "+OK\r\n+OK\r\n:1\r\n"));
     let mut results: Vec<_> = pairs.iter().map(|pair| pair.each_ref().map(|key| test.read(leader, key))).collect();
     results.sort_unstable();
     results.dedup();

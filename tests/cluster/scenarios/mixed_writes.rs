@@ -146,6 +146,10 @@ impl Generator {
             let tag = if rest == ["tagged"] { self.tag.clone() } else { String::new() };
             return self.replacement(name, kind, &tag);
         }
+        if template == "DEL" {
+            // A DEL of one key would be an update.
+            return ModelledCommand { line: "DEL $key absent".into(), modelled: "DEL".into() };
+        }
         if template == "EVAL" {
             return ModelledCommand { line: format!("EVAL \"{INCR_AND_VSET}\" 1 $key"), modelled: "INCR".into() };
         }
@@ -238,7 +242,7 @@ fn play(
 /// Plays the rounds that `generate` makes; returns the error replies. Odd seeds use large collections.
 fn run(seed: u64, scenario: Scenario, generate: impl Fn(&mut Generator) -> Vec<Round>) -> Vec<String> {
     let (settings, element_bytes) = if seed % 2 == 1 { (SMALL_CHUNKS, LARGE_ELEMENT_BYTES) } else { (&[][..], 0) };
-    let mut stage = ScheduleRunner::new(seed, settings);
+    let mut stage = ScheduleRunner::new(seed, [settings, &[("ordering", "slot")][..]].concat().leak());
     let tag = stage.tag.clone();
     let mut generator = Generator { rng: Rng(seed), tag, element_bytes, values: 0, sources: Vec::new() };
     let rounds = generate(&mut generator);

@@ -1,8 +1,9 @@
-//! Tests that the error of a command on several keys tells whether it has changed any.
+//! Tests that the error of a command that runs key by key tells whether it has changed any.
 
 use std::time::Duration;
 
 use crate::scenarios::key_locks_cluster::{find_key, replicas_first};
+use crate::scenarios::ordering::BY_SLOT;
 use crate::sim::cluster::Cluster;
 use crate::sim::faults::Fault;
 use crate::sim::machine::CrashKind;
@@ -12,7 +13,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Five nodes, with the replicas of the key `lost` first, and a key of the fourth that has a majority without the second
 /// and third.
 fn found(seed: u64) -> (Cluster, [usize; 5], String) {
-    let mut cluster = Cluster::with_nodes(5, seed, &[]);
+    let mut cluster = Cluster::with_nodes(5, seed, BY_SLOT);
     let nodes = replicas_first(&mut cluster, "lost");
     let available = find_key(&mut cluster, |replicas| {
         replicas.contains(&nodes[3]) && !nodes[1..3].iter().all(|node| replicas.contains(node))

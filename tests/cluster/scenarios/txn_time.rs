@@ -44,11 +44,11 @@ fn update_that_has_waited_does_not_bring_back_an_expired_key() {
     let key = format!("{}short", test.x);
     test.cluster.expect_ok(leader, &format!("SET {key} v PX 300"));
     drop(test.run_until_commit(executor, &test.incr_both()));
-    let waiting = test.cluster.send(leader, &format!("INCR {}\nPERSIST {key}", test.x));
+    let waiting = test.cluster.send(leader, &format!("CONSISTENCY WRITE TWO\nINCR {}\nPERSIST {key}", test.x));
     test.advance(900 * MS);
     assert_eq!(test.cluster.get(leader, &key), None);
     test.heal();
-    assert_eq!(test.reply(&waiting), ":3\r\n:0\r\n");
+    assert_eq!(test.reply(&waiting), "+OK\r\n:3\r\n:0\r\n");
 }
 
 /// The script follows a chain of keys, one per round trip, for longer than purge rounds lag the clock. It then writes to a few

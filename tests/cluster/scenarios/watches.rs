@@ -16,12 +16,14 @@ use crate::sim::raw_replies::ask;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Starts a client that watches `{t}written` on some connections and `{t}untouched` on others. After `pause`, it runs
-/// transactions on no key, one key and two keys, and logs which of them have run.
+/// transactions on no key, one key and two keys, the last without and with locks, and logs which of them have run.
 fn start_watcher(cluster: &mut Cluster, node: usize, pause: Duration) {
     cluster.world.add_host(&format!("watcher-{node}"), move |host| async move {
         let mut streams = Vec::new();
         for key in ["{t}written", "{t}untouched"] {
-            for command in ["PING".to_owned(), format!("EXISTS {key}"), "EXISTS other".to_owned()] {
+            for command in
+                ["PING".to_owned(), format!("EXISTS {key}"), "EXISTS other".to_owned(), "PERSIST other".to_owned()]
+            {
                 let mut stream = host.boot.env.net.connect(SocketAddr::new(ip(node_name(node)), PORT)).await.unwrap();
                 ask(&mut *stream, &format!("WATCH {key}\r\nMULTI\r\n{command}\r\n"), 3).await.unwrap();
                 streams.push(stream);
@@ -45,7 +47,7 @@ fn expect_only_written_key_aborts(cluster: &mut Cluster, node: usize) {
         |text: String| text.lines().find(|line| line.contains(&format!("{name}: outcomes:"))).map(str::to_owned);
     cluster.world.advance_until(60 * SECOND, |events| outcomes(events.text()).is_some());
     let line = outcomes(cluster.world.events.text()).unwrap();
-    assert!(line.ends_with("nil nil nil ran ran ran"), "{line}");
+    assert!(line.ends_with("nil nil nil nil ran ran ran ran"), "{line}");
 }
 
 #[test]

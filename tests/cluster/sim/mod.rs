@@ -1,5 +1,6 @@
 //! The deterministic simulator: hosts, network, clocks, faults and test clients.
 
+pub(crate) mod application;
 pub(crate) mod churn;
 pub(crate) mod client;
 pub(crate) mod cluster;

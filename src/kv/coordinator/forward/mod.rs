@@ -34,6 +34,9 @@ pub const TIMEOUT_MARGIN: Duration = Duration::from_millis(250);
 /// The longest that a transaction's reply is awaited.
 const LONGEST_WAIT: Duration = Duration::from_secs(24 * 3600);
 
+/// How often the member that runs a long transaction is checked.
+const LIVENESS_POLL: Duration = Duration::from_millis(50);
+
 /// Pause before retrying members that did not execute the command.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
@@ -43,8 +46,11 @@ pub enum ForwardRetry {
     /// Only if none of its bytes were sent. Used for writes.
     IfUnsent,
     /// Like `IfUnsent`, but the reply is awaited for as long as the member shows signs of life. Used for transactions,
-    /// whose scripts may run for any time.
-    IfUnsentWhileAlive,
+    /// whose scripts may run for any time. With `hang_timeout`, the wait also ends once the member or its disk has hung for that long.
+    IfUnsentWhileAlive {
+        /// Set if the sender can find out afterwards what has happened.
+        hang_timeout: Option<Duration>,
+    },
     /// Also if the member hangs. Used for reads.
     IfSlow,
     /// Never: a forward batch, which has commands of several connections. It is sent once, and only to a node that was heard from
@@ -144,8 +150,7 @@ struct ForwardCall<'a> {
     expected: ExpectedReplies<'a>,
     /// Whether members may still use an older topology and none has refused the request yet.
     has_recent_topology: bool,
-    /// Whether the deadline applies only if the member hangs.
-    waits_while_alive: bool,
+    retry: ForwardRetry,
 }
 
 impl ForwardCall<'_> {
@@ -271,7 +276,7 @@ impl Coordinator {
                 terms: &terms,
                 expected: ExpectedReplies { count, receipt },
                 has_recent_topology,
-                waits_while_alive: repeat == ForwardRetry::IfUnsentWhileAlive,
+                retry: repeat,
             };
             let reported = match repeat {
                 ForwardRetry::IfSlow => self.send_hedged(cluster, members, call).await,
@@ -335,10 +340,11 @@ impl Coordinator {
                 continue;
             }
             let terms = call.terms_to_send(cluster);
-            let deadline = if call.waits_while_alive { terms.now + LONGEST_WAIT } else { terms.deadline };
+            let waits_while_alive = matches!(call.retry, ForwardRetry::IfUnsentWhileAlive { .. });
+            let deadline = if waits_while_alive { terms.now + LONGEST_WAIT } else { terms.deadline };
             let answer = match cluster.members().request(*node, call.message, &CallContext { deadline, ..terms }) {
-                Ok(answering) if call.waits_while_alive => {
-                    await_while_alive(cluster, (*node, terms.deadline), answering).await
+                Ok(answering) if let ForwardRetry::IfUnsentWhileAlive { hang_timeout } = call.retry => {
+                    await_while_alive(cluster, *node, &terms, hang_timeout, answering).await
                 }
                 Ok(answering) => answering.await,
                 Err(error) => Err(error),
@@ -526,21 +532,31 @@ pub(super) async fn probe_liveness(cluster: &Cluster, node: NodeNumber, terms: &
     }
 }
 
-/// Awaits the answer of `node` until `deadline`, and beyond it while that node's process is running.
+/// Awaits the answer of `node` while that node works. Without `hang_timeout`, it waits at least until the deadline.
 async fn await_while_alive(
     cluster: &Cluster,
-    (node, mut deadline): (NodeNumber, Instant),
+    node: NodeNumber,
+    context: &CallContext,
+    hang_timeout: Option<Duration>,
     mut answering: PendingResponse,
 ) -> Result<Frame, CallError> {
+    let mut next_check = hang_timeout.map_or(context.deadline, |hang_timeout| context.now + hang_timeout);
     loop {
-        match timeout_at(deadline, &mut answering).await {
-            Ok(answer) => return answer,
-            // A short stall must not end the wait for a transaction that has already run for long.
-            Err(_) if cluster.members().pace(node).ping_overdue >= cluster.options().timeout / 2 => {
-                return Err(CallError::TimedOut);
-            }
-            Err(_) => deadline = Instant::now() + TIMEOUT_MARGIN,
+        if let Ok(answer) = timeout_at(next_check, &mut answering).await {
+            return answer;
         }
+        let pace = cluster.members().pace(node);
+        let hangs = match hang_timeout {
+            Some(hang_timeout) => {
+                pace.is_unresponsive() && pace.ping_overdue >= hang_timeout || cluster.has_slow_disk(node)
+            }
+            // A short stall must not end the wait for a transaction that has already run for long.
+            None => pace.ping_overdue >= cluster.options().timeout / 2,
+        };
+        if hangs {
+            return Err(CallError::TimedOut);
+        }
+        next_check = Instant::now() + LIVENESS_POLL;
     }
 }
 

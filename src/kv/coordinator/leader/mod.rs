@@ -430,17 +430,7 @@ impl Coordinator {
         reproposed
     }
 
-    /// Reproposes `keys`, which this node leads.
-    pub(super) fn repropose_locally<'a>(
-        &'a self,
-        cluster: &'a Cluster,
-        keys: Vec<OwnedKey>,
-        how: (Repropose, ConsistencyLevel),
-    ) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'a>> {
-        self.retry_repropose(cluster, keys, how, 0)
-    }
-
-    /// Like [`Coordinator::repropose_locally`], for keys whose writes replicas have `refused` this many times in a row.
+    /// Reproposes `keys`, which this node leads, and whose writes replicas have `refused` this many times in a row.
     pub(super) fn retry_repropose<'a>(
         &'a self,
         cluster: &'a Cluster,

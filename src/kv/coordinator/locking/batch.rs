@@ -1,14 +1,16 @@
 //! One batch of an executor: locks the keys of the waiting transactions, gives each its turn, and commits them together.
 //!
 //! Invariant: no record leaves the executor before a majority stores it in the log.
-//! Invariant: a batch that only reads writes the log too. *Breaks otherwise:* the executor reads x and is deposed; its
+//! Invariant: a batch that only reads confirms its ballot afterwards. *Breaks otherwise:* the executor reads x and is deposed; its
 //! successor releases x; a client sets x, then y; the old executor reads y and replies.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use annulus_base::types::PartitionId;
+use annulus_base::types::{Database, PartitionId};
+use annulus_model::causality::Time;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, SetOnce, oneshot};
 use tokio::time::Instant;
@@ -16,9 +18,11 @@ use tokio::time::Instant;
 use crate::coordinator::TxnMessages;
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::leader::OwnedKey;
+use crate::coordinator::locking::completions::{AttemptId, Completion};
+use crate::coordinator::locking::delivery::LoggedRecord;
 use crate::coordinator::locking::executor::{Executor, ExecutorTask, RESEND_PAUSE, is_away};
 use crate::coordinator::locking::locker::BatchKeys;
-use crate::coordinator::locking::log::LogContents;
+use crate::coordinator::locking::log::Section;
 use crate::coordinator::locking::message::Blob;
 use crate::planted::Bug;
 use crate::replica::{BatchWrites, DatabaseSet, Failure, Moment, Overlay, Sequence};
@@ -39,7 +43,7 @@ const TURN_POLL: Duration = Duration::from_secs(1);
 pub(super) enum Refusal {
     /// A key could not be locked now.
     Later,
-    /// The global log has locked a key.
+    /// Another log has locked a key.
     Conflict,
     /// Too few replicas have the current versions of these large collections.
     Lagging(Vec<OwnedKey>),
@@ -51,6 +55,10 @@ pub(super) enum Refusal {
 pub(super) struct TurnRequest {
     pub(super) cells: Vec<(PartitionId, Blob)>,
     pub(super) databases: DatabaseSet,
+    /// Set if another node has forwarded it.
+    pub(super) id: Option<AttemptId>,
+    /// Whether it has a script that has not run yet.
+    pub(super) may_find_keys: bool,
     /// Whether it needs a batch of its own.
     pub(super) runs_alone: bool,
     /// Whether it flushes what it has read, so that a majority does not suffice.
@@ -86,6 +94,9 @@ pub(super) enum BatchOutcome {
     Aborted,
     /// The write of the log has failed, and the next executor decides.
     Undecided,
+    /// It is committed, but its flushes are not complete.
+    Incomplete(Failure),
+    /// Like `Aborted`, and a retry would not help.
     Failed(Failure),
 }
 
@@ -98,6 +109,9 @@ pub(super) struct OpenBatch {
     pub(super) retries: Mutex<Vec<TurnRequest>>,
     /// The pub/sub messages of the finished transactions, in the order of their turns.
     pub(super) messages: Mutex<Vec<TxnMessages>>,
+    /// The replies of the finished transactions that were forwarded and have an effect.
+    pub(super) completions: Mutex<Vec<Completion>>,
+    pub(super) has_undeclared_keys: AtomicBool,
     tickets: AtomicUsize,
     pub(super) outcome: SetOnce<BatchOutcome>,
     /// What the next executor says of an undecided batch.
@@ -120,11 +134,21 @@ impl ExecutorTask {
         let Some(ballot) = self.state.term.as_ref().map(|term| term.ballot) else { return };
         self.state.counter += 1;
         let (sequence, log) = (Sequence { ballot, number: self.state.counter }, self.executor.log);
-        let (overlay, executor) = (Arc::new(Overlay::new(ballot).into()), Arc::clone(&self.executor));
-        let (retries, messages, tickets, outcome, decision) = Default::default();
-        let batch = Arc::new(OpenBatch { executor, sequence, overlay, retries, messages, tickets, outcome, decision });
+        let batch = Arc::new(OpenBatch {
+            executor: Arc::clone(&self.executor),
+            sequence,
+            overlay: Arc::new(Overlay::new(ballot).into()),
+            retries: Mutex::default(),
+            messages: Mutex::default(),
+            completions: Mutex::default(),
+            has_undeclared_keys: false.into(),
+            tickets: 0.into(),
+            outcome: SetOnce::new(),
+            decision: OnceCell::new(),
+        });
+        let epoch = self.cluster.view().topology.epoch();
         // A leader that steps down waits briefly for this guard.
-        let update_guard = self.cluster.update_guard();
+        let batch_guard = self.cluster.batch_guard();
         let mut keys = BatchKeys::new(sequence);
         self.coordinator.replica.locks().set_executing(log, Some(sequence));
         self.run_rounds(&batch, &mut keys).await;
@@ -141,12 +165,17 @@ impl ExecutorTask {
         }
         let mut outcome = self.commit(&batch).await;
         self.coordinator.replica.locks().set_executing(log, None);
-        drop(update_guard);
+        drop(batch_guard);
+        if let Some(term) = self.state.term.as_mut().filter(|term| term.checked_epoch != Some(epoch)) {
+            // Some of the batch's lock holders may be those of an earlier topology.
+            term.checked_epoch = None;
+        }
+        self.state.expects_undeclared_keys = batch.has_undeclared_keys.load(Ordering::Relaxed);
         self.state.dirty.extend(keys.asked);
         if !keys.databases.is_empty() && matches!(outcome, BatchOutcome::Committed) {
             match self.complete_flushes().await {
                 Ok(()) => self.await_release(1, u32::MAX).await,
-                Err(failure) => outcome = BatchOutcome::Failed(failure),
+                Err(failure) => outcome = BatchOutcome::Incomplete(failure),
             }
         } else if is_large && matches!(outcome, BatchOutcome::Committed) {
             // Otherwise the client's next command would wait for the locks, and might time out.
@@ -161,6 +190,9 @@ impl ExecutorTask {
         let mut requests = Vec::new();
         requests.extend(self.executor.queue.lock().waiting.pop_front_if(|request| request.runs_alone));
         let is_shared = requests.is_empty();
+        if is_shared && self.state.expects_undeclared_keys {
+            requests = self.guess_keys(batch, keys).await;
+        }
         for round in 1.. {
             requests.iter().for_each(|request| keys.want(request));
             if is_shared && round <= 2 {
@@ -169,7 +201,7 @@ impl ExecutorTask {
             let begun = Instant::now();
             let locked = self.lock(keys).await;
             let mut overlay = batch.overlay.lock().await;
-            locked.into_iter().for_each(|(cell, key)| overlay.add_key(cell.0.to_vec(), key));
+            locked.into_iter().for_each(|(cell, key)| overlay.add_key(cell.0, key));
             overlay.add_databases(keys.databases);
             overlay.coverage = keys.coverage;
             self.coordinator.replica.write_overlay_after(&mut overlay, keys.closed_until);
@@ -188,6 +220,19 @@ impl ExecutorTask {
                 return requests.into_iter().rev().for_each(|request| queue.waiting.push_front(request));
             }
         }
+    }
+
+    /// Admits transactions, and runs their scripts on this node's copies to find their keys before the first round of locking.
+    async fn guess_keys(&mut self, batch: &Arc<OpenBatch>, keys: &mut BatchKeys) -> Vec<TurnRequest> {
+        let mut requests = Vec::new();
+        let has_current_copies = self.cluster.view().coordinates_all && !self.state.dirty.contains(&self.cluster.me());
+        if has_current_copies {
+            self.admit(&mut requests, keys);
+            let scripts = requests.extract_if(.., |request| request.may_find_keys).collect();
+            let now = self.coordinator.replica.clock().txn_time();
+            requests.extend(self.run_turns(batch, keys, scripts, now).await);
+        }
+        requests
     }
 
     /// Moves waiting transactions to `requests` while the batch has room for their keys.
@@ -216,6 +261,7 @@ impl ExecutorTask {
         let is_shared = requests.len() > 1;
         for (index, request) in requests.into_iter().enumerate() {
             let answer = match keys.refusal(&request) {
+                _ if request.id.is_some_and(|id| self.is_fenced(id)) => Err(Refusal::Failed(Failure::NotFirst)),
                 None => {
                     batch.tickets.fetch_add(1, Ordering::AcqRel);
                     Ok(Ticket(Arc::clone(batch)))
@@ -237,19 +283,18 @@ impl ExecutorTask {
 
     async fn commit(&mut self, batch: &OpenBatch) -> BatchOutcome {
         let mut overlay = batch.overlay.lock().await;
-        let Some(term) = self.state.term.as_ref().filter(|_| overlay.finished > 0) else {
+        if overlay.finished == 0 {
             return BatchOutcome::Aborted;
-        };
+        }
         let BatchWrites { records, flushes } = match self.coordinator.replica.seal_overlay(&mut overlay) {
             Ok(writes) => writes,
             Err(failure) => return BatchOutcome::Failed(failure),
         };
-        let mut log = LogContents { history: term.history.clone(), flushes, records: Vec::new() };
-        log.history.record(batch.sequence.ballot, batch.sequence.number);
-        log.records.extend(term.deliveries.unacknowledged());
-        let earlier = log.records.len();
-        let holders = |cell| overlay.key(cell).map(|key| key.holders.clone()).unwrap_or_default();
-        log.records.extend(records.iter().map(|(cell, record)| ((cell.into(), record.into()), holders(cell))));
+        let to_logged = |(cell, record): (&[u8], &[u8])| {
+            let holders = overlay.key(cell).map(|key| key.holders.clone()).unwrap_or_default();
+            LoggedRecord { cell: cell.into(), record: record.into(), holders }
+        };
+        let logged = records.iter().map(to_logged).collect();
         let spent = std::mem::replace(&mut *overlay, Overlay::new(batch.sequence.ballot));
         let (finished, is_large) = (spent.finished, spent.bytes() > LARGE_OVERLAY_BYTES);
         drop(overlay);
@@ -259,26 +304,51 @@ impl ExecutorTask {
         } else {
             free();
         }
-        if let Err(error) = self.log().write(batch.sequence.ballot, &log).await {
-            tracing::debug!(arc = self.executor.log.0, failure = %error.failure, "cannot write a transaction log");
-            if error.may_be_written {
-                self.end_term();
-                return BatchOutcome::Undecided;
-            }
-            let is_deposed = matches!(error.failure, Failure::Deposed | Failure::Moved);
-            return if is_deposed { BatchOutcome::Aborted } else { BatchOutcome::Failed(error.failure) };
+        let outcome = self.log_batch(batch, logged, flushes).await;
+        if matches!(outcome, BatchOutcome::Committed) {
+            ClusterStats::add(&self.cluster.stats().txn_logged, finished as u64);
+            ClusterStats::add(&self.cluster.stats().txn_batches, 1);
+            // Before the release, so that no later transaction on these keys can publish first, on any executor.
+            let messages = std::mem::take(&mut *batch.messages.lock());
+            self.coordinator.publish(messages).await;
         }
-        ClusterStats::add(&self.cluster.stats().txn_logged, finished as u64);
-        ClusterStats::add(&self.cluster.stats().txn_batches, 1);
-        ClusterStats::add(&self.cluster.stats().writes, (log.records.len() - earlier) as u64);
-        if let Some(term) = &mut self.state.term {
-            (term.history, term.flushes, term.logged_records) = (log.history, log.flushes, log.records.len());
+        outcome
+    }
+
+    /// Writes a batch to the log and queues its records, or only confirms the ballot if it has no effect.
+    async fn log_batch(
+        &mut self,
+        batch: &OpenBatch,
+        records: Vec<LoggedRecord>,
+        flushes: BTreeMap<Database, Time>,
+    ) -> BatchOutcome {
+        let Sequence { ballot, number } = batch.sequence;
+        let completions = std::mem::take(&mut *batch.completions.lock());
+        self.drop_replies();
+        let Some(term) = &mut self.state.term else { return BatchOutcome::Aborted };
+        let is_read = records.is_empty() && flushes.is_empty() && completions.is_empty();
+        // Otherwise a steady stream of reads would keep deleted values in the log.
+        if is_read && !term.log.has_shrunk() && self.cluster.members().has_latest_level() {
+            return self.log().confirm(ballot).await.map_or(BatchOutcome::Aborted, |()| BatchOutcome::Committed);
         }
-        // Before the release, so that no later transaction on these keys can publish first, on any executor.
-        let messages = std::mem::take(&mut *batch.messages.lock());
-        self.coordinator.publish(messages).await;
-        self.deliver(log.records.split_off(earlier));
-        BatchOutcome::Committed
+        term.log.history.record(ballot, number);
+        term.log.flushes = flushes;
+        term.log.completions.add(completions);
+        let count = records.len();
+        let mut delivery = self.address(Section::of_records(&records), records);
+        let Err(error) = self.write_log(Some(&mut delivery)).await else {
+            ClusterStats::add(&self.cluster.stats().writes, count as u64);
+            self.deliver(delivery);
+            return BatchOutcome::Committed;
+        };
+        // What is left of the term only releases the locks.
+        self.state.term.iter_mut().for_each(|term| term.log.flushes.clear());
+        match error.failure {
+            _ if error.may_be_written && !is_read => BatchOutcome::Undecided,
+            Failure::Deposed | Failure::Moved | Failure::TimedOut(_) => BatchOutcome::Aborted,
+            _ if !self.coordinator.is_log_leader(self.executor.log) => BatchOutcome::Aborted,
+            failure => BatchOutcome::Failed(failure),
+        }
     }
 
     /// Releases the locks, and waits until the replicas that are up have confirmed that. Gives up after this many request

@@ -8,72 +8,136 @@
 
 use std::collections::BTreeSet;
 
-use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_base::types::NodeNumber;
 use smallvec::SmallVec;
 
+use crate::coordinator::locking::log::Section;
 use crate::coordinator::locking::message::Blob;
 
-/// An engine key and its record.
-pub(super) type CommittedRecord = (Blob, Blob);
 pub(super) type Nodes = SmallVec<[NodeNumber; 4]>;
 
 /// Messages after which a replica without a lock gets a hint instead.
 const MAX_SENDS: u8 = 16;
 
+/// A committed record with its engine key, and the replicas whose locks counted for it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct LoggedRecord {
+    pub(super) cell: Blob,
+    pub(super) record: Blob,
+    pub(super) holders: Nodes,
+}
+
+impl LoggedRecord {
+    pub(super) fn bytes(&self) -> usize {
+        self.cell.0.len() + self.record.0.len()
+    }
+
+    /// This record with only those lock holders that are among `nodes`, if there are any.
+    pub(super) fn held_by(&self, nodes: &[NodeNumber]) -> Option<LoggedRecord> {
+        let holders: Nodes = self.holders.iter().copied().filter(|node| nodes.contains(node)).collect();
+        (!holders.is_empty()).then(|| LoggedRecord { holders, ..self.clone() })
+    }
+}
+
+/// A node with the records of one batch for which its lock counted, or with its other ones.
 struct Recipient {
     node: NodeNumber,
     is_holder: bool,
-    /// For a lock holder, the first message that carried the record. For another replica, the one in flight.
+    /// Indexes into [`Delivery::records`].
+    records: Vec<usize>,
+    /// For a lock holder, the first message that carried the records. For another replica, the one in flight.
     message: Option<u64>,
     sends: u8,
 }
 
-struct Delivery {
-    partition: PartitionId,
-    record: CommittedRecord,
-    recipients: SmallVec<[Recipient; 4]>,
+/// The records of one batch.
+pub(super) struct Delivery {
+    /// The records as the log stores them.
+    pub(super) section: Section,
+    records: Vec<LoggedRecord>,
+    recipients: Vec<Recipient>,
 }
 
-/// The records that some replica has not acknowledged, in commit order.
-#[derive(Default)]
-pub(super) struct Deliveries(Vec<Delivery>);
+impl Delivery {
+    /// Addresses each record to its lock holders and to the other `replicas` of its engine key.
+    pub(super) fn new(section: Section, records: Vec<LoggedRecord>, replicas: impl Fn(&[u8]) -> Nodes) -> Delivery {
+        let mut recipients: Vec<Recipient> = Vec::new();
+        for (index, LoggedRecord { cell, holders, .. }) in records.iter().enumerate() {
+            let others = replicas(&cell.0).into_iter().filter(|node| !holders.contains(node));
+            for node in holders.iter().copied().chain(others) {
+                let is_holder = holders.contains(&node);
+                match recipients.iter_mut().find(|it| it.node == node && it.is_holder == is_holder) {
+                    Some(recipient) => recipient.records.push(index),
+                    None => {
+                        recipients.push(Recipient { node, is_holder, records: vec![index], message: None, sends: 0 })
+                    }
+                }
+            }
+        }
+        Delivery { section, records, recipients }
+    }
 
-impl Deliveries {
-    /// Adds a record for the lock `holders` and the other `replicas` of its key.
-    pub(super) fn add(
-        &mut self,
-        (partition, record): (PartitionId, CommittedRecord),
-        holders: &[NodeNumber],
-        replicas: impl Iterator<Item = NodeNumber>,
-    ) {
-        let nodes = holders.iter().copied().chain(replicas.filter(|node| !holders.contains(node)));
-        let recipient = |node| Recipient { node, is_holder: holders.contains(&node), message: None, sends: 0 };
-        self.0.push(Delivery { partition, record, recipients: nodes.map(recipient).collect() });
+    /// The lock holders that have not acknowledged their records.
+    pub(super) fn holders(&self) -> impl Iterator<Item = NodeNumber> {
+        self.recipients.iter().filter(|recipient| recipient.is_holder).map(|recipient| recipient.node)
     }
 
     /// The records that the log has to keep.
-    pub(super) fn unacknowledged(&self) -> impl Iterator<Item = (CommittedRecord, Nodes)> {
-        self.0.iter().filter_map(|delivery| {
-            let holders: Nodes = delivery.recipients.iter().filter(|it| it.is_holder).map(|it| it.node).collect();
-            (!holders.is_empty()).then(|| (delivery.record.clone(), holders))
-        })
+    pub(super) fn unacknowledged(&self) -> impl Iterator<Item = LoggedRecord> {
+        let holders: Nodes = self.holders().collect();
+        self.records.iter().filter_map(move |record| record.held_by(&holders))
+    }
+}
+
+/// The batches that some replica has not acknowledged, in commit order.
+#[derive(Default)]
+pub(super) struct Deliveries {
+    batches: Vec<Delivery>,
+    /// Whether lock holders were removed since the log was written.
+    pub(super) has_shrunk: bool,
+}
+
+impl Deliveries {
+    pub(super) fn push(&mut self, batch: Delivery) {
+        self.batches.extend(Some(batch).filter(|batch| !batch.recipients.is_empty()));
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Delivery> {
+        self.batches.iter()
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Delivery> {
+        self.batches.iter_mut()
     }
 
     /// The nodes that are due a record.
     pub(super) fn recipients(&self) -> BTreeSet<NodeNumber> {
-        self.0.iter().flat_map(|delivery| &delivery.recipients).map(|recipient| recipient.node).collect()
+        self.iter().flat_map(|batch| &batch.recipients).map(|recipient| recipient.node).collect()
     }
 
-    /// The records for `message` to `node`.
-    pub(super) fn take_for(&mut self, node: NodeNumber, message: u64) -> Vec<CommittedRecord> {
-        let take = |delivery: &mut Delivery| {
-            let recipient = delivery.recipients.iter_mut().find(|recipient| recipient.node == node)?;
-            let is_due = recipient.is_holder || recipient.message.is_none();
-            recipient.message.get_or_insert(message);
-            recipient.sends = recipient.sends.saturating_add(is_due.into());
-            is_due.then(|| delivery.record.clone())
-        };
-        self.0.iter_mut().filter_map(take).collect()
+    /// The size of the batches that every message to `node` has to carry records of.
+    pub(super) fn held_bytes(&self, node: NodeNumber) -> usize {
+        let held = self.iter().filter(|batch| batch.holders().any(|holder| holder == node));
+        held.map(|batch| batch.section.bytes().len()).sum()
+    }
+
+    /// The engine keys and records for `message` to `node`.
+    pub(super) fn take_for(&mut self, node: NodeNumber, message: u64) -> Vec<(Blob, Blob)> {
+        let mut due = Vec::new();
+        for Delivery { records, recipients, .. } in &mut self.batches {
+            let mut indexes = Vec::new();
+            for recipient in
+                recipients.iter_mut().filter(|it| it.node == node && (it.is_holder || it.message.is_none()))
+            {
+                recipient.message.get_or_insert(message);
+                recipient.sends = recipient.sends.saturating_add(1);
+                indexes.extend_from_slice(&recipient.records);
+            }
+            // A log of version 2 is recovered as one batch, in which the deltas of a key can have different holders.
+            indexes.sort_unstable();
+            due.extend(indexes.into_iter().map(|index| (records[index].cell.clone(), records[index].record.clone())));
+        }
+        due
     }
 
     /// Records that `node` has stored the records of `message`.
@@ -86,37 +150,40 @@ impl Deliveries {
 
     /// Records that `message` may not have reached `node`.
     pub(super) fn on_failed(&mut self, node: NodeNumber, message: u64) {
-        for recipient in self.0.iter_mut().flat_map(|delivery| &mut delivery.recipients) {
+        for recipient in self.iter_mut().flat_map(|batch| &mut batch.recipients) {
             if recipient.node == node && !recipient.is_holder && recipient.message == Some(message) {
                 recipient.message = None;
             }
         }
     }
 
-    /// Forgets the recipients that are no longer replicas.
-    pub(super) fn retain_replicas(&mut self, is_replica: impl Fn(PartitionId, NodeNumber) -> bool) {
-        self.remove(|delivery, recipient| !is_replica(delivery.0, recipient.node));
+    /// Forgets the recipients that are no longer replicas of an engine key.
+    pub(super) fn retain_replicas(&mut self, is_replica: impl Fn(&[u8], NodeNumber) -> bool) {
+        for Delivery { records, recipients, .. } in &mut self.batches {
+            for recipient in recipients {
+                recipient.records.retain(|index| is_replica(&records[*index].cell.0, recipient.node));
+            }
+        }
+        self.remove(|_, recipient| recipient.records.is_empty());
     }
 
     /// Passes to `hint` the records for replicas without a lock that `is_away` or have failed too often.
-    pub(super) fn give_up(
-        &mut self,
-        is_away: impl Fn(NodeNumber) -> bool,
-        hint: impl Fn(NodeNumber, &CommittedRecord),
-    ) {
-        self.remove(|(_, record), recipient| {
+    pub(super) fn give_up(&mut self, is_away: impl Fn(NodeNumber) -> bool, hint: impl Fn(NodeNumber, &LoggedRecord)) {
+        self.remove(|records, recipient| {
             let has_failed = recipient.message.is_none() && recipient.sends >= MAX_SENDS;
             let gives_up = !recipient.is_holder && (has_failed || is_away(recipient.node));
             if gives_up {
-                hint(recipient.node, record);
+                recipient.records.iter().for_each(|index| hint(recipient.node, &records[*index]));
             }
             gives_up
         });
     }
 
-    fn remove(&mut self, is_done: impl Fn((PartitionId, &CommittedRecord), &Recipient) -> bool) {
-        self.0.retain_mut(|Delivery { partition, record, recipients }| {
-            recipients.retain(|recipient| !is_done((*partition, record), recipient));
+    fn remove(&mut self, is_done: impl Fn(&[LoggedRecord], &Recipient) -> bool) {
+        self.batches.retain_mut(|Delivery { records, recipients, .. }| {
+            for done in recipients.extract_if(.., |recipient| is_done(records, recipient)) {
+                self.has_shrunk |= done.is_holder;
+            }
             !recipients.is_empty()
         });
     }
@@ -126,15 +193,16 @@ impl Deliveries {
 mod tests {
     use std::cell::Cell;
 
-    use annulus_base::types::{NodeNumber, PartitionId};
+    use annulus_base::types::NodeNumber;
 
-    use super::Deliveries;
+    use super::{Deliveries, Delivery, LoggedRecord, Section};
 
     const NODES: [NodeNumber; 3] = [NodeNumber(1), NodeNumber(2), NodeNumber(3)];
 
     fn one_record() -> Deliveries {
         let mut deliveries = Deliveries::default();
-        deliveries.add((PartitionId(0), (b"k"[..].into(), b"r"[..].into())), &NODES[..2], NODES.into_iter());
+        let records = vec![LoggedRecord { cell: b"k"[..].into(), record: b"r"[..].into(), holders: NODES[..2].into() }];
+        deliveries.push(Delivery::new(Section::of_records(&records), records, |_| NODES[..].into()));
         deliveries
     }
 
@@ -146,7 +214,7 @@ mod tests {
         deliveries.on_stored(c, 5);
         deliveries.on_stored(b, 4);
         deliveries.give_up(|_| true, |_, _| panic!("a lock holder gets no hint"));
-        assert_eq!(deliveries.unacknowledged().map(|(_, nodes)| nodes.to_vec()).collect::<Vec<_>>(), [[b]]);
+        assert!(deliveries.iter().flat_map(Delivery::unacknowledged).flat_map(|record| record.holders).eq([b]));
         assert_eq!(deliveries.take_for(b, 6).len(), 1, "a later message may overtake the first");
         deliveries.on_stored(b, 6);
         assert!(deliveries.recipients().is_empty());
@@ -162,6 +230,6 @@ mod tests {
         deliveries.give_up(|node| node == c, |_, _| hints.set(hints.get() + 1));
         assert_eq!((hints.get(), deliveries.recipients().len()), (1, 2));
         deliveries.retain_replicas(|_, node| node == c);
-        assert_eq!(deliveries.unacknowledged().count(), 0);
+        assert_eq!(deliveries.iter().count(), 0);
     }
 }

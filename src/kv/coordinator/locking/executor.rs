@@ -1,28 +1,25 @@
 //! The executor of one transaction log: its queue, and the task that serves the queue while there is work.
-//!
-//! Invariant: no message is sent for a term before its log is recovered and its flushes are in the topology.
-//! Invariant: after a failed write of the log the term is over, and nothing is released. The next executor decides.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use annulus_base::types::{Database, NodeNumber, PartitionId};
-use annulus_model::causality::{Ballot, Time};
+use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_model::causality::Ballot;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::locking::batch::TurnRequest;
-use crate::coordinator::locking::delivery::{CommittedRecord, Deliveries, Nodes};
-use crate::coordinator::locking::log::{LogAccess, LogContents};
+use crate::coordinator::locking::completions::{Acknowledgement, AttemptId, Lookup};
+use crate::coordinator::locking::delivery::LoggedRecord;
 use crate::coordinator::locking::message::{KeyRequest, LockRequest, LockResponse, TxnRequest};
+use crate::coordinator::locking::term::Term;
 use crate::coordinator::{Cluster, ClusterView, CommitQueue, Coordinator};
-use crate::planted::Bug;
 use crate::replica::{DatabaseSet, Failure, Sequence, TxnHistory, decode_key, without_elements};
 use crate::wire::LARGE_BODY_BYTES;
 
@@ -30,6 +27,8 @@ use crate::wire::LARGE_BODY_BYTES;
 const LINGER: Duration = Duration::from_millis(200);
 /// Pause before a message is sent again.
 pub(super) const RESEND_PAUSE: Duration = Duration::from_millis(3);
+/// A lock holder that is away gets no message with more records than this. It asks for one when it is back.
+const MAX_BYTES_WHILE_AWAY: usize = 64 << 10;
 
 /// The entry point for the transactions of one log.
 pub(super) struct Executor {
@@ -44,17 +43,40 @@ pub(super) struct Executor {
 #[derive(Default)]
 pub(super) struct Queue {
     pub(super) waiting: VecDeque<TurnRequest>,
-    /// Replicas that have asked about their locks, with the batch of those.
-    stale: BTreeMap<NodeNumber, Sequence>,
-    history_requests: Vec<oneshot::Sender<TxnHistory>>,
+    inquiries: Inquiries,
+    pub(super) acknowledgements: Vec<Acknowledgement>,
     is_running: bool,
+    /// The commit queue of a reactor that has submitted work.
+    commit: Option<Arc<CommitQueue>>,
     /// What the last task has left.
     state: Option<ExecutorState>,
 }
 
+/// The requests that need a recovered log, but no batch.
+#[derive(Default)]
+struct Inquiries {
+    /// Replicas that have asked about their locks, with the batch of those.
+    stale: BTreeMap<NodeNumber, Sequence>,
+    histories: Vec<oneshot::Sender<TxnHistory>>,
+    lookups: Vec<(AttemptId, oneshot::Sender<Lookup>)>,
+    wants_recovery: bool,
+}
+
+impl Inquiries {
+    fn is_empty(&self) -> bool {
+        self.stale.is_empty() && self.histories.is_empty() && self.lookups.is_empty() && !self.wants_recovery
+    }
+}
+
 impl Queue {
     fn has_work(&self) -> bool {
-        !self.waiting.is_empty() || !self.stale.is_empty() || !self.history_requests.is_empty()
+        !self.waiting.is_empty() || !self.inquiries.is_empty()
+    }
+
+    /// Whether no task is running, although replies can be removed from the log.
+    fn needs_clean_up(&self) -> bool {
+        let expiry = self.state.as_ref().and_then(|state| state.term.as_ref()?.log.completions.next_expiry());
+        !self.is_running && (!self.acknowledgements.is_empty() || expiry.is_some_and(|at| at <= Instant::now()))
     }
 }
 
@@ -65,16 +87,8 @@ pub(super) struct ExecutorState {
     pub(super) dirty: BTreeSet<NodeNumber>,
     /// The last number given to a message or a batch.
     pub(super) counter: u64,
-}
-
-/// The period in which this node writes a log under one ballot.
-pub(super) struct Term {
-    pub(super) ballot: Ballot,
-    pub(super) history: TxnHistory,
-    pub(super) flushes: BTreeMap<Database, Time>,
-    pub(super) deliveries: Deliveries,
-    /// The number of records in the log.
-    pub(super) logged_records: usize,
+    /// Whether the last batch has used keys that were not declared.
+    pub(super) expects_undeclared_keys: bool,
 }
 
 /// A replica's response, if it has sent one.
@@ -89,7 +103,7 @@ pub(super) struct ExecutorTask {
     pub(super) coordinator: Arc<Coordinator>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) executor: Arc<Executor>,
-    queue: Option<Arc<CommitQueue>>,
+    pub(super) queue: Option<Arc<CommitQueue>>,
     pub(super) state: ExecutorState,
     pub(super) in_flight: FuturesUnordered<BoxFuture<'static, Answer>>,
 }
@@ -109,6 +123,9 @@ impl Executor {
         let Some((coordinator, cluster)) = cluster.owned() else { return };
         let mut queue = self.queue.lock();
         add(&mut queue);
+        if queue.commit.is_none() || !queue.is_running {
+            queue.commit = commit.cloned();
+        }
         if std::mem::replace(&mut queue.is_running, true) {
             return self.wake.notify_one();
         }
@@ -131,8 +148,8 @@ impl Coordinator {
         commit: Option<&Arc<CommitQueue>>,
     ) {
         let Some(executor) = cluster.executors().get(log) else { return };
-        self.replica.leadership().observe_ballot(log, batch.ballot);
-        executor.submit(cluster, commit, |queue| _ = queue.stale.insert(node, batch));
+        self.observe_log_ballot(cluster, log, batch.ballot);
+        executor.submit(cluster, commit, |queue| _ = queue.inquiries.stale.insert(node, batch));
     }
 
     /// Returns which batches of `log` are committed, once it is recovered under a ballot greater than `after`.
@@ -144,20 +161,54 @@ impl Coordinator {
     ) -> Result<TxnHistory, Failure> {
         let (executor, (sender, receiver)) = (cluster.executors().get(log).ok_or(Failure::Moved)?, oneshot::channel());
         if after.node() == cluster.me() {
-            self.replica.leadership().resign(log, after);
+            self.resign_log(cluster, log, after);
         }
-        self.replica.leadership().observe_ballot(log, after);
-        executor.submit(cluster, commit, |queue| queue.history_requests.push(sender));
+        self.observe_log_ballot(cluster, log, after);
+        executor.submit(cluster, commit, |queue| queue.inquiries.histories.push(sender));
         receiver.await.map_err(|_| Failure::Deposed)
+    }
+
+    /// Has the executor of `log` find the reply to an attempt, or fence it.
+    pub(super) async fn serve_lookup(
+        &self,
+        cluster: &Cluster,
+        log: PartitionId,
+        id: AttemptId,
+        commit: Option<&Arc<CommitQueue>>,
+    ) -> Result<Lookup, Failure> {
+        let executor = cluster.executors().get(log).ok_or(Failure::Moved)?;
+        let (sender, receiver) = oneshot::channel();
+        executor.submit(cluster, commit, |queue| {
+            queue.inquiries.lookups.retain(|(_, earlier)| !earlier.is_closed());
+            queue.inquiries.lookups.push((id, sender));
+        });
+        match timeout(cluster.options().timeout * 3 / 4, receiver).await {
+            Ok(Ok(lookup)) => Ok(lookup),
+            Err(_) if executor.is_running_turns.load(Ordering::Relaxed) => Ok(Lookup::Pending),
+            _ => Err(Failure::Deposed),
+        }
+    }
+
+    /// Has the executor of `log` recover it, unless it has a current ballot.
+    pub(super) fn wake_executor(&self, cluster: &Cluster, log: PartitionId) {
+        if let Some(executor) = cluster.executors().get(log) {
+            executor.submit(cluster, None, |queue| queue.inquiries.wants_recovery = true);
+        }
+    }
+}
+
+impl Cluster {
+    /// Starts the idle executors that can remove replies from their logs.
+    pub(super) fn clean_up_logs(&self) {
+        for executor in self.executors().logs.iter().filter_map(OnceLock::get) {
+            if executor.queue.lock().needs_clean_up() {
+                executor.submit(self, None, |_| ());
+            }
+        }
     }
 }
 
 impl ExecutorTask {
-    pub(super) fn log(&self) -> LogAccess<'_> {
-        let ExecutorTask { coordinator, cluster, executor, queue, .. } = self;
-        LogAccess { coordinator, cluster, queue: queue.as_ref(), log: executor.log }
-    }
-
     async fn run(mut self) {
         let (mut last_batch, mut next_send) = (Instant::now(), Instant::now());
         loop {
@@ -195,19 +246,32 @@ impl ExecutorTask {
 
     async fn serve_queue(&mut self) {
         // Taken before the ballot is checked, which must be greater than the ones that they ask about.
-        let (stale, history_requests) = {
+        let inquiries = {
             let mut queue = self.executor.queue.lock();
-            (std::mem::take(&mut queue.stale), std::mem::take(&mut queue.history_requests))
+            if self.queue.is_none() {
+                self.queue.clone_from(&queue.commit);
+            }
+            std::mem::take(&mut queue.inquiries)
         };
+        if !self.coordinator.may_lead_log(self.executor.log) {
+            return self.fail_waiting(&Failure::NotFirst);
+        }
+        self.end_term_if_deposed();
+        if inquiries.is_empty() && self.executor.queue.lock().waiting.is_empty() {
+            return;
+        }
         if let Err(failure) = self.begin_term().await {
-            let waiting = std::mem::take(&mut self.executor.queue.lock().waiting);
-            return waiting.into_iter().for_each(|request| request.fail(failure.clone()));
+            return self.fail_waiting(&failure);
         }
         if let Some(term) = &self.state.term {
-            self.state.dirty.extend(stale.into_keys());
-            history_requests.into_iter().for_each(|sender| drop(sender.send(term.history.clone())));
+            self.state.dirty.extend(inquiries.stale.into_keys());
+            inquiries.histories.into_iter().for_each(|sender| drop(sender.send(term.log.history.clone())));
         }
-        if !self.executor.queue.lock().waiting.is_empty() {
+        if !inquiries.lookups.is_empty() {
+            self.release();
+            Box::pin(self.answer_lookups(inquiries.lookups)).await;
+        }
+        if self.is_leading() && !self.executor.queue.lock().waiting.is_empty() {
             self.recover_older_log().await;
             Box::pin(self.run_batch()).await;
         }
@@ -216,61 +280,23 @@ impl ExecutorTask {
         }
     }
 
-    /// Recovers the log unless this node still leads under the ballot that has.
-    async fn begin_term(&mut self) -> Result<(), Failure> {
-        let ballot = self.coordinator.ballot(&self.cluster, self.executor.log);
-        if self.state.term.as_ref().is_none_or(|term| Some(term.ballot) != ballot) {
-            self.release();
-            self.end_term();
-            let (ballot, LogContents { history, flushes, records }) = Box::pin(self.log().recover()).await?;
-            ClusterStats::add(&self.cluster.stats().txn_recovered, records.len() as u64);
-            let (deliveries, logged_records) = (Deliveries::default(), records.len());
-            self.state.term = Some(Term { ballot, history, flushes, deliveries, logged_records });
-            self.deliver(if Bug::RecoveryDropsRecords.is_planted() { Vec::new() } else { records });
-        }
-        self.complete_flushes().await
-    }
-
-    /// Recovers the partition's older log, without which this node grants no lock as leader. That reads the logged keys,
-    /// so earlier locks are released first, and no batch has locked them again yet.
-    async fn recover_older_log(&mut self) {
-        let log = self.executor.log;
-        if self.coordinator.is_ready_leader(&self.cluster, log) {
-            return;
-        }
-        self.state.dirty.extend(self.cluster.view().placement(log).nodes());
-        self.release();
-        if let Err(failure) = self.coordinator.recover(&self.cluster, vec![log], self.queue.as_ref()).await {
-            tracing::debug!(%failure, "cannot recover the previous leader's transaction log now");
-        }
-    }
-
-    /// Leaves the undelivered records to the next executor, and to hints.
-    pub(super) fn end_term(&mut self) {
-        self.give_up(|_| true);
-        self.state.term = None;
-    }
-
-    /// Queues committed records for their replicas.
-    pub(super) fn deliver(&mut self, records: Vec<(CommittedRecord, Nodes)>) {
-        let (Some(term), view) = (&mut self.state.term, self.cluster.view()) else { return };
-        for (record, holders) in records {
-            let partition = self.coordinator.replica.partition_of_cell(&record.0.0);
-            term.deliveries.add((partition, record), &holders, view.placement(partition).nodes());
-        }
-        self.state.dirty.extend(term.deliveries.recipients());
+    pub(super) fn fail_waiting(&self, failure: &Failure) {
+        let waiting = std::mem::take(&mut self.executor.queue.lock().waiting);
+        waiting.into_iter().for_each(|request| request.fail(failure.clone()));
     }
 
     /// Sends the log's state, without a batch, to the nodes that are due a message.
     pub(super) fn release(&mut self) {
-        self.send(&self.cluster.view(), None, (BTreeMap::new(), DatabaseSet::default()));
+        if !self.state.dirty.is_empty() {
+            self.send(&self.cluster.view(), None, (BTreeMap::new(), DatabaseSet::default()));
+        }
     }
 
     /// Sends the state of the running `batch` to the replicas that have asked about the locks of an earlier one.
     pub(super) fn resolve_stale(&mut self, batch: Sequence) {
         let mut queue = self.executor.queue.lock();
         // A greater ballot is left for the next term.
-        let stale: Vec<_> = queue.stale.extract_if(.., |_, held| held.ballot <= batch.ballot).collect();
+        let stale: Vec<_> = queue.inquiries.stale.extract_if(.., |_, held| held.ballot <= batch.ballot).collect();
         drop(queue);
         let nodes: BTreeMap<_, _> =
             stale.iter().filter(|(_, held)| *held != batch).map(|(node, _)| (*node, vec![])).collect();
@@ -287,19 +313,26 @@ impl ExecutorTask {
         (mut keys, databases): (BTreeMap<NodeNumber, Vec<KeyRequest>>, DatabaseSet),
     ) -> (u64, BTreeSet<NodeNumber>) {
         let cluster = Arc::clone(&self.cluster);
-        self.give_up(|node| is_away(&cluster, node));
+        self.give_up(|node| is_away(&cluster, node) || node != cluster.me() && cluster.has_slow_disk(node));
         self.state.counter += 1;
         let message = self.state.counter;
-        let Some(term) = self.state.term.as_mut().filter(|term| term.flushes.is_empty()) else {
+        let Some(term) = self.state.term.as_mut().filter(|term| term.log.flushes.is_empty()) else {
             return (message, BTreeSet::new());
         };
-        term.deliveries.retain_replicas(|partition, node| view.placement(partition).includes(node));
+        if term.checked_epoch.replace(view.topology.epoch()) != Some(view.topology.epoch()) {
+            let replica = &self.coordinator.replica;
+            term.log
+                .deliveries
+                .retain_replicas(|cell, node| view.placement(replica.partition_of_cell(cell)).includes(node));
+        }
         let mut nodes = std::mem::take(&mut self.state.dirty);
         nodes.extend(keys.keys());
-        nodes.retain(|node| cluster.is_reachable(*node));
+        let is_too_costly =
+            |node| term.log.deliveries.held_bytes(node) > MAX_BYTES_WHILE_AWAY && is_away(&cluster, node);
+        nodes.retain(|node| cluster.is_reachable(*node) && !is_too_costly(*node));
         let (log, sequence) = (self.executor.log, Sequence { ballot: term.ballot, number: message });
         for node in nodes.iter().copied() {
-            let (records, keys) = (term.deliveries.take_for(node, message), keys.remove(&node).unwrap_or_default());
+            let (records, keys) = (term.log.deliveries.take_for(node, message), keys.remove(&node).unwrap_or_default());
             let request = LockRequest { log, sequence, records, batch, keys, databases };
             let response = call((&self.coordinator, &cluster, self.queue.as_ref()), view, (node, request));
             self.in_flight.push(Box::pin(async move { Answer { node, message, response: response.await } }));
@@ -318,14 +351,14 @@ impl ExecutorTask {
         let term = self.state.term.as_mut()?;
         match &answer.response {
             Some(response) => {
-                self.coordinator.replica.leadership().observe_ballot(self.executor.log, response.ballot);
+                self.coordinator.observe_log_ballot(&self.cluster, self.executor.log, response.ballot);
                 match response.counts {
-                    true => term.deliveries.on_stored(answer.node, answer.message),
-                    false => term.deliveries.on_failed(answer.node, answer.message),
+                    true => term.log.deliveries.on_stored(answer.node, answer.message),
+                    false => term.log.deliveries.on_failed(answer.node, answer.message),
                 }
             }
             None => {
-                term.deliveries.on_failed(answer.node, answer.message);
+                term.log.deliveries.on_failed(answer.node, answer.message);
                 self.state.dirty.insert(answer.node);
             }
         }
@@ -333,31 +366,14 @@ impl ExecutorTask {
     }
 
     /// Stores hints for the replicas without a lock that are away.
-    fn give_up(&mut self, is_away: impl Fn(NodeNumber) -> bool) {
+    pub(super) fn give_up(&mut self, is_away: impl Fn(NodeNumber) -> bool) {
         let Some(term) = &mut self.state.term else { return };
-        term.deliveries.give_up(is_away, |node, (cell, record)| {
+        term.log.deliveries.give_up(is_away, |node, LoggedRecord { cell, record, .. }| {
             let Some(key) = decode_key(&cell.0).filter(|_| node != self.cluster.me()) else { return };
             ClusterStats::add(&self.cluster.stats().hinted, 1);
             let short = without_elements(&record.0);
             self.cluster.hints().keep(node, key.database, key.key, short.as_deref().unwrap_or(&record.0));
         });
-    }
-
-    /// Removes the delivered records from the log, so that it keeps no deleted values.
-    async fn clean_up(&mut self) {
-        self.give_up(|_| true);
-        let Some(term) = self.state.term.as_ref().filter(|_| !self.cluster.background().is_closed()) else { return };
-        let records: Vec<_> = term.deliveries.unacknowledged().collect();
-        let (ballot, count) = (term.ballot, records.len());
-        if count == term.logged_records || self.coordinator.ballot(&self.cluster, self.executor.log) != Some(ballot) {
-            return;
-        }
-        let contents = LogContents { history: term.history.clone(), flushes: term.flushes.clone(), records };
-        let written = self.log().write(ballot, &contents).await;
-        match (written, &mut self.state.term) {
-            (Ok(()), Some(term)) => term.logged_records = count,
-            _ => self.end_term(),
-        }
     }
 }
 

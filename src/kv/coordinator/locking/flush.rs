@@ -17,7 +17,7 @@ use crate::coordinator::locking::locker::BatchKeys;
 use crate::coordinator::locking::message::{FlushResponse, NoAnswer, TxnRequest};
 use crate::coordinator::locking::{LockError, LockingTxn, TurnResult};
 use crate::coordinator::{Batch, Cluster, CommitQueue, Coordinator};
-use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, ReadCoverage};
+use crate::replica::{DatabaseSet, Failure, ReadCoverage};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
@@ -38,11 +38,13 @@ impl Coordinator {
         let deadline = Instant::now() + limit;
         loop {
             // The leader needs up to one timeout each to lock, to commit and to change the topology.
-            let response =
-                match self.ask_leader(cluster, (GLOBAL_LOG, 3 * limit), &TxnRequest::Flush(flush.0, flush.1.0)).await {
-                    Some(response) => response,
-                    None => Ok(self.execute_flush(flush, queue).await),
-                };
+            let response = match self
+                .ask_leader(cluster, (self.global_log(), 3 * limit), &TxnRequest::Flush(flush.0, flush.1.0))
+                .await
+            {
+                Some(response) => response,
+                None => Ok(self.execute_flush(flush, queue).await),
+            };
             match response {
                 Ok(FlushResponse::Done) => return Ok(()),
                 Ok(FlushResponse::Unavailable(text)) => return Err(Failure::Unavailable(text.into())),
@@ -68,7 +70,7 @@ impl Coordinator {
     ) -> FlushResponse {
         let (databases, mut batch) = (flushed_databases(database), Batch::default());
         queue.into_iter().for_each(|queue| batch.set_commit_queue(queue));
-        let mut txn = LockingTxn::new(self, GLOBAL_LOG, ConsistencyLevel::Quorum, []);
+        let mut txn = LockingTxn::new(self, self.global_log(), ConsistencyLevel::Quorum, []);
         txn.databases = DatabaseSet::of(databases.iter().copied());
         let mut attempt = async || {
             let mut turn = self.await_turn(&mut txn, &batch).await?;
@@ -77,7 +79,9 @@ impl Coordinator {
         };
         match Box::pin(attempt()).await {
             Ok(TurnResult::Committed) => FlushResponse::Done,
-            Err(LockError::Failed(Failure::TimedOut(text))) => FlushResponse::TimedOut(text.to_string()),
+            Err(LockError::Failed(failure @ Failure::TimedOut(_)) | LockError::Unknown(failure)) => {
+                FlushResponse::TimedOut(failure.to_string())
+            }
             Ok(_) | Err(LockError::Failed(Failure::NotFirst | Failure::Deposed | Failure::Moved)) => {
                 FlushResponse::NotLeader
             }
@@ -100,9 +104,9 @@ impl ExecutorTask {
     pub(super) async fn complete_flushes(&mut self) -> Result<(), Failure> {
         let (cluster, Some(term)) = (&self.cluster, &mut self.state.term) else { return Ok(()) };
         let is_agreed = |database, time: Time| cluster.view().topology.flushed_to(database) >= time.0;
-        while let Some((&database, &time)) = term.flushes.first_key_value() {
+        while let Some((&database, &time)) = term.log.flushes.first_key_value() {
             if !is_agreed(database, time) {
-                let is_all = (0..DATABASES).all(|other| term.flushes.get(&Database(other)) >= Some(&time));
+                let is_all = (0..DATABASES).all(|other| term.log.flushes.get(&Database(other)) >= Some(&time));
                 let agreed = cluster.members().flush(Some(database).filter(|_| !is_all), time).await;
                 agreed.map_err(|failure| {
                     let text =
@@ -110,7 +114,7 @@ impl ExecutorTask {
                     Failure::TimedOut(text.into())
                 })?;
             }
-            term.flushes.remove(&database);
+            term.log.flushes.remove(&database);
         }
         Ok(())
     }

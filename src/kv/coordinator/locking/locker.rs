@@ -3,13 +3,14 @@
 //! Invariant: only answers to one message are counted together, within one request timeout and one topology. *Breaks
 //! otherwise:* b answers, is restored from a backup and syncs with a; only then is a locked, and b counts without a lock.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_model::causality::{Ballot, Time};
 use annulus_model::quorum::{ConsistencyLevel, QuorumOp};
+use foldhash::fast::RandomState;
 use tokio::time::Instant;
 
 use crate::coordinator::cluster::ClusterStats;
@@ -54,7 +55,7 @@ impl WantedKey {
 pub(super) struct BatchKeys {
     pub(super) batch: Sequence,
     /// `None` for a key that is wanted or locked.
-    keys: BTreeMap<Blob, Option<Refusal>>,
+    keys: HashMap<Blob, Option<Refusal>, RandomState>,
     wanted: Vec<WantedKey>,
     wanted_databases: DatabaseSet,
     pub(super) databases: DatabaseSet,
@@ -152,7 +153,11 @@ impl BatchKeys {
 
     /// Fails what too few replicas are reachable for.
     fn fail_unavailable(&mut self, cluster: &Cluster, view: &ClusterView) {
-        let check = |partition| check_reachable(cluster, view, (ConsistencyLevel::Quorum, partition));
+        let are_all_up = view.topology.members().iter().all(|member| cluster.is_reachable(member.number));
+        let check = |partition| match are_all_up {
+            true => cluster.check_quarantine(view, ConsistencyLevel::Quorum, partition),
+            false => check_reachable(cluster, view, (ConsistencyLevel::Quorum, partition)),
+        };
         let refusal = |failure| Refusal::Failed(add_majority_hint(failure));
         self.wanted.retain(|key| {
             let Err(failure) = check(key.partition) else { return true };
@@ -172,9 +177,14 @@ impl BatchKeys {
         if !self.wanted_databases.is_empty() {
             requests.extend(view.topology.members().iter().map(|member| (member.number, Vec::new())));
         }
+        // Whether this node coordinates is all that can differ between partitions with the same list.
+        let mut candidates = BTreeMap::new();
         for WantedKey { cell, partition, declined, result, .. } in &self.wanted {
             let placement = view.placement(*partition);
-            let leader = cluster.leader_candidates(placement).into_iter().find(|node| !declined.contains(node));
+            let list: Nodes = placement.nodes().filter(|node| !placement.is_pending(*node)).collect();
+            let ranked = candidates.entry((list, cluster.coordinates(placement)));
+            let ranked = ranked.or_insert_with(|| cluster.leader_candidates(placement));
+            let leader = ranked.iter().copied().find(|node| !declined.contains(node));
             let greatest = if let Err(NotLocked::NoQuorum(greatest)) = result { *greatest } else { None };
             let promise = greatest.filter(|ballot: &Ballot| ballot.epoch() == placement.changed);
             for node in placement.nodes() {
@@ -234,8 +244,8 @@ impl BatchKeys {
     }
 
     /// Ends the round with this number. Returns the keys that it has locked, and keeps those worth asking for again.
-    fn end_round(&mut self, log: PartitionId, (round, is_last): (usize, bool)) -> Vec<(Blob, LockedKey)> {
-        let mut locked = Vec::new();
+    fn end_round(&mut self, is_global: bool, round: usize, is_last: bool) -> Vec<(Blob, LockedKey)> {
+        let mut locked = Vec::with_capacity(self.wanted.len());
         self.database_grants.clear();
         if is_last && !std::mem::take(&mut self.wanted_databases).is_empty() {
             self.database_refusal = Some(Refusal::Later);
@@ -246,7 +256,7 @@ impl BatchKeys {
                     locked.push((cell, key));
                     continue;
                 }
-                Err(NotLocked::Conflict) if log != GLOBAL_LOG => Refusal::Conflict,
+                Err(NotLocked::Conflict) if !is_global => Refusal::Conflict,
                 Err(NotLocked::TooLarge) => Refusal::TooLarge,
                 Err(NotLocked::Failed(failure)) => Refusal::Failed(failure),
                 Err(NotLocked::Lagging) if round >= LAGGING_AFTER || is_last => {
@@ -300,7 +310,9 @@ impl ExecutorTask {
         let mut delayed_rounds = 0;
         for round in 1.. {
             let view = self.cluster.view();
-            keys.fail_unavailable(&self.cluster, &view);
+            if !keys.is_decided() {
+                keys.fail_unavailable(&self.cluster, &view);
+            }
             if keys.is_decided() {
                 break;
             }
@@ -313,7 +325,10 @@ impl ExecutorTask {
             }
             let round_end = if keys.required.nodes.is_empty() { deadline } else { required_until };
             let (message, mut silent) = self.send(&view, Some(keys.batch.number), requests);
-            while !keys.is_decided() && silent.iter().any(|node| !is_away(&self.cluster, *node)) {
+            // The second round asks another replica to lead. If that still needs the slow one, it has to wait.
+            let is_awaited =
+                |cluster: &Cluster, node| !is_away(cluster, node) && (round > 1 || !cluster.has_slow_disk(node));
+            while !keys.is_decided() && silent.iter().any(|node| is_awaited(&self.cluster, *node)) {
                 let answer = self.next_event(round_end.min(Instant::now() + CHECK_INTERVAL)).await;
                 if Instant::now() >= round_end {
                     break;
@@ -324,11 +339,12 @@ impl ExecutorTask {
                 }
             }
             drop(view);
-            let is_leader = self.coordinator.ballot(&self.cluster, self.executor.log) == Some(keys.batch.ballot);
+            let is_leader = self.is_leading();
             delayed_rounds += usize::from(keys.required.have_delayed);
             let pause = PAUSES_MS.get(round - 1).or(PAUSES_MS.last().filter(|_| keys.required.have_delayed));
             let pause = pause.filter(|_| is_leader && Instant::now() < deadline);
-            locked.extend(keys.end_round(self.executor.log, (round, pause.is_none())));
+            let is_global = self.executor.log == GLOBAL_LOG || self.executor.log == self.coordinator.global_log();
+            locked.extend(keys.end_round(is_global, round, pause.is_none()));
             let until = Instant::now() + Duration::from_millis(pause.copied().unwrap_or_default());
             while !keys.is_decided() && Instant::now() < until {
                 self.next_event(until).await;

@@ -1,173 +1,284 @@
-//! The transaction log: one cell per partition, which its leader writes to a majority as a Paxos register.
+//! The contents of a transaction log, and their format. `store` keeps them on a majority.
+//!
+//! The *head* is replaced by every write. The records of a batch, and its replies for one origin, are each a *section*. A small
+//! section lies in the head. A large or long-lived one becomes a *piece*, which is stored once.
 //!
 //! ```text
-//! key     in database 32: a zero byte, then two bytes that hash to the partition's first slot
-//! value   version u8 = 2 | count, varint | count x (ballot, two u64 | number of its last batch, varint)
-//!         | count, varint | count x (database u8 | flush time u64)
-//!         | to the end: engine key, prefixed | record, prefixed | count, varint | count x (node number, varint)
+//! head 3    version u8 = 3 | `Head`, in postcard
+//! head 2    version u8 = 2 | count, varint | count x (ballot, two u64 | number of its last batch, varint)
+//!           | count, varint | count x (database u8 | flush time u64) | records
+//! records   to the end: engine key, prefixed | record, prefixed | count, varint | count x (lock holder, varint)
+//! replies   a list of `Completion`, in postcard
 //! ```
 //!
-//! A record lists the replicas whose locks counted for it and which have not acknowledged it yet.
-//!
-//! Invariant: the log that a new executor finds is written again under its ballot before it sends any message. *Breaks
-//! otherwise:* it misses a batch and releases the locks; the next executor finds that batch and applies it.
-//! Invariant: the log is recovered without the partition's older log. *Breaks otherwise:* the recovery of that one waits
-//! for locked keys, which only this one can release.
+//! Version 2 is written until all members read version 3.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use annulus_base::codec::{Reader, put_bytes, put_u64, put_varint};
-use annulus_base::types::{Database, NodeNumber, PartitionId};
-use annulus_model::causality::{Ballot, RecordView, Time};
+use annulus_base::types::{Database, NodeNumber};
+use annulus_model::causality::{RecordView, Time};
+use serde::{Deserialize, Serialize};
 
-use crate::coordinator::large_copy::yield_after_copy;
-use crate::coordinator::locking::TxnLogWriter;
-use crate::coordinator::locking::delivery::{CommittedRecord, Nodes};
-use crate::coordinator::{Cluster, CommitQueue, Coordinator};
-use crate::planted::Bug;
-use crate::replica::{Failure, LeaderContext, Replica, TxnHistory, decode_key};
+use crate::coordinator::locking::completions::{Completions, OriginBounds};
+use crate::coordinator::locking::delivery::{Deliveries, Delivery, LoggedRecord};
+use crate::coordinator::locking::message::Blob;
+use crate::coordinator::locking::store::LogImage;
+use crate::replica::{TxnHistory, decode_key};
 
-const VERSION: u8 = 2;
-const KEY_BYTES: usize = 3;
+const VERSION: u8 = 3;
+const VERSION_WITHOUT_PIECES: u8 = 2;
 
-/// Whether `key` is that of one of these logs. The key of an older log is shorter.
-pub(in crate::coordinator) fn is_lock_log(database: Database, key: &[u8]) -> bool {
-    database == Database::TXN_LOGS && key.len() == KEY_BYTES
+/// The most bytes of sections in a head.
+const HEAD_BYTES: usize = 1 << 20;
+/// The most bytes of sections that a head repeats from its predecessor, and from earlier heads. Nearly all are acknowledged by then.
+const REPEATED_BYTES: [usize; 2] = [64 << 10, 8 << 10];
+
+/// A part of the log that never changes.
+pub(super) struct Section {
+    bytes: Blob,
+    piece: Option<u64>,
+    /// How many heads have contained it.
+    writes: usize,
 }
 
-/// The contents of a log.
-#[derive(Debug, Default, PartialEq, Eq)]
+impl Section {
+    pub(super) fn new(bytes: &[u8]) -> Section {
+        Section { bytes: bytes.into(), piece: None, writes: 0 }
+    }
+
+    pub(super) fn of_records(records: &[LoggedRecord]) -> Section {
+        let mut bytes = Vec::with_capacity(records.iter().map(|record| record.bytes() + 16).sum());
+        records.iter().for_each(|record| put_record(record, &mut bytes));
+        Section::new(&bytes)
+    }
+
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes.0
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+enum StoredSection {
+    Inline(Blob),
+    Piece(u64),
+}
+
+#[derive(Serialize, Deserialize)]
+struct Head {
+    history: TxnHistory,
+    flushes: Vec<(Database, u64)>,
+    /// The records of batches in commit order, with the lock holders that have not acknowledged them.
+    batches: Vec<(Vec<NodeNumber>, StoredSection)>,
+    bounds: BTreeMap<NodeNumber, OriginBounds>,
+    replies: Vec<(NodeNumber, StoredSection)>,
+}
+
+/// The contents of a log, as its executor has them.
+#[derive(Default)]
 pub(super) struct LogContents {
     pub(super) history: TxnHistory,
     /// Flushes that may not be in the topology yet.
     pub(super) flushes: BTreeMap<Database, Time>,
-    /// Records in commit order, each with the replicas that have to acknowledge it.
-    pub(super) records: Vec<(CommittedRecord, Nodes)>,
+    pub(super) deliveries: Deliveries,
+    pub(super) completions: Completions,
+    last_piece: u64,
+}
+
+/// The records of one batch that a recovery has found.
+pub(super) struct RecoveredBatch {
+    pub(super) records: Vec<LoggedRecord>,
+    pub(super) section: Section,
 }
 
 impl LogContents {
-    fn encode(&self) -> Vec<u8> {
-        let mut out = vec![VERSION];
+    /// Whether the stored log has something that has been acknowledged since.
+    pub(super) fn has_shrunk(&self) -> bool {
+        self.deliveries.has_shrunk || self.completions.has_shrunk
+    }
+
+    /// Returns what to store, with the records of a `new` batch that may not be delivered yet.
+    pub(super) fn encode(&mut self, new: Option<&mut Delivery>, has_latest_level: bool) -> LogImage {
+        self.deliveries.has_shrunk = false;
+        self.completions.has_shrunk = false;
+        // Only a node at the latest level numbers its attempts, and it has seen that all members read version 3.
+        if !has_latest_level && self.completions.is_empty() && self.last_piece == 0 {
+            return LogImage { head: self.encode_without_pieces(new.as_deref()), pieces: BTreeMap::new() };
+        }
+        let mut pieces = BTreeMap::new();
+        let mut room = [HEAD_BYTES, REPEATED_BYTES[0], REPEATED_BYTES[1]];
+        let mut place = |section: &mut Section| {
+            let room = &mut room[section.writes.min(REPEATED_BYTES.len())];
+            if let Some(left) = room.checked_sub(section.bytes().len()).filter(|_| section.piece.is_none()) {
+                *room = left;
+                section.writes += 1;
+                return StoredSection::Inline(section.bytes.clone());
+            }
+            self.last_piece += u64::from(section.piece.is_none());
+            let id = *section.piece.get_or_insert(self.last_piece);
+            pieces.insert(id, section.bytes.clone());
+            StoredSection::Piece(id)
+        };
+        let batches = self.deliveries.iter_mut().chain(new).filter(|batch| batch.holders().next().is_some());
+        let head = Head {
+            history: self.history.clone(),
+            flushes: self.flushes.iter().map(|(database, time)| (*database, time.0)).collect(),
+            batches: batches.map(|batch| (batch.holders().collect(), place(&mut batch.section))).collect(),
+            bounds: self.completions.bounds.clone(),
+            replies: self.completions.sections().map(|(origin, section)| (origin, place(section))).collect(),
+        };
+        LogImage { head: postcard::to_extend(&head, vec![VERSION]).expect("encoding into memory cannot fail"), pieces }
+    }
+
+    fn encode_without_pieces(&self, new: Option<&Delivery>) -> Vec<u8> {
+        let mut out = vec![VERSION_WITHOUT_PIECES];
         self.history.encode(&mut out);
         put_varint(&mut out, self.flushes.len() as u64);
         for (database, time) in &self.flushes {
             out.push(database.0);
             put_u64(&mut out, time.0);
         }
-        for ((cell, record), holders) in &self.records {
-            put_bytes(&mut out, &cell.0);
-            put_bytes(&mut out, &record.0);
-            put_varint(&mut out, holders.len() as u64);
-            holders.iter().for_each(|node| put_varint(&mut out, node.0.into()));
-        }
+        let records = self.deliveries.iter().chain(new).flat_map(Delivery::unacknowledged);
+        records.for_each(|record| put_record(&record, &mut out));
         out
     }
 
-    fn decode(bytes: &[u8]) -> Option<LogContents> {
-        let mut reader = Reader::new(bytes.strip_prefix(&[VERSION])?);
+    /// Returns the contents without records, and the records that lock holders may still lack.
+    pub(super) fn decode(image: &LogImage) -> Option<(LogContents, Vec<RecoveredBatch>)> {
+        let head: Head = match image.head.split_first() {
+            None => return Some(Default::default()),
+            Some((&VERSION_WITHOUT_PIECES, bytes)) => return LogContents::decode_without_pieces(bytes),
+            Some((&VERSION, bytes)) => postcard::from_bytes(bytes).ok()?,
+            Some(_) => return None,
+        };
+        let load = |stored| match stored {
+            StoredSection::Inline(bytes) => Some(Section { bytes, piece: None, writes: 1 }),
+            StoredSection::Piece(id) => {
+                Some(Section { bytes: image.pieces.get(&id)?.clone(), piece: Some(id), writes: 0 })
+            }
+        };
+        let mut log = LogContents {
+            history: head.history,
+            flushes: head.flushes.into_iter().map(|(database, time)| (database, Time(time))).collect(),
+            last_piece: image.pieces.keys().copied().max().unwrap_or_default(),
+            ..LogContents::default()
+        };
+        log.completions.bounds = head.bounds;
+        for (origin, stored) in head.replies {
+            log.completions.restore(origin, load(stored)?)?;
+        }
+        let batch = |(holders, stored): (Vec<NodeNumber>, _)| {
+            let section = load(stored)?;
+            let records = take_records(section.bytes())?.iter().filter_map(|record| record.held_by(&holders)).collect();
+            Some(RecoveredBatch { records, section })
+        };
+        Some((log, head.batches.into_iter().map(batch).collect::<Option<_>>()?))
+    }
+
+    fn decode_without_pieces(bytes: &[u8]) -> Option<(LogContents, Vec<RecoveredBatch>)> {
+        let mut reader = Reader::new(bytes);
         let mut log = LogContents { history: TxnHistory::decode(&mut reader)?, ..LogContents::default() };
         for _ in 0..reader.varint().ok()? {
             log.flushes.insert(Database(reader.u8().ok()?), Time(reader.u64().ok()?));
         }
-        while !reader.is_empty() {
-            let (cell, record) = (reader.prefixed().ok()?, reader.prefixed().ok()?);
-            decode_key(cell).and(RecordView::decode(record).ok())?;
-            let count = reader.varint().ok()?;
-            let holders = (0..count).map(|_| Some(NodeNumber(reader.varint().ok()?.try_into().ok()?)));
-            log.records.push(((cell.into(), record.into()), holders.collect::<Option<_>>()?));
-        }
-        Some(log)
+        let section = Section::new(reader.rest());
+        Some((log, vec![RecoveredBatch { records: take_records(section.bytes())?, section }]))
     }
 }
 
-/// Why a log was not written.
-pub(super) struct WriteError {
-    pub(super) failure: Failure,
-    /// Whether a later executor may find the new contents.
-    pub(super) may_be_written: bool,
+fn put_record(LoggedRecord { cell, record, holders }: &LoggedRecord, out: &mut Vec<u8>) {
+    put_bytes(out, &cell.0);
+    put_bytes(out, &record.0);
+    put_varint(out, holders.len() as u64);
+    holders.iter().for_each(|node| put_varint(out, node.0.into()));
 }
 
-/// Reads and writes one log on its leader.
-#[derive(Clone, Copy)]
-pub(super) struct LogAccess<'a> {
-    pub(super) coordinator: &'a Coordinator,
-    pub(super) cluster: &'a Cluster,
-    pub(super) queue: Option<&'a Arc<CommitQueue>>,
-    pub(super) log: PartitionId,
-}
-
-impl LogAccess<'_> {
-    /// A leading zero does not change the CRC, so the key has the slot of its last two bytes.
-    fn key(self) -> [u8; KEY_BYTES] {
-        let [high, low] = self.coordinator.replica.txn_log().txn_log_key(self.log);
-        [0, high, low]
+fn take_records(bytes: &[u8]) -> Option<Vec<LoggedRecord>> {
+    let mut reader = Reader::new(bytes);
+    let mut records = Vec::new();
+    while !reader.is_empty() {
+        let (cell, record) = (reader.prefixed().ok()?, reader.prefixed().ok()?);
+        decode_key(cell).and(RecordView::decode(record).ok())?;
+        let count = reader.varint().ok()?;
+        let holders = (0..count).map(|_| Some(NodeNumber(reader.varint().ok()?.try_into().ok()?)));
+        records.push(LoggedRecord {
+            cell: cell.into(),
+            record: record.into(),
+            holders: holders.collect::<Option<_>>()?,
+        });
     }
-
-    /// Takes over the partition if necessary, and returns the ballot with the log's contents.
-    pub(super) async fn recover(self) -> Result<(Ballot, LogContents), Failure> {
-        let key = (Database::TXN_LOGS, self.key().to_vec());
-        let found = self.coordinator.read_as_leader(self.cluster, key).await?;
-        let contents = match found.record.view().greatest().filter(|version| !version.is_delete_marker()) {
-            Some(version) => LogContents::decode(version.payload)
-                .ok_or_else(|| Failure::Storage("the transaction log cannot be decoded".into()))?,
-            None => LogContents::default(),
-        };
-        self.write_as(found.leadership(), &contents).await.map_err(|error| error.failure)?;
-        Ok((found.ballot, contents))
-    }
-
-    /// Writes `contents` to a majority. After a failure this node no longer leads under `ballot`.
-    pub(super) async fn write(self, ballot: Ballot, contents: &LogContents) -> Result<(), WriteError> {
-        self.write_as(LeaderContext::without_quorum(ballot), contents).await
-    }
-
-    async fn write_as(self, leader: LeaderContext<'_>, contents: &LogContents) -> Result<(), WriteError> {
-        let LogAccess { coordinator, cluster, queue, log: partition } = self;
-        let writer = TxnLogWriter { coordinator, cluster, queue, partition, ballot: leader.ballot };
-        let cell = Replica::cell(Database::TXN_LOGS, &self.key());
-        let encoded = contents.encode();
-        yield_after_copy(encoded.len()).await;
-        let written = match writer.store_log((&cell, leader), &encoded).await {
-            Ok(_) if Bug::LogNotReplicated.is_planted() => Ok(()),
-            Ok((record, position)) => {
-                yield_after_copy(record.len()).await;
-                let replicated = writer.replicate([(&cell[..], &record[..])], position).await;
-                replicated.map_err(|failure| WriteError { failure, may_be_written: true })
-            }
-            Err(failure) => Err(WriteError { failure, may_be_written: false }),
-        };
-        written.inspect_err(|_| writer.resign())
-    }
+    Some(records)
 }
 
 #[cfg(test)]
 mod tests {
-    use annulus_base::types::{Database, NodeNumber, SLOTS, Slot, slot_of};
+    use annulus_base::types::{Database, NodeNumber};
     use annulus_model::causality::{Ballot, RecordView, Time};
 
-    use super::LogContents;
+    use super::{LogContents, Section};
+    use crate::coordinator::locking::completions::{AttemptId, Completion, Lookup, Serial};
+    use crate::coordinator::locking::delivery::{Delivery, LoggedRecord, Nodes};
     use crate::replica::{Replica, put_record};
 
-    #[test]
-    fn the_format_is_stable() {
-        let (mut log, mut record) = (LogContents::default(), Vec::new());
-        let cell = Replica::cell(Database(0), b"k");
+    const HOLDERS: [NodeNumber; 2] = [NodeNumber(1), NodeNumber(300)];
+
+    fn record() -> LoggedRecord {
+        let mut record = Vec::new();
         put_record(&RecordView::default(), &mut record);
-        log.history.record(Ballot::from_words([2, 3]).expect("a ballot"), 9);
+        let cell = Replica::cell(Database(0), b"k");
+        LoggedRecord { cell: cell[..].into(), record: record[..].into(), holders: HOLDERS[..].into() }
+    }
+
+    fn log_with(records: usize) -> LogContents {
+        let mut log = LogContents::default();
+        let records = vec![record(); records];
         log.flushes.insert(Database(4), Time(5));
-        log.records.push(((cell[..].into(), record[..].into()), [NodeNumber(1), NodeNumber(300)][..].into()));
-        let head = b"\x02\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x09\x01\x04\x05\0\0\0\0\0\0\0\x09";
-        let bytes = [&head[..], &cell, &[record.len() as u8], &record, b"\x02\x01\xac\x02"].concat();
-        assert_eq!(log.encode(), bytes);
-        assert_eq!(LogContents::decode(&bytes), Some(log));
-        assert_eq!(LogContents::decode(&bytes[..bytes.len() - 1]), None);
+        log.deliveries.push(Delivery::new(Section::of_records(&records), records, |_| Nodes::new()));
+        log
+    }
+
+    fn record_bytes() -> Vec<u8> {
+        let LoggedRecord { cell, record, .. } = record();
+        [&b"\x09"[..], &cell.0, &[record.0.len() as u8], &record.0, b"\x02\x01\xac\x02"].concat()
     }
 
     #[test]
-    fn a_leading_zero_keeps_the_slot() {
-        for slot in (0..SLOTS).map(Slot) {
-            assert_eq!(slot_of(Database::TXN_LOGS, &[&[0], &slot.some_key()[..]].concat()), slot);
-        }
+    fn version_2_is_stable() {
+        let mut log = log_with(1);
+        log.history.record(Ballot::from_words([2, 3]).expect("a ballot"), 9);
+        let head = b"\x02\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x09\x01\x04\x05\0\0\0\0\0\0\0";
+        let mut image = log.encode(None, false);
+        assert_eq!(image.head, [&head[..], &record_bytes()].concat());
+        let (read, batches) = LogContents::decode(&image).expect("a log");
+        assert_eq!((read.history, read.flushes, &batches[0].records[..]), (log.history, log.flushes, &[record()][..]));
+        image.head.pop();
+        assert!(LogContents::decode(&image).is_none());
+    }
+
+    #[test]
+    fn version_3_is_stable() {
+        let mut log = log_with(1);
+        let id = |counter| AttemptId { origin: NodeNumber(2), serial: Serial { incarnation: 6, counter } };
+        log.completions.add(vec![Completion { id: id(7), reply: b"OK"[..].into(), unconfirmed: Vec::new() }]);
+        log.completions.look_up(id(8));
+        let image = log.encode(None, true);
+        let batches = [&b"\x01\x02\x01\xac\x02\0"[..], &[record_bytes().len() as u8], &record_bytes()].concat();
+        let replies = b"\x01\x02\x06\x08\0\0\x01\x02\0\x08\x01\x02\x06\x07\x02OK\0";
+        assert_eq!(image.head, [&b"\x03\0\x01\x04\x05"[..], &batches, replies].concat());
+        let (mut read, batches) = LogContents::decode(&image).expect("a log");
+        assert_eq!(batches[0].records, [record()]);
+        assert!(read.completions.is_fenced(id(8)) && matches!(read.completions.look_up(id(7)), Lookup::Committed(_)));
+    }
+
+    #[test]
+    fn records_that_stay_leave_the_head() {
+        let mut log = log_with(1000);
+        let images = [(); 4].map(|()| log.encode(None, true));
+        assert!(images[0].pieces.is_empty() && images[2].head.len() < 32);
+        assert_eq!(images[2].pieces, images[3].pieces);
+        log.deliveries.take_for(HOLDERS[0], 1);
+        log.deliveries.on_stored(HOLDERS[0], 1);
+        let (_, batches) = LogContents::decode(&log.encode(None, true)).expect("a log");
+        assert_eq!((batches[0].records.len(), &batches[0].records[0].holders[..]), (1000, &HOLDERS[1..]));
     }
 }

@@ -12,17 +12,19 @@ use tokio::time::Instant;
 
 use crate::coordinator::forward::probe_liveness;
 use crate::coordinator::large_copy::yield_after_copy;
+use crate::coordinator::locking::completions::{Acknowledgement, AttemptId};
 use crate::coordinator::locking::snapshot::OpenRequest;
+use crate::coordinator::locking::store::StoreRequest;
 use crate::coordinator::{Cluster, Coordinator};
 use crate::peer::CallContext;
-use crate::replica::{ChunkRequest, DatabaseSet, GLOBAL_LOG, Sequence};
+use crate::replica::{ChunkRequest, DatabaseSet, Sequence};
 use crate::wire::{PeerMessage, PeerResponse, RefusalReason};
 
 /// Topic of inter-node messages about transactions.
 pub const TXN_TOPIC: u8 = 6;
 
 /// Bytes that are copied as a whole, where serde would encode them one by one.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(in crate::coordinator) struct Blob(pub(in crate::coordinator) Arc<[u8]>);
 
 impl From<&[u8]> for Blob {
@@ -71,6 +73,12 @@ pub(super) enum TxnRequest {
     Snapshot,
     /// From the executor to each member: open a view for that snapshot.
     OpenView(OpenRequest),
+    /// From an executor to a node that stores its log. This and the following ones need the latest protocol level.
+    Store(StoreRequest),
+    /// From an origin: find the reply to this attempt, or fence it.
+    LookUp(PartitionId, AttemptId),
+    /// From an origin that has no further attempt to carry this.
+    Acknowledge(PartitionId, Acknowledgement),
 }
 
 impl TxnRequest {
@@ -80,11 +88,14 @@ impl TxnRequest {
     }
 
     /// The log whose leader has to serve it, if any.
-    pub(super) fn led_log(&self) -> Option<PartitionId> {
+    pub(super) fn led_log(&self, coordinator: &Coordinator) -> Option<PartitionId> {
         match self {
-            TxnRequest::Resolve { log, .. } | TxnRequest::History(log, _) => Some(*log),
-            TxnRequest::Flush(..) | TxnRequest::Snapshot => Some(GLOBAL_LOG),
-            TxnRequest::Lock(_) | TxnRequest::Chunks(_) | TxnRequest::OpenView(_) => None,
+            TxnRequest::Resolve { log, .. }
+            | TxnRequest::History(log, _)
+            | TxnRequest::LookUp(log, _)
+            | TxnRequest::Acknowledge(log, _) => Some(*log),
+            TxnRequest::Flush(..) | TxnRequest::Snapshot => Some(coordinator.global_log()),
+            TxnRequest::Lock(_) | TxnRequest::Chunks(_) | TxnRequest::OpenView(_) | TxnRequest::Store(_) => None,
         }
     }
 }
@@ -233,7 +244,7 @@ impl Coordinator {
         (log, limit): (PartitionId, Duration),
         request: &TxnRequest,
     ) -> Option<Result<T, NoAnswer>> {
-        let (candidates, epoch) = (self.partition_leaders(log), self.epoch());
+        let (candidates, epoch) = (self.log_leaders(log), self.epoch());
         for node in candidates {
             let now = Instant::now();
             let terms = CallContext { epoch, time: Time::ZERO, now, deadline: now + limit };

@@ -1,10 +1,10 @@
 //! Transactions on several keys of any partitions: two-phase locking on a majority of each key's replicas, and a redo
 //! log. `docs/architecture/transactions.md` has the rules and why each is needed.
 //!
-//! Each partition has a transaction log, and its leader is that log's *executor*. It runs transactions in batches:
+//! Each partition has a transaction log, and the voters have the global one. A log's leader is its *executor*. It runs transactions in batches:
 //!
 //! ```text
-//! recover   once per ballot: read the log from a majority and write it again       log.rs
+//! recover   once per ballot: read the log from a majority and write it again       term.rs, log.rs, store
 //! lock      lock and read the keys of all waiting transactions                     locker.rs, quorum.rs
 //! run       each in turn, on an overlay; if they missed keys, lock those and rerun batch.rs, txn.rs, turn.rs
 //! commit    write the batch's records to the log, on a majority; reply             batch.rs
@@ -12,31 +12,39 @@
 //! ```
 //!
 //! `executor.rs` has the task that drives these steps, `serve.rs` the replica's side, and `wait.rs` what other commands do
-//! at a locked key. `time.rs` chooses the time at which transactions run.
+//! at a locked key. `time.rs` chooses the time at which transactions run, and `choice.rs` their log. `origin.rs` and
+//! `completions.rs` let a forwarded transaction run exactly once.
 //!
 //! Invariant: a replica never has to learn whether a batch has committed. Any later message of the log carries the
 //! records that it needs, and releases it.
 
 mod batch;
+mod choice;
+mod completions;
 mod delivery;
 mod executor;
 mod flush;
 mod locker;
 mod log;
 mod message;
+mod origin;
 mod quorum;
 mod serve;
 mod snapshot;
+mod store;
+mod term;
 mod time;
 mod turn;
 mod txn;
 mod wait;
 mod writer;
 
-pub(super) use log::is_lock_log;
+pub use completions::AttemptId;
 pub(super) use message::Blob;
 pub use message::TXN_TOPIC;
+pub use origin::{AttemptOutcome, ForwardedAttempt};
 pub(super) use quorum::merge_records;
+pub(super) use store::is_lock_log;
 pub use turn::TxnTurn;
 pub use txn::{LockError, LockingTxn, TurnResult};
 pub(super) use writer::TxnLogWriter;
@@ -46,18 +54,32 @@ use std::sync::{Arc, OnceLock, Weak};
 use annulus_base::types::PartitionId;
 
 use crate::coordinator::Coordinator;
+use crate::coordinator::locking::choice::LogChoice;
+use crate::coordinator::locking::completions::Acknowledgement;
 use crate::coordinator::locking::executor::Executor;
+use crate::coordinator::locking::origin::OwnAttempts;
+use crate::coordinator::locking::store::LogStores;
+use crate::replica::log_index;
 
 /// This node's executors.
 pub(super) struct Executors {
     /// Runs the executors' tasks.
     coordinator: OnceLock<Weak<Coordinator>>,
     logs: Box<[OnceLock<Arc<Executor>>]>,
+    stores: LogStores,
+    choice: LogChoice,
+    attempts: OwnAttempts,
 }
 
 impl Executors {
     pub(super) fn new(partitions: u16) -> Executors {
-        Executors { coordinator: OnceLock::new(), logs: (0..partitions).map(|_| OnceLock::new()).collect() }
+        Executors {
+            coordinator: OnceLock::new(),
+            logs: (0..=partitions).map(|_| OnceLock::new()).collect(),
+            stores: LogStores::default(),
+            choice: LogChoice::default(),
+            attempts: OwnAttempts::default(),
+        }
     }
 
     /// Sets the coordinator that runs the executors.
@@ -66,6 +88,12 @@ impl Executors {
     }
 
     fn get(&self, log: PartitionId) -> Option<&Arc<Executor>> {
-        Some(self.logs.get(usize::from(log.0))?.get_or_init(|| Executor::new(log)))
+        Some(self.logs.get(log_index(log))?.get_or_init(|| Executor::new(log)))
+    }
+
+    fn acknowledge(&self, log: PartitionId, acknowledgement: Acknowledgement) {
+        if let Some(executor) = self.get(log) {
+            executor.queue.lock().acknowledgements.push(acknowledgement);
+        }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use annulus_base::types::PartitionId;
 use annulus_model::causality::{RecordDraft, RecordView, Time};
 use annulus_storage::Update;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::large_copy::yield_after_copy;
 use crate::coordinator::leader::encode;
@@ -19,7 +19,8 @@ use crate::coordinator::locking::message::{
 use crate::coordinator::member_service::{CellLoader, refusal_for, refusal_message};
 use crate::coordinator::{Cluster, CommitQueue, Coordinator, StallTimer};
 use crate::replica::{
-    Acquired, Committed, Failure, GLOBAL_LOG, MAX_TXN_BYTES, MergeResult, RecordOrigin, Replica, Sequence, decode_key,
+    Acquired, Committed, Failure, MAX_TXN_BYTES, MergeResult, RecordOrigin, Replica, Sequence, decode_key,
+    is_global_log,
 };
 use crate::wire::{PeerMessage, RefusalReason};
 
@@ -30,6 +31,21 @@ const TAKEOVER_ATTEMPTS: usize = 3;
 /// How long a response waits for the recovery of a partition's older log. That may need keys which this very request has
 /// locked, so it goes on in the background.
 const RECOVERY_WAIT: Duration = Duration::from_millis(100);
+/// How long a small release waits for another fsync to make it durable. No client waits for that, and a reader of its keys starts one.
+const RELEASE_DELAY: Duration = Duration::from_millis(5);
+/// A release with more bytes of records is acknowledged at once, because the executor's next message would repeat them.
+const DELAYED_RELEASE_BYTES: usize = 16 << 10;
+
+/// Whether all keys are well-formed, and the log may lock what it asks for.
+fn is_valid(request: &LockRequest) -> bool {
+    let is_valid = |cell: &Blob| {
+        let key = decode_key(&cell.0).filter(|key| key.database.is_stored());
+        key.is_some_and(|key| *cell.0 == Replica::cell(key.database, key.key))
+    };
+    (request.databases.is_empty() || is_global_log(request.log))
+        && request.records.iter().all(|(cell, _)| is_valid(cell))
+        && request.keys.iter().all(|key| is_valid(&key.cell))
+}
 
 impl Coordinator {
     /// Answers a message of [`TXN_TOPIC`] from a member.
@@ -40,7 +56,7 @@ impl Coordinator {
         deadline: Instant,
     ) -> PeerMessage {
         let request = postcard::from_bytes::<TxnRequest>(bytes);
-        if request.as_ref().ok().and_then(TxnRequest::led_log).is_some_and(|log| !self.may_lead(log)) {
+        if request.as_ref().ok().and_then(|it| it.led_log(self)).is_some_and(|log| !self.may_lead_log(log)) {
             return refusal_message(RefusalReason::NotMember, "this node cannot lead the transaction log now");
         }
         let answer = match request {
@@ -60,6 +76,14 @@ impl Coordinator {
             }
             Ok(TxnRequest::Snapshot) => Ok(encode(&Box::pin(self.take_snapshot(cluster)).await)),
             Ok(TxnRequest::OpenView(request)) => Ok(encode(&self.open_locked_view(cluster, request, deadline).await)),
+            Ok(TxnRequest::Store(request)) => self.serve_store_request(cluster, request, Some(queue)).await,
+            Ok(TxnRequest::LookUp(log, id)) => {
+                self.serve_lookup(cluster, log, id, Some(queue)).await.map(|lookup| encode(&lookup))
+            }
+            Ok(TxnRequest::Acknowledge(log, acknowledgement)) => {
+                cluster.executors().acknowledge(log, acknowledgement);
+                Ok(Vec::new())
+            }
             Err(_) => return refusal_message(RefusalReason::Malformed, "invalid transaction message"),
         };
         match answer {
@@ -81,13 +105,16 @@ impl Coordinator {
         request: &LockRequest,
         (queue, deadline): (Option<&Arc<CommitQueue>>, Instant),
     ) -> Result<LockResponse, Failure> {
-        let applied = self.replica.locks().applied(request.log).filter(|_| self.is_valid(request));
+        let applied = self.replica.locks().applied(request.log).filter(|_| is_valid(request));
         // The mutex is fair, so the requests of one executor are applied in the order of their arrival.
         let mut applied = applied.ok_or_else(|| Failure::Refused("invalid lock request".into()))?.lock().await;
         if Instant::now() >= deadline {
             return Err(Failure::Busy { waited_ms: 0 });
         }
         let counted_before = self.counts_for_request(cluster, request);
+        let is_delayed = request.batch.is_none()
+            && !self.replica.locks().has_databases(request.log)
+            && request.records.iter().map(|(_, record)| record.0.len()).sum::<usize>() <= DELAYED_RELEASE_BYTES;
         self.merge_committed(request).await?;
         let mut acquired = None;
         if *applied < Some(request.sequence) {
@@ -96,15 +123,24 @@ impl Coordinator {
         }
         let ballot = applied.unwrap_or(request.sequence).ballot;
         drop(applied);
-        queue.into_iter().for_each(|queue| queue.start_commit(self.replica.visible_lsn()));
+        if let Some(queue) = queue.filter(|_| !is_delayed) {
+            queue.start_commit(self.replica.visible_lsn());
+        }
         let (mut keys, mut databases) = (Vec::new(), None);
         if let Some(acquired) = acquired {
+            if self.replica.engine().check_space().is_err() {
+                self.report_write_refusal(cluster);
+            }
             self.prepare_ballots(cluster, &request.keys, (queue, deadline)).await?;
             keys = self.read_locked_keys(cluster, &request.keys, &acquired.cells).await;
             databases = acquired.databases.then(|| self.replica.max_dot_time().0);
         }
         let disk_full = self.replica.engine().check_space().err().map(|error| error.to_string());
-        self.await_durable(self.replica.visible_lsn(), queue).await?;
+        let position = self.replica.visible_lsn();
+        if is_delayed && self.replica.engine().durable() < position {
+            sleep(RELEASE_DELAY).await;
+        }
+        self.await_durable(position, queue).await?;
         let counts = counted_before && self.counts_for_request(cluster, request);
         Ok(LockResponse {
             counts,
@@ -130,16 +166,6 @@ impl Coordinator {
         }
         let cells = request.records.iter().map(|(cell, _)| cell).chain(request.keys.iter().map(|key| &key.cell));
         cluster.counts_for(cells.map(|cell| self.replica.partition_of_cell(&cell.0)))
-    }
-
-    /// Whether all keys are well-formed and belong to the request's log.
-    fn is_valid(&self, request: &LockRequest) -> bool {
-        let is_valid = |cell: &Blob| {
-            let key = decode_key(&cell.0).filter(|key| key.database.is_stored());
-            key.is_some_and(|key| *cell.0 == Replica::cell(key.database, key.key))
-                && (request.log == GLOBAL_LOG || self.replica.partition_of_cell(&cell.0) == request.log)
-        };
-        request.records.iter().all(|(cell, _)| is_valid(cell)) && request.keys.iter().all(|key| is_valid(&key.cell))
     }
 
     async fn merge_committed(&self, request: &LockRequest) -> Result<(), Failure> {
@@ -183,8 +209,8 @@ impl Coordinator {
         if let Some(released) = released.as_ref().filter(|_| batch.is_some()) {
             drop(timeout(WAITERS_TIMEOUT, released.await_waiters()).await);
         }
-        let cells = request.keys.iter().map(|key| (self.replica.partition_of_cell(&key.cell.0), &*key.cell.0));
-        let acquired = locks.acquire((log, batch.unwrap_or(request.sequence)), cells, request.databases);
+        let cells = request.keys.iter().map(|key| Arc::clone(&key.cell.0));
+        let acquired = locks.acquire(log, batch.unwrap_or(request.sequence), cells, request.databases);
         if locks.is_stored(log) && released.is_none() {
             return Ok(acquired);
         }

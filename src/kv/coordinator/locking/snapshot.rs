@@ -17,7 +17,7 @@ use crate::coordinator::locking::flush::flushed_databases;
 use crate::coordinator::locking::message::{NoAnswer, TxnRequest};
 use crate::coordinator::locking::{LockError, LockingTxn, TurnResult};
 use crate::coordinator::{BackupStart, BackupToken, Batch, Cluster, Coordinator};
-use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, Sequence};
+use crate::replica::{DatabaseSet, Failure, Sequence};
 
 /// Clients wait while the nodes open their views, for this fraction of the request timeout at most.
 const OPEN_DIVISOR: u32 = 4;
@@ -56,9 +56,10 @@ impl From<Failure> for SnapshotError {
 impl From<LockError> for SnapshotError {
     fn from(error: LockError) -> Self {
         match error {
-            LockError::Failed(Failure::TimedOut(_)) | LockError::NeedsGlobalLog | LockError::TooLarge => {
-                later("the databases could not be locked in time")
-            }
+            LockError::Failed(Failure::TimedOut(_))
+            | LockError::Unknown(_)
+            | LockError::NeedsGlobalLog
+            | LockError::TooLarge => later("the databases could not be locked in time"),
             LockError::Failed(failure) => failure.into(),
         }
     }
@@ -77,7 +78,7 @@ impl Coordinator {
         let mut attempts = 0;
         loop {
             // The leader needs up to one timeout each to lock, to commit and to unlock.
-            let target = (GLOBAL_LOG, 4 * cluster.options().timeout);
+            let target = (self.global_log(), 4 * cluster.options().timeout);
             let taken = match self.ask_leader(cluster, target, &TxnRequest::Snapshot).await {
                 None => self.take_snapshot(cluster).await,
                 Some(Ok(taken)) => taken,
@@ -100,7 +101,7 @@ impl Coordinator {
     pub(super) async fn take_snapshot(&self, cluster: &Cluster) -> Result<BackupStart, SnapshotError> {
         self.snapshots.check_room()?;
         let (id, batch) = (self.replica.next_random(), Batch::default());
-        let mut txn = LockingTxn::new(self, GLOBAL_LOG, ConsistencyLevel::Quorum, []);
+        let mut txn = LockingTxn::new(self, self.global_log(), ConsistencyLevel::Quorum, []);
         txn.databases = all_databases();
         let mut attempt = async || {
             let turn = self.await_turn(&mut txn, &batch).await?;

@@ -26,8 +26,7 @@ impl Coordinator {
         is_quorum: bool,
         deadline: Instant,
     ) -> Result<Option<LockWaiter>, Failure> {
-        let partition = self.replica.partition_of_cell(cell);
-        let blockers = || self.replica.locks().blockers(partition, cell, is_quorum);
+        let blockers = || self.replica.locks().blockers(cell, is_quorum);
         let Some(locks) = blockers().and_then(|blockers| blockers.into_iter().next()) else { return Ok(None) };
         let waiter = LockWaiter::new(&locks);
         self.await_batch(&locks, deadline, || blockers().is_none()).await?;
@@ -52,12 +51,7 @@ impl Coordinator {
     /// The batches that have locked the engine key `cell`.
     #[inline]
     pub(in crate::coordinator) fn blockers(&self, cell: &[u8]) -> Option<Blockers> {
-        let locks = self.replica.locks();
-        if locks.holders() == 0 || Bug::ReadIgnoresLock.is_planted() {
-            None
-        } else {
-            locks.blockers(self.replica.partition_of_cell(cell), cell, true)
-        }
+        self.replica.locks().blockers(cell, true).filter(|_| !Bug::ReadIgnoresLock.is_planted())
     }
 
     /// Waits until all `blockers` have released their locks. Later batches do not matter: they see what is stored now.
@@ -116,10 +110,13 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Asks about the locks that have lasted for several calls. Call it every few hundred milliseconds.
+    /// Asks about the locks that have lasted for several calls, and tidies up the logs. Call it every few hundred milliseconds.
     pub fn resolve_old_locks(&self) {
         let Some(cluster) = self.cluster() else { return };
         self.replica.locks().age(OLD_LOCK_PERIODS).iter().for_each(|locks| self.resolve_locks(cluster, locks));
+        self.acknowledge_idle_logs(cluster);
+        cluster.clean_up_logs();
+        self.maintain_logs(cluster);
     }
 
     /// The number of transaction logs that hold locks on this node.

@@ -34,6 +34,7 @@ mod large;
 mod quorum_read;
 mod read_round;
 mod read_set;
+mod read_snapshot;
 mod receipt_recorder;
 mod relay;
 mod remote_writes;
@@ -42,7 +43,6 @@ mod segment;
 mod shared;
 #[cfg(test)]
 pub(super) mod tests;
-mod txn;
 mod txn_log;
 mod write_round;
 
@@ -72,6 +72,8 @@ use crate::replica::{
 };
 
 pub(super) use read_round::decode_digest;
+pub(super) use read_set::LeaderRead;
+pub use read_snapshot::{ReadSnapshot, ReadSnapshotError};
 pub(super) use relay::RelayedWrites;
 pub(super) use segment::add_majority_hint;
 pub use shared::SharedRounds;

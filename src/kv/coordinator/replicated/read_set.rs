@@ -1,10 +1,9 @@
-//! The read set of a transaction: the leader's majority read of all its keys.
+//! A leader's majority read of several keys, for the recovery of a transaction log.
 
 use std::sync::Arc;
 
 use annulus_base::types::Database;
 use annulus_model::causality::{Ballot, Context, Record, Time};
-use annulus_model::quorum::ConsistencyLevel;
 
 use crate::coordinator::cluster::Cluster;
 use crate::coordinator::large_transfer::TransferPermit;
@@ -13,24 +12,17 @@ use crate::coordinator::replicated::quorum_read::QuorumResult;
 use crate::coordinator::replicated::segment::OpPlan;
 use crate::coordinator::replicated::{SEGMENT_OPERATIONS, SegmentRun};
 use crate::coordinator::{Batch, Coordinator};
-use crate::peer::CallContext;
 use crate::replica::{Action, Failure, LeaderContext, MajorityRead, Params, Repropose};
 
-/// The keys of a transaction, each with the result of its majority read.
+/// The results of the majority reads, in the order of the keys.
 pub(super) struct ReadSet {
     pub(super) keys: Vec<ReadSetKey>,
-    pub(super) terms: CallContext,
-    pub(super) level: ConsistencyLevel,
-    /// Held until the transaction has run.
-    pub(super) update_guard: Option<Arc<()>>,
     /// Large collections fetched for a transaction log recovery. Their permits are held until they are stored.
     pub(super) collections: Vec<(OwnedKey, TransferPermit)>,
 }
 
-/// A key and the result of its majority read.
+/// The result of a key's majority read.
 pub(super) struct ReadSetKey {
-    pub(super) database: Database,
-    pub(super) key: Vec<u8>,
     pub(super) majority_context: Context,
     /// The ballot and the record that was read under it. If `None`, the local replica already has the record.
     pub(super) leader_read: Option<LeaderRead>,
@@ -102,17 +94,15 @@ impl Coordinator {
                 let Some(QuorumResult::Record(record, _)) = read.map(|read| read.result()).transpose()? else {
                     return Err(Failure::Unavailable("the replicas of the key are changing; try again".into()));
                 };
-                let (database, key) = keys[known.len()].clone();
                 let leadership = read.and_then(|read| read.leadership(Repropose::IfNeeded));
                 let leader_read = leadership.as_ref().and_then(LeaderRead::from_leadership);
                 let is_held = leader_read.as_ref().is_none_or(|leader_read| leader_read.is_in_sync);
                 let held = if is_held { record.view().context() } else { Context::new() };
-                known.push(ReadSetKey { database, key, majority_context: held, leader_read });
+                known.push(ReadSetKey { majority_context: held, leader_read });
             }
-            let (terms, update_guard) = (segment.terms, segment.update_guard.clone());
             batch.raise_position(reads.position());
             if known.len() == keys.len() {
-                return Ok(ReadSet { keys: known, terms, level: levels.write, update_guard, collections });
+                return Ok(ReadSet { keys: known, collections });
             }
         }
     }

@@ -168,6 +168,10 @@ impl Members for TestLinks {
         Box::pin(async { Err(Failure::Unavailable("nobody decides here".into())) })
     }
 
+    fn propose(&self, _: annulus_model::ring::TopologyChange) -> crate::coordinator::ExternalFuture {
+        self.flush(None, Time::ZERO)
+    }
+
     fn is_down(&self, _: NodeNumber) -> bool {
         false
     }

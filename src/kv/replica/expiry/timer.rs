@@ -160,7 +160,7 @@ impl Replica {
             let mut cells = SingleKeyCells { engine: &self.engine, fetched: &fetched };
             let applied = CellOp::new(self, &mut cells, cell, self.clock.now()).update(|ctx, _, _| {
                 // A transaction that has locked the key may have extended its TTL.
-                if self.locks.blockers(ctx.partition, cell, true).is_some() {
+                if self.locks.blockers(cell, true).is_some() {
                     return Err(Failure::Locked);
                 }
                 ctx.expire(entry, until_ms);

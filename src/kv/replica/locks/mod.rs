@@ -1,22 +1,22 @@
 //! Key locks: the keys that transactions have locked on this replica (`docs/architecture/transactions.md`).
 //!
-//! Locks belong to a batch of one transaction log. The log of a partition locks only keys of that partition, and
-//! [`GLOBAL_LOG`] locks any key, so a key can be locked by two logs at most.
+//! Locks belong to a batch of one transaction log. Any log may lock any key.
 //!
 //! Invariant: a key is granted to one log at a time. The global log queues behind a partition's log; a partition's log
-//! never waits for the global one, so there is no deadlock.
+//! never waits for another, so there is no deadlock.
 //! Invariant: locks are checked under the key's shard lock. A lock is added before the key is read for its transaction,
 //! and removed after the transaction's record is merged.
 
 mod store;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{Database, PartitionId};
 use annulus_model::causality::Ballot;
+use foldhash::fast::RandomState;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
@@ -27,8 +27,23 @@ use crate::planted::Bug;
 use crate::replica::Replica;
 use crate::replica::key::key_head;
 
-/// The transaction log for keys of several partitions, and for whole databases.
-pub const GLOBAL_LOG: PartitionId = PartitionId(0);
+/// The transaction log for keys of several partitions, and for whole databases. It is no partition: the voters store it.
+pub const GLOBAL_LOG: PartitionId = PartitionId(u16::MAX);
+/// The log that takes its place until all members have protocol level 2.
+pub const LEVEL_1_GLOBAL_LOG: PartitionId = PartitionId(0);
+
+/// The table keeps room for this many keys after a larger batch.
+const KEPT_CAPACITY: usize = 8192;
+
+/// Whether `log` may lock databases, and queues behind other logs.
+pub(crate) fn is_global_log(log: PartitionId) -> bool {
+    log == GLOBAL_LOG || log == LEVEL_1_GLOBAL_LOG
+}
+
+/// The position of `log` in a table of the global log and those of all partitions.
+pub(crate) fn log_index(log: PartitionId) -> usize {
+    usize::from(log.0.wrapping_add(1))
+}
 
 /// Orders the batches, or the messages, of one log's executors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -127,16 +142,10 @@ pub(crate) type Blockers = SmallVec<[Arc<BatchLocks>; 2]>;
 struct Held {
     locks: Arc<BatchLocks>,
     /// Engine keys.
-    cells: BTreeSet<Vec<u8>>,
+    cells: Vec<Arc<[u8]>>,
     databases: DatabaseSet,
     /// Whether all of this is in the WAL.
     is_stored: bool,
-}
-
-impl Held {
-    fn covers(&self, cell: &[u8]) -> bool {
-        self.databases.has_cell(cell) && !Bug::FlushLocksNothing.is_planted() || self.cells.contains(cell)
-    }
 }
 
 /// The result of [`KeyLocks::acquire`].
@@ -150,8 +159,26 @@ pub(crate) struct Acquired {
 #[derive(Default)]
 struct LockTable {
     held: BTreeMap<PartitionId, Held>,
+    /// The logs that have locked, or queue for, each engine key.
+    logs_by_cell: HashMap<Arc<[u8]>, Logs, RandomState>,
     /// The batches that this node's executors are running.
     executing: BTreeMap<PartitionId, Sequence>,
+}
+
+type Logs = SmallVec<[PartitionId; 4]>;
+
+impl LockTable {
+    /// The logs that have locked `cell` or its database.
+    fn logs_at(&self, cell: &[u8]) -> Logs {
+        let mut logs = self.logs_by_cell.get(cell).cloned().unwrap_or_default();
+        for log in [GLOBAL_LOG, LEVEL_1_GLOBAL_LOG] {
+            let has_database = self.held.get(&log).is_some_and(|held| held.databases.has_cell(cell));
+            if has_database && !logs.contains(&log) && !Bug::FlushLocksNothing.is_planted() {
+                logs.push(log);
+            }
+        }
+        logs
+    }
 }
 
 /// The locks of all transaction logs on this replica.
@@ -167,13 +194,13 @@ pub(crate) struct KeyLocks {
 
 impl KeyLocks {
     pub(super) fn new(partitions: u16) -> KeyLocks {
-        let applied = (0..partitions).map(|_| tokio::sync::Mutex::default()).collect();
+        let applied = (0..=partitions).map(|_| tokio::sync::Mutex::default()).collect();
         KeyLocks { holders: AtomicUsize::new(0), table: Mutex::default(), applied, old_answers_until_ms: 0.into() }
     }
 
     /// The last message of `log` that was applied, or `None` if there is no such log.
     pub(crate) fn applied(&self, log: PartitionId) -> Option<&tokio::sync::Mutex<Option<Sequence>>> {
-        self.applied.get(usize::from(log.0))
+        self.applied.get(log_index(log))
     }
 
     /// The number of logs that hold locks here.
@@ -182,21 +209,21 @@ impl KeyLocks {
         self.holders.load(Ordering::Acquire)
     }
 
-    /// The batches that have locked the engine key `cell` of `partition`.
+    /// The batches that have locked the engine key `cell`.
     ///
     /// Unless `is_quorum`, only this node's own batches count. *Breaks otherwise:* this node coordinates a write that its
     /// executor has not read, and the executor's later dot covers that write on all replicas.
     #[inline]
-    pub(crate) fn blockers(&self, partition: PartitionId, cell: &[u8], is_quorum: bool) -> Option<Blockers> {
-        if self.holders() == 0 { None } else { self.find_blockers(partition, cell, is_quorum) }
+    pub(crate) fn blockers(&self, cell: &[u8], is_quorum: bool) -> Option<Blockers> {
+        if self.holders() == 0 { None } else { self.find_blockers(cell, is_quorum) }
     }
 
     #[cold]
-    fn find_blockers(&self, partition: PartitionId, cell: &[u8], is_quorum: bool) -> Option<Blockers> {
+    fn find_blockers(&self, cell: &[u8], is_quorum: bool) -> Option<Blockers> {
         let table = self.table.lock();
         let is_own = |held: &Held| table.executing.get(&held.locks.log) == Some(&held.locks.batch);
-        let held = logs_of(partition).filter_map(|log| table.held.get(&log));
-        let blocking = held.filter(|held| held.covers(cell) && (is_quorum || is_own(held)));
+        let held = table.logs_at(cell).into_iter().filter_map(|log| table.held.get(&log));
+        let blocking = held.filter(|held| is_quorum || is_own(held));
         Some(blocking.map(|held| Arc::clone(&held.locks)).collect::<Blockers>()).filter(|all| !all.is_empty())
     }
 
@@ -210,15 +237,19 @@ impl KeyLocks {
 
     /// Whether `log` has locked `cell`.
     pub(crate) fn is_locked_by(&self, log: PartitionId, cell: &[u8]) -> bool {
-        self.table.lock().held.get(&log).is_some_and(|held| held.covers(cell))
+        self.table.lock().logs_at(cell).contains(&log)
+    }
+
+    /// Whether `log` has locked whole databases.
+    pub(crate) fn has_databases(&self, log: PartitionId) -> bool {
+        self.table.lock().held.get(&log).is_some_and(|held| !held.databases.is_empty())
     }
 
     /// Whether `batch` of the global log has locked `databases`, and no other log has locked anything.
     pub(crate) fn is_sole_holder(&self, batch: Sequence, databases: DatabaseSet) -> bool {
         let table = self.table.lock();
-        let global = table.held.get(&GLOBAL_LOG);
         table.held.len() == 1
-            && global.is_some_and(|held| held.locks.batch == batch && held.databases.includes(databases))
+            && table.held.values().all(|held| held.locks.batch == batch && held.databases.includes(databases))
     }
 
     /// Counts one more period for all locks, and returns those that have lasted `periods` or more.
@@ -245,6 +276,13 @@ impl KeyLocks {
         let mut table = self.table.lock();
         table.held.get(&log).filter(|held| Some(held.locks.batch) != keep)?;
         let held = table.held.remove(&log)?;
+        for cell in held.cells {
+            if let Some(mut logs) = table.logs_by_cell.remove(&cell).filter(|logs| logs.len() > 1) {
+                logs.retain(|other| *other != log);
+                table.logs_by_cell.insert(cell, logs);
+            }
+        }
+        table.logs_by_cell.shrink_to(KEPT_CAPACITY);
         self.holders.store(table.held.len(), Ordering::Release);
         drop(table);
         held.locks.released.cancel();
@@ -252,24 +290,29 @@ impl KeyLocks {
     }
 
     /// Adds locks for `batch`. Those of the log's earlier batches must have been released.
-    pub(crate) fn acquire<'a>(
+    pub(crate) fn acquire(
         &self,
-        (log, batch): (PartitionId, Sequence),
-        cells: impl Iterator<Item = (PartitionId, &'a [u8])>,
+        log: PartitionId,
+        batch: Sequence,
+        cells: impl Iterator<Item = Arc<[u8]>>,
         databases: DatabaseSet,
     ) -> Acquired {
-        let mut table = self.table.lock();
-        let new = || Held { locks: BatchLocks::new(log, batch), cells: BTreeSet::new(), databases, is_stored: false };
+        let table = &mut *self.table.lock();
+        let new = || Held { locks: BatchLocks::new(log, batch), cells: Vec::new(), databases, is_stored: false };
         let mut own = table.held.remove(&log).unwrap_or_else(new);
         own.is_stored &= own.databases.includes(databases);
-        let mut grant = |(partition, cell): (PartitionId, &[u8])| {
-            let is_free = logs_of(partition).filter_map(|other| table.held.get(&other)).all(|held| !held.covers(cell));
+        let taken = table.held.values().fold(DatabaseSet::default(), |taken, held| taken.union(held.databases));
+        let mut grant = |cell: Arc<[u8]>| {
+            let logs = table.logs_by_cell.get(&cell).map_or(&[][..], Logs::as_slice);
+            let is_free = logs.iter().all(|other| *other == log)
+                && (!taken.has_cell(&cell) || Bug::FlushLocksNothing.is_planted());
             let is_free = is_free || Bug::LockGrantedTwice.is_planted();
-            if own.cells.contains(cell) {
-                return is_free || log != GLOBAL_LOG;
+            if logs.contains(&log) {
+                return is_free || !is_global_log(log);
             }
-            if is_free || log == GLOBAL_LOG {
-                own.cells.insert(cell.to_vec());
+            if is_free || is_global_log(log) {
+                table.logs_by_cell.entry(Arc::clone(&cell)).or_default().push(log);
+                own.cells.push(cell);
                 own.is_stored = false;
             }
             is_free
@@ -278,18 +321,14 @@ impl KeyLocks {
         own.databases = own.databases.union(databases);
         own.locks.has_databases.store(!own.databases.is_empty(), Ordering::Release);
         let mut others = table.held.values().flat_map(|held| &held.cells);
-        let databases = !databases.is_empty() && !others.any(|cell| databases.has_cell(cell));
+        let databases =
+            !databases.is_empty() && taken.0 & databases.0 == 0 && !others.any(|cell| databases.has_cell(cell));
         if !own.cells.is_empty() || !own.databases.is_empty() {
             table.held.insert(log, own);
         }
         self.holders.store(table.held.len(), Ordering::Release);
         Acquired { cells, databases }
     }
-}
-
-/// The logs that may lock keys of `partition`.
-fn logs_of(partition: PartitionId) -> impl Iterator<Item = PartitionId> {
-    std::iter::once(GLOBAL_LOG).chain(Some(partition).filter(|log| *log != GLOBAL_LOG))
 }
 
 impl Replica {
@@ -307,12 +346,10 @@ impl Replica {
         if self.locks.holders() == 0 {
             return Blockers::new();
         }
-        let (table, range) = (self.locks.table.lock(), self.partition_range(partition));
         let has_keys = |held: &&Held| {
-            !held.databases.is_empty() || held.cells.range(range.from.clone()..range.to.clone()).next().is_some()
+            !held.databases.is_empty() || held.cells.iter().any(|cell| self.partition_of_cell(cell) == partition)
         };
-        let held = logs_of(partition).filter_map(|log| table.held.get(&log));
-        held.filter(has_keys).map(|held| Arc::clone(&held.locks)).collect()
+        self.locks.table.lock().held.values().filter(has_keys).map(|held| Arc::clone(&held.locks)).collect()
     }
 
     /// Whether an executor may still count a lock that this node granted before it lost data. A sync that is to end its
@@ -338,7 +375,7 @@ mod tests {
     }
 
     fn acquire(locks: &KeyLocks, log: PartitionId, cell: &[u8]) -> bool {
-        locks.acquire((log, batch(1)), [(OWN, cell)].into_iter(), DatabaseSet(0)).cells == [true]
+        locks.acquire(log, batch(1), [cell.into()].into_iter(), DatabaseSet(0)).cells == [true]
     }
 
     #[test]
@@ -346,7 +383,7 @@ mod tests {
         let (locks, cell) = (KeyLocks::new(4), Replica::cell(Database(0), b"k"));
         assert!(acquire(&locks, OWN, &cell) && !acquire(&locks, GLOBAL_LOG, &cell));
         assert!(acquire(&locks, OWN, &cell), "asking again keeps a lock");
-        assert_eq!(locks.blockers(OWN, &cell, true).map(|all| all.len()), Some(2));
+        assert_eq!(locks.blockers(&cell, true).map(|all| all.len()), Some(2));
         assert!(locks.release(OWN, Some(batch(1))).is_none() && locks.release(OWN, None).is_some());
         assert!(!acquire(&locks, OWN, &cell) && acquire(&locks, GLOBAL_LOG, &cell));
         locks.release(GLOBAL_LOG, Some(batch(2)));
@@ -354,21 +391,29 @@ mod tests {
     }
 
     #[test]
+    fn the_logs_of_two_partitions_do_not_share_a_key() {
+        let (locks, cell) = (KeyLocks::new(4), Replica::cell(Database(0), b"k"));
+        assert!(acquire(&locks, OWN, &cell) && !acquire(&locks, PartitionId(2), &cell));
+        locks.release(OWN, None);
+        assert!(locks.blockers(&cell, true).is_none() && acquire(&locks, PartitionId(2), &cell));
+    }
+
+    #[test]
     fn a_database_lock_conflicts_with_the_locks_of_its_keys() {
         let (locks, cell) = (KeyLocks::new(4), Replica::cell(Database(5), b"k"));
-        let lock = |database| locks.acquire((GLOBAL_LOG, batch(1)), [].into_iter(), DatabaseSet::of([database]));
+        let lock = |database| locks.acquire(GLOBAL_LOG, batch(1), [].into_iter(), DatabaseSet::of([database]));
         assert!(acquire(&locks, OWN, &cell) && lock(Database(4)).databases && !lock(Database(5)).databases);
         locks.release(OWN, None);
         assert!(lock(Database(5)).databases && !acquire(&locks, OWN, &cell));
-        assert!(locks.blockers(OWN, &Replica::cell(Database(6), b"k"), true).is_none());
+        assert!(locks.blockers(&Replica::cell(Database(6), b"k"), true).is_none());
     }
 
     #[test]
     fn below_a_quorum_only_the_own_executor_blocks() {
         let (locks, cell) = (KeyLocks::new(4), Replica::cell(Database(0), b"k"));
         acquire(&locks, OWN, &cell);
-        assert!(locks.blockers(OWN, &cell, false).is_none());
+        assert!(locks.blockers(&cell, false).is_none());
         locks.set_executing(OWN, Some(batch(1)));
-        assert!(locks.blockers(OWN, &cell, false).is_some());
+        assert!(locks.blockers(&cell, false).is_some());
     }
 }

@@ -9,6 +9,7 @@
 //!         | to the end: engine keys, each prefixed
 //! ```
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use annulus_model::causality::Ballot;
 use annulus_model::collection::chunks::CHUNK_TAG;
 use annulus_storage::{Fetched, ScanLimit, ScanRange, Update, Verdict};
 
-use crate::replica::locks::{DatabaseSet, GLOBAL_LOG, Sequence};
+use crate::replica::locks::{BatchLocks, DatabaseSet, GLOBAL_LOG, Held, Sequence};
 use crate::replica::{Failure, Replica};
 
 const PREFIX: [u8; 2] = [CHUNK_TAG, 1];
@@ -68,7 +69,7 @@ impl Replica {
     ) -> Result<Update, Failure> {
         let (key, mut value) = (Replica::lock_cell(log), PREFIX.to_vec());
         if let Some(held) = self.locks.table.lock().held.get(&log) {
-            let (batch, cells) = (held.locks.batch.number, held.cells.iter().map(Vec::as_slice).collect());
+            let (batch, cells) = (held.locks.batch.number, held.cells.iter().map(|cell| &**cell).collect());
             StoredLocks { message, batch, databases: held.databases, cells }.encode(&mut value);
         }
         let update = self.engine.update(&key, Fetched::find(fetched, &key), &mut |_, draft| {
@@ -88,27 +89,35 @@ impl Replica {
     /// Fails if they cannot be read.
     pub(crate) fn load_locks(&self, timeout: Duration) -> Result<(), Failure> {
         self.locks.old_answers_until_ms.store((self.clock.monotonic() + timeout).as_millis() as u64, Ordering::Relaxed);
-        let mut range = ScanRange { from: Replica::lock_cell(GLOBAL_LOG), to: (SLOTS + 1).to_be_bytes().to_vec() };
+        let mut range = ScanRange {
+            from: Replica::lock_cell(PartitionId(0)),
+            to: [&Replica::lock_cell(GLOBAL_LOG)[..], &[0]].concat(),
+        };
         let (limit, mut found) = (ScanLimit { entries: 1024, bytes: 1 << 20 }, Vec::new());
         while let Some(next) = self.engine.scan(&range, limit, &mut |key, value| {
             found.extend((value != PREFIX).then(|| (key.to_vec(), value.to_vec())));
         })? {
             range.from = next;
         }
-        // The global log comes last, because it queues behind the others.
-        for (key, value) in found.iter().rev() {
+        for (key, value) in &found {
             let restored = self.restore_locks(key, value);
             restored.ok_or_else(|| Failure::Storage("the locks of a transaction cannot be decoded".into()))?;
         }
         Ok(())
     }
 
+    /// Restores locks even if they conflict: a log may have released a key, and another locked it, before the release was stored.
     fn restore_locks(&self, key: &[u8], value: &[u8]) -> Option<()> {
         let log = PartitionId(u16::from_be_bytes(*key.last_chunk()?));
         let StoredLocks { message, batch, databases, cells } = StoredLocks::decode(value.strip_prefix(&PREFIX)?)?;
         *self.locks.applied(log)?.try_lock().ok()? = Some(message);
-        let cells = cells.into_iter().map(|cell| (self.partition_of_cell(cell), cell));
-        self.locks.acquire((log, Sequence { number: batch, ..message }), cells, databases);
+        let locks = BatchLocks::new(log, Sequence { number: batch, ..message });
+        locks.has_databases.store(!databases.is_empty(), Ordering::Release);
+        let cells: Vec<Arc<[u8]>> = cells.into_iter().map(Arc::from).collect();
+        let mut table = self.locks.table.lock();
+        cells.iter().for_each(|cell| table.logs_by_cell.entry(Arc::clone(cell)).or_default().push(log));
+        table.held.insert(log, Held { locks, cells, databases, is_stored: false });
+        self.locks.holders.store(table.held.len(), Ordering::Release);
         Some(())
     }
 }

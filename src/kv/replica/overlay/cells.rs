@@ -100,7 +100,7 @@ impl Overlay {
             }
         }
         let request = |(cell, chunks): (Vec<u8>, _)| {
-            let key = self.keys.get(&cell)?;
+            let key = self.keys.get(&cell[..])?;
             let header = large_versions_hash(&RecordView::decode(&key.record).ok()?)?;
             Some((key.source, ChunkRequest { cell, header, chunks }))
         };
@@ -155,7 +155,7 @@ impl OverlayCells<'_> {
     /// A chunk as its replica stores it, or `None` if it has to be fetched.
     fn stored_chunk(&mut self, chunk: &[u8]) -> Option<Vec<u8>> {
         let (cell, chunk_set) = parse_chunk_key(chunk)?;
-        let Some(key) = self.overlay.keys.get(&cell) else { return self.replica.read_warm(chunk) };
+        let Some(key) = self.overlay.keys.get(&cell[..]) else { return self.replica.read_warm(chunk) };
         let record = RecordView::decode(&key.record).unwrap_or_default();
         let mut sets = record.versions().filter(is_large).map(|large| chunk_set_id(large.kind, large.payload));
         if !sets.any(|stored| stored.is_ok_and(|stored| stored == chunk_set)) {

@@ -88,8 +88,9 @@ impl Overlay {
 
     /// The engine keys of `database` that the overlay has.
     fn own_cells(&self, database: Database) -> BTreeSet<Vec<u8>> {
-        let cells = self.keys.keys().chain(self.speculative.cells.keys()).chain(self.attempt.layer.cells.keys());
-        cells.filter(|cell| cell.get(2) == Some(&database.0)).cloned().collect()
+        let layers = self.speculative.cells.keys().chain(self.attempt.layer.cells.keys()).map(Vec::as_slice);
+        let cells = self.keys.keys().map(|cell| &**cell).chain(layers);
+        cells.filter(|cell| cell.get(2) == Some(&database.0)).map(<[u8]>::to_vec).collect()
     }
 
     /// Whether the key at `cell` has a value, or `None` if the overlay does not have the key.
@@ -129,7 +130,7 @@ impl Overlay {
             end = last.map_or(listing.cursors.end, |last| cursor_of(last) + 1);
             cells.extend(listing.cells.range(start.clone()..).take_while(|cell| cursor_of(cell) < end).cloned());
             for cell in listing.disputed.intersection(&cells) {
-                self.attempt.is_speculative |= !self.keys.contains_key(cell);
+                self.attempt.is_speculative |= !self.keys.contains_key(&cell[..]);
                 self.attempt.cells.insert(cell.clone());
             }
         }
@@ -142,7 +143,10 @@ impl Overlay {
         let layers = [&self.speculative.cells, &self.attempt.layer.cells];
         let own =
             layers.into_iter().flat_map(|cells| cells.range(start.clone()..end_slot.clone()).map(|(cell, _)| cell));
-        let own = own.chain(self.keys.range(start.clone()..end_slot.clone()).map(|(cell, _)| cell));
+        if self.sorted_keys.len() < self.keys.len() {
+            self.sorted_keys = self.keys.keys().map(|cell| cell.to_vec()).collect();
+        }
+        let own = own.chain(self.sorted_keys.range(start.clone()..end_slot.clone()));
         cells.extend(own.filter(in_page).filter(matches).cloned());
         cells.retain(|cell| self.exists(cell, at_ms).unwrap_or(true));
         if let PageLimit::All(limit) = limit
@@ -189,7 +193,7 @@ impl Overlay {
         }
         let is_counted = |record: &[u8]| RecordView::decode(record).is_ok_and(|record| record.winner(at_ms).is_some());
         for cell in self.own_cells(database) {
-            let was_counted = !is_flushed && self.keys.get(&cell).is_some_and(|key| is_counted(&key.record));
+            let was_counted = !is_flushed && self.keys.get(&cell[..]).is_some_and(|key| is_counted(&key.record));
             count += u64::from(self.record(&cell).is_some_and(|record| is_counted(&record)));
             count = count.saturating_sub(u64::from(was_counted));
         }
@@ -210,7 +214,7 @@ impl Overlay {
             });
             return None;
         };
-        self.attempt.is_speculative |= listing.disputed.iter().any(|cell| !self.keys.contains_key(cell));
+        self.attempt.is_speculative |= listing.disputed.iter().any(|cell| !self.keys.contains_key(&cell[..]));
         self.attempt.cells.extend(listing.disputed.iter().cloned());
         let own = self.own_cells(database);
         let others = listing.cells.len() - own.intersection(&listing.cells).count();

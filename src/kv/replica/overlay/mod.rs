@@ -21,11 +21,12 @@ mod listing;
 pub(crate) use cells::{ChunkRequest, large_versions_hash};
 pub(crate) use listing::{KeyListing, MissingListing};
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use annulus_base::types::{Database, NodeNumber};
 use annulus_model::causality::{Ballot, RecordView, Time};
+use foldhash::fast::RandomState;
 use smallvec::SmallVec;
 
 use crate::planted::Bug;
@@ -89,6 +90,7 @@ pub(crate) struct Attempt {
     pub cells: BTreeSet<Vec<u8>>,
     /// The databases that it has used as a whole.
     pub databases: DatabaseSet,
+    has_flushed: bool,
     /// Whether it has flushed a database after reading from it.
     pub flushes_after_read: bool,
     /// Whether it has used a guess.
@@ -117,6 +119,11 @@ impl Attempt {
                 || self.cells.iter().any(|cell| key_head(cell).is_some_and(|head| head.1 == database)))
     }
 
+    /// Whether it has changed a key or flushed a database.
+    pub(crate) fn has_written(&self) -> bool {
+        self.has_flushed || !self.written.is_empty()
+    }
+
     /// The engine keys of the keys that it has written.
     pub(crate) fn written(&self) -> impl Iterator<Item = &[u8]> {
         self.written.keys().map(Vec::as_slice)
@@ -143,7 +150,9 @@ pub(crate) struct Overlay {
     pub(crate) coverage: ReadCoverage,
     /// The time up to which the replicas' fences may reject records.
     closed_until: Time,
-    keys: BTreeMap<Vec<u8>, LockedKey>,
+    keys: HashMap<Arc<[u8]>, LockedKey, RandomState>,
+    /// The same keys, as of the last listing.
+    sorted_keys: BTreeSet<Vec<u8>>,
     databases: DatabaseSet,
     batch: Layer,
     speculative: Layer,
@@ -152,7 +161,7 @@ pub(crate) struct Overlay {
     chunk_reads: BTreeMap<Vec<u8>, usize>,
     listings: Vec<KeyListing>,
     counts: BTreeMap<Database, u64>,
-    /// The keys that finished transactions have used.
+    /// The keys that finished transactions have only read.
     used: BTreeSet<Vec<u8>>,
     /// The records of the finished transactions, in the replication encoding.
     records: TxnRecords,
@@ -178,6 +187,7 @@ impl Overlay {
             coverage: ReadCoverage::Majority,
             closed_until: Time::ZERO,
             keys,
+            sorted_keys: BTreeSet::new(),
             databases,
             batch,
             speculative,
@@ -193,7 +203,7 @@ impl Overlay {
     }
 
     /// Adds a key that is now locked.
-    pub(crate) fn add_key(&mut self, cell: Vec<u8>, key: LockedKey) {
+    pub(crate) fn add_key(&mut self, cell: Arc<[u8]>, key: LockedKey) {
         self.batch.bytes += key.record.len();
         self.keys.insert(cell, key);
     }
@@ -334,6 +344,7 @@ impl Replica {
         overlay.use_databases(DatabaseSet::of(databases.iter().copied()));
         let time = self.clock.hlc_now().max(self.clock.hlc().last()).successor().max(at_least);
         self.clock.hlc().raise_floor(time);
+        overlay.attempt.has_flushed = true;
         overlay.attempt.layer.flushes.extend(databases.iter().map(|database| (*database, time)));
     }
 
@@ -357,7 +368,7 @@ impl Replica {
         let mut attempt = Attempt { written, ..std::mem::take(&mut overlay.attempt) };
         overlay.batch.absorb(std::mem::take(&mut attempt.layer));
         for cell in &attempt.cells {
-            if !overlay.used.contains(cell) {
+            if !attempt.written.contains_key(cell) && !overlay.used.contains(cell) {
                 overlay.used.insert(cell.clone());
             }
         }
@@ -412,7 +423,7 @@ impl Replica {
             key.is_in_sync && !greatest.is_some_and(|version| has_unconfirmed_expiry(&version, now.own_ms(), GRACE_MS))
         };
         for cell in std::mem::take(&mut overlay.used) {
-            if !overlay.records.get(&cell).is_empty() || overlay.keys.get(&cell).is_none_or(is_settled) {
+            if !overlay.records.get(&cell).is_empty() || overlay.keys.get(&cell[..]).is_none_or(is_settled) {
                 continue;
             }
             let leader = LeaderContext { repropose: Repropose::ForTxnLog, ..self.use_key(overlay, &cell) };

@@ -39,7 +39,7 @@ impl Replica {
         }
         self.merge_quorum_locked(locked, cell, LeaderContext { repropose: Repropose::ForTxnLog, ..leader })?;
         let mut record = Vec::new();
-        self.encode_locked(locked, cell, &|_| false, &mut record)?;
+        self.encode_locked(locked, cell, &mut record)?;
         Ok(record)
     }
 

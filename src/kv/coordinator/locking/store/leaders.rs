@@ -77,6 +77,7 @@ fn may_lead_global(cluster: &Cluster) -> bool {
     let is_intact =
         |node: &NodeNumber| cluster.is_responsive(*node) && !cluster.quarantine().suspects.contains_key(node);
     cluster.is_ready()
+        && !cluster.avoids_own_disk_among(&candidates)
         && candidates.contains(&cluster.me())
         && (cluster.counts_in_quorum() || !candidates.iter().any(is_intact))
 }

@@ -238,7 +238,9 @@ impl TxnLogWriter<'_> {
                     staged => return Ok((staged?, locked.commit()?)),
                 }
             };
-            self.coordinator.fetch_more(&mut fetched, missing).await?;
+            let earlier = fetched.iter().map(|fetched| fetched.key().to_vec());
+            let cells: std::collections::BTreeSet<_> = earlier.chain(missing).collect();
+            fetched = self.coordinator.fetch_some(cells.into_iter().collect()).await?;
         }
         Err(Failure::Retry(Retry::Fetch))
     }

@@ -1,0 +1,91 @@
+//! Chooses the log for a transaction. Any log may lock any key, so the choice affects only speed and availability.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use annulus_base::types::{Database, Epoch, PartitionId};
+use annulus_model::ring::{PartitionPlacement, PreferenceList, Topology};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::coordinator::Coordinator;
+use crate::coordinator::locking::delivery::Nodes;
+use crate::replica::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG};
+
+/// How long a partition's transactions go straight to the global log after one of them has needed it.
+const GLOBAL_PERIOD: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct LogChoice(Mutex<Choices>);
+
+#[derive(Default)]
+struct Choices {
+    /// The topology that `logs` was derived from.
+    epoch: Option<Epoch>,
+    /// The log of each partition.
+    logs: Vec<PartitionId>,
+    global_until: BTreeMap<PartitionId, Instant>,
+}
+
+/// For each partition, the first one with the same leader and replicas. Their transactions can share batches, and are no less
+/// available for it.
+fn shared_logs(topology: &Topology) -> Vec<PartitionId> {
+    let sorted = |list: &PreferenceList| {
+        let mut nodes: Nodes = list.iter().map(|replica| replica.node).collect();
+        nodes.sort_unstable();
+        nodes
+    };
+    let mut first = BTreeMap::new();
+    let log = |(partition, placement): (PartitionId, &PartitionPlacement)| {
+        // Replicas queue that log behind other logs' locks, so no other partition shares it.
+        let is_apart = partition == LEVEL_1_GLOBAL_LOG;
+        let group =
+            (is_apart, placement.nodes().next(), sorted(&placement.replicas), placement.next.as_ref().map(sorted));
+        *first.entry(group).or_insert(partition)
+    };
+    (0..).map(PartitionId).zip(topology.partitions()).map(log).collect()
+}
+
+impl Coordinator {
+    /// The log for keys of several partitions, and for whole databases.
+    #[must_use]
+    pub fn global_log(&self) -> PartitionId {
+        let has_latest_level = self.cluster().is_some_and(|cluster| cluster.members().has_latest_level());
+        if has_latest_level { GLOBAL_LOG } else { LEVEL_1_GLOBAL_LOG }
+    }
+
+    /// The log for a transaction on `keys`, or `None` if there are none.
+    #[must_use]
+    pub fn log_for(&self, keys: &[(Database, &[u8])]) -> Option<PartitionId> {
+        let mut partitions = keys.iter().map(|(database, key)| self.replica.partition_of(*database, key));
+        let partition = partitions.next()?;
+        if partitions.any(|other| other != partition) {
+            return Some(self.global_log());
+        }
+        let Some(cluster) = self.cluster().filter(|it| it.members().has_latest_level()) else { return Some(partition) };
+        let view = cluster.view();
+        let mut choices = cluster.executors().choice.0.lock();
+        if choices.global_until.get(&partition).is_some_and(|until| Instant::now() < *until) {
+            return Some(GLOBAL_LOG);
+        }
+        if choices.epoch < Some(view.topology.epoch()) {
+            choices.epoch = Some(view.topology.epoch());
+            choices.logs = shared_logs(&view.topology);
+        }
+        choices.logs.get(usize::from(partition.0)).copied()
+    }
+
+    /// Records that a transaction on `keys` has had to move to the global log. The next ones probably would too.
+    pub fn prefer_global_log(&self, keys: &[(Database, &[u8])]) {
+        if let Some((cluster, (database, key))) = self.cluster().zip(keys.first()) {
+            let partition = self.replica.partition_of(*database, key);
+            cluster.executors().choice.0.lock().global_until.insert(partition, Instant::now() + GLOBAL_PERIOD);
+        }
+    }
+
+    /// Whether this node is the first leader candidate of `log`.
+    #[must_use]
+    pub fn is_log_leader(&self, log: PartitionId) -> bool {
+        self.cluster().is_some_and(|cluster| self.log_leaders(log).first() == Some(&cluster.me()))
+    }
+}

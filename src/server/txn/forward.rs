@@ -1,0 +1,229 @@
+//! Both sides of a forwarded transaction: the origin, which is its client's node, and the leader of its log.
+//!
+//! Invariant: after a lost answer, the origin sends a transaction again only once the log has fenced the earlier attempt.
+
+use std::collections::BTreeSet;
+use std::slice;
+
+use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_kv::coordinator::{AttemptOutcome, ForwardedAttempt, ForwardedReply};
+use annulus_kv::replica::Failure;
+use annulus_kv::wire::CommandVerdict;
+use annulus_resp::split_replies;
+
+use crate::command::{CommandError, CommandFlags, OwnedArgs, resolve};
+use crate::server::buffer_pool::ForwardRoute;
+use crate::server::connection::Reactor;
+use crate::server::forward::{Step, follow_leader};
+use crate::server::pipeline::command::{ExecContext, ParsedCommand};
+use crate::server::scripts::{NO_SCRIPT, ScriptRuntime};
+use crate::server::txn::encode::{Destination, TxnHeader, decode_exec, encode_exec};
+use crate::server::txn::exec::queued_commands;
+use crate::server::txn::keys::txn_keys;
+use crate::server::txn::policy::COMMAND_TOO_LARGE;
+use crate::server::txn::route::{ClusterTxn, TxnKind};
+use crate::server::txn::runner::TxnOutcome;
+use crate::server::txn::script::{for_forwarding, inline_sources, is_cached};
+
+/// At a weak level, an executor of the previous release does not say why it could not lock the keys.
+const NOT_LOCKED: CommandError = CommandError::text(
+    "UNAVAILABLE no majority of the replicas is reachable, or the keys are too large to process atomically; the command was not executed",
+);
+
+/// The reply to each command of a forwarded transaction if one of them is of a later release.
+const UNKNOWN_TO_LEADER: &str =
+    "ERR the node that has to run this transaction does not know one of its commands; upgrade all nodes";
+
+impl Reactor {
+    /// Makes one attempt on the leader of `log`, which `key` identifies. Returns `None` if the attempt was lost, with no effect.
+    pub(super) async fn forward_txn(
+        &self,
+        exec: &mut ExecContext<'_>,
+        txn: ClusterTxn<'_>,
+        log: PartitionId,
+        route: &ForwardRoute,
+        key: Option<&[u8]>,
+    ) -> Option<TxnOutcome> {
+        let coordinator = &self.services.coordinator;
+        let receipt = exec.batch.receipt().cloned();
+        // The leader usually has the scripts too, and those of job queues have tens of kilobytes.
+        let mut scripts = txn.commands.iter().filter(|command| command.is_script() && !command.is_function());
+        let mut omits_sources = scripts.all(|command| is_cached(command, &self.services.scripts) == Some(true));
+        let (attempt, mut replied) = loop {
+            let attempt = coordinator.begin_attempt(log);
+            let numbered = attempt.as_ref().map(ForwardedAttempt::header);
+            omits_sources &= attempt.is_some() || txn.kind == TxnKind::Command;
+            let destination = Destination::new(numbered.as_deref(), log);
+            let encoded = self.encode_txn(txn, TxnHeader { kind: txn.kind, omits_sources, destination }, key);
+            match self.forward_one(route, exec.session, encoded.args(), receipt.as_deref()).await {
+                Ok(reply) if omits_sources && reply.verdict == CommandVerdict::UnknownScript => omits_sources = false,
+                replied => break (attempt, replied),
+            }
+        };
+        let is_lost = replied.as_ref().map_or_else(may_have_run, |reply| reply.verdict == CommandVerdict::Unknown);
+        if let Some(attempt) = attempt.filter(|_| is_lost) {
+            match Box::pin(coordinator.look_up(&attempt, txn.levels.write)).await {
+                AttemptOutcome::Committed { reply, executor } => replied = Ok(committed(reply, executor)),
+                AttemptOutcome::Unconfirmed(failure) => replied = Err(failure),
+                AttemptOutcome::NotExecuted => return None,
+                AttemptOutcome::Unknown => {}
+            }
+        }
+        Some(match replied {
+            Ok(reply) => exec.accept_replies(txn, reply),
+            Err(Failure::NotFirst) => TxnOutcome::NotLeader,
+            Err(failure) if may_have_run(&failure) => {
+                exec.record_unanswered(txn);
+                exec.fail_all(txn.commands, &CommandError::from(&failure));
+                TxnOutcome::Unknown
+            }
+            Err(failure) => txn.fail(exec, &CommandError::from(&failure)),
+        })
+    }
+
+    /// Unless the sources are omitted, the first call of each script carries its source. A call whose source is unknown or invalid is
+    /// sent as it is, and the leader reports the error.
+    fn encode_txn<'a>(&self, txn: ClusterTxn<'a>, header: TxnHeader<'_>, key: Option<&[u8]>) -> OwnedArgs {
+        let mut sent = BTreeSet::new();
+        let eval = |command: &ParsedCommand<'a>| {
+            let is_first_call = command.is_script() && !command.is_function() && sent.insert(command.args.get(1));
+            if is_first_call { for_forwarding(command, &self.services).ok() } else { None }
+        };
+        let evals: Vec<_> = if header.omits_sources { Vec::new() } else { txn.commands.iter().map(eval).collect() };
+        let commands = txn.commands.iter().enumerate().map(|(index, command)| match evals.get(index) {
+            Some(Some(eval)) => eval.args(),
+            _ => command.args,
+        });
+        encode_exec(commands, txn.watched, header, key)
+    }
+}
+
+fn may_have_run(failure: &Failure) -> bool {
+    !matches!(failure, Failure::NotFirst | Failure::Unavailable(_))
+}
+
+fn committed(bytes: Vec<u8>, node: NodeNumber) -> ForwardedReply {
+    ForwardedReply { verdict: CommandVerdict::Done, bytes, node }
+}
+
+impl ExecContext<'_> {
+    /// Takes over the leader's answer to [`ExecContext::run_forwarded_txn`].
+    fn accept_replies(&mut self, txn: ClusterTxn<'_>, mut reply: ForwardedReply) -> TxnOutcome {
+        self.detach_written_keys(&mut reply);
+        let outcome = match reply.verdict {
+            CommandVerdict::Changed => return TxnOutcome::WatchChanged,
+            CommandVerdict::NeedsGlobalLog => return TxnOutcome::Elsewhere(self.services.coordinator.global_log()),
+            CommandVerdict::NotLeader => return TxnOutcome::NotLeader,
+            CommandVerdict::UnknownScript => return txn.fail(self, &NO_SCRIPT),
+            CommandVerdict::Sequential if txn.levels.write.has_query() => return txn.fail(self, &COMMAND_TOO_LARGE),
+            CommandVerdict::Sequential => return txn.fail(self, &NOT_LOCKED),
+            CommandVerdict::Done | CommandVerdict::Nothing => TxnOutcome::Done,
+            CommandVerdict::Failed | CommandVerdict::Busy | CommandVerdict::WrongType => TxnOutcome::Failed,
+            CommandVerdict::Killed => TxnOutcome::Killed,
+            CommandVerdict::Unknown => TxnOutcome::Unknown,
+        };
+        let was_counted = self.is_counted;
+        self.is_counted &= outcome != TxnOutcome::Failed || !txn.may_be_split();
+        txn.commands
+            .iter()
+            .zip(split_replies(&reply.bytes))
+            .for_each(|(command, bytes)| self.append_reply(command, bytes));
+        self.is_counted = was_counted;
+        if txn.commands.iter().any(|command| !command.resolved.command.flags.has(CommandFlags::READONLY)) {
+            self.session.record_write(txn.levels.write);
+            self.session.record_executor(reply.node);
+        }
+        outcome
+    }
+
+    pub(super) fn append_reply(&mut self, command: &ParsedCommand<'_>, reply: &[u8]) {
+        let before = self.output.len();
+        self.output.extend_from_slice(reply);
+        self.end(before, Some(command.resolved));
+    }
+
+    /// Runs a transaction that another node has forwarded. Its replies are concatenated; there are none if it did not run.
+    /// Returns `None` if this node cannot decode it or lead its log, so that the next candidate has to.
+    pub(in crate::server) async fn run_forwarded_txn(
+        &mut self,
+        header: TxnHeader<'_>,
+        body: &[u8],
+        scripting: &ScriptRuntime,
+    ) -> Option<CommandVerdict> {
+        let (queue, watched) = decode_exec(body)?;
+        let services = self.services;
+        self.session.in_exec = header.kind == TxnKind::Exec;
+        let mut commands = queued_commands(&queue);
+        if commands.len() < queue.count() {
+            (0..queue.count()).for_each(|_| self.reply().error(UNKNOWN_TO_LEADER));
+            return Some(CommandVerdict::Failed);
+        }
+        let lacks_script = commands.iter().any(|command| is_cached(command, &services.scripts) == Some(false));
+        if lacks_script && header.omits_sources {
+            return Some(CommandVerdict::UnknownScript);
+        }
+        let evals = if lacks_script { inline_sources(&commands, &services.scripts) } else { Vec::new() };
+        for (command, eval) in commands.iter_mut().zip(&evals) {
+            if let Some(args) = eval.as_ref().map(OwnedArgs::args) {
+                *command = resolve(args).map_or(*command, |resolved| ParsedCommand { resolved, args });
+            }
+        }
+        let coordinator = &services.coordinator;
+        let (id, log) = match header.destination {
+            Destination::Attempt(bytes) => Some(coordinator.accept_attempt(bytes)?).unzip(),
+            Destination::Global => (None, Some(coordinator.global_log())),
+            Destination::ByKeys | Destination::Slot => {
+                (None, coordinator.log_for(&txn_keys(self.session.database, &commands, &watched)))
+            }
+        };
+        if log.is_some_and(|log| !coordinator.may_lead_log(log)) {
+            return None;
+        }
+        let txn =
+            ClusterTxn { commands: &commands, watched: &watched, levels: self.session_levels(), kind: header.kind };
+        let outcome = txn.run_here(self, scripting, log, id).await;
+        let reads = |command: &ParsedCommand<'_>| command.resolved.command.flags.has(CommandFlags::READONLY);
+        if outcome == TxnOutcome::Done && txn.kind == TxnKind::Pipeline && commands.iter().any(reads) {
+            // The origin cannot tell hits from misses.
+            services.stats.count_lookups(self.batch.lookups(0, self.batch.done()));
+        }
+        // That sender understands neither the written keys nor a request for the global log.
+        let is_for_slot = header.destination == Destination::Slot;
+        if outcome.has_replies() && !is_for_slot {
+            self.attach_written_keys();
+        }
+        Some(match outcome {
+            TxnOutcome::Done => CommandVerdict::Done,
+            TxnOutcome::Killed if id.is_some() => CommandVerdict::Killed,
+            TxnOutcome::Unknown if id.is_some() => CommandVerdict::Unknown,
+            TxnOutcome::Failed | TxnOutcome::Killed | TxnOutcome::Unknown => CommandVerdict::Failed,
+            TxnOutcome::WatchChanged | TxnOutcome::WatchUnknown(_) => CommandVerdict::Changed,
+            TxnOutcome::Elsewhere(_) if !is_for_slot => CommandVerdict::NeedsGlobalLog,
+            TxnOutcome::Elsewhere(_) | TxnOutcome::NotLeader => CommandVerdict::NotLeader,
+        })
+    }
+
+    /// Runs one command as a transaction on this node. A node of the previous release has forwarded it as it is, and cannot take it
+    /// to another log.
+    pub(in crate::server) async fn run_as_leader(&mut self, command: &ParsedCommand<'_>, scripting: &ScriptRuntime) {
+        let commands = slice::from_ref(command);
+        let txn = ClusterTxn { commands, watched: &[], levels: self.session_levels(), kind: TxnKind::Command };
+        if !self.validate(command) {
+            return;
+        }
+        let coordinator = &self.services.coordinator;
+        let log = coordinator.log_for(&txn_keys(self.session.database, commands, &[]));
+        let attempt = async || {
+            let may_run = log.is_none_or(|log| log != coordinator.global_log() || coordinator.is_log_leader(log));
+            // Another log may only have locked one of the keys for a moment.
+            if may_run && txn.run_here(self, scripting, log, None).await.has_replies() {
+                Step::Done(())
+            } else {
+                Step::Retry
+            }
+        };
+        if follow_leader(coordinator, attempt).await.is_none() {
+            self.refuse(command, &CommandError::from(&Failure::NotFirst));
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Tests that a forwarded transaction is answered exactly once when its executor dies or hangs.
+
+use std::time::Duration;
+
+use crate::scenarios::anti_entropy::coordinator_counter;
+use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, MS, SECOND, incr_both, preference_list};
+use crate::sim::cluster::{Cluster, Overrides};
+use crate::sim::cluster_shape::SETTLE_TIME;
+use crate::sim::faults::Fault;
+use crate::sim::machine::{CrashKind, PauseKind};
+
+/// Increments of one counter, sent through a node that stays up.
+struct Counter {
+    cluster: Cluster,
+    executor: usize,
+    origin: usize,
+    command: String,
+    count: usize,
+}
+
+impl Counter {
+    fn new(nodes: usize, overrides: Overrides, led_key: &str, command: &str) -> Counter {
+        let mut cluster = Cluster::with_nodes(nodes, 5360, overrides);
+        cluster.world.advance(SETTLE_TIME);
+        let [executor, _, origin] = preference_list(&mut cluster, led_key);
+        Counter { cluster, executor, origin, command: command.to_owned(), count: 0 }
+    }
+
+    /// Injects `faults` while increments are at every stage, and checks that each gets its own number within `limit`.
+    fn interrupt(&mut self, faults: &[Fault], limit: Duration) {
+        let cluster = &mut self.cluster;
+        self.count += 1;
+        assert_eq!(cluster.ask(self.origin, &self.command), format!(":{}\r\n", self.count));
+        // Replies are then in flight for longer than a batch takes.
+        cluster.inject(Fault::Delay(self.origin, self.executor, 15));
+        let mut calls = Vec::new();
+        for _ in 0..30 + self.count % 7 {
+            calls.push(cluster.send(self.origin, &self.command));
+            cluster.world.advance(3 * MS);
+        }
+        cluster.inject(Fault::Hold(self.origin, self.executor));
+        cluster.world.advance(40 * MS);
+        faults.iter().for_each(|fault| cluster.inject(*fault));
+        let begun = cluster.world.elapsed();
+        let replies: Vec<String> = calls.iter().map(|call| cluster.await_reply(call).unwrap()).collect();
+        assert!(cluster.world.elapsed() - begun < limit, "{:?}", cluster.world.elapsed() - begun);
+        let mut numbers: Vec<usize> = replies.iter().map(|reply| reply[1..].trim_end().parse().expect(reply)).collect();
+        numbers.sort_unstable();
+        assert_eq!(numbers, Vec::from_iter(self.count + 1..=self.count + calls.len()));
+        self.count += calls.len();
+    }
+
+    /// Delivers the attempts that were on their way, and checks that none of them runs.
+    fn resume(&mut self, faults: &[Fault]) {
+        faults.iter().for_each(|fault| self.cluster.inject(*fault));
+        self.cluster.inject(Fault::Release(self.origin, self.executor));
+        self.cluster.inject(Fault::Heal);
+        self.cluster.world.advance(4 * SECOND);
+        assert_eq!(self.cluster.get(self.origin, "n"), Some(self.count.to_string()));
+    }
+
+    fn survive_faults(mut self) {
+        let executor = self.executor;
+        self.interrupt(&[Fault::Pause(executor, PauseKind::Process)], 2 * SECOND);
+        self.resume(&[Fault::GoOn(executor)]);
+        self.interrupt(&[], 2 * SECOND);
+        self.resume(&[]);
+        self.interrupt(&[Fault::Die(executor, CrashKind::Kill)], SECOND);
+        self.resume(&[Fault::Start(executor)]);
+        let [lookups, replayed] =
+            ["txn_lookups", "txn_replayed"].map(|name| coordinator_counter(&mut self.cluster, self.origin, name));
+        assert!(0 < replayed && replayed < lookups, "{replayed} of {lookups} lost attempts had committed");
+    }
+}
+
+#[test]
+fn script_on_the_global_log_runs_once() {
+    for nodes in [3, 5] {
+        Counter::new(nodes, &[], KEY_IN_FIRST_SLOT, &incr_both("other", "n")).survive_faults();
+    }
+}
+
+#[test]
+fn script_on_one_key_runs_once() {
+    Counter::new(5, &[], "n", "EVAL \"return redis.call('incr',KEYS[1])\" 1 n").survive_faults();
+}
+
+#[test]
+fn update_runs_once_with_the_setting() {
+    Counter::new(3, &[("exactly-once-updates", "yes")], "n", "INCR n").survive_faults();
+}
