@@ -1,14 +1,25 @@
-//! Pauses between the copies of a large value.
+//! Pauses between the copies of a large value, and among the keys of a large transaction.
 //!
 //! Each copy blocks the reactor for milliseconds, and a write or a transaction makes several. Without a pause they would
 //! delay other clients, and pings for so long that the other members take over this node's partitions.
 
 use crate::wire::LARGE_BODY_BYTES;
 
+/// This many keys take a few milliseconds.
+const KEYS_PER_YIELD: usize = 1024;
+
 /// Lets the reactor serve its sockets if `bytes`, which were just copied, are many.
 #[inline]
 pub(super) async fn yield_after_copy(bytes: usize) {
     if bytes > LARGE_BODY_BYTES {
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Like [`yield_after_copy`] for the record at `index` of a request. Many small records pause too.
+#[inline]
+pub(super) async fn yield_after_record(index: usize, bytes: usize) {
+    if bytes > LARGE_BODY_BYTES || (index + 1).is_multiple_of(KEYS_PER_YIELD) {
         tokio::task::yield_now().await;
     }
 }

@@ -184,7 +184,9 @@ impl Connection {
         let probes = run.units.iter().map(|unit| async move {
             let commands = run.commands_of(unit).iter().map(|request| request.parsed(&work.input, &work.spans));
             let commands: Vec<_> = commands.collect();
-            let read = self.reactor.read_keys(self.session.database, &commands, ConsistencyLevel::Quorum).await;
+            let reads = run.commands_of(unit).iter().all(|request| request.has(CommandFlags::READONLY));
+            let level = if reads { self.session.levels.read().0 } else { ConsistencyLevel::Quorum };
+            let read = self.reactor.read_keys(self.session.database, &commands, level).await;
             matches!(read, Err(Failure::TimedOut(_) | Failure::Locked | Failure::Unavailable(_)))
         });
         join_all(probes).await
@@ -277,7 +279,7 @@ impl Reactor {
         commands: &[ParsedCommand<'_>],
         level: ConsistencyLevel,
     ) -> Result<(), CommandError> {
-        if commands.first().is_some_and(|command| key_count(command) > MAX_COMMAND_KEYS) {
+        if commands.first().is_some_and(|first| has_independent_keys(first) && key_count(first) > MAX_COMMAND_KEYS) {
             return Err(TOO_MANY_KEYS);
         }
         if level == ConsistencyLevel::Quorum {

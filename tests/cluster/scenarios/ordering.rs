@@ -85,6 +85,25 @@ fn ordering_and_levels_decide_what_is_a_transaction() {
 }
 
 #[test]
+fn command_that_a_single_node_divides_is_no_transaction() {
+    let mut cluster = found(3, &[]);
+    for (keys, runs) in [(4096, 1), (4097, 0)] {
+        cluster.expect_ok(0, "MSET a 1 b 2");
+        check(&mut cluster, 0, &format!("DEL a{}", " b".repeat(keys - 1)), ":2", runs);
+    }
+}
+
+#[test]
+fn pipelined_reads_at_all_share_their_timeouts() {
+    let mut cluster = found(3, &[]);
+    cluster.isolate(2);
+    let begun = cluster.world.elapsed();
+    let replies = cluster.ask(0, &format!("CONSISTENCY READ ALL{}", "\nGET a\nGET b".repeat(5)));
+    assert_eq!(replies.lines().filter(|line| line.starts_with('-')).count(), 10, "{replies}");
+    assert!(cluster.world.elapsed() - begun < 5 * SECOND);
+}
+
+#[test]
 fn later_write_of_a_pipeline_is_never_seen_without_the_earlier() {
     for nodes in [3, 5] {
         let mut cluster = found(nodes, &[]);

@@ -11,13 +11,13 @@ use annulus_model::causality::{RecordDraft, RecordView, Time};
 use annulus_storage::Update;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::coordinator::large_copy::yield_after_copy;
+use crate::coordinator::large_copy::{yield_after_copy, yield_after_record};
 use crate::coordinator::leader::encode;
 use crate::coordinator::locking::message::{
     Blob, Grant, KeyRequest, KeyResponse, LockRequest, LockResponse, TXN_TOPIC, TxnRequest,
 };
 use crate::coordinator::member_service::{CellLoader, refusal_for, refusal_message};
-use crate::coordinator::{Cluster, CommitQueue, Coordinator, StallTimer};
+use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, StallTimer};
 use crate::replica::{
     Acquired, Committed, Failure, MAX_TXN_BYTES, MergeResult, RecordOrigin, Replica, Sequence, decode_key,
     is_global_log,
@@ -182,8 +182,9 @@ impl Coordinator {
                 bootstrap_source: None,
                 commit: Some(Committed { is_locked }),
             };
-            let upcoming = || request.records[index + 1..].iter().map(|(cell, _)| cell.0.to_vec()).collect();
-            yield_after_copy(request.records[index].1.0.len()).await;
+            let upcoming =
+                || request.records[index + 1..].iter().take(FETCH_KEYS).map(|(cell, _)| cell.0.to_vec()).collect();
+            yield_after_record(index, request.records[index].1.0.len()).await;
             match loader.merge(cell, &upcoming, (&record, origin)).await {
                 Ok(MergeResult::Busy | MergeResult::Cold | MergeResult::TooFarAhead) => {
                     return Err(Failure::Busy { waited_ms: 0 });
@@ -293,7 +294,7 @@ impl Coordinator {
             let partition = replica.partition_of_cell(cell);
             let (promised, floor) = (replica.leadership().promised(partition), replica.gc().floor(partition).0);
             let mut record = Vec::new();
-            let upcoming = || keys[index + 1..].iter().map(|key| key.cell.0.to_vec()).collect();
+            let upcoming = || keys[index + 1..].iter().take(FETCH_KEYS).map(|key| key.cell.0.to_vec()).collect();
             let visit = &mut |found: &RecordView<'_>| {
                 if found.entries().len() > 0 {
                     RecordDraft::from_record(found).encode(&mut record);
@@ -310,7 +311,7 @@ impl Coordinator {
                 }
                 Err(failure) => KeyResponse::Failed(failure.to_string()),
             });
-            yield_after_copy(record.len()).await;
+            yield_after_record(index, record.len()).await;
         }
         responses
     }
