@@ -98,6 +98,9 @@ impl Reactor {
                 self.services.coordinator.cluster().map_or(Failure::Stopping, |cluster| cluster.no_coordinator_error());
             return vec![Err(failure); commands.len()];
         }
+        if let Some(first) = commands.first_mut().filter(|_| destination.retry == ForwardRetry::IfUnsent) {
+            first.key = first_key(first.args);
+        }
         // Plain reads gain nothing from it, and a receipt has to list every replica that was asked.
         if destination.retry != ForwardRetry::IfSlow && destination.receipt.is_none() {
             self.piggyback_reads(commands);
@@ -137,7 +140,8 @@ impl Reactor {
         receipt: Option<&Receipt>,
     ) -> Result<ForwardedReply, Failure> {
         let wants_receipt = receipt.is_some();
-        let command = [OutboundCommand { wants_receipt, wants_verdict: true, ..target.command(session, args) }];
+        let key = if target.repeat == ForwardRetry::IfUnsent { first_key(args) } else { None };
+        let command = [OutboundCommand { wants_receipt, wants_verdict: true, key, ..target.command(session, args) }];
         let coordinator = &self.services.coordinator;
         let mut moved_key = None;
         let attempt = async || {

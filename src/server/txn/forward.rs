@@ -7,7 +7,7 @@ use std::slice;
 
 use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_kv::coordinator::{AttemptOutcome, ForwardedAttempt, ForwardedReply};
-use annulus_kv::replica::Failure;
+use annulus_kv::replica::{Failure, GLOBAL_LOG};
 use annulus_kv::wire::CommandVerdict;
 use annulus_resp::split_replies;
 
@@ -176,6 +176,10 @@ impl ExecContext<'_> {
                 (None, coordinator.log_for(&txn_keys(self.session.database, &commands, &watched)))
             }
         };
+        // The sender has not seen the protocol level rise, and has chosen this node for a partition's log.
+        if header.destination == Destination::ByKeys && log == Some(GLOBAL_LOG) {
+            return Some(CommandVerdict::NeedsGlobalLog);
+        }
         if log.is_some_and(|log| !coordinator.may_lead_log(log)) {
             return None;
         }

@@ -78,6 +78,8 @@ pub struct OutboundCommand<'a> {
     pub wants_verdict: bool,
     /// The ballot that this node has promised for the key, and its digest of the key's record.
     pub piggyback: Option<(Ballot, Vec<u8>)>,
+    /// Its key, which is not sent separately. If set, [`Failure::NotFirst`] reports a leader that is not among the members.
+    pub key: Option<&'a [u8]>,
 }
 
 impl<'a> OutboundCommand<'a> {
@@ -94,6 +96,7 @@ impl<'a> OutboundCommand<'a> {
             wants_receipt: false,
             wants_verdict: false,
             piggyback: None,
+            key: None,
         }
     }
 
@@ -291,12 +294,12 @@ impl Coordinator {
             }
             // Nothing was executed. Reachable members may briefly be on another topology; if none is reachable, waiting
             // does not help.
-            let is_outdated = as_of.is_some_and(|as_of| as_of != cluster.view().topology.epoch());
+            let is_outdated = |as_of: Epoch| as_of != self.epoch() || self.has_leader_outside(members, commands);
             match reported {
                 ForwardAttempt::Done(replies) => return Some(replies),
                 ForwardAttempt::RunLocally => return None,
                 // The members may have lost the key for good.
-                ForwardAttempt::RetryLater | ForwardAttempt::Unreachable if is_outdated => {
+                ForwardAttempt::RetryLater | ForwardAttempt::Unreachable if as_of.is_some_and(is_outdated) => {
                     return Some(fail_all(count, &Failure::NotFirst));
                 }
                 ForwardAttempt::RetryLater if Instant::now() + RETRY_PAUSE < begun + cluster.options().timeout => {}
@@ -311,6 +314,12 @@ impl Coordinator {
             has_recent_topology = false;
             tokio::time::sleep(RETRY_PAUSE).await;
         }
+    }
+
+    /// Whether the first command's leader has come up since `members` were chosen. They may then keep refusing it.
+    fn has_leader_outside(&self, members: &[NodeNumber], commands: &[OutboundCommand<'_>]) -> bool {
+        let Some(&OutboundCommand { database, key: Some(key), .. }) = commands.first() else { return false };
+        self.leader_candidates((database, key)).first().is_some_and(|leader| !members.contains(leader))
     }
 
     fn forward_terms(&self, cluster: &Cluster, (now, deadline): (Instant, Instant)) -> CallContext {
@@ -606,6 +615,20 @@ mod tests {
         for reported in [CommandVerdict::Done, CommandVerdict::Sequential] {
             assert_eq!(verdict(Reply::WithVerdict { verdict: reported, reply: changed, receipt: b"" }), reported);
         }
+    }
+
+    #[test]
+    fn reports_a_leader_that_was_not_chosen() {
+        let trio = TestCluster::with_size(4, 3);
+        let coordinator = &trio.members[3].coordinator;
+        let spans = [Span { start: 0, len: 4 }, Span { start: 4, len: 1 }];
+        let arguments = Args::new(b"INCRk", &spans);
+        let mut incr = [OutboundCommand::new(arguments, Database(0), ConsistencyLevels::default(), RespVersion::Resp2)];
+        incr[0].key = Some(arguments.get(1));
+        let as_of = Some(coordinator.epoch());
+        let target = ForwardTarget { members: &[], retry: ForwardRetry::IfUnsent, receipt: None, as_of };
+        let replies = trio.run(coordinator.forward(target, &incr));
+        assert!(matches!(replies.as_deref(), Some([Err(Failure::NotFirst)])), "{replies:?}");
     }
 
     #[test]

@@ -81,6 +81,12 @@ struct Replies {
     since: Instant,
 }
 
+impl Replies {
+    fn last(&self) -> AttemptId {
+        AttemptId { origin: self.origin, serial: self.unacknowledged.iter().copied().max().unwrap_or_default() }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Completions {
     pub(super) bounds: BTreeMap<NodeNumber, OriginBounds>,
@@ -102,14 +108,15 @@ impl Completions {
         }
     }
 
-    /// Adds a recovered section. Returns `None` if it is malformed.
-    pub(super) fn restore(&mut self, origin: NodeNumber, section: Section) -> Option<()> {
+    /// Adds a recovered section, with its `last` unacknowledged attempt. Returns `None` if it is malformed.
+    pub(super) fn restore(&mut self, last: AttemptId, section: Section) -> Option<()> {
         // A piece that was lost with its replicas.
         if section.bytes().is_empty() {
+            self.forget(last);
             return Some(());
         }
         let completions: Vec<Completion> = postcard::from_bytes(section.bytes()).ok()?;
-        self.push(origin, &completions, section);
+        self.push(last.origin, &completions, section);
         Some(())
     }
 
@@ -118,8 +125,16 @@ impl Completions {
         self.replies.push_back(Replies { origin, unacknowledged, section, since: Instant::now() });
     }
 
-    pub(super) fn sections(&mut self) -> impl Iterator<Item = (NodeNumber, &mut Section)> {
-        self.replies.iter_mut().map(|replies| (replies.origin, &mut replies.section))
+    /// Records that replies up to that of `last` are gone unacknowledged.
+    fn forget(&mut self, last: AttemptId) {
+        let bounds = self.bounds.entry(last.origin).or_default();
+        bounds.forgotten = bounds.forgotten.max(last.serial);
+        self.has_shrunk = true;
+    }
+
+    /// Each section with its last unacknowledged attempt.
+    pub(super) fn sections(&mut self) -> impl Iterator<Item = (AttemptId, &mut Section)> {
+        self.replies.iter_mut().map(|replies| (replies.last(), &mut replies.section))
     }
 
     pub(super) fn acknowledge(&mut self, Acknowledgement { origin, below, others }: &Acknowledgement) {
@@ -144,9 +159,7 @@ impl Completions {
             && let Some(oldest) = self.replies.pop_front()
         {
             bytes -= oldest.section.bytes().len();
-            let bounds = self.bounds.entry(oldest.origin).or_default();
-            bounds.forgotten = oldest.unacknowledged.into_iter().fold(bounds.forgotten, Serial::max);
-            self.has_shrunk = true;
+            self.forget(oldest.last());
         }
     }
 
@@ -204,7 +217,7 @@ mod tests {
         completions.acknowledge(&below(2));
         assert!(matches!(completions.look_up(id(1, 2)), Lookup::Committed(_)));
         completions.acknowledge(&below(3));
-        assert!(completions.sections().map(|(origin, _)| origin).eq([NodeNumber(2)]));
+        assert!(completions.sections().map(|(last, _)| last).eq([id(2, 1)]));
     }
 
     #[test]

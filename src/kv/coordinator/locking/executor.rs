@@ -214,6 +214,8 @@ impl ExecutorTask {
         loop {
             if self.executor.queue.lock().has_work() {
                 self.serve_queue().await;
+                // Acknowledgements keep arriving even if no batch commits.
+                self.drop_replies();
                 (last_batch, next_send) = (Instant::now(), Instant::now());
                 continue;
             }

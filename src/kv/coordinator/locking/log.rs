@@ -20,7 +20,7 @@ use annulus_base::types::{Database, NodeNumber};
 use annulus_model::causality::{RecordView, Time};
 use serde::{Deserialize, Serialize};
 
-use crate::coordinator::locking::completions::{Completions, OriginBounds};
+use crate::coordinator::locking::completions::{AttemptId, Completions, OriginBounds};
 use crate::coordinator::locking::delivery::{Deliveries, Delivery, LoggedRecord};
 use crate::coordinator::locking::message::Blob;
 use crate::coordinator::locking::store::LogImage;
@@ -71,7 +71,8 @@ struct Head {
     /// The records of batches in commit order, with the lock holders that have not acknowledged them.
     batches: Vec<(Vec<NodeNumber>, StoredSection)>,
     bounds: BTreeMap<NodeNumber, OriginBounds>,
-    replies: Vec<(NodeNumber, StoredSection)>,
+    /// Each with its last unacknowledged attempt, so that a lost piece is not taken for attempts that never ran.
+    replies: Vec<(AttemptId, StoredSection)>,
 }
 
 /// The contents of a log, as its executor has them.
@@ -125,7 +126,7 @@ impl LogContents {
             flushes: self.flushes.iter().map(|(database, time)| (*database, time.0)).collect(),
             batches: batches.map(|batch| (batch.holders().collect(), place(&mut batch.section))).collect(),
             bounds: self.completions.bounds.clone(),
-            replies: self.completions.sections().map(|(origin, section)| (origin, place(section))).collect(),
+            replies: self.completions.sections().map(|(last, section)| (last, place(section))).collect(),
         };
         LogImage { head: postcard::to_extend(&head, vec![VERSION]).expect("encoding into memory cannot fail"), pieces }
     }
@@ -164,8 +165,8 @@ impl LogContents {
             ..LogContents::default()
         };
         log.completions.bounds = head.bounds;
-        for (origin, stored) in head.replies {
-            log.completions.restore(origin, load(stored)?)?;
+        for (last, stored) in head.replies {
+            log.completions.restore(last, load(stored)?)?;
         }
         let batch = |(holders, stored): (Vec<NodeNumber>, _)| {
             let section = load(stored)?;
@@ -215,7 +216,7 @@ mod tests {
     use annulus_base::types::{Database, NodeNumber};
     use annulus_model::causality::{Ballot, RecordView, Time};
 
-    use super::{LogContents, Section};
+    use super::{HEAD_BYTES, LogContents, Section};
     use crate::coordinator::locking::completions::{AttemptId, Completion, Lookup, Serial};
     use crate::coordinator::locking::delivery::{Delivery, LoggedRecord, Nodes};
     use crate::replica::{Replica, put_record};
@@ -263,11 +264,24 @@ mod tests {
         log.completions.look_up(id(8));
         let image = log.encode(None, true);
         let batches = [&b"\x01\x02\x01\xac\x02\0"[..], &[record_bytes().len() as u8], &record_bytes()].concat();
-        let replies = b"\x01\x02\x06\x08\0\0\x01\x02\0\x08\x01\x02\x06\x07\x02OK\0";
+        let replies = b"\x01\x02\x06\x08\0\0\x01\x02\x06\x07\0\x08\x01\x02\x06\x07\x02OK\0";
         assert_eq!(image.head, [&b"\x03\0\x01\x04\x05"[..], &batches, replies].concat());
         let (mut read, batches) = LogContents::decode(&image).expect("a log");
         assert_eq!(batches[0].records, [record()]);
         assert!(read.completions.is_fenced(id(8)) && matches!(read.completions.look_up(id(7)), Lookup::Committed(_)));
+    }
+
+    #[test]
+    fn a_lost_reply_is_not_taken_for_an_attempt_that_never_ran() {
+        let mut log = LogContents::default();
+        let id = |counter| AttemptId { origin: NodeNumber(2), serial: Serial { incarnation: 6, counter } };
+        let reply = vec![0_u8; HEAD_BYTES];
+        log.completions.add(vec![Completion { id: id(7), reply: reply[..].into(), unconfirmed: Vec::new() }]);
+        let mut image = log.encode(None, true);
+        image.pieces.values_mut().for_each(|piece| *piece = b""[..].into());
+        let (mut read, _) = LogContents::decode(&image).expect("a log");
+        assert!(matches!(read.completions.look_up(id(7)), Lookup::Forgotten));
+        assert!(matches!(read.completions.look_up(id(8)), Lookup::NotExecuted));
     }
 
     #[test]
