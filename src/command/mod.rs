@@ -50,12 +50,12 @@ pub(crate) use acl::{AclFileError, DenialContext, DenialSource, UserSettings, Us
 pub(crate) use admin::{Admin, RefusedReason, Setting, SettingRefused, Tunables};
 pub(crate) use admin::{ClusterSettingChange, SettingDrift};
 pub(crate) use blocking::{BlockingSpec, OwnedArgs};
-pub(crate) use connection::pause::{CONTROL_TOPIC, ClusterPause};
+pub(crate) use connection::pause::ClusterPause;
 pub(crate) use connection::protocol_after_hello;
-pub(crate) use connection::shared_scripts::{SCRIPT_TOPIC, SharedScripts};
+pub(crate) use connection::shared_scripts::SharedScripts;
 pub(crate) use context::{FinishContext, FinishResult, PlanContext, Services};
 pub(crate) use error::CommandError;
-pub(crate) use events::{EventClasses, FEED_TOPIC, FeedInbox, FinishedCommand, answer_feed_request, follow_feeds};
+pub(crate) use events::{EventClasses, FeedInbox, FinishedCommand, answer_feed_request, follow_feeds};
 pub(crate) use functions::{Catalog, Libraries, Library, LibraryDraft, USE_LIBRARIES, put_library, resolve_in_txn};
 pub(crate) use keys::dump::payload;
 pub(crate) use keys::dump::pieces::encode_piece;

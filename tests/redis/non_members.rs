@@ -79,7 +79,7 @@ fn questions() -> Vec<PeerMessage> {
         MessageBuilder::new(MessageKind::Write).finish(),
         page.message(),
         count.message(),
-        PeerMessage::cold(annulus_kv::gossip::TOPIC, b""),
+        PeerMessage::cold(annulus_kv::wire::topic::GOSSIP, b""),
     ]
 }
 

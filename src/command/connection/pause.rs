@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use annulus_base::types::Args;
 use annulus_env::Clock as _;
-use annulus_kv::coordinator::{Cluster, Coordinator, PeerCalls};
-use annulus_kv::wire::PeerMessage;
+use annulus_kv::coordinator::{Cluster, Coordinator, PeerCalls, Rpc};
+use annulus_kv::wire::{PeerMessage, topic};
 use annulus_resp::parse_i64;
 use tokio::time::{Instant, sleep};
 
@@ -24,8 +24,7 @@ use crate::command::context::{PlanContext, Services};
 use crate::command::error::{CommandError, Result};
 use crate::session::{ClientRegistry, PauseMode, PauseState};
 
-/// Topic of the messages with which a node pauses the other members' clients, or announces that it stops.
-pub(crate) const CONTROL_TOPIC: u8 = 14;
+const MERGE: Rpc<(u8, PauseState), PauseState> = Rpc::new(topic::CONTROL);
 
 const EXCHANGE: u8 = 0;
 const PAUSE: u8 = 1;
@@ -123,7 +122,7 @@ impl ClusterPause {
         if *kind == PAUSE {
             self.wait_for_running_commands().await;
         }
-        Some(PeerMessage::cold_answer(CONTROL_TOPIC, &postcard::to_allocvec(&merged).ok()?))
+        Some(MERGE.answer(&merged))
     }
 
     async fn pause(&self, mode: PauseMode, until_ms: u64) {
@@ -152,16 +151,13 @@ impl ClusterPause {
 
     async fn exchange(&self, kind: u8, state: PauseState) {
         let Some(mut calls) = self.send(kind, state) else { return };
-        while let Some((_, answer)) = calls.next().await {
-            if let Ok(theirs) = postcard::from_bytes(&answer) {
-                self.registry.pause.merge(theirs);
-            }
+        while let Some((_, theirs)) = calls.next().await {
+            self.registry.pause.merge(theirs);
         }
     }
 
-    fn send(&self, kind: u8, state: PauseState) -> Option<PeerCalls<'_>> {
-        let (cluster, request) = (self.cluster()?, postcard::to_allocvec(&(kind, state)).ok()?);
-        Some(cluster.ask(&cluster.responsive_peers(), CONTROL_TOPIC, &request))
+    fn send(&self, kind: u8, state: PauseState) -> Option<PeerCalls<'_, PauseState>> {
+        self.cluster().map(|cluster| MERGE.ask(cluster, &cluster.responsive_peers(), &(kind, state)))
     }
 
     fn cluster(&self) -> Option<&Arc<Cluster>> {

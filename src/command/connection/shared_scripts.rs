@@ -26,16 +26,13 @@ use annulus_base::types::{Args, NodeNumber};
 use annulus_env::Clock;
 use annulus_kv::coordinator::{Cluster, Coordinator, ExternalFuture};
 use annulus_kv::replica::Failure;
-use annulus_kv::wire::PeerMessage;
+use annulus_kv::wire::{PeerMessage, topic};
 use annulus_script::{Script, ScriptCache, ScriptKind, ScriptOrigin, ScriptSha};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::command::arguments::is_word;
-
-/// Topic of the messages about scripts.
-pub(crate) const SCRIPT_TOPIC: u8 = 9;
 
 const FIND: u8 = 0;
 const FETCH: u8 = 1;
@@ -163,7 +160,7 @@ impl SharedScripts {
             ScriptKind::Function => KILL_FUNCTION,
         };
         Some(Box::pin(async move {
-            let mut calls = cluster.ask(&cluster.responsive_peers(), SCRIPT_TOPIC, &[request]);
+            let mut calls = cluster.ask(&cluster.responsive_peers(), topic::SCRIPT, &[request]);
             while let Some((_, answer)) = calls.next().await {
                 if answer == [KillResult::Killed as u8] {
                     result = KillResult::Killed;
@@ -190,7 +187,7 @@ impl SharedScripts {
     ) -> Option<impl Future<Output = Result<Vec<u8>, Failure>> + Send + use<>> {
         let cluster = self.cluster.clone()?;
         Some(async move {
-            let mut calls = cluster.ask(&cluster.responsive_peers(), SCRIPT_TOPIC, &[RUNNING_FUNCTION]);
+            let mut calls = cluster.ask(&cluster.responsive_peers(), topic::SCRIPT, &[RUNNING_FUNCTION]);
             while let Some((_, answer)) = calls.next().await {
                 if !answer.is_empty() {
                     return Ok(answer);
@@ -227,7 +224,7 @@ impl SharedScripts {
             }
             _ => return None,
         }
-        Some(PeerMessage::cold_answer(SCRIPT_TOPIC, &answer))
+        Some(PeerMessage::cold_answer(topic::SCRIPT, &answer))
     }
 
     /// If the caller `may_wait`, returns a future that sends the request to all responsive members and waits for them.
@@ -236,11 +233,11 @@ impl SharedScripts {
         let cluster = self.cluster.clone()?;
         let request = [&[kind], payload].concat();
         if !may_wait {
-            drop(cluster.ask(&cluster.responsive_peers(), SCRIPT_TOPIC, &request));
+            drop(cluster.ask(&cluster.responsive_peers(), topic::SCRIPT, &request));
             return None;
         }
         Some(Box::pin(async move {
-            let mut calls = cluster.ask(&cluster.responsive_peers(), SCRIPT_TOPIC, &request);
+            let mut calls = cluster.ask(&cluster.responsive_peers(), topic::SCRIPT, &request);
             while calls.next().await.is_some() {}
             Ok(())
         }))
@@ -255,7 +252,7 @@ impl SharedScripts {
         cluster.stats().script_lookups.fetch_add(missing.len() as u64, Ordering::Relaxed);
         let (asked, mut request) = (Vec::from_iter(missing.iter().copied()), vec![FIND]);
         asked.iter().for_each(|digest| request.extend_from_slice(digest.to_string().as_bytes()));
-        let mut calls = cluster.ask(&cluster.responsive_peers(), SCRIPT_TOPIC, &request);
+        let mut calls = cluster.ask(&cluster.responsive_peers(), topic::SCRIPT, &request);
         while !missing.is_empty()
             && let Some((node, answer)) = calls.next().await
         {
@@ -270,7 +267,7 @@ impl SharedScripts {
     /// Fetches a script from `node` and caches it. Returns `None` if the node does not supply it.
     async fn fetch(&self, cluster: &Cluster, node: NodeNumber, digest: ScriptSha) -> Option<()> {
         let (request, flushes) = ([&[FETCH], digest.to_string().as_bytes()].concat(), self.cache.flushes());
-        let (_, answer) = cluster.ask(&[node], SCRIPT_TOPIC, &request).next().await?;
+        let (_, answer) = cluster.ask(&[node], topic::SCRIPT, &request).next().await?;
         let script = Script::new(answer.strip_prefix(&[1])?).ok().filter(|script| script.digest == digest)?;
         // A flush that has arrived meanwhile covers this script. If it is evicted, it can be fetched again.
         if self.cache.flushes() == flushes && self.cache.insert(&Arc::new(script), ScriptOrigin::Eval) {

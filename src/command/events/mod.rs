@@ -16,7 +16,7 @@ mod setting;
 
 pub(crate) use classes::EventClasses;
 pub(crate) use inbox::FeedInbox;
-pub(crate) use poll::{FEED_TOPIC, answer_feed_request, follow_feeds};
+pub(crate) use poll::{answer_feed_request, follow_feeds};
 pub(in crate::command) use record::DEFERRED_EVENTS;
 pub(crate) use record::FinishedCommand;
 pub(in crate::command) use setting::finish_config_set;

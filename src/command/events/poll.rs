@@ -15,15 +15,12 @@ use std::time::Duration;
 
 use annulus_base::types::{NodeId, NodeNumber};
 use annulus_kv::replica::{FeedPage, FeedPoll};
-use annulus_kv::wire::PeerMessage;
+use annulus_kv::wire::{PeerMessage, topic};
 use annulus_model::causality::Time;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::sleep;
 
 use crate::command::context::Services;
-
-/// Topic of the messages about change feeds.
-pub(crate) const FEED_TOPIC: u8 = 15;
 
 const POLL: u8 = 0;
 const WAKE_UP: u8 = 1;
@@ -39,7 +36,7 @@ pub(crate) async fn follow_feeds(services: Arc<Services>) {
         let mut due = feed.take_due();
         due.retain(|node| *node != me);
         if let Some(cluster) = services.coordinator.cluster().filter(|_| !due.is_empty()) {
-            drop(cluster.ask(&due, FEED_TOPIC, &[WAKE_UP]));
+            drop(cluster.ask(&due, topic::FEED, &[WAKE_UP]));
         }
         let (requests, pause) = services.next_polls();
         polls.extend(requests.into_iter().map(|(node, poll)| fetch_page(&services, node, poll)));
@@ -65,7 +62,7 @@ pub(crate) async fn follow_feeds(services: Arc<Services>) {
 async fn fetch_page(services: &Services, node: NodeNumber, poll: FeedPoll) -> (NodeNumber, FeedPoll, Option<FeedPage>) {
     let fetch = async {
         let request = postcard::to_extend(&poll, vec![POLL]).ok()?;
-        let (_, answer) = services.coordinator.cluster()?.ask(&[node], FEED_TOPIC, &request).next().await?;
+        let (_, answer) = services.coordinator.cluster()?.ask(&[node], topic::FEED, &request).next().await?;
         let (page, items) = postcard::take_from_bytes::<FeedPage>(&answer).ok()?;
         Some(FeedPage { items: items.to_vec(), ..page })
     };
@@ -92,5 +89,5 @@ pub(crate) fn answer_feed_request(services: &Services, from: NodeId, request: &[
         (&WAKE_UP, []) => services.feeds.mark_due(node),
         _ => return None,
     }
-    Some(PeerMessage::cold_answer(FEED_TOPIC, &answer))
+    Some(PeerMessage::cold_answer(topic::FEED, &answer))
 }

@@ -11,7 +11,8 @@
 use std::collections::BTreeSet;
 
 use annulus_base::codec::{Items, put_item};
-use annulus_kv::coordinator::{BROADCAST_TOPIC, Cluster};
+use annulus_kv::coordinator::Cluster;
+use annulus_kv::wire::topic;
 use annulus_resp::parse_i64;
 
 use crate::command::context::Services;
@@ -76,7 +77,7 @@ pub(crate) async fn fetch_subscribers(cluster: &Cluster, known: &mut RemoteSubsc
     } else {
         *known = RemoteSubscribers::for_all();
     }
-    let mut calls = cluster.ask(&cluster.responsive_peers(), BROADCAST_TOPIC, &query);
+    let mut calls = cluster.ask(&cluster.responsive_peers(), topic::BROADCAST, &query);
     while let Some((_, answer)) = calls.next().await {
         let mut words = Items::new(&answer).flatten();
         while let Some((kind, name)) = next_channel(&mut words) {

@@ -13,10 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::coordinator::{Batch, Cluster, Coordinator};
 use crate::peer::CallContext;
 use crate::replica::{Answer, Failure, Operand, Outcome};
-use crate::wire::{self, BODY_LIMIT, PeerMessage};
-
-/// Topic of inter-node messages that concern all clients rather than a key.
-pub const BROADCAST_TOPIC: u8 = 4;
+use crate::wire::{self, BODY_LIMIT, PeerMessage, topic};
 
 /// The pub/sub messages of one transaction.
 pub struct TxnMessages {
@@ -38,7 +35,7 @@ impl Coordinator {
         for TxnMessages { requests, deliver } in transactions {
             requests.iter().for_each(|request| deliver(request));
             for request in requests.iter().filter(|request| request.len() < BODY_LIMIT) {
-                let message = PeerMessage::cold(BROADCAST_TOPIC, request);
+                let message = PeerMessage::cold(topic::BROADCAST, request);
                 for node in reachable_peers(cluster) {
                     match cluster.members().request(node, &message, &terms) {
                         Ok(answer) => drop(last_answers.insert(node, answer)),
@@ -63,13 +60,13 @@ impl Coordinator {
             return batch.fail_operation(Failure::Refused("too much data to send to other nodes at once".into()));
         }
         if let Some(cluster) = self.cluster() {
-            let message = PeerMessage::cold(BROADCAST_TOPIC, batch.operand(read, input));
+            let message = PeerMessage::cold(topic::BROADCAST, batch.operand(read, input));
             let terms = self.broadcast_terms(cluster);
             let ask = |node| cluster.members().request(node, &message, &terms).ok();
             let mut asked: FuturesUnordered<_> = reachable_peers(cluster).filter_map(ask).collect();
             while let Ok(Some(answer)) = timeout_at(terms.deadline, asked.next()).await {
                 let Ok(frame) = answer else { continue };
-                if let Ok(wire::PeerResponse::Cold { topic: BROADCAST_TOPIC, bytes }) =
+                if let Ok(wire::PeerResponse::Cold { topic: topic::BROADCAST, bytes }) =
                     wire::PeerResponse::decode(&frame)
                 {
                     put_item(&mut answers, bytes);

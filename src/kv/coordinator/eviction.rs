@@ -25,16 +25,16 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use crate::coordinator::leader::encode;
-use crate::coordinator::{Batch, Coordinator, ExecMode};
+use crate::coordinator::{Batch, Coordinator, ExecMode, Rpc};
 use crate::replica::{
     Action, Answer, CacheLimit, Current, Draft, Effect, EvictionOrder, Failure, FeedItem, Inputs, KeyAccess, Outcome,
     Params, Reach, Reported, Sample, SampleCursors, SampledKey, WriteTrace, access_hash,
 };
-use crate::wire::PeerMessage;
+use crate::wire::{PeerMessage, topic};
 
-/// Topic of inter-node messages about eviction.
-pub const EVICTION_TOPIC: u8 = 12;
+const ACCESSES: Rpc<Request, Vec<Option<KeyAccess>>> = Rpc::new(topic::EVICTION);
+const EVICT: Rpc<Request, usize> = Rpc::new(topic::EVICTION);
+const SIZES: Rpc<Request, Vec<(PartitionId, u64)>> = Rpc::new(topic::EVICTION);
 
 /// The name of the keyspace event of an evicted key.
 pub const EVICTED_EVENT: &[u8] = b"evicted";
@@ -230,9 +230,9 @@ impl Coordinator {
             sizes.iter().flat_map(|(partition, _)| view.placement(*partition).nodes()).collect();
         let peers: Vec<_> = cluster.responsive_peers().into_iter().filter(|peer| replicas.contains(peer)).collect();
         let mut reported: BTreeMap<PartitionId, Vec<u64>> = BTreeMap::new();
-        let mut calls = cluster.ask(&peers, EVICTION_TOPIC, &encode(&Request::Sizes));
+        let mut calls = SIZES.ask(cluster, &peers, &Request::Sizes);
         while let Some((_, answer)) = calls.next().await {
-            for (partition, bytes) in postcard::from_bytes::<Vec<(PartitionId, u64)>>(&answer).unwrap_or_default() {
+            for (partition, bytes) in answer {
                 reported.entry(partition).or_default().push(bytes);
             }
         }
@@ -274,10 +274,9 @@ impl Coordinator {
         };
         add(self.local_accesses(&hashes, at_ms));
         let Some(cluster) = self.cluster() else { return };
-        let request = encode(&Request::Accesses { hashes, at_ms });
-        let mut calls = cluster.ask(&cluster.responsive_peers(), EVICTION_TOPIC, &request);
+        let mut calls = ACCESSES.ask(cluster, &cluster.responsive_peers(), &Request::Accesses { hashes, at_ms });
         while let Some((_, answer)) = calls.next().await {
-            add(postcard::from_bytes(&answer).unwrap_or_default());
+            add(answer);
         }
     }
 
@@ -293,8 +292,7 @@ impl Coordinator {
         }
         let evict = async |(leader, victims): (Option<NodeNumber>, Vec<Victim>)| match (self.cluster(), leader) {
             (Some(cluster), Some(leader)) if leader != cluster.me() => {
-                let answer = cluster.ask(&[leader], EVICTION_TOPIC, &encode(&Request::Evict(victims))).next().await;
-                answer.and_then(|(_, answer)| postcard::from_bytes(&answer).ok()).unwrap_or_default()
+                EVICT.ask(cluster, &[leader], &Request::Evict(victims)).next().await.map_or(0, |(_, handled)| handled)
             }
             (Some(_), None) => 0,
             _ => self.evict_here(&victims).await,
@@ -340,21 +338,20 @@ impl Coordinator {
         }
     }
 
-    /// Answers a member's message of [`EVICTION_TOPIC`]. Returns `None` if it is malformed.
+    /// Answers a member's message of [`topic::EVICTION`]. Returns `None` if it is malformed.
     pub async fn serve_eviction_request(&self, bytes: &[u8]) -> Option<PeerMessage> {
         let cluster = self.cluster()?;
-        let answer = match postcard::from_bytes(bytes).ok()? {
-            Request::Accesses { hashes, at_ms } => encode(&self.local_accesses(&hashes, at_ms)),
+        Some(match postcard::from_bytes(bytes).ok()? {
+            Request::Accesses { hashes, at_ms } => ACCESSES.answer(&self.local_accesses(&hashes, at_ms)),
             Request::Sizes => {
                 let (view, mut sizes) = (cluster.view(), self.replica.partition_bytes());
                 // A pending replica may have copied the stale keys of the node that asks.
                 sizes.retain(|(partition, _)| !view.placement(*partition).is_pending(cluster.me()));
-                encode(&sizes)
+                SIZES.answer(&sizes)
             }
             Request::Evict(victims) if victims.iter().any(|victim| victim.database.0 >= DATABASES) => return None,
-            Request::Evict(victims) => encode(&self.evict_here(&victims).await),
-        };
-        Some(PeerMessage::cold_answer(EVICTION_TOPIC, &answer))
+            Request::Evict(victims) => EVICT.answer(&self.evict_here(&victims).await),
+        })
     }
 }
 

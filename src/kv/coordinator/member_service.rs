@@ -21,14 +21,14 @@ use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
 use crate::coordinator::replicated::RelayedWrites;
-use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, LEADER_TOPIC, StallTimer, TXN_TOPIC};
+use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, StallTimer};
 use crate::peer::CallContext;
 use crate::planted::Bug;
 use crate::replica::{Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, has_delta, put_record};
 use crate::wire::WriteOrigin::{Fresh, Hint, HintRelay, ReadRepair, Relay};
 use crate::wire::{
     DigestEncoder, FRAME_TARGET, Frame, MessageBuilder, MessageItems, MessageKind, PeerMessage, PeerRequest,
-    ReadAnswer, ReadExtent, ReadItem, Refusal, RefusalReason, RefusedFrame, WriteAnswer, WriteItem,
+    ReadAnswer, ReadExtent, ReadItem, Refusal, RefusalReason, RefusedFrame, WriteAnswer, WriteItem, topic,
 };
 
 /// Initial capacity of the buffer for engine keys; enough for most cells.
@@ -100,11 +100,10 @@ impl MemberService {
         }
     }
 
-    /// Whether an executor needs the answer to `request` before it can release its locks.
+    /// Whether an executor needs the answer to this request for records before it can release its locks.
     #[must_use]
     pub fn is_urgent(request: &Frame) -> bool {
         match PeerRequest::decode(request) {
-            Ok(PeerRequest::Cold { topic, .. }) => matches!(topic, TXN_TOPIC | LEADER_TOPIC),
             Ok(PeerRequest::Page(_) | PeerRequest::Count(_)) => true,
             Ok(PeerRequest::Read(mut items)) => items.next().is_some_and(|item| item.database == Database::TXN_LOGS),
             Ok(PeerRequest::Write(mut items)) => items.next().is_some_and(|item| item.database == Database::TXN_LOGS),
@@ -116,12 +115,12 @@ impl MemberService {
     pub async fn serve(&self, frame: &Frame) -> Option<PeerMessage> {
         let kind = frame.header.kind;
         if kind == MessageKind::Cold
-            && let Ok(PeerRequest::Cold { topic: LEADER_TOPIC, bytes }) = PeerRequest::decode(frame)
+            && let Ok(PeerRequest::Cold { topic: topic::LEADER, bytes }) = PeerRequest::decode(frame)
         {
             return Some(Box::pin(self.coordinator.serve_leader_request(&self.cluster, bytes)).await);
         }
         if kind == MessageKind::Cold
-            && let Ok(PeerRequest::Cold { topic: TXN_TOPIC, bytes }) = PeerRequest::decode(frame)
+            && let Ok(PeerRequest::Cold { topic: topic::TXN, bytes }) = PeerRequest::decode(frame)
         {
             self.coordinator.replica().clock().observe(frame.header.time, self.cluster.options().max_skew);
             let served = self.coordinator.serve_txn_request((&self.cluster, &self.commit), bytes, deadline_of(frame));

@@ -40,34 +40,30 @@ mod txn_view;
 mod wakeups;
 mod watches;
 
-pub use acks::{ACKS_TOPIC, Acks, ClientWrites};
+pub use acks::{Acks, ClientWrites};
 pub use backup::{
-    BACKUP_TOPIC, BackupItem, BackupPage, BackupStart, BackupStats, BackupToken, BackupValue, EncodePiece, LargeSource,
-    Piece,
+    BackupItem, BackupPage, BackupStart, BackupStats, BackupToken, BackupValue, EncodePiece, LargeSource, Piece,
 };
 pub use batch::{Batch, BatchPlan, BatchResults, ConsistencyLevels, ExternalFuture, LookupCounts, PhaseState};
-pub use broadcast::{BROADCAST_TOPIC, TxnMessages};
+pub use broadcast::TxnMessages;
 pub use catch_up::CatchUpStats;
 pub use cluster::{Cluster, ClusterOptions, ClusterParts, ClusterStats, ClusterView, Members, PendingResponse};
 
 #[cfg(test)]
 pub(crate) use cluster::HintSink;
 pub use commit_queue::{CommitQueue, DurabilityError};
-pub use eviction::{EVICTED_EVENT, EVICTION_TOPIC};
+pub use eviction::EVICTED_EVENT;
 pub use forward::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, TIMEOUT_MARGIN};
-pub use leader::LEADER_TOPIC;
 pub use local::ScriptView;
-pub use locking::{AttemptId, AttemptOutcome, ForwardedAttempt, LockError, LockingTxn, TXN_TOPIC, TurnResult, TxnTurn};
+pub use locking::{AttemptId, AttemptOutcome, ForwardedAttempt, LockError, LockingTxn, TurnResult, TxnTurn};
 pub use txn_view::TxnView;
 
 pub use member_service::MemberService;
-pub use peer_calls::PeerCalls;
+pub use peer_calls::{PeerCalls, Rpc};
 pub use quarantine::Quarantine;
 pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
 pub use replicated::{ReadSnapshot, ReadSnapshotError, SharedRounds};
 pub use request::GlobalRequest;
-pub use wakeups::WAKEUP_TOPIC;
-pub use watches::WATCH_TOPIC;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};

@@ -1,14 +1,18 @@
 //! Best-effort requests to other members that do not depend on the topology, such as wake-ups and script lookups.
 
+use std::marker::PhantomData;
 use std::pin::Pin;
 use std::time::Duration;
 
 use annulus_base::types::NodeNumber;
 use annulus_model::causality::Time;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
 
 use crate::coordinator::Cluster;
+use crate::coordinator::leader::encode;
 use crate::peer::{CallContext, Responsiveness};
 use crate::wire::{BODY_LIMIT, Frame, PeerMessage, PeerResponse};
 
@@ -20,10 +24,38 @@ const IDLE_SILENCE: Duration = Duration::from_millis(1100);
 
 type Call = Pin<Box<dyn Future<Output = (NodeNumber, Option<Frame>)> + Send>>;
 
+/// A kind of request and its response, both encoded with postcard.
+pub struct Rpc<Request, Response> {
+    topic: u8,
+    types: PhantomData<fn(Request) -> Response>,
+}
+
+impl<Request: Serialize, Response: Serialize + DeserializeOwned> Rpc<Request, Response> {
+    /// Declares a request of `topic`.
+    #[must_use]
+    pub const fn new(topic: u8) -> Self {
+        Rpc { topic, types: PhantomData }
+    }
+
+    /// Like [`Cluster::ask`]. A malformed response counts as a refusal.
+    #[must_use]
+    pub fn ask<'a>(self, cluster: &'a Cluster, nodes: &[NodeNumber], request: &Request) -> PeerCalls<'a, Response> {
+        let PeerCalls { topic, unanswered, calls, .. } = cluster.ask(nodes, self.topic, &encode(request));
+        PeerCalls { cluster, topic, decode: |bytes| postcard::from_bytes(bytes).ok(), unanswered, calls }
+    }
+
+    /// Encodes the response.
+    #[must_use]
+    pub fn answer(self, response: &Response) -> PeerMessage {
+        PeerMessage::cold_answer(self.topic, &encode(response))
+    }
+}
+
 /// Requests that were sent. Dropping this discards their answers.
-pub struct PeerCalls<'a> {
+pub struct PeerCalls<'a, Response> {
     cluster: &'a Cluster,
     topic: u8,
+    decode: fn(&[u8]) -> Option<Response>,
     unanswered: Vec<NodeNumber>,
     calls: FuturesUnordered<Call>,
 }
@@ -54,22 +86,22 @@ impl Cluster {
 
     /// Sends a cold request to each of `nodes` at once. Those to which it cannot be sent are skipped.
     #[must_use]
-    pub fn ask(&self, nodes: &[NodeNumber], topic: u8, payload: &[u8]) -> PeerCalls<'_> {
+    pub fn ask(&self, nodes: &[NodeNumber], topic: u8, payload: &[u8]) -> PeerCalls<'_, Vec<u8>> {
         let (message, now) = (PeerMessage::cold(topic, payload), Instant::now());
         let (epoch, deadline) = (self.view().topology.epoch(), now + self.options().timeout);
         let terms = CallContext { epoch, time: Time::ZERO, now, deadline };
-        let mut sent = PeerCalls { cluster: self, topic, unanswered: Vec::new(), calls: FuturesUnordered::new() };
+        let (mut unanswered, calls) = (Vec::new(), FuturesUnordered::<Call>::new());
         for node in nodes.iter().copied().filter(|_| payload.len() < BODY_LIMIT) {
             if let Ok(response) = self.members().request(node, &message, &terms) {
-                sent.unanswered.push(node);
-                sent.calls.push(Box::pin(async move { (node, response.await.ok()) }));
+                unanswered.push(node);
+                calls.push(Box::pin(async move { (node, response.await.ok()) }));
             }
         }
-        sent
+        PeerCalls { cluster: self, topic, decode: |bytes| Some(bytes.to_vec()), unanswered, calls }
     }
 }
 
-impl PeerCalls<'_> {
+impl<Response> PeerCalls<'_, Response> {
     /// Waits until all members have answered, refused or timed out. Unresponsive members are awaited only for `grace`.
     pub async fn finish(mut self, grace: Duration) {
         let until = Instant::now() + grace;
@@ -78,7 +110,7 @@ impl PeerCalls<'_> {
 
     /// Waits for the next answer. Returns `None` once all members have answered, refused, timed out or stopped showing
     /// signs of life.
-    pub async fn next(&mut self) -> Option<(NodeNumber, Vec<u8>)> {
+    pub async fn next(&mut self) -> Option<(NodeNumber, Response)> {
         loop {
             let Ok(ended) = timeout(LIVENESS_INTERVAL, self.calls.next()).await else {
                 self.unanswered.iter().find(|node| self.cluster.is_responsive(**node))?;
@@ -88,8 +120,9 @@ impl PeerCalls<'_> {
             self.unanswered.retain(|other| *other != node);
             if let Some(Ok(PeerResponse::Cold { topic, bytes })) = frame.as_ref().map(PeerResponse::decode)
                 && topic == self.topic
+                && let Some(response) = (self.decode)(bytes)
             {
-                return Some((node, bytes.to_vec()));
+                return Some((node, response));
             }
         }
     }

@@ -10,12 +10,11 @@ use annulus_model::causality::Time;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::coordinator::{Cluster, Coordinator, PeerCalls};
+use crate::coordinator::{Cluster, Coordinator, PeerCalls, Rpc};
 use crate::replica::{AbsentWatch, Fingerprint, WatchedKey};
-use crate::wire::PeerMessage;
+use crate::wire::{PeerMessage, topic};
 
-/// Topic of inter-node messages about watched keys.
-pub const WATCH_TOPIC: u8 = 16;
+const WATCH: Rpc<WatchRequest, bool> = Rpc::new(topic::WATCH);
 
 /// A replica follows only this many of the latest watches, so nobody has to end them.
 const MAX_FOLLOWED: usize = 1024;
@@ -40,7 +39,6 @@ impl WatchId {
     }
 }
 
-/// The answer is one byte: 1 for yes.
 #[derive(Serialize, Deserialize)]
 struct WatchRequest {
     id: WatchId,
@@ -49,9 +47,9 @@ struct WatchRequest {
 }
 
 impl WatchRequest {
-    fn send<'a>(&self, cluster: &'a Cluster, replicas: &[NodeNumber]) -> PeerCalls<'a> {
+    fn send<'a>(&self, cluster: &'a Cluster, replicas: &[NodeNumber]) -> PeerCalls<'a, bool> {
         let others = Vec::from_iter(replicas.iter().copied().filter(|node| *node != cluster.me()));
-        cluster.ask(&others, WATCH_TOPIC, &postcard::to_allocvec(self).expect("encoding into memory cannot fail"))
+        WATCH.ask(cluster, &others, self)
     }
 }
 
@@ -85,7 +83,7 @@ impl Coordinator {
         let mut calls = request.send(cluster, &replicas);
         let mut votes = usize::from(replicas.contains(&cluster.me()) && self.answer_watch_request(request));
         while votes <= replicas.len() / 2 {
-            votes += usize::from(calls.next().await?.1 == [1]);
+            votes += usize::from(calls.next().await?.1);
         }
         Some(Fingerprint { hash: 0, newest: flushed })
     }
@@ -95,7 +93,7 @@ impl Coordinator {
     pub fn serve_watch_request(&self, bytes: &[u8]) -> Option<PeerMessage> {
         let request =
             postcard::from_bytes::<WatchRequest>(bytes).ok().filter(|request| request.id.key.len() <= MAX_KEY_BYTES)?;
-        Some(PeerMessage::cold_answer(WATCH_TOPIC, &[u8::from(self.answer_watch_request(request))]))
+        Some(WATCH.answer(&self.answer_watch_request(request)))
     }
 
     fn answer_watch_request(&self, WatchRequest { id, flushed }: WatchRequest) -> bool {

@@ -21,10 +21,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::gossip::publish::GossipState;
 use crate::gossip::stats::GossipCounters;
-use crate::gossip::{GossipListener, GossipMetrics, GossipView, NodeAddresses, NodeMeasurements, TOPIC, values};
+use crate::gossip::{GossipListener, GossipMetrics, GossipView, NodeAddresses, NodeMeasurements, values};
 use crate::peer::{self, CallContext, Peer, Peers};
 use crate::replica::TimeSource;
-use crate::wire;
+use crate::wire::{self, topic};
 
 /// Time between two rounds. Each is delayed by up to a tenth, so that nodes do not synchronise.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
@@ -126,7 +126,7 @@ impl Gossip {
         }
     }
 
-    /// Handles a cold message of [`TOPIC`] from an authenticated node of this cluster. Returns `None` if it is not a
+    /// Handles a cold message of [`topic::GOSSIP`] from an authenticated node of this cluster. Returns `None` if it is not a
     /// gossip request.
     #[must_use]
     pub fn handle_request(&self, bytes: &[u8]) -> Option<wire::PeerMessage> {
@@ -137,7 +137,7 @@ impl Gossip {
         let reply = self.receive(&message, None);
         let mut bytes = self.time.system_time_ms().to_le_bytes().to_vec();
         bytes.extend(reply.map_or_else(Vec::new, |reply| self.encode(&reply)));
-        Some(wire::PeerMessage::cold_answer(TOPIC, &bytes))
+        Some(wire::PeerMessage::cold_answer(topic::GOSSIP, &bytes))
     }
 
     /// Records a connection event immediately.
@@ -291,7 +291,7 @@ impl Gossip {
         let Ok(frame) = call.await else { return GossipCounters::add(&self.stats.unanswered) };
         let answered = self.time.uptime();
         let (clock, message) = match wire::PeerResponse::decode(&frame) {
-            Ok(wire::PeerResponse::Cold { topic: TOPIC, bytes }) => match bytes.split_first_chunk() {
+            Ok(wire::PeerResponse::Cold { topic: topic::GOSSIP, bytes }) => match bytes.split_first_chunk() {
                 Some((clock, bytes)) => (u64::from_le_bytes(*clock), self.decode(bytes)),
                 None => return GossipCounters::add(&self.stats.unreadable),
             },
@@ -344,7 +344,7 @@ impl Gossip {
         let epoch = self.state.lock().epoch;
         // The time in a gossip request is never read.
         let terms = CallContext { epoch, time: Time::ZERO, now, deadline: now + REQUEST_TIMEOUT };
-        let call = peer.call(&wire::PeerMessage::cold(TOPIC, bytes), &terms).ok()?;
+        let call = peer.call(&wire::PeerMessage::cold(topic::GOSSIP, bytes), &terms).ok()?;
         self.stats.count_sent(bytes.len());
         Some(call)
     }

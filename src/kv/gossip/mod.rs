@@ -4,7 +4,7 @@
 //! Reading order: `values.rs` (the published values), `view.rs` (what the rest of the node sees), `listener.rs` (callbacks
 //! and events), `driver.rs` (rounds, incoming messages and connections), `publish.rs` (builds views and events).
 //!
-//! An exchange is a request and a response, both cold messages of [`TOPIC`]: `Open` is answered with `Reply`, and
+//! An exchange is a request and a response, both cold messages of one topic: `Open` is answered with `Reply`, and
 //! `Poll` with `Changes`. A `Close`, if needed, is a separate request whose empty response is not awaited. Each
 //! response starts with the responder's wall clock as 8 little-endian bytes, and its header contains the responder's
 //! cluster time, or zero while it is unsure of it. From these each node estimates the time and its own clock skew; see
@@ -42,6 +42,3 @@ pub use stats::GossipStats;
 pub use values::{DiskUsage, HintBacklog, HintsForNode, NodeAddresses, NodeLoad, NodeMeasurements};
 
 pub use view::{GossipMetrics, GossipView, NodeView};
-
-/// The topic of gossip's cold messages.
-pub const TOPIC: u8 = 2;

@@ -12,9 +12,10 @@ use parking_lot::Mutex;
 
 use crate::gossip::{
     DiskUsage, Gossip, GossipEvent, GossipListener, GossipParts, HintBacklog, HintsForNode, NodeLoad, NodeMeasurements,
-    TOPIC, UpgradeReadiness, values,
+    UpgradeReadiness, values,
 };
 use crate::replica::TimeSource;
+use crate::wire::topic;
 use crate::{peer, wire};
 
 const INCARNATION: Incarnation = Incarnation(7);
@@ -99,7 +100,7 @@ fn peer_state(number: u8, incarnation: u64) -> Membership {
 /// The encoded response to `message`.
 fn answer(gossip: &Gossip, message: &GossipMessage) -> Vec<u8> {
     let answer = gossip.handle_request(&message.encode()).unwrap();
-    assert_eq!((answer.kind(), answer.body()[0]), (wire::MessageKind::ColdAnswer, TOPIC));
+    assert_eq!((answer.kind(), answer.body()[0]), (wire::MessageKind::ColdAnswer, topic::GOSSIP));
     // Skip the topic and the clock.
     answer.body()[1 + 8..].to_vec()
 }

@@ -31,7 +31,7 @@ use annulus_model::ring::PartitionPlacement;
 use crate::peer::{CallContext, CallError};
 use crate::wire::{Frame, PeerMessage};
 
-pub use anti_entropy::message::{ANTI_ENTROPY_TOPIC, decode_incarnation, incarnation_request};
+pub use anti_entropy::message::{decode_incarnation, incarnation_request};
 pub use anti_entropy::service::AntiEntropyService;
 
 pub use anti_entropy::{AntiEntropy, AntiEntropyParts, AntiEntropyStats};

@@ -32,12 +32,12 @@ use tokio::time::Instant;
 
 use crate::hints::HintStore;
 use crate::peer::CallContext;
-use crate::repair::anti_entropy::message::{ANTI_ENTROPY_TOPIC, PurgeRequest, RepairRequest};
+use crate::repair::anti_entropy::message::{PurgeRequest, RepairRequest};
 use crate::repair::anti_entropy::sync_job::{SyncContext, SyncJob, SyncProgress};
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
 use crate::repair::{AntiEntropyStats, RepairTransport};
 use crate::replica::{Failure, PurgeStep, Replica};
-use crate::wire::{PeerMessage, PeerResponse};
+use crate::wire::{PeerMessage, PeerResponse, topic};
 
 /// How far a round's time lags the clock. Any older write has already timed out for its client.
 const GRACE: Duration = Duration::from_secs(10);
@@ -224,7 +224,7 @@ impl TombstoneGc {
     fn request_step(&self, round: &mut GcRound, step: PurgeStep) -> Result<(), Failure> {
         let (mut requests, terms) = (PendingRequests::default(), self.terms(round.epoch));
         let request = PurgeRequest { step, time: round.time, partitions: round.partitions.clone() };
-        let message = PeerMessage::cold(ANTI_ENTROPY_TOPIC, &RepairRequest::Purge(request).encode());
+        let message = PeerMessage::cold(topic::ANTI_ENTROPY, &RepairRequest::Purge(request).encode());
         let mut missing = 0;
         for node in &round.others {
             missing += 1;
@@ -247,7 +247,7 @@ impl TombstoneGc {
             GcStage::Ask { requests, missing, done, .. } => {
                 for (_, (), frame) in requests.collect(&self.waker) {
                     let Some(frame) = frame else { return Ok(GcProgress::Failed) };
-                    let Ok(PeerResponse::Cold { topic: ANTI_ENTROPY_TOPIC, bytes }) = PeerResponse::decode(&frame)
+                    let Ok(PeerResponse::Cold { topic: topic::ANTI_ENTROPY, bytes }) = PeerResponse::decode(&frame)
                     else {
                         return Ok(GcProgress::Failed);
                     };

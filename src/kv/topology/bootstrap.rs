@@ -15,8 +15,8 @@ use tokio::time::sleep;
 
 use crate::peer::{IncomingRequest, PeerService, RemoteNode, ResponseFuture, ServiceResponse};
 use crate::topology::candidates::CandidateSet;
-use crate::topology::{TOPOLOGY_TOPIC, TopologyRequest, TopologyResponse};
-use crate::wire::{PeerMessage, PeerRequest as WireRequest, Refusal, RefusalReason, RefusedFrame};
+use crate::topology::{TopologyRequest, TopologyResponse};
+use crate::wire::{PeerMessage, PeerRequest as WireRequest, Refusal, RefusalReason, RefusedFrame, topic};
 
 /// How often the founder checks whether enough candidates have arrived.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -57,7 +57,7 @@ impl PendingBootstrap {
     fn answer(&self, request: &IncomingRequest) -> PeerMessage {
         let (now, wall_ms) = (self.env.clock.monotonic(), self.env.clock.wall_ms());
         match WireRequest::decode(&request.frame) {
-            Ok(WireRequest::Cold { topic: TOPOLOGY_TOPIC, bytes }) => match TopologyRequest::decode(bytes) {
+            Ok(WireRequest::Cold { topic: topic::TOPOLOGY, bytes }) => match TopologyRequest::decode(bytes) {
                 Some(TopologyRequest::Join(join)) if join.candidate.id == request.from.node => {
                     TopologyResponse::Join(self.candidates.lock().receive(&join, now, wall_ms)).message()
                 }

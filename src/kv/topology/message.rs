@@ -8,10 +8,7 @@ use annulus_model::paxos::{self, Decided};
 use annulus_model::ring::Candidate;
 use serde::{Deserialize, Serialize};
 
-use crate::wire::{Frame, PeerMessage, PeerResponse as WireAnswer};
-
-/// The topic of all topology messages.
-pub const TOPOLOGY_TOPIC: u8 = 1;
+use crate::wire::{Frame, PeerMessage, PeerResponse as WireAnswer, topic};
 
 /// A request about the topology.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,10 +86,10 @@ impl TopologyRequest {
     /// Encodes this request as a message.
     #[must_use]
     pub fn message(&self) -> PeerMessage {
-        PeerMessage::cold(TOPOLOGY_TOPIC, &encode(self))
+        PeerMessage::cold(topic::TOPOLOGY, &encode(self))
     }
 
-    /// Decodes the body of a cold message of [`TOPOLOGY_TOPIC`]. Returns `None` if it is malformed.
+    /// Decodes the body of a cold message of [`topic::TOPOLOGY`]. Returns `None` if it is malformed.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         decode(bytes)
@@ -103,14 +100,14 @@ impl TopologyResponse {
     /// Encodes this response as a message.
     #[must_use]
     pub fn message(&self) -> PeerMessage {
-        PeerMessage::cold_answer(TOPOLOGY_TOPIC, &encode(self))
+        PeerMessage::cold_answer(topic::TOPOLOGY, &encode(self))
     }
 
     /// Decodes a frame. Returns `None` if it is a refusal or not a response of this topic.
     #[must_use]
     pub fn decode(frame: &Frame) -> Option<Self> {
         match WireAnswer::decode(frame) {
-            Ok(WireAnswer::Cold { topic: TOPOLOGY_TOPIC, bytes }) => decode(bytes).map(|answer| match answer {
+            Ok(WireAnswer::Cold { topic: topic::TOPOLOGY, bytes }) => decode(bytes).map(|answer| match answer {
                 TopologyResponse::Join(JoinResponse::Refused(text)) => {
                     TopologyResponse::Join(JoinResponse::Refused(plain(&text).into_owned()))
                 }
@@ -158,11 +155,11 @@ mod tests {
         assert_eq!(TopologyResponse::decode(&frame(&answer.message())), Some(answer));
         assert_eq!(TopologyResponse::decode(&frame(&PeerMessage::pong())), None);
         assert_eq!(
-            TopologyResponse::decode(&frame(&PeerMessage::cold_answer(super::TOPOLOGY_TOPIC + 1, &[1, 1]))),
+            TopologyResponse::decode(&frame(&PeerMessage::cold_answer(super::topic::TOPOLOGY + 1, &[1, 1]))),
             None
         );
         assert_eq!(
-            TopologyResponse::decode(&frame(&PeerMessage::cold_answer(super::TOPOLOGY_TOPIC, &[1, 1, 0]))),
+            TopologyResponse::decode(&frame(&PeerMessage::cold_answer(super::topic::TOPOLOGY, &[1, 1, 0]))),
             None,
             "something follows"
         );
@@ -176,7 +173,7 @@ mod tests {
         fn decoding_arbitrary_bytes_never_panics(tag in 0u8..5, rest in proptest::collection::vec(any::<u8>(), 0..200)) {
             let bytes = [&[tag][..], &rest].concat();
             let _ = TopologyRequest::decode(&bytes);
-            let _ = TopologyResponse::decode(&frame(&PeerMessage::cold_answer(super::TOPOLOGY_TOPIC, &bytes)));
+            let _ = TopologyResponse::decode(&frame(&PeerMessage::cold_answer(super::topic::TOPOLOGY, &bytes)));
         }
     }
 }

@@ -46,7 +46,7 @@ pub use controller::{Controller, ControllerView, MoveStatus, controller};
 pub use current::CurrentTopology;
 pub use error::Error;
 pub use join::{JoinError, JoinState, join};
-pub use message::{JoinGrant, JoinRequest, JoinResponse, TOPOLOGY_TOPIC, TopologyRequest, TopologyResponse};
+pub use message::{JoinGrant, JoinRequest, JoinResponse, TopologyRequest, TopologyResponse};
 pub use metadata::{MetadataListener, MetadataUpdate};
 pub use move_history::{FinishedMove, MoveHistory, ObservedMove};
 

@@ -28,9 +28,10 @@ use crate::peer::{
 };
 use crate::topology::{
     Agreement, AgreementParts, Error, JoinRequest, JoinResponse, JoinState, MetadataUpdate, PendingBootstrap,
-    TOPOLOGY_TOPIC, TopologyAdopter, TopologyRequest, TopologyResponse, join,
+    TopologyAdopter, TopologyRequest, TopologyResponse, join,
 };
 use crate::wire::PeerRequest as WireRequest;
+use crate::wire::topic;
 
 const DIR: &str = "data";
 const CLUSTER: ClusterId = ClusterId([9; 20]);
@@ -121,7 +122,7 @@ impl PeerService for MemberService {
 
     fn serve(&self, request: IncomingRequest) -> ResponseFuture<'_> {
         Box::pin(async move {
-            let Ok(WireRequest::Cold { topic: TOPOLOGY_TOPIC, bytes }) = WireRequest::decode(&request.frame) else {
+            let Ok(WireRequest::Cold { topic: topic::TOPOLOGY, bytes }) = WireRequest::decode(&request.frame) else {
                 panic!()
             };
             let asked = TopologyRequest::decode(bytes).unwrap();

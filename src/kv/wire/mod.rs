@@ -6,7 +6,7 @@
 //!
 //! Hot-path messages have explicit encoders and are decoded without copying: a decoded message borrows its frame and is
 //! validated once, after which no access can fail. Rare or evolving messages (gossip, consensus, joining) travel as
-//! *cold* messages: a topic and opaque bytes that their own module encodes.
+//! *cold* messages: a topic (`topic.rs`) and opaque bytes that their own module encodes.
 //!
 //! Connections, retries and deadlines are in `peer`. Records are passed through as bytes; their meaning is in
 //! `causality`.
@@ -26,6 +26,7 @@ mod read;
 mod refusal;
 #[cfg(test)]
 mod tests;
+pub mod topic;
 mod verdict;
 mod write;
 

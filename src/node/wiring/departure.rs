@@ -8,10 +8,8 @@ use std::time::Duration;
 
 use annulus_kv::coordinator::Cluster;
 use annulus_kv::peer::{IncomingRequest, Peers};
-use annulus_kv::wire::PeerMessage;
+use annulus_kv::wire::{PeerMessage, topic};
 use tokio::time::{Instant, sleep};
-
-use crate::command::CONTROL_TOPIC;
 
 /// The notice. The other requests of its topic are those of `CLIENT PAUSE`.
 pub(super) const STOPPING: &[u8] = &[2];
@@ -26,7 +24,7 @@ pub(super) async fn announce(cluster: &Cluster) {
     let (members, topology) = (cluster.members(), Arc::clone(&cluster.view().topology));
     let others = topology.members().iter().map(|member| member.number).filter(|node| *node != cluster.me());
     let reachable: Vec<_> = others.filter(|node| members.is_reachable(*node)).collect();
-    cluster.ask(&reachable, CONTROL_TOPIC, STOPPING).finish(STALL_GRACE).await;
+    cluster.ask(&reachable, topic::CONTROL, STOPPING).finish(STALL_GRACE).await;
 }
 
 /// Answers the notice of a member.
@@ -42,5 +40,5 @@ pub(super) async fn answer(peers: &Peers, cluster: Option<&Cluster>, request: &I
             sleep(POLL_INTERVAL).await;
         }
     }
-    PeerMessage::cold_answer(CONTROL_TOPIC, &[])
+    PeerMessage::cold_answer(topic::CONTROL, &[])
 }

@@ -15,22 +15,18 @@
 use std::sync::Arc;
 
 use annulus_base::types::{Epoch, NodeId, NodeNumber};
-use annulus_kv::coordinator::{
-    ACKS_TOPIC, BACKUP_TOPIC, BROADCAST_TOPIC, EVICTION_TOPIC, LEADER_TOPIC, MemberService, TXN_TOPIC, WAKEUP_TOPIC,
-    WATCH_TOPIC,
-};
-use annulus_kv::gossip::{self, Gossip};
+use annulus_kv::coordinator::MemberService;
+use annulus_kv::gossip::Gossip;
 use annulus_kv::peer::{IncomingRequest, PeerService, Peers, RemoteNode, ResponseFuture, ServiceResponse};
-use annulus_kv::repair::{self, AntiEntropyService};
+use annulus_kv::repair::AntiEntropyService;
 use annulus_kv::replica::Replica;
-use annulus_kv::topology::{Agreement, TOPOLOGY_TOPIC, TopologyRequest, TopologyResponse};
+use annulus_kv::topology::{Agreement, TopologyRequest, TopologyResponse};
+use annulus_kv::wire::topic::{self, Access};
 use annulus_kv::wire::{Frame, MessageKind, PeerMessage, PeerRequest as Asked, Refusal, RefusalReason, RefusedFrame};
 use annulus_model::causality::Time;
 use annulus_model::paxos::Decided;
 
-use crate::command::{
-    CONTROL_TOPIC, ClusterPause, FEED_TOPIC, SCRIPT_TOPIC, Services, answer_feed_request, encode_piece,
-};
+use crate::command::{ClusterPause, Services, answer_feed_request, encode_piece};
 use crate::node::rejoin;
 use crate::node::wiring::departure;
 use crate::server::ForwardedService;
@@ -70,12 +66,8 @@ impl PeerService for NodeService {
 
     fn is_urgent(&self, request: &Frame) -> bool {
         match Asked::decode(request) {
-            // A flush unlocks after a vote on the topology, and SCRIPT KILL ends a script that holds locks.
-            Ok(Asked::Ping | Asked::Cold { topic: TOPOLOGY_TOPIC | gossip::TOPIC | SCRIPT_TOPIC | FEED_TOPIC, .. }) => {
-                true
-            }
-            // An executor counts subscribers and publishes while it holds locks.
-            Ok(Asked::Cold { topic: BROADCAST_TOPIC, .. }) => true,
+            Ok(Asked::Ping) => true,
+            Ok(Asked::Cold { topic, .. }) => topic::is_urgent(topic),
             _ => MemberService::is_urgent(request),
         }
     }
@@ -101,77 +93,52 @@ impl NodeService {
                 None => self.serve_records(request).await,
             };
         }
-        match Asked::decode(&request.frame) {
-            Err(error) => refused(RefusalReason::Malformed, &error.to_string()),
-            Ok(Asked::Ping) => PeerMessage::pong(),
-            Ok(Asked::Cold { topic: TOPOLOGY_TOPIC, bytes }) => match TopologyRequest::decode(bytes) {
-                Some(asked) => Box::pin(self.serve_topology(&request.from, asked)).await,
-                None => refused(RefusalReason::Malformed, "malformed topology message"),
-            },
-            Ok(Asked::Cold { topic: gossip::TOPIC, bytes }) => self.serve_gossip(&request.from, bytes),
-            Ok(Asked::Cold { topic: repair::ANTI_ENTROPY_TOPIC, bytes }) => match self.check_access(request) {
-                Some(refusal) => refusal,
-                None => match self.member_and_locality(request.from.node) {
-                    Some(requester) => Box::pin(self.anti_entropy.answer(requester, bytes)).await,
-                    None => refused_non_member(),
-                },
-            },
-            Ok(Asked::Cold { topic: LEADER_TOPIC | TXN_TOPIC, .. }) => match self.check_access(request) {
-                Some(refusal) => refusal,
-                None => self.serve_records(request).await,
-            },
-            Ok(Asked::Cold { topic: ACKS_TOPIC, bytes }) => match self.check_access(request) {
-                Some(refusal) => refusal,
-                None => Box::pin(self.services.coordinator.serve_acks_request(bytes))
-                    .await
-                    .unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed request for acknowledgements")),
-            },
-            Ok(Asked::Cold { topic: BROADCAST_TOPIC, bytes }) if self.is_member(&request.from) => {
-                let answer = self.commands.answer_broadcast(bytes);
-                answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed broadcast request"))
-            }
-            Ok(Asked::Cold {
-                topic: WAKEUP_TOPIC | SCRIPT_TOPIC | BACKUP_TOPIC | FEED_TOPIC | CONTROL_TOPIC, ..
-            }) if !self.is_member(&request.from) => refused_non_member(),
-            Ok(Asked::Cold { topic: WAKEUP_TOPIC, bytes }) => {
-                let coordinator = &self.services.coordinator;
-                let answer = Box::pin(coordinator.serve_wakeup_request(request.from.node, bytes)).await;
-                answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed wake-up request"))
-            }
-            Ok(Asked::Cold { topic: BACKUP_TOPIC, bytes }) => {
-                let answer = Box::pin(self.services.coordinator.serve_backup_request(bytes, encode_piece)).await;
-                answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed backup request"))
-            }
-            Ok(Asked::Cold { topic: SCRIPT_TOPIC, bytes }) => {
-                let answer = self.services.shared_scripts.answer(bytes);
-                answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed script request"))
-            }
-            Ok(Asked::Cold { topic: FEED_TOPIC, bytes }) => {
-                let answer = answer_feed_request(&self.services, request.from.node, bytes);
-                answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed change feed request"))
-            }
-            Ok(Asked::Cold { topic: CONTROL_TOPIC, bytes }) => Box::pin(self.serve_control(request, bytes)).await,
-            Ok(Asked::Cold { topic: EVICTION_TOPIC, bytes }) if self.is_member(&request.from) => {
-                let answer = Box::pin(self.services.coordinator.serve_eviction_request(bytes)).await;
-                answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed eviction request"))
-            }
-            Ok(Asked::Cold { topic: WATCH_TOPIC, bytes }) if self.is_member(&request.from) => self.serve_watch(bytes),
-            Ok(Asked::Cold { topic, .. }) => refused(RefusalReason::Malformed, &format!("unknown topic {topic}")),
-            Ok(_) => refused(RefusalReason::Malformed, "unexpected message type"),
+        let (topic, bytes) = match Asked::decode(&request.frame) {
+            Ok(Asked::Cold { topic, bytes }) => (topic, bytes),
+            Ok(Asked::Ping) => return PeerMessage::pong(),
+            Ok(_) => return refused(RefusalReason::Malformed, "unexpected message type"),
+            Err(error) => return refused(RefusalReason::Malformed, &error.to_string()),
+        };
+        let Some((access, name)) = topic::describe(topic) else { return refused_topic(topic) };
+        let refusal = match access {
+            Access::PerRequest => None,
+            Access::Member => (!self.is_member(&request.from)).then(refused_non_member),
+            Access::Hidden => (!self.is_member(&request.from)).then(|| refused_topic(topic)),
+            Access::SameTopology => self.check_access(request),
+        };
+        if let Some(refusal) = refusal {
+            return refusal;
         }
+        let answer = self.serve_topic(request, topic, bytes).await;
+        answer.unwrap_or_else(|| refused(RefusalReason::Malformed, &format!("malformed {name}")))
     }
 
-    fn serve_watch(&self, bytes: &[u8]) -> PeerMessage {
-        let answer = self.services.coordinator.serve_watch_request(bytes);
-        answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed request about a watched key"))
-    }
-
-    async fn serve_control(&self, request: &IncomingRequest, bytes: &[u8]) -> PeerMessage {
-        if bytes == departure::STOPPING {
-            return departure::answer(&self.peers, self.services.coordinator.cluster().map(Arc::as_ref), request).await;
+    /// Answers a cold request that its sender may make. Returns `None` if it is malformed.
+    async fn serve_topic(&self, request: &IncomingRequest, topic: u8, bytes: &[u8]) -> Option<PeerMessage> {
+        let coordinator = &self.services.coordinator;
+        let from = &request.from;
+        match topic {
+            topic::TOPOLOGY => Some(Box::pin(self.serve_topology(from, TopologyRequest::decode(bytes)?)).await),
+            topic::GOSSIP => self.gossip.handle_request(bytes),
+            topic::ANTI_ENTROPY => Some(match self.member_and_locality(from.node) {
+                Some(requester) => Box::pin(self.anti_entropy.answer(requester, bytes)).await,
+                None => refused_non_member(),
+            }),
+            topic::BROADCAST => self.commands.answer_broadcast(bytes),
+            topic::LEADER | topic::TXN => Some(self.serve_records(request).await),
+            topic::WAKEUP => Box::pin(coordinator.serve_wakeup_request(from.node, bytes)).await,
+            topic::SCRIPT => self.services.shared_scripts.answer(bytes),
+            topic::BACKUP => Box::pin(coordinator.serve_backup_request(bytes, encode_piece)).await,
+            topic::EVICTION => Box::pin(coordinator.serve_eviction_request(bytes)).await,
+            topic::ACKS => Box::pin(coordinator.serve_acks_request(bytes)).await,
+            topic::CONTROL if bytes == departure::STOPPING => {
+                Some(Box::pin(departure::answer(&self.peers, coordinator.cluster().map(Arc::as_ref), request)).await)
+            }
+            topic::CONTROL => Box::pin(ClusterPause::new(&self.services).answer(bytes)).await,
+            topic::FEED => answer_feed_request(&self.services, from.node, bytes),
+            topic::WATCH => coordinator.serve_watch_request(bytes),
+            _ => Some(refused_topic(topic)),
         }
-        let answer = ClusterPause::new(&self.services).answer(bytes).await;
-        answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed pause request"))
     }
 
     async fn serve_records(&self, request: &IncomingRequest) -> PeerMessage {
@@ -224,21 +191,13 @@ impl NodeService {
     /// time.
     fn reply_time(&self, answer: &PeerMessage) -> Time {
         match (answer.kind(), answer.body()) {
-            (MessageKind::ColdAnswer, [gossip::TOPIC, ..]) => {
+            (MessageKind::ColdAnswer, [topic::GOSSIP, ..]) => {
                 self.replica.clock().time_source().confirmed_ms().map_or(Time::ZERO, Time::from_ms)
             }
             // An empty read comes from a flush, which needs the greatest timestamp that it must exceed.
             (MessageKind::ReadAnswer, [0, 0]) => self.replica.max_dot_time(),
             _ => self.replica.clock().hlc_now(),
         }
-    }
-
-    fn serve_gossip(&self, from: &RemoteNode, bytes: &[u8]) -> PeerMessage {
-        if !self.is_member(from) {
-            return refused_non_member();
-        }
-        let answer = self.gossip.handle_request(bytes);
-        answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "malformed gossip message"))
     }
 
     /// Returns this node's current epoch. The coordinator's epoch takes precedence: the coordinator adopts a topology
@@ -298,6 +257,10 @@ impl NodeService {
 fn refused_epoch(theirs: Epoch, known: &Decided) -> PeerMessage {
     let help = if theirs < known.instance { known.value.bytes() } else { &[] };
     PeerMessage::refused(&RefusedFrame { refusal: Refusal::bare(RefusalReason::OtherEpoch), payload: help })
+}
+
+fn refused_topic(topic: u8) -> PeerMessage {
+    refused(RefusalReason::Malformed, &format!("unknown topic {topic}"))
 }
 
 fn refused_non_member() -> PeerMessage {

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use annulus_base::types::{Args, Lsn, NodeNumber, Span};
 use annulus_env::Clock;
-use annulus_kv::coordinator::{BROADCAST_TOPIC, Batch, CommitQueue, ExecMode, Receipt, TIMEOUT_MARGIN};
+use annulus_kv::coordinator::{Batch, CommitQueue, ExecMode, Receipt, TIMEOUT_MARGIN};
 use annulus_kv::peer::IncomingRequest;
 use annulus_kv::replica::{Failure, Fingerprint};
 use annulus_kv::wire::{
     self, CommandVerdict, FRAME_TARGET, MessageBuilder as Items, MessageKind, OutgoingCommand, PeerMessage,
-    PeerRequest, Refusal, RefusalReason, RefusedFrame, WatchedFingerprint,
+    PeerRequest, Refusal, RefusalReason, RefusedFrame, WatchedFingerprint, topic,
 };
 use annulus_model::causality::Time;
 use annulus_model::quorum::ConsistencyLevel;
@@ -118,7 +118,7 @@ impl ForwardedService {
     #[must_use]
     pub(crate) fn answer_broadcast(&self, query: &[u8]) -> Option<PeerMessage> {
         let answer = answer_pubsub_query(&self.services, query, self.clock.wall_ms())?;
-        Some(PeerMessage::cold_answer(BROADCAST_TOPIC, &answer))
+        Some(PeerMessage::cold_answer(topic::BROADCAST, &answer))
     }
 
     /// Answers a message of forwarded commands. Returns `None` for any other kind of message.

@@ -11,7 +11,6 @@
 mod serve;
 mod writes;
 
-pub use serve::ACKS_TOPIC;
 pub use writes::{Acks, ClientWrites};
 
 use std::collections::BTreeMap;
@@ -23,9 +22,8 @@ use annulus_model::causality::Time;
 use annulus_model::ring::PartitionPlacement;
 use tokio::time::sleep;
 
-use crate::coordinator::acks::serve::{AcksRequest, AcksResponse, MAX_RANGES};
+use crate::coordinator::acks::serve::{ACKS, AcksRequest, AcksResponse, MAX_RANGES};
 use crate::coordinator::acks::writes::WriteGroup;
-use crate::coordinator::leader::encode;
 use crate::coordinator::{Cluster, ClusterView, Coordinator};
 use crate::replica::{ContextKey, Replica};
 
@@ -106,15 +104,15 @@ impl Coordinator {
             // Only a replica that is away could add anything.
             return group.acks;
         }
-        let mut calls = cluster.ask(&peers, ACKS_TOPIC, &encode(&check.request));
+        let mut calls = ACKS.ask(cluster, &peers, &check.request);
         let mut answers = vec![(me, self.answer_acks_request(check.request.clone()).await)];
         loop {
             let acks = check.count(&Round { replica: &self.replica, view: &view, me, answers: &answers }, group);
             if !group.acks.reach(acks.min(goal)) {
                 return acks;
             }
-            let Some((node, bytes)) = calls.next().await else { return acks };
-            answers.extend(postcard::from_bytes(&bytes).ok().map(|response| (node, response)));
+            let Some(answer) = calls.next().await else { return acks };
+            answers.push(answer);
         }
     }
 }

@@ -1,5 +1,4 @@
-//! The replica's side of `WAIT` and `WAITAOF`: reports the contexts of records once they are durable. The messages are
-//! encoded with postcard.
+//! The replica's side of `WAIT` and `WAITAOF`: reports the contexts of records once they are durable.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,14 +7,12 @@ use annulus_model::causality::Time;
 use annulus_storage::Durability;
 use serde::{Deserialize, Serialize};
 
-use crate::coordinator::Coordinator;
 use crate::coordinator::acks::writes::END;
-use crate::coordinator::leader::encode;
+use crate::coordinator::{Coordinator, Rpc};
 use crate::replica::{ContextPage, Failure};
-use crate::wire::PeerMessage;
+use crate::wire::{PeerMessage, topic};
 
-/// Topic of inter-node messages that ask a replica which writes it has.
-pub const ACKS_TOPIC: u8 = 13;
+pub(super) const ACKS: Rpc<AcksRequest, AcksResponse> = Rpc::new(topic::ACKS);
 /// Maximum number of ranges in a request.
 pub(super) const MAX_RANGES: usize = 1024;
 
@@ -36,14 +33,14 @@ pub(super) struct AcksResponse {
 }
 
 impl Coordinator {
-    /// Answers a member's message of [`ACKS_TOPIC`]. Returns `None` if it is malformed.
+    /// Answers a member's message of [`topic::ACKS`]. Returns `None` if it is malformed.
     pub async fn serve_acks_request(&self, bytes: &[u8]) -> Option<PeerMessage> {
         let request: AcksRequest = postcard::from_bytes(bytes).ok()?;
         let is_valid = |range: &Range<u64>| range.start < END && range.end <= self.replica.partition_end(range.start);
         if request.ranges.len() > MAX_RANGES || !request.ranges.iter().all(is_valid) {
             return None;
         }
-        Some(PeerMessage::cold_answer(ACKS_TOPIC, &encode(&self.answer_acks_request(request).await)))
+        Some(ACKS.answer(&self.answer_acks_request(request).await))
     }
 
     /// A replica that cannot tell answers for no partition.

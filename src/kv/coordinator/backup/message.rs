@@ -2,10 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::coordinator::Rpc;
 use crate::coordinator::locking::Blob;
+use crate::wire::topic;
 
-/// Topic of inter-node messages about backups.
-pub const BACKUP_TOPIC: u8 = 10;
+pub(super) const BACKUP: Rpc<BackupRequest, BackupResponse> = Rpc::new(topic::BACKUP);
 
 /// Each request starts with the snapshot's id.
 #[derive(Clone, Serialize, Deserialize)]

@@ -12,7 +12,6 @@ mod read;
 mod serve;
 mod snapshots;
 
-pub use message::BACKUP_TOPIC;
 pub use read::{BackupItem, BackupPage, BackupValue};
 pub use serve::{EncodePiece, LargeSource, Piece};
 pub(super) use snapshots::Snapshots;
@@ -23,8 +22,7 @@ use std::sync::Arc;
 use annulus_base::types::NodeNumber;
 use serde::{Deserialize, Serialize};
 
-use crate::coordinator::backup::message::BackupRequest;
-use crate::coordinator::leader::encode;
+use crate::coordinator::backup::message::{BACKUP, BackupRequest};
 use crate::coordinator::{Cluster, Coordinator};
 use crate::replica::Failure;
 
@@ -98,7 +96,7 @@ impl Coordinator {
     pub async fn end_backup(&self, token: &BackupToken) {
         self.close_snapshot(token.id);
         if let Some(cluster) = self.cluster() {
-            let mut calls = cluster.ask(&peers(cluster, token), BACKUP_TOPIC, &encode(&BackupRequest::Close(token.id)));
+            let mut calls = BACKUP.ask(cluster, &peers(cluster, token), &BackupRequest::Close(token.id));
             while calls.next().await.is_some() {}
         }
     }
@@ -107,14 +105,14 @@ impl Coordinator {
     fn keep_snapshot(&self, token: &BackupToken) {
         self.snapshots.get(token.id);
         if let Some(cluster) = self.cluster() {
-            drop(cluster.ask(&peers(cluster, token), BACKUP_TOPIC, &encode(&BackupRequest::Keep(token.id))));
+            drop(BACKUP.ask(cluster, &peers(cluster, token), &BackupRequest::Keep(token.id)));
         }
     }
 
     /// Closes the views of a snapshot that has failed, without waiting.
     pub(super) fn abandon_snapshot(&self, cluster: &Cluster, id: u64) {
         self.close_snapshot(id);
-        drop(cluster.ask(&cluster.responsive_peers(), BACKUP_TOPIC, &encode(&BackupRequest::Close(id))));
+        drop(BACKUP.ask(cluster, &cluster.responsive_peers(), &BackupRequest::Close(id)));
     }
 
     fn own_number(&self) -> NodeNumber {

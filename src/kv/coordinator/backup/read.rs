@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::coordinator::Coordinator;
-use crate::coordinator::backup::message::{BACKUP_TOPIC, BackupRequest, BackupResponse};
+use crate::coordinator::backup::message::{BACKUP, BackupRequest, BackupResponse};
 use crate::coordinator::backup::{BackupToken, EncodePiece};
 use crate::coordinator::leader::encode;
 use crate::coordinator::locking::{Blob, merge_records};
@@ -201,8 +201,7 @@ impl Reader<'_> {
                 Some(self.coordinator.answer_backup_request(request.clone(), self.encode_piece).await)
             }
             Some(cluster) if cluster.view().topology.member(node).is_some() => {
-                let answer = cluster.ask(&[node], BACKUP_TOPIC, &encode(request)).next().await;
-                answer.and_then(|(_, bytes)| postcard::from_bytes(&bytes).ok())
+                BACKUP.ask(cluster, &[node], request).next().await.map(|(_, response)| response)
             }
             _ => Some(BackupResponse::Unknown),
         };

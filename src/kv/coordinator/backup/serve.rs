@@ -9,9 +9,8 @@ use annulus_model::collection::{Unreadable, chunk_set_id};
 use annulus_storage::{ScanLimit, ScanRange};
 
 use crate::coordinator::Coordinator;
-use crate::coordinator::backup::message::{BACKUP_TOPIC, BackupRequest, BackupResponse};
+use crate::coordinator::backup::message::{BACKUP, BackupRequest, BackupResponse};
 use crate::coordinator::backup::snapshots::Snapshot;
-use crate::coordinator::leader::encode;
 use crate::replica::{Failure, ViewChunks};
 use crate::wire::PeerMessage;
 
@@ -43,10 +42,9 @@ pub struct Piece {
 pub type EncodePiece = fn(LargeSource<'_>, &[u8], &mut ViewChunks<'_>) -> Result<Piece, MissingChunk>;
 
 impl Coordinator {
-    /// Answers a member's message of [`BACKUP_TOPIC`]. Returns `None` if it is malformed.
+    /// Answers a member's request. Returns `None` if it is malformed.
     pub async fn serve_backup_request(&self, bytes: &[u8], encode_piece: EncodePiece) -> Option<PeerMessage> {
-        let response = self.answer_backup_request(postcard::from_bytes(bytes).ok()?, encode_piece).await;
-        Some(PeerMessage::cold_answer(BACKUP_TOPIC, &encode(&response)))
+        Some(BACKUP.answer(&self.answer_backup_request(postcard::from_bytes(bytes).ok()?, encode_piece).await))
     }
 
     pub(super) async fn answer_backup_request(

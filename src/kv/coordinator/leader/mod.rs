@@ -49,10 +49,7 @@ use crate::peer::CallContext;
 use crate::replica::{
     Action, Change, Current, Draft, Effect, Failure, Inputs, Params, Repropose, TxnHistory, decode_key,
 };
-use crate::wire::{self, PeerMessage, Refusal, RefusalReason, RefusedFrame};
-
-/// Topic of inter-node messages about leadership.
-pub const LEADER_TOPIC: u8 = 5;
+use crate::wire::{self, PeerMessage, Refusal, RefusalReason, RefusedFrame, topic};
 
 /// How long to wait for promises when taking over, and for running work before a promise.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_millis(50);
@@ -283,14 +280,14 @@ impl Coordinator {
         let (now, epoch) = (Instant::now(), cluster.view().topology.epoch());
         let terms = CallContext { epoch, time: self.replica.clock().hlc_now(), now, deadline: now + limit };
         let answer =
-            cluster.members().request(node, &PeerMessage::cold(LEADER_TOPIC, &bytes), &terms).ok()?.await.ok()?;
+            cluster.members().request(node, &PeerMessage::cold(topic::LEADER, &bytes), &terms).ok()?.await.ok()?;
         match wire::PeerResponse::decode(&answer) {
-            Ok(wire::PeerResponse::Cold { topic: LEADER_TOPIC, bytes }) => Some(bytes.to_vec()),
+            Ok(wire::PeerResponse::Cold { topic: topic::LEADER, bytes }) => Some(bytes.to_vec()),
             _ => None,
         }
     }
 
-    /// Answers a message of [`LEADER_TOPIC`] from a member.
+    /// Answers a message of [`topic::LEADER`] from a member.
     pub(super) async fn serve_leader_request(&self, cluster: &Cluster, bytes: &[u8]) -> PeerMessage {
         let refused = |reason, text: &str| {
             PeerMessage::refused(&RefusedFrame { refusal: Refusal { reason, text }, payload: &[] })
@@ -323,7 +320,7 @@ impl Coordinator {
             Err(_) => return refused(RefusalReason::Malformed, "invalid leadership message"),
         };
         match answer {
-            Ok(bytes) => PeerMessage::cold_answer(LEADER_TOPIC, &bytes),
+            Ok(bytes) => PeerMessage::cold_answer(topic::LEADER, &bytes),
             Err(failure) => refused(RefusalReason::Failed, &failure.to_string()),
         }
     }

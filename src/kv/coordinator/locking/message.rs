@@ -18,10 +18,7 @@ use crate::coordinator::locking::store::StoreRequest;
 use crate::coordinator::{Cluster, Coordinator};
 use crate::peer::CallContext;
 use crate::replica::{ChunkRequest, DatabaseSet, Sequence};
-use crate::wire::{PeerMessage, PeerResponse, RefusalReason};
-
-/// Topic of inter-node messages about transactions.
-pub const TXN_TOPIC: u8 = 6;
+use crate::wire::{PeerMessage, PeerResponse, RefusalReason, topic};
 
 /// Bytes that are copied as a whole, where serde would encode them one by one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -84,7 +81,7 @@ pub(super) enum TxnRequest {
 impl TxnRequest {
     pub(super) fn to_message(&self) -> PeerMessage {
         let put = |body| postcard::to_extend(self, body).expect("encoding into memory cannot fail");
-        PeerMessage::cold_with(TXN_TOPIC, put).unordered()
+        PeerMessage::cold_with(topic::TXN, put).unordered()
     }
 
     /// The log whose leader has to serve it, if any.
@@ -209,7 +206,7 @@ impl Coordinator {
                 answer.map_err(|error| if error.maybe_sent() { NoAnswer::Unknown } else { NoAnswer::Refused })?;
             coordinator.replica.clock().observe(frame.header.time, cluster.options().max_skew);
             match PeerResponse::decode(&frame) {
-                Ok(PeerResponse::Cold { topic: TXN_TOPIC, bytes }) => {
+                Ok(PeerResponse::Cold { topic: topic::TXN, bytes }) => {
                     yield_after_copy(bytes.len()).await;
                     postcard::from_bytes(bytes).map_err(|_| NoAnswer::Unknown)
                 }

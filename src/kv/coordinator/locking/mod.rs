@@ -41,7 +41,6 @@ mod writer;
 
 pub use completions::AttemptId;
 pub(super) use message::Blob;
-pub use message::TXN_TOPIC;
 pub use origin::{AttemptOutcome, ForwardedAttempt};
 pub(super) use quorum::merge_records;
 pub(super) use store::is_lock_log;

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::coordinator::large_copy::yield_after_copy;
 use crate::coordinator::leader::encode;
 use crate::coordinator::locking::message::{
-    Blob, Grant, KeyRequest, KeyResponse, LockRequest, LockResponse, TXN_TOPIC, TxnRequest,
+    Blob, Grant, KeyRequest, KeyResponse, LockRequest, LockResponse, TxnRequest,
 };
 use crate::coordinator::member_service::{CellLoader, refusal_for, refusal_message};
 use crate::coordinator::{Cluster, CommitQueue, Coordinator, StallTimer};
@@ -22,7 +22,7 @@ use crate::replica::{
     Acquired, Committed, Failure, MAX_TXN_BYTES, MergeResult, RecordOrigin, Replica, Sequence, decode_key,
     is_global_log,
 };
-use crate::wire::{PeerMessage, RefusalReason};
+use crate::wire::{PeerMessage, RefusalReason, topic};
 
 /// How long the next batch waits for the commands that waited for the last one.
 const WAITERS_TIMEOUT: Duration = Duration::from_millis(10);
@@ -48,7 +48,7 @@ fn is_valid(request: &LockRequest) -> bool {
 }
 
 impl Coordinator {
-    /// Answers a message of [`TXN_TOPIC`] from a member.
+    /// Answers a message of [`topic::TXN`] from a member.
     pub(in crate::coordinator) async fn serve_txn_request(
         &self,
         (cluster, queue): (&Cluster, &Arc<CommitQueue>),
@@ -89,7 +89,7 @@ impl Coordinator {
         match answer {
             Ok(bytes) => {
                 yield_after_copy(bytes.len()).await;
-                PeerMessage::cold_answer(TXN_TOPIC, &bytes)
+                PeerMessage::cold_answer(topic::TXN, &bytes)
             }
             Err(failure) => {
                 let text = failure.to_string();

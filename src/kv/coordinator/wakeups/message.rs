@@ -16,9 +16,6 @@ use annulus_model::collection::stream::StreamId;
 
 use crate::replica::{Awaited, Demand, Interest, Replica};
 
-/// Topic of the messages about blocked clients.
-pub const WAKEUP_TOPIC: u8 = 8;
-
 /// Maximum number of items in a request.
 const MAX_ITEMS: usize = 512;
 /// A request takes no further item once its keys are this long.

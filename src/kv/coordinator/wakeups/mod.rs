@@ -18,8 +18,6 @@
 mod message;
 mod readiness;
 
-pub use message::WAKEUP_TOPIC;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +31,7 @@ use crate::coordinator::leader::health::UnfitNodes;
 use crate::coordinator::wakeups::message::{Item, Purpose, WakeupRequest};
 use crate::coordinator::{Cluster, Coordinator};
 use crate::replica::{BlockedClients, Candidate, DueReason, Interest, InterestState};
-use crate::wire::PeerMessage;
+use crate::wire::{PeerMessage, topic};
 
 /// How often a node checks the keys of its blocked clients.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,11 +45,11 @@ impl Coordinator {
         join3(wakeups.keep_checking(), wakeups.keep_registering(), wakeups.keep_waking()).await;
     }
 
-    /// Answers a request with [`WAKEUP_TOPIC`]. Returns `None` if it is malformed or not from a member.
+    /// Answers a request with [`topic::WAKEUP`]. Returns `None` if it is malformed or not from a member.
     pub async fn serve_wakeup_request(&self, from: NodeId, bytes: &[u8]) -> Option<PeerMessage> {
         let wakeups = self.wakeups()?;
         let answer = wakeups.serve(wakeups.cluster.member(from)?, &WakeupRequest::decode(bytes)?).await;
-        Some(PeerMessage::cold_answer(WAKEUP_TOPIC, &answer))
+        Some(PeerMessage::cold_answer(topic::WAKEUP, &answer))
     }
 
     fn wakeups(&self) -> Option<Wakeups<'_>> {
@@ -179,7 +177,7 @@ impl Wakeups<'_> {
                 tokio::task::yield_now().await;
                 Some(answer)
             } else {
-                self.cluster.ask(&[node], WAKEUP_TOPIC, &request.encode()).next().await.map(|(_, answer)| answer)
+                self.cluster.ask(&[node], topic::WAKEUP, &request.encode()).next().await.map(|(_, answer)| answer)
             };
             let Some(answer) = answer else { return };
             for ((interest, _), is_ready) in request.items.iter().zip(answer) {
@@ -223,7 +221,7 @@ impl Wakeups<'_> {
         while let Some(request) = WakeupRequest::fill(purpose, &mut items) {
             match node == self.cluster.me() {
                 true => self.apply(node, &request),
-                false => drop(self.cluster.ask(&[node], WAKEUP_TOPIC, &request.encode())),
+                false => drop(self.cluster.ask(&[node], topic::WAKEUP, &request.encode())),
             }
         }
     }

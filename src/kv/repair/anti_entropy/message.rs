@@ -1,4 +1,4 @@
-//! The anti-entropy wire format: cold messages of [`ANTI_ENTROPY_TOPIC`].
+//! The anti-entropy wire format: cold messages of [`topic::ANTI_ENTROPY`].
 //!
 //! ```text
 //! request   0 u8 | the requester's incarnation u64        response: its previous incarnation as the member knows it u64, or zero
@@ -23,10 +23,7 @@ use annulus_storage::ScanRange;
 
 use crate::repair::range_hash;
 use crate::replica::PurgeStep;
-use crate::wire::{self, Frame, PeerMessage};
-
-/// The topic of these messages.
-pub const ANTI_ENTROPY_TOPIC: u8 = 3;
+use crate::wire::{self, Frame, PeerMessage, topic};
 
 /// Maximum number of record hashes in a request, which is half a megabyte.
 pub(crate) const MAX_HASHES: usize = 1 << 16;
@@ -175,14 +172,14 @@ impl RepairRequest {
 /// Builds the request for the incarnation before `incarnation`, the current one.
 #[must_use]
 pub fn incarnation_request(incarnation: Incarnation) -> PeerMessage {
-    PeerMessage::cold(ANTI_ENTROPY_TOPIC, &RepairRequest::Incarnation(incarnation).encode())
+    PeerMessage::cold(topic::ANTI_ENTROPY, &RepairRequest::Incarnation(incarnation).encode())
 }
 
 /// Decodes the response to an incarnation request. Returns `None` if the frame is not one.
 #[must_use]
 pub fn decode_incarnation(frame: &Frame) -> Option<Incarnation> {
     match wire::PeerResponse::decode(frame) {
-        Ok(wire::PeerResponse::Cold { topic: ANTI_ENTROPY_TOPIC, bytes }) => {
+        Ok(wire::PeerResponse::Cold { topic: topic::ANTI_ENTROPY, bytes }) => {
             Some(Incarnation(u64::from_le_bytes(bytes.try_into().ok()?)))
         }
         _ => None,

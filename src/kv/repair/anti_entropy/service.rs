@@ -14,13 +14,11 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::hints::HintStore;
-use crate::repair::anti_entropy::message::{
-    self, ANTI_ENTROPY_TOPIC, DiffRecord, DiffResponseBuilder, PurgeRequest, RepairRequest,
-};
+use crate::repair::anti_entropy::message::{self, DiffRecord, DiffResponseBuilder, PurgeRequest, RepairRequest};
 use crate::repair::anti_entropy::range_diff::HashMatcher;
 use crate::repair::range_hash::{HashRequest, leaves_response, partitions_response};
 use crate::replica::{Failure, PurgeStep, Replica, decode_key, put_record};
-use crate::wire::{FRAME_TARGET, PeerMessage, Refusal, RefusalReason, RefusedFrame};
+use crate::wire::{FRAME_TARGET, PeerMessage, Refusal, RefusalReason, RefusedFrame, topic};
 
 /// Maximum number of entries scanned at a time.
 const PAGE_ENTRIES: usize = 4096;
@@ -65,14 +63,14 @@ impl AntiEntropyService {
         AntiEntropyService { move_bandwidth, ..self }
     }
 
-    /// Answers the payload of a cold message of [`ANTI_ENTROPY_TOPIC`] from `node`, a member with the same topology.
+    /// Answers the payload of a cold message of [`topic::ANTI_ENTROPY`] from `node`, a member with the same topology.
     /// `is_local_dc` is whether it is in this data centre.
     pub async fn answer(&self, (node, is_local_dc): (NodeNumber, bool), bytes: &[u8]) -> PeerMessage {
         let partitions = self.replica.layout().partitions();
         let request = match RepairRequest::decode(bytes) {
             Some(RepairRequest::Incarnation(incarnation)) => {
                 return PeerMessage::cold_answer(
-                    ANTI_ENTROPY_TOPIC,
+                    topic::ANTI_ENTROPY,
                     &self.replica.previous_incarnation(node, incarnation).0.to_le_bytes(),
                 );
             }
@@ -89,13 +87,13 @@ impl AntiEntropyService {
                 if of.iter().all(|partition| partition.0 < partitions) =>
             {
                 return PeerMessage::cold_answer(
-                    ANTI_ENTROPY_TOPIC,
+                    topic::ANTI_ENTROPY,
                     &partitions_response(sum, &of, |partition| self.replica.range_hash(partition)),
                 );
             }
             Some(RepairRequest::Hashes(HashRequest::LeafList(partition))) if partition.0 < partitions => {
                 return PeerMessage::cold_answer(
-                    ANTI_ENTROPY_TOPIC,
+                    topic::ANTI_ENTROPY,
                     &leaves_response(self.replica.leaf_hashes(partition)),
                 );
             }
@@ -130,7 +128,7 @@ impl AntiEntropyService {
         let job = Box::new(move || drop(sender.send(make(&replica))));
         let queued = self.pool.run_apart("compare", Priority::Low, job);
         match (queued, receiver.await) {
-            (Ok(()), Ok(Ok(bytes))) => PeerMessage::cold_answer_from(ANTI_ENTROPY_TOPIC, bytes),
+            (Ok(()), Ok(Ok(bytes))) => PeerMessage::cold_answer_from(topic::ANTI_ENTROPY, bytes),
             (Ok(()), Ok(Err(failure))) => refused(RefusalReason::Failed, &failure.to_string()),
             // The node is shutting down, or no thread is available.
             _ => refused(RefusalReason::Busy, ""),

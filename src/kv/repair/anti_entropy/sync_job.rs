@@ -26,14 +26,14 @@ use annulus_model::causality::{HashBounds, RecordDraft, RecordView, Time};
 use annulus_storage::{Durability, Fetched, ScanLimit, ScanRange};
 
 use crate::peer::CallContext;
-use crate::repair::anti_entropy::message::{self, ANTI_ENTROPY_TOPIC, DiffRecord, RepairRequest};
+use crate::repair::anti_entropy::message::{self, DiffRecord, RepairRequest};
 use crate::repair::anti_entropy::range_diff::{DiffProgress, RangeDiff};
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
 use crate::repair::{AntiEntropyStats, RepairTransport};
 use crate::replica::{Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, decode_key, put_record};
 use crate::wire::{
     self, FRAME_TARGET, Frame, ITEMS_LIMIT, MessageBuilder, MessageKind, PeerMessage, PeerResponse, RefusalReason,
-    WriteAnswer, WriteItem,
+    WriteAnswer, WriteItem, topic,
 };
 
 /// How much one step reads or merges.
@@ -231,7 +231,7 @@ impl SyncJob {
         // A record that matches may have been sent by a job that failed before the member's fsync.
         self.needs_remote_sync |= self.diff.hashes() > 0;
         let bytes = RepairRequest::Compare(self.diff.request()).encode();
-        let message = PeerMessage::cold(ANTI_ENTROPY_TOPIC, &bytes);
+        let message = PeerMessage::cold(topic::ANTI_ENTROPY, &bytes);
         self.step = step;
         if self
             .requests
@@ -252,7 +252,7 @@ impl SyncJob {
         };
         let Some(frame) = frame else { return Ok(SyncProgress::Failed) };
         match PeerResponse::decode(&frame) {
-            Ok(PeerResponse::Cold { topic: ANTI_ENTROPY_TOPIC, bytes }) if frame.header.epoch == epoch => {
+            Ok(PeerResponse::Cold { topic: topic::ANTI_ENTROPY, bytes }) if frame.header.epoch == epoch => {
                 AntiEntropyStats::add(&context.stats.received_bytes, bytes.len());
                 let Some(answer) = message::DiffResponse::decode(bytes, self.diff.hashes()) else {
                     return Ok(SyncProgress::Failed);

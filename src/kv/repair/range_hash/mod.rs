@@ -37,14 +37,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::peer::CallContext;
-use crate::repair::anti_entropy::message::ANTI_ENTROPY_TOPIC;
 use crate::repair::anti_entropy::suspect_ranges::{SuspectRange, SuspectRanges};
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
 use crate::repair::range_hash::message::{HashResponse, combined_hash, read_leaves};
 use crate::repair::range_hash::suspect::{Leaf, SuspectPartition, differences};
 use crate::repair::{RepairTransport, is_shared};
 use crate::replica::Replica;
-use crate::wire::{Frame, PeerMessage, PeerResponse, RefusalReason};
+use crate::wire::{Frame, PeerMessage, PeerResponse, RefusalReason, topic};
 
 pub(super) use crate::repair::range_hash::message::{
     HashRequest, LEAVES_TAG, PARTITIONS_TAG, leaves_response, partitions_response,
@@ -257,7 +256,7 @@ impl HashChecker {
         };
         let now = Instant::now();
         let terms = CallContext { epoch: peer.epoch, time: at, now, deadline: now + TIMEOUT };
-        let message = PeerMessage::cold(ANTI_ENTROPY_TOPIC, &request.encode());
+        let message = PeerMessage::cold(topic::ANTI_ENTROPY, &request.encode());
         // A request that could not be sent is repeated in the next round.
         let _ = peer.requests.send((node, sent), (&message, &terms), &*self.parts.transport);
     }
@@ -271,7 +270,7 @@ impl HashChecker {
         now: Duration,
     ) -> bool {
         let bytes = match PeerResponse::decode(frame) {
-            Ok(PeerResponse::Cold { topic: ANTI_ENTROPY_TOPIC, bytes }) if frame.header.epoch == peer.epoch => bytes,
+            Ok(PeerResponse::Cold { topic: topic::ANTI_ENTROPY, bytes }) if frame.header.epoch == peer.epoch => bytes,
             Ok(PeerResponse::Refused(refused)) => {
                 if refused.refusal.reason == RefusalReason::OtherEpoch {
                     self.parts.transport.on_epoch_mismatch(node, refused.payload);
