@@ -14,39 +14,19 @@ use annulus_kv::replica::Failure;
 use annulus_kv::wire::RespVersion;
 use tokio::time::Instant;
 
-use crate::command::{CommandError, FIRST_PAGE_TIMEOUT, OwnedArgs, ResolvedCommand, StreamedReply};
+use crate::command::{CommandError, FIRST_PAGE_TIMEOUT, ResolvedCommand, StreamedReply};
 use crate::server::buffer_pool::{BufferSet, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed, Reactor};
+use crate::server::forward::Envelope;
 use crate::server::pipeline::command::{ExecContext, protocol_of};
 use crate::server::pipeline::long::PageSource;
 
 const RUN_AS_TXN: u8 = 1;
 const FETCH_PAGES: u8 = 2;
 
-const PAGE: &[u8] = b"reply page";
-const CLOSE: &[u8] = b"reply close";
-
 const LAST_PAGE: u8 = 0;
 const MORE_PAGES: u8 = 1;
 const FAILED: u8 = 2;
-
-/// A request about a streamed reply.
-#[derive(Clone, Copy)]
-pub(super) enum PageRequest {
-    Next(u64),
-    Close(u64),
-}
-
-impl PageRequest {
-    pub(super) fn parse(args: Args<'_>) -> Option<PageRequest> {
-        let id = || Some(u64::from_le_bytes(args.iter().nth(1)?.try_into().ok()?));
-        match args.iter().next()? {
-            PAGE => id().map(PageRequest::Next),
-            CLOSE => id().map(PageRequest::Close),
-            _ => None,
-        }
-    }
-}
 
 /// Whether `reply` says that its command is long.
 #[inline]
@@ -75,14 +55,10 @@ impl ExecContext<'_> {
         }
     }
 
-    pub(super) async fn answer_page_request(&mut self, request: PageRequest) {
-        let replies = &self.services.remote_replies;
-        let (page, end) = match request {
-            PageRequest::Close(id) => return replies.close(id),
-            PageRequest::Next(id) => match replies.next_page(&self.services.coordinator, id).await {
-                Ok((page, has_more)) => (page, if has_more { MORE_PAGES } else { LAST_PAGE }),
-                Err(failure) => (failure.to_string().into_bytes(), FAILED),
-            },
+    pub(super) async fn answer_page_request(&mut self, id: u64) {
+        let (page, end) = match self.services.remote_replies.next_page(&self.services.coordinator, id).await {
+            Ok((page, has_more)) => (page, if has_more { MORE_PAGES } else { LAST_PAGE }),
+            Err(failure) => (failure.to_string().into_bytes(), FAILED),
         };
         *self.output = page;
         self.output.push(end);
@@ -92,7 +68,7 @@ impl ExecContext<'_> {
 impl Reactor {
     /// Returns the next page of the reply `id` on `node`, and whether another follows.
     pub(in crate::server) async fn fetch_page(&self, node: NodeNumber, id: u64) -> Result<(Vec<u8>, bool), Failure> {
-        let mut page = self.ask_about_reply(node, PAGE, id).await?.bytes;
+        let mut page = self.ask_about_reply(node, Envelope::NextPage(id)).await?.bytes;
         match page.pop() {
             Some(end @ (LAST_PAGE | MORE_PAGES)) => Ok((page, end == MORE_PAGES)),
             _ => Err(Failure::Unavailable(String::from_utf8_lossy(&page).into())),
@@ -101,11 +77,11 @@ impl Reactor {
 
     /// Lets `node` drop the reply `id`. It does that after a timeout if this fails.
     pub(in crate::server) async fn close_reply(&self, node: NodeNumber, id: u64) {
-        drop(self.ask_about_reply(node, CLOSE, id).await);
+        drop(self.ask_about_reply(node, Envelope::CloseReply(id)).await);
     }
 
-    async fn ask_about_reply(&self, node: NodeNumber, name: &[u8], id: u64) -> Result<ForwardedReply, Failure> {
-        let args: OwnedArgs = [name, &id.to_le_bytes()].into_iter().collect();
+    async fn ask_about_reply(&self, node: NodeNumber, request: Envelope<'_>) -> Result<ForwardedReply, Failure> {
+        let args = request.encode();
         let command = OutboundCommand::new(args.args(), Database(0), ConsistencyLevels::default(), RespVersion::Resp2);
         let target = ForwardTarget { members: &[node], retry: ForwardRetry::IfUnsent, receipt: None, as_of: None };
         self.send_or_serve(target, &[command]).await.pop().unwrap_or(Err(Failure::Stopping))

@@ -3,8 +3,7 @@
 //! - `route` decides which commands of a pipeline are forwarded, and keeps them in order with those that run locally.
 //! - `parallel` sends independent commands of a pipeline to several nodes at once.
 //! - `batch` combines commands of several connections into one message.
-//! - `user` attaches the permissions of a restricted user to its scripts and transactions.
-//! - `trace` brings back the commands that a script has called, for MONITOR.
+//! - `envelope` has the pseudo-commands, which carry transactions, permissions and requests for traces or pages.
 //! - `long` returns long commands to their senders, and carries the pages of streamed replies.
 //! - `serve` is the receiving side.
 //!
@@ -13,14 +12,14 @@
 //! commands: piggybacking, running them locally if this node turns out to be first, and following a change of leader.
 
 mod batch;
+mod envelope;
 mod long;
 mod parallel;
 mod route;
 mod serve;
-mod trace;
-mod user;
 
 pub(super) use batch::ForwardBatcher;
+pub(super) use envelope::Envelope;
 pub(crate) use serve::ForwardedService;
 pub(super) use serve::is_single_key;
 
@@ -114,17 +113,21 @@ impl Reactor {
         args: Args<'_>,
         receipt: Option<&Receipt>,
     ) -> Result<ForwardedReply, Failure> {
-        let user = session.client.restricted_user().filter(|_| user::may_run_scripts(args));
-        let message = user.map(|user| user::attach_user(&user, args));
-        let is_traced = session.script_trace.is_some() && user::may_run_scripts(args);
+        let user = session.client.restricted_user().filter(|_| envelope::may_run_scripts(args));
+        let message =
+            user.map(|user| Envelope::AsUser { name: &user.name, rules: &user.permissions(), command: args }.encode());
+        let is_traced = session.script_trace.is_some() && envelope::may_run_scripts(args);
         let args = message.as_ref().map_or(args, OwnedArgs::args);
-        let traced = is_traced.then(|| trace::request_trace(args));
+        let traced = is_traced.then(|| Envelope::Traced(args).encode());
         let args = traced.as_ref().map_or(args, OwnedArgs::args);
         let mut reply = self.forward_checked(target, session, args, receipt).await?;
         if let Some(trace) = session.script_trace.as_mut().filter(|_| is_traced) {
-            trace::detach_trace(&mut reply, trace)?;
+            trace.extend(&envelope::detach(&mut reply.bytes)?);
         }
-        if message.is_some() { user::detach_denials(reply, &mut session.script_denials) } else { Ok(reply) }
+        if message.is_some() {
+            envelope::detach_denials(&mut reply.bytes, &mut session.script_denials)?;
+        }
+        Ok(reply)
     }
 
     /// Forwards one command, and follows changes of its key's leader, which may be this node, until the request timeout.
@@ -201,7 +204,7 @@ fn wire_protocol(session: &Session) -> wire::RespVersion {
 }
 
 fn first_key(args: Args<'_>) -> Option<&[u8]> {
-    let args = args.from(user::header_length(args));
+    let args = args.from(envelope::header_length(args));
     let key = resolve(args).ok()?.command.key_indexes(args).next()?;
     Some(args.get(key))
 }

@@ -28,12 +28,10 @@ use crate::command::{
     publish_deferred, resolve,
 };
 use crate::server::cache_mode::FORWARDED_THROTTLE;
-use crate::server::forward::long::PageRequest;
-use crate::server::forward::trace::{attach_trace, wants_trace};
-use crate::server::forward::user::{attach_denials, attached_user, header_length};
+use crate::server::forward::envelope::{Envelope, attach, attach_denials, attached_user, header_length};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand, RunningCommand};
 use crate::server::scripts::ScriptRuntime;
-use crate::server::txn::{self, routing_key};
+use crate::server::txn::routing_key;
 use crate::session::{LevelChoice, Session, User};
 
 /// Runs forwarded commands. Must stay on the reactor that owns its commit queue.
@@ -52,8 +50,10 @@ enum Disposition {
     Atomic(ResolvedCommand),
     /// A whole transaction.
     Transaction,
-    /// A request about a streamed reply.
-    Page(PageRequest),
+    /// A request for the next page of a streamed reply.
+    NextPage(u64),
+    /// The end of a streamed reply.
+    CloseReply(u64),
     /// Answered with this error.
     Refused(CommandError),
     /// Not run: this node may not coordinate it.
@@ -110,7 +110,8 @@ impl ForwardedService {
         let args = args.from(header);
         match resolve(args) {
             Ok(resolved) => resolved.command.key_indexes(args).map(|index| header + index).collect(),
-            Err(_) => txn::routing_key_index(args).map(|index| header + index).into_iter().collect(),
+            Err(_) if matches!(Envelope::decode(args), Some(Envelope::Txn { key: Some(_), .. })) => vec![header + 2],
+            Err(_) => Vec::new(),
         }
     }
 
@@ -179,9 +180,9 @@ impl ForwardedService {
         let without_header;
         let commands = match commands {
             [only] if header_length(only.arguments) > 0 => {
-                response.is_traced = wants_trace(only.arguments);
+                response.is_traced = matches!(Envelope::decode(only.arguments), Some(Envelope::Traced(_)));
                 let rest = only.arguments.from(usize::from(response.is_traced));
-                response.user = (header_length(rest) > 0).then(|| Arc::new(attached_user(rest)));
+                response.user = attached_user(rest).map(Arc::new);
                 without_header =
                     [OutgoingCommand { arguments: only.arguments.from(header_length(only.arguments)), ..*only }];
                 &without_header
@@ -269,7 +270,8 @@ impl ForwardedService {
                     stopped = Some(RefusalReason::Busy);
                     break;
                 }
-                Disposition::Page(request) => Box::pin(stage.answer_page_request(request)).await,
+                Disposition::NextPage(id) => Box::pin(stage.answer_page_request(id)).await,
+                Disposition::CloseReply(id) => services.remote_replies.close(id),
                 Disposition::Planned(mut run) => {
                     if stage.step(&mut run, command.arguments) != FinishResult::Done {
                         stage.reply().error("ERR a multi-step command cannot be forwarded by another node");
@@ -277,7 +279,7 @@ impl ForwardedService {
                 }
                 Disposition::Atomic(resolved) => self.run_atomic(&mut stage, resolved, command.arguments).await,
                 Disposition::Transaction => {
-                    if let Some((header, body)) = txn::encoded_exec(command.arguments) {
+                    if let Some(Envelope::Txn { header, body, .. }) = Envelope::decode(command.arguments) {
                         verdict = Box::pin(stage.run_forwarded_txn(header, body, &self.scripting)).await;
                     }
                     if verdict.is_none() {
@@ -356,7 +358,7 @@ impl ForwardedService {
             attach_denials(stage.output, &stage.session.script_denials);
         }
         if let Some(trace) = &stage.session.script_trace {
-            attach_trace(stage.output, trace);
+            attach(stage.output, trace.as_bytes());
         }
         let reply = &**stage.output;
         response.items.push(&match (verdict, &encoded) {
@@ -424,14 +426,10 @@ fn plan_group(
 
 /// Plans one command, if this node may coordinate it.
 fn plan(stage: &mut ExecContext<'_>, args: Args<'_>, is_only: bool) -> Disposition {
-    if is_only && txn::encoded_exec(args).is_some() {
+    if is_only && let Some(Envelope::Txn { key, .. }) = Envelope::decode(args) {
         // The sender tries the next replica only after this refusal.
         let is_replica = |key| stage.services.coordinator.coordinates_key((stage.session.database, key));
-        return if args.iter().nth(2).is_none_or(is_replica) {
-            Disposition::Transaction
-        } else {
-            Disposition::WrongNode
-        };
+        return if key.is_none_or(is_replica) { Disposition::Transaction } else { Disposition::WrongNode };
     }
     let resolved = match resolve(args) {
         Ok(resolved) if is_single_key(resolved.command, args.count()) => resolved,
@@ -448,7 +446,13 @@ fn plan(stage: &mut ExecContext<'_>, args: Args<'_>, is_only: bool) -> Dispositi
             };
         }
         Ok(_) => return Disposition::WrongNode,
-        Err(error) => return PageRequest::parse(args).map_or(Disposition::Refused(error), Disposition::Page),
+        Err(error) => {
+            return match Envelope::decode(args) {
+                Some(Envelope::NextPage(id)) => Disposition::NextPage(id),
+                Some(Envelope::CloseReply(id)) => Disposition::CloseReply(id),
+                _ => Disposition::Refused(error),
+            };
+        }
     };
     match stage.plan(resolved, args) {
         Err(error) => Disposition::Refused(error),

@@ -13,6 +13,7 @@ use annulus_kv::replica::{Fingerprint, LEVEL_1_GLOBAL_LOG};
 use annulus_model::causality::Time;
 
 use crate::command::OwnedArgs;
+use crate::server::forward::Envelope;
 use crate::server::txn::route::TxnKind;
 use crate::session::{CommandQueue, Watched};
 
@@ -56,7 +57,7 @@ const NAMES: [(&[u8], TxnKind, Destination<'_>); 5] = [
 ];
 
 impl TxnHeader<'_> {
-    fn from_name(name: &[u8]) -> Option<TxnHeader<'_>> {
+    pub(in crate::server) fn from_name(name: &[u8]) -> Option<TxnHeader<'_>> {
         if let Some([kind, omits_sources, attempt @ ..]) = name.strip_prefix(ATTEMPT) {
             let kind =
                 [TxnKind::Command, TxnKind::Exec, TxnKind::Pipeline].into_iter().find(|it| *it as u8 == *kind)?;
@@ -70,7 +71,7 @@ impl TxnHeader<'_> {
         Some(TxnHeader { kind, omits_sources: kind == TxnKind::Command, destination })
     }
 
-    fn name(self) -> Vec<u8> {
+    pub(in crate::server) fn name(self) -> Vec<u8> {
         if let Destination::Attempt(attempt) = self.destination {
             return [ATTEMPT, &[self.kind as u8, self.omits_sources.into()], attempt].concat();
         }
@@ -78,16 +79,6 @@ impl TxnHeader<'_> {
             NAMES.into_iter().find(|(_, kind, destination)| *kind == self.kind && *destination == self.destination);
         named.expect("a pipeline is a transaction only once attempts are numbered").0.to_vec()
     }
-}
-
-/// The header and the body of a forwarded transaction, or `None` for any other command.
-pub(in crate::server) fn encoded_exec(args: Args<'_>) -> Option<(TxnHeader<'_>, &[u8])> {
-    (args.count() >= 2).then(|| Some((TxnHeader::from_name(args.get(0))?, args.get(1))))?
-}
-
-/// The index of the key among the arguments of a forwarded `EXEC`, if it has one.
-pub(in crate::server) fn routing_key_index(args: Args<'_>) -> Option<usize> {
-    encoded_exec(args).map(|_| 2).filter(|index| *index < args.count())
 }
 
 /// The pseudo-command for a transaction.
@@ -111,7 +102,7 @@ pub(super) fn encode_exec<'a>(
         put_item(&mut bytes, &(args.count() as u32).to_le_bytes());
         args.iter().for_each(|argument| put_item(&mut bytes, argument));
     }
-    [&header.name()[..], &bytes].into_iter().chain(key).collect()
+    Envelope::Txn { header, body: &bytes, key }.encode()
 }
 
 /// The commands and the watched keys in a body. `None` if it is malformed.
@@ -145,7 +136,7 @@ mod tests {
     use annulus_kv::replica::Fingerprint;
     use annulus_model::causality::Time;
 
-    use super::{Destination, NAMES, TxnHeader, TxnKind, decode_exec, encode_exec, encoded_exec, routing_key_index};
+    use super::{Destination, Envelope, NAMES, TxnHeader, TxnKind, decode_exec, encode_exec};
     use crate::command::OwnedArgs;
     use crate::session::Watched;
 
@@ -160,16 +151,17 @@ mod tests {
         let headers = NAMES.into_iter().filter_map(|(name, ..)| TxnHeader::from_name(name)).chain([numbered]);
         for (header, key) in headers.zip([Some(&b"a"[..]), None].into_iter().cycle()) {
             let sent = encode_exec(commands.iter().map(OwnedArgs::args), &watched, header, key);
-            let (named, body) = encoded_exec(sent.args()).expect("a transaction");
-            assert_eq!(named, header);
-            assert_eq!(routing_key_index(sent.args()).map(|index| sent.args().get(index)), key);
+            let Some(Envelope::Txn { header: named, body, key: routed }) = Envelope::decode(sent.args()) else {
+                panic!("not a transaction")
+            };
+            assert_eq!((named, routed), (header, key));
             let (queue, read) = decode_exec(body).expect("what was sent");
             assert_eq!((read[0].database, &*read[0].key, read[0].fingerprint), (Database(3), &b"w"[..], seen));
             assert_eq!(read[0].checked_until, Some(Time(5)));
             let is_same = |(index, sent): (usize, &OwnedArgs)| queue.command(index).iter().eq(sent.args().iter());
             assert!(queue.count() == 2 && commands.iter().enumerate().all(is_same));
         }
-        assert!(encoded_exec(commands[0].args()).is_none());
+        assert!(Envelope::decode(commands[0].args()).is_none());
         assert!(decode_exec(b"").is_none() && decode_exec(&[5, 1, 0, 0, 0]).is_none());
     }
 }

@@ -51,7 +51,7 @@ use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::Connection;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 
-pub(super) use encode::{encoded_exec, routing_key_index};
+pub(super) use encode::TxnHeader;
 pub(super) use keys::{is_multi_key_read_txn, needs_whole_store, routing_key, touches_keys};
 pub(super) use policy::MAX_TXN_REPLY_BYTES;
 pub(super) use runner::{Abort, TxnOutcome};
