@@ -66,7 +66,7 @@ fn plan_start(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
     let libraries = Arc::clone(&planning.services.libraries);
     let protocol = if planning.session.protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
     planning.batch.wait_for_bytes(async move {
-        let (start, mut out) = (coordinator.start_backup().await?, Vec::new());
+        let (start, mut out) = (coordinator.backups().start().await?, Vec::new());
         put_start(&start, &topology.topology(), &libraries, &mut Reply::new(&mut out, protocol));
         Ok(out)
     });
@@ -105,7 +105,8 @@ fn plan_read(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let (slots, cursor) = ((Slot(first as u16), Slot(last as u16)), args.get(5).to_vec());
     let (coordinator, slew) = (Arc::clone(&planning.services.coordinator), planning.batch.now().slew);
     planning.batch.wait_for_bytes(async move {
-        let (page, mut out) = (coordinator.read_backup(&token, (slots, &cursor), encode_piece).await?, Vec::new());
+        let (page, mut out) =
+            (coordinator.backups().read(&token, slots.0..=slots.1, &cursor, encode_piece).await?, Vec::new());
         // A page has only types that are the same in RESP3.
         put_page(&page, slew, &mut Reply::new(&mut out, Protocol::Resp2))?;
         Ok(out)
@@ -143,7 +144,7 @@ fn put_page(page: &BackupPage, slew: ClockSlew, reply: &mut Reply<'_>) -> std::r
 fn plan_end(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let (token, coordinator) = (parse_token(args.get(2))?, Arc::clone(&planning.services.coordinator));
     planning.batch.wait_for(Box::pin(async move {
-        coordinator.end_backup(&token).await;
+        coordinator.backups().end(&token).await;
         Ok(())
     }));
     Ok(())

@@ -38,7 +38,7 @@ pub(super) async fn run(
     tokio::select! {
         biased;
         ending = users::import_file_during(Arc::clone(&services), run_checks(services, admin, joiner, stopping)) => ending,
-        () = Box::pin(coordinator.run_eviction(&is_paused)) => None,
+        () = Box::pin(coordinator.evictor().run(&is_paused)) => None,
         () = feeds => None,
     }
 }
@@ -82,7 +82,7 @@ async fn run_checks(
                 return Some(Ending::Twin);
             }
             services.coordinator.sweep_txn_logs();
-            services.coordinator.expire_snapshots();
+            services.coordinator.backups().expire_snapshots();
             log_corruption(&admin, &mut logged);
             admin.cluster_settings.refresh(&admin);
             warnings = log_warning_changes(&warnings, admin.warnings());

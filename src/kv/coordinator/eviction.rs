@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep};
 use crate::coordinator::{Batch, Coordinator, ExecMode, Rpc};
 use crate::replica::{
     Action, Answer, CacheLimit, Current, Draft, Effect, EvictionOrder, Failure, FeedItem, Inputs, KeyAccess, Outcome,
-    Params, Reach, Reported, Sample, SampleCursors, SampledKey, WriteTrace, access_hash,
+    Params, Reach, Replica, Reported, Sample, SampleCursors, SampledKey, WriteTrace, access_hash,
 };
 use crate::wire::{PeerMessage, topic};
 
@@ -101,16 +101,31 @@ struct Rounds {
     key_bytes: u64,
 }
 
+/// This node's part in eviction.
+#[derive(Clone, Copy)]
+pub struct Evictor<'a> {
+    coordinator: &'a Coordinator,
+    replica: &'a Arc<Replica>,
+}
+
 impl Coordinator {
+    /// This node's part in eviction.
+    #[must_use]
+    pub fn evictor(&self) -> Evictor<'_> {
+        Evictor { coordinator: self, replica: &self.replica }
+    }
+}
+
+impl Evictor<'_> {
     /// Measures and evicts whenever there is a limit, but evicts nothing while clients are paused. Never returns.
-    pub async fn run_eviction(&self, is_paused: &(dyn Fn() -> bool + Sync)) {
+    pub async fn run(self, is_paused: &(dyn Fn() -> bool + Sync)) {
         let is_stuck = AtomicBool::new(false);
         tokio::join!(self.watch_size(&is_stuck), self.measure_existing(), self.evict_excess(&is_stuck, is_paused));
     }
 
     /// Decides whether writers have to wait. Data that is far above the limit, as after the limit was lowered, only
     /// must not grow.
-    async fn watch_size(&self, is_stuck: &AtomicBool) {
+    async fn watch_size(self, is_stuck: &AtomicBool) {
         let eviction = self.replica.eviction();
         let (mut ceiling, mut last_limit) = (u64::MAX, None);
         loop {
@@ -132,13 +147,13 @@ impl Coordinator {
     }
 
     /// Measures the data that was stored before cache mode began, using at most half of one thread.
-    async fn measure_existing(&self) {
+    async fn measure_existing(self) {
         let eviction = self.replica.eviction();
         loop {
             eviction.wait_for_limit().await;
-            let (replica, begun) = (Arc::clone(&self.replica), Instant::now());
+            let (replica, begun) = (Arc::clone(self.replica), Instant::now());
             if eviction.stats().is_measuring
-                && let Err(failure) = self.on_pool(move || replica.measure_data()).await
+                && let Err(failure) = self.coordinator.on_pool(move || replica.measure_data()).await
             {
                 tracing::debug!(%failure, "cannot measure the stored data now");
                 sleep(RETRY_PAUSE).await;
@@ -147,7 +162,7 @@ impl Coordinator {
         }
     }
 
-    async fn evict_excess(&self, is_stuck: &AtomicBool, is_paused: &(dyn Fn() -> bool + Sync)) {
+    async fn evict_excess(self, is_stuck: &AtomicBool, is_paused: &(dyn Fn() -> bool + Sync)) {
         let eviction = self.replica.eviction();
         let mut rounds = Rounds { cursors: Arc::default(), key_bytes: u64::MAX };
         let mut bytes = 0;
@@ -178,7 +193,7 @@ impl Coordinator {
 
     /// Evicts some of this node's share of the excess.
     async fn run_round(
-        &self,
+        self,
         limit: CacheLimit,
         rounds: &mut Rounds,
         is_paused: &(dyn Fn() -> bool + Sync),
@@ -195,8 +210,9 @@ impl Coordinator {
         }
         let count = (share / rounds.key_bytes).min(MAX_SAMPLE_KEYS as u64) as usize * per_victim;
         let count = count.clamp(MIN_SAMPLE_KEYS, MAX_SAMPLE_KEYS);
-        let (replica, cursors) = (Arc::clone(&self.replica), Arc::clone(&rounds.cursors));
-        let sample = self.on_pool(move || replica.sample(&mut cursors.lock(), count, limit.is_volatile)).await?;
+        let (replica, cursors) = (Arc::clone(self.replica), Arc::clone(&rounds.cursors));
+        let sample =
+            self.coordinator.on_pool(move || replica.sample(&mut cursors.lock(), count, limit.is_volatile)).await?;
         if sample.keys.is_empty() {
             return Ok(if sample.candidates == 0 { Progress::NoCandidates } else { Progress::None });
         }
@@ -212,10 +228,10 @@ impl Coordinator {
     }
 
     /// The number of bytes that this node should evict now. `unconfirmed` of its bytes do not count.
-    fn share_of_excess(&self, limit: CacheLimit, unconfirmed: u64) -> u64 {
+    fn share_of_excess(self, limit: CacheLimit, unconfirmed: u64) -> u64 {
         let bytes = self.replica.data_bytes().saturating_sub(unconfirmed);
         let excess = bytes.saturating_sub(limit.max_bytes - limit.max_bytes / HEADROOM_DIVISOR);
-        match self.cluster().map_or(1, |cluster| cluster.view().placement(PartitionId(0)).replicas.len()) {
+        match self.coordinator.cluster().map_or(1, |cluster| cluster.view().placement(PartitionId(0)).replicas.len()) {
             0 | 1 => excess,
             replicas => excess.div_ceil(replicas as u64).min(bytes.div_ceil(ROUND_DIVISOR)),
         }
@@ -223,8 +239,8 @@ impl Coordinator {
 
     /// The bytes by which this node's partitions exceed the size that a majority of their replicas reach. It may have
     /// missed deletes.
-    async fn unconfirmed_bytes(&self) -> u64 {
-        let Some(cluster) = self.cluster() else { return 0 };
+    async fn unconfirmed_bytes(self) -> u64 {
+        let Some(cluster) = self.coordinator.cluster() else { return 0 };
         let (view, sizes) = (cluster.view(), self.replica.partition_bytes());
         let replicas: BTreeSet<_> =
             sizes.iter().flat_map(|(partition, _)| view.placement(*partition).nodes()).collect();
@@ -244,7 +260,7 @@ impl Coordinator {
     }
 
     /// Sorts the sampled keys, with the first to evict at the front. Expired keys precede all others.
-    async fn rank(&self, Sample { keys, at_ms, .. }: Sample, order: EvictionOrder) -> Vec<SampledKey> {
+    async fn rank(self, Sample { keys, at_ms, .. }: Sample, order: EvictionOrder) -> Vec<SampledKey> {
         let unused = |key: &SampledKey| (0, at_ms.saturating_sub(key.written.wall_ms()));
         let mut uses: Vec<(u64, u64)> = keys.iter().map(unused).collect();
         if matches!(order, EvictionOrder::Lru | EvictionOrder::Lfu) {
@@ -265,7 +281,7 @@ impl Coordinator {
     }
 
     /// Adds what each member knows to the count and idle time of each key. A client may have used it through any node.
-    async fn collect_accesses(&self, hashes: Vec<u64>, at_ms: u64, uses: &mut [(u64, u64)]) {
+    async fn collect_accesses(self, hashes: Vec<u64>, at_ms: u64, uses: &mut [(u64, u64)]) {
         let mut add = |accesses: Vec<Option<KeyAccess>>| {
             for ((count, idle_ms), access) in uses.iter_mut().zip(accesses) {
                 *count += access.map_or(0, |access| u64::from(access.count));
@@ -273,35 +289,39 @@ impl Coordinator {
             }
         };
         add(self.local_accesses(&hashes, at_ms));
-        let Some(cluster) = self.cluster() else { return };
+        let Some(cluster) = self.coordinator.cluster() else { return };
         let mut calls = ACCESSES.ask(cluster, &cluster.responsive_peers(), &Request::Accesses { hashes, at_ms });
         while let Some((_, answer)) = calls.next().await {
             add(answer);
         }
     }
 
-    fn local_accesses(&self, hashes: &[u64], at_ms: u64) -> Vec<Option<KeyAccess>> {
+    fn local_accesses(self, hashes: &[u64], at_ms: u64) -> Vec<Option<KeyAccess>> {
         hashes.iter().map(|hash| self.replica.eviction().access(*hash, at_ms)).collect()
     }
 
-    async fn evict_at_leaders(&self, victims: Vec<Victim>) -> usize {
+    async fn evict_at_leaders(self, victims: Vec<Victim>) -> usize {
         let mut by_leader: BTreeMap<Option<NodeNumber>, Vec<Victim>> = BTreeMap::new();
         for victim in victims {
-            let leader = self.leader_candidates((victim.database, &victim.key)).first().copied();
+            let leader = self.coordinator.leader_candidates((victim.database, &victim.key)).first().copied();
             by_leader.entry(leader).or_default().push(victim);
         }
-        let evict = async |(leader, victims): (Option<NodeNumber>, Vec<Victim>)| match (self.cluster(), leader) {
+        let evictions = by_leader.into_iter().map(|(leader, victims)| self.evict_at(leader, victims));
+        join_all(evictions).await.into_iter().fold(0, usize::saturating_add)
+    }
+
+    async fn evict_at(self, leader: Option<NodeNumber>, victims: Vec<Victim>) -> usize {
+        match (self.coordinator.cluster(), leader) {
             (Some(cluster), Some(leader)) if leader != cluster.me() => {
                 EVICT.ask(cluster, &[leader], &Request::Evict(victims)).next().await.map_or(0, |(_, handled)| handled)
             }
             (Some(_), None) => 0,
             _ => self.evict_here(&victims).await,
-        };
-        join_all(by_leader.into_iter().map(evict)).await.into_iter().fold(0, usize::saturating_add)
+        }
     }
 
     /// Deletes those of `victims` that this node leads and that are unchanged. Returns how many it deleted or found changed.
-    async fn evict_here(&self, victims: &[Victim]) -> usize {
+    async fn evict_here(self, victims: &[Victim]) -> usize {
         let mut handled = 0;
         let is_enabled = |_: &&[Victim]| self.replica.eviction().limit().is_some_and(|limit| limit.is_agreed);
         for victims in victims.chunks(BATCH_KEYS).take_while(is_enabled) {
@@ -314,8 +334,8 @@ impl Coordinator {
                 let key = batch.store(key);
                 batch.push(*database, key, Action::Change(evict_if_unchanged, params));
             }
-            self.execute(ExecMode::Each, &mut batch, &[], victims.len()).await;
-            if self.await_durable(batch.position(), None).await.is_err() {
+            self.coordinator.execute(ExecMode::Each, &mut batch, &[], victims.len()).await;
+            if self.coordinator.await_durable(batch.position(), None).await.is_err() {
                 break;
             }
             for (index, victim) in victims.iter().enumerate() {
@@ -330,7 +350,7 @@ impl Coordinator {
     }
 
     /// Called once in the cluster for each evicted key: on its leader, when a majority has stored the delete durably.
-    fn on_evicted(&self, Victim { database, key, .. }: &Victim, trace: Option<WriteTrace>) {
+    fn on_evicted(self, Victim { database, key, .. }: &Victim, trace: Option<WriteTrace>) {
         self.replica.eviction().count_evicted();
         if let Some(WriteTrace { dot, .. }) = trace {
             let reported = Reported::Event { name: EVICTED_EVENT };
@@ -339,8 +359,8 @@ impl Coordinator {
     }
 
     /// Answers a member's message of [`topic::EVICTION`]. Returns `None` if it is malformed.
-    pub async fn serve_eviction_request(&self, bytes: &[u8]) -> Option<PeerMessage> {
-        let cluster = self.cluster()?;
+    pub async fn serve(self, bytes: &[u8]) -> Option<PeerMessage> {
+        let cluster = self.coordinator.cluster()?;
         Some(match postcard::from_bytes(bytes).ok()? {
             Request::Accesses { hashes, at_ms } => ACCESSES.answer(&self.local_accesses(&hashes, at_ms)),
             Request::Sizes => {

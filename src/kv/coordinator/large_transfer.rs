@@ -271,7 +271,7 @@ impl Coordinator {
         let mut batch = self.repropose_batch(std::slice::from_ref(key), (mode, ConsistencyLevel::Quorum));
         batch.on_transfer = OnTransfer::Fetch;
         match self.run_reproposal(cluster, &mut batch).await {
-            Ok(()) => self.replica.forget_fetched(&Replica::cell(key.0, &key.1)),
+            Ok(()) => self.replica.large_store().forget_fetched(&Replica::cell(key.0, &key.1)),
             Err(failure) => {
                 tracing::debug!(%failure, "a large collection was not reproposed to a majority");
                 sleep(RETRY_PAUSE).await;
@@ -342,7 +342,7 @@ impl Coordinator {
         let mut missing = None;
         let visit = &mut |mine: &RecordView<'_>| {
             let mut dots = missing_versions(mine, theirs).map(|version| version.dot);
-            missing = dots.find(|dot| !(accepts_prepared && self.replica.is_prepared(cell, *dot, mine)));
+            missing = dots.find(|dot| !(accepts_prepared && self.replica.large_store().is_prepared(cell, *dot, mine)));
         };
         CellLoader::new(self).read(cell, &Vec::new, visit).await?;
         Ok(missing)
@@ -401,7 +401,7 @@ impl Coordinator {
                     commit: None,
                 };
                 match loader.merge(cell, &Vec::new, (&record.view(), origin)).await? {
-                    MergeResult::Stored(_) if merged == 0 => self.replica.forget_fetched(cell),
+                    MergeResult::Stored(_) if merged == 0 => self.replica.large_store().forget_fetched(cell),
                     // After a long copy, the version may be too old to be accepted.
                     MergeResult::Fenced(_) => self.replica.leadership().queue_reproposal(cell),
                     _ => {}

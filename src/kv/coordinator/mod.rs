@@ -40,9 +40,10 @@ mod txn_view;
 mod wakeups;
 mod watches;
 
-pub use acks::{Acks, ClientWrites};
+pub use acks::{AckCounter, Acks, ClientWrites};
 pub use backup::{
-    BackupItem, BackupPage, BackupStart, BackupStats, BackupToken, BackupValue, EncodePiece, LargeSource, Piece,
+    BackupItem, BackupPage, BackupStart, BackupStats, BackupToken, BackupValue, Backups, EncodePiece, LargeSource,
+    Piece,
 };
 pub use batch::{Batch, BatchPlan, BatchResults, ConsistencyLevels, ExternalFuture, LookupCounts, PhaseState};
 pub use broadcast::TxnMessages;
@@ -52,7 +53,7 @@ pub use cluster::{Cluster, ClusterOptions, ClusterParts, ClusterStats, ClusterVi
 #[cfg(test)]
 pub(crate) use cluster::HintSink;
 pub use commit_queue::{CommitQueue, DurabilityError};
-pub use eviction::EVICTED_EVENT;
+pub use eviction::{EVICTED_EVENT, Evictor};
 pub use forward::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, TIMEOUT_MARGIN};
 pub use local::ScriptView;
 pub use locking::{AttemptId, AttemptOutcome, ForwardedAttempt, LockError, LockingTxn, TurnResult, TxnTurn};
@@ -212,7 +213,7 @@ impl Coordinator {
 
     /// Fetches the first key of `cold`, and as many of the others as fit the size limit.
     async fn fetch_first(&self, mut cold: Vec<Vec<u8>>) -> Result<Vec<Fetched>, Failure> {
-        if !self.replica.has_list_scan_for(&cold)
+        if !self.replica.large_store().has_list_scan_for(&cold)
             && let Some(fetched) = cold_reads::fetch_soon(self.replica.engine(), &cold).await
         {
             return Ok(fetched);

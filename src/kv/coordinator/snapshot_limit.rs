@@ -12,7 +12,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 impl Coordinator {
     /// Counts `snapshot` against the node's limit until it is dropped.
     pub fn register_snapshot(self: &Arc<Self>, snapshot: &CollectionSnapshot) {
-        if self.replica.register_snapshot(snapshot) {
+        if self.replica.large_store().register_snapshot(snapshot) {
             drop(tokio::spawn(enforce_limit(Arc::downgrade(self))));
         }
     }

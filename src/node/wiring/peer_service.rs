@@ -128,9 +128,9 @@ impl NodeService {
             topic::LEADER | topic::TXN => Some(self.serve_records(request).await),
             topic::WAKEUP => Box::pin(coordinator.serve_wakeup_request(from.node, bytes)).await,
             topic::SCRIPT => self.services.shared_scripts.answer(bytes),
-            topic::BACKUP => Box::pin(coordinator.serve_backup_request(bytes, encode_piece)).await,
-            topic::EVICTION => Box::pin(coordinator.serve_eviction_request(bytes)).await,
-            topic::ACKS => Box::pin(coordinator.serve_acks_request(bytes)).await,
+            topic::BACKUP => Box::pin(coordinator.backups().serve(bytes, encode_piece)).await,
+            topic::EVICTION => Box::pin(coordinator.evictor().serve(bytes)).await,
+            topic::ACKS => Box::pin(coordinator.ack_counter()?.serve(bytes)).await,
             topic::CONTROL if bytes == departure::STOPPING => {
                 Some(Box::pin(departure::answer(&self.peers, coordinator.cluster().map(Arc::as_ref), request)).await)
             }

@@ -100,7 +100,7 @@ impl Connection {
 }
 
 async fn reach(services: &Services, writes: &mut ClientWrites, goal: Acks) -> Result<(), Failure> {
-    let Some(cluster) = services.coordinator.cluster() else { return services.coordinator.sync_to_disk().await };
-    services.coordinator.await_acks(cluster, writes, goal).await;
+    let Some(acks) = services.coordinator.ack_counter() else { return services.coordinator.sync_to_disk().await };
+    acks.wait(writes, goal).await;
     Ok(())
 }

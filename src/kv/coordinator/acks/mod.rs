@@ -15,6 +15,7 @@ pub use writes::{Acks, ClientWrites};
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId};
@@ -25,7 +26,7 @@ use tokio::time::sleep;
 use crate::coordinator::acks::serve::{ACKS, AcksRequest, AcksResponse, MAX_RANGES};
 use crate::coordinator::acks::writes::WriteGroup;
 use crate::coordinator::{Cluster, ClusterView, Coordinator};
-use crate::replica::{ContextKey, Replica};
+use crate::replica::{ContextKey, Failure, Replica};
 
 /// How much earlier than its command a write's timestamp can be, apart from clock skew.
 const TIME_MARGIN: Duration = Duration::from_secs(10);
@@ -52,19 +53,44 @@ impl Cluster {
     }
 }
 
+/// Both sides of the protocol on one node.
+#[derive(Clone, Copy)]
+pub struct AckCounter<'a> {
+    coordinator: &'a Coordinator,
+    replica: &'a Arc<Replica>,
+    cluster: &'a Cluster,
+}
+
 impl Coordinator {
+    /// Returns `None` on a standalone node.
+    #[must_use]
+    pub fn ack_counter(&self) -> Option<AckCounter<'_>> {
+        Some(AckCounter { coordinator: self, replica: &self.replica, cluster: self.cluster()? })
+    }
+
+    /// Fsyncs everything that this node has stored, whatever the durability mode.
+    ///
+    /// # Errors
+    /// Returns storage errors.
+    pub async fn sync_to_disk(&self) -> Result<(), Failure> {
+        let replica = Arc::clone(&self.replica);
+        self.on_pool(move || replica.sync_to_disk().map(drop)).await
+    }
+}
+
+impl AckCounter<'_> {
     /// Waits until the sealed `writes` are on as many replicas as `goal` says, or on all. What it has learned stays in
     /// `writes` if it is cancelled.
-    pub async fn await_acks(&self, cluster: &Cluster, writes: &mut ClientWrites, goal: Acks) {
+    pub async fn wait(self, writes: &mut ClientWrites, goal: Acks) {
         let (mut check, mut rounds) = (None, 0);
         loop {
-            let all = Acks::complete(cluster.replica_count());
+            let all = Acks::complete(self.cluster.replica_count());
             let goal = goal.min(all);
             // The weakest group decides the reply at a timeout, so it goes first.
             let short = writes.groups.iter().enumerate().filter(|(_, group)| !group.acks.reach(goal));
             let weakness = |acks: Acks| (acks.min(goal).synced, acks.stored);
             let Some((index, _)) = short.min_by_key(|(_, group)| weakness(group.acks)) else {
-                if writes.acks(all).is_some() || Acks::complete(cluster.live_replica_count()).reach(goal) {
+                if writes.acks(all).is_some() || Acks::complete(self.cluster.live_replica_count()).reach(goal) {
                     return;
                 }
                 // For a connection that has never written, a replica counts if it is alive.
@@ -75,8 +101,8 @@ impl Coordinator {
                 writes.groups[index].merge_ranges();
             }
             let group = &writes.groups[index];
-            let running = check.get_or_insert_with(|| Check::new(&self.replica, cluster, group, goal));
-            let acks = self.ask_replicas(cluster, running, group, goal).await.max(group.acks);
+            let running = check.get_or_insert_with(|| Check::new(self.replica, self.cluster, group, goal));
+            let acks = self.ask_replicas(running, group, goal).await.max(group.acks);
             if acks.min(goal) == group.acks.min(goal) {
                 sleep(MAX_PAUSE.min(MIN_PAUSE * (1 << rounds.min(8)))).await;
                 rounds += 1;
@@ -93,21 +119,21 @@ impl Coordinator {
 
     /// Asks the responsive replicas once, and returns the counts that they prove. It returns as soon as those are closer
     /// to `goal`, so that a timeout loses nothing while a slow replica is awaited.
-    async fn ask_replicas(&self, cluster: &Cluster, check: &mut Check, group: &WriteGroup, goal: Acks) -> Acks {
-        let (view, me) = (cluster.view(), cluster.me());
-        let mut peers = cluster.responsive_peers();
-        peers.retain(|node| check.partitions(&self.replica).any(|it| view.placement(it).includes(*node)));
+    async fn ask_replicas(self, check: &mut Check, group: &WriteGroup, goal: Acks) -> Acks {
+        let (view, me) = (self.cluster.view(), self.cluster.me());
+        let mut peers = self.cluster.responsive_peers();
+        peers.retain(|node| check.partitions(self.replica).any(|it| view.placement(it).includes(*node)));
         let is_live = |node: &NodeNumber| *node == me || peers.contains(node);
         let live =
-            check.partitions(&self.replica).map(|it| replicas_of(view.placement(it)).filter(is_live).count()).min();
+            check.partitions(self.replica).map(|it| replicas_of(view.placement(it)).filter(is_live).count()).min();
         if group.acks.reach(goal.min(Acks::complete(live.unwrap_or(0)))) {
             // Only a replica that is away could add anything.
             return group.acks;
         }
-        let mut calls = ACKS.ask(cluster, &peers, &check.request);
-        let mut answers = vec![(me, self.answer_acks_request(check.request.clone()).await)];
+        let mut calls = ACKS.ask(self.cluster, &peers, &check.request);
+        let mut answers = vec![(me, self.answer(check.request.clone()).await)];
         loop {
-            let acks = check.count(&Round { replica: &self.replica, view: &view, me, answers: &answers }, group);
+            let acks = check.count(&Round { replica: self.replica, view: &view, me, answers: &answers }, group);
             if !group.acks.reach(acks.min(goal)) {
                 return acks;
             }

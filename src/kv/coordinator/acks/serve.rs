@@ -7,8 +7,9 @@ use annulus_model::causality::Time;
 use annulus_storage::Durability;
 use serde::{Deserialize, Serialize};
 
+use crate::coordinator::Rpc;
+use crate::coordinator::acks::AckCounter;
 use crate::coordinator::acks::writes::END;
-use crate::coordinator::{Coordinator, Rpc};
 use crate::replica::{ContextPage, Failure};
 use crate::wire::{PeerMessage, topic};
 
@@ -32,54 +33,46 @@ pub(super) struct AcksResponse {
     pub(super) is_synced: bool,
 }
 
-impl Coordinator {
+impl AckCounter<'_> {
     /// Answers a member's message of [`topic::ACKS`]. Returns `None` if it is malformed.
-    pub async fn serve_acks_request(&self, bytes: &[u8]) -> Option<PeerMessage> {
+    pub async fn serve(self, bytes: &[u8]) -> Option<PeerMessage> {
         let request: AcksRequest = postcard::from_bytes(bytes).ok()?;
         let is_valid = |range: &Range<u64>| range.start < END && range.end <= self.replica.partition_end(range.start);
         if request.ranges.len() > MAX_RANGES || !request.ranges.iter().all(is_valid) {
             return None;
         }
-        Some(ACKS.answer(&self.answer_acks_request(request).await))
+        Some(ACKS.answer(&self.answer(request).await))
     }
 
     /// A replica that cannot tell answers for no partition.
-    pub(super) async fn answer_acks_request(&self, request: AcksRequest) -> AcksResponse {
+    pub(super) async fn answer(self, request: AcksRequest) -> AcksResponse {
         self.read_contexts(request).await.unwrap_or_else(|failure| {
             tracing::debug!(%failure, "cannot tell which writes this replica has");
             AcksResponse { page: ContextPage { end: u64::MAX, ..ContextPage::default() }, is_synced: false }
         })
     }
 
-    async fn read_contexts(&self, request: AcksRequest) -> Result<AcksResponse, Failure> {
+    async fn read_contexts(self, request: AcksRequest) -> Result<AcksResponse, Failure> {
         let mut partitions: Vec<_> = request.ranges.iter().map(|it| self.replica.partition_at(it.start)).collect();
         partitions.dedup();
-        if !self.cluster().is_some_and(|cluster| cluster.counts_for(partitions.iter().copied())) {
+        if !self.cluster.counts_for(partitions.iter().copied()) {
             return Err(Failure::Unavailable("this node is quarantined".into()));
         }
         // A transaction is acknowledged before its records reach the replicas that have locked their keys.
         let blockers = partitions.into_iter().flat_map(|partition| self.replica.partition_blockers(partition));
-        self.await_key_locks(blockers.collect()).await?;
-        let replica = Arc::clone(&self.replica);
-        self.on_pool(move || {
-            let page = replica.context_page(&request.ranges, Time(request.since))?;
-            let is_synced = request.wants_sync || replica.engine().durability() == Durability::Sync;
-            if is_synced {
-                replica.sync_to_disk()?;
-            } else {
-                replica.engine().write_out()?;
-            }
-            Ok(AcksResponse { page, is_synced })
-        })
-        .await
-    }
-
-    /// Fsyncs everything that this node has stored, whatever the durability mode.
-    ///
-    /// # Errors
-    /// Returns storage errors.
-    pub async fn sync_to_disk(&self) -> Result<(), Failure> {
-        let replica = Arc::clone(&self.replica);
-        self.on_pool(move || replica.sync_to_disk().map(drop)).await
+        self.coordinator.await_key_locks(blockers.collect()).await?;
+        let replica = Arc::clone(self.replica);
+        self.coordinator
+            .on_pool(move || {
+                let page = replica.context_page(&request.ranges, Time(request.since))?;
+                let is_synced = request.wants_sync || replica.engine().durability() == Durability::Sync;
+                if is_synced {
+                    replica.sync_to_disk()?;
+                } else {
+                    replica.engine().write_out()?;
+                }
+                Ok(AcksResponse { page, is_synced })
+            })
+            .await
     }
 }

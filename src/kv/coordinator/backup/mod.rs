@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::coordinator::backup::message::{BACKUP, BackupRequest};
 use crate::coordinator::{Cluster, Coordinator};
-use crate::replica::Failure;
+use crate::replica::{Failure, Replica};
 
 /// Names a snapshot and the nodes that took part in it. A view of any other node may be inconsistent with theirs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,15 +72,31 @@ pub struct BackupStats {
     pub read_bytes: u64,
 }
 
+/// Takes, reads and serves the snapshots of backups.
+#[derive(Clone, Copy)]
+pub struct Backups<'a> {
+    coordinator: &'a Coordinator,
+    replica: &'a Arc<Replica>,
+    snapshots: &'a Snapshots,
+}
+
 impl Coordinator {
+    /// This node's part in backups.
+    #[must_use]
+    pub fn backups(&self) -> Backups<'_> {
+        Backups { coordinator: self, replica: &self.replica, snapshots: &self.snapshots }
+    }
+}
+
+impl Backups<'_> {
     /// Takes a snapshot of all databases. It has every write that a majority has acknowledged, and each transaction whole
     /// or not at all.
     ///
     /// # Errors
     /// Too few nodes are available, or too many snapshots are open.
-    pub async fn start_backup(&self) -> Result<BackupStart, Failure> {
-        let start = match self.cluster() {
-            Some(cluster) => Box::pin(self.snapshot_under_locks(cluster)).await?,
+    pub async fn start(self) -> Result<BackupStart, Failure> {
+        let start = match self.coordinator.cluster() {
+            Some(cluster) => Box::pin(self.coordinator.snapshot_under_locks(cluster)).await?,
             None => {
                 let (id, now) = (self.replica.next_random(), self.replica.clock().now());
                 let keys = self.open_snapshot(id, now.own_ms(), None).await?;
@@ -93,30 +109,30 @@ impl Coordinator {
     }
 
     /// Closes the views of a snapshot. Those on unreachable nodes expire.
-    pub async fn end_backup(&self, token: &BackupToken) {
+    pub async fn end(self, token: &BackupToken) {
         self.close_snapshot(token.id);
-        if let Some(cluster) = self.cluster() {
+        if let Some(cluster) = self.coordinator.cluster() {
             let mut calls = BACKUP.ask(cluster, &peers(cluster, token), &BackupRequest::Close(token.id));
             while calls.next().await.is_some() {}
         }
     }
 
     /// Postpones the expiry of a snapshot on all its nodes, including those that are not being read.
-    fn keep_snapshot(&self, token: &BackupToken) {
+    fn keep_snapshot(self, token: &BackupToken) {
         self.snapshots.get(token.id);
-        if let Some(cluster) = self.cluster() {
+        if let Some(cluster) = self.coordinator.cluster() {
             drop(BACKUP.ask(cluster, &peers(cluster, token), &BackupRequest::Keep(token.id)));
         }
     }
 
     /// Closes the views of a snapshot that has failed, without waiting.
-    pub(super) fn abandon_snapshot(&self, cluster: &Cluster, id: u64) {
+    pub(super) fn abandon_snapshot(self, cluster: &Cluster, id: u64) {
         self.close_snapshot(id);
         drop(BACKUP.ask(cluster, &cluster.responsive_peers(), &BackupRequest::Close(id)));
     }
 
-    fn own_number(&self) -> NodeNumber {
-        self.cluster().map_or_else(|| self.replica.ledger().facts().node_number, |cluster| cluster.me())
+    fn own_number(self) -> NodeNumber {
+        self.coordinator.cluster().map_or_else(|| self.replica.ledger().facts().node_number, |cluster| cluster.me())
     }
 }
 

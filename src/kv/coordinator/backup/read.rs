@@ -4,6 +4,7 @@
 //! any other node, and with any other majority.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::coordinator::Coordinator;
 use crate::coordinator::backup::message::{BACKUP, BackupRequest, BackupResponse};
-use crate::coordinator::backup::{BackupToken, EncodePiece};
+use crate::coordinator::backup::{BackupToken, Backups, EncodePiece};
 use crate::coordinator::leader::encode;
 use crate::coordinator::locking::{Blob, merge_records};
 use crate::replica::{Failure, Moment, decode_key};
@@ -64,7 +65,7 @@ pub enum BackupValue {
     },
 }
 
-/// The result of [`Coordinator::read_backup`].
+/// The result of [`Backups::read`].
 #[derive(Debug)]
 pub struct BackupPage {
     /// In ascending order. May be empty although the range continues.
@@ -120,18 +121,19 @@ struct Reader<'a> {
     deadline: Instant,
 }
 
-impl Coordinator {
-    /// Reads the page at `cursor` of a snapshot's keys in `slots`, both inclusive. The first cursor is empty.
+impl Backups<'_> {
+    /// Reads the page at `cursor` of a snapshot's keys in `slots`. The first cursor is empty.
     ///
     /// # Errors
     /// [`Failure::Unavailable`] if the request may succeed later, and [`Failure::BackupLost`] if it never will.
-    pub async fn read_backup(
-        &self,
+    pub async fn read(
+        self,
         token: &BackupToken,
-        (slots, cursor): ((Slot, Slot), &[u8]),
+        slots: RangeInclusive<Slot>,
+        cursor: &[u8],
         encode_piece: EncodePiece,
     ) -> Result<BackupPage, Failure> {
-        let (first, end) = (slot_key(slots.0.0), slot_key(slots.1.0 + 1));
+        let (first, end) = (slot_key(slots.start().0), slot_key(slots.end().0 + 1));
         let cursor = match cursor {
             [] => Some(Cursor { from: first, ..Cursor::default() }),
             bytes => {
@@ -147,7 +149,7 @@ impl Coordinator {
         let (me, deadline) = (self.own_number(), Instant::now() + PAGE_TIME);
         let (topology, absent, items, keys_with_siblings, bytes) = Default::default();
         let mut reader = Reader {
-            coordinator: self,
+            coordinator: self.coordinator,
             token,
             encode_piece,
             me,
@@ -197,9 +199,7 @@ impl Reader<'_> {
 
     async fn ask(&self, node: NodeNumber, request: &BackupRequest) -> Result<BackupResponse, Absence> {
         let response = match self.coordinator.cluster() {
-            _ if node == self.me => {
-                Some(self.coordinator.answer_backup_request(request.clone(), self.encode_piece).await)
-            }
+            _ if node == self.me => Some(self.coordinator.backups().answer(request.clone(), self.encode_piece).await),
             Some(cluster) if cluster.view().topology.member(node).is_some() => {
                 BACKUP.ask(cluster, &[node], request).next().await.map(|(_, response)| response)
             }

@@ -8,7 +8,7 @@ use annulus_model::collection::chunks::MissingChunk;
 use annulus_model::collection::{Unreadable, chunk_set_id};
 use annulus_storage::{ScanLimit, ScanRange};
 
-use crate::coordinator::Coordinator;
+use crate::coordinator::backup::Backups;
 use crate::coordinator::backup::message::{BACKUP, BackupRequest, BackupResponse};
 use crate::coordinator::backup::snapshots::Snapshot;
 use crate::replica::{Failure, ViewChunks};
@@ -41,17 +41,13 @@ pub struct Piece {
 /// the encoding.
 pub type EncodePiece = fn(LargeSource<'_>, &[u8], &mut ViewChunks<'_>) -> Result<Piece, MissingChunk>;
 
-impl Coordinator {
+impl Backups<'_> {
     /// Answers a member's request. Returns `None` if it is malformed.
-    pub async fn serve_backup_request(&self, bytes: &[u8], encode_piece: EncodePiece) -> Option<PeerMessage> {
-        Some(BACKUP.answer(&self.answer_backup_request(postcard::from_bytes(bytes).ok()?, encode_piece).await))
+    pub async fn serve(self, bytes: &[u8], encode_piece: EncodePiece) -> Option<PeerMessage> {
+        Some(BACKUP.answer(&self.answer(postcard::from_bytes(bytes).ok()?, encode_piece).await))
     }
 
-    pub(super) async fn answer_backup_request(
-        &self,
-        request: BackupRequest,
-        encode_piece: EncodePiece,
-    ) -> BackupResponse {
+    pub(super) async fn answer(self, request: BackupRequest, encode_piece: EncodePiece) -> BackupResponse {
         use BackupRequest::*;
         let (Keep(id) | Close(id) | Describe(id) | Page(id, ..) | Piece { id, .. }) = request;
         let Some(snapshot) = self.snapshots.get(id) else { return BackupResponse::Unknown };
@@ -69,10 +65,12 @@ impl Coordinator {
             }
             Page(_, from, to) => {
                 let range = ScanRange { from: from.0.to_vec(), to: to.0.to_vec() };
-                self.on_pool(move || snapshot.page(range)).await
+                self.coordinator.on_pool(move || snapshot.page(range)).await
             }
             Piece { cell, version, position, .. } => {
-                self.on_pool(move || snapshot.piece((&cell.0, version), &position.0, (slew, encode_piece))).await
+                self.coordinator
+                    .on_pool(move || snapshot.piece((&cell.0, version), &position.0, (slew, encode_piece)))
+                    .await
             }
         };
         match read {

@@ -10,8 +10,7 @@ use annulus_model::ring::Topology;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::coordinator::Coordinator;
-use crate::coordinator::backup::BackupStats;
+use crate::coordinator::backup::{BackupStats, Backups};
 use crate::replica::{Failure, ReplicaView};
 
 const MAX_OPEN: usize = 4;
@@ -56,33 +55,33 @@ impl Snapshots {
     }
 }
 
-impl Coordinator {
+impl Backups<'_> {
     /// Opens a view of this replica as its part of the snapshot `id`. Returns the replica's number of keys.
     pub(in crate::coordinator) async fn open_snapshot(
-        &self,
+        self,
         id: u64,
         own_ms: u64,
         topology: Option<Arc<Topology>>,
     ) -> Result<u64, Failure> {
         self.snapshots.check_room()?;
-        let replica = Arc::clone(&self.replica);
-        let view = self.on_pool(move || replica.open_view()).await?;
+        let replica = Arc::clone(self.replica);
+        let view = self.coordinator.on_pool(move || replica.open_view()).await?;
         self.snapshots.check_room()?;
         let snapshot = Arc::new(Snapshot { view, own_ms, topology });
         self.snapshots.open.lock().insert(id, (snapshot, Instant::now() + UNUSED_LIMIT));
         Ok((0..DATABASES).map(|database| self.replica.count(Database(database))).sum())
     }
 
-    pub(in crate::coordinator) fn close_snapshot(&self, id: u64) {
+    pub(in crate::coordinator) fn close_snapshot(self, id: u64) {
         let closed = self.snapshots.open.lock().remove(&id);
         if let Some(snapshot) = closed {
             // Freeing its memtables takes too long for a reactor.
-            drop(self.pool.run(Box::new(move || drop(snapshot))));
+            drop(self.coordinator.pool.run(Box::new(move || drop(snapshot))));
         }
     }
 
     /// Closes the snapshots that nobody reads. Call it every few seconds.
-    pub fn expire_snapshots(&self) {
+    pub fn expire_snapshots(self) {
         let now = Instant::now();
         let open = self.snapshots.open.lock();
         let expired: Vec<u64> = open.iter().filter(|(_, (_, expiry))| *expiry <= now).map(|(id, _)| *id).collect();
@@ -95,7 +94,7 @@ impl Coordinator {
 
     /// Returns this node's figures about backups.
     #[must_use]
-    pub fn backup_stats(&self) -> BackupStats {
+    pub fn stats(self) -> BackupStats {
         let read_bytes = self.snapshots.read_bytes.load(Ordering::Relaxed);
         BackupStats { open: self.snapshots.open.lock().len(), read_bytes }
     }

@@ -174,46 +174,47 @@ impl Cluster {
     }
 }
 
-impl Coordinator {
-    /// Waits until the leader has prepared the version `wanted` of `key`, which `node` stores, or has failed to.
-    ///
-    /// # Errors
-    /// Returns [`Failure::NotFirst`] if this node yields the partition. The catch-up continues.
-    pub(super) async fn catch_up_as_leader(
-        &self,
-        cluster: &Cluster,
-        key: &OwnedKey,
-        (node, wanted): (NodeNumber, Dot),
-    ) -> Result<(), Failure> {
-        let partition = self.replica.partition_of(key.0, &key.1);
-        // The next leader comes first, because only the leader can slow the writers down.
-        let mut sources = self.followers(cluster, key).0;
-        if !sources.contains(&node) {
-            sources.push(node);
-        }
-        let done = cluster.start_catch_up(key, Goal::AsAt(node, wanted), sources)?;
-        while timeout(POLL_PAUSE, done.cancelled()).await.is_err() {
-            if cluster.yields(cluster.view().placement(partition)) {
-                return Err(Failure::NotFirst);
-            }
-        }
-        Ok(())
+/// Waits until the leader has prepared the version `wanted` of `key`, which `node` stores, or has failed to.
+///
+/// # Errors
+/// Returns [`Failure::NotFirst`] if this node yields the partition. The catch-up continues.
+pub(super) async fn catch_up_as_leader(
+    coordinator: &Coordinator,
+    cluster: &Cluster,
+    key: &OwnedKey,
+    node: NodeNumber,
+    wanted: Dot,
+) -> Result<(), Failure> {
+    let partition = coordinator.replica.partition_of(key.0, &key.1);
+    // The next leader comes first, because only the leader can slow the writers down.
+    let mut sources = coordinator.followers(cluster, key).0;
+    if !sources.contains(&node) {
+        sources.push(node);
     }
+    let done = cluster.start_catch_up(key, Goal::AsAt(node, wanted), sources)?;
+    while timeout(POLL_PAUSE, done.cancelled()).await.is_err() {
+        if cluster.yields(cluster.view().placement(partition)) {
+            return Err(Failure::NotFirst);
+        }
+    }
+    Ok(())
+}
 
+impl CatchUpRequest {
     /// Answers a replica that is catching up with `key`.
-    pub(super) async fn serve_catch_up(
-        &self,
+    pub(super) async fn serve(
+        self,
+        coordinator: &Coordinator,
         cluster: &Cluster,
         key: &OwnedKey,
-        request: CatchUpRequest,
     ) -> Result<Vec<u8>, Failure> {
-        let (replica, cell) = (Arc::clone(&self.replica), Replica::cell(key.0, &key.1));
+        let (replica, cell) = (Arc::clone(&coordinator.replica), Replica::cell(key.0, &key.1));
         let partition = replica.partition_of_cell(&cell);
         // Even a catch-up that has just begun counts, because it may become slow before the next answer.
         let is_behind = cluster.catch_ups().running.lock().values().any(|it| it.partition == partition);
         let is_busy = is_behind || !cluster.coordinates(cluster.view().placement(partition));
         let mut state = SenderState { is_busy, is_urgent: cluster.transfers().blocks_writes(key) };
-        match request {
+        match self {
             CatchUpRequest::Edits(known) => {
                 let (known, fence) = (known.into_iter().map(dot_of), replica.advertised_fence(partition));
                 let read = move || {
@@ -222,8 +223,8 @@ impl Coordinator {
                     put_edits(&mut answer, fence, &page);
                     Ok((answer, position))
                 };
-                let (answer, position) = self.on_pool(read).await?;
-                self.await_durable(position, None).await?;
+                let (answer, position) = coordinator.on_pool(read).await?;
+                coordinator.await_durable(position, None).await?;
                 Ok(answer)
             }
             CatchUpRequest::Chunks { id, chunk_set, page } => {
@@ -234,7 +235,7 @@ impl Coordinator {
                     put_chunks(&mut answer, &page);
                     Ok(answer)
                 };
-                self.on_pool(read).await
+                coordinator.on_pool(read).await
             }
         }
     }

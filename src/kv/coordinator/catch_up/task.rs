@@ -175,7 +175,9 @@ impl CatchUpTask {
     async fn fetch_offer(&self, node: NodeNumber, goal: Goal) -> Result<Offer, Failure> {
         let (replica, mut known) = (&self.coordinator.replica, Vec::new());
         let mut loader = CellLoader::new(&self.coordinator);
-        loader.read(&self.cell, &Vec::new, &mut |mine| known = replica.base_versions(&self.cell, mine)).await?;
+        loader
+            .read(&self.cell, &Vec::new, &mut |mine| known = replica.large_store().base_versions(&self.cell, mine))
+            .await?;
         let (mut steps, mut bytes) = (BTreeMap::new(), 0);
         loop {
             let (state, answer) = self.ask(node, CatchUpRequest::edits(&known), MIN_RETRY_TIME).await?;

@@ -313,7 +313,7 @@ impl Coordinator {
                 return refused(RefusalReason::Failed, "collections are copied in chunks");
             }
             Ok(LeaderRequest::CatchUp { key, leader, header }) => self.catch_up(cluster, (&key, leader), &header).await,
-            Ok(LeaderRequest::Missed(key, request)) => self.serve_catch_up(cluster, &key, request).await,
+            Ok(LeaderRequest::Missed(key, request)) => request.serve(self, cluster, &key).await,
             Ok(LeaderRequest::History(partition)) => {
                 Box::pin(self.history(cluster, partition)).await.map(|history| encode(&history))
             }

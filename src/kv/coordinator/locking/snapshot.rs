@@ -113,7 +113,7 @@ impl Coordinator {
                 TurnResult::RolledBack | TurnResult::Retry => Err(later("the leader has changed")),
             }
         };
-        Box::pin(attempt()).await.inspect_err(|_| self.abandon_snapshot(cluster, id))
+        Box::pin(attempt()).await.inspect_err(|_| self.backups().abandon_snapshot(cluster, id))
     }
 
     /// Has all members open their views. It waits for more than a majority, so that the backup survives a node.
@@ -175,9 +175,9 @@ impl Coordinator {
             }
             sleep(POLL_INTERVAL).await;
         }
-        let keys = self.open_snapshot(request.id, request.own_ms, Some(topology)).await?;
+        let keys = self.backups().open_snapshot(request.id, request.own_ms, Some(topology)).await?;
         let still_valid = check().and_then(|_| if is_locked() { Ok(keys) } else { Err(later("the lock has ended")) });
-        still_valid.inspect_err(|_| self.close_snapshot(request.id))
+        still_valid.inspect_err(|_| self.backups().close_snapshot(request.id))
     }
 }
 

@@ -19,6 +19,7 @@ use annulus_model::causality::{Dot, RecordView, Version};
 use annulus_model::quorum::LiveDot;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::coordinator::catch_up::catch_up_as_leader;
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_transfer::{OnTransfer, WriteBlocking};
 use crate::coordinator::leader::OwnedKey;
@@ -153,7 +154,7 @@ impl<'a> SegmentRun<'a> {
                 Some((_, permit)) => Arc::clone(permit),
                 None => self.cluster.transfers().leader_permit(self.batch.is_recovery).await,
             };
-            self.coordinator.catch_up_as_leader(self.cluster, &key, (node, wanted)).await?;
+            catch_up_as_leader(self.coordinator, self.cluster, &key, node, wanted).await?;
             self.collections.push((key, permit));
             // No client's deadline applies to this batch.
             (self.begun, self.begun_ms) = (Instant::now(), self.coordinator.replica.clock().system_time_ms());

@@ -197,7 +197,7 @@ impl Wakeups<'_> {
             let candidates = self.clients.next_candidates().await;
             let interests: Vec<_> =
                 candidates.iter().map(|next| (&next.interest, next.demand.after, next.trying)).collect();
-            let are_ready = self.coordinator.are_ready(self.cluster, &interests).await;
+            let are_ready = self.are_ready(&interests).await;
             let (mut by_node, now) = (BTreeMap::<NodeNumber, Vec<Item>>::new(), Instant::now());
             for (Candidate { node, interest, .. }, _) in candidates.into_iter().zip(are_ready).filter(|pair| pair.1) {
                 if node == self.cluster.me() || self.cluster.is_responsive(node) {
@@ -232,7 +232,7 @@ impl Wakeups<'_> {
             return Vec::new();
         }
         let interests = request.items.iter().map(|(interest, demand)| (interest, demand.unwrap_or_default().after, 0));
-        let are_ready = self.coordinator.are_ready(self.cluster, &interests.collect::<Vec<_>>()).await;
+        let are_ready = self.are_ready(&interests.collect::<Vec<_>>()).await;
         are_ready.into_iter().map(u8::from).collect()
     }
 

@@ -4,16 +4,17 @@ use annulus_base::types::ValueKind;
 use annulus_model::collection::Unreadable;
 use annulus_model::collection::stream::{StreamId, StreamView, entries};
 
-use crate::coordinator::{Batch, Cluster, Coordinator};
+use crate::coordinator::Batch;
+use crate::coordinator::wakeups::Wakeups;
 use crate::replica::{Action, Answer, Awaited, Current, Examine, Inputs, Interest, Outcome, Params, Reach};
 
-impl Coordinator {
+impl Wakeups<'_> {
     /// For each interest, whether a client that tried now would get a reply. It comes with the ID after which its XREAD
     /// clients read, and the number of a group's consumers that are about to take an entry. The answer is no for a key
     /// that this node does not store or cannot read.
-    pub(super) async fn are_ready(&self, cluster: &Cluster, interests: &[(&Interest, StreamId, usize)]) -> Vec<bool> {
+    pub(super) async fn are_ready(self, interests: &[(&Interest, StreamId, usize)]) -> Vec<bool> {
         let mut batch = Batch::default();
-        batch.clear(self.replica.clock().now());
+        batch.clear(self.coordinator.replica.clock().now());
         for (interest, after, trying) in interests {
             let (database, key) = interest.key();
             let (key, operand) = (batch.store(key), batch.store(interest.awaited.group().unwrap_or_default()));
@@ -28,17 +29,17 @@ impl Coordinator {
             };
             batch.push(database, key, action);
         }
-        self.execute_local(&mut batch, &[], interests.len()).await;
-        let view = cluster.view();
+        self.coordinator.execute_local(&mut batch, &[], interests.len()).await;
+        let view = self.cluster.view();
         let is_ready = |(index, (interest, ..)): (usize, &(&Interest, StreamId, usize))| {
-            let placement = view.placement(self.replica.partition_of_cell(&interest.cell));
+            let placement = view.placement(self.coordinator.replica.partition_of_cell(&interest.cell));
             let has_something = match batch.outcome(index) {
                 // An empty list or sorted set does not exist.
                 Outcome::Found(found) => found.kind == interest.awaited.kind(),
                 Outcome::Examined(answer, _) => answer == Answer::Ok,
                 _ => false,
             };
-            has_something && placement.includes(cluster.me()) && !placement.is_pending(cluster.me())
+            has_something && placement.includes(self.cluster.me()) && !placement.is_pending(self.cluster.me())
         };
         interests.iter().enumerate().map(is_ready).collect()
     }

@@ -27,7 +27,7 @@ use crate::replica::large::edit_log::EditStep;
 use crate::replica::large::merge::missing_versions;
 use crate::replica::large::write::ChunkCell;
 use crate::replica::large::{CHUNK_TOMBSTONE, LargeError};
-use crate::replica::{Failure, Replica};
+use crate::replica::{Failure, LargeStore, Replica};
 
 /// How long copies and prepared versions are kept without being used.
 const TTL: Duration = Duration::from_secs(60);
@@ -131,17 +131,25 @@ pub(crate) struct IncomingCopy {
     set: Arc<SparedSet>,
 }
 
-impl Replica {
+impl LargeStore {
     /// The versions of `cell` that edits can be applied to, given its record.
     pub(crate) fn base_versions(&self, cell: &[u8], mine: &RecordView<'_>) -> Vec<Dot> {
-        self.large_store.targets.bases(cell, mine).iter().map(|base| base.dot).collect()
+        self.targets.bases(cell, mine).iter().map(|base| base.dot).collect()
     }
 
     /// Whether the version `dot` of `cell` is prepared, given the local record.
     pub(crate) fn is_prepared(&self, cell: &[u8], dot: Dot, mine: &RecordView<'_>) -> bool {
-        self.large_store.targets.prepared(cell, dot, mine).is_some()
+        self.targets.prepared(cell, dot, mine).is_some()
     }
 
+    /// Drops what was fetched for `cell`.
+    pub(crate) fn forget_fetched(&self, cell: &[u8]) {
+        let target = self.targets.0.lock().remove(cell);
+        drop(target);
+    }
+}
+
+impl Replica {
     /// Prepares the versions of `theirs` that are missing at `cell`, from `steps` by their dots. Blocks on disk.
     ///
     /// # Errors
@@ -215,7 +223,7 @@ impl Replica {
     }
 
     /// Writes a page of a copy, and returns its LSN, or `None` during a write stall. After the last page, the copy is
-    /// one of the [`Replica::base_versions`]. Blocks on disk.
+    /// one of the [`LargeStore::base_versions`]. Blocks on disk.
     ///
     /// # Errors
     /// Fails if the disk is full, if the partition's data was dropped meanwhile, and on storage errors.
@@ -246,12 +254,6 @@ impl Replica {
             }
         });
         Ok(Some(position))
-    }
-
-    /// Drops what was fetched for `cell`.
-    pub(crate) fn forget_fetched(&self, cell: &[u8]) {
-        let target = self.large_store.targets.0.lock().remove(cell);
-        drop(target);
     }
 
     /// Drops the copies, sent or received, and the prepared versions that are no longer used.

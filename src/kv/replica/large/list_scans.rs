@@ -196,17 +196,17 @@ impl LargeStore {
     pub(super) fn scan_time_ms(&self, own_ms: u64) -> u64 {
         own_ms.max(self.hlc.last().wall_ms())
     }
-}
 
-impl Replica {
     /// Whether a scan begins with one of the chunks `cells`. Only [`Replica::fetch_batch`] runs it, and its search repeats
     /// until then.
     pub(crate) fn has_list_scan_for(&self, cells: &[Vec<u8>]) -> bool {
-        let scans = &self.large_store.list_scans;
+        let scans = &self.list_scans;
         let is_ordered = |order: &ScanOrder| cells.contains(&order.first_cell);
         scans.has_any() && scans.all.lock().iter().any(|scan| scan.state.lock().order.as_ref().is_some_and(is_ordered))
     }
+}
 
+impl Replica {
     /// Runs the scans that begin with one of the chunks `cells`. Blocks on disk.
     pub(in crate::replica) fn run_list_scans(&self, cells: &[Vec<u8>]) {
         let scans = &self.large_store.list_scans;

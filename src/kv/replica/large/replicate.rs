@@ -70,6 +70,15 @@ impl LargeStore {
         }
         Ok(ElementChange::Edits(out))
     }
+
+    /// Appends the record at `key` with the delta of `chain`.
+    fn put_changed(&self, (transaction, key): (&mut Transaction<'_>, &[u8]), chain: &DeltaChain, out: &mut Vec<u8>) {
+        transaction.read(key, &mut |bytes| {
+            if let Ok(found) = raw_view(bytes) {
+                self.put_logged((key, &found), Some(chain), out);
+            }
+        });
+    }
 }
 
 impl Replica {
@@ -133,7 +142,7 @@ impl Replica {
             }
         }
         if leader.is_some_and(|leader| leader.repropose != Repropose::IfNeeded) {
-            self.put_changed((transaction, key), &chain, replication.record);
+            self.large_store.put_changed((transaction, key), &chain, replication.record);
             return Applied::Done { outcome: Outcome::Changed(Answer::Nil), position: joined_lsn };
         }
         scratch.delta = ElementChange::Nothing;
@@ -150,7 +159,7 @@ impl Replica {
         let ended = key_state(transaction, key);
         chain.extend(before, ended, std::mem::take(&mut scratch.delta));
         if ended.newest != initial.newest {
-            self.put_changed((transaction, key), &chain, replication.record);
+            self.large_store.put_changed((transaction, key), &chain, replication.record);
         }
         applied
     }
@@ -203,15 +212,6 @@ impl Replica {
         let found = MajorityRead { record: local.as_ref().unwrap_or(record), fence, is_in_sync: is_equal };
         let leader = LeaderContext { quorum: Some(found), ..leader };
         Ok(CellOp::new(self, access, key, now).with_replication(others).with_leader(Some(leader)).merge_quorum()?)
-    }
-
-    /// Appends the record at `key` with the delta of `chain`.
-    fn put_changed(&self, (transaction, key): (&mut Transaction<'_>, &[u8]), chain: &DeltaChain, out: &mut Vec<u8>) {
-        transaction.read(key, &mut |bytes| {
-            if let Ok(found) = raw_view(bytes) {
-                self.large_store.put_logged((key, &found), Some(chain), out);
-            }
-        });
     }
 }
 

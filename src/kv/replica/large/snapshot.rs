@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use crate::replica::key::chunk_key;
 use crate::replica::read::OwnedValue;
-use crate::replica::{Failure, Moment, Replica, ViewChunks};
+use crate::replica::{Failure, LargeStore, Moment, Replica, ViewChunks};
 
 const MAX_RETAINED_BYTES: u64 = 128 << 20;
 const CANCELLED: &str = "the reply was read too slowly, and its snapshot of the collection was released";
@@ -82,15 +82,23 @@ impl CollectionSnapshot {
     }
 }
 
-impl Replica {
+impl LargeStore {
     /// Counts `snapshot` against the node's limit until it is dropped. Returns whether the caller has to start the task
     /// that calls [`Replica::limit_snapshots`].
     pub(crate) fn register_snapshot(&self, snapshot: &CollectionSnapshot) -> bool {
-        let mut views = self.large_store.snapshots.views.lock();
+        let mut views = self.snapshots.views.lock();
         views.push(Arc::downgrade(&snapshot.view));
         views.len() == 1
     }
 
+    /// The number of snapshots from which replies are being streamed.
+    #[must_use]
+    pub fn open_snapshots(&self) -> usize {
+        self.snapshots.views.lock().iter().filter(|view| view.strong_count() > 0).count()
+    }
+}
+
+impl Replica {
     /// Cancels the oldest snapshots while all together retain too much memory. Returns `false` if none is open, which
     /// ends the task. Can be slow, so call it on the pool.
     pub(crate) fn limit_snapshots(&self) -> bool {
@@ -111,11 +119,5 @@ impl Replica {
             }
         }
         !open.is_empty()
-    }
-
-    /// The number of snapshots from which replies are being streamed.
-    #[must_use]
-    pub fn open_snapshots(&self) -> usize {
-        self.large_store.snapshots.views.lock().iter().filter(|view| view.strong_count() > 0).count()
     }
 }

@@ -46,7 +46,9 @@ fn prepare(source: &TestReplica, target: &TestReplica) -> (Preparation, Record) 
     let mut known = Vec::new();
     let (cell, replica) = (cell(), &target.replica);
     let fetched = replica.fetch(vec![cell.clone()]).expect("a sound disk");
-    replica.read_record(&cell, &fetched, &mut |mine| known = replica.base_versions(&cell, mine)).expect("readable");
+    replica
+        .read_record(&cell, &fetched, &mut |mine| known = replica.large_store().base_versions(&cell, mine))
+        .expect("readable");
     let (page, _) = source.replica.edit_page(&cell, &known).expect("readable");
     let steps: BTreeMap<_, _> = page.steps.into_iter().map(|step| (step.dot, step)).collect();
     let record = Record::decode(page.record).expect("a record");
@@ -97,7 +99,7 @@ fn compaction_spares_a_copy_until_it_is_stored_or_abandoned() {
             assert_stored(&target, &prepare(&source, &target).1);
         }
         drop(copy);
-        target.replica.forget_fetched(&cell());
+        target.replica.large_store().forget_fetched(&cell());
         let (chunk, value) = target.chunks().swap_remove(0);
         let decision = target.replica.gc.floors.chunk_gc.judge(&chunk, &value, annulus_storage::Depth::Deepest);
         assert_eq!(decision == annulus_storage::FilterDecision::Keep, is_stored);
