@@ -30,6 +30,16 @@ impl ValueKind {
         ValueKind::ALL.get(usize::from(number)).copied()
     }
 
+    /// Whether values of this kind consist of elements, and may be stored in chunks.
+    #[inline]
+    #[must_use]
+    pub fn is_collection(self) -> bool {
+        match self {
+            ValueKind::String => false,
+            ValueKind::List | ValueKind::Set | ValueKind::Hash | ValueKind::SortedSet | ValueKind::Stream => true,
+        }
+    }
+
     /// Returns the name that TYPE reports.
     #[must_use]
     pub fn name(self) -> &'static str {

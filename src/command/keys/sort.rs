@@ -234,20 +234,13 @@ fn step(finishing: &mut FinishContext<'_>) -> Result<FinishResult> {
 fn elements<'a>(finishing: &'a FinishContext<'_>) -> Result<(ValueKind, Vec<&'a [u8]>)> {
     let Some(found) = finishing.batch.found(finishing.first) else { return Ok((ValueKind::List, Vec::new())) };
     let value = finishing.batch.bytes(found.value);
-    let read = || -> std::result::Result<Vec<&[u8]>, Unreadable> {
-        match found.kind {
-            ValueKind::List => List::read(value)?.elements().collect(),
-            ValueKind::Set => Set::decode_or_empty(Some(value))?
-                .elements()
-                .map(|element| element.map(|element| element.name))
-                .collect(),
-            _ => SortedSet::read(value)?.elements().map(|element| element.map(|element| element.member)).collect(),
-        }
+    let elements: std::result::Result<Vec<&[u8]>, Unreadable> = match found.kind {
+        ValueKind::List => List::read(value)?.elements().collect(),
+        ValueKind::Set => Set::decode_or_empty(Some(value))?.elements().map(|it| it.map(|it| it.name)).collect(),
+        ValueKind::SortedSet => SortedSet::read(value)?.elements().map(|it| it.map(|it| it.member)).collect(),
+        ValueKind::String | ValueKind::Hash | ValueKind::Stream => return Err(CommandError::WRONG_TYPE),
     };
-    match found.kind {
-        ValueKind::String | ValueKind::Hash | ValueKind::Stream => Err(CommandError::WRONG_TYPE),
-        kind => Ok((kind, read()?)),
-    }
+    Ok((found.kind, elements?))
 }
 
 // Values of the parameter of `read_referenced`.

@@ -204,7 +204,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
             let verdict = ctx.store_version((kind, value, expiry), at_ms, old, draft)?;
             Ok((Outcome::Written, verdict))
         });
-        if kind != ValueKind::String {
+        if kind.is_collection() {
             self.replica.waiting.signal(self.key, kind);
         }
         step
@@ -301,7 +301,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
             let fits = ctx.check_fit(start.as_ref(), (effect, kind), value, key_bytes + patched_len.unwrap_or(0));
             let effect = fits.inspect_err(|_| arena.truncate(arena_len))?;
             let effect = if current.is_none() && effect == Effect::Touch { Effect::Keep } else { effect };
-            let is_emptied = current.is_some_and(|current| current.kind != ValueKind::String);
+            let is_emptied = current.is_some_and(|current| current.kind.is_collection());
             let verdict = ctx.store_effect((effect, is_emptied), ((kind, value, expiry), at_ms), old, draft)?;
             if matches!(effect, Effect::Write | Effect::Replace) {
                 written = kind;
@@ -312,7 +312,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
             Ok((Outcome::Changed(answer), verdict))
         });
         self.processed_bytes = copied_bytes;
-        if written != ValueKind::String {
+        if written.is_collection() {
             self.replica.waiting.signal_update(self.key, written, wakes);
             self.trace_side_effect(has_side_effect);
         }
@@ -341,7 +341,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
                 if has_shrunk && verdict == Verdict::Put { Verdict::Relieve } else { verdict },
             ))
         });
-        if matches!(effect, Effect::Write | Effect::Replace) && kind != ValueKind::String {
+        if matches!(effect, Effect::Write | Effect::Replace) && kind.is_collection() {
             self.replica.waiting.signal_update(self.key, kind, wakes);
         }
         self.trace_side_effect(has_side_effect);
@@ -614,8 +614,7 @@ fn frees_space(database: Database, old: &RecordView<'_>, new: &[u8]) -> bool {
     let is_old = |version: Version<'_>| old.values().any(|other| other.has_same_value(&version));
     let is_shorter = |version: Version<'_>| {
         let mut same_kind = old.values().filter(|other| other.kind == version.kind);
-        version.kind != ValueKind::String
-            && same_kind.any(|other| is_smaller(version.kind, version.payload, other.payload))
+        version.kind.is_collection() && same_kind.any(|other| is_smaller(version.kind, version.payload, other.payload))
     };
     let (left, before) = (new.values().count(), old.values().count());
     left == 0

@@ -167,7 +167,7 @@ pub enum Reach {
     SortedSeek,
     /// The element that the operand names. A write replaces the given elements.
     Name,
-    /// Like `VersionKey`, for the elements that the operand's items name.
+    /// Like `Name`, for the elements that the operand's items name.
     Names,
     /// Like `Names`, with items that alternate between a name and a value.
     Pairs,

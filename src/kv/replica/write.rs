@@ -292,7 +292,7 @@ impl WriteContext<'_> {
         }
         // An update that shrinks a collection is allowed, however large the rest is.
         let has_shrunk = |current: Current<'_>| current.kind == kind && current.value.len() >= value.len();
-        if kind == ValueKind::String || !start.map(BaseValue::current).is_some_and(has_shrunk) {
+        if !kind.is_collection() || !start.map(BaseValue::current).is_some_and(has_shrunk) {
             self.replica.check_pair_size(key_bytes + value.len())?;
         }
         Ok(effect)

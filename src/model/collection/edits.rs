@@ -195,7 +195,7 @@ impl<'a> CollectionEdit<'a> {
                 ValueKind::Set => names.extend(elements::<SetCodec>(value)?.iter().map(|element| element.name)),
                 ValueKind::Hash => names.extend(elements::<HashCodec>(value)?.iter().map(|element| element.name)),
                 ValueKind::SortedSet => names.extend(scored(value)?.iter().map(|(_, name)| *name)),
-                _ => return Err(Unreadable),
+                ValueKind::String | ValueKind::List | ValueKind::Stream => return Err(Unreadable),
             }
         }
         Ok(names)
@@ -287,7 +287,7 @@ pub fn diff_named(kind: ValueKind, (before, after): (&[u8], &[u8]), out: &mut Ve
             sorted::encode(&removed_elements, &mut removed);
             sorted::encode(&added_elements, &mut added);
         }
-        _ => return Err(Unreadable),
+        ValueKind::String | ValueKind::List | ValueKind::Stream => return Err(Unreadable),
     }
     CollectionEdit::Named { removed: &removed, added: &added }.encode(out);
     Ok(())

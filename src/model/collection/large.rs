@@ -21,7 +21,9 @@ pub fn large_count(kind: ValueKind, value: &[u8]) -> Option<usize> {
     match kind {
         ValueKind::List => large_list_len(value),
         ValueKind::Stream => large_stream_size(value).ok().map(|(count, _)| count),
-        _ => has_chunks(kind, value).then(|| map_header(value).map_or(0, |map| map.len())),
+        ValueKind::String | ValueKind::Set | ValueKind::Hash | ValueKind::SortedSet => {
+            has_chunks(kind, value).then(|| map_header(value).map_or(0, |map| map.len()))
+        }
     }
 }
 
@@ -99,7 +101,9 @@ fn chunk_sizes(kind: ValueKind, value: &[u8]) -> (usize, u64) {
     let chunks = match kind {
         ValueKind::List => ListHead::read(value).map(|head| head.chunk_sizes()),
         ValueKind::Stream => large_stream_size(value).map(|(_, bytes)| (bytes, (bytes / LEAF_BYTES) as u64)),
-        _ => map_header(value).map(|map| map.size()),
+        ValueKind::String | ValueKind::Set | ValueKind::Hash | ValueKind::SortedSet => {
+            map_header(value).map(|map| map.size())
+        }
     };
     chunks.unwrap_or_default()
 }

@@ -103,8 +103,9 @@ pub(super) fn put_header(kind: ValueKind, count: usize, first_expiry: Option<u64
         ValueKind::List => LIST,
         ValueKind::Set => SET,
         ValueKind::SortedSet => SORTED_SET,
-        _ if first_expiry.is_some() => HASH_WITH_TTLS,
-        _ => HASH,
+        ValueKind::Hash if first_expiry.is_some() => HASH_WITH_TTLS,
+        ValueKind::Hash => HASH,
+        ValueKind::String | ValueKind::Stream => unreachable!("these have no such header"),
     });
     out.extend(first_expiry.into_iter().flat_map(u64::to_le_bytes));
     put_length(count as u64, out);

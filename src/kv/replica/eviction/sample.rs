@@ -150,7 +150,9 @@ impl Replica {
 fn key_expiry(version: &Version<'_>) -> Option<u64> {
     match version.kind {
         ValueKind::Hash => collection::key_expiry(version.payload, version.expiry),
-        _ => version.expiry,
+        ValueKind::String | ValueKind::List | ValueKind::Set | ValueKind::SortedSet | ValueKind::Stream => {
+            version.expiry
+        }
     }
 }
 

@@ -44,7 +44,7 @@ impl<'a> Delta<'a> {
     /// Parses a payload as a delta, or returns `None` if it is an ordinary value.
     #[inline]
     pub(in crate::replica) fn parse(kind: ValueKind, payload: &'a [u8]) -> Option<Result<Delta<'a>, Unreadable>> {
-        if kind == ValueKind::String { None } else { payload.strip_prefix(&DELTA_PREFIX).map(Delta::read) }
+        if kind.is_collection() { payload.strip_prefix(&DELTA_PREFIX).map(Delta::read) } else { None }
     }
 
     fn read(bytes: &'a [u8]) -> Result<Delta<'a>, Unreadable> {
@@ -172,13 +172,13 @@ impl DeltaChain {
 /// Whether a version's payload is a delta.
 #[inline]
 pub(in crate::replica) fn is_delta(version: &Version<'_>) -> bool {
-    version.kind != ValueKind::String && version.payload.starts_with(&DELTA_PREFIX)
+    version.kind.is_collection() && version.payload.starts_with(&DELTA_PREFIX)
 }
 
 /// Whether `version` is stored in chunks.
 #[inline]
 pub(in crate::replica) fn is_large(version: &Version<'_>) -> bool {
-    version.kind != ValueKind::String && !is_delta(version) && has_chunks(version.kind, version.payload)
+    version.kind.is_collection() && !is_delta(version) && has_chunks(version.kind, version.payload)
 }
 
 /// Appends a record in its replication encoding. `chain` has the changes to its collection, if they are known.

@@ -42,7 +42,8 @@ impl LargeValue {
             ValueKind::Set => LargeValue::Set(LargeMap::read(value, inline_limit)?),
             ValueKind::SortedSet => LargeValue::SortedSet(LargeSortedSet::read(value, inline_limit)?),
             ValueKind::Stream => LargeValue::Stream(LargeStream::read(value, inline_limit)?),
-            _ => LargeValue::Hash(LargeMap::read(value, inline_limit)?),
+            ValueKind::Hash => LargeValue::Hash(LargeMap::read(value, inline_limit)?),
+            ValueKind::String => return Err(Unreadable),
         })
     }
 
@@ -57,7 +58,8 @@ impl LargeValue {
             ValueKind::Set => LargeValue::Set(LargeMap::from_inline(layout, value, chunks)?),
             ValueKind::SortedSet => LargeValue::SortedSet(LargeSortedSet::from_inline(layout, value, chunks)?),
             ValueKind::Stream => LargeValue::Stream(LargeStream::from_inline(layout, value, chunks)?),
-            _ => LargeValue::Hash(LargeMap::from_inline(layout, value, chunks)?),
+            ValueKind::Hash => LargeValue::Hash(LargeMap::from_inline(layout, value, chunks)?),
+            ValueKind::String => return Err(Unreadable.into()),
         })
     }
 

@@ -3,7 +3,7 @@
 //! Any majority can reconstruct a key's value from them: a delta of a large collection was logged only if a majority
 //! stored its base version.
 
-use annulus_base::types::{Lsn, ValueKind};
+use annulus_base::types::Lsn;
 use annulus_model::causality::{Dot, RecordView, Time, merge};
 use annulus_storage::{Fetched, Verdict};
 
@@ -82,7 +82,7 @@ impl Replica {
     pub(crate) fn signal_blocked(&self, changes: &TxnRecords) {
         for (cell, record) in changes.iter() {
             let kind = RecordView::decode(record).ok().and_then(|record| Some(record.greatest()?.kind));
-            kind.filter(|kind| *kind != ValueKind::String).into_iter().for_each(|kind| self.waiting.signal(cell, kind));
+            kind.filter(|kind| kind.is_collection()).into_iter().for_each(|kind| self.waiting.signal(cell, kind));
         }
     }
 }
