@@ -10,6 +10,7 @@ use annulus_model::causality::Ballot;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -46,8 +47,8 @@ pub(super) struct Queue {
     inquiries: Inquiries,
     pub(super) acknowledgements: Vec<Acknowledgement>,
     is_running: bool,
-    /// The commit queue of a reactor that has submitted work.
-    commit: Option<Arc<CommitQueue>>,
+    /// The first reactor that has submitted work to the running task, with its commit queue.
+    reactor: Option<(Handle, Arc<CommitQueue>)>,
     /// What the last task has left.
     state: Option<ExecutorState>,
 }
@@ -123,8 +124,8 @@ impl Executor {
         let Some((coordinator, cluster)) = cluster.owned() else { return };
         let mut queue = self.queue.lock();
         add(&mut queue);
-        if queue.commit.is_none() || !queue.is_running {
-            queue.commit = commit.cloned();
+        if queue.reactor.is_none() || !queue.is_running {
+            queue.reactor = commit.map(|commit| (Handle::current(), Arc::clone(commit)));
         }
         if std::mem::replace(&mut queue.is_running, true) {
             return self.wake.notify_one();
@@ -209,10 +210,20 @@ impl Cluster {
 }
 
 impl ExecutorTask {
+    /// Continues on a reactor. A task that maintenance has started would otherwise serve clients from its thread.
+    fn move_to(mut self, runtime: &Handle, commit: Arc<CommitQueue>) {
+        self.queue = Some(commit);
+        self.cluster.background().clone().spawn_on(self.run(), runtime);
+    }
+
     async fn run(mut self) {
         let (mut last_batch, mut next_send) = (Instant::now(), Instant::now());
         loop {
             if self.executor.queue.lock().has_work() {
+                let reactor = if self.queue.is_none() { self.executor.queue.lock().reactor.clone() } else { None };
+                if let Some((runtime, commit)) = reactor {
+                    return self.move_to(&runtime, commit);
+                }
                 self.serve_queue().await;
                 // Acknowledgements keep arriving even if no batch commits.
                 self.drop_replies();
@@ -248,13 +259,7 @@ impl ExecutorTask {
 
     async fn serve_queue(&mut self) {
         // Taken before the ballot is checked, which must be greater than the ones that they ask about.
-        let inquiries = {
-            let mut queue = self.executor.queue.lock();
-            if self.queue.is_none() {
-                self.queue.clone_from(&queue.commit);
-            }
-            std::mem::take(&mut queue.inquiries)
-        };
+        let inquiries = std::mem::take(&mut self.executor.queue.lock().inquiries);
         if !self.coordinator.may_lead_log(self.executor.log) {
             return self.fail_waiting(&Failure::NotFirst);
         }
