@@ -120,8 +120,7 @@ impl CommitQueue {
 
     fn request_commit(&self, position: Lsn) {
         // A caller that starts a commit and then waits, or waits for another's write, is not an additional writer.
-        if self.newest.load(Ordering::Relaxed) < position.0 {
-            self.newest.store(position.0, Ordering::Relaxed);
+        if self.newest.fetch_max(position.0, Ordering::Relaxed) < position.0 {
             self.writers.fetch_add(1, Ordering::Relaxed);
         }
         // The first waiter of each turn signals, even if older waiters remain, as they do while the disk is full.
@@ -151,6 +150,8 @@ impl CommitQueue {
             }
             self.is_signalled.store(false, Ordering::Relaxed);
             match self.durability {
+                // The hook's signal is no reason to sync what nobody waits for.
+                Durability::Sync if self.is_durable(Lsn(self.newest.load(Ordering::Relaxed))) => {}
                 // Also covers what was appended during the last fsync.
                 Durability::Sync => self.engine.request_sync(self.writers.swap(0, Ordering::Relaxed)),
                 // On a failure or a full disk, all waiters are woken below.

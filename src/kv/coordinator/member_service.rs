@@ -299,6 +299,9 @@ impl MemberService {
             match taken {
                 Ok(MergeResult::Stored(position)) => {
                     written = written.max(position);
+                    if item.database == Database::TXN_LOGS {
+                        self.coordinator.replica().engine().expedite(position);
+                    }
                     // A quarantined replica may have forgotten a lock that would hold back its acknowledgement.
                     let counts = !counts_for_quorum || self.counts_for(&cell);
                     batch.push(&if counts { WriteAnswer::Merged } else { refused(RefusalReason::NotMember) });

@@ -55,10 +55,18 @@ impl Engine {
     #[inline]
     pub fn request_sync(&self, writers: u64) {
         self.shared.writers.fetch_add(writers, Ordering::Relaxed);
+        self.shared.requested.fetch_max(self.shared.wal.records(), Ordering::SeqCst);
         fence(Ordering::SeqCst);
-        if self.shared.wal.records() >= self.shared.commit_target.load(Ordering::SeqCst) {
+        let target = self.shared.commit_target.load(Ordering::SeqCst);
+        if self.shared.wal.records() >= target || target != u64::MAX && self.shared.is_expedited() {
             self.shared.wake_commit();
         }
+    }
+
+    /// Makes the next requested fsync start without the group commit delay, unless `lsn` is synced by then. It is for a
+    /// writer that has gathered a group itself.
+    pub fn expedite(&self, lsn: Lsn) {
+        self.shared.expedited.fetch_max(lsn.0, Ordering::SeqCst);
     }
 
     /// Sets the hook that the commit thread calls after each fsync. It is also called after a failed one, and
@@ -93,11 +101,19 @@ pub(crate) struct Committer {
     /// The writer count at the start of the last group.
     writers: u64,
     delay: CommitDelay,
+    /// Whether the last step was an expedited fsync.
+    was_expedited: bool,
+}
+
+impl EngineShared {
+    fn is_expedited(&self) -> bool {
+        self.expedited.load(Ordering::SeqCst) > self.wal.synced()
+    }
 }
 
 impl Committer {
     pub(crate) fn new(shared: Arc<EngineShared>) -> Self {
-        Committer { shared, committed: 0, writers: 0, delay: CommitDelay::default() }
+        Committer { shared, committed: 0, writers: 0, delay: CommitDelay::default(), was_expedited: false }
     }
 
     /// Commits one group, or decides to wait.
@@ -115,11 +131,17 @@ impl Committer {
     fn group_step(&mut self) -> Step {
         let log = &self.shared.wal;
         let now = self.shared.env.clock.monotonic();
+        let follows_expedited = std::mem::take(&mut self.was_expedited);
         // While the WAL admits no writes, waiting for more is pointless.
-        let wanted = if log.is_open() { self.delay.wanted(now) } else { 1 };
+        let wanted = if log.is_open() && !follows_expedited { self.delay.wanted(now) } else { 1 };
         let pending = self.pending_with_target(wanted);
+        // What that writer has appended since can wait for its next fsync.
+        if follows_expedited && log.is_open() && self.shared.requested.load(Ordering::SeqCst) <= self.committed {
+            return Step::Idle;
+        }
         self.delay.observe_pending(pending);
-        if pending < wanted {
+        self.was_expedited = pending > 0 && self.shared.is_expedited();
+        if pending < wanted && !self.was_expedited {
             // While a group is expected, a timer runs and its first record need not wake this thread. Otherwise the
             // very next record does.
             return if wanted > 1 { Step::After(self.delay.wait(now)) } else { Step::Idle };
@@ -128,10 +150,13 @@ impl Committer {
         self.shared.commit_target.store(u64::MAX, Ordering::SeqCst);
         let (records, writers) = (log.records(), self.shared.writers.load(Ordering::Relaxed));
         if !self.sync() {
+            self.was_expedited = false;
             return Step::After(RETRY);
         }
         let group = CommitGroup { records: records - self.committed, writers: writers - self.writers };
-        self.delay.record_commit(group, (now, self.shared.env.clock.monotonic()));
+        if !self.was_expedited {
+            self.delay.record_commit(group, (now, self.shared.env.clock.monotonic()));
+        }
         (self.committed, self.writers) = (records, writers);
         Step::Again
     }

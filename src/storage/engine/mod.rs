@@ -106,6 +106,10 @@ pub(crate) struct EngineShared {
     pub(crate) entry_size: OnceLock<EntrySize>,
     /// The record count at which the commit thread wants to be woken.
     commit_target: AtomicU64,
+    /// The record count at the last request for an fsync.
+    requested: AtomicU64,
+    /// The LSN up to which an fsync waits for no further writers.
+    expedited: AtomicU64,
     /// Number of writers that have requested an fsync.
     writers: AtomicU64,
     /// Bytes staged by all running transactions.

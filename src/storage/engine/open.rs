@@ -80,6 +80,8 @@ impl Engine {
             locked_keys: Mutex::default(),
             entry_size: OnceLock::new(),
             commit_target: AtomicU64::new(0),
+            requested: AtomicU64::new(0),
+            expedited: AtomicU64::new(0),
             writers: AtomicU64::new(0),
             staged_bytes: Arc::default(),
             stalls: AtomicU64::new(0),

@@ -233,6 +233,9 @@ fn commit_thread_serves_sync_requests() {
     engine.on_durable(Arc::new(move |lsn| send.lock().send(lsn).unwrap()));
     for round in 0..20u8 {
         let lsn = put(&engine, &key(1, 0, "k"), &[round]);
+        if round % 3 != 0 {
+            engine.expedite(lsn);
+        }
         engine.request_sync(1);
         while receive.recv().unwrap() < lsn {}
         assert!(engine.durable() >= lsn);

@@ -338,7 +338,8 @@ impl ExecutorTask {
             |node| term.log.deliveries.held_bytes(node) > MAX_BYTES_WHILE_AWAY && is_away(&cluster, node);
         nodes.retain(|node| cluster.is_reachable(*node) && !is_too_costly(*node));
         let (log, sequence) = (self.executor.log, Sequence { ballot: term.ballot, number: message });
-        for node in nodes.iter().copied() {
+        // This node comes last, so that the others work while it does.
+        for node in nodes.iter().filter(|node| **node != cluster.me()).chain(nodes.get(&cluster.me())).copied() {
             let (records, keys) = (term.log.deliveries.take_for(node, message), keys.remove(&node).unwrap_or_default());
             let request = LockRequest { log, sequence, records, batch, keys, databases };
             let response = call((&self.coordinator, &cluster, self.queue.as_ref()), view, (node, request));

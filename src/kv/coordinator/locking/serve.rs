@@ -124,6 +124,7 @@ impl Coordinator {
         let ballot = applied.unwrap_or(request.sequence).ballot;
         drop(applied);
         if let Some(queue) = queue.filter(|_| !is_delayed) {
+            self.replica.engine().expedite(self.replica.visible_lsn());
             queue.start_commit(self.replica.visible_lsn());
         }
         let (mut keys, mut databases) = (Vec::new(), None);

@@ -130,6 +130,7 @@ impl<'a> LogAccess<'a> {
         let position = acceptor.position;
         drop(acceptor);
         self.coordinator.observe_log_ballot(self.cluster, GLOBAL_LOG, sequence.ballot);
+        self.coordinator.replica.engine().expedite(position);
         self.coordinator.await_durable(position, self.queue).await?;
         Ok(StoreResponse::Done)
     }

@@ -42,6 +42,7 @@ impl TxnLogWriter<'_> {
             writes.add(&written, || view.requirement(level, partition));
             ClusterStats::add(&cluster.stats().writes, 1);
         }
+        replica.engine().expedite(position);
         async move {
             let (undone, durable) = tokio::join!(biased; writes.finish(), coordinator.await_durable(position, queue));
             if !undone.deposed.is_empty() {
