@@ -120,6 +120,12 @@ impl Command {
         stored.map(|(_, id)| id.and_then(|id| parse_exact(id).ok()).unwrap_or_default()).collect()
     }
 
+    /// Whether it is BLPOP, BRPOP, BZPOPMIN or BZPOPMAX with one key, and thus a single short update.
+    #[must_use]
+    pub(crate) fn is_single_pop(&self, args: Args<'_>) -> bool {
+        self.flags.has(CommandFlags::FIRST_NON_EMPTY) && self.numkeys_index == 0 && args.count() == 3
+    }
+
     /// Rewrites the command to use only the key at argument `key`. A command that needs all its keys is copied
     /// unchanged.
     #[must_use]

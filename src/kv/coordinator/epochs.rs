@@ -5,6 +5,8 @@
 //! which their keys' placement last changed. At all other times they carry the current epoch, which costs nothing to
 //! compute. After a member refuses the older epoch, the sender uses the current one. Forwarded commands also need the
 //! lists to be in the same order. Requests about all keys need the same topology.
+//!
+//! A lock request also releases keys that it does not name, so it needs the lists of all partitions to be unchanged.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,6 +16,7 @@ use annulus_model::ring::{EpochRange, PartitionPlacement, Topology};
 use tokio::time::Instant;
 
 use crate::coordinator::cluster::{Cluster, ClusterView};
+use crate::coordinator::locking::is_partition_lock_request;
 use crate::wire::{Frame, KeyIndexesFn, MessageKind, PeerMessage, for_each_key};
 
 /// Time after which all reachable members are assumed to have adopted a new topology.
@@ -57,6 +60,11 @@ impl ClusterView {
     /// only about keys.
     fn key_epochs(&self, kind: MessageKind, body: &[u8], keys_among: KeyIndexesFn) -> Option<EpochRange> {
         let EpochHistory { last_flush: flushed, last_reorder: ordered, .. } = self.history;
+        if kind == MessageKind::Cold && is_partition_lock_request(body) {
+            let changes = self.topology.partitions().iter().map(|placement| placement.changed);
+            let changed = changes.fold(flushed.max(ordered), Ord::max);
+            return Some(EpochRange { epoch: self.topology.epoch(), changed });
+        }
         let mut changed = if kind == MessageKind::Forward { flushed.max(ordered) } else { flushed };
         let is_all = for_each_key(kind, body, keys_among, &mut |database, key| {
             changed = changed.max(self.topology.placement_at(slot_of(database, key)).changed);

@@ -433,6 +433,7 @@ fn plan(stage: &mut ExecContext<'_>, args: Args<'_>, is_only: bool) -> Dispositi
     }
     let resolved = match resolve(args) {
         Ok(resolved) if is_single_key(resolved.command, args.count()) => resolved,
+        Ok(resolved) if resolved.command.is_single_pop(args) => resolved,
         Ok(resolved) if is_only => {
             let is_replica = |key| stage.services.coordinator.coordinates_key(key);
             // A script without keys is sent to the node that has the keys it turned out to access.

@@ -1,17 +1,20 @@
 //! Chooses the node and the scope for one atomic command (MSETNX, RENAME, COPY, RESTORE, BITOP, LMOVE, LMPOP, EVAL).
 //!
-//! In a cluster it is a transaction like any other (`route.rs`).
+//! In a cluster it is a transaction like any other (`route.rs`), except for a pop from one key, which is an update.
 
+use std::ops::Range;
 use std::slice;
+use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Epoch, NodeNumber};
-use annulus_kv::coordinator::ForwardRetry;
+use annulus_kv::coordinator::{ExecMode, ForwardRetry};
+use annulus_kv::replica::Failure;
 use annulus_kv::wire::CommandVerdict;
 
 use crate::command::CommandError;
 use crate::server::buffer_pool::ForwardRoute;
 use crate::server::connection::Reactor;
-use crate::server::pipeline::command::{ExecContext, ParsedCommand, RunningCommand};
+use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand, RunningCommand};
 use crate::server::pipeline::receipts::record_forward;
 use crate::server::txn::runner::{Txn, TxnScope};
 
@@ -24,6 +27,11 @@ impl Reactor {
     ) -> CommandVerdict {
         let before = stage.output.len();
         if let Some(cluster) = self.services.coordinator.cluster() {
+            if part.resolved.command.is_single_pop(part.args)
+                && !self.services.admin.tunables().exactly_once_updates.load(Ordering::Relaxed)
+            {
+                return Box::pin(self.run_single_pop(stage, part)).await;
+            }
             Box::pin(self.run_command_in_cluster(stage, cluster, part)).await;
         } else {
             let commands = slice::from_ref(part);
@@ -32,7 +40,30 @@ impl Reactor {
         CommandVerdict::from_reply(stage.output.get(before..).unwrap_or_default())
     }
 
-    /// Forwards a read that was planned here to one of `candidates`, which were chosen in `epoch`, and writes its reply.
+    /// Runs a blocking pop from one key on that key's leader, without a transaction log.
+    async fn run_single_pop(&self, exec: &mut ExecContext<'_>, command: &ParsedCommand<'_>) -> CommandVerdict {
+        let coordinator = &self.services.coordinator;
+        let before = exec.output.len();
+        let Some(mut run) = exec.begin(command, NO_LIMIT) else { return CommandVerdict::Failed };
+        let Range { start, end } = run.operations();
+        if coordinator.route(exec.batch, command.args.buffer(), start..end).is_none() {
+            exec.batch.allow_rerouting();
+            let was_limited = exec.batch.limit_work(false);
+            coordinator.execute(ExecMode::Each, exec.batch, command.args.buffer(), end).await;
+            exec.batch.limit_work(was_limited);
+            if !matches!(exec.batch.failure(start, end), Some(Failure::NotFirst)) {
+                _ = exec.step(&mut run, command.args);
+                let verdict = CommandVerdict::from_reply(&exec.output[before..]);
+                exec.end(before, Some(command.resolved));
+                return verdict;
+            }
+        }
+        let epoch = coordinator.epoch();
+        let leaders = coordinator.leader_candidates((exec.session.database, command.args.get(1)));
+        self.forward_planned(exec, command, run, leaders, epoch).await
+    }
+
+    /// Forwards a command that was planned here to one of `candidates`, which were chosen in `epoch`, and writes its reply.
     pub(in crate::server) async fn forward_planned(
         &self,
         stage: &mut ExecContext<'_>,

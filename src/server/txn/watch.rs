@@ -29,6 +29,8 @@ pub(super) fn has_changed(stage: &mut ExecContext<'_>, locked: &mut impl TxnView
 /// # Errors
 /// The outcome of the transaction, if a key has changed or cannot be read.
 pub(super) async fn check(stage: &mut ExecContext<'_>, watched: &[Watched]) -> Result<(), TxnOutcome> {
+    // MULTI may have left the session's levels in the batch.
+    stage.batch.reset_levels();
     for key in watched {
         let name = stage.batch.store(&key.key);
         let index = stage.batch.push(key.database, name, Action::Fingerprint);

@@ -54,9 +54,13 @@ fn replaced_value_stays_hidden_after_concurrent_delete() {
 #[test]
 fn replaced_value_stays_hidden_after_rename() {
     let mut trio = Trio::found(85);
+    trio.suppress_health_reports();
     trio.inject(Fault::Delay(0, 1, 450));
     trio.inject(Fault::Delay(0, 2, 1500));
     trio.world.advance(10 * SECOND);
+    // The keys' leaders take over now, because they wait for the slow node to step down.
+    assert_eq!(trio.ask(2, "RENAME old new"), "-ERR no such key\r\n");
+    trio.world.advance(5 * SECOND);
     let s = trio.send(0, "SET old s");
     trio.world.advance(910 * MS);
     trio.expect_ok(1, "SET old w");

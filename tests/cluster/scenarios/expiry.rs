@@ -38,6 +38,8 @@ fn expire_during(trio: &mut Trio, leader: usize, update: &str) -> PendingReply {
 fn read_does_not_miss_a_key_that_an_update_in_flight_keeps() {
     for overrides in [&[], HOLD] {
         let (mut trio, leader) = found(5211, overrides);
+        // Over the slow links, the recovery of the transaction log would outlast the TTL.
+        trio.ask(leader, "MULTI\nSET k v\nEXEC");
         for (create, update, read) in [
             ("SET k v", "PERSIST k", "EXISTS k"),
             ("SET k v", "PEXPIRE k 60000", "STRLEN k"),

@@ -80,7 +80,8 @@ fn repeated_delete_through_stale_node_finds_nothing() {
     trio.world.advance(SECOND);
     trio.isolate(2);
     trio.world.advance(5 * SECOND);
-    assert_eq!(trio.ask(0, "DEL job"), ":1\r\n");
+    // With two keys it is a plain delete, so this node has the hint, and not the key's leader.
+    assert_eq!(trio.ask(0, "DEL job absent"), ":1\r\n");
     // Otherwise it would deliver the missed delete to the third node.
     trio.inject(Fault::Die(0, CrashKind::Kill));
     trio.inject(Fault::Heal);

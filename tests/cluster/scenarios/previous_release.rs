@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use annulus_base::codec::{Reader, put_bytes, put_item};
-use annulus_base::types::{Args, Database, Span};
+use annulus_base::types::{Args, Database, PartitionId, Span};
 use annulus_kv::coordinator::{
     Batch, ConsistencyLevels, Coordinator, ExecMode, ForwardRetry, ForwardTarget, OutboundCommand,
 };
@@ -23,10 +23,9 @@ const MS: Duration = Duration::from_millis(1);
 /// The older log without records. Its history, from which a deposed leader learns what it has committed, has one ballot.
 const EMPTY_LOG: [u8; 19] = [1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 7];
 
-/// The key of the older log for the partition of `key`. That of the current log has a zero byte before it.
-fn older_log_key(coordinator: &Coordinator, key: &str) -> [u8; 2] {
-    let replica = coordinator.replica();
-    replica.layout().first_slot(replica.partition_of(Database(0), key.as_bytes())).some_key()
+/// The key of the older log of `partition`. That of the current log has a zero byte before it.
+fn older_log_key(coordinator: &Coordinator, partition: PartitionId) -> [u8; 2] {
+    coordinator.replica().layout().first_slot(partition).some_key()
 }
 
 /// Writes `value` to a log on all replicas, or without one returns the local copy.
@@ -42,22 +41,32 @@ async fn access_log(coordinator: &Coordinator, log: &[u8], value: Option<&[u8]>)
     if let Outcome::Found(found) = batch.outcome(0) { Some(batch.bytes(found.value).to_vec()) } else { None }
 }
 
-/// Converts the records of a current log to an older log. `None` if there are none.
+/// Converts the records of a current log's first batch to an older log. `None` if there are none.
 fn to_older_log(current: &[u8]) -> Option<Vec<u8>> {
-    let mut reader = Reader::new(current.strip_prefix(&[2]).unwrap());
+    let mut reader = Reader::new(current.strip_prefix(&[3])?);
     for _ballot in 0..reader.varint().unwrap() {
-        reader.u64().and(reader.u64()).and(reader.varint()).unwrap();
+        reader.varint().and(reader.varint()).and(reader.varint()).unwrap();
     }
     assert_eq!(reader.varint().unwrap(), 0, "flushes");
+    if reader.varint().unwrap() == 0 {
+        return None;
+    }
+    skip_holders(&mut reader);
+    assert_eq!(reader.varint().unwrap(), 0, "the records are in the head");
+    let mut reader = Reader::new(reader.prefixed().unwrap());
     let mut older = EMPTY_LOG.to_vec();
     while !reader.is_empty() {
         put_bytes(&mut older, reader.prefixed().unwrap());
         put_bytes(&mut older, reader.prefixed().unwrap());
-        for _holder in 0..reader.varint().unwrap() {
-            reader.varint().unwrap();
-        }
+        skip_holders(&mut reader);
     }
-    (older != EMPTY_LOG).then_some(older)
+    Some(older)
+}
+
+fn skip_holders(reader: &mut Reader<'_>) {
+    for _holder in 0..reader.varint().unwrap() {
+        reader.varint().unwrap();
+    }
 }
 
 /// Runs the first transaction of the partition of `key` on node 0, and returns an older log with its records.
@@ -65,7 +74,8 @@ fn record_entry(trio: &mut Trio, key: &str, command: &str) -> Vec<u8> {
     let pending = trio.send(0, command);
     let key = key.to_owned();
     let entry = trio.world.with_coordinator(node_name(0), |coordinator| async move {
-        let [high, low] = older_log_key(&coordinator, &key);
+        let log = coordinator.log_for(&[(Database(0), key.as_bytes())]).unwrap();
+        let [high, low] = older_log_key(&coordinator, log);
         loop {
             match access_log(&coordinator, &[0, high, low], None).await.as_deref().and_then(to_older_log) {
                 Some(entry) => return entry,
@@ -82,7 +92,8 @@ fn record_entry(trio: &mut Trio, key: &str, command: &str) -> Vec<u8> {
 fn access_older_log(trio: &mut Trio, key: &str, value: Option<Vec<u8>>) -> Option<Vec<u8>> {
     let key = key.to_owned();
     trio.world.with_coordinator(node_name(2), |coordinator| async move {
-        access_log(&coordinator, &older_log_key(&coordinator, &key), value.as_deref()).await
+        let partition = coordinator.replica().partition_of(Database(0), key.as_bytes());
+        access_log(&coordinator, &older_log_key(&coordinator, partition), value.as_deref()).await
     })
 }
 

@@ -260,9 +260,10 @@ fn unrelated_epoch_change_delays_no_updates() {
     check_undisturbed(2, |count| format!("INCR {{first{}}}{count}", count % 29));
 }
 
+/// Forwarding takes one round trip, the running batch up to two, and the transaction's own batch two.
 #[test]
 fn unrelated_epoch_change_delays_no_transactions() {
-    check_undisturbed(3, |count| format!("MULTI\nINCR {{first{}}}{count}\nEXEC", count % 29));
+    check_undisturbed(5, |count| format!("MULTI\nINCR {{first{}}}{count}\nEXEC", count % 29));
 }
 
 /// The members are far apart and learn of a new topology one after another. It changes only the membership.
@@ -272,6 +273,7 @@ fn check_undisturbed(round_trips: u32, command: fn(usize) -> String) {
     cluster.world.advance(8 * SECOND);
     // Each node takes over its partitions and recovers their transaction logs.
     (0..30).for_each(|key| drop(cluster.ask(0, &format!("INCR first{key}"))));
+    (0..30).for_each(|count| drop(cluster.ask(0, &command(count))));
     for (one, other) in [(0, 1), (0, 2), (1, 2)] {
         cluster.inject(Fault::Delay(one, other, ROUND_TRIP.as_millis() as u64 / 2));
     }
@@ -283,6 +285,8 @@ fn check_undisturbed(round_trips: u32, command: fn(usize) -> String) {
         if cluster.world.events.count(node_name(new), "serves") == 0 {
             for node in 0..3 {
                 asked.push((cluster.world.elapsed(), cluster.send(node, &command(count))));
+                // Batches alone leave silences long enough for such a ping.
+                drop(cluster.send(node, &format!("CONSISTENCY READ ALL\nGET absent{count}")));
                 count += 1;
             }
         }

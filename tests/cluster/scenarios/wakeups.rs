@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use crate::scenarios::anti_entropy::coordinator_counter;
 use crate::scenarios::random_registers::env_number;
 use crate::sim::cluster::{Cluster, PORT};
 use crate::sim::faults::{Fault, Rng, node_name};
@@ -140,6 +141,22 @@ fn idle_blocked_clients_cause_few_messages_and_no_reads() {
     assert_eq!((served, replies.borrow().len()), (WORKERS, WORKERS));
 }
 
+#[test]
+fn pop_from_one_key_is_a_transaction_only_with_exactly_once_updates() {
+    let mut cluster = Cluster::with_nodes(5, 3630, &[]);
+    cluster.world.advance(5 * SECOND);
+    cluster.ask(0, &format!("RPUSH k{}", " x".repeat(10)));
+    for (setting, expected) in [("no", 0), ("yes", 5)] {
+        for node in 0..5 {
+            cluster.expect_ok(node, &format!("CONFIG SET exactly-once-updates {setting}"));
+            assert_eq!(cluster.ask(node, "BLPOP k 0"), "*2\r\n$1\r\nk\r\n$1\r\nx\r\n");
+        }
+        let logged: u64 = (0..5).map(|node| coordinator_counter(&mut cluster, node, "journaled")).sum();
+        assert_eq!(logged, expected, "{setting}");
+    }
+    assert_eq!(cluster.ask(0, "LLEN k"), ":0\r\n");
+}
+
 /// With five nodes, each key has a leader, two followers and two nodes that do not store it.
 #[test]
 fn write_reaches_a_waiter_on_any_node_within_twice_the_time_of_an_incr() {
@@ -147,7 +164,10 @@ fn write_reaches_a_waiter_on_any_node_within_twice_the_time_of_an_incr() {
     let mut cluster = Cluster::with_nodes(5, 3602, &[]);
     let hosts: Vec<&str> = (0..5).map(node_name).chain(["client"]).collect();
     hosts.iter().for_each(|one| hosts.iter().for_each(|other| cluster.world.delay(one, other, Some(HOP))));
-    cluster.ask(0, "INCR {k}n");
+    cluster.world.advance(5 * SECOND);
+    // The leader takes over, and recovers the transaction log.
+    cluster.ask(0, "MULTI\nINCR {k}n\nEXEC");
+    cluster.world.advance(25 * HOP);
     // Every request of the test client opens a connection first.
     let connecting = time_of(&mut cluster, 0, "PING") - 2 * HOP;
     let incr: Vec<Duration> = (0..5).map(|node| time_of(&mut cluster, node, "INCR {k}n") - connecting).collect();

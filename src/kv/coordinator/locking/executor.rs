@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_base::types::{Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::Ballot;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -90,6 +90,8 @@ pub(super) struct ExecutorState {
     pub(super) counter: u64,
     /// Whether the last batch has used keys that were not declared.
     pub(super) expects_undeclared_keys: bool,
+    /// The last epoch in which a lock request has failed, perhaps because it carried an older one.
+    failed_epoch: Option<Epoch>,
 }
 
 /// A replica's response, if it has sent one.
@@ -337,12 +339,16 @@ impl ExecutorTask {
         let is_too_costly =
             |node| term.log.deliveries.held_bytes(node) > MAX_BYTES_WHILE_AWAY && is_away(&cluster, node);
         nodes.retain(|node| cluster.is_reachable(*node) && !is_too_costly(*node));
+        let may_use_older_epoch = cluster.topology_is_recent(Instant::now())
+            && self.state.failed_epoch != Some(view.topology.epoch())
+            && cluster.members().has_latest_level();
         let (log, sequence) = (self.executor.log, Sequence { ballot: term.ballot, number: message });
         // This node comes last, so that the others work while it does.
         for node in nodes.iter().filter(|node| **node != cluster.me()).chain(nodes.get(&cluster.me())).copied() {
             let (records, keys) = (term.log.deliveries.take_for(node, message), keys.remove(&node).unwrap_or_default());
             let request = LockRequest { log, sequence, records, batch, keys, databases };
-            let response = call((&self.coordinator, &cluster, self.queue.as_ref()), view, (node, request));
+            let response =
+                call(&self.coordinator, &cluster, self.queue.as_ref(), view, node, request, may_use_older_epoch);
             self.in_flight.push(Box::pin(async move { Answer { node, message, response: response.await } }));
         }
         (message, nodes)
@@ -368,6 +374,7 @@ impl ExecutorTask {
             None => {
                 term.log.deliveries.on_failed(answer.node, answer.message);
                 self.state.dirty.insert(answer.node);
+                self.state.failed_epoch = Some(self.coordinator.epoch());
             }
         }
         Some(answer)
@@ -392,14 +399,20 @@ pub(super) fn is_away(cluster: &Cluster, node: NodeNumber) -> bool {
 
 /// Starts a lock request, on this node or on another.
 fn call(
-    (coordinator, cluster, queue): (&Arc<Coordinator>, &Arc<Cluster>, Option<&Arc<CommitQueue>>),
+    coordinator: &Arc<Coordinator>,
+    cluster: &Arc<Cluster>,
+    queue: Option<&Arc<CommitQueue>>,
     view: &ClusterView,
-    (node, request): (NodeNumber, LockRequest),
+    node: NodeNumber,
+    request: LockRequest,
+    may_use_older_epoch: bool,
 ) -> BoxFuture<'static, Option<LockResponse>> {
     let (limit, is_local) = (cluster.options().timeout, node == cluster.me());
-    let target = (node, view.topology.epoch(), limit);
+    let epoch = view.topology.epoch();
     if !is_local && request.records.iter().map(|(_, record)| record.0.len()).sum::<usize>() <= LARGE_BODY_BYTES {
-        let answer = coordinator.call_txn(cluster, target, &TxnRequest::Lock(request).to_message());
+        let message = TxnRequest::Lock(request).to_message();
+        let epoch = if may_use_older_epoch { cluster.epoch_to_send(&message, epoch) } else { epoch };
+        let answer = coordinator.call_txn(cluster, (node, epoch, limit), &message);
         return Box::pin(async move { answer.await.ok() });
     }
     let (coordinator, owned, queue) = (Arc::clone(coordinator), Arc::clone(cluster), queue.cloned());
@@ -410,7 +423,7 @@ fn call(
         }
         // Later messages may overtake it meanwhile, as they may on the connection.
         let message = coordinator.on_pool(move || Ok(TxnRequest::Lock(request).to_message())).await.ok()?;
-        let answer = coordinator.call_txn(&owned, target, &message);
+        let answer = coordinator.call_txn(&owned, (node, epoch, limit), &message);
         drop(message);
         answer.await.ok()
     });

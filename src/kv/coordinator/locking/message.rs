@@ -17,7 +17,7 @@ use crate::coordinator::locking::snapshot::OpenRequest;
 use crate::coordinator::locking::store::StoreRequest;
 use crate::coordinator::{Cluster, Coordinator};
 use crate::peer::CallContext;
-use crate::replica::{ChunkRequest, DatabaseSet, Sequence};
+use crate::replica::{ChunkRequest, DatabaseSet, Sequence, is_global_log};
 use crate::wire::{PeerMessage, PeerResponse, RefusalReason, topic};
 
 /// Bytes that are copied as a whole, where serde would encode them one by one.
@@ -95,6 +95,13 @@ impl TxnRequest {
             TxnRequest::Lock(_) | TxnRequest::Chunks(_) | TxnRequest::OpenView(_) | TxnRequest::Store(_) => None,
         }
     }
+}
+
+/// Whether the body of a cold message is a [`LockRequest`] of a log that cannot lock databases. Decodes only its start.
+pub(in crate::coordinator) fn is_partition_lock_request(body: &[u8]) -> bool {
+    const LOCK_VARIANT: u8 = 0;
+    let [topic::TXN, LOCK_VARIANT, request @ ..] = body else { return false };
+    postcard::take_from_bytes::<PartitionId>(request).is_ok_and(|(log, _)| !is_global_log(log))
 }
 
 /// The state of a log as it concerns one replica. It may be repeated.

@@ -40,7 +40,7 @@ mod wait;
 mod writer;
 
 pub use completions::AttemptId;
-pub(super) use message::Blob;
+pub(super) use message::{Blob, is_partition_lock_request};
 pub use origin::{AttemptOutcome, ForwardedAttempt};
 pub(super) use quorum::merge_records;
 pub(super) use store::is_lock_log;

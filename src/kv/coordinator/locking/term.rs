@@ -74,16 +74,29 @@ impl ExecutorTask {
         self.complete_flushes().await
     }
 
-    /// Recovers the partition's older log, without which this node grants no lock as leader. That reads the logged keys,
+    /// Recovers the older logs, without which this node grants no lock as leader. That reads the logged keys,
     /// so earlier locks are released first, and no batch has locked them again yet.
     pub(super) async fn recover_older_log(&mut self) {
         let log = self.executor.log;
-        if log == GLOBAL_LOG || self.coordinator.is_ready_leader(&self.cluster, log) {
+        if log == GLOBAL_LOG {
+            return;
+        }
+        let mut partitions = vec![log];
+        // An older log without an entry can be recovered while the keys are locked, which saves a round trip.
+        if self.coordinator.replica.has_logged_txns() {
+            let queue = self.executor.queue.lock();
+            let sharing = queue.waiting.iter().filter_map(|request| Some(request.cells.first()?.0));
+            partitions.extend(sharing.filter(|partition| self.coordinator.ballot(&self.cluster, *partition).is_some()));
+        }
+        partitions.sort_unstable();
+        partitions.dedup();
+        partitions.retain(|partition| !self.coordinator.is_ready_leader(&self.cluster, *partition));
+        if partitions.is_empty() {
             return;
         }
         self.state.dirty.extend(self.cluster.view().placement(log).nodes());
         self.release();
-        if let Err(failure) = self.coordinator.recover(&self.cluster, vec![log], self.queue.as_ref()).await {
+        if let Err(failure) = self.coordinator.recover(&self.cluster, partitions, self.queue.as_ref()).await {
             tracing::debug!(%failure, "cannot recover the previous leader's transaction log now");
         }
     }
