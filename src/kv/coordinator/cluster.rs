@@ -638,8 +638,8 @@ impl<'a> ReachabilityCache<'a> {
         if !self.cluster.may_use_own_replica(placement) {
             order.retain(|(_, node)| *node != self.cluster.me);
         }
-        // Pending replicas go last: they are still receiving data and would disagree with the others.
-        order.sort_by_key(|(speed, node)| (placement.is_pending(*node), *speed));
+        // Pending replicas are still receiving data and would disagree with the others. Only those that hang are worse.
+        order.sort_by_key(|(speed, node)| (*speed == Latency::Hanging, placement.is_pending(*node), *speed));
         if let Some(unfit) = self.cluster.unfit_nodes() {
             order.sort_by_key(|(speed, node)| match *node == self.cluster.me {
                 true => self.cluster.avoids_own_disk(placement),

@@ -343,7 +343,7 @@ impl MemberService {
             has_delta(&record) || record.versions().any(is_stale)
         };
         let keys = items.iter().filter(is_stale).map(|item| (item.database, item.key.to_vec())).collect();
-        if let Err(failure) = Box::pin(self.coordinator.repropose(&self.cluster, keys)).await {
+        if let Err(failure) = Box::pin(self.coordinator.repropose_for_repair(&self.cluster, keys)).await {
             tracing::debug!(%failure, "cannot reconcile keys that differ on another replica now");
         }
     }

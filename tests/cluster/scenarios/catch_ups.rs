@@ -48,8 +48,11 @@ fn miss_for_long(trio: &mut Trio, away: usize, change: &str) {
     let by = (away + 1) % 3;
     trio.inject(Fault::Die(away, CrashKind::Kill));
     trio.world.advance(2 * SECOND);
-    let answer = trio.ask(by, change);
-    assert!(!is_error(&answer), "{answer}");
+    // As a pipeline they would be a transaction, whose log could still deliver them after the restart.
+    for command in change.lines() {
+        let answer = trio.ask(by, command);
+        assert!(!is_error(&answer), "{answer}");
+    }
     evict_edits(trio, by);
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::scenarios::ordering::BY_SLOT;
 use crate::scenarios::schedules::preference_list;
+use crate::sim::cluster_shape::ClusterShape;
 use crate::sim::faults::{Fault, others};
 use crate::sim::trio::{PendingReply, Trio};
 
@@ -45,6 +46,20 @@ fn max_latency(trio: &mut Trio, nodes: [usize; 2], time: Duration) -> Duration {
         trio.world.advance(Duration::from_millis(round % 7));
     }
     longest
+}
+
+/// A node that is in both lists of a partition needs a substitute in each.
+#[test]
+fn hanging_node_fails_no_read_of_a_moving_partition() {
+    let mut cluster = ClusterShape::Rebalancing.found(5350, &[]);
+    [0, 1, 3].into_iter().for_each(|other| cluster.inject(Fault::Hold(2, other)));
+    // Before and after the others have noticed.
+    for _ in 0..2 {
+        let reads: Vec<_> = (0..60).map(|key| cluster.send(key % 2, &format!("GET k{key}"))).collect();
+        cluster.world.advance(SECOND / 2);
+        assert!(reads.iter().all(PendingReply::is_answered), "{}", cluster.world.events.text());
+        reads.iter().for_each(|read| assert_eq!(cluster.await_reply(read).unwrap(), "$-1\r\n"));
+    }
 }
 
 #[test]

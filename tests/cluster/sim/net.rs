@@ -146,6 +146,8 @@ struct NetState {
     sent_bytes: usize,
     /// How long hosts wait before they open a connection.
     connect_delays: BTreeMap<IpAddr, Duration>,
+    /// While a process is being killed, the sockets that it has dropped.
+    closing: Option<Vec<Endpoint>>,
 }
 
 /// The connections of all hosts.
@@ -164,6 +166,7 @@ impl Network {
             bandwidth: None,
             sent_bytes: 0,
             connect_delays: BTreeMap::new(),
+            closing: None,
         }))
     }
 
@@ -175,6 +178,18 @@ impl Network {
     /// Delays the connections that `host` opens, but not those that it accepts.
     pub(crate) fn delay_connects(&self, host: IpAddr, delay: Duration) {
         self.with(|state| state.connect_delays.insert(host, delay));
+    }
+
+    /// Runs `kill`, and closes the sockets that it drops, oldest first. Tokio drops a runtime's tasks in an order that depends
+    /// on their ids, which count the tasks of all earlier runs and other tests too.
+    pub(crate) fn close_in_order(&self, kill: impl FnOnce()) {
+        self.with(|state| state.closing = Some(Vec::new()));
+        kill();
+        self.with(|state| {
+            let mut ends = state.closing.take().unwrap_or_default();
+            ends.sort_unstable();
+            ends.into_iter().for_each(|end| state.close(end));
+        });
     }
 
     /// The number of connections opened so far.
@@ -252,6 +267,9 @@ impl NetState {
 
     /// Closes one end. With unread data it sends a reset, as kernels do.
     fn close(&mut self, end: Endpoint) {
+        if let Some(closing) = &mut self.closing {
+            return closing.push(end);
+        }
         let Some(socket) = self.sockets.get(&end) else { return };
         let (host, other) = (socket.host, socket.other);
         if !socket.unread.is_empty() {

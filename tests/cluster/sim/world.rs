@@ -332,9 +332,9 @@ impl World {
     /// Kills the process on a host.
     pub(crate) fn crash(&mut self, name: &str, kind: CrashKind) {
         self.resume(name);
-        let state = self.host_state(name);
-        state.process = None;
-        state.machine.crash(kind);
+        let process = self.host_state(name).process.take();
+        self.network.close_in_order(|| drop(process));
+        self.machine(name).crash(kind);
     }
 
     /// Whether a host has crashed and not been restarted.

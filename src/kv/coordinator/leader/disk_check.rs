@@ -74,6 +74,13 @@ impl DiskCheck {
         self.record(write_refusal(replica), is_waiting)
     }
 
+    /// Counts a write that was refused between two checks, so that the disk has to recover from that too.
+    pub(super) fn record_refusal(&mut self, state: DiskState) -> DiskState {
+        self.good_checks = 0;
+        self.state = state;
+        state
+    }
+
     fn record(&mut self, refusal: Option<DiskState>, is_waiting: bool) -> DiskState {
         self.waiting_checks = if is_waiting { self.waiting_checks.saturating_add(1) } else { 0 };
         let is_good = refusal.is_none() && self.waiting_checks < SLOW_CHECKS / 2;
@@ -98,6 +105,15 @@ mod tests {
             check.record(None, true);
         }
         check.record(None, false)
+    }
+
+    #[test]
+    fn refusal_between_two_checks_lasts_until_the_recovery() {
+        let check = &mut DiskCheck::default();
+        assert!((0..RECOVERY_CHECKS).all(|_| write(check, 0) == DiskState::Ok));
+        check.record_refusal(DiskState::Full);
+        assert!((1..RECOVERY_CHECKS).all(|_| write(check, 0) == DiskState::Full));
+        assert_eq!(write(check, 0), DiskState::Ok);
     }
 
     #[test]

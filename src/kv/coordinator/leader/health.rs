@@ -101,6 +101,8 @@ pub(super) struct HealthState {
     unfit: ArcSwap<UnfitNodes>,
     /// Only those that report a problem, including this node's.
     reports: Mutex<Reports>,
+    /// Why a write was refused since the last check of the disk, if one was.
+    refusal: Mutex<Option<DiskState>>,
     is_suppressed: AtomicBool,
 }
 
@@ -265,7 +267,10 @@ impl Coordinator {
     /// Reports at once if the store refuses writes, so that no command fails until the next periodic check.
     pub(in crate::coordinator) fn report_write_refusal(&self, cluster: &Cluster) {
         if let Some(disk) = write_refusal(&self.replica) {
-            cluster.update_own_report(|report| report.disk = disk);
+            cluster.update_own_report(|report| {
+                *cluster.leader_state().health.refusal.lock() = Some(disk);
+                report.disk = disk;
+            });
         }
     }
 
@@ -276,7 +281,10 @@ impl Coordinator {
             for _ in 0..members.div_ceil(SMALL_CLUSTER_MEMBERS).clamp(1, MAX_READ_TICKS) {
                 sleep(TICK).await;
                 let disk = check.run(&self.replica, cluster.leader_state().is_promising.load(Ordering::Acquire));
-                cluster.update_own_report(|report| report.disk = disk);
+                cluster.update_own_report(|report| {
+                    let refusal = cluster.leader_state().health.refusal.lock().take();
+                    report.disk = refusal.map_or(disk, |state| check.record_refusal(state));
+                });
             }
             cluster.read_reports();
         }

@@ -96,6 +96,15 @@ pub(super) enum LeaderRequest {
     Probe(Vec<NodeNumber>),
 }
 
+/// Who waits for a reproposal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Requester {
+    /// No client does, so a leader that is late is not worth deposing: that could fail its updates in flight.
+    Background,
+    Command,
+    Transaction,
+}
+
 /// The partitions that this node leads.
 pub(super) struct LeaderState {
     /// This node's ballot for each partition that it leads.
@@ -365,20 +374,29 @@ impl Coordinator {
     /// # Errors
     /// Fails if no leader candidate succeeds. After `request-timeout`, no further one is asked.
     pub(super) async fn repropose(&self, cluster: &Cluster, keys: Vec<OwnedKey>) -> Result<(), Failure> {
-        self.request_reproposal(cluster, keys, WriteBlocking::Never).await
+        self.request_reproposal(cluster, keys, Requester::Command).await
+    }
+
+    /// Like [`Coordinator::repropose`], for repairs that no client waits for.
+    pub(super) async fn repropose_for_repair(&self, cluster: &Cluster, keys: Vec<OwnedKey>) -> Result<(), Failure> {
+        self.request_reproposal(cluster, keys, Requester::Background).await
     }
 
     /// Like [`Coordinator::repropose`], for large collections that clients wait for. Their copies run at full speed.
     pub(super) async fn repropose_urgently(&self, cluster: &Cluster, keys: Vec<OwnedKey>) -> Result<(), Failure> {
-        self.request_reproposal(cluster, keys, WriteBlocking::UntilMajority).await
+        self.request_reproposal(cluster, keys, Requester::Transaction).await
     }
 
     async fn request_reproposal(
         &self,
         cluster: &Cluster,
         keys: Vec<OwnedKey>,
-        blocks: WriteBlocking,
+        requester: Requester,
     ) -> Result<(), Failure> {
+        let blocks = match requester {
+            Requester::Background | Requester::Command => WriteBlocking::Never,
+            Requester::Transaction => WriteBlocking::UntilMajority,
+        };
         let mut left = keys;
         while let Some((database, key)) = left.first() {
             let members = self.leader_candidates((*database, key));
@@ -394,6 +412,9 @@ impl Coordinator {
             for node in members {
                 reproposed = if node == cluster.me() {
                     self.repropose_for_peer(cluster, &now, blocks).await
+                } else if requester == Requester::Background {
+                    let answer = self.call_with_timeout(cluster, (node, cluster.options().timeout), &request).await;
+                    answer.map(|_| ()).ok_or(Failure::Deposed)
                 } else {
                     self.call_member(cluster, node, &request).await.map(|_| ()).ok_or(Failure::Deposed)
                 };
@@ -491,7 +512,7 @@ impl Coordinator {
             let _guard = FlagGuard(&cluster.leader_state().is_reproposing);
             let keys: Vec<OwnedKey> = cells.iter().filter_map(|cell| owned_key(cell)).collect();
             for some in keys.chunks(REPROPOSE_BATCH) {
-                if let Err(failure) = coordinator.repropose(&cluster, some.to_vec()).await {
+                if let Err(failure) = coordinator.repropose_for_repair(&cluster, some.to_vec()).await {
                     tracing::debug!(%failure, "cannot reconcile keys that differ between replicas now");
                 }
             }

@@ -71,6 +71,8 @@ pub(super) struct BatchKeys {
     pub(super) time: BatchTime,
     pub(super) coverage: ReadCoverage,
     required: RequiredNodes,
+    /// Whether a replica has answered that its grants do not count.
+    has_quarantined_replica: bool,
 }
 
 /// The nodes whose grants a round waits for even if it has a majority.
@@ -99,6 +101,7 @@ impl BatchKeys {
             time: BatchTime::default(),
             coverage: ReadCoverage::Majority,
             required: RequiredNodes::default(),
+            has_quarantined_replica: false,
         }
     }
 
@@ -151,6 +154,12 @@ impl BatchKeys {
         self.wanted_databases.is_empty() && self.wanted.iter().all(|key| key.result.is_ok())
     }
 
+    /// Whether an undecided round waits for `node`. Asking the others again, as during a takeover, beats waiting for a slow disk.
+    fn awaits(&self, cluster: &Cluster, node: NodeNumber) -> bool {
+        let is_needed = node == cluster.me() || self.has_quarantined_replica || self.required.nodes.contains(&node);
+        !is_away(cluster, node) && (is_needed || !cluster.has_slow_disk(node))
+    }
+
     /// Fails what too few replicas are reachable for.
     fn fail_unavailable(&mut self, cluster: &Cluster, view: &ClusterView) {
         let are_all_up = view.topology.members().iter().all(|member| cluster.is_reachable(member.number));
@@ -199,6 +208,7 @@ impl BatchKeys {
     fn count(&mut self, task: &ExecutorTask, view: &ClusterView, Answer { node, response, .. }: Answer) {
         let Some(response) = response else { return };
         if !response.counts {
+            self.has_quarantined_replica = true;
             return self.wanted.iter_mut().for_each(|key| key.declined.push(node));
         }
         self.closed_until = self.closed_until.max(Time(response.closed_until));
@@ -325,10 +335,7 @@ impl ExecutorTask {
             }
             let round_end = if keys.required.nodes.is_empty() { deadline } else { required_until };
             let (message, mut silent) = self.send(&view, Some(keys.batch.number), requests);
-            // The second round asks another replica to lead. If that still needs the slow one, it has to wait.
-            let is_awaited =
-                |cluster: &Cluster, node| !is_away(cluster, node) && (round > 1 || !cluster.has_slow_disk(node));
-            while !keys.is_decided() && silent.iter().any(|node| is_awaited(&self.cluster, *node)) {
+            while !keys.is_decided() && silent.iter().any(|node| keys.awaits(&self.cluster, *node)) {
                 let answer = self.next_event(round_end.min(Instant::now() + CHECK_INTERVAL)).await;
                 if Instant::now() >= round_end {
                     break;

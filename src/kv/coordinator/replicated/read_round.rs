@@ -183,10 +183,22 @@ impl ReadRound<'_, '_> {
                     if !self.cluster.may_hedge(sent.node, sent.sent_at) {
                         break;
                     }
-                    let action = self.reads[job].hedge(sent.node);
-                    self.perform(job, action).await;
+                    self.ask_substitutes(job, sent.node).await;
                 }
                 sent.hedged += 1;
+            }
+        }
+    }
+
+    /// Asks another replica instead of `slow`. While the partition moves, each of its two lists may need a different one.
+    async fn ask_substitutes(&mut self, job: usize, slow: NodeNumber) {
+        let read = &self.reads[job];
+        let partition = self.coordinator.replica.partition_of(read.database, self.batch.operand(read.key, self.input));
+        let lists = 1 + usize::from(self.view.placement(partition).next.is_some());
+        for _ in 0..lists {
+            if !self.reads[job].has_ended() {
+                let action = self.reads[job].hedge(slow);
+                self.perform(job, action).await;
             }
         }
     }
