@@ -426,10 +426,8 @@ fn plan_group(
 
 /// Plans one command, if this node may coordinate it.
 fn plan(stage: &mut ExecContext<'_>, args: Args<'_>, is_only: bool) -> Disposition {
-    if is_only && let Some(Envelope::Txn { key, .. }) = Envelope::decode(args) {
-        // The sender tries the next replica only after this refusal.
-        let is_replica = |key| stage.services.coordinator.coordinates_key((stage.session.database, key));
-        return if key.is_none_or(is_replica) { Disposition::Transaction } else { Disposition::WrongNode };
+    if is_only && matches!(Envelope::decode(args), Some(Envelope::Txn { .. })) {
+        return Disposition::Transaction;
     }
     let resolved = match resolve(args) {
         Ok(resolved) if is_single_key(resolved.command, args.count()) => resolved,
