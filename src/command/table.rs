@@ -254,6 +254,7 @@ impl Command {
     }
 
     /// Returns the indexes of the arguments that are keys.
+    #[inline]
     pub(crate) fn key_indexes(&self, args: Args<'_>) -> impl Iterator<Item = usize> {
         self.keys
             .indexes(args.count())
@@ -309,8 +310,13 @@ impl Command {
     /// counts.
     fn option_key_indexes<'a>(&self, args: Args<'a>) -> impl Iterator<Item = usize> + use<'a> {
         let first = usize::from(self.arity.unsigned_abs()) + 1;
-        let keys = move |word: &'static &str| (first..args.count()).filter(move |key| is_word(args.get(key - 1), word));
-        self.key_options.iter().flat_map(keys)
+        let words = self.key_options;
+        let places = args.count().saturating_sub(first);
+        // A `flat_map` would double the size of the iterator, which every command builds and moves.
+        (0..words.len() * places).filter_map(move |index| {
+            let key = first + index % places;
+            is_word(args.get(key - 1), words[index / places]).then_some(key)
+        })
     }
 
     /// Creates a generic command without keys or subcommands. `usage` is its name, followed by a space and its syntax.

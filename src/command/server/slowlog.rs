@@ -5,6 +5,7 @@
 //! wait for durability and the delivery of replies do not.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ pub(in crate::command) struct SlowEntry {
     unix_seconds: u64,
     microseconds: u64,
     arguments: Vec<Vec<u8>>,
-    address: String,
+    address: SocketAddr,
     client_name: String,
 }
 
@@ -61,20 +62,23 @@ impl SlowLog {
         u64::try_from(threshold).is_ok_and(|threshold| elapsed.as_micros() as u64 >= threshold)
     }
 
-    /// Logs a command of a slow batch.
-    pub(crate) fn record(&self, tunables: &Tunables, args: Args<'_>, slow: &SlowBatch<'_>) {
+    /// Logs the commands of a slow batch.
+    pub(crate) fn record(&self, tunables: &Tunables, commands: &[Args<'_>], slow: &SlowBatch<'_>) {
         let SlowBatch { client, now_ms, elapsed } = *slow;
         let limit = tunables.slowlog_max_len.load(Ordering::Relaxed) as usize;
-        let entry = SlowEntry {
-            id: self.next_id.fetch_add(1, Ordering::Relaxed),
-            unix_seconds: now_ms / 1000,
-            microseconds: elapsed.as_micros() as u64,
-            arguments: truncate_args(args),
-            address: client.address.to_string(),
-            client_name: client.name(),
-        };
+        let client_name = client.name();
         let mut entries = self.entries.lock();
-        entries.push_front(entry);
+        let first_id = self.next_id.fetch_add(commands.len() as u64, Ordering::Relaxed);
+        for (index, args) in commands.iter().enumerate().skip(commands.len().saturating_sub(limit)) {
+            entries.push_front(SlowEntry {
+                id: first_id + index as u64,
+                unix_seconds: now_ms / 1000,
+                microseconds: elapsed.as_micros() as u64,
+                arguments: truncate_args(*args),
+                address: client.address,
+                client_name: client_name.clone(),
+            });
+        }
         entries.truncate(limit);
     }
 
@@ -159,7 +163,7 @@ fn finish_get(finishing: &mut FinishContext<'_>) -> FinishResult {
         reply.integer(entry.microseconds as i64);
         reply.array(entry.arguments.len());
         entry.arguments.iter().for_each(|argument| reply.bulk(argument));
-        reply.bulk(entry.address.as_bytes());
+        reply.bulk(entry.address.to_string().as_bytes());
         reply.bulk(entry.client_name.as_bytes());
     }
     FinishResult::Done

@@ -12,7 +12,7 @@ use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::Time;
 use annulus_model::quorum::{ConsistencyLevel, HedgeBudget, NodeNames, QuorumOp, QuorumRequirement, QuorumTopology};
 use annulus_model::ring::{PartitionPlacement, PreferenceList, Topology, TopologyChange};
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -370,6 +370,12 @@ impl Cluster {
     #[must_use]
     pub fn view(&self) -> Arc<ClusterView> {
         self.view.load_full()
+    }
+
+    /// The current view for a brief look, which is cheaper. Do not keep it across an await.
+    #[inline]
+    pub(super) fn borrow_view(&self) -> Guard<Arc<ClusterView>> {
+        self.view.load()
     }
 
     /// The coordinator's settings.

@@ -36,6 +36,8 @@ const CELL_BYTES: usize = 128;
 
 /// Maximum number of records prefetched into the CPU cache at a time.
 const PREFETCH_RECORDS: usize = 128;
+/// A request with this many items is prefetched on its own, when it is served.
+const MANY_ITEMS: usize = 8;
 
 /// How often to poll for an earlier write of the same key.
 pub(super) const POLLS_PER_KEY: usize = 20;
@@ -84,19 +86,29 @@ impl MemberService {
         self.cluster.view().topology.is_member(node)
     }
 
-    /// Prefetches the first records of `requests` into the CPU cache.
+    /// Prefetches the first records of the short `requests` into the CPU cache.
     pub fn prefetch(&self, requests: &[Frame]) {
         let mut keys = SmallVec::<[_; PREFETCH_RECORDS]>::new();
         for request in requests {
             let room = PREFETCH_RECORDS - keys.len();
             match PeerRequest::decode(request) {
-                Ok(PeerRequest::Read(items)) => keys.extend(items.take(room).map(|item| (item.database, item.key))),
-                Ok(PeerRequest::Write(items)) => keys.extend(items.take(room).map(|item| (item.database, item.key))),
+                Ok(PeerRequest::Read(items)) if items.len() < MANY_ITEMS => {
+                    keys.extend(items.take(room).map(|item| (item.database, item.key)));
+                }
+                Ok(PeerRequest::Write(items)) if items.len() < MANY_ITEMS => {
+                    keys.extend(items.take(room).map(|item| (item.database, item.key)));
+                }
                 _ => {}
             }
         }
         if keys.len() > 1 {
             self.coordinator.replica().prefetch_keys(&keys);
+        }
+    }
+
+    fn prefetch_if_many<'a>(&self, keys: impl ExactSizeIterator<Item = (Database, &'a [u8])>) {
+        if keys.len() >= MANY_ITEMS {
+            self.coordinator.replica().prefetch_keys(&Vec::from_iter(keys.take(PREFETCH_RECORDS)));
         }
     }
 
@@ -141,8 +153,14 @@ impl MemberService {
             ));
         }
         Some(match request {
-            Ok(PeerRequest::Read(items)) => self.read(items, frame).await,
-            Ok(PeerRequest::Write(items)) => self.write(items, frame).await,
+            Ok(PeerRequest::Read(items)) => {
+                self.prefetch_if_many(items.clone().map(|item| (item.database, item.key)));
+                self.read(items, frame).await
+            }
+            Ok(PeerRequest::Write(items)) => {
+                self.prefetch_if_many(items.clone().map(|item| (item.database, item.key)));
+                self.write(items, frame).await
+            }
             Ok(PeerRequest::Page(ask)) => Box::pin(self.serve_page(&ask)).await,
             Ok(PeerRequest::Count(ask)) => Box::pin(self.serve_count(&ask)).await,
             Ok(_) => return None,

@@ -108,6 +108,14 @@ pub(super) fn is_key_of(bytes: &[u8], database: Database, key: &[u8]) -> bool {
     bytes.len() == len && bytes[2] == database.0 && bytes.ends_with(key)
 }
 
+/// Whether `bytes` is what [`encode_key`] yields for some key of a stored database.
+#[must_use]
+pub(crate) fn is_valid_key(bytes: &[u8]) -> bool {
+    decode_key(bytes).is_some_and(|CellKey { slot, database, hash, key, path }| {
+        database.is_stored() && path.is_empty() && slot == slot_of(database, key) && hash == key_hash(key)
+    })
+}
+
 /// The hash that orders keys inside a slot.
 #[inline]
 #[must_use]
@@ -196,9 +204,23 @@ mod tests {
     use annulus_base::types::{Database, slot_of};
 
     use super::{
-        CellKey, chunk_key, decode_cursor, decode_key, encode_cursor, encode_key, is_chunk_key, is_key_of, key_hash,
-        parse_chunk_key,
+        CellKey, chunk_key, decode_cursor, decode_key, encode_cursor, encode_key, is_chunk_key, is_key_of,
+        is_valid_key, key_hash, parse_chunk_key,
     };
+
+    #[test]
+    fn only_the_exact_encoding_is_a_valid_key() {
+        let mut key = Vec::new();
+        encode_key(Database(3), b"list", &mut key);
+        assert!(is_valid_key(&key));
+        for index in 0..key.len() {
+            let mut changed = key.clone();
+            changed[index] ^= 0x40;
+            assert!(!is_valid_key(&changed) && !is_valid_key(&key[..index]), "byte {index}");
+        }
+        key.push(0);
+        assert!(!is_valid_key(&key));
+    }
 
     #[test]
     fn chunk_keys_sort_in_order_after_all_keys() {

@@ -23,6 +23,7 @@ use annulus_base::types::{Database, Epoch, Lsn, NodeNumber, PartitionId, slot_of
 use annulus_model::causality::{Context, PurgeBounds, RecordDraft, RecordView, Time, Version, merge, unless_purgeable};
 use annulus_model::quorum::CellDigest;
 use annulus_storage::{Fetched, Read, Verdict, prefetch_all};
+use smallvec::SmallVec;
 
 use crate::planted::Bug;
 use crate::replica::cell_op::{CellOp, raw_view};
@@ -32,7 +33,7 @@ use crate::replica::large::delta::{is_delta, put_replicated};
 use crate::replica::newest::NewestDots;
 use crate::replica::operation::{Fingerprint, Operation, Outcome};
 use crate::replica::read::read_outcome;
-use crate::replica::{Applied, Failure, KeySet, Replica, Workspace};
+use crate::replica::{Applied, Failure, KeySet, LOOK_AHEAD, Replica, Workspace};
 use crate::wire;
 
 /// The inputs and output of a write that is replicated.
@@ -150,6 +151,15 @@ impl Replica {
         cells.keys().for_each(|cell| self.prefetch_partition(self.partition_of_cell(cell)));
         let ahead: Vec<_> = cells.keys().map(|cell| self.engine.prefetch_index(cell)).collect();
         ahead.into_iter().for_each(|ahead| self.engine.prefetch_entry(ahead));
+    }
+
+    /// Like [`Replica::prefetch_keys`] for the first [`LOOK_AHEAD`] engine keys, if there are several.
+    pub(crate) fn prefetch_cells<'a>(&self, cells: impl Iterator<Item = &'a [u8]>) {
+        let cells: SmallVec<[&[u8]; LOOK_AHEAD]> = cells.take(LOOK_AHEAD).collect();
+        if cells.len() > 1 {
+            cells.iter().for_each(|cell| self.prefetch_partition(self.partition_of_cell(cell)));
+            self.engine.prefetch_keys(cells.as_slice());
+        }
     }
 
     /// Returns the partition of `key`.

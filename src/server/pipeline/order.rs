@@ -15,6 +15,9 @@ use foldhash::fast::FixedState;
 use crate::server::pipeline::command::ParsedCommand;
 use crate::session::CommandOrdering;
 
+/// Growing the table of slots from nothing would cost as much as filling it.
+const INITIAL_SLOTS: usize = 16;
+
 /// What the commands of a batch have in common.
 pub(super) struct BatchOrder {
     /// `None` at weak levels and at protocol level 1, where consecutive calls of one command run concurrently.
@@ -30,7 +33,9 @@ pub(super) struct BatchOrder {
 
 impl BatchOrder {
     pub(super) fn new(ordering: Option<CommandOrdering>, database: Database) -> BatchOrder {
-        BatchOrder { ordering, database, is_empty: true, command: None, key: None, slots: HashMap::default() }
+        let capacity = if ordering == Some(CommandOrdering::Slot) { INITIAL_SLOTS } else { 0 };
+        let slots = HashMap::with_capacity_and_hasher(capacity, FixedState::default());
+        BatchOrder { ordering, database, is_empty: true, command: None, key: None, slots }
     }
 
     /// Adds a command, and returns `false` if it has to start the next batch instead.

@@ -87,14 +87,15 @@ impl Connection {
     fn log_slow(&self, work: &BufferSet, first: usize, elapsed: Duration) {
         let services = &self.reactor.services;
         let slow = SlowBatch { client: &self.session.client, now_ms: work.batch.now_ms(), elapsed };
+        let mut commands = Vec::with_capacity(work.entries.len() - first);
         for RequestEntry { spans, step, .. } in &work.entries[first..] {
             if let RequestStep::Finish(ResolvedCommand { command, .. }) = step
                 && !command.flags.has(CommandFlags::SECRET)
             {
-                let args = Args::new(&work.input, &work.spans[spans.clone()]);
-                services.slow_log.record(services.admin.tunables(), args, &slow);
+                commands.push(Args::new(&work.input, &work.spans[spans.clone()]));
             }
         }
+        services.slow_log.record(services.admin.tunables(), &commands, &slow);
     }
 
     /// Sends the commands of the batch to MONITOR clients.

@@ -199,7 +199,7 @@ impl Coordinator {
         let cluster = self.cluster()?;
         let mut operations = cell_operations(batch.requests.get(range)?);
         let first = operations.next()?;
-        let view = cluster.view();
+        let view = cluster.borrow_view();
         let is_update = |operation: &Operation| matches!(operation.action, Action::Change(..));
         let updates = is_update(first) || operations.any(is_update);
         if cluster.coordinates_all(&view) && !updates {
@@ -236,7 +236,7 @@ impl Coordinator {
     /// The epoch of the current topology.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
-        self.cluster().map_or(Epoch(0), |cluster| cluster.view().topology.epoch())
+        self.cluster().map_or(Epoch(0), |cluster| cluster.borrow_view().topology.epoch())
     }
 
     /// Whether this node is a replica of, and may coordinate for, the key of the operations from `first` on.

@@ -201,7 +201,7 @@ impl ExecutorTask {
             let begun = Instant::now();
             let locked = self.lock(keys).await;
             let mut overlay = batch.overlay.lock().await;
-            locked.into_iter().for_each(|(cell, key)| overlay.add_key(cell.0, key));
+            overlay.add_keys(locked.into_iter().map(|(cell, key)| (cell.0, key)));
             overlay.add_databases(keys.databases);
             overlay.coverage = keys.coverage;
             self.coordinator.replica.write_overlay_after(&mut overlay, keys.closed_until);

@@ -116,6 +116,10 @@ impl BatchKeys {
             debug_assert!(self.keys.is_empty() && self.databases.is_empty(), "it has a batch of its own");
             self.coverage = ReadCoverage::All;
         }
+        if self.keys.is_empty() {
+            self.keys.reserve(request.cells.len());
+            self.wanted.reserve(request.cells.len());
+        }
         for (partition, cell) in &request.cells {
             if !self.keys.contains_key(cell) {
                 self.keys.insert(cell.clone(), None);
@@ -186,12 +190,13 @@ impl BatchKeys {
         if !self.wanted_databases.is_empty() {
             requests.extend(view.topology.members().iter().map(|member| (member.number, Vec::new())));
         }
+        let coordinates_all = cluster.coordinates_all(view);
         // Whether this node coordinates is all that can differ between partitions with the same list.
         let mut candidates = BTreeMap::new();
         for WantedKey { cell, partition, declined, result, .. } in &self.wanted {
             let placement = view.placement(*partition);
             let list: Nodes = placement.nodes().filter(|node| !placement.is_pending(*node)).collect();
-            let ranked = candidates.entry((list, cluster.coordinates(placement)));
+            let ranked = candidates.entry((list, coordinates_all || cluster.coordinates(placement)));
             let ranked = ranked.or_insert_with(|| cluster.leader_candidates(placement));
             let leader = ranked.iter().copied().find(|node| !declined.contains(node));
             let greatest = if let Err(NotLocked::NoQuorum(greatest)) = result { *greatest } else { None };
@@ -253,9 +258,9 @@ impl BatchKeys {
         }
     }
 
-    /// Ends the round with this number. Returns the keys that it has locked, and keeps those worth asking for again.
-    fn end_round(&mut self, is_global: bool, round: usize, is_last: bool) -> Vec<(Blob, LockedKey)> {
-        let mut locked = Vec::with_capacity(self.wanted.len());
+    /// Ends the round with this number. Moves its keys to `locked`, or keeps them if they are worth asking for again.
+    fn end_round(&mut self, is_global: bool, round: usize, is_last: bool, locked: &mut Vec<(Blob, LockedKey)>) {
+        locked.reserve(self.wanted.len());
         self.database_grants.clear();
         if is_last && !std::mem::take(&mut self.wanted_databases).is_empty() {
             self.database_refusal = Some(Refusal::Later);
@@ -280,7 +285,6 @@ impl BatchKeys {
             };
             self.keys.insert(cell, Some(refusal));
         }
-        locked
     }
 }
 
@@ -351,7 +355,7 @@ impl ExecutorTask {
             let pause = PAUSES_MS.get(round - 1).or(PAUSES_MS.last().filter(|_| keys.required.have_delayed));
             let pause = pause.filter(|_| is_leader && Instant::now() < deadline);
             let is_global = self.executor.log == GLOBAL_LOG || self.executor.log == self.coordinator.global_log();
-            locked.extend(keys.end_round(is_global, round, pause.is_none()));
+            keys.end_round(is_global, round, pause.is_none(), &mut locked);
             let until = Instant::now() + Duration::from_millis(pause.copied().unwrap_or_default());
             while !keys.is_decided() && Instant::now() < until {
                 self.next_event(until).await;

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use annulus_base::types::NodeNumber;
-use annulus_model::causality::{Ballot, PurgeBounds, Record, RecordView, Time, merge};
+use annulus_model::causality::{Ballot, FormatError, PurgeBounds, Record, RecordView, Time, merge};
 use annulus_model::quorum::{QuorumOp, QuorumRequirement};
 
 use crate::coordinator::locking::delivery::Nodes;
@@ -61,12 +61,18 @@ pub(super) fn count_votes(
     // The executor's dots cover its own earlier writes of the key, so it has to have read them.
     let own = grants().find(|(node, _)| *node == me);
     let mut holders: Nodes = agreeing().map(|(node, _)| node).collect();
-    if !is_quorum(&holders) || own.is_none() && requirement.nodes().contains(&me) {
+    if own.is_none() && requirement.nodes().contains(&me) || !is_quorum(&holders) {
         return Err(explain(votes));
     }
     let floor = Time(agreeing().map(|(_, grant)| grant.floor).max().unwrap_or_default());
-    let merged = merge_records(agreeing().chain(own).map(|(_, grant)| &grant.record)).map_err(NotLocked::Failed)?;
-    let newest = merged.as_ref().map(Record::view).unwrap_or_default();
+    let records = || agreeing().chain(own).map(|(_, grant)| &grant.record);
+    let common = records().next().filter(|first| records().skip(1).all(|other| other == *first));
+    let merged: Arc<[u8]> = match common {
+        Some(Blob(record)) => Arc::clone(record),
+        None => merge_records(records()).map_err(NotLocked::Failed)?.map(Record::into_bytes).unwrap_or_default().into(),
+    };
+    let newest = RecordView::decode_or_empty(Some(&*merged).filter(|record| !record.is_empty()));
+    let newest = newest.map_err(|error| NotLocked::Failed(unreadable(error)))?;
     if let Some(source) = newest.greatest().and_then(|greatest| greatest.derivation).filter(|it| it.ballot > ballot) {
         return Err(NotLocked::NoQuorum(Some(source.ballot)));
     }
@@ -75,9 +81,11 @@ pub(super) fn count_votes(
         newest.entries().all(|dot| dot.time <= floor || record.covers(dot))
             && newest.values().all(|version| record.covers(version.dot))
     };
-    let in_sync: Nodes = agreeing().filter(|(_, grant)| has_all(grant)).map(|(node, _)| node).collect();
+    let in_sync: Nodes =
+        agreeing().filter(|(_, grant)| common.is_some() || has_all(grant)).map(|(node, _)| node).collect();
     let is_in_sync = in_sync.contains(&leader) && is_quorum(&in_sync);
-    let (mut source, mut record) = (leader, merged.as_ref().map(|record| record.as_bytes().to_vec()));
+    let mut source = leader;
+    let mut record = None;
     if is_in_sync {
         holders = in_sync;
     }
@@ -86,12 +94,12 @@ pub(super) fn count_votes(
             return Err(NotLocked::Lagging);
         }
         source = if holders.contains(&me) { me } else { leader };
-        record = grants().find(|(node, _)| *node == source).map(|(_, grant)| grant.record.0.to_vec());
+        record = grants().find(|(node, _)| *node == source).map(|(_, grant)| Arc::clone(&grant.record.0));
     }
     let full = || votes.iter().filter(|vote| holders.contains(&vote.node) && vote.disk_full.is_some());
     let is_full = 2 * full().count() > holders.len() || full().any(|vote| vote.node == leader);
     let disk_full = full().find_map(|vote| vote.disk_full.clone()).filter(|_| is_full);
-    let (source, record) = (Some(source).filter(|node| *node != me), record.unwrap_or_default());
+    let (source, record) = (Some(source).filter(|node| *node != me), record.unwrap_or(merged));
     Ok(LockedKey { ballot, floor, holders, is_in_sync, source, disk_full, record })
 }
 
@@ -101,7 +109,6 @@ pub(in crate::coordinator) fn merge_records<'a>(
 ) -> Result<Option<Record>, Failure> {
     let mut merged: Option<Record> = None;
     for record in records.filter(|record| !record.0.is_empty()) {
-        let unreadable = |error| Failure::Storage(format!("a record cannot be read: {error}").into());
         merged = Some(match merged {
             Some(merged) if merged.as_bytes() == &*record.0 => merged,
             Some(merged) => {
@@ -112,6 +119,10 @@ pub(in crate::coordinator) fn merge_records<'a>(
         });
     }
     Ok(merged)
+}
+
+fn unreadable(error: FormatError) -> Failure {
+    Failure::Storage(format!("a record cannot be read: {error}").into())
 }
 
 fn explain(votes: &[Vote]) -> NotLocked {
@@ -179,6 +190,14 @@ mod tests {
     }
 
     #[test]
+    fn equal_records_are_in_sync_unless_unreadable() {
+        let stored = record(ValueKind::String, 1);
+        let locked = count(A, &[grant(A, A, &stored), grant(B, A, &stored)]).expect("locked");
+        assert_eq!((locked.record.to_vec(), locked.is_in_sync), (stored, true));
+        assert!(matches!(count(A, &[grant(A, A, &[1]), grant(B, A, &[1])]), Err(NotLocked::Failed(_))));
+    }
+
+    #[test]
     fn grant_with_another_promise_does_not_count() {
         let votes = [grant(A, A, &[]), grant(B, C, &[])];
         assert!(matches!(count(OTHER, &votes), Err(NotLocked::NoQuorum(Some(greatest))) if greatest == ballot(C)));
@@ -191,7 +210,7 @@ mod tests {
         let votes = [grant(A, A, &old), grant(B, A, &old), grant(C, B, &new)];
         assert!(matches!(count(C, &votes[..2]), Err(NotLocked::NoQuorum(_))));
         let locked = count(C, &votes).expect("locked");
-        assert_eq!((locked.record, locked.is_in_sync), (new, false));
+        assert_eq!((locked.record.to_vec(), locked.is_in_sync), (new, false));
     }
 
     #[test]

@@ -19,8 +19,8 @@ use crate::coordinator::locking::message::{
 use crate::coordinator::member_service::{CellLoader, refusal_for, refusal_message};
 use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, StallTimer};
 use crate::replica::{
-    Acquired, Committed, Failure, MAX_TXN_BYTES, MergeResult, RecordOrigin, Replica, Sequence, decode_key,
-    is_global_log,
+    Acquired, Committed, Failure, LOOK_AHEAD, MAX_TXN_BYTES, MergeResult, RecordOrigin, Replica, Sequence,
+    is_global_log, is_valid_key,
 };
 use crate::wire::{PeerMessage, RefusalReason, topic};
 
@@ -38,13 +38,9 @@ const DELAYED_RELEASE_BYTES: usize = 16 << 10;
 
 /// Whether all keys are well-formed, and the log may lock what it asks for.
 fn is_valid(request: &LockRequest) -> bool {
-    let is_valid = |cell: &Blob| {
-        let key = decode_key(&cell.0).filter(|key| key.database.is_stored());
-        key.is_some_and(|key| *cell.0 == Replica::cell(key.database, key.key))
-    };
     (request.databases.is_empty() || is_global_log(request.log))
-        && request.records.iter().all(|(cell, _)| is_valid(cell))
-        && request.keys.iter().all(|key| is_valid(&key.cell))
+        && request.records.iter().all(|(cell, _)| is_valid_key(&cell.0))
+        && request.keys.iter().all(|key| is_valid_key(&key.cell.0))
 }
 
 impl Coordinator {
@@ -171,9 +167,15 @@ impl Coordinator {
 
     async fn merge_committed(&self, request: &LockRequest) -> Result<(), Failure> {
         let mut loader = CellLoader::new(self);
+        // Only the log's own requests change its locks, and they are applied one at a time.
+        let are_locked =
+            self.replica.locks().are_locked_by(request.log, request.records.iter().map(|(cell, _)| &*cell.0));
         for (index, (Blob(cell), Blob(record))) in request.records.iter().enumerate() {
+            if index.is_multiple_of(LOOK_AHEAD) {
+                self.replica.prefetch_cells(request.records[index..].iter().map(|(cell, _)| &*cell.0));
+            }
             let record = RecordView::decode(record).map_err(|error| Failure::Refused(error.to_string().into()))?;
-            let is_locked = self.replica.locks().is_locked_by(request.log, cell);
+            let is_locked = are_locked[index];
             // A lock has kept tombstone collection away from the key, however old the record is.
             let origin = RecordOrigin {
                 fence: Time::ZERO,
@@ -240,12 +242,11 @@ impl Coordinator {
         }
         let mut led: Vec<PartitionId> = keys.iter().filter(|key| key.is_leader).map(partition_of).collect();
         for _ in 0..TAKEOVER_ATTEMPTS {
+            led.retain(|partition| !self.is_ready_leader(cluster, *partition));
             led.retain(|partition| {
                 let view = cluster.view();
                 let placement = view.placement(*partition);
-                !self.is_ready_leader(cluster, *partition)
-                    && cluster.coordinates(placement)
-                    && cluster.may_be_leader(&view, placement, false)
+                cluster.coordinates(placement) && cluster.may_be_leader(&view, placement, false)
             });
             if led.is_empty() || Instant::now() >= deadline {
                 break;
@@ -275,7 +276,11 @@ impl Coordinator {
     #[must_use]
     pub fn may_lead(&self, partition: PartitionId) -> bool {
         let is_valid = partition.0 < self.replica.layout().partitions();
-        is_valid && self.cluster().is_some_and(|cluster| cluster.coordinates(cluster.view().placement(partition)))
+        is_valid
+            && self.cluster().is_some_and(|cluster| {
+                let view = cluster.borrow_view();
+                cluster.coordinates_all(&view) || cluster.coordinates(view.placement(partition))
+            })
     }
 
     /// Whether this node leads `partition` and may compute from its keys.
@@ -286,7 +291,11 @@ impl Coordinator {
     async fn read_locked_keys(&self, cluster: &Cluster, keys: &[KeyRequest], granted: &[bool]) -> Vec<KeyResponse> {
         let (replica, mut loader) = (&self.replica, CellLoader::new(self));
         let (mut responses, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+        let mut record = Vec::new();
         for (index, (KeyRequest { cell: Blob(cell), .. }, is_granted)) in keys.iter().zip(granted).enumerate() {
+            if index.is_multiple_of(LOOK_AHEAD) {
+                replica.prefetch_cells(keys[index..].iter().map(|key| &*key.cell.0));
+            }
             if !is_granted || bytes > MAX_TXN_BYTES {
                 responses.push(if *is_granted { KeyResponse::TooLarge } else { KeyResponse::Conflict });
                 continue;
@@ -294,7 +303,7 @@ impl Coordinator {
             // Read before the record, so that no result of a lower ballot arrives unseen.
             let partition = replica.partition_of_cell(cell);
             let (promised, floor) = (replica.leadership().promised(partition), replica.gc().floor(partition).0);
-            let mut record = Vec::new();
+            record.clear();
             let upcoming = || keys[index + 1..].iter().take(FETCH_KEYS).map(|key| key.cell.0.to_vec()).collect();
             let visit = &mut |found: &RecordView<'_>| {
                 if found.entries().len() > 0 {
@@ -304,8 +313,11 @@ impl Coordinator {
             responses.push(match loader.read(cell, &upcoming, visit).await {
                 Ok(_) => {
                     bytes += record.len();
-                    let is_own = promised.is_some() && self.ballot(cluster, partition) == promised;
-                    let is_leader = is_own && self.is_ready_leader(cluster, partition);
+                    let is_leader = promised.is_some_and(|ballot| {
+                        ballot.node() == cluster.me()
+                            && self.ballot(cluster, partition) == promised
+                            && cluster.txn_logs().is_recovered(partition, ballot)
+                    });
                     let may_lead = is_leader || self.may_lead(partition);
                     let (is_copy_outpaced, record) = (replica.is_copy_outpaced(cell), record[..].into());
                     KeyResponse::Granted(Grant { promised, is_leader, may_lead, is_copy_outpaced, floor, record })

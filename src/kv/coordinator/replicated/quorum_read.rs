@@ -165,6 +165,11 @@ impl CellRead {
         }
     }
 
+    /// Whether it reads records, and not only their causal contexts.
+    pub(super) fn reads_records(&self) -> bool {
+        matches!(self.protocol, ReadProtocol::Read(_))
+    }
+
     pub(super) fn begin(&mut self) -> QuorumAction {
         match &mut self.protocol {
             ReadProtocol::Query(query) => query.begin(),

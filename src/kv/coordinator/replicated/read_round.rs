@@ -99,18 +99,13 @@ impl SegmentRun<'_> {
             polls_left: POLLS_PER_KEY,
             recorder,
         };
-        // Only for updates: the records of plain writes are prefetched while the other replicas are queried.
-        if matches!(&*round.reads, [first, _, ..] if first.ballot.is_some()) {
-            let key = |read: &CellRead| (read.database, round.batch.operand(read.key, round.input));
-            round
-                .coordinator
-                .replica
-                .prefetch_keys(&round.reads.iter().map(key).take(LOOK_AHEAD).collect::<SmallVec<[_; LOOK_AHEAD]>>());
-        }
         for job in 0..round.reads.len() {
             if round.read_bytes >= READ_BYTES {
                 round.defer_from(job);
                 break;
+            }
+            if job.is_multiple_of(LOOK_AHEAD) && job + 1 < round.reads.len() {
+                round.prefetch_from(job);
             }
             let action = round.reads[job].begin();
             round.perform(job, action).await;
@@ -156,6 +151,14 @@ impl ReadRound<'_, '_> {
                 }
             }
         }
+    }
+
+    /// Prefetches the local records of the next reads. Those of plain writes are prefetched while the other replicas are queried.
+    fn prefetch_from(&self, job: usize) {
+        let reads = self.reads[job..].iter().take(LOOK_AHEAD).filter(|read| read.reads_records());
+        let keys: SmallVec<[_; LOOK_AHEAD]> =
+            reads.map(|read| (read.database, self.batch.operand(read.key, self.input))).collect();
+        self.coordinator.replica.prefetch_keys(&keys);
     }
 
     /// Queues the retries to members that used another topology, if they are due.

@@ -182,11 +182,14 @@ impl CopySources {
 impl Replica {
     /// Whether writers of the engine key `cell` have to wait for a copy to make progress. Does not block.
     pub(crate) fn is_copy_outpaced(&self, cell: &[u8]) -> bool {
+        let sources = &self.large_store.sources;
+        if !sources.has_any() {
+            return false;
+        }
         let now = self.clock.monotonic();
         let is_running = |copy: &CopySource| !copy.is_finished && now < copy.used + STALLED_AFTER;
         let is_outpaced = |copy: &CopySource| is_running(copy) && copy.marks > FREE_MARKS + copy.sent / 2;
-        let sources = &self.large_store.sources;
-        sources.has_any() && sources.all.lock().values().any(|copy| copy.cell == cell && is_outpaced(copy))
+        sources.all.lock().values().any(|copy| copy.cell == cell && is_outpaced(copy))
     }
 
     /// Returns the record at `cell`, with a page of the steps that lead to it from the `known` versions. It must not be

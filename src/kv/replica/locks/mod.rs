@@ -235,9 +235,11 @@ impl KeyLocks {
         self.table.lock().held.values().map(|held| Arc::clone(&held.locks)).collect()
     }
 
-    /// Whether `log` has locked `cell`.
-    pub(crate) fn is_locked_by(&self, log: PartitionId, cell: &[u8]) -> bool {
-        self.table.lock().logs_at(cell).contains(&log)
+    /// For each of `cells`, whether `log` has locked it.
+    pub(crate) fn are_locked_by<'a>(&self, log: PartitionId, cells: impl Iterator<Item = &'a [u8]>) -> Vec<bool> {
+        let table = self.table.lock();
+        let has_locks = table.held.contains_key(&log);
+        cells.map(|cell| has_locks && table.logs_at(cell).contains(&log)).collect()
     }
 
     /// Whether `log` has locked whole databases.

@@ -52,8 +52,14 @@ fn too_large() -> Failure {
 impl Overlay {
     /// The record of a key after the finished transactions.
     pub(crate) fn finished_record(&self, cell: &[u8]) -> Option<&[u8]> {
-        let record = self.batch.cells.get(cell).or_else(|| self.keys.get(cell).map(|key| &key.record));
-        record.map(Vec::as_slice).filter(|record| !record.is_empty())
+        self.finished_cell(cell).filter(|record| !record.is_empty())
+    }
+
+    fn finished_cell(&self, cell: &[u8]) -> Option<&[u8]> {
+        if is_chunk_key(cell) {
+            return self.batch.cells.get(cell).map(Vec::as_slice);
+        }
+        self.changed.get(cell).map(Vec::as_slice).or_else(|| self.keys.get(cell).map(|key| &*key.record))
     }
 
     /// The contents of `cell` as the attempt sees them, or `None` if the overlay does not have it.
@@ -65,7 +71,7 @@ impl Overlay {
             self.attempt.is_speculative = true;
             return Some(guessed);
         }
-        self.batch.cells.get(cell).or_else(|| self.keys.get(cell).map(|key| &key.record)).map(Vec::as_slice)
+        self.finished_cell(cell)
     }
 
     /// Like [`Overlay::lookup`] for a record, without the versions that the batch has flushed.

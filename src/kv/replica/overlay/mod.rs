@@ -60,7 +60,7 @@ pub(crate) struct LockedKey {
     /// The error for writes that need space, if the replicas have none.
     pub disk_full: Option<Arc<str>>,
     /// The merged record, as the source stores it. Empty if there is none.
-    pub record: Vec<u8>,
+    pub record: Arc<[u8]>,
 }
 
 #[derive(Default)]
@@ -154,7 +154,10 @@ pub(crate) struct Overlay {
     /// The same keys, as of the last listing.
     sorted_keys: BTreeSet<Vec<u8>>,
     databases: DatabaseSet,
+    /// Its cells are chunks only, and its size includes `keys` and `changed`.
     batch: Layer,
+    /// The records that the finished transactions have left. Unlike chunks, they are never needed in order.
+    changed: HashMap<Vec<u8>, Vec<u8>, RandomState>,
     speculative: Layer,
     pub(crate) attempt: Attempt,
     /// Bytes read of each large collection.
@@ -190,6 +193,7 @@ impl Overlay {
             sorted_keys: BTreeSet::new(),
             databases,
             batch,
+            changed: HashMap::default(),
             speculative,
             attempt,
             chunk_reads,
@@ -202,10 +206,27 @@ impl Overlay {
         }
     }
 
-    /// Adds a key that is now locked.
-    pub(crate) fn add_key(&mut self, cell: Arc<[u8]>, key: LockedKey) {
-        self.batch.bytes += key.record.len();
-        self.keys.insert(cell, key);
+    /// Adds keys that are now locked.
+    pub(crate) fn add_keys(&mut self, keys: impl ExactSizeIterator<Item = (Arc<[u8]>, LockedKey)>) {
+        self.keys.reserve(keys.len());
+        self.changed.reserve(keys.len());
+        for (cell, key) in keys {
+            self.batch.bytes += key.record.len();
+            self.keys.insert(cell, key);
+        }
+    }
+
+    /// Makes the writes of a finished attempt part of the batch.
+    fn add_writes(&mut self, layer: Layer) {
+        for (cell, value) in layer.cells {
+            if is_chunk_key(&cell) {
+                self.batch.put(cell, value);
+            } else {
+                self.batch.bytes += value.len();
+                self.batch.bytes -= self.changed.insert(cell, value).map_or(0, |old| old.len());
+            }
+        }
+        self.batch.flushes.extend(layer.flushes);
     }
 
     /// Adds databases that are now locked.
@@ -309,12 +330,10 @@ impl Replica {
     /// Records that the attempt uses `cell`, and returns the authority to compute from it.
     fn use_key(&self, overlay: &mut Overlay, cell: &[u8]) -> LeaderContext<'static> {
         let flushed = overlay.flush_time(key_head(cell).unwrap_or_default().1);
-        let (ballot, floor) =
-            overlay.keys.get(cell).map_or((overlay.ballot, Time::ZERO), |key| (key.ballot, key.floor));
-        if !overlay.attempt.cells.contains(cell) {
-            overlay.attempt.cells.insert(cell.to_vec());
-        }
-        if !overlay.keys.contains_key(cell) {
+        let locked = overlay.keys.get(cell).map(|key| (key.ballot, key.floor));
+        let (ballot, floor) = locked.unwrap_or((overlay.ballot, Time::ZERO));
+        overlay.attempt.cells.insert(cell.to_vec());
+        if locked.is_none() {
             overlay.attempt.is_speculative |= !Bug::UndeclaredKeyNotLocked.is_planted();
             if !overlay.attempt.layer.cells.contains_key(cell) && !overlay.speculative.cells.contains_key(cell) {
                 overlay.attempt.layer.put(cell.to_vec(), self.read_warm(cell).unwrap_or_default());
@@ -354,7 +373,8 @@ impl Replica {
     /// # Errors
     /// Fails if a record cannot be encoded, or is too large for the replicas to apply.
     pub(crate) fn finish_attempt(&self, overlay: &mut Overlay) -> Result<Option<Attempt>, Failure> {
-        let (written, mut records) = (std::mem::take(&mut overlay.attempt.written), Vec::new());
+        let written = std::mem::take(&mut overlay.attempt.written);
+        let mut records = Vec::with_capacity(written.len());
         for (cell, chain) in &written {
             overlay.check_changeable(cell)?;
             let Some(record) = self.encode_result(overlay, cell, chain)? else { return Ok(None) };
@@ -366,11 +386,9 @@ impl Replica {
         }
         records.into_iter().for_each(|(cell, record)| overlay.records.push(cell, record));
         let mut attempt = Attempt { written, ..std::mem::take(&mut overlay.attempt) };
-        overlay.batch.absorb(std::mem::take(&mut attempt.layer));
-        for cell in &attempt.cells {
-            if !attempt.written.contains_key(cell) && !overlay.used.contains(cell) {
-                overlay.used.insert(cell.clone());
-            }
+        overlay.add_writes(std::mem::take(&mut attempt.layer));
+        if attempt.cells.len() > attempt.written.len() {
+            overlay.used.extend(attempt.cells.iter().filter(|cell| !attempt.written.contains_key(*cell)).cloned());
         }
         debug_assert!(
             !attempt.flushes_after_read || overlay.coverage != ReadCoverage::Majority,
@@ -388,8 +406,14 @@ impl Replica {
         cell: &[u8],
         chain: &DeltaChain,
     ) -> Result<Option<Vec<u8>>, Failure> {
+        let staged = overlay.attempt.layer.cells.get(cell).map(Vec::as_slice);
+        let view = raw_view(staged)?;
+        if let Some(staged) = staged.filter(|_| large_versions_hash(&view).is_none()) {
+            // Only large collections are replicated in another encoding than they are stored in.
+            return Ok(Some(staged.to_vec()));
+        }
         let (mut record, mut missing) = (Vec::new(), Vec::new());
-        put_replicated(&raw_view(overlay.attempt.layer.cells.get(cell).map(Vec::as_slice))?, Some(chain), &mut record);
+        put_replicated(&view, Some(chain), &mut record);
         let before = raw_view(overlay.finished_record(cell))?;
         let is_known = |base| before.versions().any(|version| version.dot == base);
         if delta_bases(&raw_view(Some(&record))?).into_iter().all(is_known) {

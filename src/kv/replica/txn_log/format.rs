@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use annulus_base::codec::{Reader, put_bytes, put_u64, put_varint};
 use annulus_model::causality::{Ballot, RecordView, Time, has_kinds};
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use crate::replica::{Coalesced, Failure, coalesce, decode_key};
 
@@ -32,7 +33,7 @@ pub(crate) struct TxnHistory(BTreeMap<Ballot, u64>);
 /// Records by engine key. A key has several only if each is a delta on top of the previous one.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct TxnRecords {
-    records: BTreeMap<Vec<u8>, Vec<Vec<u8>>>,
+    records: BTreeMap<Vec<u8>, SmallVec<[Vec<u8>; 1]>>,
     bytes: usize,
 }
 
@@ -126,7 +127,7 @@ impl TxnRecords {
     /// Returns the records of `cell`, in order.
     #[must_use]
     pub(crate) fn get(&self, cell: &[u8]) -> &[Vec<u8>] {
-        self.records.get(cell).map_or(&[], Vec::as_slice)
+        self.records.get(cell).map_or(&[][..], SmallVec::as_slice)
     }
 
     /// Returns the distinct engine keys.

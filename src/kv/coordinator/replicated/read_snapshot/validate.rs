@@ -23,7 +23,7 @@ use crate::coordinator::replicated::in_flight::{
 use crate::coordinator::replicated::read_round::decode_digest;
 use crate::coordinator::replicated::read_snapshot::{KeyState, ReadSnapshot, ReadSnapshotError, SnapshotKey};
 use crate::peer::CallContext;
-use crate::replica::put_record;
+use crate::replica::{LOOK_AHEAD, put_record};
 use crate::wire::{FRAME_TARGET, ITEMS_LIMIT, ReadAnswer, ReadExtent, ReadItem};
 
 /// How many local records are read before other connections get a turn.
@@ -170,6 +170,9 @@ impl ReadSnapshot<'_> {
         }
         let coordinator = self.coordinator;
         let (keys, cells) = (&self.keys, &self.cells);
+        if index.is_multiple_of(LOOK_AHEAD) {
+            coordinator.replica.prefetch_cells(keys[index..].iter().map(|key| key.cell.of(cells)));
+        }
         let key = &keys[index];
         let cell = key.cell.of(cells);
         let mut waiter = None;
