@@ -1,5 +1,5 @@
 //! The global allocator: mimalloc, with a separate mapping for each large block (`large`). Small blocks are reused through a
-//! per-thread cache (`recent`), except for Lua's (`scripts`).
+//! per-thread cache (`recent`).
 //!
 //! mimalloc 3 packs blocks of up to 512 KB into 4 MB areas, and returns an area to the system only when all of it is
 //! free. Values of 100 KB arrive by the hundred, and each one that stayed in the block cache retained an area: 460 MB
@@ -11,7 +11,6 @@
 
 mod large;
 mod recent;
-mod scripts;
 
 use std::alloc::{GlobalAlloc, Layout};
 
@@ -22,18 +21,12 @@ use crate::allocator::recent::Class;
 /// The program's global allocator.
 pub(crate) struct Allocator;
 
-/// Allocates a small block.
-#[inline]
-fn take(class: Class, layout: Layout) -> *mut u8 {
-    if scripts::has(layout) { scripts::take(class) } else { class.take() }
-}
-
 // SAFETY: each part serves only layouts whose size and alignment it can provide.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         match Class::of(layout) {
-            Some(class) => take(class, layout),
+            Some(class) => class.take(),
             None if large::has(layout) => large::take(layout.size()),
             // SAFETY: the caller's guarantee.
             None => unsafe { MiMalloc.alloc(layout) },
@@ -47,7 +40,7 @@ unsafe impl GlobalAlloc for Allocator {
         }
         // SAFETY: the caller's guarantee.
         let Some(class) = Class::of(layout) else { return unsafe { MiMalloc.alloc_zeroed(layout) } };
-        let block = take(class, layout);
+        let block = class.take();
         if !block.is_null() {
             // SAFETY: the block is at least this long.
             unsafe { block.write_bytes(0, layout.size()) };
@@ -60,7 +53,7 @@ unsafe impl GlobalAlloc for Allocator {
         // SAFETY: the block was allocated with the same layout.
         unsafe {
             match Class::of(layout) {
-                Some(class) if !scripts::has(layout) => class.give(block),
+                Some(class) => class.give(block),
                 _ if large::has(layout) => large::give(block, layout.size()),
                 _ => MiMalloc.dealloc(block, layout),
             }

@@ -15,7 +15,7 @@ use libmimalloc_sys::{mi_free, mi_malloc};
 /// Larger blocks are not cached.
 const SHORT_BYTES: usize = 8 << 10;
 /// The alignment of all small blocks, and the step between the smallest classes.
-pub(super) const ALIGN: usize = 16;
+const ALIGN: usize = 16;
 const CLASSES: usize = Class::of_bytes(SHORT_BYTES).0 + 1;
 /// Maximum number and total size of cached blocks per class and thread.
 const KEPT_BLOCKS: usize = 256;
