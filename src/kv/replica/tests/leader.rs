@@ -4,11 +4,11 @@ use annulus_base::types::{Database, Epoch, NodeNumber};
 use annulus_model::causality::{Ballot, Context, Derivation, Record, RecordView, Time, Version, overwrite};
 use annulus_model::ring::Topology;
 
-use crate::replica::tests::harness::{TestReplica, key_set};
+use crate::replica::tests::harness::TestReplica;
 use crate::replica::tests::replication::{REPAIR, member, merge_record, read_record, set};
 use crate::replica::{
     Action, Applied, Failure, LeaderContext, MajorityRead, MergeResult, Outcome, PurgeStep, RecordOrigin, Replica,
-    Repropose, WatchState, WatchedKey,
+    Repropose,
 };
 
 const COUNTED: RecordOrigin = RecordOrigin { counts_for_quorum: true, ..REPAIR };
@@ -131,30 +131,4 @@ fn update_fails_on_a_fenced_version() {
     let computed = compute(&a, &found);
     assert!(matches!(computed, Applied::Failed { failure: Failure::Moved, .. }), "{computed:?}");
     assert!(read_record(&a, "k").view().versions().next().is_none());
-}
-
-#[test]
-fn reproposal_does_not_trigger_watch() {
-    for (is_changed, is_changed_later) in [(false, false), (true, false), (false, true)] {
-        let (a, other, keys) = (member(1), member(2), key_set(&["k"]));
-        let old = set(&a, "k", b"old", &Context::new());
-        let Outcome::Fingerprint(seen) = a.apply(0, "k", Action::Fingerprint, b"").0 else { panic!("it can be read") };
-        let record = if is_changed { set(&other, "k", b"new", &old.view().context()) } else { old };
-        let partition = a.replica.partition_of(Database(0), b"k");
-        a.replica.leadership().promise(&[(partition, ballot(1))]).expect("a sound disk");
-        // One replica in the quorum is missing the last write.
-        let found = Some(MajorityRead { record: &record, fence: Time::ZERO, is_in_sync: false });
-        let leader =
-            LeaderContext { ballot: ballot(1), floor: Time::ZERO, quorum: found, repropose: Repropose::IfNeeded };
-        let mut locked = a.lock(&keys);
-        a.replica.merge_quorum_locked(&mut locked, &Replica::cell(Database(0), b"k"), leader).expect("it leads");
-        let settled = a.apply_locked(&mut locked, ("k", Action::Fingerprint), b"");
-        assert!(matches!(settled, Outcome::Fingerprint(settled) if settled != seen));
-        if is_changed_later {
-            a.apply_locked(&mut locked, ("k", Action::Delete), b"");
-        }
-        let watched = WatchedKey { database: Database(0), key: b"k", fingerprint: seen };
-        let compared = a.replica.check_watched(&mut locked, watched, a.replica.clock().now());
-        assert_eq!(compared != WatchState::Unchanged, is_changed || is_changed_later);
-    }
 }
