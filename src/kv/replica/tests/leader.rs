@@ -6,10 +6,7 @@ use annulus_model::ring::Topology;
 
 use crate::replica::tests::harness::TestReplica;
 use crate::replica::tests::replication::{REPAIR, member, merge_record, read_record, set};
-use crate::replica::{
-    Action, Applied, Failure, LeaderContext, MajorityRead, MergeResult, Outcome, PurgeStep, RecordOrigin, Replica,
-    Repropose,
-};
+use crate::replica::{Applied, Failure, LeaderContext, MajorityRead, MergeResult, PurgeStep, RecordOrigin, Repropose};
 
 const COUNTED: RecordOrigin = RecordOrigin { counts_for_quorum: true, ..REPAIR };
 
