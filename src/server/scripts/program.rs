@@ -92,6 +92,13 @@ pub(super) fn called_function(function: &FoundFunction, part: &ParsedCommand<'_>
     Some(CalledFunction { name: library.functions[*index].name.clone(), command: command.collect() })
 }
 
+impl ParsedCommand<'_> {
+    /// Whether it is an EVAL or EVALSHA with a valid number of keys. Redis caches the script of no other call.
+    pub(in crate::server) fn is_valid_script_call(&self) -> bool {
+        self.is_script() && !self.is_function() && count_keys(self.args, NO_SCRIPT).is_ok()
+    }
+}
+
 fn count_keys(args: Args<'_>, not_integer: CommandError) -> Result<usize, CommandError> {
     match usize::try_from(parse_i64(args.get(2)).ok_or(not_integer)?) {
         Err(_) => Err(CommandError::text("ERR Number of keys can't be negative")),

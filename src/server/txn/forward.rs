@@ -86,7 +86,7 @@ impl Reactor {
     fn encode_txn<'a>(&self, txn: ClusterTxn<'a>, header: TxnHeader<'_>, key: Option<&[u8]>) -> OwnedArgs {
         let mut sent = BTreeSet::new();
         let eval = |command: &ParsedCommand<'a>| {
-            let is_first_call = command.is_script() && !command.is_function() && sent.insert(command.args.get(1));
+            let is_first_call = command.is_valid_script_call() && sent.insert(command.args.get(1));
             if is_first_call { for_forwarding(command, &self.services).ok() } else { None }
         };
         let evals: Vec<_> = if header.omits_sources { Vec::new() } else { txn.commands.iter().map(eval).collect() };
