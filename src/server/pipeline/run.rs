@@ -31,9 +31,9 @@ use crate::session::{ReplyMode, SessionLevels};
 /// A failure is slow if it takes this fraction of the request timeout. Ten halvings reach a single command.
 const SLOW_FAILURE_DIVISOR: u32 = 10;
 /// Trying to lock more keys would only hold up other transactions until the timeout.
-const MAX_COMMAND_KEYS: usize = 100_000;
+const MAX_COMMAND_KEYS: usize = 50_000;
 const TOO_MANY_KEYS: CommandError =
-    CommandError::text("ERR a command on more than 100000 keys is too large to process atomically");
+    CommandError::text("ERR a command on more than 50000 keys is too large to process atomically");
 /// With more keys than this, their number is a likely cause of a timeout.
 const MANY_KEYS: usize = 4096;
 const SLOT_ADVICE: &[u8] =

@@ -14,6 +14,8 @@ use crate::server::txn::{local, watch};
 
 /// How many commands share one time slice for scripts.
 const COMMANDS_PER_SLICE: usize = 32;
+/// A command on more keys would block the reactor for so long that the replicas take the executor for dead.
+const MAX_SHORT_COMMAND_KEYS: usize = 16_384;
 
 /// Makes one attempt on the executor of `log`. Without a log, the transaction has outgrown another scope, and its keys decide.
 pub(super) async fn attempt(
@@ -31,6 +33,7 @@ pub(super) async fn attempt(
             if log.is_none() && !coordinator.is_log_leader(chosen) {
                 return Ok(TxnOutcome::Elsewhere(chosen));
             }
+            txn.is_long |= txn.commands.len() == 1 && keys.len() > MAX_SHORT_COMMAND_KEYS;
             let mut state = Box::new(LockingTxn::new(coordinator, chosen, txn.levels.write, keys));
             state.id = txn.id;
             state.has_scripts = txn.commands.iter().any(ParsedCommand::is_script);
