@@ -15,14 +15,14 @@ mod txn_subscriptions;
 mod user;
 
 pub(crate) use fence::{FENCE_LEASE, SessionFence};
-pub(crate) use levels::{DEFAULT_LEVEL, LevelChoice, SessionLevels};
+pub(crate) use levels::{CommandOrdering, DEFAULT_LEVEL, LevelChoice, SessionLevels};
 pub(crate) use monitors::{CommandSource, Monitors, ScriptTrace, monitor_line};
 pub(crate) use pause::{PauseMode, PauseState};
 
 pub(crate) use pubsub::{Channels, OutputLimit, SubscriptionKind};
 pub(crate) use registry::{Client, ClientEvent, ClientId, ClientRegistry, KillFilter, UnblockReason};
 pub(crate) use remote_subscribers::RemoteSubscribers;
-pub(crate) use state::{ReplyMode, Session};
+pub(crate) use state::{ReplyMode, Session, SessionSettings};
 pub(crate) use tracking::{
     BatchKeys, KeyChange, PushLimits, SessionTracking, TrackingMode, TrackingOptions, TrackingStats, TrackingTable,
 };

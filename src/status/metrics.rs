@@ -29,6 +29,7 @@ impl StatusReport<'_> {
         connections(&mut board, status);
         notifications(&mut board, self);
         long_commands(&mut board, self);
+        pipelines(&mut board, self.stats);
         memory(&mut board, status);
         data(&mut board, status);
         log(&mut board, self.stats, &status.store);
@@ -118,6 +119,11 @@ fn connections(board: &mut MetricsSnapshot, status: &NodeStatus) {
 fn long_commands(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
     board.count(&metrics::LONG_COMMANDS, &[], report.long_commands);
     board.gauge(&metrics::STREAMED_REPLIES, &[], report.streamed_replies as f64);
+}
+
+fn pipelines(board: &mut MetricsSnapshot, stats: &Stats) {
+    board.count(&metrics::PIPELINE_RUNS, &[], stats.runs(StatsPeriod::SinceStart));
+    board.count(&metrics::PIPELINE_SPLITS, &[], stats.splits(StatsPeriod::SinceStart));
 }
 
 fn notifications(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
@@ -303,6 +309,9 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
         let kind = if purpose == QuorumOp::Read { "read" } else { "write" };
         board.count(&metrics::QUORUMS, &[kind, level, ended.name()], count);
     }
+    let health = *stats.health.lock();
+    board.gauge(&metrics::LEADER_UNFIT, &["disk"], f64::from(health.has_bad_disk()));
+    board.gauge(&metrics::LEADER_UNFIT, &["link"], f64::from(health.cut_links > 0));
     board.gauge(&metrics::LOCK_HOLDERS, &[], report.lock_holders as f64);
     board.gauge(&metrics::BACKUPS_OPEN, &[], report.backups.open as f64);
     board.count(&metrics::BACKUP_READ_BYTES, &[], report.backups.read_bytes);
@@ -322,6 +331,8 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
             "takeovers" => Some(&metrics::TAKEOVERS),
             "journaled" => Some(&metrics::TXN_LOGGED),
             "txn_batches" => Some(&metrics::TXN_BATCHES),
+            "txn_lookups" => Some(&metrics::TXN_LOOKUPS),
+            "txn_replayed" => Some(&metrics::TXN_REPLAYED),
             "txn_reruns" => Some(&metrics::TXN_RERUNS),
             "lock_waits" => Some(&metrics::LOCK_WAITS),
             "completed" => Some(&metrics::COMPLETED),

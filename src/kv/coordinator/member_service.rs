@@ -21,14 +21,14 @@ use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
 use crate::coordinator::replicated::RelayedWrites;
-use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, LEADER_TOPIC, StallTimer, TXN_TOPIC};
+use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, StallTimer};
 use crate::peer::CallContext;
 use crate::planted::Bug;
 use crate::replica::{Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, has_delta, put_record};
 use crate::wire::WriteOrigin::{Fresh, Hint, HintRelay, ReadRepair, Relay};
 use crate::wire::{
     DigestEncoder, FRAME_TARGET, Frame, MessageBuilder, MessageItems, MessageKind, PeerMessage, PeerRequest,
-    ReadAnswer, ReadExtent, ReadItem, Refusal, RefusalReason, RefusedFrame, WriteAnswer, WriteItem,
+    ReadAnswer, ReadExtent, ReadItem, Refusal, RefusalReason, RefusedFrame, WriteAnswer, WriteItem, topic,
 };
 
 /// Initial capacity of the buffer for engine keys; enough for most cells.
@@ -36,6 +36,8 @@ const CELL_BYTES: usize = 128;
 
 /// Maximum number of records prefetched into the CPU cache at a time.
 const PREFETCH_RECORDS: usize = 128;
+/// A request with this many items is prefetched on its own, when it is served.
+const MANY_ITEMS: usize = 8;
 
 /// How often to poll for an earlier write of the same key.
 pub(super) const POLLS_PER_KEY: usize = 20;
@@ -84,14 +86,18 @@ impl MemberService {
         self.cluster.view().topology.is_member(node)
     }
 
-    /// Prefetches the first records of `requests` into the CPU cache.
+    /// Prefetches the first records of the short `requests` into the CPU cache.
     pub fn prefetch(&self, requests: &[Frame]) {
         let mut keys = SmallVec::<[_; PREFETCH_RECORDS]>::new();
         for request in requests {
             let room = PREFETCH_RECORDS - keys.len();
             match PeerRequest::decode(request) {
-                Ok(PeerRequest::Read(items)) => keys.extend(items.take(room).map(|item| (item.database, item.key))),
-                Ok(PeerRequest::Write(items)) => keys.extend(items.take(room).map(|item| (item.database, item.key))),
+                Ok(PeerRequest::Read(items)) if items.len() < MANY_ITEMS => {
+                    keys.extend(items.take(room).map(|item| (item.database, item.key)));
+                }
+                Ok(PeerRequest::Write(items)) if items.len() < MANY_ITEMS => {
+                    keys.extend(items.take(room).map(|item| (item.database, item.key)));
+                }
                 _ => {}
             }
         }
@@ -100,11 +106,16 @@ impl MemberService {
         }
     }
 
-    /// Whether an executor needs the answer to `request` before it can release its locks.
+    fn prefetch_if_many<'a>(&self, keys: impl ExactSizeIterator<Item = (Database, &'a [u8])>) {
+        if keys.len() >= MANY_ITEMS {
+            self.coordinator.replica().prefetch_keys(&Vec::from_iter(keys.take(PREFETCH_RECORDS)));
+        }
+    }
+
+    /// Whether an executor needs the answer to this request for records before it can release its locks.
     #[must_use]
     pub fn is_urgent(request: &Frame) -> bool {
         match PeerRequest::decode(request) {
-            Ok(PeerRequest::Cold { topic, .. }) => matches!(topic, TXN_TOPIC | LEADER_TOPIC),
             Ok(PeerRequest::Page(_) | PeerRequest::Count(_)) => true,
             Ok(PeerRequest::Read(mut items)) => items.next().is_some_and(|item| item.database == Database::TXN_LOGS),
             Ok(PeerRequest::Write(mut items)) => items.next().is_some_and(|item| item.database == Database::TXN_LOGS),
@@ -116,12 +127,12 @@ impl MemberService {
     pub async fn serve(&self, frame: &Frame) -> Option<PeerMessage> {
         let kind = frame.header.kind;
         if kind == MessageKind::Cold
-            && let Ok(PeerRequest::Cold { topic: LEADER_TOPIC, bytes }) = PeerRequest::decode(frame)
+            && let Ok(PeerRequest::Cold { topic: topic::LEADER, bytes }) = PeerRequest::decode(frame)
         {
             return Some(Box::pin(self.coordinator.serve_leader_request(&self.cluster, bytes)).await);
         }
         if kind == MessageKind::Cold
-            && let Ok(PeerRequest::Cold { topic: TXN_TOPIC, bytes }) = PeerRequest::decode(frame)
+            && let Ok(PeerRequest::Cold { topic: topic::TXN, bytes }) = PeerRequest::decode(frame)
         {
             self.coordinator.replica().clock().observe(frame.header.time, self.cluster.options().max_skew);
             let served = self.coordinator.serve_txn_request((&self.cluster, &self.commit), bytes, deadline_of(frame));
@@ -142,8 +153,14 @@ impl MemberService {
             ));
         }
         Some(match request {
-            Ok(PeerRequest::Read(items)) => self.read(items, frame).await,
-            Ok(PeerRequest::Write(items)) => self.write(items, frame).await,
+            Ok(PeerRequest::Read(items)) => {
+                self.prefetch_if_many(items.clone().map(|item| (item.database, item.key)));
+                self.read(items, frame).await
+            }
+            Ok(PeerRequest::Write(items)) => {
+                self.prefetch_if_many(items.clone().map(|item| (item.database, item.key)));
+                self.write(items, frame).await
+            }
             Ok(PeerRequest::Page(ask)) => Box::pin(self.serve_page(&ask)).await,
             Ok(PeerRequest::Count(ask)) => Box::pin(self.serve_count(&ask)).await,
             Ok(_) => return None,
@@ -190,7 +207,7 @@ impl MemberService {
         let replica = self.coordinator.replica();
         let mut loader = CellLoader::new(&self.coordinator);
         let mut batch = MessageBuilder::new(MessageKind::ReadAnswer);
-        let (mut shown, mut has_promised, mut blockers) = (Lsn(0), false, Blockers::new());
+        let (mut shown, mut has_promised) = (Lsn(0), false);
         let (mut cell, mut items) = (Vec::with_capacity(CELL_BYTES), items);
         loop {
             let rest = items.clone();
@@ -206,11 +223,11 @@ impl MemberService {
                 continue;
             }
             Replica::encode_cell((item.database, item.key), &mut cell);
-            let mut _waiter = None;
+            let mut waiter = None;
             let counts = self.counts_for(&cell);
             if counts && self.coordinator.blockers(&cell).is_some() {
                 match Box::pin(self.coordinator.await_readable(&cell, deadline_of(frame))).await {
-                    Ok(waiter) => _waiter = waiter,
+                    Ok(waited) => waiter = waited,
                     Err(_) => {
                         batch.push(&ReadAnswer::Refused(Refusal::bare(RefusalReason::Busy)));
                         continue;
@@ -234,9 +251,15 @@ impl MemberService {
                 Ok(position) => shown = shown.max(position),
                 Err(failure) => batch.push(&ReadAnswer::Refused(refusal_for(&failure, &failure.to_string()))),
             }
-            blockers.extend(self.coordinator.blockers(&cell).into_iter().flatten());
+            drop(waiter);
+            // Before the next item, which may validate a read-only transaction and has to follow this read.
+            if let Some(blockers) = self.coordinator.blockers(&cell)
+                && let Err(failure) = Box::pin(self.coordinator.await_release(blockers, deadline_of(frame))).await
+            {
+                return refusal_message(RefusalReason::Busy, &failure.to_string());
+            }
         }
-        self.finish_when_released((shown, blockers), batch, frame).await
+        self.finish_when_released((shown, Blockers::new()), batch, frame).await
     }
 
     /// How `item` is merged, if this node accepts fresh timestamps up to `latest`.
@@ -294,6 +317,9 @@ impl MemberService {
             match taken {
                 Ok(MergeResult::Stored(position)) => {
                     written = written.max(position);
+                    if item.database == Database::TXN_LOGS {
+                        self.coordinator.replica().engine().expedite(position);
+                    }
                     // A quarantined replica may have forgotten a lock that would hold back its acknowledgement.
                     let counts = !counts_for_quorum || self.counts_for(&cell);
                     batch.push(&if counts { WriteAnswer::Merged } else { refused(RefusalReason::NotMember) });
@@ -335,7 +361,7 @@ impl MemberService {
             has_delta(&record) || record.versions().any(is_stale)
         };
         let keys = items.iter().filter(is_stale).map(|item| (item.database, item.key.to_vec())).collect();
-        if let Err(failure) = Box::pin(self.coordinator.repropose(&self.cluster, keys)).await {
+        if let Err(failure) = Box::pin(self.coordinator.repropose_for_repair(&self.cluster, keys)).await {
             tracing::debug!(%failure, "cannot reconcile keys that differ on another replica now");
         }
     }

@@ -17,7 +17,7 @@ use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, Partit
 use crate::ring::member_index::MemberIndex;
 use crate::ring::metadata::SharedMetadata;
 use crate::ring::replication::ReplicationFactors;
-use crate::ring::{Member, PartitionPlacement, ReplicaEntry};
+use crate::ring::{LogPlacement, Member, PartitionPlacement, ReplicaEntry};
 
 /// One agreed state of the cluster. It is immutable: a change produces the next topology.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +36,7 @@ pub struct Topology {
     pub(super) partitions: Vec<PartitionPlacement>,
     pub(super) flushes: BTreeMap<Database, u64>,
     pub(super) metadata: SharedMetadata,
+    pub(super) global_log: Option<LogPlacement>,
 }
 
 /// A node's share of the ring, counted over the lists that apply once all moves have finished.
@@ -104,6 +105,12 @@ impl Topology {
     #[must_use]
     pub fn was_removed(&self, id: NodeId) -> bool {
         self.removed.contains(&id)
+    }
+
+    /// Returns whether `number` belonged to a former member. Numbers are not reused.
+    #[must_use]
+    pub fn has_left(&self, number: NodeNumber) -> bool {
+        number.0 < self.next_number && self.member(number).is_none()
     }
 
     /// The ids of all removed members.

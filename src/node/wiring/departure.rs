@@ -1,4 +1,4 @@
-//! The last step of a graceful stop: the node has the other members stop sending to it before it closes their
+//! A step of a graceful stop: the node has the other members stop sending to it before it closes their
 //! connections. A forwarded write that is cut off cannot be sent elsewhere, because it may have taken effect.
 //!
 //! A member treats the node as unreachable from the notice on, and answers once its earlier requests are answered.
@@ -8,10 +8,8 @@ use std::time::Duration;
 
 use annulus_kv::coordinator::Cluster;
 use annulus_kv::peer::{IncomingRequest, Peers};
-use annulus_kv::wire::PeerMessage;
+use annulus_kv::wire::{PeerMessage, topic};
 use tokio::time::{Instant, sleep};
-
-use crate::command::CONTROL_TOPIC;
 
 /// The notice. The other requests of its topic are those of `CLIENT PAUSE`.
 pub(super) const STOPPING: &[u8] = &[2];
@@ -20,13 +18,13 @@ pub(super) const STOPPING: &[u8] = &[2];
 const STALL_GRACE: Duration = Duration::from_millis(1500);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Stops coordinating, sends the notice, and waits for the answers for at most the request timeout.
+/// Stops leading, sends the notice, and waits for the answers for at most the request timeout.
 pub(super) async fn announce(cluster: &Cluster) {
-    cluster.stop_coordinating();
+    cluster.stop_leading().await;
     let (members, topology) = (cluster.members(), Arc::clone(&cluster.view().topology));
     let others = topology.members().iter().map(|member| member.number).filter(|node| *node != cluster.me());
     let reachable: Vec<_> = others.filter(|node| members.is_reachable(*node)).collect();
-    cluster.ask(&reachable, CONTROL_TOPIC, STOPPING).finish(STALL_GRACE).await;
+    cluster.ask(&reachable, topic::CONTROL, STOPPING).finish(STALL_GRACE).await;
 }
 
 /// Answers the notice of a member.
@@ -42,5 +40,5 @@ pub(super) async fn answer(peers: &Peers, cluster: Option<&Cluster>, request: &I
             sleep(POLL_INTERVAL).await;
         }
     }
-    PeerMessage::cold_answer(CONTROL_TOPIC, &[])
+    PeerMessage::cold_answer(topic::CONTROL, &[])
 }

@@ -12,7 +12,7 @@ use annulus_kv::peer::{CallContext, CallError, Peer, Peers, Responsiveness};
 use annulus_kv::topology::Agreement;
 use annulus_kv::wire::PeerMessage;
 use annulus_model::causality::Time;
-use annulus_model::membership::{Liveness, ProtocolLevel};
+use annulus_model::membership::{Key, Liveness, ProtocolLevel};
 use annulus_model::ring::TopologyChange;
 use tokio::time::Instant;
 
@@ -68,6 +68,10 @@ impl Members for ClusterMembers {
         propose_all(Arc::clone(&self.agreement), vec![change])
     }
 
+    fn propose(&self, change: TopologyChange) -> ExternalFuture {
+        propose_all(Arc::clone(&self.agreement), vec![change])
+    }
+
     fn has_latest_level(&self) -> bool {
         self.gossip.protocol_level() == ProtocolLevel::LATEST
     }
@@ -97,6 +101,17 @@ impl Members for ClusterMembers {
             .member(node)
             .and_then(|member| RebalanceReport::from_gossip(&self.gossip, member.id))
             .map_or_else(BTreeSet::new, |report| report.copied())
+    }
+
+    fn publish_health(&self, report: &[u8]) {
+        if let Err(error) = self.gossip.set_value(Key::HEALTH, report) {
+            tracing::warn!(%error, "cannot gossip this node's health");
+        }
+        self.gossip.exchange_soon(self.agreement.current().topology().members().iter().map(|member| member.id));
+    }
+
+    fn health_report(&self, node: NodeNumber) -> Option<Vec<u8>> {
+        self.gossip.value(self.agreement.current().topology().member(node)?.id, Key::HEALTH)
     }
 
     fn on_topology_mismatch(&self, node: NodeNumber, encoded: &[u8]) {

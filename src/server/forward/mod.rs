@@ -3,8 +3,7 @@
 //! - `route` decides which commands of a pipeline are forwarded, and keeps them in order with those that run locally.
 //! - `parallel` sends independent commands of a pipeline to several nodes at once.
 //! - `batch` combines commands of several connections into one message.
-//! - `user` attaches the permissions of a restricted user to its scripts and transactions.
-//! - `trace` brings back the commands that a script has called, for MONITOR.
+//! - `envelope` has the pseudo-commands, which carry transactions, permissions and requests for traces or pages.
 //! - `long` returns long commands to their senders, and carries the pages of streamed replies.
 //! - `serve` is the receiving side.
 //!
@@ -13,23 +12,24 @@
 //! commands: piggybacking, running them locally if this node turns out to be first, and following a change of leader.
 
 mod batch;
+mod envelope;
 mod long;
 mod parallel;
 mod route;
 mod serve;
-mod trace;
-mod user;
 
 pub(super) use batch::ForwardBatcher;
+pub(super) use envelope::Envelope;
 pub(crate) use serve::ForwardedService;
 pub(super) use serve::is_single_key;
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::Args;
-use annulus_kv::coordinator::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, Receipt};
+use annulus_kv::coordinator::{
+    Coordinator, ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, Receipt,
+};
 use annulus_kv::replica::{Failure, LOOK_AHEAD};
 use annulus_kv::wire;
 use annulus_resp::Protocol;
@@ -47,6 +47,36 @@ const REROUTE_DELAY: Duration = Duration::from_millis(2);
 
 /// Initial capacity of a piggybacked read; enough for the digest of most records.
 const DIGEST_BYTES: usize = 128;
+
+/// How one attempt to reach a leader has ended.
+pub(super) enum Step<T> {
+    Done(T),
+    /// It has had no effect, and the leader is changing.
+    Retry,
+    /// It has had no effect, but has shown where to go on. The caller bounds how often that happens.
+    Restart,
+}
+
+/// Repeats `attempt`, which chooses the leader anew each time. Returns `None` if it has been refused for a whole request timeout.
+pub(super) async fn follow_leader<T>(
+    coordinator: &Coordinator,
+    mut attempt: impl AsyncFnMut() -> Step<T>,
+) -> Option<T> {
+    let mut first_refusal = None;
+    loop {
+        match attempt().await {
+            Step::Done(result) => return Some(result),
+            Step::Restart => first_refusal = None,
+            Step::Retry => {
+                if first_refusal.get_or_insert_with(Instant::now).elapsed() >= coordinator.cluster()?.options().timeout
+                {
+                    return None;
+                }
+                sleep(REROUTE_DELAY).await;
+            }
+        }
+    }
+}
 
 impl ForwardRoute {
     fn destination<'a>(&'a self, receipt: Option<&'a Receipt>) -> ForwardTarget<'a> {
@@ -67,6 +97,9 @@ impl Reactor {
                 self.services.coordinator.cluster().map_or(Failure::Stopping, |cluster| cluster.no_coordinator_error());
             return vec![Err(failure); commands.len()];
         }
+        if let Some(first) = commands.first_mut().filter(|_| destination.retry == ForwardRetry::IfUnsent) {
+            first.key = first_key(first.args);
+        }
         // Plain reads gain nothing from it, and a receipt has to list every replica that was asked.
         if destination.retry != ForwardRetry::IfSlow && destination.receipt.is_none() {
             self.piggyback_reads(commands);
@@ -83,17 +116,21 @@ impl Reactor {
         args: Args<'_>,
         receipt: Option<&Receipt>,
     ) -> Result<ForwardedReply, Failure> {
-        let user = session.client.restricted_user().filter(|_| user::may_run_scripts(args));
-        let message = user.map(|user| user::attach_user(&user, args));
-        let is_traced = session.script_trace.is_some() && user::may_run_scripts(args);
+        let user = session.client.restricted_user().filter(|_| envelope::may_run_scripts(args));
+        let message =
+            user.map(|user| Envelope::AsUser { name: &user.name, rules: &user.permissions(), command: args }.encode());
+        let is_traced = session.script_trace.is_some() && envelope::may_run_scripts(args);
         let args = message.as_ref().map_or(args, OwnedArgs::args);
-        let traced = is_traced.then(|| trace::request_trace(args));
+        let traced = is_traced.then(|| Envelope::Traced(args).encode());
         let args = traced.as_ref().map_or(args, OwnedArgs::args);
         let mut reply = self.forward_checked(target, session, args, receipt).await?;
         if let Some(trace) = session.script_trace.as_mut().filter(|_| is_traced) {
-            trace::detach_trace(&mut reply, trace)?;
+            trace.extend(&envelope::detach(&mut reply.bytes)?);
         }
-        if message.is_some() { user::detach_denials(reply, &mut session.script_denials) } else { Ok(reply) }
+        if message.is_some() {
+            envelope::detach_denials(&mut reply.bytes, &mut session.script_denials)?;
+        }
+        Ok(reply)
     }
 
     /// Forwards one command, and follows changes of its key's leader, which may be this node, until the request timeout.
@@ -106,20 +143,21 @@ impl Reactor {
         receipt: Option<&Receipt>,
     ) -> Result<ForwardedReply, Failure> {
         let wants_receipt = receipt.is_some();
-        let command = [OutboundCommand { wants_receipt, wants_verdict: true, ..target.command(session, args) }];
-        let (coordinator, deadline) = (&self.services.coordinator, self.forward_deadline());
-        let mut target = Cow::Borrowed(target);
-        loop {
-            let replies = self.send_or_serve(target.destination(receipt), &command).await;
+        let key = if target.repeat == ForwardRetry::IfUnsent { first_key(args) } else { None };
+        let command = [OutboundCommand { wants_receipt, wants_verdict: true, key, ..target.command(session, args) }];
+        let coordinator = &self.services.coordinator;
+        let mut moved_key = None;
+        let attempt = async || {
+            let rerouted = moved_key.map(|key| {
+                let epoch = coordinator.epoch();
+                ForwardRoute { members: coordinator.leader_candidates((target.database, key)), epoch, ..*target }
+            });
+            let replies = self.send_or_serve(rerouted.as_ref().unwrap_or(target).destination(receipt), &command).await;
             let reply = replies.into_iter().next().unwrap_or(Err(Failure::Stopping));
-            if !matches!(reply, Err(Failure::NotFirst)) || Instant::now() >= deadline {
-                return reply;
-            }
-            let Some(key) = first_key(args) else { return reply };
-            sleep(REROUTE_DELAY).await;
-            let (as_of, members) = (coordinator.epoch(), coordinator.leader_candidates((target.database, key)));
-            target = Cow::Owned(ForwardRoute { members, epoch: as_of, ..*target });
-        }
+            moved_key = if matches!(reply, Err(Failure::NotFirst)) { first_key(args) } else { None };
+            if moved_key.is_some() { Step::Retry } else { Step::Done(reply) }
+        };
+        follow_leader(coordinator, attempt).await.unwrap_or(Err(Failure::NotFirst))
     }
 
     /// Sends the commands, or runs them here if no candidate ahead of this node responds.
@@ -170,7 +208,7 @@ fn wire_protocol(session: &Session) -> wire::RespVersion {
 }
 
 fn first_key(args: Args<'_>) -> Option<&[u8]> {
-    let args = args.from(user::header_length(args));
+    let args = args.from(envelope::header_length(args));
     let key = resolve(args).ok()?.command.key_indexes(args).next()?;
     Some(args.get(key))
 }

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use annulus_base::types::{Args, Lsn, NodeNumber, Span};
 use annulus_env::Clock;
-use annulus_kv::coordinator::{BROADCAST_TOPIC, Batch, CommitQueue, ExecMode, Receipt, TIMEOUT_MARGIN};
+use annulus_kv::coordinator::{Batch, CommitQueue, ExecMode, Receipt, TIMEOUT_MARGIN};
 use annulus_kv::peer::IncomingRequest;
 use annulus_kv::replica::{Failure, Fingerprint};
 use annulus_kv::wire::{
     self, CommandVerdict, FRAME_TARGET, MessageBuilder as Items, MessageKind, OutgoingCommand, PeerMessage,
-    PeerRequest, Refusal, RefusalReason, RefusedFrame, WatchedFingerprint,
+    PeerRequest, Refusal, RefusalReason, RefusedFrame, WatchedFingerprint, topic,
 };
 use annulus_model::causality::Time;
 use annulus_model::quorum::ConsistencyLevel;
@@ -28,12 +28,10 @@ use crate::command::{
     publish_deferred, resolve,
 };
 use crate::server::cache_mode::FORWARDED_THROTTLE;
-use crate::server::forward::long::PageRequest;
-use crate::server::forward::trace::{attach_trace, wants_trace};
-use crate::server::forward::user::{attach_denials, attached_user, header_length};
+use crate::server::forward::envelope::{Envelope, attach, attach_denials, attached_user, header_length};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand, RunningCommand};
 use crate::server::scripts::ScriptRuntime;
-use crate::server::txn::{self, routing_key};
+use crate::server::txn::routing_key;
 use crate::session::{LevelChoice, Session, User};
 
 /// Runs forwarded commands. Must stay on the reactor that owns its commit queue.
@@ -51,9 +49,11 @@ enum Disposition {
     /// A command that reads its keys first, and is planned when it runs.
     Atomic(ResolvedCommand),
     /// A whole transaction.
-    Transaction(Option<txn::Routing>),
-    /// A request about a streamed reply.
-    Page(PageRequest),
+    Transaction,
+    /// A request for the next page of a streamed reply.
+    NextPage(u64),
+    /// The end of a streamed reply.
+    CloseReply(u64),
     /// Answered with this error.
     Refused(CommandError),
     /// Not run: this node may not coordinate it.
@@ -110,7 +110,8 @@ impl ForwardedService {
         let args = args.from(header);
         match resolve(args) {
             Ok(resolved) => resolved.command.key_indexes(args).map(|index| header + index).collect(),
-            Err(_) => txn::routing_key_index(args).map(|index| header + index).into_iter().collect(),
+            Err(_) if matches!(Envelope::decode(args), Some(Envelope::Txn { key: Some(_), .. })) => vec![header + 2],
+            Err(_) => Vec::new(),
         }
     }
 
@@ -118,7 +119,7 @@ impl ForwardedService {
     #[must_use]
     pub(crate) fn answer_broadcast(&self, query: &[u8]) -> Option<PeerMessage> {
         let answer = answer_pubsub_query(&self.services, query, self.clock.wall_ms())?;
-        Some(PeerMessage::cold_answer(BROADCAST_TOPIC, &answer))
+        Some(PeerMessage::cold_answer(topic::BROADCAST, &answer))
     }
 
     /// Answers a message of forwarded commands. Returns `None` for any other kind of message.
@@ -179,9 +180,9 @@ impl ForwardedService {
         let without_header;
         let commands = match commands {
             [only] if header_length(only.arguments) > 0 => {
-                response.is_traced = wants_trace(only.arguments);
+                response.is_traced = matches!(Envelope::decode(only.arguments), Some(Envelope::Traced(_)));
                 let rest = only.arguments.from(usize::from(response.is_traced));
-                response.user = (header_length(rest) > 0).then(|| Arc::new(attached_user(rest)));
+                response.user = attached_user(rest).map(Arc::new);
                 without_header =
                     [OutgoingCommand { arguments: only.arguments.from(header_length(only.arguments)), ..*only }];
                 &without_header
@@ -269,18 +270,18 @@ impl ForwardedService {
                     stopped = Some(RefusalReason::Busy);
                     break;
                 }
-                Disposition::Page(request) => Box::pin(stage.answer_page_request(request)).await,
+                Disposition::NextPage(id) => Box::pin(stage.answer_page_request(id)).await,
+                Disposition::CloseReply(id) => services.remote_replies.close(id),
                 Disposition::Planned(mut run) => {
                     if stage.step(&mut run, command.arguments) != FinishResult::Done {
                         stage.reply().error("ERR a multi-step command cannot be forwarded by another node");
                     }
                 }
-                Disposition::Atomic(resolved) => {
-                    Box::pin(self.run_atomic(&mut stage, resolved, command.arguments)).await
-                }
-                Disposition::Transaction(routing) => {
-                    let encoded = (routing, command.arguments.get(1));
-                    verdict = Box::pin(stage.run_forwarded_exec(encoded, &self.scripting)).await;
+                Disposition::Atomic(resolved) => self.run_atomic(&mut stage, resolved, command.arguments).await,
+                Disposition::Transaction => {
+                    if let Some(Envelope::Txn { header, body, .. }) = Envelope::decode(command.arguments) {
+                        verdict = Box::pin(stage.run_forwarded_txn(header, body, &self.scripting)).await;
+                    }
                     if verdict.is_none() {
                         response.items.push(&wire::Reply::Refused(Refusal::bare(RefusalReason::NotMember)));
                         continue;
@@ -322,7 +323,7 @@ impl ForwardedService {
 
     /// Runs a script or another command that reads its keys first.
     async fn run_atomic(&self, stage: &mut ExecContext<'_>, resolved: ResolvedCommand, args: Args<'_>) {
-        stage.run_as_leader(&ParsedCommand { resolved, args }, &self.scripting).await;
+        Box::pin(stage.run_as_leader(&ParsedCommand { resolved, args }, &self.scripting)).await;
     }
 
     /// Creates a batch. With `expected`, its command runs only if the key still has that fingerprint.
@@ -357,7 +358,7 @@ impl ForwardedService {
             attach_denials(stage.output, &stage.session.script_denials);
         }
         if let Some(trace) = &stage.session.script_trace {
-            attach_trace(stage.output, trace);
+            attach(stage.output, trace.as_bytes());
         }
         let reply = &**stage.output;
         response.items.push(&match (verdict, &encoded) {
@@ -425,17 +426,12 @@ fn plan_group(
 
 /// Plans one command, if this node may coordinate it.
 fn plan(stage: &mut ExecContext<'_>, args: Args<'_>, is_only: bool) -> Disposition {
-    if is_only && let Some((routing, _)) = txn::encoded_exec(args) {
-        // The sender tries the next replica only after this refusal.
-        let is_replica = |key| stage.services.coordinator.coordinates_key((stage.session.database, key));
-        return if args.iter().nth(2).is_none_or(is_replica) {
-            Disposition::Transaction(routing)
-        } else {
-            Disposition::WrongNode
-        };
+    if is_only && matches!(Envelope::decode(args), Some(Envelope::Txn { .. })) {
+        return Disposition::Transaction;
     }
     let resolved = match resolve(args) {
         Ok(resolved) if is_single_key(resolved.command, args.count()) => resolved,
+        Ok(resolved) if resolved.command.is_single_pop(args) => resolved,
         Ok(resolved) if is_only => {
             let is_replica = |key| stage.services.coordinator.coordinates_key(key);
             // A script without keys is sent to the node that has the keys it turned out to access.
@@ -449,7 +445,13 @@ fn plan(stage: &mut ExecContext<'_>, args: Args<'_>, is_only: bool) -> Dispositi
             };
         }
         Ok(_) => return Disposition::WrongNode,
-        Err(error) => return PageRequest::parse(args).map_or(Disposition::Refused(error), Disposition::Page),
+        Err(error) => {
+            return match Envelope::decode(args) {
+                Some(Envelope::NextPage(id)) => Disposition::NextPage(id),
+                Some(Envelope::CloseReply(id)) => Disposition::CloseReply(id),
+                _ => Disposition::Refused(error),
+            };
+        }
     };
     match stage.plan(resolved, args) {
         Err(error) => Disposition::Refused(error),

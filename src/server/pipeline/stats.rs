@@ -87,14 +87,15 @@ impl Connection {
     fn log_slow(&self, work: &BufferSet, first: usize, elapsed: Duration) {
         let services = &self.reactor.services;
         let slow = SlowBatch { client: &self.session.client, now_ms: work.batch.now_ms(), elapsed };
+        let mut commands = Vec::with_capacity(work.entries.len() - first);
         for RequestEntry { spans, step, .. } in &work.entries[first..] {
             if let RequestStep::Finish(ResolvedCommand { command, .. }) = step
                 && !command.flags.has(CommandFlags::SECRET)
             {
-                let args = Args::new(&work.input, &work.spans[spans.clone()]);
-                services.slow_log.record(services.admin.tunables(), args, &slow);
+                commands.push(Args::new(&work.input, &work.spans[spans.clone()]));
             }
         }
+        services.slow_log.record(services.admin.tunables(), &commands, &slow);
     }
 
     /// Sends the commands of the batch to MONITOR clients.
@@ -115,13 +116,14 @@ impl Connection {
         }
     }
 
-    /// Records the batch's effects, except for its calls, which are counted when their replies are ready.
+    /// Records the batch's effects, except for its calls, which are counted when their replies are ready. A run has
+    /// already been shown to MONITOR clients.
     #[inline]
-    pub(crate) fn record_batch(&mut self, work: &BufferSet) {
+    pub(crate) fn record_batch(&mut self, work: &BufferSet, is_run: bool) {
         let services = &self.reactor.services;
         // A monitor also sets the write notification flag, which is cheaper to check because it is already in the CPU
         // cache.
-        if services.coordinator.replica().waiting().has_observers() && services.monitors.is_active() {
+        if services.coordinator.replica().waiting().has_observers() && services.monitors.is_active() && !is_run {
             self.feed_monitors(work);
         }
         let client = &self.session.client;

@@ -48,8 +48,11 @@ fn miss_for_long(trio: &mut Trio, away: usize, change: &str) {
     let by = (away + 1) % 3;
     trio.inject(Fault::Die(away, CrashKind::Kill));
     trio.world.advance(2 * SECOND);
-    let answer = trio.ask(by, change);
-    assert!(!is_error(&answer), "{answer}");
+    // As a pipeline they would be a transaction, whose log could still deliver them after the restart.
+    for command in change.lines() {
+        let answer = trio.ask(by, command);
+        assert!(!is_error(&answer), "{answer}");
+    }
     evict_edits(trio, by);
 }
 
@@ -342,6 +345,8 @@ fn a_copy_resumes_after_its_connection_was_lost() {
     fill(&mut trio, leader, "RPUSH {t} NEW", (200, MB / 50));
     miss_for_long(&mut trio, third, "RPUSH {t} missed");
     start(&mut trio, third);
+    run_until(&mut trio, &mut [], |trio| is_copying(trio, third));
+    trio.suppress_health_reports();
     run_until(&mut trio, &mut [], |trio| counter(trio, third, "collection_received_bytes") > 3 * MB);
     // The next request arrives, and its answer is lost.
     trio.inject(Fault::CutOneWay(leader, third));
@@ -359,6 +364,8 @@ fn a_lost_last_page_does_not_restart_a_copy() {
     fill(&mut trio, leader, "RPUSH {t} NEW", (112, MB / 50));
     miss_for_long(&mut trio, third, "RPUSH {t} missed");
     start(&mut trio, third);
+    run_until(&mut trio, &mut [], |trio| is_copying(trio, third));
+    trio.suppress_health_reports();
     run_until(&mut trio, &mut [], |trio| counter(trio, third, "collection_received_bytes") > 2 * MB);
     assert!(is_copying(&mut trio, third));
     trio.inject(Fault::CutOneWay(leader, third));

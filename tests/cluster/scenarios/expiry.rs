@@ -38,6 +38,8 @@ fn expire_during(trio: &mut Trio, leader: usize, update: &str) -> PendingReply {
 fn read_does_not_miss_a_key_that_an_update_in_flight_keeps() {
     for overrides in [&[], HOLD] {
         let (mut trio, leader) = found(5211, overrides);
+        // Over the slow links, the recovery of the transaction log would outlast the TTL.
+        trio.ask(leader, "MULTI\nSET k v\nEXEC");
         for (create, update, read) in [
             ("SET k v", "PERSIST k", "EXISTS k"),
             ("SET k v", "PEXPIRE k 60000", "STRLEN k"),
@@ -61,7 +63,7 @@ fn read_does_not_miss_a_key_that_an_update_in_flight_keeps() {
 
 #[test]
 fn former_leader_does_not_bring_back_a_key_that_was_shown_as_expired() {
-    for read in ["EXISTS k", "PERSIST k", SLOT_READ, LOCKING_READ] {
+    for read in ["EXISTS k", "PERSIST k", "SINTERCARD 2 k other", SLOT_READ, LOCKING_READ] {
         let (mut trio, leader) = found(5212, &[]);
         trio.expect_ok(leader, "SET k v");
         drop(expire_during(&mut trio, leader, "PERSIST k"));

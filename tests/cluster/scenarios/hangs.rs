@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use crate::scenarios::ordering::BY_SLOT;
 use crate::scenarios::schedules::preference_list;
+use crate::sim::cluster_shape::ClusterShape;
 use crate::sim::faults::{Fault, others};
 use crate::sim::trio::{PendingReply, Trio};
 
@@ -31,7 +33,8 @@ fn max_latency(trio: &mut Trio, nodes: [usize; 2], time: Duration) -> Duration {
     let mut round = 0;
     while trio.world.elapsed() < end {
         round += 1;
-        let commands = [format!("SET key-{round} {round}"), format!("GET key-{}", round - 1), "DEL one".to_owned()];
+        let commands =
+            [format!("SET key-{round} {round}"), format!("GET key-{}", round - 1), "DEL one other".to_owned()];
         let begun = trio.world.elapsed();
         let ask = |command: &String| nodes.map(|node| trio.send(node, command));
         let asked: Vec<PendingReply> = commands.iter().flat_map(ask).collect();
@@ -45,10 +48,24 @@ fn max_latency(trio: &mut Trio, nodes: [usize; 2], time: Duration) -> Duration {
     longest
 }
 
+/// A node that is in both lists of a partition needs a substitute in each.
+#[test]
+fn hanging_node_fails_no_read_of_a_moving_partition() {
+    let mut cluster = ClusterShape::Rebalancing.found(5350, &[]);
+    [0, 1, 3].into_iter().for_each(|other| cluster.inject(Fault::Hold(2, other)));
+    // Before and after the others have noticed.
+    for _ in 0..2 {
+        let reads: Vec<_> = (0..60).map(|key| cluster.send(key % 2, &format!("GET k{key}"))).collect();
+        cluster.world.advance(SECOND / 2);
+        assert!(reads.iter().all(PendingReply::is_answered), "{}", cluster.world.events.text());
+        reads.iter().for_each(|read| assert_eq!(cluster.await_reply(read).unwrap(), "$-1\r\n"));
+    }
+}
+
 #[test]
 fn hanging_node_delays_no_reads_or_writes() {
     for hanging in 0..3 {
-        let mut trio = Trio::found(40 + hanging as u64);
+        let mut trio = Trio::found_with(40 + hanging as u64, BY_SLOT);
         let nodes = others(hanging);
         let usual = max_latency(&mut trio, nodes, SECOND);
         assert!(usual <= USUAL_LATENCY, "{usual:?}");

@@ -29,8 +29,7 @@ fn read_of_a_locked_key_waits_for_the_release() {
 #[test]
 fn counting_keys_waits_for_the_release() {
     let mut test = LockCluster::found(&[]);
-    let (log, replicas) = (test.log, test.replicas);
-    let other = test.cluster.nodes().into_iter().find(|node| !log.contains(node) && !replicas.contains(node)).unwrap();
+    let (other, replicas) = (test.other, test.replicas);
     let txn = incr_both(&format!("{}new", test.x), &format!("{}new", test.y));
     assert_eq!(test.commit_without_release(&txn, &replicas), ":1\r\n");
     let counts = [replicas[0], other].map(|node| test.cluster.send(node, "DBSIZE"));
@@ -186,7 +185,8 @@ fn value_that_a_transaction_has_read_survives_its_only_replica() {
     let ([a, b, c], x) = (test.replicas, test.x.clone());
     test.between(&[a], &[b, c], Fault::Hold);
     assert_eq!(test.cluster.ask_at(a, "ONE", &format!("SET {x} 7")), "+OK\r\n");
-    let reply = test.cluster.ask(test.log[0], &format!("MULTI\nGET {x}\nGET {}\nEXEC", test.y));
+    let reply =
+        test.cluster.ask(test.log[0], &format!("EVAL \"return redis.call('mget', unpack(KEYS))\" 2 {x} {}", test.y));
     assert!(reply.ends_with("*2\r\n$1\r\n7\r\n$1\r\n1\r\n"), "{reply}");
     test.kill(a);
     assert_eq!(test.read(b, &x), Some(7));

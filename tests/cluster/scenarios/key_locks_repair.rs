@@ -24,9 +24,13 @@ fn is_purged(test: &mut LockCluster, node: usize, key: &str, time_ms: u64) -> bo
 #[test]
 fn partition_is_not_purged_while_a_replica_has_a_lock_in_it() {
     let mut test = LockCluster::found(FREQUENT_PURGES);
-    let ([a, b, _], keys) = (test.replicas, [test.x.clone(), test.y.clone()]);
+    let ([a, b, c], keys) = (test.replicas, [test.x.clone(), test.y.clone()]);
     assert_eq!(test.commit_without_release(&test.incr_both(), &[a]), ":2\r\n");
     let committed = now_ms(&mut test.cluster);
+    test.advance(STEP);
+    // Otherwise one of them would take over the log, and release a.
+    let log = test.log;
+    test.between(&log, &[b, c], Fault::Hold);
     test.advance(SECOND);
     for key in &keys {
         test.cluster.expect_ok(b, &format!("SET {key}deleted v"));
@@ -128,11 +132,12 @@ fn flush_removes_all_of_a_transaction_or_nothing() {
     let flush = test.cluster.send(executor, "FLUSHDB");
     let mut txns = Vec::new();
     for [old, new] in &pairs {
-        txns.push(test.cluster.send(leader, &format!("SET {new} 0\n{}", incr_both(old, new))));
+        // SELECT keeps the SET out of the transaction.
+        txns.push(test.cluster.send(leader, &format!("SET {new} 0\nSELECT 0\n{}", incr_both(old, new))));
         test.advance(20 * MS);
     }
     assert_eq!(test.reply(&flush), "+OK\r\n");
-    txns.iter().for_each(|txn| assert_eq!(test.reply(txn), "+OK\r\n:1\r\n"));
+    txns.iter().for_each(|txn| assert_eq!(test.reply(txn), "+OK\r\n+OK\r\n:1\r\n"));
     let mut results: Vec<_> = pairs.iter().map(|pair| pair.each_ref().map(|key| test.read(leader, key))).collect();
     results.sort_unstable();
     results.dedup();

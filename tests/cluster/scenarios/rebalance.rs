@@ -151,8 +151,7 @@ fn three_nodes_become_five_while_clients_read_and_write() {
     }
 }
 
-/// Each change of a partition's preference list ends its ballot, and in-flight updates under that ballot are refused.
-/// Their leader proposes them again, unless it is no longer a replica. Only those few end in `TIMEOUT`.
+/// Each change of a partition's preference list ends its ballot, so the leader has to finish its updates first.
 #[test]
 fn concurrent_increments_are_exact_during_rebalance() {
     const AT_ONCE: usize = 6;
@@ -176,26 +175,17 @@ fn concurrent_increments_are_exact_during_rebalance() {
             workload.cluster.world.advance(SECOND / 250);
         }
     }
-    let (mut numbers, mut undecided) = (BTreeSet::new(), [0; AT_ONCE]);
+    let mut numbers = BTreeSet::new();
     for (key, asked) in &asked {
         let answer = workload.cluster.await_reply(asked).unwrap_or_default();
-        if answer.starts_with("-TIMEOUT the key's leader changed") {
-            undecided[*key] += 1;
-            continue;
-        }
         assert!(
             answer.starts_with(':') && numbers.insert((key, answer.clone())),
             "n{key}: {answer}\n{}",
             workload.event_log()
         );
     }
-    for (key, undecided) in undecided.into_iter().enumerate() {
-        let count: usize = workload.cluster.get(0, &format!("n{key}")).unwrap().parse().unwrap();
-        let sent = asked.len() / AT_ONCE;
-        assert!(
-            undecided <= 4 && (sent - undecided..=sent).contains(&count),
-            "{count} of {sent}, {undecided} undecided"
-        );
+    for key in 0..AT_ONCE {
+        assert_eq!(workload.cluster.get(0, &format!("n{key}")), Some((asked.len() / AT_ONCE).to_string()), "n{key}");
     }
 }
 
@@ -270,9 +260,10 @@ fn unrelated_epoch_change_delays_no_updates() {
     check_undisturbed(2, |count| format!("INCR {{first{}}}{count}", count % 29));
 }
 
+/// Forwarding takes one round trip, the running batch up to two, and the transaction's own batch two.
 #[test]
 fn unrelated_epoch_change_delays_no_transactions() {
-    check_undisturbed(3, |count| format!("MULTI\nINCR {{first{}}}{count}\nEXEC", count % 29));
+    check_undisturbed(5, |count| format!("MULTI\nINCR {{first{}}}{count}\nEXEC", count % 29));
 }
 
 /// The members are far apart and learn of a new topology one after another. It changes only the membership.
@@ -282,6 +273,7 @@ fn check_undisturbed(round_trips: u32, command: fn(usize) -> String) {
     cluster.world.advance(8 * SECOND);
     // Each node takes over its partitions and recovers their transaction logs.
     (0..30).for_each(|key| drop(cluster.ask(0, &format!("INCR first{key}"))));
+    (0..30).for_each(|count| drop(cluster.ask(0, &command(count))));
     for (one, other) in [(0, 1), (0, 2), (1, 2)] {
         cluster.inject(Fault::Delay(one, other, ROUND_TRIP.as_millis() as u64 / 2));
     }
@@ -293,6 +285,8 @@ fn check_undisturbed(round_trips: u32, command: fn(usize) -> String) {
         if cluster.world.events.count(node_name(new), "serves") == 0 {
             for node in 0..3 {
                 asked.push((cluster.world.elapsed(), cluster.send(node, &command(count))));
+                // Batches alone leave silences long enough for such a ping.
+                drop(cluster.send(node, &format!("CONSISTENCY READ ALL\nGET absent{count}")));
                 count += 1;
             }
         }

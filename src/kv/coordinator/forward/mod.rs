@@ -34,6 +34,9 @@ pub const TIMEOUT_MARGIN: Duration = Duration::from_millis(250);
 /// The longest that a transaction's reply is awaited.
 const LONGEST_WAIT: Duration = Duration::from_secs(24 * 3600);
 
+/// How often the member that runs a long transaction is checked.
+const LIVENESS_POLL: Duration = Duration::from_millis(50);
+
 /// Pause before retrying members that did not execute the command.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
@@ -43,8 +46,11 @@ pub enum ForwardRetry {
     /// Only if none of its bytes were sent. Used for writes.
     IfUnsent,
     /// Like `IfUnsent`, but the reply is awaited for as long as the member shows signs of life. Used for transactions,
-    /// whose scripts may run for any time.
-    IfUnsentWhileAlive,
+    /// whose scripts may run for any time. With `hang_timeout`, the wait also ends once the member or its disk has hung for that long.
+    IfUnsentWhileAlive {
+        /// Set if the sender can find out afterwards what has happened.
+        hang_timeout: Option<Duration>,
+    },
     /// Also if the member hangs. Used for reads.
     IfSlow,
     /// Never: a forward batch, which has commands of several connections. It is sent once, and only to a node that was heard from
@@ -72,6 +78,8 @@ pub struct OutboundCommand<'a> {
     pub wants_verdict: bool,
     /// The ballot that this node has promised for the key, and its digest of the key's record.
     pub piggyback: Option<(Ballot, Vec<u8>)>,
+    /// Its key, which is not sent separately. If set, [`Failure::NotFirst`] reports a leader that is not among the members.
+    pub key: Option<&'a [u8]>,
 }
 
 impl<'a> OutboundCommand<'a> {
@@ -88,6 +96,7 @@ impl<'a> OutboundCommand<'a> {
             wants_receipt: false,
             wants_verdict: false,
             piggyback: None,
+            key: None,
         }
     }
 
@@ -144,8 +153,7 @@ struct ForwardCall<'a> {
     expected: ExpectedReplies<'a>,
     /// Whether members may still use an older topology and none has refused the request yet.
     has_recent_topology: bool,
-    /// Whether the deadline applies only if the member hangs.
-    waits_while_alive: bool,
+    retry: ForwardRetry,
 }
 
 impl ForwardCall<'_> {
@@ -191,7 +199,7 @@ impl Coordinator {
         let cluster = self.cluster()?;
         let mut operations = cell_operations(batch.requests.get(range)?);
         let first = operations.next()?;
-        let view = cluster.view();
+        let view = cluster.borrow_view();
         let is_update = |operation: &Operation| matches!(operation.action, Action::Change(..));
         let updates = is_update(first) || operations.any(is_update);
         if cluster.coordinates_all(&view) && !updates {
@@ -228,7 +236,7 @@ impl Coordinator {
     /// The epoch of the current topology.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
-        self.cluster().map_or(Epoch(0), |cluster| cluster.view().topology.epoch())
+        self.cluster().map_or(Epoch(0), |cluster| cluster.borrow_view().topology.epoch())
     }
 
     /// Whether this node is a replica of, and may coordinate for, the key of the operations from `first` on.
@@ -271,7 +279,7 @@ impl Coordinator {
                 terms: &terms,
                 expected: ExpectedReplies { count, receipt },
                 has_recent_topology,
-                waits_while_alive: repeat == ForwardRetry::IfUnsentWhileAlive,
+                retry: repeat,
             };
             let reported = match repeat {
                 ForwardRetry::IfSlow => self.send_hedged(cluster, members, call).await,
@@ -286,12 +294,12 @@ impl Coordinator {
             }
             // Nothing was executed. Reachable members may briefly be on another topology; if none is reachable, waiting
             // does not help.
-            let is_outdated = as_of.is_some_and(|as_of| as_of != cluster.view().topology.epoch());
+            let is_outdated = |as_of: Epoch| as_of != self.epoch() || self.has_leader_outside(members, commands);
             match reported {
                 ForwardAttempt::Done(replies) => return Some(replies),
                 ForwardAttempt::RunLocally => return None,
                 // The members may have lost the key for good.
-                ForwardAttempt::RetryLater | ForwardAttempt::Unreachable if is_outdated => {
+                ForwardAttempt::RetryLater | ForwardAttempt::Unreachable if as_of.is_some_and(is_outdated) => {
                     return Some(fail_all(count, &Failure::NotFirst));
                 }
                 ForwardAttempt::RetryLater if Instant::now() + RETRY_PAUSE < begun + cluster.options().timeout => {}
@@ -306,6 +314,12 @@ impl Coordinator {
             has_recent_topology = false;
             tokio::time::sleep(RETRY_PAUSE).await;
         }
+    }
+
+    /// Whether the first command's leader has come up since `members` were chosen. They may then keep refusing it.
+    fn has_leader_outside(&self, members: &[NodeNumber], commands: &[OutboundCommand<'_>]) -> bool {
+        let Some(&OutboundCommand { database, key: Some(key), .. }) = commands.first() else { return false };
+        self.leader_candidates((database, key)).first().is_some_and(|leader| !members.contains(leader))
     }
 
     fn forward_terms(&self, cluster: &Cluster, (now, deadline): (Instant, Instant)) -> CallContext {
@@ -335,10 +349,11 @@ impl Coordinator {
                 continue;
             }
             let terms = call.terms_to_send(cluster);
-            let deadline = if call.waits_while_alive { terms.now + LONGEST_WAIT } else { terms.deadline };
+            let waits_while_alive = matches!(call.retry, ForwardRetry::IfUnsentWhileAlive { .. });
+            let deadline = if waits_while_alive { terms.now + LONGEST_WAIT } else { terms.deadline };
             let answer = match cluster.members().request(*node, call.message, &CallContext { deadline, ..terms }) {
-                Ok(answering) if call.waits_while_alive => {
-                    await_while_alive(cluster, (*node, terms.deadline), answering).await
+                Ok(answering) if let ForwardRetry::IfUnsentWhileAlive { hang_timeout } = call.retry => {
+                    await_while_alive(cluster, *node, &terms, hang_timeout, answering).await
                 }
                 Ok(answering) => answering.await,
                 Err(error) => Err(error),
@@ -526,21 +541,31 @@ pub(super) async fn probe_liveness(cluster: &Cluster, node: NodeNumber, terms: &
     }
 }
 
-/// Awaits the answer of `node` until `deadline`, and beyond it while that node's process is running.
+/// Awaits the answer of `node` while that node works. Without `hang_timeout`, it waits at least until the deadline.
 async fn await_while_alive(
     cluster: &Cluster,
-    (node, mut deadline): (NodeNumber, Instant),
+    node: NodeNumber,
+    context: &CallContext,
+    hang_timeout: Option<Duration>,
     mut answering: PendingResponse,
 ) -> Result<Frame, CallError> {
+    let mut next_check = hang_timeout.map_or(context.deadline, |hang_timeout| context.now + hang_timeout);
     loop {
-        match timeout_at(deadline, &mut answering).await {
-            Ok(answer) => return answer,
-            // A short stall must not end the wait for a transaction that has already run for long.
-            Err(_) if cluster.members().pace(node).ping_overdue >= cluster.options().timeout / 2 => {
-                return Err(CallError::TimedOut);
-            }
-            Err(_) => deadline = Instant::now() + TIMEOUT_MARGIN,
+        if let Ok(answer) = timeout_at(next_check, &mut answering).await {
+            return answer;
         }
+        let pace = cluster.members().pace(node);
+        let hangs = match hang_timeout {
+            Some(hang_timeout) => {
+                pace.is_unresponsive() && pace.ping_overdue >= hang_timeout || cluster.has_slow_disk(node)
+            }
+            // A short stall must not end the wait for a transaction that has already run for long.
+            None => pace.ping_overdue >= cluster.options().timeout / 2,
+        };
+        if hangs {
+            return Err(CallError::TimedOut);
+        }
+        next_check = Instant::now() + LIVENESS_POLL;
     }
 }
 
@@ -590,6 +615,20 @@ mod tests {
         for reported in [CommandVerdict::Done, CommandVerdict::Sequential] {
             assert_eq!(verdict(Reply::WithVerdict { verdict: reported, reply: changed, receipt: b"" }), reported);
         }
+    }
+
+    #[test]
+    fn reports_a_leader_that_was_not_chosen() {
+        let trio = TestCluster::with_size(4, 3);
+        let coordinator = &trio.members[3].coordinator;
+        let spans = [Span { start: 0, len: 4 }, Span { start: 4, len: 1 }];
+        let arguments = Args::new(b"INCRk", &spans);
+        let mut incr = [OutboundCommand::new(arguments, Database(0), ConsistencyLevels::default(), RespVersion::Resp2)];
+        incr[0].key = Some(arguments.get(1));
+        let as_of = Some(coordinator.epoch());
+        let target = ForwardTarget { members: &[], retry: ForwardRetry::IfUnsent, receipt: None, as_of };
+        let replies = trio.run(coordinator.forward(target, &incr));
+        assert!(matches!(replies.as_deref(), Some([Err(Failure::NotFirst)])), "{replies:?}");
     }
 
     #[test]

@@ -12,17 +12,16 @@ use tokio::time::Instant;
 
 use crate::coordinator::forward::probe_liveness;
 use crate::coordinator::large_copy::yield_after_copy;
+use crate::coordinator::locking::completions::{Acknowledgement, AttemptId};
 use crate::coordinator::locking::snapshot::OpenRequest;
+use crate::coordinator::locking::store::StoreRequest;
 use crate::coordinator::{Cluster, Coordinator};
 use crate::peer::CallContext;
-use crate::replica::{ChunkRequest, DatabaseSet, GLOBAL_LOG, Sequence};
-use crate::wire::{PeerMessage, PeerResponse, RefusalReason};
-
-/// Topic of inter-node messages about transactions.
-pub const TXN_TOPIC: u8 = 6;
+use crate::replica::{ChunkRequest, DatabaseSet, Sequence, is_global_log};
+use crate::wire::{PeerMessage, PeerResponse, RefusalReason, topic};
 
 /// Bytes that are copied as a whole, where serde would encode them one by one.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(in crate::coordinator) struct Blob(pub(in crate::coordinator) Arc<[u8]>);
 
 impl From<&[u8]> for Blob {
@@ -71,22 +70,38 @@ pub(super) enum TxnRequest {
     Snapshot,
     /// From the executor to each member: open a view for that snapshot.
     OpenView(OpenRequest),
+    /// From an executor to a node that stores its log. This and the following ones need the latest protocol level.
+    Store(StoreRequest),
+    /// From an origin: find the reply to this attempt, or fence it.
+    LookUp(PartitionId, AttemptId),
+    /// From an origin that has no further attempt to carry this.
+    Acknowledge(PartitionId, Acknowledgement),
 }
 
 impl TxnRequest {
     pub(super) fn to_message(&self) -> PeerMessage {
         let put = |body| postcard::to_extend(self, body).expect("encoding into memory cannot fail");
-        PeerMessage::cold_with(TXN_TOPIC, put).unordered()
+        PeerMessage::cold_with(topic::TXN, put).unordered()
     }
 
     /// The log whose leader has to serve it, if any.
-    pub(super) fn led_log(&self) -> Option<PartitionId> {
+    pub(super) fn led_log(&self, coordinator: &Coordinator) -> Option<PartitionId> {
         match self {
-            TxnRequest::Resolve { log, .. } | TxnRequest::History(log, _) => Some(*log),
-            TxnRequest::Flush(..) | TxnRequest::Snapshot => Some(GLOBAL_LOG),
-            TxnRequest::Lock(_) | TxnRequest::Chunks(_) | TxnRequest::OpenView(_) => None,
+            TxnRequest::Resolve { log, .. }
+            | TxnRequest::History(log, _)
+            | TxnRequest::LookUp(log, _)
+            | TxnRequest::Acknowledge(log, _) => Some(*log),
+            TxnRequest::Flush(..) | TxnRequest::Snapshot => Some(coordinator.global_log()),
+            TxnRequest::Lock(_) | TxnRequest::Chunks(_) | TxnRequest::OpenView(_) | TxnRequest::Store(_) => None,
         }
     }
+}
+
+/// Whether the body of a cold message is a [`LockRequest`] of a log that cannot lock databases. Decodes only its start.
+pub(in crate::coordinator) fn is_partition_lock_request(body: &[u8]) -> bool {
+    const LOCK_VARIANT: u8 = 0;
+    let [topic::TXN, LOCK_VARIANT, request @ ..] = body else { return false };
+    postcard::take_from_bytes::<PartitionId>(request).is_ok_and(|(log, _)| !is_global_log(log))
 }
 
 /// The state of a log as it concerns one replica. It may be repeated.
@@ -198,7 +213,7 @@ impl Coordinator {
                 answer.map_err(|error| if error.maybe_sent() { NoAnswer::Unknown } else { NoAnswer::Refused })?;
             coordinator.replica.clock().observe(frame.header.time, cluster.options().max_skew);
             match PeerResponse::decode(&frame) {
-                Ok(PeerResponse::Cold { topic: TXN_TOPIC, bytes }) => {
+                Ok(PeerResponse::Cold { topic: topic::TXN, bytes }) => {
                     yield_after_copy(bytes.len()).await;
                     postcard::from_bytes(bytes).map_err(|_| NoAnswer::Unknown)
                 }
@@ -233,7 +248,7 @@ impl Coordinator {
         (log, limit): (PartitionId, Duration),
         request: &TxnRequest,
     ) -> Option<Result<T, NoAnswer>> {
-        let (candidates, epoch) = (self.partition_leaders(log), self.epoch());
+        let (candidates, epoch) = (self.log_leaders(log), self.epoch());
         for node in candidates {
             let now = Instant::now();
             let terms = CallContext { epoch, time: Time::ZERO, now, deadline: now + limit };

@@ -9,19 +9,20 @@ use std::time::Duration;
 use annulus_base::types::PartitionId;
 use annulus_model::causality::{RecordDraft, RecordView, Time};
 use annulus_storage::Update;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::coordinator::large_copy::yield_after_copy;
+use crate::coordinator::large_copy::{yield_after_copy, yield_after_record};
 use crate::coordinator::leader::encode;
 use crate::coordinator::locking::message::{
-    Blob, Grant, KeyRequest, KeyResponse, LockRequest, LockResponse, TXN_TOPIC, TxnRequest,
+    Blob, Grant, KeyRequest, KeyResponse, LockRequest, LockResponse, TxnRequest,
 };
 use crate::coordinator::member_service::{CellLoader, refusal_for, refusal_message};
-use crate::coordinator::{Cluster, CommitQueue, Coordinator, StallTimer};
+use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, StallTimer};
 use crate::replica::{
-    Acquired, Committed, Failure, GLOBAL_LOG, MAX_TXN_BYTES, MergeResult, RecordOrigin, Replica, Sequence, decode_key,
+    Acquired, Committed, Failure, LOOK_AHEAD, MAX_TXN_BYTES, MergeResult, RecordOrigin, Replica, Sequence,
+    is_global_log, is_valid_key,
 };
-use crate::wire::{PeerMessage, RefusalReason};
+use crate::wire::{PeerMessage, RefusalReason, topic};
 
 /// How long the next batch waits for the commands that waited for the last one.
 const WAITERS_TIMEOUT: Duration = Duration::from_millis(10);
@@ -30,9 +31,20 @@ const TAKEOVER_ATTEMPTS: usize = 3;
 /// How long a response waits for the recovery of a partition's older log. That may need keys which this very request has
 /// locked, so it goes on in the background.
 const RECOVERY_WAIT: Duration = Duration::from_millis(100);
+/// How long a small release waits for another fsync to make it durable. No client waits for that, and a reader of its keys starts one.
+const RELEASE_DELAY: Duration = Duration::from_millis(5);
+/// A release with more bytes of records is acknowledged at once, because the executor's next message would repeat them.
+const DELAYED_RELEASE_BYTES: usize = 16 << 10;
+
+/// Whether all keys are well-formed, and the log may lock what it asks for.
+fn is_valid(request: &LockRequest) -> bool {
+    (request.databases.is_empty() || is_global_log(request.log))
+        && request.records.iter().all(|(cell, _)| is_valid_key(&cell.0))
+        && request.keys.iter().all(|key| is_valid_key(&key.cell.0))
+}
 
 impl Coordinator {
-    /// Answers a message of [`TXN_TOPIC`] from a member.
+    /// Answers a message of [`topic::TXN`] from a member.
     pub(in crate::coordinator) async fn serve_txn_request(
         &self,
         (cluster, queue): (&Cluster, &Arc<CommitQueue>),
@@ -40,7 +52,7 @@ impl Coordinator {
         deadline: Instant,
     ) -> PeerMessage {
         let request = postcard::from_bytes::<TxnRequest>(bytes);
-        if request.as_ref().ok().and_then(TxnRequest::led_log).is_some_and(|log| !self.may_lead(log)) {
+        if request.as_ref().ok().and_then(|it| it.led_log(self)).is_some_and(|log| !self.may_lead_log(log)) {
             return refusal_message(RefusalReason::NotMember, "this node cannot lead the transaction log now");
         }
         let answer = match request {
@@ -60,12 +72,20 @@ impl Coordinator {
             }
             Ok(TxnRequest::Snapshot) => Ok(encode(&Box::pin(self.take_snapshot(cluster)).await)),
             Ok(TxnRequest::OpenView(request)) => Ok(encode(&self.open_locked_view(cluster, request, deadline).await)),
+            Ok(TxnRequest::Store(request)) => self.serve_store_request(cluster, request, Some(queue)).await,
+            Ok(TxnRequest::LookUp(log, id)) => {
+                self.serve_lookup(cluster, log, id, Some(queue)).await.map(|lookup| encode(&lookup))
+            }
+            Ok(TxnRequest::Acknowledge(log, acknowledgement)) => {
+                cluster.executors().acknowledge(log, acknowledgement);
+                Ok(Vec::new())
+            }
             Err(_) => return refusal_message(RefusalReason::Malformed, "invalid transaction message"),
         };
         match answer {
             Ok(bytes) => {
                 yield_after_copy(bytes.len()).await;
-                PeerMessage::cold_answer(TXN_TOPIC, &bytes)
+                PeerMessage::cold_answer(topic::TXN, &bytes)
             }
             Err(failure) => {
                 let text = failure.to_string();
@@ -81,13 +101,16 @@ impl Coordinator {
         request: &LockRequest,
         (queue, deadline): (Option<&Arc<CommitQueue>>, Instant),
     ) -> Result<LockResponse, Failure> {
-        let applied = self.replica.locks().applied(request.log).filter(|_| self.is_valid(request));
+        let applied = self.replica.locks().applied(request.log).filter(|_| is_valid(request));
         // The mutex is fair, so the requests of one executor are applied in the order of their arrival.
         let mut applied = applied.ok_or_else(|| Failure::Refused("invalid lock request".into()))?.lock().await;
         if Instant::now() >= deadline {
             return Err(Failure::Busy { waited_ms: 0 });
         }
         let counted_before = self.counts_for_request(cluster, request);
+        let is_delayed = request.batch.is_none()
+            && !self.replica.locks().has_databases(request.log)
+            && request.records.iter().map(|(_, record)| record.0.len()).sum::<usize>() <= DELAYED_RELEASE_BYTES;
         self.merge_committed(request).await?;
         let mut acquired = None;
         if *applied < Some(request.sequence) {
@@ -96,15 +119,25 @@ impl Coordinator {
         }
         let ballot = applied.unwrap_or(request.sequence).ballot;
         drop(applied);
-        queue.into_iter().for_each(|queue| queue.start_commit(self.replica.visible_lsn()));
+        if let Some(queue) = queue.filter(|_| !is_delayed) {
+            self.replica.engine().expedite(self.replica.visible_lsn());
+            queue.start_commit(self.replica.visible_lsn());
+        }
         let (mut keys, mut databases) = (Vec::new(), None);
         if let Some(acquired) = acquired {
+            if self.replica.engine().check_space().is_err() {
+                self.report_write_refusal(cluster);
+            }
             self.prepare_ballots(cluster, &request.keys, (queue, deadline)).await?;
             keys = self.read_locked_keys(cluster, &request.keys, &acquired.cells).await;
             databases = acquired.databases.then(|| self.replica.max_dot_time().0);
         }
         let disk_full = self.replica.engine().check_space().err().map(|error| error.to_string());
-        self.await_durable(self.replica.visible_lsn(), queue).await?;
+        let position = self.replica.visible_lsn();
+        if is_delayed && self.replica.engine().durable() < position {
+            sleep(RELEASE_DELAY).await;
+        }
+        self.await_durable(position, queue).await?;
         let counts = counted_before && self.counts_for_request(cluster, request);
         Ok(LockResponse {
             counts,
@@ -132,21 +165,17 @@ impl Coordinator {
         cluster.counts_for(cells.map(|cell| self.replica.partition_of_cell(&cell.0)))
     }
 
-    /// Whether all keys are well-formed and belong to the request's log.
-    fn is_valid(&self, request: &LockRequest) -> bool {
-        let is_valid = |cell: &Blob| {
-            let key = decode_key(&cell.0).filter(|key| key.database.is_stored());
-            key.is_some_and(|key| *cell.0 == Replica::cell(key.database, key.key))
-                && (request.log == GLOBAL_LOG || self.replica.partition_of_cell(&cell.0) == request.log)
-        };
-        request.records.iter().all(|(cell, _)| is_valid(cell)) && request.keys.iter().all(|key| is_valid(&key.cell))
-    }
-
     async fn merge_committed(&self, request: &LockRequest) -> Result<(), Failure> {
         let mut loader = CellLoader::new(self);
+        // Only the log's own requests change its locks, and they are applied one at a time.
+        let are_locked =
+            self.replica.locks().are_locked_by(request.log, request.records.iter().map(|(cell, _)| &*cell.0));
         for (index, (Blob(cell), Blob(record))) in request.records.iter().enumerate() {
+            if index.is_multiple_of(LOOK_AHEAD) {
+                self.replica.prefetch_cells(request.records[index..].iter().map(|(cell, _)| &*cell.0));
+            }
             let record = RecordView::decode(record).map_err(|error| Failure::Refused(error.to_string().into()))?;
-            let is_locked = self.replica.locks().is_locked_by(request.log, cell);
+            let is_locked = are_locked[index];
             // A lock has kept tombstone collection away from the key, however old the record is.
             let origin = RecordOrigin {
                 fence: Time::ZERO,
@@ -156,8 +185,9 @@ impl Coordinator {
                 bootstrap_source: None,
                 commit: Some(Committed { is_locked }),
             };
-            let upcoming = || request.records[index + 1..].iter().map(|(cell, _)| cell.0.to_vec()).collect();
-            yield_after_copy(request.records[index].1.0.len()).await;
+            let upcoming =
+                || request.records[index + 1..].iter().take(FETCH_KEYS).map(|(cell, _)| cell.0.to_vec()).collect();
+            yield_after_record(index, request.records[index].1.0.len()).await;
             match loader.merge(cell, &upcoming, (&record, origin)).await {
                 Ok(MergeResult::Busy | MergeResult::Cold | MergeResult::TooFarAhead) => {
                     return Err(Failure::Busy { waited_ms: 0 });
@@ -183,8 +213,8 @@ impl Coordinator {
         if let Some(released) = released.as_ref().filter(|_| batch.is_some()) {
             drop(timeout(WAITERS_TIMEOUT, released.await_waiters()).await);
         }
-        let cells = request.keys.iter().map(|key| (self.replica.partition_of_cell(&key.cell.0), &*key.cell.0));
-        let acquired = locks.acquire((log, batch.unwrap_or(request.sequence)), cells, request.databases);
+        let cells = request.keys.iter().map(|key| Arc::clone(&key.cell.0));
+        let acquired = locks.acquire(log, batch.unwrap_or(request.sequence), cells, request.databases);
         if locks.is_stored(log) && released.is_none() {
             return Ok(acquired);
         }
@@ -212,12 +242,11 @@ impl Coordinator {
         }
         let mut led: Vec<PartitionId> = keys.iter().filter(|key| key.is_leader).map(partition_of).collect();
         for _ in 0..TAKEOVER_ATTEMPTS {
+            led.retain(|partition| !self.is_ready_leader(cluster, *partition));
             led.retain(|partition| {
                 let view = cluster.view();
                 let placement = view.placement(*partition);
-                !self.is_ready_leader(cluster, *partition)
-                    && cluster.coordinates(placement)
-                    && cluster.may_be_leader(&view, placement, false)
+                cluster.coordinates(placement) && cluster.may_be_leader(&view, placement, false)
             });
             if led.is_empty() || Instant::now() >= deadline {
                 break;
@@ -247,7 +276,11 @@ impl Coordinator {
     #[must_use]
     pub fn may_lead(&self, partition: PartitionId) -> bool {
         let is_valid = partition.0 < self.replica.layout().partitions();
-        is_valid && self.cluster().is_some_and(|cluster| cluster.coordinates(cluster.view().placement(partition)))
+        is_valid
+            && self.cluster().is_some_and(|cluster| {
+                let view = cluster.borrow_view();
+                cluster.coordinates_all(&view) || cluster.coordinates(view.placement(partition))
+            })
     }
 
     /// Whether this node leads `partition` and may compute from its keys.
@@ -258,7 +291,11 @@ impl Coordinator {
     async fn read_locked_keys(&self, cluster: &Cluster, keys: &[KeyRequest], granted: &[bool]) -> Vec<KeyResponse> {
         let (replica, mut loader) = (&self.replica, CellLoader::new(self));
         let (mut responses, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+        let mut record = Vec::new();
         for (index, (KeyRequest { cell: Blob(cell), .. }, is_granted)) in keys.iter().zip(granted).enumerate() {
+            if index.is_multiple_of(LOOK_AHEAD) {
+                replica.prefetch_cells(keys[index..].iter().map(|key| &*key.cell.0));
+            }
             if !is_granted || bytes > MAX_TXN_BYTES {
                 responses.push(if *is_granted { KeyResponse::TooLarge } else { KeyResponse::Conflict });
                 continue;
@@ -266,8 +303,8 @@ impl Coordinator {
             // Read before the record, so that no result of a lower ballot arrives unseen.
             let partition = replica.partition_of_cell(cell);
             let (promised, floor) = (replica.leadership().promised(partition), replica.gc().floor(partition).0);
-            let mut record = Vec::new();
-            let upcoming = || keys[index + 1..].iter().map(|key| key.cell.0.to_vec()).collect();
+            record.clear();
+            let upcoming = || keys[index + 1..].iter().take(FETCH_KEYS).map(|key| key.cell.0.to_vec()).collect();
             let visit = &mut |found: &RecordView<'_>| {
                 if found.entries().len() > 0 {
                     RecordDraft::from_record(found).encode(&mut record);
@@ -276,15 +313,18 @@ impl Coordinator {
             responses.push(match loader.read(cell, &upcoming, visit).await {
                 Ok(_) => {
                     bytes += record.len();
-                    let is_own = promised.is_some() && self.ballot(cluster, partition) == promised;
-                    let is_leader = is_own && self.is_ready_leader(cluster, partition);
+                    let is_leader = promised.is_some_and(|ballot| {
+                        ballot.node() == cluster.me()
+                            && self.ballot(cluster, partition) == promised
+                            && cluster.txn_logs().is_recovered(partition, ballot)
+                    });
                     let may_lead = is_leader || self.may_lead(partition);
                     let (is_copy_outpaced, record) = (replica.is_copy_outpaced(cell), record[..].into());
                     KeyResponse::Granted(Grant { promised, is_leader, may_lead, is_copy_outpaced, floor, record })
                 }
                 Err(failure) => KeyResponse::Failed(failure.to_string()),
             });
-            yield_after_copy(record.len()).await;
+            yield_after_record(index, record.len()).await;
         }
         responses
     }

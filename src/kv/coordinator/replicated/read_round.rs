@@ -99,18 +99,13 @@ impl SegmentRun<'_> {
             polls_left: POLLS_PER_KEY,
             recorder,
         };
-        // Only for updates: the records of plain writes are prefetched while the other replicas are queried.
-        if matches!(&*round.reads, [first, _, ..] if first.ballot.is_some()) {
-            let key = |read: &CellRead| (read.database, round.batch.operand(read.key, round.input));
-            round
-                .coordinator
-                .replica
-                .prefetch_keys(&round.reads.iter().map(key).take(LOOK_AHEAD).collect::<SmallVec<[_; LOOK_AHEAD]>>());
-        }
         for job in 0..round.reads.len() {
             if round.read_bytes >= READ_BYTES {
                 round.defer_from(job);
                 break;
+            }
+            if job.is_multiple_of(LOOK_AHEAD) && job + 1 < round.reads.len() {
+                round.prefetch_from(job);
             }
             let action = round.reads[job].begin();
             round.perform(job, action).await;
@@ -158,6 +153,14 @@ impl ReadRound<'_, '_> {
         }
     }
 
+    /// Prefetches the local records of the next reads. Those of plain writes are prefetched while the other replicas are queried.
+    fn prefetch_from(&self, job: usize) {
+        let reads = self.reads[job..].iter().take(LOOK_AHEAD).filter(|read| read.reads_records());
+        let keys: SmallVec<[_; LOOK_AHEAD]> =
+            reads.map(|read| (read.database, self.batch.operand(read.key, self.input))).collect();
+        self.coordinator.replica.prefetch_keys(&keys);
+    }
+
     /// Queues the retries to members that used another topology, if they are due.
     fn retry_due(&mut self) {
         if self.retry_at.is_some_and(|at| at <= Instant::now()) {
@@ -183,10 +186,22 @@ impl ReadRound<'_, '_> {
                     if !self.cluster.may_hedge(sent.node, sent.sent_at) {
                         break;
                     }
-                    let action = self.reads[job].hedge(sent.node);
-                    self.perform(job, action).await;
+                    self.ask_substitutes(job, sent.node).await;
                 }
                 sent.hedged += 1;
+            }
+        }
+    }
+
+    /// Asks another replica instead of `slow`. While the partition moves, each of its two lists may need a different one.
+    async fn ask_substitutes(&mut self, job: usize, slow: NodeNumber) {
+        let read = &self.reads[job];
+        let partition = self.coordinator.replica.partition_of(read.database, self.batch.operand(read.key, self.input));
+        let lists = 1 + usize::from(self.view.placement(partition).next.is_some());
+        for _ in 0..lists {
+            if !self.reads[job].has_ended() {
+                let action = self.reads[job].hedge(slow);
+                self.perform(job, action).await;
             }
         }
     }

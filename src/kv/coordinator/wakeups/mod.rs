@@ -18,9 +18,8 @@
 mod message;
 mod readiness;
 
-pub use message::WAKEUP_TOPIC;
-
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, NodeId, NodeNumber, PartitionId};
@@ -28,10 +27,11 @@ use futures_util::future::{join, join_all, join3};
 use tokio::time::{Instant, sleep};
 
 use crate::coordinator::cluster::{ClusterStats, NodeOrder};
+use crate::coordinator::leader::health::UnfitNodes;
 use crate::coordinator::wakeups::message::{Item, Purpose, WakeupRequest};
 use crate::coordinator::{Cluster, Coordinator};
 use crate::replica::{BlockedClients, Candidate, DueReason, Interest, InterestState};
-use crate::wire::PeerMessage;
+use crate::wire::{PeerMessage, topic};
 
 /// How often a node checks the keys of its blocked clients.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,11 +45,11 @@ impl Coordinator {
         join3(wakeups.keep_checking(), wakeups.keep_registering(), wakeups.keep_waking()).await;
     }
 
-    /// Answers a request with [`WAKEUP_TOPIC`]. Returns `None` if it is malformed or not from a member.
+    /// Answers a request with [`topic::WAKEUP`]. Returns `None` if it is malformed or not from a member.
     pub async fn serve_wakeup_request(&self, from: NodeId, bytes: &[u8]) -> Option<PeerMessage> {
         let wakeups = self.wakeups()?;
         let answer = wakeups.serve(wakeups.cluster.member(from)?, &WakeupRequest::decode(bytes)?).await;
-        Some(PeerMessage::cold_answer(WAKEUP_TOPIC, &answer))
+        Some(PeerMessage::cold_answer(topic::WAKEUP, &answer))
     }
 
     fn wakeups(&self) -> Option<Wakeups<'_>> {
@@ -71,6 +71,7 @@ struct Routing {
     epoch: Epoch,
     is_ready: bool,
     responsive: Vec<NodeNumber>,
+    unfit: Option<Arc<UnfitNodes>>,
 }
 
 /// Finds the replicas to ask about keys. Engine keys in order come partition by partition, so it remembers the last.
@@ -136,7 +137,12 @@ impl Wakeups<'_> {
 
     fn routing(self) -> Routing {
         let (view, cluster) = (self.cluster.view(), self.cluster);
-        Routing { epoch: view.topology.epoch(), is_ready: cluster.is_ready(), responsive: cluster.responsive_peers() }
+        Routing {
+            epoch: view.topology.epoch(),
+            is_ready: cluster.is_ready(),
+            responsive: cluster.responsive_peers(),
+            unfit: cluster.unfit_nodes(),
+        }
     }
 
     /// Renews `interests` with their leaders, and wakes the clients for which one of a majority has something.
@@ -171,7 +177,7 @@ impl Wakeups<'_> {
                 tokio::task::yield_now().await;
                 Some(answer)
             } else {
-                self.cluster.ask(&[node], WAKEUP_TOPIC, &request.encode()).next().await.map(|(_, answer)| answer)
+                self.cluster.ask(&[node], topic::WAKEUP, &request.encode()).next().await.map(|(_, answer)| answer)
             };
             let Some(answer) = answer else { return };
             for ((interest, _), is_ready) in request.items.iter().zip(answer) {
@@ -191,7 +197,7 @@ impl Wakeups<'_> {
             let candidates = self.clients.next_candidates().await;
             let interests: Vec<_> =
                 candidates.iter().map(|next| (&next.interest, next.demand.after, next.trying)).collect();
-            let are_ready = self.coordinator.are_ready(self.cluster, &interests).await;
+            let are_ready = self.are_ready(&interests).await;
             let (mut by_node, now) = (BTreeMap::<NodeNumber, Vec<Item>>::new(), Instant::now());
             for (Candidate { node, interest, .. }, _) in candidates.into_iter().zip(are_ready).filter(|pair| pair.1) {
                 if node == self.cluster.me() || self.cluster.is_responsive(node) {
@@ -215,7 +221,7 @@ impl Wakeups<'_> {
         while let Some(request) = WakeupRequest::fill(purpose, &mut items) {
             match node == self.cluster.me() {
                 true => self.apply(node, &request),
-                false => drop(self.cluster.ask(&[node], WAKEUP_TOPIC, &request.encode())),
+                false => drop(self.cluster.ask(&[node], topic::WAKEUP, &request.encode())),
             }
         }
     }
@@ -226,7 +232,7 @@ impl Wakeups<'_> {
             return Vec::new();
         }
         let interests = request.items.iter().map(|(interest, demand)| (interest, demand.unwrap_or_default().after, 0));
-        let are_ready = self.coordinator.are_ready(self.cluster, &interests.collect::<Vec<_>>()).await;
+        let are_ready = self.are_ready(&interests.collect::<Vec<_>>()).await;
         are_ready.into_iter().map(u8::from).collect()
     }
 

@@ -52,8 +52,14 @@ fn too_large() -> Failure {
 impl Overlay {
     /// The record of a key after the finished transactions.
     pub(crate) fn finished_record(&self, cell: &[u8]) -> Option<&[u8]> {
-        let record = self.batch.cells.get(cell).or_else(|| self.keys.get(cell).map(|key| &key.record));
-        record.map(Vec::as_slice).filter(|record| !record.is_empty())
+        self.finished_cell(cell).filter(|record| !record.is_empty())
+    }
+
+    fn finished_cell(&self, cell: &[u8]) -> Option<&[u8]> {
+        if is_chunk_key(cell) {
+            return self.batch.cells.get(cell).map(Vec::as_slice);
+        }
+        self.changed.get(cell).map(Vec::as_slice).or_else(|| self.keys.get(cell).map(|key| &*key.record))
     }
 
     /// The contents of `cell` as the attempt sees them, or `None` if the overlay does not have it.
@@ -65,7 +71,7 @@ impl Overlay {
             self.attempt.is_speculative = true;
             return Some(guessed);
         }
-        self.batch.cells.get(cell).or_else(|| self.keys.get(cell).map(|key| &key.record)).map(Vec::as_slice)
+        self.finished_cell(cell)
     }
 
     /// Like [`Overlay::lookup`] for a record, without the versions that the batch has flushed.
@@ -100,7 +106,7 @@ impl Overlay {
             }
         }
         let request = |(cell, chunks): (Vec<u8>, _)| {
-            let key = self.keys.get(&cell)?;
+            let key = self.keys.get(&cell[..])?;
             let header = large_versions_hash(&RecordView::decode(&key.record).ok()?)?;
             Some((key.source, ChunkRequest { cell, header, chunks }))
         };
@@ -155,7 +161,7 @@ impl OverlayCells<'_> {
     /// A chunk as its replica stores it, or `None` if it has to be fetched.
     fn stored_chunk(&mut self, chunk: &[u8]) -> Option<Vec<u8>> {
         let (cell, chunk_set) = parse_chunk_key(chunk)?;
-        let Some(key) = self.overlay.keys.get(&cell) else { return self.replica.read_warm(chunk) };
+        let Some(key) = self.overlay.keys.get(&cell[..]) else { return self.replica.read_warm(chunk) };
         let record = RecordView::decode(&key.record).unwrap_or_default();
         let mut sets = record.versions().filter(is_large).map(|large| chunk_set_id(large.kind, large.payload));
         if !sets.any(|stored| stored.is_ok_and(|stored| stored == chunk_set)) {

@@ -21,11 +21,12 @@ mod listing;
 pub(crate) use cells::{ChunkRequest, large_versions_hash};
 pub(crate) use listing::{KeyListing, MissingListing};
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use annulus_base::types::{Database, NodeNumber};
 use annulus_model::causality::{Ballot, RecordView, Time};
+use foldhash::fast::RandomState;
 use smallvec::SmallVec;
 
 use crate::planted::Bug;
@@ -59,7 +60,7 @@ pub(crate) struct LockedKey {
     /// The error for writes that need space, if the replicas have none.
     pub disk_full: Option<Arc<str>>,
     /// The merged record, as the source stores it. Empty if there is none.
-    pub record: Vec<u8>,
+    pub record: Arc<[u8]>,
 }
 
 #[derive(Default)]
@@ -89,6 +90,7 @@ pub(crate) struct Attempt {
     pub cells: BTreeSet<Vec<u8>>,
     /// The databases that it has used as a whole.
     pub databases: DatabaseSet,
+    has_flushed: bool,
     /// Whether it has flushed a database after reading from it.
     pub flushes_after_read: bool,
     /// Whether it has used a guess.
@@ -117,6 +119,11 @@ impl Attempt {
                 || self.cells.iter().any(|cell| key_head(cell).is_some_and(|head| head.1 == database)))
     }
 
+    /// Whether it has changed a key or flushed a database.
+    pub(crate) fn has_written(&self) -> bool {
+        self.has_flushed || !self.written.is_empty()
+    }
+
     /// The engine keys of the keys that it has written.
     pub(crate) fn written(&self) -> impl Iterator<Item = &[u8]> {
         self.written.keys().map(Vec::as_slice)
@@ -143,16 +150,21 @@ pub(crate) struct Overlay {
     pub(crate) coverage: ReadCoverage,
     /// The time up to which the replicas' fences may reject records.
     closed_until: Time,
-    keys: BTreeMap<Vec<u8>, LockedKey>,
+    keys: HashMap<Arc<[u8]>, LockedKey, RandomState>,
+    /// The same keys, as of the last listing.
+    sorted_keys: BTreeSet<Vec<u8>>,
     databases: DatabaseSet,
+    /// Its cells are chunks only, and its size includes `keys` and `changed`.
     batch: Layer,
+    /// The records that the finished transactions have left. Unlike chunks, they are never needed in order.
+    changed: HashMap<Vec<u8>, Vec<u8>, RandomState>,
     speculative: Layer,
     pub(crate) attempt: Attempt,
     /// Bytes read of each large collection.
     chunk_reads: BTreeMap<Vec<u8>, usize>,
     listings: Vec<KeyListing>,
     counts: BTreeMap<Database, u64>,
-    /// The keys that finished transactions have used.
+    /// The keys that finished transactions have only read.
     used: BTreeSet<Vec<u8>>,
     /// The records of the finished transactions, in the replication encoding.
     records: TxnRecords,
@@ -178,8 +190,10 @@ impl Overlay {
             coverage: ReadCoverage::Majority,
             closed_until: Time::ZERO,
             keys,
+            sorted_keys: BTreeSet::new(),
             databases,
             batch,
+            changed: HashMap::default(),
             speculative,
             attempt,
             chunk_reads,
@@ -192,10 +206,27 @@ impl Overlay {
         }
     }
 
-    /// Adds a key that is now locked.
-    pub(crate) fn add_key(&mut self, cell: Vec<u8>, key: LockedKey) {
-        self.batch.bytes += key.record.len();
-        self.keys.insert(cell, key);
+    /// Adds keys that are now locked.
+    pub(crate) fn add_keys(&mut self, keys: impl ExactSizeIterator<Item = (Arc<[u8]>, LockedKey)>) {
+        self.keys.reserve(keys.len());
+        self.changed.reserve(keys.len());
+        for (cell, key) in keys {
+            self.batch.bytes += key.record.len();
+            self.keys.insert(cell, key);
+        }
+    }
+
+    /// Makes the writes of a finished attempt part of the batch.
+    fn add_writes(&mut self, layer: Layer) {
+        for (cell, value) in layer.cells {
+            if is_chunk_key(&cell) {
+                self.batch.put(cell, value);
+            } else {
+                self.batch.bytes += value.len();
+                self.batch.bytes -= self.changed.insert(cell, value).map_or(0, |old| old.len());
+            }
+        }
+        self.batch.flushes.extend(layer.flushes);
     }
 
     /// Adds databases that are now locked.
@@ -299,12 +330,10 @@ impl Replica {
     /// Records that the attempt uses `cell`, and returns the authority to compute from it.
     fn use_key(&self, overlay: &mut Overlay, cell: &[u8]) -> LeaderContext<'static> {
         let flushed = overlay.flush_time(key_head(cell).unwrap_or_default().1);
-        let (ballot, floor) =
-            overlay.keys.get(cell).map_or((overlay.ballot, Time::ZERO), |key| (key.ballot, key.floor));
-        if !overlay.attempt.cells.contains(cell) {
-            overlay.attempt.cells.insert(cell.to_vec());
-        }
-        if !overlay.keys.contains_key(cell) {
+        let locked = overlay.keys.get(cell).map(|key| (key.ballot, key.floor));
+        let (ballot, floor) = locked.unwrap_or((overlay.ballot, Time::ZERO));
+        overlay.attempt.cells.insert(cell.to_vec());
+        if locked.is_none() {
             overlay.attempt.is_speculative |= !Bug::UndeclaredKeyNotLocked.is_planted();
             if !overlay.attempt.layer.cells.contains_key(cell) && !overlay.speculative.cells.contains_key(cell) {
                 overlay.attempt.layer.put(cell.to_vec(), self.read_warm(cell).unwrap_or_default());
@@ -334,6 +363,7 @@ impl Replica {
         overlay.use_databases(DatabaseSet::of(databases.iter().copied()));
         let time = self.clock.hlc_now().max(self.clock.hlc().last()).successor().max(at_least);
         self.clock.hlc().raise_floor(time);
+        overlay.attempt.has_flushed = true;
         overlay.attempt.layer.flushes.extend(databases.iter().map(|database| (*database, time)));
     }
 
@@ -343,7 +373,8 @@ impl Replica {
     /// # Errors
     /// Fails if a record cannot be encoded, or is too large for the replicas to apply.
     pub(crate) fn finish_attempt(&self, overlay: &mut Overlay) -> Result<Option<Attempt>, Failure> {
-        let (written, mut records) = (std::mem::take(&mut overlay.attempt.written), Vec::new());
+        let written = std::mem::take(&mut overlay.attempt.written);
+        let mut records = Vec::with_capacity(written.len());
         for (cell, chain) in &written {
             overlay.check_changeable(cell)?;
             let Some(record) = self.encode_result(overlay, cell, chain)? else { return Ok(None) };
@@ -355,11 +386,9 @@ impl Replica {
         }
         records.into_iter().for_each(|(cell, record)| overlay.records.push(cell, record));
         let mut attempt = Attempt { written, ..std::mem::take(&mut overlay.attempt) };
-        overlay.batch.absorb(std::mem::take(&mut attempt.layer));
-        for cell in &attempt.cells {
-            if !overlay.used.contains(cell) {
-                overlay.used.insert(cell.clone());
-            }
+        overlay.add_writes(std::mem::take(&mut attempt.layer));
+        if attempt.cells.len() > attempt.written.len() {
+            overlay.used.extend(attempt.cells.iter().filter(|cell| !attempt.written.contains_key(*cell)).cloned());
         }
         debug_assert!(
             !attempt.flushes_after_read || overlay.coverage != ReadCoverage::Majority,
@@ -377,8 +406,14 @@ impl Replica {
         cell: &[u8],
         chain: &DeltaChain,
     ) -> Result<Option<Vec<u8>>, Failure> {
+        let staged = overlay.attempt.layer.cells.get(cell).map(Vec::as_slice);
+        let view = raw_view(staged)?;
+        if let Some(staged) = staged.filter(|_| large_versions_hash(&view).is_none()) {
+            // Only large collections are replicated in another encoding than they are stored in.
+            return Ok(Some(staged.to_vec()));
+        }
         let (mut record, mut missing) = (Vec::new(), Vec::new());
-        put_replicated(&raw_view(overlay.attempt.layer.cells.get(cell).map(Vec::as_slice))?, Some(chain), &mut record);
+        put_replicated(&view, Some(chain), &mut record);
         let before = raw_view(overlay.finished_record(cell))?;
         let is_known = |base| before.versions().any(|version| version.dot == base);
         if delta_bases(&raw_view(Some(&record))?).into_iter().all(is_known) {
@@ -412,7 +447,7 @@ impl Replica {
             key.is_in_sync && !greatest.is_some_and(|version| has_unconfirmed_expiry(&version, now.own_ms(), GRACE_MS))
         };
         for cell in std::mem::take(&mut overlay.used) {
-            if !overlay.records.get(&cell).is_empty() || overlay.keys.get(&cell).is_none_or(is_settled) {
+            if !overlay.records.get(&cell).is_empty() || overlay.keys.get(&cell[..]).is_none_or(is_settled) {
                 continue;
             }
             let leader = LeaderContext { repropose: Repropose::ForTxnLog, ..self.use_key(overlay, &cell) };
