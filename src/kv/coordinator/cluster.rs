@@ -601,6 +601,10 @@ pub(super) struct ReachabilityCache<'a> {
 /// Members in order of preference.
 pub(super) type NodeOrder = SmallVec<[NodeNumber; 4]>;
 
+/// How much a member's slowest responses add to its expected latency. They may have waited for a lock or for another
+/// node, which is no reason to read from a distant replica instead.
+const MAX_TAIL: Duration = Duration::from_millis(100);
+
 /// The expected latency of a member, ordered from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Latency {
@@ -664,7 +668,7 @@ impl<'a> ReachabilityCache<'a> {
         }
         let latency_of = |pace: Responsiveness| match pace.is_stalled() {
             true => Latency::Hanging,
-            false => Latency::Usual(pace.p99.unwrap_or_default()),
+            false => Latency::Usual(pace.p99.unwrap_or_default().min(pace.median.unwrap_or_default() + MAX_TAIL)),
         };
         let speed = match node == self.cluster.me {
             true => Some(Latency::Local),
