@@ -99,6 +99,7 @@ impl SegmentRun<'_> {
             polls_left: POLLS_PER_KEY,
             recorder,
         };
+        let flushed = round.last_flush();
         for job in 0..round.reads.len() {
             if round.read_bytes >= READ_BYTES {
                 round.defer_from(job);
@@ -111,6 +112,8 @@ impl SegmentRun<'_> {
             round.perform(job, action).await;
         }
         let end = round.run().await;
+        // After a flush, the local replica no longer shows what supersedes the value of a stale one that has not flushed yet.
+        let end = if round.last_flush() == flushed { end } else { RoundEnd::Outdated };
         let wanted = round.active;
         // A round under an outdated topology has no result and is repeated.
         if let Some(recorder) = round.recorder.as_ref().filter(|_| end == RoundEnd::Answered) {
@@ -122,6 +125,11 @@ impl SegmentRun<'_> {
 }
 
 impl ReadRound<'_, '_> {
+    /// The time of the local replica's last flush of any database that is read.
+    fn last_flush(&self) -> Option<Time> {
+        self.reads.iter().map(|read| self.coordinator.replica.flush_time(read.database)).max()
+    }
+
     async fn run(&mut self) -> RoundEnd {
         let mut flight = InFlight::new(self.cluster, self.terms);
         loop {
