@@ -317,9 +317,7 @@ impl MemberService {
             match taken {
                 Ok(MergeResult::Stored(position)) => {
                     written = written.max(position);
-                    if item.database == Database::TXN_LOGS {
-                        self.coordinator.replica().engine().expedite(position);
-                    }
+                    self.expedite_if_log(item.database, position);
                     // A quarantined replica may have forgotten a lock that would hold back its acknowledgement.
                     let counts = !counts_for_quorum || self.counts_for(&cell);
                     batch.push(&if counts { WriteAnswer::Merged } else { refused(RefusalReason::NotMember) });
@@ -347,6 +345,13 @@ impl MemberService {
             self.commit.throttle().await;
         }
         self.finish_when_released((written, blockers), batch, frame).await
+    }
+
+    /// An executor has gathered its batch already, so the write of its log waits for no further writers.
+    fn expedite_if_log(&self, database: Database, position: Lsn) {
+        if database == Database::TXN_LOGS {
+            self.coordinator.replica().engine().expedite(position);
+        }
     }
 
     /// Requests a reproposal of those `items` that were computed under a superseded ballot or refer to large
