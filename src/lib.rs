@@ -83,6 +83,7 @@
 //!    ballots. An outbox is taken under the pub/sub or monitor list, and a peer's round-trip times under its
 //!    queue. The list of files to remove may be taken under any lock.
 //!
+//! The gossip state is taken before a peer's queue.
 //! The table of users is taken before the list of connections and the pub/sub maps, and those before a connection's user.
 //! The feed inbox is taken before the tracking table and the pub/sub maps, and those before outboxes.
 //! The publisher of pending messages is locked before the pub/sub maps and before their queue, which may be taken under a shard.

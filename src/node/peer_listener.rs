@@ -1,8 +1,7 @@
 //! A listener that passes peer connections from the runtime that accepts them to the runtime that serves them.
 //!
-//! All peer traffic is served on the first reactor. On a machine with few cores that reactor also executes most
-//! batches, so coordination needs no other thread to wake up. The port is bound before any reactor exists, because a
-//! node also listens while it founds a cluster. Accepting therefore stays on the original runtime, as it does for
+//! The port is bound before any reactor exists, because a node also listens while it founds a cluster.
+//! Accepting therefore stays on the original runtime, as it does for
 //! clients. Accepted connections wait in a short queue for the current server: first the founding handshake, then the
 //! member.
 

@@ -146,9 +146,9 @@ impl Node {
         let admin = NodeAdmin::new(parts, settings, users);
         let services = services(&admin, settings, (tokens, wiring.cluster(&admin, settings)?));
         let peers_ready = wiring.wait_for_peers(&services);
-        let resident = wiring.into_task(peers, candidate, (Arc::clone(&services), Arc::clone(&admin)));
+        let residents = wiring.into_tasks(peers, candidate, &services, &admin);
         let options = server_options(settings, &admin.buffers);
-        let server = Server::start(&env, reactors, (Arc::clone(&services), resident), &options);
+        let server = Server::start(&env, reactors, Arc::clone(&services), residents, &options);
         let listeners = loading.stop().await;
         peers_ready.await;
         // Publish the state first, because a client may query it as soon as it has been served.

@@ -2,7 +2,7 @@
 //! shutdown.
 //!
 //! Draining closes the listeners; each connection finishes its current batch, sends the replies and closes; the resident
-//! task ends; then the reactors stop. Every acknowledged write is durable, and no command is acknowledged without being
+//! tasks end; then the reactors stop. Every acknowledged write is durable, and no command is acknowledged without being
 //! executed.
 
 use std::cell::Cell;
@@ -53,7 +53,7 @@ struct Admitted {
     client: Arc<Client>,
 }
 
-/// A task that runs on the first reactor next to the client connections. Its token is cancelled after the last
+/// A task that runs on one reactor next to the client connections. Its token is cancelled after the node's last
 /// connection has ended.
 pub(crate) type ResidentTask = Box<dyn FnOnce(CancellationToken, Arc<CommitQueue>) -> LocalFuture + Send>;
 
@@ -64,30 +64,30 @@ pub(crate) struct Server {
     senders: Vec<mpsc::Sender<Admitted>>,
     stopping: CancellationToken,
     accepting: TaskTracker,
-    resident_ended: CancellationToken,
+    running: TaskTracker,
 }
 
 impl Server {
-    /// Starts the reactors; [`Server::serve`] gives them connections.
+    /// Starts the reactors, each with one of `residents`; [`Server::serve`] gives them connections.
     #[must_use]
     pub(crate) fn start(
         env: &Env,
         reactors: Arc<dyn Reactors>,
-        (services, resident): (Arc<Services>, ResidentTask),
+        services: Arc<Services>,
+        residents: Vec<ResidentTask>,
         options: &ServerOptions,
     ) -> Server {
         let busy = TaskTracker::new();
-        let mut resident = Some(resident);
-        let resident_ended = CancellationToken::new();
+        let running = TaskTracker::new();
         let signals: Vec<Arc<Notify>> = (0..reactors.count()).map(|_| Arc::default()).collect();
-        let senders = signals.iter().enumerate().map(|(index, signal)| {
+        let senders = signals.iter().zip(residents).enumerate().map(|(index, (signal, resident))| {
             let (sender, receiver) = mpsc::channel(HANDOFF_QUEUE_LEN);
             let (env, services, options) = (env.clone(), Arc::clone(&services), options.clone());
             let signal = Arc::clone(signal);
             let shared = ShutdownSync {
                 busy: (busy.token(), busy.clone()),
-                resident: resident.take(),
-                resident_ended: resident_ended.clone(),
+                resident,
+                running: (running.token(), running.clone()),
             };
             let make = move || -> LocalFuture {
                 let engine = Arc::clone(services.coordinator.replica().engine());
@@ -113,6 +113,8 @@ impl Server {
             sender
         });
         let senders = senders.collect();
+        busy.close();
+        running.close();
         let hook = move |_| signals.iter().for_each(|signal| signal.notify_one());
         services.coordinator.replica().engine().on_durable(Arc::new(hook));
         Server {
@@ -121,7 +123,7 @@ impl Server {
             senders,
             stopping: CancellationToken::new(),
             accepting: TaskTracker::new(),
-            resident_ended,
+            running,
         }
     }
 
@@ -172,9 +174,9 @@ impl Server {
         }
     }
 
-    /// Waits until the connections and the resident task have ended after [`Server::drain`].
+    /// Waits until the connections and the resident tasks have ended after [`Server::drain`].
     pub(crate) async fn drained(&self) {
-        self.resident_ended.cancelled().await;
+        self.running.wait().await;
     }
 
     /// Closes all remaining connections, even if they have unsent replies.
@@ -211,17 +213,15 @@ async fn dispatch(sender: &mpsc::Sender<Admitted>, admitted: Admitted, services:
 struct ShutdownSync {
     /// This reactor's token, kept while it serves connections, and the tracker of all tokens.
     busy: (TaskTrackerToken, TaskTracker),
-    resident: Option<ResidentTask>,
-    resident_ended: CancellationToken,
+    resident: ResidentTask,
+    /// The same for the resident tasks.
+    running: (TaskTrackerToken, TaskTracker),
 }
 
 /// The main task of a reactor: serves the connections it receives until the server drains.
 async fn run_reactor(reactor: Rc<Reactor>, mut connections: mpsc::Receiver<Admitted>, shared: ShutdownSync) {
     let stop = CancellationToken::new();
-    let resident = shared.resident.map(|resident| {
-        let commit = Arc::clone(&reactor.commit);
-        tokio::task::spawn_local(resident(stop.clone(), commit))
-    });
+    let resident = tokio::task::spawn_local((shared.resident)(stop.clone(), Arc::clone(&reactor.commit)));
     let commit = tokio::task::spawn_local(Arc::clone(&reactor.commit).serve());
     let ticking = Rc::clone(&reactor);
     let ticker = tokio::task::spawn_local(async move { ticking.pause_detector.run(&*ticking.clock).await });
@@ -242,16 +242,14 @@ async fn run_reactor(reactor: Rc<Reactor>, mut connections: mpsc::Receiver<Admit
     serving.wait().await;
     let (own, all) = shared.busy;
     drop(own);
-    if let Some(resident) = resident {
-        // The last batches of other reactors may still need the resident task.
-        all.close();
-        all.wait().await;
-        stop.cancel();
-        drop(resident.await);
-        shared.resident_ended.cancel();
-    }
-    // The resident task waits for the cluster's background work, which runs on all reactors.
-    shared.resident_ended.cancelled().await;
+    // The last batches of other reactors may still need the resident task.
+    all.wait().await;
+    stop.cancel();
+    drop(resident.await);
+    let (own, all) = shared.running;
+    drop(own);
+    // The other resident tasks may wait for background work and peer connections on this reactor.
+    all.wait().await;
     commit.abort();
     ticker.abort();
 }

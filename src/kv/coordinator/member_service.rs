@@ -39,6 +39,9 @@ const PREFETCH_RECORDS: usize = 128;
 /// A request with this many items is prefetched on its own, when it is served.
 const MANY_ITEMS: usize = 8;
 
+/// A forwarded command costs about as much as this many records.
+const COMMAND_WORK: usize = 4;
+
 /// How often to poll for an earlier write of the same key.
 pub(super) const POLLS_PER_KEY: usize = 20;
 /// Limit on such polls for all items of one message.
@@ -120,6 +123,23 @@ impl MemberService {
             Ok(PeerRequest::Read(mut items)) => items.next().is_some_and(|item| item.database == Database::TXN_LOGS),
             Ok(PeerRequest::Write(mut items)) => items.next().is_some_and(|item| item.database == Database::TXN_LOGS),
             _ => false,
+        }
+    }
+
+    /// The cost of `request` in records, or zero if it has to start in the order of its connection. A delta that has
+    /// overtaken another would have to poll for it.
+    #[must_use]
+    pub fn movable_work(request: &Frame) -> usize {
+        let is_movable = |item: WriteItem<'_>| {
+            item.database != Database::TXN_LOGS && RecordView::decode(item.record).is_ok_and(|it| !has_delta(&it))
+        };
+        match PeerRequest::decode(request) {
+            Ok(PeerRequest::Forward(commands)) => COMMAND_WORK * commands.len(),
+            Ok(PeerRequest::Read(items)) if items.clone().all(|item| item.database != Database::TXN_LOGS) => {
+                items.len()
+            }
+            Ok(PeerRequest::Write(items)) if items.clone().all(is_movable) => items.len(),
+            _ => 0,
         }
     }
 

@@ -100,7 +100,7 @@ impl Gossip {
         }
     }
 
-    /// Gossips until `stopping`. Must run exactly once, on the runtime that serves the peer connections.
+    /// Gossips until `stopping`. Must run exactly once.
     pub async fn run(&self, context: GossipContext<'_>, stopping: CancellationToken) {
         let GossipContext { owner, peers, mut topologies } = context;
         self.set_topology(&topologies.borrow_and_update().clone());
@@ -251,13 +251,13 @@ impl Gossip {
         if round.is_multiple_of(self.report_rounds().into()) {
             self.set_measurements(owner.measure());
         }
-        // Connection events may have raced, so read the actual state.
+        // Connection events may have raced, so read the actual state. The lock keeps it from replacing a later event.
+        let mut state = self.state.lock();
         let is_connected = |node: &NodeId| peers.get(node).is_some_and(|peer| peer.is_connected());
         let connected: Vec<(NodeId, bool)> =
             self.view.load().nodes().map(|(node, _)| (node, is_connected(&node))).collect();
         let numbers: RoundRandomness = [(); FAN_OUT + 2].map(|()| self.env.random.next_u64());
         let now = self.now();
-        let mut state = self.state.lock();
         state.set_connections(&connected);
         state.membership.tick(now);
         let requests = state.membership.requests(&numbers, now);

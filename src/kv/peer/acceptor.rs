@@ -1,10 +1,10 @@
 //! The listener for peer connections: accepts, authenticates and serves them.
 
-use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::NodeId;
@@ -34,6 +34,11 @@ const MAX_LOGGED_REFUSALS: usize = 256;
 /// Serves peer connections on one runtime.
 pub struct PeerAcceptor {
     service: Rc<dyn PeerService>,
+    state: Arc<AcceptorState>,
+}
+
+/// The identity, limits and counters that the acceptors of one port share.
+pub struct AcceptorState {
     local: Arc<LocalIdentity>,
     random: Arc<dyn Random>,
     options: Options,
@@ -41,14 +46,44 @@ pub struct PeerAcceptor {
     peers: Option<Arc<Peers>>,
     stats: Arc<Stats>,
     /// Connections that have not completed the handshake.
-    unauthenticated: Rc<HandshakeSlots>,
+    unauthenticated: Arc<HandshakeSlots>,
     /// The numbers of connections served, from members and from nodes without a cluster.
-    served: [Cell<usize>; 2],
+    served: [AtomicUsize; 2],
     /// For each node, the token that its next connection cancels.
-    latest: RefCell<BTreeMap<NodeId, CancellationToken>>,
+    latest: Mutex<BTreeMap<NodeId, CancellationToken>>,
     /// When each refusal was last logged, by address and fault.
     logged: Mutex<BTreeMap<(IpAddr, HandshakeFault), Instant>>,
-    lowest_level: Cell<ProtocolLevel>,
+    lowest_level: Mutex<ProtocolLevel>,
+}
+
+impl AcceptorState {
+    /// Creates the state of a port without connections.
+    #[must_use]
+    pub fn new(local: Arc<LocalIdentity>, random: Arc<dyn Random>, options: Options) -> Self {
+        AcceptorState {
+            unauthenticated: HandshakeSlots::new(options.unauthenticated_connections),
+            local,
+            random,
+            options,
+            peers: None,
+            stats: Arc::default(),
+            served: Default::default(),
+            latest: Mutex::default(),
+            logged: Mutex::default(),
+            lowest_level: Mutex::new(ProtocolLevel::LATEST),
+        }
+    }
+
+    /// Rejects a process that connects with the ID of one of `peers` while that peer is up.
+    #[must_use]
+    pub fn refusing_duplicates_of(self, peers: Arc<Peers>) -> Self {
+        AcceptorState { peers: Some(peers), ..self }
+    }
+
+    fn record_level(&self, level: ProtocolLevel) {
+        let mut lowest = self.lowest_level.lock();
+        *lowest = level.min(*lowest);
+    }
 }
 
 impl PeerAcceptor {
@@ -60,41 +95,26 @@ impl PeerAcceptor {
         random: Arc<dyn Random>,
         options: Options,
     ) -> Self {
-        let (unauthenticated, served) =
-            (HandshakeSlots::new(options.unauthenticated_connections), <[Cell<usize>; 2]>::default());
-        let (stats, latest, logged) = (Arc::default(), RefCell::default(), Mutex::default());
-        PeerAcceptor {
-            service,
-            local,
-            random,
-            options,
-            peers: None,
-            stats,
-            unauthenticated,
-            served,
-            latest,
-            logged,
-            lowest_level: Cell::new(ProtocolLevel::LATEST),
-        }
+        PeerAcceptor::with_state(service, Arc::new(AcceptorState::new(local, random, options)))
     }
 
-    /// Rejects a process that connects with the ID of one of `peers` while that peer is up.
+    /// Creates one of several acceptors, each for its own runtime.
     #[must_use]
-    pub fn refusing_duplicates_of(self, peers: Arc<Peers>) -> Self {
-        PeerAcceptor { peers: Some(peers), ..self }
+    pub fn with_state(service: Rc<dyn PeerService>, state: Arc<AcceptorState>) -> Self {
+        PeerAcceptor { service, state }
     }
 
     /// The level of the oldest release among this node and all that it has admitted.
     #[must_use]
     pub fn lowest_level(&self) -> ProtocolLevel {
-        self.lowest_level.get()
+        *self.state.lowest_level.lock()
     }
 
     /// Returns a snapshot of its connections' counters.
     #[must_use]
     #[cfg(test)]
     pub(crate) fn counters(&self) -> PeerCounters {
-        self.stats.counters()
+        self.state.stats.counters()
     }
 
     /// Accepts connections until `stopping` is cancelled, then closes them all. Must run on a reactor.
@@ -120,7 +140,8 @@ impl PeerAcceptor {
         serving.wait().await;
     }
 
-    async fn serve_until(self: Rc<Self>, connection: Box<dyn Unattached>, stopping: CancellationToken) {
+    /// Authenticates and serves one connection on the calling runtime, until it ends or `stopping` is cancelled.
+    pub async fn serve_until(self: Rc<Self>, connection: Box<dyn Unattached>, stopping: CancellationToken) {
         tokio::select! {
             biased;
             () = stopping.cancelled() => (),
@@ -132,27 +153,30 @@ impl PeerAcceptor {
         let address = connection.peer_address();
         match self.authenticate(connection).await {
             Ok((stream, from)) => {
-                Stats::add(&self.stats.connected, 1);
-                self.lowest_level.set(self.lowest_level().min(from.level));
+                Stats::add(&self.state.stats.connected, 1);
+                self.state.record_level(from.level);
                 let served = self.served(&from);
-                served.set(served.get() + 1);
+                served.fetch_add(1, Ordering::Relaxed);
                 let _leaving = ServedGuard(served);
-                let inbound =
-                    InboundLink::new(&*self.service, &self.stats, (stream, from), (&self.options, &self.local));
+                let inbound = InboundLink::new(
+                    &*self.service,
+                    &self.state.stats,
+                    (stream, from),
+                    (&self.state.options, &self.state.local),
+                );
                 let superseded = CancellationToken::new();
-                self.latest.borrow_mut().insert(from.node, superseded.clone()).inspect(CancellationToken::cancel);
+                self.state.latest.lock().insert(from.node, superseded.clone()).inspect(CancellationToken::cancel);
                 let broken = tokio::select! {
                     biased;
-                    outdated = self.local.outdated(from) => outdated,
+                    outdated = self.state.local.outdated(from) => outdated,
                     broken = inbound.run(&superseded) => broken,
                 };
-                if !superseded.is_cancelled() {
-                    self.latest.borrow_mut().remove(&from.node);
-                }
+                // A successor cancels the token under this lock.
+                self.state.latest.lock().retain(|node, _| *node != from.node || superseded.is_cancelled());
                 tracing::info!(peer = %from.node, %address, reason = %broken, "inbound peer connection closed");
             }
             Err(error) => {
-                self.stats.count_fault(error.fault);
+                self.state.stats.count_fault(error.fault);
                 // A connection that closes without a handshake is only a port probe.
                 if error.fault != HandshakeFault::Unreachable && self.should_log(address.ip(), error.fault) {
                     tracing::warn!(%address, reason = %error, "refused a peer connection");
@@ -163,7 +187,7 @@ impl PeerAcceptor {
 
     /// Whether to log a refusal, which is so unless the same one was logged recently.
     pub(super) fn should_log(&self, ip: IpAddr, fault: HandshakeFault) -> bool {
-        let (mut logged, now) = (self.logged.lock(), Instant::now());
+        let (mut logged, now) = (self.state.logged.lock(), Instant::now());
         logged.retain(|_, at| now.duration_since(*at) < LOG_SUPPRESSION);
         let is_new = !logged.contains_key(&(ip, fault)) && logged.len() < MAX_LOGGED_REFUSALS;
         if is_new {
@@ -173,21 +197,21 @@ impl PeerAcceptor {
     }
 
     /// Returns the connection count that applies to `from`.
-    fn served(&self, from: &RemoteNode) -> &Cell<usize> {
-        let [members, others] = &self.served;
+    fn served(&self, from: &RemoteNode) -> &AtomicUsize {
+        let [members, others] = &self.state.served;
         if from.cluster.is_some() { members } else { others }
     }
 
     /// Admits an authenticated node if it is no duplicate, the limit allows it and the service agrees.
     async fn admit(&self, from: RemoteNode) -> Result<(), HandshakeError> {
-        let peers = self.peers.as_ref().filter(|_| from.cluster.is_some());
+        let peers = self.state.peers.as_ref().filter(|_| from.cluster.is_some());
         if let Some(peer) = peers.and_then(|peers| peers.get(&from.node)) {
             peer.refuse_duplicate(&from).await?;
         }
         let refused = |text| HandshakeError::new(HandshakeFault::NotAdmitted, text);
         // After a network failure, each member may have a dead connection beside its new one.
-        let limit = self.options.connections.max(peers.map_or(0, |peers| 2 * peers.len()));
-        if self.served(&from).get() >= limit {
+        let limit = self.state.options.connections.max(peers.map_or(0, |peers| 2 * peers.len()));
+        if self.served(&from).load(Ordering::Relaxed) >= limit {
             return Err(refused(format!("the limit of {limit} peer connections is reached")));
         }
         self.service.admit(&from).map_err(refused)
@@ -198,18 +222,18 @@ impl PeerAcceptor {
         connection: Box<dyn Unattached>,
     ) -> Result<(Box<dyn Stream>, RemoteNode), HandshakeError> {
         // All members connect at once to a node that has just started.
-        self.unauthenticated.reserve(self.peers.as_ref().map_or(0, |peers| peers.len()));
-        let slot = self.unauthenticated.acquire(connection.peer_address().ip());
+        self.state.unauthenticated.reserve(self.state.peers.as_ref().map_or(0, |peers| peers.len()));
+        let slot = self.state.unauthenticated.acquire(connection.peer_address().ip());
         let handshaking = async {
-            let Transport { mut stream, binding } = self.local.security.accept(connection.attach()?).await?;
-            let (identity, previous_secret) = self.local.with_previous_secret();
-            let side = HandshakeSide::new(identity, self.local.incarnation, &*self.random);
+            let Transport { mut stream, binding } = self.state.local.security.accept(connection.attach()?).await?;
+            let (identity, previous_secret) = self.state.local.with_previous_secret();
+            let side = HandshakeSide::new(identity, self.state.local.incarnation, &*self.state.random);
             let side = HandshakeSide { previous_secret, binding, ..side };
-            let level = self.local.required_level();
+            let level = self.state.local.required_level();
             let from = handshake::respond(&mut *stream, &side, level, async |from| self.admit(from).await).await?;
             Ok((stream, from))
         };
-        let limit = self.options.connect_timeout;
+        let limit = self.state.options.connect_timeout;
         let slow = |_| HandshakeError::new(HandshakeFault::Slow, format!("no handshake within {limit:?}"));
         tokio::select! {
             biased;
@@ -220,10 +244,10 @@ impl PeerAcceptor {
 }
 
 /// Decrements the count of served connections on drop.
-struct ServedGuard<'a>(&'a Cell<usize>);
+struct ServedGuard<'a>(&'a AtomicUsize);
 
 impl Drop for ServedGuard<'_> {
     fn drop(&mut self) {
-        self.0.set(self.0.get() - 1);
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }

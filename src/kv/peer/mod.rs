@@ -53,7 +53,7 @@ mod stats;
 mod tests;
 mod unauthenticated;
 
-pub use acceptor::PeerAcceptor;
+pub use acceptor::{AcceptorState, PeerAcceptor};
 pub use error::{CallError, HandshakeError, HandshakeFault};
 pub use event::PeerEvent;
 pub(crate) use event::PeerObserver;

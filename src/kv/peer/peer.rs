@@ -152,7 +152,9 @@ impl Peer {
     /// Records that the peer has connected to this node. It is evidently up, so the backoff delay is skipped.
     pub(crate) fn on_inbound(&self) {
         self.shared.has_inbound.store(true, Ordering::Relaxed);
-        self.shared.is_connecting_back.store(!self.is_connected(), Ordering::Relaxed);
+        // Set before the check, because another thread may be completing the connection.
+        self.shared.is_connecting_back.store(true, Ordering::Relaxed);
+        self.shared.is_connecting_back.fetch_and(!self.is_connected(), Ordering::Relaxed);
         self.shared.reconnect.notify_one();
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use annulus_base::types::NodeId;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 
 use crate::peer::{Peer, PeerParts, PeerStatus, PeerTarget};
 
@@ -16,15 +17,37 @@ const PINGS_PER_INTERVAL: usize = 8;
 pub struct Peers {
     parts: PeerParts,
     known: ArcSwap<BTreeMap<NodeId, Arc<Peer>>>,
-    /// Serialises updates of the set.
-    update_lock: Mutex<()>,
+    /// Its lock also serialises updates of the set.
+    placement: Mutex<Placement>,
+}
+
+/// Which runtime serves the connection to each node.
+#[derive(Default)]
+struct Placement {
+    runtimes: Vec<Handle>,
+    /// A node keeps its runtime when its address changes, so that the events of its connections stay in order.
+    assigned: BTreeMap<NodeId, usize>,
+}
+
+impl Placement {
+    fn runtime_for(&mut self, node: NodeId) -> Option<&Handle> {
+        let connections = |index: &usize| self.assigned.values().filter(|other| *other == index).count();
+        // From the last, because inbound connections start at the first.
+        let least_used = (0..self.runtimes.len()).rev().min_by_key(connections)?;
+        self.runtimes.get(*self.assigned.entry(node).or_insert(least_used))
+    }
 }
 
 impl Peers {
     /// Creates an empty set.
     #[must_use]
     pub fn new(parts: PeerParts) -> Self {
-        Peers { parts, known: ArcSwap::default(), update_lock: Mutex::default() }
+        Peers { parts, known: ArcSwap::default(), placement: Mutex::default() }
+    }
+
+    /// Spreads the connections to future peers over `runtimes`.
+    pub fn set_runtimes(&self, runtimes: Vec<Handle>) {
+        self.placement.lock().runtimes = runtimes;
     }
 
     /// Returns the peer with the ID `node`, if any.
@@ -33,18 +56,22 @@ impl Peers {
         self.known.load().get(node).map(Arc::clone)
     }
 
-    /// Replaces the set of peers. Connections to unchanged targets are kept and the others closed. Must be called on
-    /// the runtime that will serve the connections.
+    /// Replaces the set of peers. Connections to unchanged targets are kept and the others closed. Without
+    /// [`Peers::set_runtimes`], the caller's runtime serves them.
     pub fn set_targets(&self, targets: &BTreeMap<NodeId, std::net::SocketAddr>) {
-        let _changing = self.update_lock.lock();
+        let mut placement = self.placement.lock();
+        placement.assigned.retain(|node, _| targets.contains_key(node));
         let known = self.known.load_full();
         let own = self.parts.local.identity().node;
         let others = targets.iter().filter(|(node, _)| **node != own);
         let kept = others.map(|(node, address)| {
             let target = PeerTarget { node: Some(*node), address: *address };
             let existing = known.get(node).filter(|peer| peer.target() == target);
-            let peer = existing.map_or_else(|| Arc::new(Peer::start(self.parts.clone(), target)), Arc::clone);
-            (*node, peer)
+            let start = || {
+                let _entered = placement.runtime_for(*node).map(Handle::enter);
+                Arc::new(Peer::start(self.parts.clone(), target))
+            };
+            (*node, existing.map_or_else(start, Arc::clone))
         });
         self.known.store(Arc::new(kept.collect()));
     }

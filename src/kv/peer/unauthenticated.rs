@@ -3,49 +3,49 @@
 //! Invariant: a new connection always gets a slot. When all are taken, the oldest connection of the address with the
 //! most slots is evicted, so one machine that connects and stays silent cannot lock others out.
 
-use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 /// The unauthenticated connections of one listener.
 pub(super) struct HandshakeSlots {
-    capacity: Cell<usize>,
-    next: Cell<u64>,
-    occupied: RefCell<BTreeMap<u64, (IpAddr, CancellationToken)>>,
+    capacity: AtomicUsize,
+    next: AtomicU64,
+    occupied: Mutex<BTreeMap<u64, (IpAddr, CancellationToken)>>,
 }
 
 /// The slot of one connection, dropped when it has authenticated or closed.
 pub(super) struct HandshakeSlot {
-    slots: Rc<HandshakeSlots>,
+    slots: Arc<HandshakeSlots>,
     id: u64,
     eviction: CancellationToken,
 }
 
 impl HandshakeSlots {
-    pub(super) fn new(capacity: usize) -> Rc<Self> {
-        Rc::new(HandshakeSlots { capacity: Cell::new(capacity), next: Cell::new(0), occupied: RefCell::default() })
+    pub(super) fn new(capacity: usize) -> Arc<Self> {
+        Arc::new(HandshakeSlots { capacity: capacity.into(), next: AtomicU64::new(0), occupied: Mutex::default() })
     }
 
     /// Raises the number of slots to at least `slots`.
     pub(super) fn reserve(&self, slots: usize) {
-        self.capacity.set(self.capacity.get().max(slots));
+        self.capacity.fetch_max(slots, Ordering::Relaxed);
     }
 
     /// Allocates a slot for a connection from `address`, evicting another if needed.
-    pub(super) fn acquire(self: &Rc<Self>, address: IpAddr) -> HandshakeSlot {
-        let mut occupied = self.occupied.borrow_mut();
-        if occupied.len() >= self.capacity.get()
+    pub(super) fn acquire(self: &Arc<Self>, address: IpAddr) -> HandshakeSlot {
+        let mut occupied = self.occupied.lock();
+        if occupied.len() >= self.capacity.load(Ordering::Relaxed)
             && let Some((_, eviction)) = eviction_victim(&occupied).and_then(|number| occupied.remove(&number))
         {
             eviction.cancel();
         }
-        let (number, eviction) = (self.next.get(), CancellationToken::new());
-        self.next.set(number + 1);
+        let (number, eviction) = (self.next.fetch_add(1, Ordering::Relaxed), CancellationToken::new());
         occupied.insert(number, (address, eviction.clone()));
-        HandshakeSlot { slots: Rc::clone(self), id: number, eviction }
+        HandshakeSlot { slots: Arc::clone(self), id: number, eviction }
     }
 }
 
@@ -66,7 +66,7 @@ impl HandshakeSlot {
 
 impl Drop for HandshakeSlot {
     fn drop(&mut self) {
-        self.slots.occupied.borrow_mut().remove(&self.id);
+        self.slots.occupied.lock().remove(&self.id);
     }
 }
 
@@ -85,6 +85,6 @@ mod tests {
         let evicted = flood.iter().map(|slot| slot.eviction.is_cancelled()).collect::<Vec<_>>();
         assert_eq!((evicted, first.eviction.is_cancelled()), (vec![true, true, true, false, false], false));
         drop(flood);
-        assert_eq!(slots.occupied.borrow().len(), 1);
+        assert_eq!(slots.occupied.lock().len(), 1);
     }
 }

@@ -33,7 +33,7 @@ pub(crate) struct ControllerTask {
 }
 
 impl ControllerTask {
-    /// Runs forever. Must run on the runtime that serves the peer connections.
+    /// Runs forever.
     pub(crate) async fn run(self) {
         let (mut controller, mut scale, begun) = (Controller::default(), AutoscaleTask::default(), Instant::now());
         let (mut published, mut known) = (None, Epoch(0));

@@ -1,22 +1,23 @@
 //! Builds a member's cluster-facing components (peer connections, gossip, topology consensus) and runs them on the
-//! first reactor.
+//! reactors.
 
-use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use annulus_base::types::{Incarnation, NodeId};
-use annulus_env::Env;
-use annulus_kv::coordinator::{Cluster, ClusterOptions, ClusterParts, MemberService, Members};
+use annulus_env::{Env, LocalFuture};
+use annulus_kv::coordinator::{Cluster, ClusterOptions, ClusterParts, CommitQueue, MemberService, Members};
 use annulus_kv::gossip::{self, Gossip, GossipContext, NodeAddresses};
 use annulus_kv::ledger::Ledger;
-use annulus_kv::peer::{LocalIdentity, Options, PeerAcceptor, PeerEvent, PeerParts, Peers};
+use annulus_kv::peer::{AcceptorState, LocalIdentity, Options, PeerEvent, PeerParts, Peers};
 use annulus_kv::repair::AntiEntropyService;
 use annulus_kv::replica::{OwnTime, Replica};
 use annulus_kv::topology::{Agreement, AgreementParts};
 use annulus_model::causality::Hlc;
 use annulus_model::membership::Key;
 use annulus_model::ring::Candidate;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -34,6 +35,7 @@ use crate::node::wiring::controller::ControllerTask;
 use crate::node::wiring::departure;
 use crate::node::wiring::discovery::Discovery;
 use crate::node::wiring::members::ClusterMembers;
+use crate::node::wiring::peer_reactors::PeerReactors;
 use crate::node::wiring::peer_service::NodeService;
 use crate::node::wiring::quarantine::{self, QuarantineMonitor};
 use crate::node::wiring::repair::{RepairDeps, RepairServices};
@@ -255,73 +257,143 @@ impl PeerWiring {
         }
     }
 
-    /// Returns the task that runs on the first reactor: outgoing and incoming peer connections, gossip and the
-    /// cluster's background tasks.
-    pub(crate) fn into_task(
+    /// Returns one task for each reactor. All serve peers, and the first also runs the cluster's background tasks.
+    pub(crate) fn into_tasks(
         self,
         port: PeerListener,
         candidate: Candidate,
-        parts: (Arc<Services>, Arc<NodeAdmin>),
-    ) -> ResidentTask {
-        let probe_parts = self.probe_parts();
-        let PeerWiring { agreement, gossip, peers, local, env, seeds, incarnations, options, .. } = self;
-        let (services, owner) = parts;
-        let (me, gossip_of, peers_of) = (local.identity().node, Arc::clone(&gossip), Arc::clone(&peers));
-        let (agreed, admin) = (Arc::clone(&agreement), Arc::clone(&owner));
-        let controller = ControllerTask { me, agreement: agreed, gossip: gossip_of, peers: peers_of, admin };
+        services: &Arc<Services>,
+        admin: &Arc<NodeAdmin>,
+    ) -> Vec<ResidentTask> {
         let Candidate { peer, clients, http, .. } = candidate;
-        gossip.set_addresses(&NodeAddresses { peer, clients, http });
-        let (known, followed, heard) = (Arc::clone(&peers), Arc::clone(&agreement), Arc::clone(&gossip));
-        let discovery =
-            Discovery { seeds, own: peer, parts: probe_parts, peers: known, agreement: followed, gossip: heard };
-        let stopping = CancellationToken::new();
-        Box::new(move |drained, commit| {
-            Box::pin(async move {
-                let clients = run_until_departure(Arc::clone(&services), drained, stopping.clone());
-                let (coordinator, own) = (Arc::clone(&services.coordinator), services.coordinator.cluster().cloned());
-                let records = own
-                    .clone()
-                    .map(|cluster| MemberService::new(Arc::clone(&coordinator), cluster, Arc::clone(&commit)));
-                let replica = Arc::clone(coordinator.replica());
-                let anti_entropy = AntiEntropyService::new(Arc::clone(&replica), Arc::clone(&env.pool), owner.hints())
-                    .with_move_bandwidth(owner.move_bandwidth());
-                let commands = ForwardedService::new(Arc::clone(&services), Arc::clone(&env.clock), commit);
-                let quarantine = own.map(|cluster| {
-                    let (replica, gossip, peers) = (Arc::clone(&replica), Arc::clone(&gossip), Arc::clone(&peers));
-                    let pool = Arc::clone(&env.pool);
-                    QuarantineMonitor { incarnations, replica, cluster, gossip, peers, pool }
-                });
-                let service = {
-                    let (agreement, gossip, peers) = (Arc::clone(&agreement), Arc::clone(&gossip), Arc::clone(&peers));
-                    NodeService { me, agreement, gossip, peers, replica, records, anti_entropy, commands, services }
-                };
-                let acceptor = PeerAcceptor::new(Rc::new(service), local, Arc::clone(&env.random), options);
-                let acceptor = acceptor.refusing_duplicates_of(Arc::clone(&peers));
-                let serving = tokio::task::spawn_local(Rc::new(acceptor).run(Box::new(port), stopping.clone()));
-                let topologies = agreement.current().watch();
-                let around = GossipContext { owner: &*owner, peers: &peers, topologies };
-                let gossiping = gossip.run(around, stopping.clone());
-                let background = async {
-                    tokio::select! {
-                        biased;
-                        () = stopping.cancelled() => {}
-                        () = discovery.run() => {}
-                        () = controller.run() => {}
-                        () = coordinator.run_wakeups() => {}
-                        () = coordinator.run_health_checks() => {}
+        self.gossip.set_addresses(&NodeAddresses { peer, clients, http });
+        let acceptor = AcceptorState::new(Arc::clone(&self.local), Arc::clone(&self.env.random), self.options.clone());
+        let acceptor = acceptor.refusing_duplicates_of(Arc::clone(&self.peers));
+        let (reactors, each) = PeerReactors::create(admin.reactors.count(), acceptor);
+        let (senders, started): (Vec<_>, Vec<_>) = each.iter().map(|_| oneshot::channel::<Handle>()).unzip();
+        let tasks = Arc::new(PeerTasks {
+            wiring: self,
+            services: Arc::clone(services),
+            admin: Arc::clone(admin),
+            reactors,
+            stopping: CancellationToken::new(),
+        });
+        let mut background = Some(BackgroundParts { port, candidate, started });
+        let mut residents: Vec<ResidentTask> = Vec::new();
+        for (reactor, sender) in each.into_iter().zip(senders) {
+            let tasks = Arc::clone(&tasks);
+            let background = background.take();
+            residents.push(Box::new(move |drained: CancellationToken, commit: Arc<CommitQueue>| -> LocalFuture {
+                Box::pin(async move {
+                    let serving = tokio::task::spawn_local(reactor.run(tasks.service(commit), tasks.stopping.clone()));
+                    drop(sender.send(Handle::current()));
+                    if let Some(parts) = background {
+                        Box::pin(tasks.run_background(parts, drained)).await;
                     }
-                };
-                let monitoring = async {
-                    let Some(quarantine) = quarantine else { return };
-                    stopping.run_until_cancelled(quarantine.run()).await;
-                };
-                let upgrading = stopping.run_until_cancelled(owner.upgrade.run());
-                let agreeing = agreement.run(candidate, stopping.clone());
-                tokio::join!(agreeing, gossiping, background, monitoring, upgrading, clients);
-                // The same token has cancelled it.
-                drop(serving.await);
-            })
-        })
+                    drop(serving.await);
+                })
+            }));
+        }
+        residents
+    }
+}
+
+/// What the tasks of all reactors share.
+struct PeerTasks {
+    wiring: PeerWiring,
+    services: Arc<Services>,
+    admin: Arc<NodeAdmin>,
+    reactors: Arc<PeerReactors>,
+    stopping: CancellationToken,
+}
+
+/// What only the first reactor gets.
+struct BackgroundParts {
+    port: PeerListener,
+    candidate: Candidate,
+    /// The runtime of each reactor, once it runs.
+    started: Vec<oneshot::Receiver<Handle>>,
+}
+
+impl PeerTasks {
+    /// Builds the request handler of the reactor that owns `commit`.
+    fn service(&self, commit: Arc<CommitQueue>) -> NodeService {
+        let PeerWiring { agreement, gossip, peers, local, env, .. } = &self.wiring;
+        let coordinator = &self.services.coordinator;
+        let replica = coordinator.replica();
+        let cluster = coordinator.cluster().cloned();
+        NodeService {
+            me: local.identity().node,
+            agreement: Arc::clone(agreement),
+            gossip: Arc::clone(gossip),
+            peers: Arc::clone(peers),
+            replica: Arc::clone(replica),
+            records: cluster.map(|cluster| MemberService::new(Arc::clone(coordinator), cluster, Arc::clone(&commit))),
+            anti_entropy: AntiEntropyService::new(Arc::clone(replica), Arc::clone(&env.pool), self.admin.hints())
+                .with_move_bandwidth(self.admin.move_bandwidth()),
+            commands: ForwardedService::new(Arc::clone(&self.services), Arc::clone(&env.clock), commit),
+            services: Arc::clone(&self.services),
+        }
+    }
+
+    async fn run_background(&self, parts: BackgroundParts, drained: CancellationToken) {
+        let PeerTasks { wiring, services, admin, reactors, stopping } = self;
+        let PeerWiring { agreement, gossip, peers, .. } = wiring;
+        let BackgroundParts { port, candidate, started } = parts;
+        let mut runtimes = Vec::new();
+        for runtime in started {
+            runtimes.extend(runtime.await.ok());
+        }
+        peers.set_runtimes(runtimes);
+        let controller = ControllerTask {
+            me: wiring.local.identity().node,
+            agreement: Arc::clone(agreement),
+            gossip: Arc::clone(gossip),
+            peers: Arc::clone(peers),
+            admin: Arc::clone(admin),
+        };
+        let discovery = Discovery {
+            seeds: wiring.seeds.clone(),
+            own: candidate.peer,
+            parts: wiring.probe_parts(),
+            peers: Arc::clone(peers),
+            agreement: Arc::clone(agreement),
+            gossip: Arc::clone(gossip),
+        };
+        let clients = run_until_departure(Arc::clone(services), drained, stopping.clone());
+        let around = GossipContext { owner: &**admin, peers, topologies: agreement.current().watch() };
+        let gossiping = gossip.run(around, stopping.clone());
+        let coordinator = &services.coordinator;
+        let background = async {
+            tokio::select! {
+                biased;
+                () = stopping.cancelled() => {}
+                () = discovery.run() => {}
+                () = controller.run() => {}
+                () = coordinator.run_wakeups() => {}
+                () = coordinator.run_health_checks() => {}
+            }
+        };
+        let monitoring = stopping.run_until_cancelled(self.monitor_member());
+        let accepting = stopping.run_until_cancelled(reactors.accept(port));
+        let upgrading = stopping.run_until_cancelled(admin.upgrade.run());
+        let agreeing = agreement.run(candidate, stopping.clone());
+        tokio::join!(agreeing, gossiping, background, monitoring, upgrading, clients, accepting);
+    }
+
+    /// Follows this node's quarantine and the load of its reactors, unless it is standalone.
+    async fn monitor_member(&self) {
+        let coordinator = &self.services.coordinator;
+        let Some(cluster) = coordinator.cluster() else { return };
+        let quarantine = QuarantineMonitor {
+            incarnations: self.wiring.incarnations,
+            replica: Arc::clone(coordinator.replica()),
+            cluster: Arc::clone(cluster),
+            gossip: Arc::clone(&self.wiring.gossip),
+            peers: Arc::clone(&self.wiring.peers),
+            pool: Arc::clone(&self.wiring.env.pool),
+        };
+        tokio::join!(quarantine.run(), self.reactors.balance.run(&*self.admin.reactors));
     }
 }
 

@@ -13,7 +13,7 @@ use crate::oracle::model::Tolerance;
 use crate::oracle::outage::{Outage, SECOND_FAULTS};
 use crate::oracle::report::verify;
 use crate::oracle::workload::{Workload, slow_script, writes_beside};
-use crate::sim::cluster::Cluster;
+use crate::sim::cluster::{Cluster, with_reactors};
 use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::CrashKind;
 use crate::sim::world::Host;
@@ -48,7 +48,7 @@ pub(crate) struct Run {
 impl Run {
     pub(crate) fn start(mix: Mix) -> Run {
         let mut rng = Rng(mix.seed ^ 0x0072_756e);
-        let mut cluster = Cluster::with_nodes(mix.nodes, mix.seed, mix.settings(&mut rng));
+        let mut cluster = Cluster::with_nodes(mix.nodes, mix.seed, with_reactors(mix.seed, mix.settings(&mut rng)));
         let slot = Rc::new(RefCell::new(None));
         let shared = Rc::clone(&slot);
         cluster.world.add_host(CLIENTS, move |host| {

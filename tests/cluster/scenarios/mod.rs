@@ -59,6 +59,7 @@ pub(crate) mod random_registers;
 pub(crate) mod random_siblings;
 pub(crate) mod random_transactions;
 pub(crate) mod random_updates;
+mod reactors;
 pub(crate) mod read_only;
 pub(crate) mod rebalance;
 pub(crate) mod receipts;

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use crate::scenarios::multi_step_commands::PAYLOAD;
 use crate::scenarios::random_registers::env_number;
+use crate::sim::cluster::with_reactors;
 use crate::sim::faults::{FaultKind, FaultScript, NAMES, Rng, random_script_of, selected_kinds, shrink};
 use crate::sim::resp_value::{RespValue, ask_once};
 use crate::sim::trio::Trio;
@@ -171,7 +172,7 @@ async fn auditor(host: Host, observed: Rc<Observations>) {
 
 /// Runs the clients under `script`. Returns their observations and the event log.
 fn run(seed: u64, script: &FaultScript) -> (Rc<Observations>, String) {
-    let (mut trio, observed) = (Trio::found(seed), Rc::<Observations>::default());
+    let (mut trio, observed) = (Trio::found_with(seed, with_reactors(seed, &[])), Rc::<Observations>::default());
     for number in 0..CLIENTS {
         let rng = seed.wrapping_mul(41).wrapping_add(number);
         let (shared, also) = (Rc::clone(&observed), Rc::clone(&observed));
@@ -304,7 +305,7 @@ async fn inspector(host: Host, observed: Rc<FlushObservations>) {
 
 /// Runs writers and a flusher under `script`. Returns their observations and the event log.
 fn run_flushes(seed: u64, script: &FaultScript) -> (Rc<FlushObservations>, String) {
-    let (mut trio, observed) = (Trio::found(seed), Rc::<FlushObservations>::default());
+    let (mut trio, observed) = (Trio::found_with(seed, with_reactors(seed, &[])), Rc::<FlushObservations>::default());
     for number in 0..CLIENTS {
         let (rng, shared) = (seed.wrapping_mul(43).wrapping_add(number), Rc::clone(&observed));
         trio.world.add_host(&format!("writer-{number}"), move |host| writer(host, Rc::clone(&shared), Rng(rng)));

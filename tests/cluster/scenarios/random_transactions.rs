@@ -22,7 +22,7 @@ use crate::scenarios::large_collections::has_logged_elements;
 use crate::scenarios::random_registers::env_number;
 use crate::scenarios::replication_factor::is_placed;
 use crate::scenarios::tombstone_gc::{now_ms, parse_purge_floor};
-use crate::sim::cluster::{Cluster, Overrides};
+use crate::sim::cluster::{Cluster, Overrides, with_reactors};
 use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::{CrashKind, PauseKind};
 use crate::sim::transaction_clients::{Clients, Pace, Probe, ProbeJob};
@@ -63,7 +63,7 @@ struct Run {
 impl Run {
     fn start(setup: Setup, size: usize, seed: u64) -> Run {
         let data_centres = Vec::from_iter((0..size).map(|node| if node < setup.remote_nodes { "dc2" } else { "dc1" }));
-        let mut cluster = Cluster::in_data_centres(&data_centres, seed, setup.overrides);
+        let mut cluster = Cluster::in_data_centres(&data_centres, seed, with_reactors(seed, setup.overrides));
         let prefix = std::env::var("ANNULUS_CLUSTER_PREFIX").unwrap_or_default();
         let clients = Rc::new(Clients::new(Generator::new(), prefix, (0..size).map(node_name).collect()));
         let shared = Rc::clone(&clients);

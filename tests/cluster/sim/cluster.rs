@@ -14,7 +14,7 @@ use annulus::node::{Ending, Node};
 use annulus_env::sim::SimDisk;
 
 use crate::sim::client::{RequestQueue, run_client};
-use crate::sim::faults::{Fault, FaultScript, NAMES, dead_after, node_name};
+use crate::sim::faults::{Fault, FaultScript, NAMES, Rng, dead_after, node_name};
 use crate::sim::machine::CrashKind;
 use crate::sim::net::ip;
 use crate::sim::world::{Host, World};
@@ -49,6 +49,13 @@ const DEFAULT_DC: &str = "dc1";
 /// Settings that differ from the defaults.
 pub(crate) type Overrides = &'static [(&'static str, &'static str)];
 
+/// Adds a number of reactors that `seed` chooses.
+pub(crate) fn with_reactors(seed: u64, overrides: Overrides) -> Overrides {
+    let mut all = vec![("reactors", ["1", "2", "4"][Rng(seed).below(3) as usize])];
+    all.extend_from_slice(overrides);
+    all.leak()
+}
+
 fn config(name: &str, (join_setting, dc): (Option<JoinSetting>, &str), overrides: Overrides) -> Config {
     let mut settings = Settings::new();
     let others = [
@@ -75,7 +82,8 @@ pub(crate) async fn serve(host: Host, name: &'static str) {
 }
 
 async fn run(host: Host, config: Config) {
-    match Node::start(host.boot.resources(), &config).await {
+    let reactors = config.settings.count("reactors").max(1) as usize;
+    match Node::start(host.boot.resources_with_reactors(reactors), &config).await {
         Ok(mut node) => {
             host.log("serves");
             host.set_coordinator(node.coordinator());

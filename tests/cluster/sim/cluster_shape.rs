@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::sim::churn::{INITIAL_NODES, MAX_NODES};
-use crate::sim::cluster::{Cluster, Overrides};
+use crate::sim::cluster::{Cluster, Overrides, with_reactors};
 use crate::sim::faults::{Rng, node_name};
 use crate::sim::trio::Trio;
 
@@ -38,18 +38,20 @@ impl ClusterShape {
     /// Founds the cluster, with the given settings unless the shape needs its own.
     pub(crate) fn found(self, seed: u64, defaults: Overrides) -> Trio {
         match self {
-            ClusterShape::ThreeNodes => Trio::with_nodes(3, seed, defaults),
+            ClusterShape::ThreeNodes => Trio::with_nodes(3, seed, with_reactors(seed, defaults)),
             ClusterShape::Rebalancing => {
-                let mut trio = Trio::with_nodes(3, seed, defaults);
+                let mut trio = Trio::with_nodes(3, seed, with_reactors(seed, defaults));
                 trio.join(0);
                 trio.world.advance(REBALANCE_DELAY);
                 trio
             }
             ClusterShape::TwoDataCentres => {
                 let overrides: Overrides = &[("purge-interval", "10s"), ("replicas", "2")];
-                Trio::in_data_centres(&["east", "west", "west"], seed, overrides)
+                Trio::in_data_centres(&["east", "west", "west"], seed, with_reactors(seed, overrides))
             }
-            ClusterShape::Churn => Cluster::with_nodes(INITIAL_NODES, seed, &[("purge-interval", "1s")]),
+            ClusterShape::Churn => {
+                Cluster::with_nodes(INITIAL_NODES, seed, with_reactors(seed, &[("purge-interval", "1s")]))
+            }
         }
     }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use annulus::node::Resources;
 use annulus_env::sim::{Jobs, SeededRandom, SimDisk, SteppedPool};
 use annulus_env::{Clock, Disk as _, Effort, Env, LocalFuture, MakeReactor, OpenMode, Reactors};
+use tokio::time::Instant;
 
 use crate::sim::cpu::{Cpu, TimedPool};
 use crate::sim::net::{HostNet, Network};
@@ -167,6 +168,11 @@ impl MachineBoot {
     /// Returns what a node needs from its process. Must be called on the host, where it starts running jobs and
     /// background steps.
     pub(crate) fn resources(&self) -> Resources {
+        self.resources_with_reactors(1)
+    }
+
+    /// Like [`MachineBoot::resources`], with `count` reactors.
+    pub(crate) fn resources_with_reactors(&self, count: usize) -> Resources {
         let (pool, pool_delay) = (self.pool.clone(), Rc::clone(&self.pool_delay));
         tokio::task::spawn_local(async move {
             loop {
@@ -174,7 +180,7 @@ impl MachineBoot {
                 tokio::time::sleep(pool_delay.get()).await;
             }
         });
-        let reactors = Arc::new(HostReactors { busy_ns: Arc::clone(&self.busy_ns) });
+        let reactors = Arc::new(HostReactors { count, started: Instant::now(), busy_ns: Arc::clone(&self.busy_ns) });
         Resources { env: self.env.clone(), reactors, log: None, system: "simulated".into(), open_files: 10_000 }
     }
 }
@@ -249,14 +255,16 @@ impl Clock for SimClock {
     }
 }
 
-/// One reactor: the host's own runtime.
+/// Reactors that share the host's runtime, and so interleave only where they await.
 struct HostReactors {
+    count: usize,
+    started: Instant,
     busy_ns: Arc<AtomicU64>,
 }
 
 impl Reactors for HostReactors {
     fn count(&self) -> usize {
-        1
+        self.count
     }
 
     fn run(&self, _index: usize, make: MakeReactor) {
@@ -269,6 +277,9 @@ impl Reactors for HostReactors {
 
     fn effort(&self) -> Option<Effort> {
         let process = Duration::from_nanos(self.busy_ns.load(Ordering::Relaxed));
-        Some(Effort { process, reactors: vec![process], cores: 1.0 })
+        // Every second one of several seems busier, so that it passes requests on.
+        let extra = if self.count > 1 { self.started.elapsed() / 5 } else { Duration::ZERO };
+        let reactors = [process + extra, process].into_iter().cycle().take(self.count).collect();
+        Some(Effort { process, reactors, cores: 1.0 })
     }
 }
