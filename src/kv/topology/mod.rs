@@ -51,6 +51,6 @@ pub use metadata::{MetadataListener, MetadataUpdate};
 pub use move_history::{FinishedMove, MoveHistory, ObservedMove};
 
 pub use scaling::{
-    AutoscaleMode, AutoscaleRules, Autoscaler, ClusterObservation, NodeLoad, NodeObservation, ScaleInPolicy,
-    ScalingAssessment, ScalingDecision,
+    AutoscaleMode, AutoscaleRules, Autoscaler, ClientTraffic, ClusterObservation, NodeLoad, NodeObservation,
+    ScaleInPolicy, ScalingAssessment, ScalingDecision,
 };

@@ -11,8 +11,8 @@ use annulus_base::types::{NodeId, NodeNumber};
 use annulus_env::Effort;
 use annulus_kv::gossip::DiskUsage;
 use annulus_kv::topology::{
-    AutoscaleMode, AutoscaleRules, Autoscaler, ClusterObservation, ControllerView, NodeLoad, NodeObservation,
-    ScaleInPolicy, controller,
+    AutoscaleMode, AutoscaleRules, Autoscaler, ClientTraffic, ClusterObservation, ControllerView, NodeLoad,
+    NodeObservation, ScaleInPolicy, controller,
 };
 use annulus_model::membership::{Key, Liveness, SMALL_CLUSTER_MEMBERS};
 use annulus_model::ring::{Member, Topology, TopologyChange};
@@ -103,7 +103,8 @@ impl AutoscaleTask {
             (self.scaling, self.decided) = Default::default();
             None
         };
-        let report = LoadReport::new(load, &rules, Some(&self.decided).filter(|_| is_controller));
+        let mut report = LoadReport::new(load, &rules, Some(&self.decided).filter(|_| is_controller));
+        report.hot_key_percent = task.admin.hot_keys.hottest_percent(task.admin.env.clock.monotonic());
         // Every node receives every report, so the members of a large cluster publish fewer.
         let is_recent = |(at, was_controller): (Duration, bool)| {
             !was_controller && observation.now < at + task.gossip.report_interval()
@@ -156,11 +157,17 @@ fn observe_load(task: &ControllerTask, topology: &Topology, (now, own): (Duratio
         let disk = known.and_then(|known| known.measurements.disk.as_ref()).map_or(0, DiskUsage::percent);
         NodeObservation { load, disk, is_down: matches!(view.liveness(member.id), Some(Liveness::Down(_))) }
     };
+    let traffic_of = |member: &Member| {
+        let commands_per_second = view.node(member.id)?.measurements.load.as_ref()?.commands_per_second;
+        let hot_key_percent = LoadReport::from_gossip(&task.gossip, member)?.hot_key_percent;
+        Some((member.number, ClientTraffic { commands_per_second, hot_key_percent }))
+    };
     let clock = view.clock();
     let is_off = view.nodes().any(|(_, known)| known.clock_skew_ms.is_some_and(|ms| ms != 0));
     ClusterObservation {
         now,
         nodes: topology.members().iter().map(|member| (member.number, load_of(member))).collect(),
+        traffic: topology.members().iter().filter_map(traffic_of).collect(),
         misplaced: task.admin.rebalance_progress().0,
         has_clock_skew: is_off || clock.is_skewed || clock.is_skewed_overall,
     }

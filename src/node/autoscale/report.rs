@@ -2,7 +2,8 @@
 //!
 //! The value is encoded with postcard and contains, in order: the load (percentages for CPU, the busiest reactor and
 //! write stalls); the autoscale mode with the minimum and maximum node count; and, on the controller only, the
-//! assessment of each data centre and the recent decisions.
+//! assessment of each data centre and the recent decisions. One more byte, which older releases omit and ignore, has the
+//! hottest key's share.
 
 use std::collections::BTreeMap;
 
@@ -34,6 +35,8 @@ pub(super) struct LoadReport {
     /// The mode, and the minimum and maximum node count.
     rules: (u8, u32, u32),
     decided: Option<ScalingDecisions>,
+    #[serde(skip)]
+    pub(super) hot_key_percent: u8,
 }
 
 /// The controller's scaling decisions.
@@ -56,16 +59,17 @@ impl LoadReport {
             assessments: decided.assessments.iter().take(MAX_DATA_CENTRES).map(assessment).collect(),
             decisions: decided.decisions.iter().take(MAX_DECISIONS).map(|(ms, says)| (*ms, short(says))).collect(),
         });
-        LoadReport { load, rules: (rules.mode as u8, rules.min_nodes, rules.max_nodes), decided }
+        LoadReport { load, rules: (rules.mode as u8, rules.min_nodes, rules.max_nodes), decided, hot_key_percent: 0 }
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("encoding to memory cannot fail")
+        postcard::to_allocvec(&(self, self.hot_key_percent)).expect("encoding to memory cannot fail")
     }
 
     /// Decodes a report. Returns `None` if the bytes are malformed.
     pub(super) fn decode(bytes: &[u8]) -> Option<LoadReport> {
-        postcard::take_from_bytes(bytes).ok().map(|(report, _)| report)
+        let (report, rest) = postcard::take_from_bytes::<LoadReport>(bytes).ok()?;
+        Some(LoadReport { hot_key_percent: rest.first().copied().unwrap_or(0), ..report })
     }
 
     /// Returns the report that `member` gossips.
@@ -127,6 +131,9 @@ mod tests {
     fn load_report_round_trips_and_fits_gossip_value() {
         let load = NodeLoad { processor: 71, reactor: 90, waits: 0 };
         let report = LoadReport::new(load, &AutoscaleRules::default(), None);
+        let older = postcard::to_allocvec(&report).unwrap();
+        assert_eq!(LoadReport::decode(&older).as_ref(), Some(&report));
+        let report = LoadReport { hot_key_percent: 80, ..report };
         assert!(report.encode().len() < 16 && LoadReport::decode(&report.encode()) == Some(report));
         let assessment =
             ScalingAssessment { dc: "x".repeat(64), says: "\u{1f600}".repeat(1000), ..ScalingAssessment::default() };

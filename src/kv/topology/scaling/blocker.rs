@@ -22,6 +22,8 @@ pub(super) enum ScalingBlocker {
     Cooldown,
     /// The data centre has the maximum number of nodes.
     AtMaximum,
+    /// One key causes most of the load, and more nodes would not give it more replicas.
+    HotKey,
 }
 
 impl ScalingBlocker {
@@ -48,6 +50,9 @@ impl ScalingBlocker {
             ScalingBlocker::ClockSkew => "the clocks of the nodes do not agree".to_owned(),
             ScalingBlocker::NoLoadReport(node) => format!("{} has not reported its load yet", name(node)),
             ScalingBlocker::Cooldown => "cooling down after the last change".to_owned(),
+            ScalingBlocker::HotKey => {
+                "one hot key is the limit, so more nodes would not help; see RING HOTKEYS".to_owned()
+            }
             ScalingBlocker::AtMaximum => format!("autoscale-max is {most}"),
         }
     }

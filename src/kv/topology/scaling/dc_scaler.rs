@@ -19,6 +19,8 @@ use crate::topology::scaling::{
 const SCALE_IN_WINDOWS: u32 = 10;
 /// How long a member must be down before it is replaced, and how long requested nodes may take to arrive, in windows.
 const LOST_WINDOWS: u32 = 5;
+/// A key with more than this share of a data centre's key accesses limits its throughput.
+const HOT_KEY_PERCENT: u128 = 50;
 
 /// The inputs for one decision about one data centre.
 pub(super) struct DcView<'a> {
@@ -103,6 +105,17 @@ impl DcView<'_> {
         DcLoad::from_nodes(seen.filter_map(|seen| Some((seen.load?, seen.disk))))
     }
 
+    fn is_limited_by_hot_key(&self, load: &DcLoad) -> bool {
+        let up = members_of(self.topology, self.dc).filter(|member| !self.observed.node(member.number).is_down);
+        let (mut all, mut hot) = (0_u128, 0_u128);
+        for traffic in up.filter_map(|member| self.observed.traffic.get(&member.number)) {
+            let rate = u128::from(traffic.commands_per_second);
+            all += rate;
+            hot += rate * u128::from(traffic.hot_key_percent);
+        }
+        hot > all * HOT_KEY_PERCENT && load.has_busy_node() && !load.needs_disk_space()
+    }
+
     fn replicas(&self) -> u32 {
         u32::from(self.topology.replicas_in(self.dc))
     }
@@ -148,13 +161,16 @@ impl DcScaler {
     pub(super) fn decide(&mut self, view: &DcView<'_>) -> ScalingDecision {
         let load = view.load();
         let since = |is_so: bool, since: Option<Duration>| is_so.then(|| since.unwrap_or(view.observed.now));
-        self.high_since = since(load.is_high(), self.high_since);
+        let has_hot_key = view.is_limited_by_hot_key(&load);
+        // The load is an average, so it stays high for a while after the key has cooled down.
+        self.high_since = since(load.is_high() && !has_hot_key, self.high_since);
         self.low_since = since(load.is_low(), self.low_since);
         let draft = self
             .replace(view)
             .or_else(|| self.track_change(view))
             .or_else(|| self.grow(view, &load))
             .or_else(|| self.shrink(view, &load))
+            .or_else(|| has_hot_key.then(|| blocked(view, "added in", ScalingBlocker::HotKey)))
             .unwrap_or_else(|| DraftDecision::new(DecisionKind::Idle, load.describe(load.nodes, "")));
         self.finalise(view, draft)
     }

@@ -43,6 +43,8 @@ pub(super) struct DcLoad {
     pub(super) nodes: u32,
     /// The sum of their loads.
     load: u32,
+    /// The load of the busiest.
+    highest: u32,
     /// The sums of the components: CPU, busiest reactor and write stalls.
     parts: [u32; 3],
     /// The usage of the fullest disk.
@@ -55,6 +57,7 @@ impl DcLoad {
         let mut all = DcLoad::default();
         for (node_load, disk) in nodes {
             all.nodes += 1;
+            all.highest = all.highest.max(u32::from(node_load.load()));
             all.load += u32::from(node_load.load());
             let parts = [node_load.processor, node_load.reactor, node_load.waits];
             all.parts.iter_mut().zip(parts).for_each(|(sum, part)| *sum += u32::from(part));
@@ -65,7 +68,15 @@ impl DcLoad {
 
     /// Returns whether there are too few nodes for the load.
     pub(super) fn is_high(&self) -> bool {
-        self.load > HIGH_LOAD * self.nodes || self.disk > HIGH_DISK
+        self.load > HIGH_LOAD * self.nodes || self.needs_disk_space()
+    }
+
+    pub(super) fn needs_disk_space(&self) -> bool {
+        self.disk > HIGH_DISK
+    }
+
+    pub(super) fn has_busy_node(&self) -> bool {
+        self.highest > HIGH_LOAD
     }
 
     /// Returns whether one node fewer would suffice.

@@ -111,6 +111,17 @@ pub struct ClusterObservation {
     pub misplaced: u32,
     /// Whether a clock is wrong, or two clocks are too far apart.
     pub has_clock_skew: bool,
+    /// What the clients of each member send, where that is known.
+    pub traffic: BTreeMap<NodeNumber, ClientTraffic>,
+}
+
+/// The recent commands of one node's clients, wherever they were executed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClientTraffic {
+    /// Their rate.
+    pub commands_per_second: u64,
+    /// The share of their key accesses that went to the hottest key.
+    pub hot_key_percent: u8,
 }
 
 impl ClusterObservation {

@@ -6,8 +6,8 @@ use annulus_base::types::NodeNumber;
 use annulus_model::ring::{Candidate, Topology, TopologyChange};
 
 use crate::topology::scaling::{
-    AutoscaleMode, AutoscaleRules, Autoscaler, ClusterObservation, NodeLoad, NodeObservation, ScaleInPolicy,
-    ScalingDecision,
+    AutoscaleMode, AutoscaleRules, Autoscaler, ClientTraffic, ClusterObservation, NodeLoad, NodeObservation,
+    ScaleInPolicy, ScalingDecision,
 };
 
 const TICK: Duration = Duration::from_secs(10);
@@ -147,6 +147,34 @@ fn busy_cluster_gets_the_nodes_it_needs() {
     ]);
     assert!(fixture.log[2].0 >= fixture.log[0].0 + 6 * MINUTE, "five minutes after a minute: {:?}", fixture.log);
     assert_eq!(fixture.nodes(), 8);
+}
+
+#[test]
+fn hot_key_adds_no_nodes() {
+    let with_hot_rate = |rate: u64| {
+        let mut fixture = Fixture::new(4);
+        fixture.observed.traffic.extend([
+            (NodeNumber(2), ClientTraffic { commands_per_second: rate, hot_key_percent: 90 }),
+            (NodeNumber(3), ClientTraffic { commands_per_second: 1000, hot_key_percent: 1 }),
+        ]);
+        fixture
+    };
+    let hot = "no node is added in dc: one hot key is the limit";
+    let mut fixture = with_hot_rate(9000);
+    fixture.advance(HOUR, |_| 240);
+    fixture.assert_logged(&[]);
+    fixture.advance(HOUR, |_| 312);
+    fixture.observed.traffic.clear();
+    fixture.advance(2 * MINUTE, |_| 312);
+    fixture.assert_logged(&[hot]);
+    fixture.advance(2 * MINUTE, |_| 312);
+    fixture.assert_logged(&[hot, "add 1 node"]);
+    // Neither a key that is hot only on a quiet node, nor one beside full disks, prevents growth.
+    for (rate, disk) in [(100, 10), (9000, 80)] {
+        let mut fixture = Fixture { disk, ..with_hot_rate(rate) };
+        fixture.advance(4 * MINUTE, |_| 312);
+        fixture.assert_logged(&["add 1 node"]);
+    }
 }
 
 #[test]
