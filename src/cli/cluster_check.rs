@@ -1,0 +1,84 @@
+//! `annulus status --check` and `--can-stop`: `RING CHECK` with an exit code, for scripts.
+
+use std::io::{self, Write as _};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
+use serde_json::Value;
+use tokio::runtime::Builder;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cli::client::{Access, NodeClient, pairs, text, unexpected_reply};
+use crate::node::error::Error;
+
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Adds the flags that [`run_cluster_check`] reads to the `status` command.
+#[must_use]
+pub fn with_cluster_check_flags(status: Command) -> Command {
+    let check = Arg::new("check").long("check").action(ArgAction::SetTrue);
+    let can_stop = Arg::new("can-stop").long("can-stop").value_name("NAME[,..]").num_args(0..=1).value_delimiter(',');
+    let wait = Arg::new("wait").long("wait").value_name("SECONDS").value_parser(clap::value_parser!(u32));
+    status
+        .arg(check.help("List the problems of all nodes; exit with 0 if there are none, otherwise with 1"))
+        .arg(can_stop.help("Exit with 0 if all quorums hold without these nodes now [default: the queried node]"))
+        .arg(wait.requires("question").help("Repeat --check or --can-stop for this long, until it succeeds"))
+        .group(ArgGroup::new("question").args(["check", "can-stop"]))
+}
+
+/// Runs the check that `flags` ask for, and prints its result.
+///
+/// # Errors
+/// Fails if the node does not answer, or refuses the command.
+pub fn run_cluster_check(address: &str, flags: &ArgMatches) -> Result<ExitCode, Error> {
+    let access = Access::from_flags(flags)?;
+    let is_stop = !flags.get_flag("check");
+    let mut words = vec!["RING", "CHECK"];
+    words.extend(is_stop.then_some("STOP"));
+    words.extend(flags.get_many::<String>("can-stop").into_iter().flatten().map(String::as_str));
+    let wait = Duration::from_secs(flags.get_one::<u32>("wait").copied().unwrap_or(0).into());
+    let asking = async {
+        let deadline = Instant::now() + wait;
+        loop {
+            let verdict = ask(address, &access, &words).await;
+            let is_final = match &verdict {
+                Ok(verdict) => verdict["ok"] == 1 || verdict["permanent"] == 1,
+                // A check waits for a node that starts. A stop is not held up by a node that does not serve.
+                Err(error) => is_stop && error.kind() != io::ErrorKind::TimedOut,
+            };
+            if is_final || Instant::now() >= deadline {
+                return verdict;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    let failed = |source| Error::Machine { tried: "cannot query the node", source };
+    let verdict =
+        Builder::new_current_thread().enable_all().build().map_err(failed)?.block_on(asking).map_err(failed)?;
+    let output = if flags.get_flag("json") { format!("{verdict:#}") } else { describe(&verdict, is_stop) };
+    // A closed pipe is not an error.
+    drop(writeln!(io::stdout(), "{output}"));
+    Ok(if verdict["ok"] == 1 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+async fn ask(address: &str, access: &Access, words: &[&str]) -> io::Result<Value> {
+    let call = async { NodeClient::connect_with(address, access).await?.call(words).await };
+    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, format!("{address} is not responding"));
+    let verdict = pairs(timeout(REPLY_TIMEOUT, call).await.map_err(timed_out)??);
+    if verdict["problems"].is_array() { Ok(verdict) } else { Err(unexpected_reply()) }
+}
+
+fn describe(verdict: &Value, is_stop: bool) -> String {
+    let heading = match (is_stop, verdict["ok"] == 1) {
+        (false, true) => "all nodes are ready, and report no problem",
+        (false, false) => "problems:",
+        (true, true) => "safe to stop",
+        (true, false) if verdict["permanent"] == 1 => "not safe to stop, even with all other nodes up:",
+        (true, false) => "not safe to stop now:",
+    };
+    let mut lines = vec![heading.to_owned()];
+    lines.extend(verdict["problems"].as_array().into_iter().flatten().map(text));
+    lines.join("\n  ")
+}

@@ -1,0 +1,52 @@
+//! Describes a change of users, settings or the ring for the log.
+//!
+//! Invariant: no password, hash or secret setting is shown.
+
+use annulus_base::types::Args;
+
+use crate::command::acl::rules::redact;
+use crate::command::arguments::is_word;
+use crate::command::context::Services;
+use crate::command::server::config::setting_name;
+use crate::command::server::redis_settings::RedisSetting;
+use crate::command::table::Command;
+
+/// A longer command is cut off.
+const MAX_BYTES: usize = 4096;
+const REDACTED: &[u8] = b"(redacted)";
+
+impl Services {
+    /// Returns an audited subcommand without its secrets, or `None` if this form of it only reads.
+    pub(crate) fn describe_change(&self, command: &Command, args: Args<'_>, has_succeeded: bool) -> Option<Vec<u8>> {
+        let mut words: Vec<Vec<u8>> = args.iter().take(MAX_BYTES).map(<[u8]>::to_vec).collect();
+        words.iter_mut().take(2).for_each(|word| word.make_ascii_uppercase());
+        match command.name {
+            "setuser" if has_succeeded => words.iter_mut().skip(2).for_each(|rule| *rule = redact(rule)),
+            // The rules may not have been checked, so one may be a password without its `>`.
+            "setuser" => words.truncate(3),
+            "set" => self.redact_settings(&mut words[2..]),
+            "config" if is_word(args.get(2), "SET") => self.redact_settings(&mut words[3..]),
+            "config" if !is_word(args.get(2), "RESET") => return None,
+            "replicas" if args.count() == 2 => return None,
+            _ => {}
+        }
+        let mut line = words.join(&b' ');
+        if line.len() > MAX_BYTES {
+            line.truncate(MAX_BYTES);
+            line.extend_from_slice(b"...");
+        }
+        Some(line)
+    }
+
+    /// Keeps only the values that are known to be no secrets.
+    fn redact_settings(&self, pairs: &mut [Vec<u8>]) {
+        let settings = self.admin.settings();
+        for pair in pairs.chunks_exact_mut(2) {
+            let name = setting_name(&pair[0]);
+            let is_public = settings.iter().any(|setting| setting.name == name && !setting.is_secret);
+            if !is_public || RedisSetting::ignored().any(|(ignored, ..)| ignored == name) {
+                pair[1] = REDACTED.to_vec();
+            }
+        }
+    }
+}

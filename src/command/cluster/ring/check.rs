@@ -1,0 +1,173 @@
+//! RING CHECK: asks all members whether anything is wrong, or whether some of them can be stopped now.
+//!
+//! Gossip would not do: it is seconds old, and in a rolling restart the last seconds matter.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use annulus_base::types::{Args, NodeNumber, plain};
+use annulus_kv::coordinator::{Cluster, Rpc};
+use annulus_kv::wire::{PeerMessage, topic};
+use annulus_model::quorum::{ConsistencyLevel, lost_quorums};
+use annulus_model::ring::Topology;
+use annulus_resp::{Protocol, Reply};
+use serde::{Deserialize, Serialize};
+
+use crate::command::arguments::is_word;
+use crate::command::cluster::ring::number_field;
+use crate::command::context::{FinishContext, FinishResult, PlanContext, Services};
+use crate::command::error::{CommandError, Result};
+
+const REPORT: Rpc<(), MemberReport> = Rpc::new(topic::CHECK);
+
+/// What a member says about itself.
+#[derive(Default, Serialize, Deserialize)]
+struct MemberReport {
+    /// Why quorums cannot rely on it.
+    fault: Option<String>,
+    warnings: Vec<String>,
+}
+
+/// The reports of the members that have answered.
+type Reports = BTreeMap<NodeNumber, MemberReport>;
+
+#[derive(Default)]
+struct Verdict {
+    problems: Vec<String>,
+    /// Whether the check would fail even if all members were well.
+    is_permanent: bool,
+}
+
+impl Services {
+    /// Answers another member's `RING CHECK`.
+    pub(crate) fn answer_check(&self) -> PeerMessage {
+        REPORT.answer(&own_report(self))
+    }
+}
+
+fn own_report(services: &Services) -> MemberReport {
+    let status = services.admin.status();
+    let cluster = services.coordinator.cluster();
+    let behind = cluster.map_or(0, |cluster| cluster.stats().catch_ups.running.load(Ordering::Relaxed));
+    let faults = [
+        services.admin.unready_reason(),
+        (!status.store.accepts_writes).then(|| "the node's disk accepts no new values".to_owned()),
+        status.store.damage.first().cloned(),
+        (behind > 0).then(|| format!("the node is catching up with {behind} large collections")),
+    ];
+    let hints: u64 = status.hints.iter().flat_map(|hints| &hints.store.nodes).map(|(_, held)| held.count).sum();
+    let mut warnings = [status.refusals, status.warnings].concat();
+    warnings.extend((hints > 0).then(|| format!("{hints} hints wait for delivery to other members")));
+    MemberReport { fault: faults.into_iter().flatten().next(), warnings }
+}
+
+async fn add_peer_reports(cluster: &Cluster, reports: &mut Reports) {
+    let peers = cluster.responsive_peers();
+    if !cluster.members().has_latest_level() {
+        // The previous release cannot be asked.
+        let quarantine = cluster.quarantine();
+        for node in peers {
+            let fault = quarantine.suspects.contains_key(&node).then(|| "the node is quarantined".to_owned());
+            reports.insert(node, MemberReport { fault, ..MemberReport::default() });
+        }
+        return;
+    }
+    let mut calls = REPORT.ask(cluster, &peers, &());
+    while let Some((node, report)) = calls.next().await {
+        reports.insert(node, report);
+    }
+}
+
+/// Returns a line for each member that quorums cannot rely on.
+fn faults(topology: &Topology, reports: &Reports) -> BTreeMap<NodeNumber, String> {
+    let lines = topology.members().iter().filter_map(|member| {
+        let fault =
+            reports.get(&member.number).map_or(Some("the node does not answer"), |report| report.fault.as_deref())?;
+        Some((member.number, format!("{}: {}", member.name, plain(fault))))
+    });
+    lines.collect()
+}
+
+fn check_cluster(topology: &Topology, reports: &Reports) -> Verdict {
+    let mut problems: Vec<String> = faults(topology, reports).into_values().collect();
+    for member in topology.members() {
+        let warnings = reports.get(&member.number).into_iter().flat_map(|report| &report.warnings);
+        problems.extend(warnings.map(|warning| format!("{}: {}", member.name, plain(warning))));
+    }
+    let misplaced = topology.progress(&BTreeSet::new()).misplaced;
+    problems.extend((misplaced > 0).then(|| format!("{misplaced} partitions have yet to move")));
+    Verdict { problems, is_permanent: false }
+}
+
+fn check_stop(
+    topology: &Topology,
+    reports: &Reports,
+    levels: &[ConsistencyLevel],
+    stopping: &BTreeSet<NodeNumber>,
+) -> Verdict {
+    let faults = faults(topology, reports);
+    let lost = lost_quorums(topology, levels, stopping, &faults.keys().copied().collect());
+    if lost.is_empty() {
+        return Verdict::default();
+    }
+    let is_permanent = !topology.is_moving() && lost == lost_quorums(topology, levels, stopping, &BTreeSet::new());
+    Verdict { problems: lost.into_iter().chain(faults.into_values()).collect(), is_permanent }
+}
+
+/// Returns the members that follow `STOP`, by default `me`.
+fn parse_stop(args: Args<'_>, topology: &Topology, me: NodeNumber) -> Result<Option<BTreeSet<NodeNumber>>> {
+    let find = |name: &[u8]| {
+        let member = topology.members().iter().find(|member| member.name.as_bytes() == name);
+        let unknown =
+            || CommandError::line(format!("ERR no node is named '{:.64}'", plain(&String::from_utf8_lossy(name))));
+        member.map(|member| member.number).ok_or_else(unknown)
+    };
+    match args.count() {
+        2 => Ok(None),
+        _ if !is_word(args.get(2), "STOP") => Err(CommandError::SYNTAX),
+        3 => Ok(Some(BTreeSet::from([me]))),
+        _ => args.iter().skip(3).map(find).collect::<Result<BTreeSet<_>>>().map(Some),
+    }
+}
+
+/// `RING CHECK [STOP [node ...]]`
+pub(super) fn plan_check(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let services = planning.services;
+    let me = services.admin.identity().node_number;
+    let stopping = parse_stop(args, &services.topology.topology(), me)?;
+    // Updates and transactions need a majority at any level.
+    let levels = [ConsistencyLevel::Quorum, services.levels.read().0, services.levels.write().0];
+    let mut reports = Reports::from([(me, own_report(services))]);
+    let cluster = services.coordinator.cluster().cloned();
+    let current = Arc::clone(&services.topology);
+    let protocol = if planning.session.protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
+    planning.batch.wait_for_bytes(async move {
+        if let Some(cluster) = cluster {
+            add_peer_reports(&cluster, &mut reports).await;
+        }
+        let verdict = match stopping {
+            Some(stopping) => check_stop(&current.topology(), &reports, &levels, &stopping),
+            None => check_cluster(&current.topology(), &reports),
+        };
+        let mut out = Vec::new();
+        put_verdict(&verdict, &mut Reply::new(&mut out, protocol));
+        Ok(out)
+    });
+    Ok(())
+}
+
+fn put_verdict(verdict: &Verdict, reply: &mut Reply<'_>) {
+    reply.map(3);
+    number_field(reply, "ok", u64::from(verdict.problems.is_empty()));
+    number_field(reply, "permanent", u64::from(verdict.is_permanent));
+    reply.bulk(b"problems");
+    reply.array(verdict.problems.len());
+    verdict.problems.iter().for_each(|problem| reply.bulk(problem.as_bytes()));
+}
+
+pub(super) fn finish_check(finishing: &mut FinishContext<'_>) -> FinishResult {
+    let reply = std::mem::take(&mut finishing.batch.phase_state().bytes);
+    finishing.reply.raw(&reply);
+    FinishResult::Done
+}
