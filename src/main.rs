@@ -178,7 +178,7 @@ fn parse_scale_range(text: &str) -> Result<(u16, u16), String> {
 fn status_command(json: Arg) -> Command {
     let at = address_arg().default_value("127.0.0.1:6379").help("Client address of the node to query: HOST:PORT");
     let about = "Show the status of a running cluster, as seen by one node";
-    Command::new("status").about(about).arg(at).args(access_flags()).arg(json)
+    annulus::cli::with_cluster_check_flags(Command::new("status").about(about).arg(at).args(access_flags()).arg(json))
 }
 
 fn leave_command(data: Arg) -> Command {
@@ -298,6 +298,9 @@ fn local(flags: &ArgMatches) -> ExitCode {
 
 fn status(flags: &ArgMatches) -> ExitCode {
     let place = flags.get_one::<String>("at").expect("the flag has a default");
+    if flags.get_flag("check") || flags.contains_id("can-stop") {
+        return annulus::cli::run_cluster_check(place, flags).unwrap_or_else(|error| fail(&error));
+    }
     match Access::from_flags(flags).and_then(|access| annulus::cli::cluster_status_with(place, &access)) {
         Ok(report) => {
             print_output(&if flags.get_flag("json") { report.json() } else { report.text() });

@@ -3,6 +3,7 @@
 mod access;
 mod backup;
 mod client;
+mod cluster_check;
 mod import;
 mod leave;
 mod local;
@@ -15,6 +16,7 @@ pub(crate) mod status;
 pub use access::access_flags;
 pub use backup::{backup_commands, run_backup_command};
 pub use client::Access;
+pub use cluster_check::{run_cluster_check, with_cluster_check_flags};
 pub use import::{Import, Imported, LiveImport, live_import_flags};
 pub use leave::Decommission;
 pub use local::{LocalCluster, MAX_LOCAL_NODES};

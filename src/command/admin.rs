@@ -35,6 +35,8 @@ pub(crate) trait Admin: Send + Sync {
     /// Returns a snapshot of the node. Takes up to a millisecond, so it is meant for INFO and metrics, not for hot
     /// paths.
     fn status(&self) -> NodeStatus;
+    /// Returns why the node does not serve clients or does not count towards its quorums, or `None` if it does both.
+    fn unready_reason(&self) -> Option<String>;
     /// Returns a snapshot of the cluster. Cheap enough for commands that clients poll.
     fn cluster(&self) -> ClusterStatus;
     /// Proposes `changes` to the cluster in order, starting when the result is awaited. Completes once all are in

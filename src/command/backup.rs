@@ -18,6 +18,7 @@ use crate::command::help::reply_help;
 use crate::command::keys::dump::payload;
 use crate::command::keys::dump::pieces::encode_piece;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
+use crate::status::record_backup;
 
 const FLAGS: CommandFlags =
     CommandFlags::ADMIN.with(CommandFlags::UNBATCHED).with(CommandFlags::NOSCRIPT).with(CommandFlags::NO_MULTI);
@@ -42,6 +43,11 @@ static SUBCOMMANDS: &[Command] = &[
         CommandGroup::Server,
         "0.2.0",
         "Releases a snapshot.",
+    ),
+    Command::new("done time", 3, FLAGS, (plan_done, finish_ok)).docs(
+        CommandGroup::Server,
+        "0.2.0",
+        "Records, for monitoring, that the snapshot of this time is stored as a complete backup.",
     ),
     Command::new("help", 2, CommandFlags::UNBATCHED, (plan_nothing, finish_help)).docs(
         CommandGroup::Server,
@@ -138,6 +144,16 @@ fn put_page(page: &BackupPage, slew: ClockSlew, reply: &mut Reply<'_>) -> std::r
         reply.bulk(bytes);
     }
     reply.integer(page.keys_with_siblings as i64);
+    Ok(())
+}
+
+fn plan_done(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let time_ms = u64::try_from(integer(args.get(2))?).map_err(|_| CommandError::text("ERR invalid backup time"))?;
+    let now_ms = planning.batch.now_ms();
+    planning.batch.wait_for(planning.services.admin.update_metadata(Box::new(move |metadata| {
+        record_backup(metadata, time_ms, now_ms);
+        Ok(())
+    })));
     Ok(())
 }
 

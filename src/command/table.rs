@@ -137,6 +137,8 @@ impl CommandFlags {
 
     /// Runs a script: `EVAL`, `FCALL` and their variants.
     pub(crate) const RUNS_SCRIPT: CommandFlags = CommandFlags(1 << 24);
+    /// Is logged with its user and client address.
+    pub(crate) const AUDITED: CommandFlags = CommandFlags(1 << 31);
 
     /// Returns the union of both sets.
     #[must_use]

@@ -34,7 +34,7 @@ use crate::node::security::Security;
 use crate::node::upgrade::Upgrade;
 use crate::node::wiring::repair::RepairServices;
 use crate::node::wiring::{members, quarantine};
-use crate::node::{Ending, status, users};
+use crate::node::{Ending, readiness, status, users};
 use crate::server::BufferBudget;
 use crate::session::{ClientRegistry, OutputLimit};
 use crate::status::{ClusterStatus, HintsStatus, NodeIdentity, NodeStatus};
@@ -332,6 +332,10 @@ impl Admin for NodeAdmin {
         status.warnings.extend(unapplied.into_iter().chain(self.level_warning(&settings)));
         status.warnings.extend(self.cluster_settings.cache_warning(self));
         status
+    }
+
+    fn unready_reason(&self) -> Option<String> {
+        readiness::unready_reason(self, &self.current_settings())
     }
 
     fn cluster(&self) -> ClusterStatus {

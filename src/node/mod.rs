@@ -28,6 +28,7 @@ mod peer_listener;
 mod ports;
 mod preflight;
 mod process;
+mod readiness;
 mod rebalance_throttle;
 mod rejoin;
 mod security;

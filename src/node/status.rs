@@ -271,6 +271,12 @@ fn can_write_some(admin: &NodeAdmin, settings: &Settings) -> bool {
         && short.is_none_or(|QuorumShortfall { view, partitions }| partitions.len() < view.topology.partitions().len())
 }
 
+/// Returns whether enough members are reachable to read at least some keys.
+pub(super) fn can_read_some(admin: &NodeAdmin, settings: &Settings) -> bool {
+    let short = quorum_shortfall(admin, settings.level("read-consistency"), QuorumOp::Read);
+    short.is_none_or(|QuorumShortfall { view, partitions }| partitions.len() < view.topology.partitions().len())
+}
+
 fn partition_status(admin: &NodeAdmin) -> PartitionStatus {
     let topology = admin.agreement.current().topology();
     let without_quorum =

@@ -4,7 +4,7 @@
 //! `/live` returns 200 whenever the process can answer at all: a restart would fix nothing that `/health` reports, and
 //! would keep a node that is waiting for its peers from ever finding them. `/health` returns 503 if load balancers
 //! should send no clients. A node that serves only in part, or refuses requests for a reason that other nodes share,
-//! returns 200 with the reason.
+//! returns 200 with the reason. `/ready` is stricter: see `node/readiness.rs`.
 //!
 //! Invariant: there are at most [`MAX_CONNECTIONS`] connections, each open for at most [`LIFETIME`], and a new one is
 //! always admitted (see `evictable.rs`). A scraper whose keep-alive connection is closed reconnects.
@@ -32,6 +32,7 @@ use crate::command::Services;
 use crate::server::accept_backoff::AcceptBackoff;
 use crate::server::evictable::{EvictableConnections, EvictableStream};
 use crate::server::lifecycle::{Lifecycle, LifecyclePhase};
+use crate::server::ready::ready_response;
 use crate::status::NodeStatus;
 
 /// Maximum number of open connections.
@@ -73,8 +74,9 @@ impl HttpServer {
         let router = Router::new()
             .route("/metrics", get(metrics))
             .route("/health", get(health))
+            .route("/ready", get(ready))
             .route("/live", get(|| async { "alive\n" }))
-            .fallback(|| async { (StatusCode::NOT_FOUND, "not found; try /metrics, /health or /live\n") })
+            .fallback(|| async { (StatusCode::NOT_FOUND, "not found; try /metrics, /health, /ready or /live\n") })
             .with_state(state);
         let (stopping, connections) = (CancellationToken::new(), EvictableConnections::new(MAX_CONNECTIONS, LIFETIME));
         let serving = listeners.into_iter().map(|listener| {
@@ -118,6 +120,10 @@ async fn metrics(State(state): State<Arc<HandlerState>>) -> impl IntoResponse {
         }
     };
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], board.render())
+}
+
+async fn ready(State(state): State<Arc<HandlerState>>) -> impl IntoResponse {
+    ready_response(&state.lifecycle)
 }
 
 async fn health(State(state): State<Arc<HandlerState>>) -> impl IntoResponse {

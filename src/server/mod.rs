@@ -15,6 +15,7 @@
 //! Invariant: an idle connection owns no buffers; it borrows them from its reactor's pool when bytes arrive.
 
 mod accept_backoff;
+mod audit;
 mod blocking;
 mod buffer_budget;
 mod buffer_pool;
@@ -30,6 +31,7 @@ mod loading;
 mod pause_detector;
 mod permissions;
 mod pipeline;
+mod ready;
 mod scripts;
 mod time_slice;
 mod tls;

@@ -1,6 +1,7 @@
 //! Per-connection session state, the registry of all connections, and pub/sub and MONITOR subscriptions.
 
 mod fence;
+mod flushes;
 mod levels;
 mod monitors;
 mod outbox;
@@ -15,6 +16,7 @@ mod txn_subscriptions;
 mod user;
 
 pub(crate) use fence::{FENCE_LEASE, SessionFence};
+pub(crate) use flushes::Flushes;
 pub(crate) use levels::{CommandOrdering, DEFAULT_LEVEL, LevelChoice, SessionLevels};
 pub(crate) use monitors::{CommandSource, Monitors, ScriptTrace, monitor_line};
 pub(crate) use pause::{PauseMode, PauseState};

@@ -10,6 +10,7 @@ use annulus_resp::AuthState;
 use smallvec::SmallVec;
 
 use crate::session::fence::SessionFence;
+use crate::session::flushes::Flushes;
 use crate::session::levels::{CommandOrdering, SessionLevels};
 use crate::session::pubsub::{SubscriptionKind, Subscriptions};
 use crate::session::registry::Client;
@@ -144,6 +145,8 @@ pub(crate) struct Session {
     pub watched: WatchList,
     /// What the scripts of the current command were refused. It is logged once no retry can follow.
     pub script_denials: Vec<Denial>,
+    /// What the running transaction or script has flushed.
+    pub flushes: Flushes,
     /// What the scripts of the current command have called, while a client is monitoring.
     pub script_trace: Option<Box<crate::session::ScriptTrace>>,
     /// Set by `QUIT` and by errors after which the connection is closed once the reply is sent.
@@ -174,6 +177,7 @@ impl Session {
             txn_error: None,
             watched: WatchList::default(),
             script_denials: Vec::new(),
+            flushes: Flushes::default(),
             script_trace: None,
             closing: false,
         }

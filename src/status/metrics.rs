@@ -2,6 +2,7 @@
 //!
 //! Counters with few label values are exported as zero from the start, so that a rate includes the first event.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -13,10 +14,14 @@ use annulus_model::quorum::QuorumOp;
 use annulus_model::ring::Topology;
 
 use crate::session::DenialReason;
+use crate::status::last_backup::last_backup_ms;
 use crate::status::{
     AntiEntropyStatus, ClusterStatus, HintsStatus, MemberHealth, NodeStatus, Stats, StatsPeriod, StatusReport,
     StoreStatus,
 };
+
+/// The codes of errors that are no fault of the client.
+const SERVER_ERRORS: [&str; 4] = ["BUSY", "MISCONF", "TIMEOUT", "UNAVAILABLE"];
 
 impl StatusReport<'_> {
     /// Returns all metrics.
@@ -96,7 +101,9 @@ fn commands(board: &mut MetricsSnapshot, stats: &Stats) {
     let lookups = stats.lookups(StatsPeriod::SinceStart);
     board.count(&metrics::LOOKUP_HITS, &[], lookups.hits);
     board.count(&metrics::LOOKUP_MISSES, &[], lookups.misses);
-    for (code, count) in stats.errors(StatsPeriod::SinceStart) {
+    let mut errors = BTreeMap::from(SERVER_ERRORS.map(|code| (code.to_owned(), 0_u64)));
+    errors.extend(stats.errors(StatsPeriod::SinceStart));
+    for (code, count) in errors {
         board.count(&metrics::ERROR_REPLIES, &[&code], count);
     }
     for reason in DenialReason::ALL {
@@ -313,6 +320,7 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
     board.gauge(&metrics::LEADER_UNFIT, &["disk"], f64::from(health.has_bad_disk()));
     board.gauge(&metrics::LEADER_UNFIT, &["link"], f64::from(health.cut_links > 0));
     board.gauge(&metrics::LOCK_HOLDERS, &[], report.lock_holders as f64);
+    board.gauge(&metrics::LAST_BACKUP, &[], last_backup_ms(report.topology.metadata()) as f64 / 1000.0);
     board.gauge(&metrics::BACKUPS_OPEN, &[], report.backups.open as f64);
     board.count(&metrics::BACKUP_READ_BYTES, &[], report.backups.read_bytes);
     board.gauge(&metrics::WAKEUP_REGISTRATIONS, &[], report.wakeup_registrations as f64);

@@ -11,6 +11,7 @@ mod command_stats;
 mod family;
 mod identity;
 mod info;
+mod last_backup;
 mod metrics;
 mod node;
 mod report;
@@ -23,6 +24,7 @@ pub(crate) use family::CommandFamily;
 pub(crate) use identity::NodeIdentity;
 pub(crate) use identity::{HELLO_VERSION, REDIS_VERSION};
 pub(crate) use info::{INFO_SECTIONS, InfoSection};
+pub(crate) use last_backup::record_backup;
 pub(crate) use node::{
     AntiEntropyStatus, ClusterStatus, ConnectionStatus, HintsStatus, KeyspaceStatus, MemberHealth, MemoryBudget,
     NodeStatus, PartitionStatus, ProcessStatus, StoreStatus, Totals,

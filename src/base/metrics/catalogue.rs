@@ -459,6 +459,11 @@ topics! {
              committed a transaction but did not finish it. Normally 0, apart from a few after a node failure or \
              rebalancing."
         );
+        LAST_BACKUP = gauge(
+            "annulus_last_backup_timestamp_seconds",
+            &[],
+            "Unix time of the snapshot in the cluster's last complete backup, or 0 if there has been none."
+        );
         BACKUPS_OPEN = gauge(
             "annulus_backups_open",
             &[],

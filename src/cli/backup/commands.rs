@@ -180,7 +180,15 @@ async fn run_backup(flags: &ArgMatches) -> Result<()> {
     Manifest::list(&location).await?;
     let jobs = flags.get_one::<u16>("jobs").copied().expect("the flag has a default").into();
     let options = BackupOptions { is_full: flags.get_flag("full"), jobs };
-    let job = async |snapshot: &_, interrupt: &_| create(snapshot, &location, options, interrupt).await;
+    let job = async |snapshot: &Arc<Snapshot>, interrupt: &CancellationToken| {
+        let created = create(snapshot, &location, options, interrupt).await;
+        if created.is_ok()
+            && let Err(why) = snapshot.record_completion().await
+        {
+            warn(&format!("the cluster's metrics will not show this backup: {why}"));
+        }
+        created
+    };
     let manifest = with_snapshot(flags, job).await?;
     let (written, seconds) = (HumanBytes(manifest.new_bytes()), begun.elapsed().as_secs_f64());
     print(&format!("{}; wrote {written} in {seconds:.1} s", summary(&manifest, "complete")));

@@ -23,6 +23,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const START_RETRY_TIME: Duration = Duration::from_secs(20);
 const READ_RETRY_TIME: Duration = Duration::from_secs(120);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+const RECORD_ATTEMPTS: usize = 3;
 const KEEP_INTERVAL: Duration = Duration::from_secs(60);
 const TRANSIENT_ERRORS: [&str; 5] = ["BUSY ", "LOADING ", "TIMEOUT ", "TRYAGAIN ", "UNAVAILABLE "];
 
@@ -110,6 +111,26 @@ impl Snapshot {
         self.keys_with_siblings.store(0, Ordering::Relaxed);
         self.has_unfinished_import.store(is_found, Ordering::Relaxed);
         Ok(is_found)
+    }
+
+    /// Tells the cluster that the snapshot is stored as a complete backup. Returns the last error if no node records that.
+    pub(super) async fn record_completion(&self) -> std::result::Result<(), String> {
+        let time = self.time_ms.to_string();
+        let mut last_error = String::new();
+        for node in self.nodes.iter().cycle().skip(self.live_node.load(Ordering::Relaxed)).take(RECORD_ATTEMPTS) {
+            let done =
+                async { call(&mut connect(node, &self.access).await?, &[b"BACKUP", b"DONE", time.as_bytes()]).await };
+            last_error = match timeout(2 * CONNECT_TIMEOUT, done).await {
+                // The previous release keeps no such record.
+                Ok(Ok(OwnedFrame::Error(why))) if !why.starts_with("ERR unknown subcommand") => {
+                    plain(&why).into_owned()
+                }
+                Ok(Ok(_)) => return Ok(()),
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => format!("{node} is not responding"),
+            };
+        }
+        Err(last_error)
     }
 
     /// Releases the snapshot. If no node answers, it expires by itself.

@@ -8,14 +8,17 @@
 //! changes     SETUSER, DELUSER, LOAD and SAVE
 //! file        the ACL file
 //! log         ACL LOG
+//! audit       changes as the node's log shows them
 //! ```
 //!
 //! `server::permissions` says where commands are checked.
 
+mod audit;
 pub(super) mod categories;
 mod changes;
 mod check;
 mod file;
+mod foreign;
 mod log;
 mod rules;
 mod users;
@@ -42,6 +45,7 @@ const COLD: CommandFlags =
 const ADMIN: CommandFlags = COLD.with(CommandFlags::ADMIN);
 /// A transaction holds locks, so it cannot wait for other nodes or for a file.
 const WAITS: CommandFlags = ADMIN.with(CommandFlags::NO_MULTI);
+const CHANGES: CommandFlags = WAITS.with(CommandFlags::AUDITED);
 
 /// Maximum size of a generated password.
 const MAX_PASSWORD_BITS: i64 = 4096;
@@ -56,7 +60,7 @@ static SUBCOMMANDS: &[Command] = &[
     sub(
         "deluser username ...",
         -3,
-        WAITS,
+        CHANGES,
         (plan_nothing, finish_deluser),
         "Deletes users on all nodes, and closes their connections.",
     ),
@@ -70,7 +74,7 @@ static SUBCOMMANDS: &[Command] = &[
     sub("genpass [bits]", -2, COLD, (plan_nothing, finish_genpass), "Generates a password, by default of 256 bits."),
     sub("getuser username", 3, ADMIN, (plan_nothing, finish_getuser), "Returns the rules of a user."),
     sub("list", 2, ADMIN, (plan_nothing, finish_list), "Lists all users with their rules."),
-    sub("load", 2, WAITS, (plan_load, finish_ok), "Replaces the users of all nodes with this node's ACL file."),
+    sub("load", 2, CHANGES, (plan_load, finish_ok), "Replaces the users of all nodes with this node's ACL file."),
     sub(
         "log [count | RESET]",
         -2,
@@ -82,7 +86,7 @@ static SUBCOMMANDS: &[Command] = &[
     sub(
         "setuser username [rule ...]",
         -3,
-        WAITS.with(CommandFlags::SECRET),
+        CHANGES.with(CommandFlags::SECRET),
         (plan_setuser, finish_ok),
         "Creates or changes a user on all nodes.",
     ),

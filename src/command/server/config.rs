@@ -38,7 +38,12 @@ pub(in crate::command) static COMMANDS: &[Command] =
 
 static SUBCOMMANDS: &[Command] = &[
     sub("get parameter ...", -3, (COLD, finish_get), "Shows the settings whose names match the patterns."),
-    sub("set (parameter value) ...", -4, (COLD.with(CommandFlags::SECRET), finish_set), "Changes settings atomically."),
+    sub(
+        "set (parameter value) ...",
+        -4,
+        (COLD.with(CommandFlags::SECRET).with(CommandFlags::AUDITED), finish_set),
+        "Changes settings atomically.",
+    ),
     sub("resetstat", 2, (COLD, finish_resetstat), "Resets the statistics reported by INFO."),
     sub("rewrite", 2, (COLD, finish_rewrite), "Not supported: the server does not write its configuration file."),
     sub("help", 2, (COLD, finish_help), "Lists the subcommands."),

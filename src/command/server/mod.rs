@@ -20,7 +20,8 @@ use crate::command::table::{Command, CommandFlags, CommandGroup};
 const COLD: CommandFlags = CommandFlags::UNBATCHED.with(CommandFlags::LOADING).with(CommandFlags::STALE);
 const SNAPSHOT: CommandFlags =
     CommandFlags::ADMIN.with(CommandFlags::UNBATCHED).with(CommandFlags::GLOBAL).with(CommandFlags::NO_MULTI);
-const FLUSH: CommandFlags = CommandFlags::WRITE.with(CommandFlags::UNBATCHED).with(CommandFlags::GLOBAL);
+const FLUSH: CommandFlags =
+    CommandFlags::WRITE.with(CommandFlags::UNBATCHED).with(CommandFlags::GLOBAL).with(CommandFlags::AUDITED);
 
 /// This family's entries in the command table.
 pub(super) static COMMANDS: &[Command] = &[

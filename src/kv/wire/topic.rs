@@ -28,6 +28,8 @@ pub const CONTROL: u8 = 14;
 pub const FEED: u8 = 15;
 /// Watched keys.
 pub const WATCH: u8 = 16;
+/// A member's report for `RING CHECK`.
+pub const CHECK: u8 = 20;
 
 /// Who may send the requests of a topic.
 #[derive(Clone, Copy, Debug)]
@@ -61,6 +63,7 @@ pub fn describe(topic: u8) -> Option<(Access, &'static str)> {
         CONTROL => (Access::Member, "pause request"),
         FEED => (Access::Member, "change feed request"),
         WATCH => (Access::Hidden, "request about a watched key"),
+        CHECK => (Access::Member, "check request"),
         _ => return None,
     })
 }

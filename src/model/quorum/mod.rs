@@ -30,6 +30,7 @@ mod hedge;
 mod level;
 mod level_labels;
 mod member_set;
+mod outage;
 mod query;
 mod read;
 mod requirement;
@@ -49,6 +50,7 @@ pub use level::ConsistencyLevel;
 
 pub use member_set::MemberSet;
 
+pub use outage::lost_quorums;
 pub use query::{QueryQuorum, QueryResult};
 pub use read::{ReadQuorum, RecordResponse};
 pub use requirement::{DcIndex, ListMember, PreferenceLists, QuorumRequirement, QuorumStatus};

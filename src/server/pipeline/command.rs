@@ -113,10 +113,14 @@ impl ExecContext<'_> {
     /// Takes the next step of `run`, which either completes its reply or plans more operations.
     #[inline]
     pub(crate) fn step(&mut self, run: &mut RunningCommand, args: Args<'_>) -> FinishResult {
-        if self.services.coordinator.replica().changes().is_active() {
-            return self.step_with_events(run, args);
+        let next = match self.services.coordinator.replica().changes().is_active() {
+            true => self.step_with_events(run, args),
+            false => self.reply_or_plan(run, args),
+        };
+        if run.resolved.command.flags.has(CommandFlags::AUDITED) && next == FinishResult::Done {
+            self.audit(&ParsedCommand { resolved: run.resolved, args }, run.reply_start);
         }
-        self.reply_or_plan(run, args)
+        next
     }
 
     /// Like [`ExecContext::step`], and records the command's keyspace events.

@@ -31,7 +31,7 @@ use crate::server::pipeline::is_monitored;
 use crate::server::scripts::host::{ScriptHost, ScriptLocks};
 use crate::server::scripts::program::{FoundFunction, Program, called_function};
 use crate::server::txn::{Abort, MAX_TXN_REPLY_BYTES};
-use crate::session::{CommandSource, Denial, ScriptTrace, Session, monitor_line};
+use crate::session::{CommandSource, Denial, Flushes, ScriptTrace, Session, monitor_line};
 
 /// Longer than any script runs.
 const FOREVER: Duration = Duration::from_secs(365 * 86_400);
@@ -268,6 +268,7 @@ impl ExecContext<'_> {
         let call = (part.args.from(3).first(keys), part.args.from(3 + keys), seed);
         let run = program.run(interpreter, call, limits, &mut caller, &mut Reply::new(self.output, protocol));
         let ScriptHost { missing, calls, lookups, locks, .. } = caller;
+        self.session.flushes.merge(std::mem::take(&mut session.flushes));
         let error = session.txn_error.take().or_else(|| memory_error(&self.output[before..]));
         let ended = match run {
             Err(StopReason::Killed) => Err(Abort::Killed),
@@ -337,6 +338,7 @@ impl ExecContext<'_> {
                 has_written,
                 messages: announced,
                 denials,
+                flushes,
                 trace,
                 turn: returned,
             }) => {
@@ -344,6 +346,7 @@ impl ExecContext<'_> {
                 result?;
                 self.session.txn_error = self.session.txn_error.take().or(error);
                 self.session.script_denials = denials;
+                self.session.flushes.merge(flushes);
                 self.batch.record_written(has_written);
                 if has_written {
                     self.session.record_write(self.session.levels.write().0);
@@ -396,6 +399,7 @@ struct ScriptJobResult {
     messages: Vec<u8>,
     /// The session's denials, with those of this script.
     denials: Vec<Denial>,
+    flushes: Flushes,
     trace: Option<Box<ScriptTrace>>,
     turn: Option<TxnTurn>,
 }
@@ -439,7 +443,18 @@ impl ScriptJob {
         let (announced, denials) = (self.batch.take_deferred(), self.session.script_denials);
         let (trace, turn) = (self.session.script_trace, self.turn);
         let error = self.session.txn_error;
-        ScriptJobResult { result, error, output, position, has_written, messages: announced, denials, trace, turn }
+        ScriptJobResult {
+            result,
+            error,
+            output,
+            position,
+            has_written,
+            messages: announced,
+            denials,
+            flushes: self.session.flushes,
+            trace,
+            turn,
+        }
     }
 }
 

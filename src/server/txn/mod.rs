@@ -82,6 +82,7 @@ impl Connection {
             false => reactor.run_atomic_command(&mut stage, &command).await,
         };
         stage.session.remote_subscribers = None;
+        stage.log_flushes();
         if !stage.session.script_denials.is_empty() {
             stage.log_script_denials(resolved.command.name);
         }

@@ -19,7 +19,7 @@ use crate::server::txn::keys::{OwnedKey, needs_whole_store};
 use crate::server::txn::policy::{AfterAbort, RetryCounts};
 use crate::server::txn::publish::ChannelLookup;
 use crate::server::txn::{exclusive, keyless, local, locking};
-use crate::session::Watched;
+use crate::session::{Flushes, Watched};
 
 /// How a transaction is isolated and committed.
 #[derive(Clone, Copy)]
@@ -188,6 +188,10 @@ impl<'a> Txn<'a> {
                 stage.batch.truncate_deferred(messages);
                 stage.batch.traces().roll_back();
                 stage.session.script_denials.truncate(denials);
+                match attempted {
+                    Err(Abort::Unknown(_)) => stage.session.flushes.mark_uncertain(),
+                    _ => stage.session.flushes = Flushes::default(),
+                }
                 stage.session.script_trace.iter_mut().for_each(|trace| trace.truncate(traced));
             }
             let abort = match attempted {

@@ -2,7 +2,7 @@
 //! of a script.
 //!
 //! The replies are preceded by [`MARKER`] and the encoded keys. A starting node of the previous release may omit them; any
-//! key may then have been written.
+//! key may then have been written. A transaction that has flushed puts [`FLUSH_MARKER`] and its [`Flushes`] first.
 
 use annulus_kv::coordinator::ForwardedReply;
 use annulus_kv::wire::CommandVerdict;
@@ -12,20 +12,30 @@ use crate::command::CommandFlags;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::txn::keys::{needs_whole_store, txn_keys};
 use crate::server::txn::route::ClusterTxn;
+use crate::session::Flushes;
 
 /// No RESP reply starts with this byte.
 const MARKER: u8 = 0;
+/// Nor with this one, which is sent from protocol level 2 on.
+const FLUSH_MARKER: u8 = 1;
 
 impl ExecContext<'_> {
     /// Puts the keys that the session has written before its replies.
     pub(super) fn attach_written_keys(&mut self) {
+        self.log_forwarded_flushes();
         let header = self.written_keys();
         self.output.splice(..0, header);
     }
 
     /// What precedes the replies.
     pub(super) fn written_keys(&self) -> Vec<u8> {
-        let mut header = vec![MARKER];
+        let mut header = Vec::new();
+        let cluster = self.services.coordinator.cluster();
+        if !self.session.flushes.is_empty() && cluster.is_some_and(|cluster| cluster.members().has_latest_level()) {
+            header.push(FLUSH_MARKER);
+            header.extend(self.session.flushes.0.to_le_bytes());
+        }
+        header.push(MARKER);
         self.session.writes.encode(&mut header);
         header
     }
@@ -33,6 +43,10 @@ impl ExecContext<'_> {
     /// Records the keys that an executor has written, and removes them from its replies.
     pub(super) fn detach_written_keys(&mut self, reply: &mut ForwardedReply) {
         let (session, now) = (&mut *self.session, self.batch.now());
+        if let Some([FLUSH_MARKER, flushes @ ..]) = reply.bytes.first_chunk::<9>().copied() {
+            session.flushes.merge(Flushes(u64::from_le_bytes(flushes)));
+            reply.bytes.drain(..=flushes.len());
+        }
         let encoded = reply.bytes.strip_prefix(&[MARKER]);
         match encoded.and_then(|encoded| session.writes.add_encoded(encoded, now)).map(<[u8]>::len) {
             Some(rest) => {
@@ -51,6 +65,7 @@ impl ExecContext<'_> {
 
     /// Records what a transaction may have written if its executor has not said how it ended.
     pub(super) fn record_unanswered(&mut self, txn: ClusterTxn<'_>) {
+        self.audit_unanswered(txn.commands);
         let may_write = |part: &&ParsedCommand<'_>| {
             let flags = part.resolved.command.flags;
             flags.has(CommandFlags::WRITE) || part.is_script() && !flags.has(CommandFlags::READONLY)

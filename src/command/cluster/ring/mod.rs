@@ -1,6 +1,7 @@
 //! RING: describes the ring and the placement of its partitions. CLUSTER shows the same in Redis Cluster's terms.
 
 mod change;
+mod check;
 mod config;
 mod dc_loss;
 mod moves;
@@ -17,6 +18,7 @@ use annulus_resp::Reply;
 
 use crate::command::cluster::endpoint;
 use crate::command::cluster::ring::change::{plan_remove, plan_weight};
+use crate::command::cluster::ring::check::{finish_check, plan_check};
 use crate::command::cluster::ring::config::{finish_config, plan_config};
 use crate::command::cluster::ring::dc_loss::{reply_losses, stalled_moves};
 use crate::command::cluster::ring::moves::finish_moves;
@@ -29,8 +31,11 @@ use crate::command::help::reply_help;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, PlanFn};
 
 const COLD: CommandFlags = CommandFlags::UNBATCHED.with(CommandFlags::LOADING).with(CommandFlags::STALE);
-const CHANGES: CommandFlags =
-    CommandFlags::UNBATCHED.with(CommandFlags::ADMIN).with(CommandFlags::NO_MULTI).with(CommandFlags::NOSCRIPT);
+const CHANGES: CommandFlags = CommandFlags::UNBATCHED
+    .with(CommandFlags::ADMIN)
+    .with(CommandFlags::NO_MULTI)
+    .with(CommandFlags::NOSCRIPT)
+    .with(CommandFlags::AUDITED);
 
 /// This family's entries in the command table.
 pub(in crate::command) static COMMANDS: &[Command] = &[Command::new("ring", -1, COLD, (plan_nothing, finish_ring))
@@ -109,6 +114,17 @@ static SUBCOMMANDS: &[Command] = &[
         2,
         finish_scale,
         "Returns the load of the nodes, the desired node count and recent autoscaling decisions.",
+    ),
+    Command::new(
+        "check [STOP [node ...]]",
+        -2,
+        COLD.with(CommandFlags::NO_MULTI).with(CommandFlags::NOSCRIPT),
+        (plan_check, finish_check),
+    )
+    .docs(
+        CommandGroup::Cluster,
+        "annulus",
+        "Lists the problems of all nodes, or with STOP the quorums that would be lost without some nodes.",
     ),
     sub("help", 2, finish_help, "Lists the subcommands."),
 ];
