@@ -7,6 +7,7 @@
 thread_local! {
     /// A simulated cluster runs on one thread, so other tests are not affected.
     static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
+    static FORCES_SPREADING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
 macro_rules! bugs {
@@ -110,4 +111,20 @@ impl Bug {
 #[cfg(debug_assertions)]
 pub fn plant(bug: Option<Bug>) {
     PLANTED.set(bug);
+}
+
+/// Makes this thread's nodes spread transactions over several logs whatever their load and contention, unless a bug is planted.
+#[cfg(debug_assertions)]
+pub fn force_spreading(is_forced: bool) {
+    FORCES_SPREADING.set(is_forced && PLANTED.get().is_none());
+}
+
+#[cfg(debug_assertions)]
+pub(crate) fn is_spreading_forced() -> bool {
+    FORCES_SPREADING.get()
+}
+
+#[cfg(not(debug_assertions))]
+pub(crate) fn is_spreading_forced() -> bool {
+    false
 }

@@ -56,7 +56,10 @@ pub use commit_queue::{CommitQueue, DurabilityError};
 pub use eviction::{EVICTED_EVENT, Evictor};
 pub use forward::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, TIMEOUT_MARGIN};
 pub use local::ScriptView;
-pub use locking::{AttemptId, AttemptOutcome, ForwardedAttempt, LockError, LockingTxn, TurnResult, TxnTurn};
+pub use locking::{
+    AcceptedAttempt, AttemptId, AttemptOutcome, ForwardedAttempt, LockError, LockingTxn, SpreadTxn, TurnResult,
+    TxnLabel, TxnTurn,
+};
 pub use txn_view::TxnView;
 
 pub use member_service::MemberService;

@@ -21,7 +21,7 @@ use crate::server::txn::encode::{Destination, TxnHeader, decode_exec, encode_exe
 use crate::server::txn::exec::queued_commands;
 use crate::server::txn::keys::txn_keys;
 use crate::server::txn::policy::COMMAND_TOO_LARGE;
-use crate::server::txn::route::{ClusterTxn, TxnKind};
+use crate::server::txn::route::{ClusterTxn, TxnKind, TxnSource};
 use crate::server::txn::runner::TxnOutcome;
 use crate::server::txn::script::{for_forwarding, inline_sources, is_cached};
 
@@ -50,7 +50,7 @@ impl Reactor {
         let mut scripts = txn.commands.iter().filter(|command| command.is_script() && !command.is_function());
         let mut omits_sources = scripts.all(|command| is_cached(command, &self.services.scripts) == Some(true));
         let (attempt, mut replied) = loop {
-            let attempt = coordinator.begin_attempt(log);
+            let attempt = coordinator.begin_attempt(log, exec.session.client.id.0);
             let numbered = attempt.as_ref().map(ForwardedAttempt::header);
             omits_sources &= attempt.is_some() || txn.kind == TxnKind::Command;
             let destination = Destination::new(numbered.as_deref(), log);
@@ -169,8 +169,8 @@ impl ExecContext<'_> {
             }
         }
         let coordinator = &services.coordinator;
-        let (id, log) = match header.destination {
-            Destination::Attempt(bytes) => Some(coordinator.accept_attempt(bytes)?).unzip(),
+        let (attempt, log) = match header.destination {
+            Destination::Attempt(bytes) => coordinator.accept_attempt(bytes).map(|it| (Some(it), Some(it.log)))?,
             Destination::Global => (None, Some(coordinator.global_log())),
             Destination::ByKeys | Destination::Slot => {
                 (None, coordinator.log_for(&txn_keys(self.session.database, &commands, &watched)))
@@ -185,7 +185,7 @@ impl ExecContext<'_> {
         }
         let txn =
             ClusterTxn { commands: &commands, watched: &watched, levels: self.session_levels(), kind: header.kind };
-        let outcome = txn.run_here(self, scripting, log, id).await;
+        let outcome = txn.run_here(self, scripting, log, TxnSource::Peer(attempt)).await;
         let reads = |command: &ParsedCommand<'_>| command.resolved.command.flags.has(CommandFlags::READONLY);
         if outcome == TxnOutcome::Done && txn.kind == TxnKind::Pipeline && commands.iter().any(reads) {
             // The origin cannot tell hits from misses.
@@ -198,8 +198,8 @@ impl ExecContext<'_> {
         }
         Some(match outcome {
             TxnOutcome::Done => CommandVerdict::Done,
-            TxnOutcome::Killed if id.is_some() => CommandVerdict::Killed,
-            TxnOutcome::Unknown if id.is_some() => CommandVerdict::Unknown,
+            TxnOutcome::Killed if attempt.is_some() => CommandVerdict::Killed,
+            TxnOutcome::Unknown if attempt.is_some() => CommandVerdict::Unknown,
             TxnOutcome::Failed | TxnOutcome::Killed | TxnOutcome::Unknown => CommandVerdict::Failed,
             TxnOutcome::WatchChanged | TxnOutcome::WatchUnknown(_) => CommandVerdict::Changed,
             TxnOutcome::Elsewhere(_) if !is_for_slot => CommandVerdict::NeedsGlobalLog,
@@ -220,7 +220,7 @@ impl ExecContext<'_> {
         let attempt = async || {
             let may_run = log.is_none_or(|log| log != coordinator.global_log() || coordinator.is_log_leader(log));
             // Another log may only have locked one of the keys for a moment.
-            if may_run && txn.run_here(self, scripting, log, None).await.has_replies() {
+            if may_run && txn.run_here(self, scripting, log, TxnSource::Peer(None)).await.has_replies() {
                 Step::Done(())
             } else {
                 Step::Retry

@@ -10,6 +10,7 @@ use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::txn::keys::txn_keys;
 use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
 use crate::server::txn::runner::{Abort, Txn, TxnOutcome, TxnScope};
+use crate::server::txn::script::describe_script;
 use crate::server::txn::{local, watch};
 
 /// How many commands share one time slice for scripts.
@@ -36,6 +37,7 @@ pub(super) async fn attempt(
             txn.is_long |= txn.commands.len() == 1 && keys.len() > MAX_SHORT_COMMAND_KEYS;
             let mut state = Box::new(LockingTxn::new(coordinator, chosen, txn.levels.write, keys));
             state.id = txn.id;
+            state.label = txn.label.clone();
             state.has_scripts = txn.commands.iter().any(ParsedCommand::is_script);
             state
         }
@@ -43,13 +45,22 @@ pub(super) async fn attempt(
     if txn.is_long && !state.runs_alone() {
         state.run_alone();
     }
+    // Short scripts are spared the hashing.
+    if state.runs_alone() && state.label.script.is_none() {
+        state.label.script = txn.commands.iter().find_map(describe_script);
+    }
     let result = take_turn(stage, txn, &mut state).await;
     // The client's node repeats each SELECT for the connection.
     stage.session.select(database);
     let result = match result {
         Ok(result) => result,
-        // The origin of a numbered attempt looks for it only in the log that it has named.
-        Err(LockError::NeedsGlobalLog) if txn.id.is_none() && coordinator.is_log_leader(coordinator.global_log()) => {
+        // The origin of a numbered attempt looks for it only in the log that it has named. It also counts the
+        // conflicts of a spread transaction.
+        Err(LockError::NeedsGlobalLog)
+            if txn.id.is_none()
+                && !state.is_spread(coordinator.replica())
+                && coordinator.is_log_leader(coordinator.global_log()) =>
+        {
             coordinator.prefer_global_log(&txn_keys(database, txn.commands, txn.watched));
             state.move_to(coordinator.global_log());
             Err(Abort::Restart)

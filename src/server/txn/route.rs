@@ -4,6 +4,7 @@
 //! | --- | --- | --- |
 //! | none yet, as in a script that declares none | the client's | `Keyless`, until it uses a key |
 //! | all in one partition | that partition's leader | `Locking` |
+//! | of several slots, on a busy node of a larger cluster | the leader of one of a few partitions | `Locking` |
 //! | any others, or whole databases | the leader of the global log | `Locking` |
 //!
 //! A transaction that turns out to need more moves down the table. A forwarded one goes back to its client's node for that.
@@ -12,7 +13,7 @@ use std::slice;
 use std::time::Duration;
 
 use annulus_base::types::PartitionId;
-use annulus_kv::coordinator::{AttemptId, Cluster, ConsistencyLevels, ForwardRetry};
+use annulus_kv::coordinator::{AcceptedAttempt, Cluster, ConsistencyLevels, ForwardRetry, SpreadTxn};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
 use annulus_model::quorum::ConsistencyLevel;
 
@@ -42,6 +43,14 @@ pub(super) enum TxnKind {
     Pipeline = 2,
 }
 
+/// Where a transaction comes from.
+#[derive(Clone, Copy)]
+pub(super) enum TxnSource {
+    OwnClient,
+    /// Below protocol level 2, attempts are not numbered.
+    Peer(Option<AcceptedAttempt>),
+}
+
 /// Commands that run as one transaction in a cluster.
 #[derive(Clone, Copy)]
 pub(super) struct ClusterTxn<'a> {
@@ -58,12 +67,22 @@ impl<'a> ClusterTxn<'a> {
         exec: &mut ExecContext<'_>,
         scripting: &'a ScriptRuntime,
         log: Option<PartitionId>,
-        id: Option<AttemptId>,
+        source: TxnSource,
     ) -> TxnOutcome {
         let is_keyless = log.is_none() && !self.commands.iter().any(needs_whole_store);
         let mut txn = Txn::new(self.commands, self.watched, scripting);
         txn.levels = self.levels;
-        txn.id = id;
+        (txn.id, txn.label.client) = match source {
+            TxnSource::OwnClient => {
+                (None, exec.services.coordinator.cluster().map(|it| (it.me(), exec.session.client.id.0)))
+            }
+            TxnSource::Peer(attempt) => attempt.map(|it| (it.id, it.client)).unzip(),
+        };
+        txn.label.name = match (self.kind, self.commands) {
+            (TxnKind::Exec, _) => "exec",
+            (_, [only]) => only.resolved.command.name,
+            _ => "a pipeline",
+        };
         txn.may_be_split = self.may_be_split();
         txn.run(exec, if is_keyless { TxnScope::Keyless } else { TxnScope::Locking(log) }).await
     }
@@ -140,23 +159,34 @@ impl Reactor {
         let uses_databases = txn.commands.iter().any(uses_databases);
         // The log that an attempt has turned out to need.
         let mut needed = uses_databases.then(|| coordinator.global_log());
+        let mut spread = if uses_databases { None } else { coordinator.begin_spread(&keys) };
         let mut lost_attempts = 0;
         let attempt = async || {
             let epoch = coordinator.epoch();
-            let log = needed.or_else(|| coordinator.log_for(&keys));
+            let spread_log = spread.as_ref().filter(|_| needed.is_none()).and_then(SpreadTxn::next_log);
+            let log = needed.or(spread_log).or_else(|| coordinator.log_for(&keys));
             let remote = log.map(|log| (log, coordinator.log_leaders(log)));
             let outcome = match remote.filter(|(_, members)| members.first() != Some(&cluster.me())) {
-                None => Some(txn.run_here(exec, &self.scripting, log, None).await),
+                None => Some(txn.run_here(exec, &self.scripting, log, TxnSource::OwnClient).await),
                 Some((log, members)) => {
                     let global = coordinator.global_log();
                     let hang_timeout = (global == GLOBAL_LOG).then(|| HANG_TIMEOUT * 2_u32.pow(lost_attempts));
                     let repeat = ForwardRetry::IfUnsentWhileAlive { hang_timeout };
                     let route = ForwardRoute { members, epoch, levels: txn.levels, repeat, database };
-                    let key = keys.first().filter(|(of, _)| *of == database && needed.is_none() && log != global);
+                    let is_log_of_keys = needed.is_none() && spread_log.is_none() && log != global;
+                    let key = keys.first().filter(|(of, _)| *of == database && is_log_of_keys);
                     self.forward_txn(exec, txn, log, &route, key.map(|(_, key)| *key)).await
                 }
             };
+            if matches!(outcome, None | Some(TxnOutcome::NotLeader)) {
+                // The global log has more candidates.
+                spread = None;
+            }
             match outcome {
+                Some(TxnOutcome::Elsewhere(_)) if spread_log.is_some() => {
+                    spread.iter_mut().for_each(SpreadTxn::record_conflict);
+                    Step::Restart
+                }
                 None if lost_attempts < MAX_LOST_ATTEMPTS => {
                     lost_attempts += 1;
                     Step::Restart

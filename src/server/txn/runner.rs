@@ -9,7 +9,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use annulus_base::types::PartitionId;
-use annulus_kv::coordinator::{AttemptId, ConsistencyLevels, LockingTxn};
+use annulus_kv::coordinator::{AttemptId, ConsistencyLevels, LockingTxn, TxnLabel};
 use annulus_kv::replica::Failure;
 
 use crate::command::{CommandError, CommandFlags};
@@ -109,6 +109,7 @@ pub(super) struct Txn<'a> {
     pub(super) locking: Option<Box<LockingTxn>>,
     /// Set if another node has forwarded it and may look it up.
     pub(super) id: Option<AttemptId>,
+    pub(super) label: TxnLabel,
     /// Whether its commands are tried again in smaller groups if it fails.
     pub(super) may_be_split: bool,
     /// Whether an attempt has ended in [`Abort::Long`].
@@ -133,6 +134,7 @@ impl<'a> Txn<'a> {
             levels,
             locking: None,
             id: None,
+            label: TxnLabel::default(),
             may_be_split: false,
             is_long: false,
             has_used_thread: Cell::new(false),

@@ -49,6 +49,18 @@ pub(super) fn is_cached(part: &ParsedCommand<'_>, cache: &ScriptCache) -> Option
     Some(cache.get(digest).is_some())
 }
 
+/// Names the script or function that `part` calls, in characters that are safe in an error line.
+pub(super) fn describe_script(part: &ParsedCommand<'_>) -> Option<String> {
+    const MAX_NAME_BYTES: usize = 64;
+    let argument = part.is_script().then(|| part.args.get(1))?;
+    if part.is_function() {
+        let name = argument.iter().take(MAX_NAME_BYTES).filter(|byte| byte.is_ascii_alphanumeric() || **byte == b'_');
+        return Some(format!("function {}", name.copied().map(char::from).collect::<String>()));
+    }
+    let digest = if is_evalsha(part) { ScriptSha::parse(argument)? } else { ScriptSha::compute(argument) };
+    Some(format!("script {digest}"))
+}
+
 pub(super) fn is_evalsha(part: &ParsedCommand<'_>) -> bool {
     part.resolved.command.name.starts_with("evalsha")
 }

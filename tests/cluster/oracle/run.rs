@@ -114,6 +114,9 @@ impl Run {
     }
 
     fn begin_round(&mut self) -> Rc<Round> {
+        // These few clients would never make a node busy.
+        #[cfg(debug_assertions)]
+        annulus_kv::planted::force_spreading(self.mix.seed % 3 != self.rounds.len() as u64 % 3);
         let workload = Workload::new(&self.mix, self.rounds.len(), Rng(self.rng.next()));
         let declares_keys = !self.mix.has(Feature::UndeclaredKeys) || self.rng.one_in(2);
         let round = Rc::new(Round::new(&self.host, workload, declares_keys));

@@ -18,6 +18,7 @@ use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::locking::batch::TurnRequest;
 use crate::coordinator::locking::completions::{Acknowledgement, AttemptId, Lookup};
 use crate::coordinator::locking::delivery::LoggedRecord;
+use crate::coordinator::locking::holder::LastTurn;
 use crate::coordinator::locking::message::{KeyRequest, LockRequest, LockResponse, TxnRequest};
 use crate::coordinator::locking::term::Term;
 use crate::coordinator::{Cluster, ClusterView, CommitQueue, Coordinator};
@@ -39,6 +40,7 @@ pub(super) struct Executor {
     pub(super) wake: Notify,
     /// Whether transactions are running or a large batch is being committed. Queued transactions do not time out then.
     pub(super) is_running_turns: AtomicBool,
+    pub(super) last_turn: Mutex<Option<LastTurn>>,
 }
 
 #[derive(Default)]
@@ -113,7 +115,13 @@ pub(super) struct ExecutorTask {
 
 impl Executor {
     pub(super) fn new(log: PartitionId) -> Arc<Executor> {
-        Arc::new(Executor { log, queue: Mutex::default(), wake: Notify::new(), is_running_turns: false.into() })
+        Arc::new(Executor {
+            log,
+            queue: Mutex::default(),
+            wake: Notify::new(),
+            is_running_turns: false.into(),
+            last_turn: Mutex::default(),
+        })
     }
 
     /// Adds work to the queue, and starts the task unless it is running.

@@ -71,6 +71,7 @@ impl Coordinator {
         let (databases, mut batch) = (flushed_databases(database), Batch::default());
         queue.into_iter().for_each(|queue| batch.set_commit_queue(queue));
         let mut txn = LockingTxn::new(self, self.global_log(), ConsistencyLevel::Quorum, []);
+        txn.label.name = "a flush";
         txn.databases = DatabaseSet::of(databases.iter().copied());
         let mut attempt = async || {
             let mut turn = self.await_turn(&mut txn, &batch).await?;

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use crate::coordinator::forward::probe_liveness;
 use crate::coordinator::large_copy::yield_after_copy;
 use crate::coordinator::locking::completions::{Acknowledgement, AttemptId};
+use crate::coordinator::locking::holder::HolderQuery;
 use crate::coordinator::locking::snapshot::OpenRequest;
 use crate::coordinator::locking::store::StoreRequest;
 use crate::coordinator::{Cluster, Coordinator};
@@ -58,7 +59,8 @@ impl<'de> Deserialize<'de> for Blob {
 pub(super) enum TxnRequest {
     /// From an executor to a replica. The answer is a [`LockResponse`].
     Lock(LockRequest),
-    /// From a replica whose locks of `batch` have lasted long: send a [`LockRequest`] to `node`.
+    /// From a replica whose locks of `batch` have lasted long: send a [`LockRequest`] to `node`. The answer says what that
+    /// batch runs, if known. The previous release neither sends nor reads that.
     Resolve { log: PartitionId, node: NodeNumber, batch: Sequence },
     /// Recover the log under a ballot greater than this one, and report which batches are committed.
     History(PartitionId, Ballot),
@@ -76,6 +78,8 @@ pub(super) enum TxnRequest {
     LookUp(PartitionId, AttemptId),
     /// From an origin that has no further attempt to carry this.
     Acknowledge(PartitionId, Acknowledgement),
+    /// From a coordinator after a timeout. The answer describes an old lock, if there is one.
+    Holder(HolderQuery),
 }
 
 impl TxnRequest {
@@ -92,7 +96,11 @@ impl TxnRequest {
             | TxnRequest::LookUp(log, _)
             | TxnRequest::Acknowledge(log, _) => Some(*log),
             TxnRequest::Flush(..) | TxnRequest::Snapshot => Some(coordinator.global_log()),
-            TxnRequest::Lock(_) | TxnRequest::Chunks(_) | TxnRequest::OpenView(_) | TxnRequest::Store(_) => None,
+            TxnRequest::Lock(_)
+            | TxnRequest::Chunks(_)
+            | TxnRequest::OpenView(_)
+            | TxnRequest::Store(_)
+            | TxnRequest::Holder(_) => None,
         }
     }
 }

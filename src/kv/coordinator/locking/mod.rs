@@ -12,8 +12,8 @@
 //! ```
 //!
 //! `executor.rs` has the task that drives these steps, `serve.rs` the replica's side, and `wait.rs` what other commands do
-//! at a locked key. `time.rs` chooses the time at which transactions run, and `choice.rs` their log. `origin.rs` and
-//! `completions.rs` let a forwarded transaction run exactly once.
+//! at a locked key. `time.rs` chooses the time at which transactions run, and `choice.rs` and `spread.rs` their log.
+//! `origin.rs` and `completions.rs` let a forwarded transaction run exactly once. `holder.rs` explains timeouts.
 //!
 //! Invariant: a replica never has to learn whether a batch has committed. Any later message of the log carries the
 //! records that it needs, and releases it.
@@ -24,6 +24,7 @@ mod completions;
 mod delivery;
 mod executor;
 mod flush;
+mod holder;
 mod locker;
 mod log;
 mod message;
@@ -31,6 +32,7 @@ mod origin;
 mod quorum;
 mod serve;
 mod snapshot;
+mod spread;
 mod store;
 mod term;
 mod time;
@@ -40,9 +42,12 @@ mod wait;
 mod writer;
 
 pub use completions::AttemptId;
+pub(super) use holder::HolderQuery;
+pub use holder::TxnLabel;
 pub(super) use message::{Blob, is_partition_lock_request};
-pub use origin::{AttemptOutcome, ForwardedAttempt};
+pub use origin::{AcceptedAttempt, AttemptOutcome, ForwardedAttempt};
 pub(super) use quorum::merge_records;
+pub use spread::SpreadTxn;
 pub(super) use store::is_lock_log;
 pub use turn::TxnTurn;
 pub use txn::{LockError, LockingTxn, TurnResult};
@@ -57,6 +62,7 @@ use crate::coordinator::locking::choice::LogChoice;
 use crate::coordinator::locking::completions::Acknowledgement;
 use crate::coordinator::locking::executor::Executor;
 use crate::coordinator::locking::origin::OwnAttempts;
+use crate::coordinator::locking::spread::Spreading;
 use crate::coordinator::locking::store::LogStores;
 use crate::replica::log_index;
 
@@ -67,6 +73,7 @@ pub(super) struct Executors {
     logs: Box<[OnceLock<Arc<Executor>>]>,
     stores: LogStores,
     choice: LogChoice,
+    spreading: Spreading,
     attempts: OwnAttempts,
 }
 
@@ -77,6 +84,7 @@ impl Executors {
             logs: (0..=partitions).map(|_| OnceLock::new()).collect(),
             stores: LogStores::default(),
             choice: LogChoice::default(),
+            spreading: Spreading::default(),
             attempts: OwnAttempts::default(),
         }
     }

@@ -57,6 +57,18 @@ struct AttemptHeader {
     id: AttemptId,
     log: PartitionId,
     acknowledgement: Option<Acknowledgement>,
+    client: u64,
+}
+
+/// An attempt that another node has forwarded.
+#[derive(Clone, Copy)]
+pub struct AcceptedAttempt {
+    /// Under this the log keeps its reply.
+    pub id: AttemptId,
+    /// The only log in which it may commit.
+    pub log: PartitionId,
+    /// Its origin, and the id of its client there.
+    pub client: (NodeNumber, u64),
 }
 
 /// One forwarding of a transaction. The log keeps its reply until this is dropped.
@@ -100,9 +112,9 @@ pub enum AttemptOutcome {
 }
 
 impl Coordinator {
-    /// Begins an attempt on `log`. Returns `None` while some member cannot store replies in a log.
+    /// Begins an attempt on `log` for the client with this id. Returns `None` while some member cannot store replies in a log.
     #[must_use]
-    pub fn begin_attempt(&self, log: PartitionId) -> Option<ForwardedAttempt<'_>> {
+    pub fn begin_attempt(&self, log: PartitionId, client: u64) -> Option<ForwardedAttempt<'_>> {
         let cluster = self.cluster().filter(|cluster| cluster.members().has_latest_level())?;
         let incarnation = self.replica.incarnation().0;
         let mut table = cluster.executors().attempts.0.lock();
@@ -113,16 +125,16 @@ impl Coordinator {
         attempts.is_idle = false;
         let acknowledgement = attempts.acknowledge(cluster.me(), serial);
         let id = AttemptId { origin: cluster.me(), serial };
-        Some(ForwardedAttempt { cluster, header: AttemptHeader { id, log, acknowledgement } })
+        Some(ForwardedAttempt { cluster, header: AttemptHeader { id, log, acknowledgement, client } })
     }
 
-    /// Reads the header of another node's attempt, and returns its id and log. `None` if it is malformed.
+    /// Reads the header of another node's attempt. Returns `None` if it is malformed.
     #[must_use]
-    pub fn accept_attempt(&self, header: &[u8]) -> Option<(AttemptId, PartitionId)> {
-        let AttemptHeader { id, log, acknowledgement } = postcard::from_bytes(header).ok()?;
+    pub fn accept_attempt(&self, header: &[u8]) -> Option<AcceptedAttempt> {
+        let AttemptHeader { id, log, acknowledgement, client } = postcard::from_bytes(header).ok()?;
         let executor = self.cluster()?.executors().get(log)?;
         executor.queue.lock().acknowledgements.extend(acknowledgement);
-        Some((id, log))
+        Some(AcceptedAttempt { id, log, client: (id.origin, client) })
     }
 
     /// Finds out what has become of `attempt`, whose writes have to reach `level`.

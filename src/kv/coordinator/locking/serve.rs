@@ -61,7 +61,7 @@ impl Coordinator {
             }
             Ok(TxnRequest::Resolve { log, node, batch }) => {
                 self.resend_state(cluster, log, (node, batch), Some(queue));
-                Ok(Vec::new())
+                Ok(encode(&cluster.describe_batch(log, batch)))
             }
             Ok(TxnRequest::History(log, after)) => {
                 self.log_history(cluster, (log, after), Some(queue)).await.map(|history| encode(&history))
@@ -80,6 +80,7 @@ impl Coordinator {
                 cluster.executors().acknowledge(log, acknowledgement);
                 Ok(Vec::new())
             }
+            Ok(TxnRequest::Holder(query)) => Ok(encode(&self.local_holder(cluster, &query))),
             Err(_) => return refusal_message(RefusalReason::Malformed, "invalid transaction message"),
         };
         match answer {

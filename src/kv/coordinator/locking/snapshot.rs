@@ -102,6 +102,7 @@ impl Coordinator {
         self.snapshots.check_room()?;
         let (id, batch) = (self.replica.next_random(), Batch::default());
         let mut txn = LockingTxn::new(self, self.global_log(), ConsistencyLevel::Quorum, []);
+        txn.label.name = "the start of a backup";
         txn.databases = all_databases();
         let mut attempt = async || {
             let turn = self.await_turn(&mut txn, &batch).await?;

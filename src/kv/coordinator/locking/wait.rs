@@ -1,5 +1,6 @@
 //! How other commands wait at a locked key, and how a replica gets rid of locks whose executor has gone.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -86,7 +87,7 @@ impl Coordinator {
 
     async fn await_batch(
         &self,
-        locks: &BatchLocks,
+        locks: &Arc<BatchLocks>,
         deadline: Instant,
         is_over: impl Fn() -> bool,
     ) -> Result<(), Failure> {
@@ -126,13 +127,21 @@ impl Coordinator {
     }
 
     /// Asks the leader of the locks' log for its state. It recovers the log first if the executor has changed.
-    fn resolve_locks(&self, cluster: &Cluster, locks: &BatchLocks) {
+    fn resolve_locks(&self, cluster: &Cluster, locks: &Arc<BatchLocks>) {
         let Some((coordinator, owned)) = cluster.owned() else { return };
         let (log, node, batch) = (locks.log, cluster.me(), locks.batch);
+        let locks = Arc::clone(locks);
         cluster.background().spawn(async move {
             let (target, request) = ((log, owned.options().timeout), TxnRequest::Resolve { log, node, batch });
-            if coordinator.ask_leader::<()>(&owned, target, &request).await.is_none() {
-                coordinator.resend_state(&owned, log, (node, batch), None);
+            let description = match coordinator.ask_leader::<Option<String>>(&owned, target, &request).await {
+                Some(answer) => answer.ok().flatten(),
+                None => {
+                    coordinator.resend_state(&owned, log, (node, batch), None);
+                    owned.describe_batch(log, batch)
+                }
+            };
+            if description.is_some() {
+                *locks.description.lock() = description;
             }
         });
     }

@@ -197,11 +197,14 @@ impl<'a> SegmentRun<'a> {
             if self.is_past_deadline() {
                 let failure = self.deadline_error();
                 self.batch.push_outcome(Err(failure));
-                return;
+                break;
             }
             if self.tentative_read.is_none() {
                 self.await_view_after(epoch).await;
             }
+        }
+        if self.batch.failure(first, self.batch.done()).is_some() && !self.batch.is_recovery {
+            Box::pin(self.coordinator.explain_timeouts(self.cluster, self.batch, self.input, first)).await;
         }
     }
 

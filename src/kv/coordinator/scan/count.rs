@@ -9,6 +9,7 @@ use annulus_model::quorum::{ConsistencyLevel, MemberSet, QuorumOp, QuorumUnavail
 use annulus_model::ring::PartitionPlacement;
 
 use crate::coordinator::forward::coordinates;
+use crate::coordinator::locking::HolderQuery;
 use crate::coordinator::scan::round::ScanRound;
 use crate::coordinator::{Batch, Cluster, ClusterView, Coordinator};
 use crate::replica::{Failure, Outcome};
@@ -19,7 +20,7 @@ impl Coordinator {
     pub(super) async fn count(&self, cluster: &Cluster, batch: &mut Batch, database: Database) {
         match self.count_cluster_keys(cluster, database).await {
             Ok(count) => batch.finish_operation(Outcome::Count(count), self.replica.visible_lsn()),
-            Err(failure) => batch.fail_operation(failure),
+            Err(failure) => batch.fail_operation(self.explain_timeout(cluster, HolderQuery::default(), failure).await),
         }
     }
 

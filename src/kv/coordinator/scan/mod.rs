@@ -28,6 +28,7 @@ use std::sync::Arc;
 use annulus_base::types::{Database, Lsn, SLOTS, Slot};
 use annulus_model::quorum::ConsistencyLevel;
 
+use crate::coordinator::locking::HolderQuery;
 use crate::coordinator::scan::merge::{KeyList, MergedPage, merge_pages};
 use crate::coordinator::scan::round::{MemberPage, ScanRound};
 use crate::coordinator::scan::window::{ScanWindow, next_window};
@@ -123,7 +124,7 @@ impl Coordinator {
                 let outcome = batch.store_page(&page);
                 batch.finish_operation(outcome, position);
             }
-            Err(failure) => batch.fail_operation(failure),
+            Err(failure) => batch.fail_operation(self.explain_timeout(cluster, HolderQuery::default(), failure).await),
         }
     }
 }

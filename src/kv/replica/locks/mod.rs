@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::planted::Bug;
@@ -83,6 +84,10 @@ impl DatabaseSet {
 pub(crate) struct BatchLocks {
     pub log: PartitionId,
     pub batch: Sequence,
+    /// When they were granted, or restored after a restart.
+    pub since: Instant,
+    /// What the batch runs, once its executor has been asked about the locks.
+    pub description: Mutex<Option<String>>,
     /// Cancelled when the locks are gone.
     pub released: CancellationToken,
     /// Whether a waiter is already asking the log's leader about these locks.
@@ -97,7 +102,18 @@ pub(crate) struct BatchLocks {
 impl BatchLocks {
     fn new(log: PartitionId, batch: Sequence) -> Arc<BatchLocks> {
         let (released, is_resolving, has_databases, age, waiters, no_waiters) = Default::default();
-        Arc::new(BatchLocks { log, batch, released, is_resolving, has_databases, age, waiters, no_waiters })
+        Arc::new(BatchLocks {
+            log,
+            batch,
+            since: Instant::now(),
+            description: Mutex::default(),
+            released,
+            is_resolving,
+            has_databases,
+            age,
+            waiters,
+            no_waiters,
+        })
     }
 
     /// Whether the batch has locked whole databases.

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView};
+use crate::coordinator::locking::HolderQuery;
 use crate::coordinator::member_service::CellLoader;
 use crate::coordinator::replicated::quorum_read::QuorumResult;
 use crate::coordinator::replicated::segment::{LocalOp, OpPlan};
@@ -184,6 +185,13 @@ impl<'a> ReadSnapshot<'a> {
     /// # Errors
     /// Fails if the keys keep changing, are too large or cannot be read.
     pub async fn read(&mut self, batch: &mut Batch) -> Result<(), ReadSnapshotError> {
+        let result = self.read_until_valid(batch).await;
+        let Err(ReadSnapshotError::Failed(failure)) = result else { return result };
+        let query = HolderQuery::of_cells(self.keys.iter().map(|key| key.cell.of(&self.cells)));
+        Err(self.coordinator.explain_timeout(self.cluster, query, failure).await.into())
+    }
+
+    async fn read_until_valid(&mut self, batch: &mut Batch) -> Result<(), ReadSnapshotError> {
         self.check()?;
         if batch.receipt().is_none()
             && let Some(peer) = self.sole_peer()

@@ -1,0 +1,43 @@
+//! Tests that a timeout behind a lock names the transaction that holds it.
+
+use crate::scenarios::key_locks_cluster::{MS, SECOND, find_key, incr_both, preference_list};
+use crate::sim::cluster::Cluster;
+use crate::sim::cluster_shape::SETTLE_TIME;
+use crate::sim::faults::node_name;
+
+fn check_timeouts(nodes: usize) {
+    let mut cluster = Cluster::with_nodes(nodes, 5530, &[]);
+    cluster.world.advance(SETTLE_TIME);
+    let [executor, origin, _] = preference_list(&mut cluster, "secret");
+    let other = find_key(&mut cluster, |list| list[0] != executor);
+    let loaded = cluster.ask(origin, "SCRIPT LOAD \"for i = 1, 400000 do end return redis.call('incr', KEYS[1])\"");
+    let sha = loaded.lines().nth(1).unwrap();
+    cluster.world.machine(node_name(executor)).cpu().set_script_time(4 * SECOND);
+    let script = cluster.send(origin, &format!("EVALSHA {sha} 1 secret"));
+    cluster.world.advance(200 * MS);
+
+    let (read_both, write_both) = (format!("MGET secret {other}"), incr_both("secret", &other));
+    let mut waiting = Vec::new();
+    for command in ["GET secret", "SET secret 7", "INCR secret", "DBSIZE", &read_both, &write_both] {
+        waiting.extend((0..nodes).map(|node| (command, cluster.send(node, command))));
+    }
+    let holder = format!(" ms, executor {}, running eval", node_name(executor));
+    for (command, pending) in waiting {
+        let reply = cluster.await_reply(&pending).unwrap();
+        assert!(reply.starts_with("-TIMEOUT a transaction has held") && reply.contains(&holder), "{command}: {reply}");
+        assert!(reply.contains(&format!(" on {})", node_name(origin))) && !reply.contains("secret"), "{reply}");
+        assert!(reply.contains(&format!(" with script {sha} from client id=")), "{reply}");
+        assert!(!command.starts_with("SET") || reply.ends_with(" was not executed\r\n"), "{reply}");
+    }
+    assert_eq!(cluster.await_reply(&script).unwrap(), ":1\r\n");
+}
+
+#[test]
+fn timeouts_name_the_script_on_three_nodes() {
+    check_timeouts(3);
+}
+
+#[test]
+fn timeouts_name_the_script_on_five_nodes() {
+    check_timeouts(5);
+}
