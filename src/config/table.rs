@@ -333,7 +333,8 @@ pub static SPECS: &[Spec] = &[
         "2s",
         "How long to wait for replicas to answer a read or write before returning an error. Values above 5s count as \
          5s.",
-    ),
+    )
+    .live(),
     Spec::new(
         "max-clock-skew",
         Kind::Duration(1, 60_000),
@@ -365,7 +366,8 @@ pub static SPECS: &[Spec] = &[
         Kind::Bytes(10 * KB, 64 * GB),
         "32MB",
         "Bytes per second that anti-entropy may read or send, and at which a node copies large collections.",
-    ),
+    )
+    .live(),
     Spec::new(
         "move-bandwidth",
         Kind::Bytes(0, 64 * GB),

@@ -173,6 +173,15 @@ impl NodeAdmin {
     /// Registers the cluster in which this node coordinates. Called once, at startup.
     pub(super) fn set_cluster(&self, cluster: Arc<Cluster>) {
         drop(self.cluster.set(cluster));
+        // Cluster-wide values may have been applied already.
+        self.apply_cluster_limits(&self.settings.lock());
+    }
+
+    fn apply_cluster_limits(&self, settings: &Settings) {
+        if let Some((cluster, repair)) = self.cluster.get().zip(self.repair.get()) {
+            cluster.set_limits(settings.duration("request-timeout"), settings.bytes("repair-bandwidth"));
+            repair.limit_repair(settings.bytes("repair-bandwidth"));
+        }
     }
 
     /// Requests shutdown because another process is using this node's id.
@@ -277,6 +286,7 @@ impl NodeAdmin {
         self.tunables.message_limit.replace(new.message_limit);
         self.tunables.slowlog_slower_than_us.store(new.slowlog_slower_than_us.into_inner(), Ordering::Relaxed);
         self.users.configure(users::user_settings(settings));
+        self.apply_cluster_limits(settings);
         if let Some(repair) = self.repair.get().filter(|_| has_changed("move-bandwidth")) {
             repair.limit_moves(settings.bytes("move-bandwidth"));
         }

@@ -167,6 +167,12 @@ pub struct ClusterView {
     pub(super) quarantine: Arc<SharedQuarantine>,
 }
 
+/// The upper bound on the request timeout. A write that arrives later cannot be distinguished from one that has since
+/// been deleted and whose tombstone was garbage-collected.
+///
+/// A wait that must outlast another node's request takes this long, because that node's timeout can change at any time.
+pub(super) const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Settings of a coordinator in a cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterOptions {
@@ -276,7 +282,10 @@ pub struct Cluster {
     catch_ups: CatchUps,
     members: Arc<dyn Members>,
     hints: Arc<dyn HintSink>,
-    options: ClusterOptions,
+    timeout_ms: AtomicU64,
+    copy_bandwidth: AtomicU64,
+    max_skew: Duration,
+    keys_among: KeyIndexesFn,
     stats: ClusterStats,
     hedges: Mutex<HedgeBudget>,
     // Whether other members may not know the current topology yet.
@@ -309,7 +318,10 @@ impl Cluster {
             catch_ups: CatchUps::default(),
             members,
             hints,
-            options,
+            timeout_ms: AtomicU64::new(options.timeout.as_millis() as u64),
+            copy_bandwidth: AtomicU64::new(options.copy_bandwidth),
+            max_skew: options.max_skew,
+            keys_among: options.keys_among,
             stats: ClusterStats::default(),
             hedges: Mutex::default(),
             has_recent_topology: AtomicBool::new(true),
@@ -378,10 +390,22 @@ impl Cluster {
         self.view.load()
     }
 
-    /// The coordinator's settings.
+    /// The coordinator's current settings.
+    #[inline]
     #[must_use]
-    pub fn options(&self) -> &ClusterOptions {
-        &self.options
+    pub fn options(&self) -> ClusterOptions {
+        ClusterOptions {
+            timeout: Duration::from_millis(self.timeout_ms.load(Ordering::Relaxed)).min(MAX_REQUEST_TIMEOUT),
+            max_skew: self.max_skew,
+            copy_bandwidth: self.copy_bandwidth.load(Ordering::Relaxed),
+            keys_among: self.keys_among,
+        }
+    }
+
+    /// Changes [`ClusterOptions::timeout`] and [`ClusterOptions::copy_bandwidth`].
+    pub fn set_limits(&self, timeout: Duration, copy_bandwidth: u64) {
+        self.timeout_ms.store(timeout.as_millis() as u64, Ordering::Relaxed);
+        self.copy_bandwidth.store(copy_bandwidth, Ordering::Relaxed);
     }
 
     /// Counters since the node started.
@@ -462,7 +486,7 @@ impl Cluster {
     }
 
     fn usual_time(&self, pace: &Responsiveness) -> Duration {
-        pace.p99.unwrap_or(self.options.timeout / 4)
+        pace.p99.unwrap_or(self.options().timeout / 4)
     }
 
     /// Sets whether this node is making its first connections. Meanwhile it does not treat itself as cut off. Nor does it

@@ -20,6 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, NodeNumber, PartitionId};
@@ -69,7 +70,7 @@ pub struct TombstoneGcParts {
     /// Time from the end of one pass over all partitions to the next.
     pub interval: Duration,
     /// Maximum bytes per second read or sent.
-    pub bandwidth: u64,
+    pub bandwidth: Arc<AtomicU64>,
     /// The maximum allowed clock skew.
     pub max_skew: Duration,
 }
@@ -357,7 +358,7 @@ impl Worker for TombstoneGc {
         };
         match next {
             Ok((round, GcProgress::Work(bytes))) => {
-                let seconds = bytes as f64 / self.parts.bandwidth.max(1) as f64;
+                let seconds = bytes as f64 / self.parts.bandwidth.load(Ordering::Relaxed).max(1) as f64;
                 self.free_at = self.free_at.max(now) + Duration::from_secs_f64(seconds);
                 self.round = Some(round);
                 WorkState::Busy

@@ -43,9 +43,6 @@ use crate::server::{ForwardedService, ResidentTask};
 
 /// The longest that a starting node waits for its peers before serving clients.
 const PEER_WAIT: Duration = Duration::from_secs(1);
-/// The upper bound on `request-timeout`. A write that arrives later cannot be distinguished from one that has since
-/// been deleted and whose tombstone was garbage-collected.
-const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a starting node checks whether its peers have connected.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -183,7 +180,7 @@ impl PeerWiring {
             members,
             hints,
             options: ClusterOptions {
-                timeout: settings.duration("request-timeout").min(MAX_REQUEST_TIMEOUT),
+                timeout: settings.duration("request-timeout"),
                 max_skew: settings.duration("max-clock-skew"),
                 copy_bandwidth: settings.bytes("repair-bandwidth"),
                 keys_among: ForwardedService::key_indexes,

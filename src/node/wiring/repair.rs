@@ -46,6 +46,7 @@ pub(crate) struct RepairServices {
     anti_entropy_waker: WorkerWaker,
     range_hash_stats: Arc<HashCheckerStats>,
     replica: Arc<Replica>,
+    repair_bandwidth: Arc<AtomicU64>,
     /// The bandwidth limit for rebalancing.
     pub(crate) move_bandwidth: Arc<AtomicU64>,
 }
@@ -83,6 +84,7 @@ impl RepairServices {
         hints.set_waker(runner.start(Priority::Low, Box::new(HintWorker::new(Arc::clone(&hints)))));
         let handoff_stats = handoff.stats();
         let handoff_waker = start_worker(runner, &handoff.waker(), handoff);
+        let repair_bandwidth = Arc::new(AtomicU64::new(settings.bytes("repair-bandwidth")));
         let gc = TombstoneGc::new(TombstoneGcParts {
             me,
             hints: Arc::clone(&hints),
@@ -91,7 +93,7 @@ impl RepairServices {
             transport: Arc::new(Arc::clone(&members)),
             clock: Arc::clone(&env.clock),
             interval: settings.duration("purge-interval"),
-            bandwidth: settings.bytes("repair-bandwidth"),
+            bandwidth: Arc::clone(&repair_bandwidth),
             max_skew: settings.duration("max-clock-skew"),
         });
         start_worker(runner, &gc.waker(), gc);
@@ -103,7 +105,7 @@ impl RepairServices {
             topology: current.watch(),
             transport: Arc::new(Arc::clone(&members)),
             clock: Arc::clone(&env.clock),
-            bandwidth: settings.bytes("repair-bandwidth"),
+            bandwidth: Arc::clone(&repair_bandwidth),
             move_bandwidth: Arc::clone(&move_bandwidth),
             max_skew: settings.duration("max-clock-skew"),
             is_suspect,
@@ -127,8 +129,16 @@ impl RepairServices {
             anti_entropy_waker,
             range_hash_stats,
             replica,
+            repair_bandwidth,
             move_bandwidth,
         })
+    }
+
+    /// Limits anti-entropy and tombstone GC to `bandwidth` bytes per second.
+    pub(crate) fn limit_repair(&self, bandwidth: u64) {
+        if self.repair_bandwidth.swap(bandwidth, Ordering::Relaxed) != bandwidth {
+            self.anti_entropy_waker.wake();
+        }
     }
 
     /// Limits rebalancing to `bandwidth` bytes per second. Zero means unlimited.

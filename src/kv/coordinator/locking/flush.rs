@@ -12,6 +12,7 @@ use annulus_model::causality::Time;
 use annulus_model::quorum::ConsistencyLevel;
 use tokio::time::{Instant, sleep};
 
+use crate::coordinator::cluster::MAX_REQUEST_TIMEOUT;
 use crate::coordinator::locking::executor::ExecutorTask;
 use crate::coordinator::locking::locker::BatchKeys;
 use crate::coordinator::locking::message::{FlushResponse, NoAnswer, TxnRequest};
@@ -96,7 +97,7 @@ impl ExecutorTask {
     /// Keeps the locks until no replica that the batch could not read can acknowledge a write that began before them.
     pub(super) async fn await_unseen_writes(&mut self, keys: &BatchKeys) {
         if keys.coverage == ReadCoverage::Incomplete {
-            self.hold_locks(keys, Instant::now() + self.cluster.options().timeout).await;
+            self.hold_locks(keys, Instant::now() + MAX_REQUEST_TIMEOUT).await;
         }
     }
 

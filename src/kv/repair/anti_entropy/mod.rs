@@ -71,7 +71,7 @@ pub struct AntiEntropyParts {
     /// The clock for delays.
     pub clock: Arc<dyn Clock>,
     /// Maximum bytes per second read or sent, excluding rebalancing.
-    pub bandwidth: u64,
+    pub bandwidth: Arc<AtomicU64>,
     /// The bandwidth limit for rebalancing; 0 means none. It may change at any time.
     pub move_bandwidth: Arc<AtomicU64>,
     /// The maximum allowed clock skew.
@@ -296,7 +296,7 @@ impl AntiEntropy {
         let is_move = matches!(reason, SyncReason::Move);
         let pause = match is_move {
             true => self.move_limiter.delay(self.parts.move_bandwidth.load(Ordering::Relaxed), now),
-            false => self.limiter.delay(self.parts.bandwidth.max(1), now),
+            false => self.limiter.delay(self.parts.bandwidth.load(Ordering::Relaxed).max(1), now),
         };
         if !pause.is_zero() {
             return pause;

@@ -155,7 +155,7 @@ fn start_repair(one: &TestMember, two: &TestMember, topology: Topology) -> impl 
         topology: topology.clone(),
         transport: transport(),
         clock: Arc::clone(&env.clock),
-        bandwidth: 1 << 30,
+        bandwidth: Arc::new((1_u64 << 30).into()),
         move_bandwidth: Arc::default(),
         max_skew: Duration::from_secs(1),
         is_suspect: false,

@@ -63,7 +63,7 @@ fn quarantined_member_does_not_count_towards_filling() {
             [(NodeNumber(1), one.transport()), (NodeNumber(2), two.transport())].into(),
         )),
         clock: env.clock,
-        bandwidth: 1 << 30,
+        bandwidth: Arc::new((1_u64 << 30).into()),
         move_bandwidth: Arc::default(),
         max_skew: Duration::from_secs(1),
         is_suspect: false,

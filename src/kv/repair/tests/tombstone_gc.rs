@@ -38,7 +38,7 @@ fn start_gc(members: &[TestMember], hints: &Arc<HintStore>, topology: &Arc<Topol
         transport: transport(members),
         clock: members[0].machine.env().clock,
         interval: INTERVAL,
-        bandwidth: 1 << 30,
+        bandwidth: Arc::new((1_u64 << 30).into()),
         max_skew: Duration::from_secs(1),
     })
 }
@@ -189,7 +189,7 @@ fn sync_for_dropped_hints_ends_although_a_fence_rejects_a_write() {
         topology,
         transport: transport(&four.members),
         clock: four.members[0].machine.env().clock,
-        bandwidth: 1 << 30,
+        bandwidth: Arc::new((1_u64 << 30).into()),
         move_bandwidth: Arc::default(),
         max_skew: Duration::from_secs(1),
         is_suspect: false,
