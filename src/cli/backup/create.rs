@@ -37,6 +37,9 @@ pub(super) async fn create(
     interrupt: &CancellationToken,
 ) -> Result<Manifest> {
     let id = new_id(snapshot.time_ms, OsRandom.next_u64() as u32);
+    // The cleanup does not wait for an outage to end, because the nodes keep the snapshot open meanwhile.
+    let stop_retrying = interrupt.child_token();
+    let location = &location.retrying_until(&stop_retrying);
     let destination = Destination::new(location.clone(), id.clone());
     // Not interruptible: the write could otherwise complete after the lease has been deleted.
     write_lease(location, &id).await?;
@@ -49,8 +52,16 @@ pub(super) async fn create(
     progress.clear();
     let stored = match written {
         // After an error the manifest may exist all the same, so its objects stay.
-        Ok(manifest) => manifest.store(location).await.map(|()| manifest),
+        Ok(manifest) => {
+            let stored = tokio::select! {
+                stored = manifest.store(location) => stored,
+                never = renew_lease(location, &id) => match never {},
+            };
+            stop_retrying.cancel();
+            stored.map(|()| manifest)
+        }
         Err(error) => {
+            stop_retrying.cancel();
             // What cannot be deleted now is deleted along with old backups.
             drop(delete_objects(location, &id).await);
             Err(error)
