@@ -9,6 +9,7 @@ use std::borrow::Cow;
 use sha2::{Digest as _, Sha256};
 
 use crate::command::acl::categories::{ENTRIES, find_category, find_entry};
+use crate::command::acl::foreign::{is_foreign_category, is_foreign_command};
 use crate::session::{DEFAULT_USER, KeyAccess, PasswordHash, Selector, User};
 
 /// Maximum size of a user's description.
@@ -58,6 +59,8 @@ pub(super) enum RuleError {
     NotDefault,
     #[error("A rule in a selector cannot end with a parenthesis; in a pattern, write [)]")]
     Parenthesis,
+    #[error("Annulus cannot enforce 'db=' or 'resetdbs'; limit the user with key patterns instead")]
+    Databases,
 }
 
 /// Why a list of rules was refused.
@@ -204,10 +207,15 @@ impl RuleContext {
             b"resetchannels" => (selector.all_channels, selector.channels) = (false, Vec::new()),
             b"allcommands" | b"+@all" => selector.reset_commands(true),
             b"nocommands" | b"-@all" => selector.reset_commands(false),
+            b"alldbs" => {}
+            b"resetdbs" | [b'd', b'b', b'=', ..] => return Err(RuleError::Databases),
             [b'~' | b'%', ..] => selector.add_key_pattern(rule)?,
             [b'&', ..] => selector.add_channel_pattern(&rule[1..])?,
             [b'+' | b'-', target @ ..] => match selector.change_commands(rule[0] == b'+', target) {
                 Ok(()) => selector.record_command_rule(&lower_case),
+                Err(RuleError::Unknown) if is_foreign_command(target) => selector.record_command_rule(&lower_case),
+                // Not recorded, because earlier releases refuse a stored user that has an unknown category removed.
+                Err(RuleError::Unknown) if is_foreign_category(target) => {}
                 // Ignoring the removal of an unknown category would allow too much.
                 Err(RuleError::Unknown) if self.allows_unknown_commands && !rule.starts_with(b"-@") => {
                     selector.record_command_rule(&lower_case);
@@ -445,6 +453,20 @@ mod tests {
         let rotated = context.apply(default, &[">new"]).expect("valid rules");
         assert_eq!(rotated.passwords, [hash_password(b"old"), hash_password(b"new")]);
         assert!(!rotated.uses_requirepass);
+    }
+
+    #[test]
+    fn rules_of_other_servers_are_accepted_unless_they_cannot_be_enforced() {
+        let rules = ["alldbs", "+@all", "-DEBUG", "+debug|sleep", "-cluster|setslot", "-json.set", "-@array"];
+        assert_eq!(description(&rules), "off resetchannels +@all -debug +debug|sleep -cluster|setslot -json.set");
+        let replica = user(&["+psync", "+replconf", "+@json"]).expect("valid rules");
+        assert!(!(0..ENTRIES.len()).any(|index| replica.root.allows_command(index, None)));
+        for typo in ["-flushal", "-flushall.", "-config|sett", "-@dangerus", "-get|a.b"] {
+            assert_eq!(user(&[typo]).err(), Some(RulesError::Rule(typo.into(), RuleError::Unknown)));
+        }
+        for limit in ["db=0,1", "resetdbs", "(db=1 +get)"] {
+            assert_eq!(user(&[limit]).err(), Some(RulesError::Rule(limit.into(), RuleError::Databases)));
+        }
     }
 
     #[test]
