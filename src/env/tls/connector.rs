@@ -10,7 +10,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::tls::context::client_config;
 use crate::tls::pem::PemFile;
-use crate::tls::verifier::{Authorities, Verifier};
+use crate::tls::verifier::{Authorities, Verifier, complete_chain};
 use crate::tls::{Failure, FailureKind, FileError, KeyPairFiles, PeekedStream, TlsStream, Versions};
 use crate::{Disk, Stream};
 
@@ -59,6 +59,7 @@ impl Connector {
         };
         let files = options.certificate.as_ref().map(|files| files.read(disk)).transpose()?;
         let certificate = files.map(|(chain, key)| chain.with_key(&key)).transpose()?;
+        let certificate = certificate.map(|pair| complete_chain(pair, authorities.as_deref()));
         Ok(Connector { options: options.clone(), authorities, certificate })
     }
 

@@ -15,7 +15,7 @@ use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 use crate::Disk;
 use crate::tls::failure::certificate_problem;
 use crate::tls::pem::{FileError, PemFile, Summary};
-use crate::tls::verifier::{Authorities, Verifier};
+use crate::tls::verifier::{Authorities, Verifier, complete_chain};
 
 /// Whether something is used: TLS on a port, or a client certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -144,6 +144,8 @@ impl CertificateFiles {
         if authorities.is_none() && (has_peers || client_auth != Mode::No) {
             return Err(self.server.0.error("a CA file is required to verify clients or other nodes"));
         }
+        let server = complete_chain(server, authorities.as_deref());
+        let client = client.map(|pair| complete_chain(pair, authorities.as_deref()));
         let clients = Verifier::new(authorities.clone(), Vec::new(), client_auth == Mode::Yes);
         let peers = if has_peers {
             let client = client.unwrap_or_else(|| Arc::clone(&server));

@@ -124,7 +124,8 @@ pub(super) fn certificate_problem(error: &CertificateError) -> String {
         }
         CertificateError::UnknownIssuer => "is not signed by a trusted CA".to_owned(),
         CertificateError::BadSignature => {
-            "is not signed by a trusted CA, although its issuer has the name of one".to_owned()
+            "is not signed by a trusted CA, although its issuer has the name of one, or an RSA key has under 2048 bits"
+                .to_owned()
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
             let names = if presented.is_empty() { "no subjectAltName".to_owned() } else { presented.join(", ") };
@@ -132,6 +133,13 @@ pub(super) fn certificate_problem(error: &CertificateError) -> String {
         }
         CertificateError::InvalidPurposeContext { required, .. } => {
             format!("lacks the extended key usage for {required}")
+        }
+        CertificateError::UnsupportedSignatureAlgorithmContext { .. } => {
+            "or an intermediate is signed with an unsupported algorithm, such as SHA-1; sign it again with SHA-256"
+                .to_owned()
+        }
+        CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            "or its CA has an unsupported key, such as P-521; use RSA, ECDSA P-256 or P-384, or Ed25519".to_owned()
         }
         // rustls has no variants for these two, and does not export the type that has.
         CertificateError::Other(other) if format!("{other:?}").contains("CaUsedAsEndEntity") => {
@@ -150,8 +158,9 @@ fn describe_alert(alert: AlertDescription) -> (FailureKind, String) {
             return (FailureKind::Rejected, "the other end requires a client certificate".to_owned());
         }
         AlertDescription::CertificateExpired => "it has expired or is not valid yet",
-        AlertDescription::UnknownCA | AlertDescription::DecryptError => {
-            "it is not signed by a CA that the other end trusts"
+        AlertDescription::UnknownCA => "it is not signed by a CA that the other end trusts",
+        AlertDescription::DecryptError => {
+            "it is not signed by a CA that the other end trusts, or not with an algorithm that it supports"
         }
         AlertDescription::UnsupportedCertificate => "its type or extended key usage does not fit",
         AlertDescription::BadCertificate => "it lacks the expected name, is not valid yet, or is malformed",

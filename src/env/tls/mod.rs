@@ -12,6 +12,7 @@
 mod connector;
 mod context;
 mod counters;
+mod ecdsa;
 mod endpoint;
 mod failure;
 mod pem;
@@ -19,6 +20,10 @@ mod stream;
 #[cfg(test)]
 mod tests;
 mod verifier;
+
+use std::sync::OnceLock;
+
+use rustls::pki_types::SignatureVerificationAlgorithm;
 
 pub use connector::{Connector, ConnectorOptions};
 pub use context::{Certificate, CertificateFiles, Context, ContextOptions, KeyPairFiles, Mode, Versions};
@@ -32,5 +37,10 @@ pub use stream::{PeekedStream, TlsStream, linger};
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but it builds with only a C compiler")]
 #[must_use]
 pub fn provider() -> rustls::crypto::CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    static ALGORITHMS: OnceLock<Vec<&dyn SignatureVerificationAlgorithm>> = OnceLock::new();
+    let mut provider = rustls::crypto::ring::default_provider();
+    let built_in = provider.signature_verification_algorithms.all;
+    let all = ALGORITHMS.get_or_init(|| built_in.iter().copied().chain(ecdsa::WITH_SHA512).collect());
+    provider.signature_verification_algorithms.all = all;
+    provider
 }

@@ -11,6 +11,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
 use x509_parser::prelude::{ASN1Time, X509Version, parse_x509_certificate};
 
+use crate::tls::ecdsa::with_public_part;
 use crate::{Disk, OpenMode};
 
 /// The size limit of a file. A system's CA bundle has about 200 KB.
@@ -36,6 +37,7 @@ pub(super) struct PemFile {
 /// The fields of a certificate that operators need.
 pub(super) struct Summary {
     pub(super) subject: String,
+    pub(super) issuer: String,
     /// The period of validity, in seconds since the Unix epoch.
     pub(super) not_before: i64,
     pub(super) not_after: i64,
@@ -49,6 +51,7 @@ impl Summary {
         let (_, parsed) = parse_x509_certificate(certificate).ok()?;
         Some(Summary {
             subject: plain(&parsed.subject().to_string()).to_string(),
+            issuer: plain(&parsed.issuer().to_string()).to_string(),
             not_before: parsed.validity().not_before.timestamp(),
             not_after: parsed.validity().not_after.timestamp(),
             is_version_3: parsed.version() == X509Version::V3,
@@ -130,9 +133,13 @@ impl PemFile {
                 "the certificate \"{subject}\" is not X.509 version 3; issue it with a subjectAltName extension"
             )));
         }
-        let provider = crate::tls::provider();
-        let signer = provider.key_provider.load_private_key(key.private_key()?).map_err(|_| {
-            key.error("unsupported private key; use RSA with 2048 to 4096 bits, ECDSA P-256 or P-384, or Ed25519")
+        let load = |der: PrivateKeyDer<'static>| crate::tls::provider().key_provider.load_private_key(der).ok();
+        let der = key.private_key()?;
+        let signer = load(der.clone_key()).or_else(|| load(with_public_part(&der)?)).ok_or_else(|| {
+            key.error(
+                "unsupported private key; use RSA with 2048 to 4096 bits, ECDSA P-256 or P-384, or Ed25519. Convert a key \
+                 with explicit curve parameters with: openssl ec -param_enc named_curve -in FILE -out NEW",
+            )
         })?;
         let pair = CertifiedKey::new(chain, signer);
         match pair.keys_match() {

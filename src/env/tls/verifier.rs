@@ -9,11 +9,15 @@ use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::crypto::{
+    WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature, verify_tls13_signature_with_raw_key,
+};
+use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+use x509_parser::prelude::parse_x509_certificate;
 
 use crate::tls::pem::{FileError, PemFile, Summary};
 
@@ -130,6 +134,28 @@ fn verify_dates(certificate: &CertificateDer<'_>, time: UnixTime) -> Result<(), 
     }
 }
 
+/// Appends the intermediates that a chain lacks and the CA file has, as OpenSSL does.
+pub(super) fn complete_chain(mut pair: Arc<CertifiedKey>, authorities: Option<&Authorities>) -> Arc<CertifiedKey> {
+    let Some(authorities) = authorities else { return pair };
+    let mut chain: Vec<Summary> = pair.cert.iter().filter_map(Summary::parse).collect();
+    let has_subject = |chain: &[Summary], name: &str| chain.iter().any(|link| link.subject == name);
+    while let Some(wanted) = chain.iter().map(|link| link.issuer.clone()).find(|name| !has_subject(&chain, name)) {
+        // A CA whose key was replaced has several certificates, and the other end picks the one that fits.
+        for certificate in &authorities.issuers {
+            let found = Summary::parse(certificate).filter(|found| found.subject == wanted && found.issuer != wanted);
+            if found.is_some() && verify_dates(certificate, UnixTime::now()).is_ok() {
+                Arc::make_mut(&mut pair).cert.push(certificate.clone());
+                chain.extend(found);
+            }
+        }
+        if !has_subject(&chain, &wanted) {
+            break;
+        }
+    }
+    pair
+}
+
+/// Without CAs, only the public key is taken from a certificate, because rustls cannot parse those of version 1.
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
@@ -148,7 +174,16 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+        if self.authorities.is_some() {
+            return verify_tls12_signature(message, certificate, signature, &self.algorithms);
+        }
+        let (_, parsed) = parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?;
+        let key: &[u8] = &parsed.public_key().subject_public_key.data;
+        let of_scheme = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signature.scheme);
+        let is_valid = of_scheme
+            .flat_map(|(_, algorithms)| algorithms.iter())
+            .any(|algorithm| algorithm.verify_signature(key, message, signature.signature()).is_ok());
+        if is_valid { Ok(HandshakeSignatureValid::assertion()) } else { Err(CertificateError::BadSignature.into()) }
     }
 
     fn verify_tls13_signature(
@@ -157,7 +192,12 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+        if self.authorities.is_some() {
+            return verify_tls13_signature(message, certificate, signature, &self.algorithms);
+        }
+        let (_, parsed) = parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?;
+        let key = SubjectPublicKeyInfoDer::from(parsed.public_key().raw);
+        verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
