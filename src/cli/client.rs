@@ -13,6 +13,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// Size limit of a reply. The status of a thousand nodes is far smaller.
 const MAX_REPLY_BYTES: usize = 16 << 20;
+/// Limit for arrays within arrays. Decoding and dropping a reply are recursive.
+const MAX_REPLY_DEPTH: usize = 32;
 
 /// How a tool connects to nodes and logs in. The default is a plain connection without a password.
 #[derive(Clone, Default)]
@@ -145,7 +147,7 @@ impl NodeClient {
                     "connection closed before a reply was received",
                 ));
             }
-            match decode(&received).map_err(|_| unexpected_reply())? {
+            match decode_reply(&received)? {
                 Some((OwnedFrame::Error(text), _)) => return Err(io::Error::other(ErrorReply::parse(&text))),
                 Some((frame, _)) => return Ok(frame),
                 None => {}
@@ -160,7 +162,7 @@ impl NodeClient {
         self.stream.flush().await?;
         let (mut received, mut read, mut replies) = (Vec::new(), 0, Vec::with_capacity(count));
         while replies.len() < count {
-            match decode(received.get(read..).unwrap_or_default()).map_err(|_| unexpected_reply())? {
+            match decode_reply(received.get(read..).unwrap_or_default())? {
                 Some((frame, bytes)) => {
                     replies.push(frame);
                     read += bytes;
@@ -176,6 +178,38 @@ impl NodeClient {
         }
         Ok(replies)
     }
+}
+
+/// Returns the first reply in `bytes` and its length, or `None` if it is incomplete.
+fn decode_reply(bytes: &[u8]) -> io::Result<Option<(OwnedFrame, usize)>> {
+    if skip_frame(bytes, 0)?.is_none() { Ok(None) } else { decode(bytes).map_err(|_| unexpected_reply()) }
+}
+
+/// Returns what follows a frame that lies within `depth` arrays, or `None` if the frame is incomplete.
+fn skip_frame(bytes: &[u8], depth: usize) -> io::Result<Option<&[u8]>> {
+    if depth > MAX_REPLY_DEPTH {
+        let why = format!("a reply is nested more than {MAX_REPLY_DEPTH} levels deep");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    }
+    let Some((&kind, body)) = bytes.split_first() else { return Ok(None) };
+    if !b"+-:$*".contains(&kind) {
+        return Err(unexpected_reply());
+    }
+    let Some(end) = body.windows(2).position(|pair| pair == b"\r\n") else { return Ok(None) };
+    let line = &body[..end];
+    let mut rest = &body[end + 2..];
+    if !matches!(kind, b'$' | b'*') || line == b"-1" {
+        return Ok(Some(rest));
+    }
+    let length: usize = String::from_utf8_lossy(line).parse().map_err(|_| unexpected_reply())?;
+    if kind == b'$' {
+        return Ok(rest.get(length.saturating_add(2)..));
+    }
+    for _ in 0..length {
+        let Some(after) = skip_frame(rest, depth + 1)? else { return Ok(None) };
+        rest = after;
+    }
+    Ok(Some(rest))
 }
 
 /// Connects to the first resolved address that accepts. A node need not listen on every address of `localhost`.
@@ -242,7 +276,16 @@ pub(crate) fn text(value: &Value) -> String {
 mod tests {
     use std::io;
 
-    use super::ErrorReply;
+    use super::{ErrorReply, decode_reply};
+
+    #[test]
+    fn replies_are_decoded_once_complete_unless_deeply_nested() {
+        let reply = b"*5\r\n*1\r\n$4\r\n*1\r\n\r\n*-1\r\n$-1\r\n*0\r\n:1\r\n";
+        assert!((0..reply.len()).all(|end| matches!(decode_reply(&reply[..end]), Ok(None))));
+        assert!(matches!(decode_reply(reply), Ok(Some((_, length))) if length == reply.len()));
+        let error = decode_reply(&b"*1\r\n".repeat(100_000)).expect_err("too deep");
+        assert!(error.to_string().contains("nested"), "{error}");
+    }
 
     #[test]
     fn errors_are_classified_by_reply_code_only() {
