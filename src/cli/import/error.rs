@@ -57,6 +57,9 @@ pub(super) enum LiveError {
     /// The user has to change something before the import can start.
     #[error("{0}")]
     Refused(String),
+    /// The source cannot be followed, for this reason, but it may still be copied.
+    #[error("{0}")]
+    NoReplication(String),
     /// The data on the node cannot be brought up to date, for this reason.
     #[error(
         "{0}, so the import needs a new snapshot. Pass --allow-flush to let it delete all keys and functions in Annulus \
@@ -81,7 +84,7 @@ pub(super) enum LiveError {
 impl LiveError {
     pub(super) fn exit_code(&self) -> ExitCode {
         match self {
-            LiveError::Failed(_) => ExitCode::FAILURE,
+            LiveError::Failed(_) | LiveError::NoReplication(_) => ExitCode::FAILURE,
             LiveError::Refused(_) | LiveError::NeedsSnapshot(_) => ExitCode::from(2),
             LiveError::Stopped(_) | LiveError::StoppedLoading | LiveError::SourceIsReplica(_) => {
                 ExitCode::from(EXIT_UNFINISHED)

@@ -34,6 +34,12 @@ pub fn live_import_flags() -> Vec<Arg> {
             "End the import and restore the TTLs. With --from, apply the last writes first, as Ctrl-C does",
         )
         .conflicts_with("verify"),
+        switch(
+            "scan",
+            "Copy with SCAN and DUMP, as when the source refuses PSYNC. Writes to the source must stop first",
+        )
+        .requires("from")
+        .conflicts_with("verify"),
         switch("allow-flush", "Delete all keys and functions in Annulus whenever the import needs a new snapshot"),
         switch("skip-refused", "List the keys and commands that Annulus refuses and continue, instead of stopping"),
         named(
@@ -73,6 +79,7 @@ impl LiveImport {
             place: flags.get_one::<String>("at").expect("the flag has a default").clone(),
             access: Access::from_flags(flags)?,
             finishes: flags.get_flag("finish"),
+            scans: flags.get_flag("scan"),
             may_flush: flags.get_flag("allow-flush"),
             skips_refused: flags.get_flag("skip-refused"),
             spool_dir: flags.get_one::<PathBuf>("spool-dir").cloned().unwrap_or_else(std::env::temp_dir),

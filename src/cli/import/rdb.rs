@@ -18,6 +18,7 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 
+use annulus_base::codec::crc64_redis;
 use annulus_base::types::{SLOTS, hash_slot};
 use annulus_env::Disk;
 use annulus_resp::parse_i64;
@@ -126,6 +127,29 @@ impl RdbParser {
         Ok(RdbParser { bytes, version, limit, migrating: Vec::new(), stream_database: 0 })
     }
 
+    /// Parses a reply to DUMP: `[243 module metadata] | type | value | version | CRC-64`.
+    pub(super) fn parse_payload(key: Vec<u8>, expiry: Option<i64>, payload: Vec<u8>) -> Result<RdbItem, RdbError> {
+        let truncated = || RdbError::Truncated { bytes: payload.len() as u64 };
+        let (checked, checksum) = payload.split_last_chunk::<8>().ok_or_else(truncated)?;
+        let (body, version) = checked.split_last_chunk::<2>().ok_or_else(truncated)?;
+        let version = u16::from_le_bytes(*version);
+        if ![0, crc64_redis(checked)].contains(&u64::from_le_bytes(*checksum)) {
+            return Err(RdbError::Checksum);
+        }
+        if version > LAST_REDIS_VERSION && version != VALKEY_VERSION {
+            return Err(RdbError::UnsupportedVersion { version });
+        }
+        let size = body.len() as u64;
+        let mut bytes = RdbReader::new(Arc::new(payload), size, 0);
+        let mut code = bytes.u8()?;
+        if code == KEY_METADATA {
+            skip_key_metadata(&mut bytes)?;
+            code = bytes.u8()?;
+        }
+        let mut parser = RdbParser { bytes, version, limit: VALUE_BYTES, migrating: Vec::new(), stream_database: 0 };
+        parser.pair((key.len() as u64 <= MAX_KEY_BYTES).then_some(key), code, expiry)
+    }
+
     /// Returns how much of the file has been read, in percent.
     pub(super) fn percent(&self) -> u64 {
         self.bytes.offset() * 100 / self.bytes.size().max(1)
@@ -170,20 +194,18 @@ impl RdbParser {
                         self.migrating.push(bytes.read_length()?..=bytes.read_length()?);
                     }
                 }
-                KEY_METADATA => {
-                    for _ in 0..bytes.read_length()? {
-                        bytes.skip(4)?;
-                        skip_module(bytes)?;
-                    }
+                KEY_METADATA => skip_key_metadata(bytes)?,
+                code => {
+                    let key = bytes.read_string(MAX_KEY_BYTES)?;
+                    return self.pair(key, code, expiry);
                 }
-                code => return self.pair(code, expiry),
             }
         }
     }
 
-    fn pair(&mut self, code: u8, expiry: Option<i64>) -> Result<RdbItem, RdbError> {
+    /// Parses the value of `key`, which is `None` if it is too long.
+    fn pair(&mut self, key: Option<Vec<u8>>, code: u8, expiry: Option<i64>) -> Result<RdbItem, RdbError> {
         let (bytes, version) = (&mut self.bytes, self.version);
-        let key = bytes.read_string(MAX_KEY_BYTES)?;
         let is_key_too_long = key.is_none();
         let key = key.unwrap_or_else(|| b"(a key of more than 1 MB)".to_vec());
         let (offset, start) = (bytes.offset(), bytes.uncompressed_offset());
@@ -347,6 +369,14 @@ fn skip_array(bytes: &mut RdbReader) -> Result<(), RdbError> {
             1 | 2 => bytes.skip(8)?,
             _ => return Err(bytes.corrupt("unknown array element type")),
         }
+    }
+    Ok(())
+}
+
+fn skip_key_metadata(bytes: &mut RdbReader) -> Result<(), RdbError> {
+    for _ in 0..bytes.read_length()? {
+        bytes.skip(4)?;
+        skip_module(bytes)?;
     }
     Ok(())
 }

@@ -33,6 +33,14 @@ impl ReadAt for Box<dyn File> {
     }
 }
 
+impl ReadAt for Vec<u8> {
+    fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        let found = self.get(offset as usize..offset as usize + bytes.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        bytes.copy_from_slice(found);
+        Ok(())
+    }
+}
+
 /// A buffered, checksumming reader of a dump file.
 pub(super) struct RdbReader {
     file: Arc<dyn ReadAt>,

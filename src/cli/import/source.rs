@@ -201,6 +201,12 @@ pub(super) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
+/// Returns the databases that a reply to INFO lists, and database 0, because a proxy may list none.
+pub(super) fn databases_with_keys(info: &str) -> Vec<u64> {
+    let listed = info.lines().filter_map(|line| line.strip_prefix("db")?.split_once(':')?.0.parse::<u64>().ok());
+    listed.filter(|number| *number != 0).chain([0]).collect()
+}
+
 /// Describes a failure of the source at `address`, with the flags that concern the source.
 pub(super) fn source_error(address: &str, error: &io::Error) -> LiveError {
     use io::ErrorKind::{ConnectionReset, InvalidData, UnexpectedEof};

@@ -136,7 +136,12 @@ impl Link {
         let (id, next) = known.clone().unwrap_or(("?".to_owned(), "-1".to_owned()));
         let mut socket = BufReader::with_capacity(READ_BYTES, server.client.into_stream());
         send(&mut socket, &[b"PSYNC", id.as_bytes(), next.as_bytes()]).await?;
-        let reply = read_line(&mut socket).await?;
+        let reply = read_line(&mut socket).await;
+        let refusal = reply.as_ref().err().and_then(ErrorReply::text_of);
+        if let Some(why) = refusal.filter(|why| known.is_none() && is_permanent(why)) {
+            return Err(LiveError::NoReplication(format!("{address} refuses PSYNC ({})", why.trim_end())).into());
+        }
+        let reply = reply?;
         match (reply.split(' ').collect::<Vec<_>>().as_slice(), known) {
             (["+CONTINUE", new_id @ ..], Some(_)) => {
                 let mut state = self.shard.state.lock();

@@ -3,6 +3,7 @@
 //! Background tasks receive the snapshots and replication streams into temporary files (`link`, `spool`), and sample the
 //! source's offsets (`shard`). The main task loads the snapshots like dump files (`snapshot`), and then applies the
 //! streams (`follower`, `batch`, `translate`) in transactions that also record the progress (`checkpoint`).
+//! A source that accepts no replicas is copied once instead (`scan`).
 //!
 //! Invariant: no command of a stream is applied twice, and none is left out without a message.
 //! Invariant: without `--allow-flush`, the import deletes only what the source tells it to.
@@ -13,6 +14,7 @@ pub(super) mod checkpoint;
 pub(super) mod console;
 mod follower;
 mod link;
+mod scan;
 mod shard;
 mod snapshot;
 mod spool;
@@ -59,6 +61,8 @@ pub struct LiveImport {
     pub(super) access: Access,
     /// Whether it finishes without waiting for SIGINT.
     pub(super) finishes: bool,
+    /// Whether it copies with SCAN and DUMP without trying PSYNC.
+    pub(super) scans: bool,
     pub(super) may_flush: bool,
     pub(super) skips_refused: bool,
     pub(super) spool_dir: PathBuf,
@@ -163,7 +167,10 @@ struct Session<'a> {
 impl Session<'_> {
     async fn run(&mut self, source: Option<&Source>) -> Result<ExitCode, LiveError> {
         let checkpoint = match source {
-            Some(source) => Some(self.follow(source).await?),
+            Some(source) => match self.follow(source).await {
+                Err(LiveError::NoReplication(why)) => return Box::pin(self.copy_by_scan(source, &why)).await,
+                followed => Some(followed?),
+            },
             None => self.take_over_to_finish().await?,
         };
         self.is_finishing = true;
@@ -176,6 +183,8 @@ impl Session<'_> {
         let dir = &self.import.spool_dir;
         temporary_file(dir).map_err(|error| spool_error(dir, &error))?;
         self.target.note_owner().await?;
+        self.console
+            .event("users and settings are not copied: save the source's ACL LIST as an aclfile, and run ACL LOAD");
         let mut ended = match self.target.begin_complete().await {
             Ok(Some(earlier)) if earlier.phase == Phase::Finishing => {
                 self.console.event("an earlier import was interrupted while it finished");
@@ -208,6 +217,12 @@ impl Session<'_> {
         match &earlier {
             None => self.check_empty().await?,
             Some(earlier) => self.check_resumable(earlier, &primaries)?,
+        }
+        if self.import.scans {
+            return Err(match earlier {
+                None => LiveError::NoReplication("--scan is given".to_owned()),
+                Some(_) => LiveError::NeedsSnapshot("--scan cannot resume an earlier import".to_owned()),
+            });
         }
         self.start_links(source, &primaries, earlier.as_ref()).await?;
         let checkpoint = match earlier {

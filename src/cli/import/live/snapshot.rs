@@ -49,11 +49,8 @@ impl Session<'_> {
             });
             snapshots.push(snapshot);
         }
-        let mut fenced = self.node.duplicate();
-        fenced.set_fence(Some(self.target.fence()));
-        self.claim_empty(&mut fenced).await?;
-        self.is_loading = true;
-        let (mut sender, mut imported) = (KeySender::new(fenced), Imported::default());
+        let mut sender = self.start_loading().await?;
+        let mut imported = Imported::default();
         let mut has_field_ttls = false;
         for (shard, snapshot) in shards.iter().zip(snapshots) {
             has_field_ttls |= self.load_snapshot(shard, snapshot, &mut sender, &mut imported).await?;
@@ -91,6 +88,15 @@ impl Session<'_> {
             }
             self.console.status(|| format!("checking the snapshot of {}: {} %", shard.address(), dump.percent()));
         }
+    }
+
+    /// Claims the node, and returns a sender that works only while this process has the claim.
+    pub(super) async fn start_loading(&mut self) -> Result<KeySender, LiveError> {
+        let mut fenced = self.node.duplicate();
+        fenced.set_fence(Some(self.target.fence()));
+        self.claim_empty(&mut fenced).await?;
+        self.is_loading = true;
+        Ok(KeySender::new(fenced))
     }
 
     /// Leaves the node with nothing but a checkpoint of this process.
@@ -134,24 +140,34 @@ impl Session<'_> {
         let mut dump = RdbParser::new(snapshot, VALUE_BYTES).map_err(invalid)?;
         let mut has_field_ttls = false;
         loop {
-            self.check_loading()?;
-            self.check_owner().await?;
             let mut item = dump.next().map_err(invalid)?;
             match &mut item {
                 RdbItem::Pair(pair) => has_field_ttls |= defer_pair(pair),
                 RdbItem::End => return Ok(has_field_ttls),
                 _ => {}
             }
-            imported.send(item, sender, &mut |line| self.console.status(|| line.to_owned())).await?;
-            if sender.refused.lines.len() >= MAX_BUFFERED_REFUSALS {
-                sender.refused.lines.drain(..).for_each(|line| self.console.event(&format!("refused: {line}")));
-            }
+            self.load_item(item, sender, imported).await?;
             self.console
                 .status(|| format!("loading the snapshot of {address}: {} %, {} keys", dump.percent(), imported.keys));
         }
     }
 
-    fn check_loading(&self) -> Result<(), LiveError> {
+    pub(super) async fn load_item(
+        &mut self,
+        item: RdbItem,
+        sender: &mut KeySender,
+        imported: &mut Imported,
+    ) -> Result<(), LiveError> {
+        self.check_loading()?;
+        self.check_owner().await?;
+        imported.send(item, sender, &mut |line| self.console.status(|| line.to_owned())).await?;
+        if sender.refused.lines.len() >= MAX_BUFFERED_REFUSALS {
+            sender.refused.lines.drain(..).for_each(|line| self.console.event(&format!("refused: {line}")));
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_loading(&self) -> Result<(), LiveError> {
         if self.stop.is_cancelled() { Err(LiveError::Stopped("the snapshot is not loaded")) } else { self.check() }
     }
 }

@@ -23,7 +23,7 @@ use crate::cli::import::large::encode_request;
 use crate::cli::import::live::checkpoint::{CHECKPOINT_KEY, Checkpoint, Phase};
 use crate::cli::import::live::console::Console;
 use crate::cli::import::resharding::stray_keys_error;
-use crate::cli::import::source::{Primary, Source, info_field, source_error};
+use crate::cli::import::source::{Primary, Source, databases_with_keys, info_field, source_error};
 use crate::cli::import::verify::summary::{Side, Summary, map_field};
 
 /// Mismatches that are kept before they are checked again.
@@ -110,8 +110,7 @@ impl Server {
 
     /// Returns the databases that have keys.
     async fn databases(&mut self) -> Result<Vec<u64>, LiveError> {
-        let info = self.info("keyspace").await?;
-        Ok(info.lines().filter_map(|line| line.strip_prefix("db")?.split_once(':')?.0.parse().ok()).collect())
+        Ok(databases_with_keys(&self.info("keyspace").await?))
     }
 }
 
