@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use std::{fmt, io};
 
 use annulus_base::types::plain;
@@ -11,13 +13,23 @@ use annulus_env::os::OsDisk;
 use bytes::Bytes;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt as _};
+use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use crate::cli::backup::error::{BackupError, Result};
+use crate::cli::backup::progress::warn;
+#[cfg(feature = "s3")]
+use crate::cli::backup::s3;
 
 pub(super) const MANIFESTS: &str = "backups";
 pub(super) const DATA: &str = "data";
 pub(super) const LEASES: &str = "running";
+
+/// How long a request is repeated after its first failure. The lease of a backup outlasts that.
+const RETRY_TIME: Duration = Duration::from_secs(600);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// A handle to a location.
 #[derive(Clone)]
@@ -26,6 +38,16 @@ pub(super) struct Location {
     /// The location as the user wrote it.
     text: Arc<str>,
     directory: Option<PathBuf>,
+    bucket: Option<Arc<Bucket>>,
+    stop_retrying: CancellationToken,
+}
+
+/// The state of a location in S3.
+struct Bucket {
+    /// A client that uploads with checksums. Object Lock requires them, but not every service accepts them.
+    with_checksums: Arc<dyn ObjectStore>,
+    needs_checksums: AtomicBool,
+    has_answered: AtomicBool,
 }
 
 /// An object in a listing.
@@ -39,7 +61,14 @@ impl Location {
     /// Opens a location. A directory must exist.
     pub(super) fn open(text: &str) -> Result<Location> {
         match text.split_once("://") {
-            Some(("s3", rest)) => Ok(Location::new(open_s3(rest)?, text)),
+            Some(("s3", rest)) => {
+                let bucket = Bucket {
+                    with_checksums: s3::open(rest, true)?,
+                    needs_checksums: AtomicBool::new(false),
+                    has_answered: AtomicBool::new(false),
+                };
+                Ok(Location { bucket: Some(Arc::new(bucket)), ..Location::new(s3::open(rest, false)?, text) })
+            }
             Some(_) => Err(BackupError::Refused(format!("{text} is neither a directory nor s3://BUCKET/PATH"))),
             None => {
                 let unusable = |error: &dyn fmt::Display| BackupError::Refused(error.to_string());
@@ -62,23 +91,77 @@ impl Location {
     }
 
     pub(super) fn new(store: Arc<dyn ObjectStore>, text: &str) -> Location {
-        Location { store, text: text.into(), directory: None }
+        Location { store, text: text.into(), directory: None, bucket: None, stop_retrying: CancellationToken::new() }
+    }
+
+    /// Returns a handle that no longer waits for an outage to end once `stop` is cancelled.
+    pub(super) fn retrying_until(&self, stop: &CancellationToken) -> Location {
+        Location { stop_retrying: stop.clone(), ..self.clone() }
+    }
+
+    /// Repeats an idempotent request during an outage of S3. The client's own retries are left at a few seconds, because
+    /// they miss some transient errors and reuse a signature that expires.
+    async fn with_retry<T, F>(&self, request: impl Fn() -> F) -> object_store::Result<T>
+    where
+        F: Future<Output = object_store::Result<T>>,
+    {
+        let Some(bucket) = &self.bucket else { return Box::pin(request()).await };
+        let mut failing_since = None;
+        let mut delay = MIN_RETRY_DELAY;
+        loop {
+            let error = match Box::pin(request()).await {
+                Ok(reply) => {
+                    bucket.has_answered.store(true, Ordering::Relaxed);
+                    return Ok(reply);
+                }
+                Err(error) => error,
+            };
+            let is_late = failing_since.get_or_insert_with(Instant::now).elapsed() >= RETRY_TIME;
+            let is_transient = s3::is_transient(&error, bucket.has_answered.load(Ordering::Relaxed));
+            if is_late || !is_transient || self.stop_retrying.is_cancelled() {
+                return Err(error);
+            }
+            if delay == MIN_RETRY_DELAY {
+                warn(&format!(
+                    "retrying for up to {} minutes: {}",
+                    RETRY_TIME.as_secs() / 60,
+                    plain(&error.to_string())
+                ));
+            }
+            self.stop_retrying.run_until_cancelled(sleep(delay)).await.ok_or(error)?;
+            delay = MAX_RETRY_DELAY.min(2 * delay);
+        }
     }
 
     /// Stores an object atomically and durably.
     pub(super) async fn put(&self, folder: &str, name: &str, bytes: Vec<u8>) -> Result<()> {
-        let put = self.store.put(&path(folder, name), bytes.into()).await;
-        put.map(drop).map_err(|error| self.failed("write", folder, name, &error))
+        let path = path(folder, name);
+        let payload = PutPayload::from(bytes);
+        let put = self.with_retry(|| self.upload(&path, payload.clone())).await;
+        put.map_err(|error| self.failed("write", folder, name, &error))
+    }
+
+    async fn upload(&self, path: &Path, payload: PutPayload) -> object_store::Result<()> {
+        let Some(bucket) = &self.bucket else { return self.store.put(path, payload).await.map(drop) };
+        if !bucket.needs_checksums.load(Ordering::Relaxed) {
+            match self.store.put(path, payload.clone()).await {
+                Err(error) if s3::needs_checksum(&error) => bucket.needs_checksums.store(true, Ordering::Relaxed),
+                put => return put.map(drop),
+            }
+        }
+        bucket.with_checksums.put(path, payload).await.map(drop)
     }
 
     pub(super) async fn get(&self, folder: &str, name: &str) -> Result<Bytes> {
-        let read = async { self.store.get(&path(folder, name)).await?.bytes().await };
+        let path = &path(folder, name);
+        let read = self.with_retry(move || async move { self.store.get(path).await?.bytes().await });
         read.await.map_err(|error| self.read_failed(folder, name, &error))
     }
 
     /// Reads exactly these bytes of a data object.
     pub(super) async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes> {
-        let read = self.store.get_range(&path(DATA, name), range.clone()).await;
+        let path = path(DATA, name);
+        let read = self.with_retry(|| self.store.get_range(&path, range.clone())).await;
         let bytes = read.map_err(|error| self.read_failed(DATA, name, &error))?;
         let is_whole = bytes.len() as u64 == range.end - range.start;
         if is_whole { Ok(bytes) } else { Err(self.damaged(DATA, name, "is truncated")) }
@@ -86,7 +169,8 @@ impl Location {
 
     /// Deletes an object, if it exists.
     pub(super) async fn delete(&self, folder: &str, name: &str) -> Result<()> {
-        match self.store.delete(&path(folder, name)).await {
+        let path = path(folder, name);
+        match self.with_retry(|| self.store.delete(&path)).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(self.failed("delete", folder, name, &error)),
         }
@@ -94,7 +178,8 @@ impl Location {
 
     /// Lists a folder, sorted by name.
     pub(super) async fn list(&self, folder: &str) -> Result<Vec<Listed>> {
-        let listing = self.store.list_with_delimiter(Some(&Path::from(folder))).await;
+        let prefix = Path::from(folder);
+        let listing = self.with_retry(|| self.store.list_with_delimiter(Some(&prefix))).await;
         let objects = listing.map_err(|error| self.failed("list", folder, "", &error))?.objects;
         let mut listed: Vec<Listed> = objects
             .iter()
@@ -156,40 +241,25 @@ fn path(folder: &str, name: &str) -> Path {
     Path::from_iter([folder, name])
 }
 
-/// Opens `BUCKET/PATH` with the settings in the `AWS_*` variables.
-#[cfg(feature = "s3")]
-fn open_s3(place: &str) -> Result<Arc<dyn ObjectStore>> {
-    use object_store::ClientConfigKey;
-    use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-    use object_store::prefix::PrefixStore;
-
-    let invalid = |why: &dyn fmt::Display| BackupError::Refused(format!("cannot use s3://{place}: {why}"));
-    let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
-    if bucket.is_empty() || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte)) {
-        return Err(invalid(&"expected s3://BUCKET/PATH, with letters, digits, dots and hyphens in the bucket's name"));
-    }
-    let prefix = Path::parse(prefix).map_err(|error| invalid(&error))?;
-    let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
-    let endpoint = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
-    if let Some(endpoint) = endpoint.iter().find_map(|key| builder.get_config_value(key)) {
-        let is_url = reqwest::Url::parse(&endpoint).is_ok_and(|url| matches!(url.scheme(), "http" | "https"));
-        if !is_url {
-            return Err(invalid(&"AWS_ENDPOINT_URL must be a URL that starts with https:// or http://"));
-        }
-        builder = builder.with_allow_http(endpoint.starts_with("http://"));
-    }
-    // The default of 30 seconds is too short for parallel uploads on a slow line.
-    if std::env::var_os("AWS_TIMEOUT").is_none() {
-        builder = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "3m");
-    }
-    // This fails only if a provider is installed already.
-    drop(annulus_env::tls::provider().install_default());
-    Ok(Arc::new(PrefixStore::new(builder.build().map_err(|error| invalid(&error))?, prefix)))
-}
-
 #[cfg(not(feature = "s3"))]
-fn open_s3(place: &str) -> Result<Arc<dyn ObjectStore>> {
-    Err(BackupError::Refused(format!(
-        "cannot use s3://{place}: this binary was built without S3 support; build it with `--features s3`"
-    )))
+mod s3 {
+    use std::sync::Arc;
+
+    use object_store::{Error, ObjectStore};
+
+    use crate::cli::backup::error::{BackupError, Result};
+
+    pub(super) fn open(place: &str, _sends_checksums: bool) -> Result<Arc<dyn ObjectStore>> {
+        Err(BackupError::Refused(format!(
+            "cannot use s3://{place}: this binary was built without S3 support; build it with `--features s3`"
+        )))
+    }
+
+    pub(super) fn is_transient(_: &Error, _has_answered: bool) -> bool {
+        false
+    }
+
+    pub(super) fn needs_checksum(_: &Error) -> bool {
+        false
+    }
 }

@@ -35,6 +35,8 @@ mod record;
 mod restore;
 mod restore_marker;
 mod retention;
+#[cfg(feature = "s3")]
+mod s3;
 mod snapshot;
 #[cfg(test)]
 mod tests;
