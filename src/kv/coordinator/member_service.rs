@@ -155,7 +155,13 @@ impl MemberService {
             && let Ok(PeerRequest::Cold { topic: topic::TXN, bytes }) = PeerRequest::decode(frame)
         {
             self.coordinator.replica().clock().observe(frame.header.time, self.cluster.options().max_skew);
-            let served = self.coordinator.serve_txn_request((&self.cluster, &self.commit), bytes, deadline_of(frame));
+            let served = self.coordinator.serve_txn_request(
+                &self.cluster,
+                &self.commit,
+                bytes,
+                frame.header.epoch,
+                deadline_of(frame),
+            );
             return Some(Box::pin(served).await);
         }
         if !matches!(kind, MessageKind::Read | MessageKind::Write | MessageKind::Page | MessageKind::Count) {
@@ -278,6 +284,10 @@ impl MemberService {
             {
                 return refusal_message(RefusalReason::Busy, &failure.to_string());
             }
+        }
+        // An empty read asks only for the time.
+        if !cell.is_empty() && replica.has_flushed_after(frame.header.epoch) {
+            return refusal_message(RefusalReason::OtherEpoch, "this node has applied a later flush");
         }
         self.finish_when_released((shown, Blockers::new()), batch, frame).await
     }

@@ -12,8 +12,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
-use annulus_base::types::{DATABASES, Database, PartitionId, SLOTS, Slot};
+use annulus_base::types::{DATABASES, Database, Epoch, PartitionId, SLOTS, Slot};
 use annulus_model::causality::Time;
+use annulus_model::ring::Topology;
 use annulus_storage::ScanRange;
 
 use crate::ledger::Flush;
@@ -38,6 +39,26 @@ pub(super) struct UnfinishedFlush {
 }
 
 impl Replica {
+    /// Applies the flushes of `topology`, before this node uses its epoch. Blocks on disk.
+    ///
+    /// # Errors
+    /// Returns storage errors.
+    pub fn adopt_flushes(&self, topology: &Topology) -> Result<(), Failure> {
+        let flushes = || topology.flushes().iter().map(|(database, time)| (*database, Time(*time)));
+        if flushes().any(|(database, time)| time > self.flush_time(database)) {
+            self.flush_epoch.fetch_max(topology.epoch().0, Ordering::AcqRel);
+        }
+        self.apply_flushes(flushes())
+    }
+
+    /// Whether the reads so far may have shown a flush that `epoch` lacks. They must not count towards a quorum of that epoch.
+    ///
+    /// *Breaks otherwise:* a and b have overwritten a value that c still has. b flushes first, and b and c return the old value.
+    #[inline]
+    pub(crate) fn has_flushed_after(&self, epoch: Epoch) -> bool {
+        self.flush_epoch.load(Ordering::Acquire) > epoch.0
+    }
+
     /// Applies the flushes that the cluster has agreed on, superseding all versions up to each database's flush time.
     /// Idempotent. Blocks on disk, so call it only on the blocking pool.
     ///
@@ -46,7 +67,7 @@ impl Replica {
     ///
     /// # Errors
     /// Returns storage errors. Once the flush time is durable, the data stays hidden even if a later step fails.
-    pub fn apply_flushes(&self, flushes: impl IntoIterator<Item = (Database, Time)>) -> Result<(), Failure> {
+    pub(super) fn apply_flushes(&self, flushes: impl IntoIterator<Item = (Database, Time)>) -> Result<(), Failure> {
         let mut dropped = self.flushing.lock();
         let is_new = |(database, time): &(Database, Time)| *time > self.flush_time(*database);
         let flushes: Vec<(Database, Time)> = flushes.into_iter().filter(is_new).collect();

@@ -175,6 +175,8 @@ pub struct Replica {
     ownership: Vec<PartitionState>,
     // Per database: versions at or below this time were flushed. Written under `flushing`, read without a lock.
     flush_times: [AtomicU64; DATABASES as usize],
+    // The last epoch whose adoption has raised one of them in this process. Written before them.
+    flush_epoch: AtomicU64,
     // By partition.
     newest: Vec<newest::NewestDots>,
     // An upper bound, from the saved clock state, on the dots that earlier incarnations allocated or received.
@@ -229,6 +231,7 @@ impl Replica {
             is_standalone: AtomicBool::new(true),
             quarantine: parking_lot::Mutex::default(),
             keeps_range_hashes: AtomicBool::new(false),
+            flush_epoch: AtomicU64::new(0),
             flush_times: std::array::from_fn(|database| AtomicU64::new(facts.flush(Database(database as u8)).time.0)),
             newest: (0..partitions).map(|_| newest::NewestDots::new(now)).collect(),
             recovered_time_bound: noted,

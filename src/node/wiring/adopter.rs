@@ -6,7 +6,6 @@ use annulus_base::types::{Epoch, NodeNumber};
 use annulus_kv::coordinator::Cluster;
 use annulus_kv::replica::Replica;
 use annulus_kv::topology::TopologyAdopter;
-use annulus_model::causality::Time;
 use annulus_model::ring::Topology;
 use futures_util::future::BoxFuture;
 
@@ -27,8 +26,7 @@ impl TopologyAdopter for NodeAdopter {
     fn adopt(&self, topology: &Topology) -> Result<(), String> {
         // A failed store cannot apply anything. The node is about to stop, and retries at its next start.
         self.replica.failure().map_or(Ok(()), Err)?;
-        let flushes = topology.flushes().iter().map(|(database, time)| (*database, Time(*time)));
-        let adopted = self.replica.adopt_replica_lists(topology).and_then(|()| self.replica.apply_flushes(flushes));
+        let adopted = self.replica.adopt_replica_lists(topology).and_then(|()| self.replica.adopt_flushes(topology));
         adopted.map_err(|failure| failure.to_string())?;
         if let Some(cluster) = self.cluster.get() {
             cluster.adopt(Arc::new(topology.clone()));

@@ -61,8 +61,9 @@ impl Coordinator {
         let shown = replica.read_record(&cell, &[], &mut |record| {
             DigestEncoder { record: *record, floor, extent: ReadExtent::RecordDigest }.put(answer);
         });
+        let counts = is_unlocked() && !replica.has_flushed_after(self.epoch());
         match shown {
-            Ok(ReadResult::Done(position)) if commit.is_durable(position) && is_unlocked() => Some(promised),
+            Ok(ReadResult::Done(position)) if commit.is_durable(position) && counts => Some(promised),
             _ => {
                 bytes.truncate(before);
                 None

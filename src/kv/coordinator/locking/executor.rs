@@ -427,7 +427,7 @@ fn call(
     let deadline = Instant::now() + limit;
     let task = cluster.background().spawn(async move {
         if is_local {
-            return coordinator.apply_lock_request(&owned, &request, (queue.as_ref(), deadline)).await.ok();
+            return coordinator.apply_lock_request(&owned, &request, queue.as_ref(), epoch, deadline).await.ok();
         }
         // Later messages may overtake it meanwhile, as they may on the connection.
         let message = coordinator.on_pool(move || Ok(TxnRequest::Lock(request).to_message())).await.ok()?;

@@ -35,6 +35,8 @@ mod snapshot;
 mod spread;
 mod store;
 mod term;
+#[cfg(test)]
+mod tests;
 mod time;
 mod turn;
 mod txn;

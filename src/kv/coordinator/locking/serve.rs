@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::PartitionId;
+use annulus_base::types::{Epoch, PartitionId};
 use annulus_model::causality::{RecordDraft, RecordView, Time};
 use annulus_storage::Update;
 use tokio::time::{Instant, sleep, timeout};
@@ -47,8 +47,10 @@ impl Coordinator {
     /// Answers a message of [`topic::TXN`] from a member.
     pub(in crate::coordinator) async fn serve_txn_request(
         &self,
-        (cluster, queue): (&Cluster, &Arc<CommitQueue>),
+        cluster: &Cluster,
+        queue: &Arc<CommitQueue>,
         bytes: &[u8],
+        epoch: Epoch,
         deadline: Instant,
     ) -> PeerMessage {
         let request = postcard::from_bytes::<TxnRequest>(bytes);
@@ -57,7 +59,7 @@ impl Coordinator {
         }
         let answer = match request {
             Ok(TxnRequest::Lock(request)) => {
-                self.apply_lock_request(cluster, &request, (Some(queue), deadline)).await.map(|it| encode(&it))
+                self.apply_lock_request(cluster, &request, Some(queue), epoch, deadline).await.map(|it| encode(&it))
             }
             Ok(TxnRequest::Resolve { log, node, batch }) => {
                 self.resend_state(cluster, log, (node, batch), Some(queue));
@@ -100,7 +102,9 @@ impl Coordinator {
         &self,
         cluster: &Cluster,
         request: &LockRequest,
-        (queue, deadline): (Option<&Arc<CommitQueue>>, Instant),
+        queue: Option<&Arc<CommitQueue>>,
+        epoch: Epoch,
+        deadline: Instant,
     ) -> Result<LockResponse, Failure> {
         let applied = self.replica.locks().applied(request.log).filter(|_| is_valid(request));
         // The mutex is fair, so the requests of one executor are applied in the order of their arrival.
@@ -132,6 +136,9 @@ impl Coordinator {
             self.prepare_ballots(cluster, &request.keys, (queue, deadline)).await?;
             keys = self.read_locked_keys(cluster, &request.keys, &acquired.cells).await;
             databases = acquired.databases.then(|| self.replica.max_dot_time().0);
+        }
+        if !keys.is_empty() && self.replica.has_flushed_after(epoch) {
+            return Err(Failure::Moved);
         }
         let disk_full = self.replica.engine().check_space().err().map(|error| error.to_string());
         let position = self.replica.visible_lsn();

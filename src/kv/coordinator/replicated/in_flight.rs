@@ -14,7 +14,7 @@ use crate::coordinator::cluster::{Cluster, PendingResponse};
 use crate::peer::CallContext;
 use crate::wire::{
     FRAME_TARGET, Frame, ITEMS_LIMIT, MessageBuilder, MessageItems, MessageKind, PeerMessage, PeerResponse, ReadAnswer,
-    WriteAnswer,
+    RefusalReason, WriteAnswer,
 };
 
 /// A request to one replica for one job of the batch. It becomes one item of a message.
@@ -86,7 +86,9 @@ impl CompletedMessage {
         }
         let Some(frame) = &self.frame else { return ReplicaResponse::Failed };
         match PeerResponse::decode(frame) {
-            Ok(PeerResponse::Refused(refused)) if self.has_epoch_mismatch => {
+            Ok(PeerResponse::Refused(refused))
+                if self.has_epoch_mismatch || refused.refusal.reason == RefusalReason::OtherEpoch =>
+            {
                 ReplicaResponse::EpochMismatch(refused.payload)
             }
             Ok(_) if self.has_epoch_mismatch => ReplicaResponse::EpochMismatch(&[]),

@@ -99,7 +99,6 @@ impl SegmentRun<'_> {
             polls_left: POLLS_PER_KEY,
             recorder,
         };
-        let flushed = round.last_flush();
         for job in 0..round.reads.len() {
             if round.read_bytes >= READ_BYTES {
                 round.defer_from(job);
@@ -112,9 +111,11 @@ impl SegmentRun<'_> {
             round.perform(job, action).await;
         }
         let end = round.run().await;
-        // After a flush, the local replica no longer shows what supersedes the value of a stale one that has not flushed yet.
-        let end = if round.last_flush() == flushed { end } else { RoundEnd::Outdated };
         let wanted = round.active;
+        if self.coordinator.replica.has_flushed_after(segment.terms.epoch) {
+            segment.truncate_to_reads(wanted);
+            return Box::pin(self.discard_reads(segment)).await;
+        }
         // A round under an outdated topology has no result and is repeated.
         if let Some(recorder) = round.recorder.as_ref().filter(|_| end == RoundEnd::Answered) {
             recorder.record_results(&round.reads[..wanted]);
@@ -122,14 +123,20 @@ impl SegmentRun<'_> {
         segment.truncate_to_reads(wanted);
         end
     }
+
+    /// Ends a round that this node's adoption of a flush has overtaken.
+    async fn discard_reads(&mut self, segment: &mut BatchSegment<'_>) -> RoundEnd {
+        if self.is_past_deadline() {
+            let failure = self.deadline_error();
+            segment.reads.iter_mut().for_each(|read| read.reject(failure.clone()));
+            return RoundEnd::Answered;
+        }
+        self.await_view_after(segment.terms.epoch).await;
+        RoundEnd::Outdated
+    }
 }
 
 impl ReadRound<'_, '_> {
-    /// The time of the local replica's last flush of any database that is read.
-    fn last_flush(&self) -> Option<Time> {
-        self.reads.iter().map(|read| self.coordinator.replica.flush_time(read.database)).max()
-    }
-
     async fn run(&mut self) -> RoundEnd {
         let mut flight = InFlight::new(self.cluster, self.terms);
         loop {

@@ -2,6 +2,7 @@
 //! would get.
 
 mod corruption;
+mod flushes;
 mod leaders;
 mod pause;
 mod pipelines;

@@ -205,7 +205,9 @@ impl<'a> ReadSnapshot<'a> {
         }
         let passed_ms = u128::from(self.time.own_ms().saturating_sub(self.begun_ms));
         let is_late = Instant::now() >= self.deadline() || passed_ms > self.cluster.options().timeout.as_millis();
-        if !self.is_valid() || is_late || self.coordinator.epoch() != self.view.topology.epoch() {
+        let epoch = self.view.topology.epoch();
+        let is_outdated = self.coordinator.epoch() != epoch || self.coordinator.replica.has_flushed_after(epoch);
+        if !self.is_valid() || is_late || is_outdated {
             return Err(ReadSnapshotError::NeedsLocks);
         }
         self.has_unread_keys = false;

@@ -1,0 +1,64 @@
+//! Tests of lock requests across epochs.
+
+use std::sync::Arc;
+
+use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
+use annulus_model::causality::{Ballot, Time};
+use annulus_model::ring::{Topology, TopologyChange};
+use tokio::time::Instant;
+
+use crate::coordinator::locking::message::{KeyRequest, LockRequest, TxnRequest};
+use crate::coordinator::replicated::tests::TestCluster;
+use crate::replica::{DatabaseSet, GLOBAL_LOG, Replica, Sequence};
+use crate::wire::{Frame, FrameHeader};
+
+const OWN_LOG: PartitionId = PartitionId(3);
+const FLUSH: TopologyChange = TopologyChange::Flush(Database(0), 1);
+
+/// A request that names no key.
+fn release(log: PartitionId, number: u64) -> LockRequest {
+    let ballot = Ballot::after(None, Epoch(1), NodeNumber(1)).expect("a first ballot");
+    let sequence = Sequence { ballot, number };
+    LockRequest { log, sequence, records: Vec::new(), batch: None, keys: Vec::new(), databases: DatabaseSet::default() }
+}
+
+#[test]
+fn lock_request_crosses_only_epochs_without_a_move_or_flush() {
+    let first = Topology::uniform(4, 3);
+    let harmless = first.apply(&TopologyChange::Cancelled(Vec::new())).expect("a valid change");
+    for (what, next, log, crosses) in [
+        ("no list changes", harmless.clone(), OWN_LOG, true),
+        ("the global log", harmless, GLOBAL_LOG, false),
+        ("some partitions move", first.with_partitions_moved(NodeNumber(4), 20), OWN_LOG, false),
+        ("a flush", first.apply(&FLUSH).expect("a valid change"), OWN_LOG, false),
+    ] {
+        let test = TestCluster::with_size(4, 3);
+        let cluster = test.members[0].coordinator.cluster().expect("a member");
+        let epoch = next.epoch();
+        cluster.adopt(Arc::new(next));
+        let message = TxnRequest::Lock(release(log, 1)).to_message();
+        assert_eq!(cluster.epoch_to_send(&message, epoch) == first.epoch(), crosses, "{what}");
+        let header =
+            FrameHeader { kind: message.kind(), request: 1, epoch: first.epoch(), time: Time::ZERO, time_left_ms: 1 };
+        let frame = Frame { header, body: message.body().to_vec().into() };
+        assert_eq!(cluster.is_epoch_compatible(&frame), crosses, "{what}");
+    }
+}
+
+#[test]
+fn flushed_replica_grants_no_lock_of_an_earlier_epoch() {
+    let trio = TestCluster::new();
+    let coordinator = &trio.members[0].coordinator;
+    let cluster = coordinator.cluster().expect("a member");
+    let next = cluster.view().topology.apply(&FLUSH).expect("a valid change");
+    coordinator.replica().adopt_flushes(&next).expect("a sound disk");
+    for (number, epoch) in [(1, coordinator.epoch()), (2, next.epoch())] {
+        let key = KeyRequest { cell: Replica::cell(Database(0), b"k")[..].into(), is_leader: false, promise: None };
+        let request = LockRequest { batch: Some(1), keys: vec![key], ..release(OWN_LOG, number) };
+        let response = trio.run(async {
+            let deadline = Instant::now() + cluster.options().timeout;
+            coordinator.apply_lock_request(cluster, &request, None, epoch, deadline).await
+        });
+        assert_eq!(response.is_ok(), epoch == next.epoch());
+    }
+}
