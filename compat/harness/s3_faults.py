@@ -43,7 +43,7 @@ class FaultyHandler(http.server.BaseHTTPRequestHandler):
             response = upstream.getresponse()
             self.reply(response.status, response.read(), response.getheaders())
 
-    do_GET = do_PUT = do_POST = serve  # noqa: N815
+    do_GET = do_PUT = do_POST = serve
 
 
 @contextlib.contextmanager
