@@ -3,6 +3,9 @@
 //! Each copy blocks the reactor for milliseconds, and a write or a transaction makes several. Without a pause they would
 //! delay other clients, and pings for so long that the other members take over this node's partitions.
 
+use std::time::Duration;
+
+use crate::replica::MAX_SHORT_TXN_KEYS;
 use crate::wire::LARGE_BODY_BYTES;
 
 /// This many keys take a few milliseconds.
@@ -21,5 +24,13 @@ pub(super) async fn yield_after_copy(bytes: usize) {
 pub(super) async fn yield_after_record(index: usize, bytes: usize) {
     if bytes > LARGE_BODY_BYTES || (index + 1).is_multiple_of(KEYS_PER_YIELD) {
         tokio::task::yield_now().await;
+    }
+}
+
+/// Separates two passes over the keys of a transaction, if they are many. Answering a ping takes more than one yield.
+#[inline]
+pub(super) async fn pause_after_keys(count: usize) {
+    if count > MAX_SHORT_TXN_KEYS {
+        Box::pin(tokio::time::sleep(Duration::from_millis(1))).await;
     }
 }

@@ -88,7 +88,7 @@ pub use large::snapshot::CollectionSnapshot;
 pub use large::sorted_reader::SortedSetReader;
 pub(crate) use leader::{LeaderContext, Leadership, MajorityRead, Repropose, has_unconfirmed_expiry};
 pub(crate) use locked::LockResult;
-pub use locked::{KeySet, LockedKeys, MAX_TXN_BYTES, WatchState, WatchedKey};
+pub use locked::{KeySet, LockedKeys, MAX_SHORT_TXN_KEYS, MAX_TXN_BYTES, WatchState, WatchedKey};
 pub(crate) use locks::{Acquired, BatchLocks, Blockers, DatabaseSet, KeyLocks, LockWaiter, Sequence};
 pub use locks::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG};
 pub(crate) use locks::{is_global_log, log_index};

@@ -454,7 +454,7 @@ fn invalid_values_are_rejected() {
     check(MessageKind::PageAnswer, &[0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0, 0, 0], "2 keys, at most 1");
     check(MessageKind::PageAnswer, &[0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0], "bad mark (0)");
     check(MessageKind::WriteAnswer, &[1, 0, 2, 99, 0], "bad reason (99)");
-    check(MessageKind::ForwardAnswer, &[1, 0, 3, 12, 0, 0], "bad verdict (12)");
+    check(MessageKind::ForwardAnswer, &[1, 0, 3, 99, 0, 0], "bad verdict (99)");
     check(MessageKind::ReadAnswer, &digest(2, &[entry(2, 1), entry(1, 1)]), "actors out of order");
     check(MessageKind::ReadAnswer, &digest(2, &[entry(1, 1), entry(1, 2)]), "actors out of order");
     check(MessageKind::ReadAnswer, &digest(1, &[entry(1, 0)]), "bad time of a dot (0)");

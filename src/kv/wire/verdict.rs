@@ -33,13 +33,17 @@ pub enum CommandVerdict {
     NeedsGlobalLog = 8,
     /// Nothing was done: this node does not have the script of the `EVALSHA`.
     UnknownScript = 9,
-    /// Nothing was done: `SCRIPT KILL` has stopped this transaction. This and the next are sent only for numbered attempts.
+    /// Nothing was done: `SCRIPT KILL` has stopped this transaction. This and the following ones are sent only for numbered attempts.
     Killed = 10,
     /// The replies are errors, but this transaction may take effect.
     Unknown = 11,
+    /// Nothing was done: this transaction as a whole exceeds a size limit.
+    TooLarge = 12,
+    /// Nothing was done: one of this transaction's commands was refused.
+    Refused = 13,
 }
 
-const VERDICTS: [CommandVerdict; 12] = [
+const VERDICTS: [CommandVerdict; 14] = [
     CommandVerdict::Done,
     CommandVerdict::Nothing,
     CommandVerdict::Failed,
@@ -52,6 +56,8 @@ const VERDICTS: [CommandVerdict; 12] = [
     CommandVerdict::UnknownScript,
     CommandVerdict::Killed,
     CommandVerdict::Unknown,
+    CommandVerdict::TooLarge,
+    CommandVerdict::Refused,
 ];
 
 impl CommandVerdict {

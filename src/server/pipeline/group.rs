@@ -22,8 +22,6 @@ use crate::session::CommandOrdering;
 const MIN_SLOT_BATCH: usize = 16;
 /// The longest run while the buffer budget is scarce. All replies of a run are in memory at once.
 const SCARCE_RUN_UNITS: usize = 16;
-/// A longer MGET is not atomic on a standalone node either.
-const MAX_ATOMIC_MGET_KEYS: usize = 1 << 14;
 
 pub(super) enum RequestGroup {
     /// A batch of this many requests, or one command that is planned on its own.
@@ -174,7 +172,7 @@ impl Connection {
             let slot = |index| slot_of(self.session.database, args.get(index));
             let first = slot(1);
             let is_in_one_slot = || resolved.command.key_indexes(args).all(|index| slot(index) == first);
-            return !runs_in_parts(command) && (ordering == CommandOrdering::Global || is_in_one_slot());
+            return ordering == CommandOrdering::Global || is_in_one_slot();
         }
         self.reactor.services.admin.tunables().exactly_once_updates.load(Ordering::Relaxed) && is_update(command)
     }
@@ -189,14 +187,6 @@ pub(super) fn has_independent_keys(parsed: &ParsedCommand<'_>) -> bool {
     let command = parsed.resolved.command;
     (command.flags.has(CommandFlags::CHUNKED) || matches!(command.name, "mset" | "mget"))
         && command.key_indexes(parsed.args).nth(1).is_some()
-}
-
-/// Whether a command has so many keys that even a standalone node divides it. Locking them might take longer than a request timeout.
-fn runs_in_parts(command: &ParsedCommand<'_>) -> bool {
-    match command.resolved.command.name {
-        "mget" => command.args.count() - 1 > MAX_ATOMIC_MGET_KEYS,
-        _ => command.resolved.command.flags.has(CommandFlags::CHUNKED) && !is_batchable(command),
-    }
 }
 
 /// Whether a command on one key would run on that key's leader, without a transaction log.

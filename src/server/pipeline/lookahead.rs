@@ -149,7 +149,11 @@ impl Connection {
             return self.peek_until_exec(work, requests);
         }
         let command = request.parsed(&work.input, &work.spans);
-        if !requests.is_empty() && command.args.iter().map(<[u8]>::len).sum::<usize>() > MAX_BATCH_BYTES {
+        let is_large = || {
+            command.args.iter().map(<[u8]>::len).sum::<usize>() > MAX_BATCH_BYTES
+                || command.args.count() > MAX_RUN_KEYS && key_count(&command) > MAX_RUN_KEYS
+        };
+        if !requests.is_empty() && is_large() {
             return None;
         }
         let kind = if request.is_constant() {

@@ -25,15 +25,16 @@ use crate::server::connection::{Connection, ConnectionClosed, Reactor};
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::pipeline::group::has_independent_keys;
 use crate::server::pipeline::lookahead::{Request, Run, Unit, UnitKind, key_count};
-use crate::server::txn::TxnOutcome;
+use crate::server::txn::{FailureCause, TxnOutcome};
 use crate::session::{ReplyMode, SessionLevels};
 
 /// A failure is slow if it takes this fraction of the request timeout. Ten halvings reach a single command.
 const SLOW_FAILURE_DIVISOR: u32 = 10;
-/// Trying to lock more keys would only hold up other transactions until the timeout.
-const MAX_COMMAND_KEYS: usize = 50_000;
+/// Other transactions wait for such a command for seconds. With more keys, one pass over them, such as a replica's release of
+/// their locks, would also take so long that the node counts as hung.
+const MAX_COMMAND_KEYS: usize = 250_000;
 const TOO_MANY_KEYS: CommandError =
-    CommandError::text("ERR a command on more than 50000 keys is too large to process atomically");
+    CommandError::text("ERR a command on more than 250000 keys is too large to process atomically");
 /// With more keys than this, their number is a likely cause of a timeout.
 const MANY_KEYS: usize = 4096;
 const SLOT_ADVICE: &[u8] =
@@ -54,14 +55,13 @@ impl Attempt {
 
     /// Adds to the error of a command such as MSET how to do without atomicity, if its size is the cause.
     fn add_advice(&mut self, command: &ParsedCommand<'_>) {
-        let error = self.error();
-        let text = String::from_utf8_lossy(&error.0);
-        let is_too_large =
-            ["too large to process", "transaction exceeds", "fits into memory"].iter().any(|it| text.contains(it));
-        if has_independent_keys(command)
-            && (is_too_large || text.starts_with("TIMEOUT ") && key_count(command) > MANY_KEYS)
-        {
-            self.replies = [&b"-"[..], &error.0[..], SLOT_ADVICE, &b"\r\n"[..]].concat();
+        let is_too_large = match self.outcome {
+            TxnOutcome::Failed(FailureCause::TooLarge) => true,
+            TxnOutcome::Failed(FailureCause::Unavailable) => key_count(command) > MANY_KEYS,
+            _ => false,
+        };
+        if is_too_large && has_independent_keys(command) {
+            self.replies = [&b"-"[..], &self.error().0[..], SLOT_ADVICE, &b"\r\n"[..]].concat();
         }
     }
 }
@@ -77,7 +77,7 @@ impl Connection {
         }
         let begun = Instant::now();
         let mut attempt = self.attempt_run(work, run).await?;
-        if matches!(attempt.outcome, TxnOutcome::Failed | TxnOutcome::Killed) {
+        if matches!(attempt.outcome, TxnOutcome::Failed(_) | TxnOutcome::Killed) {
             if run.units.len() == 1 {
                 attempt.add_advice(&run.requests[0].parsed(&work.input, &work.spans));
             } else if let Some(repeated) = self.split_run(work, run, attempt, begun.elapsed()).await? {
@@ -126,10 +126,10 @@ impl Connection {
         };
         let outcome = match reactor.prepare_run(exec.session.database, &commands, read).await {
             Ok(()) => Box::pin(reactor.run_pipelined(&mut exec, &commands)).await,
-            Err(error) => {
+            Err((error, cause)) => {
                 exec.is_counted = commands.len() == 1;
                 commands.iter().for_each(|command| exec.refuse(command, &error));
-                TxnOutcome::Failed
+                TxnOutcome::Failed(cause)
             }
         };
         reactor.services.stats.count_run();
@@ -152,12 +152,16 @@ impl Connection {
         elapsed: Duration,
     ) -> Result<Option<Attempt>, ConnectionClosed> {
         self.reactor.services.stats.count_split();
-        if matches!(attempt.outcome, TxnOutcome::Failed) {
+        if let TxnOutcome::Failed(cause) = attempt.outcome {
             let error = attempt.error();
             let timeout = self.reactor.services.coordinator.cluster().map_or(Duration::ZERO, |it| it.options().timeout);
-            // The replicas are not to blame for a size limit, however long it took to reach it.
-            let is_limit = error.0.starts_with(b"ERR ");
-            if is_limit || elapsed < timeout / SLOW_FAILURE_DIVISOR && !error.0.starts_with(b"BUSY ") {
+            let is_halved = match cause {
+                // The replicas are not to blame for a limit, however long it took to reach it.
+                FailureCause::TooLarge | FailureCause::Refused => true,
+                FailureCause::Unavailable => elapsed < timeout / SLOW_FAILURE_DIVISOR,
+                FailureCause::Busy => false,
+            };
+            if is_halved {
                 self.run_limits.max_units = run.units.len() / 2;
                 return Ok(None);
             }
@@ -165,7 +169,7 @@ impl Connection {
             if are_blocked.contains(&true) {
                 attempt = self.attempt_without(work, run, &are_blocked, &error).await?;
             }
-            if matches!(attempt.outcome, TxnOutcome::Failed) {
+            if matches!(attempt.outcome, TxnOutcome::Failed(_)) {
                 self.run_limits.separate_units = run.units.len();
                 return Ok(None);
             }
@@ -279,16 +283,18 @@ impl Reactor {
         database: Database,
         commands: &[ParsedCommand<'_>],
         level: ConsistencyLevel,
-    ) -> Result<(), CommandError> {
+    ) -> Result<(), (CommandError, FailureCause)> {
         if commands.first().is_some_and(|first| has_independent_keys(first) && key_count(first) > MAX_COMMAND_KEYS) {
-            return Err(TOO_MANY_KEYS);
+            return Err((TOO_MANY_KEYS, FailureCause::TooLarge));
         }
         if level == ConsistencyLevel::Quorum {
             return Ok(());
         }
         let mut reads = commands.to_vec();
         reads.retain(|command| command.resolved.command.flags.has(CommandFlags::READONLY));
-        self.read_keys(database, &reads, level).await.map_err(|failure| CommandError::from(&failure))
+        self.read_keys(database, &reads, level)
+            .await
+            .map_err(|failure| (CommandError::from(&failure), FailureCause::of_failure(&failure)))
     }
 
     /// Reads the keys of `commands` at `level`, and discards the values.

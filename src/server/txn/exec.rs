@@ -10,6 +10,7 @@ use annulus_kv::coordinator::{Cluster, ConsistencyLevels};
 use crate::command::{CommandError, resolve_in_txn};
 use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
+use crate::server::txn::cause::FailureCause;
 use crate::server::txn::keys::{touches_keys, uses_databases};
 use crate::server::txn::publish::ChannelLookup;
 use crate::server::txn::route::{ClusterTxn, TxnKind};
@@ -106,7 +107,7 @@ impl Reactor {
         }
         let mut split = match SplitExec::new(stage, commands).await {
             Ok(split) => split,
-            Err(error) => return stage.fail_all(commands, &error),
+            Err(error) => return txn.refuse(stage, &error, FailureCause::Refused),
         };
         let subscriptions = split.listen(&self.services.channels, stage.session);
         let txn = ClusterTxn { commands: &split.for_executor(), levels: split.levels(), ..txn };

@@ -17,6 +17,7 @@ use crate::server::connection::Reactor;
 use crate::server::forward::{Step, follow_leader};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::scripts::{NO_SCRIPT, ScriptRuntime};
+use crate::server::txn::cause::FailureCause;
 use crate::server::txn::encode::{Destination, TxnHeader, decode_exec, encode_exec};
 use crate::server::txn::exec::queued_commands;
 use crate::server::txn::keys::txn_keys;
@@ -77,7 +78,7 @@ impl Reactor {
                 exec.fail_all(txn.commands, &CommandError::from(&failure));
                 TxnOutcome::Unknown
             }
-            Err(failure) => txn.fail(exec, &CommandError::from(&failure)),
+            Err(failure) => txn.fail(exec, &failure),
         })
     }
 
@@ -114,16 +115,21 @@ impl ExecContext<'_> {
             CommandVerdict::Changed => return TxnOutcome::WatchChanged,
             CommandVerdict::NeedsGlobalLog => return TxnOutcome::Elsewhere(self.services.coordinator.global_log()),
             CommandVerdict::NotLeader => return TxnOutcome::NotLeader,
-            CommandVerdict::UnknownScript => return txn.fail(self, &NO_SCRIPT),
-            CommandVerdict::Sequential if txn.levels.write.has_query() => return txn.fail(self, &COMMAND_TOO_LARGE),
-            CommandVerdict::Sequential => return txn.fail(self, &NOT_LOCKED),
+            CommandVerdict::UnknownScript => return txn.refuse(self, &NO_SCRIPT, FailureCause::Refused),
+            CommandVerdict::Sequential if txn.levels.write.has_query() => {
+                return txn.refuse(self, &COMMAND_TOO_LARGE, FailureCause::TooLarge);
+            }
+            CommandVerdict::Sequential => return txn.refuse(self, &NOT_LOCKED, FailureCause::Unavailable),
             CommandVerdict::Done | CommandVerdict::Nothing => TxnOutcome::Done,
-            CommandVerdict::Failed | CommandVerdict::Busy | CommandVerdict::WrongType => TxnOutcome::Failed,
+            CommandVerdict::TooLarge => TxnOutcome::Failed(FailureCause::TooLarge),
+            CommandVerdict::Refused | CommandVerdict::WrongType => TxnOutcome::Failed(FailureCause::Refused),
+            CommandVerdict::Busy => TxnOutcome::Failed(FailureCause::Busy),
+            CommandVerdict::Failed => TxnOutcome::Failed(FailureCause::Unavailable),
             CommandVerdict::Killed => TxnOutcome::Killed,
             CommandVerdict::Unknown => TxnOutcome::Unknown,
         };
         let was_counted = self.is_counted;
-        self.is_counted &= outcome != TxnOutcome::Failed || !txn.may_be_split();
+        self.is_counted &= !matches!(outcome, TxnOutcome::Failed(_)) || !txn.may_be_split();
         txn.commands
             .iter()
             .zip(split_replies(&reply.bytes))
@@ -200,7 +206,8 @@ impl ExecContext<'_> {
             TxnOutcome::Done => CommandVerdict::Done,
             TxnOutcome::Killed if attempt.is_some() => CommandVerdict::Killed,
             TxnOutcome::Unknown if attempt.is_some() => CommandVerdict::Unknown,
-            TxnOutcome::Failed | TxnOutcome::Killed | TxnOutcome::Unknown => CommandVerdict::Failed,
+            TxnOutcome::Failed(cause) if id.is_some() => cause.verdict(),
+            TxnOutcome::Failed(_) | TxnOutcome::Killed | TxnOutcome::Unknown => CommandVerdict::Failed,
             TxnOutcome::WatchChanged | TxnOutcome::WatchUnknown(_) => CommandVerdict::Changed,
             TxnOutcome::Elsewhere(_) if !is_for_slot => CommandVerdict::NeedsGlobalLog,
             TxnOutcome::Elsewhere(_) | TxnOutcome::NotLeader => CommandVerdict::NotLeader,

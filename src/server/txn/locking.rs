@@ -3,7 +3,7 @@
 
 use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::{LockError, LockingTxn, TurnResult, TxnTurn, TxnView as _};
-use annulus_kv::replica::Failure;
+use annulus_kv::replica::{Failure, MAX_SHORT_TXN_KEYS};
 
 use crate::command::take_messages;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
@@ -15,8 +15,6 @@ use crate::server::txn::{local, watch};
 
 /// How many commands share one time slice for scripts.
 const COMMANDS_PER_SLICE: usize = 32;
-/// A command on more keys would block the reactor for so long that the replicas take the executor for dead.
-const MAX_SHORT_COMMAND_KEYS: usize = 16_384;
 
 /// Makes one attempt on the executor of `log`. Without a log, the transaction has outgrown another scope, and its keys decide.
 pub(super) async fn attempt(
@@ -34,7 +32,7 @@ pub(super) async fn attempt(
             if log.is_none() && !coordinator.is_log_leader(chosen) {
                 return Ok(TxnOutcome::Elsewhere(chosen));
             }
-            txn.is_long |= txn.commands.len() == 1 && keys.len() > MAX_SHORT_COMMAND_KEYS;
+            txn.is_long |= txn.commands.len() == 1 && keys.len() > MAX_SHORT_TXN_KEYS;
             let mut state = Box::new(LockingTxn::new(coordinator, chosen, txn.levels.write, keys));
             state.id = txn.id;
             state.label = txn.label.clone();

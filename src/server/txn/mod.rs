@@ -21,6 +21,7 @@
 //! Invariant: nothing is awaited while shards of the local store are locked.
 //! Invariant: replies and messages of writes that do not reach the log are rolled back.
 
+mod cause;
 mod command;
 mod encode;
 mod exclusive;
@@ -51,6 +52,7 @@ use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::Connection;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 
+pub(super) use cause::FailureCause;
 pub(super) use encode::TxnHeader;
 pub(super) use keys::{is_multi_key_read_txn, needs_whole_store, routing_key, touches_keys};
 pub(super) use policy::MAX_TXN_REPLY_BYTES;

@@ -9,9 +9,10 @@ use annulus_kv::coordinator::{LookupCounts, ReadSnapshot, ReadSnapshotError, Txn
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use crate::command::{CommandError, CommandFlags};
+use crate::command::CommandFlags;
 use crate::server::pipeline::command::ExecContext;
 use crate::server::scripts::ScriptRuntime;
+use crate::server::txn::cause::FailureCause;
 use crate::server::txn::keys::{txn_keys, uses_databases};
 use crate::server::txn::policy::COMMAND_TOO_LARGE;
 use crate::server::txn::route::ClusterTxn;
@@ -49,23 +50,25 @@ impl ExecContext<'_> {
             lookups: LookupCounts::default(),
             errors: Vec::new(),
         };
-        let error = match reader.run(self).await {
+        let outcome = match reader.run(self).await {
             Ok(outcome) => {
                 reader.snapshot.count_success();
                 // The caller repeats each SELECT for the connection.
                 self.session.select(database);
                 return Some(outcome);
             }
-            Err(ReadSnapshotError::Failed(failure)) => CommandError::from(&failure),
+            Err(ReadSnapshotError::Failed(failure)) => txn.fail(self, &failure),
             // Its parts need no locks either, and can stream their replies.
-            Err(ReadSnapshotError::TooLarge) if txn.may_be_split() => COMMAND_TOO_LARGE,
+            Err(ReadSnapshotError::TooLarge) if txn.may_be_split() => {
+                txn.refuse(self, &COMMAND_TOO_LARGE, FailureCause::TooLarge)
+            }
             Err(ReadSnapshotError::TooLarge | ReadSnapshotError::NeedsLocks) => {
                 reader.snapshot.count_fallback();
                 return None;
             }
         };
         self.session.levels.end_next();
-        Some(txn.fail(self, &error))
+        Some(outcome)
     }
 }
 

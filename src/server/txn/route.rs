@@ -23,6 +23,7 @@ use crate::server::connection::Reactor;
 use crate::server::forward::{Step, follow_leader};
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::scripts::ScriptRuntime;
+use crate::server::txn::cause::FailureCause;
 use crate::server::txn::keys::{keys_by_command, needs_whole_store, txn_keys, uses_databases};
 use crate::server::txn::read_only::is_read_only;
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
@@ -93,8 +94,12 @@ impl<'a> ClusterTxn<'a> {
     }
 
     /// Replies to each command with `error`. None has had an effect.
-    pub(super) fn fail(self, exec: &mut ExecContext<'_>, error: &CommandError) -> TxnOutcome {
-        exec.fail_without_effect(self.commands, error, self.may_be_split())
+    pub(super) fn refuse(self, exec: &mut ExecContext<'_>, error: &CommandError, cause: FailureCause) -> TxnOutcome {
+        exec.fail_without_effect(self.commands, error, cause, self.may_be_split())
+    }
+
+    pub(super) fn fail(self, exec: &mut ExecContext<'_>, failure: &Failure) -> TxnOutcome {
+        self.refuse(exec, &CommandError::from(failure), FailureCause::of_failure(failure))
     }
 }
 
@@ -123,7 +128,7 @@ impl Reactor {
         }
         match self.services.coordinator.cluster() {
             Some(cluster) => self.run_in_cluster(exec, cluster, txn).await,
-            None => txn.fail(exec, &CommandError::from(&Failure::Stopping)),
+            None => txn.fail(exec, &Failure::Stopping),
         }
     }
 
@@ -201,7 +206,7 @@ impl Reactor {
             }
         };
         let outcome = follow_leader(coordinator, attempt).await;
-        outcome.unwrap_or_else(|| txn.fail(exec, &CommandError::from(&Failure::NotFirst)))
+        outcome.unwrap_or_else(|| txn.fail(exec, &Failure::NotFirst))
     }
 
     /// Runs one command as a transaction, unless it is a read that needs no locks.

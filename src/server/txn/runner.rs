@@ -15,6 +15,7 @@ use annulus_kv::replica::Failure;
 use crate::command::{CommandError, CommandFlags};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::scripts::{ScriptContext, ScriptRuntime};
+use crate::server::txn::cause::FailureCause;
 use crate::server::txn::keys::{OwnedKey, needs_whole_store};
 use crate::server::txn::policy::{AfterAbort, RetryCounts};
 use crate::server::txn::publish::ChannelLookup;
@@ -52,7 +53,7 @@ pub(in crate::server) enum TxnOutcome {
     /// The commands ran. Some of them may have replied with an error.
     Done,
     /// Every reply is the same error. In a cluster at the latest protocol level, it has certainly had no effect.
-    Failed,
+    Failed(FailureCause),
     /// Like `Failed`, by `SCRIPT KILL`.
     Killed,
     /// Every reply is the same error, but it may take effect.
@@ -70,7 +71,7 @@ pub(in crate::server) enum TxnOutcome {
 impl TxnOutcome {
     /// Whether the output has one reply for each command. Otherwise it has none.
     pub(super) fn has_replies(&self) -> bool {
-        matches!(self, TxnOutcome::Done | TxnOutcome::Failed | TxnOutcome::Killed | TxnOutcome::Unknown)
+        matches!(self, TxnOutcome::Done | TxnOutcome::Failed(_) | TxnOutcome::Killed | TxnOutcome::Unknown)
     }
 }
 
@@ -145,7 +146,9 @@ impl<'a> Txn<'a> {
         let outcome = match abort {
             Abort::Killed => TxnOutcome::Killed,
             Abort::Unknown(_) => TxnOutcome::Unknown,
-            _ => return exec.fail_without_effect(self.commands, error, self.may_be_split),
+            _ => {
+                return exec.fail_without_effect(self.commands, error, FailureCause::of_abort(abort), self.may_be_split);
+            }
         };
         exec.fail_all(self.commands, error);
         outcome
@@ -232,18 +235,18 @@ impl ExecContext<'_> {
         &mut self,
         commands: &[ParsedCommand<'_>],
         error: &CommandError,
+        cause: FailureCause,
         may_be_split: bool,
     ) -> TxnOutcome {
         let was_counted = self.is_counted;
         self.is_counted &= !may_be_split;
-        let outcome = self.fail_all(commands, error);
+        self.fail_all(commands, error);
         self.is_counted = was_counted;
-        outcome
+        TxnOutcome::Failed(cause)
     }
 
     /// Replies to each of `commands` with `error`.
-    pub(super) fn fail_all(&mut self, commands: &[ParsedCommand<'_>], error: &CommandError) -> TxnOutcome {
+    pub(super) fn fail_all(&mut self, commands: &[ParsedCommand<'_>], error: &CommandError) {
         commands.iter().for_each(|command| self.refuse(command, error));
-        TxnOutcome::Failed
     }
 }

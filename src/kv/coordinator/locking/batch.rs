@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use crate::coordinator::TxnMessages;
 use crate::coordinator::cluster::ClusterStats;
+use crate::coordinator::large_copy::pause_after_keys;
 use crate::coordinator::leader::OwnedKey;
 use crate::coordinator::locking::completions::{AttemptId, Completion};
 use crate::coordinator::locking::delivery::LoggedRecord;
@@ -25,14 +26,12 @@ use crate::coordinator::locking::locker::BatchKeys;
 use crate::coordinator::locking::log::Section;
 use crate::coordinator::locking::message::Blob;
 use crate::planted::Bug;
-use crate::replica::{BatchWrites, DatabaseSet, Failure, Moment, Overlay, Sequence};
+use crate::replica::{BatchWrites, DatabaseSet, Failure, Moment, Overlay, Replica, Sequence};
 
 /// A batch admits no further transaction once it has this many keys.
 const BATCH_KEYS: usize = 4096;
 /// Rounds of locking after which finished transactions no longer wait for those that keep finding keys.
 const MAX_SHARED_ROUNDS: usize = 4;
-/// Beyond this size an overlay takes milliseconds to process or to free, and its records to apply.
-pub(super) const LARGE_OVERLAY_BYTES: usize = 1 << 20;
 /// How many request timeouts the reply to a large batch waits for the replicas to apply it.
 const LARGE_RELEASE_TIMEOUTS: u32 = 15;
 /// How long the executor sleeps while transactions run, if nothing wakes it.
@@ -129,6 +128,16 @@ impl Drop for Ticket {
     }
 }
 
+/// Frees the overlay of a batch, and returns the records and flushes for its log.
+fn seal(replica: &Replica, mut overlay: Overlay) -> Result<(Vec<LoggedRecord>, BTreeMap<Database, Time>), Failure> {
+    let BatchWrites { records, flushes } = replica.seal_overlay(&mut overlay)?;
+    let to_logged = |(cell, record): (&[u8], &[u8])| {
+        let holders = overlay.key(cell).map(|key| key.holders.clone()).unwrap_or_default();
+        LoggedRecord { cell: cell.into(), record: record.into(), holders }
+    };
+    Ok((records.iter().map(to_logged).collect(), flushes))
+}
+
 impl ExecutorTask {
     pub(super) async fn run_batch(&mut self) {
         let Some(ballot) = self.state.term.as_ref().map(|term| term.ballot) else { return };
@@ -156,7 +165,7 @@ impl ExecutorTask {
             self.await_planned_time(&keys).await;
             self.await_unseen_writes(&keys).await;
         }
-        let is_large = batch.overlay.lock().await.bytes() > LARGE_OVERLAY_BYTES;
+        let is_large = batch.overlay.lock().await.is_large();
         // Queued transactions wait for a large commit without a timeout, as they do for a long turn.
         self.executor.is_running_turns.store(is_large, Ordering::Relaxed);
         if Bug::ReleaseBeforeCommit.is_planted() {
@@ -206,6 +215,7 @@ impl ExecutorTask {
             overlay.coverage = keys.coverage;
             self.coordinator.replica.write_overlay_after(&mut overlay, keys.closed_until);
             drop(overlay);
+            pause_after_keys(keys.len()).await;
             if is_shared && round <= MAX_SHARED_ROUNDS {
                 // The locks cover these late arrivals too: a write that they did not see is not acknowledged yet.
                 let mut queue = self.executor.queue.lock();
@@ -286,25 +296,19 @@ impl ExecutorTask {
         if overlay.finished == 0 {
             return BatchOutcome::Aborted;
         }
-        let BatchWrites { records, flushes } = match self.coordinator.replica.seal_overlay(&mut overlay) {
-            Ok(writes) => writes,
-            Err(failure) => return BatchOutcome::Failed(failure),
-        };
-        let to_logged = |(cell, record): (&[u8], &[u8])| {
-            let holders = overlay.key(cell).map(|key| key.holders.clone()).unwrap_or_default();
-            LoggedRecord { cell: cell.into(), record: record.into(), holders }
-        };
-        let logged = records.iter().map(to_logged).collect();
         let spent = std::mem::replace(&mut *overlay, Overlay::new(batch.sequence.ballot));
-        let (finished, is_large) = (spent.finished, spent.bytes() > LARGE_OVERLAY_BYTES);
         drop(overlay);
-        let free = move || drop((spent, records));
-        if is_large {
-            drop(self.coordinator.pool.run(Box::new(free)));
+        let finished = spent.finished;
+        let sealed = if spent.is_large() {
+            let replica = Arc::clone(&self.coordinator.replica);
+            Box::pin(self.coordinator.on_pool(move || seal(&replica, spent))).await
         } else {
-            free();
-        }
-        let outcome = self.log_batch(batch, logged, flushes).await;
+            seal(&self.coordinator.replica, spent)
+        };
+        let outcome = match sealed {
+            Ok((records, flushes)) => self.log_batch(batch, records, flushes).await,
+            Err(failure) => BatchOutcome::Failed(failure),
+        };
         if matches!(outcome, BatchOutcome::Committed) {
             ClusterStats::add(&self.cluster.stats().txn_logged, finished as u64);
             ClusterStats::add(&self.cluster.stats().txn_batches, 1);

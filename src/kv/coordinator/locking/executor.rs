@@ -19,6 +19,7 @@ use crate::coordinator::locking::batch::TurnRequest;
 use crate::coordinator::locking::completions::{Acknowledgement, AttemptId, Lookup};
 use crate::coordinator::locking::delivery::LoggedRecord;
 use crate::coordinator::locking::holder::LastTurn;
+use crate::coordinator::locking::locker::KEYS_PER_MESSAGE;
 use crate::coordinator::locking::message::{KeyRequest, LockRequest, LockResponse, TxnRequest};
 use crate::coordinator::locking::term::Term;
 use crate::coordinator::{Cluster, ClusterView, CommitQueue, Coordinator};
@@ -38,7 +39,7 @@ pub(super) struct Executor {
     pub(super) queue: Mutex<Queue>,
     /// Wakes the task.
     pub(super) wake: Notify,
-    /// Whether transactions are running or a large batch is being committed. Queued transactions do not time out then.
+    /// Whether transactions are running or a large batch is being locked or committed. Queued transactions do not time out then.
     pub(super) is_running_turns: AtomicBool,
     pub(super) last_turn: Mutex<Option<LastTurn>>,
 }
@@ -415,7 +416,9 @@ fn call(
     request: LockRequest,
     may_use_older_epoch: bool,
 ) -> BoxFuture<'static, Option<LockResponse>> {
-    let (limit, is_local) = (cluster.options().timeout, node == cluster.me());
+    // A release cannot be divided, and one that timed out would start over. Grants still count only within one timeout.
+    let limit = cluster.options().timeout * (1 + request.records.len() / KEYS_PER_MESSAGE) as u32;
+    let is_local = node == cluster.me();
     let epoch = view.topology.epoch();
     if !is_local && request.records.iter().map(|(_, record)| record.0.len()).sum::<usize>() <= LARGE_BODY_BYTES {
         let message = TxnRequest::Lock(request).to_message();

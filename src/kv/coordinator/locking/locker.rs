@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId};
@@ -14,6 +15,7 @@ use foldhash::fast::RandomState;
 use tokio::time::Instant;
 
 use crate::coordinator::cluster::ClusterStats;
+use crate::coordinator::large_copy::pause_after_keys;
 use crate::coordinator::leader::owned_key;
 use crate::coordinator::locking::batch::{Refusal, TurnRequest};
 use crate::coordinator::locking::delivery::Nodes;
@@ -23,8 +25,10 @@ use crate::coordinator::locking::quorum::{NotLocked, Vote, count_votes};
 use crate::coordinator::locking::time::BatchTime;
 use crate::coordinator::replicated::add_majority_hint;
 use crate::coordinator::{Cluster, ClusterView};
-use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, LockedKey, ReadCoverage, Sequence};
+use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, LockedKey, MAX_TXN_BYTES, ReadCoverage, Sequence};
 
+/// The most keys that one message locks. They take a small part of a request timeout.
+pub(super) const KEYS_PER_MESSAGE: usize = 32_768;
 /// The pause in milliseconds before each further request for keys that are not locked yet.
 const PAUSES_MS: [u64; 7] = [0, 1, 2, 4, 8, 16, 32];
 /// Requests after which a large collection counts as lagging. Until then its deltas may just be in flight.
@@ -317,7 +321,31 @@ pub(super) fn check_reachable(
 impl ExecutorTask {
     /// Locks the wanted keys and databases, and returns the keys that are newly locked.
     pub(super) async fn lock(&mut self, keys: &mut BatchKeys) -> Vec<(Blob, LockedKey)> {
-        let (mut locked, deadline) = (Vec::new(), Instant::now() + self.cluster.options().timeout);
+        pause_after_keys(keys.wanted.len()).await;
+        let count = keys.wanted.len();
+        let mut rest = keys.wanted.split_off(count.min(KEYS_PER_MESSAGE)).into_iter();
+        let mut locked = Vec::new();
+        loop {
+            self.lock_wanted(keys, &mut locked).await;
+            if rest.as_slice().is_empty() {
+                return locked;
+            }
+            let is_too_large = locked.iter().map(|(_, key)| key.record.len()).sum::<usize>() > MAX_TXN_BYTES;
+            if is_too_large || locked.len() + rest.len() < count {
+                let refusal = if is_too_large { Refusal::TooLarge } else { Refusal::Later };
+                keys.keys.extend(rest.map(|key| (key.cell, Some(refusal.clone()))));
+                return locked;
+            }
+            // The batch makes progress, so no transaction times out.
+            self.executor.is_running_turns.store(true, Ordering::Relaxed);
+            keys.wanted.extend(rest.by_ref().take(KEYS_PER_MESSAGE));
+            pause_after_keys(count).await;
+        }
+    }
+
+    /// Locks at most [`KEYS_PER_MESSAGE`] keys within one request timeout, and appends them to `locked`.
+    async fn lock_wanted(&mut self, keys: &mut BatchKeys, locked: &mut Vec<(Blob, LockedKey)>) {
+        let deadline = Instant::now() + self.cluster.options().timeout;
         // The other half is left for a round that does without a slow node.
         let required_until = deadline - self.cluster.options().timeout / 2;
         // A round that lacks a majority too, as behind another log's locks, is no reason to do without a node.
@@ -355,12 +383,11 @@ impl ExecutorTask {
             let pause = PAUSES_MS.get(round - 1).or(PAUSES_MS.last().filter(|_| keys.required.have_delayed));
             let pause = pause.filter(|_| is_leader && Instant::now() < deadline);
             let is_global = self.executor.log == GLOBAL_LOG || self.executor.log == self.coordinator.global_log();
-            keys.end_round(is_global, round, pause.is_none(), &mut locked);
+            keys.end_round(is_global, round, pause.is_none(), locked);
             let until = Instant::now() + Duration::from_millis(pause.copied().unwrap_or_default());
             while !keys.is_decided() && Instant::now() < until {
                 self.next_event(until).await;
             }
         }
-        locked
     }
 }

@@ -11,7 +11,7 @@ use annulus_model::causality::{RecordDraft, RecordView, Time};
 use annulus_storage::Update;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::coordinator::large_copy::{yield_after_copy, yield_after_record};
+use crate::coordinator::large_copy::{pause_after_keys, yield_after_copy, yield_after_record};
 use crate::coordinator::leader::encode;
 use crate::coordinator::locking::message::{
     Blob, Grant, KeyRequest, KeyResponse, LockRequest, LockResponse, TxnRequest,
@@ -116,6 +116,7 @@ impl Coordinator {
         let is_delayed = request.batch.is_none()
             && !self.replica.locks().has_databases(request.log)
             && request.records.iter().map(|(_, record)| record.0.len()).sum::<usize>() <= DELAYED_RELEASE_BYTES;
+        pause_after_keys(request.records.len()).await;
         self.merge_committed(request).await?;
         let mut acquired = None;
         if *applied < Some(request.sequence) {

@@ -49,6 +49,14 @@ fn too_large() -> Failure {
     Failure::Refused(TOO_LARGE.into())
 }
 
+impl Failure {
+    /// Whether a transaction has had no room on its executor.
+    #[must_use]
+    pub fn is_txn_too_large(&self) -> bool {
+        matches!(self, Failure::Refused(text) if &**text == TOO_LARGE)
+    }
+}
+
 impl Overlay {
     /// The record of a key after the finished transactions.
     pub(crate) fn finished_record(&self, cell: &[u8]) -> Option<&[u8]> {
@@ -125,11 +133,6 @@ impl Overlay {
     pub(crate) fn check_size(&self, max_pair_bytes: usize) -> Result<(), Failure> {
         let is_too_large = !self.is_sealed && self.bytes() > 3 * MAX_TXN_BYTES + 2 * max_pair_bytes;
         if is_too_large { Err(too_large()) } else { Ok(()) }
-    }
-
-    /// Whether `failure` reports that an overlay had no room.
-    pub(crate) fn is_size_error(failure: &Failure) -> bool {
-        matches!(failure, Failure::Refused(text) if &**text == TOO_LARGE)
     }
 
     /// Fails if the replicas could not apply a change of the key at `cell`.

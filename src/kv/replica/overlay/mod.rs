@@ -40,9 +40,11 @@ use crate::replica::leader::has_unconfirmed_expiry;
 use crate::replica::overlay::cells::OverlayCells;
 use crate::replica::txn_log::delta_bases;
 use crate::replica::{
-    DatabaseSet, Failure, GRACE_MS, LeaderContext, Moment, Operation, Outcome, Replica, Repropose, TxnRecords,
-    WatchedKey,
+    DatabaseSet, Failure, GRACE_MS, LeaderContext, MAX_SHORT_TXN_KEYS, Moment, Operation, Outcome, Replica, Repropose,
+    TxnRecords, WatchedKey,
 };
+
+const LARGE_OVERLAY_BYTES: usize = 1 << 20;
 
 /// A key that a majority of its replicas has locked for the batch.
 #[derive(Clone, Debug)]
@@ -241,6 +243,11 @@ impl Overlay {
     /// Bytes of records and chunks in memory.
     pub(crate) fn bytes(&self) -> usize {
         self.batch.bytes + self.speculative.bytes + self.attempt.layer.bytes
+    }
+
+    /// Whether it takes milliseconds to process or to free, and its records to apply.
+    pub(crate) fn is_large(&self) -> bool {
+        self.bytes() > LARGE_OVERLAY_BYTES || self.keys.len() > MAX_SHORT_TXN_KEYS
     }
 
     /// Bytes of the records to commit.
