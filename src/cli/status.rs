@@ -17,6 +17,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const DC_LOSS_FIELD: &str = "data-centre-loss";
 /// The field of the RING reply that maps each data centre to its replication factor. Older releases have none.
 const FACTORS_FIELD: &str = "replicas-by-dc";
+/// The field of the RING reply that has one map for each concern. Older releases have none.
+const REMEDIES_FIELD: &str = "remedies";
 
 /// One node's view of its cluster.
 #[derive(Clone, Debug)]
@@ -50,8 +52,10 @@ pub fn cluster_status_with(address: &str, access: &Access) -> Result<ClusterStat
 pub(crate) async fn fetch_status(address: &str, access: &Access) -> io::Result<ClusterStatus> {
     let mut client = NodeClient::connect_with(address, access).await?;
     let Value::Object(mut ring) = pairs(client.call(&["RING"]).await?) else { return Err(unexpected_reply()) };
-    if let Some(Value::Array(losses)) = ring.get_mut(DC_LOSS_FIELD) {
-        losses.iter_mut().for_each(|loss| *loss = Value::Object(object(loss)));
+    for field in [DC_LOSS_FIELD, REMEDIES_FIELD] {
+        if let Some(Value::Array(maps)) = ring.get_mut(field) {
+            maps.iter_mut().for_each(|map| *map = Value::Object(object(map)));
+        }
     }
     if let Some(factors) = ring.get_mut(FACTORS_FIELD) {
         *factors = Value::Object(object(factors));
@@ -108,7 +112,7 @@ impl ClusterStatus {
             ("if a data centre is lost", self.dc_loss_lines(partitions)),
             ("in progress", self.progress()),
             ("upgrade", self.lines("upgrade")),
-            ("warnings from the queried node", self.lines("concerns")),
+            ("warnings from the queried node", self.concern_lines()),
         ];
         for (heading, lines) in sections {
             if !lines.is_empty() {
@@ -140,6 +144,14 @@ impl ClusterStatus {
             format!("{dc}: QUORUM {quorum}, {left} of {voters} voters left; if it never returns: {remedy}")
         };
         losses.into_iter().flatten().map(line).collect()
+    }
+
+    fn concern_lines(&self) -> Vec<String> {
+        let Some(remedies) = self.ring.get(REMEDIES_FIELD).and_then(Value::as_array) else {
+            return self.lines("concerns");
+        };
+        let lines = |entry: &Value| [text(&entry["concern"]), format!("  remedy: {}", text(&entry["remedy"]))];
+        remedies.iter().flat_map(lines).collect()
     }
 
     fn lines(&self, name: &str) -> Vec<String> {

@@ -13,6 +13,7 @@ use annulus_script::ScriptCache;
 
 use crate::command::acl::Users;
 use crate::command::admin::Admin;
+use crate::command::cluster::diagnostics::SummaryCache;
 use crate::command::connection::shared_scripts::SharedScripts;
 use crate::command::error::{CommandError, Result};
 use crate::command::events::FeedInbox;
@@ -27,7 +28,7 @@ use crate::session::{
     Channels, ClientRegistry, CommandSource, Monitors, PushLimits, Session, SessionLevels, SubscriptionKind,
     TrackingTable, monitor_line,
 };
-use crate::status::{Stats, StatusReport};
+use crate::status::{HotKeys, Stats, StatusReport};
 
 /// The services that all connections share.
 pub(crate) struct Services {
@@ -39,6 +40,10 @@ pub(crate) struct Services {
     pub stats: Stats,
     /// The slow log.
     pub slow_log: SlowLog,
+    /// A sample of the keys that this node's clients access.
+    pub hot_keys: Arc<HotKeys>,
+    /// What this node last reported to a status page.
+    pub summary: SummaryCache,
     /// Latency spikes.
     pub latency: LatencyMonitor,
     /// Names a live node to Sentinel clients.

@@ -50,6 +50,8 @@ pub(crate) use acl::{AclFileError, DenialContext, DenialSource, UserSettings, Us
 pub(crate) use admin::{Admin, RefusedReason, Setting, SettingRefused, Tunables};
 pub(crate) use admin::{ClusterSettingChange, SettingDrift};
 pub(crate) use blocking::{BlockingSpec, OwnedArgs};
+pub(crate) use cluster::diagnostics::SummaryCache;
+pub(crate) use cluster::ring::rebalance_lines;
 pub(crate) use connection::pause::ClusterPause;
 pub(crate) use connection::protocol_after_hello;
 pub(crate) use connection::shared_scripts::SharedScripts;

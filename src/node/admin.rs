@@ -37,11 +37,12 @@ use crate::node::wiring::{members, quarantine};
 use crate::node::{Ending, readiness, status, users};
 use crate::server::BufferBudget;
 use crate::session::{ClientRegistry, OutputLimit};
-use crate::status::{ClusterStatus, HintsStatus, NodeIdentity, NodeStatus};
+use crate::status::{ClusterStatus, HintsStatus, HotKeys, NodeIdentity, NodeStatus};
 
 /// The node's interface to commands.
 pub(crate) struct NodeAdmin {
     pub(super) env: Env,
+    pub(super) hot_keys: Arc<HotKeys>,
     pub(super) reactors: Arc<dyn Reactors>,
     pub(super) identity: NodeIdentity,
     pub(super) replica: Arc<Replica>,
@@ -110,6 +111,7 @@ impl NodeAdmin {
         replica.changes().enable_events(settings.event_classes().is_enabled());
         Arc::new(NodeAdmin {
             runner: WorkerRunner::new(&env),
+            hot_keys: Arc::default(),
             started: env.clock.monotonic(),
             env,
             reactors,

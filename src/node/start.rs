@@ -296,6 +296,8 @@ fn services(
         registry: Arc::clone(&admin.registry),
         stats: command::new_stats(),
         slow_log: SlowLog::default(),
+        hot_keys: Arc::clone(&admin.hot_keys),
+        summary: command::SummaryCache::default(),
         latency: command::LatencyMonitor::default(),
         sentinel: command::Sentinel::new(Arc::clone(&admin.gossip)),
         scripts,

@@ -34,6 +34,7 @@ use crate::server::cache_mode::CLIENT_THROTTLE;
 use crate::server::forward::ForwardBatcher;
 use crate::server::pause_detector::PauseDetector;
 use crate::server::pipeline::group::RunLimits;
+use crate::server::pipeline::sampling::KeySampler;
 use crate::server::scripts::ScriptRuntime;
 use crate::server::time_slice::TimeSlice;
 use crate::server::unauthenticated::{self, PendingLogin};
@@ -84,6 +85,7 @@ pub(super) struct Reactor {
     pub(super) commit: Arc<CommitQueue>,
     pub(super) pause_detector: PauseDetector,
     pub(super) pool: BufferPool,
+    pub(super) key_sampler: KeySampler,
     pub(super) limits: ConnectionLimits,
     pub(super) buffers: Arc<BufferBudget>,
     pub(super) last_http_warning: Cell<Option<Duration>>,

@@ -33,6 +33,7 @@ use crate::server::accept_backoff::AcceptBackoff;
 use crate::server::evictable::{EvictableConnections, EvictableStream};
 use crate::server::lifecycle::{Lifecycle, LifecyclePhase};
 use crate::server::ready::ready_response;
+use crate::server::status_page;
 use crate::status::NodeStatus;
 
 /// Maximum number of open connections.
@@ -70,14 +71,16 @@ impl HttpServer {
     /// Serves `listeners` until stopped; must be called on a runtime.
     #[must_use]
     pub(crate) fn serve(listeners: Vec<Box<dyn Listener>>, lifecycle: Arc<Lifecycle>) -> HttpServer {
+        let page = status_page::routes(Arc::clone(&lifecycle));
         let state = Arc::new(HandlerState { lifecycle });
         let router = Router::new()
             .route("/metrics", get(metrics))
             .route("/health", get(health))
             .route("/ready", get(ready))
             .route("/live", get(|| async { "alive\n" }))
-            .fallback(|| async { (StatusCode::NOT_FOUND, "not found; try /metrics, /health, /ready or /live\n") })
-            .with_state(state);
+            .fallback(|| async { (StatusCode::NOT_FOUND, "not found; try /, /metrics, /health, /ready or /live\n") })
+            .with_state(state)
+            .merge(page);
         let (stopping, connections) = (CancellationToken::new(), EvictableConnections::new(MAX_CONNECTIONS, LIFETIME));
         let serving = listeners.into_iter().map(|listener| {
             let acceptor = AxumListener {

@@ -27,6 +27,7 @@ use crate::server::buffer_pool::BufferPool;
 use crate::server::connection::{Connection, ConnectionLimits, Reactor};
 use crate::server::forward::ForwardBatcher;
 use crate::server::pause_detector::PauseDetector;
+use crate::server::pipeline::sampling::KeySampler;
 use crate::server::scripts::ScriptRuntime;
 use crate::session::{Client, Session};
 
@@ -99,6 +100,7 @@ impl Server {
                     clock: env.clock,
                     commit,
                     pool: BufferPool::default(),
+                    key_sampler: KeySampler::default(),
                     forward_batcher: ForwardBatcher::default(),
                     shared_rounds: SharedRounds::default(),
                     limits: options.limits,

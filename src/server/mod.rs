@@ -33,6 +33,7 @@ mod permissions;
 mod pipeline;
 mod ready;
 mod scripts;
+mod status_page;
 mod time_slice;
 mod tls;
 mod txn;

@@ -8,7 +8,9 @@
 //! This module knows neither its callers nor the command table; the commands are passed in when counting starts.
 
 mod command_stats;
+mod concerns;
 mod family;
+mod hot_keys;
 mod identity;
 mod info;
 mod last_backup;
@@ -17,10 +19,13 @@ mod node;
 mod report;
 mod scaling;
 mod security;
+mod summary;
 mod upgrade;
 
 pub(crate) use command_stats::{BatchTiming, CallMode, CommandCall, CountedCommand, Stats, StatsPeriod};
+pub(crate) use concerns::Concern;
 pub(crate) use family::CommandFamily;
+pub(crate) use hot_keys::{HotKeys, KeyRates, SampledKey};
 pub(crate) use identity::NodeIdentity;
 pub(crate) use identity::{HELLO_VERSION, REDIS_VERSION};
 pub(crate) use info::{INFO_SECTIONS, InfoSection};
@@ -32,4 +37,5 @@ pub(crate) use node::{
 pub(crate) use report::StatusReport;
 pub(crate) use scaling::ScalingStatus;
 pub(crate) use security::{ReloadStatus, SecurityStatus};
+pub(crate) use summary::NodeSummary;
 pub(crate) use upgrade::UpgradeStatus;

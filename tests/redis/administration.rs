@@ -234,7 +234,11 @@ fn http_shows_metrics_and_health() {
     ] {
         assert!(metrics.lines().any(|found| found == line), "{line}: {metrics}");
     }
-    assert!(server.http("/").starts_with("HTTP/1.1 404"));
+    assert!(server.http("/nosuch").starts_with("HTTP/1.1 404"));
+    let page = server.http("/");
+    assert!(page.starts_with("HTTP/1.1 200") && page.contains("content-security-policy: default-src 'none'"), "{page}");
+    let overview = server.http("/page/cluster.json");
+    assert!(overview.contains("\"state\":\"up\"") && overview.contains("\"uptime_ms\""), "{overview}");
 }
 
 #[test]

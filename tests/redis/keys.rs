@@ -124,7 +124,7 @@ fn object_and_memory_describe_values() {
         ("MEMORY USAGE s SAMPLES -1", "-ERR syntax error\r\n"),
         ("MEMORY USAGE s SAMPLES x", "-ERR value is not an integer or out of range\r\n"),
     ]);
-    assert!(client.line("OBJECT FREQ s").starts_with("-ERR An LFU maxmemory policy is not selected, "));
+    assert!(client.line("OBJECT FREQ s").starts_with("-ERR OBJECT FREQ is not supported; RING HOTKEYS "));
     assert!(client.line("OBJECT HELP").starts_with("*11\r\n+OBJECT <subcommand> "));
     let (short, long) = (client.number("MEMORY USAGE s"), 10_000);
     assert_eq!(client.call(&[b"SET", b"s", &vec![0xff; long]]), b"+OK\r\n");

@@ -145,6 +145,7 @@ fn killed_node_restarts_with_the_printed_command() {
     let (code, json) = annulus(&["status", "--json", "--at", &format!("localhost:{}", local.port)]);
     assert!(code == Some(0) && json.contains("\"members\"") && json.contains("\"name\": \"node-3\""), "{json}");
 
+    local.wait_for_output(&format!("status page: http://localhost:{}/", local.port + 2000));
     kill_process(local.pid_of(2), Signal::KILL).expect("a node of this test");
     local.wait_for_output("node-2 exited");
     wait_until(|| local.status().contains("unreachable"), || local.status());

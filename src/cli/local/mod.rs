@@ -39,6 +39,7 @@ pub const MAX_LOCAL_NODES: u16 = 9;
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// The offset of a node's peer port from its client port.
 const PEER_PORT_OFFSET: u16 = 10_000;
+const HTTP_PORT_OFFSET: u16 = 2_000;
 /// The default client port.
 const DEFAULT_PORT: u16 = 6379;
 /// How often the node processes are checked.
@@ -241,11 +242,24 @@ impl LocalCluster {
         }
         let first = self.client_address(running.first().map_or(1, |node| node.number));
         let at = if first.port() == DEFAULT_PORT { String::new() } else { format!(" --at {first}") };
+        text.extend(self.status_page(first).map(|address| format!("status page: {address}\n")));
         if let Some((min, max)) = self.scale {
             text.push_str(&format!("it autoscales between {min} and {max} nodes; to see its decisions:\n"));
             text.push_str(&format!("  redis-cli -p {}{tls} RING SCALE\n", first.port()));
         }
         text + &format!("Ctrl-C stops all nodes; to see their status:\n  {} status{at}{tls}\n", self.program)
+    }
+
+    /// Returns the address of the status page of the node that serves `clients`, unless HTTP is off.
+    fn status_page(&self, clients: SocketAddr) -> Option<String> {
+        let words: Vec<&str> = self.flags.iter().flat_map(|word| word.splitn(2, '=')).collect();
+        let flag = |name: &str| words.windows(2).rfind(|pair| pair[0] == name).map(|pair| pair[1]);
+        let scheme = if flag("--tls-http") == Some("yes") { "https" } else { "http" };
+        match flag("--http-listen") {
+            Some("off") => None,
+            Some(address) if address.contains(':') => Some(format!("{scheme}://{address}/")),
+            _ => Some(format!("{scheme}://localhost:{}/", clients.port().checked_add(HTTP_PORT_OFFSET)?)),
+        }
     }
 
     /// Returns the command line for starting a node by hand.

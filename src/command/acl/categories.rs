@@ -63,8 +63,8 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("scripting", "eval_ro evalsha_ro fcall_ro"),
 ];
 
-/// The command whose subcommands return the values of all keys.
-const READS_ALL_KEYS: &str = "backup";
+/// The commands, with their subcommands, that can return the value of any key.
+const READS_ALL_KEYS: [&str; 2] = ["backup", "ring|slowlog"];
 
 /// A command or subcommand, as rules see it.
 pub(in crate::command) struct CommandEntry {
@@ -79,7 +79,7 @@ pub(in crate::command) struct CommandEntry {
 impl CommandEntry {
     fn new(container: Option<&str>, command: &Command) -> CommandEntry {
         let name = container.map_or_else(|| command.name.to_owned(), |above| format!("{above}|{}", command.name));
-        let reads_all_keys = container.unwrap_or(command.name) == READS_ALL_KEYS;
+        let reads_all_keys = READS_ALL_KEYS.into_iter().any(|listed| name == listed || container == Some(listed));
         let listed = EXCEPTIONS.iter().find(|(_, names)| names.split(' ').any(|listed| listed == name));
         let mut names = match listed {
             _ if reads_all_keys => vec![ADMIN],
@@ -156,6 +156,7 @@ mod tests {
             ("ring", "slow"),
             ("ring|nodes", "slow"),
             ("ring|finalize", "admin slow dangerous"),
+            ("ring|hotkeys", "admin slow dangerous"),
             ("ring|remove", "admin slow dangerous"),
             ("ring|unquarantine", "admin slow dangerous"),
             ("ring|weight", "admin slow dangerous"),

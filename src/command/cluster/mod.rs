@@ -11,6 +11,7 @@
 //! commands and databases. Every node still serves every key, and `RING` describes the cluster.
 
 pub(super) mod consistency;
+pub(super) mod diagnostics;
 pub(super) mod receipts;
 pub(super) mod ring;
 pub(super) mod versions;

@@ -127,10 +127,7 @@ fn reply_number(finishing: &mut FinishContext<'_>, show: impl Fn(&FinishContext<
 fn finish_freq(finishing: &mut FinishContext<'_>) -> FinishResult {
     match finishing.batch.found(finishing.first) {
         None => finishing.reply.null(),
-        Some(_) => finishing.reply.error(
-            "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching \
-             between policies at runtime LRU and LFU data will take some time to adjust.",
-        ),
+        Some(_) => finishing.reply.error("ERR OBJECT FREQ is not supported; RING HOTKEYS lists the hottest keys"),
     }
     FinishResult::Done
 }

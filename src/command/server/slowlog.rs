@@ -12,6 +12,7 @@ use std::time::Duration;
 use annulus_base::types::Args;
 use annulus_resp::parse_i64;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use crate::command::admin::Tunables;
 use crate::command::context::{FinishContext, FinishResult, finish_ok, plan_nothing};
@@ -25,14 +26,14 @@ const SHOWN_ARGUMENTS: usize = 32;
 const SHOWN_BYTES: usize = 128;
 
 /// One slow command.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(in crate::command) struct SlowEntry {
     id: u64,
-    unix_seconds: u64,
-    microseconds: u64,
-    arguments: Vec<Vec<u8>>,
-    address: SocketAddr,
-    client_name: String,
+    pub unix_ms: u64,
+    pub microseconds: u64,
+    pub arguments: Vec<Vec<u8>>,
+    pub address: SocketAddr,
+    pub client_name: String,
 }
 
 /// The batch that a slow command belongs to.
@@ -72,7 +73,7 @@ impl SlowLog {
         for (index, args) in commands.iter().enumerate().skip(commands.len().saturating_sub(limit)) {
             entries.push_front(SlowEntry {
                 id: first_id + index as u64,
-                unix_seconds: now_ms / 1000,
+                unix_ms: now_ms,
                 microseconds: elapsed.as_micros() as u64,
                 arguments: truncate_args(*args),
                 address: client.address,
@@ -82,7 +83,7 @@ impl SlowLog {
         entries.truncate(limit);
     }
 
-    fn newest(&self, count: usize) -> Vec<SlowEntry> {
+    pub(in crate::command) fn newest(&self, count: usize) -> Vec<SlowEntry> {
         self.entries.lock().iter().take(count).cloned().collect()
     }
 }
@@ -159,7 +160,7 @@ fn finish_get(finishing: &mut FinishContext<'_>) -> FinishResult {
     for entry in &entries {
         reply.array(6);
         reply.integer(entry.id as i64);
-        reply.integer(entry.unix_seconds as i64);
+        reply.integer((entry.unix_ms / 1000) as i64);
         reply.integer(entry.microseconds as i64);
         reply.array(entry.arguments.len());
         entry.arguments.iter().for_each(|argument| reply.bulk(argument));

@@ -28,6 +28,8 @@ pub const CONTROL: u8 = 14;
 pub const FEED: u8 = 15;
 /// Watched keys.
 pub const WATCH: u8 = 16;
+/// Hot keys, slow commands, and summaries for the status page.
+pub const DIAGNOSTICS: u8 = 20;
 /// A member's report for `RING CHECK`.
 pub const CHECK: u8 = 20;
 
@@ -64,14 +66,16 @@ pub fn describe(topic: u8) -> Option<(Access, &'static str)> {
         FEED => (Access::Member, "change feed request"),
         WATCH => (Access::Hidden, "request about a watched key"),
         CHECK => (Access::Member, "check request"),
+        DIAGNOSTICS => (Access::Member, "diagnostics request"),
         _ => return None,
     })
 }
 
 /// Whether requests of `topic` are served ahead of a backlog, which may be waiting for locks. A flush unlocks after a vote
 /// on the topology, SCRIPT KILL ends a script that holds locks, and an executor publishes while it holds them.
+/// Diagnostics are needed most when there is a backlog.
 #[inline]
 #[must_use]
 pub fn is_urgent(topic: u8) -> bool {
-    matches!(topic, TOPOLOGY | GOSSIP | BROADCAST | LEADER | TXN | SCRIPT | FEED)
+    matches!(topic, TOPOLOGY | GOSSIP | BROADCAST | LEADER | TXN | SCRIPT | FEED | DIAGNOSTICS)
 }

@@ -136,6 +136,7 @@ impl NodeService {
             }
             topic::CONTROL => Box::pin(ClusterPause::new(&self.services).answer(bytes)).await,
             topic::FEED => answer_feed_request(&self.services, from.node, bytes),
+            topic::DIAGNOSTICS => self.services.answer_diagnostics(bytes),
             topic::WATCH => coordinator.serve_watch_request(bytes),
             topic::CHECK => bytes.is_empty().then(|| self.services.answer_check()),
             _ => Some(refused_topic(topic)),

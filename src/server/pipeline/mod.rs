@@ -19,6 +19,7 @@ mod pause;
 pub(crate) mod prefetch;
 pub(crate) mod receipts;
 mod run;
+pub(crate) mod sampling;
 pub(crate) mod stats;
 mod tracking;
 pub(crate) mod unbatched;

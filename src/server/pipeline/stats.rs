@@ -89,8 +89,8 @@ impl Connection {
         let slow = SlowBatch { client: &self.session.client, now_ms: work.batch.now_ms(), elapsed };
         let mut commands = Vec::with_capacity(work.entries.len() - first);
         for RequestEntry { spans, step, .. } in &work.entries[first..] {
-            if let RequestStep::Finish(ResolvedCommand { command, .. }) = step
-                && !command.flags.has(CommandFlags::SECRET)
+            if let RequestStep::Finish(resolved) | RequestStep::Forward(resolved, _) = step
+                && !resolved.command.flags.has(CommandFlags::SECRET)
             {
                 commands.push(Args::new(&work.input, &work.spans[spans.clone()]));
             }
@@ -139,6 +139,7 @@ impl Connection {
             }
         }
         services.stats.count_lookups(lookups);
+        self.sample_keys(work);
         if let Some(resolved) = work.entries.last().and_then(|entry| entry.step.command()) {
             client.set_last_command(resolved.index);
         }

@@ -12,6 +12,7 @@ pub(crate) mod clock_detection;
 pub(crate) mod clock_faults;
 pub(crate) mod data_centres;
 pub(crate) mod deletes;
+pub(crate) mod diagnostics;
 pub(crate) mod differential;
 pub(crate) mod exactly_once;
 pub(crate) mod expiry;

@@ -4,10 +4,12 @@ mod change;
 mod check;
 mod config;
 mod dc_loss;
+mod hot_keys;
 mod moves;
 mod plan;
 mod replicas;
 mod scale;
+mod slowlog;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,14 +23,17 @@ use crate::command::cluster::ring::change::{plan_remove, plan_weight};
 use crate::command::cluster::ring::check::{finish_check, plan_check};
 use crate::command::cluster::ring::config::{finish_config, plan_config};
 use crate::command::cluster::ring::dc_loss::{reply_losses, stalled_moves};
+use crate::command::cluster::ring::hot_keys::{finish_hot_keys, plan_hot_keys};
 use crate::command::cluster::ring::moves::finish_moves;
 use crate::command::cluster::ring::plan::finish_plan;
 use crate::command::cluster::ring::replicas::{finish_replicas, plan_replicas, reply_factors};
 use crate::command::cluster::ring::scale::finish_scale;
+use crate::command::cluster::ring::slowlog::{finish_slowlog, plan_slowlog};
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, PlanFn};
+use crate::status::{ClusterStatus, Concern};
 
 const COLD: CommandFlags = CommandFlags::UNBATCHED.with(CommandFlags::LOADING).with(CommandFlags::STALE);
 const CHANGES: CommandFlags = CommandFlags::UNBATCHED
@@ -126,6 +131,16 @@ static SUBCOMMANDS: &[Command] = &[
         "annulus",
         "Lists the problems of all nodes, or with STOP the quorums that would be lost without some nodes.",
     ),
+    Command::new("hotkeys [count]", -2, CHANGES, (plan_hot_keys, finish_hot_keys)).docs(
+        CommandGroup::Cluster,
+        "annulus",
+        "Returns the most accessed keys of the whole cluster, from a sample of the last 10 to 20 seconds.",
+    ),
+    Command::new("slowlog [count]", -2, CHANGES, (plan_slowlog, finish_slowlog)).docs(
+        CommandGroup::Cluster,
+        "annulus",
+        "Returns the newest slow commands of the whole cluster.",
+    ),
     sub("help", 2, finish_help, "Lists the subcommands."),
 ];
 
@@ -185,7 +200,7 @@ fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
     let ring = RingView::new(finishing);
     let status = finishing.services.admin.status();
     let reply = &mut finishing.reply;
-    reply.map(14);
+    reply.map(15);
     let topology = &ring.topology;
     number_field(reply, "epoch", topology.epoch().0);
     number_field(reply, "nodes", topology.members().len() as u64);
@@ -200,9 +215,8 @@ fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
     reply.bulk(b"concerns");
     reply.array(status.refusals.len() + status.warnings.len());
     status.refusals.iter().chain(&status.warnings).for_each(|concern| reply.bulk(concern.as_bytes()));
-    let down = status.cluster.down(topology);
-    let mut progress = topology.progress_lines(&down);
-    progress.extend(stalled_moves(topology, &down));
+    let concerns = [status.concerns(), status.cluster.concerns(topology)].concat();
+    let progress = rebalance_lines(topology, &status.cluster);
     reply.bulk(b"progress");
     reply.array(progress.len());
     progress.iter().for_each(|line| reply.bulk(line.as_bytes()));
@@ -217,7 +231,26 @@ fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
     reply.bulk(b"upgrade");
     reply.array(upgrade.len());
     upgrade.iter().for_each(|line| reply.bulk(line.as_bytes()));
+    reply_remedies(reply, &concerns);
     FinishResult::Done
+}
+
+/// Describes the progress of rebalancing, and what holds it up.
+pub(crate) fn rebalance_lines(topology: &Topology, cluster: &ClusterStatus) -> Vec<String> {
+    let down = cluster.down(topology);
+    let mut lines = topology.progress_lines(&down);
+    lines.extend(stalled_moves(topology, &down));
+    lines
+}
+
+fn reply_remedies(reply: &mut Reply<'_>, concerns: &[Concern]) {
+    reply.bulk(b"remedies");
+    reply.array(concerns.len());
+    for concern in concerns {
+        reply.map(2);
+        text_field(reply, "concern", &concern.text);
+        text_field(reply, "remedy", &concern.remedy);
+    }
 }
 
 fn finish_nodes(finishing: &mut FinishContext<'_>) -> FinishResult {
