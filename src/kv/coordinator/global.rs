@@ -187,7 +187,7 @@ impl Coordinator {
             false => self.replica.clock().hlc_now().successor(),
         };
         drop(view);
-        self.flush_under_locks(cluster, (database, time), queue).await?;
+        self.flush_under_locks(cluster, database, time, queue).await?;
         let outcome = self.await_adoption(cluster).await?;
         if has_future_values {
             self.delete_future_values(cluster, database, time).await?;

@@ -89,3 +89,42 @@ fn script_on_one_key_runs_once() {
 fn update_runs_once_with_the_setting() {
     Counter::new(3, &[("exactly-once-updates", "yes")], "n", "INCR n").survive_faults();
 }
+
+/// Interrupts the leader of `command` at each of its stages. `command` deletes [`KEY_IN_FIRST_SLOT`].
+fn delete_once(nodes: usize, command: &str, reply: &str) {
+    let Counter { mut cluster, executor, origin, .. } = Counter::new(nodes, &[], KEY_IN_FIRST_SLOT, command);
+    let key = KEY_IN_FIRST_SLOT;
+    cluster.expect_ok(origin, &format!("SET {key} v"));
+    for delay_ms in [20, 50, 65, 110] {
+        for (fault, recovery) in [
+            (Fault::Pause(executor, PauseKind::Process), Fault::GoOn(executor)),
+            (Fault::Die(executor, CrashKind::Kill), Fault::Start(executor)),
+        ] {
+            for other in (0..nodes).filter(|other| *other != executor) {
+                cluster.inject(Fault::Delay(executor, other, 10));
+            }
+            let pending = cluster.send(origin, command);
+            cluster.world.advance(delay_ms * MS);
+            cluster.inject(fault);
+            assert_eq!(cluster.await_reply(&pending).as_deref(), Some(reply), "{fault:?} after {delay_ms} ms");
+            assert_eq!(cluster.get(origin, key), None);
+            cluster.expect_ok(origin, &format!("SET {key} later"));
+            cluster.inject(recovery);
+            cluster.inject(Fault::Heal);
+            cluster.world.advance(4 * SECOND);
+            assert_eq!(cluster.get(origin, key).as_deref(), Some("later"), "{fault:?} after {delay_ms} ms");
+        }
+    }
+}
+
+#[test]
+fn lone_delete_runs_once() {
+    delete_once(3, &format!("DEL {KEY_IN_FIRST_SLOT}"), ":1\r\n");
+    delete_once(5, &format!("UNLINK {KEY_IN_FIRST_SLOT}"), ":1\r\n");
+}
+
+#[test]
+fn lone_flush_runs_once() {
+    delete_once(3, "FLUSHALL", "+OK\r\n");
+    delete_once(5, "FLUSHDB", "+OK\r\n");
+}

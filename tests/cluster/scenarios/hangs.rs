@@ -28,13 +28,13 @@ fn resume(trio: &mut Trio, node: usize) {
 
 /// Sends both `nodes` concurrent reads and writes for the given time, asserts that none fails, and returns the highest
 /// latency.
-fn max_latency(trio: &mut Trio, nodes: [usize; 2], time: Duration) -> Duration {
+fn max_latency(trio: &mut Trio, nodes: [usize; 2], deletes: &[&str], time: Duration) -> Duration {
     let (end, mut longest) = (trio.world.elapsed() + time, Duration::ZERO);
     let mut round = 0;
     while trio.world.elapsed() < end {
         round += 1;
-        let commands =
-            [format!("SET key-{round} {round}"), format!("GET key-{}", round - 1), "DEL one other".to_owned()];
+        let mut commands = vec![format!("SET key-{round} {round}"), format!("GET key-{}", round - 1)];
+        commands.extend(deletes.iter().map(|delete| delete.replace("KEY", &format!("key-{}", round / 2))));
         let begun = trio.world.elapsed();
         let ask = |command: &String| nodes.map(|node| trio.send(node, command));
         let asked: Vec<PendingReply> = commands.iter().flat_map(ask).collect();
@@ -67,24 +67,40 @@ fn hanging_node_delays_no_reads_or_writes() {
     for hanging in 0..3 {
         let mut trio = Trio::found_with(40 + hanging as u64, BY_SLOT);
         let nodes = others(hanging);
-        let usual = max_latency(&mut trio, nodes, SECOND);
+        let usual = max_latency(&mut trio, nodes, &["DEL one other"], SECOND);
         assert!(usual <= USUAL_LATENCY, "{usual:?}");
         for _ in 0..2 {
             hang(&mut trio, hanging);
-            let waited = max_latency(&mut trio, nodes, 6 * SECOND);
+            let waited = max_latency(&mut trio, nodes, &["DEL one other"], 6 * SECOND);
             assert!(
                 waited <= USUAL_LATENCY + EXTRA_LATENCY,
                 "{waited:?} while {hanging} hangs:\n{}",
                 trio.world.events.text()
             );
             resume(&mut trio, hanging);
-            let waited = max_latency(&mut trio, nodes, SECOND);
+            let waited = max_latency(&mut trio, nodes, &["DEL one other"], SECOND);
             assert!(
                 waited <= USUAL_LATENCY + EXTRA_LATENCY,
                 "{waited:?} after {hanging} hung:\n{}",
                 trio.world.events.text()
             );
         }
+    }
+}
+
+#[test]
+fn hanging_node_fails_no_delete_and_delays_it_only_by_a_failover() {
+    let deletes = &["DEL KEY", "DEL one other"];
+    for hanging in 0..3 {
+        let mut trio = Trio::found(45 + hanging as u64);
+        let nodes = others(hanging);
+        trio.world.advance(2 * SECOND);
+        max_latency(&mut trio, nodes, deletes, SECOND / 2);
+        hang(&mut trio, hanging);
+        let waited = max_latency(&mut trio, nodes, deletes, 2 * SECOND);
+        assert!(waited <= 3 * FAILOVER_TIME, "{waited:?} while {hanging} hangs");
+        let waited = max_latency(&mut trio, nodes, deletes, SECOND);
+        assert!(waited < FAILOVER_TIME, "{waited:?} after the failover from {hanging}");
     }
 }
 

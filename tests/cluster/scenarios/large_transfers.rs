@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::scenarios::ordering::BY_SLOT;
 use crate::scenarios::random_registers::env_number;
 use crate::scenarios::schedules::preference_list;
 use crate::sim::client::PendingReply;
@@ -14,6 +13,8 @@ use crate::sim::trio::Trio;
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 const MB: usize = 1 << 20;
+/// A delete that needs neither a leader nor locks.
+const PLAIN_DELETE: &str = "CONSISTENCY ORDERING SLOT\nDEL KEY absent";
 
 /// The commands for one type of collection. `KEY` and `NEW` stand for the key and an element.
 pub(crate) struct CollectionType {
@@ -41,7 +42,7 @@ pub(crate) fn is_error(answer: &str) -> bool {
 
 /// Three nodes, and the replicas of the slot of `{t}`, leader first.
 fn found(seed: u64) -> (Trio, [usize; 3]) {
-    let mut trio = Trio::found_with(seed, BY_SLOT);
+    let mut trio = Trio::found(seed);
     trio.world.advance(10 * SECOND);
     let replicas = preference_list(&mut trio, "{t}").try_into().unwrap();
     (trio, replicas)
@@ -95,7 +96,9 @@ fn race(seed: u64, types: &[CollectionType], change: &str, plain: &str) {
 
 #[test]
 fn delete_racing_with_update_gives_no_error() {
-    race(721, &TYPES, "ADD", "DEL KEY absent");
+    for delete in ["DEL KEY", PLAIN_DELETE] {
+        race(721, &TYPES, "ADD", delete);
+    }
 }
 
 #[test]
@@ -113,9 +116,11 @@ fn flush_racing_with_update_gives_no_error() {
 
 #[test]
 fn delete_racing_with_transaction_gives_no_error() {
-    race(725, &[LIST], "MULTI\nADD\nEXEC", "DEL KEY absent");
-    race(726, &TYPES[..2], "MULTI\nADD\nINCR {t}count\nEXEC", "DEL KEY absent");
-    race(727, &[LIST], "LMOVE KEY KEYdone LEFT LEFT\nLMOVE KEY KEYdone LEFT LEFT", "DEL KEY absent");
+    for delete in ["DEL KEY", PLAIN_DELETE] {
+        race(725, &[LIST], "MULTI\nADD\nEXEC", delete);
+        race(726, &TYPES[..2], "MULTI\nADD\nINCR {t}count\nEXEC", delete);
+        race(727, &[LIST], "LMOVE KEY KEYdone LEFT LEFT\nLMOVE KEY KEYdone LEFT LEFT", delete);
+    }
 }
 
 #[test]
@@ -130,7 +135,7 @@ fn a_deposed_leaders_pop_is_refused_though_the_list_is_deleted() {
     [second, third].into_iter().for_each(|other| trio.inject(Fault::Hold(leader, other)));
     trio.world.advance(200 * MS);
     assert_eq!(trio.ask(second, "LPOP {t}"), "$3\r\njob\r\n");
-    assert_eq!(trio.ask(second, "DEL {t} absent"), ":1\r\n");
+    assert_eq!(trio.ask(second, &for_key("{t}", PLAIN_DELETE)), "+OK\r\n:1\r\n");
     assert!(!stale.is_finished());
     [second, third].into_iter().for_each(|other| trio.inject(Fault::Release(leader, other)));
     let answer = trio.await_reply(&stale).unwrap();

@@ -63,7 +63,7 @@ fn mixed_pipeline_is_one_transaction() {
 fn ordering_and_levels_decide_what_is_a_transaction() {
     let mut cluster = found(3, &[]);
     for (pipeline, replies, runs) in [
-        ("SET a 1; INCR a; GET a; DEL a", "+OK :2 2 :1", 0),
+        ("SET a 1; INCR a; GET a; GETDEL a", "+OK :2 2 2", 0),
         ("MSET a 1 b 2", "+OK", 1),
         ("GET a; GET b", "1 2", 1),
         ("CONSISTENCY ORDERING SLOT; SET a 1; INCR b; MSET a 1 b 2; MGET a b", "+OK +OK :3 +OK *2 1 2", 0),

@@ -4,23 +4,26 @@
 //! *Breaks otherwise:* the time is chosen; `SET y` gets a later one; a transaction changes x and y; the flush then
 //! removes its x and keeps its y.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{DATABASES, Database};
 use annulus_model::causality::Time;
 use annulus_model::quorum::ConsistencyLevel;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::cluster::MAX_REQUEST_TIMEOUT;
 use crate::coordinator::locking::executor::ExecutorTask;
 use crate::coordinator::locking::locker::BatchKeys;
 use crate::coordinator::locking::message::{FlushResponse, NoAnswer, TxnRequest};
-use crate::coordinator::locking::{LockError, LockingTxn, TurnResult};
+use crate::coordinator::locking::{AttemptId, AttemptOutcome, LockError, LockingTxn, TurnResult};
 use crate::coordinator::{Batch, Cluster, CommitQueue, Coordinator};
-use crate::replica::{DatabaseSet, Failure, ReadCoverage};
+use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, ReadCoverage};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
+/// How often the origin checks whether the log has another leader.
+const LEADER_POLL: Duration = Duration::from_millis(50);
 
 /// `database`, or all databases.
 pub(super) fn flushed_databases(database: Option<Database>) -> Vec<Database> {
@@ -32,19 +35,15 @@ impl Coordinator {
     pub(in crate::coordinator) async fn flush_under_locks(
         &self,
         cluster: &Cluster,
-        flush: (Option<Database>, Time),
+        database: Option<Database>,
+        time: Time,
         queue: Option<&Arc<CommitQueue>>,
     ) -> Result<(), Failure> {
-        let limit = cluster.options().timeout;
-        let deadline = Instant::now() + limit;
+        let deadline = Instant::now() + cluster.options().timeout;
         loop {
-            // The leader needs up to one timeout each to lock, to commit and to change the topology.
-            let response = match self
-                .ask_leader(cluster, (self.global_log(), 3 * limit), &TxnRequest::Flush(flush.0, flush.1.0))
-                .await
-            {
+            let response = match Box::pin(self.forward_flush(cluster, database, time)).await {
                 Some(response) => response,
-                None => Ok(self.execute_flush(flush, queue).await),
+                None => Ok(self.execute_flush(database, time, None, queue).await),
             };
             match response {
                 Ok(FlushResponse::Done) => return Ok(()),
@@ -63,15 +62,61 @@ impl Coordinator {
         }
     }
 
+    /// Makes one attempt on the leader of the global log, and looks it up if that fails. Returns `None` if this node leads.
+    async fn forward_flush(
+        &self,
+        cluster: &Cluster,
+        database: Option<Database>,
+        time: Time,
+    ) -> Option<Result<FlushResponse, NoAnswer>> {
+        let log = self.global_log();
+        let leader = || self.log_leaders(log).first().copied();
+        let asked = leader();
+        if asked == Some(cluster.me()) {
+            return None;
+        }
+        // The leader needs up to one timeout each to lock, to commit and to change the topology.
+        let target = (log, 3 * cluster.options().timeout);
+        let attempt = if log == GLOBAL_LOG { self.begin_attempt(log) } else { None };
+        let Some(attempt) = attempt else {
+            return self.ask_leader(cluster, target, &TxnRequest::Flush(database, time.0)).await;
+        };
+        let request = TxnRequest::NumberedFlush { database, time: time.0, header: attempt.header() };
+        let mut answer = pin!(self.ask_leader::<FlushResponse>(cluster, target, &request));
+        let response = loop {
+            match timeout(LEADER_POLL, &mut answer).await {
+                Ok(response) => break response?,
+                Err(_) if leader() != asked => break Err(NoAnswer::Unknown),
+                Err(_) => {}
+            }
+        };
+        if !matches!(response, Ok(FlushResponse::TimedOut(_)) | Err(NoAnswer::Unknown)) {
+            return Some(response);
+        }
+        Some(match self.look_up(&attempt, ConsistencyLevel::Quorum).await {
+            // The executor has put the flush into the topology. It answers again only once this node has adopted that too.
+            AttemptOutcome::Committed { .. } => match self.look_up(&attempt, ConsistencyLevel::Quorum).await {
+                AttemptOutcome::Committed { .. } => Ok(FlushResponse::Done),
+                _ => response,
+            },
+            AttemptOutcome::NotExecuted if response.is_err() => Err(NoAnswer::Refused),
+            AttemptOutcome::NotExecuted | AttemptOutcome::Unconfirmed(_) | AttemptOutcome::Unknown => response,
+        })
+    }
+
     /// Runs a flush on the leader of the global log.
     pub(super) async fn execute_flush(
         &self,
-        (database, time): (Option<Database>, Time),
+        database: Option<Database>,
+        time: Time,
+        id: Option<AttemptId>,
         queue: Option<&Arc<CommitQueue>>,
     ) -> FlushResponse {
         let (databases, mut batch) = (flushed_databases(database), Batch::default());
         queue.into_iter().for_each(|queue| batch.set_commit_queue(queue));
-        let mut txn = LockingTxn::new(self, self.global_log(), ConsistencyLevel::Quorum, []);
+        let log = if id.is_some() { GLOBAL_LOG } else { self.global_log() };
+        let mut txn = LockingTxn::new(self, log, ConsistencyLevel::Quorum, []);
+        txn.id = id;
         txn.label.name = "a flush";
         txn.databases = DatabaseSet::of(databases.iter().copied());
         let mut attempt = async || {

@@ -18,7 +18,7 @@ use crate::coordinator::locking::snapshot::OpenRequest;
 use crate::coordinator::locking::store::StoreRequest;
 use crate::coordinator::{Cluster, Coordinator};
 use crate::peer::CallContext;
-use crate::replica::{ChunkRequest, DatabaseSet, Sequence, is_global_log};
+use crate::replica::{ChunkRequest, DatabaseSet, GLOBAL_LOG, Sequence, is_global_log};
 use crate::wire::{PeerMessage, PeerResponse, RefusalReason, topic};
 
 /// Bytes that are copied as a whole, where serde would encode them one by one.
@@ -78,6 +78,8 @@ pub(super) enum TxnRequest {
     LookUp(PartitionId, AttemptId),
     /// From an origin that has no further attempt to carry this.
     Acknowledge(PartitionId, Acknowledgement),
+    /// Like `Flush`, with the header of an attempt that its origin can look up.
+    NumberedFlush { database: Option<Database>, time: u64, header: Vec<u8> },
     /// From a coordinator after a timeout. The answer describes an old lock, if there is one.
     Holder(HolderQuery),
 }
@@ -95,6 +97,7 @@ impl TxnRequest {
             | TxnRequest::History(log, _)
             | TxnRequest::LookUp(log, _)
             | TxnRequest::Acknowledge(log, _) => Some(*log),
+            TxnRequest::NumberedFlush { .. } => Some(GLOBAL_LOG),
             TxnRequest::Flush(..) | TxnRequest::Snapshot => Some(coordinator.global_log()),
             TxnRequest::Lock(_)
             | TxnRequest::Chunks(_)

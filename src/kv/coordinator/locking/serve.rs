@@ -70,8 +70,12 @@ impl Coordinator {
             }
             Ok(TxnRequest::Chunks(request)) => self.local_chunks(request).await.map(|chunks| encode(&chunks)),
             Ok(TxnRequest::Flush(database, time)) => {
-                Ok(encode(&self.execute_flush((database, Time(time)), Some(queue)).await))
+                Ok(encode(&self.execute_flush(database, Time(time), None, Some(queue)).await))
             }
+            Ok(TxnRequest::NumberedFlush { database, time, header }) => match self.accept_attempt(&header) {
+                Some((id, _)) => Ok(encode(&self.execute_flush(database, Time(time), Some(id), Some(queue)).await)),
+                None => return refusal_message(RefusalReason::Malformed, "invalid attempt header"),
+            },
             Ok(TxnRequest::Snapshot) => Ok(encode(&Box::pin(self.take_snapshot(cluster)).await)),
             Ok(TxnRequest::OpenView(request)) => Ok(encode(&self.open_locked_view(cluster, request, deadline).await)),
             Ok(TxnRequest::Store(request)) => self.serve_store_request(cluster, request, Some(queue)).await,
