@@ -58,6 +58,18 @@ fn changes_of_scripts_and_libraries_apply_to_the_later_commands() {
 }
 
 #[test]
+fn change_of_both_libraries_and_keys_is_refused() {
+    let mut trio = found(5206);
+    for node in 0..3 {
+        for write in ["SET a 1", "EVAL \"return redis.call('incr', 'a')\" 0", "FLUSHALL"] {
+            let replies = exec(&mut trio, node, &format!("{write}\n{}", load_library(1)));
+            assert_eq!(replies.matches("cannot change both").count(), 2, "{replies}");
+            assert_eq!(trio.ask(node, "GET a\nFUNCTION LIST"), "$-1\r\n*0\r\n");
+        }
+    }
+}
+
+#[test]
 fn strongest_level_applies_to_the_whole_transaction() {
     let mut trio = found(5203);
     trio.inject(Fault::Die(2, CrashKind::Kill));
