@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use annulus_kv::gossip::{Gossip, UpgradeReadiness};
 use annulus_kv::peer::{LocalIdentity, Peers};
-use annulus_kv::replica::Failure;
+use annulus_kv::replica::{Failure, Replica};
 use annulus_kv::topology::{self, Agreement};
 use annulus_model::membership::ProtocolLevel;
 use tokio::sync::Mutex;
@@ -28,12 +28,19 @@ pub(super) fn is_held(settings: &Settings) -> bool {
     settings.text("upgrade-hold") == "yes"
 }
 
+fn allow_formats(replica: &Replica, level: ProtocolLevel) {
+    if level == ProtocolLevel::LATEST {
+        replica.large_store().allow_chunked_strings();
+    }
+}
+
 /// Owns this node's protocol level.
 pub(crate) struct Upgrade {
     agreement: Arc<Agreement>,
     gossip: Arc<Gossip>,
     peers: Arc<Peers>,
     local: Arc<LocalIdentity>,
+    replica: Arc<Replica>,
     is_held: bool,
     /// The formats in the ledger. Locked while the level rises.
     stored: Mutex<u64>,
@@ -46,10 +53,12 @@ impl Upgrade {
         gossip: &Arc<Gossip>,
         peers: &Arc<Peers>,
         local: &Arc<LocalIdentity>,
+        replica: Arc<Replica>,
         stored: u64,
         settings: &Settings,
     ) -> Arc<Upgrade> {
         local.require_level(ProtocolLevel::from_formats(stored));
+        allow_formats(&replica, ProtocolLevel::from_formats(stored));
         let is_held = is_held(settings);
         if is_held {
             gossip.hold_upgrade();
@@ -59,6 +68,7 @@ impl Upgrade {
             gossip: Arc::clone(gossip),
             peers: Arc::clone(peers),
             local: Arc::clone(local),
+            replica,
             is_held,
             stored: Mutex::new(stored),
         })
@@ -162,6 +172,7 @@ impl Upgrade {
         *stored |= level.formats();
         let before = self.gossip.protocol_level();
         self.local.require_level(level);
+        allow_formats(&self.replica, level);
         self.gossip.raise_level(level);
         if level > before {
             tracing::info!(

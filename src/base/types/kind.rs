@@ -17,10 +17,12 @@ pub enum ValueKind {
     SortedSet = 4,
     /// Entries ordered by id.
     Stream = 5,
+    /// A string that is stored and replicated like a large collection. It occurs only in records.
+    ChunkedString = 6,
 }
 
 impl ValueKind {
-    /// All kinds.
+    /// All kinds that commands see.
     pub const ALL: [ValueKind; 6] =
         [ValueKind::String, ValueKind::List, ValueKind::Set, ValueKind::Hash, ValueKind::SortedSet, ValueKind::Stream];
 
@@ -30,21 +32,25 @@ impl ValueKind {
         ValueKind::ALL.get(usize::from(number)).copied()
     }
 
+    /// Returns the kind that commands see.
+    #[inline]
+    #[must_use]
+    pub fn visible(self) -> ValueKind {
+        if self == ValueKind::ChunkedString { ValueKind::String } else { self }
+    }
+
     /// Whether values of this kind consist of elements, and may be stored in chunks.
     #[inline]
     #[must_use]
     pub fn is_collection(self) -> bool {
-        match self {
-            ValueKind::String => false,
-            ValueKind::List | ValueKind::Set | ValueKind::Hash | ValueKind::SortedSet | ValueKind::Stream => true,
-        }
+        self != ValueKind::String
     }
 
     /// Returns the name that TYPE reports.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            ValueKind::String => "string",
+            ValueKind::String | ValueKind::ChunkedString => "string",
             ValueKind::List => "list",
             ValueKind::Set => "set",
             ValueKind::Hash => "hash",

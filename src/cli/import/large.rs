@@ -244,7 +244,7 @@ impl PartRequests {
         let mut commands = PartRequests { bytes: value.len(), ..PartRequests::default() };
         let (mut words, mut scores) = (Vec::new(), Vec::new());
         let (name, width, counter) = match kind {
-            ValueKind::String => return Err(Unreadable),
+            ValueKind::String | ValueKind::ChunkedString => return Err(Unreadable),
             ValueKind::Stream => return commands.with_entries(key, value),
             ValueKind::List => {
                 for element in List::read(value)?.elements() {

@@ -110,7 +110,7 @@ impl ValueStats {
         match kind {
             // The encoding does not depend on the contents.
             ValueKind::List | ValueKind::Stream => {}
-            ValueKind::String => {
+            ValueKind::String | ValueKind::ChunkedString => {
                 stats.observe(value);
             }
             ValueKind::Set => {
@@ -157,7 +157,7 @@ pub(super) fn encoding_name(answer: &[u8], limits: &EncodingLimits) -> &'static 
     match ValueKind::of(next() as u8).unwrap_or_default() {
         ValueKind::String if stats.all_integers => "int",
         ValueKind::String if stats.longest <= EMBEDDED_BYTES => "embstr",
-        ValueKind::String => "raw",
+        ValueKind::String | ValueKind::ChunkedString => "raw",
         ValueKind::List => "quicklist",
         ValueKind::Stream => "stream",
         // An intset is limited only by its number of entries.

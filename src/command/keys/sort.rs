@@ -238,7 +238,9 @@ fn elements<'a>(finishing: &'a FinishContext<'_>) -> Result<(ValueKind, Vec<&'a 
         ValueKind::List => List::read(value)?.elements().collect(),
         ValueKind::Set => Set::decode_or_empty(Some(value))?.elements().map(|it| it.map(|it| it.name)).collect(),
         ValueKind::SortedSet => SortedSet::read(value)?.elements().map(|it| it.map(|it| it.member)).collect(),
-        ValueKind::String | ValueKind::Hash | ValueKind::Stream => return Err(CommandError::WRONG_TYPE),
+        ValueKind::String | ValueKind::ChunkedString | ValueKind::Hash | ValueKind::Stream => {
+            return Err(CommandError::WRONG_TYPE);
+        }
     };
     Ok((found.kind, elements?))
 }
@@ -254,7 +256,7 @@ fn look_up(finishing: &mut FinishContext<'_>, target_key: Option<(Vec<u8>, Optio
     let (key, field) = target_key.unwrap_or_default();
     let numbers = [wanted, 0, 0];
     let (key, operand) = (finishing.batch.store(&key), finishing.batch.store(&field.unwrap_or_default()));
-    let reach = if wanted == FIELD { Reach::Name } else { Reach::Nothing };
+    let reach = if wanted == FIELD { Reach::Name } else { Reach::WholeString };
     let action = Action::Examine(read_referenced, Params { kind: None, numbers, operand, reach });
     finishing.batch.push(finishing.session.database, key, action);
 }

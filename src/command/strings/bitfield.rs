@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use annulus_base::types::Args;
-use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Params, Reach};
+use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Params, Reach, StringView};
 use annulus_resp::parse_i64;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -167,11 +167,12 @@ impl FieldOperation {
     }
 
     /// Like [`FieldOperation::apply`], on the value `old` with the bytes in `written`, by index, laid over it.
-    fn apply_over(self, old: &[u8], written: &mut BTreeMap<usize, u8>) -> Option<i64> {
+    fn apply_over(self, old: StringView<'_>, written: &mut BTreeMap<usize, u8>) -> Option<i64> {
         let indexes = (self.field.offset / 8) as usize..self.field.end();
+        let stored = old.slice(indexes.clone());
         let mut bytes = [0; FIELD_BYTES];
         for (byte, index) in bytes.iter_mut().zip(indexes.clone()) {
-            *byte = written.get(&index).or(old.get(index)).copied().unwrap_or(0);
+            *byte = written.get(&index).or(stored.get(index - indexes.start)).copied().unwrap_or(0);
         }
         let field = Field { offset: self.field.offset % 8, ..self.field };
         let answer = FieldOperation { field, ..self }.apply(&mut bytes);
@@ -215,12 +216,8 @@ fn plan(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let written = operations.iter().filter(|operation| operation.verb != FieldAction::Get);
     let grows_to = written.map(|operation| operation.field.end()).max();
     let operand = planning.batch.store(&encode(&operations));
-    let params = Params { operand, ..Params::default() };
-    let action = if grows_to.is_some() {
-        Action::Change(apply_all, params)
-    } else {
-        Action::Examine(read_all, Params { reach: Reach::Bytes, ..params })
-    };
+    let params = Params { operand, reach: Reach::Bytes, ..Params::default() };
+    let action = if grows_to.is_some() { Action::Change(apply_all, params) } else { Action::Examine(read_all, params) };
     planning.check_pair(args.get(1), grows_to.unwrap_or(0))?;
     planning.push_op(args, 1, action);
     Ok(())
@@ -243,21 +240,21 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Vec<T> {
 }
 
 fn apply_all(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
-    let old = current.map_or(&[][..], |current| current.value);
+    let old = inputs.string(current);
     let mut written = BTreeMap::new();
     let operations = decode::<FieldOperation>(inputs.operand).into_iter();
     let answers: Vec<_> = operations.map(|operation| operation.apply_over(old, &mut written)).collect();
     draft.answer_bytes(&encode(&answers));
-    written.retain(|index, byte| old.get(*index) != Some(&*byte));
+    written.retain(|index, byte| old.get(*index) != Some(*byte));
     // From the end, so that the value grows only once.
     written.iter().rev().for_each(|(index, byte)| draft.overwrite(old, *index, &[*byte]));
     if written.is_empty() { Effect::Keep } else { Effect::Write }
 }
 
 fn read_all(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
-    let value = current.map_or(&[][..], |current| current.value);
+    let value = inputs.string(current);
     let operations = decode::<FieldOperation>(inputs.operand).into_iter();
-    let answers: Vec<_> = operations.map(|operation| Some(operation.field.read(value) as i64)).collect();
+    let answers: Vec<_> = operations.map(|operation| operation.apply_over(value, &mut BTreeMap::new())).collect();
     Answer::bytes(&encode(&answers), arena)
 }
 

@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use annulus_base::types::Args;
-use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Outcome, Params, Reach};
+use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Outcome, Params, Reach, StringView};
 use annulus_resp::parse_i64;
 
 use crate::command::arguments::{integer, is_word};
@@ -18,6 +18,8 @@ use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 /// The number of bits in the longest value that Redis accepts.
 pub(in crate::command) const BITS_MAX: i64 = 8 * (512 << 20);
+/// A scan reads this many 64-bit words at a time.
+const PAGE_WORDS: usize = 8192;
 
 /// This family's entries in the command table.
 pub(in crate::command) static COMMANDS: &[Command] = &[
@@ -57,7 +59,8 @@ fn plan_setbit(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let bit = parse_i64(args.get(3)).filter(|bit| matches!(bit, 0 | 1));
     let bit = bit.ok_or(CommandError::text("ERR bit is not an integer or out of range"))?;
     planning.check_pair(args.get(1), (offset / 8) as usize + 1)?;
-    planning.push_op(args, 1, Action::Change(set_bit, Params { numbers: [offset, bit, 0], ..Params::default() }));
+    let params = Params { numbers: [offset, bit, 0], reach: Reach::Bytes, ..Params::default() };
+    planning.push_op(args, 1, Action::Change(set_bit, params));
     Ok(())
 }
 
@@ -69,11 +72,11 @@ fn byte_and_mask(offset: i64) -> (usize, u8) {
 fn set_bit(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
     let [offset, bit, _] = inputs.numbers;
     let (index, mask) = byte_and_mask(offset);
-    let old = current.map_or(&[][..], |current| current.value);
-    let byte = old.get(index).copied().unwrap_or(0);
+    let old = inputs.string(current);
+    let byte = old.get(index).unwrap_or(0);
     let was = byte & mask != 0;
     draft.answer = Answer::Integer(i64::from(was));
-    if index < old.len() && was == (bit == 1) {
+    if index < old.len && was == (bit == 1) {
         return Effect::Keep;
     }
     draft.overwrite(old, index, &[if bit == 1 { byte | mask } else { byte & !mask }]);
@@ -90,7 +93,7 @@ fn plan_getbit(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 fn get_bit(current: Option<Current<'_>>, inputs: &Inputs<'_>, _: &mut Vec<u8>) -> Answer {
     let [offset, ..] = inputs.numbers;
     let (index, mask) = byte_and_mask(offset);
-    let byte = current.and_then(|current| current.value.get(index)).copied().unwrap_or(0);
+    let byte = inputs.string(current).get(index).unwrap_or(0);
     Answer::Integer(i64::from(byte & mask != 0))
 }
 
@@ -156,7 +159,7 @@ fn plan_bitcount(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let action = match count_range(args) {
         Ok((start, end, unit)) => {
             let numbers = [start, end, unit.bits()];
-            Action::Examine(count_bits, Params { numbers, ..Params::default() })
+            Action::Examine(count_bits, Params { numbers, reach: Reach::ByteScan, ..Params::default() })
         }
         // An invalid range is an error only if the key exists; see `finish_bitcount`.
         Err(_) => Action::Stat,
@@ -176,9 +179,9 @@ fn finish_bitcount(finishing: &mut FinishContext<'_>) -> FinishResult {
 
 fn count_bits(current: Option<Current<'_>>, inputs: &Inputs<'_>, _: &mut Vec<u8>) -> Answer {
     let [start, end, unit_bits] = inputs.numbers;
-    let value = current.map_or(&[][..], |current| current.value);
+    let value = inputs.string(current);
     let unit = Unit::from_bits(unit_bits);
-    let bits = unit.bits_of(resolve_range(unit.len_of(value.len()), start, end).unwrap_or_default());
+    let bits = unit.bits_of(resolve_range(unit.len_of(value.len), start, end).unwrap_or_default());
     let mut count = 0;
     for_each_word(value, bits, |word, mask| {
         count += i64::from((word & mask).count_ones());
@@ -190,21 +193,23 @@ fn count_bits(current: Option<Current<'_>>, inputs: &Inputs<'_>, _: &mut Vec<u8>
 /// Passes `bits` of `value` to `visit` as big-endian words, each with a mask of the bits in range, until it returns a
 /// result.
 fn for_each_word<T>(
-    value: &[u8],
+    value: StringView<'_>,
     bits: Range<usize>,
     mut visit: impl FnMut(u64, u64) -> Option<T>,
 ) -> Option<(usize, T)> {
     let (first, last) = (bits.start / 64, bits.end.div_ceil(64));
-    let words = value.get(first * 8..value.len().min(last * 8)).unwrap_or_default();
-    for (index, bytes) in (first..).zip(words.chunks(8)) {
-        let mut padded = [0; 8];
-        padded[..bytes.len()].copy_from_slice(bytes);
-        let start = index * 64;
-        let before = bits.start.saturating_sub(start).min(64) as u32;
-        let after = (start + 64).saturating_sub(bits.end).min(64) as u32;
-        let mask = u64::MAX.checked_shr(before).unwrap_or(0) & u64::MAX.checked_shl(after).unwrap_or(0);
-        if let Some(found) = visit(u64::from_be_bytes(padded), mask) {
-            return Some((start, found));
+    for page in (first..last).step_by(PAGE_WORDS) {
+        let words = value.slice(page * 8..last.min(page + PAGE_WORDS) * 8);
+        for (index, bytes) in (page..).zip(words.chunks(8)) {
+            let mut padded = [0; 8];
+            padded[..bytes.len()].copy_from_slice(bytes);
+            let start = index * 64;
+            let before = bits.start.saturating_sub(start).min(64) as u32;
+            let after = (start + 64).saturating_sub(bits.end).min(64) as u32;
+            let mask = u64::MAX.checked_shr(before).unwrap_or(0) & u64::MAX.checked_shl(after).unwrap_or(0);
+            if let Some(found) = visit(u64::from_be_bytes(padded), mask) {
+                return Some((start, found));
+            }
         }
     }
     None
@@ -234,7 +239,7 @@ impl BitSearch {
     fn params(self) -> Params {
         let (start, end) = self.range;
         let rest = self.bit | self.end_given << 1 | self.unit.bits() << 2;
-        Params { numbers: [start, end, rest], ..Params::default() }
+        Params { numbers: [start, end, rest], reach: Reach::ByteScan, ..Params::default() }
     }
 
     fn from_numbers(numbers: [i64; 3]) -> BitSearch {
@@ -275,8 +280,11 @@ fn finish_bitpos(finishing: &mut FinishContext<'_>) -> FinishResult {
 
 fn find_bit(current: Option<Current<'_>>, inputs: &Inputs<'_>, _: &mut Vec<u8>) -> Answer {
     let BitSearch { bit, range, unit, end_given } = BitSearch::from_numbers(inputs.numbers);
-    let Some(Current { value, .. }) = current else { return Answer::Integer(BitSearch::missing_key_result(bit)) };
-    let positions = clamp_range(unit.len_of(value.len()), range.0, range.1);
+    if current.is_none() {
+        return Answer::Integer(BitSearch::missing_key_result(bit));
+    }
+    let value = inputs.string(current);
+    let positions = clamp_range(unit.len_of(value.len), range.0, range.1);
     let Some(bits) = positions.map(|positions| unit.bits_of(positions)) else { return Answer::Integer(-1) };
     let end = bits.end;
     let invert = if bit == 1 { 0 } else { u64::MAX };

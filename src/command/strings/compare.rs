@@ -47,8 +47,12 @@ fn plan_delex(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
         _ => return Err(CommandError::wrong_arity(None, "delex")),
     };
     // DELEX has an error of its own for other types.
-    let params =
-        Params { kind: None, numbers: [wanted, 0, 0], operand: Operand::Input(args.span(3)), reach: Reach::Nothing };
+    let params = Params {
+        kind: None,
+        numbers: [wanted, 0, 0],
+        operand: Operand::Input(args.span(3)),
+        reach: Reach::WholeString,
+    };
     planning.push_op(args, 1, Action::Change(delete_if, params));
     Ok(())
 }

@@ -68,7 +68,7 @@ fn plan_part(batch: &mut BatchPlan, args: Args<'_>, (database, count): (Database
     batch.phase_state().planned = planned;
     let limit = (batch.arena_bytes() + PART_BYTES) as i64;
     for index in replied + 1..=replied + planned {
-        let params = Params { kind: None, numbers: [limit, 0, 0], reach: Reach::Nothing, ..Params::default() };
+        let params = Params { kind: None, numbers: [limit, 0, 0], reach: Reach::WholeString, ..Params::default() };
         batch.push(database, Operand::Input(args.span(index)), Action::Examine(read_if_room, params));
     }
 }

@@ -52,18 +52,18 @@ fn finish_answer(finishing: &mut FinishContext<'_>) -> FinishResult {
 
 fn plan_append(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let operand = Operand::Input(args.span(2));
-    planning.push_op(args, 1, Action::Change(append, Params { operand, ..Params::default() }));
+    planning.push_op(args, 1, Action::Change(append, Params { operand, reach: Reach::Bytes, ..Params::default() }));
     Ok(())
 }
 
 fn append(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
-    let old = current.map_or(&[][..], |current| current.value);
-    let bytes = old.len() + inputs.operand.len();
+    let old = inputs.string(current);
+    let bytes = old.len + inputs.operand.len();
     if current.is_some() && bytes as u64 > VALUE_BYTES_MAX {
         draft.answer = Answer::Error(TOO_LONG);
         return Effect::Keep;
     }
-    draft.overwrite(old, old.len(), inputs.operand);
+    draft.overwrite(old, old.len, inputs.operand);
     draft.answer = Answer::Integer(bytes as i64);
     Effect::Write
 }
@@ -90,9 +90,8 @@ fn plan_getrange(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 
 fn substring(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
     let [start, end, _] = inputs.numbers;
-    let value = current.map_or(&[][..], |current| current.value);
-    let part = resolve_range(value.len(), start, end).and_then(|range| value.get(range)).unwrap_or_default();
-    Answer::bytes(part, arena)
+    let value = inputs.string(current);
+    Answer::bytes(&value.slice(resolve_range(value.len, start, end).unwrap_or_default()), arena)
 }
 
 /// Resolves the inclusive indexes `start` and `end`, which count from the end if negative, against a length of `len`.
@@ -116,20 +115,25 @@ fn plan_setrange(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
         Action::Examine(length, Params { reach: Reach::Bytes, ..Params::default() })
     } else if offset.saturating_add(bytes.len() as u64) > VALUE_BYTES_MAX {
         // Report the error from a read, so that WRONGTYPE takes precedence.
-        Action::Examine(|_, _, _| Answer::Error(TOO_LONG), Params::default())
+        Action::Examine(|_, _, _| Answer::Error(TOO_LONG), Params { reach: Reach::Nothing, ..Params::default() })
     } else {
         planning.check_pair(args.get(1), offset as usize + bytes.len())?;
         Action::Change(
             splice,
-            Params { numbers: [offset as i64, 0, 0], operand: Operand::Input(args.span(3)), ..Params::default() },
+            Params {
+                numbers: [offset as i64, 0, 0],
+                operand: Operand::Input(args.span(3)),
+                reach: Reach::Bytes,
+                ..Params::default()
+            },
         )
     };
     planning.push_op(args, 1, action);
     Ok(())
 }
 
-fn length(current: Option<Current<'_>>, _: &Inputs<'_>, _: &mut Vec<u8>) -> Answer {
-    Answer::Integer(current.map_or(0, |current| current.value.len() as i64))
+fn length(current: Option<Current<'_>>, inputs: &Inputs<'_>, _: &mut Vec<u8>) -> Answer {
+    Answer::Integer(inputs.string(current).len as i64)
 }
 
 /// Overwrites the value with the operand at an offset.
@@ -137,9 +141,9 @@ fn splice(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'
     let [offset, ..] = inputs.numbers;
     let start = offset as usize;
     let end = start + inputs.operand.len();
-    let old = current.map_or(&[][..], |current| current.value);
+    let old = inputs.string(current);
     draft.overwrite(old, start, inputs.operand);
-    draft.answer = Answer::Integer(old.len().max(end) as i64);
+    draft.answer = Answer::Integer(old.len.max(end) as i64);
     Effect::Write
 }
 

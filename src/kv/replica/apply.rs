@@ -350,6 +350,7 @@ impl Action {
     pub(super) fn params(&self) -> Params {
         match self {
             Action::Examine(_, params) | Action::Change(_, params) => *params,
+            Action::Read => Params::default(),
             _ => Params { kind: None, ..Params::default() },
         }
     }

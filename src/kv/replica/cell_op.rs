@@ -16,7 +16,7 @@ use crate::replica::cells::Cells;
 use crate::replica::changes::{CellWrite, WriteTraces};
 use crate::replica::expiry::fields::{needs_sweep, trimmed_hashes};
 use crate::replica::in_place::{DetachedString, edit_string};
-use crate::replica::key::key_head;
+use crate::replica::key::{decode_key, key_head};
 use crate::replica::large::CELL_OVERHEAD_BYTES;
 use crate::replica::large::delta::put_written;
 use crate::replica::leader::LeaderContext;
@@ -143,7 +143,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
         let (replica, partition, now) = (self.replica, self.partition, self.expiry_time());
         let mut scanned_bytes = 0;
         let step = self.try_inspect(|record| {
-            if C::IS_STAGED && kind == (Some(ValueKind::String), Reach::All) {
+            if C::IS_STAGED && matches!(kind, (Some(ValueKind::String), Reach::All | Reach::ByteScan)) {
                 scanned_bytes = record.greatest().map_or(0, |version| version.payload.len());
             }
             replica.expiry.schedule_field_expiry(partition, record.greatest().into_iter());
@@ -185,7 +185,10 @@ impl<'a, C: Cells> CellOp<'a, C> {
     }
 
     #[inline]
-    fn try_inspect(&mut self, mut visit: impl FnMut(&RecordView<'_>) -> Result<Outcome, Failure>) -> OpResult {
+    pub(super) fn try_inspect(
+        &mut self,
+        mut visit: impl FnMut(&RecordView<'_>) -> Result<Outcome, Failure>,
+    ) -> OpResult {
         let flushed = self.replica.flush_time(self.database);
         let mut outcome = Ok(Outcome::Absent);
         let read =
@@ -298,6 +301,11 @@ impl<'a, C: Cells> CellOp<'a, C> {
                 string.patched_len()
             });
             copied_bytes = value.len();
+            let is_edit = params.reach == Reach::Bytes && effect == Effect::Write;
+            if is_edit && ctx.replica.large_store.should_split_string(patched_len.unwrap_or(value.len())) {
+                arena.truncate(arena_len);
+                return Err(Failure::Retry(Retry::Large));
+            }
             let fits = ctx.check_fit(start.as_ref(), (effect, kind), value, key_bytes + patched_len.unwrap_or(0));
             let effect = fits.inspect_err(|_| arena.truncate(arena_len))?;
             let effect = if current.is_none() && effect == Effect::Touch { Effect::Keep } else { effect };
@@ -331,7 +339,8 @@ impl<'a, C: Cells> CellOp<'a, C> {
         let (effect, kind, expiry) = seal_field_ttl((effect, kind, expiry), (None, false), &mut value);
         if matches!(effect, Effect::Write | Effect::Replace) && !has_shrunk {
             let beside = if has_chunks(kind, &value) { CELL_OVERHEAD_BYTES } else { 0 };
-            self.replica.check_pair_size((self.key.len() + value.len()).saturating_sub(beside))?;
+            let key = decode_key(self.key).filter(|_| kind == ValueKind::String).map_or(self.key, |cell| cell.key);
+            self.replica.check_pair_size((key.len() + value.len()).saturating_sub(beside))?;
         }
         let step = self.update(|ctx, old, draft| {
             let ctx = &ctx.for_update();

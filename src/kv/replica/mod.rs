@@ -86,6 +86,7 @@ pub use large::long::MAX_SHORT_VALUE_BYTES;
 pub(crate) use large::merge::missing_versions;
 pub use large::snapshot::CollectionSnapshot;
 pub use large::sorted_reader::SortedSetReader;
+pub use large::strings::StringReader;
 pub(crate) use leader::{LeaderContext, Leadership, MajorityRead, Repropose, has_unconfirmed_expiry};
 pub(crate) use locked::LockResult;
 pub use locked::{KeySet, LockedKeys, MAX_SHORT_TXN_KEYS, MAX_TXN_BYTES, WatchState, WatchedKey};
@@ -94,13 +95,14 @@ pub use locks::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG};
 pub(crate) use locks::{is_global_log, log_index};
 pub use operation::{
     Action, Answer, Change, Current, Draft, Effect, Examine, Existed, Fingerprint, Found, Inputs, Operand, Operation,
-    Outcome, PageLimit, PageRequest, Params, Reach,
+    Outcome, PageLimit, PageRequest, Params, Reach, StringView,
 };
 pub(crate) use overlay::{
     Attempt, BatchWrites, ChunkRequest, KeyListing, LockedKey, MissingListing, Overlay, ReadCoverage,
     large_versions_hash,
 };
 pub use quarantine::RepairProgress;
+pub(crate) use read::chunked_string_len;
 pub use recount::recount;
 pub use replication::{Committed, MergeResult, ReadResult, RecordOrigin};
 pub(crate) use replication::{Replication, put_record};

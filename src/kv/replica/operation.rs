@@ -4,15 +4,19 @@
 //! them. A pipeline of a thousand SETs is therefore a thousand small structs and no allocation. A read-modify-write is
 //! a function pointer with a few parameters, and runs under the key's lock.
 
+use std::borrow::Cow;
+use std::ops::Range;
+
 use annulus_base::codec::Items;
 #[cfg(test)]
 use annulus_base::codec::put_item;
 use annulus_base::types::{Database, Span, ValueKind};
 use annulus_model::causality::{ClockSlew, Time};
 use annulus_model::collection::stream::StreamRows;
+use annulus_model::collection::string;
 
 use crate::planted::Bug;
-use crate::replica::{Moment, SortedSetReader, Wakes};
+use crate::replica::{Moment, SortedSetReader, StringReader, Wakes};
 
 /// The location of an operation's bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -190,11 +194,26 @@ pub enum Reach {
     SweepExpired,
     /// The newest entries of a stream, with [`Inputs::rows`] for the rest. A write consists of its changes.
     StreamSeek,
-    /// Of a string, only the bytes that the arguments name or the answer contains. Read-only.
+    /// Of a string, only the bytes that the arguments name or the answer contains, through [`Inputs::string`]. A write
+    /// consists of calls of [`Draft::overwrite`].
     Bytes,
+    /// Like `Bytes`, but possibly all of them. Read-only.
+    ByteScan,
+    /// All of a string; like `Nothing` for a collection.
+    WholeString,
 }
 
 impl Reach {
+    /// Whether the function needs all of a string as its value.
+    pub(super) fn needs_whole_string(self) -> bool {
+        matches!(self, Reach::All | Reach::Members | Reach::WholeString)
+    }
+
+    /// Whether the work may grow with the length of a string.
+    pub(super) fn scans_string(self) -> bool {
+        self.needs_whole_string() || self == Reach::ByteScan
+    }
+
     /// Whether an update's result replaces only the given elements rather than the whole value.
     pub(super) fn writes_part(self) -> bool {
         match self {
@@ -202,7 +221,7 @@ impl Reach {
             Reach::Name | Reach::Names | Reach::Pairs | Reach::Random | Reach::Range => true,
             Reach::All | Reach::Nothing | Reach::IndexRange | Reach::Trim | Reach::Rotate => false,
             Reach::Find | Reach::Remove | Reach::Insert => false,
-            Reach::Size | Reach::SortedSeek | Reach::Bytes => false,
+            Reach::Size | Reach::SortedSeek | Reach::Bytes | Reach::ByteScan | Reach::WholeString => false,
             Reach::Members
             | Reach::AllIfSmall
             | Reach::Page
@@ -259,13 +278,59 @@ pub struct Inputs<'a> {
     pub rows: Option<&'a dyn StreamRows>,
     /// Access to the chunks of a large sorted set.
     pub sorted_set: Option<&'a dyn SortedSetReader>,
+    /// Access to the chunks of a string.
+    pub string_chunks: Option<&'a dyn StringReader>,
+}
+
+/// A string, whether it is stored whole or in chunks. A missing key is an empty string.
+#[derive(Clone, Copy, Debug)]
+pub struct StringView<'a> {
+    /// Its length.
+    pub len: usize,
+    whole: &'a [u8],
+    chunks: Option<&'a dyn StringReader>,
+}
+
+impl<'a> StringView<'a> {
+    /// Returns the bytes in `range`. The result may be shorter, as at the end of the string.
+    #[inline]
+    #[must_use]
+    pub fn slice(&self, range: Range<usize>) -> Cow<'a, [u8]> {
+        match self.chunks {
+            Some(chunks) => Cow::Owned(chunks.slice(range)),
+            None => Cow::Borrowed(self.whole.get(range.start..range.end.min(self.len)).unwrap_or_default()),
+        }
+    }
+
+    /// Returns the byte at `index`.
+    #[inline]
+    #[must_use]
+    pub fn get(&self, index: usize) -> Option<u8> {
+        self.slice(index..index + 1).first().copied()
+    }
 }
 
 impl<'a> Inputs<'a> {
     /// Creates the arguments of an operation that runs at `now`.
     #[inline]
     pub(super) fn at(now: Moment, numbers: [i64; 3], operand: &'a [u8]) -> Self {
-        Inputs { numbers, operand, now_ms: now.wall_ms, slew: now.slew, rows: None, sorted_set: None }
+        Inputs {
+            numbers,
+            operand,
+            now_ms: now.wall_ms,
+            slew: now.slew,
+            rows: None,
+            sorted_set: None,
+            string_chunks: None,
+        }
+    }
+
+    /// Returns the string `current`, for [`Reach::Bytes`] and [`Reach::ByteScan`].
+    #[inline]
+    #[must_use]
+    pub fn string<'s>(&'s self, current: Option<Current<'s>>) -> StringView<'s> {
+        let (whole, before) = current.map_or((&[][..], 0), |current| (current.value, current.before));
+        StringView { len: before + whole.len(), whole, chunks: self.string_chunks }
     }
 
     /// Returns the byte strings in the operand.
@@ -327,18 +392,15 @@ impl<'a> Draft<'a> {
 
     /// Makes the new value the current string `old` with `bytes` at `offset`, padded with zeros up to there. Further
     /// calls add to that. An update that calls this must not use `value`, because a transaction may skip the copy.
-    pub fn overwrite(&mut self, old: &[u8], offset: usize, bytes: &[u8]) {
+    pub fn overwrite(&mut self, old: StringView<'_>, offset: usize, bytes: &[u8]) {
         if let Some(patches) = &mut self.patches {
             return patches.push(Patch { offset, bytes: bytes.to_vec() });
         }
-        let end = offset + bytes.len();
         if self.value.is_empty() {
-            self.value.reserve(old.len().max(end));
-            self.value.extend_from_slice(old);
+            self.value.reserve(old.len.max(offset + bytes.len()));
+            self.value.extend_from_slice(old.whole);
         }
-        let len = self.value.len().max(end);
-        self.value.resize(len, 0);
-        self.value[offset..end].copy_from_slice(bytes);
+        string::overwrite(self.value, offset, bytes);
     }
 
     /// Puts `bytes` into the arena and answers with them.

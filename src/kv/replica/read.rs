@@ -32,7 +32,7 @@ pub(super) fn found_outcome(
                 Some(rest) => keep(&Version { payload: &rest, ..version }),
                 None => keep(&version),
             };
-            Outcome::Found(Found { kind, value, expiry: wall_expiry(&version, now), written: dot.time })
+            Outcome::Found(Found { kind: kind.visible(), value, expiry: wall_expiry(&version, now), written: dot.time })
         }
     }
 }
@@ -42,6 +42,7 @@ pub(super) fn found_outcome(
 pub(super) fn found_string(record: &RecordView<'_>, now: Moment, arena: &mut Vec<u8>) -> Result<Outcome, Failure> {
     match record.winner(now.own_ms()) {
         None => Ok(Outcome::Absent),
+        Some(version) if version.kind == ValueKind::ChunkedString => Err(Failure::Retry(Retry::Large)),
         Some(version) if version.kind != ValueKind::String => Err(Failure::WrongKind),
         Some(version) => {
             let (kind, value) = (ValueKind::String, copy_payload(&version, arena));
@@ -64,14 +65,20 @@ pub(super) fn base_value<'a>(
     (kind, reach, numbers): (Option<ValueKind>, Reach, [i64; 3]),
 ) -> Result<Option<BaseValue<'a>>, Failure> {
     let Some(version) = record.winner(now.own_ms()) else { return Ok(None) };
-    if kind.is_some_and(|kind| kind != version.kind) {
+    if kind.is_some_and(|kind| kind != version.kind.visible()) {
         return Err(Failure::WrongKind);
     }
-    let (kind, expiry, written) = (version.kind, wall_expiry(&version, now), version.dot.time);
+    let (kind, expiry, written) = (version.kind.visible(), wall_expiry(&version, now), version.dot.time);
     if let Some(count) = chunked_len(&version) {
         let (EdgeWindow { value, before, after }, edge) = match kind {
             ValueKind::List if !is_delta(&version) => list_part(version.payload, reach, numbers)?,
-            _ if reach == Reach::Nothing => (EdgeWindow { value: &[0], before: count, after: 0 }, None),
+            ValueKind::String if reach == Reach::Bytes || reach.scans_string() => {
+                return Err(Failure::Retry(Retry::Large));
+            }
+            ValueKind::String => (EdgeWindow { value: &[], before: count, after: 0 }, None),
+            _ if matches!(reach, Reach::Nothing | Reach::WholeString) => {
+                (EdgeWindow { value: &[0], before: count, after: 0 }, None)
+            }
             _ => return Err(Failure::Retry(Retry::Large)),
         };
         return Ok(Some(BaseValue { kind, value: Cow::Borrowed(value), expiry, written, before, after, edge }));
@@ -105,6 +112,12 @@ pub(super) fn chunked_len(version: &Version<'_>) -> Option<usize> {
         Some(reference) => Some(reference.map_or(0, |reference| reference.count)),
         None => large_count(version.kind, version.payload),
     }
+}
+
+/// Returns the length of the record's greatest version if that is a chunked string, and otherwise 0.
+pub(crate) fn chunked_string_len(record: &RecordView<'_>) -> usize {
+    let string = record.greatest().filter(|version| version.kind == ValueKind::ChunkedString);
+    string.and_then(|version| chunked_len(&version)).unwrap_or(0)
 }
 
 /// Whether the record's visible value is stored in chunks.
@@ -208,6 +221,7 @@ pub(super) fn copy_payload(version: &Version<'_>, arena: &mut Vec<u8>) -> Span {
 /// Returns a span that carries only the value's size, as far as it is known.
 pub(super) fn payload_size(version: &Version<'_>) -> Span {
     let bytes = match (Delta::parse(version.kind, version.payload), chunked_len(version)) {
+        (_, Some(len)) if version.kind == ValueKind::ChunkedString => len,
         (Some(reference), _) => reference.map_or(0, |reference| reference.bytes),
         (None, Some(_)) => large_bytes(version.kind, version.payload),
         (None, None) => return Span::new(0, version.payload.len()),
@@ -229,11 +243,14 @@ pub(super) fn run_examine(
 }
 
 /// Copies the record to the arena, without expired or flushed values.
-pub(super) fn versions(record: &RecordView<'_>, at_ms: u64, arena: &mut Vec<u8>) -> Outcome {
+pub(super) fn versions(record: &RecordView<'_>, at_ms: u64, arena: &mut Vec<u8>) -> Result<Outcome, Failure> {
     let plan = reap(record, at_ms).unwrap_or_else(|| RecordDraft::from_record(record));
+    if plan.versions().iter().any(|version| version.kind == ValueKind::ChunkedString) {
+        return Err(Failure::Retry(Retry::Large));
+    }
     let start = arena.len();
     plan.encode(arena);
-    Outcome::Record(Span::new(start, arena.len() - start))
+    Ok(Outcome::Record(Span::new(start, arena.len() - start)))
 }
 
 /// Returns the fingerprint of a record whose database was flushed at `flushed`. A flush counts as a write to every key,
@@ -259,7 +276,7 @@ pub(super) fn read_outcome(
         Action::ReadAny if is_chunked(record, now) => return Some(Err(Failure::Retry(Retry::Large))),
         Action::ReadAny => found_outcome(record, now, &mut |version| copy_payload(version, arena)),
         Action::Stat => found_outcome(record, now, &mut payload_size),
-        Action::Versions => versions(record, now.own_ms(), arena),
+        Action::Versions => return Some(versions(record, now.own_ms(), arena)),
         Action::Fingerprint => fingerprint(record, now.own_ms(), flushed),
         Action::Examine(examine, params) => {
             let operand = &*detached_operand(params.operand, input, arena);

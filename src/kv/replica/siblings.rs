@@ -24,7 +24,7 @@ impl<C: Cells> CellOp<'_, C> {
     /// Copies the record to the arena, without values that are expired or flushed.
     pub(super) fn versions(&mut self, arena: &mut Vec<u8>) -> Result<Applied, Failure> {
         let at_ms = self.at_ms();
-        self.inspect(|record| versions(record, at_ms, arena))
+        self.try_inspect(|record| versions(record, at_ms, arena))
     }
 
     /// Writes a value that supersedes the versions that `token` covers.

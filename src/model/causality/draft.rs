@@ -104,6 +104,13 @@ impl<'a> RecordDraft<'a> {
         }
     }
 
+    /// Makes the version `dot` a whole string.
+    pub fn replace_with_string(&mut self, dot: Dot, payload: &'a [u8]) {
+        if let Some(version) = self.versions.iter_mut().find(|version| version.dot == dot) {
+            *version = Version { kind: ValueKind::String, payload, ..*version };
+        }
+    }
+
     /// Turns the version `dot` into a delete marker, because all its contents have expired on every replica.
     pub fn mark_deleted(&mut self, dot: Dot) {
         if let Some(version) = self.versions.iter_mut().find(|version| version.dot == dot) {

@@ -186,7 +186,7 @@ pub fn replace_winner<'a>(
     let mut draft = draft_covering(old, &Context::new(), floor, version.dot)?;
     let base = old.winner(at_ms);
     let is_base = |kept: &Version<'_>| match version.kind {
-        ValueKind::String => base.is_some_and(|base| base.has_same_value(kept)),
+        ValueKind::String | ValueKind::ChunkedString => base.is_some_and(|base| base.has_same_value(kept)),
         kind => kept.kind == kind,
     };
     let stays = |kept: &Version<'_>| version.derivation.is_none() || kept.derivation.is_none();

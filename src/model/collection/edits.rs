@@ -10,6 +10,7 @@
 //! 4   stream: its changes, prefixed
 //! 5   list removal: for each element, a varint count of those kept since the previous one; all prefixed
 //! 6   list insertion: varint index | the element, prefixed
+//! 7   string: varint offset | the new bytes, prefixed
 //! ```
 
 use annulus_base::codec::{Reader, put_bytes, put_varint};
@@ -18,7 +19,7 @@ use annulus_base::types::ValueKind;
 use crate::collection::list::{List, ListEnd, concat, insert, push, remove_at};
 use crate::collection::sorted::{self, Scored, SortedSet};
 use crate::collection::stream::{Stream, StreamChanges};
-use crate::collection::{Element, ElementCodec, ElementSet, HashCodec, MapView, SetCodec, Unreadable};
+use crate::collection::{Element, ElementCodec, ElementSet, HashCodec, MapView, SetCodec, Unreadable, string};
 
 const TAG_END: u8 = 0;
 const TAG_SET_INDEX: u8 = 1;
@@ -27,6 +28,7 @@ const TAG_NAMED: u8 = 3;
 const TAG_STREAM: u8 = 4;
 const TAG_REMOVE: u8 = 5;
 const TAG_INSERT: u8 = 6;
+const TAG_OVERWRITE: u8 = 7;
 
 /// One change to a collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +59,8 @@ pub enum CollectionEdit<'a> {
     },
     /// The [`StreamChanges`] of a stream.
     Stream(&'a [u8]),
+    /// Writes bytes at an offset of a chunked string.
+    Overwrite(usize, &'a [u8]),
 }
 
 impl<'a> CollectionEdit<'a> {
@@ -91,6 +95,11 @@ impl<'a> CollectionEdit<'a> {
                 put_bytes(out, removed);
                 put_bytes(out, added);
             }
+            CollectionEdit::Overwrite(offset, bytes) => {
+                out.push(TAG_OVERWRITE);
+                put_varint(out, offset as u64);
+                put_bytes(out, bytes);
+            }
             CollectionEdit::Stream(changes) => {
                 out.push(TAG_STREAM);
                 put_bytes(out, changes);
@@ -118,6 +127,7 @@ impl<'a> CollectionEdit<'a> {
             TAG_REMOVE => CollectionEdit::Remove(reader.prefixed()?),
             TAG_INSERT => CollectionEdit::Insert(size(reader.varint()?)?, reader.prefixed()?),
             TAG_NAMED => CollectionEdit::Named { removed: reader.prefixed()?, added: reader.prefixed()? },
+            TAG_OVERWRITE => CollectionEdit::Overwrite(size(reader.varint()?)?, reader.prefixed()?),
             TAG_STREAM => CollectionEdit::Stream(reader.prefixed()?),
             _ => return Err(Unreadable),
         })
@@ -175,6 +185,11 @@ impl<'a> CollectionEdit<'a> {
                 elements.sort_by(|one, another| sorted::order(*one, *another));
                 sorted::encode(&elements, &mut out);
             }
+            (CollectionEdit::Overwrite(offset, bytes), ValueKind::ChunkedString) => {
+                string::checked_end(offset, bytes)?;
+                out.extend_from_slice(value);
+                string::overwrite(&mut out, offset, bytes);
+            }
             (CollectionEdit::Stream(changes), ValueKind::Stream) => {
                 StreamChanges::read(changes)?.apply(&Stream::read(value)?, &mut out)?
             }
@@ -195,7 +210,9 @@ impl<'a> CollectionEdit<'a> {
                 ValueKind::Set => names.extend(elements::<SetCodec>(value)?.iter().map(|element| element.name)),
                 ValueKind::Hash => names.extend(elements::<HashCodec>(value)?.iter().map(|element| element.name)),
                 ValueKind::SortedSet => names.extend(scored(value)?.iter().map(|(_, name)| *name)),
-                ValueKind::String | ValueKind::List | ValueKind::Stream => return Err(Unreadable),
+                ValueKind::String | ValueKind::ChunkedString | ValueKind::List | ValueKind::Stream => {
+                    return Err(Unreadable);
+                }
             }
         }
         Ok(names)
@@ -287,7 +304,7 @@ pub fn diff_named(kind: ValueKind, (before, after): (&[u8], &[u8]), out: &mut Ve
             sorted::encode(&removed_elements, &mut removed);
             sorted::encode(&added_elements, &mut added);
         }
-        ValueKind::String | ValueKind::List | ValueKind::Stream => return Err(Unreadable),
+        ValueKind::String | ValueKind::ChunkedString | ValueKind::List | ValueKind::Stream => return Err(Unreadable),
     }
     CollectionEdit::Named { removed: &removed, added: &added }.encode(out);
     Ok(())

@@ -7,6 +7,7 @@ use crate::collection::list::large::{self, ListHead, large_list_len};
 use crate::collection::map::large::LARGE_TAG;
 use crate::collection::sorted::SortedSet;
 use crate::collection::stream::{self, large_stream_size};
+use crate::collection::string::ChunkedString;
 use crate::collection::{ElementCodec, HashCodec, LargeMap, MapView, SetCodec, Unreadable};
 
 /// The reported memory overhead of one chunk.
@@ -20,6 +21,7 @@ const LEAF_BYTES: usize = 700;
 pub fn large_count(kind: ValueKind, value: &[u8]) -> Option<usize> {
     match kind {
         ValueKind::List => large_list_len(value),
+        ValueKind::ChunkedString => Some(ChunkedString::read(value).map_or(0, |string| string.bytes())),
         ValueKind::Stream => large_stream_size(value).ok().map(|(count, _)| count),
         ValueKind::String | ValueKind::Set | ValueKind::Hash | ValueKind::SortedSet => {
             has_chunks(kind, value).then(|| map_header(value).map_or(0, |map| map.len()))
@@ -33,7 +35,7 @@ pub fn large_count(kind: ValueKind, value: &[u8]) -> Option<usize> {
 pub fn has_chunks(kind: ValueKind, value: &[u8]) -> bool {
     match kind {
         ValueKind::List => large_list_len(value).is_some(),
-        ValueKind::Set | ValueKind::Hash | ValueKind::SortedSet | ValueKind::Stream => {
+        ValueKind::Set | ValueKind::Hash | ValueKind::SortedSet | ValueKind::Stream | ValueKind::ChunkedString => {
             value.first() == Some(&LARGE_TAG)
         }
         ValueKind::String => false,
@@ -100,6 +102,7 @@ pub fn is_smaller(kind: ValueKind, new: &[u8], old: &[u8]) -> bool {
 fn chunk_sizes(kind: ValueKind, value: &[u8]) -> (usize, u64) {
     let chunks = match kind {
         ValueKind::List => ListHead::read(value).map(|head| head.chunk_sizes()),
+        ValueKind::ChunkedString => ChunkedString::read(value).map(|string| (string.bytes(), string.chunk_count())),
         ValueKind::Stream => large_stream_size(value).map(|(_, bytes)| (bytes, (bytes / LEAF_BYTES) as u64)),
         ValueKind::String | ValueKind::Set | ValueKind::Hash | ValueKind::SortedSet => {
             map_header(value).map(|map| map.size())
@@ -127,7 +130,7 @@ pub fn longest_element(kind: ValueKind, value: &[u8]) -> Result<usize, Unreadabl
             elements.try_fold(0, |longest, element| element.map(|element| longest.max(element.member.len())))
         }
         ValueKind::Stream => stream::longest_row(value),
-        ValueKind::String | ValueKind::List => Ok(0),
+        ValueKind::String | ValueKind::ChunkedString | ValueKind::List => Ok(0),
     }
 }
 

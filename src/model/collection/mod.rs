@@ -27,6 +27,7 @@ mod scan;
 mod set;
 pub mod sorted;
 pub mod stream;
+pub mod string;
 
 pub use element_set::ElementSet;
 pub use field_ttl::{first_expiry, has_field_ttls, key_expiry, update_ttl_header, without_expired};

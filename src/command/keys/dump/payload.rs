@@ -38,7 +38,7 @@ pub(crate) const ARRAY: u8 = 28;
 pub(crate) const KEY_METADATA: u8 = 243;
 /// Version and checksum.
 pub(super) const FOOTER_BYTES: usize = 10;
-const TYPE_STRING: u8 = 0;
+pub(super) const TYPE_STRING: u8 = 0;
 const INT8: u8 = 0xC0;
 const INT16: u8 = 0xC1;
 const INT32: u8 = 0xC2;

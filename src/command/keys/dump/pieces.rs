@@ -10,12 +10,13 @@ use annulus_kv::replica::ViewChunks;
 use annulus_model::collection::chunks::MissingChunk;
 use annulus_model::collection::list::large::LargeList;
 use annulus_model::collection::sorted::{LargeSortedSet, SortedSet};
+use annulus_model::collection::string::ChunkedString;
 use annulus_model::collection::{HashCodec, LargeMap, SetCodec, Unreadable, first_expiry};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::command::keys::dump::collections::{put_field, put_header, put_members};
-use crate::command::keys::dump::payload::put_string;
+use crate::command::keys::dump::payload::{TYPE_STRING, put_length, put_string};
 use crate::command::keys::dump::stream_pieces;
 
 /// A piece ends at this size.
@@ -34,6 +35,18 @@ pub(crate) fn encode_piece(
     let LargeSource { kind, header, slew } = source;
     match kind {
         ValueKind::String => Err(Unreadable.into()),
+        ValueKind::ChunkedString => {
+            let string = ChunkedString::read(header)?;
+            let start = |out: &mut Vec<u8>| {
+                out.push(TYPE_STRING);
+                put_length(string.bytes() as u64, out);
+            };
+            fill(position, start, |offset: usize, out| {
+                let end = offset.saturating_add(PIECE_BYTES);
+                out.extend(string.slice(offset..end, chunks)?);
+                Ok((end < string.bytes()).then_some(end))
+            })
+        }
         ValueKind::Stream => stream_pieces::encode(header, position, chunks),
         ValueKind::List => {
             let list = LargeList::read(header, NO_INLINE_LIMIT)?;

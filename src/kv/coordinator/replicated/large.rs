@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::NodeNumber;
-use annulus_model::causality::{Dot, RecordView, Version};
+use annulus_model::causality::{Dot, RecordView};
 use annulus_model::quorum::LiveDot;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -26,7 +26,7 @@ use crate::coordinator::leader::OwnedKey;
 use crate::coordinator::replicated::quorum_read::CellRead;
 use crate::coordinator::replicated::segment::{BatchSegment, LocalOp, OpPlan};
 use crate::coordinator::replicated::{CurrentOp, SegmentRun};
-use crate::replica::{Applied, Failure, Outcome, ReadResult, Replica, Repropose, Retry, has_delta};
+use crate::replica::{Action, Applied, Failure, Outcome, ReadResult, Replica, Repropose, Retry, has_delta};
 
 const IN_TRANSFER: &str =
     "the collection is being copied to a replica that has missed changes; the command was not executed";
@@ -182,14 +182,14 @@ impl<'a> SegmentRun<'a> {
         Ok(())
     }
 
-    /// Answers a read from the local replica, given the version `held` by a majority. Returns [`Failure::Moved`] if the
-    /// replicas have to be read again.
-    pub(super) async fn read_large_locally(
-        &mut self,
-        turn: CurrentOp,
-        held: Option<Version<'_>>,
-    ) -> Result<Outcome, Failure> {
-        let (replica, held) = (&self.coordinator.replica, held.as_ref().map(LiveDot::from_version));
+    /// Answers a read from the chunks, given the `merged` record of a majority. Returns [`Failure::Moved`] if the replicas
+    /// have to be read again.
+    pub(super) async fn read_large(&mut self, turn: CurrentOp, merged: &RecordView<'_>) -> Result<Outcome, Failure> {
+        if self.needs_remote_string(&turn, merged) {
+            return self.read_remote_string(turn, merged).await;
+        }
+        let (replica, held) = (&self.coordinator.replica, merged.greatest().as_ref().map(LiveDot::from_version));
+        let reads_siblings = matches!(turn.operation.action, Action::Versions);
         if let Some(tentative) = self.tentative_read.take().filter(|tentative| tentative.index == turn.index)
             && descends_from(held, Some(tentative.version))
         {
@@ -198,7 +198,10 @@ impl<'a> SegmentRun<'a> {
         let cell = Replica::cell(turn.operation.database, self.batch.operand(turn.operation.key, self.input));
         while !self.is_past_deadline() {
             let mut own = None;
-            let visit = &mut |record: &RecordView<'_>| own = record.greatest().as_ref().map(LiveDot::from_version);
+            let visit = &mut |record: &RecordView<'_>| {
+                let is_complete = !reads_siblings || merged.values().all(|version| record.covers(version.dot));
+                own = record.greatest().filter(|_| is_complete).as_ref().map(LiveDot::from_version);
+            };
             if matches!(replica.read_record(&cell, &self.batch.fetched, visit)?, ReadResult::Cold) {
                 self.fetch_cold_from(turn.index).await?;
                 continue;
@@ -212,7 +215,7 @@ impl<'a> SegmentRun<'a> {
             }
             let applied = replica.apply_at_version(&turn.operation, (&cell, dot), self.batch.workspace(self.input));
             let now_ms = replica.clock().expiry_time(self.batch.now()).own_ms();
-            match applied.filter(|_| !own.is_some_and(|own| own.is_expired(now_ms))) {
+            match applied.filter(|_| reads_siblings || !own.is_some_and(|own| own.is_expired(now_ms))) {
                 Some(Applied::Done { outcome, position }) => {
                     self.batch.raise_position(position);
                     self.tentative_read = own.filter(|_| !is_held).map(|version| TentativeRead {

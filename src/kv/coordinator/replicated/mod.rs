@@ -41,6 +41,7 @@ mod remote_writes;
 mod replan;
 mod segment;
 mod shared;
+mod strings;
 #[cfg(test)]
 pub(super) mod tests;
 mod txn_log;
@@ -545,7 +546,7 @@ impl<'a> SegmentRun<'a> {
             match replica.read_outcome(&operation, &record.view(), work) {
                 // The elements are stored in separate cells.
                 Some(Err(Failure::Retry(Retry::Large))) => {
-                    return Box::pin(self.read_large_locally(turn, record.view().greatest())).await;
+                    return Box::pin(self.read_large(turn, &record.view())).await;
                 }
                 Some(outcome) => return outcome,
                 None => {}

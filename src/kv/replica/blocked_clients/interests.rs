@@ -36,7 +36,10 @@ impl Awaited {
             (_, Some(group)) => Awaited::Group(group.to_vec()),
             (ValueKind::Stream, None) => Awaited::Entries,
             (ValueKind::SortedSet, None) => Awaited::SortedSet,
-            (ValueKind::String | ValueKind::List | ValueKind::Set | ValueKind::Hash, None) => Awaited::List,
+            (
+                ValueKind::String | ValueKind::ChunkedString | ValueKind::List | ValueKind::Set | ValueKind::Hash,
+                None,
+            ) => Awaited::List,
         }
     }
 

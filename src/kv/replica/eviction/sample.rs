@@ -150,9 +150,12 @@ impl Replica {
 fn key_expiry(version: &Version<'_>) -> Option<u64> {
     match version.kind {
         ValueKind::Hash => collection::key_expiry(version.payload, version.expiry),
-        ValueKind::String | ValueKind::List | ValueKind::Set | ValueKind::SortedSet | ValueKind::Stream => {
-            version.expiry
-        }
+        ValueKind::String
+        | ValueKind::ChunkedString
+        | ValueKind::List
+        | ValueKind::Set
+        | ValueKind::SortedSet
+        | ValueKind::Stream => version.expiry,
     }
 }
 

@@ -5,7 +5,7 @@
 //!
 //! A transaction is also long if its operations together copy or scan too many bytes of large values.
 
-use annulus_base::types::Lsn;
+use annulus_base::types::{Lsn, ValueKind};
 use annulus_model::collection::{element_bytes, large_count};
 
 use crate::replica::apply::{Applied, Workspace, detached_operand};
@@ -69,11 +69,13 @@ impl WorkLimit {
     /// Whether the limit applies to `action`. It does not if the client's arguments bound the work.
     #[inline]
     fn applies_to(&self, action: &Action) -> bool {
-        use Reach::{Edge, Name, Names, Nothing, Pairs, Rank};
+        use Reach::{Bytes, Edge, Name, Names, Nothing, Pairs, Rank};
         let Params { reach, kind, operand, .. } = action.params();
         // Only the probes of an intersection accept several types. Their names come from another collection.
         let is_long_probe = || reach == Names && kind.is_none() && operand.len() > MAX_SHORT_PROBE_BYTES;
-        self.is_enabled && (!matches!(reach, Name | Names | Pairs | Rank | Edge | Nothing) || is_long_probe())
+        self.is_enabled
+            && !matches!(action, Action::Versions)
+            && (!matches!(reach, Name | Names | Pairs | Rank | Edge | Nothing | Bytes) || is_long_probe())
     }
 
     /// Returns the bytes of chunks that `action` may read from `current`, at most `room`.
@@ -82,11 +84,20 @@ impl WorkLimit {
     /// Fails if the action stores a large value.
     #[inline]
     pub(super) fn read_budget(
-        &self,
+        &mut self,
         action: &Action,
         current: Option<&OwnedValue>,
         room: usize,
     ) -> Result<usize, Failure> {
+        // A chunked string is limited like a whole one: by its maximum size, and by the transaction's total.
+        if let Some(OwnedValue { kind: kind @ ValueKind::ChunkedString, value, .. }) = current
+            && !matches!(action, Action::Store { .. })
+        {
+            if action.params().reach.scans_string() {
+                self.add_to_total(action, element_bytes(*kind, value));
+            }
+            return Ok(usize::MAX);
+        }
         if !self.applies_to(action) {
             return Ok(room);
         }

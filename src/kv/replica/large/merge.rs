@@ -236,6 +236,10 @@ fn finish_edits(
 ///
 /// A version computed from nothing is no proof of that: merging may drop it although it is the greater one.
 fn is_overwritten(version: &Version<'_>, records: [&RecordView<'_>; 2]) -> bool {
+    // VGET shows hidden strings too.
+    if version.kind == ValueKind::ChunkedString {
+        return false;
+    }
     let Some(Derivation { base, .. }) = version.derivation else { return false };
     let survives = |other: &Version<'_>| {
         records.iter().all(|record| !record.covers(other.dot) || record.versions().any(|live| live.dot == other.dot))
@@ -305,6 +309,11 @@ fn apply_edits(
             CollectionEdit::Stream(changes) => {
                 let LargeValue::Stream(stream) = large else { return Err(MissingChunk::Unreadable) };
                 stream.apply(&StreamChanges::read(changes)?, chunks)?;
+                continue;
+            }
+            CollectionEdit::Overwrite(offset, bytes) => {
+                let LargeValue::String(string) = large else { return Err(MissingChunk::Unreadable) };
+                string.overwrite(offset, bytes, chunks)?;
                 continue;
             }
             CollectionEdit::Named { .. } => {

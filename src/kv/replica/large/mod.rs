@@ -31,6 +31,7 @@ pub(super) mod rewrite;
 pub(super) mod snapshot;
 mod sorted;
 pub(super) mod sorted_reader;
+pub(super) mod strings;
 mod value;
 mod write;
 
@@ -58,7 +59,7 @@ use crate::replica::large::missing::MissingChunks;
 use crate::replica::large::snapshot::OpenSnapshots;
 use crate::replica::large::value::{ElementQuery, LargeValue, with_inputs};
 use crate::replica::operation::{
-    Action, Answer, Change, Current, Draft, Effect, Existed, Found, Inputs, Operation, Outcome, Params, Reach,
+    Action, Answer, Change, Current, Draft, Effect, Examine, Existed, Found, Inputs, Operation, Outcome, Params, Reach,
 };
 use crate::replica::read::{OwnedValue, owned_value};
 use crate::replica::{Failure, MAX_TXN_BYTES, Moment, Replica, Retry, Wakes};
@@ -133,6 +134,7 @@ pub struct LargeStore {
     // Size limits above which collections are split into chunks.
     pub(super) chunk_limits: ChunkLimits,
     is_replicated: AtomicBool,
+    splits_strings: AtomicBool,
     // Chunks that waiting operations need from disk.
     pub(super) missing: MissingChunks,
     pub(super) list_scans: ListScans,
@@ -150,6 +152,7 @@ impl LargeStore {
             max_pair_bytes,
             chunk_limits: ChunkLimits::new(INLINE_BYTES, max_pair_bytes),
             is_replicated: AtomicBool::new(false),
+            splits_strings: AtomicBool::new(false),
             missing: MissingChunks::default(),
             list_scans: ListScans::default(),
             merges: PreparedMerges::default(),
@@ -177,6 +180,7 @@ impl LargeStore {
             ValueKind::List | ValueKind::Stream => self.chunk_limits.list,
             ValueKind::Set | ValueKind::Hash | ValueKind::SortedSet => self.chunk_limits.other,
             ValueKind::String => usize::MAX,
+            ValueKind::ChunkedString => 0,
         }
     }
 
@@ -190,6 +194,26 @@ impl LargeStore {
     #[must_use]
     pub fn edit_log_usage(&self) -> (usize, usize) {
         self.edit_log.usage()
+    }
+
+    /// Runs an examination on the part that it needs.
+    fn examine_large(
+        &self,
+        state: InitialState,
+        examine: Examine,
+        query: &ElementQuery<'_>,
+        arena: &mut Vec<u8>,
+        store: &mut ChunkStore<'_>,
+    ) -> Result<Answer, LargeError> {
+        let InitialState { current, mut large, .. } = state;
+        if let Some(large) = &mut large
+            && let Some((answer, _)) = self.run_native(large, (query, &mut *arena), store)?
+        {
+            return Ok(answer);
+        }
+        let window = open_window((current.as_ref(), large.as_mut()), query, store)?;
+        let run = |inputs: &Inputs<'_>| examine(current_value(current.as_ref(), &window), inputs, arena);
+        with_inputs(large.as_ref(), query, store, run).map_err(|miss| store.error_for(miss))
     }
 
     /// Runs an update on the part that it needs, and replaces that part with the result.
@@ -368,7 +392,11 @@ impl Replica {
         let Workspace { input, arena, scratch, fetched, now, replication, leader } = work;
         let arena_len = arena.len();
         let work = Workspace { input, arena: &mut *arena, scratch: &mut *scratch, fetched, now, replication, leader };
-        self.try_large((&mut *access, key), operation, (work, &mut missing)).unwrap_or_else(|error| {
+        let applied = match operation.action {
+            Action::Versions => self.read_whole_versions(&mut *access, key, work, &mut missing),
+            _ => self.try_large((&mut *access, key), operation, (work, &mut missing)),
+        };
+        applied.unwrap_or_else(|error| {
             arena.truncate(arena_len);
             if scratch.work_limit.is_cause_of(&operation.action, &error) {
                 let work = Workspace { input, arena, scratch, fetched, now, replication: None, leader: None };
@@ -386,32 +414,28 @@ impl Replica {
     ) -> Result<Applied, LargeError> {
         let Workspace { input, arena, scratch, fetched, now, replication, leader } = work;
         let expiry_time = self.clock.expiry_time(now);
-        let InitialState { current, mut large, chunk_set, newest, greatest, position } =
-            self.load_initial_state((&mut *access, key), operation, expiry_time)?;
+        let mut state = self.load_initial_state((&mut *access, key), operation, expiry_time)?;
+        let InitialState { chunk_set, newest, greatest, position, .. } = state;
         scratch.base_dot = greatest;
-        scratch.set_large_key(if large.is_some() { key } else { &[] });
+        scratch.set_large_key(if state.large.is_some() { key } else { &[] });
         let (params, own_ms) = (operation.action.params(), expiry_time.own_ms());
         let room = MAX_TXN_BYTES + self.options.max_pair_bytes;
-        let room = scratch.work_limit.read_budget(&operation.action, current.as_ref(), room)?;
+        let room = scratch.work_limit.read_budget(&operation.action, state.current.as_ref(), room)?;
         let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, chunk_set), room);
         let operand = &*detached_operand(params.operand, input, arena);
         let request = ElementQuery { reach: params.reach, inputs: Inputs::at(now, params.numbers, operand), own_ms };
         let outcome = match operation.action {
             Action::Examine(examine, _) => {
-                let existed = if current.is_some() { Existed::Yes } else { Existed::No };
-                let run = |large| self.large_store.run_native(large, (&request, arena), &mut store);
-                if let Some((answer, _)) = large.as_mut().map(run).transpose()?.flatten() {
-                    return Ok(Applied::Done { outcome: Outcome::Examined(answer, existed), position });
+                let existed = if state.current.is_some() { Existed::Yes } else { Existed::No };
+                let answer = self.large_store.examine_large(state, examine, &request, arena, &mut store)?;
+                if let (Reach::Bytes, Answer::Bytes(span)) = (params.reach, answer) {
+                    scratch.work_limit.add_to_total(&operation.action, span.len as usize);
                 }
-                let window = open_window((current.as_ref(), large.as_mut()), &request, &mut store)?;
-                let run = |inputs: &Inputs<'_>| examine(current_value(current.as_ref(), &window), inputs, arena);
-                let answer =
-                    with_inputs(large.as_ref(), &request, &mut store, run).map_err(|miss| store.error_for(miss))?;
                 Outcome::Examined(answer, existed)
             }
-            Action::ReadAny => {
-                let window = open_window((current.as_ref(), large.as_mut()), &request, &mut store)?;
-                found_whole(current, &window.value, arena)
+            Action::Read | Action::ReadAny => {
+                let window = open_window((state.current.as_ref(), state.large.as_mut()), &request, &mut store)?;
+                found_whole(state.current, &window.value, arena)
             }
             Action::Store { kind, value, expiry } => {
                 let value = operand_bytes(value, input, arena);
@@ -428,9 +452,12 @@ impl Replica {
                 return self.large_store.write_large(op.with_traces(&mut scratch.traces), chunks, step);
             }
             Action::Change(change, _) => {
-                let (start, times) = ((current.as_ref(), large), (now, newest));
-                let result =
-                    self.large_store.update_large(start, (change, params), (&request, arena, times), &mut store);
+                let result = if params.reach == Reach::Bytes {
+                    self.large_store.edit_string(state, change, &request, arena, now, &mut store)
+                } else {
+                    let (start, times) = ((state.current.as_ref(), state.large), (now, newest));
+                    self.large_store.update_large(start, (change, params), (&request, arena, times), &mut store)
+                };
                 let mut new = scratch.work_limit.check_changes(&operation.action, result?)?;
                 access.write_ahead(key, &mut new.value, &mut new.chunks);
                 let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, chunks, .. } = new;
@@ -468,7 +495,7 @@ impl Replica {
         let Read::Done(position) = read else { return Err(LargeError::Cold) };
         let (current, mut large, mut chunk_set) = (found?, None, 0);
         let wanted = operation.action.params().kind;
-        if current.as_ref().is_some_and(|current| wanted.is_some_and(|kind| kind != current.kind)) {
+        if current.as_ref().is_some_and(|current| wanted.is_some_and(|kind| kind != current.kind.visible())) {
             return Err(Failure::WrongKind.into());
         }
         if let Some(OwnedValue { kind, value, .. }) = current.as_ref().filter(|current| current.is_large()) {
@@ -513,12 +540,12 @@ fn found_whole(current: Option<OwnedValue>, value: &[u8], arena: &mut Vec<u8>) -
     let start = arena.len();
     arena.extend_from_slice(value);
     current.map_or(Outcome::Absent, |OwnedValue { kind, expiry, written, .. }| {
-        Outcome::Found(Found { kind, value: Span::new(start, value.len()), expiry, written })
+        Outcome::Found(Found { kind: kind.visible(), value: Span::new(start, value.len()), expiry, written })
     })
 }
 
 fn current_value<'a>(current: Option<&OwnedValue>, window: &'a ListWindow) -> Option<Current<'a>> {
     let ListWindow { value, before, after } = window;
     let OwnedValue { kind, expiry, written, .. } = *current?;
-    Some(Current { kind, value, expiry, written, before: *before, after: *after })
+    Some(Current { kind: kind.visible(), value, expiry, written, before: *before, after: *after })
 }

@@ -66,9 +66,10 @@ impl LargeStore {
             (ValueKind::List, Reach::Index) => edits::diff_indexes(window.before, values, &mut out)?,
             (ValueKind::List, _) => edits::diff_end(end_of(query.inputs.numbers[0]), values, &mut out)?,
             (ValueKind::Stream, _) => CollectionEdit::Stream(part).encode(&mut out),
-            (ValueKind::String | ValueKind::Set | ValueKind::Hash | ValueKind::SortedSet, _) => {
-                edits::diff_named(kind, values, &mut out)?
-            }
+            (
+                ValueKind::String | ValueKind::ChunkedString | ValueKind::Set | ValueKind::Hash | ValueKind::SortedSet,
+                _,
+            ) => edits::diff_named(kind, values, &mut out)?,
         }
         Ok(ElementChange::Edits(out))
     }

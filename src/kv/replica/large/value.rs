@@ -6,11 +6,12 @@ use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
 use annulus_model::collection::list::large::{LargeList, ListWindow};
 use annulus_model::collection::sorted::LargeSortedSet;
 use annulus_model::collection::stream::{LargeStream, StreamChanges};
+use annulus_model::collection::string::ChunkedString;
 use annulus_model::collection::{
     ElementCodec, ElementSet, HashCodec, LargeMap, MapView, Sampler, SetCodec, Unreadable,
 };
 
-use crate::replica::large::{lists, sorted, sorted_reader};
+use crate::replica::large::{lists, sorted, sorted_reader, strings};
 use crate::replica::operation::{Answer, Inputs, Reach};
 
 /// Size above which `Reach::AllIfSmall` returns only the element count. Does not apply to lists.
@@ -32,6 +33,7 @@ pub(super) enum LargeValue {
     Hash(LargeMap<HashCodec>),
     SortedSet(LargeSortedSet),
     Stream(LargeStream),
+    String(ChunkedString),
 }
 
 impl LargeValue {
@@ -43,6 +45,7 @@ impl LargeValue {
             ValueKind::SortedSet => LargeValue::SortedSet(LargeSortedSet::read(value, inline_limit)?),
             ValueKind::Stream => LargeValue::Stream(LargeStream::read(value, inline_limit)?),
             ValueKind::Hash => LargeValue::Hash(LargeMap::read(value, inline_limit)?),
+            ValueKind::ChunkedString => LargeValue::String(ChunkedString::read(value)?),
             ValueKind::String => return Err(Unreadable),
         })
     }
@@ -59,6 +62,7 @@ impl LargeValue {
             ValueKind::SortedSet => LargeValue::SortedSet(LargeSortedSet::from_inline(layout, value, chunks)?),
             ValueKind::Stream => LargeValue::Stream(LargeStream::from_inline(layout, value, chunks)?),
             ValueKind::Hash => LargeValue::Hash(LargeMap::from_inline(layout, value, chunks)?),
+            ValueKind::ChunkedString => LargeValue::String(ChunkedString::split(layout.0, value, chunks)?),
             ValueKind::String => return Err(Unreadable.into()),
         })
     }
@@ -71,6 +75,7 @@ impl LargeValue {
             LargeValue::Hash(hash) => hash.len(),
             LargeValue::SortedSet(set) => set.len(),
             LargeValue::Stream(stream) => stream.element_count(),
+            LargeValue::String(string) => string.bytes(),
         }
     }
 
@@ -82,7 +87,7 @@ impl LargeValue {
             _ => return None,
         };
         match self {
-            LargeValue::List(_) | LargeValue::Stream(_) => None,
+            LargeValue::List(_) | LargeValue::Stream(_) | LargeValue::String(_) => None,
             LargeValue::Set(set) => Some(set.bucket_of(name)),
             LargeValue::Hash(hash) => Some(hash.bucket_of(name)),
             LargeValue::SortedSet(set) => Some(set.bucket_of(name)),
@@ -96,6 +101,10 @@ impl LargeValue {
         chunks: &mut impl ChunkAccess,
     ) -> Result<ListWindow, MissingChunk> {
         match self {
+            LargeValue::String(string) => strings::open(string, query.reach, chunks),
+            _ if query.reach == Reach::WholeString => {
+                Ok(ListWindow { value: EMPTY_VALUE.to_vec(), before: self.len(), after: 0 })
+            }
             LargeValue::List(list) => lists::open(list, query, chunks),
             LargeValue::Set(set) => open_map(set, query, chunks),
             LargeValue::Hash(hash) => open_map(hash, query, chunks),
@@ -144,6 +153,7 @@ impl LargeValue {
             LargeValue::Hash(hash) => hash.apply_diff(&window.value, part, chunks),
             LargeValue::SortedSet(set) => set.apply_diff(&window.value, part, chunks),
             LargeValue::Stream(stream) => stream.apply(&StreamChanges::read(part)?, chunks),
+            LargeValue::String(_) => Err(MissingChunk::Unreadable),
         }
     }
 
@@ -157,6 +167,7 @@ impl LargeValue {
         match self {
             LargeValue::List(list) => list.encode(&mut value)?,
             LargeValue::Stream(stream) => stream.encode(&mut value)?,
+            LargeValue::String(string) => string.encode(&mut value),
             LargeValue::Set(set) => match set.try_inline(own_ms, chunks)? {
                 Some(short) => value = short,
                 None => set.encode(&mut value),
@@ -192,6 +203,9 @@ pub(super) fn with_inputs<T>(
         }
         Some(LargeValue::SortedSet(set)) if query.reach == Reach::SortedSeek => {
             sorted_reader::with_reader(set, chunks, |set| run(&Inputs { sorted_set: Some(set), ..query.inputs }))
+        }
+        Some(LargeValue::String(string)) => {
+            strings::with_reader(string, chunks, |string| run(&Inputs { string_chunks: Some(string), ..query.inputs }))
         }
         _ => Ok(run(&query.inputs)),
     }

@@ -11,6 +11,7 @@ use crate::coordinator::replicated::read_snapshot::{
 use crate::coordinator::{Batch, Coordinator, TxnView};
 use crate::replica::{
     Action, Applied, Failure, Fingerprint, Moment, Operation, Reach, Replica, Retry, WatchState, WatchedKey,
+    chunked_string_len,
 };
 
 /// The bytes that one command or script may copy or scan on the reactor.
@@ -41,8 +42,9 @@ impl ReadSnapshot<'_> {
         let index = self.find_or_add(operation.database, batch.operand(operation.key, input))?;
         let key = &self.keys[index];
         let record = record_at(key.record, &self.records);
-        if matches!(operation.action, Action::Examine(_, params) if params.reach == Reach::All) {
-            self.work_bytes += key.record.len as usize;
+        if matches!(operation.action, Action::Examine(_, params) if matches!(params.reach, Reach::All | Reach::ByteScan))
+        {
+            self.work_bytes += key.record.len as usize + chunked_string_len(&record);
         }
         let replica = &self.coordinator.replica;
         match replica.read_outcome(operation, &record, batch.workspace(input))? {
@@ -50,7 +52,10 @@ impl ReadSnapshot<'_> {
             Err(Failure::Retry(Retry::Large)) => {}
             Err(failure) => return Some(Applied::Failed { failure, position: Lsn(0) }),
         }
-        if !self.coordinator.coordinates_key((key.database, key.name.of(&self.cells))) {
+        // The local replica may have other siblings than the snapshot.
+        if matches!(operation.action, Action::Versions)
+            || !self.coordinator.coordinates_key((key.database, key.name.of(&self.cells)))
+        {
             return None;
         }
         let dot = record.greatest().map(|version| version.dot);
