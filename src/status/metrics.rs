@@ -281,6 +281,7 @@ fn peers(board: &mut MetricsSnapshot, topology: &Topology, peers: &[peer::PeerSt
         let Some(peer) = of_member.max_by_key(|peer| peer.connected.is_some()) else { continue };
         let (labels, counted) = ([member.name.as_str()], &peer.counters);
         board.gauge(&metrics::PEER_ROUND_TRIP, &labels, peer.p99.unwrap_or_default().as_secs_f64());
+        board.count(&metrics::PEER_REQUESTS, &labels, counted.requests);
         board.count(&metrics::PEER_TIMEOUTS, &labels, counted.timed_out);
         board.count(&metrics::PEER_CONNECTIONS, &labels, counted.connected);
         board.gauge(&metrics::PEER_QUEUED_BYTES, &labels, peer.queued_bytes as f64);
@@ -332,6 +333,7 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
             "relayed" => Some(&metrics::RELAYED),
             "forwarded" => Some(&metrics::FORWARDED),
             "convoyed" => Some(&metrics::FORWARDED_IN_BATCHES),
+            "moved_requests" => Some(&metrics::MOVED_REQUESTS),
             "wakeups" => Some(&metrics::WAKEUPS),
             "late_wakeups" => Some(&metrics::LATE_WAKEUPS),
             "script_lookups" => Some(&metrics::SCRIPT_LOOKUPS),

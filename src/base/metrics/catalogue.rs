@@ -568,6 +568,9 @@ topics! {
             "p99 latency of recent requests to a peer, including its processing time. A value far above the others \
              indicates a slow node or network link."
         );
+        PEER_REQUESTS = counter("annulus_peer_requests_total", &["node"], "Requests sent to a peer.");
+        MOVED_REQUESTS =
+            counter("annulus_moved_requests_total", &[], "Peer requests that a busy reactor passed to another.");
         PEER_TIMEOUTS = counter("annulus_peer_timeouts_total", &["node"], "Requests to a peer that timed out.");
         PEER_CONNECTIONS = counter(
             "annulus_peer_connections_total",

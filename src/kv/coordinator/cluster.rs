@@ -209,6 +209,8 @@ pub struct ClusterStats {
     pub forwarded: AtomicU64,
     /// Forwarded commands that shared a message with those of other connections.
     pub batch_forwarded: AtomicU64,
+    /// Peer requests that a busy reactor passed to another.
+    pub moved_requests: AtomicU64,
     /// Wake-ups sent for blocked clients, including this node's own.
     pub wakeups: AtomicU64,
     /// Times that the periodic check found something for a blocked client.
@@ -767,7 +769,7 @@ impl ClusterView {
 impl ClusterStats {
     /// All counters, with their user-visible names.
     #[must_use]
-    pub fn named_counters(&self) -> [(&'static str, u64); 27] {
+    pub fn named_counters(&self) -> [(&'static str, u64); 28] {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("reads", load(&self.reads)),
@@ -780,6 +782,7 @@ impl ClusterStats {
             ("relayed", load(&self.relayed)),
             ("forwarded", load(&self.forwarded)),
             ("convoyed", load(&self.batch_forwarded)),
+            ("moved_requests", load(&self.moved_requests)),
             ("wakeups", load(&self.wakeups)),
             ("late_wakeups", load(&self.late_wakeups)),
             ("script_lookups", load(&self.script_lookups)),

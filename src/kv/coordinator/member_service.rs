@@ -12,6 +12,7 @@
 //! for all kinds.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, Lsn, NodeId, PartitionId, SLOTS, Slot};
@@ -141,6 +142,11 @@ impl MemberService {
             Ok(PeerRequest::Write(items)) if items.clone().all(is_movable) => items.len(),
             _ => 0,
         }
+    }
+
+    /// Counts a request that another reactor has passed to this one.
+    pub fn count_moved_request(&self) {
+        self.cluster.stats().moved_requests.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Answers a read, write, scan, count, leadership or transaction request. Returns `None` for any other kind.
