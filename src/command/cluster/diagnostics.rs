@@ -1,0 +1,125 @@
+//! Collects hot keys, slow commands or status summaries from all members.
+//!
+//! Invariant: a member that does not answer is reported as missing. Below the latest protocol level, all others are.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use annulus_base::types::{Args, NodeNumber};
+use annulus_kv::coordinator::Rpc;
+use annulus_kv::wire::{PeerMessage, topic};
+use annulus_model::ring::Topology;
+use annulus_resp::{Reply, parse_i64};
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout_at};
+
+use crate::command::context::{FinishContext, PlanContext, Services};
+use crate::command::error::{CommandError, Result};
+use crate::status::NodeSummary;
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// A summary is reused for this long, however many nodes show the status page.
+const SUMMARY_MAX_AGE: Duration = Duration::from_secs(1);
+const DEFAULT_COUNT: usize = 10;
+const MAX_COUNT: usize = 128;
+
+/// What a member is asked for.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) enum DiagnosticsRequest {
+    HotKeys,
+    SlowLog { count: usize },
+    Summary,
+}
+
+/// This node's last summary, with its monotonic time.
+#[derive(Default)]
+pub(crate) struct SummaryCache(Mutex<Option<(Duration, NodeSummary)>>);
+
+/// The encoded answer of each member that gave one.
+type EncodedAnswers = BTreeMap<NodeNumber, Vec<u8>>;
+
+const RPC: Rpc<DiagnosticsRequest, Vec<u8>> = Rpc::new(topic::DIAGNOSTICS);
+
+impl Services {
+    /// Answers another member's request. Returns `None` if it is malformed.
+    pub(crate) fn answer_diagnostics(&self, request: &[u8]) -> Option<PeerMessage> {
+        Some(RPC.answer(&self.own_diagnostics(postcard::from_bytes(request).ok()?)))
+    }
+
+    /// Returns the summaries of the members that answer.
+    pub(crate) async fn node_summaries(&self) -> BTreeMap<NodeNumber, NodeSummary> {
+        decode(self.collect_diagnostics(DiagnosticsRequest::Summary).await)
+    }
+
+    fn own_diagnostics(&self, request: DiagnosticsRequest) -> Vec<u8> {
+        let now = self.feeds.clock.monotonic();
+        let encoded = match request {
+            DiagnosticsRequest::HotKeys => postcard::to_allocvec(&self.hot_keys.rates(now)),
+            DiagnosticsRequest::SlowLog { count } => postcard::to_allocvec(&self.slow_log.newest(count.min(MAX_COUNT))),
+            DiagnosticsRequest::Summary => postcard::to_allocvec(&self.own_summary(now)),
+        };
+        encoded.unwrap_or_default()
+    }
+
+    fn own_summary(&self, now: Duration) -> NodeSummary {
+        let cached = self.summary.0.lock().clone();
+        if let Some((_, summary)) = cached.filter(|(at, _)| now < *at + SUMMARY_MAX_AGE) {
+            return summary;
+        }
+        let summary = NodeSummary::new(&self.admin.status(), &self.stats);
+        *self.summary.0.lock() = Some((now, summary.clone()));
+        summary
+    }
+
+    fn collect_diagnostics(&self, request: DiagnosticsRequest) -> impl Future<Output = EncodedAnswers> + Send + use<> {
+        let mut answers = BTreeMap::from([(self.admin.identity().node_number, self.own_diagnostics(request))]);
+        let cluster = self.coordinator.cluster().filter(|cluster| cluster.members().has_latest_level()).cloned();
+        async move {
+            if let Some(cluster) = cluster {
+                let deadline = Instant::now() + ANSWER_TIMEOUT;
+                let mut calls = RPC.ask(&cluster, &cluster.responsive_peers(), &request);
+                while let Ok(Some((node, answer))) = timeout_at(deadline, calls.next()).await {
+                    answers.insert(node, answer);
+                }
+            }
+            answers
+        }
+    }
+}
+
+fn decode<T: DeserializeOwned>(answers: EncodedAnswers) -> BTreeMap<NodeNumber, T> {
+    answers.into_iter().filter_map(|(node, bytes)| Some((node, postcard::from_bytes(&bytes).ok()?))).collect()
+}
+
+/// Parses the optional count after a subcommand.
+pub(super) fn parse_count(args: Args<'_>) -> Result<usize> {
+    match args.count() {
+        2 => Ok(DEFAULT_COUNT),
+        3 => parse_i64(args.get(2))
+            .and_then(|count| usize::try_from(count).ok())
+            .filter(|count| (1..=MAX_COUNT).contains(count))
+            .ok_or_else(|| CommandError::line(format!("ERR count must be between 1 and {MAX_COUNT}"))),
+        _ => Err(CommandError::SYNTAX),
+    }
+}
+
+/// Makes a command wait for the answers of all members, which [`take_answers`] returns.
+pub(super) fn ask_members(planning: &mut PlanContext<'_>, request: DiagnosticsRequest) {
+    let answers = planning.services.collect_diagnostics(request);
+    planning.batch.wait_for_bytes(async move { Ok(postcard::to_allocvec(&answers.await).unwrap_or_default()) });
+}
+
+pub(super) fn take_answers<T: DeserializeOwned>(finishing: &mut FinishContext<'_>) -> BTreeMap<NodeNumber, T> {
+    let bytes = std::mem::take(&mut finishing.batch.phase_state().bytes);
+    decode(postcard::from_bytes(&bytes).unwrap_or_default())
+}
+
+/// Writes the field that names the members without an answer.
+pub(super) fn reply_missing<T>(reply: &mut Reply<'_>, topology: &Topology, answers: &BTreeMap<NodeNumber, T>) {
+    let missing = topology.members().iter().filter(|member| !answers.contains_key(&member.number));
+    reply.bulk(b"missing-nodes");
+    reply.array(missing.clone().count());
+    missing.for_each(|member| reply.bulk(member.name.as_bytes()));
+}

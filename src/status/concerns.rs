@@ -1,0 +1,87 @@
+//! What needs an operator's attention and what to do about it, for RING, `annulus status` and the status page.
+
+use annulus_model::ring::Topology;
+use serde::{Deserialize, Serialize};
+
+use crate::status::{ClusterStatus, MemberHealth, NodeStatus};
+
+const RESTORE_REPLICAS: &str =
+    "start or reconnect the missing replicas; if they are lost for good, use `annulus recover`";
+const AWAIT_REPAIR: &str =
+    "keep all replicas running until anti-entropy completes; if it is slow, raise `repair-bandwidth`";
+const SYNC_CLOCKS: &str = "check that NTP runs on every machine";
+const SALVAGE: &str = "check the disk, then stop the node and run `annulus salvage`, or replace the node";
+const READ_LOG: &str = "read the node's log, and look the message up in docs/troubleshooting.md";
+
+/// A phrase of a refusal or warning, and its remedy. The first match counts.
+const REMEDIES: &[(&str, &str)] = &[
+    ("new values are refused", "free or add disk space, delete keys, or add a node"),
+    ("% of the keys", RESTORE_REPLICAS),
+    ("at their last known addresses", RESTORE_REPLICAS),
+    ("handshake with", "give both nodes the same cluster secret, matching TLS settings and compatible releases"),
+    ("cannot reload", "correct the file; it is read again without a restart"),
+    ("the certificate", "replace the file; it is read again without a restart"),
+    ("from RING CONFIG", "compare with `RING CONFIG DRIFT`, then change the value or use `RING CONFIG RESET`"),
+    ("can never be met", "choose a lower consistency level, or raise the replication factor with `RING REPLICAS`"),
+    ("max-data-bytes", "raise `max-data-bytes`, or choose a `maxmemory-policy` that can evict these keys"),
+    ("anti-entropy", AWAIT_REPAIR),
+    ("clock", SYNC_CLOCKS),
+];
+
+/// A problem with its remedy.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Concern {
+    pub text: String,
+    pub remedy: String,
+    /// Whether it makes commands fail.
+    pub is_critical: bool,
+}
+
+impl Concern {
+    fn warning(text: &str, remedy: &str) -> Concern {
+        Concern { text: text.to_owned(), remedy: remedy.to_owned(), is_critical: false }
+    }
+
+    fn critical(text: &str, remedy: &str) -> Concern {
+        Concern { is_critical: true, ..Concern::warning(text, remedy) }
+    }
+}
+
+impl NodeStatus {
+    /// Returns this node's own problems, most important first.
+    pub(crate) fn concerns(&self) -> Vec<Concern> {
+        let failure = self.failure.iter().map(|text| Concern::critical(text, "fix the disk, then restart the node"));
+        let refusals = self.refusals.iter().map(|text| Concern::critical(text, self.remedy(text)));
+        let damage = self.store.damage.first().map(|text| Concern::critical(text, SALVAGE));
+        let warnings = self.warnings.iter().map(|text| Concern::warning(text, self.remedy(text)));
+        failure.chain(refusals).chain(damage).chain(warnings).collect()
+    }
+
+    fn remedy(&self, text: &str) -> &'static str {
+        if self.scaling.notices.iter().any(|notice| notice == text) {
+            return "see `RING SCALE` and `RING HOTKEYS`, then add nodes or change the autoscale settings";
+        }
+        REMEDIES.iter().find(|(phrase, _)| text.contains(*phrase)).map_or(READ_LOG, |(_, remedy)| *remedy)
+    }
+}
+
+impl ClusterStatus {
+    /// Returns one concern for each state other than `up` that members are in.
+    pub(crate) fn concerns(&self, topology: &Topology) -> Vec<Concern> {
+        let remedies = [
+            (MemberHealth::Down, "start the node again; if it is lost for good, replace it or use `RING REMOVE`"),
+            (MemberHealth::Suspected, "check that the node runs, and look at its load and its network"),
+            (MemberHealth::Unreachable, "check that the node runs, and that its peer port can be reached"),
+        ];
+        let mut concerns = Vec::new();
+        for (health, remedy) in remedies {
+            let members = topology.members().iter().filter(|member| self.state(member.id) == health);
+            let names: Vec<&str> = members.map(|member| member.name.as_str()).collect();
+            if !names.is_empty() && topology.is_multi_node() {
+                let verb = if names.len() == 1 { "is" } else { "are" };
+                concerns.push(Concern::warning(&format!("{} {verb} {}", names.join(", "), health.name()), remedy));
+            }
+        }
+        concerns
+    }
+}
