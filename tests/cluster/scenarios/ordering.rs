@@ -85,12 +85,30 @@ fn ordering_and_levels_decide_what_is_a_transaction() {
 }
 
 #[test]
-fn command_that_a_single_node_divides_is_no_transaction() {
-    let mut cluster = found(3, &[]);
-    for (keys, runs) in [(4096, 1), (4097, 0)] {
-        cluster.expect_ok(0, "MSET a 1 b 2");
-        check(&mut cluster, 0, &format!("DEL a{}", " b".repeat(keys - 1)), ":2", runs);
+fn delete_whose_locks_take_several_messages_is_atomic() {
+    let absent = Vec::from_iter((0..33_000).map(|key| key.to_string())).join(" ");
+    for nodes in [3, 5] {
+        let mut cluster = found(nodes, &[]);
+        cluster.expect_ok(0, "MSET first 1 last 1");
+        let pending = cluster.send_long(1, &format!("DEL first {absent} last"));
+        while !pending.is_finished() {
+            let count = cluster.ask(2, "EXISTS first last");
+            assert!(count == ":2\r\n" || count == ":0\r\n", "{count}");
+        }
+        assert_eq!(cluster.await_reply(&pending).as_deref(), Some(":2\r\n"));
     }
+}
+
+#[test]
+fn long_command_is_a_transaction_or_is_refused() {
+    let mut cluster = found(3, &[]);
+    cluster.expect_ok(0, "SET a 1");
+    let pending = cluster.send_long(0, &format!("DEL{}", " a".repeat(250_001)));
+    let error = cluster.await_reply(&pending).unwrap();
+    assert!(error.starts_with("-ERR a command on more than 250000 keys") && error.contains("ORDERING slot"), "{error}");
+    let keys = " a".repeat(17_000);
+    check(&mut cluster, 0, &format!("EXISTS{keys}"), ":17000", 1);
+    check(&mut cluster, 0, &format!("MGET{keys}"), &format!("*17000{}", " 1".repeat(17_000)), 1);
 }
 
 #[test]

@@ -76,9 +76,18 @@ async fn execute(host: Rc<Host>, queued: QueuedRequest) {
 impl Cluster {
     /// Sends `node` one command, or several on separate lines, without waiting.
     pub(crate) fn send(&mut self, node: usize, commands: &str) -> PendingReply {
+        self.send_encoded(node, commands.lines().map(|line| format!("{line}\r\n")).collect(), commands.lines().count())
+    }
+
+    /// Sends one command that may be too long for the inline protocol. Spaces separate its arguments.
+    pub(crate) fn send_long(&mut self, node: usize, command: &str) -> PendingReply {
+        let args = Vec::from_iter(command.split(' ').map(|arg| format!("${}\r\n{arg}\r\n", arg.len())));
+        self.send_encoded(node, format!("*{}\r\n{}", args.len(), args.concat()), 1)
+    }
+
+    fn send_encoded(&mut self, node: usize, request: String, replies: usize) -> PendingReply {
         let pending = PendingReply::default();
-        let request: String = commands.lines().map(|line| format!("{line}\r\n")).collect();
-        let queued = QueuedRequest { node, request, replies: commands.lines().count(), reply: pending.clone() };
+        let queued = QueuedRequest { node, request, replies, reply: pending.clone() };
         self.requests.requests.borrow_mut().push_back(queued);
         self.requests.wakeup.notify_one();
         pending

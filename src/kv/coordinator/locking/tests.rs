@@ -25,7 +25,7 @@ fn release(log: PartitionId, number: u64) -> LockRequest {
 #[test]
 fn lock_request_crosses_only_epochs_without_a_move_or_flush() {
     let first = Topology::uniform(4, 3);
-    let harmless = first.apply(&TopologyChange::Cancelled(Vec::new())).expect("a valid change");
+    let harmless = first.with_next_epoch();
     for (what, next, log, crosses) in [
         ("no list changes", harmless.clone(), OWN_LOG, true),
         ("the global log", harmless, GLOBAL_LOG, false),
