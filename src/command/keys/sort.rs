@@ -256,7 +256,7 @@ fn look_up(finishing: &mut FinishContext<'_>, target_key: Option<(Vec<u8>, Optio
     let (key, field) = target_key.unwrap_or_default();
     let numbers = [wanted, 0, 0];
     let (key, operand) = (finishing.batch.store(&key), finishing.batch.store(&field.unwrap_or_default()));
-    let reach = if wanted == FIELD { Reach::Name } else { Reach::WholeString };
+    let reach = if wanted == FIELD { Reach::Name } else { Reach::ByteScan };
     let action = Action::Examine(read_referenced, Params { kind: None, numbers, operand, reach });
     finishing.batch.push(finishing.session.database, key, action);
 }
@@ -268,7 +268,7 @@ fn read_referenced(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mu
         false => Answer::bytes(value, arena),
     };
     match current {
-        Some(Current { kind: ValueKind::String, value, .. }) if wanted == STRING => keep(value),
+        Some(Current { kind: ValueKind::String, .. }) if wanted == STRING => keep(&inputs.string(current).all()),
         Some(Current { kind: ValueKind::Hash, value, .. }) if wanted == FIELD => {
             let found = Hash::decode_or_empty(Some(value)).and_then(|hash| hash.get(inputs.operand));
             found.ok().flatten().map_or(Answer::Nil, |element| keep(element.value))

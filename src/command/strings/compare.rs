@@ -47,12 +47,8 @@ fn plan_delex(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
         _ => return Err(CommandError::wrong_arity(None, "delex")),
     };
     // DELEX has an error of its own for other types.
-    let params = Params {
-        kind: None,
-        numbers: [wanted, 0, 0],
-        operand: Operand::Input(args.span(3)),
-        reach: Reach::WholeString,
-    };
+    let params =
+        Params { kind: None, numbers: [wanted, 0, 0], operand: Operand::Input(args.span(3)), reach: Reach::ByteScan };
     planning.push_op(args, 1, Action::Change(delete_if, params));
     Ok(())
 }
@@ -64,7 +60,7 @@ fn delete_if(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draf
         draft.answer = Answer::Error("ERR Key should be of string type if conditions are specified");
         return Effect::Keep;
     }
-    if (current.value == inputs.operand) != (inputs.numbers[0] == EQUAL) {
+    if (*inputs.string(Some(current)).all() == *inputs.operand) != (inputs.numbers[0] == EQUAL) {
         return Effect::Keep;
     }
     draft.answer = Answer::Ok;

@@ -327,7 +327,7 @@ fn set_params(options: SetOptions, expiry: Option<u64>, value: Operand) -> Param
         kind,
         numbers: [expiry.map_or(0, |expiry| expiry as i64), condition, keep | old],
         operand: value,
-        reach: if reads_value { Reach::WholeString } else { Reach::Nothing },
+        reach: if reads_value { Reach::All } else { Reach::Nothing },
     }
 }
 

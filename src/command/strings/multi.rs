@@ -68,7 +68,7 @@ fn plan_part(batch: &mut BatchPlan, args: Args<'_>, (database, count): (Database
     batch.phase_state().planned = planned;
     let limit = (batch.arena_bytes() + PART_BYTES) as i64;
     for index in replied + 1..=replied + planned {
-        let params = Params { kind: None, numbers: [limit, 0, 0], reach: Reach::WholeString, ..Params::default() };
+        let params = Params { kind: None, numbers: [limit, 0, 0], reach: Reach::ByteScan, ..Params::default() };
         batch.push(database, Operand::Input(args.span(index)), Action::Examine(read_if_room, params));
     }
 }
@@ -80,7 +80,7 @@ fn read_if_room(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut V
         Some(current) if current.kind != ValueKind::String => Answer::Nil,
         None => Answer::Nil,
         Some(_) if arena.len() as i64 >= limit => Answer::Integer(0),
-        Some(current) => Answer::bytes(current.value, arena),
+        Some(_) => Answer::bytes(&inputs.string(current).all(), arena),
     }
 }
 

@@ -197,16 +197,14 @@ pub enum Reach {
     /// Of a string, only the bytes that the arguments name or the answer contains, through [`Inputs::string`]. A write
     /// consists of calls of [`Draft::overwrite`].
     Bytes,
-    /// Like `Bytes`, but possibly all of them. Read-only.
+    /// Any bytes of a string, through [`Inputs::string`]. Otherwise like `Nothing`.
     ByteScan,
-    /// All of a string; like `Nothing` for a collection.
-    WholeString,
 }
 
 impl Reach {
     /// Whether the function needs all of a string as its value.
     pub(super) fn needs_whole_string(self) -> bool {
-        matches!(self, Reach::All | Reach::Members | Reach::WholeString)
+        matches!(self, Reach::All | Reach::Members)
     }
 
     /// Whether the work may grow with the length of a string.
@@ -221,7 +219,7 @@ impl Reach {
             Reach::Name | Reach::Names | Reach::Pairs | Reach::Random | Reach::Range => true,
             Reach::All | Reach::Nothing | Reach::IndexRange | Reach::Trim | Reach::Rotate => false,
             Reach::Find | Reach::Remove | Reach::Insert => false,
-            Reach::Size | Reach::SortedSeek | Reach::Bytes | Reach::ByteScan | Reach::WholeString => false,
+            Reach::Size | Reach::SortedSeek | Reach::Bytes | Reach::ByteScan => false,
             Reach::Members
             | Reach::AllIfSmall
             | Reach::Page
@@ -300,6 +298,13 @@ impl<'a> StringView<'a> {
             Some(chunks) => Cow::Owned(chunks.slice(range)),
             None => Cow::Borrowed(self.whole.get(range.start..range.end.min(self.len)).unwrap_or_default()),
         }
+    }
+
+    /// Returns all bytes.
+    #[inline]
+    #[must_use]
+    pub fn all(&self) -> Cow<'a, [u8]> {
+        self.slice(0..self.len)
     }
 
     /// Returns the byte at `index`.

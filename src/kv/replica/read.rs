@@ -76,7 +76,7 @@ pub(super) fn base_value<'a>(
                 return Err(Failure::Retry(Retry::Large));
             }
             ValueKind::String => (EdgeWindow { value: &[], before: count, after: 0 }, None),
-            _ if matches!(reach, Reach::Nothing | Reach::WholeString) => {
+            _ if matches!(reach, Reach::Nothing | Reach::ByteScan) => {
                 (EdgeWindow { value: &[0], before: count, after: 0 }, None)
             }
             _ => return Err(Failure::Retry(Retry::Large)),

@@ -29,6 +29,7 @@ static FAMILIES: [Family; 6] = [
         optional: &[
             (Feature::Ttls, "SET K V PX T,SET K V PX T,SET K V PX T NX,SET K V KEEPTTL"),
             (Feature::SizeLimits, "SETRANGE K 1100 x"),
+            (Feature::Chunks, "SETRANGE K 3999 xy"),
         ],
     },
     Family {

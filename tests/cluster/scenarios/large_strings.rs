@@ -47,7 +47,11 @@ fn check_cost(cluster: &mut Cluster, request: impl Fn(usize) -> String) {
 
 #[test]
 fn edits_in_a_transaction_do_not_copy_the_value() {
-    for mut cluster in [1, 3].into_iter().map(found) {
+    for nodes in [1, 3] {
+        // The string stays whole at this limit.
+        let mut cluster =
+            Cluster::with_nodes(nodes, 5209, &[("max-pair-bytes", "1MB"), ("collection-inline-max", "64KB")]);
+        cluster.world.advance(Duration::from_secs(10));
         let flush = format!("FLUSHDB\nSETRANGE k {VALUE_BYTES} @");
         for opening in OPENINGS.into_iter().chain([flush.as_str()]) {
             check_cost(&mut cluster, |rounds| {

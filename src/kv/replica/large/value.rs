@@ -102,7 +102,7 @@ impl LargeValue {
     ) -> Result<ListWindow, MissingChunk> {
         match self {
             LargeValue::String(string) => strings::open(string, query.reach, chunks),
-            _ if query.reach == Reach::WholeString => {
+            _ if query.reach == Reach::ByteScan => {
                 Ok(ListWindow { value: EMPTY_VALUE.to_vec(), before: self.len(), after: 0 })
             }
             LargeValue::List(list) => lists::open(list, query, chunks),

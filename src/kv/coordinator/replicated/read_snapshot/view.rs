@@ -42,7 +42,8 @@ impl ReadSnapshot<'_> {
         let index = self.find_or_add(operation.database, batch.operand(operation.key, input))?;
         let key = &self.keys[index];
         let record = record_at(key.record, &self.records);
-        if matches!(operation.action, Action::Examine(_, params) if matches!(params.reach, Reach::All | Reach::ByteScan))
+        if let Action::Examine(_, params) = operation.action
+            && (params.reach == Reach::All || params.reach == Reach::ByteScan && params.kind.is_some())
         {
             self.work_bytes += key.record.len as usize + chunked_string_len(&record);
         }
