@@ -4,7 +4,7 @@
 
 use annulus_base::codec::{Items, put_item};
 use annulus_base::types::{Args, ValueKind};
-use annulus_kv::replica::{Action, Answer, Current, Examine, Inputs, Params, Reach};
+use annulus_kv::replica::{Action, Answer, Current, Examine, Inputs};
 use annulus_model::collection::{Element, HashCodec};
 use annulus_resp::Protocol;
 
@@ -63,8 +63,7 @@ fn plan_sample(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
             (sample_pairs as _, count)
         }
     };
-    let numbers = sample_params(planning, count);
-    let params = Params { kind: Some(ValueKind::Hash), numbers, reach: Reach::Random, ..Params::default() };
+    let params = sample_params(planning, ValueKind::Hash, count);
     planning.push_op(args, 1, Action::Examine(examine, params));
     Ok(())
 }

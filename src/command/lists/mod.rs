@@ -86,13 +86,13 @@ fn update_action(change: Change, numbers: [i64; 3], operand: Operand, reach: Rea
 
 /// Returns an update that loads only the end that the first number names.
 fn end_update_action(change: Change, numbers: [i64; 3], operand: Operand) -> Action {
-    update_action(change, numbers, operand, Reach::End)
+    let [end, count, _] = numbers;
+    update_action(change, numbers, operand, Reach::End { end: end_of(end), count: usize::try_from(count).unwrap_or(1) })
 }
 
 /// Returns a push at the end that the first number names.
 fn push_action(numbers: [i64; 3], elements: Operand) -> Action {
-    let params = Params { kind: Some(ValueKind::List), numbers, operand: elements, reach: Reach::Edge };
-    Action::Change(push_elements, params)
+    update_action(push_elements, numbers, elements, Reach::Edge { end: end_of(numbers[0]) })
 }
 
 fn partial_read_action(examine: Examine, numbers: [i64; 3], operand: Operand, reach: Reach) -> Action {
@@ -257,8 +257,12 @@ fn length(current: Option<Current<'_>>, _: &Inputs<'_>, _: &mut Vec<u8>) -> Answ
 }
 
 fn plan_range(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let numbers = [integer(args.get(2))?, integer(args.get(3))?, 0];
-    planning.push_op(args, 1, partial_read_action(range, numbers, Operand::default(), Reach::IndexRange));
+    let numbers @ [start, stop, _] = [integer(args.get(2))?, integer(args.get(3))?, 0];
+    planning.push_op(
+        args,
+        1,
+        partial_read_action(range, numbers, Operand::default(), Reach::IndexRange { start, stop }),
+    );
     Ok(())
 }
 
@@ -278,8 +282,9 @@ fn range(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>)
 }
 
 fn plan_trim(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let numbers = [integer(args.get(2))?, integer(args.get(3))?, 0];
-    let params = Params { kind: Some(ValueKind::List), numbers, reach: Reach::Trim, ..Params::default() };
+    let numbers @ [start, stop, _] = [integer(args.get(2))?, integer(args.get(3))?, 0];
+    let params =
+        Params { kind: Some(ValueKind::List), numbers, reach: Reach::Trim { start, stop }, ..Params::default() };
     planning.push_op(args, 1, Action::Change(trim, params));
     Ok(())
 }

@@ -65,12 +65,14 @@ pub(super) fn plan_move(planning: &mut PlanContext<'_>, args: Args<'_>) -> Resul
             let params = Params {
                 kind: Some(ValueKind::List),
                 numbers: [from, to, 0],
-                reach: Reach::Rotate,
+                reach: Reach::Rotate { from: end_of(from), to: end_of(to) },
                 ..Params::default()
             };
             Action::Change(rotate, params)
         }
-        false => partial_read_action(peek_end, [from, 0, 0], Operand::default(), Reach::End),
+        false => {
+            partial_read_action(peek_end, [from, 0, 0], Operand::default(), Reach::End { end: end_of(from), count: 1 })
+        }
     };
     planning.push_op(args, 1, action);
     Ok(())

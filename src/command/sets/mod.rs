@@ -9,7 +9,7 @@ pub(super) mod moves;
 
 use annulus_base::codec::put_item;
 use annulus_base::types::{Args, ValueKind};
-use annulus_kv::replica::{Action, Answer, Change, Current, Draft, Effect, Examine, Inputs, Operand, Params, Reach};
+use annulus_kv::replica::{Action, Answer, Change, Current, Draft, Effect, Examine, Inputs, Operand, Reach};
 use annulus_model::collection::{Element, Set, SetCodec};
 use annulus_resp::Reply;
 
@@ -109,8 +109,7 @@ fn plan_pop(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
         }
         _ => return Err(CommandError::SYNTAX),
     };
-    let numbers = sample_params(planning, count);
-    let params = Params { kind: Some(ValueKind::Set), numbers, reach: Reach::Random, ..Params::default() };
+    let params = sample_params(planning, ValueKind::Set, count);
     planning.push_op(args, 1, Action::Change(change, params));
     Ok(())
 }
@@ -199,8 +198,7 @@ fn plan_sample(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
         3 => (random_names::<SetCodec> as _, parse_sample(args)?),
         _ => return Err(CommandError::SYNTAX),
     };
-    let numbers = sample_params(planning, count);
-    let params = Params { kind: Some(ValueKind::Set), numbers, reach: Reach::Random, ..Params::default() };
+    let params = sample_params(planning, ValueKind::Set, count);
     planning.push_op(args, 1, Action::Examine(examine, params));
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use annulus_base::types::{Args, ValueKind};
 use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Operand, Outcome, Reach};
+use annulus_model::collection::list::ListEnd;
 use annulus_model::collection::sorted::remove_ranks;
 use annulus_resp::parse_i64;
 
@@ -44,8 +45,9 @@ pub(in crate::command) enum ScoreEnd {
 
 /// Returns an action that pops `count` members from an end and answers them with their scores.
 pub(in crate::command) fn pop_action(end: ScoreEnd, count: usize) -> Action {
+    let reach = Reach::End { end: if end == ScoreEnd::Max { ListEnd::Right } else { ListEnd::Left }, count };
     let count = i64::try_from(count).unwrap_or(i64::MAX);
-    Action::Change(pop_members, params([i64::from(end == ScoreEnd::Max), count, 0], (Reach::End, Operand::default())))
+    Action::Change(pop_members, params([i64::from(end == ScoreEnd::Max), count, 0], (reach, Operand::default())))
 }
 
 fn pop_members(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {

@@ -65,7 +65,7 @@ fn plan_by_member(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> 
 
 fn plan_range(planning: &mut PlanContext<'_>, args: Args<'_>, bounds: BoundKind) -> Result<()> {
     let range = bounds.parse_range(args.get(2), args.get(3))?.encode();
-    let scope = (Reach::Range, planning.batch.store(&range));
+    let scope = (Reach::Range { offset: 0, limit: -1, is_reverse: false }, planning.batch.store(&range));
     planning.push_op(args, 1, Action::Change(remove_range, params(ALL, scope)));
     Ok(())
 }

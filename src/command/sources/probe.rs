@@ -107,7 +107,9 @@ impl SetSources {
         }
         if let Some(count) = self.sample_count(inputs[walked]) {
             let mut sample = inputs.clone();
-            if !reader.load(&mut sample, &[walked], (Reach::Page, count))? || !reader.probe(&mut sample, walked)? {
+            if !reader.load(&mut sample, &[walked], (Reach::Page { cursor: 0, count }, count))?
+                || !reader.probe(&mut sample, walked)?
+            {
                 return Ok(None);
             }
             if common_count(reader.finishing.batch, &sample)? >= self.limit {

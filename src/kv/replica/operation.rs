@@ -12,6 +12,7 @@ use annulus_base::codec::Items;
 use annulus_base::codec::put_item;
 use annulus_base::types::{Database, Span, ValueKind};
 use annulus_model::causality::{ClockSlew, Time};
+use annulus_model::collection::list::ListEnd;
 use annulus_model::collection::stream::StreamRows;
 use annulus_model::collection::string;
 
@@ -129,38 +130,34 @@ pub struct Params {
 }
 
 /// The part of a large collection that an operation needs. The value passed to the function contains at least that
-/// part, with the number of elements before and after it. "Number" refers to the operation's numeric parameters.
+/// part, with the number of elements before and after it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Reach {
     /// All elements. A write replaces the whole value.
     #[default]
     All,
     /// Only existence and the element count. A write replaces the whole value.
     Nothing,
-    /// Elements at one end: the left end if the first number is 0. The second number is their count, at least one. A
-    /// write replaces the given elements.
-    End,
+    /// `count` elements at one end; of a list, at least one. Low scores are on the left. A write replaces the given elements.
+    End { end: ListEnd, count: usize },
     /// Like `End`, for a push, so there may be no elements.
-    Edge,
-    /// The element whose Redis-style index is the first number. A write replaces the given elements with the same
-    /// number of elements.
-    Index,
-    /// The elements between the Redis-style indexes in the first two numbers. Read-only.
-    IndexRange,
-    /// No elements, or at least those that stay. The list is trimmed to the indexes in the first two numbers, and the
-    /// answer is `OK`.
-    Trim,
-    /// No elements. The outermost element at the end in the first number moves to the end in the second, and is the
-    /// answer.
-    Rotate,
-    /// No elements. The answer is [`Answer::indexes`] of the list elements that equal the operand. The numbers are those
-    /// of [`annulus_model::collection::list::ListSearch::new`].
-    Find,
+    Edge { end: ListEnd },
+    /// The element at a Redis-style index. A write replaces the given elements with the same number of elements.
+    Index { index: i64 },
+    /// The elements between two Redis-style indexes. Read-only.
+    IndexRange { start: i64, stop: i64 },
+    /// No elements, or at least those that stay. The list is trimmed to these indexes, and the answer is `OK`.
+    Trim { start: i64, stop: i64 },
+    /// No elements. The outermost element at `from` moves to `to`, and is the answer.
+    Rotate { from: ListEnd, to: ListEnd },
+    /// No elements. The answer is [`Answer::indexes`] of the list elements that equal the operand, with the options of `LPOS`.
+    Find { rank: i64, count: i64, max_len: i64 },
     /// No elements, or all of them. The elements that `Find` would find are removed, and the answer is their number.
-    Remove,
-    /// No elements, or all of them. The operand's second item is inserted at the first list element that equals its
-    /// first: before it if the first number is 0, else after it. The answer is the new length, or -1.
-    Insert,
+    Remove { rank: i64, count: i64 },
+    /// No elements, or all of them. The operand's second item is inserted before or after the first list element that equals its
+    /// first. The answer is the new length, or -1.
+    Insert { is_after: bool },
     /// All elements of a collection that has members; only existence for a list.
     Members,
     /// Like `Members` if the collection is small enough, otherwise only the element count.
@@ -175,23 +172,19 @@ pub enum Reach {
     Names,
     /// Like `Names`, with items that alternate between a name and a value.
     Pairs,
-    /// Random elements. The first number is their count and the second the seed. They are distinct unless the count is
-    /// negative. A write replaces the given elements. If the count is most of the collection, the function receives all
-    /// elements and samples them itself.
-    Random,
-    /// A scan page that starts at the cursor in the first number, with the count in the second, plus some following
-    /// elements.
-    Page,
+    /// Random elements, which are distinct unless `count` is negative. A write replaces the given elements. If they are most of
+    /// the collection, the function receives all elements and samples them itself.
+    Random { count: i64, seed: u64 },
+    /// A scan page, plus some following elements.
+    Page { cursor: u64, count: usize },
     /// The element that the operand names, with its rank given by the number of elements before and after it.
     Rank,
-    /// The elements in the range that the operand encodes, with the offset in the second number and the limit in the
-    /// third. Bit 4 (by value) of the first number reverses the order. A write replaces the given elements.
-    Range,
+    /// The elements in the range that the operand encodes. A negative `limit` is none. A write replaces the given elements.
+    Range { offset: i64, limit: i64, is_reverse: bool },
     /// No elements, or all of them. The answer is the number of elements in the range.
     RangeCount,
-    /// No elements. Removes the fields that have expired by the second number, starting at the hash in the first. The
-    /// answer is the hash to resume from.
-    SweepExpired,
+    /// No elements. Removes the fields that have expired by `until_ms`. The answer is the hash to resume from.
+    SweepExpired { from_hash: u32, until_ms: u64 },
     /// The newest entries of a stream, with [`Inputs::rows`] for the rest. A write consists of its changes.
     StreamSeek,
     /// Of a string, only the bytes that the arguments name or the answer contains, through [`Inputs::string`]. A write
@@ -202,6 +195,11 @@ pub enum Reach {
 }
 
 impl Reach {
+    /// The end at which the operation works, if it needs only that.
+    pub(super) fn end(self) -> Option<ListEnd> {
+        if let Reach::End { end, .. } | Reach::Edge { end } = self { Some(end) } else { None }
+    }
+
     /// Whether the function needs all of a string as its value.
     pub(super) fn needs_whole_string(self) -> bool {
         matches!(self, Reach::All | Reach::Members)
@@ -215,17 +213,17 @@ impl Reach {
     /// Whether an update's result replaces only the given elements rather than the whole value.
     pub(super) fn writes_part(self) -> bool {
         match self {
-            Reach::End | Reach::Edge | Reach::Index | Reach::StreamSeek => true,
-            Reach::Name | Reach::Names | Reach::Pairs | Reach::Random | Reach::Range => true,
-            Reach::All | Reach::Nothing | Reach::IndexRange | Reach::Trim | Reach::Rotate => false,
-            Reach::Find | Reach::Remove | Reach::Insert => false,
+            Reach::End { .. } | Reach::Edge { .. } | Reach::Index { .. } | Reach::StreamSeek => true,
+            Reach::Name | Reach::Names | Reach::Pairs | Reach::Random { .. } | Reach::Range { .. } => true,
+            Reach::All | Reach::Nothing | Reach::IndexRange { .. } | Reach::Trim { .. } | Reach::Rotate { .. } => false,
+            Reach::Find { .. } | Reach::Remove { .. } | Reach::Insert { .. } => false,
             Reach::Size | Reach::SortedSeek | Reach::Bytes | Reach::ByteScan => false,
             Reach::Members
             | Reach::AllIfSmall
-            | Reach::Page
+            | Reach::Page { .. }
             | Reach::Rank
             | Reach::RangeCount
-            | Reach::SweepExpired => false,
+            | Reach::SweepExpired { .. } => false,
         }
     }
 }

@@ -57,7 +57,7 @@ impl Action {
             // A hash read must check the field expiries in the key's cell.
             Action::Examine(_, params) => {
                 matches!(params.kind, Some(ValueKind::Set | ValueKind::SortedSet))
-                    && matches!(params.reach, Reach::Name | Reach::Names | Reach::Rank | Reach::Range)
+                    && matches!(params.reach, Reach::Name | Reach::Names | Reach::Rank | Reach::Range { .. })
             }
             _ => false,
         }

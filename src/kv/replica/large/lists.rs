@@ -48,14 +48,19 @@ impl LargeStore {
         store: &mut ChunkStore<'_>,
     ) -> Result<Option<NativeResult>, LargeError> {
         let result = match (query.reach, large) {
-            (Reach::Find, LargeValue::List(list)) => {
-                let search = ListSearch::new(query.inputs.operand, query.inputs.numbers);
+            (Reach::Find { rank, count, max_len }, LargeValue::List(list)) => {
+                let search = ListSearch::new(query.inputs.operand, [rank, count, max_len]);
                 let indexes = self.search_list((list, search), query.own_ms, store);
                 indexes.map(|indexes| Some((Answer::indexes(&indexes, arena), None)))
             }
-            (Reach::Remove, LargeValue::List(list)) => self.remove_matches(list, query, store).map(Some),
-            (Reach::Insert, LargeValue::List(list)) => self.insert_at_pivot(list, query, store).map(Some),
-            (Reach::Trim, LargeValue::List(list)) if keeps_little(list, query.inputs.numbers) => Ok(None),
+            (Reach::Remove { rank, count }, LargeValue::List(list)) => {
+                let search = ListSearch::new(query.inputs.operand, [rank, count, 0]);
+                self.remove_matches(list, search, query, store).map(Some)
+            }
+            (Reach::Insert { is_after }, LargeValue::List(list)) => {
+                self.insert_at_pivot(list, is_after, query, store).map(Some)
+            }
+            (Reach::Trim { start, stop }, LargeValue::List(list)) if keeps_little(list, start, stop) => Ok(None),
             (_, large) => {
                 let answer = large.run_native(query, arena, store);
                 answer.map(|answer| answer.map(|answer| (answer, Some(native_edits(query, answer, arena)))))
@@ -67,10 +72,10 @@ impl LargeStore {
     fn remove_matches(
         &self,
         list: &mut LargeList,
+        search: ListSearch<'_>,
         query: &ElementQuery<'_>,
         store: &mut ChunkStore<'_>,
     ) -> Result<NativeResult, MissingChunk> {
-        let search = ListSearch::new(query.inputs.operand, query.inputs.numbers);
         let (mut indexes, mut edits) = (self.search_list((list, search), query.own_ms, store)?, Vec::new());
         if indexes.is_empty() {
             return Ok((Answer::Integer(0), None));
@@ -84,6 +89,7 @@ impl LargeStore {
     fn insert_at_pivot(
         &self,
         list: &mut LargeList,
+        is_after: bool,
         query: &ElementQuery<'_>,
         store: &mut ChunkStore<'_>,
     ) -> Result<NativeResult, MissingChunk> {
@@ -92,7 +98,7 @@ impl LargeStore {
         let Some(pivot) = self.search_list((list, search), query.own_ms, store)?.pop() else {
             return Ok((Answer::Integer(-1), None));
         };
-        let index = pivot + usize::from(query.inputs.numbers[0] != 0);
+        let index = pivot + usize::from(is_after);
         list.insert(index, element, store)?;
         CollectionEdit::Insert(index, element).encode(&mut edits);
         Ok((Answer::Integer(list.count() as i64), Some(edits)))
@@ -122,23 +128,11 @@ pub(super) fn split(
 }
 
 /// Whether a trim to the elements between two indexes had better rewrite them, and leave the chunks to compaction.
-fn keeps_little(list: &LargeList, [start, stop, _]: [i64; 3]) -> bool {
+fn keeps_little(list: &LargeList, start: i64, stop: i64) -> bool {
     let (kept, (bytes, chunks)) = (List::index_range_of(list.count(), start, stop).len(), list.chunk_sizes());
     chunks > MAX_TRIMMED_CHUNKS
         && (1..list.count() / REWRITTEN_SHARE).contains(&kept)
         && (bytes / list.count()).saturating_mul(kept) <= MAX_REWRITTEN_BYTES
-}
-
-/// Decodes a list end from an operation's numeric parameter.
-#[inline]
-pub(in crate::replica) fn end_of(number: i64) -> ListEnd {
-    if number == 0 { ListEnd::Left } else { ListEnd::Right }
-}
-
-/// Returns how many elements at one end an operation needs.
-#[inline]
-pub(in crate::replica) fn elements_needed(reach: Reach, numbers: [i64; 3]) -> usize {
-    if reach == Reach::Edge { 0 } else { usize::try_from(numbers[1]).unwrap_or(1).max(1) }
 }
 
 /// Returns the part of a list that an operation needs.
@@ -147,14 +141,14 @@ pub(super) fn open(
     query: &ElementQuery<'_>,
     chunks: &mut impl ChunkAccess,
 ) -> Result<ListWindow, MissingChunk> {
-    let [first, second, _] = query.inputs.numbers;
     match query.reach {
-        Reach::End | Reach::Edge => {
-            list.read_end(end_of(first), elements_needed(query.reach, query.inputs.numbers), chunks)
+        Reach::End { end, count } => list.read_end(end, count.max(1), chunks),
+        Reach::Edge { end } => list.read_end(end, 0, chunks),
+        Reach::Index { index } => list.read_range(List::index_range_of(list.count(), index, index), chunks),
+        Reach::IndexRange { start, stop } | Reach::Trim { start, stop } => {
+            list.read_range(List::index_range_of(list.count(), start, stop), chunks)
         }
-        Reach::Index => list.read_range(List::index_range_of(list.count(), first, first), chunks),
-        Reach::IndexRange | Reach::Trim => list.read_range(List::index_range_of(list.count(), first, second), chunks),
-        Reach::All | Reach::Remove | Reach::Insert => list.read_range(0..list.count(), chunks),
+        Reach::All | Reach::Remove { .. } | Reach::Insert { .. } => list.read_range(0..list.count(), chunks),
         _ => Ok(ListWindow { value: EMPTY_VALUE.to_vec(), before: list.count(), after: 0 }),
     }
 }
@@ -166,16 +160,17 @@ pub(super) fn close(
     (window, part): (&ListWindow, Vec<u8>),
     chunks: &mut impl ChunkAccess,
 ) -> Result<(), MissingChunk> {
-    match query.reach {
-        Reach::Index => list.replace(window.before, part, chunks),
-        _ => list.write_end(end_of(query.inputs.numbers[0]), part, chunks),
+    match query.reach.end() {
+        Some(end) => list.write_end(end, part, chunks),
+        None => list.replace(window.before, part, chunks),
     }
 }
 
 /// Trims the list to the elements between two indexes.
 pub(super) fn trim(
     list: &mut LargeList,
-    [start, stop, _]: [i64; 3],
+    start: i64,
+    stop: i64,
     chunks: &mut impl ChunkAccess,
 ) -> Result<Answer, MissingChunk> {
     match List::index_range_of(list.count(), start, stop) {
@@ -188,11 +183,11 @@ pub(super) fn trim(
 /// Moves an element from one end to the other, or the same, end, and returns it.
 pub(super) fn rotate(
     list: &mut LargeList,
-    [from, to, _]: [i64; 3],
+    from: ListEnd,
+    to: ListEnd,
     arena: &mut Vec<u8>,
     chunks: &mut impl ChunkAccess,
 ) -> Result<Answer, MissingChunk> {
-    let (from, to) = (end_of(from), end_of(to));
     let (mut taken, mut rest, mut more) = (Vec::new(), Vec::new(), Vec::new());
     let window = list.read_end(from, 1, chunks)?;
     let opened = List::read(&window.value)?;

@@ -75,7 +75,7 @@ impl WorkLimit {
         let is_long_probe = || reach == Names && kind.is_none() && operand.len() > MAX_SHORT_PROBE_BYTES;
         self.is_enabled
             && !matches!(action, Action::Versions)
-            && (!matches!(reach, Name | Names | Pairs | Rank | Edge | Nothing | Bytes) || is_long_probe())
+            && (!matches!(reach, Name | Names | Pairs | Rank | Edge { .. } | Nothing | Bytes) || is_long_probe())
     }
 
     /// Returns the bytes of chunks that `action` may read from `current`, at most `room`.

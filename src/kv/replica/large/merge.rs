@@ -6,7 +6,6 @@ use annulus_base::types::ValueKind;
 use annulus_model::causality::{Derivation, Dot, Record, RecordDraft, RecordView, Version};
 use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
 use annulus_model::collection::edits::{CollectionEdit, removed_indexes};
-use annulus_model::collection::list::ListEnd;
 use annulus_model::collection::stream::StreamChanges;
 use annulus_model::collection::{chunk_set_id, update_ttl_header};
 use annulus_storage::{Access, Begin, Fetched, Read, Transaction};
@@ -289,13 +288,11 @@ fn apply_edits(
 ) -> Result<(), MissingChunk> {
     for edit in decode_edits(incoming) {
         let (edit, mut names) = (edit?, Vec::new());
-        let (reach, numbers) = match edit {
-            CollectionEdit::End { end, removed: 0, .. } => (Reach::Edge, [i64::from(end == ListEnd::Right), 0, 0]),
-            CollectionEdit::End { end, removed: gone, .. } => {
-                (Reach::End, [i64::from(end == ListEnd::Right), gone as i64, 0])
-            }
-            CollectionEdit::SetIndex(place, _) => (Reach::Index, [place as i64, 0, 0]),
-            CollectionEdit::Trim(start, stop) => (Reach::Trim, [start, stop, 0]),
+        let reach = match edit {
+            CollectionEdit::End { end, removed: 0, .. } => Reach::Edge { end },
+            CollectionEdit::End { end, removed, .. } => Reach::End { end, count: removed },
+            CollectionEdit::SetIndex(index, _) => Reach::Index { index: index as i64 },
+            CollectionEdit::Trim(start, stop) => Reach::Trim { start, stop },
             CollectionEdit::Remove(gaps) => {
                 let LargeValue::List(list) = large else { return Err(MissingChunk::Unreadable) };
                 list.remove(&removed_indexes(gaps)?, chunks)?;
@@ -318,10 +315,10 @@ fn apply_edits(
             }
             CollectionEdit::Named { .. } => {
                 edit.names(kind)?.into_iter().for_each(|name| put_item(&mut names, name));
-                (Reach::Names, [0; 3])
+                Reach::Names
             }
         };
-        let inputs = Inputs { numbers, operand: &names, ..Inputs::default() };
+        let inputs = Inputs { operand: &names, ..Inputs::default() };
         // Treat nothing as expired, because fields that the sender removed must be removed here too.
         let query = ElementQuery { reach, inputs, own_ms: 0 };
         if large.run_native(&query, &mut Vec::new(), chunks)?.is_none() {

@@ -20,7 +20,6 @@ use crate::replica::cell_op::{CellOp, raw_view};
 use crate::replica::cells::{Cells, SingleKeyCells};
 use crate::replica::key::key_head;
 use crate::replica::large::delta::{DeltaChain, ElementChange, KeyState, has_delta, is_large, put_replicated};
-use crate::replica::large::lists::end_of;
 use crate::replica::large::merge::{Localized, missing_versions};
 use crate::replica::large::value::{EMPTY_VALUE, ElementQuery};
 use crate::replica::large::{CellAccess, LargeError};
@@ -62,9 +61,9 @@ impl LargeStore {
             return Ok(ElementChange::Nothing);
         }
         let (values, mut out) = ((&window.value[..], part), Vec::new());
-        match (kind, query.reach) {
-            (ValueKind::List, Reach::Index) => edits::diff_indexes(window.before, values, &mut out)?,
-            (ValueKind::List, _) => edits::diff_end(end_of(query.inputs.numbers[0]), values, &mut out)?,
+        match (kind, query.reach.end()) {
+            (ValueKind::List, None) => edits::diff_indexes(window.before, values, &mut out)?,
+            (ValueKind::List, Some(end)) => edits::diff_end(end, values, &mut out)?,
             (ValueKind::Stream, _) => CollectionEdit::Stream(part).encode(&mut out),
             (
                 ValueKind::String | ValueKind::ChunkedString | ValueKind::Set | ValueKind::Hash | ValueKind::SortedSet,
@@ -237,14 +236,14 @@ fn header_hash(version: &Version<'_>) -> u64 {
 
 /// Encodes the edits of an operation that the collection ran directly.
 pub(super) fn native_edits(query: &ElementQuery<'_>, answer: Answer, arena: &[u8]) -> Vec<u8> {
-    let ([first, second, _], mut out) = (query.inputs.numbers, Vec::new());
+    let mut out = Vec::new();
     match (query.reach, answer) {
-        (Reach::Trim, _) => CollectionEdit::Trim(first, second).encode(&mut out),
-        (Reach::Rotate, Answer::Bytes(span)) => {
+        (Reach::Trim { start, stop }, _) => CollectionEdit::Trim(start, stop).encode(&mut out),
+        (Reach::Rotate { from, to }, Answer::Bytes(span)) => {
             let mut turned = Vec::new();
             push(List::default(), ListEnd::Right, std::iter::once(span.of(arena)), &mut turned);
-            CollectionEdit::End { end: end_of(first), removed: 1, added: EMPTY_VALUE }.encode(&mut out);
-            CollectionEdit::End { end: end_of(second), removed: 0, added: &turned }.encode(&mut out);
+            CollectionEdit::End { end: from, removed: 1, added: EMPTY_VALUE }.encode(&mut out);
+            CollectionEdit::End { end: to, removed: 0, added: &turned }.encode(&mut out);
         }
         _ => {}
     }

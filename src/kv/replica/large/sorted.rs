@@ -2,6 +2,7 @@
 
 use annulus_model::collection::Sampler;
 use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
+use annulus_model::collection::list::ListEnd;
 use annulus_model::collection::list::large::ListWindow;
 use annulus_model::collection::sorted::{LargeSortedSet, SortedRange, apply_limit};
 
@@ -11,8 +12,6 @@ use crate::replica::operation::{Answer, Reach};
 /// Up to this many elements, a lexicographic range reads the whole set, to match Redis when members are not in
 /// lexicographic order.
 pub const MAX_FULL_SCAN: usize = 512;
-/// The bit in an operation's first number that reverses a range.
-const REVERSE: i64 = 4;
 
 /// Returns the part of a sorted set that an operation needs.
 pub(super) fn open(
@@ -20,8 +19,7 @@ pub(super) fn open(
     query: &ElementQuery<'_>,
     chunks: &mut impl ChunkAccess,
 ) -> Result<ListWindow, MissingChunk> {
-    let (count, [first, second, _]) = (set.len(), query.inputs.numbers);
-    let wanted = usize::try_from(second).unwrap_or(usize::MAX);
+    let count = set.len();
     // For scattered elements, the window indicates only that others exist.
     let some = |value| ListWindow { value, before: count.max(1), after: 0 };
     let part = match query.reach {
@@ -32,8 +30,8 @@ pub(super) fn open(
         Reach::Name | Reach::Names | Reach::Pairs => {
             Some(set.get_many(&wanted_names(query.reach, &query.inputs), chunks)?)
         }
-        Reach::Random => set.sample((first, Sampler::new(second as u64)), chunks)?,
-        Reach::Page => set.page((first as u64, wanted), chunks)?,
+        Reach::Random { count, seed } => set.sample((count, Sampler::new(seed)), chunks)?,
+        Reach::Page { cursor, count } => set.page((cursor, count), chunks)?,
         Reach::Rank => {
             return Ok(match set.rank(query.inputs.operand, chunks)? {
                 Some((value, before)) => ListWindow { value, before, after: count.saturating_sub(before + 1) },
@@ -46,9 +44,9 @@ pub(super) fn open(
         return Ok(some(value));
     }
     let ranks = match query.reach {
-        Reach::End if first == 0 => 0..wanted.min(count),
-        Reach::End => count - wanted.min(count)..count,
-        Reach::Range => selected_ranks(set, query, chunks)?.unwrap_or(0..count),
+        Reach::End { end: ListEnd::Left, count: wanted } => 0..wanted.min(count),
+        Reach::End { end: ListEnd::Right, count: wanted } => count - wanted.min(count)..count,
+        Reach::Range { .. } => selected_ranks(set, query, chunks)?.unwrap_or(0..count),
         _ => 0..count,
     };
     let (before, after) = (ranks.start, count.saturating_sub(ranks.end));
@@ -70,14 +68,14 @@ fn selected_ranks(
     query: &ElementQuery<'_>,
     chunks: &mut impl ChunkAccess,
 ) -> Result<Option<std::ops::Range<usize>>, MissingChunk> {
-    let (range, [bits, offset, count]) = (SortedRange::decode(query.inputs.operand)?, query.inputs.numbers);
+    let range = SortedRange::decode(query.inputs.operand)?;
     if matches!(range, SortedRange::Lex(_)) && set.len() <= MAX_FULL_SCAN {
         return Ok(None);
     }
-    let is_reverse = bits & REVERSE > 0;
     let mut ranks = set.rank_range(&range, chunks)?;
+    let Reach::Range { offset, limit, is_reverse } = query.reach else { return Ok(Some(ranks)) };
     if is_reverse && matches!(range, SortedRange::Ranks(..)) {
         ranks = set.len() - ranks.end..set.len() - ranks.start;
     }
-    Ok(Some(apply_limit(ranks, is_reverse, (offset, count))))
+    Ok(Some(apply_limit(ranks, is_reverse, (offset, limit))))
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use annulus_base::types::Database;
 use annulus_model::causality::{HashBounds, Record};
+use annulus_model::collection::list::ListEnd;
 use annulus_storage::ScanLimit;
 
 use crate::replica::large::copy_target::IncomingCopy;
@@ -21,7 +22,7 @@ fn cell() -> Vec<u8> {
 fn source_and_empty_target() -> (TestReplica, TestReplica) {
     let (source, target) = pair();
     for number in 0..700 {
-        let action = Action::Change(PUSH, params([1, 0, 0], Reach::Edge));
+        let action = Action::Change(PUSH, params([1, 0, 0], Reach::Edge { end: ListEnd::Right }));
         source.apply(0, "list", action, format!("{number:900}").as_bytes());
     }
     (source, target)
@@ -62,7 +63,12 @@ fn copy_includes_the_changes_made_between_its_pages() {
     assert!(!copy_page(&source, (&target, &copy), 0));
     drop(pop(&source, 30));
     for number in 0..40 {
-        source.apply(0, "list", Action::Change(PUSH, params([0, 0, 0], Reach::Edge)), &[number; 300]);
+        source.apply(
+            0,
+            "list",
+            Action::Change(PUSH, params([0, 0, 0], Reach::Edge { end: ListEnd::Left })),
+            &[number; 300],
+        );
     }
     source.compact();
     copy_from_page(&source, (&target, &copy), 1);

@@ -2,7 +2,7 @@
 
 use annulus_base::types::{Database, ValueKind};
 use annulus_model::causality::{Context, Record};
-use annulus_model::collection::list::List;
+use annulus_model::collection::list::{List, ListEnd};
 use annulus_model::collection::{Element, Hash, Set};
 
 use crate::replica::tests::harness::TestReplica;
@@ -24,12 +24,12 @@ pub(super) fn pair() -> (TestReplica, TestReplica) {
 }
 
 pub(super) fn push(node: &TestReplica, number: usize) -> Record {
-    let action = Action::Change(PUSH, params([1, 0, 0], Reach::Edge));
+    let action = Action::Change(PUSH, params([1, 0, 0], Reach::Edge { end: ListEnd::Right }));
     Record::decode(node.replicate("list", (action, &element(number)), &Context::new())).expect("a record")
 }
 
 pub(super) fn pop(node: &TestReplica, count: i64) -> Record {
-    let action = Action::Change(POP, params([0, count, 0], Reach::End));
+    let action = Action::Change(POP, params([0, count, 0], Reach::End { end: ListEnd::Left, count: count as usize }));
     Record::decode(node.replicate("list", (action, b""), &Context::new())).expect("a record")
 }
 

@@ -48,14 +48,19 @@ pub(super) fn params(numbers: [i64; 3], reach: Reach) -> Params {
 }
 
 fn add(node: &TestReplica, to: i64, element: &[u8]) -> i64 {
-    match node.apply(0, "list", Action::Change(PUSH, params([to, 0, 0], Reach::Edge)), element).0 {
+    match node.apply(0, "list", Action::Change(PUSH, params([to, 0, 0], Reach::Edge { end: end(to) })), element).0 {
         Outcome::Changed(Answer::Integer(count)) => count,
         other => panic!("{other:?}"),
     }
 }
 
 fn take(node: &TestReplica, from: i64, count: i64) {
-    node.apply(0, "list", Action::Change(POP, params([from, count, 0], Reach::End)), b"");
+    node.apply(
+        0,
+        "list",
+        Action::Change(POP, params([from, count, 0], Reach::End { end: end(from), count: count as usize })),
+        b"",
+    );
 }
 
 fn read_all(node: &TestReplica) -> Vec<Vec<u8>> {
@@ -94,13 +99,13 @@ fn large_list_survives_flushes_and_restarts() {
             1 => node = node.restart(),
             2 => node.compact_all(),
             _ => {
-                let kept = Action::Change(UNREACHABLE, params([20, -20, 0], Reach::Trim));
+                let kept = Action::Change(UNREACHABLE, params([20, -20, 0], Reach::Trim { start: 20, stop: -20 }));
                 assert!(matches!(node.apply(0, "list", kept, b"").0, Outcome::Changed(Answer::Ok)));
                 model = model[20..model.len() - 19].to_vec();
             }
         }
         assert_eq!(read_all(&node), model, "round {round}");
-        let part = Action::Examine(READ_WINDOW, params([100, 110, 0], Reach::IndexRange));
+        let part = Action::Examine(READ_WINDOW, params([100, 110, 0], Reach::IndexRange { start: 100, stop: 110 }));
         let (Outcome::Examined(Answer::List(span), _), arena) = node.apply(0, "list", part, b"") else {
             panic!("it is there")
         };
@@ -174,11 +179,11 @@ fn large_list_survives_power_loss_at_any_point() {
         };
         for step in 0..24 {
             for _ in 0..40 {
-                if change(PUSH, [1, 0, 0], Reach::Edge, &element(moments.last().end)) {
+                if change(PUSH, [1, 0, 0], Reach::Edge { end: ListEnd::Right }, &element(moments.last().end)) {
                     moments.record(RangeShift { removed: 0, added: 1 });
                 }
             }
-            if change(POP, [0, 30, 0], Reach::End, b"") {
+            if change(POP, [0, 30, 0], Reach::End { end: ListEnd::Left, count: 30 }, b"") {
                 moments.record(RangeShift { removed: 30, added: 0 });
             }
             if step % 4 == 3 {
@@ -199,7 +204,8 @@ fn full_disk_admits_pops_but_not_pushes() {
     // Uneven sizes make any estimate from a sample wrong.
     let element = |number: usize| vec![b'e'; [1, 1, 30, 2, 9][number % 5]];
     (0..600).for_each(|number| _ = add(&node, (number % 2) as i64, &element(number)));
-    let push = |to| node.try_apply(0, "list", Action::Change(PUSH, params([to, 0, 0], Reach::Edge)), b"");
+    let push =
+        |to| node.try_apply(0, "list", Action::Change(PUSH, params([to, 0, 0], Reach::Edge { end: end(to) })), b"");
     let is_full = |number: usize| {
         node.machine.disk.set_capacity(Some(node.machine.disk.used_bytes() + ((100 - number as u64) << 10)));
         let _ = node.replica.engine().freeze();
