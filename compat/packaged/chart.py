@@ -25,7 +25,7 @@ TLS = {"enabled": True, "existingSecret": "certificate", "authClients": True}
 EVERYTHING = {
     "image": {"repository": "registry.example/annulus", "tag": "1", "pullSecrets": ["pull"]},
     "settings": {"cluster-mode": False, "keys-reply-max": 5_000_000, "timeout": 0, "zone": 'a "b" & ü'},
-    "auth": {"existingSecret": "secrets"},
+    "auth": {"existingSecret": "secrets", "loginSecret": "admin"},
     "tls": TLS,
     "persistence": {"storageClass": "fast"},
     "antiAffinity": "required",
@@ -37,7 +37,7 @@ EVERYTHING = {
     "extraEnv": [{"name": "RUST_BACKTRACE", "value": "1"}],
     "nodeSelector": {"disk": "ssd"},
     "tolerations": [{"operator": "Exists"}],
-    "backup": {"enabled": True, "serviceAccountName": "backups", "s3": {"url": "s3://bucket/path", "existingSecret": "aws"}},
+    "backup": {"enabled": True, "loginSecret": "backup", "serviceAccountName": "backups", "s3": {"url": "s3://bucket/path", "existingSecret": "aws"}},
     "scaler": {"enabled": True},
 }
 REFUSED = [
@@ -102,6 +102,7 @@ def settings_arrive_and_only_they_restart_pods() -> None:
     (container,) = only(render(EVERYTHING), "StatefulSet")["spec"]["template"]["spec"]["containers"]
     for flag in ("--cluster-mode=no", "--keys-reply-max=5000000", "--timeout=0", '--zone=a "b" & ü'):
         expect(flag in container["command"], True, flag)
+    contains(helm("template", NAME, values={"settings": {"autoscale": False}}), "--autoscale=off")
     usual, scaled, changed = (only(render(values), "StatefulSet")["spec"]["template"] for values in ({}, {"replicaCount": 5}, {"settings": {"timeout": 9}}))
     expect((usual == scaled, usual == changed), (True, False), "whether the templates are equal")
 
@@ -115,6 +116,17 @@ def budget_and_affinity_select_only_nodes() -> None:
     (term,) = node["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
     for selector in (only(objects, "PodDisruptionBudget")["spec"]["selector"], term["labelSelector"]):
         expect([selector["matchLabels"].items() <= pod["metadata"]["labels"].items() for pod in (node, scaler, backup)], [True, False, False], "selected")
+
+
+def tools_log_in_as_their_own_users() -> None:
+    """Only the nodes then get the password of the default user."""
+    objects = render(EVERYTHING)
+    for spec, wanted in (
+        (only(objects, "StatefulSet")["spec"], {"admin", "secrets"}), (only(objects, "Deployment")["spec"], {"admin"}),
+        (only(objects, "CronJob")["spec"]["jobTemplate"]["spec"], {"backup"}),
+    ):
+        sources = [entry.get("valueFrom", {}) for entry in spec["template"]["spec"]["containers"][0]["env"]]
+        expect({source["secretKeyRef"]["name"] for source in sources if "secretKeyRef" in source}, wanted, "Secrets")
 
 
 class Release:
@@ -206,6 +218,16 @@ class Release:
             plain = str(refusal)
         expect(plain == "hello", False, "whether a client without TLS is served")
 
+    def stop_hook_holds_a_pod_while_another_is_down(self) -> None:
+        """Runs the hook without its initial sleep."""
+        (container,) = only(render(self.values | {"stopWaitSeconds": 1}), "StatefulSet")["spec"]["template"]["spec"]["containers"]
+        hook = container["lifecycle"]["preStop"]["exec"]["command"][-1].removeprefix("sleep 5 && ")
+        self.delete(0)
+        contains(self.pod(2).execute("sh", "-c", f"! {hook}"), "not safe to stop now", f"{NAME}-0")
+        self.start(0)
+        self.await_greeting(0)
+        self.namespace.until(lambda: self.pod(2).execute("sh", "-c", hook))
+
     def backup_job_writes_a_backup_that_verifies(self) -> None:
         """Through the service, with TLS."""
         network, pod = Network(), only(self.objects, "CronJob")["spec"]["jobTemplate"]["spec"]["template"]["spec"]
@@ -231,14 +253,15 @@ def check(directory: pathlib.Path, report: Report) -> None:
     """The rendered objects, and then the life of one release."""
     for step in (
         lints_and_fits_the_schemas, examples_of_the_manual_render, wrong_values_are_refused_by_name, settings_arrive_and_only_they_restart_pods,
-        budget_and_affinity_select_only_nodes,
+        budget_and_affinity_select_only_nodes, tools_log_in_as_their_own_users,
     ):
         run_steps(report, "chart", step)
     with running_engine(directory) as engine:
         it, failed = Release(Namespace(engine)), report.failed
         run_steps(
             report, "chart", it.three_pods_form_a_cluster, it.first_pod_rejoins_after_losing_its_volume_while_all_were_down,
-            it.rolling_updates_switch_to_tls, it.scaler_asks_for_a_fourth_pod_which_joins, it.backup_job_writes_a_backup_that_verifies,
+            it.rolling_updates_switch_to_tls, it.stop_hook_holds_a_pod_while_another_is_down,
+            it.scaler_asks_for_a_fourth_pod_which_joins, it.backup_job_writes_a_backup_that_verifies,
         )
         if report.failed > failed:
             report.say(engine.logs())

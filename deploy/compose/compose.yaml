@@ -18,7 +18,7 @@ x-node: &node
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   healthcheck:
-    test: [CMD, curl, --fail, --silent, --output, /dev/null, "http://127.0.0.1:8379/health"]
+    test: [CMD, curl, --fail, --silent, --output, /dev/null, "http://127.0.0.1:8379/ready"]
     interval: 5s
     timeout: 5s
     start_period: 1m

@@ -19,20 +19,16 @@ pub(super) fn unready_reason(admin: &NodeAdmin, settings: &Settings) -> Option<S
         return Some("the node is not a member of the cluster".to_owned());
     }
     let cluster = admin.cluster.get()?;
-    let topology = admin.agreement.current().topology();
-    let is_peer = |member: &Member| member.number != cluster.me() && cluster.members().is_reachable(member.number);
-    // At a weak level an isolated node still reads. One of two nodes cannot tell whether it is the isolated one.
-    let is_isolated = topology.members().len() > 2 && !topology.members().iter().any(is_peer);
     let reason = if cluster.is_stopping() {
         "the node is stopping"
     } else if !cluster.is_confirmed() {
         "the node waits for other members to confirm its data"
     } else if !cluster.counts_in_quorum() {
         "the node is quarantined until it has been compared with the other replicas"
-    } else if is_isolated || !can_read_some(admin, settings) {
+    } else if !can_read_some(admin, settings) {
         "the node reaches too few members"
     } else {
-        let missing = partitions_to_replace(&topology, cluster.me());
+        let missing = partitions_to_replace(&admin.agreement.current().topology(), cluster.me());
         return (missing > 0).then(|| format!("the node replaces a lost one, and lacks {missing} of its partitions"));
     };
     Some(reason.to_owned())

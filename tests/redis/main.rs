@@ -7,6 +7,7 @@
 
 mod administration;
 mod atomicity;
+mod audit;
 mod backup_command;
 mod backup_tools;
 mod bitmaps;
@@ -51,6 +52,7 @@ mod numbers;
 mod partial_reads;
 mod process;
 mod pubsub;
+mod readiness;
 mod redis_settings;
 mod replication;
 mod replication_factor;

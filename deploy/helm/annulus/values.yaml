@@ -21,6 +21,8 @@ auth:
   # A Secret with the keys requirepass, cluster-secret and, during a rotation, cluster-secret-previous.
   # Empty: the chart generates one and keeps it on uninstall.
   existingSecret: ""
+  # A Secret with the keys username and password, for the command-line tools in all pods. Empty: the default user.
+  loginSecret: ""
 
 tls:
   enabled: false
@@ -48,6 +50,12 @@ resources:
 
 # preferred: nodes share a machine only if they must. required: never.
 antiAffinity: preferred
+
+# How long a deleted pod keeps running while a quorum depends on it.
+stopWaitSeconds: 600
+
+# OnDelete: an upgrade restarts no pod until you delete it.
+updateStrategy: RollingUpdate
 
 podDisruptionBudget:
   enabled: true
@@ -84,6 +92,8 @@ securityContext:
 
 backup:
   enabled: false
+  # Empty: auth.loginSecret.
+  loginSecret: ""
   schedule: "0 3 * * *"
   # The number of backups to keep. 0: all.
   keep: 7
@@ -105,6 +115,8 @@ backup:
 
 scaler:
   enabled: false
+  # Empty: auth.loginSecret.
+  loginSecret: ""
   minNodes: 3
   maxNodes: 9
   resources:

@@ -64,6 +64,7 @@ pub(crate) mod random_transactions;
 pub(crate) mod random_updates;
 mod reactors;
 pub(crate) mod read_only;
+mod readiness;
 pub(crate) mod rebalance;
 pub(crate) mod receipts;
 pub(crate) mod replication_factor;

@@ -60,8 +60,11 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 {{- end }}
 {{- range $name, $value := merge $own .Values.settings }}
-{{- /* YAML reads yes and no as booleans. */}}
+{{- /* YAML reads yes, no, on and off as booleans. */}}
 {{- $text := ternary $value (toJson $value | replace "true" "yes" | replace "false" "no") (kindIs "string" $value) }}
+{{- if and (eq $name "autoscale") (kindIs "bool" $value) }}
+{{- $text = ternary "on" "off" $value }}
+{{- end }}
 - {{ printf "--%s=%s" $name $text | quote }}
 {{- end }}
 {{- end }}
@@ -92,16 +95,34 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext: {{- toYaml .Values.securityContext | nindent 2 }}
 {{- end }}
 
-{{/* What the command-line tools need to connect. A node reads its password from the same variable. */}}
-{{- define "annulus.clientEnv" -}}
+{{/* The password of the default user, for a node and for the command-line tools. */}}
+{{- define "annulus.passwordEnv" -}}
 - name: ANNULUS_REQUIREPASS
   valueFrom:
     secretKeyRef:
       name: {{ include "annulus.secretName" . | quote }}
       key: requirepass
-{{- if include "annulus.tlsOnly" . }}
+{{- end }}
+
+{{/* What the command-line tools need to connect. Takes the root context and the name of a login Secret, which may be empty. */}}
+{{- define "annulus.clientEnv" -}}
+{{- with last . -}}
+- name: ANNULUS_CLI_USER
+  valueFrom:
+    secretKeyRef:
+      name: {{ quote . }}
+      key: username
+- name: ANNULUS_CLI_PASS
+  valueFrom:
+    secretKeyRef:
+      name: {{ quote . }}
+      key: password
+{{- else }}
+{{- include "annulus.passwordEnv" (first .) }}
+{{- end }}
+{{- if include "annulus.tlsOnly" (first .) }}
 - name: ANNULUS_CLI_SNI
-  value: {{ include "annulus.serverName" . | quote }}
+  value: {{ include "annulus.serverName" (first .) | quote }}
 - name: ANNULUS_CLI_CACERT
   value: /etc/annulus-tls/ca.crt
 - name: ANNULUS_CLI_CERT

@@ -37,7 +37,7 @@ spec:
                 {{- if $backup.keep }}
                 - --keep={{ int $backup.keep }}
                 {{- end }}
-              env: {{- include "annulus.clientEnv" . | nindent 16 }}
+              env: {{- include "annulus.clientEnv" (list . (.Values.backup.loginSecret | default .Values.auth.loginSecret)) | nindent 16 }}
               {{- with $backup.s3.existingSecret }}
               envFrom:
                 - secretRef:

@@ -55,7 +55,7 @@ spec:
             - scaler
             - --at={{ $name }}:6379
             - --command=sh /etc/annulus/scale.sh {{ $name }}
-          env: {{- include "annulus.clientEnv" . | nindent 12 }}
+          env: {{- include "annulus.clientEnv" (list . (.Values.scaler.loginSecret | default .Values.auth.loginSecret)) | nindent 12 }}
           resources: {{- toYaml .Values.scaler.resources | nindent 12 }}
           volumeMounts:
             - name: settings

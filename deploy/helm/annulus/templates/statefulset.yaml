@@ -16,7 +16,9 @@ spec:
   replicas: {{ int $replicas }}
   # The first node is not ready until the others have joined.
   podManagementPolicy: Parallel
-  # Time for hinted handoff before a rolling update restarts the next pod.
+  updateStrategy:
+    type: {{ .Values.updateStrategy }}
+  # Time for hinted handoff before a rolling update restarts the next pod. Older Kubernetes versions ignore it under Parallel.
   minReadySeconds: 15
   selector:
     matchLabels: {{- $selector | nindent 6 }}
@@ -29,8 +31,8 @@ spec:
     spec:
       {{- include "annulus.pod" . | nindent 6 }}
       automountServiceAccountToken: false
-      # preStop takes 5 seconds, and a graceful stop at most 8.
-      terminationGracePeriodSeconds: 30
+      # preStop takes 5 seconds and its wait, and a graceful stop at most 8.
+      terminationGracePeriodSeconds: {{ add .Values.stopWaitSeconds 30 }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ quote . }}
       {{- end }}
@@ -66,10 +68,14 @@ spec:
                   name: {{ $name }}
                   key: bootstrap-nodes
             - name: CLUSTER_CLIENTS
-              value: {{ $name }}:6379
+              # The second name also finds members that are not ready for lack of a quorum.
+              value: {{ $name }}:6379 {{ $name }}-nodes:6379
             - name: ANNULUS_JOIN
               value: {{ $name }}-nodes:16379
-            {{- include "annulus.clientEnv" . | nindent 12 }}
+            {{- include "annulus.clientEnv" (list . .Values.auth.loginSecret) | nindent 12 }}
+            {{- if .Values.auth.loginSecret }}
+            {{- include "annulus.passwordEnv" . | nindent 12 }}
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -89,7 +95,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 60
-          # Not /health: nodes that wait for each other would be restarted.
+          # Not /ready: nodes that wait for each other would be restarted.
           livenessProbe:
             httpGet:
               path: /live
@@ -99,7 +105,7 @@ spec:
             timeoutSeconds: 5
           readinessProbe:
             httpGet:
-              path: /health
+              path: /ready
               port: http
               scheme: {{ $scheme }}
             periodSeconds: 5
@@ -108,7 +114,8 @@ spec:
             preStop:
               exec:
                 # Wait until the service no longer routes to this pod.
-                command: [sleep, "5"]
+                # Under Parallel, a rolling update deletes a pod even while one with a lower number is down, so wait for that too.
+                command: [sh, -c, "sleep 5 && annulus status --can-stop --wait {{ int .Values.stopWaitSeconds }}"]
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - name: data
