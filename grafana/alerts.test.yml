@@ -357,3 +357,68 @@ tests:
               summary: New certificates or secrets are refused
               description: node-1 (1) cannot reload its certificates and keeps using the old ones.
               manual: docs/monitoring.md#annulusreloadfailing
+
+  # The burst in the third minute and the clients' own mistakes fire nothing.
+  - name: commands time out
+    interval: 1m
+    input_series:
+      - {series: 'annulus_command_duration_seconds_count{job="a"}', values: '0+6000x30'}
+      - {series: 'annulus_error_replies_total{job="a", code="TIMEOUT"}', values: '0x2 3000x6 3000+300x10 6000x9'}
+      - {series: 'annulus_error_replies_total{job="a", code="WRONGTYPE"}', values: '0+3000x30'}
+    promql_expr_test:
+      - {expr: *now, eval_time: 8m}
+      - {expr: *now, eval_time: 14m}
+      - {expr: *now, eval_time: 25m}
+    alert_rule_test:
+      - eval_time: 18m
+        alertname: AnnulusClientErrors
+        exp_alerts:
+          - exp_labels: {job: a, severity: critical}
+            exp_annotations:
+              summary: Commands are failing
+              description: 5% of the commands of a fail with BUSY, MISCONF, TIMEOUT or UNAVAILABLE.
+              manual: docs/monitoring.md#annulusclienterrors
+
+  # Reads are fast, and commands on whole databases are always slow.
+  - name: scripts are slow
+    interval: 1m
+    input_series:
+      - {series: 'annulus_command_duration_seconds_bucket{job="a", family="transaction", le="0.5"}', values: '0x14 0+60x15'}
+      - {series: 'annulus_command_duration_seconds_bucket{job="a", family="transaction", le="1"}', values: '0+60x30'}
+      - {series: 'annulus_command_duration_seconds_bucket{job="a", family="transaction", le="+Inf"}', values: '0+60x30'}
+      - {series: 'annulus_command_duration_seconds_bucket{job="a", family="read", le="0.5"}', values: '0+60000x30'}
+      - {series: 'annulus_command_duration_seconds_bucket{job="a", family="read", le="+Inf"}', values: '0+60000x30'}
+      - {series: 'annulus_command_duration_seconds_bucket{job="a", family="whole", le="1"}', values: '0x30'}
+      - {series: 'annulus_command_duration_seconds_bucket{job="a", family="whole", le="+Inf"}', values: '0+60x30'}
+    promql_expr_test:
+      - {expr: *now, eval_time: 9m}
+      - {expr: *now, eval_time: 20m}
+    alert_rule_test:
+      - eval_time: 13m
+        alertname: AnnulusLatencyHigh
+        exp_alerts:
+          - exp_labels: {job: a, family: transaction, severity: warning}
+            exp_annotations:
+              summary: Commands are slow
+              description: The p99 latency of transaction commands of a is 995ms.
+              manual: docs/monitoring.md#annuluslatencyhigh
+
+  # Node 2 misses the second backup, and cluster b has never had one.
+  - name: a backup is missed
+    interval: 5m
+    input_series:
+      - {series: 'annulus_last_backup_timestamp_seconds{job="a", instance="1"}', values: '60x440 132000x10'}
+      - {series: 'annulus_last_backup_timestamp_seconds{job="a", instance="2"}', values: '60x450'}
+      - {series: 'annulus_last_backup_timestamp_seconds{job="b", instance="3"}', values: '0x450'}
+    promql_expr_test:
+      - {expr: *now, eval_time: 36h}
+      - {expr: *now, eval_time: 37h}
+    alert_rule_test:
+      - eval_time: 36h31m
+        alertname: AnnulusBackupOld
+        exp_alerts:
+          - exp_labels: {job: a, severity: warning}
+            exp_annotations:
+              summary: The last backup is old
+              description: The last complete backup of a is 1d 12h 30m 0s old.
+              manual: docs/monitoring.md#annulusbackupold

@@ -177,3 +177,45 @@ groups:
           description: >-
             {{ $labels.name }} ({{ $labels.instance }}) cannot reload its {{ $labels.files }} and keeps using the old ones.
           manual: docs/monitoring.md#annulusreloadfailing
+
+      # Leaves out the clients' own mistakes, such as WRONGTYPE.
+      - alert: AnnulusClientErrors
+        expr: |
+          sum by (job) (rate(annulus_error_replies_total{code=~"BUSY|MISCONF|TIMEOUT|UNAVAILABLE"}[2m]))
+            / sum by (job) (rate(annulus_command_duration_seconds_count[2m])) > 0.01
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Commands are failing
+          description: >-
+            {{ $value | humanizePercentage }} of the commands of {{ $labels.job }} fail with BUSY, MISCONF, TIMEOUT or UNAVAILABLE.
+          manual: docs/monitoring.md#annulusclienterrors
+
+      # By family, so that many fast reads do not hide slow scripts.
+      - alert: AnnulusLatencyHigh
+        expr: |
+          histogram_quantile(0.99,
+            sum by (job, family, le) (rate(annulus_command_duration_seconds_bucket{family=~"read|write|update|transaction"}[2m]))
+          ) > 0.5
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Commands are slow
+          description: >-
+            The p99 latency of {{ $labels.family }} commands of {{ $labels.job }} is {{ $value | humanizeDuration }}.
+          manual: docs/monitoring.md#annuluslatencyhigh
+
+      # For daily backups. A cluster that has never been backed up reports 0.
+      - alert: AnnulusBackupOld
+        expr: |
+          time() - max by (job) (annulus_last_backup_timestamp_seconds > 0) > 36 * 3600
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The last backup is old
+          description: >-
+            The last complete backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old.
+          manual: docs/monitoring.md#annulusbackupold

@@ -5,15 +5,28 @@ from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from panels.parts import Query, Text, board, by_node, figure, gauge, lines, percentile, rate, ratio, states, told
 
-SERVED = ', family=~"read|write|update"'
+SERVED = ', family=~"read|write|update|transaction"'
+SERVER_ERRORS = ', code=~"BUSY|MISCONF|TIMEOUT|UNAVAILABLE"'
 
 
 def build() -> Dashboard:
     """The first one to look at."""
     return board(
         "Cluster",
-        "Cluster health: node status, hints, rebalancing, and load and latency by node.",
+        "Cluster health: errors, latency, node status, hints, rebalancing, load and backups.",
         [
+            figure(
+                Text("Failed commands", "Share of commands that got BUSY, MISCONF, TIMEOUT or UNAVAILABLE. Normal is 0%.", units.PercentUnit),
+                f"sum({rate('annulus_error_replies_total', SERVER_ERRORS)}) / sum({rate('annulus_command_duration_seconds_count')})",
+                steps=[(0.001, "orange"), (0.01, "red")],
+                none="no commands",
+            ),
+            figure(
+                Text("Latency, p99", "The slowest of reads, writes, updates, and scripts and EXEC. Normal is a few fsyncs.", units.Seconds),
+                f"max({percentile('annulus_command_duration_seconds', 'family', SERVED)})",
+                steps=[(0.1, "orange"), (0.5, "red")],
+                none="no commands",
+            ),
             figure(
                 Text("Nodes down", "Nodes that most peers report as down. Normal is 0. The cluster tolerates one.", units.Short),
                 f"count(avg by (node) ({told('annulus_cluster_node_up')}) < 0.5) or vector(0)",
@@ -33,17 +46,13 @@ def build() -> Dashboard:
                 Text("Throughput", "Client commands per second, all nodes. Compare with the same time yesterday.", units.OpsPerSecond),
                 f"sum({rate('annulus_command_duration_seconds_count')})",
             ),
-            figure(
-                Text("Read latency, p99", "Measured on the server, from request to reply. Normal is a few ms.", units.Seconds),
-                percentile("annulus_command_duration_seconds", labels=', family="read"'),
-                steps=[(0.1, "orange"), (1, "red")],
-                none="no reads",
+            lines(
+                Text("Errors by code", "Error replies that are no fault of the client. Normal is 0.", units.OpsPerSecond),
+                Query(f"sum by (code) ({rate('annulus_error_replies_total', SERVER_ERRORS)})", "{{code}}"),
             ),
-            figure(
-                Text("Write latency, p99", "Includes the fsync on a quorum of replicas. Normal is a few times the fsync latency.", units.Seconds),
-                percentile("annulus_command_duration_seconds", labels=', family="write"'),
-                steps=[(0.1, "orange"), (1, "red")],
-                none="no writes",
+            lines(
+                Text("Latency by family, p99", "Transactions are scripts and EXEC. Normal is a few ms for reads, and a few fsyncs otherwise.", units.Seconds),
+                Query(percentile("annulus_command_duration_seconds", "family", SERVED), "{{family}}"),
             ),
             states(
                 Text("Node status", "A node is up if most nodes report it as up. Normal is green; a short red mark is a restart.", units.NoUnit),
@@ -93,7 +102,7 @@ def build() -> Dashboard:
                 width=8,
             )),
             by_node(lines(
-                Text("Latency by node, p99", "Reads and writes, by the node that received them. A node far above the others is slow.", units.Seconds),
+                Text("Latency by node, p99", "By the client's node, scripts and EXEC included. A node far above the others is slow.", units.Seconds),
                 Query(percentile("annulus_command_duration_seconds", "name", SERVED), "{{name}}"),
                 width=8,
             )),
@@ -113,5 +122,24 @@ def build() -> Dashboard:
                 Query(f"sum by (name) ({rate('annulus_command_failures_total')})", "{{name}}"),
                 width=8,
             )),
+            lines(
+                Text("Pipeline transactions", "Pipelined commands run as transactions. One that fails is split; normal is no splits.", units.OpsPerSecond),
+                Query(f"sum({rate('annulus_pipeline_runs_total')})", "started"),
+                Query(f"sum({rate('annulus_pipeline_splits_total')})", "split"),
+            ),
+            lines(
+                Text("Lost transaction replies", "Outcomes that were looked up in the log. Normal is 0, except when a node fails.", units.OpsPerSecond),
+                Query(f"sum({rate('annulus_transaction_lookups_total')})", "looked up"),
+                Query(f"sum({rate('annulus_transaction_replays_total')})", "found committed"),
+            ),
+            states(
+                Text("Fit to lead", "A node with a bad disk or a cut link leaves leading to other replicas. Normal is green.", units.NoUnit),
+                Query(f"max by (name) ({gauge('annulus_leader_unfit')})", "{{name}}"),
+                {"0": ("fit", "green"), "1": ("unfit", "red")},
+            ),
+            lines(
+                Text("Backup age", "Age of the last complete backup; empty if there has been none. Normal is about a day at most.", units.Seconds),
+                Query('time() - max(annulus_last_backup_timestamp_seconds{job="$cluster"} > 0)', "age"),
+            ),
         ],
     )
