@@ -156,7 +156,7 @@ fn plan_count_members(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<
 fn plan_count(planning: &mut PlanContext<'_>, args: Args<'_>, bounds: BoundKind) -> Result<()> {
     let range = bounds.parse_range(args.get(2), args.get(3))?.encode();
     let scope = (Reach::RangeCount, planning.batch.store(&range));
-    planning.push_op(args, 1, Action::Examine(count, params([0, 0, -1], scope)));
+    planning.push_op(args, 1, Action::Examine(count, params([0; 3], scope)));
     Ok(())
 }
 

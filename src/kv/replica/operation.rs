@@ -132,7 +132,7 @@ pub struct Params {
 /// The part of a large collection that an operation needs. The value passed to the function contains at least that
 /// part, with the number of elements before and after it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each variant describes its fields")]
+#[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Reach {
     /// All elements. A write replaces the whole value.
     #[default]

@@ -206,7 +206,7 @@ impl ExecContext<'_> {
             TxnOutcome::Done => CommandVerdict::Done,
             TxnOutcome::Killed if attempt.is_some() => CommandVerdict::Killed,
             TxnOutcome::Unknown if attempt.is_some() => CommandVerdict::Unknown,
-            TxnOutcome::Failed(cause) if id.is_some() => cause.verdict(),
+            TxnOutcome::Failed(cause) if attempt.is_some() => cause.verdict(),
             TxnOutcome::Failed(_) | TxnOutcome::Killed | TxnOutcome::Unknown => CommandVerdict::Failed,
             TxnOutcome::WatchChanged | TxnOutcome::WatchUnknown(_) => CommandVerdict::Changed,
             TxnOutcome::Elsewhere(_) if !is_for_slot => CommandVerdict::NeedsGlobalLog,

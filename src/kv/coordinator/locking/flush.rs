@@ -22,6 +22,8 @@ use crate::coordinator::{Batch, Cluster, CommitQueue, Coordinator};
 use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, ReadCoverage};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
+/// Errors do not name the client of a flush.
+const NO_CLIENT: u64 = 0;
 /// How often the origin checks whether the log has another leader.
 const LEADER_POLL: Duration = Duration::from_millis(50);
 
@@ -77,7 +79,7 @@ impl Coordinator {
         }
         // The leader needs up to one timeout each to lock, to commit and to change the topology.
         let target = (log, 3 * cluster.options().timeout);
-        let attempt = if log == GLOBAL_LOG { self.begin_attempt(log) } else { None };
+        let attempt = if log == GLOBAL_LOG { self.begin_attempt(log, NO_CLIENT) } else { None };
         let Some(attempt) = attempt else {
             return self.ask_leader(cluster, target, &TxnRequest::Flush(database, time.0)).await;
         };

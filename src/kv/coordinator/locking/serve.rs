@@ -73,7 +73,9 @@ impl Coordinator {
                 Ok(encode(&self.execute_flush(database, Time(time), None, Some(queue)).await))
             }
             Ok(TxnRequest::NumberedFlush { database, time, header }) => match self.accept_attempt(&header) {
-                Some((id, _)) => Ok(encode(&self.execute_flush(database, Time(time), Some(id), Some(queue)).await)),
+                Some(attempt) => {
+                    Ok(encode(&self.execute_flush(database, Time(time), Some(attempt.id), Some(queue)).await))
+                }
                 None => return refusal_message(RefusalReason::Malformed, "invalid attempt header"),
             },
             Ok(TxnRequest::Snapshot) => Ok(encode(&Box::pin(self.take_snapshot(cluster)).await)),
