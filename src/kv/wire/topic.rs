@@ -29,7 +29,7 @@ pub const FEED: u8 = 15;
 /// Watched keys.
 pub const WATCH: u8 = 16;
 /// Hot keys, slow commands, and summaries for the status page.
-pub const DIAGNOSTICS: u8 = 20;
+pub const DIAGNOSTICS: u8 = 17;
 /// A member's report for `RING CHECK`.
 pub const CHECK: u8 = 20;
 
