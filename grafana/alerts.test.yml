@@ -403,22 +403,22 @@ tests:
               description: The p99 latency of transaction commands of a is 995ms.
               manual: docs/monitoring.md#annuluslatencyhigh
 
-  # Node 2 misses the second backup, and cluster b has never had one.
+  # The first backup precedes the test, which starts at time 0. Node 2 misses the second. Node 3 knows of none.
   - name: a backup is missed
     interval: 5m
     input_series:
-      - {series: 'annulus_last_backup_timestamp_seconds{job="a", instance="1"}', values: '60x440 132000x10'}
-      - {series: 'annulus_last_backup_timestamp_seconds{job="a", instance="2"}', values: '60x450'}
-      - {series: 'annulus_last_backup_timestamp_seconds{job="b", instance="3"}', values: '0x450'}
+      - {series: 'annulus_last_backup_timestamp_seconds{job="a", instance="1"}', values: '-129000x6 2000x3'}
+      - {series: 'annulus_last_backup_timestamp_seconds{job="a", instance="2"}', values: '-129000x10'}
+      - {series: 'annulus_last_backup_timestamp_seconds{job="a", instance="3"}', values: '0x10'}
     promql_expr_test:
-      - {expr: *now, eval_time: 36h}
-      - {expr: *now, eval_time: 37h}
+      - {expr: *now, eval_time: 15m}
+      - {expr: *now, eval_time: 40m}
     alert_rule_test:
-      - eval_time: 36h31m
+      - eval_time: 30m
         alertname: AnnulusBackupOld
         exp_alerts:
           - exp_labels: {job: a, severity: warning}
             exp_annotations:
               summary: The last backup is old
-              description: The last complete backup of a is 1d 12h 30m 0s old.
+              description: The last complete backup of a is 1d 12h 20m 0s old.
               manual: docs/monitoring.md#annulusbackupold

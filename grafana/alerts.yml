@@ -210,7 +210,7 @@ groups:
       # For daily backups. A cluster that has never been backed up reports 0.
       - alert: AnnulusBackupOld
         expr: |
-          time() - max by (job) (annulus_last_backup_timestamp_seconds > 0) > 36 * 3600
+          time() - max by (job) (annulus_last_backup_timestamp_seconds != 0) > 36 * 3600
         for: 10m
         labels:
           severity: warning
