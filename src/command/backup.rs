@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use annulus_base::types::{Args, SLOTS, Slot};
-use annulus_kv::coordinator::{BackupItem, BackupPage, BackupStart, BackupToken, BackupValue};
+use annulus_kv::coordinator::{BackupItem, BackupPage, BackupReadOptions, BackupStart, BackupToken, BackupValue};
 use annulus_kv::replica::Failure;
 use annulus_model::causality::ClockSlew;
 use annulus_model::ring::Topology;
 use annulus_resp::{Protocol, Reply};
 
-use crate::command::arguments::integer;
+use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::functions::Libraries;
@@ -34,10 +34,26 @@ static SUBCOMMANDS: &[Command] = &[
         "0.2.0",
         "Takes a snapshot of all databases on all nodes, and returns its token.",
     ),
-    Command::new("read token first-slot last-slot cursor", 6, FLAGS, (plan_read, finish_prepared)).docs(
+    Command::new(
+        "read token first-slot last-slot cursor [SIBLINGS] [THROTTLE]",
+        -6,
+        FLAGS,
+        (plan_read, finish_prepared),
+    )
+    .docs(
         CommandGroup::Server,
         "0.2.0",
         "Returns the next cursor and a page of a snapshot's keys. The first and the final cursor are empty.",
+    ),
+    Command::new("users", 2, FLAGS, (plan_nothing, finish_users)).docs(
+        CommandGroup::Server,
+        "0.2.0",
+        "Returns the rules of each stored user, with the hashes of its passwords.",
+    ),
+    Command::new("settings", 2, FLAGS, (plan_nothing, finish_settings)).docs(
+        CommandGroup::Server,
+        "0.2.0",
+        "Returns the cluster-wide settings.",
     ),
     Command::new("end token", 3, FLAGS, (plan_end, finish_ok)).docs(
         CommandGroup::Server,
@@ -99,6 +115,26 @@ fn put_start(start: &BackupStart, topology: &Topology, libraries: &Libraries, re
     libraries.values().for_each(|library| reply.bulk(library.source.text()));
 }
 
+fn finish_users(finishing: &mut FinishContext<'_>) -> FinishResult {
+    let users = finishing.services.users.descriptions();
+    finishing.reply.map(users.len());
+    for (name, rules) in &users {
+        finishing.reply.bulk(name);
+        finishing.reply.bulk(rules);
+    }
+    FinishResult::Done
+}
+
+fn finish_settings(finishing: &mut FinishContext<'_>) -> FinishResult {
+    let settings = finishing.services.admin.cluster_settings();
+    finishing.reply.map(settings.len());
+    for (name, value) in &settings {
+        finishing.reply.bulk(name.as_bytes());
+        finishing.reply.bulk(value.as_bytes());
+    }
+    FinishResult::Done
+}
+
 fn parse_token(argument: &[u8]) -> Result<BackupToken> {
     BackupToken::parse(argument).ok_or(CommandError::text("ERR invalid backup token"))
 }
@@ -108,14 +144,27 @@ fn plan_read(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     if first < 0 || first > last || last >= i64::from(SLOTS) {
         return Err(CommandError::text("ERR invalid range of slots"));
     }
+    let mut options = BackupReadOptions::default();
+    for option in args.iter().skip(6) {
+        if is_word(option, "SIBLINGS") {
+            options.with_siblings = true;
+        } else if is_word(option, "THROTTLE") {
+            options.is_throttled = true;
+        } else {
+            return Err(CommandError::SYNTAX);
+        }
+    }
     let (slots, cursor) = ((Slot(first as u16), Slot(last as u16)), args.get(5).to_vec());
     let (coordinator, slew) = (Arc::clone(&planning.services.coordinator), planning.batch.now().slew);
     planning.batch.wait_for_bytes(async move {
-        let (page, mut out) =
-            (coordinator.backups().read(&token, slots.0..=slots.1, &cursor, encode_piece).await?, Vec::new());
-        // A page has only types that are the same in RESP3.
-        put_page(&page, slew, &mut Reply::new(&mut out, Protocol::Resp2))?;
-        Ok(out)
+        let page = coordinator.backups().read(&token, slots.0..=slots.1, &cursor, options, encode_piece).await?;
+        let encode = move || {
+            let mut out = Vec::new();
+            // A page has only types that are the same in RESP3.
+            put_page(&page, slew, &mut Reply::new(&mut out, Protocol::Resp2))?;
+            Ok(out)
+        };
+        coordinator.backups().in_background(encode).await
     });
     Ok(())
 }
@@ -132,6 +181,7 @@ fn put_page(page: &BackupPage, slew: ClockSlew, reply: &mut Reply<'_>) -> std::r
                 payload::put_value(*kind, value, slew, &mut encoded)?;
                 (0, true, &encoded[..])
             }
+            BackupValue::Siblings(bytes) => (0, true, &bytes[..]),
             BackupValue::Piece { offset, bytes, is_last } => (*offset, *is_last, &bytes[..]),
         };
         reply.array(7);

@@ -90,7 +90,7 @@ async fn run_checks(
             let elapsed_ms = now.1.saturating_sub(last.1).as_millis().max(1) as u64;
             admin.set_command_rate(now.0.saturating_sub(last.0) * 1000 / elapsed_ms);
             last = now;
-            pacing.update(&admin, &services.stats);
+            pacing.update(&admin, &services.stats, services.coordinator.backups());
             let idle_ms = admin.tunables().idle_timeout_ms.load(Ordering::Relaxed);
             close_idle(&services.registry, clock.wall_ms(), idle_ms);
         }

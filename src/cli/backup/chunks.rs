@@ -117,13 +117,21 @@ impl ChunkReader {
         Ok(ChunkReader { reader: BlockReader::new(location)?, packs })
     }
 
-    pub(super) async fn read(&mut self, chunk: &Chunk) -> Result<Bytes> {
+    pub(super) async fn verify(&mut self, chunk: &Chunk) -> Result<()> {
+        if ChunkHash::from(Sha256::digest(self.read(chunk).await?)) != chunk.hash {
+            return Err(self.reader.damaged(&chunk.block.object, chunk.block.offset, "hash mismatch"));
+        }
+        Ok(())
+    }
+
+    /// Checks only the block's checksum. The hash costs far more, and a restore has verified it before.
+    async fn read(&mut self, chunk: &Chunk) -> Result<Bytes> {
         let BlockAddress { object, offset, .. } = &chunk.block;
         let unlisted = || self.reader.location.damaged(DATA, object, "is needed, but is not in the manifest");
         let size = self.packs.get(&**object).ok_or_else(unlisted)?.bytes;
         let (contents, _) = self.reader.read((object, size), *offset).await?;
-        if contents.len() as u64 != chunk.length || ChunkHash::from(Sha256::digest(&contents)) != chunk.hash {
-            return Err(self.reader.damaged(object, *offset, "hash mismatch"));
+        if contents.len() as u64 != chunk.length {
+            return Err(self.reader.damaged(object, *offset, "wrong length"));
         }
         Ok(contents)
     }

@@ -22,6 +22,7 @@ use crate::cli::backup::location::{Location, MANIFESTS};
 use crate::cli::backup::manifest::Manifest;
 use crate::cli::backup::progress::{contents, counted, print, print_error, warn};
 use crate::cli::backup::restore::restore;
+use crate::cli::backup::restore_options::{Part, RestoreOptions};
 use crate::cli::backup::retention::{Collected, collect_garbage, expire};
 use crate::cli::backup::snapshot::Snapshot;
 use crate::cli::backup::verify::verify;
@@ -51,6 +52,7 @@ pub fn backup_commands() -> [Command; 5] {
         option("jobs", "N", "Parallel reads, 1 to 8; fewer disturb clients less")
             .value_parser(value_parser!(u16).range(1..=i64::from(RANGES)))
             .default_value("4"),
+        switch("no-throttle", "Read at full speed, even if that delays clients"),
     ]);
     let backups = Command::new("backups").about("List the backups in a location, or delete one").args([
         location("from"),
@@ -60,16 +62,10 @@ pub fn backup_commands() -> [Command; 5] {
     let verify = Command::new("verify")
         .about("Read a whole backup and verify its checksums")
         .args([location("from"), chosen.clone()]);
-    let restore =
-        Command::new("restore").about("Fill a new, empty cluster from a backup; run it again to resume").args([
-            location("from"),
-            at.clone(),
-            chosen,
-            switch(
-                "skip-refused",
-                "List the keys and libraries that the cluster refuses and go on, instead of stopping",
-            ),
-        ]);
+    let restore = Command::new("restore")
+        .about("Restore a backup into a new or a running cluster; run it again to resume")
+        .args([location("from"), at.clone(), chosen])
+        .args(RestoreOptions::flags());
     let export =
         Command::new("export").about("Write a running cluster's data as an RDB file for Redis or Valkey").args([
             Arg::new("dump")
@@ -156,8 +152,9 @@ async fn with_snapshot<T>(
         };
         snapshot.end().await;
         if let (Ok(_), keys @ 1..) = (&result, snapshot.keys_with_siblings.load(Ordering::Relaxed)) {
-            warn(&format!(
-                "{} had concurrent values (siblings); only the one that GET returns was kept",
+            // Not a warning, because concurrent plain SETs leave siblings too.
+            print_error(&format!(
+                "note: of {} with concurrent writes, this copy has only the value that GET returns",
                 counted(keys, "key")
             ));
         }
@@ -179,7 +176,7 @@ async fn run_backup(flags: &ArgMatches) -> Result<()> {
     // An unusable location should not cost the cluster a snapshot.
     Manifest::list(&location).await?;
     let jobs = flags.get_one::<u16>("jobs").copied().expect("the flag has a default").into();
-    let options = BackupOptions { is_full: flags.get_flag("full"), jobs };
+    let options = BackupOptions { is_full: flags.get_flag("full"), jobs, is_throttled: !flags.get_flag("no-throttle") };
     let job = async |snapshot: &Arc<Snapshot>, interrupt: &CancellationToken| {
         let created = create(snapshot, &location, options, interrupt).await;
         if created.is_ok()
@@ -268,9 +265,29 @@ async fn run_verify(flags: &ArgMatches) -> Result<()> {
 
 async fn run_restore(flags: &ArgMatches) -> Result<()> {
     let (begun, location) = (Instant::now(), Location::open(text(flags, "from"))?);
-    let target = (text(flags, "at"), &access(flags)?);
-    let manifest = restore(&location, optional(flags, "backup"), target, flags.get_flag("skip-refused")).await?;
-    print(&format!("{}; took {:.1} s", summary(&manifest, "restored"), begun.elapsed().as_secs_f64()));
+    let options = RestoreOptions::from_flags(flags)?;
+    let restored = restore(&location, optional(flags, "backup"), text(flags, "at"), &access(flags)?, &options).await?;
+    let manifest = &restored.manifest;
+    let id = &manifest.id;
+    let seconds = begun.elapsed().as_secs_f64();
+    for (part, is_empty) in [(Part::Users, manifest.users.is_empty()), (Part::Settings, manifest.settings.is_empty())] {
+        let name = part.name();
+        if is_empty && options.has(part) {
+            warn(&format!("backup {id} has no {name}"));
+        } else if !is_empty && !options.has(part) && options.fills_new_cluster() {
+            print_error(&format!(
+                "note: the backup also has {name}; restore them with --parts {name} --existing replace"
+            ));
+        }
+    }
+    print(&if options.is_dry_run {
+        format!("dry run of backup {id}; nothing was changed")
+    } else if options.fills_new_cluster() && options.has(Part::Functions) {
+        format!("{}; took {seconds:.1} s", summary(manifest, "restored"))
+    } else {
+        let written = counted(restored.written, "key");
+        format!("backup {id} is restored: {written} written, {} kept; took {seconds:.1} s", restored.kept)
+    });
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cli::backup::blocks::Destination;
 use crate::cli::backup::error::{BackupError, Result};
 use crate::cli::backup::location::{DATA, LEASES, Location};
-use crate::cli::backup::manifest::{Inventory, LibraryText, Manifest, SlotRange, new_id, writer_of};
+use crate::cli::backup::manifest::{Base64, Inventory, Manifest, SlotRange, StoredUser, new_id, writer_of};
 use crate::cli::backup::parallel::run_jobs;
 use crate::cli::backup::progress::{Progress, warn};
 use crate::cli::backup::range_writer::RangeWriter;
@@ -27,6 +27,8 @@ pub(super) struct BackupOptions {
     pub(super) is_full: bool,
     /// Ranges that are read at a time.
     pub(super) jobs: usize,
+    /// Whether it slows down while it delays clients.
+    pub(super) is_throttled: bool,
 }
 
 /// Stores the snapshot as a new backup.
@@ -81,14 +83,19 @@ async fn write_objects(
     progress: &Progress,
 ) -> Result<Manifest> {
     let Destination { location, id, .. } = &**destination;
+    let users = snapshot.metadata("users").await?.into_iter();
+    let users = users.map(|[name, rules]| StoredUser { name: Base64(name), rules: Base64(rules) }).collect();
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let settings = snapshot.metadata("settings").await?.iter().map(|[name, value]| (text(name), text(value))).collect();
     let previous = if options.is_full { None } else { latest_of(location, &snapshot.cluster, progress).await? };
     let jobs = bases(location, previous.as_ref(), progress).await?.into_iter().map(|base| {
         let (snapshot, destination, progress) = (Arc::clone(snapshot), Arc::clone(destination), progress.clone());
         async move || {
             let slots = base.slots;
-            match write_range(&snapshot, &destination, base, &progress).await {
+            match write_range(&snapshot, &destination, base, options, &progress).await {
                 Err(error @ BackupError::Damaged { .. }) => {
-                    write_range(&snapshot, &destination, discard_base(slots, &error, &progress), &progress).await
+                    let base = discard_base(slots, &error, &progress);
+                    write_range(&snapshot, &destination, base, options, &progress).await
                 }
                 written => written,
             }
@@ -97,8 +104,16 @@ async fn write_objects(
     let ranges = run_jobs(jobs, options.jobs).await?;
     let inventory = Inventory::take(location).await?;
     ranges.iter().try_for_each(|range| inventory.check(location, range))?;
-    let libraries = snapshot.libraries.iter().cloned().map(LibraryText).collect();
-    Ok(Manifest { id: id.clone(), cluster: snapshot.cluster.clone(), time_ms: snapshot.time_ms, ranges, libraries })
+    let libraries = snapshot.libraries.iter().cloned().map(Base64).collect();
+    Ok(Manifest {
+        id: id.clone(),
+        cluster: snapshot.cluster.clone(),
+        time_ms: snapshot.time_ms,
+        ranges,
+        libraries,
+        users,
+        settings,
+    })
 }
 
 /// Returns the cluster's latest backup whose manifest is readable.
@@ -144,9 +159,10 @@ async fn write_range(
     snapshot: &Snapshot,
     destination: &Arc<Destination>,
     base: SlotRange,
+    options: BackupOptions,
     progress: &Progress,
 ) -> Result<SlotRange> {
-    let mut reader = snapshot.read(base.slots);
+    let mut reader = snapshot.read(base.slots).for_backup(options.is_throttled);
     let mut writer = RangeWriter::new(destination, base).await?;
     while let Some(pieces) = reader.next().await? {
         let (mut keys, mut bytes) = (0, 0);

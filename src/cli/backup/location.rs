@@ -1,5 +1,6 @@
 //! The place that holds backups: a directory, or a prefix in an S3 bucket.
 
+use std::io::{Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use annulus_env::os::OsDisk;
 use bytes::Bytes;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload};
+use object_store::{GetOptions, GetResultPayload, ObjectStore, ObjectStoreExt as _, PutPayload};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -161,10 +162,21 @@ impl Location {
     /// Reads exactly these bytes of a data object.
     pub(super) async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes> {
         let path = path(DATA, name);
-        let read = self.with_retry(|| self.store.get_range(&path, range.clone())).await;
+        let read = self.with_retry(|| self.read_range(&path, range.clone())).await;
         let bytes = read.map_err(|error| self.read_failed(DATA, name, &error))?;
         let is_whole = bytes.len() as u64 == range.end - range.start;
         if is_whole { Ok(bytes) } else { Err(self.damaged(DATA, name, "is truncated")) }
+    }
+
+    /// Reads a file directly: `object_store` is built without optimisation, and would clear its buffer byte by byte.
+    async fn read_range(&self, path: &Path, range: Range<u64>) -> object_store::Result<Bytes> {
+        let mut found = self.store.get_opts(path, GetOptions::new().with_range(Some(range))).await?;
+        let GetResultPayload::File(file, _) = &mut found.payload else { return found.bytes().await };
+        let mut bytes = vec![0; (found.range.end - found.range.start) as usize];
+        match file.seek(SeekFrom::Start(found.range.start)).and_then(|_| file.read_exact(&mut bytes)) {
+            Ok(()) => Ok(bytes.into()),
+            Err(error) => Err(object_store::Error::Generic { store: "LocalFileSystem", source: error.into() }),
+        }
     }
 
     /// Deletes an object, if it exists.

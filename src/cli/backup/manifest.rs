@@ -4,8 +4,9 @@
 //! annulus-backup VERSION SHA-256 of the rest, in hex \n | JSON
 //! ```
 //!
-//! The version covers all objects that the manifest names. Version 2 adds function libraries. It is written only if there
-//! are any, so that a release without functions reads other backups, and never restores a part of one.
+//! The version covers all objects that the manifest names. Version 2 adds function libraries, and version 3 siblings.
+//! The lowest possible one is written, so that an earlier release reads other backups, and never restores a part of one.
+//! Users and settings need no version, because they are restored only on request.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -18,13 +19,14 @@ use crate::cli::backup::error::{BackupError, Result};
 use crate::cli::backup::location::{DATA, Location, MANIFESTS};
 
 const MAGIC: &str = "annulus-backup";
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
+const VERSION_WITHOUT_SIBLINGS: u32 = 2;
 const VERSION_WITHOUT_LIBRARIES: u32 = 1;
 /// The form of a backup's id: 0 stands for a digit, and x for a hex digit.
 const ID_PATTERN: &str = "00000000T000000.000Z-xxxxxxxx";
 
 /// Describes one complete backup.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Manifest {
     pub(super) id: String,
     pub(super) cluster: String,
@@ -32,25 +34,37 @@ pub(super) struct Manifest {
     pub(super) time_ms: u64,
     pub(super) ranges: Vec<SlotRange>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) libraries: Vec<LibraryText>,
+    pub(super) libraries: Vec<Base64>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) users: Vec<StoredUser>,
+    /// The cluster-wide settings.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) settings: BTreeMap<String, String>,
 }
 
-/// The text of a function library. It is stored in base64, because it need not be UTF-8.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StoredUser {
+    pub(super) name: Base64,
+    /// As in an ACL file, with the hashes of passwords.
+    pub(super) rules: Base64,
+}
+
+/// Text that is stored in base64, because it need not be UTF-8.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
-pub(super) struct LibraryText(pub(super) Vec<u8>);
+pub(super) struct Base64(pub(super) Vec<u8>);
 
-impl From<LibraryText> for String {
-    fn from(text: LibraryText) -> String {
+impl From<Base64> for String {
+    fn from(text: Base64) -> String {
         STANDARD.encode(text.0)
     }
 }
 
-impl TryFrom<String> for LibraryText {
+impl TryFrom<String> for Base64 {
     type Error = base64::DecodeError;
 
-    fn try_from(encoded: String) -> Result<LibraryText, Self::Error> {
-        STANDARD.decode(encoded).map(LibraryText)
+    fn try_from(encoded: String) -> Result<Base64, Self::Error> {
+        STANDARD.decode(encoded).map(Base64)
     }
 }
 
@@ -64,6 +78,8 @@ pub(super) struct SlotRange {
     pub(super) layers: Vec<Layer>,
     /// The objects that hold chunks of the current values, by name.
     pub(super) packs: BTreeMap<String, Pack>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_siblings: bool,
 }
 
 /// A sorted run of records.
@@ -166,7 +182,13 @@ impl Manifest {
 
     pub(super) async fn store(&self, location: &Location) -> Result<()> {
         let json = serde_json::to_string(self).expect("a manifest has only strings as map keys") + "\n";
-        let version = if self.libraries.is_empty() { VERSION_WITHOUT_LIBRARIES } else { VERSION };
+        let version = if self.ranges.iter().any(|range| range.has_siblings) {
+            VERSION
+        } else if self.libraries.is_empty() {
+            VERSION_WITHOUT_LIBRARIES
+        } else {
+            VERSION_WITHOUT_SIBLINGS
+        };
         let text = format!("{MAGIC} {version} {:x}\n{json}", Sha256::digest(&json));
         location.put(MANIFESTS, &self.id, text.into_bytes()).await
     }

@@ -4,7 +4,7 @@
 //! which is a directory or a prefix in an S3 bucket:
 //!
 //! ```text
-//! backups/ID         the manifest, which names every object that the backup needs and has the function libraries (`manifest`)
+//! backups/ID         the manifest, which names every object and has the function libraries, users and settings (`manifest`)
 //! data/ID-N.keys     blocks of records, in the snapshot's order (`blocks`, `record`)
 //! data/ID-N.chunks   blocks that are chunks of large values (`chunks`)
 //! running/ID         exists while the backup is being written (`retention`)
@@ -22,6 +22,7 @@ mod blocks;
 mod chunks;
 mod commands;
 mod create;
+mod dry_run;
 mod error;
 mod export;
 mod field_ttls;
@@ -34,6 +35,8 @@ mod range_writer;
 mod record;
 mod restore;
 mod restore_marker;
+mod restore_metadata;
+mod restore_options;
 mod retention;
 #[cfg(feature = "s3")]
 mod s3;

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use annulus_kv::coordinator::BackupSibling;
+
 use crate::cli::backup::blocks::{BlockWriter, Destination};
 use crate::cli::backup::chunks::ChunkWriter;
 use crate::cli::backup::error::Result;
@@ -51,6 +53,7 @@ impl RangeWriter {
             None => self.seek(Some(&piece.position)).await?.unwrap_or_default(),
         };
         if piece.offset == 0 {
+            self.range.has_siblings |= piece.bytes.starts_with(&[BackupSibling::TYPE]);
             self.chunks.restart();
             self.inline = Some(Vec::new());
         }

@@ -1,13 +1,14 @@
-//! `annulus restore`: fills a new cluster from a backup, through the sender of `annulus import`.
+//! `annulus restore`: writes a backup, or a part of it, into a cluster, through the sender of `annulus import`.
 //!
-//! Sending a key replaces it, so a resumed restore can safely repeat the keys after the last recorded position.
+//! Sending a key is idempotent, so a resumed restore can safely repeat the keys after the last recorded position.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{DATABASES, plain};
-use annulus_script::LibrarySource;
+use annulus_kv::coordinator::BackupSibling;
+use annulus_model::causality::MAX_SIBLINGS;
 use parking_lot::Mutex;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::sync::{Notify, Semaphore};
@@ -15,17 +16,20 @@ use tokio::time::{Instant, timeout};
 
 use crate::cli::Access;
 use crate::cli::backup::chunks::{ChunkReader, ChunkedValue};
+use crate::cli::backup::dry_run::preview_keys;
 use crate::cli::backup::error::{BackupError, Result};
 use crate::cli::backup::layers::LayerMerge;
 use crate::cli::backup::location::Location;
-use crate::cli::backup::manifest::{LibraryText, Manifest, SlotRange};
+use crate::cli::backup::manifest::{Manifest, SlotRange};
 use crate::cli::backup::parallel::run_jobs;
-use crate::cli::backup::progress::{Progress, contents, print, warn};
+use crate::cli::backup::progress::{Progress, contents, counted, print};
 use crate::cli::backup::record::{Entry, RDB_VERSION, Value};
 use crate::cli::backup::restore_marker::{MARKER_KEY, RestoreMarker};
+use crate::cli::backup::restore_metadata::MetadataRestore;
+use crate::cli::backup::restore_options::{Part, RestoreOptions, has_expired};
 use crate::cli::backup::verify::verify;
 use crate::cli::client::unexpected_reply;
-use crate::cli::import::{KeySender, RdbPair};
+use crate::cli::import::{KeySender, RdbPair, ReadAt as _, display_key};
 
 /// How often progress is recorded in the cluster.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,76 +37,118 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
 /// one is sent in small parts.
 const LARGE_VALUE_MEGABYTES: usize = 32;
 const MAX_VALUE_MEGABYTES: u64 = 16;
+/// A key's siblings are sent in one request, which must fit the default `query-buffer-max`.
+const MAX_SIBLING_BYTES: usize = 30 << 20;
+const LIVE_ADVICE: &str = "or pass --existing keep or --existing replace";
+
+/// The result of one run. It does not count the keys of an earlier run that it has resumed.
+#[derive(Default)]
+pub(super) struct Restored {
+    pub(super) manifest: Manifest,
+    pub(super) written: u64,
+    pub(super) kept: u64,
+    skipped_keys: u64,
+    skipped_libraries: usize,
+    /// Users, and the change of the settings.
+    skipped_changes: usize,
+}
 
 /// Restores the backup `wanted`. Without one, continues an unfinished restore, or else takes the latest backup.
 pub(super) async fn restore(
     location: &Location,
     wanted: Option<&str>,
-    (place, access): (&str, &Access),
-    skips_refused: bool,
-) -> Result<Manifest> {
-    let at_node = |error: std::io::Error| BackupError::Failed(format!("cannot use the node at {place}: {error}"));
-    let mut target = KeySender::connect(place, access).await.map_err(at_node)?;
-    let unfinished = RestoreMarker::read(&mut target).await.map_err(at_node)?;
-    let wanted = wanted.or(unfinished.as_ref().map(|marker| marker.backup.as_str()));
+    place: &str,
+    access: &Access,
+    options: &RestoreOptions,
+) -> Result<Restored> {
+    let mut target = connect(place, access, options).await?;
+    let unfinished = RestoreMarker::read(&mut target).await.map_err(|error| unusable(place, &error))?;
+    let wanted = wanted.or(unfinished.as_ref().and_then(|marker| marker.backup.split(' ').next()));
     let id = Manifest::choose(location, wanted).await?;
     let manifest = Manifest::load(location, &id).await?;
     if wanted.is_none() {
         check_one_cluster(location, &manifest).await?;
+        if options.is_live && cluster_id(&mut target).await? != manifest.cluster {
+            let why = format!("the latest backup was taken from another cluster; to use it, pass --backup {id}");
+            return Err(BackupError::Refused(why));
+        }
     }
-    if check_target(&mut target, &manifest).await?.is_none() {
+    if check_target(&mut target, &manifest, options).await?.is_none() && !options.is_live {
         check_empty(&mut target, None).await?;
     }
-    verify(location, &manifest).await?;
-
-    // Verifying can take hours, so the connection and the check are renewed.
-    let mut target = KeySender::connect(place, access).await.map_err(at_node)?;
-    let earlier = check_target(&mut target, &manifest).await?;
-    if earlier.is_some() {
-        print(&format!("resuming the restore of backup {id}"));
+    let metadata = MetadataRestore { manifest: &manifest, options };
+    let mut restored = Restored::default();
+    if options.has(Part::Keys) && !options.is_dry_run {
+        verify(location, &manifest).await?;
+        restored = Box::pin(restore_under_claim(location, place, access, metadata)).await?;
+        // The connection may have been idle for hours.
+        target.set_fence(None);
+    } else {
+        restored.skipped_changes = metadata.settings(&mut target).await?;
+        restored.skipped_libraries = metadata.libraries(&mut target).await?;
+        if options.has(Part::Keys) {
+            Box::pin(preview_keys(location, &manifest, options, &mut target)).await?;
+        }
     }
-    let marker = RestoreMarker::claim(&mut target, &id, earlier).await?;
+    restored.skipped_changes += metadata.users(&mut target, access).await.map_err(|error| {
+        BackupError::Failed(format!("{error}\nOnly users are left. Restore them with --parts users and --existing."))
+    })?;
+    let mut skipped = contents(restored.skipped_keys, restored.skipped_libraries);
+    if restored.skipped_changes > 0 {
+        skipped = format!("{skipped} and {} of users or settings", counted(restored.skipped_changes as u64, "change"));
+    } else if restored.skipped_keys == 0 && restored.skipped_libraries == 0 {
+        return Ok(Restored { manifest, ..restored });
+    }
+    Err(BackupError::Failed(format!("backup {id} is restored except for {skipped}")))
+}
+
+/// Claims the cluster, and writes everything but the users.
+async fn restore_under_claim(
+    location: &Location,
+    place: &str,
+    access: &Access,
+    metadata: MetadataRestore<'_>,
+) -> Result<Restored> {
+    let MetadataRestore { manifest, options } = metadata;
+    // Verifying can take hours, so the connection and the check are renewed.
+    let mut target = connect(place, access, options).await?;
+    let earlier = check_target(&mut target, manifest, options).await?;
+    if earlier.is_some() {
+        print(&format!("resuming the restore of backup {}", manifest.id));
+    }
+    let marker = RestoreMarker::claim(&mut target, &options.describe(&manifest.id), earlier).await?;
     let shared = Arc::new(Restore {
         location: location.clone(),
         place: place.to_owned(),
         access: access.clone(),
-        skipped: skips_refused.then(AtomicU64::default),
+        options: options.clone(),
+        sent: AtomicU64::new(0),
+        kept: AtomicU64::new(0),
+        skipped: AtomicU64::new(0),
         marker: Mutex::new(marker.clone()),
         large_values: Semaphore::new(LARGE_VALUE_MEGABYTES),
         progress: Progress::new("restoring", manifest.keys()),
     });
-    let written = shared.write_all(&manifest, &mut target).await;
+    let written = shared.write_all(metadata, &mut target).await;
     shared.progress.clear();
-    let skipped_libraries = match written {
-        Ok(skipped) => skipped,
-        Err(error) => return Err(marker.explain(&mut target, error).await),
-    };
-    match (shared.skipped.as_ref().map_or(0, |skipped| skipped.load(Ordering::Relaxed)), skipped_libraries) {
-        (0, 0) => Ok(manifest),
-        (keys, libraries) => {
-            Err(BackupError::Failed(format!("backup {id} is restored except for {}", contents(keys, libraries))))
+    let error = match written {
+        Ok(restored) => return Ok(restored),
+        Err(error @ BackupError::Refused(_)) => error,
+        Err(error) => {
+            BackupError::Failed(format!("{error}\nThe restore is incomplete. Run the command again to resume it."))
         }
-    }
+    };
+    Err(marker.explain(&mut target, error).await)
 }
 
-/// Loads the function libraries, in place of any with the same names. Returns how many it has skipped.
-async fn restore_libraries(target: &mut KeySender, manifest: &Manifest, skips_refused: bool) -> Result<usize> {
-    let mut skipped = 0;
-    for LibraryText(text) in &manifest.libraries {
-        let Err(error) = target.call_with_retry(&[b"FUNCTION", b"LOAD", b"REPLACE", text]).await else { continue };
-        let (name, why) = (LibrarySource::new(text).map(|source| source.name).unwrap_or_default(), error.to_string());
-        let is_refused = why.starts_with("ERR ") || why.starts_with("NOPERM ");
-        let problem = format!("cannot load the function library `{name}`: {why}");
-        if !(is_refused && skips_refused) {
-            let skipping = if is_refused { " With --skip-refused it goes on without the library." } else { "" };
-            return Err(BackupError::Failed(format!(
-                "{problem}\nThe restore is incomplete. Remove the cause, and run the command again to resume it.{skipping}"
-            )));
-        }
-        warn(&problem);
-        skipped += 1;
-    }
-    Ok(skipped)
+async fn connect(place: &str, access: &Access, options: &RestoreOptions) -> Result<KeySender> {
+    let mut sender = KeySender::connect(place, access).await.map_err(|error| unusable(place, &error))?;
+    sender.set_mode(options.mode);
+    Ok(sender)
+}
+
+fn unusable(place: &str, error: &std::io::Error) -> BackupError {
+    BackupError::Failed(format!("cannot use the node at {place}: {error}"))
 }
 
 /// Refuses to choose among the backups of several clusters, where the latest one might be that of a test cluster.
@@ -122,22 +168,31 @@ async fn check_one_cluster(location: &Location, latest: &Manifest) -> Result<()>
     Ok(())
 }
 
-/// Checks that the cluster, if it is empty, may receive the backup. Returns the marker if it has received a part of it.
-async fn check_target(target: &mut KeySender, manifest: &Manifest) -> Result<Option<RestoreMarker>> {
-    let refused = |why: String| Err(BackupError::Refused(why));
+async fn cluster_id(target: &mut KeySender) -> Result<String> {
     let OwnedFrame::BulkString(info) = target.call_with_retry(&[b"INFO", b"cluster"]).await? else {
         return Err(unexpected_reply().into());
     };
     let info = String::from_utf8_lossy(&info);
-    let cluster = info.lines().find_map(|line| line.strip_prefix("cluster_id:")).ok_or_else(unexpected_reply)?;
+    Ok(info.lines().find_map(|line| line.strip_prefix("cluster_id:")).ok_or_else(unexpected_reply)?.to_owned())
+}
+
+/// Checks that the cluster, if it is empty, may receive the backup. Returns the marker if it has received a part of it.
+async fn check_target(
+    target: &mut KeySender,
+    manifest: &Manifest,
+    options: &RestoreOptions,
+) -> Result<Option<RestoreMarker>> {
+    let refused = |why: String| Err(BackupError::Refused(why));
     let id = &manifest.id;
-    if cluster == manifest.cluster {
-        return refused(format!("backup {id} was taken from this cluster; restore it into a new one"));
+    if cluster_id(target).await? == manifest.cluster && !options.is_live {
+        return refused(format!("backup {id} was taken from this cluster; restore it into a new one, {LIVE_ADVICE}"));
     }
     match RestoreMarker::read(target).await? {
-        Some(RestoreMarker { backup, .. }) if backup != *id => refused(format!(
-            "the cluster holds an unfinished restore of backup {}; resume that, or restore {id} into a new cluster",
-            plain(&backup)
+        Some(RestoreMarker { backup, .. }) if backup != options.describe(id) => refused(format!(
+            "the cluster holds an unfinished restore of backup {}; resume that, or restore {id} into a new cluster. To \
+             abandon it, delete the key `{}`",
+            plain(&backup),
+            display_key(MARKER_KEY)
         )),
         marker => Ok(marker),
     }
@@ -148,7 +203,9 @@ async fn check_empty(target: &mut KeySender, own_key: Option<&[u8]>) -> Result<(
     for database in 0..DATABASES {
         target.select(database.into());
         if has_keys(target, own_key.filter(|_| database == 0)).await? {
-            let why = format!("the cluster is not empty (database {database} has keys); restore into a new one");
+            let why = format!(
+                "the cluster is not empty (database {database} has keys); restore into a new one, {LIVE_ADVICE}"
+            );
             return Err(BackupError::Refused(why));
         }
     }
@@ -176,32 +233,33 @@ struct Restore {
     location: Location,
     place: String,
     access: Access,
-    /// The number of refused keys, if they are skipped.
-    skipped: Option<AtomicU64>,
+    options: RestoreOptions,
+    /// The number of keys that were sent, and how many of them existed and were kept, or were refused.
+    sent: AtomicU64,
+    kept: AtomicU64,
+    skipped: AtomicU64,
     marker: Mutex<RestoreMarker>,
     large_values: Semaphore,
     progress: Progress,
 }
 
 impl Restore {
-    /// Does everything that follows the claim. Returns how many libraries it has skipped.
-    async fn write_all(self: &Arc<Self>, manifest: &Manifest, target: &mut KeySender) -> Result<usize> {
-        let incomplete = |error: BackupError| match error {
-            BackupError::Refused(_) => error,
-            _ => {
-                BackupError::Failed(format!("{error}\nThe restore is incomplete. Run the command again to resume it."))
-            }
-        };
-        self.begin(manifest, target).await.map_err(incomplete)?;
-        let skipped = restore_libraries(target, manifest, self.skipped.is_some()).await?;
-        self.send_all(manifest, target).await.map_err(incomplete)?;
-        Ok(skipped)
+    /// Does everything that follows the claim. Settings come first, because they may raise a limit.
+    async fn write_all(self: &Arc<Self>, metadata: MetadataRestore<'_>, target: &mut KeySender) -> Result<Restored> {
+        self.begin(metadata.manifest, target).await?;
+        let skipped_changes = metadata.settings(target).await?;
+        let skipped_libraries = metadata.libraries(target).await?;
+        self.send_all(metadata.manifest, target).await?;
+        let kept = self.kept.load(Ordering::Relaxed);
+        let skipped_keys = self.skipped.load(Ordering::Relaxed);
+        let written = self.sent.load(Ordering::Relaxed) - kept - skipped_keys;
+        Ok(Restored { written, kept, skipped_keys, skipped_libraries, skipped_changes, ..Restored::default() })
     }
 
     /// Checks once more that the cluster is empty: another restore may have run from start to end before the claim.
     async fn begin(&self, manifest: &Manifest, target: &mut KeySender) -> Result<()> {
         let mut marker = self.marker.lock().clone();
-        if marker.positions.is_empty() {
+        if marker.positions.is_empty() && !self.options.is_live {
             let checked = check_empty(target, Some(MARKER_KEY)).await;
             if matches!(checked, Err(BackupError::Refused(_))) {
                 marker.remove(target).await?;
@@ -238,7 +296,7 @@ impl Restore {
     async fn send_range(&self, index: usize, range: SlotRange) -> Result<()> {
         let mut merge = LayerMerge::open(&self.location, &range.layers, 0).await?;
         let chunks = Arc::new(Mutex::new(ChunkReader::new(&self.location, range.packs)?));
-        let mut sender = KeySender::connect(&self.place, &self.access).await?;
+        let mut sender = connect(&self.place, &self.access, &self.options).await?;
         sender.set_fence(Some(self.marker.lock().fence()));
         let restored = self.marker.lock().positions[index].clone();
         let (mut keys, mut bytes, mut last_checkpoint) = (0, 0, Instant::now());
@@ -246,8 +304,7 @@ impl Restore {
             let is_new = versions.position[..] > restored[..];
             if let Some(entry) = versions.latest_entry() {
                 keys += 1;
-                // A backup of a half-restored cluster contains that cluster's marker.
-                if is_new && (entry.database, entry.key) != (0, MARKER_KEY) {
+                if is_new && self.options.selects(&entry) {
                     bytes += self.send(&mut sender, entry, &chunks).await?;
                 }
             }
@@ -255,8 +312,10 @@ impl Restore {
                 sender.flush().await?;
                 for line in sender.refused.lines.drain(..) {
                     let text = format!("the cluster refused the key {line}");
-                    let Some(skipped) = &self.skipped else { return Err(BackupError::Failed(text)) };
-                    skipped.fetch_add(1, Ordering::Relaxed);
+                    if !self.options.skips_refused {
+                        return Err(BackupError::Failed(text));
+                    }
+                    self.skipped.fetch_add(1, Ordering::Relaxed);
                     self.progress.warn(&text);
                 }
                 if is_new {
@@ -266,24 +325,55 @@ impl Restore {
                 last_checkpoint = Instant::now();
             }
         }
+        self.kept.fetch_add(sender.kept, Ordering::Relaxed);
         Ok(())
     }
 
     /// Sends or queues a key, and returns the size of its value.
     async fn send(&self, sender: &mut KeySender, entry: Entry<'_>, chunks: &Arc<Mutex<ChunkReader>>) -> Result<u64> {
         let (key, expiry) = (entry.key.to_vec(), i64::try_from(entry.expiry).ok().filter(|expiry| *expiry > 0));
-        let (pair, _permit) = match entry.value {
+        sender.select(entry.database);
+        let (pair, _permit) = match &entry.value {
+            Value::Inline(value @ [BackupSibling::TYPE, ..]) => return self.send_siblings(sender, &entry, value).await,
             Value::Inline(value) => (RdbPair::from_bytes(key, expiry, value.to_vec(), RDB_VERSION), None),
             Value::Chunks(list) => {
-                let value = ChunkedValue::new(chunks, list);
+                let value = ChunkedValue::new(chunks, list.clone());
                 let size = value.size();
                 let permit = self.large_values.acquire_many((size >> 20).min(MAX_VALUE_MEGABYTES) as u32).await.ok();
+                let mut bytes = vec![0];
+                value.read_at(&mut bytes, 0)?;
+                if bytes == [BackupSibling::TYPE] {
+                    bytes.resize(size as usize, 0);
+                    value.read_at(&mut bytes, 0)?;
+                    return self.send_siblings(sender, &entry, &bytes).await;
+                }
                 (RdbPair::from_source(key, expiry, (Arc::new(value), size), RDB_VERSION)?, permit)
             }
         };
         let size = pair.size;
-        sender.select(entry.database);
+        self.sent.fetch_add(1, Ordering::Relaxed);
         sender.restore(pair, &mut |_| self.progress.advance(0, 0)).await?;
         Ok(size)
+    }
+
+    async fn send_siblings(&self, sender: &mut KeySender, entry: &Entry<'_>, encoded: &[u8]) -> Result<u64> {
+        // An expired value hides the older ones.
+        if has_expired(entry) {
+            return Ok(0);
+        }
+        let key = display_key(entry.key);
+        let damaged = || BackupError::Failed(format!("the siblings of `{key}` are damaged"));
+        let siblings = BackupSibling::decode_all(encoded).ok_or_else(damaged)?;
+        let mut latest = &siblings[siblings.len().saturating_sub(MAX_SIBLINGS)..];
+        while latest.len() > 1 && latest.iter().map(|sibling| sibling.value.len()).sum::<usize>() > MAX_SIBLING_BYTES {
+            latest = &latest[1..];
+        }
+        if latest.len() < siblings.len() {
+            let count = latest.len();
+            self.progress.warn(&format!("`{key}` has {} siblings; only the latest {count} fit", siblings.len()));
+        }
+        self.sent.fetch_add(1, Ordering::Relaxed);
+        sender.restore_siblings(entry.key, latest).await?;
+        Ok(encoded.len() as u64)
     }
 }

@@ -23,6 +23,7 @@ const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The value of the key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct RestoreMarker {
+    /// The backup's id, followed by the flags that choose keys, if any.
     pub(super) backup: String,
     /// Identifies the process that is restoring. One that resumes takes over, and the other stops.
     run: u64,

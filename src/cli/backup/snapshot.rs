@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cli::Access;
 use crate::cli::backup::error::{BackupError, Result};
+use crate::cli::backup::progress::warn;
 use crate::cli::backup::unfinished_import::{ExpiryRewriter, is_checkpoint};
 use crate::cli::client::{ErrorReply, NodeClient, pairs, unexpected_reply};
 use crate::cli::import::{CHECKPOINT_KEY, encode_request};
@@ -26,6 +27,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const RECORD_ATTEMPTS: usize = 3;
 const KEEP_INTERVAL: Duration = Duration::from_secs(60);
 const TRANSIENT_ERRORS: [&str; 5] = ["BUSY ", "LOADING ", "TIMEOUT ", "TRYAGAIN ", "UNAVAILABLE "];
+/// The errors for a request that the node does not know, or that the user may not send.
+const UNSUPPORTED_ERRORS: [&str; 3] = ["ERR unknown subcommand", "ERR wrong number of arguments", "NOPERM "];
 
 /// An open snapshot.
 pub(super) struct Snapshot {
@@ -41,7 +44,7 @@ pub(super) struct Snapshot {
     /// The index of the node that answered last.
     live_node: AtomicUsize,
     access: Access,
-    /// The keys read so far that have further concurrent values.
+    /// The keys read so far whose further concurrent values were left out.
     pub(super) keys_with_siblings: AtomicU64,
     has_unfinished_import: AtomicBool,
 }
@@ -133,6 +136,22 @@ impl Snapshot {
         Err(last_error)
     }
 
+    /// Returns the names and values of the cluster's `users` or `settings`. Warns if the node does not reveal them.
+    pub(super) async fn metadata(&self, what: &str) -> Result<Vec<[Vec<u8>; 2]>> {
+        match self.read((0, 0)).call_with_retry(&[b"BACKUP", what.as_bytes()]).await? {
+            OwnedFrame::Error(why) => {
+                let why = if why.starts_with("NOPERM ") { &why[..] } else { "the node runs an older release" };
+                warn(&format!("the backup has no {what}: {}", plain(why)));
+                Ok(Vec::new())
+            }
+            OwnedFrame::Array(items) => {
+                let parse = |pair: &[OwnedFrame]| Some([bytes(pair[0].clone())?, bytes(pair.get(1)?.clone())?]);
+                Ok(items.chunks(2).map(parse).collect::<Option<Vec<_>>>().ok_or_else(unexpected_reply)?)
+            }
+            _ => Err(unexpected_reply().into()),
+        }
+    }
+
     /// Releases the snapshot. If no node answers, it expires by itself.
     pub(super) async fn end(&self) {
         for node in &self.nodes {
@@ -164,6 +183,7 @@ impl Snapshot {
             client: None,
             cursor,
             order,
+            options: Vec::new(),
             rewriter: self.has_unfinished_import.load(Ordering::Relaxed).then(ExpiryRewriter::default),
         }
     }
@@ -179,10 +199,23 @@ pub(super) struct SnapshotReader<'a> {
     /// `None` once the range is finished.
     cursor: Option<Vec<u8>>,
     order: PieceOrder,
+    /// The options of BACKUP READ.
+    options: Vec<&'static [u8]>,
     rewriter: Option<ExpiryRewriter>,
 }
 
 impl SnapshotReader<'_> {
+    /// Asks for siblings too, except during an import, where their expiries would not be corrected.
+    pub(super) fn for_backup(mut self, is_throttled: bool) -> Self {
+        if self.rewriter.is_none() {
+            self.options.push(b"SIBLINGS");
+        }
+        if is_throttled {
+            self.options.push(b"THROTTLE");
+        }
+        self
+    }
+
     /// Returns the next pieces, which may be none, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Piece>>> {
         let Some(cursor) = self.cursor.take() else { return Ok(None) };
@@ -202,9 +235,23 @@ impl SnapshotReader<'_> {
     }
 
     async fn read_with_retry(&mut self, cursor: &[u8]) -> Result<OwnedFrame> {
-        let Snapshot { token, nodes, access, .. } = self.snapshot;
+        let Snapshot { token, nodes, .. } = self.snapshot;
         let [first, last] = [self.slots.0, self.slots.1].map(|slot| slot.to_string());
         let words = [b"BACKUP", &b"READ"[..], token.as_bytes(), first.as_bytes(), last.as_bytes(), cursor];
+        loop {
+            let request: Vec<&[u8]> = [&words[..], &self.options[..]].concat();
+            match self.call_with_retry(&request).await? {
+                // An earlier release has no options.
+                OwnedFrame::Error(_) if !self.options.is_empty() => self.options.clear(),
+                OwnedFrame::Error(why) => return Err(unreadable(&nodes[self.node], &plain(&why))),
+                reply => return Ok(reply),
+            }
+        }
+    }
+
+    /// Sends a command to any live node. The only error replies that it returns are [`UNSUPPORTED_ERRORS`].
+    async fn call_with_retry(&mut self, words: &[&[u8]]) -> Result<OwnedFrame> {
+        let Snapshot { nodes, access, .. } = self.snapshot;
         let (begun, mut denials) = (Instant::now(), 0);
         loop {
             let node = &nodes[self.node];
@@ -213,7 +260,7 @@ impl SnapshotReader<'_> {
                     Some(client) => client,
                     None => connect(node, access).await?,
                 };
-                call(&mut client, &words).await.map(|reply| (reply, client))
+                call(&mut client, words).await.map(|reply| (reply, client))
             };
             let (why, may_retry) = match attempt.await {
                 // This node may have been wiped, or its address may now belong to another cluster.
@@ -221,7 +268,9 @@ impl SnapshotReader<'_> {
                     denials += 1;
                     (plain(&why).into_owned(), denials < nodes.len())
                 }
-                Ok((OwnedFrame::Error(why), _)) => (plain(&why).into_owned(), is_transient(&why)),
+                Ok((OwnedFrame::Error(why), _)) if !UNSUPPORTED_ERRORS.iter().any(|start| why.starts_with(start)) => {
+                    (plain(&why).into_owned(), is_transient(&why))
+                }
                 Ok((reply, client)) => {
                     self.client = Some(client);
                     self.snapshot.live_node.store(self.node, Ordering::Relaxed);
@@ -230,7 +279,7 @@ impl SnapshotReader<'_> {
                 Err(error) => (error.to_string(), true),
             };
             if !may_retry || begun.elapsed() >= READ_RETRY_TIME {
-                return Err(BackupError::Failed(format!("cannot read the snapshot at {node}: {why}")));
+                return Err(unreadable(node, &why));
             }
             self.node = (self.node + 1) % nodes.len();
             sleep(RETRY_DELAY).await;
@@ -295,6 +344,10 @@ fn bytes(frame: OwnedFrame) -> Option<Vec<u8>> {
 
 fn number(frame: &OwnedFrame) -> Option<u64> {
     if let OwnedFrame::Integer(number) = frame { u64::try_from(*number).ok() } else { None }
+}
+
+fn unreadable(node: &str, why: &str) -> BackupError {
+    BackupError::Failed(format!("cannot read the snapshot at {node}: {why}"))
 }
 
 fn is_transient(error: &str) -> bool {

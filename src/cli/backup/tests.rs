@@ -110,7 +110,7 @@ impl Fixture {
             }
             ranges.push(writer.finish().await?);
         }
-        Ok(Manifest { id, cluster: self.cluster.to_owned(), time_ms: self.time_ms, ranges, libraries: Vec::new() })
+        Ok(Manifest { id, cluster: self.cluster.to_owned(), time_ms: self.time_ms, ranges, ..Manifest::default() })
     }
 
     async fn back_up(&mut self) -> Manifest {
@@ -322,9 +322,9 @@ async fn pruning_spares_other_clusters_foreign_files_and_newer_formats() {
     assert_eq!(fixture.prune(1).await, Collected::Freed(0));
     assert_eq!(contents(&fixture.location, Some(&old.id)).await.unwrap(), data);
 
-    fixture.location.put(MANIFESTS, &old.id, b"annulus-backup 3 x\n".to_vec()).await.unwrap();
+    fixture.location.put(MANIFESTS, &old.id, b"annulus-backup 4 x\n".to_vec()).await.unwrap();
     let Collected::Postponed(why) = fixture.prune(1).await else { panic!("objects were deleted") };
-    assert!(why.contains("has format version 3"), "{why}");
+    assert!(why.contains("has format version 4"), "{why}");
 }
 
 /// The directory holds a full and an incremental backup, made by `annulus backup` of release 0.2.0.

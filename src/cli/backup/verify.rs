@@ -41,7 +41,8 @@ async fn verify_range(location: &Location, range: SlotRange, progress: &Progress
             Value::Inline(value) => bytes += value.len() as u64,
             Value::Chunks(chunks) => {
                 for chunk in chunks {
-                    progress.advance(0, reader.read(chunk).await?.len() as u64);
+                    reader.verify(chunk).await?;
+                    progress.advance(0, chunk.length);
                 }
             }
         }

@@ -33,6 +33,7 @@ pub(super) struct Connections {
     addresses: Vec<String>,
     access: Access,
     fails_over: bool,
+    uses_quorums: bool,
     /// Whether the server is the node that is written to.
     is_target: bool,
     fence: Option<Fence>,
@@ -51,6 +52,7 @@ impl Connections {
             addresses: vec![address.to_owned()],
             access: access.clone(),
             fails_over: false,
+            uses_quorums: false,
             is_target: false,
             fence: None,
             open,
@@ -83,6 +85,7 @@ impl Connections {
             addresses,
             access: access.clone(),
             fails_over: true,
+            uses_quorums: true,
             is_target: true,
             fence: None,
             open: vec![first],
@@ -98,6 +101,12 @@ impl Connections {
             open: Vec::new(),
             ..*self
         }
+    }
+
+    /// Closes the connections. Those that replace them read and write at `QUORUM`.
+    pub(super) fn require_quorums(&mut self) {
+        self.uses_quorums = true;
+        self.open.clear();
     }
 
     /// Closes the connections. Those that replace them have this fence.
@@ -174,7 +183,7 @@ impl Connections {
     async fn grow(&mut self, count: usize) -> io::Result<()> {
         while self.open.len() < count {
             let mut connection = Connection::open(&self.addresses[0], &self.access).await?;
-            if self.fails_over {
+            if self.uses_quorums {
                 connection.use_quorums().await?;
             }
             if self.is_target {

@@ -3,7 +3,10 @@
 use std::io;
 use std::time::Duration;
 
-use annulus_base::types::{ValueKind, plain};
+use annulus_base::codec::crc64;
+use annulus_base::types::{ValueKind, hash_slot, plain};
+use annulus_kv::coordinator::BackupSibling;
+use annulus_kv::replica::MAX_TXN_BYTES;
 use annulus_model::causality::ClockSlew;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::time::{Instant, sleep};
@@ -34,6 +37,41 @@ const MIN_ATTEMPTS: usize = 3;
 /// The target duration of a batch of requests to one key. They run sequentially, and `request-timeout` applies to all
 /// of them together.
 const BATCH_TIME: Duration = Duration::from_millis(250);
+/// Requests to one key are sent this many bytes at a time, because each batch waits for an fsync.
+const ORDERED_BATCH_BYTES: usize = 1 << 20;
+/// The start of a SET without options.
+const PLAIN_SET: &[u8] = b"*3\r\n$3\r\nSET\r\n";
+/// The start of the keys under which large collections are built before they are renamed.
+pub(in crate::cli) const STAGING_PREFIX: &str = "annulus:restoring:";
+/// RENAME moves no larger collection.
+pub(in crate::cli) const MAX_STAGED_BYTES: u64 = MAX_TXN_BYTES as u64;
+const IN_PLACE_ADVICE: &str = "keep clients away from the key, and restore it with --existing replace --in-place";
+/// Its arguments are `keep` or `replace`, then each sibling's value and expiry. Like `SET NX`, it returns nil for a kept key.
+const SIBLINGS_SCRIPT: &[u8] = b"
+if ARGV[1] == 'keep' and redis.call('EXISTS', KEYS[1]) == 1 then return false end
+if not redis.acl_check_cmd('VSET', KEYS[1], '', '') then return redis.error_reply('NOPERM siblings need VSET') end
+local write = {'SET', KEYS[1]}
+for i = 2, #ARGV, 2 do
+    table.insert(write, ARGV[i])
+    if ARGV[i + 1] ~= '0' then
+        table.insert(write, 'PXAT')
+        table.insert(write, ARGV[i + 1])
+    end
+    redis.call(unpack(write))
+    write = {'VSET', KEYS[1], ''}
+end
+return 1";
+
+/// How keys are written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::cli) enum WriteMode {
+    /// Replaces keys. A large collection is visible while it is built.
+    InPlace,
+    /// Replaces each key atomically.
+    Replace,
+    /// Creates each key atomically, unless it exists.
+    Keep,
+}
 
 /// Keys that the node refused.
 #[derive(Debug, Default)]
@@ -66,6 +104,10 @@ pub(in crate::cli) struct KeySender {
     limits: Option<NodeLimits>,
     batch: Vec<QueuedKey>,
     batch_bytes: usize,
+    mode: WriteMode,
+    uses_mset: bool,
+    /// The number of keys that existed, under [`WriteMode::Keep`].
+    pub(in crate::cli) kept: u64,
     pub(in crate::cli) refused: RefusedKeys,
 }
 
@@ -81,6 +123,9 @@ impl KeySender {
             limits: None,
             batch: Vec::new(),
             batch_bytes: 0,
+            mode: WriteMode::InPlace,
+            uses_mset: false,
+            kept: 0,
             refused: RefusedKeys::default(),
         }
     }
@@ -90,12 +135,21 @@ impl KeySender {
         self.connections.set_fence(fence);
     }
 
+    /// Prepares for the keys of a backup, which arrive in the order of their slots.
+    pub(in crate::cli) fn set_mode(&mut self, mode: WriteMode) {
+        self.mode = mode;
+        self.uses_mset = true;
+        if mode != WriteMode::InPlace {
+            self.connections.require_quorums();
+        }
+    }
+
     /// Selects the database for the following keys and commands.
     pub(in crate::cli) fn select(&mut self, database: u64) {
         self.database = database;
     }
 
-    /// Sends a pair, replacing the node's value for that key. `reporter` hears of each part of a large collection.
+    /// Sends or queues a pair. `reporter` hears of each part of a large collection.
     pub(in crate::cli) async fn restore(&mut self, pair: RdbPair, reporter: &mut dyn FnMut(&str)) -> io::Result<()> {
         let label = KeyLabel { key: display_key(&pair.key), database: self.database, size: pair.size };
         // Zero would mean no expiry.
@@ -104,10 +158,12 @@ impl KeySender {
             RdbValue::Payload(payload) => Ok(payload),
             RdbValue::Refused(why) => Err(SendError::Refused(why)),
             RdbValue::Large(large) if large.is_string() => large.payload(self.limits().await?),
-            RdbValue::Large(large) => match self.replace(&large, (&pair.key, expiry.as_deref()), reporter).await {
-                Ok(()) => return Ok(()),
-                Err(stop) => Err(stop),
-            },
+            RdbValue::Large(large) => {
+                match self.send_large(&large, pair.size, &pair.key, expiry.as_deref(), reporter).await {
+                    Ok(()) => return Ok(()),
+                    Err(stop) => Err(stop),
+                }
+            }
         };
         let payload = match payload {
             Ok(payload) => payload,
@@ -117,11 +173,32 @@ impl KeySender {
                 return Ok(());
             }
         };
-        let set = set_request(&pair.key, expiry.as_deref(), &payload);
+        let set = set_request(&pair.key, expiry.as_deref(), &payload, self.mode);
         let is_set = set.is_some();
-        let request = set.unwrap_or_else(|| restore_request(&pair.key, expiry.as_deref(), &payload));
-        self.batch_bytes += request.len();
-        self.batch.push(QueuedKey { label, request, is_set });
+        let request = set.unwrap_or_else(|| restore_request(&pair.key, expiry.as_deref(), &payload, self.mode));
+        self.queue(QueuedKey { label, request, is_set }).await
+    }
+
+    /// Queues a key with concurrent strings, of which GET is to return the last.
+    pub(in crate::cli) async fn restore_siblings(
+        &mut self,
+        key: &[u8],
+        siblings: &[BackupSibling<'_>],
+    ) -> io::Result<()> {
+        let expiries: Vec<String> = siblings.iter().map(|sibling| sibling.expiry.to_string()).collect();
+        let existing = if self.mode == WriteMode::Keep { "keep" } else { "replace" };
+        let mut words: Vec<&[u8]> = vec![b"EVAL", SIBLINGS_SCRIPT, b"1", key, existing.as_bytes()];
+        for (sibling, expiry) in siblings.iter().zip(&expiries) {
+            words.extend([sibling.value, expiry.as_bytes()]);
+        }
+        let size = siblings.iter().map(|sibling| sibling.value.len() as u64).sum();
+        let label = KeyLabel { key: display_key(key), database: self.database, size };
+        self.queue(QueuedKey { label, request: encode_request(&words), is_set: false }).await
+    }
+
+    async fn queue(&mut self, key: QueuedKey) -> io::Result<()> {
+        self.batch_bytes += key.request.len();
+        self.batch.push(key);
         let is_full = self.batch_bytes >= BATCH_BYTES || self.batch.len() >= BATCH_KEYS;
         if is_full { self.flush().await } else { Ok(()) }
     }
@@ -158,26 +235,65 @@ impl KeySender {
         Ok(*self.limits.insert(NodeLimits { pair_bytes, collection_bytes }))
     }
 
-    /// Replaces a key with a large collection: atomically if one RESTORE can carry it, else in parts.
-    async fn replace(
+    /// Sends a large collection: in one RESTORE if that can carry it, else in parts.
+    async fn send_large(
         &mut self,
         large: &LargeValue,
-        (key, expiry): (&[u8], Option<&str>),
+        size: u64,
+        key: &[u8],
+        expiry: Option<&str>,
         reporter: &mut dyn FnMut(&str),
     ) -> Result<(), SendError> {
         self.flush().await.map_err(SendError::Failed)?;
-        if let Some(request) = large.single_payload()?.map(|payload| restore_request(key, expiry, &payload)) {
+        if let Some(request) = large.single_payload()?.map(|payload| restore_request(key, expiry, &payload, self.mode))
+        {
             match error(&self.send_with_retry(&request).await.map_err(SendError::Failed)?) {
                 None => return Ok(()),
+                Some(why) if why.starts_with("BUSYKEY ") => {
+                    self.kept += 1;
+                    return Ok(());
+                }
                 Some(why) if why.contains(TOO_LARGE_AT_ONCE) => {}
                 Some(why) => return Err(SendError::Refused(why.to_owned())),
             }
         }
-        self.replace_in_parts(large, (key, expiry), reporter).await
+        if self.mode == WriteMode::InPlace {
+            return self.replace_in_parts(large, (key, expiry), reporter).await;
+        }
+        let staging = staging_key(key);
+        let sent = if self.mode == WriteMode::Keep && self.has_key(key).await.map_err(SendError::Failed)? {
+            self.kept += 1;
+            Ok(())
+        } else if size > MAX_STAGED_BYTES {
+            Err(SendError::Refused(format!("it is too large to appear atomically; {IN_PLACE_ADVICE}")))
+        } else {
+            Box::pin(self.replace_in_parts(large, (&staging, expiry), reporter)).await?;
+            self.rename(&staging, key).await
+        };
+        // Also removes what an interrupted run has left.
+        self.call_with_retry(&[b"DEL", &staging]).await.map_err(SendError::Failed)?;
+        sent
     }
 
-    /// Builds a collection directly under its key, because RENAME cannot move one of more than 64 MB. Deletes the key
-    /// if the node refuses a part.
+    /// Moves a complete collection to its key.
+    async fn rename(&mut self, staging: &[u8], key: &[u8]) -> Result<(), SendError> {
+        let command = if self.mode == WriteMode::Keep { "RENAMENX" } else { "RENAME" };
+        let request = encode_request(&[command.as_bytes(), staging, key]);
+        let mut reply = self.pipeline(&request, 1).await.map_err(SendError::Failed)?.remove(0);
+        let is_repeated = error(&reply).is_some_and(is_transient);
+        if is_repeated {
+            reply = self.send_with_retry(&request).await.map_err(SendError::Failed)?;
+        }
+        self.kept += u64::from(reply == OwnedFrame::Integer(0));
+        match error(&reply) {
+            None => Ok(()),
+            // An attempt that timed out has moved it.
+            Some("ERR no such key") if is_repeated => Ok(()),
+            Some(why) => Err(SendError::Refused(format!("{command} failed: {why}; {IN_PLACE_ADVICE}"))),
+        }
+    }
+
+    /// Builds a collection directly under `key`. Deletes the key if the node refuses a part.
     async fn replace_in_parts(
         &mut self,
         large: &LargeValue,
@@ -228,11 +344,16 @@ impl KeySender {
     ) -> Result<(), SendError> {
         let mut window = 1;
         let (mut parts, mut sent) = (large.parts(key, limits)?, 0);
+        let mut requests: Vec<Vec<u8>> = Vec::new();
         while let Some(part) = parts.next()? {
-            self.send_in_order(&part.requests, &mut window).await?;
+            requests.extend(part.requests);
+            if requests.iter().map(Vec::len).sum::<usize>() >= ORDERED_BATCH_BYTES / 4 * 3 {
+                self.send_in_order(&std::mem::take(&mut requests), &mut window).await?;
+            }
             sent += 1;
             reporter(&format!("{sent} parts of {} sent", display_key(key)));
         }
+        self.send_in_order(&requests, &mut window).await?;
         // A request of an earlier attempt, or of a killed process, may have been applied during this one.
         let (counter, expected) = &plan.count;
         let count = self.call_with_retry(&[counter.as_bytes(), key]).await.map_err(SendError::Failed)?;
@@ -255,7 +376,7 @@ impl KeySender {
             for request in requests.iter().take(*window) {
                 batch.extend_from_slice(request);
                 count += 1;
-                if batch.len() >= BATCH_BYTES {
+                if batch.len() >= ORDERED_BATCH_BYTES {
                     break;
                 }
             }
@@ -313,7 +434,8 @@ impl KeySender {
 
     /// Sends the batch. Afterwards each key so far is either stored or refused.
     pub(in crate::cli) async fn flush(&mut self) -> io::Result<()> {
-        let group = |key: &QueuedKey| (key.label.database, key.is_set);
+        let uses_mset = self.uses_mset;
+        let group = |key: &QueuedKey| (key.label.database, key.is_set, uses_mset && key.request.starts_with(PLAIN_SET));
         let (begun, mut batch) = (Instant::now(), std::mem::take(&mut self.batch));
         self.batch_bytes = 0;
         batch.sort_by_key(group);
@@ -322,11 +444,16 @@ impl KeySender {
             for keys in batch.chunk_by(|one, next| group(one) == group(next)) {
                 let requests: Vec<&[u8]> = keys.iter().map(|key| key.request.as_slice()).collect();
                 replies.append(&mut match group(&keys[0]) {
-                    (database, true) => self.connections.pipeline(database, &requests.concat(), keys.len()).await?,
-                    (database, false) => self.connections.spread(database, &requests).await?,
+                    (database, _, true) => self.send_as_mset(database, &requests).await?,
+                    (database, true, _) => self.connections.pipeline(database, &requests.concat(), keys.len()).await?,
+                    (database, false, _) => self.connections.spread(database, &requests).await?,
                 });
             }
             for (key, reply) in std::mem::take(&mut batch).into_iter().zip(replies) {
+                if reply == OwnedFrame::Null || error(&reply).is_some_and(|why| why.starts_with("BUSYKEY ")) {
+                    self.kept += 1;
+                    continue;
+                }
                 let OwnedFrame::Error(why) = reply else { continue };
                 if begun.elapsed() < TIMEOUT && is_transient(&why) {
                     batch.push(key);
@@ -340,6 +467,20 @@ impl KeySender {
         }
         Ok(())
     }
+
+    /// Sends plain SETs as one MSET, which runs key by key. A pipeline with several keys of a slot would be a transaction,
+    /// at more than twice the cost. After an error it sends the SETs, so that each key gets its own reply.
+    async fn send_as_mset(&mut self, database: u64, sets: &[&[u8]]) -> io::Result<Vec<OwnedFrame>> {
+        if sets.len() > 1 && self.uses_mset {
+            let mut mset = format!("*{}\r\n$4\r\nMSET\r\n", 1 + 2 * sets.len()).into_bytes();
+            sets.iter().for_each(|set| mset.extend_from_slice(&set[PLAIN_SET.len()..]));
+            match self.connections.pipeline(database, &mset, 1).await?.pop().ok_or_else(unexpected_reply)? {
+                OwnedFrame::Error(why) => self.uses_mset = !why.starts_with("NOPERM "),
+                reply => return Ok(vec![reply; sets.len()]),
+            }
+        }
+        self.connections.pipeline(database, &sets.concat(), sets.len()).await
+    }
 }
 
 impl RefusedKeys {
@@ -349,20 +490,36 @@ impl RefusedKeys {
     }
 }
 
-fn restore_request(key: &[u8], expiry: Option<&str>, payload: &[u8]) -> Vec<u8> {
-    encode_request(&[b"RESTORE", key, expiry.unwrap_or("0").as_bytes(), payload, b"REPLACE", b"ABSTTL"])
+/// Returns a name in the slot of `key`, so that the RENAME holds up only transactions of that partition.
+fn staging_key(key: &[u8]) -> Vec<u8> {
+    let slot = hash_slot(key);
+    let tag = (0..u32::MAX).find(|tag| hash_slot(tag.to_string().as_bytes()) == slot).unwrap_or_default();
+    format!("{STAGING_PREFIX}{{{tag}}}{:016x}", crc64(key)).into_bytes()
+}
+
+fn restore_request(key: &[u8], expiry: Option<&str>, payload: &[u8], mode: WriteMode) -> Vec<u8> {
+    let mut words: Vec<&[u8]> = vec![b"RESTORE", key, expiry.unwrap_or("0").as_bytes(), payload];
+    if mode != WriteMode::Keep {
+        words.push(b"REPLACE");
+    }
+    words.push(b"ABSTTL");
+    encode_request(&words)
 }
 
 /// Returns the SET that has the effect of a RESTORE, if the payload is a string of ordinary size.
-fn set_request(key: &[u8], expiry: Option<&str>, payload: &[u8]) -> Option<Vec<u8>> {
+fn set_request(key: &[u8], expiry: Option<&str>, payload: &[u8], mode: WriteMode) -> Option<Vec<u8>> {
     if payload.first() != Some(&0) {
         return None;
     }
     let (ValueKind::String, value) = decode(payload, (VALUE_BYTES, ClockSlew::default())).ok()? else { return None };
-    Some(match expiry {
-        Some(expiry) => encode_request(&[b"SET", key, &value, b"PXAT", expiry.as_bytes()]),
-        None => encode_request(&[b"SET", key, &value]),
-    })
+    let mut words: Vec<&[u8]> = vec![b"SET", key, &value];
+    if let Some(expiry) = expiry {
+        words.extend([&b"PXAT"[..], expiry.as_bytes()]);
+    }
+    if mode == WriteMode::Keep {
+        words.push(b"NX");
+    }
+    Some(encode_request(&words))
 }
 
 fn begins_with(error: &str, codes: &[&str]) -> bool {

@@ -240,7 +240,7 @@ impl Users {
         self.table.read().users.values().cloned().collect()
     }
 
-    pub(super) fn descriptions(&self) -> Descriptions {
+    pub(in crate::command) fn descriptions(&self) -> Descriptions {
         self.table.read().descriptions.clone()
     }
 

@@ -42,8 +42,8 @@ mod watches;
 
 pub use acks::{AckCounter, Acks, ClientWrites};
 pub use backup::{
-    BackupItem, BackupPage, BackupStart, BackupStats, BackupToken, BackupValue, Backups, EncodePiece, LargeSource,
-    Piece,
+    BackupItem, BackupPage, BackupReadOptions, BackupSibling, BackupStart, BackupStats, BackupToken, BackupValue,
+    Backups, EncodePiece, LargeSource, Piece,
 };
 pub use batch::{Batch, BatchPlan, BatchResults, ConsistencyLevels, ExternalFuture, LookupCounts, PhaseState};
 pub use broadcast::TxnMessages;

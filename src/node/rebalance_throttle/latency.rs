@@ -58,6 +58,11 @@ impl LatencyGauge {
         ClientImpact::Normal
     }
 
+    /// Classifies a second of a backup, which can outlast the clients that set the baseline by hours.
+    pub(super) fn assess_if_active(&self) -> ClientImpact {
+        if self.last.is_some() { self.assess() } else { ClientImpact::Idle }
+    }
+
     /// Classifies a second during which partitions moved.
     pub(super) fn assess(&self) -> ClientImpact {
         match (self.last, self.baseline) {

@@ -10,10 +10,13 @@
 mod message;
 mod read;
 mod serve;
+mod siblings;
 mod snapshots;
+mod throttle;
 
-pub use read::{BackupItem, BackupPage, BackupValue};
+pub use read::{BackupItem, BackupPage, BackupReadOptions, BackupValue};
 pub use serve::{EncodePiece, LargeSource, Piece};
+pub use siblings::BackupSibling;
 pub(super) use snapshots::Snapshots;
 
 use std::fmt;

@@ -14,17 +14,20 @@ use annulus_model::collection::{has_chunks, key_expiry, without_expired};
 use annulus_model::ring::Topology;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use crate::coordinator::Coordinator;
 use crate::coordinator::backup::message::{BACKUP, BackupRequest, BackupResponse};
-use crate::coordinator::backup::{BackupToken, Backups, EncodePiece};
+use crate::coordinator::backup::{BackupSibling, BackupToken, Backups, EncodePiece};
 use crate::coordinator::leader::encode;
 use crate::coordinator::locking::{Blob, merge_records};
 use crate::replica::{Failure, Moment, decode_key};
 
 /// A page ends at this size.
-const PAGE_BYTES: usize = 1 << 20;
+const PAGE_BYTES: usize = 256 << 10;
+/// The reactor serves its clients after this many records.
+const RECORDS_PER_YIELD: usize = 128;
 /// The approximate size of an item, apart from its key and value.
 const ITEM_OVERHEAD: usize = 64;
 /// A page also ends after this time, such as in a range of tombstones.
@@ -33,6 +36,15 @@ const PAGE_TIME: Duration = Duration::from_millis(500);
 const KEEP_INTERVAL_MS: u64 = 30_000;
 /// How often one large value may start again.
 const MAX_RESTARTS: usize = 8;
+
+/// How a snapshot is read.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BackupReadOptions {
+    /// Whether the reader understands [`BackupValue::Siblings`].
+    pub with_siblings: bool,
+    /// Whether the read slows down while it delays clients.
+    pub is_throttled: bool,
+}
 
 /// A key, or a piece of one.
 #[derive(Debug)]
@@ -54,6 +66,8 @@ pub struct BackupItem {
 pub enum BackupValue {
     /// A string or an inline collection.
     Whole(ValueKind, Vec<u8>),
+    /// An encoded list of [`BackupSibling`].
+    Siblings(Vec<u8>),
     /// A part of a large collection's encoding. The same key starts again at offset 0 if its replica has failed.
     Piece {
         /// The number of bytes before it.
@@ -110,6 +124,7 @@ struct Reader<'a> {
     coordinator: &'a Coordinator,
     token: &'a BackupToken,
     encode_piece: EncodePiece,
+    options: BackupReadOptions,
     me: NodeNumber,
     now: Moment,
     topology: Option<Arc<Topology>>,
@@ -131,6 +146,7 @@ impl Backups<'_> {
         token: &BackupToken,
         slots: RangeInclusive<Slot>,
         cursor: &[u8],
+        mut options: BackupReadOptions,
         encode_piece: EncodePiece,
     ) -> Result<BackupPage, Failure> {
         let (first, end) = (slot_key(slots.start().0), slot_key(slots.end().0 + 1));
@@ -146,12 +162,15 @@ impl Backups<'_> {
             cursor.kept_ms = now.wall_ms;
             self.keep_snapshot(token);
         }
+        // While an upgrade can be rolled back, the previous release must be able to read the backup.
+        options.with_siblings &= self.coordinator.cluster().is_none_or(|cluster| cluster.members().has_latest_level());
         let (me, deadline) = (self.own_number(), Instant::now() + PAGE_TIME);
         let (topology, absent, items, keys_with_siblings, bytes) = Default::default();
         let mut reader = Reader {
             coordinator: self.coordinator,
             token,
             encode_piece,
+            options,
             me,
             now,
             topology,
@@ -170,12 +189,12 @@ impl Backups<'_> {
                 false => reader.read_records(&end).await?,
             }
             if reader.cursor.from >= end {
-                return Ok(reader.into_page(None));
+                return Ok(reader.into_page(None).await);
             }
             // A failed node must be replaced within this request, because the next one would choose it again.
             if reader.is_full() && reader.absent.len() == failed_before {
                 let next = encode(&reader.cursor);
-                return Ok(reader.into_page(Some(next)));
+                return Ok(reader.into_page(Some(next)).await);
             }
         }
     }
@@ -185,11 +204,20 @@ fn slot_key(slot: u16) -> Vec<u8> {
     slot.to_be_bytes().to_vec()
 }
 
+async fn yield_periodically(index: usize) {
+    if (index + 1).is_multiple_of(RECORDS_PER_YIELD) {
+        yield_now().await;
+    }
+}
+
 /// The records of one key, by the node that has supplied each.
 type Copies = Vec<(NodeNumber, Blob)>;
 
 impl Reader<'_> {
-    fn into_page(self, next: Option<Vec<u8>>) -> BackupPage {
+    async fn into_page(self, next: Option<Vec<u8>>) -> BackupPage {
+        if self.options.is_throttled {
+            self.coordinator.snapshots.throttle.admit(self.bytes).await;
+        }
         BackupPage { items: self.items, next, keys_with_siblings: self.keys_with_siblings }
     }
 
@@ -298,7 +326,10 @@ impl Reader<'_> {
         let (mut keys, mut is_complete) = (BTreeMap::<Blob, Copies>::new(), true);
         for (node, response) in sources.into_iter().zip(responses) {
             if let Ok(BackupResponse::Page(records, next)) = response {
-                records.into_iter().for_each(|(cell, record)| keys.entry(cell).or_default().push((node, record)));
+                for (index, (cell, record)) in records.into_iter().enumerate() {
+                    keys.entry(cell).or_default().push((node, record));
+                    yield_periodically(index).await;
+                }
                 covered = covered.min(next.0.to_vec());
             } else {
                 self.give_up(node, response);
@@ -308,7 +339,8 @@ impl Reader<'_> {
         if !is_complete {
             return Ok(());
         }
-        for (cell, copies) in keys.into_iter().take_while(|(cell, _)| *cell.0 < *covered) {
+        for (index, (cell, copies)) in keys.into_iter().take_while(|(cell, _)| *cell.0 < *covered).enumerate() {
+            yield_periodically(index).await;
             let Some(large) = self.add_key(&cell, &copies)? else { continue };
             (self.cursor.from, self.cursor.large) = (cell.0.to_vec(), Some(large));
             self.read_large().await?;
@@ -325,11 +357,15 @@ impl Reader<'_> {
         let merged = merge_records(copies.iter().map(|(_, record)| record))?;
         let (merged, own_ms) = (merged.as_ref().map(Record::view).unwrap_or_default(), self.now.own_ms());
         let Some(winner) = merged.winner(own_ms) else { return Ok(None) };
-        let is_live = |version: &Version<'_>| version.expiry.is_none_or(|expiry| expiry > own_ms);
-        self.keys_with_siblings += usize::from(merged.values().filter(is_live).count() > 1);
         let is_hash = winner.kind == ValueKind::Hash;
         let expiry = if is_hash { key_expiry(winner.payload, winner.expiry) } else { winner.expiry };
         let expiry = expiry.map(|expiry| self.now.slew.to_wall_ms(expiry));
+        if merged.may_have_siblings()
+            && winner.kind == ValueKind::String
+            && let Some(siblings) = self.encode_siblings(&merged)
+        {
+            return self.push(cell, expiry, BackupValue::Siblings(siblings)).map(|()| None);
+        }
         if !has_chunks(winner.kind, winner.payload) {
             let unexpired = if is_hash { without_expired(winner.payload, own_ms) } else { None };
             let value = unexpired.unwrap_or_else(|| winner.payload.to_vec());
@@ -340,6 +376,25 @@ impl Reader<'_> {
             Some(LargeCursor { node: *node, version, expiry, offset: 0, position: Vec::new() })
         };
         Ok(Some(copies.iter().find_map(locate).expect("a merged version comes from one of the records")))
+    }
+
+    /// Encodes a record's strings if there are several, or else counts the key if any is left out. No command reads a
+    /// collection that a string hides.
+    fn encode_siblings(&mut self, record: &RecordView<'_>) -> Option<Vec<u8>> {
+        let mut strings: Vec<_> =
+            record.unexpired(self.now.own_ms()).filter(|version| version.kind == ValueKind::String).collect();
+        if strings.len() < 2 {
+            return None;
+        }
+        if !self.options.with_siblings {
+            self.keys_with_siblings += 1;
+            return None;
+        }
+        strings.sort_unstable_by_key(Version::order);
+        Some(BackupSibling::encode_all(strings.iter().map(|version| BackupSibling {
+            expiry: version.expiry.map_or(0, |expiry| self.now.slew.to_wall_ms(expiry)),
+            value: version.payload,
+        })))
     }
 
     /// Adds pieces of the large collection at the cursor until it ends or the page is full. If its replica fails, the
@@ -385,7 +440,7 @@ impl Reader<'_> {
     fn push(&mut self, cell: &Blob, expiry: Option<u64>, value: BackupValue) -> Result<(), Failure> {
         let key = decode_key(&cell.0).ok_or_else(|| Failure::Storage("a stored key cannot be read".into()))?;
         let value_bytes = match &value {
-            BackupValue::Whole(_, bytes) => bytes.len(),
+            BackupValue::Whole(_, bytes) | BackupValue::Siblings(bytes) => bytes.len(),
             BackupValue::Piece { bytes, .. } => bytes.len(),
         };
         self.bytes += 2 * key.key.len() + value_bytes + ITEM_OVERHEAD;

@@ -3,10 +3,12 @@
 use std::sync::atomic::Ordering;
 
 use annulus_base::types::ValueKind;
+use annulus_env::Priority;
 use annulus_model::causality::{ClockSlew, RecordView};
 use annulus_model::collection::chunks::MissingChunk;
 use annulus_model::collection::{Unreadable, chunk_set_id};
 use annulus_storage::{ScanLimit, ScanRange};
+use tokio::sync::oneshot;
 
 use crate::coordinator::backup::Backups;
 use crate::coordinator::backup::message::{BACKUP, BackupRequest, BackupResponse};
@@ -47,6 +49,21 @@ impl Backups<'_> {
         Some(BACKUP.answer(&self.answer(postcard::from_bytes(bytes).ok()?, encode_piece).await))
     }
 
+    /// Runs `job` at low priority, and not on the pool, where the disk reads of clients would wait behind it.
+    ///
+    /// # Errors
+    /// That of the job, or no thread can be started.
+    pub async fn in_background<T: Send + 'static>(
+        self,
+        job: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let (sender, receiver) = oneshot::channel();
+        let job = move || drop(sender.send(job()));
+        let started = self.coordinator.pool.run_apart("backup", Priority::Low, Box::new(job));
+        started.map_err(|_| Failure::Unavailable("cannot start a thread".into()))?;
+        receiver.await.map_err(|_| Failure::Stopping)?
+    }
+
     pub(super) async fn answer(self, request: BackupRequest, encode_piece: EncodePiece) -> BackupResponse {
         use BackupRequest::*;
         let (Keep(id) | Close(id) | Describe(id) | Page(id, ..) | Piece { id, .. }) = request;
@@ -65,12 +82,10 @@ impl Backups<'_> {
             }
             Page(_, from, to) => {
                 let range = ScanRange { from: from.0.to_vec(), to: to.0.to_vec() };
-                self.coordinator.on_pool(move || snapshot.page(range)).await
+                self.in_background(move || snapshot.page(range)).await
             }
             Piece { cell, version, position, .. } => {
-                self.coordinator
-                    .on_pool(move || snapshot.piece((&cell.0, version), &position.0, (slew, encode_piece)))
-                    .await
+                self.in_background(move || snapshot.piece((&cell.0, version), &position.0, (slew, encode_piece))).await
             }
         };
         match read {

@@ -10,6 +10,7 @@ use annulus_model::ring::Topology;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::coordinator::backup::throttle::Throttle;
 use crate::coordinator::backup::{BackupStats, Backups};
 use crate::replica::{Failure, ReplicaView};
 
@@ -33,6 +34,7 @@ pub(in crate::coordinator) struct Snapshots {
     /// By id, each with its expiry.
     open: Mutex<BTreeMap<u64, (Arc<Snapshot>, Instant)>>,
     pub(super) read_bytes: AtomicU64,
+    pub(super) throttle: Throttle,
 }
 
 impl Snapshots {

@@ -1,0 +1,105 @@
+//! `annulus restore --dry-run`: counts the selected keys of a backup, and those of them that the cluster has.
+
+use std::collections::BTreeMap;
+
+use redis_protocol::resp2::types::OwnedFrame;
+
+use crate::cli::backup::error::Result;
+use crate::cli::backup::layers::LayerMerge;
+use crate::cli::backup::location::Location;
+use crate::cli::backup::manifest::Manifest;
+use crate::cli::backup::progress::{Progress, counted, print};
+use crate::cli::backup::record::Value;
+use crate::cli::backup::restore_options::{RestoreOptions, has_expired};
+use crate::cli::client::unexpected_reply;
+use crate::cli::import::{KeySender, MAX_STAGED_BYTES, WriteMode, display_key};
+
+/// Keys are looked up when they reach this number or size.
+const BATCH_KEYS: usize = 500;
+const BATCH_BYTES: usize = 256 << 10;
+const EXAMPLES: usize = 3;
+
+/// The selected keys of one database.
+#[derive(Default)]
+struct Selected {
+    keys: u64,
+    existing: u64,
+    examples: Vec<String>,
+    batch: Vec<Vec<u8>>,
+    batch_bytes: usize,
+}
+
+impl Selected {
+    fn add(&mut self, key: &[u8]) {
+        self.keys += 1;
+        if self.examples.len() < EXAMPLES {
+            self.examples.push(format!("`{}`", display_key(key)));
+        }
+        self.batch_bytes += key.len();
+        self.batch.push(key.to_vec());
+    }
+
+    async fn look_up(&mut self, target: &mut KeySender, database: u64) -> Result<()> {
+        if self.batch.is_empty() {
+            return Ok(());
+        }
+        let mut words: Vec<&[u8]> = vec![b"EXISTS"];
+        words.extend(self.batch.iter().map(Vec::as_slice));
+        target.select(database);
+        let OwnedFrame::Integer(count) = target.call_with_retry(&words).await? else {
+            return Err(unexpected_reply().into());
+        };
+        self.existing += count.unsigned_abs();
+        self.batch.clear();
+        self.batch_bytes = 0;
+        Ok(())
+    }
+}
+
+/// Prints one line for each database that has selected keys.
+pub(super) async fn preview_keys(
+    location: &Location,
+    manifest: &Manifest,
+    options: &RestoreOptions,
+    target: &mut KeySender,
+) -> Result<()> {
+    let progress = Progress::new("comparing", manifest.keys());
+    let mut databases = BTreeMap::<u64, Selected>::new();
+    for range in &manifest.ranges {
+        let mut merge = LayerMerge::open(location, &range.layers, 0).await?;
+        while let Some(versions) = merge.next().await? {
+            let Some(entry) = versions.latest_entry() else { continue };
+            progress.advance(1, versions.latest.len() as u64);
+            if !options.selects(&entry) || has_expired(&entry) {
+                continue;
+            }
+            if let Value::Chunks(chunks) = &entry.value
+                && options.mode != WriteMode::InPlace
+                && chunks.iter().map(|chunk| chunk.length).sum::<u64>() > MAX_STAGED_BYTES
+            {
+                let key = display_key(entry.key);
+                progress.warn(&format!("`{key}` in database {} can be restored only with --in-place", entry.database));
+            }
+            let selected = databases.entry(entry.database).or_default();
+            selected.add(entry.key);
+            if selected.batch.len() >= BATCH_KEYS || selected.batch_bytes >= BATCH_BYTES {
+                selected.look_up(target, entry.database).await?;
+            }
+        }
+    }
+    progress.clear();
+    if databases.is_empty() {
+        print("no key of the backup is selected");
+    }
+    let verb = if options.mode == WriteMode::Keep { "keep" } else { "replace" };
+    for (database, mut selected) in databases {
+        selected.look_up(target, database).await?;
+        print(&format!(
+            "database {database}: would create {} and {verb} {}; the selection includes {}",
+            counted(selected.keys.saturating_sub(selected.existing), "key"),
+            selected.existing,
+            selected.examples.join(", ")
+        ));
+    }
+    Ok(())
+}
