@@ -13,7 +13,8 @@ type Item = (Vec<u8>, i64, String, i64, usize, bool, Vec<u8>);
 
 const FAR_FUTURE: &str = "4102444800000";
 /// Each key, and the commands that show all of it.
-const KEYS: [(&str, &[&str]); 8] = [
+const KEYS: [(&str, &[&str]); 9] = [
+    ("bitmap", &["GET bitmap"]),
     ("string", &["GET string", "PEXPIRETIME string"]),
     ("small", &["HGETALL small", "HPEXPIRETIME small FIELDS 2 a b", "PEXPIRETIME small"]),
     ("list", &["LRANGE list 0 -1", "PEXPIRETIME list"]),
@@ -57,6 +58,8 @@ fn fill(client: &mut Connection) {
     }
     for line in [
         format!("SET string 12 PXAT {FAR_FUTURE}"),
+        "SETRANGE bitmap 300000 end".to_owned(),
+        "SETBIT bitmap 9 1".to_owned(),
         "HSET small a 1 b 2".to_owned(),
         format!("HPEXPIREAT small {FAR_FUTURE} FIELDS 1 a"),
         format!("HPEXPIREAT hash {FAR_FUTURE} FIELDS 1 7"),

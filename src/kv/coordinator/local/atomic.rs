@@ -124,6 +124,10 @@ impl Coordinator {
             if self.try_multi_get(batch, input, until) == BatchProgress::Done {
                 return true;
             }
+            let action = batch.cell(batch.done()).map(|operation| operation.action);
+            if matches!(action, Some(Action::Examine(_, Params { reach: Reach::ByteScan, .. }))) {
+                return Box::pin(self.read_with_chunks(batch, input, until)).await;
+            }
         }
         false
     }

@@ -97,6 +97,35 @@ impl Coordinator {
         Ok(locked.map(|locked| self.apply_and_commit(locked, batch, input, until)).is_some())
     }
 
+    /// Runs the reads before `until` under the locks of all their keys, which gives access to chunked strings. Returns
+    /// `false`, with nothing done, if their cells cannot be in memory at once.
+    pub(super) async fn read_with_chunks(&self, batch: &mut Batch, input: &[u8], until: usize) -> bool {
+        /// A fetch is in vain if the SSTables change before the read.
+        const SPARE_FETCHES: usize = 8;
+        let keys = batch.take_keys(Access::Look, input, until);
+        let first = batch.done();
+        let kept = batch.arena_bytes();
+        let mut cold = Vec::new();
+        for _ in first..until + SPARE_FETCHES {
+            {
+                let Ok(Some(mut locked)) = self.lock(&keys).await else { return false };
+                batch.refresh_time(&self.replica);
+                while batch.done() < until && self.try_apply_plain(&mut locked, batch, input) {}
+                if batch.done() == until {
+                    commit_since(locked, batch, first);
+                    return true;
+                }
+                cold.append(&mut locked.take_missing());
+            }
+            batch.roll_back(first, kept);
+            cold.sort_unstable();
+            cold.dedup();
+            let Ok(fetched) = self.fetch_some(cold.clone()).await else { return false };
+            batch.fetched = fetched;
+        }
+        false
+    }
+
     pub(super) fn apply_and_commit(&self, mut locked: LockedKeys<'_>, batch: &mut Batch, input: &[u8], until: usize) {
         let first = batch.done();
         self.advance_locked(&mut locked, batch, input, until);
