@@ -160,6 +160,20 @@ pub mod node;
 
 pub mod cli;
 
-pub use annulus_base::types;
+/// Ids, slot and partition arithmetic, command arguments and limits.
+pub mod types {
+    pub use annulus_base::types::{
+        Args, ClusterId, DATABASES, Database, Epoch, Incarnation, Lsn, NodeId, NodeNumber, ParseNodeIdError,
+        PartitionId, PartitionLayout, PublicKind as ValueKind, SHARDED_DATABASES, SLOTS, Slot, Span, glob_match,
+        hash_slot, plain, slot_of,
+    };
+
+    // Deprecated names, which programs written against the released storage API use.
+    #[doc(hidden)]
+    pub use annulus_base::types::{
+        Lsn as Stamp, PartitionId as ArcId, PartitionLayout as ArcLayout, PublicKind as Kind,
+    };
+}
+
 pub use annulus_env as env;
 pub use annulus_storage as storage;

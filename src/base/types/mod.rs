@@ -12,15 +12,12 @@ mod sanitize;
 mod slot;
 
 pub use args::{Args, Span};
+pub use deprecated::PublicKind;
 pub use glob::glob_match;
 pub use ids::{ClusterId, Database, Epoch, Incarnation, Lsn, NodeId, NodeNumber, ParseNodeIdError};
 pub use kind::ValueKind;
 pub use sanitize::plain;
 pub use slot::{PartitionId, PartitionLayout, SLOTS, Slot, hash_slot, slot_of};
-
-// Deprecated names, which programs written against the released storage API use.
-#[doc(hidden)]
-pub use {ids::Lsn as Stamp, kind::ValueKind as Kind, slot::PartitionId as ArcId, slot::PartitionLayout as ArcLayout};
 
 /// The number of databases whose keys are sharded over all slots, which equals Redis's default database count.
 pub const SHARDED_DATABASES: u8 = 16;
