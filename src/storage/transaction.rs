@@ -274,6 +274,9 @@ impl<'a> Transaction<'a> {
         if self.error.is_some() {
             return Some(lsn);
         }
+        if delta.changes_counts() {
+            self.shards[locked_key.shard].1.prefetch_key_counts();
+        }
         let growth = growth(&self.shards[locked_key.shard].1, locked_key.found, entry.len());
         if let Some(changed) = locked_key.staged.and_then(|staged| self.staged.get_mut(staged)) {
             changed.growth = growth;

@@ -18,7 +18,7 @@ use annulus_base::types::Lsn;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::memtable::hash_index::{EntryIndex, HashIndex, HashTag, Inserted};
-use crate::prefetch::{prefetch, prefetch_bytes};
+use crate::prefetch::{prefetch, prefetch_all, prefetch_bytes};
 
 /// Capacity of a leaf.
 const LEAF_ENTRIES: usize = 32;
@@ -157,6 +157,15 @@ struct DirectoryEntry {
 pub(crate) struct MemtableTree {
     entries: HashIndex,
     leaves: Vec<DirectoryEntry>,
+    last_insert: InsertHint,
+}
+
+/// Where a key was inserted. A split may have moved it since.
+#[derive(Clone, Copy, Debug, Default)]
+struct InsertHint {
+    prefix: u64,
+    leaf: u32,
+    index: u32,
 }
 
 impl Leaf {
@@ -274,6 +283,8 @@ impl MemtableTree {
         let Some(DirectoryEntry { leaf: leaf_entries, .. }) = self.leaves.get(leaf) else {
             return TreePosition { leaf: 0, index: 0 };
         };
+        // The count, each step of the search, and the positions would miss the cache one after another.
+        prefetch_all::<Leaf>(leaf_entries);
         let mut index = leaf_entries.prefixes().partition_point(|prefix| *prefix < probe.prefix);
         let ties = leaf_entries.prefixes()[index..].iter().take_while(|prefix| **prefix == probe.prefix).count();
         if ties > 0 {
@@ -329,12 +340,24 @@ impl MemtableTree {
 
     fn insert(&mut self, entry: MemtableEntry) {
         let probe = HashedKey::new(entry.key());
-        let (at, prefix, tag) = (self.seek(&probe), probe.prefix, probe.tag);
+        let at = self.after_last_insert(&probe).unwrap_or_else(|| self.seek(&probe));
+        let HashedKey { prefix, tag, .. } = probe;
+        self.last_insert = InsertHint { prefix, leaf: at.leaf as u32, index: at.index as u32 };
         let Inserted { position, moved } = self.entries.insert(tag, entry);
         if let Some(moved) = moved {
             self.leaves.iter_mut().for_each(|dir_entry| dir_entry.leaf.remap(&moved));
         }
         self.insert_in_order(at, prefix, position);
+    }
+
+    /// The position for a new key, if it directly follows the last one, as the chunks of a queue do.
+    fn after_last_insert(&self, probe: &HashedKey<'_>) -> Option<TreePosition> {
+        let InsertHint { prefix, leaf, index } = self.last_insert;
+        let mut last = TreePosition { leaf: leaf as usize, index: index as usize };
+        if prefix != probe.prefix || self.at(&mut last)?.key() >= probe.key {
+            return None;
+        }
+        self.at(&mut last.next()).is_none_or(|next| next.key() > probe.key).then_some(last.next())
     }
 
     /// Adds an entry to the sorted index at the given position.

@@ -235,6 +235,17 @@ impl LargeList {
         Ok(ListWindow { value, before, after })
     }
 
+    /// Prefetches about the chunks that `count` pops at `end` will read.
+    pub fn prefetch_end(&self, end: ListEnd, count: usize, chunks: &mut impl ChunkAccess) {
+        if !self.runs.is_empty()
+            && let Ok((_, run)) = self.runs.run_at(end, 0, chunks)
+        {
+            let in_run = run.chunks.end.abs_diff(run.chunks.start) as usize;
+            let wanted = count.min(run.count).saturating_mul(in_run) / run.count.max(1);
+            chunks.prefetch(run.outer_chunks(end, wanted));
+        }
+    }
+
     /// Moves chunks into the edge at `end` until it has `wanted` elements, or the whole list.
     fn widen(&mut self, end: ListEnd, wanted: usize, chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {
         let mut parts = vec![std::mem::replace(self.edge_mut(end), vec![0])];
