@@ -212,6 +212,25 @@ def rows(scale: float) -> list[Row]:
     ]
 
 
+def writes(scale: float) -> list[Row]:
+    """Pipelined writes of each common type. RPOP takes what LPUSH has added."""
+    many = int(200_000 * scale)
+    value = "x" * load.VALUE_BYTES
+
+    def on_keys(*words: str) -> Row:
+        return Row(f"{words[0]} of {load.KEYS} keys -P 16", many, lambda server: benchmark(server.port, many, 16, "-r", str(load.KEYS), *words), 1.0)
+
+    return [
+        on_keys("SET", "key:__rand_int__", value),
+        deletes(many),
+        on_keys("HSET", "hash:__rand_int__", "field", value),
+        scattered("hset", many, 1.0),
+        asked(f"LPUSH of {JOB_BYTES} bytes", many, 16, 1.0, "LPUSH", "jobs", "j" * JOB_BYTES),
+        asked(f"RPOP of {JOB_BYTES} bytes", many, 16, 1.0, "RPOP", "jobs"),
+        scattered("zadd", many, 0.8),
+    ]
+
+
 def shown() -> list[Row]:
     """The loads that the manual shows. Those with a goal beside Kvrocks are whole; the others have half the work."""
     both = zip(rows(1.0), rows(0.5), strict=True)
