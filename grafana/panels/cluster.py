@@ -141,5 +141,11 @@ def build() -> Dashboard:
                 Text("Backup age", "Age of the last complete backup; empty if there has been none. Normal is about a day at most.", units.Seconds),
                 Query('time() - max(annulus_last_backup_timestamp_seconds{job="$cluster"} > 0)', "age"),
             ),
+            lines(
+                Text("Peer requests", "Requests between nodes. Under load, it is normal that a busy reactor passes some to another.", units.OpsPerSecond),
+                Query(f"sum({rate('annulus_peer_requests_total')})", "sent"),
+                Query(f"sum({rate('annulus_moved_requests_total')})", "passed to another reactor"),
+                width=24,
+            ),
         ],
     )
