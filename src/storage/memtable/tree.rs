@@ -432,6 +432,15 @@ mod tests {
     }
 
     #[test]
+    fn ascending_runs_stay_ordered() {
+        let next = std::cell::Cell::new(0);
+        check(|random| {
+            let number = next.replace(if random % 40 == 0 { random % 9_000 } else { next.get() + 1 + random % 3 });
+            format!("the same first bytes {number:06}").into_bytes()
+        });
+    }
+
+    #[test]
     fn behaves_like_an_ordered_map() {
         check(|random| (random % 2_000).to_be_bytes().to_vec());
         check(|random| format!("the same first bytes {}", random % 1_500).into_bytes());

@@ -240,8 +240,7 @@ impl LargeList {
         if !self.runs.is_empty()
             && let Ok((_, run)) = self.runs.run_at(end, 0, chunks)
         {
-            let in_run = run.chunks.end.abs_diff(run.chunks.start) as usize;
-            let wanted = count.min(run.count).saturating_mul(in_run) / run.count.max(1);
+            let wanted = run.chunk_count().saturating_mul(count as u64) / run.count.max(1) as u64;
             chunks.prefetch(run.outer_chunks(end, wanted));
         }
     }
