@@ -22,7 +22,7 @@ use crate::replica::key::encode_key;
 use crate::replica::large::chunk_store::{ChunkStore, ChunkWrites};
 use crate::replica::large::delta::ElementChange;
 use crate::replica::large::value::{EMPTY_VALUE, ElementQuery, LargeValue, with_inputs};
-use crate::replica::large::{InitialState, UpdateResult, current_value, end_of};
+use crate::replica::large::{InitialState, UpdateResult, current_value};
 use crate::replica::operation::{Action, Answer, Current, Draft, Effect, Existed, Inputs, Operation, Outcome, Reach};
 use crate::replica::read::OwnedValue;
 use crate::replica::{Moment, Replica, Wakes};
@@ -141,8 +141,8 @@ impl CoalescedOps<'_> {
         let numbers: SmallVec<[i64; 16]> = operations.iter().map_while(first_chunk).collect();
         self.store.prefetch(numbers.into_iter());
         let params = operations.first()?.action.params();
-        if let (Some(LargeValue::List(list)), Reach::End) = (&self.large, params.reach) {
-            list.prefetch_end(end_of(params.numbers[0]), operations.len(), &mut self.store);
+        if let (Some(LargeValue::List(list)), Reach::End { end, .. }) = (&self.large, params.reach) {
+            list.prefetch_end(end, operations.len(), &mut self.store);
         }
         let (arena_limit, mut operand, mut value) = (work.arena.len() + ANSWER_BYTES, Vec::new(), Vec::new());
         for Operation { action, .. } in operations {
