@@ -57,6 +57,7 @@ mod redis_settings;
 mod replication;
 mod replication_factor;
 mod reply_modes;
+mod restore_live;
 mod ring_plan;
 mod scaling;
 mod scan;

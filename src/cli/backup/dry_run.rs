@@ -10,7 +10,7 @@ use crate::cli::backup::location::Location;
 use crate::cli::backup::manifest::Manifest;
 use crate::cli::backup::progress::{Progress, counted, print};
 use crate::cli::backup::record::Value;
-use crate::cli::backup::restore_options::{RestoreOptions, has_expired};
+use crate::cli::backup::restore_options::RestoreOptions;
 use crate::cli::client::unexpected_reply;
 use crate::cli::import::{KeySender, MAX_STAGED_BYTES, WriteMode, display_key};
 
@@ -70,7 +70,7 @@ pub(super) async fn preview_keys(
         while let Some(versions) = merge.next().await? {
             let Some(entry) = versions.latest_entry() else { continue };
             progress.advance(1, versions.latest.len() as u64);
-            if !options.selects(&entry) || has_expired(&entry) {
+            if !options.selects(&entry) || options.has_expired(&entry) {
                 continue;
             }
             if let Value::Chunks(chunks) = &entry.value

@@ -26,7 +26,7 @@ use crate::cli::backup::progress::{Progress, contents, counted, print};
 use crate::cli::backup::record::{Entry, RDB_VERSION, Value};
 use crate::cli::backup::restore_marker::{MARKER_KEY, RestoreMarker};
 use crate::cli::backup::restore_metadata::MetadataRestore;
-use crate::cli::backup::restore_options::{Part, RestoreOptions, has_expired};
+use crate::cli::backup::restore_options::{Part, RestoreOptions};
 use crate::cli::backup::verify::verify;
 use crate::cli::client::unexpected_reply;
 use crate::cli::import::{KeySender, RdbPair, ReadAt as _, display_key};
@@ -358,7 +358,7 @@ impl Restore {
 
     async fn send_siblings(&self, sender: &mut KeySender, entry: &Entry<'_>, encoded: &[u8]) -> Result<u64> {
         // An expired value hides the older ones.
-        if has_expired(entry) {
+        if self.options.has_expired(entry) {
             return Ok(0);
         }
         let key = display_key(entry.key);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::sync::Arc;
 
 use annulus_base::types::{DATABASES, glob_match};
 use annulus_env::Clock as _;
@@ -36,7 +37,7 @@ impl Part {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct RestoreOptions {
     /// Whether the cluster may have keys and clients.
     pub(super) is_live: bool,
@@ -48,6 +49,7 @@ pub(super) struct RestoreOptions {
     databases: BTreeSet<u64>,
     /// Empty for all.
     patterns: BTreeSet<String>,
+    clock: Arc<OsClock>,
 }
 
 impl RestoreOptions {
@@ -100,6 +102,7 @@ impl RestoreOptions {
             parts: Part::ALL.into_iter().filter(|part| named.contains(part.name())).collect(),
             databases: flags.get_many::<u64>("db").into_iter().flatten().copied().collect(),
             patterns: texts("match"),
+            clock: Arc::default(),
         };
         if options.parts.is_empty() {
             options.parts = if options.is_filtered() { vec![Part::Keys] } else { vec![Part::Keys, Part::Functions] };
@@ -128,7 +131,7 @@ impl RestoreOptions {
         let is_internal =
             (entry.database, entry.key) == (0, MARKER_KEY) || entry.key.starts_with(STAGING_PREFIX.as_bytes());
         // Sending an expired key would delete the present one.
-        let is_harmful = self.is_live && has_expired(entry);
+        let is_harmful = self.is_live && self.has_expired(entry);
         !is_internal
             && !is_harmful
             && (self.databases.is_empty() || self.databases.contains(&entry.database))
@@ -150,8 +153,8 @@ impl RestoreOptions {
         }
         text
     }
-}
 
-pub(super) fn has_expired(entry: &Entry<'_>) -> bool {
-    entry.expiry > 0 && entry.expiry <= OsClock::new().wall_ms()
+    pub(super) fn has_expired(&self, entry: &Entry<'_>) -> bool {
+        entry.expiry > 0 && entry.expiry <= self.clock.wall_ms()
+    }
 }

@@ -267,8 +267,13 @@ impl KeySender {
         } else if size > MAX_STAGED_BYTES {
             Err(SendError::Refused(format!("it is too large to appear atomically; {IN_PLACE_ADVICE}")))
         } else {
-            Box::pin(self.replace_in_parts(large, (&staging, expiry), reporter)).await?;
-            self.rename(&staging, key).await
+            match Box::pin(self.replace_in_parts(large, (&staging, expiry), reporter)).await {
+                Ok(()) => self.rename(&staging, key).await,
+                Err(SendError::Refused(why)) => {
+                    Err(SendError::Refused(format!("it is unchanged, because its temporary key failed: {why}")))
+                }
+                Err(failed) => return Err(failed),
+            }
         };
         // Also removes what an interrupted run has left.
         self.call_with_retry(&[b"DEL", &staging]).await.map_err(SendError::Failed)?;

@@ -84,7 +84,7 @@ async fn read(host: &Host, token: &[u8], shape: ClusterShape, rng: &mut Rng) -> 
     for (first, last) in RANGES {
         let mut cursor = Some(Vec::new());
         while let Some(position) = &cursor {
-            let words = [&b"BACKUP"[..], b"READ", token, first.as_bytes(), last.as_bytes(), position];
+            let words = [&b"BACKUP"[..], b"READ", token, first.as_bytes(), last.as_bytes(), position, b"THROTTLE"];
             let Some(RespValue::Array(reply)) = call(host, shape.random_node(rng), &words).await else {
                 failures = Some(failures + 1).filter(|failures| *failures < 5)?;
                 continue;

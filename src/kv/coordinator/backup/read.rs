@@ -361,7 +361,7 @@ impl Reader<'_> {
         let expiry = if is_hash { key_expiry(winner.payload, winner.expiry) } else { winner.expiry };
         let expiry = expiry.map(|expiry| self.now.slew.to_wall_ms(expiry));
         if merged.may_have_siblings()
-            && winner.kind == ValueKind::String
+            && winner.kind.visible() == ValueKind::String
             && let Some(siblings) = self.encode_siblings(&merged)
         {
             return self.push(cell, expiry, BackupValue::Siblings(siblings)).map(|()| None);
@@ -382,11 +382,11 @@ impl Reader<'_> {
     /// collection that a string hides.
     fn encode_siblings(&mut self, record: &RecordView<'_>) -> Option<Vec<u8>> {
         let mut strings: Vec<_> =
-            record.unexpired(self.now.own_ms()).filter(|version| version.kind == ValueKind::String).collect();
+            record.unexpired(self.now.own_ms()).filter(|version| version.kind.visible() == ValueKind::String).collect();
         if strings.len() < 2 {
             return None;
         }
-        if !self.options.with_siblings {
+        if !self.options.with_siblings || strings.iter().any(|version| version.kind != ValueKind::String) {
             self.keys_with_siblings += 1;
             return None;
         }

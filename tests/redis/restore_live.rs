@@ -1,0 +1,147 @@
+//! Tests of `annulus restore` into a cluster that is in use, and of users, settings and siblings in a backup.
+
+use std::thread;
+
+use tempfile::TempDir;
+
+use crate::bootstrap::{all_are_connected, start_cluster, wait_until};
+use crate::command_line::annulus;
+use crate::server::{Server, bulks};
+
+fn back_up(server: &Server, flags: &[&str]) -> (TempDir, String) {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let at = format!("127.0.0.1:{}", server.port());
+    let (code, output) = annulus(&[&["backup", "--to", path(&directory), "--at", &at], flags].concat());
+    assert_eq!(code, Some(0), "{output}");
+    (directory, output)
+}
+
+fn path(directory: &TempDir) -> &str {
+    directory.path().to_str().expect("a short path")
+}
+
+#[track_caller]
+fn restore(server: &Server, from: &str, flags: &str, expected_code: i32, expected_text: &str) {
+    let at = format!("127.0.0.1:{}", server.port());
+    let mut words = vec!["restore", "--from", from, "--at", &at];
+    words.extend(flags.split_whitespace());
+    let (code, output) = annulus(&words);
+    assert!(code == Some(expected_code) && output.contains(expected_text), "{code:?}: {output}");
+}
+
+#[track_caller]
+fn run(server: &Server, lines: &str) {
+    let mut client = server.connect();
+    for line in lines.split("; ") {
+        let reply = client.line(line);
+        assert!(!reply.starts_with('-'), "{line:.60}: {reply}");
+    }
+}
+
+fn siblings(server: &Server, key: &str) -> Vec<String> {
+    bulks(&server.connect().line(&format!("VGET {key}"))).split_off(1)
+}
+
+#[test]
+fn flushall_is_undone_by_pattern_by_database_and_in_full() {
+    let nodes = start_cluster(&["--request-timeout", "5s"]);
+    wait_until("that all are connected", || all_are_connected(&nodes));
+    let node = &nodes[0];
+    wait_until("the latest level", || !node.connect().line("INFO cluster").contains("cluster_protocol_level:1\r"));
+    let long = "x".repeat(40_000);
+    run(node, &format!("VSET cart '' a; VSET cart '' b; VSET long '' {long}; VSET long '' y"));
+    run(node, "MSET {u}1 old {u}2 old; HSET hash f old; SELECT 17; SET other old EX 10000");
+    let (backup, output) = back_up(node, &[]);
+    assert!(!output.contains("warning") && !output.contains("note"), "{output}");
+    let from = path(&backup);
+    run(node, "FLUSHALL; SET {u}1 new; HSET hash f new; SET cart new; SET later new");
+
+    restore(node, from, "", 2, "--existing keep");
+    restore(node, from, "--existing keep --dry-run", 0, "database 0: would create 2 keys and keep 3");
+    restore(node, from, "--existing keep --match {u}*", 0, "1 key written, 1 kept");
+    restore(node, from, "--existing keep --db 17", 0, "1 key written, 0 kept");
+    restore(node, from, "--existing keep", 0, "1 key written, 5 kept");
+    let mut client = nodes[1].connect();
+    assert_eq!(bulks(&client.line("MGET {u}1 {u}2 cart")), ["new", "old", "new"]);
+    client.check(&[("HGET hash f", "$3\r\nnew\r\n")]);
+    assert!(siblings(node, "long") == ["y", long.as_str()]);
+
+    restore(node, from, "--existing replace", 0, "6 keys written, 0 kept");
+    assert_eq!(bulks(&client.line("MGET {u}1 {u}2 later")), ["old", "old", "new"]);
+    assert_eq!(siblings(node, "cart"), ["b", "a"]);
+    client.check(&[("HGET hash f", "$3\r\nold\r\n"), ("KEYS annulus:*", "*0\r\n"), ("SELECT 17", "+OK\r\n")]);
+    assert!(client.number("TTL other") > 0);
+}
+
+#[test]
+fn collection_that_is_sent_in_parts_appears_at_once() {
+    let node = Server::start();
+    let mut client = node.connect();
+    for _ in 0..170 {
+        client.line(&format!("RPUSH list {}", "x".repeat(100_000)));
+    }
+    let (backup, _) = back_up(&node, &[]);
+    let (port, from) = (format!("127.0.0.1:{}", node.port()), path(&backup));
+    run(&node, "DEL list; RPUSH list new");
+    restore(&node, from, "--existing keep", 0, "0 keys written, 1 kept");
+    for (existing, before) in [("replace", 1), ("keep", 0)] {
+        thread::scope(|scope| {
+            let tool = scope.spawn(|| annulus(&["restore", "--from", from, "--at", &port, "--existing", existing]));
+            while !tool.is_finished() {
+                let length = client.number("LLEN list");
+                assert!(length == before || length == 170, "{length}");
+            }
+            let (code, output) = tool.join().expect("the restore ends");
+            assert_eq!(code, Some(0), "{output}");
+        });
+        client.check(&[("LLEN list", ":170\r\n"), ("DEL list", ":1\r\n"), ("KEYS *", "*0\r\n")]);
+    }
+}
+
+#[test]
+fn users_and_settings_return_only_on_request() {
+    let node = Server::start();
+    run(&node, "ACL SETUSER app on >old (~a +get); RING CONFIG SET slowlog-max-len 7");
+    run(&node, "ACL SETUSER tool on >secret %R~* +backup -backup|users");
+    let (_, output) = back_up(&node, &["--user", "tool", "--requirepass", "secret"]);
+    assert!(output.contains("the backup has no users: NOPERM"), "{output}");
+    let (backup, _) = back_up(&node, &[]);
+    run(&node, "ACL SETUSER app resetpass >new; ACL DELUSER tool; RING CONFIG SET slowlog-max-len 8");
+    let setting = || bulks(&node.connect().line("RING CONFIG GET slowlog-max-len")).remove(1);
+
+    restore(&node, path(&backup), "--existing replace", 0, "is restored");
+    restore(&node, path(&backup), "--existing replace --parts users,settings --dry-run", 0, "would set the user `app`");
+    restore(&node, path(&backup), "--existing keep --parts users,settings", 0, "is restored");
+    run(&node, "AUTH app new; AUTH tool secret");
+    assert_eq!(setting(), "8");
+    restore(&node, path(&backup), "--existing replace --parts users,settings", 0, "is restored");
+    run(&node, "AUTH app old; GET a");
+    assert!(node.connect().line("AUTH app new").starts_with("-WRONGPASS"));
+    assert_eq!(setting(), "7");
+}
+
+const VERSION_3: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/backup-3");
+
+#[test]
+fn version_3_is_restored() {
+    let node = Server::start();
+    restore(&node, VERSION_3, "--parts keys,users,settings", 0, "1 key written");
+    assert_eq!(siblings(&node, "cart"), ["eggs", "bread"]);
+    assert!(node.connect().line("SIBLINGS cart").contains(":4102444800000\r\n"));
+    assert_eq!(bulks(&node.connect().line("RING CONFIG GET *")), ["slowlog-max-len", "7"]);
+    run(&node, "AUTH app secret; GET cart");
+}
+
+#[test]
+fn ambiguous_requests_change_nothing() {
+    let node = Server::start();
+    restore(&node, VERSION_3, "--existing replace", 2, "taken from another cluster");
+    restore(&node, VERSION_3, "--existing keep --in-place", 2, "needs --existing replace");
+    restore(&node, VERSION_3, "--parts users --db 0", 2, "must include keys");
+    let marker = br#"{"backup":"20261231T062000.000Z-00000003 --existing keep","run":1,"positions":[]}"#;
+    node.connect().call(&[b"SET", b"annulus:unfinished-restore", marker]);
+    for flags in ["", "--existing replace", "--existing keep --db 0"] {
+        restore(&node, VERSION_3, flags, 2, "holds an unfinished restore");
+    }
+    node.connect().check(&[("EXISTS cart", ":0\r\n")]);
+}
