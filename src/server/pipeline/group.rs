@@ -174,19 +174,7 @@ impl Connection {
             let is_in_one_slot = || resolved.command.key_indexes(args).all(|index| slot(index) == first);
             return ordering == CommandOrdering::Global || is_in_one_slot();
         }
-        ordering == CommandOrdering::Global && self.is_forwarded_delete(command)
-            || self.reactor.services.admin.tunables().exactly_once_updates.load(Ordering::Relaxed) && is_update(command)
-    }
-
-    /// Whether a command deletes one key that another node leads. Without a log, its outcome would be lost with that node. Sending it
-    /// again could delete a later value.
-    fn is_forwarded_delete(&self, command: &ParsedCommand<'_>) -> bool {
-        let coordinator = &self.reactor.services.coordinator;
-        matches!(command.resolved.command.name, "del" | "unlink")
-            && coordinator.cluster().is_some_and(|cluster| {
-                let leaders = coordinator.leader_candidates((self.session.database, command.args.get(1)));
-                leaders.first().is_some_and(|leader| *leader != cluster.me())
-            })
+        self.reactor.services.admin.tunables().exactly_once_updates.load(Ordering::Relaxed) && is_update(command)
     }
 }
 

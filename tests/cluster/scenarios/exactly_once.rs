@@ -9,6 +9,8 @@ use crate::sim::cluster_shape::SETTLE_TIME;
 use crate::sim::faults::Fault;
 use crate::sim::machine::{CrashKind, PauseKind};
 
+pub(crate) const EXACTLY_ONCE: Overrides = &[("exactly-once-updates", "yes")];
+
 /// Increments of one counter, sent through a node that stays up.
 struct Counter {
     cluster: Cluster,
@@ -87,12 +89,12 @@ fn script_on_one_key_runs_once() {
 
 #[test]
 fn update_runs_once_with_the_setting() {
-    Counter::new(3, &[("exactly-once-updates", "yes")], "n", "INCR n").survive_faults();
+    Counter::new(3, EXACTLY_ONCE, "n", "INCR n").survive_faults();
 }
 
 /// Interrupts the leader of `command` at each of its stages. `command` deletes [`KEY_IN_FIRST_SLOT`].
-fn delete_once(nodes: usize, command: &str, reply: &str) {
-    let Counter { mut cluster, executor, origin, .. } = Counter::new(nodes, &[], KEY_IN_FIRST_SLOT, command);
+fn delete_once(nodes: usize, overrides: Overrides, command: &str, reply: &str) {
+    let Counter { mut cluster, executor, origin, .. } = Counter::new(nodes, overrides, KEY_IN_FIRST_SLOT, command);
     let key = KEY_IN_FIRST_SLOT;
     cluster.expect_ok(origin, &format!("SET {key} v"));
     for delay_ms in [20, 50, 65, 110] {
@@ -118,13 +120,13 @@ fn delete_once(nodes: usize, command: &str, reply: &str) {
 }
 
 #[test]
-fn lone_delete_runs_once() {
-    delete_once(3, &format!("DEL {KEY_IN_FIRST_SLOT}"), ":1\r\n");
-    delete_once(5, &format!("UNLINK {KEY_IN_FIRST_SLOT}"), ":1\r\n");
+fn lone_delete_runs_once_with_the_setting() {
+    delete_once(3, EXACTLY_ONCE, &format!("DEL {KEY_IN_FIRST_SLOT}"), ":1\r\n");
+    delete_once(5, EXACTLY_ONCE, &format!("UNLINK {KEY_IN_FIRST_SLOT}"), ":1\r\n");
 }
 
 #[test]
 fn lone_flush_runs_once() {
-    delete_once(3, "FLUSHALL", "+OK\r\n");
-    delete_once(5, "FLUSHDB", "+OK\r\n");
+    delete_once(3, &[], "FLUSHALL", "+OK\r\n");
+    delete_once(5, &[], "FLUSHDB", "+OK\r\n");
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::scenarios::exactly_once::EXACTLY_ONCE;
 use crate::scenarios::ordering::BY_SLOT;
 use crate::scenarios::schedules::preference_list;
 use crate::sim::cluster_shape::ClusterShape;
@@ -90,9 +91,9 @@ fn hanging_node_delays_no_reads_or_writes() {
 
 #[test]
 fn hanging_node_fails_no_delete_and_delays_it_only_by_a_failover() {
-    let deletes = &["DEL KEY", "DEL one other"];
-    for hanging in 0..3 {
-        let mut trio = Trio::found(45 + hanging as u64);
+    let cases = [(&[][..], &["DEL one other"]), (EXACTLY_ONCE, &["DEL KEY"])];
+    for (hanging, (overrides, deletes)) in (0..3).flat_map(|hanging| cases.map(|case| (hanging, case))) {
+        let mut trio = Trio::found_with(45 + hanging as u64, overrides);
         let nodes = others(hanging);
         trio.world.advance(2 * SECOND);
         max_latency(&mut trio, nodes, deletes, SECOND / 2);
