@@ -110,7 +110,7 @@ fn functions_work_through_every_node() {
         for node in group {
             calls_use_any_keys(node);
             calls_obey_their_user(node);
-            libraries_change_inside_multi(node, if group.len() == 1 { "SET a 1" } else { "LTRIM absent 0 0" });
+            libraries_change_inside_multi(node);
             monitor_shows_each_call_once(node);
             a_running_function_is_shown_and_killed(&group[0], node);
         }
@@ -219,10 +219,9 @@ fn calls_obey_their_user(node: &Server) {
     node.connect().check(&[("EXISTS secret", ":0\r\n")]);
 }
 
-/// In a cluster, `first` must not change a key.
-fn libraries_change_inside_multi(node: &Server, first: &str) {
+fn libraries_change_inside_multi(node: &Server) {
     let mut client = node.connect();
-    client.check(&[("SET a 1", OK), ("MULTI", OK), (first, QUEUED)]);
+    client.check(&[("MULTI", OK), ("SET a 1", QUEUED)]);
     assert_eq!(load(&mut client, &constant("new", "new", 5)), QUEUED);
     client.check(&[("FCALL new 1 a", QUEUED), ("FUNCTION DELETE new", QUEUED)]);
     client.check(&[("EXEC", "*4\r\n+OK\r\n$3\r\nnew\r\n:5\r\n+OK\r\n"), ("FCALL new 0", NOT_FOUND)]);

@@ -1,6 +1,6 @@
 //! Lets a transaction in a cluster call the libraries that it changes. The changes are stored only after its commit, so they are
 //! first applied to a private copy, which goes to the executor as a pseudo-command. A change that exceeds a limit, or for which
-//! too few voters answer, thus fails the whole transaction. So does a write of a key.
+//! too few voters answer, thus fails the transaction before it has written anything.
 
 use std::iter::once;
 use std::sync::Arc;

@@ -5,7 +5,7 @@ use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::{LockError, LockingTxn, TurnResult, TxnTurn, TxnView as _};
 use annulus_kv::replica::{Failure, MAX_SHORT_TXN_KEYS};
 
-use crate::command::{CommandError, USE_LIBRARIES, take_messages};
+use crate::command::take_messages;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::txn::keys::txn_keys;
 use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
@@ -15,9 +15,6 @@ use crate::server::txn::{local, watch};
 
 /// How many commands share one time slice for scripts.
 const COMMANDS_PER_SLICE: usize = 32;
-const LIBRARIES_AND_KEYS: CommandError = CommandError::text(
-    "ERR a transaction in a cluster cannot change both function libraries and keys; it was not executed. Send FUNCTION outside MULTI",
-);
 
 /// Makes one attempt on the executor of `log`. Without a log, the transaction has outgrown another scope, and its keys decide.
 pub(super) async fn attempt(
@@ -100,12 +97,7 @@ async fn take_turn(
     if matches!(result, Err(Abort::Killed)) {
         return Ok(result);
     }
-    let mut result = result.and_then(|outcome| stage.check_receivers(outcome));
-    // Libraries are stored in the topology, and that could fail after the log has committed the keys.
-    let changes_libraries = txn.commands.iter().any(|command| std::ptr::eq(command.resolved.command, &USE_LIBRARIES));
-    if changes_libraries && result.is_ok() && turn.has_written() {
-        result = Err(Abort::Refused(LIBRARIES_AND_KEYS));
-    }
+    let result = result.and_then(|outcome| stage.check_receivers(outcome));
     let commits = matches!(result, Ok(TxnOutcome::Done));
     state.messages = if commits { take_messages(txn.scripts.services(), stage.batch) } else { None };
     if commits && txn.id.is_some() {

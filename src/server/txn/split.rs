@@ -8,7 +8,7 @@
 //! | SELECT, HELLO | the command too; HELLO without its options |
 //! | CONSISTENCY | a level that satisfies those of all commands on keys |
 //! | SCRIPT LOAD, SCRIPT FLUSH | the source for an EVALSHA, or a digest that no script has |
-//! | FUNCTION LOAD and other changes | the resulting libraries, before the next FCALL; it then commits no write |
+//! | FUNCTION LOAD and other changes | the resulting libraries, before the next FCALL |
 //! | SUBSCRIBE and its variants | nothing: the connection listens before the transaction is sent |
 //! | CLIENT REPLY | nothing: replies are dropped when they are merged |
 
@@ -22,8 +22,8 @@ use annulus_resp::{Protocol, Reply, parse_i64, split_replies};
 use annulus_script::{Script, ScriptOrigin, ScriptSha, check_syntax};
 
 use crate::command::{
-    CommandError, CommandFlags, LibraryDraft, OwnedArgs, ResolvedCommand, Services, USE_LIBRARIES,
-    protocol_after_hello, resolve_in_txn, subscription_kind,
+    CommandError, CommandFlags, LibraryDraft, OwnedArgs, ResolvedCommand, Services, protocol_after_hello,
+    resolve_in_txn, subscription_kind,
 };
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::txn::keys::{touches_keys, uses_databases};
@@ -113,10 +113,6 @@ impl<'a> SplitExec<'a> {
             } else {
                 self.add_keyless(exec, command)?;
             }
-        }
-        if draft.is_some() {
-            // Even without an FCALL, the executor has to know that it must not write.
-            self.steps.push(Step::setup([USE_LIBRARIES.name.as_bytes()].into_iter().collect())?);
         }
         Ok(())
     }

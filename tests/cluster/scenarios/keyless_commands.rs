@@ -58,14 +58,12 @@ fn changes_of_scripts_and_libraries_apply_to_the_later_commands() {
 }
 
 #[test]
-fn change_of_both_libraries_and_keys_is_refused() {
+fn transaction_changes_both_libraries_and_keys() {
     let mut trio = found(5206);
-    for node in 0..3 {
-        for write in ["SET a 1", "EVAL \"return redis.call('incr', 'a')\" 0", "FLUSHALL"] {
-            let replies = exec(&mut trio, node, &format!("{write}\n{}", load_library(1)));
-            assert_eq!(replies.matches("cannot change both").count(), 2, "{replies}");
-            assert_eq!(trio.ask(node, "GET a\nFUNCTION LIST"), "$-1\r\n*0\r\n");
-        }
+    for (node, version) in [(0, 1), (1, 2), (2, 3)] {
+        let replies = exec(&mut trio, node, &format!("INCR a\n{}", load_library(version)));
+        assert_eq!(replies, format!("*2 :{version} $1 l"));
+        assert_eq!(trio.ask((node + 1) % 3, "FCALL f 0"), format!(":{version}\r\n"));
     }
 }
 

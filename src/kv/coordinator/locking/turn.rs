@@ -27,12 +27,6 @@ pub struct TxnTurn {
 }
 
 impl TxnTurn {
-    /// Whether the attempt has changed a key or flushed a database.
-    #[must_use]
-    pub fn has_written(&self) -> bool {
-        self.overlay.attempt.has_written()
-    }
-
     /// Returns the outcome of a request about whole databases, or `None` if the attempt has to run again.
     fn run_global(
         &mut self,
