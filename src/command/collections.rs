@@ -76,8 +76,7 @@ pub(super) fn plan_collection_scan(
         Ok(ScanOptions { count, pattern }) => {
             let operand = pattern.map_or_else(Operand::default, |index| Operand::Input(args.span(index)));
             let numbers = [cursor as i64, count, i64::from(pattern.is_some())];
-            let reach = Reach::Page { cursor, count: usize::try_from(count).unwrap_or(usize::MAX) };
-            Action::Examine(read_page, Params { kind, numbers, operand, reach })
+            Action::Examine(read_page, Params { kind, numbers, operand, reach: Reach::Page })
         }
         // Invalid options are an error only if the key exists; see `finish_collection_scan`.
         Err(_) => Action::Examine(exists, Params { kind, reach: Reach::Nothing, ..Params::default() }),

@@ -111,12 +111,7 @@ pub(super) fn load_elements<F: ElementCodec>(
 /// Returns the operation parameters for sampling `count` elements: the count and a random seed.
 pub(super) fn sample_params(planning: &PlanContext<'_>, kind: ValueKind, count: i64) -> Params {
     let seed = planning.batch.next_random(planning.services.coordinator.replica());
-    Params {
-        kind: Some(kind),
-        numbers: [count, seed as i64, 0],
-        reach: Reach::Random { count, seed },
-        ..Params::default()
-    }
+    Params { kind: Some(kind), numbers: [count, seed as i64, 0], reach: Reach::Random, ..Params::default() }
 }
 
 /// Returns the sample size and the random generator from an operation's inputs.

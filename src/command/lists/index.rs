@@ -48,8 +48,8 @@ const NOT_INTEGER: Answer = Answer::Error("ERR value is not an integer or out of
 
 fn plan_index(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     // An invalid index is reported only if the list exists.
-    let (position, reach) = parse_i64(args.get(2))
-        .map_or((0, Reach::Nothing), |position| (position, Reach::IndexRange { start: position, stop: position }));
+    let (position, reach) =
+        parse_i64(args.get(2)).map_or((0, Reach::Nothing), |position| (position, Reach::IndexRange));
     planning.push_op(args, 1, partial_read_action(index, [position, position, 0], Operand::Input(args.span(2)), reach));
     Ok(())
 }
@@ -73,8 +73,7 @@ fn index(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>)
 fn plan_set(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let operand = planning.pack(args.from(2));
     // An invalid index is reported only if the list exists.
-    let (position, reach) =
-        parse_i64(args.get(2)).map_or((0, Reach::Nothing), |position| (position, Reach::Index { index: position }));
+    let (position, reach) = parse_i64(args.get(2)).map_or((0, Reach::Nothing), |position| (position, Reach::Index));
     let params = Params { kind: Some(ValueKind::List), numbers: [position, 0, 0], operand, reach };
     planning.push_op(args, 1, Action::Change(set, params));
     Ok(())
@@ -109,11 +108,8 @@ fn plan_insert(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let positions = [("BEFORE", 0), ("AFTER", 1)];
     let position = positions.into_iter().find(|(word, _)| is_word(args.get(2), word)).ok_or(CommandError::SYNTAX)?.1;
     let operand = planning.pack(args.from(3));
-    planning.push_op(
-        args,
-        1,
-        update_action(insert_at_pivot, [position, 0, 0], operand, Reach::Insert { is_after: position == 1 }),
-    );
+    let reach = Reach::Insert { is_after: position == 1 };
+    planning.push_op(args, 1, update_action(insert_at_pivot, [position, 0, 0], operand, reach));
     Ok(())
 }
 
@@ -142,10 +138,8 @@ fn insert_at_pivot(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mu
 /// Plans LREM. A count of 0 removes all; a positive count starts at the head, a negative one at the tail.
 fn plan_remove(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let count = integer(args.get(2))?;
-    let rank = if count < 0 { -1 } else { 1 };
-    let count = count.saturating_abs();
-    let reach = Reach::Remove { rank, count };
-    planning.push_op(args, 1, update_action(remove_equal, [rank, count, 0], Operand::Input(args.span(3)), reach));
+    let search = [if count < 0 { -1 } else { 1 }, count.saturating_abs(), 0];
+    planning.push_op(args, 1, update_action(remove_equal, search, Operand::Input(args.span(3)), Reach::Remove));
     Ok(())
 }
 
@@ -212,11 +206,7 @@ fn plan_find(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
         _ => (rank, count),
     };
     let element = Operand::Input(args.span(2));
-    planning.push_op(
-        args,
-        1,
-        partial_read_action(find, [rank, count, max_len], element, Reach::Find { rank, count, max_len }),
-    );
+    planning.push_op(args, 1, partial_read_action(find, [rank, count, max_len], element, Reach::Find));
     Ok(())
 }
 

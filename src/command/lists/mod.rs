@@ -86,8 +86,7 @@ fn update_action(change: Change, numbers: [i64; 3], operand: Operand, reach: Rea
 
 /// Returns an update that loads only the end that the first number names.
 fn end_update_action(change: Change, numbers: [i64; 3], operand: Operand) -> Action {
-    let [end, count, _] = numbers;
-    update_action(change, numbers, operand, Reach::End { end: end_of(end), count: usize::try_from(count).unwrap_or(1) })
+    update_action(change, numbers, operand, Reach::End { end: end_of(numbers[0]) })
 }
 
 /// Returns a push at the end that the first number names.
@@ -257,12 +256,8 @@ fn length(current: Option<Current<'_>>, _: &Inputs<'_>, _: &mut Vec<u8>) -> Answ
 }
 
 fn plan_range(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let numbers @ [start, stop, _] = [integer(args.get(2))?, integer(args.get(3))?, 0];
-    planning.push_op(
-        args,
-        1,
-        partial_read_action(range, numbers, Operand::default(), Reach::IndexRange { start, stop }),
-    );
+    let numbers = [integer(args.get(2))?, integer(args.get(3))?, 0];
+    planning.push_op(args, 1, partial_read_action(range, numbers, Operand::default(), Reach::IndexRange));
     Ok(())
 }
 
@@ -282,9 +277,8 @@ fn range(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>)
 }
 
 fn plan_trim(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let numbers @ [start, stop, _] = [integer(args.get(2))?, integer(args.get(3))?, 0];
-    let params =
-        Params { kind: Some(ValueKind::List), numbers, reach: Reach::Trim { start, stop }, ..Params::default() };
+    let numbers = [integer(args.get(2))?, integer(args.get(3))?, 0];
+    let params = Params { kind: Some(ValueKind::List), numbers, reach: Reach::Trim, ..Params::default() };
     planning.push_op(args, 1, Action::Change(trim, params));
     Ok(())
 }

@@ -70,9 +70,7 @@ pub(super) fn plan_move(planning: &mut PlanContext<'_>, args: Args<'_>) -> Resul
             };
             Action::Change(rotate, params)
         }
-        false => {
-            partial_read_action(peek_end, [from, 0, 0], Operand::default(), Reach::End { end: end_of(from), count: 1 })
-        }
+        false => partial_read_action(peek_end, [from, 0, 0], Operand::default(), Reach::End { end: end_of(from) }),
     };
     planning.push_op(args, 1, action);
     Ok(())

@@ -45,7 +45,7 @@ pub(in crate::command) enum ScoreEnd {
 
 /// Returns an action that pops `count` members from an end and answers them with their scores.
 pub(in crate::command) fn pop_action(end: ScoreEnd, count: usize) -> Action {
-    let reach = Reach::End { end: if end == ScoreEnd::Max { ListEnd::Right } else { ListEnd::Left }, count };
+    let reach = Reach::End { end: if end == ScoreEnd::Max { ListEnd::Right } else { ListEnd::Left } };
     let count = i64::try_from(count).unwrap_or(i64::MAX);
     Action::Change(pop_members, params([i64::from(end == ScoreEnd::Max), count, 0], (reach, Operand::default())))
 }

@@ -127,7 +127,7 @@ impl RangeQuery {
         Ok(RangeQuery { bounds, is_reverse, with_scores, offset, count })
     }
 
-    /// Encodes the query as an operation's numbers.
+    /// Encodes the query as the numbers that [`Reach::Range`] expects.
     fn numbers(self) -> [i64; 3] {
         let bits = self.bounds as i64 | i64::from(self.is_reverse) << 2 | i64::from(self.with_scores) << 3;
         [bits, self.offset, self.count]
@@ -198,7 +198,7 @@ fn plan_on(
 ) -> Result<()> {
     let query = RangeQuery::parse(args, key + 3, variant)?;
     let range = query.range(args.get(key + 1), args.get(key + 2))?.encode();
-    let reach = Reach::Range { offset: query.offset, limit: query.count, is_reverse: query.is_reverse };
+    let reach = Reach::Range { is_reverse: query.is_reverse };
     let scope = (reach, planning.batch.store(&range));
     planning.push_op(args, key, Action::Examine(read, params(query.numbers(), scope)));
     Ok(())

@@ -179,10 +179,9 @@ fn plan_sample(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     if with_scores && count.unsigned_abs() > i64::MAX as u64 / 2 {
         return Err(CommandError::text("ERR value is out of range"));
     }
-    let seed = planning.batch.next_random(planning.services.coordinator.replica());
-    let reach = Reach::Random { count, seed };
-    let numbers = [count, seed as i64, i64::from(with_scores)];
-    planning.push_op(args, 1, Action::Examine(sample, params(numbers, (reach, Operand::default()))));
+    let seed = planning.batch.next_random(planning.services.coordinator.replica()) as i64;
+    let numbers = [count, seed, i64::from(with_scores)];
+    planning.push_op(args, 1, Action::Examine(sample, params(numbers, (Reach::Random, Operand::default()))));
     Ok(())
 }
 

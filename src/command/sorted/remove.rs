@@ -65,10 +65,13 @@ fn plan_by_member(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> 
 
 fn plan_range(planning: &mut PlanContext<'_>, args: Args<'_>, bounds: BoundKind) -> Result<()> {
     let range = bounds.parse_range(args.get(2), args.get(3))?.encode();
-    let scope = (Reach::Range { offset: 0, limit: -1, is_reverse: false }, planning.batch.store(&range));
-    planning.push_op(args, 1, Action::Change(remove_range, params([0; 3], scope)));
+    let scope = (Reach::Range { is_reverse: false }, planning.batch.store(&range));
+    planning.push_op(args, 1, Action::Change(remove_range, params(ALL, scope)));
     Ok(())
 }
+
+/// The parameters that select a whole range, without offset or limit.
+const ALL: [i64; 3] = [0, 0, -1];
 
 fn remove_range(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
     try_update(draft, |draft| {

@@ -107,9 +107,7 @@ impl SetSources {
         }
         if let Some(count) = self.sample_count(inputs[walked]) {
             let mut sample = inputs.clone();
-            if !reader.load(&mut sample, &[walked], Reach::Page { cursor: 0, count })?
-                || !reader.probe(&mut sample, walked)?
-            {
+            if !reader.load(&mut sample, &[walked], (Reach::Page, count))? || !reader.probe(&mut sample, walked)? {
                 return Ok(None);
             }
             if common_count(reader.finishing.batch, &sample)? >= self.limit {
@@ -117,7 +115,7 @@ impl SetSources {
             }
         }
         let whole = to_read_whole(&inputs, walked);
-        let is_done = reader.load(&mut inputs, &whole, Reach::Members)? && reader.probe(&mut inputs, walked)?;
+        let is_done = reader.load(&mut inputs, &whole, (Reach::Members, 0))? && reader.probe(&mut inputs, walked)?;
         Ok(is_done.then_some(inputs))
     }
 
@@ -200,9 +198,9 @@ impl InputReader<'_, '_> {
     }
 
     /// Reads the `chosen` inputs: all their members, or a page of `count`.
-    fn load(&mut self, inputs: &mut [SetInput], chosen: &[usize], reach: Reach) -> Result<bool> {
+    fn load(&mut self, inputs: &mut [SetInput], chosen: &[usize], (reach, count): (Reach, usize)) -> Result<bool> {
         if self.reads.is_empty() && !chosen.is_empty() {
-            chosen.iter().for_each(|index| self.push_read(*index, reach, Operand::default()));
+            chosen.iter().for_each(|index| self.push_read(*index, (reach, count), Operand::default()));
             return Ok(false);
         }
         let Some(answers) = self.answers(chosen.len())? else { return Ok(false) };
@@ -243,7 +241,7 @@ impl InputReader<'_, '_> {
         for index in unread(inputs) {
             let mut start = 0;
             for end in ends.chunks(inputs[index].max_probes()).filter_map(<[u32]>::last).map(|end| *end as usize) {
-                self.push_read(index, Reach::Names, Operand::Arena(Span::new(offset + start, end - start)));
+                self.push_read(index, (Reach::Names, 0), Operand::Arena(Span::new(offset + start, end - start)));
                 start = end;
             }
         }
@@ -276,8 +274,8 @@ impl InputReader<'_, '_> {
         answers.into_iter().map(checked).collect::<Result<_>>().map(Some)
     }
 
-    fn push_read(&mut self, input: usize, reach: Reach, operand: Operand) {
-        let numbers = [0, 0, self.sources.keys.kind_bits()];
+    fn push_read(&mut self, input: usize, (reach, count): (Reach, usize), operand: Operand) {
+        let numbers = [0, count as i64, self.sources.keys.kind_bits()];
         self.push(input, Action::Examine(read::<MAX_ARENA_BYTES>, Params { kind: None, numbers, operand, reach }));
     }
 

@@ -279,7 +279,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
         let (mut written, mut has_side_effect, mut wakes) = (ValueKind::String, false, Wakes::All);
         let step = self.update(|ctx, old, draft| {
             let ctx = &ctx.for_update();
-            let start = base_value(old, now, params.kind, params.reach)?;
+            let start = base_value(old, now, params.kind, params.reach, params.numbers)?;
             let mut current = start.as_ref().map(BaseValue::current);
             value.clear();
             let arena_len = arena.len();

@@ -129,8 +129,12 @@ pub struct Params {
     pub reach: Reach,
 }
 
+// Every operation of a pipeline has room for them, even a GET.
+const _: () = assert!(size_of::<Params>() <= 40);
+
 /// The part of a large collection that an operation needs. The value passed to the function contains at least that
-/// part, with the number of elements before and after it.
+/// part, with the number of elements before and after it. Indexes and counts are shared with the function, in
+/// [`Params::numbers`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Reach {
@@ -140,21 +144,27 @@ pub enum Reach {
     /// Only existence and the element count. A write replaces the whole value.
     Nothing,
     /// `count` elements at one end; of a list, at least one. Low scores are on the left. A write replaces the given elements.
-    End { end: ListEnd, count: usize },
+    /// Numbers: `[_, count]`.
+    End { end: ListEnd },
     /// Like `End`, for a push, so there may be no elements.
     Edge { end: ListEnd },
     /// The element at a Redis-style index. A write replaces the given elements with the same number of elements.
-    Index { index: i64 },
+    /// Numbers: `[index]`.
+    Index,
     /// The elements between two Redis-style indexes. Read-only.
-    IndexRange { start: i64, stop: i64 },
+    /// Numbers: `[start, stop]`.
+    IndexRange,
     /// No elements, or at least those that stay. The list is trimmed to these indexes, and the answer is `OK`.
-    Trim { start: i64, stop: i64 },
+    /// Numbers: `[start, stop]`.
+    Trim,
     /// No elements. The outermost element at `from` moves to `to`, and is the answer.
     Rotate { from: ListEnd, to: ListEnd },
     /// No elements. The answer is [`Answer::indexes`] of the list elements that equal the operand, with the options of `LPOS`.
-    Find { rank: i64, count: i64, max_len: i64 },
+    /// Numbers: `[rank, count, max_len]`.
+    Find,
     /// No elements, or all of them. The elements that `Find` would find are removed, and the answer is their number.
-    Remove { rank: i64, count: i64 },
+    /// Numbers: `[rank, count]`.
+    Remove,
     /// No elements, or all of them. The operand's second item is inserted before or after the first list element that equals its
     /// first. The answer is the new length, or -1.
     Insert { is_after: bool },
@@ -174,17 +184,21 @@ pub enum Reach {
     Pairs,
     /// Random elements, which are distinct unless `count` is negative. A write replaces the given elements. If they are most of
     /// the collection, the function receives all elements and samples them itself.
-    Random { count: i64, seed: u64 },
+    /// Numbers: `[count, seed]`.
+    Random,
     /// A scan page, plus some following elements.
-    Page { cursor: u64, count: usize },
+    /// Numbers: `[cursor, count]`.
+    Page,
     /// The element that the operand names, with its rank given by the number of elements before and after it.
     Rank,
     /// The elements in the range that the operand encodes. A negative `limit` is none. A write replaces the given elements.
-    Range { offset: i64, limit: i64, is_reverse: bool },
+    /// Numbers: `[_, offset, limit]`.
+    Range { is_reverse: bool },
     /// No elements, or all of them. The answer is the number of elements in the range.
     RangeCount,
     /// No elements. Removes the fields that have expired by `until_ms`. The answer is the hash to resume from.
-    SweepExpired { from_hash: u32, until_ms: u64 },
+    /// Numbers: `[from_hash, until_ms]`.
+    SweepExpired,
     /// The newest entries of a stream, with [`Inputs::rows`] for the rest. A write consists of its changes.
     StreamSeek,
     /// Of a string, only the bytes that the arguments name or the answer contains, through [`Inputs::string`]. A write
@@ -197,7 +211,7 @@ pub enum Reach {
 impl Reach {
     /// The end at which the operation works, if it needs only that.
     pub(super) fn end(self) -> Option<ListEnd> {
-        if let Reach::End { end, .. } | Reach::Edge { end } = self { Some(end) } else { None }
+        if let Reach::End { end } | Reach::Edge { end } = self { Some(end) } else { None }
     }
 
     /// Whether the function needs all of a string as its value.
@@ -213,17 +227,17 @@ impl Reach {
     /// Whether an update's result replaces only the given elements rather than the whole value.
     pub(super) fn writes_part(self) -> bool {
         match self {
-            Reach::End { .. } | Reach::Edge { .. } | Reach::Index { .. } | Reach::StreamSeek => true,
-            Reach::Name | Reach::Names | Reach::Pairs | Reach::Random { .. } | Reach::Range { .. } => true,
-            Reach::All | Reach::Nothing | Reach::IndexRange { .. } | Reach::Trim { .. } | Reach::Rotate { .. } => false,
-            Reach::Find { .. } | Reach::Remove { .. } | Reach::Insert { .. } => false,
+            Reach::End { .. } | Reach::Edge { .. } | Reach::Index | Reach::StreamSeek => true,
+            Reach::Name | Reach::Names | Reach::Pairs | Reach::Random | Reach::Range { .. } => true,
+            Reach::All | Reach::Nothing | Reach::IndexRange | Reach::Trim | Reach::Rotate { .. } => false,
+            Reach::Find | Reach::Remove | Reach::Insert { .. } => false,
             Reach::Size | Reach::SortedSeek | Reach::Bytes | Reach::ByteScan => false,
             Reach::Members
             | Reach::AllIfSmall
-            | Reach::Page { .. }
+            | Reach::Page
             | Reach::Rank
             | Reach::RangeCount
-            | Reach::SweepExpired { .. } => false,
+            | Reach::SweepExpired => false,
         }
     }
 }

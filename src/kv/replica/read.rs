@@ -11,6 +11,7 @@ use annulus_model::collection::{key_expiry, large_bytes, large_count, without_ex
 
 use crate::replica::apply::{Workspace, detached_operand};
 use crate::replica::large::delta::{Delta, is_delta};
+use crate::replica::large::elements_needed;
 use crate::replica::operation::{
     Action, Current, Effect, Examine, Existed, Fingerprint, Found, Inputs, Operation, Outcome, Reach,
 };
@@ -63,6 +64,7 @@ pub(super) fn base_value<'a>(
     now: Moment,
     kind: Option<ValueKind>,
     reach: Reach,
+    numbers: [i64; 3],
 ) -> Result<Option<BaseValue<'a>>, Failure> {
     let Some(version) = record.winner(now.own_ms()) else { return Ok(None) };
     if kind.is_some_and(|kind| kind != version.kind.visible()) {
@@ -71,7 +73,7 @@ pub(super) fn base_value<'a>(
     let (kind, expiry, written) = (version.kind.visible(), wall_expiry(&version, now), version.dot.time);
     if let Some(count) = chunked_len(&version) {
         let (EdgeWindow { value, before, after }, edge) = match kind {
-            ValueKind::List if !is_delta(&version) => list_part(version.payload, reach)?,
+            ValueKind::List if !is_delta(&version) => list_part(version.payload, reach, numbers)?,
             ValueKind::String if reach == Reach::Bytes || reach.scans_string() => {
                 return Err(Failure::Retry(Retry::Large));
             }
@@ -89,14 +91,14 @@ pub(super) fn base_value<'a>(
 
 /// Returns the part of a large list that an operation needs, provided that the key's cell contains it. Also returns the
 /// edge if the operation works at one end.
-fn list_part(value: &[u8], reach: Reach) -> Result<(EdgeWindow<'_>, Option<Edge<'_>>), Failure> {
+fn list_part(value: &[u8], reach: Reach, numbers: [i64; 3]) -> Result<(EdgeWindow<'_>, Option<Edge<'_>>), Failure> {
     let head = ListHead::read(value)?;
     let part = match reach {
-        Reach::End { end, count } => head.outermost(end, count.max(1))?,
+        Reach::End { end } => head.outermost(end, elements_needed(numbers))?,
         Reach::Edge { end } => head.outermost(end, 0)?,
-        Reach::IndexRange { start, stop } => head.edge_containing(&List::index_range_of(head.count(), start, stop))?,
-        Reach::All | Reach::Index { .. } | Reach::Trim { .. } | Reach::Rotate { .. } => None,
-        Reach::Find { .. } | Reach::Remove { .. } | Reach::Insert { .. } => None,
+        Reach::IndexRange => head.edge_containing(&List::index_range_of(head.count(), numbers[0], numbers[1]))?,
+        Reach::All | Reach::Index | Reach::Trim | Reach::Rotate { .. } => None,
+        Reach::Find | Reach::Remove | Reach::Insert { .. } => None,
         _ => Some(EdgeWindow { value: &[0], before: head.count(), after: 0 }),
     };
     Ok((part.ok_or(Failure::Retry(Retry::Large))?, reach.end().map(|end| (head, end))))
@@ -236,7 +238,7 @@ pub(super) fn run_examine(
     (examine, (kind, reach), inputs): (Examine, (Option<ValueKind>, Reach), &Inputs<'_>),
     arena: &mut Vec<u8>,
 ) -> Result<Outcome, Failure> {
-    let start = base_value(record, now, kind, reach)?;
+    let start = base_value(record, now, kind, reach, inputs.numbers)?;
     let existed = if start.is_some() { Existed::Yes } else { Existed::No };
     let current = start.as_ref().map(BaseValue::current);
     Ok(Outcome::Examined(examine(current, &Inputs { now_ms: now.wall_ms, slew: now.slew, ..*inputs }, arena), existed))

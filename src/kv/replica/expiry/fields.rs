@@ -47,10 +47,11 @@ impl Replica {
         const NOTHING: Change = |_, _, _| Effect::Keep;
         let mut from = 0;
         loop {
-            let reach = Reach::SweepExpired { from_hash: from, until_ms };
-            let params = Params { kind: Some(ValueKind::Hash), reach, ..Params::default() };
+            let numbers = [from, until_ms as i64, 0];
+            let params =
+                Params { kind: Some(ValueKind::Hash), numbers, reach: Reach::SweepExpired, ..Params::default() };
             match self.run_on_large(key, Action::Change(NOTHING, params)) {
-                Ok(Outcome::Changed(Answer::Integer(next))) => from = next as u32,
+                Ok(Outcome::Changed(Answer::Integer(next))) => from = next,
                 Ok(_) | Err(Failure::WrongKind) => return Ok(()),
                 Err(failure) => return Err(failure),
             }

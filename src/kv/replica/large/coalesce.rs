@@ -141,7 +141,7 @@ impl CoalescedOps<'_> {
         let numbers: SmallVec<[i64; 16]> = operations.iter().map_while(first_chunk).collect();
         self.store.prefetch(numbers.into_iter());
         let params = operations.first()?.action.params();
-        if let (Some(LargeValue::List(list)), Reach::End { end, .. }) = (&self.large, params.reach) {
+        if let (Some(LargeValue::List(list)), Reach::End { end }) = (&self.large, params.reach) {
             list.prefetch_end(end, operations.len(), &mut self.store);
         }
         let (arena_limit, mut operand, mut value) = (work.arena.len() + ANSWER_BYTES, Vec::new(), Vec::new());

@@ -48,19 +48,19 @@ impl LargeStore {
         store: &mut ChunkStore<'_>,
     ) -> Result<Option<NativeResult>, LargeError> {
         let result = match (query.reach, large) {
-            (Reach::Find { rank, count, max_len }, LargeValue::List(list)) => {
-                let search = ListSearch::new(query.inputs.operand, [rank, count, max_len]);
+            (Reach::Find, LargeValue::List(list)) => {
+                let search = ListSearch::new(query.inputs.operand, query.inputs.numbers);
                 let indexes = self.search_list((list, search), query.own_ms, store);
                 indexes.map(|indexes| Some((Answer::indexes(&indexes, arena), None)))
             }
-            (Reach::Remove { rank, count }, LargeValue::List(list)) => {
-                let search = ListSearch::new(query.inputs.operand, [rank, count, 0]);
+            (Reach::Remove, LargeValue::List(list)) => {
+                let search = ListSearch::new(query.inputs.operand, query.inputs.numbers);
                 self.remove_matches(list, search, query, store).map(Some)
             }
             (Reach::Insert { is_after }, LargeValue::List(list)) => {
                 self.insert_at_pivot(list, is_after, query, store).map(Some)
             }
-            (Reach::Trim { start, stop }, LargeValue::List(list)) if keeps_little(list, start, stop) => Ok(None),
+            (Reach::Trim, LargeValue::List(list)) if keeps_little(list, query.inputs.numbers) => Ok(None),
             (_, large) => {
                 let answer = large.run_native(query, arena, store);
                 answer.map(|answer| answer.map(|answer| (answer, Some(native_edits(query, answer, arena)))))
@@ -128,11 +128,17 @@ pub(super) fn split(
 }
 
 /// Whether a trim to the elements between two indexes had better rewrite them, and leave the chunks to compaction.
-fn keeps_little(list: &LargeList, start: i64, stop: i64) -> bool {
+fn keeps_little(list: &LargeList, [start, stop, _]: [i64; 3]) -> bool {
     let (kept, (bytes, chunks)) = (List::index_range_of(list.count(), start, stop).len(), list.chunk_sizes());
     chunks > MAX_TRIMMED_CHUNKS
         && (1..list.count() / REWRITTEN_SHARE).contains(&kept)
         && (bytes / list.count()).saturating_mul(kept) <= MAX_REWRITTEN_BYTES
+}
+
+/// Returns how many elements of a list [`Reach::End`] needs.
+#[inline]
+pub(in crate::replica) fn elements_needed([_, count, _]: [i64; 3]) -> usize {
+    usize::try_from(count).unwrap_or(1).max(1)
 }
 
 /// Returns the part of a list that an operation needs.
@@ -141,14 +147,13 @@ pub(super) fn open(
     query: &ElementQuery<'_>,
     chunks: &mut impl ChunkAccess,
 ) -> Result<ListWindow, MissingChunk> {
+    let numbers @ [start, stop, _] = query.inputs.numbers;
     match query.reach {
-        Reach::End { end, count } => list.read_end(end, count.max(1), chunks),
+        Reach::End { end } => list.read_end(end, elements_needed(numbers), chunks),
         Reach::Edge { end } => list.read_end(end, 0, chunks),
-        Reach::Index { index } => list.read_range(List::index_range_of(list.count(), index, index), chunks),
-        Reach::IndexRange { start, stop } | Reach::Trim { start, stop } => {
-            list.read_range(List::index_range_of(list.count(), start, stop), chunks)
-        }
-        Reach::All | Reach::Remove { .. } | Reach::Insert { .. } => list.read_range(0..list.count(), chunks),
+        Reach::Index => list.read_range(List::index_range_of(list.count(), start, start), chunks),
+        Reach::IndexRange | Reach::Trim => list.read_range(List::index_range_of(list.count(), start, stop), chunks),
+        Reach::All | Reach::Remove | Reach::Insert { .. } => list.read_range(0..list.count(), chunks),
         _ => Ok(ListWindow { value: EMPTY_VALUE.to_vec(), before: list.count(), after: 0 }),
     }
 }
@@ -169,8 +174,7 @@ pub(super) fn close(
 /// Trims the list to the elements between two indexes.
 pub(super) fn trim(
     list: &mut LargeList,
-    start: i64,
-    stop: i64,
+    [start, stop, _]: [i64; 3],
     chunks: &mut impl ChunkAccess,
 ) -> Result<Answer, MissingChunk> {
     match List::index_range_of(list.count(), start, stop) {

@@ -288,11 +288,11 @@ fn apply_edits(
 ) -> Result<(), MissingChunk> {
     for edit in decode_edits(incoming) {
         let (edit, mut names) = (edit?, Vec::new());
-        let reach = match edit {
-            CollectionEdit::End { end, removed: 0, .. } => Reach::Edge { end },
-            CollectionEdit::End { end, removed, .. } => Reach::End { end, count: removed },
-            CollectionEdit::SetIndex(index, _) => Reach::Index { index: index as i64 },
-            CollectionEdit::Trim(start, stop) => Reach::Trim { start, stop },
+        let (reach, numbers) = match edit {
+            CollectionEdit::End { end, removed: 0, .. } => (Reach::Edge { end }, [0; 3]),
+            CollectionEdit::End { end, removed, .. } => (Reach::End { end }, [0, removed as i64, 0]),
+            CollectionEdit::SetIndex(index, _) => (Reach::Index, [index as i64, 0, 0]),
+            CollectionEdit::Trim(start, stop) => (Reach::Trim, [start, stop, 0]),
             CollectionEdit::Remove(gaps) => {
                 let LargeValue::List(list) = large else { return Err(MissingChunk::Unreadable) };
                 list.remove(&removed_indexes(gaps)?, chunks)?;
@@ -315,10 +315,10 @@ fn apply_edits(
             }
             CollectionEdit::Named { .. } => {
                 edit.names(kind)?.into_iter().for_each(|name| put_item(&mut names, name));
-                Reach::Names
+                (Reach::Names, [0; 3])
             }
         };
-        let inputs = Inputs { operand: &names, ..Inputs::default() };
+        let inputs = Inputs { numbers, operand: &names, ..Inputs::default() };
         // Treat nothing as expired, because fields that the sender removed must be removed here too.
         let query = ElementQuery { reach, inputs, own_ms: 0 };
         if large.run_native(&query, &mut Vec::new(), chunks)?.is_none() {

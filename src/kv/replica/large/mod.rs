@@ -66,6 +66,7 @@ use crate::replica::{Failure, MAX_TXN_BYTES, Moment, Replica, Retry, Wakes};
 
 pub(super) use access::{CellAccess, ChunkReads};
 pub(super) use error::LargeError;
+pub(super) use lists::elements_needed;
 pub use sorted::MAX_FULL_SCAN;
 
 /// The default size above which a collection is split.
@@ -462,7 +463,7 @@ impl Replica {
                 let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, chunks, .. } = new;
                 let reported = (answer, new.has_side_effect, new.wakes);
                 scratch.delta = if self.is_clustered() { new.delta } else { ElementChange::Nothing };
-                let is_swept = matches!(params.reach, Reach::SweepExpired { .. }) && self.is_clustered();
+                let is_swept = params.reach == Reach::SweepExpired && self.is_clustered();
                 let step = |op: &mut CellOp<'_, S>| match is_swept {
                     true => op.sweep((effect, &value), answer),
                     false => op.write_large((effect, has_shrunk), (kind, &value, expiry), reported),

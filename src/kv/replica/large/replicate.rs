@@ -236,9 +236,9 @@ fn header_hash(version: &Version<'_>) -> u64 {
 
 /// Encodes the edits of an operation that the collection ran directly.
 pub(super) fn native_edits(query: &ElementQuery<'_>, answer: Answer, arena: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
+    let ([start, stop, _], mut out) = (query.inputs.numbers, Vec::new());
     match (query.reach, answer) {
-        (Reach::Trim { start, stop }, _) => CollectionEdit::Trim(start, stop).encode(&mut out),
+        (Reach::Trim, _) => CollectionEdit::Trim(start, stop).encode(&mut out),
         (Reach::Rotate { from, to }, Answer::Bytes(span)) => {
             let mut turned = Vec::new();
             push(List::default(), ListEnd::Right, std::iter::once(span.of(arena)), &mut turned);

@@ -19,7 +19,8 @@ pub(super) fn open(
     query: &ElementQuery<'_>,
     chunks: &mut impl ChunkAccess,
 ) -> Result<ListWindow, MissingChunk> {
-    let count = set.len();
+    let (count, [first, second, _]) = (set.len(), query.inputs.numbers);
+    let wanted = usize::try_from(second).unwrap_or(usize::MAX);
     // For scattered elements, the window indicates only that others exist.
     let some = |value| ListWindow { value, before: count.max(1), after: 0 };
     let part = match query.reach {
@@ -30,8 +31,8 @@ pub(super) fn open(
         Reach::Name | Reach::Names | Reach::Pairs => {
             Some(set.get_many(&wanted_names(query.reach, &query.inputs), chunks)?)
         }
-        Reach::Random { count, seed } => set.sample((count, Sampler::new(seed)), chunks)?,
-        Reach::Page { cursor, count } => set.page((cursor, count), chunks)?,
+        Reach::Random => set.sample((first, Sampler::new(second as u64)), chunks)?,
+        Reach::Page => set.page((first as u64, wanted), chunks)?,
         Reach::Rank => {
             return Ok(match set.rank(query.inputs.operand, chunks)? {
                 Some((value, before)) => ListWindow { value, before, after: count.saturating_sub(before + 1) },
@@ -44,8 +45,8 @@ pub(super) fn open(
         return Ok(some(value));
     }
     let ranks = match query.reach {
-        Reach::End { end: ListEnd::Left, count: wanted } => 0..wanted.min(count),
-        Reach::End { end: ListEnd::Right, count: wanted } => count - wanted.min(count)..count,
+        Reach::End { end: ListEnd::Left } => 0..wanted.min(count),
+        Reach::End { end: ListEnd::Right } => count - wanted.min(count)..count,
         Reach::Range { .. } => selected_ranks(set, query, chunks)?.unwrap_or(0..count),
         _ => 0..count,
     };
@@ -73,7 +74,8 @@ fn selected_ranks(
         return Ok(None);
     }
     let mut ranks = set.rank_range(&range, chunks)?;
-    let Reach::Range { offset, limit, is_reverse } = query.reach else { return Ok(Some(ranks)) };
+    let Reach::Range { is_reverse } = query.reach else { return Ok(Some(ranks)) };
+    let [_, offset, limit] = query.inputs.numbers;
     if is_reverse && matches!(range, SortedRange::Ranks(..)) {
         ranks = set.len() - ranks.end..set.len() - ranks.start;
     }

@@ -125,15 +125,16 @@ impl LargeValue {
         chunks: &mut impl ChunkAccess,
     ) -> Result<Option<Answer>, MissingChunk> {
         match (query.reach, self) {
-            (Reach::Trim { start, stop }, LargeValue::List(list)) => lists::trim(list, start, stop, chunks).map(Some),
+            (Reach::Trim, LargeValue::List(list)) => lists::trim(list, query.inputs.numbers, chunks).map(Some),
             (Reach::Rotate { from, to }, LargeValue::List(list)) => {
                 lists::rotate(list, from, to, arena, chunks).map(Some)
             }
             (Reach::Size, LargeValue::Set(set)) => Ok(Some(Answer::Integer(set.size().0 as i64))),
             (Reach::Size, LargeValue::SortedSet(set)) => Ok(Some(Answer::Integer(set.bytes() as i64))),
             (Reach::RangeCount, LargeValue::SortedSet(set)) => sorted::count_range(set, query, chunks),
-            (Reach::SweepExpired { from_hash, until_ms }, LargeValue::Hash(hash)) => {
-                let next = hash.sweep(from_hash, until_ms, chunks)?;
+            (Reach::SweepExpired, LargeValue::Hash(hash)) => {
+                let [from_hash, until_ms, _] = query.inputs.numbers;
+                let next = hash.sweep(from_hash as u32, until_ms as u64, chunks)?;
                 Ok(Some(next.map_or(Answer::Nil, |next| Answer::Integer(i64::from(next)))))
             }
             _ => Ok(None),
@@ -226,15 +227,15 @@ fn open_map<F: ElementCodec>(
     query: &ElementQuery<'_>,
     chunks: &mut impl ChunkAccess,
 ) -> Result<ListWindow, MissingChunk> {
-    let now_ms = query.own_ms;
+    let ([first, second, _], now_ms) = (query.inputs.numbers, query.own_ms);
     let part = match query.reach {
         Reach::Nothing | Reach::StreamSeek => Some(EMPTY_VALUE.to_vec()),
         Reach::AllIfSmall if map.size().0 > SMALL_COLLECTION_BYTES => Some(EMPTY_VALUE.to_vec()),
         Reach::Name | Reach::Names | Reach::Pairs => {
             Some(map.get_many(&wanted_names(query.reach, &query.inputs), now_ms, chunks)?)
         }
-        Reach::Random { count, seed } => map.sample((count, Sampler::new(seed)), now_ms, chunks)?,
-        Reach::Page { cursor, count } => map.page((cursor, count), now_ms, chunks)?,
+        Reach::Random => map.sample((first, Sampler::new(second as u64)), now_ms, chunks)?,
+        Reach::Page => map.page((first as u64, usize::try_from(second).unwrap_or(usize::MAX)), now_ms, chunks)?,
         _ => None,
     };
     let Some(value) = part else {

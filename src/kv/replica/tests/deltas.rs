@@ -29,7 +29,7 @@ pub(super) fn push(node: &TestReplica, number: usize) -> Record {
 }
 
 pub(super) fn pop(node: &TestReplica, count: i64) -> Record {
-    let action = Action::Change(POP, params([0, count, 0], Reach::End { end: ListEnd::Left, count: count as usize }));
+    let action = Action::Change(POP, params([0, count, 0], Reach::End { end: ListEnd::Left }));
     Record::decode(node.replicate("list", (action, b""), &Context::new())).expect("a record")
 }
 

@@ -55,12 +55,7 @@ fn add(node: &TestReplica, to: i64, element: &[u8]) -> i64 {
 }
 
 fn take(node: &TestReplica, from: i64, count: i64) {
-    node.apply(
-        0,
-        "list",
-        Action::Change(POP, params([from, count, 0], Reach::End { end: end(from), count: count as usize })),
-        b"",
-    );
+    node.apply(0, "list", Action::Change(POP, params([from, count, 0], Reach::End { end: end(from) })), b"");
 }
 
 fn read_all(node: &TestReplica) -> Vec<Vec<u8>> {
@@ -99,13 +94,13 @@ fn large_list_survives_flushes_and_restarts() {
             1 => node = node.restart(),
             2 => node.compact_all(),
             _ => {
-                let kept = Action::Change(UNREACHABLE, params([20, -20, 0], Reach::Trim { start: 20, stop: -20 }));
+                let kept = Action::Change(UNREACHABLE, params([20, -20, 0], Reach::Trim));
                 assert!(matches!(node.apply(0, "list", kept, b"").0, Outcome::Changed(Answer::Ok)));
                 model = model[20..model.len() - 19].to_vec();
             }
         }
         assert_eq!(read_all(&node), model, "round {round}");
-        let part = Action::Examine(READ_WINDOW, params([100, 110, 0], Reach::IndexRange { start: 100, stop: 110 }));
+        let part = Action::Examine(READ_WINDOW, params([100, 110, 0], Reach::IndexRange));
         let (Outcome::Examined(Answer::List(span), _), arena) = node.apply(0, "list", part, b"") else {
             panic!("it is there")
         };
@@ -183,7 +178,7 @@ fn large_list_survives_power_loss_at_any_point() {
                     moments.record(RangeShift { removed: 0, added: 1 });
                 }
             }
-            if change(POP, [0, 30, 0], Reach::End { end: ListEnd::Left, count: 30 }, b"") {
+            if change(POP, [0, 30, 0], Reach::End { end: ListEnd::Left }, b"") {
                 moments.record(RangeShift { removed: 30, added: 0 });
             }
             if step % 4 == 3 {

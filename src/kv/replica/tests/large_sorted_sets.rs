@@ -83,7 +83,7 @@ fn large_sorted_set_survives_power_loss_at_any_point() {
             if change(ADD, [0; 3], Reach::Pairs, &operand(end..end + 41, true)) {
                 states.record(RangeShift { removed: 0, added: 41 });
             }
-            if states.last().len() > 120 && change(POP, [0, 23, 0], Reach::End { end: ListEnd::Left, count: 23 }, b"") {
+            if states.last().len() > 120 && change(POP, [0, 23, 0], Reach::End { end: ListEnd::Left }, b"") {
                 states.record(RangeShift { removed: 23, added: 0 });
             }
             if step % 4 == 3 {
