@@ -21,6 +21,8 @@ use crate::command::resolve;
 const WINDOW_BYTES: usize = 2 << 20;
 /// The longest command. A node queues no more than this for a transaction.
 pub(super) const MAX_COMMAND_BYTES: usize = 32 << 20;
+/// A node refuses a longer DEL on its own. Inside MULTI it would hold up all other transactions.
+const MAX_DELETE_KEYS: usize = 250_000;
 /// Part of a node's error for keys whose values do not fit into one transaction.
 pub(super) const TOO_LARGE: &str = "too large to process atomically";
 
@@ -210,17 +212,21 @@ impl Batch {
             return Err(LiveError::slots_moved());
         }
         let mut origin = Origin { id, name, key: key.map(<[u8]>::to_vec), database, requests_end: 0 };
+        let is_too_large = match &translation {
+            Translation::Refused(why) => why.contains(TOO_LARGE),
+            _ => args.count() - 1 > MAX_DELETE_KEYS,
+        };
         match translation {
-            Translation::Write(write) => {
-                write.requests.iter().for_each(|request| self.requests.push(database, request));
-                self.next.has_field_ttls |= write.has_field_ttls;
-            }
-            Translation::Refused(why) if why.contains(TOO_LARGE) && origin.is_delete() => {
+            _ if is_too_large && origin.is_delete() => {
                 if !is_first {
                     return Ok(false);
                 }
                 self.prelude = Some(Prelude::Delete(args.from(1).iter().map(<[u8]>::to_vec).collect()));
                 self.is_closed = true;
+            }
+            Translation::Write(write) => {
+                write.requests.iter().for_each(|request| self.requests.push(database, request));
+                self.next.has_field_ttls |= write.has_field_ttls;
             }
             Translation::Refused(why) if rules.skips_refused => {
                 self.skipped.push((id, origin.describe(&why)));
