@@ -11,9 +11,14 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts a three-node cluster: a founder and two nodes that join it.
 pub(crate) fn start_cluster(flags: &[&str]) -> Vec<Server> {
-    let founder = Server::begin(&[&["--found", "3"], flags].concat());
+    start_cluster_of(3, flags)
+}
+
+pub(crate) fn start_cluster_of(size: usize, flags: &[&str]) -> Vec<Server> {
+    let founder = Server::begin(&[&["--found", &size.to_string()], flags].concat());
     let joiner = |host| Server::begin(&[&["--join", &format!("{host}:{}", founder.peer_port())], flags].concat());
-    let mut nodes = vec![joiner("127.0.0.1"), joiner("localhost"), founder];
+    let mut nodes: Vec<Server> = ["127.0.0.1", "localhost"].into_iter().cycle().take(size - 1).map(joiner).collect();
+    nodes.push(founder);
     nodes.iter_mut().for_each(Server::wait_until_it_answers);
     nodes
 }

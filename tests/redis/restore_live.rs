@@ -4,7 +4,7 @@ use std::thread;
 
 use tempfile::TempDir;
 
-use crate::bootstrap::{all_are_connected, start_cluster, wait_until};
+use crate::bootstrap::{all_are_connected, start_cluster_of, wait_until};
 use crate::command_line::annulus;
 use crate::server::{Server, bulks};
 
@@ -44,7 +44,16 @@ fn siblings(server: &Server, key: &str) -> Vec<String> {
 
 #[test]
 fn flushall_is_undone_by_pattern_by_database_and_in_full() {
-    let nodes = start_cluster(&["--request-timeout", "5s"]);
+    undo_flushall(3);
+}
+
+#[test]
+fn flushall_is_undone_on_five_nodes() {
+    undo_flushall(5);
+}
+
+fn undo_flushall(size: usize) {
+    let nodes = start_cluster_of(size, &["--request-timeout", "5s"]);
     wait_until("that all are connected", || all_are_connected(&nodes));
     let node = &nodes[0];
     wait_until("the latest level", || !node.connect().line("INFO cluster").contains("cluster_protocol_level:1\r"));
@@ -96,6 +105,24 @@ fn collection_that_is_sent_in_parts_appears_at_once() {
         });
         client.check(&[("LLEN list", ":170\r\n"), ("DEL list", ":1\r\n"), ("KEYS *", "*0\r\n")]);
     }
+    run(&node, "RPUSH list half-built; SET annulus:restoring:incomplete:list 1");
+    restore(&node, from, "--existing keep", 0, "1 key written, 0 kept");
+    client.check(&[("LLEN list", ":170\r\n"), ("KEYS annulus:*", "*0\r\n")]);
+}
+
+#[test]
+fn collection_that_is_too_large_to_rename_returns_with_a_warning() {
+    let node = Server::start();
+    let mut client = node.connect();
+    let element = vec![b'x'; 100_000];
+    for _ in 0..680 {
+        client.call(&[b"RPUSH", b"list", &element]);
+    }
+    let (backup, _) = back_up(&node, &[]);
+    run(&node, "FLUSHALL");
+    restore(&node, path(&backup), "--existing keep", 0, "`list` in database 0 cannot appear at once");
+    client.check(&[("RPUSH list new", ":681\r\n"), ("KEYS annulus:*", "*0\r\n")]);
+    restore(&node, path(&backup), "--existing keep", 0, "0 keys written, 1 kept");
 }
 
 #[test]
@@ -118,6 +145,11 @@ fn users_and_settings_return_only_on_request() {
     run(&node, "AUTH app old; GET a");
     assert!(node.connect().line("AUTH app new").starts_with("-WRONGPASS"));
     assert_eq!(setting(), "7");
+
+    let new = Server::start();
+    restore(&new, path(&backup), "--parts keys,functions,users,settings", 0, "is restored");
+    run(&new, "AUTH app old; GET a");
+    assert_eq!(bulks(&new.connect().line("RING CONFIG GET *")), ["slowlog-max-len", "7"]);
 }
 
 const VERSION_3: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/backup-3");
@@ -125,7 +157,9 @@ const VERSION_3: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/backup-
 #[test]
 fn version_3_is_restored() {
     let node = Server::start();
-    restore(&node, VERSION_3, "--parts keys,users,settings", 0, "1 key written");
+    let advice = "--backup 20261231T062000.000Z-00000003 --parts users,settings --existing replace";
+    restore(&node, VERSION_3, "", 0, advice);
+    restore(&node, VERSION_3, advice, 0, "is restored");
     assert_eq!(siblings(&node, "cart"), ["eggs", "bread"]);
     assert!(node.connect().line("SIBLINGS cart").contains(":4102444800000\r\n"));
     assert_eq!(bulks(&node.connect().line("RING CONFIG GET *")), ["slowlog-max-len", "7"]);
@@ -136,7 +170,6 @@ fn version_3_is_restored() {
 fn ambiguous_requests_change_nothing() {
     let node = Server::start();
     restore(&node, VERSION_3, "--existing replace", 2, "taken from another cluster");
-    restore(&node, VERSION_3, "--existing keep --in-place", 2, "needs --existing replace");
     restore(&node, VERSION_3, "--parts users --db 0", 2, "must include keys");
     let marker = br#"{"backup":"20261231T062000.000Z-00000003 --existing keep","run":1,"positions":[]}"#;
     node.connect().call(&[b"SET", b"annulus:unfinished-restore", marker]);

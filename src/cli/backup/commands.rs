@@ -270,15 +270,27 @@ async fn run_restore(flags: &ArgMatches) -> Result<()> {
     let manifest = &restored.manifest;
     let id = &manifest.id;
     let seconds = begun.elapsed().as_secs_f64();
+    let mut omitted = Vec::new();
     for (part, is_empty) in [(Part::Users, manifest.users.is_empty()), (Part::Settings, manifest.settings.is_empty())] {
         let name = part.name();
         if is_empty && options.has(part) {
             warn(&format!("backup {id} has no {name}"));
         } else if !is_empty && !options.has(part) && options.fills_new_cluster() {
-            print_error(&format!(
-                "note: the backup also has {name}; restore them with --parts {name} --existing replace"
-            ));
+            omitted.push(name);
         }
+    }
+    if !omitted.is_empty() {
+        print_error(&format!(
+            "note: the backup also has {}. To restore them, run the command again with: --backup {id} --parts {} \
+             --existing replace",
+            omitted.join(" and "),
+            omitted.join(",")
+        ));
+    }
+    if restored.kept > 0 {
+        print_error(
+            "note: a kept key gets nothing from the backup; to overwrite it, use --existing replace --match KEY",
+        );
     }
     print(&if options.is_dry_run {
         format!("dry run of backup {id}; nothing was changed")

@@ -12,7 +12,7 @@ use crate::cli::backup::progress::{Progress, counted, print};
 use crate::cli::backup::record::Value;
 use crate::cli::backup::restore_options::RestoreOptions;
 use crate::cli::client::unexpected_reply;
-use crate::cli::import::{KeySender, MAX_STAGED_BYTES, WriteMode, display_key};
+use crate::cli::import::{IN_PLACE_WARNING, KeySender, MAX_STAGED_BYTES, WriteMode, display_key};
 
 /// Keys are looked up when they reach this number or size.
 const BATCH_KEYS: usize = 500;
@@ -78,7 +78,7 @@ pub(super) async fn preview_keys(
                 && chunks.iter().map(|chunk| chunk.length).sum::<u64>() > MAX_STAGED_BYTES
             {
                 let key = display_key(entry.key);
-                progress.warn(&format!("`{key}` in database {} can be restored only with --in-place", entry.database));
+                progress.warn(&format!("`{key}` in database {} {IN_PLACE_WARNING}", entry.database));
             }
             let selected = databases.entry(entry.database).or_default();
             selected.add(entry.key);

@@ -53,7 +53,7 @@ pub(super) struct RestoreOptions {
 }
 
 impl RestoreOptions {
-    pub(super) fn flags() -> [Arg; 7] {
+    pub(super) fn flags() -> [Arg; 6] {
         let flag = |name: &'static str, help: &'static str| Arg::new(name).long(name).help(help);
         [
             flag("existing", "Restore into a cluster that is in use, and keep or replace what exists there")
@@ -73,29 +73,23 @@ impl RestoreOptions {
                 .value_delimiter(',')
                 .action(ArgAction::Append),
             flag("dry-run", "Show what would be restored, and change nothing").action(ArgAction::SetTrue),
-            flag("in-place", "Build large collections under their own keys, which no client may use meanwhile")
-                .action(ArgAction::SetTrue),
             flag("skip-refused", "List what the cluster refuses and go on, instead of stopping")
                 .action(ArgAction::SetTrue),
         ]
     }
 
     pub(super) fn from_flags(flags: &ArgMatches) -> Result<RestoreOptions> {
-        let refused = |why: &str| Err(BackupError::Refused(why.to_owned()));
-        let existing = flags.get_one::<String>("existing").map(String::as_str);
-        let mode = match (existing, flags.get_flag("in-place")) {
-            // A resumed restore would keep its own half-built collection.
-            (Some("keep"), true) => return refused("--in-place needs --existing replace"),
-            (Some("keep"), false) => WriteMode::Keep,
-            (Some(_), false) => WriteMode::Replace,
-            _ => WriteMode::InPlace,
+        let mode = match flags.get_one::<String>("existing").map(String::as_str) {
+            Some("keep") => WriteMode::Keep,
+            Some(_) => WriteMode::Replace,
+            None => WriteMode::InPlace,
         };
         let texts = |name: &str| -> BTreeSet<String> {
             flags.get_many::<String>(name).into_iter().flatten().cloned().collect()
         };
         let named = texts("parts");
         let mut options = RestoreOptions {
-            is_live: existing.is_some(),
+            is_live: mode != WriteMode::InPlace,
             mode,
             skips_refused: flags.get_flag("skip-refused"),
             is_dry_run: flags.get_flag("dry-run"),
@@ -108,7 +102,7 @@ impl RestoreOptions {
             options.parts = if options.is_filtered() { vec![Part::Keys] } else { vec![Part::Keys, Part::Functions] };
         }
         if options.is_filtered() && !options.has(Part::Keys) {
-            return refused("--db and --match select keys, so --parts must include keys");
+            return Err(BackupError::Refused("--db and --match select keys, so --parts must include keys".to_owned()));
         }
         Ok(options)
     }

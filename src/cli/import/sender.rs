@@ -1,6 +1,6 @@
 //! Sends keys to a node in batches, and retries those that fail with a transient error.
 
-use std::io;
+use std::io::{self, Write as _};
 use std::time::Duration;
 
 use annulus_base::codec::crc64;
@@ -32,6 +32,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const NOT_APPLIED: [&str; 2] = ["BUSY ", "LOADING "];
 /// The error text for a RESTORE whose value is too large once decompressed.
 const TOO_LARGE_AT_ONCE: &str = "is longer than this node takes at once";
+const NO_SUCH_KEY: &str = "ERR no such key";
 /// How often a collection is sent from its start, even after [`TIMEOUT`] has passed.
 const MIN_ATTEMPTS: usize = 3;
 /// The target duration of a batch of requests to one key. They run sequentially, and `request-timeout` applies to all
@@ -41,11 +42,12 @@ const BATCH_TIME: Duration = Duration::from_millis(250);
 const ORDERED_BATCH_BYTES: usize = 1 << 20;
 /// The start of a SET without options.
 const PLAIN_SET: &[u8] = b"*3\r\n$3\r\nSET\r\n";
-/// The start of the keys under which large collections are built before they are renamed.
+/// The start of the temporary keys for large collections.
 pub(in crate::cli) const STAGING_PREFIX: &str = "annulus:restoring:";
 /// RENAME moves no larger collection.
 pub(in crate::cli) const MAX_STAGED_BYTES: u64 = MAX_TXN_BYTES as u64;
-const IN_PLACE_ADVICE: &str = "keep clients away from the key, and restore it with --existing replace --in-place";
+pub(in crate::cli) const IN_PLACE_WARNING: &str =
+    "cannot appear at once: while it is built, clients see a part of it, and their writes to it may be lost";
 /// Its arguments are `keep` or `replace`, then each sibling's value and expiry. Like `SET NX`, it returns nil for a kept key.
 const SIBLINGS_SCRIPT: &[u8] = b"
 if ARGV[1] == 'keep' and redis.call('EXISTS', KEYS[1]) == 1 then return false end
@@ -67,9 +69,9 @@ return 1";
 pub(in crate::cli) enum WriteMode {
     /// Replaces keys. A large collection is visible while it is built.
     InPlace,
-    /// Replaces each key atomically.
+    /// Replaces each key atomically, or with a warning if it is too large for that.
     Replace,
-    /// Creates each key atomically, unless it exists.
+    /// Like `Replace`, but only for keys that do not exist.
     Keep,
 }
 
@@ -258,16 +260,42 @@ impl KeySender {
             }
         }
         if self.mode == WriteMode::InPlace {
-            return self.replace_in_parts(large, (key, expiry), reporter).await;
+            let plan = self.plan(large, key, expiry).await?;
+            return self.replace_in_parts(large, key, &plan, reporter).await;
         }
+        // It tells a resumed restore that the key is its own half-built collection, which it must not keep.
+        let marker = [STAGING_PREFIX.as_bytes(), b"incomplete:", key].concat();
+        let is_resumed = self.exists(&marker).await?;
+        if !is_resumed && size <= MAX_STAGED_BYTES && Box::pin(self.send_staged(large, key, expiry, reporter)).await? {
+            return Ok(());
+        }
+        let plan = self.plan(large, key, expiry).await?;
+        if !is_resumed && self.keep_existing(key).await? {
+            return Ok(());
+        }
+        self.warn(key, IN_PLACE_WARNING);
+        self.call_with_retry(&[b"SET", &marker, b""]).await.map_err(SendError::Failed)?;
+        let sent = Box::pin(self.replace_in_parts(large, key, &plan, reporter)).await;
+        if !matches!(sent, Err(SendError::Failed(_))) {
+            self.call_with_retry(&[b"DEL", &marker]).await.map_err(SendError::Failed)?;
+        }
+        sent
+    }
+
+    /// Builds a collection under a temporary key and renames that. Returns `false` if it is too large to be renamed.
+    async fn send_staged(
+        &mut self,
+        large: &LargeValue,
+        key: &[u8],
+        expiry: Option<&str>,
+        reporter: &mut dyn FnMut(&str),
+    ) -> Result<bool, SendError> {
         let staging = staging_key(key);
-        let sent = if self.mode == WriteMode::Keep && self.has_key(key).await.map_err(SendError::Failed)? {
-            self.kept += 1;
-            Ok(())
-        } else if size > MAX_STAGED_BYTES {
-            Err(SendError::Refused(format!("it is too large to appear atomically; {IN_PLACE_ADVICE}")))
+        let sent = if self.keep_existing(key).await? {
+            Ok(true)
         } else {
-            match Box::pin(self.replace_in_parts(large, (&staging, expiry), reporter)).await {
+            let plan = self.plan(large, &staging, expiry).await?;
+            match self.replace_in_parts(large, &staging, &plan, reporter).await {
                 Ok(()) => self.rename(&staging, key).await,
                 Err(SendError::Refused(why)) => {
                     Err(SendError::Refused(format!("it is unchanged, because its temporary key failed: {why}")))
@@ -280,8 +308,8 @@ impl KeySender {
         sent
     }
 
-    /// Moves a complete collection to its key.
-    async fn rename(&mut self, staging: &[u8], key: &[u8]) -> Result<(), SendError> {
+    /// Moves a complete collection to its key. Returns `false` if that takes too much memory or time.
+    async fn rename(&mut self, staging: &[u8], key: &[u8]) -> Result<bool, SendError> {
         let command = if self.mode == WriteMode::Keep { "RENAMENX" } else { "RENAME" };
         let request = encode_request(&[command.as_bytes(), staging, key]);
         let mut reply = self.pipeline(&request, 1).await.map_err(SendError::Failed)?.remove(0);
@@ -291,23 +319,45 @@ impl KeySender {
         }
         self.kept += u64::from(reply == OwnedFrame::Integer(0));
         match error(&reply) {
-            None => Ok(()),
+            None => Ok(true),
             // An attempt that timed out has moved it.
-            Some("ERR no such key") if is_repeated => Ok(()),
-            Some(why) => Err(SendError::Refused(format!("{command} failed: {why}; {IN_PLACE_ADVICE}"))),
+            Some(NO_SUCH_KEY) if is_repeated => Ok(true),
+            // A collection can be larger on a node than in the backup.
+            Some(why) if is_transient(why) || (why.starts_with("ERR ") && why != NO_SUCH_KEY) => Ok(false),
+            Some(why) => Err(SendError::Refused(format!("{command} failed: {why}"))),
         }
+    }
+
+    async fn exists(&mut self, key: &[u8]) -> Result<bool, SendError> {
+        Ok(self.call_with_retry(&[b"EXISTS", key]).await.map_err(SendError::Failed)? == OwnedFrame::Integer(1))
+    }
+
+    /// Returns whether the key is kept, and counts it if so.
+    async fn keep_existing(&mut self, key: &[u8]) -> Result<bool, SendError> {
+        let is_kept = self.mode == WriteMode::Keep && self.exists(key).await?;
+        self.kept += u64::from(is_kept);
+        Ok(is_kept)
+    }
+
+    fn warn(&self, key: &[u8], text: &str) {
+        drop(writeln!(io::stderr(), "warning: `{}` in database {} {text}", display_key(key), self.database));
+    }
+
+    async fn plan(&mut self, large: &LargeValue, key: &[u8], expiry: Option<&str>) -> Result<SendPlan, SendError> {
+        let limits = self.limits().await.map_err(SendError::Failed)?;
+        let mut plan = large.check(key, limits)?;
+        plan.after.extend(expiry.map(|expiry| encode_request(&[b"PEXPIREAT", key, expiry.as_bytes()])));
+        Ok(plan)
     }
 
     /// Builds a collection directly under `key`. Deletes the key if the node refuses a part.
     async fn replace_in_parts(
         &mut self,
         large: &LargeValue,
-        (key, expiry): (&[u8], Option<&str>),
+        key: &[u8],
+        plan: &SendPlan,
         reporter: &mut dyn FnMut(&str),
     ) -> Result<(), SendError> {
-        let limits = self.limits().await.map_err(SendError::Failed)?;
-        let mut plan = large.check(key, limits)?;
-        plan.after.extend(expiry.map(|expiry| encode_request(&[b"PEXPIREAT", key, expiry.as_bytes()])));
         let incomplete = |error: io::Error| {
             let message =
                 format!("the key `{}` may be incomplete until the command is run again: {error}", display_key(key));
@@ -316,7 +366,7 @@ impl KeySender {
         let (mut attempts, mut first_failure) = (0, None);
         let why = loop {
             let sent = match self.send_in_order(std::slice::from_ref(&plan.first), &mut 1).await {
-                Ok(()) => self.send_parts((large, key, limits), &plan, reporter).await,
+                Ok(()) => self.send_parts(large, key, plan, attempts > 0, reporter).await,
                 // The old value is still there.
                 Err(SendError::Refused(why)) if attempts == 0 && !is_transient(&why) => {
                     return Err(SendError::Refused(why));
@@ -343,10 +393,13 @@ impl KeySender {
     /// Sends everything that follows the first request of a collection.
     async fn send_parts(
         &mut self,
-        (large, key, limits): (&LargeValue, &[u8], NodeLimits),
+        large: &LargeValue,
+        key: &[u8],
         plan: &SendPlan,
+        is_repeated: bool,
         reporter: &mut dyn FnMut(&str),
     ) -> Result<(), SendError> {
+        let limits = self.limits().await.map_err(SendError::Failed)?;
         let mut window = 1;
         let (mut parts, mut sent) = (large.parts(key, limits)?, 0);
         let mut requests: Vec<Vec<u8>> = Vec::new();
@@ -363,7 +416,12 @@ impl KeySender {
         let (counter, expected) = &plan.count;
         let count = self.call_with_retry(&[counter.as_bytes(), key]).await.map_err(SendError::Failed)?;
         if !matches!(count, OwnedFrame::Integer(count) if expected.contains(&count)) {
-            return Err(SendError::Refused("TIMEOUT a part that had timed out was applied later".to_owned()));
+            let has_clients = self.mode != WriteMode::InPlace && !key.starts_with(STAGING_PREFIX.as_bytes());
+            if is_repeated || !has_clients {
+                return Err(SendError::Refused("TIMEOUT a part that had timed out was applied later".to_owned()));
+            }
+            // Starting again would delete their writes, and might never end.
+            self.warn(key, "differs from the backup, because clients changed it while it was built");
         }
         // An XCLAIM costs far more than an XADD, so the window is reset.
         self.send_in_order(&plan.after, &mut 1).await
