@@ -129,9 +129,9 @@ fn collection_that_is_too_large_to_rename_returns_with_a_warning() {
 fn users_and_settings_return_only_on_request() {
     let node = Server::start();
     run(&node, "ACL SETUSER app on >old (~a +get); RING CONFIG SET slowlog-max-len 7");
-    run(&node, "ACL SETUSER tool on >secret %R~* +backup -backup|users");
+    run(&node, "ACL SETUSER tool on >secret %R~* +backup");
     let (_, output) = back_up(&node, &["--user", "tool", "--requirepass", "secret"]);
-    assert!(output.contains("the backup has no users: NOPERM"), "{output}");
+    assert!(output.contains("the backup has no users: the tool's user needs"), "{output}");
     let (backup, _) = back_up(&node, &[]);
     run(&node, "ACL SETUSER app resetpass >new; ACL DELUSER tool; RING CONFIG SET slowlog-max-len 8");
     let setting = || bulks(&node.connect().line("RING CONFIG GET slowlog-max-len")).remove(1);

@@ -140,7 +140,11 @@ impl Snapshot {
     pub(super) async fn metadata(&self, what: &str) -> Result<Vec<[Vec<u8>; 2]>> {
         match self.read((0, 0)).call_with_retry(&[b"BACKUP", what.as_bytes()]).await? {
             OwnedFrame::Error(why) => {
-                let why = if why.starts_with("NOPERM ") { &why[..] } else { "the node runs an older release" };
+                let why = match why.starts_with("NOPERM ") {
+                    true if what == "users" => "the tool's user needs +backup|users and +acl|list",
+                    true => &why[..],
+                    false => "the node runs an older release",
+                };
                 warn(&format!("the backup has no {what}: {}", plain(why)));
                 Ok(Vec::new())
             }

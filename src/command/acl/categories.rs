@@ -72,6 +72,8 @@ pub(in crate::command) struct CommandEntry {
     pub name: String,
     /// Whether the user must be allowed to read every key.
     pub(super) reads_all_keys: bool,
+    /// A command that the user must be allowed too, because this one reveals the same.
+    pub(super) also_needs: Option<&'static str>,
     /// One bit per entry of [`CATEGORIES`].
     categories: u32,
 }
@@ -88,7 +90,8 @@ impl CommandEntry {
         };
         names.push(if command.flags.has(CommandFlags::FAST) { "fast" } else { "slow" });
         let indexes = names.iter().flat_map(|names| names.split(' ')).filter_map(|name| find_category(name.as_bytes()));
-        CommandEntry { name, reads_all_keys, categories: indexes.fold(0, |bits, index| bits | 1 << index) }
+        let also_needs = (name == "backup|users").then_some("acl|list");
+        CommandEntry { name, reads_all_keys, also_needs, categories: indexes.fold(0, |bits, index| bits | 1 << index) }
     }
 
     /// Whether it is in the category with this index.

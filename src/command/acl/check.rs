@@ -2,7 +2,7 @@
 
 use annulus_base::types::Args;
 
-use crate::command::acl::categories::ENTRIES;
+use crate::command::acl::categories::{ENTRIES, find_entry};
 use crate::command::context::finish_ok;
 use crate::command::error::CommandError;
 use crate::command::keys::sort::lookup_pattern;
@@ -55,7 +55,10 @@ impl Selector {
     fn objection(&self, resolved: ResolvedCommand, args: Args<'_>) -> Option<Objection> {
         let objection = |reason, argument| Objection { reason, argument, sort_option: None };
         let command = resolved.command;
-        if !self.allows_command(resolved.index, args.iter().nth(1)) {
+        let allows = |name: &str| find_entry(name.as_bytes()).is_some_and(|index| self.allows_command(index, None));
+        if !(self.allows_command(resolved.index, args.iter().nth(1))
+            && ENTRIES[resolved.index].also_needs.is_none_or(allows))
+        {
             return Some(objection(DenialReason::Command, 0));
         }
         if command.flags.has(CommandFlags::PUBSUB) {
@@ -203,6 +206,13 @@ mod tests {
             assert_eq!(refused(rules, line), expected, "{line}");
         }
         assert_eq!(refused("+@all %R~*", "SORT r BY r* GET x*"), "");
+    }
+
+    #[test]
+    fn backup_reveals_password_hashes_only_with_acl_list() {
+        assert_eq!(refused("%R~* +backup", "BACKUP USERS"), "backup|users");
+        assert_eq!(refused("~* +@all -acl", "BACKUP USERS"), "backup|users");
+        assert_eq!(refused("%R~* +backup +acl|list", "BACKUP USERS"), "");
     }
 
     #[test]
