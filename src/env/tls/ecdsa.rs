@@ -53,3 +53,35 @@ pub(super) fn with_public_part(key: &PrivateKeyDer<'_>) -> Option<PrivateKeyDer<
     };
     Some(PrivateKeyDer::Sec1(Vec::from(encoded.ok()?.as_slice()).into()))
 }
+
+#[cfg(test)]
+mod tests {
+    use p256::ecdsa::signature::hazmat::PrehashSigner as _;
+    use rustls::pki_types::SignatureVerificationAlgorithm as _;
+    use sha2::{Digest as _, Sha512};
+
+    use super::EcdsaSha512;
+
+    fn check(algorithm: &EcdsaSha512, key: &[u8], other_key: &[u8], signature: &[u8]) {
+        assert!(algorithm.verify_signature(key, b"signed", signature).is_ok());
+        assert!(algorithm.verify_signature(key, b"changed", signature).is_err());
+        assert!(algorithm.verify_signature(other_key, b"signed", signature).is_err());
+        assert!(algorithm.verify_signature(key, b"signed", b"\x30\x06\x02\x01\0\x02\x01\0").is_err());
+    }
+
+    #[test]
+    fn p256_signature_fits_only_its_key_and_message() {
+        let secrets = [1, 2].map(|byte| p256::ecdsa::SigningKey::from_slice(&[byte; 32]).expect("a valid scalar"));
+        let signature: p256::ecdsa::Signature = secrets[0].sign_prehash(&Sha512::digest(b"signed")).expect("a hash");
+        let [key, other_key] = secrets.map(|secret| secret.verifying_key().to_encoded_point(false));
+        check(&EcdsaSha512::P256, key.as_bytes(), other_key.as_bytes(), signature.to_der().as_bytes());
+    }
+
+    #[test]
+    fn p384_signature_fits_only_its_key_and_message() {
+        let secrets = [1, 2].map(|byte| p384::ecdsa::SigningKey::from_slice(&[byte; 48]).expect("a valid scalar"));
+        let signature: p384::ecdsa::Signature = secrets[0].sign_prehash(&Sha512::digest(b"signed")).expect("a hash");
+        let [key, other_key] = secrets.map(|secret| secret.verifying_key().to_encoded_point(false));
+        check(&EcdsaSha512::P384, key.as_bytes(), other_key.as_bytes(), signature.to_der().as_bytes());
+    }
+}
