@@ -19,7 +19,7 @@ use annulus_base::types::ValueKind;
 use crate::collection::list::{List, ListEnd, concat, insert, push, remove_at};
 use crate::collection::sorted::{self, Scored, SortedSet};
 use crate::collection::stream::{Stream, StreamChanges};
-use crate::collection::{Element, ElementCodec, ElementSet, HashCodec, MapView, SetCodec, Unreadable, string};
+use crate::collection::{Element, ElementCodec, ElementSet, HashCodec, MapView, SetCodec, Unreadable};
 
 const TAG_END: u8 = 0;
 const TAG_SET_INDEX: u8 = 1;
@@ -184,11 +184,6 @@ impl<'a> CollectionEdit<'a> {
                 elements.extend(added);
                 elements.sort_by(|one, another| sorted::order(*one, *another));
                 sorted::encode(&elements, &mut out);
-            }
-            (CollectionEdit::Overwrite(offset, bytes), ValueKind::ChunkedString) => {
-                string::checked_end(offset, bytes)?;
-                out.extend_from_slice(value);
-                string::overwrite(&mut out, offset, bytes);
             }
             (CollectionEdit::Stream(changes), ValueKind::Stream) => {
                 StreamChanges::read(changes)?.apply(&Stream::read(value)?, &mut out)?

@@ -62,7 +62,9 @@ impl ChunkedString {
         self.len
     }
 
-    pub(super) fn chunk_count(&self) -> u64 {
+    /// The number of chunks. They are numbered from 0.
+    #[must_use]
+    pub fn chunk_count(&self) -> u64 {
         self.len.div_ceil(CHUNK_BYTES) as u64
     }
 
@@ -121,6 +123,12 @@ impl ChunkedString {
         Ok(())
     }
 
+    /// Announces the chunks that [`ChunkedString::overwrite`] would read.
+    pub fn request_for_overwrite(&self, offset: usize, bytes: &[u8], chunks: &mut impl ChunkAccess) {
+        let ends = [offset, offset.saturating_add(bytes.len().saturating_sub(1))];
+        chunks.request(ends.into_iter().map(|end| (end.min(self.len.saturating_sub(1)) / CHUNK_BYTES) as i64));
+    }
+
     fn cell<'c>(&self, number: usize, chunks: &'c mut impl ChunkAccess) -> Result<&'c [u8], MissingChunk> {
         let cell = chunks.get(number as i64)?.ok_or(Unreadable)?;
         let is_valid = cell.len() == 1 + within_chunk(&(0..self.len), number).len();
@@ -136,7 +144,7 @@ pub fn overwrite(value: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
 }
 
 /// Returns the end of `bytes` at `offset`, if a chunked string may be that long.
-pub(super) fn checked_end(offset: usize, bytes: &[u8]) -> Result<usize, Unreadable> {
+fn checked_end(offset: usize, bytes: &[u8]) -> Result<usize, Unreadable> {
     offset.checked_add(bytes.len()).filter(|end| *end <= MAX_CHUNKED_BYTES).ok_or(Unreadable)
 }
 
@@ -152,9 +160,16 @@ fn within_chunk(range: &Range<usize>, number: usize) -> Range<usize> {
 
 #[cfg(test)]
 mod tests {
-    use super::{ChunkedString, MAX_CHUNKED_BYTES, overwrite};
-    use crate::collection::chunks::tests::MemoryChunks;
+    use annulus_base::codec::Reader;
+    use annulus_base::types::ValueKind;
 
+    use super::{ChunkedString, MAX_CHUNKED_BYTES, overwrite};
+    use crate::causality::{RecordDraft, RecordView};
+    use crate::collection::chunks::tests::MemoryChunks;
+    use crate::collection::edits::CollectionEdit;
+
+    /// One encoding per line: a name, a space and the bytes in hex.
+    const GOLDEN: &str = include_str!("../../../tests/data/chunked-string-1.txt");
     const EDGES: [usize; 7] = [0, 1, 3999, 4000, 4001, 8000, 12_345];
 
     #[test]
@@ -176,15 +191,41 @@ mod tests {
         }
     }
 
+    fn golden(name: &str) -> Vec<u8> {
+        let hex = GOLDEN.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim();
+        (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
+    }
+
     #[test]
-    fn format_is_stable_and_damage_is_an_error() {
+    fn encodings_match_the_golden_file() {
         let chunks = &mut MemoryChunks::default();
+        let mut string = ChunkedString::split(9, &[7; 4001], chunks).unwrap();
+        string.overwrite(4002, b"hi", chunks).unwrap();
+        assert_eq!(chunks.0[&1], golden("chunk-1"));
+
         let mut header = Vec::new();
-        ChunkedString::split(9, &[7; 4001], chunks).unwrap().encode(&mut header);
-        assert_eq!(header, [1, 9, 0, 0, 0, 0, 0, 0, 0, 0xa1, 0x1f]);
-        assert_eq!(chunks.0.remove(&1), Some(vec![0x80, 7]));
+        string.encode(&mut header);
+        let stored = golden("record");
+        let record = RecordView::decode(&stored).unwrap();
+        let version = record.greatest().unwrap();
+        assert_eq!((version.kind, version.payload), (ValueKind::ChunkedString, &header[..]));
+        assert_eq!(RecordDraft::from_record(&record).to_record().into_bytes(), stored);
+        let end = ChunkedString::read(version.payload).unwrap().slice(3999..5000, chunks).unwrap();
+        assert_eq!(end, [7, 7, 0, b'h', b'i']);
+
+        let mut encoded = Vec::new();
+        let edit = CollectionEdit::Overwrite(4002, b"hi");
+        edit.encode(&mut encoded);
+        assert_eq!(encoded, golden("edit"));
+        assert_eq!(CollectionEdit::decode(&mut Reader::new(&encoded)).unwrap(), edit);
+    }
+
+    #[test]
+    fn damage_is_an_error() {
+        let chunks = &mut MemoryChunks::default();
+        let mut string = ChunkedString::split(9, &[7; 4001], chunks).unwrap();
+        chunks.0.remove(&1);
         chunks.0.insert(0, vec![0x80, 7]);
-        let mut string = ChunkedString::read(&header).unwrap();
         assert!(string.slice(0..1, chunks).is_err() && string.slice(4000..4001, chunks).is_err());
         assert!(string.overwrite(MAX_CHUNKED_BYTES, b"x", chunks).is_err());
     }

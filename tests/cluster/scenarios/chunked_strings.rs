@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use allocation_counter::measure;
 use annulus_env::sim::Cached;
 
 use crate::sim::cluster::{Cluster, Overrides};
@@ -62,6 +63,53 @@ fn strings_stay_whole_while_an_upgrade_is_held() {
     let cluster = &mut found(3, &[("upgrade-hold", "yes")]);
     cluster.ask(0, "SETRANGE k 99999 x");
     assert!(cost(cluster, "APPEND k y") > 100_000);
+}
+
+#[test]
+fn plain_write_racing_with_an_edit_gives_no_error() {
+    let cluster = &mut found(3, &[]);
+    for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+        cluster.inject(Fault::Delay(one, other, 5));
+    }
+    for node in 0..3 {
+        for lead_ms in [1, 4, 8, 12] {
+            cluster.ask(0, "SETRANGE k 70000 x");
+            cluster.world.advance(SECOND / 10);
+            let plain = cluster.send(node, "SET k v");
+            cluster.world.advance(Duration::from_millis(lead_ms));
+            let edited = cluster.ask((node + 1) % 3, "APPEND k y");
+            assert_eq!(cluster.await_reply(&plain).unwrap(), "+OK\r\n");
+            let outcome = edited + &cluster.ask(node, "STRLEN k");
+            assert!([":70002\r\n:1\r\n", ":2\r\n:2\r\n"].contains(&outcome.as_str()), "{node} {lead_ms}: {outcome}");
+        }
+    }
+}
+
+#[test]
+fn replicas_do_not_copy_a_new_string_for_each_edit() {
+    let cluster = &mut found(3, &[("max-pair-bytes", "1MB")]);
+    let request = format!("MULTI\nSETRANGE k 500000 x\n{}EXEC", "APPEND k y\n".repeat(500));
+    let copies = measure(|| drop(cluster.ask(0, &request))).bytes_total / 500_000;
+    assert_eq!(cluster.ask(1, "STRLEN k"), ":500501\r\n");
+    assert!(copies < 400, "{copies} copies");
+}
+
+#[test]
+fn script_does_not_run_again_for_each_remote_chunk() {
+    let cluster = &mut found(5, &[("max-pair-bytes", "1MB")]);
+    let script = "for i = 0, 99 do redis.call('setbit', KEYS[1], i * 32000, 1) end return redis.call('incr', KEYS[2])";
+    let mut before = 0;
+    for key in 0..6 {
+        cluster.ask(0, &format!("SETRANGE k{key} 400000 @"));
+        assert_eq!(cluster.ask(0, &format!("EVAL \"{script}\" 2 k{key} other{key}")), ":1\r\n");
+        assert_eq!(cluster.ask(0, &format!("BITCOUNT k{key}")), ":101\r\n");
+        let info: String = (0..5).map(|node| cluster.ask(node, "INFO everything")).collect();
+        let counts = info.lines().filter_map(|line| line.split_once("_reruns:")?.1.parse::<usize>().ok());
+        let reruns: usize = counts.sum();
+        assert!(reruns - before < 25, "k{key}: {before}, then {reruns}");
+        before = reruns;
+    }
+    assert!(before > 0, "the executor stores every key");
 }
 
 const COMMANDS: &str = "GET k,MGET none k k,STRLEN k,TYPE k,OBJECT ENCODING k,SCAN 0 TYPE string MATCH k COUNT 99999,DUMP k,\

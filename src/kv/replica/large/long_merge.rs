@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use annulus_model::causality::{Dot, RecordView, Version};
-use annulus_model::collection::large_count;
+use annulus_model::collection::{chunk_set_id, has_chunks, large_count};
 use annulus_storage::Fetched;
 use parking_lot::Mutex;
 
@@ -19,9 +19,9 @@ use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::delta::{Delta, DeltaBase, is_delta, is_large};
 use crate::replica::large::edit_log::EditStep;
 use crate::replica::large::long::MAX_SHORT_VALUE_BYTES;
-use crate::replica::large::merge::decode_edits;
+use crate::replica::large::merge::finish_edits;
 use crate::replica::large::rewrite::Rewrite;
-use crate::replica::large::write::{ChunkCell, chunk_cells};
+use crate::replica::large::write::ChunkCell;
 use crate::replica::{LargeStore, Replica};
 
 /// A delta that removes more elements is long. One that adds elements is bounded by a client's arguments.
@@ -127,14 +127,14 @@ impl Replica {
         let (access, missing) = (&mut BlockingCells(&self.engine), &mut Vec::new());
         let (base, mut set, (mut header, mut cells)) = match delta.base {
             DeltaBase::Full(value) => {
-                let value = decode_edits(delta.edits)
-                    .try_fold(value.to_vec(), |value, edit| edit.ok()?.apply(kind, &value, 0).ok())?;
-                let value = Some(value).filter(|value| value.len() > large.inline_limit(kind))?;
                 let mut store = ChunkStore::new((access, &[], missing), (key, 0), usize::MAX);
                 let times = (self.clock.now(), mine.newest_time().max(version.dot.time));
-                let (header, written) = large.split_unchecked(&mut store, (kind, &value), times).ok()?;
-                let set = self.gc.floors.chunk_gc.spare(self.partition_of_cell(key), written.chunk_set);
-                (None, Some(set), (header, chunk_cells(key, written)))
+                // Each edit of the inline value would copy all of it.
+                let split = large.start_large(&mut store, (kind, value), times).ok()?;
+                let (header, cells) = finish_edits(split, (version, delta.edits), store).ok()?;
+                let chunk_set = chunk_set_id(kind, &header).ok().filter(|_| has_chunks(kind, &header))?;
+                let set = self.gc.floors.chunk_gc.spare(self.partition_of_cell(key), chunk_set);
+                (None, Some(set), (header, cells))
             }
             DeltaBase::Version(dot) => {
                 let base = mine.versions().find(|own| own.dot == dot && own.kind == kind && is_large(own))?;

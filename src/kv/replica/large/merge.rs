@@ -18,7 +18,7 @@ use crate::replica::large::edit_log::EditStep;
 use crate::replica::large::replicate::ChunkSupply;
 use crate::replica::large::value::{EMPTY_VALUE, ElementQuery, LargeValue};
 use crate::replica::large::write::{ChunkCell, chunk_cells};
-use crate::replica::large::{CellAccess, LargeError};
+use crate::replica::large::{CellAccess, LargeError, strings};
 use crate::replica::operation::{Inputs, Reach};
 use crate::replica::replication::MergeResult;
 use crate::replica::{Committed, Failure, LargeStore, MAX_TXN_BYTES, Moment, Replica};
@@ -218,7 +218,7 @@ impl LargeStore {
 }
 
 /// Applies `edits` to an open collection. Returns the payload of the resulting version and the chunks to write.
-fn finish_edits(
+pub(super) fn finish_edits(
     mut large: LargeValue,
     (&Version { kind, expiry, .. }, edits): (&Version<'_>, &[u8]),
     mut store: ChunkStore<'_>,
@@ -231,14 +231,10 @@ fn finish_edits(
     Ok((header.unwrap_or_else(|| EMPTY_VALUE.to_vec()), chunk_cells(store.key, store.finish(kind))))
 }
 
-/// Whether `version` was computed from a value that a plain write in `records` has replaced, so that no read will show it.
+/// Whether `version` was computed from a value that a plain write in `records` has replaced, so that GET will not show it.
 ///
 /// A version computed from nothing is no proof of that: merging may drop it although it is the greater one.
 fn is_overwritten(version: &Version<'_>, records: [&RecordView<'_>; 2]) -> bool {
-    // VGET shows hidden strings too.
-    if version.kind == ValueKind::ChunkedString {
-        return false;
-    }
     let Some(Derivation { base, .. }) = version.derivation else { return false };
     let survives = |other: &Version<'_>| {
         records.iter().all(|record| !record.covers(other.dot) || record.versions().any(|live| live.dot == other.dot))
@@ -286,6 +282,9 @@ fn apply_edits(
     (kind, incoming): (ValueKind, &[u8]),
     chunks: &mut impl ChunkAccess,
 ) -> Result<(), MissingChunk> {
+    if let LargeValue::String(string) = large {
+        return strings::apply_edits(string, incoming, chunks);
+    }
     for edit in decode_edits(incoming) {
         let (edit, mut names) = (edit?, Vec::new());
         let (reach, numbers) = match edit {
@@ -308,11 +307,7 @@ fn apply_edits(
                 stream.apply(&StreamChanges::read(changes)?, chunks)?;
                 continue;
             }
-            CollectionEdit::Overwrite(offset, bytes) => {
-                let LargeValue::String(string) = large else { return Err(MissingChunk::Unreadable) };
-                string.overwrite(offset, bytes, chunks)?;
-                continue;
-            }
+            CollectionEdit::Overwrite(..) => return Err(MissingChunk::Unreadable),
             CollectionEdit::Named { .. } => {
                 edit.names(kind)?.into_iter().for_each(|name| put_item(&mut names, name));
                 (Reach::Names, [0; 3])

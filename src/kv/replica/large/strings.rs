@@ -23,6 +23,7 @@ use crate::replica::cell_op::view;
 use crate::replica::key::{decode_key, key_head};
 use crate::replica::large::chunk_store::{ChunkStore, ChunkWrites};
 use crate::replica::large::delta::ElementChange;
+use crate::replica::large::merge::decode_edits;
 use crate::replica::large::value::{ElementQuery, LargeValue, with_inputs};
 use crate::replica::large::{CellAccess, InitialState, LargeError, UpdateResult, current_value, open_window};
 use crate::replica::operation::{Change, Draft, Effect, Inputs, Outcome, Patch, Reach};
@@ -75,6 +76,23 @@ pub(super) fn open(
 ) -> Result<ListWindow, MissingChunk> {
     let value = if reach.needs_whole_string() { string.slice(0..string.bytes(), chunks)? } else { Vec::new() };
     Ok(ListWindow { before: string.bytes() - value.len(), value, after: 0 })
+}
+
+/// Applies received edits. If a chunk is cold, those of all later edits are fetched with it.
+pub(super) fn apply_edits(
+    string: &mut ChunkedString,
+    edits: &[u8],
+    chunks: &mut impl ChunkAccess,
+) -> Result<(), MissingChunk> {
+    let mut result = Ok(());
+    for edit in decode_edits(edits) {
+        let CollectionEdit::Overwrite(offset, bytes) = edit? else { return Err(MissingChunk::Unreadable) };
+        result = result.and_then(|()| string.overwrite(offset, bytes, chunks));
+        if result == Err(MissingChunk::Missing) {
+            string.request_for_overwrite(offset, bytes, chunks);
+        }
+    }
+    result
 }
 
 impl LargeStore {
