@@ -142,7 +142,7 @@ impl Coordinator {
     pub fn clustered(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Arc<Cluster>) -> Self {
         replica.join_cluster();
         replica.clock().set_max_skew(cluster.options().max_skew);
-        if let Err(failure) = replica.load_locks(cluster::MAX_REQUEST_TIMEOUT) {
+        if let Err(failure) = replica.load_locks(cluster.initial_timeout) {
             tracing::error!(%failure, "cannot restore the locks of transactions");
         }
         Coordinator::from_parts(replica, pool, Some(cluster))

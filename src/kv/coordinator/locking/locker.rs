@@ -345,9 +345,11 @@ impl ExecutorTask {
 
     /// Locks at most [`KEYS_PER_MESSAGE`] keys within one request timeout, and appends them to `locked`.
     async fn lock_wanted(&mut self, keys: &mut BatchKeys, locked: &mut Vec<(Blob, LockedKey)>) {
-        let deadline = Instant::now() + self.cluster.options().timeout;
+        // A restored replica waits only for the initial timeout before it syncs.
+        let limit = self.cluster.options().timeout.min(self.cluster.initial_timeout);
+        let deadline = Instant::now() + limit;
         // The other half is left for a round that does without a slow node.
-        let required_until = deadline - self.cluster.options().timeout / 2;
+        let required_until = deadline - limit / 2;
         // A round that lacks a majority too, as behind another log's locks, is no reason to do without a node.
         let mut delayed_rounds = 0;
         for round in 1.. {

@@ -395,8 +395,12 @@ impl<'a> WriteRound<'a> {
                 }
                 None if retry_at.is_some() && Instant::now() < self.terms.deadline => {
                     retry_at = None;
+                    let view = self.cluster.view();
+                    if self.is_flushed_too_late(&view) {
+                        break;
+                    }
                     self.writes.bypass_relays();
-                    self.resend(&mut flight);
+                    self.resend(&mut flight, &view);
                 }
                 None => break,
             }
@@ -455,15 +459,25 @@ impl<'a> WriteRound<'a> {
         flight.send(requests, |request, message| self.writes.put(request, message));
     }
 
+    /// Whether a flush has removed a pending write that has outlasted the initial request timeout. It must time out even
+    /// if the timeout has been raised: the flushing transaction has waited no longer for the writes that it could not read.
+    fn is_flushed_too_late(&self, view: &ClusterView) -> bool {
+        let is_flushed = |write: &PendingWrite| {
+            let flushed = Time(view.topology.flushed_to(write.database));
+            let record = RecordView::decode(slice_of(&self.writes.bytes, &write.record));
+            write.quorum.status() != QuorumStatus::Met && record.is_ok_and(|record| record.newest_time() <= flushed)
+        };
+        self.terms.now.elapsed() >= self.cluster.initial_timeout && self.writes.all.iter().any(is_flushed)
+    }
+
     /// Resends records to replicas that used another topology. If this node has since adopted a newer one, sends them
     /// to all replicas in that topology and restarts the count: acknowledgements from different epochs are never added.
-    fn resend(&mut self, flight: &mut InFlight<'_>) {
-        let view = self.cluster.view();
+    fn resend(&mut self, flight: &mut InFlight<'_>, view: &ClusterView) {
         let epoch = view.topology.epoch();
         if epoch > self.terms.epoch {
             self.terms.epoch = epoch;
             flight.terms.epoch = epoch;
-            self.restart_in_epoch(&view);
+            self.restart_in_epoch(view);
         }
         self.send(flight, |write, node| write.resend_to.contains(&node));
         self.writes.all.iter_mut().for_each(|write| write.resend_to.clear());
