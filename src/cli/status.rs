@@ -112,7 +112,7 @@ impl ClusterStatus {
             ("if a data centre is lost", self.dc_loss_lines(partitions)),
             ("in progress", self.progress()),
             ("upgrade", self.lines("upgrade")),
-            ("warnings from the queried node", self.concern_lines()),
+            ("warnings from the queried node", self.lines("concerns")),
         ];
         for (heading, lines) in sections {
             if !lines.is_empty() {
@@ -144,14 +144,6 @@ impl ClusterStatus {
             format!("{dc}: QUORUM {quorum}, {left} of {voters} voters left; if it never returns: {remedy}")
         };
         losses.into_iter().flatten().map(line).collect()
-    }
-
-    fn concern_lines(&self) -> Vec<String> {
-        let Some(remedies) = self.ring.get(REMEDIES_FIELD).and_then(Value::as_array) else {
-            return self.lines("concerns");
-        };
-        let lines = |entry: &Value| [text(&entry["concern"]), format!("  remedy: {}", text(&entry["remedy"]))];
-        remedies.iter().flat_map(lines).collect()
     }
 
     fn lines(&self, name: &str) -> Vec<String> {

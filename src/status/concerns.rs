@@ -1,4 +1,4 @@
-//! What needs an operator's attention and what to do about it, for RING, `annulus status` and the status page.
+//! What needs an operator's attention and what to do about it, for RING, `annulus status --json` and the status page.
 
 use annulus_model::ring::Topology;
 use serde::{Deserialize, Serialize};
@@ -23,6 +23,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ("the certificate", "replace the file; it is read again without a restart"),
     ("from RING CONFIG", "compare with `RING CONFIG DRIFT`, then change the value or use `RING CONFIG RESET`"),
     ("can never be met", "choose a lower consistency level, or raise the replication factor with `RING REPLICAS`"),
+    ("no keys are evicted", "set `max-data-bytes` and `maxmemory-policy` together with `RING CONFIG SET`"),
     ("max-data-bytes", "raise `max-data-bytes`, or choose a `maxmemory-policy` that can evict these keys"),
     ("anti-entropy", AWAIT_REPAIR),
     ("clock", SYNC_CLOCKS),
@@ -61,7 +62,9 @@ impl NodeStatus {
         if self.scaling.notices.iter().any(|notice| notice == text) {
             return "see `RING SCALE` and `RING HOTKEYS`, then add nodes or change the autoscale settings";
         }
-        REMEDIES.iter().find(|(phrase, _)| text.contains(*phrase)).map_or(READ_LOG, |(_, remedy)| *remedy)
+        let found = REMEDIES.iter().find(|(phrase, _)| text.contains(*phrase));
+        debug_assert!(found.is_some(), "a warning has no remedy: {text}");
+        found.map_or(READ_LOG, |(_, remedy)| *remedy)
     }
 }
 
@@ -83,5 +86,36 @@ impl ClusterStatus {
             }
         }
         concerns
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::status::NodeStatus;
+
+    #[test]
+    fn each_warning_has_its_own_remedy() {
+        for (warning, remedy) in [
+            ("new values are refused: the disk is full", "disk space"),
+            ("QUORUM needs 2 of 3 replicas, for 100 % of the keys", "missing replicas"),
+            ("2 of 3 members are unreachable at their last known addresses", "missing replicas"),
+            ("handshake with clock-1 failed: the certificate has expired", "cluster secret"),
+            ("cannot reload the certificates, so the old ones stay in use", "correct the file"),
+            ("the certificate \"a\" in a.crt expires on", "replace the file"),
+            ("this node cannot apply max-data-bytes 1 from RING CONFIG", "DRIFT"),
+            ("level TWO can never be met: the replication factor is 1", "RING REPLICAS"),
+            ("no keys are evicted, because node b has not reported its settings", "RING CONFIG SET"),
+            ("no keys are evicted, because node b has another max-data-bytes or maxmemory-policy", "RING CONFIG SET"),
+            ("the data exceeds max-data-bytes, but maxmemory-policy allows no key to be evicted", "can evict"),
+            ("anti-entropy has not confirmed 3 partitions in sync for more than 10 minutes", "repair-bandwidth"),
+            ("or until RING UNQUARANTINE; anti-entropy starts when they are reachable", "repair-bandwidth"),
+            ("no hints could be stored; anti-entropy pending with clock-1", "repair-bandwidth"),
+            ("this machine's clock is 900 ms behind the other nodes", "NTP"),
+            ("the clocks of two nodes are 900 ms apart", "NTP"),
+            ("the nodes' clocks were set back", "NTP"),
+        ] {
+            let found = NodeStatus::default().remedy(warning);
+            assert!(found.contains(remedy), "{warning}: {found}");
+        }
     }
 }

@@ -45,7 +45,9 @@ fn changes_are_logged_without_secrets_or_control_characters() {
     let mut client = node.connect();
     client.check(&[("acl setuser ann on >hunter2", OK), ("RING CONFIG SET timeout 90", OK)]);
     assert!(client.line("ACL SETUSER ann hunter2").starts_with("-ERR"));
-    client.line("RING CONFIG GET *");
+    for read in ["RING CONFIG GET *", "RING REPLICAS", "RING HOTKEYS", "RING SLOWLOG", "RING CHECK"] {
+        client.line(read);
+    }
     client.call(&[b"ACL", b"DELUSER", b"a\nb"]);
     client.check(&[
         ("MULTI", OK),

@@ -36,11 +36,9 @@ use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, PlanF
 use crate::status::{ClusterStatus, Concern};
 
 const COLD: CommandFlags = CommandFlags::UNBATCHED.with(CommandFlags::LOADING).with(CommandFlags::STALE);
-const CHANGES: CommandFlags = CommandFlags::UNBATCHED
-    .with(CommandFlags::ADMIN)
-    .with(CommandFlags::NO_MULTI)
-    .with(CommandFlags::NOSCRIPT)
-    .with(CommandFlags::AUDITED);
+const ADMIN: CommandFlags =
+    CommandFlags::UNBATCHED.with(CommandFlags::ADMIN).with(CommandFlags::NO_MULTI).with(CommandFlags::NOSCRIPT);
+const CHANGES: CommandFlags = ADMIN.with(CommandFlags::AUDITED);
 
 /// This family's entries in the command table.
 pub(in crate::command) static COMMANDS: &[Command] = &[Command::new("ring", -1, COLD, (plan_nothing, finish_ring))
@@ -131,12 +129,12 @@ static SUBCOMMANDS: &[Command] = &[
         "annulus",
         "Lists the problems of all nodes, or with STOP the quorums that would be lost without some nodes.",
     ),
-    Command::new("hotkeys [count]", -2, CHANGES, (plan_hot_keys, finish_hot_keys)).docs(
+    Command::new("hotkeys [count]", -2, ADMIN, (plan_hot_keys, finish_hot_keys)).docs(
         CommandGroup::Cluster,
         "annulus",
         "Returns the most accessed keys of the whole cluster, from a sample of the last 10 to 20 seconds.",
     ),
-    Command::new("slowlog [count]", -2, CHANGES, (plan_slowlog, finish_slowlog)).docs(
+    Command::new("slowlog [count]", -2, ADMIN, (plan_slowlog, finish_slowlog)).docs(
         CommandGroup::Cluster,
         "annulus",
         "Returns the newest slow commands of the whole cluster.",
