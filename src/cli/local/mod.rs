@@ -14,6 +14,7 @@
 mod autoscale;
 mod plan;
 mod resize;
+mod status_page;
 mod tls;
 
 use std::io::Write as _;
@@ -39,7 +40,6 @@ pub const MAX_LOCAL_NODES: u16 = 9;
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// The offset of a node's peer port from its client port.
 const PEER_PORT_OFFSET: u16 = 10_000;
-const HTTP_PORT_OFFSET: u16 = 2_000;
 /// The default client port.
 const DEFAULT_PORT: u16 = 6379;
 /// How often the node processes are checked.
@@ -112,8 +112,10 @@ impl LocalCluster {
                 return Err(error);
             }
             Some(Ok(has_grown)) => {
-                print_flushed(&self.banner(&running, access));
                 let first = running.first().map_or(1, |node| node.number);
+                let page = status_page::fetch_url(self.client_address(first), access);
+                let page = tokio::time::timeout(PROBE_TIMEOUT, page).await.ok().flatten();
+                print_flushed(&self.banner(&running, access, page.as_deref()));
                 let growth = async {
                     if has_grown {
                         self.report_growth(first, access).await;
@@ -233,7 +235,7 @@ impl LocalCluster {
         }
     }
 
-    fn banner(&self, running: &[NodeProcess], access: &Access) -> String {
+    fn banner(&self, running: &[NodeProcess], access: &Access, page: Option<&str>) -> String {
         let tls = tls::client_flags(access);
         let mut text =
             format!("a cluster of {} nodes is ready; data and logs in {}\n", running.len(), self.data.display());
@@ -242,24 +244,12 @@ impl LocalCluster {
         }
         let first = self.client_address(running.first().map_or(1, |node| node.number));
         let at = if first.port() == DEFAULT_PORT { String::new() } else { format!(" --at {first}") };
-        text.extend(self.status_page(first).map(|address| format!("status page: {address}\n")));
+        text.extend(page.map(|address| format!("status page: {address}\n")));
         if let Some((min, max)) = self.scale {
             text.push_str(&format!("it autoscales between {min} and {max} nodes; to see its decisions:\n"));
             text.push_str(&format!("  redis-cli -p {}{tls} RING SCALE\n", first.port()));
         }
         text + &format!("Ctrl-C stops all nodes; to see their status:\n  {} status{at}{tls}\n", self.program)
-    }
-
-    /// Returns the address of the status page of the node that serves `clients`, unless HTTP is off.
-    fn status_page(&self, clients: SocketAddr) -> Option<String> {
-        let words: Vec<&str> = self.flags.iter().flat_map(|word| word.splitn(2, '=')).collect();
-        let flag = |name: &str| words.windows(2).rfind(|pair| pair[0] == name).map(|pair| pair[1]);
-        let scheme = if flag("--tls-http") == Some("yes") { "https" } else { "http" };
-        match flag("--http-listen") {
-            Some("off") => None,
-            Some(address) if address.contains(':') => Some(format!("{scheme}://{address}/")),
-            _ => Some(format!("{scheme}://localhost:{}/", clients.port().checked_add(HTTP_PORT_OFFSET)?)),
-        }
     }
 
     /// Returns the command line for starting a node by hand.
@@ -377,9 +367,9 @@ mod tests {
             cluster.command(2),
             "target/release/annulus serve --listen localhost:6380 --data \"my data/node-2\" --name node-2 --durability none"
         );
-        assert!(cluster.banner(&[], &Access::default()).ends_with("\n  target/release/annulus status\n"));
+        assert!(cluster.banner(&[], &Access::default(), None).ends_with("\n  target/release/annulus status\n"));
         let elsewhere = LocalCluster { port: 7000, ..cluster.clone() };
-        assert!(elsewhere.banner(&[], &Access::default()).ends_with("annulus status --at 127.0.0.1:7000\n"));
+        assert!(elsewhere.banner(&[], &Access::default(), None).ends_with("annulus status --at 127.0.0.1:7000\n"));
         let new = ResizePlan { stay: vec![1, 2, 3], ..ResizePlan::default() };
         let first = cluster.arguments(1, Some((7, &new))).join(" ");
         assert!(first.contains("--parent 7 --found 3"), "{first}");
