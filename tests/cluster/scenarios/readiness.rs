@@ -1,10 +1,20 @@
-//! Tests `RING CHECK`, and the limits that change at run time.
+//! Tests `/ready`, `RING CHECK`, and the limits that change at run time.
 
+use std::cell::Cell;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::sim::cluster::Cluster;
-use crate::sim::faults::{Fault, FaultKind, random_script_of};
+use annulus_kv::ledger::Ledger;
+
+use crate::sim::cluster::{Cluster, PORT};
+use crate::sim::faults::{Fault, FaultKind, node_name, random_script_of};
 use crate::sim::machine::CrashKind;
+use crate::sim::net::ip;
+use crate::sim::raw_replies;
+use crate::sim::world::Host;
 
 const SECOND: Duration = Duration::from_secs(1);
 const PASSED: &str = "ok\r\n:1\r\n";
@@ -56,14 +66,61 @@ fn replacement_is_unready_until_it_has_its_data() {
     assert!(cluster.ask(2, "INFO keyspace").contains("keys=40,"));
 }
 
+/// At the lower limit, the repair would take minutes.
 #[test]
-fn check_passes_again_after_random_faults() {
-    for seed in 5503..5505 {
-        let mut cluster = Cluster::with_nodes(3, seed, &[]);
+fn quarantined_node_is_unready_until_a_higher_repair_bandwidth_has_repaired_it() {
+    let mut cluster = Cluster::with_nodes(3, 5506, &[]);
+    wait_for(&mut cluster, 0, "RING CHECK", PASSED);
+    cluster.expect_ok(0, "RING CONFIG SET repair-bandwidth 10KB");
+    let snapshot = cluster.world.machine(node_name(2)).copy_disk();
+    Ledger::open(Arc::new(snapshot.clone()), Path::new("/data")).unwrap().mark_restored(1).unwrap();
+    let value = "x".repeat(40_000);
+    (0..100).for_each(|key| cluster.expect_ok(0, &format!("SET k{key} {value}")));
+    cluster.inject(Fault::Die(2, CrashKind::Kill));
+    cluster.world.machine(node_name(2)).set_disk(snapshot);
+    cluster.inject(Fault::Start(2));
+    cluster.world.advance(20 * SECOND);
+    let reply = cluster.ask(0, "RING CHECK STOP");
+    assert!(reply.contains("three: the node is quarantined"), "{reply}");
+    assert!(cluster.ask(2, "RING").contains("raise `repair-bandwidth`"));
+    assert_eq!(["/ready", "/health"].map(|path| cluster.http_status(2, path)), [Some(503), Some(200)]);
+    assert_eq!(cluster.http_status(0, "/ready"), Some(200));
+    cluster.expect_ok(0, "RING CONFIG SET repair-bandwidth 1GB");
+    wait_for(&mut cluster, 0, "RING CHECK STOP", PASSED);
+    assert_eq!(cluster.http_status(2, "/ready"), Some(200));
+}
+
+/// Asks three nodes in turn for each report, and counts the answers.
+async fn poll_reports(host: Host, answers: Rc<Cell<usize>>) {
+    let commands = ["RING", "RING CHECK", "RING CHECK STOP", "RING HOTKEYS", "RING SLOWLOG"];
+    for (turn, command) in commands.into_iter().cycle().enumerate() {
+        let ask = async {
+            let mut stream = host.boot.env.net.connect(SocketAddr::new(ip(node_name(turn % 3)), PORT)).await.ok()?;
+            raw_replies::ask(&mut *stream, &format!("{command}\r\n"), 1).await
+        };
+        if let Ok(Some(reply)) = tokio::time::timeout(3 * SECOND, ask).await {
+            assert!(reply.starts_with('*') || reply.starts_with("-LOADING"), "{command}: {reply}");
+            answers.set(answers.get() + 1);
+        }
+        tokio::time::sleep(SECOND / 5).await;
+    }
+}
+
+#[test]
+fn reports_work_during_random_faults_and_are_complete_afterwards() {
+    for (seed, count) in [(5503, 3), (5504, 5)] {
+        let mut cluster = Cluster::with_nodes(count, seed, &[]);
+        let answers = Rc::new(Cell::new(0));
+        let shared = Rc::clone(&answers);
+        cluster.world.add_host("application", move |host| poll_reports(host, Rc::clone(&shared)));
         let script = random_script_of(seed, 10 * SECOND, &[FaultKind::Deaths, FaultKind::Links, FaultKind::Stops]);
         cluster.play(&script);
+        assert!(answers.get() > 0);
         cluster.heal_all(&script);
         wait_for(&mut cluster, 0, "RING CHECK", PASSED);
+        for command in ["RING HOTKEYS", "RING SLOWLOG"] {
+            wait_for(&mut cluster, 0, command, "missing-nodes\r\n*0\r\n");
+        }
     }
 }
 

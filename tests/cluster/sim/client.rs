@@ -14,6 +14,7 @@ use crate::sim::net::ip;
 use crate::sim::raw_replies::{self, bulk_value};
 use crate::sim::world::Host;
 
+const HTTP_PORT: u16 = PORT + 2_000;
 /// Characters of a reply that are logged.
 const LOGGED_CHARS: usize = 200;
 /// Longest time until a request succeeds or fails.
@@ -22,6 +23,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(12);
 /// A request for the client to send, and the slot for its reply.
 struct QueuedRequest {
     node: usize,
+    port: u16,
     request: String,
     replies: usize,
     reply: PendingReply,
@@ -63,7 +65,7 @@ pub(crate) async fn run_client(host: Host, queue: RequestQueue) {
 }
 
 async fn execute(host: Rc<Host>, queued: QueuedRequest) {
-    let address = SocketAddr::new(ip(node_name(queued.node)), PORT);
+    let address = SocketAddr::new(ip(node_name(queued.node)), queued.port);
     let answer = match host.boot.env.net.connect(address).await {
         Ok(mut stream) => raw_replies::ask(&mut *stream, &queued.request, queued.replies).await,
         Err(_) => None,
@@ -85,9 +87,19 @@ impl Cluster {
         self.send_encoded(node, format!("*{}\r\n{}", args.len(), args.concat()), 1)
     }
 
+    /// Returns the status code of a request to the HTTP port.
+    pub(crate) fn http_status(&mut self, node: usize, path: &str) -> Option<u16> {
+        let status_line = self.send_to_port(node, HTTP_PORT, format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n"), 1);
+        self.await_reply(&status_line)?.split(' ').nth(1)?.parse().ok()
+    }
+
     fn send_encoded(&mut self, node: usize, request: String, replies: usize) -> PendingReply {
+        self.send_to_port(node, PORT, request, replies)
+    }
+
+    fn send_to_port(&mut self, node: usize, port: u16, request: String, replies: usize) -> PendingReply {
         let pending = PendingReply::default();
-        let queued = QueuedRequest { node, request, replies, reply: pending.clone() };
+        let queued = QueuedRequest { node, port, request, replies, reply: pending.clone() };
         self.requests.requests.borrow_mut().push_back(queued);
         self.requests.wakeup.notify_one();
         pending
