@@ -219,14 +219,19 @@ class Release:
         expect(plain == "hello", False, "whether a client without TLS is served")
 
     def stop_hook_holds_a_pod_while_another_is_down(self) -> None:
-        """Runs the hook without its initial sleep."""
-        (container,) = only(render(self.values | {"stopWaitSeconds": 1}), "StatefulSet")["spec"]["template"]["spec"]["containers"]
-        hook = container["lifecycle"]["preStop"]["exec"]["command"][-1].removeprefix("sleep 5 && ")
+        """Also while DNS is down, but not after an uninstall. Runs the hook without its initial sleep."""
+        (container,) = only(self.objects, "StatefulSet")["spec"]["template"]["spec"]["containers"]
+        *hook, seconds = (word.replace("sleep 5", "") for word in container["lifecycle"]["preStop"]["exec"]["command"])
         self.delete(0)
-        contains(self.pod(2).execute("sh", "-c", f"! {hook}"), "not safe to stop now", f"{NAME}-0")
+        api = ("kubernetes.default", "127.0.0.1")
+        for names in ([api, (f"{NAME}-nodes", self.pod(2).network.address)], []):
+            self.namespace.engine.publish(names)
+            contains(self.pod(2).execute("sh", "-c", '! "$@"', "sh", *hook, "2"), "not safe to stop now", f"{NAME}-0")
+        self.namespace.engine.publish([api])
+        self.pod(2).execute(*hook, seconds)
         self.start(0)
         self.await_greeting(0)
-        self.namespace.until(lambda: self.pod(2).execute("sh", "-c", hook))
+        self.namespace.until(lambda: self.pod(2).execute(*hook, "1"))
 
     def backup_job_writes_a_backup_that_verifies(self) -> None:
         """Through the service, with TLS."""

@@ -113,9 +113,14 @@ spec:
           lifecycle:
             preStop:
               exec:
-                # Wait until the service no longer routes to this pod.
-                # Under Parallel, a rolling update deletes a pod even while one with a lower number is down, so wait for that too.
-                command: [sh, -c, "sleep 5 && annulus status --can-stop --wait {{ int .Values.stopWaitSeconds }}"]
+                # Under Parallel, a rolling update deletes a pod even while one with a lower number is down.
+                command:
+                  - sh
+                  - -c
+                  - | {{- .Files.Get "files/pre-stop.sh" | trim | nindent 20 }}
+                  - pre-stop
+                  - {{ $name }}-nodes
+                  - {{ int .Values.stopWaitSeconds | quote }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - name: data
