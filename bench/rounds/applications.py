@@ -26,12 +26,12 @@ PAUSED_CALLS = 10
 Store = trios.Trio | Server
 
 
-def build_callers() -> None:
-    """Builds the load generator, unless it is up to date."""
-    source = HERE / "callers.rs"
-    if not CALLERS.exists() or CALLERS.stat().st_mtime < source.stat().st_mtime:
-        CALLERS.parent.mkdir(exist_ok=True)
-        subprocess.run(["rustc", "--edition=2024", "-O", "-o", CALLERS, source], cwd=ROOT, check=True)
+def build_callers(program: pathlib.Path = CALLERS) -> None:
+    """Builds a load generator, unless it is up to date."""
+    source = HERE / f"{program.name}.rs"
+    if not program.exists() or program.stat().st_mtime < source.stat().st_mtime:
+        program.parent.mkdir(exist_ok=True)
+        subprocess.run(["rustc", "--edition=2024", "-O", "-o", program, source], cwd=ROOT, check=True)
 
 
 def port_of(store: Store) -> int:

@@ -4,7 +4,8 @@
 //! callers PORT CONNECTIONS CALLERS SECONDS KEYS wait|no-wait < CALL
 //! ```
 //!
-//! A call is one or more commands in RESP, which are sent together. Each `__rand_int__` becomes a number below KEYS.
+//! A call is one or more commands in RESP, which are sent together. Each `__rand_int__` becomes a number below KEYS,
+//! or one of KEYS if that is a list with commas.
 //! CALLERS share each connection, and each makes its next call when it has its replies. Calls that are ready together
 //! share a write and, with `wait`, one `WAIT 1 0`. Prints one line of JSON. An error reply ends the run.
 
@@ -69,12 +70,16 @@ struct Call {
     placeholders: Vec<usize>,
     commands: usize,
     keys: u64,
+    /// The numbers of the keys, if they were listed.
+    listed: Vec<u64>,
     waits: bool,
     random: u64,
 }
 
 impl Call {
-    fn read(keys: u64, waits: bool) -> Outcome<Call> {
+    fn read(keys: &str, waits: bool) -> Outcome<Call> {
+        let mut listed = keys.split(',').map(str::parse).collect::<Result<Vec<u64>, _>>()?;
+        let keys = if listed.len() == 1 { listed.remove(0) } else { listed.len() as u64 };
         let mut bytes = Vec::new();
         io::stdin().read_to_end(&mut bytes)?;
         let (commands, length) = count_values(&bytes)?;
@@ -82,13 +87,14 @@ impl Call {
             return Err("a call needs complete commands and at least one key".into());
         }
         let placeholders = (0..length).filter(|at| bytes[*at..].starts_with(PLACEHOLDER)).collect();
-        Ok(Call { bytes, placeholders, commands, keys, waits, random: std::process::id().into() })
+        Ok(Call { bytes, placeholders, commands, keys, listed, waits, random: std::process::id().into() })
     }
 
     fn with_new_keys(&mut self) -> &[u8] {
         for at in &self.placeholders {
             self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let mut number = (self.random >> 32) % self.keys;
+            let index = (self.random >> 32) % self.keys;
+            let mut number = self.listed.get(index as usize).copied().unwrap_or(index);
             for digit in self.bytes[*at..][..PLACEHOLDER.len()].iter_mut().rev() {
                 *digit = b'0' + (number % 10) as u8;
                 number /= 10;
@@ -175,7 +181,7 @@ fn main() -> Outcome<()> {
     let [port, connections, callers, seconds, keys, mode] = words.as_slice() else {
         return Err("usage: see the head of bench/rounds/callers.rs".into());
     };
-    let mut call = Call::read(keys.parse()?, mode == "wait")?;
+    let mut call = Call::read(keys, mode == "wait")?;
     let connections = (0..connections.parse::<usize>()?).map(|_| Connection::open(port.parse()?));
     let mut connections = connections.collect::<Outcome<Vec<_>>>()?;
     let start = Instant::now();
