@@ -22,7 +22,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use annulus_env::{Clock, Stream, yield_to_ready};
-use annulus_kv::coordinator::{CommitQueue, SharedRounds};
+use annulus_kv::coordinator::CommitQueue;
 use annulus_resp::{RequestLimits, Scanner};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_util::io::poll_read_buf;
@@ -92,7 +92,6 @@ pub(super) struct Reactor {
     pub(super) last_buffers_warning: Cell<Option<Duration>>,
     pub(super) scripting: ScriptRuntime,
     pub(super) forward_batcher: ForwardBatcher,
-    pub(super) shared_rounds: SharedRounds,
 }
 
 impl Reactor {

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_env::{Env, Listener, LocalFuture, Reactors, Unattached};
-use annulus_kv::coordinator::{CommitQueue, SharedRounds};
+use annulus_kv::coordinator::CommitQueue;
 use annulus_storage::Durability;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Notify, Semaphore, mpsc};
@@ -102,7 +102,6 @@ impl Server {
                     pool: BufferPool::default(),
                     key_sampler: KeySampler::default(),
                     forward_batcher: ForwardBatcher::default(),
-                    shared_rounds: SharedRounds::default(),
                     limits: options.limits,
                     buffers: options.buffers,
                     last_http_warning: Cell::new(None),

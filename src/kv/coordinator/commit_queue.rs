@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
+use crate::coordinator::replicated::SharedRounds;
 use crate::planted::Bug;
 
 /// How long the task waits for a signal before it checks anyway.
@@ -58,6 +59,8 @@ pub struct CommitQueue {
     // The number of writers since the task last ran, and the greatest position requested.
     writers: AtomicU64,
     newest: AtomicU64,
+    /// Group commit across nodes, for the same callers.
+    pub(super) rounds: SharedRounds,
 }
 
 impl CommitQueue {
@@ -72,6 +75,7 @@ impl CommitQueue {
             is_signalled: AtomicBool::new(false),
             writers: AtomicU64::new(0),
             newest: AtomicU64::new(0),
+            rounds: SharedRounds::default(),
         })
     }
 

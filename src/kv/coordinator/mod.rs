@@ -66,7 +66,7 @@ pub use member_service::MemberService;
 pub use peer_calls::{PeerCalls, Rpc};
 pub use quarantine::Quarantine;
 pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
-pub use replicated::{ReadSnapshot, ReadSnapshotError, SharedRounds};
+pub use replicated::{ReadSnapshot, ReadSnapshotError};
 pub use request::GlobalRequest;
 
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -22,6 +22,8 @@ pub struct ClusterStats {
     pub queries: AtomicU64,
     /// Writes that shared their messages with those of other connections.
     pub shared_writes: AtomicU64,
+    /// Reads that joined a shared round.
+    pub shared_reads: AtomicU64,
     /// Records that read repair sent to stale replicas.
     pub read_repairs: AtomicU64,
     /// Hedged requests, sent in addition to those to slow members.
@@ -81,12 +83,13 @@ pub struct ClusterStats {
 impl ClusterStats {
     /// All counters, with their user-visible names.
     #[must_use]
-    pub fn named_counters(&self) -> [(&'static str, u64); 28] {
+    pub fn named_counters(&self) -> [(&'static str, u64); 29] {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("reads", load(&self.reads)),
             ("writes", load(&self.writes)),
             ("queries", load(&self.queries)),
+            ("shared_reads", load(&self.shared_reads)),
             ("shared_writes", load(&self.shared_writes)),
             ("write_backs", load(&self.read_repairs)),
             ("hedges", load(&self.hedges)),

@@ -427,6 +427,15 @@ impl Replica {
             Read::Cold => ReadResult::Cold,
         })
     }
+
+    /// Whether `cell` can be read without the disk, and has no value in chunks or above `max_bytes`.
+    pub(crate) fn is_small_and_in_memory(&self, cell: &[u8], max_bytes: usize) -> bool {
+        let mut is_small = true;
+        let read = self.read_record(cell, &[], &mut |record| {
+            is_small = record.versions().all(|version| version.payload.len() <= max_bytes && !is_large(&version));
+        });
+        is_small && matches!(read, Ok(ReadResult::Done(_)))
+    }
 }
 
 /// Whether `plan` lacks some of the versions of `mine`, and has no others.

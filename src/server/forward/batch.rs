@@ -2,8 +2,8 @@
 //! them like a pipeline, with one message to each replica for all of them, which makes each command much cheaper.
 //!
 //! A batch is sent once every ready connection has had its turn; no command waits for more to arrive. The commands of a batch succeed
-//! or stall together, so their keys must have the same replicas. After a slow forwarded command, such as one for a partition without
-//! a working leader, batching is suspended for a while.
+//! or stall together, so keys with different replicas share one only if no single failure can stall them. After a slow forwarded command,
+//! such as one for a partition without a working leader, batching is suspended for a while.
 //!
 //! Invariant: piggybacked reads are taken when the batch is sent. The leader uses one read for all commands on a key, so that read
 //! must not be older than any of them.
@@ -19,6 +19,7 @@ use annulus_base::types::{Args, Database, NodeNumber, Span};
 use annulus_kv::coordinator::{ConsistencyLevels, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand};
 use annulus_kv::replica::Failure;
 use annulus_kv::wire::RespVersion;
+use annulus_model::quorum::ConsistencyLevel;
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -49,7 +50,7 @@ pub(in crate::server) struct ForwardBatcher {
 /// Commands share a batch only if they agree on all of this.
 #[derive(PartialEq, Eq)]
 struct BatchKey {
-    /// The leader, then the other candidates sorted by node number.
+    /// The leader, then the other candidates sorted by node number if the command depends on each of them.
     members: SmallVec<[NodeNumber; 8]>,
     levels: ConsistencyLevels,
     database: Database,
@@ -101,6 +102,11 @@ impl Reactor {
         }
         let mut members = SmallVec::from_slice(members);
         members.get_mut(1..)?.sort_unstable();
+        let cluster = self.services.coordinator.cluster()?;
+        let answers = |node: &NodeNumber| *node == cluster.me() || cluster.is_responsive(*node);
+        if levels.write == ConsistencyLevel::Quorum && members.len() >= 3 && members[1..].iter().all(answers) {
+            members.truncate(1);
+        }
         let (sender, receiver) = oneshot::channel();
         self.add_to_batch(BatchKey { members, levels: *levels, database: *database, protocol }, args, sender);
         let lost = || Some(Err(Failure::TimedOut("this node is stopping; the command may still take effect".into())));

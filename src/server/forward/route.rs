@@ -131,8 +131,7 @@ impl Connection {
     ) -> Result<(), ConnectionClosed> {
         let (until, planned) = (work.entries[commands.end - 1].operations.end, work.batch.arena_bytes());
         if work.entries.len() == 1 {
-            let reactor = &self.reactor;
-            reactor.services.coordinator.share_write(&reactor.shared_rounds, &mut work.batch, &work.input).await;
+            self.reactor.services.coordinator.execute_shared(&mut work.batch, &work.input).await;
         }
         for index in commands {
             // Later commands join the same rounds, as long as there is room for the values they read.

@@ -1,4 +1,4 @@
-//! Tests of the rounds that concurrent SETs of several connections share.
+//! Tests of the rounds that concurrent commands of several connections share.
 
 use crate::scenarios::anti_entropy::coordinator_counter;
 use crate::scenarios::key_locks_cluster::{LockCluster, SECOND, STEP};
@@ -105,5 +105,48 @@ fn lock_that_outlasts_the_request_timeout_fails_only_the_writes_of_its_key() {
     for pending in write_beside_a_lock(&mut test) {
         let reply = test.reply(&pending);
         assert!(reply.starts_with("-TIMEOUT"), "{reply}");
+    }
+}
+
+/// Sends a command from each client at once, through all of `nodes` in turn.
+fn ask_through(cluster: &mut Cluster, nodes: usize, command: impl Fn(usize) -> String) -> Vec<String> {
+    let sent = Vec::from_iter((0..3 * CLIENTS).map(|client| cluster.send(client % nodes, &command(client))));
+    sent.iter().map(|pending| cluster.await_reply(pending).unwrap()).collect()
+}
+
+fn total(cluster: &mut Cluster, nodes: usize, counter: &str) -> u64 {
+    (0..nodes).map(|node| coordinator_counter(cluster, node, counter)).sum()
+}
+
+#[test]
+fn shared_reads_and_updates_return_each_client_its_own_result() {
+    for nodes in [3, 5] {
+        let mut cluster = Cluster::with_nodes(nodes, 1902, &[]);
+        cluster.world.advance(10 * SECOND);
+        ask_through(&mut cluster, nodes, |client| format!("APPEND s{client} a{client:03}"));
+        cluster.world.advance(11 * SECOND);
+        let steps = [
+            ("GETSET s# b#", "$4\r\na#\r\n"),
+            ("GET s#", "$4\r\nb#\r\n"),
+            ("RPUSH l# x y#", ":2\r\n"),
+            ("LRANGE l# 1 1", "*1\r\n$4\r\ny#\r\n"),
+            ("STRLEN s#", ":4\r\n"),
+            ("EXPIRE s# 100", ":1\r\n"),
+            ("TTL s#", ":100\r\n"),
+            ("GET l#", "-WRONGTYPE"),
+        ];
+        for (command, expected) in steps {
+            let command = |client: usize| command.replacen('#', &client.to_string(), 1).replace('#', &format!("{client:03}"));
+            for (client, reply) in ask_through(&mut cluster, nodes, command).iter().enumerate() {
+                assert!(reply.starts_with(&expected.replace('#', &format!("{client:03}"))), "{}: {reply}", command(client));
+            }
+        }
+        let counts = ask_through(&mut cluster, nodes, |_| "INCR hot".to_owned());
+        assert!((1..=counts.len()).all(|count| counts.contains(&format!(":{count}\r\n"))), "{counts:?}");
+        assert!(total(&mut cluster, nodes, "shared_reads") > CLIENTS as u64);
+        assert_eq!(total(&mut cluster, nodes, "shared_writes") > CLIENTS as u64, nodes == 5);
+        let forwarded = total(&mut cluster, nodes, "forwarded");
+        ask_through(&mut cluster, nodes, |client| format!("GET s{client}"));
+        assert_eq!(total(&mut cluster, nodes, "forwarded"), forwarded, "GET asks the replicas itself");
     }
 }

@@ -11,6 +11,7 @@
 
 mod plan;
 mod results;
+mod sharing;
 
 pub use plan::{BatchPlan, ConsistencyLevels, ExternalFuture, PhaseState};
 pub use results::{BatchResults, LookupCounts};

@@ -244,7 +244,11 @@ impl BatchPlan {
 
     /// Runs the operations from `first` on at the present time, unless they belong to a transaction.
     pub(in crate::coordinator) fn refresh_time_from(&mut self, replica: &Replica, first: usize) {
-        let now = replica.clock().now();
+        self.advance_time(replica.clock().now(), first);
+    }
+
+    /// Runs the operations from `first` on at `now`, if that is later and they belong to no transaction.
+    pub(super) fn advance_time(&mut self, now: Moment, first: usize) {
         if self.now.is_fixed() || now.own_ms() <= self.now.own_ms() {
             return;
         }

@@ -1,7 +1,8 @@
 //! Forwarding of commands that another member has to coordinate: choosing the member, retrying, and parsing its
 //! replies.
 //!
-//! A single-key command goes to a member of the key's preference list. An update (read-modify-write) goes to the first
+//! Unless it is a GET that this node can coordinate from outside,
+//! a single-key command goes to a member of the key's preference list. An update (read-modify-write) goes to the first
 //! live member, so that one lock serialises the updates from all nodes. A forwarded command is never forwarded again. A
 //! write is retried elsewhere only if none of its bytes were sent, because a member that hangs may execute it when it
 //! wakes up, after later writes. A read is retried as soon as the member hangs.
@@ -14,6 +15,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Args, Database, Epoch, NodeNumber, PartitionId, slot_of};
 use annulus_model::causality::{Ballot, Time};
+use annulus_model::quorum::ConsistencyLevel;
 use annulus_model::ring::PartitionPlacement;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -197,7 +199,7 @@ impl Coordinator {
     #[must_use]
     pub fn route(&self, batch: &Batch, input: &[u8], range: Range<usize>) -> Option<Vec<NodeNumber>> {
         let cluster = self.cluster()?;
-        let mut operations = cell_operations(batch.requests.get(range)?);
+        let mut operations = cell_operations(batch.requests.get(range.clone())?);
         let first = operations.next()?;
         let view = cluster.borrow_view();
         let is_update = |operation: &Operation| matches!(operation.action, Action::Change(..));
@@ -213,7 +215,9 @@ impl Coordinator {
             let order = cluster.leader_candidates(placement);
             return (order.first() != Some(&cluster.me())).then(|| order.into_vec());
         }
-        (!cluster.coordinates(placement)).then(|| cluster.coordinators(placement).into_vec())
+        let is_get = range.len() == 1 && matches!(first.action, Action::Read);
+        let is_local = cluster.coordinates(placement) || is_get && reads_directly(cluster, placement, batch.levels(range.start));
+        (!is_local).then(|| cluster.coordinators(placement).into_vec())
     }
 
     /// The members that may lead the partition of `key`, in order of preference and possibly including this node. Empty
@@ -470,6 +474,16 @@ impl Coordinator {
             }
         }
     }
+}
+
+/// Whether a node that is no replica reads a quorum itself, which saves a round trip. Forwarding needs a link to only one
+/// replica, and at weaker levels it reads where the client's writes went.
+fn reads_directly(cluster: &Cluster, placement: &PartitionPlacement, levels: ConsistencyLevels) -> bool {
+    [levels.read, levels.write] == [ConsistencyLevel::Quorum; 2]
+        && cluster.is_ready()
+        && !cluster.may_be_quarantined()
+        && !placement.is_moving()
+        && placement.nodes().all(|node| node != cluster.me() && cluster.is_responsive(node))
 }
 
 /// Encodes as many commands as fit into one message, and returns it with their number.

@@ -14,7 +14,7 @@
 //! before it began. A segment also ends early once it has read [`READ_BYTES`] or written [`WRITTEN_BYTES`]; the next
 //! one queries the remaining keys again.
 //!
-//! Single writes of several connections may share a segment (`coordinator/replicated/shared.rs`).
+//! Operations of several callers may share a segment (`coordinator/replicated/shared`).
 //!
 //! Writes that had no effect because the cluster changed meanwhile, and only those, are planned again
 //! (`coordinator/replicated/replan.rs`).
@@ -77,7 +77,7 @@ pub(super) use read_set::LeaderRead;
 pub use read_snapshot::{ReadSnapshot, ReadSnapshotError};
 pub(super) use relay::RelayedWrites;
 pub(super) use segment::add_majority_hint;
-pub use shared::SharedRounds;
+pub(super) use shared::SharedRounds;
 pub(super) use txn_log::TxnLogStates;
 
 /// Pause after an epoch mismatch, to let the other member or this node catch up.
@@ -544,6 +544,8 @@ impl<'a> SegmentRun<'a> {
             let mut work = self.batch.workspace(self.input);
             work.now = replica.clock().expiry_time_at(work.now, time);
             match replica.read_outcome(&operation, &record.view(), work) {
+                // Like a lock, it would make the other callers wait.
+                Some(Err(Failure::Retry(Retry::Large))) if self.is_shared => return Err(Failure::Locked),
                 // The elements are stored in separate cells.
                 Some(Err(Failure::Retry(Retry::Large))) => {
                     return Box::pin(self.read_large(turn, &record.view())).await;

@@ -1,0 +1,230 @@
+//! Shared rounds: small operations that reach a reactor at the same moment, from clients or forwarded by peers, run as one
+//! segment, like a pipeline. Each replica then gets one query and one write message for all of them.
+//!
+//! The operations of a round complete together, so one that may take longer runs alone (`admission.rs`). Only the local
+//! replica is checked for that, so a round whose query is slow is abandoned, and any slow round suspends sharing for a
+//! while. Under load, a round of writes waits for the previous one (`pacing.rs`).
+//!
+//! Invariant: a round is closed before its query is sent, so that query is not older than any of its operations. For the
+//! same reason it uses no piggybacked read.
+//! Invariant: an operation without an outcome has had no effect, and its caller runs it alone.
+//! Invariant: a round has its own task, so that it outlives the connection of the client or peer that opened it.
+
+mod admission;
+mod pacing;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_env::yield_to_ready;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::coordinator::cluster::ClusterStats;
+use crate::coordinator::replicated::SegmentRun;
+use crate::coordinator::replicated::segment::BatchSegment;
+use crate::coordinator::replicated::shared::admission::RoundKey;
+use crate::coordinator::replicated::shared::pacing::Pacing;
+use crate::coordinator::{Batch, CommitQueue, Coordinator};
+use crate::replica::Failure;
+
+/// A round accepts no further operation once it has this many, or this many bytes.
+const MAX_ROUND_OPERATIONS: usize = 128;
+const MAX_ROUND_BYTES: usize = 24 << 10;
+/// A round that takes this long may have delayed unrelated operations.
+const SLOW_THRESHOLD: Duration = Duration::from_millis(250);
+/// How long sharing stays suspended after a slow round.
+const SUSPENSION: Duration = Duration::from_secs(10);
+
+/// Error text for an operation whose round was cancelled while it ran.
+const CANCELLED_MESSAGE: &str = "this node is stopping; the command may still take effect";
+
+/// The shared rounds of one reactor. The mutexes are never contended; they make the futures `Send`.
+#[derive(Default)]
+pub(in crate::coordinator) struct SharedRounds {
+    state: Mutex<State>,
+    /// Signals that a round is full, or that no paced round is running any more.
+    changed: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    /// At most one for each key.
+    open: Vec<Arc<Round>>,
+    /// The start times of the running rounds that have several callers, oldest first.
+    running: Vec<Instant>,
+    suspended_until: Option<Instant>,
+    pacing: Pacing,
+}
+
+struct Round {
+    key: RoundKey,
+    /// The operations and, afterwards, their outcomes. `None` until a caller joins, while they run, and if that was cancelled.
+    batch: Mutex<Option<Box<Batch>>>,
+    ended: Notify,
+}
+
+/// Ends a round when it is dropped.
+struct RoundGuard {
+    queue: Arc<CommitQueue>,
+    round: Arc<Round>,
+    running_since: Option<Instant>,
+    is_shared: bool,
+}
+
+impl State {
+    fn is_suspended(&self, now: Instant) -> bool {
+        self.suspended_until.is_some_and(|until| now < until)
+            || self.running.first().is_some_and(|since| now - *since >= SLOW_THRESHOLD)
+    }
+
+    fn close(&mut self, round: &Arc<Round>) {
+        self.open.retain(|other| !Arc::ptr_eq(other, round));
+    }
+}
+
+impl RoundGuard {
+    fn open(queue: &Arc<CommitQueue>, key: RoundKey) -> Self {
+        let round = Arc::new(Round { key, batch: Mutex::new(None), ended: Notify::new() });
+        queue.rounds.state.lock().open.push(Arc::clone(&round));
+        RoundGuard { queue: Arc::clone(queue), round, running_since: None, is_shared: false }
+    }
+
+    /// How long the round may wait for the running ones.
+    fn delay(&self) -> Option<Duration> {
+        let state = self.queue.rounds.state.lock();
+        let is_open = || state.open.iter().any(|other| Arc::ptr_eq(other, &self.round));
+        state.pacing.delay().filter(|_| self.round.key.is_paced && is_open())
+    }
+
+    /// Closes the round, and returns its operations if any caller has joined.
+    fn start(&mut self) -> Option<Box<Batch>> {
+        let batch = self.round.batch.lock().take();
+        let (mut state, now) = (self.queue.rounds.state.lock(), Instant::now());
+        state.close(&self.round);
+        (self.running_since, self.is_shared) = (Some(now), batch.is_some());
+        state.running.extend(self.is_shared.then_some(now));
+        if self.round.key.is_paced {
+            state.pacing.start();
+        }
+        batch
+    }
+
+    /// Gathers operations, and runs them within the request timeout of the first, which arrived at `begun`.
+    async fn run(mut self, coordinator: Arc<Coordinator>, begun: Instant, begun_ms: u64) {
+        let Some(cluster) = coordinator.cluster() else { return };
+        if let Some(delay) = self.delay() {
+            let delay = delay.min(cluster.options().timeout / 8);
+            timeout(delay, self.queue.rounds.changed.notified()).await.unwrap_or(());
+        }
+        // Polls the sockets once more. That costs a system call, which a single client is spared.
+        tokio::task::yield_now().await;
+        let Some(mut batch) = self.start() else { return };
+        let (stats, count) = (cluster.stats(), batch.len());
+        ClusterStats::add(if self.round.key.writes { &stats.shared_writes } else { &stats.shared_reads }, count as u64);
+        let mut run = SegmentRun::new(&coordinator, cluster, &mut batch, &[]);
+        (run.begun, run.begun_ms, run.is_shared) = (begun, begun_ms, true);
+        Box::pin(run.run(count)).await;
+        drop(run);
+        *self.round.batch.lock() = Some(batch);
+    }
+}
+
+impl Drop for RoundGuard {
+    fn drop(&mut self) {
+        let (mut state, mut is_idle) = (self.queue.rounds.state.lock(), false);
+        state.close(&self.round);
+        if let Some(since) = self.running_since.filter(|_| self.round.key.is_paced) {
+            is_idle = state.pacing.finish(since.elapsed());
+        }
+        if let Some(since) = self.running_since.filter(|_| self.is_shared) {
+            if let Some(index) = state.running.iter().position(|other| *other == since) {
+                state.running.remove(index);
+            }
+            if since.elapsed() >= SLOW_THRESHOLD {
+                state.suspended_until = Some(Instant::now() + SUSPENSION);
+            }
+        }
+        drop(state);
+        self.round.ended.notify_waiters();
+        if is_idle {
+            self.queue.rounds.changed.notify_waiters();
+        }
+    }
+}
+
+impl Coordinator {
+    /// In a cluster, executes some leading operations of a new `batch` together with those of this reactor's other callers.
+    /// The rest, which may be all, are left to [`Coordinator::execute`].
+    pub async fn execute_shared(self: &Arc<Self>, batch: &mut Batch, input: &[u8]) {
+        if let Some(cluster) = self.cluster()
+            && let Some(key) = self.round_key(cluster, batch, input)
+            && let Some(queue) = batch.commit_queue().cloned()
+        {
+            SegmentRun::new(self, cluster, batch, input).run_shared(self, &queue, key).await;
+        }
+    }
+}
+
+impl<'a> SegmentRun<'a> {
+    async fn run_shared(mut self, coordinator: &Arc<Coordinator>, queue: &Arc<CommitQueue>, key: RoundKey) {
+        if queue.rounds.state.lock().is_suspended(self.begun) {
+            return;
+        }
+        let mut round = queue.rounds.state.lock().open.iter().find(|round| round.key == key).cloned();
+        let mut alone = None;
+        if round.is_none() {
+            let mut guard = RoundGuard::open(queue, key);
+            yield_to_ready().await;
+            let has_company = guard.round.batch.lock().is_some();
+            if has_company || guard.delay().is_some() {
+                round = Some(Arc::clone(&guard.round));
+                // It starts on this thread, and so not before this caller has joined.
+                self.cluster.background().spawn(guard.run(Arc::clone(coordinator), self.begun, self.begun_ms));
+            } else {
+                guard.start();
+                alone = Some(guard);
+            }
+        }
+        if let Some(round) = round {
+            let first = self.join(queue, &round);
+            round.ended.notified().await;
+            match &mut *round.batch.lock() {
+                Some(shared) => self.batch.take_outcomes(shared, first),
+                None => {
+                    let count = self.batch.len();
+                    self.batch.fail_until(count, Failure::TimedOut(CANCELLED_MESSAGE.into()));
+                }
+            }
+        }
+        // Keeps the deadline, which has been running meanwhile.
+        if self.batch.done() == 0 {
+            Box::pin(self.run(self.batch.len())).await;
+        }
+        drop(alone);
+    }
+
+    /// Copies the operations into `round`, and returns the index of the first there.
+    fn join(&mut self, queue: &CommitQueue, round: &Arc<Round>) -> usize {
+        let mut guard = round.batch.lock();
+        let shared = guard.get_or_insert_with(|| Box::new(self.batch.for_sharing()));
+        let first = shared.len();
+        shared.append(self.batch, self.input);
+        let is_full = shared.len() >= MAX_ROUND_OPERATIONS || shared.arena_bytes() >= MAX_ROUND_BYTES;
+        drop(guard);
+        if is_full {
+            queue.rounds.state.lock().close(round);
+            queue.rounds.changed.notify_waiters();
+        }
+        first
+    }
+
+    /// Runs the query of a round. Returns `None` if it is slow, so that each operation still has time to run alone: a
+    /// replica answers for all keys at once, and one of them may be locked there. The query changes no value.
+    pub(super) async fn prepare_shared(&mut self, operations: Range<usize>) -> Option<BatchSegment<'a>> {
+        let until = (Instant::now() + SLOW_THRESHOLD).min(self.begun + self.cluster.options().timeout / 2);
+        Box::pin(timeout_at(until, self.prepare(operations))).await.ok()
+    }
+}
