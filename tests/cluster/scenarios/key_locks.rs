@@ -275,7 +275,17 @@ fn transaction_sees_the_writes_that_it_flushes() {
 
 #[test]
 fn flushed_write_that_the_transaction_could_not_see_is_not_acknowledged() {
+    flush_unseen_write(LockCluster::found(&[]));
+}
+
+#[test]
+fn raised_timeout_acknowledges_no_flushed_write_that_the_transaction_could_not_see() {
     let mut test = LockCluster::found(&[]);
+    test.cluster.expect_ok(test.replicas[2], "CONFIG SET request-timeout 5s");
+    flush_unseen_write(test);
+}
+
+fn flush_unseen_write(mut test: LockCluster) {
     let (log, [a, b, c], x) = (test.log, test.replicas, test.x.clone());
     test.between(&log[..1], &[c], Fault::Hold);
     test.between(&[c], &[a, b], |one, other| Fault::Delay(one, other, 200));
@@ -296,5 +306,7 @@ fn transaction_reads_and_flushes_although_a_replica_has_a_slow_disk() {
     let begun = test.cluster.world.elapsed();
     let replies = test.cluster.ask(log[1], &format!("MULTI\nGET {x}\nFLUSHDB\nEXEC"));
     assert!(replies.ends_with("$1\r\n1\r\n+OK\r\n"), "{replies}");
-    assert!(test.cluster.world.elapsed() - begun > SECOND, "it waits for the writes that it could not see");
+    let waited = test.cluster.world.elapsed() - begun;
+    assert!(waited > SECOND, "it waits for the writes that it could not see");
+    assert!(waited < 5 * SECOND, "it waits for the default timeout, not the highest: {waited:?}");
 }
