@@ -29,7 +29,7 @@ use crate::planted::Bug;
 use crate::replica::cell_op::{CellOp, raw_view};
 use crate::replica::cells::{Cells, SingleKeyCells};
 use crate::replica::key::{encode_key, key_head};
-use crate::replica::large::delta::{is_delta, put_replicated};
+use crate::replica::large::delta::{is_delta, is_large, put_replicated};
 use crate::replica::newest::NewestDots;
 use crate::replica::operation::{Fingerprint, Operation, Outcome};
 use crate::replica::read::read_outcome;
