@@ -6,10 +6,12 @@
 //! Naming, parsing and storing settings is done in `config`, and gathering the status in `node`.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::ExternalFuture;
+use annulus_kv::gossip::GossipView;
 use annulus_kv::topology::{MetadataListener, MetadataUpdate, MoveHistory};
 use annulus_model::ring::TopologyChange;
 use serde::{Deserialize, Serialize};
@@ -65,6 +67,8 @@ pub(crate) trait Admin: Send + Sync {
     /// Returns the time in milliseconds up to which the local replica of `partition` is known to be in sync with all others,
     /// if it is compared with any.
     fn synced_ms(&self, partition: PartitionId) -> Option<u64>;
+    /// Returns what gossip knows of the members. Never blocks.
+    fn gossip_view(&self) -> Arc<GossipView>;
     /// Returns the port at which `node` serves TLS clients, if it has a separate one.
     fn tls_port(&self, node: annulus_base::types::NodeId) -> Option<u16>;
     /// Starts a graceful shutdown, as SIGTERM does: pending replies are still sent. Returns immediately.
@@ -76,6 +80,10 @@ pub(crate) trait Admin: Send + Sync {
 pub(crate) struct Tunables {
     /// `cluster-mode`: whether the node presents itself to clients as a Redis Cluster. Never changes.
     pub shows_cluster: bool,
+    /// Whether `cluster-mode` is `sharded`. Never changes.
+    pub is_sharded: bool,
+    /// `sentinel-port`. Never changes.
+    pub sentinel_port: Option<u16>,
     /// `slowlog-log-slower-than`: microseconds; 0 logs every command, a negative number none.
     pub slowlog_slower_than_us: AtomicI64,
     /// `slowlog-max-len`: the number of entries kept.

@@ -103,6 +103,7 @@ impl Services {
             tracking: self.tracking.stats(),
             keyspace_events: self.feeds.published(),
             shows_cluster: self.admin.tunables().shows_cluster,
+            shows_sentinel: false,
             now_ms,
         }
     }

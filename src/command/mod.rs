@@ -69,7 +69,7 @@ pub(crate) use pubsub::{
     ChannelSet, PendingMessages, answer_pubsub_query, deferred_messages, fetch_subscribers, publish_deferred,
     subscription_kind, take_messages,
 };
-pub(crate) use sentinel::Sentinel;
+pub(crate) use sentinel::{Sentinel, is_sentinel_command};
 pub(crate) use server::latency::{LatencyEvent, LatencyMonitor};
 pub(crate) use server::redis_settings::{CACHE_MODE_SETTINGS, RedisSetting, START_CACHE_MODE};
 pub(crate) use server::slowlog::{SlowBatch, SlowLog};

@@ -172,6 +172,11 @@ impl Settings {
         }
     }
 
+    /// Returns the port at which the node is only a Sentinel.
+    pub(crate) fn sentinel_port(&self) -> Option<u16> {
+        Some(self.count("sentinel-port") as u16).filter(|port| *port > 0)
+    }
+
     /// Returns the HTTP addresses, which are empty if HTTP is off. By default they are the `listen` addresses with
     /// `offset` added to their ports.
     ///

@@ -127,6 +127,11 @@ impl Settings {
         if EventClasses::parse(self.text("notify-keyspace-events")).is_none() {
             return Err(self.conflict("notify-keyspace-events", EventClasses::INVALID));
         }
+        if let Some(port) = self.sentinel_port()
+            && (self.tls_port() == Some(port) || self.listens().iter().any(|listen| listen.port() == port))
+        {
+            return Err(self.conflict("sentinel-port", "it must differ from the ports of listen and tls-port"));
+        }
         self.check_tls()?;
         self.check_scaling()?;
         self.check_sizes()

@@ -313,11 +313,27 @@ pub static SPECS: &[Spec] = &[
     .live(),
     Spec::new(
         "cluster-mode",
-        Kind::Choice(&["yes", "no"]),
+        Kind::Choice(&["yes", "no", "sharded"]),
         "yes",
         "Whether the node presents itself to clients as a Redis Cluster. With no, it answers as a standalone Redis, \
-         for clients that would otherwise disable databases or multi-key commands. Every node serves every key in \
-         either mode.",
+         for clients that would otherwise disable databases or multi-key commands. With sharded, SCAN, KEYS, \
+         DBSIZE, PUBSUB and keyspace events cover only its own share, for clients that ask every master. Every node \
+         serves every key in all modes.",
+    ),
+    Spec::new(
+        "shared-client-names",
+        Kind::Text,
+        "bull:*",
+        "A glob pattern. Connections whose name matches it appear in CLIENT LIST on all nodes. The default matches \
+         BullMQ's workers. Empty: none do.",
+    )
+    .live(),
+    Spec::new(
+        "sentinel-port",
+        Kind::Number(0, 65_535),
+        "0",
+        "Port on the hosts of listen at which the node is only a Sentinel, for clients that require that. 0: none. \
+         The client port answers SENTINEL in any case.",
     ),
     Spec::new(
         "sentinel-master-names",

@@ -410,6 +410,10 @@ impl Admin for NodeAdmin {
         self.repair.get()?.synced_ms(partition)
     }
 
+    fn gossip_view(&self) -> Arc<annulus_kv::gossip::GossipView> {
+        self.gossip.view()
+    }
+
     fn tls_port(&self, node: annulus_base::types::NodeId) -> Option<u16> {
         Some(u16::from_le_bytes(self.gossip.value(node, annulus_model::membership::Key::TLS_PORT)?.try_into().ok()?))
     }
@@ -429,7 +433,9 @@ fn tunables(settings: &Settings) -> Tunables {
     let configured = settings.kept().iter().filter_map(|(name, value)| EncodingLimits::parse(name, value)?.ok());
     configured.for_each(|limit| encoding_limits.set(limit));
     Tunables {
-        shows_cluster: settings.text("cluster-mode") == "yes",
+        shows_cluster: settings.text("cluster-mode") != "no",
+        is_sharded: settings.text("cluster-mode") == "sharded",
+        sentinel_port: settings.sentinel_port(),
         slowlog_slower_than_us: settings.number("slowlog-log-slower-than").into(),
         slowlog_max_len: settings.count("slowlog-max-len").into(),
         latency_threshold_ms: settings.count("latency-monitor-threshold").into(),

@@ -30,8 +30,11 @@ impl Ports {
         let (net, security) = (&*env.net, Security::start(env, settings)?);
         let refused = |setting| move |source| Error::Listen { setting, source };
         let mut clients = listen(net, settings.listens()).await.map_err(refused("listen"))?;
+        let sentinel = addresses_at(settings, settings.sentinel_port());
+        clients.extend(listen(net, &sentinel).await.map_err(refused("sentinel-port"))?);
         if let Some(tls) = &security.clients {
-            let separate = listen(net, &tls_addresses(settings)).await.map_err(refused("tls-port"))?;
+            let separate =
+                listen(net, &addresses_at(settings, settings.tls_port())).await.map_err(refused("tls-port"))?;
             clients = clients.into_iter().map(|listener| tls.wrap(listener, false)).collect();
             clients.extend(separate.into_iter().map(|listener| tls.wrap(listener, true)));
         }
@@ -53,10 +56,10 @@ impl Ports {
     }
 }
 
-/// Returns the hosts of `listen` with the TLS port, except for addresses that are in `listen` already.
-fn tls_addresses(settings: &Settings) -> Vec<Listen> {
+/// Returns the hosts of `listen` with `port`, except for addresses that are in `listen` already.
+fn addresses_at(settings: &Settings, port: Option<u16>) -> Vec<Listen> {
     let mut addresses = Vec::new();
-    let Some(port) = settings.tls_port() else { return addresses };
+    let Some(port) = port else { return addresses };
     for listen in settings.listens() {
         let address = match listen {
             Listen::At(address) => Listen::At(SocketAddr::new(address.ip(), port)),
@@ -69,10 +72,10 @@ fn tls_addresses(settings: &Settings) -> Vec<Listen> {
     addresses
 }
 
-/// Returns the TLS port to advertise, if it is a separate one. Behind port mapping only the client port is known to be reachable.
-pub(super) fn advertised_tls_port(settings: &Settings) -> Option<u16> {
+/// Returns `port` for advertising, if it is a separate one. Behind port mapping only the client port is known to be reachable.
+pub(super) fn advertised_port(settings: &Settings, port: Option<u16>) -> Option<u16> {
     let is_mapped = !settings.text("announce-host").is_empty() && settings.count("announce-port") > 0;
-    settings.tls_port().filter(|port| !is_mapped && *port != settings.listen().port())
+    port.filter(|port| !is_mapped && *port != settings.listen().port())
 }
 
 /// Binds all the addresses and returns their listeners in the same order.

@@ -75,10 +75,10 @@ impl Node {
         let ports = Ports::bind(env, settings).await?;
         let addresses = ports.addresses();
         let progress = Lifecycle::new();
-        let mode = if settings.text("cluster-mode") == "yes" { "cluster" } else { "standalone" };
+        let mode = if settings.text("cluster-mode") == "no" { "standalone" } else { "cluster" };
         let startup = StartupListeners {
             http: HttpServer::serve(ports.http, Arc::clone(&progress)),
-            loading: LoadingServer::serve(ports.clients, Arc::clone(&progress), Arc::clone(&users), mode),
+            loading: LoadingServer::serve(ports.clients, &progress, &users, mode, settings.sentinel_port()),
             users,
             progress: Arc::clone(&progress),
         };

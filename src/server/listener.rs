@@ -156,6 +156,9 @@ impl Server {
                     None => refuse(connection, &refusals).await,
                     Some(client) => {
                         client.descriptor.store(connection.descriptor().unwrap_or(-1), Ordering::Relaxed);
+                        if services.admin.tunables().sentinel_port == Some(local.port()) {
+                            client.set_on_sentinel_port();
+                        }
                         next = (next + 1) % senders.len();
                         dispatch(&senders[next], Admitted { connection, client }, &services).await;
                     }

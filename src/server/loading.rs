@@ -60,14 +60,16 @@ impl LoadingServer {
     #[must_use]
     pub(crate) fn serve(
         listeners: Vec<Box<dyn Listener>>,
-        lifecycle: Arc<Lifecycle>,
-        users: Arc<Users>,
+        lifecycle: &Arc<Lifecycle>,
+        users: &Arc<Users>,
         mode: &'static str,
+        sentinel_port: Option<u16>,
     ) -> LoadingServer {
         let (stop, connections) = (CancellationToken::new(), EvictableConnections::new(MAX_CONNECTIONS, LIFETIME));
-        let context = Arc::new(LoadingContext { lifecycle, users, mode });
         let acceptors = listeners.into_iter().map(|listener| {
-            let (stop, connections, context) = (stop.clone(), Arc::clone(&connections), Arc::clone(&context));
+            let (stop, connections) = (stop.clone(), Arc::clone(&connections));
+            let mode = if sentinel_port == Some(listener.local_address().port()) { "sentinel" } else { mode };
+            let context = Arc::new(LoadingContext { lifecycle: Arc::clone(lifecycle), users: Arc::clone(users), mode });
             AbortOnDropHandle::new(tokio::spawn(async move {
                 tokio::select! {
                     biased;
@@ -327,7 +329,7 @@ mod tests {
         let listener = net.listen(address).await.expect("a free port");
         let lifecycle = Lifecycle::new();
         lifecycle.set_waiting_for("two more nodes have to come");
-        let loading = LoadingServer::serve(vec![listener], lifecycle, users(), "standalone");
+        let loading = LoadingServer::serve(vec![listener], &lifecycle, &users(), "standalone", None);
         let mut client = net.connect(address).await.expect("it listens");
         let begun = Instant::now();
         let long = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9000\r\n{}\r\n", "v".repeat(9000));
@@ -369,9 +371,10 @@ mod tests {
         let (net, address) = (SimNet::default(), SocketAddr::from(([127, 0, 0, 1], 1)));
         let loading = LoadingServer::serve(
             vec![net.listen(address).await.expect("a free port")],
-            Lifecycle::new(),
-            users(),
+            &Lifecycle::new(),
+            &users(),
             "cluster",
+            None,
         );
         let client = net.connect(address).await.expect("it listens");
         tokio::time::sleep(ACCEPT_DELAY / 2).await;

@@ -9,8 +9,8 @@
 //! Lock order: a map of names, then outboxes or a connection's user.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use annulus_base::types::glob_match;
 use annulus_resp::{Protocol, Reply};
@@ -147,9 +147,19 @@ pub(crate) struct Channels {
     counts: [AtomicUsize; SUBSCRIPTION_KINDS],
     /// The number of subscriptions that may receive keyspace events.
     keyspace_subscriptions: AtomicUsize,
+    sentinel_port: OnceLock<Box<Channels>>,
 }
 
 impl Channels {
+    /// Returns the separate subscriptions of the Sentinel port, which applications neither reach nor count.
+    pub(crate) fn of_sentinel_port(&self) -> &Channels {
+        self.sentinel_port.get_or_init(Box::default)
+    }
+
+    fn of_client(&self, client: &Client) -> &Channels {
+        if client.is_on_sentinel_port() { self.of_sentinel_port() } else { self }
+    }
+
     /// Subscribes a connection to `name`.
     ///
     /// # Errors
@@ -169,7 +179,7 @@ impl Channels {
         let subscriptions = session.subscriptions.get_or_insert_default();
         if subscriptions.names[topic as usize].insert(name.into()) {
             subscriptions.bytes += bytes;
-            self.add_subscriber(&session.client, topic, name);
+            self.of_client(&session.client).add_subscriber(&session.client, topic, name);
             session.sync_subscription_counts();
         }
         Ok(())
@@ -177,6 +187,9 @@ impl Channels {
 
     /// Closes the connections whose users may no longer have one of their subscriptions.
     pub(crate) fn close_forbidden_subscribers(&self) {
+        if let Some(channels) = self.sentinel_port.get() {
+            channels.close_forbidden_subscribers();
+        }
         for topic in [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard] {
             for (name, subscribers) in &*self.names[topic as usize].lock() {
                 subscribers.values().for_each(|client| close_if_forbidden(client, topic, name));
@@ -189,7 +202,7 @@ impl Channels {
         let Some(subscriptions) = &mut session.subscriptions else { return };
         if subscriptions.names[topic as usize].remove(name) {
             subscriptions.bytes -= name.len() + NAME_OVERHEAD_BYTES;
-            self.remove_subscriber(session.client.id, topic, name);
+            self.of_client(&session.client).remove_subscriber(session.client.id, topic, name);
         }
         if subscriptions.is_empty() {
             session.subscriptions = None;

@@ -46,6 +46,7 @@ pub(crate) struct Client {
     blocked: AtomicU8,
     /// Whether its user may not do everything.
     has_restricted_user: AtomicBool,
+    is_on_sentinel_port: AtomicBool,
     /// Chosen by `SELECT`.
     pub database: AtomicU8,
     /// The RESP version, 2 or 3.
@@ -153,6 +154,7 @@ impl Client {
             names: Mutex::default(),
             user: Mutex::default(),
             has_restricted_user: AtomicBool::new(false),
+            is_on_sentinel_port: AtomicBool::new(false),
             draining: AtomicBool::new(false),
             killed: AtomicBool::new(false),
             blocked: AtomicU8::new(NOT_BLOCKED),
@@ -178,6 +180,17 @@ impl Client {
     #[must_use]
     pub(crate) fn has_restricted_user(&self) -> bool {
         self.has_restricted_user.load(Ordering::Acquire)
+    }
+
+    /// Whether it has connected to `sentinel-port`.
+    #[inline]
+    pub(crate) fn is_on_sentinel_port(&self) -> bool {
+        self.is_on_sentinel_port.load(Ordering::Relaxed)
+    }
+
+    /// Records that it has connected to `sentinel-port`. Call before it is served.
+    pub(crate) fn set_on_sentinel_port(&self) {
+        self.is_on_sentinel_port.store(true, Ordering::Relaxed);
     }
 
     /// Calls `read`, which must take no lock, with its user, unless that may do everything.

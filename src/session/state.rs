@@ -189,12 +189,12 @@ impl Session {
         self.trust == AuthState::Authenticated
     }
 
-    /// Whether the connection is unauthenticated or subscribed, so that some commands may be refused.
+    /// Whether the connection is unauthenticated, subscribed or on the Sentinel port, so that some commands may be refused.
     #[inline]
     #[must_use]
     pub(crate) fn is_restricted(&self) -> bool {
-        // Evaluate both operands, so that there is only one branch.
-        !self.is_authenticated() | self.subscriptions.is_some()
+        // Evaluate all operands, so that there is only one branch.
+        !self.is_authenticated() | self.subscriptions.is_some() | self.client.is_on_sentinel_port()
     }
 
     /// Whether some commands may be refused, because of the connection's state or its user.

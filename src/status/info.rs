@@ -80,7 +80,7 @@ fn server(report: &StatusReport<'_>, lines: &mut Lines) {
     lines.all(&[
         ("redis_version", REDIS_VERSION),
         ("annulus_version", identity.version),
-        ("redis_mode", mode),
+        ("redis_mode", if report.shows_sentinel { "sentinel" } else { mode }),
         ("os", &identity.system),
         ("arch_bits", "64"),
         ("multiplexing_api", "epoll"),

@@ -46,6 +46,8 @@ pub(crate) struct StatusReport<'a> {
     pub keyspace_events: u64,
     /// Whether the node presents itself to clients as a Redis Cluster.
     pub shows_cluster: bool,
+    /// Whether the report is for a client of the Sentinel port.
+    pub shows_sentinel: bool,
     /// Its wall clock, in milliseconds since the Unix epoch.
     pub now_ms: u64,
 }

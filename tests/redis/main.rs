@@ -16,6 +16,7 @@ mod bootstrap;
 mod cache_mode;
 mod client_pause;
 mod clients;
+mod cluster_clients;
 mod cluster_settings;
 mod cluster_transactions;
 mod coalescing;

@@ -135,6 +135,44 @@ fn switch_is_announced_after_clients_have_reconnected() {
 }
 
 #[test]
+fn sentinel_port_is_only_a_sentinel() {
+    let [port, ..] = free_ports();
+    let server = Server::with(&["--sentinel-port", &port.to_string()]);
+    let mut client = Connection::open(port);
+    assert!(client.line("INFO server").contains("redis_mode:sentinel"));
+    assert!(client.line("HELLO").contains("sentinel"));
+    assert_eq!(bulks(&client.line("ROLE")), ["sentinel"]);
+    assert_eq!(bulks(&client.line(ASK))[1], server.port().to_string());
+    assert!(client.line("SET k v").starts_with("-ERR unknown command"));
+    client.line("PSUBSCRIBE *");
+    assert_eq!(server.connect().number("PUBLISH news private"), 0);
+    assert_eq!(bulks(&client.line("PING")), ["pong", ""]);
+}
+
+#[test]
+fn loss_of_the_master_of_another_data_centre_is_announced() {
+    let ports = free_ports();
+    let begin = |role: &str, index: usize| {
+        let flags = format!("{role} --dc dc{index} --sentinel-port {}", ports[index]);
+        Server::begin(&flags.split(' ').collect::<Vec<_>>())
+    };
+    let founder = begin("--found 3", 0);
+    let join = format!("--join 127.0.0.1:{}", founder.peer_port());
+    let mut nodes = [founder, begin(&join, 1), begin(&join, 2)];
+    nodes.iter_mut().for_each(Server::wait_until_it_answers);
+    wait_until("that all serve", || nodes[0].connect().line("SENTINEL CKQUORUM shop").starts_with("+OK 3 usable"));
+    let mut subscribers = [subscribe(&nodes[0]), Connection::open(ports[0])];
+    let sentinels = subscribers[1].line("SENTINEL SENTINELS shop");
+    assert!(ports[1..].iter().all(|port| sentinels.contains(&format!("\r\n{port}\r\n"))), "{sentinels}");
+    subscribers[1].line("PSUBSCRIBE *");
+    nodes[2].signal(Signal::KILL);
+    let switch = format!("shop 127.0.0.1 {} 127.0.0.1 {}", nodes[2].port(), nodes[0].port());
+    for subscriber in &mut subscribers {
+        assert_eq!(next_message(subscriber, "+switch-master"), switch);
+    }
+}
+
+#[test]
 fn clients_of_the_tls_port_get_tls_ports() {
     let (pki, tls_ports) = (Pki::new("ca"), free_ports());
     let begin = |role: &str, index: usize| {

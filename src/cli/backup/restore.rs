@@ -202,7 +202,7 @@ async fn check_target(
 async fn check_empty(target: &mut KeySender, own_key: Option<&[u8]>) -> Result<()> {
     for database in 0..DATABASES {
         target.select(database.into());
-        if has_keys(target, own_key.filter(|_| database == 0)).await? {
+        if target.has_keys(own_key.filter(|_| database == 0)).await? {
             let why = format!(
                 "the cluster is not empty (database {database} has keys); restore into a new one, {LIVE_ADVICE}"
             );
@@ -210,22 +210,6 @@ async fn check_empty(target: &mut KeySender, own_key: Option<&[u8]>) -> Result<(
         }
     }
     Ok(())
-}
-
-/// Scans the selected database, because DBSIZE is approximate.
-async fn has_keys(target: &mut KeySender, ignored: Option<&[u8]>) -> Result<bool> {
-    let is_ignored = |key: &OwnedFrame| matches!(key, OwnedFrame::BulkString(key) if Some(&key[..]) == ignored);
-    let mut cursor = b"0".to_vec();
-    loop {
-        let reply = target.call_with_retry(&[b"SCAN", &cursor, b"COUNT", b"1000"]).await?;
-        let OwnedFrame::Array(reply) = reply else { return Err(unexpected_reply().into()) };
-        match reply.as_slice() {
-            [_, OwnedFrame::Array(keys)] if !keys.iter().all(is_ignored) => return Ok(true),
-            [OwnedFrame::BulkString(next), _] if next == b"0" => return Ok(false),
-            [OwnedFrame::BulkString(next), _] => cursor.clone_from(next),
-            _ => return Err(unexpected_reply().into()),
-        }
-    }
 }
 
 /// What the jobs of a restore share.

@@ -175,8 +175,18 @@ impl Connections {
     /// Returns the next keys of a SCAN and advances `cursor`, which starts as [`first_cursor`]. `None` means the end.
     pub(super) async fn scan(&mut self, database: u64, cursor: &mut Cursor) -> io::Result<Option<Vec<Vec<u8>>>> {
         let Some(at) = cursor.take() else { return Ok(None) };
+        let words: [&[u8]; 6] = [b"SCAN", &at, b"COUNT", b"1000", b"SCOPE", b"CLUSTER"];
+        let mut reply = None;
+        if self.is_target {
+            reply = self.query(database, &[encode_request(&words)]).await?.pop();
+        }
+        // A node that does not know SCOPE always scans the whole cluster.
+        let reply = match reply.filter(|reply| error(reply) != Some("ERR syntax error")) {
+            Some(reply) => checked(reply)?,
+            None => self.call(database, &words[..4]).await?,
+        };
         let keys;
-        (*cursor, keys) = scan_page(self.call(database, &[b"SCAN", &at, b"COUNT", b"1000"]).await?)?;
+        (*cursor, keys) = scan_page(reply)?;
         Ok(Some(keys))
     }
 

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::Access;
 use crate::cli::client::{ErrorReply, unexpected_reply};
-use crate::cli::import::connections::{Connections, RETRY_DELAY, error, is_transient};
+use crate::cli::import::connections::{Connections, RETRY_DELAY, error, first_cursor, is_transient};
 use crate::cli::import::fence::Fence;
 use crate::cli::import::large::{LargeValue, NodeLimits, SendError, SendPlan, encode_request};
 use crate::cli::import::rdb::{RdbPair, RdbValue};
@@ -405,6 +405,17 @@ impl KeySender {
             sleep(RETRY_DELAY).await;
         }
         Ok(())
+    }
+
+    /// Whether the selected database has a key other than `ignored`. Scans it, because DBSIZE is approximate.
+    pub(in crate::cli) async fn has_keys(&mut self, ignored: Option<&[u8]>) -> io::Result<bool> {
+        let mut cursor = first_cursor();
+        while let Some(keys) = self.connections.scan(self.database, &mut cursor).await? {
+            if keys.iter().any(|key| Some(key.as_slice()) != ignored) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Sends an idempotent command, retrying transient errors. Any other error reply becomes an `Err`.

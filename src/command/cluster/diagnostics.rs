@@ -1,4 +1,4 @@
-//! Collects hot keys, slow commands or status summaries from all members.
+//! Collects hot keys, slow commands, connections or status summaries from all members.
 //!
 //! Invariant: a member that does not answer is reported as missing. Below the latest protocol level, all others are.
 
@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
+use crate::command::connection::client::shared_client_lines;
 use crate::command::context::{FinishContext, PlanContext, Services};
 use crate::command::error::{CommandError, Result};
 use crate::status::NodeSummary;
@@ -27,10 +28,11 @@ const MAX_COUNT: usize = 128;
 
 /// What a member is asked for.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub(super) enum DiagnosticsRequest {
+pub(in crate::command) enum DiagnosticsRequest {
     HotKeys,
     SlowLog { count: usize },
     Summary,
+    SharedClients,
 }
 
 /// This node's last summary, with its monotonic time.
@@ -58,6 +60,7 @@ impl Services {
         let encoded = match request {
             DiagnosticsRequest::HotKeys => postcard::to_allocvec(&self.hot_keys.rates(now)),
             DiagnosticsRequest::SlowLog { count } => postcard::to_allocvec(&self.slow_log.newest(count.min(MAX_COUNT))),
+            DiagnosticsRequest::SharedClients => postcard::to_allocvec(&shared_client_lines(self)),
             DiagnosticsRequest::Summary => postcard::to_allocvec(&self.own_summary(now)),
         };
         encoded.unwrap_or_default()
@@ -106,12 +109,14 @@ pub(super) fn parse_count(args: Args<'_>) -> Result<usize> {
 }
 
 /// Makes a command wait for the answers of all members, which [`take_answers`] returns.
-pub(super) fn ask_members(planning: &mut PlanContext<'_>, request: DiagnosticsRequest) {
+pub(in crate::command) fn ask_members(planning: &mut PlanContext<'_>, request: DiagnosticsRequest) {
     let answers = planning.services.collect_diagnostics(request);
     planning.batch.wait_for_bytes(async move { Ok(postcard::to_allocvec(&answers.await).unwrap_or_default()) });
 }
 
-pub(super) fn take_answers<T: DeserializeOwned>(finishing: &mut FinishContext<'_>) -> BTreeMap<NodeNumber, T> {
+pub(in crate::command) fn take_answers<T: DeserializeOwned>(
+    finishing: &mut FinishContext<'_>,
+) -> BTreeMap<NodeNumber, T> {
     let bytes = std::mem::take(&mut finishing.batch.phase_state().bytes);
     decode(postcard::from_bytes(&bytes).unwrap_or_default())
 }

@@ -14,6 +14,7 @@ pub(super) mod consistency;
 pub(super) mod diagnostics;
 pub(super) mod receipts;
 pub(super) mod ring;
+pub(super) mod shard;
 pub(super) mod versions;
 
 use std::collections::BTreeMap;

@@ -5,14 +5,15 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use annulus_base::types::Args;
+use annulus_base::types::{Args, glob_match};
 use annulus_resp::parse_i64;
 
 use crate::command::acl::categories::ENTRIES;
 use crate::command::arguments::integer;
+use crate::command::cluster::diagnostics::{DiagnosticsRequest, ask_members, take_answers};
 use crate::command::connection::pause::{plan_pause, plan_unpause};
 use crate::command::connection::{parse_client_name, tracking};
-use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
+use crate::command::context::{FinishContext, FinishResult, PlanContext, Services, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
@@ -21,6 +22,11 @@ use crate::session::{Client, ClientId, KillFilter, UnblockReason};
 const COLD: CommandFlags =
     CommandFlags::UNBATCHED.with(CommandFlags::NOSCRIPT).with(CommandFlags::LOADING).with(CommandFlags::STALE);
 const ADMIN: CommandFlags = COLD.with(CommandFlags::ADMIN);
+
+/// The most that one member adds to another's `CLIENT LIST`.
+const MAX_SHARED_BYTES: usize = 1 << 20;
+/// Added to the IDs of other members' connections, so that `CLIENT KILL` with one closes no local connection.
+const REMOTE_ID_OFFSET: u64 = 1_000_000_000_000_000;
 
 /// This family's entries in the command table.
 pub(in crate::command) static COMMANDS: &[Command] =
@@ -44,7 +50,7 @@ static SUBCOMMANDS: &[Command] = &[
         "list [TYPE (NORMAL | MASTER | REPLICA | PUBSUB) | ID client-id ...]",
         -2,
         ADMIN,
-        (plan_nothing, finish_list),
+        (plan_list, finish_list),
         "Describes all connections.",
     ),
     sub(
@@ -155,17 +161,59 @@ fn finish_info(finishing: &mut FinishContext<'_>) -> FinishResult {
     FinishResult::Done
 }
 
+fn plan_list(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let may_ask = !planning.is_isolated && !planning.session.in_exec && !planning.services.coordinator.is_standalone();
+    if may_ask && args.count() == 2 && shared_names(planning.services).is_some() {
+        ask_members(planning, DiagnosticsRequest::SharedClients);
+    }
+    Ok(())
+}
+
+fn shared_names(services: &Services) -> Option<String> {
+    let setting = services.admin.settings().into_iter().find(|setting| setting.name == "shared-client-names");
+    setting.map(|setting| setting.value).filter(|pattern| !pattern.is_empty())
+}
+
+/// Returns the lines that this node adds to `CLIENT LIST` on the other members.
+pub(in crate::command) fn shared_client_lines(services: &Services) -> String {
+    let mut lines = String::new();
+    let Some(pattern) = shared_names(services) else { return lines };
+    let now_ms = services.feeds.clock.wall_ms();
+    let node = &services.admin.identity().name;
+    for client in services.registry.list() {
+        if !glob_match(pattern.as_bytes(), client.name().as_bytes()) {
+            continue;
+        }
+        let local = client_line(&client, now_ms, last_command(&client));
+        let (_id, fields) = local.split_once(' ').unwrap_or_default();
+        let line = format!("id={} {fields} node={node}\n", REMOTE_ID_OFFSET + client.id.0);
+        if lines.len() + line.len() <= MAX_SHARED_BYTES {
+            lines.push_str(&line);
+        }
+    }
+    lines
+}
+
+fn last_command(client: &Client) -> &'static str {
+    client.last_command().and_then(|index| ENTRIES.get(index)).map_or("NULL", |entry| &entry.name)
+}
+
 fn finish_list(finishing: &mut FinishContext<'_>) -> FinishResult {
     match select_clients(finishing) {
         Ok(clients) => {
             let (now_ms, own) = (finishing.batch.now_ms(), finishing.session.client.id);
             let own_command = if finishing.session.in_exec { "exec" } else { "client|list" };
             let lines = clients.iter().map(|client| {
-                let last = client.last_command().and_then(|index| ENTRIES.get(index));
-                let command = if client.id == own { own_command } else { last.map_or("NULL", |entry| &entry.name) };
+                let command = if client.id == own { own_command } else { last_command(client) };
                 client_line(client, now_ms, command) + "\n"
             });
-            finishing.reply.verbatim(&lines.collect::<String>());
+            let mut text: String = lines.collect();
+            if finishing.first < finishing.end {
+                let mut shared = take_answers::<String>(finishing);
+                shared.remove(&finishing.services.admin.identity().node_number);
+                text.extend(shared.into_values());
+            }
+            finishing.reply.verbatim(&text);
             FinishResult::Done
         }
         Err(error) => finishing.fail(&error),

@@ -21,6 +21,7 @@ use annulus_model::causality::Time;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+use crate::command::cluster::shard::Shard;
 use crate::command::context::Services;
 use crate::command::events::EventClasses;
 use crate::command::events::order::{EventQueue, ExpiryReports, KeyEvent};
@@ -351,6 +352,9 @@ impl Services {
         let channel =
             |kind: &str, Database(database), rest: &[u8]| [format!("__{kind}@{database}__:").as_bytes(), rest].concat();
         while let Some(KeyEvent { database, key, name }) = state.events.pop(watermark, now) {
+            if Shard::of(self, database).is_some_and(|shard| !shard.has_key(&key)) {
+                continue;
+            }
             if classes.has(EventClasses::KEYSPACE) {
                 self.publish((SubscriptionKind::Channel, &channel("keyspace", database, &key)), &name, now_ms);
             }

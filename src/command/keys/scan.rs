@@ -10,6 +10,7 @@ use annulus_kv::coordinator::GlobalRequest;
 use annulus_kv::replica::{Action, Operand, Outcome, PageLimit, PageRequest};
 
 use crate::command::arguments::{integer, is_word};
+use crate::command::cluster::shard::Shard;
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
 use crate::command::table::{Command, CommandFlags, CommandGroup};
@@ -23,11 +24,13 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         "1.0.0",
         "Returns all keys that match a pattern, up to keys-reply-max.",
     ),
-    Command::new("scan cursor [MATCH pattern] [COUNT count] [TYPE type]", -2, SCAN, (plan_scan, finish_scan)).docs(
-        CommandGroup::Generic,
-        "2.8.0",
-        "Iterates over the keys of the database.",
-    ),
+    Command::new(
+        "scan cursor [MATCH pattern] [COUNT count] [TYPE type] [SCOPE CLUSTER]",
+        -2,
+        SCAN,
+        (plan_scan, finish_scan),
+    )
+    .docs(CommandGroup::Generic, "2.8.0", "Iterates over the keys of the database."),
     Command::new("randomkey", 1, SCAN, (plan_random_key, finish_random_key)).docs(
         CommandGroup::Generic,
         "1.0.0",
@@ -54,6 +57,8 @@ struct ScanArguments {
     /// Index of the pattern among the arguments.
     pattern: Option<usize>,
     type_filter: TypeFilter,
+    /// `SCOPE CLUSTER`: covers all shards, whatever `cluster-mode` is.
+    is_cluster_wide: bool,
 }
 
 /// The TYPE filter of a SCAN.
@@ -68,7 +73,13 @@ enum TypeFilter {
 impl ScanArguments {
     fn parse(args: Args<'_>) -> Result<ScanArguments> {
         let cursor = parse_cursor(args.get(1)).ok_or(CommandError::text("ERR invalid cursor"))?;
-        let mut parsed = ScanArguments { cursor, count: DEFAULT_COUNT, pattern: None, type_filter: TypeFilter::All };
+        let mut parsed = ScanArguments {
+            cursor,
+            count: DEFAULT_COUNT,
+            pattern: None,
+            type_filter: TypeFilter::All,
+            is_cluster_wide: false,
+        };
         for index in (2..args.count()).step_by(2) {
             let (option, value) = (args.get(index), args.get(index + 1));
             if index + 1 == args.count() {
@@ -81,6 +92,8 @@ impl ScanArguments {
             } else if is_word(option, "TYPE") {
                 let named = ValueKind::ALL.into_iter().find(|kind| is_word(value, kind.name()));
                 parsed.type_filter = named.map_or(TypeFilter::None, TypeFilter::Only);
+            } else if is_word(option, "SCOPE") && is_word(value, "CLUSTER") {
+                parsed.is_cluster_wide = true;
             } else {
                 return Err(CommandError::SYNTAX);
             }
@@ -115,9 +128,18 @@ fn plan_keys(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 }
 
 fn finish_keys(finishing: &mut FinishContext<'_>) -> FinishResult {
-    if let Outcome::Page { first, count, .. } = finishing.batch.outcome(finishing.first) {
+    let Outcome::Page { first, count, .. } = finishing.batch.outcome(finishing.first) else {
+        return FinishResult::Done;
+    };
+    let Some(shard) = Shard::of_command(finishing.services, finishing.session, finishing.is_isolated) else {
         reply_keys(finishing, first, count);
-    }
+        return FinishResult::Done;
+    };
+    let batch = &*finishing.batch;
+    let keys = batch.page_keys(first, count).iter().map(|key| batch.bytes(*key));
+    let own: Vec<&[u8]> = keys.filter(|key| shard.has_key(key)).collect();
+    finishing.reply.array(own.len());
+    own.into_iter().for_each(|key| finishing.reply.bulk(key));
     FinishResult::Done
 }
 
@@ -129,15 +151,29 @@ fn reply_keys(finishing: &mut FinishContext<'_>, first: usize, count: usize) {
 }
 
 fn plan_scan(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let ScanArguments { cursor, count, pattern, .. } = ScanArguments::parse(args)?;
+    let ScanArguments { cursor, count, pattern, is_cluster_wide, .. } = ScanArguments::parse(args)?;
     let pattern = pattern.map(|index| Operand::Input(args.span(index)));
-    let request = PageRequest { cursor, end_slot: SLOTS, limit: PageLimit::Examine(count), pattern };
+    let mut request = PageRequest { cursor, end_slot: SLOTS, limit: PageLimit::Examine(count), pattern };
+    if let Some(shard) = Shard::of_command(planning.services, planning.session, planning.is_isolated) {
+        let next_slot = if is_cluster_wide { 0 } else { limit_to_shard(&mut request, &shard) };
+        planning.batch.phase_state().number = usize::from(next_slot);
+    }
     planning.batch.push_global(planning.session.database, GlobalRequest::Page(request));
     Ok(())
 }
 
+/// Limits a page to the shard's next range of slots. Returns the first slot of the range after that, or 0.
+fn limit_to_shard(request: &mut PageRequest, shard: &Shard<'_>) -> u16 {
+    let slot = request.cursor >> 32;
+    let mut ranges = shard.ranges().into_iter().filter(|range| u64::from(range.end) > slot);
+    let (first, end) = ranges.next().map_or((SLOTS, SLOTS), |range| (range.start, range.end));
+    request.cursor = request.cursor.max(u64::from(first) << 32);
+    request.end_slot = end;
+    ranges.next().map_or(0, |range| range.start)
+}
+
 fn finish_scan(finishing: &mut FinishContext<'_>) -> FinishResult {
-    let Outcome::Page { first, count, cursor } = finishing.batch.outcome(finishing.first) else {
+    let Outcome::Page { first, count, mut cursor } = finishing.batch.outcome(finishing.first) else {
         return FinishResult::Done;
     };
     let (database, first_lookup) = (finishing.session.database, finishing.first + 1);
@@ -148,6 +184,9 @@ fn finish_scan(finishing: &mut FinishContext<'_>) -> FinishResult {
             finishing.batch.push(database, Operand::Arena(key), Action::Stat);
         }
         return FinishResult::More;
+    }
+    if cursor == 0 && Shard::of_command(finishing.services, finishing.session, finishing.is_isolated).is_some() {
+        cursor = (finishing.batch.phase_state().number as u64) << 32;
     }
     finishing.reply.array(2);
     finishing.reply.bulk(cursor.to_string().as_bytes());
@@ -183,14 +222,21 @@ fn finish_random_key(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn plan_size(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
-    planning.batch.push_global(planning.session.database, GlobalRequest::Count);
+    let database = planning.session.database;
+    if let Some(shard) = Shard::of_command(planning.services, planning.session, planning.is_isolated) {
+        for range in shard.ranges() {
+            planning.batch.push_global(database, GlobalRequest::CountRange { first: range.start, end: range.end });
+        }
+    } else {
+        planning.batch.push_global(database, GlobalRequest::Count);
+    }
     Ok(())
 }
 
 fn finish_size(finishing: &mut FinishContext<'_>) -> FinishResult {
-    if let Outcome::Count(count) = finishing.batch.outcome(finishing.first) {
-        finishing.reply.integer(count as i64);
-    }
+    let count = |index| if let Outcome::Count(count) = finishing.batch.outcome(index) { count } else { 0 };
+    let total: u64 = (finishing.first..finishing.end).map(count).sum();
+    finishing.reply.integer(total as i64);
     FinishResult::Done
 }
 
@@ -235,13 +281,24 @@ mod tests {
 
     #[test]
     fn scan_options_are_parsed() {
-        let plain = ScanArguments { cursor: 5, count: 10, pattern: None, type_filter: TypeFilter::All };
+        let plain =
+            ScanArguments { cursor: 5, count: 10, pattern: None, type_filter: TypeFilter::All, is_cluster_wide: false };
         assert_eq!(parse("scan 5"), Ok(plain));
-        let full =
-            ScanArguments { cursor: 5, count: 7, pattern: Some(3), type_filter: TypeFilter::Only(ValueKind::List) };
+        let full = ScanArguments {
+            cursor: 5,
+            count: 7,
+            pattern: Some(3),
+            type_filter: TypeFilter::Only(ValueKind::List),
+            is_cluster_wide: false,
+        };
         assert_eq!(parse("scan 5 match a* Count 7 TYPE list"), Ok(full));
-        let last =
-            ScanArguments { cursor: 5, count: 9, pattern: None, type_filter: TypeFilter::Only(ValueKind::String) };
+        let last = ScanArguments {
+            cursor: 5,
+            count: 9,
+            pattern: None,
+            type_filter: TypeFilter::Only(ValueKind::String),
+            is_cluster_wide: false,
+        };
         assert_eq!(parse("scan 5 count 7 count 9 match a match * type list type STRING"), Ok(last));
         for text in ["scan 0 count 0", "scan 0 count -1", "scan 0 match", "scan 0 nosuch x", "scan 0 count 1 x"] {
             assert_eq!(parse(text), Err(CommandError::SYNTAX), "{text}");

@@ -1,7 +1,7 @@
 //! Pub/sub commands: SUBSCRIBE and its variants, PUBLISH and PUBSUB, plus MONITOR.
 //!
-//! In a cluster a message reaches the subscribers on all members, and PUBSUB reports on all of them. A subscriber gets
-//! one confirmation per name, which in RESP3 is a push message.
+//! In a cluster a message reaches the subscribers on all members, and PUBSUB reports on all of them unless
+//! `cluster-mode` is `sharded`. A subscriber gets one confirmation per name, which in RESP3 is a push message.
 //!
 //! Source: Redis 7.0.15 `pubsub.c`.
 
@@ -179,8 +179,9 @@ fn query_all_nodes<'a>(finishing: &mut FinishContext<'_>, query: impl Iterator<I
         let query = pack_items(query);
         let own = answer_pubsub_query(services, &query, finishing.batch.now_ms()).unwrap_or_default();
         let own = pack_items([own.as_slice()].into_iter());
+        let is_local = services.admin.tunables().is_sharded && finishing.args.get(0).eq_ignore_ascii_case(b"PUBSUB");
         // Other nodes cannot be awaited while locks are held.
-        if finishing.is_isolated || services.coordinator.is_standalone() {
+        if is_local || finishing.is_isolated || services.coordinator.is_standalone() {
             return Some(own);
         }
         finishing.batch.phase_state().bytes = own;
@@ -216,7 +217,10 @@ fn confirm(finishing: &mut FinishContext<'_>, kind: SubscriptionKind, name: Opti
 /// A subscriber must get the events of all writes that follow its confirmation.
 fn plan_subscription(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let (is_subscribe, kind) = (args.get(0).len() <= "psubscribe".len(), subscription_kind(args.get(0)));
-    if is_subscribe && args.iter().skip(1).any(|name| kind.may_get_keyspace_events(name)) {
+    if is_subscribe
+        && !planning.session.client.is_on_sentinel_port()
+        && args.iter().skip(1).any(|name| kind.may_get_keyspace_events(name))
+    {
         planning.subscribe_to_feeds(FeedTopics::EVENTS);
     }
     Ok(())

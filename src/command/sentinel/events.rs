@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_kv::gossip::Gossip;
+use annulus_model::membership::Key;
 use annulus_model::ring::Member;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -85,6 +86,11 @@ impl Sentinel {
         self.announce_pending(services, Duration::ZERO);
     }
 
+    /// Returns the `sentinel-port` that `member` advertises.
+    pub(super) fn port_of(&self, member: &Member) -> Option<u16> {
+        Some(u16::from_le_bytes(*self.gossip.value(member.id, Key::SENTINEL_PORT)?.first_chunk()?))
+    }
+
     /// Includes a master name in future announcements.
     pub(super) fn remember(&self, name: &[u8]) {
         // The words of a message are separated by spaces.
@@ -121,7 +127,7 @@ impl Sentinel {
         while let Some(change) = pending.pop_front_if(|change| change.at.elapsed() >= age) {
             // Where Sentinel is not in use, applications that subscribe to patterns must not get its events.
             let listeners = services.channels.subscriber_count(SubscriptionKind::Channel, SWITCH_CHANNEL.as_bytes());
-            if !names.is_empty() || listeners > 0 {
+            if !names.is_empty() || listeners > 0 || services.admin.tunables().sentinel_port.is_some() {
                 let names = BTreeSet::from_iter(configured_names(services).into_iter().chain(names.iter().cloned()));
                 announce(services, &names, announced, &change);
             }
@@ -159,7 +165,9 @@ fn announce(services: &Services, names: &BTreeSet<String>, before: &Roles, chang
         for (channel, message) in names.iter().flat_map(|name| events(name, before, &change.roles, address)) {
             debug_assert!(is_sentinel_channel(channel.as_bytes()), "clients could forge {channel}");
             let channel = (SubscriptionKind::Channel, channel.as_bytes());
-            services.channels.publish_to(channel, message.as_bytes(), limit, is_receiver);
+            for channels in [&*services.channels, services.channels.of_sentinel_port()] {
+                channels.publish_to(channel, message.as_bytes(), limit, is_receiver);
+            }
         }
     }
 }
@@ -179,6 +187,9 @@ fn events(
         if is_up(after, old.member.id) != Some(true) {
             events.push(("+sdown", format!("master {name} {}", words(old))));
         }
+        events.push((SWITCH_CHANNEL, format!("{name} {} {}", words(old), words(new))));
+    } else if let Some(old) = before.replaced_remote_master(after, &new.member.dc) {
+        // Jedis moves only on an announcement, and the Sentinel that named its master may have died with it.
         events.push((SWITCH_CHANNEL, format!("{name} {} {}", words(old), words(new))));
     }
     for replica in after.except(new.member.id) {

@@ -9,6 +9,7 @@
 //! gossip value   since when the node serves, in Unix milliseconds, as a little-endian u64; all ones if it does not
 //! ```
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use annulus_base::types::NodeId;
@@ -54,6 +55,19 @@ impl Roles {
     /// Returns the instances other than `id`.
     pub(super) fn except(&self, id: NodeId) -> impl Iterator<Item = &Instance> {
         self.instances.iter().filter(move |instance| instance.member.id != id)
+    }
+
+    /// Returns the master of a data centre other than `dc` that has lost that role, or its address, in `after`.
+    pub(super) fn replaced_remote_master(&self, after: &Roles, dc: &str) -> Option<&Instance> {
+        let all: BTreeSet<&str> = self.instances.iter().map(|instance| instance.member.dc.as_str()).collect();
+        let mut masters = all.into_iter().filter(|other| *other != dc).filter_map(|other| self.master_in(other));
+        masters.find(|old| after.master_in(&old.member.dc).is_none_or(|new| new.member.clients != old.member.clients))
+    }
+
+    /// Returns the member of `dc` that the nodes there name.
+    fn master_in(&self, dc: &str) -> Option<&Instance> {
+        let candidates = self.instances.iter().filter(|it| it.member.dc == dc && it.is_up() && !it.member.is_leaving);
+        candidates.min_by_key(|it| (it.since_ms, it.member.number))
     }
 }
 

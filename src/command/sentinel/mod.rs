@@ -75,6 +75,23 @@ const fn unsupported(usage: &'static str) -> Command {
     Command::new(usage, -2, FLAGS, (plan_unsupported, finish_ok)).docs(CommandGroup::Server, "2.8.4", "Not supported.")
 }
 
+/// Whether the Sentinel port serves the command `name`.
+pub(crate) fn is_sentinel_command(name: &[u8]) -> bool {
+    const NAMES: &str =
+        "auth client command hello info ping psubscribe punsubscribe quit role sentinel subscribe unsubscribe";
+    NAMES.split(' ').any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
+}
+
+/// ROLE on the Sentinel port.
+pub(super) fn finish_sentinel_role(finishing: &mut FinishContext<'_>) -> FinishResult {
+    let names = configured_names(finishing.services);
+    finishing.reply.array(2);
+    finishing.reply.bulk(b"sentinel");
+    finishing.reply.array(names.len());
+    names.iter().for_each(|name| finishing.reply.bulk(name.as_bytes()));
+    FinishResult::Done
+}
+
 fn plan_named(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     planning.services.sentinel.remember(args.get(2));
     Ok(())
@@ -102,7 +119,11 @@ fn roles(finishing: &FinishContext<'_>) -> Roles {
 fn address(finishing: &FinishContext<'_>, instance: &Instance) -> SocketAddr {
     let services = finishing.services;
     if services.coordinator.is_standalone() {
-        return endpoint(finishing, &instance.member);
+        let mut address = endpoint(finishing, &instance.member);
+        if finishing.session.client.is_on_sentinel_port() {
+            address.set_port(instance.member.clients.port());
+        }
+        return address;
     }
     announced_address(services, &instance.member, is_on_tls_port(services, &finishing.session.client))
 }
@@ -152,7 +173,8 @@ fn reply_master(finishing: &mut FinishContext<'_>, name: &[u8], master: &Instanc
         ("failover-timeout", "0"),
         ("parallel-syncs", "1"),
     ];
-    reply_instance(finishing, (name, "master"), master, &fields);
+    let address = address(finishing, master);
+    reply_instance(finishing, name, "master", master, address, &fields);
 }
 
 fn finish_replicas(finishing: &mut FinishContext<'_>) -> FinishResult {
@@ -175,18 +197,29 @@ fn finish_replicas(finishing: &mut FinishContext<'_>) -> FinishResult {
             ("slave-repl-offset", "0"),
             ("replica-announced", "1"),
         ];
-        let name = address(finishing, replica).to_string();
-        reply_instance(finishing, (name.as_bytes(), "slave"), replica, &fields);
+        let address = address(finishing, replica);
+        reply_instance(finishing, address.to_string().as_bytes(), "slave", replica, address, &fields);
     }
     FinishResult::Done
 }
 
+/// A client of the Sentinel port is sent only to other Sentinel ports.
+fn sentinel_address(finishing: &FinishContext<'_>, instance: &Instance) -> Option<SocketAddr> {
+    let mut address = address(finishing, instance);
+    if finishing.session.client.is_on_sentinel_port() {
+        address.set_port(finishing.services.sentinel.port_of(&instance.member)?);
+    }
+    Some(address)
+}
+
 fn finish_sentinels(finishing: &mut FinishContext<'_>) -> FinishResult {
     let (roles, me) = (roles(finishing), finishing.services.admin.identity().node_id);
-    finishing.reply.array(roles.except(me).count());
-    for other in roles.except(me) {
+    let others: Vec<_> =
+        roles.except(me).filter_map(|other| Some((other, sentinel_address(finishing, other)?))).collect();
+    finishing.reply.array(others.len());
+    for (other, address) in others {
         let fields = [("last-hello-message", "0"), ("voted-leader", "?"), ("voted-leader-epoch", "0")];
-        reply_instance(finishing, (other.member.id.to_string().as_bytes(), "sentinel"), other, &fields);
+        reply_instance(finishing, other.member.id.to_string().as_bytes(), "sentinel", other, address, &fields);
     }
     FinishResult::Done
 }
@@ -194,11 +227,12 @@ fn finish_sentinels(finishing: &mut FinishContext<'_>) -> FinishResult {
 /// Replies with the fields of every kind of instance, followed by `more`. Timers that do not exist here are 0.
 fn reply_instance(
     finishing: &mut FinishContext<'_>,
-    (name, role): (&[u8], &str),
+    name: &[u8],
+    role: &str,
     instance: &Instance,
+    address: SocketAddr,
     more: &[(&str, &str)],
 ) {
-    let address = address(finishing, instance);
     let flags = if instance.is_up() { role.to_owned() } else { format!("s_down,{role},disconnected") };
     let fields = [
         ("ip", &*address.ip().to_string()),

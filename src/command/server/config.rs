@@ -119,7 +119,15 @@ fn settings_of(admin: &dyn Admin) -> Settings {
 }
 
 fn parameters() -> impl Iterator<Item = (&'static str, ParameterSource)> {
-    ALIASES.iter().map(|(alias, name)| (*alias, ParameterSource::Setting(name))).chain(PARAMETERS.iter().copied())
+    let source = |name: &'static str| match name {
+        "cluster-mode" => ParameterSource::Computed(cluster_enabled),
+        _ => ParameterSource::Setting(name),
+    };
+    ALIASES.iter().map(move |&(alias, name)| (alias, source(name))).chain(PARAMETERS.iter().copied())
+}
+
+fn cluster_enabled(admin: &dyn Admin, _: &Settings) -> String {
+    String::from(if admin.tunables().shows_cluster { "yes" } else { "no" })
 }
 
 fn parameter(name: &str) -> Option<ParameterSource> {

@@ -22,6 +22,8 @@ pub(in crate::command) static COMMANDS: &[Command] =
 
 fn finish_info(finishing: &mut FinishContext<'_>) -> FinishResult {
     let mut report = finishing.services.report(finishing.batch.now_ms());
+    report.shows_sentinel = finishing.session.client.is_on_sentinel_port();
+    report.shows_cluster &= !report.shows_sentinel;
     if finishing.batch.is_exclusive() {
         apply_staged_counts(&mut report.status, finishing.batch, finishing.services.coordinator.replica());
     }

@@ -15,6 +15,7 @@ use annulus_kv::coordinator::GlobalRequest;
 
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
+use crate::command::sentinel::finish_sentinel_role;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
 
 const COLD: CommandFlags = CommandFlags::UNBATCHED.with(CommandFlags::LOADING).with(CommandFlags::STALE);
@@ -159,6 +160,9 @@ fn finish_shutdown(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn finish_role(finishing: &mut FinishContext<'_>) -> FinishResult {
+    if finishing.session.client.is_on_sentinel_port() {
+        return finish_sentinel_role(finishing);
+    }
     finishing.reply.array(3);
     finishing.reply.bulk(b"master");
     finishing.reply.integer(0);

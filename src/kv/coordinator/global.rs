@@ -49,6 +49,7 @@ impl Coordinator {
                 None => Err(Failure::Stopping),
             },
             GlobalRequest::FlushAll => self.flush(batch, None).await,
+            GlobalRequest::CountRange { .. } => Err(Failure::Refused("a standalone node has no shards".into())),
             GlobalRequest::Count => Ok(Outcome::Count(match &batch.exclusive {
                 None => self.replica.live_count(database),
                 Some(held) => held.live_count(&self.replica, database),

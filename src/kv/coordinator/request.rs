@@ -41,6 +41,13 @@ pub enum GlobalRequest {
     Page(PageRequest),
     /// The number of keys in the database (`DBSIZE`).
     Count,
+    /// The number of keys in a range of slots. Only in a cluster, and outside transactions.
+    CountRange {
+        /// The first slot.
+        first: u16,
+        /// The slot after the last.
+        end: u16,
+    },
     /// The number of local keys in one slot of the database.
     CountSlot(Slot),
     /// A random key of the database.

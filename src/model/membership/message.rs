@@ -82,6 +82,8 @@ impl Key {
 
     /// Since when it has been serving clients, for the choice of the Sentinel master.
     pub const SERVING_SINCE: Key = Key(22);
+    /// Its `sentinel-port`, as a little-endian `u16`.
+    pub const SENTINEL_PORT: Key = Key(26);
 
     /// Its port for TLS clients, as a little-endian `u16`, if that is not its client port.
     pub const TLS_PORT: Key = Key(20);

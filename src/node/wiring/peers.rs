@@ -28,7 +28,7 @@ use crate::node::error::Error;
 use crate::node::identity::{self, BoundAddresses};
 use crate::node::memory_budget::peer_options;
 use crate::node::peer_listener::PeerListener;
-use crate::node::ports::advertised_tls_port;
+use crate::node::ports::advertised_port;
 use crate::node::upgrade::Upgrade;
 use crate::node::wiring::adopter::NodeAdopter;
 use crate::node::wiring::controller::ControllerTask;
@@ -105,9 +105,9 @@ impl PeerWiring {
         };
         let gossip = Arc::new(Gossip::new(gossip));
         gossip.restore_formats(facts.formats);
-        if let Some(port) = advertised_tls_port(settings) {
-            // Without the value, clients are sent to the client port, which accepts TLS too.
-            let _ = gossip.set_value(Key::TLS_PORT, &port.to_le_bytes());
+        for (key, port) in [(Key::TLS_PORT, settings.tls_port()), (Key::SENTINEL_PORT, settings.sentinel_port())] {
+            // Without the value, the other members do not name the port to clients.
+            let _ = advertised_port(settings, port).map(|port| gossip.set_value(key, &port.to_le_bytes()));
         }
         // Hints and gossip use the cluster's time, not this machine's wall clock.
         let env = &Env { clock: Arc::new(OwnTime(Arc::clone(&time))), ..env.clone() };

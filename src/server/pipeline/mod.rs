@@ -30,7 +30,9 @@ use annulus_base::types::{Args, Span};
 use annulus_kv::coordinator::{BatchProgress, ExecMode, ExternalFuture};
 use annulus_resp::{Reply, Scanned};
 
-use crate::command::{Command, CommandError, CommandFlags, FinishResult, ResolvedCommand, resolve};
+use crate::command::{
+    Command, CommandError, CommandFlags, FinishResult, ResolvedCommand, is_sentinel_command, resolve,
+};
 use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed};
 use crate::server::pipeline::command::{ExecContext, RunningCommand, protocol_of};
@@ -329,6 +331,9 @@ impl Connection {
         if !self.session.is_authenticated() && !resolved.command.flags.has(CommandFlags::NO_AUTH) {
             self.reactor.services.stats.count_rejected(resolved.index);
             return Some(NO_AUTH);
+        }
+        if self.session.client.is_on_sentinel_port() && !is_sentinel_command(args.get(0)) {
+            return Some(CommandError::unknown_command(args));
         }
         if let Some(error) = self.permission_error(resolved, args) {
             return Some(error);

@@ -3,6 +3,7 @@
 //! Each member reports its own counters. A member that was down counts only what it has received so far.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use annulus_base::types::{Database, NodeNumber, SLOTS, Slot};
 use annulus_model::quorum::{ConsistencyLevel, MemberSet, QuorumOp, QuorumUnavailable};
@@ -16,9 +17,9 @@ use crate::replica::{Failure, Outcome};
 use crate::wire::{KeyCountRequest, PeerResponse, SlotSet};
 
 impl Coordinator {
-    /// Counts the keys of a database, as the next operation of `batch`.
-    pub(super) async fn count(&self, cluster: &Cluster, batch: &mut Batch, database: Database) {
-        match self.count_cluster_keys(cluster, database).await {
+    /// Counts the keys of a database in `slots`, as the next operation of `batch`.
+    pub(super) async fn count(&self, cluster: &Cluster, batch: &mut Batch, database: Database, slots: Range<u16>) {
+        match self.count_range(cluster, database, slots).await {
             Ok(count) => batch.finish_operation(Outcome::Count(count), self.replica.visible_lsn()),
             Err(failure) => batch.fail_operation(self.explain_timeout(cluster, HolderQuery::default(), failure).await),
         }
@@ -29,13 +30,17 @@ impl Coordinator {
         cluster: &Cluster,
         database: Database,
     ) -> Result<u64, Failure> {
+        self.count_range(cluster, database, 0..SLOTS).await
+    }
+
+    async fn count_range(&self, cluster: &Cluster, database: Database, range: Range<u16>) -> Result<u64, Failure> {
         let mut round = ScanRound::new(self, cluster);
         loop {
             let view = cluster.view();
-            let mut shares = assign_slots(&view, cluster.me(), &mut round.order())
+            let mut shares = assign_slots(&view, cluster.me(), &range, &mut round.order())
                 .map_err(|short| round.shortfall_error(&view, &short))?;
             let own = shares.remove(&cluster.me());
-            let is_all_here = shares.is_empty();
+            let is_all_here = shares.is_empty() && range == (0..SLOTS);
             let asks = shares.into_iter().map(|(node, slots)| (node, KeyCountRequest { database, slots }.message()));
             let pending = round.send(&view, asks.collect())?;
             self.await_locked_keys().await?;
@@ -52,16 +57,19 @@ impl Coordinator {
     }
 }
 
-/// Assigns each slot to the member that counts it.
+/// Assigns each slot of `range` to the member that counts it.
 fn assign_slots(
     view: &ClusterView,
     me: NodeNumber,
+    range: &Range<u16>,
     order: &mut dyn FnMut(&PartitionPlacement) -> Vec<NodeNumber>,
 ) -> Result<BTreeMap<NodeNumber, SlotSet>, QuorumUnavailable> {
     let mut shares: BTreeMap<NodeNumber, SlotSet> = BTreeMap::new();
-    let slots_per_partition = usize::from(view.topology.layout().slots_per_partition());
-    let mut slots = (0..SLOTS).map(Slot);
-    for placement in view.topology.partitions() {
+    let width = view.topology.layout().slots_per_partition();
+    let mut first = range.start;
+    while first < range.end {
+        let placement = view.topology.placement_at(Slot(first));
+        let end = range.end.min((first / width + 1) * width);
         let node = if coordinates(placement, me) {
             me
         } else {
@@ -72,7 +80,8 @@ fn assign_slots(
             }
         };
         let share = shares.entry(node).or_default();
-        slots.by_ref().take(slots_per_partition).for_each(|slot| share.insert(slot));
+        (first..end).for_each(|slot| share.insert(Slot(slot)));
+        first = end;
     }
     Ok(shares)
 }

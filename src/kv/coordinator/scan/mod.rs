@@ -115,7 +115,8 @@ impl Coordinator {
                 ClusterScan::new(self, cluster, (&*batch, database), pattern).page(request).await
             }
             GlobalRequest::RandomKey => ClusterScan::new(self, cluster, (&*batch, database), None).random_key().await,
-            GlobalRequest::Count => return self.count(cluster, batch, database).await,
+            GlobalRequest::Count => return self.count(cluster, batch, database, 0..SLOTS).await,
+            GlobalRequest::CountRange { first, end } => return self.count(cluster, batch, database, first..end).await,
             // These concern only this node's share, or go through the agreed topology.
             _ => return self.run_global(batch, input, (database, global)).await,
         };

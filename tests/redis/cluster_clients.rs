@@ -1,0 +1,91 @@
+//! Tests of the answers that clients combine from several nodes: `cluster-mode sharded` and CLIENT LIST.
+
+use rustix::process::Signal;
+
+use crate::bootstrap::{start_cluster, wait_until};
+use crate::server::{Server, bulks};
+
+fn scan(node: &Server, options: &str) -> Vec<String> {
+    let mut client = node.connect();
+    let mut cursor = "0".to_owned();
+    let mut keys = Vec::new();
+    loop {
+        let reply = client.line(&format!("SCAN {cursor} {options}"));
+        cursor = bulks(&reply).remove(0);
+        keys.extend(bulks(reply.splitn(4, "\r\n").last().unwrap()));
+        if cursor == "0" {
+            keys.sort();
+            return keys;
+        }
+    }
+}
+
+fn total_size(nodes: &[Server]) -> i64 {
+    nodes.iter().map(|node| node.connect().number("DBSIZE")).sum()
+}
+
+fn assert_each_key_once(nodes: &[Server], keys: &[String]) {
+    wait_until("that the sizes add up", || total_size(nodes) == keys.len() as i64);
+    let mut all = Vec::new();
+    for node in nodes {
+        let mut own = bulks(&node.connect().line("KEYS *"));
+        own.sort();
+        assert_eq!(scan(node, "COUNT 3"), own);
+        assert_eq!(scan(node, "TYPE string"), own);
+        assert_eq!(scan(node, "SCOPE CLUSTER"), keys);
+        all.extend(own);
+    }
+    all.sort();
+    assert_eq!(all, keys);
+}
+
+fn wait_until_all_are_linked(nodes: &[Server]) {
+    let is_linked = |node: &Server| node.connect().line("CLUSTER NODES").matches(" connected").count() == nodes.len();
+    wait_until("that all nodes reach each other", || nodes.iter().all(is_linked));
+}
+
+#[test]
+fn shards_add_up_to_the_cluster() {
+    let mut nodes = start_cluster(&["--cluster-mode", "sharded", "--notify-keyspace-events", "EA"]);
+    wait_until_all_are_linked(&nodes);
+    let mut subscribers: Vec<_> = nodes.iter().map(Server::connect).collect();
+    for subscriber in &mut subscribers {
+        subscriber.line("SUBSCRIBE __keyevent@0__:set");
+    }
+    let mut client = nodes[0].connect();
+    assert!(client.line("PUBSUB NUMSUB __keyevent@0__:set").ends_with(":1\r\n"));
+    let keys: Vec<String> = (10..60).map(|index| format!("key{index}")).collect();
+    keys.iter().for_each(|key| assert_eq!(client.line(&format!("SET {key} v")), "+OK\r\n"));
+    assert_each_key_once(&nodes, &keys);
+    for (node, subscriber) in nodes.iter().zip(&mut subscribers) {
+        let own = scan(node, "COUNT 100");
+        let mut events: Vec<_> =
+            own.iter().map(|_| bulks(&String::from_utf8_lossy(&subscriber.reply())).remove(2)).collect();
+        events.sort();
+        assert_eq!(events, own);
+    }
+    assert_eq!(client.number("PUBLISH __keyevent@0__:set all"), 3);
+    assert_eq!(client.number("EVAL return(redis.call('DBSIZE')) 0"), 50);
+    assert_eq!(bulks(&client.line("CONFIG GET cluster-enabled"))[1], "yes");
+
+    nodes[2].signal(Signal::KILL);
+    nodes[2].wait_until_it_ends();
+    assert_each_key_once(&nodes[..2], &keys);
+}
+
+#[test]
+fn client_list_includes_the_workers_of_other_nodes() {
+    let nodes = start_cluster(&[]);
+    let mut clients = [nodes[0].connect(), nodes[1].connect(), nodes[1].connect()];
+    for (client, name) in clients.iter_mut().zip(["bull:cQ==", "bull:cQ==:w:far", "other"]) {
+        client.line(&format!("CLIENT SETNAME {name}"));
+    }
+    let list = || nodes[0].connect().line("CLIENT LIST");
+    wait_until("that both workers are listed", || list().matches(" name=bull:").count() == 2);
+    let list = list();
+    assert!(!list.contains(" name=other "), "{list}");
+    let remote = list.lines().find(|line| line.contains(" node=")).unwrap();
+    let id = remote.split(['=', ' ']).nth(1).unwrap();
+    assert_eq!(clients[0].number(&format!("CLIENT KILL ID {id} SKIPME no")), 0);
+    assert!(!clients[0].line("CLIENT LIST TYPE normal").contains(" node="));
+}
