@@ -218,9 +218,7 @@ impl Server {
 
     /// A new connection.
     pub(crate) fn connect(&self) -> Connection {
-        let stream = TcpStream::connect(("127.0.0.1", self.port())).expect("the server listens");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("a duration above zero");
-        Connection { stream, received: Vec::new() }
+        Connection::open(self.port())
     }
 }
 
@@ -295,6 +293,13 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
+    /// Connects to a port of this machine.
+    pub(crate) fn open(port: u16) -> Connection {
+        let stream = TcpStream::connect(("127.0.0.1", port)).expect("the server listens");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a duration above zero");
+        Connection { stream, received: Vec::new() }
+    }
+
     /// Closes the connection at once. Dropping it does not while a child that another test has just forked shares the socket.
     pub(crate) fn disconnect(self) {
         self.stream.shutdown(std::net::Shutdown::Both).expect("a connected socket");
