@@ -40,13 +40,20 @@ struct ScanOptions {
     count: i64,
     /// Index of the pattern among the arguments.
     pattern: Option<usize>,
+    omits_values: bool,
 }
 
 impl ScanOptions {
     fn parse(args: Args<'_>) -> Result<ScanOptions> {
-        let mut options = ScanOptions { count: DEFAULT_COUNT, pattern: None };
-        for index in (3..args.count()).step_by(2) {
+        let mut options = ScanOptions { count: DEFAULT_COUNT, pattern: None, omits_values: false };
+        let mut index = 3;
+        while index < args.count() {
             let (option, value) = (args.get(index), args.get(index + 1));
+            if is_word(option, "NOVALUES") && is_word(args.get(0), "HSCAN") {
+                options.omits_values = true;
+                index += 1;
+                continue;
+            }
             if index + 1 == args.count() {
                 return Err(CommandError::SYNTAX);
             } else if is_word(option, "COUNT") {
@@ -59,9 +66,15 @@ impl ScanOptions {
             } else {
                 return Err(CommandError::SYNTAX);
             }
+            index += 2;
         }
         Ok(options)
     }
+}
+
+/// Whether this is a valid HSCAN with NOVALUES.
+pub(super) fn scan_omits_values(args: Args<'_>) -> bool {
+    ScanOptions::parse(args).is_ok_and(|options| options.omits_values)
 }
 
 /// Plans `KEY cursor [MATCH pattern] [COUNT count]` on a collection. `read_page` must answer with a [`scan_page`].
@@ -73,7 +86,7 @@ pub(super) fn plan_collection_scan(
     let cursor = parse_cursor(args.get(2)).ok_or(CommandError::text("ERR invalid cursor"))?;
     let kind = Some(kind);
     let action = match ScanOptions::parse(args) {
-        Ok(ScanOptions { count, pattern }) => {
+        Ok(ScanOptions { count, pattern, .. }) => {
             let operand = pattern.map_or_else(Operand::default, |index| Operand::Input(args.span(index)));
             let numbers = [cursor as i64, count, i64::from(pattern.is_some())];
             let reach = Reach::Page { cursor, count: usize::try_from(count).unwrap_or(usize::MAX) };

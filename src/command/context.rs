@@ -23,6 +23,7 @@ use crate::command::sentinel::{Sentinel, is_sentinel_channel};
 use crate::command::server::latency::LatencyMonitor;
 use crate::command::server::slowlog::SlowLog;
 use crate::command::streamed::remote::RemoteReplies;
+use crate::command::table::Command;
 use crate::command::token::TokenSigner;
 use crate::session::{
     Channels, ClientRegistry, CommandSource, Monitors, PushLimits, Session, SessionLevels, SubscriptionKind,
@@ -106,6 +107,17 @@ impl Services {
             shows_sentinel: false,
             now_ms,
         }
+    }
+
+    /// Whether a member may still run the previous release.
+    pub(crate) fn is_upgrading(&self) -> bool {
+        self.coordinator.cluster().is_some_and(|cluster| !cluster.members().has_latest_level())
+    }
+
+    /// Whether a call is refused until the rolling upgrade is complete.
+    #[inline]
+    pub(crate) fn awaits_upgrade(&self, command: &Command, args: Args<'_>) -> bool {
+        command.needs_upgrade.is_some_and(|is_new| is_new(args) && self.is_upgrading())
     }
 
     /// Publishes a message to the subscribers on this node, and returns their number.
@@ -278,6 +290,13 @@ impl<'a> FinishContext<'a> {
             Answer::List(_) => return self.reply_list(index, Reply::array),
             Answer::Error(line) => self.reply.error(line),
         }
+        FinishResult::Done
+    }
+
+    /// Copies the reply that operation `index` has encoded itself.
+    pub(super) fn reply_encoded(&mut self, index: usize) -> FinishResult {
+        let Answer::Bytes(encoded) = self.answer(index) else { return self.reply_answer(index) };
+        self.reply.raw(self.batch.bytes(encoded));
         FinishResult::Done
     }
 

@@ -71,7 +71,7 @@ impl<'a> Parser<'a> {
                 Some("...") => row.last_mut().into_iter().for_each(Argument::repeat),
                 Some("[") => row.push(Argument { is_optional: true, ..Argument::group(self.alternatives()) }),
                 Some("(") => push_argument(row, Argument::group(self.alternatives())),
-                Some(word) if word.starts_with(|letter: char| letter.is_ascii_uppercase()) => {
+                Some(word) if word.starts_with(|letter: char| letter.is_ascii_uppercase() || "*=~$".contains(letter)) => {
                     row.push(Argument { token: Some(word), ..Argument::new(Shape::Token) });
                 }
                 Some(word) => push_argument(row, Argument::new(Shape::Value(word))),
@@ -168,6 +168,7 @@ const TYPES: &[(&str, &[&str])] = &[
             "len",
             "limit",
             "milliseconds",
+            "numids",
             "numkeys",
             "numreplicas",
             "offset",

@@ -16,7 +16,7 @@ use crate::command::keys::{self, dump, expire, object, rename, scan, sort, wait}
 use crate::command::lists::{self, blocking, index, moves};
 use crate::command::server::{self, config, info, introspection, latency, slowlog};
 use crate::command::sets::{self, combine, moves as set_moves};
-use crate::command::strings::{self, bitfield, bitmap, bitop, compare, lcs, multi, numbers, ranges};
+use crate::command::strings::{self, bitfield, bitmap, bitop, compare, increx, lcs, multi, numbers, ranges};
 use crate::command::{acl, backup, functions, hyperloglog, inert, pubsub, sentinel, sorted, streams};
 
 /// Plans a command's operations; an error becomes its reply.
@@ -40,6 +40,10 @@ pub(crate) struct Command {
     /// The index of the `numkeys` argument, or 0 if there is none. The keys it counts follow it, and come after those
     /// of `keys`.
     pub numkeys_index: u8,
+    /// The distance between the keys that `numkeys` counts.
+    pub numkeys_step: u8,
+    /// Tells whether a call is one that the previous release does not know.
+    pub needs_upgrade: Option<fn(Args<'_>) -> bool>,
     /// Optional words that are followed by another key, such as `STORE`.
     pub key_options: &'static [&'static str],
     /// Redis's key specification flags for the first key, the second and so on; the last entry covers all remaining
@@ -260,7 +264,7 @@ impl Command {
     pub(crate) fn key_indexes(&self, args: Args<'_>) -> impl Iterator<Item = usize> {
         self.keys
             .indexes(args.count())
-            .chain(self.counted_key_indexes(args))
+            .chain(self.counted_key_indexes(args).step_by(usize::from(self.numkeys_step)))
             .chain(self.option_key_indexes(args))
             .chain(self.stream_key_indexes(args))
     }
@@ -300,10 +304,11 @@ impl Command {
         first..first + args.count().saturating_sub(first) / 2
     }
 
-    /// Returns the indexes of the keys that `numkeys` counts, or none if there are too few arguments.
+    /// Returns the indexes of the keys or pairs that `numkeys` counts, or none if there are too few arguments.
     pub(super) fn counted_key_indexes(&self, args: Args<'_>) -> Range<usize> {
         let first = usize::from(self.numkeys_index) + 1;
         let counted = if self.numkeys_index > 0 { parse_i64(args.get(first - 1)).unwrap_or(0) } else { 0 };
+        let counted = counted.saturating_mul(i64::from(self.numkeys_step));
         let counted = usize::try_from(counted).ok().filter(|counted| *counted <= args.count().saturating_sub(first));
         first..first + counted.unwrap_or(0)
     }
@@ -334,6 +339,8 @@ impl Command {
             flags,
             keys: KeyRange::NONE,
             numkeys_index: 0,
+            numkeys_step: 1,
+            needs_upgrade: None,
             key_options: &[],
             key_flags: &[],
             group: CommandGroup::Generic,
@@ -355,6 +362,18 @@ impl Command {
     #[must_use]
     pub(crate) const fn numkeys_at(self, numkeys_index: u8) -> Command {
         Command { numkeys_index, ..self }
+    }
+
+    /// Sets the index of a `numkeys` argument that counts pairs of a key and a value.
+    #[must_use]
+    pub(crate) const fn counted_pairs_at(self, numkeys_index: u8) -> Command {
+        Command { numkeys_index, numkeys_step: 2, ..self }
+    }
+
+    /// Has these calls refused during a rolling upgrade, since they might be forwarded to the previous release.
+    #[must_use]
+    pub(crate) const fn needs_upgrade_if(self, is_new: fn(Args<'_>) -> bool) -> Command {
+        Command { needs_upgrade: Some(is_new), ..self }
     }
 
     /// Sets the option words that are followed by a key, such as `STORE`.
@@ -404,6 +423,7 @@ static FAMILIES: &[&[Command]] = &[
     strings::COMMANDS,
     compare::COMMANDS,
     numbers::COMMANDS,
+    increx::COMMANDS,
     ranges::COMMANDS,
     multi::COMMANDS,
     lcs::COMMANDS,
@@ -446,6 +466,7 @@ static FAMILIES: &[&[Command]] = &[
     streams::read::COMMANDS,
     streams::groups::COMMANDS,
     streams::claims::COMMANDS,
+    streams::references::COMMANDS,
     streams::info::COMMANDS,
     hashes::COMMANDS,
     hash_numbers::COMMANDS,

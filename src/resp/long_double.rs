@@ -13,6 +13,8 @@
 //!
 //! Source: Redis 7.0.15 `util.c` (`string2ld`, `ld2string`), `t_string.c` (`incrbyfloatCommand`).
 
+use std::cmp::Ordering;
+
 use crate::big_uint::BigUint;
 use crate::number::format_i64;
 
@@ -69,7 +71,39 @@ impl From<f64> for LongDouble {
     }
 }
 
+impl PartialEq for LongDouble {
+    fn eq(&self, other: &Self) -> bool {
+        self.sort_key() == other.sort_key()
+    }
+}
+
+impl PartialOrd for LongDouble {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.sort_key().cmp(&other.sort_key()))
+    }
+}
+
 impl LongDouble {
+    /// The greatest finite number.
+    pub const MAX: LongDouble =
+        LongDouble { negative: false, magnitude: Magnitude::Finite { mantissa: u64::MAX, exponent: EXPONENT_MAX } };
+
+    /// Returns the number with the opposite sign.
+    #[must_use]
+    pub const fn negated(self) -> LongDouble {
+        LongDouble { negative: !self.negative, magnitude: self.magnitude }
+    }
+
+    fn sort_key(self) -> i128 {
+        let magnitude = match self.normalised() {
+            None => i128::MAX,
+            Some((0, _)) => 0,
+            // Normalising lowers an exponent by less than 64.
+            Some((mantissa, exponent)) => (i128::from(exponent - EXPONENT_MIN + 64) << 64) | i128::from(mantissa),
+        };
+        if self.negative { -magnitude } else { magnitude }
+    }
+
     /// Parses a decimal or `0x` hexadecimal number with optional fraction and exponent, or `inf`.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {

@@ -24,7 +24,7 @@ use crate::server::accept_backoff::AcceptBackoff;
 use crate::server::evictable::{EvictableConnections, EvictableStream};
 use crate::server::lifecycle::{Lifecycle, LifecyclePhase};
 use crate::session::DEFAULT_USER;
-use crate::status::{HELLO_VERSION, REDIS_VERSION};
+use crate::status::REDIS_VERSION;
 
 /// Delay before the first connection is accepted.
 const ACCEPT_DELAY: Duration = Duration::from_secs(1);
@@ -279,7 +279,7 @@ impl LoadingConnection {
         reply.set_protocol(protocol);
         reply.map(6);
         let mode = self.context.mode;
-        for (field, value) in [("server", "redis"), ("version", HELLO_VERSION), ("mode", mode), ("role", "master")] {
+        for (field, value) in [("server", "redis"), ("version", REDIS_VERSION), ("mode", mode), ("role", "master")] {
             reply.bulk(field.as_bytes());
             reply.bulk(value.as_bytes());
         }

@@ -5,10 +5,7 @@ use std::net::SocketAddr;
 use annulus_base::types::{NodeId, NodeNumber};
 
 /// The Redis version reported to clients, whose command set is implemented.
-pub(crate) const REDIS_VERSION: &str = "7.0.15";
-
-/// The version that HELLO reports. redis-py refuses client-side caching below it.
-pub(crate) const HELLO_VERSION: &str = "7.4.0";
+pub(crate) const REDIS_VERSION: &str = "7.4.0";
 
 /// Names and addresses of this node.
 #[derive(Clone, Debug)]

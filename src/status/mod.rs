@@ -27,7 +27,7 @@ pub(crate) use concerns::Concern;
 pub(crate) use family::CommandFamily;
 pub(crate) use hot_keys::{HotKeys, KeyRates, SampledKey};
 pub(crate) use identity::NodeIdentity;
-pub(crate) use identity::{HELLO_VERSION, REDIS_VERSION};
+pub(crate) use identity::REDIS_VERSION;
 pub(crate) use info::{INFO_SECTIONS, InfoSection};
 pub(crate) use last_backup::record_backup;
 pub(crate) use node::{

@@ -44,7 +44,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("", "latency latency|help"),
     ("", "object pubsub pubsub|help script xgroup xinfo"),
     ("", "cluster cluster|countkeysinslot cluster|getkeysinslot cluster|help cluster|info cluster|keyslot"),
-    ("", "cluster|myid cluster|nodes cluster|shards cluster|slots"),
+    ("", "cluster|myid cluster|nodes cluster|shards cluster|slot-stats cluster|slots"),
     ("", "ring ring|help ring|key ring|moves ring|nodes ring|plan ring|scale"),
     ("connection", "asking readonly readwrite wait waitaof command command|count command|docs command|getkeys"),
     ("connection", "command|getkeysandflags command|help command|info command|list"),

@@ -10,11 +10,11 @@ const COMMANDS: &str = "\
     cluster|addslotsrange cluster|bumpepoch cluster|cancelslotmigrations cluster|count-failure-reports \
     cluster|delslots cluster|delslotsrange cluster|failover cluster|flushslot cluster|flushslots cluster|forget \
     cluster|getslotmigrations cluster|links cluster|meet cluster|migrateslots cluster|migration cluster|myshardid \
-    cluster|replicate cluster|reset cluster|set-config-epoch cluster|setslot cluster|slot-stats cluster|syncslots \
-    commandlog debug digest failover host: hotkeys increx migrate module|load module|loadex module|unload msetex \
+    cluster|replicate cluster|reset cluster|set-config-epoch cluster|setslot cluster|syncslots \
+    commandlog debug digest failover host: hotkeys migrate module|load module|loadex module|unload \
     pfdebug pfselftest post psync replconf replicaof restore-asking script|show slaveof stralgo sync trimslots \
-    vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim xackdel xcfgset \
-    xdelex xidmprecord xnack";
+    vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim xcfgset \
+    xidmprecord xnack";
 const CATEGORIES: &str = "@array @bloom @cms @cuckoo @json @search @tdigest @timeseries @topk @vectorset";
 
 /// Whether the lower-case target of a rule, which is not in the command table, is a command of another server.

@@ -15,6 +15,7 @@ pub(super) mod diagnostics;
 pub(super) mod receipts;
 pub(super) mod ring;
 pub(super) mod shard;
+mod slot_stats;
 pub(super) mod versions;
 
 use std::collections::BTreeMap;
@@ -68,6 +69,14 @@ static SUBCOMMANDS: &[Command] = &[
         "3.0.0",
         "Returns the keys in a hash slot.",
     ),
+    Command::new(
+        "slot-stats SLOTSRANGE start end | ORDERBY metric [LIMIT limit] [ASC | DESC]",
+        -4,
+        COLD.with(CommandFlags::GLOBAL),
+        (slot_stats::plan, slot_stats::finish),
+    )
+    .needs_upgrade_if(|_| true)
+    .docs(CommandGroup::Cluster, "8.2.0", "Returns the number of keys in each of this node's slots."),
     sub("replicas node-id", 3, finish_replicas, "Returns an empty list: every node is shown as a master."),
     sub("slaves node-id", 3, finish_replicas, "Returns an empty list: every node is shown as a master."),
     sub("saveconfig", 2, finish_ok, "Does nothing: the topology is always on disk."),

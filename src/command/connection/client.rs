@@ -54,7 +54,7 @@ static SUBCOMMANDS: &[Command] = &[
         "Describes all connections.",
     ),
     sub(
-        "kill ip:port | ([ID client-id] [TYPE (NORMAL | MASTER | REPLICA | PUBSUB)] [USER username] \
+        "kill ip:port | ([ID client-id] [TYPE (NORMAL | MASTER | SLAVE | REPLICA | PUBSUB)] [USER username] \
          [ADDR ip:port] [LADDR ip:port] [SKIPME (YES | NO)] [MAXAGE seconds])",
         -3,
         ADMIN,

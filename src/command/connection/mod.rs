@@ -23,7 +23,7 @@ use crate::command::context::{FinishContext, FinishResult, PlanContext, Services
 use crate::command::error::{CommandError, Result};
 use crate::command::table::{Command, CommandFlags, CommandGroup};
 use crate::session::{DEFAULT_USER, Denial, DenialReason, SessionFence};
-use crate::status::HELLO_VERSION;
+use crate::status::REDIS_VERSION;
 
 /// Flags of commands that are allowed before authentication and form a batch of their own.
 const SESSION: CommandFlags = CommandFlags::FAST
@@ -237,7 +237,7 @@ fn reply_hello(finishing: &mut FinishContext<'_>, protocol: Option<u8>) -> Resul
     let mode = if finishing.session.client.is_on_sentinel_port() { "sentinel" } else { mode };
     let reply = &mut finishing.reply;
     reply.map(7);
-    for (field, value) in [("server", "redis"), ("version", HELLO_VERSION)] {
+    for (field, value) in [("server", "redis"), ("version", REDIS_VERSION)] {
         reply.bulk(field.as_bytes());
         reply.bulk(value.as_bytes());
     }

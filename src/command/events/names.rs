@@ -52,6 +52,13 @@ impl TracedWrite<'_> {
             "set" | "setex" | "psetex" | "vset" => [Some(own("set")), self.sets_expiry().then_some(EXPIRE)],
             "xadd" => [Some(own("xadd")), has_side_effect.then(|| own("xtrim"))],
             "xreadgroup" | "xclaim" | "xautoclaim" => [has_side_effect.then(|| own("xgroup-createconsumer")), None],
+            "xdelex" | "xackdel" => [has_side_effect.then(|| own("xdel")), None],
+            "msetex" if !exists => return vec![EXPIRE, own("set"), EXPIRED],
+            "msetex" => [self.sets_expiry().then_some(EXPIRE), Some(own("set"))],
+            "increx" if exists => {
+                let ttl = if self.trace.has_expiry { EXPIRE } else { generic("persist") };
+                [Some(own(self.name())), has_side_effect.then_some(ttl)]
+            }
             "xack" | "pfcount" => [None, None],
             "vdel" => [existed.then_some(DEL), None],
             _ if !exists && !self.removes_elements() => [deleted, None],
@@ -89,7 +96,8 @@ impl TracedWrite<'_> {
     fn name(&self) -> &'static str {
         match self.command.name {
             "setnx" | "getset" | "mset" | "msetnx" | "bitop" => "set",
-            "incr" | "decr" | "decrby" => "incrby",
+            "increx" if self.has_option(2, "BYFLOAT") => "incrbyfloat",
+            "incr" | "decr" | "decrby" | "increx" => "incrby",
             "bitfield" => "setbit",
             "pfmerge" => "pfadd",
             "copy" => "copy_to",
@@ -133,6 +141,7 @@ impl TracedWrite<'_> {
     fn sets_expiry(&self) -> bool {
         match self.command.name {
             "set" => self.has_expiry_option(3) && self.trace.has_expiry,
+            "msetex" => self.has_expiry_option(self.command.counted_key_indexes(self.args).end),
             "vset" => self.trace.has_expiry,
             _ => true,
         }

@@ -10,7 +10,7 @@ use annulus_resp::Protocol;
 
 use crate::command::arguments::is_word;
 use crate::command::collections::{
-    finish_collection_scan, parse_sample, plan_collection_scan, sampled, scan_page, try_read,
+    finish_collection_scan, parse_sample, plan_collection_scan, sampled, scan_omits_values, scan_page, try_read,
 };
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
@@ -20,12 +20,13 @@ use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 /// This family's entries in the command table.
 pub(in crate::command) static COMMANDS: &[Command] = &[
     Command::new(
-        "hscan key cursor [MATCH pattern] [COUNT count]",
+        "hscan key cursor [MATCH pattern] [COUNT count] [NOVALUES]",
         -3,
         CommandFlags::READONLY,
         (plan_scan, finish_collection_scan),
     )
     .keys(KeyRange::ONE)
+    .needs_upgrade_if(scan_omits_values)
     .docs(CommandGroup::Hash, "2.8.0", "Iterates over the fields and values of a hash."),
     Command::new("hrandfield key [count [WITHVALUES]]", -2, CommandFlags::READONLY, (plan_sample, finish_sample))
         .keys(KeyRange::ONE)
@@ -33,7 +34,19 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
 ];
 
 fn plan_scan(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    plan_collection_scan(planning, args, (ValueKind::Hash, scan))
+    let read_page: Examine = if scan_omits_values(args) { scan_names } else { scan };
+    plan_collection_scan(planning, args, (ValueKind::Hash, read_page))
+}
+
+fn put_name(field: &Element<'_>, arena: &mut Vec<u8>) {
+    put_item(arena, field.name);
+}
+
+fn scan_names(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
+    if current.is_none() {
+        return Answer::Nil;
+    }
+    try_read(|| Ok(scan_page(&load_elements::<HashCodec>(current)?, (|field| field.name, put_name), inputs, arena)))
 }
 
 fn put_pair(field: &Element<'_>, arena: &mut Vec<u8>) {

@@ -161,7 +161,7 @@ fn describe_keys(reply: &mut Reply<'_>, command: &Command) {
         describe_specification(reply, names, begin, ("range", &[("lastkey", last), ("keystep", step), ("limit", 0)]));
     }
     if let Some(names) = counted {
-        let fields = [("keynumidx", 0), ("firstkey", 1), ("keystep", 1)];
+        let fields = [("keynumidx", 0), ("firstkey", 1), ("keystep", i16::from(command.numkeys_step))];
         describe_specification(reply, names, i16::from(command.numkeys_index), ("keynum", &fields));
     }
 }
@@ -205,7 +205,7 @@ fn list_names(args: Args<'_>) -> Result<Vec<String>> {
     let all =
         || crate::command::lookup::all_commands().map(|(container, command)| (full_name(container, command), command));
     if args.count() == 2 {
-        return Ok(commands().map(|command| command.name.to_owned()).collect());
+        return Ok(all().map(|(name, _)| name).collect());
     }
     if args.count() != 5 || !args.get(2).eq_ignore_ascii_case(b"FILTERBY") {
         return Err(CommandError::SYNTAX);

@@ -36,16 +36,14 @@ pub(in crate::command) static COMMANDS: &[Command] =
             "6.2.0",
             "Returns the scores of several members.",
         ),
-        Command::new("zrank key member", 3, FAST_READ, (plan_rank, finish_answer)).keys(KeyRange::ONE).docs(
-            CommandGroup::SortedSet,
-            "2.0.0",
-            "Returns the rank of a member, by ascending score.",
-        ),
-        Command::new("zrevrank key member", 3, FAST_READ, (plan_reverse_rank, finish_answer)).keys(KeyRange::ONE).docs(
-            CommandGroup::SortedSet,
-            "2.0.0",
-            "Returns the rank of a member, by descending score.",
-        ),
+        Command::new("zrank key member [WITHSCORE]", -3, FAST_READ, (plan_rank, finish_rank))
+            .keys(KeyRange::ONE)
+            .needs_upgrade_if(|args| args.count() > 3)
+            .docs(CommandGroup::SortedSet, "2.0.0", "Returns the rank of a member, by ascending score."),
+        Command::new("zrevrank key member [WITHSCORE]", -3, FAST_READ, (plan_reverse_rank, finish_rank))
+            .keys(KeyRange::ONE)
+            .needs_upgrade_if(|args| args.count() > 3)
+            .docs(CommandGroup::SortedSet, "2.0.0", "Returns the rank of a member, by descending score."),
         Command::new("zcount key min max", 4, FAST_READ, (plan_count_scores, finish_answer)).keys(KeyRange::ONE).docs(
             CommandGroup::SortedSet,
             "2.0.0",
@@ -127,22 +125,53 @@ fn finish_scores(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn plan_rank(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    planning.push_op(args, 1, Action::Examine(rank, params([0; 3], (Reach::Rank, Operand::Input(args.span(2))))));
+    let numbers = [0, i64::from(parse_withscore(args, "zrank")?), 0];
+    planning.push_op(args, 1, Action::Examine(rank, params(numbers, (Reach::Rank, Operand::Input(args.span(2))))));
     Ok(())
 }
 
 fn plan_reverse_rank(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    planning.push_op(args, 1, Action::Examine(rank, params([1, 0, 0], (Reach::Rank, Operand::Input(args.span(2))))));
+    let numbers = [1, i64::from(parse_withscore(args, "zrevrank")?), 0];
+    planning.push_op(args, 1, Action::Examine(rank, params(numbers, (Reach::Rank, Operand::Input(args.span(2))))));
     Ok(())
 }
 
-fn rank(current: Option<Current<'_>>, inputs: &Inputs<'_>, _: &mut Vec<u8>) -> Answer {
-    let ([is_reverse, ..], (before, after)) = (inputs.numbers, unloaded_counts(current));
-    let rank = |set: SortedSet<'_>| {
-        let Some((index, _)) = set.rank(inputs.operand)? else { return Ok(Answer::Nil) };
-        Ok(Answer::Integer(if is_reverse == 1 { after + set.len() - 1 - index } else { before + index } as i64))
-    };
-    try_read(|| set_of(current).and_then(rank))
+fn parse_withscore(args: Args<'_>, command: &str) -> Result<bool> {
+    match args.count() {
+        3 => Ok(false),
+        4 if is_word(args.get(3), "WITHSCORE") => Ok(true),
+        4 => Err(CommandError::SYNTAX),
+        _ => Err(CommandError::wrong_arity(None, command)),
+    }
+}
+
+/// Answers the rank or, for WITHSCORE, the bytes of the rank and the score.
+fn rank(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
+    let [is_reverse, with_score, _] = inputs.numbers;
+    let (before, after) = unloaded_counts(current);
+    try_read(|| {
+        let set = set_of(current)?;
+        let Some((index, score)) = set.rank(inputs.operand)? else { return Ok(Answer::Nil) };
+        let rank = if is_reverse == 1 { after + set.len() - 1 - index } else { before + index } as i64;
+        if with_score == 0 {
+            return Ok(Answer::Integer(rank));
+        }
+        Ok(Answer::bytes([rank.to_le_bytes(), score.to_le_bytes()].as_flattened(), arena))
+    })
+}
+
+fn finish_rank(finishing: &mut FinishContext<'_>) -> FinishResult {
+    match finishing.answer(0) {
+        Answer::Nil if finishing.args.count() > 3 => finishing.reply.null_array(),
+        Answer::Bytes(span) => {
+            let (rank, score) = finishing.batch.bytes(span).split_at(size_of::<i64>());
+            finishing.reply.array(2);
+            finishing.reply.integer(i64::from_le_bytes(rank.try_into().unwrap_or_default()));
+            finishing.reply.double(score_of(score));
+        }
+        _ => return finishing.reply_answer(0),
+    }
+    FinishResult::Done
 }
 
 fn plan_count_scores(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {

@@ -167,10 +167,11 @@ fn reply_full_group(
     reply.bulk(b"consumers");
     reply.array(consumers.len());
     for (consumer, positions) in consumers {
-        reply.map(4);
+        reply.map(5);
         reply.bulk(b"name");
         reply.bulk(&consumer.name);
         number_field(reply, "seen-time", consumer.seen_ms);
+        number_field(reply, "active-time", consumer.seen_ms);
         number_field(reply, "pel-count", positions.len() as u64);
         reply.bulk(b"pending");
         let own = stream.pending(PendingOwner::Consumer(consumer.group, consumer.tag()), &positions, count)?;
@@ -215,11 +216,14 @@ fn consumers_info(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut
         let consumers = stream.consumers(stream.group(name)?.ok_or_else(|| no_such_group(key, name))?.tag())?;
         reply.array(consumers.len());
         for (consumer, positions) in consumers {
-            reply.map(3);
+            reply.map(4);
             reply.bulk(b"name");
             reply.bulk(&consumer.name);
             number_field(reply, "pending", positions.len() as u64);
-            number_field(reply, "idle", inputs.now_ms.saturating_sub(consumer.seen_ms));
+            // A read that finds nothing is not recorded, since every poll would be a durable write.
+            for name in ["idle", "inactive"] {
+                number_field(reply, name, inputs.now_ms.saturating_sub(consumer.seen_ms));
+            }
         }
         Ok(())
     })

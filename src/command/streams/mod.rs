@@ -12,6 +12,7 @@ pub(super) mod ids;
 pub(super) mod info;
 pub(super) mod pages;
 pub(super) mod read;
+pub(super) mod references;
 
 use annulus_base::types::{Args, Span, ValueKind};
 use annulus_kv::replica::{
@@ -131,7 +132,7 @@ fn update_stream(
             if changes.last <= stream.last() {
                 draft.wakes = Wakes::Nobody;
             }
-            draft.has_side_effect = changes.trimmed > 0 || changes.adds_consumer();
+            draft.has_side_effect = changes.trimmed > 0 || !changes.removed.is_empty() || changes.adds_consumer();
         }
         Ok(())
     });
@@ -145,11 +146,7 @@ fn written_if(is_changed: bool) -> Effect {
 
 /// Copies the encoded reply from the answer to the output.
 fn finish(finishing: &mut FinishContext<'_>) -> FinishResult {
-    match finishing.answer(0) {
-        Answer::Bytes(reply) => finishing.reply.raw(finishing.batch.bytes(reply)),
-        _ => return finishing.reply_answer(0),
-    }
-    FinishResult::Done
+    finishing.reply_encoded(0)
 }
 
 fn stream_of<'a>(current: Option<Current<'a>>, inputs: &Inputs<'a>) -> std::result::Result<StreamView<'a>, Unreadable> {

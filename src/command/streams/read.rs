@@ -1,7 +1,7 @@
 //! XREAD and XREADGROUP: reads the entries after an ID from several streams, or the entries not yet delivered to a
 //! group.
 //!
-//! A blocked client continues from the IDs that `$` resolved to on its first attempt, which are kept for its retries.
+//! A blocked client continues from the IDs that `$` and `+` resolved to on its first attempt.
 //!
 //! Source: Redis 7.0.15 `t_stream.c` (`xreadCommand`).
 
@@ -38,6 +38,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         (plan_read, finish_read),
     )
     .key_flags(&["RO access"])
+    .needs_upgrade_if(asks_for_last_entry)
     .docs(Family::Stream, "5.0.0", "Returns stream entries after an ID, optionally blocking until there are some."),
     Command::new(
         "xreadgroup GROUP (group consumer) [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key ... id ...",
@@ -106,6 +107,10 @@ impl<'a> ReadOptions<'a> {
     }
 }
 
+fn asks_for_last_entry(args: Args<'_>) -> bool {
+    ReadOptions::parse(args, false).is_ok_and(|options| args.iter().skip(options.keys.end).any(|id| id == b"+"))
+}
+
 fn xreadgroup_only_error(option: &str) -> CommandError {
     CommandError::line(format!("ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."))
 }
@@ -154,6 +159,7 @@ fn read(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) 
         let stream = typed_stream(current, inputs)?;
         let from = match id {
             b"$" => stream.last(),
+            b"+" => return Ok((stream.last(), stream.range(StreamId::ALL, 1, true)?)),
             b">" => {
                 return Err(CommandError::text(
                     "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",

@@ -11,6 +11,7 @@ pub(super) mod bitfield;
 pub(super) mod bitmap;
 pub(super) mod bitop;
 pub(super) mod compare;
+pub(super) mod increx;
 pub(super) mod lcs;
 pub(super) mod multi;
 pub(super) mod numbers;
@@ -138,7 +139,7 @@ enum SetReply {
     Old,
 }
 
-/// The options of SET and GETEX.
+/// The options of SET, MSETEX and GETEX.
 #[derive(Clone, Copy, Debug, Default)]
 struct SetOptions {
     condition: Condition,
@@ -193,6 +194,11 @@ impl SetOptions {
             return 0;
         }
         1
+    }
+
+    fn take_msetex(&mut self, args: Args<'_>, index: usize) -> usize {
+        let is_known = ["NX", "XX", "KEEPTTL"].into_iter().any(|word| is_word(args.get(index), word));
+        if is_known { self.take_set(args, index) } else { 0 }
     }
 
     fn take_getex(&mut self, args: Args<'_>, index: usize) -> usize {

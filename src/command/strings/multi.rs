@@ -1,22 +1,26 @@
-//! Multi-key string commands: MGET, MSET, MSETNX.
+//! Multi-key string commands: MGET, MSET, MSETNX, MSETEX.
 //!
 //! MGET reads all keys atomically unless their values exceed [`PART_BYTES`] or there are more than [`FIRST_PART_KEYS`]
 //! keys. It then writes the values it has to the reply and continues with the next part, so a command on thousands of
 //! long values keeps few of them in memory. Only each part is atomic in that case.
 //!
-//! MSETNX runs under the locks of all its keys, and on a standalone node so does MSET. In a cluster, the connection's
-//! ordering decides whether MGET and MSET are transactions (`server/pipeline/group.rs`).
+//! MSETNX and MSETEX run under the locks of all their keys, and on a standalone node so does MSET. In a cluster, the
+//! connection's ordering decides whether MGET and MSET are transactions (`server/pipeline/group.rs`).
 //!
 //! Invariant: an oversized pair is detected before any pair is written.
 //!
-//! Source: Redis 7.0.15 `t_string.c`.
+//! Source: Redis 7.0.15 `t_string.c`; for MSETEX, the replies of Redis 8.8.
+
+use std::ops::Range;
 
 use annulus_base::types::{Args, Database, ValueKind};
 use annulus_kv::coordinator::{BatchPlan, PhaseState};
 use annulus_kv::replica::{Action, Answer, Current, Inputs, Operand, Outcome, Params, Reach};
+use annulus_resp::parse_i64;
 
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok};
 use crate::command::error::{CommandError, Result};
+use crate::command::strings::{Condition, SetOptions, TtlChange, set, set_params};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 /// Maximum number of keys in the first part of an MGET, which is usually the only one.
@@ -48,6 +52,17 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         .keys(PAIRS)
         .key_flags(&["OW insert"])
         .docs(CommandGroup::String, "1.0.1", "Sets the values of several keys only if none of them exists."),
+    Command::new(
+        "msetex numkeys (key value) ... [NX | XX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | \
+         PXAT unix-time-milliseconds | KEEPTTL]",
+        -4,
+        ATOMIC_WRITE,
+        (plan_msetex, finish_msetex),
+    )
+    .counted_pairs_at(1)
+    .key_flags(&["OW update"])
+    .needs_upgrade_if(|_| true)
+    .docs(CommandGroup::String, "8.4.0", "Sets the values of several keys, optionally with a condition and an expiry."),
 ];
 
 fn plan_mget(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
@@ -156,4 +171,58 @@ fn finish_msetnx(finishing: &mut FinishContext<'_>) -> FinishResult {
     }
     push_writes(finishing.batch, finishing.args, finishing.session.database);
     FinishResult::More
+}
+
+/// Returns the indexes of the keys and values of MSETEX, and its options.
+fn parse_msetex(args: Args<'_>) -> Result<(Range<usize>, SetOptions)> {
+    let count = parse_i64(args.get(1)).filter(|count| (1..=i64::from(i32::MAX)).contains(count));
+    let end = 2 + 2 * count.ok_or(CommandError::text("ERR invalid numkeys value"))? as usize;
+    if end > args.count() {
+        return Err(CommandError::text("ERR wrong number of key-value pairs"));
+    }
+    Ok((2..end, SetOptions::parse(args, end, SetOptions::take_msetex)?))
+}
+
+fn plan_msetex(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let (pairs, options) = parse_msetex(args)?;
+    options.deadline(args, planning.batch.now_ms(), "msetex")?;
+    for index in pairs.step_by(2) {
+        planning.check_pair(args.get(index), args.get(index + 1).len())?;
+        planning.push_op(args, index, Action::Stat);
+    }
+    Ok(())
+}
+
+fn finish_msetex(finishing: &mut FinishContext<'_>) -> FinishResult {
+    if finishing.phase == 1 {
+        finishing.reply.integer(1);
+        return FinishResult::Done;
+    }
+    push_msetex_writes(finishing).unwrap_or_else(|error| finishing.fail(&error))
+}
+
+/// Plans the writes if every key meets the condition, and replies otherwise.
+fn push_msetex_writes(finishing: &mut FinishContext<'_>) -> Result<FinishResult> {
+    let args = finishing.args;
+    let (pairs, options) = parse_msetex(args)?;
+    let is_met = |index| finishing.batch.found(index).is_some() == (options.condition == Condition::Present);
+    if options.condition != Condition::Always && !(finishing.first..finishing.end).all(is_met) {
+        finishing.reply.integer(0);
+        return Ok(FinishResult::Done);
+    }
+    let expiry = options.deadline(args, finishing.batch.now_ms(), "msetex")?;
+    // A key may be named twice, so the condition is not checked again.
+    let options = SetOptions { condition: Condition::Always, ..options };
+    for index in pairs.step_by(2) {
+        if let TtlChange::Set { form, .. } = options.ttl {
+            form.begin(finishing.batch);
+        }
+        let value = Operand::Input(args.span(index + 1));
+        let action = match options.ttl {
+            TtlChange::Keep => Action::Change(set, set_params(options, None, value)),
+            _ => Action::Write { value, expiry },
+        };
+        finishing.batch.push(finishing.session.database, Operand::Input(args.span(index)), action);
+    }
+    Ok(FinishResult::More)
 }

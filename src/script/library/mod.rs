@@ -53,6 +53,8 @@ pub(super) fn open(lua: &Lua, context: &LibraryContext) -> mlua::Result<(Table, 
     native.set("struct", struct_pack::open(lua, guard)?)?;
     native.set("bit", bit::open(lua)?)?;
     let guard_ref = Rc::clone(guard);
+    native.set("clock", native_function(lua, move |_, _| Ok(guard_ref.now().as_secs_f64()))?)?;
+    let guard_ref = Rc::clone(guard);
     native.set(
         "step",
         native_function(lua, move |lua, mut args| {

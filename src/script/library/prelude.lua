@@ -106,6 +106,9 @@ end
 for _, name in ipairs({ 'redis', 'cjson', 'cmsgpack', 'struct', 'bit' }) do
   globals[name] = native[name] and view(native[name])
 end
+-- Scripts that were written for Valkey say `server`.
+globals.server = globals.redis
+globals.os = view({ clock = native.clock })
 globals._G = view(globals)
 function native.cjson.new()
   return globals.cjson

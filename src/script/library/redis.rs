@@ -17,7 +17,7 @@ use crate::library::LibraryContext;
 use crate::values::{error_table, single_field_table};
 
 /// The Redis version reported to scripts.
-const REDIS_VERSION: (&str, i64) = ("7.0.15", 0x0007_000F);
+const REDIS_VERSION: (&str, i64) = ("7.4.0", 0x0007_0400);
 
 /// The RESP version in which a script receives replies from its host.
 #[derive(Default)]

@@ -262,8 +262,7 @@ fn is_slot_flush(args: Args<'_>) -> bool {
 /// Returns the first key of a command. Of those that Annulus lacks, it knows the ones that are translated.
 fn first_key<'a>(name: &[u8], args: Args<'a>) -> Option<&'a [u8]> {
     match name {
-        b"MSETEX" => Some(args.get(2)),
-        b"RESTORE-ASKING" | b"DELEX" | b"DELIFEQ" | b"XDELEX" | b"XACKDEL" | b"XNACK" => Some(args.get(1)),
+        b"RESTORE-ASKING" | b"XNACK" => Some(args.get(1)),
         _ => resolve(args).ok()?.command.key_indexes(args).next().map(|index| args.get(index)),
     }
 }

@@ -153,8 +153,10 @@ pub enum StreamTrim {
 }
 
 impl StreamTrim {
-    /// The number of entries in one Redis stream node. Approximate trimming removes only whole nodes.
+    /// The most entries in one Redis stream node. Approximate trimming removes only whole nodes.
     pub const NODE_ENTRIES: usize = 100;
+    /// The size limit of a node with several entries.
+    const NODE_BYTES: usize = 4096;
 }
 
 /// Iterates over the entries in `bytes`, in order. An error ends the iteration.

@@ -203,8 +203,16 @@ impl<'a> StreamView<'a> {
         };
         let Some(limit) = limit else { return Ok(gone) };
         let limit = usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-        let whole = if gone == count { gone } else { gone - gone % StreamTrim::NODE_ENTRIES };
-        Ok(if whole <= limit { whole } else { limit - limit % StreamTrim::NODE_ENTRIES })
+        let node = self.node_entries();
+        let whole = if gone == count { gone } else { gone - gone % node };
+        Ok(if whole <= limit { whole } else { limit - limit % node })
+    }
+
+    /// Returns how many entries of the average size fit into a Redis stream node.
+    fn node_entries(&self) -> usize {
+        let bytes = self.edge.entries.len() + self.rest.map_or(0, |(rows, older)| rows.entry_bytes() * older);
+        let average = bytes / self.count().max(1);
+        (StreamTrim::NODE_BYTES / average.max(1)).clamp(1, StreamTrim::NODE_ENTRIES)
     }
 
     /// Returns the number of entries before `id`.
