@@ -78,7 +78,7 @@
 //! 4. The manifest, held across the fsync of an edit and never together with a shard.
 //! 5. The WAL: sync, writer, files or buffer, then its stopped flag. Under a shard, only the buffer is taken.
 //! 6. Leaf locks, one at a time: all others. Under a shard may be taken: blocked clients, the table of key locks, the edit log,
-//!    the change feed, the expiry schedule, copy sources and targets, list scans, missing and prepared chunks, saved
+//!    the change feed, the expiry schedule, due hashes, copy sources and targets, list scans, missing and prepared chunks, saved
 //!    ranges, tombstone GC rounds, hint accounting, and a partition's
 //!    ballots. An outbox is taken under the pub/sub or monitor list, and a peer's round-trip times under its
 //!    queue. The list of files to remove may be taken under any lock.

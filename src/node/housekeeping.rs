@@ -39,6 +39,7 @@ pub(super) async fn run(
         biased;
         ending = users::import_file_during(Arc::clone(&services), run_checks(services, admin, joiner, stopping)) => ending,
         () = Box::pin(coordinator.evictor().run(&is_paused)) => None,
+        () = Box::pin(coordinator.expire_fields(&is_paused)) => None,
         () = feeds => None,
     }
 }

@@ -139,6 +139,8 @@ pub(super) struct Connection {
     pub(super) session: Session,
     pub(super) scanner: Scanner,
     pub(super) run_limits: RunLimits,
+    // Whether the current batch gets `BUSY`. Read once, so that grouping and admission agree.
+    pub(super) is_script_busy: bool,
     // Time within the current batch spent sending replies or yielding to other connections.
     pub(super) waited: Duration,
     // Arrival time of the current batch, moved forward by the time the client took to read earlier replies.
@@ -163,6 +165,7 @@ impl Connection {
             session,
             scanner,
             run_limits: RunLimits::default(),
+            is_script_busy: false,
             waited: Duration::ZERO,
             arrived: Duration::ZERO,
             time_slice: TimeSlice::default(),

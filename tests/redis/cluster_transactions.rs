@@ -89,6 +89,23 @@ fn runaway_script_makes_other_transactions_busy_until_it_is_killed_through_any_n
 }
 
 #[test]
+fn runaway_script_without_keys_makes_its_callers_node_busy() {
+    let nodes = three_nodes(&["--busy-reply-threshold", "50"]);
+    for (index, node) in nodes.iter().enumerate() {
+        let (mut runaway, mut other) = (node.connect(), node.connect());
+        send_eval(&mut runaway, "while true do end");
+        while !other.line("PING").starts_with("-BUSY ") {}
+        for (command, start) in [("MULTI", "+OK"), ("INCR n", "-BUSY "), ("EXEC", "-EXECABORT ")] {
+            assert!(other.line(command).starts_with(start), "{command}");
+        }
+        assert!(nodes[(index + 1) % 3].connect().line("FLUSHALL").starts_with("-BUSY "));
+        other.check(&[("SCRIPT KILL", "+OK\r\n")]);
+        assert!(text_reply(&mut runaway).starts_with("-ERR Script killed by user"));
+        other.check(&[("EXISTS n", ":0\r\n")]);
+    }
+}
+
+#[test]
 fn copy_uses_its_last_db_option() {
     let nodes = three_nodes(&[]);
     let mut client = nodes[0].connect();

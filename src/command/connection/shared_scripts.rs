@@ -13,14 +13,17 @@
 //! 4 (kill scripts)                 1 if one was running, else 2 if a function is, else 0
 //! 5 (kill functions)               1 if one was running, else 2 if a script is, else 0
 //! 6 (running function)             postcard: name | command | milliseconds; or nothing
+//! 7 (longest run)                  milliseconds u64 that the oldest script or function has run, or 0
 //! ```
 //!
 //! Invariant: a script is cached under the SHA-1 that this node has computed from its text.
 //! Invariant: a request is answered from the local cache alone, so lookups never cascade.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use annulus_base::types::{Args, NodeNumber};
 use annulus_env::Clock;
@@ -30,7 +33,7 @@ use annulus_kv::wire::{PeerMessage, topic};
 use annulus_script::{Script, ScriptCache, ScriptKind, ScriptOrigin, ScriptSha};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::command::arguments::is_word;
 
@@ -41,6 +44,10 @@ const FLUSH: u8 = 3;
 const KILL: u8 = 4;
 const KILL_FUNCTION: u8 = 5;
 const RUNNING_FUNCTION: u8 = 6;
+const LONGEST_RUN: u8 = 7;
+
+/// How often the node of a late script's caller asks whether a script is the cause.
+const BUSY_POLL: Duration = Duration::from_millis(50);
 
 /// The length of a SHA-1 in hexadecimal.
 const SHA_DIGITS: usize = 40;
@@ -93,6 +100,16 @@ pub(crate) struct SharedScripts {
     cluster: Option<Arc<Cluster>>,
     clock: Arc<dyn Clock>,
     lookups: Semaphore,
+    /// The number of [`BusyGuard`]s.
+    overdue_calls: AtomicUsize,
+}
+
+struct BusyGuard<'a>(&'a AtomicUsize);
+
+impl Drop for BusyGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl SharedScripts {
@@ -103,7 +120,45 @@ impl SharedScripts {
         clock: &Arc<dyn Clock>,
     ) -> Arc<SharedScripts> {
         let (cache, cluster) = (Arc::clone(cache), coordinator.cluster().cloned());
-        Arc::new(SharedScripts { cache, cluster, clock: Arc::clone(clock), lookups: Semaphore::new(MAX_LOOKUPS) })
+        let lookups = Semaphore::new(MAX_LOOKUPS);
+        let overdue_calls = AtomicUsize::new(0);
+        Arc::new(SharedScripts { cache, cluster, clock: Arc::clone(clock), lookups, overdue_calls })
+    }
+
+    /// Whether this node's clients get `BUSY`.
+    #[inline]
+    pub(crate) fn is_busy(&self) -> bool {
+        self.overdue_calls.load(Ordering::Relaxed) > 0
+    }
+
+    /// Runs beside a call of a script. Makes this node busy from when the script has run for `threshold_ms` until it is dropped.
+    pub(crate) async fn watch_call(&self, cluster: &Cluster, threshold_ms: u64) -> Infallible {
+        sleep(Duration::from_millis(threshold_ms)).await;
+        // The call may instead be waiting for a failed node.
+        while !self.has_overdue_script(cluster, threshold_ms).await {
+            sleep(BUSY_POLL).await;
+        }
+        self.overdue_calls.fetch_add(1, Ordering::Relaxed);
+        let _busy = BusyGuard(&self.overdue_calls);
+        std::future::pending().await
+    }
+
+    async fn has_overdue_script(&self, cluster: &Cluster, threshold_ms: u64) -> bool {
+        let mut longest_ms = self.longest_run_ms();
+        if longest_ms < threshold_ms && cluster.members().has_latest_level() {
+            let mut calls = cluster.ask(&cluster.responsive_peers(), topic::SCRIPT, &[LONGEST_RUN]);
+            while longest_ms < threshold_ms
+                && let Some((_, answer)) = calls.next().await
+            {
+                longest_ms = <[u8; 8]>::try_from(answer).map_or(0, u64::from_le_bytes);
+            }
+        }
+        longest_ms >= threshold_ms
+    }
+
+    fn longest_run_ms(&self) -> u64 {
+        let since = self.cache.running().iter().map(|script| script.since).min();
+        since.map_or(0, |since| self.clock.monotonic().saturating_sub(since).as_millis() as u64)
     }
 
     /// Returns the future that fetches the scripts which `commands` name by SHA-1, or `None` if all are cached. A script
@@ -217,6 +272,7 @@ impl SharedScripts {
             (&FLUSH, []) => self.cache.clear(),
             (&KILL, []) => answer.push(self.kill_here(ScriptKind::Eval) as u8),
             (&KILL_FUNCTION, []) => answer.push(self.kill_here(ScriptKind::Function) as u8),
+            (&LONGEST_RUN, []) => answer.extend(self.longest_run_ms().to_le_bytes()),
             (&RUNNING_FUNCTION, []) => {
                 if let Some(running) = self.running_function() {
                     answer = postcard::to_allocvec(&running).ok()?;

@@ -142,7 +142,8 @@ pub(super) fn finish_tracking(finishing: &mut FinishContext<'_>) -> FinishResult
                 // The other commands of the transaction are not tracked.
                 services.tracking.invalidate_all_of(session.client.id, services.push_limits());
             }
-            session.tracking = Some(SessionTracking { mode: options.mode, has_caching_call: false });
+            let skips_own_writes = options.skips_own_writes;
+            session.tracking = Some(SessionTracking { mode: options.mode, has_caching_call: false, skips_own_writes });
         }
         Ok(None) => services.stop_tracking(session),
         Err(error) => return finishing.fail(&error),

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, NodeNumber, slot_of};
 use annulus_env::Clock;
-use annulus_kv::coordinator::{EVICTED_EVENT, ExternalFuture};
+use annulus_kv::coordinator::{DELETED_EVENT, EVICTED_EVENT, ExternalFuture, FIELDS_EXPIRED_EVENT};
 use annulus_kv::replica::{FeedItem, FeedPage, FeedPoll, FeedTopics, Reported};
 use annulus_model::causality::Time;
 use parking_lot::Mutex;
@@ -35,6 +35,8 @@ const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A member that has not answered for this long may have writes that this node does not hear of.
 const MAX_SILENCE: Duration = Duration::from_secs(2);
+
+const EXPIRED_EVENT: &[u8] = b"expired";
 
 const TOPICS: [FeedTopics; 2] = [FeedTopics::KEYS, FeedTopics::EVENTS];
 
@@ -277,40 +279,50 @@ impl Services {
 
     fn process(&self, state: &mut State, from: NodeNumber, items: &[u8], now: Duration) {
         let classes = self.admin.tunables().event_classes();
-        let wants_expiries = state.topics.has(FeedTopics::EVENTS) && classes.has(EventClasses::EXPIRED);
+        let wants_events = state.topics.has(FeedTopics::EVENTS);
         for (item, _) in FeedItem::decode_all(items) {
-            // After the write that has set the TTL, and before any write that has found the key expired.
-            let expired = |at_ms| (Time::from_ms(at_ms).max(item.dot.time), &b"expired"[..]);
-            let event = match item.reported {
-                // All other events were filtered by the command that caused them.
-                Reported::Event { name: EVICTED_EVENT } if !classes.has(EventClasses::EVICTED) => None,
-                Reported::Event { name } => Some((item.dot.time, name)),
+            let mut push = |time: Time, name: &[u8]| {
+                if is_enabled(classes, name) {
+                    let event = KeyEvent { database: item.database, key: item.key.into(), name: name.into() };
+                    state.events.push(time, event, now);
+                }
+            };
+            let (at_ms, is_emptied, is_news) = match item.reported {
+                Reported::Event { name } => {
+                    push(item.dot.time, name);
+                    continue;
+                }
                 Reported::Stored => {
                     self.invalidate(&item, from, now);
-                    None
+                    continue;
                 }
                 Reported::Flushed => {
                     // Every member applies the flush.
                     if from == self.admin.identity().node_number {
                         self.invalidate_all();
                     }
-                    None
+                    continue;
                 }
-                Reported::Expired { at_ms } => {
+                Reported::Expired { at_ms, is_emptied } => {
                     self.invalidate(&item, from, now);
                     let majority = self.replicas(&item).len() / 2 + 1;
-                    (wants_expiries && state.expiries.add(&item, (from, majority), now)).then(|| expired(at_ms))
+                    (at_ms, is_emptied, wants_events && state.expiries.add(&item, (from, majority), now))
                 }
-                Reported::ExpiredAndReplaced { at_ms } => {
+                Reported::ExpiredAndReplaced { at_ms, is_emptied } => {
                     let age_ms = self.coordinator.replica().clock().hlc_now().wall_ms().saturating_sub(at_ms);
-                    (wants_expiries && state.expiries.add_replaced(&item, age_ms, now)).then(|| expired(at_ms))
+                    (at_ms, is_emptied, wants_events && state.expiries.add_replaced(&item, age_ms, now))
                 }
             };
-            if let Some((time, name)) = event {
-                let event = KeyEvent { database: item.database, key: item.key.into(), name: name.into() };
-                state.events.push(time, event, now);
+            // After the write that has set the TTL, and before any write that has found the key expired.
+            let time = Time::from_ms(at_ms).max(item.dot.time);
+            if is_news && is_emptied {
+                push(time, FIELDS_EXPIRED_EVENT);
+                push(time, DELETED_EVENT);
+            } else if is_news {
+                push(time, EXPIRED_EVENT);
             }
         }
+        self.tracking.send_broadcasts(now, self.push_limits());
     }
 
     fn replicas(&self, item: &FeedItem<'_>) -> Vec<NodeNumber> {
@@ -363,5 +375,16 @@ impl Services {
             }
             self.feeds.published.fetch_add(1, Ordering::Relaxed);
         }
+    }
+}
+
+/// Filters the events that can occur without a command. Commands filter their own.
+fn is_enabled(classes: EventClasses, name: &[u8]) -> bool {
+    match name {
+        EVICTED_EVENT => classes.has(EventClasses::EVICTED),
+        EXPIRED_EVENT => classes.has(EventClasses::EXPIRED),
+        FIELDS_EXPIRED_EVENT => classes.has(EventClasses::HASH),
+        DELETED_EVENT => classes.has(EventClasses::GENERIC),
+        _ => true,
     }
 }

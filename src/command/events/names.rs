@@ -5,7 +5,7 @@
 use annulus_base::types::Args;
 use annulus_kv::replica::WriteTrace;
 
-use crate::command::arguments::is_word;
+use crate::command::arguments::{integer, is_word};
 use crate::command::events::EventClasses;
 use crate::command::table::{Command, CommandGroup};
 
@@ -22,6 +22,7 @@ const fn generic(name: &'static str) -> Event {
 
 pub(super) const NEW: Event = Event { class: EventClasses::NEW_KEY, name: "new" };
 pub(super) const KEY_MISS: Event = Event { class: EventClasses::KEY_MISS, name: "keymiss" };
+pub(super) const FIELDS_EXPIRED: Event = Event { class: EventClasses::HASH, name: "hexpired" };
 const EXPIRED: Event = Event { class: EventClasses::EXPIRED, name: "expired" };
 const DEL: Event = generic("del");
 const EXPIRE: Event = generic("expire");
@@ -50,6 +51,7 @@ impl TracedWrite<'_> {
             // A short TTL can pass before the write reaches its leader. The value is then never stored.
             "set" | "setex" | "psetex" if !exists => return vec![own("set"), EXPIRE, EXPIRED],
             "set" | "setex" | "psetex" | "vset" => [Some(own("set")), self.sets_expiry().then_some(EXPIRE)],
+            _ if !exists && self.has_positive_ttl() => [Some(EXPIRE), Some(EXPIRED)],
             "xadd" => [Some(own("xadd")), has_side_effect.then(|| own("xtrim"))],
             "xreadgroup" | "xclaim" | "xautoclaim" => [has_side_effect.then(|| own("xgroup-createconsumer")), None],
             "xdelex" | "xackdel" => [has_side_effect.then(|| own("xdel")), None],
@@ -136,6 +138,15 @@ impl TracedWrite<'_> {
     fn removes_elements(&self) -> bool {
         use CommandGroup::{Hash, List, Set, SortedSet};
         matches!(self.command.group, List | Set | Hash | SortedSet) && !self.command.name.ends_with("store")
+    }
+
+    /// Whether the command gives an existing key a relative TTL, which Redis never finds to have passed.
+    fn has_positive_ttl(&self) -> bool {
+        match self.command.name {
+            "expire" | "pexpire" => integer(self.args.get(2)).is_ok_and(|ttl| ttl > 0),
+            "getex" => self.has_option(2, "EX") || self.has_option(2, "PX"),
+            _ => false,
+        }
     }
 
     fn sets_expiry(&self) -> bool {

@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn expiry_is_published_once_by_a_majority() {
         let item = |time| FeedItem {
-            reported: Reported::Expired { at_ms: 1 },
+            reported: Reported::Expired { at_ms: 1, is_emptied: false },
             database: Database(0),
             key: b"k",
             dot: Dot { time: Time(time), ..Dot::default() },

@@ -10,7 +10,7 @@ use annulus_model::causality::Dot;
 
 use crate::command::context::Services;
 use crate::command::events::EventClasses;
-use crate::command::events::names::{Event, KEY_MISS, NEW, TracedWrite};
+use crate::command::events::names::{Event, FIELDS_EXPIRED, KEY_MISS, NEW, TracedWrite};
 use crate::command::table::{Command, CommandFlags};
 
 /// Takes the place of the command name in a deferred message whose payload is encoded [`FeedItem`]s.
@@ -43,8 +43,11 @@ impl EventWriter {
 
     /// Encodes the events that come before those of the command: the end of an expired value, and a new key.
     fn preceding(&mut self, trace: &WriteTrace, (database, key): (Database, &[u8])) {
-        if let Some((dot, at_ms)) = trace.expired.filter(|_| self.classes.has(EventClasses::EXPIRED)) {
-            FeedItem { reported: Reported::ExpiredAndReplaced { at_ms }, database, key, dot }.encode(&mut self.encoded);
+        if let Some((dot, reported)) = trace.expired {
+            FeedItem { reported, database, key, dot }.encode(&mut self.encoded);
+        }
+        if trace.has_dropped_fields {
+            self.event(FIELDS_EXPIRED, (database, key), trace.dot);
         }
         if trace.has_written && trace.exists && !trace.existed {
             self.event(NEW, (database, key), trace.dot);

@@ -19,6 +19,7 @@ mod cold_reads;
 mod commit_queue;
 mod epochs;
 mod eviction;
+mod field_expiry;
 mod flush_cleanup;
 mod forward;
 mod global;
@@ -54,6 +55,7 @@ pub use cluster::{Cluster, ClusterOptions, ClusterParts, ClusterStats, ClusterVi
 pub(crate) use cluster::HintSink;
 pub use commit_queue::{CommitQueue, DurabilityError};
 pub use eviction::{EVICTED_EVENT, Evictor};
+pub use field_expiry::{DELETED_EVENT, FIELDS_EXPIRED_EVENT};
 pub use forward::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, TIMEOUT_MARGIN};
 pub use local::ScriptView;
 pub use locking::{

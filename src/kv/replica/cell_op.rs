@@ -141,12 +141,13 @@ impl<'a, C: Cells> CellOp<'a, C> {
         arena: &mut Vec<u8>,
     ) -> OpResult {
         let (replica, partition, now) = (self.replica, self.partition, self.expiry_time());
+        let cell = self.key;
         let mut scanned_bytes = 0;
         let step = self.try_inspect(|record| {
             if C::IS_STAGED && matches!(kind, (Some(ValueKind::String), Reach::All | Reach::ByteScan)) {
                 scanned_bytes = record.greatest().map_or(0, |version| version.payload.len());
             }
-            replica.expiry.schedule_field_expiry(partition, record.greatest().into_iter());
+            replica.expiry.schedule_field_expiry(partition, cell, record.greatest().into_iter(), now);
             run_examine(record, now, (examine, kind, inputs), arena)
         });
         self.processed_bytes = scanned_bytes;
@@ -295,6 +296,8 @@ impl<'a, C: Cells> CellOp<'a, C> {
             (has_side_effect, wakes) = (next.has_side_effect, next.wakes);
             let (kind, answer, expiry) = (next.kind, next.answer, next.expiry.map(|expiry| slew.to_node_ms(expiry)));
             let is_rebuilt = start.as_ref().is_some_and(BaseValue::is_rebuilt);
+            let is_trimmed = is_rebuilt && matches!(params.reach, Reach::ExpiredFields { .. });
+            let effect = if is_trimmed && effect == Effect::Keep { Effect::Touch } else { effect };
             let (effect, kind, expiry) = seal_field_ttl((effect, kind, expiry), (current, is_rebuilt), value);
             let patched_len = detached.as_mut().and_then(|string| {
                 string.effect = effect;

@@ -183,6 +183,9 @@ pub enum Reach {
     Range { offset: i64, limit: i64, is_reverse: bool },
     /// No elements, or all of them. The answer is the number of elements in the range.
     RangeCount,
+    /// Of a large hash, the expired fields in one of `parts` ranges. A write replaces them. An inline hash is stored without its
+    /// expired fields, even if the function keeps it.
+    ExpiredFields { part: u32, parts: u32 },
     /// No elements. Removes the fields that have expired by `until_ms`. The answer is the hash to resume from.
     SweepExpired { from_hash: u32, until_ms: u64 },
     /// The newest entries of a stream, with [`Inputs::rows`] for the rest. A write consists of its changes.
@@ -215,6 +218,7 @@ impl Reach {
         match self {
             Reach::End { .. } | Reach::Edge { .. } | Reach::Index { .. } | Reach::StreamSeek => true,
             Reach::Name | Reach::Names | Reach::Pairs | Reach::Random { .. } | Reach::Range { .. } => true,
+            Reach::ExpiredFields { .. } => true,
             Reach::All | Reach::Nothing | Reach::IndexRange { .. } | Reach::Trim { .. } | Reach::Rotate { .. } => false,
             Reach::Find { .. } | Reach::Remove { .. } | Reach::Insert { .. } => false,
             Reach::Size | Reach::SortedSeek | Reach::Bytes | Reach::ByteScan => false,

@@ -171,7 +171,7 @@ impl WriteContext<'_> {
             self.replica.expiry.deadlines.lower(self.partition, expiry.at_ms);
         }
         if versions.iter().any(|version| version.kind == ValueKind::Hash) {
-            self.replica.expiry.schedule_field_expiry(self.partition, versions.iter().copied());
+            self.replica.expiry.schedule_field_expiry(self.partition, key, versions.iter().copied(), self.now);
         }
         let (expiry_out, expiry_in) = (bucket_of(change.before.expiry), bucket_of(change.after.expiry));
         CountDelta { keys: change.key_delta(), expiry_out, expiry_in, ..CountDelta::default() }

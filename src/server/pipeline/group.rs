@@ -56,7 +56,7 @@ impl Connection {
     /// Groups at most `max_commands` of the next requests.
     #[inline(never)]
     pub(super) fn next_group(&mut self, work: &mut BufferSet, max_commands: usize) -> RequestGroup {
-        if !self.session.is_authenticated() {
+        if !self.session.is_authenticated() || self.is_script_busy {
             return RequestGroup::Batch(1);
         }
         if self.session.queue.is_some() {
@@ -168,6 +168,14 @@ impl Connection {
     fn needs_txn(&self, command: &ParsedCommand<'_>) -> bool {
         let ParsedCommand { resolved, args } = *command;
         let Some(ordering) = self.ordering_of(resolved) else { return false };
+        // Only a transaction reports the versions that another node has written, which NOLOOP has to know.
+        if self.session.tracking.is_some_and(|it| it.skips_own_writes)
+            && resolved.command.flags.has(CommandFlags::WRITE)
+            && (has_independent_keys(command) || is_batchable(command) && touches_keys(command))
+            && !matches!(resolved.command.name, "vset" | "vdel")
+        {
+            return true;
+        }
         if has_independent_keys(command) {
             let slot = |index| slot_of(self.session.database, args.get(index));
             let first = slot(1);

@@ -110,6 +110,7 @@ impl Connection {
         self.session.levels = last_levels;
         work.batch.raise_position(batch.position());
         work.batch.record_written(batch.writes());
+        work.batch.traces().add_own_dots(batch.traces().own_dots());
         // Its batch ends before its events are published.
         work.batch.traces().take_over_hold(batch.traces());
         work.batch.extend_deferred(&batch.take_deferred());

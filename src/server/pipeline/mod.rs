@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Args, Span};
 use annulus_kv::coordinator::{BatchProgress, ExecMode, ExternalFuture};
+use annulus_kv::replica::Failure;
 use annulus_resp::{Reply, Scanned};
 
 use crate::command::{
@@ -82,6 +83,13 @@ fn allowed_while_subscribed(command: &Command) -> bool {
     command.name.ends_with("subscribe") || ["ping", "quit", "reset"].into_iter().any(is_other)
 }
 
+/// Whether a command runs while the others get `BUSY`: those that Redis allows, and those that operators need.
+fn allowed_while_busy(command: &Command) -> bool {
+    command.flags.has(CommandFlags::NO_AUTH)
+        || command.flags.has(CommandFlags::ADMIN)
+        || matches!(command.name, "multi" | "discard" | "watch" | "unwatch" | "kill" | "stats" | "info")
+}
+
 /// Returns the error for a command that is not allowed on a subscribed connection.
 fn subscribed_mode_error(args: Args<'_>, resolved: ResolvedCommand) -> CommandError {
     let mut name = String::from_utf8_lossy(args.get(0)).to_ascii_lowercase();
@@ -123,6 +131,7 @@ impl Connection {
         self.waited = Duration::ZERO;
         work.begin(self.reactor.services.coordinator.replica().clock().now_at(started));
         work.batch.set_commit_queue(&self.reactor.commit);
+        self.is_script_busy = self.reactor.services.shared_scripts.is_busy();
         let gathered =
             if self.begin_execution() { self.gather_during_pause(work) } else { self.gather(work, MAX_BATCH_COMMANDS) };
         if was_stalled && writes(&gathered, work) && self.is_closed(work).await {
@@ -302,7 +311,7 @@ impl Connection {
 
     fn admit_known(&mut self, args: Args<'_>, resolved: ResolvedCommand) -> RequestStep {
         let flags = resolved.command.flags;
-        if self.session.may_refuse()
+        if (self.session.may_refuse() || self.is_script_busy)
             && let Some(error) = self.restriction(args, resolved)
         {
             return self.refuse_before_plan(args, error);
@@ -331,7 +340,7 @@ impl Connection {
         RequestStep::Queued
     }
 
-    /// Returns the error if the connection's state or its user does not allow this command.
+    /// Returns the error if the connection's state, its user or a running script does not allow this command.
     #[cold]
     fn restriction(&self, args: Args<'_>, resolved: ResolvedCommand) -> Option<CommandError> {
         if !self.session.is_authenticated() && !resolved.command.flags.has(CommandFlags::NO_AUTH) {
@@ -343,6 +352,10 @@ impl Connection {
         }
         if let Some(error) = self.permission_error(resolved, args) {
             return Some(error);
+        }
+        if self.is_script_busy && !allowed_while_busy(resolved.command) {
+            self.reactor.services.stats.count_rejected(resolved.index);
+            return Some(CommandError::from(&Failure::ScriptBusy));
         }
         let is_allowed = !self.session.is_subscribed_resp2() || allowed_while_subscribed(resolved.command);
         (!is_allowed).then(|| subscribed_mode_error(args, resolved))

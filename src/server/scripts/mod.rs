@@ -20,6 +20,7 @@ use std::time::Duration;
 use annulus_base::types::{Args, Lsn, Span};
 use annulus_env::Clock;
 use annulus_kv::coordinator::{Batch, LookupCounts, TxnTurn, TxnView};
+use annulus_model::causality::Dot;
 use annulus_resp::{AuthState, Reply};
 use annulus_script::{Interpreter, Options, RunningScript, ScriptLimits, StopReason};
 use smallvec::SmallVec;
@@ -336,6 +337,7 @@ impl ExecContext<'_> {
                 output,
                 position,
                 has_written,
+                dots,
                 messages: announced,
                 denials,
                 flushes,
@@ -348,6 +350,7 @@ impl ExecContext<'_> {
                 self.session.script_denials = denials;
                 self.session.flushes.merge(flushes);
                 self.batch.record_written(has_written);
+                self.batch.traces().add_own_dots(&dots);
                 if has_written {
                     self.session.record_write(self.session.levels.write().0);
                     self.session.writes.add_any_key(self.batch.now());
@@ -395,6 +398,8 @@ struct ScriptJobResult {
     output: Vec<u8>,
     position: Lsn,
     has_written: bool,
+    /// The versions that it has written, if they were traced.
+    dots: Vec<Dot>,
     /// Pub/sub messages to publish after the script.
     messages: Vec<u8>,
     /// The session's denials, with those of this script.
@@ -449,6 +454,7 @@ impl ScriptJob {
             output,
             position,
             has_written,
+            dots: self.batch.traces().own_dots().to_vec(),
             messages: announced,
             denials,
             flushes: self.session.flushes,

@@ -10,6 +10,7 @@
 //! A transaction that turns out to need more moves down the table. A forwarded one goes back to its client's node for that.
 
 use std::slice;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::PartitionId;
@@ -141,8 +142,14 @@ impl Reactor {
     ) -> TxnOutcome {
         let database = exec.session.database;
         let read = if is_read_only(txn) { Box::pin(exec.run_read_only(txn, &self.scripting)).await } else { None };
+        let threshold_ms = self.services.admin.tunables().busy_reply_ms.load(Ordering::Relaxed);
         let outcome = match read {
             Some(outcome) => outcome,
+            None if threshold_ms > 0 && txn.commands.iter().any(is_keyless_script) => tokio::select! {
+                biased;
+                outcome = Box::pin(self.run_on_executor(exec, cluster, txn)) => outcome,
+                never = Box::pin(self.services.shared_scripts.watch_call(cluster, threshold_ms)) => match never {},
+            },
             None => Box::pin(self.run_on_executor(exec, cluster, txn)).await,
         };
         if let Some(receipt) = exec.batch.receipt() {
@@ -234,4 +241,8 @@ impl Reactor {
         let txn = ClusterTxn { commands: slice::from_ref(part), watched: &[], levels, kind: TxnKind::Command };
         self.run_in_cluster(stage, cluster, txn).await;
     }
+}
+
+fn is_keyless_script(command: &ParsedCommand<'_>) -> bool {
+    command.is_script() && command.resolved.command.key_indexes(command.args).next().is_none()
 }

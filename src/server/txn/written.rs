@@ -3,9 +3,13 @@
 //!
 //! The replies are preceded by [`MARKER`] and the encoded keys. A starting node of the previous release may omit them; any
 //! key may then have been written. A transaction that has flushed puts [`FLUSH_MARKER`] and its [`Flushes`] first.
+//! While clients track keys, each written version comes before all that, for `NOLOOP`: [`DOT_MARKER`], actor u64, time u64.
 
+use annulus_base::codec::{Reader, put_u64};
 use annulus_kv::coordinator::ForwardedReply;
+use annulus_kv::replica::FeedTopics;
 use annulus_kv::wire::CommandVerdict;
+use annulus_model::causality::{Actor, Dot, Time};
 use annulus_model::quorum::ConsistencyLevel;
 
 use crate::command::CommandFlags;
@@ -18,6 +22,14 @@ use crate::session::Flushes;
 const MARKER: u8 = 0;
 /// Nor with this one, which is sent from protocol level 2 on.
 const FLUSH_MARKER: u8 = 1;
+/// Likewise.
+const DOT_MARKER: u8 = 2;
+const MARKED_DOT_BYTES: usize = 17;
+
+fn decode_dot(marked: &[u8]) -> Option<Dot> {
+    let mut reader = Reader::new(marked.strip_prefix(&[DOT_MARKER])?);
+    Some(Dot { actor: Actor::from_bits(reader.u64().ok()?), time: Time(reader.u64().ok()?) })
+}
 
 impl ExecContext<'_> {
     /// Puts the keys that the session has written before its replies.
@@ -28,10 +40,18 @@ impl ExecContext<'_> {
     }
 
     /// What precedes the replies.
-    pub(super) fn written_keys(&self) -> Vec<u8> {
+    pub(super) fn written_keys(&mut self) -> Vec<u8> {
         let mut header = Vec::new();
-        let cluster = self.services.coordinator.cluster();
-        if !self.session.flushes.is_empty() && cluster.is_some_and(|cluster| cluster.members().has_latest_level()) {
+        let coordinator = &self.services.coordinator;
+        let has_latest_level = || coordinator.cluster().is_some_and(|cluster| cluster.members().has_latest_level());
+        if coordinator.replica().changes().active().has(FeedTopics::KEYS) && has_latest_level() {
+            for dot in self.batch.traces().own_dots() {
+                header.push(DOT_MARKER);
+                put_u64(&mut header, dot.actor.bits());
+                put_u64(&mut header, dot.time.0);
+            }
+        }
+        if !self.session.flushes.is_empty() && has_latest_level() {
             header.push(FLUSH_MARKER);
             header.extend(self.session.flushes.0.to_le_bytes());
         }
@@ -42,6 +62,9 @@ impl ExecContext<'_> {
 
     /// Records the keys that an executor has written, and removes them from its replies.
     pub(super) fn detach_written_keys(&mut self, reply: &mut ForwardedReply) {
+        let dots: Vec<Dot> = reply.bytes.chunks(MARKED_DOT_BYTES).map_while(decode_dot).collect();
+        reply.bytes.drain(..dots.len() * MARKED_DOT_BYTES);
+        self.batch.traces().add_own_dots(&dots);
         let (session, now) = (&mut *self.session, self.batch.now());
         if let Some([FLUSH_MARKER, flushes @ ..]) = reply.bytes.first_chunk::<9>().copied() {
             session.flushes.merge(Flushes(u64::from_le_bytes(flushes)));

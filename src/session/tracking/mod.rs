@@ -32,6 +32,8 @@ const KEY_BYTES: usize = 96;
 const READER_BYTES: usize = 16;
 /// How long a broadcast waits for the key's other replicas to report the same change.
 const BROADCAST_DELAY: Duration = Duration::from_millis(100);
+/// How long it then waits for other keys that are partly reported, which may be of the same command.
+const GROUPING_DELAY: Duration = Duration::from_millis(20);
 
 /// A replica's report that a key has changed.
 #[derive(Clone, Copy)]
@@ -89,6 +91,9 @@ struct Table {
     /// The number of prefixes of each length.
     prefix_lengths: BTreeMap<usize, usize>,
     delayed: BTreeMap<Box<[u8]>, DelayedBroadcast>,
+    /// The changes of the next broadcast, and when it is due at the latest.
+    ready: Vec<(Box<[u8]>, Option<Dot>)>,
+    ready_deadline: Option<Duration>,
 }
 
 /// Sorted by id, each with whether all its reads have included this node's replica.
@@ -202,9 +207,18 @@ impl TrackingTable {
             delayed.nodes.push(from);
         }
         if delayed.nodes.len() >= replicas {
-            table.broadcast(key, delayed.dot, limits);
+            table.ready.push((key.into(), delayed.dot));
+            table.ready_deadline.get_or_insert(now + GROUPING_DELAY);
         } else {
             table.delayed.insert(key.into(), delayed);
+        }
+    }
+
+    /// Broadcasts the changes that all replicas have reported. Call it after a series of [`TrackingTable::invalidate`].
+    pub(crate) fn send_broadcasts(&self, now: Duration, limits: PushLimits<'_>) {
+        let table = &mut *self.table.lock();
+        if table.ready_deadline.is_some_and(|deadline| now >= deadline || table.delayed.is_empty()) {
+            table.broadcast(limits);
         }
     }
 
@@ -217,8 +231,10 @@ impl TrackingTable {
     pub(crate) fn send_delayed(&self, now: Duration, limits: PushLimits<'_>) {
         let table = &mut *self.table.lock();
         let due = table.delayed.extract_if(.., |_, delayed| now.saturating_sub(delayed.since) >= BROADCAST_DELAY);
-        for (key, delayed) in due.collect::<Vec<_>>() {
-            table.broadcast(&key, delayed.dot, limits);
+        let before = table.ready.len();
+        table.ready.extend(due.map(|(key, delayed)| (key, delayed.dot)));
+        if table.ready.len() > before {
+            table.broadcast(limits);
         }
     }
 
@@ -226,6 +242,7 @@ impl TrackingTable {
     pub(crate) fn invalidate_all(&self, limits: PushLimits<'_>) {
         let table = &mut *self.table.lock();
         (table.keys, table.delayed, table.items, table.bytes) = Default::default();
+        (table.ready, table.ready_deadline) = Default::default();
         table.recipients.values_mut().for_each(|recipient| recipient.invalidate_all(limits));
         self.flushes.fetch_add(u64::from(!table.recipients.is_empty()), Ordering::Relaxed);
     }
@@ -300,10 +317,16 @@ impl Table {
         lengths.filter_map(|(length, _)| self.prefixes.get(&key[..*length])).flatten().copied()
     }
 
-    fn broadcast(&mut self, key: &[u8], dot: Option<Dot>, limits: PushLimits<'_>) {
-        for id in self.broadcast_recipients(key).collect::<BTreeSet<_>>() {
+    fn broadcast(&mut self, limits: PushLimits<'_>) {
+        self.ready_deadline = None;
+        let ready = std::mem::take(&mut self.ready);
+        let mut changes: BTreeMap<ClientId, Vec<_>> = BTreeMap::new();
+        for (key, dot) in &ready {
+            self.broadcast_recipients(key).for_each(|id| changes.entry(id).or_default().push((&**key, *dot)));
+        }
+        for (id, changes) in changes {
             if let Some(recipient) = self.recipients.get_mut(&id) {
-                recipient.invalidate(key, dot, limits);
+                recipient.broadcast(&changes, limits);
             }
         }
     }

@@ -1,6 +1,7 @@
 //! One tracking connection: its options, and the delivery of its invalidation messages.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -14,7 +15,7 @@ use crate::session::{Client, ClientId, KeyAccess, OutputLimit};
 /// The channel on which a RESP2 connection receives redirected messages.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
 /// How many of a connection's own versions are remembered for `NOLOOP`.
-const MAX_OWN_DOTS: usize = 256;
+const MAX_OWN_DOTS: usize = 4096;
 /// With more held changes of one key than this, one of them is assumed to be another client's.
 const MAX_HELD_DOTS: usize = 1024;
 
@@ -54,6 +55,8 @@ pub(crate) struct SessionTracking {
     pub mode: TrackingMode,
     /// Whether `CLIENT CACHING` applies to the next command.
     pub has_caching_call: bool,
+    /// `NOLOOP`.
+    pub skips_own_writes: bool,
 }
 
 impl SessionTracking {
@@ -74,13 +77,14 @@ pub(super) struct Recipient {
     pub(super) options: TrackingOptions,
     /// The keys of its running batch, each with the versions that have been reported meanwhile.
     held: BTreeMap<Box<[u8]>, SmallVec<[Option<Dot>; 1]>>,
-    own_dots: VecDeque<Dot>,
+    /// Times and actors.
+    own_dots: BTreeSet<(u64, u64)>,
 }
 
 impl Recipient {
     pub(super) fn new(client: Arc<Client>, target: Arc<Client>, options: TrackingOptions) -> Recipient {
         show_options(&client, Some(&options));
-        Recipient { client, target, options, held: BTreeMap::new(), own_dots: VecDeque::new() }
+        Recipient { client, target, options, held: BTreeMap::new(), own_dots: BTreeSet::new() }
     }
 
     /// Ends the tracking, and returns its options.
@@ -97,26 +101,66 @@ impl Recipient {
     }
 
     pub(super) fn release(&mut self, own: &[Dot], limits: PushLimits<'_>) {
-        let own = if self.options.skips_own_writes { own } else { &[] };
-        for (key, dots) in std::mem::take(&mut self.held) {
-            if !dots.iter().all(|dot| dot.is_some_and(|dot| own.contains(&dot) || self.own_dots.contains(&dot))) {
-                self.send(Some(&key), limits);
+        if self.options.skips_own_writes {
+            self.own_dots.extend(own.iter().map(|dot| (dot.time.0, dot.actor.bits())));
+        }
+        let held = std::mem::take(&mut self.held);
+        let changed = held.iter().filter(|(_, dots)| !dots.iter().all(|dot| self.is_own(*dot))).map(|(key, _)| &**key);
+        match self.options.mode {
+            TrackingMode::Broadcast => self.send_by_prefix(changed.collect(), limits),
+            _ => changed.for_each(|key| self.send(Some(&[key]), limits)),
+        }
+        while self.own_dots.len() > MAX_OWN_DOTS {
+            self.own_dots.pop_first();
+        }
+    }
+
+    fn is_own(&self, dot: Option<Dot>) -> bool {
+        dot.is_some_and(|dot| self.own_dots.contains(&(dot.time.0, dot.actor.bits())))
+    }
+
+    /// Invalidates keys that have one of its prefixes, given their new versions.
+    pub(super) fn broadcast(&mut self, changes: &[(&[u8], Option<Dot>)], limits: PushLimits<'_>) {
+        let mut keys = Vec::new();
+        for &(key, dot) in changes {
+            if self.held.contains_key(key) {
+                self.invalidate(key, dot, limits);
+            } else if !self.is_own(dot) {
+                keys.push(key);
             }
         }
-        self.own_dots.extend(own);
-        self.own_dots.drain(..self.own_dots.len().saturating_sub(MAX_OWN_DOTS));
+        self.send_by_prefix(keys, limits);
+    }
+
+    fn send_by_prefix(&self, mut keys: Vec<&[u8]>, limits: PushLimits<'_>) {
+        // A broadcast would reveal the names of keys that the user may not read.
+        keys.retain(|key| {
+            self.client.with_restricted_user(|user| user.all_selectors().any(|selector| selector.allows_key(key, READ)))
+                != Some(false)
+        });
+        keys.sort_unstable();
+        keys.dedup();
+        for keys in keys.chunk_by(|one, next| self.prefix_of(one) == self.prefix_of(next)) {
+            self.send(Some(keys), limits);
+        }
+    }
+
+    /// Prefixes do not overlap, so a key's prefix is the last one before it.
+    fn prefix_of(&self, key: &[u8]) -> Option<&[u8]> {
+        self.options.prefixes.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back().map(|it| &**it)
     }
 
     /// Returns whether the client is sure to be told, so that the key need no longer be tracked.
     pub(super) fn invalidate(&mut self, key: &[u8], dot: Option<Dot>, limits: PushLimits<'_>) -> bool {
+        let is_own = self.is_own(dot);
         match self.held.get_mut(key) {
             Some(dots) if dots.len() >= MAX_HELD_DOTS => dots[0] = None,
             Some(dots) => {
                 dots.push(dot);
                 return !self.options.skips_own_writes || dot.is_none();
             }
-            None if dot.is_some_and(|dot| self.own_dots.contains(&dot)) => return false,
-            None => self.send(Some(key), limits),
+            None if is_own => return false,
+            None => self.send(Some(&[key]), limits),
         }
         true
     }
@@ -125,7 +169,7 @@ impl Recipient {
     pub(super) fn invalidate_unheld(&self, keys: &BatchKeys, limits: PushLimits<'_>) {
         for (key, _) in &keys.reads {
             if !self.held.contains_key(key) {
-                self.send(Some(key), limits);
+                self.send(Some(&[&**key]), limits);
             }
         }
     }
@@ -136,8 +180,8 @@ impl Recipient {
         self.held.values_mut().for_each(|dots| dots.push(None));
     }
 
-    /// Invalidates `key`, or all keys.
-    fn send(&self, key: Option<&[u8]>, limits: PushLimits<'_>) {
+    /// Invalidates `keys`, or all keys.
+    fn send(&self, keys: Option<&[&[u8]]>, limits: PushLimits<'_>) {
         if let Some(ClientId(id)) = self.options.redirect.filter(|_| self.target.is_closing()) {
             self.client.has_broken_redirect.store(true, Ordering::Relaxed);
             return push(&self.client, limits, |reply| {
@@ -147,14 +191,6 @@ impl Recipient {
                     reply.integer(id as i64);
                 }
             });
-        }
-        // A broadcast would reveal the names of keys that the user may not read.
-        if key.is_some_and(|key| {
-            self.client.with_restricted_user(|user| user.all_selectors().any(|selector| selector.allows_key(key, READ)))
-                == Some(false)
-        }) && self.options.mode == TrackingMode::Broadcast
-        {
-            return;
         }
         push(&self.target, limits, |reply| {
             match reply.protocol() {
@@ -170,10 +206,10 @@ impl Recipient {
                 // The message would be taken for a reply.
                 Protocol::Resp2 => return,
             }
-            match key {
-                Some(key) => {
-                    reply.array(1);
-                    reply.bulk(key);
+            match keys {
+                Some(keys) => {
+                    reply.array(keys.len());
+                    keys.iter().for_each(|key| reply.bulk(key));
                 }
                 None => reply.null(),
             }

@@ -102,3 +102,42 @@ fn isolated_node_invalidates_everything() {
     trio.isolate(2);
     trio.world.advance_until(3 * SECOND, |events| events.count("listener", "heard _") > 0);
 }
+
+#[test]
+fn expired_fields_are_removed_and_published_once() {
+    // The second hash is stored in chunks.
+    for bytes in [1, 3000] {
+        let mut trio = start(6, "SUBSCRIBE __keyspace@0__:h\r\n");
+        let value = "v".repeat(bytes);
+        assert_eq!(trio.ask(0, &format!("HSET h a {value} b {value} c {value}")), ":3\r\n");
+        trio.ask(1, "HEXPIRE h 1 FIELDS 1 a");
+        trio.ask(2, "HEXPIRE h 25 FIELDS 2 b c");
+        trio.world.advance(2 * SECOND);
+        (0..3).for_each(|node| assert_eq!(trio.ask(node, "HLEN h"), ":2\r\n"));
+        trio.world.advance(25 * SECOND);
+        (0..3).for_each(|node| assert_eq!(trio.ask(node, "EXISTS h"), ":0\r\n"));
+        assert_eq!(heard(&trio), ["hset", "hexpire", "hexpire", "hexpired", "hexpired", "del"]);
+    }
+}
+
+#[test]
+fn shortest_ttl_publishes_expired() {
+    let mut trio = start(7, "SUBSCRIBE __keyspace@0__:k\r\n");
+    for node in 0..3 {
+        trio.expect_ok(node, "SET k 1");
+        assert_eq!(trio.ask(node, "PEXPIRE k 1"), ":1\r\n");
+        trio.world.advance(SECOND);
+    }
+    assert_eq!(heard(&trio), ["set", "expire", "expired"].repeat(3));
+}
+
+#[test]
+fn broadcast_skips_own_writes_and_groups_keys_by_prefix() {
+    let requests = "HELLO 3\r\nCLIENT TRACKING ON BCAST NOLOOP PREFIX a PREFIX b\r\nINCR a1\r\nTIME\r\nINCR a2\r\nTIME\r\n\
+                    INCR a3\r\nTIME\r\nSET b1 1\r\nTIME\r\nMSET a4 1 b2 1\r\n";
+    let mut trio = start(8, requests);
+    trio.world.advance(SECOND);
+    trio.expect_ok(0, "MSET a1 1 b1 1 a2 1 b2 1 a3 1 c 1");
+    trio.world.advance(SECOND);
+    assert_eq!(heard(&trio), ["*3", "*2"]);
+}

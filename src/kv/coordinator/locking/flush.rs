@@ -49,6 +49,7 @@ impl Coordinator {
             };
             match response {
                 Ok(FlushResponse::Done) => return Ok(()),
+                Ok(FlushResponse::ScriptBusy) => return Err(Failure::ScriptBusy),
                 Ok(FlushResponse::Unavailable(text)) => return Err(Failure::Unavailable(text.into())),
                 Ok(FlushResponse::TimedOut(text)) => return Err(Failure::TimedOut(text.into())),
                 Err(NoAnswer::Unknown) => {
@@ -134,6 +135,7 @@ impl Coordinator {
             Ok(_) | Err(LockError::Failed(Failure::NotFirst | Failure::Deposed | Failure::Moved)) => {
                 FlushResponse::NotLeader
             }
+            Err(LockError::Failed(Failure::ScriptBusy)) if log == GLOBAL_LOG => FlushResponse::ScriptBusy,
             Err(LockError::Failed(failure)) => FlushResponse::Unavailable(failure.to_string()),
             Err(LockError::TooLarge | LockError::NeedsGlobalLog) => FlushResponse::NotLeader,
         }

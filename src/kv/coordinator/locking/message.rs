@@ -193,6 +193,8 @@ pub(super) enum FlushResponse {
     NotLeader,
     Unavailable(String),
     TimedOut(String),
+    /// From protocol level 2 on.
+    ScriptBusy,
 }
 
 /// Why a request has no answer.

@@ -49,11 +49,15 @@ pub enum Reported<'a> {
     Expired {
         /// When, in milliseconds of cluster time.
         at_ms: u64,
+        /// Whether a hash has lost its last field, as opposed to reaching its key's TTL.
+        is_emptied: bool,
     },
     /// A write that has read a majority has replaced the expired version.
     ExpiredAndReplaced {
         /// When it expired, in milliseconds of cluster time.
         at_ms: u64,
+        /// Whether a hash has lost its last field, as opposed to reaching its key's TTL.
+        is_emptied: bool,
     },
     /// A command has taken effect.
     Event {
@@ -96,8 +100,8 @@ impl<'a> FeedItem<'a> {
         let (kind, number, name): (u8, u64, &[u8]) = match self.reported {
             Reported::Stored => (0, 0, &[]),
             Reported::Flushed => (1, 0, &[]),
-            Reported::Expired { at_ms } => (2, at_ms, &[]),
-            Reported::ExpiredAndReplaced { at_ms } => (3, at_ms, &[]),
+            Reported::Expired { at_ms, is_emptied } => (if is_emptied { 5 } else { 2 }, at_ms, &[]),
+            Reported::ExpiredAndReplaced { at_ms, is_emptied } => (if is_emptied { 6 } else { 3 }, at_ms, &[]),
             Reported::Event { name } => (4, 0, name),
         };
         out.extend([kind, self.database.0]);
@@ -119,8 +123,8 @@ impl<'a> FeedItem<'a> {
         let reported = match kind {
             0 => Reported::Stored,
             1 => Reported::Flushed,
-            2 => Reported::Expired { at_ms },
-            3 => Reported::ExpiredAndReplaced { at_ms },
+            2 | 5 => Reported::Expired { at_ms, is_emptied: kind == 5 },
+            3 | 6 => Reported::ExpiredAndReplaced { at_ms, is_emptied: kind == 6 },
             4 => Reported::Event { name },
             _ => return None,
         };

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use annulus_base::types::{DATABASES, Database};
+use annulus_base::types::{DATABASES, Database, ValueKind};
 use annulus_model::causality::{Dot, RecordView, Time, Version};
+use annulus_model::collection::{first_expiry, has_field_ttls, key_expiry};
 use annulus_storage::{Draft, Read, Verdict};
 
 use crate::replica::cell_op::{raw_view, view};
@@ -31,8 +32,10 @@ pub struct WriteTrace {
     pub has_expiry: bool,
     /// See [`crate::replica::Draft::has_side_effect`].
     pub has_side_effect: bool,
-    /// The expired version that was replaced, and when it expired.
-    pub expired: Option<(Dot, u64)>,
+    /// The expired version that was replaced, and the report of that.
+    pub expired: Option<(Dot, Reported<'static>)>,
+    /// Whether the write has dropped expired fields of an inline hash.
+    pub has_dropped_fields: bool,
 }
 
 /// The traces of a batch's write operations. Empty unless the feed is active.
@@ -103,6 +106,15 @@ impl WriteTraces {
     #[must_use]
     pub fn own_dots(&self) -> &[Dot] {
         self.state.as_ref().map_or(&[], |traced| &traced.own_dots)
+    }
+
+    /// Adds versions that another thread or node has written for this batch.
+    pub fn add_own_dots(&mut self, dots: &[Dot]) {
+        if !dots.is_empty() {
+            let own = &mut self.state.get_or_insert_default().own_dots;
+            own.extend_from_slice(dots);
+            own.truncate(MAX_OWN_DOTS);
+        }
     }
 
     /// Whether nothing was traced.
@@ -191,7 +203,11 @@ impl WriteContext<'_> {
             exists: shown.is_some(),
             has_expiry: shown.is_some_and(|version| version.expiry.is_some()),
             has_side_effect: false,
-            expired: expired.and_then(|version| Some((version.dot, version.expiry?))),
+            expired: expired.and_then(|version| {
+                let is_emptied = ends_with_last_field(&version);
+                Some((version.dot, Reported::ExpiredAndReplaced { at_ms: version.expiry?, is_emptied }))
+            }),
+            has_dropped_fields: is_certain && write.old.winner(at_ms).is_some_and(|it| has_expired_fields(&it, at_ms)),
         });
         if has_written && feed.active().has(FeedTopics::EVENTS) && traces.held_time().is_none_or(|held| time < held) {
             traces.hold(feed.announce_events(time));
@@ -200,11 +216,23 @@ impl WriteContext<'_> {
 
     /// Reports to the feed that the stored value of `key` has expired.
     pub(in crate::replica) fn observe_expiry(&self, key: &[u8]) {
-        if let Some(Version { dot, expiry: Some(at_ms), .. }) = self.raw.after_flush(self.flushed).greatest() {
-            let reported = Reported::Expired { at_ms };
+        if let Some(version @ Version { dot, expiry: Some(at_ms), .. }) = self.raw.after_flush(self.flushed).greatest()
+        {
+            let reported = Reported::Expired { at_ms, is_emptied: ends_with_last_field(&version) };
             self.replica.changes.append(&FeedItem { reported, database: self.database, key, dot });
         }
     }
+}
+
+fn ends_with_last_field(version: &Version<'_>) -> bool {
+    version.kind == ValueKind::Hash && key_expiry(version.payload, version.expiry) != version.expiry
+}
+
+/// Whether `version` is an inline hash with fields that have expired by `at_ms`.
+fn has_expired_fields(version: &Version<'_>, at_ms: u64) -> bool {
+    version.kind == ValueKind::Hash
+        && has_field_ttls(version.payload)
+        && first_expiry(version.payload).is_some_and(|first| first <= at_ms)
 }
 
 /// Whether clients may read something else now that the record is `after`. The expiry itself is reported

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_base::types::PartitionId;
 
+use crate::replica::expiry::fields::DueHashes;
 use crate::replica::expiry::schedule::ExpirySchedule;
 
 /// A lower bound on the earliest expiry in each partition, in milliseconds since the Unix epoch.
@@ -67,6 +68,7 @@ pub struct ExpiryTracker {
     // Earliest expiry of hash fields per partition. Covers only fields seen since startup.
     pub(crate) field_deadlines: ExpiryDeadlines,
     pub(crate) schedule: ExpirySchedule,
+    pub(crate) due_hashes: DueHashes,
     // Number of versions and flushed records removed.
     pub(crate) reaped: AtomicU64,
     pub(crate) expired: AtomicU64,
@@ -80,6 +82,7 @@ impl ExpiryTracker {
             deadlines: ExpiryDeadlines::unknown(partitions),
             field_deadlines: ExpiryDeadlines::never(partitions),
             schedule: ExpirySchedule::new(partitions),
+            due_hashes: DueHashes::default(),
             reaped: AtomicU64::new(0),
             expired: AtomicU64::new(0),
             locked_at_ms: AtomicU64::new(0),

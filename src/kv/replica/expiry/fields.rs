@@ -1,20 +1,79 @@
-//! Hash field TTL: removes expired fields from hashes. Until the reaper has removed them, each read rebuilds the hash
-//! without them.
+//! Hash field TTL. Reads hide expired fields. The timer finds the hashes that have some, and their leaders remove them
+//! (`coordinator/field_expiry.rs`). The reaper removes those that are left.
 //!
-//! Each replica independently rewrites the remaining fields under the version's existing dot. Every replica exposes
+//! Each replica's reaper rewrites the remaining fields under the version's existing dot. Every replica exposes
 //! only those fields from then on anyway, so replicas agree whether or not they have reaped.
 //!
 //! Field deadlines are kept only in memory, and cover only the hashes written or read since startup.
 //!
 //! Large hashes, which are stored in chunks, are swept incrementally.
 
+use std::collections::BTreeMap;
+
 use annulus_base::types::{Database, PartitionId, ValueKind};
 use annulus_model::causality::{Dot, RecordView, Version};
-use annulus_model::collection::{first_expiry, large_count, without_expired};
+use annulus_model::collection::{first_expiry, large_bytes, large_count, without_expired};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::replica::apply::{Applied, Scratch, Workspace};
+use crate::replica::expiry::schedule::HORIZON_MS;
+use crate::replica::key::decode_key;
 use crate::replica::operation::{Action, Answer, Change, Effect, Operand, Operation, Outcome, Params, Reach};
-use crate::replica::{ExpiryTracker, Failure, Replica};
+use crate::replica::write::WriteContext;
+use crate::replica::{ExpiryTracker, Failure, Moment, Replica};
+
+/// How often the timer checks a hash that may still have expired fields.
+const RECHECK_MS: u64 = 1000;
+/// Further hashes wait for their next check.
+const MAX_DUE_HASHES: usize = 16_384;
+/// One update searches about this much of a large hash.
+const PART_BYTES: usize = 64 << 10;
+
+/// Hashes by database and key, each with the number of parts in which it is searched.
+type PartCounts = BTreeMap<(Database, Vec<u8>), u32>;
+
+/// The hashes that may have expired fields.
+#[derive(Debug, Default)]
+pub(crate) struct DueHashes {
+    hashes: Mutex<PartCounts>,
+    added: Notify,
+}
+
+impl DueHashes {
+    pub(crate) fn take(&self) -> PartCounts {
+        std::mem::take(&mut *self.hashes.lock())
+    }
+
+    /// Waits until there may be some.
+    pub(crate) async fn wait(&self) {
+        self.added.notified().await;
+    }
+
+    fn add(&self, cell: &[u8], hash: &Version<'_>) {
+        let parts = large_count(hash.kind, hash.payload)
+            .map_or(1, |count| large_bytes(hash.kind, hash.payload).div_ceil(PART_BYTES).min(count).max(1));
+        let mut hashes = self.hashes.lock();
+        if let Some(cell) = decode_key(cell).filter(|_| hashes.len() < MAX_DUE_HASHES) {
+            hashes.insert((cell.database, cell.key.to_vec()), parts as u32);
+            self.added.notify_one();
+        }
+    }
+}
+
+impl WriteContext<'_> {
+    /// Schedules the next check of a hash with field TTLs. If it `may_remove` fields that had expired by `until_ms`, the hash is due.
+    pub(super) fn check_fields(&self, cell: &[u8], until_ms: u64, may_remove: bool) {
+        let record = self.raw.after_flush(self.flushed);
+        let Some((hash, first_ms)) = record.winner(until_ms).zip(next_field_expiry(&record, until_ms)) else { return };
+        let ExpiryTracker { schedule, due_hashes, .. } = &self.replica.expiry;
+        if first_ms <= until_ms && may_remove {
+            due_hashes.add(cell, &hash);
+        }
+        let next_ms = if first_ms <= until_ms { until_ms + RECHECK_MS } else { first_ms };
+        schedule.add(self.partition, (next_ms, cell), until_ms.saturating_add(schedule.scan_horizon_ms()));
+    }
+}
 
 /// Returns the earliest field expiry among the versions.
 fn first_field_expiry<'a>(versions: impl Iterator<Item = Version<'a>>) -> Option<u64> {
@@ -90,14 +149,17 @@ impl Replica {
 }
 
 impl ExpiryTracker {
-    /// Schedules the reaper to scan `partition` when the first field of these versions expires.
+    /// Schedules the timer and the reaper for when the first field of the `versions` at `cell` expires.
     pub(crate) fn schedule_field_expiry<'a>(
         &self,
         partition: PartitionId,
+        cell: &[u8],
         versions: impl Iterator<Item = Version<'a>>,
+        now: Moment,
     ) {
         if let Some(at_ms) = first_field_expiry(versions) {
             self.field_deadlines.lower(partition, at_ms);
+            self.schedule.add(partition, (at_ms, cell), now.own_ms().saturating_add(HORIZON_MS));
         }
     }
 }

@@ -48,6 +48,27 @@ const PROBATION: Duration = Duration::from_secs(10);
 /// The pause after backpressure or a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
+/// Notices when the clock jumps.
+#[derive(Default)]
+pub(super) struct ClockJumps {
+    // Own time minus the monotonic clock.
+    offset_ms: Option<u64>,
+    // In monotonic time.
+    last: Option<Duration>,
+}
+
+impl ClockJumps {
+    /// Checks the clock, and returns whether a jump was noticed within [`PROBATION`].
+    pub(super) fn is_recent(&mut self, replica: &Replica) -> bool {
+        let now = replica.clock.monotonic();
+        let offset_ms = replica.clock.now().own_ms().saturating_sub(now.as_millis() as u64);
+        if self.offset_ms.get_or_insert(offset_ms).abs_diff(offset_ms) > JUMP_MS {
+            *self = ClockJumps { offset_ms: Some(offset_ms), last: Some(now) };
+        }
+        self.last.is_some_and(|last| now.saturating_sub(last) < PROBATION)
+    }
+}
+
 /// Reaps expired values and completes flushes in the background.
 pub(crate) struct Reaper {
     replica: Arc<Replica>,
@@ -55,8 +76,7 @@ pub(crate) struct Reaper {
     next: PartitionId,
     // Number of partitions not yet checked in this round.
     remaining: u16,
-    // Own time minus the monotonic clock, in milliseconds, and since when that offset has been stable.
-    clock_origin: Option<(u64, Duration)>,
+    jumps: ClockJumps,
     scanned: u64,
     partitions_read: u64,
     failures: u64,
@@ -93,7 +113,7 @@ impl Reaper {
             sweep: None,
             next: PartitionId(0),
             remaining: 0,
-            clock_origin: None,
+            jumps: ClockJumps::default(),
             scanned: 0,
             partitions_read: 0,
             failures: 0,
@@ -158,17 +178,8 @@ impl Reaper {
 
     /// Whether the time has advanced evenly for long enough and is confirmed.
     fn has_stable_clock(&mut self) -> bool {
-        let (own_ms, now) = (self.replica.clock.now().own_ms(), self.replica.clock.monotonic());
-        let begun_ms = own_ms.saturating_sub(now.as_millis() as u64);
-        let since = match self.clock_origin {
-            Some((known_ms, since)) if known_ms.abs_diff(begun_ms) <= JUMP_MS => since,
-            jumped => {
-                let since = if jumped.is_some() { now } else { Duration::ZERO };
-                self.clock_origin = Some((begun_ms, since));
-                since
-            }
-        };
-        now.saturating_sub(since) >= PROBATION && self.replica.clock.is_time_confirmed()
+        let clock = &self.replica.clock;
+        !self.jumps.is_recent(&self.replica) && clock.monotonic() >= PROBATION && clock.is_time_confirmed()
     }
 
     /// Abandons the current sweep after a failure, so that it restarts later.
@@ -236,6 +247,7 @@ impl Sweep {
     /// Scans one page of `range` and returns the remainder.
     fn read(&mut self, replica: &Replica, range: &ScanRange, scanned: &mut u64) -> Result<Option<ScanRange>, Failure> {
         let until_ms = self.until_ms;
+        let now = replica.clock.now();
         let (found, target) = (&mut self.found, &mut self.target);
         let next = replica.engine.scan(range, PAGE, &mut |key, value| {
             *scanned += 1;
@@ -245,9 +257,9 @@ impl Sweep {
                 SweepTarget::Flush(flush) => record.versions().any(|version| version.dot.time <= flush.time),
                 SweepTarget::Partition(partition, earliest) => {
                     let field = next_field_expiry(&record, until_ms);
-                    field
-                        .filter(|at_ms| *at_ms > until_ms)
-                        .inspect(|at_ms| replica.expiry.field_deadlines.lower(*partition, *at_ms));
+                    if field.is_some_and(|at_ms| at_ms > until_ms) {
+                        replica.expiry.schedule_field_expiry(*partition, key, record.winner(until_ms).into_iter(), now);
+                    }
                     let expiries = record.unexpired(until_ms).filter_map(|version| version.expiry);
                     *earliest = expiries.min().map_or(*earliest, |expiry| expiry.min(*earliest));
                     field.is_some_and(|at_ms| at_ms <= until_ms) || reap(&record, until_ms).is_some()

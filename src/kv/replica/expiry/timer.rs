@@ -14,7 +14,8 @@ use annulus_storage::{ScanRange, Verdict};
 use crate::replica::apply::Applied;
 use crate::replica::cell_op::CellOp;
 use crate::replica::cells::SingleKeyCells;
-use crate::replica::expiry::reaper::{MIN_PAUSE, PAGE, PARTITIONS_PER_STEP, PAUSE_RATIO};
+use crate::replica::expiry::fields::next_field_expiry;
+use crate::replica::expiry::reaper::{ClockJumps, MIN_PAUSE, PAGE, PARTITIONS_PER_STEP, PAUSE_RATIO};
 use crate::replica::expiry::schedule::{Entry, HORIZON_MS, key_expiry};
 use crate::replica::key::{is_chunk_key, skip_chunks};
 use crate::replica::{Failure, Outcome, Replica};
@@ -37,6 +38,7 @@ pub(crate) struct ExpiryTimer {
     next_scan: u16,
     /// The partition that is being scanned, and its remaining ranges.
     scan: Option<(PartitionId, Vec<ScanRange>)>,
+    jumps: ClockJumps,
     scanned: u64,
     failures: u64,
 }
@@ -45,12 +47,14 @@ impl ExpiryTimer {
     /// A timer for `replica`.
     #[must_use]
     pub(crate) fn new(replica: Arc<Replica>) -> Self {
-        ExpiryTimer { replica, next_due: 0, next_scan: 0, scan: None, scanned: 0, failures: 0 }
+        let jumps = ClockJumps::default();
+        ExpiryTimer { replica, next_due: 0, next_scan: 0, scan: None, jumps, scanned: 0, failures: 0 }
     }
 
     /// Marks some of the keys that had expired by `until_ms`. Returns whether more may be due.
     fn mark_due(&mut self, until_ms: u64) -> bool {
         let (schedule, partitions) = (&self.replica.expiry.schedule, self.replica.options.layout.partitions());
+        let may_remove = !self.jumps.is_recent(&self.replica);
         let mut budget = KEYS_PER_STEP;
         for _ in 0..partitions {
             let partition = PartitionId(self.next_due);
@@ -59,7 +63,7 @@ impl ExpiryTimer {
                 continue;
             }
             for entry in schedule.due_entries(partition, until_ms, budget) {
-                match self.replica.mark_expired(&entry, until_ms) {
+                match self.replica.mark_expired(&entry, until_ms, may_remove) {
                     Ok(()) => budget -= 1,
                     Err(Failure::Locked) => {}
                     Err(Failure::Busy { .. }) => return false,
@@ -87,8 +91,10 @@ impl ExpiryTimer {
                 continue;
             }
             schedule.unscheduled.take(partition);
-            let (ranges, later) = self.replica.expiring_ranges(partition, now_ms + HORIZON_MS, false);
-            schedule.unscheduled.lower(partition, later);
+            let field_ms = self.replica.expiry.field_deadlines.get(partition);
+            let has_fields = field_ms <= now_ms + HORIZON_MS;
+            let (ranges, later) = self.replica.expiring_ranges(partition, now_ms + HORIZON_MS, has_fields);
+            schedule.unscheduled.lower(partition, if has_fields { later } else { later.min(field_ms) });
             self.scan = Some((partition, ranges)).filter(|(_, ranges)| !ranges.is_empty());
             budget -= 1;
             if self.scan.is_some() || budget == 0 {
@@ -113,7 +119,8 @@ impl ExpiryTimer {
         let next = self.replica.engine.scan(&range, PAGE, &mut |cell, value| {
             self.scanned += 1;
             let record = RecordView::decode(value).ok().filter(|_| !is_chunk_key(cell));
-            if let Some(at_ms) = record.and_then(|record| key_expiry(record.greatest())) {
+            let expiries = record.map(|record| [key_expiry(record.greatest()), next_field_expiry(&record, now_ms)]);
+            if let Some(at_ms) = expiries.unwrap_or_default().into_iter().flatten().min() {
                 schedule.add(*partition, (at_ms, cell), until_ms);
             }
         });
@@ -154,7 +161,7 @@ impl Worker for ExpiryTimer {
 
 impl Replica {
     /// Checks an entry of the schedule under its key's lock. May block on disk.
-    fn mark_expired(&self, entry: &Entry, until_ms: u64) -> Result<(), Failure> {
+    fn mark_expired(&self, entry: &Entry, until_ms: u64, may_remove: bool) -> Result<(), Failure> {
         let (cell, mut fetched) = (&entry.1, Vec::new());
         loop {
             let mut cells = SingleKeyCells { engine: &self.engine, fetched: &fetched };
@@ -164,6 +171,7 @@ impl Replica {
                     return Err(Failure::Locked);
                 }
                 ctx.expire(entry, until_ms);
+                ctx.check_fields(cell, until_ms, may_remove);
                 Ok((Outcome::Absent, Verdict::Keep))
             })?;
             match applied {

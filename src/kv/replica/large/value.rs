@@ -234,6 +234,7 @@ fn open_map<F: ElementCodec>(
             Some(map.get_many(&wanted_names(query.reach, &query.inputs), now_ms, chunks)?)
         }
         Reach::Random { count, seed } => map.sample((count, Sampler::new(seed)), now_ms, chunks)?,
+        Reach::ExpiredFields { part, parts } => Some(map.expired(part, parts, now_ms, chunks)?),
         Reach::Page { cursor, count } => map.page((cursor, count), now_ms, chunks)?,
         _ => None,
     };

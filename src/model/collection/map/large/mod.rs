@@ -8,7 +8,7 @@
 //! A bucket has a few hundred bytes whatever the size of the collection, so the cost of a change is proportional to the
 //! change. Occasionally one bucket is split, or two are merged.
 //!
-//! Expired fields stay in place, invisible but counted, until a sweep removes them.
+//! Expired fields stay in place, invisible but counted, until an update or a sweep removes them.
 //!
 //! Invariant: no field expires before the lesser of the two stored times, where 0 means never.
 
@@ -203,6 +203,33 @@ impl<F: ElementCodec> LargeMap<F> {
                 chunks.get_owned(number).inspect_err(|_| chunks.request(self.buckets.iter_from(number as u32)))?;
             for element in decode_bucket::<F>(cell.as_deref())?.elements() {
                 builder.push(element?);
+            }
+        }
+        Ok(builder.finish())
+    }
+
+    /// Returns the elements that have expired by `now_ms` in one of `parts` equal ranges of buckets, as an inline value.
+    ///
+    /// # Errors
+    /// Fails if a bucket is unavailable.
+    pub fn expired(
+        &self,
+        part: u32,
+        parts: u32,
+        now_ms: u64,
+        chunks: &mut impl ChunkAccess,
+    ) -> Result<Vec<u8>, MissingChunk> {
+        let [from, to] = [part, part + 1].map(|part| ((u64::from(part) << 32) / u64::from(parts)) as i64);
+        let numbers = self.buckets.iter_from(from as u32).skip_while(|number| *number < from);
+        let mut numbers = numbers.take_while(|number| *number < to);
+        let mut builder = MapBuilder::<F>::new(0);
+        while let Some(number) = numbers.next() {
+            let cell = chunks.get_owned(number).inspect_err(|_| chunks.request(numbers.by_ref()))?;
+            for element in decode_bucket::<F>(cell.as_deref())?.elements() {
+                let element = element?;
+                if element.expiry.is_some_and(|expiry| expiry <= now_ms) {
+                    builder.push(element);
+                }
             }
         }
         Ok(builder.finish())

@@ -1,0 +1,92 @@
+//! Removes expired hash fields by an update on the key's leader. All replicas thus lose them in the same version, which
+//! invalidates clients' caches, and `hexpired` is published once. The expiry timer reports a hash again if an update fails.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use annulus_base::types::{Database, ValueKind};
+use tokio::time::{Instant, sleep};
+
+use crate::coordinator::{Batch, Coordinator, ExecMode};
+use crate::replica::{Action, Current, Draft, Effect, FeedItem, Inputs, Params, Reach, Reported};
+
+/// The name of the keyspace event of expired hash fields.
+pub const FIELDS_EXPIRED_EVENT: &[u8] = b"hexpired";
+/// The name of the event that follows it if no field is left.
+pub const DELETED_EVENT: &[u8] = b"del";
+
+const BATCH_KEYS: usize = 128;
+/// The pause after a batch, as a multiple of its duration.
+const PAUSE_RATIO: u32 = 3;
+const MIN_PAUSE: Duration = Duration::from_millis(1);
+const MAX_PAUSE: Duration = Duration::from_millis(250);
+
+type HashKey = (Database, Vec<u8>);
+
+impl Coordinator {
+    /// Removes expired fields from the hashes that this node leads, except while clients are paused. Never returns.
+    pub async fn expire_fields(&self, is_paused: &(dyn Fn() -> bool + Sync)) {
+        let due = &self.replica.expiry().due_hashes;
+        // A round searches one of the remaining parts of each hash, so that a large one does not delay the others.
+        let mut remaining: BTreeMap<HashKey, Range<u32>> = BTreeMap::new();
+        loop {
+            if remaining.is_empty() {
+                due.wait().await;
+            }
+            for (hash, parts) in due.take() {
+                remaining.entry(hash).or_insert(0..parts);
+            }
+            let mut round = Vec::new();
+            remaining.retain(|hash, parts| {
+                let Some(part) = parts.next().filter(|_| self.leads_hash(hash)) else { return false };
+                round.push((hash.clone(), Reach::ExpiredFields { part, parts: parts.end }));
+                parts.start < parts.end
+            });
+            for hashes in round.chunks(BATCH_KEYS) {
+                if is_paused() {
+                    remaining.clear();
+                    break;
+                }
+                let begun = Instant::now();
+                self.remove_expired_fields(hashes).await;
+                sleep((begun.elapsed() * PAUSE_RATIO).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+            }
+        }
+    }
+
+    fn leads_hash(&self, hash: &HashKey) -> bool {
+        self.cluster().is_none_or(|cluster| self.leader_candidates((hash.0, &hash.1)).first() == Some(&cluster.me()))
+    }
+
+    async fn remove_expired_fields(&self, hashes: &[(HashKey, Reach)]) {
+        let mut batch = Batch::default();
+        batch.clear(self.replica.clock().now());
+        batch.allow_rerouting();
+        for ((database, key), reach) in hashes {
+            let params = Params { kind: Some(ValueKind::Hash), reach: *reach, ..Params::default() };
+            let key = batch.store(key);
+            batch.push(*database, key, Action::Change(remove_expired, params));
+        }
+        self.execute(ExecMode::Each, &mut batch, &[], hashes.len()).await;
+        if self.await_durable(batch.position(), None).await.is_err() {
+            return;
+        }
+        for (index, ((database, key), _)) in hashes.iter().enumerate() {
+            let has_failed = batch.failure(index, index + 1).is_some();
+            let Some(trace) = batch.traces().take(index).filter(|it| it.has_written && !has_failed) else { continue };
+            for name in [FIELDS_EXPIRED_EVENT].into_iter().chain((!trace.exists).then_some(DELETED_EVENT)) {
+                let reported = Reported::Event { name };
+                self.replica.changes().append(&FeedItem { reported, database: *database, key, dot: trace.dot });
+            }
+        }
+    }
+}
+
+/// Receives the expired fields of a large hash, but the other fields of an inline one.
+fn remove_expired(current: Option<Current<'_>>, _: &Inputs<'_>, _: &mut Draft<'_>) -> Effect {
+    let Some(current) = current else { return Effect::Keep };
+    let is_empty = current.value == [0];
+    let removes = if current.is_partial() { !is_empty } else { is_empty };
+    if removes { Effect::Remove } else { Effect::Keep }
+}
