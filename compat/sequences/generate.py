@@ -15,6 +15,8 @@ UNCHANGED = {
     b"HRANDFIELD", b"SRANDMEMBER", b"ZRANDMEMBER", b"SPOP",
     b"COMMAND", b"CLIENT", b"CONFIG", b"FUNCTION", b"SCRIPT", b"INFO", b"RESTORE", b"SCAN", b"WAIT", *lists.WAITING, *streams.WAITING,
 }
+# They take more arguments than in Redis 7.0; see `newer`.
+NEWER_ARITY = {b"ZRANK", b"ZREVRANK"}
 # Where a relative expiry stands: behind one of the words, or second argument of one of the commands.
 SPANS = {b"EX", b"PX"}
 SPAN_COMMANDS = {b"EXPIRE", b"PEXPIRE", b"SETEX", b"PSETEX"}
@@ -145,7 +147,7 @@ class Generator:
         roll = self.random.random()
         if roll > 0.07 or self.cluster:
             return [arguments[0].lower(), *arguments[1:]] if roll > 0.9 else arguments
-        if arguments[0].upper() in UNCHANGED:
+        if arguments[0].upper() in UNCHANGED or not NEWER_ARITY.isdisjoint(arguments):
             return arguments
         place = self.random.randrange(1, len(arguments) + 1)
         if roll < 0.03:

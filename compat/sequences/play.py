@@ -253,7 +253,7 @@ def compare_scans(pair, arguments):
 def scan_all(connection, arguments):
     """All keys of a SCAN, or elements of an HSCAN, SSCAN or ZSCAN; those of a hash or a sorted set with their values."""
     place = 1 if arguments[0].upper() == b"SCAN" else 2
-    step = 2 if arguments[0].upper() in (b"HSCAN", b"ZSCAN") else 1
+    step = 2 if arguments[0].upper() in (b"HSCAN", b"ZSCAN") and b"NOVALUES" not in arguments else 1
     cursor, keys = b"0", set()
     for _ in range(10_000):
         _, (cursor_reply, page) = ask(connection, (*arguments[:place], cursor, *arguments[place + 1 :]))

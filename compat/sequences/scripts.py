@@ -14,7 +14,7 @@ REPLIES = [
     "return redis.sha1hex('a','b')", "return redis.replicate_commands()", "return tostring(redis.breakpoint())", "return redis.set_repl(1)",
     "return redis.set_repl(10)", "return redis.log(1)", "return redis.log('a','b')", "return redis.log(9,'b')", "return redis.log(0,'b')",
     "return redis.setresp(4)",
-    "return redis.REDIS_VERSION_NUM",
+    "return math.floor(redis.REDIS_VERSION_NUM / 65536)",
     "redis.setresp(3); return true", "redis.setresp(3); return false", "redis.setresp(3); return tostring(redis.call('get','none'))",
     "redis.setresp(3); return redis.call('hello')",
 ]

@@ -65,10 +65,10 @@ def some_count(random: Random) -> list[bytes]:
 
 
 def streams(random: Random, *ids: bytes) -> list[bytes]:
-    """Keys with their ids."""
+    """Keys with their ids, but not `+`, which Redis 7.0 lacks."""
     number = random.choice([1, 1, 2, 3])
     names = [key(random) for _ in range(number)]
-    return [b"STREAMS", *names, *[random.choice([entry_id(random), *ids]) for _ in range(number)]][: None if random.random() < 0.97 else -1]
+    return [b"STREAMS", *names, *[random.choice([entry_id(random).replace(b"+", b"-"), *ids]) for _ in range(number)]][: None if random.random() < 0.97 else -1]
 
 
 def blocking(random: Random) -> list[bytes]:

@@ -15,7 +15,7 @@ fn info_has_the_fields_that_clients_read() {
     let mut client = server.connect();
     client.check(&[("SET a 1", "+OK\r\n"), ("SET b 1 EX 100", "+OK\r\n"), ("INCR a b c", ARITY)]);
     let info = client.line("INFO");
-    for field in ["redis_version:7.0.15", "redis_mode:cluster", "arch_bits:64", "loading:0", "role:master"] {
+    for field in ["redis_version:7.4.0", "redis_mode:cluster", "arch_bits:64", "loading:0", "role:master"] {
         assert!(!lines(&info, field).is_empty(), "{field}: {info}");
     }
     assert_eq!(lines(&info, "tcp_port:"), [format!("tcp_port:{}", server.port())]);

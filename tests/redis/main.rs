@@ -48,6 +48,7 @@ mod metrics;
 mod metrics_page;
 mod missing_commands;
 mod multi_key;
+mod newer_commands;
 mod non_members;
 mod numbers;
 mod partial_reads;

@@ -30,8 +30,7 @@ fn the_manual_lists_every_missing_command_of_redis() {
         let reply = client.line(&line);
         assert!(reply.starts_with("-ERR") && !reply.contains("unknown") && !reply.contains("arguments"), "{reply}");
     }
-    let mut known = BTreeSet::from_iter(bulks(&client.line("COMMAND LIST")));
-    known.extend(client.line("COMMAND").split("\r\n").filter(|word| word.contains('|')).map(str::to_owned));
+    let known = BTreeSet::from_iter(bulks(&client.line("COMMAND LIST")));
     let missing: BTreeSet<String> =
         REDIS_COMMANDS.lines().map(str::to_owned).filter(|it| !known.contains(it)).collect();
     let listed = listed("| Unknown command |");
@@ -53,7 +52,7 @@ fn tools_find_no_modules_and_no_replicas() {
         (&format!("CLUSTER REPLICAS {id}"), "*0\r\n"),
         ("CLUSTER SLAVES other", "-ERR Unknown node other\r\n"),
         ("CLUSTER SAVECONFIG", "+OK\r\n"),
-        ("LOLWUT", "$18\r\nRedis ver. 7.0.15\n\r\n"),
+        ("LOLWUT", "$17\r\nRedis ver. 7.4.0\n\r\n"),
         ("MEMORY MALLOC-STATS", "$45\r\nStats not supported for the current allocator\r\n"),
     ]);
 }

@@ -197,10 +197,11 @@ COLLECTIONS = {
 # A container command stands for those of its subcommands that are not measured.
 NOT_APPLICABLE = {
     "works on strings": """
-        get getset getdel getex delifeq delex incr decr incrby decrby incrbyfloat append strlen getrange substr setrange lcs
+        get getset getdel getex delifeq delex incr decr incrby decrby increx incrbyfloat append strlen getrange substr setrange lcs
         setbit getbit bitcount bitpos bitfield bitfield_ro bitop pfadd pfcount pfmerge vget vset vdel siblings
     """,
-    "writes as SET or SETNX does": "setex psetex mset msetnx",
+    "writes as SET or SETNX does": "setex psetex mset msetnx msetex",
+    "works as XDEL, and XACK for each group, do": "xdelex xackdel",
     "runs other commands, as EVAL does": "evalsha eval_ro evalsha_ro fcall fcall_ro",
     "works on whole databases": "flushall flushdb snapshot backup",
     "is always refused": "swapdb save bgsave bgrewriteaof object|freq",

@@ -1,6 +1,7 @@
 //! ACL LOG: this node's recent denials and failed logins.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_resp::Reply;
 use parking_lot::Mutex;
@@ -39,10 +40,12 @@ pub(crate) struct DenialSource<'a> {
 
 #[derive(Clone)]
 struct LogEntry {
+    id: u64,
     count: u64,
     denial: Denial,
     context: DenialContext,
     user: Vec<u8>,
+    created_ms: u64,
     last_ms: u64,
     client_info: String,
 }
@@ -51,6 +54,7 @@ struct LogEntry {
 #[derive(Default)]
 pub(super) struct DenialLog {
     entries: Mutex<VecDeque<LogEntry>>,
+    next_id: AtomicU64,
 }
 
 impl DenialLog {
@@ -61,7 +65,13 @@ impl DenialLog {
                 && known.last_ms.abs_diff(entry.last_ms) <= GROUPED_MS
         };
         let equal = entries.iter().take(GROUPED_ENTRIES).position(is_equal);
-        entry.count += equal.and_then(|index| entries.remove(index)).map_or(0, |known| known.count);
+        if let Some(known) = equal.and_then(|index| entries.remove(index)) {
+            entry.id = known.id;
+            entry.created_ms = known.created_ms;
+            entry.count += known.count;
+        } else {
+            entry.id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        }
         entries.push_front(entry);
         entries.truncate(limit);
     }
@@ -74,8 +84,8 @@ impl DenialLog {
     pub(super) fn reply(&self, reply: &mut Reply<'_>, count: usize, now_ms: u64) {
         let entries: Vec<LogEntry> = self.entries.lock().iter().take(count).cloned().collect();
         reply.array(entries.len());
-        for LogEntry { count, denial, context, user, last_ms, client_info } in &entries {
-            reply.map(7);
+        for LogEntry { id, count, denial, context, user, created_ms, last_ms, client_info } in &entries {
+            reply.map(10);
             reply.bulk(b"count");
             reply.integer(*count as i64);
             let context = match context {
@@ -97,6 +107,11 @@ impl DenialLog {
             reply.double(now_ms.saturating_sub(*last_ms) as f64 / 1000.0);
             reply.bulk(b"client-info");
             reply.bulk(client_info.as_bytes());
+            let numbers = [("entry-id", id), ("timestamp-created", created_ms), ("timestamp-last-updated", last_ms)];
+            for (field, number) in numbers {
+                reply.bulk(field.as_bytes());
+                reply.integer(*number as i64);
+            }
         }
     }
 }
@@ -115,7 +130,8 @@ impl Services {
         client_info.truncate(client_info.floor_char_boundary(MAX_LOGGED_NAME_BYTES));
         client_info.shrink_to_fit();
         let user = user[..user.len().min(MAX_LOGGED_NAME_BYTES)].to_vec();
-        let entry = LogEntry { count: 1, denial, context, user, last_ms: now_ms, client_info };
+        let entry =
+            LogEntry { id: 0, count: 1, denial, context, user, created_ms: now_ms, last_ms: now_ms, client_info };
         self.users.log.record(entry, self.users.log_max_len());
     }
 }

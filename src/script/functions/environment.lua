@@ -23,7 +23,6 @@ end
 api = view(api)
 
 -- Libraries that were written for Valkey say `server`.
-globals.server = redis
 local environment, metatable = view({ redis = api, server = api })
 
 local function finish()

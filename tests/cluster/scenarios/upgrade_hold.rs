@@ -55,6 +55,31 @@ fn one_member_holds_the_level_through_restarts_and_joins() {
     expect_level(&mut cluster, &[0, 1, 2, 3], 2);
 }
 
+#[test]
+fn commands_that_the_previous_release_lacks_are_refused_until_the_level_rises() {
+    let mut cluster = Cluster::with_nodes(5, 5105, HOLD);
+    settle(&mut cluster);
+    let lines = "MSETEX 2 a 1 b 2 EX 900,INCREX n,XDELEX s IDS 1 1,XACKDEL s g IDS 1 1,ZRANK z m WITHSCORE,\
+                 HSCAN h 0 NOVALUES,XREAD STREAMS s +,CLUSTER SLOT-STATS SLOTSRANGE 0 9";
+    for line in lines.split(',') {
+        assert!(cluster.ask(0, line).contains("until the rolling upgrade is complete"), "{line}");
+    }
+    for line in ["ZRANK z m", "HSCAN h 0 MATCH NOVALUES", "XREAD STREAMS + 0"] {
+        assert!(!cluster.ask(0, line).starts_with('-'), "{line}");
+    }
+    assert!(cluster.ask(0, "INFO server").contains("redis_version:7.0.15"));
+    cluster.expect_ok(1, "RING FINALIZE");
+    settle(&mut cluster);
+    assert!(cluster.ask(0, "INFO server").contains("redis_version:7.4.0"));
+    for node in 0..5 {
+        for line in lines.split(',') {
+            let reply = cluster.ask(node, line);
+            assert!(!reply.starts_with('-'), "{line}: {reply}");
+        }
+    }
+    assert_eq!(cluster.ask(0, "INCR n").trim_end(), ":6");
+}
+
 /// Gossip still has that member's offer, but it may come back with the older release.
 #[test]
 fn level_does_not_rise_while_a_member_is_down() {

@@ -112,6 +112,8 @@ const KEY_COMMANDS: &[(u64, &str)] = &[
     (3, "MSET k v k v"),
     (3, "MSETNX k v k v"),
     (1, "MSETNX k v"),
+    (1, "MSETEX 2 k v k v XX KEEPTTL"),
+    (1, "INCREX k UBOUND 9 SATURATE"),
     (5, "RENAME k k"),
     (3, "RENAMENX k k"),
     (3, "COPY k k"),

@@ -1,0 +1,83 @@
+"""Compares with Redis 8 what Redis 7.0 lacks: the replies of newer commands and options, and the options in COMMAND DOCS."""
+
+import contextlib
+from random import Random
+
+from harness.resp import Connection
+from sequences.generate import Sequence, Step
+
+VERSION = "8.8.0"
+STEPS = 150
+# The options of Redis 8 that Annulus lacks. All came after 7.4.
+MISSING_OPTIONS = {
+    "bitop": "ANDOR DIFF DIFF1 ONE", "delex": "IFDEQ IFDNE", "set": "IFDEQ IFDNE", "xreadgroup": "CLAIM",
+    "xadd": "ACKED DELREF IDMP IDMPAUTO KEEPREF", "xtrim": "ACKED DELREF KEEPREF",
+    "zinter": "COUNT", "zinterstore": "COUNT", "zunion": "COUNT", "zunionstore": "COUNT",
+}
+# A lower-case word of a command stands for one of its alternatives.
+WORDS = {
+    "key": "a|a|a|b|c", "stream": "s|s|s|s|s|s|a|none", "group": "g|g|h|h|none", "name": "m|n|o", "id": "|".join(f"0-{n}" for n in range(1, 14)),
+    "number": "0|1|-3|5|12|1.5|x|9223372036854775807|-9223372036854775808", "score": "1|2|-0.5|inf",
+    "expiry": "|||EX 100000|PXAT 99999999999999|EXAT 1|PX 0|KEEPTTL|PERSIST", "condition": "||NX|XX|GET", "policy": "|KEEPREF|DELREF|ACKED|ACKED|X",
+    "by": "|BYINT number|BYFLOAT number", "limit": "|||LBOUND number|UBOUND number|SATURATE|ENX", "count": "2|2|2|2|0|1|3",
+    "withscore": "|WITHSCORE|WITHSCORE|X|WITHSCORE X",
+}
+SETUP = ["XGROUP CREATE s g 0 MKSTREAM", "XGROUP CREATE s h 0", "XREAD STREAMS s +", *["XADD s 0-* f number"] * 9]
+COMMANDS = [
+    "MSETEX count key number key number condition expiry", *["INCREX key by limit limit expiry"] * 3, "GET key", "TTL key", "DEL key",
+    "XADD s 0-* f v", "XREADGROUP GROUP group name COUNT 3 STREAMS s >", "XPENDING s group", "XRANGE s - +", "XREAD COUNT 5 STREAMS stream stream + id",
+    "XDELEX stream policy IDS count id id", *["XACKDEL stream group policy IDS count id id"] * 2,
+    "ZADD z score name", "ZRANK z name withscore", "ZREVRANK z name withscore", "HSET hash name number", "HSCAN hash 0 NOVALUES COUNT count",
+    "HEXPIREAT hash 9999999999 FIELDS 1 name", "HEXPIRETIME hash FIELDS 2 name name", "HPERSIST hash FIELDS 1 name",
+    "COMMAND INFO msetex increx xdelex xackdel zrank", "COMMAND GETKEYSANDFLAGS MSETEX 2 key 1 key 2 NX", "EVAL return(type(os.clock())) 0",
+]
+
+
+def expand(random: Random, text: str) -> list[bytes]:
+    """The arguments of one of COMMANDS."""
+    return [part for word in text.split() for part in (expand(random, random.choice(WORDS[word].split("|"))) if word in WORDS else [word.encode()])]
+
+
+def make(seed: int) -> Sequence:
+    """The sequence of a seed."""
+    random = Random(seed)
+    texts = SETUP + random.choices(COMMANDS, k=STEPS)
+    steps = tuple(Step(0, batch, False, tuple(expand(random, text))) for batch, text in enumerate(texts))
+    return Sequence(seed, False, (random.choice([2, 3]),), 0, steps)
+
+
+def fields(items: list) -> dict:
+    """A map of RESP2."""
+    return {name.decode(): value for (_, name), (_, value) in zip(items[::2], items[1::2], strict=True)}
+
+
+def tokens(entry: dict) -> set[str]:
+    """The option words of a command or an argument, at any depth."""
+    own = {entry["token"].decode().upper()} if "token" in entry else set()
+    return own.union(*(tokens(fields(argument)) for _, argument in entry.get("arguments", [])))
+
+
+def entries(docs: list) -> dict[str, dict]:
+    """The commands and subcommands of COMMAND DOCS, by name."""
+    found = {}
+    for name, entry in fields(docs).items():
+        found[name] = fields(entry)
+        found |= entries(found[name].get("subcommands", []))
+    return found
+
+
+def documented(port: int) -> dict[str, dict]:
+    """What a server documents."""
+    with contextlib.closing(Connection(port)) as connection:
+        return entries(connection.call("COMMAND", "DOCS")[1])
+
+
+def compare_docs(redis_port: int, annulus_port: int) -> None:
+    """Raises unless Annulus lacks exactly MISSING_OPTIONS, and no command of 7.4. `tests/redis` checks the commands up to 7.2."""
+    theirs, ours = documented(redis_port), documented(annulus_port)
+    wrong = [name for name, entry in theirs.items() if entry.get("since", b"").startswith(b"7.4") and name not in ours]
+    for name in sorted(theirs.keys() & ours.keys()):
+        missing = tokens(theirs[name]) - tokens(ours[name])
+        wrong += [f"{name} {option}" for option in sorted(missing ^ set(MISSING_OPTIONS.get(name, "").split()))]
+    if wrong:
+        raise AssertionError(f"missing, or wrongly listed as missing: {', '.join(wrong)}")

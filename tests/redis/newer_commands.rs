@@ -1,0 +1,85 @@
+//! Tests of the commands and options that came after Redis 7.0. `compat/differential` compares more with Redis 8.
+
+use crate::everywhere::connected_cluster;
+use crate::server::{Connection, Server, bulks};
+
+/// Checks replies that are written with spaces for line ends.
+#[track_caller]
+fn check(client: &mut Connection, cases: &[(&str, &str)]) {
+    for (line, expected) in cases {
+        assert_eq!(client.line(line).replace("\r\n", " ").trim_end(), *expected, "{line}");
+    }
+}
+
+const CASES: &[(&str, &str)] = &[
+    ("MSETEX 3 a 0 a 1 b 2 NX EXAT 9999999999", ":1"),
+    ("MSETEX 2 a 5 c 5 XX", ":0"),
+    ("MSETEX 2 a 5 c 5 NX", ":0"),
+    ("MSETEX 1 b 3 KEEPTTL", ":1"),
+    ("EXPIRETIME b", ":9999999999"),
+    ("MSETEX 2 a 5", "-ERR wrong number of key-value pairs"),
+    ("INCREX a BYINT 9 UBOUND 4 PERSIST", "*2 :1 :0"),
+    ("INCREX a BYINT 9 UBOUND 4 SATURATE EX 5 ENX", "*2 :4 :3"),
+    ("EXPIRETIME a", ":9999999999"),
+    ("INCREX a BYFLOAT -9 LBOUND -0.5 SATURATE PERSIST", "*2 $4 -0.5 $4 -4.5"),
+    ("TTL a", ":-1"),
+    ("ZADD z 1.5 m 2 n", ":2"),
+    ("ZREVRANK z m WITHSCORE", "*2 :1 $3 1.5"),
+    ("ZRANK z none WITHSCORE", "*-1"),
+    ("HSET h f v", ":1"),
+    ("HSCAN h 0 NOVALUES", "*2 $1 0 *1 $1 f"),
+    ("XADD s 1 f v", "$3 1-0"),
+    ("XADD s 2 f v", "$3 2-0"),
+    ("XGROUP CREATE s g $", "+OK"),
+    ("XGROUP CREATE s other $", "+OK"),
+    ("XCLAIM s g c 0 1 2 FORCE JUSTID", "*2 $3 1-0 $3 2-0"),
+    ("XCLAIM s other c 0 1 FORCE JUSTID", "*1 $3 1-0"),
+    ("XACKDEL s g ACKED IDS 3 2 1 2", "*3 :1 :2 :-1"),
+    ("XREAD STREAMS s +", "*1 *2 $1 s *1 *2 $3 1-0 *2 $1 f $1 v"),
+    ("XDELEX s DELREF IDS 2 1 2", "*2 :1 :-1"),
+    ("XPENDING s other - + 9", "*0"),
+    ("EVAL return{server.call('XLEN','s'),type(os.clock())} 0", "*2 :0 $6 number"),
+    ("DEL a b c z h s", ":5"),
+];
+
+#[test]
+fn newer_commands_work_on_one_node_and_through_every_node_of_three() {
+    for nodes in [vec![Server::start()], connected_cluster(&[])] {
+        nodes.iter().for_each(|node| check(&mut node.connect(), CASES));
+        let slots = |node: &Server| node.connect().line("CLUSTER SLOT-STATS ORDERBY key-count").matches("key").count();
+        assert_eq!(nodes.iter().map(slots).sum::<usize>(), 16_384);
+    }
+}
+
+#[test]
+fn introspection_has_the_newer_fields() {
+    let server = Server::start();
+    let mut client = server.connect();
+    let cases = [
+        ("XGROUP CREATE foo g 0 MKSTREAM", "+OK"),
+        ("XGROUP CREATECONSUMER foo g c", ":1"),
+        ("CLUSTER SLOT-STATS ORDERBY key-count LIMIT 1", "*1 *2 :12182 *2 $9 key-count :1"),
+        ("CLUSTER SLOT-STATS SLOTSRANGE 12181 12182", "*2 *2 :12181 *2 $9 key-count :0 *2 :12182 *2 $9 key-count :1"),
+    ];
+    check(&mut client, &cases);
+    assert!(client.line("XINFO CONSUMERS foo g").contains("inactive"));
+    assert!(client.line("XINFO STREAM foo FULL").contains("active-time"));
+    assert!(bulks(&client.line("COMMAND LIST")).contains(&"config|get".to_owned()));
+    for user in ["one", "two", "one"] {
+        assert!(client.line(&format!("AUTH {user} wrong")).starts_with("-WRONGPASS"));
+    }
+    assert!(client.line("ACL LOG 1").contains("entry-id\r\n:0\r\n"));
+    assert!(client.line("ACL LOG 2").contains("entry-id\r\n:1\r\n"));
+}
+
+#[test]
+fn approximate_trimming_depends_on_the_size_of_entries() {
+    let server = Server::start();
+    let mut client = server.connect();
+    for (bytes, length) in [(20_000, 5), (1_200, 6), (1, 12)] {
+        for _ in 0..12 {
+            assert!(client.line(&format!("XADD s{bytes} MAXLEN ~ 5 * f {}", "v".repeat(bytes))).starts_with('$'));
+        }
+        assert_eq!(client.number(&format!("XLEN s{bytes}")), length);
+    }
+}
