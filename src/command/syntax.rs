@@ -71,7 +71,9 @@ impl<'a> Parser<'a> {
                 Some("...") => row.last_mut().into_iter().for_each(Argument::repeat),
                 Some("[") => row.push(Argument { is_optional: true, ..Argument::group(self.alternatives()) }),
                 Some("(") => push_argument(row, Argument::group(self.alternatives())),
-                Some(word) if word.starts_with(|letter: char| letter.is_ascii_uppercase() || "*=~$".contains(letter)) => {
+                Some(word)
+                    if word.starts_with(|letter: char| letter.is_ascii_uppercase() || "*=~$".contains(letter)) =>
+                {
                     row.push(Argument { token: Some(word), ..Argument::new(Shape::Token) });
                 }
                 Some(word) => push_argument(row, Argument::new(Shape::Value(word))),

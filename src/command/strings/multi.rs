@@ -62,7 +62,11 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
     .counted_pairs_at(1)
     .key_flags(&["OW update"])
     .needs_upgrade_if(|_| true)
-    .docs(CommandGroup::String, "8.4.0", "Sets the values of several keys, optionally with a condition and an expiry."),
+    .docs(
+        CommandGroup::String,
+        "8.4.0",
+        "Sets the values of several keys, optionally with a condition and an expiry.",
+    ),
 ];
 
 fn plan_mget(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
