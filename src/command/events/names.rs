@@ -5,7 +5,7 @@
 use annulus_base::types::Args;
 use annulus_kv::replica::WriteTrace;
 
-use crate::command::arguments::is_word;
+use crate::command::arguments::{integer, is_word};
 use crate::command::events::EventClasses;
 use crate::command::table::{Command, CommandGroup};
 
@@ -22,6 +22,7 @@ const fn generic(name: &'static str) -> Event {
 
 pub(super) const NEW: Event = Event { class: EventClasses::NEW_KEY, name: "new" };
 pub(super) const KEY_MISS: Event = Event { class: EventClasses::KEY_MISS, name: "keymiss" };
+pub(super) const FIELDS_EXPIRED: Event = Event { class: EventClasses::HASH, name: "hexpired" };
 const EXPIRED: Event = Event { class: EventClasses::EXPIRED, name: "expired" };
 const DEL: Event = generic("del");
 const EXPIRE: Event = generic("expire");
@@ -50,8 +51,16 @@ impl TracedWrite<'_> {
             // A short TTL can pass before the write reaches its leader. The value is then never stored.
             "set" | "setex" | "psetex" if !exists => return vec![own("set"), EXPIRE, EXPIRED],
             "set" | "setex" | "psetex" | "vset" => [Some(own("set")), self.sets_expiry().then_some(EXPIRE)],
+            _ if !exists && self.has_positive_ttl() => [Some(EXPIRE), Some(EXPIRED)],
             "xadd" => [Some(own("xadd")), has_side_effect.then(|| own("xtrim"))],
             "xreadgroup" | "xclaim" | "xautoclaim" => [has_side_effect.then(|| own("xgroup-createconsumer")), None],
+            "xdelex" | "xackdel" => [has_side_effect.then(|| own("xdel")), None],
+            "msetex" if !exists => return vec![EXPIRE, own("set"), EXPIRED],
+            "msetex" => [self.sets_expiry().then_some(EXPIRE), Some(own("set"))],
+            "increx" if exists => {
+                let ttl = if self.trace.has_expiry { EXPIRE } else { generic("persist") };
+                [Some(own(self.name())), has_side_effect.then_some(ttl)]
+            }
             "xack" | "pfcount" => [None, None],
             "vdel" => [existed.then_some(DEL), None],
             _ if !exists && !self.removes_elements() => [deleted, None],
@@ -89,7 +98,8 @@ impl TracedWrite<'_> {
     fn name(&self) -> &'static str {
         match self.command.name {
             "setnx" | "getset" | "mset" | "msetnx" | "bitop" => "set",
-            "incr" | "decr" | "decrby" => "incrby",
+            "increx" if self.has_option(2, "BYFLOAT") => "incrbyfloat",
+            "incr" | "decr" | "decrby" | "increx" => "incrby",
             "bitfield" => "setbit",
             "pfmerge" => "pfadd",
             "copy" => "copy_to",
@@ -130,9 +140,19 @@ impl TracedWrite<'_> {
         matches!(self.command.group, List | Set | Hash | SortedSet) && !self.command.name.ends_with("store")
     }
 
+    /// Whether the command gives an existing key a relative TTL, which Redis never finds to have passed.
+    fn has_positive_ttl(&self) -> bool {
+        match self.command.name {
+            "expire" | "pexpire" => integer(self.args.get(2)).is_ok_and(|ttl| ttl > 0),
+            "getex" => self.has_option(2, "EX") || self.has_option(2, "PX"),
+            _ => false,
+        }
+    }
+
     fn sets_expiry(&self) -> bool {
         match self.command.name {
             "set" => self.has_expiry_option(3) && self.trace.has_expiry,
+            "msetex" => self.has_expiry_option(self.command.counted_key_indexes(self.args).end),
             "vset" => self.trace.has_expiry,
             _ => true,
         }

@@ -196,6 +196,10 @@ pub enum Reach {
     Range { is_reverse: bool },
     /// No elements, or all of them. The answer is the number of elements in the range.
     RangeCount,
+    /// Of a large hash, the expired fields in one of `parts` ranges. A write replaces them. An inline hash is stored without its
+    /// expired fields, even if the function keeps it.
+    /// Numbers: `[part, parts]`.
+    ExpiredFields,
     /// No elements. Removes the fields that have expired by `until_ms`. The answer is the hash to resume from.
     /// Numbers: `[from_hash, until_ms]`.
     SweepExpired,
@@ -227,7 +231,7 @@ impl Reach {
     /// Whether an update's result replaces only the given elements rather than the whole value.
     pub(super) fn writes_part(self) -> bool {
         match self {
-            Reach::End { .. } | Reach::Edge { .. } | Reach::Index | Reach::StreamSeek => true,
+            Reach::End { .. } | Reach::Edge { .. } | Reach::Index | Reach::StreamSeek | Reach::ExpiredFields => true,
             Reach::Name | Reach::Names | Reach::Pairs | Reach::Random | Reach::Range { .. } => true,
             Reach::All | Reach::Nothing | Reach::IndexRange | Reach::Trim | Reach::Rotate { .. } => false,
             Reach::Find | Reach::Remove | Reach::Insert { .. } => false,

@@ -28,9 +28,12 @@ use std::time::Duration;
 
 use annulus_base::types::{Args, Span};
 use annulus_kv::coordinator::{BatchProgress, ExecMode, ExternalFuture};
+use annulus_kv::replica::Failure;
 use annulus_resp::{Reply, Scanned};
 
-use crate::command::{Command, CommandError, CommandFlags, FinishResult, ResolvedCommand, resolve};
+use crate::command::{
+    Command, CommandError, CommandFlags, FinishResult, ResolvedCommand, is_sentinel_command, resolve,
+};
 use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed};
 use crate::server::pipeline::command::{ExecContext, RunningCommand, protocol_of};
@@ -80,6 +83,13 @@ fn allowed_while_subscribed(command: &Command) -> bool {
     command.name.ends_with("subscribe") || ["ping", "quit", "reset"].into_iter().any(is_other)
 }
 
+/// Whether a command runs while the others get `BUSY`: those that Redis allows, and those that operators need.
+fn allowed_while_busy(command: &Command) -> bool {
+    command.flags.has(CommandFlags::NO_AUTH)
+        || command.flags.has(CommandFlags::ADMIN)
+        || matches!(command.name, "multi" | "discard" | "watch" | "unwatch" | "kill" | "stats" | "info")
+}
+
 /// Returns the error for a command that is not allowed on a subscribed connection.
 fn subscribed_mode_error(args: Args<'_>, resolved: ResolvedCommand) -> CommandError {
     let mut name = String::from_utf8_lossy(args.get(0)).to_ascii_lowercase();
@@ -121,6 +131,7 @@ impl Connection {
         self.waited = Duration::ZERO;
         work.begin(self.reactor.services.coordinator.replica().clock().now_at(started));
         work.batch.set_commit_queue(&self.reactor.commit);
+        self.is_script_busy = self.reactor.services.shared_scripts.is_busy();
         let gathered =
             if self.begin_execution() { self.gather_during_pause(work) } else { self.gather(work, MAX_BATCH_COMMANDS) };
         if was_stalled && writes(&gathered, work) && self.is_closed(work).await {
@@ -300,10 +311,16 @@ impl Connection {
 
     fn admit_known(&mut self, args: Args<'_>, resolved: ResolvedCommand) -> RequestStep {
         let flags = resolved.command.flags;
-        if self.session.may_refuse()
+        if (self.session.may_refuse() || self.is_script_busy)
             && let Some(error) = self.restriction(args, resolved)
         {
             return self.refuse_before_plan(args, error);
+        }
+        if self.reactor.services.awaits_upgrade(resolved.command, args) {
+            self.reactor.services.stats.count_rejected(resolved.index);
+            // Clients that try a command first fall back to older ones on "unknown command".
+            let line = "ERR unknown command or option until the rolling upgrade is complete; see RING";
+            return self.refuse_before_plan(args, CommandError::text(line));
         }
         if flags.has(CommandFlags::NOT_QUEUED) {
             return RequestStep::Finish(resolved);
@@ -323,15 +340,22 @@ impl Connection {
         RequestStep::Queued
     }
 
-    /// Returns the error if the connection's state or its user does not allow this command.
+    /// Returns the error if the connection's state, its user or a running script does not allow this command.
     #[cold]
     fn restriction(&self, args: Args<'_>, resolved: ResolvedCommand) -> Option<CommandError> {
         if !self.session.is_authenticated() && !resolved.command.flags.has(CommandFlags::NO_AUTH) {
             self.reactor.services.stats.count_rejected(resolved.index);
             return Some(NO_AUTH);
         }
+        if self.session.client.is_on_sentinel_port() && !is_sentinel_command(args.get(0)) {
+            return Some(CommandError::unknown_command(args));
+        }
         if let Some(error) = self.permission_error(resolved, args) {
             return Some(error);
+        }
+        if self.is_script_busy && !allowed_while_busy(resolved.command) {
+            self.reactor.services.stats.count_rejected(resolved.index);
+            return Some(CommandError::from(&Failure::ScriptBusy));
         }
         let is_allowed = !self.session.is_subscribed_resp2() || allowed_while_subscribed(resolved.command);
         (!is_allowed).then(|| subscribed_mode_error(args, resolved))

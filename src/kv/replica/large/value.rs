@@ -236,6 +236,7 @@ fn open_map<F: ElementCodec>(
         }
         Reach::Random => map.sample((first, Sampler::new(second as u64)), now_ms, chunks)?,
         Reach::Page => map.page((first as u64, usize::try_from(second).unwrap_or(usize::MAX)), now_ms, chunks)?,
+        Reach::ExpiredFields => Some(map.expired(first as u32, second as u32, now_ms, chunks)?),
         _ => None,
     };
     let Some(value) = part else {
