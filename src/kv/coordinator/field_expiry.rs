@@ -40,7 +40,7 @@ impl Coordinator {
             let mut round = Vec::new();
             remaining.retain(|hash, parts| {
                 let Some(part) = parts.next().filter(|_| self.leads_hash(hash)) else { return false };
-                round.push((hash.clone(), Reach::ExpiredFields { part, parts: parts.end }));
+                round.push((hash.clone(), [i64::from(part), i64::from(parts.end), 0]));
                 parts.start < parts.end
             });
             for hashes in round.chunks(BATCH_KEYS) {
@@ -59,12 +59,12 @@ impl Coordinator {
         self.cluster().is_none_or(|cluster| self.leader_candidates((hash.0, &hash.1)).first() == Some(&cluster.me()))
     }
 
-    async fn remove_expired_fields(&self, hashes: &[(HashKey, Reach)]) {
+    async fn remove_expired_fields(&self, hashes: &[(HashKey, [i64; 3])]) {
         let mut batch = Batch::default();
         batch.clear(self.replica.clock().now());
         batch.allow_rerouting();
-        for ((database, key), reach) in hashes {
-            let params = Params { kind: Some(ValueKind::Hash), reach: *reach, ..Params::default() };
+        for ((database, key), numbers) in hashes {
+            let params = Params { kind: Some(ValueKind::Hash), reach: Reach::ExpiredFields, numbers: *numbers, ..Params::default() };
             let key = batch.store(key);
             batch.push(*database, key, Action::Change(remove_expired, params));
         }

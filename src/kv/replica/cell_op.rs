@@ -296,7 +296,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
             (has_side_effect, wakes) = (next.has_side_effect, next.wakes);
             let (kind, answer, expiry) = (next.kind, next.answer, next.expiry.map(|expiry| slew.to_node_ms(expiry)));
             let is_rebuilt = start.as_ref().is_some_and(BaseValue::is_rebuilt);
-            let is_trimmed = is_rebuilt && matches!(params.reach, Reach::ExpiredFields { .. });
+            let is_trimmed = is_rebuilt && params.reach == Reach::ExpiredFields;
             let effect = if is_trimmed && effect == Effect::Keep { Effect::Touch } else { effect };
             let (effect, kind, expiry) = seal_field_ttl((effect, kind, expiry), (current, is_rebuilt), value);
             let patched_len = detached.as_mut().and_then(|string| {
