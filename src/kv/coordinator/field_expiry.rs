@@ -64,7 +64,12 @@ impl Coordinator {
         batch.clear(self.replica.clock().now());
         batch.allow_rerouting();
         for ((database, key), numbers) in hashes {
-            let params = Params { kind: Some(ValueKind::Hash), reach: Reach::ExpiredFields, numbers: *numbers, ..Params::default() };
+            let params = Params {
+                kind: Some(ValueKind::Hash),
+                reach: Reach::ExpiredFields,
+                numbers: *numbers,
+                ..Params::default()
+            };
             let key = batch.store(key);
             batch.push(*database, key, Action::Change(remove_expired, params));
         }

@@ -245,7 +245,8 @@ impl ForwardedService {
         let dispositions = plan_group(&mut stage, commands, response.sender);
         stage.batch.limit_work(self.may_return_long(commands, &dispositions));
         let (until, planned) = (stage.batch.len(), stage.batch.arena_bytes());
-        if response.stop_reason().is_none() && dispositions.iter().all(|(_, it)| matches!(it, Disposition::Planned(_))) {
+        if response.stop_reason().is_none() && dispositions.iter().all(|(_, it)| matches!(it, Disposition::Planned(_)))
+        {
             services.coordinator.execute_shared(stage.batch, body).await;
         }
         let mut stopped = None;

@@ -147,7 +147,12 @@ impl<'a> Txn<'a> {
             Abort::Killed => TxnOutcome::Killed,
             Abort::Unknown(_) => TxnOutcome::Unknown,
             _ => {
-                return exec.fail_without_effect(self.commands, error, FailureCause::of_abort(abort), self.may_be_split);
+                return exec.fail_without_effect(
+                    self.commands,
+                    error,
+                    FailureCause::of_abort(abort),
+                    self.may_be_split,
+                );
             }
         };
         exec.fail_all(self.commands, error);

@@ -136,9 +136,14 @@ fn shared_reads_and_updates_return_each_client_its_own_result() {
             ("GET l#", "-WRONGTYPE"),
         ];
         for (command, expected) in steps {
-            let command = |client: usize| command.replacen('#', &client.to_string(), 1).replace('#', &format!("{client:03}"));
+            let command =
+                |client: usize| command.replacen('#', &client.to_string(), 1).replace('#', &format!("{client:03}"));
             for (client, reply) in ask_through(&mut cluster, nodes, command).iter().enumerate() {
-                assert!(reply.starts_with(&expected.replace('#', &format!("{client:03}"))), "{}: {reply}", command(client));
+                assert!(
+                    reply.starts_with(&expected.replace('#', &format!("{client:03}"))),
+                    "{}: {reply}",
+                    command(client)
+                );
             }
         }
         let counts = ask_through(&mut cluster, nodes, |_| "INCR hot".to_owned());

@@ -216,7 +216,8 @@ impl Coordinator {
             return (order.first() != Some(&cluster.me())).then(|| order.into_vec());
         }
         let is_get = range.len() == 1 && matches!(first.action, Action::Read);
-        let is_local = cluster.coordinates(placement) || is_get && reads_directly(cluster, placement, batch.levels(range.start));
+        let is_local =
+            cluster.coordinates(placement) || is_get && reads_directly(cluster, placement, batch.levels(range.start));
         (!is_local).then(|| cluster.coordinators(placement).into_vec())
     }
 

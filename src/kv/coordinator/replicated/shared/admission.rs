@@ -56,7 +56,8 @@ impl Coordinator {
             return matches!(operation.action, Action::Read) && !placement.includes(cluster.me());
         }
         let is_recovered = |ballot| cluster.txn_logs().is_recovered(partition, ballot);
-        if matches!(operation.action, Action::Change(..)) && !self.ballot(cluster, partition).is_some_and(is_recovered) {
+        if matches!(operation.action, Action::Change(..)) && !self.ballot(cluster, partition).is_some_and(is_recovered)
+        {
             return false;
         }
         let cell = Replica::cell(operation.database, key);

@@ -32,7 +32,8 @@ impl Pacing {
 
     /// Records the end of a round that took `time`, and returns whether it was the last one running.
     pub(super) fn finish(&mut self, time: Duration) -> bool {
-        let fastest = self.fastest.map_or(time, |fastest| time.min(fastest + fastest / 4096 + Duration::from_nanos(100)));
+        let fastest =
+            self.fastest.map_or(time, |fastest| time.min(fastest + fastest / 4096 + Duration::from_nanos(100)));
         self.fastest = Some(fastest);
         self.queueing = (7 * self.queueing + time.saturating_sub(2 * fastest).min(MAX_DELAY)) / 8;
         self.running -= 1;
