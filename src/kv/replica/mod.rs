@@ -92,7 +92,7 @@ pub(crate) use locked::LockResult;
 pub use locked::{KeySet, LockedKeys, MAX_SHORT_TXN_KEYS, MAX_TXN_BYTES, WatchState, WatchedKey};
 pub(crate) use locks::{Acquired, BatchLocks, Blockers, DatabaseSet, KeyLocks, LockWaiter, Sequence};
 pub use locks::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG};
-pub(crate) use locks::{is_global_log, log_index};
+pub(crate) use locks::{VOTER_LOGS, is_global_log, is_voter_log, log_index, voter_log_index, voter_logs};
 pub use operation::{
     Action, Answer, Change, Current, Draft, Effect, Examine, Existed, Fingerprint, Found, Inputs, Operand, Operation,
     Outcome, PageLimit, PageRequest, Params, Reach, StringView,

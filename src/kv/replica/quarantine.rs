@@ -54,7 +54,7 @@ impl Replica {
         self.data_loss().filter(|loss| self.quarantine.lock().global_log_repaired != Some(*loss))
     }
 
-    /// Records that this node has durably stored the global log since `loss`.
+    /// Records that this node has durably stored the global and auxiliary logs since `loss`.
     pub(crate) fn mark_global_log_repaired(&self, loss: SuspectData) {
         self.quarantine.lock().global_log_repaired = Some(loss);
     }

@@ -55,9 +55,7 @@ pub(super) async fn attempt(
         // The origin of a numbered attempt looks for it only in the log that it has named. It also counts the
         // conflicts of a spread transaction.
         Err(LockError::NeedsGlobalLog)
-            if txn.id.is_none()
-                && !state.is_spread(coordinator.replica())
-                && coordinator.is_log_leader(coordinator.global_log()) =>
+            if txn.id.is_none() && !state.is_spread() && coordinator.is_log_leader(coordinator.global_log()) =>
         {
             coordinator.prefer_global_log(&txn_keys(database, txn.commands, txn.watched));
             state.move_to(coordinator.global_log());

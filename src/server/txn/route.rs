@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | none yet, as in a script that declares none | the client's | `Keyless`, until it uses a key |
 //! | all in one partition | that partition's leader | `Locking` |
-//! | of several slots, on a busy node of a larger cluster | the leader of one of a few partitions | `Locking` |
+//! | of several partitions, on a busy node of a larger cluster | the leader of an auxiliary log | `Locking` |
 //! | any others, or whole databases | the leader of the global log | `Locking` |
 //!
 //! A transaction that turns out to need more moves down the table. A forwarded one goes back to its client's node for that.
@@ -191,7 +191,7 @@ impl Reactor {
                 }
             };
             if matches!(outcome, None | Some(TxnOutcome::NotLeader)) {
-                // The global log has more candidates.
+                // The global log's executor is probably unaffected.
                 spread = None;
             }
             match outcome {

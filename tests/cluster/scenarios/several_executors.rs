@@ -1,10 +1,10 @@
 //! Tests of how a busy cluster spreads transactions across partitions over several executors.
 
 use crate::scenarios::anti_entropy::coordinator_counter;
-use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, SECOND, incr_both, preference_list};
+use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, MS, SECOND, find_key, incr_both, preference_list};
 use crate::sim::cluster::Cluster;
 use crate::sim::cluster_shape::SETTLE_TIME;
-use crate::sim::faults::Fault;
+use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::CrashKind;
 
 const CLIENTS_PER_NODE: usize = 12;
@@ -25,7 +25,7 @@ fn independent(client: usize) -> String {
 }
 
 /// Runs rounds of one transaction per client, and returns the nodes that have executed any.
-fn run(cluster: &mut Cluster, nodes: &[usize], rounds: usize, command: fn(usize) -> String) -> Vec<usize> {
+fn run(cluster: &mut Cluster, nodes: &[usize], rounds: usize, command: impl Fn(usize) -> String) -> Vec<usize> {
     let before = Vec::from_iter(nodes.iter().map(|node| coordinator_counter(cluster, *node, "txn_batches")));
     for _ in 0..rounds {
         let clients = 0..nodes.len() * CLIENTS_PER_NODE;
@@ -54,6 +54,45 @@ fn independent_transactions_use_several_executors_and_survive_their_loss() {
     assert_eq!(cluster.get(global, "{a}0"), Some((WARM_UP_ROUNDS + 3).to_string()));
     cluster.world.advance(2 * SECOND);
     assert_eq!(run(&mut cluster, &nodes, 1, independent), [global], "no longer busy");
+}
+
+fn lock_holders(cluster: &mut Cluster, node: usize) -> usize {
+    cluster.world.with_coordinator(node_name(node), |coordinator| async move { coordinator.lock_holders() })
+}
+
+/// Two executors die in their batches. The second would have been the successor of the first.
+#[test]
+fn two_dead_executors_of_seven_nodes_leave_no_key_locked() {
+    let (mut cluster, mut nodes, global) = start(7);
+    let [_, dead @ ..] = preference_list(&mut cluster, KEY_IN_FIRST_SLOT);
+    nodes.retain(|node| !dead.contains(node));
+    let survives = |list: [usize; 3]| list.iter().all(|node| !dead.contains(node));
+    let x = find_key(&mut cluster, survives);
+    let leader = preference_list(&mut cluster, &x)[0];
+    let y = find_key(&mut cluster, |list| survives(list) && list[0] != leader);
+    let command = |client: usize| incr_both(&format!("{x}{client}"), &format!("{y}{client}"));
+    run(&mut cluster, &nodes, WARM_UP_ROUNDS, command);
+    assert!(dead.iter().all(|node| coordinator_counter(&mut cluster, *node, "txn_batches") > 0));
+
+    // Slow messages make the batches last.
+    for (executor, node) in dead.iter().flat_map(|executor| nodes.iter().map(move |node| (*executor, *node))) {
+        cluster.inject(Fault::Delay(executor, node, 10));
+    }
+    let clients = 0..nodes.len() * CLIENTS_PER_NODE;
+    let sent = Vec::from_iter(clients.map(|client| cluster.send(nodes[client % nodes.len()], &command(client))));
+    cluster.world.advance(45 * MS);
+    assert!(lock_holders(&mut cluster, leader) >= dead.len());
+    for node in dead {
+        cluster.inject(Fault::Die(node, CrashKind::Kill));
+    }
+    let count = WARM_UP_ROUNDS + 1;
+    for (client, pending) in sent.iter().enumerate() {
+        assert_eq!(cluster.await_reply(pending).unwrap(), format!(":{count}\r\n"));
+        assert_eq!(cluster.get(global, &format!("{x}{client}")), Some(count.to_string()));
+    }
+    run(&mut cluster, &nodes, 1, command);
+    cluster.world.advance(2 * SECOND);
+    assert!(nodes.iter().all(|node| lock_holders(&mut cluster, *node) == 0));
 }
 
 #[test]

@@ -73,7 +73,7 @@ pub(super) enum TxnRequest {
     /// From the executor to each member: open a view for that snapshot.
     OpenView(OpenRequest),
     /// From an executor to a node that stores its log. This and the following ones need the latest protocol level.
-    Store(StoreRequest),
+    Store(PartitionId, StoreRequest),
     /// From an origin: find the reply to this attempt, or fence it.
     LookUp(PartitionId, AttemptId),
     /// From an origin that has no further attempt to carry this.
@@ -102,7 +102,7 @@ impl TxnRequest {
             TxnRequest::Lock(_)
             | TxnRequest::Chunks(_)
             | TxnRequest::OpenView(_)
-            | TxnRequest::Store(_)
+            | TxnRequest::Store(..)
             | TxnRequest::Holder(_) => None,
         }
     }

@@ -1,7 +1,8 @@
 //! Transactions on several keys of any partitions: two-phase locking on a majority of each key's replicas, and a redo
 //! log. `docs/architecture/transactions.md` has the rules and why each is needed.
 //!
-//! Each partition has a transaction log, and the voters have the global one. A log's leader is its *executor*. It runs transactions in batches:
+//! Each partition has a transaction log, and the voters have the global one and a few auxiliary ones.
+//! A log's leader is its *executor*. It runs transactions in batches:
 //!
 //! ```text
 //! recover   once per ballot: read the log from a majority and write it again       term.rs, log.rs, store
@@ -66,7 +67,7 @@ use crate::coordinator::locking::executor::Executor;
 use crate::coordinator::locking::origin::OwnAttempts;
 use crate::coordinator::locking::spread::Spreading;
 use crate::coordinator::locking::store::LogStores;
-use crate::replica::log_index;
+use crate::replica::{VOTER_LOGS, log_index};
 
 /// This node's executors.
 pub(super) struct Executors {
@@ -83,7 +84,7 @@ impl Executors {
     pub(super) fn new(partitions: u16) -> Executors {
         Executors {
             coordinator: OnceLock::new(),
-            logs: (0..=partitions).map(|_| OnceLock::new()).collect(),
+            logs: (0..partitions + VOTER_LOGS).map(|_| OnceLock::new()).collect(),
             stores: LogStores::default(),
             choice: LogChoice::default(),
             spreading: Spreading::default(),

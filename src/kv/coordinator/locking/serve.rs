@@ -80,7 +80,7 @@ impl Coordinator {
             },
             Ok(TxnRequest::Snapshot) => Ok(encode(&Box::pin(self.take_snapshot(cluster)).await)),
             Ok(TxnRequest::OpenView(request)) => Ok(encode(&self.open_locked_view(cluster, request, deadline).await)),
-            Ok(TxnRequest::Store(request)) => self.serve_store_request(cluster, request, Some(queue)).await,
+            Ok(TxnRequest::Store(log, request)) => self.serve_store_request(cluster, log, request, Some(queue)).await,
             Ok(TxnRequest::LookUp(log, id)) => {
                 self.serve_lookup(cluster, log, id, Some(queue)).await.map(|lookup| encode(&lookup))
             }

@@ -1,4 +1,4 @@
-//! Spreads the transactions of a busy cluster over the logs of a few partitions, so that several nodes execute them.
+//! Spreads the transactions of a busy cluster over the auxiliary logs, so that several nodes execute them.
 //!
 //! Each node decides from its own clients' transactions. Nodes need not agree, because any log may lock any key.
 
@@ -6,17 +6,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId, Slot, slot_of};
-use annulus_model::ring::{PartitionPlacement, Topology};
+use annulus_model::ring::Topology;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::coordinator::locking::executor::is_away;
+use crate::coordinator::locking::store::voter_log_candidates;
 use crate::coordinator::{Cluster, Coordinator};
 use crate::planted::is_spreading_forced;
+use crate::replica::{GLOBAL_LOG, voter_logs};
 
 const NODES_PER_EXECUTOR: usize = 3;
-/// A log with fewer replicas would keep other partitions' keys locked after a single failure.
-const MIN_REPLICAS: usize = 3;
 /// A transaction on more keys is almost certain to meet a lock.
 const MAX_KEYS: usize = 4096;
 /// A node is busy once [`BUSY_TXNS`] transactions have ended with this many open, none over [`BUSY_GAP`] after the last.
@@ -43,8 +43,8 @@ pub(super) struct Spreading(Mutex<SpreadState>);
 struct SpreadState {
     /// The topology that `logs` was derived from.
     epoch: Option<Epoch>,
-    /// In this node's order of preference.
-    logs: Vec<PartitionId>,
+    /// In this node's order of preference, each with its first leader candidate.
+    logs: Vec<(PartitionId, NodeNumber)>,
     open: usize,
     busy_txns: usize,
     busy_until: Option<Instant>,
@@ -91,38 +91,27 @@ fn executor_count(nodes: usize) -> usize {
     nodes.div_ceil(NODES_PER_EXECUTOR).min((2 * nodes).isqrt())
 }
 
-/// Logs with different leaders and few common replicas, starting with that of `me`. Their leaders are in the data centre of the
-/// global log's, so that no transaction travels further. That one is left out, because it runs the contended transactions.
-fn choose_logs(topology: &Topology, me: NodeNumber) -> Option<Vec<PartitionId>> {
-    let global = topology.member(topology.partitions().first()?.nodes().next()?)?;
-    let is_near = |node: NodeNumber| topology.member(node).is_some_and(|member| member.dc == global.dc);
+/// Logs with different leaders, starting with that of `me`. Their leaders are in the data centre of the global log's, so that no
+/// transaction travels further. That one is left out, because it runs the contended transactions.
+fn choose_logs(topology: &Topology, me: NodeNumber) -> Option<Vec<(PartitionId, NodeNumber)>> {
+    let candidates = voter_log_candidates(topology, GLOBAL_LOG);
+    let global = topology.member(*candidates.first()?)?;
+    let is_suitable = |node: NodeNumber| {
+        topology.member(node).is_some_and(|it| it.dc == global.dc && it.weight > 0 && !it.is_leaving)
+    };
     let members = || topology.members().iter().map(|member| member.number);
-    let (mut logs, mut leaders, mut replicas) = (Vec::new(), Vec::<NodeNumber>::new(), Vec::<NodeNumber>::new());
-    for _ in 0..executor_count(members().filter(|node| is_near(*node)).count()) {
-        let is_candidate = |placement: &PartitionPlacement| {
-            let may_lead = |node| node != global.number && is_near(node) && !leaders.contains(&node);
-            placement.nodes().count() >= MIN_REPLICAS && placement.nodes().next().is_some_and(may_lead)
-        };
-        let overlap = |placement: &PartitionPlacement| replicas.iter().filter(|it| placement.includes(**it)).count();
-        let candidates = (0..).map(PartitionId).zip(topology.partitions()).filter(|(_, it)| is_candidate(it));
-        let Some((log, placement)) = candidates.min_by_key(|(_, it)| overlap(it)) else { break };
-        logs.push(log);
-        leaders.extend(placement.nodes().next());
-        replicas.extend(placement.nodes());
-    }
+    let mut logs: Vec<_> = voter_logs().zip(candidates).skip(1).filter(|(_, leader)| is_suitable(*leader)).collect();
+    logs.truncate(executor_count(members().filter(|node| is_suitable(*node)).count()));
     let count = Some(logs.len()).filter(|count| *count > 1)?;
+    let leaders: Vec<NodeNumber> = logs.iter().map(|(_, leader)| *leader).collect();
     let others = members().filter(|node| !leaders.contains(node));
     let rank = leaders.iter().copied().chain(others).position(|node| node == me)?;
     logs.rotate_left(rank % count);
     Some(logs)
 }
 
-/// Whether a log with this placement would survive the next failure.
-fn is_healthy(cluster: &Cluster, placement: &PartitionPlacement) -> bool {
-    let quarantine = cluster.quarantine();
-    let is_unfit =
-        |node| is_away(cluster, node) || cluster.has_bad_disk(node) || quarantine.suspects.contains_key(&node);
-    !placement.is_moving() && !placement.nodes().any(is_unfit)
+fn is_healthy(cluster: &Cluster, node: NodeNumber) -> bool {
+    !is_away(cluster, node) && !cluster.has_bad_disk(node) && !cluster.quarantine().suspects.contains_key(&node)
 }
 
 /// An open transaction of this node's clients that may run on any log.
@@ -150,7 +139,7 @@ impl SpreadTxn<'_> {
         // The fewer executors a node talks to, the more transactions share a message.
         let width = state.open.div_ceil(OPEN_PER_LOG).min(state.logs.len());
         let (before, after) = state.logs.split_at(usize::from(self.slots.first()?.0).checked_rem(width)?);
-        let log = after.iter().chain(before).copied().find(|log| is_healthy(cluster, view.placement(*log)))?;
+        let (log, _) = after.iter().chain(before).copied().find(|(_, leader)| is_healthy(cluster, *leader))?;
         state.on_attempt();
         Some(log)
     }
@@ -175,17 +164,20 @@ impl Drop for SpreadTxn<'_> {
 }
 
 impl Coordinator {
-    /// Begins a transaction on `keys`. Returns `None` if it is never spread, as in a small cluster or within one slot.
+    /// Begins a transaction on `keys`. Returns `None` if it is never spread, as in a small cluster or within one partition.
     #[must_use]
     pub fn begin_spread(&self, keys: &[(Database, &[u8])]) -> Option<SpreadTxn<'_>> {
         let cluster: &Cluster = self.cluster().filter(|cluster| cluster.members().has_latest_level())?;
         if cluster.borrow_view().topology.members().len() <= NODES_PER_EXECUTOR || keys.len() > MAX_KEYS {
             return None;
         }
-        let slots: Vec<Slot> = keys.iter().map(|(database, key)| slot_of(*database, key)).collect();
-        if slots.iter().all(|slot| *slot == slots[0]) {
+        // A transaction within one partition must not depend on the voters.
+        let mut partitions = keys.iter().map(|(database, key)| self.replica.partition_of(*database, key));
+        let first = partitions.next()?;
+        if partitions.all(|partition| partition == first) {
             return None;
         }
+        let slots: Vec<Slot> = keys.iter().map(|(database, key)| slot_of(*database, key)).collect();
         cluster.executors().spreading.0.lock().open += 1;
         Some(SpreadTxn { cluster, slots, conflicts: 0 })
     }

@@ -19,7 +19,7 @@ use crate::coordinator::locking::executor::ExecutorTask;
 use crate::coordinator::locking::log::{LogContents, RecoveredBatch, Section};
 use crate::coordinator::locking::store::{LogAccess, WriteError};
 use crate::planted::Bug;
-use crate::replica::{Failure, GLOBAL_LOG};
+use crate::replica::{Failure, is_voter_log};
 
 pub(super) struct Term {
     pub(super) ballot: Ballot,
@@ -78,7 +78,7 @@ impl ExecutorTask {
     /// so earlier locks are released first, and no batch has locked them again yet.
     pub(super) async fn recover_older_log(&mut self) {
         let log = self.executor.log;
-        if log == GLOBAL_LOG {
+        if is_voter_log(log) {
             return;
         }
         let mut partitions = vec![log];

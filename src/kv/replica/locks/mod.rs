@@ -2,8 +2,8 @@
 //!
 //! Locks belong to a batch of one transaction log. Any log may lock any key.
 //!
-//! Invariant: a key is granted to one log at a time. The global log queues behind a partition's log; a partition's log
-//! never waits for another, so there is no deadlock.
+//! Invariant: a key is granted to one log at a time. The global log queues behind the others, and they
+//! never wait, so there is no deadlock.
 //! Invariant: locks are checked under the key's shard lock. A lock is added before the key is read for its transaction,
 //! and removed after the transaction's record is merged.
 
@@ -32,6 +32,9 @@ use crate::replica::key::key_head;
 pub const GLOBAL_LOG: PartitionId = PartitionId(u16::MAX);
 /// The log that takes its place until all members have protocol level 2.
 pub const LEVEL_1_GLOBAL_LOG: PartitionId = PartitionId(0);
+/// How many logs the voters store: the global one, and the auxiliary ones for spread transactions. Their numbers count down.
+/// All members must agree on it, because a change of the voters moves these logs.
+pub(crate) const VOTER_LOGS: u16 = 7;
 
 /// The table keeps room for this many keys after a larger batch.
 const KEPT_CAPACITY: usize = 8192;
@@ -41,9 +44,23 @@ pub(crate) fn is_global_log(log: PartitionId) -> bool {
     log == GLOBAL_LOG || log == LEVEL_1_GLOBAL_LOG
 }
 
-/// The position of `log` in a table of the global log and those of all partitions.
+/// The logs that the voters store, starting with the global one.
+pub(crate) fn voter_logs() -> impl Iterator<Item = PartitionId> {
+    (0..VOTER_LOGS).map(|index| PartitionId(GLOBAL_LOG.0 - index))
+}
+
+/// The position of `log` among [`voter_logs`].
+pub(crate) fn voter_log_index(log: PartitionId) -> u16 {
+    GLOBAL_LOG.0 - log.0
+}
+
+pub(crate) fn is_voter_log(log: PartitionId) -> bool {
+    voter_log_index(log) < VOTER_LOGS
+}
+
+/// The position of `log` in a table of the voters' logs and those of all partitions.
 pub(crate) fn log_index(log: PartitionId) -> usize {
-    usize::from(log.0.wrapping_add(1))
+    usize::from(log.0.wrapping_add(VOTER_LOGS))
 }
 
 /// Orders the batches, or the messages, of one log's executors.
@@ -210,7 +227,7 @@ pub(crate) struct KeyLocks {
 
 impl KeyLocks {
     pub(super) fn new(partitions: u16) -> KeyLocks {
-        let applied = (0..=partitions).map(|_| tokio::sync::Mutex::default()).collect();
+        let applied = (0..partitions + VOTER_LOGS).map(|_| tokio::sync::Mutex::default()).collect();
         KeyLocks { holders: AtomicUsize::new(0), table: Mutex::default(), applied, old_answers_until_ms: 0.into() }
     }
 

@@ -1,4 +1,4 @@
-//! An acceptor of the global log. It serves any ballot that its promise allows; executors decide whose responses count.
+//! An acceptor of a log that the voters store. It serves any ballot that its promise allows; executors decide whose responses count.
 //!
 //! Invariant: it stores all parts of its accepted entry. They precede the entry in the WAL, and their deletion follows the next.
 //! Invariant: after a loss of data it refuses all earlier ballots, and is suspect until it has accepted an entry.
@@ -16,7 +16,7 @@ use crate::coordinator::locking::store::cells::{Cell, StoredCells};
 use crate::coordinator::locking::store::message::{Entry, PartId, StoreResponse};
 use crate::coordinator::locking::store::{LogAccess, PART_BYTES};
 use crate::ledger::SuspectData;
-use crate::replica::{Failure, GLOBAL_LOG, Sequence};
+use crate::replica::{Failure, Sequence, voter_logs};
 
 /// Mirrors the cells, which are read on first use.
 #[derive(Default)]
@@ -69,7 +69,7 @@ impl Acceptor {
 
 impl<'a> LogAccess<'a> {
     async fn acceptor(self) -> Result<MutexGuard<'a, Acceptor>, Failure> {
-        let mut acceptor = self.stores().acceptor.lock().await;
+        let mut acceptor = self.voter_log().acceptor.lock().await;
         let replica = &self.coordinator.replica;
         let loss = self.data_loss();
         if !acceptor.is_loaded || loss.is_some() && loss != acceptor.loss {
@@ -103,7 +103,7 @@ impl<'a> LogAccess<'a> {
         let is_suspect = acceptor.is_suspect && !is_overridden;
         let accepted = acceptor.accepted.clone();
         drop(acceptor);
-        self.coordinator.observe_log_ballot(self.cluster, GLOBAL_LOG, ballot);
+        self.coordinator.observe_log_ballot(self.cluster, self.log, ballot);
         self.fsync(position).await?;
         Ok(StoreResponse::Promised { accepted, is_suspect })
     }
@@ -129,7 +129,7 @@ impl<'a> LogAccess<'a> {
         acceptor.is_suspect = false;
         let position = acceptor.position;
         drop(acceptor);
-        self.coordinator.observe_log_ballot(self.cluster, GLOBAL_LOG, sequence.ballot);
+        self.coordinator.observe_log_ballot(self.cluster, self.log, sequence.ballot);
         self.coordinator.replica.engine().expedite(position);
         self.coordinator.await_durable(position, self.queue).await?;
         Ok(StoreResponse::Done)
@@ -172,20 +172,26 @@ impl<'a> LogAccess<'a> {
         Ok(self.acceptor().await?.refusal(ballot).unwrap_or(StoreResponse::Done))
     }
 
-    /// Returns the promise of a suspect acceptor. Once it is no longer suspect, records that for the end of the quarantine.
-    pub(super) async fn track_repair(self) -> Result<Option<Ballot>, Failure> {
+    /// Returns the promise of a suspect acceptor.
+    pub(super) async fn suspect_promise(self) -> Result<Option<Ballot>, Failure> {
         let acceptor = self.acceptor().await?;
-        if acceptor.is_suspect {
-            return Ok(acceptor.promised);
+        Ok(acceptor.promised.filter(|_| acceptor.is_suspect))
+    }
+
+    /// Once this node is no longer suspect for any log, records that for the end of the quarantine.
+    pub(super) async fn track_repair(self) -> Result<(), Failure> {
+        let Some(loss) = self.data_loss().filter(|loss| !loss.has_damage) else { return Ok(()) };
+        let mut position = Lsn::default();
+        for log in voter_logs() {
+            let acceptor = LogAccess { log, ..self }.acceptor().await?;
+            if acceptor.is_suspect || acceptor.loss != Some(loss) {
+                return Ok(());
+            }
+            position = position.max(acceptor.position);
         }
-        let repaired = acceptor.loss.filter(|loss| !loss.has_damage && self.data_loss().is_some());
-        let position = acceptor.position;
-        drop(acceptor);
-        if let Some(loss) = repaired {
-            self.fsync(position).await?;
-            self.coordinator.replica.mark_global_log_repaired(loss.mark);
-        }
-        Ok(None)
+        self.fsync(position).await?;
+        self.coordinator.replica.mark_global_log_repaired(loss.mark);
+        Ok(())
     }
 
     /// Drops the log, which the ballots of `epoch` do not store here. Those of earlier epochs are refused from now on.

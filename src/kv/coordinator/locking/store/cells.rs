@@ -1,15 +1,15 @@
-//! The engine cells in which an acceptor stores the global log.
+//! The engine cells in which an acceptor stores the global log or an auxiliary one.
 //!
 //! They sort after the last slot and after the locks. They belong to no partition, and are never counted, repaired or moved.
 //!
 //! ```text
-//! key     16385 u16 BE | database 32 u8 | `Cell`, in postcard
+//! key     16385 + the log's index, u16 BE | database 32 u8 | `Cell`, in postcard
 //! value   0x80, which starts no record | unless deleted: version u8 = 1 | a ballot or an entry in postcard, or a part's bytes
 //! ```
 
 use std::sync::Arc;
 
-use annulus_base::types::{Database, Lsn, SLOTS};
+use annulus_base::types::{Database, Lsn, PartitionId, SLOTS};
 use annulus_model::causality::Ballot;
 use annulus_model::collection::chunks::CHUNK_TAG;
 use annulus_storage::{Engine, Fetched, Read, ScanLimit, ScanRange, Update, Verdict};
@@ -19,13 +19,20 @@ use crate::coordinator::StallTimer;
 use crate::coordinator::locking::message::Blob;
 use crate::coordinator::locking::store::message::{Entry, PartId};
 use crate::coordinator::locking::store::{LogAccess, PART_BYTES};
-use crate::replica::Failure;
+use crate::replica::{Failure, voter_log_index};
 
-const SLOT: u16 = SLOTS + 1;
-const KEY_PREFIX: [u8; 3] = [SLOT.to_be_bytes()[0], SLOT.to_be_bytes()[1], Database::TXN_LOGS.0];
+const KEY_PREFIX_BYTES: usize = 3;
 const VALUE_PREFIX: &[u8] = &[CHUNK_TAG, 1];
 /// Compaction drops a cell with this value.
 const DELETED: &[u8] = &[CHUNK_TAG];
+
+fn log_slot(log: PartitionId) -> u16 {
+    SLOTS + 1 + voter_log_index(log)
+}
+
+fn key_prefix(log: PartitionId) -> Vec<u8> {
+    [&log_slot(log).to_be_bytes()[..], &[Database::TXN_LOGS.0]].concat()
+}
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) enum Cell {
@@ -35,8 +42,8 @@ pub(super) enum Cell {
 }
 
 impl Cell {
-    fn key(self) -> Vec<u8> {
-        postcard::to_extend(&self, KEY_PREFIX.to_vec()).expect("encoding into memory cannot fail")
+    fn key(self, log: PartitionId) -> Vec<u8> {
+        postcard::to_extend(&self, key_prefix(log)).expect("encoding into memory cannot fail")
     }
 }
 
@@ -49,8 +56,8 @@ pub(super) struct StoredCells {
 }
 
 impl StoredCells {
-    fn scan(engine: &Engine) -> Result<StoredCells, Failure> {
-        let mut range = ScanRange { from: KEY_PREFIX.to_vec(), to: (SLOT + 1).to_be_bytes().to_vec() };
+    fn scan(engine: &Engine, log: PartitionId) -> Result<StoredCells, Failure> {
+        let mut range = ScanRange { from: key_prefix(log), to: (log_slot(log) + 1).to_be_bytes().to_vec() };
         let limit = ScanLimit { entries: 1024, bytes: PART_BYTES };
         let mut cells = StoredCells::default();
         let mut is_valid = true;
@@ -64,7 +71,7 @@ impl StoredCells {
 
     fn insert(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
         let bytes = value.strip_prefix(VALUE_PREFIX)?;
-        match postcard::from_bytes::<Cell>(key.strip_prefix(&KEY_PREFIX)?).ok()? {
+        match postcard::from_bytes::<Cell>(key.get(KEY_PREFIX_BYTES..)?).ok()? {
             Cell::Promise => self.promised = Some(postcard::from_bytes(bytes).ok()?),
             Cell::Entry => self.accepted = Some(postcard::from_bytes(bytes).ok()?),
             Cell::Part(id) => self.parts.push(id),
@@ -76,11 +83,12 @@ impl StoredCells {
 impl LogAccess<'_> {
     pub(super) async fn load_cells(self) -> Result<StoredCells, Failure> {
         let engine = Arc::clone(self.coordinator.replica.engine());
-        self.coordinator.on_pool(move || StoredCells::scan(&engine)).await
+        let log = self.log;
+        self.coordinator.on_pool(move || StoredCells::scan(&engine, log)).await
     }
 
     pub(super) async fn read_cell(self, cell: Cell) -> Result<Option<Blob>, Failure> {
-        let key = cell.key();
+        let key = cell.key(self.log);
         let mut fetched = Vec::new();
         loop {
             let mut found = None;
@@ -96,7 +104,7 @@ impl LogAccess<'_> {
 
     /// Appends a write of `cell`, or its deletion, to the WAL. If the future is dropped, nothing has been written.
     pub(super) async fn write_cell(self, cell: Cell, bytes: Option<&[u8]>) -> Result<Lsn, Failure> {
-        let key = cell.key();
+        let key = cell.key(self.log);
         let prefix = if bytes.is_some() { VALUE_PREFIX } else { DELETED };
         let bytes = bytes.unwrap_or_default();
         let engine = self.coordinator.replica.engine();
@@ -126,7 +134,7 @@ mod tests {
     use super::{Cell, StoredCells};
     use crate::coordinator::leader::encode;
     use crate::coordinator::locking::store::message::{Entry, PartId, PieceInfo};
-    use crate::replica::Sequence;
+    use crate::replica::{GLOBAL_LOG, Sequence, voter_logs};
 
     #[test]
     fn the_format_is_stable() {
@@ -141,10 +149,11 @@ mod tests {
         ];
         let mut cells = StoredCells::default();
         for (cell, key, value) in stored {
-            assert_eq!(cell.key(), key);
+            assert_eq!(cell.key(GLOBAL_LOG), key);
             assert_eq!(cells.insert(key, b"\x80\x02\x02\x03"), None, "a later version");
             cells.insert(key, value).unwrap();
         }
+        assert_eq!(Cell::Entry.key(voter_logs().last().unwrap()), b"\x40\x07\x20\x01");
         assert_eq!(encode(&entry), stored[1].2[2..]);
         assert!(entry.parts().eq([part]));
         assert_eq!((cells.promised, cells.accepted, cells.parts), (Some(ballot), Some(entry), vec![part]));

@@ -2,19 +2,20 @@
 
 use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_model::causality::Ballot;
+use annulus_model::ring::Topology;
 
 use crate::coordinator::locking::store::votes::NodeList;
 use crate::coordinator::{Cluster, Coordinator};
-use crate::replica::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG};
+use crate::replica::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG, is_voter_log, voter_log_index};
 
 impl Coordinator {
     /// The reachable members that may lead `log`, in order of preference.
     #[must_use]
     pub fn log_leaders(&self, log: PartitionId) -> Vec<NodeNumber> {
         match self.cluster() {
-            Some(cluster) if log == GLOBAL_LOG => {
-                let mut candidates = global_candidates(cluster);
-                candidates.retain(|node| *node != cluster.me() || may_lead_global(cluster));
+            Some(cluster) if is_voter_log(log) => {
+                let mut candidates = voter_log_candidates(&cluster.view().topology, log);
+                candidates.retain(|node| *node != cluster.me() || may_lead_voter_logs(cluster));
                 cluster.rank_leaders(candidates.into_iter()).into_vec()
             }
             Some(_) if log.0 < self.replica.layout().partitions() => self.partition_leaders(log),
@@ -26,18 +27,18 @@ impl Coordinator {
     #[must_use]
     pub fn may_lead_log(&self, log: PartitionId) -> bool {
         match self.cluster() {
-            Some(cluster) if log == GLOBAL_LOG => may_lead_global(cluster),
+            Some(cluster) if is_voter_log(log) => may_lead_voter_logs(cluster),
             _ => self.may_lead(log),
         }
     }
 
     /// This node's ballot for `log`, unless it has to take over or to recover again.
     pub(in crate::coordinator::locking) fn log_ballot(&self, cluster: &Cluster, log: PartitionId) -> Option<Ballot> {
-        if log != GLOBAL_LOG {
+        if !is_voter_log(log) {
             return self.ballot(cluster, log);
         }
         let epoch = cluster.view().topology.global_log()?.changed;
-        cluster.executors().stores.proposer.lock().ballot().filter(|ballot| ballot.epoch() == epoch)
+        cluster.executors().stores.voter_log(log).proposer.lock().ballot().filter(|ballot| ballot.epoch() == epoch)
     }
 
     /// Ends any lesser ballot of this node, and makes its next one greater.
@@ -47,8 +48,8 @@ impl Coordinator {
         log: PartitionId,
         ballot: Ballot,
     ) {
-        match log == GLOBAL_LOG {
-            true => cluster.executors().stores.proposer.lock().observe(ballot, cluster.me()),
+        match is_voter_log(log) {
+            true => cluster.executors().stores.voter_log(log).proposer.lock().observe(ballot, cluster.me()),
             false => self.replica.leadership().observe_ballot(log, ballot),
         }
     }
@@ -62,18 +63,20 @@ impl Coordinator {
 }
 
 /// The replicas of partition 0 come first, so that the executor stays where it is when the protocol level rises.
-fn global_candidates(cluster: &Cluster) -> NodeList {
-    let view = cluster.view();
-    let replicas = &view.placement(LEVEL_1_GLOBAL_LOG).replicas;
+/// Each auxiliary log starts one candidate later.
+pub(in crate::coordinator::locking) fn voter_log_candidates(topology: &Topology, log: PartitionId) -> NodeList {
+    let replicas = &topology.partition(LEVEL_1_GLOBAL_LOG).replicas;
     let mut candidates: NodeList = replicas.iter().map(|replica| replica.node).collect();
-    let voters = view.topology.voters().iter().copied();
+    let voters = topology.voters().iter().copied();
     candidates.extend(voters.filter(|voter| replicas.iter().all(|replica| replica.node != *voter)));
+    let first = usize::from(voter_log_index(log)) % candidates.len();
+    candidates.rotate_left(first);
     candidates
 }
 
 /// An executor needs its own replica's locks, so a quarantined node is the last resort.
-fn may_lead_global(cluster: &Cluster) -> bool {
-    let candidates = global_candidates(cluster);
+fn may_lead_voter_logs(cluster: &Cluster) -> bool {
+    let candidates = voter_log_candidates(&cluster.view().topology, GLOBAL_LOG);
     let is_intact =
         |node: &NodeNumber| cluster.is_responsive(*node) && !cluster.quarantine().suspects.contains_key(node);
     cluster.is_ready()

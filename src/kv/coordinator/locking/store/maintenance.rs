@@ -1,10 +1,11 @@
-//! What the global log needs even without transactions: following the voters, repairing acceptors, and freeing space.
+//! What the voters' logs need even without transactions: following the voters, repairing acceptors, and freeing space.
 
 use std::sync::atomic::Ordering;
 
-use annulus_base::types::NodeNumber;
+use annulus_base::types::{Epoch, NodeNumber};
 use annulus_model::causality::Ballot;
 use annulus_model::ring::TopologyChange;
+use futures_util::future::join_all;
 
 use crate::coordinator::leader::FlagGuard;
 use crate::coordinator::locking::store::LogAccess;
@@ -12,7 +13,7 @@ use crate::coordinator::locking::store::message::{StoreRequest, StoreResponse};
 use crate::coordinator::locking::store::proposer::WrittenLog;
 use crate::coordinator::locking::store::round::Call;
 use crate::coordinator::{Cluster, Coordinator};
-use crate::replica::{Failure, GLOBAL_LOG};
+use crate::replica::{Failure, GLOBAL_LOG, voter_logs};
 
 impl Coordinator {
     /// Starts the maintenance unless it is running. Call it every few hundred milliseconds.
@@ -25,20 +26,26 @@ impl Coordinator {
             let access = LogAccess { coordinator: &coordinator, cluster: &owned, queue: None, log: GLOBAL_LOG };
             let _guard = FlagGuard(&access.stores().is_maintaining);
             let moved = access.finish_move().await;
-            let maintained = access.maintain_acceptor().await;
-            if let Err(failure) = moved.and(maintained) {
-                tracing::debug!(%failure, "cannot maintain the global transaction log now");
+            let repaired = access.track_repair().await;
+            let maintained = join_all(voter_logs().map(|log| LogAccess { log, ..access }.maintain_acceptor())).await;
+            if let Some(failure) = maintained.into_iter().chain([moved, repaired]).find_map(Result::err) {
+                tracing::debug!(%failure, "cannot maintain the voters' transaction logs now");
             }
-            access.resend_last_write().await;
+            join_all(voter_logs().map(|log| LogAccess { log, ..access }.resend_last_write())).await;
         });
     }
 }
 
 impl LogAccess<'_> {
-    /// Makes the voters the acceptors, once this node has written the log to a majority of both.
+    /// Makes the voters the acceptors, once this node has written the global log to a majority of both, and the executors
+    /// of the auxiliary logs have written theirs.
     async fn finish_move(self) -> Result<(), Failure> {
-        let epoch = self.stores().proposer.lock().written_in;
+        let epoch = self.voter_log().proposer.lock().written_in;
         if self.cluster.view().topology.global_log_move() != Some(epoch) {
+            return Ok(());
+        }
+        let written = join_all(voter_logs().skip(1).map(|log| LogAccess { log, ..self }.request_rewrite(None))).await;
+        if written.iter().any(|written_in| *written_in != Some(epoch)) {
             return Ok(());
         }
         self.cluster.members().propose(TopologyChange::LogMoved(epoch)).await
@@ -48,7 +55,7 @@ impl LogAccess<'_> {
         let topology = self.cluster.view().topology.clone();
         let Some(placement) = topology.global_log() else { return Ok(()) };
         if topology.stores_global_log(self.cluster.me()) {
-            let promised = self.track_repair().await?;
+            let promised = self.suspect_promise().await?;
             if promised.is_some() || topology.global_log_move().is_some() {
                 self.request_rewrite(promised).await;
             }
@@ -58,42 +65,47 @@ impl LogAccess<'_> {
         self.delete_unused_parts().await
     }
 
-    async fn request_rewrite(self, promised: Option<Ballot>) {
-        let call = Call::new(StoreRequest::Rewrite(self.cluster.me(), promised));
-        for node in self.coordinator.log_leaders(GLOBAL_LOG) {
-            if self.is_responsive(node) && matches!(self.ask(node, &call).await, Some(StoreResponse::Done)) {
-                return;
+    /// Returns the epoch in which the log's executor has last written it.
+    async fn request_rewrite(self, promised: Option<Ballot>) -> Option<Epoch> {
+        let call = Call::new(self.log, StoreRequest::Rewrite(self.cluster.me(), promised));
+        for node in self.coordinator.log_leaders(self.log) {
+            if self.is_responsive(node)
+                && let Some(StoreResponse::WrittenIn(epoch)) = self.ask(node, &call).await
+            {
+                return Some(epoch);
             }
         }
+        None
     }
 
     /// Begins a new term if the current one cannot write to `node`, or is for other acceptors.
     pub(super) fn start_rewrite(self, node: NodeNumber, promised: Option<Ballot>) -> Result<StoreResponse, Failure> {
         let LogAccess { coordinator, cluster, .. } = self;
-        if !coordinator.may_lead_log(GLOBAL_LOG) {
+        if !coordinator.may_lead_log(self.log) {
             return Err(Failure::NotFirst);
         }
         if let Some(promised) = promised {
-            coordinator.observe_log_ballot(cluster, GLOBAL_LOG, promised);
+            coordinator.observe_log_ballot(cluster, self.log, promised);
         }
-        if coordinator.log_ballot(cluster, GLOBAL_LOG).is_none() {
-            coordinator.wake_executor(cluster, GLOBAL_LOG);
-        } else if let Some(term) = &mut self.stores().proposer.lock().term
+        if coordinator.log_ballot(cluster, self.log).is_none() {
+            coordinator.wake_executor(cluster, self.log);
+        } else if cluster.view().topology.stores_global_log(node)
+            && let Some(term) = &mut self.voter_log().proposer.lock().term
             && !term.behind.contains(&node)
         {
             term.behind.push(node);
         }
-        Ok(StoreResponse::Done)
+        Ok(StoreResponse::WrittenIn(self.voter_log().proposer.lock().written_in))
     }
 
     /// Brings the acceptors that have missed the last write up to date, so that they keep no deleted values.
     async fn resend_last_write(self) {
         let Some(last) = self.write_to_resend() else { return };
-        let call = Call::new(StoreRequest::Accept(last.entry.clone(), Vec::new()));
+        let call = Call::new(self.log, StoreRequest::Accept(last.entry.clone(), Vec::new()));
         for &node in &last.behind {
             if self.is_responsive(node)
                 && matches!(self.deliver(node, &call, &last.pieces).await, Some(StoreResponse::Done))
-                && let Some(term) = &mut self.stores().proposer.lock().term
+                && let Some(term) = &mut self.voter_log().proposer.lock().term
                 && term.entry.sequence == last.entry.sequence
             {
                 term.behind.retain(|behind| *behind != node);
@@ -102,7 +114,7 @@ impl LogAccess<'_> {
     }
 
     fn write_to_resend(self) -> Option<WrittenLog> {
-        let mut proposer = self.stores().proposer.lock();
+        let mut proposer = self.voter_log().proposer.lock();
         let term = proposer.term.as_mut()?;
         let last = std::mem::replace(&mut term.is_idle, true).then(|| term.clone());
         drop(proposer);

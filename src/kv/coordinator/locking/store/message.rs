@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_base::types::{Epoch, NodeNumber};
 use annulus_model::causality::Ballot;
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +10,7 @@ use crate::coordinator::locking::message::Blob;
 use crate::coordinator::locking::store::PART_BYTES;
 use crate::replica::Sequence;
 
-/// All but `Confirm` concern the global log.
+/// All but `Confirm` concern only the voters' logs.
 #[derive(Clone, Serialize, Deserialize)]
 pub(in crate::coordinator::locking) enum StoreRequest {
     /// Promise this ballot, and report the accepted entry.
@@ -21,7 +21,7 @@ pub(in crate::coordinator::locking) enum StoreRequest {
     PutPart(Sequence, PartId, Blob),
     GetPart(PartId),
     /// Report a greater promise.
-    Confirm(PartitionId, Ballot),
+    Confirm(Ballot),
     /// From an acceptor, with its promise, to a leader candidate: write the log to it, under the current placement.
     Rewrite(NodeNumber, Option<Ballot>),
 }
@@ -40,9 +40,11 @@ pub(super) enum StoreResponse {
     Missing(Vec<PartId>),
     Part(Blob),
     Failed(String),
+    /// The answer to `Rewrite`: the epoch of the last ballot under which the candidate has written the log.
+    WrittenIn(Epoch),
 }
 
-/// One value of the global log's register. Acceptors store this encoding too.
+/// One value of a log's register. Acceptors store this encoding too.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::coordinator::locking) struct Entry {
     pub(super) sequence: Sequence,

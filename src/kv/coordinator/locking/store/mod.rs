@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! a partition's log   hidden keys of the partition, under its leader's ballot   partition.rs
-//! the global log      local cells of the voters, under ballots of its own       proposer.rs, acceptor.rs, maintenance.rs
+//! a voters' log       local cells of the voters, under ballots of its own       proposer.rs, acceptor.rs, maintenance.rs
 //! ```
 //!
 //! Invariant: the log that a new executor finds is written again under its ballot before it is returned. *Breaks
@@ -19,6 +19,7 @@ mod proposer;
 mod round;
 mod votes;
 
+pub(super) use leaders::voter_log_candidates;
 pub(super) use message::StoreRequest;
 pub(in crate::coordinator) use partition::is_lock_log;
 
@@ -38,7 +39,7 @@ use crate::coordinator::locking::store::message::StoreResponse;
 use crate::coordinator::locking::store::partition::PartCells;
 use crate::coordinator::locking::store::proposer::Proposer;
 use crate::coordinator::{Cluster, CommitQueue, Coordinator};
-use crate::replica::{Failure, GLOBAL_LOG};
+use crate::replica::{Failure, VOTER_LOGS, is_voter_log, voter_log_index};
 
 /// A piece is sent and stored in parts of this size. It belongs to the format of the global log.
 const PART_BYTES: usize = 1 << 20;
@@ -76,12 +77,24 @@ impl WriteError {
 pub(super) struct LogStores {
     /// The logs of partitions that have had pieces in their current term.
     part_cells: Mutex<BTreeMap<PartitionId, PartCells>>,
+    voter_logs: [VoterLog; VOTER_LOGS as usize],
+    is_maintaining: AtomicBool,
+}
+
+impl LogStores {
+    fn voter_log(&self, log: PartitionId) -> &VoterLog {
+        &self.voter_logs[usize::from(voter_log_index(log))]
+    }
+}
+
+/// This node's roles for the global log or an auxiliary one.
+#[derive(Default)]
+struct VoterLog {
     proposer: Mutex<Proposer>,
     /// Locked while a request is applied, but not during its fsync.
     acceptor: tokio::sync::Mutex<Acceptor>,
     /// For each acceptor, locked while it is sent parts.
     uploads: Mutex<BTreeMap<NodeNumber, Arc<tokio::sync::Mutex<()>>>>,
-    is_maintaining: AtomicBool,
 }
 
 /// Reads and writes one log. Its executor makes one call at a time.
@@ -96,8 +109,8 @@ pub(super) struct LogAccess<'a> {
 impl<'a> LogAccess<'a> {
     /// Takes over the log if necessary, and returns the ballot with the log's final contents.
     pub(super) async fn recover(self) -> Result<(Ballot, LogImage), Failure> {
-        let recovery: BoxFuture<'_, _> = match self.log == GLOBAL_LOG {
-            true => Box::pin(self.recover_global()),
+        let recovery: BoxFuture<'_, _> = match is_voter_log(self.log) {
+            true => Box::pin(self.recover_from_voters()),
             false => Box::pin(self.recover_partition()),
         };
         recovery.await
@@ -105,8 +118,8 @@ impl<'a> LogAccess<'a> {
 
     /// Replaces the log on a majority. After a failure this node no longer leads under `ballot`.
     pub(super) async fn write(self, ballot: Ballot, image: &LogImage) -> Result<(), WriteError> {
-        let written = match self.log == GLOBAL_LOG {
-            true => self.write_global(ballot, image).await,
+        let written = match is_voter_log(self.log) {
+            true => self.write_to_voters(ballot, image).await,
             false => self.write_partition(ballot, image).await,
         };
         written.inspect_err(|_| self.resign(ballot))
@@ -114,9 +127,9 @@ impl<'a> LogAccess<'a> {
 
     /// Checks that a majority has promised no greater ballot. After a failure this node no longer leads under `ballot`.
     pub(super) async fn confirm(self, ballot: Ballot) -> Result<(), Failure> {
-        let quorum = if self.log == GLOBAL_LOG { self.term_quorum(ballot) } else { self.partition_quorum(ballot) };
+        let quorum = if is_voter_log(self.log) { self.term_quorum(ballot) } else { self.partition_quorum(ballot) };
         let confirmed = match quorum {
-            Ok(quorum) => self.gather(&quorum, StoreRequest::Confirm(self.log, ballot), &BTreeMap::new()).await,
+            Ok(quorum) => self.gather(&quorum, StoreRequest::Confirm(ballot), &BTreeMap::new()).await,
             Err(failure) => Err(failure),
         };
         confirmed.map(drop).inspect_err(|_| self.resign(ballot))
@@ -130,6 +143,10 @@ impl<'a> LogAccess<'a> {
         &self.cluster.executors().stores
     }
 
+    fn voter_log(self) -> &'a VoterLog {
+        self.stores().voter_log(self.log)
+    }
+
     /// Serves a request of any node, including this one. After an error, the sender tries again.
     async fn respond(self, request: &StoreRequest) -> Result<StoreResponse, Failure> {
         // This node may yet turn out to have been restored.
@@ -137,12 +154,13 @@ impl<'a> LogAccess<'a> {
             return Err(Failure::Busy { waited_ms: 0 });
         }
         let response = match request {
+            StoreRequest::Confirm(ballot) if !is_voter_log(self.log) => self.check_partition_promise(*ballot),
+            _ if !is_voter_log(self.log) => Err(Failure::Refused("the voters store no such log".into())),
             StoreRequest::Prepare(ballot) => self.promise(*ballot).await,
             StoreRequest::Accept(entry, parts) => self.accept(entry, parts).await,
             StoreRequest::PutPart(sequence, id, bytes) => self.put_part(*sequence, *id, bytes).await,
             StoreRequest::GetPart(id) => self.get_part(*id).await,
-            StoreRequest::Confirm(log, ballot) if *log == GLOBAL_LOG => self.check_promise(*ballot).await,
-            StoreRequest::Confirm(log, ballot) => LogAccess { log: *log, ..self }.check_partition_promise(*ballot),
+            StoreRequest::Confirm(ballot) => self.check_promise(*ballot).await,
             StoreRequest::Rewrite(node, promised) => self.start_rewrite(*node, *promised),
         };
         Ok(response.unwrap_or_else(|failure| StoreResponse::Failed(failure.to_string())))
@@ -165,10 +183,11 @@ impl Coordinator {
     pub(super) async fn serve_store_request(
         &self,
         cluster: &Cluster,
+        log: PartitionId,
         request: StoreRequest,
         queue: Option<&Arc<CommitQueue>>,
     ) -> Result<Vec<u8>, Failure> {
-        let access = LogAccess { coordinator: self, cluster, queue, log: GLOBAL_LOG };
+        let access = LogAccess { coordinator: self, cluster, queue, log };
         Ok(encode(&access.respond(&request).await?))
     }
 }

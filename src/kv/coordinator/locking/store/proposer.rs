@@ -1,4 +1,4 @@
-//! The executor's side of the global log: ballots, recovery and writes.
+//! The executor's side of a log that the voters store: ballots, recovery and writes.
 //!
 //! Invariant: a term keeps the sets of acceptors with which it began, and its ballot has the epoch in which they were chosen.
 //! A change of the voters therefore fails no write. It only calls for a new term.
@@ -74,8 +74,8 @@ impl Proposer {
 }
 
 impl LogAccess<'_> {
-    pub(super) async fn recover_global(self) -> Result<(Ballot, LogImage), Failure> {
-        let not_before = self.stores().proposer.lock().not_before.take();
+    pub(super) async fn recover_from_voters(self) -> Result<(Ballot, LogImage), Failure> {
+        let not_before = self.voter_log().proposer.lock().not_before.take();
         if let Some(not_before) = not_before.filter(|not_before| *not_before > Instant::now()) {
             sleep_until(not_before).await;
         }
@@ -90,7 +90,7 @@ impl LogAccess<'_> {
         };
         let image = LogImage { head: entry.head.0.to_vec(), pieces: self.fetch_pieces(&entry, &votes.granted).await? };
         self.replicate(quorum, entry, Vec::new(), &image.pieces).await?;
-        self.stores().proposer.lock().term(ballot)?;
+        self.voter_log().proposer.lock().term(ballot)?;
         Ok((ballot, image))
     }
 
@@ -100,7 +100,8 @@ impl LogAccess<'_> {
             let begun = Instant::now();
             let votes = self.gather(&quorum, StoreRequest::Prepare(ballot), &BTreeMap::new()).await;
             let rounds = BACK_OFF_ROUNDS + self.coordinator.replica.next_random() as u32 % (BACK_OFF_ROUNDS + 1);
-            self.stores().proposer.lock().back_off = (begun.elapsed() * rounds).min(self.cluster.options().timeout / 4);
+            self.voter_log().proposer.lock().back_off =
+                (begun.elapsed() * rounds).min(self.cluster.options().timeout / 4);
             if !matches!(votes, Err(Failure::Deposed)) {
                 return Ok((ballot, quorum, votes?));
             }
@@ -114,7 +115,7 @@ impl LogAccess<'_> {
         let sets = [NodeList::from_slice(&placement.acceptors), NodeList::from_slice(view.topology.voters())];
         let quorum = self.quorum_of(sets, &view.topology)?;
         let me = self.cluster.me();
-        let mut proposer = self.stores().proposer.lock();
+        let mut proposer = self.voter_log().proposer.lock();
         let ballot = Ballot::after(proposer.highest, placement.changed, me).ok_or(Failure::Moved)?;
         proposer.observe(ballot, me);
         Ok((ballot, quorum))
@@ -126,7 +127,7 @@ impl LogAccess<'_> {
     }
 
     pub(super) fn term_quorum(self, ballot: Ballot) -> Result<Quorum, Failure> {
-        let sets = self.stores().proposer.lock().term(ballot)?.sets.clone();
+        let sets = self.voter_log().proposer.lock().term(ballot)?.sets.clone();
         let view = self.cluster.view();
         let placement = view.topology.global_log().ok_or(Failure::Moved)?;
         // Former acceptors are not repaired after a loss of data, so they may have forgotten that this term is over.
@@ -153,7 +154,7 @@ impl LogAccess<'_> {
     }
 
     async fn fetch_part(self, id: PartId, sources: &[NodeNumber]) -> Result<Blob, Failure> {
-        let call = Call::new(StoreRequest::GetPart(id));
+        let call = Call::new(self.log, StoreRequest::GetPart(id));
         for &node in sources {
             if self.is_responsive(node)
                 && let Some(StoreResponse::Part(bytes)) = self.ask(node, &call).await
@@ -164,9 +165,9 @@ impl LogAccess<'_> {
         Err(Failure::TimedOut("a part of the transaction log could not be read in time".into()))
     }
 
-    pub(super) async fn write_global(self, ballot: Ballot, image: &LogImage) -> Result<(), WriteError> {
+    pub(super) async fn write_to_voters(self, ballot: Ballot, image: &LogImage) -> Result<(), WriteError> {
         let quorum = self.term_quorum(ballot).map_err(WriteError::not_written)?;
-        let last = self.stores().proposer.lock().term(ballot).map_err(WriteError::not_written)?.entry.clone();
+        let last = self.voter_log().proposer.lock().term(ballot).map_err(WriteError::not_written)?.entry.clone();
         let sequence = Sequence { ballot, number: last.sequence.number + 1 };
         let mut entry = Entry { sequence, pieces: BTreeMap::new(), head: Blob::from(&image.head[..]) };
         // Small new pieces travel with the entry, which saves two round trips.
@@ -198,7 +199,7 @@ impl LogAccess<'_> {
         let votes = self.gather(&quorum, StoreRequest::Accept(entry.clone(), attached), pieces).await?;
         let Quorum { sets, nodes: mut behind, .. } = quorum;
         behind.retain(|node| !votes.granted.contains(node));
-        let mut proposer = self.stores().proposer.lock();
+        let mut proposer = self.voter_log().proposer.lock();
         proposer.written_in = ballot.epoch();
         if proposer.highest == Some(ballot) {
             proposer.term = Some(WrittenLog { sets, entry, pieces: pieces.clone(), behind, is_idle: false });

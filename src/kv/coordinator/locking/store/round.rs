@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::NodeNumber;
+use annulus_base::types::{NodeNumber, PartitionId};
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
@@ -15,7 +15,7 @@ use crate::coordinator::locking::store::message::{PartId, StoreRequest, StoreRes
 use crate::coordinator::locking::store::votes::{NodeList, Quorum, Votes};
 use crate::coordinator::locking::store::{LogAccess, PARALLEL_PARTS};
 use crate::coordinator::replicated::add_majority_hint;
-use crate::replica::{Failure, GLOBAL_LOG, Sequence};
+use crate::replica::{Failure, Sequence};
 use crate::wire::PeerMessage;
 
 /// The first pause before a request is sent again, usually because the two nodes were at different epochs.
@@ -34,8 +34,8 @@ pub(super) struct Call {
 }
 
 impl Call {
-    pub(super) fn new(request: StoreRequest) -> Call {
-        Call { message: TxnRequest::Store(request.clone()).to_message(), request }
+    pub(super) fn new(log: PartitionId, request: StoreRequest) -> Call {
+        Call { message: TxnRequest::Store(log, request.clone()).to_message(), request }
     }
 }
 
@@ -69,7 +69,7 @@ impl<'a> LogAccess<'a> {
     ) -> Result<Votes, Failure> {
         let is_prepare = matches!(request, StoreRequest::Prepare(_));
         let is_write = matches!(request, StoreRequest::Accept(..));
-        let call = &Call::new(request);
+        let call = &Call::new(self.log, request);
         let mut responses = FuturesUnordered::new();
         for &node in &quorum.nodes {
             responses.push(async move { (node, self.deliver(node, call, pieces).await) });
@@ -158,18 +158,17 @@ impl<'a> LogAccess<'a> {
         parts: Vec<PartId>,
         pieces: BTreeMap<u64, Blob>,
     ) -> BoxFuture<'a, Option<()>> {
-        let mutex = Arc::clone(self.stores().uploads.lock().entry(node).or_default());
+        let mutex = Arc::clone(self.voter_log().uploads.lock().entry(node).or_default());
         Box::pin(async move {
             let Ok(guard) = Arc::clone(&mutex).try_lock_owned() else {
                 drop(mutex.lock().await);
                 return Some(());
             };
             let (coordinator, cluster) = self.cluster.owned()?;
-            let queue = self.queue.cloned();
+            let (queue, log) = (self.queue.cloned(), self.log);
             let task = self.cluster.background().spawn(async move {
                 let _guard = guard;
-                let access =
-                    LogAccess { coordinator: &coordinator, cluster: &cluster, queue: queue.as_ref(), log: GLOBAL_LOG };
+                let access = LogAccess { coordinator: &coordinator, cluster: &cluster, queue: queue.as_ref(), log };
                 for some in parts.chunks(PARALLEL_PARTS) {
                     let sent = join_all(some.iter().map(|id| access.send_part(node, sequence, *id, &pieces)));
                     sent.await.into_iter().collect::<Option<()>>()?;
@@ -187,7 +186,7 @@ impl<'a> LogAccess<'a> {
         id: PartId,
         pieces: &BTreeMap<u64, Blob>,
     ) -> Option<()> {
-        let call = Call::new(StoreRequest::PutPart(sequence, id, id.bytes_in(pieces)?.into()));
+        let call = Call::new(self.log, StoreRequest::PutPart(sequence, id, id.bytes_in(pieces)?.into()));
         matches!(self.ask(node, &call).await?, StoreResponse::Done).then_some(())
     }
 

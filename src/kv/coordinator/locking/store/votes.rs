@@ -61,7 +61,7 @@ impl Votes {
             Some(StoreResponse::Failed(error)) => {
                 tracing::debug!(node = node.0, error, "a node cannot serve a transaction log");
             }
-            Some(StoreResponse::Missing(_) | StoreResponse::Part(_)) | None => {}
+            Some(StoreResponse::Missing(_) | StoreResponse::Part(_) | StoreResponse::WrittenIn(_)) | None => {}
         }
     }
 }
