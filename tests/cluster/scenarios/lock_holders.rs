@@ -3,14 +3,16 @@
 use crate::scenarios::key_locks_cluster::{MS, SECOND, find_key, incr_both, preference_list};
 use crate::sim::cluster::Cluster;
 use crate::sim::cluster_shape::SETTLE_TIME;
-use crate::sim::faults::node_name;
+use crate::sim::faults::{Fault, node_name};
+
+const LONG_SCRIPT: &str = "\"for i = 1, 400000 do end return redis.call('incr', KEYS[1])\"";
 
 fn check_timeouts(nodes: usize) {
     let mut cluster = Cluster::with_nodes(nodes, 5530, &[]);
     cluster.world.advance(SETTLE_TIME);
     let [executor, origin, _] = preference_list(&mut cluster, "secret");
     let other = find_key(&mut cluster, |list| list[0] != executor);
-    let loaded = cluster.ask(origin, "SCRIPT LOAD \"for i = 1, 400000 do end return redis.call('incr', KEYS[1])\"");
+    let loaded = cluster.ask(origin, &format!("SCRIPT LOAD {LONG_SCRIPT}"));
     let sha = loaded.lines().nth(1).unwrap();
     cluster.world.machine(node_name(executor)).cpu().set_script_time(4 * SECOND);
     let script = cluster.send(origin, &format!("EVALSHA {sha} 1 secret"));
@@ -40,4 +42,24 @@ fn timeouts_name_the_script_on_three_nodes() {
 #[test]
 fn timeouts_name_the_script_on_five_nodes() {
     check_timeouts(5);
+}
+
+#[test]
+fn replica_without_the_lock_asks_the_others_for_its_holder() {
+    let mut cluster = Cluster::with_nodes(3, 5531, &[]);
+    cluster.world.advance(SETTLE_TIME);
+    cluster.suppress_health_reports();
+    let [executor, _, unlocked] = preference_list(&mut cluster, "k");
+    cluster.inject(Fault::Hold(executor, unlocked));
+    cluster.world.machine(node_name(executor)).cpu().set_script_time(4 * SECOND);
+    let script = cluster.send(executor, &format!("EVAL {LONG_SCRIPT} 1 k"));
+    cluster.world.advance(SECOND / 2);
+
+    let holder = format!(" ms, executor {}, running eval", node_name(executor));
+    for pending in ["GET k", "SET k 7"].map(|command| cluster.send(unlocked, command)) {
+        let reply = cluster.await_reply(&pending).unwrap();
+        assert!(reply.starts_with("-TIMEOUT a transaction has held") && reply.contains(&holder), "{reply}");
+    }
+    assert!(cluster.ask(unlocked, "INFO cluster").contains("cluster_lock_holders:0\r\n"));
+    assert_eq!(cluster.await_reply(&script).unwrap(), ":1\r\n");
 }
