@@ -68,12 +68,12 @@ pub(super) async fn restore(
     let manifest = Manifest::load(location, &id).await?;
     if wanted.is_none() {
         check_one_cluster(location, &manifest).await?;
-        if options.is_live && cluster_id(&mut target).await? != manifest.cluster {
+        if options.is_live() && cluster_id(&mut target).await? != manifest.cluster {
             let why = format!("the latest backup was taken from another cluster; to use it, pass --backup {id}");
             return Err(BackupError::Refused(why));
         }
     }
-    if check_target(&mut target, &manifest, options).await?.is_none() && !options.is_live {
+    if check_target(&mut target, &manifest, options).await?.is_none() && !options.is_live() {
         check_empty(&mut target, None).await?;
     }
     let metadata = MetadataRestore { manifest: &manifest, options };
@@ -144,6 +144,7 @@ async fn restore_under_claim(
 async fn connect(place: &str, access: &Access, options: &RestoreOptions) -> Result<KeySender> {
     let mut sender = KeySender::connect(place, access).await.map_err(|error| unusable(place, &error))?;
     sender.set_mode(options.mode);
+    sender.allows_in_place = options.allows_in_place;
     Ok(sender)
 }
 
@@ -184,7 +185,7 @@ async fn check_target(
 ) -> Result<Option<RestoreMarker>> {
     let refused = |why: String| Err(BackupError::Refused(why));
     let id = &manifest.id;
-    if cluster_id(target).await? == manifest.cluster && !options.is_live {
+    if cluster_id(target).await? == manifest.cluster && !options.is_live() {
         return refused(format!("backup {id} was taken from this cluster; restore it into a new one, {LIVE_ADVICE}"));
     }
     match RestoreMarker::read(target).await? {
@@ -243,7 +244,7 @@ impl Restore {
     /// Checks once more that the cluster is empty: another restore may have run from start to end before the claim.
     async fn begin(&self, manifest: &Manifest, target: &mut KeySender) -> Result<()> {
         let mut marker = self.marker.lock().clone();
-        if marker.positions.is_empty() && !self.options.is_live {
+        if marker.positions.is_empty() && !self.options.is_live() {
             let checked = check_empty(target, Some(MARKER_KEY)).await;
             if matches!(checked, Err(BackupError::Refused(_))) {
                 marker.remove(target).await?;

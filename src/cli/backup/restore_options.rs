@@ -39,9 +39,8 @@ impl Part {
 
 #[derive(Clone)]
 pub(super) struct RestoreOptions {
-    /// Whether the cluster may have keys and clients.
-    pub(super) is_live: bool,
     pub(super) mode: WriteMode,
+    pub(super) allows_in_place: bool,
     pub(super) skips_refused: bool,
     pub(super) is_dry_run: bool,
     parts: Vec<Part>,
@@ -53,7 +52,7 @@ pub(super) struct RestoreOptions {
 }
 
 impl RestoreOptions {
-    pub(super) fn flags() -> [Arg; 6] {
+    pub(super) fn flags() -> [Arg; 7] {
         let flag = |name: &'static str, help: &'static str| Arg::new(name).long(name).help(help);
         [
             flag("existing", "Restore into a cluster that is in use, and keep or replace what exists there")
@@ -73,6 +72,9 @@ impl RestoreOptions {
                 .value_delimiter(',')
                 .action(ArgAction::Append),
             flag("dry-run", "Show what would be restored, and change nothing").action(ArgAction::SetTrue),
+            flag("in-place", "Also restore collections too large to appear at once; writes to them may be lost")
+                .requires("existing")
+                .action(ArgAction::SetTrue),
             flag("skip-refused", "List what the cluster refuses and go on, instead of stopping")
                 .action(ArgAction::SetTrue),
         ]
@@ -89,8 +91,8 @@ impl RestoreOptions {
         };
         let named = texts("parts");
         let mut options = RestoreOptions {
-            is_live: mode != WriteMode::InPlace,
             mode,
+            allows_in_place: flags.get_flag("in-place"),
             skips_refused: flags.get_flag("skip-refused"),
             is_dry_run: flags.get_flag("dry-run"),
             parts: Part::ALL.into_iter().filter(|part| named.contains(part.name())).collect(),
@@ -107,6 +109,11 @@ impl RestoreOptions {
         Ok(options)
     }
 
+    /// Whether the cluster may have keys and clients.
+    pub(super) fn is_live(&self) -> bool {
+        self.mode != WriteMode::InPlace
+    }
+
     pub(super) fn has(&self, part: Part) -> bool {
         self.parts.contains(&part)
     }
@@ -117,7 +124,7 @@ impl RestoreOptions {
 
     /// Whether all keys go into an empty cluster.
     pub(super) fn fills_new_cluster(&self) -> bool {
-        !self.is_live && !self.is_filtered() && self.has(Part::Keys)
+        !self.is_live() && !self.is_filtered() && self.has(Part::Keys)
     }
 
     pub(super) fn selects(&self, entry: &Entry<'_>) -> bool {
@@ -125,7 +132,7 @@ impl RestoreOptions {
         let is_internal =
             (entry.database, entry.key) == (0, MARKER_KEY) || entry.key.starts_with(STAGING_PREFIX.as_bytes());
         // Sending an expired key would delete the present one.
-        let is_harmful = self.is_live && self.has_expired(entry);
+        let is_harmful = self.is_live() && self.has_expired(entry);
         !is_internal
             && !is_harmful
             && (self.databases.is_empty() || self.databases.contains(&entry.database))
@@ -136,7 +143,7 @@ impl RestoreOptions {
     /// release takes it for another backup, and so does not resume without those flags.
     pub(super) fn describe(&self, id: &str) -> String {
         let mut text = id.to_owned();
-        if self.is_live {
+        if self.is_live() {
             text += if self.mode == WriteMode::Keep { " --existing keep" } else { " --existing replace" };
         }
         for database in &self.databases {

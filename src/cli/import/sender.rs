@@ -46,8 +46,7 @@ const PLAIN_SET: &[u8] = b"*3\r\n$3\r\nSET\r\n";
 pub(in crate::cli) const STAGING_PREFIX: &str = "annulus:restoring:";
 /// RENAME moves no larger collection.
 pub(in crate::cli) const MAX_STAGED_BYTES: u64 = MAX_TXN_BYTES as u64;
-pub(in crate::cli) const IN_PLACE_WARNING: &str =
-    "cannot appear at once: while it is built, clients see a part of it, and their writes to it may be lost";
+pub(in crate::cli) const IN_PLACE_WARNING: &str = "cannot appear at once, and is restored only with --in-place: while it is built, clients see a part of it, and their writes to it may be lost";
 /// Its arguments are `keep` or `replace`, then each sibling's value and expiry. Like `SET NX`, it returns nil for a kept key.
 const SIBLINGS_SCRIPT: &[u8] = b"
 if ARGV[1] == 'keep' and redis.call('EXISTS', KEYS[1]) == 1 then return false end
@@ -69,7 +68,7 @@ return 1";
 pub(in crate::cli) enum WriteMode {
     /// Replaces keys. A large collection is visible while it is built.
     InPlace,
-    /// Replaces each key atomically, or with a warning if it is too large for that.
+    /// Replaces each key atomically. For one that is too large for that, see [`KeySender::allows_in_place`].
     Replace,
     /// Like `Replace`, but only for keys that do not exist.
     Keep,
@@ -107,6 +106,8 @@ pub(in crate::cli) struct KeySender {
     batch: Vec<QueuedKey>,
     batch_bytes: usize,
     mode: WriteMode,
+    /// Whether a collection that cannot appear at once is built under its key, at the risk of clients' writes, or refused.
+    pub(in crate::cli) allows_in_place: bool,
     uses_mset: bool,
     /// The number of keys that existed, under [`WriteMode::Keep`].
     pub(in crate::cli) kept: u64,
@@ -126,6 +127,7 @@ impl KeySender {
             batch: Vec::new(),
             batch_bytes: 0,
             mode: WriteMode::InPlace,
+            allows_in_place: false,
             uses_mset: false,
             kept: 0,
             refused: RefusedKeys::default(),
@@ -272,6 +274,10 @@ impl KeySender {
         let plan = self.plan(large, key, expiry).await?;
         if !is_resumed && self.keep_existing(key).await? {
             return Ok(());
+        }
+        if !self.allows_in_place {
+            let state = if is_resumed { "is incomplete after an interrupted restore. It " } else { "" };
+            return Err(SendError::Refused(format!("it {state}{IN_PLACE_WARNING}")));
         }
         self.warn(key, IN_PLACE_WARNING);
         self.call_with_retry(&[b"SET", &marker, b""]).await.map_err(SendError::Failed)?;
