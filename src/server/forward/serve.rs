@@ -245,15 +245,14 @@ impl ForwardedService {
         let dispositions = plan_group(&mut stage, commands, response.sender);
         stage.batch.limit_work(self.may_return_long(commands, &dispositions));
         let (until, planned) = (stage.batch.len(), stage.batch.arena_bytes());
-        if response.stop_reason().is_none() && dispositions.iter().all(|(_, it)| matches!(it, Disposition::Planned(_)))
-        {
+        if response.stop_reason().is_none() && are_all_planned(&dispositions) {
             services.coordinator.execute_shared(stage.batch, body).await;
         }
         let mut stopped = None;
         for (index, (command, (first, disposition))) in commands.iter().zip(dispositions).enumerate() {
             // A command whose operations have started is always answered.
-            stopped = if stage.batch.done() > first { None } else { response.stop_reason() };
-            if stopped.is_some() {
+            stopped = stopped.or_else(|| if stage.batch.done() > first { None } else { response.stop_reason() });
+            if stopped.is_some() && stage.batch.done() <= first {
                 break;
             }
             let end = if let Disposition::Planned(run) = &disposition { run.operations().end } else { first };
@@ -264,9 +263,9 @@ impl ForwardedService {
             match disposition {
                 Disposition::Planned(run) if stage.lost_leadership(&run) => {
                     response.items.push(&wire::Reply::Refused(Refusal::bare(RefusalReason::NotMember)));
-                    // The sender resends the later commands once this one has run elsewhere.
+                    // Later commands are resent, unless they ran before a flush had this one planned again.
                     stopped = Some(RefusalReason::Busy);
-                    break;
+                    continue;
                 }
                 Disposition::Planned(run) if let Some(resolved) = run.if_long(stage.batch) => {
                     stage.return_long(resolved, command.arguments);
@@ -426,6 +425,10 @@ fn plan_group(
         }
     }
     planned
+}
+
+fn are_all_planned(dispositions: &[(usize, Disposition)]) -> bool {
+    dispositions.iter().all(|(_, disposition)| matches!(disposition, Disposition::Planned(_)))
 }
 
 /// Plans one command, if this node may coordinate it.
