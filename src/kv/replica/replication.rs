@@ -33,7 +33,7 @@ use crate::replica::large::delta::{is_delta, is_large, put_replicated};
 use crate::replica::newest::NewestDots;
 use crate::replica::operation::{Fingerprint, Operation, Outcome};
 use crate::replica::read::read_outcome;
-use crate::replica::{Applied, Failure, KeySet, LOOK_AHEAD, Replica, Workspace};
+use crate::replica::{Applied, Failure, GRACE_MS, KeySet, LOOK_AHEAD, Replica, Workspace, has_unconfirmed_expiry};
 use crate::wire;
 
 /// The inputs and output of a write that is replicated.
@@ -428,13 +428,18 @@ impl Replica {
         })
     }
 
-    /// Whether `cell` can be read without the disk, and has no value in chunks or above `max_bytes`.
-    pub(crate) fn is_small_and_in_memory(&self, cell: &[u8], max_bytes: usize) -> bool {
-        let mut is_small = true;
+    /// Whether `cell` can be read without the disk, and has no value in chunks, above `max_bytes`, or with an expiry that
+    /// the leader has yet to confirm.
+    pub(crate) fn is_quick_to_read(&self, cell: &[u8], max_bytes: usize) -> bool {
+        let mut is_quick = true;
         let read = self.read_record(cell, &[], &mut |record| {
-            is_small = record.versions().all(|version| version.payload.len() <= max_bytes && !is_large(&version));
+            is_quick = record.versions().all(|version| {
+                let needs_leader =
+                    version.expiry.is_some() && has_unconfirmed_expiry(&version, self.clock.now().own_ms(), GRACE_MS);
+                version.payload.len() <= max_bytes && !is_large(&version) && !needs_leader
+            });
         });
-        is_small && matches!(read, Ok(ReadResult::Done(_)))
+        is_quick && matches!(read, Ok(ReadResult::Done(_)))
     }
 }
 

@@ -61,7 +61,7 @@ impl Coordinator {
             return false;
         }
         let cell = Replica::cell(operation.database, key);
-        self.replica.is_small_and_in_memory(&cell, MAX_VALUE_BYTES) && self.blockers(&cell).is_none()
+        self.replica.is_quick_to_read(&cell, MAX_VALUE_BYTES) && self.blockers(&cell).is_none()
     }
 }
 
