@@ -48,7 +48,18 @@ impl Snapshots {
 
     /// Fails if no further snapshot may be opened.
     pub(in crate::coordinator) fn check_room(&self) -> Result<(), Failure> {
-        if self.open.lock().len() < MAX_OPEN {
+        Self::check_count(self.open.lock().len())
+    }
+
+    fn insert(&self, id: u64, snapshot: Arc<Snapshot>) -> Result<(), Failure> {
+        let mut open = self.open.lock();
+        Self::check_count(open.len())?;
+        open.insert(id, (snapshot, Instant::now() + UNUSED_LIMIT));
+        Ok(())
+    }
+
+    fn check_count(open: usize) -> Result<(), Failure> {
+        if open < MAX_OPEN {
             return Ok(());
         }
         let minutes = IDLE_LIMIT.as_secs() / 60;
@@ -68,9 +79,7 @@ impl Backups<'_> {
         self.snapshots.check_room()?;
         let replica = Arc::clone(self.replica);
         let view = self.coordinator.on_pool(move || replica.open_view()).await?;
-        self.snapshots.check_room()?;
-        let snapshot = Arc::new(Snapshot { view, own_ms, topology });
-        self.snapshots.open.lock().insert(id, (snapshot, Instant::now() + UNUSED_LIMIT));
+        self.snapshots.insert(id, Arc::new(Snapshot { view, own_ms, topology }))?;
         Ok((0..DATABASES).map(|database| self.replica.count(Database(database))).sum())
     }
 
