@@ -3,7 +3,7 @@
 use annulus_base::codec::{put_item, put_null};
 use annulus_base::types::{Args, ValueKind};
 use annulus_kv::replica::{Action, Answer, Current, Inputs, Operand, Reach};
-use annulus_model::collection::sorted::{ScoredElement, SortedRange, SortedSet};
+use annulus_model::collection::sorted::{ScoredElement, SortedRange};
 use annulus_model::collection::{ElementSet, Sampler, Unreadable};
 use annulus_resp::{Reply, format_double, format_i64};
 
