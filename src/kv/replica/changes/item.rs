@@ -100,8 +100,8 @@ impl<'a> FeedItem<'a> {
         let (kind, number, name): (u8, u64, &[u8]) = match self.reported {
             Reported::Stored => (0, 0, &[]),
             Reported::Flushed => (1, 0, &[]),
-            Reported::Expired { at_ms, is_emptied } => (if is_emptied { 5 } else { 2 }, at_ms, &[]),
-            Reported::ExpiredAndReplaced { at_ms, is_emptied } => (if is_emptied { 6 } else { 3 }, at_ms, &[]),
+            Reported::Expired { at_ms, is_emptied } => (2, at_ms, emptied_flag(is_emptied)),
+            Reported::ExpiredAndReplaced { at_ms, is_emptied } => (3, at_ms, emptied_flag(is_emptied)),
             Reported::Event { name } => (4, 0, name),
         };
         out.extend([kind, self.database.0]);
@@ -123,11 +123,16 @@ impl<'a> FeedItem<'a> {
         let reported = match kind {
             0 => Reported::Stored,
             1 => Reported::Flushed,
-            2 | 5 => Reported::Expired { at_ms, is_emptied: kind == 5 },
-            3 | 6 => Reported::ExpiredAndReplaced { at_ms, is_emptied: kind == 6 },
+            2 => Reported::Expired { at_ms, is_emptied: !name.is_empty() },
+            3 => Reported::ExpiredAndReplaced { at_ms, is_emptied: !name.is_empty() },
             4 => Reported::Event { name },
             _ => return None,
         };
         Some(FeedItem { reported, database: Database(database), key, dot })
     }
+}
+
+/// Takes the place of an expiry's name, which protocol level 1 ignores. An unknown kind would make it drop the rest of a page.
+fn emptied_flag(is_emptied: bool) -> &'static [u8] {
+    if is_emptied { &[1] } else { &[] }
 }
