@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Database, ValueKind};
 use tokio::time::{Instant, sleep};
 
 use crate::coordinator::{Batch, Coordinator, ExecMode};
-use crate::replica::{Action, Current, Draft, Effect, FeedItem, Inputs, Params, Reach, Reported};
+use crate::replica::{Action, Current, Draft, Effect, FeedItem, Inputs, Params, Reach, Replica, Reported};
 
 /// The name of the keyspace event of expired hash fields.
 pub const FIELDS_EXPIRED_EVENT: &[u8] = b"hexpired";
@@ -17,9 +18,13 @@ pub const FIELDS_EXPIRED_EVENT: &[u8] = b"hexpired";
 pub const DELETED_EVENT: &[u8] = b"del";
 
 const BATCH_KEYS: usize = 128;
+/// While this many hashes are being searched, further ones wait.
+const MAX_SEARCHES: usize = 4096;
 /// The pause after a batch, as a multiple of its duration.
 const PAUSE_RATIO: u32 = 3;
-const MIN_PAUSE: Duration = Duration::from_millis(1);
+/// Limits the search of one hash to 100 parts per second.
+const MIN_PAUSE: Duration = Duration::from_millis(10);
+/// Applies to updates, which can be slow without using this node.
 const MAX_PAUSE: Duration = Duration::from_millis(250);
 
 type HashKey = (Database, Vec<u8>);
@@ -34,44 +39,56 @@ impl Coordinator {
             if remaining.is_empty() {
                 due.wait().await;
             }
-            for (hash, parts) in due.take() {
-                remaining.entry(hash).or_insert(0..parts);
+            if remaining.len() < MAX_SEARCHES {
+                for (hash, parts) in due.take() {
+                    remaining.entry(hash).or_insert(0..parts);
+                }
             }
             let mut round = Vec::new();
             remaining.retain(|hash, parts| {
                 let Some(part) = parts.next().filter(|_| self.leads_hash(hash)) else { return false };
-                round.push((hash.clone(), [i64::from(part), i64::from(parts.end), 0]));
+                let (kind, numbers) = (Some(ValueKind::Hash), [i64::from(part), i64::from(parts.end), 0]);
+                round.push((hash.clone(), Params { kind, numbers, reach: Reach::ExpiredFields, ..Params::default() }));
                 parts.start < parts.end
             });
             for hashes in round.chunks(BATCH_KEYS) {
-                if is_paused() {
+                let begun = Instant::now();
+                let found = self.find_expired_fields(hashes.to_vec()).await;
+                let search_time = begun.elapsed();
+                if is_paused() || !self.replica.may_remove_fields() {
                     remaining.clear();
+                    sleep(MAX_PAUSE.max(search_time * PAUSE_RATIO)).await;
                     break;
                 }
-                let begun = Instant::now();
-                self.remove_expired_fields(hashes).await;
-                sleep((begun.elapsed() * PAUSE_RATIO).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+                if !found.is_empty() {
+                    self.remove_expired_fields(&found).await;
+                }
+                sleep((begun.elapsed() * PAUSE_RATIO).clamp(MIN_PAUSE, MAX_PAUSE).max(search_time * PAUSE_RATIO)).await;
             }
         }
+    }
+
+    /// Searches this node's replica. Even an update that finds nothing reads a majority, and may rewrite a watched key.
+    async fn find_expired_fields(&self, mut hashes: Vec<(HashKey, Params)>) -> Vec<(HashKey, Params)> {
+        let replica = Arc::clone(&self.replica);
+        let search = self.on_pool(move || {
+            hashes.retain(|(hash, params)| replica.may_have_expired_fields(&Replica::cell(hash.0, &hash.1), *params));
+            Ok(hashes)
+        });
+        search.await.unwrap_or_default()
     }
 
     fn leads_hash(&self, hash: &HashKey) -> bool {
         self.cluster().is_none_or(|cluster| self.leader_candidates((hash.0, &hash.1)).first() == Some(&cluster.me()))
     }
 
-    async fn remove_expired_fields(&self, hashes: &[(HashKey, [i64; 3])]) {
+    async fn remove_expired_fields(&self, hashes: &[(HashKey, Params)]) {
         let mut batch = Batch::default();
         batch.clear(self.replica.clock().now());
         batch.allow_rerouting();
-        for ((database, key), numbers) in hashes {
-            let params = Params {
-                kind: Some(ValueKind::Hash),
-                reach: Reach::ExpiredFields,
-                numbers: *numbers,
-                ..Params::default()
-            };
+        for ((database, key), params) in hashes {
             let key = batch.store(key);
-            batch.push(*database, key, Action::Change(remove_expired, params));
+            batch.push(*database, key, Action::Change(remove_expired, *params));
         }
         self.execute(ExecMode::Each, &mut batch, &[], hashes.len()).await;
         if self.await_durable(batch.position(), None).await.is_err() {

@@ -12,7 +12,7 @@ use crate::sim::world::Host;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Sends `requests` to the last node, and logs the keyspace events and the null invalidations that follow their replies.
+/// Sends `requests` to the third node, and logs the keyspace events and the null invalidations that follow their replies.
 async fn listen(host: Host, requests: &'static str) {
     let mut stream = host.boot.env.net.connect(SocketAddr::new(ip(NAMES[2]), PORT)).await.unwrap();
     stream.write_all(format!("{requests}PING ready\r\n").as_bytes()).await.unwrap();
@@ -30,7 +30,11 @@ async fn listen(host: Host, requests: &'static str) {
 }
 
 fn start(seed: u64, requests: &'static str) -> Trio {
-    let mut trio = Trio::found_with(seed, &[("notify-keyspace-events", "KA")]);
+    start_nodes(3, seed, requests)
+}
+
+fn start_nodes(nodes: usize, seed: u64, requests: &'static str) -> Trio {
+    let mut trio = Trio::with_nodes(nodes, seed, &[("notify-keyspace-events", "KA")]);
     trio.world.advance(2 * SECOND);
     trio.world.add_host("listener", move |host| listen(host, requests));
     trio.world.advance_until(5 * SECOND, |events| events.count("listener", "listens") == 1);
@@ -105,19 +109,46 @@ fn isolated_node_invalidates_everything() {
 
 #[test]
 fn expired_fields_are_removed_and_published_once() {
-    // The second hash is stored in chunks.
-    for bytes in [1, 3000] {
-        let mut trio = start(6, "SUBSCRIBE __keyspace@0__:h\r\n");
+    // The hash with long values is stored in chunks.
+    for (nodes, bytes) in [(3, 1), (3, 3000), (5, 1)] {
+        let mut trio = start_nodes(nodes, 6, "SUBSCRIBE __keyspace@0__:h\r\n");
         let value = "v".repeat(bytes);
         assert_eq!(trio.ask(0, &format!("HSET h a {value} b {value} c {value}")), ":3\r\n");
         trio.ask(1, "HEXPIRE h 1 FIELDS 1 a");
         trio.ask(2, "HEXPIRE h 25 FIELDS 2 b c");
         trio.world.advance(2 * SECOND);
-        (0..3).for_each(|node| assert_eq!(trio.ask(node, "HLEN h"), ":2\r\n"));
+        (0..nodes).for_each(|node| assert_eq!(trio.ask(node, "HLEN h"), ":2\r\n"));
         trio.world.advance(25 * SECOND);
-        (0..3).for_each(|node| assert_eq!(trio.ask(node, "EXISTS h"), ":0\r\n"));
+        (0..nodes).for_each(|node| assert_eq!(trio.ask(node, "EXISTS h"), ":0\r\n"));
         assert_eq!(heard(&trio), ["hset", "hexpire", "hexpire", "hexpired", "hexpired", "del"]);
     }
+}
+
+#[test]
+fn large_hash_loses_only_its_expired_fields_on_five_nodes() {
+    let mut cluster = start_nodes(5, 9, "SUBSCRIBE __keyspace@0__:h\r\n");
+    let value = "v".repeat(4000);
+    // It is searched in four parts.
+    for number in 0..20 {
+        cluster.ask(number % 5, &format!("HSET h plain{number} {value} renewed{number} {value} gone{number} {value}"));
+    }
+    let fields = |name: &str| (0..20).map(|number| format!("{name}{number}")).collect::<Vec<_>>().join(" ");
+    for (name, seconds) in [("renewed", 1), ("renewed", 100), ("gone", 4)] {
+        cluster.ask(0, &format!("HEXPIRE h {seconds} FIELDS 20 {}", fields(name)));
+    }
+    let is_unchanged = |cluster: &mut Trio, seconds: u32| {
+        !cluster.ask(1, &format!("WATCH h\nBLPOP idle {seconds}\nMULTI\nHLEN h\nEXEC")).ends_with("*-1\r\n")
+    };
+    assert!(is_unchanged(&mut cluster, 2), "only the old TTL of the renewed fields has passed");
+    assert!(!heard(&cluster).iter().any(|event| event == "hexpired"));
+    assert!(!is_unchanged(&mut cluster, 4));
+    for node in 0..5 {
+        assert!(cluster.ask_at(node, "ONE", "HLEN h").ends_with(":40\r\n"));
+        let names = cluster.ask(node, "HKEYS h");
+        assert_eq!(["plain", "renewed", "gone"].map(|name| names.matches(name).count()), [20, 20, 0]);
+    }
+    assert!(is_unchanged(&mut cluster, 2));
+    assert_eq!(heard(&cluster).last().unwrap(), "hexpired");
 }
 
 #[test]
@@ -135,9 +166,11 @@ fn shortest_ttl_publishes_expired() {
 fn broadcast_skips_own_writes_and_groups_keys_by_prefix() {
     let requests = "HELLO 3\r\nCLIENT TRACKING ON BCAST NOLOOP PREFIX a PREFIX b\r\nINCR a1\r\nTIME\r\nINCR a2\r\nTIME\r\n\
                     INCR a3\r\nTIME\r\nSET b1 1\r\nTIME\r\nMSET a4 1 b2 1\r\n";
-    let mut trio = start(8, requests);
-    trio.world.advance(SECOND);
-    trio.expect_ok(0, "MSET a1 1 b1 1 a2 1 b2 1 a3 1 c 1");
-    trio.world.advance(SECOND);
-    assert_eq!(heard(&trio), ["*3", "*2"]);
+    for nodes in [3, 5] {
+        let mut cluster = start_nodes(nodes, 8, requests);
+        cluster.world.advance(SECOND);
+        cluster.expect_ok(0, "MSET a1 1 b1 1 a2 1 b2 1 a3 1 c 1");
+        cluster.world.advance(SECOND);
+        assert_eq!(heard(&cluster), ["*3", "*2"], "{nodes} nodes");
+    }
 }

@@ -17,9 +17,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::replica::apply::{Applied, Scratch, Workspace};
+use crate::replica::expiry::reaper::{ClockJumps, PROBATION};
 use crate::replica::expiry::schedule::HORIZON_MS;
 use crate::replica::key::decode_key;
-use crate::replica::operation::{Action, Answer, Change, Effect, Operand, Operation, Outcome, Params, Reach};
+use crate::replica::operation::{Action, Answer, Change, Effect, Examine, Operand, Operation, Outcome, Params, Reach};
 use crate::replica::write::WriteContext;
 use crate::replica::{ExpiryTracker, Failure, Moment, Replica};
 
@@ -38,6 +39,7 @@ type PartCounts = BTreeMap<(Database, Vec<u8>), u32>;
 pub(crate) struct DueHashes {
     hashes: Mutex<PartCounts>,
     added: Notify,
+    jumps: Mutex<ClockJumps>,
 }
 
 impl DueHashes {
@@ -67,7 +69,10 @@ impl WriteContext<'_> {
         let record = self.raw.after_flush(self.flushed);
         let Some((hash, first_ms)) = record.winner(until_ms).zip(next_field_expiry(&record, until_ms)) else { return };
         let ExpiryTracker { schedule, due_hashes, .. } = &self.replica.expiry;
-        if first_ms <= until_ms && may_remove {
+        // The clock may also have jumped while the process was down.
+        let uptime = self.replica.clock.monotonic();
+        let is_suspect = uptime < PROBATION && until_ms.saturating_sub(first_ms) > uptime.as_millis() as u64;
+        if first_ms <= until_ms && may_remove && !is_suspect {
             due_hashes.add(cell, &hash);
         }
         let next_ms = if first_ms <= until_ms { until_ms + RECHECK_MS } else { first_ms };
@@ -99,6 +104,21 @@ pub(crate) fn needs_sweep(record: &RecordView<'_>, until_ms: u64) -> bool {
 }
 
 impl Replica {
+    /// Whether the time is confirmed and has not just jumped.
+    pub(crate) fn may_remove_fields(&self) -> bool {
+        !self.expiry.due_hashes.jumps.lock().is_recent(self) && self.clock.is_time_confirmed()
+    }
+
+    /// Whether an update with [`Reach::ExpiredFields`] may find something in the due hash at `cell`. May block on disk.
+    pub(crate) fn may_have_expired_fields(&self, cell: &[u8], params: Params) -> bool {
+        // The header of an inline hash is exact. That of a large one stays due until the reaper's next sweep.
+        const SEARCH: Examine = |current, _, _| match current {
+            Some(current) if !current.is_partial() || current.value != [0] => Answer::Integer(1),
+            _ => Answer::Nil,
+        };
+        !matches!(self.run_on_large(cell, Action::Examine(SEARCH, params)), Ok(Outcome::Examined(Answer::Nil, _)))
+    }
+
     /// Removes the fields that had expired by `until_ms` from the large hash at the engine key `key`.
     pub(crate) fn sweep_fields(&self, key: &[u8], until_ms: u64) -> Result<(), Failure> {
         // The large hash performs the sweep itself. The function is a no-op, since the key may have a different value

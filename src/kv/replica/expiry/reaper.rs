@@ -44,12 +44,12 @@ pub(super) const MIN_PAUSE: Duration = Duration::from_micros(500);
 /// Maximum drift between two clock checks that does not count as a jump.
 const JUMP_MS: u64 = 1000;
 /// How long the reaper waits after a clock jump or process start, so that other nodes can confirm the time.
-const PROBATION: Duration = Duration::from_secs(10);
+pub(super) const PROBATION: Duration = Duration::from_secs(10);
 /// The pause after backpressure or a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Notices when the clock jumps.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct ClockJumps {
     // Own time minus the monotonic clock.
     offset_ms: Option<u64>,

@@ -15,7 +15,7 @@ use crate::replica::apply::Applied;
 use crate::replica::cell_op::CellOp;
 use crate::replica::cells::SingleKeyCells;
 use crate::replica::expiry::fields::next_field_expiry;
-use crate::replica::expiry::reaper::{ClockJumps, MIN_PAUSE, PAGE, PARTITIONS_PER_STEP, PAUSE_RATIO};
+use crate::replica::expiry::reaper::{MIN_PAUSE, PAGE, PARTITIONS_PER_STEP, PAUSE_RATIO};
 use crate::replica::expiry::schedule::{Entry, HORIZON_MS, key_expiry};
 use crate::replica::key::{is_chunk_key, skip_chunks};
 use crate::replica::{Failure, Outcome, Replica};
@@ -38,7 +38,6 @@ pub(crate) struct ExpiryTimer {
     next_scan: u16,
     /// The partition that is being scanned, and its remaining ranges.
     scan: Option<(PartitionId, Vec<ScanRange>)>,
-    jumps: ClockJumps,
     scanned: u64,
     failures: u64,
 }
@@ -47,14 +46,13 @@ impl ExpiryTimer {
     /// A timer for `replica`.
     #[must_use]
     pub(crate) fn new(replica: Arc<Replica>) -> Self {
-        let jumps = ClockJumps::default();
-        ExpiryTimer { replica, next_due: 0, next_scan: 0, scan: None, jumps, scanned: 0, failures: 0 }
+        ExpiryTimer { replica, next_due: 0, next_scan: 0, scan: None, scanned: 0, failures: 0 }
     }
 
     /// Marks some of the keys that had expired by `until_ms`. Returns whether more may be due.
     fn mark_due(&mut self, until_ms: u64) -> bool {
         let (schedule, partitions) = (&self.replica.expiry.schedule, self.replica.options.layout.partitions());
-        let may_remove = !self.jumps.is_recent(&self.replica);
+        let may_remove = self.replica.may_remove_fields();
         let mut budget = KEYS_PER_STEP;
         for _ in 0..partitions {
             let partition = PartitionId(self.next_due);

@@ -220,11 +220,11 @@ impl<F: ElementCodec> LargeMap<F> {
         chunks: &mut impl ChunkAccess,
     ) -> Result<Vec<u8>, MissingChunk> {
         let [from, to] = [part, part + 1].map(|part| ((u64::from(part) << 32) / u64::from(parts)) as i64);
-        let numbers = self.buckets.iter_from(from as u32).skip_while(|number| *number < from);
-        let mut numbers = numbers.take_while(|number| *number < to);
+        let numbers =
+            || self.buckets.iter_from(from as u32).skip_while(move |it| *it < from).take_while(move |it| *it < to);
         let mut builder = MapBuilder::<F>::new(0);
-        while let Some(number) = numbers.next() {
-            let cell = chunks.get_owned(number).inspect_err(|_| chunks.request(numbers.by_ref()))?;
+        for number in numbers() {
+            let cell = chunks.get_owned(number).inspect_err(|_| chunks.request(numbers()))?;
             for element in decode_bucket::<F>(cell.as_deref())?.elements() {
                 let element = element?;
                 if element.expiry.is_some_and(|expiry| expiry <= now_ms) {
