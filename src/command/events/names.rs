@@ -193,3 +193,34 @@ impl TracedWrite<'_> {
         matches!(command.name, "rename" | "renamenx" | "move" | "smove")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use annulus_base::types::Span;
+
+    use super::*;
+    use crate::command::table::commands;
+
+    fn events_of_removal(line: &str) -> Vec<&'static str> {
+        let (mut spans, mut start) = (Vec::new(), 0);
+        for word in line.split(' ') {
+            spans.push(Span::new(start, word.len()));
+            start += word.len() + 1;
+        }
+        let args = Args::new(line.as_bytes(), &spans);
+        let command = commands().find(|command| command.name.as_bytes() == args.get(0)).expect("a command");
+        let trace = WriteTrace { has_written: true, existed: true, ..WriteTrace::default() };
+        let write = TracedWrite { command, args, trace, is_first_key: true };
+        write.events().iter().map(|event| event.name).collect()
+    }
+
+    #[test]
+    fn relative_ttl_that_has_passed_is_an_expiry() {
+        for line in ["pexpire k 1", "expire k 1", "getex k PX 1"] {
+            assert_eq!(events_of_removal(line), ["expire", "expired"], "{line}");
+        }
+        for line in ["pexpire k 0", "expire k -1", "pexpireat k 1", "getex k PXAT 1"] {
+            assert_eq!(events_of_removal(line), ["del"], "{line}");
+        }
+    }
+}

@@ -18,7 +18,7 @@ use crate::replica::{Existed, Replica};
 const MAX_OWN_DOTS: usize = 4096;
 
 /// What one write operation did.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct WriteTrace {
     /// The new version. If nothing was written, only the time is meaningful.
     pub dot: Dot,
@@ -192,7 +192,10 @@ impl WriteContext<'_> {
             Some(new) => new.newest_time(),
             None => self.replica.clock.hlc().next(self.dot_clock_ms(), write.old.newest_time()),
         };
-        let (shown, before) = (after.filter(|version| !version.is_expired(at_ms)), write.old.greatest());
+        // A TTL can pass while its version is stored. The timer reports that expiry, so the command must not.
+        let shown_ms =
+            if has_written && after.is_some_and(|it| it.dot.time == time) { self.now.own_ms() } else { at_ms };
+        let (shown, before) = (after.filter(|version| !version.is_expired(shown_ms)), write.old.greatest());
         // Without a majority's record, this replica may have missed the write that extended the TTL.
         let is_certain = has_written && (self.leader.is_some() || !self.replica.is_clustered());
         let expired = before.filter(|version| is_certain && !version.is_delete_marker() && version.is_expired(at_ms));
