@@ -90,7 +90,7 @@ pub use large::strings::StringReader;
 pub(crate) use leader::{LeaderContext, Leadership, MajorityRead, Repropose, has_unconfirmed_expiry};
 pub(crate) use locked::LockResult;
 pub use locked::{KeySet, LockedKeys, MAX_SHORT_TXN_KEYS, MAX_TXN_BYTES, WatchState, WatchedKey};
-pub(crate) use locks::{Acquired, BatchLocks, Blockers, DatabaseSet, KeyLocks, LockWaiter, Sequence};
+pub(crate) use locks::{Acquired, BatchLocks, Blockers, DatabaseSet, KeyLocks, LockHolder, LockWaiter, Sequence};
 pub use locks::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG};
 pub(crate) use locks::{VOTER_LOGS, is_global_log, is_voter_log, log_index, voter_log_index, voter_logs};
 pub use operation::{

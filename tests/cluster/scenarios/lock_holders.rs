@@ -45,6 +45,32 @@ fn timeouts_name_the_script_on_five_nodes() {
 }
 
 #[test]
+fn commands_behind_an_overdue_script_get_busy_and_have_no_effect() {
+    for nodes in [3, 5] {
+        let mut cluster = Cluster::with_nodes(nodes, 5532, &[("busy-reply-threshold", "500")]);
+        cluster.world.advance(SETTLE_TIME);
+        let [executor, origin, _] = preference_list(&mut cluster, "k");
+        let other = find_key(&mut cluster, |list| list[0] != executor);
+        cluster.world.machine(node_name(executor)).cpu().set_script_time(4 * SECOND);
+        let script = cluster.send(origin, &format!("EVAL {LONG_SCRIPT} 1 k"));
+        cluster.world.advance(200 * MS);
+
+        let (read_both, write_both) = (format!("MGET k {other}"), incr_both("k", &other));
+        let mut waiting = Vec::new();
+        for command in ["GET k", "SET k 7", "INCR k", "DBSIZE", &read_both, &write_both] {
+            waiting.extend((0..nodes).map(|node| (command, cluster.send(node, command))));
+        }
+        for (command, pending) in waiting {
+            let reply = cluster.await_reply(&pending).unwrap();
+            assert!(reply.starts_with("-BUSY Redis is busy running a script"), "{command}: {reply}");
+        }
+        assert_eq!(cluster.await_reply(&script).unwrap(), ":1\r\n");
+        cluster.world.advance(SECOND);
+        assert_eq!(cluster.ask(origin, &read_both), "*2\r\n$1\r\n1\r\n$-1\r\n");
+    }
+}
+
+#[test]
 fn replica_without_the_lock_asks_the_others_for_its_holder() {
     let mut cluster = Cluster::with_nodes(3, 5531, &[]);
     cluster.world.advance(SETTLE_TIME);

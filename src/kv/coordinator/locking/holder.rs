@@ -1,4 +1,4 @@
-//! Names the transaction behind whose lock a command has timed out.
+//! Names the transaction behind whose lock a command has timed out, or reports `BUSY` if that is an overdue script.
 //!
 //! A replica learns what a batch runs when it asks the executor about an old lock. A coordinator asks the replicas only after a
 //! timeout.
@@ -6,6 +6,7 @@
 //! Invariant: the text has no key, argument, user or address, because any client may get it.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId};
@@ -17,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::coordinator::locking::executor::{Executor, is_away};
 use crate::coordinator::locking::message::{Blob, TxnRequest};
 use crate::coordinator::{Batch, Cluster, Coordinator};
-use crate::replica::{Blockers, Failure, Replica, Sequence};
+use crate::replica::{Blockers, Failure, LockHolder, Replica, Sequence};
 
 /// How long an error waits for the replicas. It has to fit into the margin of a forwarded command's timeout.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(100);
@@ -53,15 +54,18 @@ impl Executor {
     }
 }
 
-impl Cluster {
+impl Coordinator {
     /// Says what `batch` runs, if it is the last one of this node's executor of `log`.
-    pub(super) fn describe_batch(&self, log: PartitionId, batch: Sequence) -> Option<String> {
-        let last = self.executors().get(log)?.last_turn.lock();
+    pub(super) fn describe_batch(&self, cluster: &Cluster, log: PartitionId, batch: Sequence) -> Option<LockHolder> {
+        let executor = cluster.executors().get(log)?;
+        let is_overdue =
+            executor.is_running_turns.load(Ordering::Relaxed) && self.is_script_overdue.load(Ordering::Relaxed);
+        let last = executor.last_turn.lock();
         let LastTurn { label, is_shared, .. } = last.as_ref().filter(|last| last.batch == batch)?;
         let script = label.script.as_ref().map(|script| format!(" with {script}")).unwrap_or_default();
-        let client = label.client.map(|(node, id)| format!(" from client id={id} on {}", self.node_name(node)));
+        let client = label.client.map(|(node, id)| format!(" from client id={id} on {}", cluster.node_name(node)));
         let others = if *is_shared { " among others" } else { "" };
-        Some(format!("{}{script}{}{others}", label.name, client.unwrap_or_default()))
+        Some(LockHolder { text: format!("{}{script}{}{others}", label.name, client.unwrap_or_default()), is_overdue })
     }
 }
 
@@ -93,15 +97,19 @@ fn is_timeout(failure: &Failure) -> bool {
 }
 
 /// Replaces the cause in a timeout's text, and keeps what it says about the command's effect.
-fn blame(holder: &str, failure: &Failure) -> Failure {
+fn blame(holder: &LockHolder, failure: &Failure, may_write: bool) -> Failure {
     let text = failure.to_string();
     let effect = text.find(';').map_or("", |start| &text[start..]);
-    Failure::TimedOut(format!("a transaction has held the key's lock for too long ({holder}){effect}").into())
+    // Clients repeat a command after `BUSY`, so it must have had no effect.
+    if holder.is_overdue && (!may_write || effect.ends_with(" was not executed")) {
+        return Failure::ScriptBusy;
+    }
+    Failure::TimedOut(format!("a transaction has held the key's lock for too long ({}){effect}", holder.text).into())
 }
 
 impl Coordinator {
     /// Describes the oldest of the locks on this node, if it is old enough to explain a timeout.
-    pub(super) fn local_holder(&self, cluster: &Cluster, query: &HolderQuery) -> Option<String> {
+    pub(super) fn local_holder(&self, cluster: &Cluster, query: &HolderQuery) -> Option<LockHolder> {
         let locks = self.replica.locks();
         let blockers: Blockers = match &query.cells {
             Some(cells) => cells.iter().filter_map(|cell| locks.blockers(&cell.0, true)).flatten().collect(),
@@ -109,11 +117,14 @@ impl Coordinator {
         };
         let oldest = blockers.iter().filter(|it| Some(it.log) != query.own_log).min_by_key(|it| it.since)?;
         let age = Some(oldest.since.elapsed()).filter(|age| *age >= cluster.options().timeout / MIN_AGE_DIVISOR)?;
-        let running = oldest.description.lock().as_ref().map(|text| format!(", running {text}")).unwrap_or_default();
-        Some(format!("{} ms, executor {}{running}", age.as_millis(), cluster.node_name(oldest.batch.ballot.node())))
+        let described = oldest.description.lock().clone();
+        let running = described.as_ref().map(|it| format!(", running {}", it.text)).unwrap_or_default();
+        let text =
+            format!("{} ms, executor {}{running}", age.as_millis(), cluster.node_name(oldest.batch.ballot.node()));
+        Some(LockHolder { text, is_overdue: described.is_some_and(|it| it.is_overdue) })
     }
 
-    async fn find_holder(&self, cluster: &Cluster, query: HolderQuery) -> Option<String> {
+    async fn find_holder(&self, cluster: &Cluster, query: HolderQuery) -> Option<LockHolder> {
         let local = self.local_holder(cluster, &query);
         if local.is_some() || !cluster.members().has_latest_level() {
             return local;
@@ -123,7 +134,7 @@ impl Coordinator {
         let (request, deadline) = (TxnRequest::Holder(query), Instant::now() + QUERY_TIMEOUT);
         let mut calls = FuturesUnordered::new();
         for node in nodes {
-            calls.push(self.ask_txn::<Option<String>>(cluster, (node, QUERY_TIMEOUT), &request));
+            calls.push(self.ask_txn::<Option<LockHolder>>(cluster, (node, QUERY_TIMEOUT), &request));
         }
         loop {
             if let Ok(Some(holder)) = timeout_at(deadline, calls.next()).await.ok()?? {
@@ -140,7 +151,7 @@ impl Coordinator {
         cells.iter().flat_map(|cell| view.placement(self.replica.partition_of_cell(&cell.0)).nodes()).collect()
     }
 
-    /// If `failure` is a timeout and `query` finds an old lock, returns a timeout that names its transaction.
+    /// If `failure` is a timeout and `query` finds an old lock, blames its transaction. The command must have had no effect.
     pub(in crate::coordinator) fn explain_timeout<'a>(
         &'a self,
         cluster: &'a Cluster,
@@ -149,7 +160,7 @@ impl Coordinator {
     ) -> BoxFuture<'a, Failure> {
         Box::pin(async move {
             let holder = if is_timeout(&failure) { self.find_holder(cluster, query).await } else { None };
-            holder.map(|holder| blame(&holder, &failure)).unwrap_or(failure)
+            holder.map(|holder| blame(&holder, &failure, false)).unwrap_or(failure)
         })
     }
 
@@ -166,14 +177,28 @@ impl Coordinator {
             if let Some(failure) = batch.failure(index, index + 1).filter(|failure| is_timeout(failure))
                 && let Some(operation) = batch.cell(index)
             {
-                failures.push((index, failure.clone()));
+                failures.push((index, failure.clone(), operation.action.is_write()));
                 cells.push(Replica::cell(operation.database, batch.operand(operation.key, input)));
             }
         }
         if let Some(holder) = self.find_holder(cluster, HolderQuery::of_cells(cells.into_iter())).await {
-            for (index, failure) in failures {
-                batch.set_outcome(index, Err(blame(&holder, &failure)));
+            for (index, failure, may_write) in failures {
+                batch.set_outcome(index, Err(blame(&holder, &failure, may_write)));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_that_may_take_effect_never_gets_busy() {
+        let holder = LockHolder { text: String::new(), is_overdue: true };
+        for text in ["no answer; it may still take effect", "no answer"] {
+            assert!(matches!(blame(&holder, &Failure::TimedOut(text.into()), true), Failure::TimedOut(_)));
+        }
+        assert!(matches!(blame(&holder, &Failure::Locked, true), Failure::ScriptBusy));
     }
 }

@@ -63,7 +63,7 @@ impl Coordinator {
             }
             Ok(TxnRequest::Resolve { log, node, batch }) => {
                 self.resend_state(cluster, log, (node, batch), Some(queue));
-                Ok(encode(&cluster.describe_batch(log, batch)))
+                Ok(encode(&self.describe_batch(cluster, log, batch)))
             }
             Ok(TxnRequest::History(log, after)) => {
                 self.log_history(cluster, (log, after), Some(queue)).await.map(|history| encode(&history))

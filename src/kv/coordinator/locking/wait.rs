@@ -11,7 +11,7 @@ use crate::coordinator::leader::FlagGuard;
 use crate::coordinator::locking::message::TxnRequest;
 use crate::coordinator::{Cluster, Coordinator};
 use crate::planted::Bug;
-use crate::replica::{BatchLocks, Blockers, Failure, LockWaiter};
+use crate::replica::{BatchLocks, Blockers, Failure, LockHolder, LockWaiter};
 
 /// How long a command waits for a lock before it asks the log's leader about it, and again between two such requests.
 const RESOLVE_AFTER: Duration = Duration::from_millis(50);
@@ -133,16 +133,16 @@ impl Coordinator {
         let locks = Arc::clone(locks);
         cluster.background().spawn(async move {
             let (target, request) = ((log, owned.options().timeout), TxnRequest::Resolve { log, node, batch });
-            let description = match coordinator.ask_leader::<Option<String>>(&owned, target, &request).await {
+            let description = match coordinator.ask_leader::<Option<LockHolder>>(&owned, target, &request).await {
                 Some(answer) => answer.ok().flatten(),
                 None => {
                     coordinator.resend_state(&owned, log, (node, batch), None);
-                    owned.describe_batch(log, batch)
+                    coordinator.describe_batch(&owned, log, batch)
                 }
             };
-            if description.is_some() {
-                *locks.description.lock() = description;
-            }
+            // The script of an executor that does not answer cannot be killed.
+            let mut known = locks.description.lock();
+            *known = description.or_else(|| known.take().map(|holder| LockHolder { is_overdue: false, ..holder }));
         });
     }
 }

@@ -97,6 +97,14 @@ impl DatabaseSet {
     }
 }
 
+/// What clients are told about a batch whose locks they have waited for.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct LockHolder {
+    pub text: String,
+    /// Whether its script has exceeded `busy-reply-threshold`.
+    pub is_overdue: bool,
+}
+
 /// The locks of one batch on this replica, as seen by those who wait for them.
 pub(crate) struct BatchLocks {
     pub log: PartitionId,
@@ -104,7 +112,7 @@ pub(crate) struct BatchLocks {
     /// When they were granted, or restored after a restart.
     pub since: Instant,
     /// What the batch runs, once its executor has been asked about the locks.
-    pub description: Mutex<Option<String>>,
+    pub description: Mutex<Option<LockHolder>>,
     /// Cancelled when the locks are gone.
     pub released: CancellationToken,
     /// Whether a waiter is already asking the log's leader about these locks.
