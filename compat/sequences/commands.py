@@ -222,7 +222,11 @@ def script(random):
         (b"EVALSHA_RO", hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()),
         (b"FCALL", b"f%d" % SCRIPTS.index(text)), (b"FCALL_RO", b"r%d" % SCRIPTS.index(text)),
     ])
-    return [name, text, b"0", *words(random)]
+    called = words(random)
+    # Redis 7.0 refuses these in scripts; see `newer`.
+    if called[0] in lists.WAITING - {b"BLMPOP", b"BZMPOP"} or b"BLOCK" in called:
+        return script(random)
+    return [name, text, b"0", *called]
 
 
 KEYS = {

@@ -29,6 +29,9 @@ COMMANDS = [
     "XDELEX stream policy IDS count id id", *["XACKDEL stream group policy IDS count id id"] * 2,
     "ZADD z score name", "ZRANK z name withscore", "ZREVRANK z name withscore", "HSET hash name number", "HSCAN hash 0 NOVALUES COUNT count",
     "HEXPIREAT hash 9999999999 FIELDS 1 name", "HEXPIRETIME hash FIELDS 2 name name", "HPERSIST hash FIELDS 1 name",
+    "RPUSH l name", *(f"EVAL return(redis.call(unpack(ARGV))) 0 {call}" for call in (
+        "BLPOP m l 0", "BLMOVE l m LEFT LEFT 0", "BZPOPMIN z 0", "XREAD BLOCK 0 STREAMS s $", "XREADGROUP GROUP g name BLOCK 0 STREAMS s >",
+    )),
     "COMMAND INFO msetex increx xdelex xackdel zrank", "COMMAND GETKEYSANDFLAGS MSETEX 2 key 1 key 2 NX", "EVAL return(type(os.clock())) 0",
 ]
 

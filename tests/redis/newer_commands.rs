@@ -1,5 +1,6 @@
 //! Tests of the commands and options that came after Redis 7.0. `compat/differential` compares more with Redis 8.
 
+use crate::bootstrap::{all_are_connected, start_cluster_of, wait_until};
 use crate::everywhere::connected_cluster;
 use crate::server::{Connection, Server, bulks};
 
@@ -39,12 +40,18 @@ const CASES: &[(&str, &str)] = &[
     ("XDELEX s DELREF IDS 2 1 2", "*2 :1 :-1"),
     ("XPENDING s other - + 9", "*0"),
     ("EVAL return{server.call('XLEN','s'),type(os.clock())} 0", "*2 :0 $6 number"),
+    ("RPUSH l x", ":1"),
+    ("EVAL return{redis.call('BRPOPLPUSH','l','m',0),redis.call('BLPOP','l','m',0)} 0", "*2 $1 x *2 $1 m $1 x"),
+    ("EVAL return{redis.call('BRPOP','l',0),redis.call('BZPOPMIN','l',0)} 0", "*2 $-1 $-1"),
+    ("EVAL return(redis.call(unpack(ARGV))) 0 XREADGROUP GROUP g c BLOCK 0 STREAMS s >", "$-1"),
     ("DEL a b c z h s", ":5"),
 ];
 
 #[test]
-fn newer_commands_work_on_one_node_and_through_every_node_of_three() {
-    for nodes in [vec![Server::start()], connected_cluster(&[])] {
+fn newer_commands_work_on_one_node_and_through_every_node_of_a_cluster() {
+    let five = start_cluster_of(5, &[]);
+    wait_until("that all are connected", || all_are_connected(&five));
+    for nodes in [five, vec![Server::start()], connected_cluster(&[])] {
         nodes.iter().for_each(|node| check(&mut node.connect(), CASES));
         let slots = |node: &Server| node.connect().line("CLUSTER SLOT-STATS ORDERBY key-count").matches("key").count();
         assert_eq!(nodes.iter().map(slots).sum::<usize>(), 16_384);
@@ -70,6 +77,16 @@ fn introspection_has_the_newer_fields() {
     }
     assert!(client.line("ACL LOG 1").contains("entry-id\r\n:0\r\n"));
     assert!(client.line("ACL LOG 2").contains("entry-id\r\n:1\r\n"));
+}
+
+#[test]
+fn blocked_read_of_the_last_entry_gets_the_next_one() {
+    let server = Server::start();
+    let mut reader = server.connect();
+    let read = std::thread::spawn(move || reader.line("XREAD BLOCK 0 STREAMS s +"));
+    wait_until("that it blocks", || server.connect().line("INFO clients").contains("blocked_clients:1"));
+    server.connect().line("XADD s 7 f v");
+    assert!(read.join().unwrap().contains("7-0"));
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::command::lists::moves::{
 use crate::command::lists::{LEFT, RIGHT, SINGLE};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
-const BLOCKS: CommandFlags = CommandFlags::BLOCKING.with(CommandFlags::NOSCRIPT);
+const BLOCKS: CommandFlags = CommandFlags::BLOCKING;
 /// The keys are all arguments except the last, which is the timeout.
 const BEFORE_LAST: KeyRange = KeyRange { first: 1, last: -2, step: 1 };
 
@@ -39,7 +39,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
     Command::new(
         "blmpop timeout numkeys key ... (LEFT | RIGHT) [COUNT count]",
         -5,
-        FROM_FIRST.with(CommandFlags::BLOCKING),
+        FROM_FIRST.with(BLOCKS),
         (plan_blmpop, finish_blmpop),
     )
     .numkeys_at(2)

@@ -13,7 +13,7 @@ use crate::command::sorted::{scored_items, write_scored};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 const BLOCKS: CommandFlags = MULTI_KEY_POP.with(CommandFlags::BLOCKING);
-const BLOCKS_FOR_ONE: CommandFlags = BLOCKS.with(CommandFlags::NOSCRIPT).with(CommandFlags::FAST);
+const BLOCKS_FOR_ONE: CommandFlags = BLOCKS.with(CommandFlags::FAST);
 /// The keys are all arguments except the last, which is the timeout.
 const BEFORE_LAST: KeyRange = KeyRange { first: 1, last: -2, step: 1 };
 

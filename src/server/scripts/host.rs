@@ -98,12 +98,6 @@ impl ScriptHost<'_, '_> {
         if self.is_read_only && (flags.has(CommandFlags::WRITE) || flags.has(CommandFlags::REPLICATES)) {
             return Err(CommandError::text("ERR Write commands are not allowed from read-only scripts."));
         }
-        if flags.has(CommandFlags::STREAMS) && resolved.command.blocking_spec(args).is_some() {
-            return Err(CommandError::text(match flags.has(CommandFlags::READONLY) {
-                true => "ERR XREAD command is not allowed with BLOCK option from scripts",
-                false => "ERR XREADGROUP command is not allowed with BLOCK option from scripts",
-            }));
-        }
         Ok(resolved)
     }
 
