@@ -56,7 +56,7 @@ impl From<Failure> for SnapshotError {
 impl From<LockError> for SnapshotError {
     fn from(error: LockError) -> Self {
         match error {
-            LockError::Failed(Failure::TimedOut(_) | Failure::ScriptBusy)
+            LockError::Failed(Failure::TimedOut(_))
             | LockError::Unknown(_)
             | LockError::NeedsGlobalLog
             | LockError::TooLarge => later("the databases could not be locked in time"),
