@@ -366,6 +366,7 @@ fn connections(registry: &ClientRegistry) -> ConnectionStatus {
         count,
         pause: registry.pause.state(),
         limit: registry.limit(),
+        closed_at_output_limit: registry.closed_at_output_limit.load(Ordering::Relaxed),
         received,
         rejected,
         received_bytes,
@@ -374,6 +375,8 @@ fn connections(registry: &ClientRegistry) -> ConnectionStatus {
     };
     for client in clients {
         status.blocked += u64::from(client.is_blocked());
+        status.subscribed += u64::from(client.is_subscribed());
+        status.watching += u64::from(client.watched.load(Ordering::Relaxed) > 0);
         let (input, output) = (client.query_bytes.load(Ordering::Relaxed), client.reply_bytes.load(Ordering::Relaxed));
         status.received_bytes += client.received_bytes.load(Ordering::Relaxed);
         status.sent_bytes += client.sent_bytes.load(Ordering::Relaxed);

@@ -543,6 +543,7 @@ impl Connection {
         loop {
             self.update_share(work);
             if self.exceeds_output_limit(&client) {
+                client.kill_at_output_limit();
                 return Err(ConnectionClosed);
             }
             let progress = poll_fn(|context| self.poll_send(work, sent, context));

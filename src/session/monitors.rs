@@ -127,7 +127,7 @@ impl Monitors {
         for client in self.clients.lock().values() {
             let waiting = client.push_message(line) + client.reply_bytes.load(Ordering::Relaxed) as usize;
             if limit.is_exceeded(client, (waiting, now_ms)) {
-                client.kill();
+                client.kill_at_output_limit();
             }
         }
     }

@@ -275,7 +275,7 @@ impl Channels {
                 let waiting = client.push_message(encoded.for_client(client))
                     + client.reply_bytes.load(Ordering::Relaxed) as usize;
                 if limit.is_exceeded(client, (waiting, now_ms)) {
-                    client.kill();
+                    client.kill_at_output_limit();
                 }
             }
             subscribers.len()

@@ -83,6 +83,7 @@ pub(crate) struct Client {
     pub txn_bytes: AtomicU64,
     /// Its number of subscriptions of each kind.
     pub subscriptions: [AtomicU64; SUBSCRIPTION_KINDS],
+    has_exceeded_output_limit: AtomicBool,
     names: Mutex<ClientNames>,
     /// Its user. A placeholder client has none, and may do everything.
     user: Mutex<Option<Arc<User>>>,
@@ -151,6 +152,7 @@ impl Client {
             subscriptions: Default::default(),
             is_monitor: AtomicBool::new(false),
             outbox: Outbox::default(),
+            has_exceeded_output_limit: AtomicBool::new(false),
             names: Mutex::default(),
             user: Mutex::default(),
             has_restricted_user: AtomicBool::new(false),
@@ -295,6 +297,12 @@ impl Client {
         self.drain();
     }
 
+    /// Like [`Client::kill`], for a connection with too much pending output.
+    pub(crate) fn kill_at_output_limit(&self) {
+        self.has_exceeded_output_limit.store(true, Ordering::Relaxed);
+        self.kill();
+    }
+
     /// Whether the connection must execute no more commands.
     #[must_use]
     pub(crate) fn is_closing(&self) -> bool {
@@ -418,6 +426,8 @@ impl KillFilter {
 pub(crate) struct ClientRegistry {
     /// `CLIENT PAUSE`.
     pub pause: ClientPause,
+    /// Connections closed for too much pending output.
+    pub closed_at_output_limit: AtomicU64,
     next_id: AtomicU64,
     received: AtomicU64,
     rejected: AtomicU64,
@@ -441,6 +451,7 @@ impl ClientRegistry {
     pub(crate) fn new(limit: u64) -> Self {
         ClientRegistry {
             pause: ClientPause::default(),
+            closed_at_output_limit: AtomicU64::new(0),
             next_id: AtomicU64::new(1),
             received: AtomicU64::new(0),
             rejected: AtomicU64::new(0),
@@ -515,6 +526,9 @@ impl ClientRegistry {
             client.end_execution();
             // A connection that redirects its invalidations here has to notice.
             client.draining.store(true, Ordering::Release);
+            if client.has_exceeded_output_limit.load(Ordering::Relaxed) {
+                self.closed_at_output_limit.fetch_add(1, Ordering::Relaxed);
+            }
             self.past_received_bytes.fetch_add(client.received_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
             self.past_sent_bytes.fetch_add(client.sent_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
         }

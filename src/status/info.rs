@@ -108,6 +108,8 @@ fn clients(report: &StatusReport<'_>, lines: &mut Lines) {
         ("client_recent_max_output_buffer", connections.largest_output_bytes),
         ("blocked_clients", connections.blocked),
         ("tracking_clients", report.tracking.clients),
+        ("pubsub_clients", connections.subscribed),
+        ("watching_clients", connections.watching),
     ]);
     let (actions, left_ms) = match connections.pause.at(report.now_ms) {
         Some((PauseMode::All, left_ms)) => ("all", left_ms),
@@ -195,6 +197,7 @@ fn stats(report: &StatusReport<'_>, lines: &mut Lines) {
         ("tracking_total_items", report.tracking.items),
         ("tracking_total_prefixes", report.tracking.prefixes),
         ("total_error_replies", errors),
+        ("client_output_buffer_limit_disconnections", totals.closed_at_output_limit),
         ("client_wakeups", report.client_wakeups),
         ("commit_waits", waits.count),
         ("commit_wait_usec", waits.nanoseconds / 1000),

@@ -117,6 +117,8 @@ pub(crate) struct Totals {
     pub connections_received: u64,
     /// Connections rejected at the limit.
     pub connections_rejected: u64,
+    /// Connections closed for too much pending output.
+    pub closed_at_output_limit: u64,
     /// Bytes received.
     pub received_bytes: u64,
     /// Bytes sent.
@@ -134,6 +136,7 @@ impl Totals {
         Totals {
             connections_received: self.connections_received.saturating_sub(before.connections_received),
             connections_rejected: self.connections_rejected.saturating_sub(before.connections_rejected),
+            closed_at_output_limit: self.closed_at_output_limit.saturating_sub(before.closed_at_output_limit),
             received_bytes: self.received_bytes.saturating_sub(before.received_bytes),
             sent_bytes: self.sent_bytes.saturating_sub(before.sent_bytes),
             evicted_keys: self.evicted_keys.saturating_sub(before.evicted_keys),
@@ -149,6 +152,7 @@ impl NodeStatus {
         Totals {
             connections_received: self.connections.received,
             connections_rejected: self.connections.rejected,
+            closed_at_output_limit: self.connections.closed_at_output_limit,
             received_bytes: self.connections.received_bytes,
             sent_bytes: self.connections.sent_bytes,
             evicted_keys: self.eviction.evicted_keys,
@@ -355,6 +359,10 @@ pub(crate) struct ConnectionStatus {
     pub count: u64,
     /// Connections that are blocked in a blocking command.
     pub blocked: u64,
+    /// Connections with subscriptions.
+    pub subscribed: u64,
+    /// Connections that watch keys.
+    pub watching: u64,
     /// The state of `CLIENT PAUSE`.
     pub pause: PauseState,
     /// The connection limit.
@@ -365,6 +373,8 @@ pub(crate) struct ConnectionStatus {
     pub rejected: u64,
     /// Connections closed for stalling while the buffer budget was full.
     pub closed_stalled: u64,
+    /// Connections closed for too much pending output.
+    pub closed_at_output_limit: u64,
     /// Total bytes received.
     pub received_bytes: u64,
     /// Total bytes sent.

@@ -90,6 +90,21 @@ fn blocked_read_of_the_last_entry_gets_the_next_one() {
 }
 
 #[test]
+fn info_counts_subscribers_watchers_and_clients_over_the_output_limit() {
+    let server = Server::start();
+    let [mut subscriber, mut client] = [server.connect(), server.connect()];
+    let expect_info = |text: &str| wait_until(text, || server.connect().line("INFO").contains(text));
+    subscriber.line("SUBSCRIBE a");
+    client.line("WATCH a b");
+    expect_info("pubsub_clients:1\r\nwatching_clients:1\r\n");
+    assert_eq!(client.call(&["CONFIG", "SET", "client-output-buffer-limit", "pubsub 1000 0 0"]), "+OK\r\n");
+    client.line(&format!("PUBLISH a {}", "v".repeat(2000)));
+    expect_info("client_output_buffer_limit_disconnections:1\r\n");
+    client.line("CONFIG RESETSTAT");
+    expect_info("client_output_buffer_limit_disconnections:0\r\n");
+}
+
+#[test]
 fn approximate_trimming_depends_on_the_size_of_entries() {
     let server = Server::start();
     let mut client = server.connect();

@@ -231,6 +231,6 @@ fn push(client: &Client, (limit, now_ms): PushLimits<'_>, write: impl FnOnce(&mu
     let mut message = Vec::new();
     write(&mut Reply::new(&mut message, protocol));
     if !message.is_empty() && limit.is_exceeded(client, (client.push_message(&message), now_ms)) {
-        client.kill();
+        client.kill_at_output_limit();
     }
 }
