@@ -1,4 +1,4 @@
-//! TLS in a local cluster: a TLS port for each node, and the flags with which users connect.
+//! The TLS and Sentinel ports of each node in a local cluster, and the TLS flags with which users connect.
 
 use std::path::Path;
 
@@ -9,6 +9,7 @@ use crate::cli::local::LocalCluster;
 use crate::config::{Origin, Settings};
 
 const PORT_FLAG: &str = "--tls-port";
+const SENTINEL_PORT_FLAG: &str = "--sentinel-port";
 
 impl LocalCluster {
     /// Adapts this cluster and `access` to the `settings` that the nodes will have. What `access` leaves open follows from them.
@@ -16,6 +17,9 @@ impl LocalCluster {
         self.password = settings.text("requirepass").to_owned();
         if access.user.is_none() && !self.password.is_empty() {
             access.password.clone_from(&self.password);
+        }
+        if !matches!(settings.place("sentinel-port"), Origin::Flag(_)) {
+            self.flags.extend(settings.sentinel_port().map(|port| format!("{SENTINEL_PORT_FLAG}={port}")));
         }
         let (Some(port), Some(options)) = (settings.tls_port(), settings.tls_options()) else {
             // Variables meant for other clusters must not keep it from reaching its own plain nodes.
@@ -37,7 +41,7 @@ impl LocalCluster {
     }
 }
 
-/// Returns `flags` for the node `number`. Like `--port`, `--tls-port` is that of the first node, and the others follow it.
+/// Returns `flags` for the node `number`. Like `--port`, each port is that of the first node, and the others follow it.
 pub(super) fn node_flags(flags: &[String], number: u16) -> Vec<String> {
     // The node reports a value that is not a port.
     let shifted = |text: &str| match text.parse::<u16>() {
@@ -45,8 +49,8 @@ pub(super) fn node_flags(flags: &[String], number: u16) -> Vec<String> {
         _ => text.to_owned(),
     };
     let words = flags.iter().enumerate().map(|(index, word)| match word.split_once('=') {
-        Some((PORT_FLAG, port)) => format!("{PORT_FLAG}={}", shifted(port)),
-        _ if index > 0 && flags[index - 1] == PORT_FLAG => shifted(word),
+        Some((flag @ (PORT_FLAG | SENTINEL_PORT_FLAG), port)) => format!("{flag}={}", shifted(port)),
+        _ if index > 0 && matches!(flags[index - 1].as_str(), PORT_FLAG | SENTINEL_PORT_FLAG) => shifted(word),
         _ => word.clone(),
     });
     words.collect()
@@ -74,10 +78,12 @@ mod tests {
     use super::node_flags;
 
     #[test]
-    fn each_node_gets_its_own_tls_port() {
+    fn each_node_gets_its_own_ports() {
         let third = |flags: &str| node_flags(&flags.split(' ').map(str::to_owned).collect::<Vec<_>>(), 3).join(" ");
         assert_eq!(third("--timeout 7 --tls-port 7000"), "--timeout 7 --tls-port 7002");
         assert_eq!(third("--tls-port=7000"), "--tls-port=7002");
+        assert_eq!(third("--sentinel-port 26379"), "--sentinel-port 26381");
+        assert_eq!(third("--sentinel-port=26379"), "--sentinel-port=26381");
         assert_eq!(third("--tls-port 0"), "--tls-port 0");
     }
 }
