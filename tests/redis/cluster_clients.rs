@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use crate::bootstrap::{start_cluster, wait_until};
+use crate::bootstrap::{start_cluster, start_cluster_of, wait_until};
 use crate::server::{Server, bulks};
 
 fn scan(node: &Server, options: &str) -> Vec<String> {
@@ -45,8 +45,17 @@ fn wait_until_all_are_linked(nodes: &[Server]) {
 }
 
 #[test]
-fn shards_add_up_to_the_cluster() {
-    let mut nodes = start_cluster(&["--cluster-mode", "sharded", "--notify-keyspace-events", "EA"]);
+fn shards_of_three_nodes_add_up_to_the_cluster() {
+    check_shards(3);
+}
+
+#[test]
+fn shards_of_five_nodes_add_up_to_the_cluster() {
+    check_shards(5);
+}
+
+fn check_shards(size: usize) {
+    let mut nodes = start_cluster_of(size, &["--cluster-mode", "sharded", "--notify-keyspace-events", "EA"]);
     wait_until_all_are_linked(&nodes);
     let mut subscribers: Vec<_> = nodes.iter().map(Server::connect).collect();
     for subscriber in &mut subscribers {
@@ -64,13 +73,14 @@ fn shards_add_up_to_the_cluster() {
         events.sort();
         assert_eq!(events, own);
     }
-    assert_eq!(client.number("PUBLISH __keyevent@0__:set all"), 3);
+    assert_eq!(client.number("PUBLISH __keyevent@0__:set all"), size as i64);
     assert_eq!(client.number("EVAL return(redis.call('DBSIZE')) 0"), 50);
     assert_eq!(bulks(&client.line("CONFIG GET cluster-enabled"))[1], "yes");
 
     nodes[2].signal(Signal::KILL);
     nodes[2].wait_until_it_ends();
-    assert_each_key_once(&nodes[..2], &keys);
+    drop(nodes.remove(2));
+    assert_each_key_once(&nodes, &keys);
 }
 
 #[test]

@@ -21,6 +21,8 @@ use crate::command::error::{CommandError, Result};
 use crate::status::NodeSummary;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Applications and monitors call `CLIENT LIST`, often with a timeout of one second.
+const CLIENTS_TIMEOUT: Duration = Duration::from_millis(400);
 /// A summary is reused for this long, however many nodes show the status page.
 const SUMMARY_MAX_AGE: Duration = Duration::from_secs(1);
 const DEFAULT_COUNT: usize = 10;
@@ -81,7 +83,8 @@ impl Services {
         let cluster = self.coordinator.cluster().filter(|cluster| cluster.members().has_latest_level()).cloned();
         async move {
             if let Some(cluster) = cluster {
-                let deadline = Instant::now() + ANSWER_TIMEOUT;
+                let is_client_list = matches!(request, DiagnosticsRequest::SharedClients);
+                let deadline = Instant::now() + if is_client_list { CLIENTS_TIMEOUT } else { ANSWER_TIMEOUT };
                 let mut calls = RPC.ask(&cluster, &cluster.responsive_peers(), &request);
                 while let Ok(Some((node, answer))) = timeout_at(deadline, calls.next()).await {
                     answers.insert(node, answer);

@@ -9,6 +9,7 @@ pub(crate) mod blocked_clients;
 pub(crate) mod bootstrap;
 pub(crate) mod catch_ups;
 mod chunked_strings;
+mod client_list;
 pub(crate) mod clock_detection;
 pub(crate) mod clock_faults;
 pub(crate) mod data_centres;
