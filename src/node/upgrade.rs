@@ -30,7 +30,7 @@ pub(super) fn is_held(settings: &Settings) -> bool {
 
 fn allow_formats(replica: &Replica, level: ProtocolLevel) {
     if level == ProtocolLevel::LATEST {
-        replica.large_store().allow_chunked_strings();
+        replica.large_store().allow_latest_formats();
     }
 }
 

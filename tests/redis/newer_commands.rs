@@ -69,7 +69,7 @@ fn introspection_has_the_newer_fields() {
         ("CLUSTER SLOT-STATS SLOTSRANGE 12181 12182", "*2 *2 :12181 *2 $9 key-count :0 *2 :12182 *2 $9 key-count :1"),
     ];
     check(&mut client, &cases);
-    assert!(client.line("XINFO CONSUMERS foo g").contains("inactive"));
+    assert!(client.line("XINFO CONSUMERS foo g").contains("inactive\r\n:-1\r\n"));
     assert!(client.line("XINFO STREAM foo FULL").contains("active-time"));
     assert!(bulks(&client.line("COMMAND LIST")).contains(&"config|get".to_owned()));
     for user in ["one", "two", "one"] {
@@ -97,7 +97,7 @@ fn info_counts_subscribers_watchers_and_clients_over_the_output_limit() {
     subscriber.line("SUBSCRIBE a");
     client.line("WATCH a b");
     expect_info("pubsub_clients:1\r\nwatching_clients:1\r\n");
-    assert_eq!(client.call(&["CONFIG", "SET", "client-output-buffer-limit", "pubsub 1000 0 0"]), "+OK\r\n");
+    assert_eq!(client.call(&[b"CONFIG", b"SET", b"client-output-buffer-limit", b"pubsub 1000 0 0"]), b"+OK\r\n");
     client.line(&format!("PUBLISH a {}", "v".repeat(2000)));
     expect_info("client_output_buffer_limit_disconnections:1\r\n");
     client.line("CONFIG RESETSTAT");

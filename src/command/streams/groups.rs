@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use annulus_base::types::Args;
 use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Wakes};
 use annulus_model::collection::stream::{
-    GroupRow, NameTag, PendingOwner, PendingRow, StreamChanges, StreamId, StreamView,
+    ConsumerRow, ConsumerTimes, GroupRow, NameTag, PendingOwner, PendingRow, StreamChanges, StreamId, StreamView,
 };
 use annulus_resp::Reply;
 
 use crate::command::arguments::{integer, is_word};
-use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
+use crate::command::context::{FinishContext, FinishResult, PlanContext, Services, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result, c_string};
 use crate::command::help::reply_help;
 use crate::command::streams::read::no_group;
@@ -99,9 +99,35 @@ fn parse_group_options(words: &[&[u8]]) -> Result<(bool, Option<u64>)> {
 
 fn plan_group(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     parse_group_options(&arg_words(args))?;
-    let params = params_from(planning, args, 1);
+    let mut params = params_from(planning, args, 1);
+    params.numbers[2] = format_flag(planning.services);
     planning.push_op(args, 2, Action::Change(update_groups, params));
     Ok(())
+}
+
+/// A flag in the third number of an update: a consumer's active time may differ from its seen time.
+const KEEPS_ACTIVE_TIME: i64 = 2;
+
+/// Returns the flag that [`mark_seen`] needs in the third number.
+pub(super) fn format_flag(services: &Services) -> i64 {
+    if services.coordinator.replica().large_store().has_latest_formats() { KEEPS_ACTIVE_TIME } else { 0 }
+}
+
+/// Records a request that gave a consumer no new entries, creating the consumer if necessary. Returns whether it is new.
+pub(super) fn mark_seen(
+    stream: &StreamView<'_>,
+    changes: &mut StreamChanges,
+    group: NameTag,
+    name: &[u8],
+    inputs: &Inputs<'_>,
+) -> Result<bool> {
+    let old = stream.consumer(group, name)?;
+    let mut times = ConsumerTimes::active_at(inputs.now_ms);
+    if inputs.numbers[2] & KEEPS_ACTIVE_TIME != 0 {
+        times.active_ms = old.as_ref().and_then(|old| old.times.active_ms);
+    }
+    changes.set_consumer(old.as_ref(), Some(&ConsumerRow { group, name: name.to_vec(), times }));
+    Ok(old.is_none())
 }
 
 fn update_groups(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
@@ -144,8 +170,7 @@ fn update_groups(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut 
             reply.ok();
             Ok(Effect::Write)
         } else if is_word(subcommand, "CREATECONSUMER") {
-            let is_new = stream.consumer(group.tag(), word(3))?.is_none();
-            stream.touch_consumer((group.tag(), word(3)), inputs.now_ms, changes)?;
+            let is_new = mark_seen(stream, changes, group.tag(), word(3), inputs)?;
             reply.integer(i64::from(is_new));
             Ok(written_if(is_new))
         } else {

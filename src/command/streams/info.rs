@@ -170,8 +170,9 @@ fn reply_full_group(
         reply.map(5);
         reply.bulk(b"name");
         reply.bulk(&consumer.name);
-        number_field(reply, "seen-time", consumer.seen_ms);
-        number_field(reply, "active-time", consumer.seen_ms);
+        number_field(reply, "seen-time", consumer.times.seen_ms);
+        reply.bulk(b"active-time");
+        reply.integer(consumer.times.active_ms.map_or(-1, |ms| ms as i64));
         number_field(reply, "pel-count", positions.len() as u64);
         reply.bulk(b"pending");
         let own = stream.pending(PendingOwner::Consumer(consumer.group, consumer.tag()), &positions, count)?;
@@ -220,10 +221,9 @@ fn consumers_info(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut
             reply.bulk(b"name");
             reply.bulk(&consumer.name);
             number_field(reply, "pending", positions.len() as u64);
-            // A read that finds nothing is not recorded, since every poll would be a durable write.
-            for name in ["idle", "inactive"] {
-                number_field(reply, name, inputs.now_ms.saturating_sub(consumer.seen_ms));
-            }
+            number_field(reply, "idle", inputs.now_ms.saturating_sub(consumer.times.seen_ms));
+            reply.bulk(b"inactive");
+            reply.integer(consumer.times.active_ms.map_or(-1, |ms| inputs.now_ms.saturating_sub(ms) as i64));
         }
         Ok(())
     })

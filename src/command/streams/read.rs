@@ -20,6 +20,7 @@ use annulus_resp::{Protocol, Reply, parse_i64};
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result, c_string};
+use crate::command::streams::groups::{format_flag, mark_seen};
 use crate::command::streams::{
     encoded_reply, entries_in, ids, operand_words, params, reply_entries, reply_entry, stream_of, update_stream,
 };
@@ -130,8 +131,11 @@ fn operand(args: Args<'_>, options: &ReadOptions<'_>, key: usize) -> Vec<u8> {
     operand
 }
 
+/// A flag in the third number of an operation, beside that of [`format_flag`].
+const NO_ACK: i64 = 1;
+
 fn numbers(protocol: u8, options: &ReadOptions<'_>) -> [i64; 3] {
-    [i64::from(protocol), i64::try_from(options.count).unwrap_or(i64::MAX), i64::from(options.no_ack)]
+    [i64::from(protocol), i64::try_from(options.count).unwrap_or(i64::MAX), if options.no_ack { NO_ACK } else { 0 }]
 }
 
 /// Plans the read `examine` on each stream.
@@ -280,7 +284,8 @@ fn finish_read_group(finishing: &mut FinishContext<'_>) -> FinishResult {
     let (args, database) = (finishing.args, finishing.session.database);
     for key in options.keys.clone() {
         let operand = finishing.batch.store(&operand(args, &options, key));
-        let params = params(numbers(finishing.session.protocol, &options), operand);
+        let mut params = params(numbers(finishing.session.protocol, &options), operand);
+        params.numbers[2] |= format_flag(finishing.services);
         finishing.batch.push(database, Operand::Input(args.span(key)), Action::Change(read_group, params));
     }
     FinishResult::More
@@ -292,12 +297,13 @@ fn read_group(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Dra
     let effect = update_stream((current, inputs), draft, |reply, stream, changes| {
         let words = operand_words(inputs);
         let [_, id, name, consumer] = words[..] else { return Ok(Effect::Keep) };
-        let [_, count, no_ack] = inputs.numbers;
+        let [_, count, flags] = inputs.numbers;
         let Some(group) = stream.group(name)? else { return Ok(Effect::Keep) };
         let (now_ms, tag) = (inputs.now_ms, NameTag::new(consumer));
         if id == b">" {
             let found = stream.after(group.last, count as usize)?;
             if found.is_empty() {
+                // Recording the attempt would make every poll a durable write.
                 return Ok(Effect::Keep);
             }
             let ids: Vec<StreamId> = entries_in(&found)?.iter().map(|entry| entry.id).collect();
@@ -305,15 +311,16 @@ fn read_group(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Dra
             if ids.last() != Some(&stream.last()) || current.is_some_and(|current| current.expiry.is_some()) {
                 wakes = Wakes::Group(group.tag());
             }
-            deliver((stream, changes), (&group, Some(tag).filter(|_| no_ack == 0)), &ids, now_ms)?;
+            deliver((stream, changes), (&group, Some(tag).filter(|_| flags & NO_ACK == 0)), &ids, now_ms)?;
+            stream.touch_consumer((group.tag(), consumer), now_ms, changes)?;
             reply_name(reply, &words);
             reply_entries(reply, &found)?;
         } else {
             reply_name(reply, &words);
             let asked = (PendingOwner::Consumer(group.tag(), tag), ids::parse_exact(id)?, count as usize);
             redeliver(reply, (stream, changes), asked, now_ms)?;
+            mark_seen(stream, changes, group.tag(), consumer, inputs)?;
         }
-        stream.touch_consumer((group.tag(), consumer), now_ms, changes)?;
         Ok(Effect::Write)
     });
     draft.wakes = wakes;

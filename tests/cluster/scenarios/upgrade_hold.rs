@@ -56,6 +56,35 @@ fn one_member_holds_the_level_through_restarts_and_joins() {
 }
 
 #[test]
+fn consumers_have_an_active_time_once_the_level_rises() {
+    let mut cluster = Cluster::with_nodes(5, 5106, HOLD);
+    settle(&mut cluster);
+    let reply = cluster.ask(0, "XGROUP CREATE s g 0 MKSTREAM\nXGROUP CREATECONSUMER s g c\nXINFO CONSUMERS s g");
+    assert!(reply.contains("inactive") && !reply.contains(":-1"), "{reply}");
+    cluster.expect_ok(1, "RING FINALIZE");
+    settle(&mut cluster);
+    // The second stream is stored in chunks.
+    for (key, bytes) in [("small", 1), ("large", 20_000)] {
+        cluster.ask(0, &format!("XADD {key} 1 f {}\nXGROUP CREATE {key} g 0", "v".repeat(bytes)));
+        let mut times_after = |node: usize, line: String| {
+            cluster.world.advance(Duration::from_secs(1));
+            cluster.ask(node, &line);
+            let reply = cluster.ask(4 - node, &format!("XINFO STREAM {key} FULL"));
+            ["seen-time", "active-time"]
+                .map(|name| reply.lines().skip_while(|line| *line != name).nth(1).unwrap()[1..].parse::<i64>().unwrap())
+        };
+        let read = |id: &str| format!("XREADGROUP GROUP g c STREAMS {key} {id}");
+        assert_eq!(times_after(0, format!("XGROUP CREATECONSUMER {key} g c"))[1], -1);
+        let [delivered, active] = times_after(1, read(">"));
+        assert_eq!(active, delivered);
+        assert_eq!(times_after(2, read(">")), [delivered; 2], "an empty poll writes nothing");
+        let [seen, active] = times_after(3, read("0"));
+        assert!(seen > delivered && active == delivered, "{seen} {active} {delivered}");
+        assert!(times_after(4, format!("XCLAIM {key} g c 0 1 JUSTID"))[1] > seen);
+    }
+}
+
+#[test]
 fn commands_that_the_previous_release_lacks_are_refused_until_the_level_rises() {
     let mut cluster = Cluster::with_nodes(5, 5105, HOLD);
     settle(&mut cluster);

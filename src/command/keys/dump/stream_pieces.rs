@@ -125,7 +125,7 @@ impl Encoder<'_> {
             return Ok(Position::Group { group: group + 1, done: 0 });
         };
         if done == 0 {
-            put_consumer_header(&row.name, row.seen_ms, ranks.len(), out);
+            put_consumer_header(&row.name, row.times.seen_ms, ranks.len(), out);
         }
         let (owner, left) = (PendingOwner::Consumer(tag, row.tag()), remaining(ranks, done));
         for pending in self.view.pending(owner, &left, PENDING_PER_STEP)? {

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use annulus_base::codec::{Reader, put_bytes};
 use annulus_model::collection::Unreadable;
 use annulus_model::collection::stream::groups::{self, Consumer, ConsumerGroup, PendingEntry};
-use annulus_model::collection::stream::{Stream, StreamEntry, StreamId, StreamTotals, put_entry};
+use annulus_model::collection::stream::{ConsumerTimes, Stream, StreamEntry, StreamId, StreamTotals, put_entry};
 use annulus_resp::parse_i64;
 
 use crate::command::keys::dump::packed::{self, ListpackWriter};
@@ -173,7 +173,7 @@ fn put_group(group: &ConsumerGroup<'_>, out: &mut Vec<u8>) {
     put_length(group.consumers.len() as u64, out);
     for (index, consumer) in group.consumers.iter().enumerate() {
         let ids = taken.remove(&index).unwrap_or_default();
-        put_consumer_header(consumer.name, consumer.seen_ms, ids.len(), out);
+        put_consumer_header(consumer.name, consumer.times.seen_ms, ids.len(), out);
         ids.into_iter().for_each(|id| out.extend_from_slice(&id_bytes(id)));
     }
 }
@@ -373,7 +373,7 @@ impl OwnedGroup {
         consumers.sort_unstable_by_key(|(name, ..)| name);
         for (index, (name, seen_ms, ids)) in consumers.into_iter().enumerate() {
             group.consumers.last().is_none_or(|last| last.name != name).then_some(())?;
-            group.consumers.push(Consumer { name, seen_ms: *seen_ms });
+            group.consumers.push(Consumer { name, times: ConsumerTimes::active_at(*seen_ms) });
             for id in ids {
                 owners.insert(*id, index).is_none().then_some(())?;
             }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! varint groups, each:   varint length, name | last id | 0 or varint entries read + 1
-//!                        varint consumers, each:  varint length, name | varint milliseconds when it was last seen
+//!                        varint consumers, each:  varint length, name | times (`consumer_times.rs`)
 //!                        varint pending, each:    id | varint index of its consumer | varint milliseconds of its delivery | varint deliveries
 //! ```
 //!
@@ -11,7 +11,7 @@
 use annulus_base::codec::{Reader, put_bytes, put_varint};
 
 use crate::collection::Unreadable;
-use crate::collection::stream::{Stream, StreamId};
+use crate::collection::stream::{ConsumerTimes, Stream, StreamId};
 
 /// A consumer group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,8 +33,8 @@ pub struct ConsumerGroup<'a> {
 pub struct Consumer<'a> {
     /// The consumer's name.
     pub name: &'a [u8],
-    /// The time of its last request, in milliseconds since the Unix epoch.
-    pub seen_ms: u64,
+    /// When it was last seen and active.
+    pub times: ConsumerTimes,
 }
 
 /// A delivered entry that has not been acknowledged.
@@ -64,7 +64,7 @@ pub fn read<'a>(stream: &Stream<'a>) -> Result<Vec<ConsumerGroup<'a>>, Unreadabl
         let (name, last, read) = (reader.prefixed()?, StreamId::read(&mut reader)?, reader.varint()?.checked_sub(1));
         let mut group = ConsumerGroup { name, last, entries_read: read, ..ConsumerGroup::default() };
         for _ in 0..reader.varint()? {
-            group.consumers.push(Consumer { name: reader.prefixed()?, seen_ms: reader.varint()? });
+            group.consumers.push(Consumer { name: reader.prefixed()?, times: ConsumerTimes::read(&mut reader)? });
         }
         for _ in 0..reader.varint()? {
             let id = StreamId::read(&mut reader)?;
@@ -92,7 +92,7 @@ pub fn put(groups: &[ConsumerGroup<'_>], out: &mut Vec<u8>) {
         put_varint(out, consumers.len() as u64);
         for consumer in consumers {
             put_bytes(out, consumer.name);
-            put_varint(out, consumer.seen_ms);
+            consumer.times.put(out);
         }
         put_varint(out, pending.len() as u64);
         for PendingEntry { id, consumer, delivered_ms, deliveries } in pending {
@@ -109,7 +109,7 @@ mod tests {
     use annulus_base::codec::any_bytes;
 
     use super::{Consumer, ConsumerGroup, PendingEntry, put, read};
-    use crate::collection::stream::{Stream, StreamId};
+    use crate::collection::stream::{ConsumerTimes, Stream, StreamId};
 
     fn id(ms: u64) -> StreamId {
         StreamId { ms, seq: 0 }
@@ -119,7 +119,7 @@ mod tests {
     fn group(last: u64, consumers: &[(&'static [u8], u64, u64)]) -> ConsumerGroup<'static> {
         let mut group = ConsumerGroup { name: b"g", last: id(last), entries_read: Some(2), ..ConsumerGroup::default() };
         for (consumer, (name, seen_ms, ms)) in consumers.iter().copied().enumerate() {
-            group.consumers.push(Consumer { name, seen_ms });
+            group.consumers.push(Consumer { name, times: ConsumerTimes::active_at(seen_ms) });
             group.pending.push(PendingEntry { id: id(ms), consumer, delivered_ms: 9, deliveries: 1 });
         }
         group

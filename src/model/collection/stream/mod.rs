@@ -13,6 +13,7 @@
 //! Invariant: entries are sorted by id, and none is above the last id. A stream without entries is still a value.
 
 mod changes;
+mod consumer_times;
 pub mod groups;
 mod lag;
 mod large;
@@ -23,6 +24,7 @@ mod view;
 
 pub use changes::StreamChanges;
 pub(crate) use changes::longest_row;
+pub use consumer_times::ConsumerTimes;
 pub use lag::StreamTotals;
 pub use large::LargeStream;
 pub(crate) use large::large_stream_size;

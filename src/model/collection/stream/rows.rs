@@ -5,7 +5,7 @@
 //! class                key                      rest of the row
 //! 0 entry              id                       varint fields | (varint length, name | varint length, value) ..
 //! 1 group              group                    varints: last id, 0 or entries read + 1 | name
-//! 2 consumer           group | consumer         varint last-seen milliseconds | name
+//! 2 consumer           group | consumer         times (`consumer_times.rs`) | name
 //! 3 pending            group | id               consumer | varints: delivery milliseconds, delivery count
 //! 4 consumer pending   group | consumer | id    varints: delivery milliseconds, delivery count
 //!
@@ -29,7 +29,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::collection::Unreadable;
 use crate::collection::sorted::Scored;
 use crate::collection::stream::groups::{self, Consumer, ConsumerGroup, PendingEntry};
-use crate::collection::stream::{Stream, StreamEntry, StreamId};
+use crate::collection::stream::{ConsumerTimes, Stream, StreamEntry, StreamId};
 
 /// The kind of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -200,8 +200,8 @@ pub struct ConsumerRow {
     pub group: NameTag,
     /// The consumer's name.
     pub name: Vec<u8>,
-    /// The time of its last request, in milliseconds since the Unix epoch.
-    pub seen_ms: u64,
+    /// When it was last seen and active.
+    pub times: ConsumerTimes,
 }
 
 impl ConsumerRow {
@@ -213,15 +213,15 @@ impl ConsumerRow {
 
     pub(super) fn row(&self) -> Row {
         let mut row = key(&[self.group, self.tag()], None);
-        put_varint(&mut row, self.seen_ms);
+        self.times.put(&mut row);
         row.extend_from_slice(&self.name);
         (RowClass::Consumer, row)
     }
 
     pub(super) fn read(row: &[u8]) -> Result<ConsumerRow, Unreadable> {
         let mut reader = Reader::new(row);
-        let (group, _, seen_ms) = (NameTag(reader.array()?), reader.array::<8>()?, reader.varint()?);
-        Ok(ConsumerRow { group, name: reader.rest().to_vec(), seen_ms })
+        let (group, _, times) = (NameTag(reader.array()?), reader.array::<8>()?, ConsumerTimes::read(&mut reader)?);
+        Ok(ConsumerRow { group, name: reader.rest().to_vec(), times })
     }
 }
 
@@ -268,7 +268,7 @@ pub(super) fn for_each_group_row(stream: &Stream<'_>, mut visit: impl FnMut(Row)
     for ConsumerGroup { name, last, entries_read: read, consumers, pending } in groups::read(stream)? {
         let group = NameTag::new(name);
         visit(GroupRow { name: name.to_vec(), last, read }.row());
-        let consumer = |one: &Consumer<'_>| ConsumerRow { group, name: one.name.to_vec(), seen_ms: one.seen_ms };
+        let consumer = |one: &Consumer<'_>| ConsumerRow { group, name: one.name.to_vec(), times: one.times };
         consumers.iter().for_each(|one| visit(consumer(one).row()));
         let tags: Vec<NameTag> = consumers.iter().map(|consumer| NameTag::new(consumer.name)).collect();
         for PendingEntry { id, consumer, delivered_ms, deliveries } in pending {
@@ -313,7 +313,7 @@ impl InlineRows {
         for consumer in &consumers {
             let group = positions.get(&consumer.group).and_then(|index| groups.get_mut(*index)).ok_or(Unreadable)?;
             numbers.insert((consumer.group, consumer.tag()), group.consumers.len());
-            group.consumers.push(Consumer { name: &consumer.name, seen_ms: consumer.seen_ms });
+            group.consumers.push(Consumer { name: &consumer.name, times: consumer.times });
         }
         for row in rows(RowClass::Pending) {
             let PendingRow { group, consumer, id, delivered_ms, deliveries } =

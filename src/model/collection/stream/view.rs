@@ -14,7 +14,7 @@ use crate::collection::stream::lag::StreamTotals;
 use crate::collection::stream::rows::{
     ConsumerRow, GroupRow, InlineRows, NameTag, PendingRow, RowClass, StreamRows, key, put_entry_from_row,
 };
-use crate::collection::stream::{Stream, StreamChanges, StreamId, StreamTrim, entries};
+use crate::collection::stream::{ConsumerTimes, Stream, StreamChanges, StreamId, StreamTrim, entries};
 
 /// The approximate size limit of the entries in one read, so that a reader that asks for all of a large stream still
 /// makes progress.
@@ -280,14 +280,14 @@ impl<'a> StreamView<'a> {
         if found.as_ref().is_some_and(|consumer| consumer.name != name) { Err(Unreadable) } else { Ok(found) }
     }
 
-    /// Records a consumer's last-seen time in `changes`, creating the consumer if necessary.
+    /// Records in `changes` that a consumer has got entries, creating the consumer if necessary.
     pub fn touch_consumer(
         &self,
         (group, name): (NameTag, &[u8]),
         now_ms: u64,
         changes: &mut StreamChanges,
     ) -> Result<(), Unreadable> {
-        let new = ConsumerRow { group, name: name.to_vec(), seen_ms: now_ms };
+        let new = ConsumerRow { group, name: name.to_vec(), times: ConsumerTimes::active_at(now_ms) };
         changes.set_consumer(self.consumer(group, name)?.as_ref(), Some(&new));
         Ok(())
     }
