@@ -110,9 +110,7 @@ impl LargeStore {
     /// Whether an edit that leaves a string of this length splits it.
     #[inline]
     pub(in crate::replica) fn should_split_string(&self, bytes: usize) -> bool {
-        bytes > STRING_FACTOR * self.chunk_limits.other
-            && bytes <= MAX_CHUNKED_BYTES
-            && self.has_latest_formats()
+        bytes > STRING_FACTOR * self.chunk_limits.other && bytes <= MAX_CHUNKED_BYTES && self.has_latest_formats()
     }
 
     /// Runs an update that writes only through [`Draft::overwrite`].
