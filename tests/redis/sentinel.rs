@@ -164,6 +164,8 @@ fn loss_of_the_master_of_another_data_centre_is_announced() {
     let mut subscribers = [subscribe(&nodes[0]), Connection::open(ports[0])];
     let sentinels = subscribers[1].line("SENTINEL SENTINELS shop");
     assert!(ports[1..].iter().all(|port| sentinels.contains(&format!("\r\n{port}\r\n"))), "{sentinels}");
+    subscribers[1].send_bytes(b"SET a 1\r\nINCR b\r\n");
+    (0..2).for_each(|_| assert!(subscribers[1].reply().starts_with(b"-ERR unknown command")));
     subscribers[1].line("PSUBSCRIBE *");
     nodes[2].signal(Signal::KILL);
     let switch = format!("shop 127.0.0.1 {} 127.0.0.1 {}", nodes[2].port(), nodes[0].port());
