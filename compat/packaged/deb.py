@@ -13,6 +13,9 @@ from packaged.tools import DEPLOY, PATH, VERSION, WAIT_SECONDS, contains, eventu
 
 CONFIG = "etc/annulus/annulus.toml"
 UNIT = "lib/systemd/system/annulus.service"
+MANUAL = "usr/share/doc/annulus"
+# The path of a relative Markdown link. tests/tidy checks the anchors.
+LINK = re.compile(r"\]\((?![a-z]+:)([^)#\s]+)")
 # On the scale of `systemd-analyze security --threshold`, from 0 to 100.
 MAX_EXPOSURE = 15
 
@@ -89,6 +92,12 @@ class Installation:
             self.run("man", "--where", page)
         contains(self.run("annulus", "man", "--to", "/no/such/folder", code=1), "/no/such/folder")
 
+    def manual_has_no_broken_links(self) -> None:
+        """Every page, picture and file that it links to is installed."""
+        links = [(page, target) for page in (self.root / MANUAL).rglob("*.md") for target in LINK.findall(page.read_text())]
+        expect(bool(links), True, "the manual has links")
+        expect([f"{page.name}: {target}" for page, target in links if not (page.parent / target).exists()], [], "broken links")
+
     def service_never_creates_a_cluster_by_itself(self) -> None:
         """It exits with the code that stops systemd's restarts."""
         user, *command = self.service()
@@ -136,7 +145,7 @@ def check(directory: pathlib.Path, report: Report) -> None:
             run_steps(
                 report, "deb", it.builds_and_installs, it.unit_is_valid_and_hardened, it.completions_and_man_pages_work,
                 it.service_never_creates_a_cluster_by_itself, it.quick_start_works, it.upgrade_keeps_the_settings_and_the_process,
-                it.remove_and_purge_keep_the_data,
+                it.remove_and_purge_keep_the_data, it.manual_has_no_broken_links,
             )
         finally:
             if it.node:

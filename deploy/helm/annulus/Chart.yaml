@@ -1,6 +1,6 @@
 apiVersion: v2
 name: annulus
-description: A Dynamo-style, leaderless, durable key-value store that speaks the Redis protocol
+description: A Dynamo-style, durable key-value store that speaks the Redis protocol
 type: application
 version: 0.2.0
 appVersion: 0.2.0
