@@ -14,7 +14,7 @@ from harness.servers import ROOT
 from rounds import chosen, plot, summary
 
 RESULTS = ROOT / "bench" / "results"
-PAGES = [ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "complexity.md"]
+PAGES = [ROOT / "README.md", ROOT / "docs" / "performance.md"]
 PLACE = re.compile(r"(?<=<!-- figures: )(\S+)( -->\n).*?(?=<!-- end -->)", re.DOTALL)
 
 
