@@ -24,7 +24,7 @@ static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 /// The width of a flag's long help, in columns.
 const HELP_WIDTH: usize = 100;
-const ABOUT: &str = "A Dynamo-style, leaderless, durable key-value store that speaks the Redis protocol";
+const ABOUT: &str = "A Dynamo-style, durable key-value store that speaks the Redis protocol";
 const FIRST_STEPS: &str = "Getting started:
   annulus local              run a three-node cluster on this machine, with its data in ./annulus-local
   annulus status             show its nodes
