@@ -326,8 +326,16 @@ def headline(records: Records) -> str:
         ("3 nodes: SET, fsync before each reply", medians(cluster, "sync", "SET -P 1", "rate"), "/s"),
         ("3 nodes: SET, fsync every second", medians(cluster, "everysec", "SET -P 1", "rate"), "/s"),
         ("3 nodes: MULTI of three writes, fsync before each reply", by_store({"Valkey": multi["rounds"]}, "rate") if multi else {}, "/s"),
-        ("3 nodes: longest write pause when a node (etcd: the leader) is killed", medians(cluster, "kill", "SET while a node is killed", "gap_ms"), "ms"),
-        ("3 nodes: slowest update or transaction when another node is killed", {"Annulus": max(slowest)} if slowest else {}, "ms"),
+        (
+            "3 nodes: longest time in which no client completes a SET when a node (etcd: the leader) is killed",
+            medians(cluster, "kill", "SET while a node is killed", "gap_ms"),
+            "ms",
+        ),
+        (
+            "3 nodes: slowest update or transaction when another node is killed; with default settings, a lone update in flight can get `TIMEOUT`",
+            {"Annulus": max(slowest)} if slowest else {},
+            "ms",
+        ),
     ]
     stores = [store for store in chosen.STORES if any(store in values for _, values, _ in rows)]
     cells = [[label, *(plot.short(values[store], unit) if store in values else "" for store in stores)] for label, values, unit in rows if values]
