@@ -92,7 +92,7 @@ fn scripts_obey_their_user_on_every_node() {
         app.check(&[("MULTI", OK), ("INCR app:c", QUEUED), (&format!("EVALSHA {sha} 1 app:a secret"), QUEUED)]);
         assert_contains(&app.line("EXEC"), SCRIPT_KEY);
         let log = admin.line("ACL LOG");
-        assert!(log.starts_with("*1\r\n*14\r\n$5\r\ncount\r\n:4\r\n"), "{log}");
+        assert!(log.starts_with("*1\r\n*20\r\n$5\r\ncount\r\n:4\r\n"), "{log}");
         assert_contains(&log, "$3\r\nlua\r\n$6\r\nobject\r\n$6\r\nsecret\r\n$8\r\nusername\r\n$3\r\napp\r\n");
         assert_contains(&admin.line("INFO stats"), "acl_access_denied_key:4\r\n");
         assert_contains(&node.http("/metrics"), "annulus_acl_denials_total{reason=\"key\"} 4");

@@ -43,7 +43,8 @@ impl Services {
         let settings = self.admin.settings();
         for pair in pairs.chunks_exact_mut(2) {
             let name = setting_name(&pair[0]);
-            let is_public = settings.iter().any(|setting| setting.name == name && !setting.is_secret);
+            // CONFIG GET shows `requirepass`, as in Redis.
+            let is_public = name != "requirepass" && settings.iter().any(|setting| setting.name == name && !setting.is_secret);
             if !is_public || RedisSetting::ignored().any(|(ignored, ..)| ignored == name) {
                 pair[1] = REDACTED.to_vec();
             }

@@ -279,3 +279,13 @@ mod properties {
         }
     }
 }
+
+#[test]
+fn record_of_a_chunked_string_matches_the_golden_file() {
+    let golden = include_str!("../../../tests/data/chunked-string-1.txt");
+    let hex = golden.lines().find_map(|line| line.strip_prefix("record ")).unwrap();
+    let stored = Vec::from_iter((0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()));
+    let record = RecordView::decode(&stored).unwrap();
+    assert_eq!(record.greatest().unwrap().kind, annulus_base::types::ValueKind::ChunkedString);
+    assert_eq!(RecordDraft::from_record(&record).to_record().into_bytes(), stored);
+}

@@ -161,10 +161,8 @@ fn within_chunk(range: &Range<usize>, number: usize) -> Range<usize> {
 #[cfg(test)]
 mod tests {
     use annulus_base::codec::Reader;
-    use annulus_base::types::ValueKind;
 
     use super::{ChunkedString, MAX_CHUNKED_BYTES, overwrite};
-    use crate::causality::{RecordDraft, RecordView};
     use crate::collection::chunks::tests::MemoryChunks;
     use crate::collection::edits::CollectionEdit;
 
@@ -205,12 +203,8 @@ mod tests {
 
         let mut header = Vec::new();
         string.encode(&mut header);
-        let stored = golden("record");
-        let record = RecordView::decode(&stored).unwrap();
-        let version = record.greatest().unwrap();
-        assert_eq!((version.kind, version.payload), (ValueKind::ChunkedString, &header[..]));
-        assert_eq!(RecordDraft::from_record(&record).to_record().into_bytes(), stored);
-        let end = ChunkedString::read(version.payload).unwrap().slice(3999..5000, chunks).unwrap();
+        assert!(golden("record").ends_with(&header));
+        let end = ChunkedString::read(&header).unwrap().slice(3999..5000, chunks).unwrap();
         assert_eq!(end, [7, 7, 0, b'h', b'i']);
 
         let mut encoded = Vec::new();

@@ -77,6 +77,13 @@ pub(crate) struct PeerWiring {
     options: Options,
 }
 
+fn publish_client_ports(gossip: &Gossip, settings: &Settings) {
+    for (key, port) in [(Key::TLS_PORT, settings.tls_port()), (Key::SENTINEL_PORT, settings.sentinel_port())] {
+        // Without the value, the other members do not name the port to clients.
+        let _ = advertised_port(settings, port).map(|port| gossip.set_value(key, &port.to_le_bytes()));
+    }
+}
+
 impl PeerWiring {
     /// Builds the components and adopts the ledger's topology, without connecting to any peer yet. May block on the
     /// disk.
@@ -105,10 +112,7 @@ impl PeerWiring {
         };
         let gossip = Arc::new(Gossip::new(gossip));
         gossip.restore_formats(facts.formats);
-        for (key, port) in [(Key::TLS_PORT, settings.tls_port()), (Key::SENTINEL_PORT, settings.sentinel_port())] {
-            // Without the value, the other members do not name the port to clients.
-            let _ = advertised_port(settings, port).map(|port| gossip.set_value(key, &port.to_le_bytes()));
-        }
+        publish_client_ports(&gossip, settings);
         // Hints and gossip use the cluster's time, not this machine's wall clock.
         let env = &Env { clock: Arc::new(OwnTime(Arc::clone(&time))), ..env.clone() };
         let observing = Arc::clone(&gossip);

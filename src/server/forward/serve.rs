@@ -239,8 +239,7 @@ impl ForwardedService {
         let first = commands.first()?;
         let (mut session, body) = (self.session(first, response), first.arguments.buffer());
         let (mut batch, mut output) = (self.new_batch(first.watched), Vec::new());
-        let services = &*self.services;
-        let (session, batch, output) = (&mut session, &mut batch, &mut output);
+        let (services, session, batch, output) = (&*self.services, &mut session, &mut batch, &mut output);
         let mut stage = ExecContext { session, services, batch, output, is_isolated: false, is_counted: false };
         let dispositions = plan_group(&mut stage, commands, response.sender);
         stage.batch.limit_work(self.may_return_long(commands, &dispositions));

@@ -121,8 +121,8 @@ const COMMANDS: &str = "GET k,MGET none k k,STRLEN k,TYPE k,OBJECT ENCODING k,SC
 
 #[test]
 fn commands_answer_as_for_a_whole_string() {
-    let whole = &mut found(1, &[("collection-inline-max", "64KB")]);
     for nodes in [1, 5] {
+        let whole = &mut found(1, &[("collection-inline-max", "64KB")]);
         let chunked = &mut found(nodes, &[]);
         for (index, command) in COMMANDS.split(',').filter(|it| nodes == 1 || !it.starts_with("SCAN")).enumerate() {
             for request in [command.to_owned(), format!("MULTI\nAPPEND k z\n{command}\nEXEC")] {
