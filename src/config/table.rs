@@ -173,10 +173,10 @@ pub static SPECS: &[Spec] = &[
     Spec::new("dc", Kind::Word, "dc1", "Data centre of this node. Fixed once the node is in a cluster."),
     Spec::new(
         "weight",
-        Kind::Number(1, 10_000),
+        Kind::Number(0, 10_000),
         "100",
         "This node's share of the keys, relative to the weights of other nodes. It applies when the node bootstraps or \
-         joins a cluster; after that, use RING WEIGHT.",
+         joins a cluster; after that, use RING WEIGHT. A node that joins with 0 stores no keys, but can vote.",
     ),
     Spec::new(
         "durability",

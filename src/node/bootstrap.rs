@@ -69,6 +69,9 @@ impl BootstrapInputs<'_> {
             }
         }
         self.settings.check_new_secret()?;
+        if matches!(mode, StartMode::Found(_)) {
+            identity::check_founder_weight(self.settings)?;
+        }
         let mut candidacy = Candidacy::begin(Arc::clone(&self.env.disk), &*self.env.random, self.dir)?;
         let own = self.candidate(candidacy.id());
         let wanted = match mode {

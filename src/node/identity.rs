@@ -117,6 +117,15 @@ pub(super) fn check_levels(settings: &Settings, topology: &Topology) -> Result<(
     Ok(())
 }
 
+/// Refuses to bootstrap a cluster on a node that stores no keys.
+pub(super) fn check_founder_weight(settings: &Settings) -> Result<(), Error> {
+    if settings.count("weight") > 0 {
+        return Ok(());
+    }
+    let what = "a node of weight 0 stores no keys, so it can only join a cluster: set join, or a higher weight";
+    Err(invalid_setting(settings, "weight", what.to_owned()))
+}
+
 /// Logs settings that differ from this member's entry in the topology.
 fn warn_about_mismatches(settings: &Settings, topology: &Topology, member: &Member) {
     let (zone, weight) = (settings.text("zone"), settings.count("weight"));

@@ -301,6 +301,22 @@ fn restart_rejects_a_new_data_centre_or_duplicate_name() {
 }
 
 #[test]
+fn witness_joins_and_restarts_but_cannot_bootstrap() {
+    let (code, log) = Server::begin(&["--found", "1", "--weight", "0"]).wait_until_it_ends();
+    assert!(code == Some(2) && log.contains("can only join a cluster"), "{code:?} {log}");
+    let nodes = start_cluster_of(2, &[]);
+    wait_until("that a write succeeds", || nodes[0].connect().line("SET k 1") == "+OK\r\n");
+    let address = format!("127.0.0.1:{}", nodes[0].peer_port());
+    let mut witness = Server::begin(&["--join", &address, "--dc", "third", "--weight", "0"]);
+    witness.wait_until_it_answers();
+    witness.signal(Signal::TERM);
+    witness.wait_until_it_ends();
+    witness.start_again(&[]);
+    assert_eq!(cluster_info(&witness, "node_weight"), "0");
+    wait_until("that it answers for keys of others", || witness.connect().line("GET k") == "$1\r\n1\r\n");
+}
+
+#[test]
 fn empty_node_replaces_a_member_that_lost_its_disk() {
     let mut nodes = start_cluster(&[]);
     wait_until("that all are connected", || all_are_connected(&nodes));
