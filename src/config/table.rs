@@ -3,6 +3,8 @@
 //! Invariant: this is the only list of settings. The help, the file, the variables, `CONFIG GET` and
 //! `annulus config --print` are all derived from it.
 
+use annulus_model::ring::Candidate;
+
 use crate::config::value::Kind;
 
 /// When a setting may change.
@@ -170,7 +172,7 @@ pub static SPECS: &[Spec] = &[
         "zone1",
         "Rack or availability zone of this node. If it changes, replicas are rebalanced to stay in different zones.",
     ),
-    Spec::new("dc", Kind::Word, "dc1", "Data centre of this node. Fixed once the node is in a cluster."),
+    Spec::new("dc", Kind::Word, Candidate::DEFAULT_DC, "Data centre of this node. Fixed once the node is in a cluster."),
     Spec::new(
         "weight",
         Kind::Number(0, 10_000),

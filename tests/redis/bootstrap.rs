@@ -326,6 +326,9 @@ fn empty_node_replaces_a_member_that_lost_its_disk() {
     nodes[0].wait_until_it_ends();
     std::fs::remove_dir_all(nodes[0].data()).expect("nobody uses it");
     let address = format!("127.0.0.1:{}", nodes[1].peer_port());
+    nodes[0].start_again_without_waiting(&["--join", &address, "--name", &name, "--dc", "paris"]);
+    let (code, log) = nodes[0].wait_until_it_ends();
+    assert!(code == Some(2) && log.contains("which is in data centre dc1: set dc to dc1"), "{code:?} {log}");
     nodes[0].start_again_without_waiting(&["--join", &address, "--name", &name]);
     nodes[0].wait_until_it_answers();
     assert!(nodes[0].log().contains("to be marked down by several members"), "{}", nodes[0].log());

@@ -5,6 +5,7 @@
 //! | --- | --- | --- |
 //! | is a member, but lost contact before it learned that | it proves its claim to the id | accepted |
 //! | has a disconnected member's name or, if unnamed, its address | that member is down, and all other replicas of its partitions are up | replaces it on every list |
+//! | | it names another data centre | refused |
 //! | | otherwise | waits, and gets the reason |
 //! | is new | it is reachable | becomes a member, and gets partitions later |
 //! | asks a standalone node | that node can become part of a cluster | becomes a member, and the standalone node restarts |
@@ -59,6 +60,13 @@ impl Agreement {
         let mut disconnected =
             topology.members().iter().filter(|member| !member.is_leaving && !live.contains(&member.number));
         let change = match disconnected.find(|member| candidate.replaces(member)) {
+            // A request does not tell the default from an unset data centre, which is inherited.
+            Some(Member { name, dc, .. }) if candidate.dc != *dc && candidate.dc != Candidate::DEFAULT_DC => {
+                return JoinResponse::Refused(format!(
+                    "this node would replace {name}, which is in data centre {dc}: set dc to {dc}, or choose another \
+                     name to join as a new node"
+                ));
+            }
             Some(lost) => {
                 if let Some(reason) = self.replacement_blocker(&topology, lost) {
                     return JoinResponse::Later(reason);

@@ -63,6 +63,9 @@ pub struct Member {
 }
 
 impl Candidate {
+    /// The data centre of a node that is started without one.
+    pub const DEFAULT_DC: &str = "dc1";
+
     /// Returns the name of node `id` if none was configured.
     #[must_use]
     pub fn default_name(id: NodeId) -> String {
