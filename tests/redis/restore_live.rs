@@ -68,6 +68,7 @@ fn undo_flushall(size: usize) {
     restore(node, from, "", 2, "--existing keep");
     restore(node, from, "--existing keep --dry-run", 0, "database 0: would create 2 keys and keep 3");
     restore(node, from, "--existing keep --match {u}*", 0, "1 key written, 1 kept");
+    restore(node, from, "--existing keep --match typo*", 0, "found no key to restore");
     restore(node, from, "--existing keep --db 17", 0, "1 key written, 0 kept");
     restore(node, from, "--existing keep", 0, "1 key written, 5 kept");
     let mut client = nodes[1].connect();
@@ -145,7 +146,7 @@ fn users_and_settings_return_only_on_request() {
     restore(&node, path(&backup), "--existing keep --parts users,settings", 0, "is restored");
     run(&node, "AUTH app new; AUTH tool secret");
     assert_eq!(setting(), "8");
-    restore(&node, path(&backup), "--existing replace --parts users,settings", 0, "is restored");
+    restore(&node, path(&backup), "--existing replace --parts users,settings", 0, "done: set the user `app`");
     run(&node, "AUTH app old; GET a");
     assert!(node.connect().line("AUTH app new").starts_with("-WRONGPASS"));
     assert_eq!(setting(), "7");

@@ -296,7 +296,12 @@ async fn run_restore(flags: &ArgMatches) -> Result<()> {
         format!("dry run of backup {id}; nothing was changed")
     } else if options.fills_new_cluster() && options.has(Part::Functions) {
         format!("{}; took {seconds:.1} s", summary(manifest, "restored"))
+    } else if !options.has(Part::Keys) {
+        format!("backup {id} is restored, without keys; took {seconds:.1} s")
     } else {
+        if restored.written + restored.kept == 0 {
+            warn("this run found no key to restore; check --backup, --db and --match");
+        }
         let written = counted(restored.written, "key");
         format!("backup {id} is restored: {written} written, {} kept; took {seconds:.1} s", restored.kept)
     });

@@ -97,7 +97,12 @@ impl MetadataRestore<'_> {
             print(&format!("would {action}"));
             return Ok(0);
         }
-        let Err(error) = target.call_with_retry(words).await else { return Ok(0) };
+        let Err(error) = target.call_with_retry(words).await else {
+            if self.options.is_live() {
+                print(&format!("done: {action}"));
+            }
+            return Ok(0);
+        };
         let why = error.to_string();
         let is_refused = why.starts_with("ERR ") || why.starts_with("NOPERM ");
         let problem = format!("cannot {action}: {why}");
