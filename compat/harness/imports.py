@@ -53,7 +53,10 @@ class Importer:
     def finish(self) -> str:
         """Ends the import as an operator does once the source is idle."""
         self.process.send_signal(signal.SIGINT)
-        return self.ends(0, "safe to switch clients")
+        output = self.ends(0, "safe to switch clients")
+        if "TTLs restored" not in output.partition("safe to switch clients")[0]:
+            raise AssertionError(f"it advised switching before it had restored the TTLs: {output[-2000:]}")
+        return output
 
     def kill(self) -> None:
         """Ends it as `kill -9` does."""

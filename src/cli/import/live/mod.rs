@@ -350,10 +350,7 @@ impl Session<'_> {
             Some(Checkpoint { refused: refused @ 1.., .. }) => self.console.event(&format!(
                 "Annulus lacks the {refused} refused keys or commands: use --verify before you switch clients"
             )),
-            Some(_) if self.shards.is_empty() => {
-                self.console.event("no more writes of the source will be applied: clients may switch now");
-            }
-            Some(_) => self.console.event("Annulus has every write of the source: it is safe to switch clients now"),
+            Some(_) => self.console.event("clients that do not depend on TTLs need not wait for the next step"),
         }
         self.console.event("restoring TTLs; until then, imported keys do not expire");
         let mut report = |count| self.console.status(|| format!("restoring TTLs: {count} done"));
@@ -366,6 +363,13 @@ impl Session<'_> {
         {}
         self.console.event(&format!("finished: {restored} TTLs restored"));
         let is_whole = checkpoint.is_none_or(|found| found.refused == 0 && !found.is_partial);
+        if is_whole && checkpoint.is_some() {
+            self.console.event(if self.shards.is_empty() {
+                "no more writes of the source will be applied: clients may switch now"
+            } else {
+                "Annulus has every write of the source: it is safe to switch clients now"
+            });
+        }
         Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
