@@ -54,7 +54,7 @@ pub fn run_cluster_check(address: &str, flags: &ArgMatches) -> Result<ExitCode, 
             sleep(POLL_INTERVAL).await;
         }
     };
-    let failed = |source| Error::Machine { tried: "cannot query the node", source };
+    let failed = |source| Error::Machine { tried: "cannot run the check", source };
     let verdict =
         Builder::new_current_thread().enable_all().build().map_err(failed)?.block_on(asking).map_err(failed)?;
     let output = if flags.get_flag("json") { format!("{verdict:#}") } else { describe(&verdict, is_stop) };

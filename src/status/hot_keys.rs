@@ -152,7 +152,9 @@ impl HotKeys {
     /// Returns the rates of the last 10 to 20 seconds.
     pub(crate) fn rates(&self, now: Duration) -> KeyRates {
         let (total, keys) = self.counts(now);
-        let span_ms = WINDOW_MS + now.as_millis() as u64 % WINDOW_MS;
+        let now_ms = now.as_millis() as u64;
+        // The clock starts with the process, so the first window has none before it.
+        let span_ms = (WINDOW_MS + now_ms % WINDOW_MS).min(now_ms.max(1));
         let rate = |count: Count| count.weight * 1000 / span_ms;
         KeyRates { total: rate(total), keys: keys.into_iter().map(|(key, count)| (key, rate(count))).collect() }
     }
@@ -186,6 +188,14 @@ mod tests {
     use annulus_base::types::Database;
 
     use super::{HotKeys, MAX_KEY_BYTES};
+
+    #[test]
+    fn rate_in_the_first_window_covers_only_the_uptime() {
+        let hot_keys = HotKeys::default();
+        let now = Duration::from_secs(2);
+        hot_keys.record(Database(0), b"key", 100, now);
+        assert_eq!(hot_keys.rates(now).total, 50);
+    }
 
     #[test]
     fn hot_key_stands_out_from_many_and_is_forgotten() {

@@ -106,7 +106,7 @@ pub(super) fn parse_count(args: Args<'_>) -> Result<usize> {
         3 => parse_i64(args.get(2))
             .and_then(|count| usize::try_from(count).ok())
             .filter(|count| (1..=MAX_COUNT).contains(count))
-            .ok_or_else(|| CommandError::line(format!("ERR count must be between 1 and {MAX_COUNT}"))),
+            .ok_or_else(|| CommandError::line(format!("ERR expected a count from 1 to {MAX_COUNT}"))),
         _ => Err(CommandError::SYNTAX),
     }
 }

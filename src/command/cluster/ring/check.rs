@@ -58,7 +58,7 @@ fn own_report(services: &Services) -> MemberReport {
     ];
     let hints: u64 = status.hints.iter().flat_map(|hints| &hints.store.nodes).map(|(_, held)| held.count).sum();
     let mut warnings = [status.refusals, status.warnings].concat();
-    warnings.extend((hints > 0).then(|| format!("{hints} hints wait for delivery to other members")));
+    warnings.extend((hints > 0).then(|| format!("undelivered hints for other members: {hints}")));
     MemberReport { fault: faults.into_iter().flatten().next(), warnings }
 }
 
