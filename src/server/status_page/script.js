@@ -265,8 +265,17 @@ async function refresh() {
   main.classList.toggle("stale", Boolean(failure));
 }
 
+// A hidden tab does not poll. Its title must not keep saying "Healthy", nor its next rates average over the pause.
+function pause() {
+  showVerdict("Paused", "muted");
+  document.querySelector("main").classList.add("stale");
+  previousNodes.clear();
+  histories.clear();
+}
+
 async function poll() {
-  if (!document.hidden) await refresh();
+  if (document.hidden) pause();
+  else await refresh();
   setTimeout(poll, POLL_MS);
 }
 
