@@ -79,7 +79,8 @@ impl ClusterStatus {
         let mut concerns = Vec::new();
         for (health, remedy) in remedies {
             let members = topology.members().iter().filter(|member| self.state(member.id) == health);
-            let names: Vec<&str> = members.map(|member| member.name.as_str()).collect();
+            let mut names: Vec<&str> = members.map(|member| member.name.as_str()).collect();
+            names.sort_unstable();
             if !names.is_empty() && topology.is_multi_node() {
                 let verb = if names.len() == 1 { "is" } else { "are" };
                 concerns.push(Concern::warning(&format!("{} {verb} {}", names.join(", "), health.name()), remedy));

@@ -113,7 +113,8 @@ function concernCard(reports) {
   return html(
     "div",
     { class: `concern ${isCritical ? "bad" : "warn"}` },
-    html("strong", {}, reporters.length ? `${shorten(reporters).join(", ")}: ` : "", text),
+    html("strong", {}, text),
+    reporters.length ? html("p", {}, `Reported by ${shorten(reporters).join(", ")}`) : "",
     html("p", { class: "remedy" }, "Remedy: ", ...remedy.split("`").map((part, index) => (index % 2 ? html("code", {}, part) : part))),
   );
 }
