@@ -44,7 +44,8 @@ impl Services {
         for pair in pairs.chunks_exact_mut(2) {
             let name = setting_name(&pair[0]);
             // CONFIG GET shows `requirepass`, as in Redis.
-            let is_public = name != "requirepass" && settings.iter().any(|setting| setting.name == name && !setting.is_secret);
+            let is_public =
+                name != "requirepass" && settings.iter().any(|setting| setting.name == name && !setting.is_secret);
             if !is_public || RedisSetting::ignored().any(|(ignored, ..)| ignored == name) {
                 pair[1] = REDACTED.to_vec();
             }
