@@ -12,7 +12,7 @@ fn scan(node: &Server, options: &str) -> Vec<String> {
     loop {
         let reply = client.line(&format!("SCAN {cursor} {options}"));
         cursor = bulks(&reply).remove(0);
-        keys.extend(bulks(reply.splitn(4, "\r\n").last().unwrap()));
+        keys.extend(bulks(reply.splitn(4, "\r\n").last().expect("a page")));
         if cursor == "0" {
             keys.sort();
             return keys;

@@ -308,5 +308,6 @@ fn transaction_reads_and_flushes_although_a_replica_has_a_slow_disk() {
     assert!(replies.ends_with("$1\r\n1\r\n+OK\r\n"), "{replies}");
     let waited = test.cluster.world.elapsed() - begun;
     assert!(waited > SECOND, "it waits for the writes that it could not see");
-    assert!(waited < 5 * SECOND, "it waits for the default timeout, not the highest: {waited:?}");
+    // Half a timeout for its grant, one for its writes, and one for it to adopt the flush.
+    assert!(waited < 6 * SECOND, "it waits for the default timeout, not the highest: {waited:?}");
 }

@@ -154,9 +154,9 @@ fn large_hash_loses_only_its_expired_fields_on_five_nodes() {
 #[test]
 fn shortest_ttl_publishes_expired() {
     let mut trio = start(7, "SUBSCRIBE __keyspace@0__:k\r\n");
-    for node in 0..3 {
+    for (node, name) in NAMES.into_iter().enumerate() {
         // This node's write takes the leader's hybrid clock past the TTL.
-        trio.world.skew(NAMES[node], 50 * (node as i64 + 1));
+        trio.world.skew(name, 50 * (node as i64 + 1));
         trio.expect_ok(node, "SET k 1");
         assert_eq!(trio.ask(node, "PEXPIRE k 1"), ":1\r\n");
         trio.world.advance(SECOND);
