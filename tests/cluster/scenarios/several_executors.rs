@@ -1,7 +1,11 @@
 //! Tests of how a busy cluster spreads transactions across partitions over several executors.
 
+use annulus::storage::{ScanLimit, ScanRange};
+
 use crate::scenarios::anti_entropy::coordinator_counter;
-use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, MS, SECOND, find_key, incr_both, preference_list};
+use crate::scenarios::key_locks_cluster::{
+    KEY_IN_FIRST_SLOT, MS, SECOND, find_key, incr_both, preference_list, topology_of,
+};
 use crate::sim::cluster::Cluster;
 use crate::sim::cluster_shape::SETTLE_TIME;
 use crate::sim::faults::{Fault, node_name};
@@ -93,6 +97,67 @@ fn two_dead_executors_of_seven_nodes_leave_no_key_locked() {
     run(&mut cluster, &nodes, 1, command);
     cluster.world.advance(2 * SECOND);
     assert!(nodes.iter().all(|node| lock_holders(&mut cluster, *node) == 0));
+}
+
+/// How many auxiliary logs have an accepted entry on `node`. `locking/store/cells.rs` has the format.
+fn stored_auxiliary_logs(cluster: &mut Cluster, node: usize) -> usize {
+    cluster.world.with_coordinator(node_name(node), |coordinator| async move {
+        let mut range = ScanRange { from: vec![0x40, 2], to: vec![0x41, 0] };
+        let limit = ScanLimit { entries: 1024, bytes: 1 << 20 };
+        let mut logs = 0;
+        let mut add = |key: &[u8], value: &[u8]| logs += usize::from(key[3..] == [1] && value.len() > 1);
+        while let Some(next) = coordinator.replica().engine().scan(&range, limit, &mut add).unwrap() {
+            range.from = next;
+        }
+        logs
+    })
+}
+
+fn voters_among(cluster: &mut Cluster, nodes: &[usize]) -> Vec<usize> {
+    let topology = topology_of(cluster, nodes[0]);
+    let is_voter = |node: &usize| topology.voters().contains(&topology.find_member(node_name(*node)).unwrap().number);
+    nodes.iter().copied().filter(is_voter).collect()
+}
+
+#[test]
+fn auxiliary_logs_follow_the_voters_when_their_executors_are_decommissioned() {
+    let (mut cluster, mut nodes, global) = start(7);
+    let mut executors = run(&mut cluster, &nodes, WARM_UP_ROUNDS, independent);
+    executors.retain(|node| *node != global);
+    let mut leaving = voters_among(&mut cluster, &executors);
+    leaving.truncate(2);
+    assert!(!leaving.is_empty(), "{executors:?}");
+    nodes.retain(|node| !leaving.contains(node));
+
+    // The removal overlaps the next round.
+    let names = Vec::from_iter(leaving.iter().map(|node| node_name(*node)));
+    let removal = cluster.send(global, &format!("RING REMOVE {}", names.join(" ")));
+    run(&mut cluster, &nodes, 1, independent);
+    assert_eq!(cluster.await_reply(&removal).unwrap(), "+OK\r\n");
+    let mut rounds = WARM_UP_ROUNDS + 1;
+    let end = cluster.world.elapsed() + 180 * SECOND;
+    while names.iter().any(|name| cluster.world.events.count(name, "ended") == 0) {
+        assert!(cluster.world.elapsed() < end, "they never leave:\n{}", cluster.world.events.text());
+        run(&mut cluster, &nodes, 1, independent);
+        rounds += 1;
+        if topology_of(&mut cluster, global).global_log_move().is_none() {
+            cluster.world.advance(SECOND / 2);
+        }
+    }
+
+    // This outlasts the pause in spreading that conflicts may have caused.
+    cluster.world.advance(6 * SECOND);
+    assert_eq!(topology_of(&mut cluster, global).global_log_move(), None);
+    assert!(nodes.iter().all(|node| lock_holders(&mut cluster, *node) == 0));
+    for voter in voters_among(&mut cluster, &nodes) {
+        assert_eq!(stored_auxiliary_logs(&mut cluster, voter), 6, "idle logs move too");
+    }
+    assert!(run(&mut cluster, &nodes, WARM_UP_ROUNDS, independent).len() > 1);
+    for client in 0..nodes.len() * CLIENTS_PER_NODE {
+        for key in [format!("{{a}}{client}"), format!("{{b}}{client}")] {
+            assert_eq!(cluster.get(global, &key), Some((rounds + WARM_UP_ROUNDS).to_string()), "{key}");
+        }
+    }
 }
 
 #[test]
