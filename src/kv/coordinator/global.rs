@@ -190,8 +190,11 @@ impl Coordinator {
         drop(view);
         self.flush_under_locks(cluster, database, time, queue).await?;
         let outcome = self.await_adoption(cluster).await?;
-        if has_future_values {
-            self.delete_future_values(cluster, database, time).await?;
+        if has_future_values && let Err(failure) = self.delete_future_values(cluster, database, time).await {
+            // `BUSY` or `UNAVAILABLE` would tell the client that nothing has changed.
+            tracing::warn!(%failure, "cannot delete the values with future timestamps after a flush");
+            let text = "the flush has taken effect, but values with future timestamps may remain";
+            return Err(Failure::TimedOut(text.into()));
         }
         Ok(outcome)
     }
