@@ -12,6 +12,7 @@ from harness.s3 import S3Server
 
 Fault = tuple[int, str]
 REQUEST_TIMEOUT, SLOW_DOWN = (400, "RequestTimeout"), (503, "SlowDown")
+STALL = (0, "no reply")
 
 
 class FaultyHandler(http.server.BaseHTTPRequestHandler):
@@ -35,6 +36,10 @@ class FaultyHandler(http.server.BaseHTTPRequestHandler):
         fault = next(self.server.faults[self.command], None)
         if not fault and self.command == "PUT" and self.headers["x-amz-checksum-sha256"] != base64.b64encode(hashlib.sha256(body).digest()).decode():
             fault = (400, "MissingContentMD5")
+        if fault == STALL:
+            # Returns when the client gives up.
+            self.rfile.read()
+            return
         if fault:
             self.reply(fault[0], f"<Error><Code>{fault[1]}</Code></Error>".encode(), [])
             return
@@ -53,6 +58,6 @@ def faulty(server: S3Server, upload_faults: list[Fault]) -> Iterator[dict[str, s
         proxy.upstream, proxy.faults = server.port, {"PUT": iter(upload_faults), "GET": iter([REQUEST_TIMEOUT]), "POST": iter([])}
         threading.Thread(target=proxy.serve_forever, daemon=True).start()
         try:
-            yield {**server.environment(), "AWS_ENDPOINT_URL": f"http://127.0.0.1:{proxy.server_port}"}
+            yield {**server.environment(), "AWS_ENDPOINT_URL": f"http://127.0.0.1:{proxy.server_port}", "AWS_TIMEOUT": "10s"}
         finally:
             proxy.shutdown()

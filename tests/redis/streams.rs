@@ -143,7 +143,11 @@ fn large_stream_behaves_like_a_small_one() {
         ),
         ("XTRIM s MINID 4000", ":3999\r\n"),
         ("XTRIM s MAXLEN ~ 25990", ":0\r\n"),
-        ("XTRIM s MAXLEN 25798", ":200\r\n"),
+    ]);
+    let trimmed = client.number("XTRIM s MAXLEN ~ 25798");
+    assert!((160..=200).contains(&trimmed), "a step has at most 40 of these entries: {trimmed}");
+    assert_eq!(client.number("XTRIM s MAXLEN 25798"), 200 - trimmed);
+    client.check(&[
         ("EXPIRE s 1000", ":1\r\n"),
         ("COPY s copied", ":1\r\n"),
         ("OBJECT ENCODING s", "$6\r\nstream\r\n"),

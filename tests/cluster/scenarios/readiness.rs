@@ -61,9 +61,11 @@ fn replacement_is_unready_until_it_has_its_data() {
     cluster.lose_disk(2, 0);
     cluster.inject(Fault::Start(2));
     wait_for(&mut cluster, 0, "RING CHECK STOP", "three: the node replaces a lost one");
+    assert_eq!(cluster.http_status(2, "/ready"), Some(503));
     cluster.expect_ok(0, "RING CONFIG SET move-bandwidth 1GB");
     wait_for(&mut cluster, 0, "RING CHECK STOP", PASSED);
     assert!(cluster.ask(2, "INFO keyspace").contains("keys=40,"));
+    assert_eq!(cluster.http_status(2, "/ready"), Some(200));
 }
 
 /// At the lower limit, the repair would take minutes.
