@@ -196,9 +196,10 @@ impl TracedWrite<'_> {
 
 #[cfg(test)]
 mod tests {
-    use annulus_base::types::Span;
+    use annulus_base::types::{Args, Span};
+    use annulus_kv::replica::WriteTrace;
 
-    use super::*;
+    use super::TracedWrite;
     use crate::command::table::commands;
 
     fn events_of_removal(line: &str) -> Vec<&'static str> {

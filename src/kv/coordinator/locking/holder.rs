@@ -191,7 +191,8 @@ impl Coordinator {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::blame;
+    use crate::replica::{Failure, LockHolder};
 
     #[test]
     fn write_that_may_take_effect_never_gets_busy() {

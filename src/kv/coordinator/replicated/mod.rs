@@ -535,7 +535,9 @@ impl<'a> SegmentRun<'a> {
     ) -> Result<Outcome, Failure> {
         let CurrentOp { index, operation, local: LocalOp { cell, partition, read } } = turn;
         let replica = &self.coordinator.replica;
-        let learned = read.map(|read| segment.reads[read].result()).transpose()?;
+        let learned = read.map(|read| segment.reads[read].result()).transpose();
+        let is_update = self.batch.is_routed && matches!(operation.action, Action::Change(..));
+        let learned = learned.map_err(|failure| if is_update { as_not_executed(failure) } else { failure })?;
         // Late data must reach neither the client nor the command's next phase, which might write it.
         if segment.is_late && Instant::now() >= self.deadline() {
             return Err(self.deadline_error());
@@ -667,6 +669,16 @@ impl<'a> SegmentRun<'a> {
         let cold = self.batch.cold_keys(&self.coordinator.replica, self.input, index..index + FETCH_KEYS);
         self.batch.fetched = self.coordinator.fetch_first(cold).await?;
         Ok(())
+    }
+}
+
+/// Adds to the timeout of an update's read that it has had no effect.
+fn as_not_executed(failure: Failure) -> Failure {
+    match failure {
+        Failure::TimedOut(text) if !text.contains(';') => {
+            Failure::TimedOut(format!("{text}; the command was not executed").into())
+        }
+        other => other,
     }
 }
 
