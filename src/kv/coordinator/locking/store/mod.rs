@@ -17,6 +17,8 @@ mod message;
 mod partition;
 mod proposer;
 mod round;
+#[cfg(test)]
+mod tests;
 mod votes;
 
 pub(super) use leaders::voter_log_candidates;

@@ -128,13 +128,16 @@ impl LogAccess<'_> {
 
     pub(super) fn term_quorum(self, ballot: Ballot) -> Result<Quorum, Failure> {
         let sets = self.voter_log().proposer.lock().term(ballot)?.sets.clone();
+        self.check_acceptors(&sets)?;
+        self.quorum_of(sets, &self.cluster.view().topology)
+    }
+
+    /// Fails if the log has left `sets`. Former acceptors are not repaired after a loss of data, so they may have forgotten that
+    /// their terms are over.
+    pub(super) fn check_acceptors(self, sets: &[NodeList; 2]) -> Result<(), Failure> {
         let view = self.cluster.view();
         let placement = view.topology.global_log().ok_or(Failure::Moved)?;
-        // Former acceptors are not repaired after a loss of data, so they may have forgotten that this term is over.
-        if !sets.iter().any(|set| set[..] == placement.acceptors[..]) {
-            return Err(Failure::Deposed);
-        }
-        self.quorum_of(sets, &view.topology)
+        if sets.iter().any(|set| set[..] == placement.acceptors[..]) { Ok(()) } else { Err(Failure::Deposed) }
     }
 
     async fn fetch_pieces(self, entry: &Entry, sources: &[NodeNumber]) -> Result<BTreeMap<u64, Blob>, Failure> {

@@ -15,7 +15,7 @@ use crate::coordinator::locking::store::message::{PartId, StoreRequest, StoreRes
 use crate::coordinator::locking::store::votes::{NodeList, Quorum, Votes};
 use crate::coordinator::locking::store::{LogAccess, PARALLEL_PARTS};
 use crate::coordinator::replicated::add_majority_hint;
-use crate::replica::{Failure, Sequence};
+use crate::replica::{Failure, Sequence, is_voter_log};
 use crate::wire::PeerMessage;
 
 /// The first pause before a request is sent again, usually because the two nodes were at different epochs.
@@ -78,6 +78,10 @@ impl<'a> LogAccess<'a> {
         loop {
             let is_met = quorum.is_met(|node| votes.granted.contains(&node), &votes.suspects);
             if is_met && !(is_write && self.awaits_remote_copy(quorum, &votes)) {
+                // A request is repeated under newer epochs, so this node may have learned of a move since the round began.
+                if is_voter_log(self.log) {
+                    self.check_acceptors(&quorum.sets)?;
+                }
                 return Ok(votes);
             }
             if is_prepare && votes.is_outbid || !self.may_be_met(quorum, &votes) {
