@@ -84,6 +84,11 @@ impl Options {
         self.memtable_bytes * (self.frozen_memtables as u64 + 1)
     }
 
+    /// Runs of level 0 from which on writes are throttled.
+    pub(crate) fn slowdown_runs(&self) -> usize {
+        self.level0_runs.midpoint(self.stop_runs)
+    }
+
     /// Whether these sizes suit a disk with `room` bytes for the store.
     pub(crate) fn fits(&self, room: u64) -> bool {
         let Options { memtable_bytes, table_bytes, segment_bytes, .. } = self.clone().shrink_to_fit(room);

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use annulus_env::sim::{Fault, SimMachine};
-use annulus_storage::{Durability, Error, Update, Verdict};
+use annulus_storage::{Durability, Error, Options, Update, Verdict};
 
 use crate::history::{Dice, Work, keys};
 use crate::store::{State, check, key, open, options, put, put_all, record, wait};
@@ -34,6 +34,38 @@ fn writes_are_slowed_down_before_they_stop() {
     while engine.stats().levels[0].runs > 0 && wait(&machine) {}
     assert_eq!((engine.slow_down(), engine.stats().debt_percent, engine.stats().compaction_bytes), (None, 0, 0));
     put(&machine, &engine, (&key(1), &record(0, b"more"))).unwrap();
+}
+
+#[test]
+fn writes_continue_during_a_long_merge_and_never_reach_the_stall_limit() {
+    let mut options = Options::new("/data".into(), Durability::None);
+    (options.memtable_bytes, options.table_bytes) = (1 << 20, 1 << 20);
+    let machine = SimMachine::new(6);
+    let engine = open(&machine, &options).unwrap();
+    let (value, mut number) = (record(0, &[7; 4000]), 0);
+    // Writes as much as is admitted, up to a memtable, and flushes at once, so that only compaction is behind.
+    let mut write = || {
+        while engine.stats().memtable_bytes < options.memtable_bytes - 10_000 {
+            let update = engine.update(&key(number), None, &mut |_, draft| {
+                draft.value(value.len()).extend_from_slice(&value);
+                Verdict::Put
+            });
+            number += 1;
+            if update.unwrap() == Update::Stalled {
+                return;
+            }
+        }
+        engine.freeze().unwrap();
+    };
+    let runs = || engine.stats().levels[0].runs;
+    (0..4).for_each(|_| write());
+    let mut most = 0;
+    while engine.stats().levels[1].runs < 2 {
+        assert!(wait(&machine));
+        write();
+        most = most.max(runs());
+    }
+    assert!((9..options.stop_runs).contains(&most), "{most} runs");
 }
 
 #[test]

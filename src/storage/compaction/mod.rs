@@ -109,6 +109,11 @@ impl Compactor {
         Ok(JobProgress::Again)
     }
 
+    /// Bytes of entries processed by the last step.
+    pub(crate) fn step_bytes(&self) -> u64 {
+        self.step_bytes
+    }
+
     /// Whether `error` concerns only a table that is now being skipped, so that other compactions can continue.
     pub(crate) fn can_continue_after(&self, error: &Error) -> bool {
         self.unreadable.is_cause_of(error)

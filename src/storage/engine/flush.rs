@@ -214,7 +214,7 @@ impl EngineShared {
     /// Throttles, stalls or resumes writes according to the level 0 backlog.
     fn update_backpressure(&self) {
         let (runs, stop) = (self.tables.borrow_view().level0_runs(), self.options.stop_runs);
-        let debt = WriteDebt::from_backlog(runs, self.options.level0_runs.midpoint(stop), stop);
+        let debt = WriteDebt::from_backlog(runs, self.options.slowdown_runs(), stop);
         self.wal.with_buffer(|buffer| {
             buffer.stall_causes().tables_behind = runs >= stop;
             buffer.stall_causes().tables_debt = debt;
@@ -253,7 +253,13 @@ impl EngineShared {
         compactor.set_low_on_space(self.is_low_on_space());
         let step = compactor.step();
         let is_full = matches!(step, Err(Error::Full { .. }));
-        self.wal.with_buffer(|buffer| buffer.stall_causes().compaction_full = is_full);
+        let (runs, is_working) = (self.tables.borrow_view().level0_runs(), matches!(step, Ok(JobProgress::Again)));
+        self.wal.with_buffer(|buffer| {
+            buffer.stall_causes().compaction_full = is_full;
+            // Each frozen memtable is about to become a run.
+            let excess_runs = (runs + buffer.frozen()).checked_sub(self.options.slowdown_runs());
+            buffer.pace(compactor.step_bytes(), excess_runs.filter(|_| is_working));
+        });
         self.update_backpressure();
         self.set_blocking_table(if matches!(step, Ok(JobProgress::Done)) { compactor.blocking_table() } else { None });
         match step {

@@ -15,7 +15,7 @@ use crate::count_delta::CountDelta;
 use crate::options::Options;
 use crate::types::ScanRange;
 use crate::wal::format::{FRAME_HEADER, MARKER, put_drop, put_record};
-use crate::wal::throttle::WriteDebt;
+use crate::wal::throttle::{WriteBudget, WriteDebt};
 
 /// Records of one generation that will be written as one frame.
 #[derive(Debug)]
@@ -150,6 +150,8 @@ pub(crate) struct WalBuffer {
     segments_ready: u64,
     records: u64,
     stall_causes: StallCauses,
+    /// Present while writes are paced by compaction.
+    budget: Option<WriteBudget>,
 }
 
 impl WalBuffer {
@@ -177,6 +179,7 @@ impl WalBuffer {
             segments_ready: 0,
             records: 0,
             stall_causes: StallCauses::default(),
+            budget: None,
         }
     }
 
@@ -189,6 +192,9 @@ impl WalBuffer {
         // An earlier generation's entry stays in memory until it is flushed.
         let replaced = if growth.generation == self.current.generation { growth.replaced } else { 0 };
         self.memory = (self.memory + growth.bytes).saturating_sub(replaced);
+        if let Some(budget) = &mut self.budget {
+            budget.spend(growth.bytes.saturating_sub(replaced));
+        }
         self.records += 1;
         Appended { lsn: self.current.end(), generation: self.current.generation, rotated: false }
     }
@@ -342,8 +348,18 @@ impl WalBuffer {
             // Only deletes can help a compaction that has no space.
             StallCauses { space: DiskSpace::Reserve | DiskSpace::Critical, .. }
             | StallCauses { tables_behind: true, .. } => Admission::DeletesOnly,
+            _ if self.budget.is_some_and(WriteBudget::is_spent) => Admission::Stalled,
             _ => Admission::Open,
         }
+    }
+
+    /// Paces writes after a compaction step that merged `bytes`. Without `excess_runs`, pacing ends.
+    pub(crate) fn pace(&mut self, bytes: u64, excess_runs: Option<usize>) {
+        self.budget = excess_runs.map(|excess_runs| {
+            let mut budget = self.budget.unwrap_or_else(|| WriteBudget::new(self.limits.memtable_bytes));
+            budget.refill(bytes, excess_runs);
+            budget
+        });
     }
 
     /// How far flushes or compaction are behind. Writes are throttled before they have to stall.

@@ -4,6 +4,10 @@
 //! the limit all wait long at once. The delay doubles between the slowdown point and the stall point, so it converges
 //! where the two rates are equal.
 //!
+//! A delay per batch does not limit many clients with deep pipelines, and a stall at the limit lasts for a whole merge,
+//! which is longer than a request may take. So from the slowdown point on, memtables also grow only in proportion to the
+//! bytes that compaction merges.
+//!
 //! Invariant: nothing here waits. The delay is returned, and a caller further up waits with no lock held.
 
 use std::time::Duration;
@@ -12,6 +16,10 @@ use std::time::Duration;
 const STOP: usize = 255;
 /// The longest delay is 2 to this power, in milliseconds.
 const DOUBLINGS: u32 = 5;
+/// Bytes that compaction merges for each byte written, at the slowdown point. Each further run adds as many.
+const MERGED_PER_BYTE: u64 = 4;
+/// Paced writes resume with this many bytes at once, so that the first writer to retry leaves some for the others.
+const MAX_GRANT_BYTES: u64 = 1 << 20;
 
 /// How far background work is behind: 0 up to the slowdown point, 255 at the stall point.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,6 +38,40 @@ impl WriteDebt {
     pub(crate) fn delay(self) -> Option<Duration> {
         let doublings = u32::from(self.0) * DOUBLINGS / STOP as u32;
         (self.0 > 0).then(|| Duration::from_millis(1 << doublings))
+    }
+}
+
+/// A token bucket for memtable growth, which compaction refills.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WriteBudget {
+    grant_bytes: u64,
+    available: u64,
+    /// Bytes merged since the last grant.
+    merged: u64,
+}
+
+impl WriteBudget {
+    pub(crate) fn new(memtable_bytes: u64) -> Self {
+        let grant_bytes = (memtable_bytes / 4).clamp(1, MAX_GRANT_BYTES);
+        WriteBudget { grant_bytes, available: grant_bytes, merged: 0 }
+    }
+
+    /// Accounts for `bytes` that were merged while the backlog was `excess_runs` above the slowdown point.
+    pub(crate) fn refill(&mut self, bytes: u64, excess_runs: usize) {
+        self.merged += bytes;
+        if self.merged >= self.grant_bytes * MERGED_PER_BYTE * (excess_runs as u64 + 1) {
+            (self.available, self.merged) = (self.grant_bytes, 0);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn spend(&mut self, bytes: u64) {
+        self.available = self.available.saturating_sub(bytes);
+    }
+
+    #[inline]
+    pub(crate) fn is_spent(self) -> bool {
+        self.available == 0
     }
 }
 
