@@ -47,12 +47,12 @@ static SUBCOMMANDS: &[Command] = &[
     ),
     Command::new("users", 2, FLAGS, (plan_nothing, finish_users)).docs(
         CommandGroup::Server,
-        "0.2.0",
+        "0.3.0",
         "Returns the rules of each stored user, with the hashes of its passwords.",
     ),
     Command::new("settings", 2, FLAGS, (plan_nothing, finish_settings)).docs(
         CommandGroup::Server,
-        "0.2.0",
+        "0.3.0",
         "Returns the cluster-wide settings.",
     ),
     Command::new("end token", 3, FLAGS, (plan_end, finish_ok)).docs(
@@ -62,7 +62,7 @@ static SUBCOMMANDS: &[Command] = &[
     ),
     Command::new("done time", 3, FLAGS, (plan_done, finish_ok)).docs(
         CommandGroup::Server,
-        "0.2.0",
+        "0.3.0",
         "Records, for monitoring, that the snapshot of this time is stored as a complete backup.",
     ),
     Command::new("help", 2, CommandFlags::UNBATCHED, (plan_nothing, finish_help)).docs(

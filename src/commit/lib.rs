@@ -15,7 +15,7 @@ const ARCHIVED: &str = include_str!("archived.txt");
 const DIGITS: usize = 12;
 const MODIFIED: &str = "-modified";
 
-/// Expands to the package's version and commit, such as `"0.2.0 (0123456789ab)"`.
+/// Expands to the package's version and commit, such as `"0.3.0 (0123456789ab)"`.
 ///
 /// The commit comes from `SOURCE_COMMIT`, a source archive or the git checkout, in that order. It ends in `-modified` if the
 /// checkout's source differs from it.

@@ -77,7 +77,7 @@ pub static SPECS: &[Spec] = &[
         "http-listen",
         Kind::OptionalAddresses,
         "",
-        "Addresses for the HTTP endpoints /metrics (Prometheus), /health and /live. They need no password. Empty: the \
+        "HTTP addresses for the status page, /metrics, /health, /ready and /live. They need no password. Empty: the \
          client addresses, with their ports + 2000; off: disabled.",
     ),
     Spec::new(
@@ -400,7 +400,7 @@ pub static SPECS: &[Spec] = &[
         "advise",
         "Whether the node count of each data centre follows its load. off: disabled. advise: recommendations are \
          logged and shown by RING SCALE. on: the cluster requests nodes, which `annulus scaler` starts, and \
-         decommissions surplus nodes. One node decides, using its own settings, so use the same values on all nodes.",
+         decommissions surplus nodes. One node decides, so set the autoscaling settings with RING CONFIG SET.",
     )
     .live(),
     Spec::new(
@@ -575,7 +575,7 @@ pub static SPECS: &[Spec] = &[
         "reactor-nap",
         Kind::Number(0, 1000),
         "0",
-        "Has no effect. Accepted for compatibility with older configurations.",
+        "Deprecated. It has no effect.",
     ),
     Spec::new("read-threads", Kind::Number(1, 256), "6", "Number of threads for reads that wait for the disk."),
     Spec::new(

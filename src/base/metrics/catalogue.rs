@@ -737,11 +737,11 @@ topics! {
             "Block cache misses that also missed the operating system's page cache and waited for the disk."
         );
     }
-    "Older names" {
+    "Deprecated" {
         COMMAND_MICROSECONDS = counter(
             "annulus_command_duration_microseconds_total",
             &["command"],
-            "Older name of annulus_command_seconds_total, in microseconds."
+            "The same as annulus_command_seconds_total, in microseconds."
         );
         COMMAND_LATENCY = gauge(
             "annulus_command_latency_seconds",
@@ -752,29 +752,29 @@ topics! {
         COMMIT_WAITS = counter(
             "annulus_commit_waits_total",
             &[],
-            "Older name of annulus_commit_duration_seconds_count."
+            "The same as annulus_commit_duration_seconds_count."
         );
         COMMIT_WAIT_MICROSECONDS = counter(
             "annulus_commit_wait_microseconds_total",
             &[],
-            "Older name of annulus_commit_duration_seconds_sum, in microseconds."
+            "The same as annulus_commit_duration_seconds_sum, in microseconds."
         );
         CPU_MILLISECONDS = counter(
             "annulus_cpu_milliseconds_total",
             &["mode"],
-            "Older name of annulus_cpu_seconds_total, in milliseconds."
+            "The same as annulus_cpu_seconds_total, in milliseconds."
         );
-        MEMORY_RESIDENT = gauge("annulus_memory_resident_bytes", &[], "Older name of process_resident_memory_bytes.");
+        MEMORY_RESIDENT = gauge("annulus_memory_resident_bytes", &[], "The same as process_resident_memory_bytes.");
         COORDINATED = counter(
             "annulus_coordinated_total",
             &["what"],
-            "Older form of annulus_quorums_total, annulus_queries_total, annulus_write_backs_total, \
+            "Combines annulus_quorums_total, annulus_queries_total, annulus_write_backs_total, \
              annulus_hedges_total and annulus_forwarded_commands_total, as in INFO cluster."
         );
         ENGINE = gauge(
             "annulus_engine",
             &["field"],
-            "Older form of the WAL and SSTable metrics, as in INFO persistence."
+            "The WAL and SSTable metrics, as in INFO persistence."
         );
     }
 }
