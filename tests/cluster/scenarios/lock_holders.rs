@@ -71,6 +71,32 @@ fn commands_behind_an_overdue_script_get_busy_and_have_no_effect() {
 }
 
 #[test]
+fn locked_key_fails_no_other_command_of_its_forward_batch() {
+    for nodes in [3, 5] {
+        let mut cluster = Cluster::with_nodes(nodes, 5533, &[]);
+        cluster.world.advance(SETTLE_TIME);
+        let [executor, origin, _] = preference_list(&mut cluster, "k");
+        let other = find_key(&mut cluster, |list| list[0] == executor);
+        cluster.world.machine(node_name(executor)).cpu().set_script_time(4 * SECOND);
+        let script = cluster.send(origin, &format!("EVAL {LONG_SCRIPT} 1 k"));
+        cluster.world.advance(100 * MS);
+        // A batch is only sent to a leader that has just been heard from.
+        assert_eq!(cluster.ask(origin, &format!("INCR {other}")), ":1\r\n");
+
+        let keys = Vec::from_iter((0..100).map(|client| if client % 10 == 0 { "k" } else { other.as_str() }));
+        let sent = Vec::from_iter(keys.iter().map(|key| cluster.send(origin, &format!("INCR {key}"))));
+        cluster.world.advance(SECOND);
+        assert!(keys.iter().zip(&sent).all(|(key, pending)| pending.is_finished() == (*key != "k")), "{nodes} nodes");
+        for (key, pending) in keys.iter().zip(&sent) {
+            let reply = cluster.await_reply(pending).unwrap();
+            assert!(reply.starts_with(if *key == "k" { "-TIMEOUT a transaction" } else { ":" }), "{key}: {reply}");
+        }
+        assert_eq!(cluster.await_reply(&script).unwrap(), ":1\r\n");
+        assert_eq!(cluster.ask(origin, &format!("MGET k {other}")), "*2\r\n$1\r\n1\r\n$2\r\n91\r\n");
+    }
+}
+
+#[test]
 fn replica_without_the_lock_asks_the_others_for_its_holder() {
     let mut cluster = Cluster::with_nodes(3, 5531, &[]);
     cluster.world.advance(SETTLE_TIME);

@@ -220,8 +220,11 @@ impl<'a> SegmentRun<'a> {
     /// were planned in; the rest must then be planned again.
     async fn run_in_epoch(&mut self, end: usize) -> Option<Epoch> {
         let (operations, mut moved) = (self.batch.done()..end, None);
-        let mut segment =
-            if self.is_shared { self.prepare_shared(operations).await? } else { self.prepare(operations).await };
+        let mut segment = match self.is_shared {
+            true => self.prepare_shared(operations).await?,
+            false if self.may_return_to_sender() => Box::pin(self.prepare_or_return(operations)).await?,
+            false => self.prepare(operations).await,
+        };
         let mut writes = WriteRound::new(self.cluster, segment.terms);
         let mut elsewhere = Vec::new();
         let (first, held) = (self.batch.done(), self.batch.arena_bytes());
@@ -492,6 +495,9 @@ impl<'a> SegmentRun<'a> {
         yield_after_copy(writes.records().len()).await;
         if let Some(commit) = self.batch.commit_queue() {
             commit.start_commit(self.batch.position());
+        }
+        if self.batch.on_transfer == OnTransfer::Reroute {
+            writes.check_locks_after(self.slow_threshold());
         }
         let as_of = writes.epoch();
         let (unfinished, passed) = match elsewhere.is_empty() {

@@ -11,6 +11,7 @@
 //! Invariant: a round has its own task, so that it outlives the connection of the client or peer that opened it.
 
 mod admission;
+mod forwarded;
 mod pacing;
 
 use std::ops::Range;
@@ -219,6 +220,11 @@ impl<'a> SegmentRun<'a> {
             queue.rounds.changed.notify_waiters();
         }
         first
+    }
+
+    /// How long one client's locked key may hold up the commands of others.
+    pub(super) fn slow_threshold(&self) -> Duration {
+        SLOW_THRESHOLD.min(self.cluster.options().timeout / 2)
     }
 
     /// Runs the query of a round. Returns `None` if it is slow, so that each operation still has time to run alone: a
