@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use crate::scenarios::key_locks_cluster::preference_list;
 use crate::scenarios::random_registers::env_number;
 use crate::sim::cluster::{Cluster, Overrides};
-use crate::sim::faults::{Fault, Rng};
+use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::CrashKind;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -159,4 +160,27 @@ fn removal_writes_little_of_the_list() {
     list.run(&[0, 1, 2], 15);
     list.assert_all_replicas_have_the_list();
     assert!(list.bytes_of_a_removal() < 10_000);
+}
+
+#[test]
+fn search_that_outlasts_the_request_timeout_is_refused_without_effect() {
+    for nodes in [3, 5] {
+        let mut cluster = Cluster::with_nodes(nodes, 3903, &[("collection-inline-max", "256")]);
+        cluster.world.advance(10 * SECOND);
+        cluster.suppress_health_reports();
+        let [leader, origin, _] = preference_list(&mut cluster, "list");
+        let elements: Vec<String> = (0..1000).map(|number| format!("{number:0500}")).collect();
+        for some in elements.chunks(50) {
+            assert!(cluster.ask(leader, &format!("RPUSH list {}", some.join(" "))).starts_with(':'));
+        }
+        cluster.world.advance(SECOND / 10);
+        cluster.world.slow_down(node_name(leader), 3 * SECOND);
+        cluster.world.advance(SECOND / 100);
+        let remove = format!("LREM list 1 {}", elements[950]);
+        let reply = cluster.ask(origin, &remove);
+        assert!(reply.starts_with("-UNAVAILABLE the list is still being searched"), "{reply}");
+        cluster.world.slow_down(node_name(leader), SECOND / 1000);
+        cluster.world.advance(2 * SECOND);
+        assert_eq!(cluster.ask(origin, &remove), ":1\r\n");
+    }
 }

@@ -17,6 +17,7 @@ use std::time::Duration;
 use annulus_base::types::NodeNumber;
 use annulus_model::causality::{Dot, RecordView};
 use annulus_model::quorum::LiveDot;
+use annulus_storage::Fetched;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::coordinator::catch_up::catch_up_as_leader;
@@ -30,6 +31,8 @@ use crate::replica::{Action, Applied, Failure, Outcome, ReadResult, Replica, Rep
 
 const IN_TRANSFER: &str =
     "the collection is being copied to a replica that has missed changes; the command was not executed";
+
+const STILL_SEARCHING: &str = "the list is still being searched; the command was not executed, repeat it to continue";
 
 /// Fetches per key after which a batch gives up: the version that it needs keeps changing.
 const MAX_FETCHES: usize = 3;
@@ -180,6 +183,15 @@ impl<'a> SegmentRun<'a> {
             return Err(Failure::TimedOut(IN_TRANSFER.into()));
         }
         Ok(())
+    }
+
+    /// Fetches the `cold` chunks, with which a list scan begins. The scan goes on after the deadline, but the refusal cannot
+    /// wait for it: a node that has forwarded the command would report an unknown outcome.
+    pub(super) async fn await_list_scan(&self, cold: Vec<Vec<u8>>) -> Result<Vec<Fetched>, Failure> {
+        match timeout_at(self.deadline(), self.coordinator.fetch_first(cold)).await {
+            Ok(fetched) if !self.is_past_deadline() => fetched,
+            _ => Err(Failure::Unavailable(STILL_SEARCHING.into())),
+        }
     }
 
     /// Answers a read from the chunks, given the `merged` record of a majority. Returns [`Failure::Moved`] if the replicas

@@ -673,7 +673,10 @@ impl<'a> SegmentRun<'a> {
     /// Fetches the record of operation `index`, together with the cold records of the operations after it.
     async fn fetch_cold_from(&mut self, index: usize) -> Result<(), Failure> {
         let cold = self.batch.cold_keys(&self.coordinator.replica, self.input, index..index + FETCH_KEYS);
-        self.batch.fetched = self.coordinator.fetch_first(cold).await?;
+        self.batch.fetched = match self.coordinator.replica.large_store().has_list_scan_for(&cold) {
+            true => Box::pin(self.await_list_scan(cold)).await?,
+            false => self.coordinator.fetch_first(cold).await?,
+        };
         Ok(())
     }
 }
