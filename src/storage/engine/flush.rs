@@ -254,15 +254,17 @@ impl EngineShared {
         let step = compactor.step();
         let is_full = matches!(step, Err(Error::Full { .. }));
         let (runs, is_working) = (self.tables.borrow_view().level0_runs(), matches!(step, Ok(JobProgress::Again)));
-        self.wal.with_buffer(|buffer| {
+        let is_pacing = self.wal.with_buffer(|buffer| {
             buffer.stall_causes().compaction_full = is_full;
             // Each frozen memtable is about to become a run.
             let excess_runs = (runs + buffer.frozen()).checked_sub(self.options.slowdown_runs());
             buffer.pace(compactor.step_bytes(), excess_runs.filter(|_| is_working));
+            excess_runs.is_some()
         });
         self.update_backpressure();
         self.set_blocking_table(if matches!(step, Ok(JobProgress::Done)) { compactor.blocking_table() } else { None });
         match step {
+            Ok(JobProgress::Again) if is_pacing => Step::Again,
             Ok(JobProgress::Again) => compactor.next_step(),
             Ok(JobProgress::Done) if compactor.blocking_table().is_some() => Step::After(BLOCKED_RETRY),
             Ok(JobProgress::Done) => compactor.idle_step(),
