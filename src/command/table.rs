@@ -63,7 +63,7 @@ pub(crate) struct Command {
     pub subcommands: &'static [Command],
 }
 
-/// Maximum number of keys that one command handles atomically. With more, other commands may run between the parts.
+/// Maximum number of keys that one command handles in one step. With more, only a transaction makes it atomic.
 pub(super) const MAX_ATOMIC_KEYS: usize = 4096;
 
 /// A set of command properties.

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use crate::server::{Connection, Server};
+use crate::server::{Connection, Server, bulks};
 
 /// Runs `write` a hundred times while three other connections run `read` in a loop.
 fn with_concurrent_readers(
@@ -95,6 +95,52 @@ fn multi_key_commands_appear_atomically() {
         for count in ["EXISTS", "TOUCH"] {
             assert!([0, 200].contains(&client.number(&format!("{count} {others}x"))));
         }
+    });
+}
+
+#[test]
+fn large_mget_appears_atomically() {
+    let server = Server::with(&["--reactors", "4"]);
+    assert_eq!(server.connect().call(&[b"SET", b"big", &vec![b'v'; 600_000]]), b"+OK\r\n");
+    let change = |client: &mut Connection, round: usize| {
+        client.check(&[(&format!("MSET a {round} b {round}"), "+OK\r\n")]);
+        // Keeps pace with the readers.
+        client.line("GET big");
+    };
+    with_concurrent_readers(&server, change, |client| {
+        let values = bulks(&client.line("MGET a big big big b"));
+        assert_eq!(values[0], values[4]);
+    });
+}
+
+#[test]
+fn long_key_lists_appear_atomically() {
+    let server = Server::with(&["--reactors", "4"]);
+    let keys = format!("a{} b", " none".repeat(4200));
+    let change = |client: &mut Connection, _: usize| {
+        client.check(&[("MSET a 1 b 1", "+OK\r\n"), (&format!("DEL {keys}"), ":2\r\n")]);
+    };
+    with_concurrent_readers(&server, change, |client| {
+        assert_ne!(client.number("EXISTS a b"), 1);
+        assert_ne!(client.number(&format!("EXISTS {keys}")), 1);
+    });
+}
+
+#[test]
+fn large_sets_are_combined_atomically() {
+    let server = Server::with(&["--reactors", "4"]);
+    for key in ["a", "b"] {
+        let members: Vec<String> = (0..1000).map(|index| format!("{key}-member-{index}")).collect();
+        assert_eq!(server.connect().number(&format!("SADD {key} {}", members.join(" "))), 1000);
+    }
+    let change = |client: &mut Connection, _: usize| {
+        for _ in 0..5 {
+            client.check(&[("SMOVE a b a-member-0", ":1\r\n"), ("SMOVE b a a-member-0", ":1\r\n")]);
+        }
+    };
+    with_concurrent_readers(&server, change, |client| {
+        client.check(&[("SINTER a b", "*0\r\n"), ("ZINTERCARD 2 a b", ":0\r\n")]);
+        assert_eq!(bulks(&client.line("SUNION a b")).len(), 2000);
     });
 }
 

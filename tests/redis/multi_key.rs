@@ -56,6 +56,16 @@ fn mget_returns_many_large_values_in_order() {
     client.check(&[("CLIENT REPLY ON", "+OK\r\n"), ("STRLEN key:1", ":1\r\n")]);
 }
 
+#[test]
+fn mget_above_the_reply_limit_of_a_transaction_is_served() {
+    let server = Server::start();
+    let mut client = server.connect();
+    assert_eq!(client.call(&[b"SET", b"key", &vec![b'v'; 1_000_000]]), b"+OK\r\n");
+    let expected = format!("*72\r\n{}", client.line("GET key").repeat(72));
+    assert!(client.line(&format!("MGET{}", " key".repeat(72))) == expected, "all values");
+    assert!(!client.line("INFO errorstats").contains("errorstat_ERR"));
+}
+
 /// Builds the command `name` with `count` keys, each followed by `value` if one is given.
 fn long(name: &str, count: usize, value: Option<&str>) -> Vec<String> {
     let keys = (0..count).map(|index| format!("key:{index}"));
@@ -96,9 +106,9 @@ fn long_key_lists_are_processed_completely() {
 
 /// The best of several attempts counts, because the machine may be busy.
 #[test]
-fn long_delete_yields_to_other_clients() {
+fn long_delete_yields_to_other_clients_under_slot_ordering() {
     const KEYS: usize = 60_000;
-    let server = Server::with(&["--reactors", "1"]);
+    let server = Server::with(&["--reactors", "1", "--ordering", "slot"]);
     let mut client = server.connect();
     let is_well = (0..10).any(|_| {
         assert_eq!(call(&mut client, &long("MSET", KEYS, Some("v"))), "+OK\r\n");

@@ -1,8 +1,8 @@
 //! Existence and deletion of keys: DEL, UNLINK, EXISTS, TOUCH and TYPE.
 //!
 //! A multi-key command plans one operation per key, in order: a key named twice is deleted once, but counted twice by
-//! EXISTS. More than [`MAX_ATOMIC_KEYS`] keys are processed in parts, so that other clients are served in between. Each
-//! part is atomic; inside a transaction the whole command is.
+//! EXISTS. More than [`MAX_ATOMIC_KEYS`] keys are processed in parts, which `server/pipeline/multi_key.rs` makes one
+//! transaction if it can.
 //!
 //! Values are always freed in the background, so UNLINK is the same as DEL.
 

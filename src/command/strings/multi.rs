@@ -2,7 +2,7 @@
 //!
 //! MGET reads all keys atomically unless their values exceed [`PART_BYTES`] or there are more than [`FIRST_PART_KEYS`]
 //! keys. It then writes the values it has to the reply and continues with the next part, so a command on thousands of
-//! long values keeps few of them in memory. Only each part is atomic in that case.
+//! long values keeps few of them in memory. `server/pipeline/multi_key.rs` makes the parts one transaction if it can.
 //!
 //! MSETNX and MSETEX run under the locks of all their keys, and on a standalone node so does MSET. In a cluster, the
 //! connection's ordering decides whether MGET and MSET are transactions (`server/pipeline/group.rs`).

@@ -177,12 +177,17 @@ impl Connection {
             return true;
         }
         if has_independent_keys(command) {
-            let slot = |index| slot_of(self.session.database, args.get(index));
-            let first = slot(1);
-            let is_in_one_slot = || resolved.command.key_indexes(args).all(|index| slot(index) == first);
-            return ordering == CommandOrdering::Global || is_in_one_slot();
+            return self.is_atomic_under(ordering, command);
         }
         self.reactor.services.admin.tunables().exactly_once_updates.load(Ordering::Relaxed) && is_update(command)
+    }
+
+    /// Whether `ordering` promises that a command with independent keys is atomic.
+    pub(super) fn is_atomic_under(&self, ordering: CommandOrdering, command: &ParsedCommand<'_>) -> bool {
+        let ParsedCommand { resolved, args } = *command;
+        let slot = |index| slot_of(self.session.database, args.get(index));
+        let first = slot(1);
+        ordering == CommandOrdering::Global || resolved.command.key_indexes(args).all(|index| slot(index) == first)
     }
 }
 
@@ -191,7 +196,7 @@ fn is_batchable(command: &ParsedCommand<'_>) -> bool {
 }
 
 /// Whether a command has several keys, and does the same to each.
-pub(super) fn has_independent_keys(parsed: &ParsedCommand<'_>) -> bool {
+pub(in crate::server) fn has_independent_keys(parsed: &ParsedCommand<'_>) -> bool {
     let command = parsed.resolved.command;
     (command.flags.has(CommandFlags::CHUNKED) || matches!(command.name, "mset" | "mget"))
         && command.key_indexes(parsed.args).nth(1).is_some()

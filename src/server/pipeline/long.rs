@@ -25,6 +25,13 @@ use crate::session::SessionLevels;
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 
+/// Why a planned command starts again as a transaction.
+#[derive(Clone, Copy)]
+pub(super) enum RerunReason {
+    Long,
+    Atomicity,
+}
+
 /// Where the rest of a streamed reply comes from.
 pub(crate) enum PageSource {
     Local(StreamedReply),
@@ -78,13 +85,27 @@ impl Connection {
         }
     }
 
-    /// Runs the command at `index` as a transaction, in a batch of its own.
+    /// Runs the command at `index` as a long transaction.
     pub(crate) async fn run_long(
         &mut self,
         work: &mut BufferSet,
         (index, resolved): (usize, ResolvedCommand),
         levels: ConsistencyLevels,
     ) {
+        self.rerun(work, index, resolved, levels, RerunReason::Long).await;
+        self.time_slice.end();
+    }
+
+    /// Runs the command at `index` as a transaction, in a batch of its own. Returns `false`, without a reply, if it has to
+    /// run in parts instead, which a long one never does.
+    pub(super) async fn rerun(
+        &mut self,
+        work: &mut BufferSet,
+        index: usize,
+        resolved: ResolvedCommand,
+        levels: ConsistencyLevels,
+        reason: RerunReason,
+    ) -> bool {
         let has_receipt = work.batch.receipt().is_some() && last_keyed_command(work) == Some(index);
         if has_receipt {
             // The first attempt has had no effect.
@@ -105,9 +126,19 @@ impl Connection {
         let (session, output, is_isolated) =
             (&mut self.session, &mut work.output, services.coordinator.is_standalone());
         let mut stage = ExecContext { session, services, batch: &mut batch, output, is_isolated, is_counted: true };
-        reactor.run_long_command(&mut stage, &ParsedCommand { resolved, args }, levels).await;
+        let command = ParsedCommand { resolved, args };
+        let has_replied = match reason {
+            RerunReason::Long => {
+                Box::pin(reactor.run_long_command(&mut stage, &command, levels)).await;
+                true
+            }
+            RerunReason::Atomicity => reactor.run_multi_key_command(&mut stage, &command).await,
+        };
         self.session.select(last_database);
         self.session.levels = last_levels;
+        if !has_replied {
+            return false;
+        }
         work.batch.raise_position(batch.position());
         work.batch.record_written(batch.writes());
         work.batch.traces().add_own_dots(batch.traces().own_dots());
@@ -116,7 +147,7 @@ impl Connection {
         work.batch.extend_deferred(&batch.take_deferred());
         work.replies += usize::from(work.output.len() > before);
         self.session.replies.end_command();
-        self.time_slice.end();
+        true
     }
 
     /// Writes the reply to the command at `index` page by page, and sends each but the last before it gets the next.

@@ -13,6 +13,7 @@ pub(crate) mod durable;
 pub(crate) mod group;
 pub(crate) mod long;
 mod lookahead;
+mod multi_key;
 mod order;
 mod partial;
 mod pause;
@@ -24,6 +25,7 @@ pub(crate) mod stats;
 mod tracking;
 pub(crate) mod unbatched;
 
+use std::mem::take;
 use std::time::Duration;
 
 use annulus_base::types::{Args, Span};
@@ -414,6 +416,12 @@ impl Connection {
         if self.reactor.services.coordinator.cluster().is_some() {
             return self.run_replicated(work).await;
         }
+        if multi_key::is_long_key_list(&work.entries) {
+            let before = work.output.len();
+            if Box::pin(self.rerun_atomically(work, 0, before)).await {
+                return Ok(());
+            }
+        }
         let planned = work.batch.arena_bytes();
         let mut prefetched_until = 0;
         let (count, receipt_index) = (work.entries.len(), work.batch.receipt().and_then(|_| last_keyed_command(work)));
@@ -457,13 +465,27 @@ impl Connection {
             return Ok(());
         };
         let mut run = RunningCommand::new(*resolved, operations.clone(), before);
+        let command = resolved.command;
+        let mut may_rerun = operations.len() > 1
+            && unbatched::is_multi_key_read(command)
+            && self.reactor.services.coordinator.is_standalone();
         let mut is_partly_sent = false;
         loop {
             let until = run.operations().end;
             let coordinator = &self.reactor.services.coordinator;
             if coordinator.advance_command(&mut work.batch, &work.input, until) == BatchProgress::Waiting {
-                coordinator.execute(ExecMode::Command, &mut work.batch, &work.input, until).await;
-                self.time_slice.end();
+                // Waiting would not help SUNION and the like: a multi-get cannot read large collections.
+                let needs_locks = may_rerun && is_multi_key_read_txn(command);
+                if !needs_locks {
+                    coordinator.execute(ExecMode::Command, &mut work.batch, &work.input, until).await;
+                    self.time_slice.end();
+                }
+                if (work.batch.take_read_by_key() || needs_locks) && take(&mut may_rerun) {
+                    if Box::pin(self.rerun_atomically(work, index, before)).await {
+                        return Ok(());
+                    }
+                    continue;
+                }
             }
             if is_partly_sent && run.has_failed(&work.batch) {
                 // Part of the reply is already sent, so an error cannot replace it.
@@ -479,6 +501,9 @@ impl Connection {
             let (mut exec, input, all) = self.exec_context(work);
             if exec.step(&mut run, Args::new(input, &all[spans])) == FinishResult::Done {
                 break;
+            }
+            if take(&mut may_rerun) && Box::pin(self.rerun_atomically(work, index, before)).await {
+                return Ok(());
             }
             work.entries[index].operations = run.operations();
             self.yield_if_due().await;

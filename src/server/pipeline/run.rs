@@ -32,7 +32,7 @@ use crate::session::{ReplyMode, SessionLevels};
 const SLOW_FAILURE_DIVISOR: u32 = 10;
 /// Other transactions wait for such a command for seconds. With more keys, one pass over them, such as a replica's release of
 /// their locks, would also take so long that the node counts as hung.
-const MAX_COMMAND_KEYS: usize = 250_000;
+pub(super) const MAX_COMMAND_KEYS: usize = 250_000;
 const TOO_MANY_KEYS: CommandError =
     CommandError::text("ERR a command on more than 250000 keys is too large to process atomically");
 /// With more keys than this, their number is a likely cause of a timeout.

@@ -25,7 +25,7 @@ const MAX_SHARED_TIME: Duration = Duration::from_millis(10);
 const MAX_BATCHABLE_IN_A_ROW: usize = 8;
 
 /// Whether a command only reads the keys it names and is planned on its own for that.
-fn is_multi_key_read(command: &Command) -> bool {
+pub(super) fn is_multi_key_read(command: &Command) -> bool {
     let has = |flag| command.flags.has(flag);
     has(CommandFlags::UNBATCHED)
         && has(CommandFlags::READONLY)

@@ -15,8 +15,10 @@ use crate::command::CommandError;
 use crate::server::buffer_pool::ForwardRoute;
 use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand, RunningCommand};
+use crate::server::pipeline::group::has_independent_keys;
 use crate::server::pipeline::receipts::record_forward;
-use crate::server::txn::runner::{Txn, TxnScope};
+use crate::server::txn::cause::FailureCause;
+use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
 
 impl Reactor {
     /// Runs one atomic command and writes its reply.
@@ -38,6 +40,27 @@ impl Reactor {
             Txn::new(commands, &[], &self.scripting).run(stage, TxnScope::standalone(commands)).await;
         }
         CommandVerdict::from_reply(stage.output.get(before..).unwrap_or_default())
+    }
+
+    /// Runs MGET, DEL, SINTER or the like as a transaction on a standalone node. Returns `false`, without effect or reply,
+    /// if it exceeds a limit that running it in parts avoids.
+    pub(in crate::server) async fn run_multi_key_command(
+        &self,
+        stage: &mut ExecContext<'_>,
+        part: &ParsedCommand<'_>,
+    ) -> bool {
+        let before = stage.output.len();
+        let mut txn = Txn::new(slice::from_ref(part), &[], &self.scripting);
+        txn.may_be_split = true;
+        txn.avoids_store_lock = true;
+        let TxnOutcome::Failed(cause) = txn.run(stage, TxnScope::Local).await else { return true };
+        if matches!(cause, FailureCause::TooLarge | FailureCause::Refused) && has_independent_keys(part) {
+            stage.output.truncate(before);
+            return false;
+        }
+        // The client sees the error after all, so it is counted.
+        stage.end(before, Some(part.resolved));
+        true
     }
 
     /// Runs a blocking pop from one key on that key's leader, without a transaction log.

@@ -113,6 +113,8 @@ pub(super) struct Txn<'a> {
     pub(super) label: TxnLabel,
     /// Whether its commands are tried again in smaller groups if it fails.
     pub(super) may_be_split: bool,
+    /// Whether it becomes long if it needs the `Exclusive` scope, so that only the writers of its keys wait.
+    pub(super) avoids_store_lock: bool,
     /// Whether an attempt has ended in [`Abort::Long`].
     pub(super) is_long: bool,
     /// Whether it has been counted in `long_commands`.
@@ -137,6 +139,7 @@ impl<'a> Txn<'a> {
             id: None,
             label: TxnLabel::default(),
             may_be_split: false,
+            avoids_store_lock: false,
             is_long: false,
             has_used_thread: Cell::new(false),
         }
@@ -211,7 +214,10 @@ impl<'a> Txn<'a> {
             stage.session.restore(settings);
             match retries.recover(scope, &abort) {
                 AfterAbort::Retry => {}
-                AfterAbort::RetryExclusive => scope = TxnScope::Exclusive,
+                AfterAbort::RetryExclusive => {
+                    scope = TxnScope::Exclusive;
+                    self.is_long |= self.avoids_store_lock;
+                }
                 AfterAbort::RetryLocking => (scope, retries) = (TxnScope::Locking(None), RetryCounts::default()),
                 AfterAbort::Fail(error) => {
                     stage.session.levels.end_next();

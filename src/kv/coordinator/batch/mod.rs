@@ -59,6 +59,8 @@ pub struct Batch {
     pub(super) on_transfer: OnTransfer,
     /// See [`Batch::prefer_leaders`].
     pub(super) prefers_leaders: bool,
+    /// See [`Batch::take_read_by_key`].
+    pub(super) has_read_by_key: bool,
     /// Reads piggybacked on forwarded commands, by operation index.
     pub(super) piggybacks: Vec<(usize, PiggybackedRead)>,
     /// The receipt, if one was requested, and the index of the first operation that it covers.
@@ -175,6 +177,11 @@ impl Batch {
     /// Takes the collection that the last long operation has found, if that only reads.
     pub fn take_snapshot(&mut self) -> Option<Box<CollectionSnapshot>> {
         self.scratch.work_limit.snapshot.take()
+    }
+
+    /// Whether a command has had to read its keys at different instants since the last call.
+    pub fn take_read_by_key(&mut self) -> bool {
+        std::mem::take(&mut self.has_read_by_key)
     }
 
     /// Marks the batch as possibly containing commands of several clients. A command that would wait for a collection

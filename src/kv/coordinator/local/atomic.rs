@@ -2,14 +2,14 @@
 //!
 //! The command locks all its keys, after fetching their cold records. If these are too large to keep in memory at once,
 //! it takes the exclusive lock instead. A read of that many values cannot be answered atomically either way: it reads
-//! key by key, and only as many values at a time as fit into one part of the reply.
+//! key by key, and only as many values at a time as fit into one part of the reply. [`Batch::take_read_by_key`] reports that.
 
 use annulus_storage::Access;
 
 use crate::coordinator::batch::NextRequest;
 use crate::coordinator::request::BatchRequest;
 use crate::coordinator::{Batch, BatchProgress, Coordinator, StallTimer};
-use crate::replica::{Action, Applied, LockResult, Operation, Params, Reach};
+use crate::replica::{Action, Applied, LockResult, Params, Reach};
 
 /// How many bytes of values are read for one part of a reply.
 const REPLY_PART_BYTES: usize = 1 << 20;
@@ -135,6 +135,7 @@ impl Coordinator {
     /// Runs operations one by one until their values fill one part of the reply. The rest get no outcome, and the
     /// command plans them again.
     async fn read_reply_part(&self, batch: &mut Batch, input: &[u8], until: usize) {
+        batch.has_read_by_key = true;
         let full = batch.arena_bytes() + REPLY_PART_BYTES;
         while batch.done() < until && batch.arena_bytes() < full {
             let next = batch.done() + 1;
@@ -154,11 +155,6 @@ impl Coordinator {
             match request {
                 BatchRequest::GlobalRequest(..) => return Atomicity::Independent,
                 BatchRequest::Cell(operation) if operation.action.is_write() => atomicity = Atomicity::MultiWrite,
-                // These follow a multi-get that has found large collections, whose chunks it cannot read.
-                BatchRequest::Cell(Operation {
-                    action: Action::Examine(_, Params { reach: Reach::Size | Reach::Names, .. }),
-                    ..
-                }) => return Atomicity::Independent,
                 BatchRequest::Cell(_) => {}
             }
         }
