@@ -81,6 +81,14 @@ impl BootstrapInputs<'_> {
         Ok(!probed.iter().any(|peer| may_be_up(&peer.status(), member.id)))
     }
 
+    /// Whether a member now has the name or address of this removed node. Returns `None` if no member answers.
+    pub(super) async fn has_successor(&self, facts: &Facts) -> Result<Option<bool>, Error> {
+        let Some(known) = stored_topology(facts)? else { return Ok(Some(false)) };
+        let joiner = self.candidate(facts.node_id);
+        let current = self.fetch_topology(facts, &known, joiner.peer).await;
+        Ok(current.map(|current| successor(&current, &joiner).is_some()))
+    }
+
     /// Returns the newest topology among the members of `known` and the `--join` addresses. Returns `None` if no
     /// responding node is at least as up to date as `known`.
     async fn fetch_topology(&self, facts: &Facts, known: &Topology, own: SocketAddr) -> Option<Topology> {
@@ -147,8 +155,13 @@ pub(super) fn joiner(settings: &Settings, addresses: &BoundAddresses, id: NodeId
     (StartMode::from_settings(settings) == StartMode::Join).then(|| identity::candidate(settings, addresses, id))
 }
 
-/// Returns the member that has the name or address of the removed node `joiner`.
+/// Returns the member that has replaced the removed node `joiner`, and still has its name or address.
 pub(super) fn replacement<'a>(topology: &'a Topology, joiner: &Candidate) -> Option<&'a Member> {
+    successor(topology, joiner).filter(|member| topology.may_have_replaced(member.id, joiner.id))
+}
+
+/// Returns the member that has the name or address of the removed node `joiner`.
+fn successor<'a>(topology: &'a Topology, joiner: &Candidate) -> Option<&'a Member> {
     topology.members().iter().find(|member| !member.is_leaving && joiner.replaces(member))
 }
 

@@ -52,7 +52,15 @@ pub(super) async fn open_ledger(bootstrap: &BootstrapInputs<'_>) -> Result<Ledge
     );
     tracing::info!("{waiting}");
     progress.set_waiting_for(waiting);
-    LocalSet::new().run_until(until_wanted(bootstrap, &facts, candidate)).await;
+    loop {
+        LocalSet::new().run_until(until_wanted(bootstrap, &facts, candidate.clone())).await;
+        match bootstrap.has_successor(&facts).await? {
+            // Joining would replace that member if it is down.
+            Some(true) => return Err(left),
+            Some(false) => break,
+            None => sleep(RETRY_DELAY).await,
+        }
+    }
     let aside = data_dir::archive(&old)?;
     drop(old);
     tracing::info!(aside = %aside.display(), "autoscaling needs a node: moved the old data aside");

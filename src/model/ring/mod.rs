@@ -34,6 +34,7 @@ mod metadata;
 mod moves;
 mod placement;
 mod plan;
+mod predecessors;
 mod progress;
 mod recovery;
 mod replication;

@@ -149,6 +149,7 @@ impl Topology {
         self.members[index].name = replaced_name(&name, old);
         self.members[index].is_leaving = true;
         self.add_member(Candidate { name, dc, zone, weight, ..by.clone() })?;
+        self.record_predecessor(by.id, lost);
         self.substitute(old, self.members.last().map_or(old, |member| member.number));
         Ok(())
     }
@@ -178,6 +179,7 @@ impl Topology {
                 (member.name, member.is_leaving) = (replaced_name(&member.name, member.number), true);
             }
         }
+        self.record_predecessor(id, replacement.id);
         self.substitute(replacement.number, number);
         Ok(())
     }
@@ -213,6 +215,7 @@ impl Topology {
         }
         self.members.remove(index);
         self.removed.insert(id);
+        self.forget_predecessors(id);
         Ok(())
     }
 }

@@ -264,6 +264,21 @@ fn an_old_disk_does_not_rejoin_after_its_replacement_was_removed() {
 }
 
 #[test]
+fn a_removed_node_does_not_displace_a_later_node_of_its_name() {
+    let mut cluster = filled(1118, &[]);
+    let old = cluster.lose_disk(2, 0);
+    cluster.world.advance(15 * SECOND);
+    cluster.expect_ok(0, "RING REMOVE three FORCE");
+    wait(&mut cluster, (0, "INFO cluster"), |info| info.contains("cluster_nodes:2\r"));
+    cluster.inject(Fault::Start(2));
+    wait_for_three_members(&mut cluster);
+    cluster.inject(Fault::Die(2, CrashKind::Kill));
+    let revived = cluster.start_copy(2, old);
+    cluster.wait_until_ended(revived, LIMIT);
+    check_stays_out(&mut cluster, revived);
+}
+
+#[test]
 fn an_old_disk_is_not_moved_aside_if_no_member_answers() {
     let (mut cluster, revived) = with_old_disk(1117);
     cluster.isolate(revived);
