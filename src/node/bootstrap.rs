@@ -207,7 +207,8 @@ impl BootstrapInputs<'_> {
             }
         };
         self.progress.set_waiting_for("joining a cluster");
-        let welcome = topology::join(parts, self.settings.join(), application, report).await?;
+        let is_dc_given = identity::is_given(self.settings, "dc");
+        let welcome = topology::join(parts, self.settings.join(), is_dc_given, application, report).await?;
         let topology = Topology::decode(welcome.topology.value.bytes()).map_err(topology::Error::from)?;
         if topology.cluster() != welcome.cluster {
             return Err(topology::Error::Mismatch("from another cluster").into());

@@ -159,7 +159,7 @@ fn warn_about_mismatches(settings: &Settings, topology: &Topology, member: &Memb
     }
 }
 
-fn is_given(settings: &Settings, name: &str) -> bool {
+pub(super) fn is_given(settings: &Settings, name: &str) -> bool {
     *settings.place(name) != Origin::Default
 }
 

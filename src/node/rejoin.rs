@@ -99,7 +99,7 @@ async fn until_wanted(bootstrap: &BootstrapInputs<'_>, facts: &Facts, candidate:
     };
     let asking = async {
         let mut logged = String::new();
-        while let Err(refusal) = topology::join(parts.clone(), settings.join(), &application, &changed).await {
+        while let Err(refusal) = topology::join(parts.clone(), settings.join(), false, &application, &changed).await {
             if logged != refusal.text {
                 tracing::warn!(%refusal, "cannot find out whether the cluster needs a node");
                 logged = refusal.text;

@@ -318,7 +318,7 @@ fn witness_joins_and_restarts_but_cannot_bootstrap() {
 
 #[test]
 fn empty_node_replaces_a_member_that_lost_its_disk() {
-    let mut nodes = start_cluster(&[]);
+    let mut nodes = start_cluster(&["--dc", "rome"]);
     wait_until("that all are connected", || all_are_connected(&nodes));
     nodes[1].connect().check(&[("SET k 1", "+OK\r\n")]);
     let name = cluster_info(&nodes[0], "node_name");
@@ -326,9 +326,11 @@ fn empty_node_replaces_a_member_that_lost_its_disk() {
     nodes[0].wait_until_it_ends();
     std::fs::remove_dir_all(nodes[0].data()).expect("nobody uses it");
     let address = format!("127.0.0.1:{}", nodes[1].peer_port());
-    nodes[0].start_again_without_waiting(&["--join", &address, "--name", &name, "--dc", "paris"]);
-    let (code, log) = nodes[0].wait_until_it_ends();
-    assert!(code == Some(2) && log.contains("which is in data centre dc1: set dc to dc1"), "{code:?} {log}");
+    for dc in ["paris", "dc1"] {
+        nodes[0].start_again_without_waiting(&["--join", &address, "--name", &name, "--dc", dc]);
+        let (code, log) = nodes[0].wait_until_it_ends();
+        assert!(code == Some(2) && log.contains("which is in data centre rome: set dc to rome"), "{code:?} {log}");
+    }
     nodes[0].start_again_without_waiting(&["--join", &address, "--name", &name]);
     nodes[0].wait_until_it_answers();
     assert!(nodes[0].log().contains("to be marked down by several members"), "{}", nodes[0].log());

@@ -35,7 +35,7 @@ const RECLAIM_INTERVAL: Duration = Duration::from_millis(500);
 impl Agreement {
     /// Answers a join request. On loopback anyone may ask, so a node that claims to be a member must prove its claim to
     /// the id: the answer contains everything needed to act as one.
-    pub(crate) async fn handle_join(&self, request: &JoinRequest) -> JoinResponse {
+    pub(crate) async fn handle_join(&self, request: &JoinRequest, is_dc_given: bool) -> JoinResponse {
         let topology = self.current.topology();
         let candidate = &request.candidate;
         if topology.was_removed(candidate.id) {
@@ -59,9 +59,10 @@ impl Agreement {
         let live = self.connected_members(&topology);
         let mut disconnected =
             topology.members().iter().filter(|member| !member.is_leaving && !live.contains(&member.number));
+        // Older releases do not say whether it was given.
+        let is_dc_given = is_dc_given || candidate.dc != Candidate::DEFAULT_DC;
         let change = match disconnected.find(|member| candidate.replaces(member)) {
-            // A request does not tell the default from an unset data centre, which is inherited.
-            Some(Member { name, dc, .. }) if candidate.dc != *dc && candidate.dc != Candidate::DEFAULT_DC => {
+            Some(Member { name, dc, .. }) if candidate.dc != *dc && is_dc_given => {
                 return JoinResponse::Refused(format!(
                     "this node would replace {name}, which is in data centre {dc}: set dc to {dc}, or choose another \
                      name to join as a new node"

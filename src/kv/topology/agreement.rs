@@ -165,7 +165,8 @@ impl Agreement {
                 }
                 Ok(self.newer_than(epoch))
             }
-            TopologyRequest::Join(join) => Ok(TopologyResponse::Join(self.handle_join(&join).await)),
+            TopologyRequest::Join(join) => Ok(TopologyResponse::Join(self.handle_join(&join, false).await)),
+            TopologyRequest::JoinInDc(join) => Ok(TopologyResponse::Join(self.handle_join(&join, true).await)),
             TopologyRequest::CopiesPages => Ok(TopologyResponse::At(self.current.epoch())),
             TopologyRequest::Drained(epoch) => {
                 if epoch > self.current.epoch() {

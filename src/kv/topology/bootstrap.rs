@@ -58,7 +58,9 @@ impl PendingBootstrap {
         let (now, wall_ms) = (self.env.clock.monotonic(), self.env.clock.wall_ms());
         match WireRequest::decode(&request.frame) {
             Ok(WireRequest::Cold { topic: topic::TOPOLOGY, bytes }) => match TopologyRequest::decode(bytes) {
-                Some(TopologyRequest::Join(join)) if join.candidate.id == request.from.node => {
+                Some(TopologyRequest::Join(join) | TopologyRequest::JoinInDc(join))
+                    if join.candidate.id == request.from.node =>
+                {
                     TopologyResponse::Join(self.candidates.lock().receive(&join, now, wall_ms)).message()
                 }
                 _ => refused("this node is not a member of a cluster yet"),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use annulus_base::types::Epoch;
 use annulus_model::causality::Time;
+use annulus_model::membership::ProtocolLevel;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::peer::{CallContext, HandshakeFault, Peer, PeerParts, PeerTarget};
@@ -46,13 +47,14 @@ pub enum JoinState {
 
 /// Sends join requests to all `seeds` (`HOST:PORT`) until one accepts the candidate. Calls `changed` whenever the
 /// reason for waiting changes. Names are resolved repeatedly, and each of their addresses is tried. Must run on the
-/// runtime that serves the connections.
+/// runtime that serves the connections. Unless `is_dc_given`, a replacement inherits its data centre.
 ///
 /// # Errors
 /// [`JoinError`] if one of them rejects the candidate permanently.
 pub async fn join(
     parts: PeerParts,
     seeds: &[String],
+    is_dc_given: bool,
     request: impl Fn() -> JoinRequest,
     mut changed: impl FnMut(&JoinState),
 ) -> Result<JoinGrant, JoinError> {
@@ -65,7 +67,7 @@ pub async fn join(
             resolved_at = Some(Instant::now());
         }
         for peer in peers.values() {
-            match try_join(peer, request()).await? {
+            match try_join(peer, request(), is_dc_given).await? {
                 Attempt::Accepted(welcome) => return Ok(welcome),
                 Attempt::Wait(waiting @ (JoinState::Waiting { .. } | JoinState::Later(_))) => state = Some(waiting),
                 Attempt::Wait(other) => state = state.or(Some(other)),
@@ -106,7 +108,7 @@ enum Attempt {
     NoAnswer,
 }
 
-async fn try_join(peer: &Peer, request: JoinRequest) -> Result<Attempt, JoinError> {
+async fn try_join(peer: &Peer, request: JoinRequest, is_dc_given: bool) -> Result<Attempt, JoinError> {
     let address = peer.target().address;
     if !peer.is_connected() {
         return match peer.status().failure {
@@ -127,7 +129,10 @@ async fn try_join(peer: &Peer, request: JoinRequest) -> Result<Attempt, JoinErro
     if let Ok(call) = peer.call(&TopologyRequest::CopiesPages.message(), &terms) {
         drop(call.await);
     }
-    let Ok(call) = peer.call(&TopologyRequest::Join(request).message(), &terms) else { return Ok(Attempt::NoAnswer) };
+    let is_understood = peer.status().connected.is_some_and(|remote| remote.level >= ProtocolLevel::LATEST);
+    let request =
+        if is_dc_given && is_understood { TopologyRequest::JoinInDc(request) } else { TopologyRequest::Join(request) };
+    let Ok(call) = peer.call(&request.message(), &terms) else { return Ok(Attempt::NoAnswer) };
     let Ok(frame) = call.await else { return Ok(Attempt::NoAnswer) };
     match TopologyResponse::decode(&frame) {
         Some(TopologyResponse::Join(JoinResponse::Accepted(welcome))) => Ok(Attempt::Accepted(welcome)),

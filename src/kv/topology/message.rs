@@ -25,6 +25,8 @@ pub enum TopologyRequest {
     Drained(Epoch),
     /// The sender is about to ask to join, and can copy collections of any size. Only release a195fac needs to be told.
     CopiesPages,
+    /// Like `Join`, from a node that was given its data centre and must not inherit another. Needs protocol level 2.
+    JoinInDc(JoinRequest),
 }
 
 /// The response to a request about the topology.

@@ -594,7 +594,9 @@ fn joining_node_receives_the_metadata() {
         let agreement = &members[0].agreement;
         agreement.update_metadata(append(b'a')).await.unwrap();
         let _listener = net.listen(candidate(4).peer).await.unwrap();
-        let JoinResponse::Accepted(grant) = agreement.handle_join(&join_request(4)).await else { panic!("refused") };
+        let JoinResponse::Accepted(grant) = agreement.handle_join(&join_request(4), false).await else {
+            panic!("refused")
+        };
         assert_eq!(Topology::decode(grant.topology.value.bytes()).unwrap().metadata().len(), 1);
     });
 }
@@ -609,7 +611,8 @@ fn join_requests_are_accepted_or_rejected_with_a_reason() {
         let net = SimNet::default();
         let mut members = cluster(&net).await;
         let refused =
-            async |member: &TestMember, request: &JoinRequest| match member.agreement.handle_join(request).await {
+            async |member: &TestMember, request: &JoinRequest| match member.agreement.handle_join(request, false).await
+            {
                 JoinResponse::Refused(text) => text,
                 other => panic!("{other:?}"),
             };
@@ -628,7 +631,7 @@ fn join_requests_are_accepted_or_rejected_with_a_reason() {
         members.pop().unwrap().stop().await;
         wait_until(|| members[0].agreement.connected_members(&first_topology()).len() == 2).await;
         assert!(refused(&members[0], &impostor).await.contains("cannot prove"));
-        match members[0].agreement.handle_join(&join_request(3)).await {
+        match members[0].agreement.handle_join(&join_request(3), false).await {
             JoinResponse::Accepted(welcome) => assert_eq!((welcome.cluster, welcome.secret), (CLUSTER, SECRET.0)),
             other => panic!("{other:?}"),
         }
@@ -642,13 +645,16 @@ fn join_requests_are_accepted_or_rejected_with_a_reason() {
         let again = env(6, &net, &SimDisk::new(1)).net.listen(candidate(3).peer).await.unwrap();
         let elsewhere = Candidate { peer: candidate(3).peer, ..candidate(6) };
         let sixth = JoinRequest { candidate: elsewhere, ..join_request(6) };
-        assert!(matches!(members[0].agreement.handle_join(&sixth).await, JoinResponse::Accepted(_)));
+        assert!(matches!(members[0].agreement.handle_join(&sixth, false).await, JoinResponse::Accepted(_)));
         assert_eq!(held(&members[0], 6), ("n6".to_owned(), 0));
         drop(again);
-        assert!(matches!(members[0].agreement.handle_join(&asks(called("n3"))).await, JoinResponse::Accepted(_)));
+        assert!(matches!(
+            members[0].agreement.handle_join(&asks(called("n3")), false).await,
+            JoinResponse::Accepted(_)
+        ));
         assert_eq!(held(&members[0], 4), ("n3".to_owned(), usize::from(PartitionLayout::default().partitions())));
         let _fifth = env(5, &net, &SimDisk::new(1)).net.listen(candidate(5).peer).await.unwrap();
-        assert!(matches!(members[0].agreement.handle_join(&join_request(5)).await, JoinResponse::Accepted(_)));
+        assert!(matches!(members[0].agreement.handle_join(&join_request(5), false).await, JoinResponse::Accepted(_)));
         assert_eq!(held(&members[0], 5), ("n5".to_owned(), 0));
         drop(listener);
     });
@@ -706,7 +712,7 @@ fn seed_name_is_resolved_until_an_address_answers() {
         let states = Mutex::new(Vec::new());
         let reported = |state: &JoinState| states.lock().push(state.clone());
         let places = ["founder.example:1".to_owned()];
-        let joining = join(parts, &places, || join_request(3), reported);
+        let joining = join(parts, &places, false, || join_request(3), reported);
         let welcome = timeout(Duration::from_secs(30), joining).await.expect("it is looked up again").unwrap();
         assert_eq!(welcome.topology, member.agreement.current().decided());
         let states = states.into_inner();
@@ -725,7 +731,7 @@ fn three_candidates_bootstrap_in_any_start_order() {
             let (parts, states) = (parts(number, &net), Arc::clone(&states));
             joining.push(tokio::task::spawn_local(async move {
                 let reported = |state: &JoinState| states.lock().entry(number).or_default().push(state.clone());
-                join(parts, &[candidate(1).peer.to_string()], || join_request(number), reported).await
+                join(parts, &[candidate(1).peer.to_string()], false, || join_request(number), reported).await
             }));
         }
         sleep(Duration::from_secs(1)).await;
@@ -755,14 +761,14 @@ fn three_candidates_bootstrap_in_any_start_order() {
             assert_eq!(welcome.topology, founder.agreement.current().decided());
         }
         assert!(matches!(states.lock()[&3].last(), Some(JoinState::Waiting { wanted: 3, .. })), "{states:?}");
-        let late = join(parts(4, &net), &[candidate(1).peer.to_string()], || join_request(4), |_| ()).await;
+        let late = join(parts(4, &net), &[candidate(1).peer.to_string()], false, || join_request(4), |_| ()).await;
         let reported = late.expect_err("nobody listens there").to_string();
         assert!(reported.starts_with("10.0.0.1:1: the members cannot reach this node"), "{reported}");
         let strange = PeerParts {
             local: Arc::new(LocalIdentity::new(PeerIdentity { join_secret: SECRET, ..identity(5, None) })),
             ..parts(5, &net)
         };
-        let reported = join(strange, &[candidate(1).peer.to_string()], || join_request(5), |_| ())
+        let reported = join(strange, &[candidate(1).peer.to_string()], false, || join_request(5), |_| ())
             .await
             .expect_err("another secret");
         assert!(reported.text.contains("cluster-secret"), "{reported}");

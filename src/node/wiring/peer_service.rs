@@ -156,7 +156,9 @@ impl NodeService {
 
     async fn serve_topology(&self, from: &RemoteNode, asked: TopologyRequest) -> PeerMessage {
         let may_ask = match &asked {
-            TopologyRequest::Join(application) => application.candidate.id == from.node,
+            TopologyRequest::Join(application) | TopologyRequest::JoinInDc(application) => {
+                application.candidate.id == from.node
+            }
             TopologyRequest::CopiesPages => true,
             // Any node of this cluster may learn a topology that is already decided.
             TopologyRequest::Vote(vote) if vote.instance() > self.agreement.current().epoch() => self.is_member(from),
