@@ -166,7 +166,7 @@ impl Connection {
 
     /// Whether a command has to be a run even if it is alone.
     fn needs_txn(&self, command: &ParsedCommand<'_>) -> bool {
-        let ParsedCommand { resolved, args } = *command;
+        let resolved = command.resolved;
         let Some(ordering) = self.ordering_of(resolved) else { return false };
         // Only a transaction reports the versions that another node has written, which NOLOOP has to know.
         if self.session.tracking.is_some_and(|it| it.skips_own_writes)
