@@ -350,7 +350,7 @@ pub static SPECS: &[Spec] = &[
         Kind::Duration(10, 3_600_000),
         "2s",
         "How long to wait for replicas to answer a read or write before returning an error. Values above 5s count as \
-         5s. Start all nodes with the same value: a transaction's attempt to lock its keys takes at most that long.",
+         5s.",
     )
     .live(),
     Spec::new(

@@ -168,7 +168,11 @@ pub struct ClusterView {
 
 /// The upper bound on the request timeout. A write that arrives later cannot be distinguished from one that has since
 /// been deleted and whose tombstone was garbage-collected.
-const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a flushing transaction waits for writes that it could not read, and the age from which a flushed write is not
+/// acknowledged. Different nodes apply the two rules, so this must not depend on a setting.
+pub(super) const UNSEEN_WRITE_WAIT: Duration = Duration::from_secs(2);
 
 /// Settings of a coordinator in a cluster.
 #[derive(Clone, Copy, Debug)]
@@ -215,9 +219,6 @@ pub struct Cluster {
     members: Arc<dyn Members>,
     hints: Arc<dyn HintSink>,
     timeout_ms: AtomicU64,
-    /// The request timeout at the start. Waits that must outlast another node's request rely on it, because they cannot
-    /// know that node's current one.
-    pub(super) initial_timeout: Duration,
     copy_bandwidth: AtomicU64,
     max_skew: Duration,
     keys_among: KeyIndexesFn,
@@ -254,7 +255,6 @@ impl Cluster {
             members,
             hints,
             timeout_ms: AtomicU64::new(options.timeout.as_millis() as u64),
-            initial_timeout: options.timeout.min(MAX_REQUEST_TIMEOUT),
             copy_bandwidth: AtomicU64::new(options.copy_bandwidth),
             max_skew: options.max_skew,
             keys_among: options.keys_among,

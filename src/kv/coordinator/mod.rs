@@ -144,7 +144,7 @@ impl Coordinator {
     pub fn clustered(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Arc<Cluster>) -> Self {
         replica.join_cluster();
         replica.clock().set_max_skew(cluster.options().max_skew);
-        if let Err(failure) = replica.load_locks(cluster.initial_timeout) {
+        if let Err(failure) = replica.load_locks(cluster::MAX_REQUEST_TIMEOUT) {
             tracing::error!(%failure, "cannot restore the locks of transactions");
         }
         Coordinator::from_parts(replica, pool, Some(cluster))

@@ -106,10 +106,9 @@ fn grant_after_the_request_timeout_does_not_count() {
 }
 
 #[test]
-fn restored_replica_waits_one_request_timeout_before_it_syncs() {
-    let mut trio = Trio::found_with(1301, &[("request-timeout", "5s")]);
-    // Another node may not have applied the lower value yet.
-    trio.expect_ok(0, "RING CONFIG SET request-timeout 1s");
+fn restored_replica_waits_for_the_highest_request_timeout_before_it_syncs() {
+    let mut trio = Trio::found_with(1301, &[("request-timeout", "1s")]);
+    trio.expect_ok(0, "CONFIG SET request-timeout 5s");
     trio.world.advance(SETTLE_TIME);
     trio.expect_ok(0, "SET k v");
     restore(&mut trio, 1);

@@ -13,6 +13,7 @@ use annulus_model::causality::Time;
 use annulus_model::quorum::ConsistencyLevel;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::coordinator::cluster::UNSEEN_WRITE_WAIT;
 use crate::coordinator::locking::executor::ExecutorTask;
 use crate::coordinator::locking::locker::BatchKeys;
 use crate::coordinator::locking::message::{FlushResponse, NoAnswer, TxnRequest};
@@ -145,7 +146,7 @@ impl ExecutorTask {
     /// Keeps the locks until no replica that the batch could not read can acknowledge a write that began before them.
     pub(super) async fn await_unseen_writes(&mut self, keys: &BatchKeys) {
         if keys.coverage == ReadCoverage::Incomplete {
-            self.hold_locks(keys, Instant::now() + self.cluster.initial_timeout).await;
+            self.hold_locks(keys, Instant::now() + UNSEEN_WRITE_WAIT).await;
         }
     }
 

@@ -345,8 +345,8 @@ impl ExecutorTask {
 
     /// Locks at most [`KEYS_PER_MESSAGE`] keys within one request timeout, and appends them to `locked`.
     async fn lock_wanted(&mut self, keys: &mut BatchKeys, locked: &mut Vec<(Blob, LockedKey)>) {
-        // A restored replica waits only for the initial timeout before it syncs.
-        let limit = self.cluster.options().timeout.min(self.cluster.initial_timeout);
+        // A restored replica waits only for the highest request timeout before it syncs.
+        let limit = self.cluster.options().timeout;
         let deadline = Instant::now() + limit;
         // The other half is left for a round that does without a slow node.
         let required_until = deadline - limit / 2;

@@ -18,7 +18,7 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView, NodeOrder};
+use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView, NodeOrder, UNSEEN_WRITE_WAIT};
 use crate::coordinator::receipt::{Receipt, ReplicaAnswer};
 use crate::coordinator::replicated::in_flight::{
     CompletedMessage, InFlight, ReplicaOp, ReplicaRequest, ReplicaRequests, ReplicaResponse, SentMessage,
@@ -485,15 +485,15 @@ impl<'a> WriteRound<'a> {
         flight.send(requests, |request, message| self.writes.put(request, message));
     }
 
-    /// Whether a flush has removed a pending write that has outlasted the initial request timeout. It must time out even
-    /// if the timeout has been raised: the flushing transaction has waited no longer for the writes that it could not read.
+    /// Whether a flush has removed a pending write that has outlasted [`UNSEEN_WRITE_WAIT`]. It must time out even
+    /// if the request timeout is longer: the flushing transaction has waited no longer for the writes that it could not read.
     fn is_flushed_too_late(&self, view: &ClusterView) -> bool {
         let is_flushed = |write: &PendingWrite| {
             let flushed = Time(view.topology.flushed_to(write.database));
             let record = RecordView::decode(slice_of(&self.writes.bytes, &write.record));
             write.quorum.status() != QuorumStatus::Met && record.is_ok_and(|record| record.newest_time() <= flushed)
         };
-        self.terms.now.elapsed() >= self.cluster.initial_timeout && self.writes.all.iter().any(is_flushed)
+        self.terms.now.elapsed() >= UNSEEN_WRITE_WAIT && self.writes.all.iter().any(is_flushed)
     }
 
     /// Resends records to replicas that used another topology. If this node has since adopted a newer one, sends them
