@@ -269,6 +269,14 @@ impl Facts {
         is_new
     }
 
+    /// Records that the process of `node` that `started` with one incarnation has `reached` another. The incarnation before
+    /// that process is kept, because the process may yet ask for it.
+    pub(crate) fn hear_of_progress(&mut self, node: NodeNumber, started: Incarnation, reached: Incarnation) {
+        self.hear_of(node, started);
+        let known = self.incarnations.entry(node).or_default();
+        known.last = known.last.max(reached);
+    }
+
     /// Returns the latest known incarnation of `node` before `now`, or zero if there is none.
     #[must_use]
     pub(crate) fn incarnation_before(&self, node: NodeNumber, now: Incarnation) -> Incarnation {

@@ -5,6 +5,7 @@
 //! incarnation that does not follow it has lost the data of those in between.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use annulus_base::types::{Incarnation, NodeNumber, PartitionId};
 use annulus_model::ring::PartitionPlacement;
@@ -125,21 +126,40 @@ impl Replica {
 
     /// Whether any of these incarnations of other members is newer than the recorded one.
     #[must_use]
-    pub fn has_new_incarnations(&self, incarnations: &[(NodeNumber, Incarnation)]) -> bool {
+    pub fn has_new_incarnations(&self, incarnations: &[(NodeNumber, RangeInclusive<Incarnation>)]) -> bool {
         let facts = self.ledger.facts();
         incarnations
             .iter()
-            .any(|(node, incarnation)| facts.incarnations.get(node).is_none_or(|known| known.last < *incarnation))
+            .any(|(node, range)| facts.incarnations.get(node).is_none_or(|known| known.last < *range.end()))
     }
 
-    /// Records incarnations of other members. Blocks on disk.
+    /// Increments the incarnation in the ledger, which outdates all copies of the data directory. Writes keep their actor.
+    /// Blocks on disk.
     ///
     /// # Errors
     /// Fails if the ledger cannot be written.
-    pub fn record_incarnations(&self, incarnations: &[(NodeNumber, Incarnation)]) -> Result<(), Failure> {
+    pub fn increment_incarnation(&self) -> Result<(), Failure> {
+        self.ledger.raise(0)?;
+        Ok(())
+    }
+
+    /// The incarnation in the ledger.
+    #[must_use]
+    pub fn stored_incarnation(&self) -> Incarnation {
+        self.ledger.facts().incarnation
+    }
+
+    /// Records the incarnations that the processes of other members have gone through. Blocks on disk.
+    ///
+    /// # Errors
+    /// Fails if the ledger cannot be written.
+    pub fn record_incarnations(
+        &self,
+        incarnations: &[(NodeNumber, RangeInclusive<Incarnation>)],
+    ) -> Result<(), Failure> {
         self.ledger.update(|facts| {
-            for (node, incarnation) in incarnations {
-                facts.hear_of(*node, *incarnation);
+            for (node, range) in incarnations {
+                facts.hear_of_progress(*node, *range.start(), *range.end());
             }
         })?;
         Ok(())

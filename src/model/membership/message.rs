@@ -68,6 +68,8 @@ impl Key {
     pub const SUSPECT_DATA: Key = Key(10);
     /// How far its lost writes are repaired, and the members whose loss it knows of.
     pub const QUARANTINE: Key = Key(23);
+    /// The incarnation that its process started with, and a later one that its ledger has reached.
+    pub const INCARNATIONS: Key = Key(27);
     /// Why it is unfit to lead, while it is.
     pub const HEALTH: Key = Key(24);
 

@@ -20,6 +20,7 @@
 //! Invariant: a node gossips that it knows of a suspect only once its coordinator does.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,6 +48,8 @@ const POLL_MAX: Duration = Duration::from_millis(64);
 const POLL_IDLE: Duration = Duration::from_millis(500);
 /// How long to wait after a failed SSTable repair before retrying.
 const REPAIR_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// How often a running node increments its incarnation. In a larger cluster, it is one second for each member.
+const INCARNATION_INTERVAL: Duration = Duration::from_secs(30);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long `RING UNQUARANTINE` waits for the monitor.
 const OVERRIDE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -148,10 +151,17 @@ impl QuarantineMonitor {
         let mut state = MonitorState::default();
         let mut pause = POLL_MIN;
         let mut next_repair = Instant::now();
+        let mut incremented = Instant::now();
         loop {
             self.refresh(&mut state).await;
             let topology = Arc::clone(&self.cluster.view().topology);
-            self.persist_incarnations(&topology).await;
+            let interval = INCARNATION_INTERVAL.max(Duration::from_secs(topology.members().len() as u64));
+            let is_due = incremented.elapsed() >= interval && self.cluster.members().has_latest_level();
+            if is_due {
+                self.increment_incarnation().await;
+                incremented = Instant::now();
+            }
+            self.persist_incarnations(&topology, is_due).await;
             self.collect_confirmations(&topology, &mut state).await;
             let is_confirmed = state.is_confirmed(&topology);
             if is_confirmed && Instant::now() >= next_repair && self.can_repair_tables(&topology) {
@@ -352,15 +362,36 @@ impl QuarantineMonitor {
         self.on_pool(repair).await
     }
 
+    /// Increments and gossips the incarnation. Otherwise a restored disk image of this process would look like a crash.
+    async fn increment_incarnation(&self) {
+        let replica = Arc::clone(&self.replica);
+        if self.on_pool(move || replica.increment_incarnation()).await {
+            let range = [self.incarnations.1.0, self.replica.stored_incarnation().0];
+            let value = postcard::to_allocvec(&range).expect("numbers can be encoded");
+            if let Err(error) = self.gossip.set_value(Key::INCARNATIONS, &value) {
+                tracing::warn!(%error, "cannot gossip this node's incarnation");
+            }
+        }
+    }
+
+    fn gossiped_incarnations(&self, member: &Member) -> Option<RangeInclusive<Incarnation>> {
+        let value = self.gossip.value(member.id, Key::INCARNATIONS)?;
+        let [started, reached] = postcard::from_bytes::<[u64; 2]>(&value).ok()?;
+        Some(Incarnation(started)..=Incarnation(reached))
+    }
+
     /// Persists the incarnations of other members, so that this node can inform a member that has been restored to an
-    /// older one.
-    async fn persist_incarnations(&self, topology: &Topology) {
+    /// older one. To limit ledger writes, the increments of reachable members wait until `is_due`.
+    async fn persist_incarnations(&self, topology: &Topology, is_due: bool) {
         let view = self.gossip.view();
-        let incarnations: Vec<(NodeNumber, Incarnation)> = view
-            .nodes()
-            .filter_map(|(id, known)| Some((topology.member_by_id(id)?.number, known.incarnation?)))
-            .filter(|(node, _)| *node != self.cluster.me())
-            .collect();
+        let range_of = |member: &Member| {
+            let started = view.node(member.id)?.incarnation?;
+            let wants_increments = is_due || !self.cluster.members().is_reachable(member.number);
+            let gossiped = if wants_increments { self.gossiped_incarnations(member) } else { None };
+            Some((member.number, gossiped.unwrap_or(started..=started)))
+        };
+        let others = topology.members().iter().filter(|member| member.number != self.cluster.me());
+        let incarnations: Vec<_> = others.filter_map(range_of).collect();
         if self.replica.has_new_incarnations(&incarnations) {
             let replica = Arc::clone(&self.replica);
             self.on_pool(move || replica.record_incarnations(&incarnations)).await;

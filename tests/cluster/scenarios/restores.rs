@@ -289,6 +289,26 @@ fn wait_until_caught_up(cluster: &mut Cluster, node: usize) {
     wait(cluster, (node, "INFO persistence"), |info| info.contains("data_setback:none"));
 }
 
+#[test]
+fn a_disk_image_of_a_running_node_is_quarantined_but_a_crashed_node_is_not() {
+    for nodes in [3, 5] {
+        let mut cluster = Cluster::with_nodes(nodes, 1119, &[]);
+        cluster.world.advance(35 * SECOND);
+        cluster.inject(Fault::Die(1, CrashKind::Kill));
+        cluster.world.advance(SECOND);
+        cluster.inject(Fault::Start(1));
+        cluster.wait_for_all();
+        cluster.world.advance(SECOND);
+        assert!(cluster.ask(1, "INFO persistence").contains("data_setback:none"));
+        let image = cluster.world.machine(node_name(2)).copy_disk();
+        set_all(&mut cluster, 0, "new");
+        cluster.world.advance(65 * SECOND);
+        restart_on(&mut cluster, 2, image);
+        wait(&mut cluster, (2, "INFO persistence"), |info| info.contains("data_setback:restored"));
+        check_all(&mut cluster, 2, "QUORUM", "new");
+    }
+}
+
 /// Takes snapshots of the first two nodes, writes, and restores both, with `pause` between them. Returns how many acknowledged
 /// SETs and INCRs are lost.
 fn restore_two(seed: u64, is_third_down: bool, pause: impl Fn(&mut Cluster)) -> (usize, usize) {
