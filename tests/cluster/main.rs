@@ -193,7 +193,7 @@
 //! | the fence of tombstone collection applies to committed records | `recovery_does_not_bring_back_a_purged_key` |
 //! | a quarantined replica grants no lock and acknowledges no write | `quarantined_replica_grants_no_lock_and_acknowledges_no_write` |
 //! | quarantined replicas make up no quorum without the intact ones | `restored_replica_does_not_count_in_a_minority`, `restored_majority_waits_for_the_intact_replica` |
-//! | grants count only within one request timeout, and a restored replica waits that long before it syncs | `grant_after_the_request_timeout_does_not_count`, `restored_replica_waits_one_request_timeout_before_it_syncs` |
+//! | grants count only within one request timeout, and a restored replica waits that long before it syncs | `grant_after_the_request_timeout_does_not_count`, `restored_replica_waits_for_the_highest_request_timeout_before_it_syncs` |
 //! | a flush locks whole databases until its time is in the topology | `flush_removes_all_of_a_transaction_or_nothing` |
 //! | the listing of a transaction compares tombstones | `listing_of_a_transaction_completes_a_partial_delete` |
 //! | the reaper skips locked keys | `reaper_spares_a_locked_list_whose_ttl_a_transaction_has_removed` |
