@@ -250,7 +250,7 @@ impl Connection {
             self.session.client.end_execution();
             if let Some(executed) = executed {
                 let is_throttled =
-                    self.reactor.services.coordinator.replica().eviction().is_behind() && work.batch.writes();
+                    self.reactor.services.coordinator.replica().is_eviction_behind() && work.batch.writes();
                 work = self.await_durable(work, executed).await?;
                 // Only the replies wait. The batch's messages and keyspace events have been published.
                 if is_throttled {

@@ -130,7 +130,7 @@ impl Evictor<'_> {
         let (mut ceiling, mut last_limit) = (u64::MAX, None);
         loop {
             let Some(limit) = eviction.limit() else {
-                eviction.set_behind(false);
+                eviction.set_ceiling(None);
                 eviction.wait_for_limit().await;
                 continue;
             };
@@ -142,6 +142,7 @@ impl Evictor<'_> {
             let slack = (limit.max_bytes / SLACK_DIVISOR).max(MIN_SLACK_BYTES);
             ceiling = ceiling.min(bytes.max(limit.max_bytes).saturating_add(slack));
             eviction.set_behind(bytes > ceiling);
+            eviction.set_ceiling(is_enforced.then_some(ceiling));
             sleep(CHECK_INTERVAL).await;
         }
     }

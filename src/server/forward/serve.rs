@@ -208,9 +208,9 @@ impl ForwardedService {
             let text = &error.to_string();
             refuse_rest(&mut items, commands.len(), Refusal { reason: RefusalReason::Failed, text });
         }
-        let eviction = self.services.coordinator.replica().eviction();
-        if eviction.is_behind() && writes {
-            Box::pin(eviction.throttle(FORWARDED_THROTTLE)).await;
+        let replica = self.services.coordinator.replica();
+        if writes && replica.is_eviction_behind() {
+            Box::pin(replica.eviction().throttle(FORWARDED_THROTTLE)).await;
         }
         items.finish()
     }

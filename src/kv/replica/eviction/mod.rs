@@ -35,6 +35,9 @@ const KEY_OVERHEAD_BYTES: u64 = 64;
 const MEASURE_PAGE: ScanLimit = ScanLimit { entries: 4096, bytes: 1 << 20 };
 /// One step of that scan ends after this many bytes.
 const MEASURE_STEP_BYTES: usize = 4 << 20;
+/// A writer checks the size once the WAL has grown by this fraction of the ceiling, and at least [`MIN_CHECK_BYTES`].
+const CHECK_DIVISOR: u64 = 100;
+const MIN_CHECK_BYTES: u64 = 256 << 10;
 const THROTTLE_POLL: Duration = Duration::from_millis(2);
 
 /// Which keys are evicted first.
@@ -88,6 +91,10 @@ pub struct Eviction {
     tracks_access: AtomicBool,
     /// Whether data grows faster than it is evicted.
     is_behind: AtomicBool,
+    /// The size above which writers wait, or zero if they never do.
+    ceiling: AtomicU64,
+    /// The end of the WAL when a writer last checked the size.
+    checked_lsn: AtomicU64,
     limit: watch::Sender<Option<CacheLimit>>,
     accesses: OnceLock<AccessTable>,
     data_bytes: AtomicU64,
@@ -117,11 +124,9 @@ impl Eviction {
         self.accesses.get()?.get(hash, now_ms)
     }
 
-    /// Whether writers have to call [`Eviction::throttle`].
-    #[inline]
-    #[must_use]
-    pub fn is_behind(&self) -> bool {
-        self.is_behind.load(Ordering::Relaxed)
+    /// Whether the data exceeded the ceiling at the last check.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.ceiling.load(Ordering::Relaxed) > 0 && self.is_behind.load(Ordering::Relaxed)
     }
 
     /// Backpressure: delays a writer until eviction has caught up, but at most for `limit`.
@@ -159,6 +164,10 @@ impl Eviction {
         limit.expect("the sender outlives this call")
     }
 
+    pub(crate) fn set_ceiling(&self, ceiling: Option<u64>) {
+        self.ceiling.store(ceiling.unwrap_or(0), Ordering::Relaxed);
+    }
+
     pub(crate) fn set_behind(&self, is_behind: bool) {
         self.is_behind.store(is_behind, Ordering::Relaxed);
     }
@@ -178,6 +187,27 @@ impl Replica {
     #[must_use]
     pub fn eviction(&self) -> &Eviction {
         &self.eviction
+    }
+
+    /// Whether writers have to call [`Eviction::throttle`]. The caller must hold no shard's lock.
+    #[inline]
+    #[must_use]
+    pub fn is_eviction_behind(&self) -> bool {
+        let ceiling = self.eviction.ceiling.load(Ordering::Relaxed);
+        ceiling > 0 && self.exceeds_ceiling(ceiling)
+    }
+
+    /// Writers check the size themselves, because any amount can be written before the evictor's thread runs again.
+    #[inline(never)]
+    fn exceeds_ceiling(&self, ceiling: u64) -> bool {
+        let eviction = &self.eviction;
+        let lsn = self.engine.appended().0;
+        let written = lsn.saturating_sub(eviction.checked_lsn.load(Ordering::Relaxed));
+        if written >= (ceiling / CHECK_DIVISOR).max(MIN_CHECK_BYTES) {
+            eviction.checked_lsn.store(lsn, Ordering::Relaxed);
+            eviction.set_behind(self.data_bytes() > ceiling);
+        }
+        eviction.is_behind()
     }
 
     /// Enters, changes or leaves cache mode. The table of accesses gets `table_bytes` when it is first needed. Calls
