@@ -37,7 +37,7 @@ use crate::node::wiring::{members, quarantine};
 use crate::node::{Ending, readiness, status, users};
 use crate::server::BufferBudget;
 use crate::session::{ClientRegistry, OutputLimit};
-use crate::status::{ClusterStatus, HintsStatus, HotKeys, NodeIdentity, NodeStatus};
+use crate::status::{ClusterStatus, HintsStatus, HotKeys, NodeIdentity, NodeStatus, Remedy, Warning};
 
 /// The node's interface to commands.
 pub(crate) struct NodeAdmin {
@@ -227,12 +227,13 @@ impl NodeAdmin {
         let mut warnings = status::logged_warnings(self, &settings);
         warnings.extend(self.cluster_settings.warnings().into_iter().chain(self.level_warning(&settings)));
         warnings.extend(self.cluster_settings.cache_warning(self));
-        warnings
+        warnings.into_iter().map(|warning| warning.text).collect()
     }
 
     /// Returns a warning if the replication factor has been lowered below a default consistency level.
-    fn level_warning(&self, settings: &Settings) -> Option<String> {
-        check_levels(settings, &self.agreement.current().topology()).err().map(|error| error.to_string())
+    fn level_warning(&self, settings: &Settings) -> Option<Warning> {
+        let error = check_levels(settings, &self.agreement.current().topology()).err()?;
+        Some(Warning { text: error.to_string(), remedy: Remedy::LowerLevel })
     }
 
     /// Returns a copy of the settings in effect.

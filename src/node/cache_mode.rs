@@ -13,6 +13,7 @@ use annulus_model::ring::Member;
 use crate::command::{CACHE_MODE_SETTINGS, START_CACHE_MODE};
 use crate::config::Settings;
 use crate::node::admin::NodeAdmin;
+use crate::status::{Remedy, Warning};
 
 /// The table of accesses gets this fraction of `cache-bytes`, in addition to it.
 const TABLE_DIVISOR: u64 = 8;
@@ -73,11 +74,13 @@ impl CacheMode {
     }
 
     /// Returns why the data may exceed the limit, if it may.
-    pub(super) fn warning(&self, admin: &NodeAdmin) -> Option<String> {
+    pub(super) fn warning(&self, admin: &NodeAdmin) -> Option<Warning> {
+        if let Some(text) = self.obstacle.clone() {
+            return Some(Warning { text, remedy: Remedy::AgreeOnCacheMode });
+        }
         let no_candidates = "the data exceeds max-data-bytes, but maxmemory-policy allows no key to be evicted";
-        self.obstacle
-            .clone()
-            .or_else(|| admin.replica.eviction().stats().has_no_candidates.then(|| no_candidates.into()))
+        let stats = admin.replica.eviction().stats();
+        stats.has_no_candidates.then(|| Warning { text: no_candidates.into(), remedy: Remedy::RaiseCacheLimit })
     }
 }
 

@@ -21,8 +21,8 @@ use crate::node::wiring::{discovery, quarantine};
 use crate::node::{autoscale, engine_options};
 use crate::session::ClientRegistry;
 use crate::status::{
-    ClusterStatus, ConnectionStatus, KeyspaceStatus, MemoryBudget, NodeStatus, PartitionStatus, ProcessStatus,
-    StoreStatus,
+    ClusterStatus, ConnectionStatus, KeyspaceStatus, MemoryBudget, NodeStatus, PartitionStatus, ProcessStatus, Remedy,
+    StoreStatus, Warning,
 };
 
 /// How long after startup members may take to respond before a warning says that they may have moved.
@@ -86,7 +86,7 @@ pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
         max_skew: settings.duration("max-clock-skew"),
         hints_max_age: settings.duration("hints-max-age"),
         refusals: refusals(admin, settings),
-        warnings: [warnings(admin, settings), scaling.notices.clone()].concat(),
+        warnings: [warnings(admin, settings), Remedy::Scale.warnings(scaling.notices.clone())].concat(),
         unapplied_settings: 0,
         upgrade: admin.upgrade.status(),
         scaling,
@@ -110,17 +110,17 @@ fn store(admin: &NodeAdmin, settings: &Settings, stats: annulus_storage::Stats) 
 }
 
 /// Returns the reasons why the running node currently refuses reads or writes.
-fn refusals(admin: &NodeAdmin, settings: &Settings) -> Vec<String> {
+fn refusals(admin: &NodeAdmin, settings: &Settings) -> Vec<Warning> {
     let engine = admin.replica.engine();
     // A failed store stops the node, so it is not reported as a refusal.
     let refusal = engine.writable().err().filter(|_| engine.failure().is_none());
-    let mut reported = Vec::from_iter(refusal.map(|refusal| format!("new values are refused: {refusal}")));
+    let mut reported = Remedy::FreeDisk.warnings(refusal.map(|refusal| format!("new values are refused: {refusal}")));
     reported.extend(quorum_warnings(admin, settings));
     reported
 }
 
 /// Returns the other conditions that need an operator's attention.
-fn warnings(admin: &NodeAdmin, settings: &Settings) -> Vec<String> {
+fn warnings(admin: &NodeAdmin, settings: &Settings) -> Vec<Warning> {
     let clocks = clock_warning(admin.gossip.view().clock());
     let copies = admin.cluster.get().zip(admin.hints_status());
     let overdue =
@@ -130,8 +130,14 @@ fn warnings(admin: &NodeAdmin, settings: &Settings) -> Vec<String> {
     });
     let suspect_data =
         copies.map(|(cluster, hints)| quarantine::notices(&admin.replica, cluster, &hints)).into_iter().flatten();
-    let notices = clocks.into_iter().chain(suspect_data).chain(overdue).chain(admin.replica.clock().clock_notice());
-    handshake_warnings(admin, settings).into_iter().chain(unreachable_warning(admin)).chain(notices).collect()
+    [
+        handshake_warnings(admin, settings),
+        Remedy::RestoreReplicas.warnings(unreachable_warning(admin)),
+        Remedy::SyncClocks.warnings(clocks),
+        Remedy::AwaitRepair.warnings(suspect_data.chain(overdue)),
+        Remedy::SyncClocks.warnings(admin.replica.clock().clock_notice()),
+    ]
+    .concat()
 }
 
 /// Returns a warning about clock skew, if there is any.
@@ -154,8 +160,8 @@ fn clock_warning(clock: ClockSkew) -> Option<String> {
 
 /// Returns the conditions to log when they appear and disappear. The store and the replica log disk space and clock
 /// problems themselves.
-pub(super) fn logged_warnings(admin: &NodeAdmin, settings: &Settings) -> Vec<String> {
-    let lost = Vec::from_iter(unreachable_warning(admin));
+pub(super) fn logged_warnings(admin: &NodeAdmin, settings: &Settings) -> Vec<Warning> {
+    let lost = Remedy::RestoreReplicas.warnings(unreachable_warning(admin));
     [quorum_warnings(admin, settings), handshake_warnings(admin, settings), lost].concat()
 }
 
@@ -170,14 +176,14 @@ fn unreachable_warning(admin: &NodeAdmin) -> Option<String> {
 
 /// Returns a warning for each member whose handshake fails in a way that only an operator can fix, and for certificates and secrets
 /// that will make handshakes fail.
-fn handshake_warnings(admin: &NodeAdmin, settings: &Settings) -> Vec<String> {
+fn handshake_warnings(admin: &NodeAdmin, settings: &Settings) -> Vec<Warning> {
     let statuses = admin.peers.status();
     let failing = statuses.iter().filter_map(|status| handshake_warning(admin, settings, status));
-    failing.chain(admin.security.warnings()).collect()
+    [Remedy::MatchPeers.warnings(failing), admin.security.warnings()].concat()
 }
 
 /// Returns warnings if too few members are reachable for the configured consistency levels.
-fn quorum_warnings(admin: &NodeAdmin, settings: &Settings) -> Vec<String> {
+fn quorum_warnings(admin: &NodeAdmin, settings: &Settings) -> Vec<Warning> {
     let reported =
         [(QuorumOp::Read, "read-consistency"), (QuorumOp::Write, "write-consistency")].map(|(purpose, setting)| {
             let QuorumShortfall { view, partitions } = quorum_shortfall(admin, settings.level(setting), purpose)?;
@@ -186,7 +192,7 @@ fn quorum_warnings(admin: &NodeAdmin, settings: &Settings) -> Vec<String> {
                 .first()
                 .map(|first| format!("{}, for {percent} % of the keys", first.describe(&view.quorum_topology)))
         });
-    reported.into_iter().flatten().collect()
+    Remedy::RestoreReplicas.warnings(reported.into_iter().flatten())
 }
 
 /// The partitions for which a consistency level cannot be met.

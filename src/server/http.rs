@@ -184,7 +184,9 @@ fn classify(status: &NodeStatus) -> (StatusCode, &'static str) {
 
 /// Lists all current problems, most important first.
 fn reason(status: &NodeStatus) -> Option<String> {
-    let all = status.failure.iter().chain(&status.refusals).chain(status.store.damage.first()).chain(&status.warnings);
+    let refusals = status.refusals.iter().map(|refusal| &refusal.text);
+    let warnings = status.warnings.iter().map(|warning| &warning.text);
+    let all = status.failure.iter().chain(refusals).chain(status.store.damage.first()).chain(warnings);
     let all: Vec<&str> = all.map(String::as_str).collect();
     (!all.is_empty()).then(|| all.join("; "))
 }
@@ -223,7 +225,7 @@ mod tests {
     use axum::http::StatusCode;
 
     use super::{classify, reason};
-    use crate::status::{ClusterStatus, NodeStatus, StoreStatus};
+    use crate::status::{ClusterStatus, NodeStatus, Remedy, StoreStatus};
 
     fn check(status: NodeStatus, code: StatusCode, word: &str, expected_reason: Option<&str>) {
         assert_eq!((classify(&status), reason(&status).as_deref()), ((code, word), expected_reason));
@@ -234,9 +236,9 @@ mod tests {
         let member =
             || NodeStatus { cluster: ClusterStatus { is_member: true, ..Default::default() }, ..Default::default() };
         check(member(), StatusCode::OK, "ok", None);
-        let refusals = vec!["no majority".to_owned()];
+        let refusals = Remedy::RestoreReplicas.warnings(["no majority".to_owned()]);
         let damaged = StoreStatus { damage: vec!["a hole".to_owned()], ..Default::default() };
-        let warnings = vec!["a wrong clock".to_owned()];
+        let warnings = Remedy::SyncClocks.warnings(["a wrong clock".to_owned()]);
         let all = NodeStatus { refusals, store: damaged, warnings, ..member() };
         check(all, StatusCode::OK, "degraded", Some("no majority; a hole; a wrong clock"));
         check(NodeStatus::default(), StatusCode::SERVICE_UNAVAILABLE, "no member", None);

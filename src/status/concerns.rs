@@ -5,29 +5,67 @@ use serde::{Deserialize, Serialize};
 
 use crate::status::{ClusterStatus, MemberHealth, NodeStatus};
 
-const RESTORE_REPLICAS: &str =
-    "start or reconnect the missing replicas; if they are lost for good, use `annulus recover`";
-const AWAIT_REPAIR: &str =
-    "keep all replicas running until anti-entropy completes; if it is slow, raise `repair-bandwidth`";
-const SYNC_CLOCKS: &str = "check that NTP runs on every machine";
 const SALVAGE: &str = "check the disk, then stop the node and run `annulus salvage`, or replace the node";
-const READ_LOG: &str = "read the node's log, and look the message up in docs/troubleshooting.md";
 
-/// A phrase of a refusal or warning, and its remedy. The first match counts.
-const REMEDIES: &[(&str, &str)] = &[
-    ("new values are refused", "free or add disk space, delete keys, or add a node"),
-    ("% of the keys", RESTORE_REPLICAS),
-    ("at their last known addresses", RESTORE_REPLICAS),
-    ("handshake with", "give both nodes the same cluster secret, matching TLS settings and compatible releases"),
-    ("cannot reload", "correct the file; it is read again without a restart"),
-    ("the certificate", "replace the file; it is read again without a restart"),
-    ("from RING CONFIG", "compare with `RING CONFIG DRIFT`, then change the value or use `RING CONFIG RESET`"),
-    ("can never be met", "choose a lower consistency level, or raise the replication factor with `RING REPLICAS`"),
-    ("no keys are evicted", "set `max-data-bytes` and `maxmemory-policy` together with `RING CONFIG SET`"),
-    ("max-data-bytes", "raise `max-data-bytes`, or choose a `maxmemory-policy` that can evict these keys"),
-    ("anti-entropy", AWAIT_REPAIR),
-    ("clock", SYNC_CLOCKS),
-];
+/// What an operator does about a [`Warning`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Remedy {
+    FreeDisk,
+    RestoreReplicas,
+    MatchPeers,
+    CorrectFile,
+    RenewCertificate,
+    ResolveDrift,
+    LowerLevel,
+    AgreeOnCacheMode,
+    RaiseCacheLimit,
+    AwaitRepair,
+    SyncClocks,
+    Scale,
+}
+
+impl Remedy {
+    /// Returns a warning with this remedy for each of `texts`.
+    pub(crate) fn warnings(self, texts: impl IntoIterator<Item = String>) -> Vec<Warning> {
+        texts.into_iter().map(|text| Warning { text, remedy: self }).collect()
+    }
+
+    fn text(self) -> &'static str {
+        match self {
+            Remedy::FreeDisk => "free or add disk space, delete keys, or add a node",
+            Remedy::RestoreReplicas => {
+                "start or reconnect the missing replicas; if they are lost for good, use `annulus recover`"
+            }
+            Remedy::MatchPeers => {
+                "give both nodes the same cluster secret, matching TLS settings and compatible releases"
+            }
+            Remedy::CorrectFile => "correct the file; it is read again without a restart",
+            Remedy::RenewCertificate => "replace the file; it is read again without a restart",
+            Remedy::ResolveDrift => {
+                "compare with `RING CONFIG DRIFT`, then change the value or use `RING CONFIG RESET`"
+            }
+            Remedy::LowerLevel => {
+                "choose a lower consistency level, or raise the replication factor with `RING REPLICAS`"
+            }
+            Remedy::AgreeOnCacheMode => "set `max-data-bytes` and `maxmemory-policy` together with `RING CONFIG SET`",
+            Remedy::RaiseCacheLimit => {
+                "raise `max-data-bytes`, or choose a `maxmemory-policy` that can evict these keys"
+            }
+            Remedy::AwaitRepair => {
+                "keep all replicas running until anti-entropy completes; if it is slow, raise `repair-bandwidth`"
+            }
+            Remedy::SyncClocks => "check that NTP runs on every machine",
+            Remedy::Scale => "see `RING SCALE` and `RING HOTKEYS`, then add nodes or change the autoscale settings",
+        }
+    }
+}
+
+/// A condition that a node reports about itself.
+#[derive(Clone, Debug)]
+pub(crate) struct Warning {
+    pub text: String,
+    pub remedy: Remedy,
+}
 
 /// A problem with its remedy.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -52,19 +90,10 @@ impl NodeStatus {
     /// Returns this node's own problems, most important first.
     pub(crate) fn concerns(&self) -> Vec<Concern> {
         let failure = self.failure.iter().map(|text| Concern::critical(text, "fix the disk, then restart the node"));
-        let refusals = self.refusals.iter().map(|text| Concern::critical(text, self.remedy(text)));
+        let refusals = self.refusals.iter().map(|it| Concern::critical(&it.text, it.remedy.text()));
         let damage = self.store.damage.first().map(|text| Concern::critical(text, SALVAGE));
-        let warnings = self.warnings.iter().map(|text| Concern::warning(text, self.remedy(text)));
+        let warnings = self.warnings.iter().map(|it| Concern::warning(&it.text, it.remedy.text()));
         failure.chain(refusals).chain(damage).chain(warnings).collect()
-    }
-
-    fn remedy(&self, text: &str) -> &'static str {
-        if self.scaling.notices.iter().any(|notice| notice == text) {
-            return "see `RING SCALE` and `RING HOTKEYS`, then add nodes or change the autoscale settings";
-        }
-        let found = REMEDIES.iter().find(|(phrase, _)| text.contains(*phrase));
-        debug_assert!(found.is_some(), "a warning has no remedy: {text}");
-        found.map_or(READ_LOG, |(_, remedy)| *remedy)
     }
 }
 
@@ -87,36 +116,5 @@ impl ClusterStatus {
             }
         }
         concerns
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::status::NodeStatus;
-
-    #[test]
-    fn each_warning_has_its_own_remedy() {
-        for (warning, remedy) in [
-            ("new values are refused: the disk is full", "disk space"),
-            ("QUORUM needs 2 of 3 replicas, for 100 % of the keys", "missing replicas"),
-            ("2 of 3 members are unreachable at their last known addresses", "missing replicas"),
-            ("handshake with clock-1 failed: the certificate has expired", "cluster secret"),
-            ("cannot reload the certificates, so the old ones stay in use", "correct the file"),
-            ("the certificate \"a\" in a.crt expires on", "replace the file"),
-            ("this node cannot apply max-data-bytes 1 from RING CONFIG", "DRIFT"),
-            ("level TWO can never be met: the replication factor is 1", "RING REPLICAS"),
-            ("no keys are evicted, because node b has not reported its settings", "RING CONFIG SET"),
-            ("no keys are evicted, because node b has another max-data-bytes or maxmemory-policy", "RING CONFIG SET"),
-            ("the data exceeds max-data-bytes, but maxmemory-policy allows no key to be evicted", "can evict"),
-            ("anti-entropy has not confirmed 3 partitions in sync for more than 10 minutes", "repair-bandwidth"),
-            ("or until RING UNQUARANTINE; anti-entropy starts when they are reachable", "repair-bandwidth"),
-            ("no hints could be stored; anti-entropy pending with clock-1", "repair-bandwidth"),
-            ("this machine's clock is 900 ms behind the other nodes", "NTP"),
-            ("the clocks of two nodes are 900 ms apart", "NTP"),
-            ("the nodes' clocks were set back", "NTP"),
-        ] {
-            let found = NodeStatus::default().remedy(warning);
-            assert!(found.contains(remedy), "{warning}: {found}");
-        }
     }
 }

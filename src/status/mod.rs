@@ -23,7 +23,7 @@ mod summary;
 mod upgrade;
 
 pub(crate) use command_stats::{BatchTiming, CallMode, CommandCall, CountedCommand, Stats, StatsPeriod};
-pub(crate) use concerns::Concern;
+pub(crate) use concerns::{Concern, Remedy, Warning};
 pub(crate) use family::CommandFamily;
 pub(crate) use hot_keys::{HotKeys, KeyRates, SampledKey};
 pub(crate) use identity::NodeIdentity;

@@ -16,7 +16,7 @@ use annulus_model::ring::{Member, Topology};
 use annulus_storage as storage;
 
 use crate::session::PauseState;
-use crate::status::{ScalingStatus, UpgradeStatus};
+use crate::status::{ScalingStatus, UpgradeStatus, Warning};
 
 /// A snapshot of a node's state.
 #[derive(Clone, Debug, Default)]
@@ -72,9 +72,9 @@ pub(crate) struct NodeStatus {
     /// The maximum age of a hint (`hints-max-age`).
     pub hints_max_age: Duration,
     /// Reasons why the node temporarily refuses reads or writes, one sentence each.
-    pub refusals: Vec<String>,
+    pub refusals: Vec<Warning>,
     /// Problems that need an operator's attention although all clients are served, one sentence each.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Warning>,
     /// Cluster-wide settings that this node cannot apply.
     pub unapplied_settings: usize,
     /// The protocol level, and what keeps it from rising.

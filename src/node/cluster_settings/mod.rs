@@ -23,6 +23,7 @@ use crate::config::Settings;
 use crate::node::admin::NodeAdmin;
 use crate::node::cache_mode::CacheMode;
 use crate::node::cluster_settings::store::{StoredSettings, apply_valid, value_of};
+use crate::status::{Remedy, Warning};
 
 /// The cluster-wide settings as this node has applied them.
 pub(super) struct ClusterSettings {
@@ -100,15 +101,15 @@ impl ClusterSettings {
     }
 
     /// Returns one warning for each value that this node cannot apply.
-    pub(super) fn warnings(&self) -> Vec<String> {
+    pub(super) fn warnings(&self) -> Vec<Warning> {
         let warning = |(name, Unapplied { wanted, reason, .. }): (&String, &Unapplied)| {
             format!("this node cannot apply {} {} from RING CONFIG: {reason}", plain(name), plain(wanted))
         };
-        self.state.lock().unapplied.iter().map(warning).collect()
+        Remedy::ResolveDrift.warnings(self.state.lock().unapplied.iter().map(warning))
     }
 
     /// Returns why the data may exceed the limit of cache mode, if it may.
-    pub(super) fn cache_warning(&self, admin: &NodeAdmin) -> Option<String> {
+    pub(super) fn cache_warning(&self, admin: &NodeAdmin) -> Option<Warning> {
         self.state.lock().cache_mode.warning(admin)
     }
 

@@ -22,7 +22,7 @@ use crate::config::{self, Settings};
 use crate::node::security::certificates::{Certificates, Loaded, expiry_warning};
 use crate::node::security::secrets::SecretFiles;
 use crate::server::TlsService;
-use crate::status::SecurityStatus;
+use crate::status::{Remedy, SecurityStatus, Warning};
 
 pub(super) use secrets::derive_key;
 
@@ -95,12 +95,15 @@ impl Security {
     }
 
     /// Returns the files that could not be reloaded, and the certificates that are about to expire.
-    pub(super) fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::from_iter(self.secret_files.as_ref().and_then(|files| files.reloader.lock().warning()));
+    pub(super) fn warnings(&self) -> Vec<Warning> {
+        let mut warnings =
+            Remedy::CorrectFile.warnings(self.secret_files.as_ref().and_then(|files| files.reloader.lock().warning()));
         if let Some(Certificates { endpoint, reloader, .. }) = &self.certificates {
-            warnings.extend(reloader.lock().warning());
+            warnings.extend(Remedy::CorrectFile.warnings(reloader.lock().warning()));
             let now = (self.env.clock.wall_ms() / 1000) as i64;
-            warnings.extend(endpoint.certificates().iter().filter_map(|certificate| expiry_warning(certificate, now)));
+            let certificates = endpoint.certificates();
+            let expiring = certificates.iter().filter_map(|certificate| expiry_warning(certificate, now));
+            warnings.extend(Remedy::RenewCertificate.warnings(expiring));
         }
         warnings
     }

@@ -57,7 +57,7 @@ fn own_report(services: &Services) -> MemberReport {
         (behind > 0).then(|| format!("the node is catching up with {behind} large collections")),
     ];
     let hints: u64 = status.hints.iter().flat_map(|hints| &hints.store.nodes).map(|(_, held)| held.count).sum();
-    let mut warnings = [status.refusals, status.warnings].concat();
+    let mut warnings: Vec<_> = status.refusals.into_iter().chain(status.warnings).map(|it| it.text).collect();
     warnings.extend((hints > 0).then(|| format!("undelivered hints for other members: {hints}")));
     MemberReport { fault: faults.into_iter().flatten().next(), warnings }
 }

@@ -212,7 +212,7 @@ fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
     );
     reply.bulk(b"concerns");
     reply.array(status.refusals.len() + status.warnings.len());
-    status.refusals.iter().chain(&status.warnings).for_each(|concern| reply.bulk(concern.as_bytes()));
+    status.refusals.iter().chain(&status.warnings).for_each(|concern| reply.bulk(concern.text.as_bytes()));
     let concerns = [status.concerns(), status.cluster.concerns(topology)].concat();
     let progress = rebalance_lines(topology, &status.cluster);
     reply.bulk(b"progress");
