@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use annulus_base::types::{Args, ValueKind};
+use annulus_base::types::{Args, ScriptKind, ValueKind};
 use annulus_kv::replica::Failure;
 use annulus_model::collection::Unreadable;
 use annulus_model::quorum::{NodeNames, QuorumUnavailable};
@@ -150,7 +150,10 @@ impl From<&Failure> for CommandError {
                 "BUSY writes are blocked by a command or transaction on whole databases, such as KEYS inside MULTI: \
                  this command waited {waited_ms} ms and was not executed"
             )),
-            Failure::ScriptBusy => CommandError::text(
+            Failure::ScriptBusy(ScriptKind::Function) => CommandError::text(
+                "BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE.",
+            ),
+            Failure::ScriptBusy(ScriptKind::Eval) => CommandError::text(
                 "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.",
             ),
             Failure::Moved | Failure::NotFirst | Failure::Deposed => {

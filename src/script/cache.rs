@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use annulus_base::types::ScriptKind;
 use parking_lot::Mutex;
 
 use crate::{Script, ScriptSha};
@@ -69,15 +70,6 @@ pub struct CalledFunction {
     pub name: String,
     /// The command that called it.
     pub command: Vec<Vec<u8>>,
-}
-
-/// Which command kills a running script.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ScriptKind {
-    /// `SCRIPT KILL`.
-    Eval,
-    /// `FUNCTION KILL`.
-    Function,
 }
 
 impl ScriptCache {

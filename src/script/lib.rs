@@ -66,7 +66,7 @@ mod values;
 use annulus_base::types::Args;
 use annulus_resp::Protocol;
 
-pub use cache::{CalledFunction, RunningScript, ScriptCache, ScriptKind, ScriptOrigin};
+pub use cache::{CalledFunction, RunningScript, ScriptCache, ScriptOrigin};
 pub use functions::{FunctionCall, FunctionInfo, LibrarySource};
 pub use guard::{ScriptLimits, StopReason};
 pub use interpreter::{Interpreter, Invocation, Options, check_syntax};

@@ -21,6 +21,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
+use annulus_base::types::ScriptKind;
 use annulus_env::{Clock, Stream, yield_to_ready};
 use annulus_kv::coordinator::CommitQueue;
 use annulus_resp::{RequestLimits, Scanner};
@@ -138,8 +139,8 @@ pub(super) struct Connection {
     pub(super) session: Session,
     pub(super) scanner: Scanner,
     pub(super) run_limits: RunLimits,
-    // Whether the current batch gets `BUSY`. Read once, so that grouping and admission agree.
-    pub(super) is_script_busy: bool,
+    // The script for which the current batch gets `BUSY`. Read once, so that grouping and admission agree.
+    pub(super) busy_script: Option<ScriptKind>,
     // Time within the current batch spent sending replies or yielding to other connections.
     pub(super) waited: Duration,
     // Arrival time of the current batch, moved forward by the time the client took to read earlier replies.
@@ -164,7 +165,7 @@ impl Connection {
             session,
             scanner,
             run_limits: RunLimits::default(),
-            is_script_busy: false,
+            busy_script: None,
             waited: Duration::ZERO,
             arrived: Duration::ZERO,
             time_slice: TimeSlice::default(),

@@ -9,6 +9,7 @@ mod glob;
 mod ids;
 mod kind;
 mod sanitize;
+mod script;
 mod slot;
 
 pub use args::{Args, Span};
@@ -17,6 +18,7 @@ pub use glob::glob_match;
 pub use ids::{ClusterId, Database, Epoch, Incarnation, Lsn, NodeId, NodeNumber, ParseNodeIdError};
 pub use kind::ValueKind;
 pub use sanitize::plain;
+pub use script::ScriptKind;
 pub use slot::{PartitionId, PartitionLayout, SLOTS, Slot, hash_slot, slot_of};
 
 /// The number of databases whose keys are sharded over all slots, which equals Redis's default database count.

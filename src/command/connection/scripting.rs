@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use annulus_base::types::Args;
-use annulus_script::{Script, ScriptKind, ScriptOrigin, ScriptSha, check_syntax};
+use annulus_base::types::{Args, ScriptKind};
+use annulus_script::{Script, ScriptOrigin, ScriptSha, check_syntax};
 
 use crate::command::connection::shared_scripts::KillResult;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};

@@ -13,7 +13,7 @@
 //! 4 (kill scripts)                 1 if one was running, else 2 if a function is, else 0
 //! 5 (kill functions)               1 if one was running, else 2 if a script is, else 0
 //! 6 (running function)             postcard: name | command | milliseconds; or nothing
-//! 7 (longest run)                  milliseconds u64 that the oldest script or function has run, or 0
+//! 7 (longest run)                  postcard, optional: milliseconds that the oldest script has run | its kind
 //! ```
 //!
 //! Invariant: a script is cached under the SHA-1 that this node has computed from its text.
@@ -25,12 +25,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use annulus_base::types::{Args, NodeNumber};
+use annulus_base::types::{Args, NodeNumber, ScriptKind};
 use annulus_env::Clock;
 use annulus_kv::coordinator::{Cluster, Coordinator, ExternalFuture};
 use annulus_kv::replica::Failure;
 use annulus_kv::wire::{PeerMessage, topic};
-use annulus_script::{Script, ScriptCache, ScriptKind, ScriptOrigin, ScriptSha};
+use annulus_script::{Script, ScriptCache, ScriptOrigin, ScriptSha};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -100,8 +100,8 @@ pub(crate) struct SharedScripts {
     cluster: Option<Arc<Cluster>>,
     clock: Arc<dyn Clock>,
     lookups: Semaphore,
-    /// The number of [`BusyGuard`]s.
-    overdue_calls: AtomicUsize,
+    /// The number of [`BusyGuard`]s for each [`ScriptKind`].
+    overdue_calls: [AtomicUsize; 2],
 }
 
 struct BusyGuard<'a>(&'a AtomicUsize);
@@ -121,44 +121,52 @@ impl SharedScripts {
     ) -> Arc<SharedScripts> {
         let (cache, cluster) = (Arc::clone(cache), coordinator.cluster().cloned());
         let lookups = Semaphore::new(MAX_LOOKUPS);
-        let overdue_calls = AtomicUsize::new(0);
+        let overdue_calls = [0, 0].map(AtomicUsize::new);
         Arc::new(SharedScripts { cache, cluster, clock: Arc::clone(clock), lookups, overdue_calls })
     }
 
-    /// Whether this node's clients get `BUSY`.
+    /// The kind of script, if any, for which this node's clients get `BUSY`.
     #[inline]
-    pub(crate) fn is_busy(&self) -> bool {
-        self.overdue_calls.load(Ordering::Relaxed) > 0
+    pub(crate) fn busy_script(&self) -> Option<ScriptKind> {
+        let is_overdue = |kind: &ScriptKind| self.overdue_calls[*kind as usize].load(Ordering::Relaxed) > 0;
+        [ScriptKind::Eval, ScriptKind::Function].into_iter().find(is_overdue)
     }
 
     /// Runs beside a call of a script. Makes this node busy from when the script has run for `threshold_ms` until it is dropped.
     pub(crate) async fn watch_call(&self, cluster: &Cluster, threshold_ms: u64) -> Infallible {
         sleep(Duration::from_millis(threshold_ms)).await;
         // The call may instead be waiting for a failed node.
-        while !self.has_overdue_script(cluster, threshold_ms).await {
+        let calls = loop {
+            if let Some(kind) = self.find_overdue_script(cluster, threshold_ms).await {
+                break &self.overdue_calls[kind as usize];
+            }
             sleep(BUSY_POLL).await;
-        }
-        self.overdue_calls.fetch_add(1, Ordering::Relaxed);
-        let _busy = BusyGuard(&self.overdue_calls);
+        };
+        calls.fetch_add(1, Ordering::Relaxed);
+        let _busy = BusyGuard(calls);
         std::future::pending().await
     }
 
-    async fn has_overdue_script(&self, cluster: &Cluster, threshold_ms: u64) -> bool {
-        let mut longest_ms = self.longest_run_ms();
-        if longest_ms < threshold_ms && cluster.members().has_latest_level() {
+    async fn find_overdue_script(&self, cluster: &Cluster, threshold_ms: u64) -> Option<ScriptKind> {
+        let if_overdue =
+            |run: Option<(u64, ScriptKind)>| run.and_then(|(ms, kind)| (ms >= threshold_ms).then_some(kind));
+        let mut found = if_overdue(self.longest_run());
+        if found.is_none() && cluster.members().has_latest_level() {
             let mut calls = cluster.ask(&cluster.responsive_peers(), topic::SCRIPT, &[LONGEST_RUN]);
-            while longest_ms < threshold_ms
+            while found.is_none()
                 && let Some((_, answer)) = calls.next().await
             {
-                longest_ms = <[u8; 8]>::try_from(answer).map_or(0, u64::from_le_bytes);
+                found = if_overdue(postcard::from_bytes(&answer).unwrap_or(None));
             }
         }
-        longest_ms >= threshold_ms
+        found
     }
 
-    fn longest_run_ms(&self) -> u64 {
-        let since = self.cache.running().iter().map(|script| script.since).min();
-        since.map_or(0, |since| self.clock.monotonic().saturating_sub(since).as_millis() as u64)
+    /// For how many milliseconds the oldest script has run, and its kind.
+    fn longest_run(&self) -> Option<(u64, ScriptKind)> {
+        let running = self.cache.running();
+        let oldest = running.iter().min_by_key(|script| script.since)?;
+        Some((self.clock.monotonic().saturating_sub(oldest.since).as_millis() as u64, oldest.kind()))
     }
 
     /// Returns the future that fetches the scripts which `commands` name by SHA-1, or `None` if all are cached. A script
@@ -272,7 +280,7 @@ impl SharedScripts {
             (&FLUSH, []) => self.cache.clear(),
             (&KILL, []) => answer.push(self.kill_here(ScriptKind::Eval) as u8),
             (&KILL_FUNCTION, []) => answer.push(self.kill_here(ScriptKind::Function) as u8),
-            (&LONGEST_RUN, []) => answer.extend(self.longest_run_ms().to_le_bytes()),
+            (&LONGEST_RUN, []) => answer = postcard::to_allocvec(&self.longest_run()).ok()?,
             (&RUNNING_FUNCTION, []) => {
                 if let Some(running) = self.running_function() {
                     answer = postcard::to_allocvec(&running).ok()?;

@@ -9,9 +9,8 @@ mod libraries;
 mod payload;
 mod store;
 
-use annulus_base::types::{Args, glob_match};
+use annulus_base::types::{Args, ScriptKind, glob_match};
 use annulus_resp::Reply;
-use annulus_script::ScriptKind;
 
 use crate::command::arguments::is_word;
 use crate::command::connection::scripting::{EVAL, EVAL_RO, eval_command, finish_kill};

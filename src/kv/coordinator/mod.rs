@@ -71,11 +71,10 @@ pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
 pub use replicated::{ReadSnapshot, ReadSnapshotError};
 pub use request::GlobalRequest;
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use annulus_base::types::{Database, Lsn};
+use annulus_base::types::{Database, Lsn, ScriptKind};
 use annulus_env::Pool;
 use annulus_storage::Fetched;
 use parking_lot::Mutex;
@@ -126,8 +125,8 @@ pub struct Coordinator {
     followed_watches: watches::FollowedWatches,
     /// The open snapshots of cluster backups.
     snapshots: Snapshots,
-    /// Whether a script has held the exclusive lock for longer than other writers are willing to wait.
-    is_script_overdue: AtomicBool,
+    /// The script that has held the exclusive lock for longer than other writers are willing to wait.
+    overdue_script: Mutex<Option<ScriptKind>>,
     /// Queues long commands. One holds the write lock while its keys are locked; blocked writers wait for a read lock.
     long_commands: RwLock<()>,
 }
@@ -151,7 +150,7 @@ impl Coordinator {
     }
 
     fn from_parts(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Option<Arc<Cluster>>) -> Self {
-        let (copying, snapshots, is_overdue) = Default::default();
+        let (copying, snapshots, overdue_script) = Default::default();
         Coordinator {
             replica,
             pool,
@@ -159,7 +158,7 @@ impl Coordinator {
             cluster,
             followed_watches: watches::FollowedWatches::default(),
             snapshots,
-            is_script_overdue: is_overdue,
+            overdue_script,
             long_commands: RwLock::new(()),
         }
     }
@@ -197,8 +196,8 @@ impl Coordinator {
     /// Backpressure: pauses briefly before a stalled write is retried. If a long command has locked one of its keys, waits
     /// for that command instead, without a time limit.
     async fn await_capacity(&self, stall_timer: &mut StallTimer, is_key_locked: bool) -> Result<(), Failure> {
-        if self.is_script_overdue.load(Ordering::Relaxed) {
-            return Err(Failure::ScriptBusy);
+        if let Some(kind) = self.overdue_script() {
+            return Err(Failure::ScriptBusy(kind));
         }
         if is_key_locked && self.long_commands.try_read().is_err() {
             // Polling could miss every gap between long commands.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use annulus_base::types::ScriptKind;
 use annulus_model::causality::DraftError;
 use annulus_storage as storage;
 
@@ -20,6 +21,27 @@ pub enum Retry {
     Transfer,
     /// The operation would keep other clients waiting. Its command has to run on another thread.
     Long,
+}
+
+/// The details of [`Failure::TimedOut`]. One that is converted from a text promises nothing about the operation's effect.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{text}")]
+pub struct Timeout {
+    pub(crate) text: Arc<str>,
+    /// Whether the operation is known to have had no effect, so that it may be repeated.
+    pub(crate) has_no_effect: bool,
+}
+
+impl From<&str> for Timeout {
+    fn from(text: &str) -> Self {
+        Timeout { text: text.into(), has_no_effect: false }
+    }
+}
+
+impl From<String> for Timeout {
+    fn from(text: String) -> Self {
+        text.as_str().into()
+    }
 }
 
 /// The reason why an operation had no effect.
@@ -68,7 +90,7 @@ pub enum Failure {
     },
     /// A script has held the exclusive lock for longer than other commands wait.
     #[error("writes are blocked by a running script")]
-    ScriptBusy,
+    ScriptBusy(ScriptKind),
     /// A transaction has locked the key. Nothing was done.
     #[error("a transaction has held the key's lock for too long; the command was not executed")]
     Locked,
@@ -86,7 +108,7 @@ pub enum Failure {
     Unavailable(Arc<str>),
     /// Too few replicas answered in time.
     #[error("{0}")]
-    TimedOut(Arc<str>),
+    TimedOut(Timeout),
     /// The key list would have too many entries.
     #[error("more than {limit} keys")]
     TooManyKeys {
@@ -120,6 +142,11 @@ pub enum Failure {
 }
 
 impl Failure {
+    /// The timeout of an operation that has had no effect. `text` must tell the client so.
+    pub(crate) fn not_executed(text: impl Into<Arc<str>>) -> Failure {
+        Failure::TimedOut(Timeout { text: text.into(), has_no_effect: true })
+    }
+
     /// Whether the command has to run on another thread.
     #[must_use]
     pub fn is_long(&self) -> bool {

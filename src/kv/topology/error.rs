@@ -63,10 +63,12 @@ pub enum Error {
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         use Error::{Ledger, Mismatch, NoMajority, NotAdopted, NotProposed, Refused, Stopping, TooLarge, Unreadable};
-        let report = error.to_string().into();
+        let report = error.to_string();
         match error {
-            NotProposed { .. } | Refused(_) | TooLarge(_) | Unreadable(_) | Mismatch(_) => Failure::Unavailable(report),
-            NoMajority { .. } | Ledger(_) | NotAdopted(_) | Stopping => Failure::TimedOut(report),
+            NotProposed { .. } | Refused(_) | TooLarge(_) | Unreadable(_) | Mismatch(_) => {
+                Failure::Unavailable(report.into())
+            }
+            NoMajority { .. } | Ledger(_) | NotAdopted(_) | Stopping => Failure::TimedOut(report.into()),
         }
     }
 }

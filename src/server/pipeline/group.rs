@@ -56,7 +56,7 @@ impl Connection {
     /// Groups at most `max_commands` of the next requests.
     #[inline(never)]
     pub(super) fn next_group(&mut self, work: &mut BufferSet, max_commands: usize) -> RequestGroup {
-        if !self.session.is_authenticated() || self.is_script_busy || self.session.client.is_on_sentinel_port() {
+        if !self.session.is_authenticated() || self.busy_script.is_some() || self.session.client.is_on_sentinel_port() {
             return RequestGroup::Batch(1);
         }
         if self.session.queue.is_some() {

@@ -133,7 +133,7 @@ impl Connection {
         self.waited = Duration::ZERO;
         work.begin(self.reactor.services.coordinator.replica().clock().now_at(started));
         work.batch.set_commit_queue(&self.reactor.commit);
-        self.is_script_busy = self.reactor.services.shared_scripts.is_busy();
+        self.busy_script = self.reactor.services.shared_scripts.busy_script();
         let gathered =
             if self.begin_execution() { self.gather_during_pause(work) } else { self.gather(work, MAX_BATCH_COMMANDS) };
         if was_stalled && writes(&gathered, work) && self.is_closed(work).await {
@@ -313,7 +313,7 @@ impl Connection {
 
     fn admit_known(&mut self, args: Args<'_>, resolved: ResolvedCommand) -> RequestStep {
         let flags = resolved.command.flags;
-        if (self.session.may_refuse() || self.is_script_busy)
+        if (self.session.may_refuse() || self.busy_script.is_some())
             && let Some(error) = self.restriction(args, resolved)
         {
             return self.refuse_before_plan(args, error);
@@ -355,9 +355,11 @@ impl Connection {
         if let Some(error) = self.permission_error(resolved, args) {
             return Some(error);
         }
-        if self.is_script_busy && !allowed_while_busy(resolved.command) {
+        if let Some(kind) = self.busy_script
+            && !allowed_while_busy(resolved.command)
+        {
             self.reactor.services.stats.count_rejected(resolved.index);
-            return Some(CommandError::from(&Failure::ScriptBusy));
+            return Some(CommandError::from(&Failure::ScriptBusy(kind)));
         }
         let is_allowed = !self.session.is_subscribed_resp2() || allowed_while_subscribed(resolved.command);
         (!is_allowed).then(|| subscribed_mode_error(args, resolved))

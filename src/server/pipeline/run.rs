@@ -191,7 +191,10 @@ impl Connection {
             let reads = run.commands_of(unit).iter().all(|request| request.has(CommandFlags::READONLY));
             let level = if reads { self.session.levels.read().0 } else { ConsistencyLevel::Quorum };
             let read = self.reactor.read_keys(self.session.database, &commands, level).await;
-            matches!(read, Err(Failure::TimedOut(_) | Failure::Locked | Failure::ScriptBusy | Failure::Unavailable(_)))
+            matches!(
+                read,
+                Err(Failure::TimedOut(_) | Failure::Locked | Failure::ScriptBusy(_) | Failure::Unavailable(_))
+            )
         });
         join_all(probes).await
     }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use annulus_base::types::{Args, Lsn, Span};
+use annulus_base::types::{Args, Lsn, ScriptKind, Span};
 use annulus_env::Clock;
 use annulus_kv::coordinator::{Batch, LookupCounts, TxnTurn, TxnView};
 use annulus_model::causality::Dot;
@@ -326,7 +326,8 @@ impl ExecContext<'_> {
         let ran = match timeout(threshold, &mut running).await {
             Ok(ran) => ran,
             Err(_) => {
-                let _overdue = coordinator.mark_script_overdue();
+                let kind = if part.is_function() { ScriptKind::Function } else { ScriptKind::Eval };
+                let _overdue = coordinator.mark_script_overdue(kind);
                 running.await
             }
         };

@@ -39,7 +39,7 @@ impl FailureCause {
             | Failure::Retry(_)
             | Failure::TooManyKeys { .. }
             | Failure::TooManyKeyBytes { .. } => FailureCause::Refused,
-            Failure::Busy { .. } | Failure::StoreLocked { .. } | Failure::ScriptBusy => FailureCause::Busy,
+            Failure::Busy { .. } | Failure::StoreLocked { .. } | Failure::ScriptBusy(_) => FailureCause::Busy,
             _ => FailureCause::Unavailable,
         }
     }

@@ -526,7 +526,7 @@ fn parse_reply(node: NodeNumber, reply: Reply<'_>) -> Result<ForwardedReply, Fai
         Reply::Refused(refusal) if refusal.reason == RefusalReason::Late => {
             let reported = "the command reached its coordinator after the deadline, according to the two nodes' \
                             clocks; it was not executed";
-            Err(Failure::TimedOut(reported.into()))
+            Err(Failure::not_executed(reported))
         }
         Reply::Refused(refusal) if refusal.reason == RefusalReason::NotMember => Err(Failure::NotFirst),
         Reply::Refused(refusal) if refusal.reason == RefusalReason::Failed => {
@@ -611,7 +611,7 @@ mod tests {
         let refused = |reason, text| parse_reply(NodeNumber(1), Reply::Refused(Refusal { reason, text }));
         let reported = refused(RefusalReason::Failed, "the log has ended");
         assert!(
-            matches!(&reported, Err(Failure::TimedOut(text)) if text.ends_with("may still take effect")),
+            matches!(&reported, Err(Failure::TimedOut(timeout)) if timeout.text.ends_with("may still take effect")),
             "{reported:?}"
         );
         assert!(matches!(refused(RefusalReason::Failed, ""), Err(Failure::TimedOut(_))), "whatever the text says");

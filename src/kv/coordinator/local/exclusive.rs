@@ -4,9 +4,8 @@
 //! The operations run on the reactor or, for a script, on a dedicated thread that may block on the disk.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use annulus_base::types::{DATABASES, Database};
+use annulus_base::types::{DATABASES, Database, ScriptKind};
 use annulus_env::Priority;
 use tokio::sync::{RwLockWriteGuard, oneshot};
 
@@ -19,7 +18,7 @@ pub struct ScriptOverdueGuard<'a>(&'a Coordinator);
 
 impl Drop for ScriptOverdueGuard<'_> {
     fn drop(&mut self) {
-        self.0.is_script_overdue.store(false, Ordering::Relaxed);
+        *self.0.overdue_script.lock() = None;
     }
 }
 
@@ -77,9 +76,13 @@ impl Coordinator {
     }
 
     /// Stops writers from waiting for the script that has the exclusive lock, until the guard is dropped.
-    pub fn mark_script_overdue(&self) -> ScriptOverdueGuard<'_> {
-        self.is_script_overdue.store(true, Ordering::Relaxed);
+    pub fn mark_script_overdue(&self, kind: ScriptKind) -> ScriptOverdueGuard<'_> {
+        *self.overdue_script.lock() = Some(kind);
         ScriptOverdueGuard(self)
+    }
+
+    pub(in crate::coordinator) fn overdue_script(&self) -> Option<ScriptKind> {
+        *self.overdue_script.lock()
     }
 
     /// Runs `job` on a dedicated thread.

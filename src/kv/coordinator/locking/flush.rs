@@ -49,7 +49,7 @@ impl Coordinator {
             };
             match response {
                 Ok(FlushResponse::Done) => return Ok(()),
-                Ok(FlushResponse::ScriptBusy) => return Err(Failure::ScriptBusy),
+                Ok(FlushResponse::ScriptBusy(kind)) => return Err(Failure::ScriptBusy(kind)),
                 Ok(FlushResponse::Unavailable(text)) => return Err(Failure::Unavailable(text.into())),
                 Ok(FlushResponse::TimedOut(text)) => return Err(Failure::TimedOut(text.into())),
                 Err(NoAnswer::Unknown) => {
@@ -135,7 +135,7 @@ impl Coordinator {
             Ok(_) | Err(LockError::Failed(Failure::NotFirst | Failure::Deposed | Failure::Moved)) => {
                 FlushResponse::NotLeader
             }
-            Err(LockError::Failed(Failure::ScriptBusy)) if log == GLOBAL_LOG => FlushResponse::ScriptBusy,
+            Err(LockError::Failed(Failure::ScriptBusy(kind))) if log == GLOBAL_LOG => FlushResponse::ScriptBusy(kind),
             Err(LockError::Failed(failure)) => FlushResponse::Unavailable(failure.to_string()),
             Err(LockError::TooLarge | LockError::NeedsGlobalLog) => FlushResponse::NotLeader,
         }

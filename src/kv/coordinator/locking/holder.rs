@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::coordinator::locking::executor::{Executor, is_away};
 use crate::coordinator::locking::message::{Blob, TxnRequest};
 use crate::coordinator::{Batch, Cluster, Coordinator};
-use crate::replica::{Blockers, Failure, LockHolder, Replica, Sequence};
+use crate::replica::{Blockers, Failure, LockHolder, Replica, Sequence, Timeout};
 
 /// How long an error waits for the replicas. It has to fit into the margin of a forwarded command's timeout.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(100);
@@ -58,14 +58,13 @@ impl Coordinator {
     /// Says what `batch` runs, if it is the last one of this node's executor of `log`.
     pub(super) fn describe_batch(&self, cluster: &Cluster, log: PartitionId, batch: Sequence) -> Option<LockHolder> {
         let executor = cluster.executors().get(log)?;
-        let is_overdue =
-            executor.is_running_turns.load(Ordering::Relaxed) && self.is_script_overdue.load(Ordering::Relaxed);
+        let overdue = self.overdue_script().filter(|_| executor.is_running_turns.load(Ordering::Relaxed));
         let last = executor.last_turn.lock();
         let LastTurn { label, is_shared, .. } = last.as_ref().filter(|last| last.batch == batch)?;
         let script = label.script.as_ref().map(|script| format!(" with {script}")).unwrap_or_default();
         let client = label.client.map(|(node, id)| format!(" from client id={id} on {}", cluster.node_name(node)));
         let others = if *is_shared { " among others" } else { "" };
-        Some(LockHolder { text: format!("{}{script}{}{others}", label.name, client.unwrap_or_default()), is_overdue })
+        Some(LockHolder { text: format!("{}{script}{}{others}", label.name, client.unwrap_or_default()), overdue })
     }
 }
 
@@ -98,13 +97,15 @@ fn is_timeout(failure: &Failure) -> bool {
 
 /// Replaces the cause in a timeout's text, and keeps what it says about the command's effect.
 fn blame(holder: &LockHolder, failure: &Failure, may_write: bool) -> Failure {
+    let has_no_effect = matches!(failure, Failure::Locked | Failure::TimedOut(Timeout { has_no_effect: true, .. }));
+    // Clients repeat a command after `BUSY`, so it must have had no effect.
+    if let Some(kind) = holder.overdue.filter(|_| !may_write || has_no_effect) {
+        return Failure::ScriptBusy(kind);
+    }
     let text = failure.to_string();
     let effect = text.find(';').map_or("", |start| &text[start..]);
-    // Clients repeat a command after `BUSY`, so it must have had no effect.
-    if holder.is_overdue && (!may_write || effect.ends_with(" was not executed")) {
-        return Failure::ScriptBusy;
-    }
-    Failure::TimedOut(format!("a transaction has held the key's lock for too long ({}){effect}", holder.text).into())
+    let text = format!("a transaction has held the key's lock for too long ({}){effect}", holder.text).into();
+    Failure::TimedOut(Timeout { text, has_no_effect })
 }
 
 impl Coordinator {
@@ -121,7 +122,7 @@ impl Coordinator {
         let running = described.as_ref().map(|it| format!(", running {}", it.text)).unwrap_or_default();
         let text =
             format!("{} ms, executor {}{running}", age.as_millis(), cluster.node_name(oldest.batch.ballot.node()));
-        Some(LockHolder { text, is_overdue: described.is_some_and(|it| it.is_overdue) })
+        Some(LockHolder { text, overdue: described.and_then(|it| it.overdue) })
     }
 
     async fn find_holder(&self, cluster: &Cluster, query: HolderQuery) -> Option<LockHolder> {
@@ -191,15 +192,19 @@ impl Coordinator {
 
 #[cfg(test)]
 mod tests {
+    use annulus_base::types::ScriptKind;
+
     use super::blame;
     use crate::replica::{Failure, LockHolder};
 
     #[test]
     fn write_that_may_take_effect_never_gets_busy() {
-        let holder = LockHolder { text: String::new(), is_overdue: true };
-        for text in ["no answer; it may still take effect", "no answer"] {
+        let holder = LockHolder { text: String::new(), overdue: Some(ScriptKind::Function) };
+        for text in ["no answer; it may still take effect", "no answer", "quoted; it was not executed"] {
             assert!(matches!(blame(&holder, &Failure::TimedOut(text.into()), true), Failure::TimedOut(_)));
         }
-        assert!(matches!(blame(&holder, &Failure::Locked, true), Failure::ScriptBusy));
+        for failure in [Failure::Locked, Failure::not_executed("in any words")] {
+            assert!(matches!(blame(&holder, &failure, true), Failure::ScriptBusy(ScriptKind::Function)));
+        }
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
+use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId, ScriptKind};
 use annulus_model::causality::{Ballot, Time};
 use serde::de::{DeserializeOwned, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -194,7 +194,7 @@ pub(super) enum FlushResponse {
     Unavailable(String),
     TimedOut(String),
     /// From protocol level 2 on.
-    ScriptBusy,
+    ScriptBusy(ScriptKind),
 }
 
 /// Why a request has no answer.

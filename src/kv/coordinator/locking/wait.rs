@@ -142,7 +142,7 @@ impl Coordinator {
             };
             // The script of an executor that does not answer cannot be killed.
             let mut known = locks.description.lock();
-            *known = description.or_else(|| known.take().map(|holder| LockHolder { is_overdue: false, ..holder }));
+            *known = description.or_else(|| known.take().map(|holder| LockHolder { overdue: None, ..holder }));
         });
     }
 }

@@ -151,7 +151,7 @@ impl<'a> SegmentRun<'a> {
     async fn transfer(&mut self, key: OwnedKey, lagging: LaggingReplica, mode: OnTransfer) -> Result<(), Failure> {
         if let (OnTransfer::Fetch, LaggingReplica::Leader(node, wanted)) = (mode, lagging) {
             if self.collections.iter().filter(|(fetched, _)| *fetched == key).count() >= MAX_FETCHES {
-                return Err(Failure::TimedOut(IN_TRANSFER.into()));
+                return Err(Failure::not_executed(IN_TRANSFER));
             }
             let permit = match self.collections.first() {
                 Some((_, permit)) => Arc::clone(permit),
@@ -180,7 +180,7 @@ impl<'a> SegmentRun<'a> {
         self.has_repaired |= is_follower;
         if timeout_at(self.deadline(), stage.cancelled()).await.is_err() || self.is_past_deadline() {
             ClusterStats::add(&self.cluster.stats().timeouts, 1);
-            return Err(Failure::TimedOut(IN_TRANSFER.into()));
+            return Err(Failure::not_executed(IN_TRANSFER));
         }
         Ok(())
     }

@@ -481,7 +481,7 @@ impl<'a> SegmentRun<'a> {
     fn deadline_error(&self) -> Failure {
         ClusterStats::add(&self.cluster.stats().timeouts, 1);
         let waited = self.begun.elapsed().max(self.wall_elapsed()).as_millis();
-        Failure::TimedOut(format!("the command could not start within {waited} ms; it was not executed").into())
+        Failure::not_executed(format!("the command could not start within {waited} ms; it was not executed"))
     }
 
     /// Replicates the written records and forwards the writes of keys stored `elsewhere`, while the local WAL is
@@ -684,8 +684,8 @@ impl<'a> SegmentRun<'a> {
 /// Adds to the timeout of an update's read that it has had no effect.
 fn as_not_executed(failure: Failure) -> Failure {
     match failure {
-        Failure::TimedOut(text) if !text.contains(';') => {
-            Failure::TimedOut(format!("{text}; the command was not executed").into())
+        Failure::TimedOut(timeout) if !timeout.has_no_effect => {
+            Failure::not_executed(format!("{timeout}; the command was not executed"))
         }
         other => other,
     }

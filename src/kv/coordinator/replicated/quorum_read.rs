@@ -241,10 +241,9 @@ impl CellRead {
 
     /// The error to report at the deadline.
     pub(super) fn timeout_error(&self, waited_ms: u64, names: &dyn NodeNames) -> Failure {
-        let timeout = match &self.protocol {
-            ReadProtocol::Query(query) => query.timeout(waited_ms),
-            ReadProtocol::Read(read) => read.timeout(waited_ms),
-        };
-        Failure::TimedOut(timeout.describe(names).into())
+        match &self.protocol {
+            ReadProtocol::Query(query) => Failure::not_executed(query.timeout(waited_ms).describe(names)),
+            ReadProtocol::Read(read) => Failure::TimedOut(read.timeout(waited_ms).describe(names).into()),
+        }
     }
 }

@@ -553,8 +553,12 @@ impl<'a> WriteRound<'a> {
         let view = self.cluster.view();
         let is_undecided = |write: &&PendingWrite| !write.is_flushed && write.quorum.status() != QuorumStatus::Met;
         let failed = self.writes.all.iter().filter(is_undecided).flat_map(|write| {
-            let kind = if Bug::TimeoutClaimsNoEffect.is_planted() { Failure::Unavailable } else { Failure::TimedOut };
-            let failure = kind(write.quorum.timeout(waited).describe(&view.quorum_topology).into());
+            let text = write.quorum.timeout(waited).describe(&view.quorum_topology);
+            let failure = if Bug::TimeoutClaimsNoEffect.is_planted() {
+                Failure::Unavailable(text.into())
+            } else {
+                Failure::TimedOut(text.into())
+            };
             write.indexes.iter().map(move |index| (*index, failure.clone()))
         });
         let failed: Vec<_> = failed.collect();

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use annulus_base::types::{Database, PartitionId};
+use annulus_base::types::{Database, PartitionId, ScriptKind};
 use annulus_model::causality::Ballot;
 use foldhash::fast::RandomState;
 use parking_lot::Mutex;
@@ -101,8 +101,8 @@ impl DatabaseSet {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct LockHolder {
     pub text: String,
-    /// Whether its script has exceeded `busy-reply-threshold`.
-    pub is_overdue: bool,
+    /// The kind of its script, if that has exceeded `busy-reply-threshold`.
+    pub overdue: Option<ScriptKind>,
 }
 
 /// The locks of one batch on this replica, as seen by those who wait for them.
