@@ -263,6 +263,18 @@ fn a_running_function_is_shown_and_killed(caller: &Server, node: &Server) {
 }
 
 #[test]
+fn busy_error_names_function_kill() {
+    let server = Server::with(&["--busy-reply-threshold", "50"]);
+    let (mut caller, mut other) = (server.connect(), server.connect());
+    load(&mut caller, LIBRARY);
+    caller.send(&[b"FCALL", b"slow", b"1", b"endless", b"1e15"]);
+    wait_until("that writers are refused", || server.connect().line("SET endless 1").starts_with("-BUSY "));
+    assert_contains(&other.line("SET endless 1"), "You can only call FUNCTION KILL");
+    other.check(&[("FUNCTION KILL", OK)]);
+    assert_contains(&text(&caller.reply()), "-ERR Script killed by user");
+}
+
+#[test]
 fn limits_refuse_a_library_and_keep_the_others() {
     let node = Server::start();
     let mut client = node.connect();

@@ -6,6 +6,7 @@ mod clock_steps;
 mod copies;
 mod delete_markers;
 mod deltas;
+mod eviction;
 mod expiry_timer;
 mod flush_db;
 mod harness;
