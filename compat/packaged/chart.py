@@ -29,6 +29,7 @@ EVERYTHING = {
     "tls": TLS,
     "persistence": {"storageClass": "fast"},
     "antiAffinity": "required",
+    "zoneFromLabel": True,
     "service": {"type": "LoadBalancer", "annotations": {"a": "1"}},
     "podAnnotations": {"a": "1"},
     "podLabels": {"a": "1"},
@@ -105,6 +106,7 @@ def settings_arrive_and_only_they_restart_pods() -> None:
     contains(helm("template", NAME, values={"settings": {"autoscale": False}}), "--autoscale=off")
     usual, scaled, changed = (only(render(values), "StatefulSet")["spec"]["template"] for values in ({}, {"replicaCount": 5}, {"settings": {"timeout": 9}}))
     expect((usual == scaled, usual == changed), (True, False), "whether the templates are equal")
+    expect(["POD_ZONE" in str(spec) for spec in (usual, container)], [False, True], "whether the zone comes from the label")
 
 
 def budget_and_affinity_select_only_nodes() -> None:

@@ -89,8 +89,6 @@ class Namespace:
                 return value
             case {"valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}:
                 return address
-            case {"valueFrom": {"fieldRef": {"fieldPath": "metadata.labels['topology.kubernetes.io/zone']"}}}:
-                return ""
             case {"valueFrom": {"secretKeyRef": {"name": name, "key": key}}}:
                 return self.data("Secret", name)[key]
             case {"valueFrom": {"configMapKeyRef": {"name": name, "key": key}}}:

@@ -51,6 +51,9 @@ resources:
 # preferred: nodes share a machine only if they must. required: never.
 antiAffinity: preferred
 
+# Take each node's zone from its pod's label topology.kubernetes.io/zone. In an existing cluster, this moves data.
+zoneFromLabel: false
+
 # How long a deleted pod keeps running while a quorum depends on it.
 stopWaitSeconds: 600
 

@@ -60,11 +60,13 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
+            {{- if .Values.zoneFromLabel }}
             # Kubernetes 1.35 and later copy this label from the machine. Without it, the variable is empty.
             - name: POD_ZONE
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            {{- end }}
             - name: BOOTSTRAP_HOST
               value: {{ $name }}-0
             - name: BOOTSTRAP_NODES
