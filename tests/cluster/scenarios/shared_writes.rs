@@ -1,7 +1,7 @@
 //! Tests of the rounds that concurrent commands of several connections share.
 
 use crate::scenarios::anti_entropy::coordinator_counter;
-use crate::scenarios::key_locks_cluster::{LockCluster, MS, SECOND, STEP};
+use crate::scenarios::key_locks_cluster::{LockCluster, SECOND, STEP};
 use crate::sim::client::PendingReply;
 use crate::sim::cluster::Cluster;
 use crate::sim::faults::Fault;
@@ -106,24 +106,6 @@ fn lock_that_outlasts_the_request_timeout_fails_only_the_writes_of_its_key() {
         let reply = test.reply(&pending);
         assert!(reply.starts_with("-TIMEOUT"), "{reply}");
     }
-}
-
-#[test]
-fn lock_between_query_and_write_fails_only_the_writes_of_its_key() {
-    let mut test = LockCluster::found(&[]);
-    let ([a, b, c], x) = (test.replicas, test.x.clone());
-    test.between(&[c], &[a, b], |one, other| Fault::Delay(one, other, 50));
-    let is_locked = |client: usize| client.is_multiple_of(10);
-    let command = |client| if is_locked(client) { format!("SET {x} 7") } else { format!("SET {x}{client} 1") };
-    let sent = send_all(&mut test.cluster, c, command);
-    // The writes have left c, but have not arrived yet.
-    test.advance(125 * MS);
-    assert_eq!(test.commit_without_release(&test.incr_both(), &[a, b, c]), ":2\r\n");
-    for (client, pending) in sent.iter().enumerate() {
-        let reply = test.reply(pending);
-        assert!(reply.starts_with(if is_locked(client) { "-TIMEOUT" } else { "+OK" }), "client {client}: {reply}");
-    }
-    assert!(coordinator_counter(&mut test.cluster, c, "shared_writes") > 0);
 }
 
 /// Sends a command from each client at once, through all of `nodes` in turn.

@@ -282,7 +282,7 @@ impl Coordinator {
 
 impl Cluster {
     /// Owned references for a task, unless the node is shutting down.
-    pub(in crate::coordinator) fn owned(&self) -> Option<(Arc<Coordinator>, Arc<Cluster>)> {
+    pub(super) fn owned(&self) -> Option<(Arc<Coordinator>, Arc<Cluster>)> {
         self.executors().coordinator.get()?.upgrade().zip(self.weak_self())
     }
 }

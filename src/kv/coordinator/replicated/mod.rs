@@ -496,9 +496,6 @@ impl<'a> SegmentRun<'a> {
         if let Some(commit) = self.batch.commit_queue() {
             commit.start_commit(self.batch.position());
         }
-        if self.batch.on_transfer == OnTransfer::Reroute {
-            writes.check_locks_after(self.slow_threshold());
-        }
         let as_of = writes.epoch();
         let (unfinished, passed) = match elsewhere.is_empty() {
             true => (writes.finish().await, Vec::new()),

@@ -30,7 +30,7 @@ use crate::coordinator::replicated::relay::{Relays, keep_one_per_data_centre};
 use crate::coordinator::replicated::{EPOCH_PAUSE, RETRY_PAUSE};
 use crate::peer::CallContext;
 use crate::planted::Bug;
-use crate::replica::{Coalesced, Failure, Replica, coalesce, without_elements};
+use crate::replica::{Coalesced, Failure, coalesce, without_elements};
 use crate::wire::{self, WriteAnswer, WriteItem};
 
 /// A record that is being replicated.
@@ -257,8 +257,6 @@ pub(super) struct WriteRound<'a> {
     newest: Option<usize>,
     /// The index of the last write to each other cell.
     cells: FxHashMap<usize, usize>,
-    /// When to look for a locked key that holds up the other writes.
-    lock_check_at: Option<Instant>,
 }
 
 impl<'a> WriteRound<'a> {
@@ -270,13 +268,7 @@ impl<'a> WriteRound<'a> {
             stale_bytes: 0,
             newest: None,
             cells: FxHashMap::default(),
-            lock_check_at: None,
         }
-    }
-
-    /// Has the writes of unlocked keys sent again if they still wait beside a locked one after `delay`.
-    pub(super) fn check_locks_after(&mut self, delay: Duration) {
-        self.lock_check_at = (self.writes.all.len() > 1).then(|| Instant::now() + delay);
     }
 
     /// Whether nothing was written.
@@ -388,8 +380,7 @@ impl<'a> WriteRound<'a> {
             self.send(&mut flight, |_, _| true);
         }
         while self.writes.all.iter().any(PendingWrite::is_pending) {
-            let lock_check_at = self.lock_check_at.filter(|_| retry_at.is_none() && !flight.sent().is_empty());
-            match flight.next_completed(retry_at.or(lock_check_at)).await {
+            match flight.next_completed(retry_at).await {
                 Some(completed) => {
                     self.writes.receive(&completed, self.cluster, self.terms.epoch);
                     let is_retrying = self.retry_disconnected();
@@ -411,7 +402,6 @@ impl<'a> WriteRound<'a> {
                     self.writes.bypass_relays();
                     self.resend(&mut flight, &view);
                 }
-                None if lock_check_at.is_some() => self.resend_unlocked(&mut flight),
                 None => break,
             }
             if self.give_up_on_hung_replicas() {
@@ -426,22 +416,6 @@ impl<'a> WriteRound<'a> {
         };
         self.finish_in_background(flight.into_sent());
         unfinished
-    }
-
-    /// If some keys are locked, resends the pending writes of the others: a replica answers a message only once all of its
-    /// keys are released.
-    #[cold]
-    fn resend_unlocked(&mut self, flight: &mut InFlight<'_>) {
-        self.lock_check_at = None;
-        let Some((coordinator, _)) = self.cluster.owned() else { return };
-        let is_locked = |write: &PendingWrite| {
-            coordinator.blockers(&Replica::cell(write.database, slice_of(&self.writes.bytes, &write.key))).is_some()
-        };
-        if self.writes.all.iter().any(is_locked) {
-            self.send(flight, |write, node| {
-                write.is_pending() && !is_locked(write) && write.quorum.silent().any(|silent| silent == node)
-            });
-        }
     }
 
     /// Schedules a resend of the writes that can reach too few replicas, and returns whether there are any.

@@ -11,6 +11,7 @@ use tokio::time::timeout_at;
 use crate::coordinator::large_transfer::OnTransfer;
 use crate::coordinator::replicated::SegmentRun;
 use crate::coordinator::replicated::segment::BatchSegment;
+use crate::coordinator::replicated::shared::SLOW_THRESHOLD;
 use crate::replica::{Blockers, Failure, Replica};
 
 impl<'a> SegmentRun<'a> {
@@ -31,7 +32,8 @@ impl<'a> SegmentRun<'a> {
         &mut self,
         operations: Range<usize>,
     ) -> Option<BatchSegment<'a>> {
-        let (blockers, threshold) = (self.blockers_across_slots(), self.slow_threshold());
+        let blockers = self.blockers_across_slots();
+        let threshold = SLOW_THRESHOLD.min(self.cluster.options().timeout / 2);
         let old_lock = async move {
             for locks in blockers {
                 if timeout_at(locks.since + threshold, locks.released.cancelled()).await.is_err() {

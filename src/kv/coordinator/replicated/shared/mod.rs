@@ -222,11 +222,6 @@ impl<'a> SegmentRun<'a> {
         first
     }
 
-    /// How long one client's locked key may hold up the commands of others.
-    pub(super) fn slow_threshold(&self) -> Duration {
-        SLOW_THRESHOLD.min(self.cluster.options().timeout / 2)
-    }
-
     /// Runs the query of a round. Returns `None` if it is slow, so that each operation still has time to run alone: a
     /// replica answers for all keys at once, and one of them may be locked there. The query changes no value.
     pub(super) async fn prepare_shared(&mut self, operations: Range<usize>) -> Option<BatchSegment<'a>> {
