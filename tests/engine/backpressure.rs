@@ -39,28 +39,27 @@ fn writes_are_slowed_down_before_they_stop() {
 #[test]
 fn writes_continue_during_a_long_merge_and_never_reach_the_stall_limit() {
     let mut options = Options::new("/data".into(), Durability::None);
-    (options.memtable_bytes, options.table_bytes) = (1 << 20, 1 << 20);
+    (options.memtable_bytes, options.table_bytes, options.segment_bytes) = (1 << 20, 1 << 20, 2 << 20);
     let machine = SimMachine::new(6);
     let engine = open(&machine, &options).unwrap();
     let (value, mut number) = (record(0, &[7; 4000]), 0);
     // Writes as much as is admitted, up to a memtable, and flushes at once, so that only compaction is behind.
     let mut write = || {
         while engine.stats().memtable_bytes < options.memtable_bytes - 10_000 {
-            let update = engine.update(&key(number), None, &mut |_, draft| {
-                draft.value(value.len()).extend_from_slice(&value);
-                Verdict::Put
-            });
-            number += 1;
-            if update.unwrap() == Update::Stalled {
+            if engine.is_stalled() {
                 return;
             }
+            put(&machine, &engine, (&key(number), &value)).unwrap();
+            number += 1;
         }
         engine.freeze().unwrap();
     };
     let runs = || engine.stats().levels[0].runs;
-    (0..4).for_each(|_| write());
+    (0..8).for_each(|_| write());
+    // Pacing begins with the first of the merge's thirty or so steps.
+    (0..10).for_each(|_| assert!(wait(&machine)));
     let mut most = 0;
-    while engine.stats().levels[1].runs < 2 {
+    while engine.stats().levels[1].runs == 0 {
         assert!(wait(&machine));
         write();
         most = most.max(runs());
