@@ -178,7 +178,7 @@ fn search_that_outlasts_the_request_timeout_is_refused_without_effect() {
         cluster.world.advance(SECOND / 100);
         let remove = format!("LREM list 1 {}", elements[950]);
         let reply = cluster.ask(origin, &remove);
-        assert!(reply.starts_with("-UNAVAILABLE the list is still being searched"), "{reply}");
+        assert!(reply.starts_with("-TIMEOUT the list is still being searched"), "{reply}");
         cluster.world.slow_down(node_name(leader), SECOND / 1000);
         cluster.world.advance(2 * SECOND);
         assert_eq!(cluster.ask(origin, &remove), ":1\r\n");

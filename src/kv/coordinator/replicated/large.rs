@@ -190,7 +190,10 @@ impl<'a> SegmentRun<'a> {
     pub(super) async fn await_list_scan(&self, cold: Vec<Vec<u8>>) -> Result<Vec<Fetched>, Failure> {
         match timeout_at(self.deadline(), self.coordinator.fetch_first(cold)).await {
             Ok(fetched) if !self.is_past_deadline() => fetched,
-            _ => Err(Failure::Unavailable(STILL_SEARCHING.into())),
+            _ => {
+                ClusterStats::add(&self.cluster.stats().timeouts, 1);
+                Err(Failure::not_executed(STILL_SEARCHING))
+            }
         }
     }
 
