@@ -395,7 +395,7 @@ impl<'a> Transaction<'a> {
         self.error.take().map_or(Ok(()), Err)
     }
 
-    /// Commits all staged updates. Returns the LSN of the last one, or of the newest record among the keys if nothing
+    /// Commits all staged updates. Returns their greatest LSN, or that of the newest record among the keys if nothing
     /// was updated.
     ///
     /// # Errors
@@ -443,7 +443,8 @@ impl<'a> Transaction<'a> {
         let mut appended = SmallVec::<[_; INLINE_KEYS]>::with_capacity(staged.len() + companions.len());
         let growth_of = |(cell, staged): (&Vec<u8>, &StagedEntry)| {
             let shard = self.shard_of(cell);
-            growth(shard, shard.find(&HashedKey::new(cell)), staged.entry.len())
+            let found = shard.find(&HashedKey::new(cell));
+            MemtableGrowth { reusable_lsn: shard.lsn_at(found).0, ..growth(shard, found, staged.entry.len()) }
         };
         let growths: Vec<MemtableGrowth> = companions.iter().map(growth_of).collect();
         let records = staged.iter().map(|UpdatedKey { staged, growth, .. }| (&staged.delta, &*staged.entry, *growth));
@@ -475,7 +476,7 @@ impl<'a> Transaction<'a> {
         }
         self.shared.apply_deltas(&counts);
         self.unlock(old, rotated);
-        Lsn(appended.last().map_or(0, |last| last.lsn))
+        Lsn(appended.iter().map(|each| each.lsn).max().unwrap_or(0))
     }
 
     /// Unlocks the shards, and only then frees the replaced entries.

@@ -109,7 +109,7 @@ pub(crate) struct PendingInsert<'a> {
 #[inline]
 pub(crate) fn growth(shard: &Shard, found: Option<EntryIndex>, len: usize) -> MemtableGrowth {
     let (replaced, generation) = (shard.footprint_at(found), shard.generation());
-    MemtableGrowth { bytes: len as u64 + ENTRY_OVERHEAD, replaced, generation }
+    MemtableGrowth { bytes: len as u64 + ENTRY_OVERHEAD, replaced, generation, reusable_lsn: 0 }
 }
 
 impl EngineShared {

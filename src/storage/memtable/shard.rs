@@ -197,6 +197,12 @@ impl Shard {
         found.and_then(|position| self.active.entry(position)).map_or(0, MemtableEntry::footprint)
     }
 
+    /// LSN of the active entry at `found`, or 0.
+    #[inline]
+    pub(crate) fn lsn_at(&self, found: Option<EntryIndex>) -> Lsn {
+        found.and_then(|position| self.active.entry(position)).map_or(Lsn(0), MemtableEntry::lsn)
+    }
+
     /// The frozen entries of `generation`.
     pub(crate) fn frozen(&self, generation: u64) -> Option<&FrozenShard> {
         self.frozen.iter().find(|frozen| frozen.generation == generation)

@@ -3,6 +3,9 @@
 //!
 //! Invariant: LSNs follow the order of the bytes. A pending frame contains records of one generation only.
 //!
+//! Invariant: a frame becomes durable and is replayed as a whole, so a later write may overwrite one of its values until
+//! it is taken. No range drop lies between the two, because writes are blocked until a drop is durable.
+//!
 //! Invariant: an append never fails. `Admission` enforces the limits before an update runs, so they are exceeded by at
 //! most one record per running update.
 //!
@@ -12,6 +15,7 @@ use std::collections::VecDeque;
 use std::mem;
 
 use crate::count_delta::CountDelta;
+use crate::memtable::split_entry;
 use crate::options::Options;
 use crate::types::ScanRange;
 use crate::wal::format::{FRAME_HEADER, MARKER, put_drop, put_record};
@@ -117,6 +121,8 @@ pub(crate) struct MemtableGrowth {
     pub(crate) replaced: u64,
     /// The generation of the replaced entry.
     pub(crate) generation: u64,
+    /// The LSN of the replaced entry, if the new one may share it; otherwise 0.
+    pub(crate) reusable_lsn: u64,
 }
 
 #[derive(Debug)]
@@ -186,6 +192,9 @@ impl WalBuffer {
     /// Appends the record of an entry and accounts for its memtable growth.
     #[inline]
     pub(crate) fn append(&mut self, delta: &CountDelta, entry: &[u8], growth: MemtableGrowth) -> Appended {
+        if growth.reusable_lsn > self.current.first && growth.bytes == growth.replaced && !delta.changes_counts() {
+            return self.overwrite(growth.reusable_lsn, entry);
+        }
         let before = self.current.bytes.len();
         put_record(&mut self.current.bytes, delta, entry);
         self.logged += (self.current.bytes.len() - before) as u64;
@@ -197,6 +206,14 @@ impl WalBuffer {
         }
         self.records += 1;
         Appended { lsn: self.current.end(), generation: self.current.generation, rotated: false }
+    }
+
+    /// Overwrites the value of the current frame's record at `lsn`, which has the key and the length of `entry`.
+    fn overwrite(&mut self, lsn: u64, entry: &[u8]) -> Appended {
+        let (value, end) = (split_entry(entry).1, FRAME_HEADER + (lsn - self.current.first) as usize);
+        self.current.bytes[end - value.len()..end].copy_from_slice(value);
+        self.records += 1;
+        Appended { lsn, generation: self.current.generation, rotated: false }
     }
 
     /// Reverts the memory accounting of the newest records, which will not be inserted after all.
@@ -468,8 +485,8 @@ mod tests {
     fn undone_growth_is_not_counted() {
         let mut buffer = WalBuffer::new(&Options::new("data".into(), Durability::None), 0, 1, 1_000);
         let growths = [
-            MemtableGrowth { bytes: 300, replaced: 200, generation: 1 },
-            MemtableGrowth { bytes: 50, replaced: 70, generation: 0 },
+            MemtableGrowth { bytes: 300, replaced: 200, generation: 1, reusable_lsn: 0 },
+            MemtableGrowth { bytes: 50, replaced: 70, generation: 0, reusable_lsn: 0 },
         ];
         for growth in growths {
             let _ = buffer.append(&CountDelta::default(), b"\x01k", growth);
