@@ -279,6 +279,34 @@ fn exclusive_lock_writes_companion_without_reading_tables() {
     assert_eq!(engine.stats().reading, Default::default(), "a block may be gone from the cache at any moment");
 }
 
+#[test]
+fn companion_of_unchanged_length_is_logged_once_per_frame() {
+    let (machine, owner, cell) = (SimMachine::new(1), key(1, 0, "owner"), key(1, 0, "cell"));
+    let options = Options::new("data".into(), Durability::None);
+    let reopen = || Engine::open(&machine.env(), options.clone(), Arc::new(KeepAll)).unwrap();
+    let engine = reopen();
+    let is_appended = |record: &[u8], keys: i8| {
+        let before = engine.appended();
+        let mut transaction = begin(&machine, &engine, &[owner.as_slice()]);
+        transaction.update(&owner, &mut fill(&record[..1]));
+        transaction.put_companion(cell.clone(), record, keys);
+        assert_eq!(transaction.commit().unwrap(), engine.appended());
+        assert_eq!(get(&engine, &cell).as_deref(), Some(record));
+        engine.appended().0 - before.0 > record.len() as u64
+    };
+    assert!(is_appended(&[1; 200], 0));
+    assert!(!is_appended(&[2; 200], 0));
+    assert!(is_appended(&[3; 200], 1), "the count changes");
+    assert!(is_appended(&[4; 199], 0), "the length changes");
+    engine.write_out().unwrap();
+    assert!(is_appended(&[5; 199], 0), "the frame is written");
+    assert!(!is_appended(&[6; 199], 0));
+    assert!(!is_appended(&[7; 199], 0));
+    engine.close().unwrap();
+    let engine = reopen();
+    assert_eq!((get(&engine, &owner), get(&engine, &cell)), (Some(vec![7]), Some(vec![7; 199])));
+}
+
 /// Begins a transaction on `keys`, running fetches and background work until it can.
 fn begin<'a>(machine: &SimMachine, engine: &'a Engine, keys: &[&'a [u8]]) -> Transaction<'a> {
     let mut fetched = Vec::new();

@@ -604,7 +604,7 @@ mod tests {
         wal.append(
             &CountDelta::default(),
             &vec![7; bytes as usize],
-            MemtableGrowth { bytes: bytes.into(), replaced: 0, generation: 1 },
+            MemtableGrowth { bytes: bytes.into(), replaced: 0, generation: 1, reusable_lsn: 0 },
         );
     }
 
