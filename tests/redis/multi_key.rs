@@ -3,6 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
+
+use crate::bootstrap::wait_until;
 use crate::server::Server;
 
 #[test]
@@ -64,6 +67,27 @@ fn mget_above_the_reply_limit_of_a_transaction_is_served() {
     let expected = format!("*72\r\n{}", client.line("GET key").repeat(72));
     assert!(client.line(&format!("MGET{}", " key".repeat(72))) == expected, "all values");
     assert!(!client.line("INFO errorstats").contains("errorstat_ERR"));
+}
+
+#[test]
+fn cold_values_above_the_size_of_one_fetch_are_served() {
+    let flags = ["--memtable-bytes", "4MB"];
+    let mut server = Server::with(&flags);
+    let mut client = server.connect();
+    let value = "v".repeat(500_000);
+    for key in &long("SET", 60, None)[1..] {
+        assert_eq!(client.call(&[b"SET", key.as_bytes(), value.as_bytes()]), b"+OK\r\n");
+    }
+    wait_until("a flush", || !server.connect().line("INFO persistence").contains("\ntables:0\r"));
+    let values = format!("*20\r\n{}", client.line("GET key:0").repeat(20));
+    for (name, reply) in [("EXISTS", ":20\r\n"), ("MGET", values.as_str()), ("DEL", ":20\r\n")] {
+        server.signal(Signal::TERM);
+        server.wait_until_it_ends();
+        server.start_again(&flags);
+        let mut client = server.connect();
+        assert!(call(&mut client, &long(name, 20, None)) == reply, "{name}");
+        client.check(&[("EXPIRE key:0 600 XX", ":0\r\n")]);
+    }
 }
 
 /// Builds the command `name` with `count` keys, each followed by `value` if one is given.

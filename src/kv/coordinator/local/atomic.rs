@@ -1,8 +1,9 @@
 //! Atomic multi-key commands, such as MGET, MSET and DEL, on a standalone node, as in Redis.
 //!
 //! The command locks all its keys, after fetching their cold records. If these are too large to keep in memory at once,
-//! it takes the exclusive lock instead. A read of that many values cannot be answered atomically either way: it reads
-//! key by key, and only as many values at a time as fit into one part of the reply. [`Batch::take_read_by_key`] reports that.
+//! it takes the exclusive lock for those keys instead, so that only their writers wait for the disk. A read of that many
+//! values cannot be answered atomically either way: it reads key by key, and only as many values at a time as fit into one
+//! part of the reply. [`Batch::take_read_by_key`] reports that.
 
 use annulus_storage::Access;
 
@@ -55,9 +56,11 @@ impl Coordinator {
             return self.read_reply_part(batch, input, until).await;
         }
         let first = batch.done();
-        if let Err(failure) = self.lock_exclusive(batch).await {
-            return batch.fail_until(until, failure);
-        }
+        let keys = batch.take_keys(Access::Change, input, until);
+        let _turn = match self.lock_keys(batch, &keys).await {
+            Ok(turn) => turn,
+            Err(failure) => return batch.fail_until(until, failure),
+        };
         batch.refresh_time(&self.replica);
         self.execute_until(batch, input, until).await;
         if let Err(failure) = self.commit_exclusive(batch).await {
