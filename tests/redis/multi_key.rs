@@ -67,6 +67,7 @@ fn mget_above_the_reply_limit_of_a_transaction_is_served() {
     let expected = format!("*72\r\n{}", client.line("GET key").repeat(72));
     assert!(client.line(&format!("MGET{}", " key".repeat(72))) == expected, "all values");
     assert!(!client.line("INFO errorstats").contains("errorstat_ERR"));
+    assert!(client.line("INFO stats").contains("keyspace_hits:73\r\n"));
 }
 
 #[test]

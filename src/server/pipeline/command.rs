@@ -181,11 +181,7 @@ impl ExecContext<'_> {
     /// Counts the reply at offset `before` if it is an error, and drops it if the client has turned replies off.
     #[inline]
     pub(crate) fn end(&mut self, before: usize, blamed: Option<ResolvedCommand>) {
-        // An attempt with a long operation or an aborting error is rolled back.
-        if self.is_counted
-            && self.output.get(before) == Some(&b'-')
-            && !(self.is_isolated && (self.batch.has_long_operation() || self.session.txn_error.is_some()))
-        {
+        if self.is_counted && self.output.get(before) == Some(&b'-') && !self.will_roll_back() {
             self.services.stats.count_error(&self.output[before..], blamed.map(|resolved| resolved.index));
             let is_read = blamed.is_some_and(|it| it.command.flags.has(CommandFlags::READONLY));
             if !is_read && self.output[before..].starts_with(b"-TIMEOUT") {
@@ -195,6 +191,12 @@ impl ExecContext<'_> {
         if !self.session.replies.is_on() {
             self.output.truncate(before);
         }
+    }
+
+    /// Whether the running attempt has met a long operation or an aborting error.
+    #[inline]
+    fn will_roll_back(&self) -> bool {
+        self.is_isolated && (self.batch.has_long_operation() || self.session.txn_error.is_some())
     }
 
     /// Returns a writer for the next reply.
@@ -324,7 +326,7 @@ impl ExecContext<'_> {
     }
 
     fn finish(&mut self, run: &RunningCommand) {
-        if self.is_counted && run.resolved.command.flags.has(CommandFlags::READONLY) {
+        if self.is_counted && run.resolved.command.flags.has(CommandFlags::READONLY) && !self.will_roll_back() {
             self.services.stats.count_lookups(self.batch.lookups(run.operations.start, run.operations.end));
         }
         self.end(run.reply_start, Some(run.resolved));
