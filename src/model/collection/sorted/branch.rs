@@ -34,6 +34,11 @@ impl Child {
     pub(super) fn bound(&self) -> Scored<'_> {
         (self.score, &self.member)
     }
+
+    fn put_entry(&self, out: &mut Vec<u8>) {
+        put_varint(out, (self.number - FIRST_NODE_NUMBER) as u64);
+        put_varint(out, self.count as u64);
+    }
 }
 
 /// A zero-copy view of a branch.
@@ -79,6 +84,11 @@ impl<'a> Branch<'a> {
     /// Returns the size of the encoded bounds.
     pub(super) fn bounds_bytes(self) -> usize {
         self.bounds.elements.len()
+    }
+
+    /// Returns the total length of the members of the bounds.
+    pub(super) fn member_bytes(self) -> Result<usize, Unreadable> {
+        self.bounds.elements().map(|bound| bound.map(|bound| bound.member.len())).sum()
     }
 
     /// Iterates over the children in order. An error ends the iteration.
@@ -240,12 +250,32 @@ impl<'a> Branch<'a> {
             }
             None => out.extend_from_slice(self.entries),
         }
-        for child in more {
-            put_varint(out, (child.number - FIRST_NODE_NUMBER) as u64);
-            put_varint(out, child.count as u64);
-        }
+        more.iter().for_each(|child| child.put_entry(out));
         // The length comes last, because the decoder reads it from the end.
         out.extend_from_slice(&(len as u32).to_le_bytes());
+    }
+
+    /// Appends the branch with `more` children after the one with the chunk number `after`.
+    pub(super) fn put_inserted(self, after: i64, more: &[Child], out: &mut Vec<u8>) -> Result<(), Unreadable> {
+        let (mut bounds, mut reader) = (self.bounds.elements(), Reader::new(self.entries));
+        let (bounds_before, bounds_after) = loop {
+            let bound = bounds.next().ok_or(Unreadable)??;
+            if self.entry(&mut reader)?.number == after {
+                break self.bounds.elements.split_at(bound.end);
+            }
+        };
+        let (entries_before, entries_after) = self.entries.split_at(reader.offset());
+        let start = out.len();
+        put_varint(out, 2 * (self.len() + more.len()) as u64);
+        out.extend_from_slice(bounds_before);
+        more.iter().for_each(|child| put_element(child.bound(), out));
+        out.extend_from_slice(bounds_after);
+        let len = out.len() - start;
+        out.extend_from_slice(entries_before);
+        more.iter().for_each(|child| child.put_entry(out));
+        out.extend_from_slice(entries_after);
+        out.extend_from_slice(&(len as u32).to_le_bytes());
+        Ok(())
     }
 
     /// Decodes all children with their bounds.

@@ -1,4 +1,4 @@
-//! Edits that fit into their leaves. No node is split or merged, so only the counts in the branches above change.
+//! Edits that fit into their leaves, or that split a leaf whose parent has room. Above that, only counts change.
 //!
 //! The edits descend together, one level at a time: a branch is searched once for all of them, and the nodes of a level
 //! are prefetched together.
@@ -9,10 +9,10 @@ use smallvec::SmallVec;
 
 use crate::collection::Unreadable;
 use crate::collection::chunks::{CHUNK_TAG, ChunkAccess, MissingChunk};
-use crate::collection::sorted::branch::{Branch, ChildEntry};
+use crate::collection::sorted::branch::{Bound, Branch, Child, ChildEntry};
 use crate::collection::sorted::edit::edit_one;
 use crate::collection::sorted::tree::{
-    RankTree, TreeEdit, UNDERFLOW_DIVISOR, apply_to_leaf, decode_branch, decode_leaf,
+    CHILD_OVERHEAD, RankTree, TreeEdit, UNDERFLOW_DIVISOR, apply_to_leaf, decode_branch, decode_leaf,
 };
 use crate::collection::sorted::{SortedSet, encode};
 
@@ -27,13 +27,15 @@ struct PathNode {
     /// The cell of a branch, and whether a count in it has changed.
     cell: Vec<u8>,
     is_changed: bool,
+    /// The number of a child that was split, and the new leaves that follow it.
+    split: Option<(i64, Vec<Child>)>,
 }
 
 /// The visited nodes, level by level and in order within a level.
 type Paths = SmallVec<[PathNode; 4]>;
 
 impl RankTree {
-    /// Applies sorted edits to a tree that is not empty. Returns those whose leaves would overflow or underflow.
+    /// Applies sorted edits to a tree that is not empty. Returns those that are left to [`RankTree::edit_many`].
     pub(super) fn edit_in_place<'e>(
         &mut self,
         edits: &[TreeEdit<'e>],
@@ -53,18 +55,37 @@ impl RankTree {
         }
         prefetch(&paths[level.clone()], chunks);
         let mut left = Vec::new();
-        for node in &mut paths[level] {
+        let (branches, leaves) = paths.split_at_mut(level.start);
+        for node in leaves {
             let (number, here) = (node.entry.number, &edits[node.edits.clone()]);
-            match self.edited_leaf(&decode_leaf(chunks.get(number)?.ok_or(Unreadable)?)?, here)? {
-                Some(cell) => {
-                    node.count = decode_leaf(&cell)?.len();
-                    chunks.replace(number, cell);
-                }
-                None => left.extend_from_slice(here),
+            let old = chunks.read(number)?;
+            let leaf = decode_leaf(&old)?;
+            if let Some(cell) = self.edited_leaf(&leaf, here)? {
+                node.count = decode_leaf(&cell)?.len();
+                chunks.replace(number, cell);
+            } else if let ([(_, true)], Some(parent)) = (here, node.parent)
+                && self.has_room(&branches[parent])?
+            {
+                chunks.remove(number);
+                // The first part keeps the entry of the old leaf, so its bound is not needed.
+                let first = Child { number, count: 0, score: 0.0, member: Bound::new() };
+                let mut parts = self.write_leaves(Some(&first), &apply_to_leaf(&leaf, here)?, chunks);
+                node.count = parts.remove(0).count;
+                let parent = &mut branches[parent];
+                parent.count = parts.iter().fold(parent.count, |count, part| count.saturating_add(part.count));
+                parent.split = Some((number, parts));
+            } else {
+                left.extend_from_slice(here);
             }
         }
-        self.write_counts(paths, chunks);
+        self.write_counts(paths, chunks)?;
         Ok(left)
+    }
+
+    /// Whether a child of `node` may be split. A long bound can overfill it, and then the next split divides it.
+    fn has_room(&self, node: &PathNode) -> Result<bool, Unreadable> {
+        let branch = decode_branch(&node.cell)?;
+        Ok(node.split.is_none() && branch.member_bytes()? + (branch.len() + 1) * CHILD_OVERHEAD <= self.max_node_bytes)
     }
 
     /// Returns the cell of a leaf after its edits, unless it overflows or underflows.
@@ -82,9 +103,14 @@ impl RankTree {
     }
 
     /// Carries the new counts up to the root. It goes backwards, because a count of another length moves those after it.
-    fn write_counts(&mut self, mut paths: Paths, chunks: &mut impl ChunkAccess) {
-        while let Some(PathNode { parent, entry, count, cell, is_changed, .. }) = paths.pop() {
-            if is_changed {
+    fn write_counts(&mut self, mut paths: Paths, chunks: &mut impl ChunkAccess) -> Result<(), Unreadable> {
+        while let Some(PathNode { parent, entry, count, cell, is_changed, split, .. }) = paths.pop() {
+            if let Some((after, leaves)) = split {
+                let mut extended = Vec::with_capacity(self.max_node_bytes);
+                extended.push(CHUNK_TAG);
+                decode_branch(&cell)?.put_inserted(after, &leaves, &mut extended)?;
+                chunks.replace(entry.number, extended);
+            } else if is_changed {
                 chunks.replace(entry.number, cell);
             }
             match parent.map(|index| &mut paths[index]) {
@@ -97,6 +123,7 @@ impl RankTree {
                 None => entry.write_count(count, (&mut self.root, 0)),
             }
         }
+        Ok(())
     }
 }
 
@@ -110,7 +137,7 @@ fn descend(
     branch.route(&edits[here], |entry, taken| {
         let (edits, count) = (next..next + taken, entry.count);
         next = edits.end;
-        paths.push(PathNode { parent, entry, edits, count, cell: Vec::new(), is_changed: false });
+        paths.push(PathNode { parent, entry, edits, count, cell: Vec::new(), is_changed: false, split: None });
     })
 }
 

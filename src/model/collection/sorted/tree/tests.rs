@@ -120,6 +120,28 @@ fn counts_that_change_their_length_do_not_shift_their_neighbours() {
 }
 
 #[test]
+fn insert_splits_its_leaf_in_place_while_the_parent_has_room() {
+    let (mut tree, mut cells) = (RankTree::new(1024), MemoryChunks::default());
+    let member = |number: i64| (number * 7919 % 1009, format!("member {number:9}").into_bytes());
+    let mut model: Model = (0..1000).map(member).collect();
+    tree.edit(&model.iter().map(|one| (scored(one), true)).collect::<Vec<_>>(), &mut cells).expect("there");
+    let mut splits = 0;
+    for start in (1000..5000).step_by(8) {
+        let (added, before): (Model, _) = ((start..start + 8).map(member).collect(), cells.0.len());
+        let edits: Vec<_> = added.iter().map(|one| (scored(one), true)).collect();
+        let left = tree.edit_in_place(&edits, &mut cells).expect("there");
+        splits += cells.0.len() - before;
+        tree.edit_many(&left, &mut cells).expect("there");
+        model.extend(added.iter().cloned());
+    }
+    assert!(splits > 100 && cells.0.values().all(|cell| cell.len() < 600), "{splits}");
+    for (rank, one) in model.iter().enumerate() {
+        assert_eq!(tree.rank(|other| super::order(other, scored(one)).is_lt(), &mut cells), Ok(rank));
+    }
+    assert_eq!(all(&tree.slice(0..usize::MAX, &mut cells).expect("there")), Vec::from_iter(model));
+}
+
+#[test]
 fn any_bytes_are_read_without_a_panic() {
     let (mut tree, mut cells) = (RankTree::new(64), MemoryChunks::default());
     let members: Vec<_> = (0..40).map(|number| (number / 9, vec![b'a' + number as u8])).collect();
@@ -128,6 +150,7 @@ fn any_bytes_are_read_without_a_panic() {
         let Ok(branch) = Branch::read(bytes) else { return };
         let _ = (branch.decode(), branch.search(|(score, _)| score < 3.0), branch.children().count());
         let _ = (branch.last(), branch.route(&[((1.0, b"a"), true), ((3.0, b"z"), false)], |_, _| {}));
+        let _ = (branch.member_bytes(), branch.put_inserted(FIRST_NODE_NUMBER + 1, &[], &mut Vec::new()));
         let _ = [3, 30].map(|place| branch.children_from(place, 40).map(Iterator::count));
     });
 }
