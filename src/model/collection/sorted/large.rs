@@ -18,6 +18,8 @@ use crate::collection::{self, ElementCodec, ElementSet, LargeMap, MapView, Sampl
 
 /// This many staged edits are applied to the tree without waiting for a flush.
 const MAX_STAGED_EDITS: usize = 64;
+/// The maximum size of a leaf. Each change logs a whole leaf, but smaller ones split more often and slow down ranges.
+const LEAF_BYTES: usize = 640;
 
 /// The element encoding in buckets: the member, then its 8-byte score.
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +64,7 @@ impl LargeSortedSet {
     ) -> Result<LargeSortedSet, MissingChunk> {
         let elements = decode_all(value)?;
         let members = LargeMap::from_inline((chunk_set, inline_max), &encode_for_buckets(&elements), chunks)?;
-        let mut tree = RankTree::new(inline_max);
+        let mut tree = RankTree::new(inline_max).with_leaf_limit(LEAF_BYTES);
         tree.edit(&elements.iter().map(|element| (*element, true)).collect::<Vec<_>>(), chunks)?;
         Ok(LargeSortedSet { members, tree, staged: Vec::new() })
     }
@@ -77,7 +79,7 @@ impl LargeSortedSet {
         if members.len() != tree.count()? {
             return Err(Unreadable);
         }
-        Ok(LargeSortedSet { members, tree, staged: Vec::new() })
+        Ok(LargeSortedSet { members, tree: tree.with_leaf_limit(LEAF_BYTES), staged: Vec::new() })
     }
 
     /// Appends the value for the key's cell.

@@ -90,7 +90,7 @@ impl RankTree {
 
     /// Returns the cell of a leaf after its edits, unless it overflows or underflows.
     fn edited_leaf<'a>(&self, leaf: &SortedSet<'a>, edits: &[TreeEdit<'a>]) -> Result<Option<Vec<u8>>, Unreadable> {
-        let mut cell = Vec::with_capacity(self.max_node_bytes);
+        let mut cell = Vec::with_capacity(self.max_leaf_bytes);
         cell.push(CHUNK_TAG);
         match edits {
             [only] if !edit_one(leaf, *only, &mut cell)? => return Ok(None),
@@ -99,7 +99,7 @@ impl RankTree {
         }
         let count = decode_leaf(&cell)?.len();
         let underflows = count == 0 || count < leaf.len() && cell.len() < self.max_node_bytes / UNDERFLOW_DIVISOR;
-        Ok((cell.len() <= self.max_node_bytes && !underflows).then_some(cell))
+        Ok((cell.len() <= self.max_leaf_bytes && !underflows).then_some(cell))
     }
 
     /// Carries the new counts up to the root. It goes backwards, because a count of another length moves those after it.

@@ -41,6 +41,7 @@ const MAX_IN_PLACE_EDITS: usize = 128;
 #[derive(Clone, Debug, PartialEq)]
 pub(in crate::collection) struct RankTree {
     max_node_bytes: usize,
+    max_leaf_bytes: usize,
     height: u32,
     next_number: i64,
     /// The encoded root branch.
@@ -55,19 +56,21 @@ impl RankTree {
     pub(in crate::collection) fn new(inline_max: usize) -> RankTree {
         let mut root = Vec::new();
         encode_branch(&[], &mut root);
-        RankTree { max_node_bytes: NODE_BYTES.min(inline_max / 2), height: 0, next_number: FIRST_NODE_NUMBER, root }
+        let max_node_bytes = NODE_BYTES.min(inline_max / 2);
+        RankTree { max_node_bytes, max_leaf_bytes: max_node_bytes, height: 0, next_number: FIRST_NODE_NUMBER, root }
+    }
+
+    /// Lowers the size at which an edit splits a leaf.
+    pub(super) fn with_leaf_limit(self, bytes: usize) -> RankTree {
+        RankTree { max_leaf_bytes: self.max_leaf_bytes.min(bytes), ..self }
     }
 
     /// Reads what [`RankTree::encode`] wrote.
     pub(in crate::collection) fn decode(reader: &mut Reader<'_>, inline_max: usize) -> Result<RankTree, Unreadable> {
         let height = u32::try_from(reader.varint()?).map_err(|_| Unreadable)?;
         let next = i64::try_from(reader.varint()?).map_err(|_| Unreadable)?;
-        Ok(RankTree {
-            max_node_bytes: NODE_BYTES.min(inline_max / 2),
-            height,
-            next_number: next,
-            root: reader.rest().to_vec(),
-        })
+        let (max_node_bytes, root) = (NODE_BYTES.min(inline_max / 2), reader.rest().to_vec());
+        Ok(RankTree { max_node_bytes, max_leaf_bytes: max_node_bytes, height, next_number: next, root })
     }
 
     /// Appends the part that is stored in the key's cell.
@@ -238,8 +241,8 @@ impl RankTree {
         chunks: &mut impl ChunkAccess,
     ) -> Vec<Child> {
         let (mut children, mut last) = (Vec::new(), None);
-        for elements in split_evenly(elements, (self.max_node_bytes, 1, 1), size_of_element) {
-            let mut cell = Vec::with_capacity(self.max_node_bytes);
+        for elements in split_evenly(elements, (self.max_leaf_bytes, 1, 1), size_of_element) {
+            let mut cell = Vec::with_capacity(self.max_leaf_bytes);
             cell.push(CHUNK_TAG);
             encode(elements, &mut cell);
             let bound = elements.first().map(|first| separator(last, *first)).unwrap_or_default();

@@ -142,6 +142,21 @@ fn insert_splits_its_leaf_in_place_while_the_parent_has_room() {
 }
 
 #[test]
+fn leaves_above_a_lower_limit_are_split_when_edited() {
+    let (mut tree, mut cells) = (RankTree::new(4096), MemoryChunks::default());
+    let members: Vec<_> = (0..6000).map(|number| (number, vec![b'm'; 16])).collect();
+    let even: Vec<_> = members.iter().step_by(2).map(|one| (scored(one), true)).collect();
+    tree.edit(&even, &mut cells).expect("there");
+    assert!(cells.0.values().any(|cell| cell.len() > 640));
+    let mut tree = tree.with_leaf_limit(640);
+    for one in members.iter().skip(1).step_by(2) {
+        tree.edit(&[(scored(one), true)], &mut cells).expect("there");
+    }
+    assert!(cells.0.values().all(|cell| cell.len() <= 640));
+    assert_eq!(all(&tree.slice(0..usize::MAX, &mut cells).expect("there")), members);
+}
+
+#[test]
 fn any_bytes_are_read_without_a_panic() {
     let (mut tree, mut cells) = (RankTree::new(64), MemoryChunks::default());
     let members: Vec<_> = (0..40).map(|number| (number / 9, vec![b'a' + number as u8])).collect();
