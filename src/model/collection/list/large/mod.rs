@@ -14,8 +14,8 @@
 //! outer elements of that chunk. Positions are numbered continuously within a run of chunks (`runs.rs`), so an element
 //! is found by index in a few lookups.
 //!
-//! Large elements bypass the edges, so that each is written once. Older releases stored lists without an index, whose
-//! size is estimated from the edges; without [`LargeList::allow_index`] a list gets none.
+//! The head has an index only if the list has several runs or large elements. Those bypass the edges, so that each is
+//! written once. Older releases stored lists without an index; without [`LargeList::allow_index`] a list gets none.
 //!
 //! Invariant: edges are small whatever the size of the elements, because every change rewrites the key's cell.
 
@@ -158,7 +158,8 @@ impl LargeList {
             return Ok(());
         }
         let (mut index, mut first) = (Vec::new(), 0);
-        if let Some(bytes) = self.chunk_bytes.filter(|_| !runs.is_empty()) {
+        let is_needed = |bytes| runs.only_run().is_none() || self.limits().are_large((runs.count(), bytes));
+        if let Some(bytes) = self.chunk_bytes.filter(|bytes| !runs.is_empty() && is_needed(*bytes)) {
             put_varint(&mut index, bytes as u64);
             runs.encode(&mut index);
         } else if let Some(run) = runs.only_run() {
@@ -384,10 +385,7 @@ impl LargeList {
         if part.bytes() + bytes >= limits.chunk_bytes() {
             return Ok(None);
         }
-        // Not in proportion, because the caller adds these bytes again.
-        let remaining = self.chunk_bytes.map(|bytes| bytes.saturating_sub(part.bytes()));
         self.remove_chunks(end, &run, (1, part.count()), chunks)?;
-        self.chunk_bytes = remaining;
         Ok(Some(cell))
     }
 

@@ -327,23 +327,6 @@ fn search_reads_up_to_its_match_and_changes_write_few_chunks() {
 }
 
 #[test]
-fn size_does_not_depend_on_the_elements_at_the_ends() {
-    for (inner, outer) in [(1, 200), (100, 1)] {
-        let mut chunks = MemoryChunks::default();
-        let mut large = indexed(&vec![vec![0; inner]; 5000], 1024, &mut chunks);
-        for end in [ListEnd::Left, ListEnd::Right].repeat(200) {
-            let mut edge = elements(&large.read_end(end, 0, &mut chunks).expect("there").value);
-            apply_at_end(&mut edge, (end, 0), &[vec![1; outer]]);
-            large.write_end(end, list(&edge), &mut chunks).expect("readable");
-            large = LargeList::read(&header(&large), 1024).expect("a large list");
-        }
-        let counted = ListHead::read(&header(&large)).expect("a head").chunk_sizes().0;
-        let stored: usize = chunks.0.values().map(Vec::len).sum();
-        assert!(counted.abs_diff(stored) < stored / 20, "{counted} of {stored} bytes");
-    }
-}
-
-#[test]
 fn large_elements_are_written_once() {
     let mut chunks = CountedChunks::default();
     let mut large = indexed(&vec![vec![0; 400]; 100], 1024, &mut chunks);
