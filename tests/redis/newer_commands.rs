@@ -12,6 +12,8 @@ fn check(client: &mut Connection, cases: &[(&str, &str)]) {
     }
 }
 
+const LAG: &str = "EVAL return(redis.call('XINFO','GROUPS',KEYS[1])[1][12]) 1 t";
+
 const CASES: &[(&str, &str)] = &[
     ("MSETEX 3 a 0 a 1 b 2 NX EXAT 9999999999", ":1"),
     ("MSETEX 2 a 5 c 5 XX", ":0"),
@@ -44,7 +46,14 @@ const CASES: &[(&str, &str)] = &[
     ("EVAL return{redis.call('BRPOPLPUSH','l','m',0),redis.call('BLPOP','l','m',0)} 0", "*2 $1 x *2 $1 m $1 x"),
     ("EVAL return{redis.call('BRPOP','l',0),redis.call('BZPOPMIN','l',0)} 0", "*2 $-1 $-1"),
     ("EVAL return(redis.call(unpack(ARGV))) 0 XREADGROUP GROUP g c BLOCK 0 STREAMS s >", "$-1"),
-    ("DEL a b c z h s", ":5"),
+    ("XGROUP CREATE t g 1 MKSTREAM ENTRIESREAD 1", "+OK"),
+    ("XADD t 1 f v", "$3 1-0"),
+    ("XADD t 2 f v", "$3 2-0"),
+    ("XADD t MAXLEN 1 3 f v", "$3 3-0"),
+    (LAG, ":1"),
+    ("XREADGROUP GROUP g c STREAMS t >", "*1 *2 $1 t *1 *2 $3 3-0 *2 $1 f $1 v"),
+    (LAG, ":0"),
+    ("DEL a b c z h s t", ":6"),
 ];
 
 #[test]

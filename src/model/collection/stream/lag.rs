@@ -1,6 +1,6 @@
 //! A consumer group's entries-read counter and lag, estimated as Redis does.
 //!
-//! Source: Redis 7.0.15 `t_stream.c` (`streamEstimateDistanceFromFirstEverEntry`, `streamReplyWithCGLag`).
+//! Source: the replies of Redis 8.8. Redis 7.0 keeps counting entries that were trimmed before the group read them.
 
 use std::cmp::Ordering;
 
@@ -28,7 +28,7 @@ impl GroupRow {
             return;
         }
         self.read = match self.read {
-            Some(read) if !stream.has_gaps(id) => Some(read.wrapping_add(1)),
+            Some(read) if self.last >= stream.first && !stream.has_gaps(self.last) => Some(read.wrapping_add(1)),
             read if stream.added == 0 => read,
             _ => stream.position(id),
         };
@@ -38,8 +38,11 @@ impl GroupRow {
     /// Returns the number of entries not yet delivered to the group, if known.
     #[must_use]
     pub fn lag(&self, stream: &StreamTotals) -> Option<u64> {
-        if stream.added == 0 {
+        if stream.added == 0 || stream.count == 0 {
             return Some(0);
+        }
+        if self.last < stream.first && stream.max_deleted < stream.first {
+            return Some(stream.count as u64);
         }
         let read = self.read.filter(|_| !stream.has_gaps(self.last)).or_else(|| stream.position(self.last));
         read.map(|read| stream.added.wrapping_sub(read))
@@ -49,10 +52,7 @@ impl GroupRow {
 impl StreamTotals {
     /// Returns whether XDEL has left a hole at or after `from`.
     fn has_gaps(&self, from: StreamId) -> bool {
-        self.count > 0
-            && self.max_deleted != StreamId::default()
-            && self.first <= self.max_deleted
-            && from <= self.max_deleted
+        self.count > 0 && self.max_deleted != StreamId::default() && from <= self.max_deleted
     }
 
     /// Returns the number of entries ever added up to and including `id`, if it can be determined.
@@ -62,7 +62,7 @@ impl StreamTotals {
             Some(0)
         } else if self.count == 0 && id <= self.last || id == self.last {
             Some(self.added)
-        } else if id > self.last {
+        } else if id > self.last || id != StreamId::default() && id < self.max_deleted {
             None
         } else if self.max_deleted == StreamId::default() || self.max_deleted < self.first {
             match id.cmp(&self.first) {

@@ -83,8 +83,9 @@ impl<'a> StreamView<'a> {
     /// Returns the state of `group` after the entries `ids` are delivered to it.
     pub fn advanced(&self, group: &GroupRow, ids: &[StreamId]) -> Result<GroupRow, Unreadable> {
         let Stream { last, added, max_deleted: deleted, .. } = self.edge;
-        // Usually the counter just increments, so the first entry need not be looked up.
-        let totals = match group.read.is_some() && deleted == StreamId::default() {
+        // For a group that keeps up the counter just increments, so the first entry need not be looked up.
+        let keeps_up = self.edge.count > 0 && self.edge.first()? <= group.last;
+        let totals = match keeps_up && group.read.is_some() && deleted == StreamId::default() {
             true => StreamTotals { count: self.count(), first: StreamId::default(), last, added, max_deleted: deleted },
             false => self.totals()?,
         };
