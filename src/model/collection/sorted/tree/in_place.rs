@@ -58,18 +58,19 @@ impl RankTree {
         let (branches, leaves) = paths.split_at_mut(level.start);
         for node in leaves {
             let (number, here) = (node.entry.number, &edits[node.edits.clone()]);
-            let old = chunks.read(number)?;
-            let leaf = decode_leaf(&old)?;
+            let leaf = decode_leaf(chunks.get(number)?.ok_or(Unreadable)?)?;
             if let Some(cell) = self.edited_leaf(&leaf, here)? {
                 node.count = decode_leaf(&cell)?.len();
                 chunks.replace(number, cell);
             } else if let ([(_, true)], Some(parent)) = (here, node.parent)
                 && self.has_room(&branches[parent])?
             {
+                let old = chunks.read(number)?;
+                let elements = apply_to_leaf(&decode_leaf(&old)?, here)?;
                 chunks.remove(number);
                 // The first part keeps the entry of the old leaf, so its bound is not needed.
                 let first = Child { number, count: 0, score: 0.0, member: Bound::new() };
-                let mut parts = self.write_leaves(Some(&first), &apply_to_leaf(&leaf, here)?, chunks);
+                let mut parts = self.write_leaves(Some(&first), &elements, chunks);
                 node.count = parts.remove(0).count;
                 let parent = &mut branches[parent];
                 parent.count = parts.iter().fold(parent.count, |count, part| count.saturating_add(part.count));
