@@ -482,6 +482,19 @@ mod tests {
     }
 
     #[test]
+    fn record_of_an_earlier_generation_is_not_overwritten() {
+        let mut buffer = WalBuffer::new(&Options::new("data".into(), Durability::None), 0, 1, 1_000);
+        let growth = |reusable_lsn| MemtableGrowth { bytes: 75, replaced: 75, generation: 1, reusable_lsn };
+        let lsn = buffer.append(&CountDelta::default(), b"\x01ka", growth(0)).lsn;
+        assert_eq!(buffer.append(&CountDelta::default(), b"\x01kb", growth(lsn)).lsn, lsn);
+        buffer.segment_ready();
+        assert!(buffer.rotate());
+        assert_eq!(buffer.append(&CountDelta::default(), b"\x01kc", growth(lsn)).lsn, 2 * lsn);
+        let values: Vec<u8> = std::iter::from_fn(|| buffer.take()?.bytes.pop()).collect();
+        assert_eq!(values, b"bc");
+    }
+
+    #[test]
     fn undone_growth_is_not_counted() {
         let mut buffer = WalBuffer::new(&Options::new("data".into(), Durability::None), 0, 1, 1_000);
         let growths = [
