@@ -15,6 +15,7 @@ import time
 
 from harness.report import Report, short
 from harness.resp import Connection, encode
+from sequences.changes import Changes, DivergedError
 
 REPLY_SECONDS = 20
 # Longer than the TTL of a scenario and than two polls of a cluster: a wrong reply has the time to come.
@@ -73,7 +74,8 @@ def change_scenario(change: list[str]) -> list[Step]:
 class Generator:
     """Makes the random scenario of a seed: clients that block on overlapping keys, and transactions that fill several of them."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, fills_several: bool) -> None:
+        self.fills_several = fills_several
         self.random = randomness.Random(f"blocked {seed}")
         self.kind = self.random.choice(["list", "zset", "stream"])
         self.keys = ["a", "b", "c"]
@@ -89,14 +91,15 @@ class Generator:
             steps += [Step(BLOCK, self.command()) for _ in range(random.randint(2, 5))]
             if random.random() < 0.2:
                 steps.append(Step(RELEASE, str(len(steps) - 2)))
-            steps.append(Step(WRITE, "; ".join(self.write() for _ in range(random.randint(1, 4)))))
+            writes = [self.write() for _ in range(random.randint(1, 4))]
+            steps += [Step(WRITE, text) for text in (["; ".join(writes)] if self.fills_several else writes)]
         look = {"list": "LRANGE {} 0 -1", "zset": "ZRANGE {} 0 -1", "stream": "XPENDING {} g"}[self.kind]
         return steps + [Step(WRITE, look.format(key)) for key in [*self.keys, "moved"]]
 
     def command(self) -> str:
         """A blocking command on some of the keys."""
         random = self.random
-        keys = random.sample([*self.keys, "moved"] if self.kind == "list" else self.keys, random.randint(1, 3))
+        keys = random.sample([*self.keys, "moved"] if self.kind == "list" and self.fills_several else self.keys, random.randint(1, 3))
         names, count = " ".join(keys), random.choice(["", "COUNT 2", "COUNT 3"])
         if self.kind == "stream":
             if random.random() < 0.3:
@@ -203,14 +206,14 @@ def record(port: int, steps: list[Step]) -> Transcript:
     return transcript
 
 
-def replay(ports: tuple[int, int], steps: list[Step], expected: Transcript) -> str | None:
+def replay(ports: tuple[int, int], steps: list[Step], expected: Transcript, changes: Changes) -> str | None:
     """Plays steps on the server under test; returns its first difference from the transcript."""
-    with contextlib.ExitStack() as stack:
+    with contextlib.suppress(DivergedError), contextlib.ExitStack() as stack:
         playing = ScenarioRunner(*ports, stack)
         for index, step in enumerate(steps):
             replies = playing.run(index, step)
             while True:
-                wrong = [other for other, reply in replies.items() if reply != expected.replies[other]]
+                wrong = [other for other, reply in replies.items() if reply != changes.undo(f"blocked {steps[other].text}", expected.replies[other], reply)]
                 due = [client for client in playing.waiting if expected.served_after[client] <= index]
                 if wrong or not due:
                     break
@@ -221,10 +224,10 @@ def replay(ports: tuple[int, int], steps: list[Step], expected: Transcript) -> s
     return None
 
 
-def compare(reference: int, ports: tuple[int, int], scenario: list[Step]) -> str | None:
+def compare(reference: int, ports: tuple[int, int], scenario: list[Step], changes: Changes) -> str | None:
     """Plays a scenario on both servers; prints it if they differ, and returns the difference."""
     steps = scenario + [Step(RELEASE, str(index)) for index, step in enumerate(scenario) if step.action == BLOCK]
-    difference = replay(ports, steps, record(reference, steps))
+    difference = replay(ports, steps, record(reference, steps), changes)
     if difference is not None:
         print("\n".join(f"  {index} {step.action} {step.text}" for index, step in enumerate(scenario)), flush=True)
     return difference
@@ -237,14 +240,15 @@ def other_node(port: int) -> int:
     return next((other for other in ports if other != port), port)
 
 
-def run_changes(reference: int, port: int, report: Report) -> None:
+def run_changes(reference: int, port: int, report: Report, changes: Changes) -> None:
     """Compares every blocking command under every change of its key; one check for each change."""
     ports = port, other_node(port)
     for change in CHANGES:
-        report.record(f"blocked clients and {', '.join(change)}", compare(reference, ports, change_scenario(change)))
+        report.record(f"blocked clients and {', '.join(change)}", compare(reference, ports, change_scenario(change), changes))
 
 
-def run_seeds(reference: int, port: int, seeds: range, report: Report) -> None:
+def run_seeds(reference: int, port: int, seeds: range, report: Report, changes: Changes) -> None:
     """Compares the random scenarios of some seeds, up to the first that differs. Only one node serves keys in Redis's order."""
-    differences = (f"seed {seed}: {difference}" for seed in seeds if (difference := compare(reference, (port, port), Generator(seed).scenario())))
+    scenarios = {seed: Generator(seed, fills_several=not changes.skips(b"case several keys filled at once")).scenario() for seed in seeds}
+    differences = (f"seed {seed}: {difference}" for seed in seeds if (difference := compare(reference, (port, port), scenarios[seed], changes)))
     report.record(f"several blocked clients in {len(seeds)} scenarios", next(differences, None))

@@ -4,10 +4,13 @@ Each stream is sent whole, and again byte by byte; the bytes that come back must
 ends with a marker command, unless the server is to close the connection.
 """
 
+import functools
 import time
+from collections.abc import Callable
 
 from harness.resp import Closed, Connection, encode
 from sequences import functions
+from sequences.changes import Changes
 from sequences.scripts import CALLS, SCRIPTS
 
 MARKER = b"the end of the case"
@@ -51,7 +54,11 @@ CASES = [
     ]))),
     ("commands before a login", STAYS, b"".join(map(encode, [
         (b"CONFIG", b"SET", b"requirepass", b"secret"), (b"RESET",), (b"HELLO",), (b"HELLO", b"3"), (b"HELLO", b"3", b"SETNAME", b"n"), (b"HELLO", b"4"),
-        (b"HELLO", b"3", b"AUTH", b"default"), (b"HELLO", b"3", b"AUTH", b"default", b"x"), (b"GET", b"k"), (b"EXEC",), (b"AUTH", b"x"),
+        (b"HELLO", b"3", b"AUTH", b"default"), (b"GET", b"k"), (b"EXEC",),
+        (b"AUTH", b"secret"), (b"GET", b"k"), (b"CONFIG", b"SET", b"requirepass", b""),
+    ]))),
+    ("wrong passwords", STAYS, b"".join(map(encode, [
+        (b"CONFIG", b"SET", b"requirepass", b"secret"), (b"RESET",), (b"HELLO", b"3", b"AUTH", b"default", b"x"), (b"GET", b"k"), (b"AUTH", b"x"),
         (b"AUTH", b"secret"), (b"GET", b"k"), (b"CONFIG", b"SET", b"requirepass", b""),
     ]))),
     ("listening to channels", STAYS, b"".join(map(encode, [
@@ -78,19 +85,23 @@ CASES = [
 BYTEWISE_LIMIT = 2_000
 
 
-def run_cases(ports, report):
+def run_cases(ports, report, changes: Changes):
     """Plays every case on both servers; one check each, and one more in single bytes."""
     for name, end, stream in CASES:
+        if changes.skips(b"case", name.encode()):
+            continue
+        undo = functools.partial(changes.undo, f"case {name}")
         whole = stream + (encode((b"ECHO", MARKER)) if end == STAYS else b"")
-        report.run(f"case {name}", check_case, ports, whole, end, len(whole))
-        if len(whole) <= BYTEWISE_LIMIT:
-            report.run(f"case {name}, byte by byte", check_case, ports, whole, end, 1)
+        report.run(f"case {name}", check_case, ports, whole, end, len(whole), undo)
+        if len(whole) <= BYTEWISE_LIMIT and not changes.skips(f"case that {end}, byte by byte".encode()):
+            report.run(f"case {name}, byte by byte", check_case, ports, whole, end, 1, undo)
     report.run("dumps of functions are exchanged", functions.exchange_dumps, ports)
 
 
-def check_case(ports, stream, end, piece):
+def check_case(ports, stream, end, piece, undo: Callable[[bytes, bytes], bytes]):
     """Raises unless both servers answer a stream alike."""
     left, right = (answer(port, stream, end, piece) for port in ports)
+    left = undo(left, right)
     if left != right:
         same = next((place for place, (one, other) in enumerate(zip(left, right, strict=False)) if one != other), 0)
         part = slice(max(0, same - 100), same + 200)

@@ -6,11 +6,14 @@ Whatever the rule, an error on one side must be the same error on the other (but
 import itertools
 import tomllib
 
+from sequences.changes import Changes
+
 
 class Rules:
     """The rules of `differences.toml`, by command or by command and subcommand."""
 
-    def __init__(self, path, intended=True):
+    def __init__(self, path, intended=True, changes: Changes | None = None):
+        self.changes = changes or Changes()
         data = tomllib.loads(path.read_text())
         entries = data["open"] + (data["intended"] if intended else [])
         self.entries = {entry["command"]: entry for entry in entries}

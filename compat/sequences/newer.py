@@ -27,6 +27,7 @@ COMMANDS = [
     "MSETEX count key number key number condition expiry", *["INCREX key by limit limit expiry"] * 3, "GET key", "TTL key", "DEL key",
     "XADD s 0-* f v", "XREADGROUP GROUP group name COUNT 3 STREAMS s >", "XPENDING s group", "XRANGE s - +", "XREAD COUNT 5 STREAMS stream stream + id",
     "XDELEX stream policy IDS count id id", *["XACKDEL stream group policy IDS count id id"] * 2,
+    "XTRIM s MAXLEN 5", "EVAL return{unpack(redis.call(unpack(ARGV))[1],7)} 0 XINFO GROUPS s",
     "ZADD z score name", "ZRANK z name withscore", "ZREVRANK z name withscore", "HSET hash name number", "HSCAN hash 0 NOVALUES COUNT count",
     "HEXPIREAT hash 9999999999 FIELDS 1 name", "HEXPIRETIME hash FIELDS 2 name name", "HPERSIST hash FIELDS 1 name",
     "RPUSH l name", *(f"EVAL return(redis.call(unpack(ARGV))) 0 {call}" for call in (

@@ -9,6 +9,7 @@ import time
 
 from harness.resp import Closed, Connection, encode, encode_inline
 from sequences import commands
+from sequences.changes import Changes, DivergedError
 from sequences.compare import differ, sampled
 
 REPLY_SECONDS = 20
@@ -36,6 +37,7 @@ class Player:
         self.rules = rules
         self.revive = revive
         self.commands = 0
+        self.diverged = 0
         self.names = set()
         self.admins = [Connection(port, REPLY_SECONDS) for port in self.ports]
 
@@ -68,6 +70,9 @@ class Player:
         session = Session(self, sequence)
         try:
             return session.play()
+        except DivergedError:
+            self.diverged += 1
+            return None
         finally:
             session.close()
 
@@ -81,7 +86,7 @@ class Player:
         found = []
         for admin in self.admins:
             admin.call("SELECT", CHECK_DATABASE)
-            found.append((admin.call("RESTORE", "dumped", "0", dump, "REPLACE"), whole_value(admin, "dumped")))
+            found.append((admin.call("RESTORE", "dumped", "0", dump, "REPLACE"), whole_value(admin, "dumped", self.rules.changes)))
             admin.call("DEL", "dumped")
             admin.call("SELECT", "0")
         return found
@@ -119,7 +124,7 @@ class Session:
 
     def play(self):
         """Plays batch after batch."""
-        for batch in batches(self.sequence.steps):
+        for batch in batches(step for step in self.sequence.steps if not self.player.rules.changes.skips(*step.arguments)):
             difference = self.play_batch(batch)
             if difference is not None:
                 return difference
@@ -149,12 +154,18 @@ class Session:
         self.follow(step, left)
         if name == b"EXEC" and queue and left[1][0] == right[1][0] == "*" and left[1][1] is not None and right[1][1] is not None:
             return self.judge_transaction(queue, left, right)
-        if left[1] == ("+", b"QUEUED"):
-            return differ(None, step.arguments, left, right)
-        rule = self.player.rules.find(step.arguments)
+        rule = None if left[1] == ("+", b"QUEUED") else self.player.rules.find(step.arguments)
         if differ(rule, step.arguments, left, right) is None:
             return self.look(rule, pair, step, left, right)
-        return self.look_again(rule, step, pair, left, right)
+        return None if self.has_changed(rule, step.arguments, left[1], right[1]) else self.look_again(rule, step, pair, left, right)
+
+    def has_changed(self, rule: dict | None, arguments: tuple, left: tuple, right: tuple) -> bool:
+        """Whether the changes since Redis 7.0 explain why two parsed replies differ."""
+        changes = self.player.rules.changes
+        if not changes.find(arguments):
+            return False
+        one, other = (changes.normalize(arguments, reply) for reply in (left, right))
+        return differ(rule, arguments, (repr(one), one), (repr(other), other)) is None or changes.allows(arguments, left, right)
 
     def follow(self, step, left):
         """Follows MULTI and EXEC on a connection by the reference's replies."""
@@ -176,7 +187,7 @@ class Session:
             if rule is not None and rule["compare"] == "settled":
                 rule = {"compare": "class"}
             what = differ(rule, arguments, (repr(one), one), (repr(other), other))
-            if what is not None:
+            if what is not None and not self.has_changed(rule, arguments, one, other):
                 return f"{what} of {arguments!r} inside EXEC"
         return None
 
@@ -197,7 +208,7 @@ class Session:
         if rule is None or left[1][1] is None or left[1][0] == "-":
             return None
         if rule["compare"] == "scanned":
-            return compare_scans(pair, step.arguments)
+            return compare_scans(pair, step.arguments, self.player.rules.changes)
         if rule["compare"] == "member":
             return None if all(ask(c, (b"EXISTS", reply[1][1])) == (":", 1) for c, reply in zip(pair, (left, right), strict=True)) else "no such key"
         if rule["compare"] == "restored":
@@ -212,14 +223,15 @@ WHOLE = {
 }
 
 
-def whole_value(admin, key):
+def whole_value(admin, key, changes: Changes):
     """What a key holds; what has no order is sorted."""
     kind = admin.call("TYPE", key)[1]
     if kind not in WHOLE:
         return kind
-    value = admin.call(*(key if word == "{}" else word for word in WHOLE[kind]))
+    words = [word.format(key).encode() for word in WHOLE[kind]]
+    value = changes.normalize(words, admin.call(*words))
     if kind == b"stream":
-        return value, admin.call("XINFO", "GROUPS", key)
+        return value, changes.normalize([b"XINFO GROUPS"], admin.call("XINFO", "GROUPS", key))
     items = value[1]
     if kind == b"set":
         return sorted(map(repr, items))
@@ -244,13 +256,13 @@ def ask(connection, arguments):
     return connection.read()[1]
 
 
-def compare_scans(pair, arguments):
+def compare_scans(pair, arguments, changes: Changes):
     """Drives the same SCAN to its end on both servers and compares what it found."""
-    found = [scan_all(connection, arguments) for connection in pair]
+    found = [scan_all(connection, arguments, changes) for connection in pair]
     return None if found[0] == found[1] else f"scanned {found[0]!r:.150} and {found[1]!r:.150}"
 
 
-def scan_all(connection, arguments):
+def scan_all(connection, arguments, changes: Changes):
     """All keys of a SCAN, or elements of an HSCAN, SSCAN or ZSCAN; those of a hash or a sorted set with their values."""
     place = 1 if arguments[0].upper() == b"SCAN" else 2
     step = 2 if arguments[0].upper() in (b"HSCAN", b"ZSCAN") and b"NOVALUES" not in arguments else 1
@@ -258,7 +270,7 @@ def scan_all(connection, arguments):
     for _ in range(10_000):
         _, (cursor_reply, page) = ask(connection, (*arguments[:place], cursor, *arguments[place + 1 :]))
         cursor = cursor_reply[1]
-        items = [item[1] for item in page[1]]
+        items = [item[1] for item in changes.normalize(arguments, page)[1]]
         keys.update(tuple(items[start : start + step]) for start in range(0, len(items), step))
         if cursor == b"0":
             return keys
@@ -269,7 +281,8 @@ def batches(steps):
     """The steps in groups that are written at once."""
     group = []
     for step in steps:
-        if group and (group[0].batch, group[0].connection) != (step.batch, step.connection):
+        # Redis 7.4 and 8 leave out the error of a wrong password while earlier replies are unsent.
+        if group and ((group[0].batch, group[0].connection) != (step.batch, step.connection) or step.arguments[0].upper() == b"AUTH"):
             yield group
             group = []
         group.append(step)
