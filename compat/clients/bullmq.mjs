@@ -1,6 +1,7 @@
 // BullMQ: jobs that are done, delayed, repeated after an error, put first and cleaned up. Usage: bullmq.mjs PORT
 
 import { Queue, QueueEvents, Worker } from 'bullmq'
+import { nodePorts } from './nodes.mjs'
 import { equal, finish, port, run } from './report.mjs'
 
 const options = { connection: { host: '127.0.0.1', port, maxRetriesPerRequest: null } }
@@ -50,7 +51,27 @@ async function clean() {
   }
 }
 
+async function listWorkers() {
+  const name = `listed-${process.pid}`
+  const connections = (await nodePorts(port)).map((port) => ({ ...options.connection, port }))
+  const workers = connections.map((connection, index) => new Worker(name, work, { connection, name: `w${index}` }))
+  const queues = connections.map((connection) => new Queue(name, { connection }))
+  try {
+    await Promise.all(workers.map((worker) => worker.waitUntilReady()))
+    for (const queue of queues) {
+      // A node that is slow to answer is left out of one listing.
+      const deadline = Date.now() + PATIENCE
+      let found = []
+      while (found.length < workers.length && Date.now() < deadline) found = await queue.getWorkers()
+      equal(found.map(({ rawname }) => rawname.split(':').at(-1)).sort(), workers.map(({ opts }) => opts.name).sort())
+    }
+  } finally {
+    await Promise.all([...workers, ...queues].map((each) => each.close()))
+  }
+}
+
 await run('jobs are done once each, late, again or first', jobs, options)
 await run('the same in database 16', jobs, { connection: { ...options.connection, db: 16 } })
 await run(`clean removes ${CLEANED} jobs`, clean)
+await run('getWorkers on each node finds the workers of all nodes', listWorkers)
 finish()

@@ -2,6 +2,7 @@
 // Usage: node node_redis.mjs PORT CLUSTER_PORT
 
 import { createClient, createCluster, RESP_TYPES } from 'redis'
+import { isSharded, nodePorts } from './nodes.mjs'
 import { binary, clusterPort, equal, finish, port, rejects, run } from './report.mjs'
 
 async function types(client) {
@@ -87,11 +88,30 @@ async function clusterWork(RESP) {
   cluster.destroy()
 }
 
+async function clusterScan(RESP) {
+  const cluster = await createCluster({ rootNodes: [{ socket: { host: '127.0.0.1', port: clusterPort } }], defaults: { RESP }, RESP }).connect()
+  const keys = Array.from({ length: 50 }, (_, index) => `scanned:${index}`).sort()
+  await Promise.all(keys.map((key) => cluster.set(key, 'v')))
+  const found = []
+  let cursor = '0'
+  do {
+    const page = await cluster.scan(cursor, { MATCH: 'scanned:*', COUNT: 100 })
+    found.push(...page.keys)
+    cursor = page.cursor
+  } while (cursor !== '0')
+  cluster.destroy()
+  const copies = await isSharded(clusterPort) ? 1 : (await nodePorts(clusterPort)).length
+  equal(found.sort(), keys.flatMap((key) => Array(copies).fill(key)))
+}
+
+const scansAllKeys = (await nodePorts(port)).length === 1 || !(await isSharded(port))
+const checks = [types, expiries, errors, pipelines, transactions, ...(scansAllKeys ? [scans] : [])]
 for (const RESP of [2, 3]) {
   const client = await createClient({ socket: { port }, RESP }).connect()
-  for (const check of [types, expiries, errors, pipelines, transactions, scans]) await run(`${check.name}, RESP${RESP}`, check, client)
+  for (const check of checks) await run(`${check.name}, RESP${RESP}`, check, client)
   client.destroy()
   await run(`cluster, RESP${RESP}`, clusterWork, RESP)
+  await run(`cluster scan, RESP${RESP}`, clusterScan, RESP)
 }
 await run('databases', databases)
 finish()

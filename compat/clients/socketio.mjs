@@ -1,24 +1,23 @@
-// Socket.IO on two servers that find each other by messages. Usage: socketio.mjs PORT
+// Socket.IO on two servers that find each other by messages. Usage: socketio.mjs PORT CLUSTER_PORT
 
 import { createServer } from 'node:http'
 import { once } from 'node:events'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { createAdapter } from '@socket.io/redis-adapter'
-import { Redis } from 'ioredis'
+import { Cluster, Redis } from 'ioredis'
 import { Server } from 'socket.io'
 import { io as connect } from 'socket.io-client'
-import { equal, finish, port, run } from './report.mjs'
+import { isSharded, nodePorts } from './nodes.mjs'
+import { clusterPort, equal, finish, port, run } from './report.mjs'
 
 const connections = []
 
-function redis() {
-  connections.push(new Redis(port))
-  return connections.at(-1)
-}
-
-async function server() {
+async function server(redis) {
+  const pair = [redis(), redis()]
+  connections.push(...pair)
+  await Promise.all(pair.map((connection) => once(connection, 'ready')))
   const http = createServer()
-  const io = new Server(http, { adapter: createAdapter(redis(), redis(), { requestsTimeout: 2000 }) })
+  const io = new Server(http, { adapter: createAdapter(...pair, { requestsTimeout: 2000 }) })
   io.on('connection', (socket) => socket.on('join', (room, done) => { socket.join(room); done() }))
   await once(http.listen(0, '127.0.0.1'), 'listening')
   const client = connect(`http://127.0.0.1:${http.address().port}`, { transports: ['websocket'] })
@@ -26,8 +25,8 @@ async function server() {
   return { io, client }
 }
 
-async function broadcast() {
-  const [one, other] = [await server(), await server()]
+async function broadcast(first, second) {
+  const [one, other] = [await server(first), await server(second)]
   try {
     // A server listens some time after it was made.
     while (await one.io.of('/').adapter.serverCount() < 2) await sleep(5)
@@ -47,9 +46,16 @@ async function broadcast() {
       client.close()
       await io.close()
     }
-    connections.forEach((connection) => connection.disconnect())
+    await Promise.all(connections.splice(0).map((connection) => connection.quit()))
   }
 }
 
-await run('clients of two servers hear each other', broadcast)
+if (await isSharded(clusterPort)) {
+  const cluster = () => new Cluster([{ host: '127.0.0.1', port: clusterPort }])
+  await run('clients of two servers hear each other, with cluster clients', broadcast, cluster, cluster)
+}
+const ports = await nodePorts(port)
+// The adapter counts servers with PUBSUB, which a sharded node answers for itself alone.
+const otherPort = await isSharded(port) ? ports[0] : ports.at(-1)
+await run('clients of two servers hear each other', broadcast, () => new Redis(ports[0]), () => new Redis(otherPort))
 finish()
