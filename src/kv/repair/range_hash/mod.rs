@@ -233,7 +233,8 @@ impl HashChecker {
             return peer.idle_until().saturating_sub(now).max(Duration::from_millis(1));
         };
         self.send_request(node, peer, sent);
-        TIMEOUT
+        // A response wakes the worker only once the next step has polled for it.
+        if peer.requests.is_empty() { TIMEOUT } else { Duration::ZERO }
     }
 
     fn send_request(&self, node: NodeNumber, peer: &mut PeerState, partitions: Option<PartitionId>) {

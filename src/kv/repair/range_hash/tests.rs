@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, NodeNumber};
 use annulus_env::sim::SimMachine;
-use annulus_env::worker::Worker;
+use annulus_env::worker::{WorkState, Worker};
 use annulus_model::causality::{Actor, Context, Dot, Hlc, RecordView, Time, Version, overwrite};
 use annulus_model::ring::Topology;
 use annulus_storage::{Durability, Engine, Options};
@@ -175,10 +175,17 @@ fn start_repair(one: &TestMember, two: &TestMember, topology: Topology) -> impl 
         clock: Arc::clone(&env.clock),
         suspect_ranges: anti_entropy.suspect_ranges(),
     });
+    let mut idle = Duration::ZERO;
     move |seconds: u64| {
         for _ in 0..seconds * 100 {
             anti_entropy.work();
-            checker.work();
+            // Responses are ready at their first poll, so nothing would wake the checker early.
+            idle = idle.saturating_sub(Duration::from_millis(10));
+            if idle.is_zero()
+                && let WorkState::Idle(pause) = checker.work()
+            {
+                idle = pause;
+            }
             [one, two].into_iter().for_each(|member| {
                 member.machine.pool.run_until_idle();
                 member.machine.clock.advance(Duration::from_millis(10));
