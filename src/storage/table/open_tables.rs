@@ -7,7 +7,7 @@
 //! amount of data.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -18,19 +18,34 @@ use crate::table::reader::TableFile;
 pub(crate) struct OpenTables {
     limit: usize,
     resident_filters: AtomicUsize,
+    /// Whether `tables` may contain dropped ones.
+    has_dropped: AtomicBool,
     tables: Mutex<VecDeque<Weak<TableFile>>>,
 }
 
 impl OpenTables {
     /// Keeps at most `limit` tables open.
     pub(crate) fn new(limit: usize) -> Self {
-        OpenTables { limit: limit.max(1), resident_filters: AtomicUsize::new(0), tables: Mutex::new(VecDeque::new()) }
+        OpenTables {
+            limit: limit.max(1),
+            resident_filters: AtomicUsize::new(0),
+            has_dropped: AtomicBool::new(false),
+            tables: Mutex::new(VecDeque::new()),
+        }
+    }
+
+    /// Notes that a table is gone, so that no other is closed in its place.
+    pub(crate) fn on_dropped(&self) {
+        self.has_dropped.store(true, Ordering::Release);
     }
 
     /// Registers a newly opened table, and closes another if the limit is exceeded.
     pub(crate) fn on_opened(&self, table: &Arc<TableFile>) {
         let mut tables = self.tables.lock();
         tables.push_back(Arc::downgrade(table));
+        if tables.len() > self.limit && self.has_dropped.swap(false, Ordering::AcqRel) {
+            tables.retain(|table| table.strong_count() > 0);
+        }
         let mut chances = tables.len();
         while tables.len() > self.limit {
             let Some(next) = tables.pop_front() else { break };
@@ -56,8 +71,8 @@ impl OpenTables {
         self.resident_filters.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Number of open tables, including any that were dropped since.
+    /// Number of open tables.
     pub(crate) fn count(&self) -> usize {
-        self.tables.lock().len()
+        self.tables.lock().iter().filter(|table| table.strong_count() > 0).count()
     }
 }

@@ -388,6 +388,7 @@ impl TableFile {
 
 impl Drop for TableFile {
     fn drop(&mut self) {
+        self.context.open_tables.on_dropped();
         if self.resident_filters.get().is_some() {
             self.context.open_tables.release_resident_filters();
         }

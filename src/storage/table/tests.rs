@@ -266,6 +266,8 @@ fn open_tables_are_bounded() {
         !matches!(table.get(&info.first, KeyHash::of(&info.first), ReadMode::Cached), Ok(TableLookup::Cold))
     });
     assert_eq!(open.count(), 3);
+    drop(tables);
+    assert_eq!(context.open_tables.count(), 0);
 }
 
 #[test]
