@@ -167,9 +167,6 @@ impl WriteContext<'_> {
         if actors as u64 > self.replica.actors.load(Ordering::Relaxed) {
             self.replica.actors.fetch_max(actors as u64, Ordering::Relaxed);
         }
-        if let Some(expiry) = change.after.expiry {
-            self.replica.expiry.deadlines.lower(self.partition, expiry.at_ms);
-        }
         if versions.iter().any(|version| version.kind == ValueKind::Hash) {
             self.replica.expiry.schedule_field_expiry(self.partition, key, versions.iter().copied(), self.now);
         }

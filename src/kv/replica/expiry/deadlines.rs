@@ -5,7 +5,8 @@
 //! it, by taking the bound first and then reporting what it found: the scan sees earlier writes, and later writes lower
 //! the bound themselves.
 //!
-//! Invariant: no reapable version in the partition expires before the bound, except while the scanner has taken it.
+//! Invariant: no reapable version in the partition expires before the bound, except while the scanner has taken it,
+//! or if it is the greatest version of a key in the [schedule](crate::replica::expiry::schedule).
 //! Values hidden by a delete marker are not tracked; they are removed when something else is due, or with the marker.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -64,7 +65,6 @@ impl ExpiryDeadlines {
 /// Tracks when keys and hash fields expire next, and counts what has expired.
 #[derive(Debug)]
 pub struct ExpiryTracker {
-    pub(crate) deadlines: ExpiryDeadlines,
     // Earliest expiry of hash fields per partition. Covers only fields seen since startup.
     pub(crate) field_deadlines: ExpiryDeadlines,
     pub(crate) schedule: ExpirySchedule,
@@ -79,7 +79,6 @@ pub struct ExpiryTracker {
 impl ExpiryTracker {
     pub(crate) fn new(partitions: u16) -> ExpiryTracker {
         ExpiryTracker {
-            deadlines: ExpiryDeadlines::unknown(partitions),
             field_deadlines: ExpiryDeadlines::never(partitions),
             schedule: ExpirySchedule::new(partitions),
             due_hashes: DueHashes::default(),

@@ -76,7 +76,7 @@ impl WriteContext<'_> {
             due_hashes.add(cell, &hash);
         }
         let next_ms = if first_ms <= until_ms { until_ms + RECHECK_MS } else { first_ms };
-        schedule.add(self.partition, (next_ms, cell), until_ms.saturating_add(schedule.scan_horizon_ms()));
+        schedule.add(self.partition, (next_ms, cell), until_ms.saturating_add(schedule.horizon_ms()));
     }
 }
 

@@ -1,11 +1,12 @@
 //! The reaper: a worker that removes expired values and hash fields, and completes interrupted flushes.
 //!
-//! Both jobs are sweeps. The reaper scans key ranges page by page and rewrites the affected records like any other
-//! write, updating their counts. The dots stay in the contexts, and in a cluster a delete marker remains. One step
-//! processes one page. The reaper uses at most a quarter of one CPU.
+//! The schedule supplies the keys that the timer has marked. For everything else the reaper sweeps: it scans key ranges
+//! page by page. It rewrites the affected records like any other write, updating their counts. The dots stay in the
+//! contexts, and in a cluster a delete marker remains. One step processes one page of marked keys and one of a sweep.
+//! The reaper uses at most a quarter of one CPU.
 //!
-//! A partition is scanned only if something in it may be due. [`crate::replica::expiry::deadlines`] knows that time exactly once the
-//! partition has been scanned; until then the engine's expiry counters decide.
+//! A partition is scanned only if something outside the schedule may be due. [`crate::replica::expiry::deadlines`] knows
+//! that time once the partition has been scanned; until then the engine's expiry counters decide.
 //!
 //! Invariant: nothing is reaped until its expiry is [`GRACE_MS`] in the past, so that no clock within the skew bound
 //! still considers it live.
@@ -29,7 +30,9 @@ use annulus_storage::{ScanLimit, ScanRange};
 use crate::replica::expiry::buckets::bucket_start;
 use crate::replica::expiry::deadlines::UNKNOWN;
 use crate::replica::expiry::fields::next_field_expiry;
+use crate::replica::expiry::schedule::key_expiry;
 use crate::replica::flush_db::UnfinishedFlush;
+use crate::replica::key::{is_chunk_key, key_head};
 use crate::replica::{Failure, GRACE_MS, Replica};
 
 /// The scan limit of one step.
@@ -72,6 +75,9 @@ impl ClockJumps {
 /// Reaps expired values and completes flushes in the background.
 pub(crate) struct Reaper {
     replica: Arc<Replica>,
+    // Keys from the schedule that are not reaped yet.
+    marked: Vec<Vec<u8>>,
+    marked_until_ms: u64,
     sweep: Option<Sweep>,
     next: PartitionId,
     // Number of partitions not yet checked in this round.
@@ -93,7 +99,7 @@ struct Sweep {
 }
 
 enum SweepTarget {
-    /// A partition, and the earliest expiry found that is not yet due.
+    /// A partition, and the earliest expiry found that is neither due nor a key's own.
     Partition(PartitionId, u64),
     Flush(UnfinishedFlush),
 }
@@ -110,6 +116,8 @@ impl Reaper {
     pub(crate) fn new(replica: Arc<Replica>) -> Self {
         Reaper {
             replica,
+            marked: Vec::new(),
+            marked_until_ms: 0,
             sweep: None,
             next: PartitionId(0),
             remaining: 0,
@@ -121,10 +129,12 @@ impl Reaper {
     }
 
     fn step(&mut self) -> Result<StepResult, Failure> {
+        // Marked keys that waited for a long sweep would fill the schedule, and so cause further sweeps.
+        let result = self.reap_marked()?;
         if self.sweep.is_none() {
             self.sweep = self.next_sweep();
         }
-        let Some(sweep) = &mut self.sweep else { return Ok(StepResult::Idle) };
+        let Some(sweep) = &mut self.sweep else { return Ok(result) };
         if sweep.found.is_empty()
             && let Some(range) = sweep.ranges.pop()
         {
@@ -136,6 +146,30 @@ impl Reaper {
             self.partitions_read += u64::from(matches!(sweep.target, SweepTarget::Partition(..)));
             sweep.finish(&self.replica)?;
             self.sweep = None;
+        }
+        Ok(StepResult::Worked)
+    }
+
+    /// Reaps one page of the keys that the timer has marked. The result is idle if no further page is waiting.
+    fn reap_marked(&mut self) -> Result<StepResult, Failure> {
+        // Read first, so that the check covers it.
+        let until_ms = self.replica.reapable_ms();
+        if !self.has_stable_clock() {
+            return Ok(StepResult::Idle);
+        }
+        let schedule = &self.replica.expiry.schedule;
+        if self.marked.is_empty() {
+            (self.marked, self.marked_until_ms) = (schedule.reapable_keys(until_ms), until_ms);
+        }
+        for _ in 0..PAGE.entries {
+            let Some(key) = self.marked.pop() else { return Ok(StepResult::Idle) };
+            let (slot, _) = key_head(&key).unwrap_or_default();
+            // One at a time, because their values may be large.
+            let mut left = vec![key];
+            self.replica.reap_keys(&mut left, self.marked_until_ms).inspect_err(|failure| match failure {
+                Failure::Busy { .. } => self.marked.append(&mut left),
+                _ => schedule.deadlines.lower(self.replica.options.layout.partition_of(slot), UNKNOWN),
+            })?;
         }
         Ok(StepResult::Worked)
     }
@@ -164,9 +198,8 @@ impl Reaper {
             let partition = self.next;
             self.next = PartitionId((partition.0 + 1) % partitions);
             self.remaining -= 1;
-            if self.replica.expiry.deadlines.get(partition).min(self.replica.expiry.field_deadlines.get(partition))
-                <= until_ms
-            {
+            let expiry = &self.replica.expiry;
+            if expiry.schedule.deadlines.get(partition).min(expiry.field_deadlines.get(partition)) <= until_ms {
                 budget -= 1;
                 if let Some(sweep) = Sweep::for_partition(&self.replica, partition, until_ms) {
                     return Some(sweep);
@@ -186,7 +219,7 @@ impl Reaper {
     fn abort_sweep(&mut self) {
         self.failures += 1;
         if let Some(Sweep { target: SweepTarget::Partition(partition, _), .. }) = self.sweep.take() {
-            self.replica.expiry.deadlines.lower(partition, UNKNOWN);
+            self.replica.expiry.schedule.deadlines.lower(partition, UNKNOWN);
             self.replica.expiry.field_deadlines.lower(partition, UNKNOWN);
         }
     }
@@ -230,7 +263,7 @@ impl Worker for Reaper {
 impl Sweep {
     /// Takes the deadline of `partition` and returns a sweep of its due ranges, or `None` if nothing can be due.
     fn for_partition(replica: &Replica, partition: PartitionId, until_ms: u64) -> Option<Sweep> {
-        replica.expiry.deadlines.take(partition);
+        replica.expiry.schedule.deadlines.take(partition);
         // No counter records which database has the hash.
         let has_fields = replica.expiry.field_deadlines.get(partition) <= until_ms;
         if has_fields {
@@ -238,7 +271,7 @@ impl Sweep {
         }
         let (ranges, later) = replica.expiring_ranges(partition, until_ms, has_fields);
         if ranges.is_empty() {
-            replica.expiry.deadlines.lower(partition, later);
+            replica.expiry.schedule.deadlines.lower(partition, later);
             return None;
         }
         Some(Sweep { ranges, found: Vec::new(), until_ms, target: SweepTarget::Partition(partition, later) })
@@ -247,7 +280,7 @@ impl Sweep {
     /// Scans one page of `range` and returns the remainder.
     fn read(&mut self, replica: &Replica, range: &ScanRange, scanned: &mut u64) -> Result<Option<ScanRange>, Failure> {
         let until_ms = self.until_ms;
-        let now = replica.clock.now();
+        let (schedule, now) = (&replica.expiry.schedule, replica.clock.now());
         let (found, target) = (&mut self.found, &mut self.target);
         let next = replica.engine.scan(range, PAGE, &mut |key, value| {
             *scanned += 1;
@@ -260,8 +293,12 @@ impl Sweep {
                     if field.is_some_and(|at_ms| at_ms > until_ms) {
                         replica.expiry.schedule_field_expiry(*partition, key, record.winner(until_ms).into_iter(), now);
                     }
+                    let own = key_expiry(record.greatest()).filter(|at_ms| *at_ms > until_ms && !is_chunk_key(key));
+                    if let Some(at_ms) = own {
+                        schedule.add(*partition, (at_ms, key), now.own_ms().saturating_add(schedule.horizon_ms()));
+                    }
                     let expiries = record.unexpired(until_ms).filter_map(|version| version.expiry);
-                    *earliest = expiries.min().map_or(*earliest, |expiry| expiry.min(*earliest));
+                    *earliest = expiries.filter(|at_ms| Some(*at_ms) != own).fold(*earliest, u64::min);
                     field.is_some_and(|at_ms| at_ms <= until_ms) || reap(&record, until_ms).is_some()
                 }
             };
@@ -274,7 +311,9 @@ impl Sweep {
 
     fn finish(&self, replica: &Replica) -> Result<(), Failure> {
         match &self.target {
-            SweepTarget::Partition(partition, earliest) => replica.expiry.deadlines.lower(*partition, *earliest),
+            SweepTarget::Partition(partition, earliest) => {
+                replica.expiry.schedule.deadlines.lower(*partition, *earliest)
+            }
             SweepTarget::Flush(flush) => replica.finish_flush(&[flush.database], flush.time)?,
         }
         Ok(())

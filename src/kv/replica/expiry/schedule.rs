@@ -4,11 +4,12 @@
 //! schedule lets the replica report the expiry, and leave the key out of its counts, without waiting for that. It is
 //! kept only in memory and changes no record.
 //!
-//! Writes add the keys that expire within [`HORIZON_MS`], and the [timer](crate::replica::expiry::timer) finds the
+//! Writes add the keys that expire within the horizon, and the [timer](crate::replica::expiry::timer) finds the
 //! others. A write may be refused or rolled back, so it never removes or postpones an upcoming entry. An entry only says
 //! when the timer has to check the key's record. A key that is not in the schedule, for example because the schedule is
 //! full, is reported when its value is removed.
 //!
+//! Invariant: a key with a TTL that is refused or dropped lowers its partition's deadline, so the reaper scans for it.
 //! Invariant: a key is among the expired ones only while the engine counts it.
 //! Invariant: a partition's schedule is a leaf lock.
 
@@ -25,9 +26,9 @@ use crate::replica::expiry::deadlines::ExpiryDeadlines;
 use crate::replica::key::{decode_key, key_head};
 use crate::replica::write::WriteContext;
 
-/// Keys that expire within this time are scheduled.
+/// The shortest horizon: keys that expire within this time are scheduled unless the schedule is full.
 pub(super) const HORIZON_MS: u64 = 20_000;
-/// How often the horizon of a scan doubles between a half-full schedule and an empty one.
+/// How often the horizon doubles between a half-full schedule and an empty one.
 const HORIZON_DOUBLINGS: usize = 8;
 /// Maximum memory of the schedule.
 const MAX_BYTES: usize = 16 << 20;
@@ -45,6 +46,10 @@ pub(crate) struct ExpirySchedule {
     pub(super) due: ExpiryDeadlines,
     /// The earliest expiry of each partition's keys that are not in the schedule.
     pub(super) unscheduled: ExpiryDeadlines,
+    /// The same for the reaper, which scans separately and also looks for siblings.
+    pub(super) deadlines: ExpiryDeadlines,
+    /// The earliest expiry of each partition's marked keys that the reaper has not been given.
+    marked: ExpiryDeadlines,
     /// The number of expired keys per database.
     expired: [AtomicU64; DATABASES as usize],
     /// No key was marked with a later expiry.
@@ -112,15 +117,20 @@ impl WriteContext<'_> {
     pub(in crate::replica) fn reschedule(&self, cell: &[u8], versions: &[Version<'_>]) {
         let before = key_expiry(self.raw.after_flush(self.flushed).greatest());
         let after = key_expiry(versions.iter().copied().max_by_key(Version::order));
+        let schedule = &self.replica.expiry.schedule;
+        let expiries = versions.iter().filter_map(|version| key_expiry(Some(*version)));
+        if let Some(sibling_ms) = expiries.filter(|at_ms| Some(*at_ms) != after).min() {
+            schedule.deadlines.lower(self.partition, sibling_ms);
+        }
         if before == after || self.is_overlay {
             return;
         }
-        let (schedule, now_ms) = (&self.replica.expiry.schedule, self.replica.clock.expiry_time(self.now).own_ms());
+        let now_ms = self.replica.clock.expiry_time(self.now).own_ms();
         if before.is_some_and(|at_ms| schedule.replace(self.partition, (at_ms, cell), now_ms)) {
             self.report_expiry(cell);
         }
         if let Some(at_ms) = after {
-            schedule.add(self.partition, (at_ms, cell), now_ms.saturating_add(HORIZON_MS));
+            schedule.add(self.partition, (at_ms, cell), now_ms.saturating_add(schedule.horizon_ms()));
         }
     }
 
@@ -148,6 +158,8 @@ impl ExpirySchedule {
             partitions: (0..partitions).map(|_| Mutex::default()).collect(),
             due: ExpiryDeadlines::never(partitions),
             unscheduled: ExpiryDeadlines::unknown(partitions),
+            deadlines: ExpiryDeadlines::unknown(partitions),
+            marked: ExpiryDeadlines::never(partitions),
             expired: std::array::from_fn(|_| AtomicU64::new(0)),
             marked_until_ms: AtomicU64::new(0),
             bytes: AtomicUsize::new(0),
@@ -163,8 +175,8 @@ impl ExpirySchedule {
         self.bytes.load(Ordering::Relaxed) < MAX_BYTES / 4 * 3
     }
 
-    /// How far ahead a scan schedules keys. The further, the later their partition has to be scanned again.
-    pub(super) fn scan_horizon_ms(&self) -> u64 {
+    /// How far ahead keys are scheduled. The further, the later their partition has to be scanned again.
+    pub(super) fn horizon_ms(&self) -> u64 {
         let free = (MAX_BYTES / 2).saturating_sub(self.bytes.load(Ordering::Relaxed));
         HORIZON_MS << (free * HORIZON_DOUBLINGS).div_ceil(MAX_BYTES / 2)
     }
@@ -183,6 +195,7 @@ impl ExpirySchedule {
         let check = Check { at_ms, reported_ms: None };
         if at_ms > until_ms || !self.insert(partition, &mut self.of(partition).lock(), cell, check) {
             self.unscheduled.lower(partition, at_ms);
+            self.deadlines.lower(partition, at_ms);
         }
     }
 
@@ -229,7 +242,9 @@ impl ExpirySchedule {
     fn unmark(&self, partition: PartitionId, schedule: &mut PartitionSchedule, (at_ms, cell): (u64, &[u8])) {
         self.count(&mut schedule.counts, cell, -1);
         self.release(cell);
-        self.insert(partition, schedule, cell, Check { at_ms, reported_ms: Some(at_ms) });
+        if !self.insert(partition, schedule, cell, Check { at_ms, reported_ms: Some(at_ms) }) {
+            self.deadlines.lower(partition, at_ms);
+        }
     }
 
     /// Ends the check of an upcoming key whose record has the expiry `stored`. Returns whether that is to be reported.
@@ -241,10 +256,11 @@ impl ExpirySchedule {
             drop(schedule);
             self.release(&cell);
             if let Some(at_ms) = stored {
-                self.add(partition, (at_ms, &cell), until_ms.saturating_add(self.scan_horizon_ms()));
+                self.add(partition, (at_ms, &cell), until_ms.saturating_add(self.horizon_ms()));
             }
             return false;
         };
+        self.marked.lower(partition, at_ms);
         if !schedule.expired.insert((at_ms, cell)) {
             self.release(&entry.1);
             return false;
@@ -257,6 +273,7 @@ impl ExpirySchedule {
     /// Drops an upcoming key whose record cannot be read.
     pub(super) fn skip(&self, partition: PartitionId, entry: &Entry) {
         self.expire(partition, entry, None, 0);
+        self.deadlines.lower(partition, entry.0);
     }
 
     fn count(&self, counts: &mut BTreeMap<(Slot, Database), u64>, cell: &[u8], change: i64) {
@@ -279,6 +296,26 @@ impl ExpirySchedule {
             self.due.lower(partition, *at_ms);
         }
         schedule.upcoming.iter().take_while(|entry| entry.0 <= until_ms).take(limit).cloned().collect()
+    }
+
+    /// Returns the marked keys that had expired by `until_ms`. The caller must reap each, or lower its deadline.
+    pub(super) fn reapable_keys(&self, until_ms: u64) -> Vec<Vec<u8>> {
+        let mut keys = Vec::new();
+        for (partition, schedule) in (0..).map(PartitionId).zip(&self.partitions) {
+            if self.marked.get(partition) > until_ms {
+                continue;
+            }
+            let schedule = schedule.lock();
+            self.marked.take(partition);
+            for (at_ms, cell) in &schedule.expired {
+                if *at_ms > until_ms {
+                    self.marked.lower(partition, *at_ms);
+                    break;
+                }
+                keys.push(cell.clone());
+            }
+        }
+        keys
     }
 
     /// Unmarks the keys whose ranges are being dropped. Call it while no write is in progress.

@@ -113,7 +113,7 @@ impl ExpiryTimer {
             self.scan = None;
             return true;
         };
-        let until_ms = now_ms + schedule.scan_horizon_ms();
+        let until_ms = now_ms + schedule.horizon_ms();
         let next = self.replica.engine.scan(&range, PAGE, &mut |cell, value| {
             self.scanned += 1;
             let record = RecordView::decode(value).ok().filter(|_| !is_chunk_key(cell));

@@ -12,8 +12,7 @@ use crate::replica::{Action, ExpiryTimer};
 /// Lets `ms` pass and runs a timer. Returns the numbers of live keys, stored keys and reported expiries.
 fn after(node: &TestReplica, ms: u64) -> (u64, u64, u64) {
     node.advance(ms);
-    let mut timer = ExpiryTimer::new(Arc::clone(&node.replica));
-    while !matches!(timer.work(), WorkState::Idle(_)) {}
+    node.run_timer();
     (node.replica.live_count(Database(0)), node.count(0), node.replica.expiry().expired())
 }
 

@@ -14,9 +14,9 @@ use annulus_storage::{Access, Durability, Engine, Fetched, Options, ScanLimit, S
 use crate::ledger::Ledger;
 use crate::replica::key::is_chunk_key;
 use crate::replica::{
-    Action, Answer, Applied, Change, Effect, ExclusiveTxn, Failure, KeySet, LeaderContext, LockResult, LockedKeys,
-    Moment, Operand, Operation, Outcome, Params, PurgeFloors, Purger, Reaper, Replica, ReplicaOptions, ReplicaParts,
-    Replication, Scratch, Workspace, decode_key,
+    Action, Answer, Applied, Change, Effect, ExclusiveTxn, ExpiryTimer, Failure, KeySet, LeaderContext, LockResult,
+    LockedKeys, Moment, Operand, Operation, Outcome, Params, PurgeFloors, Purger, Reaper, Replica, ReplicaOptions,
+    ReplicaParts, Replication, Scratch, Workspace, decode_key,
 };
 
 /// Maximum size of a key plus its value.
@@ -304,8 +304,21 @@ impl TestReplica {
         self.replica.count(Database(database))
     }
 
-    /// Runs the reaper until it has been idle twice, so that it has checked everything.
+    /// Runs an expiry timer until it is idle. Returns the number of records that it has scanned.
+    pub(super) fn run_timer(&self) -> u64 {
+        let mut timer = ExpiryTimer::new(Arc::clone(&self.replica));
+        while !matches!(timer.work(), WorkState::Idle(_)) {}
+        timer.status().iter().find(|field| field.name == "scanned").expect("a field of that name").value
+    }
+
+    /// Runs both expiry workers.
     pub(super) fn reap(&mut self) {
+        self.run_timer();
+        self.run_reaper();
+    }
+
+    /// Runs the reaper until it has been idle twice, so that it has checked everything.
+    pub(super) fn run_reaper(&mut self) {
         let mut rests = 0;
         while rests < 2 {
             match self.reaper.work() {

@@ -1,5 +1,6 @@
 //! Tests of what the reaper scans and removes, and how much work one step does.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use annulus_base::types::{NodeId, ValueKind};
@@ -31,17 +32,64 @@ fn partition_is_scanned_only_when_something_is_due() {
     assert!(learned <= 2, "at first the sums decide, by the hour");
     node.advance(11_000);
     node.reap();
-    assert_eq!((field(&node, "arcs_read"), node.count(0)), (learned + 1, 3));
+    assert_eq!((field(&node, "arcs_read"), node.count(0)), (learned, 3));
     node.advance(58_000);
     node.reap();
-    assert_eq!(field(&node, "arcs_read"), learned + 1, "what was learned tells that nothing is due");
+    assert_eq!(field(&node, "arcs_read"), learned, "what was learned tells that nothing is due");
     node.advance(1000);
     node.reap();
-    assert_eq!((field(&node, "arcs_read"), node.count(0)), (learned + 2, 2));
+    assert_eq!((field(&node, "arcs_read"), node.count(0)), (learned, 2));
     node.set_until(0, "for ever", (b"v", Some(node.now_ms() + 1)));
     node.advance(10_001);
     node.reap();
-    assert_eq!((field(&node, "arcs_read"), node.count(0)), (learned + 3, 1), "a write lowers what was learned");
+    assert_eq!((field(&node, "arcs_read"), node.count(0)), (learned, 1));
+    node.set_until(0, "beyond the horizon", (b"v", Some(node.now_ms() + 7_200_000)));
+    node.advance(7_210_000);
+    node.run_reaper();
+    assert_eq!((field(&node, "arcs_read"), node.count(0)), (learned + 1, 1), "a write lowers what was learned");
+}
+
+/// Writes a key with a TTL of two minutes every ten seconds. Returns the number of records that both workers scan.
+fn scanned_while_writing(node: &mut TestReplica, indexes: Range<u32>) -> u64 {
+    let (before, mut by_timer) = (field(node, "scanned"), 0);
+    for index in indexes {
+        node.set_until(0, &format!("{{k}}ttl{index}"), (b"v", Some(node.now_ms() + 120_000)));
+        node.advance(10_000);
+        by_timer += node.run_timer();
+        node.run_reaper();
+    }
+    by_timer + field(node, "scanned") - before
+}
+
+#[test]
+fn steady_expiry_scans_only_after_a_restart() {
+    let mut node = TestReplica::fresh(1);
+    (0..300).for_each(|index| node.set(0, &format!("{{k}}{index}"), b"v"));
+    node.advance(10_000);
+    node.reap();
+    assert_eq!(scanned_while_writing(&mut node, 0..40), 0);
+    assert_eq!((node.count(0), node.replica.expiry().expired()), (312, 28));
+    node.compact();
+    node = node.restart();
+    let scanned = scanned_while_writing(&mut node, 40..80);
+    assert!((300..=2 * 380).contains(&scanned), "each worker scans once: {scanned}");
+    assert_eq!(node.count(0), 312);
+}
+
+#[test]
+fn key_is_reaped_after_its_ttl_was_extended() {
+    for ttl_ms in [60_000, 7_200_000] {
+        let mut node = TestReplica::fresh(1);
+        node.advance(10_000);
+        node.reap();
+        node.set_until(0, "k", (b"v", Some(node.now_ms() + 1000)));
+        node.set_until(0, "k", (b"v", Some(node.now_ms() + ttl_ms)));
+        for (ms, stored) in [(20_000, 1), (ttl_ms - 11_000, 1), (1000, 0)] {
+            node.advance(ms);
+            node.reap();
+            assert_eq!(node.count(0), stored, "{ttl_ms} {ms}");
+        }
+    }
 }
 
 #[test]
@@ -88,7 +136,7 @@ fn other_databases_of_the_partition_are_not_scanned() {
     (0..50).for_each(|index| node.set(3, &format!("{{k}}{index}"), b"v"));
     node.set_until(5, "{k}", (b"v", Some(node.now_ms() + 1)));
     node.advance(10_001);
-    node.reap();
+    node.run_reaper();
     assert_eq!((node.count(5), node.count(3), field(&node, "scanned")), (0, 50, 1));
 }
 
@@ -104,7 +152,7 @@ fn reaps_many_keys_from_sstables_after_restart() {
     node.advance(12_000);
     node = node.restart();
     assert_eq!(node.count(0) + node.count(1), 1500);
-    node.reap();
+    node.run_reaper();
     assert_eq!((node.count(0), node.count(1), node.replica.expiry().reaped()), (250, 250, 1000));
     assert_eq!(node.raw().iter().filter(|raw| raw.versions > 0).count(), 500);
     node = node.restart();
