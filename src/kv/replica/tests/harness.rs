@@ -307,7 +307,15 @@ impl TestReplica {
     /// Runs an expiry timer until it is idle. Returns the number of records that it has scanned.
     pub(super) fn run_timer(&self) -> u64 {
         let mut timer = ExpiryTimer::new(Arc::clone(&self.replica));
-        while !matches!(timer.work(), WorkState::Idle(_)) {}
+        // Backpressure also makes the timer idle.
+        let stalls = || self.replica.engine().stats().stalls;
+        loop {
+            let before = stalls();
+            while !matches!(timer.work(), WorkState::Idle(_)) {}
+            if stalls() == before || !self.machine.pool.step() {
+                break;
+            }
+        }
         timer.status().iter().find(|field| field.name == "scanned").expect("a field of that name").value
     }
 
