@@ -175,10 +175,16 @@ impl HashChecker {
     fn scan_step(&mut self, now: Duration) -> Duration {
         let partitions = self.parts.replica.layout().partitions();
         if self.next >= partitions {
+            if now < self.scan_at {
+                return ROUND_INTERVAL;
+            }
             // After an SSTable was repaired, the data has to be scanned again.
             let first =
                 (0..partitions).find(|partition| self.parts.replica.range_hash(PartitionId(*partition)).is_none());
-            let Some(first) = first else { return ROUND_INTERVAL };
+            let Some(first) = first else {
+                self.scan_at = now + LEAF_CHECK_INTERVAL;
+                return ROUND_INTERVAL;
+            };
             self.next = first;
         }
         if now < self.scan_at {
@@ -437,7 +443,8 @@ impl Worker for HashChecker {
         }
         self.peers = peers;
         // The scan and the suspect checks take many short steps, so publishing is rate-limited.
-        if pause >= LEAF_CHECK_INTERVAL || now >= self.published_at + LEAF_CHECK_INTERVAL {
+        let awaits_leaves = self.peers.values().any(|peer| !peer.suspects.is_empty() && !peer.requests.is_empty());
+        if (pause >= LEAF_CHECK_INTERVAL && !awaits_leaves) || now >= self.published_at + LEAF_CHECK_INTERVAL {
             self.published_at = now;
             self.publish();
         }
