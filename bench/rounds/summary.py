@@ -6,7 +6,7 @@ Every function takes all records by name and depends on nothing else, so the sam
 import re
 import statistics
 
-from rounds import application_rows, chosen, consumers, engine_rows, nodes_table, plot, ycsb_table
+from rounds import application_rows, chosen, consumers, engine_rows, nodes_table, plot, scaling_table, ycsb_table
 from rounds.complexity import report as complexity
 
 Records = dict[str, dict]
@@ -193,6 +193,12 @@ def applications(records: Records) -> str:
     return "\n".join(markdown(head, rows, labels) for head, rows, labels in tables if rows)
 
 
+def scaling(records: Records) -> str:
+    """How throughput grows with nodes and cores."""
+    results = records["scaling"]["results"]
+    return "\n".join([*(markdown(*table) for table in scaling_table.tables(results)), scaling_table.autoscaling(results)])
+
+
 def wakeups(records: Records) -> str:
     """The cost and the latency of blocked clients, by cluster size."""
     sizes = records["wakeups"]["results"]
@@ -352,6 +358,7 @@ BLOCKS = {
     "three-nodes": three_nodes,
     "transactions": transactions,
     "applications": applications,
+    "scaling": scaling,
     "wakeups": wakeups,
     "consumers": consumers.summary,
     "complexity": complexity.summary,
