@@ -99,6 +99,7 @@ impl RepairServices {
         start_worker(runner, &gc.waker(), gc);
         let move_bandwidth = Arc::new(AtomicU64::new(settings.bytes("move-bandwidth")));
         let anti_entropy = AntiEntropy::new(AntiEntropyParts {
+            pool: Arc::clone(&env.pool),
             me,
             hints: Arc::clone(&hints),
             replica: Arc::clone(&replica),

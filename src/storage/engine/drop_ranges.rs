@@ -6,6 +6,7 @@
 //!    after a crash.
 //! 3. One durable manifest edit records all the drops.
 //! 4. The memtables drop their entries below the LSN, the key counts of the ranges are zeroed, and writes resume.
+//! 5. The tables that the drops cover are deleted.
 //!
 //! Invariant: before step 3 nothing has changed; after it, both replay and the tables apply the drop. A write that saw
 //! an empty range is therefore never durable without the drop.
@@ -67,6 +68,7 @@ impl Engine {
         }
         if let Ok(Some((_, generation))) = &done {
             shared.keep_from(*generation);
+            MutexGuard::unlocked(&mut no_flush, || shared.tables.remove_obsolete_tables());
         }
         // A full disk may have space now, and the caller is likely to write next.
         shared.update_space_state(&mut no_flush);

@@ -280,6 +280,24 @@ fn exclusive_lock_writes_companion_without_reading_tables() {
 }
 
 #[test]
+fn writes_resume_before_dropped_tables_are_deleted() {
+    let machine = SimMachine::new(1);
+    let options = Options::new("data".into(), Durability::None);
+    let engine = Arc::new(Engine::open(&machine.env(), options, Arc::new(KeepAll)).unwrap());
+    let _ = engine.update(&key(1, 0, "old"), None, &mut fill(&[1])).unwrap();
+    engine.freeze().unwrap();
+    let (writer, (sender, updates)) = (Arc::downgrade(&engine), std::sync::mpsc::channel());
+    machine.disk.fail_where(move |operation| {
+        if operation.path.extension().is_some_and(|kind| kind == "table") {
+            sender.send(writer.upgrade()?.update(&key(9, 0, "new"), None, &mut fill(&[2])).unwrap()).ok()?;
+        }
+        None
+    });
+    engine.drop_ranges(&mut || vec![crate::types::ScanRange { from: vec![0, 1, 0], to: vec![0, 2, 0] }]).unwrap();
+    assert!(matches!(updates.try_recv(), Ok(Update::Done(_))));
+}
+
+#[test]
 fn companion_of_unchanged_length_is_logged_once_per_frame() {
     let (machine, owner, cell) = (SimMachine::new(1), key(1, 0, "owner"), key(1, 0, "cell"));
     let options = Options::new("data".into(), Durability::None);

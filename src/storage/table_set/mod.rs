@@ -132,9 +132,12 @@ impl TableSet {
             // work.
             self.shared.commit(ManifestEdit { drops: new, ..ManifestEdit::default() })?;
         }
-        // The caller expects the space to be freed now.
-        while self.shared.remove_obsolete_table() {}
         Ok(())
+    }
+
+    /// Frees the space of the tables that no view references. Each can take tens of milliseconds.
+    pub(crate) fn remove_obsolete_tables(&self) {
+        while self.shared.remove_obsolete_table() {}
     }
 
     /// Like [`TableSet::drop_ranges`], for drops that are already durable in the WAL. If the disk is full, they are
@@ -142,6 +145,10 @@ impl TableSet {
     pub(crate) fn drop_logged(&self, ranges: &[RangeDrop]) -> Result<(), Error> {
         match self.drop_ranges(ranges) {
             Err(Error::Full { .. }) => {}
+            Ok(()) if !ranges.is_empty() => {
+                self.remove_obsolete_tables();
+                return Ok(());
+            }
             done => return done,
         }
         let numbered = |drop: &RangeDrop| NumberedDrop { number: self.shared.next_number(), drop: drop.clone() };

@@ -142,7 +142,9 @@ impl Store {
     }
 
     pub(crate) fn drop_range(&self, from: &[u8], to: &[u8], lsn: u64) -> Result<(), Error> {
-        self.tables.drop_ranges(&[RangeDrop { from: from.to_vec(), to: to.to_vec(), lsn: Lsn(lsn) }])
+        self.tables.drop_ranges(&[RangeDrop { from: from.to_vec(), to: to.to_vec(), lsn: Lsn(lsn) }])?;
+        self.tables.remove_obsolete_tables();
+        Ok(())
     }
 }
 

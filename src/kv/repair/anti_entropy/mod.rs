@@ -21,14 +21,16 @@ pub(crate) mod sync_job;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Wake;
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, NodeNumber, PartitionId};
-use annulus_env::Clock;
 use annulus_env::worker::{WorkState, Worker, WorkerField};
+use annulus_env::{Clock, Pool, Priority};
 use annulus_model::ring::{PartitionPlacement, Topology};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use crate::hints::{DirtyMark, HintStore};
@@ -58,6 +60,8 @@ const FIRST_ROUND_DELAY: Duration = Duration::from_secs(3600);
 
 /// The dependencies and settings of the anti-entropy worker.
 pub struct AntiEntropyParts {
+    /// The pool that drops partitions.
+    pub pool: Arc<dyn Pool>,
     /// This node.
     pub me: NodeNumber,
     /// The hint store, whose dirty marks list the partitions with dropped hints.
@@ -122,6 +126,8 @@ pub struct AntiEntropy {
     moves_in_progress: BTreeSet<PartitionId>,
     /// Since when there have been partitions that were handed over and are not dropped yet.
     handed_over_since: Option<Duration>,
+    /// The running drop. It returns its partitions unless it fails.
+    dropping: Option<oneshot::Receiver<Vec<PartitionId>>>,
     /// All running jobs, as member and partition.
     jobs_in_progress: BTreeSet<(NodeNumber, PartitionId)>,
     /// The data loss that the local replica must repair by comparing with all other members.
@@ -154,6 +160,7 @@ impl AntiEntropy {
             rebalancer,
             moves_in_progress: BTreeSet::new(),
             handed_over_since: None,
+            dropping: None,
             jobs_in_progress: BTreeSet::new(),
             data_loss: None,
             known_epoch: Epoch(u64::MAX),
@@ -432,6 +439,35 @@ impl AntiEntropy {
         }
     }
 
+    /// Drops `partitions` on a thread of normal priority. All writes wait for a drop, and on a busy machine their retries
+    /// would starve this worker.
+    fn start_drop(&mut self, partitions: Vec<PartitionId>) {
+        let (sender, receiver) = oneshot::channel();
+        let (replica, waker) = (Arc::clone(&self.parts.replica), Arc::clone(&self.waker));
+        let job = move || match replica.drop_partitions(&partitions) {
+            Ok(()) => {
+                drop(sender.send(partitions));
+                waker.wake();
+            }
+            Err(failure) => tracing::warn!(%failure, "cannot yet drop partitions that moved to other nodes"),
+        };
+        self.dropping = self.parts.pool.run_apart("drop", Priority::Normal, Box::new(job)).ok().map(|()| receiver);
+    }
+
+    /// Records the end of a drop, or returns `false` while it runs.
+    fn finish_drop(&mut self) -> bool {
+        match self.dropping.as_mut().map(oneshot::Receiver::try_recv) {
+            Some(Err(TryRecvError::Empty)) => return false,
+            Some(Ok(partitions)) => {
+                self.rebalancer.mark_dropped(&partitions);
+                self.handed_over_since = None;
+            }
+            Some(Err(TryRecvError::Closed)) | None => {}
+        }
+        self.dropping = None;
+        true
+    }
+
     /// Drops the partitions that were handed over, and publishes the progress of rebalancing.
     fn finish_moves(&mut self, (topology, now): (&Topology, Duration)) {
         let gone = self.rebalancer.handed_over(topology);
@@ -441,13 +477,7 @@ impl AntiEntropy {
             is_last || now >= since + DROP_DELAY || self.parts.replica.engine().check_space().is_err()
         };
         if self.handed_over_since.is_some_and(is_due) {
-            match self.parts.replica.drop_partitions(&gone) {
-                Ok(()) => {
-                    self.rebalancer.mark_dropped(&gone);
-                    self.handed_over_since = None;
-                }
-                Err(failure) => tracing::warn!(%failure, "cannot yet drop partitions that moved to other nodes"),
-            }
+            self.start_drop(gone);
         }
         let members = topology.members().iter().map(|member| member.number);
         let is_absent = |node: &NodeNumber| match *node == self.parts.me {
@@ -485,6 +515,10 @@ impl Worker for AntiEntropy {
     }
 
     fn work(&mut self) -> WorkState {
+        // Under a newer topology, the same partitions could need another handover.
+        if !self.finish_drop() {
+            return WorkState::Idle(POLL_INTERVAL);
+        }
         let now = self.parts.clock.monotonic();
         let topology = Arc::clone(&self.parts.topology.borrow());
         self.update_queues(&topology, now);

@@ -149,6 +149,7 @@ fn start_repair(one: &TestMember, two: &TestMember, topology: Topology) -> impl 
     let env = one.machine.env();
     let hints = one.hints(topology.clone());
     let mut anti_entropy = AntiEntropy::new(AntiEntropyParts {
+        pool: Arc::clone(&env.pool),
         me: NodeNumber(1),
         hints,
         replica: Arc::clone(&one.replica),

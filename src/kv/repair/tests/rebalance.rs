@@ -55,6 +55,7 @@ fn quarantined_member_does_not_count_towards_filling() {
     let (env, (_sender, topology)) = (new.machine.env(), watch::channel(topology));
     let hints = new.hints(topology.clone());
     let mut anti_entropy = AntiEntropy::new(AntiEntropyParts {
+        pool: env.pool,
         me: NodeNumber(4),
         hints,
         replica: Arc::clone(&new.replica),

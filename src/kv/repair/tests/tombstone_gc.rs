@@ -183,6 +183,7 @@ fn sync_for_dropped_hints_ends_although_a_fence_rejects_a_write() {
     assert!(four.hints.has_pending_for(&[partition]));
     let (_sender, topology) = watch::channel(Arc::clone(&four.topology));
     let mut anti_entropy = AntiEntropy::new(AntiEntropyParts {
+        pool: four.members[0].machine.env().pool,
         me: ME,
         hints: Arc::clone(&four.hints),
         replica: Arc::clone(&four.members[0].replica),
