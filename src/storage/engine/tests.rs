@@ -293,7 +293,7 @@ fn writes_resume_before_dropped_tables_are_deleted() {
         }
         None
     });
-    engine.drop_ranges(&mut || vec![crate::types::ScanRange { from: vec![0, 1, 0], to: vec![0, 2, 0] }]).unwrap();
+    engine.drop_ranges(&mut || vec![ScanRange { from: vec![0, 1, 0], to: vec![0, 2, 0] }]).unwrap();
     assert!(matches!(updates.try_recv(), Ok(Update::Done(_))));
 }
 
