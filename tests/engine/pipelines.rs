@@ -76,9 +76,13 @@ fn blocked_client_is_served_right_after_a_push() {
 #[test]
 fn large_reply_in_pipeline_is_sent_in_chunks() {
     let (mut served, value) = (Served::new(1), format!("$100000\r\n{}\r\n", "v".repeat(100_000)));
-    served.ask(0, (&format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n{value}"), "+OK\r\n"), &mut [0; 5]);
+    // An atomic MGET has to buffer its reply.
+    served.ask(0, ("CONSISTENCY ORDERING SLOT\r\n", "+OK\r\n"), &mut [0; 5]);
+    for key in ["j", "k"] {
+        served.ask(0, (&format!("*3\r\n$3\r\nSET\r\n$1\r\n{key}\r\n{value}"), "+OK\r\n"), &mut [0; 5]);
+    }
     let (requests, replies) =
-        (format!("PING\r\nMGET{}\r\n", " k".repeat(400)), format!("+PONG\r\n*400\r\n{}", value.repeat(400)));
+        (format!("PING\r\nMGET{}\r\n", " j k".repeat(200)), format!("+PONG\r\n*400\r\n{}", value.repeat(400)));
     let mut buffer = vec![0; replies.len()];
     let held = measure(|| served.ask(0, (&requests, &replies), &mut buffer));
     assert!(held.bytes_max < replies.len() as u64 / 3, "{held:?}");
