@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use crate::scenarios::ordering::BY_SLOT;
+use crate::scenarios::schedules::hold_anti_entropy;
 use crate::sim::faults::{Fault, NAMES, others};
 use crate::sim::machine::{CrashKind, PauseKind};
 use crate::sim::trio::{PendingReply, Trio};
@@ -76,6 +77,7 @@ fn value_read_before_flush_does_not_reappear() {
 #[test]
 fn repeated_delete_through_stale_node_finds_nothing() {
     let mut trio = Trio::found_with(113, BY_SLOT);
+    hold_anti_entropy(&mut trio);
     trio.expect_ok(0, "SET job v");
     trio.world.advance(SECOND);
     trio.isolate(2);

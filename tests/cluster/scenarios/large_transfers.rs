@@ -294,9 +294,10 @@ fn a_replica_restored_from_a_snapshot_catches_up_with_a_busy_list() {
     trio.world.network.limit_bandwidth(2 << 20);
     trio.inject(Fault::Start(third));
     let mut clients = [Client::new(leader, "RPUSH {t} NEW")];
-    let bytes = [(); 6].map(|()| run(&mut trio, &mut clients, SECOND));
+    // The quarantine alone lasts for the longest possible `request-timeout`.
+    let bytes = [(); 9].map(|()| run(&mut trio, &mut clients, SECOND));
     clients[0].assert_no_error();
-    assert!(bytes.iter().sum::<usize>() < 3 * MB && bytes[5] < MB / 4, "{bytes:?} bytes in each second");
+    assert!(bytes.iter().sum::<usize>() < 3 * MB && bytes[8] < MB / 4, "{bytes:?} bytes in each second");
     assert_eq!(trio.ask_at(third, "ALL", "LLEN {t}"), format!(":{}\r\n", 52 + clients[0].answers.len()));
 }
 

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
+use crate::scenarios::schedules::hold_anti_entropy;
 use crate::sim::faults::{Fault, NAMES};
 use crate::sim::machine::CrashKind;
 use crate::sim::net::ip;
@@ -106,6 +107,7 @@ fn a_receipt_names_each_replica_and_what_it_answered() {
 #[test]
 fn receipt_shows_read_repair() {
     let mut trio = Trio::found(81);
+    hold_anti_entropy(&mut trio);
     trio.expect_ok(0, "SET k v");
     trio.isolate(2);
     trio.expect_ok(1, "SET k w");

@@ -22,12 +22,18 @@ const RECONNECT_TIME: Duration = Duration::from_secs(9);
 /// reconnects.
 fn write_missed_by(trio: &mut Trio, missing: usize, write: &str) {
     let coordinator = others(missing)[0];
+    hold_anti_entropy(trio);
     trio.isolate(missing);
     trio.world.advance(DETECTION_TIME);
     trio.expect_ok(coordinator, write);
     trio.inject(Fault::Die(coordinator, CrashKind::Kill));
     trio.inject(Fault::Heal);
     trio.world.advance(RECONNECT_TIME);
+}
+
+/// Keeps anti-entropy from repairing a stale replica before the test has used it.
+pub(crate) fn hold_anti_entropy(trio: &mut Trio) {
+    (0..3).for_each(|node| trio.expect_ok(node, "CONFIG SET repair-bandwidth 1"));
 }
 
 /// The replicas of `key` in preference order. The first live one leads its updates.
