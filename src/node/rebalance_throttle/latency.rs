@@ -10,6 +10,8 @@ const MIN_SAMPLES: f64 = 100.0;
 const TOLERATED_SLOWDOWN: f64 = 1.5;
 /// The weight of the old baseline after one second, which gives a memory of about half a minute.
 const DECAY: f64 = 0.97;
+/// Long enough to halve any backup's rate down to the minimum.
+const SLOWDOWN_SECONDS: u32 = 10;
 
 /// The effect of rebalancing on a node's clients, ordered from best to worst. Gossiped as one byte.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,6 +39,8 @@ pub(super) struct LatencyGauge {
     /// The last second's percentile, and its mean while no partitions were moving, in nanoseconds.
     last: Option<f64>,
     baseline: Option<f64>,
+    /// For how long a backup has been slowed to find a baseline.
+    slowed_seconds: u32,
 }
 
 impl LatencyGauge {
@@ -58,9 +62,19 @@ impl LatencyGauge {
         ClientImpact::Normal
     }
 
-    /// Classifies a second of a backup, which can outlast the clients that set the baseline by hours.
-    pub(super) fn assess_if_active(&self) -> ClientImpact {
-        if self.last.is_some() { self.assess() } else { ClientImpact::Idle }
+    /// Classifies a second of a backup, which can outlast the clients that set the baseline by hours. Clients that start
+    /// later count as delayed until the backup has reached its lowest rate, and then set the baseline.
+    pub(super) fn assess_if_active(&mut self) -> ClientImpact {
+        let slowed = std::mem::take(&mut self.slowed_seconds);
+        match (self.last, self.baseline) {
+            (None, _) => ClientImpact::Idle,
+            (_, Some(_)) => self.assess(),
+            _ if slowed == SLOWDOWN_SECONDS => self.update_baseline(),
+            _ => {
+                self.slowed_seconds = slowed + 1;
+                ClientImpact::Delayed
+            }
+        }
     }
 
     /// Classifies a second during which partitions moved.
@@ -113,5 +127,17 @@ mod tests {
             assert_eq!(ClientImpact::decode(&[gauge.assess() as u8]), expected, "{fast} {slow}");
         }
         assert_eq!((gauge.update_baseline(), gauge.assess()), (ClientImpact::Idle, ClientImpact::Idle));
+    }
+
+    #[test]
+    fn clients_that_start_during_a_backup_slow_it_and_set_the_baseline() {
+        let (waits, mut gauge) = (DurationHistogram::default(), LatencyGauge::default());
+        let mut second = |ms| {
+            waits.add(BucketedDuration::from(Duration::from_millis(ms)), 1000);
+            gauge.record([waits.read()].iter());
+            gauge.assess_if_active()
+        };
+        assert_eq!([20; 10].map(&mut second), [ClientImpact::Delayed; 10]);
+        assert_eq!([1, 1, 20].map(second), [ClientImpact::Normal, ClientImpact::Normal, ClientImpact::Delayed]);
     }
 }
