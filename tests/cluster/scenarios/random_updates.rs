@@ -297,5 +297,5 @@ fn large_collections_are_linearizable_under_faults() {
 
 #[test]
 fn large_collections_are_linearizable_during_rebalance() {
-    check_histories(1, (ClusterShape::Rebalancing, LARGE_MEMBER_BYTES));
+    check_histories(2, (ClusterShape::Rebalancing, LARGE_MEMBER_BYTES));
 }

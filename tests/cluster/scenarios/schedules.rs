@@ -33,7 +33,7 @@ fn write_missed_by(trio: &mut Trio, missing: usize, write: &str) {
 
 /// Keeps anti-entropy from repairing a stale replica before the test has used it.
 pub(crate) fn hold_anti_entropy(trio: &mut Trio) {
-    (0..3).for_each(|node| trio.expect_ok(node, "CONFIG SET repair-bandwidth 1"));
+    NAMES.into_iter().for_each(|name| trio.world.machine(name).cpu().stop_hash_checks());
 }
 
 /// The replicas of `key` in preference order. The first live one leads its updates.

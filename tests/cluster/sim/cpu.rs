@@ -5,7 +5,7 @@
 //! up. A script on its own thread reads no clock, and takes a fixed time.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_env::sim::SteppedPool;
@@ -19,9 +19,15 @@ pub(crate) struct Cpu {
     script_ns: AtomicU64,
     readings: AtomicU64,
     ahead_ns: AtomicU64,
+    has_stopped_hash_checks: AtomicBool,
 }
 
 impl Cpu {
+    /// Ends the worker that compares range hashes, now and after restarts.
+    pub(crate) fn stop_hash_checks(&self) {
+        self.has_stopped_hash_checks.store(true, Ordering::Relaxed);
+    }
+
     /// Sets how long a script on its own thread takes. Zero makes all scripts instantaneous.
     pub(crate) fn set_script_time(&self, time: Duration) {
         self.script_ns.store(time.as_nanos() as u64, Ordering::Relaxed);
@@ -63,6 +69,11 @@ impl Pool for TimedPool {
         priority: Priority,
         mut step: Box<dyn FnMut() -> Step + Send>,
     ) -> Arc<dyn Wake> {
+        if name == "sums" {
+            let cpu = Arc::clone(&self.cpu);
+            let step = move || if cpu.has_stopped_hash_checks.load(Ordering::Relaxed) { Step::Done } else { step() };
+            return self.pool.drive(name, priority, Box::new(step));
+        }
         let script_ns = self.cpu.script_ns.load(Ordering::Relaxed);
         let mut delay = (name == "script" && script_ns > 0).then_some(Duration::from_nanos(script_ns));
         self.pool.drive(name, priority, Box::new(move || delay.take().map_or_else(&mut step, Step::After)))
