@@ -291,6 +291,7 @@ def method(records: Records) -> str:
         "pressure": ("Compaction", "bench/pressure"),
         "cluster": ("Three nodes", "bench/cluster"),
         "leads": ("Script, failover of updates and transactions", "bench/leads"),
+        "scaling": ("More nodes and cores", "bench/scaling"),
         "jobs": ("Job queues", "bench/jobs"),
         "wakeups": ("Blocked clients", "bench/wakeups"),
         "types": ("Collections", records["types"]["command"]),
