@@ -74,7 +74,7 @@ impl Options {
             level0_runs: 4,
             level1_runs: 3,
             fanout: 8,
-            stop_runs: 12,
+            stop_runs: 24,
         }
     }
 
@@ -86,7 +86,7 @@ impl Options {
 
     /// Runs of level 0 from which on writes are throttled.
     pub(crate) fn slowdown_runs(&self) -> usize {
-        self.level0_runs.midpoint(self.stop_runs)
+        self.level0_runs.midpoint(self.stop_runs).min(self.level0_runs.saturating_mul(2))
     }
 
     /// Whether these sizes suit a disk with `room` bytes for the store.

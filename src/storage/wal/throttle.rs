@@ -16,7 +16,8 @@ use std::time::Duration;
 const STOP: usize = 255;
 /// The longest delay is 2 to this power, in milliseconds.
 const DOUBLINGS: u32 = 5;
-/// Bytes that compaction merges for each byte written, at the slowdown point. Each further run adds as many.
+/// Bytes that compaction merges for each byte written, at the slowdown point. Each further run adds one: a replica
+/// that slows down abruptly falls behind the others, and its own clients time out behind their queued writes.
 const MERGED_PER_BYTE: u64 = 4;
 /// Paced writes resume with this many bytes at once, so that the first writer to retry leaves some for the others.
 const MAX_GRANT_BYTES: u64 = 1 << 20;
@@ -59,7 +60,7 @@ impl WriteBudget {
     /// Accounts for `bytes` that were merged while the backlog was `excess_runs` above the slowdown point.
     pub(crate) fn refill(&mut self, bytes: u64, excess_runs: usize) {
         self.merged += bytes;
-        if self.merged >= self.grant_bytes * MERGED_PER_BYTE * (excess_runs as u64 + 1) {
+        if self.merged >= self.grant_bytes * (MERGED_PER_BYTE + excess_runs as u64) {
             (self.available, self.merged) = (self.grant_bytes, 0);
         }
     }
