@@ -24,6 +24,7 @@ fn writes_are_slowed_down_before_they_stop() {
         put(&machine, &engine, (&key(number), &record(0, b"some"))).unwrap();
         engine.freeze().unwrap();
         pauses.push(engine.slow_down().map_or(0, |pause| pause.as_millis()));
+        assert_eq!(engine.is_behind(), pauses.last() != Some(&0));
     }
     assert_eq!(pauses, [0, 0, 0, 0, 4, 32]);
     let stats = engine.stats();

@@ -37,6 +37,12 @@ impl Engine {
     pub fn is_stalled(&self) -> bool {
         self.shared.wal.admission() == Admission::Stalled
     }
+
+    /// Whether writes are delayed or paced, because flushes or compaction are behind.
+    #[must_use]
+    pub fn is_behind(&self) -> bool {
+        self.shared.wal.with_buffer(|buffer| buffer.is_behind())
+    }
 }
 
 impl EngineShared {

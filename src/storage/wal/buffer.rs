@@ -386,6 +386,10 @@ impl WalBuffer {
             .max(self.stall_causes.tables_debt)
     }
 
+    pub(crate) fn is_behind(&self) -> bool {
+        self.budget.is_some() || self.debt().delay().is_some()
+    }
+
     /// Bytes appended but not yet written.
     pub(crate) fn pending(&self) -> usize {
         self.current.len() + self.sealed_bytes + self.taken_bytes

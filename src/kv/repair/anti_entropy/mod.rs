@@ -44,6 +44,8 @@ use crate::repair::rebalance::{RebalanceProgress, Rebalancer};
 use crate::repair::{RepairTransport, ResponseWaker, is_shared};
 use crate::replica::Replica;
 
+/// Bytes per second stored while compaction is behind. Clients need the few writes that the engine admits then.
+const BANDWIDTH_WHILE_BEHIND: u64 = 1 << 20;
 /// Response timeout. The member may read a whole partition for one response.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// How often the worker checks for work.
@@ -137,6 +139,8 @@ pub struct AntiEntropy {
     limiter: BandwidthLimiter,
     /// The limiter for rebalancing.
     move_limiter: BandwidthLimiter,
+    /// The limiter for records that are stored while compaction is behind.
+    backlog_limiter: BandwidthLimiter,
     published_at: Duration,
     /// When the copy progress of other new replicas was last polled.
     polled_copies_at: Duration,
@@ -166,6 +170,7 @@ impl AntiEntropy {
             known_epoch: Epoch(u64::MAX),
             limiter: BandwidthLimiter::default(),
             move_limiter: BandwidthLimiter::default(),
+            backlog_limiter: BandwidthLimiter::default(),
             published_at: Duration::ZERO,
             polled_copies_at: Duration::ZERO,
             suspect_ranges,
@@ -288,6 +293,15 @@ impl AntiEntropy {
         Some((queue.partition_at(position, partitions), SyncReason::Round(position)))
     }
 
+    /// The limiters that apply to a step, each with its limit.
+    fn limiters(&mut self, is_move: bool, adds_to_backlog: bool) -> impl Iterator<Item = (&mut BandwidthLimiter, u64)> {
+        let configured = match is_move {
+            true => (&mut self.move_limiter, self.parts.move_bandwidth.load(Ordering::Relaxed)),
+            false => (&mut self.limiter, self.parts.bandwidth.load(Ordering::Relaxed).max(1)),
+        };
+        [configured].into_iter().chain(adds_to_backlog.then_some((&mut self.backlog_limiter, BANDWIDTH_WHILE_BEHIND)))
+    }
+
     /// Runs one step of a queue, and returns how long the queue will be idle.
     fn step(&mut self, node: NodeNumber, queue: &mut PeerQueue, (topology, now): (&Topology, Duration)) -> Duration {
         if !self.parts.transport.is_reachable(node) || !self.parts.transport.has_gossip_from(node) {
@@ -301,10 +315,9 @@ impl AntiEntropy {
         self.start_job(node, queue, (topology, now));
         let Some((job, reason)) = &mut queue.job else { return POLL_INTERVAL };
         let is_move = matches!(reason, SyncReason::Move);
-        let pause = match is_move {
-            true => self.move_limiter.delay(self.parts.move_bandwidth.load(Ordering::Relaxed), now),
-            false => self.limiter.delay(self.parts.bandwidth.load(Ordering::Relaxed).max(1), now),
-        };
+        let adds_to_backlog = job.is_storing() && self.parts.replica.engine().is_behind();
+        let pause = self.limiters(is_move, adds_to_backlog).map(|(limiter, limit)| limiter.delay(limit, now));
+        let pause = pause.max().unwrap_or_default();
         if !pause.is_zero() {
             return pause;
         }
@@ -328,7 +341,7 @@ impl AntiEntropy {
                 if is_move {
                     AntiEntropyStats::add(&self.stats.moved_bytes, bytes);
                 }
-                if is_move { &mut self.move_limiter } else { &mut self.limiter }.consume(bytes);
+                self.limiters(is_move, adds_to_backlog).for_each(|(limiter, _)| limiter.consume(bytes));
                 Duration::ZERO
             }
             SyncProgress::Waiting => TIMEOUT,

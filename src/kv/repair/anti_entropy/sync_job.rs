@@ -193,6 +193,11 @@ impl SyncJob {
         self.peer_quarantined
     }
 
+    /// Whether the next step stores records of the member.
+    pub(crate) fn is_storing(&self) -> bool {
+        !self.push_only && matches!(&self.step, SyncStep::Merge(merging) if merging.count > 0)
+    }
+
     /// Runs one bounded step.
     pub(crate) fn work(&mut self, context: &SyncContext<'_>) -> Result<SyncProgress, Failure> {
         if self.blockers.is_none() && context.replica.may_have_lost_locks() {
