@@ -1,11 +1,15 @@
 //! Detects whether rebalancing delays clients, by comparing the 99th latency percentile with its baseline.
 
 use std::array;
+use std::collections::VecDeque;
 
 use annulus_base::metrics::{BOUNDS_NS, HistogramSnapshot};
 
-/// The fewest commands per second for which a 99th percentile is computed.
+/// The fewest commands for which a 99th percentile is computed.
 const MIN_SAMPLES: f64 = 100.0;
+/// The percentile covers as many recent seconds as it takes to have this many commands, up to the window.
+const WANTED_SAMPLES: f64 = 500.0;
+const WINDOW_SECONDS: usize = 10;
 /// Clients count as delayed above this multiple of the baseline.
 const TOLERATED_SLOWDOWN: f64 = 1.5;
 /// The weight of the old baseline after one second, which gives a memory of about half a minute.
@@ -36,7 +40,9 @@ impl ClientImpact {
 #[derive(Default)]
 pub(super) struct LatencyGauge {
     total: [u64; BOUNDS_NS.len()],
-    /// The last second's percentile, and its mean while no partitions were moving, in nanoseconds.
+    /// The histograms of recent seconds, the latest first.
+    window: VecDeque<[u64; BOUNDS_NS.len()]>,
+    /// The latest percentile, and its mean while no partitions were moving, in nanoseconds.
     last: Option<f64>,
     baseline: Option<f64>,
     /// For how long a backup has been slowed to find a baseline.
@@ -48,7 +54,20 @@ impl LatencyGauge {
     pub(super) fn record<'a>(&mut self, waits: impl Iterator<Item = &'a HistogramSnapshot> + Clone) {
         let total = array::from_fn(|bucket| waits.clone().map(|waits| waits.counts[bucket]).sum());
         let before = std::mem::replace(&mut self.total, total);
-        self.last = p99(array::from_fn(|bucket| (total[bucket] - before[bucket]) as f64));
+        if total == before {
+            self.window.clear();
+        } else {
+            self.window.push_front(array::from_fn(|bucket| total[bucket] - before[bucket]));
+            self.window.truncate(WINDOW_SECONDS);
+        }
+        let mut counts = [0.0; BOUNDS_NS.len()];
+        for second in &self.window {
+            if counts.iter().sum::<f64>() >= WANTED_SAMPLES {
+                break;
+            }
+            counts = array::from_fn(|bucket| counts[bucket] + second[bucket] as f64);
+        }
+        self.last = p99(counts);
     }
 
     /// Updates the baseline after a second without moves.
@@ -126,7 +145,22 @@ mod tests {
             pass(&mut gauge, fast, slow);
             assert_eq!(ClientImpact::decode(&[gauge.assess() as u8]), expected, "{fast} {slow}");
         }
+        pass(&mut gauge, 0, 0);
+        assert_eq!(gauge.assess(), ClientImpact::Delayed);
         assert_eq!((gauge.update_baseline(), gauge.assess()), (ClientImpact::Idle, ClientImpact::Idle));
+    }
+
+    #[test]
+    fn light_traffic_is_measured_over_several_seconds() {
+        for (per_second, expected) in [(20, ClientImpact::Delayed), (5, ClientImpact::Idle)] {
+            let (waits, mut gauge) = (DurationHistogram::default(), LatencyGauge::default());
+            for ms in [1; 30].into_iter().chain([20]) {
+                gauge.update_baseline();
+                waits.add(BucketedDuration::from(Duration::from_millis(ms)), per_second);
+                gauge.record([waits.read()].iter());
+            }
+            assert_eq!(gauge.assess_if_active(), expected);
+        }
     }
 
     #[test]
