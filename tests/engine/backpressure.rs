@@ -65,7 +65,7 @@ fn writes_continue_during_a_long_merge_and_never_reach_the_stall_limit() {
         write();
         most = most.max(runs());
     }
-    assert!((9..options.stop_runs).contains(&most), "{most} runs");
+    assert!((9..12).contains(&most), "{most} runs");
 }
 
 #[test]

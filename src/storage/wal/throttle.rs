@@ -78,7 +78,21 @@ impl WriteBudget {
 
 #[cfg(test)]
 mod tests {
-    use super::WriteDebt;
+    use super::{WriteBudget, WriteDebt};
+
+    #[test]
+    fn admitted_writes_decrease_gradually_with_the_backlog() {
+        let admitted = |excess_runs| {
+            let mut budget = WriteBudget::new(4);
+            let grants = (0..120).filter(|_| {
+                budget.spend(1);
+                budget.refill(1, excess_runs);
+                !budget.is_spent()
+            });
+            grants.count()
+        };
+        assert_eq!([0, 1, 2, 16].map(admitted), [30, 24, 20, 6]);
+    }
 
     #[test]
     fn delay_grows_from_slowdown_to_stall() {

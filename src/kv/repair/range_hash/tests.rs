@@ -61,8 +61,12 @@ impl TestMember {
 
     /// Stores a write on this member only.
     pub(in crate::repair) fn put(&self, key: &str, time: u64) {
+        self.put_value(key, key.as_bytes(), time);
+    }
+
+    pub(in crate::repair) fn put_value(&self, key: &str, payload: &[u8], time: u64) {
         let dot = Dot::new(Actor::from_bits(7), Time::from_ms(time));
-        let version = Version { dot, payload: key.as_bytes(), expiry: None, ..Version::default() };
+        let version = Version { dot, payload, expiry: None, ..Version::default() };
         let made = overwrite(&RecordView::default(), &Context::new(), Time::ZERO, version).expect("room").to_record();
         let taken = self.replica.merge_record(&Replica::cell(Database(0), key.as_bytes()), (&made.view(), NOW), &[]);
         assert!(matches!(taken, Ok(MergeResult::Stored(_))), "{key}");
@@ -77,6 +81,29 @@ impl TestMember {
             max_age: Duration::from_secs(3600),
         };
         HintStore::open(HintStoreParts { env: self.machine.env(), topology, settings }).expect("a sound disk")
+    }
+
+    /// Creates the anti-entropy worker of the first member.
+    pub(in crate::repair) fn anti_entropy(
+        &self,
+        peer: &TestMember,
+        topology: watch::Receiver<Arc<Topology>>,
+        is_suspect: bool,
+    ) -> AntiEntropy {
+        let env = self.machine.env();
+        AntiEntropy::new(AntiEntropyParts {
+            pool: env.pool,
+            me: NodeNumber(1),
+            hints: self.hints(topology.clone()),
+            replica: Arc::clone(&self.replica),
+            topology,
+            transport: Arc::new(peer.transport()),
+            clock: env.clock,
+            bandwidth: Arc::new((1_u64 << 30).into()),
+            move_bandwidth: Arc::default(),
+            max_skew: Duration::from_secs(1),
+            is_suspect,
+        })
     }
 
     /// Returns a transport that reaches this member.
@@ -147,20 +174,7 @@ fn start_repair(one: &TestMember, two: &TestMember, topology: Topology) -> impl 
     let (_, topology) = watch::channel(Arc::new(topology));
     let transport = || Arc::new(two.transport());
     let env = one.machine.env();
-    let hints = one.hints(topology.clone());
-    let mut anti_entropy = AntiEntropy::new(AntiEntropyParts {
-        pool: Arc::clone(&env.pool),
-        me: NodeNumber(1),
-        hints,
-        replica: Arc::clone(&one.replica),
-        topology: topology.clone(),
-        transport: transport(),
-        clock: Arc::clone(&env.clock),
-        bandwidth: Arc::new((1_u64 << 30).into()),
-        move_bandwidth: Arc::default(),
-        max_skew: Duration::from_secs(1),
-        is_suspect: false,
-    });
+    let mut anti_entropy = one.anti_entropy(two, topology.clone(), false);
     two.replica.enable_range_hashes();
     let hash_all = |replica: &Replica| {
         for partition in (0..replica.layout().partitions()).map(annulus_base::types::PartitionId) {

@@ -1,11 +1,13 @@
-//! Tests of single sync jobs between two members that fsync only on request.
+//! Tests of anti-entropy between two members that fsync only on request.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::Database;
+use annulus_env::worker::Worker;
 use annulus_model::ring::Topology;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::peer::CallContext;
@@ -69,4 +71,33 @@ fn retried_sync_fsyncs_what_was_sent_before() {
 #[test]
 fn retried_sync_fsyncs_what_was_received_before() {
     assert_retry_fsyncs_the_copy(1);
+}
+
+#[test]
+fn records_are_stored_slowly_while_compaction_is_behind() {
+    let topology = Topology::uniform(2, 2);
+    let [one, two] = [1, 2].map(|number| TestMember::new(number, &topology));
+    // This tag's slot is in the partition at which the round starts.
+    let in_first = |tag: &String| {
+        one.replica.partition_of(Database(0), tag.as_bytes()).0 == topology.layout().partitions() / 2
+    };
+    let tag = (0..100_000).map(|number| number.to_string()).find(in_first).unwrap();
+    (0..40).for_each(|number| two.put_value(&format!("{{{tag}}}{number}"), &vec![7; 64 << 10], 5));
+    // No compaction runs between these flushes.
+    for number in 0..9 {
+        one.put(&number.to_string(), 5);
+        one.replica.engine().freeze().unwrap();
+    }
+    let mut worker = one.anti_entropy(&two, watch::channel(Arc::new(topology)).1, true);
+    let mut run_for_ms = |ms| {
+        for _ in 0..ms {
+            worker.work();
+            two.machine.pool.run_until_idle();
+            one.machine.clock.advance(Duration::from_millis(1));
+        }
+        worker.stats().received.load(Ordering::Relaxed)
+    };
+    assert_eq!(run_for_ms(900), 16);
+    one.machine.pool.run_until_idle();
+    assert_eq!(run_for_ms(200), 40);
 }
