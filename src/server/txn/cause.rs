@@ -1,10 +1,14 @@
-//! Why a transaction has failed without effect. That decides how a run of a pipeline is split.
+//! Why a transaction has failed without effect. That decides how a run of a pipeline is split, and whether a multi-key
+//! command runs in parts.
 
 use annulus_kv::replica::Failure;
 use annulus_kv::wire::CommandVerdict;
 
-use crate::command::REPLY_FULL;
+use crate::command::{CommandError, REPLY_FULL};
 use crate::server::txn::runner::Abort;
+
+/// How the error for the engine's limit on staged writes begins.
+const WRITE_BUFFER_FULL: &str = "ERR running transactions exceed the write buffer limit";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::server) enum FailureCause {
@@ -22,7 +26,7 @@ impl FailureCause {
     pub(super) fn of_abort(abort: &Abort) -> FailureCause {
         match abort {
             Abort::TooLarge => FailureCause::TooLarge,
-            Abort::Refused(error) if &*error.0 == REPLY_FULL.as_bytes() => FailureCause::TooLarge,
+            Abort::Refused(error) if is_txn_limit(error) => FailureCause::TooLarge,
             Abort::Refused(_) | Abort::Killed => FailureCause::Refused,
             Abort::Failure(failure) | Abort::Unknown(failure) => FailureCause::of_failure(failure),
             Abort::MissingKeys(_) | Abort::Restart | Abort::NeedsExclusive | Abort::Long => FailureCause::Unavailable,
@@ -32,6 +36,7 @@ impl FailureCause {
     pub(in crate::server) fn of_failure(failure: &Failure) -> FailureCause {
         match failure {
             _ if failure.is_txn_too_large() => FailureCause::TooLarge,
+            Failure::Refused(_) if is_txn_limit(&CommandError::from(failure)) => FailureCause::TooLarge,
             Failure::Refused(_)
             | Failure::Record(_)
             | Failure::PairTooLarge { .. }
@@ -51,6 +56,27 @@ impl FailureCause {
             FailureCause::Refused => CommandVerdict::Refused,
             FailureCause::Busy => CommandVerdict::Busy,
             FailureCause::Unavailable => CommandVerdict::Failed,
+        }
+    }
+}
+
+fn is_txn_limit(error: &CommandError) -> bool {
+    [REPLY_FULL, WRITE_BUFFER_FULL].iter().any(|prefix| error.0.starts_with(prefix.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Abort, CommandError, Failure, FailureCause};
+
+    #[test]
+    fn only_size_limits_count_as_too_large() {
+        for (failure, expected) in [
+            (Failure::from(annulus_storage::Error::TooMuch { limit: 1 }), FailureCause::TooLarge),
+            (Failure::Refused("cannot start a thread".into()), FailureCause::Refused),
+        ] {
+            for abort in [Abort::Refused(CommandError::from(&failure)), Abort::Failure(failure)] {
+                assert_eq!(FailureCause::of_abort(&abort), expected, "{abort:?}");
+            }
         }
     }
 }

@@ -54,7 +54,7 @@ impl Reactor {
         txn.may_be_split = true;
         txn.avoids_store_lock = true;
         let TxnOutcome::Failed(cause) = txn.run(stage, TxnScope::Local).await else { return true };
-        if matches!(cause, FailureCause::TooLarge | FailureCause::Refused) && has_independent_keys(part) {
+        if cause == FailureCause::TooLarge && has_independent_keys(part) {
             stage.output.truncate(before);
             return false;
         }
