@@ -187,8 +187,9 @@ fn close(admin: Arc<NodeAdmin>) -> Result<(), Error> {
     }
     match Arc::try_unwrap(engine) {
         Ok(engine) => engine.close()?,
-        // Forcibly closed connections still reference the engine. They end with the process.
-        Err(engine) => engine.sync_to(engine.appended())?,
+        // A forcibly closed connection or a long job, such as a partition drop, still uses the engine. Waiting could
+        // exceed the grace period, and they may safely end with the process.
+        Err(engine) => engine.sync_for_exit()?,
     }
     Ok(ledger.end()?)
 }

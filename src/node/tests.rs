@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use annulus_env::sim::{Fault, ManualClock, OperationKind, SimDisk};
@@ -139,6 +140,26 @@ async fn full_disk_is_reported_until_space_returns() {
     assert!(ask(&mut *other, "INFO persistence\r\n").await.contains("aof_last_write_status:ok"));
     drop((client, other));
     node.stop().await.expect("nothing fails any more");
+}
+
+#[tokio::test]
+async fn stop_records_wal_end_while_a_job_uses_the_engine() {
+    let disk = Arc::new(SimDisk::new(1));
+    let test_resources = resources(&disk);
+    let net = Arc::clone(&test_resources.env.net);
+    let node = Node::start(test_resources, &config(&[])).await.expect("a new node");
+    let mut client = net.connect(node.identity().client_address).await.expect("the node listens");
+    assert_eq!(ask(&mut *client, "SET a 1\r\n").await, "+OK\r\n");
+    let _held_by_job = Arc::clone(&node.admin.replica);
+    let is_recorded = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&is_recorded);
+    disk.fail_where(move |operation| {
+        let is_manifest = operation.path.to_string_lossy().contains("manifest");
+        flag.fetch_or(is_manifest && operation.kind == OperationKind::Sync, Ordering::Relaxed);
+        None
+    });
+    node.stop().await.expect("nothing fails");
+    assert!(is_recorded.load(Ordering::Relaxed));
 }
 
 #[test]

@@ -287,7 +287,7 @@ impl HintStore {
     pub fn close(self: Arc<Self>) -> Result<(), storage::Error> {
         match Arc::try_unwrap(self) {
             Ok(hints) => hints.engine.close(),
-            Err(hints) => hints.engine.sync_to(hints.engine.appended()),
+            Err(hints) => hints.engine.sync_for_exit(),
         }
     }
 

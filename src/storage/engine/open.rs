@@ -97,17 +97,25 @@ impl Engine {
         Ok(Engine { shared })
     }
 
+    /// Leaves the files as [`Engine::close`] does, for an engine that is still shared. It stays usable.
+    ///
+    /// # Errors
+    /// As [`Engine::write_out`].
+    pub fn sync_for_exit(&self) -> Result<(), Error> {
+        // Recording the WAL's end lets recovery distinguish corruption of any record from a torn tail.
+        let end = self.shared.wal.sync()?;
+        match self.shared.wal.rejection() {
+            Some(error @ Error::Poisoned { .. }) => Err(error),
+            _ => self.shared.tables.record_wal_end(Lsn(end)),
+        }
+    }
+
     /// Writes and fsyncs the WAL and stops the threads. The memtables are not flushed; their contents stay in the WAL.
     ///
     /// # Errors
     /// As [`Engine::write_out`]; the threads are stopped regardless.
     pub fn close(self) -> Result<(), Error> {
-        // Recording the WAL's end lets recovery distinguish corruption of any record from a torn tail.
-        let log = &self.shared.wal;
-        let synced = log.sync().and_then(|end| match log.rejection() {
-            Some(error @ Error::Poisoned { .. }) => Err(error),
-            _ => self.shared.tables.record_wal_end(Lsn(end)),
-        });
+        let synced = self.sync_for_exit();
         self.shared.closing.store(true, Ordering::Release);
         if let Some(wakes) = self.shared.wakers.get() {
             for wake in [&wakes.commit, &wakes.flush, &wakes.compaction] {
