@@ -8,7 +8,8 @@
 //! ```
 //!
 //! Each step recomputes the order from the earlier reads, so no state is carried between steps. The keys to read depend
-//! on the elements, so SORT runs under the exclusive lock, or key by key in a cluster.
+//! on the elements, so SORT runs under the exclusive lock, or as a transaction in a cluster. On a standalone node
+//! SORT_RO takes no lock, because a stream of such reads would starve all writers.
 //!
 //! Source: Redis 7.0.15 `sort.c`, with the collation of the C locale.
 
