@@ -69,6 +69,7 @@ impl TracedWrite<'_> {
             "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => {
                 return self.list_move().into_iter().flatten().map(own).chain(deleted).collect();
             }
+            "hsetex" if has_side_effect => return [own("hset"), own("hdel")].into_iter().chain(deleted).collect(),
             "hsetex" => [Some(own("hset")), self.has_expiry_option(2).then(|| own("hexpire"))],
             _ => [Some(own(self.name())), deleted],
         };
@@ -115,7 +116,7 @@ impl TracedWrite<'_> {
             "hmset" | "hsetnx" => "hset",
             "hgetdel" => "hdel",
             "hgetex" if self.has_option(2, "PERSIST") => "hpersist",
-            "hgetex" | "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" if self.trace.exists => "hexpire",
+            "hgetex" | "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" if self.keeps_fields() => "hexpire",
             "hgetex" | "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" => "hdel",
             "zincrby" => "zincr",
             "zadd" if self.is_zadd_incr() => "zincr",
@@ -147,6 +148,11 @@ impl TracedWrite<'_> {
             "getex" => self.has_option(2, "EX") || self.has_option(2, "PX"),
             _ => false,
         }
+    }
+
+    /// Whether a command that sets field TTLs has deleted no field.
+    fn keeps_fields(&self) -> bool {
+        self.trace.exists && !self.trace.has_side_effect
     }
 
     fn sets_expiry(&self) -> bool {

@@ -188,6 +188,7 @@ pub(super) fn update_fields(
     );
     // A command either deletes all the fields it changes or deletes none.
     if new.is_empty() {
+        draft.has_side_effect = !gone.is_empty();
         return Ok(effect_after_removal(hash.remove_all(&gone, draft.value)?, hash.len()));
     }
     hash.insert_all(&new, draft.value)?;

@@ -167,6 +167,7 @@ fn set(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>)
             return Ok(Effect::Keep);
         }
         if deadline > 0 && deadline as u64 <= inputs.now_ms {
+            draft.has_side_effect = true;
             return Ok(effect_after_removal(hash.remove_all(&given, draft.value)?, hash.len()));
         }
         let expiry = (deadline > 0).then(|| inputs.slew.to_node_ms(deadline as u64));

@@ -376,7 +376,7 @@ pub struct Draft<'a> {
     /// Storage for the answer's bytes: append them, then refer to their span.
     pub arena: &'a mut Vec<u8>,
     /// Whether the update did more than its command's name says, which has a keyspace event of its own: XADD has trimmed
-    /// the stream, or XREADGROUP has created a consumer.
+    /// the stream, XREADGROUP has created a consumer, or HEXPIRE has deleted fields.
     pub has_side_effect: bool,
     /// The blocked clients for which the new value may have something.
     pub wakes: Wakes,

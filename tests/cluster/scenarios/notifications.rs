@@ -152,6 +152,20 @@ fn large_hash_loses_only_its_expired_fields_on_five_nodes() {
 }
 
 #[test]
+fn past_field_expiry_publishes_hdel() {
+    for bytes in [1, 3000] {
+        let mut trio = start(6, "SUBSCRIBE __keyspace@0__:h\r\n");
+        let value = "v".repeat(bytes);
+        trio.ask(0, &format!("HSET h a {value} b {value} c {value} d {value}"));
+        trio.ask(1, "HEXPIRE h 0 FIELDS 1 a");
+        trio.ask(2, "HGETEX h PXAT 1 FIELDS 1 b");
+        trio.ask(0, "HSETEX h PXAT 1 FIELDS 1 c v");
+        trio.world.advance(SECOND);
+        assert_eq!(heard(&trio), ["hset", "hdel", "hdel", "hset", "hdel"]);
+    }
+}
+
+#[test]
 fn shortest_ttl_publishes_expired() {
     let mut trio = start(7, "SUBSCRIBE __keyspace@0__:k\r\n");
     for (node, name) in NAMES.into_iter().enumerate() {
