@@ -82,7 +82,7 @@ def build() -> Dashboard:
                 limits=[(-0.5, "red"), (0.5, "red")],
             )),
             lines(
-                Text("Siblings", "Keys that got concurrent versions, and keys whose siblings were resolved. Normal is 0.", units.OpsPerSecond),
+                Text("Siblings", "Keys that got concurrent versions, and keys resolved. Some are normal if writes of a key overlap.", units.OpsPerSecond),
                 Query(f"sum({rate('annulus_siblings_total')})", "created"),
                 Query(f"sum({rate('annulus_siblings_resolved_total')})", "resolved"),
                 width=6,
