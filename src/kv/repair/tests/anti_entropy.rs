@@ -78,9 +78,8 @@ fn records_are_stored_slowly_while_compaction_is_behind() {
     let topology = Topology::uniform(2, 2);
     let [one, two] = [1, 2].map(|number| TestMember::new(number, &topology));
     // This tag's slot is in the partition at which the round starts.
-    let in_first = |tag: &String| {
-        one.replica.partition_of(Database(0), tag.as_bytes()).0 == topology.layout().partitions() / 2
-    };
+    let in_first =
+        |tag: &String| one.replica.partition_of(Database(0), tag.as_bytes()).0 == topology.layout().partitions() / 2;
     let tag = (0..100_000).map(|number| number.to_string()).find(in_first).unwrap();
     (0..40).for_each(|number| two.put_value(&format!("{{{tag}}}{number}"), &vec![7; 64 << 10], 5));
     // No compaction runs between these flushes.
