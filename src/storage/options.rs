@@ -86,7 +86,7 @@ impl Options {
 
     /// Runs of level 0 from which on writes are throttled.
     pub(crate) fn slowdown_runs(&self) -> usize {
-        self.level0_runs.midpoint(self.stop_runs).min(self.level0_runs.saturating_mul(2))
+        self.level0_runs.midpoint(self.stop_runs).min(self.level0_runs.saturating_mul(2).max(8))
     }
 
     /// Whether these sizes suit a disk with `room` bytes for the store.

@@ -52,6 +52,7 @@ fn options(dir: &Path) -> Options {
         level0_runs: 1,
         level1_runs: 1,
         fanout: 2,
+        stop_runs: 12,
         ..Options::new(dir.to_owned(), Durability::EverySec)
     }
 }
