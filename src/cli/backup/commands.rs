@@ -49,9 +49,8 @@ pub fn backup_commands() -> [Command; 5] {
         option("keep", "N", "Afterwards, delete all but the N latest backups of this cluster")
             .value_parser(value_parser!(u32).range(1..)),
         switch("full", "Share nothing with earlier backups"),
-        option("jobs", "N", "Parallel reads, 1 to 8; fewer disturb clients less")
-            .value_parser(value_parser!(u16).range(1..=i64::from(RANGES)))
-            .default_value("4"),
+        option("jobs", "N", "Parallel reads, 1 to 8; more delay clients more [default: 1, or 4 with --no-throttle]")
+            .value_parser(value_parser!(u16).range(1..=i64::from(RANGES))),
         switch("no-throttle", "Read at full speed, even if that delays clients"),
     ]);
     let backups = Command::new("backups").about("List the backups in a location, or delete one").args([
@@ -175,8 +174,10 @@ async fn run_backup(flags: &ArgMatches) -> Result<()> {
     let (begun, location) = (Instant::now(), Location::create(text(flags, "to"))?);
     // An unusable location should not cost the cluster a snapshot.
     Manifest::list(&location).await?;
-    let jobs = flags.get_one::<u16>("jobs").copied().expect("the flag has a default").into();
-    let options = BackupOptions { is_full: flags.get_flag("full"), jobs, is_throttled: !flags.get_flag("no-throttle") };
+    let is_throttled = !flags.get_flag("no-throttle");
+    // Several jobs can saturate the nodes for the seconds that the throttle takes to react.
+    let jobs = flags.get_one::<u16>("jobs").copied().unwrap_or(if is_throttled { 1 } else { 4 }).into();
+    let options = BackupOptions { is_full: flags.get_flag("full"), jobs, is_throttled };
     let job = async |snapshot: &Arc<Snapshot>, interrupt: &CancellationToken| {
         let created = create(snapshot, &location, options, interrupt).await;
         if created.is_ok()
