@@ -6,6 +6,9 @@
 //! If even the smallest budgets exceed the limit, the worst case cannot be made to fit. The memtables and the cache then
 //! overlap with the budget for large transactions, which is rarely used, up to sizes at which they are efficient.
 
+use std::path::Path;
+
+use annulus_env::Disk;
 use annulus_env::os::MemoryLimit;
 use annulus_kv::peer;
 use annulus_kv::replica::MAX_EDIT_LOG_BYTES;
@@ -13,6 +16,7 @@ use annulus_storage::STAGED_BYTES;
 
 use crate::config::{Config, Origin, SMALL_PAIR_BYTES, Settings};
 use crate::node::cache_mode::table_bytes;
+use crate::node::wiring::repair::HINTS_FOLDER;
 
 const MB: u64 = 1 << 20;
 /// The most memtables that exist at once.
@@ -29,28 +33,44 @@ const EFFICIENT_MEMTABLE: u64 = 12 * MB;
 /// Room for the indexes and filters of a few gigabytes, and as much again for records.
 const EFFICIENT_CACHE: u64 = 60 * MB;
 
+/// Whether a node needs memory for replication.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    Standalone,
+    Member,
+}
+
+impl Role {
+    /// A member may restart without `join` or `found`, so its hint store counts too. A standalone node has none.
+    pub(super) fn detect(settings: &Settings, disk: &dyn Disk) -> Role {
+        let has_hints = disk.list(&Path::new(settings.text("data")).join(HINTS_FOLDER)).is_ok();
+        let is_member = has_hints || !settings.join().is_empty() || settings.count("found") > 1;
+        if is_member { Role::Member } else { Role::Standalone }
+    }
+}
+
 /// Returns `config` with budgets that fit into `limit`. Logs a message if a budget changed or the total does not fit.
-pub(super) fn fit(config: &Config, limit: Option<MemoryLimit>) -> Config {
+pub(super) fn fit(config: &Config, role: Role, limit: Option<MemoryLimit>) -> Config {
     let mut fitted = config.clone();
     let Some(limit) = limit else { return fitted };
     // Leave room for kernel memory charged to the process, and for allocator fragmentation.
     let bytes = limit.bytes() / 10 * 9;
-    if total_bytes(&config.settings) > bytes {
-        shrink(&mut fitted.settings, bytes);
+    if total_bytes(&config.settings, role) > bytes {
+        shrink(&mut fitted.settings, role, bytes);
     }
-    if total_bytes(&fitted.settings) > limit.bytes() {
-        overlap_transactions(&mut fitted.settings, bytes);
+    if total_bytes(&fitted.settings, role) > limit.bytes() {
+        overlap_transactions(&mut fitted.settings, role, bytes);
     }
-    let (needed_mb, limit_mb) = (total_bytes(&fitted.settings) / MB, limit.bytes() / MB);
+    let (needed_mb, limit_mb) = (total_bytes(&fitted.settings, role) / MB, limit.bytes() / MB);
     let of = if matches!(limit, MemoryLimit::Group(_)) { "the container's limit is" } else { "the machine has" };
     let [memtable, cache, pair] =
         ["memtable-bytes", "cache-bytes", "max-pair-bytes"].map(|name| fitted.settings.value(name).to_string());
-    if total_bytes(&fitted.settings) > bytes {
+    if total_bytes(&fitted.settings, role) > bytes {
         tracing::warn!(
             "memory budgets total {needed_mb} MB and {of} {limit_mb} MB: this node may be OOM-killed under load; add \
              memory, or lower memtable-bytes ({memtable}), cache-bytes ({cache}) and connection-buffers-max"
         );
-    } else if total_bytes(&config.settings) > bytes {
+    } else if total_bytes(&config.settings, role) > bytes {
         tracing::info!(
             "reduced memtable-bytes to {memtable} and cache-bytes to {cache}, because {of} {limit_mb} MB; \
              max-pair-bytes is {pair}"
@@ -60,8 +80,8 @@ pub(super) fn fit(config: &Config, limit: Option<MemoryLimit>) -> Config {
 }
 
 /// Returns the sum of all budgets.
-fn total_bytes(settings: &Settings) -> u64 {
-    fixed_bytes(settings) + memtable_budgets(settings) + cache_budgets(settings)
+fn total_bytes(settings: &Settings, role: Role) -> u64 {
+    fixed_bytes(settings, role) + memtable_budgets(settings, role) + cache_budgets(settings)
 }
 
 /// Returns the sum of the budgets that `cache-bytes` determines.
@@ -71,17 +91,17 @@ fn cache_budgets(settings: &Settings) -> u64 {
 
 /// Returns the sum of the budgets that `memtable-bytes` determines: the memtables, on a cluster node the edit log, and
 /// the buffers that the default `max-pair-bytes` enlarges.
-fn memtable_budgets(settings: &Settings) -> u64 {
+fn memtable_budgets(settings: &Settings, role: Role) -> u64 {
     let memtable = settings.bytes("memtable-bytes");
-    let edit_log = if is_standalone(settings) { 0 } else { memtable.min(MAX_EDIT_LOG_BYTES as u64) };
-    let large_values = if settings.has_default_pair_limit() { large_value_bytes(settings) } else { 0 };
+    let edit_log = if role == Role::Standalone { 0 } else { memtable.min(MAX_EDIT_LOG_BYTES as u64) };
+    let large_values = if settings.has_default_pair_limit() { large_value_bytes(settings, role) } else { 0 };
     MAX_MEMTABLES * memtable + edit_log + large_values
 }
 
 /// Returns what large values add to the WAL buffer and to the buffers for peers. The number of peers is not known yet,
 /// and they are rarely all full at once, so one is counted.
-fn large_value_bytes(settings: &Settings) -> u64 {
-    let peer = if is_standalone(settings) { 0 } else { peer_options(settings).large_value_bytes() as u64 };
+fn large_value_bytes(settings: &Settings, role: Role) -> u64 {
+    let peer = if role == Role::Standalone { 0 } else { peer_options(settings).large_value_bytes() as u64 };
     (2 * settings.max_value_bytes()).saturating_sub(WAL_BUFFER) + peer
 }
 
@@ -90,25 +110,22 @@ pub(super) fn peer_options(settings: &Settings) -> peer::Options {
     peer::Options { value_bytes: settings.max_value_bytes() as usize, ..peer::Options::default() }
 }
 
-fn is_standalone(settings: &Settings) -> bool {
-    settings.join().is_empty() && settings.count("found") <= 1
-}
-
-fn fixed_bytes(settings: &Settings) -> u64 {
-    let large_values = if settings.has_default_pair_limit() { 0 } else { large_value_bytes(settings) };
-    let hints = if is_standalone(settings) { 0 } else { HINTS };
+fn fixed_bytes(settings: &Settings, role: Role) -> u64 {
+    let large_values = if settings.has_default_pair_limit() { 0 } else { large_value_bytes(settings, role) };
+    let hints = if role == Role::Standalone { 0 } else { HINTS };
     PROGRAM + WAL_BUFFER + large_values + hints + 2 * STAGED_BYTES as u64 + settings.bytes("connection-buffers-max")
 }
 
 /// Shrinks the memtables and the cache proportionally, unless they were set explicitly.
-fn shrink(settings: &mut Settings, bytes: u64) {
+fn shrink(settings: &mut Settings, role: Role, bytes: u64) {
     let is_default = |name: &str| *settings.place(name) == Origin::Default;
     let (memtable, cache) = (settings.bytes("memtable-bytes"), settings.bytes("cache-bytes"));
     let (can_shrink_memtables, can_shrink_cache) = (is_default("memtable-bytes"), is_default("cache-bytes"));
-    let kept = [(!can_shrink_memtables, memtable_budgets(settings)), (!can_shrink_cache, cache_budgets(settings))];
+    let kept =
+        [(!can_shrink_memtables, memtable_budgets(settings, role)), (!can_shrink_cache, cache_budgets(settings))];
     let kept: u64 = kept.iter().filter(|(is_kept, _)| *is_kept).map(|(_, bytes)| bytes).sum();
-    let all = memtable_budgets(settings) + cache_budgets(settings);
-    let left = bytes.saturating_sub(fixed_bytes(settings) + kept);
+    let all = memtable_budgets(settings, role) + cache_budgets(settings);
+    let left = bytes.saturating_sub(fixed_bytes(settings, role) + kept);
     let share = |of: u64| (u128::from(left) * u128::from(of) / u128::from((all - kept).max(1))) as u64;
     // A memtable must fit several values of the maximum size, whose default shrinks with it.
     let value = if settings.has_default_pair_limit() { SMALL_PAIR_BYTES } else { settings.max_value_bytes() };
@@ -122,7 +139,7 @@ fn shrink(settings: &mut Settings, bytes: u64) {
 }
 
 /// Raises default memtables and cache towards their efficient sizes, as far as they fit without the transactions' budget.
-fn overlap_transactions(settings: &mut Settings, bytes: u64) {
+fn overlap_transactions(settings: &mut Settings, role: Role, bytes: u64) {
     const STEPS: u64 = 12;
     let sizes = [("memtable-bytes", EFFICIENT_MEMTABLE), ("cache-bytes", EFFICIENT_CACHE)];
     if sizes.iter().any(|(name, _)| *settings.place(name) != Origin::Default) {
@@ -135,7 +152,7 @@ fn overlap_transactions(settings: &mut Settings, bytes: u64) {
             // Cannot fail: the value lies between the minimum and the default.
             let _ = raised.set(name, &format!("{megabytes}MB"), Origin::Default);
         }
-        if total_bytes(&raised) > bytes + 2 * STAGED_BYTES as u64 {
+        if total_bytes(&raised, role) > bytes + 2 * STAGED_BYTES as u64 {
             return;
         }
         *settings = raised;
@@ -150,9 +167,13 @@ fn lower(settings: &mut Settings, name: &str, bytes: u64) {
 
 #[cfg(test)]
 mod tests {
-    use annulus_env::os::MemoryLimit;
+    use std::path::Path;
 
-    use super::{MB, fit, total_bytes};
+    use annulus_env::Disk;
+    use annulus_env::os::MemoryLimit;
+    use annulus_env::sim::SimDisk;
+
+    use super::{HINTS_FOLDER, MB, Role, fit, total_bytes};
     use crate::config::{Config, Origin, Settings};
 
     /// Returns the resulting memtable and cache sizes in megabytes, and whether everything fits.
@@ -160,10 +181,11 @@ mod tests {
         let mut settings = Settings::new();
         set.iter().for_each(|(name, text)| settings.set(name, text, Origin::Flag((*name).to_owned())).unwrap());
         let config = Config { settings, file: None };
-        let fitted = fit(&config, Some(MemoryLimit::Group(limit * MB))).settings;
+        let role = Role::detect(&config.settings, &SimDisk::new(1));
+        let fitted = fit(&config, role, Some(MemoryLimit::Group(limit * MB))).settings;
         fitted.check().unwrap();
         let bytes = |name| fitted.bytes(name) / MB;
-        (bytes("memtable-bytes"), bytes("cache-bytes"), total_bytes(&fitted) <= limit * MB)
+        (bytes("memtable-bytes"), bytes("cache-bytes"), total_bytes(&fitted, role) <= limit * MB)
     }
 
     #[test]
@@ -210,8 +232,18 @@ mod tests {
     }
 
     #[test]
+    fn member_that_restarts_without_flags_is_sized_as_a_member() {
+        let (settings, disk) = (Settings::new(), SimDisk::new(1));
+        let data = Path::new(settings.text("data"));
+        disk.make_dir(data).unwrap();
+        assert_eq!(Role::detect(&settings, &disk), Role::Standalone);
+        disk.make_dir(&data.join(HINTS_FOLDER)).unwrap();
+        assert_eq!(Role::detect(&settings, &disk), Role::Member);
+    }
+
+    #[test]
     fn unknown_limit_changes_nothing() {
         let config = Config { settings: Settings::new(), file: None };
-        assert_eq!(fit(&config, None).settings.bytes("memtable-bytes"), 64 * MB);
+        assert_eq!(fit(&config, Role::Member, None).settings.bytes("memtable-bytes"), 64 * MB);
     }
 }

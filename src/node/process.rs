@@ -34,14 +34,16 @@ pub fn run(config: &Config) -> Result<ExitCode, Error> {
     // A process that already has a logger (a test that runs several nodes) keeps it.
     let log = LogControl::start(settings).ok();
     config.log_warnings();
-    let config = &memory_budget::fit(config, os::memory_limit());
-    let settings = &config.settings;
     let pool = os::Options { pool_threads: settings.count("read-threads") as usize, ..os::Options::new() };
+    let env = os::env(&pool);
+    let role = memory_budget::Role::detect(settings, &*env.disk);
+    let config = &memory_budget::fit(config, role, os::memory_limit());
+    let settings = &config.settings;
     if settings.count("reactor-nap") != 0 {
         tracing::warn!("reactor-nap no longer has any effect; remove the setting");
     }
     let resources = Resources {
-        env: os::env(&pool),
+        env,
         reactors: Arc::new(os::OsReactors::with_threads(settings.count("reactors") as usize)),
         log,
         system: os::system_name(),
