@@ -1,17 +1,10 @@
 //! What commands do for cache mode: they record which keys they use, and writers wait while eviction is behind.
 
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-
 use annulus_base::types::Args;
+use std::sync::atomic::Ordering;
 
 use crate::command::ResolvedCommand;
 use crate::server::pipeline::command::ExecContext;
-
-/// The longest that a batch of a client's writes waits for eviction.
-pub(super) const CLIENT_THROTTLE: Duration = Duration::from_secs(1);
-/// The same for forwarded writes, whose sender has a timeout.
-pub(super) const FORWARDED_THROTTLE: Duration = Duration::from_millis(200);
 
 impl ExecContext<'_> {
     /// Records an access to the command's keys. As in Redis, inspecting a key does not count.

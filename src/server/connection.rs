@@ -29,9 +29,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_util::io::poll_read_buf;
 
 use crate::command::Services;
+use crate::server::backpressure;
 use crate::server::buffer_budget::{BufferAdmission, BufferBudget, BufferShare};
 use crate::server::buffer_pool::{BufferPool, BufferSet, READ_BYTES};
-use crate::server::cache_mode::CLIENT_THROTTLE;
 use crate::server::forward::ForwardBatcher;
 use crate::server::pause_detector::PauseDetector;
 use crate::server::pipeline::group::RunLimits;
@@ -250,12 +250,12 @@ impl Connection {
             let executed = Box::pin(self.execute_next(&mut work)).await?;
             self.session.client.end_execution();
             if let Some(executed) = executed {
-                let is_throttled =
-                    self.reactor.services.coordinator.replica().is_eviction_behind() && work.batch.writes();
+                let coordinator = &self.reactor.services.coordinator;
+                let is_throttled = backpressure::is_needed(coordinator) && work.batch.writes();
                 work = self.await_durable(work, executed).await?;
                 // Only the replies wait. The batch's messages and keyspace events have been published.
                 if is_throttled {
-                    Box::pin(self.reactor.services.coordinator.replica().eviction().throttle(CLIENT_THROTTLE)).await;
+                    Box::pin(backpressure::delay_client(&self.reactor.services.coordinator)).await;
                 }
             }
             self.update_auth_limits();

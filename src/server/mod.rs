@@ -16,6 +16,7 @@
 
 mod accept_backoff;
 mod audit;
+mod backpressure;
 mod blocking;
 mod buffer_budget;
 mod buffer_pool;

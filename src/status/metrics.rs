@@ -334,6 +334,7 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
             "forwarded" => Some(&metrics::FORWARDED),
             "convoyed" => Some(&metrics::FORWARDED_IN_BATCHES),
             "moved_requests" => Some(&metrics::MOVED_REQUESTS),
+            "flow_control_waits" => Some(&metrics::FLOW_CONTROL_WAITS),
             "wakeups" => Some(&metrics::WAKEUPS),
             "late_wakeups" => Some(&metrics::LATE_WAKEUPS),
             "script_lookups" => Some(&metrics::SCRIPT_LOOKUPS),

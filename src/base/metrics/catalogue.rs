@@ -571,6 +571,11 @@ topics! {
         PEER_REQUESTS = counter("annulus_peer_requests_total", &["node"], "Requests sent to a peer.");
         MOVED_REQUESTS =
             counter("annulus_moved_requests_total", &[], "Peer requests that a busy reactor passed to another.");
+        FLOW_CONTROL_WAITS = counter(
+            "annulus_flow_control_waits_total",
+            &[],
+            "Times that replies to writes waited for a replica whose flushes or compactions are behind."
+        );
         PEER_TIMEOUTS = counter("annulus_peer_timeouts_total", &["node"], "Requests to a peer that timed out.");
         PEER_CONNECTIONS = counter(
             "annulus_peer_connections_total",

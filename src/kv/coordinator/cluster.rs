@@ -60,6 +60,10 @@ pub trait Members: Send + Sync {
     ) -> Result<PendingResponse, CallError>;
     /// Returns the response times of `node`. A request that takes longer than usual is hedged.
     fn pace(&self, node: NodeNumber) -> Responsiveness;
+    /// The bytes of all requests that have been sent to `node`.
+    fn sent_bytes(&self, _node: NodeNumber) -> u64 {
+        0
+    }
     /// Has the cluster agree that all versions in one database, or in all, are superseded up to `time`. Resolves once
     /// this node has adopted the decision. [`Failure::TimedOut`] means that it may still be agreed.
     fn flush(

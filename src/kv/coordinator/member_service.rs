@@ -531,7 +531,7 @@ impl<'a> CellLoader<'a> {
             }
             match self.coordinator.replica().merge_record(cell, (record, origin), &self.fetched)? {
                 MergeResult::Cold => self.fetch(cell, upcoming).await?,
-                MergeResult::Busy => stall_timer.wait().await?,
+                MergeResult::Busy => self.coordinator.await_admission(&mut stall_timer).await?,
                 MergeResult::MissingBase if self.buffer_delta(cell, record, origin) => return Ok(MergeResult::Deposed),
                 MergeResult::MissingBase if self.await_earlier_delta(cell, origin, polls).await => polls += 1,
                 MergeResult::MissingBase => {

@@ -291,13 +291,15 @@ enum WaitReason {
 struct StallTimer {
     waited: Duration,
     operation: usize,
+    /// Makes flow control wait for the operation.
+    stalled_write: Option<Arc<()>>,
 }
 
 impl StallTimer {
     /// Restarts the timer if `operation` is a new one: each operation gets the full time.
     fn reset_for(&mut self, operation: usize) {
         if self.operation != operation {
-            *self = StallTimer { waited: Duration::ZERO, operation };
+            *self = StallTimer { operation, ..StallTimer::default() };
         }
     }
 

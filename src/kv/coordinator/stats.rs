@@ -38,6 +38,8 @@ pub struct ClusterStats {
     pub batch_forwarded: AtomicU64,
     /// Peer requests that a busy reactor passed to another.
     pub moved_requests: AtomicU64,
+    /// Times that replies to writes waited for a replica that is behind.
+    pub flow_control_waits: AtomicU64,
     /// Wake-ups sent for blocked clients, including this node's own.
     pub wakeups: AtomicU64,
     /// Times that the periodic check found something for a blocked client.
@@ -83,7 +85,7 @@ pub struct ClusterStats {
 impl ClusterStats {
     /// All counters, with their user-visible names.
     #[must_use]
-    pub fn named_counters(&self) -> [(&'static str, u64); 29] {
+    pub fn named_counters(&self) -> [(&'static str, u64); 30] {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("reads", load(&self.reads)),
@@ -98,6 +100,7 @@ impl ClusterStats {
             ("forwarded", load(&self.forwarded)),
             ("convoyed", load(&self.batch_forwarded)),
             ("moved_requests", load(&self.moved_requests)),
+            ("flow_control_waits", load(&self.flow_control_waits)),
             ("wakeups", load(&self.wakeups)),
             ("late_wakeups", load(&self.late_wakeups)),
             ("script_lookups", load(&self.script_lookups)),

@@ -211,6 +211,12 @@ impl Peer {
         self.shared.queue.responsiveness()
     }
 
+    /// Returns the bytes sent to the peer, on all connections so far.
+    #[must_use]
+    pub fn sent_bytes(&self) -> u64 {
+        self.shared.queue.stats.sent_bytes.load(Ordering::Relaxed)
+    }
+
     /// Returns the quantile `permille` of recent round trips, or `None` before the first.
     #[must_use]
     #[cfg(test)]

@@ -60,6 +60,10 @@ impl Members for ClusterMembers {
         self.peer(node).map_or_else(Responsiveness::default, |peer| peer.responsiveness())
     }
 
+    fn sent_bytes(&self, node: NodeNumber) -> u64 {
+        self.peer(node).map_or(0, |peer| peer.sent_bytes())
+    }
+
     fn flush(&self, database: Option<Database>, time: Time) -> ExternalFuture {
         let change = match database {
             Some(database) => TopologyChange::Flush(database, time.0),

@@ -27,7 +27,7 @@ use crate::command::{
     Command, CommandError, CommandFlags, FinishResult, ResolvedCommand, Services, answer_pubsub_query,
     publish_deferred, resolve,
 };
-use crate::server::cache_mode::FORWARDED_THROTTLE;
+use crate::server::backpressure;
 use crate::server::forward::envelope::{Envelope, attach, attach_denials, attached_user, header_length};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand, RunningCommand};
 use crate::server::scripts::ScriptRuntime;
@@ -208,9 +208,8 @@ impl ForwardedService {
             let text = &error.to_string();
             refuse_rest(&mut items, commands.len(), Refusal { reason: RefusalReason::Failed, text });
         }
-        let replica = self.services.coordinator.replica();
-        if writes && replica.is_eviction_behind() {
-            Box::pin(replica.eviction().throttle(FORWARDED_THROTTLE)).await;
+        if writes && backpressure::is_needed(&self.services.coordinator) {
+            Box::pin(backpressure::delay_forwarded(&self.services.coordinator, deadline)).await;
         }
         items.finish()
     }

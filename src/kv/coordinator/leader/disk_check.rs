@@ -56,6 +56,8 @@ pub(super) struct DiskCheck {
     position: Lsn,
     waiting_checks: u32,
     good_checks: u32,
+    /// For how many more checks the store counts as behind. Under load it falls behind again sooner than gossip spreads.
+    behind_checks: u32,
 }
 
 impl DiskCheck {
@@ -71,7 +73,12 @@ impl DiskCheck {
         if !is_waiting {
             self.position = engine.appended();
         }
+        self.behind_checks = if engine.is_behind() { RECOVERY_CHECKS } else { self.behind_checks.saturating_sub(1) };
         self.record(write_refusal(replica), is_waiting)
+    }
+
+    pub(super) fn was_recently_behind(&self) -> bool {
+        self.behind_checks > 0
     }
 
     /// Counts a write that was refused between two checks, so that the disk has to recover from that too.

@@ -39,6 +39,14 @@ struct HealthReport {
     disk: DiskState,
     /// The members that it cannot reach although others can.
     unreachable: BTreeSet<NodeNumber>,
+    /// Whether its flushes or compactions are behind (`flow_control.rs`). It still leads.
+    is_behind: bool,
+}
+
+impl HealthReport {
+    fn is_unfit(&self) -> bool {
+        self.disk != DiskState::Ok || !self.unreachable.is_empty()
+    }
 }
 
 type Reports = BTreeMap<NodeNumber, HealthReport>;
@@ -72,7 +80,7 @@ impl UnfitNodes {
     fn from_reports(reports: &Reports) -> UnfitNodes {
         let mut unfit = UnfitNodes::default();
         let mut links = BTreeSet::new();
-        for (&node, report) in reports {
+        for (&node, report) in reports.iter().filter(|(_, report)| report.is_unfit()) {
             unfit.nodes.entry(node).or_default().disk = report.disk;
             links.extend(report.unreachable.iter().map(|&other| [node.min(other), node.max(other)]));
         }
@@ -213,14 +221,16 @@ impl Cluster {
 
     fn apply_reports(&self, reports: &Reports) {
         let state = &self.leader_state().health;
-        if reports.is_empty() && !state.has_unfit.load(Ordering::Acquire) {
+        self.set_members_behind(reports.iter().filter(|(_, report)| report.is_behind).map(|(node, _)| *node));
+        let has_unfit = reports.values().any(HealthReport::is_unfit);
+        if !has_unfit && !state.has_unfit.load(Ordering::Acquire) {
             return;
         }
         let mut unfit = UnfitNodes::from_reports(reports);
         unfit.dispensable = self.dispensable_nodes(&unfit);
         *self.stats().health.lock() = unfit.health(self.me());
         state.unfit.store(Arc::new(unfit));
-        state.has_unfit.store(!reports.is_empty(), Ordering::Release);
+        state.has_unfit.store(has_unfit, Ordering::Release);
         if self.has_bad_disk(self.me()) {
             self.drop_avoided_ballots();
         }
@@ -284,6 +294,7 @@ impl Coordinator {
                 cluster.update_own_report(|report| {
                     let refusal = cluster.leader_state().health.refusal.lock().take();
                     report.disk = refusal.map_or(disk, |state| check.record_refusal(state));
+                    report.is_behind = check.was_recently_behind();
                 });
             }
             cluster.read_reports();

@@ -1,4 +1,4 @@
-//! Tracks a leader's running work, so that it can wait for what has begun without waiting for what begins later.
+//! Tracks running work, so that a node can wait for what has begun without waiting for what begins later.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

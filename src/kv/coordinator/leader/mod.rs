@@ -18,6 +18,7 @@
 //! have promised.
 
 mod disk_check;
+mod flow_control;
 pub(crate) mod handover;
 pub(super) mod health;
 mod in_flight;
@@ -41,6 +42,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::coordinator::catch_up::CatchUpRequest;
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView};
 use crate::coordinator::large_transfer::{OnTransfer, WriteBlocking};
+use crate::coordinator::leader::flow_control::FlowControl;
 use crate::coordinator::leader::health::HealthState;
 use crate::coordinator::leader::in_flight::InFlightWork;
 use crate::coordinator::leader::step_down::TakeoverDelays;
@@ -94,6 +96,8 @@ pub(super) enum LeaderRequest {
     Pause(Epoch, Vec<PartitionId>),
     /// Ping these members. The answer lists those that have responded.
     Probe(Vec<NodeNumber>),
+    /// Answer once the writes that are stalled now have been stored.
+    DrainWrites,
 }
 
 /// Who waits for a reproposal.
@@ -120,6 +124,7 @@ pub(super) struct LeaderState {
     /// The running batches of transactions.
     batches: InFlightWork,
     health: HealthState,
+    flow_control: FlowControl,
     /// Whether keys are being reproposed in the background.
     is_reproposing: AtomicBool,
 }
@@ -135,6 +140,7 @@ impl LeaderState {
             updates: InFlightWork::default(),
             batches: InFlightWork::default(),
             health: HealthState::default(),
+            flow_control: FlowControl::default(),
             is_reproposing: AtomicBool::new(false),
         }
     }
@@ -309,6 +315,10 @@ impl Coordinator {
                 Ok(Vec::new())
             }
             Ok(LeaderRequest::Probe(targets)) => Ok(encode(&cluster.serve_probe(targets).await)),
+            Ok(LeaderRequest::DrainWrites) => {
+                cluster.drain_stalled_writes().await;
+                Ok(Vec::new())
+            }
             Ok(LeaderRequest::Repropose(keys)) => {
                 self.repropose_for_peer(cluster, &keys, WriteBlocking::Never).await.map(|()| Vec::new())
             }

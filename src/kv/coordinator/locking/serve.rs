@@ -238,7 +238,7 @@ impl Coordinator {
             match self.replica.store_locks((log, request.sequence), &fetched)? {
                 Update::Done(_) => return Ok(acquired),
                 Update::Cold => fetched = self.fetch_some(vec![Replica::lock_cell(log)]).await?,
-                Update::Stalled => stall_timer.wait().await?,
+                Update::Stalled => self.await_admission(&mut stall_timer).await?,
             }
         }
     }

@@ -34,7 +34,7 @@ impl TxnLogWriter<'_> {
                 Applied::Done { position, .. } => return Ok((record, position)),
                 Applied::Failed { failure, .. } => return Err(failure),
                 Applied::Cold => fetched = self.coordinator.fetch_some(vec![cell.to_vec()]).await?,
-                Applied::Busy => stall_timer.wait().await?,
+                Applied::Busy => self.coordinator.await_admission(&mut stall_timer).await?,
             }
         }
     }

@@ -642,7 +642,7 @@ impl<'a> SegmentRun<'a> {
                     return Err(failure);
                 }
                 Applied::Cold => self.fetch_cold_from(turn.index).await?,
-                Applied::Busy => stall_timer.wait().await?,
+                Applied::Busy => self.coordinator.await_admission(&mut stall_timer).await?,
             }
             if self.is_past_deadline() {
                 return Err(self.deadline_error());

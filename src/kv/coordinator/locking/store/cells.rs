@@ -121,7 +121,7 @@ impl LogAccess<'_> {
             match update {
                 Update::Done(position) => return Ok(position),
                 Update::Cold => fetched = self.coordinator.fetch_some(vec![key.clone()]).await?,
-                Update::Stalled => stall_timer.wait().await?,
+                Update::Stalled => self.coordinator.await_admission(&mut stall_timer).await?,
             }
         }
     }
