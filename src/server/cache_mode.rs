@@ -1,7 +1,8 @@
-//! What commands do for cache mode: they record which keys they use, and writers wait while eviction is behind.
+//! What commands do for cache mode: they record which keys they use.
+
+use std::sync::atomic::Ordering;
 
 use annulus_base::types::Args;
-use std::sync::atomic::Ordering;
 
 use crate::command::ResolvedCommand;
 use crate::server::pipeline::command::ExecContext;
