@@ -21,6 +21,7 @@ use annulus_storage::Fetched;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
+use crate::coordinator::leader::LeaderRequest;
 use crate::coordinator::replicated::RelayedWrites;
 use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, StallTimer};
 use crate::peer::CallContext;
@@ -125,6 +126,12 @@ impl MemberService {
             Ok(PeerRequest::Write(mut items)) => items.next().is_some_and(|item| item.database == Database::TXN_LOGS),
             _ => false,
         }
+    }
+
+    /// Whether a leadership message waits for the writes that were sent before it, and so must not overtake them.
+    #[must_use]
+    pub fn awaits_earlier_writes(bytes: &[u8]) -> bool {
+        bytes.len() == 1 && matches!(postcard::from_bytes(bytes), Ok(LeaderRequest::DrainWrites))
     }
 
     /// The cost of `request` in records, or zero if it has to start in the order of its connection. A delta that has
@@ -318,9 +325,10 @@ impl MemberService {
         let mut batch = MessageBuilder::new(MessageKind::WriteAnswer);
         let (mut written, mut has_reproposed, mut relayed) = (Lsn(0), false, RelayedWrites::default());
         let (mut cell, mut items) = (Vec::with_capacity(CELL_BYTES), items);
-        let mut blockers = Blockers::new();
+        let (mut blockers, mut stalled_message) = (Blockers::new(), None);
         let refused = |reason| WriteAnswer::Refused(Refusal::bare(reason));
         while let Some(item) = items.next() {
+            self.coordinator.track_if_stalled(&mut stalled_message);
             let origin = self.origin_of(&item, latest);
             let counts_for_quorum = origin.counts_for_quorum;
             Replica::encode_cell((item.database, item.key), &mut cell);
@@ -373,14 +381,17 @@ impl MemberService {
                 Err(failure) => batch.push(&WriteAnswer::Refused(refusal_for(&failure, &failure.to_string()))),
             }
         }
-        relayed.send(&self.cluster, || {
-            let (time, now) = (self.coordinator.replica().clock().hlc_now(), Instant::now());
-            CallContext { epoch: self.epoch(), time, now, deadline: now + self.cluster.options().timeout }
-        });
+        drop(stalled_message);
+        relayed.send(&self.cluster, || self.relay_context());
         if !self.commit.is_durable(written) {
             self.commit.throttle().await;
         }
         self.finish_when_released((written, blockers), batch, frame).await
+    }
+
+    fn relay_context(&self) -> CallContext {
+        let (time, now) = (self.coordinator.replica().clock().hlc_now(), Instant::now());
+        CallContext { epoch: self.epoch(), time, now, deadline: now + self.cluster.options().timeout }
     }
 
     /// An executor has gathered its batch already, so the write of its log waits for no further writers.

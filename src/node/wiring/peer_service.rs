@@ -67,6 +67,7 @@ impl PeerService for NodeService {
     fn is_urgent(&self, request: &Frame) -> bool {
         match Asked::decode(request) {
             Ok(Asked::Ping) => true,
+            Ok(Asked::Cold { topic: topic::LEADER, bytes }) if MemberService::awaits_earlier_writes(bytes) => false,
             Ok(Asked::Cold { topic, .. }) => topic::is_urgent(topic),
             _ => MemberService::is_urgent(request),
         }

@@ -90,11 +90,17 @@ impl Coordinator {
         *drained = sent;
     }
 
+    /// If the store is stalled, makes flow control wait until `guard` is dropped.
+    #[inline]
+    pub(in crate::coordinator) fn track_if_stalled(&self, guard: &mut Option<Arc<()>>) {
+        if guard.is_none() && self.replica.engine().is_stalled() {
+            *guard = self.cluster().map(|cluster| cluster.flow_control().stalled_writes.begin());
+        }
+    }
+
     /// Pauses before a write that the store has not admitted is retried. It counts as stalled until `timer` is dropped.
     pub(in crate::coordinator) async fn await_admission(&self, timer: &mut StallTimer) -> Result<(), Failure> {
-        if timer.stalled_write.is_none() && self.replica.engine().is_stalled() {
-            timer.stalled_write = self.cluster().map(|cluster| cluster.flow_control().stalled_writes.begin());
-        }
+        self.track_if_stalled(&mut timer.stalled_write);
         timer.wait().await
     }
 }
