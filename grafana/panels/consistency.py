@@ -102,12 +102,14 @@ def build() -> Dashboard:
                 Text(
                     "Forwarding and failover",
                     "Forwarding to a replica or leader is normal; batching makes it cheaper. Hedged: an extra replica was asked because one was slow. "
+                    "Flow control: writes waited for a replica that is behind. "
                     "Leader takeovers and keys of recovered transactions are normally near 0.",
                     units.OpsPerSecond,
                 ),
                 Query(f"sum({rate('annulus_forwarded_commands_total')})", "forwarded"),
                 Query(f"sum({rate('annulus_convoyed_commands_total')})", "batched"),
                 Query(f"sum({rate('annulus_hedges_total')})", "hedged"),
+                Query(f"sum({rate('annulus_flow_control_waits_total')})", "flow control"),
                 Query(f"sum({rate('annulus_takeovers_total')})", "takeovers"),
                 Query(f"sum({rate('annulus_completed_keys_total')})", "recovered"),
                 width=6,

@@ -61,7 +61,7 @@ pub(crate) enum Feature {
     Chunks,
     /// Tombstones are collected every second.
     Purges,
-    /// Other writes fill the memtables.
+    /// Other writes fill the memtables, at times faster than they are flushed.
     FullMemtables,
     Kills,
     PowerLoss,

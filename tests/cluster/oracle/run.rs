@@ -20,6 +20,8 @@ use crate::sim::world::Host;
 
 const CLIENTS: &str = "clients";
 const BACKLOG_SCRIPTS: usize = 24;
+/// A little more than a memtable holds.
+const FILLER_BYTES: usize = 1_200_000;
 /// All commands must succeed through all nodes this soon after the faults end. Reconnecting can take 20 seconds.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 /// Longest time for a rebalance or the repair of a restored node.
@@ -133,7 +135,7 @@ impl Run {
             self.cluster.world.advance_until(RECOVERY_LIMIT, |_| round.is_subscribed.get() || task.is_finished());
         }
         if self.mix.has(Feature::FullMemtables) && self.rng.one_in(4) {
-            self.fill_memtables(&round);
+            self.fill_memtables(&round, 1);
         }
         round
     }
@@ -154,9 +156,26 @@ impl Run {
         }
     }
 
-    fn fill_memtables(&mut self, round: &Rc<Round>) {
+    /// Lets the flushes of some nodes fall behind, so that flow control is active for the next seconds.
+    fn overload_flushes(&mut self, round: &Rc<Round>) {
+        self.draw_flush_times(&[0, 100, 150]);
+        self.fill_memtables(round, 5);
+        self.advance(1000);
+        self.fill_memtables(round, 1);
+        self.start_clients(round);
+        self.advance_up_to(300);
+        self.draw_flush_times(&[0]);
+    }
+
+    fn draw_flush_times(&mut self, choices_ms: &[u64]) {
+        for node in self.cluster.nodes() {
+            self.cluster.world.machine(node_name(node)).cpu().set_flush_step_ms(self.rng.pick(choices_ms));
+        }
+    }
+
+    fn fill_memtables(&mut self, round: &Rc<Round>, count: usize) {
         let value_bytes = if self.mix.has(Feature::SizeLimits) { 1000 } else { 200_000 };
-        let client = Rc::clone(round).fill_memtables(self.random_node(), value_bytes);
+        let client = Rc::clone(round).fill_memtables(self.random_node(), count * FILLER_BYTES, value_bytes);
         self.spawn(client);
     }
 
@@ -232,6 +251,9 @@ impl Run {
             outages.insert(self.rng.below(2) as usize, outage);
         }
         let round = self.begin_round();
+        if self.mix.has(Feature::FullMemtables) && !self.mix.has(Feature::SizeLimits) && self.rng.one_in(4) {
+            self.overload_flushes(&round);
+        }
         let has_lagging_replica = kind == Feature::Restores && self.mix.has(Feature::LaggingReplica);
         if has_lagging_replica {
             self.leave_behind(&round, &nodes);
@@ -244,7 +266,7 @@ impl Run {
             outage.begin(&mut self.cluster, &mut self.rng);
         }
         if kind == Feature::FullDisks {
-            (0..2).for_each(|_| self.fill_memtables(&round));
+            (0..2).for_each(|_| self.fill_memtables(&round, 1));
         }
         let longest_ms = self.rng.pick(&[50, 500, 3000]);
         self.advance_up_to(longest_ms);

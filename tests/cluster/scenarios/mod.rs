@@ -18,6 +18,7 @@ pub(crate) mod diagnostics;
 pub(crate) mod differential;
 pub(crate) mod exactly_once;
 pub(crate) mod expiry;
+pub(crate) mod flow_control;
 pub(crate) mod flush_cost;
 pub(crate) mod forced_recovery;
 pub(crate) mod former_leaders;

@@ -1,4 +1,4 @@
-//! Makes scripts take simulated time. Unless a test asks for that, all computation is instantaneous.
+//! Makes scripts and flushes take simulated time. Unless a test asks for that, all computation is instantaneous.
 //!
 //! A script on a reactor reads the clock every few hundred instructions, so readings serve as the measure of work: many in
 //! one tick put the machine's clocks ahead of the world. Its process and its messages then wait until the world has caught
@@ -17,6 +17,7 @@ const READING_NS: u64 = 40_000;
 #[derive(Debug, Default)]
 pub(crate) struct Cpu {
     script_ns: AtomicU64,
+    flush_step_ms: AtomicU64,
     readings: AtomicU64,
     ahead_ns: AtomicU64,
     has_stopped_hash_checks: AtomicBool,
@@ -31,6 +32,11 @@ impl Cpu {
     /// Sets how long a script on its own thread takes. Zero makes all scripts instantaneous.
     pub(crate) fn set_script_time(&self, time: Duration) {
         self.script_ns.store(time.as_nanos() as u64, Ordering::Relaxed);
+    }
+
+    /// Sets how long it takes to flush 64 KB of a memtable.
+    pub(crate) fn set_flush_step_ms(&self, ms: u64) {
+        self.flush_step_ms.store(ms, Ordering::Relaxed);
     }
 
     /// How far the machine's clocks are ahead of the world.
@@ -52,7 +58,23 @@ impl Cpu {
     }
 }
 
-/// A pool in which the thread of a script takes time.
+/// Pauses after each step of a flush, a millisecond at a time, because a wake-up ends a pause.
+fn timed_flush(cpu: Arc<Cpu>, mut step: Box<dyn FnMut() -> Step + Send>) -> impl FnMut() -> Step + Send {
+    let mut pause_ms = 0;
+    move || {
+        if pause_ms > 0 {
+            pause_ms -= 1;
+            return Step::After(Duration::from_millis(1));
+        }
+        let next = step();
+        if next == Step::Again {
+            pause_ms = cpu.flush_step_ms.load(Ordering::Relaxed);
+        }
+        next
+    }
+}
+
+/// A pool in which flushes and the thread of a script take time.
 pub(crate) struct TimedPool {
     pub(crate) pool: SteppedPool,
     pub(crate) cpu: Arc<Cpu>,
@@ -69,6 +91,9 @@ impl Pool for TimedPool {
         priority: Priority,
         mut step: Box<dyn FnMut() -> Step + Send>,
     ) -> Arc<dyn Wake> {
+        if name == "flush" {
+            return self.pool.drive(name, priority, Box::new(timed_flush(Arc::clone(&self.cpu), step)));
+        }
         if name == "sums" {
             let cpu = Arc::clone(&self.cpu);
             let step = move || if cpu.has_stopped_hash_checks.load(Ordering::Relaxed) { Step::Done } else { step() };
