@@ -8,6 +8,7 @@ use std::time::Duration;
 use annulus_env::sim::{Fault, SimMachine};
 use annulus_storage::{Durability, Engine, Error, ScanRange, Update, Verdict};
 use parking_lot::Mutex;
+use tracing::level_filters::LevelFilter;
 
 use crate::history::{Dice, Run, keys};
 use crate::store::{MODES, State, check, get, key, open, options, put, record, wait};
@@ -205,25 +206,34 @@ impl std::io::Write for Lines {
     }
 }
 
+fn fill_and_free_the_disk() {
+    let machine = SimMachine::new(3);
+    let engine = open(&machine, &options(Durability::EverySec)).unwrap();
+    machine.pool.run_until_idle();
+    engine.writable().unwrap();
+    machine.disk.set_capacity(Some(machine.disk.used_bytes() + 5_000));
+    fill(&machine, &engine, &mut Dice::new(3));
+    for _ in 0..200 {
+        assert!(matches!(engine.writable(), Err(Error::Full { .. })));
+        wait(&machine);
+    }
+    machine.disk.set_capacity(None);
+    (0..200).take_while(|_| wait(&machine)).for_each(drop);
+    engine.writable().unwrap();
+}
+
 #[test]
 fn full_disk_is_reported_and_logged_once_per_transition() {
+    // While only one subscriber exists, `tracing` disables a log statement for all threads if a thread without that
+    // subscriber reaches it first.
+    let _second = tracing::Dispatch::new(tracing_subscriber::fmt().with_max_level(LevelFilter::OFF).finish());
     let lines = Lines::default();
     let written = lines.clone();
     let log = tracing_subscriber::fmt().with_writer(move || written.clone()).with_ansi(false).finish();
     tracing::subscriber::with_default(log, || {
-        let machine = SimMachine::new(3);
-        let engine = open(&machine, &options(Durability::EverySec)).unwrap();
-        machine.pool.run_until_idle();
-        engine.writable().unwrap();
-        machine.disk.set_capacity(Some(machine.disk.used_bytes() + 5_000));
-        fill(&machine, &engine, &mut Dice::new(3));
-        for _ in 0..200 {
-            assert!(matches!(engine.writable(), Err(Error::Full { .. })));
-            wait(&machine);
-        }
-        machine.disk.set_capacity(None);
-        (0..200).take_while(|_| wait(&machine)).for_each(drop);
-        engine.writable().unwrap();
+        // Another test may do this at any time.
+        std::thread::scope(|scope| scope.spawn(fill_and_free_the_disk).join().unwrap());
+        fill_and_free_the_disk();
     });
     let lines = String::from_utf8(lines.0.lock().clone()).unwrap();
     let lines: Vec<_> = lines.lines().collect();
