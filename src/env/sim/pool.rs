@@ -118,6 +118,18 @@ impl SteppedPool {
     pub fn next_due(&self) -> Option<Duration> {
         self.inner.state.lock().next_due()
     }
+
+    /// Drops all waiting jobs and tasks, as the end of a process does. They refer to the pool, so nothing else frees them.
+    pub fn kill(&self) {
+        let mut state = self.inner.state.lock();
+        let jobs = std::mem::take(&mut state.jobs);
+        let steps: Vec<StepFn> = state.tasks.iter_mut().filter_map(|task| task.step.take()).collect();
+        state.tasks.iter_mut().for_each(|task| task.next_step = NextStep::Nothing);
+        state.unfinished.clear();
+        // Their captured values may use the pool when they are dropped.
+        drop(state);
+        drop((jobs, steps));
+    }
 }
 
 impl Pool for SteppedPool {

@@ -1,6 +1,6 @@
 //! Applies a new topology to this node's replica and coordinator before the topology is published.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use annulus_base::types::{Epoch, NodeNumber};
 use annulus_kv::coordinator::Cluster;
@@ -12,15 +12,22 @@ use futures_util::future::BoxFuture;
 /// Applies topologies to this node's replica.
 pub(crate) struct NodeAdopter {
     pub(crate) replica: Arc<Replica>,
-    /// The coordinator's view of the cluster, once it exists.
-    pub(crate) cluster: Arc<OnceLock<Arc<Cluster>>>,
+    /// The coordinator's view of the cluster, once it exists. Weak, because it owns this adopter through its members.
+    pub(crate) cluster: Arc<OnceLock<Weak<Cluster>>>,
     /// Whether this node can join others in a cluster. The error names the setting that prevents it.
     pub(crate) can_cluster: Result<(), String>,
 }
 
+impl NodeAdopter {
+    fn cluster(&self) -> Option<Arc<Cluster>> {
+        self.cluster.get()?.upgrade()
+    }
+}
+
 impl TopologyAdopter for NodeAdopter {
     fn prepare<'a>(&'a self, topology: &'a Topology) -> Option<BoxFuture<'a, ()>> {
-        Some(self.cluster.get()?.prepare_adoption(topology))
+        let cluster = self.cluster()?;
+        Some(Box::pin(async move { cluster.prepare_adoption(topology).await }))
     }
 
     fn adopt(&self, topology: &Topology) -> Result<(), String> {
@@ -28,14 +35,14 @@ impl TopologyAdopter for NodeAdopter {
         self.replica.failure().map_or(Ok(()), Err)?;
         let adopted = self.replica.adopt_replica_lists(topology).and_then(|()| self.replica.adopt_flushes(topology));
         adopted.map_err(|failure| failure.to_string())?;
-        if let Some(cluster) = self.cluster.get() {
+        if let Some(cluster) = self.cluster() {
             cluster.adopt(Arc::new(topology.clone()));
         }
         Ok(())
     }
 
     fn has_drained(&self, epoch: Epoch) -> bool {
-        self.cluster.get().is_none_or(|cluster| cluster.has_drained(epoch))
+        self.cluster().is_none_or(|cluster| cluster.has_drained(epoch))
     }
 
     fn standalone_status(&self) -> Option<Result<(), String>> {
@@ -43,7 +50,7 @@ impl TopologyAdopter for NodeAdopter {
     }
 
     fn is_down(&self, node: NodeNumber) -> bool {
-        self.cluster.get().is_some_and(|cluster| cluster.members().is_down(node))
+        self.cluster().is_some_and(|cluster| cluster.members().is_down(node))
     }
 }
 

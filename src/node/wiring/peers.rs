@@ -1,7 +1,7 @@
 //! Builds a member's cluster-facing components (peer connections, gossip, topology consensus) and runs them on the
 //! reactors.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use annulus_base::types::{Incarnation, NodeId};
@@ -64,7 +64,7 @@ pub(crate) struct PeerWiring {
     pub(crate) gossip: Arc<Gossip>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) upgrade: Arc<Upgrade>,
-    cluster: Arc<OnceLock<Arc<Cluster>>>,
+    cluster: Arc<OnceLock<Weak<Cluster>>>,
     local: Arc<LocalIdentity>,
     env: Env,
     hlc: Arc<Hlc>,
@@ -123,7 +123,7 @@ impl PeerWiring {
             options: peer_options(settings),
             observer: Arc::new(move |event: &PeerEvent| observing.observe(event)),
         }));
-        let cluster = Arc::<OnceLock<Arc<Cluster>>>::default();
+        let cluster = Arc::<OnceLock<Weak<Cluster>>>::default();
         let can_cluster = settings.check_among_peers(addresses.peers).map_err(|error| error.to_string());
         let agreement = Agreement::open(AgreementParts {
             ledger,
@@ -198,7 +198,7 @@ impl PeerWiring {
         cluster.require_clock_sync();
         quarantine::require_confirmation(&admin.replica, &cluster);
         // Set only once, at startup.
-        drop(self.cluster.set(Arc::clone(&cluster)));
+        drop(self.cluster.set(Arc::downgrade(&cluster)));
         admin.set_cluster(Arc::clone(&cluster));
         Ok(Some(cluster))
     }
@@ -225,7 +225,8 @@ impl PeerWiring {
     /// commands to other members ([`Cluster::require_clock_sync`]).
     pub(crate) fn wait_for_peers(&self, services: &Services) -> impl Future<Output = ()> + Send + use<> {
         let (peers, topology) = (Arc::clone(&self.peers), self.agreement.current().topology());
-        let (gossip, cluster, me) = (Arc::clone(&self.gossip), Arc::clone(&self.cluster), self.local.identity().node);
+        let (gossip, me) = (Arc::clone(&self.gossip), self.local.identity().node);
+        let cluster = services.coordinator.cluster().cloned();
         let (agreement, pause) = (Arc::clone(&self.agreement), ClusterPause::new(services));
         let upgrade = Arc::clone(&self.upgrade);
         async move {
@@ -235,14 +236,14 @@ impl PeerWiring {
             let have_clocks = || gossip.has_clock_samples(&others().filter(is_connected).collect::<Vec<_>>());
             let until = Instant::now() + PEER_WAIT;
             let counts = || {
-                cluster.get().is_none_or(|cluster| {
+                cluster.as_ref().is_none_or(|cluster| {
                     cluster.counts_in_quorum() || !cluster.reaches_majority() && cluster.is_confirmed_by_contacts()
                 })
             };
             while !(are_states_known() && have_clocks() && counts()) && Instant::now() < until {
                 sleep(POLL_INTERVAL).await;
             }
-            if let Some(cluster) = cluster.get() {
+            if let Some(cluster) = &cluster {
                 cluster.set_starting(false);
             }
             agreement.wait_until_current(&gossip).await;

@@ -375,3 +375,15 @@ fn joining_nodes_learn_whether_they_are_admitted() {
     cluster.world.advance_until(60 * SECOND, heard(revived));
     assert_eq!(cluster.get(0, "k").as_deref(), Some("v"));
 }
+
+/// A reference cycle would keep every stopped node in memory, in a program that embeds nodes and in long simulations.
+#[test]
+fn stopped_nodes_are_freed() {
+    let mut cluster = Cluster::with_nodes(3, 903, &[]);
+    cluster.nodes().into_iter().for_each(|node| cluster.expect_ok(node, "MSET a 1 b 2 c 3"));
+    cluster.send(0, "SHUTDOWN");
+    cluster.wait_until_ended(0, 10 * SECOND);
+    cluster.expect_ok(1, "MSET a 4 b 5 c 6");
+    cluster.world.crash(node_name(1), CrashKind::Kill);
+    assert_eq!([0, 1].map(|node| cluster.world.machine(node_name(node)).clock_references()), [0, 0]);
+}

@@ -50,6 +50,8 @@ pub(crate) struct Machine {
     starts: u64,
     disk: SimDisk,
     clock: Arc<SimClock>,
+    /// The pool of the running process.
+    pool: Option<SteppedPool>,
     pool_delay: Rc<Cell<Duration>>,
     net: Arc<HostNet>,
     /// The CPU load in percent, and the accumulated busy time.
@@ -71,7 +73,7 @@ impl Machine {
         let (disk, pool_delay) = (SimDisk::new(seed), Rc::new(Cell::new(POOL_DELAY)));
         let net = Arc::new(HostNet { network: Arc::clone(network), host });
         let (clock, busy) = (Arc::new(SimClock::new(now)), (0, Arc::default()));
-        Machine { seed, starts: 0, disk, clock, pool_delay, net, busy }
+        Machine { seed, starts: 0, disk, clock, pool: None, pool_delay, net, busy }
     }
 
     /// Starts the machine, with a fresh random seed.
@@ -79,6 +81,7 @@ impl Machine {
         self.starts += 1;
         let seed = self.seed.wrapping_mul(1_000_003).wrapping_add(self.starts);
         let pool = SteppedPool::new(seed, Arc::<SimClock>::clone(&self.clock), Jobs::Queued(POOL_QUEUE));
+        self.pool = Some(pool.clone());
         let env = Env {
             clock: Arc::<SimClock>::clone(&self.clock),
             random: Arc::new(SeededRandom::new(seed)),
@@ -152,7 +155,7 @@ impl Machine {
         copy
     }
 
-    /// Applies a crash to the disk.
+    /// Applies a crash to the disk, and then drops the background work, whose destructors must not reach the disk.
     pub(crate) fn crash(&mut self, death: CrashKind) {
         self.disk = match death {
             CrashKind::Kill => self.disk.kill(),
@@ -161,6 +164,24 @@ impl Machine {
                 self.disk.crash()
             }
         };
+        self.kill_pool();
+    }
+
+    fn kill_pool(&mut self) {
+        if let Some(pool) = self.pool.take() {
+            pool.kill();
+        }
+    }
+
+    /// How many references to its clock exist besides its own. Nearly every part of a node has one.
+    pub(crate) fn clock_references(&self) -> usize {
+        Arc::strong_count(&self.clock) - 1
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        self.kill_pool();
     }
 }
 

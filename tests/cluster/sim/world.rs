@@ -81,9 +81,10 @@ impl Host {
 
 /// A machine and the process that runs on it.
 struct HostState {
+    /// Dropped before the machine, which drops the jobs that the process leaves behind.
+    process: Option<Process>,
     machine: Machine,
     main: Box<dyn Fn(Host) -> LocalFuture>,
-    process: Option<Process>,
     coordinator: Rc<RefCell<Weak<Coordinator>>>,
     pause: Option<PauseKind>,
     /// Time that has passed on the machine but that its process has not run yet.
@@ -149,9 +150,9 @@ impl World {
         }
         let main = Box::new(move |host| Box::pin(main(host)) as LocalFuture);
         let state = HostState {
+            process: None,
             machine,
             main,
-            process: None,
             coordinator: Rc::default(),
             pause: None,
             pending_time: Duration::ZERO,
@@ -332,9 +333,11 @@ impl World {
     /// Kills the process on a host.
     pub(crate) fn crash(&mut self, name: &str, kind: CrashKind) {
         self.resume(name);
-        let process = self.host_state(name).process.take();
-        self.network.close_in_order(|| drop(process));
-        self.machine(name).crash(kind);
+        Arc::clone(&self.network).close_in_order(|| {
+            let state = self.host_state(name);
+            state.process = None;
+            state.machine.crash(kind);
+        });
     }
 
     /// Whether a host has crashed and not been restarted.
