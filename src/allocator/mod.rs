@@ -90,6 +90,10 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
+/// Serialises the tests that measure the process's memory or allocate megabytes.
+#[cfg(test)]
+static MEMORY_TESTS: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+
 #[cfg(test)]
 mod tests {
     use annulus::env::os::usage;
@@ -97,6 +101,7 @@ mod tests {
     #[test]
     fn surviving_large_block_retains_only_its_own_memory() {
         const BLOCK: usize = 100_000;
+        let _alone = crate::allocator::MEMORY_TESTS.lock();
         let before = usage().resident_bytes;
         let mut blocks: Vec<Vec<u8>> = (0..2000).map(|index| vec![index as u8 | 1; BLOCK]).collect();
         assert!(usage().resident_bytes > before + 1900 * BLOCK as u64);
@@ -111,6 +116,7 @@ mod tests {
 
     #[test]
     fn blocks_keep_their_bytes_as_they_grow_and_shrink() {
+        let _alone = crate::allocator::MEMORY_TESTS.lock();
         let mut block = Vec::new();
         for round in 0..20_000_u32 {
             block.extend_from_slice(&round.to_le_bytes());

@@ -132,6 +132,7 @@ mod tests {
 
     #[test]
     fn a_block_is_aligned_and_no_longer_than_its_class() {
+        let _alone = crate::allocator::MEMORY_TESTS.lock();
         for class in (0..CLASSES).map(Class) {
             let blocks: Vec<_> = (0..1000).map(|_| vec![1_u8; class.bytes()]).collect();
             for block in blocks.iter().map(Vec::as_ptr) {
@@ -154,12 +155,13 @@ mod tests {
     #[test]
     #[expect(clippy::disallowed_methods, reason = "it is about threads themselves")]
     fn threads_that_end_leave_nothing_behind() {
+        let _alone = crate::allocator::MEMORY_TESTS.lock();
         let fill = || (1..=64).flat_map(|steps| (0..16).map(move |_| vec![1_u8; 128 * steps])).collect::<Vec<_>>();
         let before = usage().resident_bytes;
         for _ in 0..500 {
             std::thread::spawn(move || drop(std::hint::black_box(fill()))).join().expect("it ends");
         }
-        // Each thread cached more than a megabyte; concurrent tests use up to 200 MB.
+        // Each thread cached more than a megabyte.
         let held = usage().resident_bytes.saturating_sub(before);
         assert!(held < 300 << 20, "{held}");
     }
