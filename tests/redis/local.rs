@@ -256,7 +256,7 @@ fn failed_node_start_stops_all_and_reports_why() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let port = free_port();
     // A child that another test has just forked keeps the listener of `free_port` open until its `exec`.
-    wait_until(|| std::net::TcpStream::connect(("127.0.0.1", port + 1)).is_err(), String::new);
+    wait_until(|| TcpStream::connect(("127.0.0.1", port + 1)).is_err(), String::new);
     let taken = TcpListener::bind(("127.0.0.1", port + 1)).expect("it was free");
     let mut process = launch(&directory, port, NODES);
     let status = process.wait().expect("a child of this process");
