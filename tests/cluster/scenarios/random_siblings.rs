@@ -41,6 +41,7 @@ struct WriteLog {
     shape: ClusterShape,
     values: Cell<u32>,
     is_over: Cell<bool>,
+    finished_clients: Cell<usize>,
     writes: RefCell<BTreeMap<u32, Write>>,
 }
 
@@ -102,9 +103,9 @@ async fn client(host: Host, log: Rc<WriteLog>, mut rng: Rng) {
             let reply = raw_replies::ask(&mut *stream, &format!("VGET key-{key}\r\n"), 1).await;
             let Some((token, shown)) = reply.as_deref().and_then(parse_vget) else { break };
             // Occasionally writes blindly, while there is room for siblings.
-            let (token, shown) = if rng.below(4) == 0 && shown.len() < 5 { ("''", Vec::new()) } else { (token, shown) };
+            let (token, shown) = if rng.below(4) == 0 && shown.len() < 5 { ("", Vec::new()) } else { (token, shown) };
             let value = log.begin(key, &shown);
-            let command = format!("VSET key-{key} {token} {value}\r\n");
+            let command = format!("VSET key-{key} '{token}' {value}\r\n");
             let answer = raw_replies::ask(&mut *stream, &command, 1).await;
             host.log(&format!("{node} saw {shown:?}, {value} of key-{key}: {:?}", answer.as_deref().map(reply_tail)));
             match answer {
@@ -117,6 +118,7 @@ async fn client(host: Host, log: Rc<WriteLog>, mut rng: Rng) {
             }
         }
     }
+    log.finished_clients.set(log.finished_clients.get() + 1);
 }
 
 /// The end of a reply, which has the number of values. The token before it is long.
@@ -136,6 +138,8 @@ fn run(seed: u64, script: &FaultScript, shape: ClusterShape) -> (Option<String>,
     trio.heal_all(script);
     log.is_over.set(true);
     trio.wait_for_all();
+    // A write in flight could supersede a value just after the final read.
+    trio.world.advance_until(Duration::from_secs(60), |_| log.finished_clients.get() == CLIENTS);
     let nodes = trio.nodes();
     let violation = (0..KEYS * shape.groups()).find_map(|key| {
         let answer = trio.retry_until_ok(nodes[seed as usize % nodes.len()], "ALL", &format!("VGET key-{key}"));
