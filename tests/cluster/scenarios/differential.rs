@@ -19,7 +19,7 @@ use annulus_env::Stream;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::scenarios::random_registers::env_number;
-use crate::sim::faults::{ALL_FAULT_KINDS, FaultScript, NAMES, Rng, random_script_of, selected_kinds, shrink};
+use crate::sim::faults::{ALL_FAULT_KINDS, Fault, FaultScript, NAMES, Rng, random_script_of, selected_kinds, shrink};
 use crate::sim::net::ip;
 use crate::sim::random_commands::{
     CommandLines, command_name, is_keyspace_wide, is_read_only, key_count, random_request, random_slot_request,
@@ -38,6 +38,8 @@ const EXPIRY_MARGIN_BEFORE: Duration = Duration::from_millis(700);
 const EXPIRY_MARGIN_AFTER: Duration = Duration::from_millis(1500);
 /// A command that takes longer makes the start of its TTL too uncertain.
 const SLOW: Duration = Duration::from_millis(300);
+/// Longer than a cluster takes to notice that all clocks were stepped.
+const STEP_DETECTION_TIME: Duration = Duration::from_secs(2);
 /// Databases per run. The last one gets no commands about all keys.
 const DATABASES: u64 = 16;
 /// Longer than DBSIZE counts expired keys, even after a clock step.
@@ -77,6 +79,8 @@ struct Observations {
     violation: Option<(usize, String)>,
     compared: usize,
     unknown: usize,
+    /// When all clocks were last stepped.
+    clock_step: Option<Duration>,
 }
 
 /// A connection to a cluster node, and one to the standalone node for the same commands.
@@ -274,9 +278,9 @@ impl Client {
         for (line, (answer, expected)) in step.lines.iter().zip(answers.iter().zip(&expected)) {
             let is_same = match (answer, expected) {
                 (RespValue::Array(list), RespValue::Array(wanted)) if line == "EXEC" && list.len() == wanted.len() => {
-                    list.iter().zip(wanted).zip(&queued).all(|((one, other), line)| one.is_equivalent(other, line))
+                    list.iter().zip(wanted).zip(&queued).all(|((one, other), line)| self.agree(one, other, line))
                 }
-                _ => answer.is_equivalent(expected, line) || answer.has_error(is_cluster_error),
+                _ => self.agree(answer, expected, line) || answer.has_error(is_cluster_error),
             };
             if !is_same {
                 return Err(format!("{line}: {answer:?}, and {expected:?} from a node alone"));
@@ -287,6 +291,28 @@ impl Client {
         }
         self.seen.borrow_mut().compared += step.lines.len();
         Ok(())
+    }
+
+    /// Whether two replies are equivalent. The standalone node notices a step of all clocks before the cluster does, so
+    /// their TTLs may then differ as much as a step can change them, by 2 %.
+    fn agree(&self, answer: &RespValue, expected: &RespValue, line: &str) -> bool {
+        if answer.is_equivalent(expected, line) {
+            return true;
+        }
+        let (Some(stepped), &RespValue::Integer(answer @ 1..), &RespValue::Integer(expected @ 1..)) =
+            (self.seen.borrow().clock_step, answer, expected)
+        else {
+            return false;
+        };
+        let now_ms = self.host.boot.env.clock.wall_ms() as i64;
+        let ttl = match command_name(line) {
+            "TTL" | "PTTL" => expected,
+            "EXPIRETIME" | "PEXPIRETIME" if self.host.events.now() < stepped + STEP_DETECTION_TIME => return true,
+            "EXPIRETIME" => expected - now_ms / 1000,
+            "PEXPIRETIME" => expected - now_ms,
+            _ => return false,
+        };
+        (answer - expected).abs() <= ttl / 49
     }
 
     /// Compares the replies to a command about all keys.
@@ -386,8 +412,15 @@ fn run(seed: u64, script: &FaultScript, steps: &[Step]) -> (Observations, String
         }
         trio.world.advance(*pause);
         trio.inject(*fault);
+        if matches!(fault, Fault::SkewAll(_)) {
+            observed.borrow_mut().clock_step = Some(trio.world.elapsed());
+        }
     }
     trio.heal_all(script);
+    // Healing has stepped the clocks back.
+    if let Some(stepped) = &mut observed.borrow_mut().clock_step {
+        *stepped = trio.world.elapsed();
+    }
     while !observed.borrow().is_over {
         trio.world.advance(SECOND / 10);
     }
