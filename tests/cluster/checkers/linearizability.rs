@@ -9,10 +9,13 @@
 //! - of equivalent commands of unknown outcome whose values were never observed, the one called first is assumed first;
 //! - one such command builds on another only if some client observed a state that this leads to.
 //!
+//! Orders that assume the fewest such commands are examined first, and the rest is skipped when there are too many. An
+//! order that is found is valid all the same, but only a search that has skipped nothing reports a violation.
+//!
 //! The replies of `SET` without options, `STORE` and `DEL` are ignored. No value is written twice. The answered
 //! commands of one pipeline keep their order.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 
 use crate::checkers::history::HistoryEvent;
 use crate::checkers::key_model::{KeyModel, wrong_type};
@@ -25,8 +28,10 @@ pub(crate) struct Violation {
     pub(crate) states: Vec<KeyModel>,
 }
 
-/// Orders examined before the search gives up.
+/// The orders per return after which those with more assumptions are skipped.
 const MAX_ORDERS: usize = 300_000;
+/// The same for each attempt, once some order explains the return.
+const ORDER_LIMITS: [usize; 4] = [30, 500, 10_000, MAX_ORDERS];
 /// Written numbers are multiples of this, so an incremented number identifies the write that it came from.
 pub(crate) const STRIDE: u64 = 10_000;
 
@@ -49,6 +54,10 @@ impl EventSet {
         self.0[index / 64] &= !(1 << (index % 64));
         self.0.truncate(self.0.iter().rposition(|word| *word != 0).map_or(0, |last| last + 1));
         self
+    }
+
+    fn count(&self) -> u32 {
+        self.0.iter().map(|word| word.count_ones()).sum()
     }
 
     fn is_subset(&self, other: &EventSet) -> bool {
@@ -97,23 +106,22 @@ impl Frontier {
 /// Checks that a history is linearizable for an initially absent key.
 pub(crate) fn check(history: &[HistoryEvent]) -> Result<(), Violation> {
     let search = Search::new(history);
-    let returned = |event: &HistoryEvent| event.returned.as_ref().map(|(at, _)| *at);
-    let mut returns: Vec<_> =
-        search.events.iter().enumerate().filter_map(|(index, event)| Some((returned(event)?, index))).collect();
-    returns.sort_unstable();
-    let mut orders = vec![Linearization::default()];
-    for (at, index) in returns {
-        let is_in_flight =
-            |event: &HistoryEvent| event.called < at && returned(event).is_none_or(|returned| returned >= at);
-        let in_flight: Vec<usize> =
-            (0..search.events.len()).filter(|index| is_in_flight(&search.events[*index])).collect();
-        let states = orders.iter().take(5).map(|order| order.key.clone()).collect();
-        orders = search.advance_to_return(index, &in_flight, orders);
-        if orders.is_empty() {
-            return Err(Violation { event: search.events[index].clone(), states });
+    for limit in ORDER_LIMITS {
+        let mut budget = Budget { limit, has_skipped: false };
+        match search.run(&mut budget) {
+            Err(violation) if budget.has_skipped => {
+                eprintln!("{limit} orders do not explain {violation:?} in {:?}", search.events)
+            }
+            result => return result,
         }
     }
-    Ok(())
+    panic!("the search takes too long for {} commands", search.events.len());
+}
+
+/// Limits one attempt.
+struct Budget {
+    limit: usize,
+    has_skipped: bool,
 }
 
 /// A history in call order, with precomputed indexes.
@@ -153,12 +161,47 @@ impl Search {
         Search { observed: observed.collect(), previous: previous.collect(), events, previous_equivalent: equivalent }
     }
 
-    /// Returns all orders that extend `orders` up to the return of command `index`.
-    fn advance_to_return(&self, index: usize, in_flight: &[usize], orders: Vec<Linearization>) -> Vec<Linearization> {
+    fn run(&self, budget: &mut Budget) -> Result<(), Violation> {
+        let returned = |event: &HistoryEvent| event.returned.as_ref().map(|(at, _)| *at);
+        let mut returns: Vec<_> =
+            self.events.iter().enumerate().filter_map(|(index, event)| Some((returned(event)?, index))).collect();
+        returns.sort_unstable();
+        let mut orders = vec![Linearization::default()];
+        for (at, index) in returns {
+            let is_in_flight =
+                |event: &HistoryEvent| event.called < at && returned(event).is_none_or(|returned| returned >= at);
+            let in_flight: Vec<usize> =
+                (0..self.events.len()).filter(|index| is_in_flight(&self.events[*index])).collect();
+            let states = orders.iter().take(5).map(|order| order.key.clone()).collect();
+            orders = self.advance_to_return(index, &in_flight, orders, budget);
+            if orders.is_empty() {
+                return Err(Violation { event: self.events[index].clone(), states });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the orders that extend `orders` up to the return of command `index`.
+    fn advance_to_return(
+        &self,
+        index: usize,
+        in_flight: &[usize],
+        orders: Vec<Linearization>,
+        budget: &mut Budget,
+    ) -> Vec<Linearization> {
         let (mut known, mut after) = (Frontier::default(), Frontier::default());
-        let mut waiting: VecDeque<Linearization> = orders.into();
+        let mut waiting: BTreeMap<u32, Vec<Linearization>> = BTreeMap::new();
+        orders.into_iter().for_each(|order| waiting.entry(order.assumed.count()).or_default().push(order));
         let mut count = 0;
-        while let Some(order) = waiting.pop_front() {
+        while let Some(mut fewest) = waiting.first_entry() {
+            let Some(order) = fewest.get_mut().pop() else {
+                fewest.remove();
+                if count > MAX_ORDERS || count > budget.limit && !after.0.is_empty() {
+                    budget.has_skipped |= !waiting.is_empty();
+                    break;
+                }
+                continue;
+            };
             if order.placed.has(index) {
                 after.insert(&Linearization { placed: order.placed.without(index), ..order });
                 continue;
@@ -167,14 +210,14 @@ impl Search {
                 continue;
             }
             count += 1;
-            assert!(count < MAX_ORDERS, "the search takes too long for {} commands", self.events.len());
             let is_unplaced = |index: &&usize| in_flight.contains(index) && !order.placed.has(**index);
             let is_due = |index: &usize| self.previous.get(index).filter(is_unplaced).is_none();
             let next = |index: &usize| is_due(index).then(|| self.step(&order, *index)).flatten();
             let quiet = in_flight.iter().filter(|index| self.reply_reveals_change(**index)).filter_map(next);
+            let mut push = |next: Linearization| waiting.entry(next.assumed.count()).or_default().push(next);
             match quiet.into_iter().find(|next| next.key == order.key) {
-                Some(next) => waiting.push_front(next),
-                None => waiting.extend(in_flight.iter().filter_map(next)),
+                Some(next) => push(next),
+                None => in_flight.iter().filter_map(next).for_each(push),
             }
         }
         after.into_orders()
@@ -323,6 +366,14 @@ mod tests {
         }
         let stuck = check(&history(bad[1].1)).unwrap_err();
         assert_eq!((stuck.states[0].apply("GET").1, stuck.event.called), (RespValue::Bulk("1".into()), 3));
+    }
+
+    /// The pushes have millions of orders.
+    #[test]
+    fn many_unknown_outcomes_do_not_exhaust_the_search() {
+        let mut lines: Vec<String> = (0..18).map(|at| format!("{at} - RPUSH {}", at % 3)).collect();
+        lines.extend(["20 21 LLEN = 2".to_owned(), "22 23 LPOP = \"1\"".to_owned()]);
+        assert!(check(&history(&lines.iter().map(String::as_str).collect::<Vec<_>>())).is_ok());
     }
 
     #[test]

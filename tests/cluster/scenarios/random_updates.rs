@@ -253,6 +253,7 @@ fn check_histories(usual: u64, setting: Setting) {
     let (first, count) = (env_number("ANNULUS_CLUSTER_SEED", 0), env_number("ANNULUS_CLUSTER_SEEDS", usual));
     let (mut commands, mut open, mut refused) = (0, 0, 0);
     for seed in first..first + count {
+        println!("seed {seed}");
         let script = fault_script(seed, setting.0);
         let run_of = run(seed, &script, setting);
         if let Some((key, violation)) = find_violation(&run_of) {
