@@ -28,7 +28,7 @@ pub(crate) struct Violation {
     pub(crate) states: Vec<KeyModel>,
 }
 
-/// The orders per return after which those with more assumptions are skipped.
+/// The orders per return after which the rest is skipped.
 const MAX_ORDERS: usize = 300_000;
 /// The same for each attempt, once some order explains the return.
 const ORDER_LIMITS: [usize; 4] = [30, 500, 10_000, MAX_ORDERS];
@@ -110,12 +110,12 @@ pub(crate) fn check(history: &[HistoryEvent]) -> Result<(), Violation> {
         let mut budget = Budget { limit, has_skipped: false };
         match search.run(&mut budget) {
             Err(violation) if budget.has_skipped => {
-                eprintln!("{limit} orders do not explain {violation:?} in {:?}", search.events)
+                eprintln!("{limit} orders do not explain {violation:?}")
             }
             result => return result,
         }
     }
-    panic!("the search takes too long for {} commands", search.events.len());
+    panic!("the search takes too long for {:?}", search.events);
 }
 
 /// Limits one attempt.
@@ -196,7 +196,7 @@ impl Search {
         while let Some(mut fewest) = waiting.first_entry() {
             let Some(order) = fewest.get_mut().pop() else {
                 fewest.remove();
-                if count > MAX_ORDERS || count > budget.limit && !after.0.is_empty() {
+                if count > budget.limit && !after.0.is_empty() {
                     budget.has_skipped |= !waiting.is_empty();
                     break;
                 }
@@ -210,6 +210,10 @@ impl Search {
                 continue;
             }
             count += 1;
+            if count > MAX_ORDERS {
+                budget.has_skipped = true;
+                break;
+            }
             let is_unplaced = |index: &&usize| in_flight.contains(index) && !order.placed.has(**index);
             let is_due = |index: &usize| self.previous.get(index).filter(is_unplaced).is_none();
             let next = |index: &usize| is_due(index).then(|| self.step(&order, *index)).flatten();

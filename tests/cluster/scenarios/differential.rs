@@ -25,7 +25,7 @@ use crate::sim::random_commands::{
     CommandLines, command_name, is_keyspace_wide, is_read_only, key_count, random_request, random_slot_request,
     short_ttl_ms,
 };
-use crate::sim::resp_value::{RespValue, ask, encode_command};
+use crate::sim::resp_value::{RespValue, TTL_TOLERANCE_MS, ask, encode_command};
 use crate::sim::trio::{PORT, Trio, serve_standalone};
 use crate::sim::world::Host;
 
@@ -40,6 +40,8 @@ const EXPIRY_MARGIN_AFTER: Duration = Duration::from_millis(1500);
 const SLOW: Duration = Duration::from_millis(300);
 /// Longer than a cluster takes to notice that all clocks were stepped.
 const STEP_DETECTION_TIME: Duration = Duration::from_secs(2);
+/// Only the absolute expiry times of the random commands lie further ahead.
+const ABSOLUTE_TTL_MS: i64 = 10 * 365 * 86_400_000;
 /// Databases per run. The last one gets no commands about all keys.
 const DATABASES: u64 = 16;
 /// Longer than DBSIZE counts expired keys, even after a clock step.
@@ -81,6 +83,8 @@ struct Observations {
     unknown: usize,
     /// When all clocks were last stepped.
     clock_step: Option<Duration>,
+    /// Whether an absolute expiry was sent right after such a step.
+    has_expiry_by_old_clock: bool,
 }
 
 /// A connection to a cluster node, and one to the standalone node for the same commands.
@@ -266,6 +270,9 @@ impl Client {
 
     /// Sends the step to the standalone node and compares its replies with the cluster's.
     async fn compare(&mut self, step: &Step, answers: &[RespValue]) -> Result<(), String> {
+        if self.is_step_recent() && step.lines.iter().any(|line| line.contains("EXAT ") || line.contains("EXPIREAT ")) {
+            self.seen.borrow_mut().has_expiry_by_old_clock = true;
+        }
         let Some(mut pair) = self.pairs[step.node].take() else { return Ok(()) };
         let begun = Instant::now();
         let expected =
@@ -294,25 +301,38 @@ impl Client {
     }
 
     /// Whether two replies are equivalent. The standalone node notices a step of all clocks before the cluster does, so
-    /// their TTLs may then differ as much as a step can change them, by 2 %.
+    /// relative TTLs may then differ by 2 %, and absolute times that were sent or read in between by the step.
     fn agree(&self, answer: &RespValue, expected: &RespValue, line: &str) -> bool {
         if answer.is_equivalent(expected, line) {
             return true;
         }
-        let (Some(stepped), &RespValue::Integer(answer @ 1..), &RespValue::Integer(expected @ 1..)) =
-            (self.seen.borrow().clock_step, answer, expected)
+        let seen = self.seen.borrow();
+        let (Some(_), &RespValue::Integer(answer @ 1..), &RespValue::Integer(expected @ 1..)) =
+            (seen.clock_step, answer, expected)
         else {
             return false;
         };
         let now_ms = self.host.boot.env.clock.wall_ms() as i64;
-        let ttl = match command_name(line) {
-            "TTL" | "PTTL" => expected,
-            "EXPIRETIME" | "PEXPIRETIME" if self.host.events.now() < stepped + STEP_DETECTION_TIME => return true,
-            "EXPIRETIME" => expected - now_ms / 1000,
-            "PEXPIRETIME" => expected - now_ms,
+        let (unit_ms, origin_ms) = match command_name(line) {
+            "TTL" => (1000, 0),
+            "PTTL" => (1, 0),
+            "EXPIRETIME" => (1000, now_ms),
+            "PEXPIRETIME" => (1, now_ms),
             _ => return false,
         };
-        (answer - expected).abs() <= ttl / 49
+        let ttl_ms = expected * unit_ms - origin_ms;
+        if self.is_step_recent() && (origin_ms > 0 || ttl_ms > ABSOLUTE_TTL_MS) {
+            return true;
+        }
+        if ttl_ms > ABSOLUTE_TTL_MS {
+            return seen.has_expiry_by_old_clock;
+        }
+        (answer - expected).abs() * unit_ms <= ttl_ms / 49 + TTL_TOLERANCE_MS as i64
+    }
+
+    /// Whether the cluster may not have noticed the last step of all clocks.
+    fn is_step_recent(&self) -> bool {
+        self.seen.borrow().clock_step.is_some_and(|at| self.host.events.now() < at + STEP_DETECTION_TIME)
     }
 
     /// Compares the replies to a command about all keys.

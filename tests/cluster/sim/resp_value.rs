@@ -15,7 +15,7 @@ use crate::sim::world::Host;
 /// Longer than any node takes to report its own timeout.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(8);
 /// By how many milliseconds two servers may differ in a remaining TTL.
-const TTL_TOLERANCE_MS: u64 = 2500;
+pub(crate) const TTL_TOLERANCE_MS: u64 = 2500;
 
 /// A RESP2 reply.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
