@@ -89,10 +89,12 @@ pub(crate) enum Feature {
     FiveReplicas,
     /// Writes reach a minority long before the rest, while clients read through one node after another.
     SlowWriters,
+    /// Rounds with one flush and only single commands, which do not queue behind it as transactions and pipelines do.
+    FlushRaces,
 }
 
 /// All features, by the percentage of seeds that have them.
-fn frequencies() -> [(u64, &'static [Feature]); 7] {
+fn frequencies() -> [(u64, &'static [Feature]); 8] {
     use Feature::*;
     [
         (100, &[MessageOrder, MultiKey]),
@@ -121,6 +123,7 @@ fn frequencies() -> [(u64, &'static [Feature]); 7] {
         (30, &[MixedTypes, Flushes, Listing, Publish, SizeLimits, FullMemtables, Pauses, Cuts, SlowLinks]),
         (20, &[Backlog, FullDisks, FailingDisks, ClockSteps, Joins, Restores]),
         (30, &[Stalls, SlowDisks, UnevenLinks, ReadBack, UndoneWrites, LaggingReplica, FiveReplicas, SlowWriters]),
+        (10, &[FlushRaces]),
     ]
 }
 

@@ -88,6 +88,10 @@ pub(crate) struct Workload {
     padding: String,
     values: u64,
     flushes_left: u64,
+    /// Whether all pipelines come from [`Workload::race_with_flush`].
+    is_flush_race: bool,
+    /// The keys that it has written.
+    race_keys: Vec<String>,
 }
 
 impl Workload {
@@ -104,6 +108,8 @@ impl Workload {
             padding: PADDING.repeat(rng.pick(&[0, 30, 200])),
             flushes_left: u64::from(mix.has(Feature::Flushes) && rng.one_in(3)),
             is_crosswise: mix.has(Feature::Pipelines) && rng.one_in(5),
+            is_flush_race: mix.has(Feature::FlushRaces) && rng.one_in(4),
+            race_keys: Vec::new(),
             values: 0,
             mix: mix.clone(),
             rng,
@@ -216,6 +222,9 @@ impl Workload {
 
     /// What a client does next. It waits for the replies to each pipeline before it sends the following one.
     pub(crate) fn next_pipelines(&mut self) -> Vec<Pipeline> {
+        if self.is_flush_race {
+            return self.race_with_flush();
+        }
         if self.is_crosswise && !self.rng.one_in(4) {
             return vec![self.write_then_read()];
         }
@@ -234,6 +243,16 @@ impl Workload {
             pipeline.push(self.request(form));
         }
         vec![pipeline]
+    }
+
+    /// The first client writes a key and flushes. The others write fresh keys and then read the first: if it is still
+    /// there, the flush must remove theirs too.
+    fn race_with_flush(&mut self) -> Vec<Pipeline> {
+        let key = self.key(&format!("race{}", self.race_keys.len()));
+        let second = self.race_keys.first().map_or("FLUSHDB".to_owned(), |first| format!("GET {first}"));
+        let commands = [format!("SET {key} 1"), second];
+        self.race_keys.push(key);
+        commands.map(|text| vec![Request::parse(Form::Plain, &text)]).to_vec()
     }
 
     /// Only a tombstone shows that the watched key has changed.
@@ -262,6 +281,7 @@ impl Workload {
             let keys = if self.mix.has(Feature::MixedTypes) { self.keys() } else { self.keys_of(family).to_vec() };
             reads.extend(keys.iter().map(|key| Request::parse(Form::Plain, &family.read.replace('K', key))));
         }
+        reads.extend(self.race_keys.iter().map(|key| Request::parse(Form::Plain, &format!("GET {key}"))));
         reads
     }
 
