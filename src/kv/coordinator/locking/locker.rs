@@ -35,6 +35,8 @@ const PAUSES_MS: [u64; 7] = [0, 1, 2, 4, 8, 16, 32];
 const LAGGING_AFTER: usize = 3;
 /// How often the replicas that have not answered are checked for signs of life.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// The size of the records in a round's answers above which repeating the round is expensive.
+const LARGE_ROUND_BYTES: usize = 1 << 20;
 
 /// A key that is not locked yet.
 struct WantedKey {
@@ -166,6 +168,11 @@ impl BatchKeys {
     fn awaits(&self, cluster: &Cluster, node: NodeNumber) -> bool {
         let is_needed = node == cluster.me() || self.has_quarantined_replica || self.required.nodes.contains(&node);
         !is_away(cluster, node) && (is_needed || !cluster.has_slow_disk(node))
+    }
+
+    fn is_large_round(&self) -> bool {
+        let grants = self.wanted.iter().flat_map(|key| &key.votes).filter_map(Vote::grant);
+        grants.map(|grant| grant.record.0.len()).sum::<usize>() > LARGE_ROUND_BYTES
     }
 
     /// Fails what too few replicas are reachable for.
@@ -369,7 +376,16 @@ impl ExecutorTask {
             }
             let round_end = if keys.required.nodes.is_empty() { deadline } else { required_until };
             let (message, mut silent) = self.send(&view, Some(keys.batch.number), requests);
-            while !keys.is_decided() && silent.iter().any(|node| keys.awaits(&self.cluster, *node)) {
+            let asked = silent.len();
+            while !keys.is_decided() {
+                // Replicas miss pings while they send large records, and another round would make them send those again.
+                let are_most_busy = || {
+                    2 * silent.iter().filter(|node| self.cluster.is_reachable(**node)).count() > asked
+                        && keys.is_large_round()
+                };
+                if !silent.iter().any(|node| keys.awaits(&self.cluster, *node)) && !are_most_busy() {
+                    break;
+                }
                 let answer = self.next_event(round_end.min(Instant::now() + CHECK_INTERVAL)).await;
                 if Instant::now() >= round_end {
                     break;
