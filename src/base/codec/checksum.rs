@@ -13,7 +13,7 @@ use crc_fast::{CrcAlgorithm, Digest};
 const SEED: u64 = !0;
 
 /// CRC-64 of `bytes`, seeded with all ones.
-#[inline]
+// Not `#[inline]`: each calling crate would compile its own copy of the vector code, unoptimised in a debug build.
 #[must_use]
 pub fn crc64(bytes: &[u8]) -> u64 {
     let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc64Redis, SEED);
