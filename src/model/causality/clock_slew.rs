@@ -4,7 +4,7 @@
 //! A step of the wall clock means that the clock was or is wrong, not that time has passed. Node time therefore
 //! continues smoothly across a step, and absorbs the offset slowly, at one part in [`SLEW_DIVISOR`]. An absolute time
 //! from a client refers to the wall clock as it is now, and is converted. A TTL set after the step is thus exact, and
-//! one set before it is off by at most one percent.
+//! one set before it is off by at most one percent, or two after steps in opposite directions.
 //!
 //! Invariant: node time never goes backwards unless the wall clock does.
 //! Invariant: a time converted to node time and back is unchanged or one millisecond earlier, and loses no more however
