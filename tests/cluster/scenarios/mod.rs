@@ -35,6 +35,7 @@ pub(crate) mod keyless_commands;
 pub(crate) mod large_clusters;
 pub(crate) mod large_collections;
 mod large_lists;
+mod large_locks;
 mod large_strings;
 pub(crate) mod large_transfers;
 pub(crate) mod leader_reorder;

@@ -339,23 +339,3 @@ fn flush_drops_the_keys_beside_its_log_at_once() {
         assert_eq!(trio.ask(node, "SET 06S v\nFLUSHALL\nDBSIZE"), "+OK\r\n+OK\r\n:0\r\n");
     }
 }
-
-#[test]
-fn replicas_that_miss_pings_send_a_large_locked_record_once() {
-    const BYTES: usize = 2 << 20;
-    let mut trio = Trio::found_with(79, &[("memtable-bytes", "64MB")]);
-    trio.world.advance(Duration::from_secs(3));
-    trio.expect_ok(0, &format!("EVAL \"return redis.call('set',KEYS[1],string.rep('x',{BYTES}))\" 1 k"));
-    trio.world.advance(Duration::from_secs(3));
-    let ring = trio.ask(0, "RING KEY k");
-    let leader = (0..3).min_by_key(|node| ring.find(&format!("\r\n{}\r\n", NAMES[*node])).unwrap()).unwrap();
-    let before = trio.world.network.sent_bytes();
-    others(leader).into_iter().for_each(|node| trio.inject(Fault::Pause(node, PauseKind::Process)));
-    let pending = trio.send(leader, "EVAL \"return redis.call('del',KEYS[1])\" 1 k");
-    trio.world.advance(Duration::from_millis(800));
-    others(leader).into_iter().for_each(|node| trio.inject(Fault::GoOn(node)));
-    assert_eq!(trio.await_reply(&pending).as_deref(), Some(":1\r\n"));
-    trio.world.advance(Duration::from_secs(1));
-    let sent = trio.world.network.sent_bytes() - before;
-    assert!((BYTES..3 * BYTES).contains(&sent), "{sent} bytes");
-}

@@ -55,6 +55,16 @@ impl WantedKey {
         let is_read = |node| self.votes.iter().any(|vote| vote.node == node && agrees(vote));
         view.placement(self.partition).nodes().filter(|node| !is_read(*node)).collect()
     }
+
+    /// Whether the replicas that have answered are a majority only together with `silent`.
+    fn depends_on(&self, view: &ClusterView, silent: &[NodeNumber]) -> bool {
+        let requirement = view.read_requirement(ConsistencyLevel::Quorum, self.partition);
+        let is_quorum_with = |others: &[NodeNumber]| {
+            let nodes = self.votes.iter().map(|vote| vote.node).chain(others.iter().copied());
+            requirement.shortfall(QuorumOp::Write, requirement.set_of(nodes)).is_none()
+        };
+        !is_quorum_with(&[]) && is_quorum_with(silent)
+    }
 }
 
 /// What a batch has locked or failed to lock.
@@ -170,9 +180,15 @@ impl BatchKeys {
         !is_away(cluster, node) && (is_needed || !cluster.has_slow_disk(node))
     }
 
-    fn is_large_round(&self) -> bool {
-        let grants = self.wanted.iter().flat_map(|key| &key.votes).filter_map(Vote::grant);
-        grants.map(|grant| grant.record.0.len()).sum::<usize>() > LARGE_ROUND_BYTES
+    /// Whether to wait for the `silent` nodes although they miss pings. Sending large records causes that, and another round would
+    /// make them send those again. For a key whose size no answer has shown yet, only `just_stalled` nodes are waited for.
+    fn awaits_large_records(&self, view: &ClusterView, silent: &[NodeNumber], just_stalled: &[NodeNumber]) -> bool {
+        let unlocked = || self.wanted.iter().filter(|key| key.result.is_err());
+        let grants = unlocked().flat_map(|key| &key.votes).filter_map(Vote::grant);
+        if grants.map(|grant| grant.record.0.len()).sum::<usize>() > LARGE_ROUND_BYTES {
+            return unlocked().all(|key| key.depends_on(view, silent));
+        }
+        unlocked().any(|key| key.votes.is_empty()) && unlocked().all(|key| key.depends_on(view, just_stalled))
     }
 
     /// Fails what too few replicas are reachable for.
@@ -376,14 +392,18 @@ impl ExecutorTask {
             }
             let round_end = if keys.required.nodes.is_empty() { deadline } else { required_until };
             let (message, mut silent) = self.send(&view, Some(keys.batch.number), requests);
-            let asked = silent.len();
+            let responsive: Nodes = silent.iter().copied().filter(|node| !is_away(&self.cluster, *node)).collect();
             while !keys.is_decided() {
-                // Replicas miss pings while they send large records, and another round would make them send those again.
-                let are_most_busy = || {
-                    2 * silent.iter().filter(|node| self.cluster.is_reachable(**node)).count() > asked
-                        && keys.is_large_round()
+                let awaits_large_records = || {
+                    let silent: Nodes = silent.iter().copied().filter(|it| self.cluster.is_reachable(*it)).collect();
+                    // Hung replicas of a small key must not make the batch's other transactions time out.
+                    let mut just_stalled = silent.clone();
+                    just_stalled.retain(|node| responsive.contains(node) && Instant::now() < required_until);
+                    keys.awaits_large_records(&view, &silent, &just_stalled)
                 };
-                if !silent.iter().any(|node| keys.awaits(&self.cluster, *node)) && !are_most_busy() {
+                let waits = silent.iter().any(|node| keys.awaits(&self.cluster, *node))
+                    || self.is_leading() && awaits_large_records();
+                if !waits {
                     break;
                 }
                 let answer = self.next_event(round_end.min(Instant::now() + CHECK_INTERVAL)).await;
