@@ -55,9 +55,9 @@ def watch(cluster: Members, before: float) -> dict[str, float | None]:
     return {**found, "after_bytes": table_bytes(cluster), "memory_bytes": memory_bytes(cluster)}
 
 
-def delete(numbers: range) -> bytes:
+def delete(numbers: range) -> list[bytes]:
     """Deletes keys, one by one."""
-    return b"".join(encode((b"DEL", b"key:%012d" % number)) for number in numbers)
+    return [encode((b"DEL", b"key:%012d" % number)) for number in numbers]
 
 
 def table_bytes(cluster: Members) -> float:
