@@ -227,7 +227,7 @@ def types(records: Records) -> str:
     """Throughput and CPU time of multi-key commands, collections, scripts and pub/sub."""
     peers = list(records["types"]["results"]["peers"])
     rows = [[label, *compared(rounds, peers, False)] for load, label in TYPES.items() if (rounds := type_rounds(records, load))]
-    grown = records["elements"]["results"]["large"][0]
+    grown = records["large-set"]["results"]
     costs = grown["cpu_seconds"]
     return markdown(["Ops/s, CPU per op", *compared_head(peers)], rows) + (
         f"\nA collection that outgrows the memtable needs a block read for each new member. Filling one set with {grown['elements'] / 1e6:.0f}M members\n"
@@ -295,7 +295,7 @@ def method(records: Records) -> str:
         "jobs": ("Job queues", "bench/jobs"),
         "wakeups": ("Blocked clients", "bench/wakeups"),
         "types": ("Collections", records["types"]["command"]),
-        "elements": ("One set of 10M members", "bench/types"),
+        "large-set": ("One set of 10M members", "bench/types --members 10000000"),
         "engines": ("Engine", f"bench/engines/run{'' if scale == 1 else f' --scale {scale:g}'}"),
     }
     commands |= {"ycsb": ("More data than memory", "bench/ycsb")} if "ycsb" in records else {}
