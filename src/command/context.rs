@@ -8,6 +8,7 @@ use annulus_base::types::{Args, Database};
 use annulus_kv::coordinator::{BatchPlan, BatchResults, Coordinator};
 use annulus_kv::replica::{Action, Answer, Failure, FeedTopics, Operand, Outcome};
 use annulus_kv::topology::CurrentTopology;
+use annulus_model::membership::ProtocolLevel;
 use annulus_resp::{AuthState, Reply};
 use annulus_script::ScriptCache;
 
@@ -109,15 +110,15 @@ impl Services {
         }
     }
 
-    /// Whether a member may still run the previous release.
-    pub(crate) fn is_upgrading(&self) -> bool {
-        self.coordinator.cluster().is_some_and(|cluster| !cluster.members().has_latest_level())
+    /// Whether a member may not support `level` yet.
+    pub(crate) fn is_below_level(&self, level: ProtocolLevel) -> bool {
+        self.coordinator.cluster().is_some_and(|cluster| cluster.level() < level)
     }
 
     /// Whether a call is refused until the rolling upgrade is complete.
     #[inline]
     pub(crate) fn awaits_upgrade(&self, command: &Command, args: Args<'_>) -> bool {
-        command.needs_upgrade.is_some_and(|is_new| is_new(args) && self.is_upgrading())
+        command.added.is_some_and(|added| (added.is_new)(args) && self.is_below_level(added.level))
     }
 
     /// Publishes a message to the subscribers on this node, and returns their number.

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use annulus_base::types::Args;
+use annulus_model::membership::ProtocolLevel;
 use annulus_resp::parse_i64;
 
 use crate::command::arguments::is_word;
@@ -25,6 +26,13 @@ pub(crate) type PlanFn = fn(&mut PlanContext<'_>, Args<'_>) -> Result<()>;
 /// Writes a command's reply from the outcomes, or plans more operations.
 pub(crate) type FinishFn = fn(&mut FinishContext<'_>) -> FinishResult;
 
+/// The calls of a command that a protocol level has added.
+#[derive(Clone, Copy)]
+pub(crate) struct AddedCalls {
+    pub level: ProtocolLevel,
+    pub is_new: fn(Args<'_>) -> bool,
+}
+
 /// One command, or one subcommand of a container command.
 pub(crate) struct Command {
     /// Name in lower case; a subcommand's own name.
@@ -42,8 +50,8 @@ pub(crate) struct Command {
     pub numkeys_index: u8,
     /// The distance between the keys that `numkeys` counts.
     pub numkeys_step: u8,
-    /// Tells whether a call is one that the previous release does not know.
-    pub needs_upgrade: Option<fn(Args<'_>) -> bool>,
+    /// The calls that older releases do not know.
+    pub added: Option<AddedCalls>,
     /// Optional words that are followed by another key, such as `STORE`.
     pub key_options: &'static [&'static str],
     /// Redis's key specification flags for the first key, the second and so on; the last entry covers all remaining
@@ -340,7 +348,7 @@ impl Command {
             keys: KeyRange::NONE,
             numkeys_index: 0,
             numkeys_step: 1,
-            needs_upgrade: None,
+            added: None,
             key_options: &[],
             key_flags: &[],
             group: CommandGroup::Generic,
@@ -370,10 +378,10 @@ impl Command {
         Command { numkeys_index, numkeys_step: 2, ..self }
     }
 
-    /// Has these calls refused during a rolling upgrade, since they might be forwarded to the previous release.
+    /// Has these calls refused below `level`, since they might be forwarded to a release that does not know them.
     #[must_use]
-    pub(crate) const fn needs_upgrade_if(self, is_new: fn(Args<'_>) -> bool) -> Command {
-        Command { needs_upgrade: Some(is_new), ..self }
+    pub(crate) const fn needs_level_if(self, level: ProtocolLevel, is_new: fn(Args<'_>) -> bool) -> Command {
+        Command { added: Some(AddedCalls { level, is_new }), ..self }
     }
 
     /// Sets the option words that are followed by a key, such as `STORE`.

@@ -147,7 +147,7 @@ impl BootstrapInputs<'_> {
         self.env.random.fill(&mut cluster.0);
         self.env.random.fill(&mut secret.0);
         let topology = self.first_topology(cluster, candidates, self.settings.layout()?)?;
-        let topology = if level == ProtocolLevel::LATEST { topology.with_global_log() } else { topology };
+        let topology = if level >= ProtocolLevel::VOTER_LOGS { topology.with_global_log() } else { topology };
         identity::check_levels(self.settings, &topology)?;
         tracing::info!(%cluster, nodes = topology.members().len(), "bootstrapped a new cluster");
         membership_in(own, secret, &topology)

@@ -29,8 +29,8 @@ pub(super) fn is_held(settings: &Settings) -> bool {
 }
 
 fn allow_formats(replica: &Replica, level: ProtocolLevel) {
-    if level == ProtocolLevel::LATEST {
-        replica.large_store().allow_latest_formats();
+    if level >= ProtocolLevel::CHUNKED_STRINGS {
+        replica.large_store().allow_chunked_strings();
     }
 }
 

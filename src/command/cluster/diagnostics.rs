@@ -8,6 +8,7 @@ use std::time::Duration;
 use annulus_base::types::{Args, NodeNumber};
 use annulus_kv::coordinator::Rpc;
 use annulus_kv::wire::{PeerMessage, topic};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 use annulus_resp::{Reply, parse_i64};
 use parking_lot::Mutex;
@@ -80,7 +81,8 @@ impl Services {
 
     fn collect_diagnostics(&self, request: DiagnosticsRequest) -> impl Future<Output = EncodedAnswers> + Send + use<> {
         let mut answers = BTreeMap::from([(self.admin.identity().node_number, self.own_diagnostics(request))]);
-        let cluster = self.coordinator.cluster().filter(|cluster| cluster.members().has_latest_level()).cloned();
+        let cluster =
+            self.coordinator.cluster().filter(|cluster| cluster.level() >= ProtocolLevel::DIAGNOSTICS).cloned();
         async move {
             if let Some(cluster) = cluster {
                 let is_client_list = matches!(request, DiagnosticsRequest::SharedClients);

@@ -18,6 +18,7 @@ pub(super) mod wait;
 use annulus_base::types::{Args, Database};
 use annulus_kv::coordinator::{BatchPlan, PhaseState};
 use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Existed, Inputs, Operand, Outcome, Params, Reach};
+use annulus_model::membership::ProtocolLevel;
 
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::Result;
@@ -96,7 +97,7 @@ pub(super) fn delete_action(planning: &PlanContext<'_>) -> Action {
     let is_update = planning.services.coordinator.cluster().is_some_and(|cluster| {
         !planning.is_isolated
             && planning.batch.levels(planning.batch.len()).write.is_global_quorum()
-            && cluster.members().has_latest_level()
+            && cluster.level() >= ProtocolLevel::LEADER_REQUESTS
     });
     match is_update {
         true => Action::Change(remove, Params { kind: None, reach: Reach::Nothing, ..Params::default() }),

@@ -110,7 +110,7 @@ const KEEPS_ACTIVE_TIME: i64 = 2;
 
 /// Returns the flag that [`mark_seen`] needs in the third number.
 pub(super) fn format_flag(services: &Services) -> i64 {
-    if services.coordinator.replica().large_store().has_latest_formats() { KEEPS_ACTIVE_TIME } else { 0 }
+    if services.coordinator.replica().large_store().has_chunked_strings() { KEEPS_ACTIVE_TIME } else { 0 }
 }
 
 /// Records a request that gave a consumer no new entries, creating the consumer if necessary. Returns whether it is new.

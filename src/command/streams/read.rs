@@ -15,6 +15,7 @@ use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Examine, Input
 use annulus_model::collection::stream::{
     EntryIndex, GroupRow, NameTag, PendingOwner, PendingRow, StreamChanges, StreamId, StreamView,
 };
+use annulus_model::membership::ProtocolLevel;
 use annulus_resp::{Protocol, Reply, parse_i64};
 
 use crate::command::arguments::{integer, is_word};
@@ -39,7 +40,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         (plan_read, finish_read),
     )
     .key_flags(&["RO access"])
-    .needs_upgrade_if(asks_for_last_entry)
+    .needs_level_if(ProtocolLevel::REDIS_7_4, asks_for_last_entry)
     .docs(Family::Stream, "5.0.0", "Returns stream entries after an ID, optionally blocking until there are some."),
     Command::new(
         "xreadgroup GROUP (group consumer) [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key ... id ...",

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::Time;
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::{ConsistencyLevel, HedgeBudget, NodeNames, QuorumOp, QuorumRequirement, QuorumTopology};
 use annulus_model::ring::{PartitionPlacement, PreferenceList, Topology, TopologyChange};
 use arc_swap::{ArcSwap, Guard};
@@ -77,10 +78,8 @@ pub trait Members: Send + Sync {
     fn has_gossip_from(&self, node: NodeNumber) -> bool;
     /// Whether this node has learned the cluster's time from other members.
     fn is_clock_synced(&self) -> bool;
-    /// Whether all members understand the messages of the latest protocol level.
-    fn has_latest_level(&self) -> bool {
-        false
-    }
+    /// The protocol level whose messages all members understand.
+    fn level(&self) -> ProtocolLevel;
     /// Whether several members consider `node` down.
     fn is_down(&self, node: NodeNumber) -> bool;
     /// The moving partitions that `node` has reported as fully copied, each with the epoch in which its move began.
@@ -237,6 +236,12 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// The protocol level whose formats this node may send and store. It never falls.
+    #[must_use]
+    pub fn level(&self) -> ProtocolLevel {
+        self.members().level()
+    }
+
     /// Creates the cluster state for this node.
     #[must_use]
     pub fn new(parts: ClusterParts) -> Arc<Self> {

@@ -3,13 +3,14 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU8;
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, Incarnation, NodeId};
 use annulus_env::Env;
 use annulus_model::causality::Time;
 use annulus_model::membership::{
-    ClockReading, FAN_OUT, GossipMessage, GossipStateFull, Key, RoundRandomness, ValueChange,
+    ClockReading, FAN_OUT, GossipMessage, GossipStateFull, Key, ProtocolLevel, RoundRandomness, ValueChange,
 };
 use annulus_model::ring::Topology;
 use arc_swap::ArcSwap;
@@ -78,6 +79,8 @@ pub struct Gossip {
     /// Signals a change that must be published before the next round.
     changed: Notify,
 
+    /// A copy of the protocol level in `state`, because most requests read it.
+    pub(super) level: AtomicU8,
     pub(super) state: Mutex<GossipState>,
 }
 
@@ -96,6 +99,7 @@ impl Gossip {
             stats: GossipCounters::default(),
             view: ArcSwap::default(),
             changed: Notify::new(),
+            level: AtomicU8::new(ProtocolLevel::from_formats(0).0),
             state: Mutex::new(GossipState::new(options)),
         }
     }
@@ -190,11 +194,6 @@ impl Gossip {
     #[must_use]
     pub fn value(&self, node: NodeId, key: Key) -> Option<Vec<u8>> {
         self.state.lock().membership.value(node, key).map(<[u8]>::to_vec)
-    }
-
-    /// Restores the formats that an earlier incarnation knew to be agreed.
-    pub fn restore_formats(&self, agreed: u64) {
-        self.state.lock().membership.restore_formats(agreed);
     }
 
     /// Whether this node has received the gossip state of `node` since it started.

@@ -1,5 +1,7 @@
 //! What gossip knows about the protocol levels of this node and of the other members.
 
+use std::sync::atomic::Ordering;
+
 use annulus_base::types::Epoch;
 use annulus_model::membership::{Key, ProtocolLevel};
 
@@ -23,7 +25,14 @@ impl Gossip {
     /// The level whose formats this node may send and store. It is on disk, and never falls.
     #[must_use]
     pub fn protocol_level(&self) -> ProtocolLevel {
-        self.state.lock().membership.protocol_level()
+        ProtocolLevel(self.level.load(Ordering::Acquire))
+    }
+
+    /// Restores the formats that an earlier incarnation knew to be agreed.
+    pub fn restore_formats(&self, agreed: u64) {
+        let mut state = self.state.lock();
+        state.membership.restore_formats(agreed);
+        self.level.store(state.membership.protocol_level().0, Ordering::Release);
     }
 
     /// Offers no higher level than the one in use. Call it before [`Gossip::set_topology`].
@@ -33,9 +42,8 @@ impl Gossip {
 
     /// Uses and publishes `level`, which must be on disk.
     pub fn raise_level(&self, level: ProtocolLevel) {
-        let mut state = self.state.lock();
-        state.membership.restore_formats(level.formats());
-        state.membership.publish_formats();
+        self.restore_formats(level.formats());
+        self.state.lock().membership.publish_formats();
     }
 
     /// The level that each member is known to have reached.

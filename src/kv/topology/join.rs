@@ -129,7 +129,7 @@ async fn try_join(peer: &Peer, request: JoinRequest, is_dc_given: bool) -> Resul
     if let Ok(call) = peer.call(&TopologyRequest::CopiesPages.message(), &terms) {
         drop(call.await);
     }
-    let is_understood = peer.status().connected.is_some_and(|remote| remote.level >= ProtocolLevel::LATEST);
+    let is_understood = peer.status().connected.is_some_and(|remote| remote.level >= ProtocolLevel::JOIN_IN_DC);
     let request =
         if is_dc_given && is_understood { TopologyRequest::JoinInDc(request) } else { TopologyRequest::Join(request) };
     let Ok(call) = peer.call(&request.message(), &terms) else { return Ok(Attempt::NoAnswer) };

@@ -4,8 +4,8 @@
 //! level of its release, unless it holds the upgrade. A node rises to a level that all members offer, or that another
 //! member uses. The level never falls.
 //!
-//! To add a format, write it only if [`Membership::protocol_level`] has reached the level of its release. Read it at
-//! any level, because members do not rise at the same moment.
+//! To add a format, write it only if [`Membership::protocol_level`] has reached a constant that is named after it, never
+//! [`ProtocolLevel::LATEST`]. Read it at any level, because members do not rise at the same moment.
 //!
 //! ```text
 //! value   offered | used     each a set of 64 bits, as postcard writes a u64; later releases may add to the end
@@ -31,7 +31,41 @@ impl ProtocolLevel {
     /// The level of a195fac, the oldest release that may be a peer.
     pub const OLDEST: ProtocolLevel = ProtocolLevel(1);
     /// The level of this release.
-    pub const LATEST: ProtocolLevel = ProtocolLevel(2);
+    pub const LATEST: ProtocolLevel = ProtocolLevel(3);
+
+    /// The commands and options that Redis 7.2 and 7.4 added, such as field TTLs.
+    pub const REDIS_7_4: ProtocolLevel = ProtocolLevel(2);
+    /// Strings in chunks, and stream consumers with two timestamps.
+    pub const CHUNKED_STRINGS: ProtocolLevel = ProtocolLevel(2);
+    /// The global and auxiliary transaction logs, which the voters store.
+    pub const VOTER_LOGS: ProtocolLevel = ProtocolLevel(2);
+    /// Forwarded transactions carry a number, and their replies are stored in the log.
+    pub const NUMBERED_ATTEMPTS: ProtocolLevel = ProtocolLevel(2);
+    /// Leaders announce takeovers, report their health, pause for a new topology, confirm expiries and run deletes.
+    pub const LEADER_REQUESTS: ProtocolLevel = ProtocolLevel(2);
+    /// Replicas answer the items of a read in order, and list tombstones in a scan.
+    pub const ORDERED_READS: ProtocolLevel = ProtocolLevel(2);
+    /// Members answer questions about their health, clients, scripts and lock holders.
+    pub const DIAGNOSTICS: ProtocolLevel = ProtocolLevel(2);
+    /// Backups contain siblings.
+    pub const BACKUP_SIBLINGS: ProtocolLevel = ProtocolLevel(2);
+    /// A running node raises its incarnation at intervals.
+    pub const PERIODIC_INCARNATIONS: ProtocolLevel = ProtocolLevel(2);
+    /// A join request may name a data centre.
+    pub const JOIN_IN_DC: ProtocolLevel = ProtocolLevel(2);
+
+    /// Errors between nodes carry their kind and effect.
+    pub const TYPED_ERRORS: ProtocolLevel = ProtocolLevel(3);
+    /// A blocked consumer's node asks a replica in one request whether its group has new entries.
+    pub const GROUP_PROBE: ProtocolLevel = ProtocolLevel(3);
+    /// A replica fetches several small collections with one request.
+    pub const BATCHED_CATCH_UPS: ProtocolLevel = ProtocolLevel(3);
+    /// A forwarded pipeline marks where each of its commands and `MULTI` blocks begins.
+    pub const EXECUTION_UNITS: ProtocolLevel = ProtocolLevel(3);
+    /// No member forwards a lone `DEL` as an update.
+    pub const DELETES_IN_TXNS: ProtocolLevel = ProtocolLevel(3);
+    /// Members report which of their peers they cannot reach.
+    pub const LINK_REPORTS: ProtocolLevel = ProtocolLevel(3);
 
     /// The level as gossip and the ledger store it.
     #[must_use]

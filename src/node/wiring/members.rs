@@ -76,8 +76,8 @@ impl Members for ClusterMembers {
         propose_all(Arc::clone(&self.agreement), vec![change])
     }
 
-    fn has_latest_level(&self) -> bool {
-        self.gossip.protocol_level() == ProtocolLevel::LATEST
+    fn level(&self) -> ProtocolLevel {
+        self.gossip.protocol_level()
     }
 
     fn has_gossip_from(&self, node: NodeNumber) -> bool {

@@ -32,7 +32,7 @@ use annulus_kv::ledger::SuspectData;
 use annulus_kv::peer::{CallContext, Peers};
 use annulus_kv::repair::{decode_incarnation, incarnation_request};
 use annulus_kv::replica::{Failure, RepairProgress, Replica};
-use annulus_model::membership::Key;
+use annulus_model::membership::{Key, ProtocolLevel};
 use annulus_model::quorum::NodeNames as _;
 use annulus_model::ring::{Member, Topology};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -156,7 +156,8 @@ impl QuarantineMonitor {
             self.refresh(&mut state).await;
             let topology = Arc::clone(&self.cluster.view().topology);
             let interval = INCARNATION_INTERVAL.max(Duration::from_secs(topology.members().len() as u64));
-            let is_due = incremented.elapsed() >= interval && self.cluster.members().has_latest_level();
+            let is_due =
+                incremented.elapsed() >= interval && self.cluster.level() >= ProtocolLevel::PERIODIC_INCARNATIONS;
             if is_due {
                 self.increment_incarnation().await;
                 incremented = Instant::now();

@@ -10,6 +10,7 @@ use annulus_kv::coordinator::ForwardedReply;
 use annulus_kv::replica::FeedTopics;
 use annulus_kv::wire::CommandVerdict;
 use annulus_model::causality::{Actor, Dot, Time};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 
 use crate::command::CommandFlags;
@@ -43,15 +44,16 @@ impl ExecContext<'_> {
     pub(super) fn written_keys(&mut self) -> Vec<u8> {
         let mut header = Vec::new();
         let coordinator = &self.services.coordinator;
-        let has_latest_level = || coordinator.cluster().is_some_and(|cluster| cluster.members().has_latest_level());
-        if coordinator.replica().changes().active().has(FeedTopics::KEYS) && has_latest_level() {
+        let has_markers =
+            || coordinator.cluster().is_some_and(|cluster| cluster.level() >= ProtocolLevel::NUMBERED_ATTEMPTS);
+        if coordinator.replica().changes().active().has(FeedTopics::KEYS) && has_markers() {
             for dot in self.batch.traces().own_dots() {
                 header.push(DOT_MARKER);
                 put_u64(&mut header, dot.actor.bits());
                 put_u64(&mut header, dot.time.0);
             }
         }
-        if !self.session.flushes.is_empty() && has_latest_level() {
+        if !self.session.flushes.is_empty() && has_markers() {
             header.push(FLUSH_MARKER);
             header.extend(self.session.flushes.0.to_le_bytes());
         }

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use annulus_base::types::{Args, NodeNumber, plain};
 use annulus_kv::coordinator::{Cluster, Rpc};
 use annulus_kv::wire::{PeerMessage, topic};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::{ConsistencyLevel, lost_quorums};
 use annulus_model::ring::Topology;
 use annulus_resp::{Protocol, Reply};
@@ -64,7 +65,7 @@ fn own_report(services: &Services) -> MemberReport {
 
 async fn add_peer_reports(cluster: &Cluster, reports: &mut Reports) {
     let peers = cluster.responsive_peers();
-    if !cluster.members().has_latest_level() {
+    if cluster.level() < ProtocolLevel::DIAGNOSTICS {
         // The previous release cannot be asked.
         let quarantine = cluster.quarantine();
         for node in peers {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use annulus_base::types::{Database, NodeNumber, PartitionId, SLOTS, Slot, ValueKind};
 use annulus_model::causality::{Record, RecordView, Version};
 use annulus_model::collection::{has_chunks, key_expiry, without_expired};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -163,7 +164,8 @@ impl Backups<'_> {
             self.keep_snapshot(token);
         }
         // While an upgrade can be rolled back, the previous release must be able to read the backup.
-        options.with_siblings &= self.coordinator.cluster().is_none_or(|cluster| cluster.members().has_latest_level());
+        options.with_siblings &=
+            self.coordinator.cluster().is_none_or(|cluster| cluster.level() >= ProtocolLevel::BACKUP_SIBLINGS);
         let (me, deadline) = (self.own_number(), Instant::now() + PAGE_TIME);
         let (topology, absent, items, keys_with_siblings, bytes) = Default::default();
         let mut reader = Reader {

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId};
-use annulus_model::membership::SMALL_CLUSTER_MEMBERS;
+use annulus_model::membership::{ProtocolLevel, SMALL_CLUSTER_MEMBERS};
 use annulus_model::ring::{PartitionPlacement, PreferenceList};
 use arc_swap::ArcSwap;
 use futures_util::future::{BoxFuture, join};
@@ -164,7 +164,8 @@ impl Cluster {
     }
 
     fn may_report_health(&self) -> bool {
-        !self.leader_state().health.is_suppressed.load(Ordering::Relaxed) && self.members().has_latest_level()
+        !self.leader_state().health.is_suppressed.load(Ordering::Relaxed)
+            && self.level() >= ProtocolLevel::LEADER_REQUESTS
     }
 
     fn update_own_report(&self, change: impl FnOnce(&mut HealthReport)) {

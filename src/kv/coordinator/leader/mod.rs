@@ -33,6 +33,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::Ballot;
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -191,7 +192,7 @@ impl Coordinator {
     /// Fails if the ledger cannot be written.
     pub(super) async fn take_leadership(&self, cluster: &Cluster, partition: PartitionId) -> Result<(), Failure> {
         let state = cluster.leader_state();
-        let announces = cluster.members().has_latest_level();
+        let announces = cluster.level() >= ProtocolLevel::LEADER_REQUESTS;
         if announces && cluster.delays_takeover(partition) || state.is_taking_over.swap(true, Ordering::AcqRel) {
             sleep(POLL_PAUSE).await;
             return Ok(());

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::Ballot;
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 use futures_util::future::{BoxFuture, join, join_all};
 use parking_lot::Mutex;
@@ -116,7 +117,7 @@ impl Cluster {
         Box::pin(async move {
             let Some(coordinator) = self.transfers().coordinator() else { return };
             let partitions = self.changing_partitions(next);
-            if partitions.is_empty() || !self.members().has_latest_level() {
+            if partitions.is_empty() || self.level() < ProtocolLevel::LEADER_REQUESTS {
                 return;
             }
             // A member that refuses has normally adopted the topology already.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, PartitionId};
 use annulus_model::causality::Time;
+use annulus_model::membership::ProtocolLevel;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, SetOnce, oneshot};
 use tokio::time::Instant;
@@ -332,7 +333,7 @@ impl ExecutorTask {
         let Some(term) = &mut self.state.term else { return BatchOutcome::Aborted };
         let is_read = records.is_empty() && flushes.is_empty() && completions.is_empty();
         // Otherwise a steady stream of reads would keep deleted values in the log.
-        if is_read && !term.log.has_shrunk() && self.cluster.members().has_latest_level() {
+        if is_read && !term.log.has_shrunk() && self.cluster.level() >= ProtocolLevel::VOTER_LOGS {
             return self.log().confirm(ballot).await.map_or(BatchOutcome::Aborted, |()| BatchOutcome::Committed);
         }
         term.log.history.record(ballot, number);

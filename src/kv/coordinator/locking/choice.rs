@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, PartitionId};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::{PartitionPlacement, PreferenceList, Topology};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -50,8 +51,8 @@ impl Coordinator {
     /// The log for keys of several partitions, and for whole databases.
     #[must_use]
     pub fn global_log(&self) -> PartitionId {
-        let has_latest_level = self.cluster().is_some_and(|cluster| cluster.members().has_latest_level());
-        if has_latest_level { GLOBAL_LOG } else { LEVEL_1_GLOBAL_LOG }
+        let has_voter_logs = self.cluster().is_some_and(|cluster| cluster.level() >= ProtocolLevel::VOTER_LOGS);
+        if has_voter_logs { GLOBAL_LOG } else { LEVEL_1_GLOBAL_LOG }
     }
 
     /// The log for a transaction on `keys`, or `None` if there are none.
@@ -62,7 +63,9 @@ impl Coordinator {
         if partitions.any(|other| other != partition) {
             return Some(self.global_log());
         }
-        let Some(cluster) = self.cluster().filter(|it| it.members().has_latest_level()) else { return Some(partition) };
+        let Some(cluster) = self.cluster().filter(|it| it.level() >= ProtocolLevel::VOTER_LOGS) else {
+            return Some(partition);
+        };
         let view = cluster.view();
         let mut choices = cluster.executors().choice.0.lock();
         if choices.global_until.get(&partition).is_some_and(|until| Instant::now() < *until) {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::Ballot;
+use annulus_model::membership::ProtocolLevel;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
@@ -350,7 +351,7 @@ impl ExecutorTask {
         nodes.retain(|node| cluster.is_reachable(*node) && !is_too_costly(*node));
         let may_use_older_epoch = cluster.topology_is_recent(Instant::now())
             && self.state.failed_epoch != Some(view.topology.epoch())
-            && cluster.members().has_latest_level();
+            && cluster.level() >= ProtocolLevel::VOTER_LOGS;
         let (log, sequence) = (self.executor.log, Sequence { ballot: term.ballot, number: message });
         // This node comes last, so that the others work while it does.
         for node in nodes.iter().filter(|node| **node != cluster.me()).chain(nodes.get(&cluster.me())).copied() {

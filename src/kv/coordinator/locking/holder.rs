@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_model::membership::ProtocolLevel;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use serde::{Deserialize, Serialize};
@@ -127,7 +128,7 @@ impl Coordinator {
 
     async fn find_holder(&self, cluster: &Cluster, query: HolderQuery) -> Option<LockHolder> {
         let local = self.local_holder(cluster, &query);
-        if local.is_some() || !cluster.members().has_latest_level() {
+        if local.is_some() || cluster.level() < ProtocolLevel::DIAGNOSTICS {
             return local;
         }
         let mut nodes = self.replicas_for(cluster, &query);

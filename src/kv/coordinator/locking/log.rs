@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use annulus_base::codec::{Reader, put_bytes, put_u64, put_varint};
 use annulus_base::types::{Database, NodeNumber};
 use annulus_model::causality::{RecordView, Time};
+use annulus_model::membership::ProtocolLevel;
 use serde::{Deserialize, Serialize};
 
 use crate::coordinator::locking::completions::{AttemptId, Completions, OriginBounds};
@@ -99,11 +100,11 @@ impl LogContents {
     }
 
     /// Returns what to store, with the records of a `new` batch that may not be delivered yet.
-    pub(super) fn encode(&mut self, new: Option<&mut Delivery>, has_latest_level: bool) -> LogImage {
+    pub(super) fn encode(&mut self, new: Option<&mut Delivery>, level: ProtocolLevel) -> LogImage {
         self.deliveries.has_shrunk = false;
         self.completions.has_shrunk = false;
-        // Only a node at the latest level numbers its attempts, and it has seen that all members read version 3.
-        if !has_latest_level && self.completions.is_empty() && self.last_piece == 0 {
+        // A node that numbers its attempts has seen that all members read version 3.
+        if level < ProtocolLevel::NUMBERED_ATTEMPTS && self.completions.is_empty() && self.last_piece == 0 {
             return LogImage { head: self.encode_without_pieces(new.as_deref()), pieces: BTreeMap::new() };
         }
         let mut pieces = BTreeMap::new();
@@ -215,6 +216,7 @@ fn take_records(bytes: &[u8]) -> Option<Vec<LoggedRecord>> {
 mod tests {
     use annulus_base::types::{Database, NodeNumber};
     use annulus_model::causality::{Ballot, RecordView, Time};
+    use annulus_model::membership::ProtocolLevel;
 
     use super::{HEAD_BYTES, LogContents, Section};
     use crate::coordinator::locking::completions::{AttemptId, Completion, Lookup, Serial};
@@ -248,7 +250,7 @@ mod tests {
         let mut log = log_with(1);
         log.history.record(Ballot::from_words([2, 3]).expect("a ballot"), 9);
         let head = b"\x02\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x09\x01\x04\x05\0\0\0\0\0\0\0";
-        let mut image = log.encode(None, false);
+        let mut image = log.encode(None, ProtocolLevel(1));
         assert_eq!(image.head, [&head[..], &record_bytes()].concat());
         let (read, batches) = LogContents::decode(&image).expect("a log");
         assert_eq!((read.history, read.flushes, &batches[0].records[..]), (log.history, log.flushes, &[record()][..]));
@@ -262,7 +264,7 @@ mod tests {
         let id = |counter| AttemptId { origin: NodeNumber(2), serial: Serial { incarnation: 6, counter } };
         log.completions.add(vec![Completion { id: id(7), reply: b"OK"[..].into(), unconfirmed: Vec::new() }]);
         log.completions.look_up(id(8));
-        let image = log.encode(None, true);
+        let image = log.encode(None, ProtocolLevel::LATEST);
         let batches = [&b"\x01\x02\x01\xac\x02\0"[..], &[record_bytes().len() as u8], &record_bytes()].concat();
         let replies = b"\x01\x02\x06\x08\0\0\x01\x02\x06\x07\0\x08\x01\x02\x06\x07\x02OK\0";
         assert_eq!(image.head, [&b"\x03\0\x01\x04\x05"[..], &batches, replies].concat());
@@ -277,7 +279,7 @@ mod tests {
         let id = |counter| AttemptId { origin: NodeNumber(2), serial: Serial { incarnation: 6, counter } };
         let reply = vec![0_u8; HEAD_BYTES];
         log.completions.add(vec![Completion { id: id(7), reply: reply[..].into(), unconfirmed: Vec::new() }]);
-        let mut image = log.encode(None, true);
+        let mut image = log.encode(None, ProtocolLevel::LATEST);
         image.pieces.values_mut().for_each(|piece| *piece = b""[..].into());
         let (mut read, _) = LogContents::decode(&image).expect("a log");
         assert!(matches!(read.completions.look_up(id(7)), Lookup::Forgotten));
@@ -287,12 +289,12 @@ mod tests {
     #[test]
     fn records_that_stay_leave_the_head() {
         let mut log = log_with(1000);
-        let images = [(); 4].map(|()| log.encode(None, true));
+        let images = [(); 4].map(|()| log.encode(None, ProtocolLevel::LATEST));
         assert!(images[0].pieces.is_empty() && images[2].head.len() < 32);
         assert_eq!(images[2].pieces, images[3].pieces);
         log.deliveries.take_for(HOLDERS[0], 1);
         log.deliveries.on_stored(HOLDERS[0], 1);
-        let (_, batches) = LogContents::decode(&log.encode(None, true)).expect("a log");
+        let (_, batches) = LogContents::decode(&log.encode(None, ProtocolLevel::LATEST)).expect("a log");
         assert_eq!((batches[0].records.len(), &batches[0].records[0].holders[..]), (1000, &HOLDERS[1..]));
     }
 }

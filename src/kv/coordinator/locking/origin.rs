@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -115,7 +116,7 @@ impl Coordinator {
     /// Begins an attempt on `log` for the client with this id. Returns `None` while some member cannot store replies in a log.
     #[must_use]
     pub fn begin_attempt(&self, log: PartitionId, client: u64) -> Option<ForwardedAttempt<'_>> {
-        let cluster = self.cluster().filter(|cluster| cluster.members().has_latest_level())?;
+        let cluster = self.cluster().filter(|cluster| cluster.level() >= ProtocolLevel::NUMBERED_ATTEMPTS)?;
         let incarnation = self.replica.incarnation().0;
         let mut table = cluster.executors().attempts.0.lock();
         let serial = Serial { incarnation: incarnation.max(table.last.incarnation), counter: table.last.counter + 1 };

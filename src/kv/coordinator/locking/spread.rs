@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId, Slot, slot_of};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -167,7 +168,7 @@ impl Coordinator {
     /// Begins a transaction on `keys`. Returns `None` if it is never spread, as in a small cluster or within one partition.
     #[must_use]
     pub fn begin_spread(&self, keys: &[(Database, &[u8])]) -> Option<SpreadTxn<'_>> {
-        let cluster: &Cluster = self.cluster().filter(|cluster| cluster.members().has_latest_level())?;
+        let cluster: &Cluster = self.cluster().filter(|cluster| cluster.level() >= ProtocolLevel::VOTER_LOGS)?;
         if cluster.borrow_view().topology.members().len() <= NODES_PER_EXECUTOR || keys.len() > MAX_KEYS {
             return None;
         }

@@ -9,6 +9,7 @@ use std::pin::pin;
 
 use annulus_base::types::NodeNumber;
 use annulus_model::causality::Time;
+use annulus_model::membership::ProtocolLevel;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -86,7 +87,7 @@ impl SegmentRun<'_> {
         let mut confirming = pin!(async {
             let is_confirmed = match leader {
                 Some(node) if node == cluster.me() => coordinator.confirm_expiries(cluster, &keys).await.is_ok(),
-                Some(node) if cluster.members().has_latest_level() => {
+                Some(node) if cluster.level() >= ProtocolLevel::LEADER_REQUESTS => {
                     let request = LeaderRequest::ConfirmExpiries(keys.clone());
                     coordinator.call_with_timeout(cluster, (node, cluster.options().timeout), &request).await.is_some()
                 }

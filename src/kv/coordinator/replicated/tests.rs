@@ -21,6 +21,7 @@ use annulus_env::Env;
 use annulus_env::sim::SimMachine;
 use annulus_env::worker::Worker;
 use annulus_model::causality::{Hlc, Record, Time};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_model::ring::Topology;
 use annulus_storage::{Durability, Engine, Options};
@@ -99,6 +100,10 @@ struct TestLinks {
 }
 
 impl Members for TestLinks {
+    fn level(&self) -> ProtocolLevel {
+        ProtocolLevel::LATEST
+    }
+
     fn has_gossip_from(&self, _: NodeNumber) -> bool {
         true
     }

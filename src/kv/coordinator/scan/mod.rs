@@ -26,6 +26,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use annulus_base::types::{Database, Lsn, SLOTS, Slot};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 
 use crate::coordinator::locking::HolderQuery;
@@ -271,7 +272,7 @@ impl<'a> ClusterScan<'a> {
         let of_all = self.window_of_all(&view, from);
         let is_optional = of_all.is_some();
         let is_majority = self.unverified.is_some() && !is_optional && self.level != ConsistencyLevel::All;
-        let with_tombstones = is_majority && self.cluster.members().has_latest_level();
+        let with_tombstones = is_majority && self.cluster.level() >= ProtocolLevel::ORDERED_READS;
         let window = of_all.map_or_else(|| next_window(&view, (self.level, self.max_nodes), from, &mut order), Ok);
         let window = window.map_err(|short| self.round.shortfall_error(&view, &short))?;
         let range = range.start..range.end.min(cursor_of(window.end_slot));

@@ -134,7 +134,7 @@ pub struct LargeStore {
     // Size limits above which collections are split into chunks.
     pub(super) chunk_limits: ChunkLimits,
     is_replicated: AtomicBool,
-    has_latest_formats: AtomicBool,
+    has_chunked_strings: AtomicBool,
     // Chunks that waiting operations need from disk.
     pub(super) missing: MissingChunks,
     pub(super) list_scans: ListScans,
@@ -152,7 +152,7 @@ impl LargeStore {
             max_pair_bytes,
             chunk_limits: ChunkLimits::new(INLINE_BYTES, max_pair_bytes),
             is_replicated: AtomicBool::new(false),
-            has_latest_formats: AtomicBool::new(false),
+            has_chunked_strings: AtomicBool::new(false),
             missing: MissingChunks::default(),
             list_scans: ListScans::default(),
             merges: PreparedMerges::default(),

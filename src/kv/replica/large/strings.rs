@@ -98,19 +98,19 @@ pub(super) fn apply_edits(
 impl LargeStore {
     /// Whether strings may be split, and stream consumers may have two timestamps.
     #[must_use]
-    pub fn has_latest_formats(&self) -> bool {
-        self.has_latest_formats.load(Ordering::Relaxed)
+    pub fn has_chunked_strings(&self) -> bool {
+        self.has_chunked_strings.load(Ordering::Relaxed)
     }
 
-    /// Allows the value formats of the latest protocol level. Call it once all members can read them.
-    pub fn allow_latest_formats(&self) {
-        self.has_latest_formats.store(true, Ordering::Relaxed);
+    /// Allows those two formats. Call it once all members can read them.
+    pub fn allow_chunked_strings(&self) {
+        self.has_chunked_strings.store(true, Ordering::Relaxed);
     }
 
     /// Whether an edit that leaves a string of this length splits it.
     #[inline]
     pub(in crate::replica) fn should_split_string(&self, bytes: usize) -> bool {
-        bytes > STRING_FACTOR * self.chunk_limits.other && bytes <= MAX_CHUNKED_BYTES && self.has_latest_formats()
+        bytes > STRING_FACTOR * self.chunk_limits.other && bytes <= MAX_CHUNKED_BYTES && self.has_chunked_strings()
     }
 
     /// Runs an update that writes only through [`Draft::overwrite`].

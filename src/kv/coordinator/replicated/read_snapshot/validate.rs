@@ -11,6 +11,7 @@
 
 use annulus_base::types::{NodeNumber, Span};
 use annulus_model::causality::{RecordView, Time};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::{CellDigest, MemberSet, QuorumOp, ResponseForm};
 use tokio::task::yield_now;
 use tokio::time::Instant;
@@ -40,7 +41,7 @@ impl ReadSnapshot<'_> {
         let [first, _, ..] = &self.keys[..] else { return None };
         // An item is shorter than its engine key. Earlier releases may begin an item before the previous one's lock is released.
         let is_one_message = 2 * self.keys.len() <= ITEMS_LIMIT && 2 * self.cells.len() < FRAME_TARGET;
-        if !is_one_message || !self.cluster.members().has_latest_level() || !self.cluster.counts_in_quorum() {
+        if !is_one_message || self.cluster.level() < ProtocolLevel::ORDERED_READS || !self.cluster.counts_in_quorum() {
             return None;
         }
         let me = self.cluster.me();
