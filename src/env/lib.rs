@@ -57,6 +57,10 @@ pub struct Env {
 pub trait Clock: Send + Sync {
     /// Milliseconds since the Unix epoch; may jump when the machine's clock is set.
     fn wall_ms(&self) -> u64;
+    /// The same in microseconds, as far as the clock has them.
+    fn wall_us(&self) -> u64 {
+        self.wall_ms().saturating_mul(1000)
+    }
     /// Time since an arbitrary moment in this process; never goes backwards.
     fn monotonic(&self) -> Duration;
     /// How long the machine has been suspended since an arbitrary moment in this process, to within a second or two.

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 /// Bits of the counter below the milliseconds.
 const COUNTER_BITS: u32 = 16;
+/// The part of the counter that stands for a microsecond.
+const COUNTS_PER_US: u64 = (1 << COUNTER_BITS) / 1000;
 
 /// A hybrid logical timestamp. Zero is earlier than every write and means "never".
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,6 +26,18 @@ impl Time {
     #[must_use]
     pub fn from_ms(wall_ms: u64) -> Time {
         Time(wall_ms.min((Time::LIMIT.0 >> COUNTER_BITS) - 1) << COUNTER_BITS)
+    }
+
+    /// Returns the first timestamp for which [`Time::wall_us`] is `wall_us`.
+    #[must_use]
+    pub fn from_us(wall_us: u64) -> Time {
+        Time(Time::from_ms(wall_us / 1000).0 + wall_us % 1000 * COUNTS_PER_US)
+    }
+
+    /// Microseconds since the Unix epoch, with the counter as the fraction of the millisecond.
+    #[must_use]
+    pub fn wall_us(self) -> u64 {
+        self.wall_ms() * 1000 + (u64::from(self.counter()) / COUNTS_PER_US).min(999)
     }
 
     /// Returns the last timestamp that is at most `span` after the millisecond `wall_ms`.
@@ -88,5 +102,12 @@ mod tests {
         let bound = Time::bound(1000, Duration::from_millis(500));
         assert_eq!((bound.wall_ms(), bound.successor()), (1500, Time::from_ms(1501)));
         assert!(Time::bound(u64::MAX, Duration::MAX) < Time::LIMIT);
+    }
+
+    #[test]
+    fn microseconds_survive_a_round_trip_and_keep_the_order() {
+        assert!((7_000..9_001).all(|us| Time::from_us(us).wall_us() == us));
+        let times = Time::from_ms(7).0..Time::from_ms(9).0;
+        assert!(times.map(Time).all(|time| time.wall_us() <= time.successor().wall_us()));
     }
 }
