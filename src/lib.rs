@@ -56,6 +56,7 @@
 //! - No reactor waits for the disk, and the engine has no async code.
 //! - IO, time, randomness and threads come only from [`mod@env`], so whole clusters run in a deterministic simulator.
 //! - Untrusted bytes never cause a panic. Every queue, buffer and cache has a limit, declared beside its type.
+//! - A size at which work is split up or takes another path is declared in `kv/thresholds.rs`, where simulations shrink it.
 //! - A new format is sent or stored only after all members can read it.
 //!
 //! Deliberately absent: versions or key deletion in [`storage`] (a delete is a tombstone), mapped files, and rollback after Redis's

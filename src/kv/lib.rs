@@ -9,5 +9,6 @@ pub mod peer;
 pub mod planted;
 pub mod repair;
 pub mod replica;
+pub mod thresholds;
 pub mod topology;
 pub mod wire;

@@ -8,7 +8,7 @@ type Layers = &'static [&'static [&'static str]];
 
 const MODEL: Layers = &[&["causality", "collection", "ring", "paxos", "membership"], &["quorum"]];
 const KV: Layers = &[
-    &["planted"],
+    &["planted", "thresholds"],
     &["wire", "ledger", "clock"],
     &["replica", "hints", "peer"],
     &["gossip"],

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use annulus_base::types::Args;
 use annulus_kv::coordinator::Coordinator;
 use annulus_kv::replica::{CollectionSnapshot, Failure, Replica, ViewChunks};
+use annulus_kv::thresholds::Threshold;
 use annulus_model::collection::chunks::MissingChunk;
 use annulus_resp::{Protocol, Reply};
 
@@ -21,8 +22,6 @@ use crate::command::streamed::elements::{ListPages, MapForm, MapPages};
 use crate::command::streams::pages::EntryPages;
 use crate::command::table::Command;
 
-/// A page ends at this size.
-const PAGE_BYTES: usize = 128 << 10;
 /// It also ends after this many steps, which write nothing while they only measure the reply.
 const MAX_STEPS: usize = 16;
 /// The most elements that one step writes.
@@ -89,7 +88,7 @@ impl StreamedReply {
             let (mut page, mut has_more) = (Vec::new(), true);
             for _ in 0..MAX_STEPS {
                 has_more = self.step(&replica, &mut page)?;
-                if !has_more || page.len() >= PAGE_BYTES {
+                if !has_more || page.len() >= Threshold::ReplyPageBytes.get() {
                     break;
                 }
             }
@@ -107,7 +106,7 @@ impl StreamedReply {
             match snapshot.read(replica, max_bytes, |chunks| pages.step(Step { snapshot, chunks, elements, reply })) {
                 Err(Failure::ReadTooLarge) if elements > 1 => *step_elements = elements.div_ceil(8),
                 result => {
-                    if (1..PAGE_BYTES).contains(&(page.len() - start)) {
+                    if (1..Threshold::ReplyPageBytes.get()).contains(&(page.len() - start)) {
                         *step_elements = MAX_STEP_ELEMENTS.min(2 * elements);
                     }
                     return result;

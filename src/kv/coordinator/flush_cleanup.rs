@@ -10,9 +10,7 @@ use annulus_model::causality::Time;
 
 use crate::coordinator::{Batch, Cluster, ConsistencyLevels, Coordinator, GlobalRequest};
 use crate::replica::{Action, Failure, Outcome, PageLimit, PageRequest};
-
-/// Keys examined per page.
-const PAGE_KEYS: usize = 1000;
+use crate::thresholds::Threshold;
 
 impl Coordinator {
     /// Deletes the values in `database`, or in all databases, that are newer than the flush `time`. Values written
@@ -39,7 +37,7 @@ impl Coordinator {
         (database, cursor): (Database, u64),
         time: Time,
     ) -> Result<Option<u64>, Failure> {
-        let limit = PageLimit::Examine(PAGE_KEYS);
+        let limit = PageLimit::Examine(Threshold::FlushedKeys.get());
         let mut page = Batch::default();
         page.clear(self.replica.clock().now());
         page.push_global(database, GlobalRequest::Page(PageRequest { cursor, end_slot: SLOTS, limit, pattern: None }));

@@ -5,8 +5,7 @@
 
 use std::time::Duration;
 
-use crate::replica::MAX_SHORT_TXN_KEYS;
-use crate::wire::LARGE_BODY_BYTES;
+use crate::thresholds::Threshold;
 
 /// This many keys take a few milliseconds.
 const KEYS_PER_YIELD: usize = 1024;
@@ -14,7 +13,7 @@ const KEYS_PER_YIELD: usize = 1024;
 /// Lets the reactor serve its sockets if `bytes`, which were just copied, are many.
 #[inline]
 pub(super) async fn yield_after_copy(bytes: usize) {
-    if bytes > LARGE_BODY_BYTES {
+    if bytes > Threshold::LargeBodyBytes.get() {
         tokio::task::yield_now().await;
     }
 }
@@ -22,7 +21,7 @@ pub(super) async fn yield_after_copy(bytes: usize) {
 /// Like [`yield_after_copy`] for the record at `index` of a request. Many small records pause too.
 #[inline]
 pub(super) async fn yield_after_record(index: usize, bytes: usize) {
-    if bytes > LARGE_BODY_BYTES || (index + 1).is_multiple_of(KEYS_PER_YIELD) {
+    if bytes > Threshold::LargeBodyBytes.get() || (index + 1).is_multiple_of(KEYS_PER_YIELD) {
         tokio::task::yield_now().await;
     }
 }
@@ -30,7 +29,7 @@ pub(super) async fn yield_after_record(index: usize, bytes: usize) {
 /// Separates two passes over the keys of a transaction, if they are many. Answering a ping takes more than one yield.
 #[inline]
 pub(super) async fn pause_after_keys(count: usize) {
-    if count > MAX_SHORT_TXN_KEYS {
+    if count > Threshold::ShortTxnKeys.get() {
         Box::pin(tokio::time::sleep(Duration::from_millis(1))).await;
     }
 }

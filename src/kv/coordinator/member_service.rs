@@ -5,7 +5,7 @@
 //! reports as merged is durable. One wait covers all items of a message.
 //! Invariant: a key that a transaction has locked is read only after the release. A write of it is stored at once, but
 //! acknowledged only after the release.
-//! Invariant: an answer exceeds [`FRAME_TARGET`] by at most one record; further records are refused as busy and
+//! Invariant: an answer exceeds [`Threshold::FrameBytes`] by at most one record; further records are refused as busy and
 //! requested again.
 //!
 //! Requests from an epoch other than [`MemberService::epoch`] are not refused here: the message dispatcher does that
@@ -27,10 +27,11 @@ use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, StallTim
 use crate::peer::CallContext;
 use crate::planted::Bug;
 use crate::replica::{Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, has_delta, put_record};
+use crate::thresholds::Threshold;
 use crate::wire::WriteOrigin::{Fresh, Hint, HintRelay, ReadRepair, Relay};
 use crate::wire::{
-    DigestEncoder, FRAME_TARGET, Frame, MessageBuilder, MessageItems, MessageKind, PeerMessage, PeerRequest,
-    ReadAnswer, ReadExtent, ReadItem, Refusal, RefusalReason, RefusedFrame, WriteAnswer, WriteItem, topic,
+    DigestEncoder, Frame, MessageBuilder, MessageItems, MessageKind, PeerMessage, PeerRequest, ReadAnswer, ReadExtent,
+    ReadItem, Refusal, RefusalReason, RefusedFrame, WriteAnswer, WriteItem, topic,
 };
 
 /// Initial capacity of the buffer for engine keys; enough for most cells.
@@ -257,7 +258,9 @@ impl MemberService {
                 }
                 has_promised = true;
             }
-            if matches!(item.extent, ReadExtent::Record | ReadExtent::Header) && batch.body_bytes() >= FRAME_TARGET {
+            if matches!(item.extent, ReadExtent::Record | ReadExtent::Header)
+                && batch.body_bytes() >= Threshold::FrameBytes.get()
+            {
                 batch.push(&ReadAnswer::Refused(Refusal::bare(RefusalReason::Busy)));
                 continue;
             }

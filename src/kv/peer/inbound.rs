@@ -19,9 +19,10 @@ use crate::peer::large_frames::{LargeFrames, resume_later};
 use crate::peer::outbound::{MAX_IDLE_BUFFER_BYTES, READ_BYTES, flush};
 use crate::peer::stats::Stats;
 use crate::peer::{IncomingRequest, LocalIdentity, Options, PeerService, RemoteNode, ResponseFuture, ServiceResponse};
+use crate::thresholds::Threshold;
 use crate::wire::{
-    BODY_LIMIT, Frame, FrameDecoder, FrameHeader, LARGE_BODY_BYTES, MessageBuilder, MessageKind, PeerMessage, Refusal,
-    RefusalReason, RefusedFrame, WireError, put_frame,
+    BODY_LIMIT, Frame, FrameDecoder, FrameHeader, MessageBuilder, MessageKind, PeerMessage, Refusal, RefusalReason,
+    RefusedFrame, WireError, put_frame,
 };
 
 /// Maximum number of requests passed to the service at once for prefetching.
@@ -238,7 +239,7 @@ impl<'a> InboundLink<'a> {
         Stats::add(&self.stats.requests, 1);
         let deadline = arrival + Duration::from_millis(u64::from(time_left_ms));
         let bytes = frame.body.len();
-        let bytes = if bytes > LARGE_BODY_BYTES { bytes / self.large_divisor } else { bytes };
+        let bytes = if bytes > Threshold::LargeBodyBytes.get() { bytes / self.large_divisor } else { bytes };
         let mut future = self.service.serve(IncomingRequest { from: self.from, deadline, frame });
         // Most reads complete at once and need no tracking.
         if kind == MessageKind::Read

@@ -7,9 +7,8 @@ use std::task::Context;
 
 use bytes::Bytes;
 
+use crate::thresholds::Threshold;
 use crate::wire::{FrameHeader, put_fragment};
-
-const FRAGMENT_BYTES: usize = 256 << 10;
 
 /// The large messages of one connection, in order.
 #[derive(Default)]
@@ -38,7 +37,7 @@ impl LargeFrames {
     /// Appends the next fragment to `output`, if there is one.
     pub(super) fn put_next(&mut self, output: &mut Vec<u8>) {
         let Some((header, body)) = self.messages.front() else { return };
-        let end = body.len().min(self.sent + FRAGMENT_BYTES);
+        let end = body.len().min(self.sent + Threshold::FragmentBytes.get());
         put_fragment(output, header, &body[self.sent..end], end == body.len());
         self.sent = end;
         if end == body.len() {
@@ -61,7 +60,8 @@ mod tests {
     use annulus_base::types::Epoch;
     use annulus_model::causality::Time;
 
-    use super::{FRAGMENT_BYTES, LargeFrames};
+    use super::LargeFrames;
+    use crate::thresholds::Threshold;
     use crate::wire::{FrameDecoder, FrameHeader, MessageKind, put_frame};
 
     fn header(request: u64) -> FrameHeader {
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn small_frames_overtake_large_ones() {
-        let body: Vec<u8> = (0..2 * FRAGMENT_BYTES + 1).map(|index| (index % 251) as u8).collect();
+        let body: Vec<u8> = (0..2 * Threshold::FragmentBytes.get() + 1).map(|index| (index % 251) as u8).collect();
         let (mut large, mut stream) = (LargeFrames::default(), Vec::new());
         (1..=2).for_each(|request| large.push(header(request), body.clone().into()));
         large.put_next(&mut stream);
@@ -79,13 +79,13 @@ mod tests {
             large.put_next(&mut stream);
         }
         assert_eq!(large.bytes(), 0);
-        let mut decoder = FrameDecoder::new(3 * FRAGMENT_BYTES);
+        let mut decoder = FrameDecoder::new(3 * Threshold::FragmentBytes.get());
         decoder.input().extend_from_slice(&stream);
         for (request, expected) in [(3, &b"small"[..]), (1, &body), (2, &body)] {
             let frame = decoder.next_frame().unwrap().unwrap();
             assert!(frame.header == header(request) && frame.body == expected, "request {request}");
         }
-        let mut strict = FrameDecoder::new(2 * FRAGMENT_BYTES);
+        let mut strict = FrameDecoder::new(2 * Threshold::FragmentBytes.get());
         strict.input().extend_from_slice(&stream);
         assert!(strict.next_frame().is_ok() && strict.next_frame().is_err(), "the limit covers the whole message");
     }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use annulus_model::paxos::MAX_VALUE_BYTES;
 
-use crate::wire::{FRAME_LIMIT, LARGE_BODY_BYTES};
+use crate::thresholds::Threshold;
+use crate::wire::FRAME_LIMIT;
 
 /// The limits for large messages do not grow beyond those for values of this size.
 const MAX_SCALED_VALUE_BYTES: usize = 16 << 20;
@@ -51,7 +52,7 @@ pub struct Options {
 impl Options {
     /// Returns how many times `serving_bytes` the large messages in progress may take.
     pub(super) fn large_serving_factor(&self) -> usize {
-        (self.value_bytes.min(MAX_SCALED_VALUE_BYTES) / LARGE_BODY_BYTES).max(1)
+        (self.value_bytes.min(MAX_SCALED_VALUE_BYTES) / Threshold::LargeBodyBytes.production()).max(1)
     }
 
     /// Returns the maximum bytes of large requests that are queued for one peer.
@@ -73,8 +74,8 @@ impl Default for Options {
             requests: 16_384,
             frame_bytes: FRAME_LIMIT,
             welcome_bytes: MAX_VALUE_BYTES + (64 << 10),
-            serving: 1024,
-            serving_bytes: 16 << 20,
+            serving: Threshold::ServedRequests.get(),
+            serving_bytes: Threshold::ServedBytes.get(),
             value_bytes: MAX_SCALED_VALUE_BYTES,
             connections: 1024,
             unauthenticated_connections: 64,

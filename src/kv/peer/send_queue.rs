@@ -19,7 +19,8 @@ use tokio::time::Instant;
 use crate::peer::large_frames::LargeFrames;
 use crate::peer::request_slab::{InFlightRequest, RequestSlab};
 use crate::peer::{CallError, LatencyHistogram, LocalIdentity, Options, Responsiveness, Stats};
-use crate::wire::{FRAME_OVERHEAD, Frame, FrameHeader, LARGE_BODY_BYTES, MessageKind, PeerMessage, put_frame};
+use crate::thresholds::Threshold;
+use crate::wire::{FRAME_OVERHEAD, Frame, FrameHeader, MessageKind, PeerMessage, put_frame};
 
 /// The request ID of pings. No request has it, because no slab grows that large.
 pub(super) const PING_ID: u64 = u64::MAX;
@@ -111,7 +112,7 @@ impl SendQueue {
         context: &CallContext,
     ) -> Result<PendingCall, CallError> {
         let frame_bytes = FRAME_OVERHEAD + message.body().len();
-        let is_large = message.body().len() > LARGE_BODY_BYTES;
+        let is_large = message.body().len() > Threshold::LargeBodyBytes.get();
         let mut state = self.state.lock();
         if !state.is_open {
             return Err(CallError::NotConnected);

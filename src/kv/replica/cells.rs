@@ -4,8 +4,7 @@
 use annulus_storage as storage;
 use annulus_storage::{Draft, EditStaged, Engine, ExclusiveLock, Fetched, Read, Transaction, Update, Verdict};
 
-/// A smaller record is copied about as fast as it is edited in place.
-pub(super) const MIN_IN_PLACE_BYTES: usize = 16 << 10;
+use crate::thresholds::Threshold;
 
 /// A callback that receives a record.
 pub(super) type ReadFn<'a> = &'a mut dyn FnMut(Option<&[u8]>);
@@ -19,7 +18,7 @@ pub(super) trait Cells {
     /// Whether writes stay private until a commit.
     const IS_STAGED: bool = false;
 
-    /// Calls `edit` if the transaction has staged at least [`MIN_IN_PLACE_BYTES`] for `key`, and may change them.
+    /// Calls `edit` if the transaction has staged at least [`Threshold::InPlaceBytes`] for `key`, and may change them.
     fn edit_staged(&mut self, _key: &[u8], _edit: EditStaged<'_>) {}
     fn read(&mut self, key: &[u8], see: ReadFn<'_>) -> Result<Read, storage::Error>;
     fn update(&mut self, key: &[u8], change: UpdateFn<'_>) -> Result<Update, storage::Error>;
@@ -53,7 +52,7 @@ impl Cells for ExclusiveCells<'_> {
     const IS_STAGED: bool = true;
 
     fn edit_staged(&mut self, key: &[u8], edit: EditStaged<'_>) {
-        self.lock.edit_staged(key, MIN_IN_PLACE_BYTES, edit);
+        self.lock.edit_staged(key, Threshold::InPlaceBytes.get(), edit);
     }
 
     fn read(&mut self, key: &[u8], visit: ReadFn<'_>) -> Result<Read, storage::Error> {
@@ -70,7 +69,7 @@ impl Cells for Transaction<'_> {
     const IS_STAGED: bool = true;
 
     fn edit_staged(&mut self, key: &[u8], edit: EditStaged<'_>) {
-        Transaction::edit_staged(self, key, MIN_IN_PLACE_BYTES, edit);
+        Transaction::edit_staged(self, key, Threshold::InPlaceBytes.get(), edit);
     }
 
     fn read(&mut self, key: &[u8], visit: ReadFn<'_>) -> Result<Read, storage::Error> {

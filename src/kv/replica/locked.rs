@@ -21,8 +21,6 @@ use crate::replica::{Failure, Moment, Replica, Retry};
 
 /// Maximum bytes of SSTable records that one group of commands may keep in memory.
 pub const MAX_TXN_BYTES: usize = 64 << 20;
-/// Processing more keys without a pause would block a reactor for so long that other nodes take this one for dead.
-pub const MAX_SHORT_TXN_KEYS: usize = 16_384;
 
 /// The keys that a group of commands may touch.
 #[derive(Debug, Default)]

@@ -4,8 +4,7 @@ use std::ops::Deref;
 
 use bytes::Bytes;
 
-/// A message with a longer body is large. Batches of ordinary values stay below this.
-pub(crate) const LARGE_BODY_BYTES: usize = 2 << 20;
+use crate::thresholds::Threshold;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Body {
@@ -31,7 +30,11 @@ impl Body {
 impl From<Vec<u8>> for Body {
     #[inline]
     fn from(bytes: Vec<u8>) -> Self {
-        if bytes.len() > LARGE_BODY_BYTES { Body::Large(bytes.into(), Order::Any) } else { Body::Small(bytes) }
+        if bytes.len() > Threshold::LargeBodyBytes.get() {
+            Body::Large(bytes.into(), Order::Any)
+        } else {
+            Body::Small(bytes)
+        }
     }
 }
 

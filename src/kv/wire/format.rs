@@ -21,6 +21,8 @@
 //! Integers are little-endian; lengths and counts inside items are varints. The handshake negotiates the protocol
 //! version, so frames carry none.
 
+use crate::thresholds::Threshold;
+
 /// The kind of message in a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -108,12 +110,13 @@ pub(crate) const FRAME_OVERHEAD: usize = LENGTH_BYTES + HEADER_BYTES + CHECKSUM_
 pub(crate) const FRAME_LIMIT: usize = 1 << 30;
 /// The maximum body size.
 pub(crate) const BODY_LIMIT: usize = FRAME_LIMIT - FRAME_OVERHEAD;
-/// The body size at which a batch should be split, because a frame is read completely before any of it is executed.
-pub const FRAME_TARGET: usize = 1 << 20;
 /// The maximum number of items in a frame.
 pub(crate) const ITEMS_LIMIT: usize = 4096;
 /// The maximum length of a refusal's text in bytes; longer texts are truncated.
 pub(crate) const TEXT_LIMIT: usize = 512;
 
-const _: () =
-    assert!(FRAME_TARGET < FRAME_LIMIT && FRAME_LIMIT <= u32::MAX as usize && ITEMS_LIMIT <= u16::MAX as usize);
+const _: () = assert!(
+    Threshold::FrameBytes.production() < FRAME_LIMIT
+        && FRAME_LIMIT <= u32::MAX as usize
+        && ITEMS_LIMIT <= u16::MAX as usize
+);

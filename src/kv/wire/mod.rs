@@ -32,10 +32,9 @@ mod write;
 
 pub use batch::MessageBuilder;
 pub(crate) use batch::{DecodeItem, EncodeItem, MessageItems};
-pub(crate) use body::LARGE_BODY_BYTES;
 pub(crate) use error::WireError;
+pub use format::MessageKind;
 pub(crate) use format::{BODY_LIMIT, FRAME_LIMIT, FRAME_OVERHEAD, ITEMS_LIMIT, TEXT_LIMIT};
-pub use format::{FRAME_TARGET, MessageKind};
 pub(crate) use forward::Piggyback;
 pub use forward::{IncomingCommand, OutgoingCommand, Reply, RespVersion, WatchedFingerprint};
 pub(crate) use frame::put_fragment;

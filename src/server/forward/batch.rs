@@ -18,6 +18,7 @@ use std::time::Duration;
 use annulus_base::types::{Args, Database, NodeNumber, Span};
 use annulus_kv::coordinator::{ConsistencyLevels, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand};
 use annulus_kv::replica::Failure;
+use annulus_kv::thresholds::Threshold;
 use annulus_kv::wire::RespVersion;
 use annulus_model::quorum::ConsistencyLevel;
 use smallvec::SmallVec;
@@ -27,9 +28,6 @@ use tokio::time::Instant;
 use crate::server::buffer_pool::ForwardRoute;
 use crate::server::connection::Reactor;
 
-const MAX_BATCH_COMMANDS: usize = 64;
-/// Larger commands are not batched.
-const MAX_COMMAND_BYTES: usize = 2 << 10;
 /// A forwarded command that takes longer than this may have delayed others.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(250);
 /// How long batching stays suspended after a slow command.
@@ -96,7 +94,7 @@ impl Reactor {
         let ForwardRoute { members, levels, repeat, database, .. } = target;
         if self.forward_batcher.is_suspended(now)
             || *repeat != ForwardRetry::IfUnsent
-            || args.iter().map(<[u8]>::len).sum::<usize>() > MAX_COMMAND_BYTES
+            || args.iter().map(<[u8]>::len).sum::<usize>() > Threshold::ForwardedCommandBytes.get()
         {
             return None;
         }
@@ -115,7 +113,9 @@ impl Reactor {
 
     fn add_to_batch(self: &Rc<Self>, key: BatchKey, args: Args<'_>, reply: oneshot::Sender<BatchedReply>) {
         let mut open = self.forward_batcher.open.borrow_mut();
-        let index = open.iter().rposition(|batch| batch.key == key && batch.commands.len() < MAX_BATCH_COMMANDS);
+        let index = open
+            .iter()
+            .rposition(|batch| batch.key == key && batch.commands.len() < Threshold::ForwardedCommands.get());
         let index = index.unwrap_or_else(|| {
             let (input, spans, commands) = (Vec::with_capacity(512), Vec::with_capacity(32), Vec::with_capacity(8));
             open.push(ForwardBatch { key, input, spans, commands });

@@ -2,8 +2,8 @@
 //!
 //! The commands of one message run like a pipeline: in shared quorum rounds, with one wait for durability.
 //!
-//! Invariant: the commands that run are a prefix of the message. It ends when the replies reach [`FRAME_TARGET`], and the sender
-//! sends the rest again; or at the sender's deadline, because the client has then been given a timeout.
+//! Invariant: the commands that run are a prefix of the message. It ends when the replies reach [`Threshold::FrameBytes`],
+//! and the sender sends the rest again; or at the sender's deadline, because the client has then been given a timeout.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,9 +14,10 @@ use annulus_env::Clock;
 use annulus_kv::coordinator::{Batch, CommitQueue, ExecMode, Receipt, TIMEOUT_MARGIN};
 use annulus_kv::peer::IncomingRequest;
 use annulus_kv::replica::{Failure, Fingerprint};
+use annulus_kv::thresholds::Threshold;
 use annulus_kv::wire::{
-    self, CommandVerdict, FRAME_TARGET, MessageBuilder as Items, MessageKind, OutgoingCommand, PeerMessage,
-    PeerRequest, Refusal, RefusalReason, RefusedFrame, WatchedFingerprint, topic,
+    self, CommandVerdict, MessageBuilder as Items, MessageKind, OutgoingCommand, PeerMessage, PeerRequest, Refusal,
+    RefusalReason, RefusedFrame, WatchedFingerprint, topic,
 };
 use annulus_model::causality::Time;
 use annulus_model::quorum::ConsistencyLevel;
@@ -88,7 +89,7 @@ struct Response {
 impl Response {
     /// The reason to start no further command, if there is one.
     fn stop_reason(&self) -> Option<RefusalReason> {
-        match self.items.body_bytes() >= FRAME_TARGET {
+        match self.items.body_bytes() >= Threshold::FrameBytes.get() {
             true => Some(RefusalReason::Busy),
             false => (Instant::now() >= self.deadline).then_some(RefusalReason::Late),
         }

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::slot_of;
 use annulus_kv::replica::GLOBAL_LOG;
+use annulus_kv::thresholds::Threshold;
 
 use crate::command::{CommandFlags, ResolvedCommand};
 use crate::server::buffer_pool::BufferSet;
@@ -14,7 +15,6 @@ use crate::server::connection::Connection;
 use crate::server::pipeline::command::ParsedCommand;
 use crate::server::pipeline::lookahead::{Request, Run, Unit};
 use crate::server::pipeline::order::BatchOrder;
-use crate::server::pipeline::{MAX_BATCH_BYTES, MAX_BATCH_COMMANDS};
 use crate::server::txn::touches_keys;
 use crate::session::CommandOrdering;
 
@@ -41,13 +41,13 @@ pub(in crate::server) struct RunLimits {
 
 impl Default for RunLimits {
     fn default() -> Self {
-        RunLimits { are_supported: false, max_units: MAX_BATCH_COMMANDS, separate_units: 0 }
+        RunLimits { are_supported: false, max_units: Threshold::BatchCommands.get(), separate_units: 0 }
     }
 }
 
 impl RunLimits {
     pub(super) fn record_executed(&mut self, units: usize) {
-        self.max_units = (2 * self.max_units).min(MAX_BATCH_COMMANDS);
+        self.max_units = (2 * self.max_units).min(Threshold::BatchCommands.get());
         self.separate_units = self.separate_units.saturating_sub(units);
     }
 }
@@ -87,7 +87,7 @@ impl Connection {
     fn group_on_keys(&mut self, work: &mut BufferSet, first: &Request, max_commands: usize) -> RequestGroup {
         let ordering = self.ordering_of(first.resolved);
         if ordering.is_some() {
-            self.read_ahead(work, MAX_BATCH_BYTES);
+            self.read_ahead(work, Threshold::BatchBytes.get());
         }
         if self.needs_txn(&first.parsed(&work.input, &work.spans)) {
             let run = self.next_run(work, max_commands);

@@ -5,17 +5,14 @@
 use std::ops::Range;
 
 use annulus_base::types::{Args, Span};
+use annulus_kv::thresholds::Threshold;
 use annulus_resp::Scanned;
 
 use crate::command::{CommandError, CommandFlags, ResolvedCommand, resolve};
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::Connection;
 use crate::server::pipeline::command::ParsedCommand;
-use crate::server::pipeline::{MAX_BATCH_BYTES, MAX_BATCH_COMMANDS};
 use crate::server::txn::{needs_whole_store, touches_keys};
-
-/// A run takes no further unit once it names this many keys.
-const MAX_RUN_KEYS: usize = 4096;
 
 /// A valid and permitted request that has not been executed.
 pub(super) struct Request {
@@ -104,7 +101,7 @@ impl Connection {
     /// Returns the request at `index` among those not executed yet, unless it is incomplete, is going to be refused, or lies
     /// beyond the limits of a batch. The caller has looked at all before it.
     pub(super) fn peek_request(&mut self, work: &mut BufferSet, index: usize) -> Option<Request> {
-        if index >= MAX_BATCH_COMMANDS || self.session.closing || self.session.is_subscribed_resp2() {
+        if index >= Threshold::BatchCommands.get() || self.session.closing || self.session.is_subscribed_resp2() {
             return None;
         }
         if index == work.scanned.len() {
@@ -115,7 +112,7 @@ impl Connection {
         }
         let Scanned::Request(first) = work.scanned.front()? else { return None };
         let Scanned::Request(spans) = work.scanned.get(index)? else { return None };
-        if (work.spans[spans.start].start - work.spans[first.start].start) as usize >= MAX_BATCH_BYTES {
+        if (work.spans[spans.start].start - work.spans[first.start].start) as usize >= Threshold::BatchBytes.get() {
             return None;
         }
         let args = Args::new(&work.input, &work.spans[spans.clone()]);
@@ -128,7 +125,7 @@ impl Connection {
     pub(super) fn peek_run(&mut self, work: &mut BufferSet, max_units: usize) -> Run {
         let mut run = Run::default();
         let mut keys = 0;
-        while run.units.len() < max_units && keys < MAX_RUN_KEYS {
+        while run.units.len() < max_units && keys < Threshold::RunKeys.get() {
             let first = run.requests.len();
             let Some(kind) = self.peek_unit(work, &mut run.requests) else {
                 run.requests.truncate(first);
@@ -150,8 +147,8 @@ impl Connection {
         }
         let command = request.parsed(&work.input, &work.spans);
         let is_large = || {
-            command.args.iter().map(<[u8]>::len).sum::<usize>() > MAX_BATCH_BYTES
-                || command.args.count() > MAX_RUN_KEYS && key_count(&command) > MAX_RUN_KEYS
+            command.args.iter().map(<[u8]>::len).sum::<usize>() > Threshold::BatchBytes.get()
+                || command.args.count() > Threshold::RunKeys.get() && key_count(&command) > Threshold::RunKeys.get()
         };
         if !requests.is_empty() && is_large() {
             return None;

@@ -1,6 +1,6 @@
 //! The request pipeline: gathers requests into a batch, plans it, executes it and writes each command's reply.
 //!
-//! A batch ends at [`MAX_BATCH_COMMANDS`], at [`MAX_BATCH_BYTES`] of input, and before and after a command that is
+//! A batch ends at [`Threshold::BatchCommands`], at [`Threshold::BatchBytes`] of input, and before and after a command that is
 //! planned on its own, unless that command may follow the batch (`unbatched.rs`). Each command is executed and finished
 //! before the next one begins, so its results do not stay in the arena. The wait for durability happens once, at the
 //! end (`durable.rs`). Records are prefetched a few commands ahead, because a pipelined command otherwise spends most of
@@ -31,6 +31,7 @@ use std::time::Duration;
 use annulus_base::types::{Args, Span};
 use annulus_kv::coordinator::{BatchProgress, ExecMode, ExternalFuture};
 use annulus_kv::replica::Failure;
+use annulus_kv::thresholds::Threshold;
 use annulus_resp::{Reply, Scanned};
 
 use crate::command::{
@@ -47,10 +48,6 @@ use crate::server::pipeline::stats::LapTimer;
 use crate::server::time_slice::COMMANDS_PER_CLOCK_CHECK;
 use crate::server::txn::is_multi_key_read_txn;
 
-/// Maximum number of commands in a batch.
-pub(super) const MAX_BATCH_COMMANDS: usize = 1024;
-/// Maximum bytes of requests in a batch.
-const MAX_BATCH_BYTES: usize = 256 << 10;
 /// Results are dropped from the arena once they reach this size.
 const ARENA_BYTES: usize = 64 << 10;
 
@@ -134,8 +131,11 @@ impl Connection {
         work.begin(self.reactor.services.coordinator.replica().clock().now_at(started));
         work.batch.set_commit_queue(&self.reactor.commit);
         self.busy_script = self.reactor.services.shared_scripts.busy_script();
-        let gathered =
-            if self.begin_execution() { self.gather_during_pause(work) } else { self.gather(work, MAX_BATCH_COMMANDS) };
+        let gathered = if self.begin_execution() {
+            self.gather_during_pause(work)
+        } else {
+            self.gather(work, Threshold::BatchCommands.get())
+        };
         if was_stalled && writes(&gathered, work) && self.is_closed(work).await {
             return Err(ConnectionClosed);
         }
@@ -261,7 +261,7 @@ impl Connection {
                 break;
             }
             self.plan(work, spans, step);
-            let full = self.scanner.consumed() - before >= MAX_BATCH_BYTES;
+            let full = self.scanner.consumed() - before >= Threshold::BatchBytes.get();
             if full || !self.session.is_authenticated() || self.session.closing {
                 break;
             }

@@ -12,11 +12,11 @@ use std::ops::Range;
 use std::time::Duration;
 
 use annulus_base::types::Args;
+use annulus_kv::thresholds::Threshold;
 
 use crate::command::{Command, CommandFlags, ResolvedCommand, resolve};
 use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed, IMMEDIATE_SEND_BYTES};
-use crate::server::pipeline::MAX_BATCH_COMMANDS;
 use crate::server::pipeline::stats::LapTimer;
 
 /// Pipelined commands share one pass for at most this long.
@@ -111,7 +111,7 @@ impl Connection {
             && !services.registry.pause.may_be_active()
             // A retry of the next command would discard all pending pub/sub messages.
             && work.batch.deferred_bytes() == 0
-            && work.entries.len() < MAX_BATCH_COMMANDS
+            && work.entries.len() < Threshold::BatchCommands.get()
             && work.output.len() <= IMMEDIATE_SEND_BYTES
     }
 

@@ -3,7 +3,8 @@
 
 use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::{LockError, LockingTxn, TurnResult, TxnTurn, TxnView as _};
-use annulus_kv::replica::{Failure, MAX_SHORT_TXN_KEYS};
+use annulus_kv::replica::Failure;
+use annulus_kv::thresholds::Threshold;
 
 use crate::command::take_messages;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
@@ -32,7 +33,7 @@ pub(super) async fn attempt(
             if log.is_none() && !coordinator.is_log_leader(chosen) {
                 return Ok(TxnOutcome::Elsewhere(chosen));
             }
-            txn.is_long |= txn.commands.len() == 1 && keys.len() > MAX_SHORT_TXN_KEYS;
+            txn.is_long |= txn.commands.len() == 1 && keys.len() > Threshold::ShortTxnKeys.get();
             let mut state = Box::new(LockingTxn::new(coordinator, chosen, txn.levels.write, keys));
             state.id = txn.id;
             state.label = txn.label.clone();

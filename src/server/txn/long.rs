@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use annulus_kv::coordinator::{ConsistencyLevels, TxnTurn};
-use annulus_kv::replica::MAX_SHORT_VALUE_BYTES;
+use annulus_kv::thresholds::Threshold;
 use annulus_model::quorum::ConsistencyLevel;
 use parking_lot::Mutex;
 
@@ -86,7 +86,8 @@ impl ExecContext<'_> {
     /// Aborts the attempt if `next`, which is about to run, is long before its first operation.
     #[inline]
     pub(super) fn check_short_input(&self, next: &ParsedCommand<'_>) -> Result<(), Abort> {
-        let decodes_much = || next.resolved.command.name == "restore" && next.args.get(3).len() > MAX_SHORT_VALUE_BYTES;
+        let decodes_much =
+            || next.resolved.command.name == "restore" && next.args.get(3).len() > Threshold::ShortValueBytes.get();
         if self.batch.limits_work() && decodes_much() { Err(Abort::Long) } else { Ok(()) }
     }
 

@@ -36,7 +36,8 @@ use crate::coordinator::catch_up::task::CatchUpTask;
 use crate::coordinator::large_transfer::{Permits, QUEUED_FETCHES, too_many_transfers};
 use crate::coordinator::leader::OwnedKey;
 use crate::coordinator::{Cluster, Coordinator};
-use crate::replica::{Failure, PAGE_BYTES, Replica};
+use crate::replica::{Failure, Replica};
+use crate::thresholds::Threshold;
 
 pub(super) use message::CatchUpRequest;
 pub(super) use task::Goal;
@@ -231,7 +232,7 @@ impl CatchUpRequest {
                 state.is_urgent |= replica.large_store().sources.is_urgent(id);
                 let read = move || {
                     let (page, mut answer) = (replica.chunk_page((&cell, chunk_set), (id, page))?, state.encode());
-                    answer.reserve(PAGE_BYTES);
+                    answer.reserve(Threshold::CatchUpPageBytes.get());
                     put_chunks(&mut answer, &page);
                     Ok(answer)
                 };

@@ -16,7 +16,8 @@ use crate::coordinator::large_transfer::{PAGE_TIMEOUT, RETRY_PAUSE};
 use crate::coordinator::leader::{LeaderRequest, OwnedKey};
 use crate::coordinator::member_service::CellLoader;
 use crate::coordinator::{Cluster, Coordinator, StallTimer};
-use crate::replica::{EditStep, Failure, PAGE_BYTES, Preparation};
+use crate::replica::{EditStep, Failure, Preparation};
+use crate::thresholds::Threshold;
 
 /// Copies after which a catch-up gives up. Several are needed for siblings, or if the collection is replaced meanwhile.
 const MAX_COPIES: usize = 4;
@@ -106,7 +107,7 @@ impl CatchUpTask {
         self.update(|it| {
             // Early enough for the commands that wait to run elsewhere in time. A catch-up that is slow only because
             // of round trips gets longer, since two changes of leader take more of them.
-            it.is_slow |= elapsed >= if it.bytes >= PAGE_BYTES { limit / 8 } else { limit / 2 };
+            it.is_slow |= elapsed >= if it.bytes >= Threshold::CatchUpPageBytes.get() { limit / 8 } else { limit / 2 };
             substitute = it.substitute;
         });
         // On a slow link a pong waits behind a page, so an overdue ping alone proves nothing.

@@ -25,9 +25,10 @@ use crate::coordinator::request::cell_operations;
 use crate::coordinator::{Batch, ConsistencyLevels, Coordinator, PendingResponse, Receipt};
 use crate::peer::{CallContext, CallError};
 use crate::replica::{Action, Failure, Fingerprint, Operation};
+use crate::thresholds::Threshold;
 use crate::wire::{
-    CommandVerdict, FRAME_TARGET, Frame, FrameHeader, ITEMS_LIMIT, MessageBuilder as Items, MessageKind,
-    OutgoingCommand, PeerMessage, PeerResponse, Piggyback, RefusalReason, Reply, RespVersion, WatchedFingerprint,
+    CommandVerdict, Frame, FrameHeader, ITEMS_LIMIT, MessageBuilder as Items, MessageKind, OutgoingCommand,
+    PeerMessage, PeerResponse, Piggyback, RefusalReason, Reply, RespVersion, WatchedFingerprint,
 };
 
 /// Extra time that the forwarding node waits, so that the coordinator's own timeout error can arrive.
@@ -492,7 +493,7 @@ fn encode_commands<'a>(commands: impl Iterator<Item = OutgoingCommand<'a>>) -> (
     let mut items = Items::new(MessageKind::Forward);
     for command in commands {
         items.push(&command);
-        if items.count() >= ITEMS_LIMIT || items.body_bytes() >= FRAME_TARGET {
+        if items.count() >= ITEMS_LIMIT || items.body_bytes() >= Threshold::FrameBytes.get() {
             break;
         }
     }

@@ -3,7 +3,7 @@
 //! A quorum does not wait for the slowest replica, so nothing else limits the writes that queue there. Its own clients
 //! would time out behind them, and so would everyone's once a second replica falls behind.
 //!
-//! Such a replica says so in its health report. After each [`WINDOW_BYTES`] that another node has sent to it, that node
+//! Such a replica says so in its health report. After each [`Threshold::FlowWindowBytes`] that another node has sent to it, that node
 //! holds back its replies to writes until the replica has worked off its queue. Replicas that hang, or are in another
 //! data centre, are not awaited; they get hints.
 //!
@@ -24,8 +24,7 @@ use crate::coordinator::leader::LeaderRequest;
 use crate::coordinator::leader::in_flight::InFlightWork;
 use crate::coordinator::{Coordinator, StallTimer};
 use crate::replica::Failure;
-
-const WINDOW_BYTES: u64 = 256 << 10;
+use crate::thresholds::Threshold;
 
 /// How many of the bytes sent to a replica it has worked off. Locked while it is being asked.
 type Window = Arc<tokio::sync::Mutex<u64>>;
@@ -82,7 +81,7 @@ impl Coordinator {
         let sent = cluster.members().sent_bytes(node);
         // The count restarts if the member's address changes.
         *drained = sent.min(*drained);
-        if position <= *drained + WINDOW_BYTES || cluster.is_hung(node) {
+        if position <= *drained + Threshold::FlowWindowBytes.get() as u64 || cluster.is_hung(node) {
             return;
         }
         ClusterStats::add(&cluster.stats().flow_control_waits, 1);

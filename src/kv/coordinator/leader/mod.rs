@@ -52,6 +52,7 @@ use crate::peer::CallContext;
 use crate::replica::{
     Action, Change, Current, Draft, Effect, Failure, Inputs, Params, Repropose, TxnHistory, decode_key,
 };
+use crate::thresholds::Threshold;
 use crate::wire::{self, PeerMessage, Refusal, RefusalReason, RefusedFrame, topic};
 
 /// How long to wait for promises when taking over, and for running work before a promise.
@@ -62,8 +63,6 @@ pub(super) const MIN_TERM: Duration = Duration::from_millis(20);
 const POLL_PAUSE: Duration = Duration::from_millis(1);
 /// How often a member whose answer is awaited is checked for signs of life.
 const LIVENESS_POLL: Duration = Duration::from_millis(20);
-/// Keys reproposed per message.
-const REPROPOSE_BATCH: usize = 512;
 
 /// An update that changes nothing. Its key is read exactly as for a real update.
 pub(super) const NOOP_UPDATE: Change = |_: Option<Current<'_>>, _: &Inputs<'_>, _: &mut Draft<'_>| Effect::Keep;
@@ -522,7 +521,7 @@ impl Coordinator {
         late.background().spawn(async move {
             let _guard = FlagGuard(&cluster.leader_state().is_reproposing);
             let keys: Vec<OwnedKey> = cells.iter().filter_map(|cell| owned_key(cell)).collect();
-            for some in keys.chunks(REPROPOSE_BATCH) {
+            for some in keys.chunks(Threshold::ReproposedKeys.get()) {
                 if let Err(failure) = coordinator.repropose_for_repair(&cluster, some.to_vec()).await {
                     tracing::debug!(%failure, "cannot reconcile keys that differ between replicas now");
                 }

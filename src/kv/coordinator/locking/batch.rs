@@ -28,9 +28,8 @@ use crate::coordinator::locking::log::Section;
 use crate::coordinator::locking::message::Blob;
 use crate::planted::Bug;
 use crate::replica::{BatchWrites, DatabaseSet, Failure, Moment, Overlay, Replica, Sequence};
+use crate::thresholds::Threshold;
 
-/// A batch admits no further transaction once it has this many keys.
-const BATCH_KEYS: usize = 4096;
 /// Rounds of locking after which finished transactions no longer wait for those that keep finding keys.
 const MAX_SHARED_ROUNDS: usize = 4;
 /// How many request timeouts the reply to a large batch waits for the replicas to apply it.
@@ -249,7 +248,9 @@ impl ExecutorTask {
     /// Moves waiting transactions to `requests` while the batch has room for their keys.
     fn admit(&self, requests: &mut Vec<TurnRequest>, keys: &mut BatchKeys) {
         let mut queue = self.executor.queue.lock();
-        while let Some(request) = queue.waiting.pop_front_if(|next| !next.runs_alone && keys.len() < BATCH_KEYS) {
+        while let Some(request) =
+            queue.waiting.pop_front_if(|next| !next.runs_alone && keys.len() < Threshold::TxnBatchKeys.get())
+        {
             if !request.reply.is_closed() {
                 keys.want(&request);
                 requests.push(request);

@@ -20,19 +20,16 @@ use crate::coordinator::locking::batch::TurnRequest;
 use crate::coordinator::locking::completions::{Acknowledgement, AttemptId, Lookup};
 use crate::coordinator::locking::delivery::LoggedRecord;
 use crate::coordinator::locking::holder::LastTurn;
-use crate::coordinator::locking::locker::KEYS_PER_MESSAGE;
 use crate::coordinator::locking::message::{KeyRequest, LockRequest, LockResponse, TxnRequest};
 use crate::coordinator::locking::term::Term;
 use crate::coordinator::{Cluster, ClusterView, CommitQueue, Coordinator};
 use crate::replica::{DatabaseSet, Failure, Sequence, TxnHistory, decode_key, without_elements};
-use crate::wire::LARGE_BODY_BYTES;
+use crate::thresholds::Threshold;
 
 /// How long the task stays after its last batch. It then removes the delivered records from the log.
 const LINGER: Duration = Duration::from_millis(200);
 /// Pause before a message is sent again.
 pub(super) const RESEND_PAUSE: Duration = Duration::from_millis(3);
-/// A lock holder that is away gets no message with more records than this. It asks for one when it is back.
-const MAX_BYTES_WHILE_AWAY: usize = 64 << 10;
 
 /// The entry point for the transactions of one log.
 pub(super) struct Executor {
@@ -346,8 +343,9 @@ impl ExecutorTask {
         }
         let mut nodes = std::mem::take(&mut self.state.dirty);
         nodes.extend(keys.keys());
-        let is_too_costly =
-            |node| term.log.deliveries.held_bytes(node) > MAX_BYTES_WHILE_AWAY && is_away(&cluster, node);
+        let is_too_costly = |node| {
+            term.log.deliveries.held_bytes(node) > Threshold::ReleaseBytesWhileAway.get() && is_away(&cluster, node)
+        };
         nodes.retain(|node| cluster.is_reachable(*node) && !is_too_costly(*node));
         let may_use_older_epoch = cluster.topology_is_recent(Instant::now())
             && self.state.failed_epoch != Some(view.topology.epoch())
@@ -418,10 +416,12 @@ fn call(
     may_use_older_epoch: bool,
 ) -> BoxFuture<'static, Option<LockResponse>> {
     // A release cannot be divided, and one that timed out would start over. Grants still count only within one timeout.
-    let limit = cluster.options().timeout * (1 + request.records.len() / KEYS_PER_MESSAGE) as u32;
+    let limit = cluster.options().timeout * (1 + request.records.len() / Threshold::LockedKeysPerMessage.get()) as u32;
     let is_local = node == cluster.me();
     let epoch = view.topology.epoch();
-    if !is_local && request.records.iter().map(|(_, record)| record.0.len()).sum::<usize>() <= LARGE_BODY_BYTES {
+    if !is_local
+        && request.records.iter().map(|(_, record)| record.0.len()).sum::<usize>() <= Threshold::LargeBodyBytes.get()
+    {
         let message = TxnRequest::Lock(request).to_message();
         let epoch = if may_use_older_epoch { cluster.epoch_to_send(&message, epoch) } else { epoch };
         let answer = coordinator.call_txn(cluster, (node, epoch, limit), &message);

@@ -26,17 +26,14 @@ use crate::coordinator::locking::time::BatchTime;
 use crate::coordinator::replicated::add_majority_hint;
 use crate::coordinator::{Cluster, ClusterView};
 use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, LockedKey, MAX_TXN_BYTES, ReadCoverage, Sequence};
+use crate::thresholds::Threshold;
 
-/// The most keys that one message locks. They take a small part of a request timeout.
-pub(super) const KEYS_PER_MESSAGE: usize = 32_768;
 /// The pause in milliseconds before each further request for keys that are not locked yet.
 const PAUSES_MS: [u64; 7] = [0, 1, 2, 4, 8, 16, 32];
 /// Requests after which a large collection counts as lagging. Until then its deltas may just be in flight.
 const LAGGING_AFTER: usize = 3;
 /// How often the replicas that have not answered are checked for signs of life.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// The size of the records in a round's answers above which repeating the round is expensive.
-const LARGE_ROUND_BYTES: usize = 1 << 20;
 
 /// A key that is not locked yet.
 struct WantedKey {
@@ -185,7 +182,7 @@ impl BatchKeys {
     fn awaits_large_records(&self, view: &ClusterView, silent: &[NodeNumber], just_stalled: &[NodeNumber]) -> bool {
         let unlocked = || self.wanted.iter().filter(|key| key.result.is_err());
         let grants = unlocked().flat_map(|key| &key.votes).filter_map(Vote::grant);
-        if grants.map(|grant| grant.record.0.len()).sum::<usize>() > LARGE_ROUND_BYTES {
+        if grants.map(|grant| grant.record.0.len()).sum::<usize>() > Threshold::LargeLockRoundBytes.get() {
             return unlocked().all(|key| key.depends_on(view, silent));
         }
         unlocked().any(|key| key.votes.is_empty()) && unlocked().all(|key| key.depends_on(view, just_stalled))
@@ -346,7 +343,7 @@ impl ExecutorTask {
     pub(super) async fn lock(&mut self, keys: &mut BatchKeys) -> Vec<(Blob, LockedKey)> {
         pause_after_keys(keys.wanted.len()).await;
         let count = keys.wanted.len();
-        let mut rest = keys.wanted.split_off(count.min(KEYS_PER_MESSAGE)).into_iter();
+        let mut rest = keys.wanted.split_off(count.min(Threshold::LockedKeysPerMessage.get())).into_iter();
         let mut locked = Vec::new();
         loop {
             self.lock_wanted(keys, &mut locked).await;
@@ -361,12 +358,12 @@ impl ExecutorTask {
             }
             // The batch makes progress, so no transaction times out.
             self.executor.is_running_turns.store(true, Ordering::Relaxed);
-            keys.wanted.extend(rest.by_ref().take(KEYS_PER_MESSAGE));
+            keys.wanted.extend(rest.by_ref().take(Threshold::LockedKeysPerMessage.get()));
             pause_after_keys(count).await;
         }
     }
 
-    /// Locks at most [`KEYS_PER_MESSAGE`] keys within one request timeout, and appends them to `locked`.
+    /// Locks at most [`Threshold::LockedKeysPerMessage`] keys within one request timeout, and appends them to `locked`.
     async fn lock_wanted(&mut self, keys: &mut BatchKeys, locked: &mut Vec<(Blob, LockedKey)>) {
         // A restored replica waits only for the highest request timeout before it syncs.
         let limit = self.cluster.options().timeout;

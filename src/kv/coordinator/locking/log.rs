@@ -26,12 +26,11 @@ use crate::coordinator::locking::delivery::{Deliveries, Delivery, LoggedRecord};
 use crate::coordinator::locking::message::Blob;
 use crate::coordinator::locking::store::LogImage;
 use crate::replica::{TxnHistory, decode_key};
+use crate::thresholds::Threshold;
 
 const VERSION: u8 = 3;
 const VERSION_WITHOUT_PIECES: u8 = 2;
 
-/// The most bytes of sections in a head.
-const HEAD_BYTES: usize = 1 << 20;
 /// The most bytes of sections that a head repeats from its predecessor, and from earlier heads. Nearly all are acknowledged by then.
 const REPEATED_BYTES: [usize; 2] = [64 << 10, 8 << 10];
 
@@ -108,7 +107,7 @@ impl LogContents {
             return LogImage { head: self.encode_without_pieces(new.as_deref()), pieces: BTreeMap::new() };
         }
         let mut pieces = BTreeMap::new();
-        let mut room = [HEAD_BYTES, REPEATED_BYTES[0], REPEATED_BYTES[1]];
+        let mut room = [Threshold::LogHeadBytes.get(), REPEATED_BYTES[0], REPEATED_BYTES[1]];
         let mut place = |section: &mut Section| {
             let room = &mut room[section.writes.min(REPEATED_BYTES.len())];
             if let Some(left) = room.checked_sub(section.bytes().len()).filter(|_| section.piece.is_none()) {
@@ -218,10 +217,11 @@ mod tests {
     use annulus_model::causality::{Ballot, RecordView, Time};
     use annulus_model::membership::ProtocolLevel;
 
-    use super::{HEAD_BYTES, LogContents, Section};
+    use super::{LogContents, Section};
     use crate::coordinator::locking::completions::{AttemptId, Completion, Lookup, Serial};
     use crate::coordinator::locking::delivery::{Delivery, LoggedRecord, Nodes};
     use crate::replica::{Replica, put_record};
+    use crate::thresholds::Threshold;
 
     const HOLDERS: [NodeNumber; 2] = [NodeNumber(1), NodeNumber(300)];
 
@@ -277,7 +277,7 @@ mod tests {
     fn a_lost_reply_is_not_taken_for_an_attempt_that_never_ran() {
         let mut log = LogContents::default();
         let id = |counter| AttemptId { origin: NodeNumber(2), serial: Serial { incarnation: 6, counter } };
-        let reply = vec![0_u8; HEAD_BYTES];
+        let reply = vec![0_u8; Threshold::LogHeadBytes.get()];
         log.completions.add(vec![Completion { id: id(7), reply: reply[..].into(), unconfirmed: Vec::new() }]);
         let mut image = log.encode(None, ProtocolLevel::LATEST);
         image.pieces.values_mut().for_each(|piece| *piece = b""[..].into());

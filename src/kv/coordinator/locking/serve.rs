@@ -22,6 +22,7 @@ use crate::replica::{
     Acquired, Committed, Failure, LOOK_AHEAD, MAX_TXN_BYTES, MergeResult, RecordOrigin, Replica, Sequence,
     is_global_log, is_valid_key,
 };
+use crate::thresholds::Threshold;
 use crate::wire::{PeerMessage, RefusalReason, topic};
 
 /// How long the next batch waits for the commands that waited for the last one.
@@ -33,8 +34,6 @@ const TAKEOVER_ATTEMPTS: usize = 3;
 const RECOVERY_WAIT: Duration = Duration::from_millis(100);
 /// How long a small release waits for another fsync to make it durable. No client waits for that, and a reader of its keys starts one.
 const RELEASE_DELAY: Duration = Duration::from_millis(5);
-/// A release with more bytes of records is acknowledged at once, because the executor's next message would repeat them.
-const DELAYED_RELEASE_BYTES: usize = 16 << 10;
 
 /// Whether all keys are well-formed, and the log may lock what it asks for.
 fn is_valid(request: &LockRequest) -> bool {
@@ -121,7 +120,8 @@ impl Coordinator {
         let counted_before = self.counts_for_request(cluster, request);
         let is_delayed = request.batch.is_none()
             && !self.replica.locks().has_databases(request.log)
-            && request.records.iter().map(|(_, record)| record.0.len()).sum::<usize>() <= DELAYED_RELEASE_BYTES;
+            && request.records.iter().map(|(_, record)| record.0.len()).sum::<usize>()
+                <= Threshold::DelayedReleaseBytes.get();
         pause_after_keys(request.records.len()).await;
         self.merge_committed(request).await?;
         let mut acquired = None;

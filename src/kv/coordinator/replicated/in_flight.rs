@@ -12,8 +12,9 @@ use tokio::time::Instant;
 
 use crate::coordinator::cluster::{Cluster, PendingResponse};
 use crate::peer::CallContext;
+use crate::thresholds::Threshold;
 use crate::wire::{
-    FRAME_TARGET, Frame, ITEMS_LIMIT, MessageBuilder, MessageItems, MessageKind, PeerMessage, PeerResponse, ReadAnswer,
+    Frame, ITEMS_LIMIT, MessageBuilder, MessageItems, MessageKind, PeerMessage, PeerResponse, ReadAnswer,
     RefusalReason, WriteAnswer,
 };
 
@@ -213,7 +214,7 @@ fn encode_messages(
     for request in requests {
         let message = batch.get_or_insert_with(|| MessageBuilder::new(request.op.kind()));
         put(*request, message);
-        if message.count() >= ITEMS_LIMIT || message.body_bytes() >= FRAME_TARGET {
+        if message.count() >= ITEMS_LIMIT || message.body_bytes() >= Threshold::FrameBytes.get() {
             messages.extend(batch.take().map(|full| (full.count(), full.finish())));
         }
     }

@@ -11,8 +11,8 @@
 //! A batch runs in *segments*. A read that follows a write starts a new segment, so that the operations
 //! on one key take effect in order. So does a plain write after a read-modify-write of the same key, which a
 //! majority has to accept first. One query per key serves all of a segment's writes to it, because all were received
-//! before it began. A segment also ends early once it has read [`READ_BYTES`] or written [`WRITTEN_BYTES`]; the next
-//! one queries the remaining keys again.
+//! before it began. A segment also ends early once it has read [`Threshold::SegmentReadBytes`] or written
+//! [`Threshold::SegmentWrittenBytes`]; the next one queries the remaining keys again.
 //!
 //! Operations of several callers may share a segment (`coordinator/replicated/shared`).
 //!
@@ -71,6 +71,7 @@ use crate::planted::Bug;
 use crate::replica::{
     Action, Applied, Failure, LeaderContext, LockWaiter, Operation, Outcome, Replica, Replication, Repropose, Retry,
 };
+use crate::thresholds::Threshold;
 
 pub(super) use read_round::decode_digest;
 pub(super) use read_set::LeaderRead;
@@ -92,17 +93,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// How often a result is reproposed when replicas refuse its ballot.
 const MAX_REFUSALS: u8 = 8;
 
-/// Maximum number of operations in a segment. Each segment gets the full request timeout, so a command on many keys may
-/// take several.
-const SEGMENT_OPERATIONS: usize = 4096;
-
-/// A segment reads no further value once it has read this many bytes.
-const READ_BYTES: usize = 1 << 20;
-
-/// A segment ends once the records to replicate take this many bytes: a short command, such as SETRANGE, can write a
-/// large one.
-const WRITTEN_BYTES: usize = 8 << 20;
-
 impl Coordinator {
     /// Executes operations in order up to index `until`.
     pub(super) async fn replicate(&self, cluster: &Cluster, batch: &mut Batch, input: &[u8], until: usize) {
@@ -116,13 +106,13 @@ impl Coordinator {
         if let Some(BatchRequest::GlobalRequest(database, global)) = batch.requests.get(batch.done()).copied() {
             return Box::pin(self.run_cluster_global(cluster, batch, input, (database, global))).await;
         }
-        let limit = batch.segment_limit.unwrap_or(SEGMENT_OPERATIONS);
+        let limit = batch.segment_limit.unwrap_or(Threshold::SegmentOperations.get());
         let end = segment_end(batch, input, until.min(batch.done() + limit));
         let begun = batch.done();
         self.replicate_segment(cluster, batch, input, end).await;
         // Without this limit, all remaining operations would be planned again for each large value.
         let fitting = if batch.done() < end { batch.done() - begun } else { limit };
-        batch.segment_limit = Some((2 * fitting).clamp(1, SEGMENT_OPERATIONS));
+        batch.segment_limit = Some((2 * fitting).clamp(1, Threshold::SegmentOperations.get()));
     }
 
     /// Executes at least one of the operations before `end`, and all of them unless their values are too large.
@@ -230,8 +220,8 @@ impl<'a> SegmentRun<'a> {
         let (first, held) = (self.batch.done(), self.batch.arena_bytes());
         for (index, plan) in (first..).zip(std::mem::take(&mut segment.plans)) {
             // One answer may serve many reads of a key.
-            let has_read_enough = self.batch.arena_bytes() - held >= READ_BYTES;
-            if index > first && (has_read_enough || writes.records().len() >= WRITTEN_BYTES) {
+            let has_read_enough = self.batch.arena_bytes() - held >= Threshold::SegmentReadBytes.get();
+            if index > first && (has_read_enough || writes.records().len() >= Threshold::SegmentWrittenBytes.get()) {
                 break;
             }
             let Some(operation) = self.batch.cell(index) else { break };

@@ -23,10 +23,11 @@ use crate::coordinator::replicated::in_flight::{
 use crate::coordinator::replicated::quorum_read::CellRead;
 use crate::coordinator::replicated::receipt_recorder::ReceiptRecorder;
 use crate::coordinator::replicated::segment::{BatchSegment, LocalOp, OpPlan};
-use crate::coordinator::replicated::{EPOCH_PAUSE, READ_BYTES, SegmentRun};
+use crate::coordinator::replicated::{EPOCH_PAUSE, SegmentRun};
 use crate::coordinator::{Batch, Coordinator};
 use crate::peer::CallContext;
 use crate::replica::{Failure, LOOK_AHEAD, MergeResult, RecordOrigin, Replica, has_delta, put_record};
+use crate::thresholds::Threshold;
 use crate::wire::{self, ReadAnswer, ReadExtent, ReadItem, RefusalReason, WriteAnswer, WriteItem};
 
 /// How a read round ended.
@@ -100,7 +101,7 @@ impl SegmentRun<'_> {
             recorder,
         };
         for job in 0..round.reads.len() {
-            if round.read_bytes >= READ_BYTES {
+            if round.read_bytes >= Threshold::SegmentReadBytes.get() {
                 round.defer_from(job);
                 break;
             }

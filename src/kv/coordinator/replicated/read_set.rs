@@ -8,11 +8,12 @@ use annulus_model::causality::{Ballot, Context, Record, Time};
 use crate::coordinator::cluster::Cluster;
 use crate::coordinator::large_transfer::TransferPermit;
 use crate::coordinator::leader::{NOOP_UPDATE, OwnedKey};
+use crate::coordinator::replicated::SegmentRun;
 use crate::coordinator::replicated::quorum_read::QuorumResult;
 use crate::coordinator::replicated::segment::OpPlan;
-use crate::coordinator::replicated::{SEGMENT_OPERATIONS, SegmentRun};
 use crate::coordinator::{Batch, Coordinator};
 use crate::replica::{Action, Failure, LeaderContext, MajorityRead, Params, Repropose};
+use crate::thresholds::Threshold;
 
 /// The results of the majority reads, in the order of the keys.
 pub(super) struct ReadSet {
@@ -63,7 +64,10 @@ impl Coordinator {
         let mut known = Vec::with_capacity(keys.len());
         let mut collections = Vec::new();
         loop {
-            let some = keys[known.len()..].iter().take(SEGMENT_OPERATIONS).map(|(database, key)| (*database, &key[..]));
+            let some = keys[known.len()..]
+                .iter()
+                .take(Threshold::SegmentOperations.get())
+                .map(|(database, key)| (*database, &key[..]));
             let mut reads = Batch::for_keys(
                 (batch.now(), levels),
                 some,

@@ -31,6 +31,7 @@ use crate::coordinator::replicated::{EPOCH_PAUSE, RETRY_PAUSE};
 use crate::peer::CallContext;
 use crate::planted::Bug;
 use crate::replica::{Coalesced, Failure, coalesce, without_elements};
+use crate::thresholds::Threshold;
 use crate::wire::{self, WriteAnswer, WriteItem};
 
 /// A record that is being replicated.
@@ -84,9 +85,6 @@ impl PendingWrite {
 
 /// For how long after a write starts it is resent to unreachable replicas.
 const RECONNECT_WINDOW: Duration = Duration::from_millis(500);
-
-/// Superseded records may take this many bytes, or half of the buffer, before it is compacted.
-const STALE_BYTES: usize = 64 << 10;
 
 /// The local write of one operation.
 pub(super) struct LocalWrite<'a> {
@@ -354,7 +352,7 @@ impl<'a> WriteRound<'a> {
     /// Drops superseded records once they make up most of the buffer, so that each byte is moved about once.
     fn compact_buffer(&mut self) {
         let PendingWrites { all, bytes, .. } = &mut self.writes;
-        if self.stale_bytes <= STALE_BYTES.max(bytes.len() / 2) {
+        if self.stale_bytes <= Threshold::StaleRecordBytes.get().max(bytes.len() / 2) {
             return;
         }
         let mut kept = Vec::with_capacity(bytes.len() - self.stale_bytes);

@@ -37,6 +37,7 @@ use crate::coordinator::{Batch, Cluster, ClusterView, ConsistencyLevels, Coordin
 use crate::replica::{
     Action, Failure, KeyListing, Outcome, Page, PageConsumer, PageLimit, PageQuery, PageRequest, Replica,
 };
+use crate::thresholds::Threshold;
 use crate::wire::KeyPageRequest;
 
 /// Maximum number of keys that a member examines for one message.
@@ -50,8 +51,6 @@ const PAGE_KEYS: usize = 1 << 20;
 const PAGE_BYTES: usize = 16 << 20;
 /// Hard limit on the bytes of keys in one page.
 const PAGE_BYTES_MAX: usize = 256 << 20;
-/// Keys read per batch when replicas disagree about them.
-const READ_KEYS: usize = 256;
 /// With more disputed keys in one part, a replica is far behind, and a majority is listed rather than all those keys locked.
 const MAX_DISPUTES_OF_ALL: usize = 256;
 /// Keys examined in the first attempt to find a random key.
@@ -320,7 +319,7 @@ impl<'a> ClusterScan<'a> {
 
     /// Reads `keys` at the scan's level and adds those that have a value.
     async fn verify_keys(&mut self, keys: &KeyList) -> Result<(), Failure> {
-        for spans in keys.spans.chunks(READ_KEYS) {
+        for spans in keys.spans.chunks(Threshold::DisputedKeys.get()) {
             let mut batch = Batch::default();
             batch.clear(self.now_ms);
             batch.set_levels(ConsistencyLevels { read: self.level, ..ConsistencyLevels::default() });

@@ -18,14 +18,11 @@ use crate::repair::anti_entropy::message::{self, DiffRecord, DiffResponseBuilder
 use crate::repair::anti_entropy::range_diff::HashMatcher;
 use crate::repair::range_hash::{HashRequest, leaves_response, partitions_response};
 use crate::replica::{Failure, PurgeStep, Replica, decode_key, put_record};
-use crate::wire::{FRAME_TARGET, PeerMessage, Refusal, RefusalReason, RefusedFrame, topic};
+use crate::thresholds::Threshold;
+use crate::wire::{PeerMessage, Refusal, RefusalReason, RefusedFrame, topic};
 
-/// Maximum number of entries scanned at a time.
-const PAGE_ENTRIES: usize = 4096;
 /// Bytes scanned at a time while clients are active.
 const MIN_PAGE_BYTES: usize = 128 << 10;
-/// Bytes scanned at a time otherwise. A connection keeps its send buffer after a response of this size.
-const MAX_PAGE_BYTES: usize = 448 << 10;
 /// A page is at most this fraction of what rebalancing may transfer in a second.
 const PAGES_PER_SECOND: u64 = 256;
 /// Room in a response for its header and for the record that exceeds its limit.
@@ -153,9 +150,9 @@ fn run_purge_step(replica: &Replica, node: NodeNumber, purge: &PurgeRequest) -> 
 /// many hashes, which are sent again with each request.
 fn response_limits(hashes: usize, is_local_dc: bool, bandwidth: u64) -> ResponseLimits {
     let share = if bandwidth == 0 { u64::MAX } else { bandwidth / PAGES_PER_SECOND };
-    let page_bytes = share.clamp(MIN_PAGE_BYTES as u64, MAX_PAGE_BYTES as u64) as usize;
-    let response_bytes =
-        if is_local_dc { hashes.saturating_mul(128).clamp(page_bytes, FRAME_TARGET) } else { FRAME_TARGET };
+    let page_bytes = share.max(MIN_PAGE_BYTES as u64).min(Threshold::SyncPageBytes.get() as u64) as usize;
+    let most = Threshold::FrameBytes.get().max(page_bytes);
+    let response_bytes = if is_local_dc { hashes.saturating_mul(128).clamp(page_bytes, most) } else { most };
     ResponseLimits { page_bytes, response_bytes }
 }
 
@@ -182,7 +179,10 @@ fn diff_response(
     let mut range = ScanRange { from: from.max(&whole.from).clone(), to: to.min(&whole.to).clone() };
     let (mut scanned, mut bytes) = (0, Vec::new());
     let next = loop {
-        let page = ScanLimit { entries: PAGE_ENTRIES, bytes: page_bytes.min(response_bytes - reply.bytes()) };
+        let page = ScanLimit {
+            entries: Threshold::SyncPageEntries.get(),
+            bytes: page_bytes.min(response_bytes - reply.bytes()),
+        };
         let next = replica.scan_hashed(&range, (page, request.common), &mut |cell_key, record, hash| {
             if let Some(cell) = decode_key(cell_key).filter(|_| !matcher.matches(hash)) {
                 bytes.clear();

@@ -31,9 +31,10 @@ use crate::repair::anti_entropy::range_diff::{DiffProgress, RangeDiff};
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
 use crate::repair::{AntiEntropyStats, RepairTransport};
 use crate::replica::{Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, decode_key, put_record};
+use crate::thresholds::Threshold;
 use crate::wire::{
-    self, FRAME_TARGET, Frame, ITEMS_LIMIT, MessageBuilder, MessageKind, PeerMessage, PeerResponse, RefusalReason,
-    WriteAnswer, WriteItem, topic,
+    self, Frame, ITEMS_LIMIT, MessageBuilder, MessageKind, PeerMessage, PeerResponse, RefusalReason, WriteAnswer,
+    WriteItem, topic,
 };
 
 /// How much one step reads or merges.
@@ -371,7 +372,7 @@ impl SyncJob {
             return Ok(self.receive_ack(sending, context));
         }
         let (mut batch, mut fetched, mut is_stalled) = (MessageBuilder::new(MessageKind::Write), Vec::new(), false);
-        while batch.count() < ITEMS_LIMIT && batch.body_bytes() < FRAME_TARGET {
+        while batch.count() < ITEMS_LIMIT && batch.body_bytes() < Threshold::FrameBytes.get() {
             let Some((cell_key, theirs)) = sending.keys.get(sending.sent) else { break };
             let ahead =
                 || sending.keys[sending.sent + 1..].iter().take(FETCH_AHEAD).map(|(cell_key, _)| cell_key.clone());

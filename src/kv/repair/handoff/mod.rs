@@ -34,10 +34,9 @@ use crate::hints::{Hint, HintStore};
 use crate::peer::CallContext;
 use crate::repair::handoff::in_flight::{AddressedHint, HintBatch};
 use crate::repair::{RepairTransport, ResponseWaker};
+use crate::thresholds::Threshold;
 use crate::wire::WriteOrigin;
 
-/// Bytes of a page.
-const PAGE_BYTES: usize = 128 << 10;
 /// Response timeout.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum time between two runs of the worker.
@@ -197,7 +196,7 @@ impl HintedHandoff {
         if queue.from.is_none() {
             queue.scan_epoch = topology.epoch();
         }
-        let page = self.parts.hints.page(node, queue.from.take(), PAGE_BYTES)?;
+        let page = self.parts.hints.page(node, queue.from.take(), Threshold::HandoffPageBytes.get())?;
         queue.from = page.next;
         let read: usize = page.hints.iter().map(|hint| hint.key.len() + hint.record.len()).sum();
         let addressed = self.address((node, &relays), page.hints, &topology, queue);

@@ -23,13 +23,12 @@ use crate::replica::key::decode_key;
 use crate::replica::operation::{Action, Answer, Change, Effect, Examine, Operand, Operation, Outcome, Params, Reach};
 use crate::replica::write::WriteContext;
 use crate::replica::{ExpiryTracker, Failure, Moment, Replica};
+use crate::thresholds::Threshold;
 
 /// How often the timer checks a hash that may still have expired fields.
 const RECHECK_MS: u64 = 1000;
 /// Further hashes wait for their next check.
 const MAX_DUE_HASHES: usize = 16_384;
-/// One update searches about this much of a large hash.
-const PART_BYTES: usize = 64 << 10;
 
 /// Hashes by database and key, each with the number of parts in which it is searched.
 type PartCounts = BTreeMap<(Database, Vec<u8>), u32>;
@@ -53,8 +52,9 @@ impl DueHashes {
     }
 
     fn add(&self, cell: &[u8], hash: &Version<'_>) {
-        let parts = large_count(hash.kind, hash.payload)
-            .map_or(1, |count| large_bytes(hash.kind, hash.payload).div_ceil(PART_BYTES).min(count).max(1));
+        let parts = large_count(hash.kind, hash.payload).map_or(1, |count| {
+            large_bytes(hash.kind, hash.payload).div_ceil(Threshold::FieldExpiryBytes.get()).min(count).max(1)
+        });
         let mut hashes = self.hashes.lock();
         if let Some(cell) = decode_key(cell).filter(|_| hashes.len() < MAX_DUE_HASHES) {
             hashes.insert((cell.database, cell.key.to_vec()), parts as u32);

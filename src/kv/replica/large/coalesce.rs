@@ -26,9 +26,8 @@ use crate::replica::large::{InitialState, UpdateResult, current_value};
 use crate::replica::operation::{Action, Answer, Current, Draft, Effect, Existed, Inputs, Operation, Outcome, Reach};
 use crate::replica::read::OwnedValue;
 use crate::replica::{Moment, Replica, Wakes};
+use crate::thresholds::Threshold;
 
-/// Size of answers at which coalescing stops.
-const ANSWER_BYTES: usize = 32 << 10;
 /// The read budget for chunks. Coalescing stops at half of it, so that the lock is not held for long.
 const READ_BYTES: usize = 1 << 20;
 
@@ -144,7 +143,8 @@ impl CoalescedOps<'_> {
         if let (Some(LargeValue::List(list)), Reach::End { end }) = (&self.large, params.reach) {
             list.prefetch_end(end, operations.len(), &mut self.store);
         }
-        let (arena_limit, mut operand, mut value) = (work.arena.len() + ANSWER_BYTES, Vec::new(), Vec::new());
+        let arena_limit = work.arena.len() + Threshold::CoalescedAnswerBytes.get();
+        let (mut operand, mut value) = (Vec::new(), Vec::new());
         for Operation { action, .. } in operations {
             operand.clear();
             operand.extend_from_slice(operand_bytes(action.params().operand, work.input, work.arena));

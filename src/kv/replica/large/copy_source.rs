@@ -33,9 +33,8 @@ use crate::replica::large::delta::is_large;
 use crate::replica::large::edit_log::EditStep;
 use crate::replica::large::write::ChunkCell;
 use crate::replica::{Failure, Replica, put_record};
+use crate::thresholds::Threshold;
 
-/// The size at which a page ends. Other requests on the same connection wait for one page at most.
-pub(crate) const PAGE_BYTES: usize = 512 << 10;
 /// What a chunk or a step adds to a page besides its contents.
 const ITEM_BYTES: usize = 32;
 /// Copies that a node sends at a time. Abandoned ones count until they expire, finished ones until room is needed.
@@ -204,7 +203,7 @@ impl Replica {
         for version in record.versions().filter(is_large) {
             page.chunk_sets.push((version.dot, chunk_set_id(version.kind, version.payload)?));
             for step in self.large_store.edit_log.path(cell, version.dot, known).unwrap_or_default() {
-                page.has_more = size >= PAGE_BYTES;
+                page.has_more = size >= Threshold::CatchUpPageBytes.get();
                 if page.has_more {
                     break;
                 }
@@ -273,7 +272,7 @@ impl PageReader<'_> {
         } else {
             self.resend()?;
         }
-        if unscanned.is_none() && self.bytes < PAGE_BYTES {
+        if unscanned.is_none() && self.bytes < Threshold::CatchUpPageBytes.get() {
             self.finish()?;
         }
         Ok(self.page)
@@ -281,7 +280,9 @@ impl PageReader<'_> {
 
     /// Adds the first chunks of `range`, and returns the rest of it.
     fn scan(&mut self, range: ScanRange) -> Result<Option<ScanRange>, Failure> {
-        let (limit, mut found) = (ScanLimit { entries: PAGE_BYTES / ITEM_BYTES, bytes: PAGE_BYTES }, Vec::new());
+        let page_bytes = Threshold::CatchUpPageBytes.get();
+        let limit = ScanLimit { entries: page_bytes / ITEM_BYTES, bytes: page_bytes };
+        let mut found = Vec::new();
         let next = self.replica.engine.scan(&range, limit, &mut |cell, chunk| {
             found.extend(chunk_number(cell).filter(|_| chunk != CHUNK_TOMBSTONE).map(|it| (it, chunk.to_vec())));
         })?;
@@ -329,7 +330,7 @@ impl PageReader<'_> {
 
     /// Takes the next marked chunk, unless the page is full.
     fn next_marked(&self) -> Result<Option<i64>, Failure> {
-        if self.bytes < PAGE_BYTES { self.with_marked(BTreeSet::pop_first) } else { Ok(None) }
+        if self.bytes < Threshold::CatchUpPageBytes.get() { self.with_marked(BTreeSet::pop_first) } else { Ok(None) }
     }
 
     fn with_marked<T>(&self, visit: impl FnOnce(&mut BTreeSet<i64>) -> T) -> Result<T, Failure> {

@@ -16,6 +16,8 @@ use annulus_model::causality::{Actor, Dot, RecordDraft, RecordView, Time, Versio
 use annulus_model::collection::{DELTA_PREFIX, Unreadable, has_chunks, large_bytes, large_count};
 use smallvec::SmallVec;
 
+use crate::thresholds::Threshold;
+
 const BASE_VERSION: u8 = 0;
 const BASE_FULL: u8 = 1;
 
@@ -251,9 +253,6 @@ pub(crate) enum Coalesced {
     Append,
 }
 
-/// Larger records are not merged, to avoid copying their edits again.
-const MAX_MERGED_BYTES: usize = 64 << 10;
-
 /// Decides how to send the record `next` while `last` is still queued.
 #[must_use]
 pub(crate) fn coalesce(last: &[u8], next: &[u8]) -> Coalesced {
@@ -265,7 +264,10 @@ pub(crate) fn coalesce(last: &[u8], next: &[u8]) -> Coalesced {
         let Some(Ok(delta)) = Delta::parse(version.kind, version.payload) else { return Coalesced::Append };
         let DeltaBase::Version(base) = delta.base else { continue };
         let is_base = |known: &Version<'_>| known.dot == base && known.kind == version.kind;
-        let known = last_record.versions().find(is_base).filter(|_| last.len() + next.len() <= MAX_MERGED_BYTES);
+        let known = last_record
+            .versions()
+            .find(is_base)
+            .filter(|_| last.len() + next.len() <= Threshold::MergedDeltaBytes.get());
         let Some(known) = known else { return Coalesced::Append };
         let (base, earlier) = match Delta::parse(known.kind, known.payload) {
             Some(Ok(earlier)) => (earlier.base, earlier.edits),

@@ -15,20 +15,16 @@ use crate::replica::large::{CellAccess, InitialState, LargeError, UpdateResult};
 use crate::replica::operation::{Action, Operation, Params, Reach};
 use crate::replica::read::OwnedValue;
 use crate::replica::{Failure, Replica, Retry};
+use crate::thresholds::Threshold;
 
 /// The bytes of a collection that an operation may always read. They take a few milliseconds if the elements are small.
 const MIN_READ_BYTES: usize = 512 << 10;
-/// It may read this many larger elements, up to [`MAX_READ_BYTES`].
+/// It may read this many larger elements, up to [`Threshold::ShortReadBytes`].
 const READ_ELEMENTS: usize = 8192;
-const MAX_READ_BYTES: usize = 4 << 20;
 /// It may read this many elements of any size.
 const MIN_READ_ELEMENTS: usize = 4;
-/// The chunks that it may change or remove.
-const MAX_CHANGED_CHUNKS: usize = 4096;
 /// An intersection may probe this many bytes of names, whatever it has to read for them.
 const MAX_SHORT_PROBE_BYTES: usize = 16 << 10;
-/// The largest value that is split into chunks under a shard's lock.
-pub const MAX_SHORT_VALUE_BYTES: usize = 256 << 10;
 /// The bytes that the operations of a transaction may copy or scan together. They take about a tenth of a second.
 const MAX_TOTAL_BYTES: usize = 128 << 20;
 /// An operation on fewer bytes does not count towards that: the size of a transaction bounds their number.
@@ -101,19 +97,19 @@ impl WorkLimit {
         if !self.applies_to(action) {
             return Ok(room);
         }
-        if matches!(action, Action::Store { value, .. } if value.len() > MAX_SHORT_VALUE_BYTES) {
+        if matches!(action, Action::Store { value, .. } if value.len() > Threshold::ShortValueBytes.get()) {
             return Err(Failure::Retry(Retry::Long));
         }
         let Some(OwnedValue { kind, value, .. }) = current else { return Ok(room) };
         let average = element_bytes(*kind, value) / large_count(*kind, value).unwrap_or(1).max(1);
-        let budget = average.saturating_mul(READ_ELEMENTS).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
+        let budget = average.saturating_mul(READ_ELEMENTS).max(MIN_READ_BYTES).min(Threshold::ShortReadBytes.get());
         Ok(budget.max(average.saturating_mul(MIN_READ_ELEMENTS)).min(room))
     }
 
     /// Returns the `result` of `action`, unless it changes too many chunks.
     #[inline]
     pub(super) fn check_changes(&self, action: &Action, result: UpdateResult) -> Result<UpdateResult, Failure> {
-        let is_long = result.chunks.changed.len() > MAX_CHANGED_CHUNKS && self.applies_to(action);
+        let is_long = result.chunks.changed.len() > Threshold::ShortChangedChunks.get() && self.applies_to(action);
         if is_long { Err(Failure::Retry(Retry::Long)) } else { Ok(result) }
     }
 

@@ -18,14 +18,11 @@ use crate::replica::large::blocking::BlockingCells;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::delta::{Delta, DeltaBase, is_delta, is_large};
 use crate::replica::large::edit_log::EditStep;
-use crate::replica::large::long::MAX_SHORT_VALUE_BYTES;
 use crate::replica::large::merge::finish_edits;
 use crate::replica::large::rewrite::Rewrite;
 use crate::replica::large::write::ChunkCell;
 use crate::replica::{LargeStore, Replica};
-
-/// A delta that removes more elements is long. One that adds elements is bounded by a client's arguments.
-const MAX_REMOVED_ELEMENTS: usize = 4096;
+use crate::thresholds::Threshold;
 
 /// What storing one version takes. It is used if that version is merged while this value is alive.
 pub(crate) struct PreparedMerge {
@@ -61,10 +58,10 @@ impl PreparedMerges {
 fn long_delta<'a>(version: &Version<'a>, mine: &RecordView<'_>) -> Option<Delta<'a>> {
     let delta = Delta::parse(version.kind, version.payload)?.ok()?;
     let is_long = match delta.base {
-        DeltaBase::Full(value) => value.len() > MAX_SHORT_VALUE_BYTES,
+        DeltaBase::Full(value) => value.len() > Threshold::ShortValueBytes.get(),
         DeltaBase::Version(dot) => {
             let base = mine.versions().find(|own| own.dot == dot)?;
-            large_count(base.kind, base.payload)? > delta.count.saturating_add(MAX_REMOVED_ELEMENTS)
+            large_count(base.kind, base.payload)? > delta.count.saturating_add(Threshold::ShortRemovedElements.get())
         }
     };
     (is_long && !mine.covers(version.dot)).then_some(delta)

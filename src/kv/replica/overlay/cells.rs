@@ -16,12 +16,13 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::replica::cell_op::raw_view;
-use crate::replica::cells::{Cells, MIN_IN_PLACE_BYTES, ReadFn, UpdateFn};
+use crate::replica::cells::{Cells, ReadFn, UpdateFn};
 use crate::replica::key::{chunk_key, chunk_number, is_chunk_key, key_head, parse_chunk_key};
 use crate::replica::large::delta::is_large;
 use crate::replica::large::{CellAccess, ChunkReads};
 use crate::replica::overlay::Overlay;
 use crate::replica::{FETCH_BYTES, Failure, MAX_TXN_BYTES, Replica};
+use crate::thresholds::Threshold;
 
 const TOO_LARGE: &str = "the transaction reads and writes more data than fits into memory at once";
 
@@ -207,7 +208,7 @@ impl Cells for OverlayCells<'_> {
     fn edit_staged(&mut self, key: &[u8], edit: EditStaged<'_>) {
         let overlay = &mut *self.overlay;
         let before = overlay.attempt.layer.cells.get(key).map_or(0, Vec::len);
-        if before < MIN_IN_PLACE_BYTES || overlay.keys.get(key).is_some_and(|key| key.disk_full.is_some()) {
+        if before < Threshold::InPlaceBytes.get() || overlay.keys.get(key).is_some_and(|key| key.disk_full.is_some()) {
             return;
         }
         let is_flushed = matches!(overlay.record(key), Some(Cow::Owned(_)));

@@ -40,11 +40,10 @@ use crate::replica::leader::has_unconfirmed_expiry;
 use crate::replica::overlay::cells::OverlayCells;
 use crate::replica::txn_log::delta_bases;
 use crate::replica::{
-    DatabaseSet, Failure, GRACE_MS, LeaderContext, MAX_SHORT_TXN_KEYS, Moment, Operation, Outcome, Replica, Repropose,
-    TxnRecords, WatchedKey,
+    DatabaseSet, Failure, GRACE_MS, LeaderContext, Moment, Operation, Outcome, Replica, Repropose, TxnRecords,
+    WatchedKey,
 };
-
-const LARGE_OVERLAY_BYTES: usize = 1 << 20;
+use crate::thresholds::Threshold;
 
 /// A key that a majority of its replicas has locked for the batch.
 #[derive(Clone, Debug)]
@@ -247,7 +246,7 @@ impl Overlay {
 
     /// Whether it takes milliseconds to process or to free, and its records to apply.
     pub(crate) fn is_large(&self) -> bool {
-        self.bytes() > LARGE_OVERLAY_BYTES || self.keys.len() > MAX_SHORT_TXN_KEYS
+        self.bytes() > Threshold::LargeOverlayBytes.get() || self.keys.len() > Threshold::ShortTxnKeys.get()
     }
 
     /// Bytes of the records to commit.

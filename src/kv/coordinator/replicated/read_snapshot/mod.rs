@@ -22,11 +22,12 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView};
 use crate::coordinator::locking::HolderQuery;
 use crate::coordinator::member_service::CellLoader;
+use crate::coordinator::replicated::SegmentRun;
 use crate::coordinator::replicated::quorum_read::QuorumResult;
 use crate::coordinator::replicated::segment::{LocalOp, OpPlan};
-use crate::coordinator::replicated::{SEGMENT_OPERATIONS, SegmentRun};
 use crate::coordinator::{Batch, ConsistencyLevels, Coordinator};
 use crate::replica::{Action, Failure, GRACE_MS, Moment, Replica, has_unconfirmed_expiry};
+use crate::thresholds::Threshold;
 
 /// Maximum memory for the keys and records of a snapshot.
 const MAX_BYTES: usize = 16 << 20;
@@ -136,7 +137,7 @@ impl<'a> ReadSnapshot<'a> {
     pub fn new(coordinator: &'a Coordinator, level: ConsistencyLevel, keys: &[(Database, &[u8])]) -> Option<Self> {
         let cluster: &Cluster = coordinator.cluster().filter(|cluster| cluster.is_ready())?;
         let time = coordinator.replica.clock().txn_time();
-        let capacity = keys.len().min(SEGMENT_OPERATIONS);
+        let capacity = keys.len().min(Threshold::SegmentOperations.get());
         let mut snapshot = ReadSnapshot {
             coordinator,
             cluster,
@@ -294,7 +295,7 @@ impl<'a> ReadSnapshot<'a> {
         let mut changes = Changes::default();
         let mut done = 0;
         while done < pending.len() {
-            let end = pending.len().min(done + SEGMENT_OPERATIONS);
+            let end = pending.len().min(done + Threshold::SegmentOperations.get());
             done += self.read_quorums(&pending[done..end], batch, &mut changes).await?;
         }
         if changes.count == 0 {

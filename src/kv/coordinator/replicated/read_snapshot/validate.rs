@@ -25,7 +25,8 @@ use crate::coordinator::replicated::read_round::decode_digest;
 use crate::coordinator::replicated::read_snapshot::{KeyState, ReadSnapshot, ReadSnapshotError, SnapshotKey};
 use crate::peer::CallContext;
 use crate::replica::{LOOK_AHEAD, put_record};
-use crate::wire::{FRAME_TARGET, ITEMS_LIMIT, ReadAnswer, ReadExtent, ReadItem};
+use crate::thresholds::Threshold;
+use crate::wire::{ITEMS_LIMIT, ReadAnswer, ReadExtent, ReadItem};
 
 /// How many local records are read before other connections get a turn.
 const KEYS_PER_YIELD: usize = 1024;
@@ -40,7 +41,7 @@ impl ReadSnapshot<'_> {
     pub(super) fn sole_peer(&self) -> Option<NodeNumber> {
         let [first, _, ..] = &self.keys[..] else { return None };
         // An item is shorter than its engine key. Earlier releases may begin an item before the previous one's lock is released.
-        let is_one_message = 2 * self.keys.len() <= ITEMS_LIMIT && 2 * self.cells.len() < FRAME_TARGET;
+        let is_one_message = 2 * self.keys.len() <= ITEMS_LIMIT && 2 * self.cells.len() < Threshold::FrameBytes.get();
         if !is_one_message || self.cluster.level() < ProtocolLevel::ORDERED_READS || !self.cluster.counts_in_quorum() {
             return None;
         }

@@ -5,13 +5,10 @@ use annulus_model::quorum::ConsistencyLevel;
 use crate::coordinator::cluster::{Cluster, ClusterView};
 use crate::coordinator::{Batch, ConsistencyLevels, Coordinator};
 use crate::replica::{Action, Operand, Operation, Replica};
+use crate::thresholds::Threshold;
 
 /// A longer batch has rounds of its own.
 const MAX_OPERATIONS: usize = 64;
-/// Maximum size of an operation's key and operand.
-const MAX_OPERATION_BYTES: usize = 2 << 10;
-/// Maximum size of a stored value that is read or updated.
-const MAX_VALUE_BYTES: usize = 16 << 10;
 
 /// Operations share a round only if they agree on all of this.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,7 +35,9 @@ impl Coordinator {
             let operation = batch.cell(index).filter(|operation| operation.action.is_write() == writes)?;
             let operand = batch.operand(operand_if_shared(operation.action, levels, stores_all)?, input);
             let key = batch.operand(operation.key, input);
-            if key.len() + operand.len() > MAX_OPERATION_BYTES || !self.is_quick(cluster, &view, &operation, key) {
+            if key.len() + operand.len() > Threshold::SharedOperationBytes.get()
+                || !self.is_quick(cluster, &view, &operation, key)
+            {
                 return None;
             }
         }
@@ -61,7 +60,7 @@ impl Coordinator {
             return false;
         }
         let cell = Replica::cell(operation.database, key);
-        self.replica.is_quick_to_read(&cell, MAX_VALUE_BYTES) && self.blockers(&cell).is_none()
+        self.replica.is_quick_to_read(&cell, Threshold::SharedValueBytes.get()) && self.blockers(&cell).is_none()
     }
 }
 

@@ -30,10 +30,8 @@ use crate::coordinator::replicated::shared::admission::RoundKey;
 use crate::coordinator::replicated::shared::pacing::Pacing;
 use crate::coordinator::{Batch, CommitQueue, Coordinator};
 use crate::replica::Failure;
+use crate::thresholds::Threshold;
 
-/// A round accepts no further operation once it has this many, or this many bytes.
-const MAX_ROUND_OPERATIONS: usize = 128;
-const MAX_ROUND_BYTES: usize = 24 << 10;
 /// A round that takes this long may have delayed unrelated operations.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(250);
 /// How long sharing stays suspended after a slow round.
@@ -213,7 +211,8 @@ impl<'a> SegmentRun<'a> {
         let shared = guard.get_or_insert_with(|| Box::new(self.batch.for_sharing()));
         let first = shared.len();
         shared.append(self.batch, self.input);
-        let is_full = shared.len() >= MAX_ROUND_OPERATIONS || shared.arena_bytes() >= MAX_ROUND_BYTES;
+        let is_full = shared.len() >= Threshold::SharedRoundOperations.get()
+            || shared.arena_bytes() >= Threshold::SharedRoundBytes.get();
         drop(guard);
         if is_full {
             queue.rounds.state.lock().close(round);

@@ -8,10 +8,10 @@ use annulus_model::quorum::ConsistencyLevel;
 
 use super::{TestCluster, WRITE};
 use crate::coordinator::replicated::write_round::{LocalWrite, WriteRound};
-use crate::coordinator::replicated::{READ_BYTES, WRITTEN_BYTES};
 use crate::coordinator::{Batch, ExecMode};
 use crate::peer::CallContext;
 use crate::replica::{Action, Change, Effect, Params};
+use crate::thresholds::Threshold;
 use crate::wire::WriteOrigin;
 
 #[test]
@@ -106,7 +106,7 @@ fn pipelined_updates_buffer_few_large_records() {
         Effect::Write
     };
     let trio = TestCluster::new();
-    let fitting = WRITTEN_BYTES.div_ceil(VALUE);
+    let fitting = Threshold::SegmentWrittenBytes.get().div_ceil(VALUE);
     let keys: Vec<String> = (0..2 * fitting).map(|number| format!("key-{number}")).collect();
     let fill = Action::Change(FILL, Params::default());
     let operations: Vec<_> = keys.iter().map(|key| (key.as_str(), fill, "", ConsistencyLevel::Quorum)).collect();
@@ -146,7 +146,11 @@ fn pipelined_reads_buffer_few_large_values() {
         while batch.done() < reads.len() {
             let begun = batch.done();
             trio.run(member.coordinator.execute(ExecMode::Prefix, &mut batch, b"", reads.len()));
-            assert!(batch.arena_bytes() - planned < READ_BYTES + VALUE, "{} bytes", batch.arena_bytes());
+            assert!(
+                batch.arena_bytes() - planned < Threshold::SegmentReadBytes.get() + VALUE,
+                "{} bytes",
+                batch.arena_bytes()
+            );
             for (index, (number, _)) in reads.iter().enumerate().take(batch.done()).skip(begun) {
                 let value = batch.value(index).map(|value| (value.len(), value[0], value[VALUE - 1]));
                 let letter = b'a' + *number as u8;

@@ -25,7 +25,7 @@ use crate::coordinator::replicated::read_set::{LeaderRead, ReadSet, ReadSetKey};
 use crate::coordinator::replicated::txn_log::LeaderTerm;
 use crate::coordinator::{Batch, CommitQueue, ConsistencyLevels, Coordinator};
 use crate::replica::{Failure, KeySet, LeaderContext, LockedKeys, Retry, TxnHistory, TxnLogCell, TxnRecords};
-use crate::wire::FRAME_TARGET;
+use crate::thresholds::Threshold;
 
 /// How long an entry stays in a log before members sweep it.
 const SWEEP_AGE_MS: u64 = 1000;
@@ -191,7 +191,7 @@ impl TxnLogWriter<'_> {
             (record, position) = self.apply_locked(&KeySet::from_cells(Access::Change, [cell]), roll).await?;
             written.push(cell.to_vec(), record);
             ClusterStats::add(&self.cluster.stats().txn_recovered, 1);
-            if written.bytes() >= FRAME_TARGET {
+            if written.bytes() >= Threshold::FrameBytes.get() {
                 self.replicate_recovered(&std::mem::take(&mut written), position).await?;
             }
         }
