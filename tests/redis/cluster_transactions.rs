@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::bootstrap::{all_are_connected, start_cluster, wait_until};
 use crate::server::{Connection, Server, bulks};
 
-fn three_nodes(flags: &[&str]) -> Vec<Server> {
+pub(crate) fn three_nodes(flags: &[&str]) -> Vec<Server> {
     let nodes = start_cluster(flags);
     wait_until("that all are connected", || all_are_connected(&nodes));
     let has_locks = |node: &Server| eval(&mut node.connect(), "return redis.call('exists','a','b')") == ":0\r\n";
@@ -13,7 +13,7 @@ fn three_nodes(flags: &[&str]) -> Vec<Server> {
     nodes
 }
 
-fn send_eval(client: &mut Connection, script: &str) {
+pub(crate) fn send_eval(client: &mut Connection, script: &str) {
     client.send(&[b"EVAL", script.as_bytes(), b"0"]);
 }
 
@@ -21,7 +21,7 @@ fn text_reply(client: &mut Connection) -> String {
     String::from_utf8_lossy(&client.reply()).into_owned()
 }
 
-fn eval(client: &mut Connection, script: &str) -> String {
+pub(crate) fn eval(client: &mut Connection, script: &str) -> String {
     send_eval(client, script);
     text_reply(client)
 }

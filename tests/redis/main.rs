@@ -14,6 +14,7 @@ mod bitmaps;
 mod blocking;
 mod bootstrap;
 mod cache_mode;
+mod cancellation;
 mod client_pause;
 mod clients;
 mod cluster_clients;

@@ -111,8 +111,16 @@ mod tests {
 
     /// Starts a member of `first`, or of a later topology in its ledger. The member has no peers.
     fn start(machine: &SimMachine, first: &Topology, dies: bool) -> (Arc<Replica>, Agreement) {
-        let pool = Arc::new(SteppedPool::new(1, machine.clock.clone(), Jobs::AtOnce));
-        let (env, settings) = (Env { pool, ..machine.env() }, Settings::new());
+        start_with_pool(machine, first, dies, &SteppedPool::new(1, machine.clock.clone(), Jobs::AtOnce))
+    }
+
+    fn start_with_pool(
+        machine: &SimMachine,
+        first: &Topology,
+        dies: bool,
+        pool: &SteppedPool,
+    ) -> (Arc<Replica>, Agreement) {
+        let (env, settings) = (Env { pool: Arc::new(pool.clone()), ..machine.env() }, Settings::new());
         let dir = Path::new(settings.text("data"));
         let startup = data_dir::begin_incarnation(&env, ledger(&env, dir, first), false).expect("a sound disk");
         let (ledger, hlc) = (startup.ledger.clone(), Arc::clone(&startup.hlc));
@@ -144,10 +152,10 @@ mod tests {
         (replica, agreement.expect("the first topology can be adopted"))
     }
 
-    fn put(replica: &Replica, key: &str) {
+    fn put(replica: &Replica, key: &str, time: Time) {
         let none = Record::decode(vec![0, 0, 0]).expect("the empty record");
         let version =
-            Version { dot: Dot::new(Actor::from_bits(7), Time(9)), payload: b"v", expiry: None, ..Version::default() };
+            Version { dot: Dot::new(Actor::from_bits(7), time), payload: b"v", expiry: None, ..Version::default() };
         let record = overwrite(&none.view(), &Context::new(), Time::ZERO, version).expect("room").to_record();
         let (cell, origin) = (
             Replica::cell(Database(0), key.as_bytes()),
@@ -184,7 +192,7 @@ mod tests {
             let is_mine =
                 |key: &String| first.partition(replica.partition_of(Database(0), key.as_bytes())).includes(ME);
             let keys: Vec<String> = (0..500).map(|number| format!("key{number}")).filter(is_mine).collect();
-            keys.iter().for_each(|key| put(&replica, key));
+            keys.iter().for_each(|key| put(&replica, key, Time(9)));
             let learned = agreement.learn(&decided).now_or_never().expect("nobody is waited for");
             assert_eq!(learned.is_err(), dies);
             replica.engine().sync_to(replica.visible_lsn()).expect("a sound disk");
@@ -197,5 +205,27 @@ mod tests {
             assert!(kept.len() > 10 && kept.iter().all(|key| since(key) != Some(later.epoch())), "dies: {dies}");
             assert!(gone.len() > 10 && gone.iter().all(|key| since(key) == Some(later.epoch())), "dies: {dies}");
         }
+    }
+
+    /// A request that brings a topology is dropped when its connection closes, but its job on the pool runs on.
+    #[test]
+    fn cancelled_adoption_is_not_repeated_over_later_writes() {
+        let first = Topology::uniform(4, 3);
+        let later = first.with_partitions_reassigned(ME, 20);
+        let decided = Decided { instance: later.epoch(), value: PaxosValue::new(&later.encode()).expect("short") };
+        let machine = SimMachine::new(1);
+        let pool = SteppedPool::new(1, machine.clock.clone(), Jobs::Queued(16));
+        let (replica, agreement) = start_with_pool(&machine, &first, false, &pool);
+        assert!(agreement.learn(&decided).now_or_never().is_none());
+        pool.run_until_idle();
+        let epoch = agreement.current().epoch();
+
+        let is_mine = |key: &String| later.partition(replica.partition_of(Database(0), key.as_bytes())).includes(ME);
+        let keys: Vec<String> = (0..500).map(|number| format!("key{number}")).filter(is_mine).collect();
+        keys.iter().for_each(|key| put(&replica, key, replica.clock().hlc_now()));
+        drop(agreement.learn(&decided).now_or_never());
+        pool.run_until_idle();
+        assert_eq!(keys.iter().filter(|key| !has(&replica, key)).count(), 0, "stored writes are gone");
+        assert_eq!(epoch, later.epoch());
     }
 }

@@ -7,6 +7,7 @@ pub(crate) mod backups;
 pub(crate) mod ballots;
 pub(crate) mod blocked_clients;
 pub(crate) mod bootstrap;
+mod cancellation;
 pub(crate) mod catch_ups;
 mod chunked_strings;
 mod client_list;

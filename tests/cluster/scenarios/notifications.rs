@@ -29,7 +29,7 @@ async fn listen(host: Host, requests: &'static str) {
     }
 }
 
-fn start(seed: u64, requests: &'static str) -> Trio {
+pub(crate) fn start(seed: u64, requests: &'static str) -> Trio {
     start_nodes(3, seed, requests)
 }
 
@@ -41,7 +41,7 @@ fn start_nodes(nodes: usize, seed: u64, requests: &'static str) -> Trio {
     trio
 }
 
-fn heard(trio: &Trio) -> Vec<String> {
+pub(crate) fn heard(trio: &Trio) -> Vec<String> {
     trio.world.events.text().lines().filter_map(|line| Some(line.split_once("heard ")?.1.to_owned())).collect()
 }
 
