@@ -1,15 +1,19 @@
-"""A cluster with default settings whose nodes are separate processes, so that a test can kill, pause and restart each."""
+"""A cluster with default settings but four reactors, whose nodes are separate processes, so that a test can kill, pause and restart each."""
 
 import contextlib
 import pathlib
+import re
 import time
 from collections.abc import Iterator, Sequence
 
 from harness.resp import Connection
-from harness.servers import START_SECONDS, Annulus, Redis, Server, ServerFailed, build_annulus
+from harness.servers import START_SECONDS, ClusterMember, Redis, Server, ServerFailed, build_annulus
+
+# For benchmarks, which measure the default for the machine.
+DEFAULT_REACTORS = ("--reactors", "0")
 
 
-class Node(Annulus):
+class Node(ClusterMember):
     """One member. Without `founder` it founds a cluster of `count` nodes."""
 
     def __init__(self, directory: pathlib.Path, count: int, founder: "Node | None") -> None:
@@ -42,13 +46,18 @@ def running_nodes(directory: pathlib.Path, count: int, is_reference: bool, optio
             node.kill()
 
 
+def has_own_level(connection: Connection) -> bool:
+    """Whether a node uses the highest protocol level that it supports. Redis has none."""
+    return len(set(re.findall(rb"cluster_protocol_level(?:_supported)?:(\d+)", connection.call("INFO", "cluster")[1]))) <= 1
+
+
 def wait_until_whole(nodes: list[Server]) -> None:
-    """Waits until each node has left the oldest protocol level, and can write to all replicas."""
+    """Waits until each node has the protocol level of its release, and can write to all replicas."""
     deadline = time.monotonic() + START_SECONDS
     for node in nodes:
         with contextlib.closing(Connection(node.port)) as connection:
             connection.call("CONSISTENCY", "WRITE", "ALL")
-            while b"cluster_protocol_level:1\r" in connection.call("INFO", "cluster")[1] or connection.call("SET", "whole", 1)[0] != "+":
+            while not has_own_level(connection) or connection.call("SET", "whole", 1)[0] != "+":
                 if time.monotonic() > deadline:
                     raise ServerFailed(f"the cluster was not whole within {START_SECONDS} s:\n{node.log_tail()}")
                 time.sleep(0.05)

@@ -6,6 +6,7 @@ A `Server` outlives its process: `kill` and `start` again find the same ports an
 
 import contextlib
 import ctypes
+import http.client
 import itertools
 import os
 import pathlib
@@ -24,6 +25,8 @@ START_SECONDS = 60
 STOP_SECONDS = 30
 # Most collections are split then, so that every command meets long ones.
 SPLITTING = ("--collection-inline-max", "64")
+# Production machines have more cores than most test machines, where the default is one reactor.
+REACTORS = ("--reactors", "4")
 # Linux gives outgoing connections ports up to 60999.
 PORTS = itertools.cycle(random.sample(range(61_000, 65_536), 4_536))
 CLAIMS: dict[int, socket.socket] = {}
@@ -201,6 +204,25 @@ class Annulus(Server):
         ]
 
 
+def with_reactors(words):
+    """Adds the reactors of a test cluster to a command line that names none."""
+    return words if "--reactors" in words else [*words, *REACTORS]
+
+
+class ClusterMember(Annulus):
+    """A node of a test cluster. Subclasses say how it founds or joins the cluster."""
+
+    def command(self):
+        """It runs several reactors, unless its options say otherwise."""
+        return with_reactors(super().command())
+
+    def is_ready(self):
+        """Whether its readiness probe succeeds."""
+        with contextlib.closing(http.client.HTTPConnection(self.host, self.http_port, timeout=START_SECONDS)) as connection:
+            connection.request("GET", "/ready")
+            return connection.getresponse().status == 200
+
+
 class AnnulusLocal(Server):
     """A cluster of several Annulus nodes, run by the one command that runs them all."""
 
@@ -216,7 +238,7 @@ class AnnulusLocal(Server):
         """`annulus local`, with the settings of the nodes behind the dashes."""
         return [
             str(annulus_binary()), "local", "--nodes", str(len(self.ports)), "--port", str(self.port),
-            "--data", str(self.directory / "data"), "--", "--durability", self.durability, *self.options,
+            "--data", str(self.directory / "data"), "--", "--durability", self.durability, *with_reactors(self.options),
         ]
 
     def answers(self):

@@ -103,7 +103,7 @@ fn launch(directory: &TempDir, port: u16, nodes: u16) -> Child {
     Command::new(env!("CARGO_BIN_EXE_annulus"))
         .args(["local", "--port", &port.to_string(), "--data", "cluster"])
         .args(if nodes > 0 { vec!["--nodes".to_owned(), nodes.to_string()] } else { Vec::new() })
-        .args(["--", "--durability", "none"])
+        .args(["--", "--durability", "none", "--reactors", "4"])
         .current_dir(directory.path())
         .stdout(output.try_clone().expect("an open file"))
         .stderr(output)

@@ -18,6 +18,8 @@ pub(crate) struct Server {
     process: Child,
     ports: [u16; 3],
     directory: TempDir,
+    /// Whether it was started with other nodes, now or earlier.
+    has_peers: bool,
 }
 
 impl Server {
@@ -37,8 +39,9 @@ impl Server {
     pub(crate) fn begin(flags: &[&str]) -> Server {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let ports = free_ports();
-        let process = launch(&directory, ports, flags);
-        Server { process, ports, directory }
+        let has_peers = names_peers(flags);
+        let process = launch(&directory, ports, &with_reactors(flags, has_peers));
+        Server { process, ports, directory, has_peers }
     }
 
     /// Starts a node whose log goes to a closed pipe, and waits until it is ready.
@@ -48,7 +51,7 @@ impl Server {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
         let process = launch_with_log(&directory, ports, &["--found"], [Stdio::null(), writer.into()]);
-        let mut server = Server { process, ports, directory };
+        let mut server = Server { process, ports, directory, has_peers: false };
         server.wait_until_it_answers();
         server
     }
@@ -72,7 +75,7 @@ impl Server {
             .stderr(log)
             .spawn()
             .expect("the program was built");
-        let mut server = Server { process, ports, directory };
+        let mut server = Server { process, ports, directory, has_peers: false };
         server.wait_until_it_answers();
         server
     }
@@ -82,8 +85,8 @@ impl Server {
         let directory = tempfile::tempdir().expect("a temporary directory");
         copy(&self.data(), &directory.path().join("data"));
         let ports = free_ports();
-        let process = launch(&directory, ports, &[]);
-        Server { process, ports, directory }
+        let process = launch(&directory, ports, &with_reactors(&[], self.has_peers));
+        Server { process, ports, directory, has_peers: self.has_peers }
     }
 
     /// Restarts the stopped node and waits until it is ready.
@@ -100,7 +103,8 @@ impl Server {
     /// Restarts the stopped node without waiting, since it may need other nodes first.
     pub(crate) fn start_again_without_waiting(&mut self, flags: &[&str]) {
         self.assert_no_panic();
-        self.process = launch(&self.directory, self.ports, flags);
+        self.has_peers |= names_peers(flags);
+        self.process = launch(&self.directory, self.ports, &with_reactors(flags, self.has_peers));
     }
 
     /// A cluster tolerates the loss of a node, so a test's own checks can miss a panic.
@@ -231,6 +235,18 @@ impl Drop for Server {
             self.assert_no_panic();
         }
     }
+}
+
+/// Whether these flags join a cluster, or found one of several nodes.
+fn names_peers(flags: &[&str]) -> bool {
+    let founds_several = |pair: &[&str]| pair[0] == "--found" && pair[1].parse::<u16>().is_ok_and(|nodes| nodes > 1);
+    flags.contains(&"--join") || flags.windows(2).any(founds_several)
+}
+
+/// Gives the nodes of a cluster four reactors, as on a production machine. On a small one, the default is one.
+fn with_reactors<'a>(flags: &[&'a str], has_peers: bool) -> Vec<&'a str> {
+    let reactors: &[&str] = if has_peers && !flags.contains(&"--reactors") { &["--reactors", "4"] } else { &[] };
+    [reactors, flags].concat()
 }
 
 fn launch(directory: &TempDir, ports: [u16; 3], flags: &[&str]) -> Child {

@@ -2,10 +2,10 @@
 
 import itertools
 
-from rounds.moves import alike, grow, join, latency, purge, refill
+from rounds.moves import alike, grow, join, latency, purge, realistic, refill
 
 # All parts in the order of the table. Each has a `measure`; `latency` has a table of its own, the others have rows of one.
-PARTS = {"join": join, "refill": refill, "latency": latency, "purge": purge, "alike": alike, "grow": grow}
+PARTS = {"join": join, "realistic": realistic, "refill": refill, "latency": latency, "purge": purge, "alike": alike, "grow": grow}
 
 
 def markdown(parts: dict[str, dict]) -> str:
