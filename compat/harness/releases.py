@@ -11,9 +11,10 @@ from harness.report import Report
 from harness.servers import ROOT
 
 TARGET = ROOT / "compat" / "target"
-LAST_RELEASE = "a195fac"
-# Releases whose data this version opens, but whose nodes it refuses as peers.
-OLDER_RELEASES = ("e15610a", "7fd1cce")
+# Release 0.3.0.
+LAST_RELEASE = "394d36a"
+# Releases whose data this version opens, but whose nodes it refuses as peers: two of 0.1.0, and 0.2.0.
+OLDER_RELEASES = ("e15610a", "7fd1cce", "a195fac")
 # Changes to the release profile that make the build quick. The dev profile would optimise the dependencies.
 PROFILE = ("debug=false", 'lto="off"', "codegen-units=16", "opt-level=0", "strip=true")
 

@@ -92,7 +92,7 @@ impl BootstrapInputs<'_> {
             _ => LocalSet::new().run_until(self.wait_for_founders(own, wanted)).await,
         };
         // The other founders learn the level from this node before they serve clients.
-        let level = if upgrade::is_held(self.settings) { ProtocolLevel::OLDEST } else { level };
+        let level = if upgrade::is_held(self.settings) { ProtocolLevel::OLDEST_PEER } else { level };
         let ledger = candidacy.become_member(self.found(id, founders, level)?)?;
         ledger.update(|facts| facts.formats = level.formats())?;
         Ok(ledger)

@@ -136,7 +136,7 @@ impl Upgrade {
         } else if reached > ProtocolLevel::OLDEST || status.unknown.is_empty() {
             self.raise(reached).await
         } else {
-            // An unknown member may be older than a195fac. This node then has to run a195fac next, which would refuse
+            // An unknown member may run 0.1.0. This node then has to run 0.2.0 next, which would refuse
             // that member if it found the first level in the ledger.
             Ok(())
         }

@@ -17,7 +17,7 @@ fn logged(node: &Server, user: &str) -> Vec<String> {
 #[test]
 fn each_flush_is_logged_once_by_the_node_of_its_client() {
     let mut nodes = start_cluster(&["--request-timeout", "5s"]);
-    let is_current = |node: &Server| cluster_info(node, "cluster_protocol_level") == "2";
+    let is_current = |node: &Server| cluster_info(node, "cluster_protocol_level") != "1";
     wait_until("that all are connected", || all_are_connected(&nodes) && nodes.iter().all(is_current));
     nodes.push(Server::start());
     for node in &nodes {

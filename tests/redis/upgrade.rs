@@ -2,9 +2,9 @@
 //! elements. Also tests the upgrade hold.
 //!
 //! `compat/upgrade` generates the fixtures. `tests/data/RELEASE.txt` has the release's replies. `RELEASE.tar.gz` has a
-//! standalone node that was killed with SSTables and an unflushed WAL, and a member of a three-node cluster that stores
-//! hints for another member. `RELEASE-cluster.*` has all three members of a cluster: the third missed writes, and the others
-//! were killed while they committed transactions.
+//! standalone node that was killed with SSTables and an unflushed WAL, from 0.3.0 on its backup, and a member of a three-node cluster
+//! that stores hints for another member. `RELEASE-cluster.*` has all three members of a cluster: the third missed writes, and the others
+//! were killed while they committed transactions. `RELEASE-held-cluster.*` has the same at protocol level 1.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,8 +18,11 @@ use crate::bootstrap::{all_are_connected, cluster_info, wait_at_most, wait_until
 use crate::command_line::annulus;
 use crate::server::{Connection, Server, bulks};
 
-const RELEASES: [&str; 3] = ["e15610a", "7fd1cce", LAST_RELEASE];
-const LAST_RELEASE: &str = "a195fac";
+const RELEASES: [&str; 4] = ["e15610a", "7fd1cce", "a195fac", LAST_RELEASE];
+/// Release 0.3.0.
+const LAST_RELEASE: &str = "394d36a";
+/// That release with `upgrade-hold`, which has only a cluster.
+const HELD_RELEASE: &str = "394d36a-held";
 /// Long enough for anti-entropy, which takes over once the fixtures' hints are too old.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 const HOLD: &[&str] = &["--upgrade-hold", "yes"];
@@ -34,11 +37,15 @@ fn old_node(release: &str, name: &str) -> Server {
     // Without data or --found the process exits by itself. Only its directory and ports are needed.
     let mut server = Server::begin(&[]);
     server.wait_until_it_ends();
-    std::fs::create_dir_all(server.data()).expect("a temporary directory");
-    let mut unpack = Command::new("tar");
-    unpack.arg("-xzf").arg(kept(release, "tar.gz")).arg("-C").arg(server.data()).args(["--strip-components=1", name]);
-    assert!(unpack.status().expect("tar is there").success());
+    unpack(release, name, &server.data());
     server
+}
+
+fn unpack(release: &str, name: &str, to: &Path) {
+    std::fs::create_dir_all(to).expect("a temporary directory");
+    let mut tar = Command::new("tar");
+    tar.arg("-xzf").arg(kept(release, "tar.gz")).arg("-C").arg(to).args(["--strip-components=1", name]);
+    assert!(tar.status().expect("tar is there").success());
 }
 
 /// Decodes a fixture word: `%XX` is a byte, and `UNIT*COUNT` repeats a unit.
@@ -138,6 +145,18 @@ fn standalone_node_reads_all_data_of_earlier_releases() {
 }
 
 #[test]
+fn backup_of_the_last_release_is_restored_whole() {
+    let location = tempfile::tempdir().expect("a temporary directory");
+    unpack(LAST_RELEASE, "backup", location.path());
+    let server = Server::start();
+    let from = location.path().to_str().expect("a short path");
+    let at = format!("127.0.0.1:{}", server.port());
+    let (code, text) = annulus(&["restore", "--from", from, "--at", &at, "--parts", "keys,functions,users,settings"]);
+    assert_eq!(code, Some(0), "{text}");
+    assert_eq!(differences(LAST_RELEASE, "alone", &mut server.connect()), [""; 0]);
+}
+
+#[test]
 fn member_reads_all_data_and_hints_of_earlier_releases() {
     for release in RELEASES {
         let mut server = old_node(release, "member");
@@ -192,7 +211,7 @@ fn level(node: &Server) -> String {
     cluster_info(node, "cluster_protocol_level")
 }
 
-/// The format version of the node's ledger. The last release reads up to 7.
+/// The format version of the node's ledger. Release 0.2.0 reads up to 7, and 0.3.0 up to 8.
 fn ledger_version(node: &Server) -> u8 {
     std::fs::read(node.data().join("ledger")).expect("every node has one")[8]
 }
@@ -202,24 +221,54 @@ fn kill(node: &mut Server) {
     node.wait_until_it_ends();
 }
 
+/// Checks the data of a cluster that has just started.
+fn check_cluster(release: &str, nodes: &[Server; 3]) {
+    let fixture = format!("{release}-cluster");
+    check_transfers(&fixture, &mut nodes[0].connect());
+    for node in nodes {
+        let found = differences(&fixture, "cluster", &mut node.connect());
+        // DBSIZE asks one replica, which may not have caught up yet.
+        assert!(found.iter().all(|difference| difference.starts_with("database ")), "{release}: {found:?}");
+    }
+    wait_at_most(CATCH_UP_TIMEOUT, "that the third member has caught up", || {
+        let mut client = nodes[2].connect();
+        client.check(&[("CONSISTENCY READ ONE", OK)]);
+        differences(&fixture, "cluster", &mut client).is_empty()
+    });
+}
+
+/// Checks through each node what level 1 lacks: the newer commands, of which MSETEX needs a transaction.
+fn check_second_level(nodes: &[Server]) {
+    for node in nodes {
+        let mut client = node.connect();
+        assert!(client.line("INFO server").contains("redis_version:7.4."));
+        client.check(&[("MSETEX 2 new:a 1 new:b 2 EX 900", ":1\r\n"), ("DEL new:a new:b", ":2\r\n")]);
+    }
+}
+
 #[test]
 fn clusters_of_earlier_releases_open_whole_when_all_nodes_start() {
-    for release in RELEASES {
-        let fixture = format!("{release}-cluster");
+    for release in RELEASES.into_iter().chain([HELD_RELEASE]) {
         let nodes = old_cluster(release, &[]);
-        check_transfers(&fixture, &mut nodes[0].connect());
-        for node in &nodes {
-            let found = differences(&fixture, "cluster", &mut node.connect());
-            // DBSIZE asks one replica, which may not have caught up yet.
-            assert!(found.iter().all(|difference| difference.starts_with("database ")), "{release}: {found:?}");
-        }
-        wait_at_most(CATCH_UP_TIMEOUT, "that the third member has caught up", || {
-            let mut client = nodes[2].connect();
-            client.check(&[("CONSISTENCY READ ONE", OK)]);
-            differences(&fixture, "cluster", &mut client).is_empty()
-        });
-        wait_until("that the level rises", || nodes.iter().all(|node| level(node) == "2"));
+        check_cluster(release, &nodes);
+        wait_until("that the level rises", || nodes.iter().all(|node| level(node) == "3"));
+        check_second_level(&nodes);
     }
+}
+
+#[test]
+fn cluster_that_is_held_at_the_first_level_opens_whole_and_rises_to_the_latest() {
+    let nodes = old_cluster(HELD_RELEASE, HOLD);
+    check_cluster(HELD_RELEASE, &nodes);
+    for node in &nodes {
+        assert_eq!((level(node).as_str(), ledger_version(node)), ("1", 7));
+    }
+    nodes[1].connect().check(&[("RING FINALIZE", OK)]);
+    wait_until("that the level rises", || nodes.iter().all(|node| level(node) == "3"));
+    assert_eq!(nodes.each_ref().map(ledger_version), [9; 3]);
+    check_second_level(&nodes);
+    let found = differences(&format!("{HELD_RELEASE}-cluster"), "cluster", &mut nodes[2].connect());
+    assert!(found.iter().all(|difference| difference.starts_with("database ")), "{found:?}");
 }
 
 #[test]
@@ -229,13 +278,15 @@ fn one_member_holds_an_upgrade_until_ring_finalize() {
     for node in &nodes {
         node.wait_until_it_logs(&held);
         wait_until("that INFO shows the hold", || cluster_info(node, "cluster_upgrade_held") == "1");
-        assert_eq!((level(node).as_str(), ledger_version(node)), ("1", 7));
+        assert_eq!((level(node).as_str(), ledger_version(node)), ("2", 8));
     }
+    check_cluster(LAST_RELEASE, &nodes);
+    check_second_level(&nodes);
     let metrics = nodes[0].http("/metrics");
-    assert!(metrics.contains("\nannulus_cluster_protocol_level 1\n"), "{metrics}");
+    assert!(metrics.contains("\nannulus_cluster_protocol_level 2\n"), "{metrics}");
     assert!(metrics.contains("\nannulus_cluster_upgrade_held 1\n"), "{metrics}");
     let (_, status) = annulus(&["status", "--at", &format!("127.0.0.1:{}", nodes[0].port())]);
-    assert!(status.contains(", protocol level 1\n") && status.contains(&held), "{status}");
+    assert!(status.contains(", protocol level 2\n") && status.contains(&held), "{status}");
 
     let absent = cluster_info(&nodes[2], "node_name");
     kill(&mut nodes[2]);
@@ -248,25 +299,27 @@ fn one_member_holds_an_upgrade_until_ring_finalize() {
     nodes[1].connect().check(&[("RING FINALIZE", OK), ("RING FINALIZE", OK)]);
     nodes.iter().for_each(|node| node.wait_until_it_logs("the protocol level has risen"));
     nodes.iter_mut().for_each(kill);
-    assert_eq!(nodes.each_ref().map(ledger_version), [8; 3]);
+    assert_eq!(nodes.each_ref().map(ledger_version), [9; 3]);
     nodes[0].start_again(HOLD);
-    assert_eq!([level(&nodes[0]), cluster_info(&nodes[0], "cluster_upgrade_held")], ["2", "0"]);
+    assert_eq!([level(&nodes[0]), cluster_info(&nodes[0], "cluster_upgrade_held")], ["3", "0"]);
 }
 
 #[test]
 fn standalone_node_rises_at_its_first_start_unless_it_is_held() {
-    let mut automatic = old_node(LAST_RELEASE, "alone");
-    automatic.start_again(&[]);
-    assert_eq!(level(&automatic), "2");
-    let mut held = old_node(LAST_RELEASE, "alone");
-    held.start_again(HOLD);
-    held.wait_until_it_logs("held until RING FINALIZE");
-    let mut user = held.connect();
-    user.check(&[("AUTH app secret", OK)]);
-    assert!(user.line("RING FINALIZE").starts_with("-NOPERM"));
-    assert_eq!((level(&held).as_str(), ledger_version(&held)), ("1", 7));
-    held.connect().check(&[("RING FINALIZE", OK)]);
-    assert_eq!((level(&held).as_str(), ledger_version(&held)), ("2", 8));
+    for (release, stored) in [("a195fac", ("1", 7)), (LAST_RELEASE, ("2", 8))] {
+        let mut automatic = old_node(release, "alone");
+        automatic.start_again(&[]);
+        assert_eq!(level(&automatic), "3");
+        let mut held = old_node(release, "alone");
+        held.start_again(HOLD);
+        held.wait_until_it_logs("held until RING FINALIZE");
+        let mut user = held.connect();
+        user.check(&[("AUTH app secret", OK)]);
+        assert!(user.line("RING FINALIZE").starts_with("-NOPERM"));
+        assert_eq!((level(&held).as_str(), ledger_version(&held)), stored);
+        held.connect().check(&[("RING FINALIZE", OK)]);
+        assert_eq!((level(&held).as_str(), ledger_version(&held)), ("3", 9));
+    }
 }
 
 /// Counts the hints that the node stores or has dropped for their age. The fixtures will eventually be older than any

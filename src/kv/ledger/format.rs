@@ -27,8 +27,8 @@
 //! copy has sequence number 0; before version 6 every shutdown counts as clean; before version 7 no ballot was
 //! promised.
 //!
-//! Version 8 has the body of version 7. It is written from protocol level 2 on, so that older releases refuse a directory
-//! whose data they may not understand.
+//! Versions 8 and 9 have the body of version 7. They are written at protocol levels 2 and 3, so that older releases refuse a
+//! directory whose data they may not understand.
 
 use annulus_base::codec::{Crc64, DecodeError, Reader, put_bytes, put_u16, put_u32, put_u64, put_varint};
 use annulus_base::types::{DATABASES, Database, Epoch, Incarnation, NodeId, NodeNumber, PartitionId, PartitionLayout};
@@ -45,7 +45,7 @@ use crate::ledger::{
 const MAGIC: [u8; 8] = *b"annulus\x1a";
 
 /// The newest format version that this code reads and writes.
-pub(super) const VERSION: u32 = 8;
+pub(super) const VERSION: u32 = 9;
 
 /// The first version with votes on the next topology.
 const WITH_ACCEPTOR: u32 = 2;
@@ -64,6 +64,8 @@ const WITH_INCARNATIONS: u32 = 6;
 
 /// The first version with promised ballots.
 const WITH_BALLOTS: u32 = 7;
+
+const _: () = assert!(version_at(ProtocolLevel::LATEST) == VERSION, "each protocol level needs a version");
 
 /// Bytes before the body.
 const HEAD_BYTES: usize = 24;
@@ -115,8 +117,12 @@ pub(super) fn encode(facts: &Facts, sequence: u64) -> Vec<u8> {
     body.push(u8::from(facts.has_store));
     put_u64(&mut body, sequence);
     put_incarnations(&mut body, facts);
-    let can_roll_back = ProtocolLevel::from_formats(facts.formats) == ProtocolLevel::OLDEST;
-    with_head(if can_roll_back { WITH_BALLOTS } else { VERSION }, &body)
+    with_head(version_at(ProtocolLevel::from_formats(facts.formats)), &body)
+}
+
+/// The newest version that the release of `level` reads, so that a node can go back to that release and no further.
+const fn version_at(level: ProtocolLevel) -> u32 {
+    WITH_BALLOTS + (level.0 - ProtocolLevel::OLDEST.0) as u32
 }
 
 /// Decodes a file into its state and sequence number.

@@ -140,13 +140,17 @@ fn encoding_matches_the_golden_file() {
 }
 
 #[test]
-fn older_releases_can_read_the_ledger_only_at_the_first_level() {
+fn each_level_has_the_version_of_its_release() {
     let at_level = |level| Facts { formats: ProtocolLevel(level).formats(), ..sample() };
     assert_eq!(format::encode(&at_level(1), SEQUENCE)[8..12], 7_u32.to_le_bytes());
-    let bytes = format::encode(&at_level(2), SEQUENCE);
-    let written: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    assert_eq!(written, include_str!("../../../tests/data/ledger-8.txt").trim());
-    assert_eq!(format::decode(&bytes), Ok((at_level(2), SEQUENCE)));
+    for (level, golden) in
+        [(2, include_str!("../../../tests/data/ledger-8.txt")), (3, include_str!("../../../tests/data/ledger-9.txt"))]
+    {
+        let bytes = format::encode(&at_level(level), SEQUENCE);
+        let written: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(written, golden.trim());
+        assert_eq!(format::decode(&bytes), Ok((at_level(level), SEQUENCE)));
+    }
 }
 
 /// Removes the promised ballots, which earlier formats did not store.
@@ -304,7 +308,7 @@ fn every_corruption_is_detected() {
         }
         assert!(matches!(format::decode(&bytes[..at]), Err(LedgerDecodeError::Corrupt { .. })), "cut at {at}");
     }
-    assert_eq!(format::decode(&format::with_head(9, b"what comes")), Err(LedgerDecodeError::Future { version: 9 }));
+    assert_eq!(format::decode(&format::with_head(10, b"what comes")), Err(LedgerDecodeError::Future { version: 10 }));
 }
 
 /// Flips a bit in one copy of the ledger.
@@ -358,10 +362,10 @@ fn open_fails_with_advice_if_no_copy_is_intact() {
     let reading = Ledger::read(&disk, Path::new(DIR)).expect("the other is sound");
     assert!(matches!(reading.copy_error, Some(Error::TooLarge { .. })), "read before its length is looked at");
     drop(reading);
-    let later = format::with_head(9, b"what comes");
+    let later = format::with_head(10, b"what comes");
     file.truncate(later.len() as u64).and_then(|()| file.write_at(&later, 0)).expect("no limit");
     let error = open(&disk).err().expect("from the future").to_string();
-    assert_eq!(error, "ledger srv/data/ledger has format 9, this version reads up to 8");
+    assert_eq!(error, "ledger srv/data/ledger has format 10, this version reads up to 9");
 }
 
 #[test]

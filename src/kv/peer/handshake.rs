@@ -18,8 +18,8 @@
 //! Integers are little-endian. The magic and version keep their position in every version, so that any two versions can
 //! identify each other.
 //!
-//! Both ends refuse a release below the cluster's [`ProtocolLevel`]. The initiator proves itself first, so that it gets no
-//! material for guessing the secret offline.
+//! Both ends refuse a release below the cluster's level or [`ProtocolLevel::OLDEST_PEER`]. The initiator proves itself first,
+//! so that it gets no material for guessing the secret offline.
 //!
 //! Invariant: a proof covers its role and both hellos, so it can be neither reflected nor replayed. No proof is sent
 //! before the other end has agreed on version and cluster.
@@ -254,7 +254,7 @@ impl HandshakeSide {
     }
 }
 
-/// The highest level of the release that sends `flags`; 0 for releases before the first level.
+/// The highest level of the release that sends `flags`; 0 for release 0.1.0, which has none.
 fn supported_level(flags: u8) -> ProtocolLevel {
     ProtocolLevel(if flags & FIRST_LEVEL == FIRST_LEVEL { 1 + (flags >> LEVEL_SHIFT) } else { 0 })
 }
@@ -262,11 +262,12 @@ fn supported_level(flags: u8) -> ProtocolLevel {
 /// Both ends log the refusal, so it names the node instead of saying "this" or "the other".
 fn expect_level(remote: &RemoteNode, required: ProtocolLevel) -> Result<(), HandshakeError> {
     let RemoteNode { node, level, .. } = *remote;
-    let text = if level < ProtocolLevel::OLDEST {
+    let text = if level < ProtocolLevel::OLDEST_PEER {
+        let (release, steps) =
+            if level < ProtocolLevel::OLDEST { ("0.1.0", "0.2.0, to 0.3.0") } else { ("0.2.0", "0.3.0") };
         format!(
-            "node {node} runs a release older than a195fac, which cannot be a peer of the new version: either upgrade \
-             node by node to a195fac first and then to the new version, or stop all nodes and start them all on the new \
-             version"
+            "node {node} runs release {release}, which cannot be a peer of the new version: either upgrade node by node to \
+             {steps} and then to the new version, or stop all nodes and start them all on the new version"
         )
     } else if level < required {
         format!(

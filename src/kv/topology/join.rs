@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use annulus_base::types::Epoch;
 use annulus_model::causality::Time;
-use annulus_model::membership::ProtocolLevel;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::peer::{CallContext, HandshakeFault, Peer, PeerParts, PeerTarget};
@@ -126,12 +125,7 @@ async fn try_join(peer: &Peer, request: JoinRequest, is_dc_given: bool) -> Resul
     }
     let now = Instant::now();
     let terms = CallContext { epoch: Epoch(0), time: Time::ZERO, now, deadline: now + REQUEST_TIMEOUT };
-    if let Ok(call) = peer.call(&TopologyRequest::CopiesPages.message(), &terms) {
-        drop(call.await);
-    }
-    let is_understood = peer.status().connected.is_some_and(|remote| remote.level >= ProtocolLevel::JOIN_IN_DC);
-    let request =
-        if is_dc_given && is_understood { TopologyRequest::JoinInDc(request) } else { TopologyRequest::Join(request) };
+    let request = if is_dc_given { TopologyRequest::JoinInDc(request) } else { TopologyRequest::Join(request) };
     let Ok(call) = peer.call(&request.message(), &terms) else { return Ok(Attempt::NoAnswer) };
     let Ok(frame) = call.await else { return Ok(Attempt::NoAnswer) };
     match TopologyResponse::decode(&frame) {

@@ -23,9 +23,9 @@ pub enum TopologyRequest {
     Join(JoinRequest),
     /// Asks whether the node has adopted this epoch or a later one, and has finished all operations of earlier epochs.
     Drained(Epoch),
-    /// The sender is about to ask to join, and can copy collections of any size. Only release a195fac needs to be told.
+    /// The sender is about to ask to join, and can copy collections of any size. Only nodes of 0.3.0 still send it.
     CopiesPages,
-    /// Like `Join`, from a node that was given its data centre and must not inherit another. Needs protocol level 2.
+    /// Like `Join`, from a node that was given its data centre and must not inherit another.
     JoinInDc(JoinRequest),
 }
 

@@ -59,8 +59,9 @@ fn edit_of_5_mb_logs_and_replicates_under_20_kb() {
 }
 
 #[test]
-fn strings_stay_whole_while_an_upgrade_is_held() {
-    let cluster = &mut found(3, &[("upgrade-hold", "yes")]);
+fn strings_stay_whole_at_the_first_level() {
+    let cluster = &mut Cluster::at_first_level(3, 5461);
+    cluster.world.advance(10 * SECOND);
     cluster.ask(0, "SETRANGE k 99999 x");
     assert!(cost(cluster, "APPEND k y") > 100_000);
 }

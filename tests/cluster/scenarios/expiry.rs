@@ -1,19 +1,26 @@
 //! Tests of keys that expire while a command on them is under way.
 
 use crate::scenarios::key_locks_cluster::{LockCluster, MS, SECOND};
-use crate::sim::cluster::Overrides;
 use crate::sim::faults::{Fault, node_name, others};
 use crate::sim::machine::PauseKind;
 use crate::sim::trio::{PendingReply, Trio};
 
-/// The nodes then send only what the previous release understands.
-const HOLD: Overrides = &[("upgrade-hold", "yes")];
 const SLOT_READ: &str = "EVAL \"return redis.call('exists', KEYS[1])\" 1 k";
 const LOCKING_READ: &str = "EVAL \"return redis.call('exists', KEYS[1])\" 2 k other";
 
+/// The protocol level. At the first, leaders do not confirm expiries.
+#[derive(Clone, Copy)]
+enum Level {
+    First,
+    Latest,
+}
+
 /// Returns a cluster and the leader of the key `k`.
-fn found(seed: u64, overrides: Overrides) -> (Trio, usize) {
-    let mut trio = Trio::found_with(seed, overrides);
+fn found(seed: u64, level: Level) -> (Trio, usize) {
+    let mut trio = match level {
+        Level::First => Trio::at_first_level(3, seed),
+        Level::Latest => Trio::found(seed),
+    };
     trio.world.advance(5 * SECOND);
     let ring = trio.ask(0, "RING KEY k");
     let leader = (0..3).min_by_key(|node| ring.find(&format!("\n{}\r", node_name(*node)))).unwrap();
@@ -36,8 +43,8 @@ fn expire_during(trio: &mut Trio, leader: usize, update: &str) -> PendingReply {
 
 #[test]
 fn read_does_not_miss_a_key_that_an_update_in_flight_keeps() {
-    for overrides in [&[], HOLD] {
-        let (mut trio, leader) = found(5211, overrides);
+    for level in [Level::Latest, Level::First] {
+        let (mut trio, leader) = found(5211, level);
         // Over the slow links, the recovery of the transaction log would outlast the TTL.
         trio.ask(leader, "MULTI\nSET k v\nEXEC");
         for (create, update, read) in [
@@ -64,7 +71,7 @@ fn read_does_not_miss_a_key_that_an_update_in_flight_keeps() {
 #[test]
 fn former_leader_does_not_bring_back_a_key_that_was_shown_as_expired() {
     for read in ["EXISTS k", "PERSIST k", "SINTERCARD 2 k other", SLOT_READ, LOCKING_READ] {
-        let (mut trio, leader) = found(5212, &[]);
+        let (mut trio, leader) = found(5212, Level::Latest);
         trio.expect_ok(leader, "SET k v");
         drop(expire_during(&mut trio, leader, "PERSIST k"));
         trio.isolate(leader);
@@ -79,8 +86,8 @@ fn former_leader_does_not_bring_back_a_key_that_was_shown_as_expired() {
 
 #[test]
 fn transaction_confirms_the_expiry_of_a_large_collection() {
-    for (read, overrides) in [(SLOT_READ, &[][..]), (LOCKING_READ, &[]), (LOCKING_READ, HOLD)] {
-        let (mut trio, leader) = found(5219, overrides);
+    for (read, level) in [(SLOT_READ, Level::Latest), (LOCKING_READ, Level::Latest), (LOCKING_READ, Level::First)] {
+        let (mut trio, leader) = found(5219, level);
         trio.ask(leader, &format!("{}\nPEXPIRE k 50", large_push()));
         trio.world.advance(60 * MS);
         assert_eq!(trio.ask(leader, read), ":0\r\n");
@@ -97,7 +104,7 @@ fn transaction_confirms_the_expiry_of_a_large_collection() {
 
 #[test]
 fn expired_key_is_read_while_any_replica_hangs() {
-    let (mut trio, _) = found(5213, &[]);
+    let (mut trio, _) = found(5213, Level::Latest);
     for node in 0..3 {
         trio.expect_ok(node, "SET k v PX 50");
         trio.world.advance(60 * MS);
@@ -112,8 +119,8 @@ fn expired_key_is_read_while_any_replica_hangs() {
 
 #[test]
 fn only_the_first_quorum_read_of_an_expired_key_needs_the_leader() {
-    for overrides in [&[], HOLD] {
-        let (mut trio, leader) = found(5214, overrides);
+    for level in [Level::Latest, Level::First] {
+        let (mut trio, leader) = found(5214, level);
         let reader = others(leader)[0];
         trio.expect_ok(leader, "SET {k}old v PX 50");
         trio.world.advance(11 * SECOND);
@@ -132,7 +139,7 @@ fn only_the_first_quorum_read_of_an_expired_key_needs_the_leader() {
 
 #[test]
 fn read_of_many_keys_ends_although_they_keep_expiring() {
-    let (mut trio, _) = found(5215, &[]);
+    let (mut trio, _) = found(5215, Level::Latest);
     let writes = Vec::from_iter((1..=200).map(|key| format!("SET k{key} v PX {}", 20 * key)));
     trio.ask(0, &writes.join("\n"));
     trio.world.advance(SECOND / 2);
@@ -160,7 +167,7 @@ fn relative_ttl_counts_from_the_end_of_a_wait_for_a_lock() {
 
 #[test]
 fn expired_key_is_read_while_all_disks_are_full() {
-    let (mut trio, leader) = found(5216, &[]);
+    let (mut trio, leader) = found(5216, Level::Latest);
     trio.ask(leader, &format!("SET live v\nSET small v EX 20\nSET other v EX 20\n{}\nEXPIRE k 20", large_push()));
     let expiry = trio.world.elapsed() + 20 * SECOND;
     for node in 0..3 {
@@ -180,7 +187,7 @@ fn expired_key_is_read_while_all_disks_are_full() {
 
 #[test]
 fn unconfirmed_expiry_fails_no_other_read() {
-    let (mut trio, leader) = found(5217, &[]);
+    let (mut trio, leader) = found(5217, Level::Latest);
     trio.ask(leader, "SET live v\nSET k v PX 500");
     trio.world.advance(SECOND);
     (0..3).for_each(|node| trio.world.slow_down(node_name(node), 20 * SECOND));
@@ -190,7 +197,7 @@ fn unconfirmed_expiry_fails_no_other_read() {
 
 #[test]
 fn live_key_is_read_while_no_successor_can_confirm_an_expiry() {
-    let (mut trio, leader) = found(5218, &[]);
+    let (mut trio, leader) = found(5218, Level::Latest);
     trio.ask(leader, "SET live v\nSET k v PX 500");
     trio.world.advance(SECOND);
     others(leader).into_iter().for_each(|node| trio.world.slow_down(node_name(node), 20 * SECOND));

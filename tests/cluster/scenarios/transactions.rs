@@ -333,7 +333,7 @@ fn replicas_apply_a_change_beyond_their_limit_for_one_command_or_it_is_refused()
 /// At protocol level 1 the flush is written to a transaction log that is in the partition of slot 0.
 #[test]
 fn flush_drops_the_keys_beside_its_log_at_once() {
-    let mut trio = Trio::found_with(93, &[("upgrade-hold", "yes")]);
+    let mut trio = Trio::at_first_level(3, 93);
     trio.world.advance(Duration::from_secs(3));
     for node in 0..3 {
         assert_eq!(trio.ask(node, "SET 06S v\nFLUSHALL\nDBSIZE"), "+OK\r\n+OK\r\n:0\r\n");

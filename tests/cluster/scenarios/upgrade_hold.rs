@@ -1,5 +1,5 @@
 //! Tests of when the protocol level rises. A cluster that is founded with `upgrade-hold` is in the same state as one that
-//! has been upgraded with it.
+//! has been upgraded from the last release with it.
 
 use std::time::Duration;
 
@@ -8,6 +8,8 @@ use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::CrashKind;
 
 const HOLD: &[(&str, &str)] = &[("upgrade-hold", "yes")];
+const NEWER_COMMANDS: &str = "MSETEX 2 a 1 b 2 EX 900,INCREX n,XDELEX s IDS 1 1,XACKDEL s g IDS 1 1,ZRANK z m WITHSCORE,\
+                              HSCAN h 0 NOVALUES,XREAD STREAMS s +,CLUSTER SLOT-STATS SLOTSRANGE 0 9";
 const GOSSIP_TIME: Duration = Duration::from_secs(5);
 
 #[track_caller]
@@ -32,12 +34,12 @@ fn settle(cluster: &mut Cluster) {
 #[test]
 fn new_cluster_has_the_latest_level_which_a_later_hold_does_not_lower() {
     let mut cluster = Cluster::with_nodes(3, 5101, &[]);
-    expect_level(&mut cluster, &[0], 2);
+    expect_level(&mut cluster, &[0], 3);
     cluster.set_overrides(HOLD);
     cluster.join(0);
     settle(&mut cluster);
     restart(&mut cluster, 0);
-    expect_level(&mut cluster, &[0, 1, 2, 3], 2);
+    expect_level(&mut cluster, &[0, 1, 2, 3], 3);
 }
 
 #[test]
@@ -48,16 +50,16 @@ fn one_member_holds_the_level_through_restarts_and_joins() {
     cluster.join(0);
     settle(&mut cluster);
     restart(&mut cluster, 1);
-    expect_level(&mut cluster, &[0, 1, 2, 3], 1);
+    expect_level(&mut cluster, &[0, 1, 2, 3], 2);
     assert!(cluster.ask(3, "RING").contains(&format!("by upgrade-hold on: {}\r", node_name(2))));
     restart(&mut cluster, 2);
     settle(&mut cluster);
-    expect_level(&mut cluster, &[0, 1, 2, 3], 2);
+    expect_level(&mut cluster, &[0, 1, 2, 3], 3);
 }
 
 #[test]
 fn consumers_have_an_active_time_once_the_level_rises() {
-    let mut cluster = Cluster::with_nodes(5, 5106, HOLD);
+    let mut cluster = Cluster::at_first_level(5, 5106);
     settle(&mut cluster);
     let reply = cluster.ask(0, "XGROUP CREATE s g 0 MKSTREAM\nXGROUP CREATECONSUMER s g c\nXINFO CONSUMERS s g");
     assert!(reply.contains("inactive") && !reply.contains(":-1"), "{reply}");
@@ -85,12 +87,10 @@ fn consumers_have_an_active_time_once_the_level_rises() {
 }
 
 #[test]
-fn commands_that_the_previous_release_lacks_are_refused_until_the_level_rises() {
-    let mut cluster = Cluster::with_nodes(5, 5105, HOLD);
+fn newer_commands_are_refused_at_the_first_level() {
+    let mut cluster = Cluster::at_first_level(5, 5105);
     settle(&mut cluster);
-    let lines = "MSETEX 2 a 1 b 2 EX 900,INCREX n,XDELEX s IDS 1 1,XACKDEL s g IDS 1 1,ZRANK z m WITHSCORE,\
-                 HSCAN h 0 NOVALUES,XREAD STREAMS s +,CLUSTER SLOT-STATS SLOTSRANGE 0 9";
-    for line in lines.split(',') {
+    for line in NEWER_COMMANDS.split(',') {
         assert!(cluster.ask(0, line).contains("until the rolling upgrade is complete"), "{line}");
     }
     for line in ["ZRANK z m", "HSCAN h 0 MATCH NOVALUES", "XREAD STREAMS + 0"] {
@@ -101,12 +101,26 @@ fn commands_that_the_previous_release_lacks_are_refused_until_the_level_rises() 
     settle(&mut cluster);
     assert!(cluster.ask(0, "INFO server").contains("redis_version:7.4.0"));
     for node in 0..5 {
-        for line in lines.split(',') {
+        for line in NEWER_COMMANDS.split(',') {
             let reply = cluster.ask(node, line);
             assert!(!reply.starts_with('-'), "{line}: {reply}");
         }
     }
     assert_eq!(cluster.ask(0, "INCR n").trim_end(), ":6");
+}
+
+#[test]
+fn no_command_is_refused_while_the_second_level_is_held() {
+    let mut cluster = Cluster::with_nodes(3, 5108, HOLD);
+    settle(&mut cluster);
+    expect_level(&mut cluster, &[0, 1, 2], 2);
+    for node in 0..3 {
+        assert!(cluster.ask(node, "INFO server").contains("redis_version:7.4.0"));
+        for line in NEWER_COMMANDS.split(',') {
+            let reply = cluster.ask(node, line);
+            assert!(!reply.starts_with('-'), "{line}: {reply}");
+        }
+    }
 }
 
 /// Gossip still has that member's offer, but it may come back with the older release.
@@ -121,21 +135,21 @@ fn level_does_not_rise_while_a_member_is_down() {
     restart(&mut cluster, 2);
     let reply = cluster.ask(1, "RING FINALIZE");
     assert!(reply.starts_with("-UNAVAILABLE") && reply.contains(&format!("reported: {};", node_name(0))), "{reply}");
-    expect_level(&mut cluster, &[1, 2], 1);
+    expect_level(&mut cluster, &[1, 2], 2);
     cluster.inject(Fault::Start(0));
     settle(&mut cluster);
-    expect_level(&mut cluster, &[0, 1, 2], 2);
+    expect_level(&mut cluster, &[0, 1, 2], 3);
 }
 
 #[test]
 fn finalized_level_survives_a_power_failure_of_all_nodes() {
     let mut cluster = Cluster::with_nodes(3, 5104, HOLD);
     settle(&mut cluster);
-    expect_level(&mut cluster, &[0, 1, 2], 1);
+    expect_level(&mut cluster, &[0, 1, 2], 2);
     cluster.expect_ok(1, "RING FINALIZE");
     (0..3).for_each(|node| cluster.inject(Fault::Die(node, CrashKind::Power)));
     cluster.inject(Fault::Start(2));
     cluster.world.advance(GOSSIP_TIME);
-    expect_level(&mut cluster, &[2], 2);
+    expect_level(&mut cluster, &[2], 3);
     cluster.expect_ok(2, "RING FINALIZE");
 }

@@ -19,9 +19,9 @@ const HELLO_BYTES: usize = 83;
 type Hello = [u8; HELLO_BYTES];
 
 /// The flags by which the releases describe themselves.
-const RELEASE_E15610A: u8 = 0;
-const RELEASE_7FD1CCE: u8 = 2;
-const RELEASE_A195FAC: u8 = 2 | 8 | 16;
+const RELEASE_0_1_0: [u8; 2] = [0, 2];
+const RELEASE_0_2_0: u8 = 2 | 8 | 16;
+const RELEASE_0_3_0: u8 = RELEASE_0_2_0 | 32;
 
 fn hello(identity: &PeerIdentity, release: u8) -> Hello {
     let cluster = match identity.cluster {
@@ -70,7 +70,8 @@ async fn read_status(stream: &mut dyn Stream) -> Result<(), (u8, String)> {
 async fn respond(stream: &mut dyn Stream, own: &PeerIdentity, release: u8) -> Result<(), (u8, String)> {
     let mut theirs = [0; HELLO_BYTES];
     stream.read_exact(&mut theirs).await.unwrap();
-    assert!(theirs.starts_with(b"annulus\n\x01\x00") && theirs[10] & release == release, "what that release requires");
+    assert!(theirs.starts_with(b"annulus\n\x01\x00") && theirs[10] & RELEASE_0_2_0 == RELEASE_0_2_0);
+    assert!(theirs[10] >> 5 >= release >> 5, "that release refuses a lower level");
     let hello = hello(own, release);
     stream.write_all(&[&[0], &hello[..]].concat()).await.unwrap();
     read_status(stream).await?;
@@ -89,8 +90,12 @@ fn expect_refusal(result: Result<(), (u8, String)>, parts: &[&str]) {
 
 #[test]
 fn older_releases_are_refused_with_both_ways_to_upgrade() {
-    let ways = ["node by node to a195fac", "stop all nodes and start them all on the new version"];
-    for release in [RELEASE_E15610A, RELEASE_7FD1CCE] {
+    let from_first = "runs release 0.1.0, which cannot be a peer of the new version: either upgrade node by node to 0.2.0, to 0.3.0 and";
+    let from_second =
+        "runs release 0.2.0, which cannot be a peer of the new version: either upgrade node by node to 0.3.0 and";
+    for (release, way) in [(RELEASE_0_1_0[0], from_first), (RELEASE_0_1_0[1], from_first), (RELEASE_0_2_0, from_second)]
+    {
+        let ways = [way, "stop all nodes and start them all on the new version"];
         run(async {
             let net = SimNet::default();
             let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
@@ -112,13 +117,14 @@ fn last_release_is_accepted_until_the_level_rises() {
         run(async {
             let net = SimNet::default();
             let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
+            server.local.require_level(ProtocolLevel(2));
             let mut stream = net.connect(server.address).await.unwrap();
-            initiate(&mut *stream, &own, RELEASE_A195FAC).await.unwrap();
-            wait_until(|| server.acceptor.lowest_level() == ProtocolLevel::OLDEST).await;
+            initiate(&mut *stream, &own, RELEASE_0_3_0).await.unwrap();
+            wait_until(|| server.acceptor.lowest_level() == ProtocolLevel(2)).await;
             server.local.require_level(ProtocolLevel::LATEST);
             assert_eq!(timeout(AT_ONCE, stream.read(&mut [0])).await.unwrap().unwrap(), 0);
             let mut stream = net.connect(server.address).await.unwrap();
-            expect_refusal(initiate(&mut *stream, &own, RELEASE_A195FAC).await, &["has risen to level 2"]);
+            expect_refusal(initiate(&mut *stream, &own, RELEASE_0_3_0).await, &["has risen to level 3"]);
             TestClient::connected(net, server.address, Options::default()).await;
         });
     }
@@ -132,12 +138,12 @@ fn connects_to_the_last_release_until_the_level_rises() {
         let (parts, _events) = parts(net, identity(1), Options::default());
         let peer = Peer::start(parts.clone(), PeerTarget { node: None, address: listener.local_address() });
         let mut stream = listener.accept().await.unwrap().attach().unwrap();
-        respond(&mut *stream, &identity(2), RELEASE_A195FAC).await.unwrap();
-        wait_until(|| peer.remote().is_some_and(|remote| remote.level == ProtocolLevel::OLDEST)).await;
+        respond(&mut *stream, &identity(2), RELEASE_0_3_0).await.unwrap();
+        wait_until(|| peer.remote().is_some_and(|remote| remote.level == ProtocolLevel(2))).await;
         parts.local.require_level(ProtocolLevel::LATEST);
         timeout(AT_ONCE, wait_until(|| !peer.is_connected())).await.unwrap();
         let mut stream = listener.accept().await.unwrap().attach().unwrap();
-        expect_refusal(respond(&mut *stream, &identity(2), RELEASE_A195FAC).await, &["has risen to level 2"]);
+        expect_refusal(respond(&mut *stream, &identity(2), RELEASE_0_3_0).await, &["has risen to level 3"]);
     });
 }
 
@@ -147,7 +153,7 @@ fn unauthenticated_initiator_gets_no_proof() {
         let net = SimNet::default();
         let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
         let mut stream = net.connect(server.address).await.unwrap();
-        let hello = hello(&identity(1), RELEASE_A195FAC);
+        let hello = hello(&identity(1), RELEASE_0_3_0);
         stream.write_all(&hello).await.unwrap();
         read_status(&mut *stream).await.unwrap();
         stream.read_exact(&mut [0; HELLO_BYTES]).await.unwrap();
@@ -164,7 +170,7 @@ fn reflected_proof_is_refused() {
         let net = SimNet::default();
         let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
         // The initiator's hello and nonce are identical both times; only the responder's nonce differs.
-        let hello = hello(&identity(1), RELEASE_A195FAC);
+        let hello = hello(&identity(1), RELEASE_0_3_0);
         let mut proofs = Vec::new();
         for _ in 0..2 {
             let mut stream = net.connect(server.address).await.unwrap();
