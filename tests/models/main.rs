@@ -1,0 +1,6 @@
+//! Exhaustive checks of protocol rules on small abstract models. They use none of the product's code.
+//!
+//! Change a rule here before changing it in `src`. Each rejected alternative must keep failing, which shows that the check can.
+
+mod replacing_writes;
+mod search;
