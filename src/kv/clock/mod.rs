@@ -20,6 +20,7 @@
 //! Lock order: the only mutex is innermost, and reading the time does not take it unless the clock was stepped.
 
 pub(crate) mod file;
+mod micros;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -387,6 +388,8 @@ pub struct NodeClock {
     clock_file: Mutex<ClockFile>,
     // A standalone node trusts its own clock.
     is_standalone: AtomicBool,
+    // The last microsecond of own time that TIME has returned.
+    last_us: AtomicU64,
 }
 
 /// Upper bounds on the timestamps that earlier runs of this node have stored.
@@ -422,8 +425,13 @@ impl NodeClock {
             greatest.max(now.min(Time::bound(greatest.wall_ms(), CLOCK_SAVE_MAX_LAG)))
         };
         let time_source = Arc::new(TimeSource::new(machine, slew, seen_ms));
-        let clock =
-            NodeClock { hlc, time_source, clock_file: Mutex::new(clock_file), is_standalone: AtomicBool::new(true) };
+        let clock = NodeClock {
+            hlc,
+            time_source,
+            clock_file: Mutex::new(clock_file),
+            is_standalone: AtomicBool::new(true),
+            last_us: AtomicU64::new(0),
+        };
         (clock, StartBounds { now, noted })
     }
 

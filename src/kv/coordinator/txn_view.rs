@@ -16,6 +16,9 @@ pub trait TxnView {
         replica.clock().txn_time()
     }
 
+    /// See [`Batch::begin_unit`].
+    fn begin_unit(&mut self) {}
+
     /// Checks whether a watched key has changed.
     fn check_watched(&mut self, replica: &Replica, watched: WatchedKey<'_>, now: Moment) -> WatchState;
 

@@ -86,7 +86,7 @@ pub(crate) use large::merge::missing_versions;
 pub use large::snapshot::CollectionSnapshot;
 pub use large::sorted_reader::SortedSetReader;
 pub use large::strings::StringReader;
-pub(crate) use leader::{LeaderContext, Leadership, MajorityRead, Repropose, has_unconfirmed_expiry};
+pub(crate) use leader::{BaseRule, LeaderContext, Leadership, MajorityRead, Repropose, has_unconfirmed_expiry};
 pub(crate) use locked::LockResult;
 pub use locked::{KeySet, LockedKeys, MAX_TXN_BYTES, WatchState, WatchedKey};
 pub(crate) use locks::{Acquired, BatchLocks, Blockers, DatabaseSet, KeyLocks, LockHolder, LockWaiter, Sequence};
@@ -97,7 +97,7 @@ pub use operation::{
     Outcome, PageLimit, PageRequest, Params, Reach, StringView,
 };
 pub(crate) use overlay::{
-    Attempt, BatchWrites, ChunkRequest, KeyListing, LockedKey, MissingListing, Overlay, ReadCoverage,
+    Attempt, BatchWrites, ChunkRequest, FirstMicro, KeyListing, LockedKey, MissingListing, Overlay, ReadCoverage,
     large_versions_hash,
 };
 pub use quarantine::RepairProgress;

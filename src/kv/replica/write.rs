@@ -220,7 +220,8 @@ impl WriteContext<'_> {
         if expiry.is_some_and(|expiry| expiry <= at_ms) {
             return self.store_delete(old, draft);
         }
-        let version = Version { dot: self.next_dot(old), kind, payload, expiry, derivation: self.source(old) };
+        let dot = self.next_dot(old);
+        let version = Version { dot, kind, payload, expiry, derivation: self.source(old, dot) };
         if !self.store_single_version(&version, old, draft) {
             self.store_written(overwrite(old, self.context, self.purge_floor(), version)?, draft);
         }
@@ -235,7 +236,7 @@ impl WriteContext<'_> {
                 old,
                 self.context,
                 floor,
-                Version { derivation: self.source(old), ..Version::delete_marker(dot) },
+                Version { derivation: self.source(old, dot), ..Version::delete_marker(dot) },
             )?
         } else {
             delete(old, self.context, floor, dot)?
@@ -252,7 +253,8 @@ impl WriteContext<'_> {
         old: &RecordView<'_>,
         draft: &mut storage::Draft<'_>,
     ) -> Result<Verdict, Failure> {
-        let version = Version { dot: self.next_dot(old), kind, payload, expiry, derivation: self.source(old) };
+        let dot = self.next_dot(old);
+        let version = Version { dot, kind, payload, expiry, derivation: self.source(old, dot) };
         if !self.store_single_version(&version, old, draft) {
             self.store_written(replace_winner(old, at_ms, self.purge_floor(), version)?, draft);
         }
@@ -322,7 +324,8 @@ impl WriteContext<'_> {
         draft: &mut storage::Draft<'_>,
     ) -> Result<Verdict, Failure> {
         if let Some(greatest) = old.greatest().filter(|_| self.leader.is_some()) {
-            let version = Version { dot: self.next_dot(old), expiry, derivation: self.source(old), ..greatest };
+            let dot = self.next_dot(old);
+            let version = Version { dot, expiry, derivation: self.source(old, dot), ..greatest };
             self.store_written(replace_greatest(old, self.purge_floor(), version)?, draft);
             return Ok(Verdict::Put);
         }

@@ -86,8 +86,8 @@ impl Ballot {
 /// The origin of a computed version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Derivation {
-    /// The plain write from which the version derives, through any number of computed versions. If the key was absent,
-    /// the actor is zero and the time is just after everything purged or flushed.
+    /// The plain or replacing write from which the version derives, through any number of computed versions. If the key
+    /// was absent, the actor is zero and the time is just after everything purged or flushed.
     pub base: Dot,
     /// The leader's ballot.
     pub ballot: Ballot,

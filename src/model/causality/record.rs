@@ -53,11 +53,18 @@ impl Version<'_> {
         VersionOrder::new(self.dot, self.derivation)
     }
 
+    /// Returns the dot by which it is ordered first: that of the write it derives from, or its own.
+    #[inline]
+    #[must_use]
+    pub fn base(&self) -> Dot {
+        self.derivation.map_or(self.dot, |source| source.base)
+    }
+
     /// Returns the timestamp that a database flush must reach to remove this version.
     #[inline]
     #[must_use]
     fn base_time(&self) -> Time {
-        self.derivation.map_or(self.dot.time, |source| source.base.time)
+        self.base().time
     }
 
     /// Returns whether both versions have the same value, regardless of writer and expiry.

@@ -82,7 +82,7 @@ async fn take_turn(
     let coordinator = &stage.services.coordinator;
     let mut turn = coordinator.await_turn(state, stage.batch).await?;
     let first = stage.batch.len();
-    stage.batch.set_time(turn.time(coordinator.replica()));
+    turn.set_time_of(stage.batch);
     let result = if watch::has_changed(stage, &mut turn, txn.watched) {
         Ok(TxnOutcome::WatchChanged)
     } else if state.runs_alone() {

@@ -6,8 +6,9 @@ use crate::scenarios::anti_entropy::coordinator_counter;
 use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, MS, SECOND, incr_both, preference_list};
 use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::cluster_shape::SETTLE_TIME;
-use crate::sim::faults::Fault;
+use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::{CrashKind, PauseKind};
+use crate::sim::net::ip;
 
 pub(crate) const EXACTLY_ONCE: Overrides = &[("exactly-once-updates", "yes")];
 
@@ -129,4 +130,22 @@ fn lone_delete_runs_once_with_the_setting() {
 fn lone_flush_runs_once() {
     delete_once(3, &[], "FLUSHALL", "+OK\r\n");
     delete_once(5, &[], "FLUSHDB", "+OK\r\n");
+}
+
+/// A large batch finishes each attempt on the pool, where the work goes on when its request is dropped.
+#[test]
+fn transaction_in_a_large_batch_runs_once_if_its_connection_closes() {
+    let Counter { mut cluster, executor, origin, .. } = Counter::new(3, &[], KEY_IN_FIRST_SLOT, "");
+    let large = cluster.send_long(origin, &format!("SET catalog {}", "x".repeat(1_100_000)));
+    assert_eq!(cluster.await_reply(&large).as_deref(), Some("+OK\r\n"));
+    cluster.world.slow_down(node_name(executor), 20 * MS);
+    for count in 1..=16 {
+        let pending = cluster.send(origin, "MULTI\nEXISTS catalog\nINCR n\nEXEC");
+        cluster.world.advance(count * 7 * MS);
+        cluster.world.network.reset_connections(ip(node_name(origin)), ip(node_name(executor)));
+        let reply = cluster.await_reply(&pending).unwrap();
+        assert!(reply.ends_with(&format!("*2\r\n:1\r\n:{count}\r\n")), "call {count}: {reply}");
+        cluster.world.advance(2 * SECOND);
+    }
+    assert!(coordinator_counter(&mut cluster, origin, "txn_replayed") > 0);
 }

@@ -71,6 +71,7 @@ pub(crate) mod read_only;
 mod readiness;
 pub(crate) mod rebalance;
 pub(crate) mod receipts;
+mod replacing_writes;
 pub(crate) mod replication_factor;
 mod restarts;
 pub(crate) mod restores;

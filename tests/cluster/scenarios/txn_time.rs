@@ -1,6 +1,9 @@
 //! Tests of the time at which a transaction runs, and of keys that differ from one attempt to the next.
 
+use annulus_model::causality::Time;
+
 use crate::scenarios::key_locks_cluster::{LockCluster, MS, SECOND};
+use crate::sim::cluster::Cluster;
 use crate::sim::faults::{Fault, node_name};
 use crate::sim::trio::Trio;
 
@@ -137,4 +140,53 @@ fn script_is_not_answered_before_its_time() {
     let [ran, answered] = [write, format!("EVAL \"{time} return ms\" 0")]
         .map(|script| test.cluster.ask(executor, &script)[1..].trim().parse::<u64>().unwrap());
     assert!((ran..ran + 50).contains(&answered), "{ran} {answered}");
+}
+
+/// Appends the time in microseconds to the list `times`, and returns nothing.
+const APPEND_TIME: &str = "EVAL \"local t = redis.call('time') \
+    redis.call('rpush', KEYS[1], t[1] .. string.format('%06d', t[2]))\"";
+
+/// Sends pipelines of scripts through all of `nodes` at once, and checks the times that they have appended to one list.
+fn check_increasing_times(cluster: &mut Cluster, nodes: &[usize]) {
+    // These use different logs, whose executors have different clocks.
+    let forms = [format!("{APPEND_TIME} 1 times"), format!("{APPEND_TIME} 2 times other")];
+    let mut count = 0;
+    for round in 0..6 {
+        let pipeline = vec![forms[round % 2].as_str(); 1 + round].join("\n");
+        let calls = Vec::from_iter(nodes.iter().cycle().take(9).map(|node| cluster.send(*node, &pipeline)));
+        calls.iter().for_each(|call| assert_eq!(cluster.await_reply(call), Some("$-1\r\n".repeat(1 + round))));
+        count += calls.len() * (1 + round);
+    }
+    let reply = cluster.ask(nodes[0], "LRANGE times 0 -1");
+    let times = Vec::from_iter(reply.lines().filter_map(|line| line.parse::<u64>().ok()));
+    assert_eq!(times.len(), count, "{reply}");
+    assert!(times.is_sorted_by(|one, next| one < next), "{times:?}");
+}
+
+#[test]
+fn transactions_that_share_a_key_see_increasing_microseconds() {
+    for nodes in [3, 5] {
+        let mut cluster = Cluster::with_nodes(nodes, 6706, &[]);
+        // All hybrid clocks then stand at one millisecond for a while.
+        for node in cluster.nodes() {
+            cluster.world.with_coordinator(node_name(node), |coordinator| async move {
+                let clock = coordinator.replica().clock();
+                assert!(clock.observe(Time::from_ms(clock.hlc_now().wall_ms() + 400), SECOND));
+            });
+        }
+        let all = cluster.nodes();
+        check_increasing_times(&mut cluster, &all);
+    }
+}
+
+#[test]
+fn time_stands_still_within_a_block_of_a_pipeline() {
+    let mut trio = Trio::found(6707);
+    let call = format!("{APPEND_TIME} 1 times");
+    for node in 0..3 {
+        drop(trio.ask(node, &format!("DEL times\nMULTI\n{call}\n{call}\nEXEC\n{call}")));
+        let reply = trio.ask(node, "LRANGE times 0 -1");
+        let times = Vec::from_iter(reply.lines().filter_map(|line| line.parse::<u64>().ok()));
+        assert!(times.len() == 3 && times[0] == times[1] && times[1] < times[2], "{reply}");
+    }
 }

@@ -22,11 +22,11 @@ use std::sync::Arc;
 use annulus_base::types::Database;
 use annulus_storage::{Access, Fetched};
 
-use crate::coordinator::CommitQueue;
 use crate::coordinator::forward::piggyback::PiggybackedRead;
 use crate::coordinator::large_transfer::OnTransfer;
 use crate::coordinator::receipt::Receipt;
 use crate::coordinator::request::{BatchRequest, cell_operations};
+use crate::coordinator::{CommitQueue, TxnView};
 use crate::planted::Bug;
 use crate::replica::{
     Action, CollectionSnapshot, ExclusiveTxn, FeedTopics, KeySet, Moment, Replica, Repropose, Scratch, Workspace,
@@ -124,7 +124,14 @@ impl Batch {
 
     /// Plans and evaluates the operations from now on at `now`.
     pub fn set_time(&mut self, now: Moment) {
-        self.results.plan.now = if Bug::keeps_arrival_time() { self.now() } else { now };
+        let now = if Bug::keeps_arrival_time() { self.now() } else { now };
+        self.results.plan.set_now(now);
+    }
+
+    /// Begins the next command or `MULTI` block of a pipeline that runs as one transaction on `view`.
+    pub fn begin_unit(&mut self, view: &mut impl TxnView) {
+        self.results.plan.unit_us = None;
+        view.begin_unit();
     }
 
     /// Runs the remaining operations at the present time. Call it after a wait: other clients may have seen keys expire.
@@ -323,6 +330,7 @@ impl Batch {
         let mut other = Batch::default();
         other.clear(self.now());
         other.results.plan.draws = self.next_draw().map(Into::into);
+        other.results.plan.unit_us = self.results.plan.unit_us;
         other.exclusive.clone_from(&self.exclusive);
         other
     }

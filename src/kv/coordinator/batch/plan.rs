@@ -1,6 +1,7 @@
 //! The plan of a batch: its requests in order, their consistency levels, and an arena for bytes that are not in the
 //! client's input.
 
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -70,6 +71,10 @@ pub struct BatchPlan {
     /// Whether any dropped operation was a write.
     pub(super) has_written: bool,
     pub(super) now: Moment,
+    /// What `TIME` has returned in the running execution unit of a transaction, in own time.
+    pub(super) unit_us: Option<u64>,
+    /// The values of `TIME` that the attempt has used, if an executor has assigned the first.
+    pub(in crate::coordinator) assigned_us: Option<Range<u64>>,
     /// The indexes of the operations whose expiry counts from `now`, in ascending order.
     relative_ttls: Vec<usize>,
     /// During an attempt at a transaction, the counter that random numbers are derived from.
@@ -80,7 +85,7 @@ impl BatchPlan {
     /// Clears the plan. New operations are evaluated at the time `now`.
     pub(super) fn reset(&mut self, now: Moment) {
         self.requests.clear();
-        self.now = now;
+        self.set_now(now);
         self.relative_ttls.clear();
         self.draws = None;
         self.levels.clear();
@@ -93,6 +98,24 @@ impl BatchPlan {
         if self.arena.capacity() > ARENA_KEPT_BYTES {
             self.arena.shrink_to(ARENA_KEPT_BYTES);
         }
+    }
+
+    pub(super) fn set_now(&mut self, now: Moment) {
+        (self.now, self.unit_us, self.assigned_us) = (now, None, None);
+    }
+
+    /// The wall clock in microseconds. It stands still during an execution unit of a transaction, and otherwise increases.
+    pub fn now_us(&mut self, replica: &Replica) -> u64 {
+        let own_us = match (self.unit_us, &mut self.assigned_us) {
+            (Some(own_us), _) if self.now.is_fixed() => own_us,
+            (_, Some(assigned)) => {
+                assigned.end += 1;
+                assigned.end - 1
+            }
+            (_, None) => replica.clock().next_us(self.now),
+        };
+        self.unit_us = Some(own_us);
+        self.now.to_wall_us(own_us)
     }
 
     /// Adds an operation on `key` and returns the index of its outcome.

@@ -120,6 +120,13 @@ pub(super) struct OpenBatch {
 /// A transaction's right to run. The batch goes on once all tickets are dropped.
 pub(super) struct Ticket(pub(super) Arc<OpenBatch>);
 
+impl Ticket {
+    pub(super) fn new(batch: &Arc<OpenBatch>) -> Ticket {
+        batch.tickets.fetch_add(1, Ordering::AcqRel);
+        Ticket(Arc::clone(batch))
+    }
+}
+
 impl Drop for Ticket {
     fn drop(&mut self) {
         if self.0.tickets.fetch_sub(1, Ordering::AcqRel) == 1 {
@@ -191,6 +198,12 @@ impl ExecutorTask {
             self.await_release(LARGE_RELEASE_TIMEOUTS, LARGE_RELEASE_TIMEOUTS).await;
         }
         self.executor.is_running_turns.store(false, Ordering::Relaxed);
+        if matches!(outcome, BatchOutcome::Undecided) && !batch.messages.lock().is_empty() {
+            // The tasks of its transactions may be gone, while their origins learn of the commit by a lookup.
+            let (coordinator, cluster, batch) =
+                (Arc::clone(&self.coordinator), Arc::clone(&self.cluster), Arc::clone(&batch));
+            drop(self.cluster.background().spawn(async move { coordinator.decide_batch(&cluster, &batch).await }));
+        }
         drop(batch.outcome.set(outcome));
     }
 
@@ -269,15 +282,13 @@ impl ExecutorTask {
         let mut overlay = batch.overlay.lock().await;
         overlay.clear_speculation();
         overlay.time = time;
+        overlay.micros.begin_round(time, self.coordinator.replica.clock().earliest_us(time));
         drop(overlay);
         let is_shared = requests.len() > 1;
         for (index, request) in requests.into_iter().enumerate() {
             let answer = match keys.refusal(&request) {
                 _ if request.id.is_some_and(|id| self.is_fenced(id)) => Err(Refusal::Failed(Failure::NotFirst)),
-                None => {
-                    batch.tickets.fetch_add(1, Ordering::AcqRel);
-                    Ok(Ticket(Arc::clone(batch)))
-                }
+                None => Ok(Ticket::new(batch)),
                 // The keys of the transactions before it have used up the room.
                 Some(Refusal::TooLarge) if is_shared && index > 0 => Err(Refusal::Later),
                 Some(refusal) => Err(refusal),
@@ -297,6 +308,9 @@ impl ExecutorTask {
         let mut overlay = batch.overlay.lock().await;
         if overlay.finished == 0 {
             return BatchOutcome::Aborted;
+        }
+        if let Some(last_us) = overlay.micros.last_us() {
+            self.coordinator.replica.clock().observe_us(last_us, self.cluster.options().max_skew);
         }
         let spent = std::mem::replace(&mut *overlay, Overlay::new(batch.sequence.ballot));
         drop(overlay);

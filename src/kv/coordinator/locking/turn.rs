@@ -10,7 +10,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::coordinator::batch::NextRequest;
 use crate::coordinator::leader::owned_key;
-use crate::coordinator::locking::batch::OpenBatch;
+use crate::coordinator::locking::batch::{OpenBatch, Ticket};
 use crate::coordinator::locking::flush::flushed_databases;
 use crate::coordinator::locking::message::{Blob, TxnRequest};
 use crate::coordinator::receipt::{ReplicaAnswer, newest_dot};
@@ -24,9 +24,19 @@ use crate::replica::{
 /// Exclusive access to the overlay of a batch.
 pub struct TxnTurn {
     pub(super) overlay: OwnedMutexGuard<Overlay>,
+    /// The first value of `TIME`, in own time.
+    pub(super) first_us: u64,
+    /// Keeps the executor serving its queue while a thread has the turn of a transaction whose task is gone.
+    pub(super) ticket: Ticket,
 }
 
 impl TxnTurn {
+    /// Has `batch` run at the time of this turn.
+    pub fn set_time_of(&self, batch: &mut Batch) {
+        batch.set_time(self.overlay.time);
+        batch.assigned_us = Some(self.first_us..self.first_us);
+    }
+
     /// Returns the outcome of a request about whole databases, or `None` if the attempt has to run again.
     fn run_global(
         &mut self,
@@ -60,6 +70,10 @@ impl TxnTurn {
 impl TxnView for TxnTurn {
     fn time(&self, _: &Replica) -> Moment {
         self.overlay.time
+    }
+
+    fn begin_unit(&mut self) {
+        self.overlay.attempt.begin_unit();
     }
 
     fn try_apply(&mut self, coordinator: &Coordinator, batch: &mut Batch, input: &[u8]) -> bool {
@@ -175,7 +189,7 @@ impl Coordinator {
         level: ConsistencyLevel,
     ) {
         let Some(receipt) = batch.receipt() else { return };
-        for (cell, key) in attempt.cells.iter().filter_map(|cell| Some((cell, overlay.key(cell)?))) {
+        for (cell, key) in attempt.cells.keys().filter_map(|cell| Some((cell, overlay.key(cell)?))) {
             let entry = owned_key(cell).and_then(|(database, key)| receipt.begin_key((database, &key), level));
             let Some(entry) = entry else { return };
             let record = RecordView::decode_or_empty(overlay.finished_record(cell)).unwrap_or_default();

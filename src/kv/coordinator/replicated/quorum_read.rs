@@ -80,7 +80,12 @@ impl CellRead {
     pub(super) fn leadership(&self, mode: Repropose) -> Option<LeaderContext<'_>> {
         let (ballot, ReadProtocol::Read(read)) = (self.ballot?, &self.protocol) else { return None };
         let found = MajorityRead { record: read.merged()?, fence: self.fence(), is_in_sync: read.are_in_sync() };
-        Some(LeaderContext { ballot, floor: read.floor(), quorum: Some(found), repropose: mode })
+        Some(LeaderContext {
+            floor: read.floor(),
+            quorum: Some(found),
+            repropose: mode,
+            ..LeaderContext::without_quorum(ballot)
+        })
     }
 
     /// Whether a replica had promised a greater ballot than the read's.

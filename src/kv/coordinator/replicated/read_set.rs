@@ -48,7 +48,7 @@ impl LeaderRead {
     pub(in crate::coordinator) fn leadership(&self) -> LeaderContext<'_> {
         let LeaderRead { record, fence, is_in_sync, ballot, floor } = self;
         let found = MajorityRead { record, fence: *fence, is_in_sync: *is_in_sync };
-        LeaderContext { ballot: *ballot, floor: *floor, quorum: Some(found), repropose: Repropose::IfNeeded }
+        LeaderContext { floor: *floor, quorum: Some(found), ..LeaderContext::without_quorum(*ballot) }
     }
 }
 

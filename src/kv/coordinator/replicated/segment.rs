@@ -201,7 +201,7 @@ impl<'a> BatchSegment<'a> {
                 matches!(operation.action, Action::Write { .. } | Action::Delete | Action::RemoveCovered { .. });
             // Only the sender can restate the condition.
             let goes_back = self.is_routed && (!is_plain || self.is_conditional);
-            // The receiver of a forwarded DEL runs it as an update.
+            // Below protocol level 3, the receiver of a forwarded DEL runs it as an update.
             let members = match operation.action {
                 Action::Delete if levels.write.is_global_quorum() => {
                     self.cluster.leader_candidates(self.view.placement(partition))

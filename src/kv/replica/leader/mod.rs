@@ -30,7 +30,7 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::{
-    Ballot, Derivation, Record, RecordDraft, RecordView, Time, Version, merge, replace_greatest,
+    Ballot, Derivation, Dot, Record, RecordDraft, RecordView, Time, Version, merge, replace_greatest,
 };
 use annulus_storage as storage;
 use annulus_storage::{Verdict, prefetch_all};
@@ -59,12 +59,34 @@ pub(crate) struct LeaderContext<'a> {
     pub quorum: Option<MajorityRead<'a>>,
     /// When to repropose the key's value.
     pub repropose: Repropose,
+    /// Where results are ordered among plain writes.
+    pub base: BaseRule,
+}
+
+/// Which base a result takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BaseRule {
+    /// That of the version it is computed from, so it hides no write that it has not seen.
+    Inherited,
+    /// Its own dot, like a plain write. Only for results that a log commits: one that reached too few replicas would later hide
+    /// the updates of the next leader.
+    Own,
+    /// `Own` if the key has a value, and otherwise `Inherited`.
+    OwnIfLive,
+    /// The base that the key had before its transaction deleted it.
+    Restored(Dot),
 }
 
 impl LeaderContext<'_> {
     /// The authority to write a cell that only leaders write, and whose majority record is already merged.
     pub(crate) fn without_quorum(ballot: Ballot) -> Self {
-        LeaderContext { ballot, floor: Time::ZERO, quorum: None, repropose: Repropose::IfNeeded }
+        LeaderContext {
+            ballot,
+            floor: Time::ZERO,
+            quorum: None,
+            repropose: Repropose::IfNeeded,
+            base: BaseRule::Inherited,
+        }
     }
 }
 
@@ -297,21 +319,26 @@ pub(crate) fn has_unconfirmed_expiry(version: &Version<'_>, now_ms: u64, window_
 }
 
 impl WriteContext<'_> {
-    /// Returns the source of a write computed from `old`, or `None` for a plain write.
+    /// Returns the source of the write `dot` that is computed from `old`, or `None` for a plain write.
     #[inline]
-    pub(super) fn source(&self, old: &RecordView<'_>) -> Option<Derivation> {
-        self.leader.map(|leader| self.source_under(&leader, old))
+    pub(super) fn source(&self, old: &RecordView<'_>, dot: Dot) -> Option<Derivation> {
+        self.leader.map(|leader| self.source_under(&leader, old, dot))
     }
 
     #[cold]
-    fn source_under(&self, leader: &LeaderContext<'_>, old: &RecordView<'_>) -> Derivation {
-        match old.greatest() {
-            Some(greatest) => Derivation {
-                base: greatest.derivation.map_or(greatest.dot, |source| source.base),
-                ballot: leader.ballot,
-            },
-            None => Derivation::from_absent(self.deleted_until(leader), leader.ballot),
-        }
+    fn source_under(&self, leader: &LeaderContext<'_>, old: &RecordView<'_>, dot: Dot) -> Derivation {
+        let from_absent = || Derivation::from_absent(self.deleted_until(leader), leader.ballot).base;
+        let inherited = old.greatest().map_or_else(from_absent, |greatest| greatest.base());
+        let own = std::cmp::max_by_key(inherited, dot, |base| base.recency());
+        let base = match leader.base {
+            BaseRule::Own if std::env::var_os("OLD").is_some() => inherited, // TEMP
+            BaseRule::OwnIfLive if std::env::var_os("OLD").is_some() => inherited, // TEMP
+            BaseRule::Own => own,
+            BaseRule::OwnIfLive if old.winner(self.now.own_ms()).is_some() => own,
+            BaseRule::Inherited | BaseRule::OwnIfLive => inherited,
+            BaseRule::Restored(base) => base,
+        };
+        Derivation { base, ballot: leader.ballot }
     }
 
     /// Returns the time up to which every unknown version counts as deleted.
@@ -418,7 +445,8 @@ impl WriteContext<'_> {
         if leader.repropose == Repropose::IfNeeded && leader.quorum.is_none_or(is_on_majority) && !confirms_expiry {
             return Ok(None);
         }
-        let (dot, source) = (self.next_dot(old), Some(self.source_under(leader, old)));
+        let dot = self.next_dot(old);
+        let source = Some(self.source_under(leader, old, dot));
         let version = match old.greatest().filter(|_| !confirms_expiry) {
             Some(greatest) => Version { dot, derivation: source, ..greatest },
             None => Version { derivation: source, ..Version::delete_marker(dot) },

@@ -97,7 +97,7 @@ impl Overlay {
     fn exists(&mut self, cell: &[u8], at_ms: u64) -> Option<bool> {
         if self.keys.get(cell).is_some_and(|key| !key.is_in_sync) {
             // It has to be written back, even if the transaction that locked it is rolled back.
-            self.attempt.cells.insert(cell.to_vec());
+            self.attempt.use_cell(cell);
         }
         Some(RecordView::decode(&self.record(cell)?).is_ok_and(|record| record.winner(at_ms).is_some()))
     }
@@ -131,7 +131,7 @@ impl Overlay {
             cells.extend(listing.cells.range(start.clone()..).take_while(|cell| cursor_of(cell) < end).cloned());
             for cell in listing.disputed.intersection(&cells) {
                 self.attempt.is_speculative |= !self.keys.contains_key(&cell[..]);
-                self.attempt.cells.insert(cell.clone());
+                self.attempt.use_cell(cell);
             }
         }
         let matches = |cell: &&Vec<u8>| {
@@ -215,7 +215,7 @@ impl Overlay {
             return None;
         };
         self.attempt.is_speculative |= listing.disputed.iter().any(|cell| !self.keys.contains_key(&cell[..]));
-        self.attempt.cells.extend(listing.disputed.iter().cloned());
+        listing.disputed.iter().for_each(|cell| _ = self.attempt.use_cell(cell));
         let own = self.own_cells(database);
         let others = listing.cells.len() - own.intersection(&listing.cells).count();
         Some((others + own.iter().filter(|cell| self.exists(cell, at_ms) == Some(true)).count()) as u64)

@@ -17,9 +17,12 @@
 
 mod cells;
 mod listing;
+mod micros;
+mod unit;
 
 pub(crate) use cells::{ChunkRequest, large_versions_hash};
 pub(crate) use listing::{KeyListing, MissingListing};
+pub(crate) use micros::FirstMicro;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -38,10 +41,12 @@ use crate::replica::large::delta::{DeltaChain, ElementChange, put_replicated};
 use crate::replica::large::replicate::key_state;
 use crate::replica::leader::has_unconfirmed_expiry;
 use crate::replica::overlay::cells::OverlayCells;
+use crate::replica::overlay::micros::BatchMicros;
+use crate::replica::overlay::unit::{ExecutionUnit, base_of};
 use crate::replica::txn_log::delta_bases;
 use crate::replica::{
-    DatabaseSet, Failure, GRACE_MS, LeaderContext, Moment, Operation, Outcome, Replica, Repropose, TxnRecords,
-    WatchedKey,
+    BaseRule, DatabaseSet, Existed, Failure, GRACE_MS, LeaderContext, Moment, Operation, Outcome, Replica, Repropose,
+    TxnRecords, WatchedKey,
 };
 use crate::thresholds::Threshold;
 
@@ -87,8 +92,9 @@ impl Layer {
 /// What an attempt has used, and what it still needs.
 #[derive(Default)]
 pub(crate) struct Attempt {
-    /// The engine keys of all keys that it has used.
-    pub cells: BTreeSet<Vec<u8>>,
+    /// The engine keys of all keys that it has used, each with the number of the last execution unit that has.
+    pub cells: BTreeMap<Vec<u8>, u32>,
+    unit: ExecutionUnit,
     /// The databases that it has used as a whole.
     pub databases: DatabaseSet,
     has_flushed: bool,
@@ -108,6 +114,16 @@ pub(crate) struct Attempt {
 }
 
 impl Attempt {
+    /// Begins its next execution unit.
+    pub(crate) fn begin_unit(&mut self) {
+        self.unit = self.unit.next();
+    }
+
+    /// Records that it uses `cell`, and returns the number of the last execution unit that has.
+    fn use_cell(&mut self, cell: &[u8]) -> Option<u32> {
+        self.cells.insert(cell.to_vec(), self.unit.number)
+    }
+
     /// Whether an operation could not run for lack of data.
     pub(crate) fn has_missing_data(&self) -> bool {
         !self.missing_chunks.is_empty() || self.missing_listing.is_some()
@@ -117,7 +133,7 @@ impl Attempt {
     fn has_read(&self, database: Database) -> bool {
         !self.layer.flushes.contains_key(&database)
             && (self.databases.includes(DatabaseSet::of([database]))
-                || self.cells.iter().any(|cell| key_head(cell).is_some_and(|head| head.1 == database)))
+                || self.cells.keys().any(|cell| key_head(cell).is_some_and(|head| head.1 == database)))
     }
 
     /// Whether it has changed a key or flushed a database.
@@ -148,6 +164,7 @@ pub(crate) struct Overlay {
     ballot: Ballot,
     /// The time at which attempts run. All keys were locked by then, and their transactions had arrived.
     pub(crate) time: Moment,
+    pub(crate) micros: BatchMicros,
     pub(crate) coverage: ReadCoverage,
     /// The time up to which the replicas' fences may reject records.
     closed_until: Time,
@@ -188,6 +205,7 @@ impl Overlay {
         Overlay {
             ballot,
             time: Moment::default(),
+            micros: BatchMicros::default(),
             coverage: ReadCoverage::Majority,
             closed_until: Time::ZERO,
             keys,
@@ -285,6 +303,7 @@ impl Overlay {
     fn use_databases(&mut self, databases: DatabaseSet) -> bool {
         let is_locked = self.databases.includes(databases);
         self.attempt.databases = self.attempt.databases.union(databases);
+        self.attempt.unit.databases = self.attempt.unit.databases.union(databases);
         self.attempt.is_speculative |= !is_locked;
         is_locked
     }
@@ -311,7 +330,11 @@ impl Replica {
             "an attempt has one time, taken after its locks"
         );
         let cell = Replica::cell(operation.database, operand_bytes(operation.key, input, arena));
-        let leader = Some(self.use_key(overlay, &cell));
+        let (leader, last_user) = self.use_key(overlay, &cell);
+        let base = overlay.attempt.unit.base_rule(&cell, last_user, &operation.action);
+        let leader = Some(LeaderContext { base, ..leader });
+        let former_base =
+            if base == BaseRule::OwnIfLive { overlay.record(&cell).and_then(|record| base_of(&record)) } else { None };
         let cells = &mut OverlayCells { overlay, replica: self };
         let before = operation.action.is_write().then(|| key_state(cells, &cell));
         scratch.delta = ElementChange::Nothing;
@@ -321,6 +344,11 @@ impl Replica {
         if needs_chunks(&applied) {
             let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication: None, leader };
             applied = self.apply_large_locked((&mut *cells, &cell), operation, work);
+        }
+        if let Some(base) = former_base
+            && matches!(applied, Applied::Done { outcome: Outcome::Deleted(Existed::Yes), .. })
+        {
+            cells.overlay.attempt.unit.record_delete(&cell, base);
         }
         if matches!(applied, Applied::Cold) {
             overlay.request_chunks(&cell, scratch.take_missing());
@@ -333,19 +361,19 @@ impl Replica {
         applied
     }
 
-    /// Records that the attempt uses `cell`, and returns the authority to compute from it.
-    fn use_key(&self, overlay: &mut Overlay, cell: &[u8]) -> LeaderContext<'static> {
+    /// Records that the attempt uses `cell`. Returns the authority to compute from it, and the last execution unit that has used it.
+    fn use_key(&self, overlay: &mut Overlay, cell: &[u8]) -> (LeaderContext<'static>, Option<u32>) {
         let flushed = overlay.flush_time(key_head(cell).unwrap_or_default().1);
         let locked = overlay.keys.get(cell).map(|key| (key.ballot, key.floor));
         let (ballot, floor) = locked.unwrap_or((overlay.ballot, Time::ZERO));
-        overlay.attempt.cells.insert(cell.to_vec());
+        let last_user = overlay.attempt.use_cell(cell);
         if locked.is_none() {
             overlay.attempt.is_speculative |= !Bug::UndeclaredKeyNotLocked.is_planted();
             if !overlay.attempt.layer.cells.contains_key(cell) && !overlay.speculative.cells.contains_key(cell) {
                 overlay.attempt.layer.put(cell.to_vec(), self.read_warm(cell).unwrap_or_default());
             }
         }
-        LeaderContext { ballot, floor: floor.max(flushed), quorum: None, repropose: Repropose::IfNeeded }
+        (LeaderContext { floor: floor.max(flushed), ..LeaderContext::without_quorum(ballot) }, last_user)
     }
 
     /// Whether a watched key has changed, as `overlay` shows it.
@@ -370,6 +398,7 @@ impl Replica {
         let time = self.clock.hlc_now().max(self.clock.hlc().last()).successor().max(at_least);
         self.clock.hlc().raise_floor(time);
         overlay.attempt.has_flushed = true;
+        overlay.attempt.unit.record_flush(databases);
         overlay.attempt.layer.flushes.extend(databases.iter().map(|database| (*database, time)));
     }
 
@@ -394,7 +423,7 @@ impl Replica {
         let mut attempt = Attempt { written, ..std::mem::take(&mut overlay.attempt) };
         overlay.add_writes(std::mem::take(&mut attempt.layer));
         if attempt.cells.len() > attempt.written.len() {
-            overlay.used.extend(attempt.cells.iter().filter(|cell| !attempt.written.contains_key(*cell)).cloned());
+            overlay.used.extend(attempt.cells.keys().filter(|cell| !attempt.written.contains_key(*cell)).cloned());
         }
         debug_assert!(
             !attempt.flushes_after_read || overlay.coverage != ReadCoverage::Majority,
@@ -456,7 +485,7 @@ impl Replica {
             if !overlay.records.get(&cell).is_empty() || overlay.keys.get(&cell[..]).is_none_or(is_settled) {
                 continue;
             }
-            let leader = LeaderContext { repropose: Repropose::ForTxnLog, ..self.use_key(overlay, &cell) };
+            let leader = LeaderContext { repropose: Repropose::ForTxnLog, ..self.use_key(overlay, &cell).0 };
             let cells = &mut OverlayCells { overlay, replica: self };
             let mut op = CellOp::new(self, cells, &cell, now).with_leader(Some(leader));
             if let Applied::Failed { failure, .. } = op.merge_quorum()? {

@@ -6,7 +6,7 @@ use annulus_model::ring::Topology;
 
 use crate::replica::tests::harness::TestReplica;
 use crate::replica::tests::replication::{REPAIR, member, merge_record, read_record, set};
-use crate::replica::{Applied, Failure, LeaderContext, MajorityRead, MergeResult, PurgeStep, RecordOrigin, Repropose};
+use crate::replica::{Applied, Failure, LeaderContext, MajorityRead, MergeResult, PurgeStep, RecordOrigin};
 
 const COUNTED: RecordOrigin = RecordOrigin { counts_for_quorum: true, ..REPAIR };
 
@@ -87,11 +87,7 @@ fn bootstrap_source_is_trusted_but_compared_again() {
 /// Runs an update under the second ballot, with `found` as the quorum's record.
 fn compute(at: &TestReplica, found: &Record) -> Applied {
     let found = Some(MajorityRead { record: found, fence: Time::ZERO, is_in_sync: false });
-    at.compute(
-        "k",
-        b"new",
-        LeaderContext { ballot: ballot(2), floor: Time::ZERO, quorum: found, repropose: Repropose::IfNeeded },
-    )
+    at.compute("k", b"new", LeaderContext { quorum: found, ..LeaderContext::without_quorum(ballot(2)) })
 }
 
 #[test]
