@@ -112,7 +112,7 @@ mod tests {
             let form = ExpiryForm::from_option(form.as_bytes()).expect("a form");
             let moment = form
                 .parse_deadline(argument.as_bytes(), NOW, "set")
-                .map_err(|error| String::from_utf8_lossy(&error.0).into_owned());
+                .map_err(|error| String::from_utf8_lossy(error.as_bytes()).into_owned());
             assert_eq!(moment, expected, "{form:?} {argument}");
         }
     }

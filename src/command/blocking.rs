@@ -201,7 +201,8 @@ mod tests {
             ("9223372036854775807", negative),
             ("x", Err("ERR timeout is not a float or out of range".to_owned())),
         ] {
-            let parsed = parse_timeout(text.as_bytes()).map_err(|error| String::from_utf8_lossy(&error.0).into_owned());
+            let parsed =
+                parse_timeout(text.as_bytes()).map_err(|error| String::from_utf8_lossy(error.as_bytes()).into_owned());
             assert_eq!(parsed, expected, "{text}");
         }
     }

@@ -138,7 +138,7 @@ pub(super) fn scan_page<'a, E>(
 /// Replies with one page of a scan.
 pub(super) fn finish_collection_scan(finishing: &mut FinishContext<'_>) -> FinishResult {
     match finishing.answer(0) {
-        Answer::Error(line) => finishing.reply.error(line),
+        Answer::Error(error) => return finishing.fail_with_answer(error),
         Answer::List(span) => {
             let mut items = Items::new(finishing.batch.bytes(span));
             finishing.reply.array(2);
@@ -162,7 +162,6 @@ pub(super) fn finish_collection_scan(finishing: &mut FinishContext<'_>) -> Finis
 
 /// Maximum size of a sample with repetitions, whose count is otherwise unbounded.
 const MAX_SAMPLE_BYTES: usize = 64 << 20;
-const TOO_MANY: Answer = Answer::Error(TOO_MANY_RANDOM);
 
 /// Parses argument 2 as a sample size. A positive count asks for distinct elements; a negative one allows repetitions.
 pub(super) fn parse_sample(args: Args<'_>) -> Result<i64> {
@@ -197,13 +196,13 @@ pub(super) fn sampled<'a, E>(
     let count = if elements.is_empty() { 0 } else { count.unsigned_abs() };
     // Each element takes at least one byte, so a larger count can be refused immediately.
     if count > MAX_SAMPLE_BYTES as u64 {
-        return TOO_MANY;
+        return TOO_MANY_RANDOM;
     }
     for _ in 0..count {
         elements.get(draws.below(elements.len())).into_iter().for_each(|element| put(element, arena));
         if arena.len() - start > MAX_SAMPLE_BYTES {
             arena.truncate(start);
-            return TOO_MANY;
+            return TOO_MANY_RANDOM;
         }
     }
     Answer::list_from(start, arena)

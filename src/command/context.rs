@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use annulus_base::codec::{Items, put_item};
 use annulus_base::types::{Args, Database};
 use annulus_kv::coordinator::{BatchPlan, BatchResults, Coordinator};
-use annulus_kv::replica::{Action, Answer, Failure, FeedTopics, Operand, Outcome};
+use annulus_kv::replica::{Action, Answer, AnswerError, Failure, FeedTopics, Operand, Outcome};
 use annulus_kv::topology::CurrentTopology;
 use annulus_model::membership::ProtocolLevel;
 use annulus_resp::{AuthState, Reply};
@@ -266,8 +266,15 @@ impl<'a> FinishContext<'a> {
 
     /// Replies with an error.
     pub(crate) fn fail(&mut self, error: &CommandError) -> FinishResult {
-        self.reply.error(&*error.0);
+        self.session.record_error(&error.0, self.is_isolated);
+        self.reply.error(error.as_bytes());
         FinishResult::Done
+    }
+
+    /// Replies with the error that an operation has answered.
+    #[cold]
+    pub(crate) fn fail_with_answer(&mut self, error: AnswerError) -> FinishResult {
+        self.fail(&CommandError::from_answer(error, self.batch))
     }
 
     /// Returns the answer of this command's operation `index`, which is an update or a read function.
@@ -289,7 +296,7 @@ impl<'a> FinishContext<'a> {
             Answer::Integer(number) => self.reply.integer(number),
             Answer::Bytes(span) => self.reply.bulk(self.batch.bytes(span)),
             Answer::List(_) => return self.reply_list(index, Reply::array),
-            Answer::Error(line) => self.reply.error(line),
+            Answer::Error(error) => return self.fail_with_answer(error),
         }
         FinishResult::Done
     }
@@ -313,9 +320,8 @@ impl<'a> FinishContext<'a> {
     /// Replies with the list that operation `index` answered, after a `header` with its length. An error answer becomes
     /// an error reply.
     pub(crate) fn reply_list(&mut self, index: usize, header: fn(&mut Reply<'a>, usize)) -> FinishResult {
-        if let Answer::Error(line) = self.answer(index) {
-            self.reply.error(line);
-            return FinishResult::Done;
+        if let Answer::Error(error) = self.answer(index) {
+            return self.fail_with_answer(error);
         }
         let items = match self.answer(index) {
             Answer::List(span) => Items::new(self.batch.bytes(span)),

@@ -1,15 +1,16 @@
 //! Redis error replies. This is the only place where failures of lower layers become error texts for clients.
 
-use std::borrow::Cow;
-
-use annulus_base::types::{Args, ScriptKind, ValueKind};
-use annulus_kv::replica::Failure;
+use annulus_base::types::{Args, ScriptKind, Span, ValueKind};
+use annulus_kv::coordinator::BatchResults;
+use annulus_kv::replica::{Answer, AnswerError, Failure};
+use annulus_kv::wire::{ErrorClass, ErrorKind, ErrorReply};
 use annulus_model::collection::Unreadable;
 use annulus_model::quorum::{NodeNames, QuorumUnavailable};
+use annulus_script::SourceError;
 
-/// An error reply: the line with its code, without the leading dash. It is bytes, because it may quote any argument.
+/// An error reply. One that Redis would not give must say so by its kind, because it has to abort a transaction or script.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct CommandError(pub Cow<'static, [u8]>);
+pub(crate) struct CommandError(pub ErrorReply);
 
 /// The result of planning a command.
 pub(crate) type Result<T> = std::result::Result<T, CommandError>;
@@ -22,16 +23,67 @@ impl CommandError {
     /// `ERR value is not a valid float`.
     pub(crate) const NOT_FLOAT: CommandError = CommandError::text("ERR value is not a valid float");
 
-    /// Creates an error from a static line.
+    /// Creates an error of a command that has had no effect.
     #[must_use]
-    pub(crate) const fn text(line: &'static str) -> CommandError {
-        CommandError(Cow::Borrowed(line.as_bytes()))
+    pub(crate) const fn new(kind: ErrorKind, line: &'static str) -> CommandError {
+        CommandError(ErrorReply::Static(ErrorClass::no_effect(kind), line.as_bytes()))
     }
 
-    /// Creates an error from a formatted line.
+    /// Like [`CommandError::new`], with a line that was built.
+    #[must_use]
+    pub(crate) fn built(kind: ErrorKind, line: impl Into<Vec<u8>>) -> CommandError {
+        CommandError::with_class(ErrorClass::no_effect(kind), line)
+    }
+
+    /// Creates an error with any effect.
+    #[must_use]
+    pub(crate) fn with_class(class: ErrorClass, line: impl Into<Vec<u8>>) -> CommandError {
+        CommandError(ErrorReply::Owned(class, line.into().into()))
+    }
+
+    /// Creates an error that Redis would give too, from a static line.
+    #[must_use]
+    pub(crate) const fn text(line: &'static str) -> CommandError {
+        CommandError::new(ErrorKind::Redis, line)
+    }
+
+    /// Creates an error that Redis would give too, from a formatted line.
     #[must_use]
     pub(crate) fn line(line: String) -> CommandError {
-        CommandError(Cow::Owned(line.into_bytes()))
+        CommandError::built(ErrorKind::Redis, line)
+    }
+
+    /// The error that an operation of `batch` has answered.
+    #[must_use]
+    pub(crate) fn from_answer(error: AnswerError, batch: &BatchResults) -> CommandError {
+        match error {
+            AnswerError::Static(kind, line) => CommandError::new(kind, line),
+            AnswerError::Stored(kind, line) => CommandError::built(kind, batch.bytes(line)),
+        }
+    }
+
+    /// Appends the line to `arena`, and returns the error as the answer of an operation.
+    #[must_use]
+    pub(crate) fn to_answer(&self, arena: &mut Vec<u8>) -> Answer {
+        let line = Span::new(arena.len(), self.as_bytes().len());
+        arena.extend_from_slice(self.as_bytes());
+        Answer::Error(AnswerError::Stored(self.kind(), line))
+    }
+
+    /// The line for the client.
+    #[must_use]
+    pub(crate) fn as_bytes(&self) -> &[u8] {
+        self.0.line()
+    }
+
+    #[must_use]
+    pub(crate) fn class(&self) -> ErrorClass {
+        self.0.class()
+    }
+
+    #[must_use]
+    pub(crate) fn kind(&self) -> ErrorKind {
+        self.class().kind
     }
 
     /// Creates an error that quotes an argument between two texts. As in Redis, the argument ends at a zero byte, and
@@ -41,7 +93,7 @@ impl CommandError {
         let mut line = [before.as_bytes(), c_string(argument), after.as_bytes()].concat();
         let end = line.iter().rposition(|byte| !matches!(byte, b'\r' | b'\n')).map_or(0, |last| last + 1);
         line.truncate(end);
-        CommandError(Cow::Owned(line))
+        CommandError::built(ErrorKind::Redis, line)
     }
 
     /// Redis's error for an unknown command, quoting the start of its arguments.
@@ -57,7 +109,7 @@ impl CommandError {
         }
         let name = prefix(args.get(0), QUOTED_BYTES);
         let parts = [b"ERR unknown command '", name, b"', with args beginning with: ", &shown];
-        CommandError(Cow::Owned(parts.concat()))
+        CommandError::built(ErrorKind::Redis, parts.concat())
     }
 
     /// Redis's error for an unknown subcommand.
@@ -66,38 +118,37 @@ impl CommandError {
         let container = container.to_ascii_uppercase();
         let name = prefix(name, QUOTED_BYTES);
         let parts = [b"ERR unknown subcommand '", name, b"'. Try ", container.as_bytes(), b" HELP."];
-        CommandError(Cow::Owned(parts.concat()))
+        CommandError::built(ErrorKind::Redis, parts.concat())
     }
 
     /// Redis's error for a wrong number of arguments.
     #[must_use]
     pub(crate) fn wrong_arity(container: Option<&str>, name: &str) -> CommandError {
         let full = container.map_or_else(|| name.to_owned(), |container| format!("{container}|{name}"));
-        CommandError::line(format!("ERR wrong number of arguments for '{full}' command"))
+        CommandError::built(ErrorKind::WrongArity, format!("ERR wrong number of arguments for '{full}' command"))
     }
 
     /// Whether this is a [`CommandError::wrong_arity`].
     #[must_use]
     pub(crate) fn is_wrong_arity(&self) -> bool {
-        self.0.starts_with(b"ERR wrong number")
+        self.kind() == ErrorKind::WrongArity
     }
 
     /// Redis's error for an EXEC that is refused with this error, which discards its transaction.
     #[must_use]
     pub(crate) fn as_exec_abort(&self) -> CommandError {
-        let why = self.0.strip_prefix(b"ERR ").unwrap_or(&self.0);
-        CommandError(Cow::Owned([b"EXECABORT Transaction discarded because of: ", why].concat()))
+        let why = self.as_bytes().strip_prefix(b"ERR ").unwrap_or(self.as_bytes());
+        CommandError::built(ErrorKind::Redis, [b"EXECABORT Transaction discarded because of: ", why].concat())
     }
 
     /// The error for a command that needs more replicas than are reachable.
     #[must_use]
     pub(crate) fn unavailable(shortfall: &QuorumUnavailable, names: &dyn NodeNames) -> CommandError {
-        CommandError::line(format!("UNAVAILABLE {}", shortfall.describe(names)))
+        CommandError::built(ErrorKind::Unavailable, format!("UNAVAILABLE {}", shortfall.describe(names)))
     }
 
     /// Redis's error for a command on a key of another type.
-    pub(crate) const WRONG_TYPE: CommandError =
-        CommandError::text("WRONGTYPE Operation against a key holding the wrong kind of value");
+    pub(crate) const WRONG_TYPE: CommandError = CommandError::new(ErrorKind::WrongType, WRONG_TYPE_LINE);
 
     /// Returns this error of a string command, unless the key's `kind` is not a string: WRONGTYPE takes precedence.
     #[must_use]
@@ -111,6 +162,8 @@ impl CommandError {
         CommandError::line(format!("ERR invalid expire time in '{command}' command"))
     }
 }
+
+pub(super) const WRONG_TYPE_LINE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 
 /// Maximum bytes quoted in the unknown command error, for the name and for all arguments together.
 const QUOTED_BYTES: usize = 128;
@@ -128,52 +181,66 @@ fn prefix(argument: &[u8], bytes: usize) -> &[u8] {
 
 impl From<Unreadable> for CommandError {
     fn from(error: Unreadable) -> Self {
-        CommandError::line(format!("ERR {error}"))
+        CommandError::built(ErrorKind::Limit, format!("ERR {error}"))
+    }
+}
+
+impl From<SourceError> for CommandError {
+    fn from(error: SourceError) -> Self {
+        match error {
+            SourceError::Invalid(line) => CommandError::line(line),
+            SourceError::Limit(line) => CommandError::built(ErrorKind::Limit, line),
+        }
+    }
+}
+
+impl From<CommandError> for Failure {
+    fn from(error: CommandError) -> Self {
+        error.0.into()
     }
 }
 
 impl From<&Failure> for CommandError {
     fn from(failure: &Failure) -> Self {
-        match failure {
-            Failure::Siblings { .. } => CommandError::line(format!("SIBLINGS {failure}")),
-            Failure::Record(error) => CommandError::line(format!("ERR {error}")),
-            Failure::WrongKind => CommandError::WRONG_TYPE,
+        let line = match failure {
+            Failure::Remote(error) => return CommandError(ErrorReply::clone(error)),
+            Failure::WrongKind => return CommandError::WRONG_TYPE,
+            Failure::Siblings { .. } => format!("SIBLINGS {failure}"),
             // Sent only between nodes; EXEC translates it for the client.
-            Failure::Changed => CommandError::text("CHANGED the key has changed since it was watched"),
-            Failure::PairTooLarge { .. } | Failure::SnapshotInProgress | Failure::Retry(_) | Failure::ReadTooLarge => {
-                CommandError::line(format!("ERR {failure}"))
-            }
-            Failure::Busy { waited_ms } => CommandError::line(format!(
+            Failure::Changed => format!("CHANGED {failure}"),
+            Failure::Record(_)
+            | Failure::PairTooLarge { .. }
+            | Failure::SnapshotInProgress
+            | Failure::Retry(_)
+            | Failure::ReadTooLarge
+            | Failure::TxnTooLarge
+            | Failure::WriteBufferFull(_)
+            | Failure::Unchanged
+            | Failure::Refused(_) => format!("ERR {failure}"),
+            Failure::Busy { waited_ms } => format!(
                 "BUSY the disk cannot keep up: the write waited {waited_ms} ms for memtable space and was not executed"
-            )),
-            Failure::StoreLocked { waited_ms } => CommandError::line(format!(
+            ),
+            Failure::StoreLocked { waited_ms } => format!(
                 "BUSY writes are blocked by a command or transaction on whole databases, such as KEYS inside MULTI: \
                  this command waited {waited_ms} ms and was not executed"
-            )),
-            Failure::ScriptBusy(ScriptKind::Function) => CommandError::text(
-                "BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE.",
             ),
-            Failure::ScriptBusy(ScriptKind::Eval) => CommandError::text(
-                "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.",
-            ),
-            Failure::Moved | Failure::NotFirst | Failure::Deposed => {
-                CommandError::line(format!("UNAVAILABLE {failure}"))
+            Failure::ScriptBusy(ScriptKind::Function) => {
+                "BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE.".into()
             }
-            Failure::Unavailable(text) => CommandError::line(format!("UNAVAILABLE {text}")),
-            Failure::Locked => CommandError::line(format!("TIMEOUT {failure}")),
-            Failure::TimedOut(text) => CommandError::line(format!("TIMEOUT {text}")),
-            Failure::Remote(line) => CommandError::line(line.to_string()),
-            Failure::Refused(text) => CommandError::line(format!("ERR {text}")),
-            Failure::Storage(error) => CommandError::line(format!("MISCONF {error}")),
-            Failure::BackupLost(_) => CommandError::line(format!("NOBACKUP {failure}")),
-            Failure::Stopping => CommandError::text("ERR the server is shutting down"),
-            Failure::TooManyKeys { limit } => {
-                CommandError::line(format!("ERR more than {limit} keys (keys-reply-max); use SCAN"))
+            Failure::ScriptBusy(ScriptKind::Eval) => {
+                "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.".into()
             }
-            Failure::TooManyKeyBytes { limit } => {
-                CommandError::line(format!("ERR more than {limit} bytes of keys; use SCAN"))
+            Failure::Moved | Failure::NotFirst | Failure::Deposed | Failure::Unavailable(_) => {
+                format!("UNAVAILABLE {failure}")
             }
-        }
+            Failure::Locked | Failure::TimedOut(_) => format!("TIMEOUT {failure}"),
+            Failure::Storage(_) => format!("MISCONF {failure}"),
+            Failure::BackupLost(_) => format!("NOBACKUP {failure}"),
+            Failure::Stopping => "ERR the server is shutting down".into(),
+            Failure::TooManyKeys { limit } => format!("ERR more than {limit} keys (keys-reply-max); use SCAN"),
+            Failure::TooManyKeyBytes { limit } => format!("ERR more than {limit} bytes of keys; use SCAN"),
+        };
+        CommandError::with_class(failure.class(), line)
     }
 }
 
@@ -182,21 +249,40 @@ mod tests {
     use annulus_base::types::{Args, Span};
     use annulus_kv::replica::Failure;
 
-    use super::CommandError;
+    use super::{CommandError, ErrorClass, ErrorKind, ScriptKind};
 
     #[test]
-    fn remote_error_keeps_its_code() {
-        let line = "BUSY the disk cannot keep up";
-        assert_eq!(CommandError::from(&Failure::Remote(line.into())), CommandError::text(line));
+    fn remote_error_keeps_its_code_and_class() {
+        let error = CommandError::new(ErrorKind::Busy, "BUSY the disk cannot keep up");
+        assert_eq!(CommandError::from(&Failure::from(error.clone())), error);
+    }
+
+    /// Below protocol level 3, a peer gets only the line.
+    #[test]
+    fn lines_of_unavailability_tell_their_class() {
+        for failure in [
+            Failure::NotFirst,
+            Failure::Moved,
+            Failure::Deposed,
+            Failure::Locked,
+            Failure::Unavailable("no replica is reachable".into()),
+            Failure::TimedOut("no answer".into()),
+            Failure::Busy { waited_ms: 1 },
+            Failure::StoreLocked { waited_ms: 1 },
+            Failure::ScriptBusy(ScriptKind::Eval),
+        ] {
+            let reply = [b"-", CommandError::from(&failure).as_bytes(), b"\r\n"].concat();
+            assert_eq!(ErrorClass::parse(&reply), Some(failure.class()), "{failure}");
+        }
     }
 
     #[test]
     fn arguments_are_quoted_as_c_strings() {
         for (argument, expected) in [(&b"x"[..], &b"ERR no x!"[..]), (b"\xff\0x", b"ERR no \xff!"), (b"", b"ERR no !")]
         {
-            assert_eq!(&*CommandError::quoting("ERR no ", argument, "!").0, expected);
+            assert_eq!(CommandError::quoting("ERR no ", argument, "!").as_bytes(), expected);
         }
-        assert_eq!(&*CommandError::quoting("ERR no ", b"a\r\nb\r\n", "").0, b"ERR no a\r\nb");
+        assert_eq!(CommandError::quoting("ERR no ", b"a\r\nb\r\n", "").as_bytes(), b"ERR no a\r\nb");
     }
 
     #[test]
@@ -212,14 +298,14 @@ mod tests {
             };
             let spans: Vec<Span> = words.iter().map(span).collect();
             let error = CommandError::unknown_command(Args::new(input.as_bytes(), &spans));
-            String::from_utf8(error.0.into_owned()).expect("ASCII")
+            String::from_utf8(error.as_bytes().to_vec()).expect("ASCII")
         };
         assert_eq!(line(&["a\0b", "c\0d", ""]), "ERR unknown command 'a', with args beginning with: 'c' '' ");
         let shown = line(&[&name, &long, &long, "unseen"]);
         let expected = format!("'{}', with args beginning with: '{long}' '{}' ", &name[..128], &long[..25]);
         assert_eq!(shown, format!("ERR unknown command {expected}"));
         assert_eq!(
-            &*CommandError::unknown_subcommand("object", b"\xff\0").0,
+            CommandError::unknown_subcommand("object", b"\xff\0").as_bytes(),
             b"ERR unknown subcommand '\xff'. Try OBJECT HELP."
         );
     }

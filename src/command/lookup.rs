@@ -23,11 +23,17 @@ pub(crate) struct ResolvedCommand {
     pub command: &'static Command,
     /// Its index among all commands and subcommands, in table order.
     pub index: usize,
-    // The index of its first subcommand.
+    // The index of its first subcommand, or 0 for a subcommand.
     first_subcommand: usize,
 }
 
 impl ResolvedCommand {
+    /// Whether it is a subcommand.
+    #[must_use]
+    pub(crate) fn is_subcommand(self) -> bool {
+        self.first_subcommand == 0
+    }
+
     /// Plans the command with its connection's consistency levels.
     ///
     /// # Errors

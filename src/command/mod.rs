@@ -34,6 +34,7 @@ mod lists;
 mod lookup;
 mod map;
 mod pubsub;
+mod role;
 mod sentinel;
 mod server;
 mod sets;
@@ -63,17 +64,19 @@ pub(crate) use keys::dump::payload;
 pub(crate) use keys::dump::pieces::encode_piece;
 pub(crate) use keys::encoding::EncodingLimits;
 pub(crate) use keys::wait::WaitSpec;
-pub(crate) use limits::{REPLY_FULL, is_limit_error};
+pub(crate) use limits::{REPLY_FULL, SCRIPT_CACHE_FULL};
 pub(crate) use lookup::{ResolvedCommand, new_stats, resolve};
 pub(crate) use pubsub::{
     ChannelSet, PendingMessages, answer_pubsub_query, deferred_messages, fetch_subscribers, publish_deferred,
     subscription_kind, take_messages,
 };
+pub(crate) use role::CommandRole;
 pub(crate) use sentinel::{Sentinel, is_sentinel_command};
 pub(crate) use server::latency::{LatencyEvent, LatencyMonitor};
 pub(crate) use server::redis_settings::{CACHE_MODE_SETTINGS, RedisSetting, START_CACHE_MODE};
 pub(crate) use server::slowlog::{SlowBatch, SlowLog};
 pub(crate) use streamed::StreamedReply;
 pub(crate) use streamed::remote::FIRST_PAGE_TIMEOUT;
+pub(crate) use streams::probe::{GROUP_PROBE, resolve_internal};
 pub(crate) use table::{Command, CommandFlags, FinishFn, KeyRange, PlanFn};
 pub(crate) use token::TokenSigner;

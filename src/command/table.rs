@@ -15,6 +15,7 @@ use crate::command::geo::{self, search};
 use crate::command::hashes::{self, expiry as hash_expiry, get_set_ex, numbers as hash_numbers, scan as hash_walks};
 use crate::command::keys::{self, dump, expire, object, rename, scan, sort, wait};
 use crate::command::lists::{self, blocking, index, moves};
+use crate::command::role::CommandRole;
 use crate::command::server::{self, config, info, introspection, latency, slowlog};
 use crate::command::sets::{self, combine, moves as set_moves};
 use crate::command::strings::{self, bitfield, bitmap, bitop, compare, increx, lcs, multi, numbers, ranges};
@@ -43,6 +44,8 @@ pub(crate) struct Command {
     pub arity: i16,
     /// Properties used by routing and `COMMAND`.
     pub flags: CommandFlags,
+    /// What it is to the server.
+    pub role: CommandRole,
     /// Which arguments are keys.
     pub keys: KeyRange,
     /// The index of the `numkeys` argument, or 0 if there is none. The keys it counts follow it, and come after those
@@ -76,7 +79,7 @@ pub(super) const MAX_ATOMIC_KEYS: usize = 4096;
 
 /// A set of command properties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct CommandFlags(pub u32);
+pub(crate) struct CommandFlags(pub u64);
 
 impl CommandFlags {
     /// None.
@@ -151,6 +154,21 @@ impl CommandFlags {
     pub(crate) const RUNS_SCRIPT: CommandFlags = CommandFlags(1 << 24);
     /// Is logged with its user and client address.
     pub(crate) const AUDITED: CommandFlags = CommandFlags(1 << 31);
+
+    /// Allowed on a subscribed RESP2 connection, where replies and messages look the same.
+    pub(crate) const ALLOW_SUBSCRIBED: CommandFlags = CommandFlags(1 << 32);
+    /// Runs while others get `BUSY`, as do all with `NO_AUTH` or `ADMIN`.
+    pub(crate) const ALLOW_BUSY: CommandFlags = CommandFlags(1 << 33);
+    /// Runs during `CLIENT PAUSE ALL`, as do all with `NO_AUTH`.
+    pub(crate) const ALLOW_PAUSED: CommandFlags = CommandFlags(1 << 34);
+    /// Only inspects its keys, which does not count as an access for eviction.
+    pub(crate) const NO_TOUCH: CommandFlags = CommandFlags(1 << 35);
+    /// Its reply is the same whenever it runs.
+    pub(crate) const CONSTANT: CommandFlags = CommandFlags(1 << 36);
+    /// Does the same to each of its keys, so it can run key by key. So can all with `CHUNKED`.
+    pub(crate) const INDEPENDENT_KEYS: CommandFlags = CommandFlags(1 << 37);
+    /// Never depends on the old value, so it needs no leader.
+    pub(crate) const PLAIN_WRITE: CommandFlags = CommandFlags(1 << 38);
 
     /// Returns the union of both sets.
     #[must_use]
@@ -260,7 +278,7 @@ impl Command {
     #[inline]
     #[must_use]
     pub(crate) fn is_unbatched(&self, arguments: usize, is_cluster: impl FnOnce() -> bool) -> bool {
-        const MAYBE_UNBATCHED: u32 = CommandFlags::UNBATCHED.0 | CommandFlags::CHUNKED.0 | CommandFlags::BROADCAST.0;
+        const MAYBE_UNBATCHED: u64 = CommandFlags::UNBATCHED.0 | CommandFlags::CHUNKED.0 | CommandFlags::BROADCAST.0;
         self.flags.0 & MAYBE_UNBATCHED != 0
             && (self.flags.has(CommandFlags::UNBATCHED)
                 || arguments > MAX_ATOMIC_KEYS + 1 && self.flags.has(CommandFlags::CHUNKED)
@@ -345,6 +363,7 @@ impl Command {
             syntax,
             arity,
             flags,
+            role: CommandRole::Ordinary,
             keys: KeyRange::NONE,
             numkeys_index: 0,
             numkeys_step: 1,
@@ -358,6 +377,18 @@ impl Command {
             finish,
             subcommands: &[],
         }
+    }
+
+    /// Adds flags to those that it shares with its family.
+    #[must_use]
+    pub(crate) const fn also(self, flags: CommandFlags) -> Command {
+        Command { flags: self.flags.with(flags), ..self }
+    }
+
+    /// Sets what it is to the server.
+    #[must_use]
+    pub(crate) const fn role(self, role: CommandRole) -> Command {
+        Command { role, ..self }
     }
 
     /// Sets the key positions.

@@ -129,7 +129,7 @@ mod tests {
             tokens.verify(scope(0, b"k1"), b"AAAA"),
             tokens.verify(scope(0, b"k1"), b"not base64!"),
         ] {
-            assert!(refused.expect_err("no token").0.starts_with(b"BADTOKEN"));
+            assert!(refused.expect_err("no token").as_bytes().starts_with(b"BADTOKEN"));
         }
         for index in 0..token.len() {
             let mut forged = token.clone().into_bytes();

@@ -55,6 +55,19 @@ const PATCHES: &[Patch] = &[
     },
     Patch { file: "lgc.c", old: "checkstacksizes(l, lim);", new: "luaD_rawrunprotected(l, shrinkstack, lim);" },
     Patch { file: "lgc.c", old: "        checkSizes(L);", new: "luaD_rawrunprotected(L, shrinkstrings, NULL);" },
+    // A script can catch a failed allocation and raise its message again, or raise that message without one. A flag tells them apart.
+    Patch { file: "lstate.h", old: "lu_byte gcstate;", new: "lu_byte outofmemory; lu_byte gcstate;" },
+    Patch {
+        file: "lmem.c",
+        old: "luaD_throw(L, LUA_ERRMEM);",
+        new: "{ g->outofmemory = 1; luaD_throw(L, LUA_ERRMEM); }",
+    },
+    Patch {
+        file: "lmem.c",
+        old: "void *luaM_toobig (",
+        new: "LUA_API lu_byte *lua_outofmemoryflag (lua_State *L) { return &G(L)->outofmemory; }
+              void *luaM_toobig (",
+    },
     // A resize grows the array part and then allocates the hash part. If that fails, the keys that now belong in the array are
     // still in the hash part: reads miss them and `next` loops forever. So move them first.
     Patch {

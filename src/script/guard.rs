@@ -54,6 +54,8 @@ pub(super) struct ScriptGuard {
     max_bytes: usize,
     /// Bytes in Rust buffers that are being built while the script continues.
     reserved_bytes: Cell<usize>,
+    /// Set when such a buffer exceeds the limit.
+    pub(super) has_refused_memory: Cell<bool>,
 }
 
 /// Accounts for a Rust buffer that grows while the script continues and may start further ones.
@@ -81,7 +83,15 @@ impl Drop for MemoryReservation<'_> {
 impl ScriptGuard {
     pub(super) fn new(clock: Arc<dyn Clock>, max_bytes: usize) -> ScriptGuard {
         let (limits, stopped, steps) = (RefCell::default(), Cell::default(), Cell::default());
-        ScriptGuard { clock, limits, stopped, steps, max_bytes, reserved_bytes: Cell::default() }
+        ScriptGuard {
+            clock,
+            limits,
+            stopped,
+            steps,
+            max_bytes,
+            reserved_bytes: Cell::default(),
+            has_refused_memory: Cell::default(),
+        }
     }
 
     /// Starts accounting for a buffer, until the result is dropped.
@@ -91,10 +101,11 @@ impl ScriptGuard {
 
     /// Fails if `bytes` more bytes would exceed the memory limit.
     pub(super) fn check_memory(&self, bytes: usize) -> Result<(), NativeError> {
-        match bytes.saturating_add(self.reserved_bytes.get()) <= self.max_bytes {
-            true => Ok(()),
-            false => Err(NativeError::Lua(mlua::Error::MemoryError(String::new()))),
+        if bytes.saturating_add(self.reserved_bytes.get()) <= self.max_bytes {
+            return Ok(());
         }
+        self.has_refused_memory.set(true);
+        Err(NativeError::Lua(mlua::Error::MemoryError(String::new())))
     }
 
     /// Resets the guard for a new script.

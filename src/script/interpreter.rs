@@ -24,7 +24,7 @@ use crate::host_call::HostCall;
 use crate::launcher::Launcher;
 use crate::library::{self, LibraryContext, Rand48, ScriptProtocol, SharedJsonSettings};
 use crate::values::ResultEncoder;
-use crate::{CommandHost, Script, ScriptSha};
+use crate::{CommandHost, Script, ScriptSha, SourceError};
 
 /// Number of compiled scripts at which a state is replaced.
 const MAX_COMPILED: usize = 10_000;
@@ -136,17 +136,28 @@ impl Interpreter {
         self.compiled.borrow().len() >= MAX_COMPILED || self.lua.used_memory() > max_bytes
     }
 
+    /// Whether the last script or function has exceeded the memory limit at any point, even if it has caught the error.
+    #[must_use]
+    pub fn has_run_out_of_memory(&self) -> bool {
+        self.launcher.has_failed_allocation() || self.guard.has_refused_memory.get()
+    }
+
+    pub(super) fn clear_out_of_memory(&self) {
+        self.launcher.clear_failed_allocation();
+        self.guard.has_refused_memory.set(false);
+    }
+
     /// Compiles a script, unless it is already compiled.
     ///
     /// # Errors
     /// The error line for the client.
-    pub fn compile(&self, script: &Script) -> Result<(), String> {
+    pub fn compile(&self, script: &Script) -> Result<(), SourceError> {
         self.registry_index(script).map(drop)
     }
 
     /// Returns the registry index of a script's function, compiling it if needed.
     #[inline]
-    fn registry_index(&self, script: &Script) -> Result<c_int, String> {
+    fn registry_index(&self, script: &Script) -> Result<c_int, SourceError> {
         let known = self.compiled.borrow().get(&script.digest).map(RegistryKey::id);
         known.map_or_else(|| self.compile_uncached(script).map_err(|error| compile_error(&error)), Ok)
     }
@@ -180,10 +191,11 @@ impl Interpreter {
         host: &mut dyn CommandHost,
         reply: &mut Reply<'_>,
     ) -> Result<(), StopReason> {
+        self.clear_out_of_memory();
         let place = match self.registry_index(invocation.script) {
             Ok(place) => place,
             Err(error) => {
-                reply.error(error);
+                reply.error(error.line());
                 return Ok(());
             }
         };
@@ -274,7 +286,7 @@ pub(super) fn failure_parts(error: &Value) -> (Vec<u8>, Vec<u8>) {
 ///
 /// # Errors
 /// The error line for the client.
-pub fn check_syntax(script: &Script) -> Result<(), String> {
+pub fn check_syntax(script: &Script) -> Result<(), SourceError> {
     let lua = Lua::new_with(StdLib::NONE, LuaOptions::new()).map_err(|error| compile_error(&error))?;
     chunk(&lua, script).into_function().map(drop).map_err(|error| compile_error(&error))
 }
@@ -283,9 +295,10 @@ fn chunk<'a>(lua: &Lua, script: &'a Script) -> Chunk<'a> {
     lua.load(script.body()).set_name(CHUNK_NAME).set_mode(ChunkMode::Text)
 }
 
-/// Returns the error line for a script that does not compile.
-fn compile_error(error: &mlua::Error) -> String {
-    format!("ERR Error compiling script (new function): {}", error_message(error))
+/// Returns the error for a script that does not compile.
+fn compile_error(error: &mlua::Error) -> SourceError {
+    let line = format!("ERR Error compiling script (new function): {}", error_message(error));
+    SourceError::new(line, matches!(error, mlua::Error::MemoryError(_)))
 }
 
 /// Returns Lua's message without mlua's additions.

@@ -18,11 +18,18 @@ use mlua::{Function, Lua, RegistryKey, Table, Value, ffi};
 /// down the following ones.
 const MAX_TABLE_REUSES: u8 = 64;
 
+unsafe extern "C" {
+    /// The address of the state's flag that a failed allocation sets to 1. `build.rs` adds it to Lua.
+    fn lua_outofmemoryflag(state: *mut ffi::lua_State) -> *mut u8;
+}
+
 /// Runs scripts.
 pub(super) struct Launcher {
     /// Keeps `state`, its main thread, alive.
     lua: Lua,
     state: *mut ffi::lua_State,
+    /// Points into `state`.
+    out_of_memory: *mut u8,
     launch: RegistryKey,
     launch_function: RegistryKey,
     /// The registry slot through which mlua reads a script's result. It is never nil, so that the registry keeps the
@@ -52,7 +59,23 @@ impl Launcher {
             unsafe { lua.exec_raw(explain, |main| ffi::lua_pushcclosure(main, launch_function, 1)) }?;
         let launch_function = lua.create_registry_value(launch_function)?;
         let (launch, result) = (lua.create_registry_value(launch)?, lua.create_registry_value(false)?);
-        Ok(Launcher { lua: lua.clone(), state, launch, launch_function, result, last: Cell::default() })
+        // SAFETY: the state is open.
+        let out_of_memory = unsafe { lua_outofmemoryflag(state) };
+        let last = Cell::default();
+        let launcher = Launcher { lua: lua.clone(), state, out_of_memory, launch, launch_function, result, last };
+        launcher.clear_failed_allocation();
+        Ok(launcher)
+    }
+
+    /// Whether an allocation has failed since [`Launcher::clear_failed_allocation`].
+    pub(super) fn has_failed_allocation(&self) -> bool {
+        // SAFETY: `lua` keeps the flag alive, only this thread uses it, and `new` has initialised it.
+        unsafe { self.out_of_memory.read() != 0 }
+    }
+
+    pub(super) fn clear_failed_allocation(&self) {
+        // SAFETY: `lua` keeps the flag alive, and only this thread uses it.
+        unsafe { self.out_of_memory.write(0) }
     }
 
     /// Runs the function at registry index `script`. Returns whether it succeeded, and its result or error. Must not be

@@ -52,6 +52,7 @@
 mod bridge;
 mod bytecode;
 mod cache;
+mod error;
 mod functions;
 mod guard;
 mod host_call;
@@ -67,6 +68,7 @@ use annulus_base::types::Args;
 use annulus_resp::Protocol;
 
 pub use cache::{CalledFunction, RunningScript, ScriptCache, ScriptOrigin};
+pub use error::SourceError;
 pub use functions::{FunctionCall, FunctionInfo, LibrarySource};
 pub use guard::{ScriptLimits, StopReason};
 pub use interpreter::{Interpreter, Invocation, Options, check_syntax};

@@ -6,6 +6,8 @@ use std::fmt;
 
 use sha1::{Digest as _, Sha1};
 
+use crate::SourceError;
+
 /// Maximum script length in bytes. Other clients wait while a script is compiled.
 pub(super) const MAX_SCRIPT_BYTES: usize = 4 << 20;
 
@@ -58,9 +60,10 @@ impl Script {
     ///
     /// # Errors
     /// The shebang is invalid or the script is too long.
-    pub fn new(text: &[u8]) -> Result<Script, String> {
+    pub fn new(text: &[u8]) -> Result<Script, SourceError> {
         if text.len() > MAX_SCRIPT_BYTES {
-            return Err(format!("ERR script of {} bytes exceeds the limit of {MAX_SCRIPT_BYTES}", text.len()));
+            let line = format!("ERR script of {} bytes exceeds the limit of {MAX_SCRIPT_BYTES}", text.len());
+            return Err(SourceError::Limit(line));
         }
         let (mut body, mut is_read_only) = (0, false);
         if text.starts_with(b"#!") {
@@ -114,7 +117,7 @@ fn parse_shebang(line: &[u8]) -> Result<bool, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{MAX_SCRIPT_BYTES, Script, ScriptSha};
+    use super::{MAX_SCRIPT_BYTES, Script, ScriptSha, SourceError};
 
     #[test]
     fn sha_round_trips_and_ignores_case() {
@@ -132,7 +135,7 @@ mod tests {
             let script = Script::new(text.as_bytes());
             let found = script.as_ref().map(|script| (script.body(), script.is_read_only));
             let expected = expected.map(|(body, is_read_only)| (body.as_bytes(), is_read_only));
-            assert_eq!(found.map_err(|error| &**error), expected, "{text}");
+            assert_eq!(found.map_err(SourceError::line), expected, "{text}");
         };
         check("return 1", Ok(("return 1", false)));
         check("#!lua\nreturn 1", Ok(("\nreturn 1", false)));
@@ -142,6 +145,6 @@ mod tests {
         check("#!luaa\n", Err("ERR Unexpected engine in script shebang: #!luaa"));
         check("#!lua flags=bad\n", Err("ERR Unexpected flag in script shebang: bad"));
         check("#!lua name=x\n", Err("ERR Unknown lua shebang option: name=x"));
-        assert!(Script::new(&vec![b' '; MAX_SCRIPT_BYTES + 1]).is_err());
+        assert!(matches!(Script::new(&vec![b' '; MAX_SCRIPT_BYTES + 1]), Err(SourceError::Limit(_))));
     }
 }

@@ -252,7 +252,9 @@ fn memory_limit_fails_the_script_only() {
     ] {
         let reply = run(&interpreter, text, ScriptLimits::default(), &mut RecordingHost::default()).expect("an end");
         assert!(reply.starts_with("-ERR "), "{text}: {}", &reply[..reply.len().min(100)]);
-        check(&interpreter, "return 1", ":1\r\n");
+        assert!(interpreter.has_run_out_of_memory(), "{text}");
+        check(&interpreter, "return redis.error_reply('ERR not enough memory')", "-ERR not enough memory\r\n");
+        assert!(!interpreter.has_run_out_of_memory(), "{text}");
     }
     // More arguments than mlua could pass individually.
     let many = "local function many(n, ...) if n == 0 then return redis.call(...) end return many(n - 1, 'x', ...) end \

@@ -4,8 +4,9 @@
 //! with the replies (`txn/written.rs`), and is logged when the transaction has ended.
 
 use annulus_base::types::plain;
+use annulus_kv::wire::{ErrorClass, ErrorKind};
 
-use crate::command::CommandFlags;
+use crate::command::{CommandFlags, CommandRole};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 
 impl ExecContext<'_> {
@@ -14,13 +15,13 @@ impl ExecContext<'_> {
     #[inline(never)]
     pub(super) fn audit(&mut self, parsed: &ParsedCommand<'_>, reply_start: usize) {
         let command = parsed.resolved.command;
-        let reply = self.output.get(reply_start..).unwrap_or_default();
-        let has_succeeded = !reply.starts_with(b"-");
-        if !has_succeeded && !reply.starts_with(b"-TIMEOUT") {
+        let error = self.error_at(reply_start);
+        let has_succeeded = error.is_none();
+        if !has_succeeded && error != Some(ErrorClass::unknown_effect(ErrorKind::Timeout)) {
             return;
         }
         if command.flags.has(CommandFlags::GLOBAL) {
-            self.session.flushes.insert((command.name == "flushdb").then_some(self.session.database));
+            self.session.flushes.insert((command.role == CommandRole::FlushDb).then_some(self.session.database));
             if !has_succeeded {
                 self.session.flushes.mark_uncertain();
             }

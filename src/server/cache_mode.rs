@@ -4,27 +4,14 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::Args;
 
-use crate::command::ResolvedCommand;
+use crate::command::{CommandFlags, ResolvedCommand};
 use crate::server::pipeline::command::ExecContext;
 
 impl ExecContext<'_> {
     /// Records an access to the command's keys. As in Redis, inspecting a key does not count.
     #[inline(never)]
     pub(super) fn touch_keys(&self, resolved: ResolvedCommand, args: Args<'_>) {
-        let inspects = matches!(
-            resolved.command.name,
-            "exists"
-                | "type"
-                | "ttl"
-                | "pttl"
-                | "expiretime"
-                | "pexpiretime"
-                | "encoding"
-                | "idletime"
-                | "freq"
-                | "refcount"
-                | "usage"
-        );
+        let inspects = resolved.command.flags.has(CommandFlags::NO_TOUCH);
         if inspects || self.session.client.no_touch.load(Ordering::Relaxed) {
             return;
         }

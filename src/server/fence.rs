@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use annulus_kv::coordinator::{Batch, ExecMode};
 use annulus_kv::replica::{Action, Failure};
+use annulus_kv::wire::ErrorKind;
 use tokio::time::sleep;
 
 use crate::command::{CommandError, OwnedArgs, resolve};
@@ -16,7 +17,8 @@ use crate::server::connection::{Connection, ConnectionClosed};
 use crate::session::{FENCE_LEASE, SessionFence};
 
 const FENCED: CommandError = CommandError::text("FENCED the key of this connection's fence was changed or removed");
-const TOO_SLOW: CommandError = CommandError::text(
+const TOO_SLOW: CommandError = CommandError::new(
+    ErrorKind::Unavailable,
     "UNAVAILABLE quorum reads of the key of this connection's fence take over a second; check the nodes' disks and network",
 );
 /// How many successful reads may outlast their own lease before the connection is closed.
@@ -35,7 +37,7 @@ impl Connection {
     #[cold]
     pub(super) async fn check_fence(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
         let Some(error) = self.renew_lease(work).await? else { return Ok(()) };
-        self.exec_context(work).0.reply().error(&*error.0);
+        self.exec_context(work).0.write_error(&error);
         self.send(work).await?;
         Err(ConnectionClosed)
     }

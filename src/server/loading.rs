@@ -167,7 +167,7 @@ impl LoadingConnection {
             Err(error) => {
                 // A web page can make a browser send commands here after HTTP header lines.
                 self.is_closing = [&b"POST"[..], b"Host:"].iter().any(|word| args.get(0).eq_ignore_ascii_case(word));
-                return Reply::new(output, self.protocol).error(&*error.0);
+                return Reply::new(output, self.protocol).error(error.as_bytes());
             }
         };
         let flags = resolved.command.flags;
@@ -183,7 +183,7 @@ impl LoadingConnection {
                 return;
             };
             if let Err(forbidden) = user.check(resolved, args) {
-                return Reply::new(output, self.protocol).error(forbidden.error().0);
+                return Reply::new(output, self.protocol).error(forbidden.error().as_bytes());
             }
         }
         let is_answered = flags.has(CommandFlags::LOADING) && self.answer_without_data(args, output);

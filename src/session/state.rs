@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Database, NodeNumber};
 use annulus_kv::coordinator::{ClientWrites, Receipt};
+use annulus_kv::wire::{ErrorClass, ErrorReply};
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_resp::AuthState;
 use smallvec::SmallVec;
@@ -139,8 +140,10 @@ pub(crate) struct Session {
     pub tracking: Option<SessionTracking>,
     /// Whether `EXEC` is running its queue. Published messages are deferred until it ends.
     pub in_exec: bool,
-    /// The first error line of the running transaction or script that Redis would not have given. It aborts the attempt.
-    pub txn_error: Option<Box<[u8]>>,
+    /// The first error of the running transaction or script that Redis would not have given. It aborts the attempt.
+    pub txn_error: Option<Box<ErrorReply>>,
+    /// The class of the last error reply. Whatever writes one sets it, and nothing else touches it.
+    pub last_error: Option<ErrorClass>,
     /// The watched keys, which `EXEC` checks.
     pub watched: WatchList,
     /// What the scripts of the current command were refused. It is logged once no retry can follow.
@@ -175,6 +178,7 @@ impl Session {
             tracking: None,
             in_exec: false,
             txn_error: None,
+            last_error: None,
             watched: WatchList::default(),
             script_denials: Vec::new(),
             flushes: Flushes::default(),
@@ -307,5 +311,14 @@ impl Session {
         self.client.queued.store(queued, Ordering::Relaxed);
         self.client.txn_bytes.store(self.txn_bytes() as u64, Ordering::Relaxed);
         self.client.watched.store(self.watched.count() as u64, Ordering::Relaxed);
+    }
+
+    /// Records the error with which a command replies. If that `is_isolated`, one that Redis would not give aborts the attempt.
+    #[cold]
+    pub(crate) fn record_error(&mut self, error: &ErrorReply, is_isolated: bool) {
+        self.last_error = Some(error.class());
+        if is_isolated && !error.class().kind.is_redis() {
+            self.txn_error.get_or_insert_with(|| Box::new(error.clone()));
+        }
     }
 }

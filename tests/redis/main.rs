@@ -26,6 +26,7 @@ mod commands;
 mod connections;
 mod dump;
 mod durability;
+mod error_kinds;
 mod everywhere;
 mod expiry;
 mod field_ttl;

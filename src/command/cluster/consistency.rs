@@ -21,6 +21,7 @@ use crate::command::cluster::receipts::{finish_last, plan_receipts};
 use crate::command::context::{FinishContext, FinishResult, PlanContext, Services, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
+use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, PlanFn};
 use crate::session::{CommandOrdering, LevelChoice, Session};
 use crate::status::NodeIdentity;
@@ -46,21 +47,24 @@ static SUBCOMMANDS: &[Command] = &[
         QUICK,
         (plan_choice, finish_ok),
         "Sets the read consistency level of this connection.",
-    ),
+    )
+    .role(CommandRole::SetLevels),
     sub(
         "write level [READ level]",
         -3,
         QUICK,
         (plan_choice, finish_ok),
         "Sets the write consistency level of this connection.",
-    ),
+    )
+    .role(CommandRole::SetLevels),
     sub(
         "next [READ level] [WRITE level]",
         -4,
         QUICK,
         (plan_next, finish_ok),
         "Sets the levels for the next command on keys. Sent before MULTI, it applies to the whole transaction.",
-    ),
+    )
+    .role(CommandRole::SetLevels),
     sub(
         "ordering [GLOBAL | SLOT]",
         -2,
@@ -69,7 +73,8 @@ static SUBCOMMANDS: &[Command] = &[
         "Sets or returns where this connection's commands stay in order and MSET, MGET and DEL are atomic: among all \
          keys, or within a slot.",
     ),
-    sub("default", 2, QUICK, (plan_default, finish_ok), "Restores the server's default levels and ordering."),
+    sub("default", 2, QUICK, (plan_default, finish_ok), "Restores the server's default levels and ordering.")
+        .role(CommandRole::SetLevels),
     sub(
         "last",
         2,

@@ -57,7 +57,7 @@ static SUBCOMMANDS: &[Command] = &[
     sub("slots", 2, finish_slots, "Returns the mapping of slot ranges to nodes."),
     sub("shards", 2, finish_shards, "Returns the shards with their slots and nodes."),
     sub("nodes", 2, finish_nodes, "Describes every node in one line."),
-    sub("info", 2, finish_info, "Returns the state of the cluster."),
+    sub("info", 2, finish_info, "Returns the state of the cluster.").also(CommandFlags::ALLOW_BUSY),
     sub("myid", 2, finish_myid, "Returns the ID of this node."),
     sub("keyslot key", 3, finish_keyslot, "Returns the hash slot of a key."),
     Command::new("countkeysinslot slot", 3, COLD.with(CommandFlags::GLOBAL), (plan_count, finish_count)).docs(

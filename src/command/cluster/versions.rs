@@ -5,12 +5,14 @@
 
 use annulus_base::types::{Args, NodeNumber, Span, ValueKind};
 use annulus_kv::replica::{Action, Existed, Operand, Outcome};
+use annulus_kv::wire::ErrorKind;
 use annulus_model::causality::{RecordView, Version};
 use annulus_model::ring::Topology;
 
 use crate::command::arguments::ExpiryForm;
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
+use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 use crate::command::token::TokenScope;
 
@@ -30,7 +32,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         -4,
         WRITE.with(CommandFlags::DENYOOM),
         (plan_vset, finish_vset),
-    )
+    ).also(CommandFlags::PLAIN_WRITE).role(CommandRole::VersionedWrite)
     .keys(KeyRange::ONE)
     .key_flags(&["OW update"])
     .docs(
@@ -39,7 +41,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         "Replaces the versions that a VGET token covers. Returns a new token and 1 if no other sibling remains, \
          otherwise nil and the number of siblings. An empty token covers nothing.",
     ),
-    Command::new("vdel key token", 3, WRITE, (plan_vdel, finish_vdel)).keys(KeyRange::ONE).key_flags(&["RM delete"]).docs(
+    Command::new("vdel key token", 3, WRITE, (plan_vdel, finish_vdel)).also(CommandFlags::PLAIN_WRITE).role(CommandRole::VersionedWrite).keys(KeyRange::ONE).key_flags(&["RM delete"]).docs(
         CommandGroup::Generic,
         "annulus",
         "Deletes the versions that a VGET token covers and keeps the others. Returns 1 if there was a value, else 0.",
@@ -170,7 +172,10 @@ fn with_record(
             return finishing.fail(&CommandError::WRONG_TYPE);
         }
         Ok(record) => reply(finishing, &record),
-        Err(error) => finishing.reply.error(format!("MISCONF a record cannot be read: {error}")),
+        Err(error) => {
+            let line = format!("MISCONF a record cannot be read: {error}");
+            return finishing.fail(&CommandError::built(ErrorKind::Limit, line));
+        }
     }
     FinishResult::Done
 }

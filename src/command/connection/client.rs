@@ -16,6 +16,7 @@ use crate::command::connection::{parse_client_name, tracking};
 use crate::command::context::{FinishContext, FinishResult, PlanContext, Services, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
+use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
 use crate::session::{Client, ClientId, KillFilter, UnblockReason};
 
@@ -36,16 +37,18 @@ pub(in crate::command) static COMMANDS: &[Command] =
 
 static SUBCOMMANDS: &[Command] = &[
     sub("getname", 2, COLD, (plan_nothing, finish_getname), "Returns the name of the connection."),
-    sub("setname connection-name", 3, COLD, (plan_setname, finish_ok), "Sets the name of the connection."),
+    sub("setname connection-name", 3, COLD, (plan_setname, finish_ok), "Sets the name of the connection.")
+        .also(CommandFlags::ALLOW_PAUSED),
     sub(
         "setinfo LIB-NAME libname | LIB-VER libver",
         4,
         COLD,
         (plan_setinfo, finish_ok),
         "Sets the client library's name or version.",
-    ),
+    )
+    .also(CommandFlags::ALLOW_PAUSED),
     sub("id", 2, COLD, (plan_nothing, finish_id), "Returns the ID of the connection."),
-    sub("info", 2, COLD, (plan_nothing, finish_info), "Describes this connection."),
+    sub("info", 2, COLD, (plan_nothing, finish_info), "Describes this connection.").also(CommandFlags::ALLOW_BUSY),
     sub(
         "list [TYPE (NORMAL | MASTER | REPLICA | PUBSUB) | ID client-id ...]",
         -2,
@@ -70,7 +73,7 @@ static SUBCOMMANDS: &[Command] = &[
         (plan_pause, finish_ok),
         "Suspends writes, or all commands, on all nodes for some milliseconds.",
     ),
-    sub("unpause", 2, ADMIN, (plan_unpause, finish_ok), "Ends a pause on all nodes."),
+    sub("unpause", 2, ADMIN, (plan_unpause, finish_ok), "Ends a pause on all nodes.").also(CommandFlags::ALLOW_PAUSED),
     sub("reply ON | OFF | SKIP", 3, COLD, (plan_nothing, finish_reply), "Turns replies to this connection off and on."),
     sub(
         "unblock client-id [TIMEOUT | ERROR]",
@@ -92,7 +95,8 @@ static SUBCOMMANDS: &[Command] = &[
         COLD,
         (tracking::plan_caching, finish_ok),
         "Sets whether the next command's keys are tracked.",
-    ),
+    )
+    .role(CommandRole::ClientCaching),
     sub(
         "getredir",
         2,

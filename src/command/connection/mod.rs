@@ -21,6 +21,7 @@ use crate::command::acl::{DenialContext, DenialSource};
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext, Services, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
+use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
 use crate::session::{DEFAULT_USER, Denial, DenialReason, SessionFence};
 use crate::status::REDIS_VERSION;
@@ -34,17 +35,16 @@ const SESSION: CommandFlags = CommandFlags::FAST
 
 /// This family's entries in the command table.
 pub(super) static COMMANDS: &[Command] = &[
-    Command::new("ping [message]", -1, CommandFlags::FAST, (plan_ping, finish_ping)).docs(
-        CommandGroup::Connection,
-        "1.0.0",
-        "Returns PONG, or the given message.",
-    ),
+    Command::new("ping [message]", -1, CommandFlags::FAST, (plan_ping, finish_ping))
+        .also(CommandFlags::ALLOW_SUBSCRIBED.with(CommandFlags::CONSTANT))
+        .docs(CommandGroup::Connection, "1.0.0", "Returns PONG, or the given message."),
     Command::new(
         "echo message",
         2,
         CommandFlags::FAST.with(CommandFlags::LOADING).with(CommandFlags::STALE),
         (plan_nothing, finish_echo),
     )
+    .also(CommandFlags::CONSTANT)
     .docs(CommandGroup::Connection, "1.0.0", "Returns the given message."),
     Command::new(
         "select index",
@@ -52,6 +52,8 @@ pub(super) static COMMANDS: &[Command] = &[
         CommandFlags::FAST.with(CommandFlags::LOADING).with(CommandFlags::STALE),
         (plan_select, finish_ok),
     )
+    .also(CommandFlags::ALLOW_PAUSED)
+    .role(CommandRole::Select)
     .docs(CommandGroup::Connection, "1.0.0", "Selects one of the 32 databases for this connection."),
     Command::new("auth [username] password", -2, SESSION.with(CommandFlags::SECRET), (plan_nothing, finish_auth)).docs(
         CommandGroup::Connection,
@@ -64,17 +66,14 @@ pub(super) static COMMANDS: &[Command] = &[
         SESSION.with(CommandFlags::SECRET),
         (plan_nothing, finish_hello),
     )
+    .role(CommandRole::Hello)
     .docs(CommandGroup::Connection, "6.0.0", "Selects the protocol version and returns server information."),
-    Command::new("reset", 1, SESSION.with(CommandFlags::NOT_QUEUED), (plan_nothing, finish_reset)).docs(
-        CommandGroup::Connection,
-        "6.2.0",
-        "Resets the connection to its initial state.",
-    ),
-    Command::new("quit", -1, SESSION.with(CommandFlags::NOT_QUEUED), (plan_nothing, finish_quit)).docs(
-        CommandGroup::Connection,
-        "1.0.0",
-        "Closes the connection.",
-    ),
+    Command::new("reset", 1, SESSION.with(CommandFlags::NOT_QUEUED), (plan_nothing, finish_reset))
+        .also(CommandFlags::ALLOW_SUBSCRIBED)
+        .docs(CommandGroup::Connection, "6.2.0", "Resets the connection to its initial state."),
+    Command::new("quit", -1, SESSION.with(CommandFlags::NOT_QUEUED), (plan_nothing, finish_quit))
+        .also(CommandFlags::ALLOW_SUBSCRIBED)
+        .docs(CommandGroup::Connection, "1.0.0", "Closes the connection."),
 ];
 
 /// The error for a rejected password.

@@ -11,6 +11,8 @@ use crate::command::connection::shared_scripts::KillResult;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
+use crate::command::limits::SCRIPT_CACHE_FULL;
+use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, PlanFn};
 
 pub(in crate::command) const EVAL: CommandFlags = CommandFlags::UNBATCHED
@@ -40,14 +42,16 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         EVAL,
         "2.6.0",
         "Runs a cached Lua script by its SHA-1 digest.",
-    ),
+    )
+    .role(CommandRole::EvalSha),
     eval_command("eval_ro script numkeys [key ...] [arg ...]", EVAL_RO, "7.0.0", "Runs a read-only Lua script."),
     eval_command(
         "evalsha_ro sha1 numkeys [key ...] [arg ...]",
         EVAL_RO,
         "7.0.0",
         "Runs a cached read-only Lua script by its SHA-1 digest.",
-    ),
+    )
+    .role(CommandRole::EvalSha),
     Command::new("script", -2, CommandFlags::UNBATCHED, (plan_nothing, finish_ok))
         .docs(CommandGroup::Scripting, "2.6.0", "Manages the script cache.")
         .subcommands(SUBCOMMANDS),
@@ -60,20 +64,21 @@ static SUBCOMMANDS: &[Command] = &[
         (plan_nothing, finish_debug),
         "Script debugging is not supported: only NO is accepted.",
     ),
-    sub("exists sha1 ...", -3, (plan_exists, finish_exists), "Checks whether scripts are in the cache."),
-    sub("flush [ASYNC | SYNC]", -2, (plan_nothing, finish_flush), "Removes all scripts from the cache."),
+    sub("exists sha1 ...", -3, (plan_exists, finish_exists), "Checks whether scripts are in the cache.")
+        .role(CommandRole::ScriptExists),
+    sub("flush [ASYNC | SYNC]", -2, (plan_nothing, finish_flush), "Removes all scripts from the cache.")
+        .role(CommandRole::ScriptFlush),
     sub("help", 2, (plan_nothing, finish_help), "Lists the subcommands."),
     sub(
         "kill",
         2,
         (plan_nothing, |finishing| finish_kill(finishing, ScriptKind::Eval)),
         "Kills the script that is blocking writes, and discards its changes.",
-    ),
-    Command::new("load script", 3, SCRIPT.with(CommandFlags::STALE), (plan_load, finish_load)).docs(
-        CommandGroup::Scripting,
-        "2.6.0",
-        "Loads a script into the cache and returns its SHA-1 digest.",
-    ),
+    )
+    .also(CommandFlags::ALLOW_BUSY),
+    Command::new("load script", 3, SCRIPT.with(CommandFlags::STALE), (plan_load, finish_load))
+        .role(CommandRole::ScriptLoad)
+        .docs(CommandGroup::Scripting, "2.6.0", "Loads a script into the cache and returns its SHA-1 digest."),
 ];
 
 const fn sub(usage: &'static str, arity: i16, run: (PlanFn, FinishFn), summary: &'static str) -> Command {
@@ -86,9 +91,9 @@ fn finish_help(finishing: &mut FinishContext<'_>) -> FinishResult {
 
 fn plan_load(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let script = Script::new(args.get(2)).and_then(|script| check_syntax(&script).map(|()| script));
-    let script = Arc::new(script.map_err(CommandError::line)?);
+    let script = Arc::new(script?);
     if !planning.services.scripts.insert(&script, ScriptOrigin::Loaded) {
-        return Err(CommandError::text("ERR the script cache is full; see SCRIPT FLUSH"));
+        return Err(SCRIPT_CACHE_FULL);
     }
     // A transaction may hold locks, so it does not wait for other nodes.
     let announced = planning.services.shared_scripts.announce_load(&script, !planning.session.in_exec);

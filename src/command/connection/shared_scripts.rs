@@ -37,6 +37,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use crate::command::arguments::is_word;
+use crate::command::error::CommandError;
 
 const FIND: u8 = 0;
 const FETCH: u8 = 1;
@@ -232,7 +233,7 @@ impl SharedScripts {
                     result = KillResult::OtherKind;
                 }
             }
-            result.error(kind).map_or(Ok(()), |line| Err(Failure::Remote(line.into())))
+            result.error(kind).map_or(Ok(()), |line| Err(CommandError::text(line).into()))
         }))
     }
 

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::Args;
 use annulus_kv::replica::FeedTopics;
+use annulus_kv::wire::ErrorKind;
 
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext, Services};
@@ -92,7 +93,8 @@ impl<'a> Request<'a> {
     fn check_prefixes(&self, existing: &[&[u8]]) -> Result<()> {
         let bytes: usize = existing.iter().chain(&self.prefixes).map(|prefix| prefix.len()).sum();
         if existing.len() + self.prefixes.len() > MAX_PREFIXES || bytes > MAX_PREFIX_BYTES {
-            return Err(CommandError::text("ERR a connection can track at most 1024 prefixes, of 1 MB in total"));
+            let line = "ERR a connection can track at most 1024 prefixes, of 1 MB in total";
+            return Err(CommandError::new(ErrorKind::Limit, line));
         }
         for (index, prefix) in self.prefixes.iter().enumerate() {
             for (others, kind) in [(existing, "an existing"), (&self.prefixes[index + 1..], "another provided")] {

@@ -6,6 +6,7 @@ use annulus_kv::replica::{AbsentWatch, Action, Outcome};
 
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
+use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 use crate::session::{CommandQueue, WatchList, Watched};
 
@@ -16,32 +17,30 @@ const IMMEDIATE: CommandFlags =
     CommandFlags::UNBATCHED.with(CommandFlags::NOT_QUEUED).with(CommandFlags::NOSCRIPT).with(CommandFlags::LOADING);
 
 /// This family's entries in the command table.
-pub(in crate::command) static COMMANDS: &[Command] =
-    &[
-        Command::new("multi", 1, IMMEDIATE.with(CommandFlags::FAST), (plan_multi, finish_ok)).docs(
-            CommandGroup::Transactions,
-            "1.2.0",
-            "Starts a transaction.",
-        ),
-        Command::new(
-            "exec",
-            1,
-            IMMEDIATE.with(CommandFlags::ATOMIC).with(CommandFlags::RUNS_QUEUE),
-            (plan_nothing, finish_ok),
-        )
-        .docs(CommandGroup::Transactions, "1.2.0", "Executes the queued commands of a transaction."),
-        Command::new("discard", 1, IMMEDIATE.with(CommandFlags::FAST), (plan_discard, finish_ok)).docs(
-            CommandGroup::Transactions,
-            "2.0.0",
-            "Discards the queued commands and unwatches all keys.",
-        ),
-        Command::new("watch key ...", -2, IMMEDIATE.with(CommandFlags::FAST), (plan_watch, finish_watch))
-            .keys(KeyRange::ALL)
-            .key_flags(&["RO"])
-            .docs(CommandGroup::Transactions, "2.2.0", "Watches keys, so that EXEC aborts if any of them changes."),
-        Command::new("unwatch", 1, CommandFlags::UNBATCHED.with(CommandFlags::FAST), (plan_nothing, finish_unwatch))
-            .docs(CommandGroup::Transactions, "2.2.0", "Unwatches all keys."),
-    ];
+pub(in crate::command) static COMMANDS: &[Command] = &[
+    Command::new("multi", 1, IMMEDIATE.with(CommandFlags::FAST), (plan_multi, finish_ok))
+        .also(CommandFlags::ALLOW_BUSY)
+        .role(CommandRole::Multi)
+        .docs(CommandGroup::Transactions, "1.2.0", "Starts a transaction."),
+    Command::new(
+        "exec",
+        1,
+        IMMEDIATE.with(CommandFlags::ATOMIC).with(CommandFlags::RUNS_QUEUE),
+        (plan_nothing, finish_ok),
+    )
+    .docs(CommandGroup::Transactions, "1.2.0", "Executes the queued commands of a transaction."),
+    Command::new("discard", 1, IMMEDIATE.with(CommandFlags::FAST), (plan_discard, finish_ok))
+        .also(CommandFlags::ALLOW_BUSY)
+        .docs(CommandGroup::Transactions, "2.0.0", "Discards the queued commands and unwatches all keys."),
+    Command::new("watch key ...", -2, IMMEDIATE.with(CommandFlags::FAST), (plan_watch, finish_watch))
+        .also(CommandFlags::ALLOW_BUSY)
+        .keys(KeyRange::ALL)
+        .key_flags(&["RO"])
+        .docs(CommandGroup::Transactions, "2.2.0", "Watches keys, so that EXEC aborts if any of them changes."),
+    Command::new("unwatch", 1, CommandFlags::UNBATCHED.with(CommandFlags::FAST), (plan_nothing, finish_unwatch))
+        .also(CommandFlags::ALLOW_BUSY)
+        .docs(CommandGroup::Transactions, "2.2.0", "Unwatches all keys."),
+];
 
 fn plan_multi(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
     if planning.session.queue.is_some() {

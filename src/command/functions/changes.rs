@@ -11,7 +11,7 @@ use annulus_base::types::Args;
 use annulus_kv::coordinator::Coordinator;
 use annulus_kv::replica::Failure;
 use annulus_model::ring::Metadata;
-use annulus_script::{Interpreter, LibrarySource, Options};
+use annulus_script::{Interpreter, LibrarySource, Options, SourceError};
 use parking_lot::Mutex;
 
 use crate::command::admin::Admin;
@@ -21,10 +21,6 @@ use crate::command::error::{CommandError, Result};
 use crate::command::functions::libraries::Libraries;
 use crate::command::functions::payload;
 use crate::command::functions::store::{self, Library};
-
-/// Ends a FUNCTION FLUSH that finds no library. Unlike an update that changes nothing, a refusal normally takes no epoch,
-/// so it does not abort a round of tombstone GC.
-const NOTHING_TO_FLUSH: &str = "no libraries";
 
 /// What happens to existing libraries when others are added.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -60,7 +56,7 @@ fn load(editor: Editor, args: Args<'_>) -> Result<Change> {
         }
         policy = Policy::Replace;
     }
-    let source = LibrarySource::new(args.get(last)).map_err(CommandError::line)?;
+    let source = LibrarySource::new(args.get(last))?;
     let name = source.name.clone();
     let exists = |name: &str| format!("ERR Library '{name}' already exists");
     Ok(Box::pin(async move {
@@ -109,7 +105,7 @@ fn delete(editor: Editor, args: Args<'_>) -> Change {
     Box::pin(async move {
         let deleted = name.clone();
         let delete = move |editor: &Editor, metadata: &mut Metadata| match metadata.remove(&store::key(&deleted)) {
-            None if !editor.may_repeat(&deleted) => Err("ERR Library not found".to_owned()),
+            None if !editor.may_repeat(&deleted) => Err(refusal("ERR Library not found")),
             _ => Ok(()),
         };
         editor.update(delete).await?;
@@ -127,12 +123,13 @@ fn flush(editor: Editor, args: Args<'_>) -> Result<Change> {
     }
     Ok(Box::pin(async move {
         let flush = |_: &Editor, metadata: &mut Metadata| {
-            store::entries(metadata).next().ok_or(NOTHING_TO_FLUSH)?;
+            // An empty change would take an epoch, and so abort a round of tombstone GC.
+            store::entries(metadata).next().ok_or(Failure::Unchanged)?;
             store::remove_all(metadata);
             Ok(())
         };
         match editor.update(flush).await {
-            Err(Failure::Remote(line)) if &*line == NOTHING_TO_FLUSH => {}
+            Err(Failure::Unchanged) => {}
             flushed => flushed?,
         }
         editor.mark_changed_here(|_| true);
@@ -145,8 +142,8 @@ fn too_many_arguments(args: Args<'_>) -> CommandError {
     CommandError::line(format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try FUNCTION HELP."))
 }
 
-fn refusal(line: String) -> Failure {
-    Failure::Remote(line.into())
+fn refusal(error: impl Into<SourceError>) -> Failure {
+    CommandError::from(error.into()).into()
 }
 
 impl Editor {
@@ -183,7 +180,7 @@ impl Editor {
     /// Runs and compresses the libraries that `sources` returns, on a thread of their own.
     async fn check(
         &self,
-        sources: impl FnOnce() -> std::result::Result<Vec<LibrarySource>, String> + Send + 'static,
+        sources: impl FnOnce() -> std::result::Result<Vec<LibrarySource>, SourceError> + Send + 'static,
     ) -> std::result::Result<Vec<Library>, Failure> {
         let clock = Arc::clone(&self.libraries.clock);
         let options = Options { memory_bytes: self.admin.tunables().script_memory_bytes };
@@ -197,7 +194,7 @@ impl Editor {
             Ok(library)
         };
         let _turn = self.libraries.checking.acquire().await;
-        let job = move || sources()?.into_iter().map(check).collect::<std::result::Result<Vec<_>, String>>();
+        let job = move || sources()?.into_iter().map(check).collect::<std::result::Result<Vec<_>, SourceError>>();
         self.coordinator.run_on_own_thread("function-load", job).await?.map_err(refusal)
     }
 
@@ -218,12 +215,12 @@ impl Editor {
             };
             match policy {
                 Policy::Append => {
-                    added.iter().find(is_taken).map_or(Ok(()), |taken| Err(exists(&taken.source.name)))?
+                    added.iter().find(is_taken).map_or(Ok(()), |taken| Err(refusal(exists(&taken.source.name))))?
                 }
                 Policy::Replace => {}
                 Policy::Flush => store::remove_all(metadata),
             }
-            store::insert(metadata, &added)
+            store::insert(metadata, &added).map_err(refusal)
         };
         self.update(add).await?;
         let is_changed = |name: &[u8]| policy == Policy::Flush || names.iter().any(|added| added.as_bytes() == name);
@@ -233,15 +230,15 @@ impl Editor {
 
     async fn update(
         &self,
-        edit: impl Fn(&Editor, &mut Metadata) -> std::result::Result<(), String> + Send + 'static,
+        edit: impl Fn(&Editor, &mut Metadata) -> std::result::Result<(), Failure> + Send + 'static,
     ) -> std::result::Result<(), Failure> {
         if let Some(draft) = &self.draft {
             let mut edited = draft.lock().clone();
-            edit(self, &mut edited).map_err(refusal)?;
+            edit(self, &mut edited)?;
             *draft.lock() = edited;
             return Ok(());
         }
         let editor = self.clone();
-        self.admin.update_metadata(Box::new(move |metadata| edit(&editor, metadata).map_err(refusal))).await
+        self.admin.update_metadata(Box::new(move |metadata| edit(&editor, metadata))).await
     }
 }

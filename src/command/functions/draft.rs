@@ -15,12 +15,8 @@ use crate::command::context::{Services, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::functions::changes::Editor;
 use crate::command::functions::store;
-use crate::command::limits::is_limit_error;
 use crate::command::lookup::{ResolvedCommand, resolve};
 use crate::command::table::{Command, CommandFlags};
-
-/// Ends the update that reads the metadata. A refusal normally takes no epoch.
-const ONLY_READ: &str = "only read";
 
 /// Its arguments are the stored forms of the libraries for the calls after it. It is not in the command table, so no client can
 /// send it, and an executor of the previous release refuses the whole transaction.
@@ -52,10 +48,10 @@ impl LibraryDraft {
         let copy = Arc::clone(&metadata);
         let read = move |latest: &mut Metadata| {
             copy.lock().clone_from(latest);
-            Err(Failure::Remote(ONLY_READ.into()))
+            Err(Failure::Unchanged)
         };
         match services.admin.update_metadata(Box::new(read)).await {
-            Err(Failure::Remote(line)) if &*line == ONLY_READ => {}
+            Err(Failure::Unchanged) => {}
             result => result.map_err(|failure| CommandError::from(&failure))?,
         }
         Ok(LibraryDraft { editor: Editor::new(services, Some(Arc::clone(&metadata))), metadata, is_changed: false })
@@ -66,7 +62,7 @@ impl LibraryDraft {
         let Ok(change) = self.editor.clone().change(args) else { return Ok(()) };
         match change.await {
             Ok(_) => self.is_changed = true,
-            Err(Failure::Remote(line)) if !is_limit_error(line.as_bytes()) => {}
+            Err(failure) if failure.class().kind.is_redis() => {}
             Err(failure) => return Err(CommandError::from(&failure)),
         }
         Ok(())

@@ -19,6 +19,7 @@ use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_o
 use crate::command::error::{CommandError, Result};
 use crate::command::functions::changes::{finish_load, plan_change};
 use crate::command::help::reply_help;
+use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, PlanFn};
 
 pub(crate) use draft::{LibraryDraft, USE_LIBRARIES, resolve_in_txn};
@@ -33,8 +34,10 @@ const HELP: CommandFlags = CommandFlags::UNBATCHED.with(CommandFlags::LOADING).w
 
 /// This family's entries in the command table.
 pub(super) static COMMANDS: &[Command] = &[
-    eval_command("fcall function numkeys [key ...] [arg ...]", EVAL, "7.0.0", "Calls a function."),
-    eval_command("fcall_ro function numkeys [key ...] [arg ...]", EVAL_RO, "7.0.0", "Calls a read-only function."),
+    eval_command("fcall function numkeys [key ...] [arg ...]", EVAL, "7.0.0", "Calls a function.")
+        .role(CommandRole::FunctionCall),
+    eval_command("fcall_ro function numkeys [key ...] [arg ...]", EVAL_RO, "7.0.0", "Calls a read-only function.")
+        .role(CommandRole::FunctionCall),
     Command::new("function", -2, CommandFlags::NONE, (plan_nothing, finish_ok))
         .docs(CommandGroup::Scripting, "7.0.0", "Manages the function libraries of the cluster.")
         .subcommands(SUBCOMMANDS),
@@ -51,7 +54,8 @@ static SUBCOMMANDS: &[Command] = &[
         READS,
         (plan_nothing, |finishing| finish_kill(finishing, ScriptKind::Function)),
         "Kills the function that is blocking writes, and discards its changes.",
-    ),
+    )
+    .also(CommandFlags::ALLOW_BUSY),
     sub(
         "list [LIBRARYNAME library-name-pattern] [WITHCODE]",
         -2,
@@ -73,7 +77,8 @@ static SUBCOMMANDS: &[Command] = &[
         READS,
         (plan_stats, finish_stats),
         "Returns the function that is blocking writes, and the numbers of libraries and functions.",
-    ),
+    )
+    .also(CommandFlags::ALLOW_BUSY),
 ];
 
 const fn sub(

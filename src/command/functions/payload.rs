@@ -6,6 +6,7 @@
 //! ```
 
 use annulus_base::codec::Reader;
+use annulus_script::SourceError;
 
 use crate::command::functions::store::MAX_SOURCE_BYTES;
 use crate::command::keys::dump::payload::{PayloadError, put_length, read_string, verify_footer, with_footer};
@@ -29,8 +30,8 @@ pub(super) fn encode<'a>(texts: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     with_footer(out, VERSION)
 }
 
-/// Returns the texts of the libraries, or the error line for the client.
-pub(super) fn decode(payload: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+/// Returns the texts of the libraries.
+pub(super) fn decode(payload: &[u8]) -> Result<Vec<Vec<u8>>, SourceError> {
     let (body, _) = verify_footer(payload).ok_or("ERR DUMP payload version or checksum are wrong")?;
     let (mut reader, mut texts, mut room) = (Reader::new(body), Vec::new(), MAX_SOURCE_BYTES);
     while let Ok(code) = reader.u8() {
@@ -47,7 +48,8 @@ pub(super) fn decode(payload: &[u8]) -> Result<Vec<Vec<u8>>, String> {
                 texts.push(text.into_owned());
             }
             Ok(_) | Err(PayloadError::TooLarge { .. }) => {
-                return Err(format!("ERR the libraries in the payload exceed the limit of {MAX_SOURCE_BYTES} bytes"));
+                let line = format!("ERR the libraries in the payload exceed the limit of {MAX_SOURCE_BYTES} bytes");
+                return Err(SourceError::Limit(line));
             }
             Err(_) => return Err("ERR Failed loading library payload".into()),
         }

@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 
 use annulus_model::ring::{MAX_METADATA_BYTES, Metadata};
-use annulus_script::{FunctionInfo, LibrarySource};
+use annulus_script::{FunctionInfo, LibrarySource, SourceError};
 use serde::{Deserialize, Serialize};
 
 const PREFIX: &[u8] = b"library/";
@@ -96,7 +96,7 @@ pub(super) fn remove_all(metadata: &mut Metadata) {
 ///
 /// # Errors
 /// The error line for the client. The metadata must then be discarded.
-pub(super) fn insert(metadata: &mut Metadata, libraries: &[Library]) -> Result<(), String> {
+pub(super) fn insert(metadata: &mut Metadata, libraries: &[Library]) -> Result<(), SourceError> {
     for library in libraries {
         metadata.remove(&key(library.source.name.as_bytes()));
     }
@@ -107,36 +107,36 @@ pub(super) fn insert(metadata: &mut Metadata, libraries: &[Library]) -> Result<(
     }
     for Library { source, functions, stored } in libraries {
         if metadata.insert(key(source.name.as_bytes()), stored.clone()).is_some() {
-            return Err(format!("ERR Library '{}' already exists", source.name));
+            return Err(format!("ERR Library '{}' already exists", source.name).into());
         }
         if let Some(taken) = functions.iter().find(|function| !names.insert(function.name.to_ascii_lowercase())) {
-            return Err(format!("ERR Function {} already exists", taken.name));
+            return Err(format!("ERR Function {} already exists", taken.name).into());
         }
         text_bytes += source.text().len();
     }
     if text_bytes > MAX_SOURCE_BYTES {
-        return Err(format!(
+        return Err(SourceError::Limit(format!(
             "ERR all function libraries would take {text_bytes} bytes; the limit is {MAX_SOURCE_BYTES}"
-        ));
+        )));
     }
     check_stored_bytes(stored_bytes(metadata))?;
     let total: usize = metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
     if total > MAX_METADATA_BYTES {
-        return Err(format!(
+        return Err(SourceError::Limit(format!(
             "ERR function libraries, users and cluster-wide settings would take {total} bytes; the limit is \
              {MAX_METADATA_BYTES}"
-        ));
+        )));
     }
     Ok(())
 }
 
-pub(super) fn check_stored_bytes(bytes: usize) -> Result<(), String> {
+pub(super) fn check_stored_bytes(bytes: usize) -> Result<(), SourceError> {
     if bytes <= MAX_STORED_BYTES {
         return Ok(());
     }
-    Err(format!(
+    Err(SourceError::Limit(format!(
         "ERR all function libraries would take at least {bytes} bytes after compression; the limit is {MAX_STORED_BYTES}"
-    ))
+    )))
 }
 
 #[cfg(test)]

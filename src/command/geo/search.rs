@@ -142,7 +142,7 @@ fn search(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>
         let set = current.map(|current| GeoIndex::open(current, inputs)).transpose()?;
         let query = match GeoQuery::parse(args, GeoCommand::from_number(form), set.as_ref()) {
             Ok(query) => query,
-            Err(error) => return Ok(Answer::bytes(&error.0, arena)),
+            Err(error) => return Ok(error.to_answer(arena)),
         };
         let mut members = Vec::new();
         let found = set.map_or(Ok(Vec::new()), |set| find_matches(&set, &query, &mut members))?;
@@ -212,10 +212,6 @@ fn finish(finishing: &mut FinishContext<'_>) -> FinishResult {
     }
     let span = match finishing.answer(0) {
         Answer::List(span) => span,
-        Answer::Bytes(error) => {
-            finishing.reply.error(finishing.batch.bytes(error));
-            return FinishResult::Done;
-        }
         _ => return finishing.reply_answer(0),
     };
     let mut items = Items::new(finishing.batch.bytes(span));

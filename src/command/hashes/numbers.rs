@@ -89,6 +89,6 @@ fn write(hash: &Hash<'_>, field: Element<'_>, draft: &mut Draft<'_>) -> std::res
 }
 
 fn refuse(draft: &mut Draft<'_>, line: &'static str) -> Effect {
-    draft.answer = Answer::Error(line);
+    draft.answer = Answer::error(line);
     Effect::Keep
 }

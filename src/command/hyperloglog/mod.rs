@@ -80,7 +80,7 @@ fn add(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>)
         Ok::<(), InvalidHll>(())
     })();
     if let Err(invalid) = added {
-        draft.answer = Answer::Error(invalid.into());
+        draft.answer = Answer::error(invalid.into());
         return Effect::Keep;
     }
     draft.answer = Answer::Integer(i64::from(is_changed));
@@ -129,10 +129,7 @@ fn plan_merge(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 
 fn finish_merge(finishing: &mut FinishContext<'_>) -> FinishResult {
     match finishing.batch.outcome(finishing.end - 1) {
-        Outcome::Changed(Answer::Error(line)) => {
-            finishing.reply.error(line);
-            return FinishResult::Done;
-        }
+        Outcome::Changed(Answer::Error(error)) => return finishing.fail_with_answer(error),
         Outcome::Changed(_) => return finishing.ok(),
         _ => {}
     }
@@ -173,7 +170,7 @@ fn raise_all(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draf
             Effect::Write
         }
         Err(invalid) => {
-            draft.answer = Answer::Error(invalid.into());
+            draft.answer = Answer::error(invalid.into());
             Effect::Keep
         }
     }

@@ -32,20 +32,24 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         "2.6.0",
         "Sets the expiry of a key to a Unix time in milliseconds.",
     ),
-    getter("ttl key", finish_ttl, "1.0.0", "Returns the TTL of a key in seconds: -1 if none, -2 if no such key."),
+    getter("ttl key", finish_ttl, "1.0.0", "Returns the TTL of a key in seconds: -1 if none, -2 if no such key.")
+        .also(CommandFlags::NO_TOUCH),
     getter(
         "pttl key",
         finish_pttl,
         "2.6.0",
         "Returns the TTL of a key in milliseconds: -1 if none, -2 if no such key.",
-    ),
-    getter("expiretime key", finish_expiretime, "7.0.0", "Returns the expiry of a key as a Unix time in seconds."),
+    )
+    .also(CommandFlags::NO_TOUCH),
+    getter("expiretime key", finish_expiretime, "7.0.0", "Returns the expiry of a key as a Unix time in seconds.")
+        .also(CommandFlags::NO_TOUCH),
     getter(
         "pexpiretime key",
         finish_pexpiretime,
         "7.0.0",
         "Returns the expiry of a key as a Unix time in milliseconds.",
-    ),
+    )
+    .also(CommandFlags::NO_TOUCH),
     Command::new("persist key", 2, SETS, (plan_persist, finish_answer))
         .keys(KeyRange::ONE)
         .key_flags(&["RW update"])

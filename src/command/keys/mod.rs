@@ -44,6 +44,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .key_flags(&["RM delete"])
         .docs(CommandGroup::Generic, "4.0.0", "Deletes keys and returns the number deleted."),
     Command::new("exists key ...", -2, LOOKUP, (plan_lookup, finish_present))
+        .also(CommandFlags::NO_TOUCH)
         .keys(KeyRange::ALL)
         .key_flags(&["RO"])
         .docs(CommandGroup::Generic, "1.0.0", "Returns how many of the keys exist, counting repeats."),
@@ -55,11 +56,11 @@ pub(super) static COMMANDS: &[Command] = &[
             "3.2.1",
             "Returns how many of the keys exist, counting repeats. Access times are not tracked.",
         ),
-    Command::new("type key", 2, READ, (plan_lookup, finish_type)).keys(KeyRange::ONE).key_flags(&["RO"]).docs(
-        CommandGroup::Generic,
-        "1.0.0",
-        "Returns the type of a key's value.",
-    ),
+    Command::new("type key", 2, READ, (plan_lookup, finish_type))
+        .also(CommandFlags::NO_TOUCH)
+        .keys(KeyRange::ONE)
+        .key_flags(&["RO"])
+        .docs(CommandGroup::Generic, "1.0.0", "Returns the type of a key's value."),
 ];
 
 /// Plans `action` on each key, or on the first part of a long list.

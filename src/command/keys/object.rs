@@ -33,15 +33,19 @@ static OBJECT: &[Command] = &[
         (plan_encoding, finish_encoding),
         "2.2.3",
         "Returns the encoding that Redis would use for the value.",
-    ),
-    key_subcommand("freq key", (plan_lookup, finish_freq), "4.0.0", "Not supported: access frequency is not tracked."),
+    )
+    .also(CommandFlags::NO_TOUCH),
+    key_subcommand("freq key", (plan_lookup, finish_freq), "4.0.0", "Not supported: access frequency is not tracked.")
+        .also(CommandFlags::NO_TOUCH),
     key_subcommand(
         "idletime key",
         (plan_lookup, finish_idletime),
         "2.2.3",
         "Returns the seconds since the last write of the key.",
-    ),
-    key_subcommand("refcount key", (plan_lookup, finish_refcount), "2.2.3", "Returns 1 for every key that exists."),
+    )
+    .also(CommandFlags::NO_TOUCH),
+    key_subcommand("refcount key", (plan_lookup, finish_refcount), "2.2.3", "Returns 1 for every key that exists.")
+        .also(CommandFlags::NO_TOUCH),
     help(finish_object_help, "6.2.0"),
 ];
 
@@ -50,6 +54,7 @@ static MEMORY: &[Command] =
         Command::new("doctor", 2, CommandFlags::UNBATCHED.with(CommandFlags::GLOBAL), (plan_nothing, finish_doctor))
             .docs(CommandGroup::Server, "4.0.0", "Reports the memory budgets that are nearly exhausted."),
         Command::new("stats", 2, CommandFlags::UNBATCHED.with(CommandFlags::GLOBAL), (plan_nothing, finish_stats))
+            .also(CommandFlags::ALLOW_BUSY)
             .docs(CommandGroup::Server, "4.0.0", "Returns the node's memory usage and budgets."),
         Command::new("purge", 2, CommandFlags::NONE, (plan_nothing, finish_ok)).docs(
             CommandGroup::Server,
@@ -62,6 +67,7 @@ static MEMORY: &[Command] =
             "Reports that the allocator has no statistics.",
         ),
         Command::new("usage key [SAMPLES count]", -3, CommandFlags::READONLY, (plan_usage, finish_usage))
+            .also(CommandFlags::NO_TOUCH)
             .keys(SECOND)
             .key_flags(&["RO"])
             .docs(CommandGroup::Server, "4.0.0", "Estimates the memory usage of a key and its value, in bytes."),
@@ -127,7 +133,11 @@ fn reply_number(finishing: &mut FinishContext<'_>, show: impl Fn(&FinishContext<
 fn finish_freq(finishing: &mut FinishContext<'_>) -> FinishResult {
     match finishing.batch.found(finishing.first) {
         None => finishing.reply.null(),
-        Some(_) => finishing.reply.error("ERR OBJECT FREQ is not supported; RING HOTKEYS lists the hottest keys"),
+        // Redis refuses it too, unless it evicts by frequency.
+        Some(_) => {
+            let line = "ERR OBJECT FREQ is not supported; RING HOTKEYS lists the hottest keys";
+            return finishing.fail(&CommandError::text(line));
+        }
     }
     FinishResult::Done
 }

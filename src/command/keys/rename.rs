@@ -4,11 +4,13 @@
 
 use annulus_base::types::{Args, Database, ValueKind};
 use annulus_kv::replica::{Action, Current, Draft, Effect, Found, Inputs, Operand, Params, Reach};
+use annulus_kv::wire::ErrorKind;
 
 use crate::command::arguments::is_word;
 use crate::command::connection::parse_database;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok};
 use crate::command::error::{CommandError, Result};
+use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 const ATOMIC_WRITE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::UNBATCHED).with(CommandFlags::ATOMIC);
@@ -38,6 +40,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         "Moves a key to another database, unless it exists there.",
     ),
     Command::new("swapdb index1 index2", 3, CommandFlags::WRITE.with(CommandFlags::FAST), (plan_swapdb, finish_ok))
+        .role(CommandRole::SwapDb)
         .docs(CommandGroup::Server, "4.0.0", "Not supported: it would have to rewrite every key of both databases."),
 ];
 
@@ -225,7 +228,8 @@ fn finish_copy(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn plan_swapdb(_: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
-    Err(CommandError::text(
+    Err(CommandError::new(
+        ErrorKind::Limit,
         "ERR SWAPDB is not supported: the database number is stored with every key, so a swap would rewrite both \
          databases on all replicas; switch the clients with SELECT, or use MOVE",
     ))

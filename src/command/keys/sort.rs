@@ -164,8 +164,8 @@ fn step(finishing: &mut FinishContext<'_>) -> Result<FinishResult> {
     let options = SortOptions::parse(finishing.args)?;
     let done = finishing.end - finishing.first;
     for operation in 1..done {
-        if let Answer::Error(line) = finishing.answer(operation) {
-            return Err(CommandError::text(line));
+        if let Answer::Error(error) = finishing.answer(operation) {
+            return Err(CommandError::from_answer(error, finishing.batch));
         }
     }
     let (kind, elements) = elements(finishing)?;
@@ -265,7 +265,7 @@ fn look_up(finishing: &mut FinishContext<'_>, target_key: Option<(Vec<u8>, Optio
 fn read_referenced(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
     let [wanted, ..] = inputs.numbers;
     let mut keep = |value: &[u8]| match arena.len() + value.len() > MAX_LOOKUP_BYTES {
-        true => Answer::Error(LOOKUPS_TOO_LARGE),
+        true => LOOKUPS_TOO_LARGE,
         false => Answer::bytes(value, arena),
     };
     match current {

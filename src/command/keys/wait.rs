@@ -17,21 +17,26 @@ use crate::command::arguments::integer;
 use crate::command::cluster::consistency::acknowledged_replicas;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, Services};
 use crate::command::error::{CommandError, Result};
+use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
 use crate::session::Session;
 
 /// This family's entries in the command table.
 pub(in crate::command) static COMMANDS: &[Command] = &[
-    Command::new("wait numreplicas timeout", 3, CommandFlags::UNBATCHED, (plan_wait, finish_wait)).docs(
-        CommandGroup::Generic,
-        "3.0.0",
-        "Waits until other replicas have the earlier writes of this connection, and returns their number.",
-    ),
-    Command::new("waitaof numlocal numreplicas timeout", 4, CommandFlags::UNBATCHED, (plan_wait, finish_waitaof)).docs(
-        CommandGroup::Generic,
-        "7.2.0",
-        "Waits until this node and other replicas have fsynced the earlier writes of this connection.",
-    ),
+    Command::new("wait numreplicas timeout", 3, CommandFlags::UNBATCHED, (plan_wait, finish_wait))
+        .role(CommandRole::Wait)
+        .docs(
+            CommandGroup::Generic,
+            "3.0.0",
+            "Waits until other replicas have the earlier writes of this connection, and returns their number.",
+        ),
+    Command::new("waitaof numlocal numreplicas timeout", 4, CommandFlags::UNBATCHED, (plan_wait, finish_waitaof))
+        .role(CommandRole::Wait)
+        .docs(
+            CommandGroup::Generic,
+            "7.2.0",
+            "Waits until this node and other replicas have fsynced the earlier writes of this connection.",
+        ),
 ];
 
 /// What a WAIT or WAITAOF waits for.
@@ -46,7 +51,7 @@ impl Command {
     /// Whether this is WAIT or WAITAOF.
     #[must_use]
     pub(crate) fn waits_for_replicas(&self) -> bool {
-        matches!(self.name, "wait" | "waitaof")
+        self.role == CommandRole::Wait
     }
 }
 

@@ -44,7 +44,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
     .docs(CommandGroup::List, "6.0.6", "Returns the indexes of matching elements in a list."),
 ];
 
-const NOT_INTEGER: Answer = Answer::Error("ERR value is not an integer or out of range");
+const NOT_INTEGER: Answer = Answer::error("ERR value is not an integer or out of range");
 
 fn plan_index(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     // An invalid index is reported only if the list exists.
@@ -84,9 +84,9 @@ fn set(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>)
     let mut items = inputs.items();
     let (index, element) = (parse_i64(items.next_bytes()), items.next_bytes());
     draft.answer = match (current, index) {
-        (None, _) => Answer::Error("ERR no such key"),
+        (None, _) => Answer::error("ERR no such key"),
         (_, None) => NOT_INTEGER,
-        _ => Answer::Error("ERR index out of range"),
+        _ => Answer::error("ERR index out of range"),
     };
     let (Some(_), Some(index)) = (current, index) else { return Effect::Keep };
     try_update(draft, |draft| {

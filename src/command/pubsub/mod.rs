@@ -21,11 +21,13 @@ use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_o
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
 use crate::command::pubsub::cluster::{merge_names, sum_counts};
+use crate::command::role::CommandRole;
 use crate::command::sentinel::is_sentinel_channel;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, KeyRange};
 use crate::session::{Session, SubscriptionKind};
 
 const SUBSCRIBES: CommandFlags = CommandFlags::PUBSUB
+    .with(CommandFlags::ALLOW_SUBSCRIBED)
     .with(CommandFlags::NOSCRIPT)
     .with(CommandFlags::LOADING)
     .with(CommandFlags::STALE)
@@ -41,17 +43,22 @@ const BROADCASTS: CommandFlags =
 
 /// This family's entries in the command table.
 pub(super) static COMMANDS: &[Command] = &[
-    subscription_command("subscribe channel ...", -2, finish_subscribe, "2.0.0", "Subscribes to channels."),
-    subscription_command("unsubscribe [channel ...]", -1, finish_unsubscribe, "2.0.0", "Unsubscribes from channels."),
+    subscription_command("subscribe channel ...", -2, finish_subscribe, "2.0.0", "Subscribes to channels.")
+        .role(CommandRole::Subscribe),
+    subscription_command("unsubscribe [channel ...]", -1, finish_unsubscribe, "2.0.0", "Unsubscribes from channels.")
+        .role(CommandRole::Unsubscribe),
     subscription_command(
         "psubscribe pattern ...",
         -2,
         finish_subscribe,
         "2.0.0",
         "Subscribes to channels that match patterns.",
-    ),
-    subscription_command("punsubscribe [pattern ...]", -1, finish_unsubscribe, "2.0.0", "Unsubscribes from patterns."),
+    )
+    .role(CommandRole::Subscribe),
+    subscription_command("punsubscribe [pattern ...]", -1, finish_unsubscribe, "2.0.0", "Unsubscribes from patterns.")
+        .role(CommandRole::Unsubscribe),
     subscription_command("ssubscribe shardchannel ...", -2, finish_subscribe, "7.0.0", "Subscribes to shard channels.")
+        .role(CommandRole::Subscribe)
         .keys(KeyRange::ALL)
         .key_flags(NO_KEY),
     subscription_command(
@@ -61,14 +68,14 @@ pub(super) static COMMANDS: &[Command] = &[
         "7.0.0",
         "Unsubscribes from shard channels.",
     )
+    .role(CommandRole::Unsubscribe)
     .keys(KeyRange::ALL)
     .key_flags(NO_KEY),
-    Command::new("publish channel message", 3, PUBLISHES, (plan_publish, finish_publish)).docs(
-        CommandGroup::PubSub,
-        "2.0.0",
-        "Publishes a message to a channel and returns the number of receivers.",
-    ),
+    Command::new("publish channel message", 3, PUBLISHES, (plan_publish, finish_publish))
+        .role(CommandRole::Publish)
+        .docs(CommandGroup::PubSub, "2.0.0", "Publishes a message to a channel and returns the number of receivers."),
     Command::new("spublish shardchannel message", 3, PUBLISHES, (plan_nothing, finish_publish))
+        .role(CommandRole::Publish)
         .keys(KeyRange::ONE)
         .key_flags(NO_KEY)
         .docs(CommandGroup::PubSub, "7.0.0", "Publishes a message to a shard channel."),

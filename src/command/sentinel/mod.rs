@@ -29,7 +29,8 @@ const FLAGS: CommandFlags = CommandFlags::ADMIN
     .with(CommandFlags::NOSCRIPT)
     .with(CommandFlags::NO_MULTI)
     .with(CommandFlags::LOADING)
-    .with(CommandFlags::STALE);
+    .with(CommandFlags::STALE)
+    .with(CommandFlags::ALLOW_PAUSED);
 
 /// This family's entries in the command table.
 pub(super) static COMMANDS: &[Command] =

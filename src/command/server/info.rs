@@ -14,7 +14,7 @@ const FLAGS: CommandFlags =
 
 /// This family's entries in the command table.
 pub(in crate::command) static COMMANDS: &[Command] =
-    &[Command::new("info [section ...]", -1, FLAGS, (plan_nothing, finish_info)).docs(
+    &[Command::new("info [section ...]", -1, FLAGS, (plan_nothing, finish_info)).also(CommandFlags::ALLOW_BUSY).docs(
         CommandGroup::Server,
         "1.0.0",
         "Returns information and statistics about the server.",

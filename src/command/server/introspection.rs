@@ -21,7 +21,7 @@ pub(in crate::command) static COMMANDS: &[Command] =
 
 static SUBCOMMANDS: &[Command] = &[
     sub("count", 2, finish_count, "Counts the commands."),
-    sub("info [command-name ...]", -2, finish_info, "Describes the given commands."),
+    sub("info [command-name ...]", -2, finish_info, "Describes the given commands.").also(CommandFlags::ALLOW_BUSY),
     sub(
         "list [FILTERBY (MODULE module-name | ACLCAT category | PATTERN pattern)]",
         -2,

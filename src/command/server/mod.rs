@@ -15,6 +15,7 @@ use annulus_kv::coordinator::GlobalRequest;
 
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
+use crate::command::role::CommandRole;
 use crate::command::sentinel::finish_sentinel_role;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
 
@@ -36,7 +37,7 @@ pub(super) static COMMANDS: &[Command] = &[
         "1.0.0",
         "Deletes all keys of all databases.",
     ),
-    Command::new("flushdb [ASYNC | SYNC]", -1, FLUSH, (plan_flushdb, finish_ok)).docs(
+    Command::new("flushdb [ASYNC | SYNC]", -1, FLUSH, (plan_flushdb, finish_ok)).role(CommandRole::FlushDb).docs(
         CommandGroup::Server,
         "1.0.0",
         "Deletes all keys of the selected database.",
@@ -53,11 +54,9 @@ pub(super) static COMMANDS: &[Command] = &[
         "0.1.0",
         "Writes a verified snapshot of all data to a new directory in snapshot-dir. A node can start from it.",
     ),
-    Command::new("role", 1, COLD.with(CommandFlags::FAST), (plan_nothing, finish_role)).docs(
-        CommandGroup::Server,
-        "2.8.12",
-        "Returns the replication role; every node accepts writes.",
-    ),
+    Command::new("role", 1, COLD.with(CommandFlags::FAST), (plan_nothing, finish_role))
+        .also(CommandFlags::ALLOW_PAUSED)
+        .docs(CommandGroup::Server, "2.8.12", "Returns the replication role; every node accepts writes."),
     Command::new("lastsave", 1, COLD.with(CommandFlags::FAST), (plan_nothing, finish_lastsave)).docs(
         CommandGroup::Server,
         "1.0.0",

@@ -114,7 +114,7 @@ fn finish_count(finishing: &mut FinishContext<'_>) -> FinishResult {
     let Some(inputs) = sources.read(finishing).transpose() else { return FinishResult::More };
     match combine_inputs(finishing.batch, inputs, sources.combination).map(|members| members.len()) {
         Ok(count) => finishing.reply.integer(count.min(limit) as i64),
-        Err(error) => finishing.reply.error(&*error.0),
+        Err(error) => _ = finishing.fail(&error),
     }
     sources.finish(finishing)
 }
@@ -148,12 +148,12 @@ fn combine_inputs(
 fn reply_members(finishing: &mut FinishContext<'_>, combination: Combination) -> FinishResult {
     let sources = SetSources { keys: sources(1..finishing.args.count()), combination, limit: usize::MAX };
     let Some(inputs) = sources.read(finishing).transpose() else { return FinishResult::More };
-    match combine_inputs(finishing.batch, inputs, combination) {
-        Ok(members) => {
-            finishing.reply.set(members.len());
-            members.elements().iter().for_each(|member| finishing.reply.bulk(member.name));
-        }
-        Err(error) => finishing.reply.error(&*error.0),
+    let written = combine_inputs(finishing.batch, inputs, combination).map(|members| {
+        finishing.reply.set(members.len());
+        members.elements().iter().for_each(|member| finishing.reply.bulk(member.name));
+    });
+    if let Err(error) = written {
+        finishing.fail(&error);
     }
     sources.finish(finishing)
 }
@@ -166,15 +166,13 @@ fn store(finishing: &mut FinishContext<'_>, combination: Combination) -> FinishR
     let sources = SetSources { keys: sources(2..finishing.args.count()), combination, limit: usize::MAX };
     let Some(inputs) = sources.read(finishing).transpose() else { return FinishResult::More };
     let mut value = Vec::new();
-    let count = match combine_inputs(finishing.batch, inputs, combination) {
-        Ok(members) => {
-            Set::put_all(&mut value, members.elements());
-            members.len()
-        }
-        Err(error) => {
-            finishing.reply.error(&*error.0);
-            return FinishResult::Done;
-        }
+    let stored = combine_inputs(finishing.batch, inputs, combination).map(|members| {
+        Set::put_all(&mut value, members.elements());
+        members.len()
+    });
+    let count = match stored {
+        Ok(count) => count,
+        Err(error) => return finishing.fail(&error),
     };
     finishing.batch.phase_state().number = count;
     let action = match count {

@@ -53,9 +53,7 @@ fn finish(finishing: &mut FinishContext<'_>) -> FinishResult {
             match (source, target) {
                 (Answer::Nil, _) => {}
                 (Answer::Ok, _) | (_, Answer::Ok) => return finishing.fail(&CommandError::WRONG_TYPE),
-                (Answer::Error(line), _) | (_, Answer::Error(line)) => {
-                    return finishing.fail(&CommandError::text(line));
-                }
+                (Answer::Error(error), _) | (_, Answer::Error(error)) => return finishing.fail_with_answer(error),
                 (Answer::Integer(1), _) if args.get(SOURCE) != args.get(TARGET) => {
                     return plan_member_update(finishing, (TARGET, add));
                 }

@@ -158,7 +158,7 @@ fn add_members(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Dr
         Err(error) => {
             draft.answer = match error {
                 AddError::Unreadable => Answer::UNREADABLE,
-                AddError::NotANumber => Answer::Error("ERR resulting score is not a number (NaN)"),
+                AddError::NotANumber => Answer::error("ERR resulting score is not a number (NaN)"),
             };
             return Effect::Keep;
         }

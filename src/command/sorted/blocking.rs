@@ -105,7 +105,7 @@ fn finish_first(
             let popped = finishing.batch.bytes(popped).to_vec();
             reply(finishing, args.get(key), &popped);
         }
-        Answer::Error(line) => finishing.reply.error(line),
+        Answer::Error(error) => return finishing.fail_with_answer(error),
         _ if key + 1 < keys.end => {
             let database = finishing.session.database;
             finishing.batch.push(database, Operand::Input(args.span(key + 1)), pop_action(end, count));

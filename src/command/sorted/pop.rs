@@ -175,7 +175,7 @@ fn finish_zmpop(finishing: &mut FinishContext<'_>) -> FinishResult {
             finishing.reply.bulk(args.get(key));
             write_scored(&mut finishing.reply, scored_items(finishing.batch.bytes(span)), true);
         }
-        Outcome::Changed(Answer::Error(line)) => finishing.reply.error(line),
+        Outcome::Changed(Answer::Error(error)) => return finishing.fail_with_answer(error),
         _ => finishing.reply.null_array(),
     }
     FinishResult::Done

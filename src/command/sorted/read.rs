@@ -227,7 +227,7 @@ fn finish_sample(finishing: &mut FinishContext<'_>) -> FinishResult {
     match finishing.args.count() {
         // Without a count, the reply is one member or null.
         2 => match (finishing.answer(0), finishing.items(0).next().flatten().map(<[u8]>::to_vec)) {
-            (Answer::Error(line), _) => finishing.reply.error(line),
+            (Answer::Error(error), _) => return finishing.fail_with_answer(error),
             (_, Some(member)) => finishing.reply.bulk(&member),
             (_, None) => finishing.reply.null(),
         },

@@ -10,15 +10,16 @@ use std::ops::Range;
 
 use annulus_base::types::{Args, Span, ValueKind};
 use annulus_kv::coordinator::BatchResults;
-use annulus_kv::replica::{Action, Answer, Current, Examine, Inputs, Operation, Outcome, Params, Reach};
+use annulus_kv::replica::{Action, Answer, AnswerError, Current, Examine, Inputs, Operation, Outcome, Params, Reach};
+use annulus_kv::wire::ErrorKind;
 
 use crate::command::context::{FinishContext, PlanContext};
-use crate::command::error::{CommandError, Result};
+use crate::command::error::{CommandError, Result, WRONG_TYPE_LINE};
 use crate::command::limits::SOURCES_TOO_LARGE;
 
 /// Maximum total bytes that one command reads.
 const MAX_TOTAL_BYTES: usize = 64 << 20;
-const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
+const WRONG_TYPE: Answer = Answer::Error(AnswerError::Static(ErrorKind::WrongType, WRONG_TYPE_LINE));
 
 /// A key's data type and encoded value.
 pub(super) type TypedValue<'a> = (ValueKind, &'a [u8]);
@@ -57,7 +58,7 @@ impl SourceKeys {
         mut reads: Range<usize>,
     ) -> impl Iterator<Item = Result<Option<TypedValue<'a>>>> + use<'a> {
         let (answers, _) = take_answers(batch, &mut reads, self.keys.len());
-        answers.into_iter().map(|answer| match checked(answer)? {
+        answers.into_iter().map(|answer| match checked(answer, batch)? {
             Answer::Bytes(span) => Ok(typed_value(batch.bytes(span))),
             _ => Ok(None),
         })
@@ -99,8 +100,8 @@ fn take_answers(batch: &BatchResults, reads: &mut Range<usize>, count: usize) ->
     (answers, missing.into_iter().map(|(_, read)| read).collect())
 }
 
-fn checked(answer: Answer) -> Result<Answer> {
-    if let Answer::Error(line) = answer { Err(CommandError::text(line)) } else { Ok(answer) }
+fn checked(answer: Answer, batch: &BatchResults) -> Result<Answer> {
+    if let Answer::Error(error) = answer { Err(CommandError::from_answer(error, batch)) } else { Ok(answer) }
 }
 
 fn typed_value(answer: &[u8]) -> Option<TypedValue<'_>> {
@@ -116,10 +117,10 @@ fn is_accepted(current: &Current<'_>, inputs: &Inputs<'_>) -> bool {
 fn read<const LIMIT: usize>(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
     let Some(current @ Current { kind, value, .. }) = current else { return Answer::Nil };
     if !is_accepted(&current, inputs) {
-        return Answer::Error(WRONG_TYPE);
+        return WRONG_TYPE;
     }
     if arena.len() + value.len() > LIMIT {
-        return Answer::Error(SOURCES_TOO_LARGE);
+        return SOURCES_TOO_LARGE;
     }
     let start = arena.len();
     arena.push(kind as u8);

@@ -271,7 +271,7 @@ impl InputReader<'_, '_> {
             SourceKeys::plan_again(self.finishing.batch, &skipped);
             return Ok(None);
         }
-        answers.into_iter().map(checked).collect::<Result<_>>().map(Some)
+        answers.into_iter().map(|answer| checked(answer, self.finishing.batch)).collect::<Result<_>>().map(Some)
     }
 
     fn push_read(&mut self, input: usize, (reach, count): (Reach, usize), operand: Operand) {

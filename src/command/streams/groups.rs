@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use annulus_base::types::Args;
 use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Wakes};
+use annulus_kv::wire::ErrorKind;
 use annulus_model::collection::stream::{
     ConsumerRow, ConsumerTimes, GroupRow, NameTag, PendingOwner, PendingRow, StreamChanges, StreamId, StreamView,
 };
@@ -199,7 +200,7 @@ fn delete_consumer(
 /// The error for a group that the stream does not have.
 pub(super) fn no_such_group(key: &[u8], name: &[u8]) -> CommandError {
     let parts = [b"NOGROUP No such consumer group '", c_string(name), b"' for key name '", c_string(key), b"'"];
-    CommandError(parts.concat().into())
+    CommandError::built(ErrorKind::NoGroup, parts.concat())
 }
 
 fn plan_acknowledge(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {

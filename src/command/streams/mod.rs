@@ -11,6 +11,7 @@ pub(super) mod groups;
 pub(super) mod ids;
 pub(super) mod info;
 pub(super) mod pages;
+pub(super) mod probe;
 pub(super) mod read;
 pub(super) mod references;
 
@@ -103,14 +104,14 @@ fn plan_read_op(planning: &mut PlanContext<'_>, args: Args<'_>, examine: Examine
     Ok(())
 }
 
-/// Answers the RESP reply that `write` encodes, or its error reply.
+/// Answers the RESP reply that `write` encodes, or its error.
 fn encoded_reply(inputs: &Inputs<'_>, arena: &mut Vec<u8>, write: impl FnOnce(&mut Reply<'_>) -> Result<()>) -> Answer {
     let start = arena.len();
     let protocol = if inputs.numbers[0] == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
     let mut reply = Reply::new(arena, protocol);
     if let Err(error) = write(&mut reply) {
         reply.truncate(start);
-        reply.error(&*error.0);
+        return error.to_answer(arena);
     }
     Answer::Bytes(Span::new(start, arena.len() - start))
 }

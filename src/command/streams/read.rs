@@ -12,6 +12,7 @@ use annulus_base::codec::put_item;
 use annulus_base::types::{Args, ValueKind};
 use annulus_kv::coordinator::PhaseState;
 use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Examine, Inputs, Operand, Params, Wakes};
+use annulus_kv::wire::ErrorKind;
 use annulus_model::collection::stream::{
     EntryIndex, GroupRow, NameTag, PendingOwner, PendingRow, StreamChanges, StreamId, StreamView,
 };
@@ -184,7 +185,7 @@ fn read(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) 
             reply_name(reply, &words);
             reply_entries(reply, &entries)
         }),
-        Err(error) => encoded_reply(inputs, arena, |_| Err(error)),
+        Err(error) => error.to_answer(arena),
     }
 }
 
@@ -208,14 +209,17 @@ fn reply_name(reply: &mut Reply<'_>, words: &[&[u8]]) {
 /// none.
 fn reply_streams(finishing: &mut FinishContext<'_>, operations: Range<usize>) -> FinishResult {
     let answers: Vec<Answer> = operations.map(|index| finishing.answer(index)).collect();
+    for answer in &answers {
+        if let Answer::Error(error) = answer {
+            return finishing.fail_with_answer(*error);
+        }
+    }
     let encoded = answers.iter().filter_map(|answer| match answer {
         Answer::Bytes(span) if span.len > 0 => Some(finishing.batch.bytes(*span)),
         _ => None,
     });
     let encoded: Vec<&[u8]> = encoded.collect();
-    if let Some(error) = encoded.iter().find(|encoded| encoded.starts_with(b"-")) {
-        finishing.reply.raw(error);
-    } else if encoded.is_empty() {
+    if encoded.is_empty() {
         finishing.reply.null_array();
     } else {
         match finishing.reply.protocol() {
@@ -245,7 +249,7 @@ fn plan_read_group(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()>
     Ok(())
 }
 
-/// Checks the group and the ID. Answers an error reply, or empty bytes on success.
+/// Checks the group and the ID. Answers an error, or empty bytes on success.
 fn check_group(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
     encoded_reply(inputs, arena, |_| {
         let words = operand_words(inputs);
@@ -268,7 +272,7 @@ fn check_group(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Ve
 pub(super) fn no_group(key: &[u8], name: &[u8], after: &str) -> CommandError {
     let parts =
         [b"NOGROUP No such key '", c_string(key), b"' or consumer group '", c_string(name), b"'", after.as_bytes()];
-    CommandError(parts.concat().into())
+    CommandError::built(ErrorKind::NoGroup, parts.concat())
 }
 
 fn finish_read_group(finishing: &mut FinishContext<'_>) -> FinishResult {
@@ -278,7 +282,7 @@ fn finish_read_group(finishing: &mut FinishContext<'_>) -> FinishResult {
     if finishing.phase > 0 {
         return reply_streams(finishing, count..2 * count);
     }
-    let is_refused = |index| matches!(finishing.answer(index), Answer::Bytes(span) if span.len > 0);
+    let is_refused = |index| matches!(finishing.answer(index), Answer::Error(_));
     if (0..count).any(is_refused) {
         return reply_streams(finishing, 0..count);
     }

@@ -57,7 +57,7 @@ fn plan_delex(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 fn delete_if(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
     let Some(current) = current else { return Effect::Keep };
     if current.kind != ValueKind::String {
-        draft.answer = Answer::Error("ERR Key should be of string type if conditions are specified");
+        draft.answer = Answer::error("ERR Key should be of string type if conditions are specified");
         return Effect::Keep;
     }
     if (*inputs.string(Some(current)).all() == *inputs.operand) != (inputs.numbers[0] == EQUAL) {
@@ -69,7 +69,7 @@ fn delete_if(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draf
 
 fn finish_deleted(finishing: &mut FinishContext<'_>) -> FinishResult {
     match finishing.batch.outcome(finishing.first) {
-        Outcome::Changed(Answer::Error(line)) => finishing.reply.error(line),
+        Outcome::Changed(Answer::Error(error)) => return finishing.fail_with_answer(error),
         Outcome::Changed(Answer::Ok) | Outcome::Deleted(Existed::Yes) => finishing.reply.integer(1),
         _ => finishing.reply.integer(0),
     }

@@ -213,10 +213,10 @@ fn update(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'
         true => options.add::<LongDouble>(old, draft.value, &mut reply),
         false => options.add::<i64>(old, draft.value, &mut reply),
     };
-    if let Err(error) = &added {
-        reply.error(&*error.0);
-    }
-    draft.answer = Answer::Bytes(Span::new(start, draft.arena.len() - start));
+    draft.answer = match &added {
+        Ok(_) => Answer::Bytes(Span::new(start, draft.arena.len() - start)),
+        Err(error) => error.to_answer(draft.arena),
+    };
     if !added.unwrap_or(false) {
         return Effect::Keep;
     }

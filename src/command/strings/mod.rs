@@ -24,6 +24,7 @@ use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Found, Inputs,
 use crate::command::arguments::{ExpiryForm, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
+use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 const WRITE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::DENYOOM);
@@ -41,6 +42,7 @@ pub(super) static COMMANDS: &[Command] = &[
         WRITE,
         (plan_set, finish_set),
     )
+    .role(CommandRole::Set)
     .keys(KeyRange::ONE)
     .key_flags(&["RW access update variable_flags"])
     .docs(CommandGroup::String, "1.0.0", "Sets the value of a key, optionally with conditions and an expiry."),
@@ -49,10 +51,12 @@ pub(super) static COMMANDS: &[Command] = &[
         .key_flags(&["OW insert"])
         .docs(CommandGroup::String, "1.0.0", "Sets the value of a key that does not exist yet."),
     Command::new("setex key seconds value", 4, WRITE, (plan_setex, finish_set))
+        .also(CommandFlags::PLAIN_WRITE)
         .keys(KeyRange::ONE)
         .key_flags(&["OW update"])
         .docs(CommandGroup::String, "2.0.0", "Sets the value of a key and its TTL in seconds."),
     Command::new("psetex key milliseconds value", 4, WRITE, (plan_psetex, finish_set))
+        .also(CommandFlags::PLAIN_WRITE)
         .keys(KeyRange::ONE)
         .key_flags(&["OW update"])
         .docs(CommandGroup::String, "2.6.0", "Sets the value of a key and its TTL in milliseconds."),

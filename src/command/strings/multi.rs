@@ -43,9 +43,11 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         CommandFlags::READONLY.with(CommandFlags::FAST).with(CommandFlags::UNBATCHED),
         (plan_mget, finish_mget),
     )
+    .also(CommandFlags::INDEPENDENT_KEYS)
     .keys(KeyRange::ALL)
     .docs(CommandGroup::String, "1.0.0", "Returns the values of several keys."),
     Command::new("mset (key value) ...", -3, WRITES, (plan_mset, finish_ok))
+        .also(CommandFlags::INDEPENDENT_KEYS.with(CommandFlags::PLAIN_WRITE))
         .keys(PAIRS)
         .key_flags(&["OW update"])
         .docs(CommandGroup::String, "1.0.1", "Sets the values of several keys."),

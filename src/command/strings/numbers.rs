@@ -104,6 +104,6 @@ fn add_float(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draf
 }
 
 fn refuse(draft: &mut Draft<'_>, line: &'static str) -> Effect {
-    draft.answer = Answer::Error(line);
+    draft.answer = Answer::error(line);
     Effect::Keep
 }

@@ -60,7 +60,7 @@ fn append(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'
     let old = inputs.string(current);
     let bytes = old.len + inputs.operand.len();
     if current.is_some() && bytes as u64 > VALUE_BYTES_MAX {
-        draft.answer = Answer::Error(TOO_LONG);
+        draft.answer = Answer::error(TOO_LONG);
         return Effect::Keep;
     }
     draft.overwrite(old, old.len, inputs.operand);
@@ -115,7 +115,7 @@ fn plan_setrange(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
         Action::Examine(length, Params { reach: Reach::Bytes, ..Params::default() })
     } else if offset.saturating_add(bytes.len() as u64) > VALUE_BYTES_MAX {
         // Report the error from a read, so that WRONGTYPE takes precedence.
-        Action::Examine(|_, _, _| Answer::Error(TOO_LONG), Params { reach: Reach::Nothing, ..Params::default() })
+        Action::Examine(|_, _, _| Answer::error(TOO_LONG), Params { reach: Reach::Nothing, ..Params::default() })
     } else {
         planning.check_pair(args.get(1), offset as usize + bytes.len())?;
         Action::Change(

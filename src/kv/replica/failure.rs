@@ -7,6 +7,7 @@ use annulus_model::causality::DraftError;
 use annulus_storage as storage;
 
 use crate::ledger;
+use crate::wire::{ErrorClass, ErrorKind, ErrorReply};
 
 const READ_TOO_LARGE: &str = "the command needs more than 64 MB of a collection; request fewer elements at a time";
 
@@ -121,9 +122,18 @@ pub enum Failure {
         /// The limit, in bytes.
         limit: usize,
     },
-    /// The error reply of the node that the command was forwarded to: the whole line, starting with the error code.
+    /// The transaction has had no room on its executor.
+    #[error("the transaction reads and writes more data than fits into memory at once")]
+    TxnTooLarge,
+    /// The running transactions of this node stage too many writes together.
     #[error("{0}")]
-    Remote(Arc<str>),
+    WriteBufferFull(Arc<str>),
+    /// A complete error reply: that of the node to which the command was forwarded, or of a task that the command has started.
+    #[error("{0}")]
+    Remote(Arc<ErrorReply>),
+    /// An update of the cluster-wide metadata has nothing to change. Unlike an empty change, this normally takes no epoch.
+    #[error("nothing has changed")]
+    Unchanged,
     /// The request cannot be served as given. The store itself is healthy.
     #[error("{0}")]
     Refused(Arc<str>),
@@ -152,13 +162,59 @@ impl Failure {
     pub fn is_long(&self) -> bool {
         matches!(self, Failure::Retry(Retry::Long))
     }
+
+    /// Whether a transaction has had no room on its executor.
+    pub(crate) fn is_txn_too_large(&self) -> bool {
+        matches!(self, Failure::TxnTooLarge)
+    }
+
+    /// The class of its error reply.
+    #[must_use]
+    pub fn class(&self) -> ErrorClass {
+        ErrorClass::no_effect(match self {
+            Failure::WrongKind => ErrorKind::WrongType,
+            Failure::Changed => ErrorKind::Changed,
+            Failure::Siblings { .. }
+            | Failure::Record(_)
+            | Failure::PairTooLarge { .. }
+            | Failure::Retry(_)
+            | Failure::ReadTooLarge
+            | Failure::TooManyKeys { .. }
+            | Failure::TooManyKeyBytes { .. }
+            | Failure::Refused(_)
+            | Failure::Unchanged
+            | Failure::SnapshotInProgress
+            | Failure::BackupLost(_) => ErrorKind::Limit,
+            Failure::TxnTooLarge | Failure::WriteBufferFull(_) => ErrorKind::TxnLimit,
+            Failure::Busy { .. } | Failure::StoreLocked { .. } | Failure::ScriptBusy(_) => ErrorKind::Busy,
+            Failure::NotFirst | Failure::Moved | Failure::Deposed => ErrorKind::LeaderChange,
+            Failure::Unavailable(_) => ErrorKind::Unavailable,
+            Failure::Locked | Failure::TimedOut(Timeout { has_no_effect: true, .. }) => ErrorKind::Timeout,
+            Failure::TimedOut(_) => return ErrorClass::unknown_effect(ErrorKind::Timeout),
+            Failure::Storage(_) | Failure::Stopping => return ErrorClass::unknown_effect(ErrorKind::Unavailable),
+            Failure::Remote(error) => return error.class(),
+        })
+    }
+}
+
+/// Splits the text of a failure into its cause and the rest, which gives the consequence or advice. This is for wording another
+/// error; decisions follow from [`Failure::class`].
+#[must_use]
+pub fn split_cause(text: &str) -> (&str, &str) {
+    text.split_at(text.find(';').or_else(|| text.find(" and was not executed")).unwrap_or(text.len()))
+}
+
+impl From<ErrorReply> for Failure {
+    fn from(error: ErrorReply) -> Self {
+        Failure::Remote(Arc::new(error))
+    }
 }
 
 impl From<storage::Error> for Failure {
     fn from(error: storage::Error) -> Self {
         let message = error.to_string().into();
         if matches!(error, storage::Error::TooMuch { .. }) {
-            Failure::Refused(message)
+            Failure::WriteBufferFull(message)
         } else {
             Failure::Storage(message)
         }

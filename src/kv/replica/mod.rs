@@ -69,7 +69,7 @@ pub(crate) use expiry::deadlines::ExpiryTracker;
 pub(crate) use expiry::reaper::Reaper;
 pub(crate) use expiry::timer::ExpiryTimer;
 pub(crate) use failure::Retry;
-pub use failure::{Failure, Timeout};
+pub use failure::{Failure, Timeout, split_cause};
 pub use gc::floors::PurgeFloors;
 pub(crate) use gc::purger::Purger;
 pub(crate) use gc::rounds::{Gc, PurgeStep};
@@ -93,8 +93,8 @@ pub(crate) use locks::{Acquired, BatchLocks, Blockers, DatabaseSet, KeyLocks, Lo
 pub use locks::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG};
 pub(crate) use locks::{VOTER_LOGS, is_global_log, is_voter_log, log_index, voter_log_index, voter_logs};
 pub use operation::{
-    Action, Answer, Change, Current, Draft, Effect, Examine, Existed, Fingerprint, Found, Inputs, Operand, Operation,
-    Outcome, PageLimit, PageRequest, Params, Reach, StringView,
+    Action, Answer, AnswerError, Change, Current, Draft, Effect, Examine, Existed, Fingerprint, Found, Inputs, Operand,
+    Operation, Outcome, PageLimit, PageRequest, Params, Reach, StringView,
 };
 pub(crate) use overlay::{
     Attempt, BatchWrites, ChunkRequest, FirstMicro, KeyListing, LockedKey, MissingListing, Overlay, ReadCoverage,

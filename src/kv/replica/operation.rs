@@ -18,6 +18,7 @@ use annulus_model::collection::string;
 
 use crate::planted::Bug;
 use crate::replica::{Moment, SortedSetReader, StringReader, Wakes};
+use crate::wire::ErrorKind;
 
 /// The location of an operation's bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -459,13 +460,34 @@ pub enum Answer {
     Bytes(Span),
     /// Byte strings in the arena, as [`Items`].
     List(Span),
-    /// A Redis error line, starting with the error code and without the leading dash.
-    Error(&'static str),
+    /// An error. The value is left unchanged.
+    Error(AnswerError),
+}
+
+/// The kind of an error, and its line, which starts with the error code and has no leading dash.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum AnswerError {
+    /// With a constant line.
+    Static(ErrorKind, &'static str),
+    /// With a line in the arena.
+    Stored(ErrorKind, Span),
 }
 
 impl Answer {
     /// The error for a stored collection that cannot be decoded. The value is left unchanged.
-    pub const UNREADABLE: Answer = Answer::Error("ERR the stored value cannot be read");
+    pub const UNREADABLE: Answer = Answer::limit("ERR the stored value cannot be read");
+
+    /// An error that Redis would give too.
+    #[must_use]
+    pub const fn error(line: &'static str) -> Answer {
+        Answer::Error(AnswerError::Static(ErrorKind::Redis, line))
+    }
+
+    /// An error that Redis would not give.
+    #[must_use]
+    pub const fn limit(line: &'static str) -> Answer {
+        Answer::Error(AnswerError::Static(ErrorKind::Limit, line))
+    }
 
     /// Appends `bytes` to the arena and returns them as an answer.
     #[inline]

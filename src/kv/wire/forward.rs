@@ -11,6 +11,7 @@
 //!         protocol bit 0x10: a verdict is requested
 //! answer  0, reply bytes prefixed | 1, refusal | 2, reply bytes prefixed, receipt prefixed
 //!         | 3, verdict u8, reply bytes prefixed, receipt prefixed, which is empty if none was requested
+//!         | 4, error kind u8, effect u8, then as for 3; from protocol level 3 on
 //! ```
 
 use annulus_base::codec::{Reader, put_bytes, put_varint};
@@ -19,7 +20,9 @@ use annulus_model::causality::{Ballot, Time};
 
 use crate::wire::batch::read_database;
 use crate::wire::read::{put_ballot, read_ballot};
-use crate::wire::{CommandVerdict, DecodeItem, EncodeItem, MessageKind, ReadAnswer, RecordDigest, Refusal, WireError};
+use crate::wire::{
+    CommandVerdict, DecodeItem, EncodeItem, ErrorClass, MessageKind, ReadAnswer, RecordDigest, Refusal, WireError,
+};
 
 /// Maximum length of a consistency level's name in bytes.
 const LEVEL_LIMIT: usize = 32;
@@ -30,6 +33,7 @@ const REPLIED: u8 = 0;
 const REFUSED: u8 = 1;
 const WITH_RECEIPT: u8 = 2;
 const WITH_VERDICT: u8 = 3;
+const WITH_ERROR: u8 = 4;
 
 /// Flag in the protocol byte: the command is conditional on a watched key.
 const IS_CONDITIONAL: u8 = 0x80;
@@ -269,6 +273,17 @@ pub enum Reply<'a> {
         /// The receipt; empty if none was requested.
         receipt: &'a [u8],
     },
+    /// Like `WithVerdict`, for a reply that is an error, or the replies of a transaction among which there is one.
+    WithError {
+        /// The class of the last error.
+        class: ErrorClass,
+        /// The command's verdict.
+        verdict: CommandVerdict,
+        /// The encoded reply for the client.
+        reply: &'a [u8],
+        /// The receipt; empty if none was requested.
+        receipt: &'a [u8],
+    },
     /// The command was not executed.
     Refused(Refusal<'a>),
 }
@@ -292,6 +307,13 @@ impl EncodeItem for Reply<'_> {
                 put_bytes(out, reply);
                 put_bytes(out, receipt);
             }
+            Reply::WithError { class, verdict, reply, receipt } => {
+                out.push(WITH_ERROR);
+                class.put(out);
+                out.push(*verdict as u8);
+                put_bytes(out, reply);
+                put_bytes(out, receipt);
+            }
             Reply::Refused(refusal) => {
                 out.push(REFUSED);
                 refusal.put(out);
@@ -310,7 +332,31 @@ impl<'a> DecodeItem<'a> for Reply<'a> {
                 let verdict = CommandVerdict::take(reader)?;
                 Ok(Reply::WithVerdict { verdict, reply: reader.prefixed()?, receipt: reader.prefixed()? })
             }
+            WITH_ERROR => {
+                let class = ErrorClass::take(reader)?;
+                let verdict = CommandVerdict::take(reader)?;
+                Ok(Reply::WithError { class, verdict, reply: reader.prefixed()?, receipt: reader.prefixed()? })
+            }
             other => Err(WireError::value("command response", other)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_base::codec::Reader;
+
+    use super::{CommandVerdict, DecodeItem as _, EncodeItem as _, ErrorClass, Reply};
+    use crate::wire::ErrorKind;
+
+    #[test]
+    fn the_format_of_a_typed_error_is_stable() {
+        let class = ErrorClass::unknown_effect(ErrorKind::Timeout);
+        let reply = Reply::WithError { class, verdict: CommandVerdict::Failed, reply: b"-x\r\n", receipt: b"r" };
+        let mut bytes = Vec::new();
+        reply.put(&mut bytes);
+        assert_eq!(bytes, b"\x04\x08\x01\x02\x04-x\r\n\x01r");
+        assert_eq!(Reply::take(&mut Reader::new(&bytes)).ok(), Some(reply));
+        assert!((0..bytes.len()).all(|len| Reply::take(&mut Reader::new(&bytes[..len])).is_err()));
     }
 }

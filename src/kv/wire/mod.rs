@@ -17,6 +17,7 @@
 mod batch;
 mod body;
 mod error;
+mod error_reply;
 mod format;
 mod forward;
 mod frame;
@@ -33,6 +34,7 @@ mod write;
 pub use batch::MessageBuilder;
 pub(crate) use batch::{DecodeItem, EncodeItem, MessageItems};
 pub(crate) use error::WireError;
+pub use error_reply::{ErrorClass, ErrorEffect, ErrorKind, ErrorReply};
 pub use format::MessageKind;
 pub(crate) use format::{BODY_LIMIT, FRAME_LIMIT, FRAME_OVERHEAD, ITEMS_LIMIT, TEXT_LIMIT};
 pub(crate) use forward::Piggyback;

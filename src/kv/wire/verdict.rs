@@ -2,12 +2,11 @@
 //! continue.
 //!
 //! The reply itself is passed to the client unparsed, and its text may change in any release. The node that wrote a
-//! reply therefore classifies it, so that the reply and [`CommandVerdict::from_reply`] come from the same release. A
-//! node classifies another's reply only if it has asked for no verdict.
+//! reply therefore gives the verdict. A node derives one from another's reply only if it has asked for none.
 
 use annulus_base::codec::Reader;
 
-use crate::wire::WireError;
+use crate::wire::{ErrorClass, ErrorKind, WireError};
 
 /// The outcome of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,19 +60,16 @@ const VERDICTS: [CommandVerdict; 14] = [
 ];
 
 impl CommandVerdict {
-    /// Classifies a complete reply.
+    /// The verdict on a complete reply. `error` is its class if it is an error.
     #[must_use]
-    pub fn from_reply(reply: &[u8]) -> CommandVerdict {
-        match reply {
-            b"*-1\r\n" | b"$-1\r\n" | b"_\r\n" | b":0\r\n" => CommandVerdict::Nothing,
-            [b'-', line @ ..] => match line.split(|byte| *byte == b' ').next() {
-                Some(b"BUSY") => CommandVerdict::Busy,
-                Some(b"WRONGTYPE") => CommandVerdict::WrongType,
-                Some(b"CHANGED") => CommandVerdict::Changed,
-                _ => CommandVerdict::Failed,
-            },
-            [] => CommandVerdict::Failed,
-            _ => CommandVerdict::Done,
+    pub fn of_reply(reply: &[u8], error: Option<ErrorClass>) -> CommandVerdict {
+        match (error.map(|class| class.kind), reply) {
+            (Some(ErrorKind::Busy), _) => CommandVerdict::Busy,
+            (Some(ErrorKind::WrongType), _) => CommandVerdict::WrongType,
+            (Some(ErrorKind::Changed), _) => CommandVerdict::Changed,
+            (Some(_), _) | (None, []) => CommandVerdict::Failed,
+            (None, b"*-1\r\n" | b"$-1\r\n" | b"_\r\n" | b":0\r\n") => CommandVerdict::Nothing,
+            (None, _) => CommandVerdict::Done,
         }
     }
 
@@ -92,7 +88,7 @@ impl CommandVerdict {
 
 #[cfg(test)]
 mod tests {
-    use super::CommandVerdict;
+    use super::{CommandVerdict, ErrorClass};
 
     #[test]
     fn verdict_follows_the_reply_code() {
@@ -105,7 +101,8 @@ mod tests {
             (&["-CHANGED the key has changed since it was watched\r\n"], CommandVerdict::Changed),
         ] {
             for reply in replies {
-                assert_eq!(CommandVerdict::from_reply(reply.as_bytes()), expected, "{reply:?}");
+                let error = ErrorClass::parse(reply.as_bytes());
+                assert_eq!(CommandVerdict::of_reply(reply.as_bytes(), error), expected, "{reply:?}");
             }
         }
     }

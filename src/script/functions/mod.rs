@@ -18,7 +18,7 @@ use mlua::{Function, RegistryKey, Table};
 
 use crate::functions::register::Registered;
 use crate::interpreter::{error_message, failure_parts};
-use crate::{CommandHost, Interpreter, ScriptLimits, ScriptSha, StopReason};
+use crate::{CommandHost, Interpreter, ScriptLimits, ScriptSha, SourceError, StopReason};
 
 pub use register::FunctionInfo;
 pub use source::LibrarySource;
@@ -55,8 +55,7 @@ pub(crate) struct LoadedLibraries {
 /// Why a library was not loaded.
 enum LoadError {
     Stopped(StopReason),
-    /// The error line for the client.
-    Invalid(String),
+    Refused(SourceError),
 }
 
 impl Interpreter {
@@ -64,10 +63,11 @@ impl Interpreter {
     ///
     /// # Errors
     /// The error line for the client.
-    pub fn check_library(&self, library: &LibrarySource) -> Result<Vec<FunctionInfo>, String> {
+    pub fn check_library(&self, library: &LibrarySource) -> Result<Vec<FunctionInfo>, SourceError> {
+        self.clear_out_of_memory();
         let functions = match self.load(library, || self.limits_for(LOAD_TIME)) {
             Ok(Registered { functions, .. }) => functions,
-            Err(LoadError::Invalid(line)) => return Err(line),
+            Err(LoadError::Refused(error)) => return Err(error),
             Err(LoadError::Stopped(_)) => {
                 return Err("ERR Error registering functions: ERR FUNCTION LOAD timeout".into());
             }
@@ -78,9 +78,8 @@ impl Interpreter {
         // Every call would have to load it into a new interpreter.
         if self.needs_replacing() {
             let bytes = self.lua.used_memory();
-            return Err(format!(
-                "ERR the library keeps {bytes} bytes in memory; the limit is half of script-memory-max"
-            ));
+            let line = format!("ERR the library keeps {bytes} bytes in memory; the limit is half of script-memory-max");
+            return Err(SourceError::Limit(line));
         }
         Ok(functions)
     }
@@ -114,10 +113,11 @@ impl Interpreter {
         host: &mut dyn CommandHost,
         reply: &mut Reply<'_>,
     ) -> Result<(), StopReason> {
+        self.clear_out_of_memory();
         let callback = self.ensure_loaded(call.library, || limits.clone()).and_then(|()| {
             let callbacks = &self.libraries.borrow().callbacks[&call.library.digest];
             let callback = callbacks.get(&call.name.to_ascii_lowercase()).map(RegistryKey::id);
-            callback.ok_or_else(|| LoadError::Invalid("ERR Function not found".into()))
+            callback.ok_or_else(|| LoadError::Refused("ERR Function not found".into()))
         });
         match callback {
             Ok(callback) => {
@@ -125,8 +125,8 @@ impl Interpreter {
                 self.execute((&call.name, call.seed), limits, host, reply, launch)
             }
             Err(LoadError::Stopped(reason)) => Err(reason),
-            Err(LoadError::Invalid(line)) => {
-                reply.error(line);
+            Err(LoadError::Refused(error)) => {
+                reply.error(error.line());
                 Ok(())
             }
         }
@@ -157,7 +157,8 @@ impl Interpreter {
         let (is_new, before) = (!self.libraries.borrow().chunks.contains_key(&library.digest), self.lua.used_memory());
         if is_new {
             self.compile_library(library).map_err(|error| {
-                LoadError::Invalid(format!("ERR Error compiling function: {}", error_message(&error)))
+                let line = format!("ERR Error compiling function: {}", error_message(&error));
+                LoadError::Refused(SourceError::new(line, self.has_run_out_of_memory()))
             })?;
         }
         let registered = Rc::new(RefCell::new(Some(Registered::default())));
@@ -175,7 +176,8 @@ impl Interpreter {
             Ok(Some(line)) => String::from_utf8_lossy(&line).into_owned(),
             Err(error) => format!("ERR {}", error_message(&error)),
         };
-        Err(LoadError::Invalid(format!("ERR Error registering functions: {why}")))
+        let is_limit = self.has_run_out_of_memory() || registered.is_too_large();
+        Err(LoadError::Refused(SourceError::new(format!("ERR Error registering functions: {why}"), is_limit)))
     }
 
     fn compile_library(&self, library: &LibrarySource) -> mlua::Result<()> {

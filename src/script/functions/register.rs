@@ -88,6 +88,10 @@ pub(super) fn function(lua: &Lua, registered: &Rc<RefCell<Option<Registered>>>) 
 }
 
 impl Registered {
+    pub(super) fn is_too_large(&self) -> bool {
+        self.bytes > MAX_SCRIPT_BYTES
+    }
+
     fn add(&mut self, lua: &Lua, declaration: Declaration) -> Result<(), Refusal> {
         let Declaration { name, callback, description, flags } = declaration;
         let name = valid_name(&name).ok_or(INVALID_NAME)?;
@@ -95,7 +99,7 @@ impl Registered {
             return Err("ERR Function already exists in the library".into());
         }
         self.bytes += size_of::<FunctionInfo>() + name.len() + description.as_ref().map_or(0, Vec::len);
-        if self.bytes > MAX_SCRIPT_BYTES {
+        if self.is_too_large() {
             return Err("ERR too many functions, or their names and descriptions are too long".into());
         }
         self.callbacks.insert(name.to_ascii_lowercase(), lua.create_registry_value(callback)?);

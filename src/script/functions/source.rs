@@ -1,7 +1,7 @@
 //! The text of a function library, and its first line: `#!lua name=NAME`.
 
-use crate::ScriptSha;
 use crate::source::MAX_SCRIPT_BYTES;
+use crate::{ScriptSha, SourceError};
 
 /// Redis uses this text for the names of functions too.
 pub(super) const INVALID_NAME: &str =
@@ -25,9 +25,10 @@ impl LibrarySource {
     ///
     /// # Errors
     /// The error line for the client.
-    pub fn new(text: &[u8]) -> Result<LibrarySource, String> {
+    pub fn new(text: &[u8]) -> Result<LibrarySource, SourceError> {
         if text.len() > MAX_SCRIPT_BYTES {
-            return Err(format!("ERR library of {} bytes exceeds the limit of {MAX_SCRIPT_BYTES}", text.len()));
+            let line = format!("ERR library of {} bytes exceeds the limit of {MAX_SCRIPT_BYTES}", text.len());
+            return Err(SourceError::Limit(line));
         }
         let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
         if !text.starts_with(b"#!") {

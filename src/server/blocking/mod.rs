@@ -15,6 +15,7 @@
 //! In a cluster, the key's leader sends a wake-up (`coordinator/wakeups`). It reads the key when a client is registered,
 //! which replaces the second try.
 
+mod level_2;
 pub(crate) mod retry;
 mod wait;
 
@@ -29,7 +30,7 @@ use annulus_kv::replica::WaitTicket;
 use annulus_kv::wire::CommandVerdict;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-use crate::command::{BlockingSpec, OwnedArgs, ResolvedCommand};
+use crate::command::{BlockingSpec, CommandError, OwnedArgs, ResolvedCommand};
 use crate::server::blocking::retry::{BlockedCommand, RetryOutcome};
 use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed};
@@ -248,7 +249,7 @@ impl Connection {
 
     fn reply_unblocked(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
         work.output.clear();
-        self.exec_context(work).0.reply().error("UNBLOCKED client unblocked via CLIENT UNBLOCK");
+        self.exec_context(work).0.write_error(&CommandError::text("UNBLOCKED client unblocked via CLIENT UNBLOCK"));
         Ok(())
     }
 

@@ -9,23 +9,22 @@ use std::ops::Range;
 use std::time::Duration;
 
 use annulus_base::types::{Args, ValueKind};
-use annulus_kv::replica::Failure;
-use annulus_kv::wire::CommandVerdict;
-use annulus_resp::parse_i64;
+use annulus_kv::wire::{CommandVerdict, ErrorClass, ErrorEffect, ErrorKind};
+use annulus_model::membership::ProtocolLevel;
 
-use crate::command::{BlockingSpec, CommandError, CommandFlags, OwnedArgs, ResolvedCommand, resolve};
+use crate::command::{
+    BlockingSpec, CommandError, CommandFlags, GROUP_PROBE, OwnedArgs, ResolvedCommand, resolve_internal,
+};
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed};
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 
-const STREAM_GONE: &str = "UNBLOCKED the stream key no longer exists";
-const GROUP_GONE: &str = "NOGROUP the consumer group this client was blocked on no longer exists";
+const STREAM_GONE: CommandError = CommandError::text("UNBLOCKED the stream key no longer exists");
+const GROUP_GONE: CommandError =
+    CommandError::new(ErrorKind::NoGroup, "NOGROUP the consumer group this client was blocked on no longer exists");
 
 /// The pause before a command is retried after a temporary obstacle, whose end causes no wake-up.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// The reply of PTTL for a key that does not exist.
-const NO_KEY: i64 = -2;
 
 /// A blocked command, and the key at which it is retried.
 pub(crate) struct BlockedCommand<'a> {
@@ -102,7 +101,7 @@ impl Connection {
     ) -> Result<RetryOutcome, ConnectionClosed> {
         let BlockedCommand { resolved, args, key, kind, group, stream_ids, is_announced } = *retry;
         if let Some(error) = self.permission_error(resolved, args) {
-            return Ok(self.unblock_with(work, error.0));
+            return Ok(self.unblock_with(work, &error));
         }
         let (coordinator, flags) = (&self.reactor.services.coordinator, resolved.command.flags);
         let (is_standalone, pops) = (coordinator.is_standalone(), !flags.has(CommandFlags::READONLY));
@@ -126,6 +125,7 @@ impl Connection {
         };
         let key = args.get(key);
         let verdict = self.run_once(work, &ParsedCommand { resolved, args: made.args() }).await;
+        let error = self.exec_context(work).0.error_at(0);
         self.publish_before_blocking(work).await;
         Ok(match verdict {
             // The script that woke the client is still running.
@@ -138,13 +138,13 @@ impl Connection {
             }
             CommandVerdict::Nothing => RetryOutcome::Waits(None),
             CommandVerdict::WrongType if flags.has(CommandFlags::FIRST_NON_EMPTY) => RetryOutcome::Waits(None),
-            CommandVerdict::WrongType if group.is_some() => self.unblock_with(work, STREAM_GONE),
+            CommandVerdict::WrongType if group.is_some() => self.unblock_with(work, &STREAM_GONE),
             CommandVerdict::WrongType => self.after_refused_move(work, key, args.get(2)).await,
-            CommandVerdict::Failed if work.output.starts_with(b"-NOGROUP ") => {
-                let is_gone = self.ttl(work, key).await == Some(NO_KEY);
-                self.unblock_with(work, if is_gone { STREAM_GONE } else { GROUP_GONE })
+            CommandVerdict::Failed if error.is_some_and(|class| class.kind == ErrorKind::NoGroup) => {
+                let is_gone = self.read(work, &[b"EXISTS", key]).await == CommandVerdict::Nothing;
+                self.unblock_with(work, &if is_gone { STREAM_GONE } else { GROUP_GONE })
             }
-            CommandVerdict::Failed if is_transient(&work.output) => RetryOutcome::Waits(Some(RETRY_DELAY)),
+            CommandVerdict::Failed if error.is_some_and(is_transient) => RetryOutcome::Waits(Some(RETRY_DELAY)),
             verdict => RetryOutcome::Replied(verdict),
         })
     }
@@ -169,11 +169,10 @@ impl Connection {
             let length = if kind == ValueKind::List { &b"LLEN"[..] } else { b"ZCARD" };
             return self.read(work, &[length, key]).await;
         };
-        self.read(work, &[b"XINFO", b"GROUPS", key]).await;
-        let Some(last) = last_delivered(&work.output, group) else { return CommandVerdict::Failed };
-        let after = [b"(", last].concat();
-        self.read(work, &[b"XRANGE", key, &after, b"+", b"COUNT", b"1"]).await;
-        if work.output == b"*0\r\n" { CommandVerdict::Nothing } else { CommandVerdict::Done }
+        if self.reactor.services.is_below_level(ProtocolLevel::GROUP_PROBE) {
+            return self.probe_group_by_xinfo(work, key, group).await;
+        }
+        self.read(work, &[GROUP_PROBE.name.as_bytes(), key, group]).await
     }
 
     /// BLMOVE got WRONGTYPE. That is its reply only if the source has an element and the destination is of another type.
@@ -188,30 +187,25 @@ impl Connection {
         }
     }
 
-    /// Returns the time until `key` expires, since expiry sends no wake-up.
+    /// On a standalone node, returns the time until `key` expires, since expiry sends no wake-up.
     async fn until_expiry(&mut self, work: &mut BufferSet, key: &[u8]) -> Option<Duration> {
-        match self.ttl(work, key).await {
-            Some(NO_KEY) => Some(Duration::ZERO),
-            Some(ms) => u64::try_from(ms).ok().map(|ms| Duration::from_millis(ms + 1)),
-            None => Some(RETRY_DELAY),
+        if self.read(work, &[b"PTTL", key]).await.is_error() {
+            return Some(RETRY_DELAY);
         }
+        let Some(found) = work.batch.found(0) else { return Some(Duration::ZERO) };
+        found.expiry.map(|at_ms| Duration::from_millis(at_ms.saturating_sub(work.batch.now_ms()) + 1))
     }
 
-    async fn ttl(&mut self, work: &mut BufferSet, key: &[u8]) -> Option<i64> {
-        self.read(work, &[b"PTTL", key]).await;
-        parse_i64(work.output.strip_prefix(b":")?.trim_ascii_end())
-    }
-
-    fn unblock_with(&mut self, work: &mut BufferSet, error: impl AsRef<[u8]>) -> RetryOutcome {
+    fn unblock_with(&mut self, work: &mut BufferSet, error: &CommandError) -> RetryOutcome {
         work.output.clear();
-        self.exec_context(work).0.reply().error(error);
+        self.exec_context(work).0.write_error(error);
         RetryOutcome::Replied(CommandVerdict::Failed)
     }
 
     /// Runs a read of one key; its reply replaces the output.
-    async fn read(&mut self, work: &mut BufferSet, words: &[&[u8]]) -> CommandVerdict {
+    pub(super) async fn read(&mut self, work: &mut BufferSet, words: &[&[u8]]) -> CommandVerdict {
         let made: OwnedArgs = words.iter().copied().collect();
-        let Ok(resolved) = resolve(made.args()) else { return CommandVerdict::Failed };
+        let Ok(resolved) = resolve_internal(made.args()) else { return CommandVerdict::Failed };
         // Read at quorum, whatever the client's level is, because a pop would see every acknowledged push.
         let chosen = std::mem::take(&mut self.session.levels);
         let verdict = Box::pin(self.run_once(work, &ParsedCommand { resolved, args: made.args() })).await;
@@ -250,22 +244,11 @@ impl Connection {
             return reactor.forward_planned(&mut stage, part, run, members, as_of).await;
         }
         stage.resume(run, part, NO_LIMIT).await;
-        CommandVerdict::from_reply(stage.output)
+        stage.verdict_at(0)
     }
 }
 
-/// Whether `reply` says that the command did nothing because its key was locked, being copied, or changing its leader.
-fn is_transient(reply: &[u8]) -> bool {
-    let Some(line) = reply.trim_ascii_end().strip_prefix(b"-") else { return false };
-    line.starts_with(&CommandError::from(&Failure::NotFirst).0)
-        || line.starts_with(b"TIMEOUT ") && line.ends_with(b" was not executed")
-}
-
-/// The `last-delivered-id` of `group` in a reply to XINFO GROUPS, in RESP2 or RESP3.
-fn last_delivered<'a>(reply: &'a [u8], group: &[u8]) -> Option<&'a [u8]> {
-    let name = [format!("$4\r\nname\r\n${}\r\n", group.len()).as_bytes(), group, b"\r\n"].concat();
-    let start = (0..reply.len()).find(|start| reply[*start..].starts_with(&name))? + name.len();
-    let lines = reply[start..].split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end);
-    // The field's name is followed by the length of the id, then the id.
-    lines.skip_while(|line| *line != b"last-delivered-id").nth(2)
+/// Whether a command did nothing because its key was locked, being copied, or changing its leader.
+fn is_transient(error: ErrorClass) -> bool {
+    error.effect == ErrorEffect::None && matches!(error.kind, ErrorKind::Timeout | ErrorKind::LeaderChange)
 }

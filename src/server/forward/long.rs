@@ -51,7 +51,7 @@ impl ExecContext<'_> {
         let Some(reply) = self.batch.take_snapshot().and_then(begin) else { return self.output.push(RUN_AS_TXN) };
         match self.services.remote_replies.open(coordinator, reply) {
             Ok(id) => self.output.extend([FETCH_PAGES].into_iter().chain(id.to_le_bytes())),
-            Err(failure) => self.reply().error(&*CommandError::from(&failure).0),
+            Err(failure) => self.write_error(&CommandError::from(&failure)),
         }
     }
 

@@ -36,7 +36,7 @@ use annulus_resp::Protocol;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
-use crate::command::{OwnedArgs, resolve};
+use crate::command::{OwnedArgs, resolve_internal};
 use crate::server::buffer_pool::ForwardRoute;
 use crate::server::connection::Reactor;
 use crate::server::pipeline::command::protocol_of;
@@ -209,6 +209,6 @@ fn wire_protocol(session: &Session) -> wire::RespVersion {
 
 fn first_key(args: Args<'_>) -> Option<&[u8]> {
     let args = args.from(envelope::header_length(args));
-    let key = resolve(args).ok()?.command.key_indexes(args).next()?;
+    let key = resolve_internal(args).ok()?.command.key_indexes(args).next()?;
     Some(args.get(key))
 }

@@ -241,9 +241,9 @@ impl Connection {
                 if work.entries[index].step.command().is_some_and(|it| it.command.flags.has(CommandFlags::WRITE)) {
                     self.session.record_executor(reply.node);
                 }
-                work.output.extend_from_slice(&reply.bytes);
+                self.exec_context(work).0.write_forwarded(&reply, &reply.bytes);
             }
-            Err(failure) => self.exec_context(work).0.reply().error(&*CommandError::from(&failure).0),
+            Err(failure) => self.exec_context(work).0.write_error(&CommandError::from(&failure)),
         }
         self.end_entry(work, index, before);
         if work.output.len() > self.output_limit() {

@@ -16,17 +16,18 @@ use annulus_kv::peer::IncomingRequest;
 use annulus_kv::replica::{Failure, Fingerprint};
 use annulus_kv::thresholds::Threshold;
 use annulus_kv::wire::{
-    self, CommandVerdict, MessageBuilder as Items, MessageKind, OutgoingCommand, PeerMessage, PeerRequest, Refusal,
-    RefusalReason, RefusedFrame, WatchedFingerprint, topic,
+    self, CommandVerdict, ErrorKind, MessageBuilder as Items, MessageKind, OutgoingCommand, PeerMessage, PeerRequest,
+    Refusal, RefusalReason, RefusedFrame, WatchedFingerprint, topic,
 };
 use annulus_model::causality::Time;
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_resp::AuthState;
 use tokio::time::Instant;
 
 use crate::command::{
     Command, CommandError, CommandFlags, FinishResult, ResolvedCommand, Services, answer_pubsub_query,
-    publish_deferred, resolve,
+    publish_deferred, resolve_internal,
 };
 use crate::server::backpressure;
 use crate::server::forward::envelope::{Envelope, attach, attach_denials, attached_user, header_length};
@@ -34,6 +35,9 @@ use crate::server::pipeline::command::{ExecContext, ParsedCommand, RunningComman
 use crate::server::scripts::ScriptRuntime;
 use crate::server::txn::routing_key;
 use crate::session::{LevelChoice, Session, User};
+
+const MULTI_STEP: CommandError =
+    CommandError::new(ErrorKind::Limit, "ERR a multi-step command cannot be forwarded by another node");
 
 /// Runs forwarded commands. Must stay on the reactor that owns its commit queue.
 pub(crate) struct ForwardedService {
@@ -109,7 +113,7 @@ impl ForwardedService {
     pub(crate) fn key_indexes(args: Args<'_>) -> Vec<usize> {
         let header = header_length(args);
         let args = args.from(header);
-        match resolve(args) {
+        match resolve_internal(args) {
             Ok(resolved) => resolved.command.key_indexes(args).map(|index| header + index).collect(),
             Err(_) if matches!(Envelope::decode(args), Some(Envelope::Txn { key: Some(_), .. })) => vec![header + 2],
             Err(_) => Vec::new(),
@@ -276,7 +280,7 @@ impl ForwardedService {
                 Disposition::CloseReply(id) => services.remote_replies.close(id),
                 Disposition::Planned(mut run) => {
                     if stage.step(&mut run, command.arguments) != FinishResult::Done {
-                        stage.reply().error("ERR a multi-step command cannot be forwarded by another node");
+                        stage.write_error(&MULTI_STEP);
                     }
                 }
                 Disposition::Atomic(resolved) => self.run_atomic(&mut stage, resolved, command.arguments).await,
@@ -289,14 +293,13 @@ impl ForwardedService {
                         continue;
                     }
                 }
-                Disposition::Refused(error) => stage.reply().error(&*error.0),
+                Disposition::Refused(error) => stage.write_error(&error),
                 Disposition::WrongNode => {
                     response.items.push(&wire::Reply::Refused(Refusal::bare(RefusalReason::NotMember)));
                     continue;
                 }
             }
-            let verdict =
-                command.wants_verdict.then(|| verdict.unwrap_or_else(|| CommandVerdict::from_reply(stage.output)));
+            let verdict = command.wants_verdict.then(|| verdict.unwrap_or_else(|| stage.verdict_at(0)));
             self.push_reply(response, &mut stage, verdict, index + 1 == commands.len()).await;
             if stage.batch.done() == end {
                 stage.batch.truncate_arena(planned);
@@ -363,14 +366,21 @@ impl ForwardedService {
             attach(stage.output, trace.as_bytes());
         }
         let reply = &**stage.output;
-        response.items.push(&match (verdict, &encoded) {
-            (None, None) => wire::Reply::Bytes(reply),
-            (None, Some(receipt)) => wire::Reply::WithReceipt { reply, receipt },
-            (Some(verdict), encoded) => {
-                wire::Reply::WithVerdict { verdict, reply, receipt: encoded.as_deref().unwrap_or_default() }
-            }
+        let receipt = encoded.as_deref().unwrap_or_default();
+        let error = stage.session.last_error.filter(|_| !self.services.is_below_level(ProtocolLevel::TYPED_ERRORS));
+        response.items.push(&match (error, verdict) {
+            (None, None) if encoded.is_none() => wire::Reply::Bytes(reply),
+            (None, None) => wire::Reply::WithReceipt { reply, receipt },
+            (None, Some(verdict)) => wire::Reply::WithVerdict { verdict, reply, receipt },
+            (Some(class), verdict) => wire::Reply::WithError {
+                class,
+                verdict: verdict.unwrap_or_else(|| stage.verdict_at(0)),
+                reply,
+                receipt,
+            },
         });
         stage.output.clear();
+        stage.session.last_error = None;
     }
 
     /// Recreates the client's session, as far as a forwarded command can observe it.
@@ -435,7 +445,7 @@ fn plan(stage: &mut ExecContext<'_>, args: Args<'_>, is_only: bool) -> Dispositi
     if is_only && matches!(Envelope::decode(args), Some(Envelope::Txn { .. })) {
         return Disposition::Transaction;
     }
-    let resolved = match resolve(args) {
+    let resolved = match resolve_internal(args) {
         Ok(resolved) if is_single_key(resolved.command, args.count()) => resolved,
         Ok(resolved) if resolved.command.is_single_pop(args) => resolved,
         Ok(resolved) if is_only => {

@@ -9,17 +9,19 @@
 //! ```
 //!
 //! Invariant: if an operation fails, its error is the entire reply, even if part of a reply was already written.
+//! Invariant: every error reply leaves its class in the session, so that no later step has to read its text.
 
 use std::ops::Range;
 
 use annulus_base::types::Args;
-use annulus_kv::coordinator::{Batch, ExecMode, ScriptView, TxnView};
+use annulus_kv::coordinator::{Batch, ExecMode, ForwardedReply, ScriptView, TxnView};
 use annulus_kv::replica::Failure;
+use annulus_kv::wire::{CommandVerdict, ErrorClass, ErrorKind};
 use annulus_resp::{Protocol, Reply};
 
 use crate::command::{
     CommandError, CommandFlags, FinishContext, FinishResult, FinishedCommand, PlanContext, REPLY_FULL, ResolvedCommand,
-    Services, is_limit_error,
+    Services,
 };
 use crate::server::pipeline::partial;
 use crate::session::Session;
@@ -156,7 +158,7 @@ impl ExecContext<'_> {
                 false => partial::command_error(self.batch, first..end, failure, has_written),
             };
             self.output.truncate(run.reply_start);
-            self.reply().error(&*error.0);
+            self.fail(&error);
             return FinishResult::Done;
         }
         let protocol = protocol_of(self.session);
@@ -184,7 +186,7 @@ impl ExecContext<'_> {
         if self.is_counted && self.output.get(before) == Some(&b'-') && !self.will_roll_back() {
             self.services.stats.count_error(&self.output[before..], blamed.map(|resolved| resolved.index));
             let is_read = blamed.is_some_and(|it| it.command.flags.has(CommandFlags::READONLY));
-            if !is_read && self.output[before..].starts_with(b"-TIMEOUT") {
+            if !is_read && self.error_at(before).is_some_and(|class| class.kind == ErrorKind::Timeout) {
                 self.session.writes.add_timeout();
             }
         }
@@ -197,6 +199,40 @@ impl ExecContext<'_> {
     #[inline]
     fn will_roll_back(&self) -> bool {
         self.is_isolated && (self.batch.has_long_operation() || self.session.txn_error.is_some())
+    }
+
+    /// Writes an error reply that aborts nothing.
+    #[cold]
+    pub(crate) fn write_error(&mut self, error: &CommandError) {
+        self.session.last_error = Some(error.class());
+        self.reply().error(error.as_bytes());
+    }
+
+    /// Writes a running command's error reply. One that Redis would not give aborts its transaction or script.
+    #[cold]
+    pub(crate) fn fail(&mut self, error: &CommandError) {
+        self.session.record_error(&error.0, self.is_isolated);
+        self.reply().error(error.as_bytes());
+    }
+
+    /// Writes `reply`, which is one of those in `forwarded`.
+    #[inline]
+    pub(crate) fn write_forwarded(&mut self, forwarded: &ForwardedReply, reply: &[u8]) {
+        if let Some(class) = forwarded.class_of(reply) {
+            self.session.last_error = Some(class);
+        }
+        self.output.extend_from_slice(reply);
+    }
+
+    /// The class of the last reply, which starts at offset `start`, if it is an error.
+    #[inline]
+    pub(crate) fn error_at(&self, start: usize) -> Option<ErrorClass> {
+        (self.output.get(start) == Some(&b'-')).then(|| self.session.last_error.unwrap_or(ErrorClass::OTHER))
+    }
+
+    /// The verdict on the last reply, which starts at offset `start`.
+    pub(crate) fn verdict_at(&self, start: usize) -> CommandVerdict {
+        CommandVerdict::of_reply(self.output.get(start..).unwrap_or_default(), self.error_at(start))
     }
 
     /// Returns a writer for the next reply.
@@ -273,16 +309,14 @@ impl ExecContext<'_> {
             receipt.begin_command(part.args.get(0));
         }
         let planned = match before > max_bytes {
-            true => Err(CommandError::text(REPLY_FULL)),
+            true => Err(REPLY_FULL),
             false => self.plan(part.resolved, part.args),
         };
         match planned {
             Ok(operations) => Some(RunningCommand::new(part.resolved, operations, before)),
             Err(error) => {
-                if self.is_isolated && is_limit_error(&error.0) {
-                    self.session.txn_error.get_or_insert_with(|| error.0[..].into());
-                }
-                self.refuse(part, &error);
+                self.fail(&error);
+                self.end(before, Some(part.resolved));
                 None
             }
         }
@@ -291,7 +325,7 @@ impl ExecContext<'_> {
     /// Replies to a command with an error.
     pub(crate) fn refuse(&mut self, part: &ParsedCommand<'_>, error: &CommandError) {
         let before = self.output.len();
-        self.reply().error(&*error.0);
+        self.write_error(error);
         self.end(before, Some(part.resolved));
     }
 
@@ -303,9 +337,6 @@ impl ExecContext<'_> {
         part: &ParsedCommand<'_>,
         max_bytes: usize,
     ) -> FinishResult {
-        // A `Remote` failure is the command's own error, such as a syntax error in a library.
-        let failure = self.batch.failure(run.operations.start, run.operations.end);
-        let has_failed = failure.is_some_and(|failure| !matches!(failure, Failure::WrongKind | Failure::Remote(_)));
         if self.step(run, part.args) == FinishResult::More {
             if self.output.len() - run.reply_start <= max_bytes {
                 return FinishResult::More;
@@ -314,13 +345,7 @@ impl ExecContext<'_> {
             run.operations.end = self.batch.done();
             self.batch.discard_from(run.operations.end);
             self.output.truncate(run.reply_start);
-            self.reply().error(REPLY_FULL);
-        }
-        if let Some([b'-', line @ .., b'\r', b'\n']) = self.output.get(run.reply_start..)
-            && self.is_isolated
-            && (has_failed || is_limit_error(line))
-        {
-            self.session.txn_error.get_or_insert_with(|| line.into());
+            self.fail(&REPLY_FULL);
         }
         FinishResult::Done
     }

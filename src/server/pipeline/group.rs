@@ -9,7 +9,7 @@ use annulus_base::types::slot_of;
 use annulus_kv::replica::GLOBAL_LOG;
 use annulus_kv::thresholds::Threshold;
 
-use crate::command::{CommandFlags, ResolvedCommand};
+use crate::command::{CommandFlags, CommandRole, ResolvedCommand};
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::Connection;
 use crate::server::pipeline::command::ParsedCommand;
@@ -172,7 +172,7 @@ impl Connection {
         if self.session.tracking.is_some_and(|it| it.skips_own_writes)
             && resolved.command.flags.has(CommandFlags::WRITE)
             && (has_independent_keys(command) || is_batchable(command) && touches_keys(command))
-            && !matches!(resolved.command.name, "vset" | "vdel")
+            && resolved.command.role != CommandRole::VersionedWrite
         {
             return true;
         }
@@ -198,7 +198,7 @@ fn is_batchable(command: &ParsedCommand<'_>) -> bool {
 /// Whether a command has several keys, and does the same to each.
 pub(in crate::server) fn has_independent_keys(parsed: &ParsedCommand<'_>) -> bool {
     let command = parsed.resolved.command;
-    (command.flags.has(CommandFlags::CHUNKED) || matches!(command.name, "mset" | "mget"))
+    (command.flags.has(CommandFlags::CHUNKED) || command.flags.has(CommandFlags::INDEPENDENT_KEYS))
         && command.key_indexes(parsed.args).nth(1).is_some()
 }
 
@@ -206,9 +206,11 @@ pub(in crate::server) fn has_independent_keys(parsed: &ParsedCommand<'_>) -> boo
 fn is_update(command: &ParsedCommand<'_>) -> bool {
     let ParsedCommand { resolved, args } = *command;
     let is_ttl_option = |word: &str| args.get(3).eq_ignore_ascii_case(word.as_bytes());
-    let is_plain_write = match resolved.command.name {
-        "set" => args.count() == 3 || args.count() == 5 && ["EX", "PX", "EXAT", "PXAT"].into_iter().any(is_ttl_option),
-        name => matches!(name, "setex" | "psetex" | "mset" | "vset" | "vdel"),
+    let is_plain_write = match resolved.command.role {
+        CommandRole::Set => {
+            args.count() == 3 || args.count() == 5 && ["EX", "PX", "EXAT", "PXAT"].into_iter().any(is_ttl_option)
+        }
+        _ => resolved.command.flags.has(CommandFlags::PLAIN_WRITE),
     };
     resolved.command.flags.has(CommandFlags::WRITE) && is_batchable(command) && !is_plain_write
 }

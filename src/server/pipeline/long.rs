@@ -177,7 +177,7 @@ impl Connection {
                     return Err(ConnectionClosed);
                 }
                 Err(failure) => {
-                    self.exec_context(work).0.reply().error(&*CommandError::from(&failure).0);
+                    self.exec_context(work).0.write_error(&CommandError::from(&failure));
                     break;
                 }
             }

@@ -8,7 +8,7 @@ use annulus_base::types::{Args, Span};
 use annulus_kv::thresholds::Threshold;
 use annulus_resp::Scanned;
 
-use crate::command::{CommandError, CommandFlags, ResolvedCommand, resolve};
+use crate::command::{CommandError, CommandFlags, CommandRole, ResolvedCommand, resolve};
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::Connection;
 use crate::server::pipeline::command::ParsedCommand;
@@ -30,16 +30,16 @@ impl Request {
     }
 
     pub(super) fn is_multi(&self) -> bool {
-        self.resolved.command.name == "multi"
+        self.resolved.command.role == CommandRole::Multi
     }
 
     /// Whether its reply is the same whenever it runs.
     pub(super) fn is_constant(&self) -> bool {
-        matches!(self.resolved.command.name, "ping" | "echo")
+        self.has(CommandFlags::CONSTANT)
     }
 
     fn is_publish(&self) -> bool {
-        matches!(self.resolved.command.name, "publish" | "spublish")
+        self.resolved.command.role == CommandRole::Publish
     }
 }
 

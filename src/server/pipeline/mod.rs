@@ -32,6 +32,7 @@ use annulus_base::types::{Args, Span};
 use annulus_kv::coordinator::{BatchProgress, ExecMode, ExternalFuture};
 use annulus_kv::replica::Failure;
 use annulus_kv::thresholds::Threshold;
+use annulus_kv::wire::ErrorKind;
 use annulus_resp::{Reply, Scanned};
 
 use crate::command::{
@@ -76,23 +77,17 @@ fn is_http(name: &[u8]) -> bool {
     name.eq_ignore_ascii_case(b"POST") || name.eq_ignore_ascii_case(b"Host:")
 }
 
-/// Whether a command is allowed on a subscribed RESP2 connection, where replies and messages look the same.
-fn allowed_while_subscribed(command: &Command) -> bool {
-    let is_other = |name| command.name == name;
-    command.name.ends_with("subscribe") || ["ping", "quit", "reset"].into_iter().any(is_other)
-}
-
 /// Whether a command runs while the others get `BUSY`: those that Redis allows, and those that operators need.
 fn allowed_while_busy(command: &Command) -> bool {
     command.flags.has(CommandFlags::NO_AUTH)
         || command.flags.has(CommandFlags::ADMIN)
-        || matches!(command.name, "multi" | "discard" | "watch" | "unwatch" | "kill" | "stats" | "info")
+        || command.flags.has(CommandFlags::ALLOW_BUSY)
 }
 
 /// Returns the error for a command that is not allowed on a subscribed connection.
 fn subscribed_mode_error(args: Args<'_>, resolved: ResolvedCommand) -> CommandError {
     let mut name = String::from_utf8_lossy(args.get(0)).to_ascii_lowercase();
-    if name != resolved.command.name {
+    if resolved.is_subcommand() {
         name = format!("{name}|{}", resolved.command.name);
     }
     CommandError::line(format!(
@@ -287,7 +282,7 @@ impl Connection {
             Ok(Scanned::Request(spans)) => Some(Ok(spans)),
             // No valid login is this large.
             Ok(Scanned::TooLarge(_)) if !self.session.is_authenticated() => Some(Err(NO_AUTH)),
-            Ok(Scanned::TooLarge(error)) => Some(Err(CommandError::line(error.to_string()))),
+            Ok(Scanned::TooLarge(error)) => Some(Err(CommandError::built(ErrorKind::Limit, error.to_string()))),
             Ok(Scanned::Incomplete) => None,
             Err(error) => {
                 self.session.closing = true;
@@ -336,7 +331,7 @@ impl Connection {
         if !queue.push(args) {
             queue.aborted = true;
             self.reactor.services.stats.count_rejected(resolved.index);
-            return RequestStep::Refuse(CommandError::text("ERR transaction queue is full"), None);
+            return RequestStep::Refuse(CommandError::new(ErrorKind::Limit, "ERR transaction queue is full"), None);
         }
         self.session.sync_txn_counts();
         RequestStep::Queued
@@ -361,7 +356,8 @@ impl Connection {
             self.reactor.services.stats.count_rejected(resolved.index);
             return Some(CommandError::from(&Failure::ScriptBusy(kind)));
         }
-        let is_allowed = !self.session.is_subscribed_resp2() || allowed_while_subscribed(resolved.command);
+        let is_allowed =
+            !self.session.is_subscribed_resp2() || resolved.command.flags.has(CommandFlags::ALLOW_SUBSCRIBED);
         (!is_allowed).then(|| subscribed_mode_error(args, resolved))
     }
 
@@ -531,11 +527,14 @@ impl Connection {
     }
 
     /// Replies to a request that was queued or refused.
-    fn reply_without_running(&self, work: &mut BufferSet, index: usize) {
+    fn reply_without_running(&mut self, work: &mut BufferSet, index: usize) {
         let mut reply = Reply::new(&mut work.output, protocol_of(&self.session));
         match &work.entries[index].step {
             RequestStep::Queued => reply.simple("QUEUED"),
-            RequestStep::Refuse(error, _) => reply.error(&*error.0),
+            RequestStep::Refuse(error, _) => {
+                self.session.record_error(&error.0, false);
+                reply.error(error.as_bytes());
+            }
             // These get their replies when they are executed.
             RequestStep::Finish(_) | RequestStep::Forward(..) => {}
         }

@@ -6,7 +6,8 @@
 use std::ops::Range;
 
 use annulus_kv::coordinator::Batch;
-use annulus_kv::replica::{Failure, Outcome};
+use annulus_kv::replica::{Failure, Outcome, split_cause};
+use annulus_kv::wire::{ErrorClass, ErrorEffect, ErrorKind};
 
 use crate::command::CommandError;
 
@@ -20,24 +21,19 @@ pub(super) fn command_error(
     has_written: bool,
 ) -> CommandError {
     let may_have_written = |index: usize| match batch.failure(index, index + 1) {
-        Some(failure) => refusal_cause(failure).is_none(),
+        Some(failure) => failure.class().effect == ErrorEffect::Unknown,
         None => !matches!(batch.outcome(index), Outcome::Pending),
     };
     let mut writes = operations.filter(|index| batch.cell(*index).is_some_and(|operation| operation.action.is_write()));
-    match refusal_cause(failure) {
-        Some(cause) if has_written || writes.any(may_have_written) => {
-            CommandError::line(format!("TIMEOUT {cause}; the command may still take effect on some of its keys"))
-        }
-        _ => CommandError::from(failure),
-    }
-}
-
-/// If the error for `failure` tells the client that nothing was written, returns its text without that claim.
-fn refusal_cause(failure: &Failure) -> Option<String> {
-    // A forwarded write returns only its error line.
     let error = CommandError::from(failure);
-    let line = String::from_utf8_lossy(&error.0);
-    let (code, text) = line.split_once(' ')?;
-    let cause = text.split(';').next()?.trim_end_matches(" and was not executed");
-    (matches!(code, "UNAVAILABLE" | "BUSY") || text.contains("not executed")).then(|| cause.to_owned())
+    if error.class().effect == ErrorEffect::Unknown || !(has_written || writes.any(may_have_written)) {
+        return error;
+    }
+    if !error.kind().is_unavailable() {
+        return CommandError::with_class(ErrorClass::unknown_effect(error.kind()), error.as_bytes());
+    }
+    let line = String::from_utf8_lossy(error.as_bytes());
+    let (cause, _) = split_cause(line.split_once(' ').map_or("", |(_code, text)| text));
+    let line = format!("TIMEOUT {cause}; the command may still take effect on some of its keys");
+    CommandError::with_class(ErrorClass::unknown_effect(ErrorKind::Timeout), line)
 }

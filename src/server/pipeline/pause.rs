@@ -32,10 +32,8 @@ fn may_write(command: &Command) -> bool {
 
 /// Whether a command runs during an `ALL` pause. Restarting a node does not end a pause, so a library must be able to
 /// find a node, set up a connection and end it.
-fn is_never_held(command: &Command, args: Args<'_>) -> bool {
-    command.flags.has(CommandFlags::NO_AUTH)
-        || matches!(command.name, "unpause" | "role" | "select" | "setinfo" | "setname")
-        || args.get(0).eq_ignore_ascii_case(b"SENTINEL")
+fn is_never_held(command: &Command) -> bool {
+    command.flags.has(CommandFlags::NO_AUTH) || command.flags.has(CommandFlags::ALLOW_PAUSED)
 }
 
 impl Connection {
@@ -69,7 +67,7 @@ impl Connection {
         let resolved = resolve(args).ok().filter(|_| self.session.is_authenticated())?;
         let command = resolved.command;
         let is_held = match (mode, &self.session.queue) {
-            (PauseMode::All, _) => !is_never_held(command, args),
+            (PauseMode::All, _) => !is_never_held(command),
             (PauseMode::Write, Some(queue)) if command.flags.has(CommandFlags::RUNS_QUEUE) => {
                 (0..queue.count()).any(|index| resolve(queue.command(index)).is_ok_and(|it| may_write(it.command)))
             }

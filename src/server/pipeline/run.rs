@@ -14,6 +14,7 @@ use std::time::Duration;
 use annulus_base::types::Database;
 use annulus_kv::coordinator::{Batch, ConsistencyLevels, ExecMode};
 use annulus_kv::replica::{Action, Failure};
+use annulus_kv::wire::{ErrorClass, ErrorKind, ErrorReply};
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_resp::split_replies;
 use futures_util::future::join_all;
@@ -34,7 +35,7 @@ const SLOW_FAILURE_DIVISOR: u32 = 10;
 /// their locks, would also take so long that the node counts as hung.
 pub(super) const MAX_COMMAND_KEYS: usize = 250_000;
 const TOO_MANY_KEYS: CommandError =
-    CommandError::text("ERR a command on more than 250000 keys is too large to process atomically");
+    CommandError::new(ErrorKind::TxnLimit, "ERR a command on more than 250000 keys is too large to process atomically");
 /// With more keys than this, their number is a likely cause of a timeout.
 const MANY_KEYS: usize = 4096;
 const SLOT_ADVICE: &[u8] =
@@ -45,12 +46,14 @@ struct Attempt {
     outcome: TxnOutcome,
     /// One for each of [`Run::commands`].
     replies: Vec<u8>,
+    /// The class of their error, if the transaction has failed.
+    error: Option<ErrorClass>,
 }
 
 impl Attempt {
     fn error(&self) -> CommandError {
         let reply = split_replies(&self.replies).next().unwrap_or_default();
-        CommandError(reply.strip_prefix(b"-").unwrap_or(reply).trim_ascii_end().to_vec().into())
+        CommandError(ErrorReply::from_encoded(self.error.unwrap_or(ErrorClass::OTHER), reply))
     }
 
     /// Adds to the error of a command such as MSET how to do without atomicity, if its size is the cause.
@@ -61,7 +64,7 @@ impl Attempt {
             _ => false,
         };
         if is_too_large && has_independent_keys(command) {
-            self.replies = [&b"-"[..], &self.error().0[..], SLOT_ADVICE, &b"\r\n"[..]].concat();
+            self.replies = [&b"-"[..], self.error().as_bytes(), SLOT_ADVICE, &b"\r\n"[..]].concat();
         }
     }
 }
@@ -139,7 +142,7 @@ impl Connection {
         work.batch.discard_from(0);
         work.batch.set_levels(ConsistencyLevels { read, write });
         work.batch.record_written(writes && matches!(outcome, TxnOutcome::Done));
-        Ok(Attempt { outcome, replies })
+        Ok(Attempt { outcome, replies, error: self.session.last_error })
     }
 
     /// Follows an attempt that has had no effect. Returns the attempt without the units that are to blame, or `None` if the
@@ -213,7 +216,7 @@ impl Connection {
             return self.attempt_run(work, run).await;
         }
         run.units.iter_mut().filter(|unit| !unit.has_keys()).for_each(|unit| unit.kind = UnitKind::Local);
-        Ok(Attempt { outcome: TxnOutcome::Done, replies: Vec::new() })
+        Ok(Attempt { outcome: TxnOutcome::Done, replies: Vec::new(), error: None })
     }
 
     /// Records a run for MONITOR and the ACL log, and counts its queued commands. The others are counted by their entries.

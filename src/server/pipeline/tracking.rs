@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::Args;
 
-use crate::command::{Command, CommandFlags, resolve};
+use crate::command::{Command, CommandFlags, CommandRole, resolve};
 use crate::server::buffer_pool::{BufferSet, RequestStep};
 use crate::server::connection::Connection;
 use crate::server::pipeline::Gathered;
@@ -21,7 +21,7 @@ impl KeyCollector {
     /// Adds a command. `is_local` says that this node coordinates its reads, which then include the local replica.
     fn add(&mut self, command: &Command, args: Args<'_>, is_local: bool) {
         let has = |flag| command.flags.has(flag);
-        if command.name == "caching" {
+        if command.role == CommandRole::ClientCaching {
             self.tracking.iter_mut().for_each(|tracking| tracking.has_caching_call = true);
         }
         let keys = || command.key_indexes(args).map(|index| Box::from(args.get(index)));

@@ -14,7 +14,7 @@ use std::time::Duration;
 use annulus_base::types::Args;
 use annulus_kv::thresholds::Threshold;
 
-use crate::command::{Command, CommandFlags, ResolvedCommand, resolve};
+use crate::command::{Command, CommandFlags, CommandRole, ResolvedCommand, resolve};
 use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed, IMMEDIATE_SEND_BYTES};
 use crate::server::pipeline::stats::LapTimer;
@@ -38,7 +38,7 @@ pub(super) fn is_multi_key_read(command: &Command) -> bool {
 fn may_follow(command: &Command, args: Args<'_>) -> bool {
     let has = |flag| command.flags.has(flag);
     if has(CommandFlags::NOT_QUEUED) {
-        return has(CommandFlags::RUNS_QUEUE) || command.name == "multi";
+        return has(CommandFlags::RUNS_QUEUE) || command.role == CommandRole::Multi;
     }
     let may_wait =
         || has(CommandFlags::BLOCKING) && (!has(CommandFlags::STREAMS) || command.blocking_spec(args).is_some());

@@ -158,7 +158,7 @@ impl CommandHost for ScriptHost<'_, '_> {
         let resolved = match self.admit(args) {
             Ok(resolved) => resolved,
             Err(error) => {
-                Reply::new(reply, protocol).error(error.0);
+                Reply::new(reply, protocol).error(error.as_bytes());
                 return Ok(());
             }
         };

@@ -20,13 +20,16 @@ use std::time::Duration;
 use annulus_base::types::{Args, Lsn, ScriptKind, Span};
 use annulus_env::Clock;
 use annulus_kv::coordinator::{Batch, LookupCounts, TxnTurn, TxnView};
+use annulus_kv::wire::{ErrorClass, ErrorKind, ErrorReply};
 use annulus_model::causality::Dot;
 use annulus_resp::{AuthState, Reply};
 use annulus_script::{Interpreter, Options, RunningScript, ScriptLimits, StopReason};
 use smallvec::SmallVec;
 use tokio::time::timeout;
 
-use crate::command::{Catalog, CommandError, CommandFlags, REPLY_FULL, ResolvedCommand, Services, USE_LIBRARIES};
+use crate::command::{
+    Catalog, CommandError, CommandFlags, CommandRole, REPLY_FULL, ResolvedCommand, Services, USE_LIBRARIES,
+};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand, protocol_of};
 use crate::server::pipeline::is_monitored;
 use crate::server::scripts::host::{ScriptHost, ScriptLocks};
@@ -171,7 +174,7 @@ impl ParsedCommand<'_> {
 
     /// Whether the command is FCALL or `FCALL_RO`.
     pub(super) fn is_function(&self) -> bool {
-        self.resolved.command.name.starts_with("fcall")
+        self.resolved.command.role == CommandRole::FunctionCall
     }
 }
 
@@ -233,7 +236,7 @@ impl ExecContext<'_> {
         (limits, seed, begun): (ScriptLimits, u64, Duration),
     ) -> Result<Duration, Abort> {
         if self.output.len() > MAX_TXN_REPLY_BYTES {
-            self.session.txn_error.get_or_insert_with(|| REPLY_FULL.as_bytes().into());
+            self.session.record_error(&REPLY_FULL.0, true);
             return Ok(Duration::ZERO);
         }
         let ScriptVm { interpreter, clock, session, .. } = vm;
@@ -243,7 +246,10 @@ impl ExecContext<'_> {
         let (program, keys) = match Program::prepare(self.services, interpreter, part, function) {
             Ok(prepared) => prepared,
             Err(error) => {
-                self.refuse(part, &error);
+                let before = self.output.len();
+                self.session.record_error(&error.0, true);
+                self.reply().error(error.as_bytes());
+                self.end(before, Some(part.resolved));
                 return Ok(Duration::ZERO);
             }
         };
@@ -270,7 +276,7 @@ impl ExecContext<'_> {
         let run = program.run(interpreter, call, limits, &mut caller, &mut Reply::new(self.output, protocol));
         let ScriptHost { missing, calls, lookups, locks, .. } = caller;
         self.session.flushes.merge(std::mem::take(&mut session.flushes));
-        let error = session.txn_error.take().or_else(|| memory_error(&self.output[before..]));
+        let error = session.txn_error.take().or_else(|| self.classify_script_reply(before, interpreter));
         let ended = match run {
             Err(StopReason::Killed) => Err(Abort::Killed),
             _ if !missing.is_empty() || locks.is_speculative() => Err(Abort::MissingKeys(missing)),
@@ -292,6 +298,16 @@ impl ExecContext<'_> {
         Ok(elapsed)
     }
 
+    /// Records the class of a script's reply at offset `start`, if it is an error. Returns the error if it aborts the attempt,
+    /// because the script has exceeded `script-memory-max`.
+    #[inline]
+    fn classify_script_reply(&mut self, start: usize, interpreter: &Interpreter) -> Option<Box<ErrorReply>> {
+        let reply = self.output.get(start..).filter(|reply| reply.first() == Some(&b'-'))?;
+        self.session.last_error = Some(ErrorClass::OTHER);
+        let class = ErrorClass::no_effect(ErrorKind::Limit);
+        interpreter.has_run_out_of_memory().then(|| Box::new(ErrorReply::from_encoded(class, reply)))
+    }
+
     fn count_script_calls(&self, calls: &[(ResolvedCommand, usize)], lookups: LookupCounts, elapsed: Duration) {
         if self.is_counted && !calls.is_empty() {
             self.services.stats.count_lookups(lookups);
@@ -310,7 +326,7 @@ impl ExecContext<'_> {
         turn: &mut Option<TxnTurn>,
     ) -> Result<(), Abort> {
         if self.output.len() > MAX_TXN_REPLY_BYTES {
-            self.session.txn_error.get_or_insert_with(|| REPLY_FULL.as_bytes().into());
+            self.session.record_error(&REPLY_FULL.0, true);
             return Ok(());
         }
         let mut job = ScriptJob { turn: turn.take(), ..ScriptJob::new(self, part, context) };
@@ -335,6 +351,7 @@ impl ExecContext<'_> {
             Ok(ScriptJobResult {
                 result,
                 error,
+                last_error,
                 output,
                 position,
                 has_written,
@@ -359,6 +376,7 @@ impl ExecContext<'_> {
                 self.batch.extend_deferred(&announced);
                 let before = self.output.len();
                 self.output.extend_from_slice(&output);
+                self.session.last_error = last_error.or(self.session.last_error);
                 self.batch.raise_position(position);
                 // An error reply was already counted on the script's thread.
                 let is_counted = std::mem::replace(&mut self.is_counted, false);
@@ -369,12 +387,6 @@ impl ExecContext<'_> {
         }
         Ok(())
     }
-}
-
-/// The error line of a script's `reply`, if it says that the script has exceeded `script-memory-max`.
-fn memory_error(reply: &[u8]) -> Option<Box<[u8]>> {
-    let line = reply.strip_prefix(b"-")?.trim_ascii_end();
-    (line == b"ERR not enough memory" || line.starts_with(b"ERR not enough memory script: ")).then(|| line.into())
 }
 
 /// A script call with owned copies of all it needs to run on its own thread.
@@ -395,7 +407,9 @@ struct ScriptJob {
 struct ScriptJobResult {
     result: Result<(), Abort>,
     /// See [`Session::txn_error`].
-    error: Option<Box<[u8]>>,
+    error: Option<Box<ErrorReply>>,
+    /// See [`Session::last_error`].
+    last_error: Option<ErrorClass>,
     output: Vec<u8>,
     position: Lsn,
     has_written: bool,
@@ -452,6 +466,7 @@ impl ScriptJob {
         ScriptJobResult {
             result,
             error,
+            last_error: self.session.last_error,
             output,
             position,
             has_written,

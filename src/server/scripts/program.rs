@@ -9,7 +9,7 @@ use annulus_script::{
     StopReason,
 };
 
-use crate::command::{CommandError, CommandFlags, Library, Services};
+use crate::command::{CommandError, CommandFlags, CommandRole, Library, Services};
 use crate::server::pipeline::command::ParsedCommand;
 use crate::server::scripts::NO_SCRIPT;
 
@@ -114,8 +114,8 @@ fn prepare_script(
     interpreter: &Interpreter,
     part: &ParsedCommand<'_>,
 ) -> Result<(Arc<Script>, usize), CommandError> {
-    let (name, args) = (part.resolved.command.name, part.args);
-    let is_by_digest = name.starts_with("evalsha");
+    let args = part.args;
+    let is_by_digest = part.resolved.command.role == CommandRole::EvalSha;
     if is_by_digest && args.get(1).len() != 40 {
         return Err(NO_SCRIPT);
     }
@@ -127,8 +127,8 @@ fn prepare_script(
     if let Some(script) = services.scripts.get(ScriptSha::compute(args.get(1))) {
         return Ok((script, keys));
     }
-    let script = Arc::new(Script::new(args.get(1)).map_err(CommandError::line)?);
-    interpreter.compile(&script).map_err(CommandError::line)?;
+    let script = Arc::new(Script::new(args.get(1))?);
+    interpreter.compile(&script)?;
     // If the cache is full the script still runs, but cannot be called by its SHA-1.
     services.scripts.insert(&script, ScriptOrigin::Eval);
     Ok((script, keys))

@@ -2,13 +2,9 @@
 //! command runs in parts.
 
 use annulus_kv::replica::Failure;
-use annulus_kv::wire::CommandVerdict;
+use annulus_kv::wire::{CommandVerdict, ErrorKind};
 
-use crate::command::{CommandError, REPLY_FULL};
 use crate::server::txn::runner::Abort;
-
-/// How the error for the engine's limit on staged writes begins.
-const WRITE_BUFFER_FULL: &str = "ERR running transactions exceed the write buffer limit";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::server) enum FailureCause {
@@ -26,7 +22,7 @@ impl FailureCause {
     pub(super) fn of_abort(abort: &Abort) -> FailureCause {
         match abort {
             Abort::TooLarge => FailureCause::TooLarge,
-            Abort::Refused(error) if is_txn_limit(error) => FailureCause::TooLarge,
+            Abort::Refused(error) if error.kind() == ErrorKind::TxnLimit => FailureCause::TooLarge,
             Abort::Refused(_) | Abort::Killed => FailureCause::Refused,
             Abort::Failure(failure) | Abort::Unknown(failure) => FailureCause::of_failure(failure),
             Abort::MissingKeys(_) | Abort::Restart | Abort::NeedsExclusive | Abort::Long => FailureCause::Unavailable,
@@ -34,18 +30,16 @@ impl FailureCause {
     }
 
     pub(in crate::server) fn of_failure(failure: &Failure) -> FailureCause {
-        match failure {
-            _ if failure.is_txn_too_large() => FailureCause::TooLarge,
-            Failure::Refused(_) if is_txn_limit(&CommandError::from(failure)) => FailureCause::TooLarge,
-            Failure::Refused(_)
-            | Failure::Record(_)
-            | Failure::PairTooLarge { .. }
-            | Failure::ReadTooLarge
-            | Failure::Retry(_)
-            | Failure::TooManyKeys { .. }
-            | Failure::TooManyKeyBytes { .. } => FailureCause::Refused,
-            Failure::Busy { .. } | Failure::StoreLocked { .. } | Failure::ScriptBusy(_) => FailureCause::Busy,
-            _ => FailureCause::Unavailable,
+        match failure.class().kind {
+            ErrorKind::TxnLimit => FailureCause::TooLarge,
+            ErrorKind::Redis
+            | ErrorKind::WrongType
+            | ErrorKind::NoGroup
+            | ErrorKind::WrongArity
+            | ErrorKind::Limit
+            | ErrorKind::Changed => FailureCause::Refused,
+            ErrorKind::Busy => FailureCause::Busy,
+            ErrorKind::Unavailable | ErrorKind::LeaderChange | ErrorKind::Timeout => FailureCause::Unavailable,
         }
     }
 
@@ -60,18 +54,16 @@ impl FailureCause {
     }
 }
 
-fn is_txn_limit(error: &CommandError) -> bool {
-    [REPLY_FULL, WRITE_BUFFER_FULL].iter().any(|prefix| error.0.starts_with(prefix.as_bytes()))
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{Abort, CommandError, Failure, FailureCause};
+    use super::{Abort, Failure, FailureCause};
+    use crate::command::CommandError;
 
     #[test]
     fn only_size_limits_count_as_too_large() {
         for (failure, expected) in [
             (Failure::from(annulus_storage::Error::TooMuch { limit: 1 }), FailureCause::TooLarge),
+            (Failure::TxnTooLarge, FailureCause::TooLarge),
             (Failure::Refused("cannot start a thread".into()), FailureCause::Refused),
         ] {
             for abort in [Abort::Refused(CommandError::from(&failure)), Abort::Failure(failure)] {

@@ -39,7 +39,7 @@ impl Reactor {
             let commands = slice::from_ref(part);
             Txn::new(commands, &[], &self.scripting).run(stage, TxnScope::standalone(commands)).await;
         }
-        CommandVerdict::from_reply(stage.output.get(before..).unwrap_or_default())
+        stage.verdict_at(before)
     }
 
     /// Runs MGET, DEL, SINTER or the like as a transaction on a standalone node. Returns `false`, without effect or reply,
@@ -76,7 +76,7 @@ impl Reactor {
             exec.batch.limit_work(was_limited);
             if !matches!(exec.batch.failure(start, end), Some(Failure::NotFirst)) {
                 _ = exec.step(&mut run, command.args);
-                let verdict = CommandVerdict::from_reply(&exec.output[before..]);
+                let verdict = exec.verdict_at(before);
                 exec.end(before, Some(command.resolved));
                 return verdict;
             }
@@ -106,12 +106,12 @@ impl Reactor {
         let verdict = match self.forward_one(&target, stage.session, part.args, receipt.as_deref()).await {
             Ok(reply) => {
                 stage.session.record_executor(reply.node);
-                stage.output.extend_from_slice(&reply.bytes);
+                stage.write_forwarded(&reply, &reply.bytes);
                 reply.verdict
             }
             Err(failure) => {
-                stage.reply().error(&*CommandError::from(&failure).0);
-                CommandVerdict::from_reply(&stage.output[before..])
+                stage.write_error(&CommandError::from(&failure));
+                stage.verdict_at(before)
             }
         };
         stage.end(before, Some(part.resolved));

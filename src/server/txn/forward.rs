@@ -8,7 +8,7 @@ use std::slice;
 use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_kv::coordinator::{AttemptOutcome, ForwardedAttempt, ForwardedReply};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
-use annulus_kv::wire::CommandVerdict;
+use annulus_kv::wire::{CommandVerdict, ErrorKind};
 use annulus_resp::split_replies;
 
 use crate::command::{CommandError, CommandFlags, OwnedArgs, resolve};
@@ -27,13 +27,16 @@ use crate::server::txn::runner::TxnOutcome;
 use crate::server::txn::script::{for_forwarding, inline_sources, is_cached};
 
 /// At a weak level, an executor of the previous release does not say why it could not lock the keys.
-const NOT_LOCKED: CommandError = CommandError::text(
+const NOT_LOCKED: CommandError = CommandError::new(
+    ErrorKind::Unavailable,
     "UNAVAILABLE no majority of the replicas is reachable, or the keys are too large to process atomically; the command was not executed",
 );
 
 /// The reply to each command of a forwarded transaction if one of them is of a later release.
-const UNKNOWN_TO_LEADER: &str =
-    "ERR the node that has to run this transaction does not know one of its commands; upgrade all nodes";
+const UNKNOWN_TO_LEADER: CommandError = CommandError::new(
+    ErrorKind::Limit,
+    "ERR the node that has to run this transaction does not know one of its commands; upgrade all nodes",
+);
 
 impl Reactor {
     /// Makes one attempt on the leader of `log`, which `key` identifies. Returns `None` if the attempt was lost, with no effect.
@@ -104,7 +107,7 @@ fn may_have_run(failure: &Failure) -> bool {
 }
 
 fn committed(bytes: Vec<u8>, node: NodeNumber) -> ForwardedReply {
-    ForwardedReply { verdict: CommandVerdict::Done, bytes, node }
+    ForwardedReply { verdict: CommandVerdict::Done, bytes, node, error: None }
 }
 
 impl ExecContext<'_> {
@@ -130,22 +133,17 @@ impl ExecContext<'_> {
         };
         let was_counted = self.is_counted;
         self.is_counted &= !matches!(outcome, TxnOutcome::Failed(_)) || !txn.may_be_split();
-        txn.commands
-            .iter()
-            .zip(split_replies(&reply.bytes))
-            .for_each(|(command, bytes)| self.append_reply(command, bytes));
+        for (command, bytes) in txn.commands.iter().zip(split_replies(&reply.bytes)) {
+            let before = self.output.len();
+            self.write_forwarded(&reply, bytes);
+            self.end(before, Some(command.resolved));
+        }
         self.is_counted = was_counted;
         if txn.commands.iter().any(|command| !command.resolved.command.flags.has(CommandFlags::READONLY)) {
             self.session.record_write(txn.levels.write);
             self.session.record_executor(reply.node);
         }
         outcome
-    }
-
-    pub(super) fn append_reply(&mut self, command: &ParsedCommand<'_>, reply: &[u8]) {
-        let before = self.output.len();
-        self.output.extend_from_slice(reply);
-        self.end(before, Some(command.resolved));
     }
 
     /// Runs a transaction that another node has forwarded. Its replies are concatenated; there are none if it did not run.
@@ -161,7 +159,7 @@ impl ExecContext<'_> {
         self.session.in_exec = header.kind == TxnKind::Exec;
         let mut commands = queued_commands(&queue);
         if commands.len() < queue.count() {
-            (0..queue.count()).for_each(|_| self.reply().error(UNKNOWN_TO_LEADER));
+            (0..queue.count()).for_each(|_| self.write_error(&UNKNOWN_TO_LEADER));
             return Some(CommandVerdict::Failed);
         }
         let lacks_script = commands.iter().any(|command| is_cached(command, &services.scripts) == Some(false));

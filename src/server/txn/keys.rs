@@ -3,7 +3,7 @@
 use annulus_base::types::{Args, DATABASES, Database, slot_of};
 use annulus_resp::parse_i64;
 
-use crate::command::{Command, CommandFlags, KeyRange};
+use crate::command::{Command, CommandFlags, CommandRole, KeyRange};
 use crate::server::pipeline::command::ParsedCommand;
 use crate::session::Watched;
 
@@ -60,7 +60,7 @@ pub(super) fn keys_by_command<'a>(
 
 /// The database that a valid `SELECT` switches to.
 pub(super) fn selected_database(part: &ParsedCommand<'_>) -> Option<Database> {
-    (part.resolved.command.name == "select").then(|| parse_database(part.args.get(1)))?
+    (part.resolved.command.role == CommandRole::Select).then(|| parse_database(part.args.get(1)))?
 }
 
 fn parse_database(argument: &[u8]) -> Option<Database> {
@@ -77,8 +77,8 @@ pub(in crate::server) fn needs_whole_store(part: &ParsedCommand<'_>) -> bool {
 
 /// Whether a command lists, counts, deletes or swaps the keys of whole databases.
 pub(super) fn uses_databases(part: &ParsedCommand<'_>) -> bool {
-    let Command { name, flags, keys, .. } = part.resolved.command;
-    (flags.has(CommandFlags::GLOBAL) || *name == "swapdb")
+    let Command { role, flags, keys, .. } = part.resolved.command;
+    (flags.has(CommandFlags::GLOBAL) || *role == CommandRole::SwapDb)
         && *keys == KeyRange::NONE
         && (flags.has(CommandFlags::READONLY) || flags.has(CommandFlags::WRITE))
 }
@@ -88,7 +88,7 @@ pub(super) fn uses_databases(part: &ParsedCommand<'_>) -> bool {
 pub(in crate::server) fn is_multi_key_read_txn(command: &Command) -> bool {
     let has = |flag| command.flags.has(flag);
     let has_keys = command.keys != KeyRange::NONE || command.numkeys_index > 0;
-    has(CommandFlags::READONLY) && has(CommandFlags::UNBATCHED) && has_keys && command.name != "mget"
+    has(CommandFlags::READONLY) && has(CommandFlags::UNBATCHED) && has_keys && !has(CommandFlags::INDEPENDENT_KEYS)
 }
 
 /// A channel does not count as a key.

@@ -15,7 +15,7 @@ use annulus_kv::thresholds::Threshold;
 use annulus_model::quorum::ConsistencyLevel;
 use parking_lot::Mutex;
 
-use crate::command::{CommandFlags, OwnedArgs};
+use crate::command::{CommandFlags, CommandRole, OwnedArgs};
 use crate::server::connection::Reactor;
 use crate::server::forward::is_single_key;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
@@ -74,7 +74,7 @@ impl Txn<'_> {
         let needs_thread = |part: &ParsedCommand<'_>| !part.is_script() && touches_keys(part);
         // Other commands without keys may need the reactor.
         let may_join =
-            |part: &ParsedCommand<'_>| matches!(part.resolved.command.name, "select" | "publish" | "spublish");
+            |part: &ParsedCommand<'_>| matches!(part.resolved.command.role, CommandRole::Select | CommandRole::Publish);
         if !self.is_long || !rest.first().is_some_and(needs_thread) {
             return 0;
         }
@@ -86,8 +86,10 @@ impl ExecContext<'_> {
     /// Aborts the attempt if `next`, which is about to run, is long before its first operation.
     #[inline]
     pub(super) fn check_short_input(&self, next: &ParsedCommand<'_>) -> Result<(), Abort> {
-        let decodes_much =
-            || next.resolved.command.name == "restore" && next.args.get(3).len() > Threshold::ShortValueBytes.get();
+        let decodes_much = || {
+            next.resolved.command.role == CommandRole::Restore
+                && next.args.get(3).len() > Threshold::ShortValueBytes.get()
+        };
         if self.batch.limits_work() && decodes_much() { Err(Abort::Long) } else { Ok(()) }
     }
 

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use annulus_kv::wire::{ErrorClass, ErrorKind};
+
 use crate::command::CommandError;
 use crate::server::txn::runner::{Abort, TxnScope};
 
@@ -12,11 +14,12 @@ use crate::server::txn::runner::{Abort, TxnScope};
 pub(in crate::server) const MAX_TXN_REPLY_BYTES: usize = 64 << 20;
 
 const KILLED: CommandError = CommandError::text("ERR Script killed by user with SCRIPT KILL...");
-const TOO_MANY_RESTARTS: CommandError = CommandError::text(
+const TOO_MANY_RESTARTS: CommandError = CommandError::new(
+    ErrorKind::Unavailable,
     "UNAVAILABLE too many retries, caused by leader changes or by fetching elements; the command was not executed",
 );
 pub(super) const COMMAND_TOO_LARGE: CommandError =
-    CommandError::text("ERR the keys are too large to process atomically");
+    CommandError::new(ErrorKind::TxnLimit, "ERR the keys are too large to process atomically");
 
 /// The limits of one scope.
 pub(super) struct TxnLimits {
@@ -78,7 +81,11 @@ impl TxnScope {
         use AfterAbort::{Fail, RetryExclusive, RetryLocking};
         use TxnScope::{Exclusive, Keyless, Local, Locking};
         match (self, abort) {
-            (_, Abort::Failure(failure) | Abort::Unknown(failure)) => Fail(CommandError::from(failure)),
+            (_, Abort::Failure(failure)) => Fail(CommandError::from(failure)),
+            (_, Abort::Unknown(failure)) => {
+                let error = CommandError::from(failure);
+                Fail(CommandError::with_class(ErrorClass::unknown_effect(error.kind()), error.as_bytes()))
+            }
             (_, Abort::Refused(error)) => Fail(error.clone()),
             // The next attempt has no work limit, so this happens only once.
             (Exclusive | Locking(_), Abort::Long) => AfterAbort::Retry,
@@ -127,15 +134,15 @@ mod tests {
 
     use annulus_kv::replica::Failure;
 
-    use super::{AfterAbort, RetryCounts};
+    use super::{AfterAbort, ErrorClass, ErrorKind, RetryCounts};
     use crate::command::CommandError;
     use crate::server::txn::runner::{Abort, TxnScope};
 
     const LOCKING: TxnScope = TxnScope::Locking(None);
     const MISS: Abort = Abort::MissingKeys(Vec::new());
 
-    fn fail(text: &'static str) -> AfterAbort {
-        AfterAbort::Fail(CommandError::text(text))
+    fn fail(kind: ErrorKind, text: &'static str) -> AfterAbort {
+        AfterAbort::Fail(CommandError::new(kind, text))
     }
 
     /// The number of attempts if all of them end in `abort`, and what follows the last one.
@@ -151,7 +158,10 @@ mod tests {
         assert_eq!(exhaust(TxnScope::Local, &Abort::TooLarge), (1, AfterAbort::RetryExclusive));
         assert_eq!(exhaust(TxnScope::Local, &Abort::NeedsExclusive), (1, AfterAbort::RetryExclusive));
         for scope in [TxnScope::Local, TxnScope::Exclusive] {
-            assert_eq!(exhaust(scope, &Abort::Killed), (1, fail("ERR Script killed by user with SCRIPT KILL...")));
+            assert_eq!(
+                exhaust(scope, &Abort::Killed),
+                (1, fail(ErrorKind::Redis, "ERR Script killed by user with SCRIPT KILL..."))
+            );
         }
     }
 
@@ -160,12 +170,15 @@ mod tests {
         let text = "UNAVAILABLE too many retries, caused by leader changes or by fetching elements; the command was \
                     not executed";
         assert_eq!(exhaust(TxnScope::Keyless, &Abort::Restart), (16, AfterAbort::RetryLocking));
-        assert_eq!(exhaust(LOCKING, &Abort::Restart), (4096, fail(text)));
+        assert_eq!(exhaust(LOCKING, &Abort::Restart), (4096, fail(ErrorKind::Unavailable, text)));
     }
 
     #[test]
     fn keys_that_are_too_large_to_lock_are_not_retried() {
-        assert_eq!(exhaust(LOCKING, &Abort::TooLarge), (1, fail("ERR the keys are too large to process atomically")));
+        assert_eq!(
+            exhaust(LOCKING, &Abort::TooLarge),
+            (1, fail(ErrorKind::TxnLimit, "ERR the keys are too large to process atomically"))
+        );
     }
 
     #[test]
@@ -178,8 +191,9 @@ mod tests {
     #[test]
     fn a_failure_is_never_retried() {
         let timeout = Abort::Unknown(Failure::TimedOut("undecided".into()));
+        let error = CommandError::with_class(ErrorClass::unknown_effect(ErrorKind::Timeout), "TIMEOUT undecided");
         for scope in [TxnScope::Local, TxnScope::Exclusive, TxnScope::Keyless, LOCKING] {
-            assert_eq!(exhaust(scope, &timeout), (1, fail("TIMEOUT undecided")));
+            assert_eq!(exhaust(scope, &timeout), (1, AfterAbort::Fail(error.clone())));
         }
     }
 

@@ -3,7 +3,9 @@
 
 use std::sync::Arc;
 
-use crate::command::{ChannelSet, Services, deferred_messages, fetch_subscribers, subscription_kind, take_messages};
+use crate::command::{
+    ChannelSet, CommandRole, Services, deferred_messages, fetch_subscribers, subscription_kind, take_messages,
+};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::txn::runner::{Abort, TxnOutcome};
 
@@ -11,7 +13,7 @@ use crate::server::txn::runner::{Abort, TxnOutcome};
 const MAX_LOOKUPS: usize = 3;
 
 pub(super) fn is_publish(command: &ParsedCommand<'_>) -> bool {
-    matches!(command.resolved.command.name, "publish" | "spublish")
+    command.resolved.command.role == CommandRole::Publish
 }
 
 /// The channels that a transaction has to ask the other nodes about.

@@ -9,7 +9,7 @@ use annulus_kv::coordinator::{LookupCounts, ReadSnapshot, ReadSnapshotError, Txn
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use crate::command::CommandFlags;
+use crate::command::{CommandFlags, CommandRole};
 use crate::server::pipeline::command::ExecContext;
 use crate::server::scripts::ScriptRuntime;
 use crate::server::txn::cause::FailureCause;
@@ -33,7 +33,7 @@ const TIME_SLICE: Duration = Duration::from_millis(1);
 pub(super) fn is_read_only(txn: ClusterTxn<'_>) -> bool {
     txn.commands.iter().all(|command| match command.resolved.command.flags.has(CommandFlags::READONLY) {
         true => !uses_databases(command),
-        false => command.resolved.command.name == "select",
+        false => command.resolved.command.role == CommandRole::Select,
     })
 }
 

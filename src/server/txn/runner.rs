@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::{AttemptId, ConsistencyLevels, LockingTxn, TxnLabel};
 use annulus_kv::replica::Failure;
+use annulus_kv::wire::ErrorReply;
 
 use crate::command::{CommandError, CommandFlags};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
@@ -236,7 +237,7 @@ impl ExecContext<'_> {
     #[inline]
     pub(super) fn check_not_refused(&self) -> Result<(), Abort> {
         match &self.session.txn_error {
-            Some(line) => Err(Abort::Refused(CommandError(line.to_vec().into()))),
+            Some(error) => Err(Abort::Refused(CommandError(ErrorReply::clone(error)))),
             None => Ok(()),
         }
     }

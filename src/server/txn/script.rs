@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use annulus_script::{Script, ScriptCache, ScriptOrigin, ScriptSha, check_syntax};
 
-use crate::command::{CommandError, OwnedArgs, Services};
+use crate::command::{CommandError, CommandFlags, CommandRole, OwnedArgs, Services};
 use crate::server::pipeline::command::ParsedCommand;
 use crate::server::scripts::NO_SCRIPT;
 
@@ -22,7 +22,7 @@ pub(super) fn for_forwarding(part: &ParsedCommand<'_>, services: &Services) -> R
     }
     if cache.get(ScriptSha::compute(argument)).is_none() {
         let script = Script::new(argument).and_then(|script| check_syntax(&script).map(|()| script));
-        cache.insert(&Arc::new(script.map_err(CommandError::line)?), ScriptOrigin::Eval);
+        cache.insert(&Arc::new(script?), ScriptOrigin::Eval);
     }
     Ok(as_eval(part, argument))
 }
@@ -62,10 +62,10 @@ pub(super) fn describe_script(part: &ParsedCommand<'_>) -> Option<String> {
 }
 
 pub(super) fn is_evalsha(part: &ParsedCommand<'_>) -> bool {
-    part.resolved.command.name.starts_with("evalsha")
+    part.resolved.command.role == CommandRole::EvalSha
 }
 
 fn as_eval(part: &ParsedCommand<'_>, source: &[u8]) -> OwnedArgs {
-    let name = if part.resolved.command.name.ends_with("_ro") { "eval_ro" } else { "eval" };
+    let name = if part.resolved.command.flags.has(CommandFlags::READONLY) { "eval_ro" } else { "eval" };
     [name.as_bytes(), source].into_iter().chain(part.args.from(2).iter()).collect()
 }

@@ -17,13 +17,14 @@ use std::sync::Arc;
 
 use annulus_base::types::Args;
 use annulus_kv::coordinator::ConsistencyLevels;
+use annulus_kv::wire::{ErrorClass, ErrorKind};
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_resp::{Protocol, Reply, parse_i64, split_replies};
 use annulus_script::{Script, ScriptOrigin, ScriptSha, check_syntax};
 
 use crate::command::{
-    CommandError, CommandFlags, LibraryDraft, OwnedArgs, ResolvedCommand, Services, protocol_after_hello,
-    resolve_in_txn, subscription_kind,
+    CommandError, CommandFlags, CommandRole, LibraryDraft, OwnedArgs, ResolvedCommand, SCRIPT_CACHE_FULL, Services,
+    protocol_after_hello, resolve_in_txn, subscription_kind,
 };
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::txn::keys::{touches_keys, uses_databases};
@@ -33,8 +34,10 @@ use crate::session::{Channels, Session, TxnSubscriptions};
 
 /// Maximum bytes of all versions of the libraries that one transaction carries.
 const MAX_LIBRARY_BYTES: usize = 16 << 20;
-const TOO_MANY_VERSIONS: CommandError =
-    CommandError::text("ERR the transaction calls more than 16 MB of changed function libraries; it was not executed");
+const TOO_MANY_VERSIONS: CommandError = CommandError::new(
+    ErrorKind::Limit,
+    "ERR the transaction calls more than 16 MB of changed function libraries; it was not executed",
+);
 const UNKNOWN_DIGEST: &[u8] = &[b'0'; 40];
 
 enum Step<'a> {
@@ -65,13 +68,13 @@ impl Step<'_> {
 pub(super) struct SplitExec<'a> {
     steps: Vec<Step<'a>>,
     levels: Option<ConsistencyLevels>,
-    /// Present if there is a SCRIPT command.
+    /// Present if there is a SCRIPT LOAD, FLUSH or EXISTS.
     scripts: Option<KnownScripts>,
 }
 
 impl<'a> SplitExec<'a> {
     pub(super) async fn new(exec: &mut ExecContext<'_>, commands: &[ParsedCommand<'a>]) -> Result<Self, CommandError> {
-        let scripts = commands.iter().any(|command| is_named(command, "script")).then(KnownScripts::default);
+        let scripts = commands.iter().any(uses_script_cache).then(KnownScripts::default);
         let mut split = SplitExec { scripts, ..SplitExec::default() };
         let settings = exec.session.settings();
         let added = split.add_all(exec, commands).await;
@@ -84,7 +87,7 @@ impl<'a> SplitExec<'a> {
         exec: &mut ExecContext<'_>,
         commands: &[ParsedCommand<'a>],
     ) -> Result<(), CommandError> {
-        if commands.iter().any(|command| is_named(command, "hello")) {
+        if commands.iter().any(|command| command.resolved.command.role == CommandRole::Hello) {
             // Every attempt has to start with this protocol, wherever it runs.
             self.steps.push(Step::set_protocol(exec.session.protocol)?);
         }
@@ -128,22 +131,23 @@ impl<'a> SplitExec<'a> {
 
     fn add_keyless(&mut self, exec: &mut ExecContext<'_>, command: &ParsedCommand<'a>) -> Result<(), CommandError> {
         let ParsedCommand { resolved, args } = *command;
-        let scripts = self.scripts.as_mut().filter(|_| is_named(command, "script"));
-        match (resolved.command.name, scripts) {
-            ("load", Some(scripts)) => scripts.load(exec.services, args.get(2)),
-            ("flush", Some(scripts)) => scripts.flush(args.from(2)),
-            ("exists", Some(scripts)) => {
+        match (resolved.command.role, &mut self.scripts) {
+            (CommandRole::ScriptLoad, Some(scripts)) => match scripts.load(exec.services, args.get(2)) {
+                // It would run only after the commit.
+                Err(error) if !error.kind().is_redis() => return Err(error),
+                _ => {}
+            },
+            (CommandRole::ScriptFlush, Some(scripts)) => scripts.flush(args.from(2)),
+            (CommandRole::ScriptExists, Some(scripts)) => {
                 self.steps.push(Step::Answered(*command, scripts.exists(exec.services, args.from(2))));
                 return Ok(());
             }
-            ("select", _) => self.steps.push(Step::Setup(resolved, OwnedArgs::copy_of(args))),
-            ("hello", _) => {
+            (CommandRole::Select, _) => self.steps.push(Step::Setup(resolved, OwnedArgs::copy_of(args))),
+            (CommandRole::Hello, _) => {
                 self.steps.extend(protocol_after_hello(exec.services, args).map(Step::set_protocol).transpose()?)
             }
             // These take effect when they are planned. An error is reported when they run.
-            ("read" | "write" | "next" | "default", _) if is_named(command, "consistency") => {
-                drop(exec.plan(resolved, args))
-            }
+            (CommandRole::SetLevels, _) => drop(exec.plan(resolved, args)),
             _ => {}
         }
         self.steps.push(Step::Origin(*command));
@@ -197,6 +201,7 @@ impl<'a> SplitExec<'a> {
     /// they get its error instead.
     pub(super) async fn finish(&self, exec: &mut ExecContext<'_>, replies: &[u8], is_committed: bool) {
         let error = split_replies(replies).next().unwrap_or_default();
+        let class = exec.session.last_error.filter(|_| !is_committed);
         let mut replies = split_replies(replies);
         for step in &self.steps {
             match step {
@@ -218,25 +223,35 @@ impl<'a> SplitExec<'a> {
                     }
                 }
                 Step::Origin(command) | Step::Answered(command, _) if !is_committed => {
-                    exec.append_reply(command, error)
+                    append_reply(exec, command, error, class)
                 }
                 Step::Origin(command) => exec.run(command, NO_LIMIT).await,
-                Step::Answered(command, reply) => exec.append_reply(command, reply),
+                Step::Answered(command, reply) => append_reply(exec, command, reply, None),
             }
         }
     }
 }
 
+fn append_reply(exec: &mut ExecContext<'_>, command: &ParsedCommand<'_>, reply: &[u8], error: Option<ErrorClass>) {
+    let before = exec.output.len();
+    exec.output.extend_from_slice(reply);
+    exec.session.last_error = error.or(exec.session.last_error);
+    exec.end(before, Some(command.resolved));
+}
+
 fn is_subscribe(command: &ParsedCommand<'_>) -> bool {
-    matches!(command.resolved.command.name, "subscribe" | "psubscribe" | "ssubscribe")
+    command.resolved.command.role == CommandRole::Subscribe
 }
 
 fn is_unsubscribe(command: &ParsedCommand<'_>) -> bool {
-    matches!(command.resolved.command.name, "unsubscribe" | "punsubscribe" | "sunsubscribe")
+    command.resolved.command.role == CommandRole::Unsubscribe
 }
 
-fn is_named(command: &ParsedCommand<'_>, name: &str) -> bool {
-    command.args.get(0).eq_ignore_ascii_case(name.as_bytes())
+fn uses_script_cache(command: &ParsedCommand<'_>) -> bool {
+    matches!(
+        command.resolved.command.role,
+        CommandRole::ScriptLoad | CommandRole::ScriptFlush | CommandRole::ScriptExists
+    )
 }
 
 /// A level at which a transaction satisfies both levels. It reaches a majority at any level.
@@ -264,13 +279,11 @@ impl KnownScripts {
     }
 
     /// Caches the script already, as EVAL would, so that its source can be sent to the executor.
-    fn load(&mut self, services: &Services, source: &[u8]) {
-        if let Ok(script) = Script::new(source)
-            && check_syntax(&script).is_ok()
-        {
-            self.added.insert(script.digest);
-            services.scripts.insert(&Arc::new(script), ScriptOrigin::Eval);
-        }
+    fn load(&mut self, services: &Services, source: &[u8]) -> Result<(), CommandError> {
+        let script = Script::new(source)?;
+        check_syntax(&script)?;
+        self.added.insert(script.digest);
+        if services.scripts.insert(&Arc::new(script), ScriptOrigin::Eval) { Ok(()) } else { Err(SCRIPT_CACHE_FULL) }
     }
 
     fn flush(&mut self, options: Args<'_>) {
@@ -298,7 +311,8 @@ impl KnownScripts {
             return (!self.contains(services, ScriptSha::parse(args.get(1))?)).then(|| unknown.collect());
         }
         if command.is_script() && !command.is_function() {
-            self.load(services, args.get(1));
+            // The executor reports any error.
+            drop(self.load(services, args.get(1)));
         }
         None
     }

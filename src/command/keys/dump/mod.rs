@@ -10,11 +10,13 @@ mod streams;
 
 use annulus_base::types::{Args, ValueKind};
 use annulus_kv::replica::Action;
+use annulus_kv::wire::ErrorKind;
 
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
 use crate::command::keys::dump::payload::PayloadError;
+use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 pub(in crate::command) use pages::DumpPages;
@@ -35,6 +37,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         RESTORE_FLAGS,
         (plan_restore, finish_restore),
     )
+    .role(CommandRole::Restore)
     .keys(KeyRange::ONE)
     .key_flags(&["OW update"])
     .docs(CommandGroup::Generic, "2.6.0", "Creates a key from a DUMP payload."),
@@ -187,13 +190,15 @@ fn error_line(error: &PayloadError, limit: usize) -> CommandError {
         PayloadError::Footer => CommandError::text("ERR DUMP payload version or checksum are wrong"),
         PayloadError::Format => CommandError::text("ERR Bad data format"),
         PayloadError::Type(payload::ARRAY) => {
-            CommandError::text("ERR the payload contains an array (type 28), which is not supported")
+            CommandError::new(ErrorKind::Limit, "ERR the payload contains an array (type 28), which is not supported")
         }
         PayloadError::Type(kind) => {
-            CommandError::line(format!("ERR the payload contains a module value (type {kind}), which is not supported"))
+            let line = format!("ERR the payload contains a module value (type {kind}), which is not supported");
+            CommandError::built(ErrorKind::Limit, line)
         }
         PayloadError::TooLarge { bytes } => {
-            CommandError::line(format!("ERR value of {bytes} bytes is longer than this node takes at once ({limit})"))
+            let line = format!("ERR value of {bytes} bytes is longer than this node takes at once ({limit})");
+            CommandError::built(ErrorKind::Limit, line)
         }
     }
 }

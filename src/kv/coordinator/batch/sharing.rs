@@ -3,7 +3,7 @@
 use annulus_base::types::Span;
 
 use crate::coordinator::Batch;
-use crate::replica::{Action, Answer, Failure, Operation, Outcome};
+use crate::replica::{Action, Answer, AnswerError, Failure, Operation, Outcome};
 
 impl Batch {
     /// An empty batch with the same levels, for the operations of several callers.
@@ -60,8 +60,13 @@ impl Batch {
         let is_stat = matches!(shared.cell(index), Some(Operation { action: Action::Stat, .. }));
         let span = match &mut outcome {
             Outcome::Found(found) if !is_stat => &mut found.value,
-            Outcome::Changed(Answer::Bytes(span) | Answer::List(span))
-            | Outcome::Examined(Answer::Bytes(span) | Answer::List(span), _) => span,
+            Outcome::Changed(
+                Answer::Bytes(span) | Answer::List(span) | Answer::Error(AnswerError::Stored(_, span)),
+            )
+            | Outcome::Examined(
+                Answer::Bytes(span) | Answer::List(span) | Answer::Error(AnswerError::Stored(_, span)),
+                _,
+            ) => span,
             _ => return outcome,
         };
         let bytes = shared.bytes(*span);

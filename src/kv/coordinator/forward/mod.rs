@@ -27,7 +27,7 @@ use crate::peer::{CallContext, CallError};
 use crate::replica::{Action, Failure, Fingerprint, Operation};
 use crate::thresholds::Threshold;
 use crate::wire::{
-    CommandVerdict, Frame, FrameHeader, ITEMS_LIMIT, MessageBuilder as Items, MessageKind, OutgoingCommand,
+    CommandVerdict, ErrorClass, Frame, FrameHeader, ITEMS_LIMIT, MessageBuilder as Items, MessageKind, OutgoingCommand,
     PeerMessage, PeerResponse, Piggyback, RefusalReason, Reply, RespVersion, WatchedFingerprint,
 };
 
@@ -143,6 +143,17 @@ pub struct ForwardedReply {
     pub bytes: Vec<u8>,
     /// The node that ran the command.
     pub node: NodeNumber,
+    /// The class of its last error, if the node has sent one.
+    pub error: Option<ErrorClass>,
+}
+
+impl ForwardedReply {
+    /// The class of `reply`, one of the replies in [`ForwardedReply::bytes`], if it is an error.
+    #[inline]
+    #[must_use]
+    pub fn class_of(&self, reply: &[u8]) -> Option<ErrorClass> {
+        if reply.first() == Some(&b'-') { self.error.or_else(|| ErrorClass::parse(reply)) } else { None }
+    }
 }
 
 /// The reply or failure of each forwarded command.
@@ -511,7 +522,9 @@ fn is_refused(reply: &Reply<'_>, reason: RefusalReason) -> bool {
 }
 
 fn merge_receipt(reply: &Reply<'_>, receipt: &Receipt) {
-    if let Reply::WithReceipt { receipt: reported, .. } | Reply::WithVerdict { receipt: reported, .. } = reply
+    if let Reply::WithReceipt { receipt: reported, .. }
+    | Reply::WithVerdict { receipt: reported, .. }
+    | Reply::WithError { receipt: reported, .. } = reply
         && !reported.is_empty()
     {
         receipt.merge_remote(reported);
@@ -521,9 +534,15 @@ fn merge_receipt(reply: &Reply<'_>, receipt: &Receipt) {
 fn parse_reply(node: NodeNumber, reply: Reply<'_>) -> Result<ForwardedReply, Failure> {
     match reply {
         Reply::Bytes(bytes) | Reply::WithReceipt { reply: bytes, .. } => {
-            Ok(ForwardedReply { verdict: CommandVerdict::from_reply(bytes), bytes: bytes.to_vec(), node })
+            let error = ErrorClass::parse(bytes);
+            Ok(ForwardedReply { verdict: CommandVerdict::of_reply(bytes, error), bytes: bytes.to_vec(), node, error })
         }
-        Reply::WithVerdict { verdict, reply, .. } => Ok(ForwardedReply { verdict, bytes: reply.to_vec(), node }),
+        Reply::WithVerdict { verdict, reply, .. } => {
+            Ok(ForwardedReply { verdict, bytes: reply.to_vec(), node, error: None })
+        }
+        Reply::WithError { class, verdict, reply, .. } => {
+            Ok(ForwardedReply { verdict, bytes: reply.to_vec(), node, error: Some(class) })
+        }
         Reply::Refused(refusal) if refusal.reason == RefusalReason::Late => {
             let reported = "the command reached its coordinator after the deadline, according to the two nodes' \
                             clocks; it was not executed";
@@ -605,7 +624,7 @@ mod tests {
     use crate::coordinator::replicated::tests::TestCluster;
     use crate::coordinator::{ConsistencyLevels, ForwardRetry, ForwardTarget, OutboundCommand};
     use crate::replica::Failure;
-    use crate::wire::{CommandVerdict, Refusal, RefusalReason, Reply, RespVersion};
+    use crate::wire::{CommandVerdict, ErrorClass, ErrorKind, Refusal, RefusalReason, Reply, RespVersion};
 
     #[test]
     fn possibly_applied_command_is_not_reported_as_refused() {
@@ -630,6 +649,18 @@ mod tests {
         assert_eq!(verdict(Reply::Bytes(changed)), CommandVerdict::Changed);
         for reported in [CommandVerdict::Done, CommandVerdict::Sequential] {
             assert_eq!(verdict(Reply::WithVerdict { verdict: reported, reply: changed, receipt: b"" }), reported);
+        }
+    }
+
+    #[test]
+    fn explicit_class_overrides_reply_bytes() {
+        let reply = &b"-TIMEOUT it was not executed\r\n"[..];
+        let class_of = |sent| parse_reply(NodeNumber(1), sent).expect("a reply").class_of(reply);
+        let verdict = CommandVerdict::Failed;
+        let typed = Reply::WithError { class: ErrorClass::OTHER, verdict, reply, receipt: b"" };
+        assert_eq!(class_of(typed), Some(ErrorClass::OTHER));
+        for untyped in [Reply::Bytes(reply), Reply::WithVerdict { verdict, reply, receipt: b"" }] {
+            assert_eq!(class_of(untyped), Some(ErrorClass::no_effect(ErrorKind::Timeout)));
         }
     }
 

@@ -19,7 +19,8 @@ use tokio::time::{Instant, timeout_at};
 use crate::coordinator::locking::executor::{Executor, is_away};
 use crate::coordinator::locking::message::{Blob, TxnRequest};
 use crate::coordinator::{Batch, Cluster, Coordinator};
-use crate::replica::{Blockers, Failure, LockHolder, Replica, Sequence, Timeout};
+use crate::replica::{Blockers, Failure, LockHolder, Replica, Sequence, Timeout, split_cause};
+use crate::wire::ErrorEffect;
 
 /// How long an error waits for the replicas. It has to fit into the margin of a forwarded command's timeout.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(100);
@@ -98,13 +99,13 @@ fn is_timeout(failure: &Failure) -> bool {
 
 /// Replaces the cause in a timeout's text, and keeps what it says about the command's effect.
 fn blame(holder: &LockHolder, failure: &Failure, may_write: bool) -> Failure {
-    let has_no_effect = matches!(failure, Failure::Locked | Failure::TimedOut(Timeout { has_no_effect: true, .. }));
+    let has_no_effect = failure.class().effect == ErrorEffect::None;
     // Clients repeat a command after `BUSY`, so it must have had no effect.
     if let Some(kind) = holder.overdue.filter(|_| !may_write || has_no_effect) {
         return Failure::ScriptBusy(kind);
     }
     let text = failure.to_string();
-    let effect = text.find(';').map_or("", |start| &text[start..]);
+    let (_, effect) = split_cause(&text);
     let text = format!("a transaction has held the key's lock for too long ({}){effect}", holder.text).into();
     Failure::TimedOut(Timeout { text, has_no_effect })
 }

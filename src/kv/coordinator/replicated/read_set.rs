@@ -96,7 +96,7 @@ impl Coordinator {
                     Err(failure) => return Err(failure.clone()),
                 };
                 let Some(QuorumResult::Record(record, _)) = read.map(|read| read.result()).transpose()? else {
-                    return Err(Failure::Unavailable("the replicas of the key are changing; try again".into()));
+                    return Err(Failure::NotFirst);
                 };
                 let leadership = read.and_then(|read| read.leadership(Repropose::IfNeeded));
                 let leader_read = leadership.as_ref().and_then(LeaderRead::from_leadership);

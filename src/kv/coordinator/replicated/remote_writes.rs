@@ -10,7 +10,7 @@ use crate::coordinator::cluster::NodeOrder;
 use crate::coordinator::replicated::SegmentRun;
 use crate::coordinator::{ConsistencyLevels, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand};
 use crate::replica::{Action, Existed, Failure, Operation, Outcome};
-use crate::wire::{CommandVerdict, RespVersion};
+use crate::wire::{CommandVerdict, ErrorClass, ErrorReply, RespVersion};
 
 /// A command built by the coordinator, with its arguments stored contiguously.
 #[derive(Default)]
@@ -114,8 +114,8 @@ impl SegmentRun<'_> {
         let writes = self.batch.cell(index).is_some_and(|operation| matches!(operation.action, Action::Write { .. }));
         match reply.verdict {
             verdict if verdict.is_error() => {
-                let line = String::from_utf8_lossy(reply.bytes.strip_prefix(b"-").unwrap_or(&reply.bytes));
-                Err(Failure::Remote(line.trim_end().into()))
+                let class = reply.class_of(&reply.bytes).unwrap_or(ErrorClass::OTHER);
+                Err(ErrorReply::from_encoded(class, &reply.bytes).into())
             }
             _ if writes => Ok(Outcome::Written),
             CommandVerdict::Nothing => Ok(Outcome::Deleted(Existed::No)),

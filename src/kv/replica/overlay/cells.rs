@@ -24,8 +24,6 @@ use crate::replica::overlay::Overlay;
 use crate::replica::{FETCH_BYTES, Failure, MAX_TXN_BYTES, Replica};
 use crate::thresholds::Threshold;
 
-const TOO_LARGE: &str = "the transaction reads and writes more data than fits into memory at once";
-
 /// The most that a batch may read of a collection that it changes. A replica has to fetch the same elements at once to
 /// apply the change, and [`Replica::fetch_batch`] stops at twice [`MAX_TXN_BYTES`].
 const MAX_CHANGED_COLLECTION_READS: usize = MAX_TXN_BYTES + MAX_TXN_BYTES / 2;
@@ -53,18 +51,6 @@ fn string_chunk_count(record: &[u8], chunk_set: u64) -> Option<u64> {
     let mut strings = record.versions().filter(|version| version.kind == ValueKind::ChunkedString);
     let version = strings.find(|version| chunk_set_id(version.kind, version.payload) == Ok(chunk_set))?;
     ChunkedString::read(version.payload).ok().map(|string| string.chunk_count())
-}
-
-fn too_large() -> Failure {
-    Failure::Refused(TOO_LARGE.into())
-}
-
-impl Failure {
-    /// Whether a transaction has had no room on its executor.
-    #[must_use]
-    pub fn is_txn_too_large(&self) -> bool {
-        matches!(self, Failure::Refused(text) if &**text == TOO_LARGE)
-    }
 }
 
 impl Overlay {
@@ -152,13 +138,13 @@ impl Overlay {
     /// Fails if the overlay exceeds its memory limit.
     pub(crate) fn check_size(&self, max_pair_bytes: usize) -> Result<(), Failure> {
         let is_too_large = !self.is_sealed && self.bytes() > 3 * MAX_TXN_BYTES + 2 * max_pair_bytes;
-        if is_too_large { Err(too_large()) } else { Ok(()) }
+        if is_too_large { Err(Failure::TxnTooLarge) } else { Ok(()) }
     }
 
     /// Fails if the replicas could not apply a change of the key at `cell`.
     pub(super) fn check_changeable(&self, cell: &[u8]) -> Result<(), Failure> {
         let bytes = self.chunk_reads.get(cell).copied().unwrap_or_default();
-        if bytes > MAX_CHANGED_COLLECTION_READS { Err(too_large()) } else { Ok(()) }
+        if bytes > MAX_CHANGED_COLLECTION_READS { Err(Failure::TxnTooLarge) } else { Ok(()) }
     }
 }
 

@@ -89,7 +89,10 @@ fn verdict_decides_outcome_and_errors_pass_through() {
     assert!(matches!(act(Action::Delete, CommandVerdict::Done, words), Ok(Outcome::Deleted(Existed::Yes))));
     assert!(matches!(act(Action::Delete, CommandVerdict::Nothing, words), Ok(Outcome::Deleted(Existed::No))));
     let busy = act(WRITE, CommandVerdict::Busy, b"-BUSY the disk cannot keep up\r\n");
-    assert!(matches!(&busy, Err(Failure::Remote(line)) if &**line == "BUSY the disk cannot keep up"), "{busy:?}");
+    assert!(
+        matches!(&busy, Err(Failure::Remote(error)) if error.line() == b"BUSY the disk cannot keep up"),
+        "{busy:?}"
+    );
 }
 
 #[test]
