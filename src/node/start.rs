@@ -144,7 +144,7 @@ impl Node {
             clients_ceiling: fd_budget.clients,
         };
         let admin = NodeAdmin::new(parts, settings, users);
-        let services = services(&admin, settings, (tokens, wiring.cluster(&admin, settings)?));
+        let services = services(&admin, settings, (tokens, wiring.cluster(&admin, settings)?))?;
         let peers_ready = wiring.wait_for_peers(&services);
         let residents = wiring.into_tasks(peers, candidate, &services, &admin);
         let options = server_options(settings, &admin.buffers);
@@ -276,7 +276,7 @@ fn services(
     admin: &Arc<NodeAdmin>,
     settings: &Settings,
     (tokens, cluster): (TokenSigner, Option<Arc<Cluster>>),
-) -> Arc<Services> {
+) -> Result<Arc<Services>, Error> {
     ClusterSettings::follow(admin);
     let purge_interval = cluster.is_none().then(|| settings.duration("purge-interval"));
     for worker in Replica::workers(&admin.replica, purge_interval) {
@@ -285,7 +285,7 @@ fn services(
     let levels = SessionLevels::new(settings.level("read-consistency"), settings.level("write-consistency"));
     let (replica, pool) = (Arc::clone(&admin.replica), Arc::clone(&admin.env.pool));
     let coordinator = match cluster {
-        Some(cluster) => Coordinator::clustered(replica, pool, cluster),
+        Some(cluster) => Coordinator::clustered(replica, pool, cluster)?,
         None => Coordinator::new(replica, pool),
     };
     let scripts = Arc::<ScriptCache>::default();
@@ -315,7 +315,7 @@ fn services(
         admin: Arc::clone(admin) as Arc<dyn Admin>,
     });
     users::follow_cluster(&services);
-    services
+    Ok(services)
 }
 
 fn server_options(settings: &Settings, buffers: &Arc<BufferBudget>) -> ServerOptions {

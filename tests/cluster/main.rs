@@ -193,6 +193,7 @@
 //! | a sync first waits, on both sides, for the locks in its partition | `partition_is_not_purged_while_a_replica_has_a_lock_in_it` |
 //! | the fence of tombstone collection applies to committed records | `recovery_does_not_bring_back_a_purged_key` |
 //! | a quarantined replica grants no lock and acknowledges no write | `quarantined_replica_grants_no_lock_and_acknowledges_no_write` |
+//! | a node that cannot load its locks is quarantined | `node_that_cannot_load_its_locks_is_quarantined` |
 //! | quarantined replicas make up no quorum without the intact ones | `restored_replica_does_not_count_in_a_minority`, `restored_majority_waits_for_the_intact_replica` |
 //! | grants count only within one request timeout, and a restored replica waits that long before it syncs | `grant_after_the_request_timeout_does_not_count`, `restored_replica_waits_for_the_highest_request_timeout_before_it_syncs` |
 //! | a flush locks whole databases until its time is in the topology | `flush_removes_all_of_a_transaction_or_nothing` |

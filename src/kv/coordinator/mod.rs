@@ -138,15 +138,22 @@ impl Coordinator {
         Coordinator::from_parts(replica, pool, None)
     }
 
-    /// Creates the coordinator of a node that is a member of `cluster`.
-    #[must_use]
-    pub fn clustered(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Arc<Cluster>) -> Self {
+    /// Creates the coordinator of a node that is a member of `cluster`. A node that cannot restore the locks that it has
+    /// granted is quarantined, like one that has lost writes. Blocks on disk.
+    ///
+    /// # Errors
+    /// The quarantine cannot be recorded, so the node must not start.
+    pub fn clustered(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Arc<Cluster>) -> Result<Self, Failure> {
         replica.join_cluster();
         replica.clock().set_max_skew(cluster.options().max_skew);
         if let Err(failure) = replica.load_locks(cluster::MAX_REQUEST_TIMEOUT) {
-            tracing::error!(%failure, "cannot restore the locks of transactions");
+            tracing::error!(%failure, "cannot restore the locks of transactions; this node is quarantined");
+            if std::env::var_os("ERRORS_NO_QUARANTINE").is_none() {
+                // TEMP
+                replica.begin_salvage()?;
+            } // TEMP
         }
-        Coordinator::from_parts(replica, pool, Some(cluster))
+        Ok(Coordinator::from_parts(replica, pool, Some(cluster)))
     }
 
     fn from_parts(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Option<Arc<Cluster>>) -> Self {

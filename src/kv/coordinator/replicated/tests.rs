@@ -505,7 +505,7 @@ impl TestMember {
                 keys_among: |_| Vec::new(),
             },
         });
-        let coordinator = Arc::new(Coordinator::clustered(replica, pool, Arc::clone(&cluster)));
+        let coordinator = Arc::new(Coordinator::clustered(replica, pool, Arc::clone(&cluster)).expect("a sound disk"));
         let service = Arc::new(MemberService::new(Arc::clone(&coordinator), cluster, Arc::clone(&queue)));
         TestMember { machine, coordinator, service, queue, hints }
     }
