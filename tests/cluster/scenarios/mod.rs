@@ -13,6 +13,7 @@ mod chunked_strings;
 mod client_list;
 pub(crate) mod clock_detection;
 pub(crate) mod clock_faults;
+mod damaged_tables;
 pub(crate) mod data_centres;
 pub(crate) mod deletes;
 pub(crate) mod diagnostics;
