@@ -41,15 +41,18 @@ pub use background_stats::WorkDone;
 pub use count_delta::{Bucket, CountDelta};
 pub use detect::has_store;
 pub use engine::{
-    Change, DurableHook, Engine, ExclusiveLock, PrefetchHandle, RangeView, ReadView, SelectRanges, Stats, Visit,
-    VisitEntry, release_reserve,
+    Change, DurableHook, Engine, ExclusiveLock, PrefetchHandle, RangeView, ReadView, SelectRanges, Stats, TableRepair,
+    TableScrub, Visit, VisitEntry, release_reserve,
 };
 pub use error::Error;
 pub use filter::{Depth, Filter, FilterDecision};
 pub use finding::{Finding, Severity};
 pub use live_bytes::EntrySize;
 pub use multi_get::MultiGet;
-pub use offline::{Inspection, Loss, LossKind, Recount, Salvaged, infer_layout, inspect, plan_salvage, salvage};
+pub use offline::{
+    Inspection, Loss, LossKind, Recount, SalvagePlan, Salvaged, StoreContents, infer_layout, inspect, plan_salvage,
+    salvage,
+};
 pub use options::{Durability, Options};
 pub use prefetch::prefetch_all;
 pub use range_hash::{HashDelta, LEAVES, LeafHashes, leaf_range};

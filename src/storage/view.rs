@@ -4,6 +4,8 @@
 //! Invariant: a view never changes, and its files exist as long as it does. Runs are searched newest first: levels 0
 //! and 1 by descending run number, then each deeper level. The first run that contains a key has its newest entry.
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::cursor::Cursor;
@@ -11,12 +13,15 @@ use crate::error::Error;
 use crate::merge::MergeCursor;
 use crate::range_drop::RangeDrops;
 use crate::run::{Run, RunCursor, TableProbe};
-use crate::table::{KeyBounds, KeyHash, ReadMode, ReadPattern};
+use crate::table::{KeyBounds, KeyHash, ReadMode, ReadPattern, Table};
 
 pub(crate) use crate::table::{BlockValue, TableLookup};
 
 /// Number of levels. With a fanout of 8, the deepest level holds more than any disk.
 pub(crate) const LEVELS: usize = 8;
+
+/// The tables that take the place of others, by the numbers of those.
+pub(crate) type Replacements = BTreeMap<u64, Vec<Arc<Table>>>;
 
 /// The tables at one moment.
 pub(crate) struct TableView {
@@ -66,11 +71,22 @@ impl TableView {
 
     /// A cursor over the newest entries of `[from, to)`, with range drops applied; may block on the device.
     pub(crate) fn cursor(&self, from: &[u8], to: &[u8]) -> Box<dyn Cursor> {
+        self.cursor_replacing(from, to, &Replacements::new())
+    }
+
+    /// Like [`TableView::cursor`], as if some tables had been replaced.
+    pub(crate) fn cursor_replacing(&self, from: &[u8], to: &[u8], replacements: &Replacements) -> Box<dyn Cursor> {
         let span = KeyBounds { from, to: Some(to) };
         let cursor = |run: &Run| -> Option<Box<dyn Cursor>> {
-            let tables = run.overlapping(span);
+            let mut tables = Cow::Borrowed(run.overlapping(span));
+            if !replacements.is_empty() {
+                let replace = |old: &Arc<Table>| {
+                    replacements.get(&old.info.number).cloned().unwrap_or_else(|| vec![Arc::clone(old)])
+                };
+                tables = tables.iter().flat_map(replace).collect();
+            }
             (!tables.is_empty())
-                .then(|| Box::new(RunCursor::new(tables, &self.drops, (span, ReadPattern::Scan))) as Box<dyn Cursor>)
+                .then(|| Box::new(RunCursor::new(&tables, &self.drops, (span, ReadPattern::Scan))) as Box<dyn Cursor>)
         };
         Box::new(MergeCursor::new(self.runs().filter_map(cursor).collect()))
     }

@@ -1,21 +1,57 @@
 //! `annulus check`: reads and verifies every file of a data directory, without changing anything.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
 use annulus_env::{Disk, OpenMode};
 use annulus_kv::ledger::{self, Ledger, Reading};
-use annulus_storage::{FOLDER, Finding, Inspection, Severity, inspect};
+use annulus_kv::replica::{decode_key, inconsistent_collections};
+use annulus_storage::{FOLDER, Finding, Inspection, Severity, StoreContents, has_store, inspect};
 
 use crate::node::data_dir::check_store;
 use crate::node::error::Error;
 use crate::node::wiring::repair::HINTS_FOLDER as HINTS;
 
-/// Verifies the data directory `dir`: its ledger, its store and its hints.
+/// Verifies the data directory `dir`: its ledger, its store, its hints and its large collections.
 ///
 /// # Errors
 /// Fails if `dir` is not a data directory, is open in a node, was written by a later release, or cannot be read.
 pub fn check(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Inspection, Error> {
+    let mut found = check_files(disk, dir)?;
+    let findings = check_collections(disk, dir, &found)?.into_iter().map(|cell| {
+        let what = format!("the chunks of {} do not match its element count or size", display_key(&cell));
+        Finding::new(Severity::Damage, (&dir.join(FOLDER), 0), what)
+    });
+    found.findings.splice(0..0, findings);
+    Ok(found)
+}
+
+/// Returns the engine keys of the collections whose chunks do not match their headers. Only a store in which
+/// [`check_files`] has `found` no damage is examined.
+pub(super) fn check_collections(
+    disk: &Arc<dyn Disk>,
+    dir: &Path,
+    found: &Inspection,
+) -> Result<BTreeSet<Vec<u8>>, Error> {
+    let store = dir.join(FOLDER);
+    if found.damages().any(|finding| finding.path.starts_with(&store)) || !has_store(&**disk, &store)? {
+        return Ok(BTreeSet::new());
+    }
+    Ok(inconsistent_collections(&StoreContents::open(disk, &store)?)?)
+}
+
+/// Formats an engine key as the user's key and database.
+pub(super) fn display_key(key: &[u8]) -> String {
+    match decode_key(key) {
+        // A chunk is reported under its collection's key.
+        Some(cell) => format!("\"{}\" (database {})", cell.key.escape_ascii(), cell.database.0 % 64),
+        None => format!("\"{}\"", key.escape_ascii()),
+    }
+}
+
+/// Like [`check`], without interpreting any record.
+pub(super) fn check_files(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Inspection, Error> {
     let names = match disk.list(dir) {
         Ok(names) => names,
         Err(source) => return Err(Error::Machine { tried: "cannot read the data directory", source }),

@@ -4,6 +4,7 @@
 //! incarnation in one step, so that no dot is issued twice whatever the WAL has lost; rebuild the store; inspect again.
 //! A corrupt hint store is not worth rebuilding. It is moved aside, and the node starts with an empty one.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -11,14 +12,14 @@ use std::sync::Arc;
 
 use annulus_base::types::PartitionLayout;
 use annulus_env::{Disk, Env, OpenMode};
-use annulus_kv::ledger::Ledger;
-use annulus_kv::replica::{decode_key, recount};
+use annulus_kv::ledger::{Facts, Ledger};
+use annulus_kv::replica::{affected_collections, amend_collections, decode_key, inconsistent_collections, recount};
+use annulus_model::ring::Topology;
 use annulus_storage::{
-    Durability, FOLDER, Inspection, LossKind, LostKeys, Options, Salvaged, infer_layout, plan_salvage,
-    salvage as rebuild,
+    Access, Durability, FOLDER, Inspection, LossKind, LostKeys, Options, SalvagePlan, Salvaged, infer_layout,
 };
 
-use crate::cli::offline::check::{check, read_ledger};
+use crate::cli::offline::check::{check_collections, check_files, display_key, read_ledger};
 use crate::node::error::Error;
 use crate::node::wiring::repair::{HINTS_FOLDER as HINTS, move_files};
 
@@ -57,15 +58,20 @@ pub struct Salvage {
     pub after: Option<(PathBuf, Inspection)>,
     /// All backup folders, including those of earlier salvages, each with its file counts by kind.
     pub copies: Vec<(String, String)>,
+    /// The number of large collections that may be damaged, and are removed so that other replicas supply them again.
+    pub refetched: usize,
+    /// The large collections that may be damaged and have no other replica, each with its database.
+    pub incomplete: Vec<String>,
 }
 
 /// Salvages the data directory `dir`, or reports what a salvage would do.
 ///
 /// # Errors
-/// Fails as [`check`] does, with [`Error::LostLedger`] if the ledger is unreadable and may not be replaced, and on disk
+/// Fails as [`crate::cli::check`] does, with [`Error::LostLedger`] if the ledger is unreadable and may not be replaced, and on disk
 /// errors.
 pub fn salvage(env: &Env, dir: &Path, (mode, lost): (SalvageMode, LostLedger)) -> Result<Salvage, Error> {
-    let before = check(&env.disk, dir)?;
+    let before = check_files(&env.disk, dir)?;
+    let mut collections = check_collections(&env.disk, dir, &before)?;
     let (ledger, damage) = read_ledger(&*env.disk, dir)?;
     if let (None, Some(damage)) = (&ledger, &damage)
         && lost == LostLedger::Refuse
@@ -79,11 +85,28 @@ pub fn salvage(env: &Env, dir: &Path, (mode, lost): (SalvageMode, LostLedger)) -
     options.layout = layout;
     let is_damaged = |folder: &Path| before.damages().any(|finding| finding.path.starts_with(folder));
     let lost_store = before.damages().any(|finding| finding.path == options.dir);
-    let store = if is_damaged(&options.dir) && !lost_store { Some(plan_salvage(env, &options)?) } else { None };
+    let mut store = None;
+    if is_damaged(&options.dir) && !lost_store || !collections.is_empty() {
+        let plan = SalvagePlan::new(env, &options, Access::Look)?;
+        if mode == SalvageMode::Tell {
+            collections.extend(affected_collections(&plan)?);
+        }
+        store = Some(plan.into_report());
+    }
     let lost_hints = is_damaged(&dir.join(HINTS));
-    let kept = copies(env, dir);
-    let mut done =
-        Salvage { before, store, lost_store, lost_hints, new_ledger: ledger.is_none(), after: None, copies: kept };
+    let is_replicated = replicated_keys(ledger.as_ref().map(|ledger| &ledger.facts));
+    let mut done = Salvage {
+        before,
+        store,
+        lost_store,
+        lost_hints,
+        new_ledger: ledger.is_none(),
+        after: None,
+        copies: copies(env, dir),
+        refetched: 0,
+        incomplete: Vec::new(),
+    };
+    done.set_collections(&collections, &is_replicated);
     if mode == SalvageMode::Tell || done.has_nothing_to_do() {
         return Ok(done);
     }
@@ -105,12 +128,23 @@ pub fn salvage(env: &Env, dir: &Path, (mode, lost): (SalvageMode, LostLedger)) -
         move_hints_to_backup(env, dir, &backup_dir)?;
     }
     if done.store.is_some() {
-        done.store = Some(rebuild(env, &options, &backup_dir, &|_, value| recount(value))?);
+        done.rebuild(env, &options, &backup_dir, &is_replicated)?;
     }
     drop(ledger);
-    done.after = Some((backup_dir, check(&env.disk, dir)?));
+    done.after = Some((backup_dir, check_files(&env.disk, dir)?));
     done.copies = copies(env, dir);
     Ok(done)
+}
+
+/// Returns a function that tells whether another node stores the record at an engine key.
+fn replicated_keys(facts: Option<&Facts>) -> impl Fn(&[u8]) -> bool + use<> {
+    let member = facts.and_then(|it| Some((it.node_number, Topology::decode(&it.topology.as_ref()?.bytes).ok()?)));
+    move |cell: &[u8]| {
+        member.as_ref().zip(decode_key(cell)).is_some_and(|((me, topology), key)| {
+            let placement = topology.partition(topology.layout().partition_of(key.slot));
+            placement.replicas.iter().any(|replica| replica.node != *me)
+        })
+    }
 }
 
 /// Lists the backup folders and their contents. Empty and unreadable folders are omitted, because nothing depends on
@@ -174,6 +208,40 @@ fn replace_ledger(env: &Env, dir: &Path, (backup_dir, layout): (&Path, Partition
 }
 
 impl Salvage {
+    /// Rebuilds the store, in which no collection that other replicas can supply refers to lost chunks.
+    fn rebuild(
+        &mut self,
+        env: &Env,
+        options: &Options,
+        backup_dir: &Path,
+        is_replicated: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<(), Error> {
+        let plan = SalvagePlan::new(env, options, Access::Change)?;
+        let mut collections = affected_collections(&plan)?;
+        self.store = Some(plan.apply(backup_dir, &|_, value| recount(value), &mut |contents| {
+            // A lost delete brings back a record whose chunks compaction may have dropped.
+            collections.extend(inconsistent_collections(contents)?);
+            amend_collections(contents, &collections, is_replicated)
+        })?);
+        self.set_collections(&collections, is_replicated);
+        Ok(())
+    }
+
+    fn set_collections(&mut self, damaged: &BTreeSet<Vec<u8>>, is_replicated: &dyn Fn(&[u8]) -> bool) {
+        self.incomplete = damaged.iter().filter(|cell| !is_replicated(cell)).map(|cell| display_key(cell)).collect();
+        self.refetched = damaged.len() - self.incomplete.len();
+    }
+
+    fn collection_lines(&self) -> impl Iterator<Item = String> {
+        let refetched = (self.refetched > 0).then(|| {
+            let count = self.refetched;
+            format!("lost: {count} large collections that may be damaged: the other replicas will supply them again")
+        });
+        refetched.into_iter().chain(self.incomplete.iter().map(|key| {
+            format!("incomplete: {key} may lack elements or show older ones, and has no other replica; restore it")
+        }))
+    }
+
     fn has_nothing_to_do(&self) -> bool {
         self.store.is_none() && !self.lost_store && !self.lost_hints && !self.new_ledger
     }
@@ -214,6 +282,7 @@ impl Salvage {
             lines.extend(
                 store.losses.iter().map(|loss| format!("lost: {}: {}", loss.path.display(), describe_loss(&loss.what))),
             );
+            lines.extend(self.collection_lines());
             let Salvaged { kept, sound_tables, removed, .. } = store;
             lines.push(format!(
                 "kept: {sound_tables} intact SSTables, {kept} entries from damaged SSTables and the WAL; replaced: {} \
@@ -252,8 +321,12 @@ fn describe_loss(what: &LossKind) -> String {
         LossKind::Entries { count, keys } => {
             let mut out = count.map_or_else(|| "entries".to_owned(), |count| format!("{count} entries"));
             for LostKeys { after, before } in keys {
-                let line =
-                    write!(out, ", between {} and {}", display_key(after.as_deref()), display_key(before.as_deref()));
+                let line = write!(
+                    out,
+                    ", between {} and {}",
+                    display_bound(after.as_deref()),
+                    display_bound(before.as_deref())
+                );
                 line.expect("writing to a String cannot fail");
             }
             out + "; older values of these keys, and deleted keys, may reappear"
@@ -271,16 +344,8 @@ fn describe_loss(what: &LossKind) -> String {
     }
 }
 
-/// Formats an engine key as the user's key and database.
-fn display_key(key: Option<&[u8]>) -> String {
-    match key {
-        None => "the end of the SSTable".to_owned(),
-        Some(key) => match decode_key(key) {
-            // The elements of a large list are reported under the list's key.
-            Some(cell) => format!("\"{}\" (database {})", cell.key.escape_ascii(), cell.database.0 % 64),
-            None => format!("\"{}\"", key.escape_ascii()),
-        },
-    }
+fn display_bound(key: Option<&[u8]>) -> String {
+    key.map_or_else(|| "the end of the SSTable".to_owned(), display_key)
 }
 
 #[cfg(test)]

@@ -46,11 +46,13 @@ pub(super) struct MapPages {
     next: u32,
     /// The unexpired fields so far, until the header is written.
     counted: Option<usize>,
+    /// The elements so far in this pass, including expired ones.
+    stored: usize,
 }
 
 impl MapPages {
     pub(super) fn new(form: MapForm) -> MapPages {
-        MapPages { form, next: 0, counted: Some(0) }
+        MapPages { form, next: 0, counted: Some(0), stored: 0 }
     }
 
     fn step_as<F: ElementCodec>(&mut self, step: Step<'_, '_, '_>) -> Result<bool, MissingChunk> {
@@ -63,10 +65,12 @@ impl MapPages {
             return Ok(true);
         }
         let (mut next, mut visited, mut live) = (Some(self.next), 0, 0);
+        let mut stored = self.stored;
         while let Some(from) = next.filter(|_| visited < elements) {
             visited += 1;
             next = map.visit_bucket(from, chunks, |element| {
                 visited += 1;
+                stored += 1;
                 if element.expiry.is_none_or(|expiry| expiry > now_ms) {
                     live += 1;
                     if self.counted.is_none() {
@@ -75,7 +79,12 @@ impl MapPages {
                 }
             })?;
         }
+        // A lost bucket looks like an empty one, and the client would wait for the rest of the reply.
+        if stored > map.len() || next.is_none() && stored < map.len() {
+            return Err(MissingChunk::Unreadable);
+        }
         self.next = next.unwrap_or(0);
+        self.stored = next.map_or(0, |_| stored);
         let Some(count) = self.counted.map(|counted| counted + live) else { return Ok(next.is_some()) };
         self.counted = next.map(|_| count);
         if next.is_none() {

@@ -9,6 +9,7 @@
 
 use annulus_base::codec::{Reader, put_varint, varint_len};
 use annulus_base::types::{Database, SLOTS, Slot, slot_of};
+use annulus_storage::ScanRange;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Added to the database byte of chunk keys, so that chunks sort after all other keys of their slot.
@@ -76,6 +77,29 @@ pub(super) fn parse_chunk_key(cell: &[u8]) -> Option<(Vec<u8>, u64)> {
     let database = key.get_mut(2)?;
     *database = database.checked_sub(CHUNK_DATABASE_OFFSET)?;
     Some((key, u64::from_be_bytes(*rest.first_chunk()?)))
+}
+
+/// Returns ranges that contain the records in `lost`, and the records of the chunks in it.
+#[must_use]
+pub(super) fn records_affected_by(lost: &ScanRange) -> Vec<ScanRange> {
+    let mut ranges = vec![lost.clone()];
+    // In later slots, the records precede their chunks and so lie in the range themselves.
+    let Some(slot) = lost.from.first_chunk::<2>() else { return ranges };
+    let first_chunk = [slot[0], slot[1], CHUNK_DATABASE_OFFSET];
+    if *lost.to <= first_chunk[..] {
+        return ranges;
+    }
+    // Bounds may be shortened, so only their heads are used.
+    let owner_head = |bound: &[u8]| {
+        let mut head = Some(bound).filter(|it| it.starts_with(slot) && is_chunk_key(it))?.to_vec();
+        head.truncate(HEAD_BYTES);
+        head[2] -= CHUNK_DATABASE_OFFSET;
+        Some(head)
+    };
+    let from = owner_head(&lost.from).unwrap_or_else(|| slot.to_vec());
+    let to = owner_head(&lost.to).map_or_else(|| first_chunk.to_vec(), |head| [head, vec![u8::MAX; 16]].concat());
+    ranges.push(ScanRange { from, to });
+    ranges
 }
 
 /// Bytes before the key's length: slot, database, hash.
@@ -202,10 +226,11 @@ pub(super) fn decode_cursor(cursor: u64) -> Option<(Slot, u32)> {
 mod tests {
     use annulus_base::codec::any_bytes;
     use annulus_base::types::{Database, slot_of};
+    use annulus_storage::ScanRange;
 
     use super::{
         CellKey, chunk_key, decode_cursor, decode_key, encode_cursor, encode_key, is_chunk_key, is_key_of,
-        is_valid_key, key_hash, parse_chunk_key,
+        is_valid_key, key_hash, parse_chunk_key, records_affected_by,
     };
 
     #[test]
@@ -233,6 +258,27 @@ mod tests {
         );
         assert_eq!(parse_chunk_key(&cells[4]), Some((key.clone(), 2)));
         assert_eq!((parse_chunk_key(&key), parse_chunk_key(b"")), (None, None));
+    }
+
+    #[test]
+    fn lost_range_affects_the_records_of_all_its_cells() {
+        let mut cells = Vec::new();
+        for (database, name) in [(0, "{a}1"), (0, "{a}2"), (0, "{a}3"), (1, "{a}1"), (0, "{b}1"), (0, "{b}2"), (0, "c")]
+        {
+            let mut key = Vec::new();
+            encode_key(Database(database), name.as_bytes(), &mut key);
+            cells.extend([key.clone(), chunk_key(&key, 5, 0), chunk_key(&key, 5, 1)].map(|cell| (cell, key.clone())));
+        }
+        cells.sort();
+        for (first, last) in (0..cells.len()).flat_map(|first| (first..cells.len()).map(move |last| (first, last))) {
+            let lost = ScanRange { from: cells[first].0.clone(), to: [&cells[last].0[..], &[0]].concat() };
+            let ranges = records_affected_by(&lost);
+            for (_, key) in &cells {
+                let is_affected = cells[first..=last].iter().any(|(_, owner)| owner == key);
+                let is_covered = ranges.iter().any(|range| (&range.from..&range.to).contains(&key));
+                assert_eq!(is_covered, is_affected, "cells {first} to {last}");
+            }
+        }
     }
 
     #[test]

@@ -124,28 +124,8 @@ impl Replica {
         Ok(renewed?)
     }
 
-    /// Replaces damaged SSTables with their intact parts. Returns whether data was lost and must be repaired from other
-    /// replicas. Call it only after [`Replica::begin_salvage`]. Blocks on disk.
-    ///
-    /// # Errors
-    /// Returns storage and ledger errors.
-    pub fn salvage(&self) -> Result<bool, Failure> {
-        let is_lost = !self.engine.rewrite_corrupt_tables()?.is_empty();
-        let mut renewed = Ok(());
-        // Other replicas may store versions that this node wrote and has lost.
-        self.engine.drop_ranges(&mut || {
-            renewed = self.renew_actor();
-            self.gc.floors.chunk_gc.abandon(|_| true);
-            self.expiry.schedule.forget(|_, _| is_lost);
-            Vec::new()
-        })?;
-        renewed?;
-        self.engine.freeze()?;
-        Ok(is_lost)
-    }
-
     /// Switches to a new actor. No write may be in progress.
-    fn renew_actor(&self) -> Result<(), ledger::Error> {
+    pub(super) fn renew_actor(&self) -> Result<(), ledger::Error> {
         let actor = self.ledger.raise(self.clock.system_time_ms())?;
         self.actor.store(actor.bits(), Ordering::Release);
         self.ownership.iter().for_each(|state| state.was_written.store(false, Ordering::Release));

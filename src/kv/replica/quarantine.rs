@@ -11,7 +11,7 @@ use annulus_base::types::{Incarnation, NodeNumber, PartitionId};
 use annulus_model::ring::PartitionPlacement;
 use serde::{Deserialize, Serialize};
 
-use crate::ledger::SuspectData;
+use crate::ledger::{Cause, SuspectData};
 use crate::planted::Bug;
 use crate::replica::{Failure, Replica};
 
@@ -40,6 +40,8 @@ pub(super) struct QuarantineState {
     progress: RepairProgress,
     /// The last loss after which this node has received the global log again.
     global_log_repaired: Option<SuspectData>,
+    /// The mark that the last salvage set before it removed any data. Comparisons under that mark do not count.
+    pending_salvage: Option<SuspectData>,
 }
 
 impl Replica {
@@ -107,7 +109,32 @@ impl Replica {
     /// # Errors
     /// Fails if the ledger cannot be written.
     pub fn begin_salvage(&self) -> Result<(), Failure> {
-        Ok(self.ledger.mark_salvaged_online(self.clock.system_time_ms())?)
+        let mark = self.next_salvage_mark();
+        self.quarantine.lock().pending_salvage = Some(mark);
+        Ok(self.ledger.mark_salvaged_online(mark.wall_ms)?)
+    }
+
+    /// Renews the mark of [`Replica::begin_salvage`], so that anti-entropy starts again and can end the quarantine.
+    /// Blocks on disk.
+    ///
+    /// *Breaks otherwise:* syncs skip the damaged chunks, and end the quarantine before the salvage has removed anything.
+    ///
+    /// # Errors
+    /// Fails if the ledger cannot be written.
+    pub fn end_salvage(&self) -> Result<(), Failure> {
+        Ok(self.ledger.mark_salvaged_online(self.next_salvage_mark().wall_ms)?)
+    }
+
+    /// Whether `loss` is the mark of a salvage that has yet to remove data, so that no comparison can repair it.
+    pub(crate) fn is_salvage_pending(&self, loss: SuspectData) -> bool {
+        self.quarantine.lock().pending_salvage == Some(loss)
+    }
+
+    /// Returns a mark that differs from the current one and from that of the last salvage.
+    fn next_salvage_mark(&self) -> SuspectData {
+        let pending = self.quarantine.lock().pending_salvage;
+        let earlier = self.data_loss().into_iter().chain(pending).map(|mark| mark.wall_ms + 1);
+        SuspectData { cause: Cause::Salvaged, wall_ms: earlier.fold(self.clock.system_time_ms(), u64::max) }
     }
 
     /// Records that other members remember an incarnation of this node that its data does not. Blocks on disk.

@@ -15,6 +15,7 @@
 //! These are pure values: the module has no keys, versions, locks or replies.
 
 pub mod chunks;
+mod digest;
 pub mod edits;
 mod element_set;
 mod field_ttl;
@@ -29,6 +30,7 @@ pub mod sorted;
 pub mod stream;
 pub mod string;
 
+pub use digest::ElementDigest;
 pub use element_set::ElementSet;
 pub use field_ttl::{first_expiry, has_field_ttls, key_expiry, update_ttl_header, without_expired};
 pub use hash::{Hash, HashCodec};

@@ -50,7 +50,7 @@ impl Engine {
     /// The disk is full or failed.
     pub fn freeze(&self) -> Result<(), Error> {
         // The flush thread keeps retrying, and may find space later.
-        self.shared.flush_all().inspect_err(|_| self.shared.wake_flush())
+        self.shared.flush_all(false).inspect_err(|_| self.shared.wake_flush())
     }
 }
 
@@ -61,13 +61,20 @@ impl Flusher {
 }
 
 impl EngineShared {
-    fn flush_all(&self) -> Result<(), Error> {
+    /// Makes the current key counts durable, by a flush even if the memtable is empty.
+    pub(super) fn save_key_counts(&self) -> Result<(), Error> {
+        self.wal.append_marker();
+        self.flush_all(true).inspect_err(|_| self.wake_flush())
+    }
+
+    fn flush_all(&self, is_forced: bool) -> Result<(), Error> {
         let mut flusher = self.flusher.lock();
         let mut wants_rotation = true;
         loop {
             self.make_space(&mut flusher)?;
             // With too many frozen memtables, rotation has to wait until the oldest is flushed.
-            wants_rotation = wants_rotation && !self.wal.with_buffer(|buffer| !buffer.is_used() || buffer.rotate());
+            wants_rotation =
+                wants_rotation && !self.wal.with_buffer(|buffer| !(is_forced || buffer.is_used()) || buffer.rotate());
             match self.flush_step(&mut flusher)? {
                 JobProgress::Done if wants_rotation => {}
                 JobProgress::Done => return Ok(()),

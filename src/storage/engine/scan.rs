@@ -12,6 +12,7 @@ use crate::engine::{Engine, EngineShared};
 use crate::error::Error;
 use crate::memtable::{HashedKey, MemtableEntry, Shard};
 use crate::types::{ScanLimit, ScanRange};
+use crate::view::Replacements;
 
 /// Minimum number of shards in the first pass of a page.
 const FIRST_SHARDS: usize = 4;
@@ -32,12 +33,23 @@ impl Engine {
     /// # Errors
     /// A table could not be read.
     pub fn scan(&self, range: &ScanRange, limit: ScanLimit, visit: VisitEntry<'_>) -> Result<Option<Vec<u8>>, Error> {
+        self.scan_replacing(range, limit, &Replacements::new(), visit)
+    }
+
+    /// Like [`Engine::scan`], as if some tables had been replaced.
+    pub(super) fn scan_replacing(
+        &self,
+        range: &ScanRange,
+        limit: ScanLimit,
+        replacements: &Replacements,
+        visit: VisitEntry<'_>,
+    ) -> Result<Option<Vec<u8>>, Error> {
         let mut page = Page { limit, entries: 0, bytes: 0 };
         let mut part = range.clone();
         let mut shards = FIRST_SHARDS.max(limit.entries / SHARD_ENTRIES);
         while part.from < part.to {
             let memory = self.shared.copy_memtables(&part, limit, shards);
-            let visited = self.shared.visit_part(&part, &memory, &mut page, visit);
+            let visited = self.shared.visit_part(&part, &memory, replacements, &mut page, visit);
             if let Some(next) = visited.inspect_err(|error| self.shared.record_corruption(error))? {
                 return Ok(Some(next));
             }
@@ -120,10 +132,11 @@ impl EngineShared {
         &self,
         part: &ScanRange,
         memory: &MemtableCopy,
+        replacements: &Replacements,
         page: &mut Page,
         visit: VisitEntry<'_>,
     ) -> Result<Option<Vec<u8>>, Error> {
-        let tables = self.view().cursor(&part.from, &memory.end);
+        let tables = self.view().cursor_replacing(&part.from, &memory.end, replacements);
         let mut merge = PageMerge { tables: PeekedCursor::begin(tables)?, memory, next: 0 };
         while let Some((key, value)) = merge.current() {
             if page.is_full() {

@@ -5,4 +5,4 @@ mod salvage;
 
 pub(super) use inspection::lock_to_read;
 pub use inspection::{Inspection, inspect};
-pub use salvage::{Loss, LossKind, Recount, Salvaged, infer_layout, plan_salvage, salvage};
+pub use salvage::{Loss, LossKind, Recount, SalvagePlan, Salvaged, StoreContents, infer_layout, plan_salvage, salvage};

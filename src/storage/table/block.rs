@@ -60,20 +60,26 @@ pub(crate) fn seal(kind: BlockKind, contents: &[u8], compression: Compression, o
     (out.len() - start) as u32
 }
 
+/// Verifies the checksum of a stored block, and returns the bytes that it covers.
+///
+/// # Errors
+/// A description of the corruption.
+#[inline]
+pub(super) fn check(stored: &[u8]) -> Result<&[u8], &'static str> {
+    match stored.split_first_chunk().filter(|_| stored.len() >= BLOCK_HEADER_BYTES) {
+        Some((crc, rest)) if u64::from_le_bytes(*crc) == crc64(rest) => Ok(rest),
+        Some(_) => Err("block checksum mismatch"),
+        None => Err("block is shorter than its header"),
+    }
+}
+
 /// Validates and decompresses a stored block of the given kind.
 ///
 /// # Errors
 /// A description of the corruption.
 pub(crate) fn open(stored: &[u8], kind: BlockKind) -> Result<Arc<[u8]>, &'static str> {
-    if stored.len() < BLOCK_HEADER_BYTES {
-        return Err("block is shorter than its header");
-    }
-    let mut reader = Reader::new(stored);
+    let mut reader = Reader::new(check(stored)?);
     let short = |_| "block is shorter than its header";
-    let crc = reader.u64().map_err(short)?;
-    if stored.get(8..).map(crc64) != Some(crc) {
-        return Err("block checksum mismatch");
-    }
     if reader.u8().map_err(short)? != kind as u8 {
         return Err("unexpected block type");
     }

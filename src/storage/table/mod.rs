@@ -1,13 +1,14 @@
 //! SSTables: immutable, sorted, compressed and checksummed table files. `format.rs` describes the layout.
 //!
 //! Reading order: `format.rs`, `block.rs`, `entries.rs`, `bloom.rs`, `writer.rs`, `bounds.rs`, `run_writer.rs`,
-//! `meta_block.rs`, `reader.rs`, `obsolete.rs`, `cursor.rs`, `verify.rs`.
+//! `meta_block.rs`, `reader.rs`, `obsolete.rs`, `cursor.rs`, `verify.rs`, `checksums.rs`.
 //!
 //! The manifest records which tables exist, and the view determines the order in which they are searched.
 
 mod block;
 mod bloom;
 mod bounds;
+mod checksums;
 mod compression_choice;
 mod cursor;
 mod entries;
@@ -28,6 +29,7 @@ mod tests;
 pub(crate) use block::Compression;
 pub(crate) use bloom::{Bloom, KeyHash};
 pub(crate) use bounds::{BOUND_BYTES, shorten_first, shorten_last};
+pub(crate) use checksums::ChecksumScan;
 pub(crate) use cursor::{KeyBounds, ReadPattern, TableCursor};
 pub(crate) use entries::common_len;
 pub(crate) use fence::{Fence, prefix};

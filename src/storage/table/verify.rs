@@ -22,6 +22,8 @@ use crate::table::format::{
     BLOCK_HEADER_BYTES, BlockHandle, BlockKind, FOOTER_BYTES, FORMAT_VERSION, Footer, FooterError, MAX_CONTENT_BYTES,
     TableProperties,
 };
+use crate::table::info::TableInfo;
+use crate::types::ScanRange;
 
 /// Largest file accepted as a table; far above what any writer produces.
 const MAX_TABLE_BYTES: u64 = 1 << 40;
@@ -41,6 +43,24 @@ pub(crate) struct TableReport {
     pub(crate) keys: u64,
     /// The key ranges that are lost.
     pub(crate) lost: Vec<LostKeys>,
+    /// The last readable key.
+    last: Option<Vec<u8>>,
+}
+
+impl TableReport {
+    /// Returns key ranges that contain all lost entries of the table with the metadata `info`.
+    pub(crate) fn lost_ranges(&self, info: &TableInfo) -> Vec<ScanRange> {
+        let mut gaps = self.lost.clone();
+        // A truncated file may end without an unreadable block.
+        if self.keys < info.keys && (gaps.is_empty() || self.last.as_ref() != Some(&info.last)) {
+            gaps.push(LostKeys { after: self.last.clone().filter(|last| *last != info.last), before: None });
+        }
+        let range = |gap: LostKeys| ScanRange {
+            from: gap.after.unwrap_or_default().max(info.first.clone()),
+            to: [gap.before.as_deref().unwrap_or(&info.last), &[0]].concat(),
+        };
+        gaps.into_iter().map(range).filter(|range| range.from < range.to).collect()
+    }
 }
 
 /// A range of engine keys whose entries are lost.
@@ -60,13 +80,8 @@ pub(crate) type StoredEntryVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Resu
 /// # Errors
 /// If the file cannot be opened, or a later release wrote it. Unreadable parts are reported as corruption instead.
 pub(crate) fn verify(disk: &dyn Disk, path: &Path, visit: StoredEntryVisitor<'_>) -> Result<TableReport, Error> {
-    let io = |source| Error::io(path, source);
-    let file = disk.open(path, OpenMode::Read).map_err(io)?;
-    let bytes = file.len().map_err(io)?;
-    let found = TableReport { bytes, ..TableReport::default() };
-    let mut verifier =
-        Verifier { file, visit, found, filters: Vec::new(), filters_passed: 0, last: None, is_in_gap: false };
-    if bytes > MAX_TABLE_BYTES {
+    let mut verifier = Verifier::open(disk, path, visit)?;
+    if verifier.found.bytes > MAX_TABLE_BYTES {
         verifier.report(0, "SSTable is too large");
     } else {
         let layout = verifier.read_layout(path)?;
@@ -75,7 +90,18 @@ pub(crate) fn verify(disk: &dyn Disk, path: &Path, visit: StoredEntryVisitor<'_>
     }
     verifier.close_gap(None);
     verifier.found.corruptions.sort_by_key(|corruption| corruption.offset);
-    Ok(verifier.found)
+    Ok(TableReport { last: verifier.last, ..verifier.found })
+}
+
+/// Verifies everything but the data blocks of the table at `path`. Returns its file and those blocks, in order.
+pub(super) fn verify_metadata(disk: &dyn Disk, path: &Path) -> Result<(Box<dyn File>, Vec<BlockHandle>), Error> {
+    let visit: StoredEntryVisitor<'_> = &mut |_, _| Ok(());
+    let mut verifier = Verifier::open(disk, path, visit)?;
+    let layout = verifier.read_layout(path)?;
+    match verifier.found.corruptions.first() {
+        Some(corruption) => Err(Error::corrupt(path, corruption.offset, corruption.what)),
+        None => Ok((verifier.file, layout.data.iter().map(|indexed| indexed.handle).collect())),
+    }
 }
 
 /// A data block listed in the index.
@@ -107,7 +133,14 @@ struct Verifier<'a> {
     is_in_gap: bool,
 }
 
-impl Verifier<'_> {
+impl<'a> Verifier<'a> {
+    fn open(disk: &dyn Disk, path: &Path, visit: StoredEntryVisitor<'a>) -> Result<Self, Error> {
+        let io = |source| Error::io(path, source);
+        let file = disk.open(path, OpenMode::Read).map_err(io)?;
+        let found = TableReport { bytes: file.len().map_err(io)?, ..TableReport::default() };
+        Ok(Verifier { file, visit, found, filters: Vec::new(), filters_passed: 0, last: None, is_in_gap: false })
+    }
+
     fn report(&mut self, offset: u64, what: &'static str) {
         self.found.corruptions.push(Corruption { offset, what });
     }

@@ -10,9 +10,9 @@
 //! Opening is in `open`. The engine owns the memtables, the WAL and the directory lock.
 
 mod open;
+mod rewrite;
 
 use std::collections::{BTreeMap, HashMap};
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -27,13 +27,11 @@ use crate::compaction::backlog_bytes;
 use crate::cursor::Cursor;
 use crate::error::Error;
 use crate::filter::Filter;
-use crate::manifest::{ManifestFile, ManifestState, PlacedTable, counts_path};
+use crate::manifest::{ManifestFile, ManifestState, counts_path};
 use crate::options::Options;
 use crate::range_drop::{NumberedDrop, RangeDrops, TableAge};
 use crate::run::Run;
-use crate::table::{
-    Compression, LostKeys, RunOptions, RunWriter, Table, TableContext, TableFile, TableOptions, table_path, verify,
-};
+use crate::table::{Compression, RunOptions, RunWriter, Table, TableContext, TableFile, TableOptions, table_path};
 use crate::view::{LEVELS, TableView};
 
 pub(crate) use crate::compaction::Compactor;
@@ -41,6 +39,7 @@ pub(crate) use crate::flush::{Flush, FlushInfo};
 pub(crate) use crate::manifest::ManifestEdit;
 pub(crate) use crate::range_drop::RangeDrop;
 pub(crate) use crate::table_set::open::LoadedTables;
+pub(crate) use crate::table_set::rewrite::RewrittenTables;
 
 /// The result of one step of an incremental job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,9 +49,6 @@ pub(crate) enum JobProgress {
     /// Nothing is left to do.
     Done,
 }
-
-/// An inclusive range of keys lost from a corrupt table.
-pub(crate) type LostRange = (Vec<u8>, Vec<u8>);
 
 /// A cheaply cloned handle to all SSTables of a store.
 #[derive(Clone)]
@@ -181,28 +177,6 @@ impl TableSet {
         }
     }
 
-    /// Replaces the table at `path` with its readable entries and returns the lost key ranges. Returns none if the
-    /// table is no longer in the view.
-    pub(crate) fn repair_table(&self, path: &Path) -> Result<Vec<LostRange>, Error> {
-        let (shared, dir) = (&*self.shared, &self.shared.context.dir);
-        let find = || {
-            let manifest = shared.manifest.lock();
-            manifest.state.tables.values().find(|placed| table_path(dir, placed.info.number) == path).cloned()
-        };
-        let Some(PlacedTable { level, run, info }) = find() else { return Ok(Vec::new()) };
-        let mut writer = shared.run_writer((level, Compression::Zstd(1)), info.age());
-        let found = verify(&*shared.context.disk, path, &mut |key, value| match key >= info.first.as_slice() {
-            true => writer.add(key, value),
-            false => Ok(()),
-        })?;
-        let added = writer.finish()?.into_iter().map(|info| PlacedTable { level, run, info }).collect();
-        let edit = ManifestEdit { added, removed: vec![info.number], ..ManifestEdit::default() };
-        let is_repaired = shared.commit(edit)?;
-        let span =
-            |lost: LostKeys| (lost.after.unwrap_or(info.first.clone()), lost.before.unwrap_or(info.last.clone()));
-        Ok(if is_repaired { found.lost.into_iter().map(span).collect() } else { Vec::new() })
-    }
-
     /// Creates the compactor. At most one may exist at a time.
     pub(crate) fn compactor(&self, filter: Arc<dyn Filter>) -> Compactor {
         Compactor::new(&self.shared, filter)
@@ -299,13 +273,18 @@ impl TableSetShared {
 
     /// Makes `edit` durable and installs the resulting view. Returns `false` and changes nothing if a table that the
     /// edit removes or trims no longer exists.
-    pub(crate) fn commit(&self, mut edit: ManifestEdit) -> Result<bool, Error> {
+    pub(crate) fn commit(&self, edit: ManifestEdit) -> Result<bool, Error> {
+        self.commit_if(edit, &|_| true)
+    }
+
+    /// Like [`TableSetShared::commit`], but also returns `false` unless `is_valid` accepts the current state.
+    fn commit_if(&self, mut edit: ManifestEdit, is_valid: &dyn Fn(&ManifestState) -> bool) -> Result<bool, Error> {
         let mut files: HashMap<u64, Arc<TableFile>> = HashMap::new();
         let ready = self.open_added(&edit, &mut files);
         let mut manifest = self.manifest.lock();
         let mut named = edit.removed.iter().chain(edit.trimmed.iter().map(|(number, _)| number));
         let is_current = named.all(|number| manifest.state.tables.contains_key(number));
-        if ready.is_err() || !is_current {
+        if ready.is_err() || !is_current || !is_valid(&manifest.state) {
             self.discard(&edit);
             return ready.map(|()| false);
         }

@@ -55,7 +55,8 @@ fn commands(key: &str, generation: u64) -> Vec<String> {
             let mut commands = all(&|index| format!("XADD stream {}-{index} f {}", generation + 1, new(index)));
             commands.extend((generation == 0).then(|| "XGROUP CREATE stream group 0".to_owned()));
             commands.push(format!("XREADGROUP GROUP group c{generation} COUNT 150 STREAMS stream >"));
-            commands.push(format!("XACK stream group {}", all(&|index| format!("{generation}-{}", 2 * index)).join(" ")));
+            commands
+                .push(format!("XACK stream group {}", all(&|index| format!("{generation}-{}", 2 * index)).join(" ")));
             commands
         }
         _ => (0..STRING_ELEMENTS)

@@ -431,7 +431,7 @@ impl AntiEntropy {
                 queue.retries.clear();
             }
         }
-        let Some(data_loss) = data_loss else { return };
+        let Some(data_loss) = data_loss.filter(|loss| !self.parts.replica.is_salvage_pending(*loss)) else { return };
         let compared = self.queues.iter().filter(|(_, queue)| queue.round_complete).map(|(node, _)| *node);
         self.parts.replica.update_repair_progress(data_loss, |progress| progress.compared.extend(compared));
         // A member that shares no partition with this node cannot supply anything.

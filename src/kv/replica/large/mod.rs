@@ -26,6 +26,7 @@ pub(super) mod long;
 mod long_merge;
 pub(super) mod merge;
 mod missing;
+pub(super) mod offline;
 pub(super) mod replicate;
 pub(super) mod rewrite;
 pub(super) mod snapshot;

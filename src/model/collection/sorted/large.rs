@@ -11,6 +11,7 @@ use annulus_base::codec::{MAX_VARINT_LEN, Reader, put_bytes};
 use smallvec::SmallVec;
 
 use crate::collection::chunks::{ChunkAccess, MissingChunk};
+use crate::collection::map::large::BucketWalk;
 use crate::collection::sorted::range::resolve_ranks;
 use crate::collection::sorted::tree::{RankTree, TreeEdit};
 use crate::collection::sorted::{Scored, ScoredElement, SortedRange, SortedSet, encode, order};
@@ -120,6 +121,16 @@ impl LargeSortedSet {
     #[must_use]
     pub fn bucket_of(&self, member: &[u8]) -> i64 {
         self.members.bucket_of(member)
+    }
+
+    /// As [`LargeMap::verify_bucket`].
+    pub(crate) fn verify_bucket(
+        &self,
+        walk: &mut BucketWalk,
+        chunks: &mut impl ChunkAccess,
+        mut visit: impl FnMut(f64, &[u8]),
+    ) -> Result<(), MissingChunk> {
+        self.members.verify_bucket(walk, chunks, |member| visit(score_of(member), member.name))
     }
 
     /// As [`LargeMap::sample`].

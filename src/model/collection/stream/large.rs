@@ -186,6 +186,35 @@ impl LargeStream {
         Ok(value)
     }
 
+    /// Visits about `max_bytes` of the rows from `index` on, with their scores, and returns the next index. After the
+    /// trees, the entries of the edge and the stream's header are visited as rows.
+    pub(crate) fn visit_rows_from(
+        &self,
+        index: usize,
+        max_bytes: usize,
+        chunks: &mut impl ChunkAccess,
+        mut visit: impl FnMut(f64, &[u8]),
+    ) -> Result<Option<usize>, MissingChunk> {
+        let mut rank = index;
+        for tree in [&self.entries.tree, &self.groups.tree] {
+            let count = tree.count()?;
+            if rank < count {
+                let rows = tree.slice_within((rank..count, max_bytes), chunks)?;
+                let rows = SortedSet::read(&rows).ok().filter(|rows| rows.len() > 0).ok_or(Unreadable)?;
+                rows.elements().try_for_each(|row| row.map(|row| visit(row.score, row.member)))?;
+                return Ok(Some(index + rows.len()));
+            }
+            rank -= count;
+        }
+        let edge = Stream::read(&self.edge)?;
+        let (score, _) = RowClass::Entry.scored(&[]);
+        edge.entries().try_for_each(|entry| entry.map(|entry| visit(score, &entry_row(&entry))))?;
+        let mut header = Vec::new();
+        edge.with_entries(0, &[]).put(&mut header);
+        visit(score, &header);
+        Ok(None)
+    }
+
     /// Calls `read` with the stream's rows. Its result is returned only if all rows that it accessed were available.
     ///
     /// # Errors

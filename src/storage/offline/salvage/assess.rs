@@ -15,7 +15,8 @@ use crate::offline::inspection::list_readable;
 use crate::offline::salvage::{Loss, LossKind, Salvaged};
 use crate::range_drop::{NumberedDrop, RangeDrop, RangeDrops};
 use crate::table::{self, LostKeys, TableInfo, TableReport, table_path};
-use crate::wal::{self, ReplayedOp, WalMetadata};
+use crate::types::ScanRange;
+use crate::wal::{self, ReplayedOp, WalMetadata, Write};
 
 /// The surviving parts of a store.
 #[derive(Debug, Default)]
@@ -36,6 +37,10 @@ pub(super) struct Assessment {
     pub(super) generation: u64,
     /// No file has this number or a greater one.
     pub(super) next_number: u64,
+    /// Key ranges that contain all lost entries of tables, and all that may be in the wrong order.
+    pub(super) lost: Vec<ScanRange>,
+    /// The LSN from which WAL records may be lost, if any are.
+    pub(super) wal_gap: Option<Lsn>,
 }
 
 /// Reads the whole store in `dir`.
@@ -62,6 +67,39 @@ pub(super) fn assess(disk: &dyn Disk, dir: &Path) -> Result<Assessment, Error> {
 }
 
 impl Assessment {
+    /// Describes a store that was found to be intact, without reading its tables.
+    pub(super) fn of_intact(disk: &dyn Disk, dir: &Path) -> Result<Assessment, Error> {
+        let state = manifest::verify(disk, dir)?.state.unwrap_or_else(ManifestState::new);
+        let wal = state.wal_metadata(saved_generation(disk, dir, &state)?);
+        let tables = state.tables.into_values().collect();
+        let mut found = Assessment { wal, drops: state.drops, tables, ..Assessment::default() };
+        found.assess_wal(disk, dir)?;
+        Ok(found)
+    }
+
+    /// Passes the writes in the WAL to `visit`, oldest first, except for those that were dropped with their range.
+    pub(super) fn visit_wal(
+        &self,
+        disk: &dyn Disk,
+        dir: &Path,
+        visit: &mut dyn FnMut(&Write<'_>),
+    ) -> Result<(), Error> {
+        let report = wal::verify(disk, dir, &self.wal, &mut |_, op| {
+            match op {
+                ReplayedOp::Write(write) if !self.is_dropped(&write) => visit(&write),
+                ReplayedOp::Write(_) | ReplayedOp::Drop(_) => {}
+            }
+            Ok(())
+        });
+        report.map(drop)
+    }
+
+    /// Whether a range containing the key was dropped after the write.
+    pub(super) fn is_dropped(&self, write: &Write<'_>) -> bool {
+        let hides = |drop: &RangeDrop| drop.lsn > write.lsn && *write.key >= *drop.from && *write.key < *drop.to;
+        self.drops.ranges().iter().any(|numbered| hides(&numbered.drop))
+    }
+
     fn record_loss(&mut self, path: &Path, what: LossKind) {
         self.salvaged.losses.push(Loss { path: path.to_owned(), what });
     }
@@ -79,6 +117,7 @@ impl Assessment {
         for placed in state.tables.into_values() {
             let path = table_path(dir, placed.info.number);
             let Some(found) = read_table(disk, &path)? else {
+                self.lost.extend(TableReport::default().lost_ranges(&placed.info));
                 let keys = vec![LostKeys { after: Some(placed.info.first), before: Some(placed.info.last) }];
                 self.record_loss(&path, LossKind::Entries { count: Some(placed.info.keys), keys });
                 continue;
@@ -99,6 +138,7 @@ impl Assessment {
         } else {
             self.damaged.insert(placed.info.number);
             self.salvaged.kept += found.keys;
+            self.lost.extend(found.lost_ranges(&placed.info));
             let count = placed.info.keys.checked_sub(found.keys).filter(|_| placed.info.keys > 0);
             if count != Some(0) || !found.lost.is_empty() {
                 self.record_loss(path, LossKind::Entries { count, keys: found.lost.clone() });
@@ -111,6 +151,7 @@ impl Assessment {
 
     fn assess_without_manifest(&mut self, disk: &dyn Disk, dir: &Path, numbers: &[u64]) -> Result<(), Error> {
         self.record_loss(&dir.join("CURRENT"), LossKind::Manifest);
+        self.lost.push(ScanRange { from: Vec::new(), to: unknown_info().last });
         let mut remains = manifest::salvage_edits(disk, dir)?;
         for number in numbers.iter().filter(|number| !remains.removed.contains(number)) {
             let path = table_path(dir, *number);
@@ -157,6 +198,9 @@ impl Assessment {
         for (path, _) in &report.missing {
             self.record_loss(path, LossKind::Writes { bytes: None });
         }
+        let gaps = report.segments.iter().flat_map(|segment| &segment.lost).map(|(from, _)| Lsn(*from));
+        let is_unknown = !report.missing.is_empty() || report.segments.iter().any(|segment| segment.has_read_error);
+        self.wal_gap = gaps.chain(is_unknown.then_some(Lsn(0))).min();
         let newest_drop = self.drops.ranges().iter().map(|drop| drop.drop.lsn).max();
         self.end = self.end.max(report.end).max(newest_drop.unwrap_or_default());
         self.generation = report.generation.max(self.wal.generation.unwrap_or(0));

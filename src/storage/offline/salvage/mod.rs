@@ -13,6 +13,7 @@
 //!   every table is used unless a valid frame records its removal. Of two tables with the same key, the one with the
 //!   greater LSN is newer: flushes happen in LSN order, and compaction gives its outputs the greatest LSN of its inputs
 //!   and greater file numbers. Tables that were already replaced do no harm below their replacements.
+//! - **Records that depend on lost ones** are replaced by their owner, in a run newer than all others.
 //! - **Key counts** are recomputed from the surviving records, with a function that the owner of the records supplies.
 //!
 //! Invariant: nothing is changed until every file to be removed has been linked into a separate directory. The rename
@@ -21,23 +22,34 @@
 //! The caller raises the incarnation first. Records are not interpreted here.
 
 mod assess;
+mod contents;
 mod rebuild;
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use annulus_base::types::PartitionLayout;
-use annulus_env::Env;
+use annulus_env::{Env, FileLock};
 
 use crate::count_delta::CountDelta;
+use crate::engine::VisitEntry;
 use crate::error::Error;
 use crate::offline::inspection::{lock, lock_to_read};
-use crate::offline::salvage::assess::assess;
+use crate::offline::salvage::assess::{Assessment, assess};
 use crate::offline::salvage::rebuild::rebuild;
 use crate::options::Options;
-use crate::table::LostKeys;
+use crate::table::{self, LostKeys, table_path};
 use crate::table_set::LoadedTables;
+use crate::transaction::Access;
+use crate::types::ScanRange;
+
+pub use contents::StoreContents;
+
+/// Returns the entries to add to the salvaged contents.
+type Amend<'a> = &'a mut dyn FnMut(&StoreContents) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Error>;
 
 /// Returns a record's contribution to the key counts, as if its key were new.
 pub type Recount<'a> = &'a dyn Fn(&[u8], &[u8]) -> CountDelta;
@@ -100,8 +112,7 @@ pub fn infer_layout(env: &Env, options: &Options) -> Option<PartitionLayout> {
 /// # Errors
 /// As [`salvage`].
 pub fn plan_salvage(env: &Env, options: &Options) -> Result<Salvaged, Error> {
-    let _lock = lock_to_read(&*env.disk, &options.dir)?;
-    Ok(assess(&*env.disk, &options.dir)?.salvaged)
+    Ok(SalvagePlan::new(env, options, Access::Look)?.into_report())
 }
 
 /// Rebuilds a valid store from the remains of the one in `options.dir`. Copies of all removed files go to `keep`, an
@@ -110,8 +121,74 @@ pub fn plan_salvage(env: &Env, options: &Options) -> Result<Salvaged, Error> {
 /// # Errors
 /// `LockedKeys`, `FutureFormat`, or any I/O error. The store is then either unchanged or already salvaged.
 pub fn salvage(env: &Env, options: &Options, keep: &Path, recount: Recount<'_>) -> Result<Salvaged, Error> {
-    let _lock = lock(&*env.disk, &options.dir)?;
-    let found = assess(&*env.disk, &options.dir)?;
-    rebuild(env, options, (keep, recount), &found)?;
-    Ok(found.salvaged)
+    SalvagePlan::new(env, options, Access::Change)?.apply(keep, recount, &mut |_| Ok(BTreeMap::new()))
+}
+
+/// A salvage that has read the store and changed nothing yet. It keeps the store locked.
+pub struct SalvagePlan<'a> {
+    env: &'a Env,
+    options: &'a Options,
+    found: Assessment,
+    _lock: Option<Box<dyn FileLock>>,
+}
+
+impl<'a> SalvagePlan<'a> {
+    /// Reads the whole store in `options.dir`. Only a plan with [`Access::Change`] may be applied.
+    ///
+    /// # Errors
+    /// As [`salvage`].
+    pub fn new(env: &'a Env, options: &'a Options, access: Access) -> Result<Self, Error> {
+        let lock = match access {
+            Access::Look => lock_to_read(&*env.disk, &options.dir)?,
+            Access::Change => Some(lock(&*env.disk, &options.dir)?),
+        };
+        Ok(SalvagePlan { env, options, found: assess(&*env.disk, &options.dir)?, _lock: lock })
+    }
+
+    /// Returns what the salvage keeps and loses.
+    #[must_use]
+    pub fn into_report(self) -> Salvaged {
+        self.found.salvaged
+    }
+
+    /// Key ranges that contain all lost entries of tables.
+    #[must_use]
+    pub fn lost(&self) -> &[ScanRange] {
+        &self.found.lost
+    }
+
+    /// Passes the surviving entries that lie in `ranges`, or follow a lost part of the WAL, to `visit`. Of several
+    /// entries with the same key, the newest comes last.
+    ///
+    /// # Errors
+    /// As [`salvage`].
+    pub fn visit_survivors(&self, ranges: &[ScanRange], visit: VisitEntry<'_>) -> Result<(), Error> {
+        let (disk, dir, found) = (&*self.env.disk, &self.options.dir, &self.found);
+        let overlaps =
+            |first: &[u8], last: &[u8]| ranges.iter().any(|range| *range.from <= *last && *first < *range.to);
+        let mut tables = Vec::from_iter(found.tables.iter().filter(|it| overlaps(&it.info.first, &it.info.last)));
+        tables.sort_by_key(|it| (Reverse(it.level), it.run, it.info.max_lsn, it.info.number));
+        for info in tables.into_iter().map(|placed| &placed.info) {
+            table::verify(disk, &table_path(dir, info.number), &mut |key, value| {
+                if *key >= *info.first && overlaps(key, key) && !found.drops.hides_key(key, info.age()) {
+                    visit(key, value);
+                }
+                Ok(())
+            })?;
+        }
+        found.visit_wal(disk, dir, &mut |write| {
+            if found.wal_gap.is_some_and(|gap| write.lsn >= gap) || overlaps(write.key, write.key) {
+                visit(write.key, write.value);
+            }
+        })
+    }
+
+    /// Like [`salvage`]. The entries that `amend` returns become part of the salvaged store, in the same atomic step.
+    ///
+    /// # Errors
+    /// As [`salvage`].
+    pub fn apply(self, keep: &Path, recount: Recount<'_>, amend: Amend<'_>) -> Result<Salvaged, Error> {
+        rebuild(self.env, self.options, &self.found, keep, recount, amend)?;
+        Ok(self.into_report())
+    }
 }

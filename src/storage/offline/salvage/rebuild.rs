@@ -1,37 +1,34 @@
 //! The writing half of a salvage: writes new tables, key counts and a manifest, switches `CURRENT`, and removes the old
 //! files.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_base::types::Lsn;
 use annulus_env::{Disk, Env};
-use parking_lot::Mutex;
 
-use crate::cache::BlockCache;
 use crate::error::Error;
 use crate::file_copy::link_or_copy;
 use crate::key_counts;
 use crate::manifest::{ManifestFile, ManifestState, PlacedTable, counts_path, write_counts};
-use crate::offline::salvage::Recount;
 use crate::offline::salvage::assess::Assessment;
+use crate::offline::salvage::contents::{StoreContents, table_context};
+use crate::offline::salvage::{Amend, Recount};
 use crate::options::Options;
 use crate::range_drop::TableAge;
-use crate::table::{self, Compression, OpenTables, RunOptions, RunWriter, TableContext, TableOptions, table_path};
-use crate::table_set::build_view;
-use crate::wal::{self, ReplayedOp, Write};
-
-/// Size of the block cache while the key counts are recomputed.
-const CACHE_BYTES: u64 = 8 << 20;
+use crate::table::{self, Compression, RunOptions, RunWriter, TableContext, TableOptions, table_path};
+use crate::wal::{self, ReplayedOp};
 
 /// Writes the salvaged store.
 pub(super) fn rebuild(
     env: &Env,
     options: &Options,
-    (keep, recount): (&Path, Recount<'_>),
     assessment: &Assessment,
+    keep: &Path,
+    recount: Recount<'_>,
+    amend: Amend<'_>,
 ) -> Result<(), Error> {
     let (disk, dir) = (&env.disk, &options.dir);
     keep_copies(&**disk, keep, assessment)?;
@@ -43,6 +40,8 @@ pub(super) fn rebuild(
         let why = "two reads of the store returned different data; copy it to another disk and salvage the copy";
         return Err(Error::io(dir, std::io::Error::other(why)));
     }
+    let entries = amend(&StoreContents::of_tables(&state, &builder.context)?)?;
+    builder.flush(&mut state, SegmentWrites { entries, end: assessment.end })?;
     let counts = builder.recount_keys(&state, recount)?;
     let number = builder.next_number();
     write_counts(&**disk, &counts_path(dir, number), &counts)?;
@@ -82,15 +81,9 @@ struct Builder<'a> {
 
 impl<'a> Builder<'a> {
     fn new(env: &Env, options: &'a Options, assessment: &'a Assessment) -> Self {
-        let context = TableContext {
-            disk: Arc::clone(&env.disk),
-            dir: options.dir.clone(),
-            cache: BlockCache::new(CACHE_BYTES),
-            open_tables: OpenTables::new(options.open_tables),
-            obsolete_tables: Mutex::new(Vec::new()),
-        };
+        let context = table_context(&env.disk, &options.dir);
         let numbers = Arc::new(AtomicU64::new(assessment.next_number));
-        Builder { options, assessment, context: Arc::new(context), numbers, entries_read: 0 }
+        Builder { options, assessment, context, numbers, entries_read: 0 }
     }
 
     fn next_number(&self) -> u64 {
@@ -153,7 +146,7 @@ impl<'a> Builder<'a> {
                 self.flush(state, std::mem::take(&mut writes))?;
                 generation = segment;
             }
-            if !self.is_dropped(&write) {
+            if !self.assessment.is_dropped(&write) {
                 writes.entries.insert(write.key.to_vec(), write.value.to_vec());
             }
             writes.end = write.lsn;
@@ -165,14 +158,6 @@ impl<'a> Builder<'a> {
             assign_runs(state);
         }
         Ok(())
-    }
-
-    /// Whether a range containing the key was dropped after the write.
-    fn is_dropped(&self, write: &Write<'_>) -> bool {
-        let hides = |drop: &crate::table_set::RangeDrop| {
-            drop.lsn > write.lsn && *write.key >= *drop.from && *write.key < *drop.to
-        };
-        self.assessment.drops.ranges().iter().any(|numbered| hides(&numbered.drop))
     }
 
     fn flush(&self, state: &mut ManifestState, writes: SegmentWrites) -> Result<(), Error> {
@@ -188,7 +173,7 @@ impl<'a> Builder<'a> {
 
     /// Recomputes and encodes the key counts of the tables in `state`.
     fn recount_keys(&self, state: &ManifestState, recount: Recount<'_>) -> Result<Vec<u8>, Error> {
-        let view = build_view(state, &self.context, (1, &HashMap::new()))?;
+        let view = StoreContents::of_tables(state, &self.context)?.tables;
         let partitions = key_counts::recount(&view, self.options.layout, recount)?;
         Ok(key_counts::encode(self.assessment.generation, partitions.iter()))
     }

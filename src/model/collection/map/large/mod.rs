@@ -62,6 +62,16 @@ pub fn bucket_bytes(bytes: usize, count: usize, expiring: usize) -> usize {
     2 * buckets + 16 * buckets.min(expiring)
 }
 
+/// How far [`LargeMap::verify_bucket`] has got.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BucketWalk {
+    /// The lowest hash of the next bucket.
+    next: u32,
+    count: usize,
+    bytes: usize,
+    pub(crate) is_done: bool,
+}
+
 /// A change to one element: its bucket, its name, and its new state or `None` to remove it.
 type BucketEdit<'a> = (i64, &'a [u8], Option<Element<'a>>);
 
@@ -195,17 +205,65 @@ impl<F: ElementCodec> LargeMap<F> {
     /// Returns all elements that are unexpired at `now_ms`, as an inline value.
     ///
     /// # Errors
-    /// Fails if a bucket is unavailable.
+    /// Fails if a bucket is unavailable, or if the buckets do not have as many elements as the header says.
     pub fn to_inline(&self, now_ms: u64, chunks: &mut impl ChunkAccess) -> Result<Vec<u8>, MissingChunk> {
         let mut builder = MapBuilder::<F>::new(now_ms);
+        let mut count = 0;
         for number in self.buckets.iter_from(0) {
             let cell =
                 chunks.get_owned(number).inspect_err(|_| chunks.request(self.buckets.iter_from(number as u32)))?;
             for element in decode_bucket::<F>(cell.as_deref())?.elements() {
                 builder.push(element?);
+                count += 1;
             }
         }
-        Ok(builder.finish())
+        if count == self.count { Ok(builder.finish()) } else { Err(MissingChunk::Unreadable) }
+    }
+
+    /// Visits the elements of the next bucket, even expired ones. Fails if one belongs to another bucket, or if all
+    /// buckets do not add up to the header.
+    pub(crate) fn verify_bucket(
+        &self,
+        walk: &mut BucketWalk,
+        chunks: &mut impl ChunkAccess,
+        mut visit: impl FnMut(Element<'_>),
+    ) -> Result<(), MissingChunk> {
+        let number = i64::from(walk.next);
+        let cell = chunks.get_owned(number)?;
+        walk.bytes += cell.as_ref().map_or(0, Vec::len);
+        for element in decode_bucket::<F>(cell.as_deref())?.elements() {
+            visit(element.ok().filter(|element| self.bucket_of(element.name) == number).ok_or(Unreadable)?);
+            walk.count += 1;
+        }
+        match self.buckets.iter_from(walk.next).nth(1) {
+            Some(next) => walk.next = next as u32,
+            None if walk.count == self.count && walk.bytes == self.bytes => walk.is_done = true,
+            None => return Err(MissingChunk::Unreadable),
+        }
+        Ok(())
+    }
+
+    /// Makes the header describe the buckets that are left after some were lost, or replaced by older ones.
+    ///
+    /// # Errors
+    /// Fails if a bucket is unavailable.
+    pub fn recount(&mut self, chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {
+        (self.count, self.bytes) = (0, 0);
+        for number in self.buckets.iter_from(0) {
+            let Some(cell) = chunks.get_owned(number)? else { continue };
+            let mut elements = decode_bucket::<F>(Some(&cell))?.elements().collect::<Result<Vec<_>, _>>()?;
+            let count = elements.len();
+            self.count += count;
+            self.bytes += cell.len();
+            let first = elements.iter().filter_map(|element| element.expiry).min();
+            self.earliest_expiry[1] = self.earliest_expiry[1].min(first.unwrap_or(NEVER));
+            // An older bucket may be from before a split.
+            elements.retain(|element| self.bucket_of(element.name) == number);
+            if elements.len() < count {
+                self.replace_bucket((number, Some(&cell)), elements.into_iter(), chunks);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the elements that have expired by `now_ms` in one of `parts` equal ranges of buckets, as an inline value.
@@ -414,8 +472,8 @@ impl<F: ElementCodec> LargeMap<F> {
         };
         let first = new().filter_map(|element| element.expiry).min();
         self.earliest_expiry[1] = self.earliest_expiry[1].min(first.unwrap_or(NEVER));
-        self.count = self.count - old + count;
-        self.bytes -= old_bytes;
+        self.count = self.count.checked_sub(old).ok_or(Unreadable)? + count;
+        self.bytes = self.bytes.checked_sub(old_bytes).ok_or(Unreadable)?;
         match (count, cell.is_some()) {
             (0, true) => chunks.remove(number),
             (0, false) => {}
@@ -435,8 +493,8 @@ impl<F: ElementCodec> LargeMap<F> {
         chunks: &mut impl ChunkAccess,
     ) {
         if let Some(old) = old {
-            self.count -= decode_bucket::<F>(Some(old)).map_or(0, |named| named.len());
-            self.bytes -= old.len();
+            self.count = self.count.saturating_sub(decode_bucket::<F>(Some(old)).map_or(0, |named| named.len()));
+            self.bytes = self.bytes.saturating_sub(old.len());
             chunks.remove(number);
         }
         // Keep expired fields. Only sweeps remove them, because only they know when that is safe.

@@ -19,6 +19,8 @@
 //!
 //! Invariant: a node gossips that it knows of a suspect only once its coordinator does.
 
+mod salvage;
+
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -165,8 +167,8 @@ impl QuarantineMonitor {
             self.persist_incarnations(&topology, is_due).await;
             self.collect_confirmations(&topology, &mut state).await;
             let is_confirmed = state.is_confirmed(&topology);
-            if is_confirmed && Instant::now() >= next_repair && self.can_repair_tables(&topology) {
-                let is_repaired = self.repair_tables(&mut state).await;
+            if is_confirmed && Instant::now() >= next_repair && self.should_salvage(&topology) {
+                let is_repaired = self.salvage(&mut state).await;
                 next_repair = Instant::now() + if is_repaired { Duration::ZERO } else { REPAIR_RETRY_DELAY };
             }
             let is_idle = is_confirmed && state.report.known_suspects.is_empty();
@@ -222,9 +224,8 @@ impl QuarantineMonitor {
             let value = self.gossip.value(member.id, Key::QUARANTINE);
             let report: QuarantineReport =
                 value.and_then(|value| postcard::from_bytes(&value).ok()).unwrap_or_default();
-            // The previous release gossips only this.
-            let is_quarantined = self.gossip.value(member.id, Key::SUSPECT_DATA).as_deref() == Some(QUARANTINED);
-            if report.progress.is_some() || is_quarantined {
+            // The previous release gossips only the summary.
+            if report.progress.is_some() || self.is_quarantined(member) {
                 quarantine.suspects.insert(member.number, report.progress.unwrap_or_default());
             }
             if !report.known_suspects.is_empty() {
@@ -232,6 +233,11 @@ impl QuarantineMonitor {
             }
         }
         quarantine
+    }
+
+    /// Whether another member gossips that it is quarantined. A suspect whose quarantine was overridden is not.
+    fn is_quarantined(&self, member: &Member) -> bool {
+        self.gossip.value(member.id, Key::SUSPECT_DATA).as_deref() == Some(QUARANTINED)
     }
 
     /// Gossips the coordinator's state, and sends a change at once to the members whose quorums depend on it.
@@ -325,42 +331,6 @@ impl QuarantineMonitor {
         let replica = Arc::clone(&self.replica);
         tracing::warn!(member = member.name, "this node's data was restored from an earlier incarnation");
         self.on_pool(move || replica.mark_restored()).await
-    }
-
-    /// Returns whether there are corrupt SSTables and all other members are available to supply the lost data.
-    fn can_repair_tables(&self, topology: &Topology) -> bool {
-        let is_healthy = |member: &Member| {
-            // A suspect whose quarantine was overridden may be waiting for this very repair.
-            let is_quarantined = self.gossip.value(member.id, Key::SUSPECT_DATA).as_deref() == Some(QUARANTINED);
-            self.cluster.members().is_reachable(member.number) && !is_quarantined
-        };
-        !self.replica.engine().damage().is_empty()
-            && self.replica.failure().is_none()
-            && !topology.is_moving()
-            && !leave_no_majority(topology, &BTreeSet::from([self.cluster.me()]))
-            && topology.members().iter().all(|member| member.number == self.cluster.me() || is_healthy(member))
-    }
-
-    /// Repairs corrupt SSTables and returns whether that succeeded. Anti-entropy may find another corrupt table
-    /// afterwards.
-    async fn repair_tables(&self, state: &mut MonitorState) -> bool {
-        let replica = Arc::clone(&self.replica);
-        if !self.on_pool(move || replica.begin_salvage()).await {
-            return false;
-        }
-        self.refresh(state).await;
-        // Wait for requests that began before the quarantine to finish reading.
-        sleep(REPLY_TIMEOUT).await;
-        let replica = Arc::clone(&self.replica);
-        let repair = move || {
-            let repaired = replica.salvage();
-            match &repaired {
-                Ok(is_lost) => tracing::warn!(is_lost, "rewrote damaged SSTables; anti-entropy will restore lost data"),
-                Err(error) => tracing::error!(%error, "cannot rewrite damaged SSTables"),
-            }
-            repaired.map(|_| ())
-        };
-        self.on_pool(repair).await
     }
 
     /// Increments and gossips the incarnation. Otherwise a restored disk image of this process would look like a crash.

@@ -1,0 +1,64 @@
+//! Online salvage: replaces damaged SSTables with their intact parts, so that anti-entropy can fetch the rest.
+//!
+//! Anti-entropy compares records, not chunks. So this replica *forgets* each large collection whose record or chunks may
+//! be lost: it replaces the record, context included, with an empty one, and receives the collection like a new replica.
+//!
+//! Invariant: a collection is forgotten durably before the table is replaced. *Breaks otherwise:* a lost bucket of a
+//! hash reads as empty, or as an older bucket from a lower level, and `HINCRBY` replicates a result computed from that.
+
+use annulus_model::causality::{RecordDraft, RecordView};
+use annulus_storage::{ScanLimit, ScanRange, TableRepair};
+
+use crate::replica::key::{is_chunk_key, records_affected_by, skip_chunks};
+use crate::replica::large::delta::is_large;
+use crate::replica::{Failure, Replica};
+
+const PAGE: ScanLimit = ScanLimit { entries: 4096, bytes: 1 << 20 };
+
+/// Whether the entry is a record with a version whose elements are in chunks.
+pub(super) fn refers_to_chunks(key: &[u8], value: &[u8]) -> bool {
+    !is_chunk_key(key) && RecordView::decode(value).is_ok_and(|record| record.versions().any(|it| is_large(&it)))
+}
+
+/// The record of a key about which a replica knows nothing.
+pub(super) fn forgotten_record() -> Vec<u8> {
+    RecordDraft::from_record(&RecordView::default()).to_record().into_bytes()
+}
+
+impl Replica {
+    /// Replaces damaged SSTables with their intact parts. Returns whether data was lost and must be repaired from other
+    /// replicas. Call it only between [`Replica::begin_salvage`] and [`Replica::end_salvage`]. Blocks on disk.
+    ///
+    /// # Errors
+    /// Returns storage and ledger errors.
+    pub fn salvage(&self) -> Result<bool, Failure> {
+        let mut repair = self.engine.begin_repair()?;
+        let is_lost = !repair.lost().is_empty();
+        let mut renewed = Ok(());
+        // Other replicas may store versions that this node wrote and is losing.
+        self.engine.drop_ranges(&mut || {
+            renewed = self.renew_actor();
+            self.gc.floors.chunk_gc.abandon(|_| true);
+            self.expiry.schedule.forget(|_, _| is_lost);
+            Vec::new()
+        })?;
+        renewed?;
+        let affected: Vec<ScanRange> = repair.lost().iter().flat_map(records_affected_by).collect();
+        affected.into_iter().try_for_each(|range| forget_collections(&mut repair, range))?;
+        repair.commit()?;
+        Ok(is_lost)
+    }
+}
+
+fn forget_collections(repair: &mut TableRepair<'_>, mut range: ScanRange) -> Result<(), Failure> {
+    let forgotten = forgotten_record();
+    while range.from < range.to {
+        let mut found = Vec::new();
+        let next = repair.scan(&range, PAGE, &mut |key, value| {
+            found.extend(refers_to_chunks(key, value).then(|| (key.to_vec(), value.to_vec())));
+        })?;
+        found.iter().for_each(|(key, record)| repair.overwrite(key, record, &forgotten));
+        range.from = next.map_or_else(|| range.to.clone(), skip_chunks);
+    }
+    Ok(())
+}
