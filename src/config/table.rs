@@ -476,6 +476,13 @@ pub static SPECS: &[Spec] = &[
         "Interval between rounds of tombstone garbage collection.",
     ),
     Spec::new(
+        "scrub-interval",
+        Kind::Duration(0, 365 * 86_400_000),
+        "168h",
+        "Time between two scrubs. A scrub slowly reads all data, verifies its checksums, and compares large collections \
+         with their other replicas. 0s: never.",
+    ),
+    Spec::new(
         "max-data-bytes",
         Kind::Bytes(0, 1 << 50),
         "0",

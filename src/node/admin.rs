@@ -11,7 +11,7 @@ use std::time::Duration;
 use annulus_base::types::PartitionId;
 use annulus_env::worker::WorkerRunner;
 use annulus_env::{Env, Reactors};
-use annulus_kv::coordinator::{Cluster, ExternalFuture};
+use annulus_kv::coordinator::{Cluster, ExternalFuture, ScrubStats};
 use annulus_kv::gossip::Gossip;
 use annulus_kv::hints::HintStore;
 use annulus_kv::peer::Peers;
@@ -43,6 +43,7 @@ use crate::status::{ClusterStatus, HintsStatus, HotKeys, NodeIdentity, NodeStatu
 pub(crate) struct NodeAdmin {
     pub(super) env: Env,
     pub(super) hot_keys: Arc<HotKeys>,
+    pub(super) scrub_stats: Arc<ScrubStats>,
     pub(super) reactors: Arc<dyn Reactors>,
     pub(super) identity: NodeIdentity,
     pub(super) replica: Arc<Replica>,
@@ -112,6 +113,7 @@ impl NodeAdmin {
         Arc::new(NodeAdmin {
             runner: WorkerRunner::new(&env),
             hot_keys: Arc::default(),
+            scrub_stats: Arc::default(),
             started: env.clock.monotonic(),
             env,
             reactors,

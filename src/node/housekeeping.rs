@@ -1,5 +1,5 @@
 //! A node's periodic housekeeping: checks the store's health, closes idle connections, measures the command rate,
-//! paces rebalancing, runs eviction and follows the change feeds.
+//! paces rebalancing, runs eviction and the scrub, and follows the change feeds.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,11 +35,14 @@ pub(super) async fn run(
         let services = Arc::clone(&services);
         move || services.client_pause().is_some()
     };
+    let scrub_stats = Arc::clone(&admin.scrub_stats);
+    let scrub = coordinator.scrub(admin.current_settings().duration("scrub-interval"), &scrub_stats);
     tokio::select! {
         biased;
         ending = users::import_file_during(Arc::clone(&services), run_checks(services, admin, joiner, stopping)) => ending,
         () = Box::pin(coordinator.evictor().run(&is_paused)) => None,
         () = Box::pin(coordinator.expire_fields(&is_paused)) => None,
+        () = scrub => None,
         () = feeds => None,
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{DATABASES, Database, NodeNumber, PartitionId};
@@ -22,7 +22,7 @@ use crate::node::{autoscale, engine_options};
 use crate::session::ClientRegistry;
 use crate::status::{
     ClusterStatus, ConnectionStatus, KeyspaceStatus, MemoryBudget, NodeStatus, PartitionStatus, ProcessStatus, Remedy,
-    StoreStatus, Warning,
+    ScrubStatus, StoreStatus, Warning,
 };
 
 /// How long after startup members may take to respond before a warning says that they may have moved.
@@ -95,6 +95,21 @@ pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
 
 fn store(admin: &NodeAdmin, settings: &Settings, stats: annulus_storage::Stats) -> StoreStatus {
     let engine = admin.replica.engine();
+    let damaged = admin.replica.damaged_collections();
+    let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+    let scrub = ScrubStatus {
+        read_bytes: load(&admin.scrub_stats.read_bytes),
+        finished_ms: load(&admin.scrub_stats.finished_ms),
+        damaged_collections: damaged.count() as u64,
+    };
+    let mut fields = engine_options::info_fields(&stats, &admin.store);
+    fields.extend([
+        ("collections_damaged", scrub.damaged_collections),
+        ("scrub_passes", load(&admin.scrub_stats.passes)),
+        ("scrub_read_bytes", scrub.read_bytes),
+        ("scrub_uncompared_collections", load(&admin.scrub_stats.uncompared)),
+        ("scrub_finished_ms", scrub.finished_ms),
+    ]);
     StoreStatus {
         durability: engine_options::durability_name(settings),
         log_bytes: engine.appended().0,
@@ -102,9 +117,10 @@ fn store(admin: &NodeAdmin, settings: &Settings, stats: annulus_storage::Stats) 
         disk_free_bytes: admin.env.disk.free_bytes(admin.identity().data.as_ref()).unwrap_or(0),
         disk_size_bytes: admin.env.disk.size_bytes(admin.identity().data.as_ref()).unwrap_or(0),
         accepts_writes: engine.writable().is_ok(),
-        engine: engine_options::info_fields(&stats, &admin.store),
+        engine: fields,
         last_error: stats.last_error.clone(),
-        damage: stats.damage.clone(),
+        damage: stats.damage.iter().cloned().chain(damaged.describe()).collect(),
+        scrub,
         stats,
     }
 }

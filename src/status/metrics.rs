@@ -193,6 +193,9 @@ fn tables(board: &mut MetricsSnapshot, store: &StoreStatus) {
     }
     board.gauge(&metrics::TABLES_OPEN, &[], stats.open_tables as f64);
     board.gauge(&metrics::TABLES_DAMAGED, &[], stats.damage.len() as f64);
+    board.gauge(&metrics::COLLECTIONS_DAMAGED, &[], store.scrub.damaged_collections as f64);
+    board.count(&metrics::SCRUB_READ_BYTES, &[], store.scrub.read_bytes);
+    board.gauge(&metrics::SCRUB_FINISHED, &[], (store.scrub.finished_ms / 1000) as f64);
     board.count(&metrics::FLUSHES, &[], stats.work.flushes);
     board.count(&metrics::FLUSHED_BYTES, &[], stats.work.flushed_bytes);
     board.count(&metrics::COMPACTIONS, &[], stats.work.compactions);

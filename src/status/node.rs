@@ -428,6 +428,19 @@ pub(crate) struct StoreStatus {
     pub engine: Vec<(&'static str, u64)>,
     /// The last error of background work or of a sync, or of a table that could not be read.
     pub last_error: Option<String>,
-    /// One sentence for each unreadable SSTable, naming the file.
+    /// One sentence for each unreadable SSTable, naming the file, and one for all damaged collections.
     pub damage: Vec<String>,
+    /// The scrub.
+    pub scrub: ScrubStatus,
+}
+
+/// What the scrub has done and found.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ScrubStatus {
+    /// Bytes read since the start.
+    pub read_bytes: u64,
+    /// When the last pass ended, in milliseconds since the Unix epoch; 0 if none has.
+    pub finished_ms: u64,
+    /// Large collections that are damaged now.
+    pub damaged_collections: u64,
 }

@@ -697,6 +697,11 @@ topics! {
             "Live SSTables that could not be read. Their data is missing on this node until it is repaired. Normally \
              0."
         );
+        COLLECTIONS_DAMAGED =
+            gauge("annulus_collections_damaged", &[], "Large collections that the scrub found damaged. Normally 0.");
+        SCRUB_READ_BYTES = counter("annulus_scrub_read_bytes_total", &[], "Bytes that the scrub has verified.");
+        SCRUB_FINISHED =
+            gauge("annulus_scrub_finished_timestamp_seconds", &[], "Unix time at which the last scrub ended, or 0.");
         FLUSHES = counter("annulus_flushes_total", &[], "Memtable flushes to SSTables.");
         FLUSHED_BYTES = counter("annulus_flushed_bytes_total", &[], "Bytes of SSTables written by flushes.");
         COMPACTIONS = counter(

@@ -35,6 +35,7 @@ mod receipt;
 mod replicated;
 mod request;
 mod scan;
+mod scrub;
 mod snapshot_limit;
 mod stats;
 mod txn_view;
@@ -70,6 +71,7 @@ pub use quarantine::Quarantine;
 pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
 pub use replicated::{ReadSnapshot, ReadSnapshotError};
 pub use request::GlobalRequest;
+pub use scrub::ScrubStats;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -26,13 +26,18 @@ pub(super) fn forgotten_record() -> Vec<u8> {
 }
 
 impl Replica {
-    /// Replaces damaged SSTables with their intact parts. Returns whether data was lost and must be repaired from other
-    /// replicas. Call it only between [`Replica::begin_salvage`] and [`Replica::end_salvage`]. Blocks on disk.
+    /// Replaces damaged SSTables with their intact parts, and forgets damaged collections. Returns whether data was lost
+    /// and must be repaired from other replicas. Call it only between [`Replica::begin_salvage`] and
+    /// [`Replica::end_salvage`]. Blocks on disk.
     ///
     /// # Errors
     /// Returns storage and ledger errors.
     pub fn salvage(&self) -> Result<bool, Failure> {
         let mut repair = self.engine.begin_repair()?;
+        let damaged = self.damaged_collections().repairable();
+        for cell in &damaged {
+            repair.add_lost(ScanRange { from: cell.clone(), to: [&cell[..], &[0]].concat() });
+        }
         let is_lost = !repair.lost().is_empty();
         let mut renewed = Ok(());
         // Other replicas may store versions that this node wrote and is losing.
@@ -46,6 +51,7 @@ impl Replica {
         let affected: Vec<ScanRange> = repair.lost().iter().flat_map(records_affected_by).collect();
         affected.into_iter().try_for_each(|range| forget_collections(&mut repair, range))?;
         repair.commit()?;
+        self.damaged_collections().remove(&damaged);
         Ok(is_lost)
     }
 }

@@ -32,6 +32,8 @@ pub const WATCH: u8 = 16;
 pub const DIAGNOSTICS: u8 = 17;
 /// A member's report for `RING CHECK`.
 pub const CHECK: u8 = 20;
+/// The digests of large collections, for the scrub.
+pub const SCRUB: u8 = 21;
 
 /// Who may send the requests of a topic.
 #[derive(Clone, Copy, Debug)]
@@ -66,6 +68,7 @@ pub fn describe(topic: u8) -> Option<(Access, &'static str)> {
         FEED => (Access::Member, "change feed request"),
         WATCH => (Access::Hidden, "request about a watched key"),
         CHECK => (Access::Member, "check request"),
+        SCRUB => (Access::Member, "scrub request"),
         DIAGNOSTICS => (Access::Member, "diagnostics request"),
         _ => return None,
     })

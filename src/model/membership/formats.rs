@@ -66,6 +66,8 @@ impl ProtocolLevel {
     pub const DELETES_IN_TXNS: ProtocolLevel = ProtocolLevel(3);
     /// Members report which of their peers they cannot reach.
     pub const LINK_REPORTS: ProtocolLevel = ProtocolLevel(3);
+    /// Replicas compare digests of the elements of large collections.
+    pub const ELEMENT_DIGESTS: ProtocolLevel = ProtocolLevel(3);
 
     /// The level as gossip and the ledger store it.
     #[must_use]

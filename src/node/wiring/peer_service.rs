@@ -139,6 +139,7 @@ impl NodeService {
             topic::FEED => answer_feed_request(&self.services, from.node, bytes),
             topic::DIAGNOSTICS => self.services.answer_diagnostics(bytes),
             topic::WATCH => coordinator.serve_watch_request(bytes),
+            topic::SCRUB => coordinator.serve_scrub_request(from.node, bytes).await,
             topic::CHECK => bytes.is_empty().then(|| self.services.answer_check()),
             _ => Some(refused_topic(topic)),
         }

@@ -185,9 +185,10 @@ impl Cluster {
     }
 
     #[track_caller]
-    pub(super) fn wait_until_tables_are_repaired(&mut self, node: usize) {
+    pub(super) fn wait_until_repaired(&mut self, node: usize) {
         let end = self.world.elapsed() + REPAIR_TIMEOUT;
         while self.persistence_field(node, "tables_damaged") != "0"
+            || self.persistence_field(node, "collections_damaged") != "0"
             || self.persistence_field(node, "data_setback") != "none"
         {
             assert!(self.world.elapsed() < end, "{}", self.ask(node, "RING"));
@@ -219,7 +220,7 @@ fn lost_chunks_of_every_type_are_restored() {
     let disk = trio.stop_for_damage(1);
     KEYS.iter().for_each(|key| damage_element(&disk, ".table", key, 0));
     trio.start_and_find_damage(1);
-    trio.wait_until_tables_are_repaired(1);
+    trio.wait_until_repaired(1);
     assert_eq!(trio.wrong_keys(&expected), []);
     assert!(trio.ask(1, "INFO keyspace").contains("keys=7,"));
 }
@@ -235,7 +236,7 @@ fn older_chunks_do_not_reappear() {
     let expected = trio.elements(0);
     KEYS.iter().for_each(|key| damage_element(&disk, ".table", key, 1));
     trio.start_and_find_damage(2);
-    trio.wait_until_tables_are_repaired(2);
+    trio.wait_until_repaired(2);
     assert_eq!(trio.wrong_keys(&expected), []);
 }
 
@@ -251,7 +252,7 @@ fn damaged_leader_of_five_nodes_loses_no_increment() {
     }
     damage_element(&five.stop_for_damage(leader), ".table", "hash", 0);
     five.start_and_find_damage(leader);
-    five.wait_until_tables_are_repaired(leader);
+    five.wait_until_repaired(leader);
     five.world.advance(15 * SECOND);
     for index in 0..ELEMENTS {
         assert_eq!(five.ask(other, &format!("HINCRBY hash {} 1", element("hash", 0, index))), ":201\r\n");
@@ -282,7 +283,7 @@ fn any_block_may_be_damaged() {
             _ => disk.flip_bit(table, rng.below(8 * bytes)),
         }
         trio.start_and_find_damage(node);
-        trio.wait_until_tables_are_repaired(node);
+        trio.wait_until_repaired(node);
         assert_eq!(trio.wrong_keys(&expected), [], "round {round}");
         assert!(trio.ask(node, "INFO keyspace").contains("keys=7,"), "round {round}");
     }
@@ -323,7 +324,7 @@ fn salvage_survives_a_power_loss_at_any_point() {
         trio.start_and_find_damage(1);
     }
     assert!(crashes > 5, "{crashes}");
-    trio.wait_until_tables_are_repaired(1);
+    trio.wait_until_repaired(1);
     assert_eq!(trio.wrong_keys(&expected), []);
     assert!(trio.ask(1, "INFO keyspace").contains("keys=7,"), "{}", trio.ask(1, "INFO keyspace"));
 }
@@ -337,7 +338,7 @@ fn offline_salvage_of_a_table_has_the_collections_copied() {
     KEYS.iter().for_each(|key| damage_element(&disk, ".table", key, 1));
     trio.salvage_offline(1, SalvageMode::Write);
     trio.start_and_find_damage(1);
-    trio.wait_until_tables_are_repaired(1);
+    trio.wait_until_repaired(1);
     assert_eq!(trio.wrong_keys(&expected), []);
     assert!(trio.ask(1, "INFO keyspace").contains("keys=7,"));
 }
@@ -357,7 +358,7 @@ fn offline_salvage_of_the_wal_has_the_collections_copied() {
     KEYS.iter().for_each(|key| damage_element(&disk, "log-", key, 1));
     trio.salvage_offline(1, SalvageMode::Write);
     trio.start_and_find_damage(1);
-    trio.wait_until_tables_are_repaired(1);
+    trio.wait_until_repaired(1);
     assert_eq!(trio.wrong_keys(&expected), []);
 }
 

@@ -80,6 +80,7 @@ mod restarts;
 pub(crate) mod restores;
 pub(crate) mod schedules;
 pub(crate) mod scripts;
+mod scrub;
 mod several_executors;
 pub(crate) mod shared_scripts;
 mod shared_writes;

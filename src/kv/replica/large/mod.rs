@@ -10,11 +10,13 @@
 //! (`replica/gc/chunks.rs`).
 
 mod access;
+pub(super) mod audit;
 mod blocking;
 mod chunk_store;
 mod coalesce;
 pub(super) mod copy_source;
 pub(super) mod copy_target;
+pub(super) mod damaged;
 pub(super) mod delta;
 pub(super) mod edit_log;
 mod error;
@@ -49,9 +51,11 @@ use annulus_storage::{Access, Begin, Read};
 use crate::replica::apply::{Applied, Workspace, check_pair_size, detached_operand, operand_bytes};
 use crate::replica::cell_op::{CellOp, view};
 use crate::replica::key::CHUNK_DATABASE_OFFSET;
+use crate::replica::large::audit::AuditSessions;
 use crate::replica::large::chunk_store::{ChunkStore, ChunkWrites};
 use crate::replica::large::copy_source::CopySources;
 use crate::replica::large::copy_target::CopyTargets;
+use crate::replica::large::damaged::DamagedCollections;
 use crate::replica::large::delta::ElementChange;
 use crate::replica::large::edit_log::{EditLog, MAX_EDIT_LOG_BYTES};
 use crate::replica::large::list_scans::ListScans;
@@ -144,6 +148,8 @@ pub struct LargeStore {
     pub(crate) edit_log: EditLog,
     pub(crate) sources: CopySources,
     targets: CopyTargets,
+    pub(crate) audits: AuditSessions,
+    damaged: DamagedCollections,
 }
 
 impl LargeStore {
@@ -161,6 +167,8 @@ impl LargeStore {
             edit_log: EditLog::new(MAX_EDIT_LOG_BYTES),
             sources: CopySources::default(),
             targets: CopyTargets::default(),
+            audits: AuditSessions::default(),
+            damaged: DamagedCollections::default(),
         }
     }
 
@@ -502,6 +510,7 @@ impl Replica {
         if let Some(OwnedValue { kind, value, .. }) = current.as_ref().filter(|current| current.is_large()) {
             large = Some(self.large_store.open_large(*kind, value)?);
             chunk_set = chunk_set_id(*kind, value)?;
+            self.large_store.damaged.check(key, chunk_set)?;
         }
         Ok(InitialState { current, large, chunk_set, newest, greatest, position })
     }

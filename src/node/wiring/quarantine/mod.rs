@@ -9,8 +9,8 @@
 //!   quarantine of a partition lasts until anti-entropy ([`annulus_kv::repair::AntiEntropy`]) has compared the node with
 //!   its other replicas, or until `RING UNQUARANTINE`.
 //!
-//! - When an SSTable is corrupt. Once all other members are reachable and complete, the node quarantines itself,
-//!   replaces the table with its intact parts, and fetches the rest from them.
+//! - When an SSTable or a large collection is damaged. Once all other members are reachable and complete, the node
+//!   quarantines itself, removes the damaged data, and fetches it from them.
 //!
 //! *Breaks otherwise:* X and Y acknowledge a `SET`; X is restored from a copy; {X, Z} is a majority that does not know
 //! the value.

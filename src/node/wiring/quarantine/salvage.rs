@@ -21,7 +21,7 @@ impl QuarantineMonitor {
         // A suspect whose quarantine was overridden may be waiting for this very repair.
         let is_healthy =
             |member: &Member| self.cluster.members().is_reachable(member.number) && !self.is_quarantined(member);
-        !self.replica.engine().damage().is_empty()
+        (!self.replica.engine().damage().is_empty() || self.replica.damaged_collections().has_repairable())
             && self.replica.failure().is_none()
             && !topology.is_moving()
             && !leave_no_majority(topology, &BTreeSet::from([self.cluster.me()]))
@@ -39,7 +39,7 @@ impl QuarantineMonitor {
         let salvage = move || {
             let salvaged = replica.salvage();
             match &salvaged {
-                Ok(is_lost) => tracing::warn!(is_lost, "rewrote damaged SSTables; anti-entropy will restore lost data"),
+                Ok(is_lost) => tracing::warn!(is_lost, "removed damaged data; anti-entropy will restore it"),
                 Err(error) => tracing::error!(%error, "cannot rewrite damaged SSTables"),
             }
             salvaged.map(|_| ())

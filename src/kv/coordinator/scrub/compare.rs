@@ -1,0 +1,195 @@
+//! Audits large collections on this node and on their other replicas, in lockstep.
+//!
+//! ```text
+//! open   each replica opens a view of each collection, and reports its version
+//! step   each reads a little more, at the newest of those versions; the last answer has the digests
+//! ```
+//!
+//! One other replica is asked first. Only the collections on which the two do not agree are audited on all.
+
+use std::collections::BTreeMap;
+
+use annulus_base::types::{NodeId, NodeNumber, PartitionId};
+use annulus_model::membership::ProtocolLevel;
+use futures_util::future::{BoxFuture, join};
+use serde::{Deserialize, Serialize};
+
+use crate::coordinator::scrub::Scrub;
+use crate::coordinator::scrub::verdict::{Verdict, judge};
+use crate::coordinator::{Coordinator, Rpc};
+use crate::replica::{
+    AUDIT_STEP_BYTES, AuditGoal, AuditResult, AuditedDot, CollectionAudit, DamagedCopy, Failure, Replica, is_valid_key,
+};
+use crate::wire::{PeerMessage, topic};
+
+/// The most collections in one audit. Writers check each open view of their partition.
+pub(super) const MAX_COLLECTIONS: usize = 32;
+/// Audits of a collection in one pass. Further ones are needed if its replicas do not reach the same version.
+const MAX_ATTEMPTS: usize = 4;
+/// Exceeds the clock skew, so that no replica has removed a field that expires later than this from now.
+const EXPIRY_MARGIN_MS: u64 = 600_000;
+
+const AUDIT: Rpc<AuditRequest, AuditResponse> = Rpc::new(topic::SCRUB);
+
+#[derive(Serialize, Deserialize)]
+enum AuditRequest {
+    Open { id: u64, cells: Vec<Vec<u8>> },
+    Step { id: u64, goal: AuditGoal },
+}
+
+#[derive(Serialize, Deserialize)]
+enum AuditResponse {
+    Opened(Vec<Option<AuditedDot>>),
+    Reading,
+    Done(Vec<AuditResult>),
+    /// The audit has expired, or cannot run now.
+    Gone,
+}
+
+/// The results of one audit, by collection.
+struct Audited {
+    chunk_sets: Vec<Option<u64>>,
+    own: Vec<AuditResult>,
+    /// Those of the replicas that have answered to the end.
+    others: Vec<Vec<AuditResult>>,
+}
+
+impl Scrub<'_> {
+    /// Audits the collections at the engine keys `cells` of one partition, and records the damaged ones.
+    pub(super) async fn audit(&mut self, partition: PartitionId, mut cells: Vec<Vec<u8>>) -> Result<(), Failure> {
+        let Some((replicas, others)) = self.other_replicas(partition) else { return Ok(()) };
+        let damaged = self.coordinator.replica.damaged_collections();
+        let mut is_answered = false;
+        for attempt in 0..MAX_ATTEMPTS {
+            let asked = &others[..if attempt == 0 { others.len().min(1) } else { others.len() }];
+            let audited = self.run_audit(&cells, asked).await?;
+            is_answered = audited.others.len() + 1 == replicas;
+            let mut undecided = Vec::new();
+            for (index, cell) in cells.into_iter().enumerate() {
+                let Some(chunk_set) = audited.chunk_sets[index] else { continue };
+                let theirs = Vec::from_iter(audited.others.iter().map(|results| results[index]));
+                match judge(audited.own[index], &theirs, replicas, asked.len() == others.len()) {
+                    Verdict::Sound => damaged.remove(&[cell]),
+                    Verdict::Undecided => undecided.push(cell),
+                    verdict @ (Verdict::Repairable | Verdict::Damaged) => {
+                        let copy = DamagedCopy { chunk_set, is_repairable: verdict == Verdict::Repairable };
+                        self.progress.is_comparing &= damaged.insert(&cell, copy);
+                    }
+                }
+            }
+            cells = undecided;
+            if cells.is_empty() || others.is_empty() {
+                break;
+            }
+        }
+        self.progress.is_comparing &= cells.is_empty() || is_answered;
+        self.stats.add_uncompared(cells.len());
+        Ok(())
+    }
+
+    /// Returns the number of replicas of `partition`, and the others that can be asked, beginning with the one after
+    /// this node. Returns `None` if this node is no replica.
+    fn other_replicas(&self, partition: PartitionId) -> Option<(usize, Vec<NodeNumber>)> {
+        let Some(cluster) = self.coordinator.cluster() else { return Some((1, Vec::new())) };
+        let mut nodes = Vec::from_iter(cluster.view().placement(partition).nodes());
+        let replicas = nodes.len();
+        let own = nodes.iter().position(|node| *node == cluster.me())?;
+        nodes.rotate_left(own);
+        let can_answer = cluster.level() >= ProtocolLevel::ELEMENT_DIGESTS;
+        nodes.retain(|node| can_answer && *node != cluster.me() && cluster.is_responsive(*node));
+        Some((replicas, nodes))
+    }
+
+    async fn run_audit(&mut self, cells: &[Vec<u8>], asked: &[NodeNumber]) -> Result<Audited, Failure> {
+        let coordinator = self.coordinator;
+        let id = coordinator.replica.next_random();
+        let opened = ask(coordinator, asked, &AuditRequest::Open { id, cells: cells.to_vec() }).await;
+        let own_cells = cells.to_vec();
+        let mut audit = coordinator.at_low_priority(move |replica| replica.open_audit(&own_cells)).await?;
+        let chunk_sets = audit.chunk_sets();
+        let mut versions = audit.versions();
+        let mut reading = Vec::new();
+        for (node, response) in opened {
+            if let AuditResponse::Opened(theirs) = response {
+                versions.iter_mut().zip(theirs).for_each(|(newest, theirs)| *newest = theirs.max(*newest));
+                reading.push(node);
+            }
+        }
+        let clock = coordinator.replica.clock();
+        let goal = AuditGoal { versions, expired_until_ms: clock.expiry_time(clock.now()).own_ms() + EXPIRY_MARGIN_MS };
+        let request = AuditRequest::Step { id, goal: goal.clone() };
+        let mut others = Vec::new();
+        loop {
+            if let Some(own) = audit.results().filter(|_| reading.is_empty()) {
+                return Ok(Audited { chunk_sets, own: own.to_vec(), others });
+            }
+            let goal = goal.clone();
+            let step = coordinator.at_low_priority(move |replica| (audit.step(replica, &goal), audit));
+            let (step, answers) = join(step, ask(coordinator, &reading, &request)).await;
+            let bytes;
+            (bytes, audit) = step?;
+            reading.clear();
+            for (node, response) in answers {
+                match response {
+                    AuditResponse::Reading => reading.push(node),
+                    AuditResponse::Done(results) if results.len() == cells.len() => others.push(results),
+                    AuditResponse::Done(_) | AuditResponse::Opened(_) | AuditResponse::Gone => {}
+                }
+            }
+            self.pace(if reading.is_empty() { bytes } else { bytes.max(AUDIT_STEP_BYTES) }).await;
+        }
+    }
+}
+
+async fn ask(
+    coordinator: &Coordinator,
+    nodes: &[NodeNumber],
+    request: &AuditRequest,
+) -> BTreeMap<NodeNumber, AuditResponse> {
+    let mut answers = BTreeMap::new();
+    if let Some(cluster) = coordinator.cluster().filter(|_| !nodes.is_empty()) {
+        let mut calls = AUDIT.ask(cluster, nodes, request);
+        while let Some((node, response)) = calls.next().await {
+            answers.insert(node, response);
+        }
+    }
+    answers
+}
+
+impl Coordinator {
+    /// Answers a request of the scrub of the member `from`. Returns `None` if it is malformed.
+    pub fn serve_scrub_request<'a>(&'a self, from: NodeId, bytes: &'a [u8]) -> BoxFuture<'a, Option<PeerMessage>> {
+        Box::pin(async move {
+            let request = postcard::from_bytes(bytes).ok()?;
+            if let AuditRequest::Open { cells, .. } = &request
+                && (cells.len() > MAX_COLLECTIONS || !cells.iter().all(|cell| is_valid_key(cell)))
+            {
+                return None;
+            }
+            let response = self.at_low_priority(move |replica| answer(replica, from, request)).await;
+            Some(AUDIT.answer(&response.unwrap_or(AuditResponse::Gone)))
+        })
+    }
+}
+
+fn answer(replica: &Replica, from: NodeId, request: AuditRequest) -> AuditResponse {
+    let sessions = &replica.large_store().audits;
+    let keep = |id: u64, audit: CollectionAudit| sessions.put(from, id, audit, replica.clock().monotonic());
+    match request {
+        AuditRequest::Open { id, cells } => {
+            let audit = replica.open_audit(&cells);
+            let versions = audit.versions();
+            keep(id, audit);
+            AuditResponse::Opened(versions)
+        }
+        AuditRequest::Step { id, goal } => {
+            let Some(mut audit) = sessions.take(from, id) else { return AuditResponse::Gone };
+            audit.step(replica, &goal);
+            if let Some(results) = audit.results() {
+                return AuditResponse::Done(results.to_vec());
+            }
+            keep(id, audit);
+            AuditResponse::Reading
+        }
+    }
+}
