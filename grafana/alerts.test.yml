@@ -203,6 +203,24 @@ tests:
               description: node-1 (1) cannot read 2 of its SSTables. Their data is unavailable on this node.
               manual: docs/monitoring.md#annulustablesdamaged
 
+  - name: damaged collections are repaired at once, and later are not
+    interval: 1m
+    input_series:
+      - {series: 'annulus_collections_damaged{job="a", instance="1"}', values: '1x4 0x4 2x14 0x9'}
+      - {series: 'annulus_node_info{job="a", instance="1", name="node-1"}', values: '1x35'}
+    promql_expr_test:
+      - {expr: *now, eval_time: 4m}
+      - {expr: *now, eval_time: 30m}
+    alert_rule_test:
+      - eval_time: 22m
+        alertname: AnnulusCollectionsDamaged
+        exp_alerts:
+          - exp_labels: {job: a, instance: '1', name: node-1, severity: critical}
+            exp_annotations:
+              summary: Large collections are damaged
+              description: node-1 (1) has 2 large collections with lost or outdated elements.
+              manual: docs/monitoring.md#annuluscollectionsdamaged
+
   # a: one of three clocks is wrong. b: two clocks disagree for 15 minutes. c: two clocks disagree only briefly.
   - name: clocks differ
     interval: 1m

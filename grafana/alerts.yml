@@ -94,6 +94,17 @@ groups:
             {{ $labels.name }} ({{ $labels.instance }}) cannot read {{ $value }} of its SSTables. Their data is unavailable on this node.
           manual: docs/monitoring.md#annulustablesdamaged
 
+      - alert: AnnulusCollectionsDamaged
+        expr: annulus_collections_damaged * on (job, instance) group_left (name) annulus_node_info > 0
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: Large collections are damaged
+          description: >-
+            {{ $labels.name }} ({{ $labels.instance }}) has {{ $value }} large collections with lost or outdated elements.
+          manual: docs/monitoring.md#annuluscollectionsdamaged
+
       # If only two clocks disagree, the wrong one cannot be identified, so the alert names the cluster instead of a node.
       - alert: AnnulusClockOff
         expr: |

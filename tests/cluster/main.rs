@@ -194,6 +194,9 @@
 //! | the fence of tombstone collection applies to committed records | `recovery_does_not_bring_back_a_purged_key` |
 //! | a quarantined replica grants no lock and acknowledges no write | `quarantined_replica_grants_no_lock_and_acknowledges_no_write` |
 //! | a node that cannot load its locks is quarantined | `node_that_cannot_load_its_locks_is_quarantined` |
+//! | a salvage forgets the collections that it may damage, durably and first | `older_chunks_do_not_reappear`, `any_block_may_be_damaged`, `salvage_survives_a_power_loss_at_any_point` |
+//! | of nodes that find damage together, only one forgets | `replicas_that_are_damaged_together_keep_the_collection` |
+//! | replicas compare the elements of collections at a common version | `stale_chunks_are_outvoted_and_restored`, `busy_collections_are_compared_without_false_alarms` |
 //! | quarantined replicas make up no quorum without the intact ones | `restored_replica_does_not_count_in_a_minority`, `restored_majority_waits_for_the_intact_replica` |
 //! | grants count only within one request timeout, and a restored replica waits that long before it syncs | `grant_after_the_request_timeout_does_not_count`, `restored_replica_waits_for_the_highest_request_timeout_before_it_syncs` |
 //! | a flush locks whole databases until its time is in the topology | `flush_removes_all_of_a_transaction_or_nothing` |
