@@ -175,6 +175,26 @@ impl Network {
         self.with(|state| state.bandwidth = Some(bytes));
     }
 
+    /// Ends the limit on bandwidth, and returns when the segments that it has delayed will have left.
+    pub(crate) fn lift_bandwidth_limit(&self) -> Duration {
+        self.with(|state| {
+            state.bandwidth = None;
+            state.sockets.values().map(|socket| socket.busy_until).max().unwrap_or_default()
+        })
+    }
+
+    /// Sends a reset to both ends of the connections that `client` has opened to `server`, as a firewall may.
+    pub(crate) fn reset_connections(&self, client: IpAddr, server: IpAddr) {
+        self.with(|state| {
+            let opened =
+                state.sockets.iter().filter(|(end, one)| end.is_client && (one.host, one.other) == (client, server));
+            for end in Vec::from_iter(opened.map(|(end, _)| *end)) {
+                state.reset(server, client, end);
+                state.reset(client, server, end.other());
+            }
+        });
+    }
+
     /// Delays the connections that `host` opens, but not those that it accepts.
     pub(crate) fn delay_connects(&self, host: IpAddr, delay: Duration) {
         self.with(|state| state.connect_delays.insert(host, delay));
