@@ -44,8 +44,8 @@ fn committed_transaction_publishes_its_events_although_its_request_was_dropped()
 
 #[test]
 fn evictions_are_reported_although_their_request_was_dropped() {
-    const KEYS: u64 = 300;
-    for delay_ms in (1000..1120).step_by(30) {
+    const KEYS: u64 = 100;
+    for delay_ms in (0..90).step_by(15) {
         let mut cluster = Cluster::with_nodes(3, 1, &[]);
         cluster.world.advance(SETTLE_TIME);
         let [leader, sender, _] = preference_list(&mut cluster, "tag");
@@ -53,13 +53,16 @@ fn evictions_are_reported_although_their_request_was_dropped() {
             cluster.expect_ok(leader, &format!("SETEX {{tag}}{number} 1000 {}", "x".repeat(8 << 10)));
         }
         slow_down_links(&mut cluster, leader);
-        cluster.expect_ok(leader, "RING CONFIG SET max-data-bytes 1MB maxmemory-policy allkeys-random");
+        cluster.expect_ok(leader, "RING CONFIG SET max-data-bytes 300KB maxmemory-policy allkeys-random");
+        while evicted_keys(&mut cluster, leader) == 0 {
+            assert!(cluster.world.elapsed() < 60 * SECOND, "nothing is evicted");
+        }
         cluster.world.advance(delay_ms * MS);
         cluster.inject(Fault::Die(sender, CrashKind::Kill));
         let evicted_before = evicted_keys(&mut cluster, leader);
-        cluster.world.advance(10 * SECOND);
+        cluster.world.advance(5 * SECOND);
         let evicted = evicted_keys(&mut cluster, leader);
-        assert!(0 < evicted_before && evicted_before < evicted, "eviction was not running after {delay_ms} ms");
+        assert!(evicted_before < evicted, "eviction had ended after {delay_ms} ms");
         assert_eq!(cluster.ask(leader, "DBSIZE"), format!(":{}\r\n", KEYS - evicted), "after {delay_ms} ms");
     }
 }
