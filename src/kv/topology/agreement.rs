@@ -3,7 +3,9 @@
 //! Invariant: a vote is sent only after it is durable. It is computed, stored and discarded under the ledger's lock.
 //!
 //! Invariant: an adoption is first made durable, then applied by the [`TopologyAdopter`], then made visible. After a
-//! crash in between, the next start repeats the second step.
+//! crash in between, the next start repeats the second step. One pool job takes all three steps and holds `adopting`,
+//! because its caller may be cancelled. *Breaks otherwise:* the topology is adopted again, and the node drops the writes
+//! that it has stored in its new partitions since.
 //!
 //! Lock order: `proposing`, then `adopting`. Both are held across awaits, and no other lock is.
 
@@ -89,7 +91,7 @@ pub struct Agreement {
     pub(super) adopter: Arc<dyn TopologyAdopter>,
     // Serialise proposals and adoptions, respectively.
     pub(super) proposing: tokio::sync::Mutex<Option<RoundZero>>,
-    adopting: tokio::sync::Mutex<()>,
+    adopting: Arc<tokio::sync::Mutex<()>>,
     // A node that has mentioned an epoch unknown here.
     pub(super) ahead_node: Mutex<Option<NodeId>>,
     // A newer topology received from another node and not yet adopted.
@@ -122,7 +124,7 @@ impl Agreement {
             hlc,
             adopter,
             proposing: tokio::sync::Mutex::default(),
-            adopting: tokio::sync::Mutex::default(),
+            adopting: Arc::default(),
             ahead_node: Mutex::default(),
             metadata_listeners,
             received: Mutex::default(),
@@ -202,7 +204,7 @@ impl Agreement {
     /// # Errors
     /// It cannot be decoded, made durable or applied. The node then keeps the previous topology.
     pub async fn learn(&self, decided: &Decided) -> Result<(), Error> {
-        let _one_at_a_time = self.adopting.lock().await;
+        let one_at_a_time = Arc::clone(&self.adopting).lock_owned().await;
         if decided.instance <= self.current.epoch() {
             return Ok(());
         }
@@ -214,25 +216,28 @@ impl Agreement {
         let (known, now_ms) = (self.current.topology(), self.env.clock.wall_ms());
         let stale = topology.newly_assigned(&known, ledger.facts().node_number);
         let was_dropped = topology.recovery_dropped(&known, self.me);
-        let (next, value) = (Arc::clone(&topology), decided.value.clone());
+        let encoded = decided.value.clone();
+        let current = Arc::clone(&self.current);
         let listeners = Arc::clone(&self.metadata_listeners);
         let adopted = on_pool(&self.env.pool, move || {
-            let value = TopologyValue { epoch: next.epoch(), bytes: value.bytes().to_vec() };
+            let _one_at_a_time = one_at_a_time;
+            let value = TopologyValue { epoch: topology.epoch(), bytes: encoded.bytes().to_vec() };
             ledger.update(|state| {
                 state.adopt(value);
                 // This saves the adopter a write of its own.
-                next.flushes().iter().for_each(|(database, time)| state.start_flush(*database, Time(*time)));
+                topology.flushes().iter().for_each(|(database, time)| state.start_flush(*database, Time(*time)));
                 state.stale.extend(stale);
                 if was_dropped {
                     state.suspect_data = Some(SuspectData { cause: Cause::GivenUp, wall_ms: now_ms });
                 }
             })?;
-            adopter.adopt(&next).map(|()| listeners.lock().notify(next)).map_err(Error::NotAdopted)
+            adopter.adopt(&topology).map_err(Error::NotAdopted)?;
+            listeners.lock().notify(Arc::clone(&topology));
+            tracing::info!(epoch = topology.epoch().0, members = topology.members().len(), "adopted a new topology");
+            current.publish(topology, encoded);
+            Ok(())
         });
-        adopted.await??;
-        tracing::info!(epoch = topology.epoch().0, members = topology.members().len(), "adopted a new topology");
-        self.current.publish(topology, decided.value.clone());
-        Ok(())
+        adopted.await?
     }
 
     /// Stores in the ledger which formats all members can read.
