@@ -331,6 +331,7 @@ impl ExecContext<'_> {
         }
         let mut job = ScriptJob { turn: turn.take(), ..ScriptJob::new(self, part, context) };
         job.session.script_trace = self.session.script_trace.take();
+        let _kill = KillOnDrop(Arc::clone(&job.running.script));
         let coordinator = &self.services.coordinator;
         // The script's own batch ends before its events are published.
         self.batch.await_events_of(coordinator.replica());
@@ -401,6 +402,7 @@ struct ScriptJob {
     session: Session,
     seed: u64,
     turn: Option<TxnTurn>,
+    running: RunningScriptGuard,
 }
 
 /// The result of a script that ran on its own thread.
@@ -443,20 +445,20 @@ impl ScriptJob {
         }
         let (clock, batch) = (Arc::clone(&scripting.clock), exec.batch.sharing_lock());
         let (resolved, function) = (part.resolved, context.find_function(part));
-        ScriptJob { services, clock, batch, resolved, function, input, spans, session, seed, turn: None }
+        let script = services.scripts.begin_exclusive(clock.monotonic(), called_function(&function, part));
+        let running = RunningScriptGuard { services: Arc::clone(&services), script };
+        ScriptJob { services, clock, batch, resolved, function, input, spans, session, seed, turn: None, running }
     }
 
     fn run(mut self) -> ScriptJobResult {
         let begun = self.clock.monotonic();
         let part = ParsedCommand { resolved: self.resolved, args: Args::new(&self.input, &self.spans) };
-        let running = self.services.scripts.begin_exclusive(begun, called_function(&self.function, &part));
-        let _ended = RunningScriptGuard(&self.services, Arc::clone(&running));
         let mut output = Vec::new();
         let (session, batch, services) = (&mut self.session, &mut self.batch, &*self.services);
         let mut exec =
             ExecContext { session, services, batch, output: &mut output, is_isolated: true, is_counted: true };
         let mut vm = ScriptVm::new(services, &self.clock, 0);
-        let limits = ScriptLimits { deadline: None, running: Some(running) };
+        let limits = ScriptLimits { deadline: None, running: Some(Arc::clone(&self.running.script)) };
         let locks = self.turn.as_mut().map_or(ScriptLocks::Exclusive, |turn| ScriptLocks::locked(turn, true));
         let result = exec.evaluate(&mut vm, locks, (&part, self.function), (limits, self.seed, begun)).map(drop);
         let (position, has_written) = (self.batch.position(), self.batch.writes());
@@ -481,10 +483,22 @@ impl ScriptJob {
 }
 
 /// Records on drop that the script has ended.
-struct RunningScriptGuard<'a>(&'a Services, Arc<RunningScript>);
+struct RunningScriptGuard {
+    services: Arc<Services>,
+    script: Arc<RunningScript>,
+}
 
-impl Drop for RunningScriptGuard<'_> {
+impl Drop for RunningScriptGuard {
     fn drop(&mut self) {
-        self.0.scripts.end_exclusive(&self.1);
+        self.services.scripts.end_exclusive(&self.script);
+    }
+}
+
+/// Stops a script whose caller is cancelled. It could never commit, but would keep its keys locked and its executor waiting.
+struct KillOnDrop(Arc<RunningScript>);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        self.0.kill();
     }
 }
