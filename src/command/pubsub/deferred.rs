@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use annulus_base::codec::Items;
 use annulus_base::types::Lsn;
 use annulus_kv::coordinator::{Batch, TxnMessages};
-use annulus_kv::replica::Failure;
+use annulus_kv::replica::{Failure, WriteTraces};
 use parking_lot::Mutex;
 
 use crate::command::context::Services;
@@ -42,11 +42,24 @@ fn take_queries(batch: &mut Batch) -> Option<Vec<Vec<u8>>> {
 }
 
 /// Removes the messages from a batch, for delivery in a cluster.
+///
+/// The keyspace events of a forwarded transaction that writes go with them, because it commits even if its request is cancelled.
+/// Such a transaction is alone in its batch.
 pub(crate) fn take_messages(services: &Arc<Services>, batch: &mut Batch) -> Option<TxnMessages> {
-    let requests = take_queries(batch)?;
+    let requests = take_queries(batch).unwrap_or_default();
+    let mut events = Vec::new();
+    let mut hold = WriteTraces::default();
+    if batch.is_forwarded() && batch.writes() && batch.deferred_bytes() > 0 {
+        entries(&batch.take_deferred()).for_each(|[_, _, payload]| events.extend_from_slice(payload));
+        hold.take_over_hold(batch.traces());
+    }
+    if requests.is_empty() && events.is_empty() {
+        return None;
+    }
     let services = Arc::clone(services);
     let now_ms = batch.now_ms();
-    Some(TxnMessages { requests, deliver: Box::new(move |query| drop(answer_pubsub_query(&services, query, now_ms))) })
+    let deliver = Box::new(move |query: &[u8]| drop(answer_pubsub_query(&services, query, now_ms)));
+    Some(TxnMessages { requests, deliver, events, hold })
 }
 
 struct PendingTxn {

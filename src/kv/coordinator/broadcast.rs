@@ -12,15 +12,19 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::{Batch, Cluster, Coordinator};
 use crate::peer::CallContext;
-use crate::replica::{Answer, Failure, Operand, Outcome};
+use crate::replica::{Answer, Failure, Operand, Outcome, WriteTraces};
 use crate::wire::{self, BODY_LIMIT, PeerMessage, topic};
 
-/// The pub/sub messages of one transaction.
+/// What one transaction publishes when it commits.
 pub struct TxnMessages {
     /// The request to the other members for each message.
     pub requests: Vec<Vec<u8>>,
     /// Serves such a request on this node.
     pub deliver: DeliverFn,
+    /// Encoded keyspace events for this node's change feed.
+    pub events: Vec<u8>,
+    /// Keeps later events waiting for them.
+    pub hold: WriteTraces,
 }
 
 type DeliverFn = Box<dyn Fn(&[u8]) + Send + Sync>;
@@ -32,7 +36,9 @@ impl Coordinator {
         let terms = self.broadcast_terms(cluster);
         // A member serves these requests in order, so its last answer confirms all.
         let mut last_answers = BTreeMap::new();
-        for TxnMessages { requests, deliver } in transactions {
+        for TxnMessages { requests, deliver, events, hold } in transactions {
+            self.replica.changes().append_events(&events);
+            drop(hold);
             requests.iter().for_each(|request| deliver(request));
             for request in requests.iter().filter(|request| request.len() < BODY_LIMIT) {
                 let message = PeerMessage::cold(topic::BROADCAST, request);

@@ -337,6 +337,7 @@ impl ForwardedService {
         batch.clear(self.services.coordinator.replica().clock().now_at(self.clock.monotonic()));
         batch.set_commit_queue(&self.commit);
         batch.allow_rerouting();
+        batch.mark_forwarded();
         if let Some(WatchedFingerprint { hash, newest }) = expected {
             batch.expect_unchanged(Fingerprint { hash, newest });
         }

@@ -59,6 +59,8 @@ pub struct Batch {
     pub(super) on_transfer: OnTransfer,
     /// See [`Batch::prefer_leaders`].
     pub(super) prefers_leaders: bool,
+    /// See [`Batch::mark_forwarded`].
+    is_forwarded: bool,
     /// See [`Batch::take_read_by_key`].
     pub(super) has_read_by_key: bool,
     /// Reads piggybacked on forwarded commands, by operation index.
@@ -118,6 +120,7 @@ impl Batch {
         self.piggybacks.clear();
         self.scratch.traces.clear();
         self.prefers_leaders = false;
+        self.is_forwarded = false;
         self.on_transfer = OnTransfer::Wait;
         self.limit_work(false);
     }
@@ -195,6 +198,17 @@ impl Batch {
     /// transfer is returned to its sender.
     pub fn mark_shared(&mut self) {
         self.on_transfer = OnTransfer::Reroute;
+    }
+
+    /// Marks the batch as that of another node's request, which is cancelled if its connection closes.
+    pub fn mark_forwarded(&mut self) {
+        self.is_forwarded = true;
+    }
+
+    /// Whether [`Batch::mark_forwarded`] has been called.
+    #[must_use]
+    pub fn is_forwarded(&self) -> bool {
+        self.is_forwarded
     }
 
     /// Sends plain writes to their keys' leaders, which gives them the same order as their keyspace events. Otherwise an
