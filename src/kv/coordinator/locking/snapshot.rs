@@ -72,6 +72,22 @@ fn later(text: &str) -> SnapshotError {
 /// A node's number of keys, once its view is open.
 type Opened = Result<u64, SnapshotError>;
 
+/// Closes the views of a snapshot whose start has failed or was cancelled. They would count towards the limit until they expire.
+struct ViewsGuard<'a> {
+    coordinator: &'a Coordinator,
+    cluster: &'a Cluster,
+    id: u64,
+    is_kept: bool,
+}
+
+impl Drop for ViewsGuard<'_> {
+    fn drop(&mut self) {
+        if !self.is_kept {
+            self.coordinator.backups().abandon_snapshot(self.cluster, self.id);
+        }
+    }
+}
+
 impl Coordinator {
     /// Has the leader of the global log take a snapshot.
     pub(in crate::coordinator) async fn snapshot_under_locks(&self, cluster: &Cluster) -> Result<BackupStart, Failure> {
@@ -114,7 +130,10 @@ impl Coordinator {
                 TurnResult::RolledBack | TurnResult::Retry => Err(later("the leader has changed")),
             }
         };
-        Box::pin(attempt()).await.inspect_err(|_| self.backups().abandon_snapshot(cluster, id))
+        let mut views = ViewsGuard { coordinator: self, cluster, id, is_kept: false };
+        let started = Box::pin(attempt()).await;
+        views.is_kept = started.is_ok();
+        started
     }
 
     /// Has all members open their views. It waits for more than a majority, so that the backup survives a node.
