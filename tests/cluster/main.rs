@@ -210,6 +210,11 @@
 //! | plain writes go to the leader while events are wanted | `events_of_racing_writes_end_with_the_winner` |
 //! | `expired` takes the reports of a majority | `replica_that_missed_persist_publishes_no_expiry` |
 //! | a node that hears nothing from a member invalidates everything | `isolated_node_invalidates_everything` |
+//! | **15 Cancellation** | |
+//! | one job stores, applies and publishes a topology | `cancelled_adoption_is_not_repeated_over_later_writes` |
+//! | the executor logs the events of a forwarded transaction | `committed_transaction_publishes_its_events_although_its_request_was_dropped` |
+//! | a batch of evictions outlives its request | `evictions_are_reported_although_their_request_was_dropped` |
+//! | a cancelled start of a backup closes its views | `dropped_start_of_a_backup_leaves_no_snapshot_open` |
 
 #![expect(clippy::unwrap_used, reason = "what fails here fails the test")]
 
