@@ -39,6 +39,7 @@ pub(crate) mod large_clusters;
 pub(crate) mod large_collections;
 mod large_lists;
 mod large_locks;
+mod large_releases;
 mod large_strings;
 pub(crate) mod large_transfers;
 pub(crate) mod leader_reorder;

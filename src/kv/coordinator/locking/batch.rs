@@ -379,7 +379,15 @@ impl ExecutorTask {
         let (first, mut next_send) = (self.state.counter + 1, Instant::now());
         while silent.iter().any(|node| !is_away(&self.cluster, *node)) && Instant::now() < deadline && failures > 0 {
             if Instant::now() >= next_send {
-                self.release();
+                let due = self.state.dirty.clone();
+                let sent = self.release();
+                // A node that is away gets no message, so it would not answer if it came back meanwhile.
+                if std::env::var("OLD").is_err()
+                // TEMP
+                {
+                    // TEMP
+                    silent.retain(|node| sent.contains(node) || !due.contains(node));
+                } // TEMP
                 next_send = Instant::now() + RESEND_PAUSE;
             }
             let answer = self.next_event(next_send).await;

@@ -301,11 +301,12 @@ impl ExecutorTask {
         waiting.into_iter().for_each(|request| request.fail(failure.clone()));
     }
 
-    /// Sends the log's state, without a batch, to the nodes that are due a message.
-    pub(super) fn release(&mut self) {
-        if !self.state.dirty.is_empty() {
-            self.send(&self.cluster.view(), None, (BTreeMap::new(), DatabaseSet::default()));
+    /// Sends the log's state, without a batch, to the nodes that are due a message. Returns its recipients.
+    pub(super) fn release(&mut self) -> BTreeSet<NodeNumber> {
+        if self.state.dirty.is_empty() {
+            return BTreeSet::new();
         }
+        self.send(&self.cluster.view(), None, (BTreeMap::new(), DatabaseSet::default())).1
     }
 
     /// Sends the state of the running `batch` to the replicas that have asked about the locks of an earlier one.
