@@ -1,5 +1,6 @@
 //! Cluster tests, both hand-written schedules and randomised runs.
 
+mod acknowledgements;
 pub(crate) mod address_changes;
 pub(crate) mod anti_entropy;
 pub(crate) mod autoscaling;

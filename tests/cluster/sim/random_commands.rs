@@ -9,40 +9,10 @@ use crate::sim::faults::Rng;
 pub(crate) const KEYS: u64 = 5;
 
 /// Commands that only read, so that an error leaves no outcome unknown.
-const READ_ONLY: [&str; 32] = [
-    "LRANGE",
-    "LINDEX",
-    "LLEN",
-    "ZRANGE",
-    "ZRANK",
-    "ZCARD",
-    "GET",
-    "STRLEN",
-    "EXISTS",
-    "TYPE",
-    "TTL",
-    "PTTL",
-    "EXPIRETIME",
-    "PEXPIRETIME",
-    "GETRANGE",
-    "SUBSTR",
-    "GETBIT",
-    "BITCOUNT",
-    "BITPOS",
-    "BITFIELD_RO",
-    "MGET",
-    "LCS",
-    "DUMP",
-    "TOUCH",
-    "KEYS",
-    "SCAN",
-    "RANDOMKEY",
-    "DBSIZE",
-    "VGET",
-    "OBJECT",
-    "WATCH",
-    "UNWATCH",
-];
+const READ_ONLY: &str = "LRANGE LINDEX LLEN ZRANGE ZRANK ZCARD GET STRLEN EXISTS TYPE TTL PTTL EXPIRETIME PEXPIRETIME GETRANGE \
+                         SUBSTR GETBIT BITCOUNT BITPOS BITFIELD_RO MGET LCS DUMP TOUCH KEYS SCAN RANDOMKEY DBSIZE VGET OBJECT \
+                         WATCH UNWATCH HGET HMGET HGETALL HKEYS HLEN HEXISTS HSTRLEN SMEMBERS SMISMEMBER SCARD SINTER SDIFF \
+                         SINTERCARD XRANGE XREVRANGE XLEN XPENDING";
 
 /// Weighted templates of commands on keys. `k` is a key, `v` a value, `n` a number, `s` seconds and `m` milliseconds
 /// that outlast the run, `b` milliseconds that expire during it, `f` a time far in the future, `o` an offset in a
@@ -144,6 +114,44 @@ const KEY_COMMANDS: &[(u64, &str)] = &[
     (3, "ZRANGE k 0 -1 WITHSCORES"),
     (1, "ZRANK k word"),
     (1, "ZCARD k"),
+    (6, "HSET k v v word v other n third longer-than-the-others"),
+    (1, "HSETNX k v v"),
+    (2, "HINCRBY k other n"),
+    (1, "HINCRBYFLOAT k v 0.5"),
+    (2, "HDEL k v v"),
+    (1, "HEXPIREAT k f c FIELDS 2 v word"),
+    (1, "HPEXPIREAT k 1000 FIELDS 1 v"),
+    (1, "HPERSIST k FIELDS 2 v word"),
+    (1, "HGET k v"),
+    (1, "HMGET k v other"),
+    (3, "HGETALL k"),
+    (1, "HKEYS k"),
+    (1, "HLEN k"),
+    (1, "HEXISTS k v"),
+    (1, "HSTRLEN k v"),
+    (6, "SADD k v v n word other longer-than-the-others"),
+    (2, "SREM k v v"),
+    (2, "SMOVE k k v"),
+    (1, "SUNIONSTORE k k k"),
+    (1, "SDIFFSTORE k k k"),
+    (3, "SMEMBERS k"),
+    (1, "SMISMEMBER k v other"),
+    (1, "SCARD k"),
+    (1, "SINTER k k"),
+    (1, "SDIFF k k"),
+    (1, "SINTERCARD 2 k k"),
+    (6, "XADD k o field v other longer-than-the-others"),
+    (3, "XADD k MAXLEN 3 20-* field v"),
+    (1, "XDEL k o 20-1"),
+    (1, "XTRIM k MINID o"),
+    (2, "XRANGE k - +"),
+    (1, "XREVRANGE k + o COUNT 2"),
+    (1, "XLEN k"),
+    (3, "XGROUP CREATE k group 0 MKSTREAM"),
+    (3, "XREADGROUP GROUP group v COUNT 2 STREAMS k >"),
+    (1, "XACK k group o 20-0"),
+    (1, "XAUTOCLAIM k group v 0 0 JUSTID"),
+    (1, "XPENDING k group"),
     (2, "VGET k"),
     (2, "VSET k @ v"),
     (1, "VSET k @ v PX m"),
@@ -237,7 +245,7 @@ pub(crate) fn command_name(line: &str) -> &str {
 
 /// Whether a command changes nothing but its connection.
 pub(crate) fn is_read_only(line: &str) -> bool {
-    READ_ONLY.contains(&command_name(line))
+    READ_ONLY.split(' ').any(|name| name == command_name(line))
 }
 
 /// Whether a command is about all keys of its database.

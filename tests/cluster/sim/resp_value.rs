@@ -91,7 +91,10 @@ impl RespValue {
             ("PTTL" | "PEXPIRETIME", RespValue::Integer(one), RespValue::Integer(other)) if *one > 0 && *other > 0 => {
                 one.abs_diff(*other) <= TTL_TOLERANCE_MS
             }
-            ("KEYS", RespValue::Array(one), RespValue::Array(other)) => sorted(one) == sorted(other),
+            ("KEYS" | "HKEYS" | "SMEMBERS" | "SINTER" | "SDIFF", RespValue::Array(one), RespValue::Array(other)) => {
+                sorted(one, 1) == sorted(other, 1)
+            }
+            ("HGETALL", RespValue::Array(one), RespValue::Array(other)) => sorted(one, 2) == sorted(other, 2),
             // Each server has its own tokens.
             ("VGET" | "VSET", RespValue::Array(one), RespValue::Array(other)) => one.get(1..) == other.get(1..),
             _ => self == other,
@@ -99,8 +102,9 @@ impl RespValue {
     }
 }
 
-fn sorted(list: &[RespValue]) -> Vec<RespValue> {
-    let mut sorted = list.to_vec();
+/// Sorts groups of `size` replies.
+fn sorted(list: &[RespValue], size: usize) -> Vec<&[RespValue]> {
+    let mut sorted = Vec::from_iter(list.chunks(size));
     sorted.sort();
     sorted
 }
