@@ -62,6 +62,8 @@ bugs! {
     UndecidedBatchAcked,
     /// A node forwards a transaction again without asking what has become of the first attempt.
     LostAttemptRepeated,
+    /// A transaction adds its reply to a large batch only after an await, at which a closed connection cancels it.
+    ReplyJoinsBatchLate,
     /// An executor does not compare the watched keys.
     ExecutorIgnoresWatch,
     /// WATCH misses that an absent key was written and deleted.

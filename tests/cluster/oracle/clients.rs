@@ -185,13 +185,43 @@ impl Round {
 
     /// Repeats each request until it succeeds.
     pub(crate) async fn retry_all(self: Rc<Self>, node: &'static str, requests: Vec<Request>) {
-        let mut connection = self.connect(node).await;
+        let mut connection = self.connect_or_record(node).await;
         for request in requests.chunks(1) {
             while async { self.send(connection.as_mut()?, request).await }.await != Some(true) {
                 sleep(RETRY_PAUSE).await;
-                connection = self.connect(node).await;
+                connection = self.connect_or_record(node).await;
             }
         }
+    }
+
+    /// Records a failure to connect as a refused PING.
+    async fn connect_or_record(&self, node: &'static str) -> Option<Connection> {
+        let call_ms = self.now_ms();
+        let connection = self.connect(node).await;
+        if connection.is_none() {
+            self.history.borrow_mut().push(Operation {
+                connection: 0,
+                node,
+                request: Request::parse(Form::Plain, "PING"),
+                outcome: Outcome::Refused("no connection".to_owned()),
+                call_ms,
+                return_ms: self.now_ms(),
+            });
+        }
+        connection
+    }
+
+    /// Sends commands at the read level ONE, outside the history.
+    pub(crate) async fn ask_locally(self: Rc<Self>, node: &'static str, lines: Vec<String>) -> Option<Vec<RespValue>> {
+        let mut connection = self.connect(node).await?;
+        connection.ask("CONSISTENCY READ ONE").await?;
+        let commands = Vec::from_iter(lines.iter().flat_map(|line| encode_words(line.split(' '))));
+        connection.stream.write_all(&commands).await.ok()?;
+        let mut replies = Vec::new();
+        for _ in &lines {
+            replies.push(connection.read().await?);
+        }
+        Some(replies)
     }
 
     /// Records the messages of the round's channels, each channel as a connection of its own.

@@ -14,7 +14,7 @@ const REFUSALS: [&str; 5] = ["UNAVAILABLE ", "LOADING ", "BUSY ", "EXECABORT ", 
 const LIMITS: [&str; 2] = ["max-pair-bytes", "keys-reply-max"];
 const INTERRUPTIONS: [&str; 3] = ["TIMEOUT ", "MISCONF ", "ERR the server is shutting down"];
 const READS: &str = "GET MGET STRLEN EXISTS TYPE PTTL KEYS LRANGE LLEN LINDEX HGET HGETALL HLEN SMEMBERS SISMEMBER SCARD \
-                     SINTER ZRANGE ZSCORE ZCARD XRANGE XLEN RANDOM SPIN";
+                     SINTER ZRANGE ZSCORE ZCARD XRANGE XLEN XPENDING HPTTL TIME RANDOM SPIN";
 
 /// A Redis command, or one of these:
 ///
@@ -43,6 +43,8 @@ impl Command {
         let arguments = self.words[1..].iter().map(String::as_str);
         match self.name() {
             "KEYS" => Vec::new(),
+            "XGROUP" => arguments.skip(1).take(1).collect(),
+            "XREADGROUP" => arguments.rev().skip(1).take(1).collect(),
             "MGET" | "DEL" | "EXISTS" | "SINTER" | "SUNIONSTORE" => arguments.collect(),
             "MSET" | "MSETNX" => arguments.step_by(2).collect(),
             "RENAME" | "COPY" | "LMOVE" | "BLMOVE" | "SMOVE" => arguments.take(2).collect(),
@@ -52,6 +54,10 @@ impl Command {
 
     pub(crate) fn is_flush(&self) -> bool {
         self.name().starts_with("FLUSH")
+    }
+
+    fn is_read(&self) -> bool {
+        READS.split(' ').any(|name| name == self.name())
     }
 
     /// Whether it may read keys that it does not name.
@@ -87,8 +93,11 @@ impl Request {
     }
 
     pub(crate) fn is_read_only(&self) -> bool {
-        self.form != Form::Watched
-            && self.commands.iter().all(|command| READS.split(' ').any(|name| name == command.name()))
+        self.form != Form::Watched && self.commands.iter().all(Command::is_read)
+    }
+
+    pub(crate) fn has_write(&self) -> bool {
+        self.commands.iter().any(|command| !command.is_read() && command.name() != "WATCH")
     }
 
     /// The hash tag or key that decides the slot of a plain command on one key.
@@ -118,6 +127,9 @@ pub(crate) enum Outcome {
     Refused(String),
     /// It takes effect entirely at any time after its call, or never.
     Unknown(String),
+    /// A SET of unknown outcome that has had its timestamp since its return time. It cannot take effect after a command
+    /// that was called later and has overwritten its key.
+    Stranded,
 }
 
 impl Outcome {
@@ -146,7 +158,7 @@ impl Outcome {
         match self {
             Outcome::Replied(_) | Outcome::Discarded => false,
             Outcome::Refused(text) => !is_limit(text),
-            Outcome::Unknown(_) => true,
+            Outcome::Unknown(_) | Outcome::Stranded => true,
         }
     }
 }
@@ -172,7 +184,31 @@ impl Operation {
     }
 
     pub(crate) fn is_unknown_write(&self) -> bool {
-        matches!(self.outcome, Outcome::Unknown(_)) && !self.request.is_read_only()
+        matches!(self.outcome, Outcome::Unknown(_) | Outcome::Stranded) && !self.request.is_read_only()
+    }
+
+    /// Whether it has replaced or deleted the value of `key`, and has not used it otherwise.
+    fn has_overwritten(&self, key: &str) -> bool {
+        let replies = match (self.request.form, self.reply()) {
+            (Form::Plain, Some(reply)) => std::slice::from_ref(reply),
+            (Form::Multi, Some(RespValue::Array(replies))) => replies,
+            _ => return false,
+        };
+        let uses = self.request.commands.iter().zip(replies).filter(|(command, _)| command.keys().contains(&key));
+        let [(command, reply)] = Vec::from_iter(uses)[..] else { return false };
+        match command.name() {
+            "SET" => command.words.len() == 3,
+            // A DEL that has not found a key leaves room for a SET to arrive later.
+            "DEL" => *reply == RespValue::Integer(command.keys().len() as i64),
+            name => name == "MSET",
+        }
+    }
+
+    /// Whether it is a stranded SET that cannot take effect after `later`.
+    pub(crate) fn is_superseded_by(&self, later: &Operation) -> bool {
+        self.outcome == Outcome::Stranded
+            && later.call_ms >= self.return_ms
+            && later.has_overwritten(self.request.commands[0].keys()[0])
     }
 
     /// The time before which it has taken effect.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::oracle::model::Evictable;
 use crate::oracle::outage::{LONG_FAULTS, all_faults};
 use crate::scenarios::random_registers::env_number;
 use crate::sim::cluster::Overrides;
@@ -15,7 +16,17 @@ const OFF_ON_ONE_NODE: &[Feature] = &[
     Feature::Stalls,
     Feature::SlowWriters,
     Feature::SlotOrdering,
+    Feature::ClosedConnections,
+    Feature::NarrowLinks,
+    Feature::Damage,
+    Feature::StrandedSets,
+    Feature::Replacements,
+    Feature::Decommissions,
+    Feature::HeldLevel,
+    Feature::Finalize,
 ];
+/// The `max-data-bytes` of a cache: the keys of a round or two.
+pub(crate) const CACHE_BYTES: u64 = 1024;
 const HEALTHY_ROUNDS: usize = 12;
 /// How often each short fault of a focused mix occurs.
 const FOCUSED_REPEATS: usize = 4;
@@ -91,10 +102,40 @@ pub(crate) enum Feature {
     SlowWriters,
     /// Rounds with one flush and only single commands, which do not queue behind it as transactions and pipelines do.
     FlushRaces,
+    /// Internal batches, messages and pages are tiny; see `thresholds.rs`.
+    SmallThresholds,
+    /// Memtables are flushed every few milliseconds, and no read is served from the page cache.
+    ColdReads,
+    /// TIME in transactions.
+    Times,
+    ConsumerGroups,
+    FieldTtls,
+    /// Cache mode, in which any key may be evicted.
+    Eviction,
+    /// Cache mode, in which only keys with a TTL may be evicted.
+    VolatileEviction,
+    /// CLIENT PAUSE, which is no fault: every command succeeds afterwards.
+    ClientPauses,
+    /// The cluster is held at the protocol level of the previous release.
+    HeldLevel,
+    /// RING FINALIZE while clients work.
+    Finalize,
+    /// Connections between live nodes are reset.
+    ClosedConnections,
+    /// Connections have little bandwidth.
+    NarrowLinks,
+    /// A bit flips anywhere in an SSTable.
+    Damage,
+    /// A node dies with SETs that only it stores, and returns after their keys have been overwritten.
+    StrandedSets,
+    GracefulStops,
+    /// A node loses its disk, and a new one takes its name.
+    Replacements,
+    Decommissions,
 }
 
 /// All features, by the percentage of seeds that have them.
-fn frequencies() -> [(u64, &'static [Feature]); 8] {
+fn frequencies() -> [(u64, &'static [Feature]); 15] {
     use Feature::*;
     [
         (100, &[MessageOrder, MultiKey]),
@@ -124,6 +165,13 @@ fn frequencies() -> [(u64, &'static [Feature]); 8] {
         (20, &[Backlog, FullDisks, FailingDisks, ClockSteps, Joins, Restores]),
         (30, &[Stalls, SlowDisks, UnevenLinks, ReadBack, UndoneWrites, LaggingReplica, FiveReplicas, SlowWriters]),
         (10, &[FlushRaces]),
+        (100, &[SmallThresholds]),
+        (50, &[ConsumerGroups, FieldTtls, Finalize]),
+        (30, &[ColdReads, NarrowLinks, GracefulStops, ClientPauses]),
+        (15, &[Replacements, Decommissions]),
+        (8, &[Eviction, VolatileEviction]),
+        (15, &[HeldLevel]),
+        (30, &[Times, ClosedConnections, Damage, StrandedSets]),
     ]
 }
 
@@ -165,15 +213,25 @@ impl Mix {
         for (percent, group) in frequencies() {
             features.extend(group.iter().copied().filter(|_| rng.below(100) < percent));
         }
+        if std::env::var("ANNULUS_CLUSTER_ONLY").is_ok() {
+            features = named_in("ANNULUS_CLUSTER_ONLY").into_iter().collect();
+        }
         features.extend(named_in("ANNULUS_CLUSTER_ON"));
         features.retain(|feature| nodes > 1 || !OFF_ON_ONE_NODE.contains(feature));
         let off = named_in("ANNULUS_CLUSTER_OFF");
         features.retain(|feature| !off.contains(feature));
+        if !features.contains(&Feature::HeldLevel) {
+            features.remove(&Feature::Finalize);
+        }
         Mix { seed, nodes, features, repeats: 1 }
     }
 
+    pub(crate) fn is_focused(&self) -> bool {
+        self.repeats > 1
+    }
+
     pub(crate) fn healthy_rounds(&self) -> usize {
-        if self.repeats > 1 && !self.faults().is_empty() { 1 } else { HEALTHY_ROUNDS }
+        if self.is_focused() && !self.faults().is_empty() { 1 } else { HEALTHY_ROUNDS }
     }
 
     /// One entry for each round with faults.
@@ -184,6 +242,18 @@ impl Mix {
 
     pub(crate) fn has(&self, feature: Feature) -> bool {
         self.features.contains(&feature)
+    }
+
+    pub(crate) fn evictable(&self) -> Evictable {
+        match (self.has(Feature::Eviction), self.has(Feature::VolatileEviction)) {
+            (true, _) => Evictable::AllKeys,
+            (false, true) => Evictable::KeysWithTtl,
+            (false, false) => Evictable::Nothing,
+        }
+    }
+
+    pub(crate) fn replicas(&self) -> usize {
+        if self.nodes >= 5 && self.has(Feature::FiveReplicas) { 5 } else { 3 }
     }
 
     pub(crate) fn settings(&self, rng: &mut Rng) -> Overrides {
@@ -206,7 +276,19 @@ impl Mix {
             settings.push(("exactly-once-updates", "yes"));
         }
         if self.nodes >= 5 {
-            settings.push(("replicas", if self.has(Feature::FiveReplicas) { "5" } else { "3" }));
+            settings.push(("replicas", self.replicas().to_string().leak()));
+        }
+        if self.has(Feature::HeldLevel) {
+            settings.push(("upgrade-hold", "yes"));
+        }
+        let policies: &[&str] = match self.evictable() {
+            Evictable::Nothing => &[],
+            Evictable::KeysWithTtl => &["volatile-lru", "volatile-ttl", "volatile-random"],
+            Evictable::AllKeys => &["allkeys-lru", "allkeys-lfu", "allkeys-random"],
+        };
+        if !policies.is_empty() {
+            settings.push(("max-data-bytes", CACHE_BYTES.to_string().leak()));
+            settings.push(("maxmemory-policy", rng.pick(policies)));
         }
         settings.leak()
     }

@@ -1,7 +1,7 @@
 //! Checks that the history of all connections is one that a single Redis could have produced, and that all commands
 //! succeed again soon after the faults end.
 //!
-//! A seed draws a cluster size and a set of features (`mix.rs`), and runs many short rounds (`run.rs`). In each round a few
+//! A seed draws a cluster size and a set of features (`mix.rs`), and runs many short rounds (`run/`). In each round a few
 //! clients (`clients.rs`) send random requests (`workload.rs`) on a few new keys, in some rounds under faults
 //! (`outage.rs`). Then `search.rs` looks for an order in which the model (`model.rs`) gives the same replies.
 //!
@@ -10,6 +10,8 @@
 //! | `ANNULUS_CLUSTER_SEED`, `ANNULUS_CLUSTER_SEEDS` | the first seed (0) and the number of seeds (1), instead of the fixed ones |
 //! | `ANNULUS_CLUSTER_NODES` | runs on this many nodes |
 //! | `ANNULUS_CLUSTER_OFF`, `ANNULUS_CLUSTER_ON` | switch features off or on, such as `Ttls Kills`; see `mix.rs` |
+//! | `ANNULUS_CLUSTER_ONLY` | switches off all features but these |
+//! | `ANNULUS_CLUSTER_THRESHOLDS` | shrinks only these of the seed's thresholds, such as `FrameBytes RunKeys` |
 //! | `ANNULUS_CLUSTER_BUG` | the bugs that `planted.rs` has to catch, or `all` |
 
 mod clients;
@@ -22,7 +24,10 @@ mod planted;
 mod report;
 mod run;
 pub(crate) mod search;
+mod streams;
 mod tests;
+#[cfg(debug_assertions)]
+mod thresholds;
 mod values;
 mod workload;
 

@@ -2,14 +2,18 @@
 //!
 //! A request can have several results, because SPOP and scripts draw random numbers, and because clients know only a
 //! range for the time at which a key expires. A key expires before the first use that a request makes of it, and so never
-//! inside a transaction. The model has no empty strings or streams.
+//! inside a transaction. The model has no empty strings, and no empty streams without a group.
+//!
+//! A hash field expires in the same way, but HLEN and the commands on whole keys may still count it afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use crate::oracle::history::{Form, Operation};
-use crate::oracle::values::{CommandResult, Expected, NIL, Value, WRONG_TYPE, bulk, integer, status, unordered};
+use crate::oracle::values::{
+    CommandResult, Expected, NIL, Value, WRONG_TYPE, bulk, integer, microseconds_in, status, unordered,
+};
 use crate::sim::resp_value::RespValue;
 
 /// The ways in which a history may differ from that of one Redis. The default allows none.
@@ -23,12 +27,46 @@ pub(crate) struct Tolerance {
     pub(crate) subscriber_count: bool,
     /// Whether the messages of a channel may overtake each other.
     pub(crate) message_order: bool,
+    /// Whether TIME may go back.
+    pub(crate) time_order: bool,
+    pub(crate) evictable: Evictable,
+}
+
+/// The keys that may vanish between any two requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Evictable {
+    #[default]
+    Nothing,
+    KeysWithTtl,
+    AllKeys,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Entry {
     value: Value,
     expiry_ms: Option<RangeInclusive<i64>>,
+    /// The fields with a TTL. Those that the hash lacks have expired, and may still be counted.
+    field_expiry_ms: BTreeMap<String, RangeInclusive<i64>>,
+}
+
+impl Entry {
+    fn new(value: Value) -> Entry {
+        Entry { value, expiry_ms: None, field_expiry_ms: BTreeMap::new() }
+    }
+
+    fn has_field(&self, field: &str) -> bool {
+        matches!(&self.value, Value::Hash(hash) if hash.contains_key(field))
+    }
+
+    fn hide_field(&mut self, field: &str) {
+        if let Value::Hash(hash) = &mut self.value {
+            hash.remove(field);
+        }
+    }
+
+    fn has_only_expired_fields(&self) -> bool {
+        matches!(&self.value, Value::Hash(hash) if hash.is_empty())
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -38,6 +76,8 @@ pub(crate) struct State {
     watches: BTreeMap<usize, String>,
     /// The messages of each channel that are on their way to its one subscriber.
     messages: BTreeMap<String, Vec<String>>,
+    /// The last TIME of a transaction that has changed each key, in microseconds.
+    times: BTreeMap<String, u64>,
 }
 
 impl State {
@@ -47,12 +87,20 @@ impl State {
         let mut untried = vec![Vec::new()];
         while let Some(path) = untried.pop() {
             let choices = Choices { path, used: 0, untried: &mut untried };
-            let mut execution = Execution { state: self.clone(), operation, tolerance, choices, used: BTreeSet::new() };
-            let reply = execution.request();
-            let mut next = execution.state;
+            let mut execution =
+                Execution { state: self.clone(), operation, tolerance, choices, found: BTreeMap::new() };
+            let mut reply = execution.request();
+            if !execution.record_time() {
+                reply = Expected::Error("a later time");
+            }
             let is_watch = operation.request.commands[0].name() == "WATCH";
+            let Execution { state: mut next, found, .. } = execution;
             next.watches.retain(|connection, key| {
-                (is_watch && *connection == operation.connection) || self.keys.get(key) == next.keys.get(key)
+                // The expiry of a field aborts a WATCH only once the field is removed, which no client sees.
+                let before = found.get(key).and_then(Option::as_ref).or(self.keys.get(key));
+                let has_only_expired =
+                    !next.keys.contains_key(key) && before.is_some_and(|old| old.has_only_expired_fields());
+                (is_watch && *connection == operation.connection) || before == next.keys.get(key) || has_only_expired
             });
             results.push((reply, next));
         }
@@ -83,8 +131,8 @@ struct Execution<'a> {
     operation: &'a Operation,
     tolerance: Tolerance,
     choices: Choices<'a>,
-    /// The keys that can no longer expire during this request.
-    used: BTreeSet<String>,
+    /// The keys that can no longer expire during this request, each as its first use found it.
+    found: BTreeMap<String, Option<Rc<Entry>>>,
 }
 
 impl Execution<'_> {
@@ -98,7 +146,9 @@ impl Execution<'_> {
             let previous = replies.last().and_then(text_of).unwrap_or_else(|| "0".to_owned());
             let mut words = Vec::from_iter(command.words.iter().map(|word| word.replace('$', &previous)));
             // The server chooses stream ids. The model checks that they grow, which also rules out most orders early.
-            if let ("XADD", Some(RespValue::Bulk(id))) = (command.name(), self.actual_reply(replies.len())) {
+            if let ("XADD", Some(RespValue::Bulk(id))) = (command.name(), self.actual_reply(replies.len()))
+                && words[2] == "*"
+            {
                 words[2] = String::from_utf8_lossy(id).into_owned();
             }
             match self.command(&Vec::from_iter(words.iter().map(String::as_str))) {
@@ -120,13 +170,55 @@ impl Execution<'_> {
         }
     }
 
-    /// Decides whether a key has expired since the last request, and removes it if so.
+    /// Returns whether the request's TIME, if any, is later than those of the earlier transactions that changed the same keys.
+    fn record_time(&mut self) -> bool {
+        let index = self.operation.request.commands.iter().position(|command| command.name() == "TIME");
+        let time = index.and_then(|index| self.actual_reply(index)).and_then(microseconds_in);
+        let Some(time) = time.filter(|_| !self.tolerance.time_order) else { return true };
+        let State { keys, times, .. } = &mut self.state;
+        let mut changed =
+            self.found.iter().filter(|(key, old)| keys.get(*key).is_some_and(|new| Some(new) != old.as_ref()));
+        changed.all(|(key, _)| times.insert(key.clone(), time).is_none_or(|earlier| earlier < time))
+    }
+
+    /// Decides whether something has expired by the time of this request.
+    fn has_passed(&mut self, expiry: &RangeInclusive<i64>) -> bool {
+        *expiry.start() <= self.operation.latest_ms()
+            && (*expiry.end() < self.operation.call_ms || self.choices.below(2) == 1)
+    }
+
+    /// Decides whether a key has expired or been evicted since the last request, and removes it if so.
     fn expire(&mut self, key: &str) -> bool {
-        let is_first_use = self.used.insert(key.to_owned());
-        let Some(expiry) = self.state.keys.get(key).and_then(|entry| entry.expiry_ms.as_ref()) else { return false };
-        let may_expire = is_first_use && *expiry.start() <= self.operation.latest_ms();
-        let has_expired = may_expire && (*expiry.end() < self.operation.call_ms || self.choices.below(2) == 1);
-        has_expired && self.state.keys.remove(key).is_some()
+        if !self.found.contains_key(key) {
+            let entry = self.state.keys.remove(key);
+            let has_existed = entry.is_some();
+            let survivor = entry.and_then(|entry| self.survivor(entry));
+            self.found.insert(key.to_owned(), survivor.clone());
+            let Some(survivor) = survivor else { return has_existed };
+            self.state.keys.insert(key.to_owned(), survivor);
+        }
+        let is_spent = self.state.keys.get(key).is_some_and(|entry| entry.has_only_expired_fields());
+        is_spent && self.choices.below(2) == 0 && self.state.keys.remove(key).is_some()
+    }
+
+    /// What expiry and eviction leave of an entry.
+    fn survivor(&mut self, mut entry: Rc<Entry>) -> Option<Rc<Entry>> {
+        let is_evictable = match self.tolerance.evictable {
+            Evictable::Nothing => false,
+            Evictable::KeysWithTtl => entry.expiry_ms.is_some(),
+            Evictable::AllKeys => true,
+        };
+        if entry.expiry_ms.as_ref().is_some_and(|expiry| self.has_passed(expiry))
+            || (is_evictable && self.choices.below(2) == 1)
+        {
+            return None;
+        }
+        for (field, expiry) in entry.field_expiry_ms.clone() {
+            if entry.has_field(&field) && self.has_passed(&expiry) {
+                Rc::make_mut(&mut entry).hide_field(&field);
+            }
+        }
+        Some(entry)
     }
 
     fn get(&mut self, key: &str) -> Option<Entry> {
@@ -140,7 +232,7 @@ impl Execution<'_> {
     }
 
     fn put(&mut self, key: &str, entry: Entry) {
-        self.used.insert(key.to_owned());
+        self.found.entry(key.to_owned()).or_default();
         self.state.keys.insert(key.to_owned(), Rc::new(entry));
     }
 
@@ -167,10 +259,16 @@ impl Execution<'_> {
         self.operation.call_ms + ttl_ms - error_ms..=self.operation.latest_ms() + ttl_ms + error_ms
     }
 
+    fn time_left(&self, expiry: &RangeInclusive<i64>) -> Expected {
+        let least = (expiry.start() - self.operation.latest_ms()).max(0);
+        Expected::Between(least..=expiry.end() - self.operation.call_ms)
+    }
+
     fn command(&mut self, words: &[&str]) -> CommandResult {
         Ok(match *words {
             ["RANDOM"] => integer(self.choices.below(2)),
             ["SPIN"] => integer(0),
+            ["TIME"] => Expected::Time,
             ["WATCH", key] => {
                 self.expire(key);
                 self.state.watches.insert(self.operation.connection, key.to_owned());
@@ -212,14 +310,11 @@ impl Execution<'_> {
             ["PTTL", key] => match self.get(key).map(|entry| entry.expiry_ms) {
                 None => integer(-2),
                 Some(None) => integer(-1),
-                Some(Some(expiry)) => {
-                    let least = (expiry.start() - self.operation.latest_ms()).max(0);
-                    Expected::Between(least..=expiry.end() - self.operation.call_ms)
-                }
+                Some(Some(expiry)) => self.time_left(&expiry),
             },
             ["PEXPIRE" | "PERSIST", key, ref ttl @ ..] => {
                 let Some(old) = self.get(key) else { return Ok(integer(0)) };
-                self.put(key, Entry { value: old.value, expiry_ms: ttl.first().map(|ttl| self.expiry_after(ttl)) });
+                self.put(key, Entry { expiry_ms: ttl.first().map(|ttl| self.expiry_after(ttl)), ..old.clone() });
                 integer(!ttl.is_empty() || old.expiry_ms.is_some())
             }
             ["RENAME", from, to] => {
@@ -257,7 +352,7 @@ impl Execution<'_> {
                     ["KEEPTTL"] => self.get(key).and_then(|old| old.expiry_ms),
                     _ => None,
                 };
-                self.put(key, Entry { value: Value::String(text.to_owned()), expiry_ms });
+                self.put(key, Entry { expiry_ms, ..Entry::new(Value::String(text.to_owned())) });
                 reply
             }
             ["MSETNX", ref pairs @ ..] if pairs.chunks(2).any(|pair| self.get(pair[0]).is_some()) => integer(0),
@@ -305,19 +400,61 @@ impl Execution<'_> {
                 self.remove(to);
                 self.update(to, &Vec::from_iter(["SADD"].into_iter().chain(union.iter().map(String::as_str))))?
             }
+            ["XGROUP", "CREATE", key, ref rest @ ..] => self.update(key, &[&words[..1], rest].concat())?,
+            ["XREADGROUP", "GROUP", "g", consumer, "COUNT", count, "STREAMS", key, id] => {
+                match self.update(key, &["XREADGROUP", consumer, count, id])? {
+                    entries @ Expected::Array(_) => Expected::Array(vec![Expected::Array(vec![bulk(key), entries])]),
+                    nothing => nothing,
+                }
+            }
+            [name, key, ref ttl @ .., "FIELDS", "1", field] => {
+                Expected::Array(vec![self.field_command(name, key, field, ttl.first().copied())?])
+            }
             _ => self.update(words[1], &[&words[..1], &words[2..]].concat())?,
         })
+    }
+
+    /// Runs HPEXPIRE, HPERSIST or HPTTL on one field.
+    fn field_command(&mut self, name: &str, key: &str, field: &str, ttl_ms: Option<&str>) -> CommandResult {
+        self.update(key, &["HLEN"])?;
+        let Some(mut entry) = self.get(key).filter(|entry| entry.has_field(field)) else { return Ok(integer(-2)) };
+        let reply = match (ttl_ms, entry.field_expiry_ms.remove(field)) {
+            (None, None) => return Ok(integer(-1)),
+            (None, Some(expiry)) if name == "HPTTL" => return Ok(self.time_left(&expiry)),
+            (None, Some(_)) => integer(1),
+            (Some(ttl_ms), _) => {
+                let expiry = self.expiry_after(ttl_ms);
+                // In a cluster, the TTL can end while the command runs.
+                if self.has_passed(&expiry) {
+                    self.update(key, &["HDEL", field])?;
+                    return Ok(integer(2));
+                }
+                entry.field_expiry_ms.insert(field.to_owned(), expiry);
+                integer(1)
+            }
+        };
+        self.put(key, entry);
+        Ok(reply)
     }
 
     /// Runs a command on the value of `key`, which keeps its TTL unless it becomes empty.
     fn update(&mut self, key: &str, words: &[&str]) -> CommandResult {
         let empty = Value::empty_for(words[0]);
-        let mut entry = self.get(key).unwrap_or_else(|| Entry { value: empty.clone(), expiry_ms: None });
-        if entry.value.type_name() != empty.type_name() {
+        let old = self.get(key).unwrap_or_else(|| Entry::new(empty.clone()));
+        if old.value.type_name() != empty.type_name() {
             return Err(WRONG_TYPE);
         }
-        let reply = entry.value.apply(words)?;
-        if entry.value == empty {
+        let mut entry = old.clone();
+        let mut reply = entry.value.apply(words)?;
+        let is_set = |field: &str| words[0] == "HSET" && words.contains(&field);
+        let mut expiries = std::mem::take(&mut entry.field_expiry_ms);
+        expiries.retain(|field, _| old.has_field(field) == entry.has_field(field) && !is_set(field));
+        let expired = expiries.keys().filter(|field| !entry.has_field(field)).count() as i64;
+        entry.field_expiry_ms = expiries;
+        if let (["HLEN"], Expected::Exactly(RespValue::Integer(live))) = (words, &reply) {
+            reply = Expected::Between(*live..=live + expired);
+        }
+        if entry.value == empty && expired == 0 {
             self.remove(key);
         } else {
             self.put(key, entry);

@@ -7,19 +7,33 @@ use std::time::Duration;
 use annulus_env::sim::{Fault as DiskFault, OperationKind, SimDisk};
 use annulus_kv::ledger::Ledger;
 
-use crate::oracle::mix::Feature;
+use crate::oracle::mix::{Feature, Mix};
 use crate::sim::cluster::Cluster;
 use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::{CrashKind, PauseKind};
 
 /// The faults that may come on top of another, on a second node.
 pub(crate) const SECOND_FAULTS: [Feature; 4] = [Feature::Kills, Feature::Pauses, Feature::Cuts, Feature::SlowLinks];
-const OTHER_FAULTS: [Feature; 5] =
-    [Feature::PowerLoss, Feature::FullDisks, Feature::FailingDisks, Feature::ClockSteps, Feature::Restores];
-pub(crate) const LONG_FAULTS: [Feature; 2] = [Feature::Joins, Feature::Backlog];
+const OTHER_FAULTS: &[Feature] = &[
+    Feature::PowerLoss,
+    Feature::FullDisks,
+    Feature::FailingDisks,
+    Feature::ClockSteps,
+    Feature::Restores,
+    Feature::NarrowLinks,
+    Feature::GracefulStops,
+];
+/// The faults that a focused mix does not repeat.
+pub(crate) const LONG_FAULTS: [Feature; 5] =
+    [Feature::Joins, Feature::Backlog, Feature::Replacements, Feature::Decommissions, Feature::Finalize];
+/// The faults that have a schedule of their own.
+const SCHEDULED_FAULTS: &[Feature] =
+    &[Feature::Stalls, Feature::SlowWriters, Feature::ClosedConnections, Feature::Damage, Feature::StrandedSets];
+/// Longest time from SHUTDOWN until the process exits.
+const STOP_LIMIT: Duration = Duration::from_secs(30);
 
 pub(crate) fn all_faults() -> Vec<Feature> {
-    [&SECOND_FAULTS[..], &OTHER_FAULTS, &LONG_FAULTS, &[Feature::Stalls, Feature::SlowWriters]].concat()
+    [&SECOND_FAULTS[..], OTHER_FAULTS, &LONG_FAULTS, SCHEDULED_FAULTS].concat()
 }
 
 /// One fault of one node.
@@ -36,7 +50,7 @@ impl Outage {
         Outage { kind, node, snapshot }
     }
 
-    pub(crate) fn begin(&mut self, cluster: &mut Cluster, rng: &mut Rng) {
+    pub(crate) fn begin(&mut self, cluster: &mut Cluster, mix: &Mix, rng: &mut Rng) {
         let node = self.node;
         let disk = cluster.world.machine(node_name(node)).disk();
         cluster.world.log(&format!("{:?} on {}", self.kind, node_name(node)));
@@ -65,6 +79,11 @@ impl Outage {
                 cluster.world.machine(node_name(node)).set_disk(snapshot);
                 cluster.inject(Fault::Start(node));
             }
+            Feature::NarrowLinks => {
+                let factor = if mix.has(Feature::FullMemtables) { 64 } else { 1 };
+                cluster.world.network.limit_bandwidth(factor * rng.pick(&[4 << 10, 16 << 10, 64 << 10]));
+            }
+            Feature::GracefulStops => drop(cluster.send(node, "SHUTDOWN")),
             other => panic!("{other:?} is no fault"),
         }
     }
@@ -88,6 +107,16 @@ impl Outage {
         }
     }
 
+    fn await_exit(&self, cluster: &mut Cluster) {
+        let name = node_name(self.node);
+        let deadline = cluster.world.elapsed() + STOP_LIMIT;
+        while !cluster.world.is_dead(name) && !cluster.world.has_ended(name) {
+            assert!(cluster.world.elapsed() < deadline, "{name} does not stop:\n{}", cluster.world.events.text());
+            cluster.world.advance(Duration::from_millis(1));
+        }
+        cluster.inject(Fault::Die(self.node, CrashKind::Kill));
+    }
+
     pub(crate) fn end(self, cluster: &mut Cluster) {
         let disk = cluster.world.machine(node_name(self.node)).disk();
         match self.kind {
@@ -103,6 +132,11 @@ impl Outage {
                 // A step that a crash keeps from being saved shifts expiry, as it would in Redis.
                 cluster.world.advance(Duration::from_millis(1100));
             }
+            Feature::NarrowLinks => {
+                let drained_at = cluster.world.network.lift_bandwidth_limit();
+                cluster.world.advance(drained_at.saturating_sub(cluster.world.elapsed()));
+            }
+            Feature::GracefulStops => self.await_exit(cluster),
             _ => {}
         }
         for node in cluster.nodes() {

@@ -32,6 +32,7 @@ fn mix_for(bug: Bug, seed: u64) -> Mix {
         LogNotReplicated | RecoveryDropsRecords => (3, &[Multi, Scripts, Stalls]),
         UndecidedBatchRetried | UndecidedBatchAcked => (3, &[Multi, Scripts, Stalls]),
         LostAttemptRepeated => (3, &[Multi, Scripts, ExactlyOnce, Stalls, Kills]),
+        ReplyJoinsBatchLate => (3, &[Multi, Scripts, ClosedConnections, SmallThresholds]),
         ExecutorIgnoresWatch => (3, &[Watch]),
         WatchIgnoresTombstone => (3, &[UndoneWrites]),
         FlushLocksNothing => (3, &[FlushRaces, UnevenLinks]),

@@ -53,6 +53,8 @@ struct Step<'a> {
     operation: &'a Operation,
     /// The earlier operations of its pipeline that have a reply, and that it must follow.
     predecessors: Vec<usize>,
+    /// The operations that it cannot follow.
+    superseding: Vec<usize>,
     keys: Option<BTreeSet<&'a str>>,
     is_read_only: bool,
 }
@@ -112,6 +114,7 @@ impl<'a> Search<'a> {
                 (0..sorted.len())
                     .filter(|index| sorted[*index].0 < position && must_follow(operation, sorted[*index].1, tolerance)),
             ),
+            superseding: (0..sorted.len()).filter(|index| operation.is_superseded_by(sorted[*index].1)).collect(),
             keys: operation.request.keys(),
             is_read_only: operation.request.is_read_only(),
         });
@@ -122,7 +125,10 @@ impl<'a> Search<'a> {
     fn extensions(&self, order: &PartialOrder) -> Vec<PartialOrder> {
         let mut extensions = Vec::new();
         for index in self.candidates(order) {
-            let Step { operation, is_read_only, .. } = self.steps[index];
+            let Step { operation, is_read_only, ref superseding, .. } = self.steps[index];
+            if superseding.iter().any(|later| order.has(*later)) {
+                continue;
+            }
             for (expected, state) in order.state.results(operation, self.tolerance) {
                 if operation.reply().is_some_and(|reply| !expected.matches(reply)) {
                     continue;

@@ -1,7 +1,7 @@
 //! Tests of the model and the search on written histories.
 
 use crate::oracle::history::{Form, Operation, Outcome, Request};
-use crate::oracle::model::{State, Tolerance};
+use crate::oracle::model::{Evictable, State, Tolerance};
 use crate::oracle::report::verify;
 use crate::oracle::search::{Verdict, check};
 use crate::oracle::values::Expected;
@@ -64,6 +64,59 @@ fn model_knows_each_type() {
     expect("XADD a * f x -> '9-1 | XADD a * f y -> ?", &["'9-2", "'10-0"], &["'9-1", "'8-5"]);
     expect("XADD a * f x -> '1-0 | XADD a * f y -> '1-1 | XTRIM a MAXLEN 1 -> 1 | XLEN a -> ?", &["1"], &["2"]);
     expect("SADD a x -> 1 | RENAME a b -> OK | GET b -> ?", &["-WRONGTYPE Operation"], &["nil", "-ERR other"]);
+}
+
+#[test]
+fn groups_deliver_each_entry_once() {
+    let setup = "XGROUP CREATE a g 0 MKSTREAM -> OK | XADD a 1-0 f x -> '1-0";
+    let read = "XREADGROUP GROUP g c COUNT 1 STREAMS a >";
+    expect(&format!("{setup} | {read} -> ?"), &["-TIMEOUT late"], &["nil"]);
+    expect(&format!("{setup} | XACK a g 1-0 -> ?"), &["0"], &["1"]);
+    let delivered = format!("{setup} | {read} -> -TIMEOUT late | XCLAIM a g d 0 1-0 JUSTID -> ['1-0]");
+    expect(&format!("{delivered} | {read} -> nil | XACK a g 1-0 -> 1 | XACK a g 1-0 -> ?"), &["0"], &["1"]);
+    expect(&format!("XADD a 1-0 f x -> '1-0 | {read} -> ?"), &["-NOGROUP none"], &["nil"]);
+}
+
+#[test]
+fn fields_expire_once_and_may_still_be_counted() {
+    let setup = "HSET a f 1 g 2 -> 2 | HPEXPIRE a ? FIELDS 1 f -> [1]";
+    expect(&format!("{setup} | HGET a f -> nil"), &["5"], &["50"]);
+    expect(&format!("{setup} | HINCRBY a f 1 -> 2 | HGETALL a -> ['g, '2]"), &["15"], &["5", "50"]);
+    expect(&format!("{setup} | HSET a f 3 -> 0 | HGET a f -> nil"), &[], &["15"]);
+    expect("HSET a f 1 g 2 -> 2 | HPEXPIRE a 5 FIELDS 1 f -> [1] | HLEN a -> ?", &["1", "2"], &["0"]);
+    expect("HSET a f 1 -> 1 | HPEXPIRE a 5 FIELDS 1 f -> [1] | EXISTS a -> 0 | EXISTS a -> ?", &["0"], &["1"]);
+    expect("HSET a f 1 -> 1 | HPEXPIRE a 50 FIELDS 1 f -> [1] | HPTTL a FIELDS 1 f -> [?]", &["40"], &["-1", "-2"]);
+}
+
+#[test]
+fn time_increases_among_transactions_that_change_a_key() {
+    let first = "Multi(TIME; INCR a) -> [['7,'5], 1]";
+    expect(&format!("{first} | Multi(TIME; INCR a) -> [[?], 2]"), &["'7,'6", "'8,'0"], &["'7,'5", "'6,'9"]);
+    expect(&format!("{first} | Multi(TIME; INCR b) -> [[?], 1]"), &["'7,'5"], &["'7,'1000000"]);
+}
+
+#[test]
+fn only_evictable_keys_vanish_and_none_returns() {
+    let is_valid =
+        |text: &str, evictable| verify(&history(text), Tolerance { evictable, ..Tolerance::default() }).is_ok();
+    assert!(is_valid("SET a 1 -> OK | GET a -> nil", Evictable::AllKeys));
+    assert!(!is_valid("SET a 1 -> OK | GET a -> nil | GET a -> '1", Evictable::AllKeys));
+    assert!(!is_valid("Multi(SET a 1; GET a) -> [OK, nil]", Evictable::AllKeys));
+    assert!(is_valid("SET a 1 PX 999 -> OK | GET a -> nil", Evictable::KeysWithTtl));
+    assert!(!is_valid("SET a 1 -> OK | GET a -> nil", Evictable::KeysWithTtl));
+}
+
+#[test]
+fn stranded_set_cannot_follow_an_overwrite() {
+    let is_valid = |later: &str| {
+        let mut history = history(&format!("SET a 1 -> -TIMEOUT late | {later} | GET a -> '1"));
+        history[0].outcome = Outcome::Stranded;
+        verify(&history, Tolerance::default()).is_ok()
+    };
+    assert!(
+        ["GET a -> nil", "APPEND a 7 -> 1", "DEL a -> 0", "MSET a 2 b 2 -> -TIMEOUT late"].into_iter().all(is_valid)
+    );
+    assert!(!["SET a 2 -> OK", "MSET a 2 b 2 -> OK", "Multi(DEL a; DEL b) -> [1, 0]"].into_iter().any(is_valid));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
+use crate::oracle::streams::Stream;
 use crate::sim::resp_value::RespValue;
 
 pub(crate) const WRONG_TYPE: &str = "WRONGTYPE";
@@ -16,6 +17,8 @@ pub(crate) enum Expected {
     Error(&'static str),
     Between(RangeInclusive<i64>),
     StreamId,
+    /// Seconds and microseconds.
+    Time,
     Array(Vec<Expected>),
     /// An array that consists of these groups of equal length, in any order.
     Unordered(Vec<Vec<RespValue>>),
@@ -31,6 +34,7 @@ impl Expected {
             (Expected::Error(prefix), RespValue::Error(text)) => text.starts_with(prefix),
             (Expected::Between(range), RespValue::Integer(number)) => range.contains(number),
             (Expected::StreamId, RespValue::Bulk(id)) => id.contains(&b'-'),
+            (Expected::Time, _) => microseconds_in(reply).is_some(),
             (Expected::Array(expected), RespValue::Array(replies)) => {
                 expected.len() == replies.len() && expected.iter().zip(replies).all(|(one, reply)| one.matches(reply))
             }
@@ -41,6 +45,14 @@ impl Expected {
             _ => false,
         }
     }
+}
+
+/// Parses a reply to TIME.
+pub(crate) fn microseconds_in(reply: &RespValue) -> Option<u64> {
+    let RespValue::Array(parts) = reply else { return None };
+    let [RespValue::Bulk(seconds), RespValue::Bulk(micros)] = &parts[..] else { return None };
+    let [seconds, micros] = [seconds, micros].map(|text| str::from_utf8(text).ok()?.parse::<u64>().ok());
+    Some(seconds? * 1_000_000 + micros.filter(|micros| *micros < 1_000_000)?)
 }
 
 pub(crate) fn status(text: &str) -> Expected {
@@ -70,8 +82,7 @@ pub(crate) enum Value {
     Hash(BTreeMap<String, String>),
     Set(BTreeSet<String>),
     SortedSet(BTreeMap<String, i64>),
-    /// The ids, or `*` where no reply has shown one, and the values of entries whose only field is `f`.
-    Stream(Vec<(String, String)>),
+    Stream(Stream),
 }
 
 impl Value {
@@ -83,7 +94,7 @@ impl Value {
             [b'H', ..] => Value::Hash(BTreeMap::new()),
             [b'S', ..] => Value::Set(BTreeSet::new()),
             [b'Z', ..] => Value::SortedSet(BTreeMap::new()),
-            [b'X', ..] => Value::Stream(Vec::new()),
+            [b'X', ..] => Value::Stream(Stream::default()),
             _ => panic!("the model has no {command}"),
         }
     }
@@ -107,7 +118,7 @@ impl Value {
             Value::Hash(hash) => on_hash(hash, words),
             Value::Set(set) => on_set(set, words),
             Value::SortedSet(scores) => on_sorted_set(scores, words),
-            Value::Stream(entries) => on_stream(entries, words),
+            Value::Stream(stream) => stream.apply(words)?,
         })
     }
 }
@@ -202,35 +213,6 @@ fn on_sorted_set(scores: &mut BTreeMap<String, i64>, words: &[&str]) -> Expected
         ["ZSCORE", member] => scores.get(member).map_or(NIL, bulk),
         ["ZCARD"] => integer(scores.len()),
         ["ZRANGE", "0", "-1", "WITHSCORES"] => Expected::Array(with_scores.collect()),
-        _ => panic!("the model has no {words:?}"),
-    }
-}
-
-fn stream_id(text: &str) -> Option<(u64, u64)> {
-    let (ms, sequence) = text.split_once('-')?;
-    ms.parse().ok().zip(sequence.parse().ok())
-}
-
-fn on_stream(entries: &mut Vec<(String, String)>, words: &[&str]) -> Expected {
-    match *words {
-        ["XADD", id, ..] if id != "*" && entries.iter().any(|(earlier, _)| stream_id(earlier) >= stream_id(id)) => {
-            Expected::Error("a greater stream id")
-        }
-        ["XADD", id, "f", value] => {
-            entries.push((id.to_owned(), value.to_owned()));
-            Expected::StreamId
-        }
-        ["XTRIM", "MAXLEN", length] => {
-            integer(entries.drain(..entries.len().saturating_sub(length.parse().unwrap())).count())
-        }
-        ["XLEN"] => integer(entries.len()),
-        ["XRANGE", "-", "+"] => {
-            let entry = |(id, value): &(String, String)| {
-                let id = if id == "*" { Expected::StreamId } else { bulk(id) };
-                Expected::Array(vec![id, Expected::Array(vec![bulk("f"), bulk(value)])])
-            };
-            Expected::Array(entries.iter().map(entry).collect())
-        }
         _ => panic!("the model has no {words:?}"),
     }
 }

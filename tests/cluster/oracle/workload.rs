@@ -2,6 +2,7 @@
 //!
 //! In a template, `K` is a key and `J` the other key of its type. `V` is a new number, `E` a new element, `M` one of a few
 //! members, `T` a TTL, `W` a time to block, `B` a value above the size limit, and `P` a pattern for all keys of the round.
+//! `I` is a new stream id, `A` a recent one, and `C` a consumer.
 
 use crate::oracle::history::{Command, Form, PADDING, Request};
 use crate::oracle::mix::{Feature, Mix};
@@ -19,7 +20,7 @@ struct Family {
     optional: &'static [(Feature, &'static str)],
 }
 
-static FAMILIES: [Family; 6] = [
+static FAMILIES: [Family; 7] = [
     Family {
         feature: None,
         letter: 's',
@@ -44,7 +45,14 @@ static FAMILIES: [Family; 6] = [
         letter: 'h',
         read: "HGETALL K",
         templates: "HSET K M V,HSET K M V M V M V,HSETNX K M V,HINCRBY K M 1,HDEL K M,HGET K M,HLEN K",
-        optional: &[(Feature::SizeLimits, "HSET K M V B V")],
+        optional: &[
+            (Feature::SizeLimits, "HSET K M V B V"),
+            (
+                Feature::FieldTtls,
+                "HPEXPIRE K T FIELDS 1 M,HPEXPIRE K T FIELDS 1 M,HPEXPIRE K T FIELDS 1 M,\
+                                  HPTTL K FIELDS 1 M,HPERSIST K FIELDS 1 M",
+            ),
+        ],
     },
     Family {
         feature: Some(Feature::Sets),
@@ -67,7 +75,20 @@ static FAMILIES: [Family; 6] = [
         templates: "XADD K * f E,XADD K * f E,XTRIM K MAXLEN 2,XLEN K",
         optional: &[],
     },
+    Family {
+        feature: Some(Feature::ConsumerGroups),
+        letter: 'g',
+        read: "XPENDING K g",
+        templates: "XADD K I f E,XGROUP CREATE K g 0 MKSTREAM,XADD K I f E,XADD K I f E,XTRIM K MAXLEN 2,XRANGE K - +,\
+                    XREADGROUP GROUP g C COUNT 1 STREAMS K >,XREADGROUP GROUP g C COUNT 1 STREAMS K >,\
+                    XREADGROUP GROUP g C COUNT 2 STREAMS K >,XREADGROUP GROUP g C COUNT 3 STREAMS K 0,\
+                    XACK K g A,XACK K g A,XCLAIM K g C 0 A JUSTID",
+        optional: &[],
+    },
 ];
+
+/// What the first client of a round with consumer groups sends for each stream.
+const GROUP_SETUP: [&str; 3] = ["XGROUP CREATE K g 0 MKSTREAM", "XADD K I f E", "XADD K I f E"];
 
 const ANY_TYPE: &str = "DEL K,DEL K,DEL K J,EXISTS K,EXISTS K J,TYPE K,RENAME K J,COPY K J REPLACE";
 const TTLS: &str = "PEXPIRE K T,PEXPIRE K T,PTTL K,PERSIST K";
@@ -87,11 +108,12 @@ pub(crate) struct Workload {
     is_crosswise: bool,
     padding: String,
     values: u64,
+    stream_ids: u64,
     flushes_left: u64,
     /// Whether all pipelines come from [`Workload::race_with_flush`].
     is_flush_race: bool,
-    /// The keys that it has written.
-    race_keys: Vec<String>,
+    /// The strings that such a race or a schedule has written.
+    extra_keys: Vec<String>,
 }
 
 impl Workload {
@@ -109,8 +131,9 @@ impl Workload {
             flushes_left: u64::from(mix.has(Feature::Flushes) && rng.one_in(3)),
             is_crosswise: mix.has(Feature::Pipelines) && rng.one_in(5),
             is_flush_race: mix.has(Feature::FlushRaces) && rng.one_in(4),
-            race_keys: Vec::new(),
+            extra_keys: Vec::new(),
             values: 0,
+            stream_ids: 0,
             mix: mix.clone(),
             rng,
             round,
@@ -147,6 +170,7 @@ impl Workload {
         let mut command = Command::parse(template);
         for word in &mut command.words {
             self.values += u64::from(word == "V" || word == "E");
+            self.stream_ids += u64::from(word == "I");
             *word = match word.as_str() {
                 "K" => keys[0].clone(),
                 "J" => keys[1].clone(),
@@ -156,6 +180,9 @@ impl Workload {
                 "T" => self.rng.pick(&[2, 10, 30, 100, 1000, 100_000]).to_string(),
                 "W" => self.rng.pick(&["0.01", "0.05", "0.2"]).to_owned(),
                 "B" => format!("big{}", PADDING.repeat(1100)),
+                "I" => format!("{}-0", self.stream_ids),
+                "A" => format!("{}-0", self.stream_ids.saturating_sub(self.rng.below(6)).max(1)),
+                "C" => format!("c{}", self.rng.below(2)),
                 "P" => format!("*:{}", self.round),
                 _ => continue,
             };
@@ -217,6 +244,9 @@ impl Workload {
         if is_script && self.draws(Feature::SlowScripts, 10) {
             commands.insert(self.rng.below(count) as usize, Command::parse("SPIN"));
         }
+        if form != Form::Plain && self.draws(Feature::Times, 2) {
+            commands.insert(0, Command::parse("TIME"));
+        }
         Request { form, commands }
     }
 
@@ -224,6 +254,11 @@ impl Workload {
     pub(crate) fn next_pipelines(&mut self) -> Vec<Pipeline> {
         if self.is_flush_race {
             return self.race_with_flush();
+        }
+        if let Some(family) = self.families.iter().find(|family| family.letter == 'g' && self.stream_ids == 0) {
+            let keys = self.keys_of(family);
+            let templates = keys.iter().flat_map(|key| GROUP_SETUP.map(|template| (template, key)));
+            return templates.map(|(template, key)| vec![self.plain(template, key)]).collect();
         }
         if self.is_crosswise && !self.rng.one_in(4) {
             return vec![self.write_then_read()];
@@ -248,10 +283,10 @@ impl Workload {
     /// The first client writes a key and flushes. The others write fresh keys and then read the first: if it is still
     /// there, the flush must remove theirs too.
     fn race_with_flush(&mut self) -> Vec<Pipeline> {
-        let key = self.key(&format!("race{}", self.race_keys.len()));
-        let second = self.race_keys.first().map_or("FLUSHDB".to_owned(), |first| format!("GET {first}"));
+        let key = self.key(&format!("race{}", self.extra_keys.len()));
+        let second = self.extra_keys.first().map_or("FLUSHDB".to_owned(), |first| format!("GET {first}"));
         let commands = [format!("SET {key} 1"), second];
-        self.race_keys.push(key);
+        self.extra_keys.push(key);
         commands.map(|text| vec![Request::parse(Form::Plain, &text)]).to_vec()
     }
 
@@ -274,6 +309,49 @@ impl Workload {
         commands.map(|command| Request { form: Form::Plain, commands: vec![command] }).to_vec()
     }
 
+    fn plain(&mut self, template: &str, key: &str) -> Request {
+        Request { form: Form::Plain, commands: vec![self.fill(template, &[key.to_owned(), key.to_owned()])] }
+    }
+
+    /// Returns new keys for strings, which only [`Workload::reads`] uses by itself.
+    pub(crate) fn add_strings(&mut self, count: usize) -> Vec<String> {
+        let first = self.extra_keys.len();
+        let keys = Vec::from_iter((first..first + count).map(|number| self.key(&format!("t{number}"))));
+        self.extra_keys.extend(keys.clone());
+        keys
+    }
+
+    /// A few transactions on new counters, whose replies show if one has run twice.
+    pub(crate) fn counting_transactions(&mut self) -> Vec<Pipeline> {
+        let keys = self.add_strings(2);
+        let form = self.rng.pick(&[Form::Multi, Form::Call]);
+        vec![vec![Request::parse(form, &format!("INCR {}; INCR {}", keys[0], keys[1]))]; 3]
+    }
+
+    pub(crate) fn lone_sets(&mut self, keys: &[String]) -> Vec<Pipeline> {
+        keys.iter().map(|key| vec![self.plain("SET K V", key)]).collect()
+    }
+
+    /// Replaces or deletes each key: one by one, in a pipeline, in MULTI, or with commands on two keys.
+    pub(crate) fn overwrites(&mut self, keys: &[String]) -> Vec<Pipeline> {
+        let templates = Vec::from_iter(keys.iter().map(|_| self.rng.pick(&["SET K V", "SET K V", "DEL K"])));
+        let requests = Vec::from_iter(keys.iter().zip(templates).map(|(key, template)| self.plain(template, key)));
+        let is_atomic = self.has_one_slot || !self.mix.has(Feature::SlotOrdering);
+        match self.rng.below(4) {
+            0 => requests.into_iter().map(|request| vec![request]).collect(),
+            1 => {
+                let commands = requests.into_iter().flat_map(|request| request.commands).collect();
+                vec![vec![Request { form: Form::Multi, commands }]]
+            }
+            2 if is_atomic => {
+                let pairs = keys.as_chunks().0.iter().zip(["MSET K V J V", "DEL K J"].into_iter().cycle());
+                let commands = pairs.map(|(pair, template)| self.fill(template, pair));
+                commands.map(|command| vec![Request { form: Form::Plain, commands: vec![command] }]).collect()
+            }
+            _ => vec![requests],
+        }
+    }
+
     /// Reads all values.
     pub(crate) fn reads(&self) -> Vec<Request> {
         let mut reads = Vec::new();
@@ -281,7 +359,7 @@ impl Workload {
             let keys = if self.mix.has(Feature::MixedTypes) { self.keys() } else { self.keys_of(family).to_vec() };
             reads.extend(keys.iter().map(|key| Request::parse(Form::Plain, &family.read.replace('K', key))));
         }
-        reads.extend(self.race_keys.iter().map(|key| Request::parse(Form::Plain, &format!("GET {key}"))));
+        reads.extend(self.extra_keys.iter().map(|key| Request::parse(Form::Plain, &format!("GET {key}"))));
         reads
     }
 

@@ -35,6 +35,9 @@ pub(crate) struct EventLog {
 impl EventLog {
     /// Logs an event of `host` with the current time.
     pub(crate) fn log(&self, host: &str, what: &str) {
+        if std::env::var("DBG").is_ok() && host != "client" {
+            println!("@{:?} {host}: {what}", self.now.get());
+        } // TEMP
         self.lines.borrow_mut().push(format!("{:>9.3} {host}: {what}", self.now.get().as_secs_f64()));
     }
 
@@ -311,6 +314,15 @@ impl World {
         state.process.as_ref().unwrap().spawn(async move { drop(shared.replace(Some(task.await))) });
         self.advance_until(Duration::from_secs(30), |_| output.borrow().is_some());
         output.take().unwrap()
+    }
+
+    /// Has the node on a host run `job` at its next step. Does nothing unless it serves.
+    pub(crate) fn run_in_node(&mut self, name: &str, job: impl FnOnce(&Coordinator) + 'static) {
+        let state = self.host_state(name);
+        let coordinator = state.coordinator.borrow().clone();
+        if let Some(process) = &state.process {
+            process.spawn(async move { coordinator.upgrade().map(|coordinator| job(&coordinator)) });
+        }
     }
 
     /// Adds a task to the process on a host.

@@ -1,5 +1,10 @@
 //! Runs the rounds of one seed, and checks the history of each.
 
+mod membership;
+mod replicas;
+mod schedules;
+mod storage;
+
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,18 +17,21 @@ use crate::oracle::mix::{Feature, Mix};
 use crate::oracle::model::Tolerance;
 use crate::oracle::outage::{Outage, SECOND_FAULTS};
 use crate::oracle::report::verify;
-use crate::oracle::workload::{Workload, slow_script, writes_beside};
+#[cfg(debug_assertions)]
+use crate::oracle::thresholds::SmallThresholds;
+use crate::oracle::workload::Workload;
 use crate::sim::cluster::{Cluster, with_reactors};
 use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::CrashKind;
 use crate::sim::world::Host;
 
 const CLIENTS: &str = "clients";
-const BACKLOG_SCRIPTS: usize = 24;
 /// A little more than a memtable holds.
 const FILLER_BYTES: usize = 1_200_000;
 /// All commands must succeed through all nodes this soon after the faults end. Reconnecting can take 20 seconds.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
+/// No command that is sent this long after the last fault may fail, not even once.
+const QUIET_TIME: Duration = Duration::from_secs(15);
 /// Longest time for a rebalance or the repair of a restored node.
 const BACKGROUND_LIMIT: Duration = Duration::from_secs(120);
 /// By how much the nodes' times may differ before the first fault, and after it, when `max-clock-skew` is the bound.
@@ -31,8 +39,6 @@ const HEALTHY_SKEW_MS: i64 = 25;
 const MAX_SKEW_MS: i64 = 500;
 /// Time from a delete until its tombstone is collected.
 const PURGE_DELAY_MS: u64 = 12_000;
-/// All partitions are due for tombstone collection from the start until about this time.
-const FIRST_PURGE_END: Duration = Duration::from_secs(14);
 /// The leader of this key's partition executes the transactions that span partitions.
 const KEY_IN_FIRST_SLOT: &str = "06S";
 
@@ -45,11 +51,23 @@ pub(crate) struct Run {
     clients: Vec<JoinHandle<()>>,
     /// Whether there has been no fault or overload, so that no request may fail.
     is_healthy: bool,
+    /// No request that is sent from then on may fail.
+    quiet_from: Duration,
+    /// A node that may exit for good at any time.
+    leaving: Option<usize>,
+    /// Dropped after the cluster.
+    #[cfg(debug_assertions)]
+    thresholds: SmallThresholds,
 }
 
 impl Run {
     pub(crate) fn start(mix: Mix) -> Run {
         let mut rng = Rng(mix.seed ^ 0x0072_756e);
+        if std::env::var("DBG").is_ok() {
+            drop(tracing_subscriber::fmt().without_time().with_max_level(tracing::Level::DEBUG).try_init());
+        } // TEMP
+        #[cfg(debug_assertions)]
+        let thresholds = SmallThresholds::draw(&mix);
         let mut cluster = Cluster::with_nodes(mix.nodes, mix.seed, with_reactors(mix.seed, mix.settings(&mut rng)));
         let slot = Rc::new(RefCell::new(None));
         let shared = Rc::clone(&slot);
@@ -57,27 +75,71 @@ impl Run {
             shared.replace(Some(Rc::new(host)));
             async {}
         });
-        Run { mix, rng, cluster, host: slot.take().unwrap(), rounds: Vec::new(), clients: Vec::new(), is_healthy: true }
+        Run {
+            mix,
+            rng,
+            cluster,
+            host: slot.take().unwrap(),
+            rounds: Vec::new(),
+            clients: Vec::new(),
+            is_healthy: true,
+            quiet_from: Duration::ZERO,
+            leaving: None,
+            #[cfg(debug_assertions)]
+            thresholds,
+        }
     }
 
     pub(crate) fn complete(mut self) {
+        if self.mix.has(Feature::HeldLevel) {
+            self.expect_held_level();
+        }
         (0..self.mix.healthy_rounds()).for_each(|_| self.plain_round());
+        if self.mix.has(Feature::ClientPauses) {
+            (0..2).for_each(|_| self.client_pause_round());
+        }
         let mut kinds = self.mix.faults();
         while !kinds.is_empty() {
-            self.is_healthy = false;
-            match kinds.swap_remove(self.rng.below(kinds.len() as u64) as usize) {
-                Feature::Joins => self.join(),
-                Feature::Backlog => self.backlog_round(),
-                Feature::Stalls => self.stall_round(),
-                Feature::SlowWriters => self.slow_writer_round(),
-                kind => self.fault_round(kind),
-            }
+            let kind = kinds.swap_remove(self.rng.below(kinds.len() as u64) as usize);
+            self.run_fault(kind);
             self.plain_round();
         }
+        if !self.is_healthy && !self.mix.is_focused() {
+            self.quiet_round();
+        }
+        self.compare_replicas();
         self.read_old_keys();
+        self.await_eviction();
         let all = Vec::from_iter(self.rounds.iter().flat_map(|round| round.history.take()));
         let failed = all.iter().filter(|operation| operation.outcome.is_failure()).count();
         println!("{} rounds, {} requests, {failed} failed, {:?}", self.rounds.len(), all.len(), self.now());
+    }
+
+    fn run_fault(&mut self, kind: Feature) {
+        self.is_healthy = false;
+        self.quiet_from = Duration::MAX;
+        match kind {
+            Feature::Joins => self.join(),
+            Feature::Replacements => self.replace(),
+            Feature::Decommissions => self.decommission(),
+            Feature::Finalize => self.finalize(),
+            Feature::Backlog => self.backlog_round(),
+            Feature::Stalls => self.stall_round(),
+            Feature::SlowWriters => self.slow_writer_round(),
+            Feature::ClosedConnections => self.closing_round(),
+            Feature::StrandedSets => self.stranded_round(),
+            Feature::Damage => self.damage_round(),
+            kind => self.fault_round(kind),
+        }
+        self.quiet_from = self.now() + QUIET_TIME;
+    }
+
+    /// Waits until no command may fail any more, and then takes each path through each node.
+    fn quiet_round(&mut self) {
+        self.advance(self.quiet_from.saturating_sub(self.now()).as_millis() as u64);
+        let round = self.begin_round();
+        self.start_clients(&round);
+        self.end_round(&round, &self.cluster.nodes());
     }
 
     fn now(&self) -> Duration {
@@ -88,10 +150,17 @@ impl Run {
         node_name(self.rng.pick(&self.cluster.nodes()))
     }
 
+    /// A node that is not leaving.
+    fn staying_node(&mut self) -> usize {
+        let staying = self.cluster.nodes().into_iter().filter(|node| Some(*node) != self.leaving);
+        self.rng.pick(&Vec::from_iter(staying))
+    }
+
     /// Advances time. The process of a node that has stopped exits.
     fn advance(&mut self, ms: u64) {
         for _ in 0..ms {
             self.cluster.world.advance(Duration::from_millis(1));
+            self.flush_some_memtables();
             for node in self.cluster.nodes() {
                 if self.cluster.world.has_ended(node_name(node)) {
                     self.cluster.inject(Fault::Die(node, CrashKind::Kill));
@@ -200,6 +269,7 @@ impl Run {
     fn await_clients(&mut self, round: &Round, deadline: Duration) {
         while !self.clients.iter().all(JoinHandle::is_finished) {
             if self.now() > deadline {
+                self.debug(); // TEMP
                 self.fail(&format!("commands still fail or hang after {RECOVERY_LIMIT:?}:\n{}", last_failures(round)));
             }
             self.advance(1);
@@ -212,7 +282,7 @@ impl Run {
         let deadline = self.now() + RECOVERY_LIMIT;
         self.await_clients(round, deadline);
         let workload = round.workload.borrow();
-        let reads = (self.random_node(), workload.reads());
+        let reads = (node_name(self.staying_node()), workload.reads());
         let probes = nodes.iter().map(|node| (node_name(*node), [workload.probes(), workload.reads()].concat()));
         for (node, requests) in [reads].into_iter().chain(probes) {
             self.spawn(Rc::clone(round).retry_all(node, requests));
@@ -223,13 +293,18 @@ impl Run {
             slot_order: self.mix.has(Feature::SlotOrdering),
             subscriber_count: !self.is_healthy,
             message_order: !self.is_healthy || !self.mix.has(Feature::MessageOrder),
+            time_order: !self.is_healthy && self.mix.has(Feature::ClockSteps),
+            evictable: self.mix.evictable(),
         };
         if let Err(report) = verify(&round.history.borrow(), tolerance) {
+            self.debug(); // TEMP
             self.fail(&report);
         }
-        if self.is_healthy && !last_failures(round).is_empty() {
-            let history = Vec::from_iter(round.history.borrow().iter().map(Operation::to_string)).join("\n");
-            self.fail(&format!("commands failed without a fault:\n{}", history.replace(PADDING, "")));
+        let history = round.history.borrow();
+        let is_quiet = |one: &&Operation| Duration::from_millis(one.call_ms as u64) >= self.quiet_from;
+        if history.iter().filter(is_quiet).any(|one| one.outcome.is_failure()) {
+            let lines = Vec::from_iter(history.iter().filter(is_quiet).map(Operation::to_string)).join("\n");
+            self.fail(&format!("commands failed without a recent fault:\n{}", lines.replace(PADDING, "")));
         }
     }
 
@@ -263,7 +338,7 @@ impl Run {
             self.start_clients(&round);
             self.advance(5);
             self.advance_up_to(40);
-            outage.begin(&mut self.cluster, &mut self.rng);
+            outage.begin(&mut self.cluster, &self.mix, &mut self.rng);
         }
         if kind == Feature::FullDisks {
             (0..2).for_each(|_| self.fill_memtables(&round, 1));
@@ -297,113 +372,29 @@ impl Run {
         self.cluster.inject(Fault::Start(lagging));
     }
 
-    /// Holds back the messages to or from a busy leader while the others take over. Its links then resume one by one.
-    fn stall_round(&mut self) {
-        let round = self.begin_round();
-        let key = round.workload.borrow().keys().swap_remove(0);
-        let victim = if self.rng.one_in(2) { self.executor() } else { self.leader_of(&key) };
-        let others = self.cluster.nodes().into_iter().filter(|node| *node != victim);
-        let mut links = Vec::from_iter(others.map(|other| [victim, other].map(node_name)));
-        self.start_clients(&round);
-        self.advance(5);
-        self.advance_up_to(40);
-        for [victim, other] in links.iter().copied() {
-            self.cluster.world.log(&format!("Stalls between {victim} and {other}"));
-            match self.rng.below(4) {
-                0 => self.cluster.world.hold_one_way(other, victim),
-                1 => self.cluster.world.hold_one_way(victim, other),
-                _ => self.cluster.world.hold(victim, other),
-            }
-        }
-        self.advance_up_to(900);
-        while !links.is_empty() {
-            self.start_clients(&round);
-            self.advance_up_to(200);
-            let [victim, other] = links.swap_remove(self.rng.below(links.len() as u64) as usize);
-            self.cluster.world.log(&format!("{victim} and {other} resume"));
-            self.cluster.world.heal(victim, other);
-        }
-        self.end_round(&round, &self.cluster.nodes());
-    }
-
-    /// Slows down all links of a leader but one, and sends the writes through it.
-    fn slow_writer_round(&mut self) {
-        let round = self.begin_round();
-        let reads = round.workload.borrow().reads();
-        let writer = node_name(self.leader_of(reads[0].commands[0].keys()[0]));
-        let mut others = Vec::from_iter(self.cluster.nodes().into_iter().map(node_name).filter(|node| *node != writer));
-        let near = self.rng.below(others.len() as u64) as usize;
-        others.rotate_left(near);
-        self.draw_latencies(&[0]);
-        for other in &others[1..] {
-            self.cluster.world.delay(writer, other, Some(Duration::from_millis(25)));
-        }
-        for _ in 0..3 {
-            let client = Rc::clone(&round).work(writer, Vec::new(), Rng(self.rng.next()));
-            self.spawn(client);
-        }
-        for read in reads.into_iter().take(2) {
-            self.spawn(Rc::clone(&round).poll(others.clone(), read));
-        }
-        self.end_round(&round, &[]);
-    }
-
     fn executor(&mut self) -> usize {
         self.leader_of(KEY_IN_FIRST_SLOT)
     }
 
+    /// The reply to RING KEY, which names the replicas in leader order.
+    fn placement_of(&mut self, key: &str) -> String {
+        self.cluster.ask(self.cluster.nodes()[0], &format!("RING KEY {key}"))
+    }
+
     fn leader_of(&mut self, key: &str) -> usize {
-        let reply = self.cluster.ask(0, &format!("RING KEY {key}"));
+        let reply = self.placement_of(key);
         let position = |node: &usize| reply.find(&format!("\r\n{}\r\n", node_name(*node))).unwrap_or(usize::MAX);
         self.cluster.nodes().into_iter().min_by_key(position).unwrap()
     }
 
-    /// Queues scripts that together take longer than the ten seconds by which tombstone collection lags.
-    fn backlog_round(&mut self) {
-        if self.mix.has(Feature::Purges) && self.mix.nodes > 3 {
-            // Each purge round on the executor advances its clock, which would hide a stale time.
-            self.draw_latencies(&[0]);
-            self.advance(FIRST_PURGE_END.saturating_sub(self.now()).as_millis() as u64);
+    fn wait_until(&mut self, event: &str, mut has_happened: impl FnMut(&mut Run) -> bool) {
+        let deadline = self.now() + BACKGROUND_LIMIT;
+        while !has_happened(self) {
+            if self.now() > deadline {
+                self.fail(&format!("not within {BACKGROUND_LIMIT:?}: {event}"));
+            }
+            self.advance(200);
         }
-        let executor = node_name(self.executor());
-        // The executor knows the fences of the keys that it stores, so other keys are the harder case.
-        let mut tags = Vec::from_iter((0..80).map(|number| format!("{{q{number}}}")));
-        tags.sort_by_cached_key(|tag| {
-            self.cluster.ask(0, &format!("RING KEY {tag}")).contains(&format!("\r\n{executor}\r\n"))
-        });
-        // A purge round of many partitions is slow, so a later one on the executor would overtake it.
-        tags.truncate(6);
-        let round = self.begin_round();
-        self.draw_latencies(&[0]);
-        self.set_script_time(3500);
-        // These use other partitions, because a lock holds up the purge rounds of its partition.
-        for script in 0..4 {
-            let keys = [format!("first{script}"), format!("second{script}")];
-            self.spawn(Rc::clone(&round).send_all(executor, slow_script(&keys)));
-        }
-        self.advance(300);
-        for (script, tag) in tags.iter().cycle().take(BACKLOG_SCRIPTS).enumerate() {
-            let keys = [format!("{tag}{script}"), format!("{{{KEY_IN_FIRST_SLOT}}}{script}")];
-            let node = if self.rng.one_in(4) { self.random_node() } else { executor };
-            self.spawn(Rc::clone(&round).send_all(node, slow_script(&keys)));
-        }
-        self.advance(10_500);
-        self.spawn(Rc::clone(&round).send_all(executor, writes_beside(&tags)));
-        self.advance(3000);
-        // Slow links make it likely that a key is locked in the middle of a purge round. The script has to be short, or a later
-        // round on the executor advances its clock before it writes.
-        self.set_script_time(1);
-        self.draw_latencies(&[15]);
-        self.await_clients(&round, self.now() + RECOVERY_LIMIT);
-        self.draw_latencies(&[0]);
-        self.end_round(&round, &self.cluster.nodes());
-    }
-
-    fn join(&mut self) {
-        let is_still = |ring: &str| ring.contains("moving-arcs\r\n:0\r\n");
-        self.cluster.join(0);
-        self.work_until(0, "RING", |ring| !is_still(ring));
-        self.work_until(0, "RING", is_still);
     }
 
     /// Runs rounds until a node's reply to `command` satisfies `is_done`.
@@ -430,10 +421,13 @@ impl Run {
         }
     }
 
+    #[rustfmt::skip]    fn debug(&mut self) { let Ok(commands) = std::env::var("DBG") else { return }; for one in self.rounds.last().unwrap().history.borrow().iter() { println!("{}", one.to_string().replace(PADDING, "")); } for pass in 0..2 { for node in self.cluster.nodes() { for command in commands.split(';') { let p = self.cluster.send(node, command); self.cluster.world.advance(Duration::from_millis(100)); if p.is_finished() { for line in self.cluster.await_reply(&p).unwrap_or_default().lines() { println!("DBG{pass} {} {line}", node_name(node)); } } } } self.cluster.world.advance(Duration::from_secs(1)); } } // TEMP
     fn fail(&self, problem: &str) -> ! {
         let events = self.cluster.world.events.text();
         let faults = Vec::from_iter(events.lines().filter(|line| !line.contains(" client: ")).skip(self.mix.nodes));
         let seed = self.mix.seed;
+        #[cfg(debug_assertions)]
+        println!("{:?}", self.thresholds);
         panic!(
             "seed {seed}: {problem}\nfaults:\n{}\nreplay with ANNULUS_CLUSTER_SEED={seed} ANNULUS_CLUSTER_SEEDS=1",
             faults.join("\n")
