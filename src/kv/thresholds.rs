@@ -135,6 +135,9 @@ thresholds! {
     // Repair and scans.
     /// A page of a catch-up ends at this size. Other requests on the same connection wait for one page at most.
     CatchUpPageBytes: 256, 512 << 10;
+    /// Repairs send the collections of a key whole up to this size. Above it, a catch-up's round trips cost less than the
+    /// elements that its receiver may already have.
+    WholeCollectionBytes: 64, 64 << 10;
     /// The entries that anti-entropy scans at a time for a response.
     SyncPageEntries: 1, 4096;
     /// The most bytes that it scans at a time. A connection keeps its send buffer after a response of this size.

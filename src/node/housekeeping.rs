@@ -43,6 +43,7 @@ pub(super) async fn run(
         () = Box::pin(coordinator.evictor().run(&is_paused)) => None,
         () = Box::pin(coordinator.expire_fields(&is_paused)) => None,
         () = scrub => None,
+        () = Box::pin(coordinator.catch_up_for_syncs()) => None,
         () = feeds => None,
     }
 }

@@ -265,21 +265,25 @@ impl Cluster {
 
 impl Coordinator {
     async fn run_repair(&self, RepairGuard(cluster, key): &RepairGuard, repair: &CollectionRepair) {
-        let (live, all) = self.followers(cluster, key);
-        // `Always` waits for every replica that is connected.
-        let mode = if live.len() == all { Repropose::Always } else { Repropose::ForTxnLog };
-        let mut batch = self.repropose_batch(std::slice::from_ref(key), (mode, ConsistencyLevel::Quorum));
-        batch.on_transfer = OnTransfer::Fetch;
-        match self.run_reproposal(cluster, &mut batch).await {
-            Ok(()) => self.replica.large_store().forget_fetched(&Replica::cell(key.0, &key.1)),
-            Err(failure) => {
-                tracing::debug!(%failure, "a large collection was not reproposed to a majority");
-                sleep(RETRY_PAUSE).await;
-            }
+        if let Err(failure) = self.repropose_fetched(cluster, std::slice::from_ref(key)).await {
+            tracing::debug!(%failure, "a large collection was not reproposed to a majority");
+            sleep(RETRY_PAUSE).await;
         }
         repair.leader.cancel();
         // Also after a failure, which lagging followers may have caused.
         self.update_followers(cluster, key, Some(&repair.majority)).await;
+    }
+
+    /// Steps 1 and 2 of the repairs of `keys`. Versions that are prepared need not be fetched.
+    pub(super) async fn repropose_fetched(&self, cluster: &Cluster, keys: &[OwnedKey]) -> Result<(), Failure> {
+        let are_all_live = keys.iter().map(|key| self.followers(cluster, key)).all(|(live, all)| live.len() == all);
+        // `Always` waits for every replica that is connected.
+        let mode = if are_all_live { Repropose::Always } else { Repropose::ForTxnLog };
+        let mut batch = self.repropose_batch(keys, (mode, ConsistencyLevel::Quorum));
+        batch.on_transfer = OnTransfer::Fetch;
+        self.run_reproposal(cluster, &mut batch).await?;
+        keys.iter().for_each(|key| self.replica.large_store().forget_fetched(&Replica::cell(key.0, &key.1)));
+        Ok(())
     }
 
     /// The other replicas of `key` that show signs of life, and how many others are connected.
@@ -371,20 +375,26 @@ impl Coordinator {
             return Err(Failure::Deposed);
         }
         let others = self.followers(cluster, key).0.into_iter().filter(|node| *node != leader);
-        let done =
-            cluster.start_catch_up(key, Goal::AtLeast(wanted), std::iter::once(leader).chain(others).collect())?;
+        let done = cluster.start_catch_up(
+            key,
+            Goal::AtLeast(wanted),
+            std::iter::once(leader).chain(others).collect(),
+            None,
+        )?;
         if timeout(PROGRESS_INTERVAL, done.cancelled()).await.is_err() {
             return Ok(STILL_FETCHING.to_vec());
         }
         self.missing_locally(&cell, &header, false).await?.map_or(Ok(Vec::new()), |_| Err(Failure::Changed))
     }
 
-    /// Merges a fetched record, and then the deltas that were refused meanwhile.
+    /// Merges a fetched record, and then the deltas that were refused meanwhile. With `is_for_sync`, the job of a sync
+    /// deals with what is refused.
     pub(super) async fn store_fetched(
         &self,
         cluster: &Cluster,
         cell: &[u8],
         fetched: (Record, Time),
+        is_for_sync: bool,
     ) -> Result<(), Failure> {
         let (mut records, mut loader, mut merged) = (vec![fetched], CellLoader::new(self), 0_usize);
         while !records.is_empty() {
@@ -403,7 +413,9 @@ impl Coordinator {
                 match loader.merge(cell, &Vec::new, (&record.view(), origin)).await? {
                     MergeResult::Stored(_) if merged == 0 => self.replica.large_store().forget_fetched(cell),
                     // After a long copy, the version may be too old to be accepted.
-                    MergeResult::Fenced(_) => self.replica.leadership().queue_reproposal(cell),
+                    MergeResult::Fenced(_) | MergeResult::Deposed if !is_for_sync => {
+                        self.replica.leadership().queue_reproposal(cell);
+                    }
                     _ => {}
                 }
                 merged += 1;

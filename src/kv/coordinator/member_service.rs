@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, Lsn, NodeId, PartitionId, SLOTS, Slot};
-use annulus_model::causality::{RecordDraft, RecordView, Time, Version};
+use annulus_model::causality::{RecordDraft, RecordView, Time};
 use annulus_storage::Fetched;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
@@ -52,7 +52,7 @@ const POLLS_PER_MESSAGE: usize = 1000;
 const POLL_PAUSE: Duration = Duration::from_millis(1);
 
 /// For this long after a write of a key, it is worth waiting for a delta that another has overtaken.
-const HOT_KEY_MS: u64 = 1000;
+pub(super) const HOT_KEY_MS: u64 = 1000;
 
 /// Serves other members' requests to the local replica.
 pub struct MemberService {
@@ -326,7 +326,7 @@ impl MemberService {
         let latest = self.coordinator.replica().clock().max_accepted_time(self.cluster.options().max_skew);
         let mut loader = CellLoader::new(&self.coordinator);
         let mut batch = MessageBuilder::new(MessageKind::WriteAnswer);
-        let (mut written, mut has_reproposed, mut relayed) = (Lsn(0), false, RelayedWrites::default());
+        let (mut written, mut has_resolved, mut relayed) = (Lsn(0), false, RelayedWrites::default());
         let (mut cell, mut items) = (Vec::with_capacity(CELL_BYTES), items);
         let (mut blockers, mut stalled_message) = (Blockers::new(), None);
         let refused = |reason| WriteAnswer::Refused(Refusal::bare(reason));
@@ -347,10 +347,11 @@ impl MemberService {
                     Ok(MergeResult::Deposed)
                 }
                 Ok(record) => match loader.merge(&cell, &upcoming, (&record, origin)).await {
-                    Ok(MergeResult::Deposed) if !counts_for_quorum && !has_reproposed => {
-                        // Also covers the following items that need a reproposal.
-                        has_reproposed = true;
-                        self.repropose_stale(&[&[item], &*items.clone().collect::<Vec<_>>()].concat()).await;
+                    Ok(MergeResult::Deposed) if !counts_for_quorum && !has_resolved => {
+                        has_resolved = true;
+                        let rest: Vec<_> = std::iter::once(item).chain(items.clone()).collect();
+                        let until = Instant::now() + Duration::from_millis(frame.header.time_left_ms.into()) / 2;
+                        Box::pin(self.coordinator.resolve_refused(&self.cluster, &rest, until)).await;
                         loader.merge(&cell, &upcoming, (&record, origin)).await
                     }
                     taken => taken,
@@ -379,7 +380,12 @@ impl MemberService {
                     batch.push(&WriteAnswer::Ignored);
                 }
                 Ok(MergeResult::TooFarAhead) => batch.push(&refused(RefusalReason::Skew)),
-                Ok(MergeResult::Deposed | MergeResult::MissingBase) => batch.push(&refused(RefusalReason::Deposed)),
+                Ok(MergeResult::Deposed | MergeResult::MissingBase) => {
+                    if !counts_for_quorum {
+                        self.repropose_if_stuck(&cell);
+                    }
+                    batch.push(&refused(RefusalReason::Deposed));
+                }
                 Ok(MergeResult::Cold | MergeResult::Busy) => batch.push(&refused(RefusalReason::Busy)),
                 Err(failure) => batch.push(&WriteAnswer::Refused(refusal_for(&failure, &failure.to_string()))),
             }
@@ -404,20 +410,10 @@ impl MemberService {
         }
     }
 
-    /// Requests a reproposal of those `items` that were computed under a superseded ballot or refer to large
-    /// collections.
-    async fn repropose_stale(&self, items: &[WriteItem<'_>]) {
-        let replica = self.coordinator.replica();
-        let is_stale = |item: &&WriteItem<'_>| {
-            let promised = replica.leadership().promised(replica.partition_of(item.database, item.key));
-            let record = RecordView::decode(item.record).unwrap_or_default();
-            let is_stale =
-                |version: Version<'_>| version.derivation.is_some_and(|source| Some(source.ballot) < promised);
-            has_delta(&record) || record.versions().any(is_stale)
-        };
-        let keys = items.iter().filter(is_stale).map(|item| (item.database, item.key.to_vec())).collect();
-        if let Err(failure) = Box::pin(self.coordinator.repropose_for_repair(&self.cluster, keys)).await {
-            tracing::debug!(%failure, "cannot reconcile keys that differ on another replica now");
+    /// Has a hint or an anti-entropy record reproposed that is still refused, unless its elements are on their way.
+    fn repropose_if_stuck(&self, cell: &[u8]) {
+        if !self.cluster.is_catching_up(cell) {
+            self.coordinator.replica().leadership().queue_reproposal(cell);
         }
     }
 
@@ -524,7 +520,7 @@ impl<'a> CellLoader<'a> {
 
     /// Merges `record` into the record of `cell`. Retries on [`MergeResult::Cold`], and for a limited time on
     /// [`MergeResult::Busy`]. A record whose elements are missing here and do not arrive shortly yields
-    /// [`MergeResult::Deposed`], because it needs a reproposal too.
+    /// [`MergeResult::Deposed`], which is how senders learn that the key needs a repair.
     ///
     /// Advances the local clock past the merged record, within the allowed skew: a flush covers everything up to the
     /// greatest clock of the reachable members, which must include all that they store.

@@ -134,6 +134,16 @@ pub(crate) struct HintPage {
     pub next: Option<Vec<u8>>,
 }
 
+impl HintPage {
+    /// Ends this page of `node` before the first hint that does not fit.
+    pub(crate) fn truncate(&mut self, node: NodeNumber, mut fits: impl FnMut(&Hint) -> bool) {
+        if let Some(count) = self.hints.iter().position(|hint| !fits(hint)) {
+            self.next = Some(format::hint_key(node, self.hints[count].database, &self.hints[count].key));
+            self.hints.truncate(count);
+        }
+    }
+}
+
 /// The result of merging a record into its hint.
 pub(super) enum HintMergeResult {
     /// The record is stored.

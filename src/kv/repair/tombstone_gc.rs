@@ -287,7 +287,7 @@ impl TombstoneGc {
                     SyncProgress::Busy(bytes) => GcProgress::Work(bytes),
                     SyncProgress::Waiting => GcProgress::Wait,
                     SyncProgress::Later(pause) => GcProgress::Later(pause),
-                    SyncProgress::Failed => GcProgress::Failed,
+                    SyncProgress::Refused | SyncProgress::Failed => GcProgress::Failed,
                     SyncProgress::Done => {
                         round.unsynced.extend(work.was_fenced().then_some(work.partition));
                         *job = None;

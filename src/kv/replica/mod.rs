@@ -79,11 +79,14 @@ pub(crate) use key::{cursor_for_key, is_valid_key};
 pub(crate) use large::LargeStore;
 pub use large::MAX_FULL_SCAN;
 pub(crate) use large::audit::{AUDIT_STEP_BYTES, AuditGoal, AuditResult, AuditedDot, CollectionAudit};
+pub(crate) use large::catch_up_requests::{MAX_SYNC_CATCH_UPS, SyncCatchUp};
 pub(crate) use large::copy_source::{ChunkPage, EditPage};
 pub(crate) use large::copy_target::Preparation;
 pub use large::damaged::DamagedCollections;
 pub(crate) use large::damaged::DamagedCopy;
-pub(crate) use large::delta::{Coalesced, coalesce, has_delta, without_elements};
+pub(crate) use large::delta::{
+    Coalesced, coalesce, fetch_bytes, has_delta, is_small, lacks_elements, without_elements,
+};
 pub(crate) use large::edit_log::EditStep;
 pub use large::edit_log::MAX_EDIT_LOG_BYTES;
 pub(crate) use large::merge::missing_versions;

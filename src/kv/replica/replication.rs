@@ -106,7 +106,7 @@ pub enum MergeResult {
     /// The record has a version computed under a stale ballot. Nothing was done, and the key must be reproposed first.
     Deposed,
     /// The record has a delta whose base version this replica does not store. Nothing was done. Unless the base is
-    /// still in transit, the key must be reproposed first.
+    /// still in transit, the elements must be fetched first.
     MissingBase,
 }
 
@@ -240,14 +240,9 @@ impl Replica {
         if !theirs.versions().any(|version| is_delta(&version)) {
             return self.merge_into(&mut SingleKeyCells { engine: &self.engine, fetched }, cell, (theirs, origin));
         }
-        let result = self.merge_large(cell, (theirs, origin.commit), fetched, |cells, theirs| {
+        self.merge_large(cell, (theirs, origin.commit), fetched, |cells, theirs| {
             self.merge_into(cells, cell, (theirs, origin))
-        })?;
-        // A sender that waits for the reply checks again first.
-        if result == MergeResult::MissingBase && origin.latest.is_none() && !origin.counts_for_quorum {
-            self.leadership.queue_reproposal(cell);
-        }
-        Ok(result)
+        })
     }
 
     fn merge_into<C: Cells>(
@@ -339,13 +334,9 @@ impl Replica {
         if !theirs.versions().any(|version| is_delta(&version)) {
             return self.defer_in(&mut SingleKeyCells { engine: &self.engine, fetched }, cell, (node, theirs, fence));
         }
-        let result = self.merge_large(cell, (theirs, None), fetched, |cells, theirs| {
+        self.merge_large(cell, (theirs, None), fetched, |cells, theirs| {
             self.defer_in(cells, cell, (node, theirs, fence))
-        })?;
-        if result == MergeResult::MissingBase {
-            self.leadership.queue_reproposal(cell);
-        }
-        Ok(result)
+        })
     }
 
     /// Empties the local record if `fence` rejects a version that was to replace one of `theirs`. Otherwise its context
@@ -474,7 +465,7 @@ fn is_late(mine: &RecordView<'_>, theirs: &RecordView<'_>, (closed, floor): (Tim
 }
 
 /// Appends a record to `out` in its replication encoding, without flushed versions. A large collection is represented
-/// only by its version; see [`Replica::read_full_record`].
+/// only by its version; see [`Replica::put_for_repair`].
 #[inline]
 pub(crate) fn put_record(record: &RecordView<'_>, out: &mut Vec<u8>) {
     put_replicated(record, None, out);

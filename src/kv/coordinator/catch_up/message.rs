@@ -5,11 +5,12 @@
 //! edits    fence u64 | record, prefixed | has more u8 | count, varint | count x (dot | chunk set u64)
 //!          | to the end: dot | base dot | edits, prefixed
 //! chunks   is last u8 | [dot | header, prefixed] | to the end: number u64 | cell, prefixed
+//! whole    to the end: fence u64 | record, prefixed         the answer about several small collections; it has no flags
 //! dot      actor u64 | time u64
 //! ```
 
 use annulus_base::codec::{DecodeError, Reader, put_bytes, put_u64, put_varint};
-use annulus_model::causality::{Actor, Dot, Time};
+use annulus_model::causality::{Actor, Dot, Record, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::replica::{ChunkPage, EditPage, EditStep};
@@ -119,13 +120,37 @@ pub(super) fn read_chunks(bytes: &[u8]) -> Result<ChunkPage, DecodeError> {
     Ok(page)
 }
 
+pub(super) fn put_whole(out: &mut Vec<u8>, fence: Time, record: &[u8]) {
+    put_u64(out, fence.0);
+    put_bytes(out, record);
+}
+
+/// Returns the records with their fences, or `None` if the bytes are malformed.
+pub(super) fn read_whole(bytes: &[u8]) -> Option<Vec<(Record, Time)>> {
+    let (mut reader, mut records) = (Reader::new(bytes), Vec::new());
+    while !reader.is_empty() {
+        let fence = Time(reader.u64().ok()?);
+        records.push((Record::decode(reader.prefixed().ok()?.to_vec()).ok()?, fence));
+    }
+    Some(records)
+}
+
 #[cfg(test)]
 mod tests {
     use annulus_base::codec::any_bytes;
-    use annulus_model::causality::Time;
+    use annulus_model::causality::{RecordDraft, RecordView, Time};
 
-    use super::{dot_of, put_chunks, put_edits, read_chunks, read_edits};
+    use super::{dot_of, put_chunks, put_edits, put_whole, read_chunks, read_edits, read_whole};
     use crate::replica::{ChunkPage, EditPage, EditStep};
+
+    #[test]
+    fn whole_records_round_trip_and_arbitrary_bytes_decode_to_a_bounded_size() {
+        let (record, mut bytes) = (RecordDraft::from_record(&RecordView::default()).to_record(), Vec::new());
+        [Time(3), Time(4)].into_iter().for_each(|fence| put_whole(&mut bytes, fence, record.as_bytes()));
+        assert_eq!(read_whole(&bytes), Some(vec![(record.clone(), Time(3)), (record, Time(4))]));
+        assert_eq!(read_whole(&bytes[..bytes.len() - 1]), None);
+        any_bytes::check(vec![bytes], |bytes| assert!(8 * read_whole(bytes).map_or(0, |all| all.len()) <= bytes.len()));
+    }
 
     #[test]
     fn pages_round_trip_and_arbitrary_bytes_decode_to_a_bounded_size() {

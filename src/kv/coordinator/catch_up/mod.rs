@@ -1,5 +1,6 @@
 //! Catch-ups: a replica that has missed changes to a large collection fetches them, in one background task per key.
-//! `large_transfer.rs` decides when, and `docs/architecture/collections.md` explains the rules.
+//! It starts for the leader's repair (`large_transfer.rs`), for a sync (`syncs.rs`) or for a record that was refused
+//! (`refused.rs`). `docs/architecture/collections.md` explains the rules.
 //!
 //! ```text
 //! 1  ask the other replicas for the edits since a version that is stored here
@@ -9,7 +10,7 @@
 //! ```
 //!
 //! A leader refuses the record in step 3, because its ballot is newer. The prepared version then stays, and is stored
-//! together with the reproposal.
+//! together with the reproposal. A sync's job likewise stores what the rules of syncs accept and those of step 3 do not.
 //!
 //! Invariant: a replica whose catch-up takes long *yields* the partition: it neither leads nor coordinates it meanwhile.
 //! *Breaks otherwise:* a restarted node takes the lead back, and the key is unavailable for the whole copy.
@@ -17,11 +18,13 @@
 //! replicas yield, and no key of the partition is available.
 
 mod message;
+mod refused;
+mod syncs;
 mod task;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId};
@@ -36,7 +39,7 @@ use crate::coordinator::catch_up::task::CatchUpTask;
 use crate::coordinator::large_transfer::{Permits, QUEUED_FETCHES, too_many_transfers};
 use crate::coordinator::leader::OwnedKey;
 use crate::coordinator::{Cluster, Coordinator};
-use crate::replica::{Failure, Replica};
+use crate::replica::{Failure, Replica, SyncCatchUp};
 use crate::thresholds::Threshold;
 
 pub(super) use message::CatchUpRequest;
@@ -146,6 +149,11 @@ impl Cluster {
         self.catch_ups().running.lock().values().any(|catch_up| catch_up.is_yielding() && is_of_placement(catch_up))
     }
 
+    /// Whether a catch-up of the engine key `cell` is running.
+    pub(super) fn is_catching_up(&self, cell: &[u8]) -> bool {
+        self.catch_ups().running.lock().contains_key(cell)
+    }
+
     /// Starts to catch up with `key`, unless a catch-up of that key is running. `sources` are
     /// asked in order. Returns a token that is cancelled at the end, whatever the result.
     pub(super) fn start_catch_up(
@@ -153,6 +161,7 @@ impl Cluster {
         key: &OwnedKey,
         goal: Goal,
         sources: Vec<NodeNumber>,
+        sync: Option<Weak<SyncCatchUp>>,
     ) -> Result<CancellationToken, Failure> {
         let (coordinator, cluster) = self.transfers().coordinator().zip(self.weak_self()).ok_or(Failure::Stopping)?;
         let (cell, done) = (Replica::cell(key.0, &key.1), CancellationToken::new());
@@ -170,7 +179,8 @@ impl Cluster {
         );
         drop(running);
         self.stats().catch_ups.running.fetch_add(1, Ordering::Relaxed);
-        self.background().spawn(CatchUpTask { coordinator, cluster, key: key.clone(), cell, goal, sources }.run());
+        self.background()
+            .spawn(CatchUpTask { coordinator, cluster, key: key.clone(), cell, goal, sources, sync }.run());
         Ok(done)
     }
 }
@@ -192,7 +202,7 @@ pub(super) async fn catch_up_as_leader(
     if !sources.contains(&node) {
         sources.push(node);
     }
-    let done = cluster.start_catch_up(key, Goal::AsAt(node, wanted), sources)?;
+    let done = cluster.start_catch_up(key, Goal::AsAt(node, wanted), sources, None)?;
     while timeout(POLL_PAUSE, done.cancelled()).await.is_err() {
         if cluster.yields(cluster.view().placement(partition)) {
             return Err(Failure::NotFirst);

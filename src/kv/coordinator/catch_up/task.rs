@@ -1,13 +1,13 @@
 //! The task that runs one catch-up.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use annulus_base::types::NodeNumber;
 use annulus_model::causality::{Dot, Record, RecordView, Time};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::coordinator::catch_up::message::{CatchUpRequest, SenderState, read_chunks, read_edits};
 use crate::coordinator::catch_up::{CatchUp, POLL_PAUSE};
@@ -16,7 +16,7 @@ use crate::coordinator::large_transfer::{PAGE_TIMEOUT, RETRY_PAUSE};
 use crate::coordinator::leader::{LeaderRequest, OwnedKey};
 use crate::coordinator::member_service::CellLoader;
 use crate::coordinator::{Cluster, Coordinator, StallTimer};
-use crate::replica::{EditStep, Failure, Preparation};
+use crate::replica::{EditStep, Failure, Preparation, SyncCatchUp};
 use crate::thresholds::Threshold;
 
 /// Copies after which a catch-up gives up. Several are needed for siblings, or if the collection is replaced meanwhile.
@@ -38,6 +38,8 @@ pub(super) struct CatchUpTask {
     pub(super) cell: Vec<u8>,
     pub(super) goal: Goal,
     pub(super) sources: Vec<NodeNumber>,
+    /// The request of the sync job that has started it.
+    pub(super) sync: Option<Weak<SyncCatchUp>>,
 }
 
 /// The version that a catch-up is for.
@@ -156,8 +158,7 @@ impl CatchUpTask {
             let prepared = self.coordinator.on_pool(move || replica.prepare_versions(&cell, &theirs.view(), &steps));
             let (dot, is_final) = match prepared.await? {
                 Preparation::Done(versions) => {
-                    let record = (Arc::unwrap_or_clone(record), fence);
-                    self.coordinator.store_fetched(&self.cluster, &self.cell, record).await?;
+                    self.store(node, Arc::unwrap_or_clone(record), fence).await?;
                     return Ok(EditResult::Done(versions));
                 }
                 Preparation::NoPath(dot) => (dot, false),
@@ -171,6 +172,26 @@ impl CatchUpTask {
         }
         let best = to_copy.into_iter().min_by_key(|(is_busy, ..)| *is_busy);
         best.map(|(_, node, chunk_set)| EditResult::Copy(node, chunk_set)).ok_or(Failure::Changed)
+    }
+
+    /// The request of the sync job that waits for this catch-up, if there is one.
+    fn sync(&self) -> Option<Arc<SyncCatchUp>> {
+        self.sync.as_ref()?.upgrade()
+    }
+
+    /// Merges the record of `node`, whose versions are prepared.
+    async fn store(&self, node: NodeNumber, record: Record, fence: Time) -> Result<(), Failure> {
+        let sync = self.sync();
+        if let Some(sync) = &sync {
+            if sync.node == node {
+                sync.set_record(record.clone(), fence);
+            }
+            // Only the job knows whether the sender is the bootstrap source.
+            if self.coordinator.replica.has_old_ballot(&self.cell, &record.view()) {
+                return Ok(());
+            }
+        }
+        self.coordinator.store_fetched(&self.cluster, &self.cell, (record, fence), sync.is_some()).await
     }
 
     async fn fetch_offer(&self, node: NodeNumber, goal: Goal) -> Result<Offer, Failure> {
@@ -233,7 +254,11 @@ impl CatchUpTask {
     /// Waits for the bandwidth of a page of `bytes`, and for compaction: a write stall would affect all keys.
     async fn pause_after(&self, bytes: usize) {
         let latest = Instant::now() + MAX_PACE_PAUSE;
-        sleep_until(self.cluster.catch_ups().pace(bytes, self.cluster.options().copy_bandwidth).min(latest)).await;
+        if let Some(sync) = self.sync() {
+            _ = timeout_at(latest, sync.await_bandwidth()).await;
+        } else {
+            sleep_until(self.cluster.catch_ups().pace(bytes, self.cluster.options().copy_bandwidth).min(latest)).await;
+        }
         while Instant::now() < latest && self.coordinator.replica.engine().slow_down().is_some() {
             sleep(COMPACTION_PAUSE).await;
         }
@@ -253,6 +278,9 @@ impl CatchUpTask {
             if let Some((state, rest)) = answer.as_deref().and_then(SenderState::decode) {
                 self.update(|it| (it.substitute, it.bytes) = ((!state.is_busy).then_some(node), it.bytes + rest.len()));
                 ClusterStats::add(&cluster.stats().catch_ups.received_bytes, rest.len() as u64);
+                if let Some(sync) = self.sync() {
+                    sync.add_bytes(rest.len());
+                }
                 return Ok((state, rest.to_vec()));
             }
             let is_hopeless = retry_time == MIN_RETRY_TIME && !cluster.is_reachable(node);

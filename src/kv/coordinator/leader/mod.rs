@@ -98,6 +98,9 @@ pub(super) enum LeaderRequest {
     Probe(Vec<NodeNumber>),
     /// Answer once the writes that are stalled now have been stored.
     DrainWrites,
+    /// Send the records of these keys with the elements of small collections, as far as they fit a page. Needs
+    /// [`annulus_model::membership::ProtocolLevel::BATCHED_CATCH_UPS`].
+    SmallCollections(Vec<OwnedKey>),
 }
 
 /// Who waits for a reproposal.
@@ -333,6 +336,7 @@ impl Coordinator {
             }
             Ok(LeaderRequest::CatchUp { key, leader, header }) => self.catch_up(cluster, (&key, leader), &header).await,
             Ok(LeaderRequest::Missed(key, request)) => request.serve(self, cluster, &key).await,
+            Ok(LeaderRequest::SmallCollections(keys)) => self.serve_small_collections(keys).await,
             Ok(LeaderRequest::History(partition)) => {
                 Box::pin(self.history(cluster, partition)).await.map(|history| encode(&history))
             }

@@ -12,6 +12,7 @@
 
 pub(crate) mod locality;
 pub(crate) mod message;
+mod missing_collections;
 pub(crate) mod peer_queue;
 pub(crate) mod range_diff;
 pub(crate) mod service;
@@ -247,9 +248,10 @@ impl AntiEntropy {
     ) -> Option<(PartitionId, SyncReason)> {
         // Sync a moving partition with one member at a time, so that later members send only the differences.
         let is_moving = |partition: &PartitionId| self.moves_in_progress.contains(partition);
-        let partitions = topology.layout().partitions();
         queue.backed_off.retain(|_, until| now < *until);
-        let is_ready = |partition: &PartitionId| !is_moving(partition) && !queue.backed_off.contains_key(partition);
+        let is_ready = |partition: &PartitionId| {
+            !is_moving(partition) && !queue.backed_off.contains_key(partition) && !queue.is_postponed(*partition, now)
+        };
         let rebalancer = self.rebalancer.due_with(node).find(is_ready);
         if let Some(partition) = rebalancer {
             return Some((partition, SyncReason::Move));
@@ -258,7 +260,9 @@ impl AntiEntropy {
             !topology.partition(partition).is_moving() && !self.is_shared(topology.partition(partition), node)
         });
         let is_due = |partition: &PartitionId| {
-            self.is_shared(topology.partition(*partition), node) && !queue.backed_off.contains_key(partition)
+            self.is_shared(topology.partition(*partition), node)
+                && !queue.backed_off.contains_key(partition)
+                && queue.postponed.get(partition).is_none_or(|postponed| now >= postponed.until)
         };
         queue.deferred.retain(|_, since| now < *since + 2 * locality::CROSS_DC_DELAY);
         let is_reachable = |node| node == self.parts.me || self.parts.transport.is_reachable(node);
@@ -276,21 +280,49 @@ impl AntiEntropy {
         if let Some(part) = &queue.range {
             return Some((part.partition, SyncReason::HashMismatch));
         }
+        let position = self.next_in_round(node, queue, topology, now)?;
+        Some((queue.partition_at(position, topology.layout().partitions()), SyncReason::Round(position)))
+    }
+
+    /// Chooses the next position of the round with `node`, which it starts or ends if that is due.
+    fn next_in_round(
+        &self,
+        node: NodeNumber,
+        queue: &mut PeerQueue,
+        topology: &Topology,
+        now: Duration,
+    ) -> Option<u16> {
         if queue.round.is_none() && now >= queue.round_at {
             queue.round = Some(0);
         }
-        let is_next =
+        let (from, partitions) = (queue.round?, topology.layout().partitions());
+        let mut retries = std::mem::take(&mut queue.retries);
+        let is_shared =
             |position: &u16| self.is_shared(topology.partition(queue.partition_at(*position, partitions)), node);
-        let next = (queue.round?..partitions).find(is_next);
-        queue.retries = queue.retries.iter().copied().filter(is_next).collect();
-        queue.round = Some(next.unwrap_or(partitions));
-        let Some(position) = next.or_else(|| queue.retries.pop_front()) else {
-            let is_mine = self.parts.me < node;
-            queue.round_at = if is_mine { now + ROUND_INTERVAL } else { Duration::MAX };
-            (queue.round, queue.round_complete) = (None, true);
-            return None;
+        let is_ready = |position: &u16| {
+            let partition = queue.partition_at(*position, partitions);
+            !queue.is_postponed(partition, now) && !self.is_refilled_by_other(partition, node)
         };
-        Some((queue.partition_at(position, partitions), SyncReason::Round(position)))
+        let next = (from..partitions).filter(is_shared).find(is_ready);
+        let reached = next.unwrap_or(partitions);
+        retries.extend(from..reached);
+        retries.retain(is_shared);
+        let position = next.or_else(|| retries.remove(retries.iter().position(is_ready)?));
+        (queue.round, queue.retries) = (Some(reached), retries);
+        if position.is_none() && queue.retries.is_empty() {
+            queue.round_at = if self.parts.me < node { now + ROUND_INTERVAL } else { Duration::MAX };
+            (queue.round, queue.round_complete) = (None, true);
+        }
+        position
+    }
+
+    /// Whether this node has lost data and is syncing `partition` with a member other than `node`. Only one member can
+    /// be the bootstrap source, so the same records from `node` would be refused and reproposed.
+    fn is_refilled_by_other(&self, partition: PartitionId, node: NodeNumber) -> bool {
+        let is_other = |&(other, synced): &(NodeNumber, PartitionId)| {
+            synced == partition && other != node && self.parts.transport.is_reachable(other)
+        };
+        self.data_loss.is_some() && self.jobs_in_progress.iter().any(is_other)
     }
 
     /// The limiters that apply to a step, each with its limit.
@@ -351,11 +383,16 @@ impl AntiEntropy {
             }
             SyncProgress::Done if !self.parts.replica.finish_comparison(job.partition, node) => {
                 // This member supplied the initial copy, which must now be compared like that of any other member.
-                (queue.job, queue.failures) = (None, 0);
+                queue.repeat();
                 Duration::ZERO
             }
             SyncProgress::Done => {
                 self.complete_job(node, queue, (topology, now));
+                Duration::ZERO
+            }
+            SyncProgress::Refused => {
+                AntiEntropyStats::add(&self.stats.failed, 1);
+                queue.postpone(now);
                 Duration::ZERO
             }
             SyncProgress::Failed => {
@@ -371,6 +408,7 @@ impl AntiEntropy {
         AntiEntropyStats::add(&self.stats.partitions, 1);
         queue.failures = 0;
         queue.deferred.remove(&job.partition);
+        queue.postponed.remove(&job.partition);
         match reason {
             SyncReason::Move if job.peer_quarantined() && !self.rebalancer.is_outgoing(job.partition) => {
                 self.rebalancer.mark_synced_quarantined((job.partition, job.changed), node, topology);
@@ -425,6 +463,7 @@ impl AntiEntropy {
             self.data_loss = data_loss;
             if data_loss.is_some() {
                 self.rebalancer.reset(topology);
+                self.parts.replica.reopen_bootstraps();
             }
             for queue in self.queues.values_mut().filter(|_| data_loss.is_some()) {
                 (queue.job, queue.round, queue.round_complete) = (None, Some(0), false);

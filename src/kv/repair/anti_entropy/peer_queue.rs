@@ -14,6 +14,17 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// Backoff for a moving partition that could not be synced.
 pub(crate) const MOVE_BACKOFF: Duration = Duration::from_secs(5);
 
+/// The delay before a partition with refused records is synced again. A reproposal usually takes less.
+const REFUSAL_BACKOFF: Duration = Duration::from_millis(500);
+
+/// A partition whose last syncs had refused records.
+#[derive(Default)]
+pub(crate) struct Postponed {
+    /// How many in a row.
+    times: u32,
+    pub(crate) until: Duration,
+}
+
 /// The anti-entropy state for one member.
 pub(crate) struct PeerQueue {
     pub(crate) job: Option<(SyncJob, SyncReason)>,
@@ -22,10 +33,11 @@ pub(crate) struct PeerQueue {
     /// The first partition of each round. It differs per queue, so that a missing record comes from one member rather
     /// than from all.
     pub(crate) first: u16,
-    /// Round positions that failed. They are retried at the end of the round until they succeed.
+    /// Round positions that failed or had to wait. They are retried at the end of the round until they succeed.
     pub(crate) retries: VecDeque<u16>,
     /// Partitions that failed, each with the end of its backoff, so that none blocks the others.
     pub(crate) backed_off: BTreeMap<PartitionId, Duration>,
+    pub(crate) postponed: BTreeMap<PartitionId, Postponed>,
     /// Partitions that a preferred pair of members should sync first, each with the time since which it has waited.
     pub(crate) deferred: BTreeMap<PartitionId, Duration>,
     /// When the next round starts.
@@ -62,6 +74,7 @@ impl PeerQueue {
             first,
             retries: VecDeque::new(),
             backed_off: BTreeMap::new(),
+            postponed: BTreeMap::new(),
             deferred: BTreeMap::new(),
             round_at,
             not_before,
@@ -100,6 +113,31 @@ impl PeerQueue {
         let backoff = BASE_BACKOFF.saturating_mul(1 << (self.failures - 1).min(6)).min(max_backoff);
         self.not_before = now + backoff;
         backoff
+    }
+
+    /// Records that the job has ended with refused records. The member works, so only that partition backs off.
+    pub(crate) fn postpone(&mut self, now: Duration) {
+        let Some((job, reason)) = self.job.take() else { return };
+        let max_backoff = if matches!(reason, SyncReason::Move) { MOVE_BACKOFF } else { MAX_BACKOFF };
+        let postponed = self.postponed.entry(job.partition).or_default();
+        postponed.until = now + REFUSAL_BACKOFF.saturating_mul(1 << postponed.times.min(7)).min(max_backoff);
+        postponed.times = postponed.times.saturating_add(1);
+        self.requeue(reason);
+        self.failures = 0;
+    }
+
+    pub(crate) fn is_postponed(&self, partition: PartitionId, now: Duration) -> bool {
+        self.postponed.get(&partition).is_some_and(|postponed| now < postponed.until)
+    }
+
+    /// Ends a job that has succeeded but does not count, so that its partition is synced again.
+    pub(crate) fn repeat(&mut self) {
+        if let Some((_, SyncReason::Round(position))) = self.job.take()
+            && self.round != Some(position)
+        {
+            self.retries.push_front(position);
+        }
+        self.failures = 0;
     }
 
     /// Moves a failed round position to the end of the round.

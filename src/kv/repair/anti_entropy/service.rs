@@ -17,7 +17,7 @@ use crate::hints::HintStore;
 use crate::repair::anti_entropy::message::{self, DiffRecord, DiffResponseBuilder, PurgeRequest, RepairRequest};
 use crate::repair::anti_entropy::range_diff::HashMatcher;
 use crate::repair::range_hash::{HashRequest, leaves_response, partitions_response};
-use crate::replica::{Failure, PurgeStep, Replica, decode_key, put_record};
+use crate::replica::{Failure, PurgeStep, Replica, decode_key};
 use crate::thresholds::Threshold;
 use crate::wire::{PeerMessage, Refusal, RefusalReason, RefusedFrame, topic};
 
@@ -183,10 +183,14 @@ fn diff_response(
             entries: Threshold::SyncPageEntries.get(),
             bytes: page_bytes.min(response_bytes - reply.bytes()),
         };
+        // The elements of collections can fill the response before the page ends.
+        let mut first_left_out = None;
         let next = replica.scan_hashed(&range, (page, request.common), &mut |cell_key, record, hash| {
-            if let Some(cell) = decode_key(cell_key).filter(|_| !matcher.matches(hash)) {
+            if reply.bytes() >= response_bytes {
+                first_left_out.get_or_insert_with(|| cell_key.to_vec());
+            } else if let Some(cell) = decode_key(cell_key).filter(|_| !matcher.matches(hash)) {
                 bytes.clear();
-                put_record(record, &mut bytes);
+                replica.put_for_repair(cell_key, record, &mut bytes);
                 reply.reserve(response_bytes + SPARE_BYTES);
                 reply.push(DiffRecord { database: cell.database, key: cell.key, record: &bytes });
             }
@@ -194,7 +198,7 @@ fn diff_response(
         scanned += page_bytes;
         // A last, short page is not worth another seek in every SSTable.
         let has_room = reply.bytes() < response_bytes - page_bytes / 2;
-        match next {
+        match first_left_out.or(next) {
             Some(next) if has_room && scanned < MAX_SCANNED_BYTES => range.from = next,
             next => break next,
         }

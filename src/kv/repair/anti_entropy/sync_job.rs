@@ -3,7 +3,8 @@
 //! ```text
 //! scan    hash local records until there are enough for a request
 //! await   the member returns the records that match none of the hashes
-//! merge   merge those records locally
+//! merge   merge those records locally; small collections come with their elements
+//! fetch   wait for a catch-up of each larger collection that is missing, and merge its record again
 //! send    send the records that the member is missing; then go on to the next range
 //! commit  wait until the local records are on disk
 //! close   the member confirms that it has everything on disk
@@ -27,10 +28,13 @@ use annulus_storage::{Durability, Fetched, ScanLimit, ScanRange};
 
 use crate::peer::CallContext;
 use crate::repair::anti_entropy::message::{self, DiffRecord, RepairRequest};
+use crate::repair::anti_entropy::missing_collections::{MissingCollection, MissingCollections};
 use crate::repair::anti_entropy::range_diff::{DiffProgress, RangeDiff};
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
 use crate::repair::{AntiEntropyStats, RepairTransport};
-use crate::replica::{Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, decode_key, put_record};
+use crate::replica::{
+    Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, decode_key, fetch_bytes, put_record,
+};
 use crate::thresholds::Threshold;
 use crate::wire::{
     self, Frame, ITEMS_LIMIT, MessageBuilder, MessageKind, PeerMessage, PeerResponse, RefusalReason, WriteAnswer,
@@ -76,7 +80,9 @@ pub(crate) enum SyncProgress {
     Later(Duration),
     /// Both replicas are in sync.
     Done,
-    /// The member did not answer, or refused something.
+    /// The rest is in sync, but one side has refused records that need a reproposal or a purge round first.
+    Refused,
+    /// The member did not answer, or could not store something.
     Failed,
 }
 
@@ -95,6 +101,9 @@ pub(crate) struct SyncJob {
     /// Whether the local replica has gaps and so defers to the member.
     has_gaps: bool,
     has_refused: bool,
+    /// Whether the member could not store a record.
+    has_peer_failed: bool,
+    missing: MissingCollections,
     /// Whether either side's fence has rejected a record.
     was_fenced: bool,
     /// Whether a handover has skipped a record that the member refused.
@@ -109,6 +118,7 @@ enum SyncStep {
     Scan,
     Await,
     Merge(MergeState),
+    CatchUp(SendState),
     Send(SendState),
     Commit(CommitState),
     Close,
@@ -131,6 +141,16 @@ struct MergeState {
     merged: usize,
     count: usize,
     to_send: SendState,
+}
+
+/// A record of the member.
+struct Received<'a> {
+    cell: &'a [u8],
+    record: RecordView<'a>,
+    /// The member's fence when it read the record.
+    fence: Time,
+    /// The catch-ups that have run for it.
+    attempts: usize,
 }
 
 /// The records of a range that remain to be sent, and where the job continues afterwards.
@@ -171,6 +191,8 @@ impl SyncJob {
             push_only,
             has_gaps,
             has_refused: false,
+            has_peer_failed: false,
+            missing: MissingCollections::default(),
             was_fenced: false,
             has_skipped: false,
             peer_quarantined: false,
@@ -213,6 +235,7 @@ impl SyncJob {
             SyncStep::Scan => self.scan(context),
             SyncStep::Await => self.receive_diff(context, false),
             SyncStep::Merge(merging) => self.merge(merging, context),
+            SyncStep::CatchUp(sending) => self.catch_up(sending, context),
             SyncStep::Send(sending) => self.send(sending, context),
             SyncStep::Commit(committing) => self.commit(committing, context),
             SyncStep::Close => self.receive_diff(context, true),
@@ -318,52 +341,119 @@ impl SyncJob {
                 if context.replica.partition_of(remote.database, remote.key) != self.partition {
                     return Ok(SyncProgress::Failed);
                 }
-                let origin = RecordOrigin {
-                    fence: answer.fence,
-                    latest: None,
-                    may_be_late: false,
-                    counts_for_quorum: false,
-                    bootstrap_source: Some(context.node),
-                    commit: None,
-                };
+                let received = Received { cell: &cell, record, fence: answer.fence, attempts: 0 };
                 let merged = loop {
-                    if self.push_only {
-                        break MergeResult::Stored(Lsn(0));
-                    }
-                    let taken = if self.has_gaps && answer.fence > Time::ZERO {
-                        context.replica.defer_to(&cell, (context.node, &record, answer.fence), &fetched)?
-                    } else {
-                        context.replica.merge_record(&cell, (&record, origin), &fetched)?
-                    };
-                    match taken {
+                    match self.merge_received(&received, &fetched, context)? {
                         MergeResult::Cold => fetched = fetch(context.replica, &cell, records.clone())?,
-                        taken => break taken,
+                        merged => break merged,
                     }
                 };
-                match merged {
-                    MergeResult::Stored(_) if self.push_only => {}
-                    MergeResult::Stored(_) => {
-                        context.replica.clock().observe(record.newest_time(), context.max_skew);
-                    }
-                    MergeResult::Busy => {
-                        is_stalled = true;
-                        break;
-                    }
-                    MergeResult::Fenced(_) => self.on_fenced(),
-                    _ => self.has_refused = true,
+                if merged == MergeResult::Busy {
+                    is_stalled = true;
+                    break;
                 }
-                if let Ok(index) = merging.to_send.keys.binary_search_by(|(key, _)| key.cmp(&cell)) {
-                    let adds = adds_to(context.replica, &cell, &record)?;
-                    merging.to_send.keys[index].1 = if adds { PeerRecord::Behind } else { PeerRecord::UpToDate };
-                }
+                self.on_merged(&received, merged, &mut merging.to_send, context)?;
                 bytes += remote.record.len();
                 merging.merged += 1;
                 AntiEntropyStats::add(&context.stats.received, usize::from(!self.push_only));
             }
         }
         self.step =
-            if merging.merged < merging.count { SyncStep::Merge(merging) } else { SyncStep::Send(merging.to_send) };
+            if merging.merged < merging.count { SyncStep::Merge(merging) } else { self.after_merge(merging.to_send) };
         Ok(if is_stalled { SyncProgress::Later(RETRY_DELAY) } else { SyncProgress::Busy(bytes) })
+    }
+
+    fn after_merge(&self, sending: SendState) -> SyncStep {
+        if self.missing.is_empty() { SyncStep::Send(sending) } else { SyncStep::CatchUp(sending) }
+    }
+
+    /// Merges the collections whose catch-ups have ended, and starts the next ones.
+    fn catch_up(&mut self, mut sending: SendState, context: &SyncContext<'_>) -> Result<SyncProgress, Failure> {
+        let bytes = self.missing.poll(context);
+        AntiEntropyStats::add(&context.stats.received_bytes, bytes);
+        let mut progress = if bytes > 0 { SyncProgress::Busy(bytes) } else { SyncProgress::Waiting };
+        while let Some(collection) = self.missing.next_fetched() {
+            let MissingCollection { cell, record, fence, attempts } = &collection;
+            let received = Received { cell, record: record.view(), fence: *fence, attempts: *attempts };
+            let mut fetched = Vec::new();
+            let merged = loop {
+                match self.merge_received(&received, &fetched, context)? {
+                    MergeResult::Cold => fetched = fetch(context.replica, cell, std::iter::empty())?,
+                    merged => break merged,
+                }
+            };
+            if merged == MergeResult::Busy {
+                self.missing.put_back(collection);
+                progress = if bytes > 0 { SyncProgress::Busy(bytes) } else { SyncProgress::Later(RETRY_DELAY) };
+                break;
+            }
+            if matches!(merged, MergeResult::Stored(_)) {
+                context.replica.large_store().forget_stored(cell, &received.record);
+            }
+            self.on_merged(&received, merged, &mut sending, context)?;
+            progress = SyncProgress::Busy(bytes);
+        }
+        self.step = self.after_merge(sending);
+        Ok(progress)
+    }
+
+    fn merge_received(
+        &self,
+        Received { cell, record, fence, .. }: &Received<'_>,
+        fetched: &[Fetched],
+        context: &SyncContext<'_>,
+    ) -> Result<MergeResult, Failure> {
+        if self.push_only {
+            return Ok(MergeResult::Stored(Lsn(0)));
+        }
+        if self.has_gaps && *fence > Time::ZERO {
+            return context.replica.defer_to(cell, (context.node, record, *fence), fetched);
+        }
+        let origin = RecordOrigin {
+            fence: *fence,
+            latest: None,
+            may_be_late: false,
+            counts_for_quorum: false,
+            bootstrap_source: Some(context.node),
+            commit: None,
+        };
+        context.replica.merge_record(cell, (record, origin), fetched)
+    }
+
+    /// Handles the result of merging a record, and notes whether the member needs the local one.
+    fn on_merged(
+        &mut self,
+        received: &Received<'_>,
+        merged: MergeResult,
+        sending: &mut SendState,
+        context: &SyncContext<'_>,
+    ) -> Result<(), Failure> {
+        let &Received { cell, ref record, fence, attempts } = received;
+        match merged {
+            MergeResult::Stored(_) if self.push_only => {}
+            MergeResult::Stored(_) => {
+                context.replica.clock().observe(record.newest_time(), context.max_skew);
+            }
+            MergeResult::Fenced(_) => self.on_fenced(),
+            MergeResult::MissingBase => {
+                let wanted = context.replica.version_to_fetch(cell, record, context.node)?;
+                let record = RecordDraft::from_record(record).to_record();
+                let collection = MissingCollection { cell: cell.to_vec(), record, fence, attempts };
+                if wanted.is_some_and(|wanted| self.missing.add(collection, wanted)) {
+                    return Ok(());
+                }
+                context.replica.leadership().queue_reproposal(cell);
+                self.has_refused = true;
+            }
+            MergeResult::Deposed | MergeResult::TooFarAhead | MergeResult::Cold | MergeResult::Busy => {
+                self.has_refused = true;
+            }
+        }
+        if let Ok(index) = sending.keys.binary_search_by(|(key, _)| key[..].cmp(cell)) {
+            let adds = adds_to(context.replica, cell, record)?;
+            sending.keys[index].1 = if adds { PeerRecord::Behind } else { PeerRecord::UpToDate };
+        }
+        Ok(())
     }
 
     /// Sends some of the records that the member is missing, or moves on to the next range.
@@ -372,7 +462,8 @@ impl SyncJob {
             return Ok(self.receive_ack(sending, context));
         }
         let (mut batch, mut fetched, mut is_stalled) = (MessageBuilder::new(MessageKind::Write), Vec::new(), false);
-        while batch.count() < ITEMS_LIMIT && batch.body_bytes() < Threshold::FrameBytes.get() {
+        let mut element_bytes = 0;
+        while batch.count() < ITEMS_LIMIT && batch.body_bytes() + element_bytes < Threshold::FrameBytes.get() {
             let Some((cell_key, theirs)) = sending.keys.get(sending.sent) else { break };
             let ahead =
                 || sending.keys[sending.sent + 1..].iter().take(FETCH_AHEAD).map(|(cell_key, _)| cell_key.clone());
@@ -403,6 +494,7 @@ impl SyncJob {
             }
             let (database, key, fence) = (cell.database, cell.key, context.replica.advertised_fence(self.partition));
             batch.push(&WriteItem { origin: wire::WriteOrigin::AntiEntropy, database, fence, key, record: &record });
+            element_bytes += fetch_bytes(&record);
             sending.sent += 1;
         }
         if batch.count() == 0 {
@@ -426,7 +518,7 @@ impl SyncJob {
         self.needs_remote_sync = true;
         AntiEntropyStats::add(&context.stats.sent, count);
         AntiEntropyStats::add(&context.stats.sent_bytes, message.body().len());
-        Ok(SyncProgress::Busy(message.body().len()))
+        Ok(SyncProgress::Busy(message.body().len() + element_bytes))
     }
 
     /// Handles the member's acknowledgement of the records sent.
@@ -471,7 +563,8 @@ impl SyncJob {
                     );
                 }
             }
-            WriteAnswer::Refused(_) => self.has_refused = true,
+            WriteAnswer::Refused(refusal) if refusal.reason == RefusalReason::Deposed => self.has_refused = true,
+            WriteAnswer::Refused(_) => self.has_peer_failed = true,
         }
     }
 
@@ -494,8 +587,11 @@ impl SyncJob {
             return Ok(SyncProgress::Later(COMMIT_POLL));
         }
         engine.sync_to(position)?;
-        if self.has_refused {
+        if self.has_peer_failed {
             return Ok(SyncProgress::Failed);
+        }
+        if self.has_refused {
+            return Ok(SyncProgress::Refused);
         }
         if self.has_gaps && fence > Time::ZERO {
             context.replica.gc().adopt_floor(self.partition, floor)?;

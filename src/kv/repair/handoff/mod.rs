@@ -34,6 +34,7 @@ use crate::hints::{Hint, HintStore};
 use crate::peer::CallContext;
 use crate::repair::handoff::in_flight::{AddressedHint, HintBatch};
 use crate::repair::{RepairTransport, ResponseWaker};
+use crate::replica::fetch_bytes;
 use crate::thresholds::Threshold;
 use crate::wire::WriteOrigin;
 
@@ -196,13 +197,20 @@ impl HintedHandoff {
         if queue.from.is_none() {
             queue.scan_epoch = topology.epoch();
         }
-        let page = self.parts.hints.page(node, queue.from.take(), Threshold::HandoffPageBytes.get())?;
+        let mut page = self.parts.hints.page(node, queue.from.take(), Threshold::HandoffPageBytes.get())?;
+        let mut element_bytes = 0;
+        // Hints for an unreachable node are mostly skipped.
+        page.truncate(node, |hint| {
+            let has_room = element_bytes < Threshold::CatchUpPageBytes.get();
+            element_bytes += if has_room && is_reachable { fetch_bytes(&hint.record) } else { 0 };
+            has_room
+        });
         queue.from = page.next;
         let read: usize = page.hints.iter().map(|hint| hint.key.len() + hint.record.len()).sum();
         let addressed = self.address((node, &relays), page.hints, &topology, queue);
         let in_flight = HintBatch::start(addressed, &*self.parts.transport, &self.terms(topology.epoch()));
         add(&self.stats.sent_bytes, in_flight.bytes as u64);
-        self.spend(read.max(in_flight.bytes), now);
+        self.spend(read.max(in_flight.bytes + element_bytes), now);
         queue.in_flight = Some((in_flight, now + 2 * TIMEOUT));
         if queue.from.is_none() && !is_reachable {
             // If a hint for other members did not reach them, the scan has failed and must be repeated in this epoch.

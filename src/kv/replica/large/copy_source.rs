@@ -225,6 +225,7 @@ impl Replica {
         (id, number): (u64, u64),
     ) -> Result<Arc<ChunkPage>, Failure> {
         let (sources, now) = (&self.large_store.sources, self.clock.monotonic());
+        self.large_store.damaged.check(cell, chunk_set)?;
         if number == 0 {
             sources.begin(id, (cell, chunk_set), now)?;
         }

@@ -12,19 +12,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::Lsn;
-use annulus_model::causality::{Dot, RecordView, Version};
-use annulus_model::collection::set_chunk_set_id;
+use annulus_base::types::{Lsn, NodeNumber};
+use annulus_model::causality::{Dot, Record, RecordView, Version};
+use annulus_model::collection::{chunk_set_id, has_chunks, set_chunk_set_id};
 use annulus_storage::Access;
 use parking_lot::Mutex;
 
 use crate::replica::gc::chunks::SparedSet;
-use crate::replica::key::chunk_key;
+use crate::replica::key::{chunk_key, key_head};
 use crate::replica::large::blocking::BlockingCells;
+use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::copy_source::ChunkPage;
-use crate::replica::large::delta::is_large;
+use crate::replica::large::delta::{Delta, DeltaBase, is_large};
 use crate::replica::large::edit_log::EditStep;
-use crate::replica::large::merge::missing_versions;
+use crate::replica::large::merge::{finish_edits, missing_versions};
 use crate::replica::large::write::ChunkCell;
 use crate::replica::large::{CHUNK_TOMBSTONE, LargeError};
 use crate::replica::{Failure, LargeStore, Replica};
@@ -65,12 +66,26 @@ pub(super) struct PreparedVersion {
     bytes: usize,
 }
 
+fn cell_bytes(cells: &[ChunkCell]) -> usize {
+    cells.iter().map(|(cell, _, chunk)| cell.len() + chunk.as_ref().map_or(0, Vec::len)).sum()
+}
+
 /// What was fetched for one key.
 #[derive(Default)]
 struct CopyTarget {
     copies: Vec<Base>,
     prepared: Vec<Arc<PreparedVersion>>,
     used: Duration,
+}
+
+impl CopyTarget {
+    /// Adds the versions that were `prepared` for `theirs`, given the local record `mine`.
+    fn add_prepared(&mut self, prepared: Vec<Arc<PreparedVersion>>, mine: &RecordView<'_>, theirs: &RecordView<'_>) {
+        // A leader may need siblings from different replicas together.
+        let earlier = std::mem::replace(&mut self.prepared, prepared);
+        let is_useful = |old: &Arc<PreparedVersion>| old.base.is_intact(mine) && !theirs.covers(old.dot);
+        self.prepared.extend(earlier.into_iter().filter(is_useful).take(MAX_COPIES));
+    }
 }
 
 /// The copies and prepared versions, by engine key.
@@ -142,6 +157,14 @@ impl LargeStore {
         self.targets.prepared(cell, dot, mine).is_some()
     }
 
+    /// Drops the copies and prepared versions of `cell` that `stored` covers. A later catch-up may need the others.
+    pub(crate) fn forget_stored(&self, cell: &[u8], stored: &RecordView<'_>) {
+        if let Some(target) = self.targets.0.lock().get_mut(cell) {
+            target.copies.retain(|copy| !stored.covers(copy.dot));
+            target.prepared.retain(|version| !stored.covers(version.dot));
+        }
+    }
+
     /// Drops what was fetched for `cell`.
     pub(crate) fn forget_fetched(&self, cell: &[u8]) {
         let target = self.targets.0.lock().remove(cell);
@@ -150,6 +173,60 @@ impl LargeStore {
 }
 
 impl Replica {
+    /// Returns a version of `theirs`, the record that `node` has sent in a sync, whose elements have to be fetched for
+    /// `cell`. Returns `None` if its ballot would be refused anyway. Blocks on disk.
+    ///
+    /// # Errors
+    /// Fails if the local record cannot be read.
+    pub(crate) fn version_to_fetch(
+        &self,
+        cell: &[u8],
+        theirs: &RecordView<'_>,
+        node: NodeNumber,
+    ) -> Result<Option<Dot>, Failure> {
+        let (bytes, _) = BlockingCells(&self.engine).get(cell)?;
+        let mine = self.visible_record(cell, bytes.as_deref())?;
+        let theirs = theirs.after_flush(self.flush_time(key_head(cell).unwrap_or_default().1));
+        let missing: Vec<Version<'_>> = missing_versions(&mine, &theirs).collect();
+        let is_refused =
+            self.has_stale_ballot(self.partition_of_cell(cell), &mine, missing.iter().copied(), Some(node));
+        let is_unprepared = |dot: &Dot| !self.large_store.is_prepared(cell, *dot, &mine);
+        Ok(missing.iter().map(|version| version.dot).find(is_unprepared).filter(|_| !is_refused))
+    }
+
+    /// Prepares the versions that come with all their elements in `records`, which are by engine key. Blocks on disk.
+    ///
+    /// # Errors
+    /// Fails if a local record cannot be read.
+    pub(crate) fn prepare_whole(&self, records: &[(Vec<u8>, Record)]) -> Result<(), Failure> {
+        let store = &self.large_store;
+        for (cell, theirs) in records {
+            let (bytes, _) = BlockingCells(&self.engine).get(cell)?;
+            let (mine, theirs) = (self.visible_record(cell, bytes.as_deref())?, theirs.view());
+            let unknown = theirs.versions().filter(|version| !mine.covers(version.dot));
+            let prepared =
+                unknown.filter_map(|version| self.split_whole(cell, &version, &mine)).map(Arc::new).collect();
+            store.targets.update(cell, self.clock.monotonic(), |target| target.add_prepared(prepared, &mine, &theirs));
+        }
+        store.targets.trim(MAX_CATCH_UPS * store.edit_log.catch_up_limit());
+        Ok(())
+    }
+
+    /// Prepares `version` in a new chunk set, if it has all its elements.
+    fn split_whole(&self, cell: &[u8], version: &Version<'_>, mine: &RecordView<'_>) -> Option<PreparedVersion> {
+        let delta = Delta::parse(version.kind, version.payload)?.ok()?;
+        let DeltaBase::Full(value) = delta.base else { return None };
+        let (access, missing) = (&mut BlockingCells(&self.engine), &mut Vec::new());
+        let mut store = ChunkStore::new((access, &[], missing), (cell, 0), usize::MAX);
+        let times = (self.clock.now(), mine.newest_time().max(version.dot.time));
+        let split = self.large_store.start_large(&mut store, (version.kind, value), times).ok()?;
+        let (header, cells) = finish_edits(split, (version, delta.edits), store).ok()?;
+        let chunk_set = chunk_set_id(version.kind, &header).ok().filter(|_| has_chunks(version.kind, &header))?;
+        let set = self.gc.floors.chunk_gc.spare(self.partition_of_cell(cell), chunk_set);
+        let base = Base { dot: version.dot, header: header.clone(), copy: Some(Arc::new(set)) };
+        Some(PreparedVersion { dot: version.dot, base, header, bytes: cell_bytes(&cells), cells })
+    }
+
     /// Prepares the versions of `theirs` that are missing at `cell`, from `steps` by their dots. Blocks on disk.
     ///
     /// # Errors
@@ -184,12 +261,7 @@ impl Replica {
         // Another replica may be a few steps behind the sender, and ask here next.
         steps.values().for_each(|step| store.edit_log.record(cell, step.clone()));
         let count = prepared.len();
-        store.targets.update(cell, self.clock.monotonic(), |target| {
-            // A leader may need siblings from different replicas together.
-            let earlier = std::mem::replace(&mut target.prepared, prepared);
-            let is_useful = |old: &Arc<PreparedVersion>| old.base.is_intact(&mine) && !theirs.covers(old.dot);
-            target.prepared.extend(earlier.into_iter().filter(is_useful).take(MAX_COPIES));
-        });
+        store.targets.update(cell, self.clock.monotonic(), |target| target.add_prepared(prepared, &mine, theirs));
         store.targets.trim(MAX_CATCH_UPS * store.edit_log.catch_up_limit());
         Ok(Preparation::Done(count))
     }
@@ -210,7 +282,7 @@ impl Replica {
         let edited: Result<_, LargeError> =
             store.edit_chunks((access, cell), version, (&base.header, edits), ((&[], &mut missing), room));
         let (header, cells) = edited.ok()?;
-        let bytes = cells.iter().map(|(cell, _, chunk)| cell.len() + chunk.as_ref().map_or(0, Vec::len)).sum();
+        let bytes = cell_bytes(&cells);
         (bytes <= room).then_some(PreparedVersion { dot: version.dot, base, header, cells, bytes })
     }
 

@@ -7,8 +7,8 @@
 //!     | 1, all elements as a length-prefixed inline value   |
 //! ```
 //!
-//! Invariant: no replica stores a delta. A replica that has neither the version nor its base rejects the record. The
-//! key is then reproposed, and the replica fetches what it has missed.
+//! Invariant: no replica stores a delta. A replica that has neither the version nor its base rejects the record, and
+//! then fetches what it has missed.
 
 use annulus_base::codec::{Reader, put_bytes, put_u64, put_varint};
 use annulus_base::types::ValueKind;
@@ -241,6 +241,34 @@ pub(crate) fn has_delta(record: &RecordView<'_>) -> bool {
     record.versions().any(|version| is_delta(&version))
 }
 
+fn deltas<'a>(record: &RecordView<'a>) -> impl Iterator<Item = Delta<'a>> {
+    record.versions().filter_map(|version| Delta::parse(version.kind, version.payload)?.ok())
+}
+
+/// The approximate size of the collections that the deltas of a received record stand for.
+fn collection_bytes(record: &RecordView<'_>) -> usize {
+    deltas(record).fold(0, |sum, delta| sum.saturating_add(delta.bytes))
+}
+
+/// Whether repairs send the collections of a received record whole.
+#[must_use]
+pub(crate) fn is_small(record: &RecordView<'_>) -> bool {
+    collection_bytes(record) <= Threshold::WholeCollectionBytes.get()
+}
+
+/// What sending `record` without its elements counts against limits, because its receiver may fetch them. A catch-up of
+/// a larger collection has limits of its own.
+#[must_use]
+pub(crate) fn fetch_bytes(record: &[u8]) -> usize {
+    RecordView::decode(record).map_or(0, |record| collection_bytes(&record).min(Threshold::WholeCollectionBytes.get()))
+}
+
+/// Whether a received record has a delta that needs a base version.
+#[must_use]
+pub(crate) fn lacks_elements(record: &RecordView<'_>) -> bool {
+    deltas(record).any(|delta| matches!(delta.base, DeltaBase::Version(_)))
+}
+
 /// How to send a record when an earlier record of the same key is still queued.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Coalesced {
@@ -281,7 +309,7 @@ pub(crate) fn coalesce(last: &[u8], next: &[u8]) -> Coalesced {
 }
 
 /// Returns the record without its elements and edits, for storing as a hint, or `None` if it has no delta. Its receiver
-/// has the key reproposed.
+/// fetches them.
 #[must_use]
 pub(crate) fn without_elements(bytes: &[u8]) -> Option<Vec<u8>> {
     let record = RecordView::decode(bytes).ok()?;

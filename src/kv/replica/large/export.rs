@@ -1,12 +1,14 @@
 //! Encodes records with all elements of their large collections, for replicas that are missing them.
 
-use annulus_base::types::Lsn;
-use annulus_model::causality::{Dot, Version};
-use annulus_model::collection::{chunk_set_id, element_bytes};
+use annulus_base::types::{Lsn, ValueKind};
+use annulus_model::causality::{Dot, RecordView, Version};
+use annulus_model::collection::sorted::SortedSet;
+use annulus_model::collection::{HashCodec, MapView, SetCodec, chunk_set_id, element_bytes, large_bytes, large_count};
 use annulus_storage::{Access, Begin, Fetched, Read};
 
 use crate::replica::cell_op::view;
 use crate::replica::key::key_head;
+use crate::replica::large::blocking::BlockingCells;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::delta::{is_large, put_full, put_replicated};
 use crate::replica::large::replicate::ChunkSupply;
@@ -15,6 +17,10 @@ use crate::replica::large::{CellAccess, LargeError};
 use crate::replica::operation::{Inputs, Reach};
 use crate::replica::replication::ReadResult;
 use crate::replica::{Failure, LargeStore, MAX_TXN_BYTES, Replica};
+use crate::thresholds::Threshold;
+
+/// How much may be read of a collection whose header says that it is small. The size of a list is only an estimate.
+const SMALL_READ_BYTES: usize = 4 * Threshold::WholeCollectionBytes.production();
 
 impl LargeStore {
     fn read_all_elements<S: CellAccess>(
@@ -22,8 +28,8 @@ impl LargeStore {
         (access, key): (&mut S, &[u8]),
         Version { kind, payload, .. }: &Version<'_>,
         (fetched, missing): ChunkSupply<'_>,
+        room: usize,
     ) -> Result<Vec<u8>, LargeError> {
-        let room = MAX_TXN_BYTES + self.max_pair_bytes;
         let mut large = LargeValue::read((*kind, payload), self.inline_limit(*kind))?;
         let mut store = ChunkStore::new((access, fetched, missing), (key, chunk_set_id(*kind, payload)?), room);
         let query = ElementQuery { reach: Reach::All, inputs: Inputs::default(), own_ms: 0 };
@@ -32,7 +38,60 @@ impl LargeStore {
     }
 }
 
+/// Whether `value` has as many elements as the header of `version` says. A lost bucket reads as empty, and the receiver
+/// would count its elements anew, which would hide the loss.
+fn is_complete(version: &Version<'_>, value: &[u8]) -> bool {
+    let count = match version.kind {
+        ValueKind::Set => MapView::<SetCodec>::decode_or_empty(Some(value)).map(|set| set.len()),
+        ValueKind::Hash => MapView::<HashCodec>::decode_or_empty(Some(value)).map(|hash| hash.len()),
+        ValueKind::SortedSet => SortedSet::read(value).map(|set| set.len()),
+        ValueKind::List | ValueKind::Stream | ValueKind::String | ValueKind::ChunkedString => return true,
+    };
+    count.ok() == large_count(version.kind, version.payload)
+}
+
 impl Replica {
+    /// Appends `record`, which was read at `cell`, in its replication encoding. Small collections have their elements,
+    /// unless they have changed meanwhile or cannot be read. Takes no lock, and blocks on disk.
+    pub(crate) fn put_for_repair(&self, cell: &[u8], record: &RecordView<'_>, out: &mut Vec<u8>) {
+        match self.read_small_collections(cell, record) {
+            Some(all) => put_full(record, &all, out),
+            None => put_replicated(record, None, out),
+        }
+    }
+
+    /// Like [`Replica::put_for_repair`] for the record at `cell`. It must not be revealed before the LSN is durable.
+    ///
+    /// # Errors
+    /// Fails if the record cannot be read.
+    pub(crate) fn read_for_repair(&self, cell: &[u8], out: &mut Vec<u8>) -> Result<Lsn, Failure> {
+        let (bytes, position) = BlockingCells(&self.engine).get(cell)?;
+        self.put_for_repair(cell, &self.visible_record(cell, bytes.as_deref())?, out);
+        Ok(position)
+    }
+
+    fn read_small_collections(&self, cell: &[u8], record: &RecordView<'_>) -> Option<Vec<(Dot, Vec<u8>)>> {
+        let large = || record.versions().filter(is_large);
+        let bytes = large().map(|version| large_bytes(version.kind, version.payload)).reduce(usize::saturating_add)?;
+        if bytes > Threshold::WholeCollectionBytes.get() {
+            return None;
+        }
+        let (cells, mut all) = (&mut BlockingCells(&self.engine), Vec::new());
+        for version in large() {
+            self.large_store.damaged.check(cell, chunk_set_id(version.kind, version.payload).ok()?).ok()?;
+            let supply = (&[][..], &mut Vec::new());
+            let value = self.large_store.read_all_elements((&mut *cells, cell), &version, supply, SMALL_READ_BYTES);
+            all.push((version.dot, value.ok().filter(|value| is_complete(&version, value))?));
+        }
+        // Chunks change only together with their version's dot or header, and neither ever returns.
+        let (stored, _) = cells.get(cell).ok()?;
+        let stored = self.visible_record(cell, stored.as_deref()).ok()?;
+        let is_unchanged = |version: Version<'_>| {
+            stored.versions().any(|own| own.dot == version.dot && own.payload == version.payload)
+        };
+        large().all(is_unchanged).then_some(all)
+    }
+
     /// Like [`Replica::read_record`], but appends the record to `out` with all elements of its large collections.
     /// If they are too many for one record, it has only the headers.
     ///
@@ -97,11 +156,10 @@ impl Replica {
         let (_, database) = key_head(key).unwrap_or_default();
         let record = view(Some(&bytes[..]).filter(|bytes| !bytes.is_empty()), self.flush_time(database))?;
         let mut all: Vec<(Dot, Vec<u8>)> = Vec::new();
+        let room = MAX_TXN_BYTES + self.large_store.max_pair_bytes;
         for version in record.versions().filter(is_large) {
-            all.push((
-                version.dot,
-                self.large_store.read_all_elements((&mut *access, key), &version, (fetched, &mut *missing))?,
-            ));
+            let supply = (fetched, &mut *missing);
+            all.push((version.dot, self.large_store.read_all_elements((&mut *access, key), &version, supply, room)?));
         }
         put_full(&record, &all, out);
         Ok(position)

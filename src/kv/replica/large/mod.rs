@@ -12,6 +12,7 @@
 mod access;
 pub(super) mod audit;
 mod blocking;
+pub(super) mod catch_up_requests;
 mod chunk_store;
 mod coalesce;
 pub(super) mod copy_source;
@@ -52,6 +53,7 @@ use crate::replica::apply::{Applied, Workspace, check_pair_size, detached_operan
 use crate::replica::cell_op::{CellOp, view};
 use crate::replica::key::CHUNK_DATABASE_OFFSET;
 use crate::replica::large::audit::AuditSessions;
+use crate::replica::large::catch_up_requests::CatchUpRequests;
 use crate::replica::large::chunk_store::{ChunkStore, ChunkWrites};
 use crate::replica::large::copy_source::CopySources;
 use crate::replica::large::copy_target::CopyTargets;
@@ -150,6 +152,7 @@ pub struct LargeStore {
     targets: CopyTargets,
     pub(crate) audits: AuditSessions,
     damaged: DamagedCollections,
+    pub(crate) requests: CatchUpRequests,
 }
 
 impl LargeStore {
@@ -169,6 +172,7 @@ impl LargeStore {
             targets: CopyTargets::default(),
             audits: AuditSessions::default(),
             damaged: DamagedCollections::default(),
+            requests: CatchUpRequests::default(),
         }
     }
 

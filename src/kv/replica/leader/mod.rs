@@ -289,6 +289,18 @@ impl Replica {
             && !source_node.is_some_and(|node| self.is_bootstrap_source(partition, node))
     }
 
+    /// Whether `record` has a version that was computed under a ballot below the one promised for `cell`.
+    pub(crate) fn has_old_ballot(&self, cell: &[u8], record: &RecordView<'_>) -> bool {
+        self.has_stale_ballot(self.partition_of_cell(cell), &RecordView::default(), record.versions(), None)
+    }
+
+    /// Lets the partitions that have finished a bootstrap choose a source again, as a restart would, after data was lost.
+    pub(crate) fn reopen_bootstraps(&self) {
+        for state in &self.ownership {
+            _ = state.bootstrap_source.compare_exchange(BOOTSTRAP_DONE, 0, Ordering::AcqRel, Ordering::Acquire);
+        }
+    }
+
     fn is_bootstrap_source(&self, partition: PartitionId, node: NodeNumber) -> bool {
         let Some(state) = self.partition_state(partition).filter(|_| self.has_gaps(partition)) else { return false };
         let node = u64::from(node.0) + 1;

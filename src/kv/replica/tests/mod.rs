@@ -24,3 +24,4 @@ mod replication;
 mod siblings;
 mod space;
 mod value_types;
+mod whole_collections;
