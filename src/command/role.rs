@@ -33,6 +33,8 @@ pub(crate) enum CommandRole {
     ScriptExists,
     /// `SET`, which is a plain write unless it has options other than an expiry.
     Set,
+    /// `DEL`, `UNLINK` and `DELEX`, which delete their key whatever its value if they have no other argument.
+    Delete,
     /// `VSET` and `VDEL`, which replace the versions that a token covers.
     VersionedWrite,
     /// `RESTORE`, which decodes its third argument.

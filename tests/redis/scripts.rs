@@ -572,3 +572,17 @@ fn command_behind_a_script_runs_at_the_end_of_its_wait() {
     assert!(field["*1\r\n:".len()..].trim().parse::<i64>().unwrap() > ended_ms + 59_900);
     assert_eq!(writer.number("PEXPIRETIME at"), 99_999_999_999_999);
 }
+
+/// A sliding-window limiter names each call by its microsecond, so calls that share one are counted once.
+#[test]
+fn rate_limiter_admits_exactly_its_limit() {
+    const LIMITER: &str = "local t = redis.call('time') local now = t[1] .. string.format('%06d', t[2]) \
+        if redis.call('zcard', KEYS[1]) >= 100 then return 0 end redis.call('zadd', KEYS[1], now, now) return 1";
+    let server = Server::start();
+    let mut clients = [(); 4].map(|()| server.connect());
+    for _ in 0..100 {
+        clients.iter_mut().for_each(|client| client.send(&[b"EVAL", LIMITER.as_bytes(), b"1", b"calls"]));
+    }
+    let admitted = |client: &mut Connection| (0..100).filter(|_| client.reply() == b":1\r\n").count();
+    assert_eq!(clients.iter_mut().map(admitted).sum::<usize>(), 100);
+}

@@ -22,6 +22,7 @@ use annulus_model::membership::ProtocolLevel;
 
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::Result;
+use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange, MAX_ATOMIC_KEYS};
 
 const READ: CommandFlags = CommandFlags::READONLY.with(CommandFlags::FAST);
@@ -36,10 +37,12 @@ const _: () = assert!(PART_KEYS < MAX_ATOMIC_KEYS, "a part must be small enough 
 /// This family's entries in the command table.
 pub(super) static COMMANDS: &[Command] = &[
     Command::new("del key ...", -2, DELETE, (plan_delete, finish_deleted))
+        .role(CommandRole::Delete)
         .keys(KeyRange::ALL)
         .key_flags(&["RM delete"])
         .docs(CommandGroup::Generic, "1.0.0", "Deletes keys and returns the number deleted."),
     Command::new("unlink key ...", -2, DELETE.with(CommandFlags::FAST), (plan_delete, finish_deleted))
+        .role(CommandRole::Delete)
         .keys(KeyRange::ALL)
         .key_flags(&["RM delete"])
         .docs(CommandGroup::Generic, "4.0.0", "Deletes keys and returns the number deleted."),
@@ -92,13 +95,13 @@ fn plan_delete(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The action that deletes a command's only key. At a quorum level it is an update, because two concurrent plain deletes
-/// could both count the key.
+/// The action that deletes a command's only key. At a quorum level, a client's delete is a transaction. Release 0.3.0 forwards
+/// it to the leader instead, and relies on an update for the count.
 pub(super) fn delete_action(planning: &PlanContext<'_>) -> Action {
     let is_update = planning.services.coordinator.cluster().is_some_and(|cluster| {
         !planning.is_isolated
             && planning.batch.levels(planning.batch.len()).write.is_global_quorum()
-            && cluster.level() >= ProtocolLevel::LEADER_REQUESTS
+            && (ProtocolLevel::LEADER_REQUESTS..ProtocolLevel::DELETES_IN_TXNS).contains(&cluster.level())
     });
     match is_update {
         true => Action::Change(remove, Params { kind: None, reach: Reach::Nothing, ..Params::default() }),

@@ -26,7 +26,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         .keys(PAIR)
         .key_flags(&["RW access delete", "OW update"])
         .docs(CommandGroup::Generic, "1.0.0", "Renames a key, overwriting the destination."),
-    Command::new("renamenx key newkey", 3, INSERTS.with(CommandFlags::FAST), (plan_rename, finish_renamenx))
+    Command::new("renamenx key newkey", 3, INSERTS.with(CommandFlags::FAST), (plan_renamenx, finish_renamenx))
         .keys(PAIR)
         .key_flags(&["RW access delete", "OW insert"])
         .docs(CommandGroup::Generic, "1.0.0", "Renames a key only if the destination does not exist."),
@@ -67,7 +67,12 @@ struct Destination {
 }
 
 fn plan_rename(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    plan_reads(planning, args, Destination { database: planning.session.database, key: 2 });
+    plan_reads(planning, args, Destination { database: planning.session.database, key: 2 }, Existing::Replace);
+    Ok(())
+}
+
+fn plan_renamenx(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    plan_reads(planning, args, Destination { database: planning.session.database, key: 2 }, Existing::Keep);
     Ok(())
 }
 
@@ -76,13 +81,16 @@ fn plan_move(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     if database == planning.session.database {
         return Err(SAME_OBJECT);
     }
-    plan_reads(planning, args, Destination { database, key: 1 });
+    plan_reads(planning, args, Destination { database, key: 1 }, Existing::Keep);
     Ok(())
 }
 
-fn plan_reads(planning: &mut PlanContext<'_>, args: Args<'_>, to: Destination) {
+fn plan_reads(planning: &mut PlanContext<'_>, args: Args<'_>, to: Destination, existing: Existing) {
     planning.push_op(args, 1, Action::ReadAny);
-    planning.batch.push(to.database, Operand::Input(args.span(to.key)), Action::Stat);
+    // A write that has read its key is ordered before the SETs that it has not seen.
+    if existing == Existing::Keep {
+        planning.batch.push(to.database, Operand::Input(args.span(to.key)), Action::Stat);
+    }
 }
 
 /// The progress of a rename.
@@ -198,9 +206,8 @@ impl CopyArguments {
 }
 
 fn plan_copy(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let database = CopyArguments::parse(args, planning.session.database)?.database;
-    planning.push_op(args, 1, Action::ReadAny);
-    planning.batch.push(database, Operand::Input(args.span(2)), Action::Stat);
+    let CopyArguments { database, existing } = CopyArguments::parse(args, planning.session.database)?;
+    plan_reads(planning, args, Destination { database, key: 2 }, existing);
     Ok(())
 }
 

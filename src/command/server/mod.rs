@@ -78,10 +78,10 @@ const fn save_command(usage: &'static str, arity: i16, flags: CommandFlags, summ
 }
 
 fn finish_time(finishing: &mut FinishContext<'_>) -> FinishResult {
-    let now_ms = finishing.batch.now_ms();
+    let now_us = finishing.batch.now_us(finishing.services.coordinator.replica());
     finishing.reply.array(2);
-    finishing.reply.bulk((now_ms / 1000).to_string().as_bytes());
-    finishing.reply.bulk((now_ms % 1000 * 1000).to_string().as_bytes());
+    finishing.reply.bulk((now_us / 1_000_000).to_string().as_bytes());
+    finishing.reply.bulk((now_us % 1_000_000).to_string().as_bytes());
     FinishResult::Done
 }
 

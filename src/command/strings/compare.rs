@@ -8,6 +8,7 @@ use crate::command::arguments::is_word;
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
 use crate::command::keys::delete_action;
+use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 const DELETE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::FAST);
@@ -19,6 +20,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         .key_flags(&["RM delete"])
         .docs(CommandGroup::String, "9.0.0", "Deletes a key if it has the given value."),
     Command::new("delex key [IFEQ ifeq-value | IFNE ifne-value]", -2, DELETE, (plan_delex, finish_deleted))
+        .role(CommandRole::Delete)
         .keys(KeyRange::ONE)
         .key_flags(&["RW delete"])
         .docs(CommandGroup::String, "8.4.0", "Deletes a key, optionally only if it has or does not have a value."),

@@ -195,7 +195,9 @@ fn plan_msetex(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     options.deadline(args, planning.batch.now_ms(), "msetex")?;
     for index in pairs.step_by(2) {
         planning.check_pair(args.get(index), args.get(index + 1).len())?;
-        planning.push_op(args, index, Action::Stat);
+        if options.condition != Condition::Always {
+            planning.push_op(args, index, Action::Stat);
+        }
     }
     Ok(())
 }

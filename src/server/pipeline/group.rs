@@ -176,6 +176,10 @@ impl Connection {
         {
             return true;
         }
+        // On the leader it could not hide an earlier SET safely, and as a plain write it could not count the key exactly.
+        if resolved.command.role == CommandRole::Delete && command.args.count() == 2 {
+            return true;
+        }
         if has_independent_keys(command) {
             return self.is_atomic_under(ordering, command);
         }

@@ -91,6 +91,12 @@ impl Run {
         self.units.iter().filter(|unit| unit.error.is_none()).flat_map(|unit| self.commands_of(unit))
     }
 
+    /// For each of [`Run::commands`], whether it is the first of its unit. Empty if there is only one unit.
+    pub(super) fn unit_starts(&self) -> Vec<bool> {
+        let units = self.units.iter().filter(|unit| self.units.len() > 1 && unit.error.is_none());
+        units.flat_map(|unit| (0..self.commands_of(unit).len()).map(|index| index == 0)).collect()
+    }
+
     pub(super) fn truncate(&mut self, units: usize) {
         self.units.truncate(units);
         self.requests.truncate(self.units.last().map_or(0, |unit| unit.requests.end));

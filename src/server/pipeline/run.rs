@@ -128,7 +128,7 @@ impl Connection {
             is_counted: true,
         };
         let outcome = match reactor.prepare_run(exec.session.database, &commands, read).await {
-            Ok(()) => Box::pin(reactor.run_pipelined(&mut exec, &commands)).await,
+            Ok(()) => Box::pin(reactor.run_pipelined(&mut exec, &commands, &run.unit_starts())).await,
             Err((error, cause)) => {
                 exec.is_counted = commands.len() == 1;
                 commands.iter().for_each(|command| exec.refuse(command, &error));

@@ -329,6 +329,8 @@ impl ExecContext<'_> {
             self.session.record_error(&REPLY_FULL.0, true);
             return Ok(());
         }
+        // The script's batch takes over the value, so that later commands of its execution unit see the same.
+        self.batch.now_us(self.services.coordinator.replica());
         let mut job = ScriptJob { turn: turn.take(), ..ScriptJob::new(self, part, context) };
         job.session.script_trace = self.session.script_trace.take();
         let _kill = KillOnDrop(Arc::clone(&job.running.script));

@@ -4,6 +4,7 @@
 //! arguments   name | body | one of the keys, to identify the partition; absent if it is not in the command's database
 //! name        "txn attempt " | kind u8 | whether sources are omitted u8 | the attempt's header; below protocol level 2, see [`NAMES`]
 //! body        items: number of watched keys | for each: database, key, hash, time | for each command: number of arguments, arguments
+//! number      u32; from protocol level 3, the highest bit of a command's says that it begins an execution unit
 //! database    one byte; for an absent key, then `Watched::checked_until`, which the previous release omits and ignores
 //! ```
 
@@ -46,6 +47,7 @@ impl<'a> Destination<'a> {
     }
 }
 
+const STARTS_UNIT: u32 = 1 << 31;
 /// No real command has a space in its name.
 const ATTEMPT: &[u8] = b"txn attempt ";
 const NAMES: [(&[u8], TxnKind, Destination<'_>); 5] = [
@@ -84,6 +86,7 @@ impl TxnHeader<'_> {
 /// The pseudo-command for a transaction.
 pub(super) fn encode_exec<'a>(
     commands: impl Iterator<Item = Args<'a>>,
+    unit_starts: &[bool],
     watched: &[Watched],
     header: TxnHeader<'_>,
     key: Option<&[u8]>,
@@ -98,15 +101,23 @@ pub(super) fn encode_exec<'a>(
         put_item(&mut bytes, &seen.hash.to_le_bytes());
         put_item(&mut bytes, &seen.newest.0.to_le_bytes());
     }
-    for args in commands {
-        put_item(&mut bytes, &(args.count() as u32).to_le_bytes());
+    for (index, args) in commands.enumerate() {
+        let mark = if unit_starts.get(index) == Some(&true) { STARTS_UNIT } else { 0 };
+        put_item(&mut bytes, &(args.count() as u32 | mark).to_le_bytes());
         args.iter().for_each(|argument| put_item(&mut bytes, argument));
     }
     Envelope::Txn { header, body: &bytes, key }.encode()
 }
 
-/// The commands and the watched keys in a body. `None` if it is malformed.
-pub(super) fn decode_exec(bytes: &[u8]) -> Option<(CommandQueue, Vec<Watched>)> {
+/// The contents of a body.
+pub(super) struct DecodedTxn {
+    pub(super) queue: CommandQueue,
+    pub(super) unit_starts: Vec<bool>,
+    pub(super) watched: Vec<Watched>,
+}
+
+/// Returns `None` if the body is malformed.
+pub(super) fn decode_exec(bytes: &[u8]) -> Option<DecodedTxn> {
     let mut items = Items::new(bytes).map(Option::unwrap_or_default);
     let count = |item: &[u8]| Some(u32::from_le_bytes(item.try_into().ok()?));
     let mut watched = Vec::new();
@@ -120,14 +131,20 @@ pub(super) fn decode_exec(bytes: &[u8]) -> Option<(CommandQueue, Vec<Watched>)> 
         watched.push(Watched { database, key, fingerprint: seen, checked_until });
     }
     let mut queue = CommandQueue::default();
+    let mut unit_starts = Vec::new();
     while let Some(item) = items.next() {
-        let command: OwnedArgs = (0..count(item)?).map(|_| items.next()).collect::<Option<_>>()?;
+        let number = count(item)?;
+        if number & STARTS_UNIT != 0 {
+            unit_starts.resize(queue.count(), false);
+            unit_starts.push(true);
+        }
+        let command: OwnedArgs = (0..number & !STARTS_UNIT).map(|_| items.next()).collect::<Option<_>>()?;
         if command.args().count() == 0 {
             return None;
         }
         queue.push_unlimited(command.args());
     }
-    Some((queue, watched))
+    Some(DecodedTxn { queue, unit_starts, watched })
 }
 
 #[cfg(test)]
@@ -136,7 +153,7 @@ mod tests {
     use annulus_kv::replica::Fingerprint;
     use annulus_model::causality::Time;
 
-    use super::{Destination, Envelope, NAMES, TxnHeader, TxnKind, decode_exec, encode_exec};
+    use super::{DecodedTxn, Destination, Envelope, NAMES, TxnHeader, TxnKind, decode_exec, encode_exec};
     use crate::command::OwnedArgs;
     use crate::session::Watched;
 
@@ -150,12 +167,13 @@ mod tests {
             TxnHeader { kind: TxnKind::Pipeline, omits_sources: true, destination: Destination::Attempt(b"id") };
         let headers = NAMES.into_iter().filter_map(|(name, ..)| TxnHeader::from_name(name)).chain([numbered]);
         for (header, key) in headers.zip([Some(&b"a"[..]), None].into_iter().cycle()) {
-            let sent = encode_exec(commands.iter().map(OwnedArgs::args), &watched, header, key);
+            let sent = encode_exec(commands.iter().map(OwnedArgs::args), &[false, true], &watched, header, key);
             let Some(Envelope::Txn { header: named, body, key: routed }) = Envelope::decode(sent.args()) else {
                 panic!("not a transaction")
             };
             assert_eq!((named, routed), (header, key));
-            let (queue, read) = decode_exec(body).expect("what was sent");
+            let DecodedTxn { queue, unit_starts, watched: read } = decode_exec(body).expect("what was sent");
+            assert_eq!(unit_starts, [false, true]);
             assert_eq!((read[0].database, &*read[0].key, read[0].fingerprint), (Database(3), &b"w"[..], seen));
             assert_eq!(read[0].checked_until, Some(Time(5)));
             let is_same = |(index, sent): (usize, &OwnedArgs)| queue.command(index).iter().eq(sent.args().iter());

@@ -101,7 +101,7 @@ impl Reactor {
             stage.publish_now(&self.services).await;
             return outcome;
         }
-        let txn = ClusterTxn { commands, watched, levels: stage.session_levels(), kind: TxnKind::Exec };
+        let txn = ClusterTxn { watched, ..ClusterTxn::new(commands, TxnKind::Exec, stage.session_levels()) };
         if commands.iter().all(uses_data) {
             return self.run_in_cluster(stage, cluster, txn).await;
         }

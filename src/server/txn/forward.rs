@@ -9,6 +9,7 @@ use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_kv::coordinator::{AttemptOutcome, ForwardedAttempt, ForwardedReply};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
 use annulus_kv::wire::{CommandVerdict, ErrorKind};
+use annulus_model::membership::ProtocolLevel;
 use annulus_resp::split_replies;
 
 use crate::command::{CommandError, CommandFlags, OwnedArgs, resolve};
@@ -18,7 +19,7 @@ use crate::server::forward::{Step, follow_leader};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::scripts::{NO_SCRIPT, ScriptRuntime};
 use crate::server::txn::cause::FailureCause;
-use crate::server::txn::encode::{Destination, TxnHeader, decode_exec, encode_exec};
+use crate::server::txn::encode::{DecodedTxn, Destination, TxnHeader, decode_exec, encode_exec};
 use crate::server::txn::exec::queued_commands;
 use crate::server::txn::keys::txn_keys;
 use crate::server::txn::policy::COMMAND_TOO_LARGE;
@@ -98,7 +99,8 @@ impl Reactor {
             Some(Some(eval)) => eval.args(),
             _ => command.args,
         });
-        encode_exec(commands, txn.watched, header, key)
+        let are_units_known = !self.services.is_below_level(ProtocolLevel::EXECUTION_UNITS);
+        encode_exec(commands, if are_units_known { txn.unit_starts } else { &[] }, txn.watched, header, key)
     }
 }
 
@@ -154,7 +156,7 @@ impl ExecContext<'_> {
         body: &[u8],
         scripting: &ScriptRuntime,
     ) -> Option<CommandVerdict> {
-        let (queue, watched) = decode_exec(body)?;
+        let DecodedTxn { queue, unit_starts, watched } = decode_exec(body)?;
         let services = self.services;
         self.session.in_exec = header.kind == TxnKind::Exec;
         let mut commands = queued_commands(&queue);
@@ -187,8 +189,11 @@ impl ExecContext<'_> {
         if log.is_some_and(|log| !coordinator.may_lead_log(log)) {
             return None;
         }
-        let txn =
-            ClusterTxn { commands: &commands, watched: &watched, levels: self.session_levels(), kind: header.kind };
+        let txn = ClusterTxn {
+            watched: &watched,
+            unit_starts: &unit_starts,
+            ..ClusterTxn::new(&commands, header.kind, self.session_levels())
+        };
         let outcome = txn.run_here(self, scripting, log, TxnSource::Peer(attempt)).await;
         let reads = |command: &ParsedCommand<'_>| command.resolved.command.flags.has(CommandFlags::READONLY);
         if outcome == TxnOutcome::Done && txn.kind == TxnKind::Pipeline && commands.iter().any(reads) {
@@ -216,7 +221,7 @@ impl ExecContext<'_> {
     /// to another log.
     pub(in crate::server) async fn run_as_leader(&mut self, command: &ParsedCommand<'_>, scripting: &ScriptRuntime) {
         let commands = slice::from_ref(command);
-        let txn = ClusterTxn { commands, watched: &[], levels: self.session_levels(), kind: TxnKind::Command };
+        let txn = ClusterTxn::new(commands, TxnKind::Command, self.session_levels());
         if !self.validate(command) {
             return;
         }

@@ -48,6 +48,9 @@ pub(super) fn run_commands(
         let arena = stage.batch.arena_bytes();
         stage.check_short_input(command)?;
         txn.scripts.follow_libraries(command);
+        if txn.starts_unit(command) {
+            stage.batch.begin_unit(locked);
+        }
         match command.is_script().then(|| stage.run_script(locked, command, &txn.scripts)) {
             None => stage.run_locked(locked, command, MAX_TXN_REPLY_BYTES),
             // Go on, to collect the keys of all scripts in one attempt: otherwise a hundred scripts would take a hundred attempts.

@@ -146,6 +146,9 @@ async fn run_slowly(
         rest = &rest[count.max(1)..];
         stage.check_short_input(command)?;
         txn.scripts.follow_libraries(command);
+        if let Some(turn) = turn.as_mut().filter(|_| count == 0 && txn.starts_unit(command)) {
+            stage.batch.begin_unit(turn);
+        }
         match turn {
             None => break,
             Some(_) if count > 0 => stage.run_on_thread(together, txn, turn).await?,

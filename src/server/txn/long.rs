@@ -46,7 +46,7 @@ impl Reactor {
         }
         // Locks need a majority, which a read at these levels must not depend on.
         let is_weak = is_read && matches!(levels.read, ConsistencyLevel::One | ConsistencyLevel::LocalOne);
-        let locking = ClusterTxn { commands, watched: &[], levels, kind: TxnKind::Command };
+        let locking = ClusterTxn::new(commands, TxnKind::Command, levels);
         if !is_weak {
             self.run_on_executor(stage, cluster, locking).await;
         } else if is_single_key(part.resolved.command, part.args.count()) {
@@ -111,8 +111,8 @@ impl ExecContext<'_> {
         if !txn.has_used_thread.replace(true) {
             services.long_commands.fetch_add(1, Ordering::Relaxed);
         }
-        let commands: Vec<(_, OwnedArgs)> =
-            parts.iter().map(|part| (part.resolved, part.args.iter().collect())).collect();
+        let commands: Vec<(_, OwnedArgs, bool)> =
+            parts.iter().map(|part| (part.resolved, part.args.iter().collect(), txn.starts_unit(part))).collect();
         let stand_in = Session::new(Arc::clone(&self.session.client), self.session.trust, self.session.levels);
         let (session, batch) = (std::mem::replace(self.session, stand_in), std::mem::take(self.batch));
         // Shared, so that it is not lost with the job if the thread cannot be started.
@@ -122,7 +122,10 @@ impl ExecContext<'_> {
             let mut lent = lent.lock();
             let Some((session, batch, output, turn)) = &mut *lent else { return };
             let mut stage = ExecContext { session, services: &services, batch, output, is_isolated: true, is_counted };
-            for (resolved, args) in &commands {
+            for (resolved, args, starts_unit) in &commands {
+                if let Some(turn) = turn.as_mut().filter(|_| *starts_unit) {
+                    stage.batch.begin_unit(turn);
+                }
                 let (part, arena) =
                     (ParsedCommand { resolved: *resolved, args: args.args() }, stage.batch.arena_bytes());
                 match turn {

@@ -45,7 +45,7 @@ impl ExecContext<'_> {
         let keys = txn_keys(database, txn.commands, txn.watched);
         let mut reader = ReadOnlyTxn {
             snapshot: ReadSnapshot::new(&services.coordinator, txn.levels.read, &keys)?,
-            txn: Txn::new(txn.commands, txn.watched, scripting),
+            txn: txn.begin(scripting),
             counted_until: 0,
             lookups: LookupCounts::default(),
             errors: Vec::new(),

@@ -60,9 +60,21 @@ pub(super) struct ClusterTxn<'a> {
     pub(super) watched: &'a [Watched],
     pub(super) levels: ConsistencyLevels,
     pub(super) kind: TxnKind,
+    /// For each command of a pipeline, whether it begins an execution unit: a `MULTI` block, or a command outside one. Empty
+    /// if all commands are one unit.
+    pub(super) unit_starts: &'a [bool],
 }
 
 impl<'a> ClusterTxn<'a> {
+    pub(super) fn new(commands: &'a [ParsedCommand<'a>], kind: TxnKind, levels: ConsistencyLevels) -> ClusterTxn<'a> {
+        ClusterTxn { commands, watched: &[], levels, kind, unit_starts: &[] }
+    }
+
+    /// The state for attempts on this node.
+    pub(super) fn begin(self, scripting: &'a ScriptRuntime) -> Txn<'a> {
+        Txn { unit_starts: self.unit_starts, ..Txn::new(self.commands, self.watched, scripting) }
+    }
+
     /// Runs the transaction on this node, which is to lead `log`. One without declared keys has no log yet.
     pub(super) async fn run_here(
         self,
@@ -72,7 +84,7 @@ impl<'a> ClusterTxn<'a> {
         source: TxnSource,
     ) -> TxnOutcome {
         let is_keyless = log.is_none() && !self.commands.iter().any(needs_whole_store);
-        let mut txn = Txn::new(self.commands, self.watched, scripting);
+        let mut txn = self.begin(scripting);
         txn.levels = self.levels;
         (txn.id, txn.label.client) = match source {
             TxnSource::OwnClient => {
@@ -117,13 +129,14 @@ impl ExecContext<'_> {
 }
 
 impl Reactor {
-    /// Runs consecutive commands of a pipeline as one transaction. The cluster must have the latest protocol level.
+    /// Runs consecutive commands of a pipeline as one transaction. The cluster must have protocol level 2.
     pub(in crate::server) async fn run_pipelined(
         &self,
         exec: &mut ExecContext<'_>,
         commands: &[ParsedCommand<'_>],
+        unit_starts: &[bool],
     ) -> TxnOutcome {
-        let mut txn = ClusterTxn { commands, watched: &[], levels: exec.session_levels(), kind: TxnKind::Pipeline };
+        let mut txn = ClusterTxn { unit_starts, ..ClusterTxn::new(commands, TxnKind::Pipeline, exec.session_levels()) };
         if commands.iter().all(|command| command.resolved.command.flags.has(CommandFlags::READONLY)) {
             txn.levels.write = ConsistencyLevel::Quorum;
         }
@@ -238,7 +251,7 @@ impl Reactor {
         if !stage.validate(part) {
             return;
         }
-        let txn = ClusterTxn { commands: slice::from_ref(part), watched: &[], levels, kind: TxnKind::Command };
+        let txn = ClusterTxn::new(slice::from_ref(part), TxnKind::Command, levels);
         self.run_in_cluster(stage, cluster, txn).await;
     }
 }

@@ -103,6 +103,8 @@ pub(in crate::server) enum Abort {
 pub(super) struct Txn<'a> {
     pub(super) commands: &'a [ParsedCommand<'a>],
     pub(super) watched: &'a [Watched],
+    /// See [`ClusterTxn::unit_starts`](crate::server::txn::route::ClusterTxn::unit_starts).
+    pub(super) unit_starts: &'a [bool],
     /// Keys that scripts used without declaring them. Later attempts lock them too.
     pub(super) discovered: BTreeSet<OwnedKey>,
     pub(super) scripts: ScriptContext<'a>,
@@ -133,6 +135,7 @@ impl<'a> Txn<'a> {
         Txn {
             commands,
             watched,
+            unit_starts: &[],
             discovered,
             scripts,
             levels,
@@ -144,6 +147,13 @@ impl<'a> Txn<'a> {
             is_long: false,
             has_used_thread: Cell::new(false),
         }
+    }
+
+    /// Whether an execution unit of a pipeline begins with `command`, which is an element of [`Txn::commands`].
+    #[inline]
+    pub(super) fn starts_unit(&self, command: &ParsedCommand<'_>) -> bool {
+        !self.unit_starts.is_empty()
+            && self.commands.element_offset(command).and_then(|index| self.unit_starts.get(index)) == Some(&true)
     }
 
     fn fail(&self, exec: &mut ExecContext<'_>, abort: &Abort, error: &CommandError) -> TxnOutcome {

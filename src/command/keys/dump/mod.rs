@@ -124,8 +124,9 @@ impl RestoreOptions {
 }
 
 fn plan_restore(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    RestoreOptions::parse(args)?;
-    planning.push_op(args, 1, Action::Stat);
+    if RestoreOptions::parse(args)?.target == OnExisting::Fail {
+        planning.push_op(args, 1, Action::Stat);
+    }
     Ok(())
 }
 
@@ -145,15 +146,15 @@ fn finish_restore(finishing: &mut FinishContext<'_>) -> FinishResult {
     }
 }
 
-/// Returns the action to take after the key was looked up, or `None` if the value has already expired and the key does
-/// not exist.
+/// Returns the action to take after the key was looked up, or `None` if the value has already expired and there is
+/// nothing to replace.
 ///
 /// Redis checks the key before the TTL and the payload, so `BUSYKEY` takes precedence over their errors.
 fn restore_action(finishing: &mut FinishContext<'_>) -> Result<Option<Action>> {
     let (args, now_ms) = (finishing.args, finishing.batch.now_ms());
     let options = RestoreOptions::parse(args)?;
-    let exists = finishing.batch.found(finishing.first).is_some();
-    if exists && options.target == OnExisting::Fail {
+    let replaces = options.target != OnExisting::Fail;
+    if !replaces && finishing.batch.found(finishing.first).is_some() {
         return Err(CommandError::text("BUSYKEY Target key name already exists."));
     }
     let ttl = integer(args.get(2))?;
@@ -173,7 +174,7 @@ fn restore_action(finishing: &mut FinishContext<'_>) -> Result<Option<Action>> {
         }
     };
     if expiry.is_some_and(|expiry| expiry <= now_ms) {
-        return Ok(exists.then_some(Action::Delete));
+        return Ok(replaces.then_some(Action::Delete));
     }
     if options.origin == Origin::Now && expiry.is_some() {
         finishing.batch.begin_ttl();
