@@ -132,20 +132,36 @@ fn lone_flush_runs_once() {
     delete_once(5, &[], "FLUSHDB", "+OK\r\n");
 }
 
-/// A large batch finishes each attempt on the pool, where the work goes on when its request is dropped.
-#[test]
-fn transaction_in_a_large_batch_runs_once_if_its_connection_closes() {
+/// Sends 16 increments in large batches, closes the connection at another stage of each, and returns the counter.
+fn count_in_large_batches() -> Option<String> {
     let Counter { mut cluster, executor, origin, .. } = Counter::new(3, &[], KEY_IN_FIRST_SLOT, "");
-    let large = cluster.send_long(origin, &format!("SET catalog {}", "x".repeat(1_100_000)));
-    assert_eq!(cluster.await_reply(&large).as_deref(), Some("+OK\r\n"));
+    for key in ["large1", "large2"] {
+        let large = cluster.send_long(origin, &format!("SET {key} {}", "x".repeat(550_000)));
+        assert_eq!(cluster.await_reply(&large).as_deref(), Some("+OK\r\n"));
+    }
     cluster.world.slow_down(node_name(executor), 20 * MS);
     for count in 1..=16 {
-        let pending = cluster.send(origin, "MULTI\nEXISTS catalog\nINCR n\nEXEC");
+        let pending = cluster.send(origin, "MULTI\nEXISTS large1 large2\nINCR n\nEXEC");
         cluster.world.advance(count * 7 * MS);
         cluster.world.network.reset_connections(ip(node_name(origin)), ip(node_name(executor)));
         let reply = cluster.await_reply(&pending).unwrap();
-        assert!(reply.ends_with(&format!("*2\r\n:1\r\n:{count}\r\n")), "call {count}: {reply}");
+        assert!(reply.contains("*2\r\n:2\r\n:"), "call {count}: {reply}");
         cluster.world.advance(2 * SECOND);
     }
-    assert!(coordinator_counter(&mut cluster, origin, "txn_replayed") > 0);
+    assert!(coordinator_counter(&mut cluster, origin, "txn_lookups") > 0);
+    cluster.get(origin, "n")
+}
+
+/// A large batch finishes each attempt on the pool, where the work goes on when its request is dropped.
+#[test]
+fn transaction_in_a_large_batch_runs_once_if_its_connection_closes() {
+    assert_eq!(count_in_large_batches().as_deref(), Some("16"));
+    #[cfg(debug_assertions)]
+    {
+        use annulus_kv::planted::{Bug, plant};
+        plant(Some(Bug::ReplyJoinsBatchLate));
+        let with_bug = count_in_large_batches();
+        plant(None);
+        assert_ne!(with_bug.as_deref(), Some("16"), "no connection has closed at the critical stage");
+    }
 }

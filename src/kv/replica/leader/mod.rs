@@ -68,7 +68,7 @@ pub(crate) struct LeaderContext<'a> {
 pub(crate) enum BaseRule {
     /// That of the version it is computed from, so it hides no write that it has not seen.
     Inherited,
-    /// Its own dot, like a plain write. Only for results that a log commits: one that reached too few replicas would later hide
+    /// Its own time, like a plain write. Only for results that a log commits: one that reached too few replicas would later hide
     /// the updates of the next leader.
     Own,
     /// `Own` if the key has a value, and otherwise `Inherited`.
@@ -341,10 +341,10 @@ impl WriteContext<'_> {
     fn source_under(&self, leader: &LeaderContext<'_>, old: &RecordView<'_>, dot: Dot) -> Derivation {
         let from_absent = || Derivation::from_absent(self.deleted_until(leader), leader.ballot).base;
         let inherited = old.greatest().map_or_else(from_absent, |greatest| greatest.base());
-        let own = std::cmp::max_by_key(inherited, dot, |base| base.recency());
+        // The record format requires a version to be later than its base.
+        let own = Dot { time: Time(dot.time.0.saturating_sub(1)), ..dot };
+        let own = std::cmp::max_by_key(inherited, own, |base| base.recency());
         let base = match leader.base {
-            BaseRule::Own if std::env::var_os("OLD").is_some() => inherited, // TEMP
-            BaseRule::OwnIfLive if std::env::var_os("OLD").is_some() => inherited, // TEMP
             BaseRule::Own => own,
             BaseRule::OwnIfLive if old.winner(self.now.own_ms()).is_some() => own,
             BaseRule::Inherited | BaseRule::OwnIfLive => inherited,
