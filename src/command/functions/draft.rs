@@ -59,7 +59,10 @@ impl LibraryDraft {
 
     /// Applies a FUNCTION command that changes libraries. An invalid one changes nothing, and reports that when it runs.
     pub(crate) async fn apply(&mut self, args: Args<'_>) -> Result<()> {
-        let Ok(change) = self.editor.clone().change(args) else { return Ok(()) };
+        let change = match self.editor.clone().change(args) {
+            Ok(change) => change,
+            Err(error) => return if error.kind().is_redis() { Ok(()) } else { Err(error) },
+        };
         match change.await {
             Ok(_) => self.is_changed = true,
             Err(failure) if failure.class().kind.is_redis() => {}

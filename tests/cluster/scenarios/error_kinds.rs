@@ -1,9 +1,9 @@
 //! Tests that a blocked client's node tells the errors of other nodes apart, with and without typed errors.
 
-use crate::scenarios::key_locks_cluster::{MS, SECOND, preference_list};
+use crate::scenarios::key_locks_cluster::{SECOND, preference_list};
 use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::cluster_shape::SETTLE_TIME;
-use crate::sim::faults::node_name;
+use crate::sim::faults::{Fault, node_name};
 
 const LEVELS: [Overrides; 2] = [&[("reactors", "4")], &[("reactors", "4"), ("upgrade-hold", "yes")]];
 const READ_GROUP: &str = "XREADGROUP GROUP g c BLOCK 0 STREAMS k >";
@@ -48,22 +48,20 @@ fn blocked_consumer_learns_why_it_is_released() {
 #[test]
 fn blocked_client_outlasts_a_timeout_without_effect() {
     on_each_level(|cluster| {
-        let [executor, ..] = preference_list(cluster, "k");
-        let nodes = cluster.nodes();
-        let blocked: Vec<_> = nodes.iter().map(|node| cluster.send(*node, "BLPOP k 0")).collect();
+        let [executor, _, origin] = preference_list(cluster, "k");
+        let blocked = cluster.send(origin, "BLPOP k 0");
         cluster.world.advance(SECOND);
         cluster.world.machine(node_name(executor)).cpu().set_script_time(4 * SECOND);
-        // The push wakes the clients, whose pops then meet the script's lock.
-        let push = format!("RPUSH k{}", " v".repeat(nodes.len()));
-        let pushed = cluster.send(executor, &push);
-        cluster.world.advance(MS);
-        let script =
-            cluster.send(executor, "EVAL \"for i = 1, 400000 do end return redis.call('rpush', KEYS[1], 'v')\" 1 k");
-        assert!(cluster.await_reply(&pushed).unwrap().starts_with(':'));
-        for pending in &blocked {
-            assert_eq!(cluster.await_reply(pending).unwrap(), "*2\r\n$1\r\nk\r\n$1\r\nv\r\n");
-        }
-        assert!(cluster.await_reply(&script).unwrap().starts_with(':'));
+        // The push wakes the client, whose pop arrives only after the script has locked the key.
+        cluster.suppress_health_reports();
+        cluster.inject(Fault::Delay(executor, origin, 60));
+        assert_eq!(cluster.ask(executor, "RPUSH k first"), ":1\r\n");
+        let script = "EVAL \"for i = 1, 400000 do end return redis.call('rpush', KEYS[1], 'second')\" 1 k";
+        let script = cluster.send(executor, script);
+        cluster.world.advance(3 * SECOND);
+        assert!(!blocked.is_finished(), "{:?}", cluster.await_reply(&blocked));
+        assert_eq!(cluster.await_reply(&script).unwrap(), ":2\r\n");
+        assert_eq!(cluster.await_reply(&blocked).unwrap(), "*2\r\n$1\r\nk\r\n$5\r\nfirst\r\n");
         assert_eq!(cluster.ask(executor, "LLEN k"), ":1\r\n");
     });
 }

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use annulus_base::codec::crc64;
 use annulus_env::{Disk as _, OpenMode};
 
 use crate::scenarios::key_locks_cluster::{SECOND, incr_both};
@@ -10,7 +11,6 @@ use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::CrashKind;
 
 const DATA_BLOCK: u8 = 1;
-const BLOCK_HEADER_BYTES: usize = 14;
 
 /// Damages the last data block of each table. The cells of locks sort after all keys.
 fn damage_locks(cluster: &mut Cluster, node: usize) {
@@ -24,7 +24,9 @@ fn damage_locks(cluster: &mut Cluster, node: usize) {
         file.read_at(&mut bytes, 0).unwrap();
         let mut end = 0;
         while bytes[end + 8] == DATA_BLOCK {
-            end += BLOCK_HEADER_BYTES + u32::from_le_bytes(bytes[end + 10..][..4].try_into().unwrap()) as usize;
+            // A block starts with the checksum of the rest of it, and does not state its compressed length.
+            let (checksum, rest) = bytes[end..].split_first_chunk().unwrap();
+            end += 8 + (1..rest.len()).find(|len| crc64(&rest[..*len]) == u64::from_le_bytes(*checksum)).unwrap();
         }
         file.write_at(&[!bytes[end - 1]], end as u64 - 1).unwrap();
         file.sync().unwrap();
