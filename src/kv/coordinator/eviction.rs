@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use crate::coordinator::{Batch, Coordinator, ExecMode, Rpc};
+use crate::coordinator::{Batch, Cluster, Coordinator, ExecMode, Rpc};
 use crate::replica::{
     Action, Answer, CacheLimit, Current, Draft, Effect, EvictionOrder, Failure, FeedItem, Inputs, KeyAccess, Outcome,
     Params, Reach, Replica, Reported, Sample, SampleCursors, SampledKey, WriteTrace, access_hash,
@@ -371,9 +371,21 @@ impl Evictor<'_> {
                 SIZES.answer(&sizes)
             }
             Request::Evict(victims) if victims.iter().any(|victim| victim.database.0 >= DATABASES) => return None,
-            Request::Evict(victims) => EVICT.answer(&self.evict_here(&victims).await),
+            Request::Evict(victims) => EVICT.answer(&evict_for_peer(cluster, &victims).await),
         })
     }
+}
+
+/// Like [`Evictor::evict_here`]. Each batch has a task of its own, so that its deletes are counted and published even if the
+/// request is cancelled.
+async fn evict_for_peer(cluster: &Cluster, victims: &[Victim]) -> usize {
+    let mut handled = 0;
+    for victims in victims.chunks(BATCH_KEYS).map(<[Victim]>::to_vec) {
+        let Some(coordinator) = cluster.transfers().coordinator() else { break };
+        let task = cluster.background().spawn(async move { coordinator.evictor().evict_here(&victims).await });
+        handled += task.await.unwrap_or(0);
+    }
+    handled
 }
 
 /// The greatest size up to `own` that a majority of a partition's `replicas` reach. One of those has each delete.
