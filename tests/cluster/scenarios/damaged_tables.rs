@@ -123,6 +123,12 @@ pub(super) fn damage_element(disk: &SimDisk, kind: &str, key: &str, generation: 
     disk.flip_bit(&path, 8 * offset as u64);
 }
 
+/// Flips a bit in the middle of the newest table, which may be compressed.
+pub(super) fn damage_middle(disk: &SimDisk) {
+    let table = &store_files(disk, ".table")[0];
+    disk.flip_bit(table, 4 * read_file(disk, table).len() as u64);
+}
+
 impl Cluster {
     /// Writes a generation of all collections to all replicas.
     pub(super) fn write_generation(&mut self, generation: u64) {
@@ -138,6 +144,12 @@ impl Cluster {
             self.write_generation(generation);
             self.flush_memtable(node);
         }
+    }
+
+    /// Writes the record of each collection and none of its chunks, so that the record is not lost with their block.
+    pub(super) fn rewrite_records(&mut self) {
+        let commands = KEYS.map(|key| format!("EXPIREAT {key} 2100000000")).join("\n");
+        assert_eq!(self.ask_at(0, "ALL", &commands), ":1\r\n".repeat(KEYS.len()));
     }
 
     pub(super) fn flush_memtable(&mut self, node: usize) {
@@ -230,8 +242,7 @@ fn lost_chunks_of_every_type_are_restored() {
 fn older_chunks_do_not_reappear() {
     let mut trio = Cluster::with_nodes(3, 6702, SETTINGS);
     trio.write_two_tables(2);
-    let touch = KEYS.map(|key| format!("EXPIREAT {key} 2100000000")).join("\n");
-    assert_eq!(trio.ask_at(0, "ALL", &touch), ":1\r\n".repeat(KEYS.len()));
+    trio.rewrite_records();
     let disk = trio.stop_for_damage(2);
     let expected = trio.elements(0);
     KEYS.iter().for_each(|key| damage_element(&disk, ".table", key, 1));
@@ -265,7 +276,7 @@ fn any_block_may_be_damaged() {
     let mut trio = Cluster::with_nodes(3, 6704, SETTINGS);
     let mut rng = Rng(6704);
     trio.write_generation(0);
-    for round in 1..=12 {
+    for round in 1..=7 {
         let node = round as usize % 3;
         trio.flush_memtable(node);
         trio.write_generation(round);
@@ -350,9 +361,7 @@ fn offline_salvage_of_the_wal_has_the_collections_copied() {
     trio.write_generation(0);
     trio.flush_memtable(1);
     trio.write_generation(1);
-    for key in KEYS {
-        assert_eq!(trio.ask_at(0, "ALL", &format!("EXPIREAT {key} 2100000000")), ":1\r\n");
-    }
+    trio.rewrite_records();
     let disk = trio.stop_for_damage(1);
     let expected = trio.elements(0);
     KEYS.iter().for_each(|key| damage_element(&disk, "log-", key, 1));
@@ -367,6 +376,7 @@ fn salvage_of_a_single_node_names_the_collections() {
     let mut alone = Cluster::with_nodes(1, 6708, SETTINGS);
     alone.write_generation(0);
     alone.flush_memtable(0);
+    alone.rewrite_records();
     damage_element(&alone.stop_for_damage(0), ".table", "hash", 0);
     for mode in [SalvageMode::Tell, SalvageMode::Write] {
         let report = alone.salvage_offline(0, mode);

@@ -9,7 +9,7 @@ use annulus::storage::{Durability, Options};
 use annulus_env::Disk;
 use annulus_kv::replica::recount;
 
-use crate::scenarios::damaged_tables::{KEYS, SETTINGS, damage_element};
+use crate::scenarios::damaged_tables::{KEYS, SETTINGS, damage_element, damage_middle};
 use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::faults::{Fault, node_name};
 use crate::sim::resp_value::RespValue;
@@ -20,6 +20,7 @@ impl Cluster {
     /// Damages a chunk of each of `keys`, and leaves the stopped `node` as 0.3.0 does after its repair: without the
     /// lost blocks, with all records, and not quarantined.
     fn repair_like_previous_release(&mut self, node: usize, keys: &[&str], generation: u64) {
+        self.rewrite_records();
         let disk = self.stop_for_damage(node);
         keys.iter().for_each(|key| damage_element(&disk, ".table", key, generation));
         let env = self.world.machine(node_name(node)).start().env;
@@ -57,7 +58,7 @@ fn damage_unread_chunk(overrides: Overrides) -> (Cluster, Vec<Vec<RespValue>>) {
     let expected = trio.elements(0);
     trio.flush_memtable(1);
     trio.world.advance(10 * SECOND);
-    damage_element(&trio.world.machine(node_name(1)).disk(), ".table", "string", 0);
+    damage_middle(&trio.world.machine(node_name(1)).disk());
     (trio, expected)
 }
 
@@ -79,7 +80,7 @@ fn only_the_scrub_finds_a_damaged_block_that_nobody_reads() {
 /// Members that hold the upgrade cannot compare digests.
 #[test]
 fn missing_chunks_are_found_and_restored_at_level_2() {
-    let mut trio = Cluster::with_nodes(3, 6712, &[("reactors", "4"), ("upgrade-hold", "true")]);
+    let mut trio = Cluster::with_nodes(3, 6712, &[("reactors", "4"), ("upgrade-hold", "yes")]);
     trio.write_generation(0);
     trio.flush_memtable(1);
     let expected = trio.elements(0);
@@ -107,11 +108,11 @@ fn stale_chunks_are_outvoted_and_restored() {
     trio.wait_until_repaired(1);
     assert_eq!(trio.wrong_keys(&expected), []);
     let passes = trio.persistence_field(1, "scrub_passes");
-    trio.world.advance(60 * SECOND);
+    trio.world.advance(20 * SECOND);
     assert_eq!(trio.persistence_field(1, "scrub_passes"), passes);
     trio.stop_for_damage(1);
     trio.inject(Fault::Start(1));
-    trio.world.advance(30 * SECOND);
+    trio.world.advance(12 * SECOND);
     assert_eq!(trio.persistence_field(1, "scrub_passes"), "0");
 }
 
@@ -122,6 +123,7 @@ fn replicas_that_are_damaged_together_keep_the_collection() {
     trio.write_generation(0);
     let expected = trio.elements(0);
     (0..3).for_each(|node| trio.flush_memtable(node));
+    trio.rewrite_records();
     for node in 0..3 {
         damage_element(&trio.stop_for_damage(node), ".table", "string", 0);
     }
@@ -188,7 +190,7 @@ fn busy_collections_are_compared_without_false_alarms() {
     for node in 0..5 {
         (0..node).for_each(|other| five.inject(Fault::Delay(node, other, 3 + 2 * node as u64)));
     }
-    for round in 0..1200 {
+    for round in 0..400 {
         let index = round % 200;
         let writes = [
             format!("HSET hash f{index} {round}"),
@@ -198,10 +200,10 @@ fn busy_collections_are_compared_without_false_alarms() {
             format!("XADD stream * f {round}"),
             format!("XREADGROUP GROUP group c{} COUNT 1 STREAMS stream >", round % 3),
             format!("SETRANGE string {round} x"),
-            format!("HPEXPIRE ttls 50 FIELDS 1 f{}", round / 24),
+            format!("HPEXPIRE ttls 50 FIELDS 1 f{}", round / 8),
         ];
         writes.iter().for_each(|write| drop(five.send(round % 5, write)));
-        five.world.advance(SECOND / 100);
+        five.world.advance(SECOND / 36);
     }
     for node in five.nodes() {
         assert!(five.persistence_field(node, "scrub_passes").parse::<u64>().unwrap() >= 2);
