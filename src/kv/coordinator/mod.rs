@@ -150,10 +150,7 @@ impl Coordinator {
         replica.clock().set_max_skew(cluster.options().max_skew);
         if let Err(failure) = replica.load_locks(cluster::MAX_REQUEST_TIMEOUT) {
             tracing::error!(%failure, "cannot restore the locks of transactions; this node is quarantined");
-            if std::env::var_os("ERRORS_NO_QUARANTINE").is_none() {
-                // TEMP
-                replica.begin_salvage()?;
-            } // TEMP
+            replica.begin_salvage()?;
         }
         Ok(Coordinator::from_parts(replica, pool, Some(cluster)))
     }
