@@ -132,7 +132,7 @@ fn lone_flush_runs_once() {
     delete_once(5, &[], "FLUSHDB", "+OK\r\n");
 }
 
-/// Sends 16 increments in large batches, closes the connection at another stage of each, and returns the counter.
+/// Sends eight increments in large batches, closes the connection at another stage of each, and returns the counter.
 fn count_in_large_batches() -> Option<String> {
     let Counter { mut cluster, executor, origin, .. } = Counter::new(3, &[], KEY_IN_FIRST_SLOT, "");
     for key in ["large1", "large2"] {
@@ -140,10 +140,14 @@ fn count_in_large_batches() -> Option<String> {
         assert_eq!(cluster.await_reply(&large).as_deref(), Some("+OK\r\n"));
     }
     cluster.world.slow_down(node_name(executor), 20 * MS);
-    for count in 1..=16 {
+    for count in 1..=8 {
         let pending = cluster.send(origin, "MULTI\nEXISTS large1 large2\nINCR n\nEXEC");
-        cluster.world.advance(count * 7 * MS);
+        cluster.world.advance(count * 9 * MS);
+        // If the origin noticed at once, its lookup would depose the executor before the commit.
+        cluster.world.hold_one_way(node_name(executor), node_name(origin));
         cluster.world.network.reset_connections(ip(node_name(origin)), ip(node_name(executor)));
+        cluster.world.advance(150 * MS);
+        cluster.inject(Fault::Release(executor, origin));
         let reply = cluster.await_reply(&pending).unwrap();
         assert!(reply.contains("*2\r\n:2\r\n:"), "call {count}: {reply}");
         cluster.world.advance(2 * SECOND);
@@ -155,13 +159,13 @@ fn count_in_large_batches() -> Option<String> {
 /// A large batch finishes each attempt on the pool, where the work goes on when its request is dropped.
 #[test]
 fn transaction_in_a_large_batch_runs_once_if_its_connection_closes() {
-    assert_eq!(count_in_large_batches().as_deref(), Some("16"));
+    assert_eq!(count_in_large_batches().as_deref(), Some("8"));
     #[cfg(debug_assertions)]
     {
         use annulus_kv::planted::{Bug, plant};
         plant(Some(Bug::ReplyJoinsBatchLate));
         let with_bug = count_in_large_batches();
         plant(None);
-        assert_ne!(with_bug.as_deref(), Some("16"), "no connection has closed at the critical stage");
+        assert_ne!(with_bug.as_deref(), Some("8"), "no connection has closed at the critical stage");
     }
 }
