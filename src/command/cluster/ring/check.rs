@@ -1,21 +1,24 @@
 //! RING CHECK: asks all members whether anything is wrong, or whether some of them can be stopped now.
 //!
-//! Gossip would not do: it is seconds old, and in a rolling restart the last seconds matter.
+//! Gossip would not do: it is seconds old, and in a rolling restart the last seconds matter. For the same reason each member
+//! pings all others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Args, NodeNumber, plain};
-use annulus_kv::coordinator::{Cluster, Rpc};
+use annulus_kv::coordinator::{Cluster, Coordinator, Rpc};
 use annulus_kv::wire::{PeerMessage, topic};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::{ConsistencyLevel, lost_quorums};
 use annulus_model::ring::Topology;
 use annulus_resp::{Protocol, Reply};
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use crate::command::arguments::is_word;
+use crate::command::cluster::ring::links::Links;
 use crate::command::cluster::ring::number_field;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, Services};
 use crate::command::error::{CommandError, Result};
@@ -80,6 +83,23 @@ async fn add_peer_reports(cluster: &Cluster, reports: &mut Reports) {
     }
 }
 
+/// Has the members that have reported test their links. Quorums cannot rely on one that fails to.
+async fn test_links(coordinator: &Coordinator, cluster: &Cluster, reports: &mut Reports) -> Links {
+    let mut links = Links::default();
+    if cluster.level() < ProtocolLevel::LEADER_REQUESTS {
+        return links;
+    }
+    let results = join_all(reports.keys().map(|node| coordinator.test_links_of(cluster, *node))).await;
+    for ((node, report), silent) in reports.iter_mut().zip(results) {
+        if let Some(silent) = silent {
+            links.silent.insert(*node, silent);
+        } else {
+            report.fault.get_or_insert_with(|| "the node has not tested its links".to_owned());
+        }
+    }
+    links
+}
+
 /// Returns a line for each member that quorums cannot rely on.
 fn faults(topology: &Topology, reports: &Reports) -> BTreeMap<NodeNumber, String> {
     let lines = topology.members().iter().filter_map(|member| {
@@ -90,8 +110,9 @@ fn faults(topology: &Topology, reports: &Reports) -> BTreeMap<NodeNumber, String
     lines.collect()
 }
 
-fn check_cluster(topology: &Topology, reports: &Reports) -> Verdict {
+fn check_cluster(topology: &Topology, reports: &Reports, links: &Links) -> Verdict {
     let mut problems: Vec<String> = faults(topology, reports).into_values().collect();
+    problems.extend(links.describe(topology));
     for member in topology.members() {
         let warnings = reports.get(&member.number).into_iter().flat_map(|report| &report.warnings);
         problems.extend(warnings.map(|warning| format!("{}: {}", member.name, plain(warning))));
@@ -104,16 +125,22 @@ fn check_cluster(topology: &Topology, reports: &Reports) -> Verdict {
 fn check_stop(
     topology: &Topology,
     reports: &Reports,
+    links: &Links,
     levels: &[ConsistencyLevel],
     stopping: &BTreeSet<NodeNumber>,
 ) -> Verdict {
     let faults = faults(topology, reports);
-    let lost = lost_quorums(topology, levels, stopping, &faults.keys().copied().collect());
-    if lost.is_empty() {
+    let absent = faults.keys().copied().collect();
+    let lost = lost_quorums(topology, levels, stopping, &absent);
+    let lost_by_some = links.lost_quorums(topology, levels, stopping, &absent);
+    if lost.is_empty() && lost_by_some.is_empty() {
         return Verdict::default();
     }
-    let is_permanent = !topology.is_moving() && lost == lost_quorums(topology, levels, stopping, &BTreeSet::new());
-    Verdict { problems: lost.into_iter().chain(faults.into_values()).collect(), is_permanent }
+    let is_permanent = !topology.is_moving()
+        && lost_by_some.is_empty()
+        && lost == lost_quorums(topology, levels, stopping, &BTreeSet::new());
+    let causes = faults.into_values().chain(links.describe(topology));
+    Verdict { problems: lost.into_iter().chain(lost_by_some).chain(causes).collect(), is_permanent }
 }
 
 /// Returns the members that follow `STOP`, by default `me`.
@@ -140,16 +167,18 @@ pub(super) fn plan_check(planning: &mut PlanContext<'_>, args: Args<'_>) -> Resu
     // Updates and transactions need a majority at any level.
     let levels = [ConsistencyLevel::Quorum, services.levels.read().0, services.levels.write().0];
     let mut reports = Reports::from([(me, own_report(services))]);
-    let cluster = services.coordinator.cluster().cloned();
+    let coordinator = Arc::clone(&services.coordinator);
     let current = Arc::clone(&services.topology);
     let protocol = if planning.session.protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
     planning.batch.wait_for_bytes(async move {
-        if let Some(cluster) = cluster {
-            add_peer_reports(&cluster, &mut reports).await;
+        let mut links = Links::default();
+        if let Some(cluster) = coordinator.cluster() {
+            add_peer_reports(cluster, &mut reports).await;
+            links = test_links(&coordinator, cluster, &mut reports).await;
         }
         let verdict = match stopping {
-            Some(stopping) => check_stop(&current.topology(), &reports, &levels, &stopping),
-            None => check_cluster(&current.topology(), &reports),
+            Some(stopping) => check_stop(&current.topology(), &reports, &links, &levels, &stopping),
+            None => check_cluster(&current.topology(), &reports, &links),
         };
         let mut out = Vec::new();
         put_verdict(&verdict, &mut Reply::new(&mut out, protocol));

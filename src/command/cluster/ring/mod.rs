@@ -5,6 +5,7 @@ mod check;
 mod config;
 mod dc_loss;
 mod hot_keys;
+mod links;
 mod moves;
 mod plan;
 mod replicas;

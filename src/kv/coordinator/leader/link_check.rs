@@ -1,6 +1,7 @@
 //! Finds the members that this node cannot reach although others can, by indirect probes as in SWIM.
 //!
 //! A member that nobody reaches is dead or isolated, which says nothing about this node.
+//! `RING CHECK` uses the same probes to test all links at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -8,8 +9,8 @@ use std::time::Duration;
 
 use annulus_base::types::NodeNumber;
 use annulus_model::causality::Time;
-use futures_util::future::join_all;
-use tokio::time::Instant;
+use futures_util::future::{BoxFuture, join_all};
+use tokio::time::{Instant, sleep};
 
 use crate::coordinator::Coordinator;
 use crate::coordinator::cluster::Cluster;
@@ -26,6 +27,10 @@ const HEALED_AFTER: Duration = Duration::from_secs(3);
 const WITNESSES: usize = 3;
 /// The members that are probed in one round.
 const MAX_TARGETS: usize = 64;
+/// How long a member may take to test its links. It exceeds the timeout of its pings, unlike a short `request-timeout`.
+const TEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// A test that fails is repeated once after this time, in which a member catches up with a new topology.
+const RETEST_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(super) struct LinkCheck {
@@ -63,6 +68,56 @@ impl LinkCheck {
         peers.rotate_left(first);
         peers.truncate(WITNESSES);
         peers
+    }
+}
+
+impl Coordinator {
+    /// Has `node`, which may be this one, ping all other members now. Returns those that do not answer it, or `None` if
+    /// it does not run the test.
+    pub fn test_links_of<'a>(
+        &'a self,
+        cluster: &'a Cluster,
+        node: NodeNumber,
+    ) -> BoxFuture<'a, Option<BTreeSet<NodeNumber>>> {
+        Box::pin(async move {
+            let mut targets: Vec<_> = cluster.view().topology.members().iter().map(|member| member.number).collect();
+            targets.retain(|target| *target != node);
+            if let Some(silent) = self.silent_towards(cluster, node, &targets).await {
+                targets = silent;
+            }
+            if !targets.is_empty() {
+                sleep(RETEST_DELAY).await;
+            }
+            Some(self.silent_towards(cluster, node, &targets).await?.into_iter().collect())
+        })
+    }
+
+    /// Returns those of `targets` that do not answer a ping from `node`.
+    async fn silent_towards(
+        &self,
+        cluster: &Cluster,
+        node: NodeNumber,
+        targets: &[NodeNumber],
+    ) -> Option<Vec<NodeNumber>> {
+        let probes = targets.chunks(MAX_TARGETS).map(|part| self.probe_from(cluster, node, part.to_vec()));
+        let mut reached = BTreeSet::new();
+        for answer in join_all(probes).await {
+            reached.extend(answer?);
+        }
+        Some(targets.iter().copied().filter(|target| !reached.contains(target)).collect())
+    }
+
+    async fn probe_from(
+        &self,
+        cluster: &Cluster,
+        node: NodeNumber,
+        targets: Vec<NodeNumber>,
+    ) -> Option<Vec<NodeNumber>> {
+        if node == cluster.me() {
+            return Some(cluster.serve_probe(targets).await);
+        }
+        let answer = self.call_with_timeout(cluster, (node, TEST_TIMEOUT), &LeaderRequest::Probe(targets)).await?;
+        postcard::from_bytes(&answer).ok()
     }
 }
 
